@@ -20,7 +20,7 @@ setup-demo setup-lab:
 demo: setup-demo
 	$(PYTHON) -m meshnet demo
 
-# Every scenario of docs/lab.md, and a page that shows them: REPORT/index.html.
+# Every scenario of docs/guides/lab.md, and a page that shows them: REPORT/index.html.
 REPORT ?= build/lab
 lab: setup-lab
 	$(PYTHON) -m meshnet lab run --all --report $(REPORT)

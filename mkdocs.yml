@@ -28,24 +28,24 @@ validation:
 nav:
   - index.md
   - Guides:
-      - Run a command behind a proxy: run.md
-      - Find out why a pod isn't reachable: doctor.md
-      - Follow a packet through rules: explain.md
-      - Set up the pods of a cluster: cni.md
-      - Replace istio-iptables: meshnet-init.md
-      - Run the embedded proxy: sidecar.md
-      - Show clients behind a load balancer: load-balancer.md
-      - Write tests: testing.md
-      - Use meshnet from Python: python.md
+      - Run a command behind a proxy: guides/run.md
+      - Find out why a pod isn't reachable: guides/doctor.md
+      - Follow a packet through rules: guides/explain.md
+      - Set up the pods of a cluster: guides/cni.md
+      - Replace istio-iptables: guides/meshnet-init.md
+      - Run the embedded proxy: guides/sidecar.md
+      - Show clients behind a load balancer: guides/load-balancer.md
+      - Write tests: guides/testing.md
+      - Use meshnet from Python: guides/python.md
   - Reference:
-      - The spec: spec.md
-      - What the spec means for packets: meaning.md
-      - Commands: commands.md
-      - The backend nftables: nftables.md
-      - Profiles: profiles.md
-      - Settings of other meshes: dialects.md
+      - The spec: reference/spec.md
+      - What the spec means for packets: reference/traffic.md
+      - Commands: reference/commands.md
+      - The backend nftables: background/nftables.md
+      - Profiles: background/profiles.md
+      - Settings of other meshes: reference/dialects.md
   - Background:
-      - The lab: lab.md
-      - What the kernel really does: findings.md
+      - The lab: guides/lab.md
+      - What the kernel really does: background/kernel.md
   - Development:
-      - How the code is organised: architecture.md
+      - How the code is organised: development/architecture.md

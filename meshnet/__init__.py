@@ -7,7 +7,7 @@
     for finding in meshnet.doctor(netns="pod"):
         print(finding.summary, finding.fix)
 
-docs/python.md shows the most common tasks. Each name is loaded when it is first used.
+docs/guides/python.md shows the most common tasks. Each name is loaded when it is first used.
 """
 
 __version__ = "0.1.0"

@@ -47,7 +47,7 @@ def compile_command(
 
     A pod that is not intercepted ends with the reason on standard error, nothing on standard output, and exit code 1.
     With --dialect kuma, SPEC is the file of a transparent-proxy configuration; with --dialect linkerd, the flags of
-    linkerd2-proxy-init stand behind two hyphens. docs/dialects.md says what becomes of each word.
+    linkerd2-proxy-init stand behind two hyphens. docs/reference/dialects.md says what becomes of each word.
 
     \b
     Examples:

@@ -34,7 +34,7 @@ APPLICATION_PORT = 80
 RULE_PRIORITY = 32765
 """What ``ip rule add`` takes by itself: the one ahead of ``main``."""
 
-HINT = "see docs/explain.md for the form of a scenario file"
+HINT = "see docs/guides/explain.md for the form of a scenario file"
 
 
 @value

@@ -1,7 +1,7 @@
 """The spec: what a user wants intercepted, as values. ``spec/`` reads it from text, ``compiler/`` gives it rules.
 
 Lists are one of three things everywhere: ``"*"`` (all), empty (none), or the entries. Field names are those of the
-document in snake case; ``docs/spec.md`` is generated from the schema and says what each of them means.
+document in snake case; ``docs/reference/spec.md`` is generated from the schema and says what each of them means.
 """
 
 from __future__ import annotations

@@ -62,7 +62,7 @@ Some problems lie between two fields. These are refused too:
 
 
 def reference() -> str:
-    """The text of ``docs/spec.md``."""
+    """The text of ``docs/reference/spec.md``."""
     document = schema()
     parts = [INTRODUCTION, "## All fields with their defaults\n", f"```yaml\n{to_yaml(Spec())}```\n", "## Document\n"]
     sections = {key: part for key, part in document["properties"].items() if "properties" in part}

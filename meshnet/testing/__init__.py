@@ -2,7 +2,7 @@
 
 Fixtures: ``make_namespace``, ``pod`` (with its client), ``client``, ``make_pod``, ``sidecar``. A pod takes a spec,
 starts servers, tells who answers a call, and has assertions that fail with both traces: the one that the simulator
-expects and the one that was seen. ``docs/testing.md`` shows them.
+expects and the one that was seen. ``docs/guides/testing.md`` shows them.
 """
 
 from __future__ import annotations

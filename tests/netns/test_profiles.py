@@ -1,4 +1,4 @@
-"""The table of docs/profiles.md, packet by packet: the page is the test's data."""
+"""The table of docs/background/profiles.md, packet by packet: the page is the test's data."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tests.netns.landing import Listeners
     from tests.netns.pods import Pod
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "profiles.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "background" / "profiles.md"
 ROW = re.compile(r"^\| `(?P<flags>[^`]+)` \| (?P<packet>[^|]+) \| (?P<istio>[^|]+) \| (?P<meshnet>[^|]+) \|", re.M)
 PACKET = re.compile(
     r"(?P<place>\w+)(?: uid (?P<uid>\d+))?(?: gid (?P<gid>\d+))?(?: mark (?P<mark>\w+))?(?: as (?P<source>\w+))?"

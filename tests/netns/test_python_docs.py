@@ -1,4 +1,4 @@
-"""docs/python.md does what it says: its examples run one after the other, and print what stands below them."""
+"""docs/guides/python.md does what it says: its examples run one after the other, and print what stands below them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ EXAMPLE = re.compile(r"^```python\n(.*?)^```\n(?:```\n(.*?)^```\n)?", re.MULTILI
 
 def test_the_examples_print_what_the_page_says(pod: Pod, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
-    examples = EXAMPLE.findall((ROOT / "docs" / "python.md").read_text(encoding="utf-8"))
+    examples = EXAMPLE.findall((ROOT / "docs" / "guides" / "python.md").read_text(encoding="utf-8"))
     assert len(examples) == 13
     names: dict[str, Any] = {}
     for code, printed in examples:

@@ -1,4 +1,4 @@
-"""What ``import meshnet`` gives, with namespaces that are fakes; docs/python.md is tested with a kernel."""
+"""What ``import meshnet`` gives, with namespaces that are fakes; docs/guides/python.md is tested with a kernel."""
 
 from __future__ import annotations
 

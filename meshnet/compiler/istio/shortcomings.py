@@ -8,7 +8,7 @@ if TYPE_CHECKING:
 
 
 def shortcomings(spec: Spec) -> tuple[str, ...]:
-    """What to tell who is about to get these rules; docs/profiles.md has the packets that show each."""
+    """What to tell who is about to get these rules; docs/background/profiles.md has the packets that show each."""
     if spec.profile != "istio" or not spec.inbound.active:
         return ()
     found = []

@@ -107,7 +107,7 @@ def test_a_network_on_the_page_is_one_that_the_plugin_takes() -> None:
 
 
 def test_there_are_commands_of_meshnet_init() -> None:
-    assert {page for page, _ in init_commands()} >= {"README.md", "docs/meshnet-init.md"}
+    assert {page for page, _ in init_commands()} >= {"README.md", "docs/guides/meshnet-init.md"}
 
 
 def test_there_are_examples() -> None:

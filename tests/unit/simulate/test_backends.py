@@ -1,6 +1,6 @@
 """A spec means the same on nftables as on iptables: its two renderings, compared for every packet.
 
-What no process sent is no packet that ``compare`` sends: there the two differ, as docs/nftables.md says, and
+What no process sent is no packet that ``compare`` sends: there the two differ, as docs/background/nftables.md says, and
 ``test_what_no_process_sent`` holds by how much.
 """
 

@@ -6,7 +6,7 @@ from meshnet.spec import fields
 from meshnet.spec.load import load_text
 from meshnet.spec.reference import reference
 
-PAGE = Path(__file__).parents[3] / "docs" / "spec.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "spec.md"
 
 
 def test_the_page_is_current() -> None:
