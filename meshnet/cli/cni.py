@@ -72,7 +72,7 @@ def install(wait: float, dry_run: bool, form: str, **options: Any) -> int:
     """
     from meshnet.cni.installer import Installer
 
-    installer = Installer(_desired(**options), output.tell)
+    installer = Installer(_desired(**options), output.print_log)
     plan = installer.plan() if dry_run else installer.install_within(wait)
     return _answer(plan, "installed", form, dry_run=dry_run)
 
@@ -91,7 +91,7 @@ def uninstall(dry_run: bool, form: str, **options: Any) -> int:
     """
     from meshnet.cni.installer import Desired, Installer
 
-    installer = Installer(Desired(places_of(**options), {}), output.tell)
+    installer = Installer(Desired(places_of(**options), {}), output.print_log)
     return _answer(installer.plan_removal() if dry_run else installer.uninstall(), "uninstalled", form, dry_run=dry_run)
 
 
@@ -121,7 +121,7 @@ def watch(daemon_set: str, taint: str, node: str, **options: Any) -> None:
     if taint and not node:
         raise click.UsageError("--remove-taint without --node: off which node?")
     duties = watcher.Duties(daemon_set, taint, node)
-    watcher.watch(_desired(**options), duties, output.tell, _ended_by_signal())
+    watcher.watch(_desired(**options), duties, output.print_log, _ended_by_signal())
 
 
 @cni.command()
@@ -139,9 +139,9 @@ def ready(**options: Any) -> int:
     from meshnet.cni.node import why_not_ready
 
     if problem := why_not_ready(places_of(**options)):
-        output.tell(problem)
+        output.print_log(problem)
         return NEGATIVE
-    output.answer("ready", "text")
+    output.print_result("ready", "text")
     return FINE
 
 
@@ -197,15 +197,15 @@ def repair(
         if metrics_file is not None:
             write(metrics_file, text)
             text = ""
-        output.answer({"up": checked is not None, "pods": checked or ()}, form, text)
+        output.print_result({"up": checked is not None, "pods": checked or ()}, form, text)
 
     if every:
         ended = _ended_by_signal()
-        Rounds(look, publish, output.tell, lambda seconds: not ended.wait(seconds)).run(every)
+        Rounds(look, publish, output.print_log, lambda seconds: not ended.wait(seconds)).run(every)
         return FINE
     checked = look()
     for line in describe(checked):
-        output.tell(line)
+        output.print_log(line)
     publish(checked)
     return FINE if all(item.good for item in checked) else NEGATIVE
 
@@ -266,7 +266,7 @@ def manifests(
         surge=not no_surge,
     )
     found = objects.removal(cluster) if removal else objects.manifests(cluster)
-    output.answer({"apiVersion": "v1", "kind": "List", "items": found}, form, output.yaml_text(found))
+    output.print_result({"apiVersion": "v1", "kind": "List", "items": found}, form, output.yaml_text(found))
     return FINE
 
 
@@ -293,7 +293,7 @@ def init_container(image: str, flags: tuple[str, ...], form: str) -> int:
     profile: Any = settings.text("profile", "istio")
     spec = spec_of(settings.given, profile=profile, families=(4, 6), directory=Directory(_of_image, _of_image))
     found = snippet(image, list(flags), needs_node=spec.inbound.excludes_node)
-    output.answer(found, form, output.yaml_text([found]))
+    output.print_result(found, form, output.yaml_text([found]))
     return FINE
 
 
@@ -324,12 +324,12 @@ def _ended_by_signal() -> Event:
 
 def _answer(plan: Plan, done: str, form: str, *, dry_run: bool) -> int:
     """Print what was done on a node, or with ``dry_run`` what would be done, and return the exit code."""
-    output.notes(plan.notices)
+    output.print_notes(plan.notices)
     text = "\n".join(map(str, plan.steps)) if dry_run else done
     data = {"changed": plan.changed, "dry_run": dry_run, "notices": plan.notices, "steps": plan.steps}
     if plan.obstacle is None:
-        output.answer(data, form, text if plan.changed else "nothing to do: already as it should be")
+        output.print_result(data, form, text if plan.changed else "nothing to do: already as it should be")
         return FINE
-    output.answer(data, form, text, error={"kind": plan.obstacle.kind, "lines": plan.obstacle.lines()})
-    output.complain(plan.obstacle, "text")
+    output.print_result(data, form, text, error={"kind": plan.obstacle.kind, "lines": plan.obstacle.lines()})
+    output.print_error(plan.obstacle, "text")
     return plan.obstacle.exit_code

@@ -37,6 +37,6 @@ def compare(one: str, other: str, family: str | None, form: str, **options: Any)
     """
     saved = {"4": 4, "6": 6}.get(family or "")
     found = meshnet.compare(one, other, family=saved, pod=pod_of(options), **options)  # type: ignore[arg-type]
-    output.notes(found.notes)
-    output.answer(found, form)
+    output.print_notes(found.notes)
+    output.print_result(found, form)
     return FINE if found.equal else NEGATIVE

@@ -30,7 +30,7 @@ def demo(backend: Asked, sidecar: Kind | None, form: str) -> int:
 
     kind = sidecar_of(sidecar)
     if not can_probe():
-        output.say(f"sending no probes: scapy is not installed ({pip_install('scapy')})")
-    found = run(backend, kind, lambda name: output.say(f"… {name}"))
-    output.answer(found, form)
+        output.print_stderr(f"sending no probes: scapy is not installed ({pip_install('scapy')})")
+    found = run(backend, kind, lambda name: output.print_stderr(f"… {name}"))
+    output.print_result(found, form)
     return FINE if found.ok else NEGATIVE

@@ -52,6 +52,6 @@ def doctor(
     """
     diagnosis = meshnet.doctor(rules_of(file, rules, rules6), pod=pod_of(options), **options)
     verbose = verbose or options["thorough"]
-    output.notes(diagnosis.notes + (diagnosis.assumptions if verbose else ()))
-    output.answer(diagnosis, form, diagnosis.text(verbose=verbose))
+    output.print_notes(diagnosis.notes + (diagnosis.assumptions if verbose else ()))
+    output.print_result(diagnosis, form, diagnosis.text(verbose=verbose))
     return NEGATIVE if diagnosis.of("error", *(("warning",) if strict else ())) else FINE

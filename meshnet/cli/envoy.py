@@ -52,7 +52,7 @@ def envoy(spec: str, istio: bool, form: str, **options: Any) -> None:
     if istio:
         made, patch = envoyfilter(wanted), pod_patch(wanted)
         commented = "".join(f"# {line}\n" for line in output.yaml_text([patch]).splitlines())
-        output.answer([made, patch], form, f"{output.yaml_text([made])}---\n{COMMENT}{commented}")
+        output.print_result([made, patch], form, f"{output.yaml_text([made])}---\n{COMMENT}{commented}")
     else:
         bootstrapped = bootstrap(envoy_of(wanted, **options))
-        output.answer(bootstrapped, form, output.yaml_text([bootstrapped]))
+        output.print_result(bootstrapped, form, output.yaml_text([bootstrapped]))

@@ -70,13 +70,13 @@ def explain(
         hint = "meshnet explain --help shows both"
         raise meshnet.UsageError("name a SPEC, or rules with --rules and --rules6", hint=hint)
     found = meshnet.explain(asked, packet_of(options), pod=pod_of(options), **options)
-    output.notes(found.notes)
+    output.print_notes(found.notes)
     if svg is not None:
         from meshnet.diagnosis.picture import picture
 
         _draw(svg, picture(found))
-    single = output.plain(found.steps[0]) if len(found.steps) == 1 else {}
-    output.answer(single | output.plain(found), form, found)
+    single = output.to_json_value(found.steps[0]) if len(found.steps) == 1 else {}
+    output.print_result(single | output.to_json_value(found), form, found)
     return FINE
 
 
@@ -91,7 +91,7 @@ def _scenario(file: str, names: tuple[str, ...], form: str) -> int:
         names,
         lambda rules: read_text(f"{folder}{slash}{rules}", "rule set", errors="replace")[0],
     )
-    output.answer(found, form, f"{found.reasons()}\n\n{found}" if names else found)
+    output.print_result(found, form, f"{found.reasons()}\n\n{found}" if names else found)
     return FINE if found.right == len(found.cases) else NEGATIVE
 
 

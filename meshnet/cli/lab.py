@@ -37,11 +37,11 @@ def list_command(form: str) -> None:
     from meshnet.lab.available import absent, listed
     from meshnet.model.text import table
 
-    output.notes(filter(None, [absent()]))
+    output.print_notes(filter(None, [absent()]))
     found = listed()
     rows = [(item.name, item.rows, item.about) for item in found]
-    output.answer({"scenarios": found}, form, table(("scenario", "rows", "about"), rows))
-    output.notes(f"{item.name} can't run here: {item.why_not}" for item in found if item.why_not)
+    output.print_result({"scenarios": found}, form, table(("scenario", "rows", "about"), rows))
+    output.print_notes(f"{item.name} can't run here: {item.why_not}" for item in found if item.why_not)
 
 
 @lab.command()
@@ -69,16 +69,18 @@ def run(names: tuple[str, ...], everything: bool, report: str | None, at_once: i
     if bool(names) == everything:
         raise meshnet.UsageError("name scenarios, or say --all", hint="meshnet lab list shows what there is")
     scenarios, left_out = available.choose(names)
-    output.notes(filter(None, [available.absent() if everything else ""]))
-    output.notes(f"{name} is left out: {why}" for name, why in left_out.items())
+    output.print_notes(filter(None, [available.absent() if everything else ""]))
+    output.print_notes(f"{name} is left out: {why}" for name, why in left_out.items())
     require_capabilities(NEEDED, "a lab")
     folder = _folder(report) if report is not None else None
     with _Progress(sum(len(item.rows) for item in scenarios)) as progress:
         ran = runner.run(scenarios, progress.hear, at_once=at_once, folder=folder)
     if folder is not None:
         reports.write(ran, folder)
-        output.say(f"written: {folder / 'index.html'}")
-    output.answer(reports.data(ran), form, reports.text(ran) if verbose else reports.summary(ran), left_out=left_out)
+        output.print_stderr(f"written: {folder / 'index.html'}")
+    output.print_result(
+        reports.data(ran), form, reports.text(ran) if verbose else reports.summary(ran), left_out=left_out
+    )
     return max((item.exit_code for item in ran), default=FINE) or (NOT_HERE if left_out else FINE)
 
 
@@ -122,10 +124,10 @@ class _Progress:
             return
         self._done += 1
         if not ok:
-            output.say(f"{name}, {row}: not as expected")
+            output.print_stderr(f"{name}, {row}: not as expected")
         if time.monotonic() - self._shown >= PROGRESS_SECONDS:
             self._shown = time.monotonic()
-            output.say(f"{self._done} of {self._total} rows done")
+            output.print_stderr(f"{self._done} of {self._total} rows done")
 
 
 def prefix_option(command: Any) -> Any:
@@ -161,7 +163,7 @@ def up(
     from meshnet.lab import keeper
 
     require_capabilities(NEEDED, "a lab")
-    output.answer(keeper.up(meshnet.load(spec), sidecar_of(sidecar), application, backend, prefix), form)
+    output.print_result(keeper.up(meshnet.load(spec), sidecar_of(sidecar), application, backend, prefix), form)
 
 
 @lab.command()
@@ -173,7 +175,7 @@ def down(prefix: str, form: str) -> None:
 
     ended, left = clear(prefix)
     text = "there was no lab" if not ended and not left else "the lab is gone"
-    output.answer({"keepers": ended, "leftovers": left}, form, text)
+    output.print_result({"keepers": ended, "leftovers": left}, form, text)
 
 
 @lab.command(context_settings={"ignore_unknown_options": True})

@@ -123,16 +123,16 @@ def call(arguments: list[str] | None = None) -> int:
         code: Any = meshnet.main(words, prog_name="meshnet", standalone_mode=False)
         return code if isinstance(code, int) else 0
     except click.exceptions.NoArgsIsHelpError as error:
-        output.say(error.format_message())
+        output.print_stderr(error.format_message())
         return WRONG_USAGE
     except click.ClickException as error:
         error.show()
         return WRONG_USAGE
     except MeshnetError as error:
-        output.complain(error, _form(words))
+        output.print_error(error, _form(words))
         return error.exit_code
     except (KeyboardInterrupt, click.exceptions.Abort):
-        output.say("meshnet: interrupted")
+        output.print_stderr("meshnet: interrupted")
         return 130
     except SystemExit:
         return 0  # click's way to end when the reader of our output went away; it raises this for nothing else here
@@ -141,7 +141,7 @@ def call(arguments: list[str] | None = None) -> int:
         sys.stderr.close()
         return 0
     except OSError as error:
-        output.say(f"meshnet: {error}")
+        output.print_stderr(f"meshnet: {error}")
         return REFUSED
 
 

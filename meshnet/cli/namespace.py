@@ -58,7 +58,7 @@ def diff(spec: str, form: str, **where: Any) -> int:
     """
     changes = meshnet.diff(meshnet.load(spec), **where)
     _notices(changes)
-    output.answer(changes, form, output.coloured(changes) if changes else "in sync", in_sync=not changes)
+    output.print_result(changes, form, output.colour_diff(changes) if changes else "in sync", in_sync=not changes)
     return NEGATIVE if changes else FINE
 
 
@@ -90,7 +90,7 @@ def remove(dry_run: bool, verbose: bool, drain: bool, patience: float, form: str
     """
 
     def progress(count: int) -> None:
-        output.say(f"… {_connections(count)} open; nothing new is captured")
+        output.print_stderr(f"… {_connections(count)} open; nothing new is captured")
 
     changes = meshnet.remove(**where, dry_run=dry_run, drain=patience if drain else None, progress=progress)
     if dry_run:
@@ -100,8 +100,8 @@ def remove(dry_run: bool, verbose: bool, drain: bool, patience: float, form: str
 
 def _show(changes: Changes, form: str, verb: str, *, verbose: bool) -> int:
     _notices(changes)
-    text = "\n".join(map(str, changes.steps)) if verbose else output.coloured(changes)
-    output.answer(changes, form, text if changes else f"nothing to {verb}", dry_run=True)
+    text = "\n".join(map(str, changes.steps)) if verbose else output.colour_diff(changes)
+    output.print_result(changes, form, text if changes else f"nothing to {verb}", dry_run=True)
     return FINE
 
 
@@ -115,13 +115,13 @@ def _tell(changes: Changes, form: str, done: str) -> int:
         done += f": {len(changes)} change{'s' if len(changes) != 1 else ''}"
     else:
         done = "nothing to do: already as it should be"
-    output.answer(changes, form, done, changed=bool(changes))
+    output.print_result(changes, form, done, changed=bool(changes))
     return NEGATIVE if changes.left_open or changes.superseded else FINE
 
 
 def _notices(changes: Changes) -> None:
-    output.say(f"backend {changes.backend}: {changes.reason}")
-    output.notes(changes.notices)
+    output.print_stderr(f"backend {changes.backend}: {changes.reason}")
+    output.print_notes(changes.notices)
 
 
 def _connections(count: int) -> str:

@@ -189,7 +189,7 @@ def sidecar_of(given: Kind | None) -> Kind:
 
     found, problem = usable_sidecar()
     if problem:
-        output.say(f"using meshnet's own proxy instead of Envoy: {problem}")
+        output.print_stderr(f"using meshnet's own proxy instead of Envoy: {problem}")
     return found
 
 

@@ -1,4 +1,4 @@
-"""The only place that prints: stdout is the answer, stderr is talk, and every answer has a JSON form."""
+"""Print results to stdout, as text or JSON, and messages to stderr."""
 
 from __future__ import annotations
 
@@ -14,18 +14,21 @@ if TYPE_CHECKING:
     from meshnet.model.errors import MeshnetError
 
 
-def answer(result: Any, form: str, text: object = None, **more: object) -> None:
-    """Print a result: in JSON with the keys in ``more``, or else ``text``, by default the result's own."""
-    if form == "json":
+def print_result(result: Any, output_format: str, text: object = None, **extra_keys: object) -> None:
+    """Print a result as JSON or as text.
+
+    ``extra_keys`` are added to the JSON object. ``text`` defaults to ``str(result)``.
+    """
+    if output_format == "json":
         import json
 
-        data = plain(result)
-        click.echo(json.dumps(data | more if more else data, indent=2))
-    elif words := str(result if text is None else text).rstrip("\n"):
-        click.echo(words)
+        data = to_json_value(result)
+        click.echo(json.dumps(data | extra_keys if extra_keys else data, indent=2))
+    elif rendered := str(result if text is None else text).rstrip("\n"):
+        click.echo(rendered)
 
 
-def plain(item: Any) -> Any:
+def to_json_value(item: Any) -> Any:
     """Return a value as JSON has it: an object of its fields and properties. Flows and differences are text."""
     from meshnet.model.flow import Flow
     from meshnet.reconciler.changes import Difference
@@ -34,13 +37,13 @@ def plain(item: Any) -> Any:
     if isinstance(item, Flow | Difference):
         return str(item)
     if isinstance(item, list | tuple):
-        return [plain(each) for each in item]
+        return [to_json_value(each) for each in item]
     if isinstance(item, dict):
-        return {key: plain(each) for key, each in item.items()}
+        return {key: to_json_value(each) for key, each in item.items()}
     if not hasattr(kind, "__match_args__"):
         return item
     properties = [name for name, part in vars(kind).items() if isinstance(part, property)]
-    return {name: plain(getattr(item, name)) for name in (*kind.__match_args__, *properties)}
+    return {name: to_json_value(getattr(item, name)) for name in (*kind.__match_args__, *properties)}
 
 
 def yaml_text(objects: list[dict[str, Any]]) -> str:
@@ -56,36 +59,37 @@ def yaml_text(objects: list[dict[str, Any]]) -> str:
         return dumper.represent_scalar("tag:yaml.org,2002:str", word, style="|" if "\n" in word else None)
 
     Dumper.add_representer(str, text)
-    said: str = yaml.dump_all(objects, Dumper=Dumper, sort_keys=False, explicit_start=len(objects) > 1, width=120)
-    return said
+    documents: str = yaml.dump_all(objects, Dumper=Dumper, sort_keys=False, explicit_start=len(objects) > 1, width=120)
+    return documents
 
 
-def say(line: str) -> None:
+def print_stderr(line: str) -> None:
     """Print a line to stderr."""
     click.echo(line, err=True)
 
 
-def tell(line: str) -> None:
+def print_log(line: str) -> None:
     """Print a line to stderr that begins with the program's name, as it ends up in a log."""
-    say(f"meshnet: {line}")
+    print_stderr(f"meshnet: {line}")
 
 
-def notes(lines: Iterable[str]) -> None:
+def print_notes(lines: Iterable[str]) -> None:
+    """Print each line to stderr as a note."""
     for line in lines:
-        say(f"note: {line}")
+        print_stderr(f"note: {line}")
 
 
-def complain(error: MeshnetError, form: str) -> None:
+def print_error(error: MeshnetError, output_format: str) -> None:
     """Print an error to stderr, and with ``-o json`` an object to stdout."""
     from meshnet.model.errors import SpecError
 
     for line in error.lines():
-        say(line if isinstance(error, SpecError) else f"meshnet: {line}")
-    if form == "json":
-        answer({"error": {"kind": error.kind, "lines": error.lines()}}, form)
+        print_stderr(line if isinstance(error, SpecError) else f"meshnet: {line}")
+    if output_format == "json":
+        print_result({"error": {"kind": error.kind, "lines": error.lines()}}, output_format)
 
 
-def coloured(lines: Iterable[object]) -> str:
+def colour_diff(lines: Iterable[object]) -> str:
     """Return lines that begin with ``+`` or ``-``, in colour on a terminal."""
     colours = {"+": "green", "-": "red"}
     words = map(str, lines)

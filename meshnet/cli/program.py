@@ -60,18 +60,18 @@ def compile_command(
 
     spec, more = _spec_of(words, dialect, pod, profile)
     if isinstance(spec, NotIntercepted):
-        output.say(f"meshnet: not intercepted: {spec.reason}")
-        output.answer(more, form, "")
+        output.print_stderr(f"meshnet: not intercepted: {spec.reason}")
+        output.print_result(more, form, "")
         return NEGATIVE
     if print_spec:
         from meshnet.spec.dump import document_of, to_yaml
 
-        output.answer(document_of(spec), form, to_yaml(spec))
+        output.print_result(document_of(spec), form, to_yaml(spec))
         return FINE
     families = {"4": (4,), "6": (6,)}.get(family, (4, 6))
     compiled = meshnet.compile(spec, families=families, **where)  # type: ignore[arg-type]
-    output.notes(compiled.notices)
-    output.answer(compiled, form, **more)
+    output.print_notes(compiled.notices)
+    output.print_result(compiled, form, **more)
     return FINE
 
 
@@ -103,7 +103,9 @@ def _spec_of(
         return meshnet.load(words[0]), {}
     read = linkerd.spec_of(words) if dialect == "linkerd" else texts.kuma_spec(*read_text(words[0], "configuration"))
     if read.aside:
-        output.say(f"meshnet: left aside, since they don't say which traffic is meant: {', '.join(read.aside)}")
+        output.print_stderr(
+            f"meshnet: left aside, since they don't say which traffic is meant: {', '.join(read.aside)}"
+        )
     return read.spec, {"aside": list(read.aside)}
 
 
@@ -119,4 +121,4 @@ def schema(form: str) -> None:
     from meshnet.spec.schema import schema as document_schema
 
     del form  # a schema is JSON in either form
-    output.answer(document_schema(), "json")
+    output.print_result(document_schema(), "json")

@@ -88,7 +88,7 @@ def run(command: tuple[str, ...], print_spec: bool, **options: Any) -> int:
         from meshnet.sandbox.rules import sandbox_spec
         from meshnet.spec.dump import to_yaml
 
-        output.answer(to_yaml(sandbox_spec((4, 6), udp=options["udp"])), "text")
+        output.print_result(to_yaml(sandbox_spec((4, 6), udp=options["udp"])), "text")
         return FINE
     if not command:
         raise click.UsageError("Missing command. For example: meshnet run -- curl -s https://example.com/")

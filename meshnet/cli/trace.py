@@ -41,15 +41,15 @@ def trace(peer: str | None, follow: bool, matches: str, family: str, form: str, 
     packet = packet_of(options)
     if follow:
         packets = meshnet.watch(matches, family=6 if family == "6" else 4, **options)
-        output.say("showing packets until Ctrl-C")
+        output.print_stderr("showing packets until Ctrl-C")
         for live_packet in packets:
-            output.answer(live_packet, form)
+            output.print_result(live_packet, form)
             sys.stdout.flush()
         return FINE
     if matches:
         hint = "flags such as --dst and --dport describe the one packet"
         raise meshnet.UsageError("--filter is for --follow", hint=hint)
     found = meshnet.trace(packet, peer=peer, **options)
-    output.notes(found.notes)
-    output.answer(found, form)
+    output.print_notes(found.notes)
+    output.print_result(found, form)
     return FINE if found.agree and not found.refused else NEGATIVE

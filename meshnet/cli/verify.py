@@ -40,6 +40,6 @@ def verify(spec: str, form: str, **where: Any) -> int:
             bar.update(done - bar.pos)
 
         found = meshnet.verify(wanted, **where, progress=progress)
-    output.notes(found.notices)
-    output.answer(found, form)
+    output.print_notes(found.notices)
+    output.print_result(found, form)
     return FINE if found.ok else NEGATIVE

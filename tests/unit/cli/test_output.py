@@ -13,36 +13,36 @@ from tests.unit.simulate.pods import inward
 
 
 def test_an_answer_in_both_forms(capsys: Any) -> None:
-    output.answer({"a": 1}, "text", "one\n")
+    output.print_result({"a": 1}, "text", "one\n")
     assert capsys.readouterr().out == "one\n"
-    output.answer({"a": 1}, "json", "one\n", b=2)
+    output.print_result({"a": 1}, "json", "one\n", b=2)
     assert data(capsys.readouterr().out) == {"a": 1, "b": 2}
-    output.answer(Diagnosis("saved", ()), "text")
+    output.print_result(Diagnosis("saved", ()), "text")
     assert capsys.readouterr().out == "no problem found\n"
 
 
 def test_values_as_data_have_their_fields_and_properties() -> None:
-    data = output.plain(Diagnosis("saved", ()))
+    data = output.to_json_value(Diagnosis("saved", ()))
     assert data.items() >= {"rules": "saved", "findings": [], "notes": [], "healthy": True}.items()
-    place = output.plain([RulePlace(4, "nat", "A", 1, "-j DROP")])[0]
+    place = output.to_json_value([RulePlace(4, "nat", "A", 1, "-j DROP")])[0]
     assert (place["rule"], place["comment"]) == ("-j DROP", "")
-    assert output.plain({"a": (inward(), Difference(True, "x"))}) == {"a": [str(inward()), "+ x"]}
+    assert output.to_json_value({"a": (inward(), Difference(True, "x"))}) == {"a": [str(inward()), "+ x"]}
 
 
 def test_a_complaint_of_a_spec_is_told_as_file_and_line(capsys: Any) -> None:
-    output.complain(SpecError(["pod.yaml:3: name: wrong", "pod.yaml:4: marks: wrong"]), "text")
+    output.print_error(SpecError(["pod.yaml:3: name: wrong", "pod.yaml:4: marks: wrong"]), "text")
     assert capsys.readouterr() == ("", "pod.yaml:3: name: wrong\npod.yaml:4: marks: wrong\n")
 
 
 def test_a_complaint_as_json(capsys: Any) -> None:
-    output.complain(UsageError("no", hint="yes"), "json")
+    output.print_error(UsageError("no", hint="yes"), "json")
     out, err = capsys.readouterr()
     assert data(out) == {"error": {"kind": "usage", "lines": ["no", "  next: yes"]}}
     assert err.startswith("meshnet: no\n")
 
 
 def test_differences_are_coloured_on_a_terminal_alone() -> None:
-    assert output.coloured([Difference(True, "a"), Difference(False, "b")]) == "+ a\n- b"
+    assert output.colour_diff([Difference(True, "a"), Difference(False, "b")]) == "+ a\n- b"
 
 
 def test_yaml_says_everything_out_and_texts_on_lines_of_their_own() -> None:
