@@ -126,8 +126,8 @@ class Settings:
             }
             inbound, loopback = read_ports(found["inbound_ports"]), map(read_ports, found["loopback_ports"])
             peers = tuple(map(read_cidr, found["trusted_peers"]))
-            read = {"inbound_ports": inbound, "loopback_ports": tuple(loopback), "trusted_peers": peers}
-            return Settings(**found | read)
+            found |= {"inbound_ports": inbound, "loopback_ports": tuple(loopback), "trusted_peers": peers}
+            return Settings(**found)
         except (ValueError, TypeError, AttributeError, KeyError) as error:
             raise InvalidValue(f"not settings ({error})", "a line as written by to_json") from error
 
