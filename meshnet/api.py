@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from meshnet.reconciler.changes import Changes
     from meshnet.reconciler.compiled import Compiled
     from meshnet.reconciler.in_force import InForce
-    from meshnet.reconciler.session import Asked as Backend
+    from meshnet.reconciler.session import BackendOption as Backend
 
     File = str | PathLike[str]
     Rules = Spec | Subject | File
@@ -135,7 +135,7 @@ def remove(
 
         return drain_namespace(place, backend, drain, progress)
     with Session(place, backend) as session:
-        return changes_of(session, session.removal() if dry_run else session.remove().changes)
+        return changes_of(session, session.removal_changes() if dry_run else session.remove().changes)
 
 
 def verify(
@@ -178,7 +178,7 @@ def verify(
                     session.namespace, settled, rules, known.numbers, sockets, peer=far, progress=progress
                 )
                 notices.append("the proxy is running: the rules that each packet met tell where it went")
-        untouched = tuple(UntouchedRule(**rule) for rule in session.untouched(before))
+        untouched = tuple(UntouchedRule(**rule) for rule in session.untouched_rules(before))
         return replace(found, backend=session.backend, rules_untouched=untouched, notices=tuple(notices))
 
 

@@ -6,7 +6,7 @@ import click
 
 from meshnet import __version__
 from meshnet.cli import output
-from meshnet.cli.options import SECONDS, form_option, with_options
+from meshnet.cli.options import SECONDS, output_option, with_options
 from meshnet.cni.config import BACKENDS
 from meshnet.cni.places import PROFILES, places_of
 from meshnet.cni.repair import POLICIES
@@ -56,8 +56,8 @@ def cni() -> None:
 @install_options
 @click.option("--wait", type=SECONDS, default=0.0, metavar="SECONDS", help="Wait so long for a network.")
 @dry_run_option
-@form_option
-def install(wait: float, dry_run: bool, form: str, **options: Any) -> int:
+@output_option
+def install(wait: float, dry_run: bool, output_format: str, **options: Any) -> int:
     """Add the plugin to a CNI network, so that new containers in it are intercepted.
 
     Without --network it is the network that Kubernetes gives pods, the first one by file name. Networks of podman and
@@ -74,14 +74,14 @@ def install(wait: float, dry_run: bool, form: str, **options: Any) -> int:
 
     installer = Installer(_desired(**options), output.print_log)
     plan = installer.plan() if dry_run else installer.install_within(wait)
-    return _answer(plan, "installed", form, dry_run=dry_run)
+    return _answer(plan, "installed", output_format, dry_run=dry_run)
 
 
 @cni.command()
 @place_options
 @dry_run_option
-@form_option
-def uninstall(dry_run: bool, form: str, **options: Any) -> int:
+@output_option
+def uninstall(dry_run: bool, output_format: str, **options: Any) -> int:
     """Remove the plugin from all networks, and then its program. The networks' files are as before, byte by byte.
 
     \b
@@ -92,7 +92,9 @@ def uninstall(dry_run: bool, form: str, **options: Any) -> int:
     from meshnet.cni.installer import Desired, Installer
 
     installer = Installer(Desired(places_of(**options), {}), output.print_log)
-    return _answer(installer.plan_removal() if dry_run else installer.uninstall(), "uninstalled", form, dry_run=dry_run)
+    return _answer(
+        installer.plan_removal() if dry_run else installer.uninstall(), "uninstalled", output_format, dry_run=dry_run
+    )
 
 
 @cni.command()
@@ -162,14 +164,14 @@ def ready(**options: Any) -> int:
 )
 @click.option("--every", type=SECONDS, default=0.0, metavar="SECONDS", help="Repeat this until SIGTERM.")
 @click.option("--metrics-file", metavar="FILE", help="Write the metrics to this file and not to standard output.")
-@form_option
+@output_option
 def repair(
     node: str,
     policy: Policy,
     delete_limit: int,
     every: float,
     metrics_file: str | None,
-    form: str,
+    output_format: str,
     **options: Any,
 ) -> int:
     """Find running pods that should be intercepted and aren't, and report, repair, label or delete them.
@@ -197,7 +199,7 @@ def repair(
         if metrics_file is not None:
             write(metrics_file, text)
             text = ""
-        output.print_result({"up": checked is not None, "pods": checked or ()}, form, text)
+        output.print_result({"up": checked is not None, "pods": checked or ()}, output_format, text)
 
     if every:
         ended = _ended_by_signal()
@@ -226,7 +228,7 @@ def repair(
     "--no-surge", is_flag=True, help="For clusters before 1.22: end a node's agent before the new one starts."
 )
 @click.option("--uninstall", "removal", is_flag=True, help="Print a DaemonSet that uninstalls the plugin instead.")
-@form_option
+@output_option
 def manifests(
     image: str,
     namespace: str,
@@ -239,7 +241,7 @@ def manifests(
     repair: str | None,
     no_surge: bool,
     removal: bool,
-    form: str,
+    output_format: str,
 ) -> int:
     """Print what a cluster needs: an agent on each node that installs and watches, with the rights that it takes.
 
@@ -266,15 +268,15 @@ def manifests(
         surge=not no_surge,
     )
     found = objects.removal(cluster) if removal else objects.manifests(cluster)
-    output.print_result({"apiVersion": "v1", "kind": "List", "items": found}, form, output.yaml_text(found))
+    output.print_result({"apiVersion": "v1", "kind": "List", "items": found}, output_format, output.yaml_text(found))
     return FINE
 
 
 @click.command(name="init-container", context_settings={"ignore_unknown_options": True})
 @click.option("--image", default=IMAGE, show_default=True, help="What scripts/Containerfile makes.")
 @click.argument("flags", nargs=-1, type=click.UNPROCESSED)
-@form_option
-def init_container(image: str, flags: tuple[str, ...], form: str) -> int:
+@output_option
+def init_container(image: str, flags: tuple[str, ...], output_format: str) -> int:
     """Print the part of a Pod that writes its rules by itself, with the capabilities that this takes.
 
     FLAGS stand behind two hyphens: those of meshnet-init.
@@ -293,7 +295,7 @@ def init_container(image: str, flags: tuple[str, ...], form: str) -> int:
     profile: Any = settings.text("profile", "istio")
     spec = spec_of(settings.given, profile=profile, families=(4, 6), directory=Directory(_of_image, _of_image))
     found = snippet(image, list(flags), needs_node=spec.inbound.excludes_node)
-    output.print_result(found, form, output.yaml_text([found]))
+    output.print_result(found, output_format, output.yaml_text([found]))
     return FINE
 
 
@@ -322,14 +324,14 @@ def _ended_by_signal() -> Event:
     return ended
 
 
-def _answer(plan: Plan, done: str, form: str, *, dry_run: bool) -> int:
+def _answer(plan: Plan, done: str, output_format: str, *, dry_run: bool) -> int:
     """Print what was done on a node, or with ``dry_run`` what would be done, and return the exit code."""
     output.print_notes(plan.notices)
     text = "\n".join(map(str, plan.steps)) if dry_run else done
     data = {"changed": plan.changed, "dry_run": dry_run, "notices": plan.notices, "steps": plan.steps}
     if plan.obstacle is None:
-        output.print_result(data, form, text if plan.changed else "nothing to do: already as it should be")
+        output.print_result(data, output_format, text if plan.changed else "nothing to do: already as it should be")
         return FINE
-    output.print_result(data, form, text, error={"kind": plan.obstacle.kind, "lines": plan.obstacle.lines()})
+    output.print_result(data, output_format, text, error={"kind": plan.obstacle.kind, "lines": plan.obstacle.lines()})
     output.print_error(plan.obstacle, "text")
     return plan.obstacle.exit_code

@@ -6,7 +6,7 @@ import click
 
 import meshnet
 from meshnet.cli import output
-from meshnet.cli.options import form_option, namespace_options, pod_of, rules_backend_option
+from meshnet.cli.options import namespace_options, output_option, pop_pod_settings, rules_backend_option
 from meshnet.model.errors import FINE, NEGATIVE
 
 TYPE_CHECKING = False
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 @click.option("--family", type=click.Choice(["4", "6"]), help="Of saved rules: the family, if the text doesn't say.")
 @rules_backend_option
 @namespace_options
-@form_option
-def compare(one: str, other: str, family: str | None, form: str, **options: Any) -> int:
+@output_option
+def compare(one: str, other: str, family: str | None, output_format: str, **options: Any) -> int:
     """Say whether A and B treat every packet alike. Each is a spec, or rules as iptables-save or nft list prints them.
 
     This is no sample: every kind of packet that a rule of either tells apart is followed through both. If any is
@@ -36,7 +36,7 @@ def compare(one: str, other: str, family: str | None, form: str, **options: Any)
       meshnet compare pod.yaml table.nft
     """
     saved = {"4": 4, "6": 6}.get(family or "")
-    found = meshnet.compare(one, other, family=saved, pod=pod_of(options), **options)  # type: ignore[arg-type]
+    found = meshnet.compare(one, other, family=saved, pod=pop_pod_settings(options), **options)  # type: ignore[arg-type]
     output.print_notes(found.notes)
-    output.print_result(found, form)
+    output.print_result(found, output_format)
     return FINE if found.equal else NEGATIVE

@@ -5,20 +5,20 @@ from __future__ import annotations
 import click
 
 from meshnet.cli import output
-from meshnet.cli.options import backend_option, form_option, sidecar_of, sidecar_option
+from meshnet.cli.options import backend_option, choose_sidecar, output_option, sidecar_option
 from meshnet.model.errors import FINE, NEGATIVE
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.lab.servers import Kind
-    from meshnet.reconciler.session import Asked
+    from meshnet.reconciler.session import BackendOption
 
 
 @click.command()
 @backend_option
 @sidecar_option
-@form_option
-def demo(backend: Asked, sidecar: Kind | None, form: str) -> int:
+@output_option
+def demo(backend: BackendOption, sidecar: Kind | None, output_format: str) -> int:
     """Show which client address an application sees behind a transparent proxy.
 
     Builds a client and a pod with an HTTP application and a proxy, and sets the pod up in four ways: without rules,
@@ -28,9 +28,9 @@ def demo(backend: Asked, sidecar: Kind | None, form: str) -> int:
     from meshnet.kernel.run import pip_install
     from meshnet.lab.demo import can_probe, run
 
-    kind = sidecar_of(sidecar)
+    kind = choose_sidecar(sidecar)
     if not can_probe():
         output.print_stderr(f"sending no probes: scapy is not installed ({pip_install('scapy')})")
     found = run(backend, kind, lambda name: output.print_stderr(f"… {name}"))
-    output.print_result(found, form)
+    output.print_result(found, output_format)
     return FINE if found.ok else NEGATIVE

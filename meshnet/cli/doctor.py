@@ -7,7 +7,14 @@ import click
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.explain import rules_of
-from meshnet.cli.options import form_option, netns_options, pod_of, pod_options, rules_backend_option, rules_options
+from meshnet.cli.options import (
+    netns_options,
+    output_option,
+    pod_options,
+    pop_pod_settings,
+    rules_backend_option,
+    rules_options,
+)
 from meshnet.model.errors import FINE, NEGATIVE
 
 TYPE_CHECKING = False
@@ -25,14 +32,14 @@ if TYPE_CHECKING:
 @click.option("-v", "--verbose", is_flag=True, help="Show what is untidy but does no harm, and what was assumed.")
 @rules_backend_option
 @pod_options
-@form_option
+@output_option
 def doctor(
     file: str | None,
     rules: str | None,
     rules6: str | None,
     strict: bool,
     verbose: bool,
-    form: str,
+    output_format: str,
     **options: Any,
 ) -> int:
     """Find out why a pod isn't reachable, or why its traffic bypasses the proxy.
@@ -50,8 +57,8 @@ def doctor(
       meshnet doctor pod.yaml
       sudo iptables-save | meshnet doctor -
     """
-    diagnosis = meshnet.doctor(rules_of(file, rules, rules6), pod=pod_of(options), **options)
+    diagnosis = meshnet.doctor(rules_of(file, rules, rules6), pod=pop_pod_settings(options), **options)
     verbose = verbose or options["thorough"]
     output.print_notes(diagnosis.notes + (diagnosis.assumptions if verbose else ()))
-    output.print_result(diagnosis, form, diagnosis.text(verbose=verbose))
+    output.print_result(diagnosis, output_format, diagnosis.text(verbose=verbose))
     return NEGATIVE if diagnosis.of("error", *(("warning",) if strict else ())) else FINE

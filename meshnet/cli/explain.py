@@ -7,12 +7,12 @@ import click
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import (
-    form_option,
     netns_options,
-    packet_of,
+    output_option,
     packet_options,
-    pod_of,
     pod_options,
+    pop_packet,
+    pop_pod_settings,
     rules_backend_option,
     rules_options,
 )
@@ -35,14 +35,14 @@ if TYPE_CHECKING:
 @pod_options
 @click.option("--conversation", is_flag=True, help="Tell the whole story: client, sidecar, application, and answers.")
 @click.option("--svg", metavar="FILE", help="Draw the path as a picture.")
-@form_option
+@output_option
 def explain(
     words: tuple[str, ...],
     rules: str | None,
     rules6: str | None,
     scenario: str | None,
     svg: str | None,
-    form: str,
+    output_format: str,
     **options: Any,
 ) -> int:
     """Tell what happens to a packet, and why: every hook and every rule that fits, and how it ends.
@@ -62,25 +62,25 @@ def explain(
     if scenario is not None:
         if rules or rules6:
             raise meshnet.UsageError("--scenario names its own rules", hint="leave --rules and --rules6 out")
-        return _scenario(scenario, words, form)
+        return _scenario(scenario, words, output_format)
     if len(words) > 1:
         raise meshnet.UsageError("explain takes one SPEC", hint="names of cases go with --scenario")
     asked = rules_of(words[0] if words else None, rules, rules6)
     if asked is None and options["netns"] is None and options["pid"] is None:
         hint = "meshnet explain --help shows both"
         raise meshnet.UsageError("name a SPEC, or rules with --rules and --rules6", hint=hint)
-    found = meshnet.explain(asked, packet_of(options), pod=pod_of(options), **options)
+    found = meshnet.explain(asked, pop_packet(options), pod=pop_pod_settings(options), **options)
     output.print_notes(found.notes)
     if svg is not None:
         from meshnet.diagnosis.picture import picture
 
         _draw(svg, picture(found))
     single = output.to_json_value(found.steps[0]) if len(found.steps) == 1 else {}
-    output.print_result(single | output.to_json_value(found), form, found)
+    output.print_result(single | output.to_json_value(found), output_format, found)
     return FINE
 
 
-def _scenario(file: str, names: tuple[str, ...], form: str) -> int:
+def _scenario(file: str, names: tuple[str, ...], output_format: str) -> int:
     """Predict the cases that are named, or all; exit 1 if any prediction isn't what was measured."""
     from meshnet.api import read_text
     from meshnet.diagnosis.scenario import predict_all
@@ -91,7 +91,7 @@ def _scenario(file: str, names: tuple[str, ...], form: str) -> int:
         names,
         lambda rules: read_text(f"{folder}{slash}{rules}", "rule set", errors="replace")[0],
     )
-    output.print_result(found, form, f"{found.reasons()}\n\n{found}" if names else found)
+    output.print_result(found, output_format, f"{found.reasons()}\n\n{found}" if names else found)
     return FINE if found.right == len(found.cases) else NEGATIVE
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from meshnet.model.facts import Facts
     from meshnet.model.plan import ChangeSet
     from meshnet.model.spec import Families, Profile, Spec
-    from meshnet.reconciler.session import Asked, Session
+    from meshnet.reconciler.session import BackendOption, Session
 
 NOT_VALIDATED = 126
 """The original's exit code for it: whoever waits for a pod's start looks at this number."""
@@ -192,7 +192,7 @@ def _for_nothing(asked: _Asked, traced: bool) -> ChangeSet:
 def _clean(settings: Settings, place: Where, form: str) -> int:
     with _session(settings, place) as session:
         if settings.flag("dry-run"):
-            changes = session.removal()
+            changes = session.removal_changes()
             _talk(session)
             data = _shown(session.backend, changes, form) | _about(session)
         else:
@@ -207,10 +207,10 @@ def _session(settings: Settings, place: Where, asked: _Asked | None = None) -> S
 
     backend = _backend(settings)
     traced = settings.flag("iptables-trace-logging")
-    return Session(place, backend, adopting=True, traced=traced, meanwhile=asked.understand if asked else None)
+    return Session(place, backend, adopting=True, traced=traced, on_facts=asked.understand if asked else None)
 
 
-def _backend(settings: Settings) -> Asked:
+def _backend(settings: Settings) -> BackendOption:
     """As in the original, --native-nftables leaves nothing to choose between the variants of iptables."""
     return "nftables" if settings.flag("native-nftables") else BINARIES[settings.text("force-iptables-binary")]
 
@@ -254,14 +254,16 @@ def _validate(asked: _Asked, place: Where, form: str) -> dict[str, Any]:
     found = validate(place, spec, families, probe_port=port, wait=wait)
     for item in found.families:
         if not item.redirected:
-            _say(f"validation failed, IPv{item.family}: {item.said}")
+            _say(f"validation failed, IPv{item.family}: {item.message}")
         elif form == "text":
-            print(f"validated, IPv{item.family}: {item.said}")
+            print(f"validated, IPv{item.family}: {item.message}")
     if not found.families:
         _say("note: nothing to validate: no call of the sidecar to its own pod is captured")
     if not found.redirected:
         _say(f"next: {NEXT}")
-    outcomes = [{"family": item.family, "redirected": item.redirected, "said": item.said} for item in found.families]
+    outcomes = [
+        {"family": item.family, "redirected": item.redirected, "message": item.message} for item in found.families
+    ]
     return {"redirected": found.redirected, "families": outcomes}
 
 

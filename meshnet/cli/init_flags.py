@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from typing import Any
 
-    from meshnet.reconciler.session import Asked
+    from meshnet.reconciler.session import BackendOption
 
 OWN: tuple[Option, ...] = (
     Option("profile", "", "word", "istio (the original's rules, and the default) or meshnet (the corrected ones)."),
@@ -42,7 +42,7 @@ LOGGING = (
 )
 """Flags of the original's logging library. They stand in every injected pod, and have no meaning here."""
 
-BINARIES: dict[str, Asked] = {
+BINARIES: dict[str, BackendOption] = {
     "": "auto",
     "nft": "iptables-nft",
     "legacy": "iptables-legacy",

@@ -11,7 +11,7 @@ import click
 
 import meshnet
 from meshnet.cli import output
-from meshnet.cli.options import form_option, sidecar_of, sidecar_option, spec_argument
+from meshnet.cli.options import choose_sidecar, output_option, sidecar_option, spec_argument
 from meshnet.model.errors import FINE, NOT_HERE
 
 TYPE_CHECKING = False
@@ -31,8 +31,8 @@ def lab() -> None:
 
 
 @lab.command("list")
-@form_option
-def list_command(form: str) -> None:
+@output_option
+def list_command(output_format: str) -> None:
     """List the scenarios, and say which can't run here."""
     from meshnet.lab.available import absent, listed
     from meshnet.model.text import table
@@ -40,7 +40,7 @@ def list_command(form: str) -> None:
     output.print_notes(filter(None, [absent()]))
     found = listed()
     rows = [(item.name, item.rows, item.about) for item in found]
-    output.print_result({"scenarios": found}, form, table(("scenario", "rows", "about"), rows))
+    output.print_result({"scenarios": found}, output_format, table(("scenario", "rows", "about"), rows))
     output.print_notes(f"{item.name} can't run here: {item.why_not}" for item in found if item.why_not)
 
 
@@ -50,8 +50,10 @@ def list_command(form: str) -> None:
 @click.option("--report", metavar="DIR", help="Write the page, the data and the packets there.")
 @click.option("--at-once", type=click.IntRange(1, 64), default=3, show_default=True, help="Rows at one time.")
 @click.option("-v", "--verbose", is_flag=True, help="Every row with its evidence, and not only what differs.")
-@form_option
-def run(names: tuple[str, ...], everything: bool, report: str | None, at_once: int, verbose: bool, form: str) -> int:
+@output_option
+def run(
+    names: tuple[str, ...], everything: bool, report: str | None, at_once: int, verbose: bool, output_format: str
+) -> int:
     """Run scenarios and compare what was measured with what should be.
 
     Each row has a client, a pod and a sidecar in namespaces without a name, which end with this command, however it
@@ -79,7 +81,7 @@ def run(names: tuple[str, ...], everything: bool, report: str | None, at_once: i
         reports.write(ran, folder)
         output.print_stderr(f"written: {folder / 'index.html'}")
     output.print_result(
-        reports.data(ran), form, reports.text(ran) if verbose else reports.summary(ran), left_out=left_out
+        reports.data(ran), output_format, reports.text(ran) if verbose else reports.summary(ran), left_out=left_out
     )
     return max((item.exit_code for item in ran), default=FINE) or (NOT_HERE if left_out else FINE)
 
@@ -151,9 +153,9 @@ def prefix_option(command: Any) -> Any:
     help="Who loads the rules.",
 )
 @prefix_option
-@form_option
+@output_option
 def up(
-    spec: str, sidecar: Kind | None, application: ApplicationKind, backend: LabBackend, prefix: str, form: str
+    spec: str, sidecar: Kind | None, application: ApplicationKind, backend: LabBackend, prefix: str, output_format: str
 ) -> None:
     """Build a client and a pod for SPEC, with an application and a sidecar, and leave them running.
 
@@ -163,19 +165,21 @@ def up(
     from meshnet.lab import keeper
 
     require_capabilities(NEEDED, "a lab")
-    output.print_result(keeper.up(meshnet.load(spec), sidecar_of(sidecar), application, backend, prefix), form)
+    output.print_result(
+        keeper.up(meshnet.load(spec), choose_sidecar(sidecar), application, backend, prefix), output_format
+    )
 
 
 @lab.command()
 @prefix_option
-@form_option
-def down(prefix: str, form: str) -> None:
+@output_option
+def down(prefix: str, output_format: str) -> None:
     """End what `up` started, also what is left of one that was killed."""
     from meshnet.lab.keeper import clear
 
     ended, left = clear(prefix)
     text = "there was no lab" if not ended and not left else "the lab is gone"
-    output.print_result({"keepers": ended, "leftovers": left}, form, text)
+    output.print_result({"keepers": ended, "leftovers": left}, output_format, text)
 
 
 @lab.command(context_settings={"ignore_unknown_options": True})

@@ -6,7 +6,7 @@ import click
 
 import meshnet
 from meshnet.cli import output
-from meshnet.cli.options import SECONDS, backend_option, form_option, netns_options, spec_argument, with_options
+from meshnet.cli.options import SECONDS, backend_option, netns_options, output_option, spec_argument, with_options
 from meshnet.model.errors import FINE, NEGATIVE
 
 TYPE_CHECKING = False
@@ -26,8 +26,8 @@ dry_run_options = with_options(
 @netns_options
 @backend_option
 @dry_run_options
-@form_option
-def apply(spec: str, dry_run: bool, verbose: bool, form: str, **where: Any) -> int:
+@output_option
+def apply(spec: str, dry_run: bool, verbose: bool, output_format: str, **where: Any) -> int:
     """Make a namespace do what SPEC says: all or nothing, repairing whatever half or tampered state is there.
 
     A spec that was applied before is replaced in one go; the second run of the same one changes nothing.
@@ -39,17 +39,17 @@ def apply(spec: str, dry_run: bool, verbose: bool, form: str, **where: Any) -> i
     """
     wanted = meshnet.load(spec)
     if dry_run:
-        return _show(meshnet.diff(wanted, **where), form, "apply", verbose=verbose)
+        return _show(meshnet.diff(wanted, **where), output_format, "apply", verbose=verbose)
     changes = meshnet.apply(wanted, **where)
-    return _tell(changes, form, f"applied {wanted.name} to {changes.namespace}")
+    return _tell(changes, output_format, f"applied {wanted.name} to {changes.namespace}")
 
 
 @click.command()
 @spec_argument
 @netns_options
 @backend_option
-@form_option
-def diff(spec: str, form: str, **where: Any) -> int:
+@output_option
+def diff(spec: str, output_format: str, **where: Any) -> int:
     """Show what differs between SPEC and a namespace: + is missing there, - is too much. Exit 1 if anything differs.
 
     \b
@@ -58,7 +58,9 @@ def diff(spec: str, form: str, **where: Any) -> int:
     """
     changes = meshnet.diff(meshnet.load(spec), **where)
     _notices(changes)
-    output.print_result(changes, form, output.colour_diff(changes) if changes else "in sync", in_sync=not changes)
+    output.print_result(
+        changes, output_format, output.colour_diff(changes) if changes else "in sync", in_sync=not changes
+    )
     return NEGATIVE if changes else FINE
 
 
@@ -75,8 +77,8 @@ def diff(spec: str, form: str, **where: Any) -> int:
     show_default=True,
     help="With --drain: how long to wait at most.",
 )
-@form_option
-def remove(dry_run: bool, verbose: bool, drain: bool, patience: float, form: str, **where: Any) -> int:
+@output_option
+def remove(dry_run: bool, verbose: bool, drain: bool, patience: float, output_format: str, **where: Any) -> int:
     """Remove everything meshnet added to a namespace: rules, chains, policy rules, routes, addresses. Needs no spec.
 
     What is ours is known by its tag; what is anybody else's stays as it is. A connection that was captured may break
@@ -94,18 +96,18 @@ def remove(dry_run: bool, verbose: bool, drain: bool, patience: float, form: str
 
     changes = meshnet.remove(**where, dry_run=dry_run, drain=patience if drain else None, progress=progress)
     if dry_run:
-        return _show(changes, form, "remove", verbose=verbose)
-    return _tell(changes, form, f"removed meshnet's rules from {changes.namespace}")
+        return _show(changes, output_format, "remove", verbose=verbose)
+    return _tell(changes, output_format, f"removed meshnet's rules from {changes.namespace}")
 
 
-def _show(changes: Changes, form: str, verb: str, *, verbose: bool) -> int:
+def _show(changes: Changes, output_format: str, verb: str, *, verbose: bool) -> int:
     _notices(changes)
     text = "\n".join(map(str, changes.steps)) if verbose else output.colour_diff(changes)
-    output.print_result(changes, form, text if changes else f"nothing to {verb}", dry_run=True)
+    output.print_result(changes, output_format, text if changes else f"nothing to {verb}", dry_run=True)
     return FINE
 
 
-def _tell(changes: Changes, form: str, done: str) -> int:
+def _tell(changes: Changes, output_format: str, done: str) -> int:
     _notices(changes)
     if changes.superseded:
         done = "a spec was applied meanwhile: its rules stay"
@@ -115,7 +117,7 @@ def _tell(changes: Changes, form: str, done: str) -> int:
         done += f": {len(changes)} change{'s' if len(changes) != 1 else ''}"
     else:
         done = "nothing to do: already as it should be"
-    output.print_result(changes, form, done, changed=bool(changes))
+    output.print_result(changes, output_format, done, changed=bool(changes))
     return NEGATIVE if changes.left_open or changes.superseded else FINE
 
 

@@ -76,10 +76,10 @@ def with_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
 
 
 spec_argument = click.argument("spec", metavar="SPEC")
-form_option = click.option(
+output_option = click.option(
     "-o",
     "--output",
-    "form",
+    "output_format",
     type=click.Choice(["text", "json"]),
     default="text",
     help="Form of the answer on standard output.",
@@ -181,7 +181,7 @@ rules_options = with_options(
 )
 
 
-def sidecar_of(given: Kind | None) -> Kind:
+def choose_sidecar(given: Kind | None) -> Kind:
     """Return the proxy that was asked for, or else the one that runs here."""
     if given:
         return given
@@ -193,14 +193,14 @@ def sidecar_of(given: Kind | None) -> Kind:
     return found
 
 
-def packet_of(options: dict[str, Any]) -> Packet:
+def pop_packet(options: dict[str, Any]) -> Packet:
     """Take the packet's options out of those of a command."""
     from meshnet.diagnosis.packet import Packet
 
     return Packet(**_taken(options, Packet.__match_args__))
 
 
-def pod_of(options: dict[str, Any]) -> PodSettings:
+def pop_pod_settings(options: dict[str, Any]) -> PodSettings:
     """Take the pod's options out of those of a command."""
     from meshnet.diagnosis.pod import PodSettings
 

@@ -6,7 +6,7 @@ import click
 
 import meshnet
 from meshnet.cli import output
-from meshnet.cli.options import backend_option, form_option, netns_options
+from meshnet.cli.options import backend_option, netns_options, output_option
 from meshnet.model.errors import FINE, NEGATIVE
 
 TYPE_CHECKING = False
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     "--family", type=click.Choice(["4", "6", "all"]), default="all", show_default=True, help="Print only one."
 )
 @netns_options
-@form_option
+@output_option
 def compile_command(
     words: tuple[str, ...],
     dialect: str | None,
@@ -36,7 +36,7 @@ def compile_command(
     profile: Profile | None,
     print_spec: bool,
     family: str,
-    form: str,
+    output_format: str,
     **where: Any,
 ) -> int:
     """Print exactly what would be applied to a namespace that holds nothing of meshnet yet.
@@ -61,17 +61,17 @@ def compile_command(
     spec, more = _spec_of(words, dialect, pod, profile)
     if isinstance(spec, NotIntercepted):
         output.print_stderr(f"meshnet: not intercepted: {spec.reason}")
-        output.print_result(more, form, "")
+        output.print_result(more, output_format, "")
         return NEGATIVE
     if print_spec:
         from meshnet.spec.dump import document_of, to_yaml
 
-        output.print_result(document_of(spec), form, to_yaml(spec))
+        output.print_result(document_of(spec), output_format, to_yaml(spec))
         return FINE
     families = {"4": (4,), "6": (6,)}.get(family, (4, 6))
     compiled = meshnet.compile(spec, families=families, **where)  # type: ignore[arg-type]
     output.print_notes(compiled.notices)
-    output.print_result(compiled, form, **more)
+    output.print_result(compiled, output_format, **more)
     return FINE
 
 
@@ -110,8 +110,8 @@ def _spec_of(
 
 
 @click.command()
-@form_option
-def schema(form: str) -> None:
+@output_option
+def schema(output_format: str) -> None:
     """Print the JSON Schema (draft 2020-12) of a spec, for editors and CI.
 
     \b
@@ -120,5 +120,5 @@ def schema(form: str) -> None:
     """
     from meshnet.spec.schema import schema as document_schema
 
-    del form  # a schema is JSON in either form
+    del output_format  # a schema is JSON in either form
     output.print_result(document_schema(), "json")

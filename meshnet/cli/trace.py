@@ -8,7 +8,7 @@ import click
 
 import meshnet
 from meshnet.cli import output
-from meshnet.cli.options import form_option, netns_options, packet_of, packet_options
+from meshnet.cli.options import netns_options, output_option, packet_options, pop_packet
 from meshnet.model.errors import FINE, NEGATIVE
 
 TYPE_CHECKING = False
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 @click.option("--follow", is_flag=True, help="Send nothing; show live packets until Ctrl-C.")
 @click.option("--filter", "matches", metavar="EXPR", default="", help="With --follow: which packets, in nft's words.")
 @click.option("--family", type=click.Choice(["4", "6"]), default="4", help="With --follow: of which family.")
-@form_option
-def trace(peer: str | None, follow: bool, matches: str, family: str, form: str, **options: Any) -> int:
+@output_option
+def trace(peer: str | None, follow: bool, matches: str, family: str, output_format: str, **options: Any) -> int:
     """Send one packet and show its real path beside the predicted one, rule by rule, and the process that accepts it.
 
     Exit code 1 means that the paths differ, or that nothing listens where the packet arrives.
@@ -38,12 +38,12 @@ def trace(peer: str | None, follow: bool, matches: str, family: str, form: str, 
       meshnet trace --netns pod --in --peer client --src 10.77.0.1 --dport 80
       meshnet trace --netns pod --follow --filter 'tcp dport 80'
     """
-    packet = packet_of(options)
+    packet = pop_packet(options)
     if follow:
         packets = meshnet.watch(matches, family=6 if family == "6" else 4, **options)
         output.print_stderr("showing packets until Ctrl-C")
         for live_packet in packets:
-            output.print_result(live_packet, form)
+            output.print_result(live_packet, output_format)
             sys.stdout.flush()
         return FINE
     if matches:
@@ -51,5 +51,5 @@ def trace(peer: str | None, follow: bool, matches: str, family: str, form: str, 
         raise meshnet.UsageError("--filter is for --follow", hint=hint)
     found = meshnet.trace(packet, peer=peer, **options)
     output.print_notes(found.notes)
-    output.print_result(found, form)
+    output.print_result(found, output_format)
     return FINE if found.agree and not found.refused else NEGATIVE

@@ -8,7 +8,7 @@ import click
 
 import meshnet
 from meshnet.cli import output
-from meshnet.cli.options import backend_option, form_option, netns_options, spec_argument
+from meshnet.cli.options import backend_option, netns_options, output_option, spec_argument
 from meshnet.model.errors import FINE, NEGATIVE
 
 TYPE_CHECKING = False
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 @netns_options
 @click.option("--peer", metavar="NAME|PATH", help="The namespace to send from; without it one is made, and taken away.")
 @backend_option
-@form_option
-def verify(spec: str, form: str, **where: Any) -> int:
+@output_option
+def verify(spec: str, output_format: str, **where: Any) -> int:
     """Send real packets for every flow that matters to SPEC and show where each lands. Exit 1 if any lands elsewhere.
 
     The namespace needs neither the application nor the proxy: verify brings listeners of its own, so their ports
@@ -41,5 +41,5 @@ def verify(spec: str, form: str, **where: Any) -> int:
 
         found = meshnet.verify(wanted, **where, progress=progress)
     output.print_notes(found.notices)
-    output.print_result(found, form)
+    output.print_result(found, output_format)
     return FINE if found.ok else NEGATIVE

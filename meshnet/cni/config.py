@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Any
 
-    from meshnet.reconciler.session import Asked
+    from meshnet.reconciler.session import BackendOption
 
 ANNOTATIONS = "io.kubernetes.cri.pod-annotations"
 """The capability by which containerd and CRI-O hand over a pod's annotations (their documents on CNI)."""
@@ -22,7 +22,7 @@ STATE_FOLDER = "/run/meshnet-cni"
 
 LOG_FILE = "/var/log/meshnet-cni.log"
 LEVELS = ("debug", "info", "warn", "error")
-BACKENDS: tuple[Asked, ...] = ("auto", "nftables", "iptables-nft", "iptables-legacy")
+BACKENDS: tuple[BackendOption, ...] = ("auto", "nftables", "iptables-nft", "iptables-legacy")
 
 AGENT = "kube-system/meshnet-cni"
 """Namespace, and what the name begins with, of the pods that install this plugin: they never wait for it."""
@@ -59,7 +59,7 @@ class Config:
     log_file: str = LOG_FILE
     state_folder: str = STATE_FOLDER
     remove_rules: bool = False
-    backend: Asked = "auto"
+    backend: BackendOption = "auto"
     complaint: CniError | None = None
 
     @property

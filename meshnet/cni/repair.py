@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from meshnet.cni.places import Places
     from meshnet.cni.sandboxes import Sandbox
     from meshnet.model.spec import Spec
-    from meshnet.reconciler.session import Asked, Session
+    from meshnet.reconciler.session import BackendOption, Session
 
     Policy = Literal["report", "apply", "label", "delete"]
     State = Literal["captured", "drifted", "repaired", "labelled", "deleted", "unknown"]
@@ -142,7 +142,7 @@ def _label(api: Api, pod: dict[str, Any], checked: Checked | None) -> Checked | 
 
 
 def _in_each(
-    sandboxes: Sandboxes, found: list[Sandbox], work: Callable[[Session], list[str]], backend: Asked = "auto"
+    sandboxes: Sandboxes, found: list[Sandbox], work: Callable[[Session], list[str]], backend: BackendOption = "auto"
 ) -> list[str]:
     """Work in children: a pod with a million rules must not use up the agent's memory, nor the time of other pods."""
     lines = []

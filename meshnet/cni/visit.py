@@ -15,13 +15,13 @@ from meshnet.kernel.locks import NamespaceLock
 from meshnet.kernel.netlink import ROUTE, Netlink
 from meshnet.kernel.netns import OWN, Namespace, Where, open_namespace
 from meshnet.model.errors import CniError, MeshnetError, NamespaceError, OwnNamespace
-from meshnet.reconciler.session import LOCK_WAIT, Session
+from meshnet.reconciler.session import LOCK_TIMEOUT_SECONDS, Session
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from meshnet.reconciler.session import Asked
+    from meshnet.reconciler.session import BackendOption
 
     Work = Callable[[Session], list[str]]
 
@@ -43,7 +43,7 @@ def open_pod(path: str) -> Namespace:
     return namespace
 
 
-def visit(namespace: Namespace, work: Work, backend: Asked = "auto") -> list[str]:
+def visit(namespace: Namespace, work: Work, backend: BackendOption = "auto") -> list[str]:
     """Return the lines that ``work`` returns from inside. CniError.
 
     ``backend`` is for new rules; to look at those that ADD wrote, leave it out, as the configuration may have changed.
@@ -65,20 +65,20 @@ def _inside(
     namespace: Namespace,
     place: Where,
     work: Work,
-    backend: Asked,
+    backend: BackendOption,
     *,
     alone: bool = True,
     outside: Netlink | None = None,
 ) -> list[str]:
     # First: rules before ours could lead a pod's traffic past its proxy.
-    with Session(place, backend, alone=alone, first=True, outside=outside) as session:
+    with Session(place, backend, lock=alone, insert_first=True, node_netlink=outside) as session:
         inside = session.namespace
         if not inside.is_current or (inside.device, inside.inode) != (namespace.device, namespace.inode):
             raise CniError(BAD_NAMESPACE, f"{namespace.where}: another namespace was entered than was opened")
         return work(session)
 
 
-def _as_its_root(user: int, namespace: Namespace, work: Work, backend: Asked) -> list[str]:
+def _as_its_root(user: int, namespace: Namespace, work: Work, backend: BackendOption) -> list[str]:
     from meshnet.cni.child import in_child
 
     def enter() -> list[str]:
@@ -87,7 +87,7 @@ def _as_its_root(user: int, namespace: Namespace, work: Work, backend: Asked) ->
 
     _load_what_is_needed()
     # The inner root can neither write to the node's /run nor go back to the node's namespace.
-    with NamespaceLock(namespace, LOCK_WAIT), Netlink(ROUTE, "the node's routes") as outside:
+    with NamespaceLock(namespace, LOCK_TIMEOUT_SECONDS), Netlink(ROUTE, "the node's routes") as outside:
         return in_child("work in the pod's user namespace", enter)
 
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from meshnet.lab.servers import Kind
     from meshnet.probe.verify import ProbeResult
-    from meshnet.reconciler.session import Asked
+    from meshnet.reconciler.session import BackendOption
 
 CLIENT = {f"ipv{family}": ADDRESSES["client"][family] for family in FAMILIES}
 PASSTHROUGH = {f"ipv{family}": ADDRESSES["passthrough"][family] for family in FAMILIES}
@@ -84,7 +84,7 @@ def can_probe() -> bool:
     return find_spec("scapy") is not None
 
 
-def run(backend: Asked, kind: Kind, progress: Callable[[str], None] = lambda _: None) -> Shown:
+def run(backend: BackendOption, kind: Kind, progress: Callable[[str], None] = lambda _: None) -> Shown:
     """Build client and pod, and set the pod up in each way; ``progress`` is called with a way's name as it begins.
 
     Without scapy there are no probes. PermissionMissing, UnsupportedError without iptables, ToolError.
@@ -98,7 +98,7 @@ def run(backend: Asked, kind: Kind, progress: Callable[[str], None] = lambda _: 
     return Shown(kind, tuple(rows))
 
 
-def _show(name: str, spec: Spec | None, topology: Topology, backend: Asked, kind: Kind) -> Row:
+def _show(name: str, spec: Spec | None, topology: Topology, backend: BackendOption, kind: Kind) -> Row:
     pod = topology.pod
     probes: tuple[ProbeResult, ...] = ()
     if spec is not None:

@@ -10,9 +10,9 @@ import time
 
 from meshnet.kernel.tracing import Tracing
 from meshnet.probe import craft
-from meshnet.probe.flows import probes
+from meshnet.probe.flows import generate_probes
 from meshnet.probe.ground import Ground
-from meshnet.probe.launch import Launched
+from meshnet.probe.launch import ProbeClient
 from meshnet.probe.trace import QUIET, redirected_to, seen, target_of
 from meshnet.probe.verify import Unprobed, Verification, leads, result_of, source_ports
 from meshnet.rules.extensions.reject import Reject
@@ -51,7 +51,7 @@ def verify_beside(
     listening = tuple(sockets)
     results: list[ProbeResult] = []
     with Ground(pod, spec, tuple(item.family for item in rules), peer) as ground:
-        wanted = probes(spec, ground.scene)
+        wanted = generate_probes(spec, ground.scene)
         ground.lead(leads(wanted, ground))
         ports = source_ports(time.time(), {item.port for item in listening})
         for held in rules:
@@ -76,12 +76,12 @@ def _send(ground: Ground, family: Family, part: dict[int, Probe], numbers: Numbe
     is_ping = any(probe.flow.transport == "icmp" for probe in part.values())
     if is_ping:
         wanted = f"{'icmp' if family == 4 else 'icmpv6'} id {next(iter(part))}"
-    launched: list[Launched] = []
+    launched: list[ProbeClient] = []
     with ground.pod.entered(), Tracing(family, wanted, wanted, numbers) as tracing:
         try:
             for port, probe in part.items():
                 if probe.flow.way == "out":
-                    launched.append(Launched(probe.flow, port))
+                    launched.append(ProbeClient(probe.flow, port))
                 else:
                     _inject(ground, probe.flow, port)
             events = list(tracing.events(QUIET))

@@ -57,7 +57,7 @@ class Probe:
     """By which lane of the scene the flow enters or leaves; lo and the own pod count as the first."""
 
 
-def probes(spec: Spec, scene: Scene) -> tuple[Probe, ...]:
+def generate_probes(spec: Spec, scene: Scene) -> tuple[Probe, ...]:
     """Every probe for a settled spec, without two of the same flow."""
     found: dict[Flow, Probe] = {}
     for name, flow, lane in _named(spec, scene):

@@ -24,7 +24,7 @@ KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM, "icmp": socket.SOC
 PROTOCOLS = {4: socket.IPPROTO_ICMP, 6: socket.IPPROTO_ICMPV6}
 
 
-class Launched:
+class ProbeClient:
     """A connection under way; ``problem`` says why it couldn't even be sent."""
 
     def __init__(self, flow: Flow, port: int) -> None:

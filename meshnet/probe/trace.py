@@ -207,9 +207,9 @@ def follow(namespace: Namespace, flow: Flow, peer: Namespace | None, numbers: Nu
                 raise UsageError("a packet that enters needs somebody to send it", hint="--peer names the namespace")
             _inject(namespace, flow, peer)
             return tuple(tracing.events(QUIET))
-        from meshnet.probe.launch import Launched
+        from meshnet.probe.launch import ProbeClient
 
-        launched = Launched(flow, flow.source_port)
+        launched = ProbeClient(flow, flow.source_port)
         try:
             if launched.problem:
                 raise UsageError(f"the packet can't be sent: {launched.problem}", hint="meshnet explain tells why")

@@ -43,7 +43,7 @@ class Outcome:
 
     family: Family
     redirected: bool
-    said: str
+    message: str
 
 
 @value

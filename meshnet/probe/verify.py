@@ -10,9 +10,9 @@ from meshnet.model.cidr import LOOPBACK
 from meshnet.model.text import table
 from meshnet.model.value import value
 from meshnet.probe import craft
-from meshnet.probe.flows import Probe, is_listed, probes
+from meshnet.probe.flows import Probe, generate_probes, is_listed
 from meshnet.probe.ground import Ground
-from meshnet.probe.launch import Launched
+from meshnet.probe.launch import ProbeClient
 from meshnet.probe.listen import BY_SIZE, Listeners, posts
 
 TYPE_CHECKING = False
@@ -136,7 +136,7 @@ def verify(
     """
     craft.check()
     with Ground(pod, spec, families, peer) as ground:
-        wanted = probes(spec, ground.scene)
+        wanted = generate_probes(spec, ground.scene)
         ground.lead(leads(wanted, ground))
         application = _application(wanted)
         with pod.entered():
@@ -192,7 +192,7 @@ class Run:
     def __init__(self, ground: Ground, listeners: Listeners, wanted: tuple[Probe, ...], spec: Spec) -> None:
         self._ground, self._listeners, self._wanted, self._spec = ground, listeners, wanted, spec
         self._seen: dict[int, str] = {}
-        self._launched: dict[int, Launched] = {}
+        self._launched: dict[int, ProbeClient] = {}
         self._by_port: dict[tuple[str, int, int], int] = {}
         self._selector = selectors.DefaultSelector()
         self._wires: dict[socket.socket, Cable] = {}
@@ -226,7 +226,7 @@ class Run:
 
     def _send_out(self, number: int, probe: Probe) -> None:
         port = next(self._ports)
-        launched = Launched(probe.flow, port)
+        launched = ProbeClient(probe.flow, port)
         self._launched[number] = launched
         if launched.problem:
             self._seen[number] = f"unsent: {launched.problem}"

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from meshnet.reconciler.host import Host
 
 
-def changes(host: Host, plan: Plan) -> ChangeSet:
+def pending_changes(host: Host, plan: Plan) -> ChangeSet:
     """Return what ``apply`` would do, and change nothing."""
     return _planned(host, plan, host.observe(plan))
 
@@ -30,7 +30,7 @@ def apply(host: Host, plan: Plan, *, rewrite: bool = False) -> ChangeSet:
             from meshnet.kernel import nft
 
             result(nft.begin_version)  # says what an nft that is too old lacks
-        host.carry_out(work.steps)
+        host.run_steps(work.steps)
         if work.steps:
             _forget_stale(host, before.own, plan)
     except BaseException as error:
@@ -73,7 +73,7 @@ def _roll_back(host: Host, before: Observed, cause: BaseException) -> None:
     try:
         now = host.observe()
         plan, lost = restorable(before.own, now.own)
-        host.carry_out(reconcile(plan, now).steps)
+        host.run_steps(reconcile(plan, now).steps)
     except MeshnetError as second:
         first = cause.lines() if isinstance(cause, MeshnetError) else [str(cause) or type(cause).__name__]
         stuck = ToolError(

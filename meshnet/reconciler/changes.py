@@ -89,7 +89,7 @@ class Changes:
 def changes_of(session: Session, found: ChangeSet) -> Changes:
     """Return a change set of a session, with what the session says about it."""
     return Changes(
-        str(session.place),
+        str(session.location),
         session.backend,
         session.reason,
         tuple(Difference(line[0] == "+", line[2:]) for line in found.differences),

@@ -32,7 +32,7 @@ def counters(host: Host) -> Counters:
     return {key: packets for key, packets in seen if _id_of(key[-1])}
 
 
-def by_id(found: Counters) -> dict[str, int]:
+def sum_by_rule_id(found: Counters) -> dict[str, int]:
     """How many packets the rules of each id have seen."""
     sums: dict[str, int] = {}
     for (*_, words), packets in found.items():

@@ -22,13 +22,15 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Where
     from meshnet.reconciler.captures import Captures
     from meshnet.reconciler.changes import Changes
-    from meshnet.reconciler.session import Asked
+    from meshnet.reconciler.session import BackendOption
 
 STEP = 0.25
 """Seconds between two counts."""
 
 
-def drain(place: Where, backend: Asked, patience: float, progress: Callable[[int], None] = lambda _: None) -> Changes:
+def drain(
+    place: Where, backend: BackendOption, patience: float, progress: Callable[[int], None] = lambda _: None
+) -> Changes:
     """Remove everything that is ours, after waiting at most ``patience`` seconds for captured connections to end.
 
     ``progress`` is called with the number of open ones whenever it changes. The namespace isn't locked meanwhile: if

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from meshnet.kernel.xtables import Xtables
     from meshnet.model.cidr import Family
     from meshnet.model.plan import Observed, SetText, Step
-    from meshnet.reconciler.nft_observe import SeenTable
+    from meshnet.reconciler.nft_observe import ObservedTable
 
     Key = tuple[str, Family]
     """A packet filter's name, and one of its families."""
@@ -68,7 +68,7 @@ class Host:
         saved = results(lambda key: self.filters[key].begin_save(key[1], counters=True), missing)
         return texts | dict(zip(missing, saved, strict=True))
 
-    def read_nft(self) -> tuple[tuple[SeenTable, ...], frozenset[str]]:
+    def read_nft(self) -> tuple[tuple[ObservedTable, ...], frozenset[str]]:
         """Return our tables of nftables, with the packets that each rule has seen, and the names of others' tables."""
         listed = nft_table.inet_tables()
         adopted = ISTIO_TABLES if self.adopting else ()
@@ -78,9 +78,9 @@ class Host:
         if not own:
             return (), others
         from meshnet.model.nft import ADOPTED
-        from meshnet.reconciler.nft_observe import read_own, seen_table
+        from meshnet.reconciler.nft_observe import list_tables, normalise_table
 
-        tables = [seen_table(table) for table in read_own(own)]
+        tables = [normalise_table(table) for table in list_tables(own)]
         return tuple(
             replace(found, table=replace(found.table, more=(ADOPTED,))) if found.table.name not in tagged else found
             for found in tables
@@ -112,7 +112,7 @@ class Host:
 
         conntrack.forget(stale)
 
-    def carry_out(self, steps: Iterable[Step]) -> None:
+    def run_steps(self, steps: Iterable[Step]) -> None:
         """Carry out steps one after the other, and those of one tool for both families side by side. MeshnetError."""
         for group in side_by_side(steps):
             results(self.begin, group)

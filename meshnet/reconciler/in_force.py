@@ -9,7 +9,7 @@ from meshnet.kernel import detect, nft_table
 from meshnet.model.names import COMMENT_PREFIX, ISTIO_TABLES
 from meshnet.model.text import printable
 from meshnet.model.value import value
-from meshnet.reconciler.nft_observe import NOT_READ, read_own
+from meshnet.reconciler.nft_observe import NOT_READ, list_tables
 from meshnet.rules.iptables import hidden_tables, read
 from meshnet.rules.nft_ruleset import rule_numbers, rule_sets
 from meshnet.rules.ruleset import RuleSet, together
@@ -52,7 +52,7 @@ def rules_in_force(namespace: Namespace) -> InForce:
         there = nft_table.inet_tables()
         mine = [name for name, comment in there if comment.startswith(COMMENT_PREFIX)]
         known = [name for name, _ in there if name in mine or name in ISTIO_TABLES]
-        tables = tuple(read_own(known))
+        tables = tuple(list_tables(known))
     rules: list[RuleSet] = []
     notes: list[str] = []
     unordered: list[str] = []

@@ -16,14 +16,14 @@ NOT_READ = "nft can't print it"
 
 
 @value
-class SeenTable:
+class ObservedTable:
     """``packets`` says how many packets the rules have counted, by chain and text; equal rules count together."""
 
     table: NftTable
     packets: Mapping[tuple[str, str], int]
 
 
-def read_own(names: Iterable[str]) -> Iterator[ListedTable]:
+def list_tables(names: Iterable[str]) -> Iterator[ListedTable]:
     """Read tables of family inet in the current namespace. One that can't be read is strange: it can only be replaced
     or deleted as a whole."""
     from meshnet.kernel import nft
@@ -44,7 +44,7 @@ def listed(name: str, text: str) -> ListedTable:
     return found or ListedTable("inet", NftTable(name, (), (), (NOT_READ,)), Places({}, {}))
 
 
-def seen_table(found: ListedTable) -> SeenTable:
+def normalise_table(found: ListedTable) -> ObservedTable:
     """Return a table with its rules in the words that a plan has for them."""
     table = found.table
     sets = {item.name: item for item in table.sets}
@@ -53,13 +53,13 @@ def seen_table(found: ListedTable) -> SeenTable:
     for chain in table.chains:
         rules = tuple(nft_words(text, sets) for text in chain.rules)
         for words, text in zip(rules, chain.rules, strict=True):
-            packets[chain.name, words] = packets.get((chain.name, words), 0) + packets_of(text)
+            packets[chain.name, words] = packets.get((chain.name, words), 0) + parse_packet_count(text)
         chains.append(replace(chain, rules=rules))
     chains.sort(key=lambda chain: chain.name)
-    return SeenTable(replace(table, chains=tuple(chains)), packets)
+    return ObservedTable(replace(table, chains=tuple(chains)), packets)
 
 
-def packets_of(text: str) -> int:
+def parse_packet_count(text: str) -> int:
     """Return how many packets a printed rule has counted."""
     count = text.partition("counter packets ")[2].partition(" ")[0]
     return int(count) if count.isdigit() else 0

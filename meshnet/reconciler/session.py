@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from meshnet.reconciler.host import Host
     from meshnet.rules.program import Program
 
-    Asked = Literal["auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables"]
+    BackendOption = Literal["auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables"]
 
-LOCK_WAIT = 10.0
+LOCK_TIMEOUT_SECONDS = 10.0
 """Seconds to wait for somebody else's work in the same namespace."""
 
 
@@ -46,29 +46,29 @@ class Session:
 
     def __init__(
         self,
-        place: Where,
-        backend: Asked = "auto",
+        location: Where,
+        backend: BackendOption = "auto",
         *,
-        alone: bool = True,
+        lock: bool = True,
         adopting: bool = False,
-        first: bool = False,
+        insert_first: bool = False,
         traced: bool = False,
-        meanwhile: Callable[[Facts], object] | None = None,
-        outside: Netlink | None = None,
+        on_facts: Callable[[Facts], object] | None = None,
+        node_netlink: Netlink | None = None,
     ) -> None:
         # An init container has no CAP_SYS_ADMIN, and needs none to stay where it is.
-        needed = ("CAP_NET_ADMIN",) if place.kind == "own" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
+        needed = ("CAP_NET_ADMIN",) if location.kind == "own" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
         netns.require_capabilities(needed, "changing the rules of a network namespace")
-        self.place = place
+        self.location = location
         self.notices: list[str] = []
-        self._asked: Asked = backend
+        self._asked: BackendOption = backend
         self._adopting = adopting
-        self._first = first
+        self._first = insert_first
         self._traced = traced
-        self._meanwhile = meanwhile
-        self._outside = outside
-        self._namespace = netns.open_namespace(place)
-        self._lock = NamespaceLock(self._namespace, LOCK_WAIT) if alone else None
+        self._meanwhile = on_facts
+        self._outside = node_netlink
+        self._namespace = netns.open_namespace(location)
+        self._lock = NamespaceLock(self._namespace, LOCK_TIMEOUT_SECONDS) if lock else None
         self._entered = self._namespace.entered()
 
     def __enter__(self) -> Session:
@@ -94,9 +94,9 @@ class Session:
 
     def changes(self, spec: Spec) -> ChangeSet:
         """Return what ``apply`` would do."""
-        from meshnet.reconciler.apply import changes
+        from meshnet.reconciler.apply import pending_changes
 
-        return self._with_notices(changes(self.host, self.compile(spec)))
+        return self._with_notices(pending_changes(self.host, self.compile(spec)))
 
     def apply(self, spec: Spec, *, rewrite: bool = False) -> Receipt:
         """Make the namespace hold the spec, on this backend alone. MeshnetError; then the namespace is as it was.
@@ -118,11 +118,11 @@ class Session:
             self.notices.append(f"IPv6 left out, no interface has a global IPv6 address: {reason}")
         return self._receipt(changes)
 
-    def removal(self) -> ChangeSet:
+    def removal_changes(self) -> ChangeSet:
         """Return what ``remove`` would do."""
-        from meshnet.reconciler.apply import changes
+        from meshnet.reconciler.apply import pending_changes
 
-        return self._with_notices(changes(self.host, Plan()))
+        return self._with_notices(pending_changes(self.host, Plan()))
 
     def remove(self) -> Receipt:
         """Remove everything that is ours, on all backends."""
@@ -163,7 +163,7 @@ class Session:
 
         return counters(self.host)
 
-    def untouched(self, before: Counters) -> tuple[dict[str, Any], ...]:
+    def untouched_rules(self, before: Counters) -> tuple[dict[str, Any], ...]:
         """Return the rules of ours that have seen no packet since ``before``."""
         from meshnet.reconciler.counters import untouched
 
@@ -195,7 +195,7 @@ class Session:
         import meshnet.reconciler.host
         import meshnet.render.plan  # noqa: F401
 
-        self.facts: Facts = gather(self.place)
+        self.facts: Facts = gather(self.location)
         if self._meanwhile is not None:
             self._meanwhile(self.facts)
 
@@ -210,7 +210,7 @@ class Session:
             found = {key: one for key, one in found.items() if one.variant != "legacy"}
         filters: dict[tuple[str, Family], Xtables] = {key: Xtables(one.variant) for key, one in found.items()}
         if self.backend != "nftables":
-            chosen = adapter(self.backend)
+            chosen = xtables_adapter(self.backend)
             filters |= {(self.backend, family): chosen for family in self.families}
         return Host(filters, {key: one.text for key, one in found.items()})
 
@@ -276,7 +276,7 @@ class Session:
         self.notices += [notice for notice in notices if notice not in self.notices]
 
 
-def adapter(backend: Backend) -> Xtables:
+def xtables_adapter(backend: Backend) -> Xtables:
     """Return the packet filter of a backend that speaks iptables. UnsupportedError if its library is missing."""
     if backend != "libiptc":
         return Xtables("nft" if backend == "iptables-nft" else "legacy")

@@ -64,7 +64,7 @@ def apply_rules(spec: Spec, backend: Backend) -> None:
     iptables = () if backend == "nftables" else spec.families
     host = Host({(backend, family): Xtables("nft") for family in iptables})
     try:
-        host.carry_out(reconcile(plan, host.observe(plan)).steps)
+        host.run_steps(reconcile(plan, host.observe(plan)).steps)
     except ToolError:
         if backend == "nftables":
             from meshnet.kernel import nft

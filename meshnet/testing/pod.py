@@ -24,7 +24,7 @@ from meshnet.lab.world import BOUNDS, OPEN_MOST, SEGMENT_SIZES
 from meshnet.model.cidr import address_text
 from meshnet.model.errors import MeshnetError, UsageError
 from meshnet.model.value import replace, value
-from meshnet.reconciler.counters import by_id
+from meshnet.reconciler.counters import sum_by_rule_id
 from meshnet.reconciler.session import Session
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.tproxy import Tproxy
@@ -156,7 +156,7 @@ class Pod:
         assert self.spec is not None
         with self._session() as session:
             rules = compile_spec(session.resolve(self.spec)[0], session.facts).rules()
-            packets = by_id(session.counters())
+            packets = sum_by_rule_id(session.counters())
         leading = {rule.id for rule in rules if isinstance(rule.target, Translate | Tproxy)}
         inbound, outbound = (
             sum(packets.get(name, 0) for name in leading if name.split(".")[1] == way) for way in ("in", "out")

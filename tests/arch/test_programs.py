@@ -84,7 +84,7 @@ def test_no_text_from_a_namespace_is_given_to_a_program(
     for wanted in (pod_spec("redirect", more="dns: {capture: all}\n"), pod_spec("tproxy")):
         with Session(place, backend, adopting=True) as session:  # type: ignore[arg-type]
             session.changes(wanted)
-            session.removal()
+            session.removal_changes()
             session.apply(wanted)
     drain(place, backend, 0.0)  # type: ignore[arg-type]
     with Session(place, backend) as session:  # type: ignore[arg-type]

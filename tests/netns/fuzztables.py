@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.kernel import links
-from meshnet.reconciler.nft_observe import packets_of, read_own
+from meshnet.reconciler.nft_observe import list_tables, parse_packet_count
 from meshnet.rules.nft_ruleset import read
 from meshnet.rules.ruleset import RuleSet
 from tests.netns.fuzz import World
@@ -36,7 +36,7 @@ class TableWorld(World):
 
     def counters(self) -> dict[tuple[str, str, int], int]:
         with self.pod.entered():
-            (table,) = read_own([NAME])
+            (table,) = list_tables([NAME])
         texts = [text for chain in table.table.chains for text in chain.rules]
-        counted = {text.rpartition('"')[0].rpartition('"')[2]: packets_of(text) for text in texts}
+        counted = {text.rpartition('"')[0].rpartition('"')[2]: parse_packet_count(text) for text in texts}
         return {place: counted[comment] for comment, place in self._places.items()}

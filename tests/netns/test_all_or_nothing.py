@@ -37,7 +37,7 @@ WORKS: dict[str, tuple[Work | None, Work, Work]] = {
     "the first apply": (None, to(LOCALHOST), lambda session: session.changes(LOCALHOST)),
     "redirect to tproxy": (to(CAPTURING_DNS), to(TPROXY), lambda session: session.changes(TPROXY)),
     "tproxy to redirect": (to(LOCALHOST), to(CAPTURING_DNS), lambda session: session.changes(CAPTURING_DNS)),
-    "remove": (to(CAPTURING_DNS), lambda session: session.remove(), lambda session: session.removal()),
+    "remove": (to(CAPTURING_DNS), lambda session: session.remove(), lambda session: session.removal_changes()),
 }
 """What is there first, what is done then, and what tells whether it is done."""
 

@@ -47,7 +47,7 @@ def test_a_rule_before_ours(namespace: Namespace, backend: str, profile: str) ->
     foreign.restore(namespace, backend, 4, NEIGHBOURS)
     insert(namespace, backend, ENDING[0], "-A")
     wanted = pod_spec("redirect", more=f"profile: {profile}\n", source=False)
-    with Session(where(namespace.where.text), backend, first=True) as session:  # type: ignore[arg-type]
+    with Session(where(namespace.where.text), backend, insert_first=True) as session:  # type: ignore[arg-type]
         session.apply(wanted)
         applied = snapshot(namespace)
         assert session.changes(wanted).differences == (), "ours went ahead of what was there"

@@ -112,7 +112,7 @@ def test_verify_proves_both(namespace: Namespace, backend: str, mode: str) -> No
         here.apply(wanted)
         before = here.counters()
         found = verify(here.namespace, wanted, (4, 6))
-        untouched = {rule["id"] for rule in here.untouched(before)}
+        untouched = {rule["id"] for rule in here.untouched_rules(before)}
     assert found.ok, found
     assert not {name for name in untouched if "localhost" in name}
     assert {item.predicted for item in found.probes if "localhost" in item.name} == {"dropped"}

@@ -11,7 +11,7 @@ import pytest
 from meshnet.compiler.pipeline import compile_spec
 from meshnet.model.facts import Facts
 from meshnet.model.value import replace
-from meshnet.reconciler.nft_observe import read_own, seen_table
+from meshnet.reconciler.nft_observe import list_tables, normalise_table
 from meshnet.render import nftables
 from meshnet.render.nft_text import transaction
 from meshnet.rules.nft_ruleset import of_table, read
@@ -31,8 +31,8 @@ CASES = sorted((Path(__file__).resolve().parents[1] / "cases").iterdir())
 
 def held(namespace: Namespace, name: str) -> NftTable:
     with namespace.entered():
-        (table,) = read_own([name])
-    return seen_table(table).table
+        (table,) = list_tables([name])
+    return normalise_table(table).table
 
 
 def by_chain(rules: RuleSet) -> dict[str, object]:

@@ -11,7 +11,7 @@ from meshnet.compiler.pipeline import compile_spec
 from meshnet.kernel.xtables import Xtables
 from meshnet.model.cidr import read_cidr
 from meshnet.model.facts import Facts
-from meshnet.reconciler.apply import apply, changes
+from meshnet.reconciler.apply import apply, pending_changes
 from meshnet.reconciler.host import Host
 from meshnet.render.plan import render
 from tests.strategies import specs
@@ -31,4 +31,4 @@ def test_any_spec(inside: Namespace, backend: str, spec: Spec) -> None:
     host = Host({(tables.name, family): tables for family in (4, 6)})
     plan = render(compile_spec(spec, FACTS), backend)
     apply(host, plan)
-    assert changes(host, plan).empty
+    assert pending_changes(host, plan).empty

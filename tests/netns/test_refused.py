@@ -16,7 +16,7 @@ import pytest
 from meshnet.kernel.netns import where
 from meshnet.model.cidr import read_address
 from meshnet.model.flow import Flow
-from meshnet.probe.launch import Launched
+from meshnet.probe.launch import ProbeClient
 from meshnet.reconciler.session import Session
 from tests.netns.commands import ROOT, as_user
 from tests.netns.landing import PATIENCE, call
@@ -78,7 +78,7 @@ def test_errors_and_what_goes_on(pod: Pod, listeners: Listeners, backend: str, f
         ("icmp", ECHO[family], PROHIBITED[family]),
     ):
         with pod.pod.entered():
-            launched = Launched(Flow("out", family, transport, address[1], address[0], port, "eth0"), 40000)
+            launched = ProbeClient(Flow("out", family, transport, address[1], address[0], port, "eth0"), 40000)
         assert select.select([launched.socket], [], [], PATIENCE)[0], f"{transport}: no answer"
         assert launched.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == expected, transport
         launched.close()
@@ -87,7 +87,7 @@ def test_errors_and_what_goes_on(pod: Pod, listeners: Listeners, backend: str, f
     assert call(pod.pod, family, REMOTE[family], 80)[0] == "remote"
     with pod.client.entered():
         client, here = read_address(CLIENT[family])[1], address[1]
-        launched = Launched(Flow("out", family, "icmp", client, here, ECHO[family], "eth0"), 40000)
+        launched = ProbeClient(Flow("out", family, "icmp", client, here, ECHO[family], "eth0"), 40000)
     assert select.select([launched.socket], [], [], PATIENCE)[0]
     assert launched.socket.recv(64), "a ping of the client's"
     launched.close()

@@ -53,8 +53,8 @@ def test_a_redirected_connection_is_seen_in_both_families(
     found = answer.data["validation"]
     assert [(item["family"], item["redirected"]) for item in found["families"]] == [(4, True), (6, True)], found
     for item in found["families"]:
-        assert POD[item["family"]] in item["said"]
-        assert "15006" in item["said"]
+        assert POD[item["family"]] in item["message"]
+        assert "15006" in item["message"]
     assert nothing_is_left(pod.pod)
 
 

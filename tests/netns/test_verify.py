@@ -91,7 +91,7 @@ def proof(
         settled, families = resolve(wanted, session.facts)
         before = session.counters()
         found = verify(session.namespace, settled, families, peer=peer)
-        return found, session.untouched(before)
+        return found, session.untouched_rules(before)
 
 
 def wrong(found: Verification) -> list[str]:

@@ -35,7 +35,7 @@ class FakeSession:
     backend, reason = "iptables-nft", "the namespace has its tables"
 
     def __init__(self, place: Where, backend: str = "auto") -> None:
-        self.place = place
+        self.location = place
         self.asked = backend
         self.notices: list[str] = []
         self.done: list[str] = []
@@ -56,7 +56,7 @@ class FakeSession:
         self.done.append(f"changes {spec.name}")
         return self.differs
 
-    def removal(self) -> ChangeSet:
+    def removal_changes(self) -> ChangeSet:
         self.done.append("removal")
         return self.differs
 
@@ -81,7 +81,7 @@ def test_apply_says_what_it_did(called: Any, session: type[FakeSession], spec_fi
     code, out, err = called("apply", spec_file, "--netns", "pod", "--backend", "iptables-legacy")
     assert (code, out) == (0, "applied web to pod: 2 changes\n")
     assert err == "backend iptables-nft: the namespace has its tables\n"
-    assert (session.last.place, session.last.asked) == (where("pod"), "iptables-legacy")
+    assert (session.last.location, session.last.asked) == (where("pod"), "iptables-legacy")
 
 
 def test_one_change_is_one(called: Any, session: type[FakeSession], spec_file: str) -> None:

@@ -11,7 +11,7 @@ from meshnet.model.cidr import read_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.ports import PortRange
 from meshnet.probe import flows
-from meshnet.probe.flows import MOST_ENTRIES, ends, is_listed, plain_port, probes, sample
+from meshnet.probe.flows import MOST_ENTRIES, ends, generate_probes, is_listed, plain_port, sample
 from tests.strategies import specs
 from tests.unit.probe.scenes import RICH, scene, spec
 
@@ -22,7 +22,7 @@ def named(found: tuple[flows.Probe, ...], family: int) -> dict[str, str]:
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_every_entry_of_a_rich_spec_has_a_probe(family: int) -> None:
-    found = named(probes(spec(RICH), scene("net5", "tap0")), family)
+    found = named(generate_probes(spec(RICH), scene("net5", "tap0")), family)
     blocks = (
         ("198.51.100.0/24", "10.96.5.0/24", "10.96.0.0/12")
         if family == 4
@@ -72,7 +72,7 @@ def test_networks_and_users_have_probes() -> None:
         'families: [ipv4, ipv6]\ninterfaces: {networks: [{interface: br+, cidrs: [172.17.0.0/16, "fd17::/64"]}]}\n'
         "outbound: {excludeUsers: [{uids: [106-108], ports: [443]}, {uids: [500]}]}\ndns: {capture: all}\n"
     )
-    found = named(probes(spec(text), scene("br0")), 4)
+    found = named(generate_probes(spec(text), scene("br0")), 4)
     expected = {
         "guest br0: to outside": "outbound-proxy",
         "network br0: inside 172.17.0.0/16": "inbound-proxy",
@@ -99,18 +99,18 @@ def test_udp_and_pings_have_probes_where_they_are_captured_or_refused(family: in
         "sidecar uid 1337: to outside, over UDP": "direct",
         "outbound: ping to outside": "rejected",
     }
-    found = named(probes(spec(text), scene()), family)
+    found = named(generate_probes(spec(text), scene()), family)
     assert {name: found.get(name) for name in expected} == expected
-    assert not [name for name in named(probes(spec(), scene()), family) if "UDP" in name or "ping" in name]
+    assert not [name for name in named(generate_probes(spec(), scene()), family) if "UDP" in name or "ping" in name]
 
 
 def test_where_every_user_is_excluded_the_application_is_one_too() -> None:
-    found = named(probes(spec("outbound: {excludeUsers: [{uids: [0-4294967294]}]}\n"), scene()), 4)
+    found = named(generate_probes(spec("outbound: {excludeUsers: [{uids: [0-4294967294]}]}\n"), scene()), 4)
     assert found["outbound: application to outside"] == "direct"
 
 
 def test_a_family_that_is_not_asked_for_has_no_probe() -> None:
-    assert {item.flow.family for item in probes(spec(RICH), scene("net5", "tap0", families=(6,)))} == {6}
+    assert {item.flow.family for item in generate_probes(spec(RICH), scene("net5", "tap0", families=(6,)))} == {6}
 
 
 @given(specs())
@@ -118,7 +118,7 @@ def test_probes_of_any_spec(wanted) -> None:
     """Each flow once, so each has a source port of its own; predicted by the spec's meaning; by a lane of the scene."""
     ground = scene("net5", "tap0")
     settled, _ = resolve(wanted, Facts(resolvers=(read_cidr("192.0.2.53/32"), read_cidr("2001:db8::53/128"))))
-    found = probes(settled, ground)
+    found = generate_probes(settled, ground)
     assert len({item.flow for item in found}) == len(found) > 0
     for item in found:
         assert item.predicted == predict(settled, item.flow)

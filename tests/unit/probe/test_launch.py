@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.model.cidr import read_address
 from meshnet.model.flow import Flow
-from meshnet.probe.launch import Launched
+from meshnet.probe.launch import ProbeClient
 
 HERE = read_address("127.0.0.1")[1]
 
@@ -19,7 +19,7 @@ def flow(port: int, **more: int) -> Flow:
 
 def test_what_a_listener_says_is_heard() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        launched = Launched(flow(server.getsockname()[1]), 0)
+        launched = ProbeClient(flow(server.getsockname()[1]), 0)
         assert launched.problem == "" and launched.heard() == ""
         accepted, _ = server.accept()
         with accepted:
@@ -32,7 +32,7 @@ def test_what_a_listener_says_is_heard() -> None:
 def test_nobody_there() -> None:
     with socket.create_server(("127.0.0.1", 0)) as gone:
         port = gone.getsockname()[1]
-    launched = Launched(flow(port), 0)
+    launched = ProbeClient(flow(port), 0)
     select.select([launched.socket], [], [], 10)
     assert launched.heard() == "refused"
     launched.close()
@@ -41,7 +41,7 @@ def test_nobody_there() -> None:
 @pytest.mark.parametrize("identifier", [1, 0xF7FF, 0xFFFF])
 def test_a_ping_is_answered(identifier: int) -> None:
     """By the kernel, which ignores one with a wrong checksum."""
-    launched = Launched(Flow("out", 4, "icmp", HERE, HERE, 8, "lo"), identifier)
+    launched = ProbeClient(Flow("out", 4, "icmp", HERE, HERE, 8, "lo"), identifier)
     select.select([launched.socket], [], [], 10)
     request, answer = launched.socket.recv(64), launched.socket.recv(64)
     assert (request[20], answer[20], answer[24:26]) == (8, 0, identifier.to_bytes(2, "big"))
@@ -49,14 +49,14 @@ def test_a_ping_is_answered(identifier: int) -> None:
 
 
 def test_a_source_that_is_not_ours_is_a_problem() -> None:
-    launched = Launched(Flow("out", 4, "tcp", read_address("192.0.2.1")[1], HERE, 80, "lo"), 0)
+    launched = ProbeClient(Flow("out", 4, "tcp", read_address("192.0.2.1")[1], HERE, 80, "lo"), 0)
     assert "assign" in launched.problem
     launched.close()
 
 
 def test_the_process_stays_who_it_is() -> None:
     before = os.geteuid(), os.getegid()
-    Launched(flow(9, uid=1337, gid=1338), 0).close()
+    ProbeClient(flow(9, uid=1337, gid=1338), 0).close()
     assert (os.geteuid(), os.getegid()) == before
 
 
@@ -66,7 +66,7 @@ def test_a_source_port_is_free_again_at_once() -> None:
         port = server.getsockname()[1]
         source = 0
         for _ in range(2):
-            launched = Launched(flow(port), source)
+            launched = ProbeClient(flow(port), source)
             assert launched.problem == ""
             source = launched.socket.getsockname()[1]
             server.accept()[0].close()
@@ -74,6 +74,6 @@ def test_a_source_port_is_free_again_at_once() -> None:
 
 
 def test_a_mark_of_all_32_bits() -> None:
-    launched = Launched(flow(9, mark=0xFFFFFFFF), 0)
+    launched = ProbeClient(flow(9, mark=0xFFFFFFFF), 0)
     assert launched.socket.getsockopt(socket.SOL_SOCKET, socket.SO_MARK, 4) == b"\xff" * 4
     launched.close()

@@ -4,7 +4,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from meshnet.probe import verify as module
-from meshnet.probe.flows import probes
+from meshnet.probe.flows import generate_probes
 from meshnet.probe.verify import (
     A_SECOND,
     HIGHEST,
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 
 
 def test_one_wrong_probe_is_enough() -> None:
-    found = probes(spec(), scene())
+    found = generate_probes(spec(), scene())
     right = tuple(result_of(item, item.predicted.disposition) for item in found)
     assert Verification(right, ()).ok
     assert not Verification((*right[1:], result_of(found[0], "dropped")), ()).ok
 
 
 def test_the_table_says_what_is_wrong_and_what_was_not_probed() -> None:
-    found = probes(spec(), scene(families=(4,)))
+    found = generate_probes(spec(), scene(families=(4,)))
     seen = (result_of(found[0], "dropped"), *(result_of(item, item.predicted.disposition) for item in found[1:]))
     untouched = (UntouchedRule(6, "nat", "nat.x", "-A MESHNET_OUT -j RETURN"),)
     lines = str(Verification(seen, (Unprobed("eth5", "leads elsewhere"),), "nftables", untouched)).splitlines()
@@ -60,7 +60,7 @@ def test_a_run_that_follows_another_has_other_ports() -> None:
 
 
 def test_the_application_listens_wherever_it_is_called() -> None:
-    found = probes(spec(), scene())
+    found = generate_probes(spec(), scene())
     posts = _application(found)
     assert len(posts) == len(set(posts)) and ("tcp", 80) in posts and ("tcp", 15008) in posts
 
@@ -71,7 +71,7 @@ class Machine:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, each: float, landing: set[int]) -> None:
         self.each, self.landing, self.clock, self.looks = each, landing, 0.0, 0
         self.run: Any = object.__new__(Run)
-        self.run._wanted, self.run._seen, self.run._wires = probes(spec(), scene())[:3], {}, {}
+        self.run._wanted, self.run._seen, self.run._wires = generate_probes(spec(), scene())[:3], {}, {}
         self.run._spec, self.run._selector, self.run._frames = spec(), self, {}
         monkeypatch.setattr(module.time, "monotonic", lambda: self.clock)
 

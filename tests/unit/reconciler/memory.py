@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from meshnet.kernel.together import Work
     from meshnet.model.cidr import Family
     from meshnet.model.plan import RoutingEntry, SetText, Step
-    from meshnet.reconciler.nft_observe import SeenTable
+    from meshnet.reconciler.nft_observe import ObservedTable
 
 
 class MemoryHost(Host):
@@ -36,7 +36,7 @@ class MemoryHost(Host):
         self.fail_at: set[int] = set()
         self.error: BaseException = ToolError("no")
 
-    def read_nft(self) -> tuple[tuple[SeenTable, ...], frozenset[str]]:
+    def read_nft(self) -> tuple[tuple[ObservedTable, ...], frozenset[str]]:
         return (), frozenset()
 
     def read_sets(self) -> tuple[SetText, ...]:

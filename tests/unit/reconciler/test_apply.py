@@ -5,7 +5,7 @@ import pytest
 from meshnet.kernel.conntrack import TCP, UDP, Entry
 from meshnet.model.errors import ToolError
 from meshnet.model.plan import Plan
-from meshnet.reconciler.apply import apply, changes
+from meshnet.reconciler.apply import apply, pending_changes
 from meshnet.render.plan import render
 from tests.unit.compiler.compiling import program
 from tests.unit.reconciler.memory import MemoryHost
@@ -33,7 +33,7 @@ def test_a_second_apply_finds_nothing_to_do(backend, name):
 def test_changes_are_what_apply_does():
     host = MemoryHost()
     before = host.state()
-    expected = changes(host, TPROXY)
+    expected = pending_changes(host, TPROXY)
     assert host.state() == before and not expected.empty
     assert apply(host, TPROXY) == expected
     assert tuple(host.done) == expected.steps
@@ -46,7 +46,7 @@ def test_what_is_replaced_leaves_nothing_behind(backend, first, then):
     apply(fresh, PLANS[backend, then])
     apply(host, PLANS[backend, first])
     apply(host, PLANS[backend, then])
-    assert changes(host, PLANS[backend, then]).empty
+    assert pending_changes(host, PLANS[backend, then]).empty
     assert host.state()[1] == fresh.state()[1]
 
 
@@ -65,12 +65,12 @@ def test_a_kill_between_any_two_steps(before, after):
     """The old rules or the new ones are complete, with their routing, and the next run finishes the work."""
     done = MemoryHost(*BACKENDS)
     apply(done, before)
-    steps = changes(done, after).steps
+    steps = pending_changes(done, after).steps
     apply(done, after)
     for count in range(len(steps)):
         host = MemoryHost(*BACKENDS)
         apply(host, before)
-        host.carry_out(steps[:count])
+        host.run_steps(steps[:count])
         for family in (4, 6):
             own, old, new = (parts(plan, family) for plan in (host.observe().own, before, after))
             assert old <= own or new <= own, f"IPv{family} after {count} steps"
@@ -92,7 +92,7 @@ def parts(plan, family):
 def test_whichever_step_fails_the_namespace_is_as_it_was(before, error):
     trial = MemoryHost(*BACKENDS)
     apply(trial, before)
-    steps = len(changes(trial, TPROXY).steps)
+    steps = len(pending_changes(trial, TPROXY).steps)
     assert steps > 3
     for step in range(1, steps + 1):
         host = MemoryHost(*BACKENDS)
@@ -152,9 +152,9 @@ def test_a_notice_about_connections_that_lose_their_way_back():
     host.tracked = (entry(TCP, 80, mark=0x539),)
     assert apply(host, REDIRECT).notices == ()
     without = render(program("inbound: {mode: redirect, originalSource: false}\n"), "iptables-nft")
-    (notice,) = changes(host, without).notices
+    (notice,) = pending_changes(host, without).notices
     assert notice.startswith("1 open connection loses the way back to the sidecar")
-    assert changes(host, REDIRECT).notices == changes(host, Plan()).notices == ()
+    assert pending_changes(host, REDIRECT).notices == pending_changes(host, Plan()).notices == ()
 
 
 def test_a_notice_about_another_backend():

@@ -6,7 +6,7 @@ import pytest
 
 from meshnet.model.nft import NftTable
 from meshnet.reconciler.counters import counters, untouched
-from meshnet.reconciler.nft_observe import SeenTable
+from meshnet.reconciler.nft_observe import ObservedTable
 
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
@@ -35,7 +35,7 @@ class Texts:
     def save(self) -> dict[tuple[str, Family], str]:
         return self._texts  # type: ignore[return-value]
 
-    def read_nft(self) -> tuple[tuple[SeenTable, ...], frozenset[str]]:
+    def read_nft(self) -> tuple[tuple[ObservedTable, ...], frozenset[str]]:
         return (), frozenset()
 
 
@@ -44,9 +44,9 @@ class Tables(Texts):
         super().__init__()
         self._packets = packets
 
-    def read_nft(self) -> tuple[tuple[SeenTable, ...], frozenset[str]]:
+    def read_nft(self) -> tuple[tuple[ObservedTable, ...], frozenset[str]]:
         found = (
-            SeenTable(NftTable(f"meshnet{number}", (), ()), packets) for number, packets in enumerate(self._packets)
+            ObservedTable(NftTable(f"meshnet{number}", (), ()), packets) for number, packets in enumerate(self._packets)
         )
         return tuple(found), frozenset()
 

@@ -36,7 +36,7 @@ class Pod:
         self.clock = 0.0
         self.pauses = 0
         self.backend, self.reason = "iptables-nft", "asked for"
-        self.place, self.notices = OWN, []
+        self.location, self.notices = OWN, []
 
     def __call__(self, *_: object) -> Pod:
         return self

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from meshnet.model.plan import Observed, Plan
 from meshnet.reconciler.captures import captures_of, udp_ports, without_captures
-from meshnet.reconciler.nft_observe import listed, seen_table
+from meshnet.reconciler.nft_observe import listed, normalise_table
 from meshnet.reconciler.observe import observe
 from meshnet.reconciler.reconcile import reconcile
 from meshnet.reconciler.restorable import restorable
@@ -124,7 +124,7 @@ RULE = st.builds('oifname "{}" counter packets 1 bytes 2 jump {} comment "{}"\n'
 @settings(max_examples=300, deadline=None)
 @given(parts=st.lists(st.one_of(CHAIN, SET, RULE, st.just("}\n")), max_size=12))
 def test_a_table_of_any_names(parts: list[str]) -> None:
-    table = seen_table(listed("meshnet", f"table inet meshnet {{\n{''.join(parts)}}}\n")).table
+    table = normalise_table(listed("meshnet", f"table inet meshnet {{\n{''.join(parts)}}}\n")).table
     before, _ = restorable(Plan(nft=(table,)), Plan())
     works = [
         reconcile(NATIVE, Observed(Plan(nft=(table,)))),

@@ -36,13 +36,13 @@ def saved(host: Host) -> str:
 
 
 def test_a_restore_goes_to_its_backend(host: MemoryHost) -> None:
-    host.carry_out([restore(NAT)])
+    host.run_steps([restore(NAT)])
     assert {key for key, text in host.save().items() if text} == {("iptables-nft", 4)}
 
 
 def test_empty_tables_are_deleted(host: MemoryHost) -> None:
-    host.carry_out([restore("*raw\nCOMMIT\n*nat\n-A OUTPUT -j ACCEPT\nCOMMIT\n")])
-    host.carry_out([Step("drop", 4, backend="iptables-nft", names=("raw", "nat"))])
+    host.run_steps([restore("*raw\nCOMMIT\n*nat\n-A OUTPUT -j ACCEPT\nCOMMIT\n")])
+    host.run_steps([Step("drop", 4, backend="iptables-nft", names=("raw", "nat"))])
     assert "*raw" not in saved(host) and "-A OUTPUT -j ACCEPT" in saved(host)
 
 
@@ -55,27 +55,27 @@ def test_what_was_read_already_stands_for_the_first_look_only() -> None:
 
 def test_what_is_gone_needs_no_deletion(host: MemoryHost) -> None:
     """Somebody was quicker, or the rule was never there: a name may have iptables-save print what isn't."""
-    host.carry_out([restore(NAT)])
+    host.run_steps([restore(NAT)])
     lines = ["-D OUTPUT -j ACCEPT", "-D OUTPUT -j ACCEPT", "-X MESHNET_GONE", "-D OUTPUT -j MESHNET_A", "-X MESHNET_A"]
-    host.carry_out([restore("\n".join(["*nat", *lines, "COMMIT", ""]))])
+    host.run_steps([restore("\n".join(["*nat", *lines, "COMMIT", ""]))])
     assert "MESHNET_A" not in saved(host)
     assert len(host.notices) == 3 and "-X MESHNET_GONE" in host.notices[-1]
 
 
 def test_any_other_refusal_is_an_error(host: MemoryHost) -> None:
     with pytest.raises(ToolError, match="refused line 2: -A OUTPUT"):
-        host.carry_out([restore("*nat\n-D OUTPUT -j ACCEPT\n-A OUTPUT -j MESHNET_GONE\nCOMMIT\n")])
+        host.run_steps([restore("*nat\n-D OUTPUT -j ACCEPT\n-A OUTPUT -j MESHNET_GONE\nCOMMIT\n")])
 
 
 def test_a_listing_full_of_lies_ends_the_work(host: MemoryHost) -> None:
     text = "*nat\n" + "".join(f"-X MESHNET_{number}\n" for number in range(100)) + "COMMIT\n"
     with pytest.raises(ToolError, match="-X MESHNET_"):
-        host.carry_out([restore(text)])
+        host.run_steps([restore(text)])
 
 
 def test_tables_before_the_refused_line_are_written_once(host: MemoryHost) -> None:
     mangle = "*mangle\n-I OUTPUT 1 -j ACCEPT\nCOMMIT\n"
-    host.carry_out([restore(f"{mangle}*nat\n-X MESHNET_GONE\n-A OUTPUT -j ACCEPT\nCOMMIT\n{mangle}")])
+    host.run_steps([restore(f"{mangle}*nat\n-X MESHNET_GONE\n-A OUTPUT -j ACCEPT\nCOMMIT\n{mangle}")])
     assert saved(host).count("-A OUTPUT -j ACCEPT") == 3
 
 
@@ -137,7 +137,7 @@ def test_each_step_goes_to_its_tool(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(place, name, lambda what: done.append(what) or what)
     change = RoutingChange("add", LocalAddress(read_cidr("::6")))
     host = Host({})
-    host.carry_out(
+    host.run_steps(
         [
             Step("ip", 6, routing=(change,)),
             Step("nft", "inet", "table"),

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.reconciler.session import adapter
+from meshnet.reconciler.session import xtables_adapter
 
 
 def test_the_adapter_speaks_the_backend_that_was_asked_for():
-    assert adapter("iptables-nft").name == "iptables-nft"
-    assert adapter("iptables-legacy").name == "iptables-legacy"
+    assert xtables_adapter("iptables-nft").name == "iptables-nft"
+    assert xtables_adapter("iptables-legacy").name == "iptables-legacy"
 
 
 COSTLY = {

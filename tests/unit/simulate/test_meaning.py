@@ -18,7 +18,7 @@ from meshnet.model.facts import Facts
 from meshnet.model.flow import Flow
 from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Lookup, Route
 from meshnet.model.value import replace
-from meshnet.probe.flows import probes
+from meshnet.probe.flows import generate_probes
 from meshnet.reconciler.reconcile import fresh_steps
 from meshnet.render.plan import render
 from meshnet.rules.iptables import read
@@ -92,7 +92,7 @@ def disagreements(wanted: Spec) -> list[str]:
     ]
     pod = pod_of(compile_spec(wanted, facts), settled, links)
     wrong = []
-    for probe in probes(settled, where):
+    for probe in generate_probes(settled, where):
         if probe.lane and probe.flow.way == "out":
             continue  # which link a far address is behind is the prober's own doing
         flow = replace(probe.flow, transparent=True, groups=())
@@ -122,7 +122,7 @@ def test_a_wrong_rule_is_noticed() -> None:
     pod = pod_of(compile_spec(other, Facts()), settled, [link])
     found = [
         (pod.walk(replace(p.flow, transparent=True)).disposition, p.predicted.disposition)
-        for p in probes(settled, scene())
+        for p in generate_probes(settled, scene())
     ]
     assert any(one != two for one, two in found)
 
