@@ -285,15 +285,15 @@ def init_container(image: str, flags: tuple[str, ...], output_format: str) -> in
     Example:
       meshnet init-container -- -p 15001 -z 15006 -u 1337 -m REDIRECT -i '*' -b '*' -d 15090,15021,15020
     """
-    from meshnet.cli.init_flags import read, require_words
+    from meshnet.cli.init_flags import parse_settings, validate_choices
     from meshnet.cni.manifests import init_container as snippet
     from meshnet.spec.dialects.istio import Directory, spec_of
 
     # A wrong flag is said here and not by a pod that doesn't start. Users by name are the image's to know.
-    settings = read(flags, {})
-    require_words(settings)
+    settings = parse_settings(flags, {})
+    validate_choices(settings)
     profile: Any = settings.text("profile", "istio")
-    spec = spec_of(settings.given, profile=profile, families=(4, 6), directory=Directory(_of_image, _of_image))
+    spec = spec_of(settings.options, profile=profile, families=(4, 6), directory=Directory(_of_image, _of_image))
     found = snippet(image, list(flags), needs_node=spec.inbound.excludes_node)
     output.print_result(found, output_format, output.yaml_text([found]))
     return FINE

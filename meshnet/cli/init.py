@@ -5,7 +5,7 @@ from __future__ import annotations
 import posix
 import sys
 
-from meshnet.cli.init_flags import BINARIES, Settings, read, require_words, seconds
+from meshnet.cli.init_flags import BACKEND_BY_BINARY, Settings, parse_duration, parse_settings, validate_choices
 from meshnet.kernel.netns import OWN, Where, missing_capabilities
 from meshnet.kernel.run import environment
 from meshnet.model.errors import FINE, REFUSED, MeshnetError, UsageError
@@ -34,7 +34,7 @@ NEXT = (
 
 def run() -> None:
     """The console script: every way to fail ends in a line and an exit code, none in a traceback."""
-    code = call(sys.argv[1:], environment())
+    code = main(sys.argv[1:], environment())
     try:
         if sys.stdout is not None:  # it was closed before we came
             sys.stdout.flush()
@@ -46,10 +46,10 @@ def run() -> None:
     posix._exit(code)  # without taking every module apart first, which costs a tenth of a start
 
 
-def call(arguments: Sequence[str], environment: Mapping[str, str]) -> int:
+def main(arguments: Sequence[str], environment: Mapping[str, str]) -> int:
     """Run a command line and return its exit code."""
     try:
-        settings = read(arguments, environment)
+        settings = parse_settings(arguments, environment)
         return _main(settings)
     except MeshnetError as error:
         for line in error.lines():
@@ -78,7 +78,7 @@ def _main(settings: Settings) -> int:
 
         print(f"meshnet-init, version {__version__}")
         return FINE
-    require_words(settings)
+    validate_choices(settings)
     form = settings.text("output", "text")
     place = _place(settings)
     printing = settings.flag("print-spec")  # and doing nothing, whatever else is said
@@ -117,10 +117,10 @@ class _Asked:
         profile: Profile = "meshnet" if settings.text("profile") == "meshnet" else "istio"
         families: Families = "auto"
         if profile == "istio":
-            families = _families(facts, both=wants_both_families(settings.given))
+            families = _families(facts, both=wants_both_families(settings.options))
         directory = Directory(_user, _group)
         self.facts = facts
-        self.spec: Spec = spec_of(settings.given, profile=profile, families=families, directory=directory)
+        self.spec: Spec = spec_of(settings.options, profile=profile, families=families, directory=directory)
         if settings.text("connect-to") == "loopback":
             self.spec = _connecting_to_loopback(self.spec)
 
@@ -128,9 +128,9 @@ class _Asked:
         """One line for each fault that the profile's rules are known to have for this."""
         if self.spec.profile != "istio":
             return
-        from meshnet.compiler.istio.shortcomings import shortcomings
+        from meshnet.compiler.istio.known_bugs import known_bug_warnings
 
-        for line in shortcomings(self.spec):
+        for line in known_bug_warnings(self.spec):
             _say(f"warning: {line}")
         if self.spec.dns.capture == "resolvers" and not (self.spec.dns.resolvers or self.facts.resolvers):
             _say(
@@ -212,7 +212,7 @@ def _session(settings: Settings, place: Where, asked: _Asked | None = None) -> S
 
 def _backend(settings: Settings) -> BackendOption:
     """As in the original, --native-nftables leaves nothing to choose between the variants of iptables."""
-    return "nftables" if settings.flag("native-nftables") else BINARIES[settings.text("force-iptables-binary")]
+    return "nftables" if settings.flag("native-nftables") else BACKEND_BY_BINARY[settings.text("force-iptables-binary")]
 
 
 def _shown(backend: str, changes: ChangeSet, form: str) -> dict[str, Any]:
@@ -250,7 +250,10 @@ def _validate(asked: _Asked, place: Where, form: str) -> dict[str, Any]:
 
     settings, spec = asked.settings, asked.spec
     families = asked.facts.families if spec.families == "auto" else spec.families
-    port, wait = settings.read("iptables-probe-port", read_port, PROBE_PORT), settings.read("probe-timeout", seconds, 5)
+    port, wait = (
+        settings.read("iptables-probe-port", read_port, PROBE_PORT),
+        settings.read("probe-timeout", parse_duration, 5),
+    )
     found = validate(place, spec, families, probe_port=port, wait=wait)
     for item in found.families:
         if not item.redirected:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from meshnet.reconciler.session import BackendOption
 
-OWN: tuple[Option, ...] = (
+MESHNET_OPTIONS: tuple[Option, ...] = (
     Option("profile", "", "word", "istio (the original's rules, and the default) or meshnet (the corrected ones)."),
     Option(
         "connect-to",
@@ -33,8 +33,8 @@ OWN: tuple[Option, ...] = (
     Option("help", "h", "flag", "Print this page."),
     Option("version", "V", "flag", "Print the version."),
 )
-OPTIONS: tuple[Option, ...] = (*ALL, *OWN)
-LOGGING = (
+OPTIONS: tuple[Option, ...] = (*ALL, *MESHNET_OPTIONS)
+LOGGING_OPTIONS = (
     Option("log_as_json", "", "flag", ""),
     *(Option(f"log_{name}", "", "word", "") for name in ("output_level", "target", "caller", "stacktrace_level")),
     *(Option(f"log_rotate{name}", "", "word", "") for name in ("", "_max_age", "_max_backups", "_max_size")),
@@ -42,7 +42,7 @@ LOGGING = (
 )
 """Flags of the original's logging library. They stand in every injected pod, and have no meaning here."""
 
-BINARIES: dict[str, BackendOption] = {
+BACKEND_BY_BINARY: dict[str, BackendOption] = {
     "": "auto",
     "nft": "iptables-nft",
     "legacy": "iptables-legacy",
@@ -51,17 +51,17 @@ BINARIES: dict[str, BackendOption] = {
 }
 """Which backend a word of ``--force-iptables-binary`` is."""
 
-UNITS = {"ms": 0.001, "h": 3600.0, "m": 60.0, "s": 1.0}
+SECONDS_PER_UNIT = {"ms": 0.001, "h": 3600.0, "m": 60.0, "s": 1.0}
 
 
 @value
 class Settings:
     """What was asked for, by option name; flags of the command line win over variables, as in the original."""
 
-    given: Mapping[str, Word]
+    options: Mapping[str, Word]
 
     def flag(self, name: str) -> bool:
-        return name in self.given and read_truth(self.given[name].text.strip())
+        return name in self.options and read_truth(self.options[name].text.strip())
 
     def read(self, name: str, reader: Callable[[str], Any], default: Any) -> Any:
         """The value of an option; SpecError names the flag, the variable and the value."""
@@ -70,19 +70,19 @@ class Settings:
         try:
             return reader(text)
         except InvalidValue as wrong:
-            raise SpecError([f"{self.given[name].label}: {wrong}"]) from None
+            raise SpecError([f"{self.options[name].label}: {wrong}"]) from None
 
     def text(self, name: str, default: str = "") -> str:
-        return self.given[name].text.strip() or default if name in self.given else default
+        return self.options[name].text.strip() or default if name in self.options else default
 
 
-def read(arguments: Sequence[str], environment: Mapping[str, str]) -> Settings:
+def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> Settings:
     """The settings; SpecError names every flag that isn't one, or lacks its value, at once."""
     problems: list[str] = []
     arguments = list(arguments)
     given = {name: word for option in ALL if (name := option.name) and (word := _variable(option, environment))}
     words = arguments[1:] if arguments[:1] == ["istio-iptables"] else arguments  # what an injected container is told
-    found = read_flags(words, (*OPTIONS, *LOGGING), lambda *problem: problems.append(": ".join(problem)))
+    found = read_flags(words, (*OPTIONS, *LOGGING_OPTIONS), lambda *problem: problems.append(": ".join(problem)))
     given |= {option.name: Word(text, option.label) for option, text in found if option.says}
     for option in OPTIONS:
         if option.takes == "flag" and option.name in given:
@@ -96,7 +96,7 @@ def read(arguments: Sequence[str], environment: Mapping[str, str]) -> Settings:
     return Settings(given)
 
 
-def require_words(settings: Settings) -> None:
+def validate_choices(settings: Settings) -> None:
     """SpecError names every option whose word is none of its few."""
     form, profile = settings.text("output", "text"), settings.text("profile", "istio")
     wrong = []
@@ -106,8 +106,8 @@ def require_words(settings: Settings) -> None:
         wrong.append(f"--profile: not a profile ({profile}): istio or meshnet")
     if (address := settings.text("connect-to", "original")) not in ("original", "loopback"):
         wrong.append(f"--connect-to: not an address ({address}): original or loopback")
-    if settings.text("force-iptables-binary") not in BINARIES:
-        word = settings.given["force-iptables-binary"]
+    if settings.text("force-iptables-binary") not in BACKEND_BY_BINARY:
+        word = settings.options["force-iptables-binary"]
         wrong.append(f"{word.label}: no variant of iptables ({word.text}): nft or legacy")
     if wrong:
         raise SpecError(wrong)
@@ -123,17 +123,17 @@ def _variable(option: Option, environment: Mapping[str, str]) -> Word | None:
     return Word(counting[-1], option.label) if counting else None
 
 
-def seconds(word: str) -> float:
+def parse_duration(word: str) -> float:
     """A time in Go's form (5s, 500ms, 1m30s) or a bare number of seconds; not more than an hour."""
     total, rest = 0.0, word if word.strip("0123456789.") else f"{word}s"
     while rest:
         digits = rest[: len(rest) - len(rest.lstrip("0123456789."))]
-        unit = next((unit for unit in UNITS if rest.startswith(unit, len(digits))), "")
+        unit = next((unit for unit in SECONDS_PER_UNIT if rest.startswith(unit, len(digits))), "")
         if not unit or not digits.replace(".", "", 1).isdecimal():
             break
-        total += float(digits) * UNITS[unit]
+        total += float(digits) * SECONDS_PER_UNIT[unit]
         rest = rest[len(digits) + len(unit) :]
-    if rest or not 0 < total <= UNITS["h"]:
+    if rest or not 0 < total <= SECONDS_PER_UNIT["h"]:
         raise InvalidValue(f"not a time ({word})", "such as 5s or 500ms, at most 1h")
     return total
 
@@ -147,13 +147,13 @@ def help_lines() -> Iterator[str]:
         "Run it again: nothing changes. Run it with other flags: the old rules are replaced in one go.",
         "",
     )
-    for title, options in (("Rules", RULES), ("Behaviour", BEHAVIOUR), ("meshnet's own", OWN)):
+    for title, options in (("Rules", RULES), ("Behaviour", BEHAVIOUR), ("meshnet's own", MESHNET_OPTIONS)):
         yield f"{title}:"
         for option in options:
             short = f"-{option.short}, " if option.short else "    "
             takes = {"flag": "", "list": " LIST", "word": " WORD", "seconds": " TIME"}[option.takes]
             yield f"  {short}--{option.name}{takes}"
-            variables = "" if option in OWN else f" [{', '.join((option.variable, *option.also))}]"
+            variables = "" if option in MESHNET_OPTIONS else f" [{', '.join((option.variable, *option.also))}]"
             yield f"          {option.says}{variables}"
         yield ""
     yield from (

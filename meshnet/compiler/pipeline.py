@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from meshnet.rules.program import Program
 
 
-def families_of(spec: Spec, facts: Facts) -> tuple[Family, ...]:
+def resolve_families(spec: Spec, facts: Facts) -> tuple[Family, ...]:
     """The families to write rules for."""
     return facts.families if spec.families == "auto" else spec.families
 
 
 def resolve(spec: Spec, facts: Facts) -> tuple[Spec, tuple[Family, ...]]:
     """The spec with what the facts say in place of an empty list of resolvers and of ``node``, and the families."""
-    families = families_of(spec, facts)
+    families = resolve_families(spec, facts)
     if spec.inbound.excludes_node:
         if not facts.node:
             raise SpecError(

@@ -11,9 +11,9 @@ from meshnet.model.flow import Flow
 from meshnet.model.host import Listener
 from meshnet.model.value import replace, value
 from meshnet.simulate import space
-from meshnet.simulate.compare import REMOTE
-from meshnet.simulate.conversation import converse
-from meshnet.simulate.merge import merged
+from meshnet.simulate.compare import REMOTE_ADDRESS
+from meshnet.simulate.conversation import simulate_connection
+from meshnet.simulate.merge import merge_similar_rules
 from meshnet.simulate.routing import Routing
 from meshnet.simulate.walk import Pod
 
@@ -57,7 +57,7 @@ def stories(patient: Patient) -> Iterator[Told]:
         for sidecar in patient.sidecars:
             pod = _pod(patient, host, sidecar)
             for flow in (*_inward(patient, host, sidecar), *_outward(patient, host, sidecar)):
-                yield Told(flow, sidecar, setting, converse(pod, flow, sidecar))
+                yield Told(flow, sidecar, setting, simulate_connection(pod, flow, sidecar))
 
 
 def own_calls(patient: Patient) -> Iterator[Own]:
@@ -77,12 +77,12 @@ def _pod(patient: Patient, host: Host, sidecar: Conduct) -> Pod:
     return Pod([patient.rules], replace(host, listeners=listeners), patient.proxies)
 
 
-def _questions(patient: Patient, host: Host) -> space.Questions:
+def _questions(patient: Patient, host: Host) -> space.MatchedValues:
     """Of the rules with long lists as sets: a thousand exclusions are one kind of call."""
-    return space.Questions([merged(patient.rules)], host, patient.rules.family)
+    return space.MatchedValues([merge_similar_rules(patient.rules)], host, patient.rules.family)
 
 
-def _ports(patient: Patient, questions: space.Questions, sidecar: Conduct) -> list[int]:
+def _ports(patient: Patient, questions: space.MatchedValues, sidecar: Conduct) -> list[int]:
     """One of each kind, but for the sidecar's own: who calls those is turned away by the sidecar, and not by rules."""
     proxies = patient.proxies
     own = {sidecar.inbound_port, sidecar.outbound_port, proxies.outbound, proxies.udp, proxies.dns, TUNNEL}
@@ -144,16 +144,16 @@ def _from_sidecar(patient: Patient, host: Host, sidecar: Conduct) -> Iterator[Fl
                 yield Flow("out", family, transport, mine, to, port, "eth0", *ids, mark, 40000, groups)
 
 
-def _remotes(patient: Patient, host: Host, questions: space.Questions) -> Iterator[tuple[int, int]]:
+def _remotes(patient: Patient, host: Host, questions: space.MatchedValues) -> Iterator[tuple[int, int]]:
     """Servers outside, one of each kind, with the address that the pod calls them from."""
     family = patient.rules.family
     routing = Routing(host, family)
-    for to in questions.addresses("destination", (read_address(REMOTE[family])[1],)).values:
+    for to in questions.addresses("destination", (read_address(REMOTE_ADDRESS[family])[1],)).values:
         found = routing.find(to, 0, 0, "lo")
         if found is None or found.kind != "unicast" or found.link == "lo" or routing.is_loopback(to):
             continue
-        if routing.kind_of(to) != "UNICAST":
+        if routing.address_type(to) != "UNICAST":
             continue
-        mine = routing.source_of_call(to, 0, 0)
+        mine = routing.default_source(to, 0, 0)
         if mine is not None:
             yield to, mine

@@ -117,9 +117,11 @@ def _compared(subjects: tuple[Subject, Subject], family: Family, settings: PodSe
     found = compare_sides(*(_side(subject, subjects, family, settings) for subject in subjects))
     difference = None
     if found.difference is not None:
-        paths = (found.difference.one, found.difference.other)
+        paths = (found.difference.left, found.difference.right)
         a, b = (path_of(trace, subject) for trace, subject in zip(paths, subjects, strict=True))
-        difference = PacketDifference(found.difference.flow, found.difference.what, tuple(found.difference.more), a, b)
+        difference = PacketDifference(
+            found.difference.flow, found.difference.summary, tuple(found.difference.conditions), a, b
+        )
     return ComparedFamily(family, found.regions, difference)
 
 

@@ -8,7 +8,7 @@ from meshnet.model.errors import UsageError
 from meshnet.model.host import Listener
 from meshnet.model.text import table
 from meshnet.model.value import replace, value
-from meshnet.simulate.conversation import converse
+from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod
 
 TYPE_CHECKING = False
@@ -140,7 +140,7 @@ def explain_connection(subject: Subject, packet: Packet, settings: PodSettings) 
         host = host_for(subject, packet, settings, route_localnet=localnet)
         flow = packet.flow(host)
         pod = with_sidecar(subject, host, conduct, proxies_for(subject, settings))
-        told.append((localnet, flow, converse(pod, flow, conduct)))
+        told.append((localnet, flow, simulate_connection(pod, flow, conduct)))
     told.sort(key=lambda item: WORST.index(item[2].disposition) if item[2].disposition in WORST else len(WORST))
     (localnet, flow, story), other = told[0], told[-1][2]
     notes = [*_notes(subject, packet.family), why]

@@ -13,7 +13,7 @@ from meshnet.rules.extensions.connmark import saves_mark
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.tproxy import Tproxy
-from meshnet.simulate.compare import REMOTE
+from meshnet.simulate.compare import REMOTE_ADDRESS
 from meshnet.simulate.walk import Pod
 
 TYPE_CHECKING = False
@@ -128,7 +128,7 @@ class ObservedPod:
         """A server outside for each family, as (address, port): one that calls are redirected to, if there is any."""
         found: dict[Family, tuple[int, int]] = {}
         for family in self.families:
-            servers = [read_address(REMOTE[family])[1], *self._named(family, Address)]
+            servers = [read_address(REMOTE_ADDRESS[family])[1], *self._named(family, Address)]
             calls = [(server, port) for server in servers for port in (443, 80, *self._named(family, Port))]
             redirected = (call for call in calls if is_captured(self._call(family, *call, NOBODY, NOBODY)))
             found[family] = next(redirected, calls[0])

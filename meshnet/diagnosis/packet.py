@@ -77,7 +77,7 @@ class Packet:
         if way == "in":
             source, destination = other, read_address(self.dst)[1] if self.dst else mine
         else:
-            chosen = read_address(self.src)[1] if self.src else routing.source_of_call(other, self.mark, uid)
+            chosen = read_address(self.src)[1] if self.src else routing.default_source(other, self.mark, uid)
             source, destination = mine if chosen is None else chosen, other
         found = routing.find(destination, source, self.mark, "lo", uid=uid)
         leaves = "lo" if found is None or found.kind == "local" else found.link

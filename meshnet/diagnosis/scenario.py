@@ -19,7 +19,7 @@ from meshnet.model.text import table
 from meshnet.model.value import replace, value
 from meshnet.rules.iptables import read
 from meshnet.rules.story import Conduct
-from meshnet.simulate.conversation import converse
+from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod
 
 TYPE_CHECKING = False
@@ -136,9 +136,9 @@ def predict(case: Case, rules: RuleSet, measurement: Measurement) -> tuple[str, 
     """Return the outcome in the words of the measurement, the reason, and whose call decides."""
     conduct, pod = replace(case.conduct, uid=measurement.proxy_uid), case.pod(rules, measurement)
     mine = case.host.links[1].addresses[0].number
-    story = converse(pod, Flow("in", 4, "tcp", case.client, mine, APPLICATION_PORT, "eth0"), conduct)
+    story = simulate_connection(pod, Flow("in", 4, "tcp", case.client, mine, APPLICATION_PORT, "eth0"), conduct)
     if story.disposition != "loop":
-        own = converse(pod, Flow("out", 4, "tcp", mine, mine, APPLICATION_PORT, "lo", 0, 0), conduct)
+        own = simulate_connection(pod, Flow("out", 4, "tcp", mine, mine, APPLICATION_PORT, "lo", 0, 0), conduct)
         if own.disposition == "loop":
             return "loop", own.sentence, "own"
     seen = "reset" if story.app_sees is None else address_text(4, story.app_sees)

@@ -111,7 +111,7 @@ def of_text(text: str, name: str, family: Family | None = None) -> Subject:
     from meshnet.rules.listing import is_listing
     from meshnet.rules.nft_ruleset import read as read_nft
     from meshnet.rules.nftables import is_nft
-    from meshnet.simulate.chains import check
+    from meshnet.simulate.chains import validate_rules
 
     if is_nft(text):
         found: tuple[RuleSet, ...] = read_nft(text, name)
@@ -127,7 +127,7 @@ def of_text(text: str, name: str, family: Family | None = None) -> Subject:
             for table in hidden_tables(text)
         )
     for held in found:
-        check(held, name)
+        validate_rules(held, name)
     return Subject(name, found, notes=notes)
 
 

@@ -19,7 +19,7 @@ from meshnet.model.marks import Mark
 from meshnet.model.value import replace
 from meshnet.rules.iptables import read
 from meshnet.rules.story import Conduct
-from meshnet.simulate.conversation import converse
+from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod
 
 TYPE_CHECKING = False
@@ -67,12 +67,12 @@ def trace(row: Row, step: Step) -> Trace | None:
 def told(row: Row, step: Step) -> Story | None:
     """The whole conversation of a step; None for a step that isn't a call of the pod."""
     flow = _flow(row, step) if step.target == "pod" else None
-    return converse(_pod(row), flow, _conduct(row)) if flow is not None else None
+    return simulate_connection(_pod(row), flow, _conduct(row)) if flow is not None else None
 
 
 def _word(pod: Pod, flow: Flow, conduct: Conduct, family: Family, *, refuses: bool) -> str:
     """``refuses``: the sidecar's inbound listener doesn't take this caller."""
-    story = converse(pod, flow, conduct)
+    story = simulate_connection(pod, flow, conduct)
     if refuses and story.disposition == "inbound-proxy":
         return "reset"
     if story.disposition == LOOP:

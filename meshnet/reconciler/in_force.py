@@ -13,7 +13,7 @@ from meshnet.reconciler.nft_observe import NOT_READ, list_tables
 from meshnet.rules.iptables import hidden_tables, read
 from meshnet.rules.nft_ruleset import rule_numbers, rule_sets
 from meshnet.rules.ruleset import RuleSet, together
-from meshnet.simulate.chains import check, ties
+from meshnet.simulate.chains import find_priority_ties, validate_rules
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ def _of_family(iptables: RuleSet, tables: Sequence[ListedTable]) -> tuple[RuleSe
     family = iptables.family
     ours = [held for held in rule_sets(tables, "rules in force") if held.family == family]
     (both,) = together((iptables, *ours))
-    tied = list(ties(both)) if ours else []
+    tied = list(find_priority_ties(both)) if ours else []
     if not tied:
         return both, []
     (alone,) = together((RuleSet(family), *ours))
@@ -97,7 +97,7 @@ def _of_iptables(seen: Evidence) -> tuple[RuleSet, list[str], list[str]]:
     full.sort(key=lambda one: (one.ours, one.foreign), reverse=True)
     text, name = full[0].text if full else "", f"IPv{seen.family} rules"
     held = read(text, seen.family, name)
-    check(held, name)
+    validate_rules(held, name)
     hidden = [
         f"{name}: table {table} can't be printed by its tool: its rules are unknown" for table in hidden_tables(text)
     ]

@@ -21,14 +21,14 @@ def become_sidecar(spec: Spec, place: Where, **limits: Any) -> None:
 
     PermissionMissing, NamespaceError.
     """
-    from meshnet.compiler.pipeline import families_of
+    from meshnet.compiler.pipeline import resolve_families
     from meshnet.kernel import facts, netns
     from meshnet.model.value import replace
     from meshnet.sidecar.config import settings_of
 
     netns.require_capabilities(("CAP_NET_ADMIN", "CAP_SYS_ADMIN"), "a transparent proxy in a network namespace")
     with netns.open_namespace(place) as namespace, namespace.entered():
-        families = families_of(spec, facts.gather(place))
+        families = resolve_families(spec, facts.gather(place))
         settings = replace(settings_of(spec, families), **limits)
         argv = module_command("meshnet.sidecar", settings.to_json())
         os.execve(argv[0], argv, module_environment())  # noqa: S606

@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 
     Act = Callable[[Packet, Any], str | None]
 
-INDEXED_FROM = 16
+MIN_RULES_TO_INDEX = 16
 """Rules of a chain from which looking a destination up is faster than asking each rule."""
 
-MOST_DEPTH = 200
+MAX_JUMP_DEPTH = 200
 """Of chains that call each other. nft allows 16 (NFT_JUMP_STACK_SIZE), and no rule set in use comes near that."""
 
 
@@ -50,7 +50,7 @@ class Chain:
 
     def index(self, rules: Sequence[Rule], may_skip: Callable[[Packet], bool]) -> None:
         """Prepare to skip rules for other destinations than a packet's. A node has thousands, one for each service."""
-        if len(rules) < INDEXED_FROM:
+        if len(rules) < MIN_RULES_TO_INDEX:
             return
         found: dict[int, list[int]] = {}
         for place, rule in enumerate(rules):
@@ -84,11 +84,11 @@ class Chain:
         return verdict
 
 
-class Rules:
+class CompiledRules:
     """One family's rules: the base chains that can do anything, in the order in which the kernel enters them."""
 
     def __init__(self, held: RuleSet, world: World) -> None:
-        check(held)
+        validate_rules(held)
         entered: list[tuple[Base, Chain]] = []
         for table in held.tables:
             chains = {chain.name: Chain(table.name, chain.name, chain.policy) for chain in table.chains}
@@ -171,18 +171,18 @@ def _doubted(where: tuple[str, str, int, Rule], act: Act, harmless: bool) -> Act
     return acted
 
 
-def check(held: RuleSet, file: str = "") -> None:
+def validate_rules(held: RuleSet, file: str = "") -> None:
     """RulesError for what the kernel wouldn't have taken: a jump to a chain that isn't there, or in a circle; and for
     base chains of which no text tells which one comes first."""
     problems = [problem for table in held.tables for problem in _problems(table, file)]
     if problems:
         raise RulesError(problems, hint="the kernel refuses such rules, so this text is not what a namespace holds")
-    tied = [f"{file}: {problem}" if file else problem for problem in ties(held)]
+    tied = [f"{file}: {problem}" if file else problem for problem in find_priority_ties(held)]
     if tied:
         raise RulesError(tied, hint="look at one of the tables alone; nft list hooks shows the order in a namespace")
 
 
-def ties(held: RuleSet) -> Iterator[str]:
+def find_priority_ties(held: RuleSet) -> Iterator[str]:
     """At one hook and priority, the chain that was registered last is entered first."""
     taken: dict[tuple[str, str, int], str] = {}
     for table in held.tables:
@@ -221,5 +221,5 @@ def _problems(table: Table, file: str) -> Iterator[str]:
             depth[name] = 1 + max((depth[to] for to in calls.get(name, ())), default=0)
     except CycleError as error:
         yield f"{start}table {table.name}: its chains lead in a circle: {' -> '.join(reversed(error.args[1]))}"
-    if max(depth.values(), default=0) > MOST_DEPTH:
-        yield f"{start}table {table.name}: its chains call each other more than {MOST_DEPTH} deep"
+    if max(depth.values(), default=0) > MAX_JUMP_DEPTH:
+        yield f"{start}table {table.name}: its chains call each other more than {MAX_JUMP_DEPTH} deep"

@@ -17,8 +17,8 @@ from meshnet.rules.fields import Bits
 from meshnet.rules.packet import ACK, SYN, TCP, Packet, Sock
 from meshnet.rules.ruleset import RuleSet
 from meshnet.simulate import space
-from meshnet.simulate.merge import merged
-from meshnet.simulate.space import Dimension, Questions
+from meshnet.simulate.merge import merge_similar_rules
+from meshnet.simulate.space import Dimension, MatchedValues
 from meshnet.simulate.walk import Pod
 from meshnet.simulate.watch import FIRST, Watch
 from meshnet.simulate.watched import WatchedPod
@@ -35,9 +35,9 @@ if TYPE_CHECKING:
     from meshnet.simulate.walk import Arrival
     from meshnet.simulate.watch import Region
 
-REMOTE: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
-CLIENT: dict[Family, str] = {4: "192.0.2.1", 6: "2001:db8::1"}
-STRANGE_LINK = "other0"
+REMOTE_ADDRESS: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
+CLIENT_ADDRESS: dict[Family, str] = {4: "192.0.2.1", 6: "2001:db8::1"}
+OTHER_INTERFACE = "other0"
 
 
 @value
@@ -53,14 +53,14 @@ class Difference:
     """One packet, and what becomes of it on either side; ``more`` is what no flow can say, as a connection's mark."""
 
     flow: Flow
-    more: tuple[str, ...]
-    one: Trace
-    other: Trace
-    what: str
+    conditions: tuple[str, ...]
+    left: Trace
+    right: Trace
+    summary: str
 
 
 @value
-class Compared:
+class ComparisonResult:
     """``regions`` is how many kinds of packets there are that rules of either side tell apart."""
 
     difference: Difference | None
@@ -71,23 +71,23 @@ class Compared:
         return self.difference is None
 
 
-def compare(one: Side, other: Side) -> Compared:
+def compare(one: Side, other: Side) -> ComparisonResult:
     """Walk every kind of packet through both sides."""
     regions = 0
     ways: tuple[Way, ...] = ("in", "out")
     for way in ways:
-        for link in ways_out(one, other):
+        for link in egress_interfaces(one, other):
             explored = Exploration(one, other, way, link)
             found = explored.run()
             regions += explored.regions
             if found is not None:
-                return Compared(found, regions)
-    return Compared(None, regions)
+                return ComparisonResult(found, regions)
+    return ComparisonResult(None, regions)
 
 
-def ways_out(one: Side, other: Side) -> list[str]:
+def egress_interfaces(one: Side, other: Side) -> list[str]:
     """The interfaces by which a packet may leave: the pod's own, and each that a rule names."""
-    questions = Questions((one.rules, other.rules), one.host, one.rules.family)
+    questions = MatchedValues((one.rules, other.rules), one.host, one.rules.family)
     named = [name for name in questions.links("out_link") if name != "lo"]
     return list(dict.fromkeys(("eth0", *named)))
 
@@ -103,8 +103,8 @@ class Exploration:
         self._hosts = [_with_links(side.host, one, other, link) for side in (one, other)]
         self._full = [Pod([side.rules], host) for side, host in zip((one, other), self._hosts, strict=True)]
         known = tuple(dict.fromkeys(item for host in self._hosts for item in host.sets))
-        questions = Questions(small, replace(self._hosts[0], sets=known), self.family)
-        for values in Questions((), self._hosts[1], self.family).spans("source"):
+        questions = MatchedValues(small, replace(self._hosts[0], sets=known), self.family)
+        for values in MatchedValues((), self._hosts[1], self.family).spans("source"):
             questions.asks("source", values)
         for lookup in (*one.host.lookups, *other.host.lookups):
             if lookup.mark is not None:
@@ -115,17 +115,17 @@ class Exploration:
 
     def small(self, rules: RuleSet) -> RuleSet:
         """The rules that are walked."""
-        return merged(rules)
+        return merge_similar_rules(rules)
 
     def states(self, named: set[str]) -> list[tuple[str, bool, str]]:
         """(state, in reply, translated end). NEW is first, as the most ordinary one."""
         return _states(named)
 
-    def _classes(self, questions: Questions) -> dict[str, Dimension]:
+    def _classes(self, questions: MatchedValues) -> dict[str, Dimension]:
         family = self.family
         mine = self._hosts[0].link("eth0")
         own = (mine.first(family) if mine is not None else None) or 0
-        remote, client = read_address(REMOTE[family])[1], read_address(CLIENT[family])[1]
+        remote, client = read_address(REMOTE_ADDRESS[family])[1], read_address(CLIENT_ADDRESS[family])[1]
         inward = self.way == "in"
         icmp = 1 if family == 4 else 58
         named = sorted(questions.protocols() - {TCP, 17, icmp})
@@ -139,7 +139,7 @@ class Exploration:
         }
         if inward:
             links = [name for name in questions.links("in_link") if name != "lo"]
-            found["in_link"] = list(dict.fromkeys(("eth0", *links, STRANGE_LINK)))
+            found["in_link"] = list(dict.fromkeys(("eth0", *links, OTHER_INTERFACE)))
         else:
             found["uid"], found["gid"] = questions.ids("uid"), questions.ids("gid")
             found["groups"] = [(), *((gid,) for gid in found["gid"])] if "groups" in questions.asked else [()]
@@ -179,7 +179,7 @@ class Exploration:
         return self._difference(plainest) if plainest else None
 
     def _walk(self, pod: Pod, chosen: dict[str, Any]) -> Arrival:
-        pod.forget()
+        pod.reset()
         state, reply, translated = chosen["state"]
         protocol = chosen["protocol"]
         flags = 0 if protocol != TCP else SYN if chosen["state"] == FIRST else ACK
@@ -302,8 +302,8 @@ def _restores(rules: RuleSet) -> bool:
 
 def _with_links(host: Host, one: Side, other: Side, way_out: str) -> Host:
     """The namespace with every interface that a rule names, and the default route by one of them."""
-    questions = Questions((one.rules, other.rules), one.host, one.rules.family)
-    names = dict.fromkeys((*questions.links("in_link"), *questions.links("out_link"), STRANGE_LINK))
+    questions = MatchedValues((one.rules, other.rules), one.host, one.rules.family)
+    names = dict.fromkeys((*questions.links("in_link"), *questions.links("out_link"), OTHER_INTERFACE))
     missing = [name for name in names if name != "lo" and host.link(name) is None]
     localnet = any(link.route_localnet for link in host.links)
     links = tuple(

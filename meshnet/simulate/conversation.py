@@ -47,7 +47,7 @@ class _Connected:
         self.dialled = dialled
 
 
-def converse(pod: Pod, flow: Flow, conduct: Conduct) -> Story:
+def simulate_connection(pod: Pod, flow: Flow, conduct: Conduct) -> Story:
     """The story of a connection that ``flow`` begins, with a sidecar that behaves as ``conduct`` says."""
     return _Conversation(pod, flow, conduct).tell()
 
@@ -65,7 +65,7 @@ class _Conversation:
 
     def tell(self) -> Story:
         pod, flow = self._pod, self._flow
-        pod.forget()
+        pod.reset()
         packet, sock = pod.first(flow)
         if sock is not None:
             pod.sockets.connect(sock)
@@ -245,7 +245,7 @@ class _Conversation:
         return made.caller.name == "the sidecar"
 
     def _own_source(self, destination: int, mark: int) -> int:
-        source = self._pod.routing(self._family).source_of_call(destination, mark, self._conduct.uid)
+        source = self._pod.routing(self._family).default_source(destination, mark, self._conduct.uid)
         return destination if source is None else source
 
     def _who(self, arrival: Arrival) -> str:

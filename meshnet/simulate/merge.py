@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
     from meshnet.rules.match import Match
 
-FEWEST = 3
+MIN_RUN_LENGTH = 3
 """Below this many, merging saves nothing."""
 
 
-def merged(held: RuleSet, fewest: int = FEWEST) -> RuleSet:
+def merge_similar_rules(held: RuleSet, fewest: int = MIN_RUN_LENGTH) -> RuleSet:
     """The rule set with runs of at least ``fewest`` like rules as one each, which has the line of the first one."""
     return replace(
         held,
@@ -37,7 +37,7 @@ def merged(held: RuleSet, fewest: int = FEWEST) -> RuleSet:
     )
 
 
-def apart(rule: Rule) -> tuple[tuple[Match, ...], Address | Port | None]:
+def split_mergeable_match(rule: Rule) -> tuple[tuple[Match, ...], Address | Port | None]:
     """A rule's other matches, and the last one about addresses or ports if no later rule is asked after this one, so
     that it makes no difference which of two like rules fits."""
     if isinstance(rule.target, (Accept, Drop, Reject, Return)):
@@ -52,7 +52,7 @@ def _rules(rules: tuple[Rule, ...], fewest: int) -> Iterator[Rule]:
     run: list[tuple[Rule, Address | Port]] = []
     key: object = None
     for rule in rules:
-        rest, varying = apart(rule)
+        rest, varying = split_mergeable_match(rule)
         mine = None if varying is None else (rest, type(varying), varying.end, rule.target)
         if mine is None or mine != key:
             yield from _one(run, fewest)
@@ -69,6 +69,6 @@ def _one(run: list[tuple[Rule, Address | Port]], fewest: int) -> Iterator[Rule]:
         yield from (rule for rule, _ in run)
         return
     first, varying = run[0]
-    rest, _ = apart(first)
+    rest, _ = split_mergeable_match(first)
     spans = tuple(span for _, item in run for span in item.spans)
     yield replace(first, matches=(*rest, replace(varying, spans=spans)))

@@ -14,9 +14,9 @@ from meshnet.rules.extensions.unknown import UnknownTarget
 from meshnet.rules.extensions.verdicts import Jump, Return
 from meshnet.rules.packet import ACK, SYN
 from meshnet.rules.ruleset import RuleSet
-from meshnet.simulate.around import opened_host
-from meshnet.simulate.compare import Exploration, Side, ways_out
-from meshnet.simulate.merge import apart, merged
+from meshnet.simulate.compare import Exploration, Side, egress_interfaces
+from meshnet.simulate.hosts import permissive_host
+from meshnet.simulate.merge import merge_similar_rules, split_mergeable_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -27,15 +27,15 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Target
     from meshnet.rules.ruleset import Chain, Rule
 
-    Spot = tuple[str, str, int]
+    RuleKey = tuple[str, str, int]
     Hops = list[tuple[str, str, str, int, Rule | None, str, int]]
 
-LONG = 24
+MIN_MERGED_RUN = 24
 """A run of this many rules that differ in a block or a port alone is walked as one rule about a set."""
 
 
 @value
-class Place:
+class RulePosition:
     """A rule's place; ``number`` is from 1."""
 
     table: str
@@ -44,47 +44,47 @@ class Place:
 
 
 @value
-class Unreached:
+class UnreachableRule:
     """A rule that no packet reaches. ``takers`` take all its packets, in the order in which they stand; ``doubt`` is
     why that isn't certain, and empty where it is.
 
     Without takers: nothing leads to its chain (``loose``), or nothing that comes there fits its words.
     """
 
-    place: Place
-    takers: tuple[Place, ...] = ()
-    loose: bool = False
-    doubt: str = ""
+    position: RulePosition
+    shadowed_by: tuple[RulePosition, ...] = ()
+    in_unused_chain: bool = False
+    undecided_reason: str = ""
 
 
-def unreached(held: RuleSet, hosts: Iterable[Host]) -> tuple[Unreached, ...]:
+def find_unreachable_rules(held: RuleSet, hosts: Iterable[Host]) -> tuple[UnreachableRule, ...]:
     """Every rule that no packet reaches in any of the namespaces, but for those that only a rule in this list leads to.
 
     A namespace is taken as open as its sysctls could make it, so that what is said holds for the rules. RulesError for
     rules that no kernel takes.
     """
-    search = _Search(held, [opened_host(host) for host in hosts])
+    search = _Search(held, [permissive_host(host) for host in hosts])
     return tuple(sorted(search.run(), key=search.order))
 
 
 class _Search:
     def __init__(self, held: RuleSet, hosts: list[Host]) -> None:
         numbered, self._lines = _numbered(held)
-        self._small = small = merged(numbered, LONG)
+        self._small = small = merge_similar_rules(numbered, MIN_MERGED_RUN)
         self._hosts = hosts
         self._held = held
         self._bases = _bases(held)
-        self._rules: dict[Spot, Rule] = {
+        self._rules: dict[RuleKey, Rule] = {
             (table.name, chain.name, number): rule
             for table in small.tables
             for chain in table.chains
             for number, rule in enumerate(chain.rules, 1)
         }
 
-    def order(self, item: Unreached) -> int:
-        return self._lines.index((item.place.table, item.place.chain, item.place.number))
+    def order(self, item: UnreachableRule) -> int:
+        return self._lines.index((item.position.table, item.position.chain, item.position.number))
 
-    def run(self) -> Iterator[Unreached]:
+    def run(self) -> Iterator[UnreachableRule]:
         yield from self._within_runs()
         left = set(self._rules)
         for hops in self._walks(self._small):
@@ -92,7 +92,7 @@ class _Search:
             if not left:
                 return
         led_to = self._led_to()
-        asked: list[Spot] = []
+        asked: list[RuleKey] = []
         for spot in self._rules:
             if spot not in left:
                 continue
@@ -103,24 +103,24 @@ class _Search:
                 if spot[2] == 1:
                     named = any(_names(rule.target, spot[1]) for rule in self._rules.values())
                     doubt = "a rule that nobody knows names its chain" if named else ""
-                    yield Unreached(self._place(spot), loose=not named, doubt=doubt)
+                    yield UnreachableRule(self._place(spot), in_unused_chain=not named, undecided_reason=doubt)
             elif doubt := _beyond(self._rules[spot]):
-                yield Unreached(self._place(spot), doubt=doubt)
+                yield UnreachableRule(self._place(spot), undecided_reason=doubt)
             else:
                 asked.append(spot)
         yield from self._judged(asked)
 
-    def _led_to(self) -> dict[tuple[str, str], set[Spot]]:
+    def _led_to(self) -> dict[tuple[str, str], set[RuleKey]]:
         """The rules that lead to each chain."""
-        found: dict[tuple[str, str], set[Spot]] = {}
+        found: dict[tuple[str, str], set[RuleKey]] = {}
         for spot, rule in self._rules.items():
             if isinstance(rule.target, Jump):
                 found.setdefault((spot[0], rule.target.chain), set()).add(spot)
         return found
 
-    def _judged(self, asked: list[Spot]) -> Iterator[Unreached]:
+    def _judged(self, asked: list[RuleKey]) -> Iterator[UnreachableRule]:
         """Chain by chain, as one look at a chain with its ends opened answers for all of its rules."""
-        found: dict[Spot, set[Spot]] = {}
+        found: dict[RuleKey, set[RuleKey]] = {}
         for chain in dict.fromkeys(spot[:2] for spot in asked):
             here = [spot for spot in asked if spot[:2] == chain]
             found |= self._takers(here, self._ends_in_chain(*chain))
@@ -129,18 +129,20 @@ class _Search:
                 found |= self._takers([spot], self._ends_anywhere(spot))
             yield self._told(spot, found.get(spot, set()))
 
-    def _told(self, spot: Spot, takers: set[Spot]) -> Unreached:
+    def _told(self, spot: RuleKey, takers: set[RuleKey]) -> UnreachableRule:
         place, doubt = self._place(spot), ""
         if any(isinstance(self._rules[taker].target, UnknownTarget) for taker in takers):
             doubt = "nobody knows what becomes of a packet at a rule ahead of it"
         elif not takers and any(isinstance(rule.target, UnknownTarget) for rule in self._rules.values()):
             doubt = "a target that nobody knows may change what comes to it"
         order = list(self._rules)
-        return Unreached(place, tuple(self._place(taker) for taker in sorted(takers, key=order.index)), doubt=doubt)
+        return UnreachableRule(
+            place, tuple(self._place(taker) for taker in sorted(takers, key=order.index)), undecided_reason=doubt
+        )
 
-    def _ends_in_chain(self, table: str, chain: str) -> set[Spot]:
+    def _ends_in_chain(self, table: str, chain: str) -> set[RuleKey]:
         """The ends of a chain, and the verdicts in the chains that are called from there."""
-        found: set[Spot] = set()
+        found: set[RuleKey] = set()
         for spot, rule in self._rules.items():
             if spot[:2] == (table, chain):
                 if _ends(rule.target):
@@ -149,11 +151,11 @@ class _Search:
                     found |= self._verdicts(table, rule.target.chain, set())
         return found
 
-    def _verdicts(self, table: str, chain: str, seen: set[str]) -> set[Spot]:
+    def _verdicts(self, table: str, chain: str, seen: set[str]) -> set[RuleKey]:
         if chain in seen:
             return set()
         seen.add(chain)
-        found: set[Spot] = set()
+        found: set[RuleKey] = set()
         for spot, rule in self._rules.items():
             if spot[:2] == (table, chain):
                 if isinstance(rule.target, Jump):
@@ -162,7 +164,7 @@ class _Search:
                     found.add(spot)
         return found
 
-    def _ends_anywhere(self, spot: Spot) -> set[Spot]:
+    def _ends_anywhere(self, spot: RuleKey) -> set[RuleKey]:
         """All that may keep packets from a rule: ends in its chain and those that lead to it, verdicts behind the same
         base chain, and what stops or changes packets elsewhere."""
         led_to = self._led_to()
@@ -172,7 +174,7 @@ class _Search:
                 if caller[1] not in above:
                     above.add(caller[1])
                     todo.append(caller[1])
-        found: set[Spot] = set()
+        found: set[RuleKey] = set()
         for other, rule in self._rules.items():
             if other == spot or not _ends(rule.target):
                 continue
@@ -183,12 +185,12 @@ class _Search:
                 found.add(other)
         return found
 
-    def _takers(self, asked: list[Spot], opens: set[Spot]) -> dict[Spot, set[Spot]]:
+    def _takers(self, asked: list[RuleKey], opens: set[RuleKey]) -> dict[RuleKey, set[RuleKey]]:
         """With some ends opened: the first one on the way of each packet that gets to a rule now."""
-        found: dict[Spot, set[Spot]] = {}
+        found: dict[RuleKey, set[RuleKey]] = {}
         for hops in self._walks(_opened(self._small, opens)) if opens else ():
             for at, hop in enumerate(hops):
-                spot: Spot = (hop[1], hop[2], hop[3])
+                spot: RuleKey = (hop[1], hop[2], hop[3])
                 if spot in asked and (taker := self._taker(hops[:at], hop[0], spot, opens)) is not None:
                     found.setdefault(spot, set()).add(taker)
         return found
@@ -199,23 +201,23 @@ class _Search:
         for host in self._hosts:
             side = Side(rules, host)
             for way in ways:
-                for link in ways_out(side, side):
+                for link in egress_interfaces(side, side):
                     yield from _Walks(side, way, link).all()
 
-    def _taker(self, ahead: Hops, hook: str, spot: Spot, opens: set[Spot]) -> Spot | None:
+    def _taker(self, ahead: Hops, hook: str, spot: RuleKey, opens: set[RuleKey]) -> RuleKey | None:
         for place, hop in enumerate(ahead):
-            taker: Spot = (hop[1], hop[2], hop[3])
+            taker: RuleKey = (hop[1], hop[2], hop[3])
             if taker in opens and taker != spot and self._takes(taker, hop[0], hook, spot):
                 return self._in_own_chain(ahead[: place + 1], spot, hook)
         return None
 
-    def _takes(self, taker: Spot, hook: str, here: str, spot: Spot) -> bool:
+    def _takes(self, taker: RuleKey, hook: str, here: str, spot: RuleKey) -> bool:
         """An ACCEPT or RETURN ends the base chain that it is in, and keeps no packet from a later one."""
         if self._rules[taker].target.stops:
             return True
         return hook == here and taker[0] == spot[0] and bool(self._bases[taker[:2]] & self._bases[spot[:2]])
 
-    def _in_own_chain(self, hops: Hops, spot: Spot, hook: str) -> Spot:
+    def _in_own_chain(self, hops: Hops, spot: RuleKey, hook: str) -> RuleKey:
         """The taker, or the rule of the same chain that led to it: that is the one to move."""
         taker = hops[-1]
         for hop in reversed(hops):
@@ -223,14 +225,14 @@ class _Search:
                 return hop[1], hop[2], hop[3]
         return taker[1], taker[2], taker[3]
 
-    def _place(self, spot: Spot) -> Place:
+    def _place(self, spot: RuleKey) -> RulePosition:
         """Where a rule of the walked set stands in the one that was asked about."""
-        return Place(*self._lines[self._rules[spot].line - 1])
+        return RulePosition(*self._lines[self._rules[spot].line - 1])
 
-    def _within_runs(self) -> Iterator[Unreached]:
+    def _within_runs(self) -> Iterator[UnreachableRule]:
         """Of a long run that was walked as one rule: whose block or port lies in that of one ahead in the run."""
         first = {rule.line for rule in self._rules.values()}
-        run: list[tuple[Spot, tuple[int, int], object]] = []
+        run: list[tuple[RuleKey, tuple[int, int], object]] = []
         for line, spot in enumerate(self._lines, 1):
             table = self._held.table(spot[0])
             chain = table.chain(spot[1]) if table is not None else None
@@ -242,7 +244,7 @@ class _Search:
                 other for other, (low, high), same in run if same == rest and low <= span[0] and span[1] <= high
             ]
             if covering:
-                yield Unreached(Place(*spot), (Place(*covering[0]),))
+                yield UnreachableRule(RulePosition(*spot), (RulePosition(*covering[0]),))
             run.append((spot, span, rest))
 
 
@@ -265,15 +267,15 @@ def _bases(held: RuleSet) -> dict[tuple[str, str], set[str]]:
 
 def _span(rule: Rule) -> tuple[tuple[int, int], object]:
     """A rule's last block or port as a span, and what is left of the rule without it."""
-    rest, varying = apart(rule)
+    rest, varying = split_mergeable_match(rule)
     if varying is None or len(varying.spans) != 1:
         return (0, 0), rule
     return varying.spans[0], (rest, type(varying), varying.end)
 
 
-def _numbered(held: RuleSet) -> tuple[RuleSet, list[Spot]]:
+def _numbered(held: RuleSet) -> tuple[RuleSet, list[RuleKey]]:
     """The rules with their number in the whole set as their line, which outlives a merger."""
-    lines: list[Spot] = []
+    lines: list[RuleKey] = []
     tables = []
     for table in held.tables:
         chains = []
@@ -297,10 +299,10 @@ def _ends(target: Target) -> bool:
     return target.goto if isinstance(target, Jump) else target.ends
 
 
-def _opened(held: RuleSet, opens: set[Spot]) -> RuleSet:
+def _opened(held: RuleSet, opens: set[RuleKey]) -> RuleSet:
     """The rules with some ends made to go on; a ``goto`` comes back, and no policy drops."""
 
-    def rule_at(spot: Spot, rule: Rule) -> Rule:
+    def rule_at(spot: RuleKey, rule: Rule) -> Rule:
         if spot not in opens:
             return rule
         target = Jump(rule.target.chain) if isinstance(rule.target, Jump) else Note("opened")

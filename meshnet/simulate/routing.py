@@ -18,18 +18,18 @@ if TYPE_CHECKING:
     from meshnet.model.host import Address, Host, Link
 
 MULTICAST = {4: Cidr(4, 0xE0000000, 4), 6: Cidr(6, 0xFF << 120, 8)}
-NEIGHBOURS_GROUPS = 0xE00000
+LOCAL_MULTICAST_PREFIX = 0xE00000
 """224.0.0.0/24 (RFC 5771), without its last byte."""
 
 ALL_HOSTS = {4: 0xE0000001, 6: 0xFF02 << 112 | 1}
 _LINK_LOCAL6 = Cidr(6, 0xFE80 << 112, 10)
 LIMITED_BROADCAST = 0xFFFFFFFF
-ROUTES_KEPT = 65536
+MAX_CACHED_ROUTES = 65536
 """Answers remembered; a comparison asks about the same few destinations again and again."""
 
 
 @value
-class Found:
+class RouteResult:
     """A route that was found: its kind (``local``, ``unicast``, ``broadcast``, ``blackhole`` …), link and table."""
 
     kind: str
@@ -51,15 +51,15 @@ class _Table:
     """Routes by length of prefix, the longest first; of equal ones the one that was added last wins nothing."""
 
     def __init__(self) -> None:
-        self._by_prefix: dict[int, dict[int, Found]] = {}
-        self._order: list[tuple[int, dict[int, Found]]] = []
+        self._by_prefix: dict[int, dict[int, RouteResult]] = {}
+        self._order: list[tuple[int, dict[int, RouteResult]]] = []
 
-    def add(self, block: Cidr, found: Found) -> None:
+    def add(self, block: Cidr, found: RouteResult) -> None:
         self._by_prefix.setdefault(block.prefix, {}).setdefault(block.network, found)
         bits = BITS[block.family]
         self._order = [(bits - prefix, self._by_prefix[prefix]) for prefix in sorted(self._by_prefix, reverse=True)]
 
-    def find(self, address: int) -> Found | None:
+    def find(self, address: int) -> RouteResult | None:
         for shift, networks in self._order:
             found = networks.get(address >> shift << shift)
             if found is not None:
@@ -80,7 +80,7 @@ class Routing:
                 self._table(found.table).add(block, found)
         for route in host.routes:
             if route.block.family == family:
-                made = Found(route.kind, route.link, route.table, route.source, "")
+                made = RouteResult(route.kind, route.link, route.table, route.source, "")
                 self._table(route.table).add(route.block, made)
         own = [
             Lookup(family, 0, LOCAL_TABLE),
@@ -89,37 +89,39 @@ class Routing:
         ]
         asked = [lookup for lookup in host.lookups if lookup.family == family]
         self._lookups = sorted([*own, *asked], key=lambda lookup: lookup.priority)
-        self._known: dict[tuple[int, int, int, str, str, int], Found | None] = {}
+        self._known: dict[tuple[int, int, int, str, str, int], RouteResult | None] = {}
 
     def _table(self, number: int) -> _Table:
         return self._tables.setdefault(number, _Table())
 
     def find(
         self, destination: int, source: int, mark: int, in_link: str, out_link: str = "", uid: int = 0
-    ) -> Found | None:
+    ) -> RouteResult | None:
         """The route of a packet; what the pod sends itself has ``lo`` as its in_link, as in the kernel's look-up."""
         key = (destination, source, mark, in_link, out_link, uid)
         if key in self._known:
             return self._known[key]
         found = self._find(*key)
-        if len(self._known) >= ROUTES_KEPT:
+        if len(self._known) >= MAX_CACHED_ROUTES:
             self._known.clear()
         self._known[key] = found
         return found
 
-    def _find(self, destination: int, source: int, mark: int, in_link: str, out_link: str, uid: int) -> Found | None:
+    def _find(
+        self, destination: int, source: int, mark: int, in_link: str, out_link: str, uid: int
+    ) -> RouteResult | None:
         for lookup in self._lookups:
             if not self._fits(lookup, destination, source, mark, in_link, out_link, uid):
                 continue
             if lookup.kind:
-                return Found(lookup.kind, "", 0, None, f"rule {lookup.priority}")
+                return RouteResult(lookup.kind, "", 0, None, f"rule {lookup.priority}")
             table = self._tables.get(lookup.table)
             found = table.find(destination) if table is not None else None
             if found is None or found.kind == "throw" or (out_link and found.link != out_link):
                 continue
             if lookup.mark is None:
                 return found
-            return Found(found.kind, found.link, found.table, found.source, f"by mark {lookup.mark}")
+            return RouteResult(found.kind, found.link, found.table, found.source, f"by mark {lookup.mark}")
         return None
 
     def _fits(
@@ -135,7 +137,7 @@ class Routing:
         )
         return fits != lookup.negated
 
-    def kind_of(self, address: int, link: str = "") -> str:
+    def address_type(self, address: int, link: str = "") -> str:
         """What the local table says about an address, in addrtype's words (fib_frontend.c, __inet_dev_addr_type)."""
         if MULTICAST[self.family].holds(self.family, address):
             return "MULTICAST"
@@ -150,7 +152,7 @@ class Routing:
         return "UNICAST"
 
     def is_of_types(self, address: int, types: tuple[str, ...], link: str) -> bool:
-        return self.kind_of(address, link) in types
+        return self.address_type(address, link) in types
 
     def is_of_types6(self, address: int, types: tuple[str, ...], link: str) -> bool:
         """Of xt_addrtype.c, match_type6."""
@@ -161,7 +163,7 @@ class Routing:
             return False
         if not {"LOCAL", "ANYCAST", "UNREACHABLE"} & set(types):
             return True
-        if link and "LOCAL" in types and self.kind_of(address, link) == "LOCAL":
+        if link and "LOCAL" in types and self.address_type(address, link) == "LOCAL":
             return True
         found = self.find(address, 0, 0, "lo", link)
         if found is None or found.kind == "unreachable":
@@ -175,9 +177,9 @@ class Routing:
         return LOOPBACK[self.family].holds(self.family, address)
 
     def is_local(self, address: int) -> bool:
-        return self.kind_of(address) == "LOCAL"
+        return self.address_type(address) == "LOCAL"
 
-    def source_of_call(self, destination: int, mark: int, uid: int) -> int | None:
+    def default_source(self, destination: int, mark: int, uid: int) -> int | None:
         """The address that a socket gets which binds none: the route's, or the destination's own if that is here
         (ip_route_output_key_hash_rcu; ipv6_dev_get_saddr). So a call to 127.0.0.11 comes from 127.0.0.1."""
         found = self.find(destination, 0, mark, "lo", uid=uid)
@@ -219,21 +221,21 @@ class Routing:
     def martian(self, source: int, destination: int) -> str:
         """Why no packet has such ends, or nothing (ip_route_input_slow; IPv4 only). Who has no address yet asks
         everybody for one, or the neighbours' groups."""
-        asks = source == 0 and (destination == LIMITED_BROADCAST or destination >> 8 == NEIGHBOURS_GROUPS)
-        if not asks and self.kind_of(source) in ("MULTICAST", "BROADCAST"):
+        asks = source == 0 and (destination == LIMITED_BROADCAST or destination >> 8 == LOCAL_MULTICAST_PREFIX)
+        if not asks and self.address_type(source) in ("MULTICAST", "BROADCAST"):
             return "martian source: no packet comes from there"
         return "" if destination else "martian destination: 0.0.0.0"
 
-    def to_many(self, destination: int, link: str, assumes: bool) -> Found | None:
+    def to_many(self, destination: int, link: str, assumes: bool) -> RouteResult | None:
         """The route of what comes in for a group or for everybody, which no table is asked about (route.c,
         ip_route_input_rcu; ip6_mc_input); its kind is ``unreachable`` for a group that nobody here has joined. Every
         host is in the first; where facts are ``assumed``, in each."""
         if self.family == 4 and destination == LIMITED_BROADCAST:
-            return Found("broadcast", link, LOCAL_TABLE)
+            return RouteResult("broadcast", link, LOCAL_TABLE)
         if not MULTICAST[self.family].holds(self.family, destination):
             return None
         joined = assumes or destination == ALL_HOSTS[self.family]
-        return Found("multicast" if joined else "unreachable", link, LOCAL_TABLE)
+        return RouteResult("multicast" if joined else "unreachable", link, LOCAL_TABLE)
 
     def refuses_source(self, source: int, destination: int, mark: int, link: Link) -> str:
         """Why what came in by a link is dropped for its source, or nothing (fib_validate_source; IPv4 only)."""
@@ -251,24 +253,24 @@ class Routing:
         return ""
 
 
-def _of_link(link: Link, family: Family) -> Iterator[tuple[Cidr, Found]]:
+def _of_link(link: Link, family: Family) -> Iterator[tuple[Cidr, RouteResult]]:
     """What the kernel adds to its tables for the addresses of a link (fib_add_ifaddr, addrconf.c)."""
     for address in link.addresses:
         if address.family != family:
             continue
         bits = BITS[family]
         network = network_of(family, address.number, address.prefix)
-        yield Cidr(family, address.number, bits), Found("local", link.name, LOCAL_TABLE, address.number)
+        yield Cidr(family, address.number, bits), RouteResult("local", link.name, LOCAL_TABLE, address.number)
         if link.name == "lo":
             if family == 4 and address.prefix < bits:
-                yield network, Found("local", "lo", LOCAL_TABLE, address.number)
+                yield network, RouteResult("local", "lo", LOCAL_TABLE, address.number)
             continue
         if address.prefix < bits:
-            yield network, Found("unicast", link.name, MAIN_TABLE, address.number)
+            yield network, RouteResult("unicast", link.name, MAIN_TABLE, address.number)
         if family == 4 and address.prefix < 31:
-            yield Cidr(4, network.last, 32), Found("broadcast", link.name, LOCAL_TABLE, address.number)
+            yield Cidr(4, network.last, 32), RouteResult("broadcast", link.name, LOCAL_TABLE, address.number)
     if family == 6 and link.name != "lo" and any(address.family == 6 for address in link.addresses):
-        yield MULTICAST[6], Found("multicast", link.name, LOCAL_TABLE)
+        yield MULTICAST[6], RouteResult("multicast", link.name, LOCAL_TABLE)
 
 
 def is_loopback(family: Family, address: int) -> bool:

@@ -33,7 +33,7 @@ class Sockets:
         assert sock.address is not None and sock.peer is not None
         self._connected[sock.protocol, sock.address, sock.port, sock.peer, sock.peer_port] = sock
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """All connections are gone; who listens stays."""
         self._connected.clear()
 

@@ -49,20 +49,20 @@ class Dimension:
         return found
 
 
-COUNTING = frozenset(("connbytes", "connlimit", "hashlimit", "limit", "quota", "recent", "statistic"))
+STATEFUL_MATCHES = frozenset(("connbytes", "connlimit", "hashlimit", "limit", "quota", "recent", "statistic"))
 """Matches whose answer depends on packets before. Two rules with the same words may get different answers."""
 
 
-def question(words: Sequence[str], counts: dict[str, int]) -> str:
+def opaque_match_name(words: Sequence[str], counts: dict[str, int]) -> str:
     """Return the name of a question that only the kernel can answer. ``counts`` numbers those that are asked anew."""
     name = " ".join(words)
-    if COUNTING.isdisjoint(words[:2]):
+    if STATEFUL_MATCHES.isdisjoint(words[:2]):
         return name
     counts[name] = counts.get(name, 0) + 1
     return f"{name} ({counts[name]})"
 
 
-class Questions:
+class MatchedValues:
     """What the rules of both sets and the namespace ask of each field. Of the shape of ``rules.match.World``, so that
     each match tells by itself what it asks."""
 
@@ -94,7 +94,7 @@ class Questions:
 
     def unknown(self, words: Sequence[str], negated: bool = False, test: Test | None = None) -> Test:
         del negated, test
-        if (name := question(words, self._counts)) not in self.unknowns:
+        if (name := opaque_match_name(words, self._counts)) not in self.unknowns:
             self.unknowns.append(name)
         return _no_test
 
@@ -129,7 +129,7 @@ class Questions:
     def dimension(self, field: str, first: Iterable[int], most: int) -> Dimension:
         """The classes of a field with numbers up to ``most``; the numbers in ``first`` stand for theirs."""
         asked = self.spans(field)
-        values, masks = classes([item.spans for item in asked], first, most)
+        values, masks = equivalence_classes([item.spans for item in asked], first, most)
         return Dimension(field, values, dict(zip(asked, masks, strict=True)))
 
     def addresses(self, end: str, first: Iterable[int]) -> Dimension:
@@ -196,7 +196,7 @@ def _bounds(first: int, last: int) -> tuple[int, int, int, int]:
     return first - 1, first, last, last + 1
 
 
-def classes(asked: Sequence[Ranges], first: Iterable[int], most: int) -> tuple[list[int], list[int]]:
+def equivalence_classes(asked: Sequence[Ranges], first: Iterable[int], most: int) -> tuple[list[int], list[int]]:
     """One number for each way of lying in the asked ranges, and for each of these the classes that lie in them, as
     bits.
 

@@ -15,7 +15,7 @@ from meshnet.rules.match import ACCEPTED, DROPPED, REJECTED
 from meshnet.rules.packet import ACK, ICMP, NEW, NUMBERS, SYN, TCP, Packet, Sock
 from meshnet.rules.trace import Hop, Proxies, Trace
 from meshnet.simulate import nat
-from meshnet.simulate.chains import Rules
+from meshnet.simulate.chains import CompiledRules
 from meshnet.simulate.conntrack import Connections
 from meshnet.simulate.routing import Routing
 from meshnet.simulate.sockets import Sockets
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from meshnet.model.host import Host
     from meshnet.rules.ruleset import RuleSet
     from meshnet.rules.trace import End
-    from meshnet.simulate.routing import Found
+    from meshnet.simulate.routing import RouteResult
 
 REFUSING = frozenset(("blackhole", "unreachable", "prohibit"))
 
@@ -56,13 +56,13 @@ class Pod:
         self.proxies = proxies or Proxies()
         self.sockets = self.make_sockets(host)
         self.connections = Connections()
-        self._rules: dict[Family, Rules] = {}
+        self._rules: dict[Family, CompiledRules] = {}
         self._routing: dict[Family, Routing] = {4: self.make_routing(host, 4), 6: self.make_routing(host, 6)}
         self._worlds: list[World] = []
         for held in rules:
             world = self.make_world(host, held.family, self._routing[held.family])
             self._worlds.append(world)
-            self._rules[held.family] = Rules(held, world)
+            self._rules[held.family] = CompiledRules(held, world)
 
     def make_routing(self, host: Host, family: Family) -> Routing:
         return Routing(host, family)
@@ -73,9 +73,9 @@ class Pod:
     def make_world(self, host: Host, family: Family, routing: Routing) -> World:
         return World(host, family, routing, self.sockets, self.connections)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """As if no packet had been seen yet."""
-        self.sockets.forget()
+        self.sockets.reset()
         self.connections = Connections()
         for world in self._worlds:
             world.connections = self.connections
@@ -85,7 +85,7 @@ class Pod:
 
     def walk(self, flow: Flow) -> Trace:
         """The trace of one packet that nothing preceded."""
-        self.forget()
+        self.reset()
         arrival = self.arrive(flow)
         return self.trace(arrival)
 
@@ -166,7 +166,7 @@ class Pod:
         packet.note(str(found))
         return ""
 
-    def _pass(self, packet: Packet, rules: Rules | None) -> Arrival | None:
+    def _pass(self, packet: Packet, rules: CompiledRules | None) -> Arrival | None:
         """All chains of a hook, with what conntrack and nat do between them. Only the first two hooks track a packet,
         and only there nat changes its destination."""
         tracks = packet.hook in ("OUTPUT", "PREROUTING")
@@ -189,7 +189,7 @@ class Pod:
                     return _dropped(packet, f"after its destination was changed: {refused}")
         return self._enter(packet, rules, "translated")
 
-    def _enter(self, packet: Packet, rules: Rules, stage: Stage) -> Arrival | None:
+    def _enter(self, packet: Packet, rules: CompiledRules, stage: Stage) -> Arrival | None:
         """The base chains of one stage of a hook, each of which has to let the packet go on to the next."""
         for chain in rules.at(stage, packet.hook):
             mark = packet.mark
@@ -206,7 +206,7 @@ class Pod:
         """ip_route_me_harder. The rules of OUTPUT go on seeing the first route's interface."""
         return self._route_out(packet, sock, routing)
 
-    def translate(self, packet: Packet, rules: Rules) -> Arrival | None:
+    def translate(self, packet: Packet, rules: CompiledRules) -> Arrival | None:
         for chain in rules.at("nat", packet.hook):
             if not nat.wants_rules(packet):
                 break
@@ -216,7 +216,7 @@ class Pod:
         nat.apply(packet, self.connections)
         return None
 
-    def _postrouting(self, packet: Packet, rules: Rules | None) -> Arrival | None:
+    def _postrouting(self, packet: Packet, rules: CompiledRules | None) -> Arrival | None:
         """POSTROUTING sees the interface by which the packet really leaves."""
         assert packet.route is not None
         packet.hook = "POSTROUTING"
@@ -280,7 +280,7 @@ class Pod:
         packet.route = found
         return ""
 
-    def _input(self, packet: Packet, rules: Rules | None) -> Arrival:
+    def _input(self, packet: Packet, rules: CompiledRules | None) -> Arrival:
         packet.hook = "INPUT"
         if ended := self._pass(packet, rules):
             return ended
@@ -301,8 +301,8 @@ class Pod:
             return Arrival(packet, "delivered", f"reaches port {port}, where nobody listens")
         return Arrival(packet, "delivered", f"reaches port {port}{f' of {sock.name}' if sock.name else ''}", sock)
 
-    def _forward(self, packet: Packet, rules: Rules | None, routing: Routing) -> Arrival:
-        found: Found | None = packet.route
+    def _forward(self, packet: Packet, rules: CompiledRules | None, routing: Routing) -> Arrival:
+        found: RouteResult | None = packet.route
         assert found is not None
         if not routing.forwards:
             return _dropped(packet, "it isn't for the pod, and the pod doesn't forward")

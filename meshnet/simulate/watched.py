@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from meshnet.rules.packet import ICMP, PORTED, TCP, Sock
-from meshnet.simulate.routing import LIMITED_BROADCAST, NEIGHBOURS_GROUPS, Routing
+from meshnet.simulate.routing import LIMITED_BROADCAST, LOCAL_MULTICAST_PREFIX, Routing
 from meshnet.simulate.sockets import Sockets
-from meshnet.simulate.space import NO_SOCKET, TRANSPARENT_SOCKET, question
+from meshnet.simulate.space import NO_SOCKET, TRANSPARENT_SOCKET, opaque_match_name
 from meshnet.simulate.walk import Pod
 from meshnet.simulate.watch import FIRST, is_new
 from meshnet.simulate.world import World, state_of
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Test
     from meshnet.rules.packet import Packet
     from meshnet.rules.ruleset import RuleSet
-    from meshnet.simulate.chains import Rules
+    from meshnet.simulate.chains import CompiledRules
     from meshnet.simulate.conntrack import Connections
-    from meshnet.simulate.routing import Found
+    from meshnet.simulate.routing import RouteResult
     from meshnet.simulate.walk import Arrival
     from meshnet.simulate.watch import Watch
 
@@ -52,7 +52,7 @@ class WatchedRouting(Routing):
 
     def find(
         self, destination: int, source: int, mark: int, in_link: str, out_link: str = "", uid: int = 0
-    ) -> Found | None:
+    ) -> RouteResult | None:
         find = super().find
         if self._marks:
             self._here = tuple(item.matches(mark) for item in self._marks)
@@ -61,21 +61,21 @@ class WatchedRouting(Routing):
         self._note(destination, key, lambda value: find(value, 0, mark, in_link, out_link))
         return find(destination, source, mark, in_link, out_link, uid)
 
-    def kind_of(self, address: int, link: str = "") -> str:
-        kind = super().kind_of
+    def address_type(self, address: int, link: str = "") -> str:
+        kind = super().address_type
         self._note(address, ("kind", link), lambda value: kind(value, link))
         return kind(address, link)
 
     def martian(self, source: int, destination: int) -> str:
         martian = super().martian
         # Named for all that the answer depends on, and not for each address: a node's rules know thousands.
-        special = destination == LIMITED_BROADCAST or destination >> 8 == NEIGHBOURS_GROUPS
-        source_kind = super().kind_of(source)
+        special = destination == LIMITED_BROADCAST or destination >> 8 == LOCAL_MULTICAST_PREFIX
+        source_kind = super().address_type(source)
         self._note(source, ("martian source", not destination, special), lambda value: martian(value, destination))
         self._note(destination, ("martian destination", not source, source_kind), lambda value: martian(source, value))
         return martian(source, destination)
 
-    def to_many(self, destination: int, link: str, assumes: bool) -> Found | None:
+    def to_many(self, destination: int, link: str, assumes: bool) -> RouteResult | None:
         many = super().to_many
         self._note(destination, "many", lambda value: many(value, link, assumes))
         return many(destination, link, assumes)
@@ -209,7 +209,7 @@ class WatchedWorld(World):
     def unknown(self, words: Sequence[str], negated: bool = False, test: Test | None = None) -> Test:
         """Whatever the answer is, it is the same for the same packet in either set."""
         del test
-        watch, name = self._watch, question(words, self._counts)
+        watch, name = self._watch, opaque_match_name(words, self._counts)
 
         def answer(_: Packet) -> bool:
             watch.seen(name)
@@ -242,7 +242,7 @@ class WatchedPod(Pod):
     def make_world(self, host: Host, family: Family, routing: Routing) -> World:
         return WatchedWorld(host, family, routing, self.sockets, self.connections, self._watch)
 
-    def translate(self, packet: Packet, rules: Rules) -> Arrival | None:
+    def translate(self, packet: Packet, rules: CompiledRules) -> Arrival | None:
         self._watch.asked("state", "nat", is_new)
         return super().translate(packet, rules)
 

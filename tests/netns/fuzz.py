@@ -479,12 +479,12 @@ def _without_source_port(landed: Landed) -> Landed:
 
 def _walk(pod: Pod, flow: Flow) -> Trace:
     """A segment with ACK that nobody knows is picked up by conntrack as new; the walk is told nothing else."""
-    pod.forget()
+    pod.reset()
     packet, sock = pod.first(flow)
     packet.wanted = ""
     if flow.state == "INVALID":
         packet.flags = RST
-    pod.sockets.forget()
+    pod.sockets.reset()
     arrival = pod.receive(packet, flow.interface) if sock is None else pod.send(packet, sock)
     return pod.trace(arrival)
 

@@ -67,9 +67,9 @@ def test_the_kernel_confirms_the_example(world: World, golden: tuple[str, RuleSe
     for place in places(held):
         other = without(held, *place)
         found = compare(Side(held, host), Side(other, host)).difference
-        if found is None or not sendable(found.flow, found.more) or not known(held):
+        if found is None or not sendable(found.flow, found.conditions) or not known(held):
             continue
-        assert found.one != found.other
+        assert found.left != found.right
         assert not confirmed(world, found.flow, held), f"{name} without {place}"
         assert not confirmed(world, found.flow, other), f"{name} without {place}"
         tried += 1

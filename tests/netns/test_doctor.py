@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.model.value import replace
-from meshnet.simulate.reach import unreached
+from meshnet.simulate.reach import find_unreachable_rules
 from tests.combinations import sample
 from tests.netns import fuzz, randomrules
 from tests.netns.commands import meshnet
@@ -94,9 +94,9 @@ def test_the_kernel_meets_no_such_rule_and_doesn_t_miss_it(world: World, name: s
     """Random packets: the counters of these rules stay where they are, and with all of them deleted every packet ends
     where it ended before."""
     held = dict(goldens())[name]
-    told = [item for item in unreached(held, [world.host(SETTINGS)]) if not item.doubt]
-    assert any(item.takers for item in told)
-    places = {(item.place.table, item.place.chain, item.place.number) for item in told}
+    told = [item for item in find_unreachable_rules(held, [world.host(SETTINGS)]) if not item.undecided_reason]
+    assert any(item.shadowed_by for item in told)
+    places = {(item.position.table, item.position.chain, item.position.number) for item in told}
     seed = random.Random(name)
     flows = [fuzz.random_flow(seed, 4, 0) for _ in range(FLOWS)]
     ends = []

@@ -5,8 +5,8 @@ A family without a listed resolver gets the sidecar's zones alone: the original 
 
 from __future__ import annotations
 
+from meshnet.compiler.common import TO_DNS
 from meshnet.compiler.istio.chains import INBOUND, OUTPUT, OUTPUT_DNS, one, owners
-from meshnet.compiler.phrases import TO_DNS
 from meshnet.model.names import ISTIO_ZONE_SIDECAR, ZONE_CAPTURED
 from meshnet.rules.extensions.addresses import destination, source
 from meshnet.rules.extensions.nat import redirect_to

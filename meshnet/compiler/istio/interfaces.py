@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from meshnet.compiler.common import listed
 from meshnet.compiler.istio.chains import REDIRECT
-from meshnet.compiler.phrases import listed
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.verdicts import Jump, Return

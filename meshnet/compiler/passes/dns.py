@@ -8,14 +8,14 @@ sidecar's queries and the resolvers' answers meet in the default zone, where no 
 
 from __future__ import annotations
 
-from meshnet.compiler.draft import GUEST, OUT
-from meshnet.compiler.phrases import (
+from meshnet.compiler.common import (
     DNS_TRANSPORTS,
     TO_DNS,
     captures_nobody,
     dns_captured,
     identities,
 )
+from meshnet.compiler.draft import GUEST, OUT
 from meshnet.model.cidr import LOOPBACK
 from meshnet.model.names import ZONE_CAPTURED
 from meshnet.model.ports import PortRange

@@ -7,8 +7,8 @@ chain for what guests send (which has no socket here, so no owner).
 
 from __future__ import annotations
 
+from meshnet.compiler.common import DNS_TRANSPORTS, dns_captured
 from meshnet.compiler.draft import GUEST, OUT, SELF
-from meshnet.compiler.phrases import DNS_TRANSPORTS, dns_captured
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.owner import Owner, group
 from meshnet.rules.extensions.ports import destination_ports

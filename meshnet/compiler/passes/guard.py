@@ -7,8 +7,8 @@ takes no NAT back, so under REDIRECT the pod's own stack answers a connection it
 
 from __future__ import annotations
 
+from meshnet.compiler.common import listed, needs_localnet
 from meshnet.compiler.draft import OUT, PRE
-from meshnet.compiler.phrases import listed, needs_localnet
 from meshnet.model.cidr import LOOPBACK
 from meshnet.model.hooks import STEERING
 from meshnet.model.routing import Route

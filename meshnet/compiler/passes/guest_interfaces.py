@@ -6,9 +6,9 @@ pod's own address there above all, is inbound traffic as by any other interface.
 
 from __future__ import annotations
 
+from meshnet.compiler.common import TO_DNS, dns_captured, listed
 from meshnet.compiler.draft import GUEST, PRE
 from meshnet.compiler.passes.dns import captured_resolvers
-from meshnet.compiler.phrases import TO_DNS, dns_captured, listed
 from meshnet.model.hooks import STEERING
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.interfaces import Interface

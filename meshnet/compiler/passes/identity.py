@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from meshnet.compiler.common import dns_captured, identities
 from meshnet.compiler.draft import OUT, REFUSED
-from meshnet.compiler.phrases import dns_captured, identities
 from meshnet.rules.extensions.mark import has_mark
 from meshnet.rules.extensions.owner import anybody_but, group
 from meshnet.rules.extensions.verdicts import Jump, Return

@@ -7,8 +7,8 @@ with two uids, a RETURN for the first between them would let the second one's ca
 
 from __future__ import annotations
 
+from meshnet.compiler.common import identities, off_loopback
 from meshnet.compiler.draft import DIVERT, INBOUND, OUT, PRE, SELF
-from meshnet.compiler.phrases import identities, off_loopback
 from meshnet.model.ports import PortRange
 from meshnet.rules.extensions.addresses import source
 from meshnet.rules.extensions.conntrack import in_direction, in_state

@@ -9,8 +9,8 @@ again. It works under REDIRECT as under TPROXY, since neither decides about the 
 
 from __future__ import annotations
 
+from meshnet.compiler.common import keeps_source
 from meshnet.compiler.draft import OUT
-from meshnet.compiler.phrases import keeps_source
 from meshnet.rules.extensions.connmark import RestoreMark, SaveMark, has_connection_mark
 from meshnet.rules.extensions.conntrack import in_direction
 from meshnet.rules.extensions.mark import has_mark

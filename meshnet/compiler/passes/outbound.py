@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from meshnet.compiler.common import captures_nobody, identities, loopback_inclusions
 from meshnet.compiler.draft import GUEST, OUT
-from meshnet.compiler.phrases import captures_nobody, identities, loopback_inclusions
 from meshnet.model.cidr import LOCALHOST
 from meshnet.model.names import ZONE_SIDECAR
 from meshnet.model.ports import PortRange
@@ -76,9 +76,9 @@ def capture_guests(draft: Draft) -> None:
 def otherwise(draft: Draft) -> None:
     """Last: what nobody has captured or excluded."""
     if draft.spec.outbound.otherwise == "reject":
-        from meshnet.compiler.passes import refuse  # few pods need it
+        from meshnet.compiler.passes import reject  # few pods need it
 
-        refuse.rest(draft)
+        reject.rest(draft)
 
 
 def _capture(draft: Draft, chain: tuple[TableName, str], where: str) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.compiler.phrases import keeps_source
+from meshnet.compiler.common import keeps_source
 from meshnet.model.cidr import Cidr
 from meshnet.model.routing import PolicyRule, Route
 

@@ -3,34 +3,34 @@
 from __future__ import annotations
 
 from meshnet.diagnosis.finding import Finding
-from meshnet.simulate.around import elsewhere
-from meshnet.simulate.reach import unreached
+from meshnet.simulate.hosts import with_matching_addresses
+from meshnet.simulate.reach import find_unreachable_rules
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.diagnosis.finding import RulePlace
     from meshnet.diagnosis.patient import Patient
-    from meshnet.simulate.reach import Unreached
+    from meshnet.simulate.reach import UnreachableRule
 
 
 def unreachable_rules(patient: Patient) -> tuple[list[Finding], list[str]]:
     """Findings, and a note for each rule that packets can't be shown for and that isn't judged."""
     findings, notes = [], []
     _, host = patient.hosts[0]
-    hosts = (host, elsewhere(patient.rules, host)) if patient.assumed else (host,)
-    for item in unreached(patient.rules, hosts):
-        at = patient.place(item.place.table, item.place.chain, item.place.number)
-        if item.doubt:
-            notes.append(f"IPv{at.family}: whether {at} is reached can't be told: {item.doubt} ({at.rule})")
+    hosts = (host, with_matching_addresses(patient.rules, host)) if patient.assumed else (host,)
+    for item in find_unreachable_rules(patient.rules, hosts):
+        at = patient.place(item.position.table, item.position.chain, item.position.number)
+        if item.undecided_reason:
+            notes.append(f"IPv{at.family}: whether {at} is reached can't be told: {item.undecided_reason} ({at.rule})")
         else:
             findings.append(_finding(patient, item, at))
     return findings, notes
 
 
-def _finding(patient: Patient, item: Unreached, at: RulePlace) -> Finding:
+def _finding(patient: Patient, item: UnreachableRule, at: RulePlace) -> Finding:
     family = patient.rules.family
     jump = patient.in_words("-j", "jump")
-    if item.loose:
+    if item.in_unused_chain:
         return Finding(
             "unreachable",
             family,
@@ -40,7 +40,7 @@ def _finding(patient: Patient, item: Unreached, at: RulePlace) -> Finding:
             at,
             severity="note",
         )
-    if not item.takers:
+    if not item.shadowed_by:
         return Finding(
             "unreachable",
             family,
@@ -50,7 +50,7 @@ def _finding(patient: Patient, item: Unreached, at: RulePlace) -> Finding:
             at,
             severity="note",
         )
-    takers = tuple(patient.place(taker.table, taker.chain, taker.number) for taker in item.takers)
+    takers = tuple(patient.place(taker.table, taker.chain, taker.number) for taker in item.shadowed_by)
     several = len(takers) > 1
     return Finding(
         "shadowed",

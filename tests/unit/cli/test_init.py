@@ -38,7 +38,7 @@ NEITHER = Facts((4, 6))
 @pytest.fixture
 def printed(capsys: pytest.CaptureFixture[str]) -> Printed:
     def run(*words: str, **variables: str) -> tuple[int, str, str]:
-        code = init.call(words, variables)
+        code = init.main(words, variables)
         out, err = capsys.readouterr()
         return code, out, err
 
@@ -196,7 +196,7 @@ def test_how_it_ends(error: BaseException, capsys: pytest.CaptureFixture[str], m
 
     monkeypatch.setattr(init, "_main", fail)
     codes = {KeyboardInterrupt: 130, BrokenPipeError: 0, PermissionError: 3}
-    assert init.call((), {}) == codes[type(error)]
+    assert init.main((), {}) == codes[type(error)]
     assert "Traceback" not in capsys.readouterr().err
 
 
@@ -245,4 +245,4 @@ def test_no_command_line_ends_in_a_traceback(arguments: list[str], variables: di
     """With rules never written: whatever is said comes behind a flag that prints and one that stops the rest."""
     given: Any = ["--print-spec", "--native-nftables=false", "--cleanup-only=false", *arguments]
     given += ["--print-spec", "--cleanup-only=false", "--network-namespace", "/proc/self/ns/net"]
-    assert init.call(given, variables) in (0, 2, 3, 4)
+    assert init.main(given, variables) in (0, 2, 3, 4)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.cli.init_flags import OPTIONS, OWN, help_lines, read, seconds
+from meshnet.cli.init_flags import MESHNET_OPTIONS, OPTIONS, help_lines, parse_duration, parse_settings
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.spec.dialects.istio_options import BEHAVIOUR, RULES
 
@@ -17,12 +17,12 @@ SHORT = {option.short: option for option in OPTIONS if option.short}
 
 
 def given_by(*words: str, **variables: str) -> dict[str, str]:
-    return {name: word.text for name, word in read(words, variables).given.items()}
+    return {name: word.text for name, word in parse_settings(words, variables).options.items()}
 
 
 def said(*words: str, **variables: str) -> list[str]:
     with pytest.raises(SpecError) as caught:
-        read(words, variables)
+        parse_settings(words, variables)
     return caught.value.lines()
 
 
@@ -125,7 +125,7 @@ def test_an_empty_variable_is_one_for_a_list_alone() -> None:
 
 def test_meshnet_s_own_flags_have_no_variable() -> None:
     """A pod has HELP, OUTPUT and VERSION for other purposes."""
-    assert given_by(**{option.variable: "x" for option in OWN}) == {}
+    assert given_by(**{option.variable: "x" for option in MESHNET_OPTIONS}) == {}
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_meshnet_s_own_flags_have_no_variable() -> None:
     [("5s", 5), ("500ms", 0.5), ("1m", 60), ("1.5s", 1.5), ("2", 2), ("60m", 3600), ("1h", 3600), ("1m30s", 90)],
 )
 def test_times(word: str, found: float) -> None:
-    assert seconds(word) == found
+    assert parse_duration(word) == found
 
 
 @pytest.mark.parametrize(
@@ -142,23 +142,23 @@ def test_times(word: str, found: float) -> None:
 )
 def test_what_is_no_time(word: str) -> None:
     with pytest.raises(InvalidValue):
-        seconds(word)
+        parse_duration(word)
 
 
 @pytest.mark.parametrize("word", ["true", " true", "1\n"])
 def test_blanks_around_a_flag_s_value(word: str) -> None:
     """As a variable has them that was filled from a file."""
-    assert read((), {"DRY_RUN": word}).flag("dry-run")
-    assert not read((), {"DRY_RUN": word.replace("true", "false").replace("1", "0")}).flag("dry-run")
+    assert parse_settings((), {"DRY_RUN": word}).flag("dry-run")
+    assert not parse_settings((), {"DRY_RUN": word.replace("true", "false").replace("1", "0")}).flag("dry-run")
 
 
 def test_an_option_is_read_by_whoever_needs_it() -> None:
-    settings = read(("--probe-timeout", " 2s ", "--iptables-probe-port", ""), {})
-    assert settings.read("probe-timeout", seconds, 5) == 2
+    settings = parse_settings(("--probe-timeout", " 2s ", "--iptables-probe-port", ""), {})
+    assert settings.read("probe-timeout", parse_duration, 5) == 2
     assert settings.read("iptables-probe-port", int, 15002) == 15002
-    wrong = read((), {"PROBE_TIMEOUT": "long"})
+    wrong = parse_settings((), {"PROBE_TIMEOUT": "long"})
     with pytest.raises(SpecError) as caught:
-        wrong.read("probe-timeout", seconds, 5)
+        wrong.read("probe-timeout", parse_duration, 5)
     assert caught.value.lines()[0].startswith("--probe-timeout (PROBE_TIMEOUT): not a time (long): ")
 
 
@@ -166,7 +166,7 @@ def test_the_help_page_has_every_flag_and_variable() -> None:
     page = "\n".join(help_lines())
     for option in OPTIONS:
         assert f"--{option.name}" in page
-        assert option in OWN or all(name in page for name in (option.variable, *option.also))
+        assert option in MESHNET_OPTIONS or all(name in page for name in (option.variable, *option.also))
     assert all(f"  {code}" in page for code in (0, 2, 3, 4, 126))
 
 
@@ -224,9 +224,9 @@ names = st.sampled_from([name for option in (*RULES, *BEHAVIOUR) for name in (op
 @given(st.lists(anything, max_size=9), st.dictionaries(names, texts, max_size=5))
 def test_no_command_line_fails_in_another_way(words: list[str], variables: dict[str, str]) -> None:
     try:
-        settings = read(words, variables)
+        settings = parse_settings(words, variables)
     except SpecError as error:
         assert error.lines()
     else:
-        assert set(settings.given) <= {option.name for option in OPTIONS}
+        assert set(settings.options) <= {option.name for option in OPTIONS}
         assert {settings.flag(option.name) for option in OPTIONS if option.takes == "flag"} <= {True, False}

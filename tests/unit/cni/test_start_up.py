@@ -23,7 +23,7 @@ FOR_DELETE = {"cni.attachments", "cni.config", "cni.delete", "cni.journal"}
 _ADD = """
 cni.attachments cni.config cni.identities cni.journal cni.podinfo cni.refusals cni.result cni.selection
 cni.verbs cni.visit
-compiler compiler.draft compiler.passes compiler.phrases compiler.pipeline
+compiler compiler.draft compiler.passes compiler.common compiler.pipeline
 kernel kernel.container_files kernel.detect kernel.facts kernel.ipsets kernel.locks kernel.netlink kernel.netns
 kernel.nft_table kernel.routes kernel.rtnetlink kernel.run kernel.together kernel.userns
 kernel.xtables

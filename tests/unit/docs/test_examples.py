@@ -93,7 +93,7 @@ def init_commands() -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize(("page", "line"), init_commands())
 def test_a_command_of_meshnet_init_runs(page: str, line: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert init.call(shlex.split(line, comments=True)[1:], {}) == 0, f"{page}: {line}"
+    assert init.main(shlex.split(line, comments=True)[1:], {}) == 0, f"{page}: {line}"
     said = capsys.readouterr().out
     assert "meshnet-init" in said or load_text(said, page).profile in ("istio", "meshnet")
 

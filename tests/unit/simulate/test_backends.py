@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Profile, Spec
     from meshnet.rules.program import Program
     from meshnet.rules.ruleset import RuleSet
-    from meshnet.simulate.compare import Compared
+    from meshnet.simulate.compare import ComparisonResult
 
 FOLDER = conformance.ROOT / "tests" / "cases"
 RESOLVERS = Facts(resolvers=(read_cidr("10.96.0.10/32"), read_cidr("fd00:96::a/128")))
@@ -72,12 +72,12 @@ def around(program: Program) -> Host:
     return replace(base, routes=(*base.routes[:2], *routes), lookups=lookups)
 
 
-def compared(program: Program, family: Family) -> Compared:
+def compared(program: Program, family: Family) -> ComparisonResult:
     there = around(program)
     return compare(Side(on_iptables(program, family), there), Side(on_nftables(program, family), there))
 
 
-def told(found: Compared) -> str:
+def told(found: ComparisonResult) -> str:
     """The plainest packet that the two treat differently, and the way that it takes through each."""
     one = found.difference
     if one is None:

@@ -7,19 +7,19 @@ import pytest
 from meshnet.model.errors import RulesError
 from meshnet.rules.iptables import read
 from meshnet.rules.ruleset import RuleSet
-from meshnet.simulate.chains import MOST_DEPTH, check
+from meshnet.simulate.chains import MAX_JUMP_DEPTH, validate_rules
 from tests.unit.simulate.pods import inward, outward, path, table, walk
 
 
 def problems(*lines):
     with pytest.raises(RulesError) as refused:
-        check(read(table("nat", *lines), 4))
+        validate_rules(read(table("nat", *lines), 4))
     return refused.value.problems
 
 
 def test_what_the_kernel_would_take():
-    check(read(table("nat", ":A - [0:0]", ":B - [0:0]", "-A OUTPUT -j A", "-A A -j B", "-A OUTPUT -g B"), 4))
-    check(RuleSet(4))
+    validate_rules(read(table("nat", ":A - [0:0]", ":B - [0:0]", "-A OUTPUT -j A", "-A A -j B", "-A OUTPUT -g B"), 4))
+    validate_rules(RuleSet(4))
 
 
 def test_every_jump_into_the_dark_is_named_with_its_line():
@@ -42,14 +42,16 @@ def test_a_circle_is_shown(lines, circle):
 
 
 def test_two_ways_to_one_chain_are_no_circle():
-    check(read(table("nat", *(f":{n} - [0:0]" for n in "ABCD"), "-A A -j B", "-A A -j C", "-A B -j D", "-A C -j D"), 4))
+    validate_rules(
+        read(table("nat", *(f":{n} - [0:0]" for n in "ABCD"), "-A A -j B", "-A A -j C", "-A B -j D", "-A C -j D"), 4)
+    )
 
 
 def test_too_deep():
-    names = [f"C{n}" for n in range(MOST_DEPTH + 2)]
+    names = [f"C{n}" for n in range(MAX_JUMP_DEPTH + 2)]
     lines = [f":{name} - [0:0]" for name in names] + [f"-A {a} -j {b}" for a, b in pairwise(names)]
     (found,) = problems(*lines)
-    assert f"more than {MOST_DEPTH} deep" in found
+    assert f"more than {MAX_JUMP_DEPTH} deep" in found
 
 
 def test_a_chain_that_returns_goes_on_behind_its_call_and_goto_does_not():

@@ -29,7 +29,7 @@ def pair(one: str, other: str, family: int = 4):
 
 
 def outcome(pod: Pod, flow: Flow):
-    pod.forget()
+    pod.reset()
     return module._outcome(pod.arrive(flow))
 
 
@@ -84,7 +84,7 @@ def test_without_one_rule_random_packets_find_no_difference_that_it_denies(golde
         found = compare(side(held), side(other))
         if found.difference is not None:
             different += 1
-            assert found.difference.what
+            assert found.difference.summary
             continue
         rest = Pod([other], module._with_links(host(), side(held), side(other), "eth0"))
         for flow, end in zip(flows, ends, strict=True):
@@ -102,8 +102,13 @@ def test_the_plainest_packet_is_shown_with_both_paths() -> None:
     other = table("nat", "-A PREROUTING -p tcp -j REDIRECT --to-ports 1")
     difference = pair(one, other).difference
     assert difference is not None
-    assert (difference.flow.port, difference.flow.way, difference.flow.mark, difference.more) == (8080, "in", 0, ())
-    assert (difference.one.disposition, difference.other.disposition) == ("direct", "captured")
+    assert (difference.flow.port, difference.flow.way, difference.flow.mark, difference.conditions) == (
+        8080,
+        "in",
+        0,
+        (),
+    )
+    assert (difference.left.disposition, difference.right.disposition) == ("direct", "captured")
 
 
 OUT = "-A OUTPUT -p tcp -j REDIRECT --to-ports 1"

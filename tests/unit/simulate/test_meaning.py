@@ -24,7 +24,7 @@ from meshnet.render.plan import render
 from meshnet.rules.iptables import read
 from meshnet.rules.story import Conduct
 from meshnet.rules.trace import Proxies
-from meshnet.simulate.conversation import converse
+from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod
 from meshnet.spec.load import load_text
 from tests.netns import pods
@@ -210,9 +210,9 @@ def test_a_whole_conversation_under_a_spec(mode: str, family: int, original: boo
     client, there = (read_address(ends[family])[1] for ends in (pods.CLIENT, pods.POD))
     passthrough = read_address(pods.PASSTHROUGH[family])[1]
     conduct = Conduct(spoofs=original, mark=0x539 if original else 0, bind=None if original else passthrough)
-    story = converse(pod, Flow("in", family, "tcp", client, there, 80, "eth0"), conduct)
+    story = simulate_connection(pod, Flow("in", family, "tcp", client, there, 80, "eth0"), conduct)
     assert (story.disposition, story.app_sees) == ("inbound-proxy", client if original else passthrough), story.sentence
     out = Flow("out", family, "tcp", there, read_address(pods.REMOTE[family])[1], 443, "eth0", 1000, 1000)
-    story = converse(pod, out, conduct)
+    story = simulate_connection(pod, out, conduct)
     assert (story.disposition, story.app_sees) == ("outbound-proxy", None), story.sentence
     assert "reaches the server" in story.sentence

@@ -5,12 +5,12 @@ import pytest
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.ports import Port
 from meshnet.rules.iptables import read
-from meshnet.simulate.merge import apart, merged
+from meshnet.simulate.merge import merge_similar_rules, split_mergeable_match
 from tests.unit.simulate.pods import table
 
 
 def chain(*rules, family=4, fewest=3):
-    held = merged(read(table("nat", *(f"-A OUTPUT {rule}" for rule in rules)), family), fewest)
+    held = merge_similar_rules(read(table("nat", *(f"-A OUTPUT {rule}" for rule in rules)), family), fewest)
     return held.table("nat").chain("OUTPUT").rules
 
 
@@ -61,4 +61,4 @@ def test_comments_keep_no_rules_apart():
 
 def test_a_rule_after_which_others_are_asked_has_nothing_to_merge():
     (rule,) = chain("-d 10.0.0.0/8 -j LOG")
-    assert apart(rule) == (rule.matches, None)
+    assert split_mergeable_match(rule) == (rule.matches, None)

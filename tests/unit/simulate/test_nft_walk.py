@@ -10,7 +10,7 @@ from meshnet.model.value import replace
 from meshnet.rules import iptables, nft_ruleset
 from meshnet.rules.ruleset import together
 from meshnet.simulate.compare import Side, compare
-from meshnet.simulate.reach import unreached
+from meshnet.simulate.reach import find_unreachable_rules
 from meshnet.simulate.walk import Pod
 from tests.unit.simulate.pods import host, inward, outward, path, table
 
@@ -137,10 +137,10 @@ def test_out_of_reach_in_a_table_with_several_base_chains() -> None:
             chain("f", "", "drop"),
         )
     )[0]
-    found = {f"{item.place.chain} {item.place.number}": item for item in unreached(held, [host()])}
+    found = {f"{item.place.chain} {item.place.number}": item for item in find_unreachable_rules(held, [host()])}
     assert set(found) == {"b 2", "e 1", "f 1"}
-    assert [taker.number for taker in found["b 2"].takers] == [1]
-    assert found["e 1"].doubt and found["f 1"].loose
+    assert [taker.number for taker in found["b 2"].shadowed_by] == [1]
+    assert found["e 1"].undecided_reason and found["f 1"].in_unused_chain
 
 
 def test_what_finds_no_listener_is_reached() -> None:
@@ -148,4 +148,4 @@ def test_what_finds_no_listener_is_reached() -> None:
         "a", "filter hook prerouting priority -150", "meta l4proto tcp tproxy to :1 accept", "meta l4proto tcp drop"
     )
     held = nft_ruleset.read(tables(rules))[0]
-    assert unreached(held, [host()]) == ()
+    assert find_unreachable_rules(held, [host()]) == ()

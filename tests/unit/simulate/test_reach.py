@@ -9,9 +9,9 @@ import pytest
 from meshnet.rules.iptables import read
 from meshnet.rules.ruleset import RuleSet
 from meshnet.simulate import compare as module
-from meshnet.simulate.around import elsewhere
 from meshnet.simulate.compare import compare
-from meshnet.simulate.reach import LONG, Place, unreached
+from meshnet.simulate.hosts import with_matching_addresses
+from meshnet.simulate.reach import MIN_MERGED_RUN, RulePosition, find_unreachable_rules
 from meshnet.simulate.walk import Pod
 from tests.combinations import sample
 from tests.unit.simulate.mutations import goldens, host, side, without
@@ -21,15 +21,15 @@ from tests.unit.simulate.test_compare import random_flows
 
 def found(text: str, family: int = 4):
     held = read(text, family)
-    return unreached(held, (host(), elsewhere(held, host())))
+    return find_unreachable_rules(held, (host(), with_matching_addresses(held, host())))
 
 
-def told(text: str, family: int = 4) -> list[tuple[Place, tuple[Place, ...]]]:
-    return [(item.place, item.takers) for item in found(text, family) if not item.doubt]
+def told(text: str, family: int = 4) -> list[tuple[RulePosition, tuple[RulePosition, ...]]]:
+    return [(item.position, item.shadowed_by) for item in found(text, family) if not item.undecided_reason]
 
 
-def at(chain: str, number: int, name: str = "mangle") -> Place:
-    return Place(name, chain, number)
+def at(chain: str, number: int, name: str = "mangle") -> RulePosition:
+    return RulePosition(name, chain, number)
 
 
 def test_a_rule_behind_one_that_takes_everything() -> None:
@@ -93,7 +93,7 @@ def test_a_port_that_was_translated_on_the_way() -> None:
 def test_a_chain_that_nothing_leads_to_is_told_once() -> None:
     text = table("mangle", ":LOST - [0:0]", "-A LOST -p tcp -j DROP", "-A LOST -p udp -j DROP", "-A INPUT -j ACCEPT")
     (only,) = found(text)
-    assert (only.place, only.loose, only.takers) == (at("LOST", 1), True, ())
+    assert (only.position, only.in_unused_chain, only.shadowed_by) == (at("LOST", 1), True, ())
 
 
 def test_of_a_chain_behind_a_rule_out_of_reach_only_that_rule_is_told() -> None:
@@ -141,7 +141,7 @@ DOUBTFUL = [
 @pytest.mark.parametrize("lines", DOUBTFUL)
 def test_what_can_t_be_told_isn_t_told(lines: tuple[str, ...]) -> None:
     (only,) = found(table("mangle", *lines))
-    assert only.doubt and only.place.number == len(lines)
+    assert only.undecided_reason and only.position.number == len(lines)
 
 
 def test_a_segment_in_the_middle_of_a_connection_reaches_nat() -> None:
@@ -162,13 +162,13 @@ def test_ipv6() -> None:
 
 
 def test_of_a_long_list_the_entries_inside_others() -> None:
-    lines = [f"-A OUTPUT -d 10.{n}.0.0/16 -j RETURN" for n in range(LONG)]
+    lines = [f"-A OUTPUT -d 10.{n}.0.0/16 -j RETURN" for n in range(MIN_MERGED_RUN)]
     more = ["-A OUTPUT -d 10.3.4.0/24 -j RETURN", "-A OUTPUT -d 10.200.0.0/16 -j RETURN", "-A OUTPUT -p tcp -j ACCEPT"]
-    assert told(table("mangle", *lines, *more)) == [(at("OUTPUT", LONG + 1), (at("OUTPUT", 4),))]
+    assert told(table("mangle", *lines, *more)) == [(at("OUTPUT", MIN_MERGED_RUN + 1), (at("OUTPUT", 4),))]
 
 
 def test_a_long_list_that_is_out_of_reach() -> None:
-    lines = [f"-A OUTPUT -d 10.{n}.0.0/16 -j RETURN" for n in range(LONG)]
+    lines = [f"-A OUTPUT -d 10.{n}.0.0/16 -j RETURN" for n in range(MIN_MERGED_RUN)]
     assert told(table("mangle", "-A OUTPUT -j ACCEPT", *lines)) == [(at("OUTPUT", 2), (at("OUTPUT", 1),))]
 
 
@@ -177,19 +177,19 @@ def test_a_long_list_that_is_out_of_reach() -> None:
 def test_without_such_a_rule_nothing_is_different_and_no_packet_meets_it(golden: tuple[str, RuleSet]) -> None:
     """``compare`` says so for every packet, and 300 random ones don't meet it."""
     name, held = golden
-    told = unreached(held, (host(), elsewhere(held, host())))
+    told = find_unreachable_rules(held, (host(), with_matching_addresses(held, host())))
     pod = Pod([held], module._with_links(host(), side(held), side(held), "eth0"))
     met = set()
     for flow in random_flows(held, random.Random(name), 300):
         met |= {(hop.table, hop.chain, hop.number) for hop in pod.walk(flow).hops if hop.rule is not None}
     for item in told:
-        place = item.place
+        place = item.position
         assert (place.table, place.chain, place.number) not in met
-        if item.doubt:
+        if item.undecided_reason:
             continue
         tables = [one.name for one in held.tables]
         chains = [one.name for one in held.tables[tables.index(place.table)].chains]
         where = tables.index(place.table), chains.index(place.chain), place.number - 1
         assert compare(side(held), side(without(held, *where))).equal, f"{name}: {place}"
-        for taker in item.takers:
+        for taker in item.shadowed_by:
             assert taker != place

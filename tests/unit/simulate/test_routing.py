@@ -106,11 +106,14 @@ def test_a_rule_that_forbids_and_a_route_that_throws():
     ],
 )
 def test_kinds_of_addresses(family, address, kind):
-    assert routing(family).kind_of(number(address)) == kind
+    assert routing(family).address_type(number(address)) == kind
 
 
 def test_an_address_is_local_on_its_own_link():
-    assert (routing().kind_of(number(POD), "eth0"), routing().kind_of(number(POD), "net1")) == ("LOCAL", "UNICAST")
+    assert (routing().address_type(number(POD), "eth0"), routing().address_type(number(POD), "net1")) == (
+        "LOCAL",
+        "UNICAST",
+    )
 
 
 def source(family, destination, *links, via="eth0"):

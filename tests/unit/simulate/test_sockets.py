@@ -39,7 +39,7 @@ def test_a_connection_goes_before_who_listens_and_only_between_its_own_ends():
     assert name(held.owner(4, TCP, 9, 1000, 7, 80)) == "one"
     assert name(held.owner(4, TCP, 9, 1001, 7, 80)) == "any"
     assert name(held.owner(4, TCP, 7, 80, 9, 1000)) is None
-    held.forget()
+    held.reset()
     assert name(held.owner(4, TCP, 9, 1000, 7, 80)) == "any"
 
 

@@ -7,12 +7,14 @@ from hypothesis import strategies as st
 from meshnet.model.cidr import read_cidr
 from meshnet.model.host import AddressSet, Host, Member
 from meshnet.rules.iptables import read
-from meshnet.simulate.space import Dimension, Questions, classes
+from meshnet.simulate.space import Dimension, MatchedValues, equivalence_classes
 from tests.unit.simulate.pods import host, number, table
 
 
 def questions(*rules, family=4, on=None):
-    return Questions([read(table("mangle", *(f"-A OUTPUT {rule}" for rule in rules)), family)], on or Host(), family)
+    return MatchedValues(
+        [read(table("mangle", *(f"-A OUTPUT {rule}" for rule in rules)), family)], on or Host(), family
+    )
 
 
 def kinds(values, *asked):
@@ -23,9 +25,9 @@ def kinds(values, *asked):
 
 
 def test_values_that_no_question_tells_apart_are_one():
-    values, masks = classes([((10, 20),), ((15, 30),)], [12, 99], 1000)
+    values, masks = equivalence_classes([((10, 20),), ((15, 30),)], [12, 99], 1000)
     assert (values, masks) == ([12, 99, 15, 21], [0b101, 0b1100])
-    assert classes([], [5, 6], 9) == ([5], [])
+    assert equivalence_classes([], [5, 6], 9) == ([5], [])
 
 
 @given(st.lists(st.lists(st.tuples(st.integers(0, 50), st.integers(0, 9)), min_size=1, max_size=3), max_size=6))
@@ -35,7 +37,7 @@ def test_classes_are_those_that_asking_each_number_gives(asked):
     def way(number):
         return tuple(any(low <= number <= high for low, high in item) for item in ranges)
 
-    values, masks = classes(ranges, (7,), 60)
+    values, masks = equivalence_classes(ranges, (7,), 60)
     assert len({way(number) for number in values}) == len(values)
     assert {way(number) for number in values} == {way(number) for number in range(61)}
     for place, mask in enumerate(masks):

@@ -369,7 +369,7 @@ def test_a_group_is_taken_to_be_joined_where_nothing_is_known() -> None:
 def test_the_source_that_the_kernel_chooses(to: str, source: str) -> None:
     family, destination = read_address(to)
     on = host(link("eth0", f"{POD}/24", "fe80::2/64", f"{POD6}/64"))
-    assert Routing(on, family).source_of_call(destination, 0, 0) == number(source)
+    assert Routing(on, family).default_source(destination, 0, 0) == number(source)
 
 
 def test_sets() -> None:

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.compiler.istio.shortcomings import shortcomings
+from meshnet.compiler.istio.known_bugs import known_bug_warnings
 from meshnet.model.value import replace
 from tests.unit.compiler.istio.written import spec
 
@@ -22,7 +22,7 @@ from tests.unit.compiler.istio.written import spec
     ids=str,
 )
 def test_one_line_for_each(options: dict[str, str], words: list[str]) -> None:
-    found = shortcomings(spec(**options))
+    found = known_bug_warnings(spec(**options))
     assert len(found) == len(words)
     for line, word in zip(found, words, strict=True):
         assert word in line
@@ -31,4 +31,4 @@ def test_one_line_for_each(options: dict[str, str], words: list[str]) -> None:
 
 
 def test_the_other_profile_has_none() -> None:
-    assert shortcomings(replace(spec(m="TPROXY", b="*", u="1,2"), profile="meshnet")) == ()
+    assert known_bug_warnings(replace(spec(m="TPROXY", b="*", u="1,2"), profile="meshnet")) == ()

@@ -7,7 +7,7 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
 
 
-def shortcomings(spec: Spec) -> tuple[str, ...]:
+def known_bug_warnings(spec: Spec) -> tuple[str, ...]:
     """What to tell who is about to get these rules; docs/background/profiles.md has the packets that show each."""
     if spec.profile != "istio" or not spec.inbound.active:
         return ()

@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
     from meshnet.rules.ruleset import RuleSet
 
-MOST_ADDRESSES = 16
+MAX_EXTRA_ADDRESSES = 16
 """That a pod is given besides its own; of a longer list, the rest is like these."""
 
 
-def elsewhere(held: RuleSet, host: Host) -> Host:
+def with_matching_addresses(held: RuleSet, host: Host) -> Host:
     """The same pod with an address in each block that a rule names: where nobody says which addresses a pod has, a rule
     about a block isn't useless because this pod's own address lies outside."""
     everything = (0, (1 << BITS[held.family]) - 1)
@@ -34,7 +34,7 @@ def elsewhere(held: RuleSet, host: Host) -> Host:
         for number in numbers
         if number not in known and not LOOPBACK[held.family].holds(held.family, number)
     )
-    changed = replace(link, addresses=(*link.addresses, *more[:MOST_ADDRESSES]))
+    changed = replace(link, addresses=(*link.addresses, *more[:MAX_EXTRA_ADDRESSES]))
     return replace(host, links=tuple(changed if each is link else each for each in host.links))
 
 
@@ -47,7 +47,7 @@ def _first_span(item: Match, host: Host) -> Iterator[tuple[int, int]]:
             yield from next((known.address_spans[:1] for known in host.sets if known.name == name), ())
 
 
-def opened_host(host: Host) -> Host:
+def permissive_host(host: Host) -> Host:
     """Which packets pass is the rules' doing here, and not a sysctl's that may be another one tomorrow."""
     links = tuple(replace(link, route_localnet=True, rp_filter=0, accept_local=True) for link in host.links)
     return replace(host, links=links, forwards=(4, 6), listeners=(), assume=True)

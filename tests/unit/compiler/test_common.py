@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.compiler import phrases
+from meshnet.compiler import common
 from meshnet.model.marks import Mark
 from meshnet.rules.extensions.mark import has_mark
 from meshnet.rules.extensions.owner import group, user
@@ -10,7 +10,7 @@ from tests.unit.spec.writing import spec_of
 
 
 def test_the_mark_comes_first_and_bears_the_mask():
-    found = phrases.identities(spec_of("sidecar: {uids: [5], gids: [6, 7], mark: 0x77}\n"))
+    found = common.identities(spec_of("sidecar: {uids: [5], gids: [6, 7], mark: 0x77}\n"))
     assert found == (
         ("mark", "sidecar.mark", has_mark(Mark(0x77, 0xFFF))),
         ("uid-5", "sidecar.uids[0]", user(5)),
@@ -20,9 +20,9 @@ def test_the_mark_comes_first_and_bears_the_mask():
 
 
 def test_off_loopback_is_everything_but_the_family_s_loopback():
-    assert phrases.off_loopback(4).negated
-    assert phrases.off_loopback(4).spans == ((127 << 24, (128 << 24) - 1),)
-    assert phrases.off_loopback(6).spans == ((1, 1),)
+    assert common.off_loopback(4).negated
+    assert common.off_loopback(4).spans == ((127 << 24, (128 << 24) - 1),)
+    assert common.off_loopback(6).spans == ((1, 1),)
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def test_off_loopback_is_everything_but_the_family_s_loopback():
 )
 def test_loopback_inclusions(outbound, found):
     spec = spec_of(f"outbound: {{{outbound}}}\n")
-    assert [str(block) for block in phrases.loopback_inclusions(spec)] == found
+    assert [str(block) for block in common.loopback_inclusions(spec)] == found
 
 
 @pytest.mark.parametrize(
@@ -49,10 +49,10 @@ def test_loopback_inclusions(outbound, found):
     ],
 )
 def test_an_excluded_port_53_undoes_dns_capture(body, on):
-    assert phrases.dns_captured(spec_of(f"{body}\n")) is on
+    assert common.dns_captured(spec_of(f"{body}\n")) is on
 
 
 def test_the_source_is_kept_only_where_inbound_is_captured():
-    assert phrases.keeps_source(spec_of("inbound: {originalSource: true}\n"))
-    assert not phrases.keeps_source(spec_of("inbound: {originalSource: false}\n"))
-    assert not phrases.keeps_source(spec_of("inbound: {mode: none}\n"))
+    assert common.keeps_source(spec_of("inbound: {originalSource: true}\n"))
+    assert not common.keeps_source(spec_of("inbound: {originalSource: false}\n"))
+    assert not common.keeps_source(spec_of("inbound: {mode: none}\n"))

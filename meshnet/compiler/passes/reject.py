@@ -7,8 +7,8 @@ mark, which no process can set.
 
 from __future__ import annotations
 
+from meshnet.compiler.common import captures_nobody
 from meshnet.compiler.draft import OUT, REFUSED
-from meshnet.compiler.phrases import captures_nobody
 from meshnet.rules.extensions.connmark import SetConnectionMark, has_connection_mark
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.protocol import TCP
