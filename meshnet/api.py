@@ -10,7 +10,7 @@ import sys
 from contextlib import nullcontext
 from pathlib import Path
 
-from meshnet.kernel.netns import open_namespace, require_capabilities, where
+from meshnet.kernel.netns import namespace_ref, open_namespace, require_capabilities
 from meshnet.model.cidr import read_address
 from meshnet.model.errors import BusyError, UnsupportedError, UsageError
 from meshnet.model.spec import Spec
@@ -93,7 +93,7 @@ def apply(spec: Spec, *, netns: str | None = None, pid: int | None = None, backe
     from meshnet.reconciler.changes import changes_of
     from meshnet.reconciler.session import Session
 
-    with Session(where(netns, pid), backend) as session:
+    with Session(namespace_ref(netns, pid), backend) as session:
         return changes_of(session, session.apply(spec).changes)
 
 
@@ -106,7 +106,7 @@ def diff(spec: Spec, *, netns: str | None = None, pid: int | None = None, backen
     from meshnet.reconciler.changes import changes_of
     from meshnet.reconciler.session import Session
 
-    with Session(where(netns, pid), backend) as session:
+    with Session(namespace_ref(netns, pid), backend) as session:
         return changes_of(session, session.changes(spec))
 
 
@@ -129,7 +129,7 @@ def remove(
     from meshnet.reconciler.changes import changes_of
     from meshnet.reconciler.session import Session
 
-    place = where(netns, pid)
+    place = namespace_ref(netns, pid)
     if drain is not None and not dry_run:
         from meshnet.reconciler.drain import drain as drain_namespace
 
@@ -156,13 +156,13 @@ def verify(
         result = meshnet.verify(spec, netns="pod")
         assert result.ok, result
     """
-    from meshnet.kernel.sockets import listening
+    from meshnet.kernel.sockets import listening_sockets
     from meshnet.probe.beside import verify_beside
     from meshnet.probe.verify import UntouchedRule
     from meshnet.probe.verify import verify as send_probes
     from meshnet.reconciler.session import Session
 
-    with Session(where(netns, pid), backend) as session:
+    with Session(namespace_ref(netns, pid), backend) as session:
         settled, families = session.resolve(spec)
         drift = len(session.changes(spec).differences)
         notices = [f"the namespace differs from the spec in {drift} places (meshnet diff)"] if drift else []
@@ -173,7 +173,7 @@ def verify(
             except BusyError:  # the proxy is running
                 subject, known = _subject_of(session.namespace, traceable=True)
                 rules = [rules for rules in subject.rules if rules.family in families]
-                sockets = listening(session.namespace)
+                sockets = listening_sockets(session.namespace)
                 found = verify_beside(
                     session.namespace, settled, rules, known.numbers, sockets, peer=far, progress=progress
                 )
@@ -203,7 +203,7 @@ def explain(
     from meshnet.diagnosis import explanation
     from meshnet.diagnosis.packet import Packet
     from meshnet.diagnosis.pod import PodSettings
-    from meshnet.kernel.sockets import listening
+    from meshnet.kernel.sockets import listening_sockets
 
     packet, pod = packet or Packet(), pod or PodSettings()
     explained = explanation.explain_connection if conversation else explanation.explain
@@ -212,7 +212,7 @@ def explain(
         return explained(subject_of(rules, (packet.family,), backend), packet, pod)
     with _readable_namespace("explain", netns, pid, pod) as namespace:
         subject, _ = _subject_of(namespace)
-        sockets = listening(namespace)
+        sockets = listening_sockets(namespace)
     found = explained(subject, packet, pod)
     first = found.steps[0]
     if first.end != "delivered" or _taking(sockets, found.flow, first.port, read_address(first.destination)[1]):
@@ -250,17 +250,19 @@ def doctor(
     with _readable_namespace("doctor", netns, pid, pod) as namespace:
         subject, found = _subject_of(namespace)
         observed = _observed_pod(namespace, subject, found, envoy_config)
-    return diagnose_pod(observed, pod, found.intercepting, thorough=thorough, prefix=where(netns, pid).command)
+    return diagnose_pod(
+        observed, pod, found.intercepting, thorough=thorough, prefix=namespace_ref(netns, pid).command_prefix
+    )
 
 
 def _observed_pod(namespace: Namespace, subject: Subject, found: InForce, envoy_config: File | None) -> ObservedPod:
     from meshnet.diagnosis.envoy import read_config
     from meshnet.diagnosis.observed import ObservedPod
-    from meshnet.kernel.sockets import listening
+    from meshnet.kernel.sockets import listening_sockets
     from meshnet.probe.envoy_admin import PORTS, config_dump
     from meshnet.probe.host import tracked_connections
 
-    sockets = listening(namespace)
+    sockets = listening_sockets(namespace)
     if envoy_config is not None:
         envoy = read_config(*read_text(envoy_config, "configuration of Envoy"))
     else:
@@ -306,7 +308,7 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
         assert traced.agree, traced
     """
     from meshnet.diagnosis.explanation import path_of
-    from meshnet.kernel.sockets import listening
+    from meshnet.kernel.sockets import listening_sockets
     from meshnet.probe import trace as tracing
     from meshnet.simulate.walk import Pod
 
@@ -322,7 +324,7 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
         predicted = Pod(subject.rules, subject.host).walk(flow)
         events = tracing.follow(namespace, flow, far, found.numbers(flow.family))
         real = tracing.seen(events, subject.of(flow.family))
-        sockets = listening(namespace) if predicted.end == "delivered" else ()
+        sockets = listening_sockets(namespace) if predicted.end == "delivered" else ()
     path = path_of(predicted, subject)
     traced = tracing.Traced(flow, path.result, path.sentence, tracing.predicted(predicted), real, subject.notes)
     if predicted.end != "delivered":
@@ -418,16 +420,16 @@ def _require_one_stdin(one: object, other: object) -> None:
 def _facts(spec: Spec, netns: str | None, pid: int | None) -> Facts:
     if netns is None and pid is None:
         return _facts_of_machine(spec)
-    from meshnet.kernel.facts import gather
+    from meshnet.kernel.facts import gather_facts
     from meshnet.kernel.netlink import ROUTE, Netlink
 
-    place = where(netns, pid)
+    place = namespace_ref(netns, pid)
     with Netlink(ROUTE, "the node's routes") as outside, open_namespace(place) as namespace, namespace.entered():
-        facts = gather(place)
+        facts = gather_facts(place)
         if spec.inbound.excludes_node:
-            from meshnet.kernel.node import with_node
+            from meshnet.kernel.node import with_node_addresses
 
-            facts = with_node(facts, outside)
+            facts = with_node_addresses(facts, outside)
     return facts
 
 
@@ -437,13 +439,13 @@ def _facts_of_machine(spec: Spec) -> Facts:
 
     facts = Facts()
     if spec.dns.capture == "resolvers" and not spec.dns.resolvers:
-        from meshnet.kernel.facts import gather
+        from meshnet.kernel.facts import gather_facts
 
-        facts = Facts(resolvers=gather(where()).resolvers)
+        facts = Facts(resolvers=gather_facts(namespace_ref()).resolvers)
     if spec.inbound.excludes_node:
-        from meshnet.kernel.node import with_this_machine
+        from meshnet.kernel.node import with_local_host_as_node
 
-        facts = with_this_machine(facts)
+        facts = with_local_host_as_node(facts)
     return facts
 
 
@@ -463,7 +465,7 @@ def _readable_namespace(work: str, netns: str | None, pid: int | None, pod: PodS
     wrong = [name for name, is_given in given.items() if is_given]
     if wrong:
         raise UsageError(f"{' and '.join(wrong)}: the namespace says so itself", hint="these are for rules in a file")
-    place = where(netns, pid)
+    place = namespace_ref(netns, pid)
     needed = ("CAP_NET_ADMIN",) if place.kind == "own" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
     require_capabilities(needed, work)
     return open_namespace(place)
@@ -485,16 +487,16 @@ def _subject_of(namespace: Namespace, *, traceable: bool = False) -> tuple[Subje
             hint="the kernel tells of each by a way of its own, and not in which order; meshnet explain follows both",
         )
     notes = (*found.notes, *found.unordered)
-    return Subject(str(namespace.where), found.rules, notes=notes, host=host_of(namespace)), found
+    return Subject(str(namespace.ref), found.rules, notes=notes, host=host_of(namespace)), found
 
 
 def _traced_namespace(netns: str | None, pid: int | None) -> Namespace:
     require_capabilities(("CAP_NET_ADMIN", "CAP_SYS_ADMIN", "CAP_NET_RAW"), "trace")
-    return open_namespace(where(netns, pid))
+    return open_namespace(namespace_ref(netns, pid))
 
 
 def _opened(peer: str | None) -> AbstractContextManager[Namespace | None]:
-    return open_namespace(where(peer)) if peer else nullcontext()
+    return open_namespace(namespace_ref(peer)) if peer else nullcontext()
 
 
 def _require_no_namespace(netns: str | None, pid: int | None) -> None:

@@ -20,7 +20,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from meshnet.kernel.netns import unnamed  # noqa: E402
+from meshnet.kernel.netns import create_anonymous  # noqa: E402
 
 PYTHON = [sys.executable, "-I"]
 INIT = str(Path(sys.executable).with_name("meshnet-init"))
@@ -96,7 +96,7 @@ def init(mode: str, variant: str, times: dict[str, list[float]]) -> None:
     """meshnet-init in a new namespace and again, and the bare tools in another one."""
     argv = [INIT, "-m", mode, *FLAGS, "--force-iptables-binary", variant]
     row = f"{mode} {variant}"
-    with unnamed() as namespace, namespace.entered():
+    with create_anonymous() as namespace, namespace.entered():
         timed(["ip", "link", "set", "lo", "up"])
         steps = steps_of([*argv, "--dry-run", "--output", "json"])
         times[f"{row} fresh"].append(timed(argv))
@@ -113,7 +113,7 @@ def plugins(folder: str, times: dict[str, list[float]]) -> None:
     config = {"cniVersion": "1.0.0", "name": "bench", "interception": {}, "backend": "iptables-nft"}
     config |= {"stateDir": f"{folder}/state", "logFile": f"{folder}/log", "prevResult": {"cniVersion": "1.0.0"}}
     for name, program in PLUGINS.items():
-        with unnamed() as namespace:
+        with create_anonymous() as namespace:
             with namespace.entered():
                 timed(["ip", "link", "set", "lo", "up"])
             path = f"/proc/{os.getpid()}/fd/{namespace.fd}"
@@ -123,7 +123,7 @@ def plugins(folder: str, times: dict[str, list[float]]) -> None:
 
 
 def bare_tools(steps: Steps, variant: str) -> float:
-    with unnamed() as namespace, namespace.entered():
+    with create_anonymous() as namespace, namespace.entered():
         timed(["ip", "link", "set", "lo", "up"])
         return sum(timed(argv_of(step, variant), step["text"].encode()) for step in steps)
 

@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 from meshnet.kernel import links, netns  # noqa: E402
-from meshnet.kernel.netns import Where  # noqa: E402
+from meshnet.kernel.netns import NamespaceRef  # noqa: E402
 from meshnet.model.cidr import Cidr, read_cidr  # noqa: E402
 from meshnet.model.ports import PortRange  # noqa: E402
 from meshnet.model.spec import Inbound, Marks, Outbound, Spec  # noqa: E402
@@ -69,7 +69,7 @@ Found = dict[tuple[str, str, int], float]
 def measured(load: str) -> Found:
     """The median of each measure's rounds, by measure, rules and length."""
     taken: dict[tuple[str, str, int], list[float]] = {}
-    with netns.unnamed() as client, netns.unnamed() as pod:
+    with netns.create_anonymous() as client, netns.create_anonymous() as pod:
         cable(client, pod)
         with served(load, client), served(load, pod):
             for number in range(ROUNDS):
@@ -102,13 +102,13 @@ def ahead(processor: int) -> None:
 
 def cable(client: Namespace, pod: Namespace) -> None:
     for namespace in (client, pod):
-        links.quiet_ipv6(namespace)
-    links.veth(client, "eth0", pod, "eth0")
+        links.disable_ipv6_autoconf(namespace)
+    links.add_veth(client, "eth0", pod, "eth0")
     for namespace, address in ((client, CLIENT), (pod, POD)):
-        links.address(namespace, "eth0", f"{address}/24")
-        links.up(namespace, "lo", "eth0")
-    links.address(client, "lo", f"{REMOTE}/32")
-    links.route(pod, "default", via=CLIENT)
+        links.add_address(namespace, "eth0", f"{address}/24")
+        links.set_up(namespace, "lo", "eth0")
+    links.add_address(client, "lo", f"{REMOTE}/32")
+    links.add_route(pod, "default", via=CLIENT)
 
 
 @contextlib.contextmanager
@@ -128,7 +128,7 @@ def served(load: str, namespace: Namespace) -> Iterator[None]:
 
 def put(pod: Namespace, rules: str, length: int) -> None:
     """Have the pod hold these rules and no others."""
-    place = Where("path", f"/proc/self/fd/{pod.fd}")
+    place = NamespaceRef("path", f"/proc/self/fd/{pod.fd}")
     with Session(place) as session:
         session.remove()
     if rules == "no rules":

@@ -23,7 +23,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 from meshnet.kernel import links, netns  # noqa: E402
-from meshnet.kernel.netns import Where  # noqa: E402
+from meshnet.kernel.netns import NamespaceRef  # noqa: E402
 from meshnet.lab.process import start  # noqa: E402
 from meshnet.lab.servers import ADMIN, sidecar  # noqa: E402
 from meshnet.model.spec import Outbound, Spec  # noqa: E402
@@ -48,13 +48,13 @@ CONNECTIONS, OPEN = 100_000, 10_000
 
 def main() -> None:
     endurance = sys.argv[1:] == ["--endurance"]
-    with tempfile.TemporaryDirectory() as folder, netns.unnamed() as client, netns.unnamed() as pod:
+    with tempfile.TemporaryDirectory() as folder, netns.create_anonymous() as client, netns.create_anonymous() as pod:
         load = f"{folder}/load"
         source = ROOT / "scripts" / "datapath" / "load.c"
         subprocess.run(("gcc", "-O2", "-Wall", "-Werror", "-o", load, str(source)), check=True)
         connect(client, pod)
         spec = Spec(families=(4,), outbound=Outbound(mode="none"))
-        with Session(Where("path", f"/proc/self/fd/{pod.fd}")) as session:
+        with Session(NamespaceRef("path", f"/proc/self/fd/{pod.fd}")) as session:
             session.apply(spec)
         with start("server", (load, "serve", str(ECHO), str(SINK)), pod) as server:
             prefer(server.pid)
@@ -67,11 +67,11 @@ def main() -> None:
 
 def connect(client: Namespace, pod: Namespace) -> None:
     """Join the client and the pod by a pair of links."""
-    links.veth(client, "eth0", pod, "eth0")
+    links.add_veth(client, "eth0", pod, "eth0")
     for namespace, address in ((client, CLIENT), (pod, POD)):
-        links.address(namespace, "eth0", f"{address}/24")
-        links.up(namespace, "lo", "eth0")
-    links.route(pod, "default", via=CLIENT)
+        links.add_address(namespace, "eth0", f"{address}/24")
+        links.set_up(namespace, "lo", "eth0")
+    links.add_route(pod, "default", via=CLIENT)
 
 
 def measure(load: str, client: Namespace, pod: Namespace, envoy: Envoy) -> dict[str, dict[str, float]]:

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from meshnet.kernel.legacy_child import numbered
-from meshnet.kernel.together import later
+from meshnet.kernel.legacy_child import numbered_lines
+from meshnet.kernel.tasks import deferred_task
 from meshnet.model.errors import ToolError
 from meshnet.model.hooks import BUILT_IN
 from meshnet.model.text import split_words
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.kernel.together import Work
+    from meshnet.kernel.tasks import Task
     from meshnet.model.cidr import Family
     from meshnet.model.errors import MeshnetError
 
@@ -168,8 +168,8 @@ class FakeXtables:
     def save(self, family: Family, counters: bool = False) -> str:
         return "".join(table.text(counters) for (owner, _), table in self.tables.items() if owner == family)
 
-    def begin_save(self, family: Family, counters: bool = False) -> Work[str]:
-        return later(lambda: self.save(family, counters))
+    def begin_save(self, family: Family, counters: bool = False) -> Task[str]:
+        return deferred_task(lambda: self.save(family, counters))
 
     def restore(self, family: Family, text: str, *, test: bool = False) -> None:
         if not test:
@@ -177,7 +177,7 @@ class FakeXtables:
             if len(self.texts) in self.failures:
                 raise self.failures[len(self.texts)]
         table: FakeTable | None = None
-        for number, line in numbered(text):
+        for number, line in numbered_lines(text):
             try:
                 if line.startswith("*"):
                     table = self._open(family, line[1:])
@@ -197,8 +197,8 @@ class FakeXtables:
         if table is not None:
             raise ToolError("the text ends without COMMIT")
 
-    def begin(self, family: Family, text: str, *, test: bool = False) -> Work[None]:
-        return later(lambda: self.restore(family, text, test=test))
+    def begin_restore(self, family: Family, text: str, *, test: bool = False) -> Task[None]:
+        return deferred_task(lambda: self.restore(family, text, test=test))
 
     def delete_empty_table(self, family: Family, table: str) -> bool:
         found = self.tables.get((family, table))

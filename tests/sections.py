@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.kernel.legacy_child import numbered
+from meshnet.kernel.legacy_child import numbered_lines
 
 
 class Section:
@@ -24,7 +24,7 @@ class Section:
 def sections(text: str) -> list[Section]:
     """The tables of a text, in its order; comments and counters in front of rules are left out."""
     found: list[Section] = []
-    for _, line in numbered(text):
+    for _, line in numbered_lines(text):
         if line.startswith("*"):
             found.append(Section(line[1:].strip()))
         elif line.startswith(":") and found:

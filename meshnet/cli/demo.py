@@ -25,12 +25,12 @@ def demo(backend: BackendOption, sidecar: Kind | None, output_format: str) -> in
     with REDIRECT, with TPROXY, and with TPROXY and the original source. Each is checked with requests and probes over
     IPv4 and IPv6. Needs root. Everything happens in two network namespaces that end with the command.
     """
-    from meshnet.kernel.run import pip_install
+    from meshnet.kernel.run import pip_install_hint
     from meshnet.lab.demo import can_probe, run
 
     kind = choose_sidecar(sidecar)
     if not can_probe():
-        output.print_stderr(f"sending no probes: scapy is not installed ({pip_install('scapy')})")
+        output.print_stderr(f"sending no probes: scapy is not installed ({pip_install_hint('scapy')})")
     found = run(backend, kind, lambda name: output.print_stderr(f"… {name}"))
     output.print_result(found, output_format)
     return FINE if found.ok else NEGATIVE

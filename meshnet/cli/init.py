@@ -6,7 +6,7 @@ import posix
 import sys
 
 from meshnet.cli.init_flags import BACKEND_BY_BINARY, Settings, parse_duration, parse_settings, validate_choices
-from meshnet.kernel.netns import OWN, Where, missing_capabilities
+from meshnet.kernel.netns import CURRENT_NAMESPACE, NamespaceRef, missing_capabilities
 from meshnet.kernel.run import environment
 from meshnet.model.errors import FINE, REFUSED, MeshnetError, UsageError
 
@@ -150,7 +150,7 @@ def _connecting_to_loopback(spec: Spec) -> Spec:
     return changed
 
 
-def _apply(asked: _Asked, place: Where, form: str) -> dict[str, Any]:
+def _apply(asked: _Asked, place: NamespaceRef, form: str) -> dict[str, Any]:
     settings = asked.settings
     dry, traced = settings.flag("dry-run"), settings.flag("iptables-trace-logging")
     blind = dry and bool(missing_capabilities(("CAP_NET_ADMIN",)))
@@ -182,14 +182,14 @@ def _for_nothing(asked: _Asked, traced: bool) -> ChangeSet:
 
     facts = asked.facts
     if asked.spec.inbound.excludes_node:
-        from meshnet.kernel.node import with_node
+        from meshnet.kernel.node import with_node_addresses
 
-        facts = with_node(facts, None)
+        facts = with_node_addresses(facts, None)
     plan = render(compile_spec(asked.spec, facts), _backend(asked.settings), traced=traced)
     return reconcile(plan, Observed())
 
 
-def _clean(settings: Settings, place: Where, form: str) -> int:
+def _clean(settings: Settings, place: NamespaceRef, form: str) -> int:
     with _session(settings, place) as session:
         if settings.flag("dry-run"):
             changes = session.removal_changes()
@@ -202,7 +202,7 @@ def _clean(settings: Settings, place: Where, form: str) -> int:
     return FINE
 
 
-def _session(settings: Settings, place: Where, asked: _Asked | None = None) -> Session:
+def _session(settings: Settings, place: NamespaceRef, asked: _Asked | None = None) -> Session:
     from meshnet.reconciler.session import Session
 
     backend = _backend(settings)
@@ -244,7 +244,7 @@ def _talk(session: Session) -> None:
         _say(f"note: {notice}")
 
 
-def _validate(asked: _Asked, place: Where, form: str) -> dict[str, Any]:
+def _validate(asked: _Asked, place: NamespaceRef, form: str) -> dict[str, Any]:
     from meshnet.model.ports import read_port
     from meshnet.probe.validation import validate
 
@@ -270,21 +270,21 @@ def _validate(asked: _Asked, place: Where, form: str) -> dict[str, Any]:
     return {"redirected": found.redirected, "families": outcomes}
 
 
-def _place(settings: Settings) -> Where:
+def _place(settings: Settings) -> NamespaceRef:
     path = settings.text("network-namespace")
     if settings.flag("cni-mode") and not path:
         raise UsageError("--cni-mode (CNI_MODE) without --network-namespace (NETWORK_NAMESPACE): whose rules?")
     if not path:
-        return OWN
-    return Where("path" if path.startswith("/") else "name", path)
+        return CURRENT_NAMESPACE
+    return NamespaceRef("path" if path.startswith("/") else "name", path)
 
 
-def _facts(place: Where) -> Facts:
-    from meshnet.kernel.facts import gather
+def _facts(place: NamespaceRef) -> Facts:
+    from meshnet.kernel.facts import gather_facts
     from meshnet.kernel.netns import open_namespace
 
     with open_namespace(place) as namespace, namespace.entered():
-        return gather(place)
+        return gather_facts(place)
 
 
 def _families(facts: Facts, *, both: bool) -> Families:

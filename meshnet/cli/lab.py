@@ -194,11 +194,11 @@ def shell(place: str, command: tuple[str, ...], prefix: str) -> None:
       meshnet lab shell
       meshnet lab shell client -- curl -s http://10.244.9.10/peer
     """
-    from meshnet.kernel.netns import open_namespace, where
+    from meshnet.kernel.netns import namespace_ref, open_namespace
 
     words = list(command) or [os.environ.get("SHELL") or "/bin/sh"]
     try:
-        opened = open_namespace(where(f"{prefix}{place}"))
+        opened = open_namespace(namespace_ref(f"{prefix}{place}"))
     except meshnet.NamespaceError as error:
         raise meshnet.NamespaceError(error.message, hint="meshnet lab up SPEC builds one") from error
     with opened as namespace, namespace.entered():

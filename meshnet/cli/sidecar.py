@@ -62,7 +62,7 @@ def sidecar(spec: str, netns: str | None, pid: int | None, **options: Any) -> No
     Example:
       meshnet sidecar pod.yaml --netns pod
     """
-    from meshnet.kernel.netns import where
+    from meshnet.kernel.netns import namespace_ref
     from meshnet.sidecar.process import become_sidecar
 
-    become_sidecar(meshnet.load(spec), where(netns, pid), **options)
+    become_sidecar(meshnet.load(spec), namespace_ref(netns, pid), **options)

@@ -8,8 +8,8 @@ import json
 from meshnet.cni.config import STATE_FOLDER
 from meshnet.cni.places import Places
 from meshnet.cni.sandboxes import RESULTS
-from meshnet.kernel.locks import FOLDERS as LOCK_FOLDERS
-from meshnet.kernel.netns import FOLDERS
+from meshnet.kernel.locks import LOCK_DIRECTORIES
+from meshnet.kernel.netns import NETNS_DIRECTORIES
 from meshnet.model.facts import NODE_VARIABLE
 from meshnet.model.value import value
 
@@ -29,7 +29,7 @@ PACKED = "/opt/meshnet/meshnet-cni"
 REPAIR_MEMORY = "1Gi"
 """Only needed while a pod with very many rules is looked at."""
 
-LOCKS = LOCK_FOLDERS[0]
+LOCKS = LOCK_DIRECTORIES[0]
 
 SETTINGS = "cni.meshnet/settings"
 """An annotation of the agent's pods: a digest of their settings."""
@@ -207,7 +207,7 @@ def _pod(cluster: Cluster) -> dict[str, Any]:
     folders = {}
     containers = [_installer(cluster)]
     if cluster.repair:
-        folders = {"results": RESULTS, "attachments": STATE_FOLDER, "namespaces": FOLDERS[0], "locks": LOCKS}
+        folders = {"results": RESULTS, "attachments": STATE_FOLDER, "namespaces": NETNS_DIRECTORIES[0], "locks": LOCKS}
         containers.append(_repairer(cluster))
     pod = _on_node(cluster, folders)
     pod["volumes"].append({"name": "entry", "configMap": {"name": NAME}})
@@ -283,7 +283,7 @@ def _repairer(cluster: Cluster) -> dict[str, Any]:
             {"name": "networks", "mountPath": HOST + cluster.places.networks, "readOnly": True},
             {"name": "results", "mountPath": HOST + RESULTS, "readOnly": True},
             {"name": "attachments", "mountPath": HOST + STATE_FOLDER, "readOnly": True},
-            {"name": "namespaces", "mountPath": HOST + FOLDERS[0], "mountPropagation": "HostToContainer"},
+            {"name": "namespaces", "mountPath": HOST + NETNS_DIRECTORIES[0], "mountPropagation": "HostToContainer"},
             {"name": "locks", "mountPath": LOCKS},
         ],
     }

@@ -13,7 +13,7 @@ import os
 import shutil
 import tempfile
 
-from meshnet.kernel.locks import lock_within
+from meshnet.kernel.locks import acquire_lock
 from meshnet.model.errors import BusyError, NotReady
 from meshnet.model.value import value
 
@@ -108,7 +108,7 @@ def locked(folder: str) -> Iterator[None]:
         return
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        lock_within(fd, LOCK_SECONDS, f"{folder}: another program is changing the networks")
+        acquire_lock(fd, LOCK_SECONDS, f"{folder}: another program is changing the networks")
         yield
     finally:
         os.close(fd)
@@ -206,7 +206,7 @@ def _remove(path: str, patience: float = CALL_SECONDS) -> None:
         return
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        lock_within(fd, patience, f"{path}: the plugin is still running")
+        acquire_lock(fd, patience, f"{path}: the plugin is still running")
         shutil.rmtree(path)
     finally:
         os.close(fd)

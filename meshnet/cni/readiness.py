@@ -37,7 +37,7 @@ def missing(config: Config, journal: Journal) -> list[str]:
             problems.append(str(error))
     families: tuple[Family, ...] = (4, 6) if os.path.isdir(IPV6) else (4,)
     try:
-        with netns.unnamed() as namespace:
+        with netns.create_anonymous() as namespace:
             with namespace.entered():
                 enable_loopback()  # or a route by it would be refused
             for spec in _to_try(config, families):

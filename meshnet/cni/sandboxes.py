@@ -10,7 +10,7 @@ import stat
 
 from meshnet.cni.attachments import Attachments
 from meshnet.cni.protocol import BAD_NAMESPACE, UNKNOWN_CONTAINER
-from meshnet.kernel.netns import FOLDERS, Where, open_namespace
+from meshnet.kernel.netns import NETNS_DIRECTORIES, NamespaceRef, open_namespace
 from meshnet.model.errors import CniError
 from meshnet.model.value import value
 from meshnet.spec.jsontext import decode
@@ -56,15 +56,15 @@ class Sandboxes:
         """Return the open namespace. CniError 8 for a path that a runtime doesn't make, or another inode."""
         folder, _, name = _usual(sandbox.path).rpartition("/")
         path = f"{self._root}{folder}/{name}"
-        if folder != FOLDERS[0]:
-            raise CniError(BAD_NAMESPACE, f"its namespace {sandbox.path} isn't in {FOLDERS[0]}")
+        if folder != NETNS_DIRECTORIES[0]:
+            raise CniError(BAD_NAMESPACE, f"its namespace {sandbox.path} isn't in {NETNS_DIRECTORIES[0]}")
         try:
             status = os.lstat(path)
         except OSError as error:
             raise CniError(UNKNOWN_CONTAINER, f"{path}: {error.strerror}") from None
         if status.st_uid != 0 or stat.S_ISLNK(status.st_mode):
             raise CniError(BAD_NAMESPACE, f"{path} isn't the mount of a namespace")
-        namespace = open_namespace(Where("path", path))
+        namespace = open_namespace(NamespaceRef("path", path))
         if sandbox.inode and (sandbox.device, sandbox.inode) != (namespace.device, namespace.inode):
             namespace.close()
             raise CniError(BAD_NAMESPACE, f"{path} isn't the namespace any more that the pod got")

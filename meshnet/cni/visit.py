@@ -13,7 +13,7 @@ from meshnet.cni.refusals import refusal_of
 from meshnet.kernel import userns
 from meshnet.kernel.locks import NamespaceLock
 from meshnet.kernel.netlink import ROUTE, Netlink
-from meshnet.kernel.netns import OWN, Namespace, Where, open_namespace
+from meshnet.kernel.netns import CURRENT_NAMESPACE, Namespace, NamespaceRef, open_namespace
 from meshnet.model.errors import CniError, MeshnetError, NamespaceError, OwnNamespace
 from meshnet.reconciler.session import LOCK_TIMEOUT_SECONDS, Session
 
@@ -31,7 +31,7 @@ NODE = "/proc/1/ns/net"
 def open_pod(path: str) -> Namespace:
     """The open namespace. CniError 3 when nothing is there any more, 8 for no namespace and for the node's own."""
     try:
-        namespace = open_namespace(Where("path", path))
+        namespace = open_namespace(NamespaceRef("path", path))
     except NamespaceError as error:
         gone = not os.path.lexists(path)
         raise CniError(UNKNOWN_CONTAINER if gone else BAD_NAMESPACE, f"CNI_NETNS: {error}") from None
@@ -50,9 +50,9 @@ def visit(namespace: Namespace, work: Work, backend: BackendOption = "auto") -> 
     If the pod has a user namespace of its own, both are entered by a child.
     """
     try:
-        user = userns.owner(namespace)
+        user = userns.open_owner(namespace)
         if user is None:
-            return _inside(namespace, namespace.opened, work, backend)
+            return _inside(namespace, namespace.fd_ref, work, backend)
         try:
             return _as_its_root(user, namespace, work, backend)
         finally:
@@ -63,7 +63,7 @@ def visit(namespace: Namespace, work: Work, backend: BackendOption = "auto") -> 
 
 def _inside(
     namespace: Namespace,
-    place: Where,
+    place: NamespaceRef,
     work: Work,
     backend: BackendOption,
     *,
@@ -74,7 +74,7 @@ def _inside(
     with Session(place, backend, lock=alone, insert_first=True, node_netlink=outside) as session:
         inside = session.namespace
         if not inside.is_current or (inside.device, inside.inode) != (namespace.device, namespace.inode):
-            raise CniError(BAD_NAMESPACE, f"{namespace.where}: another namespace was entered than was opened")
+            raise CniError(BAD_NAMESPACE, f"{namespace.ref}: another namespace was entered than was opened")
         return work(session)
 
 
@@ -83,7 +83,7 @@ def _as_its_root(user: int, namespace: Namespace, work: Work, backend: BackendOp
 
     def enter() -> list[str]:
         userns.enter_as_root(user, namespace)
-        return _inside(namespace, OWN, work, backend, alone=False, outside=outside)
+        return _inside(namespace, CURRENT_NAMESPACE, work, backend, alone=False, outside=outside)
 
     _load_what_is_needed()
     # The inner root can neither write to the node's /run nor go back to the node's namespace.

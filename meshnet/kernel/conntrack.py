@@ -7,19 +7,19 @@ import posix
 import struct
 
 from meshnet.kernel.netlink import (
-    ABSENT,
     ACK,
     NESTED,
     NETFILTER,
-    NFGENMSG,
+    NFGENMSG_SIZE,
     PROTOCOL_FAMILY,
     REQUEST,
+    UNSUPPORTED_ERRNOS,
     Netlink,
     attribute,
-    attributes,
+    kernel_error,
     message,
     nfgenmsg,
-    refusal,
+    parse_attributes,
 )
 from meshnet.model.cidr import BITS
 from meshnet.model.value import value
@@ -53,7 +53,7 @@ class Entry:
     family: Family
     protocol: int
     port: int
-    answered_from: int
+    reply_port: int
     status: int
     mark: int
     zone: int
@@ -71,22 +71,22 @@ class Entry:
         return self.protocol == TCP and self.tcp_state in OPEN
 
 
-def entries(family: Family) -> tuple[Entry, ...]:
+def list_entries(family: Family) -> tuple[Entry, ...]:
     """Every connection of a family over TCP or UDP; none without conntrack in the kernel.
 
     Some may be told twice, or not at all, when they come and go meanwhile. PermissionMissing, ToolError.
     """
     try:
         with Netlink(NETFILTER, "tracked connections") as netlink:
-            bodies = netlink.dump(GET, nfgenmsg(PROTOCOL_FAMILY[family]), says_when_interrupted=True)
+            bodies = netlink.dump(GET, nfgenmsg(PROTOCOL_FAMILY[family]), reports_interruption=True)
     except OSError as error:
-        if error.errno in ABSENT:
+        if error.errno in UNSUPPORTED_ERRNOS:
             return ()
-        raise refusal(error.errno or 0, "listing tracked connections") from error
+        raise kernel_error(error.errno or 0, "listing tracked connections") from error
     return tuple(entry for body in bodies if (entry := _entry(family, body)) is not None)
 
 
-def forget(stale: Iterable[Entry]) -> int:
+def delete_entries(stale: Iterable[Entry]) -> int:
     """Have the kernel forget these; how many of them were still there. ToolError."""
     count = 0
     with Netlink(NETFILTER, "tracked connections") as netlink:
@@ -95,9 +95,9 @@ def forget(stale: Iterable[Entry]) -> int:
             body += attribute(TUPLE_ORIG | NESTED, entry.tuple) + attribute(ID, entry.number)
             if entry.zone:
                 body += attribute(ZONE, struct.pack("!H", entry.zone))
-            code = netlink.carry_out(message(DELETE, REQUEST | ACK, 0, body))
+            code = netlink.send_batch(message(DELETE, REQUEST | ACK, 0, body))
             if code not in (0, errno.ENOENT):
-                raise refusal(code, "having a tracked connection forgotten")
+                raise kernel_error(code, "having a tracked connection forgotten")
             count += code == 0
     return count
 
@@ -118,28 +118,29 @@ def original_destination(
     ports += attribute(PROTO_SOURCE, struct.pack("!H", server[1]))
     ports += attribute(PROTO_DESTINATION, struct.pack("!H", client[1]))
     answer = attribute(TUPLE_IP | NESTED, addresses) + attribute(TUPLE_PROTO | NESTED, ports)
-    code, body = netlink.change(GET, 0, nfgenmsg(PROTOCOL_FAMILY[family]) + attribute(TUPLE_REPLY | NESTED, answer))
+    code, body = netlink.request(GET, 0, nfgenmsg(PROTOCOL_FAMILY[family]) + attribute(TUPLE_REPLY | NESTED, answer))
     if code == errno.ENOENT:
         return None
     if code:
         raise OSError(code, posix.strerror(code))
-    sent = attributes(attributes(body, NFGENMSG).get(TUPLE_ORIG, b""), 0)
-    address = attributes(sent.get(TUPLE_IP, b""), 0).get(destination)
-    port = attributes(sent.get(TUPLE_PROTO, b""), 0).get(PROTO_DESTINATION)
+    sent = parse_attributes(parse_attributes(body, NFGENMSG_SIZE).get(TUPLE_ORIG, b""), 0)
+    address = parse_attributes(sent.get(TUPLE_IP, b""), 0).get(destination)
+    port = parse_attributes(sent.get(TUPLE_PROTO, b""), 0).get(PROTO_DESTINATION)
     return (_number(address), _number(port)) if address and port else None
 
 
 def _entry(family: Family, body: bytes) -> Entry | None:
-    found = attributes(body, NFGENMSG)
+    found = parse_attributes(body, NFGENMSG_SIZE)
     if TUPLE_ORIG not in found or TUPLE_REPLY not in found:
         return None
     sent, answered = (
-        attributes(attributes(found[kind], 0).get(TUPLE_PROTO, b""), 0) for kind in (TUPLE_ORIG, TUPLE_REPLY)
+        parse_attributes(parse_attributes(found[kind], 0).get(TUPLE_PROTO, b""), 0)
+        for kind in (TUPLE_ORIG, TUPLE_REPLY)
     )
     protocol = _number(sent.get(PROTO_NUMBER))
     if protocol not in (TCP, UDP):
         return None
-    state = attributes(attributes(found.get(PROTOINFO, b""), 0).get(PROTOINFO_TCP, b""), 0)
+    state = parse_attributes(parse_attributes(found.get(PROTOINFO, b""), 0).get(PROTOINFO_TCP, b""), 0)
     return Entry(
         family,
         protocol,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.kernel.container_files import read_file
-from meshnet.kernel.netns import Where
+from meshnet.kernel.netns import NamespaceRef
 from meshnet.kernel.rtnetlink import addresses
 from meshnet.model.cidr import Cidr, read_address
 from meshnet.model.errors import InvalidValue
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
 
-def gather(place: Where) -> Facts:
+def gather_facts(place: NamespaceRef) -> Facts:
     """Families, global addresses, resolvers. IPv4 is always there; IPv6 when any interface has an address."""
     inet, inet6 = addresses(4), addresses(6)
     families: tuple[Family, ...] = (4, 6) if inet6 else (4,)
@@ -23,7 +23,7 @@ def gather(place: Where) -> Facts:
     return Facts(families, reachable, reachable6, _nameservers(text), path)
 
 
-def _resolv_conf(place: Where) -> tuple[str, str]:
+def _resolv_conf(place: NamespaceRef) -> tuple[str, str]:
     """Return the path and the text of the resolv.conf that processes of the namespace use."""
     if place.kind == "pid":
         root = f"/proc/{place.text}/root"

@@ -8,30 +8,30 @@ import posix
 import time
 
 from meshnet.kernel.netlink import (
-    ABSENT,
     ACK,
     NETFILTER,
-    NFGENMSG,
+    NFGENMSG_SIZE,
     REQUEST,
+    UNSUPPORTED_ERRNOS,
     Netlink,
     attribute,
-    attributes,
+    decode_string,
+    kernel_error,
     message,
-    nested,
     nfgenmsg,
-    refusal,
-    text,
+    parse_attribute_list,
+    parse_attributes,
     text_attribute,
 )
-from meshnet.kernel.run import find, start
-from meshnet.kernel.together import awaited
+from meshnet.kernel.run import find_program, start
+from meshnet.kernel.tasks import process_task
 from meshnet.model.errors import ToolError
 from meshnet.model.plan import SetText
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.kernel.run import Ran
-    from meshnet.kernel.together import Work
+    from meshnet.kernel.run import CommandResult
+    from meshnet.kernel.tasks import Task
 
 MODULE = "/sys/module/ip_set"
 """There, built in or loaded, once any set was made. Asking an absent one by netlink would have it loaded."""
@@ -50,11 +50,11 @@ PATIENCE = 1.5
 """Seconds. Rules that were deleted let go of their sets a moment later (nf_tables_trans_destroy_work)."""
 
 
-def installed() -> bool:
-    return find("ipset") is not None
+def is_installed() -> bool:
+    return find_program("ipset") is not None
 
 
-def read(prefix: str) -> tuple[SetText, ...]:
+def read_sets(prefix: str) -> tuple[SetText, ...]:
     """The sets whose names begin so, with their members; none without sets in the kernel. Looking loads no module.
 
     A name may hold any bytes, and ours become lines for ``ipset restore``: one that meshnet never gives is left out.
@@ -64,19 +64,19 @@ def read(prefix: str) -> tuple[SetText, ...]:
     try:
         with Netlink(NETFILTER, "sets") as netlink:
             asked = attribute(PROTOCOL, bytes((VERSION,))) + attribute(FLAGS | 0x4000, struct.pack("!I", NAMES_ONLY))
-            listed = netlink.dump(LIST, nfgenmsg(INET) + asked, says_when_interrupted=True)
-            names = [text(attributes(body, NFGENMSG)[NAME]) for body in listed]
+            listed = netlink.dump(LIST, nfgenmsg(INET) + asked, reports_interruption=True)
+            names = [decode_string(parse_attributes(body, NFGENMSG_SIZE)[NAME]) for body in listed]
             own = [name for name in names if name.startswith(prefix) and name.isascii() and name.isidentifier()]
             return tuple(_read(netlink, name) for name in own)
     except OSError as error:
-        if error.errno in ABSENT:
+        if error.errno in UNSUPPORTED_ERRNOS:
             return ()
-        raise refusal(error.errno or 0, "listing sets") from error
+        raise kernel_error(error.errno or 0, "listing sets") from error
 
 
-def begin(lines: str) -> Work[None]:
+def begin_restore(lines: str) -> Task[None]:
     """Start ``ipset restore``, and return at once; ``finish`` raises ToolError with the tool's words."""
-    return awaited(start(["ipset", "restore"], text=lines), _restored)
+    return process_task(start(["ipset", "restore"], text=lines), _restored)
 
 
 def destroy(names: tuple[str, ...]) -> tuple[str, ...]:
@@ -96,20 +96,20 @@ def destroy(names: tuple[str, ...]) -> tuple[str, ...]:
 
 def _destroyed(netlink: Netlink, name: str) -> bool:
     asked = attribute(PROTOCOL, bytes((VERSION,))) + text_attribute(NAME, name)
-    code = netlink.carry_out(message(DESTROY, REQUEST | ACK, 0, nfgenmsg(INET) + asked))
+    code = netlink.send_batch(message(DESTROY, REQUEST | ACK, 0, nfgenmsg(INET) + asked))
     if code == errno.EPERM:
-        raise refusal(code, "deleting sets")
+        raise kernel_error(code, "deleting sets")
     return code in (0, errno.ENOENT)
 
 
 def _read(netlink: Netlink, name: str) -> SetText:
     asked = attribute(PROTOCOL, bytes((VERSION,))) + text_attribute(NAME, name)
     kind, family, members = "", 0, []
-    for body in netlink.dump(LIST, nfgenmsg(INET) + asked, says_when_interrupted=True):
-        found = attributes(body, NFGENMSG)
-        kind = text(found[TYPE]) if TYPE in found else kind
+    for body in netlink.dump(LIST, nfgenmsg(INET) + asked, reports_interruption=True):
+        found = parse_attributes(body, NFGENMSG_SIZE)
+        kind = decode_string(found[TYPE]) if TYPE in found else kind
         family = {INET: 4, INET6: 6}.get(found[FAMILY][0], 0) if FAMILY in found else family
-        members += [_member(item) for item in nested(found.get(ADT, b""))]
+        members += [_member(item) for item in parse_attribute_list(found.get(ADT, b""))]
     if kind == "bitmap:port":
         from meshnet.model.ranges import merged
 
@@ -119,15 +119,15 @@ def _read(netlink: Netlink, name: str) -> SetText:
 
 def _member(body: bytes) -> tuple[int, int]:
     """A block as (network, prefix), or ports as (first, last)."""
-    found = attributes(body, 0)
+    found = parse_attributes(body, 0)
     if PORT in found:
         first = int.from_bytes(found[PORT], "big")
         return first, int.from_bytes(found[PORT_TO], "big") if PORT_TO in found else first
-    address = attributes(found.get(IP, b""), 0)
+    address = parse_attributes(found.get(IP, b""), 0)
     packed = address.get(IPV4, address.get(IPV6, b""))
     return int.from_bytes(packed, "big"), found[CIDR][0] if CIDR in found else 8 * len(packed)
 
 
-def _restored(ran: Ran) -> None:
+def _restored(ran: CommandResult) -> None:
     if not ran.ok:
         raise ToolError("ipset refused", hint="does this kernel have ip_set_hash_net?", detail=ran.err)

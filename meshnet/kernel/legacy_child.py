@@ -350,7 +350,7 @@ def _next(rest: list[str], option: str) -> str:
     return rest.pop()
 
 
-def numbered(text: str) -> Iterator[tuple[int, str]]:
+def numbered_lines(text: str) -> Iterator[tuple[int, str]]:
     """The lines that say something, with their numbers from 1."""
     for number, line in enumerate(text.split("\n"), 1):  # splitlines() parts rules at U+2028 in a comment
         stripped = line.strip()
@@ -363,7 +363,7 @@ def restore(family: Family, text: str, *, test: bool) -> None:
     extensions = Extensions(family)
     table: Table | None = None
     number = 0
-    for number, line in numbered(text):
+    for number, line in numbered_lines(text):
         try:
             if line.startswith("*"):
                 table = Table(family, line[1:].strip(), extensions)

@@ -10,7 +10,7 @@ import os
 import socket
 
 from meshnet.kernel import rtnetlink
-from meshnet.kernel.netns import Entered, Namespace
+from meshnet.kernel.netns import Namespace, NamespaceSwitch
 from meshnet.model.errors import ToolError
 
 TYPE_CHECKING = False
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Any
 
-    from meshnet.kernel.rtnetlink import SeenAddress
+    from meshnet.kernel.rtnetlink import InterfaceAddress
 
 IFA_F_NODAD = 0x02
 """linux/if_addr.h. An IPv6 address without it is tentative for a second, and binding to it fails that long."""
@@ -30,8 +30,8 @@ class _Netlink:
     __slots__ = ("_entered", "_socket", "_what")
 
     def __init__(self, namespace: Namespace, what: str) -> None:
-        self._entered = Entered(namespace)
-        self._what = f"{namespace.where}: {what}"
+        self._entered = NamespaceSwitch(namespace)
+        self._what = f"{namespace.ref}: {what}"
         self._socket: Any = None
 
     def __enter__(self) -> Any:
@@ -57,7 +57,7 @@ class _Netlink:
             raise ToolError(f"{self._what}: {os.strerror(code)}") from error
 
 
-def veth(here: Namespace, name: str, there: Namespace, peer: str) -> None:
+def add_veth(here: Namespace, name: str, there: Namespace, peer: str) -> None:
     """A pair of virtual cables: ``name`` in one namespace, ``peer`` in the other. Both come without addresses, down."""
     with _Netlink(here, f"making the pair {name} and {peer}") as netlink:
         netlink.link("add", ifname=name, kind="veth", peer={"ifname": peer, "net_ns_fd": there.fd})
@@ -68,14 +68,14 @@ def delete_link(namespace: Namespace, link: str) -> None:
         netlink.link("del", index=_index(link))
 
 
-def up(namespace: Namespace, *names: str) -> None:
+def set_up(namespace: Namespace, *interfaces: str) -> None:
     """Switch links on."""
-    with _Netlink(namespace, f"switching on {', '.join(names)}") as netlink:
-        for link in names:
+    with _Netlink(namespace, f"switching on {', '.join(interfaces)}") as netlink:
+        for link in interfaces:
             netlink.link("set", index=_index(link), state="up")
 
 
-def address(namespace: Namespace, link: str, block: str) -> None:
+def add_address(namespace: Namespace, link: str, block: str) -> None:
     """Give a link an address such as ``10.0.0.1/24``; IPv6 ones without duplicate detection, usable at once."""
     family, host, prefix = _block(block)
     with _Netlink(namespace, f"adding {block} to {link}") as netlink:
@@ -83,7 +83,7 @@ def address(namespace: Namespace, link: str, block: str) -> None:
         netlink.addr("add", index=_index(link), address=host, prefixlen=prefix, family=family, **flags)
 
 
-def route(namespace: Namespace, destination: str, *, via: str = "", dev: str = "") -> None:
+def add_route(namespace: Namespace, destination: str, *, via: str = "", dev: str = "") -> None:
     """A route to a block (``default``, ``default6``, or a CIDR) through a gateway, a link, or both."""
     family = socket.AF_INET6 if ":" in destination + via or destination == "default6" else socket.AF_INET
     target = {"default": "", "default6": ""}.get(destination, destination)
@@ -106,7 +106,7 @@ def delete_route(namespace: Namespace, destination: str) -> None:
         netlink.route("del", dst=f"{host}/{prefix}", family=family)
 
 
-def neighbour(namespace: Namespace, link: str, host: str, hardware: str) -> None:
+def add_neighbour(namespace: Namespace, link: str, host: str, hardware: str) -> None:
     """A permanent neighbour entry, so that the first packet needs no ARP or neighbour discovery."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with _Netlink(namespace, f"naming {host} on {link}") as netlink:
@@ -114,32 +114,32 @@ def neighbour(namespace: Namespace, link: str, host: str, hardware: str) -> None
         netlink.neigh("replace", dst=host, lladdr=hardware, ifindex=number, family=family, state="permanent")
 
 
-def names(namespace: Namespace) -> tuple[str, ...]:
+def interface_names(namespace: Namespace) -> tuple[str, ...]:
     """The links of a namespace, in the kernel's order."""
     with _Netlink(namespace, "listing links") as netlink:
         return tuple(link.get("ifname") for link in netlink.link("dump"))
 
 
-def mac(namespace: Namespace, link: str) -> str:
+def mac_address(namespace: Namespace, link: str) -> str:
     """The hardware address of a link."""
     with _Netlink(namespace, f"looking at {link}") as netlink:
         found = netlink.link("get", index=_index(link))
         return str(found[0].get("address"))
 
 
-def addresses(namespace: Namespace) -> tuple[SeenAddress, ...]:
+def addresses(namespace: Namespace) -> tuple[InterfaceAddress, ...]:
     """All addresses of both families, loopback included."""
     with namespace.entered():
         return (*rtnetlink.addresses(4), *rtnetlink.addresses(6))
 
 
-def sysctl(namespace: Namespace, key: str, word: str | int) -> None:
+def write_sysctl(namespace: Namespace, key: str, word: str | int) -> None:
     """Write a sysctl of the namespace, such as ``net.ipv4.ip_forward``. ToolError when the kernel has no such key."""
     try:
         with namespace.entered(), open(_sysctl_path(key), "w", encoding="utf-8") as file:
             file.write(f"{word}\n")
     except OSError as error:
-        raise ToolError(f"{namespace.where}: can't set {key} to {word}: {error.strerror}") from error
+        raise ToolError(f"{namespace.ref}: can't set {key} to {word}: {error.strerror}") from error
 
 
 def read_sysctl(namespace: Namespace, key: str) -> str:
@@ -148,14 +148,14 @@ def read_sysctl(namespace: Namespace, key: str) -> str:
         with namespace.entered(), open(_sysctl_path(key), encoding="utf-8") as file:
             return file.read().strip()
     except OSError as error:
-        raise ToolError(f"{namespace.where}: can't read {key}: {error.strerror}") from error
+        raise ToolError(f"{namespace.ref}: can't read {key}: {error.strerror}") from error
 
 
-def quiet_ipv6(namespace: Namespace) -> None:
+def disable_ipv6_autoconf(namespace: Namespace) -> None:
     """No duplicate detection and no router advertisements on links made from now on: a lab decides alone."""
     for scope in ("all", "default"):
-        sysctl(namespace, f"net.ipv6.conf.{scope}.accept_dad", 0)
-        sysctl(namespace, f"net.ipv6.conf.{scope}.accept_ra", 0)
+        write_sysctl(namespace, f"net.ipv6.conf.{scope}.accept_dad", 0)
+        write_sysctl(namespace, f"net.ipv6.conf.{scope}.accept_ra", 0)
 
 
 def _sysctl_path(key: str) -> str:

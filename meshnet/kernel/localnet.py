@@ -16,7 +16,7 @@ HINT = (
 )
 
 
-def is_on() -> bool:
+def is_enabled() -> bool:
     """ToolError if it can't be read."""
     try:
         with open(PATH, encoding="ascii") as file:
@@ -25,7 +25,7 @@ def is_on() -> bool:
         raise ToolError(f"can't read {NAME}", detail=error.strerror or "") from error
 
 
-def turn(*, on: bool) -> None:
+def set_enabled(*, on: bool) -> None:
     """ToolError, with the setting of a pod that solves it if /proc/sys is read-only, as in most containers."""
     try:
         with open(PATH, "w", encoding="ascii") as file:

@@ -13,7 +13,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
 
-FOLDERS = ("/run/meshnet", "/run/meshnet/locks")
+LOCK_DIRECTORIES = ("/run/meshnet", "/run/meshnet/locks")
 """Only root may write here. A lock on the namespace itself could be taken by every process inside."""
 
 UNWRITABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
@@ -29,14 +29,14 @@ class NamespaceLock:
     alone in its pod, and for users other than root.
     """
 
-    __slots__ = ("_fd", "_folder", "_name", "_timeout", "_where", "missing")
+    __slots__ = ("_fd", "_folder", "_name", "_timeout", "_where", "warning")
 
     def __init__(self, namespace: Namespace, timeout: float = 10.0) -> None:
         self._name = f"{namespace.device}.{namespace.inode}"
-        self._where = namespace.where
+        self._where = namespace.ref
         self._timeout = timeout
         self._folder = self._fd = -1
-        self.missing = ""
+        self.warning = ""
 
     def __enter__(self) -> NamespaceLock:
         try:
@@ -46,8 +46,8 @@ class NamespaceLock:
         except OSError as error:
             self._close()
             if error.errno not in UNWRITABLE:
-                raise ToolError(f"can't write a lock file in {FOLDERS[-1]}: {error.strerror}") from error
-            self.missing = f"no lock: {FOLDERS[-1]}: {error.strerror}"
+                raise ToolError(f"can't write a lock file in {LOCK_DIRECTORIES[-1]}: {error.strerror}") from error
+            self.warning = f"no lock: {LOCK_DIRECTORIES[-1]}: {error.strerror}"
         except BaseException:
             self._close()
             raise
@@ -70,7 +70,7 @@ class NamespaceLock:
             )
             try:
                 left = max(0.0, deadline - time.monotonic())
-                lock_within(fd, left, f"another meshnet process is working in {self._where}")
+                acquire_lock(fd, left, f"another meshnet process is working in {self._where}")
                 if _is_named(fd, self._folder, self._name):
                     posix.set_inheritable(fd, True)
                     return fd
@@ -86,7 +86,7 @@ class NamespaceLock:
         self._fd = self._folder = -1
 
 
-def lock_within(fd: int, timeout: float, busy: str) -> None:
+def acquire_lock(fd: int, timeout: float, busy: str) -> None:
     """Take an exclusive flock on an open file within ``timeout`` seconds. BusyError with the words of ``busy``."""
     deadline = time.monotonic() + timeout
     pause = 0.002
@@ -105,7 +105,7 @@ def lock_within(fd: int, timeout: float, busy: str) -> None:
 
 
 def _open_folder() -> int:
-    for folder in FOLDERS:
+    for folder in LOCK_DIRECTORIES:
         if not posix.access(folder, posix.F_OK):
             _create(folder)
         fd = posix.open(folder, posix.O_RDONLY | posix.O_DIRECTORY | posix.O_NOFOLLOW | posix.O_CLOEXEC)
@@ -113,7 +113,7 @@ def _open_folder() -> int:
         if status.st_uid != posix.geteuid() or status.st_mode & 0o022:
             posix.close(fd)
             raise PermissionError(errno.EPERM, f"{folder} can be written by other users")
-        if folder != FOLDERS[-1]:
+        if folder != LOCK_DIRECTORIES[-1]:
             posix.close(fd)
     return fd
 

@@ -12,7 +12,7 @@ MS_NOSUID, MS_NODEV, MS_REC, MS_PRIVATE = 0x2, 0x4, 0x4000, 0x40000
 SHARED_MEMORY = "/dev/shm"  # noqa: S108  the point is that it becomes a private one
 
 
-def private_shared_memory(size: str = "256m") -> None:
+def mount_private_shared_memory(size: str = "256m") -> None:
     """Move this process into a new mount namespace whose /dev/shm is empty, and its own.
 
     Whatever is written there is gone with the last process in the namespace, also after SIGKILL, and the host never

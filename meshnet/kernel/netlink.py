@@ -44,13 +44,13 @@ PATIENCE = 5.0
 PROTOCOL_FAMILY = {4: 2, 6: 10}
 """AF_INET and AF_INET6, which nfnetlink's NFPROTO_IPV4 and NFPROTO_IPV6 equal."""
 
-NFGENMSG = 4
+NFGENMSG_SIZE = 4
 """Bytes of the header that every message of nfnetlink begins with."""
 
 NESTED = 0x8000
 """NLA_F_NESTED, which ctnetlink's strict reader asks for."""
 
-ABSENT = (errno.EPROTONOSUPPORT, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOENT)
+UNSUPPORTED_ERRNOS = (errno.EPROTONOSUPPORT, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOENT)
 """What a kernel says that has no nfnetlink, or not the part of it that is asked (nfnetlink_rcv_msg)."""
 
 
@@ -77,38 +77,38 @@ class Netlink:
     def __exit__(self, *_: object) -> None:
         self._socket.close()
 
-    def dump(self, kind: int, body: bytes, *, says_when_interrupted: bool = False) -> list[bytes]:
+    def dump(self, kind: int, body: bytes, *, reports_interruption: bool = False) -> list[bytes]:
         """The payloads of all messages that the kernel lists; asked anew when the list changed while it was read.
 
         The kernel says so of most lists, but not of policy rules: it goes on with the n-th of them, and when an earlier
         one went away between two pieces, one is left out. So what came in pieces counts when it came twice alike,
-        unless the caller knows that of this list the kernel ``says_when_interrupted``.
+        unless the caller knows that of this list the kernel ``reports_interruption``.
         """
         before: list[bytes] | None = None
         for _ in range(TRIES):
             self._sequence += 1
             self._socket.send(message(kind, REQUEST | DUMP, self._sequence, body))
             found, pieces, whole = self._listed()
-            if whole and (pieces < 2 or says_when_interrupted or found == before):
+            if whole and (pieces < 2 or reports_interruption or found == before):
                 return found
             before = found
         raise ToolError(f"{self._what} change faster than they can be read", hint="try again")
 
-    def carry_out(self, batch: bytes) -> int:
+    def send_batch(self, batch: bytes) -> int:
         """Send messages of which the last asks for an acknowledgement: the number of the first refusal, or 0."""
         self._socket.send(batch)
-        _, kind, _, body = messages(self._received(), self._what)[0]
+        _, kind, _, body = parse_messages(self._received(), self._what)[0]
         if kind != ERROR:
             raise ToolError(f"{self._what}: an answer of kind {kind} from the kernel")
         return _code(body)
 
-    def change(self, kind: int, flags: int, body: bytes) -> tuple[int, bytes]:
+    def request(self, kind: int, flags: int, body: bytes) -> tuple[int, bytes]:
         """Send one request: the number of the refusal or 0, and what the kernel says it changed (with ECHO)."""
         self._sequence += 1
         self._socket.send(message(kind, REQUEST | ACK | flags, self._sequence, body))
         changed = b""
         while True:
-            for sequence, answer, _, payload in messages(self._received(), self._what):
+            for sequence, answer, _, payload in parse_messages(self._received(), self._what):
                 if sequence == self._sequence:
                     if answer == ERROR:
                         return _code(payload), changed
@@ -120,7 +120,7 @@ class Netlink:
         pieces, whole = 0, True
         while True:
             count = len(found)
-            for sequence, kind, flags, body in messages(self._received(), self._what):
+            for sequence, kind, flags, body in parse_messages(self._received(), self._what):
                 if sequence != self._sequence:
                     continue
                 whole = whole and not flags & INTERRUPTED
@@ -145,7 +145,7 @@ def message(kind: int, flags: int, sequence: int, body: bytes) -> bytes:
     return struct.pack("=IHHII", HEADER + len(body), kind, flags, sequence, 0) + body
 
 
-def messages(data: bytes, what: str) -> list[tuple[int, int, int, bytes]]:
+def parse_messages(data: bytes, what: str) -> list[tuple[int, int, int, bytes]]:
     """The messages of one datagram: (sequence, kind, flags, payload) each; ToolError when one is cut off."""
     found = []
     place, end = 0, len(data)
@@ -164,7 +164,7 @@ def nfgenmsg(family: int, resource: int = 0) -> bytes:
     return struct.pack("=BB", family, 0) + struct.pack("!H", resource)
 
 
-def refusal(code: int, work: str) -> MeshnetError:
+def kernel_error(code: int, work: str) -> MeshnetError:
     """The error for ``work``, such as "listing sets", that the kernel refused."""
     if code == errno.EPERM:
         return PermissionMissing(f"{work} needs CAP_NET_ADMIN", hint="run it as root")
@@ -179,7 +179,7 @@ def text_attribute(kind: int, text: str) -> bytes:
     return attribute(kind, text.encode("utf-8", "surrogateescape") + b"\0")
 
 
-def attributes(body: bytes, place: int) -> dict[int, bytes]:
+def parse_attributes(body: bytes, place: int) -> dict[int, bytes]:
     """The attributes behind a header of ``place`` bytes, by type; what is cut off is left out, as the kernel does."""
     found: dict[int, bytes] = {}
     end = len(body)
@@ -192,7 +192,7 @@ def attributes(body: bytes, place: int) -> dict[int, bytes]:
     return found
 
 
-def without(body: bytes, place: int, kinds: Container[int]) -> bytes:
+def strip_attributes(body: bytes, place: int, kinds: Container[int]) -> bytes:
     """A message without attributes of these kinds."""
     kept = body[:place]
     while place + 4 <= len(body):
@@ -204,7 +204,7 @@ def without(body: bytes, place: int, kinds: Container[int]) -> bytes:
     return kept
 
 
-def nested(body: bytes) -> list[bytes]:
+def parse_attribute_list(body: bytes) -> list[bytes]:
     """The bodies of a list of attributes that are all of one kind, in their order."""
     found = []
     place, end = 0, len(body)
@@ -217,7 +217,7 @@ def nested(body: bytes) -> list[bytes]:
     return found
 
 
-def text(body: bytes) -> str:
+def decode_string(body: bytes) -> str:
     """A string attribute. Any bytes may be in it, and ``text_attribute`` makes the same ones of it."""
     return body.rstrip(b"\0").decode("utf-8", "surrogateescape")
 

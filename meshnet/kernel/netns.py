@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
     Kind = Literal["own", "name", "path", "pid"]
 
-FOLDERS = ("/run/netns", "/var/run/netns")
+NETNS_DIRECTORIES = ("/run/netns", "/var/run/netns")
 """Where ip-netns(8) keeps names. One is a link to the other, except in images without the link."""
 
 CLONE_NEWNET = 0x40000000
 NS_GET_NSTYPE = 0xB703
 """ioctl_ns(2), linux/nsfs.h."""
 
-OWN_NOW = "/proc/thread-self/ns/net"
+CURRENT_NAMESPACE_PATH = "/proc/thread-self/ns/net"
 TYPES = {
     0x00020000: "mount",
     0x02000000: "cgroup",
@@ -54,7 +54,7 @@ CAPABILITIES = {
 
 
 @value
-class Where:
+class NamespaceRef:
     """Which namespace is meant: the thread's own, or one by ``name``, ``path`` or ``pid``. Messages have its label."""
 
     kind: Kind = "own"
@@ -75,7 +75,7 @@ class Where:
         return self.label or label
 
     @property
-    def command(self) -> str:
+    def command_prefix(self) -> str:
         """The beginning of a command line that runs the rest in this namespace; empty for the own one."""
         if self.kind == "own":
             return ""
@@ -84,41 +84,41 @@ class Where:
         return f"ip netns exec {self.text} " if self.kind == "name" else f"nsenter --net={self.text} "
 
 
-OWN = Where()
+CURRENT_NAMESPACE = NamespaceRef()
 
 
-def where(netns: str | None = None, pid: int | str | None = None) -> Where:
+def namespace_ref(netns: str | None = None, pid: int | str | None = None) -> NamespaceRef:
     """What ``--netns`` and ``--pid`` say: an absolute path is a path, any other word a name, nothing is one's own."""
     if netns is not None and pid is not None:
         raise UsageError("a namespace by name and by process at once", hint="give --netns or --pid, not both")
     if pid is not None:
-        return Where("pid", str(pid))
+        return NamespaceRef("pid", str(pid))
     if netns is None:
-        return OWN
-    return Where("path" if netns.startswith("/") else "name", netns)
+        return CURRENT_NAMESPACE
+    return NamespaceRef("path" if netns.startswith("/") else "name", netns)
 
 
 class Namespace:
     """An open network namespace: it lives at least as long as this does. Close it, or use it as a context manager."""
 
-    __slots__ = ("device", "fd", "inode", "where")
+    __slots__ = ("device", "fd", "inode", "ref")
 
-    def __init__(self, place: Where, fd: int) -> None:
-        self.where = place
+    def __init__(self, place: NamespaceRef, fd: int) -> None:
+        self.ref = place
         self.fd = fd
         found = posix.fstat(fd)
         self.inode = found.st_ino
         self.device = found.st_dev
 
     @property
-    def opened(self) -> Where:
+    def fd_ref(self) -> NamespaceRef:
         """This very namespace, whatever its name leads to by now. Valid while it is open."""
-        return Where("path", f"/proc/self/fd/{self.fd}", str(self.where))
+        return NamespaceRef("path", f"/proc/self/fd/{self.fd}", str(self.ref))
 
     @property
     def is_current(self) -> bool:
         """Whether the calling thread is in it now."""
-        now = posix.stat(OWN_NOW)
+        now = posix.stat(CURRENT_NAMESPACE_PATH)
         return (now.st_dev, now.st_ino) == (self.device, self.inode)
 
     @property
@@ -126,9 +126,9 @@ class Namespace:
         """Whether this process came up in it (seen when this module was loaded)."""
         return (self.device, self.inode) == _BORN_IN
 
-    def entered(self) -> Entered:
+    def entered(self) -> NamespaceSwitch:
         """A context manager: the calling thread is inside, and back where it was afterwards, whatever happens."""
-        return Entered(self)
+        return NamespaceSwitch(self)
 
     def close(self) -> None:
         if self.fd >= 0:
@@ -142,10 +142,10 @@ class Namespace:
         self.close()
 
     def __repr__(self) -> str:
-        return f"Namespace({self.where}, net:[{self.inode}])"
+        return f"Namespace({self.ref}, net:[{self.inode}])"
 
 
-class Entered:
+class NamespaceSwitch:
     """One stay in a namespace. PermissionMissing when the kernel lets this process not in."""
 
     __slots__ = ("_back", "_namespace")
@@ -156,9 +156,9 @@ class Entered:
 
     def __enter__(self) -> Namespace:
         if not self._namespace.is_current:
-            back = posix.open(OWN_NOW, posix.O_RDONLY | posix.O_CLOEXEC)
+            back = posix.open(CURRENT_NAMESPACE_PATH, posix.O_RDONLY | posix.O_CLOEXEC)
             try:
-                _setns(self._namespace.fd, self._namespace.where)
+                _setns(self._namespace.fd, self._namespace.ref)
             except BaseException:
                 posix.close(back)
                 raise
@@ -169,12 +169,12 @@ class Entered:
         if self._back >= 0:
             back, self._back = self._back, -1
             try:
-                _setns(back, OWN)
+                _setns(back, CURRENT_NAMESPACE)
             finally:
                 posix.close(back)
 
 
-def open_namespace(place: Where = OWN) -> Namespace:
+def open_namespace(place: NamespaceRef = CURRENT_NAMESPACE) -> Namespace:
     """Open a namespace. NamespaceError when there is none there, PermissionMissing when /proc doesn't let us look."""
     path = _path_of(place)
     try:
@@ -187,7 +187,7 @@ def open_namespace(place: Where = OWN) -> Namespace:
     except (OSError, ValueError) as error:
         raise NamespaceError(f"{place}: can't be opened: {error}") from error
     try:
-        if posix.fstat(seen).st_dev != posix.stat(OWN_NOW).st_dev:
+        if posix.fstat(seen).st_dev != posix.stat(CURRENT_NAMESPACE_PATH).st_dev:
             raise NamespaceError(f"{path} is no namespace", hint="a name left behind by a namespace that is gone?")
         fd = posix.open(f"/proc/self/fd/{seen}", posix.O_RDONLY | posix.O_NONBLOCK | posix.O_CLOEXEC)
     except PermissionError as error:
@@ -204,9 +204,9 @@ def open_namespace(place: Where = OWN) -> Namespace:
         raise
 
 
-def in_birthplace() -> bool:
+def in_initial_namespace() -> bool:
     """Whether the calling thread is in the namespace that this process came up in."""
-    return _identity(OWN_NOW) == _BORN_IN
+    return _identity(CURRENT_NAMESPACE_PATH) == _BORN_IN
 
 
 def missing_capabilities(wanted: tuple[str, ...]) -> tuple[str, ...]:
@@ -225,20 +225,23 @@ def require_capabilities(wanted: tuple[str, ...], work: str) -> None:
 
 def create(name: str) -> None:
     """Make a named network namespace, as ``ip netns add`` does. NamespaceError if the name is taken."""
-    place = Where("name", name)
+    place = NamespaceRef("name", name)
     require_capabilities(("CAP_SYS_ADMIN",), f"making the network namespace {name}")
     if posix.access(_path_of(place), posix.F_OK):
         raise NamespaceError(f"the network namespace {name} exists already")
     _ip_netns("add", name)
 
 
-def unnamed() -> Namespace:
+def create_anonymous() -> Namespace:
     """A new namespace without a name: it ends when it is closed, or with this process, however that ends."""
-    before = posix.open(OWN_NOW, posix.O_RDONLY | posix.O_CLOEXEC)
+    before = posix.open(CURRENT_NAMESPACE_PATH, posix.O_RDONLY | posix.O_CLOEXEC)
     try:
         unshare(CLONE_NEWNET)
         try:
-            return Namespace(Where("path", OWN_NOW), posix.open(OWN_NOW, posix.O_RDONLY | posix.O_CLOEXEC))
+            return Namespace(
+                NamespaceRef("path", CURRENT_NAMESPACE_PATH),
+                posix.open(CURRENT_NAMESPACE_PATH, posix.O_RDONLY | posix.O_CLOEXEC),
+            )
         finally:
             setns(before, CLONE_NEWNET)
     except PermissionError as error:
@@ -249,7 +252,7 @@ def unnamed() -> Namespace:
 
 def delete(name: str) -> None:
     """Delete a name, as ``ip netns del`` does; the namespace ends with its last process, socket or open file."""
-    if not posix.access(_path_of(Where("name", name)), posix.F_OK):
+    if not posix.access(_path_of(NamespaceRef("name", name)), posix.F_OK):
         raise NamespaceError(f"there is no network namespace {name}")
     _ip_netns("delete", name)
 
@@ -265,18 +268,20 @@ def _good_name(name: str) -> bool:
     return 0 < len(name.encode()) <= 255 and name not in (".", "..") and "/" not in name and name.isprintable()
 
 
-def _path_of(place: Where) -> str:
+def _path_of(place: NamespaceRef) -> str:
     if place.kind == "own":
-        return OWN_NOW
+        return CURRENT_NAMESPACE_PATH
     if place.kind == "pid":
         return f"/proc/{place.text}/ns/net"
     if place.kind == "path":
         return place.text
-    found = [f"{folder}/{place.text}" for folder in FOLDERS if posix.access(f"{folder}/{place.text}", posix.F_OK)]
-    return found[0] if found else f"{FOLDERS[0]}/{place.text}"
+    found = [
+        f"{folder}/{place.text}" for folder in NETNS_DIRECTORIES if posix.access(f"{folder}/{place.text}", posix.F_OK)
+    ]
+    return found[0] if found else f"{NETNS_DIRECTORIES[0]}/{place.text}"
 
 
-def _gone(place: Where, path: str) -> str:
+def _gone(place: NamespaceRef, path: str) -> str:
     if place.kind == "pid":
         return f"there is no process {place.text}"
     if place.kind == "name":
@@ -284,7 +289,7 @@ def _gone(place: Where, path: str) -> str:
     return f"there is no {path}"
 
 
-def _no_permission(place: Where) -> PermissionMissing:
+def _no_permission(place: NamespaceRef) -> PermissionMissing:
     return PermissionMissing(
         f"the namespace of {place} can't be looked at without CAP_SYS_PTRACE", hint="run it as root"
     )
@@ -298,10 +303,10 @@ def _identity(path: str) -> tuple[int, int]:
     return (found.st_dev, found.st_ino)
 
 
-_BORN_IN = _identity(OWN_NOW)
+_BORN_IN = _identity(CURRENT_NAMESPACE_PATH)
 
 
-def _setns(fd: int, place: Where) -> None:
+def _setns(fd: int, place: NamespaceRef) -> None:
     try:
         setns(fd, CLONE_NEWNET)
     except PermissionError as error:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from meshnet.kernel.run import start
-from meshnet.kernel.together import awaited, later
+from meshnet.kernel.tasks import deferred_task, process_task
 from meshnet.model.errors import MissingToolError, ToolError, UnsupportedError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.kernel.run import Ran
-    from meshnet.kernel.together import Work
+    from meshnet.kernel.run import CommandResult
+    from meshnet.kernel.tasks import Task
 
 NEEDS: dict[tuple[int, int, int], str] = {
     (0, 9, 1): "tproxy",
@@ -28,43 +28,45 @@ HINTS = {
 }
 
 
-def begin_version() -> Work[str]:
+def begin_version() -> Task[str]:
     """Ask which version is installed; ``finish`` gives it, such as ``1.0.6``.
 
     MissingToolError when there is none, UnsupportedError when it is too old for what our tables need.
     """
-    return awaited(start(["nft", "--version"], timeout=10.0), _version)
+    return process_task(start(["nft", "--version"], timeout=10.0), _version)
 
 
-def begin(text: str) -> Work[None]:
+def begin_apply(text: str) -> Task[None]:
     """Start to carry out a text, all of it or nothing, and return at once; ``finish`` raises ToolError with the line
     that was refused."""
-    return awaited(start(["nft", "-f", "-"], text=text), lambda ran: _written(ran, text))
+    return process_task(start(["nft", "-f", "-"], text=text), lambda ran: _written(ran, text))
 
 
-def begin_list(name: str) -> Work[str]:
+def begin_list(name: str) -> Task[str]:
     """Start to print a table of family inet, with the kernel's numbers for its rules. ``finish`` gives the text, or
     none if nft isn't installed, doesn't understand the table, or takes the name for a word of its own."""
     # A pod names its tables: one that begins with a dash would be an option, and -f reads a file.
     if not name[:1].isalpha() or not name.replace("-", "_").isidentifier() or not name.isascii():
-        return later(lambda: "")
+        return deferred_task(lambda: "")
     try:
-        return awaited(start(["nft", "-a", "-y", "list", "table", "inet", name]), lambda ran: ran.out if ran.ok else "")
+        return process_task(
+            start(["nft", "-a", "-y", "list", "table", "inet", name]), lambda ran: ran.out if ran.ok else ""
+        )
     except MissingToolError:
-        return later(lambda: "")
+        return deferred_task(lambda: "")
 
 
-def number(said: str) -> tuple[int, int, int]:
+def parse_version(said: str) -> tuple[int, int, int]:
     """The version in ``nftables v1.0.6 (Lester Gooch #5)``; zeros when there is none."""
     word = next((word[1:] for word in said.split() if word.startswith("v") and word[1:2].isdigit()), "")
     parts = [int(part) if part.isdigit() else 0 for part in (*word.split("."), "0", "0")[:3]]
     return (parts[0], parts[1], parts[2])
 
 
-def _version(ran: Ran) -> str:
+def _version(ran: CommandResult) -> str:
     if not ran.ok:
         raise ToolError("nft doesn't say its version", detail=ran.err)
-    found = number(ran.out)
+    found = parse_version(ran.out)
     said = ".".join(map(str, found))
     lacking = [
         f"nft {said} has no {what}: {'.'.join(map(str, since))} or later"
@@ -76,7 +78,7 @@ def _version(ran: Ran) -> str:
     return said
 
 
-def _written(ran: Ran, text: str) -> None:
+def _written(ran: CommandResult, text: str) -> None:
     if ran.ok:
         return
     hint = next((hint for words, hint in HINTS.items() if words in ran.err), "")

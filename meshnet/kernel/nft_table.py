@@ -9,19 +9,19 @@ from __future__ import annotations
 import errno
 
 from meshnet.kernel.netlink import (
-    ABSENT,
     ACK,
     NETFILTER,
-    NFGENMSG,
+    NFGENMSG_SIZE,
     PROTOCOL_FAMILY,
     REQUEST,
+    UNSUPPORTED_ERRNOS,
     Netlink,
     attribute,
-    attributes,
+    decode_string,
+    kernel_error,
     message,
     nfgenmsg,
-    refusal,
-    text,
+    parse_attributes,
     text_attribute,
 )
 from meshnet.model.hooks import BUILT_IN
@@ -70,28 +70,28 @@ def delete_empty_table(family: Family, table: str) -> bool:
     kind = PROTOCOL_FAMILY[family]
     with Netlink(NETFILTER, f"table {table}") as netlink:
         # iptables-nft-save prints every built-in chain of a table, though only those exist that had a rule once
-        listed = [attributes(body, NFGENMSG) for body in netlink.dump(GET_CHAIN, nfgenmsg(kind))]
-        mine = [item for item in listed if text(item[CHAIN_TABLE]) == table]
+        listed = [parse_attributes(body, NFGENMSG_SIZE) for body in netlink.dump(GET_CHAIN, nfgenmsg(kind))]
+        mine = [item for item in listed if decode_string(item[CHAIN_TABLE]) == table]
         if not all(_is_untouched(table, item) for item in mine):
             return False
         bodies = [attribute(CHAIN_TABLE, item[CHAIN_TABLE]) + attribute(CHAIN_NAME, item[CHAIN_NAME]) for item in mine]
         parts = [message(DELETE_CHAIN, REQUEST | NON_RECURSIVE, 0, nfgenmsg(kind) + body) for body in bodies]
         last = nfgenmsg(kind) + text_attribute(TABLE_NAME, table)
         parts.append(message(DELETE_TABLE, REQUEST | ACK | NON_RECURSIVE, 0, last))
-        code = netlink.carry_out(_batch(*parts))
+        code = netlink.send_batch(_batch(*parts))
     if code == 0:
         return True
     if code in (errno.EBUSY, errno.ENOENT):
         return False
-    raise refusal(code, f"deleting the empty table {table}")
+    raise kernel_error(code, f"deleting the empty table {table}")
 
 
 def _is_untouched(table: str, chain: dict[int, bytes]) -> bool:
     """Whether a chain is one that iptables makes by itself, with the policy that it gives it."""
-    return text(chain[CHAIN_NAME]) in BUILT_IN.get(table, ()) and chain.get(CHAIN_POLICY) == NF_ACCEPT
+    return decode_string(chain[CHAIN_NAME]) in BUILT_IN.get(table, ()) and chain.get(CHAIN_POLICY) == NF_ACCEPT
 
 
-def delete_whole_tables(names: Sequence[str]) -> None:
+def delete_inet_tables(names: Sequence[str]) -> None:
     """Delete tables of family inet with all that is in them: all at one instant, or none. PermissionMissing, ToolError.
 
     Those that are gone already are left out.
@@ -103,9 +103,9 @@ def delete_whole_tables(names: Sequence[str]) -> None:
         return
     with Netlink(NETFILTER, "nft tables") as netlink:
         parts = [message(DELETE_TABLE, flag, 0, body) for flag, body in zip(flags, bodies, strict=True)]
-        code = netlink.carry_out(_batch(*parts))
+        code = netlink.send_batch(_batch(*parts))
     if code:
-        raise refusal(code, f"deleting the tables {printable(', '.join(names))}")
+        raise kernel_error(code, f"deleting the tables {printable(', '.join(names))}")
 
 
 def _batch(*parts: bytes) -> bytes:
@@ -118,11 +118,11 @@ def _listed(family: int) -> list[tuple[str, str]]:
         with Netlink(NETFILTER, "nft tables") as netlink:
             bodies = netlink.dump(GET_TABLE, nfgenmsg(family))
     except OSError as error:
-        if error.errno in ABSENT:
+        if error.errno in UNSUPPORTED_ERRNOS:
             return []
-        raise refusal(error.errno or 0, "listing nft tables") from error
-    found = (attributes(body, NFGENMSG) for body in bodies)
-    return [(text(item[TABLE_NAME]), comment(item.get(TABLE_USERDATA, b""))) for item in found]
+        raise kernel_error(error.errno or 0, "listing nft tables") from error
+    found = (parse_attributes(body, NFGENMSG_SIZE) for body in bodies)
+    return [(decode_string(item[TABLE_NAME]), comment(item.get(TABLE_USERDATA, b""))) for item in found]
 
 
 def comment(data: bytes) -> str:
@@ -132,6 +132,6 @@ def comment(data: bytes) -> str:
     while place + 2 <= len(data):
         kind, length = data[place], data[place + 1]
         if kind == COMMENT:
-            return text(data[place + 2 : place + 2 + length])
+            return decode_string(data[place + 2 : place + 2 + length])
         place += 2 + length
     return ""

@@ -7,7 +7,7 @@ All addresses of the node would be too many: kube-proxy may give it those of all
 from __future__ import annotations
 
 from meshnet.kernel.netlink import ROUTE, Netlink
-from meshnet.kernel.rtnetlink import MAIN, UNICAST, addresses, read, source_towards
+from meshnet.kernel.rtnetlink import MAIN, UNICAST, addresses, read_routing, source_address_for
 from meshnet.kernel.run import environment
 from meshnet.model.cidr import BITS, LOOPBACK, Cidr, read_address, read_cidr
 from meshnet.model.errors import InvalidValue, SpecError
@@ -31,7 +31,7 @@ ELSEWHERE = (read_address("203.0.113.1"), read_address("2001:db8::1"))
 LINK_LOCAL = (read_cidr("169.254.0.0/16"), read_cidr("fe80::/10"))
 
 
-def with_node(facts: Facts, outside: Netlink | None) -> Facts:
+def with_node_addresses(facts: Facts, outside: Netlink | None) -> Facts:
     """Add the node of the namespace that this thread is in. SpecError for a wrong variable.
 
     ``outside`` asks for routes of the node's namespace. A process in the pod has none, and needs the variable.
@@ -47,7 +47,7 @@ def with_node(facts: Facts, outside: Netlink | None) -> Facts:
     return _known(facts, _sources(outside, pod[:MOST]), "the node's addresses on its way to the pod")
 
 
-def with_this_machine(facts: Facts) -> Facts:
+def with_local_host_as_node(facts: Facts) -> Facts:
     """Add the addresses of this machine, as if it were the node of a pod that isn't there yet. SpecError."""
     if named := _named():
         return _known(facts, named, NODE_VARIABLE)
@@ -60,7 +60,7 @@ def _known(facts: Facts, found: Iterable[Cidr], source: str) -> Facts:
 
 
 def _sources(outside: Netlink, pod: Iterable[tuple[Family, int]]) -> list[Cidr]:
-    sources = [(family, source_towards(outside, family, address)) for family, address in pod]
+    sources = [(family, source_address_for(outside, family, address)) for family, address in pod]
     found = [Cidr(family, source, BITS[family]) for family, source in sources if source is not None]
     return [block for block in found if not LOOPBACK[block.family].covers(block)]
 
@@ -83,7 +83,7 @@ def _named() -> list[Cidr]:
 def _gateways() -> Iterable[Cidr]:
     """The default gateways of this namespace. Nobody calls from a link-local one."""
     for family in FAMILIES:
-        for route in read(family).routes:
+        for route in read_routing(family).routes:
             if route.gateway and route.destination.everything and (route.kind, route.table) == (UNICAST, MAIN):
                 gateway = read_cidr(route.gateway)
                 if not any(block.covers(gateway) for block in LINK_LOCAL):

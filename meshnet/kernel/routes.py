@@ -16,14 +16,14 @@ from meshnet.kernel.rtnetlink import (
     FRA_TABLE,
     IFA_ADDRESS,
     IFA_LOCAL,
-    LOOPBACK,
+    LOOPBACK_INDEX,
     RTA_DST,
     RTA_OIF,
     RTA_PRIORITY,
     RTA_TABLE,
     SCOPE,
-    route_of,
-    rule_of,
+    parse_route,
+    parse_rule,
 )
 from meshnet.model.cidr import BITS
 from meshnet.model.errors import ToolError
@@ -64,7 +64,7 @@ HINTS = {
 }
 
 
-def change(changes: Iterable[RoutingChange]) -> None:
+def apply_changes(changes: Iterable[RoutingChange]) -> None:
     """Add entries in their order, then delete. ToolError for the first that the kernel refuses.
 
     To delete what isn't there any more is no error.
@@ -76,7 +76,7 @@ def change(changes: Iterable[RoutingChange]) -> None:
                 going.append(item)
                 continue
             kind, body = _message(item.entry)
-            if code := netlink.change(kind, _flags(item), body)[0]:
+            if code := netlink.request(kind, _flags(item), body)[0]:
                 raise _refused(item, code)
         _delete(netlink, going)
 
@@ -84,7 +84,7 @@ def change(changes: Iterable[RoutingChange]) -> None:
 def enable_loopback() -> None:
     """Bring ``lo`` up, which a new namespace has down. ToolError."""
     with Netlink(ROUTE, "lo") as netlink:
-        code, _ = netlink.change(SET_LINK, 0, struct.pack("=BxHiII", 0, 0, LOOPBACK, IFF_UP, IFF_UP))
+        code, _ = netlink.request(SET_LINK, 0, struct.pack("=BxHiII", 0, 0, LOOPBACK_INDEX, IFF_UP, IFF_UP))
     if code:
         raise ToolError("can't bring lo up", hint=HINTS.get(code, ""), detail=posix.strerror(code))
 
@@ -115,7 +115,7 @@ def _delete(netlink: Netlink, going: list[RoutingChange]) -> None:
     for item in going:
         kind, body = _message(item.entry)
         while left[item.entry]:
-            code, deleted = netlink.change(kind + 1, ECHO, body)
+            code, deleted = netlink.request(kind + 1, ECHO, body)
             if code and code not in GONE:
                 raise _refused(item, code)
             entry = _read(item.entry.family, kind, deleted) or item.entry
@@ -125,7 +125,7 @@ def _delete(netlink: Netlink, going: list[RoutingChange]) -> None:
             restored += 1
             if restored > MOST_RESTORED:
                 raise ToolError("routing changes faster than it can be written", hint="try again")
-            if code := netlink.change(kind, CREATE | APPEND, deleted)[0]:
+            if code := netlink.request(kind, CREATE | APPEND, deleted)[0]:
                 raise _refused(RoutingChange("add", entry), code)
 
 
@@ -136,7 +136,7 @@ def _refused(item: RoutingChange, code: int) -> ToolError:
 def _read(family: Family, kind: int, body: bytes) -> PolicyRule | Route | None:
     if not body or kind == NEW_ADDRESS:
         return None
-    return rule_of(family, body) if kind == NEW_RULE else route_of(family, body)
+    return parse_rule(family, body) if kind == NEW_RULE else parse_route(family, body)
 
 
 def _message(entry: Entry) -> tuple[int, bytes]:
@@ -156,11 +156,13 @@ def _message(entry: Entry) -> tuple[int, bytes]:
         block = entry.destination
         header = struct.pack("=8BI", family, block.prefix, 0, 0, 0, entry.protocol, SCOPE[entry.family], entry.kind, 0)
         to = attribute(RTA_DST, _packed(block.family, block.network)) if block.prefix else b""
-        numbers = [(RTA_TABLE, entry.table), (RTA_OIF, LOOPBACK)]
+        numbers = [(RTA_TABLE, entry.table), (RTA_OIF, LOOPBACK_INDEX)]
         numbers += [(RTA_PRIORITY, entry.metric)] if entry.metric else []
         return NEW_ROUTE, header + to + _numbers(numbers)
     address = _packed(entry.family, entry.address.network)
-    header = struct.pack("=4BI", family, entry.address.prefix, IFA_F_NODAD if entry.family == 6 else 0, 0, LOOPBACK)
+    header = struct.pack(
+        "=4BI", family, entry.address.prefix, IFA_F_NODAD if entry.family == 6 else 0, 0, LOOPBACK_INDEX
+    )
     return NEW_ADDRESS, header + attribute(IFA_LOCAL, address) + attribute(IFA_ADDRESS, address)
 
 

@@ -11,7 +11,15 @@ import errno
 import sys
 from _socket import if_indextoname
 
-from meshnet.kernel.netlink import PROTOCOL_FAMILY, ROUTE, Netlink, attribute, attributes, text, without
+from meshnet.kernel.netlink import (
+    PROTOCOL_FAMILY,
+    ROUTE,
+    Netlink,
+    attribute,
+    decode_string,
+    parse_attributes,
+    strip_attributes,
+)
 from meshnet.model.cidr import BITS, Cidr, address_text, network_of
 from meshnet.model.errors import ToolError
 from meshnet.model.marks import FULL, Mark
@@ -41,7 +49,7 @@ PLAIN_ROUTE = {RTA_DST, RTA_OIF, RTA_PRIORITY, RTA_TABLE, RTA_PREF, RTA_CACHEINF
 
 NEXT_HOP = (RTA_OIF, RTA_GATEWAY, RTA_MULTIPATH, RTA_VIA, RTA_ENCAP_TYPE, RTA_ENCAP)
 
-LOOPBACK = 1
+LOOPBACK_INDEX = 1
 """The index of ``lo`` in every namespace (LOOPBACK_IFINDEX; loopback_net_init insists on it)."""
 
 GLOBAL, HOST = 0, 254
@@ -60,7 +68,7 @@ LINK_LOCAL4 = bytes((169, 254))
 
 
 @value
-class SeenAddress:
+class InterfaceAddress:
     """An address of an interface. ``is_global``: others may reach it."""
 
     link: str
@@ -76,7 +84,7 @@ class SeenAddress:
         return self.is_global and not self.on_loopback
 
     @property
-    def block(self) -> Cidr:
+    def subnet(self) -> Cidr:
         """The network that it is in."""
         return network_of(self.family, self.number, self.prefix)
 
@@ -85,7 +93,7 @@ class SeenAddress:
 
 
 @value
-class SeenRouting:
+class RoutingState:
     """What one family of a namespace has; ``loopback`` are the addresses on ``lo`` with their prefix lengths."""
 
     rules: tuple[PolicyRule, ...] = ()
@@ -93,25 +101,25 @@ class SeenRouting:
     loopback: tuple[str, ...] = ()
 
 
-def read(family: Family, protocol: int = 0) -> SeenRouting:
+def read_routing(family: Family, protocol: int = 0) -> RoutingState:
     """Rules and routes of all tables that bear a protocol (0: any), and the addresses of ``lo``. ToolError."""
     try:
         with Netlink(ROUTE, f"IPv{family} rules and routes") as netlink:
             # Addresses first: what comes first on a socket comes in small pieces, and of rules one might be missed.
             held = _addresses(netlink, family)
-            rules = [rule_of(family, body) for body in _listed(netlink, GET_RULE, family, bytes(11))]
+            rules = [parse_rule(family, body) for body in _listed(netlink, GET_RULE, family, bytes(11))]
             # A gateway may hold a million routes of a routing daemon: the kernel leaves out those of other protocols.
             routes = _listed(netlink, GET_ROUTE, family, struct.pack("=4xB6x", protocol))
     except OSError as error:
         raise ToolError(f"can't read IPv{family} rules and routes: {error.strerror}") from error
-    return SeenRouting(
+    return RoutingState(
         tuple(rule for rule in rules if protocol in (0, rule.protocol)),
-        tuple(route_of(family, body) for body in routes if protocol in (0, body[5])),
+        tuple(parse_route(family, body) for body in routes if protocol in (0, body[5])),
         tuple(str(item) for item in held if item.on_loopback),
     )
 
 
-def addresses(family: Family) -> tuple[SeenAddress, ...]:
+def addresses(family: Family) -> tuple[InterfaceAddress, ...]:
     """Every address of a family that an interface has. ToolError."""
     try:
         with Netlink(ROUTE, f"IPv{family} addresses") as netlink:
@@ -120,18 +128,18 @@ def addresses(family: Family) -> tuple[SeenAddress, ...]:
         raise ToolError(f"can't read IPv{family} addresses: {error.strerror}") from error
 
 
-def source_towards(netlink: Netlink, family: Family, address: int) -> int | None:
+def source_address_for(netlink: Netlink, family: Family, address: int) -> int | None:
     """The address from which the namespace of a socket calls another one; None if it has no way there. ToolError."""
     header = struct.pack("=8BI", PROTOCOL_FAMILY[family], BITS[family], *bytes(6), 0)
-    code, route = netlink.change(GET_ROUTE, 0, header + attribute(RTA_DST, address.to_bytes(BITS[family] // 8, "big")))
-    source = attributes(route, 12).get(RTA_PREFSRC)
+    code, route = netlink.request(GET_ROUTE, 0, header + attribute(RTA_DST, address.to_bytes(BITS[family] // 8, "big")))
+    source = parse_attributes(route, 12).get(RTA_PREFSRC)
     return None if code or source is None else int.from_bytes(source, "big")
 
 
-def rule_of(family: Family, body: bytes) -> PolicyRule:
+def parse_rule(family: Family, body: bytes) -> PolicyRule:
     """The policy rule in a message: fib_rule_hdr and its attributes (fib_nl_fill_rule in net/core/fib_rules.c)."""
     _, to_bits, from_bits, tos, table, _, _, action, flags = struct.unpack_from("=8BI", body)
-    found = attributes(body, 12)
+    found = parse_attributes(body, 12)
     # The other flags say which interfaces are there, and a priority of 0 isn't listed: left out, it would be any.
     message = body[:8] + struct.pack("=I", flags & FIB_RULE_INVERT) + body[12:]
     message += b"" if FRA_PRIORITY in found else attribute(FRA_PRIORITY, bytes(4))
@@ -154,20 +162,20 @@ def rule_of(family: Family, body: bytes) -> PolicyRule:
         found.get(FRA_PROTOCOL, b"\0")[0],
         _block(family, found[FRA_SRC], from_bits) if FRA_SRC in found else None,
         _block(family, found[FRA_DST], to_bits) if FRA_DST in found else None,
-        text(found.get(FRA_IIFNAME, b"")),
-        text(found.get(FRA_OIFNAME, b"")),
+        decode_string(found.get(FRA_IIFNAME, b"")),
+        decode_string(found.get(FRA_OIFNAME, b"")),
         bool(flags & FIB_RULE_INVERT),
         b"" if plain else message,
     )
 
 
-def route_of(family: Family, body: bytes) -> Route:
+def parse_route(family: Family, body: bytes) -> Route:
     """The route in a message: rtmsg and its attributes (fib_dump_info in net/ipv4/fib_semantics.c, rt6_fill_node in
     net/ipv6/route.c)."""
     _, bits, from_bits, tos, table, protocol, scope, kind, flags = struct.unpack_from("=8BI", body)
-    found = attributes(body, 12)
+    found = parse_attributes(body, 12)
     device = _number(found, RTA_OIF)
-    local = (from_bits, tos, kind, scope, device) == (0, 0, LOCAL, SCOPE[family], LOOPBACK)
+    local = (from_bits, tos, kind, scope, device) == (0, 0, LOCAL, SCOPE[family], LOOPBACK_INDEX)
     metric = _number(found, RTA_PRIORITY)
     return Route(
         _block(family, found.get(RTA_DST, bytes(BITS[family] // 8)), bits),
@@ -187,10 +195,10 @@ def _to_send(body: bytes, flags: int, *, with_nexthop: bool) -> bytes:
     Beside the number of a nexthop object the kernel lists what that says, and refuses it.
     """
     header = body[:7] + bytes((UNICAST if with_nexthop else body[7],)) + struct.pack("=I", flags & RTNH_F_ONLINK)
-    return header + without(body, 12, (RTA_CACHEINFO, *(NEXT_HOP if with_nexthop else ())))[12:]
+    return header + strip_attributes(body, 12, (RTA_CACHEINFO, *(NEXT_HOP if with_nexthop else ())))[12:]
 
 
-def _addresses(netlink: Netlink, family: Family) -> tuple[SeenAddress, ...]:
+def _addresses(netlink: Netlink, family: Family) -> tuple[InterfaceAddress, ...]:
     return tuple(_address(family, body) for body in _listed(netlink, GET_ADDRESS, family, bytes(7)))
 
 
@@ -209,13 +217,13 @@ def _listed(netlink: Netlink, kind: int, family: Family, rest: bytes) -> list[by
         raise
 
 
-def _address(family: Family, body: bytes) -> SeenAddress:
+def _address(family: Family, body: bytes) -> InterfaceAddress:
     """ifaddrmsg and its attributes; with a peer on the other end, IFA_ADDRESS is the peer's."""
     _, bits, _, scope, index = struct.unpack_from("=4BI", body)
-    found = attributes(body, 8)
+    found = parse_attributes(body, 8)
     own = found[IFA_LOCAL] if IFA_LOCAL in found else found[IFA_ADDRESS]
     is_global = scope == GLOBAL and (family == 6 or own[:2] != LINK_LOCAL4)
-    return SeenAddress(_name(index), family, int.from_bytes(own, "big"), bits, is_global, index == LOOPBACK)
+    return InterfaceAddress(_name(index), family, int.from_bytes(own, "big"), bits, is_global, index == LOOPBACK_INDEX)
 
 
 def _number(found: dict[int, bytes], kind: int, otherwise: int = 0) -> int:

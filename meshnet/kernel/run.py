@@ -40,7 +40,7 @@ PACKAGES = {"nft": "nftables", "ip": "iproute2", "ss": "iproute2", "conntrack": 
 
 
 @value
-class Ran:
+class CommandResult:
     """A process that ended. ``code`` is its exit status, or minus the signal that ended it."""
 
     argv: tuple[str, ...]
@@ -67,7 +67,7 @@ def environment() -> Mapping[str, str]:
     return _BORN_WITH
 
 
-def find(program: str) -> str | None:
+def find_program(program: str) -> str | None:
     """The path of a program in PATH and the sbin directories; None when it is not installed."""
     if "/" in program:
         return program if _executable(program) else None
@@ -106,7 +106,7 @@ def run(
     timeout: float = DEFAULT_TIMEOUT,
     env: Mapping[str, str] | None = None,
     keep_fds: Sequence[int] = (),
-) -> Ran:
+) -> CommandResult:
     """Run a program to its end; a non-zero exit status is an answer, not an exception.
 
     ``text`` is its standard input, ``timeout`` is in seconds, ``env`` is added to the environment (LC_ALL is C),
@@ -114,7 +114,7 @@ def run(
     can't be started or was killed at the bound.
     """
     create = _spawn(argv, env, keep_fds)
-    process = Started(argv, timeout)
+    process = ChildProcess(argv, timeout)
     try:
         return process.launch(create, text).wait()
     finally:
@@ -128,13 +128,13 @@ def start(
     timeout: float = DEFAULT_TIMEOUT,
     env: Mapping[str, str] | None = None,
     keep_fds: Sequence[int] = (),
-) -> Started:
+) -> ChildProcess:
     """Start a program and return at once, so that two can run side by side. Arguments and errors as for ``run``."""
     create = _spawn(argv, env, keep_fds)
-    return Started(argv, timeout).launch(create, text)
+    return ChildProcess(argv, timeout).launch(create, text)
 
 
-def start_fork(name: str, work: Callable[[int, int], NoReturn], *, timeout: float) -> Started:
+def start_fork(name: str, work: Callable[[int, int], NoReturn], *, timeout: float) -> ChildProcess:
     """Run ``work`` in a copy of this process; it gets the descriptors that become ``Ran.out`` and ``Ran.err``."""
 
     def create(streams: Sequence[int]) -> int:
@@ -147,10 +147,10 @@ def start_fork(name: str, work: Callable[[int, int], NoReturn], *, timeout: floa
                 posix._exit(1)  # an exception must not go on here: this would be a second meshnet
         return pid
 
-    return Started((name,), timeout).launch(create)
+    return ChildProcess((name,), timeout).launch(create)
 
 
-class Started:
+class ChildProcess:
     """A process under way. Call ``wait`` once, or use it as a context manager, which kills it if it still runs."""
 
     __slots__ = ("_deadline", "_pid", "_pidfd", "_streams", "_timeout", "argv")
@@ -162,7 +162,7 @@ class Started:
         self._deadline = time.monotonic() + timeout
         self.argv = tuple(argv)
 
-    def launch(self, create: Callable[[Sequence[int]], int], text: str = "") -> Started:
+    def launch(self, create: Callable[[Sequence[int]], int], text: str = "") -> ChildProcess:
         """Call ``create`` with the descriptors of the three standard streams; it returns the new process's pid."""
         try:
             with SignalsBlocked():
@@ -185,7 +185,7 @@ class Started:
             raise
         return self
 
-    def wait(self) -> Ran:
+    def wait(self) -> CommandResult:
         """Wait until the process ends. ToolError when it took longer than its timeout, and was killed.
 
         Ctrl-C, or any other exception here, kills it as well.
@@ -194,7 +194,7 @@ class Started:
             if not self._ended(self._deadline - time.monotonic()):
                 raise ToolError(f"{self.argv[0]} did not end within {self._timeout:g} s and was killed")
             code = self._reap()
-            return Ran(self.argv, code, _content(self._streams[1]), _content(self._streams[2]))
+            return CommandResult(self.argv, code, _content(self._streams[1]), _content(self._streams[2]))
         except BaseException as error:
             error.add_note(f"while waiting for {self.argv[0]}")
             raise
@@ -217,7 +217,7 @@ class Started:
                 _close([fd for fd in (self._pidfd, *self._streams) if fd >= 0])
                 self._pid, self._pidfd, self._streams = 0, -1, []
 
-    def __enter__(self) -> Started:
+    def __enter__(self) -> ChildProcess:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -237,7 +237,7 @@ class Started:
                 raise _lost(self.argv[0]) from error
 
 
-def package_of(program: str) -> str:
+def debian_package(program: str) -> str:
     """Debian's package that has a program."""
     name = program.rpartition("/")[2]
     if name.startswith(("iptables", "ip6tables", "xtables")):
@@ -247,10 +247,10 @@ def package_of(program: str) -> str:
 
 def install_hint(program: str) -> str:
     """How to install a program here: as a command on Debian, whose names of packages meshnet knows."""
-    return f"apt-get install {package_of(program)}" if find("apt-get") else f"install {program}"
+    return f"apt-get install {debian_package(program)}" if find_program("apt-get") else f"install {program}"
 
 
-def pip_install(package: str) -> str:
+def pip_install_hint(package: str) -> str:
     """The command that installs a Python package for this interpreter, whether meshnet is a checkout or a wheel."""
     return f"{sys.executable} -m pip install {package}"
 
@@ -259,7 +259,7 @@ def _spawn(
     argv: Sequence[str], env: Mapping[str, str] | None, keep_fds: Sequence[int]
 ) -> Callable[[Sequence[int]], int]:
     """Return what starts a program on given standard streams. MissingToolError."""
-    path = find(argv[0])
+    path = find_program(argv[0])
     if path is None:
         raise MissingToolError(f"{argv[0]} is not installed", hint=install_hint(argv[0]))
 

@@ -9,7 +9,7 @@ import socket
 import struct
 import time
 
-from meshnet.kernel.netlink import PROTOCOL_FAMILY, Netlink, attributes
+from meshnet.kernel.netlink import PROTOCOL_FAMILY, Netlink, parse_attributes
 from meshnet.model.sockets import ListeningSocket, Process
 from meshnet.model.text import printable
 from meshnet.model.value import replace
@@ -56,7 +56,7 @@ SIOCGSKNS = 0x894C
 """linux/sockios.h: opens the network namespace of a socket."""
 
 
-def listening(namespace: Namespace) -> tuple[ListeningSocket, ...]:
+def listening_sockets(namespace: Namespace) -> tuple[ListeningSocket, ...]:
     """Every TCP and UDP socket that waits for a first packet in a namespace, by port.
 
     Several sockets of one program on the same port count once. ToolError, OSError of the kernel.
@@ -83,11 +83,11 @@ class ClientProcesses:
 
     def __init__(self, diag: socket.socket) -> None:
         self._netlink = Netlink(SOCK_DIAG, "sockets", diag)
-        self._namespace = namespace_of(diag)
+        self._namespace = socket_namespace(diag)
         self._recent: list[int] = []
         self._next_search = 0.0
 
-    def process_of(self, source: tuple[str, int, int], destination: tuple[str, int, int]) -> Process | None:
+    def find_process(self, source: tuple[str, int, int], destination: tuple[str, int, int]) -> Process | None:
         """Return the process that connected from ``source`` to ``destination`` (address, port, scope of the address).
 
         None if it has closed the connection, if this process may not see it, or if searches take too much time.
@@ -113,13 +113,13 @@ class ClientProcesses:
         ports = (item[1].to_bytes(2, "big") for item in (source, destination))
         addresses = (socket.inet_pton(family, item[0]) for item in (source, destination))
         request = REQUEST.pack(family, 6, 0, 0, 0xFFFFFFFF, *ports, *addresses, source[2], b"\xff" * 8)
-        code, body = self._netlink.change(BY_FAMILY, 0, request)
+        code, body = self._netlink.request(BY_FAMILY, 0, request)
         return 0 if code else int(MESSAGE.unpack_from(body)[-1])
 
 
 def _socket(transport: Transport, family: Family, body: bytes) -> tuple[int, ListeningSocket]:
     *_, port, _, source, _, _, _, _, _, _, uid, inode = MESSAGE.unpack_from(body)
-    more = attributes(body, MESSAGE.size)
+    more = parse_attributes(body, MESSAGE.size)
     address = int.from_bytes(source[: 4 if family == 4 else 16], "big")
     return inode, ListeningSocket(
         transport,
@@ -138,7 +138,7 @@ def _processes() -> Iterator[int]:
     yield from sorted((int(name) for name in os.listdir("/proc") if name.isdigit()), reverse=True)
 
 
-def namespace_of(opened: socket.socket) -> os.stat_result:
+def socket_namespace(opened: socket.socket) -> os.stat_result:
     """Return the identity of the network namespace that a socket was created in. OSError without CAP_NET_ADMIN."""
     namespace = fcntl.ioctl(opened, SIOCGSKNS)
     try:

@@ -20,13 +20,13 @@ from meshnet.kernel.netlink import (
     REQUEST,
     Netlink,
     attribute,
-    attributes,
+    decode_string,
     message,
-    messages,
     nfgenmsg,
+    parse_attributes,
+    parse_messages,
 )
-from meshnet.kernel.netlink import text as word
-from meshnet.kernel.run import find, run
+from meshnet.kernel.run import find_program, run
 from meshnet.kernel.xtables import Xtables
 from meshnet.model.cidr import address_text
 from meshnet.model.errors import ToolError
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from meshnet.model.cidr import Family
 
-    Numbers = dict[tuple[str, str, int], int]
+    RuleNumbers = dict[tuple[str, str, int], int]
 
 TABLE = "meshnet_trace"
 LOGGER = "nfnetlink_log"
@@ -89,10 +89,10 @@ class Event:
     number: int
     verdict: str
     mark: int
-    before: bool
+    mark_is_before_rule: bool
 
 
-class Tracing:
+class Tracer:
     """A context manager in the namespace that the calling thread is in: packets that fit (in nft's words) are traced.
 
     An empty text fits every packet, and None none. ``packets`` are the ends of those seen, by the number in events.
@@ -102,7 +102,7 @@ class Tracing:
     """
 
     def __init__(
-        self, family: Family, incoming: str | None, outgoing: str | None, numbers: Numbers | None = None
+        self, family: Family, incoming: str | None, outgoing: str | None, numbers: RuleNumbers | None = None
     ) -> None:
         self._family = family
         self._inet = numbers or {}
@@ -115,7 +115,7 @@ class Tracing:
         self._events: Socket | None = None
         self._log: Socket | None = None
 
-    def __enter__(self) -> Tracing:
+    def __enter__(self) -> Tracer:
         try:
             self._events = self._listen()
             self._numbers = {**self._handles(), **self._inet}
@@ -141,7 +141,7 @@ class Tracing:
                     data = source.recv(LONGEST)
                 except TimeoutError:
                     break
-                for _, kind, _, body in messages(data, "trace events"):
+                for _, kind, _, body in parse_messages(data, "trace events"):
                     event = read(kind, body)
                     if event is not None:
                         yield event
@@ -164,8 +164,8 @@ class Tracing:
             except OSError:
                 return {}  # a kernel without nf_tables, or a namespace without any table
         for body in listed:
-            had = attributes(body, 4)
-            table, chain = word(had[1]), word(had[2])
+            had = parse_attributes(body, 4)
+            table, chain = decode_string(had[1]), decode_string(had[2])
             places[table, chain] = places.get((table, chain), 0) + 1
             found[table, chain, int.from_bytes(had[3], "big")] = places[table, chain]
         return found
@@ -206,7 +206,7 @@ class Tracing:
         header = nfgenmsg(0)
         for config in (attribute(1, b"\1"), attribute(2, struct.pack("!IBx", HEADERS, 2))):
             made.send(message(LOG_CONFIG, REQUEST | ACK, 1, header + config))
-            _, _, _, body = messages(made.recv(LONGEST), "nfnetlink_log")[0]
+            _, _, _, body = parse_messages(made.recv(LONGEST), "nfnetlink_log")[0]
             if (code := -struct.unpack_from("=i", body)[0]) != 0:
                 raise ToolError(
                     f"can't read the kernel's packet log: {os.strerror(code)}", hint="is another tracer running?"
@@ -240,7 +240,7 @@ class Tracing:
                 made.close()
         self._events = self._log = None
         family = "ip6" if self._family == 6 else "ip"
-        if find("nft") is not None:
+        if find_program("nft") is not None:
             run(["nft", "-f", "-"], text=f"add table {family} {TABLE}\ndelete table {family} {TABLE}\n")
         if self._before:
             self._choose(self._before)
@@ -250,17 +250,17 @@ class Tracing:
         """One of nft's events (nf_tables_trace.c); those of the helper's own table are left out."""
         if kind != TRACE:
             return None
-        had = attributes(body, 4)
+        had = parse_attributes(body, 4)
         if 8 in had:  # the packet's headers come with the first event of each hook
             self._note(int.from_bytes(had.get(6, b""), "big"), had[8], had.get(9, b""))
         family = "inet " if body[0] == INET else ""
-        table, chain = family + word(had.get(1, b"")), word(had.get(2, b""))
+        table, chain = family + decode_string(had.get(1, b"")), decode_string(had.get(2, b""))
         sort = int.from_bytes(had.get(4, b""), "big")
         if table == TABLE or sort not in (RULE, POLICY):
             return None
-        verdict = attributes(had.get(5, b""), 0)
+        verdict = parse_attributes(had.get(5, b""), 0)
         code = int.from_bytes(verdict.get(1, b""), "big")
-        name = f"{VERDICTS.get(code, str(code))} {word(verdict.get(2, b''))}".strip()
+        name = f"{VERDICTS.get(code, str(code))} {decode_string(verdict.get(2, b''))}".strip()
         mark = int.from_bytes(had.get(14, b""), "big")
         packet = int.from_bytes(had.get(6, b""), "big")
         if sort == POLICY:
@@ -274,12 +274,12 @@ class Tracing:
         """One line of the legacy tables' log: ``TRACE: mangle:PREROUTING:rule:3``."""
         if kind != LOG_PACKET:
             return None
-        had = attributes(body, 4)
+        had = parse_attributes(body, 4)
         packet = 0
         if data := had.get(9, b""):
             length = 40 if data[0] >> 4 == 6 else 4 * (data[0] & 15)
             packet = self._numbered(data[:length], data[length:])
-        prefix = word(had.get(10, b""))
+        prefix = decode_string(had.get(10, b""))
         parts = prefix.removeprefix("TRACE: ").strip().split(":")
         if not prefix.startswith("TRACE: ") or len(parts) != 4:
             return None
@@ -290,7 +290,7 @@ class Tracing:
 
     def _numbered(self, network: bytes, transport: bytes) -> int:
         """Return a number for packets of one sender and port, as the legacy log has none."""
-        source = ends_of(network, transport)[0]
+        source = parse_endpoints(network, transport)[0]
         known = (number for number, (other, _) in self.packets.items() if other == source)
         number = next(known, len(self.packets) + 1)
         self._note(number, network, transport)
@@ -301,10 +301,10 @@ class Tracing:
         if packet not in self.packets:
             if len(self.packets) >= MOST_PACKETS:
                 del self.packets[next(iter(self.packets))]
-            self.packets[packet] = ends_of(network, transport)
+            self.packets[packet] = parse_endpoints(network, transport)
 
 
-def ends_of(network: bytes, transport: bytes) -> tuple[str, str]:
+def parse_endpoints(network: bytes, transport: bytes) -> tuple[str, str]:
     """Return source and destination of a packet from its headers, with ports if it has any."""
     family: Family = 6 if network[:1] and network[0] >> 4 == 6 else 4
     size, start, protocol = (16, 8, 6) if family == 6 else (4, 12, 9)

@@ -23,7 +23,7 @@ NS_GET_USERNS = 0xB701
 OWN = "/proc/self/ns/user"
 
 
-def owner(namespace: Namespace) -> int | None:
+def open_owner(namespace: Namespace) -> int | None:
     """An open file of the user namespace that owns a network namespace; None when it is the caller's own.
 
     PermissionMissing when that one lies outside of the caller's, which then has no say there anyway.
@@ -32,10 +32,10 @@ def owner(namespace: Namespace) -> int | None:
         fd = fcntl.ioctl(namespace.fd, NS_GET_USERNS)
     except PermissionError as error:
         raise PermissionMissing(
-            f"{namespace.where} belongs to a user namespace outside of this one", hint="run it on the node itself"
+            f"{namespace.ref} belongs to a user namespace outside of this one", hint="run it on the node itself"
         ) from error
     except OSError as error:
-        raise NamespaceError(f"{namespace.where}: whose it is can't be seen: {error.strerror}") from error
+        raise NamespaceError(f"{namespace.ref}: whose it is can't be seen: {error.strerror}") from error
     there, here = os.fstat(fd), os.stat(OWN)
     if (there.st_dev, there.st_ino) == (here.st_dev, here.st_ino):
         os.close(fd)
@@ -55,12 +55,12 @@ def enter_as_root(user: int, namespace: Namespace) -> None:
         _become_root()
     except PermissionError as error:
         raise PermissionMissing(
-            f"can't enter the user namespace of {namespace.where}: {error.strerror}", hint="run it as root of the node"
+            f"can't enter the user namespace of {namespace.ref}: {error.strerror}", hint="run it as root of the node"
         ) from error
     except OSError as error:
-        raise NamespaceError(f"can't enter the user namespace of {namespace.where}: {error.strerror}") from error
+        raise NamespaceError(f"can't enter the user namespace of {namespace.ref}: {error.strerror}") from error
     if not namespace.is_current:
-        raise NamespaceError(f"entered another network namespace than {namespace.where}")
+        raise NamespaceError(f"entered another network namespace than {namespace.ref}")
 
 
 def _become_root() -> None:

@@ -12,7 +12,7 @@ import posix
 from meshnet.kernel import netns, nft_table
 from meshnet.kernel.netlink import NETFILTER, PROTOCOL_FAMILY, Netlink, attribute, nfgenmsg, text_attribute
 from meshnet.kernel.run import run, start
-from meshnet.kernel.together import awaited, later, result
+from meshnet.kernel.tasks import deferred_task, process_task, run_task
 from meshnet.model.errors import BusyError, ToolError
 from meshnet.model.hooks import BUILT_IN
 
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Literal
 
-    from meshnet.kernel.run import Ran, Started
-    from meshnet.kernel.together import Work
+    from meshnet.kernel.run import ChildProcess, CommandResult
+    from meshnet.kernel.tasks import Task
     from meshnet.model.cidr import Family
 
     Variant = Literal["nft", "legacy"]
@@ -49,7 +49,7 @@ HINTS = {
 }
 
 
-def program(family: Family, variant: Variant, verb: str = "") -> str:
+def tool_name(family: Family, variant: Variant, verb: str = "") -> str:
     """The name of a tool, such as ``ip6tables-nft-save``; both Debian's and Red Hat's packages have these names."""
     return f"{'ip6tables' if family == 6 else 'iptables'}-{variant}{'-' + verb if verb else ''}"
 
@@ -75,7 +75,7 @@ def missing_extension(extensions: Mapping[str, tuple[int, int]] = EXTENSIONS) ->
             numbers = ((EXTENSION_REVISION, revision), (EXTENSION_KIND, kind))
             body = b"".join(attribute(key, struct.pack("!I", number)) for key, number in numbers)
             asked = nfgenmsg(PROTOCOL_FAMILY[4]) + text_attribute(EXTENSION_NAME, name) + body
-            if netlink.change(GET_EXTENSION, 0, asked)[0]:
+            if netlink.request(GET_EXTENSION, 0, asked)[0]:
                 return f"this kernel has no xt_{name} or no nft_compat"
     return ""
 
@@ -105,7 +105,7 @@ class Xtables:
         self.variant: Variant = variant
         self.name = f"iptables-{variant}"
 
-    def present(self, family: Family) -> tuple[str, ...]:
+    def existing_tables(self, family: Family) -> tuple[str, ...]:
         """The tables that a family has, asked of the kernel without a process; ToolError. Looking creates none."""
         if self.variant == "legacy":
             return legacy_tables(family)
@@ -117,13 +117,13 @@ class Xtables:
 
         MissingToolError, ToolError. Empty when there is no table, and then no process is needed for it.
         """
-        return result(lambda: self.begin_save(family, counters))
+        return run_task(lambda: self.begin_save(family, counters))
 
-    def begin_save(self, family: Family, counters: bool = False) -> Work[str]:
+    def begin_save(self, family: Family, counters: bool = False) -> Task[str]:
         """Start a ``save`` and return at once, so that both families run side by side; ``finish`` it."""
-        if not self.present(family):
-            return later(str)
-        return awaited(start([program(family, self.variant, "save"), *(["-c"] if counters else [])]), _saved)
+        if not self.existing_tables(family):
+            return deferred_task(str)
+        return process_task(start([tool_name(family, self.variant, "save"), *(["-c"] if counters else [])]), _saved)
 
     def restore(self, family: Family, text: str, *, test: bool = False) -> None:
         """Carry out a restore text on top of what there is, each table all or nothing; only check it with ``test``.
@@ -131,19 +131,19 @@ class Xtables:
         MissingToolError, ToolError with the tool's words and the line, BusyError when the lock wasn't to be had.
         Tables in front of the one that fails stay changed.
         """
-        result(lambda: self.begin(family, text, test=test))
+        run_task(lambda: self.begin_restore(family, text, test=test))
 
-    def begin(self, family: Family, text: str, *, test: bool = False) -> Work[object]:
+    def begin_restore(self, family: Family, text: str, *, test: bool = False) -> Task[object]:
         """Start a restore and return at once, so that both families run side by side; ``finish`` it."""
-        argv = [program(family, self.variant, "restore"), "--noflush", *(["--test"] if test else [])]
-        return awaited(self._started(argv, text), lambda ran: _restored(ran, text))
+        argv = [tool_name(family, self.variant, "restore"), "--noflush", *(["--test"] if test else [])]
+        return process_task(self._started(argv, text), lambda ran: _restored(ran, text))
 
-    def _started(self, argv: list[str], text: str) -> Started:
+    def _started(self, argv: list[str], text: str) -> ChildProcess:
         if self.variant == "nft":
             return start(argv, text=text)
         argv += ["-w", str(LOCK_WAIT)]
         limit = LOCK_WAIT + 30.0
-        if netns.in_birthplace():
+        if netns.in_initial_namespace():
             return start(argv, text=text, timeout=limit)
         lock = posix.memfd_create("meshnet-xtables-lock")
         try:
@@ -160,18 +160,18 @@ class Xtables:
         return self.variant == "nft" and nft_table.delete_empty_table(family, table)
 
 
-def _saved(ran: Ran) -> str:
+def _saved(ran: CommandResult) -> str:
     if not ran.ok:
         raise ToolError(f"{ran.argv[0]} refused", detail=ran.err)
     return ran.out
 
 
-def _restored(ran: Ran, text: str) -> None:
+def _restored(ran: CommandResult, text: str) -> None:
     if not ran.ok:
         raise _refusal(ran, text)
 
 
-def _refusal(ran: Ran, text: str) -> ToolError:
+def _refusal(ran: CommandResult, text: str) -> ToolError:
     tool = ran.argv[0]
     if ran.code == LOCKED and "xtables lock" in ran.err:
         return BusyError(f"{tool}: somebody else holds the xtables lock", hint="try again; lslocks", detail=ran.err)

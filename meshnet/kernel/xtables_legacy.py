@@ -9,9 +9,9 @@ from __future__ import annotations
 import os
 
 from meshnet.kernel import netns
-from meshnet.kernel.locks import lock_within
-from meshnet.kernel.run import DEFAULT_TIMEOUT, pip_install, start_fork
-from meshnet.kernel.together import awaited, later
+from meshnet.kernel.locks import acquire_lock
+from meshnet.kernel.run import DEFAULT_TIMEOUT, pip_install_hint, start_fork
+from meshnet.kernel.tasks import deferred_task, process_task
 from meshnet.kernel.xtables import LOCK_WAIT, Xtables
 from meshnet.model.errors import BusyError, ToolError, UnsupportedError
 
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import NoReturn
 
-    from meshnet.kernel.run import Ran
-    from meshnet.kernel.together import Work
+    from meshnet.kernel.run import CommandResult
+    from meshnet.kernel.tasks import Task
     from meshnet.model.cidr import Family
 
 LOCK_PATH = "/run/xtables.lock"
@@ -32,12 +32,12 @@ REFUSED, BUSY, BROKEN = 101, 102, 103
 which libxtables itself ends a process (enum xtables_exittype: 1 to 4), which would pass for an answer of ours."""
 
 
-def available() -> str:
+def unavailable_reason() -> str:
     """Why this backend can't be used here; empty when it can. Loads the library: half a second, once."""
     try:
         import iptc  # noqa: F401
     except ImportError as error:
-        return f"python-iptables is not installed ({error}): {pip_install('python-iptables')}"
+        return f"python-iptables is not installed ({error}): {pip_install_hint('python-iptables')}"
     except Exception as error:  # its module level calls ldconfig and reads symbols of libraries that may be missing
         return f"python-iptables can't use libxtables, libip4tc and libip6tc here: {error}"
     return ""
@@ -55,21 +55,21 @@ class LegacyLibrary(Xtables):
         super().__init__("legacy")
         self.name = "libiptc"
 
-    def begin_save(self, family: Family, counters: bool = False) -> Work[str]:
+    def begin_save(self, family: Family, counters: bool = False) -> Task[str]:
         """Start a ``save``, without comment lines. Only the tables that exist are opened: opening one creates it."""
-        tables = self.present(family)
+        tables = self.existing_tables(family)
         if not tables:
-            return later(str)
+            return deferred_task(str)
 
         def work() -> str:
             from meshnet.kernel import legacy_child
 
             return legacy_child.save(family, tables, counters)
 
-        return working(work)
+        return start_in_child(work)
 
-    def begin(self, family: Family, text: str, *, test: bool = False) -> Work[str]:
-        path = os.environ.get("XTABLES_LOCKFILE", LOCK_PATH) if netns.in_birthplace() else ""
+    def begin_restore(self, family: Family, text: str, *, test: bool = False) -> Task[str]:
+        path = os.environ.get("XTABLES_LOCKFILE", LOCK_PATH) if netns.in_initial_namespace() else ""
 
         def work() -> str:
             from meshnet.kernel import legacy_child
@@ -77,24 +77,24 @@ class LegacyLibrary(Xtables):
             if path:
                 # never closed: the lock goes with the child
                 lock = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-                lock_within(lock, LOCK_WAIT, f"somebody else holds the xtables lock {path}")
+                acquire_lock(lock, LOCK_WAIT, f"somebody else holds the xtables lock {path}")
             legacy_child.restore(family, text, test=test)
             return ""
 
-        return working(work)
+        return start_in_child(work)
 
 
-def working(work: Callable[[], str]) -> Work[str]:
+def start_in_child(work: Callable[[], str]) -> Task[str]:
     """A child under way with ``work``; what that returns, or why it failed, comes back through memfds."""
-    reason = available()
+    reason = unavailable_reason()
     if reason:
         raise UnsupportedError((reason,), hint="use --backend iptables-legacy")
     limit = DEFAULT_TIMEOUT + LOCK_WAIT
     child = start_fork("libiptc", lambda answer, chatter: _child(work, answer, chatter), timeout=limit)
-    return awaited(child, _answered)
+    return process_task(child, _answered)
 
 
-def _answered(ran: Ran) -> str:
+def _answered(ran: CommandResult) -> str:
     if ran.ok:
         return ran.out
     if ran.code == BUSY:

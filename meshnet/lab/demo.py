@@ -102,7 +102,7 @@ def _show(name: str, spec: Spec | None, topology: Topology, backend: BackendOpti
     pod = topology.pod
     probes: tuple[ProbeResult, ...] = ()
     if spec is not None:
-        with Session(pod.opened, backend) as session:
+        with Session(pod.fd_ref, backend) as session:
             session.apply(spec)
             settled, families = resolve(spec, session.facts)
             if can_probe():
@@ -114,7 +114,7 @@ def _show(name: str, spec: Spec | None, topology: Topology, backend: BackendOpti
         told = Envoy(settings_of(spec), admin=servers.ADMIN)
         sidecar = stack.enter_context(servers.sidecar(kind, told, pod))
         seen, through = _ask(topology), sidecar.counts().inbound
-    with Session(pod.opened, backend) as session:
+    with Session(pod.fd_ref, backend) as session:
         session.remove()
     expected = CLIENT if spec.inbound.original_source else PASSTHROUGH
     return Row(name, expected, seen, through, len(probes), sum(probe.ok for probe in probes))

@@ -96,7 +96,7 @@ def clear(prefix: str = PREFIX) -> tuple[int, list[str]]:
 
 def names(prefix: str = PREFIX) -> list[str]:
     """The namespaces of a prefix."""
-    folder = Path(netns.FOLDERS[0])
+    folder = Path(netns.NETNS_DIRECTORIES[0])
     return sorted(path.name for path in folder.iterdir() if path.name.startswith(prefix)) if folder.is_dir() else []
 
 

@@ -11,7 +11,7 @@ import sys
 
 sys.path.insert(0, sys.argv[1])
 
-from meshnet.kernel.mounts import SHARED_MEMORY, private_shared_memory
+from meshnet.kernel.mounts import SHARED_MEMORY, mount_private_shared_memory
 from meshnet.kernel.netns import missing_capabilities
 from meshnet.sidecar.privilege import CAP_DAC_OVERRIDE, become, change_ids, die_with_parent, hand_on
 
@@ -20,7 +20,7 @@ CANNOT = 3
 
 def main(told: dict) -> None:  # type: ignore[type-arg]
     """Become what is told; comes back only by an exception."""
-    private_shared_memory()
+    mount_private_shared_memory()
     os.umask(0o022)  # the server reads its files as another user
     for name, text in told["files"].items():
         path = os.path.join(SHARED_MEMORY, name)

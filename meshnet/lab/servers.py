@@ -19,7 +19,7 @@ import meshnet
 from meshnet.kernel import netns
 from meshnet.kernel.container_files import read_file
 from meshnet.kernel.mounts import SHARED_MEMORY
-from meshnet.kernel.run import find
+from meshnet.kernel.run import find_program
 from meshnet.lab.certificate import demand_certificates
 from meshnet.lab.installed import envoy_binary, nginx_binary
 from meshnet.lab.process import Child, start, start_sidecar
@@ -119,7 +119,7 @@ def foreign_sidecar(
     if isinstance(command, Path):
         text = command.read_text(encoding="utf-8")
         return Sidecar("envoy", _envoy(text, command.suffix, settings, namespace, ready), count)
-    program = find(command[0])
+    program = find_program(command[0])
     if program is None:
         raise MissingToolError(f"there is no program {command[0]}")
     argv = [str(Path(program).absolute()), *command[1:]]
@@ -156,7 +156,7 @@ def _envoy(text: str, suffix: str, settings: Settings, namespace: Enterable, rea
 def usable_sidecar() -> tuple[Kind, str]:
     """Envoy if it starts here; else the embedded proxy, and why Envoy can't be used. PermissionMissing."""
     try:
-        with netns.unnamed() as namespace, sidecar("envoy", Envoy(Settings(), admin=ADMIN), namespace):
+        with netns.create_anonymous() as namespace, sidecar("envoy", Envoy(Settings(), admin=ADMIN), namespace):
             return "envoy", ""
     except ToolError as error:
         return "embedded", ": ".join([error.message, *error.detail.strip().splitlines()[-1:]])

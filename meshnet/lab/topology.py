@@ -124,14 +124,14 @@ class Topology:
 
     def _made(self, place: str) -> Namespace:
         if not self._prefix:
-            return netns.unnamed()
+            return netns.create_anonymous()
         name = f"{self._prefix}{place}"
         netns.create(name)
         self._stack.callback(_deleted, name)
-        return netns.open_namespace(netns.where(name))
+        return netns.open_namespace(netns.namespace_ref(name))
 
     def _cable(self) -> None:
-        links.veth(self.client, "eth0", self.pod, "eth0")
+        links.add_veth(self.client, "eth0", self.pod, "eth0")
         for place in ("client", "pod"):
             batch(self[place], [*_interface("eth0", ADDRESSES[place]), *_outside(place)])
         batch(self.pod, _default(ADDRESSES["client"]))
@@ -141,7 +141,7 @@ class Topology:
         tenants = [place for place in self.plan.places if place not in ("node", "guest")]
         batch(node, ["link add br0 type bridge forward_delay 0 mcast_snooping 0"])
         for place in tenants:
-            links.veth(node, f"to-{place}"[:15], self[place], "eth0")
+            links.add_veth(node, f"to-{place}"[:15], self[place], "eth0")
             batch(node, [f"link set {f'to-{place}'[:15]} master br0 up"])
             batch(self[place], [*_interface("eth0", ADDRESSES[place]), *_outside(place)])
         batch(node, _interface("br0", ADDRESSES["node"]))
@@ -149,24 +149,24 @@ class Topology:
                    for place in OUTSIDE for family in FAMILIES]  # fmt: skip
         batch(node, outside)
         for key in ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"):
-            links.sysctl(node, key, 1)
+            links.write_sysctl(node, key, 1)
         for place in tenants:
             batch(self[place], _default(ADDRESSES["node"]))
 
     def _second_card(self) -> None:
-        links.veth(self.client, "eth1", self.pod, "eth1")
+        links.add_veth(self.client, "eth1", self.pod, "eth1")
         batch(self.client, _interface("eth1", ADDRESSES["client-second"]))
         batch(self.pod, _interface("eth1", ADDRESSES["pod-second"]))
 
     def _guest(self) -> None:
         """A virtual machine as KubeVirt keeps one: behind a bridge of the pod, which forwards and masquerades not."""
-        links.veth(self.pod, "tap0", self["guest"], "eth0")
+        links.add_veth(self.pod, "tap0", self["guest"], "eth0")
         bridge = ["link add k6t-eth0 type bridge forward_delay 0 mcast_snooping 0", "link set tap0 master k6t-eth0 up"]
         batch(self.pod, [*bridge, *_interface("k6t-eth0", ADDRESSES["pod-guests"])])
         batch(self["guest"], _interface("eth0", ADDRESSES["guest"]))
         batch(self["guest"], _default(ADDRESSES["pod-guests"]))
         for key in ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"):
-            links.sysctl(self.pod, key, 1)
+            links.write_sysctl(self.pod, key, 1)
         gateway = self["node"] if self.plan.shape == "node" else self.client
         batch(gateway, [f"route add {GUEST_BLOCK[family]} via {ADDRESSES['pod'][family]}" for family in FAMILIES])
 
@@ -214,7 +214,7 @@ def _default(gateway: dict[Family, str]) -> list[str]:
 
 
 def _quiet(namespace: Namespace) -> None:
-    links.quiet_ipv6(namespace)
+    links.disable_ipv6_autoconf(namespace)
     with namespace.entered():
         for key in QUIET:
             with contextlib.suppress(FileNotFoundError):

@@ -171,18 +171,18 @@ class World:
         return settings_of_row(self.row)
 
     def _session(self, pod: str) -> Session:
-        return Session(self.topology[pod].opened, self.row.backend)
+        return Session(self.topology[pod].fd_ref, self.row.backend)
 
     def _prepare(self) -> None:
         rules = self.variant.rules
         pod = self.topology.pod
         if rules is not None:
-            links.sysctl(pod, "net/ipv4/conf/eth0/route_localnet", int(rules.route_localnet))
+            links.write_sysctl(pod, "net/ipv4/conf/eth0/route_localnet", int(rules.route_localnet))
             if rules.policy_routing:
                 lines = ["rule add fwmark 1337 lookup 133", "route add local 0.0.0.0/0 dev lo table 133"]
                 batch(pod, lines)
         for key, number in self.variant.sysctls:
-            links.sysctl(pod, key, number)
+            links.write_sysctl(pod, key, number)
         if any(step.target == "service" for step in self.variant.steps):
             self._service()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import socket
 import time
 
-from meshnet.kernel.tracing import Tracing
+from meshnet.kernel.tracing import Tracer
 from meshnet.probe import craft
 from meshnet.probe.flows import generate_probes
 from meshnet.probe.ground import Ground
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from meshnet.kernel.netns import Namespace
-    from meshnet.kernel.tracing import Event, Numbers
+    from meshnet.kernel.tracing import Event, RuleNumbers
     from meshnet.model.cidr import Family
     from meshnet.model.flow import Flow
     from meshnet.model.sockets import ListeningSocket
@@ -39,7 +39,7 @@ def verify_beside(
     pod: Namespace,
     spec: Spec,
     rules: Sequence[RuleSet],
-    numbers: Callable[[Family], Numbers],
+    numbers: Callable[[Family], RuleNumbers],
     sockets: Iterable[ListeningSocket],
     *,
     peer: Namespace | None = None,
@@ -70,14 +70,14 @@ def _batches(probes: list[Probe]) -> Iterator[list[Probe]]:
     yield from ([probe] for probe in probes if probe.flow.transport == "icmp")
 
 
-def _send(ground: Ground, family: Family, part: dict[int, Probe], numbers: Numbers) -> dict[int, list[Event]]:
+def _send(ground: Ground, family: Family, part: dict[int, Probe], numbers: RuleNumbers) -> dict[int, list[Event]]:
     """Send packets, and return what the kernel tells of each, by source port."""
     wanted = f"meta l4proto {{ tcp, udp }} th sport {{ {', '.join(map(str, part))} }}"
     is_ping = any(probe.flow.transport == "icmp" for probe in part.values())
     if is_ping:
         wanted = f"{'icmp' if family == 4 else 'icmpv6'} id {next(iter(part))}"
     launched: list[ProbeClient] = []
-    with ground.pod.entered(), Tracing(family, wanted, wanted, numbers) as tracing:
+    with ground.pod.entered(), Tracer(family, wanted, wanted, numbers) as tracing:
         try:
             for port, probe in part.items():
                 if probe.flow.way == "out":

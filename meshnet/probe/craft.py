@@ -6,7 +6,7 @@ are taken apart by scapy too.
 
 from __future__ import annotations
 
-from meshnet.kernel.run import pip_install
+from meshnet.kernel.run import pip_install_hint
 from meshnet.model.cidr import address_text, read_address
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
@@ -46,7 +46,7 @@ def _scapy() -> Any:
         from scapy.layers import inet, inet6, l2
     except ImportError as error:
         reason = "sending probes needs scapy, which is not installed"
-        raise UnsupportedError([reason], hint=pip_install("scapy")) from error
+        raise UnsupportedError([reason], hint=pip_install_hint("scapy")) from error
     return inet, inet6, l2
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from meshnet.kernel.netns import Namespace
-    from meshnet.kernel.rtnetlink import SeenAddress
+    from meshnet.kernel.rtnetlink import InterfaceAddress
     from meshnet.model.cidr import Family
     from meshnet.model.spec import Spec
 
@@ -46,14 +46,14 @@ class Ground:
     def __init__(self, pod: Namespace, spec: Spec, families: tuple[Family, ...], peer: Namespace | None) -> None:
         self.pod, self.spec, self.families = pod, spec, families
         self._given = peer
-        self.peer = peer if peer is not None else netns.unnamed()
+        self.peer = peer if peer is not None else netns.create_anonymous()
         self.cables: list[Cable] = []
         self._routes: list[str] = []
 
     def __enter__(self) -> Ground:
         try:
             if self._given is None and 6 in self.families:
-                links.quiet_ipv6(self.peer)
+                links.disable_ipv6_autoconf(self.peer)
             self.cables.append(self._make(self._free_name(), 0) if self._given is None else self._find())
             absent = tuple(self._others())
             taken = frozenset(
@@ -80,18 +80,18 @@ class Ground:
         for family, address, place in dict.fromkeys(addresses):
             lane = self.cables[place].lane
             destination = f"{address_text(family, address)}/{BITS[family]}"
-            links.route(self.pod, destination, via=lane.text(family, "peer"), dev=lane.interface)
+            links.add_route(self.pod, destination, via=lane.text(family, "peer"), dev=lane.interface)
             if not self.cables[place].made:
                 self._routes.append(destination)
 
     def _free_name(self) -> str:
         patterns = (*self.spec.interfaces.exclude, *self.spec.interfaces.capturing)
-        present = links.names(self.pod)
+        present = links.interface_names(self.pod)
         return next(name for name in NAMES if name not in present and not is_listed(patterns, name))
 
     def _others(self) -> Iterator[tuple[str, str]]:
         """Cables for interfaces with a meaning; those that exist and lead elsewhere are left alone and named."""
-        present = links.names(self.pod)
+        present = links.interface_names(self.pod)
         for pattern in (*self.spec.interfaces.exclude, *self.spec.interfaces.capturing):
             name = pattern[:-1] + "0" if pattern.endswith("+") else pattern
             if name in present or (pattern.endswith("+") and is_listed([pattern], self.cables[0].lane.interface)):
@@ -101,7 +101,7 @@ class Ground:
 
     def _make(self, name: str, place: int) -> Cable:
         far = f"probe{place}"
-        links.veth(self.pod, name, self.peer, far)
+        links.add_veth(self.pod, name, self.peer, far)
         try:
             pod, peer, outside = {}, {}, {}
             for family in self.families:
@@ -109,15 +109,15 @@ class Ground:
                 pod[family], peer[family] = base + 1, base + 2
                 outside[family] = read_address(OUTSIDE4 if family == 4 else OUTSIDE6)[1] + place
                 length = BITS[family] - 2
-                links.address(self.pod, name, f"{address_text(family, base + 1)}/{length}")
-                links.address(self.peer, far, f"{address_text(family, base + 2)}/{length}")
-            links.up(self.pod, name)
-            links.up(self.peer, far)
-            macs = links.mac(self.pod, name), links.mac(self.peer, far)
+                links.add_address(self.pod, name, f"{address_text(family, base + 1)}/{length}")
+                links.add_address(self.peer, far, f"{address_text(family, base + 2)}/{length}")
+            links.set_up(self.pod, name)
+            links.set_up(self.peer, far)
+            macs = links.mac_address(self.pod, name), links.mac_address(self.peer, far)
             lane = Lane(name, pod, peer, outside)
             for family in self.families:
-                links.neighbour(self.pod, name, lane.text(family, "peer"), macs[1])
-                links.neighbour(self.peer, far, lane.text(family, "pod"), macs[0])
+                links.add_neighbour(self.pod, name, lane.text(family, "peer"), macs[1])
+                links.add_neighbour(self.peer, far, lane.text(family, "pod"), macs[0])
         except BaseException:
             links.delete_link(self.pod, name)
             raise
@@ -131,7 +131,7 @@ class Ground:
         if lacking or len({(pod.link, peer.link) for pod, peer in found.values()}) != 1:
             families = " and ".join(f"IPv{family}" for family in lacking or found)
             raise UsageError(
-                f"{self.peer.where} shares no {families} network with the pod on one link",
+                f"{self.peer.ref} shares no {families} network with the pod on one link",
                 hint="name a neighbour of the pod, or leave --peer out and one is made",
             )
         pod, peer = next(iter(found.values()))
@@ -141,12 +141,14 @@ class Ground:
             {family: pair[1].number for family, pair in found.items()},
             {family: read_address(OUTSIDE4 if family == 4 else OUTSIDE6)[1] for family in found},
         )
-        return Cable(lane, peer.link, links.mac(self.pod, pod.link), links.mac(self.peer, peer.link), made=False)
+        return Cable(
+            lane, peer.link, links.mac_address(self.pod, pod.link), links.mac_address(self.peer, peer.link), made=False
+        )
 
-    def _pair(self, family: Family) -> tuple[SeenAddress, SeenAddress] | None:
+    def _pair(self, family: Family) -> tuple[InterfaceAddress, InterfaceAddress] | None:
         mine, theirs = (
             [item for item in links.addresses(namespace) if item.family == family and item.is_global]
             for namespace in (self.pod, self.peer)
         )
         pairs = ((one, other) for one in mine for other in theirs if not one.on_loopback and not other.on_loopback)
-        return next(((one, other) for one, other in pairs if one.block == other.block and one != other), None)
+        return next(((one, other) for one, other in pairs if one.subnet == other.subnet and one != other), None)

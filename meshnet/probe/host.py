@@ -37,8 +37,8 @@ def host_of(namespace: Namespace) -> Host:
     held.setdefault("lo", list(LOOPBACK_LINK.addresses))
     families: tuple[Family, ...] = (4, 6)
     with namespace.entered():
-        seen = {family: rtnetlink.read(family) for family in families}
-        sets = ipsets.read(CHAIN_PREFIX)
+        seen = {family: rtnetlink.read_routing(family) for family in families}
+        sets = ipsets.read_sets(CHAIN_PREFIX)
     return Host(
         tuple(_link(namespace, name, tuple(addresses)) for name, addresses in held.items()),
         tuple(route for family in families for route in _routes(seen[family].routes)),

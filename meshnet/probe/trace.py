@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from meshnet.kernel import links
-from meshnet.kernel.tracing import Tracing
+from meshnet.kernel.tracing import Tracer
 from meshnet.model.cidr import address_text
 from meshnet.model.errors import UsageError
 from meshnet.model.text import table
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from meshnet.kernel.netns import Namespace
-    from meshnet.kernel.tracing import Event, Numbers
+    from meshnet.kernel.tracing import Event, RuleNumbers
     from meshnet.model.cidr import Family
     from meshnet.model.flow import Disposition, Flow
     from meshnet.rules.match import Target
@@ -178,7 +178,7 @@ def seen(events: Iterable[Event], rules: RuleSet) -> tuple[MetRule, ...]:
         if chain is None or not 0 < event.number <= len(chain.rules):
             continue
         mark: int | None = event.mark
-        if event.before:
+        if event.mark_is_before_rule:
             mark = told[place + 1].mark if place + 1 < len(told) else None
         words = chain.rules[event.number - 1].shown
         found.append(MetRule(event.table, event.chain, event.number, event.verdict, mark, words))
@@ -195,13 +195,13 @@ def expression(flow: Flow) -> str:
     return f"{ends} {ports}{first}"
 
 
-def follow(namespace: Namespace, flow: Flow, peer: Namespace | None, numbers: Numbers) -> tuple[Event, ...]:
+def follow(namespace: Namespace, flow: Flow, peer: Namespace | None, numbers: RuleNumbers) -> tuple[Event, ...]:
     """Send a flow's first packet and collect what the kernel tells of it; nothing is left behind, also after Ctrl-C.
     ``numbers`` are those of the rules in our own tables of nftables."""
     wanted = expression(flow)
     inward = flow.way == "in"
     incoming, outgoing = (wanted, None) if inward else (None, wanted)
-    with namespace.entered(), Tracing(flow.family, incoming, outgoing, numbers) as tracing:
+    with namespace.entered(), Tracer(flow.family, incoming, outgoing, numbers) as tracing:
         if inward:
             if peer is None:
                 raise UsageError("a packet that enters needs somebody to send it", hint="--peer names the namespace")
@@ -225,28 +225,28 @@ def _inject(namespace: Namespace, flow: Flow, peer: Namespace) -> None:
     from meshnet.probe.craft import first_packet
 
     link = _cable(namespace, flow, peer)
-    macs = links.mac(peer, link), links.mac(namespace, flow.interface)
+    macs = links.mac_address(peer, link), links.mac_address(namespace, flow.interface)
     with peer.entered(), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as made:
         made.bind((link, 0))
         made.send(first_packet(flow, flow.source_port, macs))
 
 
 def _cable(namespace: Namespace, flow: Flow, peer: Namespace) -> str:
-    here = [item.block for item in links.addresses(namespace) if item.link == flow.interface]
+    here = [item.subnet for item in links.addresses(namespace) if item.link == flow.interface]
     for item in links.addresses(peer):
-        if item.is_global and not item.on_loopback and item.block in here:
+        if item.is_global and not item.on_loopback and item.subnet in here:
             return item.link
     raise UsageError(
-        f"{peer.where} has no interface in the network of {flow.interface}",
+        f"{peer.ref} has no interface in the network of {flow.interface}",
         hint="--iface names where the packet enters",
     )
 
 
 def live(
-    namespace: Namespace, family: Family, wanted: str, rules: RuleSet, numbers: Numbers | None = None
+    namespace: Namespace, family: Family, wanted: str, rules: RuleSet, numbers: RuleNumbers | None = None
 ) -> Iterator[LivePacket]:
     """Yield packets that fit nft's words, or all of them, as they come, until the caller stops."""
-    with namespace.entered(), Tracing(family, wanted, wanted, numbers) as tracing:
+    with namespace.entered(), Tracer(family, wanted, wanted, numbers) as tracing:
         while True:
             tracing.packets.clear()
             events = tuple(tracing.events(QUIET))

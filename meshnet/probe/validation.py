@@ -23,7 +23,7 @@ from meshnet.probe.listen import AF, ANY, make_transparent
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.kernel.netns import Where
+    from meshnet.kernel.netns import NamespaceRef
     from meshnet.model.cidr import Family
     from meshnet.model.ports import PortRange
     from meshnet.model.spec import Spec
@@ -55,7 +55,9 @@ class Validation:
         return all(outcome.redirected for outcome in self.families)
 
 
-def validate(place: Where, spec: Spec, families: tuple[Family, ...], *, probe_port: int, wait: float) -> Validation:
+def validate(
+    place: NamespaceRef, spec: Spec, families: tuple[Family, ...], *, probe_port: int, wait: float
+) -> Validation:
     """Connect in each family, within ``wait`` seconds for each; nothing is left behind.
 
     Empty, and so fine, when the spec leads no such connection to a listener. A family without an address is passed

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.kernel.together import result
+from meshnet.kernel.tasks import run_task
 from meshnet.model.errors import MeshnetError, ToolError
 from meshnet.model.value import replace
 from meshnet.reconciler.reconcile import reconcile
@@ -29,7 +29,7 @@ def apply(host: Host, plan: Plan, *, rewrite: bool = False) -> ChangeSet:
         if any(step.tool == "nft" for step in work.steps):
             from meshnet.kernel import nft
 
-            result(nft.begin_version)  # says what an nft that is too old lacks
+            run_task(nft.begin_version)  # says what an nft that is too old lacks
         host.run_steps(work.steps)
         if work.steps:
             _forget_stale(host, before.own, plan)

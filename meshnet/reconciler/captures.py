@@ -40,7 +40,7 @@ class Captures:
 
     def includes(self, entry: Entry) -> bool:
         """Whether a tracked connection is one that was captured, by its translation or its mark."""
-        return self.leads_back(entry) or (entry.translated and entry.answered_from in self.ports)
+        return self.leads_back(entry) or (entry.translated and entry.reply_port in self.ports)
 
     def leads_back(self, entry: Entry) -> bool:
         """Whether the application's answers to a client's address go to the sidecar, by the connection's mark."""
@@ -85,7 +85,7 @@ def stale(entry: Entry, before: frozenset[int], after: frozenset[int]) -> bool:
         return False
     if not entry.translated:
         return entry.port == DNS and bool(after)
-    return entry.answered_from in before and entry.answered_from not in after
+    return entry.reply_port in before and entry.reply_port not in after
 
 
 def without_captures(plan: Plan) -> Plan:

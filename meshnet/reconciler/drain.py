@@ -19,7 +19,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from meshnet.kernel.netns import Where
+    from meshnet.kernel.netns import NamespaceRef
     from meshnet.reconciler.captures import Captures
     from meshnet.reconciler.changes import Changes
     from meshnet.reconciler.session import BackendOption
@@ -29,7 +29,7 @@ STEP = 0.25
 
 
 def drain(
-    place: Where, backend: BackendOption, patience: float, progress: Callable[[int], None] = lambda _: None
+    place: NamespaceRef, backend: BackendOption, patience: float, progress: Callable[[int], None] = lambda _: None
 ) -> Changes:
     """Remove everything that is ours, after waiting at most ``patience`` seconds for captured connections to end.
 
@@ -55,8 +55,8 @@ def drain(
         return changes_of(session, session.remove().changes)
 
 
-def _count_open(place: Where, captures: Captures) -> int:
+def _count_open(place: NamespaceRef, captures: Captures) -> int:
     """Return how many captured connections are open."""
     with netns.open_namespace(place) as namespace, namespace.entered():
-        connections = [entry for family in (4, 6) for entry in conntrack.entries(family)]
+        connections = [entry for family in (4, 6) for entry in conntrack.list_entries(family)]
     return sum(entry.open and captures.includes(entry) for entry in connections)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.kernel import ipsets, nft_table, rtnetlink
-from meshnet.kernel.together import later, results
+from meshnet.kernel.tasks import deferred_task, run_all
 from meshnet.model.errors import ToolError
 from meshnet.model.names import CHAIN_PREFIX, COMMENT_PREFIX, ISTIO_TABLES, ROUTE_PROTOCOL
 from meshnet.model.plan import Plan
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from meshnet.kernel.conntrack import Entry
-    from meshnet.kernel.rtnetlink import SeenRouting
-    from meshnet.kernel.together import Work
+    from meshnet.kernel.rtnetlink import RoutingState
+    from meshnet.kernel.tasks import Task
     from meshnet.kernel.xtables import Xtables
     from meshnet.model.cidr import Family
     from meshnet.model.plan import Observed, SetText, Step
@@ -65,7 +65,7 @@ class Host:
         """Return the rules of iptables with their counters, read side by side."""
         texts, self._texts = self._texts, {}
         missing = [key for key in self.filters if key not in texts]
-        saved = results(lambda key: self.filters[key].begin_save(key[1], counters=True), missing)
+        saved = run_all(lambda key: self.filters[key].begin_save(key[1], counters=True), missing)
         return texts | dict(zip(missing, saved, strict=True))
 
     def read_nft(self) -> tuple[tuple[ObservedTable, ...], frozenset[str]]:
@@ -88,36 +88,36 @@ class Host:
 
     def read_sets(self) -> tuple[SetText, ...]:
         """Return our sets, which rules of iptables look into."""
-        return ipsets.read(CHAIN_PREFIX)
+        return ipsets.read_sets(CHAIN_PREFIX)
 
     def read_localnet(self) -> bool:
         """Return whether route_localnet is on for all interfaces."""
         from meshnet.kernel import localnet
 
-        return localnet.is_on()
+        return localnet.is_enabled()
 
-    def read_routing(self, family: Family) -> SeenRouting:
+    def read_routing(self, family: Family) -> RoutingState:
         """Return the policy rules and routes of our protocol, or of any when adopting, and every address of ``lo``."""
-        return rtnetlink.read(family, 0 if self.adopting else ROUTE_PROTOCOL)
+        return rtnetlink.read_routing(family, 0 if self.adopting else ROUTE_PROTOCOL)
 
     def connections(self) -> tuple[Entry, ...]:
         """Return the connections that conntrack knows."""
         from meshnet.kernel import conntrack
 
-        return tuple(entry for family in FAMILIES for entry in conntrack.entries(family))
+        return tuple(entry for family in FAMILIES for entry in conntrack.list_entries(family))
 
     def forget(self, stale: Iterable[Entry]) -> None:
         """Have conntrack forget connections."""
         from meshnet.kernel import conntrack
 
-        conntrack.forget(stale)
+        conntrack.delete_entries(stale)
 
     def run_steps(self, steps: Iterable[Step]) -> None:
         """Carry out steps one after the other, and those of one tool for both families side by side. MeshnetError."""
         for group in side_by_side(steps):
-            results(self.begin, group)
+            run_all(self.begin, group)
 
-    def begin(self, step: Step) -> Work[object]:
+    def begin(self, step: Step) -> Task[object]:
         """Start one step; its ``finish`` waits for it and raises why it failed."""
         match step.tool:
             case "restore":
@@ -125,21 +125,21 @@ class Host:
             case "nft":
                 from meshnet.kernel import nft
 
-                return nft.begin(step.text)
+                return nft.begin_apply(step.text)
             case "ip":
                 from meshnet.kernel import routes  # a second run has no such step
 
-                return later(lambda: routes.change(step.routing))
+                return deferred_task(lambda: routes.apply_changes(step.routing))
             case "sysctl":
                 from meshnet.kernel import localnet
 
-                return later(lambda: localnet.turn(on=step.text.endswith("=1\n")))
+                return deferred_task(lambda: localnet.set_enabled(on=step.text.endswith("=1\n")))
             case "ipset":
-                return ipsets.begin(step.text)
+                return ipsets.begin_restore(step.text)
             case "ipset destroy":
-                return later(lambda: self._destroy(step.names))
+                return deferred_task(lambda: self._destroy(step.names))
             case "drop":
-                return later(lambda: self._drop(step))
+                return deferred_task(lambda: self._drop(step))
             case _:
                 assert_never(step.tool)
 
@@ -149,7 +149,7 @@ class Host:
 
     def _drop(self, step: Step) -> None:
         if step.family == "inet":
-            nft_table.delete_whole_tables(step.names)
+            nft_table.delete_inet_tables(step.names)
             return
         for name in step.names:
             self.filters[step.backend, step.family].delete_empty_table(step.family, name)
@@ -164,7 +164,7 @@ class Restore:
 
     def __init__(self, tool: Xtables, step: Step, notices: list[str]) -> None:
         self._tool, self._family, self._text, self._notices = tool, step.one_family, step.text, notices
-        self._work = tool.begin(self._family, self._text)
+        self._work = tool.begin_restore(self._family, self._text)
 
     def finish(self) -> None:
         for left in reversed(range(MOST_REFUSED)):
@@ -177,7 +177,7 @@ class Restore:
                     raise
                 self._notices.append(f"IPv{self._family}: {error.message}")
                 self._text = rest
-                self._work = self._tool.begin(self._family, rest)
+                self._work = self._tool.begin_restore(self._family, rest)
 
     def stop(self) -> None:
         self._work.stop()

@@ -19,7 +19,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from meshnet.kernel.detect import Evidence
+    from meshnet.kernel.detect import FamilyState
     from meshnet.kernel.netns import Namespace
     from meshnet.model.cidr import Family
     from meshnet.rules.nftables import ListedTable
@@ -48,7 +48,7 @@ class InForce:
 def rules_in_force(namespace: Namespace) -> InForce:
     """Read the rules of a namespace. Needs CAP_NET_ADMIN there. ToolError, PermissionMissing."""
     with namespace.entered():
-        seen = detect.evidence()
+        seen = detect.inspect_iptables()
         there = nft_table.inet_tables()
         mine = [name for name, comment in there if comment.startswith(COMMENT_PREFIX)]
         known = [name for name, _ in there if name in mine or name in ISTIO_TABLES]
@@ -66,11 +66,11 @@ def rules_in_force(namespace: Namespace) -> InForce:
     others = tuple(printable(name) for name, _ in there if name not in known)
     notes += [f"table inet {name} is somebody else's and isn't looked at" for name in others]
     intercepting: dict[Family, dict[str, int]] = {
-        item.family: {f"iptables-{one.variant}": one.ours or _redirects(one.text) for one in item.found}
+        item.family: {f"iptables-{one.variant}": one.managed_rules or _redirects(one.text) for one in item.variants}
         | {"nftables": len(known)}
         for item in seen
     }
-    legacy = any(one.variant == "legacy" and "-A " in one.text for item in seen for one in item.found)
+    legacy = any(one.variant == "legacy" and "-A " in one.text for item in seen for one in item.variants)
     return InForce(tuple(rules), tuple(notes), tuple(unordered), intercepting, tables, legacy, others)
 
 
@@ -91,10 +91,10 @@ def _of_family(iptables: RuleSet, tables: Sequence[ListedTable]) -> tuple[RuleSe
     return alone, [f"IPv{family}: {tied[0]}; both are in force, and followed is {followed}"]
 
 
-def _of_iptables(seen: Evidence) -> tuple[RuleSet, list[str], list[str]]:
+def _of_iptables(seen: FamilyState) -> tuple[RuleSet, list[str], list[str]]:
     """Of the variant that has any rules, and of two the one with rules of ours, or with more of them."""
-    full = [one for one in seen.found if "-A " in one.text]
-    full.sort(key=lambda one: (one.ours, one.foreign), reverse=True)
+    full = [one for one in seen.variants if "-A " in one.text]
+    full.sort(key=lambda one: (one.managed_rules, one.foreign_rules), reverse=True)
     text, name = full[0].text if full else "", f"IPv{seen.family} rules"
     held = read(text, seen.family, name)
     validate_rules(held, name)
@@ -113,7 +113,7 @@ def _of_iptables(seen: Evidence) -> tuple[RuleSet, list[str], list[str]]:
     )
 
 
-def _problems(seen: Evidence) -> Iterator[str]:
-    for one in seen.found:
-        if one.problem and (one.installed or one.unread):
+def _problems(seen: FamilyState) -> Iterator[str]:
+    for one in seen.variants:
+        if one.problem and (one.installed or one.has_unreadable_tables):
             yield f"IPv{seen.family} with {one.variant}: {one.problem}"

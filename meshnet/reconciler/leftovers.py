@@ -36,7 +36,7 @@ from meshnet.rules.ruleset import Rule
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.kernel.rtnetlink import SeenRouting
+    from meshnet.kernel.rtnetlink import RoutingState
     from meshnet.model.cidr import Family
     from meshnet.model.plan import RoutingEntry
     from meshnet.model.routing import PolicyRule
@@ -83,7 +83,7 @@ def istio_marks(table: SavedTable, family: Family) -> frozenset[int]:
     return frozenset(found)
 
 
-def left_routing(family: Family, seen: SeenRouting, tables: tuple[SavedTable, ...]) -> list[RoutingEntry]:
+def left_routing(family: Family, seen: RoutingState, tables: tuple[SavedTable, ...]) -> list[RoutingEntry]:
     """Policy rules and routes for istio's mark, one for each run of the original, and its address on ``lo``.
 
     They are looked for without its chains too: its own clean-up leaves them. Then a mark other than the usual one is

@@ -27,10 +27,10 @@ def list_tables(names: Iterable[str]) -> Iterator[ListedTable]:
     """Read tables of family inet in the current namespace. One that can't be read is strange: it can only be replaced
     or deleted as a whole."""
     from meshnet.kernel import nft
-    from meshnet.kernel.together import results
+    from meshnet.kernel.tasks import run_all
 
     names = tuple(names)
-    for name, text in zip(names, results(nft.begin_list, names), strict=True):
+    for name, text in zip(names, run_all(nft.begin_list, names), strict=True):
         yield listed(name, text)
 
 

@@ -15,7 +15,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from meshnet.kernel.rtnetlink import SeenRouting
+    from meshnet.kernel.rtnetlink import RoutingState
     from meshnet.model.cidr import Family
     from meshnet.model.plan import RoutingEntry
     from meshnet.rules.saved import SavedTable
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 def observe(
     texts: dict[tuple[str, Family], str],
-    routing: dict[Family, SeenRouting],
+    routing: dict[Family, RoutingState],
     planned: Container[str] = (),
     *,
     adopting: bool = False,
@@ -53,7 +53,7 @@ def observe(
     return replace(rules, own=replace(rules.own, routing=tuple(entries)), on_loopback=on_loopback)
 
 
-def _may_be_of_istio(routing: SeenRouting) -> bool:
+def _may_be_of_istio(routing: RoutingState) -> bool:
     """Whether anything here could be of an istio-iptables run: a cheap test before the exact one."""
     address = f"{PASSTHROUGH6}/128"
     ours = any(route.protocol == ROUTE_PROTOCOL and str(route.destination) == address for route in routing.routes)
@@ -64,7 +64,7 @@ def _may_be_of_istio(routing: SeenRouting) -> bool:
     )
 
 
-def _own_routing(routing: SeenRouting) -> list[RoutingEntry]:
+def _own_routing(routing: RoutingState) -> list[RoutingEntry]:
     """Return what has our protocol, and the addresses on ``lo`` that have such a route beside them."""
     routes = [route for route in routing.routes if route.protocol == ROUTE_PROTOCOL]
     # Once each: between two steps of a move to another table there are two routes beside one address.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.kernel import detect, ipsets, netns
-from meshnet.kernel.facts import gather
+from meshnet.kernel.facts import gather_facts
 from meshnet.kernel.locks import NamespaceLock
 from meshnet.kernel.netlink import ROUTE, Netlink
 from meshnet.kernel.run import install_hint
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any, Literal
 
-    from meshnet.kernel.detect import Backend, Evidence
-    from meshnet.kernel.netns import Namespace, Where
+    from meshnet.kernel.detect import Backend, FamilyState
+    from meshnet.kernel.netns import Namespace, NamespaceRef
     from meshnet.model.cidr import Family
     from meshnet.model.facts import Facts
     from meshnet.model.plan import ChangeSet
@@ -46,7 +46,7 @@ class Session:
 
     def __init__(
         self,
-        location: Where,
+        location: NamespaceRef,
         backend: BackendOption = "auto",
         *,
         lock: bool = True,
@@ -155,7 +155,7 @@ class Session:
     @property
     def missing_lock(self) -> str:
         """Why other meshnet processes aren't locked out; empty if they are."""
-        return self._lock.missing if self._lock is not None else ""
+        return self._lock.warning if self._lock is not None else ""
 
     def counters(self) -> Counters:
         """Return how many packets each rule of ours has seen, by family, table, chain and words."""
@@ -170,18 +170,22 @@ class Session:
         return untouched(before, self.counters())
 
     def _choose_backend(self) -> None:
-        evidence = detect.evidence(meanwhile=self._prepare)
-        self._in_ambient_mode = any(f":{names.AMBIENT_POD} " in found.text for item in evidence for found in item.found)
-        usable = [item for item in evidence if item.family == 4 or any(found.installed for found in item.found)]
+        evidence = detect.inspect_iptables(while_waiting=self._prepare)
+        self._in_ambient_mode = any(
+            f":{names.AMBIENT_POD} " in found.text for item in evidence for found in item.variants
+        )
+        usable = [item for item in evidence if item.family == 4 or any(found.installed for found in item.variants)]
         if self._asked == "auto":
-            choice = detect.choose(usable, detect.own_tables(), nft=detect.has_nft())
+            choice = detect.choose_backend(usable, detect.managed_tables(), nft=detect.has_nft())
             self.backend: Backend = choice.backend
             self.reason = choice.reason
         else:
             self.backend = self._asked
             self.reason = "asked for"
         if self._asked != "auto" or self.backend == "nftables":  # else the reason says it
-            self.notices += [f"{line}: rules of ours may be in force there" for line in detect.unread(evidence)]
+            self.notices += [
+                f"{line}: rules of ours may be in force there" for line in detect.unreadable_variants(evidence)
+            ]
         self.families: tuple[Family, ...] = (
             (4, 6) if self.backend == "nftables" else tuple(item.family for item in usable)
         )
@@ -195,16 +199,16 @@ class Session:
         import meshnet.reconciler.host
         import meshnet.render.plan  # noqa: F401
 
-        self.facts: Facts = gather(self.location)
+        self.facts: Facts = gather_facts(self.location)
         if self._meanwhile is not None:
             self._meanwhile(self.facts)
 
-    def _host(self, evidence: tuple[Evidence, ...]) -> Host:
+    def _host(self, evidence: tuple[FamilyState, ...]) -> Host:
         """Return the namespace with every packet filter that can be used, since each may hold rules of ours."""
         from meshnet.reconciler.host import Host
 
         found = {
-            (detect.BACKEND[one.variant], item.family): one for item in evidence for one in item.found if one.usable
+            (detect.BACKEND[one.variant], item.family): one for item in evidence for one in item.variants if one.usable
         }
         if self.backend == "libiptc":  # which reads the same tables
             found = {key: one for key, one in found.items() if one.variant != "legacy"}
@@ -232,9 +236,9 @@ class Session:
     def _with_node(self, spec: Spec) -> Facts:
         """Return the facts, with the node's addresses if the spec needs them."""
         if spec.inbound.excludes_node and not self.facts.node:
-            from meshnet.kernel.node import with_node
+            from meshnet.kernel.node import with_node_addresses
 
-            self.facts = with_node(self.facts, self._outside)
+            self.facts = with_node_addresses(self.facts, self._outside)
             if self.facts.node:
                 self._note(self.facts.node_notice)
         return self.facts
@@ -259,7 +263,7 @@ class Session:
         """Whether long lists may be sets. Without ipset each entry is a rule, which is slower and means the same."""
         from meshnet.render.iptables import long_lists
 
-        if self.backend == "nftables" or not long_lists(program) or ipsets.installed():
+        if self.backend == "nftables" or not long_lists(program) or ipsets.is_installed():
             return True
         self._note(f"ipset is missing, so each entry of a long list is a rule of its own: {install_hint('ipset')}")
         return False
@@ -280,9 +284,9 @@ def xtables_adapter(backend: Backend) -> Xtables:
     """Return the packet filter of a backend that speaks iptables. UnsupportedError if its library is missing."""
     if backend != "libiptc":
         return Xtables("nft" if backend == "iptables-nft" else "legacy")
-    from meshnet.kernel.xtables_legacy import LegacyLibrary, available
+    from meshnet.kernel.xtables_legacy import LegacyLibrary, unavailable_reason
 
-    if problem := available():
+    if problem := unavailable_reason():
         raise UnsupportedError(
             [problem],
             hint="use another --backend, or compile it: that takes gcc, python3-dev and libxtables-dev",

@@ -122,13 +122,13 @@ def _supervise(function: pytest.Function, rules: AccessRules, outcome: int, refu
 def _sandbox() -> Sandbox:
     """With the servers that fixtures have started, and others of this host, on the same ports of 127.0.0.1."""
     from meshnet.kernel.netns import open_namespace
-    from meshnet.kernel.sockets import listening
+    from meshnet.kernel.sockets import listening_sockets
     from meshnet.sandbox.enter import Sandbox
     from meshnet.sandbox.isolation import can_map_all_ids
     from meshnet.sandbox.rules import OWN_PORTS
 
     with open_namespace() as namespace:
-        ports = {item.port for item in listening(namespace) if item.transport == "tcp"} - OWN_PORTS
+        ports = {item.port for item in listening_sockets(namespace) if item.transport == "tcp"} - OWN_PORTS
     return Sandbox(
         os.geteuid(), os.getegid(), privileged=can_map_all_ids(), host_ports=tuple(sorted(ports)[:MOST_HOST_PORTS])
     )

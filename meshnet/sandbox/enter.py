@@ -58,7 +58,7 @@ class SandboxNetwork:
     def __init__(self, sandbox: Sandbox) -> None:
         self._sandbox = sandbox
         self._backend = choose_backend()
-        self._proxy_namespace = netns.unnamed() if sandbox.transparent_proxy else None
+        self._proxy_namespace = netns.create_anonymous() if sandbox.transparent_proxy else None
         self.sockets: list[tuple[str, socket.socket]] = []
         self.proxy_pid = 0
 

@@ -92,7 +92,7 @@ class Gateway:
     async def connect(self, connection: Connection) -> socket.socket:
         """Return a connection to the host that a program in the sandbox asked for. NotAllowed, OSError."""
         destination = connection.destination
-        connection.process = self._processes.process_of(_tuple(connection.client), _tuple(destination))
+        connection.process = self._processes.find_process(_tuple(connection.client), _tuple(destination))
         connection.host = self.names.name_of(destination.host)
         # A program can have conntrack take a connection to the proxy itself for one to any port of 127.0.0.1.
         if destination.is_loopback and destination.port in self._host_ports:

@@ -87,7 +87,7 @@ def _add_address(netlink: Netlink, family: Family, addresses: dict[Family, str],
     address = _packed(addresses[family])
     header = struct.pack("=4BI", number, PREFIXES[family], IFA_F_NODAD if family == 6 else 0, SCOPE_GLOBAL, index)
     body = header + attribute(IFA_LOCAL, address) + attribute(IFA_ADDRESS, address)
-    if family == 6 and netlink.change(NEW_ADDRESS, CREATE | EXCLUSIVE, body)[0] in NO_FAMILY:
+    if family == 6 and netlink.request(NEW_ADDRESS, CREATE | EXCLUSIVE, body)[0] in NO_FAMILY:
         return False
     if family == 4:
         _request(netlink, NEW_ADDRESS, body, "address")
@@ -104,5 +104,5 @@ def _packed(address: str) -> bytes:
 
 
 def _request(netlink: Netlink, kind: int, body: bytes, work: str, flags: int = CREATE | EXCLUSIVE) -> None:
-    if code := netlink.change(kind, flags, body)[0]:
+    if code := netlink.request(kind, flags, body)[0]:
         raise ToolError(f"can't {work} the sandbox's interface {NAME}: {posix.strerror(code)}")

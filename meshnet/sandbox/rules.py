@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from meshnet.kernel.run import find, install_hint
-from meshnet.kernel.together import result
+from meshnet.kernel.run import find_program, install_hint
+from meshnet.kernel.tasks import run_task
 from meshnet.kernel.xtables import Xtables
 from meshnet.model.cidr import read_cidr
 from meshnet.model.errors import MissingToolError, ToolError
@@ -42,9 +42,9 @@ def choose_backend() -> Backend:
 
     iptables-legacy is no choice: its kernel modules can only be loaded by root.
     """
-    if find("nft"):
+    if find_program("nft"):
         return "nftables"
-    if find("iptables-nft-restore"):
+    if find_program("iptables-nft-restore"):
         return "iptables-nft"
     raise MissingToolError("neither nft nor iptables-nft is installed", hint=install_hint("nft"))
 
@@ -69,5 +69,5 @@ def apply_rules(spec: Spec, backend: Backend) -> None:
         if backend == "nftables":
             from meshnet.kernel import nft
 
-            result(nft.begin_version)  # says what an nft that is too old lacks
+            run_task(nft.begin_version)  # says what an nft that is too old lacks
         raise

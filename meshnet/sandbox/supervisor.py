@@ -12,7 +12,7 @@ import sys
 from importlib import import_module
 
 from meshnet.kernel.run import SignalsBlocked
-from meshnet.kernel.sockets import namespace_of, processes_in
+from meshnet.kernel.sockets import processes_in, socket_namespace
 from meshnet.model import errors
 from meshnet.model.errors import EndedEarly, MeshnetError
 from meshnet.sandbox import isolation, transparent
@@ -98,7 +98,7 @@ def supervise(sandbox: Sandbox, work: Callable[[], NoReturn], load_proxy: Callab
                 become(sandbox.uid, sandbox.gid, (CAP_KILL, CAP_NET_ADMIN, CAP_SYS_PTRACE))
             with contextlib.suppress(BrokenPipeError):  # a signal has ended the child
                 own_end.send(GO)
-        namespace = namespace_of(sockets["dns"][-1])  # the command's, which may have ended already
+        namespace = socket_namespace(sockets["dns"][-1])  # the command's, which may have ended already
         try:
             code = _serve_until_end(pid, sockets, serve)
             _tell_what_remains(namespace)

@@ -12,7 +12,7 @@ import select
 import signal
 import time
 
-from meshnet.kernel.sockets import listening
+from meshnet.kernel.sockets import listening_sockets
 from meshnet.model.errors import MeshnetError, ToolError
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Inbound, port
@@ -112,7 +112,9 @@ def wait_for_listener(pid: int, namespace: Namespace, name: str) -> int:
     has_told = False
     try:
         while time.monotonic() < started + START_SECONDS:
-            ports = {item.port for item in listening(namespace) if item.transport == "tcp" and item.address is None}
+            ports = {
+                item.port for item in listening_sockets(namespace) if item.transport == "tcp" and item.address is None
+            }
             if ports:
                 return min(ports)
             if ended.poll(PAUSE_SECONDS * 1000):

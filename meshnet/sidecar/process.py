@@ -12,11 +12,11 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from meshnet.kernel.netns import Where
+    from meshnet.kernel.netns import NamespaceRef
     from meshnet.model.spec import Spec
 
 
-def become_sidecar(spec: Spec, place: Where, **limits: Any) -> None:
+def become_sidecar(spec: Spec, place: NamespaceRef, **limits: Any) -> None:
     """Turn this process into the embedded sidecar of a spec, in a namespace. ``limits`` are fields of ``Settings``.
 
     PermissionMissing, NamespaceError.
@@ -28,7 +28,7 @@ def become_sidecar(spec: Spec, place: Where, **limits: Any) -> None:
 
     netns.require_capabilities(("CAP_NET_ADMIN", "CAP_SYS_ADMIN"), "a transparent proxy in a network namespace")
     with netns.open_namespace(place) as namespace, namespace.entered():
-        families = resolve_families(spec, facts.gather(place))
+        families = resolve_families(spec, facts.gather_facts(place))
         settings = replace(settings_of(spec, families), **limits)
         argv = module_command("meshnet.sidecar", settings.to_json())
         os.execve(argv[0], argv, module_environment())  # noqa: S606

@@ -39,9 +39,9 @@ def make_namespace() -> Iterator[Callable[[], Namespace]]:
     with contextlib.ExitStack() as stack:
 
         def make() -> Namespace:
-            namespace = stack.enter_context(netns.unnamed())
-            links.quiet_ipv6(namespace)
-            links.up(namespace, "lo")
+            namespace = stack.enter_context(netns.create_anonymous())
+            links.disable_ipv6_autoconf(namespace)
+            links.set_up(namespace, "lo")
             return namespace
 
         yield make

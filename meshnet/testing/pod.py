@@ -234,7 +234,7 @@ class Pod:
         return Row(Scenario("test", "", "", "", (variant,)), variant, family, self.backend)
 
     def _session(self) -> Session:
-        return Session(self.namespace.opened, self.backend)
+        return Session(self.namespace.fd_ref, self.backend)
 
 
 def _read(text: str) -> Spec:

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel import links
-from meshnet.kernel.netns import where
-from meshnet.kernel.run import Started
+from meshnet.kernel.netns import namespace_ref
+from meshnet.kernel.run import ChildProcess
 from meshnet.reconciler.drain import drain
 from meshnet.reconciler.session import Session
 from tests.netns import hostile
@@ -61,13 +61,13 @@ def test_few_modules_start_programs() -> None:
 def given(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The arguments and the standard input of every program."""
     texts: list[str] = []
-    launch = Started.launch
+    launch = ChildProcess.launch
 
-    def record(started: Started, create: Callable[..., int], text: str = "") -> Started:
+    def record(started: ChildProcess, create: Callable[..., int], text: str = "") -> ChildProcess:
         texts.append(f"{' '.join(started.argv)}\n{text}")
         return launch(started, create, text)
 
-    monkeypatch.setattr(Started, "launch", record)
+    monkeypatch.setattr(ChildProcess, "launch", record)
     return texts
 
 
@@ -77,10 +77,10 @@ def test_no_text_from_a_namespace_is_given_to_a_program(
 ) -> None:
     """Whoever may change a namespace can name things in it as he likes, with line breaks too."""
     namespace = scratch()
-    links.veth(namespace, f"{WORD}0", namespace, "far0")
-    links.up(namespace, f"{WORD}0", "far0")
+    links.add_veth(namespace, f"{WORD}0", namespace, "far0")
+    links.set_up(namespace, f"{WORD}0", "far0")
     hostile.name_everything(namespace, WORD)
-    place = where(namespace.where.text)
+    place = namespace_ref(namespace.ref.text)
     for wanted in (pod_spec("redirect", more="dns: {capture: all}\n"), pod_spec("tproxy")):
         with Session(place, backend, adopting=True) as session:  # type: ignore[arg-type]
             session.changes(wanted)

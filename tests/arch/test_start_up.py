@@ -48,8 +48,8 @@ from meshnet.cli.init import run; run()
 def name() -> Iterator[str]:
     name = fresh_name()
     netns.create(name)
-    with netns.open_namespace(netns.where(name)) as namespace:
-        links.up(namespace, "lo")
+    with netns.open_namespace(netns.namespace_ref(name)) as namespace:
+        links.set_up(namespace, "lo")
     yield name
     netns.delete(name)
 

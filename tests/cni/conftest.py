@@ -82,4 +82,4 @@ def config(kept: dict[str, str]) -> Callable[..., dict[str, Any]]:
 
 
 def path_of(namespace: Namespace) -> str:
-    return f"{netns.FOLDERS[0]}/{namespace.where.text}"
+    return f"{netns.NETNS_DIRECTORIES[0]}/{namespace.ref.text}"

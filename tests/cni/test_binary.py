@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.kernel.netns import open_namespace, where
+from meshnet.kernel.netns import namespace_ref, open_namespace
 from tests.cni.api import TOKEN, FakeApi, certified, injected
 from tests.cni.conftest import path_of
 from tests.cni.runner import Refused, outcome
@@ -200,7 +200,7 @@ def test_it_speaks_tls(bare_node: Path, config: Made, pod: Namespace, tmp_path: 
 
 def test_a_user_namespace_of_the_pod_s_own(bare_node: Path, config: Made) -> None:
     for path in pod_of("0 200000 65536"):
-        with open_namespace(where(path)) as namespace:
+        with open_namespace(namespace_ref(path)) as namespace:
             before = snapshot(namespace)
             call(bare_node, "ADD", here(config), path)
             assert snapshot(namespace) != before
@@ -211,7 +211,7 @@ def test_a_user_namespace_of_the_pod_s_own(bare_node: Path, config: Made) -> Non
 
 def test_meshnet_init_is_in_it_too(bare_node: Path, pod: Namespace) -> None:
     program = "/opt/cni/meshnet-cni/meshnet-init"
-    words = ("--network-namespace", pod.where.text, "-p", "15001", "-z", "15006", "-m", "REDIRECT", "-b", "*")
+    words = ("--network-namespace", pod.ref.text, "-p", "15001", "-z", "15006", "-m", "REDIRECT", "-b", "*")
     done = in_root(bare_node, (program, *words), {"PATH": "/usr/sbin:/usr/bin"})
     assert (done.returncode, b"applied" in done.stdout) == (0, True), done.stderr
     assert "ISTIO_INBOUND" in run(pod, "iptables-nft-save")

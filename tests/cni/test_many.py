@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.kernel.netns import unnamed
+from meshnet.kernel.netns import create_anonymous
 from tests.cni.conftest import path_of
 from tests.cni.runner import MESHNET_CNI, Refused, call
 from tests.netns.snapshot import snapshot
@@ -118,6 +118,6 @@ def one(verb: str, settings: dict[str, Any], name: str, pod: Namespace, until_ki
 
 
 def test_a_namespace_that_ends_meanwhile_is_no_failure_of_del(config: Made) -> None:
-    with unnamed() as namespace:
+    with create_anonymous() as namespace:
         path = f"/proc/self/fd/{namespace.fd}"
         assert call("DEL", "meshnet-cni", config(), "one", path.replace("self", "999999998")) == {}

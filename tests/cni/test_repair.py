@@ -16,7 +16,7 @@ import pytest
 from meshnet.cni.manifests import AGENT
 from meshnet.cni.repair import LABEL
 from meshnet.cni.sandboxes import RESULTS
-from meshnet.kernel.netns import open_namespace, where
+from meshnet.kernel.netns import namespace_ref, open_namespace
 from tests.cni.api import TOKEN, FakeApi, injected, role_of
 from tests.cni.conftest import path_of
 from tests.cni.cri import Containerd
@@ -62,7 +62,7 @@ class Node:
         """A pod that started without the plugin, as libcni records it."""
         namespace = self._scratch()
         arguments = [["K8S_POD_NAMESPACE", "shop"], ["K8S_POD_NAME", name], ["K8S_POD_UID", f"uid-{name}"]]
-        interfaces = [{"name": "eth0", "sandbox": f"/var/run/netns/{namespace.where.text}"}]
+        interfaces = [{"name": "eth0", "sandbox": f"/var/run/netns/{namespace.ref.text}"}]
         cached = {"cniArgs": arguments, "result": {"interfaces": interfaces}}
         (self.results / f"net-{name}-eth0").write_text(json.dumps(cached))
         return namespace
@@ -182,7 +182,7 @@ def test_a_process_in_another_namespace_misleads_nobody(api: FakeApi, pods: Node
     pod, decoy = pods.run("missed"), scratch()
     empty = snapshot(decoy)
     root = next(path for path in (Path("/sys/fs/cgroup/pids"), Path("/sys/fs/cgroup")) if path.is_dir())
-    group = root / f"{decoy.where.text}-poduid-missed"
+    group = root / f"{decoy.ref.text}-poduid-missed"
     group.mkdir()
     with decoy.entered():
         child = subprocess.Popen(("sleep", "300"))
@@ -206,7 +206,7 @@ def test_a_pod_that_containerd_started_without_the_plugin(tmp_path: Path, kept: 
     with machine:
         containerd = Containerd(machine)
         pod = containerd.run_pod("shop", "web", "uid-web")
-        with open_namespace(where(f"{machine.proc}/ns/net")) as node, node.entered():
+        with open_namespace(namespace_ref(f"{machine.proc}/ns/net")) as node, node.entered():
             api = FakeApi()
         try:
             api.put(injected())

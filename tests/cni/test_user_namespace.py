@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.kernel import links
-from meshnet.kernel.netns import open_namespace, where
+from meshnet.kernel.netns import namespace_ref, open_namespace
 from tests.cni.runner import Refused, call
 from tests.netns.snapshot import run, snapshot
 
@@ -50,7 +50,7 @@ def pod_of(mapped: str) -> Iterator[str]:
         child.stdin.write(b"mapped\n")
         assert child.stdout.readline() == b"up\n"
         path = f"/proc/{child.pid}/ns/net"
-        with open_namespace(where(path)) as namespace:
+        with open_namespace(namespace_ref(path)) as namespace:
             run(namespace, "ip", "link", "set", "lo", "up")
         yield path
     finally:
@@ -80,7 +80,7 @@ def rootless_pod_path() -> Iterator[str]:
 def test_its_rules_are_written_checked_and_taken_away(config: Made, pod_path: str, variant: str) -> None:
     """The legacy tools want a lock file besides, which the inner root could not open where the node has its own."""
     settings = config(interception={"dns": {"capture": "all"}}, removeRulesOnDelete=True)
-    with open_namespace(where(pod_path)) as namespace:
+    with open_namespace(namespace_ref(pod_path)) as namespace:
         if variant == "legacy":
             for tool in ("iptables-legacy", "ip6tables-legacy"):
                 for table in ("nat", "mangle", "raw"):
@@ -99,19 +99,19 @@ def test_its_rules_are_written_checked_and_taken_away(config: Made, pod_path: st
 def test_the_node_that_its_probes_come_from(config: Made, pod_path: str, node: Namespace) -> None:
     """The inner root can't go back to the node's namespace to look there."""
     settings = config(interception={"inbound": {"excludeSources": ["node"]}})
-    with open_namespace(where(pod_path)) as pod:
-        links.veth(node, "eth0", pod, "eth0")
+    with open_namespace(namespace_ref(pod_path)) as pod:
+        links.add_veth(node, "eth0", pod, "eth0")
         for namespace, address in ((node, "10.77.0.1/24"), (pod, "10.77.0.2/24")):
-            links.address(namespace, "eth0", address)
-            links.up(namespace, "eth0")
+            links.add_address(namespace, "eth0", address)
+            links.set_up(namespace, "eth0")
     call("ADD", "meshnet-cni", settings, "one", pod_path, node=node)
     assert "-s 10.77.0.1/32" in seen_inside(pod_path, "nft")
-    links.address(node, "lo", "10.99.0.1/32")  # such as another service's
+    links.add_address(node, "lo", "10.99.0.1/32")  # such as another service's
     call("CHECK", "meshnet-cni", settings, "one", pod_path, node=node)
 
 
 def test_an_id_that_its_map_has_not_is_refused_in_words(config: Made, narrow_pod_path: str) -> None:
-    with open_namespace(where(narrow_pod_path)) as namespace:
+    with open_namespace(namespace_ref(narrow_pod_path)) as namespace:
         before = snapshot(namespace)
         with pytest.raises(Refused) as refused:
             call("ADD", "meshnet-cni", config(), "one", narrow_pod_path)

@@ -101,12 +101,12 @@ class World:
 
     def _cable(self, link: str, place: int) -> None:
         family, length = self.family, 24 if self.family == 4 else 64
-        links.veth(self.client, link, self.pod, link)
+        links.add_veth(self.client, link, self.pod, link)
         for namespace, ends in ((self.client, CLIENT), (self.pod, POD)):
-            links.up(namespace, link)
-            links.address(namespace, link, f"{ends[family][place]}/{length}")
-        here, there = links.mac(self.client, link), links.mac(self.pod, link)
-        links.neighbour(self.pod, link, CLIENT[family][place], here)
+            links.set_up(namespace, link)
+            links.add_address(namespace, link, f"{ends[family][place]}/{length}")
+        here, there = links.mac_address(self.client, link), links.mac_address(self.pod, link)
+        links.add_neighbour(self.pod, link, CLIENT[family][place], here)
         self.macs[link] = (bytes.fromhex(here.replace(":", "")), bytes.fromhex(there.replace(":", "")))
         with self.client.entered():
             made = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
@@ -115,16 +115,16 @@ class World:
         self.watching[link] = made
 
     def _route(self) -> None:
-        links.route(self.pod, "default" if self.family == 4 else "default6", via=CLIENT[self.family][0])
+        links.add_route(self.pod, "default" if self.family == 4 else "default6", via=CLIENT[self.family][0])
         everything = "0.0.0.0/0" if self.family == 4 else "::/0"
         run(self.pod, "ip", f"-{self.family}", "route", "add", "local", everything, "dev", "lo", "table", "133")
         restore = "ip6tables-legacy-restore" if self.family == 6 else "iptables-legacy-restore"
         run(self.client, restore, "-w", "5", text="*raw\n:PREROUTING DROP [0:0]\n:OUTPUT DROP [0:0]\nCOMMIT\n")
-        links.sysctl(self.pod, "net.ipv4.icmp_echo_ignore_all", 1)
-        links.sysctl(self.pod, "net.ipv6.icmp.echo_ignore_all", 1)
+        links.write_sysctl(self.pod, "net.ipv4.icmp_echo_ignore_all", 1)
+        links.write_sysctl(self.pod, "net.ipv6.icmp.echo_ignore_all", 1)
         for scope in ("all", "eth0", "eth1"):
-            links.sysctl(self.pod, f"net.ipv4.conf.{scope}.send_redirects", 0)
-            links.sysctl(self.pod, f"net.ipv4.conf.{scope}.rp_filter", 0)
+            links.write_sysctl(self.pod, f"net.ipv4.conf.{scope}.send_redirects", 0)
+            links.write_sysctl(self.pod, f"net.ipv4.conf.{scope}.rp_filter", 0)
         self._policy = self._forwards = False
         self._fill_sets()
 
@@ -166,12 +166,12 @@ class World:
     def setup(self, settings: Settings, text: str) -> None:
         """Take settings and rules; what was there before is gone. The tools' refusal is for the caller to pass over."""
         for link in ("eth0", "eth1"):
-            links.sysctl(self.pod, f"net.ipv4.conf.{link}.route_localnet", int(settings.route_localnet))
-            links.sysctl(self.pod, f"net.ipv4.conf.{link}.src_valid_mark", int(settings.src_valid_mark))
-            links.sysctl(self.pod, f"net.ipv4.conf.{link}.rp_filter", settings.rp_filter)
+            links.write_sysctl(self.pod, f"net.ipv4.conf.{link}.route_localnet", int(settings.route_localnet))
+            links.write_sysctl(self.pod, f"net.ipv4.conf.{link}.src_valid_mark", int(settings.src_valid_mark))
+            links.write_sysctl(self.pod, f"net.ipv4.conf.{link}.rp_filter", settings.rp_filter)
         if settings.forwards != self._forwards:
-            links.sysctl(self.pod, "net.ipv4.ip_forward", int(settings.forwards))
-            links.sysctl(self.pod, "net.ipv6.conf.all.forwarding", int(settings.forwards))
+            links.write_sysctl(self.pod, "net.ipv4.ip_forward", int(settings.forwards))
+            links.write_sysctl(self.pod, "net.ipv6.conf.all.forwarding", int(settings.forwards))
             self._forwards = settings.forwards
             if self.family == 6:
                 time.sleep(QUIET)

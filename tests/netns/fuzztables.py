@@ -19,7 +19,7 @@ class TableWorld(World):
         super().__init__(family, backend)
         if family == 4:  # a table is of both families, and IPv6 has something to say of itself for seconds
             for namespace in (self.client, self.pod):
-                links.sysctl(namespace, "net.ipv6.conf.all.disable_ipv6", 1)
+                links.write_sysctl(namespace, "net.ipv6.conf.all.disable_ipv6", 1)
         self._places: dict[str, tuple[str, str, int]] = {}
 
     def load(self, text: str) -> None:

@@ -28,7 +28,7 @@ def policy_rule(
     body = header + attribute(FRA_OIFNAME if outgoing else FRA_IIFNAME, name + b"\0")
     body += attribute(FRA_PRIORITY, struct.pack("=I", priority)) + attribute(FRA_PROTOCOL, bytes((protocol,)))
     with namespace.entered(), Netlink(ROUTE, "a policy rule") as socket:
-        assert socket.carry_out(message(NEW_RULE, REQUEST | ACK | CREATE, 0, body)) == 0
+        assert socket.send_batch(message(NEW_RULE, REQUEST | ACK | CREATE, 0, body)) == 0
 
 
 def take_over_ip(namespace: Namespace, family: int) -> None:
@@ -104,7 +104,7 @@ def _in_batch(namespace: Namespace, kind: int, body: bytes, family: int = INET) 
         message(BATCH_END, REQUEST, 0, around),
     )
     with namespace.entered(), Netlink(NETFILTER, "nftables") as socket:
-        assert socket.carry_out(b"".join(part + bytes(-len(part) % 4) for part in parts)) == 0
+        assert socket.send_batch(b"".join(part + bytes(-len(part) % 4) for part in parts)) == 0
 
 
 def name_everything(namespace: Namespace, word: str) -> None:

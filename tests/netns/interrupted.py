@@ -7,7 +7,7 @@ import signal
 from typing import TYPE_CHECKING
 
 from meshnet.kernel.locks import NamespaceLock
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import ToolError
 from meshnet.reconciler.session import Session
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from meshnet.kernel.netns import Namespace
-    from meshnet.kernel.together import Work
+    from meshnet.kernel.tasks import Task
     from meshnet.model.plan import Step
     from meshnet.reconciler.host import Host
 
@@ -24,7 +24,7 @@ def stop_at(host: Host, at: int, stop: Callable[[], None], *, after: bool = Fals
     """Have a host call ``stop`` at step ``at`` (from 0), before doing it or after; then it works as before."""
     begin, steps = host.begin, iter(range(1000))
 
-    def stopping(step: Step) -> Work[object]:
+    def stopping(step: Step) -> Task[object]:
         number = next(steps)
         if number == at and not after:
             stop()
@@ -37,7 +37,7 @@ def stop_at(host: Host, at: int, stop: Callable[[], None], *, after: bool = Fals
 class StoppedAfter:
     """Work that is done, and then ``stop`` is called all the same."""
 
-    def __init__(self, work: Work[object], stop: Callable[[], None]) -> None:
+    def __init__(self, work: Task[object], stop: Callable[[], None]) -> None:
         self._work, self._stop = work, stop
         self.stop = work.stop
 
@@ -63,7 +63,7 @@ def stopped_session(namespace: Namespace, backend: str, at: int, stop: Callable[
             stop_at(self.host, at, stop, after=after)
             return self
 
-    return StoppedSession(where(namespace.where.text), backend)  # type: ignore[arg-type]
+    return StoppedSession(namespace_ref(namespace.ref.text), backend)  # type: ignore[arg-type]
 
 
 def killed_at(namespace: Namespace, backend: str, at: int, work: Callable[[Session], object]) -> bool:

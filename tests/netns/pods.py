@@ -43,16 +43,16 @@ class Scratch:
     def __call__(self) -> Namespace:
         name = fresh_name()
         netns.create(name)
-        namespace = netns.open_namespace(netns.where(name))
+        namespace = netns.open_namespace(netns.namespace_ref(name))
         self._open.append(namespace)
-        links.quiet_ipv6(namespace)
-        links.up(namespace, "lo")
+        links.disable_ipv6_autoconf(namespace)
+        links.set_up(namespace, "lo")
         return namespace
 
     def clean(self) -> None:
         for namespace in self._open:
             namespace.close()
-            netns.delete(namespace.where.text)
+            netns.delete(namespace.ref.text)
 
 
 class Pod:
@@ -66,21 +66,21 @@ class Pod:
         run(self.client, "ip", "-batch", "-", text=lines)
         lines = "".join(f"route add local {block} dev lo\n" for block in NETWORKS if ":" in block)
         run(self.client, "ip", "-6", "-batch", "-", text=lines)
-        links.route(self.pod, "default", via=CLIENT[4])
-        links.route(self.pod, "default6", via=CLIENT[6])
+        links.add_route(self.pod, "default", via=CLIENT[4])
+        links.add_route(self.pod, "default6", via=CLIENT[6])
 
     @property
     def name(self) -> str:
-        return self.pod.where.text
+        return self.pod.ref.text
 
     def cable(self, link: str, here: dict[int, str], there: dict[int, str], to: Namespace | None = None) -> None:
         """A cable from the client (or ``to``) to the pod, the same name on both sides, with addresses of both."""
         outside = to or self.client
-        links.veth(outside, link, self.pod, link)
+        links.add_veth(outside, link, self.pod, link)
         for namespace, mine in ((outside, here), (self.pod, there)):
-            links.up(namespace, link)
+            links.set_up(namespace, link)
             for family in (4, 6):
-                links.address(namespace, link, f"{mine[family]}/{LENGTH[family]}")
+                links.add_address(namespace, link, f"{mine[family]}/{LENGTH[family]}")
         for namespace in (outside, self.pod):
             _wait_for_link_local(namespace, link)
 
@@ -92,12 +92,12 @@ class Pod:
         """A virtual machine in the pod: behind vm0, and the pod forwards for it."""
         guest = self._scratch()
         self.cable("vm0", GUEST, GUEST_POD, to=guest)
-        links.sysctl(self.pod, "net.ipv4.ip_forward", 1)
-        links.sysctl(self.pod, "net.ipv6.conf.all.forwarding", 1)
-        links.route(guest, "default", via=GUEST_POD[4])
-        links.route(guest, "default6", via=GUEST_POD[6])
-        links.route(self.client, "10.79.0.0/24", via=POD[4])
-        links.route(self.client, "fd79::/64", via=POD[6])
+        links.write_sysctl(self.pod, "net.ipv4.ip_forward", 1)
+        links.write_sysctl(self.pod, "net.ipv6.conf.all.forwarding", 1)
+        links.add_route(guest, "default", via=GUEST_POD[4])
+        links.add_route(guest, "default6", via=GUEST_POD[6])
+        links.add_route(self.client, "10.79.0.0/24", via=POD[4])
+        links.add_route(self.client, "fd79::/64", via=POD[6])
         return guest
 
 

@@ -57,11 +57,11 @@ class Outside:
         self.home = folder / "home"
         self.mounts = {"hosts": "/etc/hosts"}
         self.program: tuple[str, ...] = (PYTHON, "-m", "meshnet")
-        links.quiet_ipv6(namespace)
-        links.up(namespace, "lo")
-        links.address(namespace, "lo", "10.99.0.1/32")
-        links.address(namespace, "lo", "10.99.0.2/32")
-        links.address(namespace, "lo", "fd00:99::1/128")
+        links.disable_ipv6_autoconf(namespace)
+        links.set_up(namespace, "lo")
+        links.add_address(namespace, "lo", "10.99.0.1/32")
+        links.add_address(namespace, "lo", "10.99.0.2/32")
+        links.add_address(namespace, "lo", "fd00:99::1/128")
 
     def start(self, *arguments: str, user: int = USER, **more: object) -> subprocess.Popen[str]:
         """Start ``program`` as a user, with test names in /etc/hosts and other ``mounts`` from the folder."""

@@ -33,7 +33,7 @@ class Servers:
     """A context manager; what was started ends with it."""
 
     def __init__(self, namespace: Namespace) -> None:
-        self._name = namespace.where.text
+        self._name = namespace.ref.text
         self._running: list[subprocess.Popen[str]] = []
 
     def __enter__(self) -> Servers:

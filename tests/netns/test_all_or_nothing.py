@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import MeshnetError, ToolError
 from meshnet.reconciler.session import Session
 from tests.netns import foreign
@@ -44,7 +44,7 @@ WORKS: dict[str, tuple[Work | None, Work, Work]] = {
 
 def settle(namespace: Namespace, backend: str, first: Work | None) -> None:
     if first is not None:
-        with Session(where(namespace.where.text), backend) as session:
+        with Session(namespace_ref(namespace.ref.text), backend) as session:
             first(session)
 
 
@@ -95,7 +95,7 @@ def test_killed_at_any_step(scratch: Callable[[], Namespace], backend: str, work
         settle(namespace, backend, first)
         if not killed_at(namespace, backend, at, second):
             break
-        with Session(where(namespace.where.text), backend) as session:
+        with Session(namespace_ref(namespace.ref.text), backend) as session:
             if finish == "apply":
                 second(session)
                 assert changes(session).empty, f"killed ahead of step {at}"
@@ -111,7 +111,7 @@ def test_a_foreign_route_is_in_the_way(namespace: Namespace, backend: str, famil
     run(namespace, "ip", f"-{family}", "route", "add", "local", "default", "dev", "lo", "table", "133", "proto", "99")
     before = snapshot(namespace)
     with (
-        Session(where(namespace.where.text), backend) as session,
+        Session(namespace_ref(namespace.ref.text), backend) as session,
         pytest.raises(MeshnetError) as error,
     ):
         session.apply(TPROXY)
@@ -127,7 +127,7 @@ def test_ipv6_switched_off(namespace: Namespace, backend: str) -> None:
         file.write("1")
     before = snapshot(namespace)
     with (
-        Session(where(namespace.where.text), backend) as session,
+        Session(namespace_ref(namespace.ref.text), backend) as session,
         pytest.raises(MeshnetError) as error,
     ):
         session.apply(TPROXY)
@@ -144,19 +144,19 @@ def test_a_tool_refuses_one_family(namespace: Namespace, backend: str, families:
     settle(namespace, backend, to(CAPTURING_DNS) if first == "redirect" else None)
     behind_others(namespace, backend)
     before = snapshot(namespace)
-    with Session(where(namespace.where.text), backend) as session:
+    with Session(namespace_ref(namespace.ref.text), backend) as session:
         real, spoiled = session.host.filters[backend, 4], set(families)
 
         def spoil(family: int, text: str, **more: bool) -> ports.Work[object]:
             if family in spoiled:
                 spoiled.discard(family)
                 text = text.replace("*nat\n", "*nat\n-A NO_SUCH_CHAIN -j RETURN\n")
-            return real.begin(family, text, **more)  # type: ignore[arg-type]
+            return real.begin_restore(family, text, **more)  # type: ignore[arg-type]
 
         class Spoiled:
             name = real.name
             begin_save = real.begin_save
-            begin = staticmethod(spoil)
+            begin_restore = staticmethod(spoil)
             restore = real.restore
             delete_empty_table = real.delete_empty_table
 

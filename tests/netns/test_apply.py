@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
 from tests.netns import foreign
 from tests.netns.snapshot import foreign_lines, run, snapshot
@@ -44,17 +44,17 @@ def backend(request: pytest.FixtureRequest) -> str:
 
 
 def apply(namespace: Namespace, wanted: Spec, backend: str = "auto") -> Receipt:
-    with Session(where(namespace.where.text), backend) as session:
+    with Session(namespace_ref(namespace.ref.text), backend) as session:
         return session.apply(wanted)
 
 
 def changes(namespace: Namespace, wanted: Spec, backend: str) -> ChangeSet:
-    with Session(where(namespace.where.text), backend) as session:
+    with Session(namespace_ref(namespace.ref.text), backend) as session:
         return session.changes(wanted)
 
 
 def remove(namespace: Namespace, backend: str = "auto") -> Receipt:
-    with Session(where(namespace.where.text), backend) as session:
+    with Session(namespace_ref(namespace.ref.text), backend) as session:
         return session.remove()
 
 
@@ -288,7 +288,7 @@ def test_auto_looks_without_making_tables(namespace: Namespace) -> None:
 
 def test_auto_goes_where_rules_are(namespace: Namespace) -> None:
     foreign.restore(namespace, "iptables-legacy", 4, "*nat\n-A POSTROUTING -o eth9 -j MASQUERADE\nCOMMIT\n")
-    with Session(where(namespace.where.text)) as session:
+    with Session(namespace_ref(namespace.ref.text)) as session:
         assert session.backend == "iptables-legacy" and "foreign rules" in session.reason
 
 

@@ -35,7 +35,7 @@ def pod_file(tmp_path: Path) -> str:
 
 
 def name_of(namespace: Namespace) -> str:
-    return namespace.where.text
+    return namespace.ref.text
 
 
 @pytest.mark.parametrize("backend", BACKENDS)

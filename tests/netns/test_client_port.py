@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel import links
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.lab.process import start_application, start_sidecar
 from meshnet.probe.listen import make_transparent
 from meshnet.reconciler.session import Session
@@ -34,7 +34,7 @@ def spec_of(mode: str, connect_to: str) -> Spec:
 
 
 def apply(pod: Pod, wanted: Spec) -> None:
-    with Session(where(pod.name), "iptables-legacy") as session:
+    with Session(namespace_ref(pod.name), "iptables-legacy") as session:
         session.apply(wanted)
 
 
@@ -114,7 +114,7 @@ def served(pod: Pod, mode: str) -> Iterator[None]:
 def test_a_port_that_is_taken_is_replaced(pod: Pod, mode: str, family: int) -> None:
     """A client calls two addresses of the pod from one port: at 127.0.0.1 only one of them can have it."""
     second = {4: "10.77.0.3", 6: "fd77::3"}[family]
-    links.address(pod.pod, "eth0", f"{second}/{LENGTH[family]}")
+    links.add_address(pod.pod, "eth0", f"{second}/{LENGTH[family]}")
     with served(pod, mode), contextlib.ExitStack() as held:
         assert seen_port(pod, family, POD[family], held) == PORT
         assert seen_port(pod, family, second, held) != PORT

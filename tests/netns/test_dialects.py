@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
 from meshnet.spec.dialects import kuma, linkerd
 from tests.netns.landing import PLACES, call
@@ -78,7 +78,7 @@ def spec_of(dialect: str) -> Spec:
 def test_flows(pod: Pod, listeners: Listeners, dialect: str, backend: str) -> None:
     pod.second()
     places = {"client": pod.client, "second-client": pod.client, "pod": pod.pod, "guest": pod.guest()}
-    with Session(where(pod.name), backend) as session:
+    with Session(namespace_ref(pod.name), backend) as session:
         session.apply(spec_of(dialect))
     wrong = []
     for family in (4, 6):

@@ -202,7 +202,7 @@ def test_a_lost_policy_rule(sidecar: Sidecar) -> None:
 def test_a_sysctl_that_breaks_tproxy(sidecar: Sidecar) -> None:
     sidecar.set_up(TPROXY)
     sidecar.envoy(transparent=True, net_admin=True)
-    links.sysctl(sidecar.pod.pod, "net.ipv4.conf.all.src_valid_mark", 1)
+    links.write_sysctl(sidecar.pod.pod, "net.ipv4.conf.all.src_valid_mark", 1)
     text = sidecar.found()["dropped"]
     assert "martian source" in text
     assert f"ip netns exec {sidecar.pod.name} sysctl -w net.ipv4.conf.all.src_valid_mark=0" in text

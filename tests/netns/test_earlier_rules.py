@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
 from tests.netns import foreign
 from tests.netns.snapshot import run, snapshot
@@ -47,7 +47,7 @@ def test_a_rule_before_ours(namespace: Namespace, backend: str, profile: str) ->
     foreign.restore(namespace, backend, 4, NEIGHBOURS)
     insert(namespace, backend, ENDING[0], "-A")
     wanted = pod_spec("redirect", more=f"profile: {profile}\n", source=False)
-    with Session(where(namespace.where.text), backend, insert_first=True) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend, insert_first=True) as session:  # type: ignore[arg-type]
         session.apply(wanted)
         applied = snapshot(namespace)
         assert session.changes(wanted).differences == (), "ours went ahead of what was there"
@@ -68,7 +68,7 @@ def test_a_rule_before_ours(namespace: Namespace, backend: str, profile: str) ->
 def test_profile_istio_is_appended_unless_asked(namespace: Namespace) -> None:
     insert(namespace, "iptables-nft", ENDING[0], "-A")
     wanted = pod_spec("redirect", more="profile: istio\n", source=False)
-    with Session(where(namespace.where.text), "iptables-nft") as session:
+    with Session(namespace_ref(namespace.ref.text), "iptables-nft") as session:
         session.apply(wanted)
         assert session.changes(wanted).empty
     rules = [line for line in run(namespace, "iptables-nft-save").splitlines() if line.startswith("-A OUTPUT")]

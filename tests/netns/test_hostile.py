@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel import netns
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import NamespaceError
 from meshnet.reconciler.session import Session
 from tests.netns import foreign, hostile
@@ -40,7 +40,7 @@ def test_the_name_of_an_interface_starts_no_program(
 ) -> None:
     before = snapshot(namespace)
     hostile.take_over_ip(namespace, family)
-    with Session(where(namespace.where.text), backend) as session:
+    with Session(namespace_ref(namespace.ref.text), backend) as session:
         session.remove()
     assert not marker.exists()
     assert snapshot(namespace) == before
@@ -56,7 +56,7 @@ def secret(tmp_path: Path) -> Path:
 
 def told(namespace: Namespace, backend: str, wanted: Spec | None) -> str:
     """Apply a spec, or remove everything; all that a caller is told."""
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         receipt = session.remove() if wanted is None else session.apply(wanted)
         return repr((receipt, session.notices))
 
@@ -102,12 +102,12 @@ def test_a_namespace_full_of_garbage(namespace: Namespace, backend: str, family:
         for name in (b"MESHNET_\n:x", b"x\n[0:0] -A OUTPUT -j ACCEPT", b"MESHNET_a b", b"\xff"):
             hostile.ip_chain(namespace, family, name, b"STRANGER")
     before = snapshot(namespace)
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         session.apply(pod_spec("redirect"))
         applied = snapshot(namespace)
         assert session.changes(pod_spec("redirect")).empty
     hostile.iptables_garbage(namespace, tool, "MESHNET_OUT")
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         assert all(line.isprintable() for line in session.changes(pod_spec("redirect")).differences)
         session.apply(pod_spec("redirect"))
         assert snapshot(namespace) == applied
@@ -122,7 +122,7 @@ def test_a_rule_that_is_printed_and_isn_t_there(namespace: Namespace, family: in
     run(namespace, foreign.tool("iptables-nft", family), "-t", "nat", "-N", "STRANGER")
     hostile.ip_chain(namespace, family, b"x\n[0:0] -A OUTPUT -j MESHNET_OUT\n:y")
     before = snapshot(namespace)
-    with Session(where(namespace.where.text), "iptables-nft") as session:
+    with Session(namespace_ref(namespace.ref.text), "iptables-nft") as session:
         for _ in range(2):
             session.apply(pod_spec("redirect"))
             assert session.changes(pod_spec("redirect")).differences == (
@@ -137,7 +137,7 @@ def test_a_chain_of_ours_that_a_strange_rule_leads_to(namespace: Namespace, back
     """The rule is somebody else's, so the chain stays, empty."""
     tool = foreign.tool(backend, 4)
     lock = ["-w", "5"] if backend == "iptables-legacy" else []
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         session.apply(pod_spec("redirect"))
         run(namespace, tool, *lock, "-t", "nat", "-A", "OUTPUT", "-m", "length", "--length", "7", "-j", "MESHNET_OUT")
         receipt = session.remove()
@@ -145,7 +145,7 @@ def test_a_chain_of_ours_that_a_strange_rule_leads_to(namespace: Namespace, back
     saved = run(namespace, f"{tool}-save")
     assert "-A MESHNET" not in saved and "meshnet:" not in saved
     run(namespace, tool, *lock, "-t", "nat", "-F", "OUTPUT")
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         session.remove()
     assert "MESHNET" not in run(namespace, f"{tool}-save")
 
@@ -156,7 +156,7 @@ def test_many_small_rules(namespace: Namespace, backend: str, rule: str) -> None
     lines = "".join(f"{rule} -p tcp -m tcp --dport {port} -j RETURN\n" for port in range(1, 20001))
     foreign.restore(namespace, backend, 4, f"*nat\n:MESHNET_X - [0:0]\n{lines}COMMIT\n")
     limited = ("prlimit", f"--data={128 << 20}")
-    answer = meshnet("remove", "--netns", namespace.where.text, before=limited)
+    answer = meshnet("remove", "--netns", namespace.ref.text, before=limited)
     assert answer.code == 0, answer.err
     saved = run(namespace, f"{foreign.tool(backend, 4)}-save")
     assert "MESHNET" not in saved and "meshnet" not in saved

@@ -38,7 +38,7 @@ def variant(request: pytest.FixtureRequest) -> str:
 
 
 def init(namespace: Namespace, *words: str, code: int = 0, env: dict[str, str] | None = None) -> Answer:
-    answer = meshnet_init("--network-namespace", namespace.where.text, *words, env=env)
+    answer = meshnet_init("--network-namespace", namespace.ref.text, *words, env=env)
     assert answer.code == code, answer.err
     return answer
 
@@ -71,7 +71,7 @@ def test_an_application_on_localhost(namespace: Namespace) -> None:
 
 def test_an_injected_container_s_words_work_as_they_stand(namespace: Namespace) -> None:
     words = ("istio-iptables", *SHELL_SCRIPT, "--log_output_level=default:info", "--log_as_json")
-    answer = meshnet_init(*words, env={"NETWORK_NAMESPACE": namespace.where.text})
+    answer = meshnet_init(*words, env={"NETWORK_NAMESPACE": namespace.ref.text})
     assert (answer.code, "applied" in answer.out) == (0, True), answer.err
 
 
@@ -213,7 +213,7 @@ def test_remove_leaves_an_istio_iptables_run_alone(namespace: Namespace, variant
     """It is not ours by any tag; only the clean-up that is named for it takes it."""
     leave(namespace, variant, "tproxy")
     before = snapshot(namespace)
-    assert meshnet("remove", "--netns", namespace.where.text).code == 0
+    assert meshnet("remove", "--netns", namespace.ref.text).code == 0
     assert snapshot(namespace) == before
 
 
@@ -226,7 +226,7 @@ def test_the_printed_spec_gives_the_same_namespace(
     init(one, *words, "--profile", profile)
     path = tmp_path / "spec.yaml"
     path.write_text(init(other, *words, "--profile", profile, "--print-spec").out)
-    answer = meshnet("apply", str(path), "--netns", other.where.text)
+    answer = meshnet("apply", str(path), "--netns", other.ref.text)
     assert answer.code == 0, answer.err
     assert snapshot(one) == snapshot(other)
 
@@ -258,7 +258,7 @@ def test_an_init_container_s_capabilities_are_enough(pod: Pod) -> None:
 
 
 def test_without_capabilities_it_says_so_and_a_dry_run_works(namespace: Namespace) -> None:
-    around = ("ip", "netns", "exec", namespace.where.text, *as_user(1337))
+    around = ("ip", "netns", "exec", namespace.ref.text, *as_user(1337))
     refused = meshnet_init(*SHELL_SCRIPT, before=around)
     assert (refused.code, "CAP_NET_ADMIN" in refused.err) == (4, True)
     dry = meshnet_init(*SHELL_SCRIPT, "-n", before=around)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel import ipsets
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import ToolError
 from meshnet.reconciler.session import Session
 from tests.netns import foreign, landing
@@ -66,12 +66,12 @@ def listeners(pod: Pod) -> Iterator[Listeners]:
 
 
 def apply(namespace: Namespace, wanted: Spec, backend: str) -> Receipt:
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         return session.apply(wanted)
 
 
 def in_sync(namespace: Namespace, wanted: Spec, backend: str) -> bool:
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         return session.changes(wanted).empty
 
 
@@ -89,7 +89,7 @@ def test_a_set_takes_the_place_of_a_rule_for_each(namespace: Namespace, backend:
     assert in_sync(namespace, WANTED, backend)
     apply(namespace, WANTED, backend)
     assert snapshot(namespace) == now
-    with Session(where(namespace.where.text)) as session:
+    with Session(namespace_ref(namespace.ref.text)) as session:
         session.remove()
     assert snapshot(namespace) == before
 
@@ -144,7 +144,7 @@ def test_repair(namespace: Namespace, backend: str, what: str) -> None:
 def test_a_set_of_ours_that_somebody_made_of_another_kind(namespace: Namespace, backend: str) -> None:
     apply(namespace, WANTED, backend)
     applied, made = snapshot(namespace), names(namespace)
-    with Session(where(namespace.where.text)) as session:
+    with Session(namespace_ref(namespace.ref.text)) as session:
         session.remove()
     for name in made:
         other = "hash:ip" if "_4_" in name else "hash:net"
@@ -187,7 +187,7 @@ def test_killed_at_any_step(scratch, backend: str) -> None:
         before = snapshot(namespace)
         apply(namespace, long(count=110), backend)
         killed = killed_at(namespace, backend, at, lambda session: session.apply(WANTED))
-        with Session(where(namespace.where.text), backend) as session:
+        with Session(namespace_ref(namespace.ref.text), backend) as session:
             session.apply(WANTED)
             assert session.changes(WANTED).empty
             session.remove()
@@ -206,7 +206,7 @@ def test_moving_from_one_backend_to_another(namespace: Namespace, backend: str, 
     assert len(names(namespace)) == (0 if other == "nftables" else 3)
     apply(namespace, long(count=110), backend)
     assert in_sync(namespace, long(count=110), backend)
-    with Session(where(namespace.where.text)) as session:
+    with Session(namespace_ref(namespace.ref.text)) as session:
         session.remove()
     assert snapshot(namespace) == before
 
@@ -237,7 +237,7 @@ def test_sets_go_without_ipset_too(namespace: Namespace, backend: str, tmp_path:
         f"outbound: {{excludeCidrs: [{', '.join(f'10.{n}.0.0/17' for n in range(150))}]}}\n"
     )
     before = snapshot(namespace)
-    here = ("--netns", namespace.where.text)
+    here = ("--netns", namespace.ref.text)
     for command in (("apply", str(path), "--backend", backend), ("remove",)):
         assert meshnet("apply", str(path), *here, "--backend", backend).code == 0
         run(namespace, "ipset", "create", "MESHNET_OLD", "hash:net")
@@ -251,7 +251,7 @@ def test_a_set_that_a_stranger_s_rule_looks_into_is_told(namespace: Namespace, b
     name = next(name for name in names(namespace) if name.startswith("MESHNET_4_"))
     foreign.restore(namespace, backend, 4, f"*nat\n-A OUTPUT -m set --match-set {name} dst -j ACCEPT\nCOMMIT\n")
     for _ in range(2):
-        answer = meshnet("remove", "--netns", namespace.where.text)
+        answer = meshnet("remove", "--netns", namespace.ref.text)
         assert (answer.code, f"the set {name} stays" in answer.err) == (0, True), answer.err
     assert names(namespace) == [name]
 
@@ -275,6 +275,6 @@ def test_others_sets_are_left_alone(namespace: Namespace, backend: str) -> None:
     foreign.restore(namespace, backend, 4, "*nat\n-A OUTPUT -m set --match-set OTHERS dst -j ACCEPT\nCOMMIT\n")
     before = snapshot(namespace)
     apply(namespace, WANTED, backend)
-    with Session(where(namespace.where.text)) as session:
+    with Session(namespace_ref(namespace.ref.text)) as session:
         session.remove()
     assert snapshot(namespace) == before

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import ToolError
 from meshnet.reconciler.session import Session
 from meshnet.spec.dialects.istio import spec_of
@@ -64,7 +64,7 @@ def others(namespace: Namespace, backend: str) -> list[str]:
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy"])
 def test_a_refused_move_leaves_every_rule_in_its_place(namespace: Namespace, backend: str, move: str) -> None:
     first, second = MOVES[move]
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         session.apply(first)
     between(namespace, backend)
     before, theirs = snapshot(namespace), others(namespace, backend)
@@ -79,7 +79,7 @@ def test_a_refused_move_leaves_every_rule_in_its_place(namespace: Namespace, bac
                 break
     assert at > 1
     assert others(namespace, backend) == theirs
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         assert session.changes(second).empty
         session.remove()
     assert others(namespace, backend) == theirs
@@ -91,17 +91,17 @@ def test_after_a_kill_the_next_run_finishes(namespace: Namespace, backend: str, 
     """With what the first one left half-way, and others' rules in between, nothing is left over in the end."""
     first, second = MOVES[move]
     before = snapshot(namespace)
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         session.apply(first)
     for at in range(100):
         if not killed_at(namespace, backend, at, lambda session: session.apply(second)):
             break
-        with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+        with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
             session.apply(second)
             assert session.changes(second).empty
             session.apply(first)
             assert session.changes(first).empty
     assert at > (0 if backend == "nftables" else 1)
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         session.remove()
     assert snapshot(namespace) == before

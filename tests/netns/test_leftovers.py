@@ -94,7 +94,7 @@ def others(namespace: Namespace, variant: str) -> None:
 
 
 def clean(namespace: Namespace) -> None:
-    answer = meshnet_init("--network-namespace", namespace.where.text, "--cleanup-only")
+    answer = meshnet_init("--network-namespace", namespace.ref.text, "--cleanup-only")
     assert answer.code == 0, answer.err
 
 
@@ -226,7 +226,7 @@ COMMIT
     before = snapshot(namespace)
     clean(namespace)
     assert snapshot(namespace) == before
-    refused = meshnet_init("--network-namespace", namespace.where.text, "-b", "*", "-i", "*")
+    refused = meshnet_init("--network-namespace", namespace.ref.text, "-b", "*", "-i", "*")
     assert (refused.code, "ambient mode" in refused.err) == (4, True), refused.err
     assert snapshot(namespace) == before
 
@@ -237,7 +237,7 @@ def test_it_is_replaced_in_one_go(namespace: Namespace, variant: str, name: str,
     others(namespace, variant)
     before = snapshot(namespace)
     leave(namespace, variant, SETTINGS[name], runs=2)
-    words = ("--network-namespace", namespace.where.text, "-b", "*", "-i", "*", "--dual-stack", "--profile", profile)
+    words = ("--network-namespace", namespace.ref.text, "-b", "*", "-i", "*", "--dual-stack", "--profile", profile)
     assert meshnet_init(*words).code == 0
     again = meshnet_init(*words, "--output", "json").data
     assert again["differences"] == []
@@ -286,14 +286,14 @@ def native(namespace: Namespace) -> None:
 @pytest.mark.parametrize("words", [(), ("--native-nftables",), ("--force-iptables-binary", "legacy")], ids=str)
 def test_tables_of_nftables_that_the_original_wrote(namespace: Namespace, words: tuple[str, ...]) -> None:
     """With them in force beside ours, the original's redirection would go on after its clean-up."""
-    here = ("--network-namespace", namespace.where.text)
+    here = ("--network-namespace", namespace.ref.text)
     run(namespace, "nft", "-f", "-", text=OTHERS_NATIVE)
     before = snapshot(namespace)
     meshnet_init(*here, *words, "-b", "*", "-i", "*")
     alone = snapshot(namespace)
     clean(namespace)
     native(namespace)
-    assert meshnet("remove", "--netns", namespace.where.text).code == 0
+    assert meshnet("remove", "--netns", namespace.ref.text).code == 0
     assert "istio-proxy-nat" in run(namespace, "nft", "list", "tables", "inet"), "nobody asked for that"
     answer = meshnet_init(*here, *words, "-b", "*", "-i", "*")
     assert answer.code == 0, answer.err

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel import conntrack
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.value import replace
 from meshnet.reconciler.session import Session
 from tests.netns import landing
@@ -49,7 +49,7 @@ def listeners(pod: Pod) -> Iterator[Listeners]:
 
 def apply(pod: Pod, wanted: Spec, backend: str) -> tuple[str, ...]:
     """What was said about it."""
-    with Session(where(pod.name), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(pod.name), backend) as session:  # type: ignore[arg-type]
         return session.apply(wanted).notices
 
 
@@ -58,7 +58,7 @@ def queries(pod: Pod) -> list[conntrack.Entry]:
         return [
             entry
             for family in (4, 6)
-            for entry in conntrack.entries(family)  # type: ignore[arg-type]
+            for entry in conntrack.list_entries(family)  # type: ignore[arg-type]
             if (entry.protocol, entry.port) == (conntrack.UDP, 53)
         ]
 
@@ -96,11 +96,11 @@ def test_queries_that_conntrack_remembers_are_asked_anew(
         assert queries(pod) == []
         assert asking.ask() == "dns-proxy"
         apply(pod, spec("dns: {capture: all}\noutbound: {excludePorts: [1]}\n"), backend)
-        assert [entry.answered_from for entry in queries(pod)] == [15053], "rightly translated: stays"
+        assert [entry.reply_port for entry in queries(pod)] == [15053], "rightly translated: stays"
         apply(pod, spec("dns: {capture: all, port: 15054}\n"), backend)
         assert queries(pod) == []
         assert asking.ask() == "other-dns-proxy"
-        with Session(where(pod.name)) as session:
+        with Session(namespace_ref(pod.name)) as session:
             session.remove()
         assert queries(pod) == []
         assert asking.ask() == "remote"
@@ -241,7 +241,7 @@ def test_a_spec_that_is_applied_while_draining_stays(pod: Pod, backend: str) -> 
     held.close()
     assert draining.wait(20) == 1
     draining.stderr.close()
-    with Session(where(pod.name)) as session:
+    with Session(namespace_ref(pod.name)) as session:
         assert session.changes(pod_spec("tproxy")).empty
 
 
@@ -252,7 +252,7 @@ def test_draining_where_two_backends_hold_rules(pod: Pod, backend: str, other: s
     before = snapshot(pod.pod)
     apply(pod, pod_spec("redirect"), backend)
     if other != backend:
-        with Session(where(pod.name), other) as session:  # type: ignore[arg-type]
+        with Session(namespace_ref(pod.name), other) as session:  # type: ignore[arg-type]
             both = (session.own_plan(), session.compile(pod_spec("redirect")))
             session.apply_plan(replace(both[1], tables=both[0].tables + both[1].tables, nft=both[0].nft + both[1].nft))
     held = Captured(pod, 4)
@@ -310,7 +310,7 @@ def test_redirected_connections_outlive_the_last_redirection(pod: Pod, backend: 
     for _ in range(2):
         for each in held:
             to_and_fro(each.caller, each.proxy)
-    with Session(where(pod.name), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(pod.name), backend) as session:  # type: ignore[arg-type]
         assert session.changes(wanted).empty
         session.remove()
     for each in held:
@@ -338,7 +338,7 @@ def test_a_word_about_connections_that_the_new_rules_do_not_lead_back(
     held.say()
     assert apply(pod, pod_spec("redirect"), backend) == ()
     held.say()
-    with Session(where(pod.name), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(pod.name), backend) as session:  # type: ignore[arg-type]
         session.changes(spec(source[then]))
         (would,) = session.notices
     assert would.startswith("1 open connection loses the way back to the sidecar")

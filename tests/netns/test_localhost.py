@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel import links
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.cidr import read_address
 from meshnet.model.flow import Flow
 from meshnet.model.names import ROUTE_LOCALNET
@@ -38,12 +38,12 @@ def backend(request: pytest.FixtureRequest) -> str:
 
 
 def session(namespace: Namespace, backend: str) -> Session:
-    return Session(where(namespace.where.text), backend)  # type: ignore[arg-type]
+    return Session(namespace_ref(namespace.ref.text), backend)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("before", ["0", "1"])
 def test_the_setting_is_as_before_once_the_rules_are_gone(namespace: Namespace, backend: str, before: str) -> None:
-    links.sysctl(namespace, ROUTE_LOCALNET, before)
+    links.write_sysctl(namespace, ROUTE_LOCALNET, before)
     was = snapshot(namespace)
     for other in (backend, BACKENDS[BACKENDS.index(backend) - 1]):  # the second apply moves the rules
         with session(namespace, other) as here:
@@ -58,7 +58,7 @@ def test_the_setting_is_as_before_once_the_rules_are_gone(namespace: Namespace, 
 def test_a_setting_that_somebody_has_turned_off_is_repaired(namespace: Namespace, backend: str) -> None:
     with session(namespace, backend) as here:
         here.apply(LOCALHOST)
-        links.sysctl(namespace, ROUTE_LOCALNET, 0)
+        links.write_sysctl(namespace, ROUTE_LOCALNET, 0)
         assert here.changes(LOCALHOST).differences == (f"+ sysctl {ROUTE_LOCALNET}=1",)
         here.apply(LOCALHOST)
         assert links.read_sysctl(namespace, ROUTE_LOCALNET) == "1"
@@ -72,7 +72,7 @@ def received(pod: Pod, source: str, destination: str) -> bool:
     frame = craft.first_packet(
         Flow("in", 4, "udp", *numbers, SECRET_PORT, "eth0"),
         44444,
-        (links.mac(pod.client, "eth0"), links.mac(pod.pod, "eth0")),
+        (links.mac_address(pod.client, "eth0"), links.mac_address(pod.pod, "eth0")),
     )
     with pod.pod.entered():
         service = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -92,11 +92,11 @@ def received(pod: Pod, source: str, destination: str) -> bool:
 def test_neighbours_reach_localhost_only_without_the_rules(pod: Pod, backend: str) -> None:
     """With route_localnet, and no rules, the kernel takes packets to 127.0.0.1, and packets that claim to come from
     127.0.0.2."""
-    links.sysctl(pod.pod, "net.ipv4.conf.eth0.rp_filter", 0)
-    links.sysctl(pod.pod, "net.ipv4.conf.all.rp_filter", 0)
+    links.write_sysctl(pod.pod, "net.ipv4.conf.eth0.rp_filter", 0)
+    links.write_sysctl(pod.pod, "net.ipv4.conf.all.rp_filter", 0)
     spoofed = (CLIENT[4], "127.0.0.1"), ("127.0.0.2", POD[4])
     assert [received(pod, *ends) for ends in spoofed] == [False, False]
-    links.sysctl(pod.pod, ROUTE_LOCALNET, 1)
+    links.write_sysctl(pod.pod, ROUTE_LOCALNET, 1)
     assert [received(pod, *ends) for ends in spoofed] == [True, True]
     with session(pod.pod, backend) as here:
         here.apply(LOCALHOST)
@@ -116,14 +116,14 @@ def test_verify_proves_both(namespace: Namespace, backend: str, mode: str) -> No
     assert found.ok, found
     assert not {name for name in untouched if "localhost" in name}
     assert {item.predicted for item in found.probes if "localhost" in item.name} == {"dropped"}
-    links.sysctl(namespace, ROUTE_LOCALNET, 0)
+    links.write_sysctl(namespace, ROUTE_LOCALNET, 0)
     wrong = [item for item in verify(namespace, wanted, (4, 6)).probes if not item.ok]
     assert {item.name.partition(": ")[2] for item in wrong} == {"to the application as the client"}
     assert {(item.family, item.seen) for item in wrong} == {(4, "dropped")}
 
 
 def test_verify_shows_neighbours_on_localhost(namespace: Namespace) -> None:
-    links.sysctl(namespace, ROUTE_LOCALNET, 1)
+    links.write_sysctl(namespace, ROUTE_LOCALNET, 1)
     found = verify(namespace, LOCALHOST, (4,))
     assert [item.seen for item in found.probes if item.name == "inbound: to localhost"] == ["direct"]
 

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from meshnet.kernel import links
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
 from meshnet.spec.load import load_text
 from tests.netns import foreign, landing
@@ -35,7 +35,7 @@ def backend(request: pytest.FixtureRequest) -> str:
 
 def apply(pod: Pod, text: str, backend: str) -> None:
     spec = load_text(f"apiVersion: meshnet/v1\nkind: Interception\n{text}", "test.yaml")
-    with Session(where(pod.name), backend) as session:
+    with Session(namespace_ref(pod.name), backend) as session:
         session.apply(spec)
 
 
@@ -68,7 +68,7 @@ def test_flows(pod: Pod, listeners: Listeners, backend: str, case: Path) -> None
             pod.second()
         else:
             places["guest"] = pod.guest()
-    with Session(where(pod.name), backend) as session:
+    with Session(namespace_ref(pod.name), backend) as session:
         session.apply(load_text((case / "spec.yaml").read_text(), "spec.yaml"))
     wrong = []
     for family in (4, 6):
@@ -140,7 +140,7 @@ def test_an_open_connection_survives(pod: Pod, backend: str, mode: str, family: 
     talks.say()
     apply(pod, f"inbound: {{mode: {mode}, ports: [80]}}\noutbound: {{cidrs: [], otherwise: reject}}\n", backend)
     talks.say()
-    with Session(where(pod.name), backend) as session:
+    with Session(namespace_ref(pod.name), backend) as session:
         session.remove()
     talks.say()
     talks.close()
@@ -232,7 +232,7 @@ def test_others_bits_of_a_mark_stay(pod: Pod, listeners: Listeners, backend: str
 def test_drop_invalid(pod: Pod, backend: str, drop: bool, family: int) -> None:
     """A segment that belongs to no connection: dropped, or answered by the pod's stack with a reset."""
     apply(pod, f"dropInvalid: {str(drop).lower()}\ninbound: {{mode: redirect}}\n", backend)
-    links.sysctl(pod.pod, "net.netfilter.nf_conntrack_tcp_loose", 0)
+    links.write_sysctl(pod.pod, "net.netfilter.nf_conntrack_tcp_loose", 0)
     assert answered(pod, family) is not drop
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 
 from meshnet.compiler.pipeline import resolve
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.cidr import read_cidr
 from meshnet.model.value import replace
 from meshnet.probe.verify import verify
@@ -27,7 +27,7 @@ def wrong(spec: Spec, backend: str) -> list[str]:
     scratch = Scratch()
     try:
         namespace = scratch()
-        with Session(where(namespace.where.text), backend) as session:
+        with Session(namespace_ref(namespace.ref.text), backend) as session:
             session.facts = replace(session.facts, resolvers=RESOLVERS)
             session.apply(spec)
             settled, families = resolve(spec, session.facts)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from meshnet.kernel import links, netns, xtables, xtables_legacy
-from meshnet.kernel.detect import choose, evidence
+from meshnet.kernel.detect import choose_backend, inspect_iptables
 from meshnet.kernel.locks import NamespaceLock
 from meshnet.kernel.run import run
 from meshnet.kernel.xtables import Xtables, legacy_tables
@@ -29,13 +29,17 @@ def here():
 
 
 def test_one_namespace_by_three_names(namespace):
-    name = namespace.where.text
+    name = namespace.ref.text
     holder = subprocess.Popen(["nsenter", f"--net=/run/netns/{name}", "sleep", "60"])
     try:
         deadline = time.monotonic() + 10
         while Path(f"/proc/{holder.pid}/ns/net").stat().st_ino != namespace.inode and time.monotonic() < deadline:
             time.sleep(0.01)
-        for place in (netns.where(name), netns.where(f"/var/run/netns/{name}"), netns.where(pid=holder.pid)):
+        for place in (
+            netns.namespace_ref(name),
+            netns.namespace_ref(f"/var/run/netns/{name}"),
+            netns.namespace_ref(pid=holder.pid),
+        ):
             with netns.open_namespace(place) as other:
                 assert (other.inode, other.is_current, other.is_initial) == (namespace.inode, False, False)
     finally:
@@ -48,7 +52,7 @@ def test_in_and_out_again_also_after_an_exception(namespace):
     with namespace.entered():
         assert here() == namespace.inode
         assert namespace.is_current
-        assert not netns.in_birthplace()
+        assert not netns.in_initial_namespace()
         with namespace.entered():
             assert here() == namespace.inode
         assert here() == namespace.inode
@@ -57,7 +61,7 @@ def test_in_and_out_again_also_after_an_exception(namespace):
     with pytest.raises(ZeroDivisionError), namespace.entered():
         raise ZeroDivisionError
     assert here() == before
-    assert netns.in_birthplace()
+    assert netns.in_initial_namespace()
 
 
 def test_only_the_calling_thread_moves(scratch):
@@ -99,7 +103,7 @@ def test_a_name_left_behind_is_no_namespace():
     path.touch()
     try:
         with pytest.raises(NamespaceError, match="is no namespace"):
-            netns.open_namespace(netns.where(path.name))
+            netns.open_namespace(netns.namespace_ref(path.name))
     finally:
         path.unlink()
 
@@ -111,7 +115,7 @@ def test_two_processes_by_two_paths_exclude_each_other(namespace):
         "from meshnet.kernel.locks import NamespaceLock\n"
         "from meshnet.model.errors import BusyError\n"
         "try:\n"
-        "    with netns.open_namespace(netns.where(sys.argv[1])) as found, NamespaceLock(found, 0.1): print('in')\n"
+        "    with netns.open_namespace(netns.namespace_ref(sys.argv[1])) as ns, NamespaceLock(ns, 0.1): print('in')\n"
         "except BusyError: print('busy')\n"
     )
 
@@ -131,36 +135,36 @@ def test_without_capabilities_the_missing_one_is_named(namespace):
         "from meshnet.model.errors import PermissionMissing\n"
         "print(netns.missing_capabilities(('CAP_NET_ADMIN', 'CAP_SYS_ADMIN')))\n"
         "try:\n"
-        "    with netns.open_namespace(netns.where(sys.argv[1])).entered(): print('in')\n"
+        "    with netns.open_namespace(netns.namespace_ref(sys.argv[1])).entered(): print('in')\n"
         "except PermissionMissing as error: print(error.message)\n"
     )
     argv = ["setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin", sys.executable, "-c", program]
-    done = run([*argv, namespace.where.text])
-    assert done.out.splitlines() == ["('CAP_SYS_ADMIN',)", f"entering {namespace.where} needs CAP_SYS_ADMIN"]
+    done = run([*argv, namespace.ref.text])
+    assert done.out.splitlines() == ["('CAP_SYS_ADMIN',)", f"entering {namespace.ref} needs CAP_SYS_ADMIN"]
 
 
 def test_a_cable_with_addresses_is_usable_at_once(scratch):
     client, pod = scratch(), scratch()
     before = sorted(Path("/proc/self/fd").iterdir()), sorted(Path("/proc/self/task").iterdir())
     for namespace in (client, pod):
-        links.quiet_ipv6(namespace)
-    links.veth(client, "eth0", pod, "eth1")
+        links.disable_ipv6_autoconf(namespace)
+    links.add_veth(client, "eth0", pod, "eth1")
     for namespace, link, last in ((client, "eth0", 1), (pod, "eth1", 2)):
-        links.address(namespace, link, f"10.9.0.{last}/24")
-        links.address(namespace, link, f"fd09::{last}/64")
-        links.up(namespace, "lo", link)
-    links.address(pod, "lo", "::6/128")
-    links.route(client, "default", via="10.9.0.2")
-    links.route(client, "default6", via="fd09::2")
-    links.route(client, "fd10::/16", dev="eth0")
-    links.neighbour(client, "eth0", "fd09::2", links.mac(pod, "eth1"))
+        links.add_address(namespace, link, f"10.9.0.{last}/24")
+        links.add_address(namespace, link, f"fd09::{last}/64")
+        links.set_up(namespace, "lo", link)
+    links.add_address(pod, "lo", "::6/128")
+    links.add_route(client, "default", via="10.9.0.2")
+    links.add_route(client, "default6", via="fd09::2")
+    links.add_route(client, "fd10::/16", dev="eth0")
+    links.add_neighbour(client, "eth0", "fd09::2", links.mac_address(pod, "eth1"))
     assert {(item.link, str(item), item.is_global) for item in links.addresses(pod)} >= {
         ("lo", "127.0.0.1/8", False),
         ("lo", "::6/128", True),
         ("eth1", "10.9.0.2/24", True),
         ("eth1", "fd09::2/64", True),
     }
-    assert links.names(pod) == ("lo", "eth1")
+    assert links.interface_names(pod) == ("lo", "eth1")
     assert links.read_sysctl(pod, "net.ipv6.conf.eth1.accept_dad") == "0"
     with pod.entered():
         server = socket.create_server(("fd09::2", 80), family=10)
@@ -172,19 +176,19 @@ def test_a_cable_with_addresses_is_usable_at_once(scratch):
         assert "default via fd09::2" in six
         assert "fd10::/16 dev eth0" in six
     links.delete_link(client, "eth0")
-    assert links.names(pod) == ("lo",)
+    assert links.interface_names(pod) == ("lo",)
     assert (sorted(Path("/proc/self/fd").iterdir()), sorted(Path("/proc/self/task").iterdir())) == before
 
 
 def test_the_kernels_refusals_are_told(namespace):
     before = here()
     for refused, words in (
-        (lambda: links.up(namespace, "nosuch"), "no link nosuch"),
-        (lambda: links.address(namespace, "lo", "10.0.0.1/99"), "adding 10.0.0.1/99"),
-        (lambda: links.route(namespace, "10.0.0.0/8", via="10.1.1.1"), "unreachable"),
-        (lambda: links.sysctl(namespace, "net.ipv4.nosuch", 1), "net.ipv4.nosuch"),
+        (lambda: links.set_up(namespace, "nosuch"), "no link nosuch"),
+        (lambda: links.add_address(namespace, "lo", "10.0.0.1/99"), "adding 10.0.0.1/99"),
+        (lambda: links.add_route(namespace, "10.0.0.0/8", via="10.1.1.1"), "unreachable"),
+        (lambda: links.write_sysctl(namespace, "net.ipv4.nosuch", 1), "net.ipv4.nosuch"),
         (lambda: links.read_sysctl(namespace, "net.ipv4.nosuch"), "net.ipv4.nosuch"),
-        (lambda: links.veth(namespace, "lo", namespace, "x"), "exists"),
+        (lambda: links.add_veth(namespace, "lo", namespace, "x"), "exists"),
     ):
         with pytest.raises(ToolError, match=words):
             refused()
@@ -194,7 +198,7 @@ def test_the_kernels_refusals_are_told(namespace):
 def test_sysctls_of_a_namespace_are_its_own(namespace):
     outside = Path("/proc/sys/net/ipv4/conf/lo/route_localnet").read_text().strip()
     other = "0" if outside == "1" else "1"
-    links.sysctl(namespace, "net.ipv4.conf.lo.route_localnet", other)
+    links.write_sysctl(namespace, "net.ipv4.conf.lo.route_localnet", other)
     assert links.read_sysctl(namespace, "net/ipv4/conf/lo/route_localnet") == other
     assert Path("/proc/sys/net/ipv4/conf/lo/route_localnet").read_text().strip() == outside
 
@@ -210,7 +214,7 @@ def taken(tmp_path):
 @pytest.mark.parametrize("kind", ["legacy", "libiptc"])
 def test_a_lock_that_another_holds_is_waited_for_a_bounded_time(kind, inside, taken, monkeypatch):
     monkeypatch.setenv("XTABLES_LOCKFILE", taken)
-    monkeypatch.setattr(netns, "in_birthplace", lambda: True)
+    monkeypatch.setattr(netns, "in_initial_namespace", lambda: True)
     for module in (xtables, xtables_legacy):
         monkeypatch.setattr(module, "LOCK_WAIT", 1)
     with pytest.raises(BusyError, match="xtables lock"):
@@ -260,17 +264,19 @@ def test_the_library_holds_thousands_of_rules(inside):
 
 
 def test_evidence_is_gathered_without_a_trace_and_counts(inside):
-    seen = evidence()
+    seen = inspect_iptables()
     assert legacy_tables(4) == ()
     assert run(["nft", "list", "tables"]).out == ""
-    assert all(item.usable and not found.ours and not found.foreign for item in seen for found in item.found)
+    assert all(
+        item.usable and not found.managed_rules and not found.foreign_rules for item in seen for found in item.variants
+    )
     Xtables("legacy").restore(4, vocabulary.text(4) + "*filter\n-A INPUT -j ACCEPT\nCOMMIT\n")
     Xtables("nft").restore(6, "*filter\n-A INPUT -j ACCEPT\n-A INPUT -j ACCEPT\nCOMMIT\n")
-    seen = evidence()
-    legacy, nft = seen[0].of("legacy"), seen[1].of("nft")
-    assert (legacy.ours, legacy.foreign) == (vocabulary.text(4).count("\n-A "), 1)
-    assert (nft.ours, nft.foreign) == (0, 2)
-    assert choose(seen).backend == "iptables-legacy"
+    seen = inspect_iptables()
+    legacy, nft = seen[0].for_variant("legacy"), seen[1].for_variant("nft")
+    assert (legacy.managed_rules, legacy.foreign_rules) == (vocabulary.text(4).count("\n-A "), 1)
+    assert (nft.managed_rules, nft.foreign_rules) == (0, 2)
+    assert choose_backend(seen).backend == "iptables-legacy"
 
 
 def test_an_empty_nft_table_leaves_nothing_behind_and_a_used_one_stays(inside):
@@ -296,9 +302,9 @@ def test_a_table_with_chains_that_the_tool_cannot_print_is_left_alone(inside):
 
 
 def test_a_library_that_dies_is_told_in_words(inside):
-    from meshnet.kernel.xtables_legacy import working
+    from meshnet.kernel.xtables_legacy import start_in_child
 
     with pytest.raises(ToolError, match="ended by signal 9"):
-        working(lambda: str(os.kill(os.getpid(), 9))).finish()
+        start_in_child(lambda: str(os.kill(os.getpid(), 9))).finish()
     with pytest.raises(ToolError, match="ended with status 42"):
-        working(lambda: os._exit(42)).finish()
+        start_in_child(lambda: os._exit(42)).finish()

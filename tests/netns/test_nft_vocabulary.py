@@ -33,7 +33,7 @@ LENGTHS4, LENGTHS6 = range(33), range(129)
 
 def there_and_back(namespace: Namespace, table: NftTable) -> None:
     with namespace.entered():
-        nft.begin(transaction((table,))).finish()
+        nft.begin_apply(transaction((table,))).finish()
     found = read(run(namespace, "nft", "list table inet t"))
     for printed, written in zip(found, of_table(table), strict=True):
         for chain, expected in zip(printed.tables[0].chains, written.tables[0].chains, strict=True):

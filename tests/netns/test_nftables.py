@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import MeshnetError
 from meshnet.reconciler.session import Session
 from tests.netns import foreign
@@ -31,12 +31,12 @@ FIRST = ("iptables-nft", "iptables-legacy", "libiptc")
 
 
 def apply(namespace: Namespace, wanted: Spec, backend: str = "nftables") -> Receipt:
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         return session.apply(wanted)
 
 
 def remove(namespace: Namespace, backend: str = "auto") -> Receipt:
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         return session.remove()
 
 
@@ -55,7 +55,7 @@ def test_one_table_and_nothing_beside_it(namespace: Namespace) -> None:
 def test_somebody_else_s_table_of_that_name_is_refused(namespace: Namespace, command: str) -> None:
     run(namespace, "nft", "-f", "-", text=OTHERS)
     before = snapshot(namespace)
-    words = ("--netns", namespace.where.text, "--backend", "nftables")
+    words = ("--netns", namespace.ref.text, "--backend", "nftables")
     answer = meshnet(command, "-", *words, text=HEAD)
     assert (answer.code, "table inet meshnet that isn't meshnet's" in answer.err) == (3, True), answer.err
     assert "nftables.table" in answer.err
@@ -89,7 +89,7 @@ def with_nft(folder: Path, script: str) -> dict[str, str]:
 def test_an_nft_that_is_too_old_writes_nothing(namespace: Namespace, tmp_path: Path, version: str, said: str) -> None:
     before = snapshot(namespace)
     env = with_nft(tmp_path, f'[ "$1" = --version ] && echo "{version}" || exit 9')
-    here = ("--netns", namespace.where.text, "--backend", "nftables")
+    here = ("--netns", namespace.ref.text, "--backend", "nftables")
     answer = meshnet("apply", "-", *here, text=HEAD, env=env)
     assert (answer.code, said in answer.err) == (4, True), answer.err
     assert snapshot(namespace) == before
@@ -109,7 +109,7 @@ def test_what_nft_can_not_print_is_replaced_as_a_whole(namespace: Namespace, tmp
         'case "$*" in *list*) /usr/sbin/nft "$@" | grep -q "counter mine" && kill -SEGV $$;; esac\n'
         'exec /usr/sbin/nft "$@"',
     )
-    here = ("--netns", namespace.where.text, "--backend", "nftables")
+    here = ("--netns", namespace.ref.text, "--backend", "nftables")
     before = snapshot(namespace)
     apply(namespace, TPROXY)
     run(namespace, "nft", STRANGE)
@@ -125,7 +125,7 @@ def test_a_table_is_removed_without_nft(namespace: Namespace) -> None:
     """By an image that lacks it, or after the package is gone."""
     before = snapshot(namespace)
     apply(namespace, TPROXY)
-    here = ("--netns", namespace.where.text)
+    here = ("--netns", namespace.ref.text)
     answer = meshnet("remove", *here, before=("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh"))
     assert answer.code == 0, answer.err
     assert snapshot(namespace) == before
@@ -134,7 +134,7 @@ def test_a_table_is_removed_without_nft(namespace: Namespace) -> None:
 @pytest.mark.parametrize("word", ["counter", "set"])
 def test_a_table_can_not_have_a_name_that_means_something_to_nft(namespace: Namespace, word: str) -> None:
     before = snapshot(namespace)
-    here = ("--netns", namespace.where.text, "--backend", "nftables")
+    here = ("--netns", namespace.ref.text, "--backend", "nftables")
     answer = meshnet("apply", "-", *here, text=f"{HEAD}nftables: {{table: {word}}}\n")
     assert (answer.code, "next: is that name a word of nft's own?" in answer.err) == (3, True), answer.err
     assert snapshot(namespace) == before
@@ -143,7 +143,7 @@ def test_a_table_can_not_have_a_name_that_means_something_to_nft(namespace: Name
 def test_a_missing_nft_writes_nothing(namespace: Namespace) -> None:
     before = snapshot(namespace)
     without = ("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh")
-    here = ("--netns", namespace.where.text, "--backend", "nftables")
+    here = ("--netns", namespace.ref.text, "--backend", "nftables")
     answer = meshnet("apply", "-", *here, text=HEAD, before=without)
     assert (answer.code, "nft is not installed" in answer.err, "nftables" in answer.err) == (4, True, True), answer.err
     assert snapshot(namespace) == before
@@ -158,7 +158,7 @@ def test_no_iptables_at_all_is_no_matter(namespace: Namespace) -> None:
     )
     without = ("unshare", "-m", "sh", "-c", hide, "sh")
     before = snapshot(namespace)
-    here = ("--netns", namespace.where.text)
+    here = ("--netns", namespace.ref.text)
     applied = meshnet("apply", "-", *here, "--backend", "nftables", text=HEAD, before=without)
     assert applied.code == 0, applied.err
     assert meshnet("diff", "-", *here, text=HEAD, before=without).code == 0
@@ -169,14 +169,14 @@ def test_no_iptables_at_all_is_no_matter(namespace: Namespace) -> None:
 def test_auto_goes_where_our_table_is(namespace: Namespace) -> None:
     foreign.settle(namespace, "iptables-legacy")
     apply(namespace, TPROXY)
-    with Session(where(namespace.where.text)) as session:
+    with Session(namespace_ref(namespace.ref.text)) as session:
         assert (session.backend, session.reason) == ("nftables", "table inet meshnet is ours")
         assert session.changes(TPROXY).empty
 
 
 def test_auto_is_not_drawn_by_others_tables(namespace: Namespace) -> None:
     run(namespace, "nft", "-f", "-", text=foreign.TABLE)
-    with Session(where(namespace.where.text)) as session:
+    with Session(namespace_ref(namespace.ref.text)) as session:
         assert session.backend != "nftables"
 
 
@@ -219,7 +219,7 @@ def test_a_killed_move_leaves_whole_rules(namespace: Namespace, other: str, ther
         assert whole and set(now.routing) >= set(before.routing), f"killed ahead of step {at}"
         if len(now.backends) > 1:
             found_both = True
-            answer = meshnet("diff", "-", "--netns", namespace.where.text, "-o", "json", text=HEAD)
+            answer = meshnet("diff", "-", "--netns", namespace.ref.text, "-o", "json", text=HEAD)
             assert (answer.code, answer.data["backend"]) == (1, "nftables")
             assert "rules of ours are in" in answer.data["reason"]
             assert any("tables-" in line for line in answer.data["differences"])
@@ -229,7 +229,7 @@ def test_a_killed_move_leaves_whole_rules(namespace: Namespace, other: str, ther
 
 
 def own_plan(namespace: Namespace, backend: str) -> Plan:
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         return session.own_plan()
 
 
@@ -262,7 +262,7 @@ def test_a_table_of_another_name(namespace: Namespace) -> None:
     before = snapshot(namespace)
     named = pod_spec("tproxy", more="nftables: {table: pod-1}\n")
     apply(namespace, named)
-    with Session(where(namespace.where.text)) as session:
+    with Session(namespace_ref(namespace.ref.text)) as session:
         assert session.backend == "nftables" and session.changes(named).empty
     moved = apply(namespace, pod_spec("redirect", more="nftables: {table: pod-2}\n"))
     assert sum(step.tool == "nft" for step in moved.changes.steps) == 1
@@ -298,7 +298,7 @@ def test_one_family_is_compiled_alone(family: str) -> None:
 def test_meshnet_init(namespace: Namespace, profile: str, mode: str) -> None:
     before = snapshot(namespace)
     flags = ("-m", mode, "-i", "*", "-b", "*", "--dual-stack", "--profile", profile, "--native-nftables")
-    here = ("--network-namespace", namespace.where.text, "--output", "json")
+    here = ("--network-namespace", namespace.ref.text, "--output", "json")
     assert meshnet_init(*here, *flags).data["changed"]
     assert "table inet meshnet" in snapshot(namespace)
     again = meshnet_init(*here, *flags)
@@ -313,7 +313,7 @@ def test_meshnet_init(namespace: Namespace, profile: str, mode: str) -> None:
 
 
 def test_meshnet_init_takes_the_variant_s_rules_along(namespace: Namespace) -> None:
-    here = ("--network-namespace", namespace.where.text)
+    here = ("--network-namespace", namespace.ref.text)
     meshnet_init(*here, "-b", "*")
     moved = meshnet_init(*here, "-b", "*", "--native-nftables", "--output", "json")
     assert json.loads(moved.out)["changed"]
@@ -321,7 +321,7 @@ def test_meshnet_init_takes_the_variant_s_rules_along(namespace: Namespace) -> N
 
 
 def test_meshnet_init_prints_the_table_for_whoever_may_not_look(namespace: Namespace) -> None:
-    around = ("ip", "netns", "exec", namespace.where.text, *as_user(1337))
+    around = ("ip", "netns", "exec", namespace.ref.text, *as_user(1337))
     dry = meshnet_init("-b", "*", "-n", "--native-nftables", before=around)
     assert (dry.code, "chain nat_istio_output" in dry.out) == (0, True), dry.err
 
@@ -333,7 +333,7 @@ def test_a_chain_that_somebody_put_in_goes_when_tproxy_takes_over(namespace: Nam
     lines = "add chain inet meshnet theirs; add chain inet meshnet more; add rule inet meshnet theirs goto more; "
     run(namespace, "nft", f"{lines} insert rule inet meshnet nat_out jump theirs")
     apply(namespace, TPROXY)
-    with Session(where(namespace.where.text)) as session:
+    with Session(namespace_ref(namespace.ref.text)) as session:
         assert session.changes(TPROXY).empty
     remove(namespace)
     assert snapshot(namespace) == before
@@ -345,7 +345,7 @@ def test_our_table_is_deleted_without_nft(namespace: Namespace, command: str, ot
     apply(namespace, TPROXY)
     words = ("-",) if command == "apply" else ()
     without = ("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh")
-    here = ("--netns", namespace.where.text, "--backend", other)
+    here = ("--netns", namespace.ref.text, "--backend", other)
     answer = meshnet(command, *words, *here, text=HEAD, before=without)
     assert answer.code == 0, answer.err
     assert "table inet meshnet" not in run(namespace, "nft", "list", "tables")
@@ -356,7 +356,7 @@ def test_our_table_is_deleted_without_nft(namespace: Namespace, command: str, ot
 def test_a_dry_run_of_a_move_names_the_tool_of_each_step(namespace: Namespace, other: str) -> None:
     apply(namespace, TPROXY, other)
     for backend in {"nftables", "iptables-nft", "iptables-legacy"} - {other}:
-        here = ("--netns", namespace.where.text, "--backend", backend)
+        here = ("--netns", namespace.ref.text, "--backend", backend)
         said = meshnet("apply", "-", *here, "-n", "-v", text=HEAD)
         assert f"# {other}-restore --noflush" in said.out.splitlines(), said.out
         said = meshnet("diff", "-", *here, "-o", "json", text=HEAD)
@@ -369,7 +369,7 @@ def test_tables_that_no_tool_can_read_are_told(namespace: Namespace) -> None:
     """An image with nft alone, and a pod whose rules an earlier one wrote: both may be in force."""
     apply(namespace, TPROXY, "iptables-nft")
     hide = 'mount --bind /dev/null "$(readlink -f /usr/sbin/iptables-nft-save)"; exec "$@"'
-    here = ("--netns", namespace.where.text, "--backend", "nftables")
+    here = ("--netns", namespace.ref.text, "--backend", "nftables")
     for command in (("apply", "-"), ("diff", "-"), ("remove",)):
         answer = meshnet(*command, *here, text=HEAD, before=("unshare", "-m", "sh", "-c", hide, "sh"))
         assert answer.code == 0 and "rules of ours may be in force there" in answer.err, answer.err

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel import links
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import SpecError
 from meshnet.model.facts import NODE_VARIABLE
 from meshnet.reconciler.session import Session
@@ -25,19 +25,19 @@ SPEC = load_text("apiVersion: meshnet/v1\nkind: Interception\ninbound: {excludeS
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 def test_calls_of_the_node_are_direct(pod: Pod, listeners: Listeners, backend: str) -> None:
     node = pod.client
-    with node.entered(), Session(where(pod.name), backend) as session:
+    with node.entered(), Session(namespace_ref(pod.name), backend) as session:
         session.apply(SPEC)
     for family in (4, 6):
         assert call(node, family, POD[family], 80)[0] == "application"
         assert call(node, family, POD[family], 80, source=REMOTE[family])[0] == "inbound-proxy"
-    links.address(node, "lo", "10.99.0.1/32")  # another address of the node's, from which nobody calls the pod
-    with node.entered(), Session(where(pod.name), backend) as session:
+    links.add_address(node, "lo", "10.99.0.1/32")  # another address of the node's, from which nobody calls the pod
+    with node.entered(), Session(namespace_ref(pod.name), backend) as session:
         assert session.changes(SPEC).empty
 
 
 def test_in_the_pod_itself_the_variable_is_needed(pod: Pod, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(NODE_VARIABLE, raising=False)
-    with pod.pod.entered(), Session(where(), "nftables") as session:
+    with pod.pod.entered(), Session(namespace_ref(), "nftables") as session:
         with pytest.raises(SpecError, match=NODE_VARIABLE):
             session.apply(SPEC)
         monkeypatch.setenv(NODE_VARIABLE, "192.0.2.7")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.cidr import read_address
 from meshnet.model.flow import Flow
 from meshnet.probe.launch import ProbeClient
@@ -69,7 +69,7 @@ print(json.dumps(found))
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 def test_errors_and_what_goes_on(pod: Pod, listeners: Listeners, backend: str, family: int) -> None:
-    with Session(where(pod.name), backend) as session:
+    with Session(namespace_ref(pod.name), backend) as session:
         session.apply(spec("outbound: {cidrs: [], excludePorts: [80], otherwise: reject}\n"))
     address = read_address(REMOTE[family])[1], read_address(POD[family])[1]
     for transport, port, expected in (

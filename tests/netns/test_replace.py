@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
 from tests.netns import landing
 from tests.netns.interrupted import killed_at
@@ -59,7 +59,7 @@ def backend(request: pytest.FixtureRequest) -> str:
 
 
 def apply(pod: Pod, wanted: Spec, backend: str) -> None:
-    with Session(where(pod.name), backend) as session:
+    with Session(namespace_ref(pod.name), backend) as session:
         session.apply(wanted)
 
 
@@ -83,7 +83,7 @@ def test_killed_between_two_steps(pod: Pod, listeners: Listeners, backend: str, 
         killed = killed_at(pod.pod, backend, at, lambda session: session.apply(new))
         captured(pod, f"killed ahead of step {at}")
         apply(pod, new, backend)
-        with Session(where(pod.name), backend) as session:
+        with Session(namespace_ref(pod.name), backend) as session:
             assert session.changes(new).empty
         if not killed:
             break

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
 from tests.netns.interrupted import refuse, stopped_session
 from tests.netns.pods import Pod
@@ -71,7 +71,7 @@ def test_each_kind_goes_and_comes_back(pods: Callable[[], Pod], family: int) -> 
     clean = snapshot(pod.pod)
     add_strangers(pod, family)
     before = snapshot(pod.pod)
-    place = where(pod.name)
+    place = namespace_ref(pod.name)
     for at in range(20):
         with stopped_session(pod.pod, "iptables-nft", at, refuse, after=True) as session:
             try:
@@ -91,7 +91,7 @@ def test_each_kind_goes_and_comes_back(pods: Callable[[], Pod], family: int) -> 
 @pytest.mark.parametrize("family", [4, 6])
 def test_a_rule_with_fewer_selectors_goes_without_ours(namespace: Namespace, family: int, ahead: bool) -> None:
     """The kernel deletes by selectors, the first rule that has them: ours has one more."""
-    with Session(where(namespace.where.text), "iptables-nft") as session:
+    with Session(namespace_ref(namespace.ref.text), "iptables-nft") as session:
         session.apply(pod_spec("tproxy"))
         applied = snapshot(namespace)
         rule = ("ip", f"-{family}", "rule")

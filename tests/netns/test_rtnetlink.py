@@ -36,11 +36,11 @@ def family(request: pytest.FixtureRequest) -> Family:
 
 @pytest.fixture
 def pod(namespace: Namespace) -> Namespace:
-    links.quiet_ipv6(namespace)  # or routes of link-local addresses would come while the test reads
-    links.veth(namespace, "eth0", namespace, "far0")
+    links.disable_ipv6_autoconf(namespace)  # or routes of link-local addresses would come while the test reads
+    links.add_veth(namespace, "eth0", namespace, "far0")
     for address in ("10.0.0.1/24", "2001:db8::1/64"):
-        links.address(namespace, "eth0", address)
-    links.up(namespace, "lo", "eth0", "far0")
+        links.add_address(namespace, "eth0", address)
+    links.set_up(namespace, "lo", "eth0", "far0")
     return namespace
 
 
@@ -130,11 +130,11 @@ def without_protocol(rule: PolicyRule) -> PolicyRule:
     return replace(rule, protocol=0) if rule.protocol == 2 else rule
 
 
-def compare(namespace: Namespace, family: Family) -> rtnetlink.SeenRouting:
+def compare(namespace: Namespace, family: Family) -> rtnetlink.RoutingState:
     rules = rules_of(family, said(namespace, family, "rule", "show"))
     routes = list(routes_of(family, said(namespace, family, "route", "show", "table", "all")))
     with namespace.entered():
-        seen, ours = rtnetlink.read(family), rtnetlink.read(family, 109)
+        seen, ours = rtnetlink.read_routing(family), rtnetlink.read_routing(family, 109)
     assert in_some_order(map(without_protocol, seen.rules)) == in_some_order(rules)
     assert in_some_order(seen.routes) == in_some_order(routes)
     assert ours.rules == tuple(rule for rule in seen.rules if rule.protocol == 109)
@@ -161,15 +161,15 @@ def write_again(namespace: Namespace, family: Family) -> None:
     """Everything that was read can be deleted, one by one and nothing else with it, and added again."""
     before = snapshot(namespace)
     with namespace.entered():
-        seen = rtnetlink.read(family)
+        seen = rtnetlink.read_routing(family)
         entries = [entry for entry in (*seen.rules, *seen.routes) if entry.table not in (254, 255)]
         # Whether IPv6 takes a gateway depends on the routes that came after this one.
         entries = [entry for entry in entries if family == 4 or not getattr(entry, "gateway", "")]
         for entry in entries:
-            routes.change([RoutingChange("del", entry)])
-            left = rtnetlink.read(family)
+            routes.apply_changes([RoutingChange("del", entry)])
+            left = rtnetlink.read_routing(family)
             assert sorted(map(repr, (*left.rules, *left.routes, entry))) == sorted(map(repr, seen.rules + seen.routes))
-            routes.change([RoutingChange("add", entry)])
+            routes.apply_changes([RoutingChange("add", entry)])
     assert snapshot(namespace) == before
 
 
@@ -201,7 +201,7 @@ def test_ipv6_switched_off(pod: Namespace) -> None:
     seen = compare(pod, 6)
     assert (seen.routes, seen.loopback) == ((), ())
     with pod.entered():
-        assert facts.gather(netns.OWN).families == (4,)
+        assert facts.gather_facts(netns.CURRENT_NAMESPACE).families == (4,)
 
 
 def test_reading_while_rules_and_routes_change(pod: Namespace, family: Family) -> None:
@@ -217,7 +217,7 @@ def test_reading_while_rules_and_routes_change(pod: Namespace, family: Family) -
             other.stdin.close()
             readings = 0
             while other.poll() is None:
-                marks = [str(rule.mark) for rule in rtnetlink.read(family, 109).rules if rule.priority >= 200]
+                marks = [str(rule.mark) for rule in rtnetlink.read_routing(family, 109).rules if rule.priority >= 200]
                 assert len(marks) == len(set(marks)) == 300
                 readings += 1
         assert readings > 0
@@ -234,11 +234,11 @@ def test_reading_while_rules_and_routes_change(pod: Namespace, family: Family) -
     ],
 )
 def test_who_has_a_global_address(namespace: Namespace, addresses: tuple[str, ...], found: tuple[bool, bool]) -> None:
-    links.veth(namespace, "eth0", namespace, "far0")
-    links.up(namespace, "lo", "eth0", "far0")
+    links.add_veth(namespace, "eth0", namespace, "far0")
+    links.set_up(namespace, "lo", "eth0", "far0")
     for words in ("192.0.2.1/32 dev lo", "2001:db8::7/128 dev lo", *(f"{item} dev eth0" for item in addresses)):
         run(namespace, "ip", "addr", "add", *words.split())
     with namespace.entered():
-        seen = facts.gather(netns.OWN)
+        seen = facts.gather_facts(netns.CURRENT_NAMESPACE)
     assert (seen.global_ipv4, seen.global_ipv6) == found
     assert seen.families == (4, 6)

@@ -11,7 +11,7 @@ import pytest
 
 from meshnet.kernel import netns
 from meshnet.kernel.locks import NamespaceLock
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import BusyError, PermissionMissing
 from meshnet.reconciler.session import Session
 from tests.netns import foreign
@@ -42,7 +42,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def apply(namespace: Namespace, backend: str = "auto") -> str:
-    with Session(where(namespace.where.text), backend) as session:  # type: ignore[arg-type]
+    with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         session.apply(WANTED)
         return session.backend
 
@@ -63,7 +63,7 @@ def test_nftables_takes_one_process_for_both_families(namespace: Namespace, star
     started.clear()
     assert apply(namespace, "nftables") == apply(namespace) == "nftables"
     assert started == ["nft -a -y list table inet meshnet"] * 2
-    with Session(where(namespace.where.text)) as session:
+    with Session(namespace_ref(namespace.ref.text)) as session:
         session.remove()
     assert not [words for words in started if " list " not in words], "nothing is written to delete a table"
 
@@ -83,7 +83,7 @@ def test_a_second_run_takes_one_save_for_each_family(
 def test_tables_of_nft_s_own_cost_no_process(namespace: Namespace, started: list[str]) -> None:
     """iptables-nft neither reads nor writes a table that isn't named as one of its own."""
     run(namespace, "nft", "-f", "-", text="table ip theirs { chain a { accept; }; }\ntable inet nat { }\n")
-    with Session(where(namespace.where.text)) as session:
+    with Session(namespace_ref(namespace.ref.text)) as session:
         assert session.changes(WANTED).differences
     assert started == []
 
@@ -91,7 +91,7 @@ def test_tables_of_nft_s_own_cost_no_process(namespace: Namespace, started: list
 def test_legacy_tables_that_somebody_merely_looked_at_are_no_evidence(namespace: Namespace) -> None:
     """``iptables-legacy -L`` makes the table that it lists: the next run must not go over to legacy for that."""
     system = apply(namespace)
-    with Session(where(namespace.where.text)) as session:
+    with Session(namespace_ref(namespace.ref.text)) as session:
         session.remove()
     for tool in ("iptables-legacy", "ip6tables-legacy"):
         run(namespace, tool, "-t", "nat", "-L", "-n")
@@ -111,7 +111,7 @@ def test_empty_nft_tables_are_no_evidence_either(namespace: Namespace) -> None:
 
 def test_what_changed_after_the_look_is_seen_by_the_second_question(namespace: Namespace) -> None:
     apply(namespace)
-    with Session(where(namespace.where.text)) as session:
+    with Session(namespace_ref(namespace.ref.text)) as session:
         assert session.changes(WANTED).empty
         run(namespace, "iptables-nft", "-t", "mangle", "-F", "MESHNET_INBOUND")
         assert not session.changes(WANTED).empty
@@ -165,6 +165,6 @@ def test_a_namespace_that_cannot_be_entered_is_not_left_locked(
     with monkeypatch.context() as patched:
         patched.setattr(netns, "_setns", refuse)
         with pytest.raises(PermissionMissing):
-            Session(where(namespace.where.text)).__enter__()
+            Session(namespace_ref(namespace.ref.text)).__enter__()
     with NamespaceLock(namespace, 0.1):
         pass

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.kernel import netns
-from meshnet.kernel.netns import Namespace, Where
+from meshnet.kernel.netns import Namespace, NamespaceRef
 from meshnet.reconciler.session import Session
 from meshnet.spec.load import load_text
 from tests.netns.snapshot import snapshot
@@ -23,11 +23,11 @@ outbound: {excludeCidrs: ["::ffff:10.0.0.0/104"]}
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "libiptc"])
 def test_what_is_printed_otherwise_is_neither_drift_nor_left_behind(namespace: Namespace, backend: str) -> None:
     spec = load_text(ODD, "odd.yaml")
-    place = Where("path", f"/proc/self/fd/{namespace.fd}")
+    place = NamespaceRef("path", f"/proc/self/fd/{namespace.fd}")
     before = snapshot(namespace)
     with Session(place, backend) as session:  # type: ignore[arg-type]
         assert session.apply(spec).changes.steps
         assert session.changes(spec).differences == ()
         assert session.remove().changes.steps
     assert snapshot(namespace) == before
-    assert netns.in_birthplace()
+    assert netns.in_initial_namespace()

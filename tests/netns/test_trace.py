@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cli.main import call
-from meshnet.kernel.netns import where
-from meshnet.kernel.tracing import Tracing
+from meshnet.kernel.netns import namespace_ref
+from meshnet.kernel.tracing import Tracer
 from meshnet.probe.trace import live
 from meshnet.reconciler.session import Session
 from meshnet.rules.iptables import read
@@ -97,7 +97,7 @@ def test_in(pod: Pod, variant: str, family: int, capsys: pytest.CaptureFixture[s
         pod.name,
         "--in",
         "--peer",
-        pod.client.where.text,
+        pod.client.ref.text,
         "--src",
         CLIENT[family],
         "--dst",
@@ -148,7 +148,7 @@ def test_our_own_long_lists(pod: Pod, capsys: pytest.CaptureFixture[str], tmp_pa
     spec.write_text(f"apiVersion: meshnet/v1\nkind: Interception\ninbound: {{excludePorts: [{ports}]}}\n")
     assert call(["apply", str(spec), "--netns", pod.name, "--backend", "iptables-nft"]) == 0
     capsys.readouterr()
-    ends = ("--in", "--peer", pod.client.where.text, "--src", CLIENT[4], "--dst", POD[4])
+    ends = ("--in", "--peer", pod.client.ref.text, "--src", CLIENT[4], "--dst", POD[4])
     for port, end in ((1003, "direct"), (1004, "inbound-proxy")):
         _, told = answer(capsys, "--netns", pod.name, *ends, "--dport", str(port))
         assert (told["agree"], told["result"]) == (True, end), told
@@ -211,7 +211,7 @@ def test_live_packets(pod: Pod, variant: str, wanted: str) -> None:
 def test_ctrl_c_leaves_nothing(pod: Pod, variant: str) -> None:
     load(pod, variant)
     before = held(pod)
-    with pytest.raises(KeyboardInterrupt), pod.pod.entered(), Tracing(4, "tcp dport 80", "tcp dport 80"):
+    with pytest.raises(KeyboardInterrupt), pod.pod.entered(), Tracer(4, "tcp dport 80", "tcp dport 80"):
         assert "meshnet_trace" in run(pod.pod, "nft", "list", "tables")
         raise KeyboardInterrupt
     assert held(pod) == before
@@ -222,13 +222,13 @@ def test_what_a_killed_trace_left_goes_with_the_next(pod: Pod, variant: str) -> 
     load(pod, variant)
     before = held(pod)
     with pod.pod.entered():
-        killed = Tracing(4, "tcp dport 80", "tcp dport 80")
+        killed = Tracer(4, "tcp dport 80", "tcp dport 80")
         killed.__enter__()
         for made in (killed._events, killed._log):
             assert made is not None
             made.close()
         assert held(pod) != before
-        with Tracing(4, "tcp dport 81", "tcp dport 81"):
+        with Tracer(4, "tcp dport 81", "tcp dport 81"):
             pass
     assert held(pod) == before
     assert "meshnet_trace" not in run(pod.pod, "nft", "list", "tables")
@@ -262,11 +262,11 @@ NFT = {
 @pytest.mark.parametrize("family", [4, 6])
 def test_our_table_of_nftables(pod: Pod, family: int, way: str, capsys: pytest.CaptureFixture[str]) -> None:
     """Its rules are numbered among those of the packet's family, in either account."""
-    with Session(where(pod.pod.where.text), "nftables") as session:
+    with Session(namespace_ref(pod.pod.ref.text), "nftables") as session:
         session.apply(pod_spec("redirect"))
     before = held(pod)
     ends = {
-        "in": ("--in", "--peer", pod.client.where.text, "--src", CLIENT[family], "--dst", POD[family], "--dport", "80"),
+        "in": ("--in", "--peer", pod.client.ref.text, "--src", CLIENT[family], "--dst", POD[family], "--dport", "80"),
         "out": ("--out", "--uid", "1000", "--dst", REMOTE[family], "--dport", "443"),
     }
     _, told = answer(capsys, "--netns", pod.name, *ends[way])
@@ -277,7 +277,7 @@ def test_our_table_of_nftables(pod: Pod, family: int, way: str, capsys: pytest.C
 
 def test_our_table_beside_iptables(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
     """Where both are entered at one place no text tells the order; elsewhere they are followed one behind the other."""
-    with Session(where(pod.pod.where.text), "nftables") as session:
+    with Session(namespace_ref(pod.pod.ref.text), "nftables") as session:
         session.apply(pod_spec("redirect"))
     if variant == "legacy":
         load(pod, variant)

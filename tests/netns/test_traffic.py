@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
 from tests.netns.landing import transparent
 from tests.netns.pods import POD
@@ -116,7 +116,7 @@ def wait_for_calls(made: mmap.mmap, more: int = 20) -> None:
 
 def under_traffic(pod: Pod, backend: str, change: tuple[Spec, Spec], replacements: int) -> None:
     def apply(wanted: Spec) -> None:
-        with Session(where(pod.name), backend) as session:  # type: ignore[arg-type]
+        with Session(namespace_ref(pod.name), backend) as session:  # type: ignore[arg-type]
             assert not session.apply(wanted).changes.empty
 
     apply(change[0])

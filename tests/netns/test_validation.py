@@ -27,7 +27,7 @@ BACKENDS: tuple[tuple[str, ...], ...] = ((), ("--native-nftables",))
 
 
 def init(namespace: Namespace, *words: str, around: tuple[str, ...] = ()) -> Answer:
-    return meshnet_init("--network-namespace", namespace.where.text, *words, before=around)
+    return meshnet_init("--network-namespace", namespace.ref.text, *words, before=around)
 
 
 def inside(pod: Pod, *words: str, uid: int = 1337) -> Answer:
@@ -38,7 +38,7 @@ def inside(pod: Pod, *words: str, uid: int = 1337) -> Answer:
 
 def nothing_is_left(namespace: Namespace) -> bool:
     sockets = run(namespace, "ss", "-Htuln").strip()
-    pids = subprocess.run(("ip", "netns", "pids", namespace.where.text), capture_output=True, text=True, check=True)
+    pids = subprocess.run(("ip", "netns", "pids", namespace.ref.text), capture_output=True, text=True, check=True)
     return not sockets and not pids.stdout.strip()
 
 

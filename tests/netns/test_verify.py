@@ -9,7 +9,7 @@ import pytest
 
 from meshnet.compiler.pipeline import resolve
 from meshnet.kernel import links
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import BusyError, UsageError
 from meshnet.probe.verify import verify
 from meshnet.reconciler.session import Session
@@ -79,7 +79,7 @@ def mode(request: pytest.FixtureRequest) -> str:
 
 
 def apply(namespace: Namespace, wanted: Spec, backend: str) -> None:
-    with Session(where(namespace.where.text), backend) as session:
+    with Session(namespace_ref(namespace.ref.text), backend) as session:
         session.apply(wanted)
 
 
@@ -87,7 +87,7 @@ def proof(
     namespace: Namespace, wanted: Spec, backend: str, peer: Namespace | None = None
 ) -> tuple[Verification, tuple[dict[str, Any], ...]]:
     """What the probes saw, and the rules that none of them touched."""
-    with Session(where(namespace.where.text), backend) as session:
+    with Session(namespace_ref(namespace.ref.text), backend) as session:
         settled, families = resolve(wanted, session.facts)
         before = session.counters()
         found = verify(session.namespace, settled, families, peer=peer)
@@ -298,4 +298,4 @@ def test_the_names_of_the_links_are_free_again(namespace: Namespace) -> None:
     for _ in range(2):
         found, _ = proof(namespace, wanted, "iptables-nft")
         assert found.ok, "\n".join(wrong(found))
-        assert set(links.names(namespace)) == {"lo"}
+        assert set(links.interface_names(namespace)) == {"lo"}

@@ -18,7 +18,7 @@ FLAGS = ("-p", "15001", "-z", "15006", "-u", "1337", "-m", "REDIRECT", "-i", "*"
 
 
 def test_every_command_uses_nftables(namespace: Namespace) -> None:
-    here = ("--netns", namespace.where.text)
+    here = ("--netns", namespace.ref.text)
     before = snapshot(namespace)
     answer = meshnet("apply", SPEC, *here, "-o", "json", before=WITHOUT_IPTABLES)
     assert (answer.code, answer.data["backend"]) == (0, "nftables"), answer.err
@@ -34,14 +34,14 @@ def test_every_command_uses_nftables(namespace: Namespace) -> None:
 
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 def test_an_init_container_uses_nftables(namespace: Namespace, profile: str) -> None:
-    words = (*FLAGS, "--network-namespace", namespace.where.text, "--profile", profile)
+    words = (*FLAGS, "--network-namespace", namespace.ref.text, "--profile", profile)
     answer = meshnet_init(*words, before=WITHOUT_IPTABLES)
     assert (answer.code, "backend nftables" in answer.err) == (0, True), answer.err
     assert "table inet meshnet" in run(namespace, "nft", "list", "tables")
 
 
 def test_rules_that_only_iptables_can_read_are_not_captured_a_second_time(namespace: Namespace) -> None:
-    here = ("--netns", namespace.where.text)
+    here = ("--netns", namespace.ref.text)
     assert meshnet("apply", SPEC, *here, "--backend", "iptables-nft").code == 0
     before = snapshot(namespace)
     answer = meshnet("apply", SPEC, *here, before=WITHOUT_IPTABLES)

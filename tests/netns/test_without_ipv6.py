@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.kernel import detect, links
 from meshnet.kernel import run as processes
-from meshnet.kernel.netns import Namespace, Where
+from meshnet.kernel.netns import Namespace, NamespaceRef
 from meshnet.model.errors import ToolError, UnsupportedError
 from meshnet.model.plan import Step
 from meshnet.model.spec import Spec
@@ -17,26 +17,28 @@ from meshnet.reconciler.session import Session
 from tests.netns.snapshot import snapshot
 
 if TYPE_CHECKING:
-    from meshnet.kernel.together import Work
+    from meshnet.kernel.tasks import Task
 
 AUTO, ONLY4, BOTH = Spec(), Spec(families=(4,)), Spec(families=(4, 6))
 
 
-def place(namespace: Namespace) -> Where:
-    return Where("path", f"/proc/self/fd/{namespace.fd}")
+def place(namespace: Namespace) -> NamespaceRef:
+    return NamespaceRef("path", f"/proc/self/fd/{namespace.fd}")
 
 
 def reach_by_ipv6(namespace: Namespace) -> None:
-    links.veth(namespace, "eth0", namespace, "far0")
-    links.address(namespace, "eth0", "2001:db8::10/64")
-    links.up(namespace, "eth0", "far0")
+    links.add_veth(namespace, "eth0", namespace, "far0")
+    links.add_address(namespace, "eth0", "2001:db8::10/64")
+    links.set_up(namespace, "eth0", "far0")
 
 
 @pytest.fixture
 def no_ip6tables(monkeypatch: pytest.MonkeyPatch) -> None:
     """An image that has the IPv4 tools alone."""
-    real = processes.find
-    monkeypatch.setattr(detect, "find", lambda program: None if program.startswith("ip6tables") else real(program))
+    real = processes.find_program
+    monkeypatch.setattr(
+        detect, "find_program", lambda program: None if program.startswith("ip6tables") else real(program)
+    )
 
 
 @pytest.fixture
@@ -44,7 +46,7 @@ def refused_ip6tables(monkeypatch: pytest.MonkeyPatch) -> None:
     """A kernel that takes the IPv4 rules and not those of IPv6."""
     real = Host.begin
 
-    def begin(self: Host, step: Step) -> Work[object]:
+    def begin(self: Host, step: Step) -> Task[object]:
         if (step.tool, step.family) == ("restore", 6):
             raise ToolError("ip6tables-restore refused", detail="no such table")
         return real(self, step)

@@ -151,7 +151,7 @@ def test_a_test_changes_nothing(filter_, family):
 
 
 def test_two_families_side_by_side(filter_):
-    under_way = [filter_.begin(family, vocabulary.text(family)) for family in (4, 6)]
+    under_way = [filter_.begin_restore(family, vocabulary.text(family)) for family in (4, 6)]
     for restoring in under_way:
         restoring.finish()
     for family in (4, 6):

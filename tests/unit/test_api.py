@@ -13,8 +13,8 @@ import pytest
 import meshnet
 from meshnet import api
 from meshnet.kernel import detect, sockets
-from meshnet.kernel.detect import Evidence, Found
-from meshnet.kernel.netns import where
+from meshnet.kernel.detect import FamilyState, VariantState
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.names import NFT_MARK
 from meshnet.model.sockets import ListeningSocket
@@ -48,17 +48,17 @@ class Pod(FakePlace):
 
     def __init__(self) -> None:
         super().__init__()
-        self.where = where("pod")
+        self.ref = namespace_ref("pod")
         self.saved: dict[str, dict[int, str]] = {"nft": RULES, "legacy": {4: "", 6: ""}}
         self.real: tuple[MetRule, ...] = (CAPTURED,)
         self.tables: Tables = {}
         self.followed: list[Any] = []
         self.sockets = (ListeningSocket("tcp", 4, None, 15006),)
 
-    def evidence(self) -> tuple[Evidence, ...]:
+    def evidence(self) -> tuple[FamilyState, ...]:
         assert self.inside
         return tuple(
-            Evidence(family, tuple(Found(name, True, text=self.saved[name][family]) for name in VARIANTS))
+            FamilyState(family, tuple(VariantState(name, True, text=self.saved[name][family]) for name in VARIANTS))
             for family in FAMILIES
         )
 
@@ -73,13 +73,13 @@ def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
     made = Pod()
     monkeypatch.setattr(api, "require_capabilities", lambda *_: None)
     monkeypatch.setattr(api, "open_namespace", made.open)
-    monkeypatch.setattr(detect, "evidence", made.evidence)
+    monkeypatch.setattr(detect, "inspect_iptables", made.evidence)
     made.tables = hold(monkeypatch)
     monkeypatch.setattr(probing, "host_of", lambda _: host())
     monkeypatch.setattr(tracing, "follow", lambda *_: made.real)
     monkeypatch.setattr(tracing, "seen", lambda events, _: events)
     monkeypatch.setattr(tracing, "live", made.live)
-    monkeypatch.setattr(sockets, "listening", lambda _: made.sockets)
+    monkeypatch.setattr(sockets, "listening_sockets", lambda _: made.sockets)
     return made
 
 
@@ -123,7 +123,7 @@ def test_no_rule_at_all(pod: Pod) -> None:
 
 def test_the_peer_is_opened_and_closed_again(pod: Pod) -> None:
     meshnet.trace(PACKET, netns="pod", peer="client")
-    assert pod.opened == [where("pod"), where("client")]
+    assert pod.opened == [namespace_ref("pod"), namespace_ref("client")]
     assert pod.closed == 2
 
 

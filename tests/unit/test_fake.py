@@ -31,4 +31,4 @@ def test_it_is_a_packet_filter():
     from meshnet.kernel.xtables_legacy import LegacyLibrary
 
     for kind in (FakeXtables, Xtables, LegacyLibrary):
-        assert all(hasattr(kind, word) for word in ("save", "restore", "begin", "delete_empty_table"))
+        assert all(hasattr(kind, word) for word in ("save", "restore", "begin_restore", "delete_empty_table"))

@@ -9,16 +9,16 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from typing import Self
 
-    from meshnet.kernel.netns import Where
+    from meshnet.kernel.netns import NamespaceRef
 
 
 class FakePlace:
     def __init__(self) -> None:
-        self.opened: list[Where] = []
+        self.opened: list[NamespaceRef] = []
         self.closed = 0
         self.inside = False
 
-    def open(self, place: Where) -> Self:
+    def open(self, place: NamespaceRef) -> Self:
         self.opened.append(place)
         return self
 

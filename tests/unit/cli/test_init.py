@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from meshnet.cli import init
 from meshnet.cli.init_flags import OPTIONS
-from meshnet.kernel.netns import Where
+from meshnet.kernel.netns import NamespaceRef
 from meshnet.model.cidr import read_cidr
 from meshnet.model.facts import Facts
 from meshnet.spec.dialects.istio_options import BEHAVIOUR, RULES
@@ -107,15 +107,17 @@ def test_names_are_those_of_the_process_s_own_files(spec: Callable[..., Spec]) -
 @pytest.mark.parametrize(
     ("words", "place"),
     [
-        ((), Where("own")),
-        (("--network-namespace", "/proc/1/ns/net"), Where("path", "/proc/1/ns/net")),
-        (("--network-namespace", "pod-1", "--cni-mode"), Where("name", "pod-1")),
+        ((), NamespaceRef("own")),
+        (("--network-namespace", "/proc/1/ns/net"), NamespaceRef("path", "/proc/1/ns/net")),
+        (("--network-namespace", "pod-1", "--cni-mode"), NamespaceRef("name", "pod-1")),
     ],
 )
-def test_whose_rules(words: tuple[str, ...], place: Where, printed: Printed, monkeypatch: pytest.MonkeyPatch) -> None:
-    seen: list[Where] = []
+def test_whose_rules(
+    words: tuple[str, ...], place: NamespaceRef, printed: Printed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen: list[NamespaceRef] = []
 
-    def facts(where: Where) -> Facts:
+    def facts(where: NamespaceRef) -> Facts:
         seen.append(where)
         return IPV4
 

@@ -9,7 +9,7 @@ import pytest
 
 import meshnet
 from meshnet.kernel import netns
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.lab import available, keeper, runner, servers
 from meshnet.model.errors import NamespaceError
 from tests.unit.cli.commands import HEAD, data
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from meshnet.kernel.netns import Where
+    from meshnet.kernel.netns import NamespaceRef
     from meshnet.lab.runner import Ran
     from meshnet.lab.scenario import Scenario
 
@@ -216,7 +216,7 @@ def test_a_shell_or_a_command_in_a_place(
     monkeypatch.setenv("SHELL", "/bin/zz")
     made = Place(monkeypatch)
     assert called("lab", "shell", *words)[0] == 0
-    assert (made.opened, made.ran) == ([where(place)], ran_there)
+    assert (made.opened, made.ran) == ([namespace_ref(place)], ran_there)
 
 
 def test_without_a_shell_of_one_s_own(called: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -232,7 +232,7 @@ def test_a_program_or_a_place_that_is_not_there(called: Any, monkeypatch: pytest
     assert (code, "there is no program absent" in err) == (2, True)
     assert called("lab", "shell", "server")[0] == 2
 
-    def gone(place: Where) -> Place:
+    def gone(place: NamespaceRef) -> Place:
         raise NamespaceError(f"there is no network namespace {place}")
 
     monkeypatch.setattr(netns, "open_namespace", gone)

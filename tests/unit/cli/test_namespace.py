@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.kernel.netns import OWN, where
+from meshnet.kernel.netns import CURRENT_NAMESPACE, namespace_ref
 from meshnet.model.errors import BusyError, NamespaceError, ToolError
 from meshnet.model.plan import ChangeSet, Receipt, Step
 from meshnet.reconciler import drain as draining
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from meshnet.kernel.netns import Where
+    from meshnet.kernel.netns import NamespaceRef
 
 MISSING = ChangeSet(
     (Step("restore", 4, "*nat\nCOMMIT\n"), Step("restore", 6, "*nat\nCOMMIT\n")),
@@ -34,7 +34,7 @@ class FakeSession:
     refusal: Exception | None = None
     backend, reason = "iptables-nft", "the namespace has its tables"
 
-    def __init__(self, place: Where, backend: str = "auto") -> None:
+    def __init__(self, place: NamespaceRef, backend: str = "auto") -> None:
         self.location = place
         self.asked = backend
         self.notices: list[str] = []
@@ -81,13 +81,13 @@ def test_apply_says_what_it_did(called: Any, session: type[FakeSession], spec_fi
     code, out, err = called("apply", spec_file, "--netns", "pod", "--backend", "iptables-legacy")
     assert (code, out) == (0, "applied web to pod: 2 changes\n")
     assert err == "backend iptables-nft: the namespace has its tables\n"
-    assert (session.last.location, session.last.asked) == (where("pod"), "iptables-legacy")
+    assert (session.last.location, session.last.asked) == (namespace_ref("pod"), "iptables-legacy")
 
 
 def test_one_change_is_one(called: Any, session: type[FakeSession], spec_file: str) -> None:
     session.differs = ONE
     assert called("apply", spec_file)[1].endswith(": 1 change\n")
-    assert called("remove")[1] == f"removed meshnet's rules from {OWN}: 1 change\n"
+    assert called("remove")[1] == f"removed meshnet's rules from {CURRENT_NAMESPACE}: 1 change\n"
 
 
 def test_nothing_to_do(called: Any, session: type[FakeSession], spec_file: str) -> None:
@@ -170,7 +170,7 @@ def drained(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
     def ends(**more: Any) -> list[Any]:
         asked: list[Any] = []
 
-        def drain(place: Where, backend: str, patience: float, progress: Callable[[int], None]) -> Changes:
+        def drain(place: NamespaceRef, backend: str, patience: float, progress: Callable[[int], None]) -> Changes:
             asked.extend((place, backend, patience))
             progress(2)
             differences = (Difference(True, "a"), Difference(False, "b"))
@@ -187,7 +187,7 @@ def test_draining(called: Any, drained: Callable[..., list[Any]]) -> None:
     asked = drained()
     code, out, err = called("remove", "--netns", "pod", "--drain", "--patience", "7", "--backend", "iptables-nft")
     assert (code, out) == (0, "removed meshnet's rules from pod: 2 changes\n")
-    assert asked == [where("pod"), "iptables-nft", 7.0]
+    assert asked == [namespace_ref("pod"), "iptables-nft", 7.0]
     assert err.splitlines() == [
         "… 2 captured connections are open; nothing new is captured",
         "backend iptables-nft: asked for",

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.kernel import facts, netns
-from meshnet.kernel.netns import where
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import NamespaceError, PermissionMissing
 from meshnet.model.facts import Facts
 from meshnet.sidecar.config import Settings
@@ -17,7 +17,7 @@ from tests.unit.cli.places import FakePlace
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from meshnet.kernel.netns import Where
+    from meshnet.kernel.netns import NamespaceRef
 
 
 class Pod(FakePlace):
@@ -39,7 +39,7 @@ def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
     made = Pod()
     monkeypatch.setattr(netns, "require_capabilities", lambda *_: None)
     monkeypatch.setattr(netns, "open_namespace", made.open)
-    monkeypatch.setattr(facts, "gather", lambda _: Facts((4,)))
+    monkeypatch.setattr(facts, "gather_facts", lambda _: Facts((4,)))
     monkeypatch.setattr(os, "execve", made.start)
     return made
 
@@ -47,7 +47,7 @@ def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
 def test_it_runs_inside_as_the_spec_s_first_identity(called: Any, pod: Pod, tmp_path: Path) -> None:
     (tmp_path / "pod.yaml").write_text(f"{HEAD}sidecar: {{uids: [7, 8], gids: [9]}}\nfamilies: [ipv4, ipv6]\n")
     assert called("sidecar", str(tmp_path / "pod.yaml"), "--netns", "web")[0] == 0
-    assert pod.opened == [where("web")]
+    assert pod.opened == [namespace_ref("web")]
     assert pod.settings is not None
     assert (pod.settings.uid, pod.settings.gid, pod.settings.families) == (7, 9, (4, 6))
     assert pod.settings.connect_to == "original"
@@ -95,7 +95,7 @@ def test_what_can_t_be_asked(called: Any, pod: Pod, spec_file: str, words: tuple
 
 
 def test_a_namespace_that_is_not_there(called: Any, pod: Pod, spec_file: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    def gone(place: Where) -> Pod:
+    def gone(place: NamespaceRef) -> Pod:
         raise NamespaceError(f"there is no network namespace {place}")
 
     monkeypatch.setattr(netns, "open_namespace", gone)

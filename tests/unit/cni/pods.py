@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnet.cni.protocol import UNKNOWN_CONTAINER
 from meshnet.cni.refusals import refusal_of
-from meshnet.kernel.netns import Where
+from meshnet.kernel.netns import NamespaceRef
 from meshnet.model.errors import CniError, MeshnetError
 from meshnet.model.plan import ChangeSet, Receipt
 
@@ -47,7 +47,7 @@ class FakePod:
     """
 
     def __init__(self, path: str, inode: int) -> None:
-        self.where = Where("path", path)
+        self.ref = NamespaceRef("path", path)
         self.device, self.inode = 4, inode
         self.rules: list[str] = []
         self.drift: tuple[str, ...] = ()

@@ -9,7 +9,7 @@ import pytest
 
 from meshnet.cni.kubernetes import Access, read_access
 from meshnet.cni.node import access_of, installed_config, read_entry, read_interception, why_not_ready
-from meshnet.kernel.run import Ran
+from meshnet.kernel.run import CommandResult
 from meshnet.model.errors import CniError, MissingToolError, SpecError, ToolError
 from tests.unit.cni.nodes import LIST, Node
 
@@ -120,9 +120,9 @@ class Plugin:
     def __init__(self) -> None:
         self.argv: list[str] = []
         self.asked: dict[str, Any] = {}
-        self.ran: Ran | Exception = Ran((), 0, "", "")
+        self.ran: CommandResult | Exception = CommandResult((), 0, "", "")
 
-    def __call__(self, argv: list[str], *, text: str, env: dict[str, str], timeout: float) -> Ran:
+    def __call__(self, argv: list[str], *, text: str, env: dict[str, str], timeout: float) -> CommandResult:
         assert env["CNI_COMMAND"] == "STATUS"
         assert 0 < timeout < 60
         self.argv, self.asked = argv, json.loads(text)
@@ -148,9 +148,9 @@ def test_the_plugin_is_asked_on_the_node_in_the_version_that_has_status(node: No
 @pytest.mark.parametrize(
     ("ran", "said"),
     [
-        (Ran((), 1, '{"code": 50}', ""), '{"code": 50}'),
-        (Ran((), 1, "", "no such file"), "no such file"),
-        (Ran((), 137, "", ""), "137"),
+        (CommandResult((), 1, '{"code": 50}', ""), '{"code": 50}'),
+        (CommandResult((), 1, "", "no such file"), "no such file"),
+        (CommandResult((), 137, "", ""), "137"),
         (MissingToolError("chroot is not installed"), "chroot is not installed"),
         (OSError("no"), "no"),
     ],

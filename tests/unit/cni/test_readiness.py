@@ -57,7 +57,7 @@ class Made:
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> Node:
     made = Node()
-    monkeypatch.setattr(readiness.netns, "unnamed", Made)
+    monkeypatch.setattr(readiness.netns, "create_anonymous", Made)
     monkeypatch.setattr(readiness, "enable_loopback", lambda: None)
     monkeypatch.setattr(readiness, "visit", made.visit)
     return made
@@ -136,7 +136,7 @@ def test_a_plugin_without_capabilities_says_so(node: Node, monkeypatch: pytest.M
     def refuse() -> Made:
         raise PermissionMissing("making a network namespace needs CAP_SYS_ADMIN", hint="run as root")
 
-    monkeypatch.setattr(readiness.netns, "unnamed", refuse)
+    monkeypatch.setattr(readiness.netns, "create_anonymous", refuse)
     assert missing(config(interception={}), Journal()) == [
         "making a network namespace needs CAP_SYS_ADMIN: run as root"
     ]

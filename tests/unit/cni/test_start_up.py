@@ -25,7 +25,7 @@ cni.attachments cni.config cni.identities cni.journal cni.podinfo cni.refusals c
 cni.verbs cni.visit
 compiler compiler.draft compiler.passes compiler.common compiler.pipeline
 kernel kernel.container_files kernel.detect kernel.facts kernel.ipsets kernel.locks kernel.netlink kernel.netns
-kernel.nft_table kernel.routes kernel.rtnetlink kernel.run kernel.together kernel.userns
+kernel.nft_table kernel.routes kernel.rtnetlink kernel.run kernel.tasks kernel.userns
 kernel.xtables
 model.cidr model.errors model.facts model.hooks model.marks model.names model.plan model.ports
 model.routing model.spec model.text

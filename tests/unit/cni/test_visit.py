@@ -9,7 +9,7 @@ import pytest
 
 from meshnet.cni import visit as module
 from meshnet.cni.visit import open_pod, visit
-from meshnet.kernel.netns import OWN_NOW, Where, open_namespace
+from meshnet.kernel.netns import CURRENT_NAMESPACE_PATH, NamespaceRef, open_namespace
 from meshnet.model.errors import (
     BusyError,
     CniError,
@@ -72,7 +72,7 @@ def test_each_of_the_node_s_namespaces_alone_is_reason_enough(monkeypatch: pytes
     """The plugin may be started in a namespace of its own, with the node's only to be seen as process 1's."""
     for name in ("is_current", "is_initial"):
         monkeypatch.setattr(f"meshnet.kernel.netns.Namespace.{name}", property(lambda _, name=name: name == which))
-    monkeypatch.setattr(module, "NODE", OWN_NOW if which == "node" else "/none")
+    monkeypatch.setattr(module, "NODE", CURRENT_NAMESPACE_PATH if which == "node" else "/none")
     with pytest.raises(OwnNamespace):
         open_pod("/proc/self/ns/net")
 
@@ -82,11 +82,11 @@ def test_any_other_is_opened(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"meshnet.kernel.netns.Namespace.{name}", property(lambda _: False))
     monkeypatch.setattr(module, "NODE", "/none")
     with open_pod("/proc/self/ns/net") as namespace:
-        assert namespace.inode == os.stat(OWN_NOW).st_ino
+        assert namespace.inode == os.stat(CURRENT_NAMESPACE_PATH).st_ino
 
 
 def test_who_may_not_look_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(_: Where) -> Namespace:
+    def refuse(_: NamespaceRef) -> Namespace:
         raise PermissionMissing("it can't be looked at", hint="run it as root")
 
     monkeypatch.setattr(module, "open_namespace", refuse)
@@ -110,16 +110,16 @@ class FakeSession:
 
 @pytest.fixture
 def own() -> Any:
-    with open_namespace(Where("path", "/proc/self/ns/net")) as namespace:
+    with open_namespace(NamespaceRef("path", "/proc/self/ns/net")) as namespace:
         yield namespace
 
 
 @pytest.fixture
-def entered(own: Namespace, monkeypatch: pytest.MonkeyPatch) -> list[Where]:
+def entered(own: Namespace, monkeypatch: pytest.MonkeyPatch) -> list[NamespaceRef]:
     """Places that were entered, each of them said to be the test's own namespace."""
-    places: list[Where] = []
+    places: list[NamespaceRef] = []
 
-    def session(place: Where, backend: str, **_: object) -> FakeSession:
+    def session(place: NamespaceRef, backend: str, **_: object) -> FakeSession:
         places.append(place)
         return FakeSession(own)
 
@@ -140,19 +140,19 @@ def its_owner(monkeypatch: pytest.MonkeyPatch) -> Callable[[bool], None]:
 
 
 def test_it_is_entered_by_the_file_that_was_judged(
-    own: Namespace, entered: list[Where], its_owner: Callable[[bool], None]
+    own: Namespace, entered: list[NamespaceRef], its_owner: Callable[[bool], None]
 ) -> None:
     its_owner(False)
     assert visit(own, lambda _: ["done"]) == ["done"]
-    assert entered == [own.opened]
+    assert entered == [own.fd_ref]
 
 
 @pytest.mark.parametrize("foreign", [False, True])
 def test_another_namespace_than_the_one_that_was_opened(
-    own: Namespace, entered: list[Where], its_owner: Callable[[bool], None], foreign: bool
+    own: Namespace, entered: list[NamespaceRef], its_owner: Callable[[bool], None], foreign: bool
 ) -> None:
     class Other:
-        inode, device, fd, opened, where = own.inode + 1, own.device, own.fd, own.opened, own.where
+        inode, device, fd, fd_ref, ref = own.inode + 1, own.device, own.fd, own.fd_ref, own.ref
 
     its_owner(foreign)
     with pytest.raises(CniError) as error:
@@ -162,10 +162,10 @@ def test_another_namespace_than_the_one_that_was_opened(
 
 @pytest.mark.parametrize("foreign", [False, True])
 def test_a_refusal_inside_names_the_path_that_the_runtime_gave(
-    own: Namespace, entered: list[Where], its_owner: Callable[[bool], None], foreign: bool
+    own: Namespace, entered: list[NamespaceRef], its_owner: Callable[[bool], None], foreign: bool
 ) -> None:
     def refuse(_: object) -> list[str]:
-        where = own.where if foreign else entered[0]
+        where = own.ref if foreign else entered[0]
         raise BusyError(f"{where}: another meshnet is at work there")
 
     its_owner(foreign)
@@ -177,7 +177,7 @@ def test_a_refusal_inside_names_the_path_that_the_runtime_gave(
 
 
 def test_what_a_pod_s_own_root_did_comes_back_as_text(
-    own: Namespace, entered: list[Where], its_owner: Callable[[bool], None]
+    own: Namespace, entered: list[NamespaceRef], its_owner: Callable[[bool], None]
 ) -> None:
     its_owner(True)
     pid = str(os.getpid())
@@ -188,7 +188,7 @@ def test_what_a_pod_s_own_root_did_comes_back_as_text(
     ("raised", "code"), [(CniError(102, "x", "y"), 102), (ToolError("x"), 100), (KeyError("x"), 110)]
 )
 def test_whatever_fails_there_keeps_its_code(
-    own: Namespace, entered: list[Where], its_owner: Callable[[bool], None], raised: Exception, code: int
+    own: Namespace, entered: list[NamespaceRef], its_owner: Callable[[bool], None], raised: Exception, code: int
 ) -> None:
     def fail(_: object) -> list[str]:
         raise raised
@@ -200,7 +200,7 @@ def test_whatever_fails_there_keeps_its_code(
 
 
 def test_the_owner_s_file_is_closed_again(
-    own: Namespace, entered: list[Where], its_owner: Callable[[bool], None]
+    own: Namespace, entered: list[NamespaceRef], its_owner: Callable[[bool], None]
 ) -> None:
     before = len(os.listdir("/proc/self/fd"))
     its_owner(True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from meshnet.kernel import nft, nft_table
-from meshnet.kernel.together import later
+from meshnet.kernel.tasks import deferred_task
 
 if TYPE_CHECKING:
     import pytest
@@ -20,5 +20,5 @@ def hold(monkeypatch: pytest.MonkeyPatch) -> Tables:
     monkeypatch.setattr(
         nft_table, "inet_tables", lambda: tuple((name, comment) for name, (comment, _) in tables.items())
     )
-    monkeypatch.setattr(nft, "begin_list", lambda name: later(lambda: tables[name][1]))
+    monkeypatch.setattr(nft, "begin_list", lambda name: deferred_task(lambda: tables[name][1]))
     return tables

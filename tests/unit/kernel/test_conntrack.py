@@ -26,19 +26,19 @@ CONNECTION = (  # 127.0.0.1:40080 to 127.0.0.1:8080 over TCP, established
 
 def test_tracked_connections(monkeypatch):
     script = play(monkeypatch, *listed(QUERY, CONNECTION))
-    query, connection = conntrack.entries(4)
+    query, connection = conntrack.list_entries(4)
     assert script.asked == [(conntrack.GET, bytes((2, 0, 0, 0)))]
-    assert (query.protocol, query.port, query.answered_from, query.zone) == (conntrack.UDP, 53, 15053, 2)
+    assert (query.protocol, query.port, query.reply_port, query.zone) == (conntrack.UDP, 53, 15053, 2)
     assert query.translated and not connection.translated
-    assert (connection.protocol, connection.port, connection.answered_from) == (conntrack.TCP, 8080, 8080)
+    assert (connection.protocol, connection.port, connection.reply_port) == (conntrack.TCP, 8080, 8080)
     assert connection.open and not query.open and connection.zone == 0
 
 
 def test_forgetting_names_the_entry_and_its_zone(monkeypatch):
     play(monkeypatch, *listed(QUERY))
-    (query,) = conntrack.entries(4)
+    (query,) = conntrack.list_entries(4)
     script = play(monkeypatch, said(ERROR, bytes(20)))
-    assert conntrack.forget([query]) == 1
+    assert conntrack.delete_entries([query]) == 1
     ((kind, body),) = script.asked
     assert kind == conntrack.DELETE
     assert query.tuple in body and query.number in body and bytes((6, 0, 18, 0, 0, 2)) in body
@@ -46,49 +46,49 @@ def test_forgetting_names_the_entry_and_its_zone(monkeypatch):
 
 def test_who_is_gone_already_needs_no_forgetting(monkeypatch):
     play(monkeypatch, *listed(CONNECTION))
-    (entry,) = conntrack.entries(4)
+    (entry,) = conntrack.list_entries(4)
     play(monkeypatch, refused(errno.ENOENT))
-    assert conntrack.forget([entry]) == 0
+    assert conntrack.delete_entries([entry]) == 0
     play(monkeypatch, refused(errno.EBUSY))
     with pytest.raises(ToolError, match="forgotten"):
-        conntrack.forget([entry])
+        conntrack.delete_entries([entry])
 
 
 @pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT, errno.ENOENT])
 def test_a_kernel_without_conntrack(monkeypatch, code):
     play(monkeypatch, refused(code))
-    assert conntrack.entries(6) == ()
+    assert conntrack.list_entries(6) == ()
 
 
 def test_without_capability(monkeypatch):
     play(monkeypatch, refused(errno.EPERM))
     with pytest.raises(PermissionMissing):
-        conntrack.entries(4)
+        conntrack.list_entries(4)
     play(monkeypatch, refused(errno.EIO))
     with pytest.raises(ToolError):
-        conntrack.entries(4)
+        conntrack.list_entries(4)
 
 
 def test_the_family_is_asked_for_by_its_number(monkeypatch):
     script = play(monkeypatch, *listed())
-    assert conntrack.entries(6) == ()
+    assert conntrack.list_entries(6) == ()
     assert script.asked == [(conntrack.GET, bytes((10, 0, 0, 0)))]
 
 
 @pytest.mark.parametrize("protocol", ["01", "84", "3a"])
 def test_what_is_neither_tcp_nor_udp_is_left_out(monkeypatch, protocol):
     play(monkeypatch, *listed(QUERY.replace("0500010011", f"05000100{protocol}"), CONNECTION))
-    assert [entry.protocol for entry in conntrack.entries(4)] == [conntrack.TCP]
+    assert [entry.protocol for entry in conntrack.list_entries(4)] == [conntrack.TCP]
 
 
 def test_several_are_forgotten_one_by_one(monkeypatch):
     play(monkeypatch, *listed(QUERY, CONNECTION))
-    both = conntrack.entries(4)
+    both = conntrack.list_entries(4)
     script = play(monkeypatch, refused(errno.ENOENT), said(ERROR, bytes(20)))
-    assert conntrack.forget(both) == 1
+    assert conntrack.delete_entries(both) == 1
     assert len(script.asked) == 2 and script.closed
 
 
 def test_nothing_to_forget(monkeypatch):
     script = play(monkeypatch)
-    assert conntrack.forget(()) == 0 and script.asked == []
+    assert conntrack.delete_entries(()) == 0 and script.asked == []

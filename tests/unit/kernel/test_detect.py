@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel import detect
-from meshnet.kernel.detect import Evidence, Found
-from meshnet.kernel.run import Ran
+from meshnet.kernel.detect import FamilyState, VariantState
+from meshnet.kernel.run import CommandResult
 from meshnet.model.errors import NOT_HERE, ToolError, UnsupportedError
 
 if TYPE_CHECKING:
@@ -25,13 +25,16 @@ def seen(nft=None, legacy=None, system="nft", family=4):
 
     def found(variant, what):
         if isinstance(what, tuple):
-            return Found(variant, True, *what)
-        return Found(
-            variant, False, problem=what or f"{variant} is missing", unread=(what or "").startswith("tables exist")
+            return VariantState(variant, True, *what)
+        return VariantState(
+            variant,
+            False,
+            problem=what or f"{variant} is missing",
+            has_unreadable_tables=(what or "").startswith("tables exist"),
         )
 
     known_by = f"xtables-{system}-multi" if system else ""
-    return Evidence(family, (found("nft", nft), found("legacy", legacy)), system, known_by)
+    return FamilyState(family, (found("nft", nft), found("legacy", legacy)), system, known_by)
 
 
 @pytest.mark.parametrize(
@@ -51,7 +54,7 @@ def seen(nft=None, legacy=None, system="nft", family=4):
     ],
 )
 def test_the_choice_follows_the_evidence_and_names_it(evidence, backend, why):
-    choice = detect.choose([evidence])
+    choice = detect.choose_backend([evidence])
     assert choice.backend == backend
     assert why in choice.reason
 
@@ -59,36 +62,36 @@ def test_the_choice_follows_the_evidence_and_names_it(evidence, backend, why):
 @pytest.mark.parametrize("tables", [(), ("meshnet",)])
 def test_a_tool_that_fails_is_no_reason_for_the_other_variant(tables):
     """A pod could otherwise hide rules from every look at it, by one that its tool can't print."""
-    broken = Found("nft", True, problem="iptables-nft-save was ended by signal 11")
-    evidence = Evidence(4, (broken, Found("legacy", True)), "nft", "xtables-nft-multi")
+    broken = VariantState("nft", True, problem="iptables-nft-save was ended by signal 11")
+    evidence = FamilyState(4, (broken, VariantState("legacy", True)), "nft", "xtables-nft-multi")
     with pytest.raises(ToolError, match="iptables-nft can't read the rules") as caught:
-        detect.choose([evidence], tables)
+        detect.choose_backend([evidence], tables)
     assert "signal 11" in caught.value.detail
 
 
 def test_both_families_count_together():
-    choice = detect.choose([seen((0, 1), (0, 2)), seen((0, 5), (0, 0), family=6)])
+    choice = detect.choose_backend([seen((0, 1), (0, 2)), seen((0, 5), (0, 0), family=6)])
     assert choice.backend == "iptables-nft"
     assert "holds 6 foreign" in choice.reason
 
 
 def test_a_variant_must_be_there_for_every_family():
-    assert detect.choose([seen((0, 0), (0, 0)), seen(None, (0, 0), family=6)]).backend == "iptables-legacy"
+    assert detect.choose_backend([seen((0, 0), (0, 0)), seen(None, (0, 0), family=6)]).backend == "iptables-legacy"
 
 
 def test_without_ipv6_tools_the_family_is_named():
     four, six = seen((0, 0), (0, 0)), seen(None, None, "", family=6)
     assert (four.usable, six.usable) == (True, False)
-    assert detect.choose([four]).backend == "iptables-nft"
+    assert detect.choose_backend([four]).backend == "iptables-nft"
     with pytest.raises(UnsupportedError) as caught:
-        detect.choose([four, six])
+        detect.choose_backend([four, six])
     assert caught.value.exit_code == NOT_HERE
     assert [reason.partition(" ")[0] for reason in caught.value.problems] == ["IPv6", "IPv6", "nft"]
 
 
 def test_our_rules_where_a_tool_is_missing_are_no_case_for_the_other_variant():
     with pytest.raises(UnsupportedError, match="iptables-legacy holds rules of ours"):
-        detect.choose([seen((0, 0), (3, 0)), seen((0, 0), None, family=6)])
+        detect.choose_backend([seen((0, 0), (3, 0)), seen((0, 0), None, family=6)])
 
 
 @pytest.mark.parametrize(
@@ -103,15 +106,17 @@ def test_our_rules_where_a_tool_is_missing_are_no_case_for_the_other_variant():
     ],
 )
 def test_whose_rule_it_is(line, mine):
-    assert detect.ours(line.removeprefix("-A ")) is mine
+    assert detect.is_managed_rule(line.removeprefix("-A ")) is mine
 
 
 def test_tables_without_a_rule_are_no_evidence():
     """Listing legacy tables makes them: going by that, a second run would change over to the other backend."""
     empty = detect._found(4, "legacy", EMPTY)
-    assert (empty.usable, empty.ours, empty.foreign) == (True, 0, 0)
+    assert (empty.usable, empty.managed_rules, empty.foreign_rules) == (True, 0, 0)
     nothing = detect._found(4, "nft", "")
-    assert detect.choose([Evidence(4, (nothing, empty), "nft", "xtables-nft-multi")]).backend == "iptables-nft"
+    assert (
+        detect.choose_backend([FamilyState(4, (nothing, empty), "nft", "xtables-nft-multi")]).backend == "iptables-nft"
+    )
 
 
 def test_what_couldn_t_be_read_is_a_problem():
@@ -127,7 +132,9 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         for name, target in pairwise(names):
             (tmp_path / name).symlink_to(target)
         (tmp_path / names[-1]).touch(0o755)
-        monkeypatch.setattr(detect, "find", lambda name: str(tmp_path / names[0]) if name == "iptables" else None)
+        monkeypatch.setattr(
+            detect, "find_program", lambda name: str(tmp_path / names[0]) if name == "iptables" else None
+        )
 
     return make
 
@@ -156,32 +163,32 @@ def test_the_plain_name_is_followed_without_a_process(installed, monkeypatch, na
     ],
 )
 def test_a_link_that_doesn_t_tell_is_asked(installed, monkeypatch, out, code, said):
-    monkeypatch.setattr(detect, "run", lambda argv, **_: Ran(tuple(argv), code, out, ""))
+    monkeypatch.setattr(detect, "run", lambda argv, **_: CommandResult(tuple(argv), code, out, ""))
     installed("iptables", "xtables-multi")
     assert detect._system(4) == said
 
 
 def test_a_table_of_ours_decides():
     """Whatever iptables holds: it may be what a move to nftables left when it was killed."""
-    alone = detect.choose([seen((0, 9), (0, 0))], ("meshnet",))
+    alone = detect.choose_backend([seen((0, 9), (0, 0))], ("meshnet",))
     assert (alone.backend, alone.reason) == ("nftables", "table inet meshnet is ours")
-    both = detect.choose([seen((3, 0), (0, 0))], ("meshnet",))
+    both = detect.choose_backend([seen((3, 0), (0, 0))], ("meshnet",))
     assert both.backend == "nftables"
     assert both.reason == "table inet meshnet is ours (rules of ours are in iptables-nft too: all are in force)"
-    assert detect.choose([seen(None, None)], ("meshnet",)).backend == "nftables"
+    assert detect.choose_backend([seen(None, None)], ("meshnet",)).backend == "nftables"
 
 
 def test_nftables_if_no_variant_can_be_used():
-    choice = detect.choose([seen(None, "this kernel has no ip_tables", "")], nft=True)
+    choice = detect.choose_backend([seen(None, "this kernel has no ip_tables", "")], nft=True)
     assert choice.backend == "nftables"
     assert choice.reason == "no rules yet, and iptables can't be used: nft is missing, this kernel has no ip_tables"
-    assert detect.choose([seen((0, 0), None)], nft=True).backend == "iptables-nft"
+    assert detect.choose_backend([seen((0, 0), None)], nft=True).backend == "iptables-nft"
 
 
 def test_without_any_tool_nft_is_the_one_to_install(monkeypatch):
     monkeypatch.setattr(detect, "install_hint", lambda program: f"install {program}")
     with pytest.raises(UnsupportedError) as caught:
-        detect.choose([seen(None, None, "")])
+        detect.choose_backend([seen(None, None, "")])
     assert caught.value.problems[-1] == "nft is missing"
     assert caught.value.hint == "install nft"
 
@@ -189,7 +196,7 @@ def test_without_any_tool_nft_is_the_one_to_install(monkeypatch):
 def test_tables_that_no_tool_can_read_may_intercept_already(monkeypatch):
     monkeypatch.setattr(detect, "install_hint", lambda program: f"install {program}")
     with pytest.raises(UnsupportedError, match="tables exist") as caught:
-        detect.choose([seen("tables exist, but iptables-nft-save is missing", None, "")], nft=True)
+        detect.choose_backend([seen("tables exist, but iptables-nft-save is missing", None, "")], nft=True)
     assert caught.value.hint.startswith("install iptables, or choose the backend nftables")
 
 
@@ -205,14 +212,14 @@ def kernel(monkeypatch):
             return lacking.get(variant, "")
 
         monkeypatch.setattr(detect, "_missing", lambda family, variant: "" if variant in installed else "a tool")
-        monkeypatch.setattr(detect, "outcomes", lambda begin, pairs, meanwhile: [""] * len(pairs))
+        monkeypatch.setattr(detect, "try_all", lambda begin, pairs, meanwhile: [""] * len(pairs))
         monkeypatch.setattr(
-            detect, "_absent", lambda family, variant: Found(variant, False, problem=f"{variant} is missing")
+            detect, "_absent", lambda family, variant: VariantState(variant, False, problem=f"{variant} is missing")
         )
         monkeypatch.setattr(detect, "_system", lambda family: ("nft", "xtables-nft-multi"))
         monkeypatch.setattr(detect, "missing_extension", lambda: missing("nft"))
         monkeypatch.setattr(detect, "missing_tables", lambda: missing("legacy"))
-        return detect.choose(detect.evidence(), nft=True).backend, asked
+        return detect.choose_backend(detect.inspect_iptables(), nft=True).backend, asked
 
     return make
 

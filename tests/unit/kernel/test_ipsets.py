@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from meshnet.kernel import ipsets
-from meshnet.kernel.run import Ran
+from meshnet.kernel.run import CommandResult
 from meshnet.model.errors import PermissionMissing, ToolError
 from meshnet.model.plan import SetText
 from tests.unit.kernel.datagrams import listed, play, refused
@@ -46,7 +46,7 @@ def _made_once(monkeypatch):
 
 def test_sets_of_ours(monkeypatch):
     script = play(monkeypatch, *listed(NAME0, NAME1, NAME2), *listed(NET6), *listed(PORTS))
-    assert ipsets.read("MESHNET_") == (
+    assert ipsets.read_sets("MESHNET_") == (
         SetText("MESHNET_6_1", "hash:net", 6, ((1, 128), (0xFD << 120, 8))),
         SetText("MESHNET_P_1", "bitmap:port", 0, ((80, 81),)),
     )
@@ -57,28 +57,28 @@ def test_sets_of_ours(monkeypatch):
 def test_a_name_that_meshnet_never_gives(monkeypatch, byte):
     name = NAME0.replace(b"MESHNET_6_1".hex(), b"MESHNET_6".hex() + byte.hex() + b"1".hex())
     script = play(monkeypatch, *listed(name))
-    assert ipsets.read("MESHNET_") == () and len(script.asked) == 1
+    assert ipsets.read_sets("MESHNET_") == () and len(script.asked) == 1
 
 
 def test_no_look_where_no_set_ever_was(monkeypatch):
     monkeypatch.setattr(ipsets, "MODULE", "/sys/module/no-such-module")
     script = play(monkeypatch)
-    assert ipsets.read("MESHNET_") == () and script.asked == []
+    assert ipsets.read_sets("MESHNET_") == () and script.asked == []
 
 
 @pytest.mark.parametrize("code", ipsets.ABSENT)
 def test_a_kernel_without_sets(monkeypatch, code):
     play(monkeypatch, refused(code))
-    assert ipsets.read("MESHNET_") == ()
+    assert ipsets.read_sets("MESHNET_") == ()
 
 
 def test_without_capability(monkeypatch):
     play(monkeypatch, refused(errno.EPERM))
     with pytest.raises(PermissionMissing):
-        ipsets.read("M")
+        ipsets.read_sets("M")
     play(monkeypatch, refused(errno.EIO))
     with pytest.raises(ToolError):
-        ipsets.read("M")
+        ipsets.read_sets("M")
 
 
 class Kernel:
@@ -96,7 +96,7 @@ class Kernel:
     def __exit__(self, *_):
         pass
 
-    def carry_out(self, request):
+    def send_batch(self, request):
         name = ipsets.text(ipsets.attributes(request, 20)[ipsets.NAME])  # behind the headers of netlink and netfilter
         self.asked.append(name)
         codes = self.codes.get(name, [])
@@ -141,10 +141,10 @@ def test_taking_a_set_away_without_the_capability(monkeypatch):
 def test_a_refusal_has_the_tool_s_words(monkeypatch, code):
     class Started:
         def wait(self):
-            return Ran(("ipset",), code, "", "Error in line 3")
+            return CommandResult(("ipset",), code, "", "Error in line 3")
 
     monkeypatch.setattr(ipsets, "start", lambda argv, text: Started() if text == "create x" else None)
-    work = ipsets.begin("create x")
+    work = ipsets.begin_restore("create x")
     if not code:
         assert work.finish() is None
         return

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 def test_it_is_turned_on_and_off(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(localnet, "PATH", str(tmp_path / "route_localnet"))
     for on in (True, False):
-        localnet.turn(on=on)
-        assert localnet.is_on() == on
+        localnet.set_enabled(on=on)
+        assert localnet.is_enabled() == on
 
 
 @pytest.mark.parametrize(("code", "hinted"), [(errno.EROFS, True), (errno.EACCES, True), (errno.EIO, False)])
@@ -26,7 +26,7 @@ def test_only_a_protected_proc_is_the_pods_business(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(localnet, "open", refuse, raising=False)
     with pytest.raises(ToolError) as error:
-        localnet.turn(on=True)
+        localnet.set_enabled(on=True)
     assert ("securityContext.sysctls" in error.value.hint) == hinted
     with pytest.raises(ToolError, match="can't read"):
-        localnet.is_on()
+        localnet.is_enabled()

@@ -10,14 +10,14 @@ import pytest
 
 from meshnet.kernel import locks
 from meshnet.kernel.locks import NamespaceLock
-from meshnet.kernel.netns import open_namespace, where
+from meshnet.kernel.netns import namespace_ref, open_namespace
 from meshnet.model.errors import BusyError, ToolError
 
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
     path = tmp_path / "meshnet" / "locks"
-    monkeypatch.setattr(locks, "FOLDERS", (str(path.parent), str(path)))
+    monkeypatch.setattr(locks, "LOCK_DIRECTORIES", (str(path.parent), str(path)))
     return path
 
 
@@ -28,7 +28,7 @@ def namespace():
 
 
 def test_the_same_namespace_under_another_name_is_locked_too(namespace, folder):
-    with open_namespace(where("/proc/self/ns/net")) as same:
+    with open_namespace(namespace_ref("/proc/self/ns/net")) as same:
         with (
             NamespaceLock(namespace),
             pytest.raises(BusyError, match="another meshnet process"),
@@ -36,7 +36,7 @@ def test_the_same_namespace_under_another_name_is_locked_too(namespace, folder):
         ):
             pass
         with NamespaceLock(same, 0.05) as lock:
-            assert lock.missing == ""
+            assert lock.warning == ""
     assert os.listdir(folder) == []
 
 
@@ -105,7 +105,7 @@ def test_a_folder_that_is_cleared_meanwhile(namespace, folder):
 @pytest.mark.parametrize("trouble", ["no /run", "writable by others", "a link"])
 def test_without_a_folder_of_root_s_own_there_is_no_lock(namespace, folder, monkeypatch, tmp_path, trouble):
     if trouble == "no /run":
-        monkeypatch.setattr(locks, "FOLDERS", (f"{tmp_path}/run/meshnet", f"{tmp_path}/run/meshnet/locks"))
+        monkeypatch.setattr(locks, "LOCK_DIRECTORIES", (f"{tmp_path}/run/meshnet", f"{tmp_path}/run/meshnet/locks"))
     elif trouble == "writable by others":
         folder.parent.mkdir()
         folder.parent.chmod(0o777)
@@ -113,7 +113,7 @@ def test_without_a_folder_of_root_s_own_there_is_no_lock(namespace, folder, monk
         folder.parent.symlink_to("/")
     before = len(os.listdir("/proc/self/fd"))
     with NamespaceLock(namespace, 0.05) as one, NamespaceLock(namespace, 0.05):
-        assert one.missing.startswith("no lock: ")
+        assert one.warning.startswith("no lock: ")
     assert len(os.listdir("/proc/self/fd")) == before
 
 

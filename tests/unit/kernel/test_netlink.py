@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.kernel import netlink
-from meshnet.kernel.netlink import Netlink, attribute, attributes, message, messages
+from meshnet.kernel.netlink import Netlink, attribute, message, parse_attributes, parse_messages
 from meshnet.model.errors import ToolError
 from tests.unit.kernel.datagrams import done, play, refused, said
 
@@ -84,37 +84,37 @@ def test_an_answer_longer_than_the_buffer_is_an_error(monkeypatch):
 @pytest.mark.parametrize("length", [1, 15, 16, 19])
 def test_half_a_message_is_an_error(length):
     with pytest.raises(ToolError, match="half an answer"):
-        messages(message(24, 2, 1, b"four")[:length], "routes")
+        parse_messages(message(24, 2, 1, b"four")[:length], "routes")
 
 
 def test_a_message_shorter_than_its_own_header_is_an_error():
     with pytest.raises(ToolError, match="half an answer"):
-        messages(struct.pack("=IHHII", 8, 24, 2, 1, 0), "routes")
+        parse_messages(struct.pack("=IHHII", 8, 24, 2, 1, 0), "routes")
 
 
 @pytest.mark.parametrize(("answer", "code"), [(refused(0), 0), (refused(errno.EBUSY), errno.EBUSY)])
 def test_the_verdict_on_a_batch(monkeypatch, answer, code):
     play(monkeypatch, answer)
     with Netlink(netlink.NETFILTER, "table nat") as channel:
-        assert channel.carry_out(message(1, 5, 0, b"")) == code
+        assert channel.send_batch(message(1, 5, 0, b"")) == code
 
 
 def test_an_answer_that_is_no_verdict_is_an_error(monkeypatch):
     play(monkeypatch, said(24, b"four"))
     with Netlink(netlink.NETFILTER, "table nat") as channel, pytest.raises(ToolError, match="kind 24"):
-        channel.carry_out(message(1, 5, 0, b""))
+        channel.send_batch(message(1, 5, 0, b""))
 
 
 @given(st.dictionaries(st.integers(1, netlink.KIND), st.binary(max_size=40), max_size=6), st.binary(max_size=12))
 def test_attributes_come_back(items, header):
     body = header + b"".join(attribute(kind, item) for kind, item in items.items())
-    assert attributes(body, len(header)) == items
+    assert parse_attributes(body, len(header)) == items
 
 
 def test_an_attribute_s_flags_are_no_part_of_its_type():
-    assert attributes(attribute(0x8000 | 12, b"nest"), 0) == {12: b"nest"}
+    assert parse_attributes(attribute(0x8000 | 12, b"nest"), 0) == {12: b"nest"}
 
 
 @given(st.binary(max_size=60))
 def test_no_bytes_upset_the_reader_of_attributes(body):
-    assert sum(map(len, attributes(body, 0).values())) <= len(body)
+    assert sum(map(len, parse_attributes(body, 0).values())) <= len(body)

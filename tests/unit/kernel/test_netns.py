@@ -13,22 +13,22 @@ from meshnet.model.errors import NamespaceError, PermissionMissing, UsageError
 @pytest.mark.parametrize("word", ["", ".", "..", "../x", "a/b", "a\0b", "a\x1b[2J", "x" * 256])
 def test_what_is_no_name(word):
     with pytest.raises(NamespaceError):
-        netns.where(word)
+        netns.namespace_ref(word)
 
 
 @pytest.mark.parametrize("word", ["0", "-1", "x", "", "1.5", str(1 << 31), "\u0663"])
 def test_what_is_no_process(word):
     with pytest.raises(NamespaceError):
-        netns.where(pid=word)
+        netns.namespace_ref(pid=word)
 
 
 def test_words_become_places():
-    assert netns.where() == netns.OWN
-    assert netns.where("pod") == netns.Where("name", "pod")
-    assert netns.where("/proc/1/ns/net") == netns.Where("path", "/proc/1/ns/net")
-    assert str(netns.where(pid=17)) == "process 17"
+    assert netns.namespace_ref() == netns.CURRENT_NAMESPACE
+    assert netns.namespace_ref("pod") == netns.NamespaceRef("name", "pod")
+    assert netns.namespace_ref("/proc/1/ns/net") == netns.NamespaceRef("path", "/proc/1/ns/net")
+    assert str(netns.namespace_ref(pid=17)) == "process 17"
     with pytest.raises(UsageError):
-        netns.where("pod", 17)
+        netns.namespace_ref("pod", 17)
 
 
 def test_ones_own_namespace():
@@ -54,27 +54,27 @@ def test_ones_own_namespace():
 )
 def test_paths_that_are_no_network_namespace(path, words):
     with pytest.raises(NamespaceError, match=words):
-        netns.open_namespace(netns.where(path))
+        netns.open_namespace(netns.namespace_ref(path))
 
 
 def test_a_fifo_is_refused_without_waiting_for_a_writer(tmp_path):
     os.mkfifo(tmp_path / "fifo")
     with pytest.raises(NamespaceError, match="is no namespace"):
-        netns.open_namespace(netns.where(str(tmp_path / "fifo")))
+        netns.open_namespace(netns.namespace_ref(str(tmp_path / "fifo")))
 
 
 def test_what_is_gone_is_named():
     with pytest.raises(NamespaceError, match="no process 2147483646"):
-        netns.open_namespace(netns.where(pid=2147483646))
+        netns.open_namespace(netns.namespace_ref(pid=2147483646))
     with pytest.raises(NamespaceError, match="no network namespace mkk_nosuch"):
-        netns.open_namespace(netns.where("mkk_nosuch"))
+        netns.open_namespace(netns.namespace_ref("mkk_nosuch"))
 
 
 def test_nothing_stays_open_after_a_refusal():
     before = sorted(Path("/proc/self/fd").iterdir())
     for path in ("/etc/passwd", "/proc/self/ns/mnt", "/no"):
         with pytest.raises(NamespaceError):
-            netns.open_namespace(netns.where(path))
+            netns.open_namespace(netns.namespace_ref(path))
     assert sorted(Path("/proc/self/fd").iterdir()) == before
 
 

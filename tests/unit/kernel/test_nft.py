@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.kernel import nft
-from meshnet.kernel.nft import number
+from meshnet.kernel.nft import parse_version
 
 
 @pytest.mark.parametrize(
@@ -18,7 +18,7 @@ from meshnet.kernel.nft import number
     ],
 )
 def test_versions(said, version):
-    assert number(said) == version
+    assert parse_version(said) == version
 
 
 def test_a_table_s_name_is_never_an_option(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -89,7 +89,7 @@ def test_what_can_t_be_deleted(monkeypatch, code, error):
 
 def whole(monkeypatch, answer, names=("t", "gone")):
     script = play(monkeypatch, *listed(TABLE), answer)
-    nft_table.delete_whole_tables(names)
+    nft_table.delete_inet_tables(names)
     return script.asked
 
 

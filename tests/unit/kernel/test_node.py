@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.kernel import links, netns
 from meshnet.kernel.netlink import ROUTE, Netlink
-from meshnet.kernel.node import with_node, with_this_machine
+from meshnet.kernel.node import with_local_host_as_node, with_node_addresses
 from meshnet.model.errors import SpecError
 from meshnet.model.facts import NODE_VARIABLE, Facts
 
@@ -26,14 +26,14 @@ def _unset(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def node() -> Iterator[Namespace]:
     """A node with a card, and a bridge's address towards the pod in which the test is."""
-    with netns.unnamed() as made, netns.unnamed() as pod:
+    with netns.create_anonymous() as made, netns.create_anonymous() as pod:
         for link, here, there in (("card", "192.0.2.7/24", "192.0.2.8/24"), ("bridge", "10.9.0.1/24", "10.9.0.5/24")):
-            links.veth(made, link, pod, link)
+            links.add_veth(made, link, pod, link)
             for namespace, address in ((made, here), (pod, there)):
-                links.address(namespace, link, address)
-                links.up(namespace, link)
+                links.add_address(namespace, link, address)
+                links.set_up(namespace, link)
         links.delete_link(made, "card")
-        links.route(pod, "default", via="10.9.0.1")
+        links.add_route(pod, "default", via="10.9.0.1")
         with pod.entered():
             yield made
 
@@ -46,15 +46,15 @@ def test_it_is_the_address_on_the_way_to_the_pod(node: Namespace) -> None:
     with node.entered():
         outside = Netlink(ROUTE, "routes")
     with outside:
-        assert known(with_node(Facts(), outside)) == ["10.9.0.1"]
+        assert known(with_node_addresses(Facts(), outside)) == ["10.9.0.1"]
 
 
 def test_a_process_in_the_pod_needs_the_variable_and_adds_the_gateway(
     node: Namespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert known(with_node(Facts(), None)) == []
+    assert known(with_node_addresses(Facts(), None)) == []
     monkeypatch.setenv(NODE_VARIABLE, "192.0.2.7,2001:db8::7")
-    facts = with_node(Facts(), None)
+    facts = with_node_addresses(Facts(), None)
     assert known(facts) == ["192.0.2.7", "2001:db8::7", "10.9.0.1"]
     assert "default gateway" in facts.node_notice
 
@@ -66,5 +66,5 @@ def test_a_process_in_the_pod_needs_the_variable_and_adds_the_gateway(
 def test_a_wrong_variable_is_named(monkeypatch: pytest.MonkeyPatch, text: str, problem: str) -> None:
     monkeypatch.setenv(NODE_VARIABLE, text)
     with pytest.raises(SpecError) as raised:
-        with_this_machine(Facts())
+        with_local_host_as_node(Facts())
     assert f"{NODE_VARIABLE}: {problem}" in str(raised.value)

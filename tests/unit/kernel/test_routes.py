@@ -38,7 +38,7 @@ def done():
 )
 def test_what_the_kernel_is_told(monkeypatch, entry, kind, body):
     script = play(monkeypatch, done())
-    routes.change([RoutingChange("add", entry)])
+    routes.apply_changes([RoutingChange("add", entry)])
     assert [(asked, said.hex()) for asked, said in script.asked] == [(kind, body)]
 
 
@@ -55,14 +55,14 @@ def test_what_the_kernel_is_told(monkeypatch, entry, kind, body):
 def test_a_refusal_names_the_entry_and_a_next_step(monkeypatch, code, word):
     play(monkeypatch, refused(code))
     with pytest.raises(ToolError, match="refused: ip -4 rule add fwmark 0x539/0xfff lookup 133") as caught:
-        routes.change([RoutingChange("add", RULE)])
+        routes.apply_changes([RoutingChange("add", RULE)])
     assert word in caught.value.hint
 
 
 @pytest.mark.parametrize("code", [errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL])
 def test_what_is_gone_needs_no_deletion(monkeypatch, code):
     play(monkeypatch, refused(code))
-    routes.change([RoutingChange("del", RULE)])
+    routes.apply_changes([RoutingChange("del", RULE)])
 
 
 def test_an_entry_that_went_in_place_of_another_comes_back(monkeypatch):
@@ -70,7 +70,7 @@ def test_an_entry_that_went_in_place_of_another_comes_back(monkeypatch):
     users = struct.pack("=HHII", 12, 20, 5, 6)
     meant, other = bytes.fromhex(LISTED), bytes.fromhex(LISTED) + users
     script = play(monkeypatch, said(NEW_RULE, other), done(), done(), said(NEW_RULE, meant), done())
-    routes.change([RoutingChange("del", RULE)])
+    routes.apply_changes([RoutingChange("del", RULE)])
     assert script.asked == [(DELETE_RULE, meant), (NEW_RULE, other), (DELETE_RULE, meant)]
 
 
@@ -79,7 +79,7 @@ def test_when_both_go_neither_comes_back(monkeypatch):
     meant, other = bytes.fromhex(LISTED), bytes.fromhex(LISTED) + users
     play(monkeypatch, said(NEW_RULE, other), done(), said(NEW_RULE, meant), done())
     going = PolicyRule(4, Mark(0x539, 0xFFF), 133, message=other)
-    routes.change([RoutingChange("del", RULE), RoutingChange("del", going)])
+    routes.apply_changes([RoutingChange("del", RULE), RoutingChange("del", going)])
 
 
 def test_somebody_who_is_always_quicker_ends_the_work(monkeypatch):
@@ -87,10 +87,10 @@ def test_somebody_who_is_always_quicker_ends_the_work(monkeypatch):
     monkeypatch.setattr(routes, "MOST_RESTORED", 2)
     play(monkeypatch, *[said(NEW_RULE, other), done(), done()] * 4)
     with pytest.raises(ToolError, match="faster"):
-        routes.change([RoutingChange("del", RULE)])
+        routes.apply_changes([RoutingChange("del", RULE)])
 
 
 def test_the_socket_is_closed(monkeypatch):
     script = play(monkeypatch, done())
-    routes.change([RoutingChange("add", RULE)])
+    routes.apply_changes([RoutingChange("add", RULE)])
     assert script.closed and netlink.Socket is script

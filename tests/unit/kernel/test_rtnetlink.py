@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from meshnet.kernel import netlink, rtnetlink
-from meshnet.kernel.rtnetlink import SeenRouting
+from meshnet.kernel.rtnetlink import RoutingState
 from meshnet.model.cidr import Cidr, read_cidr
 from meshnet.model.errors import ToolError
 from meshnet.model.marks import Mark
@@ -76,7 +76,7 @@ def play_all(monkeypatch, rules=(), routes=(), addresses=()):
 
 def test_ipv4_as_it_was_recorded(monkeypatch):
     play_all(monkeypatch, [LOCAL4, EVERYTHING4], [VIA4, DEFAULT4], [LO4, POD4])
-    seen = rtnetlink.read(4)
+    seen = rtnetlink.read_routing(4)
     assert list(map(str, seen.rules)) == [
         "lookup 255 pref 0 protocol 2",
         "not from 10.0.0.0/8 to 10.1.2.3/32 fwmark 0x539/0xfff iif d0 oif lo lookup 7000 pref 109 protocol 109",
@@ -89,7 +89,7 @@ def test_ipv4_as_it_was_recorded(monkeypatch):
 
 def test_ipv6_as_it_was_recorded(monkeypatch):
     play_all(monkeypatch, [MARKED6, FROM6], [PASSED6], [PASSTHROUGH6, LINK6])
-    seen = rtnetlink.read(6)
+    seen = rtnetlink.read_routing(6)
     assert seen.rules[0] == PolicyRule(6, Mark(0x539), 133)
     assert str(seen.rules[1]) == "from 2001:db8::/32 lookup 133 pref 110 protocol 0"
     assert seen.routes == (Route(read_cidr("::6"), 133),)
@@ -101,7 +101,7 @@ def test_what_has_no_field_is_kept_as_the_kernel_says_it(monkeypatch):
     marked = MARKED6.replace("0a", "02", 1)
     users = marked + "0c001400" + "0500000006000000"
     play_all(monkeypatch, [marked, users, EVERYTHING4], [DEFAULT4, VIA4])
-    seen = rtnetlink.read(4)
+    seen = rtnetlink.read_routing(4)
     plain, selective, everything = seen.rules
     assert (plain.message, str(plain)) == (b"", str(selective))
     assert plain != selective and selective.message.hex() == users
@@ -113,14 +113,14 @@ def test_a_mark_with_bits_outside_its_mask(monkeypatch):
     """The kernel takes it, and looks at the others alone."""
     odd = MARKED6.replace("1000ffffffff", "10000f000000")
     play_all(monkeypatch, [odd])
-    (rule,) = rtnetlink.read(6).rules
+    (rule,) = rtnetlink.read_routing(6).rules
     assert (rule.mark, rule.message.hex()) == (Mark(0x9, 0xF), odd)
 
 
 def test_rules_and_routes_of_one_protocol(monkeypatch):
     other = VIA4.replace("fc6d", "fc63")
     script = play_all(monkeypatch, [LOCAL4, EVERYTHING4], [other, DEFAULT4])
-    seen = rtnetlink.read(4, 109)
+    seen = rtnetlink.read_routing(4, 109)
     assert ([rule.priority for rule in seen.rules], [route.table for route in seen.routes]) == ([109], [133])
     assert script.asked[2][1] == bytes([2, 0, 0, 0, 0, 109, 0, 0, 0, 0, 0, 0]), "the kernel is asked for no other"
 
@@ -133,19 +133,19 @@ def test_addresses_and_who_can_reach_them(monkeypatch):
 
 def test_an_interface_that_went_away_has_no_name(monkeypatch):
     play_all(monkeypatch, routes=[VIA4.replace("0800040003", "0800040009")])
-    assert rtnetlink.read(4).routes[0].device == ""
+    assert rtnetlink.read_routing(4).routes[0].device == ""
 
 
 def test_a_kernel_without_ipv6_answers_with_ipv4_s(monkeypatch):
     """rtnl_dump_all; about rules, it refuses."""
     play(monkeypatch, listing(LO4), done(), refused(errno.EAFNOSUPPORT), listing(VIA4), done())
-    assert rtnetlink.read(6) == SeenRouting()
+    assert rtnetlink.read_routing(6) == RoutingState()
 
 
 def test_any_other_refusal_is_an_error(monkeypatch):
     play(monkeypatch, refused(errno.EPERM))
     with pytest.raises(ToolError, match="can't read IPv6 rules and routes: Operation not permitted"):
-        rtnetlink.read(6)
+        rtnetlink.read_routing(6)
 
 
 def test_a_kernel_that_gives_no_socket_is_an_error(monkeypatch):
@@ -153,6 +153,6 @@ def test_a_kernel_that_gives_no_socket_is_an_error(monkeypatch):
         raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
 
     monkeypatch.setattr(netlink, "Socket", refuse)
-    for question in (rtnetlink.read, rtnetlink.addresses):
+    for question in (rtnetlink.read_routing, rtnetlink.addresses):
         with pytest.raises(ToolError, match=r"can't read IPv4 .*: Address family not supported"):
             question(4)

@@ -66,12 +66,12 @@ def test_a_missing_program_names_its_package():
         room.run(["ip6tables-nft-nosuch"])
     assert caught.value.exit_code == NOT_HERE
     assert caught.value.hint == "apt-get install iptables"
-    assert room.package_of("/usr/sbin/nft") == "nftables"
-    assert room.package_of("ipset") == "ipset"
+    assert room.debian_package("/usr/sbin/nft") == "nftables"
+    assert room.debian_package("ipset") == "ipset"
 
 
 def test_packages_are_named_as_debian_does_only_there(monkeypatch):
-    monkeypatch.setattr(room, "find", lambda program: None)
+    monkeypatch.setattr(room, "find_program", lambda program: None)
     assert room.install_hint("nft") == "install nft"
 
 
@@ -81,12 +81,12 @@ def test_sbin_is_looked_into_without_being_in_path(monkeypatch, tmp_path):
     (tmp_path / "sbin").mkdir()
     tool = tmp_path / "sbin" / "tool"
     tool.write_text("#!/bin/sh\n")
-    assert room.find("tool") is None
+    assert room.find_program("tool") is None
     tool.chmod(0o755)
-    assert room.find("tool") == str(tool)
-    assert room.find("sbin") is None
-    assert room.find(str(tool)) == str(tool)
-    assert room.find("/no/such/tool") is None
+    assert room.find_program("tool") == str(tool)
+    assert room.find_program("sbin") is None
+    assert room.find_program(str(tool)) == str(tool)
+    assert room.find_program("/no/such/tool") is None
 
 
 def test_a_file_that_is_no_program_is_a_tool_error(tmp_path):

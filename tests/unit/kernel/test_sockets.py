@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel import links, sockets
-from meshnet.kernel.sockets import SOCK_DIAG, ClientProcesses, listening
+from meshnet.kernel.sockets import SOCK_DIAG, ClientProcesses, listening_sockets
 from tests.scratch import scratch as scratch
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def test_sockets_that_wait(scratch: Callable[[], Namespace]) -> None:
         udp.bind(("127.0.0.1", 53))
         tcp.listen()
         both.listen()
-        found = listening(namespace)
+        found = listening_sockets(namespace)
         assert [(item.transport, item.families, item.port) for item in found] == [
             ("udp", (4,), 53),
             ("tcp", (4, 6), 8080),
@@ -49,7 +49,7 @@ def test_sockets_that_wait(scratch: Callable[[], Namespace]) -> None:
         assert (found[2].address, found[2].mark, found[2].transparent) == (0x7F000001, 0x539, True)
         assert (found[1].address, found[1].mark, found[1].transparent) == (None, 0, False)
         assert {item.uid for item in found} == {os.geteuid()}
-    assert listening(namespace) == ()
+    assert listening_sockets(namespace) == ()
 
 
 @pytest.mark.parametrize(("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")])
@@ -57,7 +57,7 @@ def test_the_process_of_a_connection(
     scratch: Callable[[], Namespace], monkeypatch: pytest.MonkeyPatch, family: int, host: str
 ) -> None:
     namespace = scratch()
-    links.up(namespace, "lo")
+    links.set_up(namespace, "lo")
     with namespace.entered():
         diag = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, SOCK_DIAG)
         server = socket.create_server((host, 0), family=family)
@@ -71,10 +71,10 @@ def test_the_process_of_a_connection(
             processes = ClientProcesses(diag)
             flow = (source[0], source[1], 0), (host, server.getsockname()[1], 0)
             for _ in range(2):
-                process = processes.process_of(*flow)
+                process = processes.find_process(*flow)
                 assert process is not None and process.pid == client.pid
-            assert processes.process_of(flow[0], (host, 1, 0)) is None
+            assert processes.find_process(flow[0], (host, 1, 0)) is None
             # A sandboxed program can have so many files open that each search takes long.
             monkeypatch.setattr(sockets, "SEARCH_SHARE", 1e-9)
-            assert [processes.process_of(*flow) is None for _ in range(2)] == [False, True]
+            assert [processes.find_process(*flow) is None for _ in range(2)] == [False, True]
             client.communicate()

@@ -9,8 +9,8 @@ import pytest
 
 from meshnet.kernel import tracing
 from meshnet.kernel.netlink import ERROR, attribute, message, text_attribute
-from meshnet.kernel.run import Ran
-from meshnet.kernel.tracing import LOG_PACKET, POLICY, RETURN, RULE, TRACE, Event, Tracing, ends_of
+from meshnet.kernel.run import CommandResult
+from meshnet.kernel.tracing import LOG_PACKET, POLICY, RETURN, RULE, TRACE, Event, Tracer, parse_endpoints
 from meshnet.model.errors import ToolError
 from tests.unit.kernel.datagrams import done, play, refused, said
 
@@ -27,7 +27,7 @@ def traced(sort=RULE, table="nat", chain="OUTPUT", handle=7, verdict=1, jump="",
 
 
 def made(family=4, numbers=None):
-    found = Tracing(family, "in", "out")
+    found = Tracer(family, "in", "out")
     found._numbers = numbers or {("nat", "OUTPUT", 7): 2}
     return found
 
@@ -122,13 +122,13 @@ class Kernel:
         self.logger.write_text("NONE\n")
         monkeypatch.setattr(tracing, "Socket", lambda *_: self)
         monkeypatch.setattr(tracing, "run", self.run)
-        monkeypatch.setattr(tracing, "find", lambda name: "/sbin/nft")
-        monkeypatch.setattr(Tracing, "_handles", lambda _: {("nat", "OUTPUT", 7): 1})
-        monkeypatch.setattr(Tracing, "_legacy", lambda _: {})
+        monkeypatch.setattr(tracing, "find_program", lambda name: "/sbin/nft")
+        monkeypatch.setattr(Tracer, "_handles", lambda _: {("nat", "OUTPUT", 7): 1})
+        monkeypatch.setattr(Tracer, "_legacy", lambda _: {})
 
     def run(self, argv, text):
         self.texts.append(text)
-        return Ran(tuple(argv), self.nft, "", "no")
+        return CommandResult(tuple(argv), self.nft, "", "no")
 
     def bind(self, _):
         pass
@@ -153,7 +153,7 @@ def kernel(monkeypatch, tmp_path):
 
 
 def tracer(kernel, family=4, incoming="tcp dport 80", outgoing=None):
-    found = Tracing(family, incoming, outgoing)
+    found = Tracer(family, incoming, outgoing)
     found._logger = str(kernel.logger)
     return found
 
@@ -194,7 +194,9 @@ def test_whatever_fails_is_taken_back_too(kernel):
 def test_a_killed_trace_s_logger_is_not_taken_for_the_namespace_s_own(kernel, monkeypatch):
     kernel.logger.write_text("nfnetlink_log\n")
     left = "table ip meshnet_trace {\n\tchain logger_was_nf_log_ipv4 {\n\t}\n}\n"
-    monkeypatch.setattr(tracing, "run", lambda argv, text="": Ran(tuple(argv), 0, left if "list" in argv else "", ""))
+    monkeypatch.setattr(
+        tracing, "run", lambda argv, text="": CommandResult(tuple(argv), 0, left if "list" in argv else "", "")
+    )
     with tracer(kernel):
         pass
     assert kernel.logger.read_text() == "nf_log_ipv4"
@@ -204,7 +206,9 @@ def test_a_name_that_no_logger_has_is_not_written(kernel, monkeypatch):
     kernel.logger.write_text("nfnetlink_log\n")
     left = 'table ip meshnet_trace {\n\tchain logger_was_x\ninclude\t"/etc/shadow"\n {\n\t}\n}\n'
     texts = []
-    monkeypatch.setattr(tracing, "run", lambda argv, text="": texts.append(text) or Ran(tuple(argv), 0, left, ""))
+    monkeypatch.setattr(
+        tracing, "run", lambda argv, text="": texts.append(text) or CommandResult(tuple(argv), 0, left, "")
+    )
     with tracer(kernel):
         pass
     assert len(texts) == 3 and "include" not in "".join(texts)
@@ -236,4 +240,4 @@ def test_events_come_from_both_accounts(kernel):
     ],
 )
 def test_a_packet_s_ends(network, transport, ends):
-    assert ends_of(bytes.fromhex(network), bytes.fromhex(transport)) == ends
+    assert parse_endpoints(bytes.fromhex(network), bytes.fromhex(transport)) == ends

@@ -8,13 +8,13 @@ import os
 import pytest
 
 from meshnet.kernel import userns
-from meshnet.kernel.netns import Where, open_namespace
+from meshnet.kernel.netns import NamespaceRef, open_namespace
 from meshnet.model.errors import NamespaceError, PermissionMissing
 
 
 @pytest.fixture
 def own():
-    with open_namespace(Where("path", "/proc/self/ns/net")) as namespace:
+    with open_namespace(NamespaceRef("path", "/proc/self/ns/net")) as namespace:
         yield namespace
 
 
@@ -22,13 +22,13 @@ def test_the_caller_s_own_user_namespace_is_nobody_s_besides(own, monkeypatch):
     """Whoever runs these may himself have been put into another one's network namespace: both cases are made here."""
     monkeypatch.setattr(userns.fcntl, "ioctl", lambda *_: os.open(userns.OWN, os.O_RDONLY))
     before = len(os.listdir("/proc/self/fd"))
-    assert userns.owner(own) is None
+    assert userns.open_owner(own) is None
     assert len(os.listdir("/proc/self/fd")) == before
 
 
 def test_another_one_is_handed_over_and_no_child_inherits_it(own, monkeypatch):
     monkeypatch.setattr(userns.fcntl, "ioctl", lambda *_: os.open("/proc/self/ns/uts", os.O_RDONLY))
-    found = userns.owner(own)
+    found = userns.open_owner(own)
     assert found is not None and not os.get_inheritable(found)
     os.close(found)
 
@@ -40,7 +40,7 @@ def test_whose_it_is_can_t_be_seen(own, monkeypatch, code, kind):
 
     monkeypatch.setattr(userns.fcntl, "ioctl", refuse)
     with pytest.raises(kind, match="/proc/self/ns/net"):
-        userns.owner(own)
+        userns.open_owner(own)
 
 
 @pytest.mark.parametrize(

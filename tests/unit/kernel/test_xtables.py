@@ -7,8 +7,8 @@ import os
 import pytest
 
 from meshnet.kernel import xtables
-from meshnet.kernel.run import Ran
-from meshnet.kernel.xtables import Xtables, legacy_tables, program
+from meshnet.kernel.run import CommandResult
+from meshnet.kernel.xtables import Xtables, legacy_tables, tool_name
 from meshnet.model.errors import BusyError, ToolError
 
 
@@ -17,12 +17,12 @@ class Tools:
 
     def __init__(self, monkeypatch):
         self.started = []
-        self.ran = Ran(("tool",), 0, "", "")
+        self.ran = CommandResult(("tool",), 0, "", "")
         self.lock = ""
         monkeypatch.setattr(xtables, "start", self.start)
         monkeypatch.setattr(xtables.nft_table, "tables", lambda family: ("nat", "filter", "theirs"))
         monkeypatch.setattr(xtables, "legacy_tables", lambda family: ("nat",))
-        monkeypatch.setattr(xtables.netns, "in_birthplace", lambda: True)
+        monkeypatch.setattr(xtables.netns, "in_initial_namespace", lambda: True)
 
     def start(self, argv, text="", **more):
         self.started.append((argv, text, more))
@@ -34,7 +34,7 @@ class Tools:
         return self.ran
 
     def stop(self):
-        self.ran = Ran(("tool",), -15, "", "")
+        self.ran = CommandResult(("tool",), -15, "", "")
 
 
 @pytest.fixture
@@ -47,13 +47,13 @@ def tools(monkeypatch):
     [(4, "nft", "iptables-nft-save"), (6, "legacy", "ip6tables-legacy-save")],
 )
 def test_names_of_the_tools(family, variant, name):
-    assert program(family, variant, "save") == name
-    assert program(family, variant) == name.removesuffix("-save")
+    assert tool_name(family, variant, "save") == name
+    assert tool_name(family, variant) == name.removesuffix("-save")
 
 
 def test_tables_of_other_names_are_nobody_s_of_the_tools(tools):
-    assert Xtables("nft").present(4) == ("nat", "filter")
-    assert Xtables("legacy").present(6) == ("nat",)
+    assert Xtables("nft").existing_tables(4) == ("nat", "filter")
+    assert Xtables("legacy").existing_tables(6) == ("nat",)
 
 
 def test_without_a_table_no_tool_is_started(tools, monkeypatch):
@@ -63,13 +63,13 @@ def test_without_a_table_no_tool_is_started(tools, monkeypatch):
 
 @pytest.mark.parametrize(("counters", "more"), [(False, []), (True, ["-c"])])
 def test_a_save(tools, counters, more):
-    tools.ran = Ran(("tool",), 0, "*nat\nCOMMIT\n", "")
+    tools.ran = CommandResult(("tool",), 0, "*nat\nCOMMIT\n", "")
     assert Xtables("nft").save(6, counters) == "*nat\nCOMMIT\n"
     assert tools.started[0][0] == ["ip6tables-nft-save", *more]
 
 
 def test_a_save_that_is_refused(tools):
-    tools.ran = Ran(("iptables-nft-save",), 1, "", "no")
+    tools.ran = CommandResult(("iptables-nft-save",), 1, "", "no")
     with pytest.raises(ToolError, match="iptables-nft-save refused"):
         Xtables("nft").save(4)
 
@@ -87,7 +87,7 @@ def test_the_legacy_tools_wait_for_the_lock_a_bounded_time(tools):
 
 
 def test_in_a_pod_s_namespace_they_have_a_lock_of_their_own(tools, monkeypatch):
-    monkeypatch.setattr(xtables.netns, "in_birthplace", lambda: False)
+    monkeypatch.setattr(xtables.netns, "in_initial_namespace", lambda: False)
     before = len(os.listdir("/proc/self/fd"))
     Xtables("legacy").restore(4, "*nat\n")
     ((_, _, more),) = tools.started
@@ -111,7 +111,7 @@ def test_in_a_pod_s_namespace_they_have_a_lock_of_their_own(tools, monkeypatch):
     ],
 )
 def test_a_restore_that_is_refused(tools, code, err, kind, said):
-    tools.ran = Ran(("iptables-nft-restore",), code, "", err)
+    tools.ran = CommandResult(("iptables-nft-restore",), code, "", err)
     with pytest.raises(ToolError) as refused:
         Xtables("nft").restore(4, "*nat\n-A B\nCOMMIT\n")
     assert type(refused.value) is kind
@@ -127,7 +127,7 @@ def test_a_restore_that_is_refused(tools, code, err, kind, said):
     ],
 )
 def test_a_kernel_without_the_modules_leads_to_nftables(tools, err, hint):
-    tools.ran = Ran(("iptables-nft-restore",), 4, "", err)
+    tools.ran = CommandResult(("iptables-nft-restore",), 4, "", err)
     with pytest.raises(ToolError) as refused:
         Xtables("nft").restore(4, "*nat\n-A B\nCOMMIT\n")
     assert hint in refused.value.hint
@@ -136,7 +136,7 @@ def test_a_kernel_without_the_modules_leads_to_nftables(tools, err, hint):
 
 @pytest.mark.parametrize(("ended", "lacking"), [(0, ""), (1, "this kernel has no ip_tables")])
 def test_ip_tables_is_loaded_where_no_table_shows_it(monkeypatch, ended, lacking):
-    monkeypatch.setattr(xtables, "run", lambda argv, **_: Ran(tuple(argv), ended, "", ""))
+    monkeypatch.setattr(xtables, "run", lambda argv, **_: CommandResult(tuple(argv), ended, "", ""))
     assert xtables.missing_tables() == ""  # this kernel has it
     monkeypatch.setattr(xtables, "NAMES", {4: "no-such-file"})
     assert xtables.missing_tables() == lacking
@@ -144,12 +144,12 @@ def test_ip_tables_is_loaded_where_no_table_shows_it(monkeypatch, ended, lacking
 
 def test_without_modprobe_ip_tables_is_missing(monkeypatch):
     monkeypatch.setattr(xtables, "NAMES", {4: "no-such-file"})
-    monkeypatch.setattr("meshnet.kernel.run.find", lambda program: None)
+    monkeypatch.setattr("meshnet.kernel.run.find_program", lambda tool_name: None)
     assert xtables.missing_tables() == "this kernel has no ip_tables"
 
 
 def test_a_restore_that_is_stopped(tools):
-    work = Xtables("nft").begin(4, "*nat\n")
+    work = Xtables("nft").begin_restore(4, "*nat\n")
     work.stop()
     with pytest.raises(ToolError, match="signal 15"):
         work.finish()

@@ -9,13 +9,13 @@ import sys
 import pytest
 
 from meshnet.kernel import xtables, xtables_legacy
-from meshnet.kernel.xtables_legacy import LegacyLibrary, working
+from meshnet.kernel.xtables_legacy import LegacyLibrary, start_in_child
 from meshnet.model.errors import BusyError, ToolError, UnsupportedError
 
 
 @pytest.fixture(autouse=True)
 def _there(monkeypatch):
-    monkeypatch.setattr(xtables_legacy, "available", lambda: "")
+    monkeypatch.setattr(xtables_legacy, "unavailable_reason", lambda: "")
 
 
 def raising(error):
@@ -26,11 +26,13 @@ def raising(error):
 
 
 def test_what_the_child_returns():
-    assert working(lambda: "*nat\nCOMMIT\nä\n").finish() == "*nat\nCOMMIT\nä\n"
+    assert start_in_child(lambda: "*nat\nCOMMIT\nä\n").finish() == "*nat\nCOMMIT\nä\n"
 
 
 def test_what_the_library_prints_is_neither_answer_nor_seen(capfd):
-    assert working(lambda: os.write(1, b"-m owner") and os.write(2, b"complaint") and "answer").finish() == "answer"
+    assert (
+        start_in_child(lambda: os.write(1, b"-m owner") and os.write(2, b"complaint") and "answer").finish() == "answer"
+    )
     assert capfd.readouterr() == ("", "")
 
 
@@ -45,7 +47,7 @@ def test_what_the_library_prints_is_neither_answer_nor_seen(capfd):
 )
 def test_why_it_failed_comes_back(error, kind, message, detail):
     with pytest.raises(ToolError) as refused:
-        working(raising(error)).finish()
+        start_in_child(raising(error)).finish()
     assert type(refused.value) is kind
     assert (refused.value.message, refused.value.detail) == (message, detail)
 
@@ -59,7 +61,7 @@ def test_a_library_that_ends_the_process_ends_the_child_alone(status):
         os._exit(status)
 
     with pytest.raises(ToolError) as refused:
-        working(work).finish()
+        start_in_child(work).finish()
     assert type(refused.value) is ToolError
     assert refused.value.message == f"the libiptc child ended with status {status}"
     assert refused.value.detail == "bad argument"
@@ -67,19 +69,19 @@ def test_a_library_that_ends_the_process_ends_the_child_alone(status):
 
 def test_a_library_that_is_killed_ends_the_child_alone():
     with pytest.raises(ToolError, match="by signal 9"):
-        working(lambda: os.kill(os.getpid(), 9) or "").finish()
+        start_in_child(lambda: os.kill(os.getpid(), 9) or "").finish()
 
 
 def test_without_the_library_no_child_is_started(monkeypatch):
-    monkeypatch.setattr(xtables_legacy, "available", lambda: "python-iptables is not installed")
+    monkeypatch.setattr(xtables_legacy, "unavailable_reason", lambda: "python-iptables is not installed")
     with pytest.raises(UnsupportedError, match="not installed"):
-        working(lambda: pytest.fail("started"))
+        start_in_child(lambda: pytest.fail("started"))
 
 
 def test_why_the_library_can_t_be_had(monkeypatch):
     monkeypatch.undo()
     monkeypatch.setitem(sys.modules, "iptc", None)
-    assert "pip install" in xtables_legacy.available()
+    assert "pip install" in xtables_legacy.unavailable_reason()
 
 
 def test_without_tables_no_child_is_started(monkeypatch):
@@ -92,7 +94,7 @@ def test_a_restore_waits_for_the_tools_lock_and_no_longer(monkeypatch, tmp_path)
     path = tmp_path / "lock"
     monkeypatch.setenv("XTABLES_LOCKFILE", str(path))
     monkeypatch.setattr(xtables_legacy, "LOCK_WAIT", 0.01)
-    monkeypatch.setattr(xtables_legacy.netns, "in_birthplace", lambda: True)
+    monkeypatch.setattr(xtables_legacy.netns, "in_initial_namespace", lambda: True)
     with path.open("w") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         with pytest.raises(BusyError, match=str(path)):

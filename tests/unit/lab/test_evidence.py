@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from meshnet.kernel.run import Ran
+from meshnet.kernel.run import CommandResult
 from meshnet.lab import evidence
 from meshnet.lab.evidence import Moment, counters, moment
 from meshnet.model.errors import MissingToolError
@@ -22,7 +22,7 @@ def says(monkeypatch):
         def run(argv, timeout):
             if texts.get(argv[0]) is None:
                 raise MissingToolError(f"{argv[0]} is not installed")
-            return Ran(tuple(argv), 0, texts[argv[0]], "")
+            return CommandResult(tuple(argv), 0, texts[argv[0]], "")
 
         monkeypatch.setattr(evidence, "run", run)
 

@@ -9,7 +9,7 @@ from meshnet.model.errors import MissingToolError
 @pytest.fixture
 def bare(monkeypatch, tmp_path):
     monkeypatch.delenv("MESHNET_ENVOY", raising=False)
-    monkeypatch.setattr(installed, "find", lambda name: None)
+    monkeypatch.setattr(installed, "find_program", lambda name: None)
     monkeypatch.setattr(installed, "_packaged_envoy", lambda: None)
     monkeypatch.setattr(installed, "ZOOKEEPER_JARS", tmp_path)
     return monkeypatch
@@ -30,17 +30,17 @@ def test_what_is_missing_is_said_with_what_to_install(bare, look):
     [(installed.nginx_binary, "nginx"), (installed.java_binary, "java"), (installed.envoy_binary, "envoy")],
 )
 def test_what_is_in_the_path(bare, look, name):
-    bare.setattr(installed, "find", lambda asked: None if "/" in asked else f"/sbin/{asked}")
+    bare.setattr(installed, "find_program", lambda asked: None if "/" in asked else f"/sbin/{asked}")
     assert look() == f"/sbin/{name}"
 
 
 def test_debian_s_java_comes_before_one_of_a_home_directory(bare):
-    bare.setattr(installed, "find", lambda asked: asked if "/" in asked else f"/root/.sdkman/bin/{asked}")
+    bare.setattr(installed, "find_program", lambda asked: asked if "/" in asked else f"/root/.sdkman/bin/{asked}")
     assert installed.java_binary() == "/usr/bin/java"
 
 
 def test_the_envoy_that_is_named_goes_before_the_package_s_and_that_before_the_path_s(bare):
-    bare.setattr(installed, "find", lambda asked: "/sbin/envoy")
+    bare.setattr(installed, "find_program", lambda asked: "/sbin/envoy")
     bare.setattr(installed, "_packaged_envoy", lambda: "/wheel/envoy")
     assert installed.envoy_binary() == "/wheel/envoy"
     bare.setenv("MESHNET_ENVOY", "/bin/sh")

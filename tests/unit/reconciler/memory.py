@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshnet.kernel.rtnetlink import SeenRouting
-from meshnet.kernel.together import later
+from meshnet.kernel.rtnetlink import RoutingState
+from meshnet.kernel.tasks import deferred_task
 from meshnet.model.errors import ToolError
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
 from meshnet.reconciler.host import Host
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from meshnet.kernel.conntrack import Entry
-    from meshnet.kernel.together import Work
+    from meshnet.kernel.tasks import Task
     from meshnet.model.cidr import Family
     from meshnet.model.plan import RoutingEntry, SetText, Step
     from meshnet.reconciler.nft_observe import ObservedTable
@@ -48,12 +48,12 @@ class MemoryHost(Host):
     def forget(self, stale: Iterable[Entry]) -> None:
         self.forgotten += stale
 
-    def begin(self, step: Step) -> Work[object]:
+    def begin(self, step: Step) -> Task[object]:
         self.done.append(step)
         if len(self.done) in self.fail_at:
             raise self.error
         if step.tool == "ip":
-            return later(lambda: self._route(step))
+            return deferred_task(lambda: self._route(step))
         return super().begin(step)
 
     def _route(self, step: Step) -> None:
@@ -64,9 +64,9 @@ class MemoryHost(Host):
             change = self.routing[step.one_family]
             (change.append if item.verb == "add" else change.remove)(item.entry)
 
-    def read_routing(self, family: Family) -> SeenRouting:
+    def read_routing(self, family: Family) -> RoutingState:
         entries = self.routing[family]
-        return SeenRouting(
+        return RoutingState(
             tuple(entry for entry in entries if isinstance(entry, PolicyRule)),
             tuple(entry for entry in entries if isinstance(entry, Route)),
             tuple(str(entry.address) for entry in entries if isinstance(entry, LocalAddress)),

@@ -13,8 +13,8 @@ TRANSLATED = 0x20
 TIME_WAIT = 7
 
 
-def entry(protocol=UDP, port=53, answered_from=53, *, translated=False, mark=0, state=3):
-    return Entry(4, protocol, port, answered_from, TRANSLATED if translated else 0, mark, 0, state, b"", b"")
+def entry(protocol=UDP, port=53, reply_port=53, *, translated=False, mark=0, state=3):
+    return Entry(4, protocol, port, reply_port, TRANSLATED if translated else 0, mark, 0, state, b"", b"")
 
 
 @pytest.fixture(params=BACKENDS)
@@ -97,12 +97,12 @@ OLD, NEW = frozenset({15053}), frozenset({15054})
         (entry(), NONE, NEW, True),
         (entry(), OLD, OLD, True),
         (entry(), OLD, NONE, False),
-        (entry(answered_from=15053, translated=True), OLD, NEW, True),
-        (entry(answered_from=15053, translated=True), OLD, OLD, False),
-        (entry(answered_from=15053, translated=True), OLD, NONE, True),
-        (entry(answered_from=5353, translated=True), OLD, NONE, False),
+        (entry(reply_port=15053, translated=True), OLD, NEW, True),
+        (entry(reply_port=15053, translated=True), OLD, OLD, False),
+        (entry(reply_port=15053, translated=True), OLD, NONE, True),
+        (entry(reply_port=5353, translated=True), OLD, NONE, False),
         (entry(port=123), NONE, NEW, False),
-        (entry(port=443, answered_from=15053, translated=True), OLD, NONE, True),
+        (entry(port=443, reply_port=15053, translated=True), OLD, NONE, True),
         (entry(TCP), NONE, NEW, False),
     ],
 )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.kernel.conntrack import DESTINATION_TRANSLATED, TCP, UDP, Entry
-from meshnet.kernel.netns import OWN
+from meshnet.kernel.netns import CURRENT_NAMESPACE
 from meshnet.model.plan import ChainText, ChangeSet, Plan, Receipt, TableText
 from meshnet.reconciler import drain as module
 from meshnet.reconciler.changes import Changes
@@ -36,7 +36,7 @@ class Pod:
         self.clock = 0.0
         self.pauses = 0
         self.backend, self.reason = "iptables-nft", "asked for"
-        self.location, self.notices = OWN, []
+        self.location, self.notices = CURRENT_NAMESPACE, []
 
     def __call__(self, *_: object) -> Pod:
         return self
@@ -80,14 +80,14 @@ def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
     made = Pod()
     monkeypatch.setattr(module, "Session", made)
     monkeypatch.setattr(module.netns, "open_namespace", made)
-    monkeypatch.setattr(module.conntrack, "entries", made.entries)
+    monkeypatch.setattr(module.conntrack, "list_entries", made.entries)
     monkeypatch.setattr(module.time, "sleep", made.sleep)
     monkeypatch.setattr(module.time, "monotonic", lambda: made.clock)
     return made
 
 
 def drained(patience: float = 60.0, **more: Any) -> Changes:
-    return drain(OWN, "auto", patience, **more)
+    return drain(CURRENT_NAMESPACE, "auto", patience, **more)
 
 
 def test_without_connections_the_rules_go_at_once(pod: Pod) -> None:

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.kernel.rtnetlink import SeenRouting
+from meshnet.kernel.rtnetlink import RoutingState
 from meshnet.model.cidr import read_cidr
 from meshnet.model.errors import ToolError
 from meshnet.model.names import NFT_MARK, ROUTE_PROTOCOL
@@ -112,7 +112,7 @@ def test_istio_s_tables_are_ours_when_adopting_and_never_written(tables: Tables)
 def test_routing_of_others_is_read_only_when_adopting(
     monkeypatch: pytest.MonkeyPatch, adopting: bool, protocol: int
 ) -> None:
-    monkeypatch.setattr(module.rtnetlink, "read", lambda *asked: SeenRouting(asked))  # type: ignore[arg-type]
+    monkeypatch.setattr(module.rtnetlink, "read_routing", lambda *asked: RoutingState(asked))  # type: ignore[arg-type]
     host = Host({})
     host.adopting = adopting
     assert host.read_routing(6).rules == (6, protocol)
@@ -131,7 +131,7 @@ def test_each_step_goes_to_its_tool(monkeypatch: pytest.MonkeyPatch) -> None:
         done.append(text)
         return Done()
 
-    for place, name in ((nft, "begin"), (module.ipsets, "begin")):
+    for place, name in ((nft, "begin_apply"), (module.ipsets, "begin_restore")):
         monkeypatch.setattr(place, name, begin)
     for place, name in ((routes, "change"), (module.ipsets, "destroy"), (module.nft_table, "delete_whole_tables")):
         monkeypatch.setattr(place, name, lambda what: done.append(what) or what)

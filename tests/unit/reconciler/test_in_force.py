@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel import detect
-from meshnet.kernel.detect import Evidence, Found
-from meshnet.kernel.netns import where
+from meshnet.kernel.detect import FamilyState, VariantState
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.names import NFT_MARK
 from meshnet.reconciler.in_force import InForce, rules_in_force
 from tests.unit.cli.places import FakePlace
@@ -34,13 +34,13 @@ OURS = """table inet meshnet { # handle 1
 class Pod(FakePlace):
     def __init__(self) -> None:
         super().__init__()
-        self.where = where("pod")
+        self.ref = namespace_ref("pod")
         self.tables: Tables = {}
-        self.found: dict[int, tuple[Found, ...]] = {4: (), 6: ()}
+        self.variants: dict[int, tuple[VariantState, ...]] = {4: (), 6: ()}
 
-    def evidence(self) -> tuple[Evidence, ...]:
+    def evidence(self) -> tuple[FamilyState, ...]:
         assert self.inside
-        return tuple(Evidence(family, self.found[family]) for family in (4, 6))
+        return tuple(FamilyState(family, self.variants[family]) for family in (4, 6))
 
     def read(self) -> InForce:
         return rules_in_force(self)  # type: ignore[arg-type]
@@ -49,7 +49,7 @@ class Pod(FakePlace):
 @pytest.fixture
 def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
     made = Pod()
-    monkeypatch.setattr(detect, "evidence", made.evidence)
+    monkeypatch.setattr(detect, "inspect_iptables", made.evidence)
     made.tables = hold(monkeypatch)
     return made
 
@@ -65,7 +65,7 @@ def test_nothing_at_all(pod: Pod) -> None:
 
 
 def test_our_table_is_beside_iptables(pod: Pod) -> None:
-    pod.found[4] = (Found("nft", True, ours=1, text=HELD),)
+    pod.variants[4] = (VariantState("nft", True, managed_rules=1, text=HELD),)
     pod.tables["meshnet"] = (NFT_MARK, OURS)
     found = pod.read()
     assert names(found, 4) == ["nat", "inet meshnet"]
@@ -81,7 +81,7 @@ def test_a_rule_s_number_is_its_place_among_those_of_the_family(pod: Pod) -> Non
 
 
 def test_at_one_place_with_iptables_our_table_is_followed_alone(pod: Pod) -> None:
-    pod.found[4] = (Found("nft", True, foreign=1, text=table("mangle", "-A OUTPUT -j ACCEPT")),)
+    pod.variants[4] = (VariantState("nft", True, foreign_rules=1, text=table("mangle", "-A OUTPUT -j ACCEPT")),)
     pod.tables["meshnet"] = (NFT_MARK, OURS)
     found = pod.read()
     assert names(found, 4) == ["inet meshnet"]
@@ -90,9 +90,9 @@ def test_at_one_place_with_iptables_our_table_is_followed_alone(pod: Pod) -> Non
 
 
 def test_of_two_variants_the_one_with_rules_of_ours(pod: Pod) -> None:
-    pod.found[6] = (
-        Found("nft", True, foreign=9, text=HELD),
-        Found("legacy", True, ours=1, text=table("raw", "-A OUTPUT -j ACCEPT")),
+    pod.variants[6] = (
+        VariantState("nft", True, foreign_rules=9, text=HELD),
+        VariantState("legacy", True, managed_rules=1, text=table("raw", "-A OUTPUT -j ACCEPT")),
     )
     found = pod.read()
     assert names(found, 6) == ["raw"]
@@ -102,8 +102,12 @@ def test_of_two_variants_the_one_with_rules_of_ours(pod: Pod) -> None:
 
 
 def test_what_couldn_t_be_read_and_others_tables_are_named(pod: Pod) -> None:
-    pod.found[4] = (Found("legacy", False, problem="tables exist, but iptables-legacy-save is missing", unread=True),)
-    pod.found[6] = (Found("legacy", False, problem="not installed"),)
+    pod.variants[4] = (
+        VariantState(
+            "legacy", False, problem="tables exist, but iptables-legacy-save is missing", has_unreadable_tables=True
+        ),
+    )
+    pod.variants[6] = (VariantState("legacy", False, problem="not installed"),)
     pod.tables["theirs"] = ("", "")
     assert pod.read().notes == (
         "IPv4 with legacy: tables exist, but iptables-legacy-save is missing",

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.kernel.rtnetlink import SeenRouting
+from meshnet.kernel.rtnetlink import RoutingState
 from meshnet.model.cidr import read_cidr
 from meshnet.model.marks import Mark
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
@@ -95,8 +95,8 @@ def test_guests_without_captures_are_those_at_the_head() -> None:
     assert left("PREROUTING -p udp -j ACCEPT", *rules, name="nat") == []
 
 
-def routing(*rules: PolicyRule, routes: tuple[Route, ...] = (), loopback: tuple[str, ...] = ()) -> SeenRouting:
-    return SeenRouting(rules, routes, loopback)
+def routing(*rules: PolicyRule, routes: tuple[Route, ...] = (), loopback: tuple[str, ...] = ()) -> RoutingState:
+    return RoutingState(rules, routes, loopback)
 
 
 def test_dns_rules_of_earlier_releases_are_known_by_the_listener() -> None:

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshnet.kernel.rtnetlink import SeenRouting
+from meshnet.kernel.rtnetlink import RoutingState
 from meshnet.model.cidr import read_cidr
 from meshnet.model.marks import Mark
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
@@ -11,7 +11,7 @@ OURS = Route(read_cidr("::6"), 133)
 
 
 def routing(rules=(), routes=(), addresses=(), family=6):
-    return observe({}, {family: SeenRouting(tuple(rules), tuple(routes), tuple(addresses))})
+    return observe({}, {family: RoutingState(tuple(rules), tuple(routes), tuple(addresses))})
 
 
 def test_an_address_is_ours_by_the_route_beside_it():
@@ -36,7 +36,7 @@ def test_a_route_to_a_block_makes_no_address_ours():
 
 def test_routing_that_istio_left_is_ours_for_who_adopts_it():
     left = PolicyRule(4, Mark(0x539), 133, 32765, 0)
-    seen = SeenRouting((left,), (Route(read_cidr("0.0.0.0/0"), 133, 3),), ())
+    seen = RoutingState((left,), (Route(read_cidr("0.0.0.0/0"), 133, 3),), ())
     assert observe({}, {4: seen}).own.routing == ()
     assert [str(item) for item in observe({}, {4: seen}, adopting=True).own.routing] == [
         "local default dev lo table 133 proto 3",

@@ -35,7 +35,7 @@ class World:
 
         monkeypatch.setattr(gateway, "look_up", look_up)
         rules = access_rules(*(read_rules(text, "") if text else () for text in (allow, deny)))
-        processes = SimpleNamespace(process_of=lambda *_: None)
+        processes = SimpleNamespace(find_process=lambda *_: None)
         self.gateway = Gateway(lambda: rules, proxy, processes, host_ports)
 
     def resolve(self, name: str) -> tuple[str, ...] | None:

@@ -18,11 +18,11 @@ def test_the_rules_are_a_valid_spec(udp: bool) -> None:
     ("tools", "backend"), [(("nft", "iptables-nft-restore"), "nftables"), (("iptables-nft-restore",), "iptables-nft")]
 )
 def test_nft_is_preferred(monkeypatch: pytest.MonkeyPatch, tools: tuple[str, ...], backend: str) -> None:
-    monkeypatch.setattr(rules, "find", lambda name: name if name in tools else None)
+    monkeypatch.setattr(rules, "find_program", lambda name: name if name in tools else None)
     assert rules.choose_backend() == backend
 
 
 def test_without_tools_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rules, "find", lambda name: None)
+    monkeypatch.setattr(rules, "find_program", lambda name: None)
     with pytest.raises(MissingToolError, match="neither nft nor iptables-nft"):
         rules.choose_backend()

@@ -31,7 +31,7 @@ class Opened:
 def opened(monkeypatch):
     def made(taken=None):
         found = Opened(taken)
-        monkeypatch.setattr(listener, "listening", found)
+        monkeypatch.setattr(listener, "listening_sockets", found)
         return found
 
     return made

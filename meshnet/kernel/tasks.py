@@ -10,13 +10,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any, Protocol, TypeVar
 
-    from meshnet.kernel.run import Ran, Started
+    from meshnet.kernel.run import ChildProcess, CommandResult
 
     A = TypeVar("A")
     T = TypeVar("T")
     T_co = TypeVar("T_co", covariant=True)
 
-    class Work(Protocol[T_co]):
+    class Task(Protocol[T_co]):
         """Something under way: ``finish`` waits for it and raises why it failed, ``stop`` ends it at once."""
 
         def finish(self) -> T_co: ...
@@ -24,25 +24,25 @@ if TYPE_CHECKING:
         def stop(self) -> None: ...
 
 
-def later(finish: Callable[[], T]) -> Work[T]:
+def deferred_task(finish: Callable[[], T]) -> Task[T]:
     """Work that needs no process: done when it is waited for."""
     return _Work(finish)
 
 
-def awaited(started: Started, finish: Callable[[Ran], T]) -> Work[T]:
+def process_task(started: ChildProcess, finish: Callable[[CommandResult], T]) -> Task[T]:
     """The work of a process under way: ``finish`` makes its end a result, or raises why there is none."""
     return _Work(finish, started)
 
 
-def outcomes(
-    begin: Callable[[A], Work[T]], items: Iterable[A], meanwhile: Callable[[], object] | None = None
+def try_all(
+    begin: Callable[[A], Task[T]], items: Iterable[A], meanwhile: Callable[[], object] | None = None
 ) -> list[T | MeshnetError]:
     """What came of each item, or why it failed, in their order. One that fails leaves the others to their end.
 
     ``meanwhile`` is done here after the start of all. Whatever it raises, and anything that is no MeshnetError, Ctrl-C
     above all, stops what is under way and goes on to the caller.
     """
-    under_way: list[Work[T] | MeshnetError] = []
+    under_way: list[Task[T] | MeshnetError] = []
     try:
         with SignalsBlocked():  # so that Ctrl-C can't come after the start of a process and before it is in the list
             for item in items:
@@ -60,25 +60,25 @@ def outcomes(
         raise
 
 
-def results(begin: Callable[[A], Work[T]], items: Iterable[A]) -> list[T]:
+def run_all(begin: Callable[[A], Task[T]], items: Iterable[A]) -> list[T]:
     """What came of each item; when any failed, the first failure is raised as soon as all have ended."""
     found: list[T] = []
-    for outcome in outcomes(begin, items):
+    for outcome in try_all(begin, items):
         if isinstance(outcome, MeshnetError):
             raise outcome
         found.append(outcome)
     return found
 
 
-def result(begin: Callable[[], Work[T]]) -> T:
+def run_task(begin: Callable[[], Task[T]]) -> T:
     """Start one piece of work and return its result. Unlike ``begin().finish()`` it leaves no process on Ctrl-C."""
-    return results(lambda _: begin(), (None,))[0]
+    return run_all(lambda _: begin(), (None,))[0]
 
 
 class _Work:
     __slots__ = ("_finish", "_started")
 
-    def __init__(self, finish: Callable[..., Any], started: Started | None = None) -> None:
+    def __init__(self, finish: Callable[..., Any], started: ChildProcess | None = None) -> None:
         self._finish, self._started = finish, started
 
     def finish(self) -> Any:
@@ -89,7 +89,7 @@ class _Work:
             self._started.stop()
 
 
-def _outcome(work: Work[T] | MeshnetError) -> T | MeshnetError:
+def _outcome(work: Task[T] | MeshnetError) -> T | MeshnetError:
     if isinstance(work, MeshnetError):
         return work
     try:

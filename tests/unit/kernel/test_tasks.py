@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.kernel.run import Ran
-from meshnet.kernel.together import awaited, later, outcomes, result, results
+from meshnet.kernel.run import CommandResult
+from meshnet.kernel.tasks import deferred_task, process_task, run_all, run_task, try_all
 from meshnet.model.errors import ToolError
 
 
@@ -30,23 +30,23 @@ def beginner(log, **errors):
 
 def test_all_begin_before_the_first_is_waited_for():
     log = []
-    assert outcomes(beginner(log), "ab", lambda: log.append("meanwhile")) == ["A", "B"]
+    assert try_all(beginner(log), "ab", lambda: log.append("meanwhile")) == ["A", "B"]
     assert log == ["begin a", "begin b", "meanwhile", "finish a", "finish b"]
 
 
 def test_one_that_fails_leaves_the_others_to_their_end():
     log, error = [], ToolError("no")
-    assert outcomes(beginner(log, a=error), "ab") == [error, "B"]
+    assert try_all(beginner(log, a=error), "ab") == [error, "B"]
     with pytest.raises(ToolError, match="no"):
-        results(beginner(log, a=error), "ab")
+        run_all(beginner(log, a=error), "ab")
     assert log[-1] == "finish b"
 
 
 def test_one_alone():
     log, error = [], ToolError("no")
-    assert result(lambda: Job("a", log)) == "A"
+    assert run_task(lambda: Job("a", log)) == "A"
     with pytest.raises(ToolError, match="no"):
-        result(lambda: Job("b", log, error))
+        run_task(lambda: Job("b", log, error))
     assert log == ["begin a", "finish a", "begin b", "finish b"]
 
 
@@ -58,13 +58,13 @@ def test_one_that_cannot_begin_counts_as_failed():
             raise error
         return Job(name, log)
 
-    assert outcomes(begin, "ab") == [error, "B"]
+    assert try_all(begin, "ab") == [error, "B"]
 
 
 def test_ctrl_c_stops_what_is_under_way():
     log = []
     with pytest.raises(KeyboardInterrupt):
-        outcomes(beginner(log, a=KeyboardInterrupt()), "ab")
+        try_all(beginner(log, a=KeyboardInterrupt()), "ab")
     assert log[-2:] == ["stop a", "stop b"]
     assert "finish b" not in log
 
@@ -76,13 +76,13 @@ def test_whatever_fails_meanwhile_stops_what_is_under_way():
         raise ToolError("meanwhile")
 
     with pytest.raises(ToolError, match="meanwhile"):
-        outcomes(beginner(log), "ab", fail)
+        try_all(beginner(log), "ab", fail)
     assert log[-2:] == ["stop a", "stop b"]
 
 
 def test_work_without_a_process_is_done_when_it_is_waited_for():
     log = []
-    work = later(lambda: log.append("done"))
+    work = deferred_task(lambda: log.append("done"))
     assert log == []
     work.finish()
     work.stop()
@@ -97,7 +97,7 @@ class Process:
 
     def wait(self):
         self.log.append("wait")
-        return Ran(("tool",), 3, "said", "")
+        return CommandResult(("tool",), 3, "said", "")
 
     def stop(self):
         self.log.append("stop")
@@ -105,7 +105,7 @@ class Process:
 
 def test_a_process_s_end_becomes_a_result():
     process = Process()
-    work = awaited(process, lambda ran: (ran.out, ran.code))
+    work = process_task(process, lambda ran: (ran.out, ran.code))
     assert process.log == []
     assert work.finish() == ("said", 3)
     assert process.log == ["wait"]
@@ -116,10 +116,10 @@ def test_a_process_s_end_may_be_a_refusal():
         raise ToolError(f"status {ran.code}")
 
     with pytest.raises(ToolError, match="status 3"):
-        awaited(Process(), refuse).finish()
+        process_task(Process(), refuse).finish()
 
 
 def test_a_process_that_is_stopped_is_not_waited_for():
     process = Process()
-    awaited(process, lambda ran: pytest.fail("asked")).stop()
+    process_task(process, lambda ran: pytest.fail("asked")).stop()
     assert process.log == ["stop"]
