@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 from meshnet.kernel.netns import namespace_ref, open_namespace, require_capabilities
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.errors import BusyError, UnsupportedError, UsageError
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace
@@ -215,7 +215,7 @@ def explain(
         sockets = listening_sockets(namespace)
     found = explained(subject, packet, pod)
     first = found.steps[0]
-    if first.end != "delivered" or _taking(sockets, found.flow, first.port, read_address(first.destination)[1]):
+    if first.end != "delivered" or _taking(sockets, found.flow, first.port, parse_address(first.destination)[1]):
         return found
     note = f"nothing listens on port {first.port} in this namespace, so the connection fails (see meshnet doctor)"
     return replace(found, notes=(*found.notes, note))

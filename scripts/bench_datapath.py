@@ -25,7 +25,7 @@ sys.path.insert(0, str(ROOT))
 
 from meshnet.kernel import links, netns  # noqa: E402
 from meshnet.kernel.netns import NamespaceRef  # noqa: E402
-from meshnet.model.cidr import Cidr, read_cidr  # noqa: E402
+from meshnet.model.cidr import Cidr, parse_cidr  # noqa: E402
 from meshnet.model.ports import PortRange  # noqa: E402
 from meshnet.model.spec import Inbound, Marks, Outbound, Spec  # noqa: E402
 from meshnet.model.value import replace  # noqa: E402
@@ -143,7 +143,7 @@ def spec(length: int, *, istio: bool) -> Spec:
     ports = [PortRange(2 * n + 20001, 2 * n + 20001) for n in range(length)]
     ports += [PortRange(number, number) for number in (ACCEPT, SINK)]
     blocks = [Cidr(4, (10 << 24) + (n << 8), 25) for n in range(512, 512 + length)]
-    blocks.append(read_cidr("203.0.113.0/24"))
+    blocks.append(parse_cidr("203.0.113.0/24"))
     made = Spec(
         families=(4,),
         inbound=Inbound(mode="tproxy", exclude_ports=tuple(ports)),

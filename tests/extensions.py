@@ -6,8 +6,8 @@ load them and reads what they print.
 
 from __future__ import annotations
 
-from meshnet.model.cidr import read_cidr
-from meshnet.model.marks import FULL
+from meshnet.model.cidr import parse_cidr
+from meshnet.model.marks import FULL_MASK
 from meshnet.rules.extensions.addresses import Address, destination, source
 from meshnet.rules.extensions.addrtype import AddressType
 from meshnet.rules.extensions.connmark import HasConnectionMark, RestoreMark, SaveMark, SetConnectionMark
@@ -30,7 +30,7 @@ from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.track import Track, zone
 from meshnet.rules.extensions.verdicts import Accept, Drop, Jump, Return
 
-TEN, LOOPBACK = [read_cidr("10.0.0.0/8")], [read_cidr("127.0.0.1")]
+TEN, LOOPBACK = [parse_cidr("10.0.0.0/8")], [parse_cidr("127.0.0.1")]
 
 MATCHES = [
     # what the rule asks, its words in iptables, and in nft ("" if one can't say it)
@@ -139,7 +139,7 @@ TARGETS = [
         "ct mark set ct mark & 0xfffffffc | 0x1",
     ),
     (SaveMark(0xFFF, 0xFFF), "mangle", "-j CONNMARK --save-mark --nfmask 0xfff --ctmask 0xfff", ""),
-    (RestoreMark(FULL, 0xFF), "mangle", "-j CONNMARK --restore-mark --nfmask 0xffffffff --ctmask 0xff", ""),
+    (RestoreMark(FULL_MASK, 0xFF), "mangle", "-j CONNMARK --restore-mark --nfmask 0xffffffff --ctmask 0xff", ""),
     (zone(2), "raw", "-j CT --zone 2", ""),
     (Track(original_zone=2, reply_zone=2, again=True), "raw", "", "ct zone set 2"),
     (Track(original_zone=3), "raw", "-j CT --zone-orig 3", ""),

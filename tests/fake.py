@@ -11,8 +11,8 @@ from itertools import pairwise
 from meshnet.kernel.legacy_child import numbered_lines
 from meshnet.kernel.tasks import deferred_task
 from meshnet.model.errors import ToolError
-from meshnet.model.hooks import BUILT_IN
-from meshnet.model.text import split_words
+from meshnet.model.hooks import BUILT_IN_CHAINS
+from meshnet.model.text import split_tokens
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class FakeTable:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.policies = dict.fromkeys(BUILT_IN[name], "ACCEPT")
+        self.policies = dict.fromkeys(BUILT_IN_CHAINS[name], "ACCEPT")
         self.rules: dict[str, list[Rule]] = {chain: [] for chain in self.policies}
 
     def copy(self) -> FakeTable:
@@ -76,7 +76,7 @@ class FakeTable:
         if line.startswith(":"):
             self._declare(*line[1:].split()[:2])
             return
-        verb, chain, *rest = split_words(line)
+        verb, chain, *rest = split_tokens(line)
         if chain not in self.rules:
             raise ToolError(f"there is no chain {chain}")
         match verb:
@@ -208,7 +208,7 @@ class FakeXtables:
         return True
 
     def _open(self, family: Family, name: str) -> FakeTable:
-        if name not in BUILT_IN:
+        if name not in BUILT_IN_CHAINS:
             raise ToolError(f"there is no table {name}")
         found = self.tables.get((family, name))
         return found.copy() if found else FakeTable(name)

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from meshnet.model.cidr import BITS, Cidr, network_of
-from meshnet.model.marks import FULL
+from meshnet.model.cidr import ADDRESS_BITS, Cidr, enclosing_cidr
+from meshnet.model.marks import FULL_MASK
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import (
-    HIGHEST_ID,
+    MAX_ID,
     Dns,
     IdRange,
     Inbound,
@@ -28,7 +28,7 @@ from meshnet.model.spec import (
     UserExclusion,
 )
 from meshnet.model.value import replace
-from meshnet.spec.check import problems
+from meshnet.spec.check import find_problems
 from meshnet.spec.readers import KERNEL_TABLES
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ MOST = 6
 LETTERS = "abcdefghijklmnopqrstuvwxyz0123456789"
 
 ports = st.integers(1, 65535)
-ids = st.one_of(st.sampled_from((0, 1, 1000, 1337, HIGHEST_ID)), st.integers(0, HIGHEST_ID))
+ids = st.one_of(st.sampled_from((0, 1, 1000, 1337, MAX_ID)), st.integers(0, MAX_ID))
 names = st.one_of(
     st.sampled_from(("on", "null", "no", "0", "1e3", "0x1f", "a-b", "y")),
     st.from_regex(r"[a-z0-9]([-a-z0-9]{0,20}[a-z0-9])?", fullmatch=True),
@@ -60,11 +60,11 @@ def port_ranges(draw: st.DrawFn) -> PortRange:
 def cidrs(draw: st.DrawFn, families: tuple[Family, ...] = (4, 6)) -> Cidr:
     """A block of one of the families, from everything down to one address."""
     family = draw(st.sampled_from(families))
-    bits = BITS[family]
+    bits = ADDRESS_BITS[family]
     prefix = draw(st.one_of(st.sampled_from((0, 8, bits - 1, bits)), st.integers(0, bits)))
     usual = int(ipaddress.ip_address("10.0.0.0" if family == 4 else "2001:db8::"))
     address = draw(st.one_of(st.integers(0, (1 << bits) - 1), st.integers(usual, usual + 0xFFFF)))
-    return network_of(family, address, prefix)
+    return enclosing_cidr(family, address, prefix)
 
 
 @st.composite
@@ -73,7 +73,7 @@ def addresses(draw: st.DrawFn, families: tuple[Family, ...] = (4, 6)) -> Cidr:
     family = draw(st.sampled_from(families))
     low, high = ("1.0.0.0", "126.255.255.255") if family == 4 else ("2001:db8::", "2001:db8:ffff::")
     number = draw(st.integers(int(ipaddress.ip_address(low)), int(ipaddress.ip_address(high))))
-    return Cidr(family, number, BITS[family])
+    return Cidr(family, number, ADDRESS_BITS[family])
 
 
 @st.composite
@@ -96,8 +96,8 @@ def some_or_all(entries: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 @st.composite
 def marks(draw: st.DrawFn) -> tuple[Marks, int]:
     """Two marks, their mask, and a third mark under it for a sidecar of its own."""
-    mask = draw(st.sampled_from((0xFFF, 0xFFF, FULL, 0xFF0000, 0x80000003)))
-    numbers = draw(st.lists(st.integers(1, FULL).map(lambda number: number & mask), min_size=3, max_size=3))
+    mask = draw(st.sampled_from((0xFFF, 0xFFF, FULL_MASK, 0xFF0000, 0x80000003)))
+    numbers = draw(st.lists(st.integers(1, FULL_MASK).map(lambda number: number & mask), min_size=3, max_size=3))
     bits = [1 << place for place in range(32) if mask >> place & 1]
     found: list[int] = []
     for number, bit in zip(numbers, bits, strict=False):
@@ -134,7 +134,7 @@ def inbounds(draw: st.DrawFn, families: tuple[Family, ...], listeners: list[int]
         own_pod=draw(st.sampled_from((True, True, False))),
     )
     if inbound.active and draw(st.booleans()):
-        peers = draw(st.lists(cidrs(families).filter(lambda block: not block.everything), min_size=1, max_size=3))
+        peers = draw(st.lists(cidrs(families).filter(lambda block: not block.covers_all), min_size=1, max_size=3))
         named = draw(st.sampled_from(("proxy-protocol", "x-forwarded-for")))
         inbound = replace(inbound, client_address=named, trusted_peers=tuple(dict.fromkeys(peers)))
     return inbound
@@ -144,7 +144,7 @@ def inbounds(draw: st.DrawFn, families: tuple[Family, ...], listeners: list[int]
 def outbounds(draw: st.DrawFn, families: tuple[Family, ...], listeners: list[int], taken: list[int]) -> Outbound:
     """``taken``: the ports of all listeners, none of which may be called at the loopback address."""
     exclude = draw(some(cidrs(families)))
-    loopback = network_of(4, 127 << 24 | draw(st.integers(0, 0xFFFFFF)), draw(st.sampled_from((8, 16, 24, 32, 32))))
+    loopback = enclosing_cidr(4, 127 << 24 | draw(st.integers(0, 0xFFFFFF)), draw(st.sampled_from((8, 16, 24, 32, 32))))
     included = draw(some_or_all(cidrs(families)))
     if included != "*":  # an entry that can't matter is a problem, so random ones are left out here
         dead = (*exclude, Cidr(6, 1, 128))
@@ -169,7 +169,7 @@ def outbounds(draw: st.DrawFn, families: tuple[Family, ...], listeners: list[int
 @st.composite
 def id_ranges(draw: st.DrawFn) -> IdRange:
     first = draw(ids)
-    return IdRange(first, draw(st.one_of(st.just(first), st.integers(first, min(first + 3, HIGHEST_ID)))))
+    return IdRange(first, draw(st.one_of(st.just(first), st.integers(first, min(first + 3, MAX_ID)))))
 
 
 @st.composite
@@ -187,7 +187,7 @@ def networks(draw: st.DrawFn, families: tuple[Family, ...], taken: tuple[str, ..
     for name in draw(st.lists(interfaces(), max_size=3)):
         if any(_covers(one, name) or _covers(name, one) for one in (*taken, *(network.interface for network in found))):
             continue
-        blocks = [draw(cidrs((family,)).filter(lambda block: not block.everything)) for family in families]
+        blocks = [draw(cidrs((family,)).filter(lambda block: not block.covers_all)) for family in families]
         found.append(InterfaceNetwork(name, tuple(blocks[: draw(st.integers(1, len(blocks)))])))
     return tuple(found)
 
@@ -220,9 +220,9 @@ def specs(draw: st.DrawFn) -> Spec:
     )
     if spec.outbound.mode == "none" and spec.dns.capture == "off" and draw(st.booleans()):
         spec = replace(spec, sidecar=Sidecar((), (), None))
-    if spec.interfaces.capturing:
+    if spec.interfaces.all_guests:
         spec = replace(spec, outbound=replace(spec.outbound, otherwise="direct"))
-    assert problems(spec) == []
+    assert find_problems(spec) == []
     return spec
 
 

@@ -10,7 +10,7 @@ from meshnet.cli.options import SECONDS, output_option, with_options
 from meshnet.cni.config import BACKENDS
 from meshnet.cni.places import PROFILES, places_of
 from meshnet.cni.repair import POLICIES
-from meshnet.model.errors import FINE, NEGATIVE
+from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 from meshnet.model.names import SIDECAR_ID
 
 TYPE_CHECKING = False
@@ -142,9 +142,9 @@ def ready(**options: Any) -> int:
 
     if problem := why_not_ready(places_of(**options)):
         output.print_log(problem)
-        return NEGATIVE
+        return EXIT_NEGATIVE
     output.print_result("ready", "text")
-    return FINE
+    return EXIT_OK
 
 
 @cni.command()
@@ -204,12 +204,12 @@ def repair(
     if every:
         ended = _ended_by_signal()
         Rounds(look, publish, output.print_log, lambda seconds: not ended.wait(seconds)).run(every)
-        return FINE
+        return EXIT_OK
     checked = look()
     for line in describe(checked):
         output.print_log(line)
     publish(checked)
-    return FINE if all(item.good for item in checked) else NEGATIVE
+    return EXIT_OK if all(item.good for item in checked) else EXIT_NEGATIVE
 
 
 @cni.command()
@@ -269,7 +269,7 @@ def manifests(
     )
     found = objects.removal(cluster) if removal else objects.manifests(cluster)
     output.print_result({"apiVersion": "v1", "kind": "List", "items": found}, output_format, output.yaml_text(found))
-    return FINE
+    return EXIT_OK
 
 
 @click.command(name="init-container", context_settings={"ignore_unknown_options": True})
@@ -287,16 +287,18 @@ def init_container(image: str, flags: tuple[str, ...], output_format: str) -> in
     """
     from meshnet.cli.init_flags import parse_settings, validate_choices
     from meshnet.cni.manifests import init_container as snippet
-    from meshnet.spec.dialects.istio import Directory, spec_of
+    from meshnet.spec.dialects.istio import IdLookup, spec_from_options
 
     # A wrong flag is said here and not by a pod that doesn't start. Users by name are the image's to know.
     settings = parse_settings(flags, {})
     validate_choices(settings)
     profile: Any = settings.text("profile", "istio")
-    spec = spec_of(settings.options, profile=profile, families=(4, 6), directory=Directory(_of_image, _of_image))
+    spec = spec_from_options(
+        settings.options, profile=profile, families=(4, 6), directory=IdLookup(_of_image, _of_image)
+    )
     found = snippet(image, list(flags), needs_node=spec.inbound.excludes_node)
     output.print_result(found, output_format, output.yaml_text([found]))
-    return FINE
+    return EXIT_OK
 
 
 def _of_image(name: str) -> int:
@@ -331,7 +333,7 @@ def _answer(plan: Plan, done: str, output_format: str, *, dry_run: bool) -> int:
     data = {"changed": plan.changed, "dry_run": dry_run, "notices": plan.notices, "steps": plan.steps}
     if plan.obstacle is None:
         output.print_result(data, output_format, text if plan.changed else "nothing to do: already as it should be")
-        return FINE
+        return EXIT_OK
     output.print_result(data, output_format, text, error={"kind": plan.obstacle.kind, "lines": plan.obstacle.lines()})
     output.print_error(plan.obstacle, "text")
     return plan.obstacle.exit_code

@@ -7,7 +7,7 @@ import click
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import namespace_options, output_option, pop_pod_settings, rules_backend_option
-from meshnet.model.errors import FINE, NEGATIVE
+from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -39,4 +39,4 @@ def compare(one: str, other: str, family: str | None, output_format: str, **opti
     found = meshnet.compare(one, other, family=saved, pod=pop_pod_settings(options), **options)  # type: ignore[arg-type]
     output.print_notes(found.notes)
     output.print_result(found, output_format)
-    return FINE if found.equal else NEGATIVE
+    return EXIT_OK if found.equal else EXIT_NEGATIVE

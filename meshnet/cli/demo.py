@@ -6,7 +6,7 @@ import click
 
 from meshnet.cli import output
 from meshnet.cli.options import backend_option, choose_sidecar, output_option, sidecar_option
-from meshnet.model.errors import FINE, NEGATIVE
+from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -33,4 +33,4 @@ def demo(backend: BackendOption, sidecar: Kind | None, output_format: str) -> in
         output.print_stderr(f"sending no probes: scapy is not installed ({pip_install_hint('scapy')})")
     found = run(backend, kind, lambda name: output.print_stderr(f"… {name}"))
     output.print_result(found, output_format)
-    return FINE if found.ok else NEGATIVE
+    return EXIT_OK if found.ok else EXIT_NEGATIVE

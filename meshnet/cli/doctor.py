@@ -15,7 +15,7 @@ from meshnet.cli.options import (
     rules_backend_option,
     rules_options,
 )
-from meshnet.model.errors import FINE, NEGATIVE
+from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -61,4 +61,4 @@ def doctor(
     verbose = verbose or options["thorough"]
     output.print_notes(diagnosis.notes + (diagnosis.assumptions if verbose else ()))
     output.print_result(diagnosis, output_format, diagnosis.text(verbose=verbose))
-    return NEGATIVE if diagnosis.of("error", *(("warning",) if strict else ())) else FINE
+    return EXIT_NEGATIVE if diagnosis.of("error", *(("warning",) if strict else ())) else EXIT_OK

@@ -16,7 +16,7 @@ from meshnet.cli.options import (
     rules_backend_option,
     rules_options,
 )
-from meshnet.model.errors import FINE, NEGATIVE
+from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ def explain(
         _draw(svg, picture(found))
     single = output.to_json_value(found.steps[0]) if len(found.steps) == 1 else {}
     output.print_result(single | output.to_json_value(found), output_format, found)
-    return FINE
+    return EXIT_OK
 
 
 def _scenario(file: str, names: tuple[str, ...], output_format: str) -> int:
@@ -92,7 +92,7 @@ def _scenario(file: str, names: tuple[str, ...], output_format: str) -> int:
         lambda rules: read_text(f"{folder}{slash}{rules}", "rule set", errors="replace")[0],
     )
     output.print_result(found, output_format, f"{found.reasons()}\n\n{found}" if names else found)
-    return FINE if found.right == len(found.cases) else NEGATIVE
+    return EXIT_OK if found.right == len(found.cases) else EXIT_NEGATIVE
 
 
 def rules_of(spec: str | None, rules: str | None, rules6: str | None) -> Rules | None:

@@ -8,7 +8,7 @@ import sys
 from meshnet.cli.init_flags import BACKEND_BY_BINARY, Settings, parse_duration, parse_settings, validate_choices
 from meshnet.kernel.netns import CURRENT_NAMESPACE, NamespaceRef, missing_capabilities
 from meshnet.kernel.run import environment
-from meshnet.model.errors import FINE, REFUSED, MeshnetError, UsageError
+from meshnet.model.errors import EXIT_FAILED, EXIT_OK, MeshnetError, UsageError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def run() -> None:
         pass  # the reader of our output went away: nobody is left to tell
     except OSError as error:
         _say(f"the output couldn't be written: {error.strerror}")
-        code = code or REFUSED
+        code = code or EXIT_FAILED
     posix._exit(code)  # without taking every module apart first, which costs a tenth of a start
 
 
@@ -61,10 +61,10 @@ def main(arguments: Sequence[str], environment: Mapping[str, str]) -> int:
         _say("interrupted")
         return 130
     except BrokenPipeError:
-        return FINE  # the reader of our output went away: nobody is left to tell
+        return EXIT_OK  # the reader of our output went away: nobody is left to tell
     except OSError as error:
         _say(str(error))
-        return REFUSED
+        return EXIT_FAILED
 
 
 def _main(settings: Settings) -> int:
@@ -72,12 +72,12 @@ def _main(settings: Settings) -> int:
         from meshnet.cli.init_flags import help_lines
 
         print("\n".join(help_lines()))
-        return FINE
+        return EXIT_OK
     if settings.flag("version"):
         from meshnet import __version__
 
         print(f"meshnet-init, version {__version__}")
-        return FINE
+        return EXIT_OK
     validate_choices(settings)
     form = settings.text("output", "text")
     place = _place(settings)
@@ -90,12 +90,12 @@ def _main(settings: Settings) -> int:
 
         asked.understand(_facts(place))
         print(to_yaml(asked.spec), end="")
-        return FINE
+        return EXIT_OK
     data = _apply(asked, place, form)
-    code = FINE
+    code = EXIT_OK
     if settings.flag("run-validation") and not settings.flag("dry-run"):
         data["validation"] = found = _validate(asked, place, form)
-        code = FINE if found["redirected"] else NOT_VALIDATED
+        code = EXIT_OK if found["redirected"] else NOT_VALIDATED
     if form == "json":
         _json(data)
     return code
@@ -111,16 +111,16 @@ class _Asked:
         self.settings = settings
 
     def understand(self, facts: Facts) -> None:
-        from meshnet.spec.dialects.istio import Directory, spec_of, wants_both_families
+        from meshnet.spec.dialects.istio import IdLookup, is_dual_stack, spec_from_options
 
         settings = self.settings
         profile: Profile = "meshnet" if settings.text("profile") == "meshnet" else "istio"
         families: Families = "auto"
         if profile == "istio":
-            families = _families(facts, both=wants_both_families(settings.options))
-        directory = Directory(_user, _group)
+            families = _families(facts, both=is_dual_stack(settings.options))
+        directory = IdLookup(_user, _group)
         self.facts = facts
-        self.spec: Spec = spec_of(settings.options, profile=profile, families=families, directory=directory)
+        self.spec: Spec = spec_from_options(settings.options, profile=profile, families=families, directory=directory)
         if settings.text("connect-to") == "loopback":
             self.spec = _connecting_to_loopback(self.spec)
 
@@ -142,10 +142,10 @@ def _connecting_to_loopback(spec: Spec) -> Spec:
     """Return the spec of an application that listens on localhost only. SpecError."""
     from meshnet.model.errors import SpecError
     from meshnet.model.value import replace
-    from meshnet.spec.check import conflicts
+    from meshnet.spec.check import find_conflicts
 
     changed = replace(spec, inbound=replace(spec.inbound, connect_to="loopback"))
-    if problems := [f"--connect-to: {item.path}: {item.what}: {item.right}" for item in conflicts(changed)]:
+    if problems := [f"--connect-to: {item.path}: {item.message}: {item.hint}" for item in find_conflicts(changed)]:
         raise SpecError(problems)
     return changed
 
@@ -199,7 +199,7 @@ def _clean(settings: Settings, place: NamespaceRef, form: str) -> int:
             data = _done(session, session.remove().changes, form, "removed")
     if form == "json":
         _json(data)
-    return FINE
+    return EXIT_OK
 
 
 def _session(settings: Settings, place: NamespaceRef, asked: _Asked | None = None) -> Session:
@@ -245,13 +245,13 @@ def _talk(session: Session) -> None:
 
 
 def _validate(asked: _Asked, place: NamespaceRef, form: str) -> dict[str, Any]:
-    from meshnet.model.ports import read_port
+    from meshnet.model.ports import parse_port
     from meshnet.probe.validation import validate
 
     settings, spec = asked.settings, asked.spec
     families = asked.facts.families if spec.families == "auto" else spec.families
     port, wait = (
-        settings.read("iptables-probe-port", read_port, PROBE_PORT),
+        settings.read("iptables-probe-port", parse_port, PROBE_PORT),
         settings.read("probe-timeout", parse_duration, 5),
     )
     found = validate(place, spec, families, probe_port=port, wait=wait)

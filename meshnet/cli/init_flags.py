@@ -4,8 +4,15 @@ from __future__ import annotations
 
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.value import value
-from meshnet.spec.dialects.flags import read_flags
-from meshnet.spec.dialects.istio_options import ALL, BEHAVIOUR, RULES, Option, Word, read_truth
+from meshnet.spec.dialects.flags import parse_flags
+from meshnet.spec.dialects.istio_options import (
+    ALL_OPTIONS,
+    BEHAVIOUR_OPTIONS,
+    RULE_OPTIONS,
+    Option,
+    OptionValue,
+    parse_go_bool,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -33,7 +40,7 @@ MESHNET_OPTIONS: tuple[Option, ...] = (
     Option("help", "h", "flag", "Print this page."),
     Option("version", "V", "flag", "Print the version."),
 )
-OPTIONS: tuple[Option, ...] = (*ALL, *MESHNET_OPTIONS)
+OPTIONS: tuple[Option, ...] = (*ALL_OPTIONS, *MESHNET_OPTIONS)
 LOGGING_OPTIONS = (
     Option("log_as_json", "", "flag", ""),
     *(Option(f"log_{name}", "", "word", "") for name in ("output_level", "target", "caller", "stacktrace_level")),
@@ -58,10 +65,10 @@ SECONDS_PER_UNIT = {"ms": 0.001, "h": 3600.0, "m": 60.0, "s": 1.0}
 class Settings:
     """What was asked for, by option name; flags of the command line win over variables, as in the original."""
 
-    options: Mapping[str, Word]
+    options: Mapping[str, OptionValue]
 
     def flag(self, name: str) -> bool:
-        return name in self.options and read_truth(self.options[name].text.strip())
+        return name in self.options and parse_go_bool(self.options[name].text.strip())
 
     def read(self, name: str, reader: Callable[[str], Any], default: Any) -> Any:
         """The value of an option; SpecError names the flag, the variable and the value."""
@@ -80,15 +87,15 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
     """The settings; SpecError names every flag that isn't one, or lacks its value, at once."""
     problems: list[str] = []
     arguments = list(arguments)
-    given = {name: word for option in ALL if (name := option.name) and (word := _variable(option, environment))}
+    given = {name: word for option in ALL_OPTIONS if (name := option.name) and (word := _variable(option, environment))}
     words = arguments[1:] if arguments[:1] == ["istio-iptables"] else arguments  # what an injected container is told
-    found = read_flags(words, (*OPTIONS, *LOGGING_OPTIONS), lambda *problem: problems.append(": ".join(problem)))
-    given |= {option.name: Word(text, option.label) for option, text in found if option.says}
+    found = parse_flags(words, (*OPTIONS, *LOGGING_OPTIONS), lambda *problem: problems.append(": ".join(problem)))
+    given |= {option.name: OptionValue(text, option.label) for option, text in found if option.description}
     for option in OPTIONS:
-        if option.takes == "flag" and option.name in given:
+        if option.value_type == "flag" and option.name in given:
             word = given[option.name]
             try:
-                read_truth(word.text.strip())
+                parse_go_bool(word.text.strip())
             except InvalidValue as wrong:
                 problems.append(f"{word.label}: {wrong}")
     if problems:
@@ -113,14 +120,14 @@ def validate_choices(settings: Settings) -> None:
         raise SpecError(wrong)
 
 
-def _variable(option: Option, environment: Mapping[str, str]) -> Word | None:
+def _variable(option: Option, environment: Mapping[str, str]) -> OptionValue | None:
     """The last of the option's variables, as in the original: ISTIO_META_DNS_CAPTURE wins over REDIRECT_DNS.
 
     An empty one counts as none, but for a list: with ISTIO_OUTBOUND_OWNER_GROUPS="" no group is captured.
     """
-    texts = [environment[name] for name in (option.variable, *option.also) if name in environment]
-    counting = [text for text in texts if text or option.takes == "list"]
-    return Word(counting[-1], option.label) if counting else None
+    texts = [environment[name] for name in (option.variable, *option.extra_variables) if name in environment]
+    counting = [text for text in texts if text or option.value_type == "list"]
+    return OptionValue(counting[-1], option.label) if counting else None
 
 
 def parse_duration(word: str) -> float:
@@ -147,14 +154,20 @@ def help_lines() -> Iterator[str]:
         "Run it again: nothing changes. Run it with other flags: the old rules are replaced in one go.",
         "",
     )
-    for title, options in (("Rules", RULES), ("Behaviour", BEHAVIOUR), ("meshnet's own", MESHNET_OPTIONS)):
+    for title, options in (
+        ("Rules", RULE_OPTIONS),
+        ("Behaviour", BEHAVIOUR_OPTIONS),
+        ("meshnet's own", MESHNET_OPTIONS),
+    ):
         yield f"{title}:"
         for option in options:
             short = f"-{option.short}, " if option.short else "    "
-            takes = {"flag": "", "list": " LIST", "word": " WORD", "seconds": " TIME"}[option.takes]
+            takes = {"flag": "", "list": " LIST", "word": " WORD", "seconds": " TIME"}[option.value_type]
             yield f"  {short}--{option.name}{takes}"
-            variables = "" if option in MESHNET_OPTIONS else f" [{', '.join((option.variable, *option.also))}]"
-            yield f"          {option.says}{variables}"
+            variables = (
+                "" if option in MESHNET_OPTIONS else f" [{', '.join((option.variable, *option.extra_variables))}]"
+            )
+            yield f"          {option.description}{variables}"
         yield ""
     yield from (
         "Exit codes:",

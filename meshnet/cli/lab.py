@@ -12,7 +12,7 @@ import click
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import choose_sidecar, output_option, sidecar_option, spec_argument
-from meshnet.model.errors import FINE, NOT_HERE
+from meshnet.model.errors import EXIT_OK, EXIT_UNAVAILABLE
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ def run(
     output.print_result(
         reports.data(ran), output_format, reports.text(ran) if verbose else reports.summary(ran), left_out=left_out
     )
-    return max((item.exit_code for item in ran), default=FINE) or (NOT_HERE if left_out else FINE)
+    return max((item.exit_code for item in ran), default=EXIT_OK) or (EXIT_UNAVAILABLE if left_out else EXIT_OK)
 
 
 def _folder(name: str) -> Path:

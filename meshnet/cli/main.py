@@ -116,7 +116,7 @@ def run(arguments: list[str] | None = None) -> None:
 def call(arguments: list[str] | None = None) -> int:
     """Run a command line and return its exit code."""
     from meshnet.cli import output
-    from meshnet.model.errors import REFUSED, WRONG_USAGE, MeshnetError
+    from meshnet.model.errors import EXIT_FAILED, EXIT_USAGE, MeshnetError
 
     words = sys.argv[1:] if arguments is None else arguments
     try:
@@ -124,10 +124,10 @@ def call(arguments: list[str] | None = None) -> int:
         return code if isinstance(code, int) else 0
     except click.exceptions.NoArgsIsHelpError as error:
         output.print_stderr(error.format_message())
-        return WRONG_USAGE
+        return EXIT_USAGE
     except click.ClickException as error:
         error.show()
-        return WRONG_USAGE
+        return EXIT_USAGE
     except MeshnetError as error:
         output.print_error(error, _form(words))
         return error.exit_code
@@ -142,7 +142,7 @@ def call(arguments: list[str] | None = None) -> int:
         return 0
     except OSError as error:
         output.print_stderr(f"meshnet: {error}")
-        return REFUSED
+        return EXIT_FAILED
 
 
 def _form(words: list[str]) -> str:

@@ -7,7 +7,7 @@ import click
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import SECONDS, backend_option, netns_options, output_option, spec_argument, with_options
-from meshnet.model.errors import FINE, NEGATIVE
+from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def diff(spec: str, output_format: str, **where: Any) -> int:
     output.print_result(
         changes, output_format, output.colour_diff(changes) if changes else "in sync", in_sync=not changes
     )
-    return NEGATIVE if changes else FINE
+    return EXIT_NEGATIVE if changes else EXIT_OK
 
 
 @click.command()
@@ -104,7 +104,7 @@ def _show(changes: Changes, output_format: str, verb: str, *, verbose: bool) -> 
     _notices(changes)
     text = "\n".join(map(str, changes.steps)) if verbose else output.colour_diff(changes)
     output.print_result(changes, output_format, text if changes else f"nothing to {verb}", dry_run=True)
-    return FINE
+    return EXIT_OK
 
 
 def _tell(changes: Changes, output_format: str, done: str) -> int:
@@ -118,7 +118,7 @@ def _tell(changes: Changes, output_format: str, done: str) -> int:
     else:
         done = "nothing to do: already as it should be"
     output.print_result(changes, output_format, done, changed=bool(changes))
-    return NEGATIVE if changes.left_open or changes.superseded else FINE
+    return EXIT_NEGATIVE if changes.left_open or changes.superseded else EXIT_OK
 
 
 def _notices(changes: Changes) -> None:

@@ -7,7 +7,7 @@ import click
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import backend_option, netns_options, output_option
-from meshnet.model.errors import FINE, NEGATIVE
+from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -62,17 +62,17 @@ def compile_command(
     if isinstance(spec, NotIntercepted):
         output.print_stderr(f"meshnet: not intercepted: {spec.reason}")
         output.print_result(more, output_format, "")
-        return NEGATIVE
+        return EXIT_NEGATIVE
     if print_spec:
-        from meshnet.spec.dump import document_of, to_yaml
+        from meshnet.spec.dump import to_document, to_yaml
 
-        output.print_result(document_of(spec), output_format, to_yaml(spec))
-        return FINE
+        output.print_result(to_document(spec), output_format, to_yaml(spec))
+        return EXIT_OK
     families = {"4": (4,), "6": (6,)}.get(family, (4, 6))
     compiled = meshnet.compile(spec, families=families, **where)  # type: ignore[arg-type]
     output.print_notes(compiled.notices)
     output.print_result(compiled, output_format, **more)
-    return FINE
+    return EXIT_OK
 
 
 def _spec_of(
@@ -101,7 +101,7 @@ def _spec_of(
         raise meshnet.UsageError(f"{count}{f' with --dialect {dialect}' if dialect else ''}", hint=hint)
     if dialect is None:
         return meshnet.load(words[0]), {}
-    read = linkerd.spec_of(words) if dialect == "linkerd" else texts.kuma_spec(*read_text(words[0], "configuration"))
+    read = linkerd.translate(words) if dialect == "linkerd" else texts.kuma_spec(*read_text(words[0], "configuration"))
     if read.aside:
         output.print_stderr(
             f"meshnet: left aside, since they don't say which traffic is meant: {', '.join(read.aside)}"

@@ -6,7 +6,7 @@ import click
 
 from meshnet.cli import output
 from meshnet.cli.options import PORT
-from meshnet.model.errors import FINE
+from meshnet.model.errors import EXIT_OK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def run(command: tuple[str, ...], print_spec: bool, **options: Any) -> int:
         from meshnet.spec.dump import to_yaml
 
         output.print_result(to_yaml(sandbox_spec((4, 6), udp=options["udp"])), "text")
-        return FINE
+        return EXIT_OK
     if not command:
         raise click.UsageError("Missing command. For example: meshnet run -- curl -s https://example.com/")
     from meshnet.sandbox.run import RunOptions, end_like

@@ -9,7 +9,7 @@ import click
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import netns_options, output_option, packet_options, pop_packet
-from meshnet.model.errors import FINE, NEGATIVE
+from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -45,11 +45,11 @@ def trace(peer: str | None, follow: bool, matches: str, family: str, output_form
         for live_packet in packets:
             output.print_result(live_packet, output_format)
             sys.stdout.flush()
-        return FINE
+        return EXIT_OK
     if matches:
         hint = "flags such as --dst and --dport describe the one packet"
         raise meshnet.UsageError("--filter is for --follow", hint=hint)
     found = meshnet.trace(packet, peer=peer, **options)
     output.print_notes(found.notes)
     output.print_result(found, output_format)
-    return FINE if found.agree and not found.refused else NEGATIVE
+    return EXIT_OK if found.agree and not found.refused else EXIT_NEGATIVE

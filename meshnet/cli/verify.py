@@ -9,7 +9,7 @@ import click
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import backend_option, netns_options, output_option, spec_argument
-from meshnet.model.errors import FINE, NEGATIVE
+from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -42,4 +42,4 @@ def verify(spec: str, output_format: str, **where: Any) -> int:
         found = meshnet.verify(wanted, **where, progress=progress)
     output.print_notes(found.notices)
     output.print_result(found, output_format)
-    return FINE if found.ok else NEGATIVE
+    return EXIT_OK if found.ok else EXIT_NEGATIVE

@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.cni.attachments import Attachments
 from meshnet.cni.protocol import BAD_CONFIG, BAD_NAMESPACE, REFUSED, UNKNOWN_CONTAINER
 from meshnet.cni.visit import open_pod, visit
-from meshnet.model.errors import CniError, OwnNamespace
+from meshnet.model.errors import CniError, HostNamespaceError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def remove_rules(
     container = key[1]
     try:
         namespace = open_pod(path)
-    except OwnNamespace:
+    except HostNamespaceError:
         raise
     except CniError as error:
         if error.code not in (UNKNOWN_CONTAINER, BAD_NAMESPACE):

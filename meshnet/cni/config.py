@@ -168,10 +168,10 @@ def _no_misspelled(raw: Mapping[str, Any]) -> None:
     strange = [key for key in raw if key not in OWN_KEYS and key not in STANDARD_KEYS]
     if not strange:
         return
-    from meshnet.spec.nearest import nearest
+    from meshnet.spec.nearest import closest_match
 
     for key in strange[:MOST_STRANGE]:
-        if near := nearest(key, OWN_KEYS):
+        if near := closest_match(key, OWN_KEYS):
             said = str(raw[key])
             raise CniError(UNSUPPORTED_FIELD, f"unknown key {key} ({said[:60]})", f"{near}?")
 

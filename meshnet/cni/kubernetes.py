@@ -10,7 +10,7 @@ import time
 
 from meshnet.cni.protocol import NOT_AVAILABLE, TRY_LATER
 from meshnet.kernel.run import DEFAULT_TIMEOUT, start_fork
-from meshnet.model.errors import ApiError, CniError, Expired
+from meshnet.model.errors import ApiError, CniError, DeadlineExceeded
 from meshnet.model.value import value
 from meshnet.spec.jsontext import decode, encode
 
@@ -230,7 +230,7 @@ class Api:
                     problem = (str(error) or type(error).__name__)[:500]
                 time.sleep(pause)
                 pause = min(2 * pause, LONGEST_PAUSE)
-        except Expired as expired:
+        except DeadlineExceeded as expired:
             expired.add_note(f"the Kubernetes API doesn't return {what}: {problem}")
             raise
 

@@ -9,7 +9,7 @@ import _signal  # type: ignore[import-not-found]  # ``signal`` itself imports ``
 import time
 
 from meshnet.cni.protocol import TRY_LATER
-from meshnet.model.errors import CniError, Expired
+from meshnet.model.errors import CniError, DeadlineExceeded
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ FILE = 64 * 1024 * 1024
 """Bytes for each file: the output of a tool is one in memory."""
 
 
-def refusal_of_expired(error: Expired) -> CniError:
+def refusal_of_expired(error: DeadlineExceeded) -> CniError:
     """Return the error object. Its details are the notes of those who were waiting for something."""
     return CniError(TRY_LATER, str(error), "\n".join(getattr(error, "__notes__", ())))
 
@@ -52,14 +52,14 @@ class Deadline:
         seconds, extra = self._outer
         if seconds:
             _signal.setitimer(_signal.ITIMER_REAL, max(0.001, seconds - time.monotonic() + self._start), extra)
-        if isinstance(error, Expired):
+        if isinstance(error, DeadlineExceeded):
             raise refusal_of_expired(error) from None
 
     def _alarm(self, *_: object) -> None:
         self._alarms += 1
         if self._alarms > 2 and self._give_up is not None:
             self._give_up()
-        raise Expired(f"{self._what} took longer than {self._seconds:g} s")
+        raise DeadlineExceeded(f"{self._what} took longer than {self._seconds:g} s")
 
 
 def postpone() -> float:

@@ -10,7 +10,7 @@ from meshnet.cni.node_files import PROGRAM, read_text
 from meshnet.cni.protocol import NEWEST
 from meshnet.kernel.run import run
 from meshnet.model.errors import CniError, MeshnetError, NotReady, SpecError, ToolError
-from meshnet.spec.dialects.texts import read_yaml
+from meshnet.spec.dialects.texts import parse_yaml
 from meshnet.spec.jsontext import encode
 from meshnet.spec.load import load_body
 
@@ -41,7 +41,7 @@ def read_entry(text: str, name: str) -> dict[str, Any]:
 
 def read_interception(text: str, name: str) -> dict[str, Any]:
     """Return the fields of a spec in YAML or JSON. SpecError."""
-    found: dict[str, Any] = read_yaml(text, name, "spec", typed=True)
+    found: dict[str, Any] = parse_yaml(text, name, "spec", typed=True)
     load_body(found, f"{name}: interception")
     return found
 

@@ -50,19 +50,19 @@ def from_annotations(annotations: Mapping[str, Any], name: PodName | None) -> di
 
     The proxy's user and variables stand in the pod's spec alone, so that they take their defaults here.
     """
-    from meshnet.spec.dialects.istio_annotations import PROXY, STATUS
+    from meshnet.spec.dialects.istio_annotations import PROXY_CONTAINER, STATUS_ANNOTATION
 
-    status = annotations.get(STATUS)
+    status = annotations.get(STATUS_ANNOTATION)
     spec: dict[str, Any] = {"containers": [], "initContainers": []}
     listed = _injected(status) if isinstance(status, str) else {}
     for key in spec:
         names = listed.get(key)
         spec[key] = [{"name": item} for item in names if isinstance(item, str)] if isinstance(names, list) else []
     for container in spec["initContainers"]:
-        if container["name"] == PROXY:
+        if container["name"] == PROXY_CONTAINER:
             container["restartPolicy"] = "Always"  # the injector puts it there for that alone
     if status is not None and not listed:
-        spec["containers"] = [{"name": PROXY}]
+        spec["containers"] = [{"name": PROXY_CONTAINER}]
     if "gateway" in str(annotations.get(TEMPLATES)).split(","):
         for container in (*spec["containers"], *spec["initContainers"]):
             container["args"] = ["proxy", "router"]

@@ -56,7 +56,7 @@ def _to_try(config: Config, families: tuple[Family, ...]) -> list[Spec]:
     if config.interception is not None and not config.kubeconfig and config.annotations is None:
         spec, _ = interception(config)
         # The namespace of this trial has no address that the node could call.
-        spec = replace(spec, inbound=replace(spec.inbound, exclude_sources=spec.inbound.excluded_blocks))
+        spec = replace(spec, inbound=replace(spec.inbound, exclude_sources=spec.inbound.excluded_cidrs))
         return [replace(spec, families=families) if spec.families == "auto" else spec]
     everything = Spec(families=families, dns=Dns("all"))
     return [everything, replace(everything, inbound=Inbound(mode="redirect"))]

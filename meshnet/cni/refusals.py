@@ -6,7 +6,7 @@ import os
 
 from meshnet.cni.limits import refusal_of_expired
 from meshnet.cni.protocol import BAD_NAMESPACE, INTERNAL, REFUSED, TRY_LATER
-from meshnet.model.errors import BusyError, CniError, Expired, MeshnetError, NamespaceError
+from meshnet.model.errors import BusyError, CniError, DeadlineExceeded, MeshnetError, NamespaceError
 
 
 def refusal_of(error: BaseException) -> CniError:
@@ -16,8 +16,8 @@ def refusal_of(error: BaseException) -> CniError:
     if isinstance(error, MeshnetError):
         code = TRY_LATER if isinstance(error, BusyError) else REFUSED
         code = BAD_NAMESPACE if isinstance(error, NamespaceError) else code
-        return CniError(code, error.message, "\n".join(error.lines(printed=False)), log=error.detail)
-    if isinstance(error, Expired):
+        return CniError(code, error.message, "\n".join(error.lines(with_detail=False)), log=error.detail)
+    if isinstance(error, DeadlineExceeded):
         return refusal_of_expired(error)
     if isinstance(error, KeyboardInterrupt):
         return CniError(TRY_LATER, "interrupted")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.model.errors import MeshnetError
-from meshnet.model.text import LONGEST, printable
+from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ class Rounds:
 def describe(checked: list[Checked]) -> list[str]:
     """Return a line for each pod that there is something to say about."""
     return [
-        f"{item.namespace}/{item.name}: {item.state}: {printable(item.details, LONGEST)}"
+        f"{item.namespace}/{item.name}: {item.state}: {printable(item.details, MAX_DISPLAY_LENGTH)}"
         for item in checked
         if item.details
     ]

@@ -62,11 +62,11 @@ def _by_manifest(config: Config, name: PodName, pod: str) -> Decision:
 
     kubelet's pods always have annotations: none at all means that the runtime doesn't pass them on.
     """
-    from meshnet.spec.dialects.istio_annotations import STATUS
+    from meshnet.spec.dialects.istio_annotations import STATUS_ANNOTATION
 
     annotations = config.annotations
-    if annotations and STATUS not in annotations:
-        return Decision(None, f"it has no annotation {STATUS}, so no sidecar was injected", pod)
+    if annotations and STATUS_ANNOTATION not in annotations:
+        return Decision(None, f"it has no annotation {STATUS_ANNOTATION}, so no sidecar was injected", pod)
     if not annotations:
         return of_manifest(config, _manifest(config, name), pod, "the pod's manifest")
     source = "the pod's manifest"
@@ -87,18 +87,18 @@ def _manifest(config: Config, name: PodName) -> dict[str, Any]:
 
 def of_manifest(config: Config, manifest: dict[str, Any], pod: str, whence: str) -> Decision:
     """What a pod's manifest asks for, with the configuration's words where it says nothing. CniError 7 or 102."""
-    from meshnet.spec.dialects.istio_annotations import NotIntercepted, decided_by, spec_of_pod
+    from meshnet.spec.dialects.istio_annotations import NotIntercepted, explicit_fields, spec_from_pod
 
     base, given = interception(config) if config.interception else (None, frozenset())
     profile = base.profile if base is not None and "profile" in given else "istio"
     try:
-        spec = spec_of_pod(manifest, profile=profile)
+        spec = spec_from_pod(manifest, profile=profile)
     except SpecError as error:
         raise CniError(POD_REFUSED, f"{pod or 'the pod'}: {error}", "\n".join(error.problems)) from None
     if isinstance(spec, NotIntercepted):
         return Decision(None, spec.reason, pod)
     if base is not None:
-        spec = _with_defaults(spec, base, given - decided_by(manifest), pod)
+        spec = _with_defaults(spec, base, given - explicit_fields(manifest), pod)
     return Decision(spec, f"by {whence}", pod)
 
 
@@ -115,7 +115,7 @@ def interception(config: Config) -> tuple[Spec, frozenset[str]]:
 
 def _with_defaults(spec: Spec, base: Spec, paths: frozenset[str], pod: str) -> Spec:
     """The pod's spec with the configuration's word wherever the pod has none of its own."""
-    from meshnet.spec.check import conflicts
+    from meshnet.spec.check import find_conflicts
     from meshnet.spec.fields import FIELDS, Section
 
     for field in FIELDS:
@@ -126,7 +126,7 @@ def _with_defaults(spec: Spec, base: Spec, paths: frozenset[str], pod: str) -> S
             spec = replace(spec, **{field.attribute: replace(mine, **changes)}) if changes else spec
         elif field.key in paths and field.key != "name":
             spec = replace(spec, **{field.attribute: theirs})
-    problems = [": ".join((item.path, item.what, item.right)) for item in conflicts(spec)]
+    problems = [": ".join((item.path, item.message, item.hint)) for item in find_conflicts(spec)]
     if problems:
         said = f"{pod or 'the pod'}: its words and those of interception don't fit each other"
         raise CniError(POD_REFUSED, said, "\n".join(problems))

@@ -8,7 +8,7 @@ from meshnet.cni.identities import require_mapped
 from meshnet.cni.protocol import BAD_NAMESPACE, DRIFTED, NOT_AVAILABLE
 from meshnet.cni.visit import open_pod, visit
 from meshnet.model.errors import CniError
-from meshnet.model.text import LONGEST, printable
+from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.spec.jsontext import encode
 
 TYPE_CHECKING = False
@@ -34,7 +34,7 @@ def add(call: Call, config: Config, journal: Journal) -> str:
     A selected pod that can't get them fails: it would start with its traffic going past the proxy.
     """
     from meshnet.cni.selection import decide
-    from meshnet.spec.dump import document_of
+    from meshnet.spec.dump import to_document
 
     said = encode(result.passed_on(result.previous(config.raw), config.version))
     decision = decide(config, call)
@@ -55,7 +55,7 @@ def add(call: Call, config: Config, journal: Journal) -> str:
                 namespace.device,
                 namespace.inode,
                 decision.pod,
-                document_of(spec),
+                to_document(spec),
                 call.arguments.get("K8S_POD_UID", ""),
             )
         )
@@ -82,7 +82,7 @@ def check(call: Call, config: Config, journal: Journal) -> str:
         drift = visit(namespace, lambda session: list(session.changes(spec).differences))
     if drift:
         count = f"{len(drift)} difference{'s' if len(drift) != 1 else ''}"
-        shown = [printable(line, LONGEST) for line in drift[:MOST_DIFFERENCES]]
+        shown = [printable(line, MAX_DISPLAY_LENGTH) for line in drift[:MOST_DIFFERENCES]]
         rest = [f"and {len(drift) - len(shown)} more"] if len(drift) > len(shown) else []
         message = f"{count} from what ADD wrote (+ is missing, - was added): {shown[0]}"
         raise CniError(DRIFTED, message, "\n".join([*shown, *rest]))

@@ -14,7 +14,7 @@ from meshnet.kernel import userns
 from meshnet.kernel.locks import NamespaceLock
 from meshnet.kernel.netlink import ROUTE, Netlink
 from meshnet.kernel.netns import CURRENT_NAMESPACE, Namespace, NamespaceRef, open_namespace
-from meshnet.model.errors import CniError, MeshnetError, NamespaceError, OwnNamespace
+from meshnet.model.errors import CniError, HostNamespaceError, MeshnetError, NamespaceError
 from meshnet.reconciler.session import LOCK_TIMEOUT_SECONDS, Session
 
 TYPE_CHECKING = False
@@ -39,7 +39,9 @@ def open_pod(path: str) -> Namespace:
         raise refusal_of(error) from None
     if namespace.is_current or namespace.is_initial or _is_node_s(namespace):
         namespace.close()
-        raise OwnNamespace(BAD_NAMESPACE, f"CNI_NETNS ({path}) is the node's own namespace: no rules are put there")
+        raise HostNamespaceError(
+            BAD_NAMESPACE, f"CNI_NETNS ({path}) is the node's own namespace: no rules are put there"
+        )
     return namespace
 
 

@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 
 def predict(spec: Spec, flow: Flow) -> Prediction:
     """The disposition of a flow under a spec whose families and resolvers are settled (``resolve``)."""
-    if flow.way == "in" and any(
-        LOOPBACK[flow.family].holds(flow.family, end) for end in (flow.source, flow.destination)
+    if flow.direction == "in" and any(
+        LOOPBACK[flow.family].contains(flow.family, end) for end in (flow.source, flow.destination)
     ):
         return Prediction("dropped", "inbound.connectTo")  # by the kernel, unless that has route_localnet on
     for place, name in enumerate(spec.interfaces.exclude):
         if _is_interface(name, flow.interface):
             return Prediction("direct", f"interfaces.exclude[{place}]")
-    return _arriving(spec, flow) if flow.way == "in" else _leaving(spec, flow)
+    return _arriving(spec, flow) if flow.direction == "in" else _leaving(spec, flow)
 
 
 def _arriving(spec: Spec, flow: Flow) -> Prediction:
@@ -46,9 +46,9 @@ def _arriving(spec: Spec, flow: Flow) -> Prediction:
 
 
 def _leaving(spec: Spec, flow: Flow) -> Prediction:
-    passthrough = spec.passthrough.of(flow.family)
+    passthrough = spec.passthrough.for_family(flow.family)
     inbound = spec.inbound.mode != "none" and spec.inbound.ports != ()
-    if inbound and flow.interface == "lo" and passthrough.holds(flow.family, flow.source):
+    if inbound and flow.interface == "lo" and passthrough.contains(flow.family, flow.source):
         return Prediction("direct", f"passthrough.ipv{flow.family}")
     if inbound and spec.inbound.original_source and flow.transport == "tcp" and _marked(spec, flow, spec.marks.inbound):
         return Prediction("direct", "inbound.originalSource")
@@ -56,7 +56,7 @@ def _leaving(spec: Spec, flow: Flow) -> Prediction:
         return excluded
     sidecar = _is_sidecar(spec, flow)
     if sidecar:
-        own_pod = flow.interface == "lo" and not LOOPBACK[flow.family].holds(flow.family, flow.destination)
+        own_pod = flow.interface == "lo" and not LOOPBACK[flow.family].contains(flow.family, flow.destination)
         return _inbound(spec, flow) if own_pod and inbound and spec.inbound.own_pod else Prediction("direct", sidecar)
     if spec.outbound.groups != "*" and flow.gid not in spec.outbound.groups:
         return _refused(spec, flow) or Prediction("direct", "outbound.groups")
@@ -79,7 +79,7 @@ def _inbound(spec: Spec, flow: Flow) -> Prediction:
     inbound = spec.inbound
     if flow.transport != "tcp" or inbound.mode == "none":
         return Prediction("direct", "inbound.mode")
-    if _within(inbound.excluded_blocks, flow.family, flow.source):
+    if _within(inbound.excluded_cidrs, flow.family, flow.source):
         return Prediction("direct", "inbound.excludeSources")
     if flow.port == inbound.tunnel_port:
         return Prediction("direct", "inbound.tunnelPort")
@@ -124,7 +124,7 @@ def _to_loopback(spec: Spec, flow: Flow) -> Prediction:
     if outbound.cidrs == "*":
         return Prediction("direct", "outbound.loopbackCidr")
     listed = [cidr for cidr in outbound.cidrs if LOOPBACK[cidr.family].covers(cidr)]
-    for_application = outbound.loopback_cidr.holds(flow.family, flow.destination)
+    for_application = outbound.loopback_cidr.contains(flow.family, flow.destination)
     if not for_application and _within(listed, flow.family, flow.destination):
         return Prediction("outbound-proxy", "outbound.cidrs")
     return Prediction("direct", "outbound.loopbackCidr")
@@ -171,4 +171,4 @@ def _among(ports: Iterable[PortRange], port: int) -> bool:
 
 
 def _within(blocks: Iterable[Cidr], family: Family, address: int) -> bool:
-    return any(block.holds(family, address) for block in blocks)
+    return any(block.contains(family, address) for block in blocks)

@@ -34,7 +34,7 @@ def resolve(spec: Spec, facts: Facts) -> tuple[Spec, tuple[Family, ...]]:
                     f"set {NODE_VARIABLE} to the node's addresses, in a container from status.hostIPs"
                 ]
             )
-        sources = dict.fromkeys((*spec.inbound.excluded_blocks, *facts.node))
+        sources = dict.fromkeys((*spec.inbound.excluded_cidrs, *facts.node))
         spec = replace(spec, inbound=replace(spec.inbound, exclude_sources=tuple(sources)))
     if spec.dns.capture == "resolvers" and not spec.dns.resolvers:
         if not facts.resolvers and spec.profile == "istio":

@@ -6,7 +6,7 @@ application's and the sidecar's calls to a server outside.
 
 from __future__ import annotations
 
-from meshnet.model.cidr import BITS, read_address
+from meshnet.model.cidr import ADDRESS_BITS, parse_address
 from meshnet.model.flow import Flow
 from meshnet.model.host import Listener
 from meshnet.model.value import replace, value
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from meshnet.diagnosis.patient import Patient
-    from meshnet.model.flow import Carried
+    from meshnet.model.flow import FlowTransport
     from meshnet.model.host import Host, Link
     from meshnet.rules.story import Conduct, Story
     from meshnet.rules.trace import Trace
@@ -96,7 +96,7 @@ def _inward(patient: Patient, host: Host, sidecar: Conduct) -> Iterator[Flow]:
     uid, gid = questions.ids("uid")[0], questions.ids("gid")[0]
     ports = _ports(patient, questions, sidecar)
     for link in _links(patient, host):
-        mine = link.first(family)
+        mine = link.primary_address(family)
         client = _neighbour(link, patient)
         assert mine is not None
         for port in ports:
@@ -107,7 +107,7 @@ def _inward(patient: Patient, host: Host, sidecar: Conduct) -> Iterator[Flow]:
 
 def _links(patient: Patient, host: Host) -> Iterator[Link]:
     for link in host.links:
-        first = link.first(patient.rules.family)
+        first = link.primary_address(patient.rules.family)
         if link.name != "lo" and first is not None and not _is_link_local(patient, first):
             yield link
 
@@ -119,8 +119,8 @@ def _is_link_local(patient: Patient, address: int) -> bool:
 def _neighbour(link: Link, patient: Patient) -> int | None:
     """Another address of the link's network: a client whose answers have a route in any namespace."""
     for item in link.addresses:
-        if item.family == patient.rules.family and BITS[item.family] - item.prefix >= 2:
-            low = item.number >> (BITS[item.family] - item.prefix) << (BITS[item.family] - item.prefix)
+        if item.family == patient.rules.family and ADDRESS_BITS[item.family] - item.prefix >= 2:
+            low = item.number >> (ADDRESS_BITS[item.family] - item.prefix) << (ADDRESS_BITS[item.family] - item.prefix)
             return low + 1 if item.number != low + 1 else low + 2
     return None
 
@@ -135,7 +135,7 @@ def _outward(patient: Patient, host: Host, sidecar: Conduct) -> Iterator[Flow]:
 
 def _from_sidecar(patient: Patient, host: Host, sidecar: Conduct) -> Iterator[Flow]:
     family, questions = patient.rules.family, _questions(patient, host)
-    transports: tuple[Carried, ...] = ("tcp", "udp")
+    transports: tuple[FlowTransport, ...] = ("tcp", "udp")
     for to, mine in _remotes(patient, host, questions):
         for transport in transports:
             for port in _ports(patient, questions, sidecar):
@@ -148,7 +148,7 @@ def _remotes(patient: Patient, host: Host, questions: space.MatchedValues) -> It
     """Servers outside, one of each kind, with the address that the pod calls them from."""
     family = patient.rules.family
     routing = Routing(host, family)
-    for to in questions.addresses("destination", (read_address(REMOTE_ADDRESS[family])[1],)).values:
+    for to in questions.addresses("destination", (parse_address(REMOTE_ADDRESS[family])[1],)).values:
         found = routing.find(to, 0, 0, "lo")
         if found is None or found.kind != "unicast" or found.link == "lo" or routing.is_loopback(to):
             continue

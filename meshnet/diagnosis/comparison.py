@@ -6,7 +6,7 @@ from meshnet.diagnosis.explanation import path_of
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import host_for
 from meshnet.diagnosis.subject import Subject
-from meshnet.model.cidr import address_text
+from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
 from meshnet.model.value import value
 from meshnet.simulate.compare import Side
@@ -40,9 +40,9 @@ class PacketDifference:
         """The same packet for ``explain``."""
         flow = self.flow
         return Packet(
-            flow.way,
-            address_text(flow.family, flow.source),
-            address_text(flow.family, flow.destination),
+            flow.direction,
+            format_address(flow.family, flow.source),
+            format_address(flow.family, flow.destination),
             flow.port,
             flow.source_port,
             flow.transport,

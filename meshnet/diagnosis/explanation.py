@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.diagnosis.pod import conduct_for, host_for, proxies_for
-from meshnet.model.cidr import address_text
+from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
 from meshnet.model.host import Listener
 from meshnet.model.text import table
@@ -148,7 +148,7 @@ def explain_connection(subject: Subject, packet: Packet, settings: PodSettings) 
         otherwise = f"{other.disposition}: {other.sentence}"
         notes.append(f"with route_localnet={int(not localnet)} it ends otherwise: {otherwise}")
     steps = tuple(path_of(step.trace, subject, step.title) for step in story.steps)
-    sees = None if story.app_sees is None else address_text(flow.family, story.app_sees)
+    sees = None if story.app_sees is None else format_address(flow.family, story.app_sees)
     return Explanation(flow, subject.name, story.disposition, story.port, sees, story.sentence, steps, tuple(notes))
 
 
@@ -188,10 +188,10 @@ def path_of(trace: Trace, subject: Subject, title: str = "") -> PacketPath:
         title,
         trace.disposition,
         trace.port,
-        address_text(trace.family, trace.source) if direct else None,
+        format_address(trace.family, trace.source) if direct else None,
         trace.end,
         trace.reason,
-        address_text(trace.family, trace.to),
+        format_address(trace.family, trace.to),
         trace.link,
         trace.mark,
         hops,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 
 from meshnet.diagnosis.patient import Patient
-from meshnet.model.cidr import BITS, read_address
+from meshnet.model.cidr import ADDRESS_BITS, parse_address
 from meshnet.model.flow import Flow
 from meshnet.model.value import value
 from meshnet.rules.extensions.addresses import Address
@@ -97,7 +97,9 @@ class ObservedPod:
             for item in link.addresses:
                 is_link_local = family == 6 and item.number >> 118 == 0xFE80 >> 6
                 if link.name != "lo" and item.family == family and not is_link_local:
-                    network = item.number >> (BITS[family] - item.prefix) << (BITS[family] - item.prefix)
+                    network = (
+                        item.number >> (ADDRESS_BITS[family] - item.prefix) << (ADDRESS_BITS[family] - item.prefix)
+                    )
                     yield link, item.number, network + 1 if item.number != network + 1 else network + 2
                     break
 
@@ -128,7 +130,7 @@ class ObservedPod:
         """A server outside for each family, as (address, port): one that calls are redirected to, if there is any."""
         found: dict[Family, tuple[int, int]] = {}
         for family in self.families:
-            servers = [read_address(REMOTE_ADDRESS[family])[1], *self._named(family, Address)]
+            servers = [parse_address(REMOTE_ADDRESS[family])[1], *self._named(family, Address)]
             calls = [(server, port) for server in servers for port in (443, 80, *self._named(family, Port))]
             redirected = (call for call in calls if is_captured(self._call(family, *call, NOBODY, NOBODY)))
             found[family] = next(redirected, calls[0])

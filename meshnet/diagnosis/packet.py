@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.flow import Flow
 from meshnet.model.value import value
@@ -10,7 +10,7 @@ from meshnet.model.value import value
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
-    from meshnet.model.flow import Carried, State, Way
+    from meshnet.model.flow import Direction, FlowTransport, State
     from meshnet.model.host import Host
 
 REMOTE: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
@@ -32,12 +32,12 @@ class Packet:
     the sidecar's. ``mark`` is on the packet, and ``state`` is what conntrack makes of it.
     """
 
-    way: Way = "in"
+    way: Direction = "in"
     src: str = ""
     dst: str = ""
     dport: int | None = None
     sport: int = 0
-    proto: Carried = "tcp"
+    proto: FlowTransport = "tcp"
     iface: str = "eth0"
     uid: int | None = None
     gid: int | None = None
@@ -57,7 +57,7 @@ class Packet:
     @property
     def family(self) -> Family:
         """The family of the addresses; IPv4 if there are none."""
-        return read_address(self.src or self.dst)[0] if self.src or self.dst else 4
+        return parse_address(self.src or self.dst)[0] if self.src or self.dst else 4
 
     @property
     def port(self) -> int:
@@ -71,13 +71,13 @@ class Packet:
 
         family, way, uid = self.family, self.way, self.uid or 0
         link = host.link(self.iface)
-        mine = (link.first(family) if link is not None else None) or read_address(POD[family])[1]
-        other = read_address((self.src if way == "in" else self.dst) or (CLIENT if way == "in" else REMOTE)[family])[1]
+        mine = (link.primary_address(family) if link is not None else None) or parse_address(POD[family])[1]
+        other = parse_address((self.src if way == "in" else self.dst) or (CLIENT if way == "in" else REMOTE)[family])[1]
         routing = Routing(host, family)
         if way == "in":
-            source, destination = other, read_address(self.dst)[1] if self.dst else mine
+            source, destination = other, parse_address(self.dst)[1] if self.dst else mine
         else:
-            chosen = read_address(self.src)[1] if self.src else routing.default_source(other, self.mark, uid)
+            chosen = parse_address(self.src)[1] if self.src else routing.default_source(other, self.mark, uid)
             source, destination = mine if chosen is None else chosen, other
         found = routing.find(destination, source, self.mark, "lo", uid=uid)
         leaves = "lo" if found is None or found.kind == "local" else found.link
@@ -101,6 +101,6 @@ class Packet:
 def address_of(text: str, name: str) -> tuple[Family, int]:
     """Return the family and number of an address. InvalidValue says which field it is in."""
     try:
-        return read_address(text)
+        return parse_address(text)
     except InvalidValue as error:
         raise InvalidValue(f"{name}: {error.message}", error.hint) from None

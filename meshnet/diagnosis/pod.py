@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from meshnet.diagnosis.packet import POD, Packet, address_of
 from meshnet.model import names
-from meshnet.model.cidr import BITS, LOOPBACK, Cidr, read_address
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address
 from meshnet.model.errors import InvalidValue
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Lookup, Route
+from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Route, RoutingRule
 from meshnet.model.marks import Mark
-from meshnet.model.ports import PortRange, number
+from meshnet.model.ports import PortRange, parse_decimal
 from meshnet.model.value import replace, value
 from meshnet.rules.extensions.connmark import HasConnectionMark, restores_mark, saves_mark
 from meshnet.rules.extensions.owner import Owner
@@ -63,11 +63,11 @@ def host_for(subject: Subject, packet: Packet, settings: PodSettings, *, route_l
     addresses = _named_addresses(settings.addresses)
     mine = packet.dst if packet.way == "in" else packet.src
     if "eth0" not in addresses and mine and (packet.way == "out" or packet.iface == "eth0") and not _is_loopback(mine):
-        addresses["eth0"] = [Address(packet.family, read_address(mine)[1], 24 if packet.family == 4 else 64)]
+        addresses["eth0"] = [Address(packet.family, parse_address(mine)[1], 24 if packet.family == 4 else 64)]
     own = addresses.setdefault("eth0", [])
     for family in FAMILIES:
         if not any(item.family == family for item in own):
-            own.append(Address(family, read_address(POD[family])[1], 24 if family == 4 else 64))
+            own.append(Address(family, parse_address(POD[family])[1], 24 if family == 4 else 64))
     if packet.iface not in addresses and packet.iface != "lo":
         addresses[packet.iface] = list(OTHER_LINK)
     localnet = route_localnet or subject.route_localnet
@@ -79,7 +79,7 @@ def host_for(subject: Subject, packet: Packet, settings: PodSettings, *, route_l
     default = tuple(Route(Cidr(family, 0, 0), "eth0") for family in FAMILIES)
     loopback = replace(
         LOOPBACK_LINK,
-        addresses=(*LOOPBACK_LINK.addresses, *(Address(b.family, b.network, BITS[b.family]) for b in local)),
+        addresses=(*LOOPBACK_LINK.addresses, *(Address(b.family, b.network, ADDRESS_BITS[b.family]) for b in local)),
     )
     forwards = FAMILIES if settings.forward else ()
     return Host((loopback, *links), (*default, *routes), lookups, sets=subject.sets, forwards=forwards)
@@ -108,13 +108,13 @@ def conduct_for(subject: Subject, packet: Packet, settings: PodSettings, family:
             outbound_port=spec.outbound.port,
             udp_port=spec.outbound.udp_port,
             transparent=spec.inbound.mode == "tproxy",
-            bind=None if spec.inbound.original_source else spec.passthrough.of(family).network,
+            bind=None if spec.inbound.original_source else spec.passthrough.for_family(family).network,
             spoofs=spec.inbound.original_source,
             mark=spec.marks.inbound if spec.inbound.original_source else 0,
             own_mark=spec.sidecar.mark or 0,
         )
         if spec.inbound.connect_to == "loopback":
-            conduct = replace(conduct, dials=(LOOPBACK_LINK.first(family) or 0, packet.port))
+            conduct = replace(conduct, dials=(LOOPBACK_LINK.primary_address(family) or 0, packet.port))
     else:
         conduct = _provided_for(subject.of(family), family)
     match settings.sidecar:
@@ -123,7 +123,7 @@ def conduct_for(subject: Subject, packet: Packet, settings: PodSettings, family:
         case "passthrough":
             conduct = replace(conduct, spoofs=False, bind=_passthrough(family), dials=None, mark=0)
         case "loopback":
-            conduct = replace(conduct, dials=(LOOPBACK_LINK.first(family) or 0, packet.port))
+            conduct = replace(conduct, dials=(LOOPBACK_LINK.primary_address(family) or 0, packet.port))
     sender = packet if packet.way == "in" else Packet()
     changes = {
         "uid": sender.uid if settings.sidecar_uid is None else settings.sidecar_uid,
@@ -141,8 +141,8 @@ def conduct_for(subject: Subject, packet: Packet, settings: PodSettings, family:
 
 
 def _is_loopback(text: str) -> bool:
-    family, address = read_address(text)
-    return LOOPBACK[family].holds(family, address) or (family == 6 and address < 0x10000)
+    family, address = parse_address(text)
+    return LOOPBACK[family].contains(family, address) or (family == 6 and address < 0x10000)
 
 
 def _named_addresses(words: Iterable[str]) -> dict[str, list[Address]]:
@@ -151,24 +151,24 @@ def _named_addresses(words: Iterable[str]) -> dict[str, list[Address]]:
         link, _, block = word.rpartition("=")
         text, slash, prefix = block.partition("/")
         family, address = address_of(text, "address")
-        bits = number(prefix) if slash else BITS[family]
-        if bits is None or bits > BITS[family]:
-            raise InvalidValue(f"address: not a prefix length ({word})", f"0 to {BITS[family]}")
+        bits = parse_decimal(prefix) if slash else ADDRESS_BITS[family]
+        if bits is None or bits > ADDRESS_BITS[family]:
+            raise InvalidValue(f"address: not a prefix length ({word})", f"0 to {ADDRESS_BITS[family]}")
         found.setdefault(link or "eth0", []).append(Address(family, address, bits))
     return found
 
 
-def _policy(subject: Subject) -> tuple[tuple[Lookup, ...], tuple[Route, ...], tuple[Cidr, ...]]:
+def _policy(subject: Subject) -> tuple[tuple[RoutingRule, ...], tuple[Route, ...], tuple[Cidr, ...]]:
     """The policy rules and local routes of a spec; for saved rules, those that TPROXY's marks need."""
     if subject.program is not None:
         program = subject.program
-        lookups = tuple(Lookup(rule.family, PRIORITY, rule.table, rule.mark) for rule in program.policy_rules)
+        lookups = tuple(RoutingRule(rule.family, PRIORITY, rule.table, rule.mark) for rule in program.policy_rules)
         routes = tuple(Route(route.destination, "lo", route.table, "local") for route in program.local_routes)
         return lookups, routes, tuple(item.address for item in program.loopback_addresses)
     marks = [(held.family, mark) for held in subject.rules for mark in tproxy_marks(held)]
     families = sorted({family for family, _ in marks})
     return (
-        tuple(Lookup(family, PRIORITY, TABLE, mark) for family, mark in marks),
+        tuple(RoutingRule(family, PRIORITY, TABLE, mark) for family, mark in marks),
         tuple(Route(Cidr(family, 0, 0), "lo", TABLE, "local") for family in families),
         (),
     )
@@ -196,4 +196,4 @@ def _provided_for(held: RuleSet, family: Family) -> Conduct:
 
 
 def _passthrough(family: Family) -> int:
-    return read_address(names.PASSTHROUGH4 if family == 4 else names.PASSTHROUGH6)[1]
+    return parse_address(names.PASSTHROUGH4 if family == 4 else names.PASSTHROUGH6)[1]

@@ -10,10 +10,10 @@ from __future__ import annotations
 import json
 from itertools import pairwise
 
-from meshnet.model.cidr import Cidr, address_text, read_address
+from meshnet.model.cidr import Cidr, format_address, parse_address
 from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Lookup, Route
+from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Route, RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.text import table
 from meshnet.model.value import replace, value
@@ -141,7 +141,7 @@ def predict(case: Case, rules: RuleSet, measurement: Measurement) -> tuple[str, 
         own = simulate_connection(pod, Flow("out", 4, "tcp", mine, mine, APPLICATION_PORT, "lo", 0, 0), conduct)
         if own.disposition == "loop":
             return "loop", own.sentence, "own"
-    seen = "reset" if story.app_sees is None else address_text(4, story.app_sees)
+    seen = "reset" if story.app_sees is None else format_address(4, story.app_sees)
     return "loop" if story.disposition == "loop" else seen, story.sentence, "client"
 
 
@@ -198,15 +198,15 @@ def _case(case: dict[str, Any], client: int, pod: Address, routing: tuple[Mark, 
     )
     everything, (mark, number) = Cidr(4, 0, 0), routing
     routes = [Route(everything, "eth0"), Route(everything, "lo", number, "local")]
-    lookups = [Lookup(4, RULE_PRIORITY, number, mark)]
+    lookups = [RoutingRule(4, RULE_PRIORITY, number, mark)]
     if not case["policy_routing"]:
         del routes[1], lookups[0]
-    host = Host((LOOPBACK_LINK, Link("eth0", (pod,))), tuple(routes), tuple(lookups), assume=False)
+    host = Host((LOOPBACK_LINK, Link("eth0", (pod,))), tuple(routes), tuple(lookups), assume_listeners=False)
     return Case(str(case["name"]), str(case["rules"]), host, client, conduct, measured, str(case.get("about", "")))
 
 
 def _address(text: str) -> int:
-    family, number = read_address(text)
+    family, number = parse_address(text)
     if family != 4:
         raise InvalidValue(f"not an IPv4 address ({text})", "scenarios are of IPv4")
     return number

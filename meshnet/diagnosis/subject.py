@@ -42,9 +42,9 @@ class Subject:
 
     def origin(self, rule: Rule) -> tuple[str, str]:
         """Return the path in the spec that a rule comes from, and its place as file:line; nothing for other rules."""
-        from meshnet.model.names import rule_id_of
+        from meshnet.model.names import parse_rule_id
 
-        rule_id = rule_id_of(rule.comment)
+        rule_id = parse_rule_id(rule.comment)
         if not rule_id or self.program is None or self.spec is None:
             return "", ""
         if rule.words:
@@ -53,7 +53,7 @@ class Subject:
             rule_id = plain_id(rule_id)
         entries = (entry.rule for entry in self.program.entries)
         origin = next((known.origin for known in (*self.program.rules(), *entries) if known.id == rule_id), "")
-        return (origin, self.spec.source.place(origin)) if origin else ("", "")
+        return (origin, self.spec.source.location(origin)) if origin else ("", "")
 
     @property
     def route_localnet(self) -> bool:
@@ -78,7 +78,7 @@ def of_spec(
     backends but ``nftables`` are given the same text.
     """
     from meshnet.compiler.pipeline import compile_spec
-    from meshnet.model.host import address_set
+    from meshnet.model.host import to_address_set
     from meshnet.reconciler.reconcile import fresh_steps
     from meshnet.render.plan import render
     from meshnet.rules.iptables import read
@@ -99,7 +99,7 @@ def of_spec(
         for family in program.families
         if family in families
     )
-    return Subject(name, rules, spec, program, notes, sets=tuple(address_set(made) for made in plan.sets))
+    return Subject(name, rules, spec, program, notes, sets=tuple(to_address_set(made) for made in plan.sets))
 
 
 def of_text(text: str, name: str, family: Family | None = None) -> Subject:

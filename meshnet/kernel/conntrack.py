@@ -21,7 +21,7 @@ from meshnet.kernel.netlink import (
     nfgenmsg,
     parse_attributes,
 )
-from meshnet.model.cidr import BITS
+from meshnet.model.cidr import ADDRESS_BITS
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
@@ -109,7 +109,7 @@ def original_destination(
 
     Both are given as address and port, as the server sees them. None if conntrack doesn't know of it. OSError.
     """
-    size = BITS[family] // 8
+    size = ADDRESS_BITS[family] // 8
     source, destination = (1, 2) if family == 4 else (3, 4)
     addresses = attribute(source, server[0].to_bytes(size, "big")) + attribute(
         destination, client[0].to_bytes(size, "big")

@@ -14,7 +14,7 @@ from meshnet.kernel.tasks import try_all
 from meshnet.kernel.xtables import Xtables, missing_extension, missing_tables, tool_name
 from meshnet.model import names
 from meshnet.model.errors import MeshnetError, ToolError, UnsupportedError
-from meshnet.model.text import printable, split_words
+from meshnet.model.text import printable, split_tokens
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
@@ -181,7 +181,7 @@ def is_managed_rule(rule: str) -> bool:
     """Whether a rule is ours, from its chain on: it is in a chain of ours, jumps to one, or carries our comment."""
     if rule.startswith(names.CHAIN_PREFIX):
         return True
-    parts = split_words(rule)
+    parts = split_tokens(rule)
     if _behind("--comment", parts).startswith(names.COMMENT_PREFIX):
         return True
     return any(_behind(option, parts).startswith(names.CHAIN_PREFIX) for option in ("-j", "-g"))

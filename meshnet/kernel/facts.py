@@ -5,9 +5,9 @@ from __future__ import annotations
 from meshnet.kernel.container_files import read_file
 from meshnet.kernel.netns import NamespaceRef
 from meshnet.kernel.rtnetlink import addresses
-from meshnet.model.cidr import Cidr, read_address
+from meshnet.model.cidr import Cidr, parse_address
 from meshnet.model.errors import InvalidValue
-from meshnet.model.facts import MOST_RESOLVERS, Facts
+from meshnet.model.facts import MAX_RESOLVERS, Facts
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -43,13 +43,13 @@ def _nameservers(text: str) -> tuple[Cidr, ...]:
         if len(words) < 2 or words[0] != "nameserver":
             continue
         try:
-            family, address = read_address(words[1].partition("%")[0])
+            family, address = parse_address(words[1].partition("%")[0])
         except InvalidValue:
             continue  # the resolver library passes over such a line too
         block = Cidr(family, address, 32 if family == 4 else 128)
         if block not in found:
             found.append(block)
-        if len(found) == MOST_RESOLVERS:
+        if len(found) == MAX_RESOLVERS:
             break
     return tuple(found)
 

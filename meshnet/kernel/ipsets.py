@@ -111,9 +111,9 @@ def _read(netlink: Netlink, name: str) -> SetText:
         family = {INET: 4, INET6: 6}.get(found[FAMILY][0], 0) if FAMILY in found else family
         members += [_member(item) for item in parse_attribute_list(found.get(ADT, b""))]
     if kind == "bitmap:port":
-        from meshnet.model.ranges import merged
+        from meshnet.model.ranges import merge_ranges
 
-        return SetText(name, kind, 0, merged(members))
+        return SetText(name, kind, 0, merge_ranges(members))
     return SetText(name, kind, family, tuple(sorted(members)))
 
 

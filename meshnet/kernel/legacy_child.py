@@ -14,7 +14,7 @@ from meshnet.kernel import legacy_entry
 from meshnet.kernel.legacy_entry import Head
 from meshnet.kernel.legacy_options import option_entries, read_all_options
 from meshnet.model.errors import ToolError
-from meshnet.model.text import split_words
+from meshnet.model.text import split_tokens
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -177,7 +177,7 @@ class Table:
         if line.startswith(":"):
             self._declare(line)
             return
-        verb, chain, *rest = split_words(line)
+        verb, chain, *rest = split_tokens(line)
         name = chain.encode()
         match verb:
             case "-A":

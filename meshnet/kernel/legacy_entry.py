@@ -10,9 +10,9 @@ from __future__ import annotations
 import socket
 import struct
 
-from meshnet.model.cidr import BITS, read_address
+from meshnet.model.cidr import ADDRESS_BITS, parse_address
 from meshnet.model.errors import InvalidValue, ToolError
-from meshnet.model.ports import number
+from meshnet.model.ports import parse_decimal
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -130,23 +130,23 @@ def extension_name(raw: bytes, offset: int) -> tuple[int, str, int]:
 def _protocol(word: str) -> int:
     if word == "all":
         return 0
-    read = {"icmpv6": 58}.get(word, PROTOCOLS.get(word, number(word)))
+    read = {"icmpv6": 58}.get(word, PROTOCOLS.get(word, parse_decimal(word)))
     if read is None or read > 255:
         raise ToolError(f"not a protocol ({word})")
     return read
 
 
 def _address(family: Family, word: str | None) -> tuple[bytes, bytes]:
-    bits = BITS[family]
+    bits = ADDRESS_BITS[family]
     length = bits // 8
     if word is None:
         return b"\0" * length, b"\0" * length
     host, slash, tail = word.partition("/")
     try:
-        found, base = read_address(host)
-        prefix = number(tail) if slash else bits
+        found, base = parse_address(host)
+        prefix = parse_decimal(tail) if slash else bits
         if prefix is None:
-            mask = read_address(tail)[1]
+            mask = parse_address(tail)[1]
         elif prefix <= bits:
             mask = (1 << bits) - (1 << (bits - prefix))
         else:
@@ -174,7 +174,7 @@ def _interface(word: str | None) -> tuple[bytes, bytes]:
 
 
 def _block_text(family: Family, base: bytes, mask: bytes, inverted: bool) -> str:
-    bits = BITS[family]
+    bits = ADDRESS_BITS[family]
     value = int.from_bytes(mask, "big")
     if not value and not inverted:
         return ""

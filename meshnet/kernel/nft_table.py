@@ -24,7 +24,7 @@ from meshnet.kernel.netlink import (
     parse_attributes,
     text_attribute,
 )
-from meshnet.model.hooks import BUILT_IN
+from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.model.text import printable
 
 TYPE_CHECKING = False
@@ -88,7 +88,7 @@ def delete_empty_table(family: Family, table: str) -> bool:
 
 def _is_untouched(table: str, chain: dict[int, bytes]) -> bool:
     """Whether a chain is one that iptables makes by itself, with the policy that it gives it."""
-    return decode_string(chain[CHAIN_NAME]) in BUILT_IN.get(table, ()) and chain.get(CHAIN_POLICY) == NF_ACCEPT
+    return decode_string(chain[CHAIN_NAME]) in BUILT_IN_CHAINS.get(table, ()) and chain.get(CHAIN_POLICY) == NF_ACCEPT
 
 
 def delete_inet_tables(names: Sequence[str]) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from meshnet.kernel.netlink import ROUTE, Netlink
 from meshnet.kernel.rtnetlink import MAIN, UNICAST, addresses, read_routing, source_address_for
 from meshnet.kernel.run import environment
-from meshnet.model.cidr import BITS, LOOPBACK, Cidr, read_address, read_cidr
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.facts import NODE_VARIABLE
 from meshnet.model.value import replace
@@ -25,10 +25,10 @@ FAMILIES: tuple[Family, ...] = (4, 6)
 MOST = 16
 """Addresses of a pod that are looked up, and of a node that the variable may name. Usually it is one of each family."""
 
-ELSEWHERE = (read_address("203.0.113.1"), read_address("2001:db8::1"))
+ELSEWHERE = (parse_address("203.0.113.1"), parse_address("2001:db8::1"))
 """Addresses that nobody has (RFC 5737, RFC 3849): the way there is the default route."""
 
-LINK_LOCAL = (read_cidr("169.254.0.0/16"), read_cidr("fe80::/10"))
+LINK_LOCAL = (parse_cidr("169.254.0.0/16"), parse_cidr("fe80::/10"))
 
 
 def with_node_addresses(facts: Facts, outside: Netlink | None) -> Facts:
@@ -61,7 +61,7 @@ def _known(facts: Facts, found: Iterable[Cidr], source: str) -> Facts:
 
 def _sources(outside: Netlink, pod: Iterable[tuple[Family, int]]) -> list[Cidr]:
     sources = [(family, source_address_for(outside, family, address)) for family, address in pod]
-    found = [Cidr(family, source, BITS[family]) for family, source in sources if source is not None]
+    found = [Cidr(family, source, ADDRESS_BITS[family]) for family, source in sources if source is not None]
     return [block for block in found if not LOOPBACK[block.family].covers(block)]
 
 
@@ -73,10 +73,10 @@ def _named() -> list[Cidr]:
     found = []
     for word in words:
         try:
-            family, address = read_address(word)
+            family, address = parse_address(word)
         except InvalidValue as wrong:
             raise SpecError([f"{NODE_VARIABLE}: {wrong}"]) from None
-        found.append(Cidr(family, address, BITS[family]))
+        found.append(Cidr(family, address, ADDRESS_BITS[family]))
     return found
 
 
@@ -84,7 +84,7 @@ def _gateways() -> Iterable[Cidr]:
     """The default gateways of this namespace. Nobody calls from a link-local one."""
     for family in FAMILIES:
         for route in read_routing(family).routes:
-            if route.gateway and route.destination.everything and (route.kind, route.table) == (UNICAST, MAIN):
-                gateway = read_cidr(route.gateway)
+            if route.gateway and route.destination.covers_all and (route.kind, route.table) == (UNICAST, MAIN):
+                gateway = parse_cidr(route.gateway)
                 if not any(block.covers(gateway) for block in LINK_LOCAL):
                     yield gateway

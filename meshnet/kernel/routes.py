@@ -25,7 +25,7 @@ from meshnet.kernel.rtnetlink import (
     parse_route,
     parse_rule,
 )
-from meshnet.model.cidr import BITS
+from meshnet.model.cidr import ADDRESS_BITS
 from meshnet.model.errors import ToolError
 from meshnet.model.routing import PolicyRule, Route, RoutingChange
 
@@ -171,4 +171,4 @@ def _numbers(pairs: Iterable[tuple[int, int]]) -> bytes:
 
 
 def _packed(family: Family, address: int) -> bytes:
-    return address.to_bytes(BITS[family] // 8, "big")
+    return address.to_bytes(ADDRESS_BITS[family] // 8, "big")

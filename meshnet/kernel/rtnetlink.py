@@ -20,9 +20,9 @@ from meshnet.kernel.netlink import (
     parse_attributes,
     strip_attributes,
 )
-from meshnet.model.cidr import BITS, Cidr, address_text, network_of
+from meshnet.model.cidr import ADDRESS_BITS, Cidr, enclosing_cidr, format_address
 from meshnet.model.errors import ToolError
-from meshnet.model.marks import FULL, Mark
+from meshnet.model.marks import FULL_MASK, Mark
 from meshnet.model.routing import LOCAL, PolicyRule, Route
 from meshnet.model.value import value
 
@@ -86,10 +86,10 @@ class InterfaceAddress:
     @property
     def subnet(self) -> Cidr:
         """The network that it is in."""
-        return network_of(self.family, self.number, self.prefix)
+        return enclosing_cidr(self.family, self.number, self.prefix)
 
     def __str__(self) -> str:
-        return f"{address_text(self.family, self.number)}/{self.prefix}"
+        return f"{format_address(self.family, self.number)}/{self.prefix}"
 
 
 @value
@@ -130,8 +130,10 @@ def addresses(family: Family) -> tuple[InterfaceAddress, ...]:
 
 def source_address_for(netlink: Netlink, family: Family, address: int) -> int | None:
     """The address from which the namespace of a socket calls another one; None if it has no way there. ToolError."""
-    header = struct.pack("=8BI", PROTOCOL_FAMILY[family], BITS[family], *bytes(6), 0)
-    code, route = netlink.request(GET_ROUTE, 0, header + attribute(RTA_DST, address.to_bytes(BITS[family] // 8, "big")))
+    header = struct.pack("=8BI", PROTOCOL_FAMILY[family], ADDRESS_BITS[family], *bytes(6), 0)
+    code, route = netlink.request(
+        GET_ROUTE, 0, header + attribute(RTA_DST, address.to_bytes(ADDRESS_BITS[family] // 8, "big"))
+    )
     source = parse_attributes(route, 12).get(RTA_PREFSRC)
     return None if code or source is None else int.from_bytes(source, "big")
 
@@ -145,12 +147,12 @@ def parse_rule(family: Family, body: bytes) -> PolicyRule:
     message += b"" if FRA_PRIORITY in found else attribute(FRA_PRIORITY, bytes(4))
     mark, number = None, _number(found, FRA_FWMARK)
     if FRA_FWMARK in found or FRA_FWMASK in found:
-        mask = _number(found, FRA_FWMASK, FULL)
+        mask = _number(found, FRA_FWMASK, FULL_MASK)
         mark = Mark(number & mask, mask)
     plain = (
         found.keys() <= PLAIN_RULE
         and (tos, action, flags & FIB_RULE_INVERT) == (0, FR_ACT_TO_TBL, 0)
-        and _number(found, FRA_SUPPRESS_PREFIXLEN, FULL) == FULL
+        and _number(found, FRA_SUPPRESS_PREFIXLEN, FULL_MASK) == FULL_MASK
         and mark is not None
         and mark.number == number
     )
@@ -178,7 +180,7 @@ def parse_route(family: Family, body: bytes) -> Route:
     local = (from_bits, tos, kind, scope, device) == (0, 0, LOCAL, SCOPE[family], LOOPBACK_INDEX)
     metric = _number(found, RTA_PRIORITY)
     return Route(
-        _block(family, found.get(RTA_DST, bytes(BITS[family] // 8)), bits),
+        _block(family, found.get(RTA_DST, bytes(ADDRESS_BITS[family] // 8)), bits),
         _number(found, RTA_TABLE, table),
         protocol,
         kind,
@@ -232,11 +234,11 @@ def _number(found: dict[int, bytes], kind: int, otherwise: int = 0) -> int:
 
 def _block(family: Family, body: bytes, bits: int) -> Cidr:
     """The kernel keeps what follows the prefix of a policy rule's block as it was given."""
-    return network_of(family, int.from_bytes(body, "big"), bits)
+    return enclosing_cidr(family, int.from_bytes(body, "big"), bits)
 
 
 def _address_text(family: Family, body: bytes) -> str:
-    return address_text(family, int.from_bytes(body, "big"))
+    return format_address(family, int.from_bytes(body, "big"))
 
 
 def _name(index: int) -> str:

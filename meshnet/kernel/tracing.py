@@ -28,7 +28,7 @@ from meshnet.kernel.netlink import (
 )
 from meshnet.kernel.run import find_program, run
 from meshnet.kernel.xtables import Xtables
-from meshnet.model.cidr import address_text
+from meshnet.model.cidr import format_address
 from meshnet.model.errors import ToolError
 from meshnet.model.value import value
 
@@ -311,7 +311,7 @@ def parse_endpoints(network: bytes, transport: bytes) -> tuple[str, str]:
     if len(network) < start + 2 * size:
         return "", ""
     numbers = (int.from_bytes(network[at : at + size], "big") for at in (start, start + size))
-    addresses = [address_text(family, number) for number in numbers]
+    addresses = [format_address(family, number) for number in numbers]
     if network[protocol] not in (6, 17) or len(transport) < 4:
         return addresses[0], addresses[1]
     ports = struct.unpack_from("!HH", transport)

@@ -14,7 +14,7 @@ from meshnet.kernel.netlink import NETFILTER, PROTOCOL_FAMILY, Netlink, attribut
 from meshnet.kernel.run import run, start
 from meshnet.kernel.tasks import deferred_task, process_task, run_task
 from meshnet.model.errors import BusyError, ToolError
-from meshnet.model.hooks import BUILT_IN
+from meshnet.model.hooks import BUILT_IN_CHAINS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ class Xtables:
         if self.variant == "legacy":
             return legacy_tables(family)
         # in a table of another name there may be anything, but the tools neither read nor write it
-        return tuple(table for table in nft_table.tables(family) if table in BUILT_IN)
+        return tuple(table for table in nft_table.tables(family) if table in BUILT_IN_CHAINS)
 
     def save(self, family: Family, counters: bool = False) -> str:
         """The rules of a family as iptables-save prints them, with packet and byte counts if wanted.

@@ -13,7 +13,7 @@ import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from meshnet.model.errors import REFUSED
+from meshnet.model.errors import EXIT_FAILED
 from meshnet.sidecar.listener import listening
 from meshnet.sidecar.origin import endpoint_of
 from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE, become, die_with_parent, keep_only
@@ -64,7 +64,7 @@ def main(arguments: list[str]) -> int:
         keep_only(())
     except OSError as error:
         print(f"application: {error}", file=sys.stderr)
-        return REFUSED
+        return EXIT_FAILED
     threads = [threading.Thread(target=server.serve_forever, daemon=True) for server in servers]
     for thread in threads:
         thread.start()

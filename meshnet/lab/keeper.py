@@ -25,7 +25,7 @@ from meshnet.model.text import table
 from meshnet.model.value import value
 from meshnet.sidecar.envoy import Declared
 from meshnet.sidecar.process import module_command
-from meshnet.spec.dump import document_of
+from meshnet.spec.dump import to_document
 from meshnet.spec.load import load_body
 
 TYPE_CHECKING = False
@@ -68,7 +68,7 @@ def up(spec: Spec, sidecar: SidecarKind, application: ApplicationKind, backend: 
     The process stays when the caller ends. Errors: ToolError with the keeper's words.
     """
     clear(prefix)
-    told = {"spec": document_of(spec), "sidecar": sidecar, "application": application, "backend": backend}
+    told = {"spec": to_document(spec), "sidecar": sidecar, "application": application, "backend": backend}
     child = start("the lab", module_command(MODULE, prefix, json.dumps(told)), ready_within=60.0)
     places = {name: Place(f"{prefix}{name}", ADDRESSES[name][4], ADDRESSES[name][6]) for name in ("client", "pod")}
     return Kept(child.pid, sidecar, places)

@@ -11,10 +11,10 @@ from meshnet.lab.measured import ELSE, MEASURED
 from meshnet.lab.scenario import LOOP
 from meshnet.lab.topology import ADDRESSES, FAMILIES, LENGTH
 from meshnet.lab.world import settings_of_row
-from meshnet.model.cidr import Cidr, address_text, read_address, read_cidr
+from meshnet.model.cidr import Cidr, format_address, parse_address, parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Lookup, Route
+from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Route, RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
 from meshnet.rules.iptables import read
@@ -77,7 +77,7 @@ def _word(pod: Pod, flow: Flow, conduct: Conduct, family: Family, *, refuses: bo
         return "reset"
     if story.disposition == LOOP:
         return LOOP
-    return "reset" if story.app_sees is None else address_text(family, story.app_sees)
+    return "reset" if story.app_sees is None else format_address(family, story.app_sees)
 
 
 def _flow(row: Row, step: Step) -> Flow | None:
@@ -103,7 +103,7 @@ def _pod(row: Row) -> Pod:
     spec = variant.spec
     if spec is None:
         return Pod([], _host(row, [], localnet=False))
-    node = tuple(read_cidr(ADDRESSES["node"][each]) for each in FAMILIES)
+    node = tuple(parse_cidr(ADDRESSES["node"][each]) for each in FAMILIES)
     subject = of_spec(spec, (family,), facts=Facts(node=node))
     way = (spec.marks.inbound_mark, spec.routing.table, 109)
     localnet = subject.route_localnet or bool(dict(variant.sysctls).get("net/ipv4/conf/all/route_localnet", 0))
@@ -117,10 +117,10 @@ def _host(row: Row, ways: list[tuple[Mark, int, int]], localnet: bool) -> Host:
     for mark, table, priority in ways:
         for each in FAMILIES:
             routes.append(Route(Cidr(each, 0, 0), "lo", table, "local"))
-            lookups.append(Lookup(each, priority, table, mark))
+            lookups.append(RoutingRule(each, priority, table, mark))
     loopback = replace(LOOPBACK_LINK, addresses=(*LOOPBACK_LINK.addresses, Address(6, 6, 128)))
     links = (loopback, Link("eth0", addresses, route_localnet=localnet))
-    return Host(links, tuple(routes), tuple(lookups), _listeners(row), assume=False)
+    return Host(links, tuple(routes), tuple(lookups), _listeners(row), assume_listeners=False)
 
 
 def _listeners(row: Row) -> tuple[Listener, ...]:
@@ -155,4 +155,4 @@ def _conduct(row: Row) -> Conduct:
 
 
 def _number(host: str) -> int:
-    return read_address(host)[1]
+    return parse_address(host)[1]

@@ -9,10 +9,23 @@ from meshnet.lab import scenario as words
 from meshnet.lab.scenario import Application, Scenario, Sidecar, Step, Variant
 from meshnet.lab.topology import ADDRESSES, Plan, Shape
 from meshnet.model.errors import InvalidValue, SpecError
-from meshnet.model.ports import number
+from meshnet.model.ports import parse_decimal
 from meshnet.model.value import replace
 from meshnet.sidecar.envoy import Carries, Declared, Protocol
-from meshnet.spec.fields import CONNECT_TO, FAMILY, FLAG, ID, PORT, SPEC, Each, Field, Kind, Many, One, Section
+from meshnet.spec.fields import (
+    BOOL,
+    CONNECT_TO,
+    FAMILY,
+    ID,
+    PORT,
+    SPEC,
+    Field,
+    ScalarList,
+    ScalarType,
+    Section,
+    SectionList,
+    Single,
+)
 from meshnet.spec.load import load_section
 from meshnet.spec.readers import choice
 
@@ -21,79 +34,79 @@ FOLDER = Path(__file__).with_name("scenarios")
 
 def _sysctl(word: str) -> tuple[str, int]:
     name, _, found = word.partition("=")
-    value = number(found)
+    value = parse_decimal(found)
     if value is None:
         raise InvalidValue(f"not a sysctl with a number ({word})", "such as net/ipv4/ip_forward=1")
     return name, value
 
 
-def _fields(**shapes: One | Many | Section | Each) -> tuple[Field, ...]:
+def _fields(**shapes: Single | ScalarList | Section | SectionList) -> tuple[Field, ...]:
     return tuple(Field(key, shape) for key, shape in shapes.items())
 
 
-def _kind(literal: Any) -> Kind:
+def _kind(literal: Any) -> ScalarType:
     """One of the words of a ``Literal``."""
-    return Kind("", "a word", get_args(literal)[0], choice(*get_args(literal)))
+    return ScalarType("", "a word", get_args(literal)[0], choice(*get_args(literal)))
 
 
 def _changes(**fields: object) -> tuple[tuple[str, object], ...]:
     return tuple(fields.items())
 
 
-TEXT = One(Kind("", "a text", "client", str, longest=400))
-PLACE = One(Kind("", "a place", "client", choice(*ADDRESSES)))
+TEXT = Single(ScalarType("", "a text", "client", str, max_length=400))
+PLACE = Single(ScalarType("", "a place", "client", choice(*ADDRESSES)))
 STEP = _fields(
     name=TEXT,
-    do=One(_kind(words.Verb)),
+    do=Single(_kind(words.Verb)),
     sees=TEXT,
-    through=One(_kind(words.Through)),
+    through=Single(_kind(words.Through)),
     origin=PLACE,
     target=PLACE,
-    port=One(PORT),
-    ports=Many(PORT, 9),
-    uid=One(ID),
+    port=Single(PORT),
+    ports=ScalarList(PORT, 9),
+    uid=Single(ID),
     held=TEXT,
-    transport=One(_kind(words.Transport)),
-    sourcePort=One(PORT),
-    tls=One(_kind(words.ClientTls)),
+    transport=Single(_kind(words.Transport)),
+    sourcePort=Single(PORT),
+    tls=Single(_kind(words.ClientTls)),
 )
-STEPS = Each(Section(Step, STEP), 20, ("name",), Step("client"))
-DECLARED = _fields(port=One(PORT), protocol=One(_kind(Protocol)))
+STEPS = SectionList(Section(Step, STEP), 20, ("name",), Step("client"))
+DECLARED = _fields(port=Single(PORT), protocol=Single(_kind(Protocol)))
 SIDECAR = _fields(
-    kind=One(_kind(words.SidecarKind)),
-    declared=Each(Section(Declared, DECLARED), 9, ("port",), Declared(80)),
-    dials=One(CONNECT_TO),
-    carries=One(_kind(Carries)),
-    uid=One(ID),
-    gid=One(ID),
-    demandsCertificate=One(FLAG),
+    kind=Single(_kind(words.SidecarKind)),
+    declared=SectionList(Section(Declared, DECLARED), 9, ("port",), Declared(80)),
+    dials=Single(CONNECT_TO),
+    carries=Single(_kind(Carries)),
+    uid=Single(ID),
+    gid=Single(ID),
+    demandsCertificate=Single(BOOL),
 )
 APPLICATION = _fields(
-    kind=One(_kind(words.ApplicationKind)),
-    ports=Many(PORT, 9),
-    listens=One(_kind(words.Listens)),
-    behind=One(_kind(Carries)),
-    uid=One(ID, optional=True),
+    kind=Single(_kind(words.ApplicationKind)),
+    ports=ScalarList(PORT, 9),
+    listens=Single(_kind(words.Listens)),
+    behind=Single(_kind(Carries)),
+    uid=Single(ID, optional=True),
 )
 POD = _fields(
     spec=SPEC,
-    applied=One(FLAG),
+    applied=Single(BOOL),
     sidecar=Section(Sidecar, SIDECAR),
     application=Section(Application, APPLICATION),
-    balancer=One(_kind(words.Balancer)),
-    sysctls=Many(Kind("", "a sysctl", "net/ipv4/ip_forward=1", _sysctl), 9),
-    families=Many(FAMILY, 2),
-    backends=Many(_kind(words.LabBackend), 3),
+    balancer=Single(_kind(words.Balancer)),
+    sysctls=ScalarList(ScalarType("", "a sysctl", "net/ipv4/ip_forward=1", _sysctl), 9),
+    families=ScalarList(FAMILY, 2),
+    backends=ScalarList(_kind(words.LabBackend), 3),
     steps=STEPS,
 )
 VARIANT = Section(_changes, (*_fields(name=TEXT, outcomes=STEPS), *POD))
-TOPOLOGY = _fields(shape=One(_kind(Shape)), secondCard=One(FLAG), guest=One(FLAG), thirdPod=One(FLAG))
+TOPOLOGY = _fields(shape=Single(_kind(Shape)), secondCard=Single(BOOL), guest=Single(BOOL), thirdPod=Single(BOOL))
 SCENARIO = _fields(
     about=TEXT,
     symptom=TEXT,
     cure=TEXT,
     topology=Section(Plan, TOPOLOGY),
-    variants=Each(VARIANT, 20, ("name",), Variant("redirect")),
+    variants=SectionList(VARIANT, 20, ("name",), Variant("redirect")),
 )
 
 

@@ -12,7 +12,7 @@ import socket
 import struct
 import sys
 
-from meshnet.model.errors import REFUSED
+from meshnet.model.errors import EXIT_FAILED
 from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE, become, die_with_parent
 
 PEER_SECONDS = 2.0
@@ -28,7 +28,7 @@ def main(arguments: list[str]) -> int:
         made = [_opened(host, told["port"], kind) for host in told["hosts"] for kind in kinds]
     except OSError as error:
         print(f"resolver: {error}", file=sys.stderr)
-        return REFUSED
+        return EXIT_FAILED
     print("ready", flush=True)
     _serve(made, told["name"])
     return 0

@@ -14,7 +14,7 @@ from meshnet.lab.servers import Counts
 from meshnet.lab.steps import take
 from meshnet.lab.story import Told, story
 from meshnet.lab.world import SEGMENT_SIZES, World, settings_of_row
-from meshnet.model.errors import REFUSED, MeshnetError
+from meshnet.model.errors import EXIT_FAILED, MeshnetError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ def measure(row: Row, folder: Path | None = None) -> dict[str, Any]:
     except MeshnetError as error:
         trouble, exit_code = "\n".join(error.lines()), error.exit_code
     except Exception:  # a defect of the lab's own
-        trouble, exit_code = traceback.format_exc(limit=6), REFUSED
+        trouble, exit_code = traceback.format_exc(limit=6), EXIT_FAILED
     finally:
         signal.alarm(0)
     if folder is not None:

@@ -15,7 +15,7 @@ from meshnet.lab.installed import java_binary, zookeeper_classes
 from meshnet.lab.process import Child, wait
 from meshnet.lab.servers import launched, listens
 from meshnet.lab.topology import address
-from meshnet.model.cidr import address_text, read_address
+from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import ToolError
 
 TYPE_CHECKING = False
@@ -135,7 +135,7 @@ def _mode(world: World, pod: str) -> str:
 
 def seen_in(log: str) -> set[str]:
     """From whom the members say that requests came."""
-    return {address_text(*read_address(found)) for found in REQUEST.findall(log)}
+    return {format_address(*parse_address(found)) for found in REQUEST.findall(log)}
 
 
 def _rounds(member: Child) -> int:

@@ -8,7 +8,7 @@ decimal numbers without leading zeros, because iptables takes ``010`` for eight 
 from __future__ import annotations
 
 from meshnet.model.errors import InvalidValue
-from meshnet.model.ports import number
+from meshnet.model.ports import parse_decimal
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     Family = Literal[4, 6]
 
-BITS = {4: 32, 6: 128}
+ADDRESS_BITS = {4: 32, 6: 128}
 EXAMPLE = "such as 10.0.0.0/8 or 2001:db8::/32"
 
 
@@ -30,25 +30,26 @@ class Cidr:
     prefix: int
 
     def __post_init__(self) -> None:
-        bits = BITS[self.family]
+        bits = ADDRESS_BITS[self.family]
         if not 0 <= self.prefix <= bits:
             raise InvalidValue(f"a prefix of {self.prefix} bits", f"0 to {bits}")
         if self.network & ((1 << (bits - self.prefix)) - 1):
-            right = network_of(self.family, self.network, self.prefix)
+            right = enclosing_cidr(self.family, self.network, self.prefix)
             raise InvalidValue(
-                f"host bits are set ({address_text(self.family, self.network)}/{self.prefix})", f"the network, {right}"
+                f"host bits are set ({format_address(self.family, self.network)}/{self.prefix})",
+                f"the network, {right}",
             )
 
     @property
     def single(self) -> bool:
-        return self.prefix == BITS[self.family]
+        return self.prefix == ADDRESS_BITS[self.family]
 
     @property
     def last(self) -> int:
-        return self.network | ((1 << (BITS[self.family] - self.prefix)) - 1)
+        return self.network | ((1 << (ADDRESS_BITS[self.family] - self.prefix)) - 1)
 
     @property
-    def everything(self) -> bool:
+    def covers_all(self) -> bool:
         return self.prefix == 0
 
     def covers(self, other: Cidr) -> bool:
@@ -56,29 +57,29 @@ class Cidr:
             self.family == other.family and self.prefix <= other.prefix and self.network <= other.network <= self.last
         )
 
-    def holds(self, family: Family, address: int) -> bool:
+    def contains(self, family: Family, address: int) -> bool:
         return family == self.family and self.network <= address <= self.last
 
     @property
     def address(self) -> str:
         """The first address, as text."""
-        return address_text(self.family, self.network)
+        return format_address(self.family, self.network)
 
     def __str__(self) -> str:
-        return f"{address_text(self.family, self.network)}/{self.prefix}"
+        return f"{format_address(self.family, self.network)}/{self.prefix}"
 
 
 LOOPBACK: dict[Family, Cidr] = {4: Cidr(4, 127 << 24, 8), 6: Cidr(6, 1, 128)}
 LOCALHOST: dict[Family, Cidr] = {4: Cidr(4, 127 << 24 | 1, 32), 6: Cidr(6, 1, 128)}
 
 
-def network_of(family: Family, address: int, prefix: int) -> Cidr:
+def enclosing_cidr(family: Family, address: int, prefix: int) -> Cidr:
     """The block of ``prefix`` bits that holds an address."""
-    shift = BITS[family] - prefix
+    shift = ADDRESS_BITS[family] - prefix
     return Cidr(family, address >> shift << shift, prefix)
 
 
-def read_address(word: object) -> tuple[Family, int]:
+def parse_address(word: object) -> tuple[Family, int]:
     """One address of either family, as (family, number)."""
     if not isinstance(word, str):
         raise InvalidValue(f"not an address ({word})", "text, such as 10.0.0.1 or 2001:db8::1")
@@ -94,19 +95,19 @@ def read_address(word: object) -> tuple[Family, int]:
     return family, found
 
 
-def read_cidr(word: object) -> Cidr:
+def parse_cidr(word: object) -> Cidr:
     """A block ``address/prefix``, or a lone address as the block of itself."""
     if not isinstance(word, str):
         raise InvalidValue(f"not a CIDR ({word})", EXAMPLE)
     text, slash, length = word.partition("/")
-    family, address = read_address(text)
-    prefix = number(length) if slash else BITS[family]
-    if prefix is None or prefix > BITS[family]:
-        raise InvalidValue(f"not a prefix length ({word})", f"0 to {BITS[family]}, {EXAMPLE}")
+    family, address = parse_address(text)
+    prefix = parse_decimal(length) if slash else ADDRESS_BITS[family]
+    if prefix is None or prefix > ADDRESS_BITS[family]:
+        raise InvalidValue(f"not a prefix length ({word})", f"0 to {ADDRESS_BITS[family]}, {EXAMPLE}")
     return Cidr(family, address, prefix)
 
 
-def address_text(family: Family, address: int) -> str:
+def format_address(family: Family, address: int) -> str:
     """The canonical text of an address (RFC 5952 section 4 for IPv6)."""
     if family == 4:
         return ".".join(str(address >> shift & 255) for shift in (24, 16, 8, 0))
@@ -124,7 +125,7 @@ def _read4(text: str) -> int | None:
         return None
     found = 0
     for part in parts:
-        read = number(part)
+        read = parse_decimal(part)
         if read is None or read > 255:
             return None
         found = found << 8 | read

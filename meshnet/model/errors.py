@@ -5,8 +5,8 @@ MeshnetError
     InvalidValue (also a ValueError)
   SpecError
   RulesError
-    Malformed
-  NotKnown
+    RuleSyntaxError
+  UnknownSyntax
   NamespaceError
   ToolError
     BusyError
@@ -20,7 +20,7 @@ MeshnetError
 Ended (ends a simulated conversation)
 NotAllowed (refuses a client of the embedded proxy)
 IncompleteHello (of the first message of a TLS client, some bytes are missing)
-UnclearHello (servers could read that message in different ways)
+AmbiguousHello (servers could read that message in different ways)
 ConnectRefused (a ConnectionRefusedError)
 EndedEarly (a sandbox that a signal has ended)
 Expired (a BaseException)
@@ -34,26 +34,26 @@ if TYPE_CHECKING:
 
     from meshnet.model.flow import Disposition
 
-FINE, NEGATIVE, WRONG_USAGE, REFUSED, NOT_HERE = 0, 1, 2, 3, 4
+EXIT_OK, EXIT_NEGATIVE, EXIT_USAGE, EXIT_FAILED, EXIT_UNAVAILABLE = 0, 1, 2, 3, 4
 
-MOST_PROBLEMS = 100
+MAX_PROBLEMS = 100
 """A document from outside may have any number of them."""
 
 
 class MeshnetError(Exception):
     """``hint`` is what to do next, a step a line; ``detail`` is what a tool printed; ``outcome`` ends the message.
 
-    The message may be a list of ``problems``, of which the first ``MOST_PROBLEMS`` are kept.
+    The message may be a list of ``problems``, of which the first ``MAX_PROBLEMS`` are kept.
     """
 
-    exit_code = REFUSED
+    exit_code = EXIT_FAILED
 
     def __init__(self, message: str | Sequence[str], hint: str = "", *, detail: str = "") -> None:
         super().__init__(message)
         problems = (message,) if isinstance(message, str) else tuple(message)
-        more = len(problems) - MOST_PROBLEMS
+        more = len(problems) - MAX_PROBLEMS
         rest = (f"{more} more problem{'s' if more > 1 else ''} not shown",) if more > 0 else ()
-        self.problems = (*problems[:MOST_PROBLEMS], *rest)
+        self.problems = (*problems[:MAX_PROBLEMS], *rest)
         self.hint, self.detail, self.outcome = hint, detail, ""
 
     @property
@@ -71,12 +71,12 @@ class MeshnetError(Exception):
     def __str__(self) -> str:
         return self.message
 
-    def lines(self, *, printed: bool = True) -> list[str]:
+    def lines(self, *, with_detail: bool = True) -> list[str]:
         """Return everything that a person should see, with or without what a tool printed."""
-        from meshnet.model.text import LONGEST, printable  # a tool may repeat names that a pod has made
+        from meshnet.model.text import MAX_DISPLAY_LENGTH, printable  # a tool may repeat names that a pod has made
 
-        output = self.detail.strip().expandtabs().splitlines()[:20] if printed else []
-        said = [f"  said: {printable(line, LONGEST)}" for line in output]
+        output = self.detail.strip().expandtabs().splitlines()[:20] if with_detail else []
+        said = [f"  said: {printable(line, MAX_DISPLAY_LENGTH)}" for line in output]
         steps = [f"  next: {step}" for step in self.hint.splitlines()]
         return [*self.problems[:-1], self.problems[-1] + self.outcome, *said, *steps]
 
@@ -84,7 +84,7 @@ class MeshnetError(Exception):
 class UsageError(MeshnetError):
     """Arguments that contradict each other, or name nothing."""
 
-    exit_code = WRONG_USAGE
+    exit_code = EXIT_USAGE
 
 
 class InvalidValue(UsageError, ValueError):
@@ -97,20 +97,20 @@ class InvalidValue(UsageError, ValueError):
 class SpecError(MeshnetError):
     """A document that is no valid spec."""
 
-    exit_code = WRONG_USAGE
+    exit_code = EXIT_USAGE
 
 
 class RulesError(MeshnetError):
     """Rules that can't be parsed, or that no kernel loads."""
 
-    exit_code = WRONG_USAGE
+    exit_code = EXIT_USAGE
 
 
-class Malformed(RulesError):
+class RuleSyntaxError(RulesError):
     """A line that isn't part of any rule set. The message is what was expected."""
 
 
-class NotKnown(MeshnetError):
+class UnknownSyntax(MeshnetError):
     """A rule has a word that meshnet doesn't know; whoever reads the rule keeps the word."""
 
     def __init__(self, message: str = "an unknown word") -> None:
@@ -136,23 +136,23 @@ class BusyError(ToolError):
 class MissingToolError(ToolError):
     """A program is not installed."""
 
-    exit_code = NOT_HERE
+    exit_code = EXIT_UNAVAILABLE
 
 
 class PermissionMissing(MeshnetError):
     """The process lacks a capability."""
 
-    exit_code = NOT_HERE
+    exit_code = EXIT_UNAVAILABLE
 
-    def lines(self, *, printed: bool = True) -> list[str]:
-        del printed
+    def lines(self, *, with_detail: bool = True) -> list[str]:
+        del with_detail
         return [f"{self.message}: {self.hint}" if self.hint else self.message]
 
 
 class UnsupportedError(MeshnetError):
     """This backend, kernel or build can't do it."""
 
-    exit_code = NOT_HERE
+    exit_code = EXIT_UNAVAILABLE
 
 
 class CniError(MeshnetError):
@@ -166,14 +166,14 @@ class CniError(MeshnetError):
         return f"{self.message}: {self.detail}" if self.detail else self.message
 
 
-class OwnNamespace(CniError):
+class HostNamespaceError(CniError):
     """The namespace is the node's own, which no call may change."""
 
 
 class NotReady(MeshnetError):
     """A CNI network can't be changed for now, for example because its file is still being written."""
 
-    exit_code = NEGATIVE
+    exit_code = EXIT_NEGATIVE
 
 
 class ApiError(MeshnetError):
@@ -184,7 +184,7 @@ class ApiError(MeshnetError):
         self.status = status
 
 
-class Ended(Exception):
+class ConversationEnded(Exception):
     """A simulated conversation is over: how it ended, and which address the application has ``seen``."""
 
     def __init__(self, sentence: str, disposition: Disposition | None = None, seen: int | None = None) -> None:
@@ -200,7 +200,7 @@ class NotAllowed(Exception):
         self.rule = rule
 
 
-class Expired(BaseException):
+class DeadlineExceeded(BaseException):
     """The CNI plugin's time is over. No ``except Exception`` on the way stops it."""
 
 
@@ -212,7 +212,7 @@ class IncompleteHello(Exception):
         self.needed = needed
 
 
-class UnclearHello(ValueError):
+class AmbiguousHello(ValueError):
     """A server could take these bytes for a ClientHello with any name."""
 
 
@@ -220,5 +220,5 @@ class ConnectRefused(ConnectionRefusedError):
     """The proxy doesn't allow CONNECT to this host and port."""
 
 
-class EndedEarly(Exception):
+class SandboxInterrupted(Exception):
     """A signal has ended the child before its sandbox was ready."""

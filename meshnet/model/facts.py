@@ -9,7 +9,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
-MOST_RESOLVERS = 32
+MAX_RESOLVERS = 32
 """The C library asks the first three servers of a resolv.conf, and other resolvers a few more."""
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import address_text
+from meshnet.model.cidr import format_address
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
@@ -11,8 +11,8 @@ if TYPE_CHECKING:
 
     from meshnet.model.cidr import Family
 
-    Carried = Literal["tcp", "udp", "icmp"]
-    Way = Literal["in", "out"]
+    FlowTransport = Literal["tcp", "udp", "icmp"]
+    Direction = Literal["in", "out"]
     State = Literal["NEW", "ESTABLISHED", "RELATED", "INVALID", "UNTRACKED"]
     Disposition = Literal[
         "inbound-proxy",
@@ -39,9 +39,9 @@ class Flow:
     met: a later one (ESTABLISHED), RELATED, INVALID or UNTRACKED. ``transparent`` senders may use foreign addresses.
     """
 
-    way: Way
+    direction: Direction
     family: Family
-    transport: Carried
+    transport: FlowTransport
     source: int
     destination: int
     port: int
@@ -56,13 +56,13 @@ class Flow:
 
     def __str__(self) -> str:
         ends = f"{self._end(self.source)} > {self._end(self.destination)}:{self.port}/{self.transport}"
-        if self.way == "in":
+        if self.direction == "in":
             return f"in by {self.interface}: {ends}"
         who = f"uid {self.uid} gid {self.gid}" + (f" mark {self.mark:#x}" if self.mark else "")
         return f"out by {self.interface}, {who}: {ends}"
 
     def _end(self, address: int) -> str:
-        text = address_text(self.family, address)
+        text = format_address(self.family, address)
         return f"[{text}]" if self.family == 6 else text
 
 
@@ -71,4 +71,4 @@ class Prediction:
     """Where a flow ends, and the path in the spec that decided it."""
 
     disposition: Disposition
-    because: str
+    reason: str

@@ -41,7 +41,7 @@ class Link:
     src_valid_mark: bool = False
     accept_local: bool = False
 
-    def first(self, family: Family) -> int | None:
+    def primary_address(self, family: Family) -> int | None:
         """The primary address, which REDIRECT and TPROXY take."""
         return next((address.number for address in self.addresses if address.family == family), None)
 
@@ -53,7 +53,7 @@ LOOPBACK_LINK = Link("lo", (Address(4, 0x7F000001, 8), Address(6, 1, 128)))
 class Route:
     """A route that somebody added; those of the links' own addresses come with the links."""
 
-    block: Cidr
+    cidr: Cidr
     link: str
     table: int = MAIN_TABLE
     kind: RouteKind = "unicast"
@@ -61,7 +61,7 @@ class Route:
 
 
 @value
-class Lookup:
+class RoutingRule:
     """A policy rule: which packets look into which table, or what becomes of them instead (``kind``)."""
 
     family: Family
@@ -92,10 +92,10 @@ class Listener:
 
 
 @value
-class Member:
+class SetMember:
     """One entry of a set: a block, a span of ports (all if None), or both."""
 
-    block: Cidr | None = None
+    cidr: Cidr | None = None
     ports: tuple[int, int] | None = None
     protocol: int | None = None
 
@@ -106,24 +106,24 @@ class AddressSet:
 
     name: str
     dimensions: tuple[str, ...]
-    members: tuple[Member, ...]
+    members: tuple[SetMember, ...]
 
     @property
     def address_spans(self) -> Ranges:
-        return tuple((item.block.network, item.block.last) for item in self.members if item.block is not None)
+        return tuple((item.cidr.network, item.cidr.last) for item in self.members if item.cidr is not None)
 
     @property
     def port_spans(self) -> Ranges:
         return tuple(item.ports for item in self.members if item.ports is not None)
 
 
-def address_set(made: SetText) -> AddressSet:
+def to_address_set(made: SetText) -> AddressSet:
     """A set that was rendered, or read back."""
     if made.type == "bitmap:port":
-        return AddressSet(made.name, ("port",), tuple(Member(ports=ports) for ports in made.members))
+        return AddressSet(made.name, ("port",), tuple(SetMember(ports=ports) for ports in made.members))
     family: Family = 6 if made.family == 6 else 4
     blocks = (Cidr(family, network, prefix) for network, prefix in made.members)
-    return AddressSet(made.name, ("net",), tuple(Member(block) for block in blocks))
+    return AddressSet(made.name, ("net",), tuple(SetMember(block) for block in blocks))
 
 
 @value
@@ -133,11 +133,11 @@ class Host:
 
     links: tuple[Link, ...] = (LOOPBACK_LINK,)
     routes: tuple[Route, ...] = ()
-    lookups: tuple[Lookup, ...] = ()
+    lookups: tuple[RoutingRule, ...] = ()
     listeners: tuple[Listener, ...] = ()
     sets: tuple[AddressSet, ...] = ()
     forwards: tuple[Family, ...] = ()
-    assume: bool = True
+    assume_listeners: bool = True
 
     def link(self, name: str) -> Link | None:
         return next((link for link in self.links if link.name == name), None)

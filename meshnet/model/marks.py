@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.model.errors import InvalidValue
 from meshnet.model.value import value
 
-FULL = 0xFFFFFFFF
+FULL_MASK = 0xFFFFFFFF
 
 
 @value
@@ -13,10 +13,10 @@ class Mark:
     """The bits ``number`` under ``mask``; matches when ``packet mark & mask == number``."""
 
     number: int
-    mask: int = FULL
+    mask: int = FULL_MASK
 
     def __post_init__(self) -> None:
-        if not 0 <= self.mask <= FULL:
+        if not 0 <= self.mask <= FULL_MASK:
             raise InvalidValue(f"a mask of more than 32 bits ({self.mask:#x})", "0 to 0xffffffff")
         if self.number & ~self.mask:
             raise InvalidValue(
@@ -26,7 +26,7 @@ class Mark:
     def matches(self, mark: int) -> bool:
         return mark & self.mask == self.number
 
-    def put(self, mark: int) -> int:
+    def apply_to(self, mark: int) -> int:
         """The packet's mark after this one was written into its bits."""
         return mark & ~self.mask | self.number
 

@@ -27,7 +27,7 @@ COMMENT_PREFIX = "meshnet:"
 NFT_TABLE = "meshnet"
 """Our table of nftables, family ``inet``, unless the spec has another name for it."""
 
-NFT_MARK = "meshnet:table"
+NFT_TABLE_COMMENT = "meshnet:table"
 """The table's comment: by it and nothing else such a table is ours, whatever its name."""
 
 ROUTE_PROTOCOL = 109
@@ -67,7 +67,7 @@ ISTIO_ZONE_SIDECAR = 1
 """In profile istio alone: what the sidecar's user asks of resolvers, and what they answer."""
 
 INBOUND_PORT, OUTBOUND_PORT, TUNNEL_PORT, DNS_PORT = 15006, 15001, 15008, 15053
-UNCAPTURED_INBOUND = (15020, 15021, 15090)
+SIDECAR_AGENT_PORTS = (15020, 15021, 15090)
 """Metrics, readiness and statistics of a sidecar's own agent: they answer for the pod, not for the application."""
 
 
@@ -75,7 +75,7 @@ def rule_comment(rule_id: str) -> str:
     return COMMENT_PREFIX + rule_id
 
 
-def rule_id_of(comment: str) -> str:
+def parse_rule_id(comment: str) -> str:
     """The rule id in a comment of ours; empty for anybody else's comment."""
     if not comment.startswith(COMMENT_PREFIX):
         return ""

@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 ADOPTED = "without a comment of meshnet's"
 """Said of a table that istio-iptables left. It can be deleted, and is never written."""
 
-LONGEST_NAME = 100
+MAX_NAME_LENGTH = 100
 
 
 def is_own_name(name: str) -> bool:
     """Whether meshnet could have given a chain or set this name. No word of nft's own language has this form."""
-    return "_" in name and name.isascii() and name.isidentifier() and len(name) <= LONGEST_NAME
+    return "_" in name and name.isascii() and name.isidentifier() and len(name) <= MAX_NAME_LENGTH
 
 
 def is_quotable(text: str) -> bool:
@@ -59,14 +59,14 @@ class NftTable:
     name: str
     sets: tuple[NftSet, ...]
     chains: tuple[NftChain, ...]
-    more: tuple[str, ...] = ()
+    extras: tuple[str, ...] = ()
 
     @property
-    def strange(self) -> bool:
+    def has_foreign_content(self) -> bool:
         """Whether it holds anything that can't be written again from these values: rules or names that meshnet
         doesn't write. Such a table is replaced or deleted as a whole."""
         return (
-            bool(self.more)
+            bool(self.extras)
             or any(UNKNOWN in rule for chain in self.chains for rule in chain.rules)
             or not all(map(is_own_name, (*(chain.name for chain in self.chains), *(item.name for item in self.sets))))
         )

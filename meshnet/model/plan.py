@@ -121,10 +121,10 @@ class Observed:
     """
 
     own: Plan = Plan()
-    unshared: frozenset[tuple[Family, str]] = frozenset()
+    unshared_tables: frozenset[tuple[Family, str]] = frozenset()
     on_loopback: frozenset[str] = frozenset()
-    taken: frozenset[str] = frozenset()
-    earlier: tuple[EarlierRule, ...] = ()
+    foreign_nft_tables: frozenset[str] = frozenset()
+    earlier_rules: tuple[EarlierRule, ...] = ()
     notices: tuple[str, ...] = ()
     route_localnet: bool = False
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import BITS, LOOPBACK
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK
 from meshnet.model.names import ROUTE_PROTOCOL, RULE_PRIORITY
 from meshnet.model.text import printable
 from meshnet.model.value import value
@@ -91,7 +91,7 @@ class Route:
 
     def __str__(self) -> str:
         block = self.destination
-        destination = "default" if block.everything else block.address if block.single else str(block)
+        destination = "default" if block.covers_all else block.address if block.single else str(block)
         selectors = (
             ("via", self.gateway),
             ("dev", printable(self.device)),
@@ -102,7 +102,7 @@ class Route:
         return f"{TYPES.get(self.kind, self.kind)} {destination} {_words(selectors)}"
 
 
-def marks_localnet(entry: PolicyRule | Route | LocalAddress) -> bool:
+def is_localnet_marker(entry: PolicyRule | Route | LocalAddress) -> bool:
     """Whether this is the route that stands beside route_localnet while the setting is meshnet's.
 
     A sysctl has no field for who has set it. Such a route is only added if the setting was off before, so remove knows
@@ -124,7 +124,7 @@ class LocalAddress:
         return self.address.family
 
     def __str__(self) -> str:
-        return f"{self.address.address}/{BITS[self.family]} dev lo"
+        return f"{self.address.address}/{ADDRESS_BITS[self.family]} dev lo"
 
 
 @value

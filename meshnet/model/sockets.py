@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import address_text
+from meshnet.model.cidr import format_address
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
@@ -38,13 +38,13 @@ class ListeningSocket:
     uid: int = 0
     mark: int = 0
     transparent: bool = False
-    both: bool = False
+    dual_stack: bool = False
     process: Process | None = None
 
     @property
     def families(self) -> tuple[Family, ...]:
-        return (4, 6) if self.both else (self.family,)
+        return (4, 6) if self.dual_stack else (self.family,)
 
     def __str__(self) -> str:
-        address = "*" if self.address is None else address_text(self.family, self.address)
+        address = "*" if self.address is None else format_address(self.family, self.address)
         return f"{f'[{address}]' if ':' in address else address}:{self.port}"

@@ -7,7 +7,7 @@ document in snake case; ``docs/reference/spec.md`` is generated from the schema 
 from __future__ import annotations
 
 from meshnet.model import names
-from meshnet.model.cidr import Cidr, read_cidr
+from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.marks import Mark
 from meshnet.model.ports import PortRange
@@ -41,7 +41,7 @@ NODE: Literal["node"] = "node"
 """In place of a client's block: the addresses from which the pod's node calls it."""
 
 
-HIGHEST_ID = 4294967294
+MAX_ID = 4294967294
 """The id above it is the kernel's "no id" (uid_t -1)."""
 
 
@@ -57,8 +57,8 @@ class IdRange:
     last: int
 
     def __post_init__(self) -> None:
-        if not 0 <= self.first <= self.last <= HIGHEST_ID:
-            raise InvalidValue(f"no range of ids ({self.first}-{self.last})", f"0 to {HIGHEST_ID}, the lower end first")
+        if not 0 <= self.first <= self.last <= MAX_ID:
+            raise InvalidValue(f"no range of ids ({self.first}-{self.last})", f"0 to {MAX_ID}, the lower end first")
 
     def covers(self, number: int) -> bool:
         return self.first <= number <= self.last
@@ -76,7 +76,7 @@ class Sidecar:
     mark: int | None = None
 
     @property
-    def known(self) -> bool:
+    def has_identity(self) -> bool:
         return bool(self.uids or self.gids or self.mark is not None)
 
 
@@ -85,7 +85,7 @@ class Inbound:
     mode: InboundMode = "tproxy"
     port: PortRange = port(names.INBOUND_PORT)
     ports: Ports = ALL
-    exclude_ports: tuple[PortRange, ...] = tuple(port(number) for number in names.UNCAPTURED_INBOUND)
+    exclude_ports: tuple[PortRange, ...] = tuple(port(number) for number in names.SIDECAR_AGENT_PORTS)
     exclude_sources: Clients = ()
     tunnel_port: int | None = names.TUNNEL_PORT
     original_source: bool = True
@@ -99,7 +99,7 @@ class Inbound:
         return self.mode != "none" and self.ports != ()
 
     @property
-    def excluded_blocks(self) -> tuple[Cidr, ...]:
+    def excluded_cidrs(self) -> tuple[Cidr, ...]:
         """The excluded sources without the word for the node; all of them once the spec is resolved."""
         return tuple(client for client in self.exclude_sources if not isinstance(client, str))
 
@@ -129,7 +129,7 @@ class Outbound:
     groups: Groups = ALL
     exclude_groups: tuple[int, ...] = ()
     exclude_users: tuple[UserExclusion, ...] = ()
-    loopback_cidr: Cidr = read_cidr("127.0.0.1/32")
+    loopback_cidr: Cidr = parse_cidr("127.0.0.1/32")
     loopback_ports: tuple[PortRange, ...] = ()
     otherwise: Otherwise = "direct"
 
@@ -169,7 +169,7 @@ class Interfaces:
     networks: tuple[InterfaceNetwork, ...] = ()
 
     @property
-    def capturing(self) -> tuple[str, ...]:
+    def all_guests(self) -> tuple[str, ...]:
         """Those by which outbound traffic comes in."""
         return (*self.guest, *(network.interface for network in self.networks))
 
@@ -178,10 +178,10 @@ class Interfaces:
 class Passthrough:
     """The address that the sidecar binds when it passes an inbound connection on without the client's address."""
 
-    ipv4: Cidr = read_cidr(names.PASSTHROUGH4)
-    ipv6: Cidr = read_cidr(names.PASSTHROUGH6)
+    ipv4: Cidr = parse_cidr(names.PASSTHROUGH4)
+    ipv6: Cidr = parse_cidr(names.PASSTHROUGH6)
 
-    def of(self, family: Family) -> Cidr:
+    def for_family(self, family: Family) -> Cidr:
         return self.ipv4 if family == 4 else self.ipv6
 
 
@@ -223,7 +223,7 @@ class Source:
     lines: Mapping[str, int] = {}
     items: Mapping[str, Sequence[int]] = {}
 
-    def line_of(self, path: str) -> int:
+    def line_number(self, path: str) -> int:
         """Return the line (from 1) of a path such as ``inbound.excludePorts[1]``, or of what is around it."""
         while path and path not in self.lines:
             base, bracket, place = path.rpartition("[")
@@ -236,9 +236,9 @@ class Source:
                 path = base
         return self.lines.get(path, 1)
 
-    def place(self, path: str) -> str:
+    def location(self, path: str) -> str:
         """Return ``file:line``, or nothing for a spec that was not read from a file."""
-        return f"{self.file}:{self.line_of(path)}" if self.file else ""
+        return f"{self.file}:{self.line_number(path)}" if self.file else ""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Source)

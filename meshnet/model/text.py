@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 UNKNOWN = "(not meshnet's words:"
 """Begins what stands in a rule of ours for something that meshnet never writes."""
 
-LONGEST = 400
+MAX_DISPLAY_LENGTH = 400
 """Characters that are shown of a rule or name that somebody else wrote."""
 
 
@@ -28,7 +28,7 @@ def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     )
 
 
-def split_words(line: str) -> list[str]:
+def split_tokens(line: str) -> list[str]:
     """The words of a rule as iptables-restore cuts them: blanks part, double quotes hold together, and a backslash in
     quotes takes the next character as it is. A quote that stays open ends with the line."""
     if '"' not in line:

@@ -80,7 +80,7 @@ def _send(ground: Ground, family: Family, part: dict[int, Probe], numbers: RuleN
     with ground.pod.entered(), Tracer(family, wanted, wanted, numbers) as tracing:
         try:
             for port, probe in part.items():
-                if probe.flow.way == "out":
+                if probe.flow.direction == "out":
                     launched.append(ProbeClient(probe.flow, port))
                 else:
                     _inject(ground, probe.flow, port)

@@ -7,7 +7,7 @@ are taken apart by scapy too.
 from __future__ import annotations
 
 from meshnet.kernel.run import pip_install_hint
-from meshnet.model.cidr import address_text, read_address
+from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.model.cidr import Family
-    from meshnet.model.flow import Carried, Flow
+    from meshnet.model.flow import Flow, FlowTransport
 
 DNS_QUERY = bytes.fromhex("6d6e01000001000000000000") + b"\x05probe\x07meshnet\x00" + bytes.fromhex("00010001")
 """A query for the address of probe.meshnet (RFC 1035 section 4)."""
@@ -29,7 +29,7 @@ class Segment:
     The ports of a ping are its number and its type.
     """
 
-    transport: Carried
+    transport: FlowTransport
     family: Family
     source: int
     destination: int
@@ -76,7 +76,7 @@ def reset(answered: Segment, macs: tuple[str, str]) -> bytes:
 
 def _frame(family: Family, source: int, destination: int, macs: tuple[str, str], body: Any) -> bytes:
     inet, inet6, l2 = _scapy()
-    ends = {"src": address_text(family, source), "dst": address_text(family, destination)}
+    ends = {"src": format_address(family, source), "dst": format_address(family, destination)}
     network = inet.IP(**ends) if family == 4 else inet6.IPv6(**ends)
     return bytes(l2.Ether(src=macs[0], dst=macs[1]) / network / body)
 
@@ -90,8 +90,8 @@ def read_frame(frame: bytes) -> Segment | None:
     ping = packet.getlayer(inet.ICMP) or packet.getlayer(inet6.ICMPv6EchoRequest)
     if network is None or (body is None and ping is None):
         return None
-    family, source = read_address(network.src)
-    _, destination = read_address(network.dst)
+    family, source = parse_address(network.src)
+    _, destination = parse_address(network.dst)
     if body is None:
         return Segment("icmp", family, source, destination, ping.id or 0, ping.type)
     if not isinstance(body, inet.TCP):

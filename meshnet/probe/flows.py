@@ -6,7 +6,7 @@ Pure: from a spec and a scene to probes, each with the disposition that the spec
 from __future__ import annotations
 
 from meshnet.compiler.meaning import predict
-from meshnet.model.cidr import LOOPBACK, Cidr, read_cidr
+from meshnet.model.cidr import LOOPBACK, Cidr, parse_cidr
 from meshnet.model.flow import Flow
 from meshnet.model.value import replace, value
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from typing import TypeVar
 
     from meshnet.model.cidr import Family
-    from meshnet.model.flow import Prediction, Way
+    from meshnet.model.flow import Direction, Prediction
     from meshnet.model.ports import PortRange, Transport
     from meshnet.model.spec import InterfaceNetwork, Spec
     from meshnet.probe.scene import Lane, Scene
@@ -28,7 +28,7 @@ MOST_ENTRIES = 24
 
 PLAIN_PORTS: tuple[int, ...] = (80, 8080, 9080, 7070, 3306, *range(20000, 20100))
 UNSENDABLE = tuple(
-    read_cidr(block)
+    parse_cidr(block)
     for block in (
         "0.0.0.0/8",
         "127.0.0.0/8",
@@ -105,7 +105,7 @@ class Author:
             called = self._in(self._captured_port())
             yield "inbound: to localhost", replace(called, destination=self._loopback()), 0
             yield "inbound: as localhost", replace(called, source=self._loopback()), 0
-        for block, address in self._inside(inbound.excluded_blocks):
+        for block, address in self._inside(inbound.excluded_cidrs):
             flow = replace(self._in(self._captured_port()), source=address)
             yield f"inbound: excluded source {block}", flow, 0
 
@@ -168,7 +168,7 @@ class Author:
 
     def sidecar(self) -> Iterator[tuple[str, Flow, int]]:
         outside, port = self.scene.main.outside[self.family], self._captured_port()
-        passthrough = self.spec.passthrough.of(self.family).network
+        passthrough = self.spec.passthrough.for_family(self.family).network
         for name, change in self._identities():
             yield f"sidecar {name}: to outside", self._as(change, self._app(outside, self.plain)), 0
             own = self._as(change, self._local(self.pod, port))
@@ -250,16 +250,18 @@ class Author:
         return replace(flow, uid=self.free, gid=self.group)
 
     def _local(self, destination: int, port: int) -> Flow:
-        inside = LOOPBACK[self.family].holds(self.family, destination)
+        inside = LOOPBACK[self.family].contains(self.family, destination)
         source = self._loopback() if inside else self.pod
         return replace(self._app(destination, port), source=source, interface="lo")
 
     def _query(self, resolver: int, transport: Transport) -> Flow:
-        inside = LOOPBACK[self.family].holds(self.family, resolver)
+        inside = LOOPBACK[self.family].contains(self.family, resolver)
         flow = self._local(resolver, 53) if inside else self._app(resolver, 53)
         return replace(flow, transport=transport)
 
-    def _flow(self, way: Way, transport: Transport, source: int, destination: int, port: int, interface: str) -> Flow:
+    def _flow(
+        self, way: Direction, transport: Transport, source: int, destination: int, port: int, interface: str
+    ) -> Flow:
         return Flow(way, self.family, transport, source, destination, port, interface)
 
     def _loopback(self) -> int:
@@ -276,7 +278,7 @@ class Author:
 
     def _resolver(self, lane: Lane) -> int:
         """A guest can't ask a resolver on the pod's loopback."""
-        listed = [item for item in self._resolvers() if not LOOPBACK[self.family].holds(self.family, item)]
+        listed = [item for item in self._resolvers() if not LOOPBACK[self.family].contains(self.family, item)]
         if self.spec.dns.capture == "resolvers" and listed:
             return listed[0]
         return lane.outside[self.family]
@@ -305,7 +307,7 @@ class Author:
             yield from self._inside(self.spec.outbound.cidrs)
 
     def _usable(self, address: int) -> bool:
-        unsendable = any(block.holds(self.family, address) for block in UNSENDABLE)
+        unsendable = any(block.contains(self.family, address) for block in UNSENDABLE)
         return not unsendable and (self.family, address) not in self.scene.taken
 
 

@@ -7,7 +7,7 @@ with it, so that nothing is left in the pod after ``kill -9`` either.
 from __future__ import annotations
 
 from meshnet.kernel import links, netns
-from meshnet.model.cidr import BITS, address_text, read_address
+from meshnet.model.cidr import ADDRESS_BITS, format_address, parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.value import value
 from meshnet.probe.flows import is_listed
@@ -79,20 +79,20 @@ class Ground:
         """Routes in the pod to (family, address, lane), so that what is sent there leaves by that lane."""
         for family, address, place in dict.fromkeys(addresses):
             lane = self.cables[place].lane
-            destination = f"{address_text(family, address)}/{BITS[family]}"
+            destination = f"{format_address(family, address)}/{ADDRESS_BITS[family]}"
             links.add_route(self.pod, destination, via=lane.text(family, "peer"), dev=lane.interface)
             if not self.cables[place].made:
                 self._routes.append(destination)
 
     def _free_name(self) -> str:
-        patterns = (*self.spec.interfaces.exclude, *self.spec.interfaces.capturing)
+        patterns = (*self.spec.interfaces.exclude, *self.spec.interfaces.all_guests)
         present = links.interface_names(self.pod)
         return next(name for name in NAMES if name not in present and not is_listed(patterns, name))
 
     def _others(self) -> Iterator[tuple[str, str]]:
         """Cables for interfaces with a meaning; those that exist and lead elsewhere are left alone and named."""
         present = links.interface_names(self.pod)
-        for pattern in (*self.spec.interfaces.exclude, *self.spec.interfaces.capturing):
+        for pattern in (*self.spec.interfaces.exclude, *self.spec.interfaces.all_guests):
             name = pattern[:-1] + "0" if pattern.endswith("+") else pattern
             if name in present or (pattern.endswith("+") and is_listed([pattern], self.cables[0].lane.interface)):
                 yield pattern, "exists in the pod and leads elsewhere: a packet can't be sent in by it"
@@ -105,12 +105,12 @@ class Ground:
         try:
             pod, peer, outside = {}, {}, {}
             for family in self.families:
-                base = read_address(FIRST4 if family == 4 else FIRST6)[1] + 4 * place
+                base = parse_address(FIRST4 if family == 4 else FIRST6)[1] + 4 * place
                 pod[family], peer[family] = base + 1, base + 2
-                outside[family] = read_address(OUTSIDE4 if family == 4 else OUTSIDE6)[1] + place
-                length = BITS[family] - 2
-                links.add_address(self.pod, name, f"{address_text(family, base + 1)}/{length}")
-                links.add_address(self.peer, far, f"{address_text(family, base + 2)}/{length}")
+                outside[family] = parse_address(OUTSIDE4 if family == 4 else OUTSIDE6)[1] + place
+                length = ADDRESS_BITS[family] - 2
+                links.add_address(self.pod, name, f"{format_address(family, base + 1)}/{length}")
+                links.add_address(self.peer, far, f"{format_address(family, base + 2)}/{length}")
             links.set_up(self.pod, name)
             links.set_up(self.peer, far)
             macs = links.mac_address(self.pod, name), links.mac_address(self.peer, far)
@@ -139,7 +139,7 @@ class Ground:
             pod.link,
             {family: pair[0].number for family, pair in found.items()},
             {family: pair[1].number for family, pair in found.items()},
-            {family: read_address(OUTSIDE4 if family == 4 else OUTSIDE6)[1] for family in found},
+            {family: parse_address(OUTSIDE4 if family == 4 else OUTSIDE6)[1] for family in found},
         )
         return Cable(
             lane, peer.link, links.mac_address(self.pod, pod.link), links.mac_address(self.peer, peer.link), made=False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.kernel import ipsets, links, rtnetlink
 from meshnet.model.errors import ToolError
-from meshnet.model.host import LOCAL_TABLE, LOOPBACK_LINK, Address, Host, Link, Lookup, Route, address_set
+from meshnet.model.host import LOCAL_TABLE, LOOPBACK_LINK, Address, Host, Link, Route, RoutingRule, to_address_set
 from meshnet.model.names import CHAIN_PREFIX
 from meshnet.model.value import replace
 
@@ -43,7 +43,7 @@ def host_of(namespace: Namespace) -> Host:
         tuple(_link(namespace, name, tuple(addresses)) for name, addresses in held.items()),
         tuple(route for family in families for route in _routes(seen[family].routes)),
         tuple(lookup for family in families for lookup in _lookups(family, seen[family].rules)),
-        sets=tuple(address_set(made) for made in sets),
+        sets=tuple(to_address_set(made) for made in sets),
         forwards=tuple(family for family in families if _is_set(namespace, FORWARDS[family])),
     )
 
@@ -73,12 +73,12 @@ def _routes(seen: tuple[routing.Route, ...]) -> Iterator[Route]:
         yield Route(item.destination, item.device, item.table, kind)
 
 
-def _lookups(family: Family, seen: tuple[routing.PolicyRule, ...]) -> Iterator[Lookup]:
+def _lookups(family: Family, seen: tuple[routing.PolicyRule, ...]) -> Iterator[RoutingRule]:
     """The three that every namespace has are the simulator's own."""
     for item in seen:
         if item.table in (0, 253, 254, 255) and not (item.mark or item.source or item.destination or item.incoming):
             continue
-        yield Lookup(
+        yield RoutingRule(
             family,
             item.priority,
             item.table,

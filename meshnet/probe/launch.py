@@ -8,7 +8,7 @@ import os
 import socket
 import struct
 
-from meshnet.model.cidr import LOOPBACK, address_text
+from meshnet.model.cidr import LOOPBACK, format_address
 from meshnet.model.errors import PermissionMissing
 from meshnet.probe.craft import DNS_QUERY
 from meshnet.probe.listen import AF, make_transparent
@@ -43,11 +43,11 @@ class ProbeClient:
             self.socket.setsockopt(
                 socket.SOL_SOCKET, socket.SO_MARK, struct.pack("=I", flow.mark)
             )  # an int would be signed
-            if not LOOPBACK[flow.family].holds(flow.family, flow.source):
+            if not LOOPBACK[flow.family].contains(flow.family, flow.source):
                 make_transparent(self.socket, flow.family)
         is_ping = flow.transport == "icmp"
-        self.socket.bind((address_text(flow.family, flow.source), 0 if is_ping else port))
-        self.socket.connect((address_text(flow.family, flow.destination), 0 if is_ping else flow.port))
+        self.socket.bind((format_address(flow.family, flow.source), 0 if is_ping else port))
+        self.socket.connect((format_address(flow.family, flow.destination), 0 if is_ping else flow.port))
         if flow.transport != "tcp":
             # A rule has stopped it. If it was refused, and not dropped in silence, ``heard`` will tell.
             with contextlib.suppress(PermissionError):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import address_text
+from meshnet.model.cidr import format_address
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
@@ -25,7 +25,7 @@ class Lane:
 
     def text(self, family: Family, end: str) -> str:
         ends = {"pod": self.pod, "peer": self.peer, "outside": self.outside}
-        return address_text(family, ends[end][family])
+        return format_address(family, ends[end][family])
 
 
 @value

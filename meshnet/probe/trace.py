@@ -6,7 +6,7 @@ import time
 
 from meshnet.kernel import links
 from meshnet.kernel.tracing import Tracer
-from meshnet.model.cidr import address_text
+from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
 from meshnet.model.text import table
 from meshnet.model.value import value
@@ -188,8 +188,8 @@ def seen(events: Iterable[Event], rules: RuleSet) -> tuple[MetRule, ...]:
 def expression(flow: Flow) -> str:
     """nft's words for a flow's first packet and no other."""
     family = "ip6" if flow.family == 6 else "ip"
-    ends = f"{family} saddr {address_text(flow.family, flow.source)} {family} daddr "
-    ends += address_text(flow.family, flow.destination)
+    ends = f"{family} saddr {format_address(flow.family, flow.source)} {family} daddr "
+    ends += format_address(flow.family, flow.destination)
     ports = f"{flow.transport} sport {flow.source_port} {flow.transport} dport {flow.port}"
     first = " tcp flags & (syn | ack) == syn" if flow.transport == "tcp" else ""
     return f"{ends} {ports}{first}"
@@ -199,7 +199,7 @@ def follow(namespace: Namespace, flow: Flow, peer: Namespace | None, numbers: Ru
     """Send a flow's first packet and collect what the kernel tells of it; nothing is left behind, also after Ctrl-C.
     ``numbers`` are those of the rules in our own tables of nftables."""
     wanted = expression(flow)
-    inward = flow.way == "in"
+    inward = flow.direction == "in"
     incoming, outgoing = (wanted, None) if inward else (None, wanted)
     with namespace.entered(), Tracer(flow.family, incoming, outgoing, numbers) as tracing:
         if inward:

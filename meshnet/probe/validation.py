@@ -16,7 +16,7 @@ import time
 
 from meshnet.kernel import rtnetlink
 from meshnet.kernel.netns import missing_capabilities, open_namespace
-from meshnet.model.cidr import address_text
+from meshnet.model.cidr import format_address
 from meshnet.model.errors import ToolError
 from meshnet.model.value import value
 from meshnet.probe.listen import AF, ANY, make_transparent
@@ -75,7 +75,7 @@ def validate(
             for family, numbers in own.items()
         ]
         return Validation(
-            tuple(_family(spec, family, address_text(family, item), port, wait) for family, item in captured if item)
+            tuple(_family(spec, family, format_address(family, item), port, wait) for family, item in captured if item)
         )
 
 
@@ -88,7 +88,7 @@ def _excluded(spec: Spec, family: Family, address: int) -> bool:
     """Whether calls to an address are left alone, the sidecar's own included: whole clusters' blocks are excluded."""
     if spec.profile == "istio":
         return False  # whose rule about the own pod stands ahead of the blocks
-    return any(block.holds(family, address) for block in spec.outbound.exclude_cidrs)
+    return any(block.contains(family, address) for block in spec.outbound.exclude_cidrs)
 
 
 def _port(spec: Spec, wanted: int) -> int | None:
@@ -204,7 +204,7 @@ class _Attempt:
             return own
         place, length = (4, 4) if self._family == 4 else (8, 16)
         (port,) = struct.unpack_from("!H", found, 2)
-        return address_text(self._family, int.from_bytes(found[place : place + length], "big")), port
+        return format_address(self._family, int.from_bytes(found[place : place + length], "big")), port
 
     def _passed_by(self, port: int) -> list[socket.socket]:
         """A listener that the rules should keep the connection from, unless somebody else has the port."""

@@ -152,7 +152,7 @@ def verify(
 
 
 def result_of(probe: Probe, seen: str) -> ProbeResult:
-    return ProbeResult(probe.name, probe.flow, probe.predicted.disposition, probe.predicted.because, seen)
+    return ProbeResult(probe.name, probe.flow, probe.predicted.disposition, probe.predicted.reason, seen)
 
 
 def leads(wanted: tuple[Probe, ...], ground: Ground) -> Iterator[tuple[Family, int, int]]:
@@ -161,17 +161,17 @@ def leads(wanted: tuple[Probe, ...], ground: Ground) -> Iterator[tuple[Family, i
     near = {(family, lane.peer[family]) for lane in ground.scene.lanes for family in ground.families}
     for probe in wanted:
         flow = probe.flow
-        address = flow.source if flow.way == "in" else flow.destination
-        if (flow.family, address) in local | near or (flow.way == "out" and flow.interface == "lo"):
+        address = flow.source if flow.direction == "in" else flow.destination
+        if (flow.family, address) in local | near or (flow.direction == "out" and flow.interface == "lo"):
             continue
-        if LOOPBACK[flow.family].holds(flow.family, address):
+        if LOOPBACK[flow.family].contains(flow.family, address):
             continue
         yield flow.family, address, probe.lane
 
 
 def _application(wanted: tuple[Probe, ...]) -> tuple[tuple[Transport, int], ...]:
     """Where the application listens: on every port at which a flow can reach the pod itself."""
-    reached = [probe.flow for probe in wanted if probe.flow.way == "in" or probe.flow.interface == "lo"]
+    reached = [probe.flow for probe in wanted if probe.flow.direction == "in" or probe.flow.interface == "lo"]
     return tuple(dict.fromkeys((flow.transport, flow.port) for flow in reached if flow.transport != "icmp"))
 
 
@@ -210,11 +210,11 @@ class Run:
             self._selector.register(server, selectors.EVENT_READ, self._on_server)
         wires = {cable.lane.interface: wire for wire, cable in self._wires.items()}
         for number, probe in enumerate(self._wanted):
-            if probe.flow.way == "in":
+            if probe.flow.direction == "in":
                 self._send_in(number, probe, wires[probe.flow.interface])
         with self._ground.pod.entered():
             for number, probe in enumerate(self._wanted):
-                if probe.flow.way == "out":
+                if probe.flow.direction == "out":
                     self._send_out(number, probe)
 
     def _send_in(self, number: int, probe: Probe, wire: socket.socket) -> None:
@@ -263,7 +263,7 @@ class Run:
     def _may_be_silent(self, number: int) -> bool:
         """What comes in for others and nobody captures is forwarded or dropped by the pod's routing: no answer."""
         probe = self._wanted[number]
-        guest = probe.flow.way == "in" and is_listed(self._spec.interfaces.capturing, probe.flow.interface)
+        guest = probe.flow.direction == "in" and is_listed(self._spec.interfaces.all_guests, probe.flow.interface)
         return guest and probe.predicted.disposition == "direct"
 
     def _on_server(self, server: socket.socket) -> None:
@@ -300,7 +300,7 @@ class Run:
     def _on_answer(self, segment: Segment, wire: socket.socket, cable: Cable) -> None:
         """A SYN-ACK for a probe from outside tells by its segment size whose it is."""
         number = self._by_port.get((segment.transport, segment.family, segment.port))
-        if number is None or self._wanted[number].flow.way != "in":
+        if number is None or self._wanted[number].flow.direction != "in":
             return
         landed = BY_SIZE.get(segment.mss, "direct") if segment.flags == "SA" else "rejected"
         self._seen.setdefault(number, landed)
@@ -310,13 +310,13 @@ class Run:
     def _on_datagram(self, segment: Segment) -> None:
         """The answer to a guest's query says in words who gave it."""
         number = self._by_port["udp", segment.family, segment.port]
-        if self._wanted[number].flow.way == "in":
+        if self._wanted[number].flow.direction == "in":
             self._seen.setdefault(number, segment.said.decode("ascii", "replace"))
 
     def _on_departure(self, segment: Segment, wire: socket.socket, cable: Cable) -> None:
         """A packet of the pod's own has come out at the other end: nobody captured it."""
         number = self._by_port.get((segment.transport, segment.family, segment.source_port))
-        if number is None or self._wanted[number].flow.way != "out":
+        if number is None or self._wanted[number].flow.direction != "out":
             return
         flow = self._wanted[number].flow
         if (segment.destination, segment.port) != (flow.destination, flow.port):

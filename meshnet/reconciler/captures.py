@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from meshnet.model.names import COMMENT_PREFIX
 from meshnet.model.nft import UNKNOWN
-from meshnet.model.ports import number
+from meshnet.model.ports import parse_decimal
 from meshnet.model.value import replace, value
 from meshnet.reconciler.restorable import own_part, own_rules
 
@@ -128,7 +128,7 @@ def _ports_of(rule: str) -> range:
     for name, cut in (("--to-ports", 0), ("redirect", 1)):
         if name in words[: -1 - cut]:
             first, _, last = words[words.index(name) + 1 + cut].removeprefix(":").partition("-")
-            start, end = number(first), number(last or first)
+            start, end = parse_decimal(first), parse_decimal(last or first)
             if start is not None and end is not None and end <= 65535:
                 return range(start, end + 1)
     return range(0)

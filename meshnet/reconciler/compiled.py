@@ -66,7 +66,7 @@ def _rules(spec: Spec, program: Program) -> Iterator[CompiledRule]:
         for chain in program.chains:
             for rule in chain.rules:
                 for text in texts_of(rule, family) if rule.holds_for(family) else ():
-                    line = spec.source.line_of(rule.origin) if spec.source.file else None
+                    line = spec.source.line_number(rule.origin) if spec.source.file else None
                     yield CompiledRule(rule.id, family, chain.table, chain.name, text, rule.origin, line)
 
 
@@ -80,5 +80,5 @@ def _nft_rules(spec: Spec, program: Program, plan: Plan) -> Iterator[CompiledRul
             for text in chain.rules:
                 rule_id = program_id(text)
                 if rule_id in origins:
-                    line = spec.source.line_of(origins[rule_id]) if spec.source.file else None
+                    line = spec.source.line_number(origins[rule_id]) if spec.source.file else None
                     yield CompiledRule(rule_id, "inet", table.name, chain.name, text, origins[rule_id], line)

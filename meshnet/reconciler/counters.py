@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.model.names import rule_id_of
+from meshnet.model.names import parse_rule_id
 from meshnet.rules import saved
 
 TYPE_CHECKING = False
@@ -57,4 +57,4 @@ def untouched(before: Counters, now: Counters) -> tuple[dict[str, Any], ...]:
 def _id_of(words: str) -> str:
     """The id in a rule's comment, in iptables' words or nft's."""
     said = words.rpartition(' comment "')[2].removesuffix('"') if words.endswith('"') else ""
-    return rule_id_of(said) or rule_id_of(saved.comment_of(words))
+    return parse_rule_id(said) or parse_rule_id(saved.comment_of(words))

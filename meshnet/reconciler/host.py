@@ -7,7 +7,7 @@ from meshnet.kernel.tasks import deferred_task, run_all
 from meshnet.model.errors import ToolError
 from meshnet.model.names import CHAIN_PREFIX, COMMENT_PREFIX, ISTIO_TABLES, ROUTE_PROTOCOL
 from meshnet.model.plan import Plan
-from meshnet.model.routing import marks_localnet
+from meshnet.model.routing import is_localnet_marker
 from meshnet.model.value import assert_never, replace
 from meshnet.reconciler.observe import observe
 
@@ -55,11 +55,11 @@ class Host:
         observed = observe(self.save(), routing, planned, adopting=self.adopting)
         tables, taken = self.read_nft()
         own = replace(observed.own, nft=tuple(found.table for found in tables), sets=self.read_sets())
-        if (marked := any(map(marks_localnet, own.routing))) or plan.route_localnet:
+        if (marked := any(map(is_localnet_marker, own.routing))) or plan.route_localnet:
             is_on = self.read_localnet()
             own = replace(own, route_localnet=marked and is_on)
             observed = replace(observed, route_localnet=is_on)
-        return replace(observed, own=own, taken=taken)
+        return replace(observed, own=own, foreign_nft_tables=taken)
 
     def save(self) -> dict[Key, str]:
         """Return the rules of iptables with their counters, read side by side."""
@@ -82,7 +82,7 @@ class Host:
 
         tables = [normalise_table(table) for table in list_tables(own)]
         return tuple(
-            replace(found, table=replace(found.table, more=(ADOPTED,))) if found.table.name not in tagged else found
+            replace(found, table=replace(found.table, extras=(ADOPTED,))) if found.table.name not in tagged else found
             for found in tables
         ), others
 

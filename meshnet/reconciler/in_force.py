@@ -62,7 +62,7 @@ def rules_in_force(namespace: Namespace) -> InForce:
         rules.append(followed)
         notes += [*hidden, *_problems(item)]
         unordered += [*several, *tied]
-    notes += [f"table inet {printable(one.table.name)}: {NOT_READ}" for one in tables if NOT_READ in one.table.more]
+    notes += [f"table inet {printable(one.table.name)}: {NOT_READ}" for one in tables if NOT_READ in one.table.extras]
     others = tuple(printable(name) for name, _ in there if name not in known)
     notes += [f"table inet {name} is somebody else's and isn't looked at" for name in others]
     intercepting: dict[Family, dict[str, int]] = {

@@ -6,8 +6,8 @@ and an interface's RETURN must have its counterpart in the other direction, or s
 
 from __future__ import annotations
 
-from meshnet.model.cidr import read_cidr
-from meshnet.model.marks import FULL
+from meshnet.model.cidr import parse_cidr
+from meshnet.model.marks import FULL_MASK
 from meshnet.model.names import (
     DNS_PORT,
     INBOUND_MARK,
@@ -89,7 +89,9 @@ def left_routing(family: Family, seen: RoutingState, tables: tuple[SavedTable, .
     They are looked for without its chains too: its own clean-up leaves them. Then a mark other than the usual one is
     known by where it leads: to the usual table, with the route that delivers everything here.
     """
-    marked = [rule for rule in seen.rules if rule.protocol != ROUTE_PROTOCOL and rule.mark and rule.mark.mask == FULL]
+    marked = [
+        rule for rule in seen.rules if rule.protocol != ROUTE_PROTOCOL and rule.mark and rule.mark.mask == FULL_MASK
+    ]
     marks = {INBOUND_MARK}
     if marked:
         marks = marks.union(*(istio_marks(table, family) for table in tables)) - {OUTBOUND_MARK}
@@ -98,7 +100,7 @@ def left_routing(family: Family, seen: RoutingState, tables: tuple[SavedTable, .
         for route in seen.routes
         if route.protocol != ROUTE_PROTOCOL
         and (route.kind, route.device, route.gateway) == (LOCAL, "lo", "")
-        and route.destination.everything
+        and route.destination.covers_all
     ]
     usual = any(route.table == ROUTE_TABLE for route in delivering)
     rules = [
@@ -111,7 +113,7 @@ def left_routing(family: Family, seen: RoutingState, tables: tuple[SavedTable, .
     istio = family == 6 and (
         bool(rules) or any(chain.name.startswith(ISTIO_PREFIX) for table in tables for chain in table.chains)
     )
-    address = read_cidr(PASSTHROUGH6)
+    address = parse_cidr(PASSTHROUGH6)
     tagged = any(route.destination == address for route in seen.routes if route.protocol == ROUTE_PROTOCOL)
     addresses = [LocalAddress(address)] if istio and not tagged and str(address) in seen.loopback else []
     return [*routes, *addresses, *rules]
@@ -127,7 +129,7 @@ def _read(words: str, family: Family) -> Rule:
 
 
 def _marks(match: Match) -> tuple[int, ...]:
-    known = isinstance(match, HasMark | HasConnectionMark) and match.mask == FULL and not match.negated
+    known = isinstance(match, HasMark | HasConnectionMark) and match.mask == FULL_MASK and not match.negated
     return match.numbers if known else ()  # type: ignore[attr-defined]
 
 

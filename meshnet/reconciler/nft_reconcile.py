@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.model.errors import ToolError
 from meshnet.model.nft import NftTable
 from meshnet.model.plan import Step
-from meshnet.model.text import LONGEST, printable
+from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace
 from meshnet.reconciler.reconcile import chain_differences
 from meshnet.render.nft_text import missing_sets, set_differences, transaction
@@ -25,7 +25,7 @@ def reconcile_tables(
     A table that a roll-back couldn't write again is deleted last, when nothing else can fail.
     """
     for table in plan:
-        if table.name in observed.taken:
+        if table.name in observed.foreign_nft_tables:
             field = "nftables.table"
             raise ToolError(
                 f"there is a table inet {table.name} that isn't meshnet's: it lacks our comment",
@@ -42,8 +42,8 @@ def reconcile_tables(
         texts += [missing_sets(tables, current.values()), transaction(tables, current.values())]
         current |= {table.name: table for table in tables}
     steps = [Step("nft", "inet", text, "nftables") for text in texts if text]
-    steps += _drop(table.name for table in stale if not table.strange)
-    last = _drop(table.name for table in stale if table.strange)
+    steps += _drop(table.name for table in stale if not table.has_foreign_content)
+    last = _drop(table.name for table in stale if table.has_foreign_content)
     return steps, last, [line for lines in differences.values() for line in lines]
 
 
@@ -59,7 +59,7 @@ def _with_old_nat(new: NftTable, old: NftTable | None) -> NftTable | None:
     table would meet neither: mangle had no rule for it yet, and nat has none any more. If nat takes over from mangle,
     it meets the old rule or the new one.
     """
-    if old is None or old.strange:
+    if old is None or old.has_foreign_content:
         return None
     old_chains = {chain.name: chain for chain in old.chains}
     chains = {chain.name: chain for chain in new.chains if not chain.name.startswith("nat_")}
@@ -86,7 +86,7 @@ def _differences(name: str, new: NftTable | None, old: NftTable | None) -> list[
     lines = ["+ table"] if old is None else ["- table"] if new is None else []
     empty = NftTable(name, (), ())
     new, old = new or empty, old or empty
-    lines += [f"- {part}" for part in old.more]
+    lines += [f"- {part}" for part in old.extras]
     sets, old_sets = ({item.name: item for item in table.sets} for table in (new, old))
     for key in dict.fromkeys((*sets, *old_sets)):
         lines += set_differences(sets.get(key), old_sets.get(key))
@@ -99,4 +99,4 @@ def _differences(name: str, new: NftTable | None, old: NftTable | None) -> list[
         rules, old_rules = (one.rules if one else () for one in (chain, old_chain))
         rule_lines = chain_differences(key, rules, old_rules)
         lines += [line.replace("-A ", "rule ", 1) for line in rule_lines]
-    return [printable(f"{line[0]} nft inet {name} {line[2:]}", LONGEST) for line in lines]
+    return [printable(f"{line[0]} nft inet {name} {line[2:]}", MAX_DISPLAY_LENGTH) for line in lines]

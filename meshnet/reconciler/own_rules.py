@@ -14,7 +14,7 @@ from meshnet.model.names import (
     ISTIO_PREFIX,
 )
 from meshnet.model.plan import ChainText, EarlierRule, EntryText, Observed, Plan, TableText
-from meshnet.model.text import LONGEST, UNKNOWN, printable
+from meshnet.model.text import MAX_DISPLAY_LENGTH, UNKNOWN, printable
 from meshnet.rules import saved
 
 TYPE_CHECKING = False
@@ -44,10 +44,10 @@ def own_rules(
         if backend == "iptables-nft" and _is_unshared(own_table, table):
             unshared.add((family, table.name))
         if lookalikes:
-            rule = printable(f"-A {lookalikes[0].chain} {lookalikes[0].words}", LONGEST)
+            rule = printable(f"-A {lookalikes[0].chain} {lookalikes[0].words}", MAX_DISPLAY_LENGTH)
             more = f" and {len(lookalikes) - 1} more" if len(lookalikes) > 1 else ""
             notices.append(f"IPv{family} {table.name}: left alone, since meshnet writes no such rule: {rule}{more}")
-    return Observed(Plan(tuple(own)), frozenset(unshared), earlier=tuple(earlier), notices=tuple(notices))
+    return Observed(Plan(tuple(own)), frozenset(unshared), earlier_rules=tuple(earlier), notices=tuple(notices))
 
 
 def _own_part(
@@ -72,7 +72,9 @@ def _own_part(
     for rule in table.rules:
         if rule.chain in rules:
             is_strange = rule.broken or not rule.words.isprintable()
-            rules[rule.chain].append(f"{UNKNOWN} {printable(rule.words, LONGEST)})" if is_strange else rule.words)
+            rules[rule.chain].append(
+                f"{UNKNOWN} {printable(rule.words, MAX_DISPLAY_LENGTH)})" if is_strange else rule.words
+            )
             continue
         position = lengths[rule.chain] = lengths.get(rule.chain, 0) + 1
         if _is_entry(rule.words, prefixes) or (rule.chain, rule.words) in adopted:
@@ -100,7 +102,7 @@ def _earlier_rules(own: TableText, table: SavedTable) -> Iterator[EarlierRule]:
 
             for position, rule in endings(table, hook):
                 if position < max(positions) and position not in positions:
-                    text = printable(rule.words, LONGEST)
+                    text = printable(rule.words, MAX_DISPLAY_LENGTH)
                     yield EarlierRule(own.backend, own.family, table.name, hook, position, text)
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from meshnet.model.names import ROUTE_LOCALNET
 from meshnet.model.plan import APPENDED, ChangeSet, Observed, Plan, Step, TableText
-from meshnet.model.routing import LocalAddress, PolicyRule, Route, RoutingChange, marks_localnet
+from meshnet.model.routing import LocalAddress, PolicyRule, Route, RoutingChange, is_localnet_marker
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def _belongs_to_others(entry: RoutingEntry, observed: Observed, own: Container[R
     """
     if isinstance(entry, PolicyRule) or entry in own:
         return False
-    if marks_localnet(entry):
+    if is_localnet_marker(entry):
         return observed.route_localnet and not observed.own.route_localnet
     address = entry.address if isinstance(entry, LocalAddress) else entry.destination
     return str(address) in observed.on_loopback and LocalAddress(address) not in own
@@ -153,7 +153,7 @@ def _iptables(
         for name in _order(planned.get((family, "nat")), refusing=(family, "filter") in planned):
             empty = TableText(family, name, (), (), backend)
             new, old = planned.get((family, name), empty), current.get((family, name), empty)
-            lines = table_differences(new, old, observed.earlier)
+            lines = table_differences(new, old, observed.earlier_rules)
             if lines or (rewrite and new is not empty):
                 text += _table_text(new, old)
                 differences += [f"{line[0]} {tool}{variant} -t {name} {line[2:]}" for line in lines]
@@ -188,7 +188,7 @@ def _empty_tables(plan: Plan, observed: Observed) -> list[Step]:
         {(table.family, table.table) for table in part.tables if table.backend == "iptables-nft"}
         for part in (plan, observed.own)
     )
-    empty = observed.unshared - planned if plan == Plan() else observed.unshared & current - planned
+    empty = observed.unshared_tables - planned if plan == Plan() else observed.unshared_tables & current - planned
     names = {family: tuple(name for name in _order() if (family, name) in empty) for family in TOOLS}
     return [Step("drop", family, backend="iptables-nft", names=names[family]) for family in TOOLS if names[family]]
 

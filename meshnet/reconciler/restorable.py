@@ -19,7 +19,7 @@ def restorable(before: Plan, now: Plan) -> tuple[Plan, list[str]]:
 
     What somebody else put into our tables stays if it is still there.
     """
-    changed = [table for table in before.nft if table.strange and table not in now.nft]
+    changed = [table for table in before.nft if table.has_foreign_content and table not in now.nft]
     nft = (own_part(table) if table in changed else table for table in before.nft)
     lost = [f"what others had in table inet {printable(table.name)}" for table in changed]
     tables = []
@@ -42,7 +42,7 @@ def own_rules(table: TableText) -> TableText:
 
 def own_part(table: NftTable) -> NftTable | None:
     """Return a table without rules, chains and sets that meshnet doesn't write; None for one that was never ours."""
-    if ADOPTED in table.more:
+    if ADOPTED in table.extras:
         return None
     chains = {chain.name for chain in table.chains if is_own_name(chain.name)}
     sets = {f"@{item.name}" for item in table.sets if is_own_name(item.name)}
@@ -58,5 +58,5 @@ def own_part(table: NftTable) -> NftTable | None:
         chains=tuple(
             replace(chain, rules=tuple(filter(is_own, chain.rules))) for chain in table.chains if chain.name in chains
         ),
-        more=(),
+        extras=(),
     )

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from binascii import crc32
 
-from meshnet.model.cidr import BITS, address_text
+from meshnet.model.cidr import ADDRESS_BITS, format_address
 from meshnet.model.names import CHAIN_PREFIX
 from meshnet.model.plan import SetText
-from meshnet.model.ranges import merged
+from meshnet.model.ranges import merge_ranges
 from meshnet.render.iptables import SET_FROM
 
 TYPE_CHECKING = False
@@ -45,9 +45,9 @@ class Sets:
 
     def _name(self, kind: str, family: Family, spans: Ranges) -> str:
         if kind == "bitmap:port":
-            members, family_or_none = merged(spans), 0
+            members, family_or_none = merge_ranges(spans), 0
         else:
-            members, family_or_none = tuple(_blocks(merged(spans), BITS[family])), family
+            members, family_or_none = tuple(_blocks(merge_ranges(spans), ADDRESS_BITS[family])), family
             if len(members) < SET_FROM or members[0][1] == 0:
                 return ""
         name = f"{CHAIN_PREFIX}{family_or_none or 'P'}_{crc32(repr(members).encode()):08x}"
@@ -97,4 +97,4 @@ def _text(item: SetText, member: tuple[int, int]) -> str:
     first, second = member
     if item.type == "bitmap:port":
         return f"{first}-{second}" if first != second else str(first)
-    return f"{address_text(6 if item.family == 6 else 4, first)}/{second}"
+    return f"{format_address(6 if item.family == 6 else 4, first)}/{second}"

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from meshnet.model.names import NFT_MARK
-from meshnet.model.ranges import range_text
+from meshnet.model.names import NFT_TABLE_COMMENT
+from meshnet.model.ranges import format_range
 from meshnet.model.value import replace
 
 TYPE_CHECKING = False
@@ -35,13 +35,13 @@ def transaction(wanted: Iterable[NftTable], there: Iterable[NftTable] = ()) -> s
         old = held.get(table.name)
         # nft 1.0.6 knows no ``destroy``, so a table is added, which does nothing when it is there, and then deleted.
         anew = [f"add table inet {table.name}", f"delete table inet {table.name}"]
-        lines += anew if old is None or old.strange else _emptied(old, table)
+        lines += anew if old is None or old.has_foreign_content else _emptied(old, table)
     return "\n".join([*lines, *(table_text(table) for table in tables), ""])
 
 
 def missing_sets(wanted: Iterable[NftTable], there: Iterable[NftTable]) -> str:
     """Return a transaction that adds to the tables that are there the sets that they will need; empty if none."""
-    held = {table.name: table for table in there if not table.strange}
+    held = {table.name: table for table in there if not table.has_foreign_content}
     lines: list[str] = []
     for table in wanted:
         if table.name in held:
@@ -76,7 +76,7 @@ def set_differences(wanted: NftSet | None, there: NftSet | None) -> list[str]:
         sign, item = ("+", wanted) if wanted else ("-", there)
         assert item is not None
         return [f"{sign} set {item.name} {{ {_few(item)} }}"]
-    new, old = ({range_text(item.type, *pair) for pair in item.ranges} for item in (wanted, there))
+    new, old = ({format_range(item.type, *pair) for pair in item.ranges} for item in (wanted, there))
     name = wanted.name
     return [
         *([f"- set {name} type {there.type}", f"+ set {name} type {wanted.type}"] if wanted.type != there.type else []),
@@ -87,18 +87,18 @@ def set_differences(wanted: NftSet | None, there: NftSet | None) -> list[str]:
 
 def _few(item: NftSet) -> str:
     """The values of a set; of a long one the first, and how many more there are."""
-    shown = [range_text(item.type, *pair) for pair in item.ranges[:A_LINE]]
+    shown = [format_range(item.type, *pair) for pair in item.ranges[:A_LINE]]
     more = len(item.ranges) - len(shown)
     return ", ".join([*shown, *([f"and {more} more"] if more else [])])
 
 
 def _lines(table: NftTable) -> Iterator[str]:
     yield f"table inet {table.name} {{"
-    yield f'\tcomment "{NFT_MARK}"'
+    yield f'\tcomment "{NFT_TABLE_COMMENT}"'
     for item in table.sets:
         yield f"\tset {item.name} {{"
         yield f"\t\ttype {item.type}" + ("" if item.type == "ifname" else "; flags interval")
-        words = [range_text(item.type, first, last) for first, last in item.ranges]
+        words = [format_range(item.type, first, last) for first, last in item.ranges]
         rows = [", ".join(words[place : place + A_LINE]) for place in range(0, len(words), A_LINE)]
         if rows:
             yield "\t\telements = {"

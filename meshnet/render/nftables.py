@@ -8,10 +8,10 @@ values share it; so 10,000 blocks cost a packet a search in a tree, and are writ
 
 from __future__ import annotations
 
-from meshnet.model.hooks import PRIORITIES, TABLES, TRANSLATION
-from meshnet.model.names import rule_comment, rule_id_of
+from meshnet.model.hooks import NAT_PRIORITIES, PRIORITIES, TABLES
+from meshnet.model.names import parse_rule_id, rule_comment
 from meshnet.model.nft import NftChain, NftSet, NftTable, is_own_name
-from meshnet.model.ranges import merged, range_text
+from meshnet.model.ranges import format_range, merge_ranges
 from meshnet.model.value import replace
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.interfaces import Interface
@@ -55,7 +55,7 @@ def render(program: Program, name: str, *, traced: bool = False) -> NftTable:
 def program_id(text: str) -> str:
     """The id of the program's rule that a rule's text was made from."""
     comment = text.rpartition(' comment "')[2].removesuffix('"')
-    return plain_id(rule_id_of(comment))
+    return plain_id(parse_rule_id(comment))
 
 
 def plain_id(rule_id: str) -> str:
@@ -71,7 +71,7 @@ def chain_name(table: str, name: str) -> str:
 def head(table: TableName, hook: Hook) -> str:
     """What makes a base chain. In mangle's OUTPUT only the type ``route`` has a packet routed by its new mark."""
     kind = "nat" if table == "nat" else "route" if (table, hook) == ("mangle", "OUTPUT") else "filter"
-    priority = TRANSLATION[hook] if table == "nat" else PRIORITIES[table]
+    priority = NAT_PRIORITIES[hook] if table == "nat" else PRIORITIES[table]
     return f"type {kind} hook {hook.lower()} priority {priority}; policy accept;"
 
 
@@ -176,9 +176,9 @@ class RuleWords:
         self.protocol = next((match.name for match in rule.matches if isinstance(match, Protocol)), "")
 
     def among(self, field: str, kind: SetType, spans: Ranges, negated: bool) -> str:
-        found = merged(spans)
+        found = merge_ranges(spans)
         if len(found) == 1:
-            return f"{field} {unequal(negated)}{range_text(kind, *found[0])}"
+            return f"{field} {unequal(negated)}{format_range(kind, *found[0])}"
         return f"{field} {unequal(negated)}@{self._writer.set_name(kind, found, self._rule.origin)}"
 
     def chain(self, name: str) -> str:

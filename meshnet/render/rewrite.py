@@ -10,8 +10,8 @@ from __future__ import annotations
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.names import CHAIN_PREFIX, ISTIO_PREFIX
 from meshnet.model.nft import UNKNOWN, is_quotable
-from meshnet.model.ranges import merged, range_text
-from meshnet.model.text import printable, split_words
+from meshnet.model.ranges import format_range, merge_ranges
+from meshnet.model.text import printable, split_tokens
 from meshnet.render.iptables import rule_texts
 from meshnet.rules.extensions.ipset import InSet
 from meshnet.rules.extensions.protocol import Protocol
@@ -19,7 +19,7 @@ from meshnet.rules.extensions.verdicts import Jump
 from meshnet.rules.iptables_words import quoted, read_rule
 from meshnet.rules.match import unequal
 from meshnet.rules.nft_rule import read_rule as read_nft_rule
-from meshnet.rules.reading import Malformed
+from meshnet.rules.reading import RuleSyntaxError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ def iptables_words(words: str, family: Family) -> str:
     try:
         rule = read_rule(words, family)
         (text,) = rule_texts(rule.matches, rule.target, rule.comment, family)
-    except (Malformed, UnsupportedError, ValueError):  # the last if it is none or several rules
+    except (RuleSyntaxError, UnsupportedError, ValueError):  # the last if it is none or several rules
         return ""
     foreign = isinstance(rule.target, Jump) and not rule.target.chain.startswith((CHAIN_PREFIX, ISTIO_PREFIX))
     foreign |= any(isinstance(match, InSet) and not match.name.startswith(CHAIN_PREFIX) for match in rule.matches)
@@ -49,7 +49,7 @@ def iptables_words(words: str, family: Family) -> str:
 def plain_words(words: str, family: Family) -> str:
     """The words of a rule as they were read, with its matches in their order: a tool deletes a rule only by the words
     that it was made with. Empty if ``iptables_words`` doesn't know it."""
-    parts = split_words(words) if iptables_words(words, family) else []
+    parts = split_tokens(words) if iptables_words(words, family) else []
     before = ["", *parts]
     return " ".join(
         f'"{part}"' if option == "--comment" else quoted(part) for option, part in zip(before, parts, strict=False)
@@ -84,9 +84,9 @@ class _NftWords:
         self._names = {(item.type, item.ranges): item.name for item in sets.values()}
 
     def among(self, field: str, kind: SetType, spans: Ranges, negated: bool) -> str:
-        found = merged(spans)
+        found = merge_ranges(spans)
         if len(found) == 1:
-            return f"{field} {unequal(negated)}{range_text(kind, *found[0])}"
+            return f"{field} {unequal(negated)}{format_range(kind, *found[0])}"
         if (kind, found) not in self._names:
             raise UnsupportedError(["meshnet gives a list of values a name"])
         return f"{field} {unequal(negated)}@{self._names[kind, found]}"

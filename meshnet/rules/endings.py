@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.model.text import split_words
+from meshnet.model.text import split_tokens
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def _ends(target: str, chains: dict[str, bool]) -> bool:
 
 def _target(rule: SavedRule) -> tuple[bool, str]:
     """Whether a rule goes to its chain without a way back, and its target; empty for a rule that only counts."""
-    words = split_words(rule.words)
+    words = split_tokens(rule.words)
     for option in ("-g", "-j"):
         if option in words[:-1]:
             return option == "-g", words[words.index(option) + 1]

@@ -64,9 +64,11 @@ class Names:
 
 def within(spans: Iterable[tuple[int, int]]) -> Callable[[int], bool]:
     """Return a function that tells whether a number lies in any of the spans."""
-    from meshnet.model.ranges import merged  # only the simulator needs it, and every pod's start loads this module
+    from meshnet.model.ranges import (
+        merge_ranges,  # only the simulator needs it, and every pod's start loads this module
+    )
 
-    apart = merged(spans)
+    apart = merge_ranges(spans)
     if len(apart) == 1:
         ((low, high),) = apart
         return low.__eq__ if low == high else lambda number: low <= number <= high

@@ -8,10 +8,10 @@ policy ACCEPT, as in a new table. Every line that is none of these is named with
 from __future__ import annotations
 
 from meshnet.model.errors import RulesError
-from meshnet.model.hooks import BUILT_IN
+from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.rules.iptables_words import read_rules
 from meshnet.rules.listing import is_listing, saved_lines
-from meshnet.rules.reading import Malformed
+from meshnet.rules.reading import RuleSyntaxError
 from meshnet.rules.ruleset import Chain, Rule, RuleSet, Table
 
 TYPE_CHECKING = False
@@ -49,7 +49,7 @@ class _Table:
 
     def has(self, chain: str) -> bool:
         """Whether a rule may go there; a built-in chain is there as soon as somebody speaks of it."""
-        if chain not in self.rules and chain in BUILT_IN.get(self.name, ()):
+        if chain not in self.rules and chain in BUILT_IN_CHAINS.get(self.name, ()):
             self.declare(chain, "ACCEPT")
         return chain in self.rules
 
@@ -79,7 +79,7 @@ class _Reader:
                 continue
             try:
                 self._take(stripped)
-            except Malformed as problem:
+            except RuleSyntaxError as problem:
                 self._problems.append(f"{self._name}:{number}: expected {problem}: {_short(stripped)}")
             if len(self._problems) == MOST_PROBLEMS:
                 raise RulesError([*self._problems, "… and perhaps more"])
@@ -94,7 +94,7 @@ class _Reader:
         if line.startswith("*"):
             self._begin(line[1:].strip())
         elif self._current is None:
-            raise Malformed("a table (*nat) first" if line[0] in "-:[" or line == "COMMIT" else EXPECTED)
+            raise RuleSyntaxError("a table (*nat) first" if line[0] in "-:[" or line == "COMMIT" else EXPECTED)
         elif line == "COMMIT":
             self._current = None
         elif line.startswith(":"):
@@ -102,40 +102,40 @@ class _Reader:
         elif line.startswith("["):
             counters, bracket, rest = line.partition("] ")
             if not bracket or not counters[1:].replace(":", "").isdigit():
-                raise Malformed("counters as in [12:720] -A CHAIN …")
+                raise RuleSyntaxError("counters as in [12:720] -A CHAIN …")
             self._command(self._current, rest)
         else:
             self._command(self._current, line)
 
     def _begin(self, name: str) -> None:
         if not name or " " in name:
-            raise Malformed("a table's name after *")
+            raise RuleSyntaxError("a table's name after *")
         if self._current is not None:
-            raise Malformed(f"COMMIT at the end of table {self._current.name}")
+            raise RuleSyntaxError(f"COMMIT at the end of table {self._current.name}")
         self._current = self._tables.setdefault(name, _Table(name))
 
     def _chain(self, table: _Table, line: str) -> None:
         name, policy, *counters = [*line[1:].split(), "", ""]
         if not name or policy not in ("-", "ACCEPT", "DROP", "QUEUE") or len(counters) > 3:
-            raise Malformed("a chain as in :NAME ACCEPT [0:0] or :NAME - [0:0]")
+            raise RuleSyntaxError("a chain as in :NAME ACCEPT [0:0] or :NAME - [0:0]")
         table.declare(name, "" if policy == "-" else policy)
 
     def _command(self, table: _Table, line: str) -> None:
         verb, name, rest = [*line.split(None, 2), "", ""][:3]
         verb = SHORT.get(verb, verb)
         if verb not in ("-A", "-I", "-N", "-P", "-F"):
-            raise Malformed(EXPECTED)
+            raise RuleSyntaxError(EXPECTED)
         if not name:
-            raise Malformed(f"a chain's name after {verb}")
+            raise RuleSyntaxError(f"a chain's name after {verb}")
         if verb == "-N":
             table.declare(name, "")
             return
         if not table.has(name):
-            raise Malformed(f"chain {name} of table {table.name} declared before it is used (:{name} - [0:0])")
+            raise RuleSyntaxError(f"chain {name} of table {table.name} declared before it is used (:{name} - [0:0])")
         rules = table.rules[name]
         if verb == "-P":
             if rest not in ("ACCEPT", "DROP"):
-                raise Malformed("the policy ACCEPT or DROP")
+                raise RuleSyntaxError("the policy ACCEPT or DROP")
             table.policies[name] = rest
         elif verb == "-F":
             rules.clear()
@@ -145,7 +145,7 @@ class _Reader:
             number, _, more = rest.partition(" ")
             place, words = (int(number), more) if number.isdigit() else (1, rest)
             if not 1 <= place <= len(rules) + 1:
-                raise Malformed(f"a place from 1 to {len(rules) + 1}")
+                raise RuleSyntaxError(f"a place from 1 to {len(rules) + 1}")
             rules[place - 1 : place - 1] = read_rules(words, self._family, self._line)
 
 

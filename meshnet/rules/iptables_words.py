@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from meshnet.model.text import split_words
+from meshnet.model.text import split_tokens
 from meshnet.model.value import value
 from meshnet.rules import registry as registry  # which makes the extensions known
 from meshnet.rules.extensions.log import HARMLESS, Note
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Return
-from meshnet.rules.reading import IPTABLES_MATCHES, IPTABLES_TARGETS, Malformed, NotKnown, Option
+from meshnet.rules.reading import IPTABLES_MATCHES, IPTABLES_TARGETS, Option, RuleSyntaxError, UnknownSyntax
 from meshnet.rules.ruleset import Rule
 
 TYPE_CHECKING = False
@@ -66,15 +66,15 @@ class Part:
 
 def read_rules(words: str, family: Family, line: int = 0) -> list[Rule]:
     """The rule in the text that stands after ``-A CHAIN``, or one for each address where several are listed with
-    commas. Malformed if it is no rule of iptables; a match or target that isn't known keeps its words."""
-    own, parts = take_apart(split_words(words))
+    commas. RuleSyntaxError if it is no rule of iptables; a match or target that isn't known keeps its words."""
+    own, parts = take_apart(split_tokens(words))
     target: Target | None = None
     matches: list[Match] = []
     comment = ""
     for part in parts:
         if part.flag in ("-j", "-g"):
             if target is not None:
-                raise Malformed("one target and not two")
+                raise RuleSyntaxError("one target and not two")
             target = _target(part, family)
         elif part.name == "comment" and [option.name for option in part.options] == ["--comment"]:
             comment = comment or part.options[0].value
@@ -95,7 +95,7 @@ def without_comment(words: str) -> str:
     """The text of a rule without its comment."""
     if "--comment" not in words:
         return words
-    parts = split_words(words)
+    parts = split_tokens(words)
     place = parts.index("--comment") if "--comment" in parts else 0
     if parts[place - 1 : place] == ["comment"]:
         del parts[place - 2 : place + 2]
@@ -119,17 +119,17 @@ def take_apart(words: Sequence[str]) -> tuple[list[Option], list[Part]]:
         place += 1
         if word == "!":
             if negated:
-                raise Malformed("one ! and not two")
+                raise RuleSyntaxError("one ! and not two")
             negated = True
             continue
         if not word.startswith("-") or len(word) < 2:
-            raise Malformed(f"an option such as -p or --dport, not {word}")
+            raise RuleSyntaxError(f"an option such as -p or --dport, not {word}")
         values, inner, place = _values(word, words, place)
         option = Option(word, values, negated or inner)
         negated = False
         if word in ("-m", "-j", "-g"):
             if option.negated:
-                raise Malformed(f"no ! before {word}")
+                raise RuleSyntaxError(f"no ! before {word}")
             parts.append(Part(word, values[0], []))
         elif word.startswith("--"):
             _owner(parts, word).options.append(option)
@@ -138,9 +138,9 @@ def take_apart(words: Sequence[str]) -> tuple[list[Option], list[Part]]:
             if word == "-p":
                 parts.append(Part("-p", values[0], []))
         else:
-            raise Malformed(f"an option of iptables, not {word}")
+            raise RuleSyntaxError(f"an option of iptables, not {word}")
     if negated:
-        raise Malformed("an option after !")
+        raise RuleSyntaxError("an option after !")
     return own, parts
 
 
@@ -153,7 +153,7 @@ def _values(word: str, words: Sequence[str], place: int) -> tuple[tuple[str, ...
         count = VALUES.get(word, 1)
         found = tuple(words[place : place + count])
         if len(found) < count:
-            raise Malformed(f"a value after {word}")
+            raise RuleSyntaxError(f"a value after {word}")
         return found, negated, place + count
     end = place
     while end < len(words) and words[end] != "!" and not _is_option(words[end]):
@@ -168,7 +168,7 @@ def _is_option(word: str) -> bool:
 def _owner(parts: list[Part], option: str) -> Part:
     """The match or target that an option belongs to: the last one, or the one that is known to have it."""
     if not parts:
-        raise Malformed(f"a match (-m) or a protocol (-p) before {option}")
+        raise RuleSyntaxError(f"a match (-m) or a protocol (-p) before {option}")
     names = OWNED.get(option, ())
     if parts[-1].name in names or not names:
         return parts[-1]
@@ -179,12 +179,12 @@ def _matches(part: Part, family: Family) -> list[Match]:
     if part.flag == "-p" and not part.options:
         return []
     if part.flag == "-p" and part.name not in OF_PROTOCOL:
-        raise Malformed(f"a match (-m) before {part.options[0].name}")
+        raise RuleSyntaxError(f"a match (-m) before {part.options[0].name}")
     reader = IPTABLES_MATCHES.get(part.name)
     if reader is not None and part.name[:1] != "-":  # ``-s`` and its like are no matches by name
         try:
             return list(reader(part.options, family))
-        except NotKnown:
+        except UnknownSyntax:
             pass
     return [UnknownMatch(("-m", *part.words()))]
 
@@ -200,16 +200,16 @@ def _target(part: Part, family: Family) -> Target:
     if name in IPTABLES_TARGETS:
         try:
             return IPTABLES_TARGETS[name](_by_name(part.options), family)
-        except NotKnown:
+        except UnknownSyntax:
             return UnknownTarget(part.words())
     return UnknownTarget(part.words()) if name in UNKNOWN_TARGETS or part.options else Jump(name)
 
 
 def _by_name(options: list[Option]) -> dict[str, str]:
-    """Options by name with their one value; NotKnown if one is there twice, is negated or has several values."""
+    """Options by name with their one value; UnknownSyntax if one is there twice, is negated or has several values."""
     found = {option.name: option.values[0] if option.values else "" for option in options}
     if len(found) < len(options) or any(option.negated or len(option.values) > 1 for option in options):
-        raise NotKnown
+        raise UnknownSyntax
     return found
 
 
@@ -219,7 +219,7 @@ def _alternatives(own: list[Option], family: Family) -> Iterator[tuple[Match, ..
     for option in own:
         several = option.values[0].split(",") if option.name in ("-s", "-d") else [""]
         if len(several) > 1 and option.negated:
-            raise Malformed("one address after ! and not several")
+            raise RuleSyntaxError("one address after ! and not several")
         each = [Option(option.name, (text,)) for text in several] if len(several) > 1 else [option]
         ways = [(*way, *_own(item, family)) for way in ways for item in each]
     yield from ways
@@ -231,8 +231,8 @@ def _own(option: Option, family: Family) -> list[Match]:
         return []
     try:
         return list(reader([option], family))
-    except NotKnown:
+    except UnknownSyntax:
         text = option.value
         if option.name in ("-s", "-d") and (":" in text if family == 4 else text[:1].isdigit() and ":" not in text):
-            raise Malformed(f"an address of IPv{family} after {option.name}") from None
+            raise RuleSyntaxError(f"an address of IPv{family} after {option.name}") from None
         return [UnknownMatch(option.words())]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from meshnet.model.hooks import BUILT_IN
+from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.rules.extensions.tcp_flags import TCP_FLAGS
 
 TYPE_CHECKING = False
@@ -52,8 +52,8 @@ def saved_lines(text: str) -> list[Line]:
 def _table(chains: dict[str, str]) -> str:
     """The table that has these built-in chains; of one chain alone, the first that has it."""
     built_in = {name for name, policy in chains.items() if policy != "-"}
-    exact = (table for table, hooks in BUILT_IN.items() if set(hooks) == built_in)
-    return next(exact, next((table for table, hooks in BUILT_IN.items() if built_in <= set(hooks)), "filter"))
+    exact = (table for table, hooks in BUILT_IN_CHAINS.items() if set(hooks) == built_in)
+    return next(exact, next((table for table, hooks in BUILT_IN_CHAINS.items() if built_in <= set(hooks)), "filter"))
 
 
 def _spelled(lines: list[Line]) -> Iterator[tuple[int, str, str, str]]:

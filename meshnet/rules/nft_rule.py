@@ -15,7 +15,7 @@ from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Return
 from meshnet.rules.nft_words import NftWords
-from meshnet.rules.reading import NFT_PHRASES, NFT_STATEMENTS, NotKnown
+from meshnet.rules.reading import NFT_PHRASES, NFT_STATEMENTS, UnknownSyntax
 from meshnet.rules.ruleset import Rule
 
 TYPE_CHECKING = False
@@ -81,7 +81,7 @@ class _Reader:
             start = words.place
             try:
                 self._phrase()
-            except (NotKnown, IndexError):
+            except (UnknownSyntax, IndexError):
                 words.place = start
                 return self._unknown()
         return self._target()
@@ -104,11 +104,11 @@ class _Reader:
             self._targets.append(done)
             return
         if self._changes:
-            raise NotKnown  # a question after the packet was changed
+            raise UnknownSyntax  # a question after the packet was changed
         words.takes("meta")
         reader = self._reader(NFT_PHRASES, 2) or self._reader(NFT_PHRASES, 1)
         if reader is None:
-            raise NotKnown
+            raise UnknownSyntax
         self.matches += [item for item in reader(words) if item not in self.matches]
 
     def _reader(self, readers: dict[str, R], size: int) -> R | None:
@@ -128,7 +128,7 @@ class _Reader:
         words.place += 1
         found = VERDICTS[word] if word in VERDICTS else Jump(words.next(), goto=word == "goto")
         if words.left:
-            raise NotKnown
+            raise UnknownSyntax
         return found
 
     def _statement(self) -> Target | None:

@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 
 from meshnet.model.errors import RulesError
-from meshnet.model.hooks import Base
+from meshnet.model.hooks import BaseChain
 from meshnet.rules.nft_rule import read_rule
 from meshnet.rules.nftables import ListedTable, Places, read_tables
-from meshnet.rules.reading import NotKnown, number
+from meshnet.rules.reading import UnknownSyntax, number
 from meshnet.rules.ruleset import Chain, RuleSet, Table
 
 TYPE_CHECKING = False
@@ -67,7 +67,7 @@ def rule_sets(tables: Iterable[ListedTable], name: str) -> tuple[RuleSet, ...]:
         try:
             for family, table in _of_families(listed):
                 held.setdefault(family, []).append(table)
-        except NotKnown as problem:
+        except UnknownSyntax as problem:
             problems.append(f"{where}: {problem}")
     if problems:
         raise RulesError(problems, hint="leave the table out, if no packet that you ask about comes there")
@@ -76,10 +76,10 @@ def rule_sets(tables: Iterable[ListedTable], name: str) -> tuple[RuleSet, ...]:
 
 def _of_families(listed: ListedTable) -> Iterator[tuple[Family, Table]]:
     table = listed.table
-    if any("dormant" in word for word in table.more):
+    if any("dormant" in word for word in table.extras):
         return  # the kernel enters none of its chains
     sets = {item.name: item for item in table.sets}
-    chains: list[tuple[str, Base | None, str, list[tuple[tuple[Family, ...], Rule]]]] = []
+    chains: list[tuple[str, BaseChain | None, str, list[tuple[tuple[Family, ...], Rule]]]] = []
     for chain in table.chains:
         lines = (listed.places.lines.get((chain.name, place), 0) for place in range(len(chain.rules)))
         rules = [read_rule(text, sets, line) for text, line in zip(chain.rules, lines, strict=True)]
@@ -92,21 +92,21 @@ def _of_families(listed: ListedTable) -> Iterator[tuple[Family, Table]]:
         yield family, Table(f"{listed.family} {table.name}", made)
 
 
-def _base(chain: NftChain) -> tuple[Base | None, str]:
-    """Where a chain is entered and its policy; NotKnown for a place that no packet's way here leads by."""
+def _base(chain: NftChain) -> tuple[BaseChain | None, str]:
+    """Where a chain is entered and its policy; UnknownSyntax for a place that no packet's way here leads by."""
     if not chain.head:
         return None, ""
     found = HEAD.fullmatch(chain.head)
     if found is None or found[1] not in KINDS or found[2] not in HOOKS:
-        raise NotKnown(f"chain {chain.name} is entered where meshnet doesn't follow packets ({chain.head})")
+        raise UnknownSyntax(f"chain {chain.name} is entered where meshnet doesn't follow packets ({chain.head})")
     priority = PRIORITIES[found[3]] if found[3] in PRIORITIES else _priority(found[3], chain)
     if found[4]:
         priority += int(f"{found[4]}{found[5]}")
-    return Base(KINDS[found[1]], found[2].upper(), priority), (found[6] or "accept").upper()
+    return BaseChain(KINDS[found[1]], found[2].upper(), priority), (found[6] or "accept").upper()
 
 
 def _priority(word: str, chain: NftChain) -> int:
     try:
         return -number(word[1:]) if word.startswith("-") else number(word)
-    except NotKnown:
-        raise NotKnown(f"chain {chain.name} has a priority that meshnet doesn't know ({word})") from None
+    except UnknownSyntax:
+        raise UnknownSyntax(f"chain {chain.name} has a priority that meshnet doesn't know ({word})") from None

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import BITS
+from meshnet.model.cidr import ADDRESS_BITS
 from meshnet.model.nft import is_quotable
-from meshnet.model.ranges import NAME_BYTES, merged, name_number
-from meshnet.rules.reading import HIGHEST_ID, SERVICES, NotKnown, address, number
+from meshnet.model.ranges import NAME_BYTES, ifname_to_int, merge_ranges
+from meshnet.rules.reading import HIGHEST_ID, SERVICES, UnknownSyntax, address, number
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -57,13 +57,13 @@ class NftWords:
 
     def wants(self, word: str) -> None:
         if not self.takes(word):
-            raise NotKnown
+            raise UnknownSyntax
 
     def negated(self) -> bool:
         return self.takes("!=") or (self.takes("==") and False)
 
     def values(self) -> list[str]:
-        """One value, or those of a set without a name; NotKnown for an expression or a map."""
+        """One value, or those of a set without a name; UnknownSyntax for an expression or a map."""
         inside = self.takes("{")
         listed = [self.next()]
         while inside and self.takes(","):
@@ -71,16 +71,16 @@ class NftWords:
         if inside:
             self.wants("}")
         if self.peek() in NO_VALUES or NO_VALUES & set(listed):
-            raise NotKnown
+            raise UnknownSyntax
         return listed
 
     def spans(self, kind: SetType) -> Ranges:
         """The values that stand here or in the set that is named here, which has to be of this type."""
         if not self.peek().startswith("@"):
-            return merged(spans_of(kind, word) for word in self.values())
+            return merge_ranges(spans_of(kind, word) for word in self.values())
         found = self.sets.get(self.next().removeprefix("@"))
         if found is None or found.type != kind:
-            raise NotKnown
+            raise UnknownSyntax
         return found.ranges
 
     def bits(self, names: Mapping[str, int]) -> int:
@@ -96,7 +96,7 @@ class NftWords:
 
 def bit_of(names: Mapping[str, int], word: str) -> int:
     if word not in names:
-        raise NotKnown
+        raise UnknownSyntax
     return names[word]
 
 
@@ -106,7 +106,7 @@ def spans_of(kind: SetType, word: str) -> tuple[int, int]:
     if family is not None:
         return _addresses(word, family)
     if kind == "ifname":
-        name = name_number(interface_name(word))
+        name = ifname_to_int(interface_name(word))
         return name, name
     first, dash, last = word.strip('"').partition("-")
     low = _number(kind, first)
@@ -117,7 +117,7 @@ def interface_name(word: str) -> str:
     """The whole name of an interface; one that ends in ``+`` means something else in iptables."""
     name = word.strip('"')
     if not name or not is_quotable(name) or len(name) >= NAME_BYTES or name[-1] in "+*" or word[0] == "@":
-        raise NotKnown
+        raise UnknownSyntax
     return name
 
 
@@ -135,5 +135,5 @@ def _addresses(word: str, family: Family) -> tuple[int, int]:
         return low, address(last, family)
     if not slash:
         return low, low
-    rest = (1 << BITS[family] - number(prefix, BITS[family])) - 1
+    rest = (1 << ADDRESS_BITS[family] - number(prefix, ADDRESS_BITS[family])) - 1
     return low & ~rest, low | rest

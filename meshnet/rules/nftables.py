@@ -10,10 +10,10 @@ import re
 
 from meshnet.model.errors import InvalidValue, RulesError
 from meshnet.model.nft import NftChain, NftSet, NftTable
-from meshnet.model.ranges import merged
+from meshnet.model.ranges import merge_ranges
 from meshnet.model.value import value
 from meshnet.rules.nft_words import spans_of
-from meshnet.rules.reading import Malformed, NotKnown
+from meshnet.rules.reading import RuleSyntaxError, UnknownSyntax
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ class _Reader:
         try:
             while self._skip_ends():
                 self._statement(found)
-        except (Malformed, NotKnown) as problem:
+        except (RuleSyntaxError, UnknownSyntax) as problem:
             where = f"{self._name}:{self._at()}"
             raise RulesError(
                 [f"{where}: expected {problem or EXPECTED}"], hint="rules of nftables are read as nft list prints them"
@@ -114,13 +114,13 @@ class _Reader:
     def _next(self, expected: str) -> str:
         found = self._peek()
         if not found or found in "{};\n":
-            raise Malformed(expected)
+            raise RuleSyntaxError(expected)
         self._place += 1
         return found
 
     def _open(self) -> None:
         if self._peek() != "{":
-            raise Malformed("{")
+            raise RuleSyntaxError("{")
         self._place += 1
 
     def _skip_ends(self) -> bool:
@@ -136,7 +136,7 @@ class _Reader:
                 self._place += 1
                 return
             yield self._next("a chain, a set or }")
-        raise Malformed("}: the text is cut off")
+        raise RuleSyntaxError("}: the text is cut off")
 
     def _rest(self) -> str:
         """The text up to the end of the line, or to a semicolon outside of braces."""
@@ -147,7 +147,7 @@ class _Reader:
             end = self._tokens[self._place].end()
             self._place += 1
         if depth:
-            raise Malformed("}: the text is cut off")
+            raise RuleSyntaxError("}: the text is cut off")
         words = self._text[begin:end]
         return " ".join(words.split()) if "\n" in words else words
 
@@ -163,18 +163,18 @@ class _Reader:
         if verb in ("add", "delete", "flush", "destroy"):
             what = self._next(EXPECTED)
             if what not in ("table", "ruleset"):
-                raise Malformed(f"whole tables, and not what is to be done to them ({verb} {what} …)")
+                raise RuleSyntaxError(f"whole tables, and not what is to be done to them ({verb} {what} …)")
             self._rest()
             return
         if verb != "table":
-            raise Malformed(EXPECTED)
+            raise RuleSyntaxError(EXPECTED)
         family = self._next("a family or the name of a table")
         if family not in FAMILIES:
             family, name = "ip", family
         else:
             name = self._next("the name of a table")
         if (family, name) in found:
-            raise Malformed(f"table {family} {name} once")
+            raise RuleSyntaxError(f"table {family} {name} once")
         found[family, name] = self._table(family, name)
 
     def _table(self, family: str, name: str) -> ListedTable:
@@ -186,7 +186,7 @@ class _Reader:
             if word == "chain":
                 chain = self._chain(places)
                 if chain.name in chains:
-                    raise Malformed(f"chain {chain.name} once")
+                    raise RuleSyntaxError(f"chain {chain.name} once")
                 chains[chain.name] = chain
             elif word == "set":
                 made = self._set()
@@ -237,6 +237,6 @@ class _Reader:
         try:
             words = (word.strip() for word in ELEMENT.findall(elements))
             spans = [spans_of(known, word) for word in words if word]
-        except (NotKnown, InvalidValue):
+        except (UnknownSyntax, InvalidValue):
             return name
-        return NftSet(name, known, merged(spans))
+        return NftSet(name, known, merge_ranges(spans))

@@ -1,16 +1,16 @@
 """How extensions are found by the words of a rule, and the numbers and addresses in these words.
 
-``NotKnown`` is raised for a word without a known meaning. Whoever reads the rule keeps the words then, and the
+``UnknownSyntax`` is raised for a word without a known meaning. Whoever reads the rule keeps the words then, and the
 simulator says "undecided" instead of guessing.
 """
 
 from __future__ import annotations
 
-from meshnet.model.cidr import BITS, read_address
+from meshnet.model.cidr import ADDRESS_BITS, parse_address
 from meshnet.model.errors import InvalidValue
-from meshnet.model.errors import Malformed as Malformed
-from meshnet.model.errors import NotKnown as NotKnown
-from meshnet.model.marks import FULL
+from meshnet.model.errors import RuleSyntaxError as RuleSyntaxError
+from meshnet.model.errors import UnknownSyntax as UnknownSyntax
+from meshnet.model.marks import FULL_MASK
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
@@ -48,9 +48,9 @@ class Option:
 
     @property
     def value(self) -> str:
-        """The only value; NotKnown if there are none or several."""
+        """The only value; UnknownSyntax if there are none or several."""
         if len(self.values) != 1:
-            raise NotKnown
+            raise UnknownSyntax
         return self.values[0]
 
     def words(self) -> tuple[str, ...]:
@@ -86,34 +86,34 @@ def reads_statement(*beginnings: str) -> Callable[[ReadsStatement], ReadsStateme
 
 
 def known(options: dict[str, str], *names: str) -> dict[str, str]:
-    """The options of a target; NotKnown if there are others than these."""
+    """The options of a target; UnknownSyntax if there are others than these."""
     if not options.keys() <= set(names):
-        raise NotKnown
+        raise UnknownSyntax
     return options
 
 
-def number(text: str, most: int = FULL) -> int:
+def number(text: str, most: int = FULL_MASK) -> int:
     """Decimal or hexadecimal; never octal, which iptables would read from a leading zero, nor what Python alone takes
     for a number: ``1_000``, ``+5``, blanks around it, digits of other scripts."""
     hexadecimal = text[:2].lower() == "0x"
     digits = text[2:] if hexadecimal else text
     if not (digits.isascii() and (digits.isalnum() if hexadecimal else digits.isdigit())):
-        raise NotKnown
+        raise UnknownSyntax
     if not hexadecimal and len(digits) > 1 and digits[0] == "0":
-        raise NotKnown
+        raise UnknownSyntax
     try:
         read = int(digits, 16 if hexadecimal else 10)
     except ValueError:
-        raise NotKnown from None
+        raise UnknownSyntax from None
     if read > most:
-        raise NotKnown
+        raise UnknownSyntax
     return read
 
 
 def masked(text: str) -> tuple[int, int]:
     """``number`` or ``number/mask``."""
     head, slash, tail = text.partition("/")
-    return number(head), number(tail) if slash else FULL
+    return number(head), number(tail) if slash else FULL_MASK
 
 
 def span(text: str, between: str, most: int) -> tuple[int, int]:
@@ -134,24 +134,24 @@ def ports(text: str) -> tuple[int, int]:
 
 def address(text: str, family: Family) -> int:
     try:
-        found, read = read_address(text)
+        found, read = parse_address(text)
     except InvalidValue:
-        raise NotKnown from None
+        raise UnknownSyntax from None
     if found != family:
-        raise NotKnown
+        raise UnknownSyntax
     return read
 
 
 def block(text: str, family: Family) -> tuple[int, int]:
-    """The first and last address of a block. NotKnown for a mask with holes."""
+    """The first and last address of a block. UnknownSyntax for a mask with holes."""
     head, slash, tail = text.partition("/")
-    bits = BITS[family]
+    bits = ADDRESS_BITS[family]
     every = (1 << bits) - 1
     rest = 0
     if slash and ("." in tail or ":" in tail):
         rest = every ^ address(tail, family)
         if rest & (rest + 1):
-            raise NotKnown
+            raise UnknownSyntax
     elif slash:
         rest = every >> number(tail, bits)
     first = address(head, family) & ~rest

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.model.hooks import built_in
+from meshnet.model.hooks import built_in_chain
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from meshnet.model.cidr import Family
-    from meshnet.model.hooks import Base
+    from meshnet.model.hooks import BaseChain
     from meshnet.rules.match import Match, Target
 
 
@@ -50,7 +50,7 @@ class Chain:
     name: str
     policy: str
     rules: tuple[Rule, ...]
-    base: Base | None = None
+    base: BaseChain | None = None
 
 
 @value
@@ -63,9 +63,9 @@ class Table:
     def chain(self, name: str) -> Chain | None:
         return next((chain for chain in self.chains if chain.name == name), None)
 
-    def base(self, chain: Chain) -> Base | None:
+    def base(self, chain: Chain) -> BaseChain | None:
         """Where the kernel enters a chain of this table; None for one that is only called."""
-        return chain.base or built_in(self.name, chain.name)
+        return chain.base or built_in_chain(self.name, chain.name)
 
 
 @value

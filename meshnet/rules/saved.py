@@ -7,7 +7,7 @@ closing quote, and what is neither belongs to the rule before it. Such a rule is
 
 from __future__ import annotations
 
-from meshnet.model.text import split_words
+from meshnet.model.text import split_tokens
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
@@ -63,7 +63,7 @@ def target_of(words: str) -> str:
 
 
 def _after(words: str, *options: str) -> str:
-    parts = split_words(words)
+    parts = split_tokens(words)
     return next((parts[parts.index(option) + 1] for option in options if option in parts[:-1]), "")
 
 

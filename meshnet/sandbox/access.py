@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import BITS, LOOPBACK, Cidr, read_address, read_cidr
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue, UsageError
-from meshnet.model.ports import read_ports
-from meshnet.model.ranges import merged
+from meshnet.model.ports import parse_port_range
+from meshnet.model.ranges import merge_ranges
 from meshnet.model.text import printable
 from meshnet.model.value import value
 from meshnet.sandbox.hostname import host_name
@@ -97,7 +97,7 @@ class AccessRules:
         usable: dict[str, Rule | None] = {}
         for text in () if denying else addresses:
             address = _address(text)
-            if address is None or address[1] == 0 or LOOPBACK[address[0]].holds(*address):
+            if address is None or address[1] == 0 or LOOPBACK[address[0]].contains(*address):
                 continue  # 0.0.0.0 and :: are this host, too
             refusal = self.deny.for_address(*address, port)
             allowing = named or self.allow.for_address(*address, port)
@@ -128,7 +128,7 @@ class RuleIndex:
             by_network = self._blocks.setdefault((block.family, block.prefix), {})
             by_network.setdefault(block.network, []).append(rule)
             ports.append((rule.ports.first, rule.ports.last) if rule.ports else (0, 65535))
-        self._ports = merged(ports)
+        self._ports = merge_ranges(ports)
 
     def has_blocks(self, port: int | None = None) -> bool:
         """Whether a rule for addresses covers a port, by default any port."""
@@ -157,7 +157,7 @@ class RuleIndex:
     def for_address(self, family: Family, address: int, port: int) -> Rule | None:
         """Return a rule that matches an address."""
         for (of_family, prefix), by_network in self._blocks.items():
-            shift = BITS[of_family] - prefix
+            shift = ADDRESS_BITS[of_family] - prefix
             if of_family == family and (rule := _covering(by_network.get(address >> shift << shift), port)):
                 return rule
         return _covering(self._names.get("*"), port)
@@ -201,7 +201,7 @@ def _read_rule(entry: str, text: str) -> Rule:
             raise InvalidValue("wrong brackets", "an IPv6 address with a port, such as [2001:db8::1]:443")
     elif entry.count(":") == 1:
         host, colon, ports = entry.partition(":")
-    return Rule(text, _read_host(host), read_ports(ports) if colon else None)
+    return Rule(text, _read_host(host), parse_port_range(ports) if colon else None)
 
 
 def _read_host(text: str) -> str | Cidr:
@@ -214,7 +214,7 @@ def _read_host(text: str) -> str | Cidr:
         raise InvalidValue("* is only possible as the whole first part of a name", EXAMPLES)
     if ":" not in text and text.strip("0123456789./"):
         raise InvalidValue("not a host name", f"letters, digits and hyphens between dots, {EXAMPLES}")
-    block = read_cidr(text)
+    block = parse_cidr(text)
     if MAPPED.covers(block):
         return Cidr(4, block.network & 0xFFFFFFFF, block.prefix - MAPPED.prefix)
     return block
@@ -227,7 +227,7 @@ def _covering(rules: list[Rule] | None, port: int | None) -> Rule | None:
 def _address(text: str) -> tuple[Family, int] | None:
     """Return an address as the kernel uses it, or None for other text."""
     try:
-        family, address = read_address(text.partition("%")[0])  # fe80::1%eth0
+        family, address = parse_address(text.partition("%")[0])  # fe80::1%eth0
     except InvalidValue:
         return None
-    return (4, address & 0xFFFFFFFF) if MAPPED.holds(family, address) else (family, address)
+    return (4, address & 0xFFFFFFFF) if MAPPED.contains(family, address) else (family, address)

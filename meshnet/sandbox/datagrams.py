@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from meshnet.kernel.conntrack import original_destination
 from meshnet.kernel.netlink import NETFILTER, Netlink
-from meshnet.model.cidr import address_text, read_address
+from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import MeshnetError
 from meshnet.sandbox.names import is_reserved
 from meshnet.sidecar.connector import NotAllowed
@@ -131,7 +131,7 @@ class DatagramForwarder:
             return None
         if found is None or found == _numeric(own):
             return None
-        return Endpoint(address_text(own.family, found[0]), found[1])
+        return Endpoint(format_address(own.family, found[0]), found[1])
 
     async def _open(self, flow: Flow, source: socket.socket, client: Any) -> None:
         """Open the way out, and send what has come meanwhile."""
@@ -210,4 +210,4 @@ class DatagramForwarder:
 
 
 def _numeric(endpoint: Endpoint) -> tuple[int, int]:
-    return read_address(endpoint.host)[1], endpoint.port
+    return parse_address(endpoint.host)[1], endpoint.port

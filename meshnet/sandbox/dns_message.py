@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 
-from meshnet.model.cidr import BITS, address_text, read_address
+from meshnet.model.cidr import ADDRESS_BITS, format_address, parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.value import value
 from meshnet.sandbox.hostname import LONGEST_LABEL, LONGEST_NAME, host_name
@@ -83,8 +83,8 @@ def write_answer(query: Query, records: Sequence[bytes] = (), code: int = NO_ERR
 def address_records(kind: int, addresses: Iterable[str]) -> list[bytes]:
     """Return the contents of A or AAAA records for the addresses of that family."""
     family = 4 if kind == A else 6
-    numbers = [read_address(text) for text in addresses]
-    return [number.to_bytes(BITS[of] // 8, "big") for of, number in numbers if of == family][:MOST_ADDRESSES]
+    numbers = [parse_address(text) for text in addresses]
+    return [number.to_bytes(ADDRESS_BITS[of] // 8, "big") for of, number in numbers if of == family][:MOST_ADDRESSES]
 
 
 def name_record(name: str) -> bytes:
@@ -102,7 +102,7 @@ def address_in(name: str) -> str | None:
     else:
         return None
     try:
-        return address_text(*read_address(text))
+        return format_address(*parse_address(text))
     except InvalidValue:
         return None
 

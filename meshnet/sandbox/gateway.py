@@ -7,8 +7,8 @@ import socket
 import time
 from typing import TYPE_CHECKING
 
-from meshnet.model.cidr import LOOPBACK, read_address
-from meshnet.model.errors import IncompleteHello, UnclearHello
+from meshnet.model.cidr import LOOPBACK, parse_address
+from meshnet.model.errors import AmbiguousHello, IncompleteHello
 from meshnet.sandbox.lookup import look_up
 from meshnet.sandbox.names import NameTable, is_reserved
 from meshnet.sandbox.tls import receive_start, server_name
@@ -85,7 +85,7 @@ class Gateway:
                 addresses = await self._lookups.addresses_of(name)
             except ConnectionError:
                 return None
-            if all(LOOPBACK[read_address(item)[0]].holds(*read_address(item)) for item in addresses):
+            if all(LOOPBACK[parse_address(item)[0]].contains(*parse_address(item)) for item in addresses):
                 return LOOPBACK_ADDRESSES
         return self.names.addresses_of(name)
 
@@ -137,7 +137,7 @@ class Gateway:
         rules, port = self._rules(), connection.destination.port
         try:
             connection.server_name = name = server_name(start)
-        except (IncompleteHello, UnclearHello):
+        except (IncompleteHello, AmbiguousHello):
             if rules.allow.is_empty() and rules.deny.is_empty():
                 return
             raise NotAllowed("no clear server name in TLS") from None

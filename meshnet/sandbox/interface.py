@@ -10,7 +10,7 @@ from _socket import if_nametoindex
 from meshnet.kernel.netlink import NESTED, PROTOCOL_FAMILY, ROUTE, Netlink, attribute, text_attribute
 from meshnet.kernel.routes import CREATE, EXCLUSIVE, IFA_F_NODAD, IFF_UP, NEW_ADDRESS, NEW_ROUTE, enable_loopback
 from meshnet.kernel.rtnetlink import IFA_ADDRESS, IFA_LOCAL, RTA_GATEWAY, RTA_OIF
-from meshnet.model.cidr import BITS, read_address
+from meshnet.model.cidr import ADDRESS_BITS, parse_address
 from meshnet.model.errors import ToolError
 
 TYPE_CHECKING = False
@@ -99,8 +99,8 @@ def _add_address(netlink: Netlink, family: Family, addresses: dict[Family, str],
 
 
 def _packed(address: str) -> bytes:
-    family, number = read_address(address)
-    return number.to_bytes(BITS[family] // 8, "big")
+    family, number = parse_address(address)
+    return number.to_bytes(ADDRESS_BITS[family] // 8, "big")
 
 
 def _request(netlink: Netlink, kind: int, body: bytes, work: str, flags: int = CREATE | EXCLUSIVE) -> None:

@@ -7,7 +7,7 @@ import socket
 import threading
 from concurrent.futures import Future
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue
 
 TYPE_CHECKING = False
@@ -28,7 +28,7 @@ async def look_up(host: str) -> tuple[str, ...]:
     The thread is a daemon, unlike asyncio's own: a name server that doesn't answer must not delay the end of a command.
     """
     try:
-        read_address(host)
+        parse_address(host)
     except InvalidValue:
         pass
     else:

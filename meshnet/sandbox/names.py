@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from meshnet.model.cidr import BITS, Cidr, address_text, read_address
+from meshnet.model.cidr import ADDRESS_BITS, Cidr, format_address, parse_address
 
 BLOCKS = (Cidr(4, 198 << 24 | 18 << 16, 15), Cidr(6, 0x20010002 << 96, 48))
 
 FIRST_NUMBER = 256
 """198.18.0.0 to 198.18.0.255 are for the sandbox itself."""
 
-MOST_NAMES = (1 << (BITS[4] - BLOCKS[0].prefix)) - FIRST_NUMBER
+MOST_NAMES = (1 << (ADDRESS_BITS[4] - BLOCKS[0].prefix)) - FIRST_NUMBER
 
 
 class NameTable:
@@ -37,14 +37,14 @@ class NameTable:
             else:
                 _, number = self._numbers.popitem(last=False)
             self._numbers[name], self._names[number] = number, name
-        first, second = (address_text(block.family, block.network + number) for block in BLOCKS)
+        first, second = (format_address(block.family, block.network + number) for block in BLOCKS)
         return first, second
 
     def name_of(self, address: str) -> str | None:
         """Return the name that an address stands for; None if it isn't reserved or its name has lost it."""
-        family, value = read_address(address)
+        family, value = parse_address(address)
         for block in BLOCKS:
-            if block.holds(family, value) and (name := self._names.get(value - block.network)):
+            if block.contains(family, value) and (name := self._names.get(value - block.network)):
                 self._numbers.move_to_end(name)
                 return name
         return None
@@ -52,5 +52,5 @@ class NameTable:
 
 def is_reserved(address: str) -> bool:
     """Whether an address is from the blocks for names, so that no host outside has it."""
-    family, value = read_address(address)
-    return any(block.holds(family, value) for block in BLOCKS)
+    family, value = parse_address(address)
+    return any(block.contains(family, value) for block in BLOCKS)

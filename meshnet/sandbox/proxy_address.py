@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue
-from meshnet.model.ports import HIGHEST, number
+from meshnet.model.ports import MAX_PORT, parse_decimal
 from meshnet.model.value import value
 from meshnet.sandbox.hostname import host_name
 
@@ -55,12 +55,12 @@ def read_proxy(text: str) -> ProxyAddress:
     credentials, _, place = (rest if separator else word).rpartition("@")
     host, port = _split_place(place.partition("/")[0])
     try:
-        known = host_name(host) or (host if read_address(host) else "")
+        known = host_name(host) or (host if parse_address(host) else "")
     except InvalidValue:
         raise InvalidValue("the proxy's address has no valid host", EXAMPLES) from None
-    numeric = number(port) if port else DEFAULT_PORTS[scheme]
-    if numeric is None or not 1 <= numeric <= HIGHEST:
-        raise InvalidValue("the proxy's address has no valid port", f"1 to {HIGHEST}, {EXAMPLES}")
+    numeric = parse_decimal(port) if port else DEFAULT_PORTS[scheme]
+    if numeric is None or not 1 <= numeric <= MAX_PORT:
+        raise InvalidValue("the proxy's address has no valid port", f"1 to {MAX_PORT}, {EXAMPLES}")
     user, password = _decode(credentials)
     if max(len(user.encode()), len(password.encode())) > LONGEST_CREDENTIAL:
         raise InvalidValue("the proxy's user or password is too long", f"at most {LONGEST_CREDENTIAL} bytes")

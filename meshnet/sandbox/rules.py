@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.kernel.run import find_program, install_hint
 from meshnet.kernel.tasks import run_task
 from meshnet.kernel.xtables import Xtables
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import MissingToolError, ToolError
 from meshnet.model.facts import Facts
 from meshnet.model.spec import Dns, Inbound, Outbound, Sidecar, Spec
@@ -25,7 +25,7 @@ UNUSED_MARK = 0x53B
 def sandbox_spec(families: tuple[Family, ...], *, udp: bool = False) -> Spec:
     """Return the spec of a sandbox: TCP and DNS go to the proxy, with ``udp`` UDP as well, and the rest is refused."""
     outbound = Outbound(
-        port=TCP_PORT, otherwise="reject", udp_port=UDP_PORT if udp else None, loopback_cidr=read_cidr("127.0.0.0/8")
+        port=TCP_PORT, otherwise="reject", udp_port=UDP_PORT if udp else None, loopback_cidr=parse_cidr("127.0.0.0/8")
     )
     return Spec(
         name="sandbox",

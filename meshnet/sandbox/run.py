@@ -6,7 +6,7 @@ import os
 import pwd
 import signal
 
-from meshnet.model.errors import NEGATIVE, UsageError
+from meshnet.model.errors import EXIT_NEGATIVE, UsageError
 from meshnet.model.text import printable
 from meshnet.model.value import replace, value
 from meshnet.sandbox import trust
@@ -77,7 +77,7 @@ def run(command: tuple[str, ...], options: RunOptions) -> int:
         )
     finally:
         journal.finish()
-    return NEGATIVE if options.strict and journal.has_refused and code == 0 else code
+    return EXIT_NEGATIVE if options.strict and journal.has_refused and code == 0 else code
 
 
 def end_like(code: int) -> int:

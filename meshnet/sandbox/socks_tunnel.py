@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from meshnet.model.cidr import BITS, read_address
+from meshnet.model.cidr import ADDRESS_BITS, parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.sandbox.proxy_address import host_and_port
 from meshnet.sandbox.receive import receive_exactly
@@ -52,16 +52,16 @@ async def open_socks_tunnel(tunnel: socket.socket, proxy: ProxyAddress, host: st
         reason = REPLIES.get(reply, f"unknown error {reply}")
         raise ConnectionRefusedError(f"can't connect to {host_and_port(host, port)}: {reason}")
     # The address that the proxy uses comes before the first byte of the host.
-    length = (await receive_exactly(tunnel, 1))[0] if kind == NAME else BITS[6 if kind == IPV6 else 4] // 8
+    length = (await receive_exactly(tunnel, 1))[0] if kind == NAME else ADDRESS_BITS[6 if kind == IPV6 else 4] // 8
     await receive_exactly(tunnel, length + 2)
 
 
 def _destination(host: str) -> bytes:
     try:
-        family, address = read_address(host)
+        family, address = parse_address(host)
     except InvalidValue:
         return bytes((NAME,)) + _counted(host)
-    return bytes((IPV4 if family == 4 else IPV6,)) + address.to_bytes(BITS[family] // 8, "big")
+    return bytes((IPV4 if family == 4 else IPV6,)) + address.to_bytes(ADDRESS_BITS[family] // 8, "big")
 
 
 def _counted(text: str) -> bytes:

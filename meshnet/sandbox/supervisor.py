@@ -14,7 +14,7 @@ from importlib import import_module
 from meshnet.kernel.run import SignalsBlocked
 from meshnet.kernel.sockets import processes_in, socket_namespace
 from meshnet.model import errors
-from meshnet.model.errors import EndedEarly, MeshnetError
+from meshnet.model.errors import MeshnetError, SandboxInterrupted
 from meshnet.sandbox import isolation, transparent
 from meshnet.sandbox.enter import GO, MAP_IDS, MOST_SOCKETS, READY, Sandbox, enter, settle
 from meshnet.sandbox.error_text import error_as_json, error_from_json
@@ -106,7 +106,7 @@ def supervise(sandbox: Sandbox, work: Callable[[], NoReturn], load_proxy: Callab
         finally:
             if proxy_pid:
                 transparent.stop(proxy_pid)
-    except EndedEarly:
+    except SandboxInterrupted:
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     except BaseException:
         with contextlib.suppress(ProcessLookupError, ChildProcessError):
@@ -124,7 +124,7 @@ def _tell_what_remains(namespace: os.stat_result) -> None:
 
 
 def _child(sandbox: Sandbox, work: Callable[[], NoReturn], channel: socket.socket, parent: int) -> NoReturn:
-    code = errors.REFUSED
+    code = errors.EXIT_FAILED
     try:
         try:
             network = enter(sandbox, channel, parent)
@@ -168,7 +168,7 @@ def _receive(channel: socket.socket, expected: bytes) -> tuple[bytes, list[int]]
     if message[:1] == FAILED:
         raise error_from_json(message[1:])
     if message[:1] != expected:
-        raise EndedEarly
+        raise SandboxInterrupted
     return message[1:], descriptors
 
 

@@ -6,8 +6,8 @@ in many ways, so anything that two servers could read differently is an error he
 
 from __future__ import annotations
 
-from meshnet.model.cidr import address_text, read_address
-from meshnet.model.errors import IncompleteHello, InvalidValue, UnclearHello
+from meshnet.model.cidr import format_address, parse_address
+from meshnet.model.errors import AmbiguousHello, IncompleteHello, InvalidValue
 from meshnet.sandbox.hostname import host_name
 from meshnet.sandbox.receive import readable
 
@@ -34,7 +34,7 @@ CHUNK = 1 << 16
 def server_name(data: bytes) -> str | None:
     """Return the name or address in the first bytes of a client; None if it names no server, or doesn't speak TLS.
 
-    Errors: IncompleteHello, UnclearHello.
+    Errors: IncompleteHello, AmbiguousHello.
     """
     hello = _read_hello(data)
     names = _names_in(hello) if hello is not None else []
@@ -42,11 +42,11 @@ def server_name(data: bytes) -> str | None:
         return None
     text = names[0].decode("ascii", "replace")
     try:
-        name = host_name(text) or address_text(*read_address(text))
+        name = host_name(text) or format_address(*parse_address(text))
     except InvalidValue:
         name = ""
     if not name or len(names) > 1:
-        raise UnclearHello("not exactly one valid name")
+        raise AmbiguousHello("not exactly one valid name")
     return name
 
 
@@ -73,7 +73,7 @@ async def receive_start(client: socket.socket, server: socket.socket) -> bytes:
                 server_name(data)
             except IncompleteHello as error:
                 needed = error.needed
-            except UnclearHello:
+            except AmbiguousHello:
                 break
     return data
 
@@ -100,17 +100,17 @@ def _read_hello(data: bytes) -> bytes | None:
         ):
             if position == 0 and header[1] != TLS and length != ALERT_SIZE:
                 return None
-            raise UnclearHello("servers may skip a record before the ClientHello")
+            raise AmbiguousHello("servers may skip a record before the ClientHello")
         if len(message) >= size:
             return message[4:size]
         if len(data) < end:
             raise IncompleteHello(end)
         position = end
-    raise UnclearHello("too many records")
+    raise AmbiguousHello("too many records")
 
 
 def _names_in(hello: bytes) -> list[bytes]:
-    """Errors: UnclearHello for a message that contradicts itself."""
+    """Errors: AmbiguousHello for a message that contradicts itself."""
     _, position = _field(hello, 2 + 32, 1)  # the session, after version and random bytes
     _, position = _field(hello, position, 2)  # the ciphers
     _, position = _field(hello, position, 1)  # the compressions
@@ -119,7 +119,7 @@ def _names_in(hello: bytes) -> list[bytes]:
     names = []
     extensions, end = _field(hello, position, 2)
     if end != len(hello):
-        raise UnclearHello("bytes after the extensions")
+        raise AmbiguousHello("bytes after the extensions")
     position = 0
     while position < len(extensions):
         kind = extensions[position : position + 2]
@@ -130,7 +130,7 @@ def _names_in(hello: bytes) -> list[bytes]:
 
 
 def _host_names(extension: bytes) -> list[bytes]:
-    """Return the names, at least one. Errors: UnclearHello."""
+    """Return the names, at least one. Errors: AmbiguousHello."""
     entries, end = _field(extension, 0, 2)
     names = []
     position = 0
@@ -138,17 +138,17 @@ def _host_names(extension: bytes) -> list[bytes]:
         kind = entries[position : position + 1]
         name, position = _field(entries, position + 1, 2)
         if kind != HOST_NAME:
-            raise UnclearHello("a name of unknown kind")
+            raise AmbiguousHello("a name of unknown kind")
         names.append(name)
     if not names or end != len(extension):
-        raise UnclearHello("no name, or bytes after the names")
+        raise AmbiguousHello("no name, or bytes after the names")
     return names
 
 
 def _field(data: bytes, position: int, width: int) -> tuple[bytes, int]:
-    """Return a field that begins with its length in ``width`` bytes, and the position after it. UnclearHello."""
+    """Return a field that begins with its length in ``width`` bytes, and the position after it. AmbiguousHello."""
     start = position + width
     end = start + int.from_bytes(data[position:start], "big")
     if end > len(data):
-        raise UnclearHello("a field is longer than its message")
+        raise AmbiguousHello("a field is longer than its message")
     return data[start:end], end

@@ -13,7 +13,7 @@ import resource
 import signal
 import sys
 
-from meshnet.model.errors import NOT_HERE, REFUSED, WRONG_USAGE, InvalidValue
+from meshnet.model.errors import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, InvalidValue
 from meshnet.model.value import replace
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.listener import Listener, close_all, open_listeners
@@ -30,12 +30,12 @@ def main(arguments: list[str]) -> int:
         settings = Settings.from_json(arguments[0] if len(arguments) == 1 else "")
     except InvalidValue as error:
         print(f"sidecar: {error}", file=sys.stderr)
-        return WRONG_USAGE
+        return EXIT_USAGE
     try:
         writer = None if settings.log is None else RecordWriter(settings.log)
     except OSError as error:
         print(f"sidecar: can't open the log {settings.log}: {error.strerror}", file=sys.stderr)
-        return REFUSED
+        return EXIT_FAILED
     try:
         settings = _with_files(settings)
         listeners = _prepared(settings)
@@ -43,10 +43,10 @@ def main(arguments: list[str]) -> int:
         print(
             f"sidecar: needs CAP_NET_ADMIN, and CAP_SETUID and CAP_SETGID to change its ids: {error}", file=sys.stderr
         )
-        return NOT_HERE
+        return EXIT_UNAVAILABLE
     except OSError as error:
         print(f"sidecar: {error}", file=sys.stderr)
-        return REFUSED
+        return EXIT_FAILED
     try:
         asyncio.run(_run(Proxy(settings, report=writer.write if writer else None), listeners, writer))
     finally:

@@ -11,7 +11,7 @@ import contextlib
 import socket
 from typing import TYPE_CHECKING
 
-from meshnet.model.cidr import address_text, read_address, read_cidr
+from meshnet.model.cidr import format_address, parse_address, parse_cidr
 from meshnet.model.errors import NotAllowed
 from meshnet.sidecar.forwarded_for import LONGEST_HEAD, read_entry, read_forwarded
 from meshnet.sidecar.origin import Endpoint
@@ -32,10 +32,10 @@ HEADER_SECONDS = 10.0
 MOST_PROXIES = 32
 """Trusted proxies in a row that X-Forwarded-For may name."""
 
-MAPPED = read_cidr("::ffff:0:0/96")
+MAPPED = parse_cidr("::ffff:0:0/96")
 """How a balancer that listens on one socket for both families may write an IPv4 address."""
 
-NO_CLIENTS = tuple(map(read_cidr, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3", "::/96", "fe80::/10", "ff00::/8")))
+NO_CLIENTS = tuple(map(parse_cidr, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3", "::/96", "fe80::/10", "ff00::/8")))
 """Addresses that no client has, or that mean something else in the pod: many applications trust 127.0.0.1."""
 
 
@@ -51,11 +51,11 @@ class ClientAddresses:
         """Whether a connection's first bytes decide what happens to it."""
         if self._mode == "connection" or connection.direction == "outbound":
             return False
-        return self._mode == "proxy-protocol" or self._trusts(*read_address(connection.client.host))
+        return self._mode == "proxy-protocol" or self._trusts(*parse_address(connection.client.host))
 
     async def named_client(self, connection: Connection) -> Endpoint | None:
         """Return the client that a trusted peer names, and take a PROXY header out of the stream. NotAllowed."""
-        if not self.must_read(connection) or not self._trusts(*read_address(connection.client.host)):
+        if not self.must_read(connection) or not self._trusts(*parse_address(connection.client.host)):
             return None
         with self._counted():
             read = self._from_header if self._mode == "proxy-protocol" else self._from_request
@@ -81,7 +81,7 @@ class ClientAddresses:
             async with asyncio.timeout(HEADER_SECONDS):
                 while data and may_begin_header(data):
                     if has_signature(data):
-                        trusted = self._trusts(*read_address(connection.client.host))
+                        trusted = self._trusts(*parse_address(connection.client.host))
                         raise NotAllowed("second PROXY header" if trusted else "PROXY header of an untrusted peer")
                     arrived = await _first_bytes(len(data), *sides)
                     if len(arrived) == len(data):
@@ -109,7 +109,7 @@ class ClientAddresses:
         return _endpoint(family, address, 0)
 
     def _trusts(self, family: Family, address: int) -> bool:
-        return any(block.holds(family, address) for block in self._trusted)
+        return any(block.contains(family, address) for block in self._trusted)
 
     @contextlib.contextmanager
     def _counted(self) -> Iterator[None]:
@@ -174,11 +174,11 @@ async def _readable(*sockets: socket.socket) -> None:
 
 
 def _unmapped(family: Family, address: int) -> tuple[Family, int]:
-    return (4, address & 0xFFFFFFFF) if MAPPED.holds(family, address) else (family, address)
+    return (4, address & 0xFFFFFFFF) if MAPPED.contains(family, address) else (family, address)
 
 
 def _endpoint(family: Family, address: int, port: int) -> Endpoint:
     family, address = _unmapped(family, address)
-    if any(block.holds(family, address) for block in NO_CLIENTS):
+    if any(block.contains(family, address) for block in NO_CLIENTS):
         raise NotAllowed("not a client's address")
-    return Endpoint(address_text(family, address), port)
+    return Endpoint(format_address(family, address), port)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
-from meshnet.model.cidr import read_address, read_cidr
+from meshnet.model.cidr import parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.names import INBOUND_MARK, OUTBOUND_PORT, PASSTHROUGH4, PASSTHROUGH6, SIDECAR_ID
-from meshnet.model.ports import HIGHEST, PortRange, read_ports
+from meshnet.model.ports import MAX_PORT, PortRange, parse_port_range
 from meshnet.model.spec import ALL, Spec, port
 from meshnet.model.value import value
 
@@ -71,7 +71,7 @@ class Settings:
         if not self.families or any(family not in (4, 6) for family in self.families):
             raise InvalidValue(f"not address families ({list(self.families)})", "[4], [6] or [4, 6]")
         for word, family in ((self.passthrough4, 4), (self.passthrough6, 6)):
-            if read_address(word)[0] != family:
+            if parse_address(word)[0] != family:
                 raise InvalidValue(
                     f"not an IPv{family} address ({word})", PASSTHROUGH4 if family == 4 else PASSTHROUGH6
                 )
@@ -124,8 +124,8 @@ class Settings:
             found: dict[str, Any] = {
                 name: tuple(word) if isinstance(word, list) else word for name, word in json.loads(text).items()
             }
-            inbound, loopback = read_ports(found["inbound_ports"]), map(read_ports, found["loopback_ports"])
-            peers = tuple(map(read_cidr, found["trusted_peers"]))
+            inbound, loopback = parse_port_range(found["inbound_ports"]), map(parse_port_range, found["loopback_ports"])
+            peers = tuple(map(parse_cidr, found["trusted_peers"]))
             found |= {"inbound_ports": inbound, "loopback_ports": tuple(loopback), "trusted_peers": peers}
             return Settings(**found)
         except (ValueError, TypeError, AttributeError, KeyError) as error:
@@ -146,14 +146,14 @@ def settings_of(spec: Spec, families: tuple[Family, ...] = ()) -> Settings:
         original_source=spec.inbound.original_source,
         connect_to=spec.inbound.connect_to,
         loopback_ports=loopback_ports(spec.inbound),
-        inbound_mark=spec.marks.inbound_mark.put(0),
+        inbound_mark=spec.marks.inbound_mark.apply_to(0),
         outbound_mark=sidecar.mark,
         passthrough4=spec.passthrough.ipv4.address,
         passthrough6=spec.passthrough.ipv6.address,
         uid=sidecar.uids[0] if sidecar.uids else None,
         gid=sidecar.gids[0] if sidecar.gids else None,
         families=families or ((4, 6) if spec.families == "auto" else spec.families),
-        guests=bool(spec.interfaces.capturing),
+        guests=bool(spec.interfaces.all_guests),
         client_address=spec.inbound.client_address,
         trusted_peers=spec.inbound.trusted_peers,
     )
@@ -163,7 +163,7 @@ def loopback_ports(inbound: Inbound) -> tuple[PortRange, ...]:
     """The ports that may be connected to at the loopback address: those that a spec captures by name."""
     if inbound.connect_to == "original" or inbound.ports == ALL:
         return ()
-    captured = bytearray(HIGHEST + 2)
+    captured = bytearray(MAX_PORT + 2)
     for ports, is_captured in (*((item, 1) for item in inbound.ports), *((item, 0) for item in inbound.exclude_ports)):
         captured[ports.first : ports.last + 1] = bytes([is_captured]) * (ports.last - ports.first + 1)
     found: list[PortRange] = []

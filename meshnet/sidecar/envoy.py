@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import Literal
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue
-from meshnet.model.ports import read_port
+from meshnet.model.ports import parse_port
 from meshnet.model.value import value
 from meshnet.sidecar.config import settings_of
 
@@ -78,8 +78,8 @@ class Envoy:
             if not host:
                 hint = "127.0.0.1:15000, or an absolute path"
                 raise InvalidValue(f"no place of an admin interface ({self.admin})", hint)
-            read_address(host[1:-1] if host[0] + host[-1] == "[]" else host)  # Envoy looks no name up
-            read_port(number)
+            parse_address(host[1:-1] if host[0] + host[-1] == "[]" else host)  # Envoy looks no name up
+            parse_port(number)
         for ports in self.settings.loopback_ports:
             missing = next((number for number in range(ports.first, ports.last + 1) if number not in numbers), None)
             if missing is not None:

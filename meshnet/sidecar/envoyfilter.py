@@ -22,7 +22,7 @@ def envoyfilter(spec: Spec) -> dict[str, Any]:
     config = {
         "@type": TYPE + "extensions.filters.listener.original_src.v3.OriginalSrc",
         "bind_port": False,
-        "mark": spec.marks.inbound_mark.put(0),
+        "mark": spec.marks.inbound_mark.apply_to(0),
     }
     added = {"name": "envoy.filters.listener.original_src", "typed_config": config}
     patch = {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue, NotAllowed
 
 TYPE_CHECKING = False
@@ -46,6 +46,6 @@ def read_entry(word: str) -> tuple[Family, int]:
     elif word.count(":") == 1:
         word = word.partition(":")[0]
     try:
-        return read_address(word)
+        return parse_address(word)
     except InvalidValue as error:
         raise NotAllowed("malformed X-Forwarded-For") from error

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import struct
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue, NotAllowed
-from meshnet.model.ports import HIGHEST, number
+from meshnet.model.ports import MAX_PORT, parse_decimal
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
@@ -66,11 +66,15 @@ def _read_text(data: bytes) -> ProxyHeader | None:
             return ProxyHeader(length)
         case ["PROXY", "TCP4" | "TCP6" as kind, *hosts, source_port, target_port] if len(hosts) == 2:
             try:
-                (family, client), (other, _) = map(read_address, hosts)
+                (family, client), (other, _) = map(parse_address, hosts)
             except InvalidValue as error:
                 raise _malformed() from error
-            port = number(source_port)
-            if family == other == int(kind[-1]) and port is not None and max(port, number(target_port) or 0) <= HIGHEST:
+            port = parse_decimal(source_port)
+            if (
+                family == other == int(kind[-1])
+                and port is not None
+                and max(port, parse_decimal(target_port) or 0) <= MAX_PORT
+            ):
                 return ProxyHeader(length, (family, client, port))
     raise _malformed()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from graphlib import CycleError, TopologicalSorter
 
 from meshnet.model.errors import RulesError
-from meshnet.model.hooks import BUILT_IN
+from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.verdicts import Jump
 from meshnet.rules.match import RETURNED, UNDECIDED
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from typing import Any, TypeGuard
 
-    from meshnet.model.hooks import Base, Stage
+    from meshnet.model.hooks import BaseChain, Stage
     from meshnet.rules import ruleset
     from meshnet.rules.match import Match, Test
     from meshnet.rules.packet import Packet
@@ -89,7 +89,7 @@ class CompiledRules:
 
     def __init__(self, held: RuleSet, world: World) -> None:
         validate_rules(held)
-        entered: list[tuple[Base, Chain]] = []
+        entered: list[tuple[BaseChain, Chain]] = []
         for table in held.tables:
             chains = {chain.name: Chain(table.name, chain.name, chain.policy) for chain in table.chains}
             for chain in table.chains:
@@ -192,7 +192,7 @@ def find_priority_ties(held: RuleSet) -> Iterator[str]:
                 continue
             name = f"{chain.name} of {table.name}"
             place = ("nat" if base.kind == "nat" else "", base.hook, base.priority)
-            other = base.tied or taken.get(place, "")
+            other = base.tied_with or taken.get(place, "")
             if other:
                 where = f"{base.hook}, priority {base.priority}"
                 yield f"chain {name} and {other} are both entered at {where}: no text tells which comes first"
@@ -211,7 +211,7 @@ def _problems(table: Table, file: str) -> Iterator[str]:
             where = f"{f'{file}:' if file else 'line '}{rule.line}: " if rule.line else start
             if to not in names:
                 yield f"{where}table {table.name}: a rule of {chain.name} leads to {to}, and there is no such chain"
-            elif to in BUILT_IN.get(table.name, ()):
+            elif to in BUILT_IN_CHAINS.get(table.name, ()):
                 yield f"{where}table {table.name}: a rule of {chain.name} leads to the built-in chain {to}"
             else:
                 calls.setdefault(chain.name, []).append(to)

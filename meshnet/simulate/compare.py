@@ -8,7 +8,7 @@ region is left, every packet has been covered.
 
 from __future__ import annotations
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
 from meshnet.model.host import Address, Link, Route
 from meshnet.model.value import replace, value
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.model.cidr import Family
-    from meshnet.model.flow import Way
+    from meshnet.model.flow import Direction
     from meshnet.model.host import Host
     from meshnet.rules.trace import Trace
     from meshnet.simulate.walk import Arrival
@@ -74,7 +74,7 @@ class ComparisonResult:
 def compare(one: Side, other: Side) -> ComparisonResult:
     """Walk every kind of packet through both sides."""
     regions = 0
-    ways: tuple[Way, ...] = ("in", "out")
+    ways: tuple[Direction, ...] = ("in", "out")
     for way in ways:
         for link in egress_interfaces(one, other):
             explored = Exploration(one, other, way, link)
@@ -95,7 +95,7 @@ def egress_interfaces(one: Side, other: Side) -> list[str]:
 class Exploration:
     """One way, in or out, with one link that the default route leads to."""
 
-    def __init__(self, one: Side, other: Side, way: Way, link: str) -> None:
+    def __init__(self, one: Side, other: Side, way: Direction, link: str) -> None:
         self.way = way
         self.family = one.rules.family
         self.regions = 0
@@ -124,8 +124,8 @@ class Exploration:
     def _classes(self, questions: MatchedValues) -> dict[str, Dimension]:
         family = self.family
         mine = self._hosts[0].link("eth0")
-        own = (mine.first(family) if mine is not None else None) or 0
-        remote, client = read_address(REMOTE_ADDRESS[family])[1], read_address(CLIENT_ADDRESS[family])[1]
+        own = (mine.primary_address(family) if mine is not None else None) or 0
+        remote, client = parse_address(REMOTE_ADDRESS[family])[1], parse_address(CLIENT_ADDRESS[family])[1]
         inward = self.way == "in"
         icmp = 1 if family == 4 else 58
         named = sorted(questions.protocols() - {TCP, 17, icmp})
@@ -315,8 +315,8 @@ def _with_links(host: Host, one: Side, other: Side, way_out: str) -> Host:
         for place, name in enumerate(missing)
     )
     routes = tuple(
-        Route(route.block, way_out, route.table, route.kind, route.source)
-        if route.block.everything and route.kind == "unicast"
+        Route(route.cidr, way_out, route.table, route.kind, route.source)
+        if route.cidr.covers_all and route.kind == "unicast"
         else route
         for route in host.routes
     )

@@ -6,8 +6,8 @@ own, and so on, until the application is reached, an answer is lost, or the side
 
 from __future__ import annotations
 
-from meshnet.model.cidr import address_text
-from meshnet.model.errors import Ended
+from meshnet.model.cidr import format_address
+from meshnet.model.errors import ConversationEnded
 from meshnet.rules.packet import ACK, SYN, Packet, Sock
 from meshnet.rules.story import Step, Story
 
@@ -69,13 +69,13 @@ class _Conversation:
         packet, sock = pod.first(flow)
         if sock is not None:
             pod.sockets.connect(sock)
-        who = "the client" if flow.way == "in" else APPLICATION
+        who = "the client" if flow.direction == "in" else APPLICATION
         caller = _Caller(who, packet.ends(), sock, flow.interface)
         arrival = pod.receive(packet, flow.interface) if sock is None else pod.send(packet, sock)
         first = self._note(f"{who} calls {self._at(flow.destination, flow.port)}", arrival)
         try:
             self._follow(arrival, caller)
-        except Ended as over:
+        except ConversationEnded as over:
             disposition = over.disposition or first.disposition
             return Story(tuple(self._steps), disposition, over.sentence, over.seen, first.port)
         raise AssertionError("a conversation without an end")
@@ -95,11 +95,11 @@ class _Conversation:
             case "delivered" if arrival.sock is not None:
                 return self._inside(arrival, caller)
             case "delivered":
-                raise Ended(f"{caller.name} {arrival.reason}, and is refused", "rejected")
+                raise ConversationEnded(f"{caller.name} {arrival.reason}, and is refused", "rejected")
             case "left" | "forwarded" if caller.sock is not None:
                 return self._outside(arrival, caller)
             case _:
-                raise Ended(f"the call of {caller.name} {arrival.reason}", trace.disposition)
+                raise ConversationEnded(f"the call of {caller.name} {arrival.reason}", trace.disposition)
 
     def _inside(self, arrival: Arrival, caller: _Caller) -> _Connected:
         """Somebody in the pod takes the call: the answer goes back, the caller confirms it."""
@@ -145,7 +145,7 @@ class _Conversation:
         back = self._pod.receive(answer, link)
         self._note(f"the server at {self._at(destination, port)} answers", back)
         if back.sock is not caller.sock:
-            raise Ended(f"the server's answer never reaches {caller.name}: it {back.reason}", "lost-reply")
+            raise ConversationEnded(f"the server's answer never reaches {caller.name}: it {back.reason}", "lost-reply")
         return made
 
     def _back(self, made: _Connected, flags: int, title: str) -> None:
@@ -160,9 +160,11 @@ class _Conversation:
             if arrival.sock is caller.sock:
                 return
             way = f"leaves by {packet.out_link}" if arrival.end == "left" else arrival.reason
-            raise Ended(f"the answer of {made.name} never reaches {caller.name}: it {way}", "lost-reply")
+            raise ConversationEnded(f"the answer of {made.name} never reaches {caller.name}: it {way}", "lost-reply")
         if arrival.end not in ("left", "forwarded"):
-            raise Ended(f"the answer of {made.name} never reaches {caller.name}: it {arrival.reason}", "lost-reply")
+            raise ConversationEnded(
+                f"the answer of {made.name} never reaches {caller.name}: it {arrival.reason}", "lost-reply"
+            )
         _, source, source_port, destination, port = caller.ends
         if (packet.source, packet.source_port, packet.destination, packet.port) != (
             destination,
@@ -171,7 +173,7 @@ class _Conversation:
             source_port,
         ):
             seen = self._at(packet.source, packet.source_port)
-            raise Ended(
+            raise ConversationEnded(
                 f"the answer of {made.name} reaches {caller.name} as from {seen}, whom it never called", "lost-reply"
             )
 
@@ -187,7 +189,7 @@ class _Conversation:
             arrival = self._pod.send(packet, caller.sock)
         self._note(title, arrival)
         if arrival.sock is not made.sock:
-            raise Ended(f"{caller.name} is answered, but what it sends next {arrival.reason}", "dropped")
+            raise ConversationEnded(f"{caller.name} is answered, but what it sends next {arrival.reason}", "dropped")
 
     def _finish(self, made: _Connected) -> None:
         """The application, or a server outside, has the connection: its answer goes back through all of them."""
@@ -195,11 +197,13 @@ class _Conversation:
             if one.sock is not None:
                 self._back(one, ACK, f"{one.name} sends data to {one.caller.name}")
         if made.sock is None:
-            raise Ended(f"{made.caller.name} reaches the server at {self._at(*made.dialled)}")
+            raise ConversationEnded(f"{made.caller.name} reaches the server at {self._at(*made.dialled)}")
         seen = made.sock.peer
         assert seen is not None
         by = "" if len(self._open) == 1 else ", by way of the sidecar"
-        raise Ended(f"{made.name} gets the connection{by}, and sees {address_text(self._family, seen)}", seen=seen)
+        raise ConversationEnded(
+            f"{made.name} gets the connection{by}, and sees {format_address(self._family, seen)}", seen=seen
+        )
 
     def _dial(self, made: _Connected) -> tuple[Arrival, _Caller]:
         """The sidecar's own connection for one that it got."""
@@ -215,7 +219,9 @@ class _Conversation:
         if done in self._done:
             count = len(self._done)
             again = f"{made.name} gets its own connection again" if self._own_call(made) else "it comes round again"
-            raise Ended(f"{again}, after {count} call{'s' if count > 1 else ''} of its own: a loop without end", "loop")
+            raise ConversationEnded(
+                f"{again}, after {count} call{'s' if count > 1 else ''} of its own: a loop without end", "loop"
+            )
         self._done.append(done)
         sock = Sock(
             "the sidecar",
@@ -237,7 +243,7 @@ class _Conversation:
         arrival = self._pod.send(packet, sock)
         caller = _Caller("the sidecar", (protocol, source, sock.port, *to), sock, "")
         who = f"uid {conduct.uid}, gid {conduct.gid}{f', mark {mark:#x}' if mark else ''}"
-        title = f"the sidecar ({who}) calls {self._at(*to)} from {address_text(self._family, source)}"
+        title = f"the sidecar ({who}) calls {self._at(*to)} from {format_address(self._family, source)}"
         self._note(title, arrival, by_sidecar=True)
         return arrival, caller
 
@@ -264,5 +270,5 @@ class _Conversation:
         return trace
 
     def _at(self, address: int, port: int) -> str:
-        text = address_text(self._family, address)
+        text = format_address(self._family, address)
         return f"[{text}]:{port}" if self._family == 6 else f"{text}:{port}"

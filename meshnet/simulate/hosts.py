@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import BITS, LOOPBACK
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK
 from meshnet.model.host import Address
 from meshnet.model.value import replace
 from meshnet.rules.extensions.addresses import Address as AddressMatch
@@ -23,16 +23,16 @@ MAX_EXTRA_ADDRESSES = 16
 def with_matching_addresses(held: RuleSet, host: Host) -> Host:
     """The same pod with an address in each block that a rule names: where nobody says which addresses a pod has, a rule
     about a block isn't useless because this pod's own address lies outside."""
-    everything = (0, (1 << BITS[held.family]) - 1)
+    everything = (0, (1 << ADDRESS_BITS[held.family]) - 1)
     asked = (item for rule in held.rules() for item in rule.matches)
     spans = (span for item in asked for span in _first_span(item, host) if span != everything)
     numbers = dict.fromkeys(first + (first != last) for first, last in spans)
     link = next((link for link in host.links if link.name != "lo"), host.links[0])
     known = {address.number for each in host.links for address in each.addresses}
     more = tuple(
-        Address(held.family, number, BITS[held.family])
+        Address(held.family, number, ADDRESS_BITS[held.family])
         for number in numbers
-        if number not in known and not LOOPBACK[held.family].holds(held.family, number)
+        if number not in known and not LOOPBACK[held.family].contains(held.family, number)
     )
     changed = replace(link, addresses=(*link.addresses, *more[:MAX_EXTRA_ADDRESSES]))
     return replace(host, links=tuple(changed if each is link else each for each in host.links))
@@ -50,4 +50,4 @@ def _first_span(item: Match, host: Host) -> Iterator[tuple[int, int]]:
 def permissive_host(host: Host) -> Host:
     """Which packets pass is the rules' doing here, and not a sysctl's that may be another one tomorrow."""
     links = tuple(replace(link, route_localnet=True, rp_filter=0, accept_local=True) for link in host.links)
-    return replace(host, links=links, forwards=(4, 6), listeners=(), assume=True)
+    return replace(host, links=links, forwards=(4, 6), listeners=(), assume_listeners=True)

@@ -101,7 +101,7 @@ def _redirect_address(packet: Packet, routing: Routing) -> int | None:
     if link is None:
         return None
     if packet.family == 4:
-        return link.first(4)
+        return link.primary_address(4)
     addresses = [item.number for item in link.addresses if item.family == 6]
     same = [item for item in addresses if _scope(item) == _scope(packet.destination)]
     return same[0] if same else None

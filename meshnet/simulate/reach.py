@@ -22,7 +22,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from meshnet.model.flow import Way
+    from meshnet.model.flow import Direction
     from meshnet.model.host import Host
     from meshnet.rules.match import Target
     from meshnet.rules.ruleset import Chain, Rule
@@ -197,7 +197,7 @@ class _Search:
 
     def _walks(self, rules: RuleSet) -> Iterator[Hops]:
         """The hops of one packet of each kind, in each namespace."""
-        ways: tuple[Way, ...] = ("in", "out")
+        ways: tuple[Direction, ...] = ("in", "out")
         for host in self._hosts:
             side = Side(rules, host)
             for way in ways:
@@ -322,7 +322,7 @@ class _Walks(Exploration):
     """``compare``'s exploration of one rule set alone, with more states: a segment in the middle of a connection that
     nobody has met is NEW as well, and what is related may go either way."""
 
-    def __init__(self, side: Side, way: Way, link: str) -> None:
+    def __init__(self, side: Side, way: Direction, link: str) -> None:
         super().__init__(side, side, way, link)
 
     def small(self, rules: RuleSet) -> RuleSet:

@@ -6,8 +6,8 @@ route.c (martians, and loopback addresses that would leave by a link).
 
 from __future__ import annotations
 
-from meshnet.model.cidr import BITS, LOOPBACK, Cidr, network_of
-from meshnet.model.host import DEFAULT_TABLE, LOCAL_TABLE, MAIN_TABLE, Lookup
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, enclosing_cidr
+from meshnet.model.host import DEFAULT_TABLE, LOCAL_TABLE, MAIN_TABLE, RoutingRule
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
@@ -56,7 +56,7 @@ class _Table:
 
     def add(self, block: Cidr, found: RouteResult) -> None:
         self._by_prefix.setdefault(block.prefix, {}).setdefault(block.network, found)
-        bits = BITS[block.family]
+        bits = ADDRESS_BITS[block.family]
         self._order = [(bits - prefix, self._by_prefix[prefix]) for prefix in sorted(self._by_prefix, reverse=True)]
 
     def find(self, address: int) -> RouteResult | None:
@@ -79,13 +79,13 @@ class Routing:
             for block, found in _of_link(link, family):
                 self._table(found.table).add(block, found)
         for route in host.routes:
-            if route.block.family == family:
+            if route.cidr.family == family:
                 made = RouteResult(route.kind, route.link, route.table, route.source, "")
-                self._table(route.table).add(route.block, made)
+                self._table(route.table).add(route.cidr, made)
         own = [
-            Lookup(family, 0, LOCAL_TABLE),
-            Lookup(family, 32766, MAIN_TABLE),
-            Lookup(family, 32767, DEFAULT_TABLE),
+            RoutingRule(family, 0, LOCAL_TABLE),
+            RoutingRule(family, 32766, MAIN_TABLE),
+            RoutingRule(family, 32767, DEFAULT_TABLE),
         ]
         asked = [lookup for lookup in host.lookups if lookup.family == family]
         self._lookups = sorted([*own, *asked], key=lambda lookup: lookup.priority)
@@ -125,21 +125,21 @@ class Routing:
         return None
 
     def _fits(
-        self, lookup: Lookup, destination: int, source: int, mark: int, in_link: str, out_link: str, uid: int
+        self, lookup: RoutingRule, destination: int, source: int, mark: int, in_link: str, out_link: str, uid: int
     ) -> bool:
         fits = (
             (not lookup.in_link or lookup.in_link == in_link)
             and (not lookup.out_link or lookup.out_link == out_link)
             and (lookup.mark is None or lookup.mark.matches(mark))
             and (lookup.uids is None or lookup.uids[0] <= uid <= lookup.uids[1])
-            and (lookup.source is None or lookup.source.holds(self.family, source))
-            and (lookup.destination is None or lookup.destination.holds(self.family, destination))
+            and (lookup.source is None or lookup.source.contains(self.family, source))
+            and (lookup.destination is None or lookup.destination.contains(self.family, destination))
         )
         return fits != lookup.negated
 
     def address_type(self, address: int, link: str = "") -> str:
         """What the local table says about an address, in addrtype's words (fib_frontend.c, __inet_dev_addr_type)."""
-        if MULTICAST[self.family].holds(self.family, address):
+        if MULTICAST[self.family].contains(self.family, address):
             return "MULTICAST"
         if self.family == 4 and address in (0, LIMITED_BROADCAST):
             return "BROADCAST"
@@ -156,7 +156,7 @@ class Routing:
 
     def is_of_types6(self, address: int, types: tuple[str, ...], link: str) -> bool:
         """Of xt_addrtype.c, match_type6."""
-        multicast = MULTICAST[6].holds(6, address)
+        multicast = MULTICAST[6].contains(6, address)
         if ("MULTICAST" in types and not multicast) or ("UNICAST" in types and (multicast or address == 0)):
             return False
         if "UNSPEC" in types and address != 0:
@@ -171,10 +171,10 @@ class Routing:
         return not link and found.kind == "local" and "LOCAL" in types
 
     def is_group(self, address: int) -> bool:
-        return MULTICAST[self.family].holds(self.family, address)
+        return MULTICAST[self.family].contains(self.family, address)
 
     def is_loopback(self, address: int) -> bool:
-        return LOOPBACK[self.family].holds(self.family, address)
+        return LOOPBACK[self.family].contains(self.family, address)
 
     def is_local(self, address: int) -> bool:
         return self.address_type(address) == "LOCAL"
@@ -199,16 +199,16 @@ class Routing:
         own = self._own(link)
         others = [address for name in self.links for address in self._own(name)]
         if self.family == 6:
-            near_only = _LINK_LOCAL6.holds(6, destination)
+            near_only = _LINK_LOCAL6.contains(6, destination)
             ranked = sorted(
                 own or others,
                 key=lambda item: (
-                    _LINK_LOCAL6.holds(6, item.number) != near_only,
+                    _LINK_LOCAL6.contains(6, item.number) != near_only,
                     (item.number ^ destination).bit_length(),
                 ),
             )
         else:
-            near = [item for item in own if network_of(4, item.number, item.prefix).holds(4, destination)]
+            near = [item for item in own if enclosing_cidr(4, item.number, item.prefix).contains(4, destination)]
             ranked = [*near, *own, *others]
         return ranked[0].number if ranked else None
 
@@ -232,7 +232,7 @@ class Routing:
         host is in the first; where facts are ``assumed``, in each."""
         if self.family == 4 and destination == LIMITED_BROADCAST:
             return RouteResult("broadcast", link, LOCAL_TABLE)
-        if not MULTICAST[self.family].holds(self.family, destination):
+        if not MULTICAST[self.family].contains(self.family, destination):
             return None
         joined = assumes or destination == ALL_HOSTS[self.family]
         return RouteResult("multicast" if joined else "unreachable", link, LOCAL_TABLE)
@@ -258,8 +258,8 @@ def _of_link(link: Link, family: Family) -> Iterator[tuple[Cidr, RouteResult]]:
     for address in link.addresses:
         if address.family != family:
             continue
-        bits = BITS[family]
-        network = network_of(family, address.number, address.prefix)
+        bits = ADDRESS_BITS[family]
+        network = enclosing_cidr(family, address.number, address.prefix)
         yield Cidr(family, address.number, bits), RouteResult("local", link.name, LOCAL_TABLE, address.number)
         if link.name == "lo":
             if family == 4 and address.prefix < bits:
@@ -274,4 +274,4 @@ def _of_link(link: Link, family: Family) -> Iterator[tuple[Cidr, RouteResult]]:
 
 
 def is_loopback(family: Family, address: int) -> bool:
-    return LOOPBACK[family].holds(family, address)
+    return LOOPBACK[family].contains(family, address)

@@ -14,7 +14,7 @@ class Sockets:
     def __init__(self, host: Host) -> None:
         self._listening: dict[tuple[int, int], list[Sock]] = {}
         self._connected: dict[tuple[int, int, int, int, int], Sock] = {}
-        self._assume = host.assume
+        self._assume = host.assume_listeners
         for item in host.listeners:
             sock = Sock(
                 item.name,

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from bisect import bisect_right
 
-from meshnet.model.cidr import BITS, LOOPBACK
-from meshnet.model.marks import FULL
-from meshnet.model.ranges import merged
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK
+from meshnet.model.marks import FULL_MASK
+from meshnet.model.ranges import merge_ranges
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.fields import Bits, Names, Spans
 from meshnet.rules.reading import HIGHEST_ID
@@ -133,7 +133,7 @@ class MatchedValues:
         return Dimension(field, values, dict(zip(asked, masks, strict=True)))
 
     def addresses(self, end: str, first: Iterable[int]) -> Dimension:
-        return self.dimension(end, first, (1 << BITS[self.family]) - 1)
+        return self.dimension(end, first, (1 << ADDRESS_BITS[self.family]) - 1)
 
     def ports(self, field: str, first: Iterable[int]) -> Dimension:
         return self.dimension(field, first, 65535)
@@ -150,15 +150,15 @@ class MatchedValues:
         asked of each part of the bits that a mask leaves; and after others were turned over (``--xor-mark``)."""
         bits = [item for field in ("mark", "connmark") for item in self.asked.get(field, ()) if isinstance(item, Bits)]
         named = {(number, item.mask) for item in bits for number in item.numbers}
-        turned = {0, *(number & ~mask & FULL for number, mask in named)}
-        masks = {FULL, *(item.mask for item in bits)}
-        halves = {half for mask in masks for half in (mask, ~mask & FULL)} | {FULL}
+        turned = {0, *(number & ~mask & FULL_MASK for number, mask in named)}
+        masks = {FULL_MASK, *(item.mask for item in bits)}
+        halves = {half for mask in masks for half in (mask, ~mask & FULL_MASK)} | {FULL_MASK}
         parts = {part & other for part in halves for other in halves}
         asked = {
             (mask & part, (number ^ flip) & mask & part) for number, mask in named for flip in turned for part in parts
         }
         numbers = sorted({number for _, number in asked} | {number for number, _ in named})
-        beside = [number | ~mask & FULL for mask in sorted(masks) for number in numbers]
+        beside = [number | ~mask & FULL_MASK for mask in sorted(masks) for number in numbers]
         found: dict[tuple[bool, ...], int] = {}
         for mark in (0, *numbers, *beside, 0x40, 0x5A5A5A5A):
             found.setdefault(tuple(mark & mask == number for mask, number in asked), mark)
@@ -173,7 +173,7 @@ def _blocks_of(host: Host, family: Family) -> Iterator[tuple[int, int]]:
     """Addresses that the kernel itself treats apart: its own, their networks, loopback, multicast, routes."""
     loopback = LOOPBACK[family]
     yield loopback.network, loopback.last
-    every = (1 << BITS[family]) - 1
+    every = (1 << ADDRESS_BITS[family]) - 1
     for link in host.links:
         for address in link.addresses:
             if address.family == family:
@@ -181,8 +181,8 @@ def _blocks_of(host: Host, family: Family) -> Iterator[tuple[int, int]]:
                 yield address.number, address.number
                 yield low, low | (every >> address.prefix)
     for route in host.routes:
-        if route.block.family == family:
-            yield route.block.network, route.block.last
+        if route.cidr.family == family:
+            yield route.cidr.network, route.cidr.last
     if family == 4:
         yield 0xE0000000, 0xEFFFFFFF
         yield 0xE0000000, 0xE00000FF
@@ -206,7 +206,7 @@ def equivalence_classes(asked: Sequence[Ranges], first: Iterable[int], most: int
     changes: dict[int, int] = {0: 0}
     candidates: set[int] = set()
     for place, ranges in enumerate(asked):
-        for low, high in merged(ranges):
+        for low, high in merge_ranges(ranges):
             changes[low] = changes.get(low, 0) ^ 1 << place
             changes[high + 1] = changes.get(high + 1, 0) ^ 1 << place
             candidates |= set(_bounds(low, high))

@@ -103,7 +103,7 @@ class Pod:
         packet = Packet(flow.family, protocol, flow.source, source_port, flow.destination, flow.port, flags, flow.mark)
         if flow.state != NEW:
             packet.wanted = flow.state
-        if flow.way == "in":
+        if flow.direction == "in":
             if flow.state == "ESTABLISHED" and ported:
                 self._open(flow, protocol)
             return packet, None
@@ -263,7 +263,7 @@ class Pod:
         if packet.family == 6 and link != "lo" and routing.is_loopback(packet.destination):
             packet.note("no route")  # only by lo itself is there one (route.c, rt6_need_strict)
             return "there is no route to ::1 from a link"
-        found = routing.to_many(packet.destination, link, self.host.assume)
+        found = routing.to_many(packet.destination, link, self.host.assume_listeners)
         if found is not None and found.kind == "unreachable":
             return "nobody here has joined the group"
         found = found or routing.find(packet.destination, packet.source, packet.mark, link)

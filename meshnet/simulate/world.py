@@ -126,7 +126,7 @@ class World:
     def socket_for_tproxy(self, packet: Packet, address: int, port: int) -> Sock | None:
         if not address:
             link = self.routing.links.get(packet.in_link)
-            first = link.first(packet.family) if link is not None else None
+            first = link.primary_address(packet.family) if link is not None else None
             address = packet.destination if first is None else first
         ends = (packet.source, packet.source_port, packet.destination, packet.port)
         return self.sockets.for_tproxy(packet.family, packet.protocol, *ends, (address, port))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.model.cidr import LOOPBACK
-from meshnet.model.marks import FULL
+from meshnet.model.marks import FULL_MASK
 from meshnet.model.ports import PortRange
 from meshnet.model.value import value
 
@@ -24,12 +24,12 @@ class Conflict:
     """``involved`` are the fields that decide it, without list places; ``path`` is where a person looks first."""
 
     path: str
-    what: str
-    right: str
+    message: str
+    hint: str
     involved: tuple[str, ...]
 
 
-def conflicts(spec: Spec) -> list[Conflict]:
+def find_conflicts(spec: Spec) -> list[Conflict]:
     """Every rule that a Spec breaks, in the order of the document's fields."""
     if _has_long_list(spec):  # first: some rules compare each entry of a list with every other one
         from meshnet.spec.fields import SPEC
@@ -47,35 +47,37 @@ def _has_long_list(item: object) -> bool:
 
 
 def _too_long(section: Section, item: object, path: str) -> Iterator[Conflict]:
-    from meshnet.spec.fields import Each, Many, Section
+    from meshnet.spec.fields import ScalarList, Section, SectionList
 
     for field in section.fields:
         key, entries = f"{path}{field.key}", getattr(item, field.attribute)
         match field.shape:
             case Section():
                 yield from _too_long(field.shape, entries, f"{key}.")
-            case Many(most=most) | Each(most=most) if not isinstance(entries, str) and len(entries) > most:
-                yield Conflict(key, f"too many entries ({len(entries)})", f"at most {most}", (_field(key),))
-            case Each(entry=entry):
+            case ScalarList(max_items=limit) | SectionList(max_items=limit) if (
+                not isinstance(entries, str) and len(entries) > limit
+            ):
+                yield Conflict(key, f"too many entries ({len(entries)})", f"at most {limit}", (_field(key),))
+            case SectionList(entry=entry):
                 for place, each in enumerate(entries):
                     yield from _too_long(entry, each, f"{key}[{place}].")
 
 
-def problems(spec: Spec) -> list[tuple[str, str, str]]:
+def find_problems(spec: Spec) -> list[tuple[str, str, str]]:
     """Everything that is wrong with a Spec built by hand, field by field and between them: (path, what, right)."""
     from meshnet.spec.decode import Decoder
-    from meshnet.spec.dump import document_of
+    from meshnet.spec.dump import to_document
     from meshnet.spec.nodes import Mapping, node_of
 
-    root = node_of(document_of(spec))
+    root = node_of(to_document(spec))
     assert isinstance(root, Mapping)
     decoder = Decoder()
     decoder.document(root)
-    return [(problem.path, problem.what, problem.right) for problem in decoder.problems]
+    return [(problem.path, problem.message, problem.hint) for problem in decoder.problems]
 
 
 def _identity(spec: Spec) -> Iterator[Conflict]:
-    if spec.sidecar.known:
+    if spec.sidecar.has_identity:
         return
     asked = {
         path: word
@@ -120,8 +122,8 @@ def _marks(spec: Spec) -> Iterator[Conflict]:
     marks, mask = spec.marks, spec.marks.mask
     named = {"sidecar.mark": spec.sidecar.mark, "marks.inbound": marks.inbound, "marks.outbound": marks.outbound}
     for path, mark in named.items():
-        if mark is not None and mark & ~mask & FULL:
-            right = f"bits of {mask:#x}, or a mask that covers it, such as {(mask | mark) & FULL:#x}"
+        if mark is not None and mark & ~mask & FULL_MASK:
+            right = f"bits of {mask:#x}, or a mask that covers it, such as {(mask | mark) & FULL_MASK:#x}"
             yield Conflict(path, f"bits outside marks.mask ({mark:#x})", right, (path, "marks.mask"))
     for path, other in (
         ("sidecar.mark", "marks.inbound"),
@@ -173,7 +175,7 @@ def _client_address(spec: Spec) -> Iterator[Conflict]:
         involved = ("inbound.clientAddress", "inbound.mode", "inbound.ports")
         yield Conflict("inbound.clientAddress", what, "connection, or mode: tproxy", involved)
     for place, block in enumerate(inbound.trusted_peers):
-        if block.everything:
+        if block.covers_all:
             what = f"every address, so that any client could claim another one's ({block})"
             yield Conflict(f"inbound.trustedPeers[{place}]", what, "the load balancer's addresses", fields[1:])
 
@@ -221,9 +223,9 @@ def _interfaces(spec: Spec) -> Iterator[Conflict]:
 
 def _refusal(spec: Spec) -> Iterator[Conflict]:
     """Only what the pod's own processes send is refused: what a guest sends is forwarded, which no rule looks at."""
-    if spec.outbound.otherwise == "reject" and spec.interfaces.capturing:
+    if spec.outbound.otherwise == "reject" and spec.interfaces.all_guests:
         field = "interfaces.guest" if spec.interfaces.guest else "interfaces.networks"
-        what = f"reject, which can't refuse what guests send (by {spec.interfaces.capturing[0]})"
+        what = f"reject, which can't refuse what guests send (by {spec.interfaces.all_guests[0]})"
         yield Conflict("outbound.otherwise", what, f"direct, or no {field}", ("outbound.otherwise", field))
 
 
@@ -232,7 +234,7 @@ def _networks(spec: Spec) -> Iterator[Conflict]:
         seen: dict[int, Cidr] = {}
         for number, block in enumerate(network.cidrs):
             path = f"interfaces.networks[{place}].cidrs[{number}]"
-            if block.everything:
+            if block.covers_all:
                 what = f"every address, so that nothing goes beyond it ({block})"
                 yield Conflict(path, what, "the block behind the interface", ("interfaces.networks",))
             if block.family in seen:  # "none of these blocks" is nothing that one rule can ask

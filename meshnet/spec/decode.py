@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from meshnet.model.errors import MOST_PROBLEMS, InvalidValue, SpecError
+from meshnet.model.errors import MAX_PROBLEMS, InvalidValue, SpecError
 from meshnet.model.spec import Source
 from meshnet.model.value import replace
-from meshnet.spec.fields import FIELDS, HEAD, SPEC, Each, Many, One, Section
+from meshnet.spec.fields import FIELDS, HEADER, SPEC, ScalarList, Section, SectionList, Single
 from meshnet.spec.nodes import Listing, Mapping, Scalar, printable, shown
 from meshnet.spec.problem import Problem
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.model.spec import Spec
-    from meshnet.spec.fields import Field, Kind
+    from meshnet.spec.fields import Field, ScalarType
     from meshnet.spec.nodes import Node
 
 
@@ -34,23 +34,23 @@ class Decoder:
 
     def document(self, root: Mapping) -> Spec:
         """The Spec; only good when ``problems`` is empty afterwards."""
-        from meshnet.spec.check import conflicts
+        from meshnet.spec.check import find_conflicts
 
         self.lines[""] = root.line
-        entries = self._entries(root, "", [*HEAD, *(field.key for field in FIELDS)])
-        for key, right in HEAD.items():
+        entries = self._entries(root, "", [*HEADER, *(field.key for field in FIELDS)])
+        for key, right in HEADER.items():
             node = entries.pop(key, None)
             if node is None:
                 self._wrong(root.line, key, "missing", right)
             elif not isinstance(node, Scalar) or node.text != right:
                 self._wrong(node.line, key, f"unknown {key} ({shown(node)})", right)
         spec: Spec = replace(self._fields(SPEC, entries, ""), source=self.source)
-        if len(self.problems) >= MOST_PROBLEMS:
+        if len(self.problems) >= MAX_PROBLEMS:
             return spec
         reported = {problem.path.partition("[")[0] for problem in self.problems}
-        for conflict in conflicts(spec):
+        for conflict in find_conflicts(spec):
             if not any(_touches(path, wrong) for path in conflict.involved for wrong in reported):
-                self._wrong(self.source.line_of(conflict.path), conflict.path, conflict.what, conflict.right)
+                self._wrong(self.source.line_number(conflict.path), conflict.path, conflict.message, conflict.hint)
         return spec
 
     def section(self, section: Section, root: Mapping) -> Any:
@@ -58,7 +58,7 @@ class Decoder:
         return self._fields(section, self._entries(root, "", [field.key for field in section.fields]), "")
 
     def _fields(self, section: Section, entries: dict[str, Node], path: str) -> Any:
-        return section.made(**self._read(section, entries, path))
+        return section.factory(**self._read(section, entries, path))
 
     def _read(self, section: Section, entries: dict[str, Node], path: str) -> dict[str, object]:
         """What could be read of a section's fields, by attribute."""
@@ -77,60 +77,60 @@ class Decoder:
         match field.shape:
             case Section():
                 return self._section(field.shape, node, path)
-            case Many():
+            case ScalarList():
                 return self._many(field.shape, node, path)
-            case Each():
+            case SectionList():
                 return self._each(field.shape, node, path)
-            case One():
+            case Single():
                 if field.shape.optional and isinstance(node, Scalar) and node.null:
                     return None
                 return self._word(field.shape.kind, node, path)
 
     def _section(self, section: Section, node: Node, path: str) -> object:
         if isinstance(node, Scalar) and node.null:
-            return section.made()
+            return section.factory()
         if not isinstance(node, Mapping):
             right = f"keys and values, such as {section.fields[0].key}: …"
             raise self._wrong(node.line, path, f"no keys and values ({shown(node)})", right)
         return self._fields(section, self._entries(node, path, [field.key for field in section.fields]), path)
 
-    def _many(self, shape: Many, node: Node, path: str) -> object:
+    def _many(self, shape: ScalarList, node: Node, path: str) -> object:
         example = f"[{shape.kind.example}]"
-        rights = f'"{shape.word}" or a list, such as {example}' if shape.word else f"a list, such as {example}"
+        rights = f'"{shape.keyword}" or a list, such as {example}' if shape.keyword else f"a list, such as {example}"
         if isinstance(node, Scalar):
-            if shape.word and node.text == shape.word:
-                return shape.word
+            if shape.keyword and node.text == shape.keyword:
+                return shape.keyword
             if node.null or not node.text:
-                rights += "" if shape.least else "; [] for none"
+                rights += "" if shape.min_items else "; [] for none"
                 raise self._wrong(node.line, path, f"nothing is given ({shown(node)})", rights)
             raise self._wrong(node.line, path, f"one word in place of a list ({shown(node)})", rights)
         if isinstance(node, Mapping):
             raise self._wrong(node.line, path, f"keys and values in place of a list ({shown(node)})", rights)
-        if len(node.items) < shape.least:
+        if len(node.items) < shape.min_items:
             raise self._wrong(node.line, path, "an empty list ([])", rights)
-        self._check_length(node, path, shape.most)
+        self._check_length(node, path, shape.max_items)
         return self._list(lambda item, place: self._word(shape.kind, item, place, empty="an empty item"), node, path)
 
-    def _each(self, shape: Each, node: Node, path: str) -> object:
+    def _each(self, shape: SectionList, node: Node, path: str) -> object:
         if not isinstance(node, Listing):
             what = "nothing is given" if isinstance(node, Scalar) and (node.null or not node.text) else "no list"
             right = f"a list, such as [{_example(shape)}]; [] for none"
             raise self._wrong(node.line, path, f"{what} ({shown(node)})", right)
-        self._check_length(node, path, shape.most)
+        self._check_length(node, path, shape.max_items)
         return self._list(lambda item, place: self._entry(shape, item, place), node, path)
 
-    def _entry(self, shape: Each, node: Node, path: str) -> object:
+    def _entry(self, shape: SectionList, node: Node, path: str) -> object:
         if not isinstance(node, Mapping):
             raise self._wrong(node.line, path, f"no keys and values ({shown(node)})", _example(shape))
         before = len(self.problems)
         entries = self._entries(node, path, [field.key for field in shape.entry.fields])
-        for key in shape.needs:
+        for key in shape.required_keys:
             if key not in entries:
                 self._wrong(node.line, f"{path}.{key}", "missing", f"such as in {_example(shape)}")
         found = self._read(shape.entry, entries, path)
         if len(self.problems) > before:
             raise SpecError(path)
-        return shape.entry.made(**found)
+        return shape.entry.factory(**found)
 
     def _check_length(self, node: Listing, path: str, most: int) -> None:
         if len(node.items) > most:
@@ -156,18 +156,20 @@ class Decoder:
             raise SpecError(path)  # a list of the good items alone has other places than the document's
         return tuple(first)
 
-    def _word(self, kind: Kind, node: Node, path: str, empty: str = "nothing is given") -> object:
-        right = f"{kind.says}, such as {kind.example}"
+    def _word(self, kind: ScalarType, node: Node, path: str, empty: str = "nothing is given") -> object:
+        right = f"{kind.description}, such as {kind.example}"
         if not isinstance(node, Scalar):
-            raise self._wrong(node.line, path, f"{shown(node)} in place of {kind.says}", right)
+            raise self._wrong(node.line, path, f"{shown(node)} in place of {kind.description}", right)
         if node.null or not node.text:
             raise self._wrong(node.line, path, f"{empty} ({shown(node)})", right)
-        if len(node.text) > kind.longest or not node.text.isprintable():
-            raise self._wrong(node.line, path, f"not {kind.says} ({shown(node)})", right)
-        if not node.plain and not kind.text:
-            raise self._wrong(node.line, path, f'text, not {kind.says} ("{shown(node)}")', "the same without quotes")
+        if len(node.text) > kind.max_length or not node.text.isprintable():
+            raise self._wrong(node.line, path, f"not {kind.description} ({shown(node)})", right)
+        if not node.plain and not kind.allow_quotes:
+            raise self._wrong(
+                node.line, path, f'text, not {kind.description} ("{shown(node)}")', "the same without quotes"
+            )
         try:
-            return kind.read(node.text)
+            return kind.parse(node.text)
         except InvalidValue as wrong:
             raise self._wrong(node.line, path, wrong.message, wrong.hint) from None
 
@@ -197,10 +199,10 @@ class Decoder:
         return SpecError(what)
 
 
-def _example(shape: Each) -> str:
+def _example(shape: SectionList) -> str:
     from meshnet.spec.dump import word_of
 
-    return word_of(shape.entry, shape.example, shape.needs)
+    return word_of(shape.entry, shape.example, shape.required_keys)
 
 
 def _touches(path: str, wrong: str) -> bool:
@@ -209,11 +211,11 @@ def _touches(path: str, wrong: str) -> bool:
 
 def _meant(key: Scalar, known: list[str]) -> str:
     """What an unknown key may have been: a neighbour in spelling, or the same key of another section."""
-    from meshnet.spec.nearest import nearest
+    from meshnet.spec.nearest import closest_match
 
     if key.text == "<<":
         return "the keys themselves; mappings are not merged"
-    near = nearest(key.text, known)
+    near = closest_match(key.text, known)
     if near and near.lower() == key.text.lower():
         return near
     sections = [field for field in FIELDS if isinstance(field.shape, Section)]

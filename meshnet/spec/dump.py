@@ -5,28 +5,28 @@ from __future__ import annotations
 from meshnet.model.cidr import Cidr
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import IdRange
-from meshnet.spec.fields import FAMILY, HEAD, MARK, SPEC, Each, Many, Section
+from meshnet.spec.fields import FAMILY, HEADER, MARK, SPEC, ScalarList, Section, SectionList
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.model.spec import Spec
-    from meshnet.spec.fields import Field, Kind
+    from meshnet.spec.fields import Field, ScalarType
 
 WIDEST = 100
 """Lists that would make a longer line are written one item a line."""
 
 
-def document_of(spec: Spec) -> dict[str, Any]:
+def to_document(spec: Spec) -> dict[str, Any]:
     """Every field in the document's form, defaults too: dict, list, str, int, bool and None."""
-    return {**HEAD, **section_of(SPEC, spec)}
+    return {**HEADER, **section_of(SPEC, spec)}
 
 
 def to_yaml(spec: Spec) -> str:
     """The document as YAML text; loading it gives an equal Spec."""
-    lines = [f"{key}: {word}" for key, word in HEAD.items()]
-    document = document_of(spec)
+    lines = [f"{key}: {word}" for key, word in HEADER.items()]
+    document = to_document(spec)
     for field in SPEC.fields:
         if isinstance(field.shape, Section):
             lines.append(f"{field.key}:")
@@ -42,7 +42,7 @@ def word_of(section: Section, item: object, keys: tuple[str, ...] = ()) -> str:
     return _mapping(section, section_of(section, item), keys)
 
 
-def plain(kind: Kind, item: object) -> str | int | bool | None:
+def plain(kind: ScalarType, item: object) -> str | int | bool | None:
     """One word's value in the document's form."""
     match item:
         case PortRange() | IdRange():
@@ -64,9 +64,9 @@ def section_of(section: Section, item: object) -> dict[str, Any]:
         match field.shape:
             case Section():
                 found[field.key] = section_of(field.shape, there)
-            case Each():
+            case SectionList():
                 found[field.key] = [section_of(field.shape.entry, entry) for entry in there]
-            case Many() if not isinstance(there, str):
+            case ScalarList() if not isinstance(there, str):
                 found[field.key] = [plain(field.shape.kind, entry) for entry in there]
             case _:
                 found[field.key] = plain(field.shape.kind, there)
@@ -77,7 +77,7 @@ def _lines(key: str, field: Field, item: object) -> list[str]:
     """A field's lines; a list that would make too long a line, or one of sections, has a line for each entry."""
     indent = " " * (len(key) - len(key.lstrip()) + 2)
     line = f"{key}: {_value(field, item)}"
-    sections = isinstance(field.shape, Each) and item
+    sections = isinstance(field.shape, SectionList) and item
     if not isinstance(item, list) or (len(line) <= WIDEST and not sections):
         return [line]
     return [f"{key}:", *(f"{indent}- {_value(field, [entry])[1:-1]}" for entry in item)]
@@ -86,7 +86,7 @@ def _lines(key: str, field: Field, item: object) -> list[str]:
 def _value(field: Field, item: Any) -> str:
     shape = field.shape
     assert not isinstance(shape, Section)
-    if isinstance(shape, Each):
+    if isinstance(shape, SectionList):
         return f"[{', '.join(_mapping(shape.entry, entry) for entry in item)}]"
     if isinstance(item, list):
         return f"[{', '.join(_word(shape.kind, entry) for entry in item)}]"
@@ -98,7 +98,7 @@ def _mapping(section: Section, item: dict[str, Any], keys: tuple[str, ...] = ())
     return f"{{{', '.join(f'{field.key}: {_value(field, item[field.key])}' for field in kept)}}}"
 
 
-def _word(kind: Kind, item: object) -> str:
+def _word(kind: ScalarType, item: object) -> str:
     """Text in quotes unless it is letters that no YAML reader takes for anything but text."""
     if item is None or isinstance(item, bool):
         return {None: "null", True: "true", False: "false"}[item]

@@ -20,7 +20,7 @@ def load_body(body: object, name: str) -> Spec:
 
     ``name`` stands in front of each field in messages. SpecError with all problems at once.
     """
-    from meshnet.spec.fields import HEAD
+    from meshnet.spec.fields import HEADER
 
     try:
         tree = node_of(body)
@@ -30,11 +30,11 @@ def load_body(body: object, name: str) -> Spec:
         raise SpecError([f"{name}: no keys and values ({shown(tree)}): the fields of a spec"])
     # Whoever writes the two all the same has them judged like any document's.
     given = {key.text for key, _ in tree.entries if isinstance(key, Scalar)}
-    head = [(Scalar(0, key), Scalar(0, word)) for key, word in HEAD.items() if key not in given]
+    head = [(Scalar(0, key), Scalar(0, word)) for key, word in HEADER.items() if key not in given]
     decoder = Decoder(name)
     spec = decoder.document(Mapping(0, [*head, *tree.entries]))
     if decoder.problems:
-        raise SpecError([": ".join((f"{name}.{item.path}", item.what, item.right)) for item in decoder.problems])
+        raise SpecError([": ".join((f"{name}.{item.path}", item.message, item.hint)) for item in decoder.problems])
     return spec
 
 

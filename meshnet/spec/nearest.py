@@ -11,7 +11,7 @@ LONGEST = 64
 """Letters that are compared. The time for a word grows with their square, and no known word has more."""
 
 
-def nearest(word: str, words: Iterable[str]) -> str:
+def closest_match(word: str, words: Iterable[str]) -> str:
     """The right word that differs least, or nothing when all of them differ in more than a third of the letters."""
     plain = _letters(word[: 2 * LONGEST])[:LONGEST]
     best, least = "", 1 + max(1, len(plain) // 3)

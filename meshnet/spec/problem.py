@@ -16,11 +16,11 @@ class Problem:
 
     line: int
     path: str
-    what: str
-    right: str
+    message: str
+    hint: str
 
     def text(self, file: str) -> str:
-        return ": ".join(part for part in (f"{file}:{self.line}", self.path, self.what, self.right) if part)
+        return ": ".join(part for part in (f"{file}:{self.line}", self.path, self.message, self.hint) if part)
 
 
 def refusal(file: str, problems: Iterable[Problem]) -> SpecError:

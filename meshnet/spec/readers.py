@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import BITS, LOOPBACK, Cidr, read_address, read_cidr
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue
-from meshnet.model.marks import FULL
-from meshnet.model.ports import number
-from meshnet.model.spec import HIGHEST_ID, NODE, IdRange
+from meshnet.model.marks import FULL_MASK
+from meshnet.model.ports import parse_decimal
+from meshnet.model.spec import MAX_ID, NODE, IdRange
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,11 +22,11 @@ REFUSED_IN_INTERFACE = "/:\\'\"`!*,;#{}$"
 
 def read_id(word: str) -> int:
     """A user or group id."""
-    read = number(word)
+    read = parse_decimal(word)
     if read is None:
         raise InvalidValue(f"not an id ({word})", "a decimal number such as 1337; names are not looked up")
-    if read > HIGHEST_ID:
-        raise InvalidValue(f"beyond the ids ({word})", f"0 to {HIGHEST_ID}")
+    if read > MAX_ID:
+        raise InvalidValue(f"beyond the ids ({word})", f"0 to {MAX_ID}")
     return read
 
 
@@ -35,13 +35,13 @@ def read_ids(word: str) -> IdRange:
     first, dash, last = word.partition("-")
     if not dash:
         return IdRange(read_id(word), read_id(word))
-    low, high = number(first), number(last)
+    low, high = parse_decimal(first), parse_decimal(last)
     if low is None or high is None:
         raise InvalidValue(f"not a range of ids ({word})", "two decimal numbers, such as 106-108")
     if low > high:
         raise InvalidValue(f"invalid range ({word})", f"the smaller number first, {high}-{low}")
-    if high > HIGHEST_ID:
-        raise InvalidValue(f"beyond the ids ({word})", f"0 to {HIGHEST_ID}")
+    if high > MAX_ID:
+        raise InvalidValue(f"beyond the ids ({word})", f"0 to {MAX_ID}")
     return IdRange(low, high)
 
 
@@ -51,23 +51,23 @@ def read_mark(word: str) -> int:
     if digits and len(digits) <= 16 and all(letter in "0123456789abcdefABCDEF" for letter in digits):
         read: int | None = int(digits, 16)
     else:
-        read = number(word)
+        read = parse_decimal(word)
     if read is None:
         raise InvalidValue(f"not a mark ({word})", "a hexadecimal or decimal number, such as 0x539 or 1337")
-    if not 1 <= read <= FULL:
+    if not 1 <= read <= FULL_MASK:
         raise InvalidValue(f"outside the marks ({word})", "0x1 to 0xffffffff; 0 is what every unmarked packet carries")
     return read
 
 
 def read_table(word: str) -> int:
     """A routing table of its own."""
-    read = number(word)
+    read = parse_decimal(word)
     if read is None:
         raise InvalidValue(f"not a routing table ({word})", "a decimal number such as 133; names are not looked up")
     if read in KERNEL_TABLES:
         raise InvalidValue(f"the kernel's own table {KERNEL_TABLES[read]} ({word})", "a table of its own, such as 133")
-    if not 1 <= read <= FULL:
-        raise InvalidValue(f"outside the routing tables ({word})", f"1 to {FULL} without 253, 254 and 255")
+    if not 1 <= read <= FULL_MASK:
+        raise InvalidValue(f"outside the routing tables ({word})", f"1 to {FULL_MASK} without 253, 254 and 255")
     return read
 
 
@@ -86,9 +86,9 @@ def choice(*words: str) -> Callable[[str], str]:
     def read(word: str) -> str:
         if word in words:
             return word
-        from meshnet.spec.nearest import nearest
+        from meshnet.spec.nearest import closest_match
 
-        near = nearest(word, words)
+        near = closest_match(word, words)
         if not near and word.lower() in ("false", "no") and "off" in words:
             near = '"off" in quotes'  # a YAML 1.1 tool read the word off and wrote it back like this
         listed = ", ".join(words[:-1]) + " or " + words[-1] if len(words) > 1 else words[0]
@@ -147,8 +147,8 @@ def read_interface(word: str) -> str:
 
 def read_single(word: str) -> Cidr:
     """One address, without a prefix."""
-    family, address = read_address(word)
-    return Cidr(family, address, BITS[family])
+    family, address = parse_address(word)
+    return Cidr(family, address, ADDRESS_BITS[family])
 
 
 def read_passthrough4(word: str) -> Cidr:
@@ -173,11 +173,11 @@ def read_passthrough6(word: str) -> Cidr:
 
 def read_client(word: str) -> Cidr | Literal["node"]:
     """A block of clients' addresses, or the word for those of the pod's node."""
-    return NODE if word == NODE else read_cidr(word)
+    return NODE if word == NODE else parse_cidr(word)
 
 
 def read_loopback(word: str) -> Cidr:
-    read = read_cidr(word)
+    read = parse_cidr(word)
     if not LOOPBACK[4].covers(read):
         raise InvalidValue(
             f"not inside the loopback block ({word})", "an IPv4 block in 127.0.0.0/8, such as 127.0.0.1/32"

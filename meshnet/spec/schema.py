@@ -6,9 +6,9 @@ by decoding alone. What decodes is valid here; what is valid here may still have
 
 from __future__ import annotations
 
-from meshnet.model.spec import HIGHEST_ID, Spec
-from meshnet.spec.dump import document_of, section_of
-from meshnet.spec.fields import API_VERSION, FIELDS, HEAD, HEAD_SAYS, Each, Many, One, Section
+from meshnet.model.spec import MAX_ID, Spec
+from meshnet.spec.dump import section_of, to_document
+from meshnet.spec.fields import API_VERSION, FIELDS, HEAD_SAYS, HEADER, ScalarList, Section, SectionList, Single
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -63,15 +63,15 @@ KINDS: dict[str, dict[str, Any]] = {
     "passthroughIpv6": _text(IPV6, title="IPv6 address", description="An IPv6 address, but not ::1."),
     "id": {
         "title": "user or group id",
-        "description": f"A number from 0 to {HIGHEST_ID}.",
+        "description": f"A number from 0 to {MAX_ID}.",
         "type": "integer",
         "minimum": 0,
-        "maximum": HIGHEST_ID,
+        "maximum": MAX_ID,
     },
     "ids": {
         "title": "id or range",
-        "description": f"A number from 0 to {HIGHEST_ID}, or a range with both ends, lower end first, such as 106-108.",
-        "anyOf": _either(0, HIGHEST_ID, "(0|[1-9][0-9]{0,9})(-(0|[1-9][0-9]{0,9}))?"),
+        "description": f"A number from 0 to {MAX_ID}, or a range with both ends, lower end first, such as 106-108.",
+        "anyOf": _either(0, MAX_ID, "(0|[1-9][0-9]{0,9})(-(0|[1-9][0-9]{0,9}))?"),
     },
     "mark": {
         "title": "mark",
@@ -124,14 +124,14 @@ KINDS: dict[str, dict[str, Any]] = {
 
 def schema() -> dict[str, Any]:
     """The JSON Schema (draft 2020-12) of an Interception, as plain data."""
-    head = {key: {"description": HEAD_SAYS[key], "const": word} for key, word in HEAD.items()}
+    head = {key: {"description": HEAD_SAYS[key], "const": word} for key, word in HEADER.items()}
     return {
         "$schema": DRAFT,
         "title": f"meshnet Interception ({API_VERSION})",
         "description": "Which traffic of a pod a proxy must see. Every field has a default.",
         "type": "object",
-        "required": list(HEAD),
-        "properties": {**head, **_properties(FIELDS, document_of(Spec()))},
+        "required": list(HEADER),
+        "properties": {**head, **_properties(FIELDS, to_document(Spec()))},
         "additionalProperties": False,
         "$defs": KINDS,
     }
@@ -144,44 +144,44 @@ def _properties(fields: tuple[Field, ...], defaults: dict[str, Any]) -> dict[str
 def _property(field: Field, default: Any) -> dict[str, Any]:
     form: dict[str, Any]
     match field.shape:
-        case Each():
+        case SectionList():
             form = {
                 "type": "array",
                 "items": _entry(field.shape),
-                "maxItems": field.shape.most,
+                "maxItems": field.shape.max_items,
                 "uniqueItems": True,
             }
         case Section():
             return {
-                "description": field.says,
+                "description": field.description,
                 "type": ["object", "null"],
                 "properties": _properties(field.shape.fields, default),
                 "additionalProperties": False,
                 "default": {},
             }
-        case One():
+        case Single():
             kind = {"$ref": f"#/$defs/{field.shape.kind.key}"}
             form = {"anyOf": [kind, {"type": "null"}]} if field.shape.optional else kind
-        case Many():
+        case ScalarList():
             form = _many(field.shape)
-    return {"description": field.says, **form, "default": default}
+    return {"description": field.description, **form, "default": default}
 
 
-def _entry(shape: Each) -> dict[str, Any]:
+def _entry(shape: SectionList) -> dict[str, Any]:
     properties = _properties(shape.entry.fields, section_of(shape.entry, shape.example))
-    for key in shape.needs:
+    for key in shape.required_keys:
         del properties[key]["default"]
     return {
         "type": "object",
-        "required": list(shape.needs),
+        "required": list(shape.required_keys),
         "properties": properties,
         "additionalProperties": False,
     }
 
 
-def _many(shape: Many) -> dict[str, Any]:
+def _many(shape: ScalarList) -> dict[str, Any]:
     items = {"$ref": f"#/$defs/{shape.kind.key}"}
-    form: dict[str, Any] = {"type": "array", "items": items, "maxItems": shape.most, "uniqueItems": True}
-    if shape.least:
-        form["minItems"] = shape.least
-    return {"anyOf": [{"const": shape.word}, form]} if shape.word else form
+    form: dict[str, Any] = {"type": "array", "items": items, "maxItems": shape.max_items, "uniqueItems": True}
+    if shape.min_items:
+        form["minItems"] = shape.min_items
+    return {"anyOf": [{"const": shape.keyword}, form]} if shape.keyword else form

@@ -21,7 +21,7 @@ from meshnet.lab.steps import through
 from meshnet.lab.story import Told, story
 from meshnet.lab.topology import ADDRESSES, Plan, Topology
 from meshnet.lab.world import BOUNDS, OPEN_MOST, SEGMENT_SIZES
-from meshnet.model.cidr import address_text
+from meshnet.model.cidr import format_address
 from meshnet.model.errors import MeshnetError, UsageError
 from meshnet.model.value import replace, value
 from meshnet.reconciler.counters import sum_by_rule_id
@@ -30,7 +30,7 @@ from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.sidecar.config import settings_of
 from meshnet.sidecar.envoy import Envoy
-from meshnet.spec.fields import HEAD
+from meshnet.spec.fields import HEADER
 from meshnet.spec.load import load_text
 
 if TYPE_CHECKING:
@@ -216,7 +216,7 @@ class Pod:
         row = self._row(family, step)
         story_told = predict.told(row, step)
         if story_told is not None:
-            saw = "" if story_told.app_sees is None else f"; it sees {address_text(family, story_told.app_sees)}"
+            saw = "" if story_told.app_sees is None else f"; it sees {format_address(family, story_told.app_sees)}"
             made = [f"  {story_told.sentence}{saw}"]
             for item in story_told.steps:
                 made += [f"  {item.title}", *_hops(item.trace)]
@@ -238,7 +238,7 @@ class Pod:
 
 
 def _read(text: str) -> Spec:
-    head = "" if "apiVersion" in text else "".join(f"{key}: {word}\n" for key, word in HEAD.items())
+    head = "" if "apiVersion" in text else "".join(f"{key}: {word}\n" for key, word in HEADER.items())
     return load_text(head + text, "spec")
 
 

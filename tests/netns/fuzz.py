@@ -17,9 +17,9 @@ import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from meshnet.kernel import links
-from meshnet.model.cidr import address_text, read_address, read_cidr
+from meshnet.model.cidr import format_address, parse_address, parse_cidr
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, AddressSet, Host, Link, Listener, Lookup, Member, Route
+from meshnet.model.host import LOOPBACK_LINK, Address, AddressSet, Host, Link, Listener, Route, RoutingRule, SetMember
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
 from meshnet.rules.iptables import read
@@ -155,7 +155,7 @@ class World:
         if transparent:
             landing.transparent(made)
         made.bind((address, port))
-        number = read_address(address)[1] if address else None
+        number = parse_address(address)[1] if address else None
         if transport == "tcp":
             made.listen(8)
         _silence(made)
@@ -195,22 +195,22 @@ class World:
         made = tuple(
             Link(
                 link,
-                (Address(family, read_address(POD[family][place])[1], 24 if family == 4 else 64),),  # type: ignore[arg-type]
+                (Address(family, parse_address(POD[family][place])[1], 24 if family == 4 else 64),),  # type: ignore[arg-type]
                 settings.route_localnet,
                 settings.rp_filter,  # type: ignore[arg-type]
                 settings.src_valid_mark,
             )
             for place, link in enumerate(("eth0", "eth1"))
         )
-        everything = read_cidr("0.0.0.0/0" if family == 4 else "::/0")
+        everything = parse_cidr("0.0.0.0/0" if family == 4 else "::/0")
         return Host(
             (LOOPBACK_LINK, *made),
             (Route(everything, "eth0"), Route(everything, "lo", 133, "local")),
-            (Lookup(family, 109, 133, Mark(0x539, 0xFFF)),) if settings.policy else (),  # type: ignore[arg-type]
+            (RoutingRule(family, 109, 133, Mark(0x539, 0xFFF)),) if settings.policy else (),  # type: ignore[arg-type]
             tuple(listener for listener, _ in self.listeners),
             tuple(_set(name, family) for name in randomrules.SETS),
             forwards=(family,) if settings.forwards else (),  # type: ignore[arg-type]
-            assume=False,
+            assume_listeners=False,
         )
 
     def send(self, flow: Flow) -> Landed:
@@ -218,7 +218,7 @@ class World:
         before = self._known or self.counters()
         drops = self._drops()
         self._drain()
-        refused = self._inject(flow) if flow.way == "in" else self._call(flow)
+        refused = self._inject(flow) if flow.direction == "in" else self._call(flow)
         end, where = self._landing(drops, flow)
         if end == "gone" and refused == "unsent":
             end = "unsent"
@@ -277,9 +277,11 @@ class World:
             if flow.transparent:
                 landing.transparent(made)
             made.setblocking(False)
-            target = (address_text(flow.family, flow.destination), flow.port if flow.transport != "icmp" else 0)
+            target = (format_address(flow.family, flow.destination), flow.port if flow.transport != "icmp" else 0)
             try:
-                made.bind((address_text(flow.family, flow.source), flow.source_port if flow.transport != "icmp" else 0))
+                made.bind(
+                    (format_address(flow.family, flow.source), flow.source_port if flow.transport != "icmp" else 0)
+                )
                 if flow.transport == "tcp":
                     made.connect(target)
                 elif flow.transport == "udp":
@@ -333,12 +335,12 @@ def _set(name: str, family: int) -> AddressSet:
     kind, entries = randomrules.SETS[name]
     dimensions = tuple(kind.split()[0].partition(":")[2].split(","))
 
-    def member(entry: str) -> Member:
+    def member(entry: str) -> SetMember:
         block, _, port = entry.rpartition(",") if "port" in dimensions else (entry, "", "")
         protocol, _, span = port.rpartition(":")
         first, _, last = span.partition("-")
-        return Member(
-            read_cidr(block) if block else None,
+        return SetMember(
+            parse_cidr(block) if block else None,
             (int(first), int(last or first)) if span else None,
             PROTOCOL[protocol] if protocol else None,
         )
@@ -382,7 +384,7 @@ def random_flow(seed: random.Random, family: int, port: int) -> Flow:
     """``port`` is a source port of its own, so that no flow meets another's connection."""
 
     def number(text: str) -> int:
-        return read_address(text)[1]
+        return parse_address(text)[1]
 
     transport = seed.choice(("tcp", "tcp", "tcp", "udp", "udp", "icmp"))
     to_port = seed.choice(PORTS) if transport != "icmp" else seed.choice(randomrules.ICMP_TYPES[family])
@@ -461,7 +463,7 @@ def disagreement(world: World, pod: Pod, flow: Flow) -> str:
         return f"not hit: {missing}; {seen}" if missing or seen.end not in ("gone", "unsent", "left") else ""
     if expected.end == "unsent" and seen.end == "gone":
         expected = Landed("gone", (), expected.hits)
-    if trace.end == "dropped" and seen.end == "unsent" and flow.way == "out":
+    if trace.end == "dropped" and seen.end == "unsent" and flow.direction == "out":
         seen = Landed("gone", (), seen.hits)
     if _port_unsure(trace) or flow.transport == "icmp":
         expected, seen = _without_source_port(expected), _without_source_port(seen)

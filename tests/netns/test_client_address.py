@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.lab.process import start_application, start_sidecar
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.sidecar.config import Settings
 from tests.netns.proxied import CLIENT, OUTSIDE, POD, Pod, read_all, rules, settled
 from tests.netns.proxied import pod as pod
@@ -40,7 +40,7 @@ def call(pod: Pod, family: int, source: str, first: bytes, fields: str = "") -> 
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_a_proxy_header_counts_from_a_trusted_peer_alone(pod: Pod, family: int, mode: str, tmp_path: Path) -> None:
     pod.load(family, rules(family, mode))
-    peers = (read_cidr(BALANCER[family]),)
+    peers = (parse_cidr(BALANCER[family]),)
     log = tmp_path / "log"
     settings = Settings(
         inbound_mode=mode,  # type: ignore[arg-type]
@@ -67,7 +67,7 @@ def test_a_proxy_header_counts_from_a_trusted_peer_alone(pod: Pod, family: int, 
 @pytest.mark.parametrize("family", [4, 6])
 def test_x_forwarded_for_counts_from_a_trusted_peer_alone(pod: Pod, family: int) -> None:
     pod.load(family, rules(family, "tproxy"))
-    settings = Settings(client_address="x-forwarded-for", trusted_peers=(read_cidr(BALANCER[family]),))
+    settings = Settings(client_address="x-forwarded-for", trusted_peers=(parse_cidr(BALANCER[family]),))
     fields = f"X-Forwarded-For: 192.0.2.66, {NAMED[family]}\r\n"
     with start_application(pod.pod, uid=1000), start_sidecar(settings, pod.pod):
         assert call(pod, family, BALANCER[family], b"", fields) == NAMED[family]

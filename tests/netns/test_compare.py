@@ -36,7 +36,7 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
 def sendable(flow: Flow, more: tuple[str, ...]) -> bool:
     """Nobody can send a mark over a cable, nor enter by interfaces that aren't there."""
     first = not more and flow.state == "NEW" and flow.transport != "icmp"
-    return first and flow.interface in ("eth0", "lo") and not (flow.way == "in" and flow.mark)
+    return first and flow.interface in ("eth0", "lo") and not (flow.direction == "in" and flow.mark)
 
 
 def known(held: RuleSet) -> bool:

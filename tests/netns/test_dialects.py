@@ -70,7 +70,7 @@ FLOWS = {
 
 
 def spec_of(dialect: str) -> Spec:
-    return linkerd.spec_of(LINKERD.split()).spec if dialect == "linkerd" else kuma.spec_of(KUMA).spec
+    return linkerd.translate(LINKERD.split()).spec if dialect == "linkerd" else kuma.translate(KUMA).spec
 
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])

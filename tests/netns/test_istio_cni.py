@@ -9,7 +9,7 @@ import pytest
 
 from meshnet.model.facts import Facts
 from meshnet.model.spec import Spec
-from meshnet.spec.dialects.istio_annotations import spec_of_pod
+from meshnet.spec.dialects.istio_annotations import spec_from_pod
 from tests import conformance
 from tests.netns import golden
 
@@ -49,7 +49,7 @@ def manifest(case: dict[str, Any]) -> dict[str, Any]:
 @pytest.mark.parametrize("case", cases(), ids=lambda case: case["name"])
 def test_the_rules_are_the_plugin_s(scratch: Scratch, case: dict[str, Any], variant: str) -> None:
     theirs, ours = scratch(), scratch()
-    spec = spec_of_pod(manifest(case), families=(4,))
+    spec = spec_from_pod(manifest(case), families=(4,))
     assert isinstance(spec, Spec)
     golden.load_golden(theirs, variant, FOLDER / case["golden"])
     golden.load_compiled(ours, variant, spec, Facts((4,)))

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.facts import Facts
-from meshnet.spec.dialects.istio import Directory, spec_of
-from meshnet.spec.dialects.istio_options import Word
+from meshnet.spec.dialects.istio import IdLookup, spec_from_options
+from meshnet.spec.dialects.istio_options import OptionValue
 from tests import conformance
 from tests.netns import golden
 
@@ -56,11 +56,11 @@ def cases() -> list[dict[str, Any]]:
 
 def inputs(config: dict[str, Any]) -> tuple[Spec, Facts]:
     assert not set(config) - set(OPTIONS) - ELSEWHERE
-    given = {OPTIONS[key]: Word(_text(item), key) for key, item in config.items() if key in OPTIONS}
+    given = {OPTIONS[key]: OptionValue(_text(item), key) for key, item in config.items() if key in OPTIONS}
     families = (4, 6) if config["EnableIPv6"] else (4,)
     resolvers = [*config.get("DNSServersV4", ()), *config.get("DNSServersV6", ())]
-    spec = spec_of(given, families=families, directory=Directory(group=golden.GROUPS.get))
-    return spec, Facts(families, resolvers=tuple(read_cidr(address) for address in resolvers))
+    spec = spec_from_options(given, families=families, directory=IdLookup(group=golden.GROUPS.get))
+    return spec, Facts(families, resolvers=tuple(parse_cidr(address) for address in resolvers))
 
 
 def _text(item: object) -> str:

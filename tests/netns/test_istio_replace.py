@@ -9,8 +9,8 @@ import pytest
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import ToolError
 from meshnet.reconciler.session import Session
-from meshnet.spec.dialects.istio import spec_of
-from meshnet.spec.dialects.istio_options import Word
+from meshnet.spec.dialects.istio import spec_from_options
+from meshnet.spec.dialects.istio_options import OptionValue
 from tests.netns import foreign, golden
 from tests.netns.interrupted import killed_at, refuse, stopped_session
 from tests.netns.snapshot import foreign_lines, run, snapshot
@@ -26,8 +26,8 @@ def spec(profile: Profile = "istio", **options: str) -> Spec:
     given = {"istio-inbound-ports": "*", "istio-service-cidr": "*"} | {
         name.replace("_", "-"): text for name, text in options.items()
     }
-    words = {name: Word(text, name) for name, text in given.items()}
-    return spec_of(words, profile=profile, families=(4, 6))
+    words = {name: OptionValue(text, name) for name, text in given.items()}
+    return spec_from_options(words, profile=profile, families=(4, 6))
 
 
 REDIRECT = spec()

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.compiler.pipeline import compile_spec
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import ToolError
 from meshnet.model.facts import Facts
 from meshnet.reconciler.reconcile import fresh_steps
 from meshnet.render.plan import render
-from meshnet.spec.dialects.istio import spec_of
-from meshnet.spec.dialects.istio_options import Word
+from meshnet.spec.dialects.istio import spec_from_options
+from meshnet.spec.dialects.istio_options import OptionValue
 from tests.netns import foreign, golden
 from tests.netns.commands import meshnet, meshnet_init
 from tests.netns.interrupted import refuse, stopped_session
@@ -24,7 +24,7 @@ from tests.netns.specs import pod_spec
 if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
 
-FACTS = Facts(resolvers=tuple(map(read_cidr, ("10.96.0.10/32", "10.96.0.11/32", "fd00:96::a/128"))))
+FACTS = Facts(resolvers=tuple(map(parse_cidr, ("10.96.0.10/32", "10.96.0.11/32", "fd00:96::a/128"))))
 TPROXY = {"istio-inbound-interception-mode": "TPROXY", "istio-inbound-ports": "*", "istio-service-cidr": "*"}
 REDIRECT = TPROXY | {"istio-inbound-interception-mode": "REDIRECT"}
 SETTINGS = {
@@ -72,8 +72,8 @@ def variant(request: pytest.FixtureRequest) -> str:
 
 def leave(namespace: Namespace, variant: str, options: dict[str, str], *, runs: int = 1, traced: bool = False) -> None:
     """What runs of the original leave: the rules of profile istio without a tag, a policy rule for each run."""
-    given = {name: Word(text, name) for name, text in options.items()}
-    plan = render(compile_spec(spec_of(given, families=(4, 6)), FACTS), traced=traced)
+    given = {name: OptionValue(text, name) for name, text in options.items()}
+    plan = render(compile_spec(spec_from_options(given, families=(4, 6)), FACTS), traced=traced)
     for step in fresh_steps(plan):
         text = re.sub(r' -m comment --comment "meshnet:[^"]*"', "", step.script)
         text = re.sub(r" pref \d+ protocol \d+", "", text).replace(" proto 109", "")

@@ -11,7 +11,7 @@ import pytest
 
 from meshnet.kernel import links
 from meshnet.kernel.netns import namespace_ref
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
 from meshnet.model.names import ROUTE_LOCALNET
 from meshnet.probe import craft
@@ -68,7 +68,7 @@ def test_a_setting_that_somebody_has_turned_off_is_repaired(namespace: Namespace
 
 def received(pod: Pod, source: str, destination: str) -> bool:
     """Whether a service on all of the pod's addresses gets a datagram from the client's side of the cable."""
-    numbers = (read_address(source)[1], read_address(destination)[1])
+    numbers = (parse_address(source)[1], parse_address(destination)[1])
     frame = craft.first_packet(
         Flow("in", 4, "udp", *numbers, SECRET_PORT, "eth0"),
         44444,

@@ -9,7 +9,7 @@ from hypothesis import given
 
 from meshnet.compiler.pipeline import resolve
 from meshnet.kernel.netns import namespace_ref
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.value import replace
 from meshnet.probe.verify import verify
 from meshnet.reconciler.session import Session
@@ -19,7 +19,7 @@ from tests.strategies import SLOW, specs
 if TYPE_CHECKING:
     from meshnet.model.spec import Spec
 
-RESOLVERS = (read_cidr("10.96.0.10/32"), read_cidr("fd00:96::a/128"))
+RESOLVERS = (parse_cidr("10.96.0.10/32"), parse_cidr("fd00:96::a/128"))
 
 
 def wrong(spec: Spec, backend: str) -> list[str]:

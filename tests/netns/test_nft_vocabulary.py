@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel import nft
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.ports import PortRange
 from meshnet.render.nft_text import transaction
 from meshnet.render.nftables import render
@@ -48,7 +48,7 @@ def test_blocks_of_every_length(namespace: Namespace) -> None:
     rules = []
     for word, lengths in (("170.85.170.85", LENGTHS4), ("aaaa:5555:aaaa:5555:aaaa:5555:aaaa:5555", LENGTHS6)):
         for length in lengths:
-            address = read_cidr(word)
+            address = parse_cidr(word)
             bits = 32 if address.family == 4 else 128
             network = address.network >> (bits - length) << (bits - length)
             block = type(address)(address.family, network, length)
@@ -65,7 +65,7 @@ def test_a_thousand_interfaces(namespace: Namespace) -> None:
 
 
 def test_ten_thousand_entries(namespace: Namespace) -> None:
-    many = tuple(read_cidr(f"10.{n >> 8}.{n & 255}.{2 * (n % 128)}/32") for n in range(10000))
+    many = tuple(parse_cidr(f"10.{n >> 8}.{n & 255}.{2 * (n % 128)}/32") for n in range(10000))
     odd = tuple(PortRange(2 * n + 1, 2 * n + 1) for n in range(10000))
     rules = (
         SpecRule("nat.a", (destination(many),), Accept(), "a", 4),

@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.compiler.pipeline import compile_spec
 from meshnet.kernel.xtables import Xtables
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.plan import Plan
 from meshnet.model.value import replace
 from meshnet.reconciler.apply import apply
@@ -55,7 +55,7 @@ def test_golden_configurations_land_alike(pod: Pod, listeners: Listeners, case: 
     spec, facts = inputs(case["config"])
     if profile == "meshnet":
         spec = replace(spec, profile="meshnet", marks=replace(spec.marks, mask=0xFFF))
-        facts = replace(facts, resolvers=facts.resolvers or (read_cidr(RESOLVER[4]), read_cidr(RESOLVER[6])))
+        facts = replace(facts, resolvers=facts.resolvers or (parse_cidr(RESOLVER[4]), parse_cidr(RESOLVER[6])))
     wanted = None
     host = Host({("iptables-nft", family): Xtables("nft") for family in (4, 6)})
     for backend in ("iptables-nft", "nftables"):

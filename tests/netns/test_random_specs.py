@@ -9,7 +9,7 @@ from hypothesis import given
 
 from meshnet.compiler.pipeline import compile_spec
 from meshnet.kernel.xtables import Xtables
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.reconciler.apply import apply, pending_changes
 from meshnet.reconciler.host import Host
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from meshnet.model.spec import Spec
 
-FACTS = Facts(global_ipv6=True, resolvers=(read_cidr("10.96.0.10/32"), read_cidr("fd00:96::a/128")))
+FACTS = Facts(global_ipv6=True, resolvers=(parse_cidr("10.96.0.10/32"), parse_cidr("fd00:96::a/128")))
 
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel.netns import namespace_ref
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
 from meshnet.probe.launch import ProbeClient
 from meshnet.reconciler.session import Session
@@ -71,7 +71,7 @@ print(json.dumps(found))
 def test_errors_and_what_goes_on(pod: Pod, listeners: Listeners, backend: str, family: int) -> None:
     with Session(namespace_ref(pod.name), backend) as session:
         session.apply(spec("outbound: {cidrs: [], excludePorts: [80], otherwise: reject}\n"))
-    address = read_address(REMOTE[family])[1], read_address(POD[family])[1]
+    address = parse_address(REMOTE[family])[1], parse_address(POD[family])[1]
     for transport, port, expected in (
         ("tcp", 443, errno.ECONNREFUSED),
         ("udp", 443, PROHIBITED[family]),
@@ -86,7 +86,7 @@ def test_errors_and_what_goes_on(pod: Pod, listeners: Listeners, backend: str, f
     run(pod.pod, "ip", "neigh", "flush", "dev", "eth0")
     assert call(pod.pod, family, REMOTE[family], 80)[0] == "remote"
     with pod.client.entered():
-        client, here = read_address(CLIENT[family])[1], address[1]
+        client, here = parse_address(CLIENT[family])[1], address[1]
         launched = ProbeClient(Flow("out", family, "icmp", client, here, ECHO[family], "eth0"), 40000)
     assert select.select([launched.socket], [], [], PATIENCE)[0]
     assert launched.socket.recv(64), "a ping of the client's"

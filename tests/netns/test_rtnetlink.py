@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.kernel import facts, links, netns, routes, rtnetlink
-from meshnet.model.cidr import Cidr, read_cidr
+from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.marks import Mark
 from meshnet.model.routing import PolicyRule, Route, RoutingChange
 from meshnet.model.value import replace
@@ -88,7 +88,7 @@ def said(namespace: Namespace, family: Family, *words: str) -> list[dict[str, An
 def block(text: str, length: int | None = None) -> str:
     """An address or block of ``ip`` in the spelling of ``model/cidr``, with its length."""
     address, _, bits = text.partition("/")
-    found = read_cidr(address)
+    found = parse_cidr(address)
     return f"{found.address}/{length if length is not None else bits or found.prefix}"
 
 
@@ -96,7 +96,7 @@ def rules_of(family: Family, items: list[dict[str, Any]]) -> Iterator[PolicyRule
     """The oracle: what ``ip`` says of rules in our form."""
     for item in items:
         source, to = (
-            None if item.get(end, "all") == "all" else read_cidr(block(item[end], item.get(f"{end}len")))
+            None if item.get(end, "all") == "all" else parse_cidr(block(item[end], item.get(f"{end}len")))
             for end in ("src", "dst")
         )
         mark = None
@@ -111,7 +111,7 @@ def routes_of(family: Family, items: list[dict[str, Any]]) -> Iterator[Route]:
     for item in items:
         metric = item.get("metric", 0)
         yield Route(
-            Cidr(family, 0, 0) if item["dst"] == "default" else read_cidr(item["dst"]),
+            Cidr(family, 0, 0) if item["dst"] == "default" else parse_cidr(item["dst"]),
             int(item.get("table", 254)),
             int(item["protocol"]),
             int(item.get("type", 1)),

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.model.hooks import BUILT_IN
+from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.rules.extensions.unknown import UnknownMatch
 from meshnet.rules.iptables import read
 from tests import conformance
@@ -25,7 +25,7 @@ def plain(held: RuleSet) -> dict[tuple[str, str], list[tuple[frozenset[object], 
     found = {}
     for table in held.tables:
         for chain in table.chains:
-            if chain.rules or chain.name not in BUILT_IN.get(table.name, ()):
+            if chain.rules or chain.name not in BUILT_IN_CHAINS.get(table.name, ()):
                 found[table.name, chain.name] = [(frozenset(rule.matches), rule.target) for rule in chain.rules]
     return found
 

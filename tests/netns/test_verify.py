@@ -257,7 +257,7 @@ def test_a_neighbour_as_peer(pod: Pod, backend: str, mode: str) -> None:
     before = everything(pod.pod), everything(pod.client)
     found, _ = proof(pod.pod, wanted, backend, peer=pod.client)
     assert found.ok, "\n".join(wrong(found))
-    assert {item.flow.interface for item in found.probes if item.flow.way == "in"} == {"eth0"}
+    assert {item.flow.interface for item in found.probes if item.flow.direction == "in"} == {"eth0"}
     assert (everything(pod.pod), everything(pod.client)) == before
 
 

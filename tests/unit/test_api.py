@@ -16,7 +16,7 @@ from meshnet.kernel import detect, sockets
 from meshnet.kernel.detect import FamilyState, VariantState
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import UnsupportedError
-from meshnet.model.names import NFT_MARK
+from meshnet.model.names import NFT_TABLE_COMMENT
 from meshnet.model.sockets import ListeningSocket
 from meshnet.probe import host as probing
 from meshnet.probe import trace as tracing
@@ -138,7 +138,7 @@ def test_rules_of_both_variants_have_an_order_that_no_text_tells(pod: Pod, famil
 
 
 def test_a_table_of_ours_beside_the_legacy_log_has_an_order_that_nobody_tells(pod: Pod) -> None:
-    pod.tables["meshnet"] = (NFT_MARK, "table inet meshnet {\n}\n")
+    pod.tables["meshnet"] = (NFT_TABLE_COMMENT, "table inet meshnet {\n}\n")
     meshnet.trace(PACKET, netns="pod")
     pod.saved = {"nft": {4: "", 6: ""}, "legacy": RULES}
     with pytest.raises(UnsupportedError, match="iptables-legacy and in our table"):

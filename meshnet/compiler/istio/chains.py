@@ -48,4 +48,4 @@ def redirects_dns(spec: Spec) -> bool:
 def captures_loopback(spec: Spec) -> bool:
     """Whether a listed block begins inside loopback, of either family: calls on ``lo`` are then looked at."""
     cidrs = spec.outbound.cidrs
-    return cidrs != "*" and any(LOOPBACK[cidr.family].holds(cidr.family, cidr.network) for cidr in cidrs)
+    return cidrs != "*" and any(LOOPBACK[cidr.family].contains(cidr.family, cidr.network) for cidr in cidrs)

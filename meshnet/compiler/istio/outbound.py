@@ -45,7 +45,7 @@ def exclude_ports(draft: Draft) -> None:
 def passthrough(draft: Draft) -> None:
     spec = draft.spec
     for family in draft.families:
-        address = spec.passthrough.of(family)
+        address = spec.passthrough.for_family(family)
         matches: list[Match] = [TO_LOOPBACK_INTERFACE, source((address,))]
         draft.add(CHAIN, "out.passthrough", matches, Return(), f"passthrough.ipv{family}", family)
         if family == 6:

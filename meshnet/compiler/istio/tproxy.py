@@ -26,7 +26,7 @@ def guard(draft: Draft) -> None:
     marked: list[Match] = [TCP, has_mark(spec.marks.inbound_mark)]
     draft.add(("mangle", INBOUND), "in.guard.marked", marked, Return(), "marks.inbound")
     for family in draft.families:
-        passed: list[Match] = [TCP, source((spec.passthrough.of(family),)), Interface("in", ("lo",))]
+        passed: list[Match] = [TCP, source((spec.passthrough.for_family(family),)), Interface("in", ("lo",))]
         draft.add(("mangle", INBOUND), "in.guard.passthrough", passed, Return(), f"passthrough.ipv{family}", family)
     itself: list[Match] = [TCP, Interface("in", ("lo",)), has_mark(spec.marks.outbound_mark, negated=True)]
     draft.add(("mangle", INBOUND), "in.guard.itself", itself, Return(), "marks.outbound")

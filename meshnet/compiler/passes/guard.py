@@ -10,7 +10,7 @@ from __future__ import annotations
 from meshnet.compiler.common import listed, needs_localnet
 from meshnet.compiler.draft import OUT, PRE
 from meshnet.model.cidr import LOOPBACK
-from meshnet.model.hooks import STEERING
+from meshnet.model.hooks import STEERING_TABLES
 from meshnet.model.routing import Route
 from meshnet.rules.extensions.addresses import destination, source
 from meshnet.rules.extensions.conntrack import in_state
@@ -46,7 +46,7 @@ def interfaces(draft: Draft) -> None:
     if not names:
         return
     step, origin = listed(names, "interfaces.exclude")
-    for table in STEERING:
+    for table in STEERING_TABLES:
         draft.add((table, PRE), f"in.guard.{step}", [Interface("in", names)], Return(), origin)
         draft.add((table, OUT), f"out.guard.{step}", [Interface("out", names)], Return(), origin)
 

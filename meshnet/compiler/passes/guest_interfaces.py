@@ -9,7 +9,7 @@ from __future__ import annotations
 from meshnet.compiler.common import TO_DNS, dns_captured, listed
 from meshnet.compiler.draft import GUEST, PRE
 from meshnet.compiler.passes.dns import captured_resolvers
-from meshnet.model.hooks import STEERING
+from meshnet.model.hooks import STEERING_TABLES
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.protocol import UDP
@@ -48,5 +48,5 @@ def enter(draft: Draft) -> None:
 def _outbound(draft: Draft, rule: str, matches: list[Match], origin: str, family: Family | None = None) -> None:
     for table in DECIDING:
         draft.add((table, PRE), rule, matches, Jump(GUEST), origin, family)
-    for table in STEERING:
+    for table in STEERING_TABLES:
         draft.add((table, PRE), f"{rule}-done", matches, Return(), origin, family)

@@ -113,7 +113,7 @@ def _takes_own_pod(draft: Draft) -> bool:
 def _exclusions(draft: Draft, table: TableName) -> None:
     inbound = draft.spec.inbound
     chain: tuple[TableName, str] = (table, INBOUND)
-    for family, blocks in draft.blocks(inbound.excluded_blocks):
+    for family, blocks in draft.blocks(inbound.excluded_cidrs):
         draft.add(chain, "in.exclude.sources", [source(blocks)], Return(), "inbound.excludeSources", family)
     if inbound.tunnel_port is not None:
         tunnel = destination_ports((PortRange(inbound.tunnel_port, inbound.tunnel_port),))

@@ -21,7 +21,7 @@ def bypass(draft: Draft) -> None:
         return
     tables: tuple[TableName, ...] = ("mangle", "nat") if spec.inbound.mode == "tproxy" else ("nat",)
     for family in draft.families:
-        address = spec.passthrough.of(family)
+        address = spec.passthrough.for_family(family)
         origin = f"passthrough.ipv{family}"
         for table in tables:
             matches: list[Match] = [source((address,)), TO_LOOPBACK_INTERFACE]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.diagnosis.finding import Finding
 from meshnet.diagnosis.mesh import mesh_of
-from meshnet.model.marks import FULL
+from meshnet.model.marks import FULL_MASK
 from meshnet.model.value import replace
 from meshnet.rules.extensions.connmark import HasConnectionMark, restores_mark
 from meshnet.rules.extensions.mark import HasMark, SetMark
@@ -88,7 +88,7 @@ def _collisions(pod: ObservedPod, family: Family) -> Iterator[Finding]:
                     f"they change the bits {mask:#x} of a packet's mark, and {name} uses {bits:#x}",
                     f"packets that {name} has marked before are treated as if they had no mark",
                 ),
-                f"use a mask without these bits, such as {FULL & 0xFFF:#x} (meshnet: marks.mask)",
+                f"use a mask without these bits, such as {FULL_MASK & 0xFFF:#x} (meshnet: marks.mask)",
                 severity="warning",
             )
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import BITS, address_text
+from meshnet.model.cidr import ADDRESS_BITS, format_address
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
 from meshnet.rules.fields import Spans
 from meshnet.rules.match import Match, negation
-from meshnet.rules.reading import NotKnown, address, block, reads_match, reads_phrase
+from meshnet.rules.reading import UnknownSyntax, address, block, reads_match, reads_phrase
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ class Address(Match):
 
     def is_everything(self, family: Family) -> bool:
         """Whether every address of a family is listed."""
-        return (0, (1 << BITS[family]) - 1) in self.spans
+        return (0, (1 << ADDRESS_BITS[family]) - 1) in self.spans
 
     def iptables(self, rule: IptablesRule) -> list[str]:
         option, side = ("-s", "src") if self.end == "source" else ("-d", "dst")
@@ -57,11 +57,11 @@ class Address(Match):
         size = last - first + 1
         if size & (size - 1) or first % size:
             option = f"-m iprange {negation(self.negated)}--{'src' if option == '-s' else 'dst'}-range"
-            return f"{option} {address_text(family, first)}-{address_text(family, last)}"
-        prefix = BITS[family] - size.bit_length() + 1
+            return f"{option} {format_address(family, first)}-{format_address(family, last)}"
+        prefix = ADDRESS_BITS[family] - size.bit_length() + 1
         if not prefix and not self.negated:
             return ""
-        return f"{negation(self.negated)}{option} {address_text(family, first)}/{prefix}"
+        return f"{negation(self.negated)}{option} {format_address(family, first)}/{prefix}"
 
     def nft(self, rule: NftRule) -> str:
         family: Family = 6 if rule.family == 6 else 4
@@ -94,7 +94,7 @@ def range_from_iptables(options: list[Option], family: Family) -> Iterable[Match
     ends: dict[str, End] = {"--src-range": "source", "--dst-range": "destination"}
     for option in options:
         if option.name not in ends:
-            raise NotKnown
+            raise UnknownSyntax
         first, dash, last = option.value.partition("-")
         low = address(first, family)
         yield Address(ends[option.name], ((low, address(last, family) if dash else low),), option.negated)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
 from meshnet.rules.match import Match, negation, unequal
-from meshnet.rules.reading import NotKnown, reads_match, reads_phrase
+from meshnet.rules.reading import UnknownSyntax, reads_match, reads_phrase
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -79,11 +79,11 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
             case "--limit-iface-out":
                 limit = "out"
             case _:
-                raise NotKnown
+                raise UnknownSyntax
     for option in asked:
         types = tuple(option.value.split(","))
         if not TYPES.issuperset(types):
-            raise NotKnown
+            raise UnknownSyntax
         yield AddressType("source" if option.name == "--src-type" else "destination", types, option.negated, limit)
 
 

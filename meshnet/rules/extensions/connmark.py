@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.model.errors import UnsupportedError
-from meshnet.model.marks import FULL
+from meshnet.model.marks import FULL_MASK
 from meshnet.model.value import value
 from meshnet.rules.extensions.mark import (
     HasMark,
@@ -18,7 +18,7 @@ from meshnet.rules.extensions.mark import (
 from meshnet.rules.fields import Bits
 from meshnet.rules.match import Match, Target, negation
 from meshnet.rules.reading import (
-    NotKnown,
+    UnknownSyntax,
     known,
     masked,
     number,
@@ -47,7 +47,7 @@ class HasConnectionMark(Match):
     """Packets of a connection whose mark is one of ``numbers`` under ``mask``; without a connection none fits."""
 
     numbers: tuple[int, ...]
-    mask: int = FULL
+    mask: int = FULL_MASK
     negated: bool = False
 
     def iptables(self, rule: IptablesRule) -> list[str]:
@@ -67,7 +67,7 @@ class SetConnectionMark(Target):
     """``mark & ~mask ^ number`` of the packet's connection."""
 
     number: int
-    mask: int = FULL
+    mask: int = FULL_MASK
 
     def values(self) -> Iterable[tuple[Field, Values]]:
         return [("connmark", Bits((self.number,), self.mask))]
@@ -89,8 +89,8 @@ class SetConnectionMark(Target):
 class SaveMark(Target):
     """The packet's mark into the connection's, each under its mask."""
 
-    packet_mask: int = FULL
-    connection_mask: int = FULL
+    packet_mask: int = FULL_MASK
+    connection_mask: int = FULL_MASK
 
     def values(self) -> Iterable[tuple[Field, Values]]:
         return [("mark", Bits((), self.packet_mask)), ("connmark", Bits((), self.connection_mask))]
@@ -112,8 +112,8 @@ class SaveMark(Target):
 class RestoreMark(Target):
     """The connection's mark into the packet's, each under its mask."""
 
-    packet_mask: int = FULL
-    connection_mask: int = FULL
+    packet_mask: int = FULL_MASK
+    connection_mask: int = FULL_MASK
 
     def values(self) -> Iterable[tuple[Field, Values]]:
         return [("mark", Bits((), self.packet_mask)), ("connmark", Bits((), self.connection_mask))]
@@ -182,7 +182,7 @@ def has_connection_mark(mark: Mark) -> HasConnectionMark:
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     if len(options) != 1 or options[0].name != "--mark":
-        raise NotKnown
+        raise UnknownSyntax
     item, mask = masked(options[0].value)
     return [HasConnectionMark((item,), mask, options[0].negated)]
 
@@ -199,7 +199,7 @@ def target_from_iptables(options: dict[str, str], family: Family) -> Target:
     if saves == restores:
         return SetConnectionMark(*read_change(options))
     known(options, "--save-mark", "--restore-mark", "--mask", "--nfmask", "--ctmask")
-    both = options.get("--mask", hex(FULL))
+    both = options.get("--mask", hex(FULL_MASK))
     masks = number(options.get("--nfmask", both)), number(options.get("--ctmask", both))
     return SaveMark(*masks) if saves else RestoreMark(*masks)
 
@@ -208,7 +208,7 @@ def target_from_iptables(options: dict[str, str], family: Family) -> Target:
 def statement_from_nft(words: NftWords) -> Target:
     source, kept, flipped = read_new_mark(words)
     if source != "meta":
-        return SetConnectionMark(flipped, ~kept & FULL)
+        return SetConnectionMark(flipped, ~kept & FULL_MASK)
     if flipped:
-        raise NotKnown
-    return SaveMark(kept, FULL)
+        raise UnknownSyntax
+    return SaveMark(kept, FULL_MASK)

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from meshnet.model.value import value
 from meshnet.rules.match import Match, negation
-from meshnet.rules.reading import NotKnown, reads_match, reads_phrase
+from meshnet.rules.reading import UnknownSyntax, reads_match, reads_phrase
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ def in_direction(direction: Literal["ORIGINAL", "REPLY"]) -> Conntrack:
 def _states(option: Option) -> frozenset[str]:
     states = frozenset(option.value.split(","))
     if not states <= set(STATES):
-        raise NotKnown
+        raise UnknownSyntax
     return states
 
 
@@ -124,7 +124,7 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
         elif option.name == "--ctdir" and not option.negated and option.value in ("ORIGINAL", "REPLY"):
             direction = "REPLY" if option.value == "REPLY" else "ORIGINAL"
         else:
-            raise NotKnown
+            raise UnknownSyntax
     return [Conntrack(states, negated, direction)]
 
 
@@ -132,7 +132,7 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
 def direction_from_nft(words: NftWords) -> Iterable[Match]:
     negated, word = words.negated(), words.next()
     if word not in ("original", "reply"):
-        raise NotKnown
+        raise UnknownSyntax
     return [Conntrack(direction="REPLY" if (word == "reply") != negated else "ORIGINAL")]
 
 
@@ -158,13 +158,13 @@ def state_from_nft(words: NftWords) -> Iterable[Match]:
         if words.peek() == "{":
             listed = words.values()
             if not set(listed) <= names.keys():
-                raise NotKnown
+                raise UnknownSyntax
             bits = sum(names[word] for word in set(listed))
         else:
             start = words.place
             bits, whole = words.bits(names), compared
             if not compared and "|" in words.tokens[start : words.place]:
-                raise NotKnown  # nft reads this as "any of them", and prints it for "== established,related"
+                raise UnknownSyntax  # nft reads this as "any of them", and prints it for "== established,related"
     if whole and bits.bit_count() > 1:
         from meshnet.rules.extensions.protocol import Protocol
 
@@ -178,7 +178,7 @@ def status_from_nft(words: NftWords) -> Iterable[Match]:
     masked = not negated and words.takes("&")
     end = words.next().upper()
     if end not in TRANSLATED:
-        raise NotKnown
+        raise UnknownSyntax
     if masked:
         words.wants("==")
         words.wants("0")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.model.value import value
 from meshnet.rules.match import Match, plain_word
-from meshnet.rules.reading import NotKnown, number, reads_match
+from meshnet.rules.reading import UnknownSyntax, number, reads_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -56,5 +56,5 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     sides = tuple(said.pop("mode", "").split(",")) if "mode" in said else ()
     burst = number(said.pop("burst", "5"))
     if len(options) < len(said) or not units or not set(sides) <= set(SIDES) or said.keys() != {"name"}:
-        raise NotKnown
+        raise UnknownSyntax
     return [HashLimit(said["name"], number(amount), units[0], above, burst, sides)]

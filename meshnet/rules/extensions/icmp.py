@@ -6,7 +6,7 @@ from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.fields import Spans
 from meshnet.rules.match import Match, negation, unequal
-from meshnet.rules.reading import NotKnown, number, reads_match, reads_phrase
+from meshnet.rules.reading import UnknownSyntax, number, reads_match, reads_phrase
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ class IcmpType(Match):
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     for option in options:
         if option.name != ("--icmp-type" if family == 4 else "--icmpv6-type"):
-            raise NotKnown
+            raise UnknownSyntax
         kind, slash, code = option.value.partition("/")
         if kind == "any" or (kind == str(ANY_TYPE) and family == 4):
             yield IcmpType((), negated=option.negated)

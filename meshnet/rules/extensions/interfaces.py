@@ -6,7 +6,7 @@ from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
 from meshnet.rules.fields import Names
 from meshnet.rules.match import Match, negation, plain_word, unequal
-from meshnet.rules.reading import NotKnown, reads_match, reads_phrase
+from meshnet.rules.reading import UnknownSyntax, reads_match, reads_phrase
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -43,11 +43,11 @@ class Interface(Match):
     def nft(self, rule: NftRule) -> str:
         """Whole names share a comparison. Each beginning of a name has one of its own, so there may be only one of them
         unless the match is negated."""
-        from meshnet.model.ranges import name_number
+        from meshnet.model.ranges import ifname_to_int
 
         field = "iifname" if self.way == "in" else "oifname"
         whole, beginnings = self.apart()
-        numbers = tuple((item, item) for item in map(name_number, map(plain_word, whole)))
+        numbers = tuple((item, item) for item in map(ifname_to_int, map(plain_word, whole)))
         phrases = [rule.among(field, "ifname", numbers, self.negated)] if numbers else []
         phrases += [f'{field} {unequal(self.negated)}"{plain_word(name)[:-1]}*"' for name in beginnings]
         return " ".join(phrases)
@@ -74,15 +74,15 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
 
 @reads_phrase("iifname", "oifname", "iif", "oif")
 def from_nft(words: NftWords) -> Iterable[Match]:
-    from meshnet.model.ranges import name_of
+    from meshnet.model.ranges import int_to_ifname
 
     negated = words.negated()
     if words.peek().startswith("@"):
-        names = [name_of(first) for first, _ in words.spans("ifname")]
+        names = [int_to_ifname(first) for first, _ in words.spans("ifname")]
     else:
         names = [_name(name) for name in words.values()]
     if words.key[0] in ("iif", "oif") and any(name[:1].isdigit() for name in names):
-        raise NotKnown  # a number, of which only the namespace knows the interface
+        raise UnknownSyntax  # a number, of which only the namespace knows the interface
     return [Interface("in" if words.key[0].startswith("iif") else "out", tuple(names), negated)]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.model.value import value
 from meshnet.rules.fields import Spans
 from meshnet.rules.match import Match, negation, plain_word
-from meshnet.rules.reading import NotKnown, reads_match
+from meshnet.rules.reading import UnknownSyntax, reads_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def _has_entry(known: AddressSet, sides: tuple[str, ...], p: Packet) -> bool:
                 )
             else:
                 address = p.source if side == "src" else p.destination
-                fits = member.block is None or member.block.holds(p.family, address)
+                fits = member.cidr is None or member.cidr.contains(p.family, address)
             if not fits:
                 break
         else:
@@ -74,6 +74,6 @@ def _has_entry(known: AddressSet, sides: tuple[str, ...], p: Packet) -> bool:
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     if len(options) != 1 or options[0].name != "--match-set" or len(options[0].values) != 2:
-        raise NotKnown
+        raise UnknownSyntax
     name, sides = options[0].values
     return [InSet(name, tuple(sides.split(",")), options[0].negated)]

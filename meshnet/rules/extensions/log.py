@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from meshnet.model.value import value
 from meshnet.rules.match import Target, plain_word
-from meshnet.rules.reading import NotKnown, number, reads_statement, reads_target
+from meshnet.rules.reading import UnknownSyntax, number, reads_statement, reads_target
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def from_nft(words: NftWords) -> Target:
         name = words.next()
         options[name] = words.next().strip('"')
     if words.peek() == "flags":
-        raise NotKnown
+        raise UnknownSyntax
     if options.keys() != {"prefix", "snaplen", "group"}:
         return Note("log")
     return Log(options["prefix"], number(options["group"]), number(options["snaplen"]))

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-from meshnet.model.marks import FULL
+from meshnet.model.marks import FULL_MASK
 from meshnet.model.value import value
 from meshnet.rules.fields import Bits
 from meshnet.rules.match import Match, Target, negation, unequal
-from meshnet.rules.reading import NotKnown, masked, number, reads_match, reads_phrase, reads_statement, reads_target
+from meshnet.rules.reading import (
+    UnknownSyntax,
+    masked,
+    number,
+    reads_match,
+    reads_phrase,
+    reads_statement,
+    reads_target,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -26,7 +34,7 @@ class HasMark(Match):
     """Packets whose mark is one of ``numbers`` under ``mask``."""
 
     numbers: tuple[int, ...]
-    mask: int = FULL
+    mask: int = FULL_MASK
     negated: bool = False
 
     def iptables(self, rule: IptablesRule) -> list[str]:
@@ -46,7 +54,7 @@ class SetMark(Target):
     """``mark & ~mask ^ number`` (xt_mark.c), of which all forms of the option are cases."""
 
     number: int
-    mask: int = FULL
+    mask: int = FULL_MASK
 
     def values(self) -> Iterable[tuple[Field, Values]]:
         return [("mark", Bits((self.number,), self.mask))]
@@ -61,7 +69,7 @@ class SetMark(Target):
 
     def act(self, world: World) -> Act:
         del world
-        kept, flipped = ~self.mask & FULL, self.number
+        kept, flipped = ~self.mask & FULL_MASK, self.number
 
         def act(p: Packet) -> tuple[None, str]:
             p.mark = p.mark & kept ^ flipped
@@ -80,20 +88,20 @@ def set_mark(mark: Mark) -> SetMark:
 
 def mark_text(item: int, mask: int) -> str:
     """A mark that is looked for, in iptables' words: a full mask goes unsaid."""
-    return f"{item:#x}" if mask == FULL else f"{item:#x}/{mask:#x}"
+    return f"{item:#x}" if mask == FULL_MASK else f"{item:#x}/{mask:#x}"
 
 
 def mark_phrase(field: str, numbers: tuple[int, ...], mask: int, negated: bool) -> str:
     """A comparison of a packet's or a connection's mark in nft's words."""
     listed = f"{{ {', '.join(map(hex, numbers))} }}" if len(numbers) != 1 else hex(numbers[0])
-    if mask == FULL:
+    if mask == FULL_MASK:
         return f"{field} {unequal(negated)}{listed}"
     return f"{field} & {mask:#x} {'!=' if negated else '=='} {listed}"
 
 
 def new_mark(field: str, item: int, mask: int) -> str:
     """The value of a mark after ``item`` was written under ``mask``, in nft's words."""
-    kept = FULL & ~mask
+    kept = FULL_MASK & ~mask
     if not kept:
         return f"{item:#x}"
     sign = "^" if item & kept else "|"
@@ -104,12 +112,12 @@ def read_marks(words: NftWords) -> tuple[tuple[int, ...], int, bool]:
     """The numbers, the mask and the negation of a question about a mark."""
     from meshnet.rules.nft_words import BIT_SIGNS
 
-    mask = FULL
+    mask = FULL_MASK
     if BIT_SIGNS.get(words.peek()) == "&":
         words.place += 1
         mask = number(words.next())
         if words.peek() not in ("==", "!="):
-            raise NotKnown
+            raise UnknownSyntax
     negated = words.negated()
     return tuple(map(number, words.values())), mask, negated
 
@@ -117,7 +125,7 @@ def read_marks(words: NftWords) -> tuple[tuple[int, ...], int, bool]:
 def read_change(options: dict[str, str]) -> tuple[int, int]:
     """``(number, mask)`` of a ``MARK`` or ``CONNMARK`` (libxt_MARK.c)."""
     if len(options) != 1:
-        raise NotKnown
+        raise UnknownSyntax
     ((name, text),) = options.items()
     match name:
         case "--set-xmark":
@@ -126,13 +134,13 @@ def read_change(options: dict[str, str]) -> tuple[int, int]:
             bits, mask = masked(text)
             return bits, mask | bits
         case "--and-mark":
-            return 0, ~number(text) & FULL
+            return 0, ~number(text) & FULL_MASK
         case "--or-mark":
             return number(text), number(text)
         case "--xor-mark":
             return number(text), 0
         case _:
-            raise NotKnown
+            raise UnknownSyntax
 
 
 def read_new_mark(words: NftWords) -> tuple[str, int, int]:
@@ -144,7 +152,7 @@ def read_new_mark(words: NftWords) -> tuple[str, int, int]:
     first = words.next()
     if first in ("meta", "ct"):
         words.wants("mark")
-        kept, source = FULL, first
+        kept, source = FULL_MASK, first
     else:
         flipped = number(first)
     ored = False
@@ -152,9 +160,9 @@ def read_new_mark(words: NftWords) -> tuple[str, int, int]:
         words.place += 1
         bits = number(words.next())
         if sign == "&" and ored:
-            raise NotKnown  # nft binds & closer than | and ^
+            raise UnknownSyntax  # nft binds & closer than | and ^
         ored |= sign != "&"
-        kept &= bits if sign == "&" else ~bits if sign == "|" else FULL
+        kept &= bits if sign == "&" else ~bits if sign == "|" else FULL_MASK
         flipped = flipped & bits if sign == "&" else flipped & ~bits | bits if sign == "|" else flipped ^ bits
     return source, kept, flipped
 
@@ -163,7 +171,7 @@ def read_new_mark(words: NftWords) -> tuple[str, int, int]:
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     if len(options) != 1 or options[0].name != "--mark":
-        raise NotKnown
+        raise UnknownSyntax
     item, mask = masked(options[0].value)
     return [HasMark((item,), mask, options[0].negated)]
 
@@ -185,7 +193,7 @@ def statement_from_nft(words: NftWords) -> Target:
 
     source, kept, flipped = read_new_mark(words)
     if source != "ct":
-        return SetMark(flipped, ~kept & FULL)
+        return SetMark(flipped, ~kept & FULL_MASK)
     if flipped:
-        raise NotKnown
-    return RestoreMark(FULL, kept)
+        raise UnknownSyntax
+    return RestoreMark(FULL_MASK, kept)

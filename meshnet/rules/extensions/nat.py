@@ -3,11 +3,11 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import address_text
+from meshnet.model.cidr import format_address
 from meshnet.model.value import value
 from meshnet.rules.fields import Spans
 from meshnet.rules.match import Target, number_text
-from meshnet.rules.reading import NotKnown, address, known, number, reads_statement, reads_target, span
+from meshnet.rules.reading import UnknownSyntax, address, known, number, reads_statement, reads_target, span
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ class Translate(Target):
     def _ends(self, family: Family) -> str:
         addresses = ""
         if self.addresses is not None:
-            addresses = "-".join(address_text(family, item) for item in dict.fromkeys(self.addresses))
+            addresses = "-".join(format_address(family, item) for item in dict.fromkeys(self.addresses))
         if not self.ports:
             return addresses
         addresses = f"[{addresses}]" if family == 6 and addresses else addresses
@@ -155,7 +155,7 @@ def read_ends(words: NftWords) -> tuple[int | None, tuple[int, int] | None]:
         host, _, port = (text, "", "") if six else text.partition(":")
     low, high = spans_of("ipv6_addr" if six else "ipv4_addr", host)
     if low != high:
-        raise NotKnown
+        raise UnknownSyntax
     words.only(6 if six else 4)
     return low, spans_of("inet_service", port) if port else None
 
@@ -166,7 +166,7 @@ def from_nft(words: NftWords) -> Target:
     kind = kinds[words.key[0]]
     item, ports = read_ends(words)
     if (item is None and ports is None) if kind in ("DNAT", "SNAT") else item is not None:
-        raise NotKnown
+        raise UnknownSyntax
     flags = []
     while words.peek() in (*NFT_FLAGS, ","):
         flags.append(words.next())

@@ -6,7 +6,7 @@ from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
 from meshnet.rules.fields import Spans
 from meshnet.rules.match import Match, negation, number_text
-from meshnet.rules.reading import HIGHEST_ID, NotKnown, reads_match, reads_phrase, span
+from meshnet.rules.reading import HIGHEST_ID, UnknownSyntax, reads_match, reads_phrase, span
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
             case "--suppl-groups":
                 pass
             case _:
-                raise NotKnown
+                raise UnknownSyntax
 
 
 @reads_phrase("skuid", "skgid")

@@ -6,7 +6,7 @@ from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.fields import Spans
 from meshnet.rules.match import Match, negation, number_text
-from meshnet.rules.reading import NotKnown, ports, reads_match, reads_phrase
+from meshnet.rules.reading import UnknownSyntax, ports, reads_match, reads_phrase
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ def several_from_iptables(options: list[Option], family: Family) -> Iterable[Mat
     ends: dict[str, End] = {"--sports": "source", "--dports": "destination", "--ports": "either"}
     ends |= {"--source-ports": "source", "--destination-ports": "destination"}
     if len(options) != 1 or options[0].name not in ends:
-        raise NotKnown
+        raise UnknownSyntax
     (option,) = options
     return [Port(ends[option.name], tuple(map(ports, option.value.split(","))), option.negated)]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.model.value import value
 from meshnet.rules.fields import Spans
 from meshnet.rules.match import Match, negation, unequal
-from meshnet.rules.reading import NotKnown, number, reads_match, reads_phrase
+from meshnet.rules.reading import UnknownSyntax, number, reads_match, reads_phrase
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     if found:
         return [Protocol((found,), option.negated)]
     if option.negated:
-        raise NotKnown
+        raise UnknownSyntax
     return []
 
 
@@ -108,6 +108,6 @@ def family_from_nft(words: NftWords) -> Iterable[Match]:
     families: dict[str, Family] = {"ipv4": 4, "ipv6": 6, "ip": 4, "ip6": 6}
     family = families.get(words.next())
     if family is None:
-        raise NotKnown
+        raise UnknownSyntax
     words.only((6 if family == 4 else 4) if negated else family)
     return []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
 from meshnet.rules.match import REJECTED, Target
-from meshnet.rules.reading import NotKnown, known, reads_statement, reads_target
+from meshnet.rules.reading import UnknownSyntax, known, reads_statement, reads_target
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ def from_nft(words: NftWords) -> Target:
         return Reject()
     protocol = words.next()
     if protocol not in ("tcp", "icmp", "icmpv6", "icmpx"):
-        raise NotKnown
+        raise UnknownSyntax
     if protocol in ("icmp", "icmpv6"):
         words.only(4 if protocol == "icmp" else 6)
     words.takes("type")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
 from meshnet.rules.match import Match
-from meshnet.rules.reading import NotKnown, reads_match, reads_phrase
+from meshnet.rules.reading import UnknownSyntax, reads_match, reads_phrase
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     names = {option.name for option in options}
     if not names <= {"--transparent", "--nowildcard", "--restore-skmark"}:
-        raise NotKnown
+        raise UnknownSyntax
     return [HasSocket("--transparent" in names, "--nowildcard" in names, "--restore-skmark" in names)]
 
 

@@ -6,7 +6,7 @@ from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.fields import Bits
 from meshnet.rules.match import Match, negation
-from meshnet.rules.reading import NotKnown, reads_phrase
+from meshnet.rules.reading import UnknownSyntax, reads_phrase
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def _bits(text: str) -> int:
         elif name in TCP_FLAGS:
             bits |= TCP_FLAGS[name]
         elif name != "NONE":
-            raise NotKnown
+            raise UnknownSyntax
     return bits
 
 
@@ -70,7 +70,7 @@ def flags_from_option(option: Option) -> TcpFlags:
     if option.name == "--syn":
         return TcpFlags(23, 2, option.negated)
     if option.name != "--tcp-flags" or len(option.values) != 2:
-        raise NotKnown
+        raise UnknownSyntax
     mask, flags = option.values
     return TcpFlags(_bits(mask), _bits(flags), option.negated)
 

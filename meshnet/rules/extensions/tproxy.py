@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import address_text
+from meshnet.model.cidr import format_address
 from meshnet.model.value import value
 from meshnet.rules.extensions.mark import new_mark
 from meshnet.rules.fields import Bits, Spans
 from meshnet.rules.match import ACCEPTED, DROPPED, Target
-from meshnet.rules.reading import NotKnown, address, known, masked, number, reads_statement, reads_target
+from meshnet.rules.reading import UnknownSyntax, address, known, masked, number, reads_statement, reads_target
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Tproxy(Target):
             yield "destination", Spans(((self.address, self.address),))
 
     def iptables(self, family: Family) -> str:
-        to = address_text(family, self.address)
+        to = format_address(family, self.address)
         return f"TPROXY --on-port {self.port} --on-ip {to} --tproxy-mark {self.mark:#x}/{self.mask:#x}"
 
     def nft(self, rule: NftRule) -> str:
@@ -92,5 +92,5 @@ def from_nft(words: NftWords) -> Target:
 
     to, ports = read_ends(words)
     if (ports is None and to is None) or (ports is not None and ports[0] != ports[1]):
-        raise NotKnown
+        raise UnknownSyntax
     return Tproxy(ports[0] if ports is not None else 0, to or 0, or_continue=True)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
         @property
         def short(self) -> str: ...
         @property
-        def takes(self) -> str: ...
+        def value_type(self) -> str: ...
         @property
         def label(self) -> str: ...
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 HELP = "--help lists them"
 
 
-def read_flags(
+def parse_flags(
     arguments: Iterable[str], flags: Sequence[F], wrong: Callable[[str, str, str], None]
 ) -> list[tuple[F, str]]:
     """Return each flag with its value. ``wrong`` is told where a problem is, what it is, and what would be right."""
@@ -34,7 +34,7 @@ def read_flags(
     found: list[tuple[F, str]] = []
 
     def take(flag: F, text: str | None) -> None:
-        if text is None and flag.takes == "flag":
+        if text is None and flag.value_type == "flag":
             text = "true"
         elif text is None and not rest:
             wrong(flag.label, "no value", f"--{flag.name}=…")
@@ -51,9 +51,9 @@ def read_flags(
             if flag is not None:
                 take(flag, text if equals else None)
                 continue
-            from meshnet.spec.nearest import nearest
+            from meshnet.spec.nearest import closest_match
 
-            near = nearest(name, (flag.name for flag in flags))
+            near = closest_match(name, (flag.name for flag in flags))
             wrong(f"--{printable(name)}", "no such flag", f"--{near}" if near else HELP)
             if not equals and rest and rest[0][:1] != "-":
                 rest.pop(0)  # most likely its value
@@ -65,7 +65,7 @@ def read_flags(
                     wrong(f"-{printable(letters[0])}", "no such flag", HELP)
                     break
                 letters = letters[1:]
-                if flag.takes != "flag" or letters[:1] == "=":
+                if flag.value_type != "flag" or letters[:1] == "=":
                     take(flag, letters.removeprefix("=") if letters else None)
                     break
                 take(flag, None)  # flags without a value may stand together

@@ -7,15 +7,15 @@ others, port ranges with a colon, and blocks with host bits, which the tools cut
 from __future__ import annotations
 
 from meshnet.model import names
-from meshnet.model.cidr import BITS, LOOPBACK, network_of, read_address
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, enclosing_cidr, parse_address
 from meshnet.model.errors import InvalidValue, SpecError
-from meshnet.model.marks import FULL
-from meshnet.model.ports import number, read_port, read_ports
+from meshnet.model.marks import FULL_MASK
+from meshnet.model.ports import parse_decimal, parse_port, parse_port_range
 from meshnet.model.spec import NODE, Dns, Inbound, Interfaces, Marks, Outbound, Routing, Sidecar, Spec
 from meshnet.model.value import replace, value
 from meshnet.spec import readers
-from meshnet.spec.check import conflicts
-from meshnet.spec.dialects.istio_options import RULES, read_truth
+from meshnet.spec.check import find_conflicts
+from meshnet.spec.dialects.istio_options import RULE_OPTIONS, parse_go_bool
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Cidr
     from meshnet.model.ports import PortRange
     from meshnet.model.spec import Families, InboundMode, Profile
-    from meshnet.spec.dialects.istio_options import Word
+    from meshnet.spec.dialects.istio_options import OptionValue
 
     Lookup = Callable[[str], int | None]
 
@@ -55,37 +55,37 @@ def nobody(name: str) -> int | None:
 
 
 @value
-class Directory:
+class IdLookup:
     """Numbers of users and groups by name, as the pod's own files have them."""
 
     user: Lookup = nobody
     group: Lookup = nobody
 
 
-NO_NAMES = Directory()
+NO_NAMES = IdLookup()
 
 
-def spec_of(
-    given: Mapping[str, Word],
+def spec_from_options(
+    given: Mapping[str, OptionValue],
     *,
     profile: Profile = "istio",
     families: Families = "auto",
-    directory: Directory = NO_NAMES,
+    directory: IdLookup = NO_NAMES,
 ) -> Spec:
     """The Spec for options by long name; SpecError names every wrong one at once, each with its value."""
     reader = _Reader(given, directory)
     spec = _spec(reader, profile, families)
     if not reader.problems:
-        for conflict in conflicts(spec):
+        for conflict in find_conflicts(spec):
             option = WHERE.get(conflict.path.partition("[")[0], "")
             where = reader.label(option) if option else conflict.path
-            reader.problems.append(f"{where}: {conflict.what}: {conflict.right}")
+            reader.problems.append(f"{where}: {conflict.message}: {conflict.hint}")
     if reader.problems:
         raise SpecError(reader.problems)
     return spec
 
 
-def wants_both_families(given: Mapping[str, Word]) -> bool:
+def is_dual_stack(given: Mapping[str, OptionValue]) -> bool:
     return _Reader(given, NO_NAMES).flag("dual-stack")
 
 
@@ -111,7 +111,7 @@ def _spec(read: _Reader, profile: Profile, families: Families) -> Spec:
             read.many("kube-virt-interfaces", readers.read_interface),
         ),
         # The original reads and writes whole marks; whoever wants others' bits left alone takes the other profile.
-        marks=Marks(mark, names.OUTBOUND_MARK, names.MARK_MASK if fits and not exact else FULL),
+        marks=Marks(mark, names.OUTBOUND_MARK, names.MARK_MASK if fits and not exact else FULL_MASK),
         routing=Routing(read.one("istio-inbound-tproxy-route-table", readers.read_table, names.ROUTE_TABLE)),
         drop_invalid=read.flag("drop-invalid"),
     )
@@ -119,21 +119,21 @@ def _spec(read: _Reader, profile: Profile, families: Families) -> Spec:
 
 
 def _inbound(read: _Reader, mode: InboundMode) -> Inbound:
-    port = read.one("inbound-capture-port", read_port, names.INBOUND_PORT)
+    port = read.one("inbound-capture-port", parse_port, names.INBOUND_PORT)
     return Inbound(
         mode=mode,
-        port=read_ports(port),
+        port=parse_port_range(port),
         ports=read.some_or_all("istio-inbound-ports", _ports, ()),
         exclude_ports=read.many("istio-local-exclude-ports", _ports),
         exclude_sources=read.many("exclude-sources", _client),
-        tunnel_port=read.one("inbound-tunnel-port", read_port, names.TUNNEL_PORT),
+        tunnel_port=read.one("inbound-tunnel-port", parse_port, names.TUNNEL_PORT),
         original_source=mode == "tproxy",
     )
 
 
 def _outbound(read: _Reader) -> Outbound:
     return Outbound(
-        port=read.one("envoy-port", read_port, names.OUTBOUND_PORT),
+        port=read.one("envoy-port", parse_port, names.OUTBOUND_PORT),
         cidrs=read.some_or_all("istio-service-cidr", read_block, ()),
         exclude_cidrs=read.many("istio-service-exclude-cidr", read_block),
         ports=read.many("istio-outbound-ports", _ports),
@@ -156,11 +156,11 @@ def without_dead_blocks(outbound: Outbound) -> Outbound:
 class _Reader:
     """Reads options one by one and keeps every problem, so that all are told at once."""
 
-    def __init__(self, given: Mapping[str, Word], directory: Directory) -> None:
+    def __init__(self, given: Mapping[str, OptionValue], directory: IdLookup) -> None:
         self.given = given
         self.directory = directory
         self.problems: list[str] = []
-        self._options = {option.name: option for option in RULES}
+        self._options = {option.name: option for option in RULE_OPTIONS}
 
     def label(self, name: str) -> str:
         word = self.given.get(name)
@@ -184,7 +184,7 @@ class _Reader:
         return "*" if self._text(name) == "*" else self.many(name, read)
 
     def flag(self, name: str) -> bool:
-        return bool(self.one(name, read_truth, False))
+        return bool(self.one(name, parse_go_bool, False))
 
     def identities(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
         """uids and gids; gids are the uids' numbers where none are given, as in the original."""
@@ -229,7 +229,7 @@ def _mode(word: str) -> InboundMode:
 
 
 def _ports(word: str) -> PortRange:
-    return read_ports(word.replace(":", "-"))
+    return parse_port_range(word.replace(":", "-"))
 
 
 def _client(word: str) -> Cidr | Literal["node"]:
@@ -241,11 +241,11 @@ def read_block(word: str) -> Cidr:
     text, slash, length = word.partition("/")
     if word == "*":
         raise InvalidValue("* beside other entries (*)", "* alone, or a list without it")
-    family, address = read_address(text)
-    prefix = number(length) if slash else BITS[family]
-    if prefix is None or prefix > BITS[family]:
-        raise InvalidValue(f"not a prefix length ({word})", f"0 to {BITS[family]}, such as 10.0.0.0/8")
-    return network_of(family, address, prefix)
+    family, address = parse_address(text)
+    prefix = parse_decimal(length) if slash else ADDRESS_BITS[family]
+    if prefix is None or prefix > ADDRESS_BITS[family]:
+        raise InvalidValue(f"not a prefix length ({word})", f"0 to {ADDRESS_BITS[family]}, such as 10.0.0.0/8")
+    return enclosing_cidr(family, address, prefix)
 
 
 def _loopback(word: str) -> Cidr:

@@ -7,15 +7,15 @@ does (istio/istio, cni/pkg/plugin); what the words mean is said once, by the opt
 from __future__ import annotations
 
 from meshnet.model.errors import InvalidValue, SpecError
-from meshnet.model.names import SIDECAR_ID, UNCAPTURED_INBOUND
-from meshnet.model.ports import read_port
+from meshnet.model.names import SIDECAR_AGENT_PORTS, SIDECAR_ID
+from meshnet.model.ports import parse_port
 from meshnet.model.value import replace, value
 from meshnet.spec import readers
-from meshnet.spec.dialects.istio import spec_of
-from meshnet.spec.dialects.istio_options import Word, read_truth
+from meshnet.spec.dialects.istio import spec_from_options
+from meshnet.spec.dialects.istio_options import OptionValue, parse_go_bool
 from meshnet.spec.dialects.plain import Places, shown
 from meshnet.spec.fields import MOST_BLOCKS, MOST_INTERFACES, MOST_PORTS
-from meshnet.spec.nearest import nearest
+from meshnet.spec.nearest import closest_match
 from meshnet.spec.nodes import printable
 
 TYPE_CHECKING = False
@@ -25,12 +25,16 @@ if TYPE_CHECKING:
 
     from meshnet.model.spec import Families, Profile, Spec
 
-PROXY = "istio-proxy"
+PROXY_CONTAINER = "istio-proxy"
 INITS = ("istio-init", "meshnet-init")
 """Init containers that write the rules themselves: the original's, and that of ``meshnet init-container``."""
 
 TRAFFIC = "traffic.sidecar.istio.io/"
-INJECT, STATUS, MODE = "sidecar.istio.io/inject", "sidecar.istio.io/status", "sidecar.istio.io/interceptionMode"
+INJECT, STATUS_ANNOTATION, MODE = (
+    "sidecar.istio.io/inject",
+    "sidecar.istio.io/status",
+    "sidecar.istio.io/interceptionMode",
+)
 STATUS_PORTS = ("status.sidecar.istio.io/port", "sidecar.istio.io/statusPort")
 GUESTS = ("istio.io/reroute-virtual-interfaces", f"{TRAFFIC}kubevirtInterfaces")
 """Two names of one list; the first one counts where both are given, since the second is the older one."""
@@ -92,7 +96,7 @@ def most_entries(key: str) -> int:
     return MOST_BLOCKS if key.endswith("IPRanges") else MOST_INTERFACES
 
 
-def spec_of_pod(pod: object, *, profile: Profile = "istio", families: Families = "auto") -> Spec | NotIntercepted:
+def spec_from_pod(pod: object, *, profile: Profile = "istio", families: Families = "auto") -> Spec | NotIntercepted:
     """What a Pod's manifest (plain data, as from JSON) asks for. SpecError names everything that is wrong at once.
 
     ``kind`` and ``apiVersion`` may be absent, as in the lists that the API server answers with.
@@ -107,7 +111,7 @@ def spec_of_pod(pod: object, *, profile: Profile = "istio", families: Families =
     given = dict(_given(manifest))
     problems = list(manifest.problems)
     try:
-        spec = spec_of(given, profile=profile, families=families)
+        spec = spec_from_options(given, profile=profile, families=families)
     except SpecError as error:
         problems += error.problems
     if problems:
@@ -115,8 +119,8 @@ def spec_of_pod(pod: object, *, profile: Profile = "istio", families: Families =
     return replace(spec, name=manifest.name or spec.name)
 
 
-def decided_by(pod: object) -> frozenset[str]:
-    """The spec's fields that this manifest itself decides; for all others ``spec_of_pod`` took a default."""
+def explicit_fields(pod: object) -> frozenset[str]:
+    """The spec's fields that this manifest itself decides; for all others ``spec_from_pod`` took a default."""
     manifest = _Manifest(pod)
     found = {path for key, path in PATHS.items() if manifest.annotated(key)}
     found |= {path for name, path in VARIABLE_PATHS.items() if manifest.variable(name)}
@@ -130,23 +134,25 @@ def _reason(pod: _Manifest) -> str:
     if init := next((name for name in INITS if name in pod.containers), ""):
         return f"its own container {init} writes the rules"
     if not pod.proxy:
-        return f"it has no container {PROXY}, neither beside the application nor as a sidecar in initContainers"
+        return (
+            f"it has no container {PROXY_CONTAINER}, neither beside the application nor as a sidecar in initContainers"
+        )
     if pod.truth(pod.variable(DISABLED)):
-        return f"{DISABLED} of {PROXY} is true"
+        return f"{DISABLED} of {PROXY_CONTAINER} is true"
     if pod.role not in ("", "sidecar"):
-        return f"its {PROXY} is a {printable(pod.role)}, not a sidecar"
+        return f"its {PROXY_CONTAINER} is a {printable(pod.role)}, not a sidecar"
     inject = pod.label(INJECT) or pod.annotation(INJECT)
     if inject and inject.text and not pod.truth(inject, YES, NO):
         return f"{INJECT} is {printable(inject.text)}"
-    if not pod.annotated(STATUS):
-        return f"it has no annotation {STATUS}, so no sidecar was injected"
+    if not pod.annotated(STATUS_ANNOTATION):
+        return f"it has no annotation {STATUS_ANNOTATION}, so no sidecar was injected"
     mode = pod.annotation(MODE)
     return f"{MODE} is NONE" if mode and mode.text == "NONE" else ""
 
 
-def _given(pod: _Manifest) -> Iterator[tuple[str, Word]]:
+def _given(pod: _Manifest) -> Iterator[tuple[str, OptionValue]]:
     for option, text in DEFAULTS.items():
-        yield option, Word(text, option)
+        yield option, OptionValue(text, option)
     for key, option in ANNOTATIONS.items():
         if word := pod.annotation(key):
             yield option, word
@@ -164,16 +170,16 @@ def _given(pod: _Manifest) -> Iterator[tuple[str, Word]]:
     pod.look_for_unknown()
 
 
-def _uncaptured(pod: _Manifest) -> Word:
+def _uncaptured(pod: _Manifest) -> OptionValue:
     """Excluded inbound ports: those of the annotation, the status port, and always the sidecar's own three."""
     listed = pod.annotation(f"{TRAFFIC}excludeInboundPorts")
     texts = [item for item in listed.text.split(",") if item.strip()] if listed else []
     for key in STATUS_PORTS:
         port = pod.annotation(key)
-        if port and port.text != "0" and pod.read(port.label, port.text, read_port):  # 0 switches the status port off
+        if port and port.text != "0" and pod.read(port.label, port.text, parse_port):  # 0 switches the status port off
             texts.append(port.text)
-    own = [str(number) for number in UNCAPTURED_INBOUND if str(number) not in texts]
-    return Word(",".join([*texts, *own]), listed.label if listed else "istio-local-exclude-ports")
+    own = [str(number) for number in SIDECAR_AGENT_PORTS if str(number) not in texts]
+    return OptionValue(",".join([*texts, *own]), listed.label if listed else "istio-local-exclude-ports")
 
 
 class _Manifest(Places):
@@ -205,16 +211,16 @@ class _Manifest(Places):
     def annotated(self, key: str) -> bool:
         return key in self._annotations
 
-    def annotation(self, key: str) -> Word | None:
+    def annotation(self, key: str) -> OptionValue | None:
         return self._word(self._annotations, key, f"metadata.annotations[{key}]")
 
-    def label(self, key: str) -> Word | None:
+    def label(self, key: str) -> OptionValue | None:
         return self._word(self._labels, key, f"metadata.labels[{key}]")
 
-    def variable(self, name: str) -> Word | None:
+    def variable(self, name: str) -> OptionValue | None:
         return self._environment.get(name)
 
-    def identity(self, field: str) -> Word:
+    def identity(self, field: str) -> OptionValue:
         """The proxy's user or group id: its container's, or else the pod's. 0 and none at all stand for 1337."""
         own = self.mapping(self.proxy, "securityContext", f"{self.place}.")
         where, there = (f"{self.place}.", own) if own.get(field) is not None else ("spec.", self._security)
@@ -222,7 +228,7 @@ class _Manifest(Places):
         if number is not None and (not isinstance(number, int) or isinstance(number, bool)):
             self.wrong(place, f"not a number ({shown(number)})", "a number such as 1337, without quotes")
             number = None
-        return Word(str(number or SIDECAR_ID), place)
+        return OptionValue(str(number or SIDECAR_ID), place)
 
     def identities_given(self) -> set[str]:
         """Which identities of the proxy the manifest names by number."""
@@ -230,12 +236,12 @@ class _Manifest(Places):
         named = {"runAsUser": "sidecar.uids", "runAsGroup": "sidecar.gids"}
         return {path for field, path in named.items() if own.get(field) or self._security.get(field)}
 
-    def truth(self, word: Word | None, yes: tuple[str, ...] = (), no: tuple[str, ...] = ()) -> bool:
+    def truth(self, word: OptionValue | None, yes: tuple[str, ...] = (), no: tuple[str, ...] = ()) -> bool:
         if word is None or not word.text:
             return False
         if word.text.lower() in (*yes, *no):
             return word.text.lower() in yes
-        return bool(self.read(word.label, word.text, read_truth))
+        return bool(self.read(word.label, word.text, parse_go_bool))
 
     def require_short_lists(self) -> None:
         """Raise SpecError if an annotation has too many entries, or all of them together too many letters."""
@@ -257,7 +263,7 @@ class _Manifest(Places):
         known = (*ANNOTATIONS, *GUESTS)
         unknown = [key for key in self._annotations if str(key).startswith(TRAFFIC) and key not in known]
         for key in unknown[:MOST_COMPARED]:
-            right = nearest(key, known) or ", ".join(known)
+            right = closest_match(key, known) or ", ".join(known)
             self.wrong(f"metadata.annotations[{printable(key, 80)}]", "an unknown annotation about traffic", right)
         if len(unknown) > MOST_COMPARED:
             more = len(unknown) - MOST_COMPARED
@@ -283,11 +289,11 @@ class _Manifest(Places):
                     continue
                 self.containers.append(str(container.get("name")))
                 lasting = key == "containers" or container.get("restartPolicy") == "Always"
-                if container.get("name") == PROXY and lasting and not self.proxy:
+                if container.get("name") == PROXY_CONTAINER and lasting and not self.proxy:
                     self.proxy, self.place = container, where
 
-    def _variables(self) -> dict[str, Word]:
-        found: dict[str, Word] = {}
+    def _variables(self) -> dict[str, OptionValue]:
+        found: dict[str, OptionValue] = {}
         for entry in self.listing(self.proxy, "env", f"{self.place}.", "names with values"):
             name = entry.get("name") if isinstance(entry, dict) else None
             if name not in (*VARIABLES, DISABLED):
@@ -299,14 +305,14 @@ class _Manifest(Places):
                 found[name] = word  # the last one counts, as in the container
         return found
 
-    def _word(self, inside: dict[Any, Any], key: str, place: str) -> Word | None:
+    def _word(self, inside: dict[Any, Any], key: str, place: str) -> OptionValue | None:
         item = inside.get(key)
         if item is None:
             return None
         if not isinstance(item, str):
             self.wrong(place, f"not text ({shown(item)})", "the same in quotes")
             return None
-        return Word(item.strip(), place)
+        return OptionValue(item.strip(), place)
 
 
 def _is_name(text: str) -> bool:

@@ -18,9 +18,9 @@ class Option:
 
     name: str
     short: str
-    takes: Takes
-    says: str
-    also: tuple[str, ...] = ()
+    value_type: Takes
+    description: str
+    extra_variables: tuple[str, ...] = ()
 
     @property
     def variable(self) -> str:
@@ -29,11 +29,11 @@ class Option:
     @property
     def label(self) -> str:
         """The option in a message: every name by which somebody may have given it."""
-        names = (*([f"-{self.short}"] if self.short else []), self.variable, *self.also)
+        names = (*([f"-{self.short}"] if self.short else []), self.variable, *self.extra_variables)
         return f"--{self.name} ({', '.join(names)})"
 
 
-RULES: tuple[Option, ...] = (
+RULE_OPTIONS: tuple[Option, ...] = (
     Option("envoy-port", "p", "word", "Port on which the proxy takes outbound connections."),
     Option("inbound-capture-port", "z", "word", "Port on which the proxy takes inbound connections."),
     Option("inbound-tunnel-port", "e", "word", "Port of the proxy's tunnel listener, which peers dial directly."),
@@ -67,7 +67,7 @@ RULES: tuple[Option, ...] = (
 )
 """What decides the rules."""
 
-BEHAVIOUR: tuple[Option, ...] = (
+BEHAVIOUR_OPTIONS: tuple[Option, ...] = (
     Option("dry-run", "n", "flag", "Print what would be done, and do nothing."),
     Option("run-validation", "", "flag", "Connect through the rules afterwards; exit 126 when that isn't redirected."),
     Option("iptables-probe-port", "", "word", "Port to which the validation connects."),
@@ -93,18 +93,18 @@ BEHAVIOUR: tuple[Option, ...] = (
 )
 """What decides how the work is done."""
 
-ALL: tuple[Option, ...] = (*RULES, *BEHAVIOUR)
+ALL_OPTIONS: tuple[Option, ...] = (*RULE_OPTIONS, *BEHAVIOUR_OPTIONS)
 
 
 @value
-class Word:
+class OptionValue:
     """What was given for an option, and how a message calls the place where it was given."""
 
     text: str
     label: str
 
 
-def read_truth(word: str) -> bool:
+def parse_go_bool(word: str) -> bool:
     """A flag's value, in the spellings that Go's ParseBool takes."""
     if word in ("1", "t", "T", "true", "TRUE", "True"):
         return True

@@ -7,7 +7,7 @@ has no counterpart in a spec is refused by name, and what only says how Kuma wor
 from __future__ import annotations
 
 from meshnet.model.errors import InvalidValue
-from meshnet.model.ports import PortRange, read_port, read_ports
+from meshnet.model.ports import PortRange, parse_port, parse_port_range
 from meshnet.model.spec import (
     ALL,
     Dns,
@@ -22,7 +22,7 @@ from meshnet.model.spec import (
 from meshnet.spec import readers
 from meshnet.spec.dialects.istio import read_block
 from meshnet.spec.dialects.plain import Places, Translated, shown
-from meshnet.spec.nearest import nearest
+from meshnet.spec.nearest import closest_match
 from meshnet.spec.nodes import printable
 
 TYPE_CHECKING = False
@@ -83,7 +83,7 @@ WHERE = {
 }
 
 
-def spec_of(document: object) -> Translated:
+def translate(document: object) -> Translated:
     """The Spec for a configuration as plain data, in which every word may be text. SpecError has all problems."""
     config = _Config(document)
     dns = _dns(config)
@@ -145,7 +145,7 @@ def _inbound(config: _Config) -> Inbound:
         config.wrong(f"{here}.excludePortsForUIDs", what, "redirect.outbound.excludePortsForUIDs, or nothing")
     return Inbound(
         mode="redirect" if config.truth(f"{here}.enabled", True) else "none",
-        port=read_ports(config.port(f"{here}.port", Inbound().port.first)),
+        port=parse_port_range(config.port(f"{here}.port", Inbound().port.first)),
         ports=included or ALL,
         exclude_ports=() if included else excluded,
         exclude_sources=config.blocks(f"{here}.excludePortsForIPs"),
@@ -209,7 +209,9 @@ def _user_exclusion(word: str) -> UserExclusion:
     protocols, ports, users = ("", "", *parts)[-3:]
     if not users or users == "*" or "," in users:
         raise InvalidValue(f"no user and no range of users ({printable(word)})", "such as tcp:53,3000-5000:106-108")
-    some = ALL if ports in ("", "*") else tuple(dict.fromkeys(read_ports(item.strip()) for item in ports.split(",")))
+    some = (
+        ALL if ports in ("", "*") else tuple(dict.fromkeys(parse_port_range(item.strip()) for item in ports.split(",")))
+    )
     return UserExclusion((readers.read_ids(users),), some, _transports(protocols))
 
 
@@ -247,7 +249,7 @@ class _Config(Places):
 
     def port(self, path: str, default: int) -> int:
         word = self.word(path)
-        return (self.read(path, word, read_port) if word else default) or default
+        return (self.read(path, word, parse_port) if word else default) or default
 
     def ports(self, path: str) -> tuple[PortRange, ...]:
         """A list, or one text with commas; Kuma takes no ranges here."""
@@ -255,7 +257,7 @@ class _Config(Places):
         words = self.items(path) if isinstance(item, list) else [("", part) for part in self.word(path).split(",")]
         if words == [("", "")]:
             return ()
-        found = [self.read(f"{path}{place}", word.strip(), read_port) for place, word in words]
+        found = [self.read(f"{path}{place}", word.strip(), parse_port) for place, word in words]
         return tuple(dict.fromkeys(PortRange(number, number) for number in found if number is not None))
 
     def blocks(self, path: str) -> tuple[Cidr, ...]:
@@ -294,7 +296,7 @@ class _Config(Places):
                 self._flatten(self.mapping(inside, key, where), f"{path}.")
             else:
                 within = {known.removeprefix(where).partition(".")[0] for known in KNOWN if known.startswith(where)}
-                near = nearest(str(key), sorted(within))
+                near = closest_match(str(key), sorted(within))
                 self.wrong(
                     printable(path, 80), "nothing that Kuma knows", near or f"one of {', '.join(sorted(within))}"
                 )

@@ -6,13 +6,13 @@ the address that the client called. Ignored subnets are those of clients.
 
 from __future__ import annotations
 
-from meshnet.model.ports import read_port, read_ports
+from meshnet.model.ports import parse_port, parse_port_range
 from meshnet.model.spec import ALL, Inbound, Outbound, Sidecar, Spec
 from meshnet.model.value import value
 from meshnet.spec import readers
-from meshnet.spec.dialects.flags import read_flags
+from meshnet.spec.dialects.flags import parse_flags
 from meshnet.spec.dialects.istio import read_block
-from meshnet.spec.dialects.istio_options import read_truth
+from meshnet.spec.dialects.istio_options import parse_go_bool
 from meshnet.spec.dialects.plain import Places, Translated
 from meshnet.spec.nodes import printable
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 class Flag:
     name: str
     short: str = ""
-    takes: Takes = "word"
+    value_type: Takes = "word"
     says: Says = "traffic"
 
     @property
@@ -69,19 +69,19 @@ WHERE = {
 }
 
 
-def spec_of(arguments: Sequence[str]) -> Translated:
+def translate(arguments: Sequence[str]) -> Translated:
     """The Spec for a command line without the program's name. SpecError names everything wrong at once."""
     read = _Reader(arguments)
-    redirected = read.many("ports-to-redirect", lambda word: read_ports(read_port(word)))
+    redirected = read.many("ports-to-redirect", lambda word: parse_port_range(parse_port(word)))
     spec = Spec(
         name="linkerd",
         families=_families(read),
         sidecar=Sidecar(read.identity("proxy-uid"), read.identity("proxy-gid")),
         inbound=Inbound(
             mode="redirect",
-            port=read_ports(read.port("incoming-proxy-port", Inbound().port.first)),
+            port=parse_port_range(read.port("incoming-proxy-port", Inbound().port.first)),
             ports=redirected or ALL,
-            exclude_ports=read.many("inbound-ports-to-ignore", read_ports),
+            exclude_ports=read.many("inbound-ports-to-ignore", parse_port_range),
             exclude_sources=read.many("subnets-to-ignore", read_block),
             tunnel_port=None,
             original_source=False,
@@ -89,7 +89,7 @@ def spec_of(arguments: Sequence[str]) -> Translated:
         ),
         outbound=Outbound(
             port=read.port("outgoing-proxy-port", Outbound().port),
-            exclude_ports=read.many("outbound-ports-to-ignore", read_ports),
+            exclude_ports=read.many("outbound-ports-to-ignore", parse_port_range),
         ),
     )
     if netns := read.words.get("netns"):
@@ -115,7 +115,7 @@ class _Reader(Places):
     def __init__(self, arguments: Sequence[str]) -> None:
         super().__init__()
         self.words: dict[str, list[str]] = {}
-        for flag, text in read_flags(arguments, FLAGS, self.wrong):
+        for flag, text in parse_flags(arguments, FLAGS, self.wrong):
             self.words.setdefault(flag.name, []).append(text)
 
     def port(self, name: str, default: int) -> int:
@@ -123,7 +123,7 @@ class _Reader(Places):
         if name not in self.words:
             self.wrong(flag.label, "missing", "the port on which the proxy takes these connections")
             return default
-        return self.read(flag.label, self.words[name][-1], read_port) or default
+        return self.read(flag.label, self.words[name][-1], parse_port) or default
 
     def identity(self, name: str) -> tuple[int, ...]:
         """One id, or none: the original takes 0 and -1 for "none given"."""
@@ -138,4 +138,4 @@ class _Reader(Places):
         return tuple(dict.fromkeys(item for item in found if item is not None))
 
     def truth(self, name: str) -> bool:
-        return bool(self.read(BY_NAME[name].label, self.words[name][-1], read_truth))
+        return bool(self.read(BY_NAME[name].label, self.words[name][-1], parse_go_bool))

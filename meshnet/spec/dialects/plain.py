@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from meshnet.model.errors import MOST_PROBLEMS, InvalidValue, SpecError
+from meshnet.model.errors import MAX_PROBLEMS, InvalidValue, SpecError
 from meshnet.model.spec import Spec
 from meshnet.model.value import value
-from meshnet.spec.check import conflicts
+from meshnet.spec.check import find_conflicts
 from meshnet.spec.nodes import printable
 
 TYPE_CHECKING = False
@@ -29,8 +29,8 @@ class Places:
         self.problems: list[str] = []
 
     def wrong(self, place: str, what: str, right: str) -> None:
-        """Note a problem, once. After the first ``MOST_PROBLEMS`` nothing is noted any more."""
-        if len(self.problems) >= MOST_PROBLEMS:
+        """Note a problem, once. After the first ``MAX_PROBLEMS`` nothing is noted any more."""
+        if len(self.problems) >= MAX_PROBLEMS:
             return
         told = (printable(place, 160), printable(what, 160), right)  # the last one is our own words
         problem = ": ".join(part for part in told if part)
@@ -61,8 +61,8 @@ class Places:
     def judged(self, spec: Spec, where: Mapping[str, str]) -> Spec:
         """The spec if nothing is wrong; SpecError with all problems. ``where``: the foreign word of a spec's field."""
         if not self.problems:
-            for conflict in conflicts(spec):
-                self.wrong(where.get(conflict.path.partition("[")[0], conflict.path), conflict.what, conflict.right)
+            for conflict in find_conflicts(spec):
+                self.wrong(where.get(conflict.path.partition("[")[0], conflict.path), conflict.message, conflict.hint)
         if self.problems:
             raise SpecError(self.problems)
         return spec

@@ -18,21 +18,21 @@ if TYPE_CHECKING:
 
 def pod_spec(text: str, name: str, profile: Profile) -> Spec | NotIntercepted:
     """Return the spec that a Pod's annotations ask for. SpecError; ``name`` is the file's in messages."""
-    from meshnet.spec.dialects.istio_annotations import spec_of_pod
+    from meshnet.spec.dialects.istio_annotations import spec_from_pod
 
-    pod = read_yaml(text, name, "Pod", typed=True)
-    return _named(name, lambda: spec_of_pod(pod, profile=profile))
+    pod = parse_yaml(text, name, "Pod", typed=True)
+    return _named(name, lambda: spec_from_pod(pod, profile=profile))
 
 
 def kuma_spec(text: str, name: str) -> Translated:
     """Return the spec for a configuration of Kuma's transparent proxy. SpecError."""
-    from meshnet.spec.dialects.kuma import spec_of
+    from meshnet.spec.dialects.kuma import translate
 
-    document = read_yaml(text, name, "configuration", typed=False)
-    return _named(name, lambda: spec_of(document))
+    document = parse_yaml(text, name, "configuration", typed=False)
+    return _named(name, lambda: translate(document))
 
 
-def read_yaml(text: str, name: str, what: str, *, typed: bool) -> Any:
+def parse_yaml(text: str, name: str, what: str, *, typed: bool) -> Any:
     """Return the one document in a text. Without ``typed``, every word is text as written. SpecError."""
     import yaml
 

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from meshnet.cli import init
 from meshnet.cli.init_flags import OPTIONS
 from meshnet.kernel.netns import NamespaceRef
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.facts import Facts
-from meshnet.spec.dialects.istio_options import BEHAVIOUR, RULES
+from meshnet.spec.dialects.istio_options import BEHAVIOUR_OPTIONS, RULE_OPTIONS
 from meshnet.spec.load import load_text
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).resolve().parents[3]
 IPV4 = Facts((4,), global_ipv4=True)
-DUAL = Facts((4, 6), global_ipv4=True, global_ipv6=True, resolvers=(read_cidr("10.96.0.10/32"),))
+DUAL = Facts((4, 6), global_ipv4=True, global_ipv6=True, resolvers=(parse_cidr("10.96.0.10/32"),))
 IPV6 = Facts((4, 6), global_ipv6=True)
 LINK_LOCAL = Facts((4, 6), global_ipv4=True)
 NEITHER = Facts((4, 6))
@@ -236,7 +236,9 @@ words = st.one_of(
 
 
 variables = st.dictionaries(
-    st.sampled_from([name for option in (*RULES, *BEHAVIOUR) for name in (option.variable, *option.also)]),
+    st.sampled_from(
+        [name for option in (*RULE_OPTIONS, *BEHAVIOUR_OPTIONS) for name in (option.variable, *option.extra_variables)]
+    ),
     st.one_of(words, st.sampled_from((" true ", "false\n", " ", ",", "*,80"))),
     max_size=5,
 )

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from meshnet.cli.init_flags import MESHNET_OPTIONS, OPTIONS, help_lines, parse_duration, parse_settings
 from meshnet.model.errors import InvalidValue, SpecError
-from meshnet.spec.dialects.istio_options import BEHAVIOUR, RULES
+from meshnet.spec.dialects.istio_options import BEHAVIOUR_OPTIONS, RULE_OPTIONS
 
 if TYPE_CHECKING:
     from meshnet.spec.dialects.istio_options import Option
@@ -109,7 +109,7 @@ def test_a_flag_wins_over_a_variable() -> None:
 )
 def test_of_two_variables_the_later_one_wins(name: str, later: str) -> None:
     """The original reads both into one setting, one after the other."""
-    option = next(option.name for option in RULES if later in (option.variable, *option.also))
+    option = next(option.name for option in RULE_OPTIONS if later in (option.variable, *option.extra_variables))
     assert given_by(**{name: "true"}) == {option: "true"}
     assert given_by(**{later: "true"}) == {option: "true"}
     assert given_by(**{name: "true", later: "false"}) == {option: "false"}
@@ -166,14 +166,16 @@ def test_the_help_page_has_every_flag_and_variable() -> None:
     page = "\n".join(help_lines())
     for option in OPTIONS:
         assert f"--{option.name}" in page
-        assert option in MESHNET_OPTIONS or all(name in page for name in (option.variable, *option.also))
+        assert option in MESHNET_OPTIONS or all(name in page for name in (option.variable, *option.extra_variables))
     assert all(f"  {code}" in page for code in (0, 2, 3, 4, 126))
 
 
 def test_no_flag_stands_for_two_things() -> None:
     names = [option.name for option in OPTIONS]
     letters = [option.short for option in OPTIONS if option.short]
-    variables = [name for option in (*RULES, *BEHAVIOUR) for name in (option.variable, *option.also)]
+    variables = [
+        name for option in (*RULE_OPTIONS, *BEHAVIOUR_OPTIONS) for name in (option.variable, *option.extra_variables)
+    ]
     for found in (names, letters, variables):
         assert len(found) == len(set(found))
 
@@ -190,7 +192,7 @@ def command_lines(draw: st.DrawFn) -> tuple[list[str], dict[str, str]]:
     words: list[str] = []
     wanted: dict[str, str] = {}
     for option in draw(st.lists(st.sampled_from(OPTIONS), max_size=8)):
-        text = draw(truths if option.takes == "flag" else texts)
+        text = draw(truths if option.value_type == "flag" else texts)
         words += draw(st.sampled_from(_spellings(option, text)))
         wanted[option.name] = text
     return words, wanted
@@ -200,7 +202,7 @@ def _spellings(option: Option, text: str) -> list[list[str]]:
     found = [[f"--{option.name}={text}"]]
     if option.short:
         found.append([f"-{option.short}={text}"])
-    if option.takes == "flag":
+    if option.value_type == "flag":
         return [*found, [f"--{option.name}"]] if text == "true" else found
     found.append([f"--{option.name}", text])
     if option.short:
@@ -218,7 +220,9 @@ def test_whatever_is_said_is_what_is_read(said: tuple[list[str], dict[str, str]]
 
 flags = [f"--{option.name}" for option in OPTIONS] + [f"-{letter}" for letter in SHORT]
 anything = st.one_of(st.sampled_from(flags), texts, st.from_regex(r"-{0,3}[a-z=_]{0,9}", fullmatch=True))
-names = st.sampled_from([name for option in (*RULES, *BEHAVIOUR) for name in (option.variable, *option.also)])
+names = st.sampled_from(
+    [name for option in (*RULE_OPTIONS, *BEHAVIOUR_OPTIONS) for name in (option.variable, *option.extra_variables)]
+)
 
 
 @given(st.lists(anything, max_size=9), st.dictionaries(names, texts, max_size=5))
@@ -229,4 +233,4 @@ def test_no_command_line_fails_in_another_way(words: list[str], variables: dict[
         assert error.lines()
     else:
         assert set(settings.options) <= {option.name for option in OPTIONS}
-        assert {settings.flag(option.name) for option in OPTIONS if option.takes == "flag"} <= {True, False}
+        assert {settings.flag(option.name) for option in OPTIONS if option.value_type == "flag"} <= {True, False}

@@ -10,7 +10,7 @@ from meshnet.cni import cleanup
 from meshnet.cni.attachments import Attachment, Attachments
 from meshnet.cni.config import read_config
 from meshnet.cni.journal import Journal
-from meshnet.model.errors import CniError, OwnNamespace, ToolError
+from meshnet.model.errors import CniError, HostNamespaceError, ToolError
 from tests.unit.cni.pods import FakePod, Pods
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def test_a_namespace_that_is_gone(node: Node, state: CniError) -> None:
 
 def test_the_node_s_own_namespace_is_never_entered(node: Node) -> None:
     node.add("a")
-    node.pods.by_path["/a"] = OwnNamespace(8, "/a")
+    node.pods.by_path["/a"] = HostNamespaceError(8, "/a")
     with pytest.raises(CniError, match="can't remove the rules of 1 attachment"):
         node.collect()
 

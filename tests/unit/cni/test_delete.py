@@ -16,7 +16,7 @@ from meshnet.cni.attachments import Attachment, Attachments
 from meshnet.cni.delete import delete
 from meshnet.cni.journal import Journal
 from meshnet.kernel.run import run
-from meshnet.model.errors import CniError, OwnNamespace, ToolError
+from meshnet.model.errors import CniError, HostNamespaceError, ToolError
 from tests.unit.cni.pods import Pods
 
 if TYPE_CHECKING:
@@ -141,7 +141,7 @@ def test_rules_are_removed_if_the_configuration_says_so(node: Node) -> None:
 
 
 @pytest.mark.parametrize(
-    "refusal", [ToolError("no"), OwnNamespace(8, "/one"), CniError(3, "gone"), ZeroDivisionError(), "stuck"]
+    "refusal", [ToolError("no"), HostNamespaceError(8, "/one"), CniError(3, "gone"), ZeroDivisionError(), "stuck"]
 )
 def test_rules_that_can_t_be_removed(node: Node, monkeypatch: pytest.MonkeyPatch, refusal: Any) -> None:
     def refuse(*_: object) -> Any:

@@ -7,7 +7,7 @@ import pytest
 from meshnet.cni.podinfo import PodName, from_annotations, pod_name
 from meshnet.cni.protocol import Call
 from meshnet.model.errors import CniError
-from meshnet.spec.dialects.istio_annotations import NotIntercepted, spec_of_pod
+from meshnet.spec.dialects.istio_annotations import NotIntercepted, spec_from_pod
 
 STATUS = "sidecar.istio.io/status"
 
@@ -75,16 +75,16 @@ def test_a_proxy_among_the_init_containers_lasts_and_others_do_not() -> None:
 
 def test_a_gateway_is_not_intercepted() -> None:
     annotations = {STATUS: '{"containers": ["istio-proxy"]}', "inject.istio.io/templates": "gateway"}
-    assert spec_of_pod(from_annotations(annotations, None)) == NotIntercepted(
+    assert spec_from_pod(from_annotations(annotations, None)) == NotIntercepted(
         "its istio-proxy is a router, not a sidecar"
     )
     annotations["inject.istio.io/templates"] = "sidecar,spire"
-    assert not isinstance(spec_of_pod(from_annotations(annotations, None)), NotIntercepted)
+    assert not isinstance(spec_from_pod(from_annotations(annotations, None)), NotIntercepted)
 
 
 def test_it_is_a_manifest_that_the_dialect_reads() -> None:
     annotations = {STATUS: '{"containers": ["istio-proxy"]}', "sidecar.istio.io/interceptionMode": "TPROXY"}
-    spec = spec_of_pod(from_annotations(annotations, PodName("shop", "web")))
+    spec = spec_from_pod(from_annotations(annotations, PodName("shop", "web")))
     assert not isinstance(spec, NotIntercepted)
     assert (spec.name, spec.inbound.mode) == ("web", "tproxy")
 

@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 
 from meshnet.cni.refusals import refusal_of
-from meshnet.model.errors import BusyError, CniError, Expired, NamespaceError, SpecError, ToolError, UnsupportedError
+from meshnet.model.errors import (
+    BusyError,
+    CniError,
+    DeadlineExceeded,
+    NamespaceError,
+    SpecError,
+    ToolError,
+    UnsupportedError,
+)
 
 
 @pytest.mark.parametrize(
@@ -17,7 +25,7 @@ from meshnet.model.errors import BusyError, CniError, Expired, NamespaceError, S
         (UnsupportedError(["a", "b"], hint="c"), 100, "a\nb\n  next: c", ""),
         (SpecError(["x: y", "z: w"]), 100, "x: y\nz: w", ""),
         (CniError(7, "m", "d", "l"), 7, "d", "l"),
-        (Expired("ADD took longer than 15 s"), 11, "", ""),
+        (DeadlineExceeded("ADD took longer than 15 s"), 11, "", ""),
         (KeyboardInterrupt(), 11, "", ""),
         (MemoryError(), 100, "", ""),
         (ZeroDivisionError("x"), 110, "", ""),
@@ -30,7 +38,7 @@ def test_every_error_has_a_code(error: BaseException, code: int, details: str, l
 
 
 def test_what_was_waited_for_is_named() -> None:
-    error = Expired("ADD took longer than 15 s")
+    error = DeadlineExceeded("ADD took longer than 15 s")
     error.add_note("while waiting for iptables-nft-save")
     assert refusal_of(error).detail == "while waiting for iptables-nft-save"
 

@@ -13,7 +13,7 @@ from meshnet.kernel.netns import CURRENT_NAMESPACE_PATH, NamespaceRef, open_name
 from meshnet.model.errors import (
     BusyError,
     CniError,
-    OwnNamespace,
+    HostNamespaceError,
     PermissionMissing,
     ToolError,
 )
@@ -62,7 +62,7 @@ def test_the_own_namespace_is_refused_by_whichever_path(tmp_path: Path, through_
         (tmp_path / "it").symlink_to(path)
         path = str(tmp_path / "it")
     before = len(os.listdir("/proc/self/fd"))
-    with pytest.raises(OwnNamespace):
+    with pytest.raises(HostNamespaceError):
         open_pod(path)
     assert len(os.listdir("/proc/self/fd")) == before
 
@@ -73,7 +73,7 @@ def test_each_of_the_node_s_namespaces_alone_is_reason_enough(monkeypatch: pytes
     for name in ("is_current", "is_initial"):
         monkeypatch.setattr(f"meshnet.kernel.netns.Namespace.{name}", property(lambda _, name=name: name == which))
     monkeypatch.setattr(module, "NODE", CURRENT_NAMESPACE_PATH if which == "node" else "/none")
-    with pytest.raises(OwnNamespace):
+    with pytest.raises(HostNamespaceError):
         open_pod("/proc/self/ns/net")
 
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.compiler.draft import OUT, PRE, Draft
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Spec
 from meshnet.rules.extensions.conntrack import in_state
@@ -85,6 +85,6 @@ def test_chains_and_entries_in_the_order_of_the_packet():
 
 
 def test_blocks_by_family_and_only_of_our_families():
-    four, six = read_cidr("10.0.0.0/8"), read_cidr("2001:db8::/32")
+    four, six = parse_cidr("10.0.0.0/8"), parse_cidr("2001:db8::/32")
     assert draft().blocks([six, four]) == [(4, (four,)), (6, (six,))]
     assert draft(4).blocks([six]) == []

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from meshnet.compiler.meaning import predict
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
 from meshnet.spec.load import load_text
 
@@ -22,19 +22,19 @@ APP = {"uid": 0, "gid": 0}
 def landed(text: str, flow: Flow) -> tuple[str, str]:
     wanted = load_text(f"apiVersion: meshnet/v1\nkind: Interception\n{text}", "test.yaml")
     found = predict(wanted, flow)
-    return found.disposition, found.because
+    return found.disposition, found.reason
 
 
 def arriving(port: int = 80, source: str = "192.0.2.1", interface: str = "eth0", transport: str = "tcp") -> Flow:
-    family, number = read_address(source)
-    pod = read_address("192.0.2.2" if family == 4 else "2001:db8::2")[1]
+    family, number = parse_address(source)
+    pod = parse_address("192.0.2.2" if family == 4 else "2001:db8::2")[1]
     return Flow("in", family, transport, number, pod, port, interface)
 
 
 def leaving(to: str = "203.0.113.1", port: int = 80, source: str = "192.0.2.2", **more: Any) -> Flow:
-    family, number = read_address(to)
+    family, number = parse_address(to)
     given = {"interface": "eth0", "transport": "tcp", **APP, **more}
-    return Flow("out", family, given.pop("transport"), read_address(source)[1], number, port, **given)
+    return Flow("out", family, given.pop("transport"), parse_address(source)[1], number, port, **given)
 
 
 LOOPBACK_PORT = "outbound: {loopbackPorts: [80]}"

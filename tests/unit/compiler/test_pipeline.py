@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 
 from meshnet.compiler.pipeline import compile_spec, resolve
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import SpecError
 from meshnet.model.facts import Facts
 from meshnet.rules.extensions.verdicts import Jump
@@ -13,7 +13,7 @@ from tests.strategies import specs
 from tests.unit.compiler.compiling import having, ids, program
 from tests.unit.spec.writing import spec_of
 
-SERVER = read_cidr("10.96.0.10")
+SERVER = parse_cidr("10.96.0.10")
 FACTS = Facts(resolvers=(SERVER,))
 ASKS = "dns: {capture: resolvers}\n"
 RICH = """
@@ -67,7 +67,7 @@ def test_no_resolver_anywhere_is_refused_with_the_place():
 def test_the_node_is_one_more_excluded_source():
     spec = spec_of("inbound: {excludeSources: [node, 10.0.0.0/8]}\n")
     found, _ = resolve(spec, Facts(node=(SERVER,)))
-    assert found.inbound.exclude_sources == (read_cidr("10.0.0.0/8"), SERVER)
+    assert found.inbound.exclude_sources == (parse_cidr("10.0.0.0/8"), SERVER)
     with pytest.raises(SpecError, match="MESHNET_NODE_IPS"):
         resolve(spec, FACTS)
 

@@ -19,14 +19,16 @@ def flows(of):
 def test_who_calls_whom():
     found = flows(patient(RULES))
     mine = number("10.1.0.2")
-    clients = {flow.source for flow in found if flow.way == "in"}
+    clients = {flow.source for flow in found if flow.direction == "in"}
     assert clients == {number("10.1.0.1")}, "a neighbour, whose answers have a route"
-    assert any(flow.way == "out" and flow.source == flow.destination == mine for flow in found), "the pod's own call"
-    assert any(flow.way == "out" and flow.destination != mine for flow in found), "a server outside"
+    assert any(flow.direction == "out" and flow.source == flow.destination == mine for flow in found), (
+        "the pod's own call"
+    )
+    assert any(flow.direction == "out" and flow.destination != mine for flow in found), "a server outside"
 
 
 def test_one_port_of_each_kind_and_none_of_the_sidecar_s():
-    ports = {flow.port for flow in flows(patient(RULES)) if flow.way == "in"}
+    ports = {flow.port for flow in flows(patient(RULES)) if flow.direction == "in"}
     assert 80 in ports and len(ports) == 2
     asked = "".join(f"-A PREROUTING -p tcp --dport {port} -j ACCEPT\n" for port in (15006, 15001, 15053, TUNNEL, 0))
     found = {flow.port for flow in flows(patient(f"*nat\n{asked}COMMIT\n"))}
@@ -58,12 +60,12 @@ def test_each_identity_and_each_setting_is_asked():
     ("address", "client"), [("10.1.0.1/24", "10.1.0.2"), ("10.1.0.1/32", None), ("10.1.0.1/31", None)]
 )
 def test_a_client_is_another_address_of_the_network_if_there_is_one(address, client):
-    found = {flow.source for flow in flows(patient(RULES)) if flow.way == "in"} if client is None else None
+    found = {flow.source for flow in flows(patient(RULES)) if flow.direction == "in"} if client is None else None
     made = Patient(read(RULES, 4), (("", host(link("eth0", address))),), (PLAIN,))
-    assert {flow.source for flow in flows(made) if flow.way == "in"} == ({number(client)} if client else set())
+    assert {flow.source for flow in flows(made) if flow.direction == "in"} == ({number(client)} if client else set())
     assert found is None or found
 
 
 def test_a_link_local_address_is_nobody_s_pod():
     made = Patient(read("", 6), (("", host(link("eth0", "fe80::1/64"))),), (PLAIN,))
-    assert [flow for flow in flows(made) if flow.way == "in"] == []
+    assert [flow for flow in flows(made) if flow.direction == "in"] == []

@@ -91,7 +91,7 @@ def test_what_was_measured_to_go_wrong_is_found_and_nothing_else(item) -> None:
     conduct = replace(case.conduct, uid=measured.proxy_uid)
     loopback, eth0 = case.host.links
     links = (loopback, replace(eth0, route_localnet=bool(measured.route_localnet)))
-    space = replace(case.host, links=links, assume=True)
+    space = replace(case.host, links=links, assume_listeners=True)
     one = Patient(read((FOLDER / case.rules).read_text(), 4, case.rules), (("", space),), (conduct,))
     told = tuple(stories(one))
     looping, lost = list(redirect_loops(one, told, own_calls(one))), list(lost_replies(one, told))

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from meshnet.diagnosis.packet import CLIENT, POD, REMOTE, Packet
-from meshnet.model.cidr import read_address, read_cidr
+from meshnet.model.cidr import parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.flow import Flow
 from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Route
@@ -15,7 +15,7 @@ HOST = Host((LOOPBACK_LINK, ETH0, Link("net1", (Address(4, 0x0B000005, 24),))))
 
 
 def number(text: str) -> int:
-    return read_address(text)[1]
+    return parse_address(text)[1]
 
 
 def flow(**given: Any) -> Flow:
@@ -42,7 +42,7 @@ def test_one_family_at_a_time() -> None:
 
 def test_a_packet_comes_from_a_client_to_the_pod_s_address() -> None:
     found = flow()
-    assert (found.way, found.source, found.destination) == ("in", number(CLIENT[4]), 0x0A000005)
+    assert (found.direction, found.source, found.destination) == ("in", number(CLIENT[4]), 0x0A000005)
     assert (found.interface, found.uid, found.gid) == ("eth0", None, None)
     assert flow(iface="net1").destination == 0x0B000005
 
@@ -58,7 +58,7 @@ def test_the_other_end_is_of_the_family_that_was_named(way: Any) -> None:
     named = {"src": "fd00::9"} if way == "in" else {"dst": "fd00::9"}
     found = flow(way=way, **named)
     assert found.family == 6
-    assert (found.source if way == "out" else found.destination) == ETH0.first(6)
+    assert (found.source if way == "out" else found.destination) == ETH0.primary_address(6)
 
 
 def test_what_is_named_stands() -> None:
@@ -82,7 +82,7 @@ def test_an_interface_without_an_address_leaves_the_usual_one() -> None:
 
 
 def test_it_leaves_by_the_route_and_stays_on_lo_for_an_own_address() -> None:
-    routed = Host((*HOST.links,), (Route(read_cidr("0.0.0.0/0"), "net1"),))
+    routed = Host((*HOST.links,), (Route(parse_cidr("0.0.0.0/0"), "net1"),))
     assert Packet("out").flow(routed).interface == "net1"
     assert Packet("out", dst="10.0.0.5").flow(routed).interface == "lo"
     assert Packet("out", dst="127.0.0.1").flow(routed).interface == "lo"

@@ -9,7 +9,7 @@ import pytest
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import PodSettings, conduct_for, host_for, tproxy_marks
 from meshnet.diagnosis.subject import Subject, of_spec, of_text
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.host import Address
 from meshnet.model.marks import Mark
@@ -28,7 +28,7 @@ OWNER = "-A OUTPUT -m owner --{}-owner {} -j RETURN"
 
 
 def number(text: str) -> int:
-    return read_address(text)[1]
+    return parse_address(text)[1]
 
 
 def asked(given: dict[str, Any]) -> tuple[Packet, PodSettings]:

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from meshnet.diagnosis.scenario import predict, read_cases
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.marks import Mark
 from meshnet.rules.iptables import read
@@ -46,10 +46,10 @@ def refused(text):
 def test_a_whole_one():
     case = one(policy_routing="ip rule add fwmark 0x539/0xfff lookup 77; ip route add local default table 77")
     (measured,), (lookup,) = case.measured, case.host.lookups
-    assert (case.client, case.host.links[1].addresses[0].prefix) == (read_address("10.0.0.2")[1], 24)
+    assert (case.client, case.host.links[1].addresses[0].prefix) == (parse_address("10.0.0.2")[1], 24)
     assert (lookup.mark, lookup.table) == (Mark(0x539, 0xFFF), 77)
     assert (case.conduct.gid, case.conduct.spoofs, case.conduct.mark, case.conduct.dials) == (9, True, 1337, None)
-    assert case.conduct.bind == read_address("127.0.0.6")[1]
+    assert case.conduct.bind == parse_address("127.0.0.6")[1]
     assert (measured.proxy_uid, measured.route_localnet, measured.outcome) == (7, 1, "loop")
 
 

@@ -8,7 +8,7 @@ import pytest
 from meshnet.kernel import detect
 from meshnet.kernel.detect import FamilyState, VariantState
 from meshnet.kernel.run import CommandResult
-from meshnet.model.errors import NOT_HERE, ToolError, UnsupportedError
+from meshnet.model.errors import EXIT_UNAVAILABLE, ToolError, UnsupportedError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -85,7 +85,7 @@ def test_without_ipv6_tools_the_family_is_named():
     assert detect.choose_backend([four]).backend == "iptables-nft"
     with pytest.raises(UnsupportedError) as caught:
         detect.choose_backend([four, six])
-    assert caught.value.exit_code == NOT_HERE
+    assert caught.value.exit_code == EXIT_UNAVAILABLE
     assert [reason.partition(" ")[0] for reason in caught.value.problems] == ["IPv6", "IPv6", "nft"]
 
 

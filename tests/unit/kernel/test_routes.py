@@ -6,7 +6,7 @@ import struct
 import pytest
 
 from meshnet.kernel import netlink, routes
-from meshnet.model.cidr import Cidr, read_cidr
+from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.errors import ToolError
 from meshnet.model.marks import Mark
 from meshnet.model.routing import LocalAddress, PolicyRule, Route, RoutingChange
@@ -29,7 +29,7 @@ def done():
         (PolicyRule(6, None, 0, message=b"as it was read"), NEW_RULE, b"as it was read".hex()),
         (Route(Cidr(4, 0, 0), 133), NEW_ROUTE, "02000000006dfe020000000008000f00850000000800040001000000"),
         (
-            LocalAddress(read_cidr("::6")),
+            LocalAddress(parse_cidr("::6")),
             NEW_ADDRESS,
             "0a8002000100000014000200" + "06".zfill(32) + "14000100" + "06".zfill(32),
         ),

@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.kernel import netlink, rtnetlink
 from meshnet.kernel.rtnetlink import RoutingState
-from meshnet.model.cidr import Cidr, read_cidr
+from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.errors import ToolError
 from meshnet.model.marks import Mark
 from meshnet.model.routing import PolicyRule, Route
@@ -92,7 +92,7 @@ def test_ipv6_as_it_was_recorded(monkeypatch):
     seen = rtnetlink.read_routing(6)
     assert seen.rules[0] == PolicyRule(6, Mark(0x539), 133)
     assert str(seen.rules[1]) == "from 2001:db8::/32 lookup 133 pref 110 protocol 0"
-    assert seen.routes == (Route(read_cidr("::6"), 133),)
+    assert seen.routes == (Route(parse_cidr("::6"), 133),)
     assert seen.loopback == ("::6/128",)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from meshnet.kernel import run as room
-from meshnet.model.errors import NOT_HERE, MissingToolError, ToolError
+from meshnet.model.errors import EXIT_UNAVAILABLE, MissingToolError, ToolError
 from tests.unit.kernel import interrupting
 
 
@@ -64,7 +64,7 @@ def test_a_signal_is_a_negative_status():
 def test_a_missing_program_names_its_package():
     with pytest.raises(MissingToolError) as caught:
         room.run(["ip6tables-nft-nosuch"])
-    assert caught.value.exit_code == NOT_HERE
+    assert caught.value.exit_code == EXIT_UNAVAILABLE
     assert caught.value.hint == "apt-get install iptables"
     assert room.debian_package("/usr/sbin/nft") == "nftables"
     assert room.debian_package("ipset") == "ipset"

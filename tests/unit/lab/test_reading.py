@@ -6,7 +6,7 @@ from meshnet.lab.reading import read_text, shipped
 from meshnet.lab.scenario import Step, Variant
 from meshnet.lab.topology import ADDRESSES
 from meshnet.model.errors import InvalidValue, SpecError
-from meshnet.spec.check import conflicts
+from meshnet.spec.check import find_conflicts
 
 STEPS = "steps: [{name: client, sees: client, through: inbound}]\n"
 
@@ -18,7 +18,7 @@ def test_every_shipped_scenario_is_read_and_says_what_it_is_about() -> None:
     for item in found:
         assert item.about and item.symptom and item.cure
         assert all(row.expected for row in item.rows), item.name
-        assert not any(conflicts(variant.spec) for variant in item.variants if variant.spec is not None)
+        assert not any(find_conflicts(variant.spec) for variant in item.variants if variant.spec is not None)
         assert len({row.name for row in item.rows}) == len(item.rows)
 
 

@@ -29,7 +29,7 @@ def test_the_next_steps_come_last() -> None:
 def test_a_tools_output_stands_between() -> None:
     error = errors.ToolError("it refused", hint="look", detail="a\nb\n", line=3)
     assert error.lines() == ["it refused", "  said: a", "  said: b", "  next: look"]
-    assert error.lines(printed=False) == ["it refused", "  next: look"]
+    assert error.lines(with_detail=False) == ["it refused", "  next: look"]
     assert error.line == 3
 
 

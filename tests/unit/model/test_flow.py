@@ -1,11 +1,11 @@
 from __future__ import annotations
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
 
 
 def number(text):
-    return read_address(text)[1]
+    return parse_address(text)[1]
 
 
 def test_a_packet_that_enters():

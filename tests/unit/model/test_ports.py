@@ -5,19 +5,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.model.errors import InvalidValue
-from meshnet.model.ports import PortRange, number, read_port, read_ports
+from meshnet.model.ports import PortRange, parse_decimal, parse_port, parse_port_range
 from tests.strategies import port_ranges
 
 
 @given(st.integers(1, 65535))
 def test_a_port_is_a_number_or_its_decimal_text(port: int) -> None:
-    assert read_port(port) == read_port(str(port)) == port
-    assert read_ports(port) == read_ports(str(port)) == PortRange(port, port)
+    assert parse_port(port) == parse_port(str(port)) == port
+    assert parse_port_range(port) == parse_port_range(str(port)) == PortRange(port, port)
 
 
 @given(port_ranges())
 def test_a_range_comes_back_from_its_text(ports: PortRange) -> None:
-    assert read_ports(str(ports)) == ports
+    assert parse_port_range(str(ports)) == ports
     assert ports.single == (ports.first == ports.last)
     assert ports.covers(ports.first) and ports.covers(ports.last)
     assert not ports.covers(ports.first - 1) and not ports.covers(ports.last + 1)
@@ -32,20 +32,20 @@ def test_a_range_comes_back_from_its_text(ports: PortRange) -> None:
 )
 def test_what_is_no_port(word: object) -> None:
     with pytest.raises(InvalidValue):
-        read_port(word)
+        parse_port(word)
     with pytest.raises(InvalidValue):
-        read_ports(word)
+        parse_port_range(word)
 
 
 @pytest.mark.parametrize("word", ["80-70", "0-5", "1-65536", "1-", "-", "1-2-3", "1 - 2", "01-2", "a-b", "1:2", "1,2"])
 def test_what_is_no_range(word: str) -> None:
     with pytest.raises(InvalidValue):
-        read_ports(word)
+        parse_port_range(word)
 
 
 def test_a_range_turned_round_says_the_right_one() -> None:
     with pytest.raises(InvalidValue) as caught:
-        read_ports("80-70")
+        parse_port_range("80-70")
     assert caught.value.hint == "the smaller number first, 70-80"
 
 
@@ -57,5 +57,5 @@ def test_a_wrong_range_can_not_exist(first: int, last: int) -> None:
 
 @given(st.text(max_size=8))
 def test_a_number_is_plain_decimal_or_none(text: str) -> None:
-    found = number(text)
+    found = parse_decimal(text)
     assert found is None or str(found) == text

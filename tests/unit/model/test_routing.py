@@ -2,11 +2,11 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.cidr import Cidr, read_cidr
+from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.marks import Mark
 from meshnet.model.routing import LocalAddress, PolicyRule, Route, RoutingChange
 
-BLOCK, ADDRESS = read_cidr("10.0.0.0/8"), read_cidr("10.1.2.3")
+BLOCK, ADDRESS = parse_cidr("10.0.0.0/8"), parse_cidr("10.1.2.3")
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ BLOCK, ADDRESS = read_cidr("10.0.0.0/8"), read_cidr("10.1.2.3")
         (Route(BLOCK, 5, 3, 1, "a", "10.0.0.2"), "route add unicast 10.0.0.0/8 via 10.0.0.2 dev a table 5 proto 3"),
         (Route(BLOCK, 5, 3, 6, ""), "route add blackhole 10.0.0.0/8 table 5 proto 3"),
         (Route(BLOCK, 5, 3, 12, ""), "route add 12 10.0.0.0/8 table 5 proto 3"),
-        (LocalAddress(read_cidr("::6")), "addr add ::6/128 dev lo nodad"),
+        (LocalAddress(parse_cidr("::6")), "addr add ::6/128 dev lo nodad"),
         (LocalAddress(ADDRESS), "addr add 10.1.2.3/32 dev lo"),
     ],
 )
@@ -34,4 +34,4 @@ def test_a_change_as_ip_takes_it(entry: PolicyRule | Route | LocalAddress, text:
 
 
 def test_an_address_goes_without_the_words_for_adding_it() -> None:
-    assert str(RoutingChange("del", LocalAddress(read_cidr("::6")))) == "ip -6 addr del ::6/128 dev lo"
+    assert str(RoutingChange("del", LocalAddress(parse_cidr("::6")))) == "ip -6 addr del ::6/128 dev lo"

@@ -11,5 +11,5 @@ def test_as_text() -> None:
 
 
 def test_one_socket_for_both_families() -> None:
-    assert ListeningSocket("tcp", 6, None, 80, both=True).families == (4, 6)
+    assert ListeningSocket("tcp", 6, None, 80, dual_stack=True).families == (4, 6)
     assert ListeningSocket("tcp", 6, None, 80).families == (6,)

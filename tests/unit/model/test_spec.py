@@ -2,16 +2,16 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import IdRange, Inbound, Marks, Outbound, Passthrough, Sidecar, Spec, port
-from meshnet.spec.check import problems
+from meshnet.spec.check import find_problems
 
 
 def test_the_default_is_a_good_spec() -> None:
-    assert problems(Spec()) == []
-    assert Spec().inbound.active and Spec().outbound.active and Spec().sidecar.known
+    assert find_problems(Spec()) == []
+    assert Spec().inbound.active and Spec().outbound.active and Spec().sidecar.has_identity
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def test_what_captures_something_is_active(something: Inbound | Outbound) -> Non
     ],
 )  # fmt: skip
 def test_who_the_sidecar_is(sidecar: Sidecar, known: bool) -> None:
-    assert sidecar.known is known
+    assert sidecar.has_identity is known
 
 
 def test_marks_carry_their_mask() -> None:
@@ -44,8 +44,8 @@ def test_marks_carry_their_mask() -> None:
 
 
 def test_passthrough_by_family() -> None:
-    assert Passthrough().of(4) == read_cidr("127.0.0.6")
-    assert Passthrough().of(6) == read_cidr("::6")
+    assert Passthrough().for_family(4) == parse_cidr("127.0.0.6")
+    assert Passthrough().for_family(6) == parse_cidr("::6")
 
 
 @pytest.mark.parametrize("ends", [(2, 1), (-1, 1), (0, 4294967295)])

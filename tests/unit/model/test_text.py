@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.model.text import printable, split_words
+from meshnet.model.text import printable, split_tokens
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_nothing_acts_upon_a_terminal(text: str, shown: str) -> None:
     ],
 )
 def test_words_are_cut_as_the_tools_cut_them(line, found):
-    assert split_words(line) == found
+    assert split_tokens(line) == found
 
 
 @given(st.lists(st.tuples(st.booleans(), st.text('ab-\\"', min_size=1, max_size=4)), max_size=5))
@@ -43,8 +43,8 @@ def test_words_come_back_however_they_were_quoted(items):
         '"' + word.replace("\\", "\\\\").replace('"', '\\"') + '"' if in_quotes or set(word) & set('\\"') else word
         for in_quotes, word in items
     ]
-    assert split_words(" ".join(quoted)) == [word for _, word in items]
+    assert split_tokens(" ".join(quoted)) == [word for _, word in items]
 
 
 def test_an_open_quote_ends_with_the_line():
-    assert split_words('--comment "a b') == ["--comment", "a b"]
+    assert split_tokens('--comment "a b') == ["--comment", "a b"]

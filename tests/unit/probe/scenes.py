@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.probe.scene import Lane, Scene
 from meshnet.spec.load import load_text
 
@@ -32,7 +32,7 @@ def spec(text: str = "") -> Spec:
 
 
 def number(text: str) -> int:
-    return read_address(text)[1]
+    return parse_address(text)[1]
 
 
 def lane(interface: str, place: int) -> Lane:

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.flow import Flow
 from meshnet.probe import craft
@@ -14,7 +14,7 @@ ENDS = {4: ("192.0.2.1", "192.0.2.2"), 6: ("2001:db8::1", "2001:db8::2")}
 
 
 def flow(family: int, transport: str) -> Flow:
-    source, destination = (read_address(text)[1] for text in ENDS[family])
+    source, destination = (parse_address(text)[1] for text in ENDS[family])
     return Flow("in", family, transport, source, destination, 53, "eth0")
 
 
@@ -24,7 +24,7 @@ def test_a_syn_reads_back(family: int) -> None:
     read = craft.read_frame(frame)
     assert read is not None and (read.family, read.source_port, read.port) == (family, 61000, 53)
     assert (read.flags, read.mss, read.sequence) == ("S", 1400, 1000)
-    assert (read.source, read.destination) == tuple(read_address(text)[1] for text in ENDS[family])
+    assert (read.source, read.destination) == tuple(parse_address(text)[1] for text in ENDS[family])
     assert frame[:12] == bytes.fromhex("020000000002020000000001")
 
 

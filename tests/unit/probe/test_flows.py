@@ -7,7 +7,7 @@ from hypothesis import given
 
 from meshnet.compiler.meaning import predict
 from meshnet.compiler.pipeline import resolve
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.ports import PortRange
 from meshnet.probe import flows
@@ -117,14 +117,14 @@ def test_a_family_that_is_not_asked_for_has_no_probe() -> None:
 def test_probes_of_any_spec(wanted) -> None:
     """Each flow once, so each has a source port of its own; predicted by the spec's meaning; by a lane of the scene."""
     ground = scene("net5", "tap0")
-    settled, _ = resolve(wanted, Facts(resolvers=(read_cidr("192.0.2.53/32"), read_cidr("2001:db8::53/128"))))
+    settled, _ = resolve(wanted, Facts(resolvers=(parse_cidr("192.0.2.53/32"), parse_cidr("2001:db8::53/128"))))
     found = generate_probes(settled, ground)
     assert len({item.flow for item in found}) == len(found) > 0
     for item in found:
         assert item.predicted == predict(settled, item.flow)
         assert 0 <= item.lane < len(ground.lanes)
         assert 1 <= item.flow.port <= 65535
-        assert item.flow.way == "out" or item.flow.uid is None
+        assert item.flow.direction == "out" or item.flow.uid is None
 
 
 def test_sampling_keeps_both_ends() -> None:

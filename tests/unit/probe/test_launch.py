@@ -6,11 +6,11 @@ import socket
 
 import pytest
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
 from meshnet.probe.launch import ProbeClient
 
-HERE = read_address("127.0.0.1")[1]
+HERE = parse_address("127.0.0.1")[1]
 
 
 def flow(port: int, **more: int) -> Flow:
@@ -49,7 +49,7 @@ def test_a_ping_is_answered(identifier: int) -> None:
 
 
 def test_a_source_that_is_not_ours_is_a_problem() -> None:
-    launched = ProbeClient(Flow("out", 4, "tcp", read_address("192.0.2.1")[1], HERE, 80, "lo"), 0)
+    launched = ProbeClient(Flow("out", 4, "tcp", parse_address("192.0.2.1")[1], HERE, 80, "lo"), 0)
     assert "assign" in launched.problem
     launched.close()
 

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from meshnet.kernel.tracing import Event
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
 from meshnet.probe.trace import expression, predicted, seen
 from meshnet.rules.iptables import read
@@ -38,7 +38,7 @@ def test_a_prediction_has_the_same_form() -> None:
 
 
 def test_one_packet_in_nft_s_words() -> None:
-    ends = [read_address(text)[1] for text in ("fd00::1", "fd00::2")]
+    ends = [parse_address(text)[1] for text in ("fd00::1", "fd00::2")]
     flow = Flow("in", 6, "udp", *ends, 53, "eth0", source_port=4000)
     assert expression(flow) == "ip6 saddr fd00::1 ip6 daddr fd00::2 udp sport 4000 udp dport 53"
     assert "tcp flags & (syn | ack) == syn" in expression(Flow("in", 6, "tcp", *ends, 53, "eth0"))

@@ -4,20 +4,20 @@ from typing import Any
 
 import pytest
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace
 from meshnet.probe.validation import Outcome, Validation, _excluded, _port
-from meshnet.spec.dialects.istio import spec_of
-from meshnet.spec.dialects.istio_options import RULES, Word
+from meshnet.spec.dialects.istio import spec_from_options
+from meshnet.spec.dialects.istio_options import RULE_OPTIONS, OptionValue
 
-NAMES = {option.short: option.name for option in RULES if option.short}
+NAMES = {option.short: option.name for option in RULE_OPTIONS if option.short}
 PROBE = 15002
 
 
 def spec(profile: Any = "istio", **options: str) -> Spec:
     given = {NAMES.get(name, name.replace("_", "-")): text for name, text in options.items()}
-    return spec_of({name: Word(text, name) for name, text in given.items()}, profile=profile)
+    return spec_from_options({name: OptionValue(text, name) for name, text in given.items()}, profile=profile)
 
 
 @pytest.mark.parametrize("mode", ["REDIRECT", "TPROXY"])
@@ -57,10 +57,10 @@ def test_a_spec_that_leaves_own_pod_calls_alone() -> None:
 
 def test_an_address_in_an_excluded_block() -> None:
     blocks = {"x": "10.0.0.0/8,fd00::/8"}
-    assert _excluded(spec("meshnet", **blocks), 4, read_address("10.1.2.3")[1])
-    assert _excluded(spec("meshnet", **blocks), 6, read_address("fd01::1")[1])
-    assert not _excluded(spec("meshnet", **blocks), 4, read_address("192.0.2.1")[1])
-    assert not _excluded(spec("istio", **blocks), 4, read_address("10.1.2.3")[1])
+    assert _excluded(spec("meshnet", **blocks), 4, parse_address("10.1.2.3")[1])
+    assert _excluded(spec("meshnet", **blocks), 6, parse_address("fd01::1")[1])
+    assert not _excluded(spec("meshnet", **blocks), 4, parse_address("192.0.2.1")[1])
+    assert not _excluded(spec("istio", **blocks), 4, parse_address("10.1.2.3")[1])
 
 
 def test_redirected_is_what_every_family_says() -> None:

@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.kernel.rtnetlink import RoutingState
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import ToolError
-from meshnet.model.names import NFT_MARK, ROUTE_PROTOCOL
+from meshnet.model.names import NFT_TABLE_COMMENT, ROUTE_PROTOCOL
 from meshnet.model.plan import Step
 from meshnet.model.routing import LocalAddress, RoutingChange
 from meshnet.reconciler import host as module
@@ -92,11 +92,11 @@ def tables(monkeypatch: pytest.MonkeyPatch) -> Tables:
 
 def test_our_tables_are_known_by_their_comment_and_not_by_their_name(tables: Tables) -> None:
     tables |= dict.fromkeys(("filter", "meshnet2"), ("", ""))
-    tables |= {name: (NFT_MARK, f"table inet {name} {{\n}}\n") for name in ("meshnet", "pod")}
+    tables |= {name: (NFT_TABLE_COMMENT, f"table inet {name} {{\n}}\n") for name in ("meshnet", "pod")}
     found, others = Host({}).read_nft()
     assert [item.table.name for item in found] == ["meshnet", "pod"]
     assert others == {"filter", "meshnet2"}
-    assert not any(item.table.strange for item in found)
+    assert not any(item.table.has_foreign_content for item in found)
 
 
 def test_istio_s_tables_are_ours_when_adopting_and_never_written(tables: Tables) -> None:
@@ -105,7 +105,7 @@ def test_istio_s_tables_are_ours_when_adopting_and_never_written(tables: Tables)
     assert host.read_nft() == ((), {"filter", "istio-proxy-nat"})
     host.adopting = True
     (found,), others = host.read_nft()
-    assert (found.table.name, found.table.strange, others) == ("istio-proxy-nat", True, {"filter"})
+    assert (found.table.name, found.table.has_foreign_content, others) == ("istio-proxy-nat", True, {"filter"})
 
 
 @pytest.mark.parametrize(("adopting", "protocol"), [(False, ROUTE_PROTOCOL), (True, 0)])
@@ -135,7 +135,7 @@ def test_each_step_goes_to_its_tool(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(place, name, begin)
     for place, name in ((routes, "change"), (module.ipsets, "destroy"), (module.nft_table, "delete_whole_tables")):
         monkeypatch.setattr(place, name, lambda what: done.append(what) or what)
-    change = RoutingChange("add", LocalAddress(read_cidr("::6")))
+    change = RoutingChange("add", LocalAddress(parse_cidr("::6")))
     host = Host({})
     host.run_steps(
         [

@@ -9,7 +9,7 @@ import pytest
 from meshnet.kernel import detect
 from meshnet.kernel.detect import FamilyState, VariantState
 from meshnet.kernel.netns import namespace_ref
-from meshnet.model.names import NFT_MARK
+from meshnet.model.names import NFT_TABLE_COMMENT
 from meshnet.reconciler.in_force import InForce, rules_in_force
 from tests.unit.cli.places import FakePlace
 from tests.unit.kernel.held import hold
@@ -66,7 +66,7 @@ def test_nothing_at_all(pod: Pod) -> None:
 
 def test_our_table_is_beside_iptables(pod: Pod) -> None:
     pod.variants[4] = (VariantState("nft", True, managed_rules=1, text=HELD),)
-    pod.tables["meshnet"] = (NFT_MARK, OURS)
+    pod.tables["meshnet"] = (NFT_TABLE_COMMENT, OURS)
     found = pod.read()
     assert names(found, 4) == ["nat", "inet meshnet"]
     assert names(found, 6) == ["inet meshnet"]
@@ -74,7 +74,7 @@ def test_our_table_is_beside_iptables(pod: Pod) -> None:
 
 
 def test_a_rule_s_number_is_its_place_among_those_of_the_family(pod: Pod) -> None:
-    pod.tables["meshnet"] = (NFT_MARK, OURS)
+    pod.tables["meshnet"] = (NFT_TABLE_COMMENT, OURS)
     found = pod.read()
     assert found.numbers(4) == {("inet meshnet", "out", 8): 1, ("inet meshnet", "out", 9): 2}
     assert found.numbers(6) == {("inet meshnet", "out", 7): 1, ("inet meshnet", "out", 9): 2}
@@ -82,7 +82,7 @@ def test_a_rule_s_number_is_its_place_among_those_of_the_family(pod: Pod) -> Non
 
 def test_at_one_place_with_iptables_our_table_is_followed_alone(pod: Pod) -> None:
     pod.variants[4] = (VariantState("nft", True, foreign_rules=1, text=table("mangle", "-A OUTPUT -j ACCEPT")),)
-    pod.tables["meshnet"] = (NFT_MARK, OURS)
+    pod.tables["meshnet"] = (NFT_TABLE_COMMENT, OURS)
     found = pod.read()
     assert names(found, 4) == ["inet meshnet"]
     (told,) = found.unordered
@@ -116,5 +116,5 @@ def test_what_couldn_t_be_read_and_others_tables_are_named(pod: Pod) -> None:
 
 
 def test_a_table_of_ours_that_nft_can_t_print(pod: Pod) -> None:
-    pod.tables["meshnet"] = (NFT_MARK, "")
+    pod.tables["meshnet"] = (NFT_TABLE_COMMENT, "")
     assert pod.read().notes == ("table inet meshnet: nft can't print it",)

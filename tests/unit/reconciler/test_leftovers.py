@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.kernel.rtnetlink import RoutingState
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.marks import Mark
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
 from meshnet.model.value import replace
@@ -13,7 +13,7 @@ from tests.sections import counted
 
 MASK = "--nfmask 0xffffffff --ctmask 0xffffffff"
 RULE = PolicyRule(4, Mark(0x539), 133, 32765, 0)
-ROUTE = Route(read_cidr("0.0.0.0/0"), 133, 3)
+ROUTE = Route(parse_cidr("0.0.0.0/0"), 133, 3)
 
 
 def table(*rules: str, name: str = "mangle", mark: str = "0x539") -> SavedTable:
@@ -153,7 +153,7 @@ def test_policy_rules_of_others(rule: PolicyRule) -> None:
         replace(ROUTE, kind=1),
         replace(ROUTE, device="eth0"),
         replace(ROUTE, gateway="10.0.0.1"),
-        replace(ROUTE, destination=read_cidr("10.0.0.0/8")),
+        replace(ROUTE, destination=parse_cidr("10.0.0.0/8")),
     ],
 )
 def test_routes_of_others(route: Route) -> None:
@@ -177,7 +177,7 @@ def test_a_mark_of_one_s_own_is_known_by_the_chains_or_by_where_it_leads() -> No
 
 def test_the_address_goes_with_the_chains_or_with_the_rules() -> None:
     loopback = ("::1/128", "::6/128")
-    address, ours = LocalAddress(read_cidr("::6")), Route(read_cidr("::6"), 133)
+    address, ours = LocalAddress(parse_cidr("::6")), Route(parse_cidr("::6"), 133)
     assert left_routing(6, routing(loopback=loopback), (table(),)) == [address]
     assert left_routing(6, routing(RULE, loopback=loopback), ()) == [address, RULE]
     assert left_routing(6, routing(loopback=loopback), ()) == []

@@ -32,15 +32,15 @@ def test_a_table_in_the_words_of_a_plan() -> None:
         ("nat_b", "type nat hook output priority -100; policy accept;", (redirect, redirect)),
     ]
     assert found.packets["nat_b", redirect] == 5
-    assert found.table.more == ()
+    assert found.table.extras == ()
 
 
 @pytest.mark.parametrize("text", ["", "table inet other {\n}\n", "table inet pod {", "Error: no such table"])
 def test_a_table_that_can_t_be_read_is_replaced_as_a_whole(text: str) -> None:
     found = normalise_table(listed("pod", text)).table
-    assert (found.name, found.more, found.strange) == ("pod", (NOT_READ,), True)
+    assert (found.name, found.extras, found.has_foreign_content) == ("pod", (NOT_READ,), True)
 
 
 @pytest.mark.parametrize("thing", ["flags dormant", "counter c {\n packets 1 bytes 1\n}", "set s {\n type mark\n}"])
 def test_what_else_a_table_may_hold_makes_it_strange(thing: str) -> None:
-    assert normalise_table(listed("pod", f"table inet pod {{\n{thing}\n}}\n")).table.strange
+    assert normalise_table(listed("pod", f"table inet pod {{\n{thing}\n}}\n")).table.has_foreign_content

@@ -17,9 +17,9 @@ ADDED = Route(Cidr(4, 0, 0), 133)
 GOING = Route(Cidr(6, 0, 0), 200)
 
 
-def changes(wanted, own=(), taken=(), *, rewrite=False, routing=((), ())):
+def changes(wanted, own=(), foreign_nft_tables=(), *, rewrite=False, routing=((), ())):
     plan = Plan((), routing[0], tuple(wanted))
-    seen = Observed(own=Plan((), routing[1], tuple(own)), taken=frozenset(taken))
+    seen = Observed(own=Plan((), routing[1], tuple(own)), foreign_nft_tables=frozenset(foreign_nft_tables))
     return reconcile(plan, seen, rewrite=rewrite)
 
 
@@ -70,7 +70,7 @@ def test_differences(there, lines):
     found = changes([TABLE], [there])
     assert found.differences == lines
     anew = "add table inet meshnet\ndelete table inet meshnet\n"
-    assert found.steps[0].text.startswith(anew if there.strange else "flush table inet meshnet\n")
+    assert found.steps[0].text.startswith(anew if there.has_foreign_content else "flush table inet meshnet\n")
     assert len(found.steps) == 1 and found.steps[0].text.count("table inet meshnet {") == 1
 
 
@@ -137,5 +137,5 @@ def test_what_can_t_be_written_again_goes_last():
 
 def test_somebody_else_s_table():
     with pytest.raises(ToolError, match="isn't meshnet's"):
-        changes([TABLE], taken=["meshnet"])
-    assert changes([], taken=["meshnet"]).empty
+        changes([TABLE], foreign_nft_tables=["meshnet"])
+    assert changes([], foreign_nft_tables=["meshnet"]).empty

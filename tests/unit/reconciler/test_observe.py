@@ -1,13 +1,13 @@
 from __future__ import annotations
 
 from meshnet.kernel.rtnetlink import RoutingState
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.marks import Mark
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
 from meshnet.model.value import replace
 from meshnet.reconciler.observe import observe
 
-OURS = Route(read_cidr("::6"), 133)
+OURS = Route(parse_cidr("::6"), 133)
 
 
 def routing(rules=(), routes=(), addresses=(), family=6):
@@ -16,7 +16,7 @@ def routing(rules=(), routes=(), addresses=(), family=6):
 
 def test_an_address_is_ours_by_the_route_beside_it():
     seen = routing(routes=[OURS], addresses=["::6/128", "::1/128"])
-    assert seen.own.routing == (OURS, LocalAddress(read_cidr("::6")))
+    assert seen.own.routing == (OURS, LocalAddress(parse_cidr("::6")))
     assert seen.on_loopback == {"::6/128", "::1/128"}
 
 
@@ -30,13 +30,13 @@ def test_between_two_tables_an_address_with_two_routes_is_one():
 
 
 def test_a_route_to_a_block_makes_no_address_ours():
-    for route in (replace(OURS, destination=read_cidr("::/0")), replace(OURS, kind=1)):
+    for route in (replace(OURS, destination=parse_cidr("::/0")), replace(OURS, kind=1)):
         assert "addr" not in [item.noun for item in routing(routes=[route], addresses=["::6/128"]).own.routing]
 
 
 def test_routing_that_istio_left_is_ours_for_who_adopts_it():
     left = PolicyRule(4, Mark(0x539), 133, 32765, 0)
-    seen = RoutingState((left,), (Route(read_cidr("0.0.0.0/0"), 133, 3),), ())
+    seen = RoutingState((left,), (Route(parse_cidr("0.0.0.0/0"), 133, 3),), ())
     assert observe({}, {4: seen}).own.routing == ()
     assert [str(item) for item in observe({}, {4: seen}, adopting=True).own.routing] == [
         "local default dev lo table 133 proto 3",

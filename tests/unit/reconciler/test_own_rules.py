@@ -31,7 +31,7 @@ def test_ours_and_others_rules_are_told_apart():
     # where the entry stands is where a roll-back puts it again
     (entry,) = table.entries
     assert entry == EntryText("OUTPUT", '-m comment --comment "meshnet:nat.out.entry" -j MESHNET_OUT', 2)
-    assert (table.backend, seen.unshared) == ("iptables-nft", frozenset())
+    assert (table.backend, seen.unshared_tables) == ("iptables-nft", frozenset())
 
 
 @pytest.mark.parametrize(
@@ -41,8 +41,8 @@ def test_ours_and_others_rules_are_told_apart():
 @pytest.mark.parametrize("ours", ["", ":MESHNET_A - [0:0]\n-A OUTPUT -j MESHNET_A\n-A MESHNET_A -j RETURN\n"])
 def test_a_table_in_which_nobody_else_has_anything(more, unshared, ours):
     text = f"*nat\n:OUTPUT ACCEPT [0:0]\n{ours}{more}COMMIT\n"
-    assert observed(text).unshared == ({(4, "nat")} if unshared else set())
-    assert observed(text, ("iptables-legacy", 4)).unshared == set()
+    assert observed(text).unshared_tables == ({(4, "nat")} if unshared else set())
+    assert observed(text, ("iptables-legacy", 4)).unshared_tables == set()
 
 
 ISTIO = """*nat
@@ -88,7 +88,7 @@ def test_ambient_mode_s_chains_are_its_agent_s(chain):
 def test_rules_of_others_before_ours():
     rules = ["-j LOG", "-p tcp -j ACCEPT", '-m comment --comment "meshnet:x" -j RETURN', "-j DROP"]
     text = "*nat\n:OUTPUT ACCEPT [0:0]\n" + "".join(f"-A OUTPUT {rule}\n" for rule in rules) + "COMMIT\n"
-    assert observed(text).earlier == (EarlierRule("iptables-nft", 4, "nat", "OUTPUT", 2, "-p tcp -j ACCEPT"),)
+    assert observed(text).earlier_rules == (EarlierRule("iptables-nft", 4, "nat", "OUTPUT", 2, "-p tcp -j ACCEPT"),)
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.compiler.pipeline import compile_spec
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.marks import Mark
 from meshnet.model.plan import ChainText, EntryText, Observed, Plan, SetText, TableText
@@ -14,8 +14,8 @@ from meshnet.reconciler.reconcile import fresh_steps, reconcile, table_differenc
 from meshnet.render.plan import render
 from tests.unit.reconciler.test_apply import REDIRECT, TPROXY
 
-ADDRESS = LocalAddress(read_cidr("::6"))
-ROUTE = Route(read_cidr("::6"), 133)
+ADDRESS = LocalAddress(parse_cidr("::6"))
+ROUTE = Route(parse_cidr("::6"), 133)
 
 
 def table(*rules, name="A", entries=()):

@@ -16,7 +16,7 @@ STRANGE = replace(
         NftChain("nat_in", "", ()),
         NftChain("nat_out", "", (*RULES, f"{UNKNOWN} quota) drop", "jump counter", "tcp dport @lost drop")),
     ),
-    more=("flags 0x1",),
+    extras=("flags 0x1",),
 )
 
 
@@ -31,4 +31,4 @@ def test_what_others_put_there_is_lost_unless_it_is_still_there():
 
 
 def test_a_table_of_istio_s_is_never_written():
-    assert own_part(replace(OURS, more=(ADOPTED,))) is None
+    assert own_part(replace(OURS, extras=(ADOPTED,))) is None

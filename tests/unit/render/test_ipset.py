@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.plan import SetText
 from meshnet.model.value import replace
 from meshnet.render.ipset import create, repair
@@ -33,7 +33,7 @@ def test_neighbours_are_joined_first():
     assert len(plan(many).sets) == 0
     apart = [*BLOCKS, "10.0.128.0/17"]
     (found,) = plan(apart).sets
-    assert len(found.members) == 120 and (read_cidr("10.0.0.0/16").network, 16) in found.members
+    assert len(found.members) == 120 and (parse_cidr("10.0.0.0/16").network, 16) in found.members
 
 
 def test_the_name_tells_the_content():

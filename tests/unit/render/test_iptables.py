@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.marks import Mark
 from meshnet.model.ports import PortRange
@@ -34,8 +34,8 @@ def ports(*words):
 def test_a_block_of_all_addresses_is_no_words(block):
     """The tools print none for it, and a text that differs from theirs would be applied again and again."""
     family = 6 if ":" in block else 4
-    assert texts(destination((read_cidr(block),)), family=family) == [TAIL.lstrip()]
-    assert texts(source((read_cidr(block),), negated=True), family=family) == [f"! -s {block}"]
+    assert texts(destination((parse_cidr(block),)), family=family) == [TAIL.lstrip()]
+    assert texts(source((parse_cidr(block),), negated=True), family=family) == [f"! -s {block}"]
 
 
 def test_each_range_of_users_is_a_rule():
@@ -80,13 +80,13 @@ def test_owners_are_a_rule_each_and_negated_one_rule_for_all():
 
 
 def test_several_values_of_several_matches_are_every_combination():
-    blocks = (read_cidr("10.0.0.0/8"), read_cidr("192.0.2.0/24"))
+    blocks = (parse_cidr("10.0.0.0/8"), parse_cidr("192.0.2.0/24"))
     found = texts(source(blocks), user(1, 2))
     assert len(set(found)) == 4
 
 
 def test_none_of_several_blocks_is_refused():
-    blocks = (read_cidr("10.0.0.0/8"), read_cidr("192.0.2.0/24"))
+    blocks = (parse_cidr("10.0.0.0/8"), parse_cidr("192.0.2.0/24"))
     with pytest.raises(UnsupportedError, match="-d"):
         texts(destination(blocks, negated=True))
 
@@ -97,7 +97,7 @@ def test_matches_in_the_order_in_which_they_are_printed():
         destination_ports(ports(80)),
         TCP,
         Interface("out", ("lo",)),
-        destination((read_cidr("::1"),)),
+        destination((parse_cidr("::1"),)),
         family=6,
     )
     assert found == ["-d ::1/128 -o lo -p tcp -m tcp --dport 80 -m mark --mark 0x539/0xfff"]
@@ -107,7 +107,7 @@ BLOCKS = ("10.0.0.0/8", "12.0.0.0/8")
 
 
 def test_interfaces_are_a_rule_each_in_the_order_in_which_they_were_named():
-    assert texts(destination(tuple(map(read_cidr, BLOCKS))), Interface("in", ("eth1", "eth0", "net+"))) == [
+    assert texts(destination(tuple(map(parse_cidr, BLOCKS))), Interface("in", ("eth1", "eth0", "net+"))) == [
         f"-d {block} -i {name}" for block in BLOCKS for name in ("eth1", "eth0", "net+")
     ]
 
@@ -118,7 +118,7 @@ def test_none_of_several_interfaces_cannot_be_said():
 
 
 def test_a_table_for_each_family_with_its_own_rules():
-    four = SpecRule("nat.a", (source((read_cidr("10.0.0.0/8"),)),), Accept(), "x", 4)
+    four = SpecRule("nat.a", (source((parse_cidr("10.0.0.0/8"),)),), Accept(), "x", 4)
     both = SpecRule("nat.b", (), Accept(), "x")
     entry = Entry("nat", "OUTPUT", SpecRule("nat.out.entry", (), Jump("MESHNET_OUT"), ""))
     made = Program("p", (4, 6), (SpecChain("nat", "MESHNET_OUT", (four, both)),), (entry,))

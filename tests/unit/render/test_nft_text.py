@@ -39,7 +39,7 @@ def test_sets_that_are_missing_are_made_without_any_rule():
     text = missing_sets([TABLE], [bare])
     assert "elements" in text and "chain" not in text
     assert missing_sets([TABLE], [TABLE]) == missing_sets([TABLE], []) == missing_sets([bare], [TABLE]) == ""
-    assert missing_sets([TABLE], [replace(bare, more=("flags 0x1",))]) == "", "it is made anew altogether"
+    assert missing_sets([TABLE], [replace(bare, extras=("flags 0x1",))]) == "", "it is made anew altogether"
 
 
 def test_a_base_chain_of_another_head_goes():
@@ -51,7 +51,7 @@ def test_a_base_chain_of_another_head_goes():
 @pytest.mark.parametrize(
     "old",
     [
-        replace(TABLE, more=("flags 0x1",)),
+        replace(TABLE, extras=("flags 0x1",)),
         replace(TABLE, chains=(replace(PLAIN, rules=(f"{UNKNOWN} x)",)),)),
         replace(TABLE, chains=(replace(PLAIN, name="nat_x\ninclude"),)),
         replace(TABLE, sets=(replace(PORTS, name="counter"),)),

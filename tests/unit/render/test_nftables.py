@@ -2,11 +2,11 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.marks import Mark
 from meshnet.model.ports import PortRange
-from meshnet.model.ranges import range_text
+from meshnet.model.ranges import format_range
 from meshnet.render.nft_text import table_text, transaction
 from meshnet.render.nftables import program_id, render
 from meshnet.rules.extensions.addresses import Address, destination, source
@@ -38,7 +38,7 @@ FAMILIES = {}
 
 
 def blocks(*words):
-    found = tuple(read_cidr(word) for word in words)
+    found = tuple(parse_cidr(word) for word in words)
     FAMILIES[tuple((block.network, block.last) for block in found)] = found[0].family
     return found
 
@@ -239,7 +239,7 @@ def test_both_directions_share_a_set_of_names():
     made = render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", rules),)), "meshnet")
     (found,) = made.sets
     assert (found.name, found.type) == ("inbound_mode", "ifname")
-    assert [range_text("ifname", *pair) for pair in found.ranges] == ['"eth0"', '"eth1"']
+    assert [format_range("ifname", *pair) for pair in found.ranges] == ['"eth0"', '"eth1"']
     lines = [line.strip() for line in table_text(made).splitlines()]
     assert lines[2:6] == ["set inbound_mode {", "type ifname", "elements = {", '"eth0", "eth1"']
 

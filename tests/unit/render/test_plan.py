@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 
 from meshnet.compiler.pipeline import compile_spec
-from meshnet.model.cidr import Cidr, read_cidr
+from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.marks import Mark
 from meshnet.model.names import COMMENT_PREFIX
@@ -16,7 +16,7 @@ from meshnet.rules.saved import comment_of
 from tests.fake import FakeXtables
 from tests.strategies import specs
 
-FACTS = Facts(resolvers=(read_cidr("10.96.0.10"), read_cidr("2001:db8::a")))
+FACTS = Facts(resolvers=(parse_cidr("10.96.0.10"), parse_cidr("2001:db8::a")))
 
 
 @given(specs())
@@ -41,7 +41,7 @@ def test_a_table_takes_every_plan(spec):
 
 def test_an_address_comes_with_the_route_that_says_it_is_ours():
     route, rule = Route(Cidr(6, 0, 0), 133), PolicyRule(6, Mark(0x539, 0xFFF), 133)
-    address = read_cidr("::6")
+    address = parse_cidr("::6")
     made = Program("p", (6,), (), (), (rule,), (route,), (LoopbackAddress(address, 133),))
     assert routing(made) == (Route(address, 133), LocalAddress(address), route, rule)
     assert routing(Program("p", (4,))) == ()

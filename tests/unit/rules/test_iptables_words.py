@@ -13,7 +13,7 @@ from meshnet.rules.extensions.track import Track
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Continue, Jump
 from meshnet.rules.iptables_words import read_rule, read_rules, take_apart, without_comment
-from meshnet.rules.reading import Malformed, Option
+from meshnet.rules.reading import Option, RuleSyntaxError
 
 
 def apart(text):
@@ -87,7 +87,7 @@ def test_nothing_at_all():
     ],
 )
 def test_what_can_t_be_taken_apart(text, said):
-    with pytest.raises(Malformed, match=said):
+    with pytest.raises(RuleSyntaxError, match=said):
         take_apart(text.split())
 
 

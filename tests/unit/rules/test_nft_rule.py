@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.model.nft import NftSet
-from meshnet.model.ranges import name_number
+from meshnet.model.ranges import ifname_to_int
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.connmark import RestoreMark, SaveMark
 from meshnet.rules.extensions.conntrack import Conntrack, in_state
@@ -30,7 +30,7 @@ TEN = ((10 << 24, (11 << 24) - 1), (0x7F000001, 0x7F000001))
 SETS = {
     "ports": NftSet("ports", "inet_service", PORTS),
     "blocks": NftSet("blocks", "ipv4_addr", TEN),
-    "links": NftSet("links", "ifname", ((name_number("a"),) * 2, (name_number("bc"),) * 2)),
+    "links": NftSet("links", "ifname", ((ifname_to_int("a"),) * 2, (ifname_to_int("bc"),) * 2)),
     "users": NftSet("users", "uid", ((0, 0), (7, 9))),
 }
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from meshnet.compiler.pipeline import compile_spec
 from meshnet.model.errors import MeshnetError, RulesError
 from meshnet.model.facts import Facts
-from meshnet.model.hooks import Base
+from meshnet.model.hooks import BaseChain
 from meshnet.render import nftables
 from meshnet.render.nft_text import table_text, transaction
 from meshnet.rules import nftables as nft_text
@@ -71,9 +71,9 @@ def test_a_text_as_nft_prints_it() -> None:
     assert [table.name for table in four.tables] == ["inet pod"]
     assert [table.name for table in six.tables] == ["inet pod", "ip6 other"]
     pre, rest, out = four.tables[0].chains
-    assert (pre.name, pre.policy, pre.base) == ("pre", "DROP", Base("filter", "PREROUTING", -145))
-    assert (rest.policy, rest.base, out.policy, out.base) == ("", None, "ACCEPT", Base("route", "OUTPUT", -150))
-    assert six.tables[1].chains[0].base == Base("nat", "POSTROUTING", 100)
+    assert (pre.name, pre.policy, pre.base) == ("pre", "DROP", BaseChain("filter", "PREROUTING", -145))
+    assert (rest.policy, rest.base, out.policy, out.base) == ("", None, "ACCEPT", BaseChain("route", "OUTPUT", -150))
+    assert six.tables[1].chains[0].base == BaseChain("nat", "POSTROUTING", 100)
     assert [(rule.line, rule.shown) for rule in pre.rules] == [
         (20, "ip saddr @blocks accept"),
         (23, "ip saddr @seen accept"),
@@ -109,7 +109,7 @@ def test_a_text_as_nft_prints_it() -> None:
     ],
 )
 def test_where_a_chain_is_entered(kind, hook: str, priority: int, stage: str) -> None:
-    assert Base(kind, hook, priority).stage == stage
+    assert BaseChain(kind, hook, priority).stage == stage
 
 
 @pytest.mark.parametrize(

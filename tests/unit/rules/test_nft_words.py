@@ -3,9 +3,9 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.nft import NftSet
-from meshnet.model.ranges import name_number
+from meshnet.model.ranges import ifname_to_int
 from meshnet.rules.nft_words import NftWords, bit_of, interface_name, spans_of
-from meshnet.rules.reading import NotKnown
+from meshnet.rules.reading import UnknownSyntax
 
 TEN = 10 << 24
 
@@ -22,7 +22,7 @@ TEN = 10 << 24
         ("inet_service", "1000-2000", (1000, 2000)),
         ("uid", '"root"', (0, 0)),
         ("gid", "4294967294", (0xFFFFFFFE, 0xFFFFFFFE)),
-        ("ifname", '"eth0"', (name_number("eth0"), name_number("eth0"))),
+        ("ifname", '"eth0"', (ifname_to_int("eth0"), ifname_to_int("eth0"))),
     ],
 )
 def test_an_element_is_a_span(kind, word, span) -> None:
@@ -44,13 +44,13 @@ def test_an_element_is_a_span(kind, word, span) -> None:
     ],
 )
 def test_what_is_none(kind, word) -> None:
-    with pytest.raises(NotKnown):
+    with pytest.raises(UnknownSyntax):
         spans_of(kind, word)
 
 
 @pytest.mark.parametrize("word", ['""', "eth+", "eth*", "@links", "a" * 16, "a\\b"])
 def test_a_name_that_is_no_whole_one(word: str) -> None:
-    with pytest.raises(NotKnown):
+    with pytest.raises(UnknownSyntax):
         interface_name(word)
 
 
@@ -76,14 +76,14 @@ def test_negation() -> None:
 def test_bits() -> None:
     known = {"a": 1, "b": 2, "c": 4}
     assert [words(text).bits(known) for text in ("a", "a , c", "a | b", "( b | c )")] == [1, 5, 3, 6]
-    with pytest.raises(NotKnown):
+    with pytest.raises(UnknownSyntax):
         bit_of(known, "d")
 
 
 def test_a_set_has_to_be_known_and_of_the_type() -> None:
     assert words("@ports").spans("inet_service") == words("{ 80 }").spans("inet_service") == ((80, 80),)
     for name, kind in (("@ports", "uid"), ("@others", "inet_service")):
-        with pytest.raises(NotKnown):
+        with pytest.raises(UnknownSyntax):
             words(name).spans(kind)  # type: ignore[arg-type]
 
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.rules.reading import NotKnown, address, block, masked, number, ports, span
+from meshnet.rules.reading import UnknownSyntax, address, block, masked, number, ports, span
 
 FULL = 0xFFFFFFFF
 
@@ -33,20 +33,20 @@ def test_numbers(text, found):
     ],
 )
 def test_what_is_no_number_or_would_be_another_one_elsewhere(text):
-    with pytest.raises(NotKnown):
+    with pytest.raises(UnknownSyntax):
         number(text)
 
 
 def test_the_most_is_one_itself():
     assert number("32", 32) == 32
-    with pytest.raises(NotKnown):
+    with pytest.raises(UnknownSyntax):
         number("33", 32)
 
 
 def test_marks_with_and_without_a_mask():
     assert (masked("0x10/0xff"), masked("16"), masked("1/0")) == ((16, 255), (16, FULL), (1, 0))
     for text in ("/1", "1/", "1/2/3", "1/-1"):
-        with pytest.raises(NotKnown):
+        with pytest.raises(UnknownSyntax):
             masked(text)
 
 
@@ -61,13 +61,13 @@ def test_spans(text, found):
 def test_services_by_name():
     assert (ports("http"), ports("domain")) == ((80, 80), (53, 53))
     for text in ("gopher", "70000", "80:70000", "80-90", ""):
-        with pytest.raises(NotKnown):
+        with pytest.raises(UnknownSyntax):
             ports(text)
 
 
 @pytest.mark.parametrize(("text", "family"), [("10.0.0.1", 6), ("fd00::1", 4), ("10.0.0", 4), ("name", 4), ("", 6)])
 def test_what_is_no_address_of_a_family(text, family):
-    with pytest.raises(NotKnown):
+    with pytest.raises(UnknownSyntax):
         address(text, family)
 
 
@@ -90,5 +90,5 @@ def test_blocks_lose_their_host_bits(text, family, found):
     "text", ["10.0.0.0/33", "10.0.0.0/", "10.0.0.0/-1", "10.0.0.0/::", "/8", "10.0.0.0/8/8", "10.0.0.0/255.0.255.0"]
 )
 def test_what_is_no_block(text):
-    with pytest.raises(NotKnown):
+    with pytest.raises(UnknownSyntax):
         block(text, 4)

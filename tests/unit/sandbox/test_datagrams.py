@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.sandbox import datagrams
 from meshnet.sandbox.datagrams import DatagramForwarder
 from meshnet.sidecar.record import ConnectionRecord
@@ -37,7 +37,7 @@ def test_a_quiet_socket_may_go_on_with_another_host(monkeypatch: pytest.MonkeyPa
         serving = asyncio.create_task(forwarder.serve([source]))
         for destination in (first, second, second):
             address, port = destination.getsockname()
-            found = (read_address(address)[1], port)
+            found = (parse_address(address)[1], port)
             monkeypatch.setattr(datagrams, "original_destination", lambda *_, found=found: found)
             await loop.sock_sendto(client, f"to {port}".encode(), source.getsockname())
             assert await asyncio.wait_for(loop.sock_recv(destination, 100), 5) == f"to {port}".encode()

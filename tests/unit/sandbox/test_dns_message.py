@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.model.cidr import address_text
+from meshnet.model.cidr import format_address
 from meshnet.sandbox.dns_message import (
     AAAA,
     FORMAT_ERROR,
@@ -97,7 +97,7 @@ def test_the_longest_answers_fit_into_512_bytes() -> None:
 
 @given(st.ip_addresses())
 def test_reverse_names(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> None:
-    assert address_in(address.reverse_pointer) == address_text(address.version, int(address))
+    assert address_in(address.reverse_pointer) == format_address(address.version, int(address))
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.model.cidr import address_text
+from meshnet.model.cidr import format_address
 from meshnet.sandbox.names import BLOCKS, FIRST_NUMBER, MOST_NAMES, NameTable, is_reserved
 
 
@@ -37,7 +37,7 @@ def test_the_longest_unused_name_gives_its_address_up() -> None:
 
 def test_the_last_name_has_the_last_address_of_the_block() -> None:
     last = FIRST_NUMBER + MOST_NAMES - 1
-    assert address_text(4, BLOCKS[0].network + last) == "198.19.255.255"
+    assert format_address(4, BLOCKS[0].network + last) == "198.19.255.255"
     assert NameTable(MOST_NAMES + 1)._limit == MOST_NAMES
 
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.model.errors import IncompleteHello, UnclearHello
+from meshnet.model.errors import AmbiguousHello, IncompleteHello
 from meshnet.sandbox.tls import LARGEST_HELLO, LARGEST_RECORD, receive_start, server_name
 
 
@@ -79,7 +79,7 @@ def test_extensions(extensions: tuple[bytes, ...], name: str | None) -> None:
     ],
 )
 def test_names_that_servers_read_differently(extensions: tuple[bytes, ...]) -> None:
-    with pytest.raises(UnclearHello):
+    with pytest.raises(AmbiguousHello):
         server_name(records(message(*extensions)))
 
 
@@ -116,7 +116,7 @@ HELLO = records(message(names(b"a.example")))
     ],
 )  # fmt: skip
 def test_first_bytes_that_servers_read_differently(data: bytes) -> None:
-    with pytest.raises(UnclearHello):
+    with pytest.raises(AmbiguousHello):
         server_name(data)
 
 
@@ -129,7 +129,7 @@ def test_hostile_bytes(data: bytes, extensions: bytes) -> None:
     for start in (data, records(b"\1" + sized(data, 3)), records(message(extensions))):
         try:
             server_name(start)
-        except UnclearHello:
+        except AmbiguousHello:
             pass
         except IncompleteHello as error:
             assert len(start) < error.needed < LARGEST_HELLO

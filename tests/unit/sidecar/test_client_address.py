@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import NotAllowed
 from meshnet.sidecar import client_address
 from meshnet.sidecar.client_address import ClientAddresses
@@ -32,7 +32,7 @@ class Call:
 
     def __init__(self, mode: ClientAddress, peer: str, pieces: Sequence[bytes], *, closed: bool = False) -> None:
         self.ledger = Ledger()
-        settings = Settings(client_address=mode, trusted_peers=(read_cidr("10.0.0.0/24"),))
+        settings = Settings(client_address=mode, trusted_peers=(parse_cidr("10.0.0.0/24"),))
         self.addresses = ClientAddresses(settings, self.ledger)
         self.pieces, self.closed = pieces, closed
         self.near, self.far = tcp_pair()

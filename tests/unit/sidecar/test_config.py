@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Inbound, Interfaces, Marks, Outbound, Passthrough, Sidecar, Spec, port
@@ -25,7 +25,7 @@ def test_json_gives_the_same_value_back() -> None:
         loopback_ports=(PortRange(80, 80), PortRange(9000, 9100)),
         guests=True,
         client_address="proxy-protocol",
-        trusted_peers=(read_cidr("10.0.0.0/24"), read_cidr("2001:db8::1")),
+        trusted_peers=(parse_cidr("10.0.0.0/24"), parse_cidr("2001:db8::1")),
         client_connections=7,
         connect_seconds=0.5,
         idle_seconds=5,
@@ -66,7 +66,7 @@ def test_a_spec_decides_every_setting() -> None:
         sidecar=Sidecar(uids=(5, 6), gids=(7,), mark=0x99),
         inbound=Inbound(mode="redirect", port=PortRange(15006, 15007), original_source=False),
         outbound=Outbound(port=15011),
-        passthrough=Passthrough(read_cidr("127.0.0.9"), read_cidr("::9")),
+        passthrough=Passthrough(parse_cidr("127.0.0.9"), parse_cidr("::9")),
         marks=Marks(inbound=0x11, outbound=0x12, mask=0xFF),
     )
     assert settings_of(spec, (4,)) == Settings(

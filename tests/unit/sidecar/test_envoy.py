@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from meshnet.cli.main import call
 from meshnet.lab.installed import envoy_binary
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Inbound, Sidecar, Spec, port
@@ -26,7 +26,7 @@ from meshnet.spec.load import load_text
 from tests import strategies
 from tests.combinations import sample
 
-HEADERS = Settings(client_address="proxy-protocol", trusted_peers=(read_cidr("10.0.0.0/24"),))
+HEADERS = Settings(client_address="proxy-protocol", trusted_peers=(parse_cidr("10.0.0.0/24"),))
 FORWARDED = replace(HEADERS, client_address="x-forwarded-for")
 CASES = sorted(Path(__file__).parents[2].joinpath("cases").glob("*/spec.yaml"))
 
@@ -120,7 +120,7 @@ def test_an_envoyfilter_that_could_not_work_is_refused() -> None:
     with pytest.raises(UsageError, match="keeps no client address"):
         envoyfilter(Spec(inbound=Inbound(original_source=False)))
     with pytest.raises(UsageError, match="trustedPeers"):
-        envoyfilter(Spec(inbound=Inbound(client_address="proxy-protocol", trusted_peers=(read_cidr("10.0.0.1"),))))
+        envoyfilter(Spec(inbound=Inbound(client_address="proxy-protocol", trusted_peers=(parse_cidr("10.0.0.1"),))))
     with pytest.raises(UsageError, match="user alone"):
         pod_patch(Spec(sidecar=Sidecar(uids=(1337,), gids=())))
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.errors import NotAllowed
 from meshnet.sidecar.forwarded_for import LONGEST_HEAD, read_entry, read_forwarded
 
@@ -45,12 +45,12 @@ def test_a_head_in_which_an_entry_could_hide_is_refused(data: bytes) -> None:
 
 @pytest.mark.parametrize("word", ["192.0.2.1", "192.0.2.1:4000"])
 def test_an_ipv4_entry(word: str) -> None:
-    assert read_entry(word) == read_address("192.0.2.1")
+    assert read_entry(word) == parse_address("192.0.2.1")
 
 
 @pytest.mark.parametrize("word", ["2001:db8::1", "[2001:db8::1]", "[2001:db8::1]:4000"])
 def test_an_ipv6_entry(word: str) -> None:
-    assert read_entry(word) == read_address("2001:db8::1")
+    assert read_entry(word) == parse_address("2001:db8::1")
 
 
 @pytest.mark.parametrize("word", ["unknown", "_hidden", "192.0.2.1.2", "[", "010.0.0.1"])

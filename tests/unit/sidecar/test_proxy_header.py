@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.model.cidr import read_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.errors import NotAllowed
 from meshnet.sidecar.proxy_header import BINARY, LONGEST, ProxyHeader, read_header
 
@@ -43,7 +43,7 @@ UNNAMED = [
 
 @pytest.mark.parametrize(("header", "host"), NAMED)
 def test_a_header_names_the_client(header: bytes, host: str) -> None:
-    assert read_header(header + REST) == ProxyHeader(len(header), (*read_address(host), 4000))
+    assert read_header(header + REST) == ProxyHeader(len(header), (*parse_address(host), 4000))
 
 
 @pytest.mark.parametrize("header", UNNAMED)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from meshnet.model.cidr import read_address, read_cidr
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Lookup, Route
+from meshnet.model.cidr import parse_address, parse_cidr
+from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Route, RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
 from meshnet.rules.extensions.addresses import Address as AddressMatch
@@ -39,10 +39,10 @@ def goldens() -> list[tuple[str, RuleSet]]:
 
 
 def host(**settings: bool) -> Host:
-    pod = tuple(Address(family, read_address(text)[1], 24) for family, text in ((4, "192.0.2.2"), (6, "2001:db8::2")))
-    routes = [Route(read_cidr(block), "eth0") for block in ("0.0.0.0/0", "::/0")]
-    routes += [Route(read_cidr(block), "lo", 133, "local") for block in ("0.0.0.0/0", "::/0")]
-    lookups = tuple(Lookup(family, 109, 133, Mark(MARK)) for family in (4, 6))
+    pod = tuple(Address(family, parse_address(text)[1], 24) for family, text in ((4, "192.0.2.2"), (6, "2001:db8::2")))
+    routes = [Route(parse_cidr(block), "eth0") for block in ("0.0.0.0/0", "::/0")]
+    routes += [Route(parse_cidr(block), "lo", 133, "local") for block in ("0.0.0.0/0", "::/0")]
+    lookups = tuple(RoutingRule(family, 109, 133, Mark(MARK)) for family in (4, 6))
     return Host((LOOPBACK_LINK, Link("eth0", pod, **settings)), tuple(routes), lookups, forwards=(4, 6))
 
 
@@ -111,5 +111,5 @@ def constants(held: RuleSet, seed: random.Random) -> dict[str, list[int]]:
             elif isinstance(item, Owner):
                 found["id"] += [number for span in item.spans for number in span]
     found["address"] += [seed.getrandbits(32) for _ in range(3)]
-    found["address"] += [read_address(text)[1] for text in ("192.0.2.2", "192.0.2.1", "127.0.0.1", "203.0.113.9")]
+    found["address"] += [parse_address(text)[1] for text in ("192.0.2.2", "192.0.2.1", "127.0.0.1", "203.0.113.9")]
     return found

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from meshnet.model.cidr import read_address, read_cidr
+from meshnet.model.cidr import parse_address, parse_cidr
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Lookup, Route
+from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Route, RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
 from meshnet.rules.iptables import read
@@ -20,25 +20,25 @@ POD6, CLIENT6, REMOTE6 = "fd01::2", "fd01::1", "2001:db8::9"
 
 
 def number(text: str) -> int:
-    return read_address(text)[1]
+    return parse_address(text)[1]
 
 
 def link(name: str = "eth0", *addresses: str, **settings: Any) -> Link:
     made = []
     for text in addresses or (f"{POD}/24", f"{POD6}/64"):
         address, _, prefix = text.partition("/")
-        family, found = read_address(address)
+        family, found = parse_address(address)
         made.append(Address(family, found, int(prefix)))
     return Link(name, tuple(made), **settings)
 
 
 def host(*links: Link, policy: bool = True, **more: Any) -> Host:
     used = links or (link(),)
-    routes = [Route(read_cidr(block), "eth0") for block in ("0.0.0.0/0", "::/0")]
+    routes = [Route(parse_cidr(block), "eth0") for block in ("0.0.0.0/0", "::/0")]
     lookups = []
     if policy:
-        routes += [Route(read_cidr(block), "lo", 133, "local") for block in ("0.0.0.0/0", "::/0")]
-        lookups = [Lookup(family, 109, 133, Mark(0x539)) for family in (4, 6)]
+        routes += [Route(parse_cidr(block), "lo", 133, "local") for block in ("0.0.0.0/0", "::/0")]
+        lookups = [RoutingRule(family, 109, 133, Mark(0x539)) for family in (4, 6)]
     return Host((LOOPBACK_LINK, *used), tuple(routes), tuple(lookups), **more)
 
 
@@ -51,13 +51,13 @@ def table(name: str, *lines: str) -> str:
 
 
 def inward(to: str = POD, port: int = 80, source: str = CLIENT, **more: Any) -> Flow:
-    family, destination = read_address(to)
+    family, destination = parse_address(to)
     flow = Flow("in", family, more.pop("transport", "tcp"), number(source), destination, port, "eth0")
     return replace(flow, **more)
 
 
 def outward(to: str = REMOTE, port: int = 80, source: str = "", **more: Any) -> Flow:
-    family, destination = read_address(to)
+    family, destination = parse_address(to)
     mine = number(source or (POD if family == 4 else POD6))
     flow = Flow("out", family, more.pop("transport", "tcp"), mine, destination, port, "", 0, 0)
     return replace(flow, **more)

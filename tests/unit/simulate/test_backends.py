@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.compiler.pipeline import compile_spec
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import SpecError
 from meshnet.model.facts import Facts
-from meshnet.model.host import Lookup, Route
+from meshnet.model.host import Route, RoutingRule
 from meshnet.model.value import replace
 from meshnet.reconciler.reconcile import fresh_steps
 from meshnet.render import nftables
@@ -29,7 +29,7 @@ from meshnet.rules.packet import Packet
 from meshnet.simulate.compare import Side, compare
 from meshnet.simulate.world import World
 from meshnet.simulate.world import test_of as one_test
-from meshnet.spec.check import problems
+from meshnet.spec.check import find_problems
 from meshnet.spec.load import load_text
 from tests import conformance
 from tests.combinations import sample
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from meshnet.simulate.compare import ComparisonResult
 
 FOLDER = conformance.ROOT / "tests" / "cases"
-RESOLVERS = Facts(resolvers=(read_cidr("10.96.0.10/32"), read_cidr("fd00:96::a/128")))
+RESOLVERS = Facts(resolvers=(parse_cidr("10.96.0.10/32"), parse_cidr("fd00:96::a/128")))
 PROFILES: tuple[Profile, ...] = ("meshnet", "istio")
 
 
@@ -68,7 +68,7 @@ def around(program: Program) -> Host:
     """A pod with the policy routes that the program wants."""
     base = host()
     routes = tuple(Route(route.destination, "lo", route.table, "local") for route in program.local_routes)
-    lookups = tuple(Lookup(rule.family, 109, rule.table, rule.mark) for rule in program.policy_rules)
+    lookups = tuple(RoutingRule(rule.family, 109, rule.table, rule.mark) for rule in program.policy_rules)
     return replace(base, routes=(*base.routes[:2], *routes), lookups=lookups)
 
 
@@ -121,7 +121,7 @@ MOST_RULES = 60
 @given(specs(), st.sampled_from((4, 6)), st.sampled_from(PROFILES))
 def test_any_spec(spec: Spec, family: Family, profile: Profile) -> None:
     wanted = replace(spec, profile=profile)
-    if problems(wanted):
+    if find_problems(wanted):
         return
     try:
         program = compile_spec(wanted, RESOLVERS)

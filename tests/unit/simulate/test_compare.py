@@ -7,7 +7,7 @@ import random
 import pytest
 
 from meshnet.model.flow import Flow
-from meshnet.model.host import AddressSet, Member
+from meshnet.model.host import AddressSet, SetMember
 from meshnet.model.value import replace
 from meshnet.rules.iptables import read
 from meshnet.rules.ruleset import RuleSet
@@ -102,7 +102,7 @@ def test_the_plainest_packet_is_shown_with_both_paths() -> None:
     other = table("nat", "-A PREROUTING -p tcp -j REDIRECT --to-ports 1")
     difference = pair(one, other).difference
     assert difference is not None
-    assert (difference.flow.port, difference.flow.way, difference.flow.mark, difference.conditions) == (
+    assert (difference.flow.port, difference.flow.direction, difference.flow.mark, difference.conditions) == (
         8080,
         "in",
         0,
@@ -194,7 +194,7 @@ def test_ipv6() -> None:
 
 def test_known_sets() -> None:
     text = table("filter", "-A INPUT -m set --match-set s src -j DROP")
-    blocks = [Member(block) for block in (module_block("10.0.0.0/8"), module_block("192.168.0.0/16"))]
+    blocks = [SetMember(block) for block in (module_block("10.0.0.0/8"), module_block("192.168.0.0/16"))]
     with_sets = [replace(host(), sets=(AddressSet("s", ("net",), tuple(blocks[:count])),)) for count in (1, 2)]
     sides = [Side(rules(text), each) for each in with_sets]
     assert compare(sides[0], sides[0]).equal
@@ -207,7 +207,7 @@ def test_known_sets_of_ports() -> None:
     text = table("filter", "-A INPUT -p tcp -m set --match-set {} dst -j DROP")
     sides = []
     for name, left_out in (("one", 0), ("two", 0), ("three", 1003)):
-        members = tuple(Member(ports=(port, port)) for port in range(1001, 1031, 2) if port != left_out)
+        members = tuple(SetMember(ports=(port, port)) for port in range(1001, 1031, 2) if port != left_out)
         sides.append(Side(rules(text.format(name)), replace(host(), sets=(AddressSet(name, ("port",), members),))))
     assert compare(sides[0], sides[1]).equal
     difference = compare(sides[0], sides[2]).difference
@@ -215,9 +215,9 @@ def test_known_sets_of_ports() -> None:
 
 
 def module_block(text: str):
-    from meshnet.model.cidr import read_cidr
+    from meshnet.model.cidr import parse_cidr
 
-    return read_cidr(text)
+    return parse_cidr(text)
 
 
 def many(count: int, kind: str, left_out: int = -1, seed: random.Random | None = None) -> RuleSet:

@@ -15,7 +15,7 @@ SIDECAR = (
     Listener("sidecar", "tcp", 15006, transparent=True, uid=1337, gid=1337),
     Listener("sidecar", "tcp", 15001, uid=1337, gid=1337),
 )
-WORLD = host(listeners=SIDECAR, assume=False)
+WORLD = host(listeners=SIDECAR, assume_listeners=False)
 IN = "-A PREROUTING -p tcp -j REDIRECT --to-ports 15006"
 OUT = "-A OUTPUT -p tcp -m owner ! --uid-owner 1337 -j REDIRECT --to-ports 15001"
 KEEPS = Conduct(spoofs=True, mark=0x539)

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.cidr import read_cidr
-from meshnet.model.host import AddressSet, Host, Member
+from meshnet.model.cidr import parse_cidr
+from meshnet.model.host import AddressSet, Host, SetMember
 from meshnet.rules.iptables import read
 from meshnet.rules.nft_ruleset import read as read_nft
 from meshnet.simulate.hosts import MAX_EXTRA_ADDRESSES, permissive_host, with_matching_addresses
@@ -31,7 +31,7 @@ def gained(after: Host, before: Host) -> list[int]:
 )
 def test_an_address_in_each_block_that_a_rule_names(words: str, address: list[str]) -> None:
     blocks = ("198.51.100.0/24", "198.18.0.0/15")
-    known = AddressSet("known", ("net",), tuple(Member(read_cidr(block)) for block in blocks))
+    known = AddressSet("known", ("net",), tuple(SetMember(parse_cidr(block)) for block in blocks))
     before = host(sets=(known,))
     after = with_matching_addresses(read(table("nat", f"-A OUTPUT {words} -j RETURN"), 4), before)
     assert gained(after, before) == [number(text) for text in address]
@@ -47,5 +47,5 @@ def test_of_a_list_of_nft_s_the_first_and_of_many_rules_no_more_than_enough() ->
 
 def test_an_open_pod_refuses_nothing_by_itself() -> None:
     made = permissive_host(host())
-    assert made.assume and made.forwards == (4, 6)
+    assert made.assume_listeners and made.forwards == (4, 6)
     assert all(link.route_localnet and link.accept_local and link.rp_filter == 0 for link in made.links)

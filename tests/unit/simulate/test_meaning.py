@@ -13,10 +13,10 @@ import yaml
 from hypothesis import given
 
 from meshnet.compiler.pipeline import compile_spec, resolve
-from meshnet.model.cidr import BITS, read_address, read_cidr
+from meshnet.model.cidr import ADDRESS_BITS, parse_address, parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Lookup, Route
+from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Route, RoutingRule
 from meshnet.model.value import replace
 from meshnet.probe.flows import generate_probes
 from meshnet.reconciler.reconcile import fresh_steps
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from meshnet.rules.program import Program
 
 CASES = sorted(path for path in (Path(__file__).resolve().parents[2] / "cases").iterdir() if path.is_dir())
-RESOLVERS = (read_cidr("10.96.0.10/32"), read_cidr("fd00:96::a/128"))
+RESOLVERS = (parse_cidr("10.96.0.10/32"), parse_cidr("fd00:96::a/128"))
 PLACES = {
     "client": pods.CLIENT,
     "pod": pods.POD,
@@ -62,16 +62,16 @@ def rules_of(program: Program) -> list[Any]:
 
 def pod_of(program: Program, spec: Spec, links: list[Link], **more: Any) -> Pod:
     loopback = [
-        Address(item.address.family, item.address.network, BITS[item.address.family])
+        Address(item.address.family, item.address.network, ADDRESS_BITS[item.address.family])
         for item in program.loopback_addresses
     ]
     host = Host(
         (replace(LOOPBACK_LINK, addresses=(*LOOPBACK_LINK.addresses, *loopback)), *links),
         (
-            *(Route(read_cidr(block), links[0].name) for block in ("0.0.0.0/0", "::/0")),
+            *(Route(parse_cidr(block), links[0].name) for block in ("0.0.0.0/0", "::/0")),
             *(Route(route.destination, "lo", route.table, "local") for route in program.local_routes),
         ),
-        tuple(Lookup(rule.family, 109, rule.table, rule.mark) for rule in program.policy_rules),
+        tuple(RoutingRule(rule.family, 109, rule.table, rule.mark) for rule in program.policy_rules),
         forwards=(4, 6),
         **more,
     )
@@ -93,7 +93,7 @@ def disagreements(wanted: Spec) -> list[str]:
     pod = pod_of(compile_spec(wanted, facts), settled, links)
     wrong = []
     for probe in generate_probes(settled, where):
-        if probe.lane and probe.flow.way == "out":
+        if probe.lane and probe.flow.direction == "out":
             continue  # which link a far address is behind is the prober's own doing
         flow = replace(probe.flow, transparent=True, groups=())
         found = pod.walk(flow)
@@ -130,13 +130,13 @@ def test_a_wrong_rule_is_noticed() -> None:
 def case_pod(case: Path) -> tuple[Pod, Spec]:
     table = yaml.safe_load((case / "flows.yaml").read_text())
     wanted = load_text((case / "spec.yaml").read_text(), "spec.yaml")
-    facts = Facts(resolvers=(read_cidr(pods.RESOLVER[4]), read_cidr(pods.RESOLVER[6])))
+    facts = Facts(resolvers=(parse_cidr(pods.RESOLVER[4]), parse_cidr(pods.RESOLVER[6])))
     settled, _ = resolve(wanted, facts)
     cables = {"eth0": pods.POD}
     for extra in table.get("setup", ()):
         cables |= {"eth1": pods.SECOND_POD} if extra == "second" else {"vm0": pods.GUEST_POD}
     links = [
-        Link(name, tuple(Address(f, read_address(ends[f])[1], 24 if f == 4 else 64) for f in (4, 6)))
+        Link(name, tuple(Address(f, parse_address(ends[f])[1], 24 if f == 4 else 64) for f in (4, 6)))
         for name, ends in cables.items()
     ]
     listeners = (
@@ -162,7 +162,7 @@ def flows_of(case: Path) -> list[tuple[dict[str, Any], int]]:
 
 def ends_of(flow: dict[str, Any], family: int, pod: Pod) -> Flow:
     def number(word: str) -> int:
-        return read_address(PLACES[word][family] if word in PLACES else word)[1]
+        return parse_address(PLACES[word][family] if word in PLACES else word)[1]
 
     destination = number(flow["to"])
     if flow["from"] != "pod":
@@ -172,7 +172,7 @@ def ends_of(flow: dict[str, Any], family: int, pod: Pod) -> Flow:
         return Flow("in", family, flow.get("transport", "tcp"), source, destination, flow["port"], link)
     found = pod.routing(family).find(destination, 0, flow.get("mark", 0), "lo", uid=flow.get("uid", 0))
     link = next((link for link in pod.host.links if found and link.name == found.link), None)
-    own = destination if found is None or found.kind == "local" else (link.first(family) if link else 0)
+    own = destination if found is None or found.kind == "local" else (link.primary_address(family) if link else 0)
     source = number(flow["source"]) if "source" in flow else own
     ids = flow.get("uid", 0), flow.get("gid", 0), flow.get("mark", 0)
     return Flow(
@@ -190,7 +190,7 @@ def test_the_cases_flows_land_where_their_table_says(case: Path) -> None:
         ends = {"left": "remote", "forwarded": "remote", "rejected": "refused"}
         lands = trace.socket or ends.get(trace.end, trace.reason)
         seen = flow.get("seen-as")
-        expected = read_address(PLACES[seen][family] if seen in PLACES else seen)[1] if seen else trace.source
+        expected = parse_address(PLACES[seen][family] if seen in PLACES else seen)[1] if seen else trace.source
         if (lands or "application", trace.source) != (flow["lands"], expected):
             wrong.append(f"IPv{family} {flow}: {lands} ({trace.reason})")
     assert not wrong, "\n".join(wrong)
@@ -202,17 +202,17 @@ def test_the_cases_flows_land_where_their_table_says(case: Path) -> None:
 def test_a_whole_conversation_under_a_spec(mode: str, family: int, original: bool) -> None:
     """The application sees its client, or the passthrough address, whichever way its sidecar was called."""
     wanted = spec(f"inbound: {{mode: {mode}, originalSource: {str(original).lower()}}}\n")
-    link = Link("eth0", tuple(Address(f, read_address(pods.POD[f])[1], 24 if f == 4 else 64) for f in (4, 6)))
+    link = Link("eth0", tuple(Address(f, parse_address(pods.POD[f])[1], 24 if f == 4 else 64) for f in (4, 6)))
     pod = pod_of(compile_spec(wanted, Facts()), wanted, [link], listeners=(
         Listener("sidecar", "tcp", 15006, transparent=True, uid=1337, gid=1337),
         Listener("sidecar", "tcp", 15001, uid=1337, gid=1337),
     ))  # fmt: skip
-    client, there = (read_address(ends[family])[1] for ends in (pods.CLIENT, pods.POD))
-    passthrough = read_address(pods.PASSTHROUGH[family])[1]
+    client, there = (parse_address(ends[family])[1] for ends in (pods.CLIENT, pods.POD))
+    passthrough = parse_address(pods.PASSTHROUGH[family])[1]
     conduct = Conduct(spoofs=original, mark=0x539 if original else 0, bind=None if original else passthrough)
     story = simulate_connection(pod, Flow("in", family, "tcp", client, there, 80, "eth0"), conduct)
     assert (story.disposition, story.app_sees) == ("inbound-proxy", client if original else passthrough), story.sentence
-    out = Flow("out", family, "tcp", there, read_address(pods.REMOTE[family])[1], 443, "eth0", 1000, 1000)
+    out = Flow("out", family, "tcp", there, parse_address(pods.REMOTE[family])[1], 443, "eth0", 1000, 1000)
     story = simulate_connection(pod, out, conduct)
     assert (story.disposition, story.app_sees) == ("outbound-proxy", None), story.sentence
     assert "reaches the server" in story.sentence

@@ -20,7 +20,7 @@ from tests.unit.simulate.pods import (
 
 
 def sent(flow, rule, on=None):
-    chain = "OUTPUT" if flow.way == "out" else "PREROUTING"
+    chain = "OUTPUT" if flow.direction == "out" else "PREROUTING"
     return walk(table("nat", f"-A {chain} -p tcp -j {rule}"), flow, on)
 
 

@@ -63,7 +63,7 @@ def test_a_chain_behind_translation_sees_the_new_port(priority: int, end: str) -
 
 def test_tproxy_without_a_listener_goes_on() -> None:
     rules = chain("a", "filter hook prerouting priority -150", "meta l4proto tcp tproxy to :15006 accept", "drop")
-    alone = replace(host(), assume=False)
+    alone = replace(host(), assume_listeners=False)
     assert pod(rules, on=alone).walk(inward()).reason == "is dropped by rule 2 of inet t a"
     listening = replace(alone, listeners=(Listener("sidecar", "tcp", 15006, transparent=True),))
     assert pod(rules, on=listening).walk(inward()).captured

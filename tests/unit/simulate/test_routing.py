@@ -2,14 +2,14 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.cidr import read_cidr
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Lookup, Route
+from meshnet.model.cidr import parse_cidr
+from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Route, RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.simulate.routing import Routing
 from tests.unit.simulate.pods import POD, POD6, link, number
 
 OUT, OUT6 = number("203.0.113.9"), number("2001:db8::9")
-DEFAULT = tuple(Route(read_cidr(block), "eth0") for block in ("0.0.0.0/0", "::/0"))
+DEFAULT = tuple(Route(parse_cidr(block), "eth0") for block in ("0.0.0.0/0", "::/0"))
 
 
 def routing(family=4, *links, routes=DEFAULT, lookups=(), **more):
@@ -36,17 +36,17 @@ def test_a_broadcast_is_ipv4_s_alone():
 
 
 def test_the_longest_prefix_wins_and_of_two_alike_the_first():
-    routes = (*DEFAULT, Route(read_cidr("203.0.113.0/24"), "net1"), Route(read_cidr("203.0.113.0/24"), "net2"))
+    routes = (*DEFAULT, Route(parse_cidr("203.0.113.0/24"), "net1"), Route(parse_cidr("203.0.113.0/24"), "net2"))
     assert found(routing(routes=routes), OUT) == ("unicast", "net1")
 
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_a_policy_rule_asks_for_the_mark(family):
-    everything = read_cidr("0.0.0.0/0" if family == 4 else "::/0")
+    everything = parse_cidr("0.0.0.0/0" if family == 4 else "::/0")
     where = routing(
         family,
         routes=(*DEFAULT, Route(everything, "lo", 133, "local")),
-        lookups=(Lookup(family, 109, 133, Mark(0x539, 0xFFF)),),
+        lookups=(RoutingRule(family, 109, 133, Mark(0x539, 0xFFF)),),
     )
     far = OUT if family == 4 else OUT6
     assert found(where, far, 0x1539) == ("local", "lo")
@@ -55,8 +55,8 @@ def test_a_policy_rule_asks_for_the_mark(family):
 
 
 def test_rules_by_priority_and_one_that_is_ahead_of_local():
-    first = (Lookup(4, 0, 77), Lookup(4, 5, 133))
-    routes = (Route(read_cidr(f"{POD}/32"), "x", 133), Route(read_cidr("203.0.113.9/32"), "x", 133))
+    first = (RoutingRule(4, 0, 77), RoutingRule(4, 5, 133))
+    routes = (Route(parse_cidr(f"{POD}/32"), "x", 133), Route(parse_cidr("203.0.113.9/32"), "x", 133))
     where = routing(routes=routes, lookups=first)
     assert found(where, number(POD)) == ("local", "eth0")
     assert found(where, OUT) == ("unicast", "x")
@@ -65,26 +65,28 @@ def test_rules_by_priority_and_one_that_is_ahead_of_local():
 @pytest.mark.parametrize(
     ("lookup", "fits"),
     [
-        (Lookup(4, 5, 133), True),
-        (Lookup(6, 5, 133), False),
-        (Lookup(4, 5, 133, in_link="eth0"), False),
-        (Lookup(4, 5, 133, in_link="lo"), True),
-        (Lookup(4, 5, 133, uids=(0, 5)), True),
-        (Lookup(4, 5, 133, uids=(1, 5)), False),
-        (Lookup(4, 5, 133, uids=(1, 5), negated=True), True),
-        (Lookup(4, 5, 133, destination=read_cidr("203.0.113.0/24")), True),
-        (Lookup(4, 5, 133, source=read_cidr("10.0.0.0/8")), False),
+        (RoutingRule(4, 5, 133), True),
+        (RoutingRule(6, 5, 133), False),
+        (RoutingRule(4, 5, 133, in_link="eth0"), False),
+        (RoutingRule(4, 5, 133, in_link="lo"), True),
+        (RoutingRule(4, 5, 133, uids=(0, 5)), True),
+        (RoutingRule(4, 5, 133, uids=(1, 5)), False),
+        (RoutingRule(4, 5, 133, uids=(1, 5), negated=True), True),
+        (RoutingRule(4, 5, 133, destination=parse_cidr("203.0.113.0/24")), True),
+        (RoutingRule(4, 5, 133, source=parse_cidr("10.0.0.0/8")), False),
     ],
 )
 def test_what_a_policy_rule_asks(lookup, fits):
-    where = routing(routes=(*DEFAULT, Route(read_cidr("0.0.0.0/0"), "x", 133)), lookups=(lookup,))
+    where = routing(routes=(*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "x", 133)), lookups=(lookup,))
     assert (found(where, OUT) == ("unicast", "x")) is fits
 
 
 def test_a_rule_that_forbids_and_a_route_that_throws():
-    where = routing(lookups=(Lookup(4, 5, 0, Mark(1), kind="prohibit"),))
+    where = routing(lookups=(RoutingRule(4, 5, 0, Mark(1), kind="prohibit"),))
     assert (found(where, OUT, 1), found(where, OUT)) == (("prohibit", ""), ("unicast", "eth0"))
-    thrown = routing(routes=(*DEFAULT, Route(read_cidr("0.0.0.0/0"), "", 133, "throw")), lookups=(Lookup(4, 5, 133),))
+    thrown = routing(
+        routes=(*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "", 133, "throw")), lookups=(RoutingRule(4, 5, 133),)
+    )
     assert found(thrown, OUT) == ("unicast", "eth0")
 
 
@@ -156,8 +158,8 @@ def test_without_a_way_back_the_filter_decides():
 
 def test_a_mark_counts_for_the_way_back_where_it_was_asked_to():
     """src_valid_mark with TPROXY's mark makes every client a martian."""
-    routes = (*DEFAULT, Route(read_cidr("0.0.0.0/0"), "lo", 133, "local"))
+    routes = (*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "lo", 133, "local"))
     for asked, said in ((False, ""), (True, "martian source")):
         eth0 = link("eth0", f"{POD}/24", src_valid_mark=asked)
-        where = routing(4, eth0, routes=routes, lookups=(Lookup(4, 109, 133, Mark(0x539)),))
+        where = routing(4, eth0, routes=routes, lookups=(RoutingRule(4, 109, 133, Mark(0x539)),))
         assert where.refuses_source(OUT, number(POD), 0x539, eth0)[: len(said) or None] == said

@@ -5,8 +5,8 @@ from meshnet.rules.packet import TCP, UDP, Sock
 from meshnet.simulate.sockets import Sockets
 
 
-def sockets(*listeners, assume=False):
-    return Sockets(Host(listeners=listeners, assume=assume))
+def sockets(*listeners, assume_listeners=False):
+    return Sockets(Host(listeners=listeners, assume_listeners=assume_listeners))
 
 
 def name(sock):
@@ -52,7 +52,7 @@ def test_tproxy_finds_the_connection_first_then_who_listens_where_it_says():
 
 
 def test_whoever_is_not_known_is_assumed_where_facts_are_assumptions():
-    held = sockets(assume=True)
+    held = sockets(assume_listeners=True)
     assert name(held.receiver(4, TCP, 9, 1, 7, 80)) == "application"
     assert name(held.receiver(4, UDP, 9, 1, 7, 53)) == ""
     assert held.owner(4, TCP, 9, 1, 7, 80) is None

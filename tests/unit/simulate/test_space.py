@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.model.cidr import read_cidr
-from meshnet.model.host import AddressSet, Host, Member
+from meshnet.model.cidr import parse_cidr
+from meshnet.model.host import AddressSet, Host, SetMember
 from meshnet.rules.iptables import read
 from meshnet.simulate.space import Dimension, MatchedValues, equivalence_classes
 from tests.unit.simulate.pods import host, number, table
@@ -65,16 +65,16 @@ def test_the_first_value_stands_for_the_ordinary_class():
     ("family", "block", "inside"), [(4, "10.0.0.0/8", "10.255.255.255"), (6, "fd00::/8", "fd00::1")]
 )
 def test_addresses_inside_and_outside_of_a_block(family, block, inside):
-    asked = read_cidr(block)
+    asked = parse_cidr(block)
     found = questions(f"-d {block}", family=family).addresses("destination", [number(inside)]).values
-    assert {asked.holds(family, value) for value in found} == {True, False}
+    assert {asked.contains(family, value) for value in found} == {True, False}
     assert found[0] == number(inside)
 
 
 def test_blocks_of_a_set_are_asked_about_too():
-    made = AddressSet("s", ("net",), (Member(read_cidr("10.9.0.0/16")),))
+    made = AddressSet("s", ("net",), (SetMember(parse_cidr("10.9.0.0/16")),))
     asked = questions("-m set --match-set s dst", on=Host(sets=(made,)))
-    assert any(read_cidr("10.9.0.0/16").holds(4, value) for value in asked.addresses("destination", [1]).values)
+    assert any(parse_cidr("10.9.0.0/16").contains(4, value) for value in asked.addresses("destination", [1]).values)
 
 
 def test_a_namespace_s_own_addresses_are_apart():

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.cidr import Cidr, address_text, read_address, read_cidr
+from meshnet.model.cidr import Cidr, format_address, parse_address, parse_cidr
 from meshnet.model.errors import RulesError
-from meshnet.model.host import AddressSet, Listener, Lookup, Member, Route
+from meshnet.model.host import AddressSet, Listener, Route, RoutingRule, SetMember
 from meshnet.model.value import replace
 from meshnet.simulate.routing import Routing
 from tests.unit.simulate.pods import (
@@ -42,14 +42,14 @@ def test_without_rules_everything_is_direct() -> None:
 @pytest.mark.parametrize(("to", "source", "family"), [(POD, CLIENT, 4), (POD6, CLIENT6, 6)])
 def test_redirect_inbound_takes_the_link_s_address(to, source, family) -> None:
     trace = walk(REDIRECT, inward(to, source=source))
-    assert (trace.disposition, trace.port, address_text(family, trace.to)) == ("inbound-proxy", 15006, to)
+    assert (trace.disposition, trace.port, format_address(family, trace.to)) == ("inbound-proxy", 15006, to)
     assert path(trace) == ["nat PREROUTING 1"]
 
 
 @pytest.mark.parametrize(("to", "family", "expected"), [(REMOTE, 4, "127.0.0.1"), (REMOTE6, 6, "::1")])
 def test_redirect_outbound_goes_to_loopback(to, family, expected) -> None:
     trace = walk(REDIRECT, outward(to))
-    assert (trace.disposition, trace.port, address_text(family, trace.to)) == ("outbound-proxy", 15001, expected)
+    assert (trace.disposition, trace.port, format_address(family, trace.to)) == ("outbound-proxy", 15001, expected)
     assert [hop.hook for hop in trace.hops if hop.table == "nat"] == ["OUTPUT"], "nat isn't asked again on lo"
 
 
@@ -64,8 +64,8 @@ def test_tproxy_keeps_the_destination_and_marks() -> None:
 
 def test_tproxy_to_nobody_and_to_an_ordinary_socket_drops() -> None:
     for listeners in ((), (Listener("sidecar", "tcp", 15006),)):
-        assert walk(TPROXY, inward(), host(listeners=listeners, assume=False)).end == "dropped"
-    transparent = host(listeners=(Listener("sidecar", "tcp", 15006, transparent=True),), assume=False)
+        assert walk(TPROXY, inward(), host(listeners=listeners, assume_listeners=False)).end == "dropped"
+    transparent = host(listeners=(Listener("sidecar", "tcp", 15006, transparent=True),), assume_listeners=False)
     assert walk(TPROXY, inward(), transparent).socket == "sidecar"
 
 
@@ -266,21 +266,21 @@ def test_marks_and_connection_marks() -> None:
 def test_dnat_elsewhere_is_a_capture() -> None:
     trace = walk(table("nat", "-A OUTPUT -p tcp -j DNAT --to-destination 198.51.100.1:8080"), outward())
     assert (trace.disposition, trace.end, trace.port, trace.link) == ("captured", "left", 8080, "eth0")
-    assert address_text(4, trace.to) == "198.51.100.1"
+    assert format_address(4, trace.to) == "198.51.100.1"
 
 
 def test_masquerade_and_snat() -> None:
     for target in ("MASQUERADE", f"SNAT --to-source {POD}"):
         trace = walk(table("nat", f"-A POSTROUTING -j {target}"), outward(source="127.0.0.1", to=POD))
-        assert address_text(4, trace.source) == POD, "127.0.0.1 is of no use beyond the host (inet_select_addr)"
+        assert format_address(4, trace.source) == POD, "127.0.0.1 is of no use beyond the host (inet_select_addr)"
 
 
 def test_masquerade_on_lo_takes_the_address_of_another_link() -> None:
     """IPv4 the first one, IPv6 the one that is most like the destination; both were seen in random packets."""
     links = (link(), link("eth1", "10.2.0.2/24", "fd02::2/64"))
     rules = table("mangle", "-A OUTPUT -j MARK --set-mark 0x539") + table("nat", "-A POSTROUTING -j MASQUERADE")
-    assert address_text(4, walk(rules, outward("10.2.0.1"), host(*links)).source) == POD
-    assert address_text(6, walk(rules, outward("fd02::1"), host(*links)).source) == "fd02::2"
+    assert format_address(4, walk(rules, outward("10.2.0.1"), host(*links)).source) == POD
+    assert format_address(6, walk(rules, outward("fd02::1"), host(*links)).source) == "fd02::2"
 
 
 def test_a_port_range_keeps_a_port_that_lies_in_it() -> None:
@@ -346,7 +346,7 @@ def test_icmp_begins_with_a_question(family: int, kinds: dict[int, str]) -> None
 def test_groups_and_everybody(source: str, to: str, end: str) -> None:
     """Nothing of it is forwarded, as the default route would have it."""
     listens = Listener("udp", "udp", 53)
-    on = host(forwards=(4, 6), assume=False, listeners=(listens,))
+    on = host(forwards=(4, 6), assume_listeners=False, listeners=(listens,))
     assert walk("", inward(to, 53, source, transport="udp"), on).end == end
 
 
@@ -367,7 +367,7 @@ def test_a_group_is_taken_to_be_joined_where_nothing_is_known() -> None:
     ],
 )
 def test_the_source_that_the_kernel_chooses(to: str, source: str) -> None:
-    family, destination = read_address(to)
+    family, destination = parse_address(to)
     on = host(link("eth0", f"{POD}/24", "fe80::2/64", f"{POD6}/64"))
     assert Routing(on, family).default_source(destination, 0, 0) == number(source)
 
@@ -375,7 +375,7 @@ def test_the_source_that_the_kernel_chooses(to: str, source: str) -> None:
 def test_sets() -> None:
     rules = table("filter", "-A OUTPUT -m set --match-set far dst,dst -j DROP")
     assert walk(rules, outward()).disposition == "undecided"
-    members = (Member(read_cidr("203.0.113.0/24"), (80, 90), 6),)
+    members = (SetMember(parse_cidr("203.0.113.0/24"), (80, 90), 6),)
     known = host(sets=(AddressSet("far", ("net", "port"), members),))
     assert walk(rules, outward(), known).end == "dropped"
     assert walk(rules, outward(port=91), known).end == "left"
@@ -383,7 +383,7 @@ def test_sets() -> None:
 
 
 def test_what_has_no_ports_is_in_no_set_of_them() -> None:
-    known = host(sets=(AddressSet("few", ("port",), (Member(ports=(0, 90)),)),))
+    known = host(sets=(AddressSet("few", ("port",), (SetMember(ports=(0, 90)),)),))
     for no, ends in (("", ("dropped", "delivered")), ("! ", ("delivered", "dropped"))):
         rules = table("filter", f"-A INPUT -m set {no}--match-set few dst -j DROP")
         assert (walk(rules, inward(), known).end, walk(rules, inward(port=8, transport="icmp"), known).end) == ends
@@ -406,13 +406,13 @@ def test_rejected() -> None:
 
 
 def test_policy_rules_ask_for_uids_blocks_and_nothing() -> None:
-    extra = Route(read_cidr("0.0.0.0/0"), "eth1", 7)
+    extra = Route(parse_cidr("0.0.0.0/0"), "eth1", 7)
     links = (link(), link("eth1", "10.2.0.2/24"))
     for lookup, leaves in (
-        (Lookup(4, 50, 7, uids=(5, 9)), {5: "eth1", 4: "eth0"}),
-        (Lookup(4, 50, 7, source=read_cidr(f"{POD}/32")), {5: "eth1"}),
-        (Lookup(4, 50, 7, destination=read_cidr("198.51.100.0/24"), negated=True), {5: "eth1"}),
-        (Lookup(4, 50, 0, kind="prohibit"), {5: ""}),
+        (RoutingRule(4, 50, 7, uids=(5, 9)), {5: "eth1", 4: "eth0"}),
+        (RoutingRule(4, 50, 7, source=parse_cidr(f"{POD}/32")), {5: "eth1"}),
+        (RoutingRule(4, 50, 7, destination=parse_cidr("198.51.100.0/24"), negated=True), {5: "eth1"}),
+        (RoutingRule(4, 50, 0, kind="prohibit"), {5: ""}),
     ):
         on = replace(host(*links), routes=(*host().routes, extra), lookups=(lookup,))
         for uid, expected in leaves.items():
@@ -476,4 +476,4 @@ def test_two_connections_of_the_same_ends_get_different_ports() -> None:
 
 def test_a_mask_with_holes_is_undecided() -> None:
     assert walk(table("filter", "-A INPUT -s 10.0.0.1/255.0.0.255 -j DROP"), inward()).end == "undecided"
-    assert Cidr(4, 0, 0).everything
+    assert Cidr(4, 0, 0).covers_all

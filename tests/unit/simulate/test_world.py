@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.cidr import read_cidr
-from meshnet.model.host import AddressSet, Listener, Member
+from meshnet.model.cidr import parse_cidr
+from meshnet.model.host import AddressSet, Listener, SetMember
 from meshnet.simulate.world import UNSURE
 from tests.unit.simulate.pods import CLIENT, CLIENT6, POD, POD6, host, inward, number, outward, path, table, walk
 
@@ -86,9 +86,9 @@ def test_tproxy_gives_the_packet_to_a_socket_and_leaves_its_ends(to, any_address
 
 
 def test_tproxy_without_a_listener_drops():
-    deaf = host(assume=False, listeners=(Listener("app", "tcp", 80),))
+    deaf = host(assume_listeners=False, listeners=(Listener("app", "tcp", 80),))
     assert mangled(TPROXY.format("0.0.0.0"), on=deaf).end == "dropped"
-    plain = host(assume=False, listeners=(Listener("proxy", "tcp", 15006),))
+    plain = host(assume_listeners=False, listeners=(Listener("proxy", "tcp", 15006),))
     assert mangled(TPROXY.format("0.0.0.0"), on=plain).end in ("dropped", "rejected", "delivered")
 
 
@@ -105,7 +105,7 @@ def test_a_target_of_nat_is_done_once_for_a_connection():
 
 def fits(words, flow, on=None):
     """Whether a rule fitted, or None where nobody knows."""
-    chain = "OUTPUT" if flow.way == "out" else "PREROUTING"
+    chain = "OUTPUT" if flow.direction == "out" else "PREROUTING"
     found = walk(table("mangle", f"-A {chain} {words} -j DROP"), flow, on)
     return None if found.end == "undecided" else found.end == "dropped"
 
@@ -184,7 +184,7 @@ def test_what_is_known_decides_before_what_is_not():
 
 
 def test_a_set_that_is_known():
-    blocks = AddressSet("s", ("net",), (Member(read_cidr(f"{POD}/32")), Member(read_cidr("192.0.2.0/24"))))
+    blocks = AddressSet("s", ("net",), (SetMember(parse_cidr(f"{POD}/32")), SetMember(parse_cidr("192.0.2.0/24"))))
     on = host(sets=(blocks,))
     assert fits("-m set --match-set s dst", ENTERS, on) is True
     assert fits("-m set --match-set s src", ENTERS, on) is False

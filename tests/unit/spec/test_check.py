@@ -2,10 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Dns, IdRange, Inbound, Interfaces, Marks, Outbound, Routing, Sidecar, Spec, UserExclusion
-from meshnet.spec.check import conflicts, problems
+from meshnet.spec.check import find_conflicts, find_problems
 from tests.unit.spec.writing import said, spec_of
 
 BRIDGE = "{interface: br0, cidrs: [172.17.0.0/16]}"
@@ -245,7 +245,7 @@ def test_fields_that_do_not_go_together(body: str, problem: str) -> None:
     ],
 )
 def test_fields_that_do_go_together(body: str) -> None:
-    assert conflicts(spec_of(body)) == []
+    assert find_conflicts(spec_of(body)) == []
 
 
 def test_rules_are_asked_beside_other_problems() -> None:
@@ -275,18 +275,18 @@ def test_a_wrong_field_hides_no_rule_that_it_does_not_touch() -> None:
 
 
 def test_a_spec_built_by_hand_is_judged_in_full() -> None:
-    assert problems(Spec()) == []
+    assert find_problems(Spec()) == []
     spec = Spec(
         name="No name",
         sidecar=Sidecar((-1,), (4294967295,)),
         inbound=Inbound(mode="tproxi", port=PortRange(1, 2)),  # type: ignore[arg-type]
-        outbound=Outbound(port=70000, exclude_cidrs=(read_cidr("10.0.0.0/8"),) * 2),
+        outbound=Outbound(port=70000, exclude_cidrs=(parse_cidr("10.0.0.0/8"),) * 2),
         dns=Dns("all", 15006),
         interfaces=Interfaces(("a/b",), ("lo",)),
         marks=Marks(0, 1, 1),
         routing=Routing(254),
     )
-    assert {path for path, _, _ in problems(spec)} == {
+    assert {path for path, _, _ in find_problems(spec)} == {
         "name", "sidecar.uids[0]", "sidecar.gids[0]", "inbound.mode", "outbound.port", "outbound.excludeCidrs[1]",
         "interfaces.exclude[0]", "interfaces.guest[0]", "marks.inbound", "routing.table",
     }  # fmt: skip
@@ -297,7 +297,7 @@ def test_lists_of_a_spec_built_by_hand_have_a_maximum_length() -> None:
     names = tuple(f"if{n}" for n in range(30_000))
     users = (UserExclusion((IdRange(1, 1),)), UserExclusion(tuple(IdRange(n, n) for n in range(33))))
     spec = Spec(interfaces=Interfaces(exclude=names, guest=names), outbound=Outbound(exclude_users=users))
-    assert [(item.path, item.what, item.right) for item in conflicts(spec)] == [
+    assert [(item.path, item.message, item.hint) for item in find_conflicts(spec)] == [
         ("outbound.excludeUsers[1].uids", "too many entries (33)", "at most 32"),
         ("interfaces.exclude", "too many entries (30000)", "at most 64"),
         ("interfaces.guest", "too many entries (30000)", "at most 64"),
@@ -305,6 +305,6 @@ def test_lists_of_a_spec_built_by_hand_have_a_maximum_length() -> None:
 
 
 def test_rules_between_fields_of_a_spec_built_by_hand() -> None:
-    (problem,) = problems(Spec(sidecar=Sidecar((), ())))
+    (problem,) = find_problems(Spec(sidecar=Sidecar((), ())))
     assert problem[0] == "sidecar"
     assert problem[2] == "at least one, such as uids: [1337]"

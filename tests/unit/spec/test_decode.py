@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.ports import PortRange
 from tests.unit.spec.writing import said, spec_of
 
@@ -58,7 +58,7 @@ def test_a_list_is_unset_empty_or_all() -> None:
 
 def test_a_lone_address_is_the_block_of_itself() -> None:
     spec = spec_of('outbound: {cidrs: [10.0.0.1, "2001:db8::1"]}\n')
-    assert spec.outbound.cidrs == (read_cidr("10.0.0.1/32"), read_cidr("2001:db8::1/128"))
+    assert spec.outbound.cidrs == (parse_cidr("10.0.0.1/32"), parse_cidr("2001:db8::1/128"))
 
 
 def test_none_where_a_field_may_have_none() -> None:

@@ -24,13 +24,13 @@ def test_json_is_read_and_may_be_indented_with_tabs() -> None:
     text = '{\n\t"apiVersion": "meshnet/v1",\n\t"kind": "Interception",\n\t"outbound": {\t"port": 15002}\n}\n'
     spec = load_text(text, "s.json")
     assert spec.outbound.port == 15002
-    assert spec.source.line_of("outbound.port") == 4
+    assert spec.source.line_number("outbound.port") == 4
 
 
 def test_a_byte_order_mark_and_windows_line_ends_are_no_problem() -> None:
     spec = load_text("\ufeff" + (HEAD + "name: a\nrouting:\n  table: 7\n").replace("\n", "\r\n"), "s.yaml")
     assert (spec.name, spec.routing.table) == ("a", 7)
-    assert spec.source.line_of("routing.table") == 5
+    assert spec.source.line_number("routing.table") == 5
 
 
 LINES = """\
@@ -68,8 +68,8 @@ outbound: {port: 15001, cidrs:
 )
 def test_every_place_has_its_line(path: str, line: int) -> None:
     spec = load_text(LINES, "s.yaml")
-    assert spec.source.line_of(path) == line
-    assert spec.source.place(path) == f"s.yaml:{line}"
+    assert spec.source.line_number(path) == line
+    assert spec.source.location(path) == f"s.yaml:{line}"
 
 
 ENTRIES = """\
@@ -102,7 +102,7 @@ outbound:
     ],
 )
 def test_places_in_a_list_of_sections(path: str, line: int) -> None:
-    assert load_text(ENTRIES, "s.yaml").source.line_of(path) == line
+    assert load_text(ENTRIES, "s.yaml").source.line_number(path) == line
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_places_in_a_list_of_sections(path: str, line: int) -> None:
     [("inbound.mode", 4), ("inbound.excludePorts[7]", 5), ("marks.inbound", 1), ("", 1), ("nonsense[x]", 1)],
 )
 def test_what_is_not_written_has_the_line_of_what_is_around_it(path: str, line: int) -> None:
-    assert load_text(LINES, "s.yaml").source.line_of(path) == line
+    assert load_text(LINES, "s.yaml").source.line_number(path) == line
 
 
 @pytest.mark.parametrize(
@@ -183,7 +183,7 @@ def test_ten_thousand_blocks() -> None:
     text = HEAD + "outbound:\n  cidrs:\n" + blocks
     spec = load_text(text, "s.yaml")
     assert len(spec.outbound.cidrs) == 10_000
-    assert spec.source.line_of("outbound.cidrs[9999]") == 10_004
+    assert spec.source.line_number("outbound.cidrs[9999]") == 10_004
 
 
 def test_of_ten_thousand_wrong_blocks_the_first_are_named() -> None:

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.errors import SpecError
-from meshnet.spec.dialects.istio_annotations import decided_by
+from meshnet.spec.dialects.istio_annotations import explicit_fields
 from meshnet.spec.load import load_body, load_text
 from tests.cni.api import injected
 
@@ -56,6 +56,6 @@ def test_which_fields_a_pod_decides() -> None:
     pod = injected(
         **{"traffic.sidecar.istio.io/excludeOutboundPorts": "1", "sidecar.istio.io/interceptionMode": "TPROXY"}
     )
-    assert decided_by(pod) == {"outbound.excludePorts", "inbound.mode", "sidecar.uids", "sidecar.gids"}
+    assert explicit_fields(pod) == {"outbound.excludePorts", "inbound.mode", "sidecar.uids", "sidecar.gids"}
     pod["spec"]["containers"][1] = {"name": "istio-proxy", "env": [{"name": "ISTIO_META_DNS_CAPTURE", "value": "true"}]}
-    assert decided_by(pod) == {"outbound.excludePorts", "inbound.mode", "dns.capture"}
+    assert explicit_fields(pod) == {"outbound.excludePorts", "inbound.mode", "dns.capture"}

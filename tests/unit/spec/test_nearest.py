@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.spec.nearest import distance, nearest
+from meshnet.spec.nearest import closest_match, distance
 
 WORDS = st.text("abc", max_size=6)
 
@@ -25,11 +25,11 @@ def test_there_and_back_is_as_far(one: str, other: str) -> None:
 
 def test_the_nearest_word_or_none() -> None:
     keys = ("excludePorts", "excludeSources", "ports", "port")
-    assert nearest("exclude_ports", keys) == "excludePorts"
-    assert nearest("EXCLUDEPORTS", keys) == "excludePorts"
-    assert nearest("ports", keys) == "ports"
-    assert nearest("prots", keys) == "ports"
-    assert nearest("nothing", keys) == ""
+    assert closest_match("exclude_ports", keys) == "excludePorts"
+    assert closest_match("EXCLUDEPORTS", keys) == "excludePorts"
+    assert closest_match("ports", keys) == "ports"
+    assert closest_match("prots", keys) == "ports"
+    assert closest_match("nothing", keys) == ""
 
 
 def test_a_long_word_costs_no_more_than_a_short_one(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -40,6 +40,8 @@ def test_a_long_word_costs_no_more_than_a_short_one(monkeypatch: pytest.MonkeyPa
         return distance(one, other)
 
     monkeypatch.setattr("meshnet.spec.nearest.distance", count)
-    assert nearest("exclude_ports" * 100_000, ["excludePorts", "x" * 60]) == ""
+    assert closest_match("exclude_ports" * 100_000, ["excludePorts", "x" * 60]) == ""
     assert compared == [64]
-    assert nearest("traffic.sidecar.istio.io/excludeInboundPort", ["traffic.sidecar.istio.io/excludeInboundPorts"])
+    assert closest_match(
+        "traffic.sidecar.istio.io/excludeInboundPort", ["traffic.sidecar.istio.io/excludeInboundPorts"]
+    )

@@ -17,9 +17,9 @@ def test_every_field_is_on_the_page() -> None:
     text = reference()
     for field in fields.FIELDS:
         for item in (field, *(field.shape.fields if isinstance(field.shape, fields.Section) else ())):
-            assert item.says in text
-            if isinstance(item.shape, fields.Each):
-                assert all(inner.says in text for inner in item.shape.entry.fields)
+            assert item.description in text
+            if isinstance(item.shape, fields.SectionList):
+                assert all(inner.description in text for inner in item.shape.entry.fields)
 
 
 def test_the_document_on_the_page_is_a_spec() -> None:

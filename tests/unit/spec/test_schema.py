@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from meshnet.model.errors import SpecError
 from meshnet.model.spec import Spec
 from meshnet.spec import fields
-from meshnet.spec.dump import document_of
+from meshnet.spec.dump import to_document
 from meshnet.spec.load import load_text
 from meshnet.spec.schema import KINDS, schema
 from tests.strategies import specs
@@ -43,7 +43,7 @@ def test_the_schema_is_one() -> None:
 
 
 def test_every_field_is_described_and_has_the_default_of_the_model() -> None:
-    defaults = document_of(Spec())
+    defaults = to_document(Spec())
     for key, part in schema()["properties"].items():
         assert part["description"].endswith(".")
         if key in BARE:
@@ -55,13 +55,13 @@ def test_every_field_is_described_and_has_the_default_of_the_model() -> None:
 
 
 def test_every_kind_of_word_has_a_form() -> None:
-    kinds = {item.key for item in vars(fields).values() if isinstance(item, fields.Kind)}
+    kinds = {item.key for item in vars(fields).values() if isinstance(item, fields.ScalarType)}
     assert kinds == set(KINDS)
 
 
 def test_every_kinds_example_is_one() -> None:
     for kind in vars(fields).values():
-        if isinstance(kind, fields.Kind):
+        if isinstance(kind, fields.ScalarType):
             kind.read(kind.example)
 
 
@@ -79,14 +79,14 @@ LISTS = {
         *((f"{f.key}.", f.shape.fields) for f in fields.FIELDS if isinstance(f.shape, fields.Section)),
     )
     for field in inner
-    if isinstance(field.shape, fields.Many | fields.Each)
+    if isinstance(field.shape, fields.ScalarList | fields.SectionList)
 }
 
 
 @pytest.mark.parametrize("path", LISTS)
 def test_a_list_has_a_maximum_length(path: str) -> None:
     """Of entries that are all wrong: the length is looked at before anything else."""
-    most = LISTS[path].most
+    most = LISTS[path].max_items
     with pytest.raises(SpecError) as refused:
         load_text(json.dumps(_document(path, [{"no": n} for n in range(most + 1)])), "s.json")
     assert refused.value.problems == (f"s.json:1: {path}: too many entries ({most + 1}): at most {most}",)
@@ -105,7 +105,7 @@ def test_the_examples_are_valid(example: Path) -> None:
 
 @given(specs())
 def test_every_spec_is_valid(spec: Spec) -> None:
-    VALIDATOR.validate(document_of(spec))
+    VALIDATOR.validate(to_document(spec))
 
 
 WRONG = [

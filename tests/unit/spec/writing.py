@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.errors import MOST_PROBLEMS, SpecError
+from meshnet.model.errors import MAX_PROBLEMS, SpecError
 from meshnet.model.spec import Spec
 from meshnet.spec.load import load_text
 
@@ -22,5 +22,5 @@ def said(body: str, head: str = HEAD) -> list[str]:
         load_text(head + body, "s.yaml")
     assert caught.value.exit_code == 2
     lines = caught.value.lines()
-    assert all(line.startswith("s.yaml:") and line.isprintable() for line in lines[:MOST_PROBLEMS])
+    assert all(line.startswith("s.yaml:") and line.isprintable() for line in lines[:MAX_PROBLEMS])
     return [line.removeprefix("s.yaml:") for line in lines]

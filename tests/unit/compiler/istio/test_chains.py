@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.compiler.istio.chains import captures_loopback, inbound_table, owners, redirects_dns
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.value import replace
 from tests.unit.compiler.istio.written import spec
 
@@ -36,7 +36,7 @@ def test_a_block_that_begins_in_loopback(blocks: str, found: bool) -> None:
 def test_without_a_resolver_no_dns_is_captured() -> None:
     listed = spec(redirect_dns="true")
     assert not redirects_dns(listed)
-    dns = replace(listed.dns, resolvers=(read_cidr("10.96.0.10/32"),))
+    dns = replace(listed.dns, resolvers=(parse_cidr("10.96.0.10/32"),))
     assert redirects_dns(replace(listed, dns=dns))
     assert redirects_dns(spec(redirect_dns="true", capture_all_dns="true"))
     assert not redirects_dns(spec(capture_all_dns="true"))

@@ -6,11 +6,11 @@ import re
 from typing import TYPE_CHECKING
 
 from meshnet.compiler.pipeline import compile_spec
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.render.plan import render
-from meshnet.spec.dialects.istio import spec_of
-from meshnet.spec.dialects.istio_options import RULES, Word
+from meshnet.spec.dialects.istio import spec_from_options
+from meshnet.spec.dialects.istio_options import RULE_OPTIONS, OptionValue
 
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
@@ -18,17 +18,17 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
     from meshnet.rules.program import Program
 
-NAMES = {option.short: option.name for option in RULES if option.short}
+NAMES = {option.short: option.name for option in RULE_OPTIONS if option.short}
 BOTH: tuple[Family, ...] = (4, 6)
 
 
 def spec(families: tuple[Family, ...] = BOTH, **options: str) -> Spec:
     given = {NAMES.get(name, name.replace("_", "-")): text for name, text in options.items()}
-    return spec_of({name: Word(text, name) for name, text in given.items()}, families=families)
+    return spec_from_options({name: OptionValue(text, name) for name, text in given.items()}, families=families)
 
 
 def program(families: tuple[Family, ...] = BOTH, resolvers: tuple[str, ...] = (), **options: str) -> Program:
-    return compile_spec(spec(families, **options), Facts(families, resolvers=tuple(map(read_cidr, resolvers))))
+    return compile_spec(spec(families, **options), Facts(families, resolvers=tuple(map(parse_cidr, resolvers))))
 
 
 def plan(families: tuple[Family, ...] = BOTH, resolvers: tuple[str, ...] = (), **options: str) -> Plan:

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.ports import PortRange
 from meshnet.rules.extensions.addresses import destination
@@ -33,14 +33,14 @@ def test_both_transports_are_captured_and_live_in_a_zone_of_their_own():
 def test_only_the_resolvers_and_only_their_family():
     found = rule(LISTED, "nat.out.dns.udp")
     assert found.family == 4
-    assert found.matches[0] == destination((read_cidr("10.96.0.10"), read_cidr("127.0.0.53")))
+    assert found.matches[0] == destination((parse_cidr("10.96.0.10"), parse_cidr("127.0.0.53")))
 
 
 def test_resolvers_of_the_namespace():
-    facts = Facts(resolvers=(read_cidr("2001:db8::a"),))
+    facts = Facts(resolvers=(parse_cidr("2001:db8::a"),))
     assert rule("dns: {capture: resolvers}\n", "nat.out.dns.udp", facts).family == 6
 
 
 def test_no_guest_reaches_a_resolver_on_the_pod_s_loopback():
     found = rule(LISTED + "interfaces: {guest: [tap0]}\n", "nat.guest.dns.udp")
-    assert found.matches[0] == destination((read_cidr("10.96.0.10"),))
+    assert found.matches[0] == destination((parse_cidr("10.96.0.10"),))

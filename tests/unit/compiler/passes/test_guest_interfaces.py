@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.verdicts import Jump
@@ -52,7 +52,7 @@ def test_what_goes_beyond_a_network_is_outbound_and_then_done():
         "nat.in.network.br0-done",
     }
     found = rule(NETWORK, "nat.in.network.br0")
-    assert found.matches == (destination((read_cidr("172.17.0.0/16"),), negated=True), Interface("in", ("br0",)))
+    assert found.matches == (destination((parse_cidr("172.17.0.0/16"),), negated=True), Interface("in", ("br0",)))
     assert (found.family, found.origin) == (4, "interfaces.networks[0]")
 
 
@@ -69,4 +69,4 @@ def test_of_queries_inside_the_network_only_those_that_are_captured_go_there():
     """Others would be captured as UDP."""
     resolver = NETWORK + "outbound: {udpPort: 15001}\ndns: {capture: resolvers, resolvers: [10.96.0.10, '::9']}\n"
     found = rule(resolver, "nat.in.network.br0-dns")
-    assert destination((read_cidr("10.96.0.10"),)) in found.matches
+    assert destination((parse_cidr("10.96.0.10"),)) in found.matches

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.ports import PortRange
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.nat import redirect_to
@@ -39,7 +39,7 @@ def test_a_loopback_block_of_one_family_is_nothing_to_the_other():
 
 def test_blocks_lead_to_the_listener():
     found = rule("outbound: {cidrs: [10.0.0.0/8], port: 4000}\n", "nat.out.capture.cidrs")
-    assert found.matches == (destination((read_cidr("10.0.0.0/8"),)), TCP)
+    assert found.matches == (destination((parse_cidr("10.0.0.0/8"),)), TCP)
     assert found.target == redirect_to(PortRange(4000, 4000))
 
 

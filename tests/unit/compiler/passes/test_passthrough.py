@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.rules.extensions.addresses import source
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.program import LoopbackAddress
@@ -20,9 +20,9 @@ def test_the_bypass_stands_where_the_own_pod_is_captured(mode, tables):
 
 def test_the_address_is_the_user_s_and_only_ipv6_has_to_be_added():
     made = program("passthrough: {ipv4: 127.0.0.9, ipv6: '::9'}\nrouting: {table: 77}\n")
-    assert made.loopback_addresses == (LoopbackAddress(read_cidr("::9"), 77),)
+    assert made.loopback_addresses == (LoopbackAddress(parse_cidr("::9"), 77),)
     sources = {rule.matches[0] for rule in made.rules() if "passthrough" in rule.id}
-    assert sources == {source((read_cidr("127.0.0.9"),)), source((read_cidr("::9"),))}
+    assert sources == {source((parse_cidr("127.0.0.9"),)), source((parse_cidr("::9"),))}
 
 
 def test_without_inbound_nobody_needs_it():

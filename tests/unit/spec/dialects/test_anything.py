@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from meshnet.model.errors import SpecError
 from meshnet.model.spec import Spec
-from meshnet.spec.check import problems
+from meshnet.spec.check import find_problems
 from meshnet.spec.dialects import kuma, linkerd
 from meshnet.spec.dialects.istio_annotations import (
     ANNOTATIONS,
@@ -18,7 +18,7 @@ from meshnet.spec.dialects.istio_annotations import (
     MODE,
     STATUS_PORTS,
     VARIABLES,
-    spec_of_pod,
+    spec_from_pod,
 )
 from meshnet.spec.dialects.linkerd import FLAGS
 from meshnet.spec.dump import to_yaml
@@ -37,7 +37,7 @@ plain = st.recursive(
 
 
 def good(spec: Spec) -> None:
-    assert problems(spec) == []
+    assert find_problems(spec) == []
     assert load_text(to_yaml(spec), "printed") == spec
 
 
@@ -45,7 +45,7 @@ def good(spec: Spec) -> None:
 def test_linkerd(arguments: list[str]) -> None:
     for given_words in (arguments, ["-p", "4143", "-o", "4140", "-u", "2102", *arguments]):
         try:
-            good(linkerd.spec_of(given_words).spec)
+            good(linkerd.translate(given_words).spec)
         except SpecError as error:
             assert error.problems and all(line.isprintable() for line in error.lines())
 
@@ -64,7 +64,7 @@ def configuration(entries: dict[str, Any]) -> dict[str, Any]:
 @given(st.one_of(plain, st.dictionaries(st.sampled_from(kuma.KNOWN), plain, max_size=6).map(configuration)))
 def test_kuma(document: object) -> None:
     try:
-        good(kuma.spec_of(document).spec)
+        good(kuma.translate(document).spec)
     except SpecError as error:
         assert error.problems and all(line.isprintable() for line in error.lines())
 
@@ -88,7 +88,7 @@ def pods(draw: st.DrawFn) -> dict[str, Any]:
 @given(st.one_of(plain, pods()), st.sampled_from(("istio", "meshnet")))
 def test_pods(pod: object, profile: Any) -> None:
     try:
-        found = spec_of_pod(pod, profile=profile)
+        found = spec_from_pod(pod, profile=profile)
     except SpecError as error:
         assert error.problems and all(line.isprintable() for line in error.lines())
     else:

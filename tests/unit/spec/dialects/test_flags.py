@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.spec.dialects.flags import read_flags
+from meshnet.spec.dialects.flags import parse_flags
 from meshnet.spec.dialects.istio_options import Option
 
 FLAGS = (Option("ports", "p", "list", ""), Option("quick", "q", "flag", ""), Option("dry", "n", "flag", ""))
@@ -10,7 +10,7 @@ FLAGS = (Option("ports", "p", "list", ""), Option("quick", "q", "flag", ""), Opt
 
 def read(line: str) -> tuple[list[tuple[str, str]], list[str]]:
     problems: list[str] = []
-    found = read_flags(line.split(" "), FLAGS, lambda *words: problems.append(": ".join(words)))
+    found = parse_flags(line.split(" "), FLAGS, lambda *words: problems.append(": ".join(words)))
     return [(flag.name, text) for flag, text in found], problems
 
 

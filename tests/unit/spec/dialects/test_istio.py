@@ -6,30 +6,30 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.model.cidr import read_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import SpecError
-from meshnet.model.marks import FULL
+from meshnet.model.marks import FULL_MASK
 from meshnet.model.names import MARK_MASK
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Dns, Inbound, Interfaces, Outbound, Sidecar, Spec
-from meshnet.spec.check import conflicts
-from meshnet.spec.dialects.istio import Directory, spec_of, wants_both_families
-from meshnet.spec.dialects.istio_options import RULES, Word
+from meshnet.spec.check import find_conflicts
+from meshnet.spec.dialects.istio import IdLookup, is_dual_stack, spec_from_options
+from meshnet.spec.dialects.istio_options import RULE_OPTIONS, OptionValue
 from meshnet.spec.dump import to_yaml
 from meshnet.spec.load import load_text
 
-LABELS = {option.name: option.label for option in RULES}
-SHORT = {option.short: option.name for option in RULES if option.short}
-NAMES = Directory({"istio-proxy": 1500, "envoy": 1600}.get, {"java": 203, "istio-proxy": 1501}.get)
+LABELS = {option.name: option.label for option in RULE_OPTIONS}
+SHORT = {option.short: option.name for option in RULE_OPTIONS if option.short}
+NAMES = IdLookup({"istio-proxy": 1500, "envoy": 1600}.get, {"java": 203, "istio-proxy": 1501}.get)
 
 
-def words(options: dict[str, str]) -> dict[str, Word]:
+def words(options: dict[str, str]) -> dict[str, OptionValue]:
     given = {SHORT.get(name, name.replace("_", "-")): text for name, text in options.items()}
-    return {name: Word(text, LABELS[name]) for name, text in given.items()}
+    return {name: OptionValue(text, LABELS[name]) for name, text in given.items()}
 
 
-def read(directory: Directory = NAMES, profile: Any = "istio", families: Any = "auto", **options: str) -> Spec:
-    return spec_of(words(options), profile=profile, families=families, directory=directory)
+def read(directory: IdLookup = NAMES, profile: Any = "istio", families: Any = "auto", **options: str) -> Spec:
+    return spec_from_options(words(options), profile=profile, families=families, directory=directory)
 
 
 def said(profile: Any = "istio", **options: str) -> list[str]:
@@ -43,11 +43,11 @@ def ports(*numbers: int) -> tuple[PortRange, ...]:
 
 
 def blocks(*texts: str) -> tuple[Any, ...]:
-    return tuple(map(read_cidr, texts))
+    return tuple(map(parse_cidr, texts))
 
 
 def test_nothing_given_captures_nothing() -> None:
-    spec = read(Directory())
+    spec = read(IdLookup())
     assert (spec.inbound.ports, spec.outbound.cidrs, spec.dns.capture) == ((), (), "off")
     assert (spec.inbound.mode, spec.inbound.port, spec.inbound.tunnel_port) == (
         "redirect",
@@ -57,7 +57,12 @@ def test_nothing_given_captures_nothing() -> None:
     assert (spec.outbound.port, spec.outbound.groups) == (15001, "*")
     assert spec.sidecar == Sidecar((1337,), (1337,))
     assert spec.inbound.exclude_ports == ()
-    assert (spec.marks.inbound, spec.marks.outbound, spec.marks.mask, spec.routing.table) == (1337, 1338, FULL, 133)
+    assert (spec.marks.inbound, spec.marks.outbound, spec.marks.mask, spec.routing.table) == (
+        1337,
+        1338,
+        FULL_MASK,
+        133,
+    )
     assert spec.profile == "istio"
 
 
@@ -90,7 +95,7 @@ def test_nothing_given_captures_nothing() -> None:
         ({"o": "3306,27017"}, "outbound", {"exclude_ports": ports(3306, 27017)}),
         ({"k": "vm0,vm+"}, "interfaces", {"guest": ("vm0", "vm+")}),
         ({"c": "eth1"}, "interfaces", {"exclude": ("eth1",)}),
-        ({"t": "2000"}, "marks", {"inbound": 2000, "mask": FULL}),
+        ({"t": "2000"}, "marks", {"inbound": 2000, "mask": FULL_MASK}),
         ({"t": "0x7d0"}, "marks", {"inbound": 2000}),
         ({"r": "200"}, "routing", {"table": 200}),
         ({"u": "0,7"}, "sidecar", {"uids": (0, 7), "gids": (0, 7)}),
@@ -108,7 +113,11 @@ def test_nothing_given_captures_nothing() -> None:
         ({"istio_outbound_owner_groups": ""}, "outbound", {"groups": ()}),
         ({"istio_outbound_owner_groups": "java,7"}, "outbound", {"groups": (203, 7)}),
         ({"istio_outbound_owner_groups_exclude": "java"}, "outbound", {"exclude_groups": (203,)}),
-        ({"istio_outbound_ipv4_loopback_cidr": "127.0.0.1/8"}, "outbound", {"loopback_cidr": read_cidr("127.0.0.0/8")}),
+        (
+            {"istio_outbound_ipv4_loopback_cidr": "127.0.0.1/8"},
+            "outbound",
+            {"loopback_cidr": parse_cidr("127.0.0.0/8")},
+        ),
     ],
     ids=str,
 )
@@ -128,9 +137,9 @@ def test_both_families_are_for_who_knows_nothing_better() -> None:
     assert read(dual_stack="true", families=(4,)).families == (4,)
     assert read(dual_stack="true", profile="meshnet").families == "auto"
     assert read(families=(4, 6)).families == (4, 6)
-    assert wants_both_families(words({"dual_stack": "1"}))
-    assert not wants_both_families(words({"dual_stack": "false"}))
-    assert not wants_both_families({})
+    assert is_dual_stack(words({"dual_stack": "1"}))
+    assert not is_dual_stack(words({"dual_stack": "false"}))
+    assert not is_dual_stack({})
 
 
 def test_one_list_serves_pods_of_both_families() -> None:
@@ -142,7 +151,7 @@ def test_one_list_serves_pods_of_both_families() -> None:
 def test_the_other_profile() -> None:
     spec = read(profile="meshnet", b="*", t="0x111")
     assert (spec.profile, spec.marks.inbound, spec.marks.mask) == ("meshnet", 0x111, MARK_MASK)
-    assert read(profile="meshnet", t="0x10000").marks.mask == FULL
+    assert read(profile="meshnet", t="0x10000").marks.mask == FULL_MASK
     dead = read(profile="meshnet", i="10.0.0.0/8,127.0.0.1/32,::1,10.1.0.0/16", x="10.1.0.0/16")
     assert dead.outbound.cidrs == blocks("10.0.0.0/8")
     assert len(read(i="10.0.0.0/8,127.0.0.1/32,::1", x="10.0.0.0/8").outbound.cidrs) == 3
@@ -242,7 +251,7 @@ families = st.sampled_from(("auto", (4,), (4, 6)))
 
 
 def consistent(spec: Spec) -> None:
-    assert conflicts(spec) == []
+    assert find_conflicts(spec) == []
     assert load_text(to_yaml(spec), "s.yaml") == spec
 
 
@@ -257,7 +266,9 @@ def test_settings_that_the_original_takes(options: dict[str, str], profile: Any,
         consistent(spec)
 
 
-@given(st.dictionaries(st.sampled_from([option.name for option in RULES]), texts, max_size=6), profiles, families)
+@given(
+    st.dictionaries(st.sampled_from([option.name for option in RULE_OPTIONS]), texts, max_size=6), profiles, families
+)
 def test_whatever_is_given(options: dict[str, str], profile: Any, wanted: Any) -> None:
     try:
         spec = read(profile=profile, families=wanted, **{name.replace("-", "_"): it for name, it in options.items()})
@@ -268,6 +279,6 @@ def test_whatever_is_given(options: dict[str, str], profile: Any, wanted: Any) -
 
 
 def test_a_spec_in_the_profile_s_own_words_is_the_usual_one() -> None:
-    spec = read(Directory(), m="TPROXY", b="*", i="*", d="15090,15021,15020")
+    spec = read(IdLookup(), m="TPROXY", b="*", i="*", d="15090,15021,15020")
     assert spec.inbound == Inbound(mode="tproxy", ports="*", exclude_ports=ports(15090, 15021, 15020))
     assert (spec.outbound, spec.dns, spec.interfaces) == (Outbound(), Dns(), Interfaces())

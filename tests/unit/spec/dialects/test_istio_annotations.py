@@ -7,8 +7,8 @@ import pytest
 from meshnet.model.errors import SpecError
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Spec
-from meshnet.spec.check import problems
-from meshnet.spec.dialects.istio_annotations import NotIntercepted, spec_of_pod
+from meshnet.spec.check import find_problems
+from meshnet.spec.dialects.istio_annotations import NotIntercepted, spec_from_pod
 
 TRAFFIC = "traffic.sidecar.istio.io/"
 STATUS = {"sidecar.istio.io/status": "injected"}
@@ -26,9 +26,9 @@ def pod(annotations: dict[str, Any] | None = None, proxy: dict[str, Any] | None 
 
 
 def read(given: object, **how: Any) -> Spec:
-    found = spec_of_pod(given, **how)
+    found = spec_from_pod(given, **how)
     assert isinstance(found, Spec), found
-    assert problems(found) == []
+    assert find_problems(found) == []
     return found
 
 
@@ -42,7 +42,7 @@ def env(name: str, text: str) -> dict[str, Any]:
 
 def said(given: object) -> list[str]:
     with pytest.raises(SpecError) as caught:
-        spec_of_pod(given)
+        spec_from_pod(given)
     return caught.value.lines()
 
 
@@ -125,7 +125,7 @@ def test_a_native_sidecar() -> None:
     given["spec"]["initContainers"] = [{**proxy, "restartPolicy": "Always", "securityContext": {"runAsUser": 8}}]
     assert read(given).sidecar.uids == (8,)
     given["spec"]["initContainers"][0].pop("restartPolicy")
-    assert isinstance(spec_of_pod(given), NotIntercepted)
+    assert isinstance(spec_from_pod(given), NotIntercepted)
 
 
 def test_what_the_proxy_s_environment_says() -> None:
@@ -180,7 +180,7 @@ def labelled(text: str, annotation: str) -> dict[str, Any]:
     ],
 )
 def test_why_a_pod_is_not_intercepted(given: dict[str, Any], words: str) -> None:
-    found = spec_of_pod(given)
+    found = spec_from_pod(given)
     assert isinstance(found, NotIntercepted) and words in found.reason
 
 

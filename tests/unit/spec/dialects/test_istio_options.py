@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.errors import InvalidValue
-from meshnet.spec.dialects.istio_options import ALL, BEHAVIOUR, RULES, Option, read_truth
+from meshnet.spec.dialects.istio_options import ALL_OPTIONS, BEHAVIOUR_OPTIONS, RULE_OPTIONS, Option, parse_go_bool
 
 
 @pytest.mark.parametrize(
@@ -18,12 +18,12 @@ from meshnet.spec.dialects.istio_options import ALL, BEHAVIOUR, RULES, Option, r
     ],
 )
 def test_variables(name: str, variables: tuple[str, ...]) -> None:
-    (option,) = [option for option in ALL if option.name == name]
-    assert (option.variable, *option.also) == variables
+    (option,) = [option for option in ALL_OPTIONS if option.name == name]
+    assert (option.variable, *option.extra_variables) == variables
 
 
 def test_every_short_flag_of_the_original() -> None:
-    assert {option.short: option.name for option in ALL if option.short} == {
+    assert {option.short: option.name for option in ALL_OPTIONS if option.short} == {
         "p": "envoy-port",
         "z": "inbound-capture-port",
         "e": "inbound-tunnel-port",
@@ -46,8 +46,8 @@ def test_every_short_flag_of_the_original() -> None:
 
 
 def test_what_decides_rules_decides_nothing_else() -> None:
-    assert not {option.name for option in RULES} & {option.name for option in BEHAVIOUR}
-    assert set(ALL) == {*RULES, *BEHAVIOUR}
+    assert not {option.name for option in RULE_OPTIONS} & {option.name for option in BEHAVIOUR_OPTIONS}
+    assert set(ALL_OPTIONS) == {*RULE_OPTIONS, *BEHAVIOUR_OPTIONS}
 
 
 def test_a_message_has_every_name_that_somebody_may_have_used() -> None:
@@ -57,15 +57,15 @@ def test_a_message_has_every_name_that_somebody_may_have_used() -> None:
 
 @pytest.mark.parametrize("word", ["1", "t", "T", "true", "TRUE", "True"])
 def test_true(word: str) -> None:
-    assert read_truth(word) is True
+    assert parse_go_bool(word) is True
 
 
 @pytest.mark.parametrize("word", ["0", "f", "F", "false", "FALSE", "False"])
 def test_false(word: str) -> None:
-    assert read_truth(word) is False
+    assert parse_go_bool(word) is False
 
 
 @pytest.mark.parametrize("word", ["", "yes", "on", "tRUE", " true", "2"])
 def test_neither(word: str) -> None:
     with pytest.raises(InvalidValue):
-        read_truth(word)
+        parse_go_bool(word)

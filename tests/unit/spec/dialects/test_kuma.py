@@ -8,8 +8,8 @@ import yaml
 from meshnet.model.errors import SpecError
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import ALL, IdRange, Spec, UserExclusion
-from meshnet.spec.check import problems
-from meshnet.spec.dialects.kuma import ASIDE, KNOWN, spec_of
+from meshnet.spec.check import find_problems
+from meshnet.spec.dialects.kuma import ASIDE, KNOWN, translate
 from meshnet.spec.dialects.plain import Translated
 
 DEFAULTS = """\
@@ -37,9 +37,9 @@ verbose: false
 
 def translated(text: str) -> Translated:
     """Read with all words as text, and typed as JSON has them: both mean the same."""
-    plain = spec_of(yaml.load(text, Loader=yaml.BaseLoader))
-    assert spec_of(yaml.safe_load(text)) == plain
-    assert problems(plain.spec) == []
+    plain = translate(yaml.load(text, Loader=yaml.BaseLoader))
+    assert translate(yaml.safe_load(text)) == plain
+    assert find_problems(plain.spec) == []
     return plain
 
 
@@ -50,7 +50,7 @@ def read(text: str) -> Spec:
 def said(document: Any) -> list[str]:
     given = yaml.load(document, Loader=yaml.BaseLoader) if isinstance(document, str) else document
     with pytest.raises(SpecError) as caught:
-        spec_of(given)
+        translate(given)
     return caught.value.lines()
 
 

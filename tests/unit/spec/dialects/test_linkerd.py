@@ -5,21 +5,21 @@ import pytest
 from meshnet.model.errors import SpecError
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Spec
-from meshnet.spec.check import problems
-from meshnet.spec.dialects.linkerd import BY_NAME, spec_of
+from meshnet.spec.check import find_problems
+from meshnet.spec.dialects.linkerd import BY_NAME, translate
 
 USUAL = "--incoming-proxy-port 4143 --outgoing-proxy-port 4140 --proxy-uid 2102"
 
 
 def read(line: str) -> Spec:
-    found = spec_of(line.split()).spec
-    assert problems(found) == []
+    found = translate(line.split()).spec
+    assert find_problems(found) == []
     return found
 
 
 def said(line: str) -> list[str]:
     with pytest.raises(SpecError) as caught:
-        spec_of(line.split())
+        translate(line.split())
     return caught.value.lines()
 
 
@@ -28,7 +28,7 @@ def ports(*words: int | tuple[int, int]) -> tuple[PortRange, ...]:
 
 
 def test_the_flags_of_an_injected_pod() -> None:
-    found = spec_of(
+    found = translate(
         [*f"--ipv6=false {USUAL} --inbound-ports-to-ignore 4190,4191,4567,4568".split(), "--outbound-ports-to-ignore",
          "4567-4568, 25"]
     )  # fmt: skip
@@ -67,7 +67,7 @@ def test_families(line: str, families: object) -> None:
 def test_what_says_how_the_work_is_done_is_left_aside() -> None:
     work = "--simulate -w --log-level debug --log-format=json --firewall-bin-path iptables-nft --iptables-mode nft"
     line = f"{USUAL} {work}"
-    assert spec_of(line.split()).aside == (
+    assert translate(line.split()).aside == (
         "--simulate",
         "--use-wait-flag",
         "--log-level",

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.errors import SpecError
-from meshnet.model.ports import read_port
+from meshnet.model.ports import parse_port
 from meshnet.model.spec import Sidecar, Spec
 from meshnet.model.value import replace
 from meshnet.spec.dialects.plain import Places, shown
@@ -40,8 +40,8 @@ def test_a_problem_is_told_once_and_can_t_act_upon_a_terminal():
 
 def test_a_word_that_can_t_be_read_is_none():
     places = Places()
-    assert places.read("p", "80", read_port) == 80
-    assert places.read("p", "x", read_port) is None
+    assert places.read("p", "80", parse_port) == 80
+    assert places.read("p", "x", parse_port) is None
     assert len(places.problems) == 1 and places.problems[0].startswith("p: ")
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.errors import SpecError
-from meshnet.spec.dialects.texts import kuma_spec, pod_spec, read_yaml
+from meshnet.spec.dialects.texts import kuma_spec, parse_yaml, pod_spec
 
 
 def test_words_are_typed_or_text_as_written() -> None:
-    assert read_yaml("a: 010", "f", "spec", typed=True) == {"a": 8}
-    assert read_yaml("a: 010", "f", "spec", typed=False) == {"a": "010"}
+    assert parse_yaml("a: 010", "f", "spec", typed=True) == {"a": 8}
+    assert parse_yaml("a: 010", "f", "spec", typed=False) == {"a": "010"}
 
 
 def test_problems_begin_with_the_file() -> None:
