@@ -20,12 +20,12 @@ from meshnet.rules.extensions.ipset import InSet
 from meshnet.rules.extensions.log import Log
 from meshnet.rules.extensions.mark import HasMark, SetMark
 from meshnet.rules.extensions.nat import Translate
-from meshnet.rules.extensions.owner import Owner, SentHere, anybody_but, user
+from meshnet.rules.extensions.owner import Owner, SocketExists, not_owned_by, user
 from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.protocol import TCP, Protocol
 from meshnet.rules.extensions.reject import PROHIBITED, RESET, Reject
 from meshnet.rules.extensions.sockets import HasSocket
-from meshnet.rules.extensions.tcp_flags import FIRST, NOT_FIRST, TcpFlags
+from meshnet.rules.extensions.tcp_flags import INITIAL_SYN, NOT_INITIAL_SYN, TcpFlags
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.track import Track, zone
 from meshnet.rules.extensions.verdicts import Accept, Drop, Jump, Return
@@ -50,8 +50,8 @@ MATCHES = [
     (Port("source", ((1000, 65535),), negated=True), "-m tcp ! --sport 1000:65535", "tcp sport != 1000-65535"),
     (Port("destination", ((53, 53), (3000, 5000))), "-m multiport --dports 53,3000:5000", ""),
     (Port("either", ((1, 1),), negated=True), "-m multiport ! --ports 1", ""),
-    (FIRST, "-m tcp --tcp-flags FIN,SYN,RST,ACK SYN", "tcp flags & (fin | syn | rst | ack) == syn"),
-    (NOT_FIRST, "-m tcp ! --tcp-flags FIN,SYN,RST,ACK SYN", "tcp flags & (fin | syn | rst | ack) != syn"),
+    (INITIAL_SYN, "-m tcp --tcp-flags FIN,SYN,RST,ACK SYN", "tcp flags & (fin | syn | rst | ack) == syn"),
+    (NOT_INITIAL_SYN, "-m tcp ! --tcp-flags FIN,SYN,RST,ACK SYN", "tcp flags & (fin | syn | rst | ack) != syn"),
     (
         HashLimit("calls", 5, "sec", sides=("srcip", "dstport")),
         "-m hashlimit --hashlimit-upto 5/sec --hashlimit-burst 5 --hashlimit-mode srcip,dstport --hashlimit-name calls",
@@ -65,10 +65,10 @@ MATCHES = [
     (TcpFlags(2, 0), "-m tcp --tcp-flags SYN NONE", ""),
     (user(5), "-m owner --uid-owner 5", "meta skuid 5"),
     (Owner("gid", ((106, 108),)), "-m owner --gid-owner 106-108", "meta skgid 106-108"),
-    (anybody_but(user(5)), "-m owner ! --uid-owner 5", ""),
+    (not_owned_by(user(5)), "-m owner ! --uid-owner 5", ""),
     (Owner("uid", ((5, 5),), negated=True), "", "meta skuid != 5"),
     (Owner("gid", ((7, 7),), groups=True), "-m owner --gid-owner 7 --suppl-groups", ""),
-    (SentHere(), "-m owner --socket-exists", ""),
+    (SocketExists(), "-m owner --socket-exists", ""),
     (HasMark((0x539,)), "-m mark --mark 0x539", "meta mark 0x539"),
     (HasMark((1,), 0xFF, negated=True), "-m mark ! --mark 0x1/0xff", "meta mark & 0xff != 0x1"),
     (HasConnectionMark((0x539,), 0xFFF), "-m connmark --mark 0x539/0xfff", "ct mark & 0xfff == 0x539"),
@@ -141,9 +141,9 @@ TARGETS = [
     (SaveMark(0xFFF, 0xFFF), "mangle", "-j CONNMARK --save-mark --nfmask 0xfff --ctmask 0xfff", ""),
     (RestoreMark(FULL_MASK, 0xFF), "mangle", "-j CONNMARK --restore-mark --nfmask 0xffffffff --ctmask 0xff", ""),
     (zone(2), "raw", "-j CT --zone 2", ""),
-    (Track(original_zone=2, reply_zone=2, again=True), "raw", "", "ct zone set 2"),
+    (Track(original_zone=2, reply_zone=2, overrides_notrack=True), "raw", "", "ct zone set 2"),
     (Track(original_zone=3), "raw", "-j CT --zone-orig 3", ""),
-    (Track(original_zone=3, again=True), "raw", "", "ct original zone set 3"),
+    (Track(original_zone=3, overrides_notrack=True), "raw", "", "ct original zone set 3"),
     (Track(notrack=True), "raw", "-j CT --notrack", "notrack"),
     (
         Translate("REDIRECT", ports=(15006, 15009)),

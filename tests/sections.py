@@ -40,7 +40,7 @@ def without_counters(line: str) -> str:
     return line.partition("] ")[2] if line.startswith("[") else line
 
 
-def counted(text: str) -> str:
+def with_counters(text: str) -> str:
     """A saved text as ``iptables-save -c`` prints it."""
     lines = []
     for line in text.split("\n"):

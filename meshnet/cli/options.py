@@ -40,10 +40,10 @@ class Number(click.ParamType[int]):
     name = "number"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        from meshnet.rules.reading import UnknownSyntax, number
+        from meshnet.rules.parsing import UnknownSyntax, parse_number
 
         try:
-            return value if isinstance(value, int) else number(value)
+            return value if isinstance(value, int) else parse_number(value)
         except UnknownSyntax:
             self.fail(f"{value} is not a number from 0 to 0xffffffff, such as 1337 or 0x539.", param, ctx)
 

@@ -113,7 +113,7 @@ def _load_what_is_needed() -> None:
     import meshnet.render.iptables
     import meshnet.render.plan
     import meshnet.render.rewrite
-    import meshnet.rules.endings  # noqa: F401
+    import meshnet.rules.terminating  # noqa: F401
 
 
 def _is_node_s(namespace: Namespace) -> bool:

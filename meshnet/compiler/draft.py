@@ -118,7 +118,7 @@ class Draft:
             for rule in rules
             if table == "nat" and isinstance(rule.target, Translate)
         ]
-        lacking = [family for family in self.families if not any(rule.holds_for(family) for rule in redirecting)]
+        lacking = [family for family in self.families if not any(rule.applies_to(family) for rule in redirecting)]
         if not lacking:
             return chains
         from meshnet.rules.extensions.conntrack import in_state

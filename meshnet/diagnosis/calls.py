@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from meshnet.diagnosis.patient import Patient
     from meshnet.model.flow import FlowTransport
     from meshnet.model.host import Host, Link
-    from meshnet.rules.story import Conduct, Story
+    from meshnet.rules.conversation import ConversationTrace, SidecarBehaviour
     from meshnet.rules.trace import Trace
 
 TUNNEL = 15008
@@ -36,9 +36,9 @@ class Told:
     """A call and its story; ``setting`` is what was assumed of the namespace, if anything."""
 
     flow: Flow
-    sidecar: Conduct
+    sidecar: SidecarBehaviour
     setting: str
-    story: Story
+    story: ConversationTrace
 
 
 @value
@@ -46,7 +46,7 @@ class Own:
     """The first packet of a call that the sidecar makes for itself."""
 
     flow: Flow
-    sidecar: Conduct
+    sidecar: SidecarBehaviour
     setting: str
     trace: Trace
 
@@ -69,7 +69,7 @@ def own_calls(patient: Patient) -> Iterator[Own]:
                 yield Own(flow, sidecar, setting, pod.walk(flow))
 
 
-def _pod(patient: Patient, host: Host, sidecar: Conduct) -> Pod:
+def _pod(patient: Patient, host: Host, sidecar: SidecarBehaviour) -> Pod:
     listeners = tuple(
         Listener("sidecar", "tcp", port, None, None, sidecar.transparent, sidecar.uid, sidecar.gid)
         for port in (sidecar.inbound_port, sidecar.outbound_port)
@@ -82,7 +82,7 @@ def _questions(patient: Patient, host: Host) -> space.MatchedValues:
     return space.MatchedValues([merge_similar_rules(patient.rules)], host, patient.rules.family)
 
 
-def _ports(patient: Patient, questions: space.MatchedValues, sidecar: Conduct) -> list[int]:
+def _ports(patient: Patient, questions: space.MatchedValues, sidecar: SidecarBehaviour) -> list[int]:
     """One of each kind, but for the sidecar's own: who calls those is turned away by the sidecar, and not by rules."""
     proxies = patient.proxies
     own = {sidecar.inbound_port, sidecar.outbound_port, proxies.outbound, proxies.udp, proxies.dns, TUNNEL}
@@ -90,7 +90,7 @@ def _ports(patient: Patient, questions: space.MatchedValues, sidecar: Conduct) -
     return [port for port in found if port and port not in own and not proxies.inbound.covers(port)]
 
 
-def _inward(patient: Patient, host: Host, sidecar: Conduct) -> Iterator[Flow]:
+def _inward(patient: Patient, host: Host, sidecar: SidecarBehaviour) -> Iterator[Flow]:
     family = patient.rules.family
     questions = _questions(patient, host)
     uid, gid = questions.ids("uid")[0], questions.ids("gid")[0]
@@ -125,7 +125,7 @@ def _neighbour(link: Link, patient: Patient) -> int | None:
     return None
 
 
-def _outward(patient: Patient, host: Host, sidecar: Conduct) -> Iterator[Flow]:
+def _outward(patient: Patient, host: Host, sidecar: SidecarBehaviour) -> Iterator[Flow]:
     questions = _questions(patient, host)
     uid, gid = questions.ids("uid")[0], questions.ids("gid")[0]
     for to, mine in _remotes(patient, host, questions):
@@ -133,14 +133,14 @@ def _outward(patient: Patient, host: Host, sidecar: Conduct) -> Iterator[Flow]:
             yield Flow("out", patient.rules.family, "tcp", mine, to, port, "eth0", uid, gid)
 
 
-def _from_sidecar(patient: Patient, host: Host, sidecar: Conduct) -> Iterator[Flow]:
+def _from_sidecar(patient: Patient, host: Host, sidecar: SidecarBehaviour) -> Iterator[Flow]:
     family, questions = patient.rules.family, _questions(patient, host)
     transports: tuple[FlowTransport, ...] = ("tcp", "udp")
     for to, mine in _remotes(patient, host, questions):
         for transport in transports:
             for port in _ports(patient, questions, sidecar):
                 ids, groups = (sidecar.uid, sidecar.gid), sidecar.groups
-                mark = sidecar.own_mark
+                mark = sidecar.default_mark
                 yield Flow("out", family, transport, mine, to, port, "eth0", *ids, mark, 40000, groups)
 
 

@@ -73,7 +73,7 @@ def diagnose_pod(
     for rules in pod.subject.rules:
         patient, _ = patient_of(pod.subject, _observed(pod, settings, rules.family), rules.family)
         # How another mesh's proxy calls the application from the client's address isn't known well enough.
-        is_known = (mesh is not None and mesh.name == "meshnet") or not patient.sidecars[0].spoofs
+        is_known = (mesh is not None and mesh.name == "meshnet") or not patient.sidecars[0].uses_client_address
         calls = is_known and not is_broken and rules.family in pod.families
         found, doubts = examine(patient, thorough=thorough, calls=calls)
         findings += found

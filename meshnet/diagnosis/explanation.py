@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.flow import Disposition, Flow
     from meshnet.model.host import Host
-    from meshnet.rules.story import Conduct
-    from meshnet.rules.trace import End, Proxies, Trace
+    from meshnet.rules.conversation import SidecarBehaviour
+    from meshnet.rules.trace import End, ProxyPorts, Trace
 
 WIDEST_RULE = 100
 SENTENCES = {
@@ -158,7 +158,7 @@ def _notes(subject: Subject, family: Family) -> tuple[str, ...]:
     return (*subject.notes, f"{subject.name} has no rules for IPv{family}")
 
 
-def with_sidecar(subject: Subject, host: Host, conduct: Conduct, proxies: Proxies) -> Pod:
+def with_sidecar(subject: Subject, host: Host, conduct: SidecarBehaviour, proxies: ProxyPorts) -> Pod:
     """Return a pod in which the sidecar listens."""
     listeners = tuple(
         Listener("sidecar", "tcp", port, None, None, conduct.transparent, conduct.uid, conduct.gid)
@@ -176,7 +176,7 @@ def path_of(trace: Trace, subject: Subject, title: str = "") -> PacketPath:
             hop.table,
             hop.chain,
             hop.number,
-            hop.rule.shown if hop.rule is not None else "",
+            hop.rule.display_text if hop.rule is not None else "",
             hop.verdict,
             hop.mark,
             hop.rule.comment if hop.rule is not None else "",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.story import Step
+from meshnet.rules.conversation import Step
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     from meshnet.diagnosis.finding import RulePlace
     from meshnet.model.flow import Flow
-    from meshnet.rules.story import Conduct
+    from meshnet.rules.conversation import SidecarBehaviour
 
 
 @value
@@ -19,7 +19,7 @@ class Group:
     """A call that went wrong; ``others`` like it did as well, and ``only`` is the setting under which they do."""
 
     flow: Flow
-    sidecar: Conduct
+    sidecar: SidecarBehaviour
     setting: str
     where: RulePlace | None
     sentence: str

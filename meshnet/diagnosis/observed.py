@@ -140,7 +140,7 @@ class ObservedPod:
         """Return an address or port in each range of destinations that the rules name, but for loopback."""
         matches = (match for rule in self.subject.of(family).rules() for match in rule.matches)
         spans = [
-            span for match in matches if isinstance(match, kind) and match.end == "destination" for span in match.spans
+            span for match in matches if isinstance(match, kind) and match.side == "destination" for span in match.spans
         ]
         loopback = range(0x7F000000, 0x80000000) if family == 4 else range(2)
         values = [first + (first < last) for first, last in spans]

@@ -6,7 +6,7 @@ from meshnet.diagnosis.explanation import path_of
 from meshnet.diagnosis.finding import RulePlace
 from meshnet.diagnosis.subject import Subject
 from meshnet.model.value import value
-from meshnet.rules.trace import Proxies
+from meshnet.rules.trace import ProxyPorts
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
     from meshnet.diagnosis.explanation import PacketPath
     from meshnet.model.host import Host
+    from meshnet.rules.conversation import SidecarBehaviour, Step
     from meshnet.rules.ruleset import RuleSet
-    from meshnet.rules.story import Conduct, Step
 
 
 @value
@@ -26,8 +26,8 @@ class Patient:
 
     rules: RuleSet
     hosts: tuple[tuple[str, Host], ...]
-    sidecars: tuple[Conduct, ...]
-    proxies: Proxies = Proxies()
+    sidecars: tuple[SidecarBehaviour, ...]
+    proxies: ProxyPorts = ProxyPorts()
     assumed: bool = False
     subject: Subject = Subject("", ())
 
@@ -37,7 +37,9 @@ class Patient:
         inside = held.chain(chain) if held is not None else None
         assert inside is not None
         rule, family = inside.rules[number - 1], self.rules.family
-        return RulePlace(family, table, chain, number, rule.shown, rule.comment, rule.line, *self.subject.origin(rule))
+        return RulePlace(
+            family, table, chain, number, rule.display_text, rule.comment, rule.line, *self.subject.origin(rule)
+        )
 
     def paths(self, steps: Iterable[Step]) -> tuple[PacketPath, ...]:
         return tuple(path_of(step.trace, self.subject, step.title) for step in steps)

@@ -10,10 +10,10 @@ from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Route, Routin
 from meshnet.model.marks import Mark
 from meshnet.model.ports import PortRange, parse_decimal
 from meshnet.model.value import replace, value
+from meshnet.rules.conversation import SidecarBehaviour
 from meshnet.rules.extensions.connmark import HasConnectionMark, restores_mark, saves_mark
 from meshnet.rules.extensions.owner import Owner
 from meshnet.rules.extensions.tproxy import Tproxy
-from meshnet.rules.story import Conduct
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from meshnet.diagnosis.subject import Subject
     from meshnet.model.cidr import Family
     from meshnet.rules.ruleset import RuleSet
-    from meshnet.rules.trace import Proxies
+    from meshnet.rules.trace import ProxyPorts
 
     Dialling = Literal["original-source", "passthrough", "loopback"]
 
@@ -85,7 +85,7 @@ def host_for(subject: Subject, packet: Packet, settings: PodSettings, *, route_l
     return Host((loopback, *links), (*default, *routes), lookups, sets=subject.sets, forwards=forwards)
 
 
-def proxies_for(subject: Subject, settings: PodSettings) -> Proxies:
+def proxies_for(subject: Subject, settings: PodSettings) -> ProxyPorts:
     """Return the sidecar's ports: the settings', or the subject's."""
     proxies = subject.proxies
     inbound = settings.inbound_port
@@ -97,11 +97,13 @@ def proxies_for(subject: Subject, settings: PodSettings) -> Proxies:
     )
 
 
-def conduct_for(subject: Subject, packet: Packet, settings: PodSettings, family: Family) -> tuple[Conduct, str]:
+def conduct_for(
+    subject: Subject, packet: Packet, settings: PodSettings, family: Family
+) -> tuple[SidecarBehaviour, str]:
     """Return how the sidecar behaves, and a sentence about what that was taken from."""
     spec = subject.spec
     if spec is not None:
-        conduct = Conduct(
+        conduct = SidecarBehaviour(
             next(iter(spec.sidecar.uids), 0),
             next(iter(spec.sidecar.gids), 0),
             inbound_port=spec.inbound.port.first,
@@ -109,21 +111,21 @@ def conduct_for(subject: Subject, packet: Packet, settings: PodSettings, family:
             udp_port=spec.outbound.udp_port,
             transparent=spec.inbound.mode == "tproxy",
             bind=None if spec.inbound.original_source else spec.passthrough.for_family(family).network,
-            spoofs=spec.inbound.original_source,
+            uses_client_address=spec.inbound.original_source,
             mark=spec.marks.inbound if spec.inbound.original_source else 0,
-            own_mark=spec.sidecar.mark or 0,
+            default_mark=spec.sidecar.mark or 0,
         )
         if spec.inbound.connect_to == "loopback":
-            conduct = replace(conduct, dials=(LOOPBACK_LINK.primary_address(family) or 0, packet.port))
+            conduct = replace(conduct, connect_to=(LOOPBACK_LINK.primary_address(family) or 0, packet.port))
     else:
         conduct = _provided_for(subject.of(family), family)
     match settings.sidecar:
         case "original-source":
-            conduct = replace(conduct, spoofs=True, bind=None, dials=None)
+            conduct = replace(conduct, uses_client_address=True, bind=None, connect_to=None)
         case "passthrough":
-            conduct = replace(conduct, spoofs=False, bind=_passthrough(family), dials=None, mark=0)
+            conduct = replace(conduct, uses_client_address=False, bind=_passthrough(family), connect_to=None, mark=0)
         case "loopback":
-            conduct = replace(conduct, dials=(LOOPBACK_LINK.primary_address(family) or 0, packet.port))
+            conduct = replace(conduct, connect_to=(LOOPBACK_LINK.primary_address(family) or 0, packet.port))
     sender = packet if packet.way == "in" else Packet()
     changes = {
         "uid": sender.uid if settings.sidecar_uid is None else settings.sidecar_uid,
@@ -133,8 +135,14 @@ def conduct_for(subject: Subject, packet: Packet, settings: PodSettings, family:
         "outbound_port": settings.outbound_port,
     }
     conduct = replace(conduct, **{name: item for name, item in changes.items() if item is not None})
-    way = "keeps the client's address" if conduct.spoofs else "binds an address of its own" if conduct.bind else "dials"
-    mark = conduct.mark or conduct.own_mark
+    way = (
+        "keeps the client's address"
+        if conduct.uses_client_address
+        else "binds an address of its own"
+        if conduct.bind
+        else "dials"
+    )
+    mark = conduct.mark or conduct.default_mark
     marked = f", mark {mark:#x}" if mark else ""
     reason = "as the spec says" if spec is not None else "as far as the rules tell; see --sidecar, --uid and --gid"
     return conduct, f"the sidecar runs under uid {conduct.uid}, gid {conduct.gid} and {way}{marked}: {reason}"
@@ -180,7 +188,7 @@ def tproxy_marks(held: RuleSet) -> list[Mark]:
     return list(dict.fromkeys(Mark(target.mark & target.mask, target.mask) for target in targets))
 
 
-def _provided_for(held: RuleSet, family: Family) -> Conduct:
+def _provided_for(held: RuleSet, family: Family) -> SidecarBehaviour:
     """The sidecar that rules provide for: the owner that they name first, and the client's address if they save a mark
     on a connection or give it back; where one half of that is missing, it is what they were meant to do."""
     matches = [item for rule in held.rules() for item in rule.matches]
@@ -188,11 +196,11 @@ def _provided_for(held: RuleSet, family: Family) -> Conduct:
     uid = next((item.spans[0][0] for item in owners if item.field == "uid"), names.SIDECAR_ID)
     gid = next((item.spans[0][0] for item in owners if item.field == "gid"), uid)
     if not any(saves_mark(rule) or restores_mark(rule) for rule in held.rules()):
-        return Conduct(uid, gid, bind=_passthrough(family))
+        return SidecarBehaviour(uid, gid, bind=_passthrough(family))
     marks = [mark.number for mark in tproxy_marks(held)]
     restoring = [item for rule in held.rules() if restores_mark(rule) for item in rule.matches]
     marks += [item.numbers[0] for item in restoring if isinstance(item, HasConnectionMark)]
-    return Conduct(uid, gid, spoofs=True, mark=next(iter(marks), 0))
+    return SidecarBehaviour(uid, gid, uses_client_address=True, mark=next(iter(marks), 0))
 
 
 def _passthrough(family: Family) -> int:

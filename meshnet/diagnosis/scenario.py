@@ -17,8 +17,8 @@ from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Rou
 from meshnet.model.marks import Mark
 from meshnet.model.text import table
 from meshnet.model.value import replace, value
-from meshnet.rules.iptables import read
-from meshnet.rules.story import Conduct
+from meshnet.rules.conversation import SidecarBehaviour
+from meshnet.rules.iptables import parse_iptables
 from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod
 
@@ -52,7 +52,7 @@ class Case:
     rules: str
     host: Host
     client: int
-    conduct: Conduct
+    conduct: SidecarBehaviour
     measured: tuple[Measurement, ...]
     about: str = ""
 
@@ -119,7 +119,7 @@ def predict_all(text: str, file: str, names: Sequence[str], read_file: Callable[
         raise UsageError(f"no case {', '.join(missing)}", hint=f"one of {', '.join(known)}")
     cases = [known[name] for name in names] or list(known.values())
     return Predictions(
-        tuple(item for case in cases for item in _predicted(case, read(read_file(case.rules), 4, case.rules)))
+        tuple(item for case in cases for item in _predicted(case, parse_iptables(read_file(case.rules), 4, case.rules)))
     )
 
 
@@ -182,14 +182,14 @@ def _policy_routing(text: str) -> tuple[Mark, int]:
 def _case(case: dict[str, Any], client: int, pod: Address, routing: tuple[Mark, int]) -> Case:
     proxy = case["proxy"]
     address, _, port = proxy["dials"].rpartition(":")
-    conduct = Conduct(
+    conduct = SidecarBehaviour(
         gid=int(proxy["gid"]),
         inbound_port=int(proxy["inbound_port"]),
         outbound_port=int(proxy["outbound_port"]),
         transparent=bool(proxy["transparent"]),
-        dials=None if proxy["dials"] == ORIGINAL else (_address(address), int(port)),
+        connect_to=None if proxy["dials"] == ORIGINAL else (_address(address), int(port)),
         bind=_address(proxy["bind"]) if proxy["bind"] is not None else None,
-        spoofs=bool(proxy["original_src"]),
+        uses_client_address=bool(proxy["original_src"]),
         mark=int(proxy["original_src_mark"] or 0),
     )
     measured = tuple(

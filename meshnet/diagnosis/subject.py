@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.model.facts import Facts
 from meshnet.model.value import value
-from meshnet.rules.trace import Proxies
+from meshnet.rules.trace import ProxyPorts
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -47,10 +47,10 @@ class Subject:
         rule_id = parse_rule_id(rule.comment)
         if not rule_id or self.program is None or self.spec is None:
             return "", ""
-        if rule.words:
-            from meshnet.render.nftables import plain_id
+        if rule.text:
+            from meshnet.render.nftables import base_rule_id
 
-            rule_id = plain_id(rule_id)
+            rule_id = base_rule_id(rule_id)
         entries = (entry.rule for entry in self.program.entries)
         origin = next((known.origin for known in (*self.program.rules(), *entries) if known.id == rule_id), "")
         return (origin, self.spec.source.location(origin)) if origin else ("", "")
@@ -61,12 +61,12 @@ class Subject:
         return self.program is not None and self.program.route_localnet
 
     @property
-    def proxies(self) -> Proxies:
+    def proxies(self) -> ProxyPorts:
         """The sidecar's ports: the spec's, or the usual ones."""
         if self.spec is None:
-            return Proxies()
+            return ProxyPorts()
         outbound = self.spec.outbound
-        return Proxies(self.spec.inbound.port, outbound.port, self.spec.dns.port, outbound.udp_port)
+        return ProxyPorts(self.spec.inbound.port, outbound.port, self.spec.dns.port, outbound.udp_port)
 
 
 def of_spec(
@@ -81,13 +81,13 @@ def of_spec(
     from meshnet.model.host import to_address_set
     from meshnet.reconciler.reconcile import fresh_steps
     from meshnet.render.plan import render
-    from meshnet.rules.iptables import read
+    from meshnet.rules.iptables import parse_iptables
 
     program = compile_spec(spec, facts)
     name = spec.source.file or spec.name
     notes = (facts.node_notice,) if spec.inbound.excludes_node else ()
     if backend == "nftables":
-        from meshnet.rules.nft_ruleset import read as read_nft
+        from meshnet.rules.nft_ruleset import parse_nftables as read_nft
 
         (text,) = (step.text for step in fresh_steps(render(program, backend)) if step.tool == "nft")
         held = tuple(rules for rules in read_nft(text) if rules.family in program.families)
@@ -95,7 +95,7 @@ def of_spec(
     plan = render(program)
     steps = fresh_steps(plan)
     rules = tuple(
-        read("".join(step.text for step in steps if (step.tool, step.family) == ("restore", family)), family)
+        parse_iptables("".join(step.text for step in steps if (step.tool, step.family) == ("restore", family)), family)
         for family in program.families
         if family in families
     )
@@ -107,9 +107,9 @@ def of_text(text: str, name: str, family: Family | None = None) -> Subject:
 
     Rules of iptables are of one ``family``: by default IPv6 if ``ip6tables-save`` has printed them.
     """
-    from meshnet.rules.iptables import hidden_tables, read
+    from meshnet.rules.iptables import hidden_tables, parse_iptables
     from meshnet.rules.listing import is_listing
-    from meshnet.rules.nft_ruleset import read as read_nft
+    from meshnet.rules.nft_ruleset import parse_nftables as read_nft
     from meshnet.rules.nftables import is_nft
     from meshnet.simulate.chains import validate_rules
 
@@ -117,7 +117,7 @@ def of_text(text: str, name: str, family: Family | None = None) -> Subject:
         found: tuple[RuleSet, ...] = read_nft(text, name)
         notes: tuple[str, ...] = ()
     else:
-        found = (read(text, family or (6 if "ip6tables-save" in text.partition("*")[0] else 4), name),)
+        found = (parse_iptables(text, family or (6 if "ip6tables-save" in text.partition("*")[0] else 4), name),)
         missing = is_listing(text) and not any(table.name == "nat" for rules in found for table in rules.tables)
         notes = (
             (f"{name} has no table nat, where traffic is redirected: iptables -t nat -S prints it",) if missing else ()
@@ -142,10 +142,10 @@ def is_rules(text: str) -> bool:
 
 def joined(subjects: Sequence[Subject]) -> Subject:
     """Return saved rules of several files as one subject."""
-    from meshnet.rules.ruleset import together
+    from meshnet.rules.ruleset import merge_by_family
 
     names = " and ".join(item.name for item in subjects)
-    held = together(held for item in subjects for held in item.rules)
+    held = merge_by_family(held for item in subjects for held in item.rules)
     notes = [note for item in subjects for note in item.notes]
     rules = [rule for item in held for table in item.tables for chain in table.chains for rule in chain.rules]
     if not rules:

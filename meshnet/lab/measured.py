@@ -47,13 +47,13 @@ def _scenario(case: Case, place: Path) -> Scenario:
 
 def _variant(case: Case, measurement: Measurement, text: str) -> Variant:
     conduct, localnet = case.conduct, measurement.route_localnet
-    loopback = conduct.dials is not None
+    loopback = conduct.connect_to is not None
     sidecar = Sidecar(
         declared=(Declared(80, "tcp"),) if loopback else (),
         dials="loopback" if loopback else "original",
         uid=measurement.proxy_uid,
         gid=conduct.gid,
-        keeps=conduct.spoofs,
+        keeps=conduct.uses_client_address,
     )
     mode: Literal["redirect", "tproxy"] = "tproxy" if conduct.transparent else "redirect"
     return Variant(

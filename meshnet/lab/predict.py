@@ -17,8 +17,8 @@ from meshnet.model.flow import Flow
 from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Route, RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
-from meshnet.rules.iptables import read
-from meshnet.rules.story import Conduct
+from meshnet.rules.conversation import SidecarBehaviour
+from meshnet.rules.iptables import parse_iptables
 from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod
 
@@ -26,7 +26,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.lab.scenario import Row, Step
     from meshnet.model.cidr import Family
-    from meshnet.rules.story import Story
+    from meshnet.rules.conversation import ConversationTrace
     from meshnet.rules.trace import Trace
 
 OUTSIDE = ("client", "node", "second-pod")
@@ -64,13 +64,13 @@ def trace(row: Row, step: Step) -> Trace | None:
     return _pod(row).walk(flow) if flow is not None else None
 
 
-def told(row: Row, step: Step) -> Story | None:
+def told(row: Row, step: Step) -> ConversationTrace | None:
     """The whole conversation of a step; None for a step that isn't a call of the pod."""
     flow = _flow(row, step) if step.target == "pod" else None
     return simulate_connection(_pod(row), flow, _conduct(row)) if flow is not None else None
 
 
-def _word(pod: Pod, flow: Flow, conduct: Conduct, family: Family, *, refuses: bool) -> str:
+def _word(pod: Pod, flow: Flow, conduct: SidecarBehaviour, family: Family, *, refuses: bool) -> str:
     """``refuses``: the sidecar's inbound listener doesn't take this caller."""
     story = simulate_connection(pod, flow, conduct)
     if refuses and story.disposition == "inbound-proxy":
@@ -96,7 +96,7 @@ def _flow(row: Row, step: Step) -> Flow | None:
 def _pod(row: Row) -> Pod:
     variant, family = row.variant, row.family
     if variant.rules is not None:
-        rules = read(variant.rules.text, 4, "rules")
+        rules = parse_iptables(variant.rules.text, 4, "rules")
         wanted = variant.rules.policy_routing
         mark, table, priority = Mark(FOREIGN_MARK), FOREIGN_TABLE, FOREIGN_PRIORITY
         return Pod([rules], _host(row, [(mark, table, priority)] if wanted else [], variant.rules.route_localnet))
@@ -137,19 +137,19 @@ def _listeners(row: Row) -> tuple[Listener, ...]:
     return (*made, *(Listener("application", "tcp", port, row.family, number) for port in application.ports))
 
 
-def _conduct(row: Row) -> Conduct:
+def _conduct(row: Row) -> SidecarBehaviour:
     settings, family = settings_of_row(row), row.family
     loopback = settings.connect_to == "loopback"
     kept = settings.original_source
-    return Conduct(
+    return SidecarBehaviour(
         uid=settings.uid or 0,
         gid=settings.gid or 0,
         inbound_port=settings.inbound_ports.first,
         outbound_port=settings.outbound_port,
         transparent=settings.transparent,
-        dials=(_number(ADDRESSES["loopback"][family]), 80) if loopback else None,
+        connect_to=(_number(ADDRESSES["loopback"][family]), 80) if loopback else None,
         bind=None if kept or loopback else _number(settings.passthrough(family)),
-        spoofs=kept,
+        uses_client_address=kept,
         mark=settings.inbound_mark if kept else 0,
     )
 

@@ -158,7 +158,14 @@ def target_of(rules: RuleSet, met: MetRule) -> Target | None:
 
 def predicted(trace: Trace) -> tuple[MetRule, ...]:
     return tuple(
-        MetRule(hop.table, hop.chain, hop.number, hop.verdict, hop.mark, hop.rule.shown if hop.rule is not None else "")
+        MetRule(
+            hop.table,
+            hop.chain,
+            hop.number,
+            hop.verdict,
+            hop.mark,
+            hop.rule.display_text if hop.rule is not None else "",
+        )
         for hop in trace.hops
         if hop.rule is not None
     )
@@ -180,7 +187,7 @@ def seen(events: Iterable[Event], rules: RuleSet) -> tuple[MetRule, ...]:
         mark: int | None = event.mark
         if event.mark_is_before_rule:
             mark = told[place + 1].mark if place + 1 < len(told) else None
-        words = chain.rules[event.number - 1].shown
+        words = chain.rules[event.number - 1].display_text
         found.append(MetRule(event.table, event.chain, event.number, event.verdict, mark, words))
     return tuple(found)
 

@@ -6,7 +6,7 @@ from meshnet.compiler.pipeline import compile_spec
 from meshnet.model.value import replace, value
 from meshnet.reconciler.changes import tool_inputs
 from meshnet.reconciler.reconcile import fresh_steps
-from meshnet.render.iptables import texts_of
+from meshnet.render.iptables import render_rule
 from meshnet.render.plan import render
 
 TYPE_CHECKING = False
@@ -65,20 +65,20 @@ def _rules(spec: Spec, program: Program) -> Iterator[CompiledRule]:
     for family in program.families:
         for chain in program.chains:
             for rule in chain.rules:
-                for text in texts_of(rule, family) if rule.holds_for(family) else ():
+                for text in render_rule(rule, family) if rule.applies_to(family) else ():
                     line = spec.source.line_number(rule.origin) if spec.source.file else None
                     yield CompiledRule(rule.id, family, chain.table, chain.name, text, rule.origin, line)
 
 
 def _nft_rules(spec: Spec, program: Program, plan: Plan) -> Iterator[CompiledRule]:
     """The rules of the table, each with the origin of the program's rule that its comment names."""
-    from meshnet.render.nftables import program_id
+    from meshnet.render.nftables import extract_rule_id
 
     origins = {rule.id: rule.origin for rule in program.rules()}
     for table in plan.nft:
         for chain in table.chains:
             for text in chain.rules:
-                rule_id = program_id(text)
+                rule_id = extract_rule_id(text)
                 if rule_id in origins:
                     line = spec.source.line_number(origins[rule_id]) if spec.source.file else None
                     yield CompiledRule(rule_id, "inet", table.name, chain.name, text, origins[rule_id], line)

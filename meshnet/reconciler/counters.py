@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 def counters(host: Host) -> Counters:
     """Return how many packets each rule of ours has seen, by family, table, chain and words."""
     seen: list[tuple[Key, int]] = [
-        ((family, table.name, rule.chain, rule.words), rule.packets)
+        ((family, table.name, rule.chain, rule.text), rule.packets)
         for (_, family), text in host.save().items()
         for table in saved.parse(text)
         for rule in table.rules
@@ -57,4 +57,4 @@ def untouched(before: Counters, now: Counters) -> tuple[dict[str, Any], ...]:
 def _id_of(words: str) -> str:
     """The id in a rule's comment, in iptables' words or nft's."""
     said = words.rpartition(' comment "')[2].removesuffix('"') if words.endswith('"') else ""
-    return parse_rule_id(said) or parse_rule_id(saved.comment_of(words))
+    return parse_rule_id(said) or parse_rule_id(saved.extract_comment(words))

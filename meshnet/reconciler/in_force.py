@@ -10,9 +10,9 @@ from meshnet.model.names import COMMENT_PREFIX, ISTIO_TABLES
 from meshnet.model.text import printable
 from meshnet.model.value import value
 from meshnet.reconciler.nft_observe import NOT_READ, list_tables
-from meshnet.rules.iptables import hidden_tables, read
-from meshnet.rules.nft_ruleset import rule_numbers, rule_sets
-from meshnet.rules.ruleset import RuleSet, together
+from meshnet.rules.iptables import hidden_tables, parse_iptables
+from meshnet.rules.nft_ruleset import rule_numbers, to_rule_sets
+from meshnet.rules.ruleset import RuleSet, merge_by_family
 from meshnet.simulate.chains import find_priority_ties, validate_rules
 
 TYPE_CHECKING = False
@@ -81,12 +81,12 @@ def _redirects(text: str) -> int:
 def _of_family(iptables: RuleSet, tables: Sequence[ListedTable]) -> tuple[RuleSet, list[str]]:
     """All that is in force side by side; where no text tells what comes first, our table alone."""
     family = iptables.family
-    ours = [held for held in rule_sets(tables, "rules in force") if held.family == family]
-    (both,) = together((iptables, *ours))
+    ours = [held for held in to_rule_sets(tables, "rules in force") if held.family == family]
+    (both,) = merge_by_family((iptables, *ours))
     tied = list(find_priority_ties(both)) if ours else []
     if not tied:
         return both, []
-    (alone,) = together((RuleSet(family), *ours))
+    (alone,) = merge_by_family((RuleSet(family), *ours))
     followed = " and ".join(printable(table.name) for table in alone.tables)
     return alone, [f"IPv{family}: {tied[0]}; both are in force, and followed is {followed}"]
 
@@ -96,7 +96,7 @@ def _of_iptables(seen: FamilyState) -> tuple[RuleSet, list[str], list[str]]:
     full = [one for one in seen.variants if "-A " in one.text]
     full.sort(key=lambda one: (one.managed_rules, one.foreign_rules), reverse=True)
     text, name = full[0].text if full else "", f"IPv{seen.family} rules"
-    held = read(text, seen.family, name)
+    held = parse_iptables(text, seen.family, name)
     validate_rules(held, name)
     hidden = [
         f"{name}: table {table} can't be printed by its tool: its rules are unknown" for table in hidden_tables(text)

@@ -19,7 +19,7 @@ from meshnet.model.names import (
 )
 from meshnet.model.ports import PortRange
 from meshnet.model.routing import LOCAL, LocalAddress
-from meshnet.render.rewrite import iptables_words
+from meshnet.render.rewrite import normalise_iptables_rule
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.connmark import HasConnectionMark, RestoreMark, SaveMark, SetConnectionMark
 from meshnet.rules.extensions.interfaces import Interface
@@ -31,7 +31,7 @@ from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.protocol import TCP, UDP
 from meshnet.rules.extensions.track import Track, zone
 from meshnet.rules.extensions.verdicts import Continue, Jump, Return
-from meshnet.rules.iptables_words import read_rule
+from meshnet.rules.iptables_rule import parse_rule
 from meshnet.rules.ruleset import Rule
 
 TYPE_CHECKING = False
@@ -40,12 +40,12 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.plan import RoutingEntry
     from meshnet.model.routing import PolicyRule
-    from meshnet.rules.extensions.interfaces import Way
+    from meshnet.rules.extensions.interfaces import InterfaceDirection
     from meshnet.rules.match import Match
     from meshnet.rules.saved import SavedTable
 
 KERNEL = (0, 253, 254, 255)
-SIDES: dict[str, Way] = {"PREROUTING": "in", "OUTPUT": "out"}
+SIDES: dict[str, InterfaceDirection] = {"PREROUTING": "in", "OUTPUT": "out"}
 DNS, DNS_LISTENER = ((53, 53),), ((DNS_PORT, DNS_PORT),)
 TO_LOOPBACK = Interface("out", ("lo",))
 NOTHING = Rule((), Continue())
@@ -56,7 +56,7 @@ NFLOG_GROUP = 1337
 def left_by_istio(table: SavedTable, family: Family) -> frozenset[tuple[str, str]]:
     """Return the rules, as (hook, words), that belong to istio's chains in this table though they lead to none."""
     marks = istio_marks(table, family)
-    rules = [(rule.chain, rule.words, _read(rule.words, family)) for rule in table.rules if rule.chain in SIDES]
+    rules = [(rule.chain, rule.text, _read(rule.text, family)) for rule in table.rules if rule.chain in SIDES]
     guests = _returned_guests([(words, rule) for hook, words, rule in rules if hook == "PREROUTING"])
     dns = any(_about_dns(hook, rule) and _names_dns_listener(rule) for hook, _, rule in rules)
     came, went = ({_returned(rule, side) for at, _, rule in rules if at == hook} for hook, side in SIDES.items())
@@ -77,7 +77,7 @@ def istio_marks(table: SavedTable, family: Family) -> frozenset[int]:
     found = {OUTBOUND_MARK}
     for saved in table.rules:
         if saved.chain.startswith(ISTIO_PREFIX):
-            rule = _read(saved.words, family)
+            rule = _read(saved.text, family)
             found |= {rule.target.number} if isinstance(rule.target, SetMark | SetConnectionMark) else set()
             found |= {number for item in rule.matches for number in _marks(item)}
     return frozenset(found)
@@ -125,7 +125,7 @@ def _only_a_mark(rule: PolicyRule) -> bool:
 
 def _read(words: str, family: Family) -> Rule:
     """Return a rule as values; one that does nothing if it has words that the original doesn't write either."""
-    return read_rule(words, family) if iptables_words(words, family) else NOTHING
+    return parse_rule(words, family) if normalise_iptables_rule(words, family) else NOTHING
 
 
 def _marks(match: Match) -> tuple[int, ...]:
@@ -167,14 +167,14 @@ def _about_dns(hook: str, rule: Rule) -> bool:
         return False
     if isinstance(rule.target, Track):
         return rule.target in (zone(1), zone(2)) and others <= {Address, Owner}
-    if hook != "OUTPUT" or ports[0].end != "destination":
+    if hook != "OUTPUT" or ports[0].side != "destination":
         return False
     if isinstance(rule.target, Return):
         return Owner in others and others <= {Address, Owner}
     return rule.target == redirect_to(PortRange(DNS_PORT, DNS_PORT)) and others <= {Address, Owner}
 
 
-def _returned(rule: Rule, side: Way) -> str:
+def _returned(rule: Rule, side: InterfaceDirection) -> str:
     """Return the interface that a rule returns packets of, if it does nothing else."""
     if rule.target != Return() or len(rule.matches) != 1:
         return ""

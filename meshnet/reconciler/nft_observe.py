@@ -5,8 +5,8 @@ from __future__ import annotations
 from meshnet.model.errors import RulesError
 from meshnet.model.nft import NftTable
 from meshnet.model.value import replace, value
-from meshnet.render.rewrite import nft_words
-from meshnet.rules.nftables import ListedTable, Places, read_tables
+from meshnet.render.rewrite import normalise_nft_rule
+from meshnet.rules.nftables import ListedTable, RuleLocations, parse_tables
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -37,11 +37,11 @@ def list_tables(names: Iterable[str]) -> Iterator[ListedTable]:
 def listed(name: str, text: str) -> ListedTable:
     """Return the table of this name from the text that nft printed."""
     try:
-        tables = read_tables(text)
+        tables = parse_tables(text)
     except RulesError:
         tables = ()
     found = next((table for table in tables if (table.family, table.table.name) == ("inet", name)), None)
-    return found or ListedTable("inet", NftTable(name, (), (), (NOT_READ,)), Places({}, {}))
+    return found or ListedTable("inet", NftTable(name, (), (), (NOT_READ,)), RuleLocations({}, {}))
 
 
 def normalise_table(found: ListedTable) -> ObservedTable:
@@ -51,7 +51,7 @@ def normalise_table(found: ListedTable) -> ObservedTable:
     packets: dict[tuple[str, str], int] = {}
     chains = []
     for chain in table.chains:
-        rules = tuple(nft_words(text, sets) for text in chain.rules)
+        rules = tuple(normalise_nft_rule(text, sets) for text in chain.rules)
         for words, text in zip(rules, chain.rules, strict=True):
             packets[chain.name, words] = packets.get((chain.name, words), 0) + parse_packet_count(text)
         chains.append(replace(chain, rules=rules))

@@ -8,7 +8,7 @@ from meshnet.model.plan import Step
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace
 from meshnet.reconciler.reconcile import chain_differences
-from meshnet.render.nft_text import missing_sets, set_differences, transaction
+from meshnet.render.nft_text import render_missing_sets, render_transaction, set_differences
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ def reconcile_tables(
     both = [merged for table in changed if (merged := _with_old_nat(table, current.get(table.name)))]
     texts: list[str] = []
     for tables in filter(None, (both, changed)):
-        texts += [missing_sets(tables, current.values()), transaction(tables, current.values())]
+        texts += [render_missing_sets(tables, current.values()), render_transaction(tables, current.values())]
         current |= {table.name: table for table in tables}
     steps = [Step("nft", "inet", text, "nftables") for text in texts if text]
     steps += _drop(table.name for table in stale if not table.has_foreign_content)

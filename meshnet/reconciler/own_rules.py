@@ -44,7 +44,7 @@ def own_rules(
         if backend == "iptables-nft" and _is_unshared(own_table, table):
             unshared.add((family, table.name))
         if lookalikes:
-            rule = printable(f"-A {lookalikes[0].chain} {lookalikes[0].words}", MAX_DISPLAY_LENGTH)
+            rule = printable(f"-A {lookalikes[0].chain} {lookalikes[0].text}", MAX_DISPLAY_LENGTH)
             more = f" and {len(lookalikes) - 1} more" if len(lookalikes) > 1 else ""
             notices.append(f"IPv{family} {table.name}: left alone, since meshnet writes no such rule: {rule}{more}")
     return Observed(Plan(tuple(own)), frozenset(unshared), earlier_rules=tuple(earlier), notices=tuple(notices))
@@ -64,22 +64,22 @@ def _own_part(
     rules: dict[str, list[str]] = {
         chain.name: []
         for chain in table.chains
-        if chain.policy == "-" and chain.name.startswith(prefixes) and saved.is_plain(chain.name)
+        if chain.policy == "-" and chain.name.startswith(prefixes) and saved.is_safe_chain_name(chain.name)
     }
     entries: list[EntryText] = []
     lookalikes: list[SavedRule] = []
     lengths: dict[str, int] = {}
     for rule in table.rules:
         if rule.chain in rules:
-            is_strange = rule.broken or not rule.words.isprintable()
+            is_strange = rule.is_multiline or not rule.text.isprintable()
             rules[rule.chain].append(
-                f"{UNKNOWN} {printable(rule.words, MAX_DISPLAY_LENGTH)})" if is_strange else rule.words
+                f"{UNKNOWN} {printable(rule.text, MAX_DISPLAY_LENGTH)})" if is_strange else rule.text
             )
             continue
         position = lengths[rule.chain] = lengths.get(rule.chain, 0) + 1
-        if _is_entry(rule.words, prefixes) or (rule.chain, rule.words) in adopted:
-            text = rule.words if rule.words in planned else _plain_words(rule, family)
-            if text and saved.is_plain(rule.chain):
+        if _is_entry(rule.text, prefixes) or (rule.chain, rule.text) in adopted:
+            text = rule.text if rule.text in planned else _plain_words(rule, family)
+            if text and saved.is_safe_chain_name(rule.chain):
                 entries.append(EntryText(rule.chain, text, position))  # type: ignore[arg-type]
             else:
                 lookalikes.append(rule)
@@ -88,9 +88,9 @@ def _own_part(
 
 
 def _plain_words(rule: SavedRule, family: Family) -> str:
-    from meshnet.render.rewrite import plain_words  # which loads all extensions
+    from meshnet.render.rewrite import requote_iptables_rule  # which loads all extensions
 
-    return plain_words(rule.words, family)
+    return requote_iptables_rule(rule.text, family)
 
 
 def _earlier_rules(own: TableText, table: SavedTable) -> Iterator[EarlierRule]:
@@ -98,11 +98,11 @@ def _earlier_rules(own: TableText, table: SavedTable) -> Iterator[EarlierRule]:
     for hook in HOOKS:
         positions = {entry.position for entry in own.entries if entry.hook == hook}
         if positions and max(positions) > len(positions):
-            from meshnet.rules.endings import endings
+            from meshnet.rules.terminating import terminating_rules
 
-            for position, rule in endings(table, hook):
+            for position, rule in terminating_rules(table, hook):
                 if position < max(positions) and position not in positions:
-                    text = printable(rule.words, MAX_DISPLAY_LENGTH)
+                    text = printable(rule.text, MAX_DISPLAY_LENGTH)
                     yield EarlierRule(own.backend, own.family, table.name, hook, position, text)
 
 
@@ -118,22 +118,22 @@ def _is_of_istio(table: SavedTable) -> bool:
     them itself."""
     istio = [chain.name for chain in table.chains if chain.name.startswith(ISTIO_PREFIX)]
     if not istio and table.name == "raw":  # where earlier releases had no chain, but its DNS listener is named
-        return any(rule.chain == "OUTPUT" and EARLIER_DNS in rule.words for rule in table.rules)
+        return any(rule.chain == "OUTPUT" and EARLIER_DNS in rule.text for rule in table.rules)
     return bool(istio) and AMBIENT_POD not in istio and AMBIENT_NODE not in istio
 
 
 def _has_own_istio(table: SavedTable) -> bool:
     """Whether a table's ``ISTIO_`` chains are of profile istio, and not of an istio-iptables run."""
     return any(
-        COMMENT_PREFIX in rule.words
-        and saved.comment_of(rule.words).startswith(COMMENT_PREFIX)
-        and (rule.chain.startswith(ISTIO_PREFIX) or saved.target_of(rule.words).startswith(ISTIO_PREFIX))
+        COMMENT_PREFIX in rule.text
+        and saved.extract_comment(rule.text).startswith(COMMENT_PREFIX)
+        and (rule.chain.startswith(ISTIO_PREFIX) or saved.extract_target(rule.text).startswith(ISTIO_PREFIX))
         for rule in table.rules
     )
 
 
 def _is_entry(rule: str, prefixes: tuple[str, ...]) -> bool:
     """A rule outside of our chains is ours by its comment, or when all it does is to lead to one of our chains."""
-    if COMMENT_PREFIX in rule and saved.comment_of(rule).startswith(COMMENT_PREFIX):
+    if COMMENT_PREFIX in rule and saved.extract_comment(rule).startswith(COMMENT_PREFIX):
         return True
-    return any(prefix in rule for prefix in prefixes) and saved.target_of(rule).startswith(prefixes)
+    return any(prefix in rule for prefix in prefixes) and saved.extract_target(rule).startswith(prefixes)

@@ -116,7 +116,7 @@ def _key_of(entry: RoutingEntry) -> tuple[Cidr, int, int] | None:
 
 def _sets(plan: Plan, current: Plan) -> tuple[list[Step], list[Step], list[str]]:
     """Return the step that fills sets, the one that destroys others, and the differences."""
-    from meshnet.render.ipset import create, repair
+    from meshnet.render.ipset import render_create, render_repair
 
     unused = {item.name: item for item in current.sets}
     texts: list[str] = []
@@ -124,13 +124,13 @@ def _sets(plan: Plan, current: Plan) -> tuple[list[Step], list[Step], list[str]]
     for item in plan.sets:
         old = unused.pop(item.name, None)
         if old is None:
-            texts.append(create(item))
+            texts.append(render_create(item))
             differences.append(f"+ ipset {item.name} {item.type}, {len(item.members)} members")
         elif (old.type, old.family) != (item.type, item.family):  # somebody else's, so none of our rules uses it yet
-            texts.append(f"destroy {item.name}\n{create(item)}")
+            texts.append(f"destroy {item.name}\n{render_create(item)}")
             differences.append(f"+ ipset {item.name} {item.type}, in place of another type")
         elif old != item:
-            texts.append(repair(old, item))
+            texts.append(render_repair(old, item))
             differences.append(f"+ ipset {item.name}: its members were changed")
     differences += [f"- ipset {name}" for name in unused]
     fill = [Step("ipset", "inet", "".join(texts))] if texts else []
@@ -287,6 +287,6 @@ def _is_in_place(new: EntryText, old: EntryText, family: Family) -> bool:
 def _same_rule(one: str, other: str, family: Family | None) -> bool:
     if one == other or family is None:
         return one == other
-    from meshnet.render.rewrite import iptables_words
+    from meshnet.render.rewrite import normalise_iptables_rule
 
-    return "" != iptables_words(one, family) == iptables_words(other, family)
+    return "" != normalise_iptables_rule(one, family) == normalise_iptables_rule(other, family)

@@ -6,7 +6,7 @@ from meshnet.model.nft import ADOPTED, UNKNOWN, is_own_name
 from meshnet.model.plan import ChainText
 from meshnet.model.text import printable
 from meshnet.model.value import replace
-from meshnet.render.rewrite import iptables_words
+from meshnet.render.rewrite import normalise_iptables_rule
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def own_rules(table: TableText) -> TableText:
     """Return a table of iptables without rules in its chains that meshnet doesn't write."""
     chains = []
     for chain in table.chains:
-        rules = (iptables_words(rule, table.family) for rule in chain.rules)
+        rules = (normalise_iptables_rule(rule, table.family) for rule in chain.rules)
         chains.append(ChainText(chain.name, tuple(filter(None, rules))))
     return replace(table, chains=tuple(chains))
 

@@ -261,9 +261,9 @@ class Session:
 
     def _can_use_sets(self, program: Program) -> bool:
         """Whether long lists may be sets. Without ipset each entry is a rule, which is slower and means the same."""
-        from meshnet.render.iptables import long_lists
+        from meshnet.render.iptables import has_long_lists
 
-        if self.backend == "nftables" or not long_lists(program) or ipsets.is_installed():
+        if self.backend == "nftables" or not has_long_lists(program) or ipsets.is_installed():
             return True
         self._note(f"ipset is missing, so each entry of a long list is a rule of its own: {install_hint('ipset')}")
         return False

@@ -12,7 +12,7 @@ from meshnet.model.cidr import ADDRESS_BITS, format_address
 from meshnet.model.names import CHAIN_PREFIX
 from meshnet.model.plan import SetText
 from meshnet.model.ranges import merge_ranges
-from meshnet.render.iptables import SET_FROM
+from meshnet.render.iptables import MIN_SET_ENTRIES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.ranges import Ranges
 
-SMALLEST = 1024
+MIN_HASH_SIZE = 1024
 """Buckets of a hash at least; more members get more, so that the kernel need not make the table anew while it fills."""
 
 
-class Sets:
+class SetRegistry:
     """The sets that rules look into, in the order in which they first do; each list is one set."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class Sets:
             members, family_or_none = merge_ranges(spans), 0
         else:
             members, family_or_none = tuple(_blocks(merge_ranges(spans), ADDRESS_BITS[family])), family
-            if len(members) < SET_FROM or members[0][1] == 0:
+            if len(members) < MIN_SET_ENTRIES or members[0][1] == 0:
                 return ""
         name = f"{CHAIN_PREFIX}{family_or_none or 'P'}_{crc32(repr(members).encode()):08x}"
         self._made.setdefault(name, SetText(name, kind, family_or_none, members))
@@ -66,9 +66,9 @@ def _blocks(ranges: Ranges, bits: int) -> Iterator[tuple[int, int]]:
             first += size
 
 
-def create(item: SetText) -> str:
+def render_create(item: SetText) -> str:
     """Return lines for ``ipset restore`` that fill a new set, or one that a killed apply has left half full."""
-    size = SMALLEST
+    size = MIN_HASH_SIZE
     while size < len(item.members):
         size *= 2
     most = max(65536, len(item.members))
@@ -79,7 +79,7 @@ def create(item: SetText) -> str:
     return "\n".join([*lines, *(f"add {item.name} {_text(item, member)}" for member in item.members), ""])
 
 
-def repair(old: SetText, new: SetText) -> str:
+def render_repair(old: SetText, new: SetText) -> str:
     """Return lines that change the members of a set one by one, since rules are looking into it."""
     extra, missing = _each(old) - _each(new), _each(new) - _each(old)
     changes = [("del", member) for member in sorted(extra)] + [("add", member) for member in sorted(missing)]

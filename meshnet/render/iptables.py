@@ -20,21 +20,21 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.hooks import Hook, TableName
     from meshnet.model.ranges import Ranges
-    from meshnet.render.ipset import Sets
+    from meshnet.render.ipset import SetRegistry
     from meshnet.rules.match import Match, Target
     from meshnet.rules.program import Program, SpecRule
 
-SET_FROM = 100
+MIN_SET_ENTRIES = 100
 """Entries from which a list is a set. Below, a rule for each costs a packet less than it can notice, and needs no
 further tool."""
 
 
-LOG_GROUP, LOG_SIZE, LONGEST_PREFIX = 1337, 20, 63
+LOG_GROUP, LOG_SIZE, MAX_LOG_PREFIX_LENGTH = 1337, 20, 63
 """Of the rules that log, as istio-iptables has them (iptables-trace-logging), so that what reads there reads here. A
 prefix of xt_NFLOG has 64 bytes with its end."""
 
 
-def render(program: Program, sets: Sets | None = None, *, traced: bool = False) -> tuple[TableText, ...]:
+def render(program: Program, sets: SetRegistry | None = None, *, traced: bool = False) -> tuple[TableText, ...]:
     """One text for each family and table that the program has chains in.
 
     With ``sets``, long lists are looked up there. ``traced``: before each rule stands one that logs its packets.
@@ -48,36 +48,36 @@ def render(program: Program, sets: Sets | None = None, *, traced: bool = False) 
     )
 
 
-def long_lists(program: Program) -> bool:
+def has_long_lists(program: Program) -> bool:
     """Whether a program has a match with entries enough for a set."""
     rules = [*program.rules(), *(entry.rule for entry in program.entries)]
-    return any(len(getattr(match, "spans", ())) >= SET_FROM for rule in rules for match in rule.matches)
+    return any(len(getattr(match, "spans", ())) >= MIN_SET_ENTRIES for rule in rules for match in rule.matches)
 
 
-class RuleWords:
+class RuleContext:
     """What the matches of one rule are told (``rules.match.IptablesRule``)."""
 
-    def __init__(self, family: Family, matches: Sequence[Match], sets: Sets | None = None) -> None:
+    def __init__(self, family: Family, matches: Sequence[Match], sets: SetRegistry | None = None) -> None:
         self.family = family
         self.protocol = next((match.name for match in matches if isinstance(match, Protocol)), "")
         self._sets = sets
 
-    def set_of(self, kind: str, spans: Ranges) -> str:
-        if self._sets is None or len(spans) < SET_FROM:
+    def ipset_name(self, kind: str, spans: Ranges) -> str:
+        if self._sets is None or len(spans) < MIN_SET_ENTRIES:
             return ""
         return self._sets.name_of(kind, self.family, spans)
 
 
-def rule_texts(
-    matches: Sequence[Match], target: Target, comment: str, family: Family, sets: Sets | None = None
+def format_rules(
+    matches: Sequence[Match], target: Target, comment: str, family: Family, sets: SetRegistry | None = None
 ) -> Iterator[str]:
     """The rules of iptables for some matches and a target, as they stand after ``-A CHAIN``."""
-    rule = RuleWords(family, matches, sets)
-    choices = [match.iptables(rule) for match in sorted(matches, key=lambda match: match.place)]
+    rule = RuleContext(family, matches, sets)
+    choices = [match.to_iptables(rule) for match in sorted(matches, key=lambda match: match.sort_order)]
     choices.sort(key=lambda words: words[0].startswith("-m set"))  # after what is part of every rule
     tail = [f'-m comment --comment "{comment}"'] if comment else []
     jump = "-g" if isinstance(target, Jump) and target.goto else "-j"
-    if words := target.iptables(family):
+    if words := target.to_iptables(family):
         tail.append(f"{jump} {words}")
     ways: list[tuple[str, ...]] = [()]
     for choice in choices:
@@ -86,16 +86,16 @@ def rule_texts(
         yield " ".join((*filter(None, way), *tail))
 
 
-def texts_of(rule: SpecRule, family: Family, sets: Sets | None = None) -> Iterator[str]:
+def render_rule(rule: SpecRule, family: Family, sets: SetRegistry | None = None) -> Iterator[str]:
     """The rules of iptables that one rule of the program becomes for one family."""
-    return rule_texts(rule.matches, rule.target, rule_comment(rule.id), family, sets)
+    return format_rules(rule.matches, rule.target, rule_comment(rule.id), family, sets)
 
 
 class _Texts:
     """The texts of a program's rules; of a rule for both families they are the same, but where a family's address
     stands in its target."""
 
-    def __init__(self, sets: Sets | None, traced: bool) -> None:
+    def __init__(self, sets: SetRegistry | None, traced: bool) -> None:
         self._sets = sets
         self._traced = traced
         self._of_both: dict[int, tuple[str, ...]] = {}
@@ -109,20 +109,20 @@ class _Texts:
         return self._of_both[place]
 
     def _written(self, rule: SpecRule, family: Family) -> tuple[str, ...]:
-        texts = tuple(texts_of(rule, family, self._sets))
+        texts = tuple(render_rule(rule, family, self._sets))
         if not self._traced:
             return texts
         from meshnet.rules.extensions.log import Log
 
-        log = replace(rule, target=Log(rule.id[:LONGEST_PREFIX], LOG_GROUP, LOG_SIZE))
-        return tuple(text for pair in zip(texts_of(log, family, self._sets), texts, strict=True) for text in pair)
+        log = replace(rule, target=Log(rule.id[:MAX_LOG_PREFIX_LENGTH], LOG_GROUP, LOG_SIZE))
+        return tuple(text for pair in zip(render_rule(log, family, self._sets), texts, strict=True) for text in pair)
 
 
 def _table(program: Program, family: Family, table: TableName, texts: _Texts) -> TableText | None:
     chains = []
     called = _called(program, family, table)
     for chain in (chain for chain in program.chains if chain.table == table):
-        rules = [rule for rule in chain.rules if rule.holds_for(family)]
+        rules = [rule for rule in chain.rules if rule.applies_to(family)]
         if rules or chain.name in called:
             chains.append(ChainText(chain.name, tuple(text for rule in rules for text in texts.of(rule, family))))
     entries = tuple(_entries(program, family, table, texts))
@@ -133,14 +133,14 @@ def _called(program: Program, family: Family, table: TableName) -> set[str]:
     """The chains that a rule of this family leads to: they have to be there, with rules in them or not."""
     rules = [rule for chain in program.chains if chain.table == table for rule in chain.rules]
     rules += [entry.rule for entry in program.entries if entry.table == table]
-    return {rule.target.chain for rule in rules if isinstance(rule.target, Jump) and rule.holds_for(family)}
+    return {rule.target.chain for rule in rules if isinstance(rule.target, Jump) and rule.applies_to(family)}
 
 
 def _entries(program: Program, family: Family, table: TableName, texts: _Texts) -> Iterator[EntryText]:
     """The rules in built-in chains; those that go first are numbered in their order, hook by hook."""
     places: dict[Hook, int] = {}
     for entry in program.entries:
-        if entry.table != table or not entry.rule.holds_for(family):
+        if entry.table != table or not entry.rule.applies_to(family):
             continue
         for text in texts.of(entry.rule, family):
             if entry.first:

@@ -12,18 +12,18 @@ if TYPE_CHECKING:
 
     from meshnet.model.nft import NftSet, NftTable
 
-A_LINE = 8
+ELEMENTS_PER_LINE = 8
 """Elements of a set on one line."""
 
 
-def transaction(wanted: Iterable[NftTable], there: Iterable[NftTable] = ()) -> str:
+def render_transaction(wanted: Iterable[NftTable], there: Iterable[NftTable] = ()) -> str:
     """Define the tables ``wanted``, some of which are ``there``: all at one instant, or none.
 
     Of a table that is there the base chains stay, with other rules. A new base chain is a hook of its own beside the
     old one; a packet between the two, when the kernel goes over from one generation of rules to the next, saw an
     empty new chain first and an emptied old one then: one of some 10,000 connections slipped by. Sets stay for the same
     reason, with other elements: a new one is empty for a moment after the rules that look into it are in force. So
-    those that aren't there yet need a transaction of their own before this one (``missing_sets``).
+    those that aren't there yet need a transaction of their own before this one (``render_missing_sets``).
 
     The only names in the text are those of ``wanted`` and those that meshnet could have given. A table with any others
     is strange, and is replaced as a whole.
@@ -36,10 +36,10 @@ def transaction(wanted: Iterable[NftTable], there: Iterable[NftTable] = ()) -> s
         # nft 1.0.6 knows no ``destroy``, so a table is added, which does nothing when it is there, and then deleted.
         anew = [f"add table inet {table.name}", f"delete table inet {table.name}"]
         lines += anew if old is None or old.has_foreign_content else _emptied(old, table)
-    return "\n".join([*lines, *(table_text(table) for table in tables), ""])
+    return "\n".join([*lines, *(format_table(table) for table in tables), ""])
 
 
-def missing_sets(wanted: Iterable[NftTable], there: Iterable[NftTable]) -> str:
+def render_missing_sets(wanted: Iterable[NftTable], there: Iterable[NftTable]) -> str:
     """Return a transaction that adds to the tables that are there the sets that they will need; empty if none."""
     held = {table.name: table for table in there if not table.has_foreign_content}
     lines: list[str] = []
@@ -47,7 +47,7 @@ def missing_sets(wanted: Iterable[NftTable], there: Iterable[NftTable]) -> str:
         if table.name in held:
             names = {item.name for item in held[table.name].sets}
             if new := tuple(item for item in table.sets if item.name not in names):
-                lines += [table_text(replace(table, sets=new, chains=())), ""]
+                lines += [format_table(replace(table, sets=new, chains=())), ""]
     return "\n".join(lines)
 
 
@@ -66,7 +66,7 @@ def _emptied(old: NftTable, new: NftTable) -> list[str]:
     ]
 
 
-def table_text(table: NftTable) -> str:
+def format_table(table: NftTable) -> str:
     return "\n".join(_lines(table))
 
 
@@ -87,7 +87,7 @@ def set_differences(wanted: NftSet | None, there: NftSet | None) -> list[str]:
 
 def _few(item: NftSet) -> str:
     """The values of a set; of a long one the first, and how many more there are."""
-    shown = [format_range(item.type, *pair) for pair in item.ranges[:A_LINE]]
+    shown = [format_range(item.type, *pair) for pair in item.ranges[:ELEMENTS_PER_LINE]]
     more = len(item.ranges) - len(shown)
     return ", ".join([*shown, *([f"and {more} more"] if more else [])])
 
@@ -99,7 +99,9 @@ def _lines(table: NftTable) -> Iterator[str]:
         yield f"\tset {item.name} {{"
         yield f"\t\ttype {item.type}" + ("" if item.type == "ifname" else "; flags interval")
         words = [format_range(item.type, first, last) for first, last in item.ranges]
-        rows = [", ".join(words[place : place + A_LINE]) for place in range(0, len(words), A_LINE)]
+        rows = [
+            ", ".join(words[place : place + ELEMENTS_PER_LINE]) for place in range(0, len(words), ELEMENTS_PER_LINE)
+        ]
         if rows:
             yield "\t\telements = {"
             yield ",\n".join(f"\t\t\t{row}" for row in rows)

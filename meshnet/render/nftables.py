@@ -19,7 +19,7 @@ from meshnet.rules.extensions.owner import Owner
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.verdicts import Jump, Return
-from meshnet.rules.match import unequal
+from meshnet.rules.match import nft_negation
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -33,14 +33,14 @@ if TYPE_CHECKING:
     from meshnet.rules.program import Program, SpecChain, SpecRule
 
 HOOKS: tuple[Hook, ...] = ("PREROUTING", "OUTPUT")
-NO_LISTENER = ".no-listener"
+NO_LISTENER_SUFFIX = ".no-listener"
 """After the id of a TPROXY rule: the rule for what found nobody. xt_TPROXY drops that, nft's goes on to the next
 rule, and a call would reach the application past a sidecar that isn't there yet."""
 
-LOG_GROUP, SNAPLEN, LONGEST_PREFIX = 1337, 20, 127
+LOG_GROUP, SNAPLEN, MAX_LOG_PREFIX_LENGTH = 1337, 20, 127
 """As istio-iptables' own (--iptables-trace-logging); a prefix has 127 bytes (NF_LOG_PREFIXLEN)."""
 
-NO_OWNER = ".no-owner"
+NO_OWNER_SUFFIX = ".no-owner"
 """After the id of a rule about everybody but some: the rule for packets that no process sent."""
 
 
@@ -52,15 +52,15 @@ def render(program: Program, name: str, *, traced: bool = False) -> NftTable:
     return NftTable(name, tuple(writer.sets.values()), tuple(sorted(chains, key=lambda chain: chain.name)))
 
 
-def program_id(text: str) -> str:
+def extract_rule_id(text: str) -> str:
     """The id of the program's rule that a rule's text was made from."""
     comment = text.rpartition(' comment "')[2].removesuffix('"')
-    return plain_id(parse_rule_id(comment))
+    return base_rule_id(parse_rule_id(comment))
 
 
-def plain_id(rule_id: str) -> str:
+def base_rule_id(rule_id: str) -> str:
     """The id of the program's rule behind that of one that came of it."""
-    return rule_id.removesuffix(NO_LISTENER).removesuffix(NO_OWNER)
+    return rule_id.removesuffix(NO_LISTENER_SUFFIX).removesuffix(NO_OWNER_SUFFIX)
 
 
 def chain_name(table: str, name: str) -> str:
@@ -68,7 +68,7 @@ def chain_name(table: str, name: str) -> str:
     return f"{table}_{name.removeprefix('MESHNET_').lower()}"
 
 
-def head(table: TableName, hook: Hook) -> str:
+def base_chain_header(table: TableName, hook: Hook) -> str:
     """What makes a base chain. In mangle's OUTPUT only the type ``route`` has a packet routed by its new mark."""
     kind = "nat" if table == "nat" else "route" if (table, hook) == ("mangle", "OUTPUT") else "filter"
     priority = NAT_PRIORITIES[hook] if table == "nat" else PRIORITIES[table]
@@ -102,10 +102,10 @@ class _Writer:
     def base(self, table: TableName, hook: Hook) -> NftChain | None:
         entries = [entry.rule for entry in self._program.entries if (entry.table, entry.hook) == (table, hook)]
         texts = [text for rule in self._rules(self._in_families(entries)) for text in self._texts(rule)]
-        return NftChain(f"{table}_{hook.lower()}", head(table, hook), tuple(texts)) if texts else None
+        return NftChain(f"{table}_{hook.lower()}", base_chain_header(table, hook), tuple(texts)) if texts else None
 
     def _rules(self, rules: Iterable[SpecRule]) -> Iterator[SpecRule]:
-        held = (rule for rule in rules if any(rule.holds_for(family) for family in self._program.families))
+        held = (rule for rule in rules if any(rule.applies_to(family) for family in self._program.families))
         return (part for rule in held for part in _apart(rule))
 
     def _in_families(self, rules: Iterable[SpecRule]) -> Iterator[SpecRule]:
@@ -118,10 +118,10 @@ class _Writer:
         the rule's way out."""
         (who,) = [match for match in rule.matches if isinstance(match, Owner)]
         family = self._family(rule)
-        listed = replace(who, negated=False, ownerless=False).nft(RuleWords(rule, self))
+        listed = replace(who, negated=False, ownerless=False).to_nft(RuleContext(rule, self))
         return [
             *self._written([*family, listed], f"goto {rest}", rule.id),
-            *self._written(family, rule.target.nft(RuleWords(rule, self)), rule.id + NO_OWNER),
+            *self._written(family, rule.target.to_nft(RuleContext(rule, self)), rule.id + NO_OWNER_SUFFIX),
             *(self._written([], f"goto {rest}", rule.id) if family else []),
         ]
 
@@ -130,17 +130,21 @@ class _Writer:
         every = [match for match in rule.matches if _asks_every_address(match, rule.family)]
         if any(isinstance(match, Address) and match.negated for match in every):
             return []
-        matches = sorted((match for match in rule.matches if match not in every), key=lambda match: match.place)
-        words = RuleWords(rule, self)
-        phrases = [*self._family(rule), *filter(None, (match.nft(words) for match in matches))]
-        texts = self._written(phrases, rule.target.nft(words), rule.id)
+        matches = sorted((match for match in rule.matches if match not in every), key=lambda match: match.sort_order)
+        words = RuleContext(rule, self)
+        phrases = [*self._family(rule), *filter(None, (match.to_nft(words) for match in matches))]
+        texts = self._written(phrases, rule.target.to_nft(words), rule.id)
         if isinstance(rule.target, Tproxy):
-            texts += self._written(phrases, "drop", rule.id + NO_LISTENER)
+            texts += self._written(phrases, "drop", rule.id + NO_LISTENER_SUFFIX)
         return texts
 
     def _written(self, phrases: list[str], target: str, rule_id: str) -> list[str]:
         comment = f'comment "{rule_comment(rule_id)}"'
-        logged = [*phrases, f'log prefix "{rule_id[:LONGEST_PREFIX]}" snaplen {SNAPLEN} group {LOG_GROUP}', comment]
+        logged = [
+            *phrases,
+            f'log prefix "{rule_id[:MAX_LOG_PREFIX_LENGTH]}" snaplen {SNAPLEN} group {LOG_GROUP}',
+            comment,
+        ]
         rule = [*phrases, "counter", target, comment]
         return [" ".join(text) for text in ([logged, rule] if self._traced else [rule])]
 
@@ -165,7 +169,7 @@ class _Writer:
         return made.name
 
 
-class RuleWords:
+class RuleContext:
     """What the matches and the target of one rule are told (``rules.match.NftRule``)."""
 
     def __init__(self, rule: SpecRule, writer: _Writer) -> None:
@@ -175,11 +179,11 @@ class RuleWords:
         self.matches = rule.matches
         self.protocol = next((match.name for match in rule.matches if isinstance(match, Protocol)), "")
 
-    def among(self, field: str, kind: SetType, spans: Ranges, negated: bool) -> str:
+    def format_comparison(self, field: str, kind: SetType, spans: Ranges, negated: bool) -> str:
         found = merge_ranges(spans)
         if len(found) == 1:
-            return f"{field} {unequal(negated)}{format_range(kind, *found[0])}"
-        return f"{field} {unequal(negated)}@{self._writer.set_name(kind, found, self._rule.origin)}"
+            return f"{field} {nft_negation(negated)}{format_range(kind, *found[0])}"
+        return f"{field} {nft_negation(negated)}@{self._writer.set_name(kind, found, self._rule.origin)}"
 
     def chain(self, name: str) -> str:
         return chain_name(self._rule.id.partition(".")[0], name)
@@ -200,7 +204,7 @@ def _apart(rule: SpecRule) -> Iterator[SpecRule]:
     """A rule for the whole names, and one for each beginning of a name: nft before 1.0.3 takes none into a set."""
     for place, match in enumerate(rule.matches):
         if isinstance(match, Interface) and not match.negated:
-            whole, beginnings = match.apart()
+            whole, beginnings = match.split_wildcards()
             parts = [part for part in (whole, *((name,) for name in beginnings)) if part]
             if len(parts) > 1:
                 for names in parts:

@@ -22,19 +22,19 @@ def render(program: Program, backend: str = "", *, traced: bool = False, sets: b
         from meshnet.render import nftables
 
         table = nftables.render(program, program.nft_table, traced=traced)
-        return Plan((), routing(program), (table,), route_localnet=program.route_localnet)
+        return Plan((), routing_entries(program), (table,), route_localnet=program.route_localnet)
     from meshnet.render import iptables
 
     known = None
-    if sets and iptables.long_lists(program):
-        from meshnet.render.ipset import Sets
+    if sets and iptables.has_long_lists(program):
+        from meshnet.render.ipset import SetRegistry
 
-        known = Sets()
+        known = SetRegistry()
     tables = tuple(replace(table, backend=backend) for table in iptables.render(program, known, traced=traced))
-    return Plan(tables, routing(program), (), known.all() if known else (), program.route_localnet)
+    return Plan(tables, routing_entries(program), (), known.all() if known else (), program.route_localnet)
 
 
-def routing(program: Program) -> tuple[RoutingEntry, ...]:
+def routing_entries(program: Program) -> tuple[RoutingEntry, ...]:
     """Policy rules, routes and addresses. An address on ``lo`` has no field that says who added it, so each gets a
     route of our protocol beside it, and an address with such a route is ours to delete."""
     addresses = program.loopback_addresses

@@ -12,14 +12,14 @@ from meshnet.model.names import CHAIN_PREFIX, ISTIO_PREFIX
 from meshnet.model.nft import UNKNOWN, is_quotable
 from meshnet.model.ranges import format_range, merge_ranges
 from meshnet.model.text import printable, split_tokens
-from meshnet.render.iptables import rule_texts
+from meshnet.render.iptables import format_rules
 from meshnet.rules.extensions.ipset import InSet
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.verdicts import Jump
-from meshnet.rules.iptables_words import quoted, read_rule
-from meshnet.rules.match import unequal
-from meshnet.rules.nft_rule import read_rule as read_nft_rule
-from meshnet.rules.reading import RuleSyntaxError
+from meshnet.rules.iptables_rule import parse_rule, quote
+from meshnet.rules.match import nft_negation
+from meshnet.rules.nft_rule import parse_rule as read_nft_rule
+from meshnet.rules.parsing import RuleSyntaxError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -31,14 +31,14 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
 
 
-def iptables_words(words: str, family: Family) -> str:
+def normalise_iptables_rule(words: str, family: Family) -> str:
     """The rule as meshnet writes it; empty if meshnet doesn't know all of it, or if it needs others' chains or sets,
     which may be gone when it is written."""
     if not words.isprintable():  # to a tool, a line break is the end of a rule
         return ""
     try:
-        rule = read_rule(words, family)
-        (text,) = rule_texts(rule.matches, rule.target, rule.comment, family)
+        rule = parse_rule(words, family)
+        (text,) = format_rules(rule.matches, rule.target, rule.comment, family)
     except (RuleSyntaxError, UnsupportedError, ValueError):  # the last if it is none or several rules
         return ""
     foreign = isinstance(rule.target, Jump) and not rule.target.chain.startswith((CHAIN_PREFIX, ISTIO_PREFIX))
@@ -46,23 +46,23 @@ def iptables_words(words: str, family: Family) -> str:
     return "" if foreign or not is_quotable(rule.comment) else text
 
 
-def plain_words(words: str, family: Family) -> str:
+def requote_iptables_rule(words: str, family: Family) -> str:
     """The words of a rule as they were read, with its matches in their order: a tool deletes a rule only by the words
-    that it was made with. Empty if ``iptables_words`` doesn't know it."""
-    parts = split_tokens(words) if iptables_words(words, family) else []
+    that it was made with. Empty if ``normalise_iptables_rule`` doesn't know it."""
+    parts = split_tokens(words) if normalise_iptables_rule(words, family) else []
     before = ["", *parts]
     return " ".join(
-        f'"{part}"' if option == "--comment" else quoted(part) for option, part in zip(before, parts, strict=False)
+        f'"{part}"' if option == "--comment" else quote(part) for option, part in zip(before, parts, strict=False)
     )
 
 
-def nft_words(text: str, sets: Mapping[str, NftSet]) -> str:
+def normalise_nft_rule(text: str, sets: Mapping[str, NftSet]) -> str:
     """The rule as meshnet writes it; a text that no plan has if meshnet doesn't know all of it."""
     families, rule = read_nft_rule(text, sets)
-    words = _NftWords(families[0] if len(families) == 1 else None, rule.matches, sets)
+    words = _NftContext(families[0] if len(families) == 1 else None, rule.matches, sets)
     try:
-        phrases = [match.nft(words) for match in sorted(rule.matches, key=lambda match: match.place)]
-        target = rule.target.nft(words)
+        phrases = [match.to_nft(words) for match in sorted(rule.matches, key=lambda match: match.sort_order)]
+        target = rule.target.to_nft(words)
     except UnsupportedError:
         return f"{UNKNOWN} {printable(text)})"
     if words.family and not any(phrase.startswith("ip") for phrase in phrases):
@@ -74,7 +74,7 @@ def nft_words(text: str, sets: Mapping[str, NftSet]) -> str:
     return " ".join([*phrases, *counter, target, *comment])
 
 
-class _NftWords:
+class _NftContext:
     """What the matches and the target of one rule are told (``rules.match.NftRule``)."""
 
     def __init__(self, family: Family | None, matches: tuple[Match, ...], sets: Mapping[str, NftSet]) -> None:
@@ -83,13 +83,13 @@ class _NftWords:
         self.protocol = next((match.name for match in matches if isinstance(match, Protocol)), "")
         self._names = {(item.type, item.ranges): item.name for item in sets.values()}
 
-    def among(self, field: str, kind: SetType, spans: Ranges, negated: bool) -> str:
+    def format_comparison(self, field: str, kind: SetType, spans: Ranges, negated: bool) -> str:
         found = merge_ranges(spans)
         if len(found) == 1:
-            return f"{field} {unequal(negated)}{format_range(kind, *found[0])}"
+            return f"{field} {nft_negation(negated)}{format_range(kind, *found[0])}"
         if (kind, found) not in self._names:
             raise UnsupportedError(["meshnet gives a list of values a name"])
-        return f"{field} {unequal(negated)}@{self._names[kind, found]}"
+        return f"{field} {nft_negation(negated)}@{self._names[kind, found]}"
 
     def chain(self, name: str) -> str:
         return name

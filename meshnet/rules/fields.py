@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     class Values(Protocol):
         """A set of values of one field; equal sets are the same question."""
 
-        def test(self) -> Callable[[Any], bool]: ...
+        def build_test(self) -> Callable[[Any], bool]: ...
 
 
 @value
@@ -28,7 +28,7 @@ class Spans:
 
     spans: Ranges
 
-    def test(self) -> Callable[[int], bool]:
+    def build_test(self) -> Callable[[int], bool]:
         return within(self.spans)
 
 
@@ -39,7 +39,7 @@ class Bits:
     numbers: tuple[int, ...]
     mask: int
 
-    def test(self) -> Callable[[int], bool]:
+    def build_test(self) -> Callable[[int], bool]:
         mask = self.mask
         if len(self.numbers) == 1:
             (number,) = self.numbers
@@ -54,7 +54,7 @@ class Names:
 
     names: tuple[str, ...]
 
-    def test(self) -> Callable[[str], bool]:
+    def build_test(self) -> Callable[[str], bool]:
         whole = frozenset(name for name in self.names if not name.endswith("+"))
         beginnings = tuple(name[:-1] for name in self.names if name.endswith("+"))
         if not beginnings:

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from meshnet.model.errors import RulesError
 from meshnet.model.hooks import BUILT_IN_CHAINS
-from meshnet.rules.iptables_words import read_rules
-from meshnet.rules.listing import is_listing, saved_lines
-from meshnet.rules.reading import RuleSyntaxError
+from meshnet.rules.iptables_rule import parse_rules
+from meshnet.rules.listing import is_listing, to_save_format
+from meshnet.rules.parsing import RuleSyntaxError
 from meshnet.rules.ruleset import Chain, Rule, RuleSet, Table
 
 TYPE_CHECKING = False
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
 EXPECTED = "a table (*nat), a chain (:NAME POLICY), a rule (-A CHAIN …) or COMMIT"
 SHORT = {"--append": "-A", "--insert": "-I", "--new-chain": "-N", "--policy": "-P", "--flush": "-F"}
-MOST_PROBLEMS = 20
+MAX_PROBLEMS = 20
 
 
-def read(text: str, family: Family, name: str = "rules") -> RuleSet:
+def parse_iptables(text: str, family: Family, name: str = "rules") -> RuleSet:
     """The rule set; ``name`` stands in messages. RulesError with every line that isn't understood."""
     return _Reader(family, name).read(text)
 
@@ -71,7 +71,7 @@ class _Reader:
 
     def read(self, text: str) -> RuleSet:
         # A comment may hold any other end of lines.
-        lines = saved_lines(text) if is_listing(text) else enumerate(text.removesuffix("\n").split("\n"), 1)
+        lines = to_save_format(text) if is_listing(text) else enumerate(text.removesuffix("\n").split("\n"), 1)
         for number, line in lines:
             self._line = number
             stripped = line.strip()
@@ -81,7 +81,7 @@ class _Reader:
                 self._take(stripped)
             except RuleSyntaxError as problem:
                 self._problems.append(f"{self._name}:{number}: expected {problem}: {_short(stripped)}")
-            if len(self._problems) == MOST_PROBLEMS:
+            if len(self._problems) == MAX_PROBLEMS:
                 raise RulesError([*self._problems, "… and perhaps more"])
         if self._current is not None:
             where = f"{self._name}:{self._line}: ends inside table {self._current.name}"
@@ -140,13 +140,13 @@ class _Reader:
         elif verb == "-F":
             rules.clear()
         elif verb == "-A":
-            rules += read_rules(rest, self._family, self._line)
+            rules += parse_rules(rest, self._family, self._line)
         else:
             number, _, more = rest.partition(" ")
             place, words = (int(number), more) if number.isdigit() else (1, rest)
             if not 1 <= place <= len(rules) + 1:
                 raise RuleSyntaxError(f"a place from 1 to {len(rules) + 1}")
-            rules[place - 1 : place - 1] = read_rules(words, self._family, self._line)
+            rules[place - 1 : place - 1] = parse_rules(words, self._family, self._line)
 
 
 def _short(line: str) -> str:

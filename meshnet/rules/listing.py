@@ -26,7 +26,7 @@ def is_listing(text: str) -> bool:
     return first.startswith(("-P ", "-N ")) or CHAIN.match(first) is not None
 
 
-def saved_lines(text: str) -> list[Line]:
+def to_save_format(text: str) -> list[Line]:
     """The lines that iptables-save would print, each with the number of the line that it comes from."""
     lines = [(number, line.rstrip()) for number, line in enumerate(text.split("\n"), 1)]
     is_list = any(CHAIN.match(line) for _, line in lines)

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from meshnet.model.value import replace
 from meshnet.rules import registry as registry  # which makes the extensions known
-from meshnet.rules.extensions.log import Log, Note
+from meshnet.rules.extensions.log import Log, PassiveTarget
 from meshnet.rules.extensions.mark import SetMark
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Return
-from meshnet.rules.nft_words import NftWords
-from meshnet.rules.reading import NFT_PHRASES, NFT_STATEMENTS, UnknownSyntax
+from meshnet.rules.nft_tokens import NftTokens
+from meshnet.rules.parsing import NFT_MATCHES, NFT_STATEMENTS, UnknownSyntax
 from meshnet.rules.ruleset import Rule
 
 TYPE_CHECKING = False
@@ -33,19 +33,19 @@ VERDICTS: dict[str, Target] = {"accept": Accept(), "drop": Drop(), "return": Ret
 JUMPS = ("jump", "goto")
 
 
-def read_rule(text: str, sets: Mapping[str, NftSet], line: int = 0) -> tuple[tuple[Family, ...], Rule]:
+def parse_rule(text: str, sets: Mapping[str, NftSet], line: int = 0) -> tuple[tuple[Family, ...], Rule]:
     """The families whose packets can fit, and the rule. Never fails: what isn't known is in it as unknown."""
-    tokens = list(split(text))
+    tokens = list(tokenise(text))
     comment = ""
     if len(tokens) > 1 and tokens[-2] == "comment":
         comment = tokens[-1].strip('"')
         del tokens[-2:]
-    reader = _Reader(NftWords(tokens, sets))
+    reader = _Reader(NftTokens(tokens, sets))
     target = reader.read()
-    return reader.words.families, Rule(tuple(reader.matches), target, comment, line, text)
+    return reader.tokens.families, Rule(tuple(reader.matches), target, comment, line, text)
 
 
-def split(text: str) -> Iterator[str]:
+def tokenise(text: str) -> Iterator[str]:
     """The words of a rule; a text in quotes is one, and braces, brackets and commas stand for themselves."""
     for place, part in enumerate(text.split('"')):
         if place % 2:
@@ -68,35 +68,35 @@ def without_comment(text: str) -> str:
 
 
 class _Reader:
-    def __init__(self, words: NftWords) -> None:
-        self.words = words
+    def __init__(self, words: NftTokens) -> None:
+        self.tokens = words
         self.matches: list[Match] = []
         self._targets: list[Target] = []
         self._acts_from = 0
         """The place of the first word that changes the packet."""
 
     def read(self) -> Target:
-        words = self.words
-        while words.left:
-            start = words.place
+        words = self.tokens
+        while words.remaining:
+            start = words.position
             try:
                 self._phrase()
             except (UnknownSyntax, IndexError):
-                words.place = start
+                words.position = start
                 return self._unknown()
         return self._target()
 
     @property
     def _changes(self) -> list[Target]:
-        return [item for item in self._targets if not isinstance(item, (Log, Note))]
+        return [item for item in self._targets if not isinstance(item, (Log, PassiveTarget))]
 
     def _phrase(self) -> None:
-        words = self.words
-        if words.takes("counter"):
-            if words.takes("packets"):
-                words.place += 3
+        words = self.tokens
+        if words.consume("counter"):
+            if words.consume("packets"):
+                words.position += 3
             return
-        start = words.place
+        start = words.position
         done = self._verdict() or self._statement()
         if done is not None:
             if not self._changes:
@@ -105,35 +105,35 @@ class _Reader:
             return
         if self._changes:
             raise UnknownSyntax  # a question after the packet was changed
-        words.takes("meta")
-        reader = self._reader(NFT_PHRASES, 2) or self._reader(NFT_PHRASES, 1)
+        words.consume("meta")
+        reader = self._reader(NFT_MATCHES, 2) or self._reader(NFT_MATCHES, 1)
         if reader is None:
             raise UnknownSyntax
         self.matches += [item for item in reader(words) if item not in self.matches]
 
     def _reader(self, readers: dict[str, R], size: int) -> R | None:
-        words = self.words
-        key = tuple(words.tokens[words.place : words.place + size])
+        words = self.tokens
+        key = tuple(words.tokens[words.position : words.position + size])
         reader = readers.get(" ".join(key))
         if reader is not None:
-            words.key = key
-            words.place += len(key)
+            words.keywords = key
+            words.position += len(key)
         return reader
 
     def _verdict(self) -> Target | None:
-        words = self.words
+        words = self.tokens
         word = words.peek()
         if word not in VERDICTS and word not in JUMPS:
             return None
-        words.place += 1
+        words.position += 1
         found = VERDICTS[word] if word in VERDICTS else Jump(words.next(), goto=word == "goto")
-        if words.left:
+        if words.remaining:
             raise UnknownSyntax
         return found
 
     def _statement(self) -> Target | None:
         reader = self._reader(NFT_STATEMENTS, 3) or self._reader(NFT_STATEMENTS, 1)
-        return reader(self.words) if reader is not None else None
+        return reader(self.tokens) if reader is not None else None
 
     def _target(self) -> Target:
         """The one target that says it all. A packet that TPROXY took is marked and accepted; for other combinations
@@ -147,12 +147,12 @@ class _Reader:
                 return replace(one, mark=number, mask=mask)
             case [one] if not isinstance(one, Tproxy):
                 return one
-        return UnknownTarget(tuple(self.words.tokens[self._acts_from :]))
+        return UnknownTarget(tuple(self.tokens.tokens[self._acts_from :]))
 
     def _unknown(self) -> Target:
         """The rest of the rule: a match if only a verdict follows it, else a target that may do anything."""
-        tokens = self.words.tokens
-        rest = tokens[self.words.place :]
+        tokens = self.tokens.tokens
+        rest = tokens[self.tokens.position :]
         if self._changes:
             return UnknownTarget(tuple(tokens[self._acts_from :]))
         if len(rest) > 1 and rest[-1] in VERDICTS and rest[-1] != "continue":

@@ -10,9 +10,9 @@ import re
 
 from meshnet.model.errors import RulesError
 from meshnet.model.hooks import BaseChain
-from meshnet.rules.nft_rule import read_rule
-from meshnet.rules.nftables import ListedTable, Places, read_tables
-from meshnet.rules.reading import UnknownSyntax, number
+from meshnet.rules.nft_rule import parse_rule
+from meshnet.rules.nftables import ListedTable, RuleLocations, parse_tables
+from meshnet.rules.parsing import UnknownSyntax, parse_number
 from meshnet.rules.ruleset import Chain, RuleSet, Table
 
 TYPE_CHECKING = False
@@ -33,14 +33,14 @@ PRIORITIES = {"raw": -300, "mangle": -150, "dstnat": -100, "filter": 0, "securit
 HEAD = re.compile(r"type (\w+) hook (\w+) priority ([\w-]+)(?: ([+-]) (\d+))?;(?: policy (\w+);)?")
 
 
-def read(text: str, name: str = "rules") -> tuple[RuleSet, ...]:
+def parse_nftables(text: str, name: str = "rules") -> tuple[RuleSet, ...]:
     """The rule sets of the families that the text has tables of. RulesError for what isn't understood as a whole."""
-    return rule_sets(read_tables(text, name), name)
+    return to_rule_sets(parse_tables(text, name), name)
 
 
-def of_table(table: NftTable) -> tuple[RuleSet, ...]:
+def table_rule_sets(table: NftTable) -> tuple[RuleSet, ...]:
     """The rule sets of a table of family ``inet`` that was rendered or read."""
-    return rule_sets([ListedTable("inet", table, Places({}, {}))], f"table inet {table.name}")
+    return to_rule_sets([ListedTable("inet", table, RuleLocations({}, {}))], f"table inet {table.name}")
 
 
 def rule_numbers(listed: ListedTable, family: Family) -> dict[tuple[str, str, int], int]:
@@ -50,13 +50,15 @@ def rule_numbers(listed: ListedTable, family: Family) -> dict[tuple[str, str, in
     for chain in listed.table.chains:
         last = 0
         for place, text in enumerate(chain.rules):
-            if family in read_rule(text, sets)[0]:
+            if family in parse_rule(text, sets)[0]:
                 last += 1
-                found[f"inet {listed.table.name}", chain.name, listed.places.handles.get((chain.name, place), 0)] = last
+                found[f"inet {listed.table.name}", chain.name, listed.locations.handles.get((chain.name, place), 0)] = (
+                    last
+                )
     return found
 
 
-def rule_sets(tables: Iterable[ListedTable], name: str) -> tuple[RuleSet, ...]:
+def to_rule_sets(tables: Iterable[ListedTable], name: str) -> tuple[RuleSet, ...]:
     held: dict[Family, list[Table]] = {}
     problems: list[str] = []
     for listed in tables:
@@ -81,8 +83,8 @@ def _of_families(listed: ListedTable) -> Iterator[tuple[Family, Table]]:
     sets = {item.name: item for item in table.sets}
     chains: list[tuple[str, BaseChain | None, str, list[tuple[tuple[Family, ...], Rule]]]] = []
     for chain in table.chains:
-        lines = (listed.places.lines.get((chain.name, place), 0) for place in range(len(chain.rules)))
-        rules = [read_rule(text, sets, line) for text, line in zip(chain.rules, lines, strict=True)]
+        lines = (listed.locations.lines.get((chain.name, place), 0) for place in range(len(chain.rules)))
+        rules = [parse_rule(text, sets, line) for text, line in zip(chain.rules, lines, strict=True)]
         chains.append((chain.name, *_base(chain), rules))
     for family in FAMILIES[listed.family]:
         made = tuple(
@@ -107,6 +109,6 @@ def _base(chain: NftChain) -> tuple[BaseChain | None, str]:
 
 def _priority(word: str, chain: NftChain) -> int:
     try:
-        return -number(word[1:]) if word.startswith("-") else number(word)
+        return -parse_number(word[1:]) if word.startswith("-") else parse_number(word)
     except UnknownSyntax:
         raise UnknownSyntax(f"chain {chain.name} has a priority that meshnet doesn't know ({word})") from None

@@ -12,8 +12,8 @@ from meshnet.model.errors import InvalidValue, RulesError
 from meshnet.model.nft import NftChain, NftSet, NftTable
 from meshnet.model.ranges import merge_ranges
 from meshnet.model.value import value
-from meshnet.rules.nft_words import spans_of
-from meshnet.rules.reading import RuleSyntaxError, UnknownSyntax
+from meshnet.rules.nft_tokens import parse_element
+from meshnet.rules.parsing import RuleSyntaxError, UnknownSyntax
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ ELEMENT = re.compile(r'(?:"[^"]*"|[^,"])+')
 
 
 @value
-class Places:
+class RuleLocations:
     """The lines of a table's rules, and the kernel's numbers for them if ``nft --handle`` printed the text, by chain
     and place in it."""
 
@@ -52,17 +52,17 @@ class ListedTable:
 
     family: str
     table: NftTable
-    places: Places
+    locations: RuleLocations
 
 
 def is_nft(text: str) -> bool:
     """Whether a text is one of nftables: by its first word, or as the part of a compiled plan that ``nft`` is given."""
-    lines = (line for line in own_part(text).split("\n") if not line.startswith("#"))
+    lines = (line for line in extract_nft_section(text).split("\n") if not line.startswith("#"))
     words = next((line for line in lines if line.strip()), "").split()[:2]
     return words[:1] == ["table"] or words[:2] in (["add", "table"], ["flush", "table"], ["flush", "ruleset"])
 
 
-def own_part(text: str) -> str:
+def extract_nft_section(text: str) -> str:
     """What ``nft`` is given of a compiled plan, whose other steps stand in front of it; any other text as it is. Line
     breaks are kept, so that numbers hold."""
     if "\n# nft -f" not in f"\n{text}":
@@ -75,9 +75,9 @@ def own_part(text: str) -> str:
     return "\n".join(lines)
 
 
-def read_tables(text: str, name: str = "rules") -> tuple[ListedTable, ...]:
+def parse_tables(text: str, name: str = "rules") -> tuple[ListedTable, ...]:
     """The tables in the order in which they stand. RulesError at the first word that isn't understood."""
-    return _Reader(own_part(text), name).read()
+    return _Reader(extract_nft_section(text), name).read()
 
 
 class _Reader:
@@ -180,7 +180,7 @@ class _Reader:
     def _table(self, family: str, name: str) -> ListedTable:
         sets: list[NftSet] = []
         chains: dict[str, NftChain] = {}
-        places = Places({}, {})
+        places = RuleLocations({}, {})
         more: list[str] = []
         for word in self._inside():
             if word == "chain":
@@ -200,7 +200,7 @@ class _Reader:
                 more.append(f"{word} {self._rest().partition(' ')[0]}")
         return ListedTable(family, NftTable(name, tuple(sets), tuple(chains.values()), tuple(more)), places)
 
-    def _chain(self, places: Places) -> NftChain:
+    def _chain(self, places: RuleLocations) -> NftChain:
         name = self._next("the name of a chain")
         head: list[str] = []
         rules: list[str] = []
@@ -236,7 +236,7 @@ class _Reader:
             return name
         try:
             words = (word.strip() for word in ELEMENT.findall(elements))
-            spans = [spans_of(known, word) for word in words if word]
+            spans = [parse_element(known, word) for word in words if word]
         except (UnknownSyntax, InvalidValue):
             return name
         return NftSet(name, known, merge_ranges(spans))

@@ -9,13 +9,13 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.rules.ruleset import Rule
 
-    Ends = tuple[int, int, int, int, int]  # protocol, source, source port, destination, destination port
+    FiveTuple = tuple[int, int, int, int, int]  # protocol, source, source port, destination, destination port
 
 TCP, UDP = 6, 17
-NUMBERS = {"tcp": TCP, "udp": UDP}
+PROTOCOL_NUMBERS = {"tcp": TCP, "udp": UDP}
 ICMP = {4: 1, 6: 58}
 FIN, SYN, RST, ACK = 1, 2, 4, 16
-PORTED = frozenset((TCP, UDP, 33, 132, 136))
+PROTOCOLS_WITH_PORTS = frozenset((TCP, UDP, 33, 132, 136))
 """Protocols with ports: also DCCP, SCTP and UDP-Lite."""
 
 NEW, ESTABLISHED, RELATED, INVALID, UNTRACKED = "NEW", "ESTABLISHED", "RELATED", "INVALID", "UNTRACKED"
@@ -67,9 +67,9 @@ class Connection:
         "source_done", "source_translated", "zones",
     )  # fmt: skip
 
-    def __init__(self, original: Ends, zones: tuple[int, int]) -> None:
+    def __init__(self, original: FiveTuple, zones: tuple[int, int]) -> None:
         self.original = original
-        self.reply: Ends = (original[0], original[3], original[4], original[1], original[2])
+        self.reply: FiveTuple = (original[0], original[3], original[4], original[1], original[2])
         self.zones = zones
         self.mark = 0
         self.confirmed = False
@@ -84,9 +84,27 @@ class Packet:
     ``wanted`` is the state that conntrack is told to find, if any."""
 
     __slots__ = (
-        "assigned", "captured", "connection", "destination", "family", "flags", "hook", "hops", "in_link", "mark",
-        "out_link", "port", "protocol", "reply", "route", "sender", "source", "source_port", "state",
-        "template", "wanted",
+        "captured",
+        "connection",
+        "destination",
+        "family",
+        "flags",
+        "forced_state",
+        "hook",
+        "hops",
+        "in_link",
+        "mark",
+        "out_link",
+        "port",
+        "protocol",
+        "reply",
+        "route",
+        "sender",
+        "source",
+        "source_port",
+        "state",
+        "tproxy_socket",
+        "zones",
     )  # fmt: skip
 
     def __init__(
@@ -113,19 +131,19 @@ class Packet:
         self.hook = ""
         self.sender: Sock | None = None
         self.connection: Connection | None = None
-        self.state = self.wanted = ""
+        self.state = self.forced_state = ""
         self.reply = False
-        self.template: tuple[int, int] | None = None
-        self.assigned: Sock | None = None
+        self.zones: tuple[int, int] | None = None
+        self.tproxy_socket: Sock | None = None
         self.captured = False
         self.route: Any = None
         self.hops: list[tuple[str, str, str, int, Rule | None, str, int]] = []
 
     @property
     def has_ports(self) -> bool:
-        return self.protocol in PORTED
+        return self.protocol in PROTOCOLS_WITH_PORTS
 
-    def ends(self) -> Ends:
+    def five_tuple(self) -> FiveTuple:
         return self.protocol, self.source, self.source_port, self.destination, self.port
 
     def note(self, text: str) -> None:

@@ -28,7 +28,7 @@ class SpecRule:
     origin: str
     family: Family | None = None
 
-    def holds_for(self, family: Family) -> bool:
+    def applies_to(self, family: Family) -> bool:
         return self.family is None or self.family == family
 
 

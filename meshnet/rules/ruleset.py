@@ -23,7 +23,7 @@ class Rule:
     target: Target
     comment: str = ""
     line: int = 0
-    words: str = ""
+    text: str = ""
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Rule):
@@ -34,13 +34,13 @@ class Rule:
         return hash((self.matches, self.target, self.comment))
 
     @property
-    def shown(self) -> str:
+    def display_text(self) -> str:
         """The text without the comment, which is often long and tells who wrote the rule, and without counters."""
-        from meshnet.rules import iptables_words, nft_rule
+        from meshnet.rules import iptables_rule, nft_rule
 
-        if not self.words or self.words[0] in "-!":
-            return iptables_words.without_comment(self.words)
-        return nft_rule.without_comment(self.words)
+        if not self.text or self.text[0] in "-!":
+            return iptables_rule.without_comment(self.text)
+        return nft_rule.without_comment(self.text)
 
 
 @value
@@ -82,7 +82,7 @@ class RuleSet:
         return (rule for table in self.tables for chain in table.chains for rule in chain.rules)
 
 
-def together(parts: Iterable[RuleSet]) -> tuple[RuleSet, ...]:
+def merge_by_family(parts: Iterable[RuleSet]) -> tuple[RuleSet, ...]:
     """One rule set for each family, with the tables of all: what is in force side by side."""
     found: dict[Family, tuple[Table, ...]] = {}
     for held in parts:

@@ -14,12 +14,12 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-LONGEST_QUOTE = 600
+MAX_QUOTED_LENGTH = 600
 """Characters between two quotes: a comment has 255 bytes, each printed as two characters at most."""
 
 
-LONGEST_NAME = 28
-NAMED_WITH = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_-.")
+MAX_CHAIN_NAME_LENGTH = 28
+SAFE_NAME_CHARACTERS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_-.")
 
 
 @value
@@ -35,9 +35,9 @@ class SavedRule:
     """``words`` is what stands behind ``-A CHAIN``. ``broken``: a name or comment in it goes on in another line."""
 
     chain: str
-    words: str
+    text: str
     packets: int = 0
-    broken: bool = False
+    is_multiline: bool = False
 
 
 @value
@@ -47,17 +47,17 @@ class SavedTable:
     rules: tuple[SavedRule, ...]
 
 
-def is_plain(name: str) -> bool:
+def is_safe_chain_name(name: str) -> bool:
     """Whether a chain's name says nothing but itself in the text of a rule."""
-    return 0 < len(name) <= LONGEST_NAME and name[0] != "-" and set(name) <= NAMED_WITH
+    return 0 < len(name) <= MAX_CHAIN_NAME_LENGTH and name[0] != "-" and set(name) <= SAFE_NAME_CHARACTERS
 
 
-def comment_of(words: str) -> str:
+def extract_comment(words: str) -> str:
     """The text of a rule's comment, or nothing."""
     return _after(words, "--comment") if "--comment" in words else ""
 
 
-def target_of(words: str) -> str:
+def extract_target(words: str) -> str:
     """The name of a rule's target, or nothing."""
     return _after(words, "-j", "-g")
 
@@ -103,7 +103,7 @@ def _continue_last(rules: list[SavedRule], lines: list[str]) -> None:
     """Lines that are neither chains nor rules belong to the last rule."""
     if rules and lines:
         last = rules[-1]
-        rules[-1] = SavedRule(last.chain, "\n".join((last.words, *lines)), last.packets, broken=True)
+        rules[-1] = SavedRule(last.chain, "\n".join((last.text, *lines)), last.packets, is_multiline=True)
 
 
 def _lines(text: str) -> Iterator[str]:
@@ -131,7 +131,7 @@ def _end_of_quotes(text: str, place: int, stop: int) -> int:
     start = text.find(' "', place, stop)
     while start >= 0:
         close = start + 2
-        while (close := text.find('"', close, start + LONGEST_QUOTE)) >= 0 and _is_escaped(text, close):
+        while (close := text.find('"', close, start + MAX_QUOTED_LENGTH)) >= 0 and _is_escaped(text, close):
             close += 1
         if close < 0 or text[close + 1 : close + 2] not in (" ", "\n", ""):
             return stop  # not a quoted text, but a name with a quote in it

@@ -58,7 +58,7 @@ class Trace:
 
 
 @value
-class Proxies:
+class ProxyPorts:
     """The ports that make a capture the inbound, the outbound or the DNS proxy's; ``udp`` is the outbound one's too."""
 
     inbound: PortRange = PortRange(names.INBOUND_PORT, names.INBOUND_PORT)

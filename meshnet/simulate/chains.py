@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from meshnet.model.hooks import BaseChain, Stage
     from meshnet.rules import ruleset
-    from meshnet.rules.match import Match, Test
+    from meshnet.rules.match import Match, PacketTest
     from meshnet.rules.packet import Packet
     from meshnet.rules.ruleset import Rule, RuleSet, Table
     from meshnet.simulate.world import World
@@ -43,7 +43,7 @@ class Chain:
         self.name = name
         self.policy = policy
         self.reroutes = False
-        self.rules: list[tuple[Test | None, Act]] = []
+        self.rules: list[tuple[PacketTest | None, Act]] = []
         self.by_destination: dict[int, list[int]] = {}
         self.others: list[int] = []
         self.may_skip: Callable[[Packet], bool] = bool
@@ -59,7 +59,7 @@ class Chain:
         if 4 * len(self.others) < len(rules):
             self.by_destination, self.may_skip = found, may_skip
 
-    def _rules_for(self, p: Packet) -> list[tuple[Test | None, Act]]:
+    def _rules_for(self, p: Packet) -> list[tuple[PacketTest | None, Act]]:
         if not self.may_skip(p):
             return self.rules
         return [self.rules[place] for place in sorted([*self.others, *self.by_destination.get(p.destination, ())])]
@@ -114,7 +114,7 @@ class CompiledRules:
 
 
 def _is_one_destination(match: Match) -> TypeGuard[Address]:
-    if not isinstance(match, Address) or match.end != "destination" or match.negated or len(match.spans) != 1:
+    if not isinstance(match, Address) or match.side != "destination" or match.negated or len(match.spans) != 1:
         return False
     return match.spans[0][0] == match.spans[0][1]
 
@@ -123,14 +123,16 @@ def _does_anything(chain: ruleset.Chain) -> bool:
     return bool(chain.rules) or chain.policy != "ACCEPT"
 
 
-def _rule(made: Chain, number: int, rule: Rule, chains: dict[str, Chain], world: World) -> tuple[Test | None, Act]:
+def _rule(
+    made: Chain, number: int, rule: Rule, chains: dict[str, Chain], world: World
+) -> tuple[PacketTest | None, Act]:
     """The rule's test, and a function that does what it does, notes it as a hop and returns a verdict."""
     where = (made.table, made.name, number, rule)
     target = rule.target
     if isinstance(target, Jump):
         act = _jump(where, chains[target.chain], target.goto)
     else:
-        change = target.act(world)
+        change = target.build_action(world)
 
         def act(p: Packet, _: Any) -> str | None:
             done = change(p)
@@ -140,8 +142,8 @@ def _rule(made: Chain, number: int, rule: Rule, chains: dict[str, Chain], world:
             p.hops.append((p.hook, *where, word, p.mark))
             return verdict
 
-    if any(match.doubtful for match in rule.matches):
-        act = _doubted(where, act, target.harmless)
+    if any(match.may_be_undecided for match in rule.matches):
+        act = _doubted(where, act, target.is_passive)
     return test_of(rule.matches, world), act
 
 

@@ -105,10 +105,10 @@ class Exploration:
         known = tuple(dict.fromkeys(item for host in self._hosts for item in host.sets))
         questions = MatchedValues(small, replace(self._hosts[0], sets=known), self.family)
         for values in MatchedValues((), self._hosts[1], self.family).spans("source"):
-            questions.asks("source", values)
+            questions.field_test("source", values)
         for lookup in (*one.host.lookups, *other.host.lookups):
             if lookup.mark is not None:
-                questions.asks("mark", Bits((lookup.mark.number,), lookup.mark.mask))
+                questions.field_test("mark", Bits((lookup.mark.number,), lookup.mark.mask))
         self._dimensions = self._classes(questions)
         self._watch = Watch(self._dimensions, _restores(one.rules) or _restores(other.rules))
         self._pods = [WatchedPod([rules], host, self._watch) for rules, host in zip(small, self._hosts, strict=True)]
@@ -194,7 +194,7 @@ class Exploration:
             flags,
             chosen["mark"],
         )
-        packet.wanted, packet.reply = state, reply
+        packet.forced_state, packet.reply = state, reply
         pod.connections.given = (chosen["connmark"], translated)
         if self.way == "in":
             return pod.receive(packet, chosen["in_link"])
@@ -329,7 +329,7 @@ def _outcome(arrival: Arrival) -> tuple[Any, ...]:
     stopped = arrival.end in ("dropped", "rejected", "unsent")
     if stopped:
         return (arrival.end,)
-    sock = packet.assigned
+    sock = packet.tproxy_socket
     taken = None if sock is None else (sock.port, sock.peer is not None)
     kept = None if connection is None else (connection.mark, connection.zones, connection.reply)
     last = packet.hops[-1][5] if arrival.end == "undecided" else ""

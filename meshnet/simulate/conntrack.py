@@ -10,7 +10,7 @@ from meshnet.rules.packet import ACK, ESTABLISHED, ICMP, INVALID, NEW, RELATED, 
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.rules.packet import Ends, Packet
+    from meshnet.rules.packet import FiveTuple, Packet
 
 NO_ZONE = (0, 0)
 BEGINNING = {1: (8, 13, 15, 17), 58: (128, 139)}
@@ -25,7 +25,7 @@ class Connections:
     """The table, by zone and ends; the zone of the direction counts, original or reply."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[int, Ends], tuple[Connection, bool]] = {}
+        self._known: dict[tuple[int, FiveTuple], tuple[Connection, bool]] = {}
         self.given: tuple[int, str] = (0, "")
         """Of a connection that a packet is said to belong to: its mark, and which end was translated, if any."""
 
@@ -33,11 +33,11 @@ class Connections:
         """nf_conntrack_in. What has come round by ``lo`` keeps what it has, and so does what isn't tracked."""
         if packet.state:
             return
-        if packet.wanted not in ("", NEW):
-            self.begin(packet, packet.wanted)
+        if packet.forced_state not in ("", NEW):
+            self.begin(packet, packet.forced_state)
             return
-        zones = packet.template or NO_ZONE
-        ends = packet.ends()
+        zones = packet.zones or NO_ZONE
+        ends = packet.five_tuple()
         found = self._known.get((zones[0], ends)) if self._known else None
         if found is None and self._known and zones[0] != zones[1]:
             found = self._known.get((zones[1], ends))
@@ -52,7 +52,7 @@ class Connections:
         else:
             packet.state = ESTABLISHED if connection.seen_reply else RELATED if connection.related else NEW
 
-    def _first(self, packet: Packet, ends: Ends, zones: tuple[int, int]) -> None:
+    def _first(self, packet: Packet, ends: FiveTuple, zones: tuple[int, int]) -> None:
         """A connection begins with a SYN, or is picked up by a segment with ACK (nf_conntrack_tcp_loose is 1), or with
         a question of ICMP's; a packet that is to be NEW (``compare``) is, whatever its type."""
         if packet.protocol == TCP:
@@ -60,7 +60,9 @@ class Connections:
             if flags != SYN and not (flags & ACK and not flags & (SYN | RST | 1)):
                 packet.state = INVALID
                 return
-        elif packet.wanted != NEW and packet.protocol == ICMP[packet.family] and (state := _begins_nothing(packet)):
+        elif (
+            packet.forced_state != NEW and packet.protocol == ICMP[packet.family] and (state := _begins_nothing(packet))
+        ):
             packet.state = state
             return
         packet.connection = Connection(ends, zones)
@@ -75,7 +77,7 @@ class Connections:
         self._known[connection.zones[0], connection.original] = (connection, False)
         self._known[connection.zones[1], connection.reply] = (connection, True)
 
-    def taken(self, reply: Ends, connection: Connection) -> bool:
+    def taken(self, reply: FiveTuple, connection: Connection) -> bool:
         """Whether another connection already expects these ends as its answer (nf_nat_used_tuple)."""
         found = self._known.get((connection.zones[1], reply))
         return found is not None and found[0] is not connection
@@ -85,10 +87,10 @@ class Connections:
         if state in (INVALID, UNTRACKED):
             packet.state = state
             return
-        ends = packet.ends()
+        ends = packet.five_tuple()
         if packet.reply:
             ends = (ends[0], ends[3], ends[4], ends[1], ends[2])
-        connection = Connection(ends, packet.template or NO_ZONE)
+        connection = Connection(ends, packet.zones or NO_ZONE)
         connection.confirmed = connection.source_done = connection.destination_done = True
         connection.seen_reply = state == ESTABLISHED
         connection.related = state == RELATED

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import ConversationEnded
+from meshnet.rules.conversation import ConversationTrace, Step
 from meshnet.rules.packet import ACK, SYN, Packet, Sock
-from meshnet.rules.story import Step, Story
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.flow import Flow
-    from meshnet.rules.packet import Ends
-    from meshnet.rules.story import Conduct
+    from meshnet.rules.conversation import SidecarBehaviour
+    from meshnet.rules.packet import FiveTuple
     from meshnet.rules.trace import Trace
     from meshnet.simulate.walk import Arrival, Pod
 
@@ -30,7 +30,7 @@ APPLICATION = "the application"
 class _Caller:
     """Who began a connection: a socket of the pod, or somebody outside behind a link. ``ends`` are as it knows them."""
 
-    def __init__(self, name: str, ends: Ends, sock: Sock | None, link: str) -> None:
+    def __init__(self, name: str, ends: FiveTuple, sock: Sock | None, link: str) -> None:
         self.name = name
         self.ends = ends
         self.sock = sock
@@ -47,13 +47,13 @@ class _Connected:
         self.dialled = dialled
 
 
-def simulate_connection(pod: Pod, flow: Flow, conduct: Conduct) -> Story:
+def simulate_connection(pod: Pod, flow: Flow, conduct: SidecarBehaviour) -> ConversationTrace:
     """The story of a connection that ``flow`` begins, with a sidecar that behaves as ``conduct`` says."""
     return _Conversation(pod, flow, conduct).tell()
 
 
 class _Conversation:
-    def __init__(self, pod: Pod, flow: Flow, conduct: Conduct) -> None:
+    def __init__(self, pod: Pod, flow: Flow, conduct: SidecarBehaviour) -> None:
         self._pod = pod
         self._flow = flow
         self._family: Family = flow.family
@@ -63,21 +63,21 @@ class _Conversation:
         self._done: list[tuple[str, tuple[int, int], int]] = []
         self._open: list[_Connected] = []
 
-    def tell(self) -> Story:
+    def tell(self) -> ConversationTrace:
         pod, flow = self._pod, self._flow
         pod.reset()
         packet, sock = pod.first(flow)
         if sock is not None:
             pod.sockets.connect(sock)
         who = "the client" if flow.direction == "in" else APPLICATION
-        caller = _Caller(who, packet.ends(), sock, flow.interface)
+        caller = _Caller(who, packet.five_tuple(), sock, flow.interface)
         arrival = pod.receive(packet, flow.interface) if sock is None else pod.send(packet, sock)
         first = self._note(f"{who} calls {self._at(flow.destination, flow.port)}", arrival)
         try:
             self._follow(arrival, caller)
         except ConversationEnded as over:
             disposition = over.disposition or first.disposition
-            return Story(tuple(self._steps), disposition, over.sentence, over.seen, first.port)
+            return ConversationTrace(tuple(self._steps), disposition, over.sentence, over.seen, first.port)
         raise AssertionError("a conversation without an end")
 
     def _follow(self, arrival: Arrival, caller: _Caller) -> None:
@@ -130,7 +130,7 @@ class _Conversation:
         """Where the caller wanted to go: SO_ORIGINAL_DST, which looks in the default zone, or the socket's own address
         (getorigdst in nf_conntrack_proto.c)."""
         connection = arrival.packet.connection
-        if connection is None or connection.zones[0] or arrival.packet.assigned is not None:
+        if connection is None or connection.zones[0] or arrival.packet.tproxy_socket is not None:
             assert taken.address is not None
             return taken.address, taken.port
         return connection.original[3], connection.original[4]
@@ -140,7 +140,7 @@ class _Conversation:
         packet = arrival.packet
         link = packet.out_link
         made = _Connected(caller, None, "the server", (packet.destination, packet.port))
-        protocol, source, source_port, destination, port = packet.ends()
+        protocol, source, source_port, destination, port = packet.five_tuple()
         answer = Packet(self._family, protocol, destination, port, source, source_port, SYN | ACK)
         back = self._pod.receive(answer, link)
         self._note(f"the server at {self._at(destination, port)} answers", back)
@@ -208,10 +208,10 @@ class _Conversation:
     def _dial(self, made: _Connected) -> tuple[Arrival, _Caller]:
         """The sidecar's own connection for one that it got."""
         conduct, inbound = self._conduct, made.name == INBOUND
-        to = conduct.dials if inbound and conduct.dials is not None else made.dialled
-        spoofs = inbound and conduct.spoofs
+        to = conduct.connect_to if inbound and conduct.connect_to is not None else made.dialled
+        spoofs = inbound and conduct.uses_client_address
         bind = conduct.bind if inbound else None
-        mark = conduct.mark if spoofs else conduct.own_mark
+        mark = conduct.mark if spoofs else conduct.default_mark
         assert made.sock is not None and made.sock.peer is not None
         protocol = made.sock.protocol
         source = made.sock.peer if spoofs else bind if bind is not None else self._own_source(to[0], mark)

@@ -53,7 +53,7 @@ def _rules(rules: tuple[Rule, ...], fewest: int) -> Iterator[Rule]:
     key: object = None
     for rule in rules:
         rest, varying = split_mergeable_match(rule)
-        mine = None if varying is None else (rest, type(varying), varying.end, rule.target)
+        mine = None if varying is None else (rest, type(varying), varying.side, rule.target)
         if mine is None or mine != key:
             yield from _one(run, fewest)
             run, key = [], mine

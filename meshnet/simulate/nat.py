@@ -8,7 +8,7 @@ from meshnet.simulate.routing import is_loopback
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.rules.extensions.nat import Translate
-    from meshnet.rules.packet import Connection, Ends, Packet
+    from meshnet.rules.packet import Connection, FiveTuple, Packet
     from meshnet.simulate.conntrack import Connections
     from meshnet.simulate.routing import Routing
 
@@ -17,7 +17,7 @@ LOOPBACK = {4: 0x7F000001, 6: 1}
 UNPRIVILEGED = 1024
 
 
-def inverted(ends: Ends) -> Ends:
+def inverted(ends: FiveTuple) -> FiveTuple:
     protocol, source, source_port, destination, port = ends
     return protocol, destination, port, source, source_port
 
@@ -42,12 +42,12 @@ def apply(packet: Packet, connections: Connections) -> bool:
     if not changes:
         return False
     target = inverted(connection.original if packet.reply else connection.reply)
-    before = packet.ends()
+    before = packet.five_tuple()
     if source:
         packet.source, packet.source_port = target[1], target[2]
     else:
         packet.destination, packet.port = target[3], target[4]
-    return packet.ends() != before
+    return packet.five_tuple() != before
 
 
 def _bind(packet: Packet, connection: Connection, connections: Connections) -> None:
@@ -130,7 +130,7 @@ def _destination(
     packet.captured = True
 
 
-def _port(connection: Connection, ends: Ends, action: Translate, connections: Connections) -> int:
+def _port(connection: Connection, ends: FiveTuple, action: Translate, connections: Connections) -> int:
     """A port of the range is kept if it is free, else the first free one is taken (nf_nat_l4proto_unique_tuple)."""
     assert action.ports is not None
     first, last = action.ports

@@ -8,7 +8,7 @@ is made to go on, packets come through, and the first such rule on the way of ea
 from __future__ import annotations
 
 from meshnet.model.value import replace, value
-from meshnet.rules.extensions.log import Note
+from meshnet.rules.extensions.log import PassiveTarget
 from meshnet.rules.extensions.tcp_flags import TcpFlags
 from meshnet.rules.extensions.unknown import UnknownTarget
 from meshnet.rules.extensions.verdicts import Jump, Return
@@ -179,7 +179,7 @@ class _Search:
             if other == spot or not _ends(rule.target):
                 continue
             if not self._bases[other[:2]] & self._bases[spot[:2]]:
-                if rule.target.stops:
+                if rule.target.affects_later_tables:
                     found.add(other)
             elif other[1] in above or not isinstance(rule.target, Return | Jump):
                 found.add(other)
@@ -213,7 +213,7 @@ class _Search:
 
     def _takes(self, taker: RuleKey, hook: str, here: str, spot: RuleKey) -> bool:
         """An ACCEPT or RETURN ends the base chain that it is in, and keeps no packet from a later one."""
-        if self._rules[taker].target.stops:
+        if self._rules[taker].target.affects_later_tables:
             return True
         return hook == here and taker[0] == spot[0] and bool(self._bases[taker[:2]] & self._bases[spot[:2]])
 
@@ -270,7 +270,7 @@ def _span(rule: Rule) -> tuple[tuple[int, int], object]:
     rest, varying = split_mergeable_match(rule)
     if varying is None or len(varying.spans) != 1:
         return (0, 0), rule
-    return varying.spans[0], (rest, type(varying), varying.end)
+    return varying.spans[0], (rest, type(varying), varying.side)
 
 
 def _numbered(held: RuleSet) -> tuple[RuleSet, list[RuleKey]]:
@@ -291,12 +291,12 @@ def _numbered(held: RuleSet) -> tuple[RuleSet, list[RuleKey]]:
 
 def _names(target: Target, chain: str) -> bool:
     """Whether a target that nobody knows, such as a verdict map of nftables, may lead to a chain."""
-    return isinstance(target, UnknownTarget) and chain in target.words
+    return isinstance(target, UnknownTarget) and chain in target.tokens
 
 
 def _ends(target: Target) -> bool:
     """Whether what fits goes no further in the chain."""
-    return target.goto if isinstance(target, Jump) else target.ends
+    return target.goto if isinstance(target, Jump) else target.ends_chain
 
 
 def _opened(held: RuleSet, opens: set[RuleKey]) -> RuleSet:
@@ -305,7 +305,7 @@ def _opened(held: RuleSet, opens: set[RuleKey]) -> RuleSet:
     def rule_at(spot: RuleKey, rule: Rule) -> Rule:
         if spot not in opens:
             return rule
-        target = Jump(rule.target.chain) if isinstance(rule.target, Jump) else Note("opened")
+        target = Jump(rule.target.chain) if isinstance(rule.target, Jump) else PassiveTarget("opened")
         return replace(rule, target=target)
 
     def opened(table: str, chain: Chain) -> Chain:
@@ -339,7 +339,7 @@ class _Walks(Exploration):
 def _beyond(rule: Rule) -> str:
     """What a rule asks that no walked packet answers; empty if there is nothing."""
     for item in rule.matches:
-        if what := item.not_simulated():
+        if what := item.unsimulated_feature():
             return f"meshnet doesn't follow {what}"
         if isinstance(item, TcpFlags) and not any(
             (flags & item.mask == item.set) != item.negated for flags in (SYN, ACK)

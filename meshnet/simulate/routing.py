@@ -151,7 +151,7 @@ class Routing:
             return found.kind.upper()
         return "UNICAST"
 
-    def is_of_types(self, address: int, types: tuple[str, ...], link: str) -> bool:
+    def has_address_type(self, address: int, types: tuple[str, ...], link: str) -> bool:
         return self.address_type(address, link) in types
 
     def is_of_types6(self, address: int, types: tuple[str, ...], link: str) -> bool:

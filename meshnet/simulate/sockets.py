@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.rules.packet import NUMBERS, TCP, Sock
+from meshnet.rules.packet import PROTOCOL_NUMBERS, TCP, Sock
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ class Sockets:
             sock = Sock(
                 item.name,
                 item.family,
-                NUMBERS[item.transport],
+                PROTOCOL_NUMBERS[item.transport],
                 item.address,
                 item.port,
                 transparent=item.transparent,

@@ -13,7 +13,7 @@ from meshnet.model.marks import FULL_MASK
 from meshnet.model.ranges import merge_ranges
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.fields import Bits, Names, Spans
-from meshnet.rules.reading import HIGHEST_ID
+from meshnet.rules.parsing import MAX_OWNER_ID
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from meshnet.model.host import Host
     from meshnet.model.ranges import Ranges
     from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import Test
+    from meshnet.rules.match import PacketTest
     from meshnet.rules.packet import Packet, Sock
     from meshnet.rules.ruleset import RuleSet
 
@@ -77,31 +77,31 @@ class MatchedValues:
             self._counts.clear()
             for rule in rules.rules():
                 for match in rule.matches:
-                    match.test(self)
-                for field, values in rule.target.values():
-                    self.asks(field, values)
+                    match.build_test(self)
+                for field, values in rule.target.relevant_values():
+                    self.field_test(field, values)
                 self.listeners |= isinstance(rule.target, Tproxy)
         for block in _blocks_of(host, family):
-            self.asks("source", Spans((block,)))
-            self.asks("destination", Spans((block,)))
+            self.field_test("source", Spans((block,)))
+            self.field_test("destination", Spans((block,)))
 
-    def asks(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> Test:
+    def field_test(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> PacketTest:
         del negated, absent
         self.asked.setdefault("port" if field == "icmp" else field, {})[values] = None
         if field == "icmp":
-            self.asks("protocol", Spans(((1, 1) if self.family == 4 else (58, 58),)))
+            self.field_test("protocol", Spans(((1, 1) if self.family == 4 else (58, 58),)))
         return _no_test
 
-    def unknown(self, words: Sequence[str], negated: bool = False, test: Test | None = None) -> Test:
+    def opaque_test(self, words: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
         del negated, test
         if (name := opaque_match_name(words, self._counts)) not in self.unknowns:
             self.unknowns.append(name)
         return _no_test
 
-    def socket_of(self, packet: Packet) -> Sock | None:
+    def find_socket(self, packet: Packet) -> Sock | None:
         raise NotImplementedError
 
-    def is_of_types(self, address: int, types: tuple[str, ...], link: str) -> bool:
+    def has_address_type(self, address: int, types: tuple[str, ...], link: str) -> bool:
         raise NotImplementedError
 
     def translate(self, packet: Packet, target: Any) -> tuple[str, str]:
@@ -140,8 +140,8 @@ class MatchedValues:
 
     def ids(self, field: str) -> list[int]:
         """Every id that is a bound of a span, after one that is none."""
-        spans = [span for values in self.spans(field) for span in values.spans if span != (0, HIGHEST_ID)]
-        named = sorted({item for span in spans for item in _bounds(*span) if 0 <= item <= HIGHEST_ID})
+        spans = [span for values in self.spans(field) for span in values.spans if span != (0, MAX_OWNER_ID)]
+        named = sorted({item for span in spans for item in _bounds(*span) if 0 <= item <= MAX_OWNER_ID})
         unnamed = next(number for number in range(1000, 100_000) if number not in named)
         return [unnamed, *named]
 

@@ -12,8 +12,8 @@ Follows the kernel's order and not a summary of it (ip_input.c, ip_output.c, rou
 from __future__ import annotations
 
 from meshnet.rules.match import ACCEPTED, DROPPED, REJECTED
-from meshnet.rules.packet import ACK, ICMP, NEW, NUMBERS, SYN, TCP, Packet, Sock
-from meshnet.rules.trace import Hop, Proxies, Trace
+from meshnet.rules.packet import ACK, ICMP, NEW, PROTOCOL_NUMBERS, SYN, TCP, Packet, Sock
+from meshnet.rules.trace import Hop, ProxyPorts, Trace
 from meshnet.simulate import nat
 from meshnet.simulate.chains import CompiledRules
 from meshnet.simulate.conntrack import Connections
@@ -51,9 +51,9 @@ class Arrival:
 class Pod:
     """A pod: its rules of both families, its routing and its sockets. Connections are remembered until ``forget``."""
 
-    def __init__(self, rules: Iterable[RuleSet], host: Host, proxies: Proxies | None = None) -> None:
+    def __init__(self, rules: Iterable[RuleSet], host: Host, proxies: ProxyPorts | None = None) -> None:
         self.host = host
-        self.proxies = proxies or Proxies()
+        self.proxies = proxies or ProxyPorts()
         self.sockets = self.make_sockets(host)
         self.connections = Connections()
         self._rules: dict[Family, CompiledRules] = {}
@@ -96,13 +96,13 @@ class Pod:
 
     def first(self, flow: Flow) -> tuple[Packet, Sock | None]:
         """A flow's packet, and the socket that sends it if it is one of the pod's."""
-        protocol = NUMBERS.get(flow.transport) or ICMP[flow.family]
+        protocol = PROTOCOL_NUMBERS.get(flow.transport) or ICMP[flow.family]
         ported = flow.transport != "icmp"
         flags = 0 if protocol != TCP else SYN if flow.state == NEW else ACK
         source_port = flow.source_port if ported else 0
         packet = Packet(flow.family, protocol, flow.source, source_port, flow.destination, flow.port, flags, flow.mark)
         if flow.state != NEW:
-            packet.wanted = flow.state
+            packet.forced_state = flow.state
         if flow.direction == "in":
             if flow.state == "ESTABLISHED" and ported:
                 self._open(flow, protocol)
@@ -288,7 +288,7 @@ class Pod:
         return self._deliver(packet)
 
     def _deliver(self, packet: Packet) -> Arrival:
-        sock = packet.assigned
+        sock = packet.tproxy_socket
         port = packet.port
         if sock is not None:
             port = port if sock.peer is not None else sock.port
@@ -306,7 +306,7 @@ class Pod:
         assert found is not None
         if not routing.forwards:
             return _dropped(packet, "it isn't for the pod, and the pod doesn't forward")
-        if packet.assigned is not None:
+        if packet.tproxy_socket is not None:
             return _dropped(packet, "TPROXY gave it to a socket, and its mark leads to no local route (ip_forward.c)")
         packet.hook, packet.out_link = "FORWARD", found.link
         if rules is not None and (ended := self._enter(packet, rules, "tracked")):
@@ -318,8 +318,8 @@ class Pod:
         """The value that is left of an arrival."""
         packet, sock = arrival.packet, arrival.sock
         port = packet.port
-        if arrival.end == "delivered" and packet.assigned is not None and packet.assigned.peer is None:
-            port = packet.assigned.port
+        if arrival.end == "delivered" and packet.tproxy_socket is not None and packet.tproxy_socket.peer is None:
+            port = packet.tproxy_socket.port
         disposition = self._disposition(arrival, port)
         return Trace(
             packet.family,

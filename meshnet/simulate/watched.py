@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.rules.packet import ICMP, PORTED, TCP, Sock
+from meshnet.rules.packet import ICMP, PROTOCOLS_WITH_PORTS, TCP, Sock
 from meshnet.simulate.routing import LIMITED_BROADCAST, LOCAL_MULTICAST_PREFIX, Routing
 from meshnet.simulate.sockets import Sockets
 from meshnet.simulate.space import NO_SOCKET, TRANSPARENT_SOCKET, opaque_match_name
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from meshnet.model.host import Host
     from meshnet.rules.extensions.nat import Translate
     from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import Test
+    from meshnet.rules.match import PacketTest
     from meshnet.rules.packet import Packet
     from meshnet.rules.ruleset import RuleSet
     from meshnet.simulate.chains import CompiledRules
@@ -144,8 +144,8 @@ class WatchedWorld(World):
         region = self._watch.region.get("destination", 0)
         return not region & (region - 1) or p.destination != self._watch.chosen.get("destination")
 
-    def asks(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> Test:
-        test, note = super().asks(field, values, negated, absent), self._note(field, values)
+    def field_test(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> PacketTest:
+        test, note = super().field_test(field, values, negated, absent), self._note(field, values)
 
         def noted(p: Packet) -> Any:
             note(p)
@@ -154,7 +154,7 @@ class WatchedWorld(World):
         return noted
 
     def _note(self, field: Field, values: Values) -> Callable[[Packet], object]:
-        watch, fits = self._watch, values.test()
+        watch, fits = self._watch, values.build_test()
         match field:
             case "protocol":
                 return lambda _: watch.asked("protocol", values, fits)
@@ -173,7 +173,7 @@ class WatchedWorld(World):
             case "icmp":
                 return self._if_protocol((ICMP[self.family],), lambda _: watch.asked("port", values, fits))
             case "port" | "source_port":
-                return self._if_protocol(PORTED, self._as_sent(field, values, fits))
+                return self._if_protocol(PROTOCOLS_WITH_PORTS, self._as_sent(field, values, fits))
             case _:
                 return self._as_sent(field, values, fits)
 
@@ -206,7 +206,7 @@ class WatchedWorld(World):
 
         return note
 
-    def unknown(self, words: Sequence[str], negated: bool = False, test: Test | None = None) -> Test:
+    def opaque_test(self, words: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
         """Whatever the answer is, it is the same for the same packet in either set."""
         del test
         watch, name = self._watch, opaque_match_name(words, self._counts)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from operator import attrgetter
 
 from meshnet.rules.match import ACCEPTED, DROPPED, UNDECIDED
-from meshnet.rules.packet import ESTABLISHED, ICMP, INVALID, PORTED, TCP
+from meshnet.rules.packet import ESTABLISHED, ICMP, INVALID, PROTOCOLS_WITH_PORTS, TCP
 from meshnet.simulate import nat
 
 TYPE_CHECKING = False
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from meshnet.model.host import Host
     from meshnet.rules.extensions.nat import Translate
     from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import Match, Test
+    from meshnet.rules.match import Match, PacketTest
     from meshnet.rules.packet import Packet, Sock
     from meshnet.simulate.conntrack import Connections
     from meshnet.simulate.routing import Routing
@@ -44,12 +44,12 @@ def state_of(p: Packet) -> tuple[str, bool, str]:
 
 def _owner(p: Packet) -> Sock | None:
     """What TPROXY gave to a socket has that one's owner."""
-    return p.sender or p.assigned
+    return p.sender or p.tproxy_socket
 
 
 READERS: dict[str, Callable[[Packet], Any]] = {
-    "source_port": lambda p: p.source_port if p.protocol in PORTED else None,
-    "port": lambda p: p.port if p.protocol in PORTED else None,
+    "source_port": lambda p: p.source_port if p.protocol in PROTOCOLS_WITH_PORTS else None,
+    "port": lambda p: p.port if p.protocol in PROTOCOLS_WITH_PORTS else None,
     "connmark": lambda p: None if p.connection is None else p.connection.mark,
     "state": state_of,
     "uid": lambda p: None if (sock := _owner(p)) is None else sock.uid,
@@ -78,8 +78,8 @@ class World:
         del p
         return True
 
-    def asks(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> Test:
-        fits = values.test()
+    def field_test(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> PacketTest:
+        fits = values.build_test()
         if field in ALWAYS_THERE:
             get = attrgetter(field)
             return (lambda p: not fits(get(p))) if negated else (lambda p: fits(get(p)))
@@ -93,24 +93,24 @@ class World:
 
         return test
 
-    def unknown(self, words: Sequence[str], negated: bool = False, test: Test | None = None) -> Test:
+    def opaque_test(self, words: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
         del words, negated
         return test or (lambda _: UNSURE)
 
-    def socket_of(self, packet: Packet) -> Sock | None:
+    def find_socket(self, packet: Packet) -> Sock | None:
         """The socket of a reply to a connection with a translated source is known under the original one."""
-        if packet.assigned is not None:
-            return packet.assigned
+        if packet.tproxy_socket is not None:
+            return packet.tproxy_socket
         address, port = packet.destination, packet.port
         known = packet.connection
         if known is not None and packet.state == ESTABLISHED and packet.reply and known.source_done:
             address, port = known.original[1], known.original[2]
         return self.sockets.owner(self.family, packet.protocol, packet.source, packet.source_port, address, port)
 
-    def is_of_types(self, address: int, types: tuple[str, ...], link: str) -> bool:
+    def has_address_type(self, address: int, types: tuple[str, ...], link: str) -> bool:
         if self.family == 6:
             return self.routing.is_of_types6(address, types, link)
-        return self.routing.is_of_types(address, types, link)
+        return self.routing.has_address_type(address, types, link)
 
     def translate(self, packet: Packet, target: Translate) -> tuple[str, str]:
         problem = nat.translate(packet, target, self.routing, self.connections)
@@ -120,7 +120,7 @@ class World:
             return UNDECIDED, f"undecided: {problem}"
         if target.kind != "REDIRECT":
             return ACCEPTED, target.kind
-        *_, port = nat.inverted(packet.connection.reply) if packet.connection else packet.ends()
+        *_, port = nat.inverted(packet.connection.reply) if packet.connection else packet.five_tuple()
         return ACCEPTED, f"REDIRECT to port {port}"
 
     def socket_for_tproxy(self, packet: Packet, address: int, port: int) -> Sock | None:
@@ -132,13 +132,17 @@ class World:
         return self.sockets.for_tproxy(packet.family, packet.protocol, *ends, (address, port))
 
 
-def test_of(matches: Iterable[Match], world: World) -> Test | None:
+def test_of(matches: Iterable[Match], world: World) -> PacketTest | None:
     """One function for a whole rule; None if it fits every packet. A doubtful match is asked after all others."""
-    tests = [test for item in sorted(matches, key=lambda item: item.doubtful) if (test := item.test(world)) is not None]
+    tests = [
+        test
+        for item in sorted(matches, key=lambda item: item.may_be_undecided)
+        if (test := item.build_test(world)) is not None
+    ]
     return _all_of(tests)
 
 
-def _all_of(tests: list[Test]) -> Test | None:
+def _all_of(tests: list[PacketTest]) -> PacketTest | None:
     match tests:
         case []:
             return None

@@ -22,7 +22,7 @@ from meshnet.model.flow import Flow
 from meshnet.model.host import LOOPBACK_LINK, Address, AddressSet, Host, Link, Listener, Route, RoutingRule, SetMember
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.packet import RST
 from meshnet.simulate.walk import Pod
 from tests.netns import frames, landing, randomrules
@@ -187,7 +187,7 @@ class World:
         run(self.pod, f"{self.tool}-restore", *(["-w", "5"] if "legacy" in self.tool else []), text=text)
 
     def understood(self, text: str) -> RuleSet:
-        return read(text, self.family)  # type: ignore[arg-type]
+        return parse_iptables(text, self.family)  # type: ignore[arg-type]
 
     def host(self, settings: Settings) -> Host:
         """The same as facts for the simulator."""

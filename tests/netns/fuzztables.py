@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.kernel import links
 from meshnet.reconciler.nft_observe import list_tables, parse_packet_count
-from meshnet.rules.nft_ruleset import read
+from meshnet.rules.nft_ruleset import parse_nftables
 from meshnet.rules.ruleset import RuleSet
 from tests.netns.fuzz import World
 from tests.netns.snapshot import run
@@ -32,7 +32,7 @@ class TableWorld(World):
         run(self.pod, "nft", "-f", "-", text=f"add table inet {NAME}\ndelete table inet {NAME}\n{text}")
 
     def understood(self, text: str) -> RuleSet:
-        return next(held for held in read(text) if held.family == self.family)
+        return next(held for held in parse_nftables(text) if held.family == self.family)
 
     def counters(self) -> dict[tuple[str, str, int], int]:
         with self.pod.entered():

@@ -11,7 +11,7 @@ from meshnet.simulate.compare import Side, compare
 from meshnet.simulate.walk import Pod
 from tests.combinations import sample
 from tests.netns import fuzz, randomrules
-from tests.saved import text_of
+from tests.saved import format_rule_set
 from tests.unit.simulate.mutations import goldens, places, without
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def confirmed(world: World, flow: Flow, rules: RuleSet) -> str:
             world._add(transport, flow.port, "", transparent=True)
     here = {table.name for table in rules.tables}
     emptied = "".join(f"*{table}\nCOMMIT\n" for table in randomrules.TABLES if table not in here)
-    world.setup(SETTINGS, emptied + text_of(rules))
+    world.setup(SETTINGS, emptied + format_rule_set(rules))
     world.port += 1
     return fuzz.disagreement(world, Pod([rules], world.host(SETTINGS)), fuzz.replace(flow, source_port=world.port))
 

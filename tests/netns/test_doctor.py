@@ -13,7 +13,7 @@ from tests.combinations import sample
 from tests.netns import fuzz, randomrules
 from tests.netns.commands import meshnet
 from tests.netns.snapshot import run, snapshot
-from tests.saved import text_of
+from tests.saved import format_rule_set
 from tests.unit.simulate.mutations import goldens, without
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
 def load(world: World, held: RuleSet) -> None:
     here = {table.name for table in held.tables}
     emptied = "".join(f"*{table}\nCOMMIT\n" for table in randomrules.TABLES if table not in here)
-    world.setup(SETTINGS, emptied + text_of(held))
+    world.setup(SETTINGS, emptied + format_rule_set(held))
 
 
 @pytest.mark.conformance

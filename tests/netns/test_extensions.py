@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.render.iptables import rule_texts
+from meshnet.render.iptables import format_rules
 from meshnet.rules import iptables, nft_ruleset
 from meshnet.rules.extensions.hashlimit import HashLimit
 from meshnet.rules.extensions.protocol import TCP
@@ -32,20 +32,20 @@ def test_iptables_prints_what_was_written(namespace: Namespace, variant: str, fa
     for match, target, table in rows:
         item = match or target
         matches = (*in_front(item, family), *((match,) if match else ()))
-        (text,) = rule_texts(matches, target, "", family)  # type: ignore[arg-type]
+        (text,) = format_rules(matches, target, "", family)  # type: ignore[arg-type]
         texts[table] += f"-A test_chain {text}\n"
         wanted[table].append((set(matches), target))
     run(namespace, "ipset", "create", "test_set", "hash:net")
     tool = f"{'ip6tables' if family == 6 else 'iptables'}-{variant}"
     chains = ":test_chain - [0:0]\n:other_chain - [0:0]\n"
     run(namespace, f"{tool}-restore", text="".join(f"*{name}\n{chains}{text}COMMIT\n" for name, text in texts.items()))
-    held = iptables.read(run(namespace, f"{tool}-save"), family)  # type: ignore[arg-type]
+    held = iptables.parse_iptables(run(namespace, f"{tool}-save"), family)  # type: ignore[arg-type]
     for table in held.tables:
         chain = table.chain("test_chain")
         assert chain is not None
         assert [(set(rule.matches), rule.target) for rule in chain.rules] == wanted[table.name]
         for option in ("-S", "-nvL"):
-            (listed,) = iptables.read(run(namespace, tool, "-t", table.name, option), family).tables  # type: ignore[arg-type]
+            (listed,) = iptables.parse_iptables(run(namespace, tool, "-t", table.name, option), family).tables  # type: ignore[arg-type]
             inside = listed.chain("test_chain")
             assert (listed.name, inside is not None) == (table.name, True)
             found = [(set(rule.matches), rule.target) for rule in inside.rules]  # type: ignore[union-attr]
@@ -76,11 +76,13 @@ def test_nft_prints_what_was_written(namespace: Namespace) -> None:
             text=f"table inet t\ndelete table inet t\ntable inet t {{\nchain other_chain {{\n}}\n{text}}}\n",
         )
         printed = next(
-            held for held in nft_ruleset.read(run(namespace, "nft", "list table inet t")) if held.family == family
+            held
+            for held in nft_ruleset.parse_nftables(run(namespace, "nft", "list table inet t"))
+            if held.family == family
         )
         for number, (match, target) in enumerate(wanted):
             chain = printed.tables[0].chain(f"c{number}")
             assert chain is not None
             (rule,) = chain.rules
-            assert rule.target == target, rule.words
-            assert not match or match in rule.matches, rule.words
+            assert rule.target == target, rule.text
+            assert not match or match in rule.matches, rule.text

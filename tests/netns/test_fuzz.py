@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.host import Listener
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from meshnet.simulate.walk import Pod
 from tests.netns import fuzz, randomrules
 
@@ -25,7 +25,10 @@ def test_a_wrong_prediction_would_be_noticed() -> None:
     settings = fuzz.Settings(False, False, 0, False, True)
     try:
         world.setup(settings, "*nat\n-A PREROUTING -p tcp -j REDIRECT --to-ports 15006\nCOMMIT\n")
-        pod = Pod([read("*nat\n-A PREROUTING -p tcp -j REDIRECT --to-ports 15001\nCOMMIT\n", 4)], world.host(settings))
+        pod = Pod(
+            [parse_iptables("*nat\n-A PREROUTING -p tcp -j REDIRECT --to-ports 15001\nCOMMIT\n", 4)],
+            world.host(settings),
+        )
         flow = fuzz.Flow("in", 4, "tcp", _number(randomrules.CLIENT[4][0]), _number(randomrules.POD[4][0]), 80, "eth0")
         said = fuzz.disagreement(world, pod, flow)
         assert "tcp 15001 *" in said and "tcp 15006" in said

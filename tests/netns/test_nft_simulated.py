@@ -13,8 +13,8 @@ from meshnet.model.facts import Facts
 from meshnet.model.value import replace
 from meshnet.reconciler.nft_observe import list_tables, normalise_table
 from meshnet.render import nftables
-from meshnet.render.nft_text import transaction
-from meshnet.rules.nft_ruleset import of_table, read
+from meshnet.render.nft_text import render_transaction
+from meshnet.rules.nft_ruleset import parse_nftables, table_rule_sets
 from meshnet.spec.load import load_text
 from tests.netns.commands import meshnet
 from tests.netns.pods import POD, REMOTE
@@ -50,10 +50,10 @@ def test_every_case_as_nft_prints_it(scratch: Scratch, profile: str) -> None:
     for path in CASES:
         spec = load_text((path / "spec.yaml").read_text(), "")
         table = nftables.render(compile_spec(replace(spec, profile=profile), Facts()), "pod")
-        run(namespace, "nft", "-f", "-", text=transaction([table]))
-        wanted = of_table(table)
+        run(namespace, "nft", "-f", "-", text=render_transaction([table]))
+        wanted = table_rule_sets(table)
         assert held(namespace, "pod") == table, path.name
-        printed = read(run(namespace, "nft", "list table inet pod"))
+        printed = parse_nftables(run(namespace, "nft", "list table inet pod"))
         assert [by_chain(rules) for rules in printed] == [by_chain(rules) for rules in wanted], path.name
 
 

@@ -9,14 +9,14 @@ import pytest
 from meshnet.kernel import nft
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.ports import PortRange
-from meshnet.render.nft_text import transaction
+from meshnet.render.nft_text import render_transaction
 from meshnet.render.nftables import render
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.ports import destination_ports
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.verdicts import Accept
-from meshnet.rules.nft_ruleset import of_table, read
+from meshnet.rules.nft_ruleset import parse_nftables, table_rule_sets
 from meshnet.rules.program import Program, SpecChain, SpecRule
 from tests.netns.landing import call
 from tests.netns.pods import POD, REMOTE
@@ -33,9 +33,9 @@ LENGTHS4, LENGTHS6 = range(33), range(129)
 
 def there_and_back(namespace: Namespace, table: NftTable) -> None:
     with namespace.entered():
-        nft.begin_apply(transaction((table,))).finish()
-    found = read(run(namespace, "nft", "list table inet t"))
-    for printed, written in zip(found, of_table(table), strict=True):
+        nft.begin_apply(render_transaction((table,))).finish()
+    found = parse_nftables(run(namespace, "nft", "list table inet t"))
+    for printed, written in zip(found, table_rule_sets(table), strict=True):
         for chain, expected in zip(printed.tables[0].chains, written.tables[0].chains, strict=True):
             assert chain.name == expected.name
             assert [(set(rule.matches), rule.target, rule.comment) for rule in chain.rules] == [

@@ -8,10 +8,10 @@ import pytest
 
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.rules.extensions.unknown import UnknownMatch
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from tests import conformance
 from tests.netns.snapshot import run
-from tests.saved import text_of
+from tests.saved import format_rule_set
 
 if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
@@ -38,14 +38,14 @@ def loadable(held: RuleSet) -> bool:
 def test_the_tools_print_what_was_read(namespace: Namespace, variant: str) -> None:
     tried = 0
     for name, family, text in conformance.saved():
-        held = read(text, family, name)  # type: ignore[arg-type]
+        held = parse_iptables(text, family, name)  # type: ignore[arg-type]
         if not loadable(held):
             continue
         tried += 1
         tool = f"{'ip6tables' if family == 6 else 'iptables'}-{variant}"
         here = {table.name for table in held.tables}
         emptied = "".join(f"*{table}\nCOMMIT\n" for table in ("raw", "mangle", "nat", "filter") if table not in here)
-        run(namespace, f"{tool}-restore", text=emptied + text_of(held))
-        again = read(run(namespace, f"{tool}-save", "-c"), family, name)  # type: ignore[arg-type]
+        run(namespace, f"{tool}-restore", text=emptied + format_rule_set(held))
+        again = parse_iptables(run(namespace, f"{tool}-save", "-c"), family, name)  # type: ignore[arg-type]
         assert plain(again) == plain(held), name
     assert tried > 80

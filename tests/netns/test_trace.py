@@ -13,7 +13,7 @@ from meshnet.kernel.netns import namespace_ref
 from meshnet.kernel.tracing import Tracer
 from meshnet.probe.trace import live
 from meshnet.reconciler.session import Session
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from tests.netns.landing import call as call_from
 from tests.netns.pods import CLIENT, POD, REMOTE
 from tests.netns.servers import Servers
@@ -195,7 +195,7 @@ def test_live_packets(pod: Pod, variant: str, wanted: str) -> None:
     load(pod, variant)
     caller = threading.Timer(0.5, lambda: call_from(pod.client, 4, POD[4], 80))
     caller.start()
-    watching = live(pod.pod, 4, wanted, read(RULES, 4))
+    watching = live(pod.pod, 4, wanted, parse_iptables(RULES, 4))
     try:
         packet = next(one for one in watching if one.destination.endswith(":80"))
     finally:

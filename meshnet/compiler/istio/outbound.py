@@ -14,7 +14,7 @@ from meshnet.compiler.istio.chains import (
 )
 from meshnet.rules.extensions.addresses import destination, source
 from meshnet.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE
-from meshnet.rules.extensions.owner import anybody_but, group
+from meshnet.rules.extensions.owner import group, not_owned_by
 from meshnet.rules.extensions.ports import destination_ports
 from meshnet.rules.extensions.protocol import TCP, TRANSPORTS
 from meshnet.rules.extensions.verdicts import Jump, Return
@@ -67,7 +67,7 @@ def sidecar(draft: Draft) -> None:
             draft.add(CHAIN, f"out.own-pod.{step}", own, Jump(IN_REDIRECT), origin, family)
         if not captures_loopback(spec):
             but_dns = (TCP, destination_ports((one(53),), negated=True)) if with_dns else ()
-            application: list[Match] = [TO_LOOPBACK_INTERFACE, *but_dns, anybody_but(who)]
+            application: list[Match] = [TO_LOOPBACK_INTERFACE, *but_dns, not_owned_by(who)]
             draft.add(CHAIN, f"out.itself.{step}", application, Return(), origin)
         draft.add(CHAIN, f"out.sidecar.{step}", [who], Return(), origin)
 
@@ -79,7 +79,7 @@ def groups(draft: Draft) -> None:
             origin = f"outbound.excludeGroups[{place}]"
             draft.add(CHAIN, f"out.group.{gid}", [group(gid)], Return(), origin)
         return
-    others: list[Match] = [anybody_but(group(*outbound.groups))] if outbound.groups else []
+    others: list[Match] = [not_owned_by(group(*outbound.groups))] if outbound.groups else []
     draft.add(CHAIN, "out.groups.others", others, Return(), "outbound.groups")
 
 

@@ -16,7 +16,7 @@ from meshnet.rules.extensions.addresses import destination, source
 from meshnet.rules.extensions.conntrack import in_state
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.protocol import TCP
-from meshnet.rules.extensions.tcp_flags import NOT_FIRST
+from meshnet.rules.extensions.tcp_flags import NOT_INITIAL_SYN
 from meshnet.rules.extensions.verdicts import Drop, Return
 
 TYPE_CHECKING = False
@@ -58,7 +58,7 @@ def mid_stream(draft: Draft) -> None:
     """
     if draft.spec.enrol != "new-connections":
         return
-    matches: list[Match] = [TCP, NOT_FIRST]
+    matches: list[Match] = [TCP, NOT_INITIAL_SYN]
     draft.add(("nat", PRE), "in.guard.mid-stream", matches, Return(), "enrol")
     draft.add(("nat", OUT), "out.guard.mid-stream", matches, Return(), "enrol")
 

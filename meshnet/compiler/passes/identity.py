@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.compiler.common import dns_captured, identities
 from meshnet.compiler.draft import OUT, REFUSED
 from meshnet.rules.extensions.mark import has_mark
-from meshnet.rules.extensions.owner import anybody_but, group
+from meshnet.rules.extensions.owner import group, not_owned_by
 from meshnet.rules.extensions.verdicts import Jump, Return
 
 TYPE_CHECKING = False
@@ -30,7 +30,7 @@ def groups(draft: Draft) -> None:
     included = draft.spec.outbound.groups
     if included == "*":
         return
-    matches: list[Match] = [anybody_but(group(*included))] if included else []
+    matches: list[Match] = [not_owned_by(group(*included))] if included else []
     uncaptured = Jump(REFUSED, goto=True) if draft.spec.outbound.otherwise == "reject" else Return()
     draft.add(("nat", OUT), "out.groups.others", matches, uncaptured, "outbound.groups")
     if dns_captured(draft.spec):

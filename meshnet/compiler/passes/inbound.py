@@ -18,7 +18,7 @@ from meshnet.rules.extensions.nat import redirect_to
 from meshnet.rules.extensions.ports import destination_ports
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.sockets import HasSocket
-from meshnet.rules.extensions.tcp_flags import NOT_FIRST
+from meshnet.rules.extensions.tcp_flags import NOT_INITIAL_SYN
 from meshnet.rules.extensions.tproxy import tproxy_to
 from meshnet.rules.extensions.verdicts import Accept, Jump, Return
 
@@ -72,13 +72,13 @@ def tproxy(draft: Draft) -> None:
     chain: tuple[TableName, str] = ("mangle", INBOUND)
     # A SYN never belongs to an open connection. One from a port whose last connection the sidecar has just closed finds
     # that one's socket in TIME-WAIT, which is transparent; let through for it, TCP hands it to the application.
-    established: list[Match] = [TCP, NOT_FIRST, HasSocket(transparent=True)]
+    established: list[Match] = [TCP, NOT_INITIAL_SYN, HasSocket(transparent=True)]
     draft.add(chain, "in.tproxy.established", established, Jump(DIVERT), "inbound.mode")
     # A connection that was open before the rules came has a socket that is not transparent, and TPROXY drops packets
     # that find one (nf_tproxy_get_sock_v4). Only what is no SYN is let go, so that an application which listens on
     # the pod's address itself, and not on the wildcard, is captured all the same.
     if spec.enrol == "new-connections":
-        mid_stream: list[Match] = [TCP, NOT_FIRST, HasSocket()]
+        mid_stream: list[Match] = [TCP, NOT_INITIAL_SYN, HasSocket()]
         draft.add(chain, "in.tproxy.mid-stream", mid_stream, Return(), "enrol")
     capture = tproxy_to(spec.inbound.port.first, mark)
     draft.add(chain, "in.tproxy.capture", [TCP, *_ports(draft)], capture, "inbound.ports")

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from meshnet.diagnosis.calls import Told
     from meshnet.diagnosis.patient import Patient
-    from meshnet.rules.story import Story
+    from meshnet.rules.conversation import ConversationTrace
 
 
 def lost_replies(patient: Patient, told: Iterable[Told]) -> Iterator[Finding]:
@@ -43,7 +43,7 @@ def _of(patient: Patient, told: Told) -> Group | None:
     return Group(told.flow, told.sidecar, told.setting, at, story.sentence, story.steps)
 
 
-def undecided(story: Story) -> bool:
+def undecided(story: ConversationTrace) -> bool:
     """Whether the last packet met what nobody can answer: then nobody knows whether anything is lost."""
     return story.steps[-1].trace.end == "undecided"
 
@@ -55,7 +55,7 @@ def _next(patient: Patient, group: Group) -> str:
     if group.where is not None and group.steps[-1].trace.end in ("dropped", "rejected"):
         words = patient.in_words("-p tcp -m conntrack --ctdir REPLY -j RETURN", "ct direction reply return")
         return f"let answers go ahead of {group.where}: {words}"
-    if not sidecar.spoofs:
+    if not sidecar.uses_client_address:
         return "follow the answer in the trace: what was translated on the way there isn't translated back"
     mark = f"{sidecar.mark:#x}"
     if not sidecar.mark:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from meshnet.diagnosis.finding import Finding
 from meshnet.diagnosis.grouped import Group, grouped
+from meshnet.rules.conversation import Step
 from meshnet.rules.extensions.protocol import Protocol
-from meshnet.rules.story import Step
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from meshnet.diagnosis.calls import Own, Told
     from meshnet.diagnosis.finding import RulePlace
     from meshnet.diagnosis.patient import Patient
+    from meshnet.rules.conversation import ConversationTrace, SidecarBehaviour
     from meshnet.rules.ruleset import RuleSet
-    from meshnet.rules.story import Conduct, Story
     from meshnet.rules.trace import Hop, Trace
 
 CAPTURES = ("REDIRECT", "TPROXY", "DNAT")
@@ -72,7 +72,7 @@ def _decides(rules: RuleSet, hops: list[Hop]) -> Hop:
     return last
 
 
-def recaptured(story: Story) -> Trace | None:
+def recaptured(story: ConversationTrace) -> Trace | None:
     """The last of the sidecar's calls that came back to it."""
     again = [step.trace for step in story.steps if step.trace.captured and step.by_sidecar]
     return again[-1] if again else None
@@ -94,10 +94,10 @@ def _finding(patient: Patient, group: Group) -> Finding:
     )
 
 
-def let_go(patient: Patient, sidecar: Conduct, at: RulePlace | None) -> str:
+def let_go(patient: Patient, sidecar: SidecarBehaviour, at: RulePlace | None) -> str:
     """The next step where the sidecar's own call is captured."""
     ahead = f"ahead of {at}" if at is not None else "ahead of what captures"
-    if sidecar.spoofs and sidecar.mark:
+    if sidecar.uses_client_address and sidecar.mark:
         mark = f"{sidecar.mark:#x}"
         words = patient.in_words(f"-m mark --mark {mark} -j RETURN", f"meta mark {mark} return")
         return f"let calls with the sidecar's mark go {ahead}: {words}"

@@ -122,7 +122,7 @@ def _half_excluded(pod: ObservedPod, family: Family) -> Iterator[Finding]:
         for rule in chain.rules
         if isinstance(rule.target, Return) and len(rule.matches) == 1
         for match in rule.matches
-        if isinstance(match, Interface) and match.way == "in" and not match.negated
+        if isinstance(match, Interface) and match.direction == "in" and not match.negated
         for name in match.names
     }
     for call in pod.interceptions(family):

@@ -6,8 +6,8 @@ from meshnet.model.cidr import ADDRESS_BITS, format_address
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
 from meshnet.rules.fields import Spans
-from meshnet.rules.match import Match, negation
-from meshnet.rules.reading import UnknownSyntax, address, block, reads_match, reads_phrase
+from meshnet.rules.match import Match, iptables_negation
+from meshnet.rules.parsing import UnknownSyntax, parse_ip, parse_network, parses_iptables_match, parses_nft_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Cidr, Family
     from meshnet.model.nft import SetType
     from meshnet.model.ranges import Ranges
-    from meshnet.rules.match import IptablesRule, NftRule, Test, World
-    from meshnet.rules.nft_words import NftWords
-    from meshnet.rules.reading import Option
+    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.parsing import Option
 
     End = Literal["source", "destination"]
 
@@ -30,22 +30,22 @@ SET_TYPES: dict[Family, SetType] = {4: "ipv4_addr", 6: "ipv6_addr"}
 class Address(Match):
     """Packets whose source or destination lies in one of the spans."""
 
-    end: End
+    side: End
     spans: Ranges
     negated: bool = False
 
     @property
-    def place(self) -> int:
-        return 0 if self.end == "source" else 1
+    def sort_order(self) -> int:
+        return 0 if self.side == "source" else 1
 
     def is_everything(self, family: Family) -> bool:
         """Whether every address of a family is listed."""
         return (0, (1 << ADDRESS_BITS[family]) - 1) in self.spans
 
-    def iptables(self, rule: IptablesRule) -> list[str]:
-        option, side = ("-s", "src") if self.end == "source" else ("-d", "dst")
-        if name := rule.set_of("hash:net", self.spans):
-            return [f"-m set {negation(self.negated)}--match-set {name} {side}"]
+    def to_iptables(self, rule: IptablesContext) -> list[str]:
+        option, side = ("-s", "src") if self.side == "source" else ("-d", "dst")
+        if name := rule.ipset_name("hash:net", self.spans):
+            return [f"-m set {iptables_negation(self.negated)}--match-set {name} {side}"]
         if self.negated and len(self.spans) > 1:
             raise UnsupportedError(
                 [f"iptables takes {option} once: it can't say 'none of these {len(self.spans)} blocks'"]
@@ -56,20 +56,20 @@ class Address(Match):
         """A block of all addresses needs no words: the tools print none for it."""
         size = last - first + 1
         if size & (size - 1) or first % size:
-            option = f"-m iprange {negation(self.negated)}--{'src' if option == '-s' else 'dst'}-range"
+            option = f"-m iprange {iptables_negation(self.negated)}--{'src' if option == '-s' else 'dst'}-range"
             return f"{option} {format_address(family, first)}-{format_address(family, last)}"
         prefix = ADDRESS_BITS[family] - size.bit_length() + 1
         if not prefix and not self.negated:
             return ""
-        return f"{negation(self.negated)}{option} {format_address(family, first)}/{prefix}"
+        return f"{iptables_negation(self.negated)}{option} {format_address(family, first)}/{prefix}"
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         family: Family = 6 if rule.family == 6 else 4
-        field = f"{'ip6' if family == 6 else 'ip'} {'saddr' if self.end == 'source' else 'daddr'}"
-        return rule.among(field, SET_TYPES[family], self.spans, self.negated)
+        field = f"{'ip6' if family == 6 else 'ip'} {'saddr' if self.side == 'source' else 'daddr'}"
+        return rule.format_comparison(field, SET_TYPES[family], self.spans, self.negated)
 
-    def test(self, world: World) -> Test:
-        return world.asks(self.end, Spans(self.spans), self.negated)
+    def build_test(self, world: Simulator) -> PacketTest:
+        return world.field_test(self.side, Spans(self.spans), self.negated)
 
 
 def source(blocks: Iterable[Cidr], *, negated: bool = False) -> Address:
@@ -80,30 +80,34 @@ def destination(blocks: Iterable[Cidr], *, negated: bool = False) -> Address:
     return Address("destination", tuple((item.network, item.last) for item in blocks), negated)
 
 
-@reads_match("-s", "-d")
+@parses_iptables_match("-s", "-d")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     """A host's name is unknown: the tool looked it up when the rule was loaded."""
     return [
-        Address("source" if option.name == "-s" else "destination", (block(option.value, family),), option.negated)
+        Address(
+            "source" if option.name == "-s" else "destination", (parse_network(option.value, family),), option.negated
+        )
         for option in options
     ]
 
 
-@reads_match("iprange")
+@parses_iptables_match("iprange")
 def range_from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     ends: dict[str, End] = {"--src-range": "source", "--dst-range": "destination"}
     for option in options:
         if option.name not in ends:
             raise UnknownSyntax
         first, dash, last = option.value.partition("-")
-        low = address(first, family)
-        yield Address(ends[option.name], ((low, address(last, family) if dash else low),), option.negated)
+        low = parse_ip(first, family)
+        yield Address(ends[option.name], ((low, parse_ip(last, family) if dash else low),), option.negated)
 
 
-@reads_phrase("ip saddr", "ip daddr", "ip6 saddr", "ip6 daddr")
-def from_nft(words: NftWords) -> Iterable[Match]:
+@parses_nft_match("ip saddr", "ip daddr", "ip6 saddr", "ip6 daddr")
+def from_nft(words: NftTokens) -> Iterable[Match]:
     """No packet of the other family fits, whether the phrase is negated or not."""
-    family: Family = 4 if words.key[0] == "ip" else 6
-    words.only(family)
+    family: Family = 4 if words.keywords[0] == "ip" else 6
+    words.restrict_family(family)
     negated = words.negated()
-    return [Address("source" if words.key[1] == "saddr" else "destination", words.spans(SET_TYPES[family]), negated)]
+    return [
+        Address("source" if words.keywords[1] == "saddr" else "destination", words.spans(SET_TYPES[family]), negated)
+    ]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
-from meshnet.rules.match import Match, negation, unequal
-from meshnet.rules.reading import UnknownSyntax, reads_match, reads_phrase
+from meshnet.rules.match import Match, iptables_negation, nft_negation
+from meshnet.rules.parsing import UnknownSyntax, parses_iptables_match, parses_nft_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -13,10 +13,10 @@ if TYPE_CHECKING:
     from typing import Literal
 
     from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesRule, NftRule, Test, World
-    from meshnet.rules.nft_words import NftWords
+    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
-    from meshnet.rules.reading import Option
+    from meshnet.rules.parsing import Option
 
 TYPES = frozenset(
     (
@@ -31,41 +31,41 @@ SIMULATED = frozenset(("LOCAL", "UNICAST", "BROADCAST", "MULTICAST"))
 class AddressType(Match):
     """Packets whose source or destination is of one of these types; ``limit`` asks about one interface's addresses."""
 
-    end: Literal["source", "destination"]
+    side: Literal["source", "destination"]
     types: tuple[str, ...]
     negated: bool = False
     limit: Literal["", "in", "out"] = ""
 
-    def iptables(self, rule: IptablesRule) -> list[str]:
+    def to_iptables(self, rule: IptablesContext) -> list[str]:
         del rule
-        words = f"-m addrtype {negation(self.negated)}--{'src' if self.end == 'source' else 'dst'}-type"
+        words = f"-m addrtype {iptables_negation(self.negated)}--{'src' if self.side == 'source' else 'dst'}-type"
         limit = f" --limit-iface-{self.limit}" if self.limit else ""
         return [f"{words} {','.join(self.types)}{limit}"]
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         """Of other types nft and the routing tables have a different notion."""
         del rule
         if self.types != ("LOCAL",) or self.limit:
             raise UnsupportedError(["nft can only ask whether an address is local"])
-        return f"fib {'saddr' if self.end == 'source' else 'daddr'} type {unequal(self.negated)}local"
+        return f"fib {'saddr' if self.side == 'source' else 'daddr'} type {nft_negation(self.negated)}local"
 
-    def test(self, world: World) -> Test:
+    def build_test(self, world: Simulator) -> PacketTest:
         """xt_addrtype.c. IPv4 asks the local table for the one type that an address has. In IPv6 every type that is
         listed has to hold, but for those of a route, of which one is enough; and an own address is a unicast address
         too."""
 
         def test(p: Packet) -> bool:
             link = p.in_link if self.limit == "in" else p.out_link if self.limit == "out" else ""
-            address = p.source if self.end == "source" else p.destination
-            return world.is_of_types(address, self.types, link) != self.negated
+            address = p.source if self.side == "source" else p.destination
+            return world.has_address_type(address, self.types, link) != self.negated
 
         return test
 
-    def not_simulated(self) -> str:
+    def unsimulated_feature(self) -> str:
         return "" if SIMULATED.issuperset(self.types) else f"addresses of type {', '.join(self.types)}"
 
 
-@reads_match("addrtype")
+@parses_iptables_match("addrtype")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     limit: Literal["", "in", "out"] = ""
@@ -87,9 +87,9 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
         yield AddressType("source" if option.name == "--src-type" else "destination", types, option.negated, limit)
 
 
-@reads_phrase("fib saddr", "fib daddr")
-def from_nft(words: NftWords) -> Iterable[Match]:
-    words.wants("type")
+@parses_nft_match("fib saddr", "fib daddr")
+def from_nft(words: NftTokens) -> Iterable[Match]:
+    words.expect("type")
     negated = words.negated()
-    words.wants("local")
-    return [AddressType("source" if words.key[1] == "saddr" else "destination", ("LOCAL",), negated)]
+    words.expect("local")
+    return [AddressType("source" if words.keywords[1] == "saddr" else "destination", ("LOCAL",), negated)]

@@ -8,24 +8,24 @@ from meshnet.model.value import value
 from meshnet.rules.extensions.mark import (
     HasMark,
     SetMark,
-    mark_phrase,
-    mark_text,
-    new_mark,
-    read_change,
-    read_marks,
-    read_new_mark,
+    format_iptables_mark,
+    format_nft_mark_match,
+    format_nft_mark_update,
+    parse_iptables_mark_update,
+    parse_nft_mark_match,
+    parse_nft_mark_update,
 )
 from meshnet.rules.fields import Bits
-from meshnet.rules.match import Match, Target, negation
-from meshnet.rules.reading import (
+from meshnet.rules.match import Match, Target, iptables_negation
+from meshnet.rules.parsing import (
     UnknownSyntax,
-    known,
-    masked,
-    number,
-    reads_match,
-    reads_phrase,
-    reads_statement,
-    reads_target,
+    check_options,
+    parse_masked,
+    parse_number,
+    parses_iptables_match,
+    parses_iptables_target,
+    parses_nft_match,
+    parses_nft_statement,
 )
 
 TYPE_CHECKING = False
@@ -35,10 +35,10 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.marks import Mark
     from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import Act, IptablesRule, NftRule, Test, World
-    from meshnet.rules.nft_words import NftWords
+    from meshnet.rules.match import Action, IptablesContext, NftContext, PacketTest, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Connection, Packet
-    from meshnet.rules.reading import Option
+    from meshnet.rules.parsing import Option
     from meshnet.rules.ruleset import Rule
 
 
@@ -50,16 +50,19 @@ class HasConnectionMark(Match):
     mask: int = FULL_MASK
     negated: bool = False
 
-    def iptables(self, rule: IptablesRule) -> list[str]:
+    def to_iptables(self, rule: IptablesContext) -> list[str]:
         del rule
-        return [f"-m connmark {negation(self.negated)}--mark {mark_text(item, self.mask)}" for item in self.numbers]
+        return [
+            f"-m connmark {iptables_negation(self.negated)}--mark {format_iptables_mark(item, self.mask)}"
+            for item in self.numbers
+        ]
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         del rule
-        return mark_phrase("ct mark", self.numbers, self.mask, self.negated)
+        return format_nft_mark_match("ct mark", self.numbers, self.mask, self.negated)
 
-    def test(self, world: World) -> Test:
-        return world.asks("connmark", Bits(self.numbers, self.mask), self.negated)
+    def build_test(self, world: Simulator) -> PacketTest:
+        return world.field_test("connmark", Bits(self.numbers, self.mask), self.negated)
 
 
 @value
@@ -69,18 +72,18 @@ class SetConnectionMark(Target):
     number: int
     mask: int = FULL_MASK
 
-    def values(self) -> Iterable[tuple[Field, Values]]:
+    def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         return [("connmark", Bits((self.number,), self.mask))]
 
-    def iptables(self, family: Family) -> str:
+    def to_iptables(self, family: Family) -> str:
         del family
         return f"CONNMARK --set-xmark {self.number:#x}/{self.mask:#x}"
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         del rule
-        return f"ct mark set {new_mark('ct mark', self.number, self.mask)}"
+        return f"ct mark set {format_nft_mark_update('ct mark', self.number, self.mask)}"
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         del world
         return _on_connection(lambda _, connection: _put(connection, self.number, self.mask))
 
@@ -92,18 +95,18 @@ class SaveMark(Target):
     packet_mask: int = FULL_MASK
     connection_mask: int = FULL_MASK
 
-    def values(self) -> Iterable[tuple[Field, Values]]:
+    def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         return [("mark", Bits((), self.packet_mask)), ("connmark", Bits((), self.connection_mask))]
 
-    def iptables(self, family: Family) -> str:
+    def to_iptables(self, family: Family) -> str:
         del family
         return f"CONNMARK --save-mark --nfmask {self.packet_mask:#x} --ctmask {self.connection_mask:#x}"
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         bits = _known_bits(rule, HasMark, self.packet_mask)
-        return f"ct mark set {new_mark('ct mark', bits, self.connection_mask)}"
+        return f"ct mark set {format_nft_mark_update('ct mark', bits, self.connection_mask)}"
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         del world
         return _on_connection(lambda p, connection: _put(connection, p.mark & self.packet_mask, self.connection_mask))
 
@@ -115,18 +118,18 @@ class RestoreMark(Target):
     packet_mask: int = FULL_MASK
     connection_mask: int = FULL_MASK
 
-    def values(self) -> Iterable[tuple[Field, Values]]:
+    def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         return [("mark", Bits((), self.packet_mask)), ("connmark", Bits((), self.connection_mask))]
 
-    def iptables(self, family: Family) -> str:
+    def to_iptables(self, family: Family) -> str:
         del family
         return f"CONNMARK --restore-mark --nfmask {self.packet_mask:#x} --ctmask {self.connection_mask:#x}"
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         bits = _known_bits(rule, HasConnectionMark, self.connection_mask)
-        return f"meta mark set {new_mark('meta mark', bits, self.packet_mask)}"
+        return f"meta mark set {format_nft_mark_update('meta mark', bits, self.packet_mask)}"
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         del world
 
         def restore(p: Packet, connection: Connection) -> str:
@@ -136,7 +139,7 @@ class RestoreMark(Target):
         return _on_connection(restore)
 
 
-def _known_bits(rule: NftRule, kind: type[HasMark] | type[HasConnectionMark], mask: int) -> int:
+def _known_bits(rule: NftContext, kind: type[HasMark] | type[HasConnectionMark], mask: int) -> int:
     """The bits that a rule copies from one mark to another.
 
     nft merges the bits of two marks only since 1.1.2, with Linux 6.13. But a rule that copies a mark has asked for
@@ -165,7 +168,7 @@ def _put(connection: Connection, flipped: int, mask: int) -> str:
     return f"connmark {connection.mark:#x}"
 
 
-def _on_connection(change: Callable[[Packet, Connection], str]) -> Act:
+def _on_connection(change: Callable[[Packet, Connection], str]) -> Action:
     """What isn't tracked goes on unchanged (xt_connmark.c)."""
 
     def act(p: Packet) -> tuple[None, str]:
@@ -178,35 +181,35 @@ def has_connection_mark(mark: Mark) -> HasConnectionMark:
     return HasConnectionMark((mark.number,), mark.mask)
 
 
-@reads_match("connmark")
+@parses_iptables_match("connmark")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     if len(options) != 1 or options[0].name != "--mark":
         raise UnknownSyntax
-    item, mask = masked(options[0].value)
+    item, mask = parse_masked(options[0].value)
     return [HasConnectionMark((item,), mask, options[0].negated)]
 
 
-@reads_phrase("ct mark")
-def from_nft(words: NftWords) -> Iterable[Match]:
-    return [HasConnectionMark(*read_marks(words))]
+@parses_nft_match("ct mark")
+def from_nft(words: NftTokens) -> Iterable[Match]:
+    return [HasConnectionMark(*parse_nft_mark_match(words))]
 
 
-@reads_target("CONNMARK")
+@parses_iptables_target("CONNMARK")
 def target_from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
     saves, restores = "--save-mark" in options, "--restore-mark" in options
     if saves == restores:
-        return SetConnectionMark(*read_change(options))
-    known(options, "--save-mark", "--restore-mark", "--mask", "--nfmask", "--ctmask")
+        return SetConnectionMark(*parse_iptables_mark_update(options))
+    check_options(options, "--save-mark", "--restore-mark", "--mask", "--nfmask", "--ctmask")
     both = options.get("--mask", hex(FULL_MASK))
-    masks = number(options.get("--nfmask", both)), number(options.get("--ctmask", both))
+    masks = parse_number(options.get("--nfmask", both)), parse_number(options.get("--ctmask", both))
     return SaveMark(*masks) if saves else RestoreMark(*masks)
 
 
-@reads_statement("ct mark set")
-def statement_from_nft(words: NftWords) -> Target:
-    source, kept, flipped = read_new_mark(words)
+@parses_nft_statement("ct mark set")
+def statement_from_nft(words: NftTokens) -> Target:
+    source, kept, flipped = parse_nft_mark_update(words)
     if source != "meta":
         return SetConnectionMark(flipped, ~kept & FULL_MASK)
     if flipped:

@@ -4,8 +4,8 @@ and `ct direction`."""
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.match import Match, negation
-from meshnet.rules.reading import UnknownSyntax, reads_match, reads_phrase
+from meshnet.rules.match import Match, iptables_negation
+from meshnet.rules.parsing import UnknownSyntax, parses_iptables_match, parses_nft_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from typing import Literal
 
     from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesRule, NftRule, Test, World
-    from meshnet.rules.nft_words import NftWords
-    from meshnet.rules.reading import Option
+    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.parsing import Option
 
     Direction = Literal["", "ORIGINAL", "REPLY"]
 
@@ -39,14 +39,14 @@ class Conntrack(Match):
     direction: Direction = ""
     tracked: bool = False
 
-    def iptables(self, rule: IptablesRule) -> list[str]:
+    def to_iptables(self, rule: IptablesContext) -> list[str]:
         del rule
         states = ",".join(name for name in STATES if name in self.states)
-        words = [f"{negation(self.negated)}--ctstate {states}"] if states else []
+        words = [f"{iptables_negation(self.negated)}--ctstate {states}"] if states else []
         words += [f"--ctdir {self.direction}"] if self.direction else []
         return [f"-m conntrack {' '.join(words)}"]
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         del rule
         names = [name for name in NFT_STATES if name.upper() in self.states]
         phrases = [self._nft_states(names)] if names else []
@@ -63,8 +63,8 @@ class Conntrack(Match):
             return f"ct state {','.join(names)}"
         return f"ct state != {names[0]}" if len(names) == 1 else f"ct state & ({' | '.join(names)}) == 0"
 
-    def test(self, world: World) -> Test:
-        return world.asks("state", _Fits(self))
+    def build_test(self, world: Simulator) -> PacketTest:
+        return world.field_test("state", _Fits(self))
 
 
 @value
@@ -77,7 +77,7 @@ class _Fits:
     def states(self) -> frozenset[str]:
         return self.asked.states
 
-    def test(self) -> Callable[[tuple[str, bool, str]], bool]:
+    def build_test(self) -> Callable[[tuple[str, bool, str]], bool]:
         asked = self.asked
         translations = [end for end in TRANSLATED if end in asked.states]
 
@@ -112,7 +112,7 @@ def _states(option: Option) -> frozenset[str]:
     return states
 
 
-@reads_match("conntrack", "state")
+@parses_iptables_match("conntrack", "state")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     states: frozenset[str] = frozenset()
@@ -128,29 +128,29 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     return [Conntrack(states, negated, direction)]
 
 
-@reads_phrase("ct direction")
-def direction_from_nft(words: NftWords) -> Iterable[Match]:
+@parses_nft_match("ct direction")
+def direction_from_nft(words: NftTokens) -> Iterable[Match]:
     negated, word = words.negated(), words.next()
     if word not in ("original", "reply"):
         raise UnknownSyntax
     return [Conntrack(direction="REPLY" if (word == "reply") != negated else "ORIGINAL")]
 
 
-@reads_phrase("ct state")
-def state_from_nft(words: NftWords) -> Iterable[Match]:
+@parses_nft_match("ct state")
+def state_from_nft(words: NftTokens) -> Iterable[Match]:
     """A packet has one state, so "none of these bits" and "not this one" are the same.
 
     After ``==`` or ``!=`` nft compares the whole value, and no packet has two states at once.
     """
     names = {name: 1 << place for place, name in enumerate(NFT_STATES)}
     whole = False
-    if words.takes("&"):
+    if words.consume("&"):
         bits = words.bits(names)
-        negated = words.takes("==")
+        negated = words.consume("==")
         if not negated:
-            words.wants("!=")
-        words.wants("0")
-    elif words.takes("!"):
+            words.expect("!=")
+        words.expect("0")
+    elif words.consume("!"):
         bits, negated = words.bits(names), True
     else:
         compared = words.peek() in ("==", "!=")
@@ -161,9 +161,9 @@ def state_from_nft(words: NftWords) -> Iterable[Match]:
                 raise UnknownSyntax
             bits = sum(names[word] for word in set(listed))
         else:
-            start = words.place
+            start = words.position
             bits, whole = words.bits(names), compared
-            if not compared and "|" in words.tokens[start : words.place]:
+            if not compared and "|" in words.tokens[start : words.position]:
                 raise UnknownSyntax  # nft reads this as "any of them", and prints it for "== established,related"
     if whole and bits.bit_count() > 1:
         from meshnet.rules.extensions.protocol import Protocol
@@ -172,14 +172,14 @@ def state_from_nft(words: NftWords) -> Iterable[Match]:
     return [Conntrack(frozenset(name.upper() for name in NFT_STATES if bits & names[name]), negated)]
 
 
-@reads_phrase("ct status")
-def status_from_nft(words: NftWords) -> Iterable[Match]:
-    negated = words.takes("!")
-    masked = not negated and words.takes("&")
+@parses_nft_match("ct status")
+def status_from_nft(words: NftTokens) -> Iterable[Match]:
+    negated = words.consume("!")
+    masked = not negated and words.consume("&")
     end = words.next().upper()
     if end not in TRANSLATED:
         raise UnknownSyntax
     if masked:
-        words.wants("==")
-        words.wants("0")
+        words.expect("==")
+        words.expect("0")
     return [Conntrack(frozenset((end,)), negated or masked, tracked=True)]

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.match import Match, negation
-from meshnet.rules.reading import reads_match
+from meshnet.rules.match import Match, iptables_negation
+from meshnet.rules.parsing import parses_iptables_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesRule, Test, World
-    from meshnet.rules.reading import Option
+    from meshnet.rules.match import IptablesContext, PacketTest, Simulator
+    from meshnet.rules.parsing import Option
 
 
 @value
@@ -22,22 +22,22 @@ class Fragment(Match):
     negated: bool = False
 
     @property
-    def place(self) -> int:
+    def sort_order(self) -> int:
         return 4
 
-    def iptables(self, rule: IptablesRule) -> list[str]:
+    def to_iptables(self, rule: IptablesContext) -> list[str]:
         del rule
-        return [f"{negation(self.negated)}-f"]
+        return [f"{iptables_negation(self.negated)}-f"]
 
-    def test(self, world: World) -> Test | None:
+    def build_test(self, world: Simulator) -> PacketTest | None:
         del world
         return None if self.negated else lambda _: False
 
-    def not_simulated(self) -> str:
+    def unsimulated_feature(self) -> str:
         return "fragments, which conntrack has put together"
 
 
-@reads_match("-f")
+@parses_iptables_match("-f")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     return [Fragment(option.negated) for option in options]

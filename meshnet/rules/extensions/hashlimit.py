@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.match import Match, plain_word
-from meshnet.rules.reading import UnknownSyntax, number, reads_match
+from meshnet.rules.match import Match, check_safe_name
+from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesRule, Test, World
-    from meshnet.rules.reading import Option
+    from meshnet.rules.match import IptablesContext, PacketTest, Simulator
+    from meshnet.rules.parsing import Option
 
 UNITS = {"second": "sec", "minute": "min", "hour": "hour", "day": "day"}
 """As they may be written, or any beginning of it, and as iptables-save prints them."""
@@ -31,22 +31,22 @@ class HashLimit(Match):
     burst: int = 5
     sides: tuple[str, ...] = ()
 
-    doubtful = True
+    may_be_undecided = True
 
-    def iptables(self, rule: IptablesRule) -> list[str]:
+    def to_iptables(self, rule: IptablesContext) -> list[str]:
         del rule
         words = (
             f"--hashlimit-{'above' if self.above else 'upto'} {self.rate}/{self.unit} --hashlimit-burst {self.burst}"
         )
         mode = f" --hashlimit-mode {','.join(self.sides)}" if self.sides else ""
-        return [f"-m hashlimit {words}{mode} --hashlimit-name {plain_word(self.name)}"]
+        return [f"-m hashlimit {words}{mode} --hashlimit-name {check_safe_name(self.name)}"]
 
-    def test(self, world: World) -> Test:
+    def build_test(self, world: Simulator) -> PacketTest:
         """Nobody knows which packets came before."""
-        return world.unknown(("hashlimit", self.name))
+        return world.opaque_test(("hashlimit", self.name))
 
 
-@reads_match("hashlimit")
+@parses_iptables_match("hashlimit")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     said = {option.name.removeprefix("--hashlimit-"): option.value for option in options if not option.negated}
@@ -54,7 +54,7 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     amount, _, unit = said.pop("above" if above else "upto", "").partition("/")
     units = [short for name, short in UNITS.items() if unit and name.startswith(unit)]
     sides = tuple(said.pop("mode", "").split(",")) if "mode" in said else ()
-    burst = number(said.pop("burst", "5"))
+    burst = parse_number(said.pop("burst", "5"))
     if len(options) < len(said) or not units or not set(sides) <= set(SIDES) or said.keys() != {"name"}:
         raise UnknownSyntax
-    return [HashLimit(said["name"], number(amount), units[0], above, burst, sides)]
+    return [HashLimit(said["name"], parse_number(amount), units[0], above, burst, sides)]

@@ -5,17 +5,17 @@ from __future__ import annotations
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.fields import Spans
-from meshnet.rules.match import Match, negation, unequal
-from meshnet.rules.reading import UnknownSyntax, number, reads_match, reads_phrase
+from meshnet.rules.match import Match, iptables_negation, nft_negation
+from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_match, parses_nft_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesRule, NftRule, Test, World
-    from meshnet.rules.nft_words import NftWords
-    from meshnet.rules.reading import Option
+    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.parsing import Option
 
 NAMES: dict[Family, dict[str, int]] = {
     4: {
@@ -45,25 +45,25 @@ class IcmpType(Match):
     codes: tuple[int, int] = ANY_CODE
     negated: bool = False
 
-    def iptables(self, rule: IptablesRule) -> list[str]:
+    def to_iptables(self, rule: IptablesContext) -> list[str]:
         option = "-m icmp {}--icmp-type " if rule.family == 4 else "-m icmp6 {}--icmpv6-type "
         code = "" if self.codes == ANY_CODE else f"/{self.codes[0]}"
-        return [option.format(negation(self.negated)) + f"{item}{code}" for item in self.types or ("any",)]
+        return [option.format(iptables_negation(self.negated)) + f"{item}{code}" for item in self.types or ("any",)]
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         listed = f"{{ {', '.join(map(str, self.types))} }}" if len(self.types) != 1 else str(self.types[0])
-        return f"{'icmpv6' if rule.family == 6 else 'icmp'} type {unequal(self.negated)}{listed}"
+        return f"{'icmpv6' if rule.family == 6 else 'icmp'} type {nft_negation(self.negated)}{listed}"
 
-    def test(self, world: World) -> Test:
+    def build_test(self, world: Simulator) -> PacketTest:
         """The simulated messages have code 0."""
         spans = tuple((item, item) for item in self.types) or ((0, 255),)
-        return world.asks("icmp", Spans(spans if self.codes[0] == 0 else ()), self.negated)
+        return world.field_test("icmp", Spans(spans if self.codes[0] == 0 else ()), self.negated)
 
-    def not_simulated(self) -> str:
+    def unsimulated_feature(self) -> str:
         return "" if self.codes == ANY_CODE else "ICMP codes"
 
 
-@reads_match("icmp", "1", "icmp6", "icmpv6", "ipv6-icmp", "58")
+@parses_iptables_match("icmp", "1", "icmp6", "icmpv6", "ipv6-icmp", "58")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     for option in options:
         if option.name != ("--icmp-type" if family == 4 else "--icmpv6-type"):
@@ -72,14 +72,14 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
         if kind == "any" or (kind == str(ANY_TYPE) and family == 4):
             yield IcmpType((), negated=option.negated)
             continue
-        item = NAMES[family][kind] if kind in NAMES[family] else number(kind, 255)
-        yield IcmpType((item,), (number(code, 255),) * 2 if slash else ANY_CODE, option.negated)
+        item = NAMES[family][kind] if kind in NAMES[family] else parse_number(kind, 255)
+        yield IcmpType((item,), (parse_number(code, 255),) * 2 if slash else ANY_CODE, option.negated)
 
 
-@reads_phrase("icmp type", "icmpv6 type")
-def from_nft(words: NftWords) -> Iterable[Match]:
-    family: Family = 4 if words.key[0] == "icmp" else 6
-    words.only(family)
+@parses_nft_match("icmp type", "icmpv6 type")
+def from_nft(words: NftTokens) -> Iterable[Match]:
+    family: Family = 4 if words.keywords[0] == "icmp" else 6
+    words.restrict_family(family)
     negated, names = words.negated(), NAMES[family]
-    types = tuple(names[word] if word in names else number(word, 255) for word in words.values())
+    types = tuple(names[word] if word in names else parse_number(word, 255) for word in words.values())
     return [Protocol((1 if family == 4 else 58,)), IcmpType(types, negated=negated)]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from meshnet.model.value import value
 from meshnet.rules.fields import Spans
-from meshnet.rules.match import Match, negation, plain_word
-from meshnet.rules.reading import UnknownSyntax, reads_match
+from meshnet.rules.match import Match, check_safe_name, iptables_negation
+from meshnet.rules.parsing import UnknownSyntax, parses_iptables_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.host import AddressSet
     from meshnet.rules.fields import Field
-    from meshnet.rules.match import IptablesRule, Test, World
+    from meshnet.rules.match import IptablesContext, PacketTest, Simulator
     from meshnet.rules.packet import Packet
-    from meshnet.rules.reading import Option
+    from meshnet.rules.parsing import Option
 
 
 @value
@@ -27,13 +27,15 @@ class InSet(Match):
     sides: tuple[str, ...]
     negated: bool = False
 
-    doubtful = True
+    may_be_undecided = True
 
-    def iptables(self, rule: IptablesRule) -> list[str]:
+    def to_iptables(self, rule: IptablesContext) -> list[str]:
         del rule
-        return [f"-m set {negation(self.negated)}--match-set {plain_word(self.name)} {','.join(self.sides)}"]
+        return [
+            f"-m set {iptables_negation(self.negated)}--match-set {check_safe_name(self.name)} {','.join(self.sides)}"
+        ]
 
-    def test(self, world: World) -> Test:
+    def build_test(self, world: Simulator) -> PacketTest:
         known = world.sets.get(self.name)
         words = ("set", self.name, *self.sides)
         if (
@@ -41,14 +43,14 @@ class InSet(Match):
             or not set(known.dimensions) <= {"ip", "net", "port"}
             or len(self.sides) < len(known.dimensions)
         ):
-            return world.unknown(words, self.negated)
+            return world.opaque_test(words, self.negated)
         is_source = self.sides[0] == "src"
         if known.dimensions in (("net",), ("ip",)):
-            return world.asks("source" if is_source else "destination", Spans(known.address_spans), self.negated)
+            return world.field_test("source" if is_source else "destination", Spans(known.address_spans), self.negated)
         if known.dimensions == ("port",):
             field: Field = "source_port" if is_source else "port"
-            return world.asks(field, Spans(known.port_spans), self.negated, absent=self.negated)
-        return world.unknown(words, self.negated, lambda p: _has_entry(known, self.sides, p) != self.negated)
+            return world.field_test(field, Spans(known.port_spans), self.negated, absent=self.negated)
+        return world.opaque_test(words, self.negated, lambda p: _has_entry(known, self.sides, p) != self.negated)
 
 
 def _has_entry(known: AddressSet, sides: tuple[str, ...], p: Packet) -> bool:
@@ -70,7 +72,7 @@ def _has_entry(known: AddressSet, sides: tuple[str, ...], p: Packet) -> bool:
     return False
 
 
-@reads_match("set")
+@parses_iptables_match("set")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     if len(options) != 1 or options[0].name != "--match-set" or len(options[0].values) != 2:

@@ -4,16 +4,16 @@ nft `log`."""
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.match import Target, plain_word
-from meshnet.rules.reading import UnknownSyntax, number, reads_statement, reads_target
+from meshnet.rules.match import Target, check_safe_name
+from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_target, parses_nft_statement
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
-    from meshnet.rules.match import Act, NftRule, World
-    from meshnet.rules.nft_words import NftWords
+    from meshnet.rules.match import Action, NftContext, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
 
-HARMLESS = (
+PASSIVE_TARGETS = (
     "AUDIT", "CHECKSUM", "CLASSIFY", "CONNSECMARK", "DSCP", "ECN", "IDLETIMER", "LED", "LOG", "RATEEST", "SECMARK",
     "TCPMSS", "TCPOPTSTRIP", "TOS", "TRACE", "ULOG",
 )  # fmt: skip
@@ -28,44 +28,46 @@ class Log(Target):
     group: int
     size: int
 
-    harmless = True
+    is_passive = True
 
-    def iptables(self, family: Family) -> str:
+    def to_iptables(self, family: Family) -> str:
         del family
-        return f"NFLOG --nflog-prefix {plain_word(self.prefix)} --nflog-group {self.group} --nflog-size {self.size}"
+        return (
+            f"NFLOG --nflog-prefix {check_safe_name(self.prefix)} --nflog-group {self.group} --nflog-size {self.size}"
+        )
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         del rule
-        return f'log prefix "{plain_word(self.prefix)}" snaplen {self.size} group {self.group}'
+        return f'log prefix "{check_safe_name(self.prefix)}" snaplen {self.size} group {self.group}'
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         del world
         return lambda _: (None, "NFLOG")
 
 
 @value
-class Note(Target):
+class PassiveTarget(Target):
     """Any other target of this kind, by its name."""
 
     name: str
 
-    harmless = True
+    is_passive = True
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         del world
         return lambda _: (None, self.name)
 
 
-@reads_target("NFLOG")
+@parses_iptables_target("NFLOG")
 def nflog_from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
     if options.keys() != {"--nflog-prefix", "--nflog-group", "--nflog-size"}:
-        return Note("NFLOG")
-    return Log(options["--nflog-prefix"], number(options["--nflog-group"]), number(options["--nflog-size"]))
+        return PassiveTarget("NFLOG")
+    return Log(options["--nflog-prefix"], parse_number(options["--nflog-group"]), parse_number(options["--nflog-size"]))
 
 
-@reads_statement("log")
-def from_nft(words: NftWords) -> Target:
+@parses_nft_statement("log")
+def from_nft(words: NftTokens) -> Target:
     options: dict[str, str] = {}
     while words.peek() in LOG_OPTIONS:
         name = words.next()
@@ -73,11 +75,11 @@ def from_nft(words: NftWords) -> Target:
     if words.peek() == "flags":
         raise UnknownSyntax
     if options.keys() != {"prefix", "snaplen", "group"}:
-        return Note("log")
-    return Log(options["prefix"], number(options["group"]), number(options["snaplen"]))
+        return PassiveTarget("log")
+    return Log(options["prefix"], parse_number(options["group"]), parse_number(options["snaplen"]))
 
 
-@reads_statement("meta nftrace set")
-def trace_from_nft(words: NftWords) -> Target:
+@parses_nft_statement("meta nftrace set")
+def trace_from_nft(words: NftTokens) -> Target:
     words.next()
-    return Note("nftrace")
+    return PassiveTarget("nftrace")

@@ -5,15 +5,15 @@ from __future__ import annotations
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.value import value
 from meshnet.rules.fields import Bits
-from meshnet.rules.match import Match, Target, negation, unequal
-from meshnet.rules.reading import (
+from meshnet.rules.match import Match, Target, iptables_negation, nft_negation
+from meshnet.rules.parsing import (
     UnknownSyntax,
-    masked,
-    number,
-    reads_match,
-    reads_phrase,
-    reads_statement,
-    reads_target,
+    parse_masked,
+    parse_number,
+    parses_iptables_match,
+    parses_iptables_target,
+    parses_nft_match,
+    parses_nft_statement,
 )
 
 TYPE_CHECKING = False
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.marks import Mark
     from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import Act, IptablesRule, NftRule, Test, World
-    from meshnet.rules.nft_words import NftWords
+    from meshnet.rules.match import Action, IptablesContext, NftContext, PacketTest, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
-    from meshnet.rules.reading import Option
+    from meshnet.rules.parsing import Option
 
 
 @value
@@ -37,16 +37,19 @@ class HasMark(Match):
     mask: int = FULL_MASK
     negated: bool = False
 
-    def iptables(self, rule: IptablesRule) -> list[str]:
+    def to_iptables(self, rule: IptablesContext) -> list[str]:
         del rule
-        return [f"-m mark {negation(self.negated)}--mark {mark_text(item, self.mask)}" for item in self.numbers]
+        return [
+            f"-m mark {iptables_negation(self.negated)}--mark {format_iptables_mark(item, self.mask)}"
+            for item in self.numbers
+        ]
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         del rule
-        return mark_phrase("meta mark", self.numbers, self.mask, self.negated)
+        return format_nft_mark_match("meta mark", self.numbers, self.mask, self.negated)
 
-    def test(self, world: World) -> Test:
-        return world.asks("mark", Bits(self.numbers, self.mask), self.negated)
+    def build_test(self, world: Simulator) -> PacketTest:
+        return world.field_test("mark", Bits(self.numbers, self.mask), self.negated)
 
 
 @value
@@ -56,18 +59,18 @@ class SetMark(Target):
     number: int
     mask: int = FULL_MASK
 
-    def values(self) -> Iterable[tuple[Field, Values]]:
+    def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         return [("mark", Bits((self.number,), self.mask))]
 
-    def iptables(self, family: Family) -> str:
+    def to_iptables(self, family: Family) -> str:
         del family
         return f"MARK --set-xmark {self.number:#x}/{self.mask:#x}"
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         del rule
-        return f"meta mark set {new_mark('meta mark', self.number, self.mask)}"
+        return f"meta mark set {format_nft_mark_update('meta mark', self.number, self.mask)}"
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         del world
         kept, flipped = ~self.mask & FULL_MASK, self.number
 
@@ -86,20 +89,20 @@ def set_mark(mark: Mark) -> SetMark:
     return SetMark(mark.number, mark.mask)
 
 
-def mark_text(item: int, mask: int) -> str:
+def format_iptables_mark(item: int, mask: int) -> str:
     """A mark that is looked for, in iptables' words: a full mask goes unsaid."""
     return f"{item:#x}" if mask == FULL_MASK else f"{item:#x}/{mask:#x}"
 
 
-def mark_phrase(field: str, numbers: tuple[int, ...], mask: int, negated: bool) -> str:
+def format_nft_mark_match(field: str, numbers: tuple[int, ...], mask: int, negated: bool) -> str:
     """A comparison of a packet's or a connection's mark in nft's words."""
     listed = f"{{ {', '.join(map(hex, numbers))} }}" if len(numbers) != 1 else hex(numbers[0])
     if mask == FULL_MASK:
-        return f"{field} {unequal(negated)}{listed}"
+        return f"{field} {nft_negation(negated)}{listed}"
     return f"{field} & {mask:#x} {'!=' if negated else '=='} {listed}"
 
 
-def new_mark(field: str, item: int, mask: int) -> str:
+def format_nft_mark_update(field: str, item: int, mask: int) -> str:
     """The value of a mark after ``item`` was written under ``mask``, in nft's words."""
     kept = FULL_MASK & ~mask
     if not kept:
@@ -108,57 +111,57 @@ def new_mark(field: str, item: int, mask: int) -> str:
     return f"{field} & {kept:#x} {sign} {item:#x}" if item else f"{field} & {kept:#x}"
 
 
-def read_marks(words: NftWords) -> tuple[tuple[int, ...], int, bool]:
+def parse_nft_mark_match(words: NftTokens) -> tuple[tuple[int, ...], int, bool]:
     """The numbers, the mask and the negation of a question about a mark."""
-    from meshnet.rules.nft_words import BIT_SIGNS
+    from meshnet.rules.nft_tokens import BIT_OPERATORS
 
     mask = FULL_MASK
-    if BIT_SIGNS.get(words.peek()) == "&":
-        words.place += 1
-        mask = number(words.next())
+    if BIT_OPERATORS.get(words.peek()) == "&":
+        words.position += 1
+        mask = parse_number(words.next())
         if words.peek() not in ("==", "!="):
             raise UnknownSyntax
     negated = words.negated()
-    return tuple(map(number, words.values())), mask, negated
+    return tuple(map(parse_number, words.values())), mask, negated
 
 
-def read_change(options: dict[str, str]) -> tuple[int, int]:
+def parse_iptables_mark_update(options: dict[str, str]) -> tuple[int, int]:
     """``(number, mask)`` of a ``MARK`` or ``CONNMARK`` (libxt_MARK.c)."""
     if len(options) != 1:
         raise UnknownSyntax
     ((name, text),) = options.items()
     match name:
         case "--set-xmark":
-            return masked(text)
+            return parse_masked(text)
         case "--set-mark":
-            bits, mask = masked(text)
+            bits, mask = parse_masked(text)
             return bits, mask | bits
         case "--and-mark":
-            return 0, ~number(text) & FULL_MASK
+            return 0, ~parse_number(text) & FULL_MASK
         case "--or-mark":
-            return number(text), number(text)
+            return parse_number(text), parse_number(text)
         case "--xor-mark":
-            return number(text), 0
+            return parse_number(text), 0
         case _:
             raise UnknownSyntax
 
 
-def read_new_mark(words: NftWords) -> tuple[str, int, int]:
+def parse_nft_mark_update(words: NftTokens) -> tuple[str, int, int]:
     """What is written into a mark: the one it is made from (``meta``, ``ct`` or none), the bits of it that are kept,
     and the bits that are turned over. Signs count from left to right."""
-    from meshnet.rules.nft_words import BIT_SIGNS
+    from meshnet.rules.nft_tokens import BIT_OPERATORS
 
     kept, flipped, source = 0, 0, ""
     first = words.next()
     if first in ("meta", "ct"):
-        words.wants("mark")
+        words.expect("mark")
         kept, source = FULL_MASK, first
     else:
-        flipped = number(first)
+        flipped = parse_number(first)
     ored = False
-    while (sign := BIT_SIGNS.get(words.peek())) is not None:
-        words.place += 1
-        bits = number(words.next())
+    while (sign := BIT_OPERATORS.get(words.peek())) is not None:
+        words.position += 1
+        bits = parse_number(words.next())
         if sign == "&" and ored:
             raise UnknownSyntax  # nft binds & closer than | and ^
         ored |= sign != "&"
@@ -167,31 +170,31 @@ def read_new_mark(words: NftWords) -> tuple[str, int, int]:
     return source, kept, flipped
 
 
-@reads_match("mark")
+@parses_iptables_match("mark")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     if len(options) != 1 or options[0].name != "--mark":
         raise UnknownSyntax
-    item, mask = masked(options[0].value)
+    item, mask = parse_masked(options[0].value)
     return [HasMark((item,), mask, options[0].negated)]
 
 
-@reads_phrase("mark")
-def from_nft(words: NftWords) -> Iterable[Match]:
-    return [HasMark(*read_marks(words))]
+@parses_nft_match("mark")
+def from_nft(words: NftTokens) -> Iterable[Match]:
+    return [HasMark(*parse_nft_mark_match(words))]
 
 
-@reads_target("MARK")
+@parses_iptables_target("MARK")
 def target_from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
-    return SetMark(*read_change(options))
+    return SetMark(*parse_iptables_mark_update(options))
 
 
-@reads_statement("meta mark set")
-def statement_from_nft(words: NftWords) -> Target:
+@parses_nft_statement("meta mark set")
+def statement_from_nft(words: NftTokens) -> Target:
     from meshnet.rules.extensions.connmark import RestoreMark
 
-    source, kept, flipped = read_new_mark(words)
+    source, kept, flipped = parse_nft_mark_update(words)
     if source != "ct":
         return SetMark(flipped, ~kept & FULL_MASK)
     if flipped:

@@ -6,8 +6,16 @@ from __future__ import annotations
 from meshnet.model.cidr import format_address
 from meshnet.model.value import value
 from meshnet.rules.fields import Spans
-from meshnet.rules.match import Target, number_text
-from meshnet.rules.reading import UnknownSyntax, address, known, number, reads_statement, reads_target, span
+from meshnet.rules.match import Target, format_number_range
+from meshnet.rules.parsing import (
+    UnknownSyntax,
+    check_options,
+    parse_ip,
+    parse_number,
+    parse_range,
+    parses_iptables_target,
+    parses_nft_statement,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -17,8 +25,8 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.ports import PortRange
     from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import Act, NftRule, World
-    from meshnet.rules.nft_words import NftWords
+    from meshnet.rules.match import Action, NftContext, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
 
     Kind = Literal["REDIRECT", "DNAT", "SNAT", "MASQUERADE"]
 
@@ -40,23 +48,23 @@ class Translate(Target):
     shift: int | None = None
     flags: tuple[str, ...] = ()
 
-    ends = True
-    stops = True
+    ends_chain = True
+    affects_later_tables = True
 
     @property
     def changes_source(self) -> bool:
         return self.kind in ("SNAT", "MASQUERADE")
 
-    def values(self) -> Iterable[tuple[Field, Values]]:
+    def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         for item in self.addresses or ():
             yield from (("source", Spans(((item, item),))), ("destination", Spans(((item, item),))))
         for ports in (self.ports, *((item, item) for item in self.ports)) if self.ports else ():
             yield from (("source_port", Spans((ports,))), ("port", Spans((ports,))))
 
-    def iptables(self, family: Family) -> str:
+    def to_iptables(self, family: Family) -> str:
         words: list[str] = [self.kind]
         if self.kind in ("REDIRECT", "MASQUERADE"):
-            words += [f"--to-ports {number_text(*self.ports)}"] if self.ports else []
+            words += [f"--to-ports {format_number_range(*self.ports)}"] if self.ports else []
         else:
             words += ["--to-destination" if self.kind == "DNAT" else "--to-source", self._ends(family)]
         return " ".join([*words, *self.flags])
@@ -68,14 +76,14 @@ class Translate(Target):
         if not self.ports:
             return addresses
         addresses = f"[{addresses}]" if family == 6 and addresses else addresses
-        return f"{addresses}:{number_text(*self.ports)}" + (f"/{self.shift}" if self.shift is not None else "")
+        return f"{addresses}:{format_number_range(*self.ports)}" + (f"/{self.shift}" if self.shift is not None else "")
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         if self.kind != "REDIRECT" or self.ports is None:
-            return Target.nft(self, rule)
-        return f"redirect to :{number_text(*self.ports)}"
+            return Target.to_nft(self, rule)
+        return f"redirect to :{format_number_range(*self.ports)}"
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         return lambda p: world.translate(p, self)
 
 
@@ -84,36 +92,38 @@ def redirect_to(ports: PortRange) -> Translate:
 
 
 def _ports(text: str) -> tuple[int, int]:
-    return span(text.replace(":", "-"), "-", 65535)
+    return parse_range(text.replace(":", "-"), "-", 65535)
 
 
 def _flags(options: dict[str, str]) -> tuple[str, ...]:
     return tuple(name for name in FLAGS if name in options)
 
 
-@reads_target("REDIRECT")
+@parses_iptables_target("REDIRECT")
 def redirect_from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
-    known(options, "--to-ports", "--to-port", *FLAGS)
+    check_options(options, "--to-ports", "--to-port", *FLAGS)
     text = options.get("--to-ports", options.get("--to-port"))
     return Translate("REDIRECT", ports=_ports(text) if text is not None else None, flags=_flags(options))
 
 
-@reads_target("MASQUERADE")
+@parses_iptables_target("MASQUERADE")
 def masquerade_from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
-    text = known(options, "--to-ports", *FLAGS).get("--to-ports")
+    text = check_options(options, "--to-ports", *FLAGS).get("--to-ports")
     return Translate("MASQUERADE", ports=_ports(text) if text is not None else None, flags=_flags(options))
 
 
-@reads_target("DNAT")
+@parses_iptables_target("DNAT")
 def dnat_from_iptables(options: dict[str, str], family: Family) -> Target:
-    return _to(known(options, "--to-destination", *FLAGS).get("--to-destination", "?"), "DNAT", family, _flags(options))
+    return _to(
+        check_options(options, "--to-destination", *FLAGS).get("--to-destination", "?"), "DNAT", family, _flags(options)
+    )
 
 
-@reads_target("SNAT")
+@parses_iptables_target("SNAT")
 def snat_from_iptables(options: dict[str, str], family: Family) -> Target:
-    return _to(known(options, "--to-source", *FLAGS).get("--to-source", "?"), "SNAT", family, _flags(options))
+    return _to(check_options(options, "--to-source", *FLAGS).get("--to-source", "?"), "SNAT", family, _flags(options))
 
 
 def _to(text: str, kind: Kind, family: Family, flags: tuple[str, ...]) -> Translate:
@@ -126,45 +136,45 @@ def _to(text: str, kind: Kind, family: Family, flags: tuple[str, ...]) -> Transl
     first, dash, last = addresses.partition("-")
     pair = None
     if first:
-        low = address(first.strip("[]"), family)
-        pair = low, address(last.strip("[]"), family) if dash else low
+        low = parse_ip(first.strip("[]"), family)
+        pair = low, parse_ip(last.strip("[]"), family) if dash else low
     span_text, slash, base = port_text.partition("/")
-    shift = number(base, 65535) if slash else None
+    shift = parse_number(base, 65535) if slash else None
     return Translate(kind, pair, _ports(span_text) if span_text else None, shift, flags)
 
 
-def read_ends(words: NftWords) -> tuple[int | None, tuple[int, int] | None]:
+def parse_nft_endpoint(words: NftTokens) -> tuple[int | None, tuple[int, int] | None]:
     """``[ip|ip6] to ADDRESS``, ``to :PORT`` or ``to ADDRESS:PORT``; None for what isn't said."""
-    from meshnet.rules.nft_words import spans_of
+    from meshnet.rules.nft_tokens import parse_element
 
     families: dict[str, Family] = {"ip": 4, "ip6": 6}
     family = families.get(words.peek())
     if family is not None:
-        words.place += 1
-        words.only(family)
-    if not words.takes("to"):
+        words.position += 1
+        words.restrict_family(family)
+    if not words.consume("to"):
         return None, None
     text = words.next()
     if text.startswith(":"):
-        return None, spans_of("inet_service", text[1:])
+        return None, parse_element("inet_service", text[1:])
     six = text.startswith("[") or text.count(":") > 1
     if text.startswith("["):
         host, _, port = text[1:].partition("]")
         port = port.removeprefix(":")
     else:
         host, _, port = (text, "", "") if six else text.partition(":")
-    low, high = spans_of("ipv6_addr" if six else "ipv4_addr", host)
+    low, high = parse_element("ipv6_addr" if six else "ipv4_addr", host)
     if low != high:
         raise UnknownSyntax
-    words.only(6 if six else 4)
-    return low, spans_of("inet_service", port) if port else None
+    words.restrict_family(6 if six else 4)
+    return low, parse_element("inet_service", port) if port else None
 
 
-@reads_statement(*(name.lower() for name in ("REDIRECT", "MASQUERADE", "DNAT", "SNAT")))
-def from_nft(words: NftWords) -> Target:
+@parses_nft_statement(*(name.lower() for name in ("REDIRECT", "MASQUERADE", "DNAT", "SNAT")))
+def from_nft(words: NftTokens) -> Target:
     kinds: dict[str, Kind] = {"redirect": "REDIRECT", "masquerade": "MASQUERADE", "dnat": "DNAT", "snat": "SNAT"}
-    kind = kinds[words.key[0]]
-    item, ports = read_ends(words)
+    kind = kinds[words.keywords[0]]
+    item, ports = parse_nft_endpoint(words)
     if (item is None and ports is None) if kind in ("DNAT", "SNAT") else item is not None:
         raise UnknownSyntax
     flags = []

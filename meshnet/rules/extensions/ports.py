@@ -5,8 +5,8 @@ from __future__ import annotations
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.fields import Spans
-from meshnet.rules.match import Match, negation, number_text
-from meshnet.rules.reading import UnknownSyntax, ports, reads_match, reads_phrase
+from meshnet.rules.match import Match, format_number_range, iptables_negation
+from meshnet.rules.parsing import UnknownSyntax, parse_port_range, parses_iptables_match, parses_nft_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.ports import PortRange
     from meshnet.model.ranges import Ranges
-    from meshnet.rules.match import IptablesRule, NftRule, Test, World
-    from meshnet.rules.nft_words import NftWords
-    from meshnet.rules.reading import Option
+    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.parsing import Option
 
     End = Literal["source", "destination", "either"]
 
@@ -33,21 +33,21 @@ OPTIONS = {"source": "--sport", "destination": "--dport", "either": "--port"}
 class Port(Match):
     """Packets from or to one of the ports; ``either`` asks about both ends."""
 
-    end: End
+    side: End
     spans: Ranges
     negated: bool = False
 
     @property
-    def place(self) -> int:
-        return 5 if self.end == "source" else 6
+    def sort_order(self) -> int:
+        return 5 if self.side == "source" else 6
 
-    def iptables(self, rule: IptablesRule) -> list[str]:
+    def to_iptables(self, rule: IptablesContext) -> list[str]:
         """A single port or range by the protocol's own match, more of them by multiport."""
-        option = OPTIONS[self.end]
-        if name := rule.set_of("bitmap:port", self.spans):
-            return [f"-m set {negation(self.negated)}--match-set {name} {'src' if self.end == 'source' else 'dst'}"]
-        if len(self.spans) == 1 and self.end != "either" and rule.protocol in WITH_PORTS:
-            return [f"-m {rule.protocol} {negation(self.negated)}{option} {number_text(*self.spans[0], ':')}"]
+        option, negation = OPTIONS[self.side], iptables_negation(self.negated)
+        if name := rule.ipset_name("bitmap:port", self.spans):
+            return [f"-m set {negation}--match-set {name} {'src' if self.side == 'source' else 'dst'}"]
+        if len(self.spans) == 1 and self.side != "either" and rule.protocol in WITH_PORTS:
+            return [f"-m {rule.protocol} {negation}{option} {format_number_range(*self.spans[0], ':')}"]
         groups: list[list[str]] = [[]]
         used = 0
         for first, last in self.spans:
@@ -55,24 +55,24 @@ class Port(Match):
             if used + slots > MULTIPORT_SLOTS:
                 groups.append([])
                 used = 0
-            groups[-1].append(number_text(first, last, ":"))
+            groups[-1].append(format_number_range(first, last, ":"))
             used += slots
-        words = [f"-m multiport {negation(self.negated)}{option}s {','.join(group)}" for group in groups]
+        words = [f"-m multiport {negation}{option}s {','.join(group)}" for group in groups]
         return [" ".join(words)] if self.negated else words
 
-    def nft(self, rule: NftRule) -> str:
-        if self.end == "either":
-            return Match.nft(self, rule)
-        field = f"{rule.protocol or 'th'} {'sport' if self.end == 'source' else 'dport'}"
-        return rule.among(field, "inet_service", self.spans, self.negated)
+    def to_nft(self, rule: NftContext) -> str:
+        if self.side == "either":
+            return Match.to_nft(self, rule)
+        field = f"{rule.protocol or 'th'} {'sport' if self.side == 'source' else 'dport'}"
+        return rule.format_comparison(field, "inet_service", self.spans, self.negated)
 
-    def test(self, world: World) -> Test:
+    def build_test(self, world: Simulator) -> PacketTest:
         spans = Spans(self.spans)
-        if self.end != "either":
-            return world.asks("source_port" if self.end == "source" else "port", spans, self.negated)
-        source, destination = world.asks("source_port", spans), world.asks("port", spans)
+        if self.side != "either":
+            return world.field_test("source_port" if self.side == "source" else "port", spans, self.negated)
+        source, destination = world.field_test("source_port", spans), world.field_test("port", spans)
         if self.negated:
-            has_ports = world.asks("port", Spans(((0, 65535),)))
+            has_ports = world.field_test("port", Spans(((0, 65535),)))
             return lambda p: has_ports(p) and not source(p) and not destination(p)
         return lambda p: source(p) or destination(p)
 
@@ -85,7 +85,7 @@ def destination_ports(ranges: Iterable[PortRange], *, negated: bool = False) -> 
     return Port("destination", tuple((item.first, item.last) for item in ranges), negated)
 
 
-@reads_match(*WITH_PORTS, "6", "17")
+@parses_iptables_match(*WITH_PORTS, "6", "17")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     from meshnet.rules.extensions.tcp_flags import flags_from_option
 
@@ -93,14 +93,14 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     for option in options:
         match option.name:
             case "--sport" | "--source-port":
-                yield Port("source", (ports(option.value),), option.negated)
+                yield Port("source", (parse_port_range(option.value),), option.negated)
             case "--dport" | "--destination-port":
-                yield Port("destination", (ports(option.value),), option.negated)
+                yield Port("destination", (parse_port_range(option.value),), option.negated)
             case _:
                 yield flags_from_option(option)
 
 
-@reads_match("multiport")
+@parses_iptables_match("multiport")
 def several_from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     ends: dict[str, End] = {"--sports": "source", "--dports": "destination", "--ports": "either"}
@@ -108,12 +108,12 @@ def several_from_iptables(options: list[Option], family: Family) -> Iterable[Mat
     if len(options) != 1 or options[0].name not in ends:
         raise UnknownSyntax
     (option,) = options
-    return [Port(ends[option.name], tuple(map(ports, option.value.split(","))), option.negated)]
+    return [Port(ends[option.name], tuple(map(parse_port_range, option.value.split(","))), option.negated)]
 
 
-@reads_phrase(*(f"{protocol} {field}" for protocol in (*WITH_PORTS, "th") for field in ("sport", "dport")))
-def from_nft(words: NftWords) -> Iterable[Match]:
-    protocol, field = words.key
+@parses_nft_match(*(f"{protocol} {field}" for protocol in (*WITH_PORTS, "th") for field in ("sport", "dport")))
+def from_nft(words: NftTokens) -> Iterable[Match]:
+    protocol, field = words.keywords
     negated = words.negated()
     made = Port("source" if field == "sport" else "destination", words.spans("inet_service"), negated)
     return [made] if protocol == "th" else [Protocol((WITH_PORTS[protocol],)), made]

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from meshnet.model.value import value
 from meshnet.rules.fields import Spans
-from meshnet.rules.match import Match, negation, unequal
-from meshnet.rules.reading import UnknownSyntax, number, reads_match, reads_phrase
+from meshnet.rules.match import Match, iptables_negation, nft_negation
+from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_match, parses_nft_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesRule, NftRule, Test, World
-    from meshnet.rules.nft_words import NftWords
-    from meshnet.rules.reading import Option
+    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.parsing import Option
 
 PROTOCOLS = {
     "all": 0,
@@ -43,7 +43,7 @@ class Protocol(Match):
     negated: bool = False
 
     @property
-    def place(self) -> int:
+    def sort_order(self) -> int:
         return 4
 
     @property
@@ -51,18 +51,18 @@ class Protocol(Match):
         """The name of the only protocol; empty if others fit too."""
         return protocol_name(self.numbers[0]) if len(self.numbers) == 1 and not self.negated else ""
 
-    def iptables(self, rule: IptablesRule) -> list[str]:
+    def to_iptables(self, rule: IptablesContext) -> list[str]:
         del rule
-        return [f"{negation(self.negated)}-p {protocol_name(item)}" for item in self.numbers]
+        return [f"{iptables_negation(self.negated)}-p {protocol_name(item)}" for item in self.numbers]
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         del rule
         names = [protocol_name(item) for item in self.numbers]
         listed = names[0] if len(names) == 1 else f"{{ {', '.join(names)} }}"
-        return f"meta l4proto {unequal(self.negated)}{listed}"
+        return f"meta l4proto {nft_negation(self.negated)}{listed}"
 
-    def test(self, world: World) -> Test:
-        return world.asks("protocol", Spans(tuple((item, item) for item in self.numbers)), self.negated)
+    def build_test(self, world: Simulator) -> PacketTest:
+        return world.field_test("protocol", Spans(tuple((item, item) for item in self.numbers)), self.negated)
 
 
 TCP, UDP = Protocol((6,)), Protocol((17,))
@@ -74,10 +74,10 @@ def protocol_name(item: int) -> str:
 
 
 def _number(word: str) -> int:
-    return PROTOCOLS[word] if word in PROTOCOLS else number(word, 255)
+    return PROTOCOLS[word] if word in PROTOCOLS else parse_number(word, 255)
 
 
-@reads_match("-p")
+@parses_iptables_match("-p")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     (option,) = options
@@ -89,25 +89,25 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     return []
 
 
-@reads_phrase("l4proto")
-def from_nft(words: NftWords) -> Iterable[Match]:
+@parses_nft_match("l4proto")
+def from_nft(words: NftTokens) -> Iterable[Match]:
     negated = words.negated()
     return [Protocol(tuple(map(_number, words.values())), negated)]
 
 
-@reads_phrase("ip protocol", "ip6 nexthdr")
-def from_nft_header(words: NftWords) -> Iterable[Match]:
-    words.only(4 if words.key[0] == "ip" else 6)
+@parses_nft_match("ip protocol", "ip6 nexthdr")
+def from_nft_header(words: NftTokens) -> Iterable[Match]:
+    words.restrict_family(4 if words.keywords[0] == "ip" else 6)
     return from_nft(words)
 
 
-@reads_phrase("nfproto", "protocol")
-def family_from_nft(words: NftWords) -> Iterable[Match]:
+@parses_nft_match("nfproto", "protocol")
+def family_from_nft(words: NftTokens) -> Iterable[Match]:
     """The IP family, which isn't a match here but decides which rule set the rule is in."""
     negated = words.negated()
     families: dict[str, Family] = {"ipv4": 4, "ipv6": 6, "ip": 4, "ip6": 6}
     family = families.get(words.next())
     if family is None:
         raise UnknownSyntax
-    words.only((6 if family == 4 else 4) if negated else family)
+    words.restrict_family((6 if family == 4 else 4) if negated else family)
     return []

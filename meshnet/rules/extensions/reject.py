@@ -5,13 +5,13 @@ from __future__ import annotations
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
 from meshnet.rules.match import REJECTED, Target
-from meshnet.rules.reading import UnknownSyntax, known, reads_statement, reads_target
+from meshnet.rules.parsing import UnknownSyntax, check_options, parses_iptables_target, parses_nft_statement
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
-    from meshnet.rules.match import Act, NftRule, World
-    from meshnet.rules.nft_words import NftWords
+    from meshnet.rules.match import Action, NftContext, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
 
 RESET, PORT, PROHIBITED = "tcp reset", "port-unreachable", "admin-prohibited"
 
@@ -32,46 +32,46 @@ OTHER_NAMES = {"net-unreachable": "no-route", "addr-unreachable": "host-unreacha
 class Reject(Target):
     """Drop the packet and tell its sender; ``answer`` is one of ``WORDS``, or what a rule says that has another."""
 
-    answer: str = PORT
+    reply: str = PORT
 
-    ends = True
-    stops = True
+    ends_chain = True
+    affects_later_tables = True
     differs_by_family = True
 
-    def iptables(self, family: Family) -> str:
+    def to_iptables(self, family: Family) -> str:
         return f"REJECT --reject-with {self._words()[family]}"
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         """With the word ``type``, which nft before 1.0 needs."""
         del rule
         self._words()
-        return f"reject with {self.answer if self.answer == RESET else f'icmpx type {self.answer}'}"
+        return f"reject with {self.reply if self.reply == RESET else f'icmpx type {self.reply}'}"
 
     def _words(self) -> dict[Family, str]:
-        if self.answer not in WORDS:
-            raise UnsupportedError([f"no answer that both families have: {self.answer!r}"])
-        return WORDS[self.answer]
+        if self.reply not in WORDS:
+            raise UnsupportedError([f"no answer that both families have: {self.reply!r}"])
+        return WORDS[self.reply]
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         del world
         return lambda _: (REJECTED, "REJECT")
 
 
-@reads_target("REJECT")
+@parses_iptables_target("REJECT")
 def from_iptables(options: dict[str, str], family: Family) -> Target:
-    text = known(options, "--reject-with").get("--reject-with", WORDS[PORT][family])
+    text = check_options(options, "--reject-with").get("--reject-with", WORDS[PORT][family])
     return Reject(next((answer for answer, words in WORDS.items() if words[family] == text), text))
 
 
-@reads_statement("reject")
-def from_nft(words: NftWords) -> Target:
-    if not words.takes("with"):
+@parses_nft_statement("reject")
+def from_nft(words: NftTokens) -> Target:
+    if not words.consume("with"):
         return Reject()
     protocol = words.next()
     if protocol not in ("tcp", "icmp", "icmpv6", "icmpx"):
         raise UnknownSyntax
     if protocol in ("icmp", "icmpv6"):
-        words.only(4 if protocol == "icmp" else 6)
-    words.takes("type")
+        words.restrict_family(4 if protocol == "icmp" else 6)
+    words.consume("type")
     answer = words.next()
     return Reject(f"tcp {answer}" if protocol == "tcp" else OTHER_NAMES.get(answer, answer))

@@ -5,17 +5,17 @@ from __future__ import annotations
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
 from meshnet.rules.match import Match
-from meshnet.rules.reading import UnknownSyntax, reads_match, reads_phrase
+from meshnet.rules.parsing import UnknownSyntax, parses_iptables_match, parses_nft_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesRule, NftRule, Test, World
-    from meshnet.rules.nft_words import NftWords
+    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
-    from meshnet.rules.reading import Option
+    from meshnet.rules.parsing import Option
 
 
 @value
@@ -30,20 +30,20 @@ class HasSocket(Match):
     wildcard: bool = False
     restore_mark: bool = False
 
-    def iptables(self, rule: IptablesRule) -> list[str]:
+    def to_iptables(self, rule: IptablesContext) -> list[str]:
         del rule
         options = {"transparent": self.transparent, "nowildcard": self.wildcard, "restore-skmark": self.restore_mark}
         return [" ".join(["-m socket", *(f"--{name}" for name, is_set in options.items() if is_set)])]
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         if self.restore_mark:
             raise UnsupportedError(["nft restores a socket's mark by another rule"])
         del rule
         return "socket transparent 1" if self.transparent else "socket transparent <= 1"
 
-    def test(self, world: World) -> Test:
+    def build_test(self, world: Simulator) -> PacketTest:
         def test(p: Packet) -> bool:
-            sock = world.socket_of(p)
+            sock = world.find_socket(p)
             if sock is None or (sock.address is None and not self.wildcard):
                 return False
             if self.transparent and not sock.transparent:
@@ -55,7 +55,7 @@ class HasSocket(Match):
         return test
 
 
-@reads_match("socket")
+@parses_iptables_match("socket")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     names = {option.name for option in options}
@@ -64,10 +64,10 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     return [HasSocket("--transparent" in names, "--nowildcard" in names, "--restore-skmark" in names)]
 
 
-@reads_phrase("socket transparent")
-def from_nft(words: NftWords) -> Iterable[Match]:
-    any_socket = words.takes("<=")
+@parses_nft_match("socket transparent")
+def from_nft(words: NftTokens) -> Iterable[Match]:
+    any_socket = words.consume("<=")
     if not any_socket:
-        words.takes("==")
-    words.wants("1")
+        words.consume("==")
+    words.expect("1")
     return [HasSocket(transparent=not any_socket, wildcard=True)]

@@ -5,16 +5,16 @@ from __future__ import annotations
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.fields import Bits
-from meshnet.rules.match import Match, negation
-from meshnet.rules.reading import UnknownSyntax, reads_phrase
+from meshnet.rules.match import Match, iptables_negation
+from meshnet.rules.parsing import UnknownSyntax, parses_nft_match
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from meshnet.rules.match import IptablesRule, NftRule, Test, World
-    from meshnet.rules.nft_words import NftWords
-    from meshnet.rules.reading import Option
+    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.parsing import Option
 
 TCP_FLAGS = {"FIN": 1, "SYN": 2, "RST": 4, "PSH": 8, "ACK": 16, "URG": 32}
 """linux/tcp.h; ``ALL`` is every one of them and ``NONE`` none."""
@@ -28,25 +28,25 @@ class TcpFlags(Match):
     set: int
     negated: bool = False
 
-    def iptables(self, rule: IptablesRule) -> list[str]:
+    def to_iptables(self, rule: IptablesContext) -> list[str]:
         del rule
         mask, flags = (",".join(_names(bits)) or "NONE" for bits in (self.mask, self.set))
-        return [f"-m tcp {negation(self.negated)}--tcp-flags {mask} {flags}"]
+        return [f"-m tcp {iptables_negation(self.negated)}--tcp-flags {mask} {flags}"]
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         del rule
         mask, flags = (" | ".join(_names(bits)).lower() for bits in (self.mask, self.set))
         mask = f"({mask})" if "|" in mask else mask
         return f"tcp flags & {mask or '0x0'} {'!=' if self.negated else '=='} {flags or '0x0'}"
 
-    def test(self, world: World) -> Test:
-        return world.asks("flags", Bits((self.set,), self.mask), self.negated)
+    def build_test(self, world: Simulator) -> PacketTest:
+        return world.field_test("flags", Bits((self.set,), self.mask), self.negated)
 
 
-FIRST = TcpFlags(23, 2)
+INITIAL_SYN = TcpFlags(23, 2)
 """The first segment of a connection: SYN without ACK, RST and FIN."""
 
-NOT_FIRST = TcpFlags(23, 2, negated=True)
+NOT_INITIAL_SYN = TcpFlags(23, 2, negated=True)
 
 
 def _names(bits: int) -> list[str]:
@@ -75,17 +75,17 @@ def flags_from_option(option: Option) -> TcpFlags:
     return TcpFlags(_bits(mask), _bits(flags), option.negated)
 
 
-@reads_phrase("tcp flags")
-def from_nft(words: NftWords) -> Iterable[Match]:
+@parses_nft_match("tcp flags")
+def from_nft(words: NftTokens) -> Iterable[Match]:
     """``& MASK == FLAGS``, or ``FLAGS / MASK`` as nft 1.0 prints it."""
     names = {name.lower(): bit for name, bit in TCP_FLAGS.items()} | {"0x0": 0}
-    if words.takes("&"):
+    if words.consume("&"):
         mask = words.bits(names)
-        negated = words.takes("!=")
+        negated = words.consume("!=")
         if not negated:
-            words.wants("==")
+            words.expect("==")
         return [TCP, TcpFlags(mask, words.bits(names), negated)]
     negated = words.negated()
     flags = words.bits(names)
-    words.wants("/")
+    words.expect("/")
     return [TCP, TcpFlags(words.bits(names), flags, negated)]

@@ -4,10 +4,18 @@ from __future__ import annotations
 
 from meshnet.model.cidr import format_address
 from meshnet.model.value import value
-from meshnet.rules.extensions.mark import new_mark
+from meshnet.rules.extensions.mark import format_nft_mark_update
 from meshnet.rules.fields import Bits, Spans
 from meshnet.rules.match import ACCEPTED, DROPPED, Target
-from meshnet.rules.reading import UnknownSyntax, address, known, masked, number, reads_statement, reads_target
+from meshnet.rules.parsing import (
+    UnknownSyntax,
+    check_options,
+    parse_ip,
+    parse_masked,
+    parse_number,
+    parses_iptables_target,
+    parses_nft_statement,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -16,8 +24,8 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.marks import Mark
     from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import Act, NftRule, World
-    from meshnet.rules.nft_words import NftWords
+    from meshnet.rules.match import Action, NftContext, Simulator
+    from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 
 
@@ -34,26 +42,27 @@ class Tproxy(Target):
     mask: int = 0
     or_continue: bool = False
 
-    ends = True
-    stops = True
+    ends_chain = True
+    affects_later_tables = True
     differs_by_family = True
 
-    def values(self) -> Iterable[tuple[Field, Values]]:
+    def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         yield "port", Spans(((self.port, self.port),))
         yield "mark", Bits((self.mark,), self.mask)
         if self.address:
             yield "destination", Spans(((self.address, self.address),))
 
-    def iptables(self, family: Family) -> str:
+    def to_iptables(self, family: Family) -> str:
         to = format_address(family, self.address)
         return f"TPROXY --on-port {self.port} --on-ip {to} --tproxy-mark {self.mark:#x}/{self.mask:#x}"
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         """Where an address has said the family, nft wants to hear it again."""
         family = {4: " ip", 6: " ip6", None: ""}[rule.family]
-        return f"tproxy{family} to :{self.port} meta mark set {new_mark('meta mark', self.mark, self.mask)} accept"
+        mark = format_nft_mark_update("meta mark", self.mark, self.mask)
+        return f"tproxy{family} to :{self.port} meta mark set {mark} accept"
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         """xt_TPROXY.c and nft_tproxy.c: a connection between the packet's own ends is found before a listener;
         neither may be an ordinary socket."""
 
@@ -67,7 +76,7 @@ class Tproxy(Target):
                     return None
                 return DROPPED, f"DROP: TPROXY to port {port}, and {why}"
             p.mark = p.mark & ~self.mask ^ self.mark
-            p.assigned = sock
+            p.tproxy_socket = sock
             p.captured = True
             return ACCEPTED, f"TPROXY to port {port}"
 
@@ -78,19 +87,19 @@ def tproxy_to(port: int, mark: Mark) -> Tproxy:
     return Tproxy(port, 0, mark.number, mark.mask)
 
 
-@reads_target("TPROXY")
+@parses_iptables_target("TPROXY")
 def from_iptables(options: dict[str, str], family: Family) -> Target:
-    known(options, "--on-port", "--on-ip", "--tproxy-mark")
-    mark, mask = masked(options["--tproxy-mark"]) if "--tproxy-mark" in options else (0, 0)
-    to = address(options["--on-ip"], family) if "--on-ip" in options else 0
-    return Tproxy(number(options.get("--on-port", "0"), 65535), to, mark, mask)
+    check_options(options, "--on-port", "--on-ip", "--tproxy-mark")
+    mark, mask = parse_masked(options["--tproxy-mark"]) if "--tproxy-mark" in options else (0, 0)
+    to = parse_ip(options["--on-ip"], family) if "--on-ip" in options else 0
+    return Tproxy(parse_number(options.get("--on-port", "0"), 65535), to, mark, mask)
 
 
-@reads_statement("tproxy")
-def from_nft(words: NftWords) -> Target:
-    from meshnet.rules.extensions.nat import read_ends
+@parses_nft_statement("tproxy")
+def from_nft(words: NftTokens) -> Target:
+    from meshnet.rules.extensions.nat import parse_nft_endpoint
 
-    to, ports = read_ends(words)
+    to, ports = parse_nft_endpoint(words)
     if (ports is None and to is None) or (ports is not None and ports[0] != ports[1]):
         raise UnknownSyntax
     return Tproxy(ports[0] if ports is not None else 0, to or 0, or_continue=True)

@@ -7,31 +7,31 @@ from meshnet.rules.match import UNDECIDED, Match, Target
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.rules.match import Act, Test, World
+    from meshnet.rules.match import Action, PacketTest, Simulator
 
 
 @value
 class UnknownMatch(Match):
     """Packets about which only the kernel can decide."""
 
-    words: tuple[str, ...]
+    tokens: tuple[str, ...]
 
-    doubtful = True
+    may_be_undecided = True
 
-    def test(self, world: World) -> Test:
-        return world.unknown(self.words)
+    def build_test(self, world: Simulator) -> PacketTest:
+        return world.opaque_test(self.tokens)
 
 
 @value
 class UnknownTarget(Target):
     """What happens to a packet here is unknown."""
 
-    words: tuple[str, ...]
+    tokens: tuple[str, ...]
 
-    ends = True
-    stops = True
+    ends_chain = True
+    affects_later_tables = True
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         del world
-        answer = UNDECIDED, f"undecided: nobody knows what {self.words[0]} does here"
+        answer = UNDECIDED, f"undecided: nobody knows what {self.tokens[0]} does here"
         return lambda _: answer

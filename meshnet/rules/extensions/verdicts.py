@@ -3,45 +3,45 @@
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.match import ACCEPTED, DROPPED, RETURNED, Target, plain_word
+from meshnet.rules.match import ACCEPTED, DROPPED, RETURNED, Target, check_safe_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
-    from meshnet.rules.match import Act, NftRule, World
+    from meshnet.rules.match import Action, NftContext, Simulator
 
 
 @value
 class Accept(Target):
-    ends = True
+    ends_chain = True
 
-    def iptables(self, family: Family) -> str:
+    def to_iptables(self, family: Family) -> str:
         del family
         return "ACCEPT"
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         del rule
         return "accept"
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         del world
         return lambda _: (ACCEPTED, "ACCEPT")
 
 
 @value
 class Drop(Target):
-    ends = True
-    stops = True
+    ends_chain = True
+    affects_later_tables = True
 
-    def iptables(self, family: Family) -> str:
+    def to_iptables(self, family: Family) -> str:
         del family
         return "DROP"
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         del rule
         return "drop"
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         del world
         return lambda _: (DROPPED, "DROP")
 
@@ -50,17 +50,17 @@ class Drop(Target):
 class Return(Target):
     """Back to the rule that led to this chain; from a built-in chain to its policy."""
 
-    ends = True
+    ends_chain = True
 
-    def iptables(self, family: Family) -> str:
+    def to_iptables(self, family: Family) -> str:
         del family
         return "RETURN"
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         del rule
         return "return"
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         del world
         return lambda _: (RETURNED, "RETURN")
 
@@ -72,12 +72,12 @@ class Jump(Target):
     chain: str
     goto: bool = False
 
-    def iptables(self, family: Family) -> str:
+    def to_iptables(self, family: Family) -> str:
         """The words after ``-j``, which is ``-g`` for a ``goto``."""
         del family
-        return plain_word(self.chain)
+        return check_safe_name(self.chain)
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         return f"{'goto' if self.goto else 'jump'} {rule.chain(self.chain)}"
 
 
@@ -85,16 +85,16 @@ class Jump(Target):
 class Continue(Target):
     """No target: the rule only counts."""
 
-    harmless = True
+    is_passive = True
 
-    def iptables(self, family: Family) -> str:
+    def to_iptables(self, family: Family) -> str:
         del family
         return ""
 
-    def nft(self, rule: NftRule) -> str:
+    def to_nft(self, rule: NftContext) -> str:
         del rule
         return "continue"
 
-    def act(self, world: World) -> Act:
+    def build_action(self, world: Simulator) -> Action:
         del world
         return lambda _: (None, "")

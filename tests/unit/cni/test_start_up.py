@@ -31,7 +31,7 @@ model.cidr model.errors model.facts model.hooks model.marks model.names model.pl
 model.routing model.spec model.text
 reconciler reconciler.apply reconciler.host reconciler.observe reconciler.reconcile reconciler.session
 render render.iptables render.plan
-rules rules.fields rules.match rules.program rules.reading
+rules rules.fields rules.match rules.program rules.parsing
 rules.extensions rules.extensions.addresses rules.extensions.connmark rules.extensions.conntrack
 rules.extensions.interfaces rules.extensions.mark rules.extensions.nat rules.extensions.owner
 rules.extensions.ports rules.extensions.protocol rules.extensions.sockets rules.extensions.tcp_flags

@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from meshnet.diagnosis.patient import Patient
-from meshnet.rules.iptables import read
-from meshnet.rules.story import Conduct
+from meshnet.rules.conversation import SidecarBehaviour
+from meshnet.rules.iptables import parse_iptables
 from tests.unit.simulate.pods import host, number
 
-SPOOFS = Conduct(spoofs=True, mark=0x539)
-PLAIN = Conduct(bind=number("127.0.0.6"))
+SPOOFS = SidecarBehaviour(uses_client_address=True, mark=0x539)
+PLAIN = SidecarBehaviour(bind=number("127.0.0.6"))
 
 
-def patient(text: str, sidecar: Conduct = PLAIN, **more: Any) -> Patient:
-    return Patient(read(text, 4), (("", host(**more)),), (sidecar,))
+def patient(text: str, sidecar: SidecarBehaviour = PLAIN, **more: Any) -> Patient:
+    return Patient(parse_iptables(text, 4), (("", host(**more)),), (sidecar,))
 
 
 CAPTURE = """\

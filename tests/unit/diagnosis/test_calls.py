@@ -4,8 +4,8 @@ import pytest
 
 from meshnet.diagnosis.calls import TUNNEL, own_calls, stories
 from meshnet.diagnosis.patient import Patient
-from meshnet.rules.iptables import read
-from meshnet.rules.story import Conduct
+from meshnet.rules.conversation import SidecarBehaviour
+from meshnet.rules.iptables import parse_iptables
 from tests.unit.diagnosis.patients import PLAIN, patient
 from tests.unit.simulate.pods import host, link, number, table
 
@@ -36,7 +36,7 @@ def test_one_port_of_each_kind_and_none_of_the_sidecar_s():
 
 
 def test_the_sidecar_s_own_calls_are_its_identity_s_by_either_transport():
-    sidecar = Conduct(7, 8, groups=(9,), own_mark=5)
+    sidecar = SidecarBehaviour(7, 8, groups=(9,), default_mark=5)
     found = [item.flow for item in own_calls(patient(RULES, sidecar))]
     assert {(flow.uid, flow.gid, flow.groups, flow.mark) for flow in found} == {(7, 8, (9,), 5)}
     assert {flow.transport for flow in found} == {"tcp", "udp"}
@@ -44,9 +44,9 @@ def test_the_sidecar_s_own_calls_are_its_identity_s_by_either_transport():
 
 def test_each_identity_and_each_setting_is_asked():
     made = Patient(
-        read(RULES, 4),
+        parse_iptables(RULES, 4),
         (("a", host()), ("b", host(link("eth0", "10.1.0.2/24", route_localnet=True)))),
-        (PLAIN, Conduct(7)),
+        (PLAIN, SidecarBehaviour(7)),
     )
     assert {(item.setting, item.sidecar.uid) for item in stories(made)} == {
         ("a", 1337),
@@ -61,11 +61,11 @@ def test_each_identity_and_each_setting_is_asked():
 )
 def test_a_client_is_another_address_of_the_network_if_there_is_one(address, client):
     found = {flow.source for flow in flows(patient(RULES)) if flow.direction == "in"} if client is None else None
-    made = Patient(read(RULES, 4), (("", host(link("eth0", address))),), (PLAIN,))
+    made = Patient(parse_iptables(RULES, 4), (("", host(link("eth0", address))),), (PLAIN,))
     assert {flow.source for flow in flows(made) if flow.direction == "in"} == ({number(client)} if client else set())
     assert found is None or found
 
 
 def test_a_link_local_address_is_nobody_s_pod():
-    made = Patient(read("", 6), (("", host(link("eth0", "fe80::1/64"))),), (PLAIN,))
+    made = Patient(parse_iptables("", 6), (("", host(link("eth0", "fe80::1/64"))),), (PLAIN,))
     assert [flow for flow in flows(made) if flow.direction == "in"] == []

@@ -16,7 +16,7 @@ from meshnet.diagnosis.scenario import read_cases
 from meshnet.diagnosis.subject import of_spec
 from meshnet.model.errors import SpecError
 from meshnet.model.value import replace
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from meshnet.spec.load import load_text
 from tests import conformance
 from tests.combinations import sample
@@ -46,7 +46,7 @@ def test_each_of_our_identities_is_enough_by_itself(path: Path) -> None:
     """A sidecar is known by its uid, whatever its gid, and the other way round."""
     for one in of_case(path, "meshnet"):
         first = one.sidecars[0]
-        if first.own_mark:
+        if first.default_mark:
             continue
         alone = {replace(each, gid=4242) for each in one.sidecars} | {replace(each, uid=4242) for each in one.sidecars}
         sick = replace(one, sidecars=tuple(alone))
@@ -92,7 +92,7 @@ def test_what_was_measured_to_go_wrong_is_found_and_nothing_else(item) -> None:
     loopback, eth0 = case.host.links
     links = (loopback, replace(eth0, route_localnet=bool(measured.route_localnet)))
     space = replace(case.host, links=links, assume_listeners=True)
-    one = Patient(read((FOLDER / case.rules).read_text(), 4, case.rules), (("", space),), (conduct,))
+    one = Patient(parse_iptables((FOLDER / case.rules).read_text(), 4, case.rules), (("", space),), (conduct,))
     told = tuple(stories(one))
     looping, lost = list(redirect_loops(one, told, own_calls(one))), list(lost_replies(one, told))
     if measured.outcome == "loop":

@@ -3,11 +3,11 @@ from __future__ import annotations
 from meshnet.diagnosis.finding import RulePlace
 from meshnet.diagnosis.grouped import Group, grouped
 from meshnet.model.value import replace
-from meshnet.rules.story import Conduct
+from meshnet.rules.conversation import SidecarBehaviour
 from tests.unit.simulate.pods import inward
 
 HERE = RulePlace(4, "nat", "A", 1, "-j DROP")
-ONE = Group(inward(port=80), Conduct(), "route_localnet=0", HERE, "it meets itself", ())
+ONE = Group(inward(port=80), SidecarBehaviour(), "route_localnet=0", HERE, "it meets itself", ())
 
 
 def test_calls_that_end_alike_are_one_told_by_the_first():
@@ -20,8 +20,8 @@ def test_another_place_or_identity_is_another_finding():
         replace(ONE, where=None),
         replace(ONE, where=replace(HERE, number=2)),
         replace(ONE, where=replace(HERE, table="mangle")),
-        replace(ONE, sidecar=Conduct(7)),
-        replace(ONE, sidecar=Conduct(gid=7)),
+        replace(ONE, sidecar=SidecarBehaviour(7)),
+        replace(ONE, sidecar=SidecarBehaviour(gid=7)),
     ]
     assert len(grouped([ONE, *others], 1)) == 6
 

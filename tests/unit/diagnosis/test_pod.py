@@ -13,14 +13,14 @@ from meshnet.model.cidr import parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.host import Address
 from meshnet.model.marks import Mark
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from meshnet.spec.load import load_text
 from tests.unit.cli.commands import HEAD
 from tests.unit.simulate.pods import table
 
 if TYPE_CHECKING:
     from meshnet.model.host import Host
-    from meshnet.rules.story import Conduct
+    from meshnet.rules.conversation import SidecarBehaviour
 
 NOBODY = Subject("saved", ())
 TPROXY = "-A PREROUTING -p tcp -j TPROXY --on-port 15006 --on-ip 0.0.0.0 --tproxy-mark {}"
@@ -55,7 +55,7 @@ def saved(*lines: str, name: str = "mangle", family: int = 4) -> Subject:
     return of_text(table(name, *lines), "saved", family)  # type: ignore[arg-type]
 
 
-def conduct(about: Subject, family: int = 4, **given: Any) -> Conduct:
+def conduct(about: Subject, family: int = 4, **given: Any) -> SidecarBehaviour:
     return conduct_for(about, *asked(given), family)[0]  # type: ignore[arg-type]
 
 
@@ -134,17 +134,23 @@ def test_saved_rules_get_the_routing_that_tproxy_s_marks_need() -> None:
 
 
 def test_a_mark_s_bits_outside_of_its_mask_are_none() -> None:
-    assert tproxy_marks(read(table("mangle", TPROXY.format("0x1539/0xfff")), 4)) == [Mark(0x539, 0xFFF)]
+    assert tproxy_marks(parse_iptables(table("mangle", TPROXY.format("0x1539/0xfff")), 4)) == [Mark(0x539, 0xFFF)]
 
 
 @pytest.mark.parametrize(("family", "bound"), [(4, "127.0.0.6"), (6, "::6")])
 def test_a_spec_s_sidecar(family: int, bound: str) -> None:
     hidden = spec("sidecar: {uids: [7, 8], gids: [9]}\ninbound: {mode: redirect, originalSource: false}\n")
     found = conduct(hidden, family)
-    assert (found.uid, found.gid, found.bind, found.spoofs) == (7, 9, number(bound), False)
+    assert (found.uid, found.gid, found.bind, found.uses_client_address) == (7, 9, number(bound), False)
     assert not found.transparent
     kept = conduct(spec("sidecar: {mark: 0x10}\n"), family)
-    assert (kept.bind, kept.spoofs, kept.mark, kept.own_mark, kept.transparent) == (None, True, 0x539, 16, True)
+    assert (kept.bind, kept.uses_client_address, kept.mark, kept.default_mark, kept.transparent) == (
+        None,
+        True,
+        0x539,
+        16,
+        True,
+    )
 
 
 def test_a_sidecar_without_ids_is_root() -> None:
@@ -169,7 +175,7 @@ def test_saved_rules_tell_the_sidecar_by_the_owner_that_they_name_first() -> Non
 )
 def test_rules_that_keep_a_mark_on_the_connection_keep_the_client_s_address(lines: tuple[str, ...], mark: int) -> None:
     found = conduct(saved(*lines))
-    assert (found.spoofs, found.bind, found.mark) == (True, None, mark)
+    assert (found.uses_client_address, found.bind, found.mark) == (True, None, mark)
 
 
 @pytest.mark.parametrize(
@@ -182,8 +188,8 @@ def test_rules_that_keep_a_mark_on_the_connection_keep_the_client_s_address(line
 )
 def test_a_way_of_dialling_that_was_named(word: str, bind: str | None, spoofs: bool, dials: tuple[str, int]) -> None:
     found = conduct(NOBODY, sidecar=word, dport=8080)
-    assert (found.bind, found.spoofs) == (None if bind is None else number(bind), spoofs)
-    assert found.dials == (None if dials is None else (number(dials[0]), dials[1]))
+    assert (found.bind, found.uses_client_address) == (None if bind is None else number(bind), spoofs)
+    assert found.connect_to == (None if dials is None else (number(dials[0]), dials[1]))
 
 
 def test_ids_of_the_flags_are_the_sidecar_s_but_for_a_packet_that_somebody_sends() -> None:

@@ -8,7 +8,7 @@ from meshnet.diagnosis.scenario import predict, read_cases
 from meshnet.model.cidr import parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.marks import Mark
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from tests import conformance
 
 PROXY = {
@@ -48,7 +48,12 @@ def test_a_whole_one():
     (measured,), (lookup,) = case.measured, case.host.lookups
     assert (case.client, case.host.links[1].addresses[0].prefix) == (parse_address("10.0.0.2")[1], 24)
     assert (lookup.mark, lookup.table) == (Mark(0x539, 0xFFF), 77)
-    assert (case.conduct.gid, case.conduct.spoofs, case.conduct.mark, case.conduct.dials) == (9, True, 1337, None)
+    assert (case.conduct.gid, case.conduct.uses_client_address, case.conduct.mark, case.conduct.connect_to) == (
+        9,
+        True,
+        1337,
+        None,
+    )
     assert case.conduct.bind == parse_address("127.0.0.6")[1]
     assert (measured.proxy_uid, measured.route_localnet, measured.outcome) == (7, 1, "loop")
 
@@ -58,7 +63,7 @@ def test_what_is_usual_is_taken_where_nothing_is_said():
     assert one({"policy_routing": False}).host.lookups == ()
     plain = PROXY | {"bind": None, "original_src_mark": None, "dials": "127.0.0.1:8080"}
     conduct = one({"proxy": plain}).conduct
-    assert (conduct.bind, conduct.mark, conduct.dials) == (None, 0, (0x7F000001, 8080))
+    assert (conduct.bind, conduct.mark, conduct.connect_to) == (None, 0, (0x7F000001, 8080))
 
 
 def test_no_case_is_a_scenario_too():
@@ -102,7 +107,7 @@ def cases():
 
 
 def outcomes(case, rules):
-    held = read((FOLDER / rules).read_text(), 4, rules)
+    held = parse_iptables((FOLDER / rules).read_text(), 4, rules)
     return [predict(case, held, measurement)[0] for measurement in case.measured]
 
 
@@ -128,6 +133,6 @@ def test_the_rules_decide_and_not_the_case_s_name() -> None:
 @pytest.mark.conformance
 def test_who_loops_is_said() -> None:
     case = next(case for case in cases() if case.name == "first-fix-meets-pod-ip")
-    rules = read((FOLDER / case.rules).read_text(), 4)
+    rules = parse_iptables((FOLDER / case.rules).read_text(), 4)
     outcome, because, call = predict(case, rules, case.measured[0])
     assert (outcome, call) == ("loop", "own") and "own connection" in because

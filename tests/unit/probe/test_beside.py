@@ -9,11 +9,11 @@ from meshnet.model.flow import Prediction
 from meshnet.model.sockets import ListeningSocket
 from meshnet.probe.beside import landed
 from meshnet.probe.flows import Probe
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from meshnet.spec.load import load_text
 from tests.unit.simulate.pods import inward, table
 
-RULES = read(
+RULES = parse_iptables(
     table("nat", "-A PREROUTING -p tcp -j REDIRECT --to-ports 15006", "-A PREROUTING -p tcp -j REDIRECT --to-ports 9"),
     4,
 )
@@ -41,6 +41,8 @@ def test_where_a_packet_went(events: list[Event], sockets: tuple[ListeningSocket
 
 
 def test_a_refusal_is_no_drop() -> None:
-    rules = read(table("filter", "-A OUTPUT -p tcp -j REJECT --reject-with tcp-reset", "-A OUTPUT -j DROP"), 4)
+    rules = parse_iptables(
+        table("filter", "-A OUTPUT -p tcp -j REJECT --reject-with tcp-reset", "-A OUTPUT -j DROP"), 4
+    )
     events = [Event(1, "filter", "OUTPUT", number, "DROP", 0, False) for number in (1, 2)]
     assert [landed(SPEC, rules, PROBE, [event], ()).seen for event in events] == ["rejected", "dropped"]

@@ -4,7 +4,7 @@ from meshnet.kernel.tracing import Event
 from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
 from meshnet.probe.trace import expression, predicted, seen
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from tests.unit.simulate.pods import inward, table, walk
 
 RULES = table("mangle", "-A PREROUTING -j MARK --set-mark 7", "-A PREROUTING -p tcp -j ACCEPT")
@@ -21,13 +21,13 @@ def test_the_legacy_log_has_each_mark_one_line_late_and_chains_one_rule_more() -
         event(3, 7, before=True),
         event(1, 7, before=True, chain="INPUT"),
     ]
-    assert [(met.number, met.mark) for met in seen(told, read(RULES, 4))] == [(1, 7), (2, 7)]
-    assert [(met.number, met.mark) for met in seen(told[:2], read(RULES, 4))] == [(1, 7), (2, None)]
+    assert [(met.number, met.mark) for met in seen(told, parse_iptables(RULES, 4))] == [(1, 7), (2, 7)]
+    assert [(met.number, met.mark) for met in seen(told[:2], parse_iptables(RULES, 4))] == [(1, 7), (2, None)]
 
 
 def test_nft_has_the_mark_from_after_the_rule_and_policies_without_a_number() -> None:
     told = [event(1, 7, before=False), event(0, 7, before=False), event(-1, 7, before=False)]
-    assert [(met.number, met.mark) for met in seen(told, read(RULES, 4))] == [(1, 7)]
+    assert [(met.number, met.mark) for met in seen(told, parse_iptables(RULES, 4))] == [(1, 7)]
 
 
 def test_a_prediction_has_the_same_form() -> None:

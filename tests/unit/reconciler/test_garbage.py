@@ -15,7 +15,7 @@ from meshnet.reconciler.observe import observe
 from meshnet.reconciler.reconcile import reconcile
 from meshnet.reconciler.restorable import restorable
 from meshnet.render.plan import render
-from tests.sections import counted
+from tests.sections import with_counters
 from tests.unit.compiler.compiling import program
 from tests.unit.reconciler.test_apply import REDIRECT
 
@@ -92,7 +92,7 @@ RULES = st.tuples(CHAINS, st.lists(st.sampled_from([*WORDS, "\n"]), max_size=12)
 @settings(max_examples=300, deadline=None)
 @given(rules=st.lists(RULES, max_size=8))
 def test_rules_of_any_words(adopting: bool, rules: list[tuple[str, str]]) -> None:
-    text = counted(f"{HEAD}{''.join(f'-A {chain} {rule}{chr(10)}' for chain, rule in rules)}COMMIT\n")
+    text = with_counters(f"{HEAD}{''.join(f'-A {chain} {rule}{chr(10)}' for chain, rule in rules)}COMMIT\n")
     seen = observe({KEY: text}, {}, adopting=adopting)
     before, _ = restorable(seen.own, Plan())
     works = [

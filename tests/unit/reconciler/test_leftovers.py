@@ -9,7 +9,7 @@ from meshnet.model.routing import LocalAddress, PolicyRule, Route
 from meshnet.model.value import replace
 from meshnet.reconciler.leftovers import istio_marks, left_by_istio, left_routing
 from meshnet.rules.saved import SavedTable, parse
-from tests.sections import counted
+from tests.sections import with_counters
 
 MASK = "--nfmask 0xffffffff --ctmask 0xffffffff"
 RULE = PolicyRule(4, Mark(0x539), 133, 32765, 0)
@@ -21,7 +21,7 @@ def table(*rules: str, name: str = "mangle", mark: str = "0x539") -> SavedTable:
     lines = [f"*{name}", ":PREROUTING ACCEPT [0:0]", ":OUTPUT ACCEPT [0:0]", ":ISTIO_INBOUND - [0:0]"]
     lines += [f"-A {rule}" for rule in rules]
     lines += [f"-A ISTIO_INBOUND -p tcp -m mark --mark {mark} -j RETURN", "COMMIT", ""]
-    (found,) = parse(counted("\n".join(lines)))
+    (found,) = parse(with_counters("\n".join(lines)))
     return found
 
 

@@ -5,7 +5,7 @@ import pytest
 from meshnet.model.plan import EarlierRule, EntryText
 from meshnet.reconciler.own_rules import own_rules
 from meshnet.rules.saved import parse
-from tests.sections import counted
+from tests.sections import with_counters
 
 KEY = ("iptables-nft", 4)
 NAT = """*nat
@@ -21,7 +21,7 @@ COMMIT
 
 
 def observed(text, key=KEY, planned=(), *, adopting=False):
-    return own_rules({key: parse(counted(text))}, planned, adopting)
+    return own_rules({key: parse(with_counters(text))}, planned, adopting)
 
 
 def test_ours_and_others_rules_are_told_apart():

@@ -3,7 +3,7 @@ from __future__ import annotations
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.plan import SetText
 from meshnet.model.value import replace
-from meshnet.render.ipset import create, repair
+from meshnet.render.ipset import render_create, render_repair
 from meshnet.render.plan import render
 from tests.unit.compiler.compiling import program
 
@@ -65,19 +65,19 @@ NET = SetText("MESHNET_6_1", "hash:net", 6, ((1, 128), (2 << 112, 16)))
 
 
 def test_texts():
-    assert create(NET).splitlines() == [
+    assert render_create(NET).splitlines() == [
         "create -exist MESHNET_6_1 hash:net family inet6 hashsize 1024 maxelem 65536",
         "flush MESHNET_6_1",
         "add MESHNET_6_1 ::1/128",
         "add MESHNET_6_1 2::/16",
     ]
     many = SetText("MESHNET_4_2", "hash:net", 4, tuple((n << 8, 24) for n in range(70000)))
-    assert "hashsize 131072 maxelem 70000" in create(many).splitlines()[0]
+    assert "hashsize 131072 maxelem 70000" in render_create(many).splitlines()[0]
 
 
 def test_a_changed_set_gets_its_members_back_one_by_one():
     old, new = ((0, 8), (79, 81), (65535, 65535)), ((80, 80), (0, 9), (65535, 65535))
     old_ports, ports = (SetText("MESHNET_C", "bitmap:port", 0, members) for members in (old, new))
-    assert repair(old_ports, ports) == "del MESHNET_C 79\ndel MESHNET_C 81\nadd MESHNET_C 9\n"
-    assert repair(ports, ports) == ""
-    assert repair(replace(NET, members=()), NET) == "add MESHNET_6_1 ::1/128\nadd MESHNET_6_1 2::/16\n"
+    assert render_repair(old_ports, ports) == "del MESHNET_C 79\ndel MESHNET_C 81\nadd MESHNET_C 9\n"
+    assert render_repair(ports, ports) == ""
+    assert render_repair(replace(NET, members=()), NET) == "add MESHNET_6_1 ::1/128\nadd MESHNET_6_1 2::/16\n"

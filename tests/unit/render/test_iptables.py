@@ -6,11 +6,11 @@ from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.marks import Mark
 from meshnet.model.ports import PortRange
-from meshnet.render.iptables import render, texts_of
+from meshnet.render.iptables import render, render_rule
 from meshnet.rules.extensions.addresses import destination, source
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.mark import has_mark
-from meshnet.rules.extensions.owner import Owner, anybody_but, group, user
+from meshnet.rules.extensions.owner import Owner, group, not_owned_by, user
 from meshnet.rules.extensions.ports import destination_ports, source_ports
 from meshnet.rules.extensions.protocol import TCP, UDP
 from meshnet.rules.extensions.tproxy import tproxy_to
@@ -23,7 +23,7 @@ MARK = Mark(0x539, 0xFFF)
 
 def texts(*matches, target=None, family=4):
     rule = SpecRule("t.x", matches, target or Accept(), "inbound.mode", family)
-    return [text.removesuffix("ACCEPT").removesuffix(TAIL) for text in texts_of(rule, family)]
+    return [text.removesuffix("ACCEPT").removesuffix(TAIL) for text in render_rule(rule, family)]
 
 
 def ports(*words):
@@ -76,7 +76,7 @@ def test_negated_ports_are_matches_of_one_rule():
 
 def test_owners_are_a_rule_each_and_negated_one_rule_for_all():
     assert texts(group(5, 6)) == ["-m owner --gid-owner 5", "-m owner --gid-owner 6"]
-    assert texts(anybody_but(group(5, 6))) == ["-m owner ! --gid-owner 5 -m owner ! --gid-owner 6"]
+    assert texts(not_owned_by(group(5, 6))) == ["-m owner ! --gid-owner 5 -m owner ! --gid-owner 6"]
 
 
 def test_several_values_of_several_matches_are_every_combination():

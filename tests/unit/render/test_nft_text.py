@@ -4,7 +4,7 @@ import pytest
 
 from meshnet.model.nft import UNKNOWN, NftChain, NftSet, NftTable
 from meshnet.model.value import replace
-from meshnet.render.nft_text import missing_sets, set_differences, table_text, transaction
+from meshnet.render.nft_text import format_table, render_missing_sets, render_transaction, set_differences
 
 HEAD = "type nat hook output priority -100; policy accept;"
 BASE, PLAIN = NftChain("nat_output", HEAD, ("jump nat_out",)), NftChain("nat_out", "", ("accept",))
@@ -13,7 +13,7 @@ TABLE = NftTable("meshnet", (PORTS,), (BASE, PLAIN))
 
 
 def lines(*tables, there=()):
-    return [line.strip() for line in transaction(tables, there).splitlines()]
+    return [line.strip() for line in render_transaction(tables, there).splitlines()]
 
 
 def test_a_table_that_is_not_there_is_made_anew():
@@ -36,10 +36,15 @@ def test_a_set_of_another_type_goes():
 
 def test_sets_that_are_missing_are_made_without_any_rule():
     bare = replace(TABLE, sets=())
-    text = missing_sets([TABLE], [bare])
+    text = render_missing_sets([TABLE], [bare])
     assert "elements" in text and "chain" not in text
-    assert missing_sets([TABLE], [TABLE]) == missing_sets([TABLE], []) == missing_sets([bare], [TABLE]) == ""
-    assert missing_sets([TABLE], [replace(bare, extras=("flags 0x1",))]) == "", "it is made anew altogether"
+    assert (
+        render_missing_sets([TABLE], [TABLE])
+        == render_missing_sets([TABLE], [])
+        == render_missing_sets([bare], [TABLE])
+        == ""
+    )
+    assert render_missing_sets([TABLE], [replace(bare, extras=("flags 0x1",))]) == "", "it is made anew altogether"
 
 
 def test_a_base_chain_of_another_head_goes():
@@ -63,9 +68,9 @@ def test_a_strange_one_is_made_anew_altogether(old):
 
 def test_a_long_set_has_several_lines_and_an_empty_one_no_elements():
     long = NftSet("s", "ipv4_addr", tuple((n * 2, n * 2) for n in range(17)))
-    text = table_text(NftTable("t", (long,), ()))
+    text = format_table(NftTable("t", (long,), ()))
     assert text.count(",\n") == 2
-    assert "elements" not in table_text(NftTable("t", (NftSet("s", "ipv6_addr", ()),), ()))
+    assert "elements" not in format_table(NftTable("t", (NftSet("s", "ipv6_addr", ()),), ()))
 
 
 def test_how_sets_differ():

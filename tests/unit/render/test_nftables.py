@@ -7,19 +7,19 @@ from meshnet.model.errors import UnsupportedError
 from meshnet.model.marks import Mark
 from meshnet.model.ports import PortRange
 from meshnet.model.ranges import format_range
-from meshnet.render.nft_text import table_text, transaction
-from meshnet.render.nftables import program_id, render
+from meshnet.render.nft_text import format_table, render_transaction
+from meshnet.render.nftables import extract_rule_id, render
 from meshnet.rules.extensions.addresses import Address, destination, source
 from meshnet.rules.extensions.connmark import RestoreMark, SaveMark, has_connection_mark
 from meshnet.rules.extensions.conntrack import in_direction, in_state
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.mark import has_mark, set_mark
 from meshnet.rules.extensions.nat import redirect_to
-from meshnet.rules.extensions.owner import Owner, anybody_but, group, user
+from meshnet.rules.extensions.owner import Owner, group, not_owned_by, user
 from meshnet.rules.extensions.ports import destination_ports, source_ports
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.sockets import HasSocket
-from meshnet.rules.extensions.tcp_flags import FIRST, NOT_FIRST
+from meshnet.rules.extensions.tcp_flags import INITIAL_SYN, NOT_INITIAL_SYN
 from meshnet.rules.extensions.tproxy import tproxy_to
 from meshnet.rules.extensions.track import zone
 from meshnet.rules.extensions.verdicts import Accept, Drop, Jump, Return
@@ -113,8 +113,8 @@ def test_matches(match, words):
         (destination_ports(ports(80, 443)), "tcp dport @inbound_mode"),
         (destination_ports(ports(80, 443), negated=True), "tcp dport != @inbound_mode"),
         (source_ports(ports(53)), "tcp sport 53"),
-        (FIRST, "tcp flags & (fin | syn | rst | ack) == syn"),
-        (NOT_FIRST, "tcp flags & (fin | syn | rst | ack) != syn"),
+        (INITIAL_SYN, "tcp flags & (fin | syn | rst | ack) == syn"),
+        (NOT_INITIAL_SYN, "tcp flags & (fin | syn | rst | ack) != syn"),
     ],
 )
 def test_what_needs_a_protocol(match, words):
@@ -174,7 +174,7 @@ def test_what_tproxy_finds_no_listener_for_is_dropped():
 
 def test_everybody_but_some_is_whoever_has_no_owner_too():
     """``skgid !=`` gives up on a packet that no process sent; ``! --gid-owner`` holds for it."""
-    others = rule(anybody_but(group(5)), target=Return(), rule_id="nat.others")
+    others = rule(not_owned_by(group(5)), target=Return(), rule_id="nat.others")
     assert chains(others, rule(TCP, target=Drop())) == {
         "nat_x": (
             'meta skgid 5 counter goto nat_x_2 comment "meshnet:nat.others"',
@@ -185,7 +185,7 @@ def test_everybody_but_some_is_whoever_has_no_owner_too():
 
 
 def test_everybody_but_some_of_one_family_leaves_the_other_alone():
-    others = rule(anybody_but(group(5)), target=Return(), family=4)
+    others = rule(not_owned_by(group(5)), target=Return(), family=4)
     assert [text.rpartition(" comment ")[0] for text in chains(others)["nat_x"]] == [
         "meta nfproto ipv4 meta skgid 5 counter goto nat_x_2",
         "meta nfproto ipv4 counter return",
@@ -240,7 +240,7 @@ def test_both_directions_share_a_set_of_names():
     (found,) = made.sets
     assert (found.name, found.type) == ("inbound_mode", "ifname")
     assert [format_range("ifname", *pair) for pair in found.ranges] == ['"eth0"', '"eth1"']
-    lines = [line.strip() for line in table_text(made).splitlines()]
+    lines = [line.strip() for line in format_table(made).splitlines()]
     assert lines[2:6] == ["set inbound_mode {", "type ifname", "elements = {", '"eth0", "eth1"']
 
 
@@ -271,13 +271,13 @@ def test_tracing_puts_a_rule_in_front_of_each():
 
 def test_one_transaction():
     made = render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", (rule(TCP),)),)), "meshnet")
-    lines = transaction((made,)).splitlines()
+    lines = render_transaction((made,)).splitlines()
     assert lines[:2] == ["add table inet meshnet", "delete table inet meshnet"]
     assert lines[2:4] == ["table inet meshnet {", '\tcomment "meshnet:table"']
-    assert "\n".join(lines[2:]) == table_text(made)
+    assert "\n".join(lines[2:]) == format_table(made)
 
 
 def test_a_rule_s_text_leads_back_to_the_program():
-    found = chains(rule(TCP, target=tproxy_to(1, MARK)), rule(anybody_but(user(1)), target=Return()))
-    assert {program_id(text) for rules in found.values() for text in rules} == {"nat.x"}
-    assert program_id("tcp dport 1 drop") == ""
+    found = chains(rule(TCP, target=tproxy_to(1, MARK)), rule(not_owned_by(user(1)), target=Return()))
+    assert {extract_rule_id(text) for rules in found.values() for text in rules} == {"nat.x"}
+    assert extract_rule_id("tcp dport 1 drop") == ""

@@ -10,9 +10,9 @@ from meshnet.model.names import COMMENT_PREFIX
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
 from meshnet.reconciler.reconcile import fresh_steps
 from meshnet.render import iptables
-from meshnet.render.plan import render, routing
+from meshnet.render.plan import render, routing_entries
 from meshnet.rules.program import LoopbackAddress, Program
-from meshnet.rules.saved import comment_of
+from meshnet.rules.saved import extract_comment
 from tests.fake import FakeXtables
 from tests.strategies import specs
 
@@ -23,11 +23,11 @@ FACTS = Facts(resolvers=(parse_cidr("10.96.0.10"), parse_cidr("2001:db8::a")))
 def test_a_plan_is_rules_and_routes_and_every_rule_is_tagged(spec):
     program = compile_spec(spec, FACTS)
     plan = render(program)
-    assert (plan.tables, plan.routing) == (iptables.render(program), routing(program))
+    assert (plan.tables, plan.routing) == (iptables.render(program), routing_entries(program))
     for table in plan.tables:
         for chain in table.chains:
             for rule in chain.rules:
-                assert comment_of(rule).startswith(f"{COMMENT_PREFIX}{table.table}.")
+                assert extract_comment(rule).startswith(f"{COMMENT_PREFIX}{table.table}.")
 
 
 @given(specs())
@@ -43,5 +43,5 @@ def test_an_address_comes_with_the_route_that_says_it_is_ours():
     route, rule = Route(Cidr(6, 0, 0), 133), PolicyRule(6, Mark(0x539, 0xFFF), 133)
     address = parse_cidr("::6")
     made = Program("p", (6,), (), (), (rule,), (route,), (LoopbackAddress(address, 133),))
-    assert routing(made) == (Route(address, 133), LocalAddress(address), route, rule)
-    assert routing(Program("p", (4,))) == ()
+    assert routing_entries(made) == (Route(address, 133), LocalAddress(address), route, rule)
+    assert routing_entries(Program("p", (4,))) == ()

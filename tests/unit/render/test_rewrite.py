@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from meshnet.model.nft import UNKNOWN, NftSet
 from meshnet.render.plan import render
-from meshnet.render.rewrite import iptables_words, nft_words
+from meshnet.render.rewrite import normalise_iptables_rule, normalise_nft_rule
 from tests.unit.compiler.compiling import program
 
 SPECS = (
@@ -24,11 +24,11 @@ def test_our_own_rules_stay_as_they_are(spec: str, traced: bool) -> None:
     tables = render(program(spec), traced=traced).tables
     rules = [(rule, table.family) for table in tables for chain in table.chains for rule in chain.rules]
     rules += [(entry.rule, table.family) for table in tables for entry in table.entries]
-    assert rules and [iptables_words(*rule) for rule in rules] == [rule for rule, _ in rules]
+    assert rules and [normalise_iptables_rule(*rule) for rule in rules] == [rule for rule, _ in rules]
     (table,) = render(program(spec), "nftables", traced=traced).nft
     sets = {item.name: item for item in table.sets}
     texts = [rule for chain in table.chains for rule in chain.rules]
-    assert texts and [nft_words(text, sets) for text in texts] == texts
+    assert texts and [normalise_nft_rule(text, sets) for text in texts] == texts
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_our_own_rules_stay_as_they_are(spec: str, traced: bool) -> None:
     ],
 )
 def test_what_meshnet_doesn_t_write(words: str) -> None:
-    assert iptables_words(words, 4) == ""
+    assert normalise_iptables_rule(words, 4) == ""
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_what_meshnet_doesn_t_write(words: str) -> None:
 )
 def test_two_prints_of_one_rule(one: str, other: str) -> None:
     assert one != other
-    assert "" != iptables_words(one, 4) == iptables_words(other, 4)
+    assert "" != normalise_iptables_rule(one, 4) == normalise_iptables_rule(other, 4)
 
 
 @pytest.mark.parametrize(
@@ -99,20 +99,20 @@ def test_two_prints_of_one_rule(one: str, other: str) -> None:
     ],
 )
 def test_two_rules(one: str, other: str) -> None:
-    assert iptables_words(one, 4) != iptables_words(other, 4)
+    assert normalise_iptables_rule(one, 4) != normalise_iptables_rule(other, 4)
 
 
 def test_of_nft() -> None:
     ports = {"in_ports": NftSet("in_ports", "inet_service", ((80, 80), (443, 443)))}
-    assert nft_words("tcp dport @in_ports counter packets 5 bytes 9 accept", ports) == (
+    assert normalise_nft_rule("tcp dport @in_ports counter packets 5 bytes 9 accept", ports) == (
         "meta l4proto tcp tcp dport @in_ports counter accept"
     )
-    assert nft_words("limit rate 5/second drop", {}).startswith(UNKNOWN)
-    assert nft_words("tcp dport { 80, 443 } accept", {}).startswith(UNKNOWN)
-    assert nft_words('accept comment "\x1b"', {}).startswith(UNKNOWN)
+    assert normalise_nft_rule("limit rate 5/second drop", {}).startswith(UNKNOWN)
+    assert normalise_nft_rule("tcp dport { 80, 443 } accept", {}).startswith(UNKNOWN)
+    assert normalise_nft_rule('accept comment "\x1b"', {}).startswith(UNKNOWN)
 
 
 @given(st.text(st.sampled_from('"{}@! -/0aipmetadrcpjump'), max_size=60))
 def test_any_text(text: str) -> None:
-    assert iptables_words(text, 4).isprintable()
-    assert nft_words(text, {}).isprintable()
+    assert normalise_iptables_rule(text, 4).isprintable()
+    assert normalise_nft_rule(text, {}).isprintable()

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.errors import UnsupportedError
-from meshnet.render.iptables import rule_texts
-from meshnet.render.nftables import RuleWords, _Writer
+from meshnet.render.iptables import format_rules
+from meshnet.render.nftables import RuleContext, _Writer
 from meshnet.rules.extensions.protocol import TCP, Protocol
 from meshnet.rules.extensions.verdicts import Accept, Jump, Return
-from meshnet.rules.iptables_words import read_rule
-from meshnet.rules.nft_rule import read_rule as read_nft_rule
+from meshnet.rules.iptables_rule import parse_rule
+from meshnet.rules.nft_rule import parse_rule as read_nft_rule
 from meshnet.rules.program import Program, SpecRule
 from tests.extensions import ICMP, MATCHES, NEED_TCP, TARGETS
 
@@ -31,18 +31,18 @@ def in_front(item, family=4):
 def nft_words(item, matches, family):
     """A match or target as nft's words; a chain keeps its name."""
     rule = SpecRule("x.y", matches, Accept(), "", family)
-    words = RuleWords(rule, _Writer(Program("p", (4, 6)), False))
+    words = RuleContext(rule, _Writer(Program("p", (4, 6)), False))
     words.chain = str
-    return item.nft(words)
+    return item.to_nft(words)
 
 
 @pytest.mark.parametrize(("family", "match", "iptables", "nft"), ROWS, ids=named(ROWS))
 def test_a_match_in_iptables(family, match, iptables, nft):
     front = in_front(match, family)
     if iptables:
-        (text,) = rule_texts((*front, match), Return(), "", family)
+        (text,) = format_rules((*front, match), Return(), "", family)
         assert text.endswith(f"{iptables} -j RETURN")
-        assert read_rule(text, family).matches == (*front, match)
+        assert parse_rule(text, family).matches == (*front, match)
 
 
 @pytest.mark.parametrize(("family", "match", "iptables", "nft"), ROWS, ids=named(ROWS))
@@ -60,9 +60,9 @@ def test_a_match_in_nft(family, match, iptables, nft):
 def test_a_target(target, table, iptables, nft):
     front = in_front(target)
     if iptables:
-        (text,) = rule_texts(front, target, "", 4)
+        (text,) = format_rules(front, target, "", 4)
         assert text.endswith(iptables)
-        assert read_rule(text, 4).target == target
+        assert parse_rule(text, 4).target == target
     if nft:
         assert nft_words(target, front, None) == nft
         assert read_nft_rule(nft, {})[1].target == target
@@ -71,4 +71,4 @@ def test_a_target(target, table, iptables, nft):
 def test_a_jump_names_its_chain_and_nothing_else():
     for name in ("a b", "-j", "x;y", 'a"', "", "a\n"):
         with pytest.raises(UnsupportedError):
-            Jump(name).iptables(4)
+            Jump(name).to_iptables(4)

@@ -4,16 +4,21 @@ from meshnet.rules.fields import Bits, Names, Spans, within
 
 
 def test_numbers_in_spans_in_any_order():
-    inside = Spans(((90, 95), (80, 80), (1, 2))).test()
+    inside = Spans(((90, 95), (80, 80), (1, 2))).build_test()
     assert [number for number in range(100) if inside(number)] == [1, 2, 80, *range(90, 96)]
     assert not within(())(0) and within(((5, 5),))(5)
 
 
 def test_bits_under_a_mask():
-    assert [Bits((5,), 0xF).test()(mark) for mark in (5, 0x15, 6)] == [True, True, False]
-    assert [Bits((1, 2), 3).test()(mark) for mark in range(5)] == [False, True, True, False, False]
+    assert [Bits((5,), 0xF).build_test()(mark) for mark in (5, 0x15, 6)] == [True, True, False]
+    assert [Bits((1, 2), 3).build_test()(mark) for mark in range(5)] == [False, True, True, False, False]
 
 
 def test_names_and_beginnings_of_names():
-    assert [Names(("lo",)).test()(name) for name in ("lo", "lo1", "")] == [True, False, False]
-    assert [Names(("lo", "eth+")).test()(name) for name in ("lo", "eth", "eth0", "lo1")] == [True, True, True, False]
+    assert [Names(("lo",)).build_test()(name) for name in ("lo", "lo1", "")] == [True, False, False]
+    assert [Names(("lo", "eth+")).build_test()(name) for name in ("lo", "eth", "eth0", "lo1")] == [
+        True,
+        True,
+        True,
+        False,
+    ]

@@ -6,30 +6,30 @@ import pytest
 
 from meshnet.model.errors import RulesError
 from meshnet.rules.extensions.unknown import UnknownMatch
-from meshnet.rules.iptables import hidden_tables, read
+from meshnet.rules.iptables import hidden_tables, parse_iptables
 from tests import conformance
 from tests.extensions import MATCHES, TARGETS
-from tests.saved import text_of
+from tests.saved import format_rule_set
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize(("name", "family", "text"), conformance.saved(), ids=lambda item: str(item)[:60])
 def test_every_rule_of_a_saved_rule_set_is_read(name: str, family: int, text: str) -> None:
-    held = read(text, family, name)  # type: ignore[arg-type]
+    held = parse_iptables(text, family, name)  # type: ignore[arg-type]
     lines = sum(line.startswith(("-A", "-I", "[")) for line in text.splitlines())
     assert len(list(held.rules())) == lines
-    assert read(text_of(held), family, name) == held  # type: ignore[arg-type]
+    assert parse_iptables(format_rule_set(held), family, name) == held  # type: ignore[arg-type]
 
 
 def test_built_in_chains_needn_t_be_declared_and_order_is_the_tool_s() -> None:
-    held = read("*nat\n-A OUTPUT -j ACCEPT\n-I OUTPUT -j DROP\n-I OUTPUT 2 -j RETURN\nCOMMIT\n", 4)
+    held = parse_iptables("*nat\n-A OUTPUT -j ACCEPT\n-I OUTPUT -j DROP\n-I OUTPUT 2 -j RETURN\nCOMMIT\n", 4)
     chain = held.tables[0].chain("OUTPUT")
     assert chain is not None and chain.policy == "ACCEPT"
     assert [type(item.target).__name__ for item in chain.rules] == ["Drop", "Return", "Accept"]
 
 
 def test_counters_unknown_tables_and_lines() -> None:
-    held = read("# note\n*foreign\n:X DROP [3:180]\n[3:180] -A X -m what --is this\nCOMMIT\n", 4)
+    held = parse_iptables("# note\n*foreign\n:X DROP [3:180]\n[3:180] -A X -m what --is this\nCOMMIT\n", 4)
     (chain,) = held.tables[0].chains
     assert (held.tables[0].name, chain.policy) == ("foreign", "DROP")
     assert chain.rules[0].matches == (UnknownMatch(("-m", "what", "--is", "this")),)
@@ -64,7 +64,7 @@ def test_a_table_that_the_tool_could_not_print_is_named() -> None:
 )
 def test_what_is_no_rule_set_is_named_with_its_line(text: str, said: str) -> None:
     with pytest.raises(RulesError) as caught:
-        read(text, 4, "x")
+        parse_iptables(text, 4, "x")
     assert any(problem.startswith(said) for problem in caught.value.problems), caught.value.problems
 
 
@@ -89,16 +89,16 @@ def test_spoilt_lines_are_refused_or_come_back_as_they_were_read() -> None:
             line = line or ["-A"]
         text = f"*mangle\n:A - [0:0]\n:B - [0:0]\n{' '.join(line)}\nCOMMIT\n"
         try:
-            held = read(text, 4)
+            held = parse_iptables(text, 4)
         except RulesError:
             continue
         read_ones += 1
-        assert read(text_of(held), 4) == held, line
+        assert parse_iptables(format_rule_set(held), 4) == held, line
     assert read_ones > 300
 
 
 def test_a_comment_may_hold_what_ends_lines_elsewhere() -> None:
-    held = read('*nat\n-A OUTPUT -m comment --comment "a\u2028b\x0cc" -j ACCEPT\nCOMMIT\n', 4)
+    held = parse_iptables('*nat\n-A OUTPUT -m comment --comment "a\u2028b\x0cc" -j ACCEPT\nCOMMIT\n', 4)
     (rule,) = (rule for chain in held.tables[0].chains for rule in chain.rules)
     assert rule.comment == "a\u2028b\x0cc"
-    assert read(text_of(held), 4) == held
+    assert parse_iptables(format_rule_set(held), 4) == held

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from meshnet.rules.extensions.unknown import UnknownMatch
-from meshnet.rules.iptables import read
-from meshnet.rules.listing import is_listing, saved_lines
+from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.listing import is_listing, to_save_format
 
 SPELLED = """-P PREROUTING ACCEPT
 -P INPUT ACCEPT
@@ -34,10 +34,10 @@ target     prot opt source               destination
 
 
 def test_the_tables_are_known_by_their_chains():
-    held = read(SPELLED, 4)
+    held = parse_iptables(SPELLED, 4)
     assert [table.name for table in held.tables] == ["nat", "filter"]
     chain = held.tables[0].chain("OUTPUT")
-    assert chain is not None and (chain.policy, chain.rules[0].line, chain.rules[0].words) == (
+    assert chain is not None and (chain.policy, chain.rules[0].line, chain.rules[0].text) == (
         "DROP",
         6,
         "-p tcp -j MINE",
@@ -45,17 +45,17 @@ def test_the_tables_are_known_by_their_chains():
 
 
 def test_columns_and_words_of_a_listing():
-    (table,) = read(LISTED, 4).tables
+    (table,) = parse_iptables(LISTED, 4).tables
     chain, output = table.chain("INPUT"), table.chain("OUTPUT")
     assert chain is not None and output is not None
     first, second = chain.rules
     assert (table.name, chain.policy, first.line, first.comment) == ("filter", "DROP", 3, "a ; b")
-    assert first.shown == "-p tcp -i lo -d 10.0.0.0/8 -m tcp --dport 80 -j ACCEPT"
+    assert first.display_text == "-p tcp -i lo -d 10.0.0.0/8 -m tcp --dport 80 -j ACCEPT"
     assert isinstance(second.matches[0], UnknownMatch)
-    assert output.rules[0].words == "-g MINE"
+    assert output.rules[0].text == "-g MINE"
 
 
 def test_what_is_no_listing():
     assert is_listing("# printed\n\n-N A\n") and is_listing(LISTED)
     assert not any(map(is_listing, ("*nat\nCOMMIT\n", "", "table inet a {\n}\n", "-A OUTPUT -j DROP\n")))
-    assert saved_lines("") == []
+    assert to_save_format("") == []

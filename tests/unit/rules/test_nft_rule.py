@@ -12,18 +12,18 @@ from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.connmark import RestoreMark, SaveMark
 from meshnet.rules.extensions.conntrack import Conntrack, in_state
 from meshnet.rules.extensions.interfaces import Interface
-from meshnet.rules.extensions.log import Note
+from meshnet.rules.extensions.log import PassiveTarget
 from meshnet.rules.extensions.mark import HasMark, SetMark
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.owner import Owner
 from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.protocol import TCP, UDP, Protocol
 from meshnet.rules.extensions.reject import Reject
-from meshnet.rules.extensions.tcp_flags import NOT_FIRST
+from meshnet.rules.extensions.tcp_flags import NOT_INITIAL_SYN
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Return
-from meshnet.rules.nft_rule import read_rule, split, without_comment
+from meshnet.rules.nft_rule import parse_rule, tokenise, without_comment
 
 PORTS = ((80, 80), (9000, 9100))
 TEN = ((10 << 24, (11 << 24) - 1), (0x7F000001, 0x7F000001))
@@ -36,7 +36,7 @@ SETS = {
 
 
 def said(words: str):
-    return read_rule(words, SETS)[1]
+    return parse_rule(words, SETS)[1]
 
 
 @pytest.mark.parametrize(
@@ -61,13 +61,13 @@ def said(words: str):
         ("ct state ! invalid", (in_state("INVALID", negated=True),)),
         ("ct status ! dnat", (Conntrack(frozenset(("DNAT",)), negated=True, tracked=True),)),
         ("ct direction != original", (Conntrack(direction="REPLY"),)),
-        ("tcp flags != syn / fin,syn,rst,ack", (TCP, NOT_FIRST)),
+        ("tcp flags != syn / fin,syn,rst,ack", (TCP, NOT_INITIAL_SYN)),
     ],
 )
 def test_other_spellings_of_matches(words, matches) -> None:
-    families, rule = read_rule(f'{words} counter packets 5 bytes 300 return comment "meshnet:a"', SETS)
+    families, rule = parse_rule(f'{words} counter packets 5 bytes 300 return comment "meshnet:a"', SETS)
     assert (families, rule.matches, rule.target, rule.comment) == ((4, 6), matches, Return(), "meshnet:a")
-    assert rule.shown == f"{words} return"
+    assert rule.display_text == f"{words} return"
 
 
 @pytest.mark.parametrize(
@@ -84,9 +84,9 @@ def test_other_spellings_of_matches(words, matches) -> None:
     ],
 )
 def test_phrases_that_only_one_family_fits(words, family, matches) -> None:
-    families, rule = read_rule(f"{words} accept", SETS)
+    families, rule = parse_rule(f"{words} accept", SETS)
     assert (families, rule.matches, rule.target) == ((family,), matches, Accept())
-    assert read_rule(f"ip saddr 10.0.0.1 ip6 daddr ::1 {words} accept", SETS)[0] == ()
+    assert parse_rule(f"ip saddr 10.0.0.1 ip6 daddr ::1 {words} accept", SETS)[0] == ()
 
 
 @pytest.mark.parametrize(
@@ -104,9 +104,9 @@ def test_phrases_that_only_one_family_fits(words, family, matches) -> None:
         ("ct mark set meta mark", SaveMark()),
         ("redirect to :1-9 random,persistent", Translate("REDIRECT", ports=(1, 9), flags=("--random", "--persistent"))),
         ("masquerade fully-random", Translate("MASQUERADE", flags=("--random-fully",))),
-        ('log prefix "in.a" level warn', Note("log")),
+        ('log prefix "in.a" level warn', PassiveTarget("log")),
         ('log prefix "a" drop', Drop()),
-        ("meta nftrace set 1", Note("nftrace")),
+        ("meta nftrace set 1", PassiveTarget("nftrace")),
         ("tproxy to :15006 accept", Tproxy(15006, or_continue=True)),
         ("tproxy to :15006", UnknownTarget(("tproxy", "to", ":15006"))),
         ("meta mark set 0x1 accept", UnknownTarget(("meta", "mark", "set", "0x1", "accept"))),
@@ -114,17 +114,17 @@ def test_phrases_that_only_one_family_fits(words, family, matches) -> None:
     ],
 )
 def test_other_spellings_of_targets(words, target) -> None:
-    assert read_rule(f"counter {words}", SETS) == ((4, 6), said(words))
+    assert parse_rule(f"counter {words}", SETS) == ((4, 6), said(words))
     assert (said(words).matches, said(words).target) == ((), target)
 
 
 def test_targets_of_one_family() -> None:
     ten, six = 10 << 24 | 1, 0xFD << 120 | 1
-    families, dnat = read_rule("dnat ip to 10.0.0.1:80", {})
+    families, dnat = parse_rule("dnat ip to 10.0.0.1:80", {})
     assert (families, dnat.target) == ((4,), Translate("DNAT", (ten, ten), (80, 80)))
-    families, snat = read_rule("snat to [fd00::1]:80", {})
+    families, snat = parse_rule("snat to [fd00::1]:80", {})
     assert (families, snat.target) == ((6,), Translate("SNAT", (six, six), (80, 80)))
-    assert read_rule("tproxy ip6 to [::1]:5 accept", {})[0] == (6,)
+    assert parse_rule("tproxy ip6 to [::1]:5 accept", {})[0] == (6,)
 
 
 @pytest.mark.parametrize(
@@ -147,7 +147,7 @@ def test_statements_that_are_not_known(text: str) -> None:
 
 
 def test_words_and_text_in_quotes() -> None:
-    assert list(split('tcp dport {80,443} log prefix "a {b" accept')) == [
+    assert list(tokenise('tcp dport {80,443} log prefix "a {b" accept')) == [
         *("tcp", "dport", "{", "80", ",", "443", "}", "log", "prefix", '"a {b"', "accept"),
     ]
     assert without_comment("counter accept") == without_comment('accept comment "x"') == "accept"
@@ -173,7 +173,7 @@ def test_what_isn_t_known_is_kept_with_all_behind_it(words, known, begins, actio
     found = said(words)
     *front, last = found.matches
     assert tuple(front) == known and isinstance(last, UnknownMatch)
-    assert last.words[: len(begins)] == begins and found.target == action
+    assert last.tokens[: len(begins)] == begins and found.target == action
 
 
 @pytest.mark.parametrize(
@@ -233,5 +233,5 @@ WORDS = (
 
 @given(st.lists(st.one_of(st.sampled_from(WORDS), st.text(max_size=4)), max_size=12))
 def test_any_words_are_a_rule(words: list[str]) -> None:
-    families, _ = read_rule(" ".join(words), SETS)
+    families, _ = parse_rule(" ".join(words), SETS)
     assert set(families) <= {4, 6}

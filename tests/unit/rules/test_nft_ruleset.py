@@ -13,12 +13,12 @@ from meshnet.model.errors import MeshnetError, RulesError
 from meshnet.model.facts import Facts
 from meshnet.model.hooks import BaseChain
 from meshnet.render import nftables
-from meshnet.render.nft_text import table_text, transaction
+from meshnet.render.nft_text import format_table, render_transaction
 from meshnet.rules import nftables as nft_text
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
-from meshnet.rules.nft_ruleset import of_table, read
-from meshnet.rules.nftables import is_nft, own_part
+from meshnet.rules.nft_ruleset import parse_nftables, table_rule_sets
+from meshnet.rules.nftables import extract_nft_section, is_nft
 from meshnet.spec.load import load_text
 from tests.strategies import specs
 
@@ -67,14 +67,14 @@ table ip6 other {
 
 
 def test_a_text_as_nft_prints_it() -> None:
-    four, six = read(LISTED)
+    four, six = parse_nftables(LISTED)
     assert [table.name for table in four.tables] == ["inet pod"]
     assert [table.name for table in six.tables] == ["inet pod", "ip6 other"]
     pre, rest, out = four.tables[0].chains
     assert (pre.name, pre.policy, pre.base) == ("pre", "DROP", BaseChain("filter", "PREROUTING", -145))
     assert (rest.policy, rest.base, out.policy, out.base) == ("", None, "ACCEPT", BaseChain("route", "OUTPUT", -150))
     assert six.tables[1].chains[0].base == BaseChain("nat", "POSTROUTING", 100)
-    assert [(rule.line, rule.shown) for rule in pre.rules] == [
+    assert [(rule.line, rule.display_text) for rule in pre.rules] == [
         (20, "ip saddr @blocks accept"),
         (23, "ip saddr @seen accept"),
         (24, "ip saddr vmap @verdicts"),
@@ -85,7 +85,7 @@ def test_a_text_as_nft_prints_it() -> None:
     assert isinstance(first, Address) and len(first.spans) == 3
     assert isinstance(pre.rules[1].matches[0], UnknownMatch), "what is in such a set changes with every packet"
     assert isinstance(pre.rules[2].target, UnknownTarget)
-    assert [(rule.line, rule.shown) for rule in six.tables[0].chains[0].rules] == [
+    assert [(rule.line, rule.display_text) for rule in six.tables[0].chains[0].rules] == [
         (21, "ip6 saddr { ::1, fd00::/8 } jump rest"),
         (25, "meta l4proto tcp accept"),
         (25, "meta l4proto udp drop"),
@@ -127,14 +127,14 @@ def test_where_a_chain_is_entered(kind, hook: str, priority: int, stage: str) ->
 )
 def test_what_is_no_table(text: str, said: str) -> None:
     with pytest.raises(RulesError) as caught:
-        read(text)
+        parse_nftables(text)
     assert said in " ".join(caught.value.lines())
 
 
 def test_a_table_that_sleeps_and_one_of_arp_do_nothing() -> None:
     sleeping = "table inet a { flags dormant; chain b { type filter hook input priority 0; drop; } }"
-    assert read(sleeping) == ()
-    assert read("table arp a { chain b { drop; } }") == ()
+    assert parse_nftables(sleeping) == ()
+    assert parse_nftables("table arp a { chain b { drop; } }") == ()
 
 
 @pytest.mark.parametrize("path", CASES, ids=lambda path: path.name)
@@ -142,13 +142,13 @@ def test_a_table_that_sleeps_and_one_of_arp_do_nothing() -> None:
 def test_a_rendered_table_is_known_throughout_and_its_text_is_the_same(path: Path, traced: bool) -> None:
     program = compile_spec(load_text((path / "spec.yaml").read_text(), ""), Facts())
     table = nftables.render(program, "pod", traced=traced)
-    found = of_table(table)
-    assert read(table_text(table)) == found == read(transaction([table]))
+    found = table_rule_sets(table)
+    assert parse_nftables(format_table(table)) == found == parse_nftables(render_transaction([table]))
     for held in found:
         for chain in held.tables[0].chains:
             for rule in chain.rules:
-                assert not isinstance(rule.target, UnknownTarget), rule.words
-                assert not any(isinstance(item, UnknownMatch) for item in rule.matches), rule.words
+                assert not isinstance(rule.target, UnknownTarget), rule.text
+                assert not any(isinstance(item, UnknownMatch) for item in rule.matches), rule.text
                 assert rule.comment.startswith("meshnet:")
 
 
@@ -158,22 +158,22 @@ def test_any_rendered_table_comes_back(spec) -> None:
         table = nftables.render(compile_spec(spec, Facts()), "pod")
     except MeshnetError:
         return
-    assert read(table_text(table)) == of_table(table)
+    assert parse_nftables(format_table(table)) == table_rule_sets(table)
 
 
 def test_the_part_of_a_compiled_plan_that_is_nft_s() -> None:
     plan = "# ip -4 -batch -\nroute add local default dev lo\n\n# nft -f -\nadd table inet a\ntable inet a {\n}\n"
-    assert is_nft(plan) and own_part(plan).splitlines()[4:] == ["add table inet a", "table inet a {", "}"]
-    assert [written.table.name for written in nft_text.read_tables(plan)] == ["a"]
+    assert is_nft(plan) and extract_nft_section(plan).splitlines()[4:] == ["add table inet a", "table inet a {", "}"]
+    assert [written.table.name for written in nft_text.parse_tables(plan)] == ["a"]
     assert is_nft("#!/usr/sbin/nft -f\n\ntable ip a {}")
     for other in ("*nat\nCOMMIT\n", "apiVersion: meshnet/v1\n", "", "tables: 5", "# nft\n"):
         assert not is_nft(other)
 
 
 def test_numbers_are_those_of_a_family() -> None:
-    four, six = read("table inet a { chain b { ip6 saddr ::1 drop; ip saddr 10.0.0.1 drop; accept; } }")
-    assert [rule.shown for rule in four.tables[0].chains[0].rules] == ["ip saddr 10.0.0.1 drop", "accept"]
-    assert [rule.shown for rule in six.tables[0].chains[0].rules] == ["ip6 saddr ::1 drop", "accept"]
+    four, six = parse_nftables("table inet a { chain b { ip6 saddr ::1 drop; ip saddr 10.0.0.1 drop; accept; } }")
+    assert [rule.display_text for rule in four.tables[0].chains[0].rules] == ["ip saddr 10.0.0.1 drop", "accept"]
+    assert [rule.display_text for rule in six.tables[0].chains[0].rules] == ["ip6 saddr ::1 drop", "accept"]
 
 
 PIECES = st.one_of(
@@ -189,7 +189,7 @@ PIECES = st.one_of(
 @given(st.lists(PIECES, max_size=25))
 def test_junk_is_refused_in_the_project_s_own_words(pieces: list[str]) -> None:
     try:
-        found = read(" ".join(pieces))
+        found = parse_nftables(" ".join(pieces))
     except RulesError as error:
         assert error.lines()[0].startswith("rules")
     else:

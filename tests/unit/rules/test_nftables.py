@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.errors import RulesError
-from meshnet.rules.nftables import is_nft, own_part, read_tables
+from meshnet.rules.nftables import extract_nft_section, is_nft, parse_tables
 
 TABLE = """# written by hand
 table inet mine {
@@ -47,7 +47,7 @@ def test_whose_text_it_is(text: str, ours: bool) -> None:
 
 
 def test_sets_chains_and_the_lines_of_rules() -> None:
-    (found,) = read_tables(TABLE)
+    (found,) = parse_tables(TABLE)
     table = found.table
     assert (found.family, table.name) == ("inet", "mine")
     assert [(item.name, item.ranges) for item in table.sets] == [
@@ -61,16 +61,16 @@ def test_sets_chains_and_the_lines_of_rules() -> None:
         'ip saddr @blocks comment "x; } y" accept',
     )
     assert (out.name, out.head, out.rules) == ("out", "", ())
-    assert found.places.lines == {("in", 0): 16, ("in", 1): 16, ("in", 2): 17}
+    assert found.locations.lines == {("in", 0): 16, ("in", 1): 16, ("in", 2): 17}
 
 
 def test_a_plan_s_other_steps_are_left_out_and_lines_kept() -> None:
     plan = (
         "# ip -batch\nrule add\u2028a\n# nft -f -\ntable inet a {\n chain b {\n  drop\n }\n}\n# ip -batch\nroute add\n"
     )
-    assert [len(text.split("\n")) for text in (own_part(plan), plan)] == [11, 11]
-    (found,) = read_tables(plan)
-    assert found.places.lines == {("b", 0): 6}
+    assert [len(text.split("\n")) for text in (extract_nft_section(plan), plan)] == [11, 11]
+    (found,) = parse_tables(plan)
+    assert found.locations.lines == {("b", 0): 6}
 
 
 @pytest.mark.parametrize(
@@ -85,5 +85,5 @@ def test_a_plan_s_other_steps_are_left_out_and_lines_kept() -> None:
 )
 def test_what_isn_t_understood_as_a_whole(text: str, said: str) -> None:
     with pytest.raises(RulesError) as caught:
-        read_tables(text)
+        parse_tables(text)
     assert said in str(caught.value)

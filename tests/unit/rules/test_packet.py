@@ -1,17 +1,17 @@
 from __future__ import annotations
 
-from meshnet.rules.packet import NUMBERS, TCP, UDP, Connection, Packet, Sock
+from meshnet.rules.packet import PROTOCOL_NUMBERS, TCP, UDP, Connection, Packet, Sock
 
 
 def test_a_connection_expects_its_answer_from_the_other_end():
-    ends = Packet(4, TCP, 1, 1000, 2, 80).ends()
+    ends = Packet(4, TCP, 1, 1000, 2, 80).five_tuple()
     assert ends == (TCP, 1, 1000, 2, 80)
     assert Connection(ends, (0, 0)).reply == (TCP, 2, 80, 1, 1000)
 
 
 def test_a_fresh_packet_belongs_to_nothing():
     packet = Packet(6, UDP, 1, 2, 3, 4, mark=5)
-    assert (packet.connection, packet.state, packet.template, packet.assigned, packet.hops) == (
+    assert (packet.connection, packet.state, packet.zones, packet.tproxy_socket, packet.hops) == (
         None,
         "",
         None,
@@ -35,4 +35,4 @@ def test_packets_share_no_hops():
 
 
 def test_a_socket_that_listens_has_no_peer():
-    assert Sock("a", None, NUMBERS["udp"], None, 53).peer is None
+    assert Sock("a", None, PROTOCOL_NUMBERS["udp"], None, 53).peer is None

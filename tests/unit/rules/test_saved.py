@@ -4,7 +4,7 @@ import pytest
 
 from meshnet.rules.saved import SavedChain, SavedRule, parse
 from tests import conformance
-from tests.sections import counted
+from tests.sections import with_counters
 
 SMALL = "# a comment\n*nat\n:OUTPUT ACCEPT [0:0]\n:A - [0:0]\n[0:0] -A OUTPUT -j A\n[0:0] -A A\nCOMMIT\n"
 
@@ -12,11 +12,11 @@ SMALL = "# a comment\n*nat\n:OUTPUT ACCEPT [0:0]\n:A - [0:0]\n[0:0] -A OUTPUT -j
 @pytest.mark.conformance
 @pytest.mark.parametrize("path", conformance.files("iptables-save"), ids=lambda path: path.stem)
 def test_nothing_of_a_real_rule_set_is_lost(path):
-    text = counted(path.read_text(encoding="utf-8"))
+    text = with_counters(path.read_text(encoding="utf-8"))
     lines = [line for line in text.splitlines() if line.startswith("[")]
     tables = parse(text)
-    assert [f"[0:0] -A {rule.chain} {rule.words}" for table in tables for rule in table.rules] == lines
-    assert not any(rule.broken for table in tables for rule in table.rules)
+    assert [f"[0:0] -A {rule.chain} {rule.text}" for table in tables for rule in table.rules] == lines
+    assert not any(rule.is_multiline for table in tables for rule in table.rules)
     assert sum(len(table.chains) for table in tables) == sum(line.startswith(":") for line in text.splitlines())
     assert len(tables) == sum(line.startswith("*") for line in text.splitlines())
 

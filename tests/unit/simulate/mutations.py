@@ -16,7 +16,7 @@ from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.verdicts import Accept, Drop, Return
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.ruleset import Rule, RuleSet
 from meshnet.simulate.compare import Side
 from tests import conformance
@@ -34,7 +34,7 @@ def goldens() -> list[tuple[str, RuleSet]]:
     found = []
     for path in conformance.files("istio-iptables", "*.golden"):
         if path.exists():
-            found.append((path.name, read(conformance.golden(path)[4], 4, path.name)))
+            found.append((path.name, parse_iptables(conformance.golden(path)[4], 4, path.name)))
     return found
 
 

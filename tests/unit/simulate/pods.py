@@ -9,7 +9,7 @@ from meshnet.model.flow import Flow
 from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Route, RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from meshnet.simulate.walk import Pod
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def host(*links: Link, policy: bool = True, **more: Any) -> Host:
 
 
 def pod(rules: str = "", family: int = 4, on: Host | None = None) -> Pod:
-    return Pod([read(rules, family)], on or host())
+    return Pod([parse_iptables(rules, family)], on or host())
 
 
 def table(name: str, *lines: str) -> str:

@@ -20,7 +20,7 @@ from meshnet.model.host import Route, RoutingRule
 from meshnet.model.value import replace
 from meshnet.reconciler.reconcile import fresh_steps
 from meshnet.render import nftables
-from meshnet.render.nft_text import table_text
+from meshnet.render.nft_text import format_table
 from meshnet.render.plan import render
 from meshnet.rules import iptables, nft_ruleset
 from meshnet.rules.extensions.owner import Owner
@@ -56,11 +56,15 @@ PROFILES: tuple[Profile, ...] = ("meshnet", "istio")
 def on_iptables(program: Program, family: Family) -> RuleSet:
     steps = fresh_steps(render(program, sets=False))
     texts = [step.text for step in steps if (step.tool, step.family) == ("restore", family)]
-    return iptables.read("".join(texts), family)
+    return iptables.parse_iptables("".join(texts), family)
 
 
 def on_nftables(program: Program, family: Family) -> RuleSet:
-    (found,) = (held for held in nft_ruleset.read(table_text(nftables.render(program, "pod"))) if held.family == family)
+    (found,) = (
+        held
+        for held in nft_ruleset.parse_nftables(format_table(nftables.render(program, "pod")))
+        if held.family == family
+    )
     return found
 
 
@@ -177,7 +181,7 @@ def test_what_no_process_sent() -> None:
 
 def _orphan_differences(program: Program) -> Iterator[str]:
     """The rules that a packet without a sender fits on one backend alone, as far as their owners decide it."""
-    held = {side.family: side for side in nft_ruleset.of_table(nftables.render(program, "pod"))}
+    held = {side.family: side for side in nft_ruleset.table_rule_sets(nftables.render(program, "pod"))}
     orphan = Packet(4, 6, 0, 0, 0, 0)
     fits: list[dict[str, bool]] = []
     for rules in (on_iptables(program, 4), held[4]):
@@ -186,8 +190,8 @@ def _orphan_differences(program: Program) -> Iterator[str]:
             for chain in table.chains:
                 for rule in chain.rules:
                     owners = [match for match in rule.matches if isinstance(match, Owner)]
-                    name = nftables.plain_id(rule.comment.removeprefix("meshnet:"))
-                    if owners or name in found or rule.comment.endswith(nftables.NO_OWNER):
+                    name = nftables.base_rule_id(rule.comment.removeprefix("meshnet:"))
+                    if owners or name in found or rule.comment.endswith(nftables.NO_OWNER_SUFFIX):
                         test = one_test(owners, World(host(), 4, None, None, None))  # type: ignore[arg-type]
                         found[name] = found.get(name, False) or test is None or bool(test(orphan))
         fits.append(found)

@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from meshnet.model.errors import RulesError
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.ruleset import RuleSet
 from meshnet.simulate.chains import MAX_JUMP_DEPTH, validate_rules
 from tests.unit.simulate.pods import inward, outward, path, table, walk
@@ -13,12 +13,14 @@ from tests.unit.simulate.pods import inward, outward, path, table, walk
 
 def problems(*lines):
     with pytest.raises(RulesError) as refused:
-        validate_rules(read(table("nat", *lines), 4))
+        validate_rules(parse_iptables(table("nat", *lines), 4))
     return refused.value.problems
 
 
 def test_what_the_kernel_would_take():
-    validate_rules(read(table("nat", ":A - [0:0]", ":B - [0:0]", "-A OUTPUT -j A", "-A A -j B", "-A OUTPUT -g B"), 4))
+    validate_rules(
+        parse_iptables(table("nat", ":A - [0:0]", ":B - [0:0]", "-A OUTPUT -j A", "-A A -j B", "-A OUTPUT -g B"), 4)
+    )
     validate_rules(RuleSet(4))
 
 
@@ -43,7 +45,9 @@ def test_a_circle_is_shown(lines, circle):
 
 def test_two_ways_to_one_chain_are_no_circle():
     validate_rules(
-        read(table("nat", *(f":{n} - [0:0]" for n in "ABCD"), "-A A -j B", "-A A -j C", "-A B -j D", "-A C -j D"), 4)
+        parse_iptables(
+            table("nat", *(f":{n} - [0:0]" for n in "ABCD"), "-A A -j B", "-A A -j C", "-A B -j D", "-A C -j D"), 4
+        )
     )
 
 

@@ -9,7 +9,7 @@ import pytest
 from meshnet.model.flow import Flow
 from meshnet.model.host import AddressSet, SetMember
 from meshnet.model.value import replace
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.ruleset import RuleSet
 from meshnet.simulate import compare as module
 from meshnet.simulate.compare import Side, compare
@@ -21,7 +21,7 @@ from tests.unit.simulate.pods import table
 
 
 def rules(text: str, family: int = 4) -> RuleSet:
-    return read(text, family)
+    return parse_iptables(text, family)
 
 
 def pair(one: str, other: str, family: int = 4):

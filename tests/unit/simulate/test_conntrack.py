@@ -8,7 +8,7 @@ from meshnet.simulate.conntrack import Connections
 
 def packet(source=1, source_port=1000, destination=2, port=80, *, protocol=TCP, flags=SYN, zones=None, wanted=""):
     made = Packet(4, protocol, source, source_port, destination, port, flags)
-    made.template, made.wanted = zones, wanted
+    made.zones, made.forced_state = zones, wanted
     return made
 
 
@@ -93,7 +93,7 @@ def test_ends_that_another_connection_expects_are_taken():
 def test_a_state_that_a_flow_says(wanted, tracked):
     table = Connections()
     table.given = (7, "DNAT")
-    made = entered(table, packet(wanted=wanted))
+    made = entered(table, packet(forced_state=wanted))
     assert (made.state, made.connection is not None) == (wanted, tracked)
     if tracked:
         had = (7, True) if wanted != "NEW" else (0, False)  # what begins now has nothing yet

@@ -6,7 +6,7 @@ import pytest
 
 from meshnet.model.host import Listener
 from meshnet.model.value import replace
-from meshnet.rules.story import Conduct
+from meshnet.rules.conversation import SidecarBehaviour
 from meshnet.simulate.conversation import simulate_connection
 from tests.unit.simulate.pods import CLIENT, POD, REMOTE, host, inward, link, number, outward, pod, table
 
@@ -18,8 +18,8 @@ SIDECAR = (
 WORLD = host(listeners=SIDECAR, assume_listeners=False)
 IN = "-A PREROUTING -p tcp -j REDIRECT --to-ports 15006"
 OUT = "-A OUTPUT -p tcp -m owner ! --uid-owner 1337 -j REDIRECT --to-ports 15001"
-KEEPS = Conduct(spoofs=True, mark=0x539)
-BINDS = Conduct(bind=number("127.0.0.6"))
+KEEPS = SidecarBehaviour(uses_client_address=True, mark=0x539)
+BINDS = SidecarBehaviour(bind=number("127.0.0.6"))
 
 
 def test_without_a_sidecar_the_application_sees_its_client() -> None:
@@ -94,7 +94,7 @@ def test_calls_that_come_to_nothing(rules: str, port: int, disposition: str) -> 
 def test_a_reply_from_loopback_needs_route_localnet() -> None:
     """The sidecar keeps the client's address and dials 127.0.0.1: the answer's first route is looked up too early."""
     rules = table("mangle", "-A OUTPUT -s 127.0.0.1 ! -d 127.0.0.1 -p tcp -j MARK --set-mark 0x539") + table("nat", IN)
-    dials = replace(KEEPS, dials=(number("127.0.0.1"), 80))
+    dials = replace(KEEPS, connect_to=(number("127.0.0.1"), 80))
     assert simulate_connection(pod(rules, on=WORLD), inward(), dials).disposition == "lost-reply"
     wide = replace(WORLD, links=(WORLD.links[0], link(route_localnet=True)))
     assert simulate_connection(pod(rules, on=wide), inward(), dials).app_sees == number(CLIENT)

@@ -4,8 +4,8 @@ import pytest
 
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.host import AddressSet, Host, SetMember
-from meshnet.rules.iptables import read
-from meshnet.rules.nft_ruleset import read as read_nft
+from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.nft_ruleset import parse_nftables as read_nft
 from meshnet.simulate.hosts import MAX_EXTRA_ADDRESSES, permissive_host, with_matching_addresses
 from tests.unit.simulate.pods import POD, host, number, table
 
@@ -33,7 +33,7 @@ def test_an_address_in_each_block_that_a_rule_names(words: str, address: list[st
     blocks = ("198.51.100.0/24", "198.18.0.0/15")
     known = AddressSet("known", ("net",), tuple(SetMember(parse_cidr(block)) for block in blocks))
     before = host(sets=(known,))
-    after = with_matching_addresses(read(table("nat", f"-A OUTPUT {words} -j RETURN"), 4), before)
+    after = with_matching_addresses(parse_iptables(table("nat", f"-A OUTPUT {words} -j RETURN"), 4), before)
     assert gained(after, before) == [number(text) for text in address]
 
 
@@ -41,7 +41,7 @@ def test_of_a_list_of_nft_s_the_first_and_of_many_rules_no_more_than_enough() ->
     (held,) = read_nft("table ip a {\n chain b {\n  ip daddr { 192.0.2.7, 198.51.100.0/24 } drop\n }\n}\n")
     before = host()
     assert gained(with_matching_addresses(held, before), before) == [number("192.0.2.7")]
-    many = read(table("nat", *(f"-A OUTPUT -d 192.0.2.{last} -j RETURN" for last in range(1, 60))), 4)
+    many = parse_iptables(table("nat", *(f"-A OUTPUT -d 192.0.2.{last} -j RETURN" for last in range(1, 60))), 4)
     assert len(gained(with_matching_addresses(many, before), before)) == MAX_EXTRA_ADDRESSES
 
 

@@ -21,9 +21,9 @@ from meshnet.model.value import replace
 from meshnet.probe.flows import generate_probes
 from meshnet.reconciler.reconcile import fresh_steps
 from meshnet.render.plan import render
-from meshnet.rules.iptables import read
-from meshnet.rules.story import Conduct
-from meshnet.rules.trace import Proxies
+from meshnet.rules.conversation import SidecarBehaviour
+from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.trace import ProxyPorts
 from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod
 from meshnet.spec.load import load_text
@@ -55,7 +55,7 @@ PLACES = {
 def rules_of(program: Program) -> list[Any]:
     steps = fresh_steps(render(program))
     return [
-        read("".join(step.text for step in steps if (step.tool, step.family) == ("restore", family)), family)
+        parse_iptables("".join(step.text for step in steps if (step.tool, step.family) == ("restore", family)), family)
         for family in program.families
     ]
 
@@ -75,7 +75,7 @@ def pod_of(program: Program, spec: Spec, links: list[Link], **more: Any) -> Pod:
         forwards=(4, 6),
         **more,
     )
-    proxies = Proxies(spec.inbound.port, spec.outbound.port, spec.dns.port, spec.outbound.udp_port)
+    proxies = ProxyPorts(spec.inbound.port, spec.outbound.port, spec.dns.port, spec.outbound.udp_port)
     return Pod(rules_of(program), host, proxies)
 
 
@@ -209,7 +209,9 @@ def test_a_whole_conversation_under_a_spec(mode: str, family: int, original: boo
     ))  # fmt: skip
     client, there = (parse_address(ends[family])[1] for ends in (pods.CLIENT, pods.POD))
     passthrough = parse_address(pods.PASSTHROUGH[family])[1]
-    conduct = Conduct(spoofs=original, mark=0x539 if original else 0, bind=None if original else passthrough)
+    conduct = SidecarBehaviour(
+        uses_client_address=original, mark=0x539 if original else 0, bind=None if original else passthrough
+    )
     story = simulate_connection(pod, Flow("in", family, "tcp", client, there, 80, "eth0"), conduct)
     assert (story.disposition, story.app_sees) == ("inbound-proxy", client if original else passthrough), story.sentence
     out = Flow("out", family, "tcp", there, parse_address(pods.REMOTE[family])[1], 443, "eth0", 1000, 1000)

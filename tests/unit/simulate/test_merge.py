@@ -4,13 +4,13 @@ import pytest
 
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.ports import Port
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from meshnet.simulate.merge import merge_similar_rules, split_mergeable_match
 from tests.unit.simulate.pods import table
 
 
 def chain(*rules, family=4, fewest=3):
-    held = merge_similar_rules(read(table("nat", *(f"-A OUTPUT {rule}" for rule in rules)), family), fewest)
+    held = merge_similar_rules(parse_iptables(table("nat", *(f"-A OUTPUT {rule}" for rule in rules)), family), fewest)
     return held.table("nat").chain("OUTPUT").rules
 
 

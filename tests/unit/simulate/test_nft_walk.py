@@ -8,7 +8,7 @@ from meshnet.model.errors import RulesError
 from meshnet.model.host import Listener
 from meshnet.model.value import replace
 from meshnet.rules import iptables, nft_ruleset
-from meshnet.rules.ruleset import together
+from meshnet.rules.ruleset import merge_by_family
 from meshnet.simulate.compare import Side, compare
 from meshnet.simulate.reach import find_unreachable_rules
 from meshnet.simulate.walk import Pod
@@ -26,7 +26,7 @@ def chain(name: str, head: str, *rules: str) -> str:
 
 
 def pod(*chains: str, on=None) -> Pod:
-    return Pod(nft_ruleset.read(tables(*chains)), on or host())
+    return Pod(nft_ruleset.parse_nftables(tables(*chains)), on or host())
 
 
 def test_the_order_is_that_of_priorities_and_accept_ends_a_base_chain_alone() -> None:
@@ -82,7 +82,7 @@ def test_a_zone_has_what_was_let_go_tracked() -> None:
     assert pod(let_go, state).walk(inward()).end == "dropped"
     theirs = table("raw", "-A PREROUTING -j NOTRACK", "-A PREROUTING -j CT --zone 1")
     theirs += table("filter", "-A INPUT -m conntrack --ctstate NEW -j DROP")
-    assert Pod([iptables.read(theirs, 4)], host()).walk(inward()).end == "delivered"
+    assert Pod([iptables.parse_iptables(theirs, 4)], host()).walk(inward()).end == "delivered"
 
 
 def test_what_isn_t_known_is_undecided() -> None:
@@ -94,11 +94,11 @@ def test_what_isn_t_known_is_undecided() -> None:
 
 def test_beside_iptables_tables() -> None:
     """In order where there is one; refused where no text tells."""
-    ours = nft_ruleset.read(tables(chain("a", "route hook output priority -150", "drop")))
-    both = together((iptables.read(OWNER, 4), *ours))
+    ours = nft_ruleset.parse_nftables(tables(chain("a", "route hook output priority -150", "drop")))
+    both = merge_by_family((iptables.parse_iptables(OWNER, 4), *ours))
     assert [held.family for held in both] == [4, 6]
     assert path(Pod(both, host()).walk(outward())) == ["raw OUTPUT 1", "inet t a 1"]
-    tied = together((iptables.read(table("mangle", "-A OUTPUT -j ACCEPT"), 4), *ours))
+    tied = merge_by_family((iptables.parse_iptables(table("mangle", "-A OUTPUT -j ACCEPT"), 4), *ours))
     with pytest.raises(RulesError, match="no text tells which comes first"):
         Pod(tied, host())
     with pytest.raises(RulesError, match="conntrack"):
@@ -117,17 +117,17 @@ def test_beside_iptables_tables() -> None:
     ],
 )
 def test_sets_are_what_several_rules_are(ours: str, theirs: list[str]) -> None:
-    held = nft_ruleset.read(tables(chain("a", "filter hook prerouting priority -150", ours)))[0]
+    held = nft_ruleset.parse_nftables(tables(chain("a", "filter hook prerouting priority -150", ours)))[0]
     rules = [f"-A PREROUTING {rule}" for rule in theirs]
-    found = compare(Side(iptables.read(table("mangle", *rules), 4), host()), Side(held, host()))
+    found = compare(Side(iptables.parse_iptables(table("mangle", *rules), 4), host()), Side(held, host()))
     assert found.difference is None
-    fewer = compare(Side(iptables.read(table("mangle", *rules[:-1]), 4), host()), Side(held, host()))
+    fewer = compare(Side(iptables.parse_iptables(table("mangle", *rules[:-1]), 4), host()), Side(held, host()))
     assert fewer.difference is not None
 
 
 def test_out_of_reach_in_a_table_with_several_base_chains() -> None:
     """An end in one base chain keeps nothing from another; a chain that a verdict map names may be reached."""
-    held = nft_ruleset.read(
+    held = nft_ruleset.parse_nftables(
         tables(
             chain("a", "filter hook output priority -150", "accept"),
             chain("b", "nat hook output priority -100", "meta l4proto tcp accept", "tcp dport 80 drop", "jump c"),
@@ -147,5 +147,5 @@ def test_what_finds_no_listener_is_reached() -> None:
     rules = chain(
         "a", "filter hook prerouting priority -150", "meta l4proto tcp tproxy to :1 accept", "meta l4proto tcp drop"
     )
-    held = nft_ruleset.read(tables(rules))[0]
+    held = nft_ruleset.parse_nftables(tables(rules))[0]
     assert find_unreachable_rules(held, [host()]) == ()

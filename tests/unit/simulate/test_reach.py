@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.ruleset import RuleSet
 from meshnet.simulate import compare as module
 from meshnet.simulate.compare import compare
@@ -20,7 +20,7 @@ from tests.unit.simulate.test_compare import random_flows
 
 
 def found(text: str, family: int = 4):
-    held = read(text, family)
+    held = parse_iptables(text, family)
     return find_unreachable_rules(held, (host(), with_matching_addresses(held, host())))
 
 

@@ -6,14 +6,14 @@ from hypothesis import strategies as st
 
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.host import AddressSet, Host, SetMember
-from meshnet.rules.iptables import read
+from meshnet.rules.iptables import parse_iptables
 from meshnet.simulate.space import Dimension, MatchedValues, equivalence_classes
 from tests.unit.simulate.pods import host, number, table
 
 
 def questions(*rules, family=4, on=None):
     return MatchedValues(
-        [read(table("mangle", *(f"-A OUTPUT {rule}" for rule in rules)), family)], on or Host(), family
+        [parse_iptables(table("mangle", *(f"-A OUTPUT {rule}" for rule in rules)), family)], on or Host(), family
     )
 
 

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshnet.rules.extensions.owner import anybody_but, group
+from meshnet.rules.extensions.owner import group, not_owned_by
 from tests.unit.compiler.compiling import having, program
 from tests.unit.compiler.passes.compare import added, rule
 
@@ -24,7 +24,7 @@ def test_a_sidecar_known_by_mark_is_known_after_its_mark_was_taken():
 def test_everybody_outside_the_listed_groups_is_left_alone():
     groups = "outbound: {groups: [7, 8]}\n"
     assert added("", groups) == ["nat.out.groups.others"]
-    assert rule(groups, "nat.out.groups.others").matches == (anybody_but(group(7, 8)),)
+    assert rule(groups, "nat.out.groups.others").matches == (not_owned_by(group(7, 8)),)
 
 
 def test_their_queries_too():

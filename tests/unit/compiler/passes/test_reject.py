@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.rules.extensions.connmark import SetConnectionMark
-from meshnet.rules.extensions.owner import anybody_but, group
+from meshnet.rules.extensions.owner import group, not_owned_by
 from meshnet.rules.extensions.reject import PROHIBITED, RESET, Reject
 from meshnet.rules.extensions.verdicts import Jump
 from tests.unit.compiler.compiling import ids, program
@@ -35,7 +35,7 @@ def test_only_a_spec_that_refuses_has_rules_in_filter():
 def test_whose_group_is_not_listed_goes_there_at_once(groups):
     others = rule(f"outbound: {{groups: {groups}, otherwise: reject}}\n", "nat.out.groups.others")
     assert others.target == Jump("MESHNET_REFUSED", goto=True)
-    assert others.matches == (() if groups == "[]" else (anybody_but(group(7, 8)),))
+    assert others.matches == (() if groups == "[]" else (not_owned_by(group(7, 8)),))
 
 
 def test_nothing_is_captured_and_all_is_refused():

@@ -19,7 +19,7 @@ def without(text: str, word: str) -> str:
 
 def test_a_client_s_address_that_is_kept_soundly() -> None:
     assert found(KEPT) == []
-    assert found(CAPTURE, replace(SPOOFS, spoofs=False, bind=None)) == []
+    assert found(CAPTURE, replace(SPOOFS, uses_client_address=False, bind=None)) == []
 
 
 @pytest.mark.parametrize(

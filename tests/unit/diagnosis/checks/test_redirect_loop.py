@@ -3,11 +3,11 @@ from __future__ import annotations
 from meshnet.diagnosis.calls import own_calls, stories
 from meshnet.diagnosis.checks.redirect_loop import redirect_loops
 from meshnet.model.value import replace
-from meshnet.rules.story import Conduct
+from meshnet.rules.conversation import SidecarBehaviour
 from tests.unit.diagnosis.patients import CAPTURE, PLAIN, patient
 
 
-def found(text: str, sidecar: Conduct = PLAIN):
+def found(text: str, sidecar: SidecarBehaviour = PLAIN):
     one = patient(text, sidecar)
     return list(redirect_loops(one, tuple(stories(one)), tuple(own_calls(one))))
 
@@ -51,5 +51,5 @@ def test_calls_that_end_alike_are_one_finding() -> None:
 
 def test_a_sidecar_that_is_known_by_a_mark_on_its_calls() -> None:
     text = CAPTURE.replace("-m owner --uid-owner 1337", "-m mark --mark 0x7")
-    assert found(text, replace(PLAIN, own_mark=7)) == []
+    assert found(text, replace(PLAIN, default_mark=7)) == []
     assert found(text)

@@ -8,16 +8,16 @@ from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.owner import user
 from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.protocol import TCP
-from meshnet.rules.extensions.tcp_flags import FIRST
+from meshnet.rules.extensions.tcp_flags import INITIAL_SYN
 from meshnet.rules.extensions.track import Track
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Continue, Jump
-from meshnet.rules.iptables_words import read_rule, read_rules, take_apart, without_comment
-from meshnet.rules.reading import Option, RuleSyntaxError
+from meshnet.rules.iptables_rule import group_options, parse_rule, parse_rules, without_comment
+from meshnet.rules.parsing import Option, RuleSyntaxError
 
 
 def apart(text):
-    own, blocks = take_apart(text.split())
+    own, blocks = group_options(text.split())
     return own, [(item.flag, item.name, item.options) for item in blocks]
 
 
@@ -60,14 +60,14 @@ def test_options_without_a_value_and_with_several():
 
 
 def test_words_come_back():
-    _, (block,) = take_apart(["-m", "x", "!", "--a", "1", "2", "--b"])
-    assert block.words() == ("x", "!", "--a", "1", "2", "--b")
-    _, (block,) = take_apart(["-p", "tcp", "--dport", "1"])
-    assert block.words() == ("tcp", "--dport", "1")
+    _, (block,) = group_options(["-m", "x", "!", "--a", "1", "2", "--b"])
+    assert block.tokens() == ("x", "!", "--a", "1", "2", "--b")
+    _, (block,) = group_options(["-p", "tcp", "--dport", "1"])
+    assert block.tokens() == ("tcp", "--dport", "1")
 
 
 def test_nothing_at_all():
-    assert take_apart([]) == ([], [])
+    assert group_options([]) == ([], [])
 
 
 @pytest.mark.parametrize(
@@ -88,14 +88,14 @@ def test_nothing_at_all():
 )
 def test_what_can_t_be_taken_apart(text, said):
     with pytest.raises(RuleSyntaxError, match=said):
-        take_apart(text.split())
+        group_options(text.split())
 
 
 @pytest.mark.parametrize(
     ("words", "match"),
     [
         ("-p 6", TCP),
-        ("-p tcp --syn", FIRST),
+        ("-p tcp --syn", INITIAL_SYN),
         ("-p tcp --dport ! 80", Port("destination", ((80, 80),), negated=True)),
         ("-p tcp --destination-port http", Port("destination", ((80, 80),))),
         ("-p tcp -m owner --uid-owner 5 --dport :80", user(5)),
@@ -107,7 +107,7 @@ def test_what_can_t_be_taken_apart(text, said):
     ],
 )
 def test_other_spellings_of_a_match(words, match):
-    assert match in read_rule(f"{words} -j RETURN", 4).matches
+    assert match in parse_rule(f"{words} -j RETURN", 4).matches
 
 
 @pytest.mark.parametrize(
@@ -128,16 +128,16 @@ def test_other_spellings_of_a_match(words, match):
     ],
 )
 def test_other_spellings_of_a_target(words, target):
-    assert read_rule(words, 4).target == target
+    assert parse_rule(words, 4).target == target
 
 
 def test_dnat_writes_ipv6_in_brackets():
     ends = (0xFD << 120 | 1,) * 2
-    assert read_rule("-j DNAT --to-destination [fd00::1]:80", 6).target == Translate("DNAT", ends, (80, 80))
+    assert parse_rule("-j DNAT --to-destination [fd00::1]:80", 6).target == Translate("DNAT", ends, (80, 80))
 
 
 def test_several_addresses_are_several_rules():
-    found = read_rules("-s 10.0.0.1,10.0.0.2 -j RETURN", 4)
+    found = parse_rules("-s 10.0.0.1,10.0.0.2 -j RETURN", 4)
     assert [item.matches for item in found] == [(Address("source", ((10 << 24 | n,) * 2,)),) for n in (1, 2)]
 
 
@@ -150,6 +150,6 @@ def test_several_addresses_are_several_rules():
     ],
 )
 def test_a_comment_is_no_match(words, comment, shown):
-    rule = read_rule(words, 4)
-    assert (rule.comment, rule.matches, rule.shown) == (comment, rule.matches, shown)
+    rule = parse_rule(words, 4)
+    assert (rule.comment, rule.matches, rule.display_text) == (comment, rule.matches, shown)
     assert without_comment(shown) == shown

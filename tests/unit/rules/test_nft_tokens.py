@@ -4,8 +4,8 @@ import pytest
 
 from meshnet.model.nft import NftSet
 from meshnet.model.ranges import ifname_to_int
-from meshnet.rules.nft_words import NftWords, bit_of, interface_name, spans_of
-from meshnet.rules.reading import UnknownSyntax
+from meshnet.rules.nft_tokens import NftTokens, flag_bit, parse_element, parse_interface_name
+from meshnet.rules.parsing import UnknownSyntax
 
 TEN = 10 << 24
 
@@ -26,7 +26,7 @@ TEN = 10 << 24
     ],
 )
 def test_an_element_is_a_span(kind, word, span) -> None:
-    assert spans_of(kind, word) == span
+    assert parse_element(kind, word) == span
 
 
 @pytest.mark.parametrize(
@@ -45,26 +45,26 @@ def test_an_element_is_a_span(kind, word, span) -> None:
 )
 def test_what_is_none(kind, word) -> None:
     with pytest.raises(UnknownSyntax):
-        spans_of(kind, word)
+        parse_element(kind, word)
 
 
 @pytest.mark.parametrize("word", ['""', "eth+", "eth*", "@links", "a" * 16, "a\\b"])
 def test_a_name_that_is_no_whole_one(word: str) -> None:
     with pytest.raises(UnknownSyntax):
-        interface_name(word)
+        parse_interface_name(word)
 
 
 SETS = {"ports": NftSet("ports", "inet_service", ((80, 80),))}
 
 
-def words(text: str) -> NftWords:
-    return NftWords(text.split(), SETS)
+def words(text: str) -> NftTokens:
+    return NftTokens(text.split(), SETS)
 
 
 def test_values_and_what_is_left() -> None:
     one = words("{ a , b } accept")
-    assert (one.values(), one.left, one.peek()) == (["a", "b"], 1, "accept")
-    assert not one.takes("drop") and one.takes("accept") and one.peek() == ""
+    assert (one.values(), one.remaining, one.peek()) == (["a", "b"], 1, "accept")
+    assert not one.consume("drop") and one.consume("accept") and one.peek() == ""
     with pytest.raises(IndexError):
         one.next()
 
@@ -77,7 +77,7 @@ def test_bits() -> None:
     known = {"a": 1, "b": 2, "c": 4}
     assert [words(text).bits(known) for text in ("a", "a , c", "a | b", "( b | c )")] == [1, 5, 3, 6]
     with pytest.raises(UnknownSyntax):
-        bit_of(known, "d")
+        flag_bit(known, "d")
 
 
 def test_a_set_has_to_be_known_and_of_the_type() -> None:
@@ -89,7 +89,7 @@ def test_a_set_has_to_be_known_and_of_the_type() -> None:
 
 def test_families_only_get_fewer() -> None:
     one = words("accept")
-    one.only(4)
+    one.restrict_family(4)
     assert one.families == (4,)
-    one.only(6)
+    one.restrict_family(6)
     assert one.families == ()

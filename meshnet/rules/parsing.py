@@ -20,22 +20,22 @@ if TYPE_CHECKING:
 
     from meshnet.model.cidr import Family
     from meshnet.rules.match import Match, Target
-    from meshnet.rules.nft_words import NftWords
+    from meshnet.rules.nft_tokens import NftTokens
 
-    ReadsMatch = Callable[[list["Option"], Family], Iterable[Match]]
-    ReadsTarget = Callable[[dict[str, str], Family], Target]
-    ReadsPhrase = Callable[[NftWords], Iterable[Match]]
-    ReadsStatement = Callable[[NftWords], Target]
+    IptablesMatchParser = Callable[[list["Option"], Family], Iterable[Match]]
+    IptablesTargetParser = Callable[[dict[str, str], Family], Target]
+    NftMatchParser = Callable[[NftTokens], Iterable[Match]]
+    NftStatementParser = Callable[[NftTokens], Target]
     R = TypeVar("R", bound=Callable[..., object])
 
-IPTABLES_MATCHES: dict[str, ReadsMatch] = {}
-IPTABLES_TARGETS: dict[str, ReadsTarget] = {}
-NFT_PHRASES: dict[str, ReadsPhrase] = {}
-NFT_STATEMENTS: dict[str, ReadsStatement] = {}
+IPTABLES_MATCHES: dict[str, IptablesMatchParser] = {}
+IPTABLES_TARGETS: dict[str, IptablesTargetParser] = {}
+NFT_MATCHES: dict[str, NftMatchParser] = {}
+NFT_STATEMENTS: dict[str, NftStatementParser] = {}
 """Filled by the extensions; ``rules/registry.py`` imports them all."""
 
 SERVICES = {"ssh": 22, "domain": 53, "http": 80, "ntp": 123, "https": 443}
-HIGHEST_ID = 0xFFFFFFFE
+MAX_OWNER_ID = 0xFFFFFFFE
 
 
 @value
@@ -53,7 +53,7 @@ class Option:
             raise UnknownSyntax
         return self.values[0]
 
-    def words(self) -> tuple[str, ...]:
+    def tokens(self) -> tuple[str, ...]:
         return (*(("!",) if self.negated else ()), self.name, *self.values)
 
 
@@ -65,34 +65,34 @@ def _register(table: dict[str, R], names: tuple[str, ...]) -> Callable[[R], R]:
     return add
 
 
-def reads_match(*names: str) -> Callable[[ReadsMatch], ReadsMatch]:
+def parses_iptables_match(*names: str) -> Callable[[IptablesMatchParser], IptablesMatchParser]:
     """Register a reader of ``-m NAME`` with its options."""
     return _register(IPTABLES_MATCHES, names)
 
 
-def reads_target(*names: str) -> Callable[[ReadsTarget], ReadsTarget]:
+def parses_iptables_target(*names: str) -> Callable[[IptablesTargetParser], IptablesTargetParser]:
     """Register a reader of ``-j NAME`` with its options, each of which has one value at most."""
     return _register(IPTABLES_TARGETS, names)
 
 
-def reads_phrase(*beginnings: str) -> Callable[[ReadsPhrase], ReadsPhrase]:
+def parses_nft_match(*beginnings: str) -> Callable[[NftMatchParser], NftMatchParser]:
     """Register a reader of a question in nft's words, by its first word or two, without ``meta``."""
-    return _register(NFT_PHRASES, beginnings)
+    return _register(NFT_MATCHES, beginnings)
 
 
-def reads_statement(*beginnings: str) -> Callable[[ReadsStatement], ReadsStatement]:
+def parses_nft_statement(*beginnings: str) -> Callable[[NftStatementParser], NftStatementParser]:
     """Register a reader of a statement in nft's words, by its first words."""
     return _register(NFT_STATEMENTS, beginnings)
 
 
-def known(options: dict[str, str], *names: str) -> dict[str, str]:
+def check_options(options: dict[str, str], *names: str) -> dict[str, str]:
     """The options of a target; UnknownSyntax if there are others than these."""
     if not options.keys() <= set(names):
         raise UnknownSyntax
     return options
 
 
-def number(text: str, most: int = FULL_MASK) -> int:
+def parse_number(text: str, most: int = FULL_MASK) -> int:
     """Decimal or hexadecimal; never octal, which iptables would read from a leading zero, nor what Python alone takes
     for a number: ``1_000``, ``+5``, blanks around it, digits of other scripts."""
     hexadecimal = text[:2].lower() == "0x"
@@ -110,29 +110,29 @@ def number(text: str, most: int = FULL_MASK) -> int:
     return read
 
 
-def masked(text: str) -> tuple[int, int]:
-    """``number`` or ``number/mask``."""
+def parse_masked(text: str) -> tuple[int, int]:
+    """``parse_number`` or ``number/mask``."""
     head, slash, tail = text.partition("/")
-    return number(head), number(tail) if slash else FULL_MASK
+    return parse_number(head), parse_number(tail) if slash else FULL_MASK
 
 
-def span(text: str, between: str, most: int) -> tuple[int, int]:
+def parse_range(text: str, between: str, most: int) -> tuple[int, int]:
     """``first``, ``first:last``, ``:last`` or ``first:``."""
     first, sign, last = text.partition(between)
     if not sign:
-        low = number(first, most)
+        low = parse_number(first, most)
         return low, low
-    return number(first, most) if first else 0, number(last, most) if last else most
+    return parse_number(first, most) if first else 0, parse_number(last, most) if last else most
 
 
-def ports(text: str) -> tuple[int, int]:
+def parse_port_range(text: str) -> tuple[int, int]:
     """A port, a range of ports, or one of the few services that tools print by name."""
     if text in SERVICES:
         return SERVICES[text], SERVICES[text]
-    return span(text, ":", 65535)
+    return parse_range(text, ":", 65535)
 
 
-def address(text: str, family: Family) -> int:
+def parse_ip(text: str, family: Family) -> int:
     try:
         found, read = parse_address(text)
     except InvalidValue:
@@ -142,17 +142,17 @@ def address(text: str, family: Family) -> int:
     return read
 
 
-def block(text: str, family: Family) -> tuple[int, int]:
+def parse_network(text: str, family: Family) -> tuple[int, int]:
     """The first and last address of a block. UnknownSyntax for a mask with holes."""
     head, slash, tail = text.partition("/")
     bits = ADDRESS_BITS[family]
     every = (1 << bits) - 1
     rest = 0
     if slash and ("." in tail or ":" in tail):
-        rest = every ^ address(tail, family)
+        rest = every ^ parse_ip(tail, family)
         if rest & (rest + 1):
             raise UnknownSyntax
     elif slash:
-        rest = every >> number(tail, bits)
-    first = address(head, family) & ~rest
+        rest = every >> parse_number(tail, bits)
+    first = parse_ip(head, family) & ~rest
     return first, first | rest

@@ -5,10 +5,10 @@ from __future__ import annotations
 from meshnet.model.text import split_tokens
 from meshnet.model.value import value
 from meshnet.rules import registry as registry  # which makes the extensions known
-from meshnet.rules.extensions.log import HARMLESS, Note
+from meshnet.rules.extensions.log import PASSIVE_TARGETS, PassiveTarget
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Return
-from meshnet.rules.reading import IPTABLES_MATCHES, IPTABLES_TARGETS, Option, RuleSyntaxError, UnknownSyntax
+from meshnet.rules.parsing import IPTABLES_MATCHES, IPTABLES_TARGETS, Option, RuleSyntaxError, UnknownSyntax
 from meshnet.rules.ruleset import Rule
 
 TYPE_CHECKING = False
@@ -52,22 +52,22 @@ VERDICTS: dict[str, Target] = {"ACCEPT": Accept(), "DROP": Drop(), "RETURN": Ret
 
 
 @value
-class Part:
+class Clause:
     """A match or a target. ``flag`` is ``-m``, ``-j``, ``-g``, or ``-p`` for the match that comes with a protocol."""
 
     flag: str
     name: str
     options: list[Option]
 
-    def words(self) -> tuple[str, ...]:
+    def tokens(self) -> tuple[str, ...]:
         """The words without the flag."""
-        return (self.name, *(word for option in self.options for word in option.words()))
+        return (self.name, *(word for option in self.options for word in option.tokens()))
 
 
-def read_rules(words: str, family: Family, line: int = 0) -> list[Rule]:
+def parse_rules(words: str, family: Family, line: int = 0) -> list[Rule]:
     """The rule in the text that stands after ``-A CHAIN``, or one for each address where several are listed with
     commas. RuleSyntaxError if it is no rule of iptables; a match or target that isn't known keeps its words."""
-    own, parts = take_apart(split_tokens(words))
+    own, parts = group_options(split_tokens(words))
     target: Target | None = None
     matches: list[Match] = []
     comment = ""
@@ -85,9 +85,9 @@ def read_rules(words: str, family: Family, line: int = 0) -> list[Rule]:
     ]
 
 
-def read_rule(words: str, family: Family) -> Rule:
+def parse_rule(words: str, family: Family) -> Rule:
     """A rule as iptables-save prints it."""
-    (rule,) = read_rules(words, family)
+    (rule,) = parse_rules(words, family)
     return rule
 
 
@@ -99,20 +99,20 @@ def without_comment(words: str) -> str:
     place = parts.index("--comment") if "--comment" in parts else 0
     if parts[place - 1 : place] == ["comment"]:
         del parts[place - 2 : place + 2]
-    return " ".join(map(quoted, parts))
+    return " ".join(map(quote, parts))
 
 
-def quoted(word: str) -> str:
+def quote(word: str) -> str:
     """In quotes if the word has anything but plain letters. What isn't printable could be a blank, as U+2028 is."""
     if word.isprintable() and word and not set(" \t\"'\\") & set(word):
         return word
     return '"' + "".join(f"\\{letter}" if letter in "\"'\\" else letter for letter in word) + '"'
 
 
-def take_apart(words: Sequence[str]) -> tuple[list[Option], list[Part]]:
+def group_options(words: Sequence[str]) -> tuple[list[Option], list[Clause]]:
     """The rule's own options, and its matches and target in order."""
     own: list[Option] = []
-    parts: list[Part] = []
+    parts: list[Clause] = []
     place, negated = 0, False
     while place < len(words):
         word = SHORT.get(words[place], words[place])
@@ -130,13 +130,13 @@ def take_apart(words: Sequence[str]) -> tuple[list[Option], list[Part]]:
         if word in ("-m", "-j", "-g"):
             if option.negated:
                 raise RuleSyntaxError(f"no ! before {word}")
-            parts.append(Part(word, values[0], []))
+            parts.append(Clause(word, values[0], []))
         elif word.startswith("--"):
             _owner(parts, word).options.append(option)
         elif word in VALUES:
             own.append(option)
             if word == "-p":
-                parts.append(Part("-p", values[0], []))
+                parts.append(Clause("-p", values[0], []))
         else:
             raise RuleSyntaxError(f"an option of iptables, not {word}")
     if negated:
@@ -165,7 +165,7 @@ def _is_option(word: str) -> bool:
     return len(word) > 1 and word[0] == "-" and not word[1].isdigit()
 
 
-def _owner(parts: list[Part], option: str) -> Part:
+def _owner(parts: list[Clause], option: str) -> Clause:
     """The match or target that an option belongs to: the last one, or the one that is known to have it."""
     if not parts:
         raise RuleSyntaxError(f"a match (-m) or a protocol (-p) before {option}")
@@ -175,7 +175,7 @@ def _owner(parts: list[Part], option: str) -> Part:
     return next((part for part in reversed(parts) if part.name in names), parts[-1])
 
 
-def _matches(part: Part, family: Family) -> list[Match]:
+def _matches(part: Clause, family: Family) -> list[Match]:
     if part.flag == "-p" and not part.options:
         return []
     if part.flag == "-p" and part.name not in OF_PROTOCOL:
@@ -186,23 +186,23 @@ def _matches(part: Part, family: Family) -> list[Match]:
             return list(reader(part.options, family))
         except UnknownSyntax:
             pass
-    return [UnknownMatch(("-m", *part.words()))]
+    return [UnknownMatch(("-m", *part.tokens()))]
 
 
-def _target(part: Part, family: Family) -> Target:
+def _target(part: Clause, family: Family) -> Target:
     name = part.name
     if part.flag == "-g":
         return Jump(name, goto=True)
     if name in VERDICTS and not part.options:
         return VERDICTS[name]
-    if name in HARMLESS:
-        return Note(name)
+    if name in PASSIVE_TARGETS:
+        return PassiveTarget(name)
     if name in IPTABLES_TARGETS:
         try:
             return IPTABLES_TARGETS[name](_by_name(part.options), family)
         except UnknownSyntax:
-            return UnknownTarget(part.words())
-    return UnknownTarget(part.words()) if name in UNKNOWN_TARGETS or part.options else Jump(name)
+            return UnknownTarget(part.tokens())
+    return UnknownTarget(part.tokens()) if name in UNKNOWN_TARGETS or part.options else Jump(name)
 
 
 def _by_name(options: list[Option]) -> dict[str, str]:
@@ -235,4 +235,4 @@ def _own(option: Option, family: Family) -> list[Match]:
         text = option.value
         if option.name in ("-s", "-d") and (":" in text if family == 4 else text[:1].isdigit() and ":" not in text):
             raise RuleSyntaxError(f"an address of IPv{family} after {option.name}") from None
-        return [UnknownMatch(option.words())]
+        return [UnknownMatch(option.tokens())]

@@ -2,14 +2,22 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.rules.reading import UnknownSyntax, address, block, masked, number, ports, span
+from meshnet.rules.parsing import (
+    UnknownSyntax,
+    parse_ip,
+    parse_masked,
+    parse_network,
+    parse_number,
+    parse_port_range,
+    parse_range,
+)
 
-FULL = 0xFFFFFFFF
+FULL_MASK = 0xFFFFFFFF
 
 
-@pytest.mark.parametrize(("text", "found"), [("0", 0), ("7", 7), ("0x0", 0), ("0XfF", 255), ("4294967295", FULL)])
+@pytest.mark.parametrize(("text", "found"), [("0", 0), ("7", 7), ("0x0", 0), ("0XfF", 255), ("4294967295", FULL_MASK)])
 def test_numbers(text, found):
-    assert number(text) == found
+    assert parse_number(text) == found
 
 
 @pytest.mark.parametrize(
@@ -34,20 +42,20 @@ def test_numbers(text, found):
 )
 def test_what_is_no_number_or_would_be_another_one_elsewhere(text):
     with pytest.raises(UnknownSyntax):
-        number(text)
+        parse_number(text)
 
 
 def test_the_most_is_one_itself():
-    assert number("32", 32) == 32
+    assert parse_number("32", 32) == 32
     with pytest.raises(UnknownSyntax):
-        number("33", 32)
+        parse_number("33", 32)
 
 
 def test_marks_with_and_without_a_mask():
-    assert (masked("0x10/0xff"), masked("16"), masked("1/0")) == ((16, 255), (16, FULL), (1, 0))
+    assert (parse_masked("0x10/0xff"), parse_masked("16"), parse_masked("1/0")) == ((16, 255), (16, FULL_MASK), (1, 0))
     for text in ("/1", "1/", "1/2/3", "1/-1"):
         with pytest.raises(UnknownSyntax):
-            masked(text)
+            parse_masked(text)
 
 
 @pytest.mark.parametrize(
@@ -55,20 +63,20 @@ def test_marks_with_and_without_a_mask():
     [("80", (80, 80)), ("80:90", (80, 90)), (":90", (0, 90)), ("80:", (80, 65535)), (":", (0, 65535))],
 )
 def test_spans(text, found):
-    assert span(text, ":", 65535) == found == ports(text)
+    assert parse_range(text, ":", 65535) == found == parse_port_range(text)
 
 
 def test_services_by_name():
-    assert (ports("http"), ports("domain")) == ((80, 80), (53, 53))
+    assert (parse_port_range("http"), parse_port_range("domain")) == ((80, 80), (53, 53))
     for text in ("gopher", "70000", "80:70000", "80-90", ""):
         with pytest.raises(UnknownSyntax):
-            ports(text)
+            parse_port_range(text)
 
 
 @pytest.mark.parametrize(("text", "family"), [("10.0.0.1", 6), ("fd00::1", 4), ("10.0.0", 4), ("name", 4), ("", 6)])
 def test_what_is_no_address_of_a_family(text, family):
     with pytest.raises(UnknownSyntax):
-        address(text, family)
+        parse_ip(text, family)
 
 
 @pytest.mark.parametrize(
@@ -76,14 +84,14 @@ def test_what_is_no_address_of_a_family(text, family):
     [
         ("10.1.2.3", 4, (0x0A010203, 0x0A010203)),
         ("10.1.2.3/8", 4, (0x0A000000, 0x0AFFFFFF)),
-        ("10.1.2.3/0", 4, (0, FULL)),
+        ("10.1.2.3/0", 4, (0, FULL_MASK)),
         ("10.1.2.3/255.255.0.0", 4, (0x0A010000, 0x0A01FFFF)),
         ("fd00::1/8", 6, (0xFD << 120, (0xFE << 120) - 1)),
         ("fd00::1/ffff::", 6, (0xFD00 << 112, (0xFD01 << 112) - 1)),
     ],
 )
 def test_blocks_lose_their_host_bits(text, family, found):
-    assert block(text, family) == found
+    assert parse_network(text, family) == found
 
 
 @pytest.mark.parametrize(
@@ -91,4 +99,4 @@ def test_blocks_lose_their_host_bits(text, family, found):
 )
 def test_what_is_no_block(text):
     with pytest.raises(UnknownSyntax):
-        block(text, 4)
+        parse_network(text, 4)

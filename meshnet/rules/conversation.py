@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 @value
-class Conduct:
+class SidecarBehaviour:
     """How a sidecar runs and how it passes an inbound connection on.
 
     ``dials`` is (address, port), or None for where the client wanted to go. ``bind`` is the source address that it
@@ -27,11 +27,11 @@ class Conduct:
     outbound_port: int = names.OUTBOUND_PORT
     udp_port: int | None = None
     transparent: bool = True
-    dials: tuple[int, int] | None = None
+    connect_to: tuple[int, int] | None = None
     bind: int | None = None
-    spoofs: bool = False
+    uses_client_address: bool = False
     mark: int = 0
-    own_mark: int = 0
+    default_mark: int = 0
 
 
 @value
@@ -45,7 +45,7 @@ class Step:
 
 
 @value
-class Story:
+class ConversationTrace:
     """``app_sees`` is the address that the application reads from its connection, None where it never gets one."""
 
     steps: tuple[Step, ...]

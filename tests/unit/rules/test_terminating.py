@@ -2,16 +2,16 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.rules.endings import endings
 from meshnet.rules.saved import parse
-from tests.sections import counted
+from meshnet.rules.terminating import terminating_rules
+from tests.sections import with_counters
 
 CHAINS = "*nat\n:OUTPUT ACCEPT [0:0]\n:A - [0:0]\n:B - [0:0]\n:LOG - [0:0]\n"
 
 
 def places(*rules: str) -> list[int]:
-    (table,) = parse(counted(CHAINS + "".join(f"-A {rule}\n" for rule in rules) + "COMMIT\n"))
-    return [place for place, _ in endings(table, "OUTPUT")]
+    (table,) = parse(with_counters(CHAINS + "".join(f"-A {rule}\n" for rule in rules) + "COMMIT\n"))
+    return [place for place, _ in terminating_rules(table, "OUTPUT")]
 
 
 @pytest.mark.parametrize(
