@@ -25,7 +25,7 @@ sys.path.insert(0, str(ROOT))
 from meshnet.kernel import links, netns  # noqa: E402
 from meshnet.kernel.netns import NamespaceRef  # noqa: E402
 from meshnet.lab.process import start  # noqa: E402
-from meshnet.lab.servers import ADMIN, sidecar  # noqa: E402
+from meshnet.lab.servers import ADMIN_SOCKET, start_proxy  # noqa: E402
 from meshnet.model.spec import Outbound, Spec  # noqa: E402
 from meshnet.model.value import replace  # noqa: E402
 from meshnet.reconciler.session import Session  # noqa: E402
@@ -58,7 +58,7 @@ def main() -> None:
             session.apply(spec)
         with start("server", (load, "serve", str(ECHO), str(SINK)), pod) as server:
             prefer(server.pid)
-            envoy = Envoy(settings_of(spec), admin=ADMIN)
+            envoy = Envoy(settings_of(spec), admin=ADMIN_SOCKET)
             if endurance:
                 endure(load, client, pod, envoy)
             else:
@@ -80,7 +80,7 @@ def measure(load: str, client: Namespace, pod: Namespace, envoy: Envoy) -> dict[
     for number in range(ROUNDS):
         for kind in ("embedded", "envoy") if number % 2 else ("envoy", "embedded"):
             print(f"round {number + 1} of {ROUNDS}: {kind}", file=sys.stderr)
-            with sidecar(kind, envoy, pod) as proxy:
+            with start_proxy(kind, envoy, pod) as proxy:
                 prefer(proxy.child.pid)
                 for name, words in MEASURES.items():
                     rates[name][kind].append(rate(client, load, *words))
@@ -91,7 +91,7 @@ def endure(load: str, client: Namespace, pod: Namespace, envoy: Envoy) -> None:
     """Print the memory that the embedded proxy takes."""
     count = open_at_once()
     settings = replace(envoy.settings, connections=count, client_connections=count)
-    with sidecar("embedded", replace(envoy, settings=settings), pod) as proxy:
+    with start_proxy("embedded", replace(envoy, settings=settings), pod) as proxy:
         while (served := proxy.counts().inbound) < CONNECTIONS:
             print(f"{served:,} connections: {memory(proxy.child.pid):,} KiB", flush=True)
             rate(client, load, "connect", POD, str(ECHO), "5")

@@ -10,7 +10,7 @@ from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.lab.servers import Kind
+    from meshnet.lab.servers import ProxyKind
     from meshnet.reconciler.session import BackendOption
 
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 @backend_option
 @sidecar_option
 @output_option
-def demo(backend: BackendOption, sidecar: Kind | None, output_format: str) -> int:
+def demo(backend: BackendOption, sidecar: ProxyKind | None, output_format: str) -> int:
     """Show which client address an application sees behind a transparent proxy.
 
     Builds a client and a pod with an HTTP application and a proxy, and sets the pod up in four ways: without rules,

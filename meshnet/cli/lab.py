@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.lab.scenario import ApplicationKind, LabBackend
-    from meshnet.lab.servers import Kind
+    from meshnet.lab.servers import ProxyKind
 
 NEEDED = ("CAP_NET_ADMIN", "CAP_SYS_ADMIN", "CAP_NET_RAW")
 PROGRESS_SECONDS = 10.0
@@ -34,14 +34,14 @@ def lab() -> None:
 @output_option
 def list_command(output_format: str) -> None:
     """List the scenarios, and say which can't run here."""
-    from meshnet.lab.available import absent, listed
+    from meshnet.lab.catalog import list_scenarios, missing_conformance_notice
     from meshnet.model.text import table
 
-    output.print_notes(filter(None, [absent()]))
-    found = listed()
+    output.print_notes(filter(None, [missing_conformance_notice()]))
+    found = list_scenarios()
     rows = [(item.name, item.rows, item.about) for item in found]
     output.print_result({"scenarios": found}, output_format, table(("scenario", "rows", "about"), rows))
-    output.print_notes(f"{item.name} can't run here: {item.why_not}" for item in found if item.why_not)
+    output.print_notes(f"{item.name} can't run here: {item.skip_reason}" for item in found if item.skip_reason)
 
 
 @lab.command()
@@ -65,25 +65,28 @@ def run(
       meshnet lab run --all --report out
     """
     from meshnet.kernel.netns import require_capabilities
-    from meshnet.lab import available, runner
+    from meshnet.lab import catalog, runner
     from meshnet.lab import report as reports
 
     if bool(names) == everything:
         raise meshnet.UsageError("name scenarios, or say --all", hint="meshnet lab list shows what there is")
-    scenarios, left_out = available.choose(names)
-    output.print_notes(filter(None, [available.absent() if everything else ""]))
-    output.print_notes(f"{name} is left out: {why}" for name, why in left_out.items())
+    scenarios, skipped = catalog.select_scenarios(names)
+    output.print_notes(filter(None, [catalog.missing_conformance_notice() if everything else ""]))
+    output.print_notes(f"{name} is left out: {why}" for name, why in skipped.items())
     require_capabilities(NEEDED, "a lab")
     folder = _folder(report) if report is not None else None
     with _Progress(sum(len(item.rows) for item in scenarios)) as progress:
         ran = runner.run(scenarios, progress.hear, at_once=at_once, folder=folder)
     if folder is not None:
-        reports.write(ran, folder)
+        reports.write_report(ran, folder)
         output.print_stderr(f"written: {folder / 'index.html'}")
     output.print_result(
-        reports.data(ran), output_format, reports.text(ran) if verbose else reports.summary(ran), left_out=left_out
+        reports.report_data(ran),
+        output_format,
+        reports.format_details(ran) if verbose else reports.format_summary(ran),
+        skipped=skipped,
     )
-    return max((item.exit_code for item in ran), default=EXIT_OK) or (EXIT_UNAVAILABLE if left_out else EXIT_OK)
+    return max((item.exit_code for item in ran), default=EXIT_OK) or (EXIT_UNAVAILABLE if skipped else EXIT_OK)
 
 
 def _folder(name: str) -> Path:
@@ -155,7 +158,12 @@ def prefix_option(command: Any) -> Any:
 @prefix_option
 @output_option
 def up(
-    spec: str, sidecar: Kind | None, application: ApplicationKind, backend: LabBackend, prefix: str, output_format: str
+    spec: str,
+    sidecar: ProxyKind | None,
+    application: ApplicationKind,
+    backend: LabBackend,
+    prefix: str,
+    output_format: str,
 ) -> None:
     """Build a client and a pod for SPEC, with an application and a sidecar, and leave them running.
 
@@ -166,7 +174,7 @@ def up(
 
     require_capabilities(NEEDED, "a lab")
     output.print_result(
-        keeper.up(meshnet.load(spec), choose_sidecar(sidecar), application, backend, prefix), output_format
+        keeper.start_lab(meshnet.load(spec), choose_sidecar(sidecar), application, backend, prefix), output_format
     )
 
 
@@ -175,9 +183,9 @@ def up(
 @output_option
 def down(prefix: str, output_format: str) -> None:
     """End what `up` started, also what is left of one that was killed."""
-    from meshnet.lab.keeper import clear
+    from meshnet.lab.keeper import stop_lab
 
-    ended, left = clear(prefix)
+    ended, left = stop_lab(prefix)
     text = "there was no lab" if not ended and not left else "the lab is gone"
     output.print_result({"keepers": ended, "leftovers": left}, output_format, text)
 

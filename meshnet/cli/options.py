@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from meshnet.diagnosis.packet import Packet
     from meshnet.diagnosis.pod import PodSettings
-    from meshnet.lab.servers import Kind
+    from meshnet.lab.servers import ProxyKind
 
     F = TypeVar("F", bound=Callable[..., Any])
 
@@ -181,13 +181,13 @@ rules_options = with_options(
 )
 
 
-def choose_sidecar(given: Kind | None) -> Kind:
+def choose_sidecar(given: ProxyKind | None) -> ProxyKind:
     """Return the proxy that was asked for, or else the one that runs here."""
     if given:
         return given
-    from meshnet.lab.servers import usable_sidecar
+    from meshnet.lab.servers import detect_sidecar
 
-    found, problem = usable_sidecar()
+    found, problem = detect_sidecar()
     if problem:
         output.print_stderr(f"using meshnet's own proxy instead of Envoy: {problem}")
     return found

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.lab.installed import haproxy_binary
-from meshnet.lab.servers import launched, listens
+from meshnet.lab.servers import is_listening, launch_server
 from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE
 
 TYPE_CHECKING = False
@@ -17,7 +17,7 @@ USER = 1000
 
 def start_balancer(namespace: Enterable, target: str, balancer: Balancer) -> Child:
     """Start HAProxy on port 80 of both families; it connects to port 80 of ``target``. MissingToolError, ToolError."""
-    return launched(
+    return launch_server(
         "haproxy",
         [haproxy_binary(), "-db", "-f", "haproxy.cfg"],
         namespace,
@@ -25,7 +25,7 @@ def start_balancer(namespace: Enterable, target: str, balancer: Balancer) -> Chi
         uid=USER,
         gid=USER,
         capabilities=(CAP_NET_BIND_SERVICE,),
-        ready=lambda child: listens(child.pid, PORT),
+        ready=lambda child: is_listening(child.pid, PORT),
     )
 
 

@@ -61,7 +61,7 @@ class Capture:
                 made.setblocking(False)
                 self._sockets.append((interface, made))
 
-    def taken(self) -> list[Frame]:
+    def drain(self) -> list[Frame]:
         """What passed since the last time, in order of time. On lo a packet passes twice; it counts as arriving."""
         frames = [frame for interface, made in self._sockets for frame in _drained(interface, made)]
         return sorted(frames, key=lambda frame: frame.at)

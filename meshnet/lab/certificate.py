@@ -30,7 +30,7 @@ def certificate() -> str:
     return made.out
 
 
-def demand_certificates(bootstrap: dict[str, Any]) -> None:
+def require_mutual_tls(bootstrap: dict[str, Any]) -> None:
     """Have the inbound listener of an Envoy take TLS alone, from clients that show the certificate."""
     text = {"inline_string": certificate()}
     common = {

@@ -7,10 +7,10 @@ from importlib.util import find_spec
 
 from meshnet.compiler.pipeline import resolve
 from meshnet.lab import servers
-from meshnet.lab.calls import Call, Where
+from meshnet.lab.client import Endpoints, HttpConnection
 from meshnet.lab.process import start_application
-from meshnet.lab.scenario import APPLICATION_ID
-from meshnet.lab.topology import ADDRESSES, FAMILIES, Plan, Topology
+from meshnet.lab.scenario import APPLICATION_UID
+from meshnet.lab.topology import ADDRESSES, FAMILIES, Layout, Topology
 from meshnet.model.spec import Inbound, Spec
 from meshnet.model.text import table
 from meshnet.model.value import value
@@ -23,14 +23,14 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from meshnet.lab.servers import Kind
+    from meshnet.lab.servers import ProxyKind
     from meshnet.probe.verify import ProbeResult
     from meshnet.reconciler.session import BackendOption
 
 CLIENT = {f"ipv{family}": ADDRESSES["client"][family] for family in FAMILIES}
 PASSTHROUGH = {f"ipv{family}": ADDRESSES["passthrough"][family] for family in FAMILIES}
 HEAD = ("rules in the pod", "application sees (IPv4)", "(IPv6)", "through the proxy", "probes", "as expected")
-WAYS: tuple[tuple[str, Inbound | None], ...] = (
+SETUPS: tuple[tuple[str, Inbound | None], ...] = (
     ("without rules", None),
     ("redirect", Inbound(mode="redirect", original_source=False)),
     ("tproxy", Inbound(mode="tproxy", original_source=False)),
@@ -51,15 +51,15 @@ class Row:
 
     @property
     def ok(self) -> bool:
-        captured = 0 if self.name == WAYS[0][0] else len(FAMILIES)
+        captured = 0 if self.name == SETUPS[0][0] else len(FAMILIES)
         return (self.seen, self.through_sidecar, self.probes_ok) == (self.expected, captured, self.probes)
 
 
 @value
-class Shown:
+class DemoResult:
     """The outcome of a demo."""
 
-    sidecar: Kind
+    sidecar: ProxyKind
     rows: tuple[Row, ...]
 
     @property
@@ -84,21 +84,21 @@ def can_probe() -> bool:
     return find_spec("scapy") is not None
 
 
-def run(backend: BackendOption, kind: Kind, progress: Callable[[str], None] = lambda _: None) -> Shown:
+def run(backend: BackendOption, kind: ProxyKind, progress: Callable[[str], None] = lambda _: None) -> DemoResult:
     """Build client and pod, and set the pod up in each way; ``progress`` is called with a way's name as it begins.
 
     Without scapy there are no probes. PermissionMissing, UnsupportedError without iptables, ToolError.
     """
     rows = []
-    with Topology(Plan()) as topology:
-        for name, inbound in WAYS:
+    with Topology(Layout()) as topology:
+        for name, inbound in SETUPS:
             progress(name)
             spec = None if inbound is None else Spec(name="demo", families=FAMILIES, inbound=inbound)
             rows.append(_show(name, spec, topology, backend, kind))
-    return Shown(kind, tuple(rows))
+    return DemoResult(kind, tuple(rows))
 
 
-def _show(name: str, spec: Spec | None, topology: Topology, backend: BackendOption, kind: Kind) -> Row:
+def _show(name: str, spec: Spec | None, topology: Topology, backend: BackendOption, kind: ProxyKind) -> Row:
     pod = topology.pod
     probes: tuple[ProbeResult, ...] = ()
     if spec is not None:
@@ -108,11 +108,11 @@ def _show(name: str, spec: Spec | None, topology: Topology, backend: BackendOpti
             if can_probe():
                 probes = verify(session.namespace, settled, families, peer=topology.client).probes
     with contextlib.ExitStack() as stack:
-        stack.enter_context(start_application(pod, uid=APPLICATION_ID, gid=APPLICATION_ID))
+        stack.enter_context(start_application(pod, uid=APPLICATION_UID, gid=APPLICATION_UID))
         if spec is None:
             return Row(name, CLIENT, _ask(topology))
-        told = Envoy(settings_of(spec), admin=servers.ADMIN)
-        sidecar = stack.enter_context(servers.sidecar(kind, told, pod))
+        told = Envoy(settings_of(spec), admin=servers.ADMIN_SOCKET)
+        sidecar = stack.enter_context(servers.start_proxy(kind, told, pod))
         seen, through = _ask(topology), sidecar.counts().inbound
     with Session(pod.fd_ref, backend) as session:
         session.remove()
@@ -124,6 +124,6 @@ def _ask(topology: Topology) -> dict[str, str]:
     """The address that the application names as its peer, or how the request ended."""
     seen = {}
     for family in FAMILIES:
-        with Call(Where(topology.client, family, ADDRESSES["pod"][family], 80)) as call:
-            seen[f"ipv{family}"] = call.connect() or call.ask(last=True)
+        with HttpConnection(Endpoints(topology.client, family, ADDRESSES["pod"][family], 80)) as call:
+            seen[f"ipv{family}"] = call.connect() or call.request(last=True)
     return seen

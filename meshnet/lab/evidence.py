@@ -1,4 +1,4 @@
-"""What a pod's kernel holds at a moment: sockets, connection tracking, and the counters of rules that were met."""
+"""What a pod's kernel holds at a moment: sockets, connection tracking, and the counters of matched rules."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ if TYPE_CHECKING:
     from meshnet.lab.scenario import LabBackend
     from meshnet.model.cidr import Family
 
-MOST_LINES = 24
+MAX_LINES = 24
 """A loop has hundreds of sockets, and the first ones tell it."""
 
 
 @value
-class Moment:
+class Snapshot:
     """Sockets that are no listeners, and connection tracking's entries, as ``ss`` and ``conntrack`` print them."""
 
     sockets: tuple[str, ...] = ()
-    tracked: tuple[str, ...] = ()
+    conntrack: tuple[str, ...] = ()
 
     @property
     def empty(self) -> bool:
-        return not (self.sockets or self.tracked)
+        return not (self.sockets or self.conntrack)
 
 
-def moment(namespace: Namespace) -> Moment:
+def take_snapshot(namespace: Namespace) -> Snapshot:
     """Now. A tool that is missing leaves its part empty: evidence is no condition of a measurement."""
     with namespace.entered():
         sockets = _lines(["ss", "-H", "-t", "-a", "-n"])
         tracked = _lines(["conntrack", "-L", "-p", "tcp"])
-    return Moment(tuple(line for line in sockets if not line.startswith("LISTEN")), tracked)
+    return Snapshot(tuple(line for line in sockets if not line.startswith("LISTEN")), tracked)
 
 
-def counters(namespace: Namespace, backend: LabBackend, family: Family) -> tuple[str, ...]:
+def matched_rules(namespace: Namespace, backend: LabBackend, family: Family) -> tuple[str, ...]:
     """The rules that met a packet, with their counts, as iptables-save or nft print them."""
     if backend == "nftables":
         with namespace.entered():
@@ -55,7 +55,7 @@ def counters(namespace: Namespace, backend: LabBackend, family: Family) -> tuple
     return tuple(met)
 
 
-def _lines(argv: list[str], most: int = MOST_LINES) -> tuple[str, ...]:
+def _lines(argv: list[str], most: int = MAX_LINES) -> tuple[str, ...]:
     try:
         ran = run(argv, timeout=10.0)
     except MissingToolError:

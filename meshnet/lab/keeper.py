@@ -1,7 +1,7 @@
 """A lab that outlives the command which built it: a process in the background that holds places and servers.
 
 ``python -m meshnet.lab.keeper <prefix> '<told as JSON>'``. It writes ``ready`` on stdout when everything runs, and
-takes everything down at SIGTERM. Killed, its servers end with it, and only names are left; ``clear`` finds both, by
+takes everything down at SIGTERM. Killed, its servers end with it, and only names are left; ``stop_lab`` finds both, by
 the prefix, and needs no file that says what there is.
 """
 
@@ -18,8 +18,8 @@ from pathlib import Path
 from meshnet.kernel import netns
 from meshnet.lab.process import start
 from meshnet.lab.scenario import Application, Row, Scenario, Sidecar, Variant
+from meshnet.lab.testbed import Testbed
 from meshnet.lab.topology import ADDRESSES
-from meshnet.lab.world import World
 from meshnet.model.errors import MeshnetError, NamespaceError
 from meshnet.model.text import table
 from meshnet.model.value import value
@@ -42,19 +42,19 @@ ENDING_SECONDS = 15.0
 
 
 @value
-class Place:
+class LabHost:
     namespace: str
     ipv4: str
     ipv6: str
 
 
 @value
-class Kept:
+class RunningLab:
     """A lab that is running. ``keeper`` is the id of the process that holds it."""
 
     keeper: int
     sidecar: str
-    places: dict[str, Place]
+    places: dict[str, LabHost]
 
     def __str__(self) -> str:
         rows = [(name, place.namespace, place.ipv4, place.ipv6) for name, place in self.places.items()]
@@ -62,21 +62,23 @@ class Kept:
         return f"{table(('place', 'namespace', 'IPv4', 'IPv6'), rows)}\n\n{hint}"
 
 
-def up(spec: Spec, sidecar: SidecarKind, application: ApplicationKind, backend: LabBackend, prefix: str) -> Kept:
+def start_lab(
+    spec: Spec, sidecar: SidecarKind, application: ApplicationKind, backend: LabBackend, prefix: str
+) -> RunningLab:
     """Build a lab for a spec and leave it running; an earlier one of this prefix is cleared first.
 
     The process stays when the caller ends. Errors: ToolError with the keeper's words.
     """
-    clear(prefix)
+    stop_lab(prefix)
     told = {"spec": to_document(spec), "sidecar": sidecar, "application": application, "backend": backend}
     child = start("the lab", module_command(MODULE, prefix, json.dumps(told)), ready_within=60.0)
-    places = {name: Place(f"{prefix}{name}", ADDRESSES[name][4], ADDRESSES[name][6]) for name in ("client", "pod")}
-    return Kept(child.pid, sidecar, places)
+    places = {name: LabHost(f"{prefix}{name}", ADDRESSES[name][4], ADDRESSES[name][6]) for name in ("client", "pod")}
+    return RunningLab(child.pid, sidecar, places)
 
 
-def clear(prefix: str = PREFIX) -> tuple[int, list[str]]:
+def stop_lab(prefix: str = PREFIX) -> tuple[int, list[str]]:
     """End the keepers of a prefix and take its names away; how many and which. Nothing else is touched."""
-    pids = keepers(prefix)
+    pids = find_keepers(prefix)
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
@@ -84,23 +86,23 @@ def clear(prefix: str = PREFIX) -> tuple[int, list[str]]:
     while any(_alive(pid) for pid in pids) and time.monotonic() < end:
         time.sleep(0.02)
     for pid in pids:
-        if pid in keepers(prefix):  # asked again: the number may be somebody else's by now
+        if pid in find_keepers(prefix):  # asked again: the number may be somebody else's by now
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-    left = names(prefix)
+    left = find_namespaces(prefix)
     for name in left:
         with contextlib.suppress(NamespaceError):
             netns.delete(name)
     return len(pids), left
 
 
-def names(prefix: str = PREFIX) -> list[str]:
+def find_namespaces(prefix: str = PREFIX) -> list[str]:
     """The namespaces of a prefix."""
     folder = Path(netns.NETNS_DIRECTORIES[0])
     return sorted(path.name for path in folder.iterdir() if path.name.startswith(prefix)) if folder.is_dir() else []
 
 
-def keepers(prefix: str) -> list[int]:
+def find_keepers(prefix: str) -> list[int]:
     """The processes that keep a lab of this prefix, known by their command line."""
     found = []
     for path in Path("/proc").iterdir():
@@ -126,7 +128,7 @@ def main(arguments: list[str]) -> int:
     prefix, told = arguments[0], json.loads(arguments[1])
     os.setsid()  # the terminal's Ctrl-C is for the command that was typed, not for the lab
     try:
-        with World(_row(told), prefix=prefix, watched=False):
+        with Testbed(_row(told), prefix=prefix, watched=False):
             ended: list[int] = []
             signal.signal(signal.SIGTERM, lambda number, _frame: ended.append(number))
             print("ready", flush=True)

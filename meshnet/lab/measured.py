@@ -11,7 +11,7 @@ import os
 from pathlib import Path
 
 from meshnet.diagnosis.scenario import read_cases
-from meshnet.lab.scenario import Foreign, Scenario, Sidecar, Step, Variant
+from meshnet.lab.scenario import ForeignRules, Scenario, Sidecar, Step, Variant
 from meshnet.sidecar.envoy import Declared
 
 TYPE_CHECKING = False
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
     from meshnet.diagnosis.scenario import Case, Measurement
 
-PLACE = "original-source"
-MEASURED, ELSE = "measured", "own pod"
+SUBDIRECTORY = "original-source"
+CLIENT_STEP, OWN_POD_STEP = "measured", "own pod"
 
 
-def folder() -> Path:
+def conformance_directory() -> Path:
     """Where the conformance files are: MESHNET_CONFORMANCE, or ``../shared/conformance`` from the project's root."""
     named = os.environ.get("MESHNET_CONFORMANCE")
     return Path(named) if named else Path(__file__).resolve().parents[3] / "shared" / "conformance"
@@ -32,7 +32,7 @@ def folder() -> Path:
 
 def scenarios() -> tuple[Scenario, ...]:
     """The 20 cases; none where the files are absent. UsageError for files that aren't of their form."""
-    file = folder() / PLACE / "cases.json"
+    file = conformance_directory() / SUBDIRECTORY / "cases.json"
     return (
         tuple(_scenario(case, file.parent) for case in read_cases(file.read_text(), str(file))) if file.exists() else ()
     )
@@ -50,17 +50,17 @@ def _variant(case: Case, measurement: Measurement, text: str) -> Variant:
     loopback = conduct.connect_to is not None
     sidecar = Sidecar(
         declared=(Declared(80, "tcp"),) if loopback else (),
-        dials="loopback" if loopback else "original",
+        connect_to="loopback" if loopback else "original",
         uid=measurement.proxy_uid,
         gid=conduct.gid,
-        keeps=conduct.uses_client_address,
+        original_source=conduct.uses_client_address,
     )
     mode: Literal["redirect", "tproxy"] = "tproxy" if conduct.transparent else "redirect"
     return Variant(
         f"uid {measurement.proxy_uid}, route_localnet {localnet}",
-        rules=Foreign(text, bool(case.host.lookups), bool(localnet), mode, conduct.mark),
+        rules=ForeignRules(text, bool(case.host.lookups), bool(localnet), mode, conduct.mark),
         sidecar=sidecar,
         families=(4,),
         backends=("iptables-legacy",),
-        steps=(Step(MEASURED, sees=measurement.outcome), Step(ELSE, origin="pod", uid=0)),
+        steps=(Step(CLIENT_STEP, expect=measurement.outcome), Step(OWN_POD_STEP, origin="pod", uid=0)),
     )

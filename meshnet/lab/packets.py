@@ -40,7 +40,7 @@ class Segment:
         return (self.source, self.source_port, self.destination, self.destination_port)
 
     @property
-    def back(self) -> tuple[str, int, str, int]:
+    def reverse_flow(self) -> tuple[str, int, str, int]:
         return (self.destination, self.destination_port, self.source, self.source_port)
 
     @property
@@ -57,7 +57,7 @@ class Segment:
         return "data" if self.length else "ACK"
 
 
-def read(frame: Frame) -> Segment | None:
+def parse_frame(frame: Frame) -> Segment | None:
     """The segment in a frame; None for anything else (ARP, neighbour discovery, ICMP)."""
     data = frame.data
     if len(data) < ETHERNET + 20:

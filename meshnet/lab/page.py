@@ -6,8 +6,8 @@ from html import escape
 from typing import Any
 
 from meshnet.lab.picture import picture
-from meshnet.lab.report import NO_WORD
-from meshnet.lab.topology import place_of
+from meshnet.lab.report import NO_PREDICTION
+from meshnet.lab.topology import address_name
 
 MOST_PICTURES = 4
 STYLE = """
@@ -71,7 +71,7 @@ def _mark(ok: bool) -> str:
 
 
 def _section(item: dict[str, Any]) -> str:
-    told = (("symptom", item["symptom"]), ("cure", item["cure"]))
+    told = (("symptom", item["symptom"]), ("fix", item["fix"]))
     words = "".join(f"<dt>{name}</dt><dd>{escape(text)}</dd>" for name, text in told if text)
     rows = "".join(_rows(record) for record in item["rows"])
     head = "".join(f"<th>{word}</th>" for word in ("way", "step", "expected", "predicted", "measured", ""))
@@ -96,15 +96,15 @@ def telling(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
 def _words(record: dict[str, Any]) -> str:
     """The outcome with places for addresses: a picture of IPv4 tells that of IPv6 as well."""
     parts = (word.partition(", ") for word in record["measured"].values())
-    return "|".join(f"{place_of(seen)} {way}" for seen, _, way in parts)
+    return "|".join(f"{address_name(seen)} {way}" for seen, _, way in parts)
 
 
 def _rows(record: dict[str, Any]) -> str:
     made = []
     for label, expected in record["expected"].items():
-        measured = record["measured"].get(label, record["trouble"] or "not measured")
+        measured = record["measured"].get(label, record["error"] or "not measured")
         good = measured == expected
-        cells = (record["name"], label, expected, record["predicted"].get(label, NO_WORD), measured)
+        cells = (record["name"], label, expected, record["predicted"].get(label, NO_PREDICTION), measured)
         marked = f'<td class="{"good" if good else "bad"}">{"✓" if good else "✗"}</td>'
         made.append(f"<tr>{''.join(f'<td>{escape(cell)}</td>' for cell in cells)}{marked}</tr>")
     return "".join(made)
@@ -115,14 +115,14 @@ def _figure(record: dict[str, Any]) -> str:
         return ""
     title = ", ".join(f"{label}: {word}" for label, word in record["measured"].items())
     name = record["name"]
-    shown = picture(record["arrows"], record["left_out"], f"{name}: {title}")
+    shown = picture(record["arrows"], record["omitted"], f"{name}: {title}")
     return f"<figure><figcaption><b>{escape(name)}</b> {escape(title)}</figcaption>{shown}</figure>"
 
 
 def _evidence(record: dict[str, Any]) -> str:
-    from meshnet.lab.report import evidence
+    from meshnet.lab.report import format_evidence
 
-    lines = evidence({**record, "arrows": []})
+    lines = format_evidence({**record, "arrows": []})
     if not lines:
         return ""
     title = f"what the kernel and the sidecar say: {record['name']}"

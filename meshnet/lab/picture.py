@@ -19,22 +19,22 @@ GAP = (WIDTH - 2 * LEFT) / (len(LANES) - 1)
 PLACES = {lane: LEFT + GAP * number for number, lane in enumerate(LANES)}
 
 
-def picture(arrows: Sequence[dict[str, Any]], left_out: int, title: str) -> str:
-    """The SVG of a row; ``left_out`` packets are told as a line ahead of the last ones."""
-    from meshnet.lab.story import MOST
+def picture(arrows: Sequence[dict[str, Any]], omitted: int, title: str) -> str:
+    """The SVG of a row; ``omitted`` packets are told as a line ahead of the last ones."""
+    from meshnet.lab.story import HEAD_ARROWS
 
     rows: list[str] = []
     y = HEAD
     for number, arrow in enumerate(arrows):
-        if left_out and number == MOST:
-            rows.append(f'<text class="more" x="8" y="{y + 16}">… {left_out} more packets …</text>')
+        if omitted and number == HEAD_ARROWS:
+            rows.append(f'<text class="more" x="8" y="{y + 16}">… {omitted} more packets …</text>')
             y += ROW
         if arrow["kind"] == STEP:
             rows.append(f'<text class="step" x="8" y="{y + 16}">{escape(arrow["text"])}</text>')
             y += STEP_ROW
             continue
         rows.append(_arrow(arrow, y))
-        y += ROW + (REASON if arrow["wrong"] else 0)
+        y += ROW + (REASON if arrow["problem"] else 0)
     height = y + 10
     heads = "".join(
         f'<line class="lane" x1="{x:g}" y1="{HEAD - 8}" x2="{x:g}" y2="{height - 4}"/>'
@@ -48,11 +48,11 @@ def picture(arrows: Sequence[dict[str, Any]], left_out: int, title: str) -> str:
 
 
 def _arrow(arrow: dict[str, Any], y: int) -> str:
-    wrong = bool(arrow["wrong"])
+    wrong = bool(arrow["problem"])
     start, end = PLACES[arrow["from"]], PLACES[arrow["to"]]
     line = y + 18 + (REASON if wrong else 0)
     words = f'<text class="words" x="8" y="{y + 10}">{arrow["at"]:.1f} ms  {escape(arrow["text"])}</text>'
-    reason = f'<text class="reason" x="8" y="{y + 10 + REASON}">✗ {escape(arrow["wrong"])}</text>' if wrong else ""
+    reason = f'<text class="reason" x="8" y="{y + 10 + REASON}">✗ {escape(arrow["problem"])}</text>' if wrong else ""
     kind = "arrow wrong" if wrong else "arrow"
     if start == end:  # by lo and back: the line goes over to lo and returns
         over = PLACES["lo"]

@@ -7,10 +7,10 @@ rules (a held connection, DNS, a service) is not, and has no word.
 from __future__ import annotations
 
 from meshnet.diagnosis.subject import of_spec
-from meshnet.lab.measured import ELSE, MEASURED
+from meshnet.lab.measured import CLIENT_STEP, OWN_POD_STEP
 from meshnet.lab.scenario import LOOP
-from meshnet.lab.topology import ADDRESSES, FAMILIES, LENGTH
-from meshnet.lab.world import settings_of_row
+from meshnet.lab.testbed import sidecar_settings
+from meshnet.lab.topology import ADDRESSES, FAMILIES, PREFIX_LENGTH
 from meshnet.model.cidr import Cidr, format_address, parse_address, parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.flow import Flow
@@ -34,12 +34,14 @@ FOREIGN_TABLE, FOREIGN_MARK, FOREIGN_PRIORITY = 133, 1337, 32765
 """The policy routing of the measurements, and what ``ip rule add`` takes as a priority by itself."""
 
 
-def predicted(row: Row) -> dict[str, str]:
+def predict_outcomes(row: Row) -> dict[str, str]:
     """The words that the simulator has for the steps of a row, by label."""
     variant = row.variant
     if variant.application.kind == "zookeeper" or not (variant.applied and (variant.spec or variant.rules)):
         return {}
-    if variant.sidecar.carries != "nothing":  # the application is told by a header, which no packet's address shows
+    if (
+        variant.sidecar.address_header != "nothing"
+    ):  # the application is told by a header, which no packet's address shows
         return {}
     if variant.spec is not None and variant.spec.inbound.client_address != "connection":
         return {}
@@ -49,22 +51,22 @@ def predicted(row: Row) -> dict[str, str]:
     conduct = _conduct(row)
     made = {}
     for step in variant.steps:
-        flow = _flow(row, step) if step.do == "call" and step.target == "pod" else None
+        flow = _flow(row, step) if step.do == "request" and step.target == "pod" else None
         if flow is not None and step.port in variant.application.ports:
-            refuses = variant.sidecar.demands_certificate and step.tls != "certificate"
+            refuses = variant.sidecar.require_client_certificate and step.tls != "certificate"
             made[step.name] = _word(pod, flow, conduct, row.family, refuses=refuses)
-    if variant.rules is not None and made.get(ELSE) == LOOP:
-        made[MEASURED] = LOOP
+    if variant.rules is not None and made.get(OWN_POD_STEP) == LOOP:
+        made[CLIENT_STEP] = LOOP
     return {label: word for label, word in made.items() if label in row.expected}
 
 
-def trace(row: Row, step: Step) -> Trace | None:
+def trace_first_packet(row: Row, step: Step) -> Trace | None:
     """The path that the first packet of a step should take; None for a step that has no single one."""
     flow = _flow(row, step)
     return _pod(row).walk(flow) if flow is not None else None
 
 
-def told(row: Row, step: Step) -> ConversationTrace | None:
+def simulate_step(row: Row, step: Step) -> ConversationTrace | None:
     """The whole conversation of a step; None for a step that isn't a call of the pod."""
     flow = _flow(row, step) if step.target == "pod" else None
     return simulate_connection(_pod(row), flow, _conduct(row)) if flow is not None else None
@@ -111,7 +113,7 @@ def _pod(row: Row) -> Pod:
 
 
 def _host(row: Row, ways: list[tuple[Mark, int, int]], localnet: bool) -> Host:
-    addresses = tuple(Address(each, _number(ADDRESSES["pod"][each]), LENGTH[each]) for each in FAMILIES)
+    addresses = tuple(Address(each, _number(ADDRESSES["pod"][each]), PREFIX_LENGTH[each]) for each in FAMILIES)
     routes = [Route(Cidr(each, 0, 0), "eth0") for each in FAMILIES]
     lookups = []
     for mark, table, priority in ways:
@@ -125,7 +127,7 @@ def _host(row: Row, ways: list[tuple[Mark, int, int]], localnet: bool) -> Host:
 
 def _listeners(row: Row) -> tuple[Listener, ...]:
     conduct, application = _conduct(row), row.variant.application
-    settings = settings_of_row(row)
+    settings = sidecar_settings(row)
     inbound = range(settings.inbound_ports.first, settings.inbound_ports.last + 1)
     made = [
         Listener("sidecar", "tcp", port, row.family, None, conduct.transparent, conduct.uid, conduct.gid)
@@ -138,7 +140,7 @@ def _listeners(row: Row) -> tuple[Listener, ...]:
 
 
 def _conduct(row: Row) -> SidecarBehaviour:
-    settings, family = settings_of_row(row), row.family
+    settings, family = sidecar_settings(row), row.family
     loopback = settings.connect_to == "loopback"
     kept = settings.original_source
     return SidecarBehaviour(

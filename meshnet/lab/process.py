@@ -56,14 +56,14 @@ class Child:
         start = max(0, size - STDERR_BYTES)
         return os.pread(self._errors.fileno(), STDERR_BYTES, start).decode(errors="replace")
 
-    def ask_to_end(self) -> None:
+    def terminate(self) -> None:
         """SIGTERM, without waiting: several that are to stop do so side by side."""
         if self.running:
             self._process.terminate()
 
     def stop(self, *, within: float = STOP_SECONDS) -> int:
         """End the process: SIGTERM, and SIGKILL after ``within`` seconds. Gives its exit code; again is harmless."""
-        self.ask_to_end()
+        self.terminate()
         try:
             self._process.wait(within)
         except subprocess.TimeoutExpired:
@@ -131,7 +131,7 @@ def start(
         if ready is None:
             _await_ready(child, process, ready_within)
         else:
-            wait(child, ready, ready_within)
+            wait_until_ready(child, ready, ready_within)
     except BaseException:
         child.stop()
         raise
@@ -151,7 +151,7 @@ def start_application(
     return start("application", module_command("meshnet.lab.application", told), namespace)
 
 
-def wait(child: Child, ready: Callable[[Child], bool], seconds: float) -> None:
+def wait_until_ready(child: Child, ready: Callable[[Child], bool], seconds: float) -> None:
     """Look at a server until it is ready. ToolError when it ends before, or isn't ready in time."""
     end = time.monotonic() + seconds
     while not ready(child):

@@ -12,44 +12,44 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from meshnet.lab.runner import Ran
+    from meshnet.lab.runner import ScenarioResult
 
-NO_WORD = "-"
+NO_PREDICTION = "-"
 
 
-def data(ran: Sequence[Ran]) -> dict[str, Any]:
+def report_data(ran: Sequence[ScenarioResult]) -> dict[str, Any]:
     """Everything, ready for JSON: ``expected``, ``predicted`` and ``measured`` are by row and step."""
     return {"ok": all(item.ok for item in ran), "scenarios": [_scenario(item) for item in ran]}
 
 
-def _scenario(item: Ran) -> dict[str, Any]:
+def _scenario(item: ScenarioResult) -> dict[str, Any]:
     scenario = item.scenario
     return {
         "name": scenario.name,
         "about": scenario.about,
         "symptom": scenario.symptom,
-        "cure": scenario.cure,
+        "fix": scenario.fix,
         "ok": item.ok,
-        "expected": item.words("expected"),
-        "predicted": item.words("predicted"),
-        "measured": item.words("measured"),
+        "expected": item.outcomes("expected"),
+        "predicted": item.outcomes("predicted"),
+        "measured": item.outcomes("measured"),
         "rows": list(item.records),
     }
 
 
-def differences(item: Ran) -> list[tuple[str, ...]]:
+def differences(item: ScenarioResult) -> list[tuple[str, ...]]:
     """A row of a table for each step that came out otherwise than expected."""
     made: list[tuple[str, ...]] = []
     for record in item.records:
         for name, expected in record["expected"].items():
-            measured = record["measured"].get(name, record["trouble"].split("\n")[0] or "not measured")
+            measured = record["measured"].get(name, record["error"].split("\n")[0] or "not measured")
             if measured != expected:
-                said = record["predicted"].get(name, NO_WORD)
+                said = record["predicted"].get(name, NO_PREDICTION)
                 made.append((item.scenario.name, record["name"], name, expected, said, measured))
     return made
 
 
-def summary(ran: Sequence[Ran]) -> str:
+def format_summary(ran: Sequence[ScenarioResult]) -> str:
     """How each scenario came out, and the evidence of the rows that are otherwise than expected."""
     counts = [
         (
@@ -65,12 +65,12 @@ def summary(ran: Sequence[Ran]) -> str:
         for item in ran:
             for record in item.records:
                 if not record["ok"]:
-                    told = [*record["trouble"].splitlines(), *evidence(record)]
+                    told = [*record["error"].splitlines(), *format_evidence(record)]
                     parts.append("\n".join([f"{item.scenario.name}, {record['name']}:", *(f"  {x}" for x in told)]))
     return "\n\n".join([*parts, f"{sum(item.ok for item in ran)} of {len(ran)} scenarios as expected"])
 
 
-def evidence(record: dict[str, Any]) -> list[str]:
+def format_evidence(record: dict[str, Any]) -> list[str]:
     """What tells why, of one row, as lines of text."""
     told: list[str] = []
     if record["arrows"]:
@@ -79,16 +79,16 @@ def evidence(record: dict[str, Any]) -> list[str]:
             if arrow["kind"] == STEP:
                 told.append(f"  {arrow['text']}:")
                 continue
-            wrong = f"   <-- {arrow['wrong']}" if arrow["wrong"] else ""
+            wrong = f"   <-- {arrow['problem']}" if arrow["problem"] else ""
             ends = f"{arrow['from']} > {arrow['to']}"
             told.append(f"  {arrow['at']:9.3f} ms  {arrow['interface']:<5} {ends:<24} {arrow['text']}{wrong}")
-        if record["left_out"]:
-            told.append(f"  and {record['left_out']} more in between")
+        if record["omitted"]:
+            told.append(f"  and {record['omitted']} more in between")
     sidecar = record["sidecar"]
     if sidecar["kind"] != "none":
         counts = ", ".join(f"{key} {sidecar[key]}" for key in ("inbound", "outbound", "refused", "failed"))
         told.append(f"the sidecar counted: {counts}")
-    for key, title in (("sockets", "sockets"), ("tracked", "connection tracking"), ("counters", "rules that were met")):
+    for key, title in (("sockets", "sockets"), ("conntrack", "connection tracking"), ("counters", "matched rules")):
         if record[key]:
             told += [f"{title}:", *(f"  {line}" for line in record[key])]
     for name, text in record["logs"].items():
@@ -96,30 +96,30 @@ def evidence(record: dict[str, Any]) -> list[str]:
     return told
 
 
-def write(ran: Sequence[Ran], folder: Path) -> None:
+def write_report(ran: Sequence[ScenarioResult], folder: Path) -> None:
     """``index.html``, ``report.json`` and ``report.txt`` in a folder, beside the packets that are there already."""
     from meshnet.lab.page import page
 
-    found = data(ran)
+    found = report_data(ran)
     folder.mkdir(parents=True, exist_ok=True)
     folder.joinpath("index.html").write_text(page(found), encoding="utf-8")
     folder.joinpath("report.json").write_text(json.dumps(found, indent=1), encoding="utf-8")
-    folder.joinpath("report.txt").write_text(text(ran), encoding="utf-8")
+    folder.joinpath("report.txt").write_text(format_details(ran), encoding="utf-8")
 
 
-def text(ran: Sequence[Ran]) -> str:
+def format_details(ran: Sequence[ScenarioResult]) -> str:
     """Every scenario with its rows and the evidence of each."""
     told: list[str] = []
     for item in ran:
         scenario = item.scenario
         told += [f"== {scenario.name}: {scenario.about}", f"   symptom: {scenario.symptom}"]
-        told += [f"   cure: {scenario.cure}"] if scenario.cure else []
+        told += [f"   fix: {scenario.fix}"] if scenario.fix else []
         for record in item.records:
             told += ["", f"-- {record['name'] or 'one way'}: {'as expected' if record['ok'] else 'NOT as expected'}"]
             for label, expected in record["expected"].items():
                 measured = record["measured"].get(label, "not measured")
-                said = record["predicted"].get(label, NO_WORD)
+                said = record["predicted"].get(label, NO_PREDICTION)
                 told.append(f"   {label}: expected {expected}, predicted {said}, measured {measured}")
-            told += [f"   {line}" for line in (*record["trouble"].splitlines(), *evidence(record))]
+            told += [f"   {line}" for line in (*record["error"].splitlines(), *format_evidence(record))]
         told.append("")
     return "\n".join(told)

@@ -34,7 +34,7 @@ def main(arguments: list[str]) -> int:
     return 0
 
 
-def answer(question: bytes, name: str) -> bytes:
+def build_reply(question: bytes, name: str) -> bytes:
     """The answer to a query of one question: a TXT record that holds the name (RFC 1035 sections 4.1 and 3.3.14)."""
     text = name.encode()
     head = question[:2] + struct.pack("!5H", 0x8180, 1, 1, 0, 0)
@@ -67,7 +67,7 @@ def _serve(sockets: list[socket.socket], name: str) -> None:
 
 def _datagram(made: socket.socket, name: str) -> None:
     question, caller = made.recvfrom(512)
-    made.sendto(answer(question, name), caller)
+    made.sendto(build_reply(question, name), caller)
 
 
 def _stream(made: socket.socket, name: str) -> None:
@@ -76,7 +76,7 @@ def _stream(made: socket.socket, name: str) -> None:
         accepted.settimeout(PEER_SECONDS)
         question = accepted.recv(514)[2:]
         if len(question) > 12:
-            whole = answer(question, name)
+            whole = build_reply(question, name)
             accepted.sendall(struct.pack("!H", len(whole)) + whole)
 
 

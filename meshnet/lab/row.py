@@ -7,13 +7,13 @@ import time
 import traceback
 
 from meshnet.lab.capture import write_pcap
-from meshnet.lab.measured import ELSE, MEASURED
-from meshnet.lab.predict import predicted
+from meshnet.lab.measured import CLIENT_STEP, OWN_POD_STEP
+from meshnet.lab.predict import predict_outcomes
 from meshnet.lab.scenario import LOOP
 from meshnet.lab.servers import Counts
-from meshnet.lab.steps import take
-from meshnet.lab.story import Told, story
-from meshnet.lab.world import SEGMENT_SIZES, World, settings_of_row
+from meshnet.lab.steps import run_step
+from meshnet.lab.story import SidecarTraits, build_arrows
+from meshnet.lab.testbed import SEGMENT_SIZES, Testbed, sidecar_settings
 from meshnet.model.errors import EXIT_FAILED, MeshnetError
 
 TYPE_CHECKING = False
@@ -34,19 +34,19 @@ def measure(row: Row, folder: Path | None = None) -> dict[str, Any]:
 
     Packets are kept in ``folder`` if it is given.
     """
-    began, world = time.monotonic(), World(row)
+    began, testbed = time.monotonic(), Testbed(row)
     measured: dict[str, str] = {}
     counters: tuple[str, ...] = ()
     counts, trouble, exit_code = Counts(), "", 0
     signal.signal(signal.SIGALRM, _give_up)
     signal.alarm(ROW_SECONDS)
     try:
-        with world:
+        with testbed:
             for step in row.variant.steps:
-                world.begun.append((time.time_ns(), step.name))
-                measured[step.name] = take(world, step)
-            world.watch()
-            counts, counters = world.counts(), world.counters()
+                testbed.step_starts.append((time.time_ns(), step.name))
+                measured[step.name] = run_step(testbed, step)
+            testbed.collect_frames()
+            counts, counters = testbed.counts(), testbed.counters()
     except MeshnetError as error:
         trouble, exit_code = "\n".join(error.lines()), error.exit_code
     except Exception:  # a defect of the lab's own
@@ -54,22 +54,22 @@ def measure(row: Row, folder: Path | None = None) -> dict[str, Any]:
     finally:
         signal.alarm(0)
     if folder is not None:
-        _keep_packets(world, folder / row.scenario.name)
-    if row.variant.rules is not None and measured.get(ELSE) == LOOP:  # as the measurements say it
-        measured[MEASURED] = LOOP
+        _keep_packets(testbed, folder / row.scenario.name)
+    if row.variant.rules is not None and measured.get(OWN_POD_STEP) == LOOP:  # as the measurements say it
+        measured[CLIENT_STEP] = LOOP
     measured = {name: word for name, word in measured.items() if name in row.expected}
     good = not trouble and measured == row.expected
     sidecar = row.variant.sidecar
-    told = Told(SEGMENT_SIZES, settings_of_row(row).connect_to == "loopback", sidecar.kind != "none")
-    arrows, left_out = story(world.frames, told, world.begun)
-    moment = world.moments[0] if world.moments else None
+    told = SidecarTraits(SEGMENT_SIZES, sidecar_settings(row).connect_to == "loopback", sidecar.kind != "none")
+    arrows, omitted = build_arrows(testbed.frames, told, testbed.step_starts)
+    moment = testbed.snapshots[0] if testbed.snapshots else None
     return {
         "name": row.name,
         "expected": row.expected,
-        "predicted": predicted(row),
+        "predicted": predict_outcomes(row),
         "measured": measured,
         "ok": good,
-        "trouble": trouble,
+        "error": trouble,
         "exit_code": exit_code,
         "seconds": round(time.monotonic() - began, 2),
         "sidecar": {
@@ -79,13 +79,13 @@ def measure(row: Row, folder: Path | None = None) -> dict[str, Any]:
             "refused": counts.loops,
             "failed": counts.failures,
         },
-        "packets": len(world.frames),
+        "packets": len(testbed.frames),
         "arrows": [arrow.data for arrow in arrows],
-        "left_out": left_out,
+        "omitted": omitted,
         "sockets": moment.sockets if moment else (),
-        "tracked": moment.tracked if moment else (),
+        "conntrack": moment.conntrack if moment else (),
         "counters": counters,
-        "logs": {} if good else {name: text[-LONGEST_LOG:] for name, text in world.logs().items() if text.strip()},
+        "logs": {} if good else {name: text[-LONGEST_LOG:] for name, text in testbed.logs().items() if text.strip()},
     }
 
 
@@ -93,8 +93,8 @@ def _give_up(*_: object) -> None:
     raise TimeoutError(f"this row took longer than {ROW_SECONDS} s")
 
 
-def _keep_packets(world: World, folder: Path) -> None:
+def _keep_packets(testbed: Testbed, folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
-    for interface in sorted({frame.interface for frame in world.frames}):
-        name = f"{world.row.name.replace(' ', '-').replace(',', '')}-{interface}.pcap".lstrip("-")
-        write_pcap(folder / name, [frame for frame in world.frames if frame.interface == interface])
+    for interface in sorted({frame.interface for frame in testbed.frames}):
+        name = f"{testbed.row.name.replace(' ', '-').replace(',', '')}-{interface}.pcap".lstrip("-")
+        write_pcap(folder / name, [frame for frame in testbed.frames if frame.interface == interface])

@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
     from meshnet.lab.scenario import Scenario
 
-AT_ONCE = 3
+DEFAULT_WORKERS = 3
 
 
 @value
-class Ran:
+class ScenarioResult:
     """A scenario and the records of its rows, in the order of its rows; each is data, ready for JSON."""
 
     scenario: Scenario
@@ -37,7 +37,7 @@ class Ran:
         worst = max((int(record["exit_code"]) for record in self.records), default=0)
         return worst or (0 if self.ok else 1)
 
-    def words(self, key: str) -> dict[str, dict[str, str]]:
+    def outcomes(self, key: str) -> dict[str, dict[str, str]]:
         """``expected``, ``predicted`` or ``measured``: by row and step."""
         return {record["name"]: record[key] for record in self.records}
 
@@ -46,9 +46,9 @@ def run(
     scenarios: Sequence[Scenario],
     hear: Callable[[str, str, bool], None] = lambda _name, _row, _ok: None,
     *,
-    at_once: int = AT_ONCE,
+    at_once: int = DEFAULT_WORKERS,
     folder: Path | None = None,
-) -> tuple[Ran, ...]:
+) -> tuple[ScenarioResult, ...]:
     """Run scenarios; ``hear`` is told of each row that ended. Packets are kept in ``folder`` if it is given.
 
     Interrupted, it ends its children, and with them everything that they built.
@@ -68,4 +68,4 @@ def run(
             for child in active_children():
                 child.kill()
             raise
-    return tuple(Ran(item, tuple(records[item.name, row.name] for row in item.rows)) for item in scenarios)
+    return tuple(ScenarioResult(item, tuple(records[item.name, row.name] for row in item.rows)) for item in scenarios)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from meshnet.lab.topology import ADDRESSES, Plan
+from meshnet.lab.topology import ADDRESSES, Layout
 from meshnet.model.errors import InvalidValue
 from meshnet.model.value import value
 from meshnet.sidecar.envoy import Carries
@@ -20,7 +20,19 @@ if TYPE_CHECKING:
     from meshnet.model.spec import ConnectTo, Spec
     from meshnet.sidecar.envoy import Declared
 
-Verb = Literal["call", "hold", "ask", "stray", "dns", "ports", "port", "apply", "remove", "pin", "members"]
+Action = Literal[
+    "request",
+    "open",
+    "reuse",
+    "out-of-window",
+    "dns",
+    "share-source-port",
+    "client-port",
+    "apply",
+    "remove",
+    "keep-conntrack",
+    "start-ensemble",
+]
 Transport = Literal["tcp", "udp"]
 ClientTls = Literal["none", "anonymous", "certificate"]
 Through = Literal["direct", "inbound", "outbound", "both"]
@@ -30,9 +42,9 @@ Listens = Literal["any", "pod", "loopback"]
 Balancer = Literal["none", "plain", "proxy-protocol", "x-forwarded-for"]
 LabBackend = Literal["iptables-legacy", "iptables-nft", "nftables"]
 
-APPLICATION_ID = 1000
+APPLICATION_UID = 1000
 LOOP = "loop"
-MOST = 500
+LOOP_THRESHOLD = 500
 """More connections than this, taken by the sidecar for one call, are a loop; its bound of open ones lies above."""
 
 
@@ -41,21 +53,21 @@ class Sidecar:
     """``uid`` and ``gid`` of None are those of the spec. ``dials`` and ``keeps`` of None are what the spec says
     in ``inbound.connectTo`` and ``inbound.originalSource``.
 
-    ``demands_certificate``: who calls the pod has to speak TLS and show one.
+    ``require_client_certificate``: who calls the pod has to speak TLS and show one.
     """
 
     kind: SidecarKind = "envoy"
     declared: tuple[Declared, ...] = ()
-    dials: ConnectTo | None = None
-    carries: Carries = "nothing"
+    connect_to: ConnectTo | None = None
+    address_header: Carries = "nothing"
     uid: int | None = None
     gid: int | None = None
-    keeps: bool | None = None
-    demands_certificate: bool = False
+    original_source: bool | None = None
+    require_client_certificate: bool = False
 
     def __post_init__(self) -> None:
-        if self.demands_certificate and self.kind != "envoy":
-            raise InvalidValue(f"demandsCertificate of a sidecar that speaks no TLS ({self.kind})", "kind: envoy")
+        if self.require_client_certificate and self.kind != "envoy":
+            raise InvalidValue(f"requireClientCertificate of a sidecar that speaks no TLS ({self.kind})", "kind: envoy")
 
 
 @value
@@ -65,8 +77,8 @@ class Application:
     kind: ApplicationKind = "echo"
     ports: tuple[int, ...] = (80,)
     listens: Listens = "any"
-    behind: Carries = "nothing"
-    uid: int | None = APPLICATION_ID
+    trusted_header: Carries = "nothing"
+    uid: int | None = APPLICATION_UID
 
 
 @value
@@ -77,27 +89,27 @@ class Step:
     """
 
     name: str
-    do: Verb = "call"
-    sees: str = ""
+    do: Action = "request"
+    expect: str = ""
     through: Through | None = None
     origin: str = "client"
     target: str = "pod"
     port: int = 80
     ports: tuple[int, ...] = ()
     uid: int | None = None
-    held: str = ""
+    connection: str = ""
     transport: Transport = "tcp"
     source_port: int = 0
     tls: ClientTls = "none"
 
     def expected(self, family: Family) -> str:
         """The word that this step should show."""
-        seen = ADDRESSES[self.sees][family] if self.sees in ADDRESSES else self.sees
+        seen = ADDRESSES[self.expect][family] if self.expect in ADDRESSES else self.expect
         return f"{seen}, {self.through}" if self.through else seen
 
 
 @value
-class Foreign:
+class ForeignRules:
     """Somebody else's rule set, as saved, with the policy routing it has, and what its sidecar does beside it."""
 
     text: str
@@ -116,7 +128,7 @@ class Variant:
 
     name: str = ""
     spec: Spec | None = None
-    rules: Foreign | None = None
+    rules: ForeignRules | None = None
     applied: bool = True
     sidecar: Sidecar = Sidecar()
     application: Application = Application()
@@ -138,9 +150,9 @@ class Scenario:
     name: str
     about: str
     symptom: str
-    cure: str
+    fix: str
     variants: tuple[Variant, ...]
-    plan: Plan = Plan()
+    layout: Layout = Layout()
 
     @property
     def rows(self) -> tuple[Row, ...]:
@@ -161,7 +173,7 @@ class Scenario:
                 found.add("haproxy")
             if variant.application.uid is not None or variant.sidecar.uid is not None:
                 found.add("ids")
-            if variant.sidecar.demands_certificate:
+            if variant.sidecar.require_client_certificate:
                 found.add("openssl")
         return frozenset(found)
 
@@ -186,4 +198,4 @@ class Row:
 
     @property
     def expected(self) -> dict[str, str]:
-        return {step.name: step.expected(self.family) for step in self.variant.steps if step.sees}
+        return {step.name: step.expected(self.family) for step in self.variant.steps if step.expect}

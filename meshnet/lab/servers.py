@@ -20,7 +20,7 @@ from meshnet.kernel import netns
 from meshnet.kernel.container_files import read_file
 from meshnet.kernel.mounts import SHARED_MEMORY
 from meshnet.kernel.run import find_program
-from meshnet.lab.certificate import demand_certificates
+from meshnet.lab.certificate import require_mutual_tls
 from meshnet.lab.installed import envoy_binary, nginx_binary
 from meshnet.lab.process import Child, start, start_sidecar
 from meshnet.model.errors import MissingToolError, ToolError
@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     from meshnet.lab.process import Enterable
     from meshnet.model.cidr import Family
 
-    Kind = Literal["envoy", "embedded"]
+    ProxyKind = Literal["envoy", "embedded"]
     Behind = Literal["nothing", "proxy-protocol", "x-forwarded-for"]
 
-ADMIN = f"{SHARED_MEMORY}/admin.sock"
+ADMIN_SOCKET = f"{SHARED_MEMORY}/admin.sock"
 ANY_HOST: Mapping[Family, str] = {4: "*", 6: "::"}
 ACCESS_LOG = f"{SHARED_MEMORY}/access.log"
 LARGEST_FILE = 16 * 1024 * 1024
@@ -91,7 +91,9 @@ class Sidecar:
         self.stop()
 
 
-def sidecar(kind: Kind, told: Envoy, namespace: Enterable, *, demands_certificate: bool = False) -> Sidecar:
+def start_proxy(
+    kind: ProxyKind, told: Envoy, namespace: Enterable, *, require_client_certificate: bool = False
+) -> Sidecar:
     """Start a sidecar as the settings' uid and gid, with CAP_NET_ADMIN. MissingToolError, ToolError.
 
     The embedded proxy takes the settings alone.
@@ -99,22 +101,22 @@ def sidecar(kind: Kind, told: Envoy, namespace: Enterable, *, demands_certificat
     if kind == "embedded":
         return Sidecar(kind, start_sidecar(told.settings, namespace), _embedded_counts)
     configuration = bootstrap(told)
-    if demands_certificate:
-        demand_certificates(configuration)
+    if require_client_certificate:
+        require_mutual_tls(configuration)
     text = json.dumps(configuration)
     return Sidecar(kind, _envoy(text, ".json", told.settings, namespace, _admin_says_ready), _envoy_counts)
 
 
-def foreign_sidecar(
+def start_custom_proxy(
     command: Path | Sequence[str], settings: Settings, namespace: Enterable, count: Callable[[Child], Counts]
 ) -> Sidecar:
-    """Start somebody's own Envoy configuration or program, as ``sidecar`` does with its own.
+    """Start somebody's own Envoy configuration or program, as ``start_proxy`` does with its own.
 
     It is ready when it listens on the ports in the settings. MissingToolError, ToolError, OSError.
     """
 
     def ready(child: Child) -> bool:
-        return all(listens(child.pid, port) for port in settings.own_ports)
+        return all(is_listening(child.pid, port) for port in settings.own_ports)
 
     if isinstance(command, Path):
         text = command.read_text(encoding="utf-8")
@@ -123,7 +125,7 @@ def foreign_sidecar(
     if program is None:
         raise MissingToolError(f"there is no program {command[0]}")
     argv = [str(Path(program).absolute()), *command[1:]]
-    child = launched(
+    child = launch_server(
         Path(program).name,
         argv,
         namespace,
@@ -141,7 +143,7 @@ def _envoy(text: str, suffix: str, settings: Settings, namespace: Enterable, rea
     number = os.getpid() % 100_000 * 1000 + next(_numbers) % 1000
     file = f"bootstrap{suffix}"
     argv = [envoy_binary(), "-c", file, "--base-id", str(number), "--concurrency", "1", "-l", "warning"]
-    return launched(
+    return launch_server(
         "envoy",
         argv,
         namespace,
@@ -153,23 +155,26 @@ def _envoy(text: str, suffix: str, settings: Settings, namespace: Enterable, rea
     )
 
 
-def usable_sidecar() -> tuple[Kind, str]:
+def detect_sidecar() -> tuple[ProxyKind, str]:
     """Envoy if it starts here; else the embedded proxy, and why Envoy can't be used. PermissionMissing."""
     try:
-        with netns.create_anonymous() as namespace, sidecar("envoy", Envoy(Settings(), admin=ADMIN), namespace):
+        with (
+            netns.create_anonymous() as namespace,
+            start_proxy("envoy", Envoy(Settings(), admin=ADMIN_SOCKET), namespace),
+        ):
             return "envoy", ""
     except ToolError as error:
         return "embedded", ": ".join([error.message, *error.detail.strip().splitlines()[-1:]])
 
 
-def nginx(
+def start_nginx(
     namespace: Enterable,
     *,
     port: int = 80,
     uid: int | None = None,
     gid: int | None = None,
     families: Sequence[Family] = (4, 6),
-    behind: Behind = "nothing",
+    trusted_header: Behind = "nothing",
     trusted: Sequence[str] = (),
     hosts: Mapping[Family, str] = ANY_HOST,
 ) -> Child:
@@ -180,32 +185,32 @@ def nginx(
     One process: a worker would outlive a master that was killed. MissingToolError, ToolError.
     """
     argv = [nginx_binary(), "-p", f"{SHARED_MEMORY}/", "-e", "stderr", "-c", "nginx.conf"]
-    return launched(
+    return launch_server(
         "nginx",
         argv,
         namespace,
-        files={"nginx.conf": nginx_configuration(port, families, behind, trusted, hosts)},
+        files={"nginx.conf": nginx_configuration(port, families, trusted_header, trusted, hosts)},
         folders=("temporary",),
         uid=uid,
         gid=gid,
         capabilities=(CAP_NET_BIND_SERVICE,),
-        ready=lambda child: listens(child.pid, port),
+        ready=lambda child: is_listening(child.pid, port),
     )
 
 
 def nginx_configuration(
     port: int,
     families: Sequence[Family],
-    behind: Behind,
+    trusted_header: Behind,
     trusted: Sequence[str],
     hosts: Mapping[Family, str] = ANY_HOST,
 ) -> str:
     """The text of nginx.conf."""
-    proxied = " proxy_protocol" if behind == "proxy-protocol" else ""
+    proxied = " proxy_protocol" if trusted_header == "proxy-protocol" else ""
     places = {4: f"{hosts[4]}:{port}", 6: f"[{hosts[6]}]:{port} ipv6only=on"}
     believed = [f"set_real_ip_from {block};" for block in trusted]
-    if behind != "nothing":
-        header = "proxy_protocol" if behind == "proxy-protocol" else "X-Forwarded-For"
+    if trusted_header != "nothing":
+        header = "proxy_protocol" if trusted_header == "proxy-protocol" else "X-Forwarded-For"
         believed.append(f"real_ip_header {header};")
     return "\n".join(
         (
@@ -229,7 +234,7 @@ def nginx_configuration(
     )
 
 
-def launched(
+def launch_server(
     name: str,
     argv: Sequence[str],
     namespace: Enterable,
@@ -261,7 +266,7 @@ def launched(
     return start(name, command, namespace, ready=ready, ready_within=within)
 
 
-def file_of(child: Child, path: str) -> str:
+def read_server_file(child: Child, path: str) -> str:
     """The text of a file in a running server's own /dev/shm; empty when it has none."""
     try:
         return read_file(f"/proc/{child.pid}/root", path, LARGEST_FILE).decode("utf-8", "replace")
@@ -269,7 +274,7 @@ def file_of(child: Child, path: str) -> str:
         return ""
 
 
-def listens(pid: int, port: int) -> bool:
+def is_listening(pid: int, port: int) -> bool:
     """Whether anything in the network namespace of a process listens on a TCP port. Asked of /proc, not by a call."""
     for name in ("tcp", "tcp6"):
         try:
@@ -311,7 +316,7 @@ def _admin(child: Child, path: str) -> str:
     """An answer of Envoy's admin interface, by its socket in its own /dev/shm."""
     with socket.socket(socket.AF_UNIX) as made:
         made.settimeout(ANSWER_SECONDS)
-        made.connect(f"/proc/{child.pid}/root{ADMIN}")
+        made.connect(f"/proc/{child.pid}/root{ADMIN_SOCKET}")
         made.sendall(f"GET {path} HTTP/1.1\r\nHost: admin\r\nConnection: close\r\n\r\n".encode())
         response = HTTPResponse(made)
         try:

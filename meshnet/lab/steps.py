@@ -8,9 +8,9 @@ import time
 
 from meshnet.kernel.run import run
 from meshnet.lab import packets
-from meshnet.lab.calls import Call, Where, asked_name, opened, settled
 from meshnet.lab.certificate import client_context
-from meshnet.lab.scenario import LOOP, MOST
+from meshnet.lab.client import Endpoints, HttpConnection, open_socket, query_server_name, wait_until
+from meshnet.lab.scenario import LOOP, LOOP_THRESHOLD
 from meshnet.lab.topology import address
 from meshnet.model.errors import UsageError
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from meshnet.lab.scenario import Step
     from meshnet.lab.servers import Counts
-    from meshnet.lab.world import World
+    from meshnet.lab.testbed import Testbed
 
 MANY = 20
 REST_SECONDS = 15.0
@@ -28,129 +28,133 @@ ADVANCE = 0x20000000
 """Beyond any window: the largest one is a gigabyte (RFC 7323), and this is half of it more than the sender's place."""
 
 
-def take(world: World, step: Step) -> str:
+def run_step(testbed: Testbed, step: Step) -> str:
     """Do one step; the word of what it showed, as ``Step.expected`` writes it. UsageError for a step that can't be."""
-    before = world.counts()
-    seen = DOING[step.do](world, step)
-    passed = _come_to_rest(world).since(before)
-    if passed.inbound + passed.outbound > MOST or (world.variant.sidecar.kind == "embedded" and passed.loops):
+    before = testbed.counts()
+    seen = DOING[step.do](testbed, step)
+    passed = _come_to_rest(testbed).since(before)
+    if passed.inbound + passed.outbound > LOOP_THRESHOLD or (
+        testbed.variant.sidecar.kind == "embedded" and passed.loops
+    ):
         return LOOP
-    return f"{seen}, {through(passed)}" if step.through else seen
+    return f"{seen}, {listeners_used(passed)}" if step.through else seen
 
 
-def _come_to_rest(world: World) -> Counts:
+def _come_to_rest(testbed: Testbed) -> Counts:
     """The sidecar's counts once they don't grow any more: on a busy machine a loop outlasts the call that began it."""
-    now = world.counts()
+    now = testbed.counts()
     end = time.monotonic() + REST_SECONDS
     while now.inbound + now.outbound > MANY and time.monotonic() < end:
         time.sleep(0.1)
-        before, now = now, world.counts()
+        before, now = now, testbed.counts()
         if now == before:
             break
     return now
 
 
-def through(passed: Counts) -> str:
+def listeners_used(passed: Counts) -> str:
     """Which listeners a step passed."""
     if passed.inbound and passed.outbound:
         return "both"
     return "inbound" if passed.inbound else "outbound" if passed.outbound else "direct"
 
 
-def _where(world: World, step: Step) -> Where:
-    uid = step.uid if step.uid is not None else (world.variant.application.uid if step.origin == "pod" else None)
-    host = address(step.target, world.family)
-    return Where(world.place(step.origin), world.family, host, step.port, uid, step.source_port)
+def _where(testbed: Testbed, step: Step) -> Endpoints:
+    uid = step.uid if step.uid is not None else (testbed.variant.application.uid if step.origin == "pod" else None)
+    host = address(step.target, testbed.family)
+    return Endpoints(testbed.namespace(step.origin), testbed.family, host, step.port, uid, step.source_port)
 
 
-def _call(world: World, step: Step) -> str:
-    known = len(world.access_log())
+def _call(testbed: Testbed, step: Step) -> str:
+    known = len(testbed.access_log())
     tls = None if step.tls == "none" else client_context(with_certificate=step.tls == "certificate")
-    with Call(_where(world, step), world.look, tls) as call:
-        seen = call.connect() or call.ask(last=True)
-    if world.variant.application.kind == "nginx" and _an_address(seen):
-        settled(lambda: len(world.access_log()) > known, 2.0)
-        logged = world.access_log()[known:]
+    with HttpConnection(_where(testbed, step), testbed.take_snapshot, tls) as call:
+        seen = call.connect() or call.request(last=True)
+    if testbed.variant.application.kind == "nginx" and _an_address(seen):
+        wait_until(lambda: len(testbed.access_log()) > known, 2.0)
+        logged = testbed.access_log()[known:]
         seen = logged[0].split()[0] if logged else "nothing in the access log"
     if not _an_address(seen):
-        world.look()
+        testbed.take_snapshot()
     return seen
 
 
-def _port(world: World, step: Step) -> str:
+def _port(testbed: Testbed, step: Step) -> str:
     """Whether the application sees the client's own port."""
-    with Call(_where(world, step), world.look) as call:
-        seen = call.connect() or call.ask("/port", last=True)
+    with HttpConnection(_where(testbed, step), testbed.take_snapshot) as call:
+        seen = call.connect() or call.request("/port", last=True)
         if not seen.isdecimal():
             return seen
-        return "the client's port" if int(seen) == call.ends()[1] else "another port"
+        return "the client's port" if int(seen) == call.local_address()[1] else "a different port"
 
 
-def _hold(world: World, step: Step) -> str:
-    call = world.held[step.held] = Call(_where(world, step), world.look)
-    return call.connect() or call.ask()
+def _hold(testbed: Testbed, step: Step) -> str:
+    call = testbed.open_connections[step.connection] = HttpConnection(_where(testbed, step), testbed.take_snapshot)
+    return call.connect() or call.request()
 
 
-def _ask(world: World, step: Step) -> str:
-    return _held(world, step).ask()
+def _ask(testbed: Testbed, step: Step) -> str:
+    return _held(testbed, step).request()
 
 
-def _stray(world: World, step: Step) -> str:
+def _stray(testbed: Testbed, step: Step) -> str:
     """A segment of a held connection from far outside its window, as a middlebox or a late duplicate sends one.
 
     Its acknowledgement is the right one, so that the reset which it provokes is one that the client believes.
     """
-    call = _held(world, step)
-    host, port = call.ends()
-    flow = (host, port, address(step.target, world.family), step.port)
-    found = [segment for frame in world.watch() if (segment := packets.read(frame)) is not None]
+    call = _held(testbed, step)
+    host, port = call.local_address()
+    flow = (host, port, address(step.target, testbed.family), step.port)
+    found = [segment for frame in testbed.collect_frames() if (segment := packets.parse_frame(frame)) is not None]
     mine = [item for item in found if item.flow == flow and item.frame.interface == "eth0" and not item.frame.out]
-    theirs = [item for item in found if item.back == flow and item.frame.interface == "eth0"]
+    theirs = [item for item in found if item.reverse_flow == flow and item.frame.interface == "eth0"]
     if not mine or not theirs:
         raise UsageError(f"{step.name}: the held connection was not captured", hint="hold it ahead of this step")
     last = theirs[-1]
     seen = last.sequence + last.length + (1 if last.kind in ("SYN-ACK", "FIN") else 0)
     numbers = (mine[-1].sequence + ADVANCE, seen)
     packet = packets.tcp_packet(flow[0], flow[2], (port, step.port), numbers, b"stray")
-    family = socket.AF_INET6 if world.family == 6 else socket.AF_INET
-    with world.place("client").entered(), socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as made:
+    family = socket.AF_INET6 if testbed.family == 6 else socket.AF_INET
+    with testbed.namespace("client").entered(), socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as made:
         made.sendto(packet, (flow[2], 0))
     arrived = len(mine)
-    settled(lambda: _count(world, flow) > arrived, 1.0)
+    wait_until(lambda: _count(testbed, flow) > arrived, 1.0)
     return ""
 
 
-def _count(world: World, flow: tuple[str, int, str, int]) -> int:
-    found = (packets.read(frame) for frame in world.watch() if frame.interface == "eth0" and not frame.out)
+def _count(testbed: Testbed, flow: tuple[str, int, str, int]) -> int:
+    found = (
+        packets.parse_frame(frame) for frame in testbed.collect_frames() if frame.interface == "eth0" and not frame.out
+    )
     return sum(1 for segment in found if segment is not None and segment.flow == flow)
 
 
-def _dns(world: World, step: Step) -> str:
-    return asked_name(_where(world, step), step.transport)
+def _dns(testbed: Testbed, step: Step) -> str:
+    return query_server_name(_where(testbed, step), step.transport)
 
 
-def _ports(world: World, step: Step) -> str:
+def _ports(testbed: Testbed, step: Step) -> str:
     """Several destination ports from one source port, open at once; how many reach the sidecar with that port."""
-    listening = world.settings().inbound_ports
+    listening = testbed.settings().inbound_ports
     near = {*range(listening.first, listening.last + 1), *step.ports}
-    client = address(step.origin, world.family)
+    client = address(step.origin, testbed.family)
     with contextlib.ExitStack() as stack:
         for port in step.ports:
-            where = _where(world, step)
-            made = stack.enter_context(opened(where))
+            where = _where(testbed, step)
+            made = stack.enter_context(open_socket(where))
             made.settimeout(4.0)
             try:
                 made.connect((where.host, port))
             except OSError as error:
                 return f"port {port}: {error}"
-        settled(lambda: len(_peers(world, near, client)) >= len(step.ports), 2.0)
-        kept = sum(1 for peer in _peers(world, near, client) if peer == step.source_port)
-    return f"{kept} of {len(step.ports)} keep the port"
+        wait_until(lambda: len(_peers(testbed, near, client)) >= len(step.ports), 2.0)
+        kept = sum(1 for peer in _peers(testbed, near, client) if peer == step.source_port)
+    return f"{kept} of {len(step.ports)} keep the source port"
 
 
-def _peers(world: World, near: set[int], client: str) -> list[int]:
+def _peers(testbed: Testbed, near: set[int], client: str) -> list[int]:
     """The client's ports, as the pod's accepted sockets have them."""
-    with world.topology.pod.entered():
+    with testbed.topology.pod.entered():
         lines = run(["ss", "-H", "-t", "-n", "state", "established"]).out.splitlines()
     found = []
     for line in lines:
@@ -161,47 +165,47 @@ def _peers(world: World, near: set[int], client: str) -> list[int]:
     return found
 
 
-def _apply(world: World, _: Step) -> str:
-    world.apply()
+def _apply(testbed: Testbed, _: Step) -> str:
+    testbed.apply()
     return ""
 
 
-def _remove(world: World, _: Step) -> str:
-    world.remove()
+def _remove(testbed: Testbed, _: Step) -> str:
+    testbed.remove()
     return ""
 
 
-def _pin(world: World, _: Step) -> str:
-    world.pin()
+def _pin(testbed: Testbed, _: Step) -> str:
+    testbed.keep_conntrack_active()
     return ""
 
 
-def _members(world: World, _: Step) -> str:
-    from meshnet.lab.zookeeper import ensemble
+def _members(testbed: Testbed, _: Step) -> str:
+    from meshnet.lab.zookeeper import run_ensemble
 
-    return ensemble(world)
+    return run_ensemble(testbed)
 
 
-def _held(world: World, step: Step) -> Call:
-    if step.held not in world.held:
-        raise UsageError(f"{step.name}: nothing is held as {step.held}", hint="a step with hold ahead of it")
-    return world.held[step.held]
+def _held(testbed: Testbed, step: Step) -> HttpConnection:
+    if step.connection not in testbed.open_connections:
+        raise UsageError(f"{step.name}: nothing is held as {step.connection}", hint="a step with hold ahead of it")
+    return testbed.open_connections[step.connection]
 
 
 def _an_address(word: str) -> bool:
     return "." in word or ":" in word
 
 
-DOING: dict[str, Callable[[World, Step], str]] = {
-    "call": _call,
-    "hold": _hold,
-    "ask": _ask,
-    "stray": _stray,
+DOING: dict[str, Callable[[Testbed, Step], str]] = {
+    "request": _call,
+    "open": _hold,
+    "reuse": _ask,
+    "out-of-window": _stray,
     "dns": _dns,
-    "ports": _ports,
-    "port": _port,
+    "share-source-port": _ports,
+    "client-port": _port,
     "apply": _apply,
     "remove": _remove,
-    "pin": _pin,
-    "members": _members,
+    "keep-conntrack": _pin,
+    "start-ensemble": _members,
 }

@@ -6,7 +6,7 @@ that are in the packet and by what the sidecar was told to do.
 
 from __future__ import annotations
 
-from meshnet.lab.packets import read
+from meshnet.lab.packets import parse_frame
 from meshnet.lab.topology import ADDRESSES
 from meshnet.model.value import value
 
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from meshnet.lab.packets import Segment
 
 CLIENT, ETH0, SIDECAR, LO, APPLICATION = LANES = ("client", "eth0", "sidecar", "lo", "application")
-TOLD = ("SYN", "SYN-ACK", "RST", "data", "datagram")
+SHOWN_KINDS = ("SYN", "SYN-ACK", "RST", "data", "datagram")
 """Kinds of packets that tell a story; acknowledgements and the orderly end don't."""
 
 STEP = "step"
-MOST, TAIL = 22, 4
+HEAD_ARROWS, TAIL_ARROWS = 22, 4
 """Arrows of one picture: the first ones, and the last few."""
 
 INBOUND_PORTS, OUTBOUND_PORT = range(15006, 15010), 15001
@@ -38,40 +38,42 @@ class Arrow:
     interface: str
     kind: str
     text: str
-    wrong: str = ""
+    problem: str = ""
 
     @property
     def data(self) -> dict[str, object]:
         ends = {"at": round(self.at, 3), "from": self.source, "to": self.target, "interface": self.interface}
-        return ends | {"kind": self.kind, "text": self.text, "wrong": self.wrong}
+        return ends | {"kind": self.kind, "text": self.text, "problem": self.problem}
 
 
 @value
-class Told:
+class SidecarTraits:
     """What the story needs to know of the row: the sidecar's ``segment_sizes``, and whether it dials loopback."""
 
     segment_sizes: tuple[int, ...]
-    dials_loopback: bool = False
+    connects_to_loopback: bool = False
     has_sidecar: bool = True
 
 
-def story(frames: Iterable[Frame], told: Told, steps: Iterable[tuple[int, str]] = ()) -> tuple[list[Arrow], int]:
+def build_arrows(
+    frames: Iterable[Frame], told: SidecarTraits, steps: Iterable[tuple[int, str]] = ()
+) -> tuple[list[Arrow], int]:
     """The arrows of a picture, and how many more there were between the first and the last ones.
 
     ``steps`` are their beginnings in nanoseconds and their names; each stands ahead of what it sent, as an arrow of
     kind ``step`` that leads nowhere.
     """
-    segments = [segment for frame in frames if (segment := read(frame)) is not None]
+    segments = [segment for frame in frames if (segment := parse_frame(frame)) is not None]
     arrows = _Conversation(segments, told).arrows()
     start = segments[0].frame.at if segments else 0
     begun = [Arrow((at - start) / 1e6, CLIENT, CLIENT, "", STEP, label) for at, label in steps]
     arrows = sorted([*begun, *arrows], key=lambda arrow: arrow.at) if len(begun) > 1 else arrows
-    left_out = max(0, len(arrows) - MOST - TAIL)
-    return (arrows if not left_out else [*arrows[:MOST], *arrows[-TAIL:]]), left_out
+    omitted = max(0, len(arrows) - HEAD_ARROWS - TAIL_ARROWS)
+    return (arrows if not omitted else [*arrows[:HEAD_ARROWS], *arrows[-TAIL_ARROWS:]]), omitted
 
 
 class _Conversation:
-    def __init__(self, segments: list[Segment], told: Told) -> None:
+    def __init__(self, segments: list[Segment], told: SidecarTraits) -> None:
         self._segments = segments
         self._told = told
         self._answers: dict[tuple[str, int], Segment] = {}
@@ -91,7 +93,7 @@ class _Conversation:
         made = []
         seen: set[tuple[object, ...]] = set()
         for segment in self._segments:
-            if segment.kind not in TOLD:
+            if segment.kind not in SHOWN_KINDS:
                 continue
             again = (segment.flow, segment.kind, segment.sequence, segment.frame.interface)
             repeated = segment.transport != 17 and again in seen
@@ -113,7 +115,7 @@ class _Conversation:
                 source = APPLICATION
             if not segment.frame.out and target == CLIENT:
                 target = SIDECAR
-        words = f"{segment.kind}{' again' if repeated else ''} {_end(segment.source, segment.source_port)} → "
+        words = f"{segment.kind}{' (retransmitted)' if repeated else ''} {_end(segment.source, segment.source_port)} → "
         words += _end(segment.destination, segment.destination_port)
         return Arrow(
             at, source, target, interface, segment.kind, words, self._wrong(segment, call, initiator, responder)
@@ -122,15 +124,15 @@ class _Conversation:
     def _wrong(self, segment: Segment, call: Segment, initiator: str, responder: str) -> str:
         if call.frame.interface == "lo" and segment.frame.interface != "lo":
             if segment.kind == "SYN-ACK" and segment.frame.out:
-                return f"the answer leaves by {segment.frame.interface}, to a client that never made this call"
+                return f"the reply leaves via {segment.frame.interface} instead of returning to the sidecar"
             if segment.kind == "RST" and not segment.frame.out:
-                return "the client knows nothing of this connection, and resets it"
+                return "the client never opened this connection and resets it"
         if segment.kind == "SYN" and segment.frame.interface == "lo":
-            itself = ["the sidecar calls itself"] if initiator == responder == SIDECAR else []
-            nobody = ["no answer comes"] if (segment.source, segment.source_port) not in self._ended else []
+            itself = ["the sidecar connects to itself"] if initiator == responder == SIDECAR else []
+            nobody = ["there is no reply"] if (segment.source, segment.source_port) not in self._ended else []
             return ", and ".join((*itself, *nobody))
         if segment.kind == "RST" and segment.frame.out:
-            return "the client is reset"
+            return "the pod resets the connection"
         return ""
 
     def _responder(self, call: Segment) -> str:
@@ -151,7 +153,7 @@ class _Conversation:
             return SIDECAR if self._captures_outbound else APPLICATION
         if call.destination_port == OUTBOUND_PORT or not self._told.has_sidecar:
             return APPLICATION
-        own = (*ADDRESSES["pod"].values(), *(() if self._told.dials_loopback else ADDRESSES["loopback"].values()))
+        own = (*ADDRESSES["pod"].values(), *(() if self._told.connects_to_loopback else ADDRESSES["loopback"].values()))
         return APPLICATION if call.source in own and not self._chained(call) else SIDECAR
 
     def _chained(self, call: Segment) -> bool:

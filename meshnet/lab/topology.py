@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from meshnet.model.cidr import Family
 
-Shape = Literal["cable", "node"]
+Shape = Literal["veth", "node"]
 FAMILIES: tuple[Family, ...] = (4, 6)
-LENGTH: dict[Family, int] = {4: 24, 6: 64}
+PREFIX_LENGTH: dict[Family, int] = {4: 24, 6: 64}
 ADDRESSES: dict[str, dict[Family, str]] = {
     "node": {4: "10.244.9.1", 6: "fd00:244:9::1"},
     "pod": {4: "10.244.9.10", 6: "fd00:244:9::10"},
@@ -60,15 +60,18 @@ QUIET = (
 """Set to 0: what a new namespace copies from the host (devconf_inherit_init_net), and bridged packets in iptables,
 which the node of the lab routes, where the host has loaded br_netfilter."""
 
-PLACES: dict[Shape, tuple[str, ...]] = {"cable": ("client", "pod"), "node": ("client", "pod", "node", "second-pod")}
+PLACES: dict[Shape, tuple[str, ...]] = {"veth": ("client", "pod"), "node": ("client", "pod", "node", "second-pod")}
 
 
 @value
-class Plan:
-    """Which places there are. ``second_card``: eth1 from the client to the pod; ``guest``: a machine behind the pod."""
+class Layout:
+    """The namespaces and interfaces that a scenario needs.
 
-    shape: Shape = "cable"
-    second_card: bool = False
+    ``second_interface`` adds eth1 between the client and the pod. ``guest`` adds a simulated VM behind the pod.
+    """
+
+    shape: Shape = "veth"
+    second_interface: bool = False
     guest: bool = False
     third_pod: bool = False
 
@@ -77,7 +80,7 @@ class Plan:
             raise InvalidValue("a third pod without a node", "topology: node")
 
     @property
-    def places(self) -> tuple[str, ...]:
+    def namespaces(self) -> tuple[str, ...]:
         third = ("third-pod",) if self.third_pod else ()
         return (*PLACES[self.shape], *third, *(("guest",) if self.guest else ()))
 
@@ -85,33 +88,33 @@ class Plan:
 class Topology:
     """The places of a plan, built and wired on entering; gone on leaving. ToolError, PermissionMissing."""
 
-    def __init__(self, plan: Plan, prefix: str = "") -> None:
-        self.plan = plan
+    def __init__(self, plan: Layout, prefix: str = "") -> None:
+        self.layout = plan
         self._prefix = prefix
         self._stack = contextlib.ExitStack()
-        self.places: dict[str, Namespace] = {}
+        self.namespaces: dict[str, Namespace] = {}
 
     def __getitem__(self, place: str) -> Namespace:
-        return self.places[place]
+        return self.namespaces[place]
 
     @property
     def pod(self) -> Namespace:
-        return self.places["pod"]
+        return self.namespaces["pod"]
 
     @property
     def client(self) -> Namespace:
-        return self.places["client"]
+        return self.namespaces["client"]
 
     def __enter__(self) -> Topology:
         try:
-            for place in self.plan.places:
-                self.places[place] = self._stack.enter_context(self._made(place))
-            for namespace in self.places.values():
+            for place in self.layout.namespaces:
+                self.namespaces[place] = self._stack.enter_context(self._made(place))
+            for namespace in self.namespaces.values():
                 _quiet(namespace)
-            (self._bridge if self.plan.shape == "node" else self._cable)()
-            if self.plan.second_card:
-                self._second_card()
-            if self.plan.guest:
+            (self._bridge if self.layout.shape == "node" else self._cable)()
+            if self.layout.second_interface:
+                self._second_interface()
+            if self.layout.guest:
                 self._guest()
         except BaseException:
             self.__exit__(None, None, None)
@@ -120,7 +123,7 @@ class Topology:
 
     def __exit__(self, *_: object) -> None:
         self._stack.close()
-        self.places = {}
+        self.namespaces = {}
 
     def _made(self, place: str) -> Namespace:
         if not self._prefix:
@@ -133,45 +136,47 @@ class Topology:
     def _cable(self) -> None:
         links.add_veth(self.client, "eth0", self.pod, "eth0")
         for place in ("client", "pod"):
-            batch(self[place], [*_interface("eth0", ADDRESSES[place]), *_outside(place)])
-        batch(self.pod, _default(ADDRESSES["client"]))
+            run_ip_batch(self[place], [*_interface("eth0", ADDRESSES[place]), *_outside(place)])
+        run_ip_batch(self.pod, _default(ADDRESSES["client"]))
 
     def _bridge(self) -> None:
         node = self["node"]
-        tenants = [place for place in self.plan.places if place not in ("node", "guest")]
-        batch(node, ["link add br0 type bridge forward_delay 0 mcast_snooping 0"])
+        tenants = [place for place in self.layout.namespaces if place not in ("node", "guest")]
+        run_ip_batch(node, ["link add br0 type bridge forward_delay 0 mcast_snooping 0"])
         for place in tenants:
             links.add_veth(node, f"to-{place}"[:15], self[place], "eth0")
-            batch(node, [f"link set {f'to-{place}'[:15]} master br0 up"])
-            batch(self[place], [*_interface("eth0", ADDRESSES[place]), *_outside(place)])
-        batch(node, _interface("br0", ADDRESSES["node"]))
+            run_ip_batch(node, [f"link set {f'to-{place}'[:15]} master br0 up"])
+            run_ip_batch(self[place], [*_interface("eth0", ADDRESSES[place]), *_outside(place)])
+        run_ip_batch(node, _interface("br0", ADDRESSES["node"]))
         outside = [f"route add {ADDRESSES[place][family]} via {ADDRESSES['client'][family]}"
                    for place in OUTSIDE for family in FAMILIES]  # fmt: skip
-        batch(node, outside)
+        run_ip_batch(node, outside)
         for key in ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"):
             links.write_sysctl(node, key, 1)
         for place in tenants:
-            batch(self[place], _default(ADDRESSES["node"]))
+            run_ip_batch(self[place], _default(ADDRESSES["node"]))
 
-    def _second_card(self) -> None:
+    def _second_interface(self) -> None:
         links.add_veth(self.client, "eth1", self.pod, "eth1")
-        batch(self.client, _interface("eth1", ADDRESSES["client-second"]))
-        batch(self.pod, _interface("eth1", ADDRESSES["pod-second"]))
+        run_ip_batch(self.client, _interface("eth1", ADDRESSES["client-second"]))
+        run_ip_batch(self.pod, _interface("eth1", ADDRESSES["pod-second"]))
 
     def _guest(self) -> None:
         """A virtual machine as KubeVirt keeps one: behind a bridge of the pod, which forwards and masquerades not."""
         links.add_veth(self.pod, "tap0", self["guest"], "eth0")
         bridge = ["link add k6t-eth0 type bridge forward_delay 0 mcast_snooping 0", "link set tap0 master k6t-eth0 up"]
-        batch(self.pod, [*bridge, *_interface("k6t-eth0", ADDRESSES["pod-guests"])])
-        batch(self["guest"], _interface("eth0", ADDRESSES["guest"]))
-        batch(self["guest"], _default(ADDRESSES["pod-guests"]))
+        run_ip_batch(self.pod, [*bridge, *_interface("k6t-eth0", ADDRESSES["pod-guests"])])
+        run_ip_batch(self["guest"], _interface("eth0", ADDRESSES["guest"]))
+        run_ip_batch(self["guest"], _default(ADDRESSES["pod-guests"]))
         for key in ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"):
             links.write_sysctl(self.pod, key, 1)
-        gateway = self["node"] if self.plan.shape == "node" else self.client
-        batch(gateway, [f"route add {GUEST_BLOCK[family]} via {ADDRESSES['pod'][family]}" for family in FAMILIES])
+        gateway = self["node"] if self.layout.shape == "node" else self.client
+        run_ip_batch(
+            gateway, [f"route add {GUEST_BLOCK[family]} via {ADDRESSES['pod'][family]}" for family in FAMILIES]
+        )
 
 
-def batch(namespace: Namespace, lines: Iterable[str]) -> None:
+def run_ip_batch(namespace: Namespace, lines: Iterable[str]) -> None:
     """Carry out lines of ``ip`` in a namespace: one process a family, links with the IPv4 ones. ToolError."""
     given = list(lines)
     for family in FAMILIES:
@@ -188,7 +193,7 @@ def address(place: str, family: Family) -> str:
     return ADDRESSES[place][family]
 
 
-def place_of(host: str) -> str:
+def address_name(host: str) -> str:
     """Whose address this is; the address itself when it is nobody's."""
     for place, hosts in ADDRESSES.items():
         if host in hosts.values():
@@ -197,7 +202,10 @@ def place_of(host: str) -> str:
 
 
 def _interface(link: str, hosts: dict[Family, str]) -> list[str]:
-    lines = [f"addr add {hosts[4]}/{LENGTH[4]} dev {link}", f"addr add {hosts[6]}/{LENGTH[6]} dev {link} nodad"]
+    lines = [
+        f"addr add {hosts[4]}/{PREFIX_LENGTH[4]} dev {link}",
+        f"addr add {hosts[6]}/{PREFIX_LENGTH[6]} dev {link} nodad",
+    ]
     return [f"link set {link} up", *lines]
 
 
@@ -221,7 +229,7 @@ def _quiet(namespace: Namespace) -> None:
                 fd = os.open(f"/proc/sys/{key}", os.O_WRONLY)
                 with contextlib.closing(os.fdopen(fd, "w")) as file:
                     file.write("0\n")
-    batch(namespace, ["link set lo up"])
+    run_ip_batch(namespace, ["link set lo up"])
 
 
 def _deleted(name: str) -> None:

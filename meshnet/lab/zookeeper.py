@@ -10,17 +10,17 @@ import re
 import socket
 import time
 
-from meshnet.lab.calls import Where, opened
+from meshnet.lab.client import Endpoints, open_socket
 from meshnet.lab.installed import java_binary, zookeeper_classes
-from meshnet.lab.process import Child, wait
-from meshnet.lab.servers import launched, listens
+from meshnet.lab.process import Child, wait_until_ready
+from meshnet.lab.servers import is_listening, launch_server
 from meshnet.lab.topology import address
 from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import ToolError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.lab.world import World
+    from meshnet.lab.testbed import Testbed
 
 MAIN = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 CLIENT_PORT, PEER_PORT, ELECTION_PORT = 2181, 2888, 3888
@@ -38,31 +38,31 @@ FOLDER = "/dev/shm"  # noqa: S108  each server's own (kernel.mounts)
 REQUEST = re.compile(r"Received connection request from /?\[?([0-9a-f.:]+)\]?:\d+")
 
 
-def ensemble(world: World) -> str:
+def run_ensemble(testbed: Testbed) -> str:
     """Start the members and say what came of it: ``no quorum``, or whom they saw, ``each other`` or an address."""
-    children = {pod: _member(world, number, pod) for number, pod in enumerate(world.pods, start=1)}
+    children = {pod: _member(testbed, number, pod) for number, pod in enumerate(testbed.pods, start=1)}
     for pod, child in children.items():
-        world.applications[f"member in {pod}"] = child
+        testbed.applications[f"member in {pod}"] = child
     for child in children.values():  # all of them start at once
-        wait(child, lambda child: listens(child.pid, ELECTION_PORT), START_SECONDS)
-    formed = _quorum(world, list(children.values()))
-    world.look()
+        wait_until_ready(child, lambda child: is_listening(child.pid, ELECTION_PORT), START_SECONDS)
+    formed = _quorum(testbed, list(children.values()))
+    testbed.take_snapshot()
     if not formed:
         return "no quorum"
-    seen = seen_in("".join(child.stderr for child in children.values()))
+    seen = logged_peers("".join(child.stderr for child in children.values()))
     if not seen:
         raise ToolError("the members formed a quorum and logged no request", detail=_said(children))
-    strangers = sorted(seen - {address(pod, world.family) for pod in world.pods})
+    strangers = sorted(seen - {address(pod, testbed.family) for pod in testbed.pods})
     return ", ".join(strangers) or "each other"
 
 
-def _quorum(world: World, members: list[Child]) -> bool:
+def _quorum(testbed: Testbed, members: list[Child]) -> bool:
     """Wait until there is a quorum, or none can come: everybody has called all others often, and nobody was reached."""
     before = [_rounds(member) for member in members]
     end = time.monotonic() + QUORUM_SECONDS
-    while not _formed(world):
+    while not _formed(testbed):
         tried = all(_rounds(member) - known >= IN_VAIN for member, known in zip(members, before, strict=True))
-        if (tried and not seen_in("".join(member.stderr for member in members))) or time.monotonic() > end:
+        if (tried and not logged_peers("".join(member.stderr for member in members))) or time.monotonic() > end:
             return False
         time.sleep(LOOK_SECONDS)
     return True
@@ -85,8 +85,8 @@ def configuration(hosts: list[str]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _member(world: World, number: int, pod: str) -> Child:
-    hosts = [address(name, world.family) for name in world.pods]
+def _member(testbed: Testbed, number: int, pod: str) -> Child:
+    hosts = [address(name, testbed.family) for name in testbed.pods]
     java = [
         java_binary(),
         "-Xmx128m",
@@ -96,33 +96,33 @@ def _member(world: World, number: int, pod: str) -> Child:
         f"-Djava.io.tmpdir={FOLDER}/temporary",
         "-Dzookeeper.jmx.log4j.disable=true",
         "-Dzookeeper.fastleader.maxNotificationInterval=800",  # ms; a minute, where nobody says otherwise
-        "-Djava.net.preferIPv4Stack=" + ("true" if world.family == 4 else "false"),
+        "-Djava.net.preferIPv4Stack=" + ("true" if testbed.family == 4 else "false"),
     ]
-    uid = world.variant.application.uid
-    child = launched(
+    uid = testbed.variant.application.uid
+    child = launch_server(
         f"zookeeper in {pod}",
         [*java, "-cp", zookeeper_classes(), MAIN, "zoo.cfg"],
-        world.topology[pod],
+        testbed.topology[pod],
         files={"zoo.cfg": configuration(hosts), "data/myid": f"{number}\n"},
         folders=("data", "temporary"),
         uid=uid,
         gid=uid,
         ready=lambda _child: True,
     )
-    world.keep(child)
+    testbed.stop_on_exit(child)
     return child
 
 
-def _formed(world: World) -> bool:
+def _formed(testbed: Testbed) -> bool:
     """Whether all three say that they lead or follow. Asked in each pod, past the sidecar: what is tried is theirs."""
-    modes = [_mode(world, pod) for pod in world.pods]
+    modes = [_mode(testbed, pod) for pod in testbed.pods]
     return modes.count("leader") == 1 and modes.count("follower") == len(modes) - 1
 
 
-def _mode(world: World, pod: str) -> str:
-    where = Where(world.topology[pod], world.family, "127.0.0.1" if world.family == 4 else "::1", CLIENT_PORT)
+def _mode(testbed: Testbed, pod: str) -> str:
+    where = Endpoints(testbed.topology[pod], testbed.family, "127.0.0.1" if testbed.family == 4 else "::1", CLIENT_PORT)
     try:
-        with opened(where) as made:
+        with open_socket(where) as made:
             made.settimeout(2.0)
             made.connect((where.host, where.port))
             made.sendall(b"srvr")
@@ -133,7 +133,7 @@ def _mode(world: World, pod: str) -> str:
     return next((line.partition(": ")[2] for line in said.splitlines() if line.startswith("Mode: ")), "")
 
 
-def seen_in(log: str) -> set[str]:
+def logged_peers(log: str) -> set[str]:
     """From whom the members say that requests came."""
     return {format_address(*parse_address(found)) for found in REQUEST.findall(log)}
 

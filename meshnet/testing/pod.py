@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Literal
 
 from meshnet.compiler.pipeline import compile_spec
 from meshnet.lab import predict, servers
-from meshnet.lab.calls import Call
-from meshnet.lab.calls import Where as From
 from meshnet.lab.capture import Capture
+from meshnet.lab.client import Endpoints as From
+from meshnet.lab.client import HttpConnection
 from meshnet.lab.installed import has_envoy
 from meshnet.lab.process import start_application
-from meshnet.lab.scenario import APPLICATION_ID, Application, Row, Scenario, Sidecar, Step, Variant
-from meshnet.lab.steps import through
-from meshnet.lab.story import Told, story
-from meshnet.lab.topology import ADDRESSES, Plan, Topology
-from meshnet.lab.world import BOUNDS, OPEN_MOST, SEGMENT_SIZES
+from meshnet.lab.scenario import APPLICATION_UID, Application, Row, Scenario, Sidecar, Step, Variant
+from meshnet.lab.steps import listeners_used
+from meshnet.lab.story import SidecarTraits, build_arrows
+from meshnet.lab.testbed import MAX_CONNECTIONS, SEGMENT_SIZES, SIDECAR_OVERRIDES
+from meshnet.lab.topology import ADDRESSES, Layout, Topology
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import MeshnetError, UsageError
 from meshnet.model.value import replace, value
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from meshnet.kernel.netns import Namespace
     from meshnet.lab.scenario import LabBackend
-    from meshnet.lab.servers import Counts, Kind
+    from meshnet.lab.servers import Counts, ProxyKind
     from meshnet.lab.story import Arrow
     from meshnet.model.cidr import Family
     from meshnet.model.spec import Spec
@@ -65,7 +65,7 @@ def from_client(port: int = 80, *, family: Family = 4) -> tuple[Family, Step]:
 
 
 def from_pod(
-    to: str = "remote", port: int = 80, *, uid: int = APPLICATION_ID, family: Family = 4
+    to: str = "remote", port: int = 80, *, uid: int = APPLICATION_UID, family: Family = 4
 ) -> tuple[Family, Step]:
     """A flow from a process of a user in the pod; ``to`` is ``remote``, ``client``, ``pod`` or ``loopback``."""
     if to not in ("remote", "client", "pod", "loopback"):
@@ -85,7 +85,7 @@ class Pod:
         self._ports: list[int] = []
         self._outside = False
         self._stack = contextlib.ExitStack()
-        self._topology = Topology(Plan())
+        self._topology = Topology(Layout())
 
     def __enter__(self) -> Pod:
         try:
@@ -124,7 +124,7 @@ class Pod:
             session.remove()
         self.spec = None
 
-    def start_application(self, port: int = 80, *, uid: int | None = APPLICATION_ID) -> None:
+    def start_application(self, port: int = 80, *, uid: int | None = APPLICATION_UID) -> None:
         """The HTTP application that names its peer, on a port of the pod."""
         self._stack.enter_context(start_application(self.namespace, port=port, uid=uid, gid=uid))
         self._ports.append(port)
@@ -141,13 +141,13 @@ class Pod:
             raise UsageError(f"unknown sidecar {kind!r}", hint=hint)
         if self.spec is None:
             raise UsageError("a sidecar ahead of its spec", hint="pod.apply(spec) first")
-        settings = replace(settings_of(self.spec), **BOUNDS)
+        settings = replace(settings_of(self.spec), **SIDECAR_OVERRIDES)
         if isinstance(own, str):
-            chosen: Kind = "envoy" if own == "envoy" or (own == "auto" and has_envoy()) else "embedded"
-            told = Envoy(settings, admin=servers.ADMIN, connections=OPEN_MOST)
-            made = servers.sidecar(chosen, told, self.namespace)
+            chosen: ProxyKind = "envoy" if own == "envoy" or (own == "auto" and has_envoy()) else "embedded"
+            told = Envoy(settings, admin=servers.ADMIN_SOCKET, connections=MAX_CONNECTIONS)
+            made = servers.start_proxy(chosen, told, self.namespace)
         else:
-            made = servers.foreign_sidecar(own, settings, self.namespace, lambda _: self._captured())
+            made = servers.start_custom_proxy(own, settings, self.namespace, lambda _: self._captured())
         self.sidecar = self._stack.enter_context(made)
         return self.sidecar
 
@@ -176,11 +176,11 @@ class Pod:
         before = self.sidecar.counts() if self.sidecar is not None else servers.Counts()
         origin = self.namespace if step.origin == "pod" else self.client
         where = From(origin, family, ADDRESSES[step.target][family], step.port, step.uid)
-        self._capture.taken()
-        with Call(where) as made:
-            saw = made.connect() or made.ask(last=True)
-        told = Told(SEGMENT_SIZES, has_sidecar=self.sidecar is not None)
-        arrows, _ = story(self._capture.taken(), told)
+        self._capture.drain()
+        with HttpConnection(where) as made:
+            saw = made.connect() or made.request(last=True)
+        told = SidecarTraits(SEGMENT_SIZES, has_sidecar=self.sidecar is not None)
+        arrows, _ = build_arrows(self._capture.drain(), told)
         counts = (self.sidecar.counts() if self.sidecar is not None else servers.Counts()).since(before)
         return Answered(_who(saw, counts), saw, counts, tuple(arrows))
 
@@ -214,14 +214,14 @@ class Pod:
     def _expected(self, flow: tuple[Family, Step]) -> list[str]:
         family, step = flow
         row = self._row(family, step)
-        story_told = predict.told(row, step)
+        story_told = predict.simulate_step(row, step)
         if story_told is not None:
             saw = "" if story_told.app_sees is None else f"; it sees {format_address(family, story_told.app_sees)}"
             made = [f"  {story_told.sentence}{saw}"]
             for item in story_told.steps:
                 made += [f"  {item.title}", *_hops(item.trace)]
             return made
-        trace = predict.trace(row, step)
+        trace = predict.trace_first_packet(row, step)
         return ["  the simulator has no word on this call"] if trace is None else [*_hops(trace), f"  {trace.reason}"]
 
     def _row(self, family: Family, step: Step) -> Row:
@@ -245,7 +245,7 @@ def _read(text: str) -> Spec:
 def _who(saw: str, counts: Counts) -> Who:
     if counts.loops:
         return "loop"
-    way = through(counts)
+    way = listeners_used(counts)
     if way != "direct":
         return "inbound-proxy" if way == "inbound" else "outbound-proxy"
     return "nobody" if saw in UNANSWERED else "direct"
@@ -263,5 +263,5 @@ def _hops(trace: Trace) -> list[str]:
 def _seen(answered: Answered) -> Sequence[str]:
     counts = answered.counts
     lines = [f"  {item.at:9.3f} ms  {item.interface:<5} {item.source} > {item.target}  {item.text}" +
-             (f"   <-- {item.wrong}" if item.wrong else "") for item in answered.arrows]  # fmt: skip
+             (f"   <-- {item.problem}" if item.problem else "") for item in answered.arrows]  # fmt: skip
     return [*lines, f"  the sidecar counted {counts.inbound} inbound and {counts.outbound} outbound connections"]

@@ -19,7 +19,7 @@ ELSEWHERE = {
     "lab/runner.py": "e2e/test_lab.py",
     "lab/steps.py": "e2e/test_lab.py",
     "lab/topology.py": "e2e/test_lab.py",
-    "lab/world.py": "e2e/test_lab.py",
+    "lab/testbed.py": "e2e/test_lab.py",
     "probe/host.py": "netns/test_trace.py",
     "sandbox/__main__.py": "netns/test_run.py",
     "sandbox/enter.py": "netns/test_run.py",

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from meshnet.cli.main import call
-from meshnet.lab import reading
+from meshnet.lab import loader
 
 pytestmark = pytest.mark.xdist_group("lab")  # they share one run of the lab
 REPORTED = ("source-kept-by-root", "istio-profile", "without-rules")
@@ -38,9 +38,11 @@ def test_expected_predicted_and_measured_are_of_one_form(capsys: pytest.CaptureF
 
 def test_a_row_that_differs_is_told_with_its_evidence(monkeypatch, capsys: pytest.CaptureFixture[str]) -> None:
     """An expectation that can't come true, so that a run which judges nothing would be noticed."""
-    text = (reading.FOLDER / "source-hidden.yaml").read_text().replace("sees: passthrough", "sees: client")
-    wrong = reading.read_text(text + "families: [ipv4]\nbackends: [iptables-nft]\n", "wrong")
-    monkeypatch.setattr("meshnet.lab.available.everything", lambda: (wrong,))
+    text = (
+        (loader.SCENARIO_DIRECTORY / "source-hidden.yaml").read_text().replace("expect: passthrough", "expect: client")
+    )
+    wrong = loader.parse_scenario(text + "families: [ipv4]\nbackends: [iptables-nft]\n", "wrong")
+    monkeypatch.setattr("meshnet.lab.catalog.all_scenarios", lambda: (wrong,))
     assert call(["lab", "run", "wrong"]) == 1
     out = capsys.readouterr().out
     assert "0 of 1 scenarios as expected" in out
@@ -90,15 +92,15 @@ def test_a_loop_is_bounded_and_seen_in_the_picture(report: Path) -> None:
     assert len(loops) == 6
     for record in loops:
         assert 500 < record["sidecar"]["inbound"] <= 601
-        assert any(arrow["wrong"].startswith("the sidecar calls itself") for arrow in record["arrows"])
+        assert any(arrow["problem"].startswith("the sidecar connects to itself") for arrow in record["arrows"])
     resets = [record for record in rows if record["measured"] == {"client": "reset"}]
     assert all(any("SYN-SENT" in line for line in record["sockets"]) for record in resets)
-    assert all(any("UNREPLIED" in line for line in record["tracked"]) for record in resets)
+    assert all(any("UNREPLIED" in line for line in record["conntrack"]) for record in resets)
 
 
 def test_text_and_data_are_beside_the_page(report: Path) -> None:
     text = report.joinpath("report.txt").read_text()
-    assert "the sidecar calls itself" in text and "rules that were met:" in text
+    assert "the sidecar connects to itself" in text and "matched rules:" in text
     assert len(json.loads(report.joinpath("report.json").read_text())["scenarios"]) == len(REPORTED)
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from meshnet.lab.process import Child, start
-from meshnet.lab.servers import launched
+from meshnet.lab.servers import launch_server
 from meshnet.model.errors import ToolError
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.privilege import CAP_NET_ADMIN
@@ -65,7 +65,7 @@ def test_a_program_below_a_closed_folder_runs_as_another_user(scratch: Scratch, 
     shutil.copy("/bin/sleep", program)
     program.chmod(mode)
     as_proxy = {"uid": UID, "gid": UID, "capabilities": (CAP_NET_ADMIN,)}
-    with launched("proxy", [str(program), "60"], scratch(), ready=runs("proxy"), **as_proxy) as child:
+    with launch_server("proxy", [str(program), "60"], scratch(), ready=runs("proxy"), **as_proxy) as child:
         process = status(child)
     assert process["Uid"].split() == [str(UID)] * 4
     assert {int(process[name], 16) for name in ("CapPrm", "CapEff", "CapAmb")} == {1 << CAP_NET_ADMIN}
@@ -75,7 +75,7 @@ def test_a_server_reads_its_files_whatever_root_s_umask_is(scratch: Scratch) -> 
     umask = os.umask(0o077)
     try:
         argv = ["/usr/bin/tail", "-f", "settings"]
-        with launched("tail", argv, scratch(), files={"settings": "port 80"}, uid=UID, gid=UID, ready=has_read):
+        with launch_server("tail", argv, scratch(), files={"settings": "port 80"}, uid=UID, gid=UID, ready=has_read):
             pass
     finally:
         os.umask(umask)
@@ -90,7 +90,7 @@ def test_a_program_that_cannot_run_is_named(scratch: Scratch, closed: Path) -> N
     program.write_text("no program")
     program.chmod(0o755)
     with pytest.raises(ToolError, match="proxy exited with code 3 before it was ready") as caught:
-        launched("proxy", [str(program)], scratch(), uid=UID, gid=UID, ready=lambda _: False)
+        launch_server("proxy", [str(program)], scratch(), uid=UID, gid=UID, ready=lambda _: False)
     assert caught.value.detail.strip() == f"{program}: cannot run as uid {UID}: Exec format error"
 
 

@@ -1,13 +1,13 @@
-about: An application that listens on 127.0.0.1 alone
-symptom: a sidecar that dials the pod's address finds nobody there
-cure: dial loopback; the application then sees loopback as its client
+about: The application listens only on 127.0.0.1
+symptom: The sidecar connects to the pod's address, where nothing listens, so the client gets a reset.
+fix: Make the sidecar connect to loopback. The application then sees 127.0.0.1 as its client.
 application: {listens: loopback}
 variants:
-  - name: dials the original
+  - name: connect to the original destination
     spec: {inbound: {mode: tproxy, originalSource: true}}
-    outcomes: [{name: client, sees: reset, through: inbound}]
-  - name: dials loopback
+    outcomes: [{name: client, expect: reset, through: inbound}]
+  - name: connect to loopback
     spec: {inbound: {mode: tproxy, originalSource: false}}
-    sidecar: {dials: loopback, declared: [{port: 80, protocol: tcp}]}
+    sidecar: {connectTo: loopback, declared: [{port: 80, protocol: tcp}]}
 steps:
-  - {name: client, do: call, sees: loopback, through: inbound}
+  - {name: client, do: request, expect: loopback, through: inbound}

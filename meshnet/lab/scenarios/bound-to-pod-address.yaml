@@ -1,13 +1,13 @@
-about: An application that listens on the pod's address alone
-symptom: a sidecar that dials 127.0.0.1 finds nobody there
-cure: dial the address that the client meant
+about: The application listens only on the pod's address
+symptom: The sidecar connects to 127.0.0.1, where nothing listens, so the client gets a reset.
+fix: Make the sidecar connect to the original destination.
 application: {listens: pod}
 variants:
-  - name: dials loopback
+  - name: connect to loopback
     spec: {inbound: {mode: redirect, originalSource: false}}
-    sidecar: {dials: loopback, declared: [{port: 80, protocol: tcp}]}
-    outcomes: [{name: client, sees: reset, through: inbound}]
-  - name: dials the original
+    sidecar: {connectTo: loopback, declared: [{port: 80, protocol: tcp}]}
+    outcomes: [{name: client, expect: reset, through: inbound}]
+  - name: connect to the original destination
     spec: {inbound: {mode: redirect, originalSource: true}}
 steps:
-  - {name: client, do: call, sees: client, through: inbound}
+  - {name: client, do: request, expect: client, through: inbound}

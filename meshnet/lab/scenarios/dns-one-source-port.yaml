@@ -1,9 +1,9 @@
-about: Captured DNS, the application and the sidecar asking one resolver from one source port
-symptom: in one conntrack zone the sidecar's query belongs to the application's entry and comes back to itself
-cure: a zone of its own for captured queries
+about: With DNS capture, the application and the sidecar query from the same source port
+symptom: If both queries shared a conntrack zone, the sidecar's query would match the application's entry and be redirected back to the sidecar.
+fix: meshnet puts captured queries in a separate conntrack zone.
 spec: {inbound: {mode: redirect, originalSource: false}, dns: {capture: all}}
 steps:
-  - {name: application by UDP, do: dns, origin: pod, target: resolver, port: 53, transport: udp, sourcePort: 5353, sees: dns-proxy}
-  - {name: sidecar by UDP, do: dns, origin: pod, target: resolver, port: 53, transport: udp, sourcePort: 5353, uid: 1337, sees: upstream}
-  - {name: application by TCP, do: dns, origin: pod, target: resolver, port: 53, sourcePort: 5354, sees: dns-proxy}
-  - {name: sidecar by TCP, do: dns, origin: pod, target: resolver, port: 53, sourcePort: 5354, uid: 1337, sees: upstream}
+  - {name: application over UDP, do: dns, origin: pod, target: resolver, port: 53, transport: udp, sourcePort: 5353, expect: dns-proxy}
+  - {name: sidecar over UDP, do: dns, origin: pod, target: resolver, port: 53, transport: udp, sourcePort: 5353, uid: 1337, expect: upstream}
+  - {name: application over TCP, do: dns, origin: pod, target: resolver, port: 53, sourcePort: 5354, expect: dns-proxy}
+  - {name: sidecar over TCP, do: dns, origin: pod, target: resolver, port: 53, sourcePort: 5354, uid: 1337, expect: upstream}

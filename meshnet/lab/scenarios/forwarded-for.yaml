@@ -1,8 +1,8 @@
-about: The client's address carried in X-Forwarded-For, which nginx is told to believe
-symptom: none, for applications that speak HTTP and trust the header
-cure: an alternative to the kept source, without marks and capabilities
+about: The sidecar passes the client's address to nginx in X-Forwarded-For
+symptom: None, as long as the application speaks HTTP and trusts the header.
+fix: None needed. This is an alternative to inbound.originalSource that needs no marks or capabilities.
 spec: {inbound: {mode: redirect, originalSource: false}}
-sidecar: {carries: x-forwarded-for, declared: [{port: 80}]}
-application: {kind: nginx, behind: x-forwarded-for}
+sidecar: {addressHeader: x-forwarded-for, declared: [{port: 80}]}
+application: {kind: nginx, trustedHeader: x-forwarded-for}
 steps:
-  - {name: client, do: call, sees: client, through: inbound}
+  - {name: client, do: request, expect: client, through: inbound}

@@ -1,12 +1,12 @@
-about: A virtual machine behind a bridge of the pod
-symptom: what it sends has no socket in the pod, so no rule about users knows it
-cure: interfaces.guest
+about: A virtual machine runs behind a bridge in the pod
+symptom: Its packets have no socket in the pod, so the usual outbound rules do not intercept them.
+fix: List the bridge in interfaces.guest.
 topology: {guest: true}
 variants:
-  - name: captured
+  - name: intercepted
     spec: {interfaces: {guest: [k6t-eth0]}}
   - name: port excluded
     spec: {outbound: {excludePorts: [80]}, interfaces: {guest: [k6t-eth0]}}
-    outcomes: [{name: guest calls out, sees: guest, through: direct}]
+    outcomes: [{name: guest connects out, expect: guest, through: direct}]
 steps:
-  - {name: guest calls out, do: call, origin: guest, target: remote, sees: pod, through: outbound}
+  - {name: guest connects out, do: request, origin: guest, target: remote, expect: pod, through: outbound}

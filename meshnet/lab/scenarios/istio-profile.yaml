@@ -1,19 +1,19 @@
-about: Today's rules of istio-iptables, compiled by meshnet, with the source kept by root and by another user
-symptom: the user's connection is taken for "sidecar to own pod" and sent back to itself; whether it loops or its answer has no way depends on route_localnet, which IPv6 doesn't know
-cure: meshnet's own profile, as in source-kept
+about: Istio's rules with the original source, for a root and a non-root sidecar
+symptom: When a non-root sidecar connects to the application, it matches the "sidecar to own pod" rule and is redirected back to itself. This loops with IPv6 or route_localnet. Otherwise the reply is lost.
+fix: Use meshnet's default profile, as in source-kept.
 spec: {profile: istio, inbound: {mode: tproxy, originalSource: true}}
 variants:
   - name: root
     sidecar: {uid: 0, gid: 1337}
-  - name: "user, IPv4"
+  - name: "non-root, IPv4"
     families: [ipv4]
-    outcomes: [{name: client, sees: reset}]
-  - name: "user, IPv4 and route_localnet"
+    outcomes: [{name: client, expect: reset}]
+  - name: "non-root, IPv4 and route_localnet"
     families: [ipv4]
     sysctls: [net/ipv4/conf/all/route_localnet=1]
-    outcomes: [{name: client, sees: loop}]
-  - name: "user, IPv6"
+    outcomes: [{name: client, expect: loop}]
+  - name: "non-root, IPv6"
     families: [ipv6]
-    outcomes: [{name: client, sees: loop}]
+    outcomes: [{name: client, expect: loop}]
 steps:
-  - {name: client, do: call, sees: client}
+  - {name: client, do: request, expect: client}

@@ -1,6 +1,6 @@
-about: Probes of the node's kubelet, to the application and to the sidecar's own health port
-symptom: none; but a policy in the sidecar meets them as any client (see probes-without-certificate)
-cure: inbound.excludePorts or excludeSources, where probes are to pass uncaptured
+about: The kubelet probes the application and the sidecar's health port
+symptom: None, but the sidecar's policies apply to probes as to any other client (see probes-without-certificate).
+fix: To let probes bypass the sidecar, set inbound.excludePorts or inbound.excludeSources.
 topology: {shape: node}
 application: {ports: [80, 15021]}
 variants:
@@ -9,6 +9,6 @@ variants:
   - name: tproxy
     spec: {inbound: {mode: tproxy, originalSource: true}}
 steps:
-  - {name: application, do: call, origin: node, sees: node, through: inbound}
-  - {name: health port, do: call, origin: node, port: 15021, sees: node, through: direct}
-  - {name: another pod, do: call, origin: second-pod, sees: second-pod, through: inbound}
+  - {name: application, do: request, origin: node, expect: node, through: inbound}
+  - {name: health port, do: request, origin: node, port: 15021, expect: node, through: direct}
+  - {name: another pod, do: request, origin: second-pod, expect: second-pod, through: inbound}

@@ -1,13 +1,13 @@
-about: A load balancer (HAProxy) in front of the pod
-symptom: the application sees the balancer in place of its client
-cure: inbound.clientAddress and inbound.trustedPeers
+about: A load balancer (HAProxy) is in front of the pod
+symptom: The application sees the load balancer's address instead of the client's.
+fix: Set inbound.clientAddress and inbound.trustedPeers.
 topology: {shape: node}
 application: {kind: nginx}
 variants:
-  - name: address of the connection
+  - name: no header
     spec: {inbound: {mode: tproxy}}
     balancer: plain
-    outcomes: [{name: client by the balancer, sees: second-pod, through: inbound}]
+    outcomes: [{name: via the load balancer, expect: second-pod, through: inbound}]
   - name: PROXY protocol
     spec: &proxy {inbound: {mode: tproxy, clientAddress: proxy-protocol, trustedPeers: [10.244.9.11, "fd00:244:9::11"]}}
     balancer: proxy-protocol
@@ -16,14 +16,14 @@ variants:
     spec: &forwarded {inbound: {mode: redirect, clientAddress: x-forwarded-for, trustedPeers: [10.244.9.11, "fd00:244:9::11"]}}
     balancer: x-forwarded-for
     sidecar: {kind: embedded}
-  - name: PROXY protocol by Envoy
+  - name: PROXY protocol with Envoy
     spec: *proxy
     balancer: proxy-protocol
-    outcomes: [{name: client past the balancer, sees: reset}]
-  - name: X-Forwarded-For by Envoy
+    outcomes: [{name: directly to the pod, expect: reset}]
+  - name: X-Forwarded-For with Envoy
     spec: *forwarded
     balancer: x-forwarded-for
     sidecar: {declared: [{port: 80}]}
 steps:
-  - {name: client by the balancer, do: call, target: second-pod, sees: client, through: inbound}
-  - {name: client past the balancer, do: call, sees: client, through: inbound}
+  - {name: via the load balancer, do: request, target: second-pod, expect: client, through: inbound}
+  - {name: directly to the pod, do: request, expect: client, through: inbound}

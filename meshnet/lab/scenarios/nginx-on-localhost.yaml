@@ -1,16 +1,16 @@
-about: nginx listens on 127.0.0.1 and ::1 only, and should log the address of its client
-symptom: a sidecar that calls the pod's address is refused; one that calls 127.0.0.1 with the client's address gets no answer
-cure: inbound.connectTo loopback, which turns route_localnet on and keeps others from localhost
+about: nginx listens only on loopback and should log the client's address
+symptom: If the sidecar connects to the pod's address, it is refused. If it connects to 127.0.0.1 from the client's address, it gets no reply.
+fix: Set inbound.connectTo to loopback. This enables route_localnet and blocks other hosts from reaching 127.0.0.1.
 application: {kind: nginx, listens: loopback}
 variants:
   - name: original
     spec: {inbound: {mode: tproxy, ports: [80]}}
-    outcomes: [{name: client, sees: reset, through: inbound}]
+    outcomes: [{name: client, expect: reset, through: inbound}]
   - name: loopback without route_localnet
     spec: {inbound: {mode: tproxy, ports: [80]}}
-    sidecar: {dials: loopback, declared: [{port: 80, protocol: tcp}]}
+    sidecar: {connectTo: loopback, declared: [{port: 80, protocol: tcp}]}
     families: [ipv4]
-    outcomes: [{name: client, sees: reset, through: inbound}]
+    outcomes: [{name: client, expect: reset, through: inbound}]
   - name: loopback, tproxy
     spec: {inbound: {mode: tproxy, ports: [80], connectTo: loopback}}
     sidecar: {declared: [{port: 80, protocol: tcp}]}
@@ -18,4 +18,4 @@ variants:
     spec: {inbound: {mode: redirect, ports: [80], connectTo: loopback}}
     sidecar: {declared: [{port: 80, protocol: tcp}]}
 steps:
-  - {name: client, do: call, sees: client, through: inbound}
+  - {name: client, do: request, expect: client, through: inbound}

@@ -1,12 +1,12 @@
-about: nginx behind the sidecar, which logs the address of its client
-symptom: with the source hidden the access log is full of 127.0.0.6
-cure: the source kept, or one of the two ways below that carry it beside the packets
+about: nginx runs behind the sidecar and logs client addresses
+symptom: The access log shows 127.0.0.6 for every client.
+fix: Set inbound.originalSource, or pass the address in a header (see forwarded-for and proxy-protocol).
 application: {kind: nginx}
 variants:
-  - name: hidden
+  - name: source hidden
     spec: {inbound: {mode: tproxy, originalSource: false}}
-    outcomes: [{name: client, sees: passthrough, through: inbound}]
-  - name: kept
+    outcomes: [{name: client, expect: passthrough, through: inbound}]
+  - name: source kept
     spec: {inbound: {mode: tproxy, originalSource: true}}
 steps:
-  - {name: client, do: call, sees: client, through: inbound}
+  - {name: client, do: request, expect: client, through: inbound}

@@ -1,14 +1,14 @@
-about: A client calls four ports of the pod from one source port of its own
-symptom: REDIRECT leads all four to one port, so the kernel gives three of them another source port
-cure: a range of listening ports, or TPROXY, which leaves the destination port
+about: A client connects to four ports from the same source port
+symptom: REDIRECT sends all four connections to one port, so the kernel has to change the source port of three.
+fix: Redirect to a range of ports, or use TPROXY, which does not change the destination port.
 application: {ports: [80, 81, 82, 83]}
 variants:
   - name: redirect to one port
     spec: {inbound: {mode: redirect, originalSource: false}}
-    outcomes: [{name: four ports, sees: 1 of 4 keep the port}]
-  - name: redirect to four
+    outcomes: [{name: four ports, expect: 1 of 4 keep the source port}]
+  - name: redirect to four ports
     spec: {inbound: {mode: redirect, originalSource: false, port: 15006-15009, tunnelPort: null}}
   - name: tproxy
     spec: {inbound: {mode: tproxy, originalSource: false}}
 steps:
-  - {name: four ports, do: ports, ports: [80, 81, 82, 83], sourcePort: 40000, sees: 4 of 4 keep the port}
+  - {name: four ports, do: share-source-port, ports: [80, 81, 82, 83], sourcePort: 40000, expect: 4 of 4 keep the source port}

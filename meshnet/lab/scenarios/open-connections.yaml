@@ -1,36 +1,36 @@
-about: Rules applied to a pod with an open connection, and removed under a captured one
-symptom: rules that take segments of older connections break them; and when the last rule that needs connection tracking goes, REDIRECT's translation of open connections stops
-cure: only a connection's first packet is captured; a rule of anybody's that needs connection tracking keeps it
+about: Rules are applied and removed while connections are open
+symptom: Intercepting an established connection would break it. Removing the last rule that needs conntrack stops NAT, which breaks redirected connections.
+fix: meshnet intercepts only new connections. Redirected connections survive removal if another rule keeps conntrack active.
 applied: false
 variants:
   - name: redirect
     spec: {inbound: {mode: redirect, originalSource: false}}
-    outcomes: [{name: the captured one afterwards, sees: reset}]
-  - name: "redirect, tracking kept"
+    outcomes: [{name: new connection after remove, expect: reset}]
+  - name: "redirect, conntrack stays active"
     spec: {inbound: {mode: redirect, originalSource: false}}
     families: [ipv4]
     steps:
-      - {name: before the rules, do: hold, held: old, sees: client}
-      - {name: applied, do: apply}
-      - {name: somebody else's rule, do: pin}
-      - {name: the old one under the rules, do: ask, held: old, sees: client}
-      - {name: a new one, do: hold, held: new, sees: passthrough, through: inbound}
-      - {name: removed, do: remove}
-      - {name: the old one afterwards, do: ask, held: old, sees: client}
-      - {name: the captured one afterwards, do: ask, held: new, sees: passthrough}
+      - {name: old connection before apply, do: open, connection: old, expect: client}
+      - {name: apply, do: apply}
+      - {name: add a foreign rule, do: keep-conntrack}
+      - {name: old connection after apply, do: reuse, connection: old, expect: client}
+      - {name: new connection after apply, do: open, connection: new, expect: passthrough, through: inbound}
+      - {name: remove, do: remove}
+      - {name: old connection after remove, do: reuse, connection: old, expect: client}
+      - {name: new connection after remove, do: reuse, connection: new, expect: passthrough}
   - name: "tproxy, IPv4"
     spec: {inbound: {mode: tproxy, originalSource: false}}
     families: [ipv4]
-  - name: "tproxy, IPv6, whose passthrough address goes with the rules"
+  - name: "tproxy, IPv6"  # removing the rules also removes ::6, the source address of the sidecar
     spec: {inbound: {mode: tproxy, originalSource: false}}
     families: [ipv6]
-    outcomes: [{name: the captured one afterwards, sees: timeout}]
+    outcomes: [{name: new connection after remove, expect: timeout}]
 steps:
-  - {name: before the rules, do: hold, held: old, sees: client}
-  - {name: applied, do: apply}
-  - {name: the old one under the rules, do: ask, held: old, sees: client}
-  - {name: a new one, do: hold, held: new, sees: passthrough, through: inbound}
-  - {name: removed, do: remove}
-  - {name: the old one afterwards, do: ask, held: old, sees: client}
-  - {name: the captured one afterwards, do: ask, held: new, sees: passthrough}
-  - {name: an uncaptured one, do: call, sees: client, through: direct}
+  - {name: old connection before apply, do: open, connection: old, expect: client}
+  - {name: apply, do: apply}
+  - {name: old connection after apply, do: reuse, connection: old, expect: client}
+  - {name: new connection after apply, do: open, connection: new, expect: passthrough, through: inbound}
+  - {name: remove, do: remove}
+  - {name: old connection after remove, do: reuse, connection: old, expect: client}
+  - {name: new connection after remove, do: reuse, connection: new, expect: passthrough}
+  - {name: third connection after remove, do: request, expect: client, through: direct}

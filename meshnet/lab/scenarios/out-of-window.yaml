@@ -1,15 +1,15 @@
-about: A segment from outside the window, such as a late duplicate, on an open connection
-symptom: conntrack calls it invalid and doesn't translate it; under REDIRECT the pod answers with a reset
-cure: dropInvalid, or TPROXY, which translates nothing
+about: An out-of-window TCP segment, such as a late duplicate, arrives on an open connection
+symptom: Conntrack marks the segment invalid and skips NAT for it. With REDIRECT, the pod then resets the connection.
+fix: Set dropInvalid, or use TPROXY, which needs no NAT.
 variants:
   - name: redirect
     spec: {inbound: {mode: redirect, originalSource: false}}
-    outcomes: [{name: asked again, sees: reset}]
+    outcomes: [{name: second request, expect: reset}]
   - name: "redirect, dropInvalid"
     spec: {inbound: {mode: redirect, originalSource: false}, dropInvalid: true}
   - name: tproxy
     spec: {inbound: {mode: tproxy, originalSource: false}}
 steps:
-  - {name: asked, do: hold, held: one, sees: passthrough}
-  - {name: stray segment, do: stray, held: one}
-  - {name: asked again, do: ask, held: one, sees: passthrough}
+  - {name: first request, do: open, connection: first, expect: passthrough}
+  - {name: stray segment, do: out-of-window, connection: first}
+  - {name: second request, do: reuse, connection: first, expect: passthrough}

@@ -1,6 +1,6 @@
-about: An application calls its own pod, by the pod's address, by loopback, and by a service's address
-symptom: a service that leads back to the pod passes the sidecar twice, and the node hides who called
-cure: none is needed for the first two; for a service it is the node's masquerading that decides
+about: The application connects to its own pod, directly and via a service
+symptom: A connection via the service passes through the sidecar twice, and the application sees the node's address.
+fix: None needed for direct connections. Via a service, the source address depends on the node's masquerading.
 topology: {shape: node}
 variants:
   - name: redirect
@@ -8,6 +8,6 @@ variants:
   - name: tproxy
     spec: {inbound: {mode: tproxy, originalSource: true}}
 steps:
-  - {name: by the pod's address, do: call, origin: pod, sees: pod, through: direct}
-  - {name: by loopback, do: call, origin: pod, target: loopback, sees: loopback, through: direct}
-  - {name: by a service, do: call, origin: pod, target: service, sees: node, through: both}
+  - {name: via the pod address, do: request, origin: pod, expect: pod, through: direct}
+  - {name: via loopback, do: request, origin: pod, target: loopback, expect: loopback, through: direct}
+  - {name: via a service, do: request, origin: pod, target: service, expect: node, through: both}

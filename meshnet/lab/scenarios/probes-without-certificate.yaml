@@ -1,15 +1,15 @@
-about: The kubelet probes an application whose proxy takes only clients with a certificate
-symptom: every probe fails, and Kubernetes restarts a healthy pod
-cure: "inbound.excludeSources: [node]"
+about: The kubelet probes a pod whose proxy requires client certificates
+symptom: Every probe fails, and Kubernetes restarts a healthy pod.
+fix: Add node to inbound.excludeSources.
 topology: {shape: node}
-sidecar: {demandsCertificate: true}
+sidecar: {requireClientCertificate: true}
 variants:
-  - name: demanded of all
+  - name: no exclusion
     spec: {inbound: {mode: tproxy}}
-  - name: not of the node
+  - name: node excluded
     spec: {inbound: {mode: tproxy, excludeSources: [node]}}
-    outcomes: [{name: probe, sees: node, through: direct}]
+    outcomes: [{name: probe, expect: node, through: direct}]
 steps:
-  - {name: probe, do: call, origin: node, sees: reset, through: inbound}
-  - {name: client with a certificate, do: call, tls: certificate, sees: client, through: inbound}
-  - {name: client without one, do: call, tls: anonymous, sees: reset, through: inbound}
+  - {name: probe, do: request, origin: node, expect: reset, through: inbound}
+  - {name: client with a certificate, do: request, tls: certificate, expect: client, through: inbound}
+  - {name: client without a certificate, do: request, tls: anonymous, expect: reset, through: inbound}

@@ -1,8 +1,8 @@
-about: The client's address carried in a PROXY header, which nginx is told to believe
-symptom: none, for applications that speak it
-cure: an alternative to the kept source, without marks and capabilities
+about: The sidecar passes the client's address to nginx in a PROXY protocol header
+symptom: None, as long as the application supports the PROXY protocol.
+fix: None needed. This is an alternative to inbound.originalSource that needs no marks or capabilities.
 spec: {inbound: {mode: redirect, originalSource: false}}
-sidecar: {carries: proxy-protocol, declared: [{port: 80}]}
-application: {kind: nginx, behind: proxy-protocol}
+sidecar: {addressHeader: proxy-protocol, declared: [{port: 80}]}
+application: {kind: nginx, trustedHeader: proxy-protocol}
 steps:
-  - {name: client, do: call, sees: client, through: inbound}
+  - {name: client, do: request, expect: client, through: inbound}

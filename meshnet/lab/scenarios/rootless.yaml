@@ -1,9 +1,9 @@
-about: No user but one, as under unshare -rn, and a sidecar that is known by its mark
-symptom: owner rules can't be loaded for users that the namespace hasn't got
-cure: sidecar.mark, set by the proxy itself
+about: All processes run as the same user, as under unshare -rn
+symptom: The rules cannot identify the sidecar by uid, because the user namespace maps no other users.
+fix: Identify it by sidecar.mark, which the proxy sets on its sockets.
 spec: {sidecar: {uids: [], gids: [], mark: 0x700}, inbound: {mode: tproxy, originalSource: true}}
 sidecar: {kind: embedded}
 application: {uid: null}
 steps:
-  - {name: client, do: call, sees: client, through: inbound}
-  - {name: pod calls out, do: call, origin: pod, target: remote, sees: pod, through: outbound}
+  - {name: client, do: request, expect: client, through: inbound}
+  - {name: pod connects out, do: request, origin: pod, target: remote, expect: pod, through: outbound}

@@ -1,10 +1,10 @@
-about: A sidecar passes inbound connections on from the passthrough address
-symptom: the application sees 127.0.0.6 or ::6 in place of its client
-cure: inbound.originalSource, as in source-kept
+about: The sidecar hides the client's address
+symptom: The application sees 127.0.0.6 or ::6 instead of the client's address.
+fix: Set inbound.originalSource, as in source-kept.
 variants:
   - name: redirect
     spec: {inbound: {mode: redirect, originalSource: false}}
   - name: tproxy
     spec: {inbound: {mode: tproxy, originalSource: false}}
 steps:
-  - {name: client, do: call, sees: passthrough, through: inbound}
+  - {name: client, do: request, expect: passthrough, through: inbound}

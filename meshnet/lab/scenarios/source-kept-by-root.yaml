@@ -1,7 +1,7 @@
-about: The source kept by a sidecar that is root and known by its group, as in a container
-symptom: none; rule sets that worked for root alone hid the loop of source-kept's user
-cure: nat lets the mark go ahead of "sidecar to own pod", whoever sent it
+about: A root sidecar, identified by its gid, keeps the client's address
+symptom: None. Some older rule sets worked only for root, which hid the redirect loop that non-root sidecars run into.
+fix: In the nat table, marked packets return before the "sidecar to own pod" rule, regardless of their owner.
 spec: {sidecar: {uids: [], gids: [1337]}, inbound: {mode: tproxy, originalSource: true}}
 sidecar: {uid: 0, gid: 1337}
 steps:
-  - {name: client, do: call, sees: client, through: inbound}
+  - {name: client, do: request, expect: client, through: inbound}

@@ -1,6 +1,6 @@
-about: The same with the embedded sidecar, where Envoy isn't installed
-symptom: none
-cure: as in source-kept
+about: The embedded proxy keeps the client's address (Envoy is not needed)
+symptom: None. The application sees the client's address.
+fix: The same as in source-kept.
 sidecar: {kind: embedded}
 variants:
   - name: redirect
@@ -8,4 +8,4 @@ variants:
   - name: tproxy
     spec: {inbound: {mode: tproxy, originalSource: true}}
 steps:
-  - {name: client, do: call, sees: client, through: inbound}
+  - {name: client, do: request, expect: client, through: inbound}

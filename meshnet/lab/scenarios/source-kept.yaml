@@ -1,11 +1,11 @@
-about: The same with the source kept, by a sidecar that isn't root
-symptom: none; this is the cure of source-hidden
-cure: a mark on the sidecar's connection, given back to the replies, and a policy rule that leads them to lo
+about: A non-root sidecar keeps the client's address
+symptom: None. This is the fix for source-hidden.
+fix: The sidecar marks its connection to the application. The rules copy that mark to the replies, and a policy rule routes them to lo.
 variants:
   - name: redirect
     spec: {inbound: {mode: redirect, originalSource: true}}
   - name: tproxy
     spec: {inbound: {mode: tproxy, originalSource: true}}
 steps:
-  - {name: client, do: call, sees: client, through: inbound}
-  - {name: pod calls out, do: call, origin: pod, target: remote, sees: pod, through: outbound}
+  - {name: client, do: request, expect: client, through: inbound}
+  - {name: pod connects out, do: request, origin: pod, target: remote, expect: pod, through: outbound}

@@ -1,6 +1,6 @@
-about: The source kept under the sysctls that break other ways of keeping it
-symptom: under src_valid_mark the kernel asks for the way back with TPROXY's mark, which leads to lo, and calls the client a martian
-cure: REDIRECT, which keeps the source as well and marks nothing that comes from outside
+about: The sidecar keeps the client's address under rp_filter and src_valid_mark
+symptom: With src_valid_mark, the reverse path lookup uses TPROXY's mark and finds lo. The kernel then drops the client's packets as martians.
+fix: Use REDIRECT. It also keeps the client's address, and does not mark incoming packets.
 families: [ipv4]
 spec: {inbound: {mode: tproxy, originalSource: true}}
 variants:
@@ -11,11 +11,11 @@ variants:
     sysctls: [net/ipv4/conf/all/rp_filter=1]
   - name: src_valid_mark
     sysctls: [net/ipv4/conf/all/src_valid_mark=1]
-    outcomes: [{name: client, sees: timeout, through: direct}]
+    outcomes: [{name: client, expect: timeout, through: direct}]
   - name: "src_valid_mark, redirect"
     spec: {inbound: {mode: redirect, originalSource: true}}
     sysctls: [net/ipv4/conf/all/src_valid_mark=1]
   - name: no route_localnet
     sysctls: [net/ipv4/conf/all/route_localnet=0]
 steps:
-  - {name: client, do: call, sees: client, through: inbound}
+  - {name: client, do: request, expect: client, through: inbound}

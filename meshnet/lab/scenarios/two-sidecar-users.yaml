@@ -1,10 +1,10 @@
-about: Two users of the sidecar, such as the proxy's and its agent's
-symptom: with one of them unknown to the rules, its calls would be captured again
-cure: every uid listed in sidecar.uids
+about: The sidecar runs as two users, such as one for the proxy and one for its agent
+symptom: If the rules exempted only one user, the other user's connections would be intercepted.
+fix: List both uids in sidecar.uids.
 spec: {sidecar: {uids: [1337, 1338], gids: []}, inbound: {mode: tproxy, originalSource: true}}
 sidecar: {uid: 1338, gid: 1338}
 steps:
-  - {name: client, do: call, sees: client, through: inbound}
-  - {name: the first user calls out, do: call, origin: pod, target: remote, uid: 1337, sees: pod, through: direct}
-  - {name: the second user calls out, do: call, origin: pod, target: remote, uid: 1338, sees: pod, through: direct}
-  - {name: the application calls out, do: call, origin: pod, target: remote, sees: pod, through: outbound}
+  - {name: client, do: request, expect: client, through: inbound}
+  - {name: first user connects out, do: request, origin: pod, target: remote, uid: 1337, expect: pod, through: direct}
+  - {name: second user connects out, do: request, origin: pod, target: remote, uid: 1338, expect: pod, through: direct}
+  - {name: application connects out, do: request, origin: pod, target: remote, expect: pod, through: outbound}

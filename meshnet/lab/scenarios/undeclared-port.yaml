@@ -1,14 +1,14 @@
-about: A client calls a port that the sidecar knows nothing of
-symptom: none; the connection takes the passthrough cluster
-cure: none is needed
+about: A client connects to a port that is not in the sidecar's configuration
+symptom: None. Envoy forwards the connection through its passthrough cluster.
+fix: None needed.
 sidecar: {declared: [{port: 80}]}
 application: {ports: [80, 8080]}
 variants:
-  - name: hidden
+  - name: source hidden
     spec: {inbound: {mode: tproxy, originalSource: false}}
-    outcomes: [{name: declared, sees: passthrough, through: inbound}, {name: undeclared, sees: passthrough, through: inbound}]
-  - name: kept
+    outcomes: [{name: declared, expect: passthrough, through: inbound}, {name: undeclared, expect: passthrough, through: inbound}]
+  - name: source kept
     spec: {inbound: {mode: tproxy, originalSource: true}}
 steps:
-  - {name: declared, do: call, sees: client, through: inbound}
-  - {name: undeclared, do: call, port: 8080, sees: client, through: inbound}
+  - {name: declared, do: request, expect: client, through: inbound}
+  - {name: undeclared, do: request, port: 8080, expect: client, through: inbound}

@@ -1,7 +1,7 @@
-about: A pod without any rules or sidecar, for comparison
-symptom: none; the application sees its client
-cure: none is needed
+about: A pod without rules or a sidecar, as a baseline
+symptom: None. The application sees the client's address.
+fix: None needed.
 sidecar: {kind: none}
 backends: [iptables-legacy]
 steps:
-  - {name: client, do: call, sees: client}
+  - {name: client, do: request, expect: client}

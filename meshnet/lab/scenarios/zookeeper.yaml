@@ -1,17 +1,17 @@
-about: A ZooKeeper ensemble in three pods, whose members know each other by address
-symptom: a sidecar that dials loopback reaches no member; one that hides the source makes all members one stranger, 127.0.0.6 or ::6
-cure: the source kept
+about: Three ZooKeeper members identify each other by address
+symptom: If the sidecars connect to loopback, there is no quorum. If they hide the source, every member appears as 127.0.0.6 or ::6.
+fix: Set inbound.originalSource.
 topology: {shape: node, thirdPod: true}
 application: {kind: zookeeper}
 variants:
-  - name: dials loopback
+  - name: connect to loopback
     spec: {inbound: {mode: redirect, originalSource: false}}
-    sidecar: {dials: loopback, declared: [{port: 2888, protocol: tcp}, {port: 3888, protocol: tcp}]}
-    outcomes: [{name: members see, sees: no quorum}]
+    sidecar: {connectTo: loopback, declared: [{port: 2888, protocol: tcp}, {port: 3888, protocol: tcp}]}
+    outcomes: [{name: members see, expect: no quorum}]
   - name: source hidden
     spec: {inbound: {mode: tproxy, originalSource: false}}
-    outcomes: [{name: members see, sees: passthrough}]
+    outcomes: [{name: members see, expect: passthrough}]
   - name: source kept
     spec: {inbound: {mode: tproxy, originalSource: true}}
 steps:
-  - {name: members see, do: members, sees: each other}
+  - {name: members see, do: start-ensemble, expect: each other}

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.lab import demo, servers
-from meshnet.lab.demo import CLIENT, PASSTHROUGH, Row, Shown
+from meshnet.lab.demo import CLIENT, PASSTHROUGH, DemoResult, Row
 from meshnet.model.value import replace
 from tests.unit.cli.commands import data
 
@@ -14,28 +14,28 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def outcomes(**wrong: Any) -> Shown:
+def outcomes(**wrong: Any) -> DemoResult:
     """All as expected, but for the second row."""
     hidden = (Row(name, PASSTHROUGH, PASSTHROUGH, 2, 2, 2) for name in ("redirect", "tproxy"))
     first, second, third = Row("without rules", CLIENT, CLIENT), *hidden
-    return Shown("embedded", (first, replace(second, **wrong), third, Row("kept", CLIENT, CLIENT, 2, 2, 2)))
+    return DemoResult("embedded", (first, replace(second, **wrong), third, Row("kept", CLIENT, CLIENT, 2, 2, 2)))
 
 
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
     """Has the demo show some outcomes; what it was asked for."""
 
-    def shows(found: Shown) -> list[Any]:
+    def shows(found: DemoResult) -> list[Any]:
         asked: list[Any] = []
 
-        def run(backend: str, kind: Any, progress: Callable[[str], None]) -> Shown:
+        def run(backend: str, kind: Any, progress: Callable[[str], None]) -> DemoResult:
             asked.extend((backend, kind))
             for row in found.rows:
                 progress(row.name)
             return replace(found, sidecar=kind)
 
         monkeypatch.setattr(demo, "run", run)
-        monkeypatch.setattr(servers, "usable_sidecar", lambda: ("embedded", "envoy was killed by SIGILL"))
+        monkeypatch.setattr(servers, "detect_sidecar", lambda: ("embedded", "envoy was killed by SIGILL"))
         return asked
 
     return shows

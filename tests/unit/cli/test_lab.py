@@ -10,7 +10,7 @@ import pytest
 import meshnet
 from meshnet.kernel import netns
 from meshnet.kernel.netns import namespace_ref
-from meshnet.lab import available, keeper, runner, servers
+from meshnet.lab import catalog, keeper, runner, servers
 from meshnet.model.errors import NamespaceError
 from tests.unit.cli.commands import HEAD, data
 from tests.unit.cli.places import FakePlace
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from meshnet.kernel.netns import NamespaceRef
-    from meshnet.lab.runner import Ran
+    from meshnet.lab.runner import ScenarioResult
     from meshnet.lab.scenario import Scenario
 
 ALL = (scenario("one"), scenario("two"), scenario("three"))
@@ -33,13 +33,15 @@ class Lab:
     def __init__(self) -> None:
         self.reasons: dict[str, str] = {}
         self.note = ""
-        self.found: dict[str, Ran] = {}
+        self.found: dict[str, ScenarioResult] = {}
         self.asked: dict[str, Any] = {}
 
-    def why_not(self, item: Scenario) -> str:
+    def skip_reason(self, item: Scenario) -> str:
         return self.reasons.get(item.name, "")
 
-    def run(self, scenarios: tuple[Scenario, ...], hear: Callable[..., None], **more: Any) -> tuple[Ran, ...]:
+    def run(
+        self, scenarios: tuple[Scenario, ...], hear: Callable[..., None], **more: Any
+    ) -> tuple[ScenarioResult, ...]:
         self.asked = {"names": [item.name for item in scenarios], **more}
         result = tuple(self.found.get(item.name, ran(item.name, record("ipv4"))) for item in scenarios)
         for item in result:
@@ -52,9 +54,9 @@ class Lab:
 def lab(monkeypatch: pytest.MonkeyPatch) -> Lab:
     made = Lab()
     monkeypatch.setattr(netns, "require_capabilities", lambda *_: None)
-    monkeypatch.setattr(available, "everything", lambda: ALL)
-    monkeypatch.setattr(available, "absent", lambda: made.note)
-    monkeypatch.setattr(available, "why_not", made.why_not)
+    monkeypatch.setattr(catalog, "all_scenarios", lambda: ALL)
+    monkeypatch.setattr(catalog, "missing_conformance_notice", lambda: made.note)
+    monkeypatch.setattr(catalog, "skip_reason", made.skip_reason)
     monkeypatch.setattr(runner, "run", made.run)
     return made
 
@@ -66,7 +68,7 @@ def test_the_list_says_what_can_t_run_here(called: Any, lab: Lab) -> None:
     assert [line.split()[0] for line in out.splitlines()] == ["scenario", "one", "two", "three"]
     assert err.splitlines() == ["note: left out", "note: two can't run here: nginx is not installed"]
     found = data(called("lab", "list", "-o", "json")[1])["scenarios"]
-    assert [(item["rows"], item["why_not"]) for item in found] == [(2, ""), (2, "nginx is not installed"), (2, "")]
+    assert [(item["rows"], item["skip_reason"]) for item in found] == [(2, ""), (2, "nginx is not installed"), (2, "")]
 
 
 def test_named_scenarios_run_in_their_order(called: Any, lab: Lab) -> None:
@@ -93,7 +95,7 @@ def test_of_all_those_that_can_t_run_are_left_out_and_that_shows_in_the_code(cal
     lab.reasons = {"two": "no nginx"}
     code, out, err = called("lab", "run", "--all", "-o", "json")
     assert (code, lab.asked["names"]) == (4, ["one", "three"])
-    assert data(out)["left_out"] == {"two": "no nginx"}
+    assert data(out)["skipped"] == {"two": "no nginx"}
     assert "note: two is left out: no nginx" in err
 
 
@@ -106,7 +108,7 @@ def test_a_long_run_shows_its_progress_without_a_terminal(
 
 
 def test_what_differs_is_told_with_its_evidence(called: Any, lab: Lab) -> None:
-    wrong = record("ipv6", "127.0.0.6", trouble="a line\nanother", sockets=["tcp x"])
+    wrong = record("ipv6", "127.0.0.6", error="a line\nanother", sockets=["tcp x"])
     lab.found = {"two": ran("two", record("ipv4"), wrong)}
     code, out, err = called("lab", "run", "one", "two")
     assert code == 1
@@ -120,7 +122,7 @@ def test_a_difference_wins_over_what_was_left_out_and_trouble_over_a_difference(
     lab.reasons = {"three": "no nginx"}
     lab.found = {"one": ran("one", record("ipv4", "other"))}
     assert called("lab", "run", "--all")[0] == 1
-    lab.found["two"] = ran("two", record("ipv4", "", ok=False, exit_code=3, trouble="no server"))
+    lab.found["two"] = ran("two", record("ipv4", "", ok=False, exit_code=3, error="no server"))
     assert called("lab", "run", "--all")[0] == 3
 
 
@@ -152,13 +154,13 @@ def test_up_hands_the_spec_to_a_keeper(
 ) -> None:
     given: list[Any] = []
 
-    def up(*what: Any) -> keeper.Kept:
+    def up(*what: Any) -> keeper.RunningLab:
         given.extend(what)
-        places = {name: keeper.Place(f"{what[-1]}{name}", "10.0.0.1", "fd00::1") for name in ("client", "pod")}
-        return keeper.Kept(77, what[1], places)
+        places = {name: keeper.LabHost(f"{what[-1]}{name}", "10.0.0.1", "fd00::1") for name in ("client", "pod")}
+        return keeper.RunningLab(77, what[1], places)
 
-    monkeypatch.setattr(keeper, "up", up)
-    monkeypatch.setattr(servers, "usable_sidecar", lambda: ("envoy", ""))
+    monkeypatch.setattr(keeper, "start_lab", up)
+    monkeypatch.setattr(servers, "detect_sidecar", lambda: ("envoy", ""))
     code, out, _ = called("lab", "up", spec_file, *words)
     assert (code, tuple(given[1:])) == (0, asked)
     assert isinstance(given[0], meshnet.Spec)
@@ -170,7 +172,7 @@ def test_up_hands_the_spec_to_a_keeper(
 def test_a_wrong_spec_is_said_before_an_earlier_lab_goes(
     called: Any, lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(keeper, "up", lambda *_: pytest.fail("it was built"))
+    monkeypatch.setattr(keeper, "start_lab", lambda *_: pytest.fail("it was built"))
     (tmp_path / "pod.yaml").write_text(f"{HEAD}inbound: {{mode: sideways}}\n")
     code, _, err = called("lab", "up", str(tmp_path / "pod.yaml"))
     assert (code, "pod.yaml:3" in err) == (2, True)
@@ -183,7 +185,7 @@ def test_a_wrong_spec_is_said_before_an_earlier_lab_goes(
 def test_down(
     called: Any, lab: Lab, monkeypatch: pytest.MonkeyPatch, cleared: tuple[int, list[str]], said: str
 ) -> None:
-    monkeypatch.setattr(keeper, "clear", lambda prefix: cleared)
+    monkeypatch.setattr(keeper, "stop_lab", lambda prefix: cleared)
     assert called("lab", "down")[:2] == (0, f"{said}\n")
     assert data(called("lab", "down", "-o", "json")[1]) == {"keepers": cleared[0], "leftovers": cleared[1]}
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from meshnet.lab.runner import Ran
+from meshnet.lab.runner import ScenarioResult
 from meshnet.lab.scenario import Scenario, Step, Variant
 from meshnet.model.spec import Spec
 
-STEP = Step("a call", "call", "client")
+STEP = Step("a call", "request", "client")
 
 
 def scenario(name: str = "seen", **more: Any) -> Scenario:
     variant = Variant(spec=Spec(), families=(4, 6), backends=("iptables-nft",), steps=(STEP,), **more)
-    return Scenario(name, f"about {name}", "a symptom", "a cure", (variant,))
+    return Scenario(name, f"about {name}", "a symptom", "a fix", (variant,))
 
 
 def record(name: str, measured: str = "10.0.0.1", **more: Any) -> dict[str, Any]:
@@ -26,18 +26,18 @@ def record(name: str, measured: str = "10.0.0.1", **more: Any) -> dict[str, Any]
         "expected": {"a call": "10.0.0.1"},
         "predicted": {"a call": "10.0.0.1"},
         "measured": {"a call": measured} if measured else {},
-        "trouble": "",
+        "error": "",
         "arrows": [],
         "packets": 0,
-        "left_out": 0,
+        "omitted": 0,
         "sidecar": {"kind": "none"},
         "sockets": [],
-        "tracked": [],
+        "conntrack": [],
         "counters": [],
         "logs": {},
     }
     return plain | more
 
 
-def ran(name: str, *records: dict[str, Any]) -> Ran:
-    return Ran(scenario(name), records)
+def ran(name: str, *records: dict[str, Any]) -> ScenarioResult:
+    return ScenarioResult(scenario(name), records)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshnet.lab.certificate import certificate, client_context, demand_certificates
+from meshnet.lab.certificate import certificate, client_context, require_mutual_tls
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.envoy import Declared, Envoy, bootstrap
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 def test_every_way_in_demands_a_certificate_and_no_way_out() -> None:
     made: dict[str, Any] = bootstrap(Envoy(Settings(), (Declared(80),)))
-    demand_certificates(made)
+    require_mutual_tls(made)
     inbound, outbound = made["static_resources"]["listeners"]
     sockets = [chain["transport_socket"]["typed_config"] for chain in inbound["filter_chains"]]
     assert len(sockets) == 4

@@ -34,7 +34,7 @@ CASE = {
 @pytest.fixture
 def place(monkeypatch, tmp_path):
     monkeypatch.setenv("MESHNET_CONFORMANCE", str(tmp_path))
-    made = tmp_path / measured.PLACE
+    made = tmp_path / measured.SUBDIRECTORY
     made.mkdir()
     (made / "a.v4").write_text("*nat\nCOMMIT\n")
     return made
@@ -50,8 +50,13 @@ def test_a_variant_for_each_measurement(place):
         False,
         True,
     )
-    assert (second.sidecar.uid, second.sidecar.gid, second.sidecar.keeps, second.rules.mark) == (5, 7, True, 1337)
-    assert [step.sees for step in second.steps] == ["10.0.0.2", ""]
+    assert (second.sidecar.uid, second.sidecar.gid, second.sidecar.original_source, second.rules.mark) == (
+        5,
+        7,
+        True,
+        1337,
+    )
+    assert [step.expect for step in second.steps] == ["10.0.0.2", ""]
     assert first.rules.text == "*nat\nCOMMIT\n"
 
 
@@ -59,7 +64,7 @@ def test_a_proxy_that_dials_loopback_without_a_mark_under_redirect(place):
     proxy = PROXY | {"dials": "127.0.0.1:80", "original_src_mark": None, "transparent": False}
     (place / "cases.json").write_text(json.dumps({"topology": TOPOLOGY, "cases": [CASE | {"proxy": proxy}]}))
     variant = measured.scenarios()[0].variants[0]
-    assert (variant.sidecar.dials, variant.rules.mark, variant.rules.mode) == ("loopback", 0, "redirect")
+    assert (variant.sidecar.connect_to, variant.rules.mark, variant.rules.mode) == ("loopback", 0, "redirect")
     assert [item.port for item in variant.sidecar.declared] == [80]
 
 

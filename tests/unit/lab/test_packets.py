@@ -4,10 +4,10 @@ import struct
 
 import pytest
 
-from meshnet.lab.calls import query, read_text_record
 from meshnet.lab.capture import Frame, write_pcap
-from meshnet.lab.packets import ACK, RST, SYN, Segment, read, tcp_packet
-from meshnet.lab.resolver import answer
+from meshnet.lab.client import build_dns_query, parse_txt_record
+from meshnet.lab.packets import ACK, RST, SYN, Segment, parse_frame, tcp_packet
+from meshnet.lab.resolver import build_reply
 
 HEAD = {4: bytes(12) + b"\x08\x00", 6: bytes(12) + b"\x86\xdd"}
 
@@ -18,7 +18,7 @@ def frame(packet: bytes, interface: str = "lo", at: int = 0, *, out: bool = Fals
 
 @pytest.mark.parametrize(("source", "destination"), [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")])
 def test_a_packet_is_read_back_as_it_was_made(source: str, destination: str) -> None:
-    found = read(frame(tcp_packet(source, destination, (4711, 80), (7, 9), b"hello")))
+    found = parse_frame(frame(tcp_packet(source, destination, (4711, 80), (7, 9), b"hello")))
     assert isinstance(found, Segment)
     assert found.flow == (source, 4711, destination, 80)
     assert (found.sequence, found.acknowledged, found.length, found.kind) == (7, 9, 5, "data")
@@ -44,7 +44,7 @@ def test_kinds(flags: int, kind: str) -> None:
 
 def test_what_is_no_segment_is_nothing() -> None:
     for data in (b"", bytes(60), HEAD[4] + bytes(20), HEAD[6] + bytes(39), bytes(12) + b"\x08\x06" + bytes(40)):
-        assert read(Frame("eth0", 0, False, data)) is None
+        assert parse_frame(Frame("eth0", 0, False, data)) is None
 
 
 def test_a_pcap_has_the_frames_and_their_times(tmp_path) -> None:
@@ -57,5 +57,5 @@ def test_a_pcap_has_the_frames_and_their_times(tmp_path) -> None:
 
 
 def test_a_resolver_answers_with_its_name() -> None:
-    assert read_text_record(answer(query(), "dns-proxy")) == "dns-proxy"
-    assert read_text_record(b"short") == "garbage"
+    assert parse_txt_record(build_reply(build_dns_query(), "dns-proxy")) == "dns-proxy"
+    assert parse_txt_record(b"short") == "garbage"

@@ -3,7 +3,7 @@ from __future__ import annotations
 from html.parser import HTMLParser
 
 from meshnet.lab.page import MOST_PICTURES, page, telling
-from meshnet.lab.report import data
+from meshnet.lab.report import report_data
 from tests.unit.lab.runs import ran, record
 
 
@@ -32,7 +32,7 @@ class Tags(HTMLParser):
 
 def read(*items):
     tags = Tags()
-    tags.feed(page(data(items)))
+    tags.feed(page(report_data(items)))
     assert tags.open == []
     return tags
 
@@ -50,7 +50,7 @@ def test_no_scenario_is_a_page_too():
 
 def test_what_was_measured_can_t_end_the_page():
     evil = "</table><script>alert(1)</script>"
-    tags = read(ran("one", record(evil, evil, trouble=evil, logs={evil: evil})))
+    tags = read(ran("one", record(evil, evil, error=evil, logs={evil: evil})))
     assert evil in tags.texts
 
 

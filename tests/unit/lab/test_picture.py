@@ -3,13 +3,21 @@ from __future__ import annotations
 from xml.etree import ElementTree
 
 from meshnet.lab.picture import picture
-from meshnet.lab.story import MOST, STEP
+from meshnet.lab.story import HEAD_ARROWS, STEP
 
-PLAIN = {"kind": "data", "at": 1.0, "interface": "eth0", "from": "client", "to": "sidecar", "text": "SYN", "wrong": ""}
+PLAIN = {
+    "kind": "data",
+    "at": 1.0,
+    "interface": "eth0",
+    "from": "client",
+    "to": "sidecar",
+    "text": "SYN",
+    "problem": "",
+}
 
 
-def drawn(*arrows, left_out=0, title="a title"):
-    return ElementTree.fromstring(picture([PLAIN | arrow for arrow in arrows], left_out, title))
+def drawn(*arrows, omitted=0, title="a title"):
+    return ElementTree.fromstring(picture([PLAIN | arrow for arrow in arrows], omitted, title))
 
 
 def texts(root):
@@ -22,7 +30,7 @@ def test_an_arrow_a_packet_with_its_words():
 
 
 def test_what_is_wrong_says_why():
-    assert any("it met itself" in text for text in texts(drawn({"wrong": "it met itself"})))
+    assert any("it met itself" in text for text in texts(drawn({"problem": "it met itself"})))
     assert not any("wrong" in item.attrib.get("class", "") for item in drawn({}).iter())
 
 
@@ -31,10 +39,10 @@ def test_a_step_is_a_heading_between_packets():
 
 
 def test_what_was_left_out_is_counted():
-    assert any("77" in text for text in texts(drawn(*[{}] * (MOST + 1), left_out=77)))
+    assert any("77" in text for text in texts(drawn(*[{}] * (HEAD_ARROWS + 1), omitted=77)))
 
 
 def test_what_stands_in_a_packet_can_t_end_the_picture():
     evil = "</svg><script>"
-    root = drawn({"text": evil, "wrong": evil}, title=evil)
+    root = drawn({"text": evil, "problem": evil}, title=evil)
     assert any(evil in text for text in texts(root))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from meshnet.lab import measured
-from meshnet.lab.predict import predicted, told, trace
-from meshnet.lab.reading import shipped
+from meshnet.lab.loader import bundled_scenarios
+from meshnet.lab.predict import predict_outcomes, simulate_step, trace_first_packet
 from meshnet.lab.scenario import Scenario
 
 
@@ -14,12 +14,12 @@ def disagreements(scenario: Scenario) -> list[tuple[str, str, str, str]]:
     return [
         (row.name, label, word, row.expected[label])
         for row in scenario.rows
-        for label, word in predicted(row).items()
+        for label, word in predict_outcomes(row).items()
         if word != row.expected[label].partition(", ")[0]
     ]
 
 
-@pytest.mark.parametrize("scenario", shipped(), ids=lambda item: item.name)
+@pytest.mark.parametrize("scenario", bundled_scenarios(), ids=lambda item: item.name)
 def test_what_is_predicted_is_what_is_expected(scenario: Scenario) -> None:
     assert disagreements(scenario) == []
 
@@ -29,23 +29,25 @@ def test_what_is_predicted_is_what_is_expected(scenario: Scenario) -> None:
 def test_what_was_measured_is_predicted(number: int) -> None:
     scenario = measured.scenarios()[number]
     assert disagreements(scenario) == []
-    assert all(predicted(row) for row in scenario.rows)
+    assert all(predict_outcomes(row) for row in scenario.rows)
 
 
 def test_calls_of_and_to_the_pod_have_a_word_and_others_none() -> None:
-    found = {item.name: item for item in shipped()}
-    assert set(predicted(found["own-pod"].rows[0])) == {"by the pod's address"}
+    found = {item.name: item for item in bundled_scenarios()}
+    assert set(predict_outcomes(found["own-pod"].rows[0])) == {"via the pod address"}
     for name in ("dns-one-source-port", "out-of-window", "zookeeper", "without-rules", "proxy-protocol"):
-        assert predicted(found[name].rows[0]) == {}
+        assert predict_outcomes(found[name].rows[0]) == {}
 
 
 def test_a_trace_names_the_rules() -> None:
-    (row,) = (row for row in {s.name: s for s in shipped()}["source-kept"].rows if row.name == "tproxy nft ipv6")
+    (row,) = (
+        row for row in {s.name: s for s in bundled_scenarios()}["source-kept"].rows if row.name == "tproxy nft ipv6"
+    )
     client, outwards = row.variant.steps
-    path, story = trace(row, client), told(row, client)
+    path, story = trace_first_packet(row, client), simulate_step(row, client)
     assert path is not None and path.disposition == "inbound-proxy"
     assert any(hop.rule is not None and "in.tproxy.capture" in hop.rule.comment for hop in path.hops)
     assert story is not None and story.app_sees is not None
-    assert told(row, outwards) is None
-    path = trace(row, outwards)
+    assert simulate_step(row, outwards) is None
+    path = trace_first_packet(row, outwards)
     assert path is not None and path.disposition == "outbound-proxy"

@@ -2,23 +2,23 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.lab.scenario import Application, Foreign, Scenario, Sidecar, Step, Variant
+from meshnet.lab.scenario import Application, ForeignRules, Scenario, Sidecar, Step, Variant
 from meshnet.lab.topology import ADDRESSES
 from meshnet.model.errors import InvalidValue
 from meshnet.model.spec import Spec
 
-CALL = Step("a call", "call", "client")
+CALL = Step("a call", "request", "client")
 
 
 def scenario(*variants):
-    return Scenario("s", "about", "symptom", "cure", variants)
+    return Scenario("s", "about", "symptom", "fix", variants)
 
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_a_place_stands_for_its_address_in_the_row_s_family(family):
     assert CALL.expected(family) == ADDRESSES["client"][family]
-    assert Step("x", "call", "client", "inbound").expected(family) == f"{ADDRESSES['client'][family]}, inbound"
-    assert Step("x", "call", "refused").expected(family) == "refused"
+    assert Step("x", "request", "client", "inbound").expected(family) == f"{ADDRESSES['client'][family]}, inbound"
+    assert Step("x", "request", "refused").expected(family) == "refused"
 
 
 def test_a_row_for_each_variant_backend_and_family():
@@ -30,13 +30,13 @@ def test_a_row_for_each_variant_backend_and_family():
 
 def test_names_say_no_more_than_there_is():
     assert [row.name for row in scenario(Variant(backends=("iptables-nft",))).rows] == ["ipv4", "ipv6"]
-    foreign = Variant("uid 0", rules=Foreign(""), families=(4,), backends=("iptables-legacy",))
+    foreign = Variant("uid 0", rules=ForeignRules(""), families=(4,), backends=("iptables-legacy",))
     assert [row.name for row in scenario(foreign).rows] == ["uid 0"]
 
 
 def test_a_step_of_which_nothing_is_expected_is_not_judged():
     (row,) = scenario(
-        Variant(spec=Spec(), families=(4,), backends=("nftables",), steps=(CALL, Step("look", "call")))
+        Variant(spec=Spec(), families=(4,), backends=("nftables",), steps=(CALL, Step("look", "request")))
     ).rows
     assert row.expected == {"a call": ADDRESSES["client"][4]}
 
@@ -50,9 +50,9 @@ def test_what_has_to_be_there():
 
 def test_a_pod_is_set_up_one_way():
     with pytest.raises(InvalidValue, match="at once"):
-        Variant(spec=Spec(), rules=Foreign(""))
+        Variant(spec=Spec(), rules=ForeignRules(""))
 
 
 def test_two_steps_of_one_name_would_be_one_in_the_report():
     with pytest.raises(InvalidValue, match="two steps"):
-        Variant(spec=Spec(), steps=(CALL, Step("a call", "hold")))
+        Variant(spec=Spec(), steps=(CALL, Step("a call", "open")))

@@ -9,11 +9,11 @@ from meshnet.lab.capture import Frame
 from meshnet.lab.packets import ACK, PSH, RST, SYN, tcp_packet
 from meshnet.lab.page import page
 from meshnet.lab.picture import picture
-from meshnet.lab.story import Arrow, Told, story
+from meshnet.lab.story import Arrow, SidecarTraits, build_arrows
 from meshnet.lab.topology import ADDRESSES
 
 CLIENT, POD = ADDRESSES["client"][4], ADDRESSES["pod"][4]
-TOLD = Told((1386, 1387))
+TOLD = SidecarTraits((1386, 1387))
 
 
 def packet(
@@ -54,8 +54,8 @@ def test_a_captured_call_with_the_source_kept() -> None:
         packet(5, "lo", (CLIENT, 4002), (POD, 80), ACK | PSH),
         packet(6, "eth0", (POD, 80), (CLIENT, 4000), ACK | PSH, out=True),
     ]
-    arrows, left_out = story(frames, TOLD)
-    assert left_out == 0
+    arrows, omitted = build_arrows(frames, TOLD)
+    assert omitted == 0
     assert ends(arrows) == [
         ("SYN", "client", "sidecar", "eth0"),
         ("SYN-ACK", "sidecar", "client", "eth0"),
@@ -64,7 +64,7 @@ def test_a_captured_call_with_the_source_kept() -> None:
         ("data", "sidecar", "application", "lo"),
         ("data", "sidecar", "client", "eth0"),
     ]
-    assert not any(arrow.wrong for arrow in arrows)
+    assert not any(arrow.problem for arrow in arrows)
 
 
 def test_an_answer_that_leaves_by_eth0_is_seen() -> None:
@@ -74,10 +74,10 @@ def test_an_answer_that_leaves_by_eth0_is_seen() -> None:
         packet(4, "eth0", (POD, 80), (CLIENT, 4002), SYN | ACK, out=True, mss=1460),
         packet(5, "eth0", (CLIENT, 4002), (POD, 80), RST),
     ]
-    arrows, _ = story(frames, TOLD)
-    assert [arrow.wrong for arrow in arrows[:3]] == ["", "", ""]
-    assert "leaves by eth0" in arrows[3].wrong and arrows[3].source == "application"
-    assert "knows nothing" in arrows[4].wrong
+    arrows, _ = build_arrows(frames, TOLD)
+    assert [arrow.problem for arrow in arrows[:3]] == ["", "", ""]
+    assert "leaves via eth0" in arrows[3].problem and arrows[3].source == "application"
+    assert "never opened" in arrows[4].problem
 
 
 def test_a_loop_is_seen_and_told_short() -> None:
@@ -85,15 +85,15 @@ def test_a_loop_is_seen_and_told_short() -> None:
     for number in range(200):
         frames.append(packet(10 + 2 * number, "lo", (CLIENT, 5000 + number), (POD, 80), SYN))
         frames.append(packet(11 + 2 * number, "lo", (POD, 80), (CLIENT, 5000 + number), SYN | ACK, mss=1386))
-    arrows, left_out = story(frames, TOLD)
-    assert left_out == 402 - len(arrows) > 300
-    assert arrows[2].wrong == "the sidecar calls itself"
+    arrows, omitted = build_arrows(frames, TOLD)
+    assert omitted == 402 - len(arrows) > 300
+    assert arrows[2].problem == "the sidecar connects to itself"
     assert (arrows[2].source, arrows[2].target) == ("sidecar", "sidecar")
 
 
 def test_a_call_that_nobody_answers_is_said() -> None:
-    arrows, _ = story([*CALL, packet(3, "lo", (CLIENT, 4002), ("127.0.0.1", 15006), SYN)], TOLD)
-    assert arrows[2].wrong == "the sidecar calls itself, and no answer comes"
+    arrows, _ = build_arrows([*CALL, packet(3, "lo", (CLIENT, 4002), ("127.0.0.1", 15006), SYN)], TOLD)
+    assert arrows[2].problem == "the sidecar connects to itself, and there is no reply"
 
 
 def test_the_pods_own_call_is_the_applications() -> None:
@@ -101,14 +101,14 @@ def test_the_pods_own_call_is_the_applications() -> None:
         packet(1, "lo", (POD, 4000), (POD, 80), SYN),
         packet(2, "lo", (POD, 80), (POD, 4000), SYN | ACK, mss=1460),
     ]
-    assert ends(story(frames, TOLD)[0]) == [
+    assert ends(build_arrows(frames, TOLD)[0]) == [
         ("SYN", "application", "application", "lo"),
         ("SYN-ACK", "application", "application", "lo"),
     ]
 
 
 def test_without_packets_there_is_no_story() -> None:
-    assert story([], TOLD) == ([], 0)
+    assert build_arrows([], TOLD) == ([], 0)
 
 
 def data(arrows: list[Arrow]) -> list[dict[str, object]]:
@@ -120,29 +120,29 @@ def data(arrows: list[Arrow]) -> list[dict[str, object]]:
             "interface": a.interface,
             "kind": a.kind,
             "text": a.text,
-            "wrong": a.wrong,
+            "problem": a.problem,
         }
         for a in arrows
     ]
 
 
 def test_a_picture_is_well_formed_and_has_each_packet() -> None:
-    arrows, _ = story([*CALL, packet(3, "lo", (CLIENT, 4002), ("127.0.0.1", 15006), SYN)], TOLD)
+    arrows, _ = build_arrows([*CALL, packet(3, "lo", (CLIENT, 4002), ("127.0.0.1", 15006), SYN)], TOLD)
     drawn = ElementTree.fromstring(picture(data(arrows), 7, "a <title> & more"))
     words = ["".join(item.itertext()) for item in drawn.iter("text")]
     assert sum("SYN" in word for word in words) == 3
-    assert any("the sidecar calls itself" in word for word in words)
+    assert any("the sidecar connects to itself" in word for word in words)
 
 
 def test_a_page_escapes_what_it_shows_and_asks_for_nothing() -> None:
-    arrows, _ = story(CALL, TOLD)
+    arrows, _ = build_arrows(CALL, TOLD)
     record = {
-        "name": "<way>", "expected": {"a": "x"}, "predicted": {}, "measured": {"a": "<y>"}, "ok": False, "trouble": "",
-        "exit_code": 0, "seconds": 1.0, "packets": 2, "arrows": data(arrows), "left_out": 0, "sockets": ["<s>"],
-        "tracked": [], "counters": [], "logs": {}, "sidecar": {"kind": "none"},
+        "name": "<way>", "expected": {"a": "x"}, "predicted": {}, "measured": {"a": "<y>"}, "ok": False, "error": "",
+        "exit_code": 0, "seconds": 1.0, "packets": 2, "arrows": data(arrows), "omitted": 0, "sockets": ["<s>"],
+        "conntrack": [], "counters": [], "logs": {}, "sidecar": {"kind": "none"},
     }  # fmt: skip
     item = {
-        "name": "n", "about": "<b>", "symptom": "s", "cure": "", "ok": False, "expected": {}, "predicted": {},
+        "name": "n", "about": "<b>", "symptom": "s", "fix": "", "ok": False, "expected": {}, "predicted": {},
         "measured": {}, "rows": [record],
     }  # fmt: skip
     text = page({"ok": False, "scenarios": [item]})

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.lab import zookeeper
-from meshnet.lab.zookeeper import IN_VAIN, configuration, seen_in
+from meshnet.lab.zookeeper import IN_VAIN, configuration, logged_peers
 
 ROUND = "INFO FastLeaderElection - Notification time out: 800 ms\n"
 REQUEST = "INFO QuorumCnxManager - Received connection request from /10.244.9.11:40312\n"
@@ -25,7 +25,7 @@ def test_members_are_known_by_address() -> None:
 )
 def test_whom_a_member_saw(logged: str, seen: set[str]) -> None:
     line = f"INFO QuorumCnxManager - Received connection request from {logged}\n"
-    assert seen_in(f"INFO QuorumPeer - LOOKING\n{line}{line}") == seen
+    assert logged_peers(f"INFO QuorumPeer - LOOKING\n{line}{line}") == seen
 
 
 class Member:

@@ -15,7 +15,7 @@ from meshnet.lab.installed import (
     openssl_binary,
     zookeeper_classes,
 )
-from meshnet.lab.reading import shipped
+from meshnet.lab.loader import bundled_scenarios
 from meshnet.model.errors import MissingToolError, UnsupportedError, UsageError
 from meshnet.model.value import value
 
@@ -35,57 +35,57 @@ NEEDS: dict[str, tuple[Callable[[], str], ...]] = {
 
 
 @value
-class Listed:
-    """A scenario in a list. ``why_not`` is why it can't run here, or nothing."""
+class ScenarioSummary:
+    """A scenario in a list. ``skip_reason`` is why it can't run here, or nothing."""
 
     name: str
     about: str
     rows: int
-    why_not: str
+    skip_reason: str
 
 
-def listed() -> tuple[Listed, ...]:
-    return tuple(Listed(item.name, item.about, len(item.rows), why_not(item)) for item in everything())
+def list_scenarios() -> tuple[ScenarioSummary, ...]:
+    return tuple(ScenarioSummary(item.name, item.about, len(item.rows), skip_reason(item)) for item in all_scenarios())
 
 
-def everything() -> tuple[Scenario, ...]:
+def all_scenarios() -> tuple[Scenario, ...]:
     """All scenarios: those that come with meshnet, then the measured rule sets where their files are."""
-    return (*shipped(), *measured.scenarios())
+    return (*bundled_scenarios(), *measured.scenarios())
 
 
-def absent() -> str:
+def missing_conformance_notice() -> str:
     """Why the measured rule sets are missing, in a line; empty when they aren't. UnsupportedError for that in CI."""
     if measured.scenarios():
         return ""
-    said = f"the measured rule sets are left out: no {measured.PLACE} in {measured.folder()}"
+    said = f"the measured rule sets are left out: no {measured.SUBDIRECTORY} in {measured.conformance_directory()}"
     if os.environ.get("CI") == "true":
         raise UnsupportedError([said], hint="MESHNET_CONFORMANCE names the folder of the conformance files")
     return f"{said} (MESHNET_CONFORMANCE names the folder)"
 
 
-def choose(names: Sequence[str]) -> tuple[tuple[Scenario, ...], dict[str, str]]:
+def select_scenarios(names: Sequence[str]) -> tuple[tuple[Scenario, ...], dict[str, str]]:
     """Return the scenarios of these names, or all that can run here, and why others can't.
 
     UsageError for an unknown name, UnsupportedError if a scenario can't run that was asked for by name.
     """
-    known = {scenario.name: scenario for scenario in everything()}
+    known = {scenario.name: scenario for scenario in all_scenarios()}
     for name in names:
         if name not in known:
             near = difflib.get_close_matches(name, known, 1)
             hint = f"{near[0]}?" if near else "meshnet lab list shows what there is"
             raise UsageError(f"there is no scenario {name}", hint=hint)
     wanted = [known[name] for name in dict.fromkeys(names or known)]
-    reasons = {item.name: why for item in wanted if (why := why_not(item))}
+    reasons = {item.name: why for item in wanted if (why := skip_reason(item))}
     if names and reasons:
         raise UnsupportedError([f"{name}: {why}" for name, why in reasons.items()])
     return tuple(item for item in wanted if item.name not in reasons), reasons
 
 
-def why_not(scenario: Scenario) -> str:
+def skip_reason(scenario: Scenario) -> str:
     """Why a scenario can't run here; empty when it can."""
     for need in sorted(scenario.needs):
         if need == "ids":
-            if single_user():
+            if is_single_user_namespace():
                 return "needs users other than one's own, and there is one in this user namespace"
             continue
         for find in NEEDS[need]:
@@ -96,7 +96,7 @@ def why_not(scenario: Scenario) -> str:
     return ""
 
 
-def single_user() -> bool:
+def is_single_user_namespace() -> bool:
     """Whether this user namespace has one user alone, as ``unshare -r`` makes it (user_namespaces(7), uid_map)."""
     try:
         lines = Path("/proc/self/uid_map").read_text(encoding="ascii").splitlines()

@@ -7,9 +7,17 @@ from contextlib import contextmanager
 
 import pytest
 
-from meshnet.lab import calls
-from meshnet.lab.calls import Call, Where, _word, asked_name, query, read_text_record, settled
-from meshnet.lab.resolver import answer
+from meshnet.lab import client
+from meshnet.lab.client import (
+    Endpoints,
+    HttpConnection,
+    _word,
+    build_dns_query,
+    parse_txt_record,
+    query_server_name,
+    wait_until,
+)
+from meshnet.lab.resolver import build_reply
 
 
 class Here:
@@ -36,9 +44,9 @@ def server(*pieces, family=socket.AF_INET):
 
 
 def asked(*pieces):
-    with Call(Where(Here(), 4, "127.0.0.1", server(*pieces))) as call:
+    with HttpConnection(Endpoints(Here(), 4, "127.0.0.1", server(*pieces))) as call:
         assert call.connect() == ""
-        return call.ask(last=True)
+        return call.request(last=True)
 
 
 @pytest.mark.parametrize(
@@ -61,18 +69,18 @@ def test_whom_the_application_names_or_how_it_ended(pieces, word):
 def test_nobody_listens():
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
-        with Call(Where(Here(), 4, "127.0.0.1", taken.getsockname()[1])) as call:
+        with HttpConnection(Endpoints(Here(), 4, "127.0.0.1", taken.getsockname()[1])) as call:
             assert call.connect() == "refused"
 
 
 def test_who_never_answers_is_looked_at_meanwhile(monkeypatch):
-    monkeypatch.setattr(calls, "FIRST_LOOK", 0.01)
-    monkeypatch.setattr(calls, "PATIENCE", 0.02)
+    monkeypatch.setattr(client, "STALL_SECONDS", 0.01)
+    monkeypatch.setattr(client, "TIMEOUT_SECONDS", 0.02)
     looks = []
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        where = Where(Here(), 4, "127.0.0.1", silent.getsockname()[1])
-        with Call(where, lambda: looks.append(1)) as call:
-            assert (call.connect(), call.ask()) == ("", "timeout")
+        where = Endpoints(Here(), 4, "127.0.0.1", silent.getsockname()[1])
+        with HttpConnection(where, lambda: looks.append(1)) as call:
+            assert (call.connect(), call.request()) == ("", "timeout")
     assert len(looks) == 2
 
 
@@ -91,18 +99,18 @@ def test_a_name_server_is_asked_who_it_is():
     def serve():
         with made:
             question, caller = made.recvfrom(512)
-            made.sendto(answer(question, "resolver"), caller)
+            made.sendto(build_reply(question, "resolver"), caller)
 
     threading.Thread(target=serve, daemon=True).start()
-    assert asked_name(Where(Here(), 4, "127.0.0.1", made.getsockname()[1]), "udp", 5.0) == "resolver"
+    assert query_server_name(Endpoints(Here(), 4, "127.0.0.1", made.getsockname()[1]), "udp", 5.0) == "resolver"
 
 
-@pytest.mark.parametrize("text", [b"", query(), bytes(12)])
+@pytest.mark.parametrize("text", [b"", build_dns_query(), bytes(12)])
 def test_an_answer_without_a_record_is_garbage(text):
-    assert read_text_record(text) == "garbage"
+    assert parse_txt_record(text) == "garbage"
 
 
 def test_something_becomes_true_or_it_does_not():
     turns = iter([False, False, True])
-    assert settled(lambda: next(turns), 5.0)
-    assert not settled(lambda: False, 0.0)
+    assert wait_until(lambda: next(turns), 5.0)
+    assert not wait_until(lambda: False, 0.0)

@@ -10,10 +10,10 @@ from meshnet.kernel.xtables import Xtables
 from meshnet.lab import servers
 from meshnet.lab.balancer import start_balancer
 from meshnet.lab.capture import Capture
-from meshnet.lab.evidence import Moment, counters, moment
+from meshnet.lab.evidence import Snapshot, matched_rules, take_snapshot
 from meshnet.lab.process import Child, start, start_application
 from meshnet.lab.servers import Counts
-from meshnet.lab.topology import ADDRESSES, FAMILIES, Topology, address, batch
+from meshnet.lab.topology import ADDRESSES, FAMILIES, Topology, address, run_ip_batch
 from meshnet.model.ports import PortRange
 from meshnet.model.value import replace
 from meshnet.reconciler.session import Session
@@ -26,22 +26,26 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.kernel.netns import Namespace
-    from meshnet.lab.calls import Call
     from meshnet.lab.capture import Frame
+    from meshnet.lab.client import HttpConnection
     from meshnet.lab.scenario import Row
     from meshnet.model.cidr import Family
 
 SEGMENT_SIZES = (1386, 1387)
 """Announced by the sidecar's inbound and outbound listeners: a SYN-ACK in a capture says who answered."""
 
-OPEN_MOST = 600
+MAX_CONNECTIONS = 600
 """Open connections of a sidecar: above what counts as a loop, and far below what would trouble the machine."""
 
-BOUNDS: dict[str, Any] = {"connections": OPEN_MOST, "connect_seconds": 1.0, "segment_sizes": SEGMENT_SIZES}
+SIDECAR_OVERRIDES: dict[str, Any] = {
+    "connections": MAX_CONNECTIONS,
+    "connect_seconds": 1.0,
+    "segment_sizes": SEGMENT_SIZES,
+}
 """Settings of every sidecar of the lab."""
 
 
-class World:
+class Testbed:
     """A context manager: inside, everything of the row runs. Errors: ToolError and others of the servers.
 
     ``prefix`` gives the places names; unwatched, no packets are kept.
@@ -50,14 +54,14 @@ class World:
     def __init__(self, row: Row, *, prefix: str = "", watched: bool = True) -> None:
         self.row = row
         self.variant = row.variant
-        self.topology = Topology(row.scenario.plan, prefix)
+        self.topology = Topology(row.scenario.layout, prefix)
         self.sidecars: dict[str, servers.Sidecar] = {}
         self.applications: dict[str, Child] = {}
-        self.held: dict[str, Call] = {}
-        self.moments: list[Moment] = []
+        self.open_connections: dict[str, HttpConnection] = {}
+        self.snapshots: list[Snapshot] = []
         self.frames: list[Frame] = []
         self._capture: Capture | None = None
-        self.begun: list[tuple[int, str]] = []
+        self.step_starts: list[tuple[int, str]] = []
         self._watched = watched
         self._stack = contextlib.ExitStack()
 
@@ -72,11 +76,11 @@ class World:
             return ("pod", "second-pod", "third-pod")
         return ("pod",)
 
-    def __enter__(self) -> World:
+    def __enter__(self) -> Testbed:
         try:
             self._stack.enter_context(self.topology)
             self._stack.callback(self._let_go)
-            interfaces = ("eth0", "lo", *(("eth1",) if self.row.scenario.plan.second_card else ()))
+            interfaces = ("eth0", "lo", *(("eth1",) if self.row.scenario.layout.second_interface else ()))
             if self._watched:
                 self._capture = self._stack.enter_context(Capture(self.topology.pod, interfaces))
             self._prepare()
@@ -97,7 +101,7 @@ class World:
             if any(step.do == "dns" for step in self.variant.steps):
                 self._resolvers()
             if self._capture is not None:
-                self._capture.taken()  # what the servers said to each other while they started
+                self._capture.drain()  # what the servers said to each other while they started
         except BaseException:
             self.__exit__()
             raise
@@ -105,17 +109,17 @@ class World:
 
     def __exit__(self, *_: object) -> None:
         for child in self.applications.values():  # a Java machine takes 0.4 s to end
-            child.ask_to_end()
+            child.terminate()
         self._stack.close()
 
-    def place(self, name: str) -> Namespace:
+    def namespace(self, name: str) -> Namespace:
         """The namespace of a place, or of the place whose second card it is."""
         return self.topology[name.removesuffix("-second") if name.endswith("-second") else name]
 
     def apply(self, pod: str = "pod") -> None:
         """Put the variant's rules into a pod: a spec's through a session, somebody's as they are."""
         if self.variant.spec is not None:
-            node = self.topology.places.get("node")  # from where meshnet looks for the node's addresses
+            node = self.topology.namespaces.get("node")  # from where meshnet looks for the node's addresses
             with node.entered() if node else contextlib.nullcontext(), self._session(pod) as session:
                 session.apply(self.variant.spec)
         elif self.variant.rules is not None:
@@ -126,11 +130,11 @@ class World:
         with self._session(pod) as session:
             session.remove()
 
-    def keep(self, child: Child) -> None:
+    def stop_on_exit(self, child: Child) -> None:
         """Have a server that a step started ended with the rest."""
         self._stack.enter_context(child)
 
-    def pin(self) -> None:
+    def keep_conntrack_active(self) -> None:
         """Somebody else's rule that needs connection tracking and a nat table, and does nothing."""
         text = "*nat\n-A POSTROUTING -m conntrack --ctstate RELATED\nCOMMIT\n"
         with self.topology.pod.entered():
@@ -141,24 +145,24 @@ class World:
         sidecar = self.sidecars.get("pod")
         return sidecar.counts() if sidecar is not None else Counts()
 
-    def look(self) -> None:
+    def take_snapshot(self) -> None:
         """Keep what the pod's kernel holds now."""
-        self.moments.append(moment(self.topology.pod))
+        self.snapshots.append(take_snapshot(self.topology.pod))
 
-    def watch(self) -> list[Frame]:
+    def collect_frames(self) -> list[Frame]:
         """Everything that was captured in the pod so far."""
         if self._capture is not None:
-            self.frames += self._capture.taken()
+            self.frames += self._capture.drain()
         return self.frames
 
     def counters(self) -> tuple[str, ...]:
-        return counters(self.topology.pod, self.row.backend, self.family)
+        return matched_rules(self.topology.pod, self.row.backend, self.family)
 
     def access_log(self) -> list[str]:
         """The lines of nginx' access log; none of another application's."""
         if self.variant.application.kind != "nginx":
             return []
-        text = "".join(servers.file_of(child, servers.ACCESS_LOG) for child in self.applications.values())
+        text = "".join(servers.read_server_file(child, servers.ACCESS_LOG) for child in self.applications.values())
         return text.splitlines()
 
     def logs(self) -> dict[str, str]:
@@ -168,7 +172,7 @@ class World:
 
     def settings(self) -> Settings:
         """What the row's sidecar is told."""
-        return settings_of_row(self.row)
+        return sidecar_settings(self.row)
 
     def _session(self, pod: str) -> Session:
         return Session(self.topology[pod].fd_ref, self.row.backend)
@@ -180,7 +184,7 @@ class World:
             links.write_sysctl(pod, "net/ipv4/conf/eth0/route_localnet", int(rules.route_localnet))
             if rules.policy_routing:
                 lines = ["rule add fwmark 1337 lookup 133", "route add local 0.0.0.0/0 dev lo table 133"]
-                batch(pod, lines)
+                run_ip_batch(pod, lines)
         for key, number in self.variant.sysctls:
             links.write_sysctl(pod, key, number)
         if any(step.target == "service" for step in self.variant.steps):
@@ -204,12 +208,12 @@ class World:
         for port in wanted.ports:
             if wanted.kind == "nginx":
                 trusted = ("127.0.0.6", "::6", "127.0.0.1", "::1")
-                child = servers.nginx(
+                child = servers.start_nginx(
                     self.topology.pod,
                     port=port,
                     uid=wanted.uid,
                     gid=wanted.uid,
-                    behind=wanted.behind,
+                    trusted_header=wanted.trusted_header,
                     trusted=trusted,
                     hosts=hosts,
                 )
@@ -222,8 +226,17 @@ class World:
         wanted = self.variant.sidecar
         if wanted.kind == "none":
             return
-        told = Envoy(self.settings(), wanted.declared, wanted.carries, servers.ADMIN, servers.ACCESS_LOG, OPEN_MOST)
-        made = servers.sidecar(wanted.kind, told, self.topology[pod], demands_certificate=wanted.demands_certificate)
+        told = Envoy(
+            self.settings(),
+            wanted.declared,
+            wanted.address_header,
+            servers.ADMIN_SOCKET,
+            servers.ACCESS_LOG,
+            MAX_CONNECTIONS,
+        )
+        made = servers.start_proxy(
+            wanted.kind, told, self.topology[pod], require_client_certificate=wanted.require_client_certificate
+        )
         self.sidecars[pod] = self._stack.enter_context(made)
 
     def _resolvers(self) -> None:
@@ -238,11 +251,11 @@ class World:
             self.applications[name] = self._stack.enter_context(start(name, command, self.topology[place]))
 
     def _let_go(self) -> None:
-        for call in self.held.values():
+        for call in self.open_connections.values():
             call.close()
 
 
-def settings_of_row(row: Row) -> Settings:
+def sidecar_settings(row: Row) -> Settings:
     """What a row's sidecar is told: as its spec says, or as a rule set's sidecar behaved, in the lab's bounds."""
     variant, wanted = row.variant, row.variant.sidecar
     if variant.spec is not None:
@@ -252,8 +265,10 @@ def settings_of_row(row: Row) -> Settings:
     else:
         made = Settings()
     identity = {key: given for key, given in (("uid", wanted.uid), ("gid", wanted.gid)) if given is not None}
-    kept = made.original_source if wanted.keeps is None else wanted.keeps
-    if wanted.dials is not None:
+    kept = made.original_source if wanted.original_source is None else wanted.original_source
+    if wanted.connect_to is not None:
         ports = tuple(PortRange(item.port, item.port) for item in wanted.declared)
-        made = replace(made, connect_to=wanted.dials, loopback_ports=ports if wanted.dials == "loopback" else ())
-    return replace(made, original_source=kept, **identity, **BOUNDS)
+        made = replace(
+            made, connect_to=wanted.connect_to, loopback_ports=ports if wanted.connect_to == "loopback" else ()
+        )
+    return replace(made, original_source=kept, **identity, **SIDECAR_OVERRIDES)

@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from meshnet.model.cidr import Family
 
-PATIENCE = 4.0
+TIMEOUT_SECONDS = 4.0
 """Seconds until a call counts as never answered: the sidecar's own dial is bounded by one."""
 
-FIRST_LOOK = 0.4
+STALL_SECONDS = 0.4
 """Seconds without an answer after which the lab looks at sockets and connection tracking: the moment of failure."""
 
 INET: dict[Family, socket.AddressFamily] = {4: socket.AF_INET, 6: socket.AF_INET6}
@@ -34,7 +34,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 @value
-class Where:
+class Endpoints:
     """From whom to whom. ``source_port`` 0 is any; ``uid`` None is as this process."""
 
     namespace: Namespace
@@ -45,23 +45,25 @@ class Where:
     source_port: int = 0
 
 
-class Call:
+class HttpConnection:
     """One connection that asks who its peer sees. A context manager; ``ask`` can be called again while it is open.
 
     With ``tls`` it is made by TLS.
     """
 
-    def __init__(self, where: Where, waiting: Callable[[], None] = lambda: None, tls: SSLContext | None = None) -> None:
-        self.where = where
+    def __init__(
+        self, where: Endpoints, waiting: Callable[[], None] = lambda: None, tls: SSLContext | None = None
+    ) -> None:
+        self.endpoints = where
         self._tls = tls
         self._waiting = waiting
-        self._socket = opened(where)
+        self._socket = open_socket(where)
         self.connected = ""
 
     def connect(self) -> str:
         """Empty when the connection stands, else the word for why not."""
         self._socket.setblocking(False)
-        code = self._socket.connect_ex((self.where.host, self.where.port))
+        code = self._socket.connect_ex((self.endpoints.host, self.endpoints.port))
         if code not in (0, errno.EINPROGRESS):
             return _word(code)
         if not self._wait_for(write=True):
@@ -69,7 +71,7 @@ class Call:
         code = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         return _word(code) if code else self._shake_hands()
 
-    def ask(self, path: str = "/peer", *, last: bool = False) -> str:
+    def request(self, path: str = "/peer", *, last: bool = False) -> str:
         """The address (or ``/port``) that the application names as its peer's, or the word for how it ended."""
         ending = "close" if last else "keep-alive"
         try:
@@ -82,7 +84,7 @@ class Call:
         except OSError as error:
             return _word(error.errno or 0)
 
-    def ends(self) -> tuple[str, int]:
+    def local_address(self) -> tuple[str, int]:
         """This side's address and port."""
         found = self._socket.getsockname()
         return found[0], found[1]
@@ -90,7 +92,7 @@ class Call:
     def close(self) -> None:
         self._socket.close()
 
-    def __enter__(self) -> Call:
+    def __enter__(self) -> HttpConnection:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -99,7 +101,7 @@ class Call:
     def _shake_hands(self) -> str:
         if self._tls is None:
             return ""
-        self._socket.settimeout(PATIENCE)
+        self._socket.settimeout(TIMEOUT_SECONDS)
         try:
             self._socket = self._tls.wrap_socket(self._socket)
         except TimeoutError:
@@ -111,7 +113,7 @@ class Call:
     def _answer(self) -> str:
         if not self._wait_for(write=False):
             return "timeout"
-        self._socket.settimeout(PATIENCE)
+        self._socket.settimeout(TIMEOUT_SECONDS)
         response = HTTPResponse(self._socket)
         try:
             response.begin()
@@ -128,16 +130,16 @@ class Call:
         watched: tuple[list[socket.socket], list[socket.socket]] = (
             ([], [self._socket]) if write else ([self._socket], [])
         )
-        for seconds in (FIRST_LOOK, PATIENCE - FIRST_LOOK):
+        for seconds in (STALL_SECONDS, TIMEOUT_SECONDS - STALL_SECONDS):
             if any(select.select(*watched, [], seconds)[:2]):
                 return True
             self._waiting()
         return False
 
 
-def opened(where: Where, kind: socket.SocketKind = socket.SOCK_STREAM) -> socket.socket:
+def open_socket(where: Endpoints, kind: socket.SocketKind = socket.SOCK_STREAM) -> socket.socket:
     """A socket in the place and of the user of a call; its source port may be shared by several."""
-    with where.namespace.entered(), identity(where.uid):
+    with where.namespace.entered(), socket_owner(where.uid):
         made = socket.socket(INET[where.family], kind)
     if where.source_port:
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -146,7 +148,7 @@ def opened(where: Where, kind: socket.SocketKind = socket.SOCK_STREAM) -> socket
 
 
 @contextlib.contextmanager
-def identity(uid: int | None) -> Iterator[None]:
+def socket_owner(uid: int | None) -> Iterator[None]:
     """Sockets made inside belong to this user and group, for this thread alone: xt_owner looks at their creator's."""
     if uid is None:
         yield
@@ -160,43 +162,43 @@ def identity(uid: int | None) -> Iterator[None]:
         _libc.setfsgid(os.getegid())
 
 
-def asked_name(where: Where, transport: str, patience: float = PATIENCE) -> str:
+def query_server_name(where: Endpoints, transport: str, patience: float = TIMEOUT_SECONDS) -> str:
     """A DNS query, and the name of the server that answered it (``lab.resolver``); the word for how it ended."""
     kind = socket.SOCK_DGRAM if transport == "udp" else socket.SOCK_STREAM
-    with opened(where, kind) as made:
+    with open_socket(where, kind) as made:
         made.settimeout(patience)
         # a reset instead of TIME_WAIT, so that another user can ask from the same port at once
         made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         try:
             made.connect((where.host, where.port))
             if transport == "udp":
-                made.send(query())
+                made.send(build_dns_query())
                 answer = made.recv(512)
             else:
-                question = query()
+                question = build_dns_query()
                 made.sendall(struct.pack("!H", len(question)) + question)
                 answer = made.recv(512)[2:]
         except TimeoutError:
             return "timeout"
         except OSError as error:
             return _word(error.errno or 0)
-    return read_text_record(answer)
+    return parse_txt_record(answer)
 
 
-def query() -> bytes:
+def build_dns_query() -> bytes:
     """The question ``who.lab. TXT`` (RFC 1035 section 4)."""
     return struct.pack("!6H", DNS_ID, 0x0100, 1, 0, 0, 0) + b"\x03who\x03lab\x00" + struct.pack("!2H", TXT, IN)
 
 
-def read_text_record(answer: bytes) -> str:
+def parse_txt_record(answer: bytes) -> str:
     """The first string of the only answer; ``garbage`` for anything else."""
-    start = len(query()) + 12
+    start = len(build_dns_query()) + 12
     if len(answer) <= start:
         return "garbage"
     return answer[start + 1 : start + 1 + answer[start]].decode("ascii", "replace")
 
 
-def settled(look: Callable[[], bool], seconds: float) -> bool:
+def wait_until(look: Callable[[], bool], seconds: float) -> bool:
     """Whether something becomes true within a time."""
     end = time.monotonic() + seconds
     while not look():

@@ -7,7 +7,7 @@ from typing import Any, get_args
 
 from meshnet.lab import scenario as words
 from meshnet.lab.scenario import Application, Scenario, Sidecar, Step, Variant
-from meshnet.lab.topology import ADDRESSES, Plan, Shape
+from meshnet.lab.topology import ADDRESSES, Layout, Shape
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.ports import parse_decimal
 from meshnet.model.value import replace
@@ -29,7 +29,7 @@ from meshnet.spec.fields import (
 from meshnet.spec.load import load_section
 from meshnet.spec.readers import choice
 
-FOLDER = Path(__file__).with_name("scenarios")
+SCENARIO_DIRECTORY = Path(__file__).with_name("scenarios")
 
 
 def _sysctl(word: str) -> tuple[str, int]:
@@ -57,15 +57,15 @@ TEXT = Single(ScalarType("", "a text", "client", str, max_length=400))
 PLACE = Single(ScalarType("", "a place", "client", choice(*ADDRESSES)))
 STEP = _fields(
     name=TEXT,
-    do=Single(_kind(words.Verb)),
-    sees=TEXT,
+    do=Single(_kind(words.Action)),
+    expect=TEXT,
     through=Single(_kind(words.Through)),
     origin=PLACE,
     target=PLACE,
     port=Single(PORT),
     ports=ScalarList(PORT, 9),
     uid=Single(ID),
-    held=TEXT,
+    connection=TEXT,
     transport=Single(_kind(words.Transport)),
     sourcePort=Single(PORT),
     tls=Single(_kind(words.ClientTls)),
@@ -75,17 +75,17 @@ DECLARED = _fields(port=Single(PORT), protocol=Single(_kind(Protocol)))
 SIDECAR = _fields(
     kind=Single(_kind(words.SidecarKind)),
     declared=SectionList(Section(Declared, DECLARED), 9, ("port",), Declared(80)),
-    dials=Single(CONNECT_TO),
-    carries=Single(_kind(Carries)),
+    connectTo=Single(CONNECT_TO),
+    addressHeader=Single(_kind(Carries)),
     uid=Single(ID),
     gid=Single(ID),
-    demandsCertificate=Single(BOOL),
+    requireClientCertificate=Single(BOOL),
 )
 APPLICATION = _fields(
     kind=Single(_kind(words.ApplicationKind)),
     ports=ScalarList(PORT, 9),
     listens=Single(_kind(words.Listens)),
-    behind=Single(_kind(Carries)),
+    trustedHeader=Single(_kind(Carries)),
     uid=Single(ID, optional=True),
 )
 POD = _fields(
@@ -100,30 +100,33 @@ POD = _fields(
     steps=STEPS,
 )
 VARIANT = Section(_changes, (*_fields(name=TEXT, outcomes=STEPS), *POD))
-TOPOLOGY = _fields(shape=Single(_kind(Shape)), secondCard=Single(BOOL), guest=Single(BOOL), thirdPod=Single(BOOL))
+TOPOLOGY = _fields(shape=Single(_kind(Shape)), secondInterface=Single(BOOL), guest=Single(BOOL), thirdPod=Single(BOOL))
 SCENARIO = _fields(
     about=TEXT,
     symptom=TEXT,
-    cure=TEXT,
-    topology=Section(Plan, TOPOLOGY),
+    fix=TEXT,
+    topology=Section(Layout, TOPOLOGY),
     variants=SectionList(VARIANT, 20, ("name",), Variant("redirect")),
 )
 
 
-def shipped() -> tuple[Scenario, ...]:
+def bundled_scenarios() -> tuple[Scenario, ...]:
     """Return every scenario that comes with meshnet, by name. SpecError."""
-    return tuple(read_text(path.read_text(encoding="utf-8"), path.stem) for path in sorted(FOLDER.glob("*.yaml")))
+    return tuple(
+        parse_scenario(path.read_text(encoding="utf-8"), path.stem)
+        for path in sorted(SCENARIO_DIRECTORY.glob("*.yaml"))
+    )
 
 
-def read_text(text: str, name: str) -> Scenario:
+def parse_scenario(text: str, name: str) -> Scenario:
     """Return the scenario in a text. SpecError."""
     try:
         found = load_section(Section(dict, (*SCENARIO, *POD)), text, name)
-        about, symptom, cure = (found.pop(key, "") for key in ("about", "symptom", "cure"))
-        plan, variants = found.pop("topology", Plan()), found.pop("variants", ())
+        about, symptom, fix = (found.pop(key, "") for key in ("about", "symptom", "fix"))
+        plan, variants = found.pop("topology", Layout()), found.pop("variants", ())
         base = Variant(**found)
         made = tuple(_variant(base, dict(item)) for item in variants) or (base,)
-        return Scenario(name, about, symptom, cure, made, plan)
+        return Scenario(name, about, symptom, fix, made, plan)
     except InvalidValue as error:
         raise SpecError([f"{name}: {error}"]) from None
 
@@ -139,4 +142,4 @@ def _variant(base: Variant, changes: dict[str, Any]) -> Variant:
 
 
 def _ending(step: Step, other: Step) -> Step:
-    return replace(step, sees=other.sees, through=other.through)
+    return replace(step, expect=other.expect, through=other.through)

@@ -1,0 +1,13 @@
+about: The pod has a second interface that should bypass the sidecar
+symptom: Without an exclusion, its traffic (a storage network, for example) would go through the sidecar.
+fix: List the interface in interfaces.exclude.
+topology: {secondInterface: true}
+variants:
+  - name: redirect
+    spec: {inbound: {mode: redirect, originalSource: true}, interfaces: {exclude: [eth1]}}
+  - name: tproxy
+    spec: {inbound: {mode: tproxy, originalSource: true}, interfaces: {exclude: [eth1]}}
+steps:
+  - {name: inbound on eth0, do: request, expect: client, through: inbound}
+  - {name: inbound on eth1, do: request, target: pod-second, expect: client-second, through: direct}
+  - {name: outbound on eth1, do: request, origin: pod, target: client-second, expect: pod-second, through: direct}
