@@ -133,7 +133,7 @@ def its_owner(monkeypatch: pytest.MonkeyPatch) -> Callable[[bool], None]:
 
     def said(foreign: bool) -> None:
         opened = os.open("/proc/self/ns/user", os.O_RDONLY) if foreign else None
-        monkeypatch.setattr(module.userns, "owner", lambda _: opened)
+        monkeypatch.setattr(module.userns, "open_owner", lambda _: opened)
         monkeypatch.setattr(module.userns, "enter_as_root", lambda user, namespace: None)
 
     return said

@@ -11,7 +11,7 @@ import signal
 import sys
 from pathlib import Path
 
-from meshnet.kernel import run, together
+from meshnet.kernel import run, tasks
 
 
 def fork():
@@ -20,8 +20,8 @@ def fork():
 
 CALLS = {
     "run": (run, lambda: run.run(["true"])),
-    "start_fork": (run, lambda: together.result(lambda: together.awaited(fork(), str))),
-    "outcomes": (together, lambda: together.outcomes(lambda _: together.awaited(run.start(["true"]), str), "ab")),
+    "start_fork": (run, lambda: tasks.run_task(lambda: tasks.awaited(fork(), str))),
+    "outcomes": (tasks, lambda: tasks.outcomes(lambda _: tasks.awaited(run.start(["true"]), str), "ab")),
 }
 """By name: a call, and the module in whose code it is interrupted."""
 

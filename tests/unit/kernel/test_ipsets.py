@@ -66,7 +66,7 @@ def test_no_look_where_no_set_ever_was(monkeypatch):
     assert ipsets.read_sets("MESHNET_") == () and script.asked == []
 
 
-@pytest.mark.parametrize("code", ipsets.ABSENT)
+@pytest.mark.parametrize("code", ipsets.UNSUPPORTED_ERRNOS)
 def test_a_kernel_without_sets(monkeypatch, code):
     play(monkeypatch, refused(code))
     assert ipsets.read_sets("MESHNET_") == ()
@@ -97,7 +97,9 @@ class Kernel:
         pass
 
     def send_batch(self, request):
-        name = ipsets.text(ipsets.attributes(request, 20)[ipsets.NAME])  # behind the headers of netlink and netfilter
+        name = ipsets.decode_string(
+            ipsets.parse_attributes(request, 20)[ipsets.NAME]
+        )  # behind the headers of netlink and netfilter
         self.asked.append(name)
         codes = self.codes.get(name, [])
         return codes.pop(0) if codes else 0

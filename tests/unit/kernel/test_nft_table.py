@@ -31,7 +31,7 @@ def test_tables_of_a_family(monkeypatch, family, number):
     assert script.asked[0][1][0] == number
 
 
-@pytest.mark.parametrize("code", nft_table.ABSENT)
+@pytest.mark.parametrize("code", nft_table.UNSUPPORTED_ERRNOS)
 def test_a_kernel_without_nf_tables(monkeypatch, code):
     play(monkeypatch, refused(code))
     assert nft_table.tables(4) == ()

@@ -133,7 +133,11 @@ def test_each_step_goes_to_its_tool(monkeypatch: pytest.MonkeyPatch) -> None:
 
     for place, name in ((nft, "begin_apply"), (module.ipsets, "begin_restore")):
         monkeypatch.setattr(place, name, begin)
-    for place, name in ((routes, "change"), (module.ipsets, "destroy"), (module.nft_table, "delete_whole_tables")):
+    for place, name in (
+        (routes, "apply_changes"),
+        (module.ipsets, "destroy"),
+        (module.nft_table, "delete_inet_tables"),
+    ):
         monkeypatch.setattr(place, name, lambda what: done.append(what) or what)
     change = RoutingChange("add", LocalAddress(parse_cidr("::6")))
     host = Host({})
