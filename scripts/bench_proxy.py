@@ -29,8 +29,8 @@ from meshnet.lab.servers import ADMIN_SOCKET, start_proxy  # noqa: E402
 from meshnet.model.spec import Outbound, Spec  # noqa: E402
 from meshnet.model.value import replace  # noqa: E402
 from meshnet.reconciler.session import Session  # noqa: E402
-from meshnet.sidecar.config import settings_of  # noqa: E402
-from meshnet.sidecar.envoy import Envoy  # noqa: E402
+from meshnet.sidecar.config import settings_from_spec  # noqa: E402
+from meshnet.sidecar.envoy import EnvoyOptions  # noqa: E402
 
 if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
@@ -58,7 +58,7 @@ def main() -> None:
             session.apply(spec)
         with start("server", (load, "serve", str(ECHO), str(SINK)), pod) as server:
             prefer(server.pid)
-            envoy = Envoy(settings_of(spec), admin=ADMIN_SOCKET)
+            envoy = EnvoyOptions(settings_from_spec(spec), admin=ADMIN_SOCKET)
             if endurance:
                 endure(load, client, pod, envoy)
             else:
@@ -74,7 +74,7 @@ def connect(client: Namespace, pod: Namespace) -> None:
     links.add_route(pod, "default", via=CLIENT)
 
 
-def measure(load: str, client: Namespace, pod: Namespace, envoy: Envoy) -> dict[str, dict[str, float]]:
+def measure(load: str, client: Namespace, pod: Namespace, envoy: EnvoyOptions) -> dict[str, dict[str, float]]:
     """Return the median rate of each measure, by proxy."""
     rates: dict[str, dict[str, list[float]]] = {name: {"embedded": [], "envoy": []} for name in MEASURES}
     for number in range(ROUNDS):
@@ -87,7 +87,7 @@ def measure(load: str, client: Namespace, pod: Namespace, envoy: Envoy) -> dict[
     return {name: {kind: statistics.median(values) for kind, values in kinds.items()} for name, kinds in rates.items()}
 
 
-def endure(load: str, client: Namespace, pod: Namespace, envoy: Envoy) -> None:
+def endure(load: str, client: Namespace, pod: Namespace, envoy: EnvoyOptions) -> None:
     """Print the memory that the embedded proxy takes."""
     count = open_at_once()
     settings = replace(envoy.settings, connections=count, client_connections=count)

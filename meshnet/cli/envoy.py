@@ -1,4 +1,4 @@
-"""``envoy``: the configuration of a real sidecar for a spec."""
+"""``meshnet envoy``: print the Envoy configuration for a spec."""
 
 from __future__ import annotations
 
@@ -12,47 +12,78 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-COMMENT = (
-    "# kubectl apply takes the document above. It is for every sidecar of its namespace: where other pods have\n"
-    "# other rules, give it a spec.workloadSelector. The one below is a patch of the pod's template:\n"
+PATCH_INSTRUCTIONS = (
+    "# Apply the EnvoyFilter above with kubectl. It affects every sidecar in its namespace, so add a\n"
+    "# spec.workloadSelector if other pods use different rules. Then apply this patch to the pod template:\n"
 )
 
 
 @click.command()
 @spec_argument
-@click.option("--envoyfilter", "istio", is_flag=True, help="Istio's EnvoyFilter and the pod's patch instead.")
-@click.option("--http", "http", multiple=True, type=click.IntRange(1, 65535), help="A port that speaks HTTP (again).")
-@click.option("--tcp", "tcp", multiple=True, type=click.IntRange(1, 65535), help="A declared port that speaks TCP.")
+@click.option("--envoyfilter", "istio", is_flag=True, help="Print an EnvoyFilter and a pod patch for Istio instead.")
+@click.option(
+    "--http",
+    "http",
+    multiple=True,
+    type=click.IntRange(1, 65535),
+    help="Declare an application port that serves HTTP. Can be repeated.",
+)
+@click.option(
+    "--tcp",
+    "tcp",
+    multiple=True,
+    type=click.IntRange(1, 65535),
+    help="Declare an application port that serves plain TCP. Can be repeated.",
+)
 @click.option(
     "--carries",
     type=click.Choice(["nothing", "proxy-protocol", "x-forwarded-for"]),
     default="nothing",
     show_default=True,
-    help="How declared ports are told of the client beside the address of the packets.",
+    help="Header that carries the client's address to the application on the --http and --tcp ports.",
 )
-@click.option("--admin", default="127.0.0.1:15000", show_default=True, help="HOST:PORT or the path of a unix socket.")
-@click.option("--access-log", default="/dev/stdout", show_default=True, help="File of the HTTP access log.")
-@click.option("--connections", type=click.IntRange(1, 1_000_000), help="Bound of open connections; none by default.")
-@click.option("-o", "--output", "form", type=click.Choice(["yaml", "json"]), default="yaml", show_default=True)
-def envoy(spec: str, istio: bool, form: str, **options: Any) -> None:
-    """Print Envoy's bootstrap for SPEC: the inbound and the outbound listener that the rules of SPEC lead to.
+@click.option(
+    "--admin",
+    default="127.0.0.1:15000",
+    show_default=True,
+    help="Envoy's admin interface: ADDRESS:PORT or the absolute path of a unix socket.",
+)
+@click.option("--access-log", default="/dev/stdout", show_default=True, help="Path of the HTTP access log.")
+@click.option(
+    "--connections", type=click.IntRange(1, 1_000_000), help="Maximum number of open connections. Unlimited by default."
+)
+@click.option(
+    "-o",
+    "--output",
+    "output_format",
+    type=click.Choice(["yaml", "json"]),
+    default="yaml",
+    show_default=True,
+    help="Output format.",
+)
+def envoy(spec: str, istio: bool, output_format: str, **options: Any) -> None:
+    """Print an Envoy bootstrap configuration with inbound and outbound listeners that match SPEC.
 
-    Families that the spec leaves open are both. Run it with a --base-id of its own, as the spec's sidecar user or
-    group, with CAP_NET_ADMIN (ambient, where the user isn't root).
+    Envoy listens on both IPv4 and IPv6 unless the spec sets `families`. Run it as the spec's sidecar user or group,
+    with a unique --base-id and with CAP_NET_ADMIN. A non-root user needs that as an ambient capability.
 
     \b
     Examples:
       meshnet envoy pod.yaml --http 80 >bootstrap.yaml && envoy -c bootstrap.yaml --base-id 7
       meshnet envoy pod.yaml --envoyfilter | kubectl apply -f -
     """
-    from meshnet.sidecar.envoy import bootstrap, envoy_of
+    from meshnet.sidecar.envoy import build_bootstrap, options_from_spec
     from meshnet.sidecar.envoyfilter import envoyfilter, pod_patch
 
-    wanted = meshnet.load(spec)
+    loaded_spec = meshnet.load(spec)
     if istio:
-        made, patch = envoyfilter(wanted), pod_patch(wanted)
-        commented = "".join(f"# {line}\n" for line in output.yaml_text([patch]).splitlines())
-        output.print_result([made, patch], form, f"{output.yaml_text([made])}---\n{COMMENT}{commented}")
+        resource, patch = envoyfilter(loaded_spec), pod_patch(loaded_spec)
+        commented_patch = "".join(f"# {line}\n" for line in output.yaml_text([patch]).splitlines())
+        output.print_result(
+            [resource, patch],
+            output_format,
+            f"{output.yaml_text([resource])}---\n{PATCH_INSTRUCTIONS}{commented_patch}",
+        )
     else:
-        bootstrapped = bootstrap(envoy_of(wanted, **options))
-        output.print_result(bootstrapped, form, output.yaml_text([bootstrapped]))
+        bootstrap = build_bootstrap(options_from_spec(loaded_spec, **options))
+        output.print_result(bootstrap, output_format, output.yaml_text([bootstrap]))

@@ -1,4 +1,4 @@
-"""``run``: a command whose only way to the network is a proxy."""
+"""``meshnet run``: run a command with all of its network traffic going through a proxy."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ if TYPE_CHECKING:
 
 
 class Ports(click.ParamType[tuple[int, ...]]):
-    """Port numbers with commas between them."""
+    """A comma-separated list of port numbers."""
 
     name = "ports"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[int, ...]:
-        return tuple(PORT.convert(word.strip(), param, ctx) for word in value.split(","))
+        return tuple(PORT.convert(text.strip(), param, ctx) for text in value.split(","))
 
 
-def file_name(context: click.Context, option: click.Parameter, value: str | None) -> str | None:
-    """Refuse ``--log -- COMMAND``, which would write a file called ``--``."""
+def validate_log_path(context: click.Context, option: click.Parameter, value: str | None) -> str | None:
+    """Reject a file name that starts with ``--``. Otherwise ``--log -- COMMAND`` would create a file named ``--``."""
     if value is not None and value.startswith("--"):
-        raise click.BadParameter("name a file, or - for standard error.", context, option)
+        raise click.BadParameter("expected a file name, or - for standard error.", context, option)
     return value
 
 
@@ -35,47 +35,53 @@ def file_name(context: click.Context, option: click.Parameter, value: str | None
     "--allow",
     multiple=True,
     metavar="HOSTS",
-    help="Allow only these hosts: names, *.domain, addresses or blocks, each with an optional :port. May be repeated.",
+    help="Allow only these hosts: a comma-separated list of names, *.domain patterns, IP addresses or CIDRs, "
+    "each with an optional :port. Can be repeated.",
 )
-@click.option("--deny", multiple=True, metavar="HOSTS", help="Refuse these hosts, whatever --allow says.")
+@click.option("--deny", multiple=True, metavar="HOSTS", help="Refuse connections to these hosts. Overrides --allow.")
 @click.option(
-    "--policy", metavar="FILE", help="More rules, one `allow HOSTS` or `deny HOSTS` a line. Read again when it changes."
+    "--policy",
+    metavar="FILE",
+    help="Read rules from FILE, one `allow HOSTS` or `deny HOSTS` per line. The file is reloaded when it changes.",
 )
 @click.option("--proxy", metavar="URL", help="Connect through this proxy: http://, https:// or socks5://.")
 @click.option(
     "--with",
     "transparent_proxy",
     metavar="COMMAND",
-    help="Start a transparent proxy inside, such as 'mitmdump --mode transparent', and send all TCP through it.",
+    help="Start a transparent proxy, such as 'mitmdump --mode transparent', and send all TCP through it.",
 )
 @click.option(
     "--ca",
     "authorities",
     metavar="FILE",
-    help="Trust the certificate authorities in this file too, for example that of a proxy that decrypts TLS.",
+    help="Make the command also trust the CA certificates in this PEM file, such as mitmproxy's.",
 )
-@click.option("--udp", is_flag=True, help="Let UDP through as well, by the same rules. QUIC then works.")
+@click.option("--udp", is_flag=True, help="Also forward UDP, including QUIC. The same allow and deny rules apply.")
 @click.option(
     "--host-port",
     "host_ports",
     type=Ports(),
     multiple=True,
     metavar="PORTS",
-    help="Let the command reach these ports of this host's 127.0.0.1. It has a 127.0.0.1 of its own otherwise.",
+    help="Let the command reach these ports on the host's 127.0.0.1. By default its localhost is isolated.",
 )
 @click.option(
-    "--log", metavar="FILE", callback=file_name, help="Write a line of JSON for each connection; - is standard error."
+    "--log",
+    metavar="FILE",
+    callback=validate_log_path,
+    help="Log each connection to FILE as a line of JSON. Use - for standard error.",
 )
-@click.option("--strict", is_flag=True, help="Exit with 1 if a connection was refused and the command didn't fail.")
-@click.option("--summary", is_flag=True, help="Print a table of all connections at the end.")
-@click.option("--print-spec", is_flag=True, help="Print the spec of the sandbox's rules, and do nothing.")
-@click.option("--user", metavar="NAME", help="Run the command as this user. Only root can.")
+@click.option("--strict", is_flag=True, help="Exit with status 1 if the command succeeds but a connection was refused.")
+@click.option("--summary", is_flag=True, help="Print a table of all connections when the command exits.")
+@click.option("--print-spec", is_flag=True, help="Print the spec for the sandbox's netfilter rules and exit.")
+@click.option("--user", metavar="NAME", help="Run the command as this user. Requires root.")
 def run(command: tuple[str, ...], print_spec: bool, **options: Any) -> int:
-    """Run a command whose only way to the network is a proxy.
+    """Run a command with all of its network traffic going through a proxy.
 
-    The command gets a network of its own. TCP, IPv4 and IPv6, and DNS go through the proxy in this process; everything
-    else is refused at once. It needs no root and changes nothing on this host. The command keeps its user, folder,
-    terminal and exit code.
+    The command runs in an isolated network namespace. Its TCP connections and DNS queries, over IPv4 and IPv6, go
+    through meshnet's built-in proxy. All other traffic is refused. This does not require root and changes nothing on
+    the host. The command runs with your user, working directory and terminal, and meshnet returns its exit code.
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""``sidecar``: the embedded proxy, for trying a spec where no other one is installed."""
+"""``meshnet sidecar``: run the embedded proxy, to try a spec without installing Envoy."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     default=4096,
     show_default=True,
     metavar="N",
-    help="Open connections in each direction. If all are taken, the client with the most connections loses the one "
-    "that was unused for longest.",
+    help="Maximum open connections per direction. At the limit, the client with the most connections loses its least "
+    "recently used one.",
 )
 @click.option(
     "--max-per-client",
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     default=2048,
     show_default=True,
     metavar="N",
-    help="Open inbound connections of one client: an IPv4 address or an IPv6 /64 network.",
+    help="Maximum open inbound connections per client (an IPv4 address or an IPv6 /64 network).",
 )
 @click.option(
     "--idle-timeout",
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     default=86400,
     show_default=True,
     metavar="SECONDS",
-    help="Close a connection after this time without data. Clients that have vanished are noticed after 90 seconds.",
+    help="Close connections that are idle for this long. TCP keep-alive detects dead clients after 90 seconds.",
 )
 @click.option(
     "--half-closed-timeout",
@@ -50,19 +50,20 @@ if TYPE_CHECKING:
     default=600,
     show_default=True,
     metavar="SECONDS",
-    help="The same for a connection that one side has finished.",
+    help="Idle timeout for connections on which one side has finished sending.",
 )
-@click.option("--log", metavar="FILE", help="Append a line of JSON for each connection that ends; - is standard error.")
+@click.option("--log", metavar="FILE", help="Log each connection to FILE as a line of JSON. Use - for standard error.")
 def sidecar(spec: str, netns: str | None, pid: int | None, **options: Any) -> None:
-    """Run the embedded transparent proxy for SPEC in a namespace, as the spec's first sidecar uid and gid.
+    """Run the embedded transparent proxy for SPEC in a network namespace.
 
-    It prints `ready` when it listens, and its counters as JSON on standard error at SIGUSR1 and when SIGTERM ends it.
+    The proxy runs as the first uid and gid in the spec's sidecar section, and prints `ready` once it is listening.
+    Stop it with SIGTERM. On exit and on SIGUSR1, it prints its counters to standard error as JSON.
 
     \b
     Example:
       meshnet sidecar pod.yaml --netns pod
     """
     from meshnet.kernel.netns import namespace_ref
-    from meshnet.sidecar.process import become_sidecar
+    from meshnet.sidecar.process import exec_sidecar
 
-    become_sidecar(meshnet.load(spec), namespace_ref(netns, pid), **options)
+    exec_sidecar(meshnet.load(spec), namespace_ref(netns, pid), **options)

@@ -14,9 +14,9 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from meshnet.model.errors import EXIT_FAILED
-from meshnet.sidecar.listener import listening
-from meshnet.sidecar.origin import endpoint_of
-from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE, become, die_with_parent, keep_only
+from meshnet.sidecar.listener import create_listener
+from meshnet.sidecar.origin import endpoint_from_sockaddr
+from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE, die_with_parent, drop_privileges, limit_capabilities
 
 TOLD = {"port": 80, "uid": None, "gid": None, "families": (4, 6), "hosts": ("", "")}
 """What the application is told. ``uid`` and ``gid`` None stay as they are. ``hosts`` has an address for each family."""
@@ -28,7 +28,7 @@ class Handler(BaseHTTPRequestHandler):
     wbufsize = -1  # an answer in one piece, which no delayed acknowledgement holds up
 
     def do_GET(self) -> None:
-        peer, local = endpoint_of(self.client_address), endpoint_of(self.connection.getsockname())
+        peer, local = endpoint_from_sockaddr(self.client_address), endpoint_from_sockaddr(self.connection.getsockname())
         said = {"peer": peer.host, "peer_port": peer.port, "local": str(local)}
         body = {"/peer": peer.host, "/port": str(peer.port)}.get(self.path, json.dumps(said)).encode()
         self.send_response(200)
@@ -57,11 +57,11 @@ def main(arguments: list[str]) -> int:
     """Serve until killed; the exit code is one of those in ``model.errors``."""
     told = TOLD | json.loads(arguments[0])
     try:
-        become(told["uid"], told["gid"], (CAP_NET_BIND_SERVICE,))
+        drop_privileges(told["uid"], told["gid"], (CAP_NET_BIND_SERVICE,))
         die_with_parent()
         ends = zip(told["families"], told["hosts"] or ("", ""), strict=False)
-        servers = [Server(listening(family, told["port"], host)) for family, host in ends]
-        keep_only(())
+        servers = [Server(create_listener(family, told["port"], host)) for family, host in ends]
+        limit_capabilities(())
     except OSError as error:
         print(f"application: {error}", file=sys.stderr)
         return EXIT_FAILED

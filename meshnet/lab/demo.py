@@ -16,8 +16,8 @@ from meshnet.model.text import table
 from meshnet.model.value import value
 from meshnet.probe.verify import verify
 from meshnet.reconciler.session import Session
-from meshnet.sidecar.config import settings_of
-from meshnet.sidecar.envoy import Envoy
+from meshnet.sidecar.config import settings_from_spec
+from meshnet.sidecar.envoy import EnvoyOptions
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ def _show(name: str, spec: Spec | None, topology: Topology, backend: BackendOpti
         stack.enter_context(start_application(pod, uid=APPLICATION_UID, gid=APPLICATION_UID))
         if spec is None:
             return Row(name, CLIENT, _ask(topology))
-        told = Envoy(settings_of(spec), admin=servers.ADMIN_SOCKET)
+        told = EnvoyOptions(settings_from_spec(spec), admin=servers.ADMIN_SOCKET)
         sidecar = stack.enter_context(servers.start_proxy(kind, told, pod))
         seen, through = _ask(topology), sidecar.counts().inbound
     with Session(pod.fd_ref, backend) as session:

@@ -23,7 +23,7 @@ from meshnet.lab.topology import ADDRESSES
 from meshnet.model.errors import MeshnetError, NamespaceError
 from meshnet.model.text import table
 from meshnet.model.value import value
-from meshnet.sidecar.envoy import Declared
+from meshnet.sidecar.envoy import DeclaredPort
 from meshnet.sidecar.process import module_command
 from meshnet.spec.dump import to_document
 from meshnet.spec.load import load_body
@@ -143,7 +143,7 @@ def main(arguments: list[str]) -> int:
 def _row(told: dict[str, Any]) -> Row:
     spec = load_body(told["spec"], "spec")
     # Envoy reads X-Forwarded-For only if it knows that the port speaks HTTP.
-    declared = (Declared(80),) if spec.inbound.client_address == "x-forwarded-for" else ()
+    declared = (DeclaredPort(80),) if spec.inbound.client_address == "x-forwarded-for" else ()
     variant = Variant(
         spec=spec,
         sidecar=Sidecar(told["sidecar"], declared),

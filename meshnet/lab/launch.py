@@ -13,7 +13,13 @@ sys.path.insert(0, sys.argv[1])
 
 from meshnet.kernel.mounts import SHARED_MEMORY, mount_private_shared_memory
 from meshnet.kernel.netns import missing_capabilities
-from meshnet.sidecar.privilege import CAP_DAC_OVERRIDE, become, change_ids, die_with_parent, hand_on
+from meshnet.sidecar.privilege import (
+    CAP_DAC_OVERRIDE,
+    change_ids,
+    die_with_parent,
+    drop_privileges,
+    set_ambient_capabilities,
+)
 
 CANNOT = 3
 
@@ -40,8 +46,8 @@ def main(told: dict) -> None:  # type: ignore[type-arg]
     else:
         # The program may lie below a folder that only root can enter, such as /root. This one ends with the exec.
         search = () if missing_capabilities(("CAP_DAC_OVERRIDE",)) else (CAP_DAC_OVERRIDE,)
-        become(told["uid"], told["gid"], (*told["capabilities"], *search))
-        hand_on(told["capabilities"], until_exec=search)
+        drop_privileges(told["uid"], told["gid"], (*told["capabilities"], *search))
+        set_ambient_capabilities(told["capabilities"], until_exec=search)
     die_with_parent()
     if os.getppid() != told["parent"]:
         sys.exit("the lab is gone")  # it ended before the line above: nobody would end this server

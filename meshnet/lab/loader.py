@@ -11,7 +11,7 @@ from meshnet.lab.topology import ADDRESSES, Layout, Shape
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.ports import parse_decimal
 from meshnet.model.value import replace
-from meshnet.sidecar.envoy import Carries, Declared, Protocol
+from meshnet.sidecar.envoy import ClientHeader, DeclaredPort, Protocol
 from meshnet.spec.fields import (
     BOOL,
     CONNECT_TO,
@@ -74,9 +74,9 @@ STEPS = SectionList(Section(Step, STEP), 20, ("name",), Step("client"))
 DECLARED = _fields(port=Single(PORT), protocol=Single(_kind(Protocol)))
 SIDECAR = _fields(
     kind=Single(_kind(words.SidecarKind)),
-    declared=SectionList(Section(Declared, DECLARED), 9, ("port",), Declared(80)),
+    declared=SectionList(Section(DeclaredPort, DECLARED), 9, ("port",), DeclaredPort(80)),
     connectTo=Single(CONNECT_TO),
-    addressHeader=Single(_kind(Carries)),
+    addressHeader=Single(_kind(ClientHeader)),
     uid=Single(ID),
     gid=Single(ID),
     requireClientCertificate=Single(BOOL),
@@ -85,7 +85,7 @@ APPLICATION = _fields(
     kind=Single(_kind(words.ApplicationKind)),
     ports=ScalarList(PORT, 9),
     listens=Single(_kind(words.Listens)),
-    trustedHeader=Single(_kind(Carries)),
+    trustedHeader=Single(_kind(ClientHeader)),
     uid=Single(ID, optional=True),
 )
 POD = _fields(

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from meshnet.diagnosis.scenario import read_cases
 from meshnet.lab.scenario import ForeignRules, Scenario, Sidecar, Step, Variant
-from meshnet.sidecar.envoy import Declared
+from meshnet.sidecar.envoy import DeclaredPort
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def _variant(case: Case, measurement: Measurement, text: str) -> Variant:
     conduct, localnet = case.conduct, measurement.route_localnet
     loopback = conduct.connect_to is not None
     sidecar = Sidecar(
-        declared=(Declared(80, "tcp"),) if loopback else (),
+        declared=(DeclaredPort(80, "tcp"),) if loopback else (),
         connect_to="loopback" if loopback else "original",
         uid=measurement.proxy_uid,
         gid=conduct.gid,

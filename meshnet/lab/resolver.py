@@ -13,7 +13,7 @@ import struct
 import sys
 
 from meshnet.model.errors import EXIT_FAILED
-from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE, become, die_with_parent
+from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE, die_with_parent, drop_privileges
 
 PEER_SECONDS = 2.0
 
@@ -23,7 +23,7 @@ def main(arguments: list[str]) -> int:
     told = json.loads(arguments[0])
     kinds = (socket.SOCK_DGRAM, socket.SOCK_STREAM)
     try:
-        become(told.get("uid"), told.get("uid"), (CAP_NET_BIND_SERVICE,))
+        drop_privileges(told.get("uid"), told.get("uid"), (CAP_NET_BIND_SERVICE,))
         die_with_parent()
         made = [_opened(host, told["port"], kind) for host in told["hosts"] for kind in kinds]
     except OSError as error:

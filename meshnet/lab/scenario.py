@@ -12,13 +12,13 @@ from typing import Literal
 from meshnet.lab.topology import ADDRESSES, Layout
 from meshnet.model.errors import InvalidValue
 from meshnet.model.value import value
-from meshnet.sidecar.envoy import Carries
+from meshnet.sidecar.envoy import ClientHeader
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.spec import ConnectTo, Spec
-    from meshnet.sidecar.envoy import Declared
+    from meshnet.sidecar.envoy import DeclaredPort
 
 Action = Literal[
     "request",
@@ -57,9 +57,9 @@ class Sidecar:
     """
 
     kind: SidecarKind = "envoy"
-    declared: tuple[Declared, ...] = ()
+    declared: tuple[DeclaredPort, ...] = ()
     connect_to: ConnectTo | None = None
-    address_header: Carries = "nothing"
+    address_header: ClientHeader = "nothing"
     uid: int | None = None
     gid: int | None = None
     original_source: bool | None = None
@@ -77,7 +77,7 @@ class Application:
     kind: ApplicationKind = "echo"
     ports: tuple[int, ...] = (80,)
     listens: Listens = "any"
-    trusted_header: Carries = "nothing"
+    trusted_header: ClientHeader = "nothing"
     uid: int | None = APPLICATION_UID
 
 

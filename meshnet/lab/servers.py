@@ -26,7 +26,7 @@ from meshnet.lab.process import Child, start, start_sidecar
 from meshnet.model.errors import MissingToolError, ToolError
 from meshnet.model.value import value
 from meshnet.sidecar.config import Settings
-from meshnet.sidecar.envoy import Envoy, bootstrap
+from meshnet.sidecar.envoy import EnvoyOptions, build_bootstrap
 from meshnet.sidecar.privilege import CAP_NET_ADMIN, CAP_NET_BIND_SERVICE
 
 TYPE_CHECKING = False
@@ -92,7 +92,7 @@ class Sidecar:
 
 
 def start_proxy(
-    kind: ProxyKind, told: Envoy, namespace: Enterable, *, require_client_certificate: bool = False
+    kind: ProxyKind, told: EnvoyOptions, namespace: Enterable, *, require_client_certificate: bool = False
 ) -> Sidecar:
     """Start a sidecar as the settings' uid and gid, with CAP_NET_ADMIN. MissingToolError, ToolError.
 
@@ -100,7 +100,7 @@ def start_proxy(
     """
     if kind == "embedded":
         return Sidecar(kind, start_sidecar(told.settings, namespace), _embedded_counts)
-    configuration = bootstrap(told)
+    configuration = build_bootstrap(told)
     if require_client_certificate:
         require_mutual_tls(configuration)
     text = json.dumps(configuration)
@@ -116,7 +116,7 @@ def start_custom_proxy(
     """
 
     def ready(child: Child) -> bool:
-        return all(is_listening(child.pid, port) for port in settings.own_ports)
+        return all(is_listening(child.pid, port) for port in settings.listener_ports)
 
     if isinstance(command, Path):
         text = command.read_text(encoding="utf-8")
@@ -160,7 +160,7 @@ def detect_sidecar() -> tuple[ProxyKind, str]:
     try:
         with (
             netns.create_anonymous() as namespace,
-            start_proxy("envoy", Envoy(Settings(), admin=ADMIN_SOCKET), namespace),
+            start_proxy("envoy", EnvoyOptions(Settings(), admin=ADMIN_SOCKET), namespace),
         ):
             return "envoy", ""
     except ToolError as error:

@@ -17,8 +17,8 @@ from meshnet.lab.topology import ADDRESSES, FAMILIES, Topology, address, run_ip_
 from meshnet.model.ports import PortRange
 from meshnet.model.value import replace
 from meshnet.reconciler.session import Session
-from meshnet.sidecar.config import Settings, settings_of
-from meshnet.sidecar.envoy import Envoy
+from meshnet.sidecar.config import Settings, settings_from_spec
+from meshnet.sidecar.envoy import EnvoyOptions
 from meshnet.sidecar.process import module_command
 
 TYPE_CHECKING = False
@@ -226,7 +226,7 @@ class Testbed:
         wanted = self.variant.sidecar
         if wanted.kind == "none":
             return
-        told = Envoy(
+        told = EnvoyOptions(
             self.settings(),
             wanted.declared,
             wanted.address_header,
@@ -259,7 +259,7 @@ def sidecar_settings(row: Row) -> Settings:
     """What a row's sidecar is told: as its spec says, or as a rule set's sidecar behaved, in the lab's bounds."""
     variant, wanted = row.variant, row.variant.sidecar
     if variant.spec is not None:
-        made = settings_of(variant.spec)
+        made = settings_from_spec(variant.spec)
     elif variant.rules is not None:
         made = Settings(inbound_mode=variant.rules.mode, inbound_mark=variant.rules.mark, families=(4,))
     else:

@@ -14,7 +14,7 @@ from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import MeshnetError
 from meshnet.sandbox.names import is_reserved
 from meshnet.sidecar.connector import NotAllowed
-from meshnet.sidecar.origin import Endpoint, endpoint_of
+from meshnet.sidecar.origin import Endpoint, endpoint_from_sockaddr
 from meshnet.sidecar.record import ConnectionRecord, error_text
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ class DatagramForwarder:
         flow = self._flows.get(key)
         if flow is not None and time.monotonic() - flow.last_used < SURE_SECONDS:
             return flow
-        destination = self._destination(endpoint_of(source.getsockname()), endpoint_of(client))
+        destination = self._destination(endpoint_from_sockaddr(source.getsockname()), endpoint_from_sockaddr(client))
         if flow is not None:
             if flow.destination == destination:
                 return flow
@@ -118,7 +118,7 @@ class DatagramForwarder:
             return None
         if len(self._flows) >= MOST_FLOWS:
             self._end(next(iter(self._flows)))
-        flow = self._flows[key] = Flow(endpoint_of(client), destination)
+        flow = self._flows[key] = Flow(endpoint_from_sockaddr(client), destination)
         task = asyncio.create_task(self._open(flow, source, client))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

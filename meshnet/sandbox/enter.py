@@ -15,8 +15,8 @@ from meshnet.sandbox import isolation, java_store, transparent, trust
 from meshnet.sandbox.interface import connect_to, connect_to_nothing
 from meshnet.sandbox.rules import DNS_PORT, TCP_PORT, UDP_PORT, apply_rules, choose_backend, sandbox_spec
 from meshnet.sandbox.seccomp import restrict_system_calls
-from meshnet.sidecar.listener import LOOPBACK, listening
-from meshnet.sidecar.privilege import CAP_NET_ADMIN, hand_on, keep_only
+from meshnet.sidecar.listener import LOOPBACK, create_listener
+from meshnet.sidecar.privilege import CAP_NET_ADMIN, limit_capabilities, set_ambient_capabilities
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class SandboxNetwork:
         if self._sandbox.udp:
             self.sockets.append(("connections", socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETFILTER)))
         for family in self._families:
-            self.sockets.append(("tcp", listening(family, TCP_PORT, LOOPBACK[family])))
+            self.sockets.append(("tcp", create_listener(family, TCP_PORT, LOOPBACK[family])))
             self.sockets += _dns_sockets(family)
             if self._sandbox.udp:
                 self.sockets.append(("udp", _datagrams(family, UDP_PORT)))
@@ -114,7 +114,9 @@ class SandboxNetwork:
         else:
             self.sockets += [item for family in self._families for item in _dns_sockets(family)]
         for family in self._families:
-            self.sockets += [("tcp", listening(family, port, LOOPBACK[family])) for port in self._sandbox.host_ports]
+            self.sockets += [
+                ("tcp", create_listener(family, port, LOOPBACK[family])) for port in self._sandbox.host_ports
+            ]
 
 
 def enter(sandbox: Sandbox, channel: socket.socket, parent: int) -> SandboxNetwork:
@@ -126,7 +128,7 @@ def enter(sandbox: Sandbox, channel: socket.socket, parent: int) -> SandboxNetwo
     try:
         _map_ids(sandbox, channel)
         # nft isn't run by root here, and needs the capability all the same.
-        hand_on((CAP_NET_ADMIN,), until_exec=range(32))
+        set_ambient_capabilities((CAP_NET_ADMIN,), until_exec=range(32))
         network = SandboxNetwork(sandbox)
         network.make()
         isolation.hide_resolvers()
@@ -167,7 +169,7 @@ def _map_ids(sandbox: Sandbox, channel: socket.socket) -> None:
 
 
 def _dns_sockets(family: Family) -> list[tuple[str, socket.socket]]:
-    return [("dns", listening(family, DNS_PORT, LOOPBACK[family])), ("dns", _datagrams(family, DNS_PORT))]
+    return [("dns", create_listener(family, DNS_PORT, LOOPBACK[family])), ("dns", _datagrams(family, DNS_PORT))]
 
 
 def _datagrams(family: Family, port: int) -> socket.socket:
@@ -188,4 +190,4 @@ def _drop_privileges(sandbox: Sandbox) -> None:
         os.setresuid(sandbox.uid, sandbox.uid, sandbox.uid)
     if sandbox.uid != 0:
         isolation.stay_this_user()
-    keep_only(set(range(32)) - set(isolation.DROPPED) if os.geteuid() == 0 and sandbox.privileged else ())
+    limit_capabilities(set(range(32)) - set(isolation.DROPPED) if os.geteuid() == 0 and sandbox.privileged else ())

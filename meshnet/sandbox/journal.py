@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from meshnet.sidecar.record import ConnectionRecord, RecordWriter
 
-PROXY_ENDED = "the proxy ended"
+PROXY_ENDED = "the proxy shut down"
 """What ``sidecar.proxy`` says of connections that are open when it ends."""
 
 MOST_HOSTS = 10_000

@@ -19,7 +19,7 @@ from meshnet.sandbox import isolation, transparent
 from meshnet.sandbox.enter import GO, MAP_IDS, MOST_SOCKETS, READY, Sandbox, enter, settle
 from meshnet.sandbox.error_text import error_as_json, error_from_json
 from meshnet.sandbox.journal import MOST_NAMED, tell
-from meshnet.sidecar.privilege import CAP_KILL, CAP_NET_ADMIN, CAP_SYS_PTRACE, adopt_orphans, become
+from meshnet.sidecar.privilege import CAP_KILL, CAP_NET_ADMIN, CAP_SYS_PTRACE, drop_privileges, set_subreaper
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ def supervise(sandbox: Sandbox, work: Callable[[], NoReturn], load_proxy: Callab
     """
     own_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     parent = os.getpid()
-    adopt_orphans(adopting=bool(sandbox.transparent_proxy))
+    set_subreaper(enabled=bool(sandbox.transparent_proxy))
     with SignalsBlocked():
         pid = os.fork()
         if pid:
@@ -92,10 +92,10 @@ def supervise(sandbox: Sandbox, work: Callable[[], NoReturn], load_proxy: Callab
                 own_end.send(GO)
             serve = load_proxy()
             sockets, proxy_pid = _receive_sockets(own_end)
-            adopt_orphans(adopting=False)
+            set_subreaper(enabled=False)
             _end_imports()
             if sandbox.groups is not None:  # root's work is done
-                become(sandbox.uid, sandbox.gid, (CAP_KILL, CAP_NET_ADMIN, CAP_SYS_PTRACE))
+                drop_privileges(sandbox.uid, sandbox.gid, (CAP_KILL, CAP_NET_ADMIN, CAP_SYS_PTRACE))
             with contextlib.suppress(BrokenPipeError):  # a signal has ended the child
                 own_end.send(GO)
         namespace = socket_namespace(sockets["dns"][-1])  # the command's, which may have ended already

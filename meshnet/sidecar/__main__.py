@@ -1,7 +1,7 @@
-"""``python -m meshnet.sidecar '<settings as JSON>'``: one sidecar in the namespace that it was started in.
+"""Run the embedded sidecar in the current namespace: ``python -m meshnet.sidecar '<settings as JSON>'``.
 
-Writes ``ready`` on stdout when it listens, its counters as one line of JSON on stderr at SIGUSR1 and at its end.
-SIGTERM and SIGINT end it, and so does the end of the process that started it.
+The process prints ``ready`` to stdout once it is listening. It prints its counters to stderr, as one line of JSON, on
+SIGUSR1 and on exit. It exits on SIGTERM or SIGINT, or when its parent process exits.
 """
 
 from __future__ import annotations
@@ -17,15 +17,22 @@ from meshnet.model.errors import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, Inva
 from meshnet.model.value import replace
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.listener import Listener, close_all, open_listeners
-from meshnet.sidecar.privilege import CAP_NET_ADMIN, CAP_NET_BIND_SERVICE, become, die_with_parent, keep_only
+from meshnet.sidecar.privilege import (
+    CAP_NET_ADMIN,
+    CAP_NET_BIND_SERVICE,
+    die_with_parent,
+    drop_privileges,
+    limit_capabilities,
+)
 from meshnet.sidecar.proxy import Proxy
 from meshnet.sidecar.record import RecordWriter
 
+FILES_PER_CONNECTION = 2
 SPARE_FILES = 256
 
 
 def main(arguments: list[str]) -> int:
-    """Run a sidecar to its end; the exit code is one of those in ``model.errors``."""
+    """Run the sidecar until it is stopped, and return an exit code from ``model.errors``."""
     try:
         settings = Settings.from_json(arguments[0] if len(arguments) == 1 else "")
     except InvalidValue as error:
@@ -34,15 +41,13 @@ def main(arguments: list[str]) -> int:
     try:
         writer = None if settings.log is None else RecordWriter(settings.log)
     except OSError as error:
-        print(f"sidecar: can't open the log {settings.log}: {error.strerror}", file=sys.stderr)
+        print(f"sidecar: cannot open log file {settings.log}: {error.strerror}", file=sys.stderr)
         return EXIT_FAILED
     try:
-        settings = _with_files(settings)
-        listeners = _prepared(settings)
+        settings = _fit_open_file_limit(settings)
+        listeners = _drop_root_and_listen(settings)
     except PermissionError as error:
-        print(
-            f"sidecar: needs CAP_NET_ADMIN, and CAP_SETUID and CAP_SETGID to change its ids: {error}", file=sys.stderr
-        )
+        print(f"sidecar: {error}; run it as root, or with CAP_NET_ADMIN, CAP_SETUID and CAP_SETGID", file=sys.stderr)
         return EXIT_UNAVAILABLE
     except OSError as error:
         print(f"sidecar: {error}", file=sys.stderr)
@@ -54,39 +59,47 @@ def main(arguments: list[str]) -> int:
     return 0
 
 
-def _prepared(settings: Settings) -> list[Listener]:
-    become(settings.uid, settings.gid, (CAP_NET_ADMIN, CAP_NET_BIND_SERVICE))
+def _drop_root_and_listen(settings: Settings) -> list[Listener]:
+    """Switch to the sidecar's user, open the listeners, then drop every capability except CAP_NET_ADMIN."""
+    drop_privileges(settings.uid, settings.gid, (CAP_NET_ADMIN, CAP_NET_BIND_SERVICE))
     die_with_parent()
     listeners = open_listeners(settings)
-    keep_only((CAP_NET_ADMIN,))
+    limit_capabilities((CAP_NET_ADMIN,))
     return listeners
 
 
-def _with_files(settings: Settings) -> Settings:
-    """Return the settings with no more connections than this process can have open files for, two each."""
-    files = 2 * (settings.listens_inbound + settings.listens_outbound)
-    wanted = files * settings.connections + SPARE_FILES
+def _fit_open_file_limit(settings: Settings) -> Settings:
+    """Raise the open file limit to fit the connection limits, and return the settings to use.
+
+    If the hard limit is too low, print a warning and return settings with lower connection limits.
+    """
+    directions = settings.listens_inbound + settings.listens_outbound
+    needed = directions * settings.connections * FILES_PER_CONNECTION + SPARE_FILES
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= wanted:
+    if soft == resource.RLIM_INFINITY or soft >= needed:
         return settings
-    allowed = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
-    if allowed == wanted:
+    new_limit = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
+    if new_limit == needed:
         return settings
-    connections = max(1, (allowed - SPARE_FILES) // files)
-    print(f"sidecar: at most {connections} connections: the limit of open files is {hard}", file=sys.stderr)
+    connections = max(1, (new_limit - SPARE_FILES) // (directions * FILES_PER_CONNECTION))
+    print(
+        f"sidecar: allowing only {connections} connections because the open file limit (ulimit -n) is {hard}",
+        file=sys.stderr,
+    )
     return replace(settings, connections=connections, client_connections=min(settings.client_connections, connections))
 
 
 async def _run(proxy: Proxy, listeners: list[Listener], writer: RecordWriter | None) -> None:
+    """Serve connections until SIGTERM or SIGINT arrives, then print the counters."""
     loop = asyncio.get_running_loop()
-    serving = loop.create_task(proxy.serve(listeners))
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, serving.cancel)
+    serve_task = loop.create_task(proxy.serve(listeners))
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, serve_task.cancel)
     loop.add_signal_handler(signal.SIGUSR1, _print_stats, proxy, writer)
     print("ready", flush=True)
     with contextlib.suppress(asyncio.CancelledError):
-        await serving
+        await serve_task
     _print_stats(proxy, writer)
 
 

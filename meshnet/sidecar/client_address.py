@@ -1,7 +1,8 @@
-"""The client of a connection that comes from a load balancer, as the balancer names it in the first bytes.
+"""Find the real client of a connection that arrives through a load balancer.
 
-Only trusted peers may name a client. The bytes are looked at while they stay in the socket (MSG_PEEK), so that the
-application gets everything but the PROXY header.
+The load balancer reports the client's address in a PROXY protocol header or in X-Forwarded-For. Only trusted peers may
+do so. Headers are inspected with MSG_PEEK, which leaves the data in the socket, so the application receives everything
+except the PROXY header.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import format_address, parse_address, parse_cidr
 from meshnet.model.errors import NotAllowed
-from meshnet.sidecar.forwarded_for import LONGEST_HEAD, read_entry, read_forwarded
+from meshnet.sidecar.forwarded_for import MAX_HEAD_BYTES, parse_entry, parse_forwarded_for
 from meshnet.sidecar.origin import Endpoint
-from meshnet.sidecar.proxy_header import has_signature, may_begin_header, read_header
+from meshnet.sidecar.proxy_header import could_be_header, has_signature, parse_header
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -28,157 +29,179 @@ if TYPE_CHECKING:
 
     Result = TypeVar("Result")
 
-HEADER_SECONDS = 10.0
-MOST_PROXIES = 32
-"""Trusted proxies in a row that X-Forwarded-For may name."""
+HEADER_TIMEOUT_SECONDS = 10.0
+MAX_PROXY_HOPS = 32
+"""Maximum number of X-Forwarded-For entries to inspect, counted from the end."""
 
-MAPPED = parse_cidr("::ffff:0:0/96")
-"""How a balancer that listens on one socket for both families may write an IPv4 address."""
+IPV4_MAPPED = parse_cidr("::ffff:0:0/96")
+"""IPv4-mapped addresses, which a load balancer with a dual-stack socket may report for IPv4 clients."""
 
-NO_CLIENTS = tuple(map(parse_cidr, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3", "::/96", "fe80::/10", "ff00::/8")))
-"""Addresses that no client has, or that mean something else in the pod: many applications trust 127.0.0.1."""
+INVALID_CLIENT_CIDRS = tuple(
+    map(parse_cidr, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3", "::/96", "fe80::/10", "ff00::/8"))
+)
+"""Addresses that a remote client cannot have. Accepting them is unsafe: many applications trust 127.0.0.1."""
 
 
-class ClientAddresses:
-    """Finds the clients of inbound connections, and refuses what could be a forged address."""
+class ClientAddressReader:
+    """Reads the real client address of inbound connections, and rejects headers that could be forged."""
 
     def __init__(self, settings: Settings, ledger: Ledger) -> None:
         self._mode = settings.client_address
-        self._trusted = settings.trusted_peers
+        self._trusted_peers = settings.trusted_peers
         self._ledger = ledger
 
-    def must_read(self, connection: Connection) -> bool:
-        """Whether a connection's first bytes decide what happens to it."""
+    def needs_inspection(self, connection: Connection) -> bool:
+        """Return whether the connection's first bytes must be inspected before any data is relayed."""
         if self._mode == "connection" or connection.direction == "outbound":
             return False
-        return self._mode == "proxy-protocol" or self._trusts(*parse_address(connection.client.host))
+        return self._mode == "proxy-protocol" or self._is_trusted(*parse_address(connection.client.host))
 
-    async def named_client(self, connection: Connection) -> Endpoint | None:
-        """Return the client that a trusted peer names, and take a PROXY header out of the stream. NotAllowed."""
-        if not self.must_read(connection) or not self._trusts(*parse_address(connection.client.host)):
+    async def read_real_client(self, connection: Connection) -> Endpoint | None:
+        """Return the client address that a trusted peer reports, or None if there is none.
+
+        A PROXY header is removed from the stream. Raises NotAllowed if the header is invalid or arrives too late.
+        """
+        if not self.needs_inspection(connection) or not self._is_trusted(*parse_address(connection.client.host)):
             return None
-        with self._counted():
-            read = self._from_header if self._mode == "proxy-protocol" else self._from_request
-            client = await read(connection.accepted)
+        with self._count_rejections():
+            read_client = self._read_proxy_header if self._mode == "proxy-protocol" else self._read_forwarded_for
+            client = await read_client(connection.accepted)
         if client is None:
             self._ledger.clients_unnamed += 1
         return client
 
-    async def refuse_header(self, connection: Connection) -> None:
-        """Wait until the client or the application has sent something. NotAllowed for a PROXY header.
+    async def reject_forged_header(self, connection: Connection) -> None:
+        """Wait for the first data from either side, and raise NotAllowed if the client sends a PROXY header.
 
-        It would come from an untrusted peer, or from a client behind a trusted one. An application that speaks first
-        expects no header.
+        Any legitimate header has already been consumed, so this one would be forged, either by an untrusted peer or by
+        a client of the load balancer. The check stops if the application sends data first, because such an application
+        does not expect a header.
         """
         if self._mode != "proxy-protocol" or connection.direction == "outbound":
             return
         assert connection.upstream is not None
-        sides = connection.accepted, connection.upstream
-        # Else an urgent byte could be missing now, and be a part of the stream later.
+        sockets = connection.accepted, connection.upstream
+        # Keep TCP urgent data inline. Otherwise a byte could be hidden from this check but still be relayed later.
         connection.accepted.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
-        data = await _first_bytes(0, *sides)  # it may stay idle for as long as any other connection
-        with self._counted():
-            async with asyncio.timeout(HEADER_SECONDS):
-                while data and may_begin_header(data):
+        data = await _peek_more(0, *sockets)  # only the usual idle timeout applies here
+        with self._count_rejections():
+            async with asyncio.timeout(HEADER_TIMEOUT_SECONDS):
+                while data and could_be_header(data):
                     if has_signature(data):
-                        trusted = self._trusts(*parse_address(connection.client.host))
-                        raise NotAllowed("second PROXY header" if trusted else "PROXY header of an untrusted peer")
-                    arrived = await _first_bytes(len(data), *sides)
-                    if len(arrived) == len(data):
+                        trusted = self._is_trusted(*parse_address(connection.client.host))
+                        raise NotAllowed("duplicate PROXY header" if trusted else "PROXY header from an untrusted peer")
+                    peeked = await _peek_more(len(data), *sockets)
+                    if len(peeked) == len(data):
                         if _has_data(connection.upstream):
                             return
                         raise NotAllowed("incomplete header")
-                    data = arrived
+                    data = peeked
 
-    async def _from_header(self, client: socket.socket) -> Endpoint | None:
-        header = await _parsed(client, read_header)
-        if header is None:  # closed without a byte, as by a balancer that only checks the port
+    async def _read_proxy_header(self, client: socket.socket) -> Endpoint | None:
+        """Consume the PROXY header and return its client address, or None if it has none."""
+        header = await _peek_and_parse(client, parse_header)
+        if header is None:  # closed without sending data, e.g. a TCP health check
             return None
         client.recv(header.length)
-        return None if header.client is None else _endpoint(*header.client)
+        return None if header.client is None else _client_endpoint(*header.client)
 
-    async def _from_request(self, client: socket.socket) -> Endpoint | None:
-        data = await _first_bytes(0, client)  # without a limit, as balancers open connections in advance
-        entries = await _parsed(client, read_forwarded, data) if data else None
+    async def _read_forwarded_for(self, client: socket.socket) -> Endpoint | None:
+        """Return the client address from X-Forwarded-For, or None if the request has no such header.
+
+        The client is the last entry that is not a trusted proxy. Its port is unknown and is set to 0.
+        """
+        data = await _peek_more(0, client)  # no timeout: load balancers open connections in advance
+        entries = await _peek_and_parse(client, parse_forwarded_for, data) if data else None
         if not entries:
             return None
-        for entry in reversed(entries[-MOST_PROXIES:]):
-            family, address = _unmapped(*read_entry(entry))
-            if not self._trusts(family, address):
+        for entry in reversed(entries[-MAX_PROXY_HOPS:]):
+            family, address = _unmap_ipv4(*parse_entry(entry))
+            if not self._is_trusted(family, address):
                 break
-        return _endpoint(family, address, 0)
+        return _client_endpoint(family, address, 0)
 
-    def _trusts(self, family: Family, address: int) -> bool:
-        return any(block.contains(family, address) for block in self._trusted)
+    def _is_trusted(self, family: Family, address: int) -> bool:
+        return any(cidr.contains(family, address) for cidr in self._trusted_peers)
 
     @contextlib.contextmanager
-    def _counted(self) -> Iterator[None]:
+    def _count_rejections(self) -> Iterator[None]:
+        """Count headers rejected inside the ``with`` block, and convert a timeout to NotAllowed."""
         try:
             yield
         except (NotAllowed, TimeoutError) as error:
             self._ledger.headers_refused += 1
             if isinstance(error, NotAllowed):
                 raise
-            raise NotAllowed("no complete header in time") from None
+            raise NotAllowed("timed out waiting for the header") from None
 
 
-async def _parsed(client: socket.socket, parse: Callable[[bytes], Result | None], data: bytes = b"") -> Result | None:
-    """Return what a stream begins with, or None if it ends without a byte. NotAllowed, TimeoutError."""
-    async with asyncio.timeout(HEADER_SECONDS):
+async def _peek_and_parse(
+    client: socket.socket, parse: Callable[[bytes], Result | None], data: bytes = b""
+) -> Result | None:
+    """Call ``parse`` on the socket's unread data until it returns a result instead of None.
+
+    ``data`` holds any bytes that were already peeked. Returns None if the client closes without sending anything.
+    Raises NotAllowed if it closes in the middle of the header, and TimeoutError if it is too slow.
+    """
+    async with asyncio.timeout(HEADER_TIMEOUT_SECONDS):
         while (result := parse(data)) is None:
-            arrived = await _first_bytes(len(data), client)
-            if len(arrived) == len(data):
+            peeked = await _peek_more(len(data), client)
+            if len(peeked) == len(data):
                 if data:
                     raise NotAllowed("incomplete header")
                 return None
-            data = arrived
+            data = peeked
     return result
 
 
-async def _first_bytes(known: int, client: socket.socket, *others: socket.socket) -> bytes:
-    """Return all bytes that wait in a socket, once there are more than ``known``; no more if the stream has ended.
+async def _peek_more(previous_size: int, client: socket.socket, *other_sockets: socket.socket) -> bytes:
+    """Wait until ``client`` has more than ``previous_size`` unread bytes, and return them without consuming them.
 
-    Data in one of the ``others`` ends the waiting too.
+    The wait also stops if the connection closes or one of ``other_sockets`` becomes readable. A result of exactly
+    ``previous_size`` bytes means that nothing new arrived, and its content must be ignored.
     """
     with contextlib.suppress(BlockingIOError, ConnectionError):
-        if len(arrived := client.recv(LONGEST_HEAD, socket.MSG_PEEK)) > known:
-            return arrived
-    client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, known + 1)  # or what is known would end the waiting
+        if len(peeked := client.recv(MAX_HEAD_BYTES, socket.MSG_PEEK)) > previous_size:
+            return peeked
+    # Raise the low-water mark, or the bytes that were already peeked would end the wait immediately.
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, previous_size + 1)
     try:
-        await _readable(client, *others)
-        return client.recv(LONGEST_HEAD, socket.MSG_PEEK)
+        await _wait_readable(client, *other_sockets)
+        return client.recv(MAX_HEAD_BYTES, socket.MSG_PEEK)
     except (BlockingIOError, ConnectionError):
-        return bytes(known)
+        return bytes(previous_size)
     finally:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
 
 
-def _has_data(side: socket.socket) -> bool:
+def _has_data(sock: socket.socket) -> bool:
     try:
-        return bool(side.recv(1, socket.MSG_PEEK))
+        return bool(sock.recv(1, socket.MSG_PEEK))
     except OSError:
         return False
 
 
-async def _readable(*sockets: socket.socket) -> None:
-    """Wait until one of some sockets has data, has ended or has failed."""
+async def _wait_readable(*sockets: socket.socket) -> None:
+    """Wait until any of the sockets has data, reaches EOF or fails."""
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()
-    for each in sockets:
-        loop.add_reader(each, ready.set)
+    for sock in sockets:
+        loop.add_reader(sock, ready.set)
     try:
         await ready.wait()
     finally:
-        for each in sockets:
-            loop.remove_reader(each)
+        for sock in sockets:
+            loop.remove_reader(sock)
 
 
-def _unmapped(family: Family, address: int) -> tuple[Family, int]:
-    return (4, address & 0xFFFFFFFF) if MAPPED.contains(family, address) else (family, address)
+def _unmap_ipv4(family: Family, address: int) -> tuple[Family, int]:
+    """Convert an IPv4-mapped IPv6 address to IPv4. Other addresses are returned unchanged."""
+    return (4, address & 0xFFFFFFFF) if IPV4_MAPPED.contains(family, address) else (family, address)
 
 
-def _endpoint(family: Family, address: int, port: int) -> Endpoint:
-    family, address = _unmapped(family, address)
-    if any(block.contains(family, address) for block in NO_CLIENTS):
-        raise NotAllowed("not a client's address")
+def _client_endpoint(family: Family, address: int, port: int) -> Endpoint:
+    """Return the endpoint for a reported address. Raises NotAllowed if a remote client cannot have that address."""
+    family, address = _unmap_ipv4(family, address)
+    if any(cidr.contains(family, address) for cidr in INVALID_CLIENT_CIDRS):
+        raise NotAllowed("invalid client address")
     return Endpoint(format_address(family, address), port)

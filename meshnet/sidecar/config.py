@@ -1,4 +1,4 @@
-"""What the embedded sidecar is told: one value, derived from a spec, handed to a child process as JSON."""
+"""Settings of the embedded sidecar. They are derived from a spec and passed to the sidecar process as JSON."""
 
 from __future__ import annotations
 
@@ -18,28 +18,32 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Cidr, Family
     from meshnet.model.spec import ClientAddress, ConnectTo, Inbound, InboundMode, OutboundMode
 
-MOST_CONNECTIONS = 100_000
-LONGEST_SECONDS = 366 * 86400
+MAX_CONNECTIONS = 100_000
+MAX_TIMEOUT_SECONDS = 366 * 86400
+TCP_MIN_MSS = 88
 
 
 @value
 class Settings:
-    """Everything that decides what the sidecar listens on, dials and runs as.
+    """The sidecar's listeners, upstream connections, identity and limits.
 
-    ``inbound_mark`` goes on an upstream socket that keeps the client's address, ``outbound_mark`` on outbound ones when
-    the sidecar's identity is a mark. ``connect_to`` is ``original`` (the destination that the client meant) or
-    ``loopback``: 127.0.0.1 / ::1 at the same port. Only connections to ``loopback_ports`` are led there, since services
-    that listen on localhost alone rely on it that nobody else reaches them. ``guests`` says that outbound connections
-    also come from outside, from virtual machines.
-    ``uid`` and ``gid`` of None stay as they are.
-
-    ``client_address`` says where the client's address is found, and ``trusted_peers`` who may name one.
-
-    ``connections`` limits the open ones in each direction, ``client_connections`` the inbound ones of one client.
-    ``connect_seconds`` limits a dial, ``idle_seconds`` how long nothing may pass, and ``half_closed_seconds`` the same
-    once one side has finished.
-    ``segment_sizes`` (inbound, outbound) are announced by the listeners, so that a capture shows who answered.
-    ``log`` is the file for a record of each connection, or ``-`` for standard error.
+    Attributes:
+        original_source: Connect to the application from the client's address.
+        inbound_mark: Packet mark for upstream sockets that use the client's address.
+        outbound_mark: Packet mark for outbound sockets, if the rules identify the sidecar by a mark.
+        passthrough4, passthrough6: Source addresses for connections to the application if the client's is not used.
+        uid, gid: The ids to run as. None keeps the current id.
+        connect_to: Where inbound connections go: their ``original`` destination, or the same port on ``loopback``.
+        loopback_ports: The only ports that may be forwarded to loopback. Other localhost services must stay private.
+        guests: Also accept outbound connections from guests (VMs or nested containers).
+        client_address: Where to read the client's address from.
+        trusted_peers: The load balancers that may report a client address.
+        connections: Maximum number of open connections per direction.
+        client_connections: Maximum number of open inbound connections per client.
+        connect_seconds: Timeout for opening an upstream connection.
+        idle_seconds, half_closed_seconds: Idle timeouts for open and half-closed connections.
+        segment_sizes: The MSS of the (inbound, outbound) listeners, which identifies them in a packet capture.
+        log: Path of the connection log, or ``-`` for standard error.
     """
 
     inbound_mode: InboundMode = "tproxy"
@@ -69,23 +73,32 @@ class Settings:
 
     def __post_init__(self) -> None:
         if not self.families or any(family not in (4, 6) for family in self.families):
-            raise InvalidValue(f"not address families ({list(self.families)})", "[4], [6] or [4, 6]")
-        for word, family in ((self.passthrough4, 4), (self.passthrough6, 6)):
-            if parse_address(word)[0] != family:
+            raise InvalidValue(f"invalid address families {list(self.families)}", "use [4], [6] or [4, 6]")
+        for address, family in ((self.passthrough4, 4), (self.passthrough6, 6)):
+            if parse_address(address)[0] != family:
+                example = PASSTHROUGH4 if family == 4 else PASSTHROUGH6
                 raise InvalidValue(
-                    f"not an IPv{family} address ({word})", PASSTHROUGH4 if family == 4 else PASSTHROUGH6
+                    f"invalid passthrough address {address}", f"use an IPv{family} address, such as {example}"
                 )
         if self.listens_inbound and self.listens_outbound and self.inbound_ports.covers(self.outbound_port):
-            raise InvalidValue(f"port {self.outbound_port} is inbound and outbound", "two different ports")
-        if min(self.connections, self.client_connections) < 1 or self.connections > MOST_CONNECTIONS:
-            raise InvalidValue(f"not a limit of connections ({self.connections})", f"1 to {MOST_CONNECTIONS}")
+            raise InvalidValue(
+                f"port {self.outbound_port} is both the inbound and the outbound port", "use two different ports"
+            )
+        if min(self.connections, self.client_connections) < 1 or self.connections > MAX_CONNECTIONS:
+            raise InvalidValue(
+                f"invalid connection limits ({self.connections} in total, {self.client_connections} per client)",
+                f"use numbers from 1 to {MAX_CONNECTIONS}",
+            )
         for seconds in (self.connect_seconds, self.idle_seconds, self.half_closed_seconds):
-            if not 0 < seconds <= LONGEST_SECONDS:
+            if not 0 < seconds <= MAX_TIMEOUT_SECONDS:
                 raise InvalidValue(
-                    f"not a time limit ({seconds})", f"more than 0 and at most {LONGEST_SECONDS} seconds"
+                    f"invalid timeout {seconds}", f"use more than 0 and at most {MAX_TIMEOUT_SECONDS} seconds"
                 )
-        if self.segment_sizes and (len(self.segment_sizes) != 2 or not all(n > 87 for n in self.segment_sizes)):
-            raise InvalidValue(f"not two segment sizes ({list(self.segment_sizes)})", "such as [1386, 1387]")
+        if self.segment_sizes and (len(self.segment_sizes) != 2 or min(self.segment_sizes) < TCP_MIN_MSS):
+            raise InvalidValue(
+                f"invalid TCP segment sizes {list(self.segment_sizes)}",
+                f"use two sizes of at least {TCP_MIN_MSS} bytes, such as [1386, 1387]",
+            )
 
     @property
     def listens_inbound(self) -> bool:
@@ -97,45 +110,52 @@ class Settings:
 
     @property
     def transparent(self) -> bool:
-        """Listeners take connections to addresses and ports that are not theirs (ip(7), IP_TRANSPARENT)."""
+        """Whether the listeners need IP_TRANSPARENT to accept connections for other addresses and ports."""
         return self.inbound_mode == "tproxy"
 
     @property
-    def own_ports(self) -> frozenset[int]:
+    def listener_ports(self) -> frozenset[int]:
         """Every port that this sidecar listens on."""
         inbound = range(self.inbound_ports.first, self.inbound_ports.last + 1) if self.listens_inbound else ()
         return frozenset((*inbound, *((self.outbound_port,) if self.listens_outbound else ())))
 
     def connects_to_loopback(self, port: int) -> bool:
-        """Whether an inbound connection to a port goes on to 127.0.0.1 or ::1."""
+        """Return whether inbound connections to ``port`` are forwarded to 127.0.0.1 or ::1."""
         return self.connect_to == "loopback" and any(ports.covers(port) for ports in self.loopback_ports)
 
     def passthrough(self, family: Family) -> str:
+        """Return the source address for connections to the application that do not use the client's address."""
         return self.passthrough4 if family == 4 else self.passthrough6
 
     def to_json(self) -> str:
-        """One line, for another process of meshnet that reads it with ``from_json``."""
+        """Serialise the settings as one line of JSON."""
         return json.dumps({name: getattr(self, name) for name in self.__match_args__}, default=str)
 
     @staticmethod
     def from_json(text: str) -> Settings:
-        """Return the settings in a line of ``to_json``. InvalidValue."""
+        """Parse the output of ``to_json``. Raises InvalidValue if it is malformed."""
         try:
-            found: dict[str, Any] = {
-                name: tuple(word) if isinstance(word, list) else word for name, word in json.loads(text).items()
+            fields: dict[str, Any] = {
+                name: tuple(item) if isinstance(item, list) else item for name, item in json.loads(text).items()
             }
-            inbound, loopback = parse_port_range(found["inbound_ports"]), map(parse_port_range, found["loopback_ports"])
-            peers = tuple(map(parse_cidr, found["trusted_peers"]))
-            found |= {"inbound_ports": inbound, "loopback_ports": tuple(loopback), "trusted_peers": peers}
-            return Settings(**found)
+            inbound, loopback = (
+                parse_port_range(fields["inbound_ports"]),
+                map(parse_port_range, fields["loopback_ports"]),
+            )
+            peers = tuple(map(parse_cidr, fields["trusted_peers"]))
+            fields |= {"inbound_ports": inbound, "loopback_ports": tuple(loopback), "trusted_peers": peers}
+            return Settings(**fields)
         except (ValueError, TypeError, AttributeError, KeyError) as error:
-            raise InvalidValue(f"not settings ({error})", "a line as written by to_json") from error
+            raise InvalidValue(
+                f"invalid sidecar settings ({error})", "pass the output of Settings.to_json()"
+            ) from error
 
 
-def settings_of(spec: Spec, families: tuple[Family, ...] = ()) -> Settings:
-    """The sidecar that a spec describes. ``families`` are by default the spec's; both, if that leaves them to the host.
+def settings_from_spec(spec: Spec, families: tuple[Family, ...] = ()) -> Settings:
+    """Return the sidecar settings for a spec.
 
-    With several uids or gids the first is taken: the rules know them all, a process has one of each.
+    ``families`` defaults to the spec's families, or to both if the spec has ``auto``. If the spec lists several uids or
+    gids, the sidecar runs as the first.
     """
     sidecar = spec.sidecar
     return Settings(
@@ -160,16 +180,19 @@ def settings_of(spec: Spec, families: tuple[Family, ...] = ()) -> Settings:
 
 
 def loopback_ports(inbound: Inbound) -> tuple[PortRange, ...]:
-    """The ports that may be connected to at the loopback address: those that a spec captures by name."""
+    """Return the ports that may be forwarded to loopback: ``inbound.ports`` minus the excluded ports.
+
+    The result is empty unless the spec has ``connectTo: loopback`` and lists its ports explicitly.
+    """
     if inbound.connect_to == "original" or inbound.ports == ALL:
         return ()
-    captured = bytearray(MAX_PORT + 2)
-    for ports, is_captured in (*((item, 1) for item in inbound.ports), *((item, 0) for item in inbound.exclude_ports)):
-        captured[ports.first : ports.last + 1] = bytes([is_captured]) * (ports.last - ports.first + 1)
-    found: list[PortRange] = []
-    first = captured.find(1)
+    intercepted = bytearray(MAX_PORT + 2)  # one flag per port, plus a final 0 that ends the last range
+    for ports, flag in (*((item, 1) for item in inbound.ports), *((item, 0) for item in inbound.exclude_ports)):
+        intercepted[ports.first : ports.last + 1] = bytes([flag]) * (ports.last - ports.first + 1)
+    ranges: list[PortRange] = []
+    first = intercepted.find(1)
     while first >= 0:
-        after = captured.find(0, first)
-        found.append(PortRange(first, after - 1))
-        first = captured.find(1, after)
-    return tuple(found)
+        end = intercepted.find(0, first)
+        ranges.append(PortRange(first, end - 1))
+        first = intercepted.find(1, end)
+    return tuple(ranges)

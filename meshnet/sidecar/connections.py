@@ -1,4 +1,4 @@
-"""The connections that are open in one direction, and which of them is closed when there are too many."""
+"""Track the proxy's open connections and enforce the connection limits."""
 
 from __future__ import annotations
 
@@ -16,28 +16,32 @@ if TYPE_CHECKING:
     from meshnet.sidecar.ledger import Direction, Flow, Ledger
     from meshnet.sidecar.origin import Endpoint
 
-QUIET_SECONDS = 60.0
-"""A client at its limit may replace a connection that has been unused for this long."""
+EVICTION_IDLE_SECONDS = 60.0
+"""A client at its limit may evict one of its connections that has been idle for this long."""
 
-NONE: OrderedDict[Connection, None] = OrderedDict()
+NO_CONNECTIONS: OrderedDict[Connection, None] = OrderedDict()
 
 
 class Connection:
-    """An intercepted connection: what its connector may read, and what goes into its record.
+    """An intercepted connection, with its two sockets and the details for the connection log.
 
-    ``accepted`` is the client's socket, and ``destination`` is where the client wanted to connect. ``source`` is the
-    client that the application sees, which differs from ``client`` if that is a load balancer. ``address``,
-    ``host``, ``server_name`` and ``process`` are for the record, and a connector may set them. If it passes on the
-    client's first bytes itself, it counts them in ``sent``.
+    Attributes:
+        accepted: The socket connected to the client.
+        upstream: The socket that the proxy opened to the destination.
+        upstream_flow: The source and destination of ``upstream``.
+        destination: The original destination, before interception.
+        source: The real client. It differs from ``client`` if that is a load balancer.
+        address, host, server_name, process: Details for the log, which a connector may fill in.
+        sent, received: Byte counts, as the client sees them. A connector adds any bytes that it forwards to ``sent``.
+        rule: The reason why the connection was refused, or None if it is allowed.
     """
 
     __slots__ = (
-        "_siblings",
+        "_client_queue",
         "accepted",
         "address",
         "client",
         "destination",
-        "dialled",
         "direction",
         "error",
         "half_closed",
@@ -52,6 +56,7 @@ class Connection:
         "started",
         "task",
         "upstream",
+        "upstream_flow",
     )
 
     def __init__(self, direction: Direction, client: Endpoint, destination: Endpoint, accepted: socket.socket) -> None:
@@ -60,7 +65,7 @@ class Connection:
         self.destination = destination
         self.accepted = accepted
         self.upstream: socket.socket | None = None
-        self.dialled: Flow | None = None
+        self.upstream_flow: Flow | None = None
         self.task: asyncio.Task[None] | None = None
 
         self.address: str | None = destination.host
@@ -73,21 +78,22 @@ class Connection:
         self.sent = self.received = 0
         self.rule: str | None = None
         self.error: str | None = None
-        self._siblings: OrderedDict[Connection, None] = NONE
+        self._client_queue: OrderedDict[Connection, None] = NO_CONNECTIONS
 
     @property
     def flow(self) -> Flow:
         return (self.client, self.destination)
 
-    def join(self, siblings: OrderedDict[Connection, None]) -> None:
-        """Take a place among the open connections of the same client."""
-        siblings[self] = None
-        self._siblings = siblings
+    def enqueue(self, client_queue: OrderedDict[Connection, None]) -> None:
+        """Append this connection to its client's queue of open connections, which is in least recently used order."""
+        client_queue[self] = None
+        self._client_queue = client_queue
 
-    def used(self) -> None:
+    def mark_active(self) -> None:
+        """Record activity: restart the idle timer and make this the client's most recently used connection."""
         self.last_used = time.monotonic()
-        if self in self._siblings:
-            self._siblings.move_to_end(self)
+        if self in self._client_queue:
+            self._client_queue.move_to_end(self)
 
     def close(self) -> None:
         self.accepted.close()
@@ -95,76 +101,82 @@ class Connection:
             self.upstream.close()
 
 
-class Connections:
-    """At most ``limit`` connections, and ``client_limit`` of one client; ``end`` closes those that have to go."""
+class ConnectionPool:
+    """The open connections in one direction, limited to ``limit`` in total and ``client_limit`` per client.
 
-    def __init__(self, ledger: Ledger, limit: int, client_limit: int, end: Callable[[Connection, str], None]) -> None:
+    ``abort(connection, reason)`` is called to close a connection that is evicted or times out.
+    """
+
+    def __init__(self, ledger: Ledger, limit: int, client_limit: int, abort: Callable[[Connection, str], None]) -> None:
         self._ledger = ledger
         self.limit = limit
         self.client_limit = client_limit
-        self._end = end
-        self._by_client: dict[str, OrderedDict[Connection, None]] = {}  # of each client, the longest unused first
+        self._abort = abort
+        self._by_client: dict[str, OrderedDict[Connection, None]] = {}  # least recently used first
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
     def add(self, connection: Connection) -> bool:
-        """Give a new connection a place; False if there is no room.
+        """Add a connection, evicting another if a limit is reached. Return False if the new one must be refused.
 
-        When all places are taken, the client with the most connections loses the one that was unused for longest.
-        So one client can't keep the others out, whether its connections are idle or busy.
+        When the pool is full, the client with the most connections loses its least recently used one. This stops a
+        single client from locking out the others.
         """
-        client = client_of(connection.source.host)
-        own = self._by_client.get(client, NONE)
-        if len(own) >= self.client_limit:
-            crowd = own
+        client = client_key(connection.source.host)
+        client_connections = self._by_client.get(client, NO_CONNECTIONS)
+        if len(client_connections) >= self.client_limit:
+            eviction_candidates = client_connections
         elif self._count >= self.limit:
-            crowd = max(self._by_client.values(), key=len)
+            eviction_candidates = max(self._by_client.values(), key=len)
         else:
-            crowd = NONE
-        if crowd:
-            oldest = next(iter(crowd))
-            if len(crowd) <= len(own) + 1 and time.monotonic() - oldest.last_used < QUIET_SECONDS:
+            eviction_candidates = NO_CONNECTIONS
+        if eviction_candidates:
+            oldest = next(iter(eviction_candidates))
+            is_fair_to_evict = (
+                len(eviction_candidates) > len(client_connections) + 1
+            )  # its owner has more connections than the new client will
+            if not is_fair_to_evict and time.monotonic() - oldest.last_used < EVICTION_IDLE_SECONDS:
                 self._ledger.full_refused += 1
                 return False
             self._ledger.replaced += 1
             self.remove(oldest)
-            self._end(oldest, "replaced by a new connection")
-        connection.join(self._by_client.setdefault(client, OrderedDict()))
+            self._abort(oldest, "replaced by a new connection")
+        connection.enqueue(self._by_client.setdefault(client, OrderedDict()))
         self._count += 1
         return True
 
     def remove(self, connection: Connection) -> None:
-        """Give up a connection's place; nothing happens if it has none any more."""
-        client = client_of(connection.source.host)
-        own = self._by_client.get(client, NONE)
-        if connection in own:
-            del own[connection]
+        """Remove a connection from the pool, if it is present."""
+        client = client_key(connection.source.host)
+        client_connections = self._by_client.get(client, NO_CONNECTIONS)
+        if connection in client_connections:
+            del client_connections[connection]
             self._count -= 1
-            if not own:
+            if not client_connections:
                 del self._by_client[client]
 
-    def end_unused(self, idle_seconds: float, half_closed_seconds: float) -> None:
-        """End the connections on which nothing has passed for so long; half-closed ones have a time of their own."""
+    def expire_idle(self, idle_seconds: float, half_closed_seconds: float) -> None:
+        """Abort connections that have been idle for ``idle_seconds``, or for ``half_closed_seconds`` if half-closed."""
         now = time.monotonic()
         for connection in self.all():
-            patience = half_closed_seconds if connection.half_closed else idle_seconds
-            if now - connection.last_used >= patience:
+            timeout = half_closed_seconds if connection.half_closed else idle_seconds
+            if now - connection.last_used >= timeout:
                 self._ledger.expired += 1
                 self.remove(connection)
-                self._end(connection, "idle timeout")
+                self._abort(connection, "idle timeout")
 
     def all(self) -> list[Connection]:
-        return [connection for own in self._by_client.values() for connection in own]
+        return [connection for client_connections in self._by_client.values() for connection in client_connections]
 
 
-def client_of(host: str) -> str:
-    """Return what counts as one client: an IPv4 address, or the /64 network of an IPv6 address (a host has it all)."""
+def client_key(host: str) -> str:
+    """Return the key for per-client limits: the IPv4 address, or the IPv6 /64 prefix, since one host can own a /64."""
     return socket.inet_pton(socket.AF_INET6, host)[:8].hex() if ":" in host else host
 
 
-def reset_on_close(side: socket.socket) -> None:
-    """Have a socket send RST when it is closed (socket(7), SO_LINGER of zero seconds)."""
-    if side.fileno() >= 0:
-        side.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+def reset_on_close(sock: socket.socket) -> None:
+    """Make the socket send a TCP reset when it is closed, by setting SO_LINGER to zero."""
+    if sock.fileno() >= 0:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

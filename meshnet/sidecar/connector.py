@@ -1,4 +1,4 @@
-"""How the proxy opens its own side of a connection: implement ``Connector`` to filter connections or to use a proxy."""
+"""The interface for opening upstream connections. Implement it to filter connections or to use another proxy."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ class Connector(Protocol):
     """Opens the upstream side of each connection that the proxy has accepted."""
 
     async def connect(self, connection: Connection) -> socket.socket:
-        """Return a connected TCP socket. What was read from the client was sent to it, and nothing was read from it.
+        """Return a TCP socket connected to the destination. The proxy makes it non-blocking and closes it later.
 
-        The proxy makes it non-blocking and closes it. NotAllowed, OSError and TimeoutError refuse the client.
-        It is cancelled after ``Settings.connect_seconds``, or if the connection has to make room for another one.
+        An implementation must forward any bytes that it reads from the client, and must not consume any from the
+        destination. It can refuse the client by raising NotAllowed, OSError or TimeoutError. The call is cancelled
+        after ``Settings.connect_seconds``, or if the connection is evicted.
         """

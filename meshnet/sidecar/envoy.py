@@ -1,8 +1,11 @@
-"""Envoy's bootstrap for a spec, as plain data: what a real sidecar has to be told so that the rules fit it.
+"""Build the Envoy bootstrap configuration (v3 API) that matches a spec's netfilter rules.
 
-Two listeners take what the rules bring: ``virtualInbound`` what came for the pod, ``virtualOutbound`` what the pod
-sends. Both ask the kernel for the destination (``original_dst``); where the spec keeps the source, ``original_src``
-puts the client's address and the mark on the connection to the application. Field names are those of Envoy's v3 API.
+The ``virtualInbound`` listener receives traffic to the pod, and ``virtualOutbound`` receives traffic from it. Both get
+the original destination from the ``original_dst`` filter. If the spec preserves the client address, the
+``original_src`` filter sets that address and the inbound mark on the connection to the application.
+
+A *declared* port is an application port given with ``--http`` or ``--tcp``. It gets a dedicated filter chain and
+cluster. All other ports use the *passthrough* chain, which forwards plain TCP.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.ports import parse_port
 from meshnet.model.value import value
-from meshnet.sidecar.config import settings_of
+from meshnet.sidecar.config import settings_from_spec
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,118 +27,135 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
     from meshnet.sidecar.config import Settings
 
-    Data = dict[str, Any]
+    Config = dict[str, Any]
 
 Protocol = Literal["http", "tcp"]
-Carries = Literal["nothing", "proxy-protocol", "x-forwarded-for"]
+ClientHeader = Literal["nothing", "proxy-protocol", "x-forwarded-for"]
 
-TYPE = "type.googleapis.com/envoy."
-ANY: dict[Family, str] = {4: "0.0.0.0", 6: "::"}  # noqa: S104  the rules bring what is for any address
+TYPE_URL_PREFIX = "type.googleapis.com/envoy."
+WILDCARD_ADDRESS: dict[Family, str] = {4: "0.0.0.0", 6: "::"}  # noqa: S104  intercepted traffic can have any destination
 LOOPBACK: dict[Family, str] = {4: "127.0.0.1", 6: "::1"}
 SOL_SOCKET, SO_MARK = 1, 36
 IPPROTO_TCP, TCP_MAXSEG = 6, 2
-"""Numbers of Linux (asm-generic/socket.h, linux/tcp.h): Envoy takes socket options by number."""
+"""From asm-generic/socket.h and linux/tcp.h. Envoy takes socket options by number."""
 
 
 @value
-class Declared:
-    """A port of the application that the sidecar knows: inbound connections to it have a filter chain of their own."""
+class DeclaredPort:
+    """An application port with a known protocol. It gets a dedicated inbound filter chain."""
 
     port: int
     protocol: Protocol = "http"
 
     def __post_init__(self) -> None:
         if self.protocol not in ("http", "tcp"):
-            raise InvalidValue(f"no protocol of a declared port ({self.protocol})", "http or tcp")
+            raise InvalidValue(f"invalid protocol {self.protocol} for port {self.port}", "use http or tcp")
 
 
 @value
-class Envoy:
-    """What decides a bootstrap beside the sidecar's settings.
+class EnvoyOptions:
+    """The inputs for an Envoy bootstrap configuration.
 
-    ``carries`` is how a declared port's application learns of its client other than by the packets' address.
-    ``admin`` is ``host:port`` or the absolute path of a unix socket. ``connections`` bounds the open ones of the
-    whole process; None leaves Envoy's own bounds.
+    ``carries`` selects the header, if any, that carries the client address to the application on declared ports.
+    ``admin`` is the admin interface's ``address:port``, or the absolute path of a unix socket. ``connections`` limits
+    the total number of open connections. None keeps Envoy's default.
     """
 
     settings: Settings
-    declared: tuple[Declared, ...] = ()
-    carries: Carries = "nothing"
+    declared: tuple[DeclaredPort, ...] = ()
+    carries: ClientHeader = "nothing"
     admin: str = "127.0.0.1:15000"
     access_log: str = "/dev/stdout"
     connections: int | None = None
 
     def __post_init__(self) -> None:
-        numbers = [item.port for item in self.declared]
-        if len(set(numbers)) != len(numbers):
-            raise InvalidValue("a declared port twice", "each port once")
+        declared_ports = [item.port for item in self.declared]
+        if len(set(declared_ports)) != len(declared_ports):
+            duplicate = next(port for port in declared_ports if declared_ports.count(port) > 1)
+            raise InvalidValue(f"port {duplicate} is declared twice", "pass each port to --http or --tcp only once")
         if self.carries == "x-forwarded-for" and any(item.protocol != "http" for item in self.declared):
-            raise InvalidValue("x-forwarded-for on a port that isn't HTTP", "proxy-protocol, or http ports alone")
+            raise InvalidValue(
+                "--carries x-forwarded-for works only with HTTP ports", "remove --tcp, or use --carries proxy-protocol"
+            )
         if self.carries != "nothing" and not self.declared:
-            raise InvalidValue(f"{self.carries} without a declared port", "the application's port, such as 80")
+            raise InvalidValue(
+                f"--carries {self.carries} requires an application port", "add --http PORT or --tcp PORT"
+            )
         if not self.admin.startswith("/"):
-            host, _, number = self.admin.rpartition(":")
+            host, _, port = self.admin.rpartition(":")
             if not host:
-                hint = "127.0.0.1:15000, or an absolute path"
-                raise InvalidValue(f"no place of an admin interface ({self.admin})", hint)
-            parse_address(host[1:-1] if host[0] + host[-1] == "[]" else host)  # Envoy looks no name up
-            parse_port(number)
+                hint = "use ADDRESS:PORT, such as 127.0.0.1:15000, or the absolute path of a unix socket"
+                raise InvalidValue(f"invalid admin address {self.admin}", hint)
+            parse_address(host[1:-1] if host[0] + host[-1] == "[]" else host)  # Envoy does not resolve host names here
+            parse_port(port)
         for ports in self.settings.loopback_ports:
-            missing = next((number for number in range(ports.first, ports.last + 1) if number not in numbers), None)
+            missing = next((port for port in range(ports.first, ports.last + 1) if port not in declared_ports), None)
             if missing is not None:
                 raise InvalidValue(
-                    f"inbound.connectTo is loopback, and port {missing} isn't declared",
-                    f"every port of inbound.ports, such as --tcp {missing} (or --http)",
+                    f"port {missing} must be declared because inbound.connectTo is loopback",
+                    f"add --tcp {missing} or --http {missing}, and do the same for every port in inbound.ports",
                 )
 
 
-def envoy_of(spec: Spec, http: Iterable[int] = (), tcp: Iterable[int] = (), **more: Any) -> Envoy:
-    """Return what a spec decides, with declared ports; ``more`` are further fields of ``Envoy``."""
-    declared = (*map(Declared, http), *(Declared(number, "tcp") for number in tcp))
-    return Envoy(settings_of(spec), declared, **more)
+def options_from_spec(spec: Spec, http: Iterable[int] = (), tcp: Iterable[int] = (), **fields: Any) -> EnvoyOptions:
+    """Return the Envoy options for a spec and its HTTP and TCP ports. ``fields`` sets other ``EnvoyOptions`` fields."""
+    declared = (*map(DeclaredPort, http), *(DeclaredPort(port, "tcp") for port in tcp))
+    return EnvoyOptions(settings_from_spec(spec), declared, **fields)
 
 
-def bootstrap(envoy: Envoy) -> Data:
-    """The whole bootstrap, ready to be written as JSON or YAML. InvalidValue if Envoy can't find the clients."""
-    if envoy.settings.client_address == "x-forwarded-for":
-        if not any(item.protocol == "http" for item in envoy.declared):
-            raise InvalidValue("clientAddress x-forwarded-for, and no port is declared as HTTP", "such as --http 80")
-        if envoy.carries == "x-forwarded-for":
-            raise InvalidValue("x-forwarded-for is where the client's address comes from", "no --carries")
-    settings = envoy.settings
-    listeners = [*([_inbound(envoy)] if settings.listens_inbound else [])]
-    listeners += [*([_outbound(envoy)] if settings.listens_outbound else [])]
-    made: Data = {
+def build_bootstrap(options: EnvoyOptions) -> Config:
+    """Return the bootstrap configuration, ready to be serialised as JSON or YAML.
+
+    Raises InvalidValue if the options conflict with ``clientAddress: x-forwarded-for``.
+    """
+    if options.settings.client_address == "x-forwarded-for":
+        if not any(item.protocol == "http" for item in options.declared):
+            raise InvalidValue(
+                "inbound.clientAddress is x-forwarded-for, which requires an HTTP port",
+                "declare one, such as --http 80",
+            )
+        if options.carries == "x-forwarded-for":
+            raise InvalidValue(
+                "--carries x-forwarded-for cannot be used when inbound.clientAddress is x-forwarded-for",
+                "remove --carries: the application already receives the load balancer's header",
+            )
+    settings = options.settings
+    listeners = [_inbound_listener(options)] if settings.listens_inbound else []
+    if settings.listens_outbound:
+        listeners.append(_outbound_listener(options))
+    bootstrap: Config = {
         "node": {"id": "meshnet", "cluster": "meshnet"},
-        "admin": {"address": _admin(envoy.admin)},
-        "static_resources": {"listeners": listeners, "clusters": _clusters(envoy)},
+        "admin": {"address": _admin_address(options.admin)},
+        "static_resources": {"listeners": listeners, "clusters": _clusters(options)},
     }
-    if envoy.connections is not None:
+    if options.connections is not None:
         limit = {
-            "@type": TYPE + "extensions.resource_monitors.downstream_connections.v3.DownstreamConnectionsConfig",
-            "max_active_downstream_connections": envoy.connections,
+            "@type": TYPE_URL_PREFIX
+            + "extensions.resource_monitors.downstream_connections.v3.DownstreamConnectionsConfig",
+            "max_active_downstream_connections": options.connections,
         }
         name = "envoy.resource_monitors.global_downstream_max_connections"
-        made["overload_manager"] = {"resource_monitors": [{"name": name, "typed_config": limit}]}
-    return made
+        bootstrap["overload_manager"] = {"resource_monitors": [{"name": name, "typed_config": limit}]}
+    return bootstrap
 
 
-def _admin(word: str) -> Data:
-    if word.startswith("/"):
-        return {"pipe": {"path": word}}
-    host, _, number = word.rpartition(":")
-    return _address(host.strip("[]"), int(number))
+def _admin_address(text: str) -> Config:
+    """Return the Envoy address for ``address:port`` or for the path of a unix socket."""
+    if text.startswith("/"):
+        return {"pipe": {"path": text}}
+    host, _, port = text.rpartition(":")
+    return _socket_address(host.strip("[]"), int(port))
 
 
-def _inbound(envoy: Envoy) -> Data:
-    settings = envoy.settings
-    filters = [_original_dst()]
+def _inbound_listener(options: EnvoyOptions) -> Config:
+    settings = options.settings
+    filters = [_original_dst_filter()]
     if settings.client_address == "proxy-protocol":
-        # First, as it also takes the header's destination, which is the balancer's, for the connection's.
-        config = {"@type": TYPE + "extensions.filters.listener.proxy_protocol.v3.ProxyProtocol"}
+        # This filter sets the destination to the load balancer's address, so original_dst must run after it.
+        config = {"@type": TYPE_URL_PREFIX + "extensions.filters.listener.proxy_protocol.v3.ProxyProtocol"}
         filters.insert(0, {"name": "envoy.filters.listener.proxy_protocol", "typed_config": config})
     if settings.original_source:
-        config = {"@type": TYPE + "extensions.filters.listener.original_src.v3.OriginalSrc"}
+        config = {"@type": TYPE_URL_PREFIX + "extensions.filters.listener.original_src.v3.OriginalSrc"}
         filters.append(
             {
                 "name": "envoy.filters.listener.original_src",
@@ -143,93 +163,105 @@ def _inbound(envoy: Envoy) -> Data:
             }
         )
     ports = range(settings.inbound_ports.first, settings.inbound_ports.last + 1)
-    families = [family for family in settings.families if _has_peers(settings, family)]
-    chains = [_declared_chain(envoy, item, family) for item in envoy.declared for family in families]
+    families = [family for family in settings.families if _accepts_family(settings, family)]
+    chains = [_declared_chain(options, item, family) for item in options.declared for family in families]
     chains += [_passthrough_chain(settings, family) for family in families]
-    made = _listener(envoy, "virtualInbound", "inbound", list(ports), 0)
-    return {**made, "listener_filters": filters, "filter_chains": chains}
+    listener = _base_listener(options, "virtualInbound", "inbound", list(ports))
+    return {**listener, "listener_filters": filters, "filter_chains": chains}
 
 
-def _outbound(envoy: Envoy) -> Data:
-    made = _listener(envoy, "virtualOutbound", "outbound", [envoy.settings.outbound_port], 1)
-    chain = {"name": "outbound", "filters": [_tcp("outbound", "PassthroughCluster")]}
-    return {**made, "listener_filters": [_original_dst()], "filter_chains": [chain]}
+def _outbound_listener(options: EnvoyOptions) -> Config:
+    listener = _base_listener(options, "virtualOutbound", "outbound", [options.settings.outbound_port])
+    chain = {"name": "outbound", "filters": [_tcp_proxy_filter("outbound", "PassthroughCluster")]}
+    return {**listener, "listener_filters": [_original_dst_filter()], "filter_chains": [chain]}
 
 
-def _listener(envoy: Envoy, name: str, prefix: str, ports: list[int], place: int) -> Data:
-    settings = envoy.settings
-    first, *more = [_address(ANY[family], number) for number in ports for family in settings.families]
-    made: Data = {"name": name, "stat_prefix": prefix, "address": first}
-    if more:
-        made["additional_addresses"] = [{"address": address} for address in more]
-    made["transparent"] = settings.transparent
+def _base_listener(options: EnvoyOptions, name: str, direction: str, ports: list[int]) -> Config:
+    """Return a listener without filters, bound to ``ports`` in every address family."""
+    settings = options.settings
+    first, *additional = [
+        _socket_address(WILDCARD_ADDRESS[family], port) for port in ports for family in settings.families
+    ]
+    listener: Config = {"name": name, "stat_prefix": direction, "address": first}
+    if additional:
+        listener["additional_addresses"] = [{"address": address} for address in additional]
+    listener["transparent"] = settings.transparent
     if settings.segment_sizes:
-        option = {"level": IPPROTO_TCP, "name": TCP_MAXSEG, "int_value": settings.segment_sizes[place]}
-        made["socket_options"] = [{"description": "who answers", "state": "STATE_PREBIND", **option}]
-    return made
+        inbound_mss, outbound_mss = settings.segment_sizes
+        mss = inbound_mss if direction == "inbound" else outbound_mss
+        option = {"level": IPPROTO_TCP, "name": TCP_MAXSEG, "int_value": mss}
+        listener["socket_options"] = [
+            {"description": "MSS that identifies this listener", "state": "STATE_PREBIND", **option}
+        ]
+    return listener
 
 
-def _original_dst() -> Data:
-    config = {"@type": TYPE + "extensions.filters.listener.original_dst.v3.OriginalDst"}
+def _original_dst_filter() -> Config:
+    config = {"@type": TYPE_URL_PREFIX + "extensions.filters.listener.original_dst.v3.OriginalDst"}
     return {"name": "envoy.filters.listener.original_dst", "typed_config": config}
 
 
-def _declared_chain(envoy: Envoy, declared: Declared, family: Family) -> Data:
-    match = {"destination_port": declared.port, **_match(envoy.settings, family)}
+def _declared_chain(options: EnvoyOptions, declared: DeclaredPort, family: Family) -> Config:
+    match = {"destination_port": declared.port, **_chain_match(options.settings, family)}
     name = _cluster_name(declared, family)
     if declared.protocol == "tcp":
-        return {"name": name, "filter_chain_match": match, "filters": [_tcp(name, name)]}
-    return {"name": name, "filter_chain_match": match, "filters": [_http(envoy, name)]}
+        return {"name": name, "filter_chain_match": match, "filters": [_tcp_proxy_filter(name, name)]}
+    return {"name": name, "filter_chain_match": match, "filters": [_http_filter(options, name)]}
 
 
-def _passthrough_chain(settings: Settings, family: Family) -> Data:
+def _passthrough_chain(settings: Settings, family: Family) -> Config:
     cluster = f"InboundPassthroughClusterIpv{family}"
     return {
         "name": f"passthrough-ipv{family}",
-        "filter_chain_match": _match(settings, family),
-        "filters": [_tcp(cluster, cluster)],
+        "filter_chain_match": _chain_match(settings, family),
+        "filters": [_tcp_proxy_filter(cluster, cluster)],
     }
 
 
-def _has_peers(settings: Settings, family: Family) -> bool:
+def _accepts_family(settings: Settings, family: Family) -> bool:
+    """Return whether inbound connections of ``family`` are accepted. PROXY protocol needs a trusted peer in it."""
     return settings.client_address != "proxy-protocol" or any(item.family == family for item in settings.trusted_peers)
 
 
-def _match(settings: Settings, family: Family) -> Data:
-    """What a chain is for: connections to any address of a family; a connection that fits no chain is closed.
+def _chain_match(settings: Settings, family: Family) -> Config:
+    """Return the filter chain match for connections to any address of ``family``.
 
-    Envoy's filter believes the PROXY header of every peer, so only trusted ones get a chain. They are of the same
-    family: for a client of the other one, the filter has set the balancer's address as the destination.
+    Envoy accepts a PROXY header from any peer, but closes connections that match no chain. With PROXY protocol the
+    match is therefore limited to trusted peers. They must be in the same family, because for a client of the other
+    family Envoy would use the load balancer's address as the destination.
     """
-    match = {"prefix_ranges": [{"address_prefix": ANY[family], "prefix_len": 0}]}
+    match = {"prefix_ranges": [{"address_prefix": WILDCARD_ADDRESS[family], "prefix_len": 0}]}
     if settings.client_address == "proxy-protocol":
-        match["direct_source_prefix_ranges"] = _blocks(item for item in settings.trusted_peers if item.family == family)
+        match["direct_source_prefix_ranges"] = _cidr_ranges(
+            item for item in settings.trusted_peers if item.family == family
+        )
     return match
 
 
-def _blocks(blocks: Iterable[Cidr]) -> list[Data]:
-    return [{"address_prefix": block.address, "prefix_len": block.prefix} for block in blocks]
+def _cidr_ranges(cidrs: Iterable[Cidr]) -> list[Config]:
+    return [{"address_prefix": cidr.address, "prefix_len": cidr.prefix} for cidr in cidrs]
 
 
-def _tcp(prefix: str, cluster: str) -> Data:
-    config = {"@type": TYPE + "extensions.filters.network.tcp_proxy.v3.TcpProxy"}
+def _tcp_proxy_filter(prefix: str, cluster: str) -> Config:
+    config = {"@type": TYPE_URL_PREFIX + "extensions.filters.network.tcp_proxy.v3.TcpProxy"}
     return {
         "name": "envoy.filters.network.tcp_proxy",
         "typed_config": {**config, "stat_prefix": prefix, "cluster": cluster},
     }
 
 
-def _http(envoy: Envoy, name: str) -> Data:
-    log = {"@type": TYPE + "extensions.access_loggers.file.v3.FileAccessLog", "path": envoy.access_log}
+def _http_filter(options: EnvoyOptions, name: str) -> Config:
+    """Return an HTTP connection manager filter that routes every request to the cluster ``name``."""
+    log = {"@type": TYPE_URL_PREFIX + "extensions.access_loggers.file.v3.FileAccessLog", "path": options.access_log}
     route = {"match": {"prefix": "/"}, "route": {"cluster": name, "timeout": "0s"}}
-    router = {"@type": TYPE + "extensions.filters.http.router.v3.Router"}
-    forwarded = envoy.carries == "x-forwarded-for"
+    router = {"@type": TYPE_URL_PREFIX + "extensions.filters.http.router.v3.Router"}
+    append_xff = options.carries == "x-forwarded-for"
     config = {
-        "@type": TYPE + "extensions.filters.network.http_connection_manager.v3.HttpConnectionManager",
+        "@type": TYPE_URL_PREFIX + "extensions.filters.network.http_connection_manager.v3.HttpConnectionManager",
         "stat_prefix": name,
-        # With the peer's address as the client's, what a client writes into the header itself is not believed.
-        "use_remote_address": forwarded,
-        "skip_xff_append": not forwarded,
+        # use_remote_address makes Envoy trust the peer's address rather than a header that the client could forge.
+        "use_remote_address": append_xff,
+        "skip_xff_append": not append_xff,
         "access_log": [{"name": "envoy.access_loggers.file", "typed_config": log}],
         "route_config": {
             "name": name,
@@ -237,93 +269,110 @@ def _http(envoy: Envoy, name: str) -> Data:
         },
         "http_filters": [{"name": "envoy.filters.http.router", "typed_config": router}],
     }
-    if envoy.settings.client_address == "x-forwarded-for":
-        _name_client(config, envoy.settings)
+    if options.settings.client_address == "x-forwarded-for":
+        _use_forwarded_for(config, options.settings)
     return {"name": "envoy.filters.network.http_connection_manager", "typed_config": config}
 
 
-def _name_client(config: Data, settings: Settings) -> None:
-    """Have the last address that a trusted peer has added to X-Forwarded-For count as the client's, request by request.
+def _use_forwarded_for(config: Config, settings: Settings) -> None:
+    """Configure an HTTP connection manager to take each request's client address from X-Forwarded-For.
 
-    The listener's filter knows the peer alone.
+    Envoy uses the last address added by a trusted peer. This needs the HTTP ``original_src`` filter, because the
+    listener filter sees only the load balancer's address.
     """
-    trusted = {"xff_trusted_cidrs": {"cidrs": _blocks(settings.trusted_peers)}, "skip_xff_append": True}
-    detection = {"@type": TYPE + "extensions.http.original_ip_detection.xff.v3.XffConfig", **trusted}
+    trusted = {"xff_trusted_cidrs": {"cidrs": _cidr_ranges(settings.trusted_peers)}, "skip_xff_append": True}
+    detection = {"@type": TYPE_URL_PREFIX + "extensions.http.original_ip_detection.xff.v3.XffConfig", **trusted}
     config["original_ip_detection_extensions"] = [
         {"name": "envoy.http.original_ip_detection.xff", "typed_config": detection}
     ]
     if settings.original_source:
-        source = {"@type": TYPE + "extensions.filters.http.original_src.v3.OriginalSrc", "mark": settings.inbound_mark}
+        source = {
+            "@type": TYPE_URL_PREFIX + "extensions.filters.http.original_src.v3.OriginalSrc",
+            "mark": settings.inbound_mark,
+        }
         config["http_filters"].insert(0, {"name": "envoy.filters.http.original_src", "typed_config": source})
 
 
-def _clusters(envoy: Envoy) -> list[Data]:
-    settings = envoy.settings
-    made: list[Data] = []
+def _clusters(options: EnvoyOptions) -> list[Config]:
+    settings = options.settings
+    clusters: list[Config] = []
     if settings.listens_inbound:
-        made += [_declared_cluster(envoy, item, family) for item in envoy.declared for family in settings.families]
+        clusters += [
+            _declared_cluster(options, item, family) for item in options.declared for family in settings.families
+        ]
         for family in settings.families:
-            made.append(_bound(_original(envoy, f"InboundPassthroughClusterIpv{family}"), envoy, family))
+            clusters.append(
+                _with_passthrough_source(
+                    _original_dst_cluster(options, f"InboundPassthroughClusterIpv{family}"), options, family
+                )
+            )
     if settings.listens_outbound:
-        made.append(_marked(_original(envoy, "PassthroughCluster"), envoy))
-    return made
+        clusters.append(_with_sidecar_mark(_original_dst_cluster(options, "PassthroughCluster"), options))
+    return clusters
 
 
-def _declared_cluster(envoy: Envoy, declared: Declared, family: Family) -> Data:
+def _declared_cluster(options: EnvoyOptions, declared: DeclaredPort, family: Family) -> Config:
+    """Return the cluster that connects to the application on a declared port."""
     name = _cluster_name(declared, family)
-    if envoy.settings.connects_to_loopback(declared.port):
-        made = _static(envoy, name, LOOPBACK[family], declared.port)
-        if not envoy.settings.original_source:  # the port may be one that the rules capture
-            made = _marked(made, envoy)
+    if options.settings.connects_to_loopback(declared.port):
+        cluster = _static_cluster(options, name, LOOPBACK[family], declared.port)
+        if not options.settings.original_source:  # the mark prevents this connection from being intercepted
+            cluster = _with_sidecar_mark(cluster, options)
     else:
-        made = _bound(_original(envoy, name), envoy, family)
-    if envoy.carries == "proxy-protocol":
-        raw = {"@type": TYPE + "extensions.transport_sockets.raw_buffer.v3.RawBuffer"}
+        cluster = _with_passthrough_source(_original_dst_cluster(options, name), options, family)
+    if options.carries == "proxy-protocol":
+        raw = {"@type": TYPE_URL_PREFIX + "extensions.transport_sockets.raw_buffer.v3.RawBuffer"}
         config = {
-            "@type": TYPE + "extensions.transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport",
+            "@type": TYPE_URL_PREFIX + "extensions.transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport",
             "config": {"version": "V2"},
             "transport_socket": {"name": "envoy.transport_sockets.raw_buffer", "typed_config": raw},
         }
-        made["transport_socket"] = {"name": "envoy.transport_sockets.upstream_proxy_protocol", "typed_config": config}
-    return made
+        cluster["transport_socket"] = {
+            "name": "envoy.transport_sockets.upstream_proxy_protocol",
+            "typed_config": config,
+        }
+    return cluster
 
 
-def _original(envoy: Envoy, name: str) -> Data:
-    """A cluster whose hosts are the destinations that connections had."""
-    made: Data = {"name": name, "type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"}
-    return {**made, **_bounds(envoy)}
+def _original_dst_cluster(options: EnvoyOptions, name: str) -> Config:
+    """Return a cluster that forwards each connection to its original destination."""
+    cluster: Config = {"name": name, "type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"}
+    return {**cluster, **_cluster_timeouts(options)}
 
 
-def _static(envoy: Envoy, name: str, host: str, number: int) -> Data:
-    endpoint = {"endpoint": {"address": _address(host, number)}}
+def _static_cluster(options: EnvoyOptions, name: str, host: str, port: int) -> Config:
+    endpoint = {"endpoint": {"address": _socket_address(host, port)}}
     load = {"cluster_name": name, "endpoints": [{"lb_endpoints": [endpoint]}]}
-    return {"name": name, "type": "STATIC", **_bounds(envoy), "load_assignment": load}
+    return {"name": name, "type": "STATIC", **_cluster_timeouts(options), "load_assignment": load}
 
 
-def _bounds(envoy: Envoy) -> Data:
-    return {"connect_timeout": f"{envoy.settings.connect_seconds:g}s"}
+def _cluster_timeouts(options: EnvoyOptions) -> Config:
+    return {"connect_timeout": f"{options.settings.connect_seconds:g}s"}
 
 
-def _bound(cluster: Data, envoy: Envoy, family: Family) -> Data:
-    """With the passthrough address as its source, by which the rules know that this packet is done."""
-    if not envoy.settings.original_source:
-        host = envoy.settings.passthrough(family)
+def _with_passthrough_source(cluster: Config, options: EnvoyOptions, family: Family) -> Config:
+    """Make the cluster connect from the passthrough address, unless the client address is preserved.
+
+    The netfilter rules do not intercept connections from that address (127.0.0.6 or ::6 by default).
+    """
+    if not options.settings.original_source:
+        host = options.settings.passthrough(family)
         cluster["upstream_bind_config"] = {"source_address": {"address": host, "port_value": 0}}
     return cluster
 
 
-def _marked(cluster: Data, envoy: Envoy) -> Data:
-    """With the sidecar's mark on its sockets, if that is how the rules know them."""
-    if envoy.settings.outbound_mark is not None:
-        option = {"level": SOL_SOCKET, "name": SO_MARK, "int_value": envoy.settings.outbound_mark}
-        marked = [{"description": "the sidecar's mark", "state": "STATE_PREBIND", **option}]
-        cluster["upstream_bind_config"] = {"socket_options": marked}
+def _with_sidecar_mark(cluster: Config, options: EnvoyOptions) -> Config:
+    """Make the cluster set the sidecar's packet mark on its sockets, if the rules identify the sidecar by a mark."""
+    if options.settings.outbound_mark is not None:
+        option = {"level": SOL_SOCKET, "name": SO_MARK, "int_value": options.settings.outbound_mark}
+        socket_options = [{"description": "the sidecar's mark", "state": "STATE_PREBIND", **option}]
+        cluster["upstream_bind_config"] = {"socket_options": socket_options}
     return cluster
 
 
-def _cluster_name(declared: Declared, family: Family) -> str:
+def _cluster_name(declared: DeclaredPort, family: Family) -> str:
     return f"inbound-{declared.port}-ipv{family}"
 
 
-def _address(host: str, number: int) -> Data:
-    return {"socket_address": {"address": host, "port_value": number}}
+def _socket_address(host: str, port: int) -> Config:
+    return {"socket_address": {"address": host, "port_value": port}}

@@ -1,13 +1,13 @@
-"""The same for a proxy that somebody else configures: Istio's EnvoyFilter, and what the pod has to grant.
+"""Build the EnvoyFilter and pod patch that make Istio's sidecar preserve client addresses.
 
-Istio writes ``virtualInbound`` itself and has no field for the client's address. A patch of that listener adds the
-filter; the pod's patch gives the proxy container the capability that the filter's sockets need.
+Istio generates the ``virtualInbound`` listener itself and has no setting for this. The EnvoyFilter adds the
+``original_src`` filter to that listener. The pod patch grants CAP_NET_ADMIN, which the filter needs.
 """
 
 from __future__ import annotations
 
 from meshnet.model.errors import UsageError
-from meshnet.sidecar.envoy import TYPE
+from meshnet.sidecar.envoy import TYPE_URL_PREFIX
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -17,19 +17,22 @@ if TYPE_CHECKING:
 
 
 def envoyfilter(spec: Spec) -> dict[str, Any]:
-    """The resource that adds ``original_src`` to Istio's inbound listener. UsageError when the spec keeps no source."""
-    _keeps(spec)
+    """Return the EnvoyFilter that adds ``original_src`` to Istio's inbound listener.
+
+    Raises UsageError if the spec does not preserve client addresses, or reads them from a load balancer's header.
+    """
+    _check_spec_supported(spec)
     config = {
-        "@type": TYPE + "extensions.filters.listener.original_src.v3.OriginalSrc",
+        "@type": TYPE_URL_PREFIX + "extensions.filters.listener.original_src.v3.OriginalSrc",
         "bind_port": False,
         "mark": spec.marks.inbound_mark.apply_to(0),
     }
-    added = {"name": "envoy.filters.listener.original_src", "typed_config": config}
+    listener_filter = {"name": "envoy.filters.listener.original_src", "typed_config": config}
     patch = {
         "applyTo": "LISTENER",
         "match": {"context": "SIDECAR_INBOUND", "listener": {"name": "virtualInbound"}},
-        # Merging appends to a list, so the filter comes behind Istio's own original_dst.
-        "patch": {"operation": "MERGE", "value": {"listener_filters": [added]}},
+        # MERGE appends to the list, so this filter runs after Istio's original_dst.
+        "patch": {"operation": "MERGE", "value": {"listener_filters": [listener_filter]}},
     }
     return {
         "apiVersion": "networking.istio.io/v1alpha3",
@@ -40,18 +43,19 @@ def envoyfilter(spec: Spec) -> dict[str, Any]:
 
 
 def pod_patch(spec: Spec) -> dict[str, Any]:
-    """A strategic merge patch of a pod: the interception mode, and who the proxy container has to be.
+    """Return a strategic merge patch that sets a pod's interception mode and the proxy's security context.
 
-    A container runtime gives an added capability to root alone: a process of another user has it in its bounding set
-    only. So the proxy runs as root, and the rules know it by its group, or by its mark, instead of its user.
-    UsageError when the spec keeps no source, or knows the sidecar by another user than root alone.
+    Added capabilities are effective only for root. Other users get them only in the bounding set. The proxy therefore
+    runs as root, and the rules must identify it by its gid or mark.
+
+    Raises UsageError if the spec identifies the sidecar only by a non-root uid, or is unsuitable for an EnvoyFilter.
     """
-    _keeps(spec)
+    _check_spec_supported(spec)
     sidecar = spec.sidecar
     if not sidecar.gids and sidecar.mark is None and 0 not in sidecar.uids:
         raise UsageError(
-            "the spec knows the sidecar by its user alone, and a container's user other than root gets no capability",
-            hint="give sidecar.gids, such as [1337], or sidecar.mark",
+            "the proxy must run as root to get CAP_NET_ADMIN, but the spec identifies it only by a non-root uid",
+            hint="set sidecar.gids, such as [1337], or sidecar.mark",
         )
     context: dict[str, Any] = {"runAsUser": 0, "runAsNonRoot": False, "capabilities": {"add": ["NET_ADMIN"]}}
     if sidecar.gids:
@@ -63,14 +67,16 @@ def pod_patch(spec: Spec) -> dict[str, Any]:
     }
 
 
-def _keeps(spec: Spec) -> None:
+def _check_spec_supported(spec: Spec) -> None:
+    """Raise UsageError unless the spec preserves client addresses and takes them from the connection itself."""
     if not (spec.inbound.active and spec.inbound.original_source):
         raise UsageError(
-            "this spec keeps no client address: there is nothing to add to the listener",
-            hint="inbound.originalSource: true, with inbound traffic captured",
+            "no EnvoyFilter is needed: this spec does not preserve client addresses",
+            hint="to preserve them, intercept inbound traffic and set inbound.originalSource: true",
         )
     if spec.inbound.client_address != "connection":
         raise UsageError(
-            "this patch can't have Istio's listener accept a client's address from inbound.trustedPeers alone",
-            hint="inbound.clientAddress: connection, or meshnet envoy without --envoyfilter",
+            f"--envoyfilter does not support inbound.clientAddress {spec.inbound.client_address}: "
+            "Istio would accept the header from any peer, not only from inbound.trustedPeers",
+            hint="set inbound.clientAddress: connection, or run meshnet envoy without --envoyfilter",
         )

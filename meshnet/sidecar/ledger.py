@@ -1,4 +1,4 @@
-"""The open connections of the sidecar, both sides: what tells a loop, and what is counted."""
+"""The sidecar's bookkeeping: open flows, used to detect redirect loops, and statistics counters."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from meshnet.sidecar.origin import Endpoint
 
 Direction = Literal["inbound", "outbound"]
 Flow = tuple[Endpoint, Endpoint]
-"""A connection as its first packet names it: source, destination."""
+"""The (source, destination) of a connection."""
 
 
 class Ledger:
-    """Every accepted and every dialled connection by source and destination, and the counters."""
+    """Tracks the (source, destination) flow of every accepted and upstream connection, and holds the counters."""
 
     def __init__(self) -> None:
-        self._accepted: dict[Flow, int] = {}
-        self._dialled: dict[Flow, Direction] = {}
+        self._accepted_flows: dict[Flow, int] = {}
+        self._upstream_flows: dict[Flow, Direction] = {}
         self.accepted: dict[Direction, int] = {"inbound": 0, "outbound": 0}
         self.loops_refused = 0
         self.direct_refused = 0
@@ -30,42 +30,42 @@ class Ledger:
         self.last_failure = ""
 
     def is_loop(self, direction: Direction, flow: Flow) -> bool:
-        """Whether an accepted connection is one that the sidecar dialled itself and must not serve.
+        """Return whether an accepted connection is the sidecar's own upstream connection, redirected back to it.
 
-        One case is right: an application calls a service that leads back to its own pod. The outbound side dials
-        the pod's address, and the rules bring that to the inbound side, once. Both ends are compared, because with
-        the client's address kept, a true client may use the source port of a dialled connection for another port.
+        An outbound upstream connection that arrives at the inbound listener is not a loop. That happens when the
+        application connects to a service that is backed by its own pod.
         """
-        by = self._dialled.get(flow)
-        return by == "inbound" or (by == "outbound" and direction == "outbound")
+        # Compare both endpoints: a real client may use the same source address and port for another destination.
+        upstream_direction = self._upstream_flows.get(flow)
+        return upstream_direction == "inbound" or (upstream_direction == "outbound" and direction == "outbound")
 
     def in_use(self, flow: Flow) -> bool:
-        """Whether a dial from this source would have the same packets as a connection that is already open."""
-        return flow in self._accepted or flow in self._dialled
+        """Return whether an open connection already has this source and destination."""
+        return flow in self._accepted_flows or flow in self._upstream_flows
 
     def add(self, flow: Flow) -> None:
-        """Note an accepted connection. Counted, since a source port may be reused while its connection closes."""
-        self._accepted[flow] = self._accepted.get(flow, 0) + 1
+        """Register an accepted connection. Flows are counted because a port may be reused while a connection closes."""
+        self._accepted_flows[flow] = self._accepted_flows.get(flow, 0) + 1
 
-    def add_dialled(self, direction: Direction, flow: Flow) -> None:
-        """Note a connection that the proxy opens itself."""
-        self._dialled[flow] = direction
+    def add_upstream(self, direction: Direction, flow: Flow) -> None:
+        """Register an upstream connection that the proxy opened."""
+        self._upstream_flows[flow] = direction
 
-    def remove(self, flow: Flow, dialled: Flow | None) -> None:
-        """Forget a connection that has ended: its flow, and that of the proxy's own side."""
-        self._accepted[flow] -= 1
-        if not self._accepted[flow]:
-            del self._accepted[flow]
-        if dialled is not None:
-            self._dialled.pop(dialled, None)
+    def remove(self, flow: Flow, upstream_flow: Flow | None) -> None:
+        """Unregister a closed connection and its upstream connection, if it had one."""
+        self._accepted_flows[flow] -= 1
+        if not self._accepted_flows[flow]:
+            del self._accepted_flows[flow]
+        if upstream_flow is not None:
+            self._upstream_flows.pop(upstream_flow, None)
 
-    def failed(self, why: str) -> None:
-        """Count a dial that came to nothing; the last reason is kept for a person."""
+    def record_failure(self, reason: str) -> None:
+        """Count a failed upstream connection and keep its reason for the statistics."""
         self.upstream_failures += 1
-        self.last_failure = why
+        self.last_failure = reason
 
     def stats(self) -> dict[str, int | str]:
-        """The counters since the start, as they are printed."""
+        """Return the counters, keyed by their names in the JSON output."""
         return {
             "accepted_inbound": self.accepted["inbound"],
             "accepted_outbound": self.accepted["outbound"],
@@ -78,6 +78,6 @@ class Ledger:
             "expired": self.expired,
             "upstream_failures": self.upstream_failures,
             "broken": self.broken,
-            "open": sum(self._accepted.values()),
+            "open": sum(self._accepted_flows.values()),
             "last_failure": self.last_failure,
         }

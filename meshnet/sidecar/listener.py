@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
 IP_TRANSPARENT, IPV6_TRANSPARENT = 19, 75
-"""linux/in.h and linux/in6.h; the socket module has neither before 3.14."""
+"""From linux/in.h and linux/in6.h. The socket module lacks them before Python 3.14."""
 
 BACKLOG = 4096
 
@@ -23,7 +23,7 @@ LOOPBACK: dict[Family, str] = {4: "127.0.0.1", 6: "::1"}
 
 @value
 class Listener:
-    """A listening socket and what a connection on it means."""
+    """A listening socket, with its port and the direction of the traffic that it accepts."""
 
     direction: Direction
     port: int
@@ -31,30 +31,32 @@ class Listener:
 
 
 def open_listeners(settings: Settings) -> list[Listener]:
-    """Every listener of the settings, or none. Errors: OSError (port taken, family not available).
+    """Open all of the sidecar's listeners. If one fails, close the others and raise OSError.
 
-    REDIRECT takes the application's own connections to the loopback address. So the outbound port is closed to other
-    hosts, unless virtual machines behind the pod use it.
+    The outbound listener binds to loopback, where REDIRECT sends the application's connections, so other hosts cannot
+    reach it. It binds to all addresses only if guests (VMs or nested containers) need it.
     """
-    wanted: list[tuple[Direction, int]] = []
+    ports: list[tuple[Direction, int]] = []
     if settings.listens_inbound:
         first, last = settings.inbound_ports.first, settings.inbound_ports.last
-        wanted += [("inbound", number) for number in range(first, last + 1)]
+        ports += [("inbound", port) for port in range(first, last + 1)]
     if settings.listens_outbound:
-        wanted.append(("outbound", settings.outbound_port))
-    opened: list[Listener] = []
+        ports.append(("outbound", settings.outbound_port))
+    mss_by_direction = dict(zip(("inbound", "outbound"), settings.segment_sizes, strict=False))
+    listeners: list[Listener] = []
     try:
         for family in settings.families:
-            for direction, number in wanted:
-                place = 0 if direction == "inbound" else 1
-                segment = settings.segment_sizes[place] if settings.segment_sizes else None
+            for direction, port in ports:
                 host = LOOPBACK[family] if direction == "outbound" and not settings.guests else ""
-                made = listening(family, number, host, through=settings.transparent, segment=segment)
-                opened.append(Listener(direction, number, made))
+                # The outbound listener is transparent too, because guest traffic may reach it via TPROXY.
+                sock = create_listener(
+                    family, port, host, transparent=settings.transparent, mss=mss_by_direction.get(direction)
+                )
+                listeners.append(Listener(direction, port, sock))
     except OSError as error:
-        close_all(opened)
-        raise OSError(error.errno, f"can't listen on IPv{family} port {number}: {error.strerror}") from error
-    return opened
+        close_all(listeners)
+        raise OSError(error.errno, f"cannot listen on IPv{family} port {port}: {error.strerror}") from error
+    return listeners
 
 
 def close_all(listeners: Sequence[Listener]) -> None:
@@ -62,36 +64,35 @@ def close_all(listeners: Sequence[Listener]) -> None:
         listener.socket.close()
 
 
-def listening(
-    family: Family, number: int, host: str = "", *, through: bool = False, segment: int | None = None
+def create_listener(
+    family: Family, port: int, host: str = "", *, transparent: bool = False, mss: int | None = None
 ) -> socket.socket:
-    """A listening socket of one family, on the wildcard address if no other is given.
+    """Return a non-blocking TCP listener on ``host``, or on all addresses if ``host`` is empty.
 
-    One socket a family, V6ONLY: a client of IPv4 on a socket of both has a mapped IPv6 address, which is neither
-    the address to show nor one that an IPv4 socket can bind. Both directions take ``through``: what a guest sends
-    may come to the outbound port by TPROXY. ``segment`` is the maximum segment size that it announces.
+    ``transparent`` sets IP_TRANSPARENT, which TPROXY requires. ``mss`` is the maximum segment size to advertise.
     """
-    made = socket.socket(socket.AF_INET if family == 4 else socket.AF_INET6, socket.SOCK_STREAM)
+    sock = socket.socket(socket.AF_INET if family == 4 else socket.AF_INET6, socket.SOCK_STREAM)
     try:
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == 6:
-            made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        if through:
-            transparent(made)
-        if segment is not None:
-            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment)
-        made.bind((host or ("0.0.0.0" if family == 4 else "::"), number))  # noqa: S104  the rules bring what is for any address
-        made.listen(BACKLOG)
-        made.setblocking(False)
+            # A dual-stack socket would report IPv4 clients as ::ffff:a.b.c.d, which an IPv4 socket cannot bind.
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        if transparent:
+            set_transparent(sock)
+        if mss is not None:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, mss)
+        sock.bind((host or ("0.0.0.0" if family == 4 else "::"), port))  # noqa: S104
+        sock.listen(BACKLOG)
+        sock.setblocking(False)
     except OSError:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
-def transparent(made: socket.socket) -> None:
-    """Let a socket use addresses that are not the host's. Errors: PermissionError without CAP_NET_ADMIN."""
-    if made.family == socket.AF_INET:
-        made.setsockopt(socket.IPPROTO_IP, IP_TRANSPARENT, 1)
+def set_transparent(sock: socket.socket) -> None:
+    """Allow the socket to use non-local addresses. Raises PermissionError without CAP_NET_ADMIN."""
+    if sock.family == socket.AF_INET:
+        sock.setsockopt(socket.IPPROTO_IP, IP_TRANSPARENT, 1)
     else:
-        made.setsockopt(socket.IPPROTO_IPV6, IPV6_TRANSPARENT, 1)
+        sock.setsockopt(socket.IPPROTO_IPV6, IPV6_TRANSPARENT, 1)

@@ -1,4 +1,4 @@
-"""Where a captured connection was going: endpoints, and the two ways in which the kernel keeps the destination."""
+"""Find the original destination of an intercepted connection, under either REDIRECT or TPROXY."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ SOCKADDR_IN6 = struct.Struct("!2xH4x16s4s")
 
 
 class Endpoint(NamedTuple):
-    """One end of a connection; ``scope`` is the interface index of an IPv6 link-local address, else 0.
+    """An IP address and port. ``scope`` is the interface index of an IPv6 link-local address, otherwise 0.
 
-    A tuple and no ``@value``: each new connection makes seven and compares them twenty times.
+    This is a NamedTuple for speed: every new connection creates and compares many endpoints.
     """
 
     host: str
@@ -36,58 +36,64 @@ class Endpoint(NamedTuple):
 
     @property
     def sockaddr(self) -> tuple[str, int] | tuple[str, int, int, int]:
-        """The form that the socket module takes."""
+        """The address tuple for ``socket.bind`` and ``socket.connect``."""
         return (self.host, self.port) if self.family == 4 else (self.host, self.port, 0, self.scope)
 
     def __str__(self) -> str:
         return f"{self.host}:{self.port}" if self.family == 4 else f"[{self.host}]:{self.port}"
 
 
-def endpoint_of(sockaddr: tuple[str, int] | tuple[str, int, int, int]) -> Endpoint:
-    """An endpoint from what the socket module gives."""
+def endpoint_from_sockaddr(sockaddr: tuple[str, int] | tuple[str, int, int, int]) -> Endpoint:
+    """Convert an IPv4 or IPv6 address tuple from the socket module to an endpoint."""
     if len(sockaddr) == 2:
         return Endpoint(sockaddr[0], sockaddr[1])
-    return Endpoint(sockaddr[0], sockaddr[1], sockaddr[3])
+    host, port, _flowinfo, scope = sockaddr
+    return Endpoint(host, port, scope)
 
 
-def read_original4(raw: bytes) -> Endpoint:
-    """A ``struct sockaddr_in`` of the kernel."""
-    number, address = SOCKADDR_IN.unpack(raw)
-    return Endpoint(socket.inet_ntop(socket.AF_INET, address), number)
+def parse_sockaddr_in(raw: bytes) -> Endpoint:
+    """Parse a ``struct sockaddr_in``."""
+    port, address = SOCKADDR_IN.unpack(raw)
+    return Endpoint(socket.inet_ntop(socket.AF_INET, address), port)
 
 
-def read_original6(raw: bytes) -> Endpoint:
-    """A ``struct sockaddr_in6`` of the kernel; its scope is in host order."""
-    number, address, scope = SOCKADDR_IN6.unpack(raw)
-    return Endpoint(socket.inet_ntop(socket.AF_INET6, address), number, struct.unpack("=I", scope)[0])
+def parse_sockaddr_in6(raw: bytes) -> Endpoint:
+    """Parse a ``struct sockaddr_in6``. Unlike the port, the scope id is in host byte order."""
+    port, address, scope = SOCKADDR_IN6.unpack(raw)
+    return Endpoint(socket.inet_ntop(socket.AF_INET6, address), port, struct.unpack("=I", scope)[0])
 
 
 def original_destination(accepted: socket.socket) -> Endpoint | None:
-    """What connection tracking remembers of the first packet; None when it knows nothing of this connection.
+    """Return the connection's destination before NAT, or None if conntrack has no entry for it.
 
-    It also answers for connections that nobody rewrote, with the socket's own address
-    (net/netfilter/nf_conntrack_proto.c, getorigdst).
+    Without NAT, this is the socket's local address (see getorigdst in net/netfilter/nf_conntrack_proto.c).
     """
     try:
         if accepted.family == socket.AF_INET:
-            return read_original4(accepted.getsockopt(socket.IPPROTO_IP, SO_ORIGINAL_DST, SOCKADDR_IN.size))
-        return read_original6(accepted.getsockopt(socket.IPPROTO_IPV6, SO_ORIGINAL_DST, SOCKADDR_IN6.size))
+            return parse_sockaddr_in(accepted.getsockopt(socket.IPPROTO_IP, SO_ORIGINAL_DST, SOCKADDR_IN.size))
+        return parse_sockaddr_in6(accepted.getsockopt(socket.IPPROTO_IPV6, SO_ORIGINAL_DST, SOCKADDR_IN6.size))
     except OSError:
-        return None  # no conntrack in this namespace, no entry, or one in another zone
+        return None  # no conntrack in this namespace, or no entry in the default zone
 
 
-def destination_of(
-    remembered: Endpoint | None, local: Endpoint, listening: int, own_ports: frozenset[int], *, inbound: bool
+def choose_destination(
+    conntrack_destination: Endpoint | None,
+    local: Endpoint,
+    listener_port: int,
+    sidecar_ports: frozenset[int],
+    *,
+    inbound: bool,
 ) -> Endpoint | None:
-    """Where to dial for an accepted connection; None when that would be the sidecar itself.
+    """Return where to forward an accepted connection, or None if the destination is the sidecar itself.
 
-    REDIRECT leaves the destination with connection tracking, TPROXY leaves it on the socket: a local port other
-    than the one listened on. A client that dials 15006 itself has neither: it must not be answered with a dial of
-    15006, which would be accepted here, dialled again, and so on until the ports run out. What comes inbound is
-    always for this pod, so there one of the sidecar's ports is the sidecar; outbound, another pod's sidecar may
-    well be meant, and only the address that this connection came in by tells them apart.
+    With REDIRECT, the original destination comes from conntrack. With TPROXY, it is the socket's ``local`` address,
+    whose port differs from ``listener_port``.
+
+    Forwarding a connection to the sidecar's own port would loop until the ports run out. Inbound connections are always
+    for this pod, so checking the port is enough. Outbound connections may be for another pod's sidecar, so the address
+    must match too.
     """
-    found = remembered or (local if local.port != listening else None)
-    if found is None or (found.port in own_ports and (inbound or found.host == local.host)):
+    destination = conntrack_destination or (local if local.port != listener_port else None)
+    if destination is None or (destination.port in sidecar_ports and (inbound or destination.host == local.host)):
         return None
-    return found
+    return destination

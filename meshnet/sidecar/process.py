@@ -1,4 +1,4 @@
-"""How a program of this package is started: as a Python process with the same package, whatever the current folder."""
+"""Start meshnet modules as Python processes that use the same copy of the package as this process."""
 
 from __future__ import annotations
 
@@ -16,34 +16,35 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
 
 
-def become_sidecar(spec: Spec, place: NamespaceRef, **limits: Any) -> None:
-    """Turn this process into the embedded sidecar of a spec, in a namespace. ``limits`` are fields of ``Settings``.
+def exec_sidecar(spec: Spec, location: NamespaceRef, **overrides: Any) -> None:
+    """Enter a network namespace and replace this process with the embedded sidecar for ``spec``.
 
-    PermissionMissing, NamespaceError.
+    ``overrides`` sets fields of ``Settings``. Raises PermissionMissing or NamespaceError if the namespace cannot be
+    entered.
     """
     from meshnet.compiler.pipeline import resolve_families
     from meshnet.kernel import facts, netns
     from meshnet.model.value import replace
-    from meshnet.sidecar.config import settings_of
+    from meshnet.sidecar.config import settings_from_spec
 
-    netns.require_capabilities(("CAP_NET_ADMIN", "CAP_SYS_ADMIN"), "a transparent proxy in a network namespace")
-    with netns.open_namespace(place) as namespace, namespace.entered():
-        families = resolve_families(spec, facts.gather_facts(place))
-        settings = replace(settings_of(spec, families), **limits)
+    netns.require_capabilities(("CAP_NET_ADMIN", "CAP_SYS_ADMIN"), "running the sidecar in a network namespace")
+    with netns.open_namespace(location) as namespace, namespace.entered():
+        families = resolve_families(spec, facts.gather_facts(location))
+        settings = replace(settings_from_spec(spec, families), **overrides)
         argv = module_command("meshnet.sidecar", settings.to_json())
         os.execve(argv[0], argv, module_environment())  # noqa: S606
 
 
 def module_command(module: str, *arguments: str) -> list[str]:
-    """The words that run a module. With ``-P`` Python doesn't import files of the current folder, such as a json.py."""
+    """Return the command line that runs a module. ``-P`` stops Python importing from the current directory."""
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
 def module_environment() -> dict[str, str]:
-    """This process's own, with the folder that the package was imported from first.
+    """Return the current environment with this copy of meshnet first on PYTHONPATH.
 
-    Tests run from a checkout while another version may be installed: parent and child must be of one.
+    Parent and child must run the same version, even if tests run from a checkout while another version is installed.
     """
-    folder = str(Path(meshnet.__file__).resolve().parent.parent)
-    paths = [folder, *filter(None, [os.environ.get("PYTHONPATH")])]
+    import_root = str(Path(meshnet.__file__).resolve().parent.parent)
+    paths = [import_root, *filter(None, [os.environ.get("PYTHONPATH")])]
     return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}

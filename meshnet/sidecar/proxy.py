@@ -1,4 +1,4 @@
-"""The transparent proxy: takes captured connections, finds where they were going, and passes them on."""
+"""The transparent proxy, which accepts intercepted connections and forwards them to their original destinations."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import asyncio
 import errno
 from typing import TYPE_CHECKING
 
-from meshnet.sidecar.client_address import ClientAddresses
-from meshnet.sidecar.connections import Connection, Connections, reset_on_close
+from meshnet.sidecar.client_address import ClientAddressReader
+from meshnet.sidecar.connections import Connection, ConnectionPool, reset_on_close
 from meshnet.sidecar.connector import NotAllowed
 from meshnet.sidecar.ledger import Ledger
-from meshnet.sidecar.origin import destination_of, endpoint_of, original_destination
-from meshnet.sidecar.record import error_text, record_of
-from meshnet.sidecar.relay import Relay, prepare, reset
+from meshnet.sidecar.origin import choose_destination, endpoint_from_sockaddr, original_destination
+from meshnet.sidecar.record import build_record, error_text
+from meshnet.sidecar.relay import Relay, close_with_reset, configure_socket
 from meshnet.sidecar.upstream import DirectConnector
 
 if TYPE_CHECKING:
@@ -26,22 +26,22 @@ if TYPE_CHECKING:
     from meshnet.sidecar.origin import Endpoint
     from meshnet.sidecar.record import ConnectionRecord
 
-SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-"""accept(2) errors that leave the connection in the queue: trying again at once would only turn the processor."""
+RESOURCE_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+"""accept(2) errors that leave the connection queued. Retrying immediately would busy-loop."""
 
-PAUSE_SECONDS = 0.1
-TURN = 16
-"""Connections that are accepted before the open ones have their turn."""
+ACCEPT_RETRY_SECONDS = 0.1
+ACCEPT_BATCH_SIZE = 16
+"""Maximum number of connections to accept before yielding to the event loop."""
 
-CLOSE_SECONDS = 2.0
-LONGEST_CHECK_SECONDS = 30.0
+SHUTDOWN_TIMEOUT_SECONDS = 2.0
+MAX_IDLE_CHECK_SECONDS = 30.0
 
 
 class Proxy:
-    """Serves a set of listeners until it is cancelled; ``ledger`` has the counters.
+    """A transparent TCP proxy. Its statistics are in ``ledger``.
 
-    ``connector`` opens the upstream connections, by default to where the client wanted to go. ``report`` is called with
-    the record of each connection at its end.
+    ``connector`` opens the upstream connections, by default directly to the original destination. ``report`` is called
+    with a log record whenever a connection closes or is refused.
     """
 
     def __init__(
@@ -54,88 +54,94 @@ class Proxy:
         self.ledger = Ledger()
         self._connector = connector or DirectConnector(settings, self.ledger)
         self._report = report
-        self._addresses = ClientAddresses(settings, self.ledger)
-        self._own_ports = settings.own_ports
-        # Separate, so that neither clients nor the application can use up the places of the other direction. The
-        # application's own connections all come from one address.
-        self._open: dict[Direction, Connections] = {
-            "inbound": Connections(self.ledger, settings.connections, settings.client_connections, self._break),
-            "outbound": Connections(self.ledger, settings.connections, settings.connections, self._break),
+        self._address_reader = ClientAddressReader(settings, self.ledger)
+        self._listener_ports = settings.listener_ports
+        # Each direction has a separate pool, so that one cannot starve the other. Outbound has no lower per-client
+        # limit, because all of the application's connections come from one address.
+        self._pools: dict[Direction, ConnectionPool] = {
+            "inbound": ConnectionPool(self.ledger, settings.connections, settings.client_connections, self._abort),
+            "outbound": ConnectionPool(self.ledger, settings.connections, settings.connections, self._abort),
         }
         self._relay: Relay
         self._accepting = False
 
     async def serve(self, listeners: Sequence[Listener]) -> None:
-        """Accept until cancelled; then end every connection, within ``CLOSE_SECONDS``. The listeners stay open."""
+        """Serve until cancelled, then close all connections. The listeners stay open."""
         loop = asyncio.get_running_loop()
         self._relay = Relay(self._finish)
         self._accepting = True
         try:
             for listener in listeners:
-                prepare(listener.socket)
-                self._listen(listener)
-            await self._end_unused()
+                configure_socket(listener.socket)
+                self._watch_listener(listener)
+            await self._expire_idle_forever()
         finally:
             self._accepting = False
             for listener in listeners:
                 loop.remove_reader(listener.socket)
-            await self._end_all()
+            await self._close_all()
             self._relay.close()
 
-    async def _end_unused(self) -> None:
-        idle, half_closed = self.settings.idle_seconds, self.settings.half_closed_seconds
+    async def _expire_idle_forever(self) -> None:
+        """Close idle connections periodically, until cancelled."""
+        idle_timeout, half_closed_timeout = self.settings.idle_seconds, self.settings.half_closed_seconds
         while True:
-            await asyncio.sleep(min(idle / 4, half_closed / 4, LONGEST_CHECK_SECONDS))
-            for connections in self._open.values():
-                connections.end_unused(idle, half_closed)
+            await asyncio.sleep(min(idle_timeout / 4, half_closed_timeout / 4, MAX_IDLE_CHECK_SECONDS))
+            for pool in self._pools.values():
+                pool.expire_idle(idle_timeout, half_closed_timeout)
 
-    async def _end_all(self) -> None:
-        connections = [connection for each in self._open.values() for connection in each.all()]
-        connecting = [connection.task for connection in connections if connection.task is not None]
+    async def _close_all(self) -> None:
+        """Close every connection, and wait briefly for the cancelled connect tasks to finish."""
+        connections = [connection for pool in self._pools.values() for connection in pool.all()]
+        connect_tasks = [connection.task for connection in connections if connection.task is not None]
         for connection in connections:
-            connection.error = "the proxy ended"
+            connection.error = "the proxy shut down"
             self._close(connection)
-        if connecting:
-            await asyncio.wait(connecting, timeout=CLOSE_SECONDS)
+        if connect_tasks:
+            await asyncio.wait(connect_tasks, timeout=SHUTDOWN_TIMEOUT_SECONDS)
 
-    def _listen(self, listener: Listener) -> None:
+    def _watch_listener(self, listener: Listener) -> None:
         if self._accepting:
             asyncio.get_running_loop().add_reader(listener.socket, self._accept, listener)
 
     def _accept(self, listener: Listener) -> None:
-        """Accept what waits at a listener; after ``TURN`` connections the open ones have their turn."""
-        for _ in range(TURN):
+        """Accept a batch of pending connections, and start or refuse each one."""
+        for _ in range(ACCEPT_BATCH_SIZE):
             try:
                 accepted, sender = listener.socket.accept()
             except BlockingIOError:
                 return
             except OSError as error:
-                # accept(2): an error of the network belongs to that connection, not to the listener
-                if error.errno in SHORTAGES:
+                # Back off if resources are short. Any other error affects only one connection (see accept(2)).
+                if error.errno in RESOURCE_ERRNOS:
                     loop = asyncio.get_running_loop()
                     loop.remove_reader(listener.socket)
-                    loop.call_later(PAUSE_SECONDS, self._listen, listener)
+                    loop.call_later(ACCEPT_RETRY_SECONDS, self._watch_listener, listener)
                     return
                 continue
             self.ledger.accepted[listener.direction] += 1
             try:
                 accepted.setblocking(False)
-                connection = self._take(listener, accepted, endpoint_of(sender))
-            except OSError:  # the client is gone already
+                connection = self._admit(listener, accepted, endpoint_from_sockaddr(sender))
+            except OSError:  # the client has already disconnected
                 accepted.close()
                 continue
             if connection.rule is None:
                 self._start(connection)
             else:
-                reset(accepted)
-                self._record(connection)
+                close_with_reset(accepted)
+                self._report_connection(connection)
 
-    def _take(self, listener: Listener, accepted: socket.socket, client: Endpoint) -> Connection:
-        """Give an accepted connection a place, or a rule by which it is refused. OSError."""
-        local = endpoint_of(accepted.getsockname())
+    def _admit(self, listener: Listener, accepted: socket.socket, client: Endpoint) -> Connection:
+        """Create the Connection for an accepted socket and add it to the pool.
+
+        If the connection must be refused, it is not added and its ``rule`` is set to the reason. Raises OSError if the
+        client has disconnected.
+        """
+        local = endpoint_from_sockaddr(accepted.getsockname())
         inbound = listener.direction == "inbound"
-        destination = destination_of(
-            original_destination(accepted), local, listener.port, self._own_ports, inbound=inbound
+        destination = choose_destination(
+            original_destination(accepted), local, listener.port, self._listener_ports, inbound=inbound
         )
         connection = Connection(listener.direction, client, destination or local, accepted)
         if destination is None or (inbound and destination.is_loopback and not client.is_loopback):
@@ -144,17 +150,17 @@ class Proxy:
         elif self.ledger.is_loop(listener.direction, connection.flow):
             self.ledger.loops_refused += 1
             connection.rule = "redirect loop"
-        elif not self._open[listener.direction].add(connection):
+        elif not self._pools[listener.direction].add(connection):
             connection.rule = "connection limit"
         else:
             self.ledger.add(connection.flow)
         return connection
 
     def _start(self, connection: Connection) -> None:
-        """Open the upstream side of a connection. A task is only needed if that takes time."""
+        """Open the upstream connection and start relaying. A task is created only if this cannot finish immediately."""
         try:
-            connector = None if self._addresses.must_read(connection) else self._connector
-            if isinstance(connector, DirectConnector) and connector.begin(connection):
+            connector = None if self._address_reader.needs_inspection(connection) else self._connector
+            if isinstance(connector, DirectConnector) and connector.start_connect(connection):
                 self._relay.add(connection)
                 return
         except OSError as error:
@@ -163,13 +169,14 @@ class Proxy:
             connection.task = asyncio.create_task(self._connect(connection))
 
     async def _connect(self, connection: Connection) -> None:
+        """Check any load balancer header, connect upstream and start relaying. On failure, reset the client."""
         try:
             try:
-                if client := await self._addresses.named_client(connection):
+                if client := await self._address_reader.read_real_client(connection):
                     self._set_source(connection, client)
                 async with asyncio.timeout(self.settings.connect_seconds):
                     connection.upstream = await self._connector.connect(connection)
-                await self._addresses.refuse_header(connection)
+                await self._address_reader.reject_forged_header(connection)
             finally:
                 connection.task = None
             self._relay.add(connection)
@@ -179,55 +186,56 @@ class Proxy:
         except OSError as error:
             self._fail(connection, error)
         except Exception:
-            connection.error = "the connector failed"
+            connection.error = "internal error while connecting"
             self._refuse(connection)
             raise
 
     def _set_source(self, connection: Connection, client: Endpoint) -> None:
-        """Count a load balancer's connection among those of the client that it is for. NotAllowed."""
-        connections = self._open[connection.direction]
-        connections.remove(connection)
+        """Count a load balancer's connection towards the real client's limit. Raises NotAllowed if it is exceeded."""
+        pool = self._pools[connection.direction]
+        pool.remove(connection)
         connection.source = client
-        if not connections.add(connection):
+        if not pool.add(connection):
             raise NotAllowed("connection limit")
 
     def _fail(self, connection: Connection, error: OSError) -> None:
-        """Refuse a client whose destination can't be reached."""
+        """Record that the destination is unreachable, and reset the client's connection."""
         connection.error = error_text(error)
-        self.ledger.failed(f"{connection.client} -> {connection.destination}: {connection.error}")
+        self.ledger.record_failure(f"{connection.client} -> {connection.destination}: {connection.error}")
         self._refuse(connection)
 
     def _refuse(self, connection: Connection) -> None:
-        """Close with a reset, by which a client learns of a refusal without a proxy in between."""
+        """Close the connection with a TCP reset, which is how a refusal looks to a client without a proxy."""
         reset_on_close(connection.accepted)
         self._close(connection)
 
     def _finish(self, connection: Connection, error: str | None) -> None:
-        """Close a connection at its end, or because of an error on one side."""
+        """Close a connection that the relay has finished with. ``error`` is None if both sides closed normally."""
         if error is None:
             self._close(connection)
         else:
             self.ledger.broken += 1
-            self._break(connection, error)
+            self._abort(connection, error)
 
-    def _break(self, connection: Connection, error: str) -> None:
-        """Close with a reset on both sides: an orderly end would make half a transfer look complete."""
+    def _abort(self, connection: Connection, error: str) -> None:
+        """Reset both sides. A normal close would make a partial transfer look complete."""
         connection.error = error
         if connection.upstream is not None:
             reset_on_close(connection.upstream)
         self._refuse(connection)
 
     def _close(self, connection: Connection) -> None:
+        """Unregister the connection, close its sockets and report its log record."""
         self._relay.remove(connection)
-        self._open[connection.direction].remove(connection)
-        self.ledger.remove(connection.flow, connection.dialled)
+        self._pools[connection.direction].remove(connection)
+        self.ledger.remove(connection.flow, connection.upstream_flow)
         if connection.task is None:
             connection.close()
-        else:  # the event loop may watch the sockets until the task has ended
+        else:  # the event loop may still be watching the sockets, so close them after the task finishes
             connection.task.cancel()
             connection.task.add_done_callback(lambda _: connection.close())
-        self._record(connection)
+        self._report_connection(connection)
 
-    def _record(self, connection: Connection) -> None:
+    def _report_connection(self, connection: Connection) -> None:
         if self._report is not None:
-            self._report(record_of(connection))
+            self._report(build_record(connection))

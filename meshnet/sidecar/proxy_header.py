@@ -1,6 +1,6 @@
-"""The header of the PROXY protocol, by which a load balancer names its client before the client's own bytes.
+"""Parse the PROXY protocol header, which a load balancer sends first to report the client's address.
 
-Version 1 is a line of text, version 2 is binary and may have further fields, which are skipped.
+Version 1 is a line of text. Version 2 is binary and may have extra fields (TLVs), which are skipped.
 """
 
 from __future__ import annotations
@@ -16,86 +16,98 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
-TEXT, BINARY = b"PROXY ", b"\r\n\r\n\0\r\nQUIT\n"
-LONGEST_TEXT = 107
-LONGEST = 4096
-"""The fields of version 2 may take 64 KiB. Balancers send some hundred bytes, or a certificate's names."""
+V1_SIGNATURE, V2_SIGNATURE = b"PROXY ", b"\r\n\r\n\0\r\nQUIT\n"
+MAX_V1_BYTES = 107
+MAX_V2_BYTES = 4096
+"""Version 2 allows 64 KiB, but real headers hold a few hundred bytes, or at most the names from a certificate."""
 
-LOCAL, PROXY = 0x20, 0x21
-FORMS: dict[int, tuple[Family, int]] = {0x11: (4, 4), 0x21: (6, 16)}
-"""TCP over IPv4 and IPv6, with the length of an address. Others, such as unix sockets, name no client."""
+COMMAND_LOCAL, COMMAND_PROXY = 0x20, 0x21
+MAX_FAMILY_CODE, MAX_TRANSPORT_CODE = 3, 2
+V2_FIELDS = struct.Struct("!BBH")
+"""The fields after the signature: version and command, family and transport, payload size."""
+
+PORT_BYTES = 2
+TCP_PROTOCOLS: dict[int, tuple[Family, int]] = {0x11: (4, 4), 0x21: (6, 16)}
+"""(family, address size) for TCP over IPv4 and IPv6. Other protocols, such as unix sockets, give no client address."""
 
 
 @value
 class ProxyHeader:
-    """``length`` is what it takes of the stream. ``client`` is a family, an address and a port, if it names one."""
+    """A parsed header: its ``length`` in bytes, and the client's (family, address, port) if it has one."""
 
     length: int
     client: tuple[Family, int, int] | None = None
 
 
-def read_header(data: bytes) -> ProxyHeader | None:
-    """Return the header at the beginning of a stream, or None if more bytes are needed. NotAllowed."""
-    if data.startswith(TEXT):
-        return _read_text(data)
-    if data.startswith(BINARY):
-        return _read_binary(data)
-    if may_begin_header(data):
+def parse_header(data: bytes) -> ProxyHeader | None:
+    """Parse the header at the start of ``data``. Return None if more data is needed.
+
+    Raises NotAllowed if the header is missing or malformed.
+    """
+    if data.startswith(V1_SIGNATURE):
+        return _parse_v1(data)
+    if data.startswith(V2_SIGNATURE):
+        return _parse_v2(data)
+    if could_be_header(data):
         return None
     raise NotAllowed("no PROXY header")
 
 
-def may_begin_header(data: bytes) -> bool:
-    """Whether these first bytes are those of a header, or can still become one."""
-    return has_signature(data) or TEXT.startswith(data) or BINARY.startswith(data)
+def could_be_header(data: bytes) -> bool:
+    """Return whether ``data`` starts with a PROXY signature, or could do so once more data arrives."""
+    return has_signature(data) or V1_SIGNATURE.startswith(data) or V2_SIGNATURE.startswith(data)
 
 
 def has_signature(data: bytes) -> bool:
-    return data.startswith((TEXT, BINARY))
+    return data.startswith((V1_SIGNATURE, V2_SIGNATURE))
 
 
-def _read_text(data: bytes) -> ProxyHeader | None:
-    line, end, _ = data[:LONGEST_TEXT].partition(b"\r\n")
+def _parse_v1(data: bytes) -> ProxyHeader | None:
+    """Parse a version 1 header. Return None if it is incomplete, and raise NotAllowed if it is malformed."""
+    line, end, _ = data[:MAX_V1_BYTES].partition(b"\r\n")
     if not end:
-        if len(data) < LONGEST_TEXT:
+        if len(data) < MAX_V1_BYTES:
             return None
-        raise _malformed()
+        raise _malformed_error()
     length = len(line) + len(end)
     match line.decode("latin-1").split(" "):
         case ["PROXY", "UNKNOWN", *_]:
             return ProxyHeader(length)
-        case ["PROXY", "TCP4" | "TCP6" as kind, *hosts, source_port, target_port] if len(hosts) == 2:
+        case ["PROXY", "TCP4" | "TCP6" as protocol, *hosts, source_port, target_port] if len(hosts) == 2:
             try:
-                (family, client), (other, _) = map(parse_address, hosts)
+                (family, client), (target_family, _) = map(parse_address, hosts)
             except InvalidValue as error:
-                raise _malformed() from error
+                raise _malformed_error() from error
             port = parse_decimal(source_port)
             if (
-                family == other == int(kind[-1])
+                family == target_family == int(protocol[-1])
                 and port is not None
                 and max(port, parse_decimal(target_port) or 0) <= MAX_PORT
             ):
                 return ProxyHeader(length, (family, client, port))
-    raise _malformed()
+    raise _malformed_error()
 
 
-def _read_binary(data: bytes) -> ProxyHeader | None:
-    start = len(BINARY) + 4
+def _parse_v2(data: bytes) -> ProxyHeader | None:
+    """Parse a version 2 header. Return None if it is incomplete, and raise NotAllowed if it is malformed."""
+    start = len(V2_SIGNATURE) + V2_FIELDS.size
     if len(data) < start:
         return None
-    command, kind, size = struct.unpack_from("!BBH", data, len(BINARY))
-    if command not in (LOCAL, PROXY) or kind >> 4 > 3 or kind & 0xF > 2 or start + size > LONGEST:
-        raise _malformed()
+    command, protocol, size = V2_FIELDS.unpack_from(data, len(V2_SIGNATURE))
+    is_known_protocol = protocol >> 4 <= MAX_FAMILY_CODE and protocol & 0xF <= MAX_TRANSPORT_CODE
+    if command not in (COMMAND_LOCAL, COMMAND_PROXY) or not is_known_protocol or start + size > MAX_V2_BYTES:
+        raise _malformed_error()
     if len(data) < start + size:
         return None
-    if command == LOCAL or kind not in FORMS:
+    if command == COMMAND_LOCAL or protocol not in TCP_PROTOCOLS:
         return ProxyHeader(start + size)
-    family, width = FORMS[kind]
-    if size < 2 * width + 4:
-        raise _malformed()
-    (port,) = struct.unpack_from("!H", data, start + 2 * width)
-    return ProxyHeader(start + size, (family, int.from_bytes(data[start : start + width], "big"), port))
+    family, address_size = TCP_PROTOCOLS[protocol]
+    # The payload starts with the source address, destination address, source port and destination port.
+    if size < 2 * (address_size + PORT_BYTES):
+        raise _malformed_error()
+    (port,) = struct.unpack_from("!H", data, start + 2 * address_size)
+    return ProxyHeader(start + size, (family, int.from_bytes(data[start : start + address_size], "big"), port))
 
 
-def _malformed() -> NotAllowed:
+def _malformed_error() -> NotAllowed:
     return NotAllowed("malformed PROXY header")

@@ -1,4 +1,4 @@
-"""A record of each connection that has ended, and the file with a line of JSON for each."""
+"""The connection log, which has one line of JSON for each closed or refused connection."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ if TYPE_CHECKING:
 
 @value
 class ConnectionRecord:
-    """``time`` is when it began, in seconds since 1970. ``sent`` and ``received`` are the client's bytes.
+    """One entry in the connection log.
 
-    ``rule`` says why a connection wasn't ``allowed``, and ``error`` why it failed or broke off.
+    ``time`` is the start as a Unix timestamp, and ``seconds`` is the duration. ``sent`` and ``received`` count bytes
+    from the client's point of view. ``rule`` is the reason for a refusal, and ``error`` the reason for a failure.
     """
 
     time: float
@@ -41,31 +42,33 @@ class ConnectionRecord:
     error: str | None = None
 
     def to_json(self) -> str:
-        """Return one line without its end."""
+        """Return the record as one line of JSON, without a trailing newline."""
         fields = {name: getattr(self, name) for name in self.__match_args__}
-        fields["time"] = datetime.fromtimestamp(self.time, UTC).isoformat(timespec="milliseconds")[:-6] + "Z"
+        fields["time"] = (
+            datetime.fromtimestamp(self.time, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        )
         fields["seconds"] = round(self.seconds, 3)
         return json.dumps(fields)
 
     @staticmethod
     def from_json(line: str) -> ConnectionRecord:
-        """Return the record in a line of ``to_json``. ValueError, TypeError."""
+        """Parse the output of ``to_json``. Raises ValueError or TypeError if it is malformed."""
         fields = json.loads(line)
         return ConnectionRecord(**fields | {"time": datetime.fromisoformat(fields["time"]).timestamp()})
 
 
 class RecordWriter:
-    """Appends records to a file, or writes them to standard error if its name is ``-``. OSError if it can't be opened.
+    """Appends records to a file, or to standard error if the path is ``-``. Raises OSError if it cannot be opened.
 
-    Nothing that happens to the file holds up the proxy: ``lost`` counts the records that a full disk or a slow reader
-    didn't take.
+    Writing never blocks the proxy. If the disk is full or the reader is slow, records are dropped and counted in
+    ``lost``.
     """
 
     def __init__(self, path: str) -> None:
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
-        self._file = 2 if path == "-" else os.open(path, flags, 0o600)
+        self._fd = 2 if path == "-" else os.open(path, flags, 0o600)
         self._poll = select.poll()
-        self._poll.register(self._file, select.POLLOUT)
+        self._poll.register(self._fd, select.POLLOUT)
         self._unwritten = b""
         self.lost = 0
 
@@ -74,19 +77,19 @@ class RecordWriter:
         try:
             if self._poll.poll(0):
                 if self._unwritten:
-                    self._unwritten = self._unwritten[os.write(self._file, self._unwritten) :]
+                    self._unwritten = self._unwritten[os.write(self._fd, self._unwritten) :]
                 if not self._unwritten:
                     line = record.to_json().encode() + b"\n"
-                    # A disk that gets full takes a part of a line. The rest comes before the next one.
-                    self._unwritten = line[os.write(self._file, line) :]
+                    # A full disk can cause a partial write. The remainder is written before the next record.
+                    self._unwritten = line[os.write(self._fd, line) :]
                     return
         except OSError:
             pass
         self.lost += 1
 
 
-def record_of(connection: Connection) -> ConnectionRecord:
-    """Return the record of a connection that ends now."""
+def build_record(connection: Connection) -> ConnectionRecord:
+    """Return the log record for a connection that has just closed."""
     seconds = time.monotonic() - connection.started
     return ConnectionRecord(
         time=time.time() - seconds,
@@ -109,7 +112,7 @@ def record_of(connection: Connection) -> ConnectionRecord:
 
 
 def error_text(error: OSError) -> str:
-    """Return the reason of a failed connection, such as "connection refused"."""
+    """Return a short, lower-case description of a socket error, such as "connection refused"."""
     if error.errno is None:
-        return str(error) or "no answer"
+        return str(error) or "timed out"  # asyncio's TimeoutError has no message
     return os.strerror(error.errno).lower()

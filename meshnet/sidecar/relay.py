@@ -1,4 +1,8 @@
-"""Bytes from one socket to the other and back: half-close kept, nothing piled up, an error is an error at both."""
+"""Copy data in both directions between each client and its upstream socket.
+
+The relay forwards half-closes and buffers at most one chunk per direction. An error on either socket ends the whole
+connection.
+"""
 
 from __future__ import annotations
 
@@ -17,176 +21,194 @@ if TYPE_CHECKING:
 
     from meshnet.sidecar.connections import Connection
 
-CHUNK = 256 * 1024
-"""Bytes read at once. The next read waits until the other socket has taken them."""
+CHUNK_BYTES = 256 * 1024
+"""Size of one read. The next read waits until the other socket has accepted all of it."""
 
-TURN = 4
-"""Chunks that one direction may pass before the other connections have their turn."""
+CHUNKS_PER_TURN = 4
+"""Maximum number of chunks to forward in one direction before serving other connections."""
 
-EVENTS = 256
-"""Sockets that are served before the event loop's other tasks have their turn."""
+MAX_EVENTS = 256
+"""Maximum number of sockets to serve before yielding to the event loop."""
 
-UNSENT_BYTES = 256 * 1024
-"""What the kernel takes for a peer that doesn't read, in place of up to 4 MiB (tcp(7), tcp_wmem)."""
+MAX_UNSENT_BYTES = 256 * 1024
+"""Limit on the data that the kernel queues for a slow reader. The default is up to 4 MiB (tcp_wmem in tcp(7))."""
 
-NEWS = select.EPOLLIN | select.EPOLLPRI | select.EPOLLRDHUP | select.EPOLLET
-"""Only changes are reported, so that a socket which has to wait, or which has ended, costs nothing."""
+READ_EVENTS = select.EPOLLIN | select.EPOLLPRI | select.EPOLLRDHUP | select.EPOLLET
+"""Edge-triggered, so that a blocked or half-closed socket does not cause repeated wake-ups."""
 
 
 class Side:
-    """One socket of a connection, and what was read from it but not yet sent to the ``other`` one."""
+    """One of a connection's two sockets. ``unsent`` is data read from it that the ``other`` side has yet to accept."""
 
-    __slots__ = ("awaits_space", "connection", "ended", "has_more", "number", "other", "passed", "socket", "unsent")
+    __slots__ = (
+        "at_eof",
+        "bytes_read",
+        "connection",
+        "fd",
+        "must_drain",
+        "other",
+        "socket",
+        "unsent",
+        "watching_writable",
+    )
 
     other: Side
 
     def __init__(self, connection: Connection, socket: socket.socket) -> None:
         self.connection = connection
         self.socket = socket
-        self.number = socket.fileno()
-        self.passed = 0
+        self.fd = socket.fileno()
+        self.bytes_read = 0
         self.unsent = b""
-        self.ended = False
-        self.has_more = False
-        """A read of less than a chunk may not be all: the end of the stream follows, or data after an urgent byte."""
-        self.awaits_space = False
+        self.at_eof = False
+        self.must_drain = False
+        """Whether to keep reading after a short read, because EOF or data after a TCP urgent byte may follow."""
+        self.watching_writable = False
 
 
 class Relay:
-    """Passes the bytes of all open connections, and calls ``finished`` for each that has ended, with its error.
+    """Forwards data for all open connections, and calls ``on_finished(connection, error)`` when one ends.
 
-    It has an epoll instance of its own, which the event loop watches: callbacks of the event loop take several times as
-    long.
+    The relay uses a dedicated epoll instance, because per-socket asyncio callbacks are several times slower.
     """
 
-    def __init__(self, finished: Callable[[Connection, str | None], None]) -> None:
-        self._finished = finished
+    def __init__(self, on_finished: Callable[[Connection, str | None], None]) -> None:
+        self._on_finished = on_finished
         self._loop = asyncio.get_running_loop()
         self._epoll = select.epoll()
-        self._loop.add_reader(self._epoll.fileno(), self._serve)
+        self._loop.add_reader(self._epoll.fileno(), self._handle_events)
         self._sides: dict[int, Side] = {}
-        self._busy: dict[Side, None] = {}
-        self._buffer = memoryview(bytearray(CHUNK))
+        self._backlog: dict[Side, None] = {}  # ordered set of sides that used up their turn and may have more data
+        self._buffer = memoryview(bytearray(CHUNK_BYTES))
 
     def close(self) -> None:
         self._loop.remove_reader(self._epoll.fileno())
         self._epoll.close()
 
     def add(self, connection: Connection) -> None:
-        """Begin to pass bytes between the two sockets of a connection. OSError."""
+        """Start relaying between the connection's two sockets. Raises OSError if they cannot be set up."""
         assert connection.upstream is not None
-        prepare(connection.upstream)
+        configure_socket(connection.upstream)
         client, upstream = Side(connection, connection.accepted), Side(connection, connection.upstream)
         client.other, upstream.other = upstream, client
-        self._sides |= {client.number: client, upstream.number: upstream}
+        self._sides |= {client.fd: client, upstream.fd: upstream}
         for side in (client, upstream):
-            self._epoll.register(side.number, NEWS)
+            self._epoll.register(side.fd, READ_EVENTS)
 
     def remove(self, connection: Connection) -> None:
-        """Forget a connection, before its sockets are closed. That also takes them out of the epoll instance."""
+        """Stop relaying a connection and update its byte counts.
+
+        Call this before closing the sockets. Closing them removes them from the epoll instance.
+        """
         client = self._sides.pop(connection.accepted.fileno(), None)
         if client is not None:
             upstream = client.other
-            del self._sides[upstream.number], client.other, upstream.other
-            connection.sent += client.passed
-            connection.received += upstream.passed
+            del self._sides[upstream.fd], client.other, upstream.other
+            connection.sent += client.bytes_read
+            connection.received += upstream.bytes_read
 
-    def _serve(self) -> None:
-        """Pass what has arrived since the last call."""
+    def _handle_events(self) -> None:
+        """Forward data for the sockets left over from the previous round, then for those with new events."""
         if self._epoll.closed:
             return
-        busy, self._busy = self._busy, {}
-        for side in busy:
-            self._pass(side)
-        for number, events in self._epoll.poll(0, EVENTS):
-            if number not in self._sides:
-                continue  # closed since
-            side = self._sides[number]
-            if events & ~(select.EPOLLIN | select.EPOLLOUT):
-                side.has_more = True
+        backlog, self._backlog = self._backlog, {}
+        for side in backlog:
+            self._forward(side)
+        for fd, events in self._epoll.poll(0, MAX_EVENTS):
+            if fd not in self._sides:
+                continue  # closed earlier in this round
+            side = self._sides[fd]
+            if events & ~(select.EPOLLIN | select.EPOLLOUT):  # EOF, urgent data or an error
+                side.must_drain = True
             if events & select.EPOLLOUT and side.other.unsent:
-                self._pass(side.other)
-            if events != select.EPOLLOUT and side not in self._busy:
-                self._pass(side)
-        if self._busy:
-            self._loop.call_soon(self._serve)
+                self._forward(side.other)
+            if events != select.EPOLLOUT and side not in self._backlog:
+                self._forward(side)
+        if self._backlog:
+            self._loop.call_soon(self._handle_events)
 
-    def _pass(self, source: Side) -> None:
-        """Send on what a socket has received, until nothing is left or the other socket is full."""
-        if self._sides.get(source.number) is not source:
-            return  # closed since it was ready
+    def _forward(self, source: Side) -> None:
+        """Forward data from ``source`` until it is drained, the other socket is full or the turn is used up."""
+        if self._sides.get(source.fd) is not source:
+            return  # closed after the event was reported
         sink, connection = source.other, source.connection
-        at = sink
+        current_side = sink  # the side to blame if a socket call fails
         try:
             if source.unsent:
                 source.unsent = source.unsent[sink.socket.send(source.unsent) :]
-                connection.used()
+                connection.mark_active()
                 if source.unsent:
                     return
-            for _ in range(TURN):
-                at = source
+            for _ in range(CHUNKS_PER_TURN):
+                current_side = source
                 size = source.socket.recv_into(self._buffer)
                 if not size:
-                    self._end(source)
+                    self._handle_eof(source)
                     return
-                at = sink
-                connection.used()
-                source.passed += size
+                current_side = sink
+                connection.mark_active()
+                source.bytes_read += size
                 try:
                     sent = sink.socket.send(self._buffer[:size])
                 except BlockingIOError:
                     sent = 0
                 if sent < size:
-                    self._await_space(source, bytes(self._buffer[sent:size]))
+                    self._buffer_until_writable(source, bytes(self._buffer[sent:size]))
                     return
-                if size < CHUNK and not source.has_more:
+                if size < CHUNK_BYTES and not source.must_drain:
                     return
-            self._busy[source] = None
+            self._backlog[source] = None
         except BlockingIOError:
             return
         except OSError as error:
-            if at.ended:  # it has said all it had to say, and doesn't wait for the rest, such as the end of TLS
-                self._finished(connection, None)
+            if (
+                current_side.at_eof
+            ):  # not an error: it finished sending and left without reading the rest, e.g. a TLS close_notify
+                self._on_finished(connection, None)
                 return
-            name = "client" if at.socket is connection.accepted else "server"
-            self._finished(connection, f"{name}: {error_text(error)}")
+            name = "client" if current_side.socket is connection.accepted else "server"
+            self._on_finished(connection, f"{name}: {error_text(error)}")
 
-    def _await_space(self, source: Side, unsent: bytes) -> None:
+    def _buffer_until_writable(self, source: Side, unsent: bytes) -> None:
+        """Buffer data that the other socket could not accept, and watch for that socket to become writable."""
         source.unsent = unsent
-        if not source.other.awaits_space:
-            source.other.awaits_space = True
-            self._epoll.modify(source.other.number, NEWS | select.EPOLLOUT)
+        if not source.other.watching_writable:
+            source.other.watching_writable = True
+            self._epoll.modify(source.other.fd, READ_EVENTS | select.EPOLLOUT)
 
-    def _end(self, source: Side) -> None:
-        """Pass on the end of what one side sends. OSError."""
+    def _handle_eof(self, source: Side) -> None:
+        """Handle EOF on ``source``: half-close the other socket, or finish the connection if both are at EOF.
+
+        Raises OSError if ``source`` was already at EOF and now has a socket error.
+        """
         connection = source.connection
-        if source.other.ended:
-            self._finished(connection, None)
-        elif source.ended:  # only an error is news
+        if source.other.at_eof:
+            self._on_finished(connection, None)
+        elif source.at_eof:  # the EOF was already forwarded
             if code := source.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                 raise OSError(code, os.strerror(code))
         else:
-            source.ended = connection.half_closed = True
-            connection.used()
-            with contextlib.suppress(OSError):  # an event of its own tells what is wrong with it
+            source.at_eof = connection.half_closed = True
+            connection.mark_active()
+            with contextlib.suppress(OSError):  # epoll reports that socket's error separately
                 source.other.socket.shutdown(socket.SHUT_WR)
 
 
-def prepare(side: socket.socket) -> None:
-    """Set the options that both sockets of a connection need; a listener hands them down to what it accepts.
+def configure_socket(sock: socket.socket) -> None:
+    """Set the TCP options for a relayed socket. Accepted sockets inherit them from their listener.
 
-    A peer that vanished without a packet would hold its place among the bounded connections for ever.
+    Keep-alive detects peers that vanish silently and would otherwise keep counting towards the connection limit.
     """
-    side.setblocking(False)
-    side.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    side.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
-    side.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    side.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 60)
-    side.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10)
-    side.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
+    sock.setblocking(False)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 60)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
 
 
-def reset(side: socket.socket) -> None:
-    """Close with RST, so that the peer doesn't wait for an answer."""
-    reset_on_close(side)
-    side.close()
+def close_with_reset(sock: socket.socket) -> None:
+    """Close the socket with a TCP reset, so that the peer does not wait for a reply."""
+    reset_on_close(sock)
+    sock.close()

@@ -1,4 +1,4 @@
-"""The sidecar's own side of a connection: which address it binds, which mark it carries, whom it dials."""
+"""Open the sidecar's upstream connections, with the right source address, packet mark and destination."""
 
 from __future__ import annotations
 
@@ -12,132 +12,141 @@ from typing import TYPE_CHECKING
 from meshnet.model.value import replace, value
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.ledger import Direction, Ledger
-from meshnet.sidecar.listener import transparent
-from meshnet.sidecar.origin import Endpoint, endpoint_of
+from meshnet.sidecar.listener import set_transparent
+from meshnet.sidecar.origin import Endpoint, endpoint_from_sockaddr
 
 if TYPE_CHECKING:
     from meshnet.sidecar.connections import Connection
 
 IP_BIND_ADDRESS_NO_PORT = 24
-"""linux/in.h, for both families: the port is chosen at connect, where only the whole flow must be unique."""
+"""From linux/in.h, valid for IPv6 too. Defers choosing a port until connect, when only the 4-tuple must be unique."""
 
 SOURCE_PORTS = range(1024, 32768)
-"""Linux takes the ports of connections from 32768 on (ip_local_port_range), others from 49152 on (RFC 6335)."""
+"""Below the ephemeral ports, which start at 32768 on Linux (ip_local_port_range) and 49152 elsewhere (RFC 6335)."""
 
-PORT_TRIES = 100
+MAX_BIND_ATTEMPTS = 100
 
-LOCAL_BUFFER = 256 * 1024
-"""Receive buffer towards the application. It fills when a client doesn't read, and by itself grows up to tcp_rmem's
-maximum (32 MiB on some systems), from which a connection within the pod gains nothing."""
+INBOUND_BUFFER_BYTES = 256 * 1024
+"""Receive buffer for connections to the application. If a client stops reading, the default buffer grows to the
+tcp_rmem maximum (32 MiB on some systems), which is wasted on a connection inside the pod."""
 
 
 @value
-class Dial:
-    """How one upstream connection is made. ``source`` of None leaves the choice to the kernel, and port 0 that of the
-    port. Another port is taken if that one isn't free."""
+class UpstreamParams:
+    """The parameters of one upstream connection.
+
+    The kernel chooses the source address if ``source`` is None. A free port is chosen if the source port is 0 or is in
+    use.
+    """
 
     direction: Direction
     destination: Endpoint
     source: Endpoint | None = None
     mark: int | None = None
-    foreign: bool = False
-    """The source is an address of another host (the client's)."""
+    transparent: bool = False
+    """Whether ``source`` is the client's address rather than a local one."""
 
 
-def dial_for(settings: Settings, direction: Direction, client: Endpoint, destination: Endpoint) -> Dial:
-    """What the settings say about a connection from ``client`` to ``destination``."""
+def upstream_params(
+    settings: Settings, direction: Direction, client: Endpoint, destination: Endpoint
+) -> UpstreamParams:
+    """Return the upstream destination, source address and mark for a connection from ``client`` to ``destination``."""
     if direction == "outbound":
-        return Dial(direction, destination, mark=settings.outbound_mark)
+        return UpstreamParams(direction, destination, mark=settings.outbound_mark)
     loopback = settings.connects_to_loopback(destination.port)
     target = Endpoint("127.0.0.1" if destination.family == 4 else "::1", destination.port) if loopback else destination
     if settings.original_source and client.family == destination.family:
-        # To the same address the client's port is taken: by the client's own connection, which has that four-tuple.
+        # Keep the client's port only for loopback. Otherwise the 4-tuple would clash with the client's connection.
         source = Endpoint(client.host, client.port if loopback else 0, client.scope)
-        return Dial(direction, target, source, settings.inbound_mark, foreign=True)
-    if loopback and not settings.original_source:  # with the mark, as the port may be one that the rules capture
-        return Dial(direction, target, mark=settings.outbound_mark)
-    # Also for a client of the other family, which a load balancer has named: it must not look like a local one.
-    return Dial(direction, target, Endpoint(settings.passthrough(destination.family), 0))
+        return UpstreamParams(direction, target, source, settings.inbound_mark, transparent=True)
+    if loopback and not settings.original_source:  # the mark prevents this connection from being intercepted
+        return UpstreamParams(direction, target, mark=settings.outbound_mark)
+    # Connect from the passthrough address (127.0.0.6 or ::6). This also covers a load balancer's client of the other
+    # address family, which must not appear to come from localhost.
+    return UpstreamParams(direction, target, Endpoint(settings.passthrough(destination.family), 0))
 
 
 class DirectConnector:
-    """Connects to the destination itself, and notes each connection so that a loop is recognised."""
+    """Connects directly to the destination, and registers each connection in the ledger for loop detection."""
 
     def __init__(self, settings: Settings, ledger: Ledger) -> None:
         self._settings = settings
         self._ledger = ledger
 
     async def connect(self, connection: Connection) -> socket.socket:
-        """Return ``connection.upstream`` once it is connected. OSError."""
-        connected = connection.upstream is None and self.begin(connection)
-        assert connection.upstream is not None and connection.dialled is not None
+        """Connect if necessary, and return ``connection.upstream`` once connected. Raises OSError on failure."""
+        connected = connection.upstream is None and self.start_connect(connection)
+        assert connection.upstream is not None and connection.upstream_flow is not None
         if not connected:
-            await asyncio.get_running_loop().sock_connect(connection.upstream, connection.dialled[1].sockaddr)
+            _, destination = connection.upstream_flow
+            await asyncio.get_running_loop().sock_connect(connection.upstream, destination.sockaddr)
         return connection.upstream
 
-    def begin(self, connection: Connection) -> bool:
-        """Open ``connection.upstream``; True if it is connected, as it is at once to a server on this host. OSError."""
-        dial = dial_for(self._settings, connection.direction, connection.source, connection.destination)
-        connection.upstream = upstream = _bound(dial, self._ledger)
-        address = dial.destination.sockaddr
+    def start_connect(self, connection: Connection) -> bool:
+        """Create ``connection.upstream`` and start a non-blocking connect. Raises OSError on failure.
+
+        Returns True if the socket is already connected, which is usual for a server on this host.
+        """
+        params = upstream_params(self._settings, connection.direction, connection.source, connection.destination)
+        connection.upstream = upstream = _create_socket(params, self._ledger)
+        address = params.destination.sockaddr
         code = upstream.connect_ex(address)
-        if code == errno.EADDRNOTAVAIL and dial.source is not None and dial.source.port:
-            # Another connection has the four-tuple, or had it a moment ago (TIME-WAIT).
+        if code == errno.EADDRNOTAVAIL and params.source is not None and params.source.port:
+            # The 4-tuple is in use or in TIME-WAIT. Retry with another source port.
             upstream.close()
-            dial = replace(dial, source=dial.source._replace(port=0))
-            connection.upstream = upstream = _bound(dial, self._ledger)
+            params = replace(params, source=params.source._replace(port=0))
+            connection.upstream = upstream = _create_socket(params, self._ledger)
             code = upstream.connect_ex(address)
         if code in (0, errno.EINPROGRESS):
-            # The source is known only now, and nothing was accepted since: a loop's connection finds it in the ledger.
-            connection.dialled = (endpoint_of(upstream.getsockname()), dial.destination)
-            self._ledger.add_dialled(dial.direction, connection.dialled)
-            code = code and upstream.connect_ex(address)
+            # The source port is now known. Register the flow before the next accept, so that a loop is detected.
+            connection.upstream_flow = (endpoint_from_sockaddr(upstream.getsockname()), params.destination)
+            self._ledger.add_upstream(params.direction, connection.upstream_flow)
+            if code == errno.EINPROGRESS:
+                code = upstream.connect_ex(address)  # check whether the handshake has already finished
         if code not in (0, errno.EALREADY):
             raise OSError(code, os.strerror(code))
         return code == 0
 
 
-def _bound(dial: Dial, ledger: Ledger) -> socket.socket:
-    """A socket with the dial's options and source."""
-    family = socket.AF_INET if dial.destination.family == 4 else socket.AF_INET6
-    made = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+def _create_socket(params: UpstreamParams, ledger: Ledger) -> socket.socket:
+    """Return an unconnected, non-blocking socket with the mark and source address from ``params``."""
+    family = socket.AF_INET if params.destination.family == 4 else socket.AF_INET6
+    sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
-        if dial.direction == "inbound":
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, LOCAL_BUFFER)
-        if dial.mark is not None:
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, dial.mark.to_bytes(4, sys.byteorder))
-        if dial.source is not None and dial.foreign:
-            transparent(made)
-            _bind_foreign(made, dial.source, dial.destination, ledger)
-        elif dial.source is not None:
-            made.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
-            made.bind(dial.source.sockaddr)
+        if params.direction == "inbound":
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, INBOUND_BUFFER_BYTES)
+        if params.mark is not None:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, params.mark.to_bytes(4, sys.byteorder))
+        if params.source is not None and params.transparent:
+            set_transparent(sock)
+            _bind_client_address(sock, params.source, params.destination, ledger)
+        elif params.source is not None:
+            sock.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
+            sock.bind(params.source.sockaddr)
     except OSError:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
-def _bind_foreign(made: socket.socket, source: Endpoint, destination: Endpoint, ledger: Ledger) -> None:
-    """Bind the client's address at ``source.port``, or else at a port that the client itself doesn't use. OSError if
-    none is found.
+def _bind_client_address(sock: socket.socket, source: Endpoint, destination: Endpoint, ledger: Ledger) -> None:
+    """Bind to the client's address, on ``source.port`` if it is set and free, otherwise on a random port.
 
-    The kernel doesn't know the client's ports. With the same one to the same destination, connection tracking would
-    take the client's packets for those of this connection, now or when the client uses the port later. So the port is
-    below those that clients usually have.
+    Random ports come from below the ephemeral range, so that the client is unlikely to use them. If it did, conntrack
+    would confuse its connection with this one. Raises OSError if no free port is found.
     """
     if source.port:
         # The client may use one port for several destinations.
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    for tried in range(PORT_TRIES):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    for attempt in range(MAX_BIND_ATTEMPTS):
         port = SOURCE_PORTS[int.from_bytes(os.urandom(2), "big") % len(SOURCE_PORTS)]
-        chosen = source if source.port and not tried else Endpoint(source.host, port, source.scope)
-        if ledger.in_use((chosen, destination)):
+        candidate = source if source.port and attempt == 0 else Endpoint(source.host, port, source.scope)
+        if ledger.in_use((candidate, destination)):
             continue
         try:
-            made.bind(chosen.sockaddr)
+            sock.bind(candidate.sockaddr)
             return
         except OSError as error:
-            if error.errno not in (errno.EADDRINUSE, errno.EACCES):  # the latter for a port below 1024
+            if error.errno not in (errno.EADDRINUSE, errno.EACCES):  # EACCES: the port is below 1024
                 raise
-    raise OSError(errno.EADDRNOTAVAIL, f"no free port of {source.host}")
+    raise OSError(errno.EADDRNOTAVAIL, f"no free source port for client address {source.host}")

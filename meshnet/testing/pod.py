@@ -28,8 +28,8 @@ from meshnet.reconciler.counters import sum_by_rule_id
 from meshnet.reconciler.session import Session
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.tproxy import Tproxy
-from meshnet.sidecar.config import settings_of
-from meshnet.sidecar.envoy import Envoy
+from meshnet.sidecar.config import settings_from_spec
+from meshnet.sidecar.envoy import EnvoyOptions
 from meshnet.spec.fields import HEADER
 from meshnet.spec.load import load_text
 
@@ -141,10 +141,10 @@ class Pod:
             raise UsageError(f"unknown sidecar {kind!r}", hint=hint)
         if self.spec is None:
             raise UsageError("a sidecar ahead of its spec", hint="pod.apply(spec) first")
-        settings = replace(settings_of(self.spec), **SIDECAR_OVERRIDES)
+        settings = replace(settings_from_spec(self.spec), **SIDECAR_OVERRIDES)
         if isinstance(own, str):
             chosen: ProxyKind = "envoy" if own == "envoy" or (own == "auto" and has_envoy()) else "embedded"
-            told = Envoy(settings, admin=servers.ADMIN_SOCKET, connections=MAX_CONNECTIONS)
+            told = EnvoyOptions(settings, admin=servers.ADMIN_SOCKET, connections=MAX_CONNECTIONS)
             made = servers.start_proxy(chosen, told, self.namespace)
         else:
             made = servers.start_custom_proxy(own, settings, self.namespace, lambda _: self._captured())

@@ -1,4 +1,4 @@
-"""A client and a pod with rules that lead everything to a sidecar, made without meshnet's own compiler."""
+"""A client and a pod with hand-written rules that send all TCP to a sidecar, independent of meshnet's compiler."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ class Namespace:
 
     def run(self, *command: str, text: str = "") -> str:
         with self.entered():
-            done = subprocess.run(command, input=text, capture_output=True, text=True, timeout=30)
-        assert done.returncode == 0, f"{command}: {done.stderr}"
-        return done.stdout
+            result = subprocess.run(command, input=text, capture_output=True, text=True, timeout=30)
+        assert result.returncode == 0, f"{command}: {result.stderr}"
+        return result.stdout
 
     def batch(self, text: str) -> None:
         for family in (4, 6):
@@ -54,24 +54,24 @@ class Namespace:
 
     def socket(self, family: int) -> socket.socket:
         with self.entered():
-            made = socket.socket(socket.AF_INET if family == 4 else socket.AF_INET6)
-        made.settimeout(8)
-        return made
+            sock = socket.socket(socket.AF_INET if family == 4 else socket.AF_INET6)
+        sock.settimeout(8)
+        return sock
 
     def remove(self) -> None:
         subprocess.run(["ip", "netns", "del", self.name], check=True)
 
 
 class Pod:
-    """A client and a pod of both families, the pod's default route by the client, which also holds OUTSIDE."""
+    """A dual-stack client and pod. The client is the pod's default gateway and also has the OUTSIDE addresses."""
 
     def __init__(self, client: Namespace, pod: Namespace, lock: Path) -> None:
         self.client, self.pod, self.lock = client, pod, lock
         pod.run("ip", "link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", client.name)
-        for here, mine in ((client, CLIENT), (pod, POD)):
-            here.run("ip", "link", "set", "lo", "up")
-            here.run("ip", "link", "set", "eth0", "up")
-            here.batch(f"addr add {mine[4]}/24 dev eth0\naddr add {mine[6]}/64 dev eth0 nodad\n")
+        for namespace, addresses in ((client, CLIENT), (pod, POD)):
+            namespace.run("ip", "link", "set", "lo", "up")
+            namespace.run("ip", "link", "set", "eth0", "up")
+            namespace.batch(f"addr add {addresses[4]}/24 dev eth0\naddr add {addresses[6]}/64 dev eth0 nodad\n")
         client.batch(f"addr add {OUTSIDE[4]}/32 dev lo\naddr add {OUTSIDE[6]}/128 dev lo nodad\n")
         pod.batch(
             f"route add default via {CLIENT[4]}\nroute add default via {CLIENT[6]}\naddr add ::6/128 dev lo nodad\n"
@@ -98,34 +98,34 @@ class Pod:
         to: str = "",
         source: str = "",
     ) -> str:
-        """The body of the answer, or "reset" when there is none."""
-        with (by or self.client).socket(family) as made:
+        """Send an HTTP GET from namespace ``by`` to address ``to``. Return the response body, or "reset" on failure."""
+        with (by or self.client).socket(family) as sock:
             try:
                 if source:
-                    made.bind((source, 0))
-                made.connect((to or POD[family], port))
-                made.sendall(f"GET {path} HTTP/1.1\r\nHost: pod\r\nConnection: close\r\n\r\n".encode())
-                return read_all(made).decode().partition("\r\n\r\n")[2] or "reset"
+                    sock.bind((source, 0))
+                sock.connect((to or POD[family], port))
+                sock.sendall(f"GET {path} HTTP/1.1\r\nHost: pod\r\nConnection: close\r\n\r\n".encode())
+                return read_all(sock).decode().partition("\r\n\r\n")[2] or "reset"
             except (ConnectionError, TimeoutError):
                 return "reset"
 
 
-def read_all(made: socket.socket) -> bytes:
-    return b"".join(iter(lambda: made.recv(65536), b""))
+def read_all(sock: socket.socket) -> bytes:
+    return b"".join(iter(lambda: sock.recv(65536), b""))
 
 
 @pytest.fixture
 def pod(tmp_path: Path) -> Iterator[Pod]:
     with contextlib.ExitStack() as stack:
         client, inside = Namespace(), Namespace()
-        for made in (client, inside):
-            stack.callback(made.remove)
+        for namespace in (client, inside):
+            stack.callback(namespace.remove)
         yield Pod(client, inside, tmp_path / "lock")
 
 
 def rules(family: int, mode: str) -> str:
-    """REDIRECT or TPROXY of all inbound and outbound TCP, the source kept by connection marks, made for this test."""
-    loopback, done = ("127.0.0.1/32", "127.0.0.6/32") if family == 4 else ("::1/128", "::6/128")
+    """Return iptables rules that intercept all TCP and preserve the client address using connection marks."""
+    loopback, passthrough = ("127.0.0.1/32", "127.0.0.6/32") if family == 4 else ("::1/128", "::6/128")
     redirect = "-A PREROUTING -i eth0 -p tcp -j REDIRECT --to-ports 15006" if mode == "redirect" else ""
     tproxy = "-A PREROUTING -i eth0 -p tcp -m mark ! --mark 1337 -j TPROXY --on-port 15006 --tproxy-mark 1337"
     return f"""*mangle
@@ -136,7 +136,7 @@ COMMIT
 *nat
 {redirect}
 -A OUTPUT -p tcp -m mark --mark 1337 -j RETURN
--A OUTPUT -o lo -s {done} -j RETURN
+-A OUTPUT -o lo -s {passthrough} -j RETURN
 -A OUTPUT ! -d {loopback} -o lo -p tcp -m owner --uid-owner 1337 -j REDIRECT --to-ports 15006
 -A OUTPUT -m owner --uid-owner 1337 -j RETURN
 -A OUTPUT -o lo -j RETURN
@@ -145,9 +145,9 @@ COMMIT
 """
 
 
-def settled(sidecar: Child, connections: int = 0) -> dict[str, int]:
-    """The sidecar's counters once it has closed all but some of its connections."""
-    end = time.monotonic() + 5
-    while (stats := sidecar.stats())["open"] != connections and time.monotonic() < end:
+def wait_for_stats(sidecar: Child, connections: int = 0) -> dict[str, int]:
+    """Wait until the sidecar has exactly ``connections`` open connections, and return its counters."""
+    deadline = time.monotonic() + 5
+    while (stats := sidecar.stats())["open"] != connections and time.monotonic() < deadline:
         time.sleep(0.05)
     return stats

@@ -1,4 +1,4 @@
-"""Whether a proxy can use its client's port beside the client's address."""
+"""Preserving the client's port as well as its address."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from meshnet.kernel.netns import namespace_ref
 from meshnet.lab.process import start_application, start_sidecar
 from meshnet.probe.listen import make_transparent
 from meshnet.reconciler.session import Session
-from meshnet.sidecar.config import settings_of
+from meshnet.sidecar.config import settings_from_spec
 from tests.netns.pods import CLIENT, INET, LENGTH, LOOPBACK, POD
 from tests.netns.specs import pod_spec
 
@@ -29,33 +29,33 @@ PORT = 45555
 MARK = struct.pack("=I", 0x539)
 
 
-def spec_of(mode: str, connect_to: str) -> Spec:
+def make_spec(mode: str, connect_to: str) -> Spec:
     return pod_spec(mode, ports=f"[80], connectTo: {connect_to}")
 
 
-def apply(pod: Pod, wanted: Spec) -> None:
+def apply(pod: Pod, spec: Spec) -> None:
     with Session(namespace_ref(pod.name), "iptables-legacy") as session:
-        session.apply(wanted)
+        session.apply(spec)
 
 
 def listener(namespace: Namespace, family: int, host: str, port: int, *, transparent: bool = False) -> socket.socket:
     with namespace.entered():
-        made = socket.socket(INET[family])
-    made.settimeout(1)
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock = socket.socket(INET[family])
+    sock.settimeout(1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if transparent:
-        make_transparent(made, family)  # type: ignore[arg-type]
-    made.bind((host, port))
-    made.listen()
-    return made
+        make_transparent(sock, family)  # type: ignore[arg-type]
+    sock.bind((host, port))
+    sock.listen()
+    return sock
 
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 @pytest.mark.parametrize("connect_to", ["original", "loopback"])
-def test_one_four_tuple_has_one_connection(pod: Pod, mode: str, connect_to: str, family: int) -> None:
-    """To the address that the client called, segments of the proxy and the client are taken for each other's."""
-    apply(pod, spec_of(mode, connect_to))
+def test_client_port_can_be_kept_only_for_loopback(pod: Pod, mode: str, connect_to: str, family: int) -> None:
+    """With the original destination, the kernel confuses the proxy's connection with the client's."""
+    apply(pod, make_spec(mode, connect_to))
     host = (POD if connect_to == "original" else LOOPBACK)[family]
     with contextlib.ExitStack() as stack:
         application = stack.enter_context(listener(pod.pod, family, host, 80))
@@ -68,7 +68,7 @@ def test_one_four_tuple_has_one_connection(pod: Pod, mode: str, connect_to: str,
         upstream.settimeout(1)
         client.bind((CLIENT[family], PORT))
         client.connect((POD[family], 80))
-        captured = stack.enter_context(proxy.accept()[0])
+        intercepted = stack.enter_context(proxy.accept()[0])
         make_transparent(upstream, family)  # type: ignore[arg-type]
         upstream.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, MARK)
         upstream.bind((CLIENT[family], PORT))
@@ -76,56 +76,60 @@ def test_one_four_tuple_has_one_connection(pod: Pod, mode: str, connect_to: str,
         with contextlib.nullcontext() if works else pytest.raises(OSError):
             upstream.connect((host, 80))
             accepted = stack.enter_context(application.accept()[0])
-            for one, other in ((upstream, accepted), (accepted, upstream), (client, captured), (captured, client)):
-                one.sendall(b"hello")
-                other.settimeout(1)
-                assert other.recv(5) == b"hello"
+            for sender, receiver in (
+                (upstream, accepted),
+                (accepted, upstream),
+                (client, intercepted),
+                (intercepted, client),
+            ):
+                sender.sendall(b"hello")
+                receiver.settimeout(1)
+                assert receiver.recv(5) == b"hello"
             assert accepted.getpeername()[:2] == (CLIENT[family], PORT)
 
 
-def seen_port(
-    pod: Pod, family: int, host: str, held: contextlib.ExitStack, port: int = PORT, *, last: bool = False
+def observed_port(
+    pod: Pod, family: int, host: str, stack: contextlib.ExitStack, port: int = PORT, *, last: bool = False
 ) -> int:
-    """The port that the application sees of a client that calls from ``port``. ``last``: the application closes the
-    connection."""
+    """Connect from ``port`` and return the port that the application sees. With ``last``, the application closes."""
     with pod.client.entered():
-        made = held.enter_context(socket.socket(INET[family]))
-    made.settimeout(5)
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    made.bind((CLIENT[family], port))
-    made.connect((host, 80))
-    made.sendall(f"GET /port HTTP/1.1\r\nHost: pod\r\nConnection: {'close' if last else 'keep-alive'}\r\n\r\n".encode())
-    answer = b"".join(iter(lambda: made.recv(4096), b"")) if last else made.recv(4096)
-    return int(answer.partition(b"\r\n\r\n")[2])
+        sock = stack.enter_context(socket.socket(INET[family]))
+    sock.settimeout(5)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    sock.bind((CLIENT[family], port))
+    sock.connect((host, 80))
+    sock.sendall(f"GET /port HTTP/1.1\r\nHost: pod\r\nConnection: {'close' if last else 'keep-alive'}\r\n\r\n".encode())
+    response = b"".join(iter(lambda: sock.recv(4096), b"")) if last else sock.recv(4096)
+    return int(response.partition(b"\r\n\r\n")[2])
 
 
 @contextlib.contextmanager
-def served(pod: Pod, mode: str) -> Iterator[None]:
+def running_application(pod: Pod, mode: str) -> Iterator[None]:
     """An application on localhost, behind the embedded proxy."""
-    wanted = spec_of(mode, "loopback")
-    apply(pod, wanted)
+    spec = make_spec(mode, "loopback")
+    apply(pod, spec)
     application = start_application(pod.pod, uid=1000, hosts=list(LOOPBACK.values()))
-    with application, start_sidecar(settings_of(wanted), pod.pod):
+    with application, start_sidecar(settings_from_spec(spec), pod.pod):
         yield
 
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
-def test_a_port_that_is_taken_is_replaced(pod: Pod, mode: str, family: int) -> None:
-    """A client calls two addresses of the pod from one port: at 127.0.0.1 only one of them can have it."""
+def test_port_in_use_falls_back_to_another(pod: Pod, mode: str, family: int) -> None:
+    """A client connects to two pod addresses from one port. Only one connection to 127.0.0.1 can keep that port."""
     second = {4: "10.77.0.3", 6: "fd77::3"}[family]
     links.add_address(pod.pod, "eth0", f"{second}/{LENGTH[family]}")
-    with served(pod, mode), contextlib.ExitStack() as held:
-        assert seen_port(pod, family, POD[family], held) == PORT
-        assert seen_port(pod, family, second, held) != PORT
-        assert seen_port(pod, family, POD[family], held, 900) >= 1024  # the proxy lacks CAP_NET_BIND_SERVICE
+    with running_application(pod, mode), contextlib.ExitStack() as stack:
+        assert observed_port(pod, family, POD[family], stack) == PORT
+        assert observed_port(pod, family, second, stack) != PORT
+        assert observed_port(pod, family, POD[family], stack, 900) >= 1024  # the proxy lacks CAP_NET_BIND_SERVICE
 
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
-def test_a_port_that_was_just_in_use(pod: Pod, mode: str, family: int) -> None:
-    """The client calls again while the pod's sockets of its last connection are in TIME-WAIT."""
-    with served(pod, mode):
+def test_port_in_time_wait_is_reused(pod: Pod, mode: str, family: int) -> None:
+    """The client reconnects while the sockets of its previous connection are in TIME-WAIT."""
+    with running_application(pod, mode):
         for _ in range(3):
-            with contextlib.ExitStack() as held:
-                assert seen_port(pod, family, POD[family], held, last=True) == PORT
+            with contextlib.ExitStack() as stack:
+                assert observed_port(pod, family, POD[family], stack, last=True) == PORT

@@ -29,14 +29,14 @@ SERVERS = {
 REPORT_LATE_IMPORTS = """
 import runpy, sys
 import meshnet.sidecar.privilege as privilege
-become = privilege.become
+drop_privileges = privilege.drop_privileges
 def report(event, about):
     if event == "import":
         print("late import:", about[0], file=sys.stderr, flush=True)
-def become_and_report(*identity):
-    become(*identity)
+def drop_and_report(*identity):
+    drop_privileges(*identity)
     sys.addaudithook(report)
-privilege.become = become_and_report
+privilege.drop_privileges = drop_and_report
 sys.argv = sys.argv[1:]
 runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 """

@@ -11,8 +11,8 @@ import pytest
 from meshnet.model.errors import MissingToolError, ToolError
 from meshnet.model.spec import Inbound, Spec
 from meshnet.model.value import replace
-from meshnet.sidecar.config import settings_of
-from meshnet.sidecar.envoy import Envoy, bootstrap
+from meshnet.sidecar.config import settings_from_spec
+from meshnet.sidecar.envoy import EnvoyOptions, build_bootstrap
 from meshnet.testing import Pod, from_client, from_pod
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def test_an_envoy_configuration(pod: Pod, tmp_path: Path) -> None:
     """Its admin interface is unknown, so that the rules tell who got a call."""
     spec = Spec(families=(4, 6))
     file = tmp_path / "envoy.json"
-    file.write_text(json.dumps(bootstrap(Envoy(settings_of(spec)))))
+    file.write_text(json.dumps(build_bootstrap(EnvoyOptions(settings_from_spec(spec)))))
     pod.apply(spec)
     assert pod.start_sidecar(str(file)).kind == "envoy"
     require_captured(pod)
@@ -50,7 +50,7 @@ def test_an_envoy_configuration(pod: Pod, tmp_path: Path) -> None:
 
 def test_a_command(pod: Pod) -> None:
     spec = Spec(families=(4, 6), inbound=Inbound(mode="redirect"))
-    settings = replace(settings_of(spec), uid=None, gid=None)
+    settings = replace(settings_from_spec(spec), uid=None, gid=None)
     pod.apply(spec)
     pod.start_sidecar([sys.executable, "-P", "-m", "meshnet.sidecar", settings.to_json()])
     require_captured(pod)

@@ -1,4 +1,4 @@
-"""Hosts on the pod's network that try to reach more through the sidecar than without it, or to keep others out."""
+"""Attacks from the pod's network: reaching private services through the sidecar, and locking out other clients."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from meshnet.lab.process import start_application, start_sidecar
 from meshnet.model.spec import port
 from meshnet.sidecar.config import Settings
-from tests.netns.proxied import CLIENT, OUTSIDE, POD, Pod, rules, settled
+from tests.netns.proxied import CLIENT, OUTSIDE, POD, Pod, rules, wait_for_stats
 from tests.netns.proxied import pod as pod
 
 if TYPE_CHECKING:
@@ -24,25 +24,27 @@ MODES = pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 
 @FAMILIES
 @MODES
-@pytest.mark.parametrize("kept", [True, False], ids=["kept", "hidden"])
+@pytest.mark.parametrize("original_source", [True, False], ids=["original_source", "hidden"])
 def test_a_service_on_localhost_is_reached_only_if_its_port_is_listed(
-    pod: Pod, family: int, mode: str, kept: bool
+    pod: Pod, family: int, mode: str, original_source: bool
 ) -> None:
     pod.load(family, rules(family, mode))
     pod.route_localnet(1)
-    settings = Settings(inbound_mode=mode, original_source=kept, connect_to="loopback", loopback_ports=(port(8080),))
+    settings = Settings(
+        inbound_mode=mode, original_source=original_source, connect_to="loopback", loopback_ports=(port(8080),)
+    )
     hosts = list(LOOPBACK.values())
     with (
         start_application(pod.pod, port=8080, hosts=hosts),
         start_application(pod.pod, port=6379, hosts=hosts),
         start_sidecar(settings, pod.pod),
     ):
-        assert pod.get(family, port=8080) == (CLIENT if kept else LOOPBACK)[family]
+        assert pod.get(family, port=8080) == (CLIENT if original_source else LOOPBACK)[family]
         assert pod.get(family, port=6379) == "reset"
 
 
-def send_localhost_s_packets_to_the_pod(pod: Pod) -> None:
-    """Have the client use 127.0.0.1 as the address of another host."""
+def route_localhost_to_pod(pod: Pod) -> None:
+    """Make the client send packets for 127.0.0.1 to the pod."""
     pod.client.run("ip", "addr", "del", "127.0.0.1/8", "dev", "lo")
     pod.client.run("ip", "route", "add", "127.0.0.1", "via", POD[4], "src", CLIENT[4])
     with pod.client.entered(), open("/proc/sys/net/ipv4/conf/eth0/route_localnet", "w") as file:
@@ -51,10 +53,10 @@ def send_localhost_s_packets_to_the_pod(pod: Pod) -> None:
 
 @MODES
 def test_a_packet_to_127_0_0_1_from_another_host_reaches_nothing(pod: Pod, mode: str) -> None:
-    """Where route_localnet is on, the kernel takes such packets, and the rules lead them to the sidecar."""
+    """With route_localnet on, the kernel accepts such packets and the rules redirect them to the sidecar."""
     pod.load(4, rules(4, mode))
     pod.route_localnet(1)
-    send_localhost_s_packets_to_the_pod(pod)
+    route_localhost_to_pod(pod)
     with (
         start_application(pod.pod, port=6379, hosts=list(LOOPBACK.values())),
         start_sidecar(Settings(inbound_mode=mode, original_source=False), pod.pod) as sidecar,
@@ -72,25 +74,25 @@ def test_the_outbound_port_is_closed_to_other_hosts(pod: Pod, family: int, mode:
 
 
 @contextlib.contextmanager
-def idle(pod: Pod, count: int, source: str = CLIENT[4]) -> Iterator[list[socket.socket]]:
-    """Connections that send nothing, each of them served by the sidecar."""
+def idle_connections(pod: Pod, count: int, source: str = CLIENT[4]) -> Iterator[list[socket.socket]]:
+    """Open ``count`` connections through the sidecar and leave them idle."""
     with contextlib.ExitStack() as stack:
-        held = [stack.enter_context(pod.client.socket(4)) for _ in range(count)]
-        for made in held:
-            made.bind((source, 0))
-            made.connect((POD[4], 80))
-        yield held
+        sockets = [stack.enter_context(pod.client.socket(4)) for _ in range(count)]
+        for sock in sockets:
+            sock.bind((source, 0))
+            sock.connect((POD[4], 80))
+        yield sockets
 
 
-def test_idle_connections_don_t_keep_other_clients_out(pod: Pod) -> None:
+def test_idle_connections_do_not_lock_out_other_clients(pod: Pod) -> None:
     pod.load(4, rules(4, "redirect"))
     pod.client.run("ip", "addr", "add", "10.99.0.2", "dev", "lo")
     settings = Settings(inbound_mode="redirect", connections=10, client_connections=8)
-    with start_application(pod.pod), start_sidecar(settings, pod.pod) as sidecar, idle(pod, 10):
+    with start_application(pod.pod), start_sidecar(settings, pod.pod) as sidecar, idle_connections(pod, 10):
         assert pod.get(4) == "reset"  # this client has its 8 already
         assert pod.get(4, source=OUTSIDE[4]) == OUTSIDE[4]
-        assert settled(sidecar, 8)["open"] == 8
-        with idle(pod, 2, OUTSIDE[4]) as others:  # all places are taken now
+        assert wait_for_stats(sidecar, 8)["open"] == 8
+        with idle_connections(pod, 2, OUTSIDE[4]) as others:  # the pool is now full
             assert pod.get(4, source="10.99.0.2") == "10.99.0.2"
             others[0].sendall(b"GET /peer HTTP/1.1\r\n\r\n")
             assert others[0].recv(1000).endswith(OUTSIDE[4].encode())
@@ -98,28 +100,28 @@ def test_idle_connections_don_t_keep_other_clients_out(pod: Pod) -> None:
     assert (stats["full_refused"], stats["replaced"]) == (3, 1)
 
 
-def test_clients_don_t_use_up_the_application_s_own_places(pod: Pod) -> None:
+def test_inbound_connections_do_not_use_up_the_outbound_limit(pod: Pod) -> None:
     pod.load(4, rules(4, "redirect"))
     settings = Settings(inbound_mode="redirect", connections=3, client_connections=3)
     with (
         start_application(pod.pod),
         start_application(pod.client),
         start_sidecar(settings, pod.pod),
-        idle(pod, 3),
+        idle_connections(pod, 3),
     ):
         assert pod.get(4, by=pod.pod, to=OUTSIDE[4]) == POD[4]
 
 
 @pytest.mark.parametrize("half", [False, True], ids=["idle", "half-closed"])
-def test_unused_connections_end_with_a_reset(pod: Pod, half: bool) -> None:
+def test_idle_connections_are_reset(pod: Pod, half: bool) -> None:
     pod.load(4, rules(4, "redirect"))
     times = {"idle_seconds": 100 if half else 0.5, "half_closed_seconds": 0.5 if half else 100}
     settings = Settings(inbound_mode="redirect", **times)
-    with pod.pod.socket(4) as listening, start_sidecar(settings, pod.pod) as sidecar:
-        listening.bind(("0.0.0.0", 80))
-        listening.listen()
-        with idle(pod, 1) as (client,):
-            application, _ = listening.accept()
+    with pod.pod.socket(4) as listener, start_sidecar(settings, pod.pod) as sidecar:
+        listener.bind(("0.0.0.0", 80))
+        listener.listen()
+        with idle_connections(pod, 1) as (client,):
+            application, _ = listener.accept()
             if half:
                 client.shutdown(socket.SHUT_WR)
                 assert application.recv(10) == b""
@@ -127,22 +129,22 @@ def test_unused_connections_end_with_a_reset(pod: Pod, half: bool) -> None:
                 with pytest.raises(ConnectionResetError):
                     side.recv(10)
             application.close()
-        stats = settled(sidecar)
+        stats = wait_for_stats(sidecar)
     assert (stats["expired"], stats["open"]) == (1, 0)
 
 
-def test_a_client_that_doesn_t_read_costs_little_memory(pod: Pod) -> None:
-    """First it reads fast, so that the kernel makes the buffers big, and then not at all."""
+def test_stalled_client_uses_little_memory(pod: Pod) -> None:
+    """The client reads quickly at first, so that the kernel grows the buffers, and then stops."""
     pod.load(4, rules(4, "redirect"))
     sent = received = 0
-    with pod.pod.socket(4) as listening, start_sidecar(Settings(inbound_mode="redirect"), pod.pod):
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
-        listening.bind(("0.0.0.0", 80))
-        listening.listen()
+    with pod.pod.socket(4) as listener, start_sidecar(Settings(inbound_mode="redirect"), pod.pod):
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
+        listener.bind(("0.0.0.0", 80))
+        listener.listen()
         with pod.client.socket(4) as client:
             client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
             client.connect((POD[4], 80))
-            application, _ = listening.accept()
+            application, _ = listener.accept()
             with application:
                 application.settimeout(1)
                 client.settimeout(1)

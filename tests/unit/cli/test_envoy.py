@@ -11,35 +11,35 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def listeners(made: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    return {item["name"]: item for item in made["static_resources"]["listeners"]}
+def listeners(config: dict[str, Any]) -> dict[str, dict[str, Any]]:
+    return {item["name"]: item for item in config["static_resources"]["listeners"]}
 
 
-def test_yaml_and_json_say_the_same(called: Any, spec_file: str) -> None:
-    words = ("envoy", spec_file, "--http", "80", "--http", "8080", "--tcp", "9000")
-    code, out, _ = called(*words)
+def test_yaml_and_json_are_equivalent(called: Any, spec_file: str) -> None:
+    args = ("envoy", spec_file, "--http", "80", "--http", "8080", "--tcp", "9000")
+    code, out, _ = called(*args)
     assert code == 0
-    assert yaml.safe_load(out) == data(called(*words, "-o", "json")[1])
+    assert yaml.safe_load(out) == data(called(*args, "-o", "json")[1])
 
 
-def test_the_listeners_are_those_that_the_rules_lead_to(called: Any, spec_file: str) -> None:
-    made = data(called("envoy", spec_file, "-o", "json")[1])
-    found = listeners(made)
-    ports = {name: item["address"]["socket_address"]["port_value"] for name, item in found.items()}
+def test_listener_ports_match_the_spec(called: Any, spec_file: str) -> None:
+    config = data(called("envoy", spec_file, "-o", "json")[1])
+    by_name = listeners(config)
+    ports = {name: item["address"]["socket_address"]["port_value"] for name, item in by_name.items()}
     assert set(ports.values()) == {15006, 15001}
-    assert made["admin"]["address"]["socket_address"] == {"address": "127.0.0.1", "port_value": 15000}
+    assert config["admin"]["address"]["socket_address"] == {"address": "127.0.0.1", "port_value": 15000}
 
 
 @pytest.mark.parametrize(
     ("families", "both"), [("", True), ("families: [ipv4]\n", False), ("families: [ipv4, ipv6]\n", True)]
 )
-def test_families_that_are_left_open_are_both(called: Any, tmp_path: Path, families: str, both: bool) -> None:
+def test_families_default_to_both(called: Any, tmp_path: Path, families: str, both: bool) -> None:
     path = tmp_path / "pod.yaml"
     path.write_text(HEAD + families)
     assert ("::" in called("envoy", str(path))[1]) is both
 
 
-def test_every_port_that_was_named_is_declared(called: Any, spec_file: str) -> None:
+def test_http_and_tcp_options_declare_ports(called: Any, spec_file: str) -> None:
     out = called("envoy", spec_file, "--http", "80", "--http", "8080", "--tcp", "9000", "--carries", "proxy-protocol")[
         1
     ]
@@ -47,12 +47,12 @@ def test_every_port_that_was_named_is_declared(called: Any, spec_file: str) -> N
     assert "proxy_protocol" in out
 
 
-def test_connections_are_bounded_when_that_was_asked(called: Any, spec_file: str) -> None:
+def test_connections_option_sets_a_limit(called: Any, spec_file: str) -> None:
     assert "overload_manager" not in called("envoy", spec_file)[1]
     assert "max_active_downstream_connections: 7" in called("envoy", spec_file, "--connections", "7")[1]
 
 
-def test_an_envoyfilter_comes_with_the_pod_s_patch_in_a_comment(called: Any, spec_file: str) -> None:
+def test_envoyfilter_includes_the_pod_patch_as_a_comment(called: Any, spec_file: str) -> None:
     out = called("envoy", spec_file, "--envoyfilter")[1]
     assert yaml.safe_load(out.split("---\n")[0])["kind"] == "EnvoyFilter"
     assert list(yaml.safe_load_all(out))[1:] in ([None], [])
@@ -64,19 +64,19 @@ def test_an_envoyfilter_comes_with_the_pod_s_patch_in_a_comment(called: Any, spe
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("args", "message"),
     [
-        (("--http", "80", "--tcp", "80"), "a declared port twice"),
-        (("--carries", "proxy-protocol"), "without a declared port"),
-        (("--tcp", "80", "--carries", "x-forwarded-for"), "isn't HTTP"),
-        (("--admin", "15000"), "no place of an admin interface"),
+        (("--http", "80", "--tcp", "80"), "port 80 is declared twice"),
+        (("--carries", "proxy-protocol"), "requires an application port"),
+        (("--tcp", "80", "--carries", "x-forwarded-for"), "works only with HTTP ports"),
+        (("--admin", "15000"), "invalid admin address 15000"),
         (("--admin", "127.0.0.1:0x1"), "0x1"),
         (("--admin", "localhost:15000"), "localhost"),
         (("--http", "0"), "0 is not in the range"),
         (("--connections", "0"), "0 is not in the range"),
     ],
 )
-def test_what_can_t_be(called: Any, spec_file: str, words: tuple[str, ...], said: str) -> None:
-    code, out, err = called("envoy", spec_file, *words)
+def test_invalid_options(called: Any, spec_file: str, args: tuple[str, ...], message: str) -> None:
+    code, out, err = called("envoy", spec_file, *args)
     assert (code, out) == (2, "")
-    assert said in err
+    assert message in err

@@ -11,7 +11,7 @@ from meshnet.spec.load import load_text
 
 
 @pytest.fixture
-def ran(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
+def run_calls(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
     calls: list[tuple[Any, ...]] = []
 
     def run(*arguments: Any) -> int:
@@ -22,18 +22,18 @@ def ran(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
     return calls
 
 
-def test_options_after_the_command_are_the_command_s(called: Any, ran: list[Any]) -> None:
+def test_options_after_the_command_are_passed_to_it(called: Any, run_calls: list[Any]) -> None:
     assert called("run", "--allow", "a.test", "--udp", "curl", "--summary", "--", "-s") == (7, "", "")
-    assert ran == [(("curl", "--summary", "--", "-s"), RunOptions(allow=("a.test",), udp=True))]
+    assert run_calls == [(("curl", "--summary", "--", "-s"), RunOptions(allow=("a.test",), udp=True))]
 
 
-def test_the_spec_can_be_printed(called: Any, ran: list[Any]) -> None:
+def test_the_spec_can_be_printed(called: Any, run_calls: list[Any]) -> None:
     code, out, _ = called("run", "--print-spec", "--udp")
     assert (code, load_text(out, "sandbox.yaml")) == (0, sandbox_spec((4, 6), udp=True))
-    assert ran == []
+    assert run_calls == []
 
 
-def test_a_command_is_needed(called: Any, ran: list[Any]) -> None:
+def test_a_command_is_needed(called: Any, run_calls: list[Any]) -> None:
     code, out, err = called("run", "--summary")
-    assert (code, out, ran) == (2, "", [])
+    assert (code, out, run_calls) == (2, "", [])
     assert "meshnet run -- curl" in err

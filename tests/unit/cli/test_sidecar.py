@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Pod(FakePlace):
-    """What was entered and started; nothing is, since starting would take this process's place."""
+    """A fake namespace that records the sidecar's settings instead of calling exec."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -36,15 +36,15 @@ class Pod(FakePlace):
 
 @pytest.fixture
 def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
-    made = Pod()
+    fake = Pod()
     monkeypatch.setattr(netns, "require_capabilities", lambda *_: None)
-    monkeypatch.setattr(netns, "open_namespace", made.open)
+    monkeypatch.setattr(netns, "open_namespace", fake.open)
     monkeypatch.setattr(facts, "gather_facts", lambda _: Facts((4,)))
-    monkeypatch.setattr(os, "execve", made.start)
-    return made
+    monkeypatch.setattr(os, "execve", fake.start)
+    return fake
 
 
-def test_it_runs_inside_as_the_spec_s_first_identity(called: Any, pod: Pod, tmp_path: Path) -> None:
+def test_runs_in_the_namespace_as_the_first_uid_and_gid(called: Any, pod: Pod, tmp_path: Path) -> None:
     (tmp_path / "pod.yaml").write_text(f"{HEAD}sidecar: {{uids: [7, 8], gids: [9]}}\nfamilies: [ipv4, ipv6]\n")
     assert called("sidecar", str(tmp_path / "pod.yaml"), "--netns", "web")[0] == 0
     assert pod.opened == [namespace_ref("web")]
@@ -53,21 +53,21 @@ def test_it_runs_inside_as_the_spec_s_first_identity(called: Any, pod: Pod, tmp_
     assert pod.settings.connect_to == "original"
 
 
-def test_families_that_are_left_open_are_the_namespace_s(called: Any, pod: Pod, tmp_path: Path) -> None:
+def test_families_default_to_those_of_the_namespace(called: Any, pod: Pod, tmp_path: Path) -> None:
     (tmp_path / "pod.yaml").write_text(HEAD)
     called("sidecar", str(tmp_path / "pod.yaml"))
     assert pod.settings is not None
     assert pod.settings.families == (4,)
 
 
-def test_the_spec_says_where_it_connects_to(called: Any, pod: Pod, tmp_path: Path) -> None:
+def test_connect_to_comes_from_the_spec(called: Any, pod: Pod, tmp_path: Path) -> None:
     (tmp_path / "pod.yaml").write_text(f"{HEAD}inbound: {{connectTo: loopback, ports: [80, 443]}}\n")
     assert called("sidecar", str(tmp_path / "pod.yaml"))[0] == 0
     assert pod.settings is not None
     assert (pod.settings.connect_to, [*map(str, pod.settings.loopback_ports)]) == ("loopback", ["80", "443"])
 
 
-def test_limits_are_options(called: Any, pod: Pod, spec_file: str) -> None:
+def test_limit_options(called: Any, pod: Pod, spec_file: str) -> None:
     limits = ("--max-connections", "9", "--max-per-client", "8", "--idle-timeout", "7", "--half-closed-timeout", "6")
     assert called("sidecar", spec_file, *limits, "--log", "-")[0] == 0
     assert pod.settings is not None
@@ -75,39 +75,37 @@ def test_limits_are_options(called: Any, pod: Pod, spec_file: str) -> None:
     assert (pod.settings.idle_seconds, pod.settings.half_closed_seconds, pod.settings.log) == (7, 6, "-")
 
 
-def test_a_wrong_spec_is_said_before_anything_is_entered(called: Any, pod: Pod, tmp_path: Path) -> None:
+def test_invalid_spec_fails_before_entering_the_namespace(called: Any, pod: Pod, tmp_path: Path) -> None:
     (tmp_path / "pod.yaml").write_text(f"{HEAD}inbound: {{mode: sideways}}\n")
     assert called("sidecar", str(tmp_path / "pod.yaml"), "--netns", "web")[0] == 2
     assert (pod.opened, pod.settings) == ([], None)
 
 
 @pytest.mark.parametrize(
-    ("words", "code"),
+    ("args", "code"),
     [
         (("--netns", "a", "--pid", "1"), 2),
         (("--idle-timeout", "nan"), 2),
         (("--netns", "a\n"), 3),
     ],
 )
-def test_what_can_t_be_asked(called: Any, pod: Pod, spec_file: str, words: tuple[str, ...], code: int) -> None:
-    assert called("sidecar", spec_file, *words)[0] == code
+def test_invalid_options(called: Any, pod: Pod, spec_file: str, args: tuple[str, ...], code: int) -> None:
+    assert called("sidecar", spec_file, *args)[0] == code
     assert pod.settings is None
 
 
-def test_a_namespace_that_is_not_there(called: Any, pod: Pod, spec_file: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    def gone(place: NamespaceRef) -> Pod:
-        raise NamespaceError(f"there is no network namespace {place}")
+def test_missing_namespace(called: Any, pod: Pod, spec_file: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def gone(ref: NamespaceRef) -> Pod:
+        raise NamespaceError(f"there is no network namespace {ref}")
 
     monkeypatch.setattr(netns, "open_namespace", gone)
     code, _, err = called("sidecar", spec_file, "--netns", "web")
     assert (code, "no network namespace web" in err) == (3, True)
 
 
-def test_without_the_right_nothing_is_entered(
-    called: Any, pod: Pod, spec_file: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(wanted: tuple[str, ...], work: str) -> None:
-        raise PermissionMissing(f"{work} needs {wanted[0]}", hint="run it as root")
+def test_missing_capability(called: Any, pod: Pod, spec_file: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(capabilities: tuple[str, ...], work: str) -> None:
+        raise PermissionMissing(f"{work} needs {capabilities[0]}", hint="run it as root")
 
     monkeypatch.setattr(netns, "require_capabilities", refuse)
     code, _, err = called("sidecar", spec_file)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.lab.application import Server
-from meshnet.sidecar.listener import listening
+from meshnet.sidecar.listener import create_listener
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def connection() -> Iterator[HTTPConnection]:
-    server = Server(listening(4, 0, "127.0.0.1"))
+    server = Server(create_listener(4, 0, "127.0.0.1"))
     threading.Thread(target=server.serve_forever, args=(0.01,)).start()
     made = HTTPConnection("127.0.0.1", server.socket.getsockname()[1], timeout=5)
     yield made

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 from meshnet.lab.certificate import certificate, client_context, require_mutual_tls
 from meshnet.sidecar.config import Settings
-from meshnet.sidecar.envoy import Declared, Envoy, bootstrap
+from meshnet.sidecar.envoy import DeclaredPort, EnvoyOptions, build_bootstrap
 
 if TYPE_CHECKING:
     from typing import Any
 
 
 def test_every_way_in_demands_a_certificate_and_no_way_out() -> None:
-    made: dict[str, Any] = bootstrap(Envoy(Settings(), (Declared(80),)))
+    made: dict[str, Any] = build_bootstrap(EnvoyOptions(Settings(), (DeclaredPort(80),)))
     require_mutual_tls(made)
     inbound, outbound = made["static_resources"]["listeners"]
     sockets = [chain["transport_socket"]["typed_config"] for chain in inbound["filter_chains"]]

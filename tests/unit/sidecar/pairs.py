@@ -1,4 +1,4 @@
-"""Sockets and connections for the tests of the proxy."""
+"""Socket and connection helpers for the proxy tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SERVER = Endpoint("10.0.0.10", 80)
 
 
 def tcp_pair() -> tuple[socket.socket, socket.socket]:
-    """Both ends of a connection."""
+    """Return two non-blocking TCP sockets that are connected to each other."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         near = socket.create_connection(server.getsockname())
         far, _ = server.accept()
@@ -26,7 +26,7 @@ def connection_from(
     accepted: socket.socket | None = None,
     upstream: socket.socket | None = None,
 ) -> Connection:
-    """An inbound connection, by default with a socket that was never connected."""
+    """Return an inbound connection from ``host``. Its socket is unconnected unless ``accepted`` is passed."""
     connection = Connection("inbound", Endpoint(host, 4000), destination, accepted or socket.socket())
     connection.upstream = upstream
     return connection

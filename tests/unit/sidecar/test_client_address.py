@@ -1,4 +1,4 @@
-"""What is made of a connection's first bytes, on real sockets."""
+"""Reading the client address from a connection's first bytes, on real sockets."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import NotAllowed
 from meshnet.sidecar import client_address
-from meshnet.sidecar.client_address import ClientAddresses
+from meshnet.sidecar.client_address import ClientAddressReader
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.ledger import Ledger
 from meshnet.sidecar.origin import Endpoint
@@ -22,37 +22,37 @@ if TYPE_CHECKING:
 
     from meshnet.model.spec import ClientAddress
 
-BALANCER, STRANGER = "10.0.0.1", "10.9.0.1"
+BALANCER, UNTRUSTED = "10.0.0.1", "10.9.0.1"
 HEADER = b"PROXY TCP4 203.0.113.9 10.0.0.1 4000 80\r\n"
 REQUEST = b"GET / HTTP/1.1\r\n"
 
 
-class Call:
-    """One connection whose peer sends some pieces, each after the one before has been looked at."""
+class Exchange:
+    """A connection whose peer sends ``pieces`` one at a time, letting the reader inspect each one."""
 
     def __init__(self, mode: ClientAddress, peer: str, pieces: Sequence[bytes], *, closed: bool = False) -> None:
         self.ledger = Ledger()
         settings = Settings(client_address=mode, trusted_peers=(parse_cidr("10.0.0.0/24"),))
-        self.addresses = ClientAddresses(settings, self.ledger)
+        self.addresses = ClientAddressReader(settings, self.ledger)
         self.pieces, self.closed = pieces, closed
         self.near, self.far = tcp_pair()
         self.upstream, self.application = tcp_pair()
         self.connection = connection_from(peer, accepted=self.near, upstream=self.upstream)
 
     def run(self, *, greeting: bytes = b"") -> tuple[Endpoint | None, bytes]:
-        """The client's address, and the bytes that are left for the application. NotAllowed."""
+        """Return the client address and the bytes left for the application, or raise NotAllowed."""
         try:
             return asyncio.run(self._run(greeting))
         finally:
-            for each in (self.near, self.far, self.upstream, self.application):
-                each.close()
+            for sock in (self.near, self.far, self.upstream, self.application):
+                sock.close()
 
     async def _run(self, greeting: bytes) -> tuple[Endpoint | None, bytes]:
         sending = asyncio.create_task(self._send())
         self.application.send(greeting)
         async with asyncio.timeout(20):
-            client = await self.addresses.named_client(self.connection)
-            await self.addresses.refuse_header(self.connection)
+            client = await self.addresses.read_real_client(self.connection)
+            await self.addresses.reject_forged_header(self.connection)
             await sending
         try:
             return client, self.near.recv(10_000)
@@ -68,71 +68,71 @@ class Call:
             self.far.shutdown(socket.SHUT_WR)
 
 
-def test_a_trusted_peer_s_header_names_the_client_and_is_taken_away() -> None:
-    call = Call("proxy-protocol", BALANCER, [HEADER + REQUEST])
-    assert call.run() == (Endpoint("203.0.113.9", 4000), REQUEST)
+def test_trusted_header_sets_the_client_and_is_consumed() -> None:
+    exchange = Exchange("proxy-protocol", BALANCER, [HEADER + REQUEST])
+    assert exchange.run() == (Endpoint("203.0.113.9", 4000), REQUEST)
 
 
-def test_a_header_may_come_in_any_pieces() -> None:
+def test_header_can_arrive_byte_by_byte() -> None:
     pieces = [bytes([byte]) for byte in HEADER + REQUEST]
-    assert Call("proxy-protocol", BALANCER, pieces).run() == (Endpoint("203.0.113.9", 4000), REQUEST)
+    assert Exchange("proxy-protocol", BALANCER, pieces).run() == (Endpoint("203.0.113.9", 4000), REQUEST)
 
 
 @pytest.mark.parametrize(
     ("peer", "data", "rule"),
     [
         (BALANCER, REQUEST, "no PROXY header"),
-        (BALANCER, HEADER * 2, "second PROXY header"),
-        (BALANCER, b"PROXY TCP4 127.0.0.1 10.0.0.1 4000 80\r\n", "not a client's address"),
-        (BALANCER, b"PROXY TCP6 ::ffff:127.0.0.1 ::1 4000 80\r\n", "not a client's address"),
-        (STRANGER, HEADER, "PROXY header of an untrusted peer"),
+        (BALANCER, HEADER * 2, "duplicate PROXY header"),
+        (BALANCER, b"PROXY TCP4 127.0.0.1 10.0.0.1 4000 80\r\n", "invalid client address"),
+        (BALANCER, b"PROXY TCP6 ::ffff:127.0.0.1 ::1 4000 80\r\n", "invalid client address"),
+        (UNTRUSTED, HEADER, "PROXY header from an untrusted peer"),
     ],
 )
-def test_what_could_be_a_forged_address_is_refused_and_counted(peer: str, data: bytes, rule: str) -> None:
-    call = Call("proxy-protocol", peer, [data])
+def test_suspicious_header_is_rejected_and_counted(peer: str, data: bytes, rule: str) -> None:
+    exchange = Exchange("proxy-protocol", peer, [data])
     with pytest.raises(NotAllowed, match=rule):
-        call.run()
-    assert call.ledger.headers_refused == 1
+        exchange.run()
+    assert exchange.ledger.headers_refused == 1
 
 
-def test_a_strangers_header_in_pieces_is_refused_too() -> None:
+def test_fragmented_header_from_untrusted_peer_is_rejected() -> None:
     with pytest.raises(NotAllowed, match="untrusted"):
-        Call("proxy-protocol", STRANGER, [bytes([byte]) for byte in HEADER]).run()
+        Exchange("proxy-protocol", UNTRUSTED, [bytes([byte]) for byte in HEADER]).run()
 
 
-def test_an_urgent_byte_hides_no_header() -> None:
-    for place in range(6):
-        call = Call("proxy-protocol", STRANGER, [])
-        call.far.send(HEADER[:place])
-        call.far.send(HEADER[place : place + 1], socket.MSG_OOB)
-        call.far.send(HEADER[place + 1 :])
+def test_urgent_byte_cannot_hide_a_header() -> None:
+    for offset in range(6):
+        exchange = Exchange("proxy-protocol", UNTRUSTED, [])
+        exchange.far.send(HEADER[:offset])
+        exchange.far.send(HEADER[offset : offset + 1], socket.MSG_OOB)
+        exchange.far.send(HEADER[offset + 1 :])
         with pytest.raises(NotAllowed):
-            call.run()
+            exchange.run()
 
 
-def test_a_stranger_without_a_header_is_served_with_its_own_address() -> None:
-    assert Call("proxy-protocol", STRANGER, [b"P", b"OST / HTTP/1.1\r\n"]).run() == (None, b"POST / HTTP/1.1\r\n")
-    assert Call("proxy-protocol", STRANGER, []).run(greeting=b"220 mail\r\n") == (None, b"")
+def test_untrusted_peer_without_header_keeps_its_address() -> None:
+    assert Exchange("proxy-protocol", UNTRUSTED, [b"P", b"OST / HTTP/1.1\r\n"]).run() == (None, b"POST / HTTP/1.1\r\n")
+    assert Exchange("proxy-protocol", UNTRUSTED, []).run(greeting=b"220 mail\r\n") == (None, b"")
 
 
-def test_a_header_that_never_ends_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_address, "HEADER_SECONDS", 0.05)
+def test_incomplete_header_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_address, "HEADER_TIMEOUT_SECONDS", 0.05)
     for peer, mode, data in (
         (BALANCER, "proxy-protocol", b""),
         (BALANCER, "proxy-protocol", HEADER[:-1]),
-        (STRANGER, "proxy-protocol", b"PROX"),
+        (UNTRUSTED, "proxy-protocol", b"PROX"),
         (BALANCER, "x-forwarded-for", REQUEST),
     ):
-        with pytest.raises(NotAllowed, match="in time"):
-            Call(mode, peer, [data]).run()  # type: ignore[arg-type]
+        with pytest.raises(NotAllowed, match="timed out"):
+            Exchange(mode, peer, [data]).run()  # type: ignore[arg-type]
 
 
-def test_a_peer_that_only_tries_the_port_names_nobody() -> None:
-    call = Call("proxy-protocol", BALANCER, [], closed=True)
-    assert call.run() == (None, b"")
-    assert (call.ledger.headers_refused, call.ledger.clients_unnamed) == (0, 1)
+def test_tcp_health_check_has_no_client_address() -> None:
+    exchange = Exchange("proxy-protocol", BALANCER, [], closed=True)
+    assert exchange.run() == (None, b"")
+    assert (exchange.ledger.headers_refused, exchange.ledger.clients_unnamed) == (0, 1)
     with pytest.raises(NotAllowed, match="incomplete"):
-        Call("proxy-protocol", BALANCER, [HEADER[:9]], closed=True).run()
+        Exchange("proxy-protocol", BALANCER, [HEADER[:9]], closed=True).run()
 
 
 @pytest.mark.parametrize(
@@ -144,15 +144,15 @@ def test_a_peer_that_only_tries_the_port_names_nobody() -> None:
         (BALANCER, "10.0.0.8, 10.0.0.7", "10.0.0.8"),
         (BALANCER, "::ffff:203.0.113.9", "203.0.113.9"),
         (BALANCER, "", None),
-        (STRANGER, "203.0.113.9", None),
+        (UNTRUSTED, "203.0.113.9", None),
     ],
 )
-def test_the_last_entry_that_a_trusted_peer_has_added_counts(peer: str, entries: str, host: str | None) -> None:
+def test_client_is_the_last_untrusted_forwarded_for_entry(peer: str, entries: str, host: str | None) -> None:
     request = REQUEST + f"X-Forwarded-For: {entries}\r\n\r\n".encode()
-    client, rest = Call("x-forwarded-for", peer, [request[:20], request[20:]]).run()
+    client, rest = Exchange("x-forwarded-for", peer, [request[:20], request[20:]]).run()
     assert client == (None if host is None else Endpoint(host, 0))
     assert rest == request
 
 
-def test_without_the_field_nothing_is_read() -> None:
-    assert Call("connection", BALANCER, [HEADER]).run() == (None, HEADER)
+def test_headers_are_ignored_by_default() -> None:
+    assert Exchange("connection", BALANCER, [HEADER]).run() == (None, HEADER)

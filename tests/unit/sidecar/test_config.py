@@ -10,10 +10,10 @@ from meshnet.model.errors import InvalidValue
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Inbound, Interfaces, Marks, Outbound, Passthrough, Sidecar, Spec, port
 from meshnet.model.value import replace
-from meshnet.sidecar.config import Settings, loopback_ports, settings_of
+from meshnet.sidecar.config import Settings, loopback_ports, settings_from_spec
 
 
-def test_json_gives_the_same_value_back() -> None:
+def test_json_round_trip() -> None:
     settings = Settings(
         inbound_mode="redirect",
         inbound_ports=PortRange(15006, 15009),
@@ -36,7 +36,7 @@ def test_json_gives_the_same_value_back() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", Settings().to_json().replace("original", "colour")])
-def test_what_is_not_settings_is_refused(text: str) -> None:
+def test_invalid_json_is_rejected(text: str) -> None:
     with pytest.raises(InvalidValue):
         Settings.from_json(text)
 
@@ -56,12 +56,12 @@ def test_what_is_not_settings_is_refused(text: str) -> None:
         {"inbound_ports": PortRange(15000, 15010)},
     ],
 )
-def test_settings_that_can_t_be(changes: dict[str, Any]) -> None:
+def test_invalid_settings_are_rejected(changes: dict[str, Any]) -> None:
     with pytest.raises(InvalidValue):
         Settings(**changes)
 
 
-def test_a_spec_decides_every_setting() -> None:
+def test_settings_from_spec() -> None:
     spec = Spec(
         sidecar=Sidecar(uids=(5, 6), gids=(7,), mark=0x99),
         inbound=Inbound(mode="redirect", port=PortRange(15006, 15007), original_source=False),
@@ -69,7 +69,7 @@ def test_a_spec_decides_every_setting() -> None:
         passthrough=Passthrough(parse_cidr("127.0.0.9"), parse_cidr("::9")),
         marks=Marks(inbound=0x11, outbound=0x12, mask=0xFF),
     )
-    assert settings_of(spec, (4,)) == Settings(
+    assert settings_from_spec(spec, (4,)) == Settings(
         inbound_mode="redirect",
         inbound_ports=PortRange(15006, 15007),
         outbound_port=15011,
@@ -84,16 +84,16 @@ def test_a_spec_decides_every_setting() -> None:
     )
 
 
-def test_a_direction_that_captures_nothing_has_no_listener() -> None:
-    settings = settings_of(
+def test_direction_without_interception_has_no_listener() -> None:
+    settings = settings_from_spec(
         Spec(sidecar=Sidecar((), (), 1), inbound=Inbound(ports=()), outbound=Outbound(mode="none")), (4, 6)
     )
-    assert (settings.inbound_mode, settings.outbound_mode, settings.own_ports) == ("none", "none", frozenset())
+    assert (settings.inbound_mode, settings.outbound_mode, settings.listener_ports) == ("none", "none", frozenset())
     assert (settings.uid, settings.gid) == (None, None)
     assert not settings.transparent
 
 
-def test_only_captured_ports_may_be_connected_to_at_loopback() -> None:
+def test_only_intercepted_ports_are_forwarded_to_loopback() -> None:
     inbound = Inbound(
         ports=(port(80), PortRange(9000, 9100), PortRange(9050, 9200)),
         exclude_ports=(port(9100), port(1)),
@@ -102,10 +102,10 @@ def test_only_captured_ports_may_be_connected_to_at_loopback() -> None:
     assert loopback_ports(inbound) == (port(80), PortRange(9000, 9099), PortRange(9101, 9200))
     assert loopback_ports(replace(inbound, connect_to="original")) == ()
     assert loopback_ports(Inbound(ports=(), connect_to="loopback")) == ()
-    settings = settings_of(Spec(inbound=inbound), (4,))
+    settings = settings_from_spec(Spec(inbound=inbound), (4,))
     assert [settings.connects_to_loopback(number) for number in (80, 9099, 9100, 81)] == [True, True, False, False]
 
 
-def test_outbound_connections_come_from_outside_if_a_spec_has_guests() -> None:
-    assert not settings_of(Spec(), (4,)).guests
-    assert settings_of(Spec(interfaces=Interfaces(guest=("tap0",))), (4,)).guests
+def test_guest_interfaces_enable_the_guests_setting() -> None:
+    assert not settings_from_spec(Spec(), (4,)).guests
+    assert settings_from_spec(Spec(interfaces=Interfaces(guest=("tap0",))), (4,)).guests

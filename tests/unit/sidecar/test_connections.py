@@ -2,81 +2,85 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.sidecar.connections import QUIET_SECONDS, Connection, Connections, client_of
+from meshnet.sidecar.connections import EVICTION_IDLE_SECONDS, Connection, ConnectionPool, client_key
 from meshnet.sidecar.ledger import Ledger
 from tests.unit.sidecar.pairs import connection_from
 
 
-def limited(limit: int, client_limit: int) -> tuple[Connections, Ledger, list[Connection]]:
-    """Connections, their counters, and those that were ended."""
+def make_pool(limit: int, client_limit: int) -> tuple[ConnectionPool, Ledger, list[Connection]]:
+    """Return a pool, its ledger, and a list that collects the aborted connections."""
     ledger = Ledger()
-    ended: list[Connection] = []
-    return Connections(ledger, limit, client_limit, lambda connection, _: ended.append(connection)), ledger, ended
+    aborted: list[Connection] = []
+    return (
+        ConnectionPool(ledger, limit, client_limit, lambda connection, _: aborted.append(connection)),
+        ledger,
+        aborted,
+    )
 
 
-def add(connections: Connections, *hosts: str) -> list[Connection]:
+def add(pool: ConnectionPool, *hosts: str) -> list[Connection]:
     added = [connection_from(host) for host in hosts]
     for connection in added:
-        assert connections.add(connection)
+        assert pool.add(connection)
     return added
 
 
-def test_a_place_is_free_again_once() -> None:
-    connections, _, _ = limited(2, 2)
-    first, _ = add(connections, "10.0.0.1", "10.0.0.2")
-    assert not connections.add(connection_from("10.0.0.3"))
-    connections.remove(first)
-    connections.remove(first)
-    assert len(connections) == 1
-    add(connections, "10.0.0.3")
-    assert len(connections) == 2
+def test_removing_twice_frees_one_slot() -> None:
+    pool, _, _ = make_pool(2, 2)
+    first, _ = add(pool, "10.0.0.1", "10.0.0.2")
+    assert not pool.add(connection_from("10.0.0.3"))
+    pool.remove(first)
+    pool.remove(first)
+    assert len(pool) == 1
+    add(pool, "10.0.0.3")
+    assert len(pool) == 2
 
 
-def test_a_client_has_a_limit_of_its_own() -> None:
-    connections, ledger, _ = limited(10, 3)
-    add(connections, *["10.0.0.1"] * 3)
-    assert not connections.add(connection_from("10.0.0.1"))
+def test_per_client_limit() -> None:
+    pool, ledger, _ = make_pool(10, 3)
+    add(pool, *["10.0.0.1"] * 3)
+    assert not pool.add(connection_from("10.0.0.1"))
     assert ledger.full_refused == 1
-    add(connections, "10.0.0.2")
+    add(pool, "10.0.0.2")
 
 
-def test_the_client_with_the_most_connections_makes_room() -> None:
-    """However busy they are: the one that was unused for longest goes."""
-    connections, ledger, ended = limited(6, 6)
-    _, *big = add(connections, "10.0.0.2", *["10.0.0.1"] * 5)
-    big[0].used()
-    add(connections, "10.0.0.3")
-    assert ended == [big[1]]
-    add(connections, "10.0.0.3")
-    assert not connections.add(connection_from("10.0.0.3"))  # 3 and 2 and 1: nobody has two more than this client
-    assert (ledger.replaced, ledger.full_refused, len(connections)) == (2, 1, 6)
+def test_full_pool_evicts_from_the_largest_client() -> None:
+    """Its least recently used connection is evicted, even if it is still active."""
+    pool, ledger, aborted = make_pool(6, 6)
+    _, *big = add(pool, "10.0.0.2", *["10.0.0.1"] * 5)
+    big[0].mark_active()
+    add(pool, "10.0.0.3")
+    assert aborted == [big[1]]
+    add(pool, "10.0.0.3")
+    assert not pool.add(connection_from("10.0.0.3"))  # the counts are 3, 2 and 1, so eviction would be unfair
+    assert (ledger.replaced, ledger.full_refused, len(pool)) == (2, 1, 6)
 
 
-def test_a_client_at_its_limit_replaces_what_it_no_longer_uses() -> None:
-    connections, ledger, ended = limited(10, 2)
-    first, second = add(connections, *["10.0.0.1"] * 2)
-    first.used()
-    second.last_used -= QUIET_SECONDS
-    add(connections, "10.0.0.1")
-    assert (ended, ledger.replaced, len(connections)) == ([second], 1, 2)
-    second.used()  # by a byte that came before its end
-    assert len(connections) == 2
+def test_client_at_its_limit_evicts_its_idle_connection() -> None:
+    pool, ledger, aborted = make_pool(10, 2)
+    first, second = add(pool, *["10.0.0.1"] * 2)
+    first.mark_active()
+    second.last_used -= EVICTION_IDLE_SECONDS
+    add(pool, "10.0.0.1")
+    assert (aborted, ledger.replaced, len(pool)) == ([second], 1, 2)
+    second.mark_active()  # data that arrived just before the eviction
+    assert len(pool) == 2
 
 
-def test_unused_connections_end_after_their_time() -> None:
-    connections, ledger, ended = limited(10, 10)
-    _, idle, half, half_fresh = add(connections, *["10.0.0.1"] * 4)
+def test_idle_connections_expire() -> None:
+    pool, ledger, aborted = make_pool(10, 10)
+    _, idle, half, half_fresh = add(pool, *["10.0.0.1"] * 4)
     idle.last_used -= 100
     half.last_used -= 20
     half_fresh.last_used -= 5
     half.half_closed = half_fresh.half_closed = True
-    connections.end_unused(100, 10)
-    assert ended == [idle, half]
-    assert (ledger.expired, len(connections)) == (2, 2)
+    pool.expire_idle(100, 10)
+    assert aborted == [idle, half]
+    assert (ledger.expired, len(pool)) == (2, 2)
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "same"),
+    ("host", "other", "same"),
     [
         ("10.0.0.1", "10.0.0.2", False),
         ("fd00:9::1", "fd00:9::ffff:1", True),
@@ -84,5 +88,5 @@ def test_unused_connections_end_after_their_time() -> None:
         ("::1", "::6", True),
     ],
 )
-def test_who_counts_as_one_client(one: str, other: str, same: bool) -> None:
-    assert (client_of(one) == client_of(other)) is same
+def test_client_key_groups_ipv6_by_prefix(host: str, other: str, same: bool) -> None:
+    assert (client_key(host) == client_key(other)) is same

@@ -1,4 +1,4 @@
-"""A proxy with a connector of a test's own, in the test's event loop."""
+"""The proxy with custom connectors, running in the test's event loop."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.connector import NotAllowed
-from meshnet.sidecar.listener import Listener, listening
+from meshnet.sidecar.listener import Listener, create_listener
 from meshnet.sidecar.proxy import Proxy
 from tests.unit.sidecar.pairs import tcp_pair
 
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     from meshnet.sidecar.record import ConnectionRecord
 
 
-class Plugged:
-    """A connector that is one function."""
+class FunctionConnector:
+    """Wraps a function as a connector."""
 
     def __init__(self, connect: Callable[[Connection], Awaitable[socket.socket]]) -> None:
         self.connect = connect
 
 
-async def answer(connection: Connection) -> socket.socket:
+async def greet(connection: Connection) -> socket.socket:
     """Connect to a server that says hello."""
     connection.host, connection.address = "example.com", "192.0.2.1"
     near, far = tcp_pair()
@@ -50,16 +50,16 @@ async def fail(_: Connection) -> socket.socket:
     raise ZeroDivisionError
 
 
-def call(connect: Callable[[Connection], Awaitable[socket.socket]]) -> tuple[bytes, ConnectionRecord]:
-    """What a client receives through a proxy, and the record of its connection."""
+def connect_through_proxy(connect: Callable[[Connection], Awaitable[socket.socket]]) -> tuple[bytes, ConnectionRecord]:
+    """Connect through a proxy that uses ``connect``. Return the received bytes and the log record."""
     settings = Settings(inbound_mode="none", outbound_port=1, connect_seconds=0.05)
 
     async def run() -> tuple[bytes, ConnectionRecord]:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda *_: None)
         ended: asyncio.Future[ConnectionRecord] = loop.create_future()
-        with listening(4, 0, "127.0.0.1") as listener, socket.socket() as client:
-            server = Proxy(settings, Plugged(connect), ended.set_result)  # type: ignore[arg-type]
+        with create_listener(4, 0, "127.0.0.1") as listener, socket.socket() as client:
+            server = Proxy(settings, FunctionConnector(connect), ended.set_result)  # type: ignore[arg-type]
             serving = loop.create_task(server.serve([Listener("outbound", 1, listener)]))
             client.setblocking(False)
             await loop.sock_connect(client, listener.getsockname())
@@ -76,24 +76,24 @@ def call(connect: Callable[[Connection], Awaitable[socket.socket]]) -> tuple[byt
     return asyncio.run(run())
 
 
-def test_it_opens_the_upstream_side_and_adds_to_the_record() -> None:
-    received, record = call(answer)
+def test_connector_opens_the_upstream_and_fills_in_the_record() -> None:
+    received, record = connect_through_proxy(greet)
     assert (received, record.received) == (b"hello", 5)
     assert (record.host, record.address, record.allowed) == ("example.com", "192.0.2.1", True)
 
 
 @pytest.mark.parametrize(
     ("connect", "rule", "error"),
-    [(refuse, "not on the list", None), (hang, None, "no answer"), (fail, None, "the connector failed")],
+    [(refuse, "not on the list", None), (hang, None, "timed out"), (fail, None, "internal error while connecting")],
 )
-def test_without_an_upstream_side_the_client_is_reset(
+def test_client_is_reset_if_the_connector_fails(
     connect: Callable[[Connection], Awaitable[socket.socket]], rule: str | None, error: str | None
 ) -> None:
-    received, record = call(connect)
+    received, record = connect_through_proxy(connect)
     assert (received, record.allowed, record.rule, record.error) == (b"reset", rule is None, rule, error)
 
 
-def test_a_proxy_that_ends_ends_the_connector_s_work() -> None:
+def test_shutdown_cancels_the_connector() -> None:
     cancelled = False
 
     async def hang_until_cancelled(_: Connection) -> socket.socket:
@@ -106,8 +106,8 @@ def test_a_proxy_that_ends_ends_the_connector_s_work() -> None:
 
     async def run() -> None:
         loop = asyncio.get_running_loop()
-        with listening(4, 0, "127.0.0.1") as listener, socket.create_connection(listener.getsockname()):
-            server = Proxy(Settings(outbound_port=1), Plugged(hang_until_cancelled))  # type: ignore[arg-type]
+        with create_listener(4, 0, "127.0.0.1") as listener, socket.create_connection(listener.getsockname()):
+            server = Proxy(Settings(outbound_port=1), FunctionConnector(hang_until_cancelled))  # type: ignore[arg-type]
             serving = loop.create_task(server.serve([Listener("outbound", 1, listener)]))
             while not server.ledger.stats()["open"]:
                 await asyncio.sleep(0)

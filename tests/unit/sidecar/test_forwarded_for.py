@@ -4,7 +4,7 @@ import pytest
 
 from meshnet.model.cidr import parse_address
 from meshnet.model.errors import NotAllowed
-from meshnet.sidecar.forwarded_for import LONGEST_HEAD, read_entry, read_forwarded
+from meshnet.sidecar.forwarded_for import MAX_HEAD_BYTES, parse_entry, parse_forwarded_for
 
 
 def request(*lines: str) -> bytes:
@@ -25,35 +25,36 @@ def request(*lines: str) -> bytes:
         (b"EHLO shop\r\n", []),
     ],
 )
-def test_the_entries_of_a_request(data: bytes, entries: list[str]) -> None:
-    assert read_forwarded(data) == entries
+def test_parses_entries(data: bytes, entries: list[str]) -> None:
+    assert parse_forwarded_for(data) == entries
 
 
-def test_a_head_is_read_once_it_is_complete() -> None:
+def test_incomplete_headers_need_more_data() -> None:
     whole = request("X-Forwarded-For: 192.0.2.1")
     end = whole.index(b"\r\n\r\n") + 4
-    assert [read_forwarded(whole[:length]) for length in range(end)] == [None] * end
+    assert [parse_forwarded_for(whole[:length]) for length in range(end)] == [None] * end
 
 
 @pytest.mark.parametrize(
-    "data", [request("X-Forwarded-For: 192.0.2.1,", " 192.0.2.2"), request("A: " + "a" * LONGEST_HEAD)[:LONGEST_HEAD]]
+    "data",
+    [request("X-Forwarded-For: 192.0.2.1,", " 192.0.2.2"), request("A: " + "a" * MAX_HEAD_BYTES)[:MAX_HEAD_BYTES]],
 )
-def test_a_head_in_which_an_entry_could_hide_is_refused(data: bytes) -> None:
+def test_folded_or_oversized_headers_are_rejected(data: bytes) -> None:
     with pytest.raises(NotAllowed):
-        read_forwarded(data)
+        parse_forwarded_for(data)
 
 
-@pytest.mark.parametrize("word", ["192.0.2.1", "192.0.2.1:4000"])
-def test_an_ipv4_entry(word: str) -> None:
-    assert read_entry(word) == parse_address("192.0.2.1")
+@pytest.mark.parametrize("entry", ["192.0.2.1", "192.0.2.1:4000"])
+def test_an_ipv4_entry(entry: str) -> None:
+    assert parse_entry(entry) == parse_address("192.0.2.1")
 
 
-@pytest.mark.parametrize("word", ["2001:db8::1", "[2001:db8::1]", "[2001:db8::1]:4000"])
-def test_an_ipv6_entry(word: str) -> None:
-    assert read_entry(word) == parse_address("2001:db8::1")
+@pytest.mark.parametrize("entry", ["2001:db8::1", "[2001:db8::1]", "[2001:db8::1]:4000"])
+def test_an_ipv6_entry(entry: str) -> None:
+    assert parse_entry(entry) == parse_address("2001:db8::1")
 
 
-@pytest.mark.parametrize("word", ["unknown", "_hidden", "192.0.2.1.2", "[", "010.0.0.1"])
-def test_an_entry_without_an_address_is_refused(word: str) -> None:
+@pytest.mark.parametrize("entry", ["unknown", "_hidden", "192.0.2.1.2", "[", "010.0.0.1"])
+def test_entry_without_an_address_is_rejected(entry: str) -> None:
     with pytest.raises(NotAllowed, match="malformed X-Forwarded-For"):
-        read_entry(word)
+        parse_entry(entry)

@@ -7,24 +7,24 @@ FLOW = (Endpoint("10.0.0.20", 4000), Endpoint("10.0.0.10", 80))
 OTHER_PORT = (FLOW[0], Endpoint("10.0.0.10", 81))
 
 
-def test_what_was_dialled_inbound_must_not_come_back() -> None:
+def test_inbound_upstream_is_a_loop_on_either_listener() -> None:
     ledger = Ledger()
     ledger.add(OTHER_PORT)
-    ledger.add_dialled("inbound", FLOW)
+    ledger.add_upstream("inbound", FLOW)
     assert ledger.is_loop("inbound", FLOW) and ledger.is_loop("outbound", FLOW)
     assert not ledger.is_loop("inbound", OTHER_PORT)
     ledger.remove(OTHER_PORT, FLOW)
     assert not ledger.is_loop("inbound", FLOW)
 
 
-def test_what_was_dialled_outbound_may_come_in_but_not_go_out_again() -> None:
+def test_outbound_upstream_is_a_loop_only_on_the_outbound_listener() -> None:
     ledger = Ledger()
-    ledger.add_dialled("outbound", FLOW)
+    ledger.add_upstream("outbound", FLOW)
     assert not ledger.is_loop("inbound", FLOW)
     assert ledger.is_loop("outbound", FLOW)
 
 
-def test_a_flow_is_in_use_until_its_last_holder_ends() -> None:
+def test_flow_is_in_use_until_its_last_connection_closes() -> None:
     ledger = Ledger()
     ledger.add(FLOW)
     ledger.add(FLOW)
@@ -38,6 +38,6 @@ def test_a_flow_is_in_use_until_its_last_holder_ends() -> None:
 
 def test_failures_are_counted_and_the_last_is_kept() -> None:
     ledger = Ledger()
-    ledger.failed("first")
-    ledger.failed("second")
+    ledger.record_failure("first")
+    ledger.record_failure("second")
     assert (ledger.stats()["upstream_failures"], ledger.stats()["last_failure"]) == (2, "second")

@@ -7,20 +7,20 @@ import pytest
 from meshnet.model.ports import PortRange
 from meshnet.sidecar import listener
 from meshnet.sidecar.config import Settings
-from meshnet.sidecar.listener import close_all, listening, open_listeners
+from meshnet.sidecar.listener import close_all, create_listener, open_listeners
 
 
-class Opened:
-    """Listeners without sockets; one family and port may be taken already."""
+class FakeListeners:
+    """A fake ``create_listener`` that records its calls, and fails for the (family, port) in ``taken``."""
 
     def __init__(self, taken=None):
-        self.taken, self.asked, self.closed, self.hosts = taken, [], 0, []
+        self.taken, self.calls, self.closed, self.hosts = taken, [], 0, []
 
-    def __call__(self, family, number, host, *, through, segment):
-        if (family, number) == self.taken:
+    def __call__(self, family, port, host, *, transparent, mss):
+        if (family, port) == self.taken:
             raise OSError(98, "Address already in use")
         self.hosts.append(host)
-        self.asked.append((family, number, through, segment))
+        self.calls.append((family, port, transparent, mss))
         return self
 
     def close(self):
@@ -28,66 +28,68 @@ class Opened:
 
 
 @pytest.fixture
-def opened(monkeypatch):
-    def made(taken=None):
-        found = Opened(taken)
-        monkeypatch.setattr(listener, "listening_sockets", found)
-        return found
+def fake_listeners(monkeypatch):
+    def install(taken=None):
+        fake = FakeListeners(taken)
+        monkeypatch.setattr(listener, "create_listener", fake)
+        return fake
 
-    return made
-
-
-def settings(**more):
-    return Settings(**{"families": (4, 6), "inbound_ports": PortRange(15006, 15007), "outbound_port": 15001} | more)
+    return install
 
 
-def test_one_for_each_family_port_and_direction(opened):
-    made = opened()
-    found = open_listeners(settings())
-    assert [(item.direction, item.port) for item in found] == [
+def settings(**overrides):
+    return Settings(
+        **{"families": (4, 6), "inbound_ports": PortRange(15006, 15007), "outbound_port": 15001} | overrides
+    )
+
+
+def test_one_listener_per_family_port_and_direction(fake_listeners):
+    fake = fake_listeners()
+    listeners = open_listeners(settings())
+    assert [(item.direction, item.port) for item in listeners] == [
         ("inbound", 15006),
         ("inbound", 15007),
         ("outbound", 15001),
     ] * 2
-    assert [family for family, *_ in made.asked] == [4, 4, 4, 6, 6, 6]
+    assert [family for family, *_ in fake.calls] == [4, 4, 4, 6, 6, 6]
 
 
 @pytest.mark.parametrize(("guests", "outbound"), [(False, ["127.0.0.1", "::1"]), (True, ["", ""])])
-def test_the_outbound_port_is_closed_to_others_unless_there_are_guests(opened, guests, outbound):
-    made = opened()
+def test_outbound_listener_binds_loopback_unless_there_are_guests(fake_listeners, guests, outbound):
+    fake = fake_listeners()
     open_listeners(settings(inbound_ports=PortRange(15006, 15006), guests=guests))
-    assert made.hosts == ["", outbound[0], "", outbound[1]]
+    assert fake.hosts == ["", outbound[0], "", outbound[1]]
 
 
-def test_each_direction_announces_its_own_segment_size(opened):
-    made = opened()
+def test_each_direction_announces_its_own_segment_size(fake_listeners):
+    fake = fake_listeners()
     open_listeners(settings(families=(4,), segment_sizes=(1000, 1100)))
-    assert [segment for *_, segment in made.asked] == [1000, 1000, 1100]
+    assert [mss for *_, mss in fake.calls] == [1000, 1000, 1100]
 
 
 @pytest.mark.parametrize("taken", [(4, 15007), (6, 15001)])
-def test_all_or_none(opened, taken):
-    made = opened(taken)
-    with pytest.raises(OSError, match=f"can't listen on IPv{taken[0]} port {taken[1]}: Address already in use"):
+def test_failure_closes_the_other_listeners(fake_listeners, taken):
+    fake = fake_listeners(taken)
+    with pytest.raises(OSError, match=f"cannot listen on IPv{taken[0]} port {taken[1]}: Address already in use"):
         open_listeners(settings())
-    assert made.closed == len(made.asked) > 0
+    assert fake.closed == len(fake.calls) > 0
 
 
 @pytest.mark.parametrize(("family", "kind"), [(4, socket.AF_INET), (6, socket.AF_INET6)])
-def test_a_socket_of_one_family(family, kind):
-    with listening(family, 0, segment=1000) as made:
-        assert made.family == kind and not made.getblocking()
-        assert made.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) == 1
+def test_listener_is_non_blocking_and_single_family(family, kind):
+    with create_listener(family, 0, mss=1000) as sock:
+        assert sock.family == kind and not sock.getblocking()
+        assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) == 1
         if family == 6:
-            assert made.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) == 1
+            assert sock.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) == 1
 
 
-def test_a_port_that_is_taken():
-    with listening(4, 0, "127.0.0.1") as first, pytest.raises(OSError):
-        listening(4, first.getsockname()[1], "127.0.0.1")
+def test_port_in_use_raises():
+    with create_listener(4, 0, "127.0.0.1") as first, pytest.raises(OSError):
+        create_listener(4, first.getsockname()[1], "127.0.0.1")
 
 
-def test_closing_closes_every_one(opened):
-    made = opened()
+def test_close_all(fake_listeners):
+    fake = fake_listeners()
     close_all(open_listeners(settings(families=(4,))))
-    assert made.closed == 3
+    assert fake.closed == 3

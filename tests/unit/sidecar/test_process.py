@@ -7,19 +7,19 @@ import meshnet
 from meshnet.sidecar import process
 
 
-def test_nothing_is_imported_from_the_current_folder(tmp_path: Path) -> None:
-    """Whoever runs meshnet as root in /tmp must not run what others put there."""
+def test_nothing_is_imported_from_the_current_directory(tmp_path: Path) -> None:
+    """Running meshnet as root in /tmp must not execute files that other users put there."""
     (tmp_path / "json.py").write_text("print('imported')")
     (tmp_path / "meshnet").mkdir()
     (tmp_path / "meshnet" / "__init__.py").write_text("print('imported')")
     argv = process.module_command("meshnet.sidecar", "{}}")
-    done = subprocess.run(
+    result = subprocess.run(
         argv, cwd=tmp_path, env=process.module_environment(), capture_output=True, text=True, timeout=60
     )
-    assert (done.returncode, done.stdout) == (2, "")
-    assert done.stderr.startswith("sidecar: not settings")
+    assert (result.returncode, result.stdout) == (2, "")
+    assert result.stderr.startswith("sidecar: invalid sidecar settings")
 
 
-def test_the_package_is_that_of_the_parent() -> None:
+def test_child_uses_the_same_package_as_the_parent() -> None:
     first = process.module_environment()["PYTHONPATH"].split(":")[0]
     assert Path(first, "meshnet", "__init__.py").samefile(meshnet.__file__)

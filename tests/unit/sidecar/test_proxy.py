@@ -9,30 +9,30 @@ import pytest
 
 from meshnet.sidecar import proxy
 from meshnet.sidecar.config import Settings
-from meshnet.sidecar.listener import Listener, listening
-from meshnet.sidecar.proxy import TURN, Proxy
+from meshnet.sidecar.listener import Listener, create_listener
+from meshnet.sidecar.proxy import ACCEPT_BATCH_SIZE, Proxy
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-WAITING = 50
+PENDING_CONNECTIONS = 50
 
 
 @pytest.fixture
 def queue() -> Iterator[socket.socket]:
-    """A listener with connections that wait to be accepted."""
+    """A listener with a backlog of pending connections."""
     with contextlib.ExitStack() as stack:
-        made = stack.enter_context(listening(4, 0, "127.0.0.1"))
-        for _ in range(WAITING):
-            stack.enter_context(socket.create_connection(made.getsockname()))
-        yield made
+        listener = stack.enter_context(create_listener(4, 0, "127.0.0.1"))
+        for _ in range(PENDING_CONNECTIONS):
+            stack.enter_context(socket.create_connection(listener.getsockname()))
+        yield listener
 
 
 async def turns_until_accepted(server: Proxy, queue: socket.socket) -> int:
-    """How often another task runs while the queue is taken."""
+    """Return how many times another task gets to run while the proxy accepts the backlog."""
     serving = asyncio.create_task(server.serve([Listener("inbound", queue.getsockname()[1], queue)]))
     turns = 0
-    while server.ledger.accepted["inbound"] < WAITING and not serving.done():
+    while server.ledger.accepted["inbound"] < PENDING_CONNECTIONS and not serving.done():
         turns += 1
         await asyncio.sleep(0)
     serving.cancel()
@@ -41,11 +41,13 @@ async def turns_until_accepted(server: Proxy, queue: socket.socket) -> int:
     return turns
 
 
-def test_a_flood_of_connections_leaves_open_ones_their_turn(queue: socket.socket) -> None:
-    assert asyncio.run(turns_until_accepted(Proxy(Settings()), queue)) >= WAITING // TURN
+def test_connection_flood_does_not_starve_other_tasks(queue: socket.socket) -> None:
+    assert asyncio.run(turns_until_accepted(Proxy(Settings()), queue)) >= PENDING_CONNECTIONS // ACCEPT_BATCH_SIZE
 
 
-def test_a_client_that_is_gone_at_once_stops_nothing(queue: socket.socket, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxy_survives_a_client_that_disconnects_immediately(
+    queue: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def gone(_: socket.socket) -> None:
         raise OSError(107, "Transport endpoint is not connected")
 

@@ -51,7 +51,7 @@ def test_a_record_is_one_line() -> None:
     }
 
 
-def test_lines_are_appended_to_a_file_for_its_owner_only(tmp_path: Path) -> None:
+def test_log_is_appended_to_and_private(tmp_path: Path) -> None:
     log = tmp_path / "log"
     for _ in range(2):
         RecordWriter(str(log)).write(RECORD)
@@ -59,7 +59,7 @@ def test_lines_are_appended_to_a_file_for_its_owner_only(tmp_path: Path) -> None
     assert stat.S_IMODE(log.stat().st_mode) == 0o600
 
 
-def test_a_full_disk_costs_records_and_no_halves_of_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_drops_records_without_corrupting_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = tmp_path / "log"
     writer = RecordWriter(str(log))
     write, space = os.write, 0
@@ -73,18 +73,18 @@ def test_a_full_disk_costs_records_and_no_halves_of_lines(tmp_path: Path, monkey
         return write(file, data[:size])
 
     monkeypatch.setattr(os, "write", write_some)
-    for more in (10, 10, 0, 10_000):
-        space += more
+    for freed in (10, 10, 0, 10_000):
+        space += freed
         writer.write(RECORD)
     assert log.read_text().splitlines() == [RECORD.to_json()] * 2
     assert writer.lost == 2
 
 
-def test_a_reader_that_waits_costs_records(tmp_path: Path) -> None:
+def test_records_are_dropped_for_a_slow_reader(tmp_path: Path) -> None:
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
     with pytest.raises(OSError):
-        RecordWriter(str(fifo))  # nobody reads it
+        RecordWriter(str(fifo))  # the FIFO has no reader yet
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
     writer = RecordWriter(str(fifo))
     while not writer.lost:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 import pytest
 
 from meshnet.sidecar import relay
-from meshnet.sidecar.relay import Relay, prepare, reset
+from meshnet.sidecar.relay import Relay, close_with_reset, configure_socket
 from tests.unit.sidecar.pairs import connection_from, tcp_pair
 
 
@@ -16,36 +16,36 @@ def sockets() -> Iterator[tuple[socket.socket, ...]]:
     """client, the proxy's side of the client, the proxy's side of the server, server"""
     ends = (*tcp_pair(), *tcp_pair())
     yield ends
-    for end in ends:
-        end.close()
+    for sock in ends:
+        sock.close()
 
 
-def relayed(
+def run_relay(
     sockets: tuple[socket.socket, ...], talk: Callable[[socket.socket, socket.socket], Awaitable[None]]
 ) -> tuple[str | None, int, int]:
-    """Have client and server talk through a relay; the connection's error, and the bytes that each of them sent."""
+    """Run ``talk`` through a relay. Return (error, bytes sent by the client, bytes sent by the server)."""
     client, left, right, server = sockets
     connection = connection_from("10.0.0.1", accepted=left, upstream=right)
 
     async def run() -> str | None:
         loop = asyncio.get_running_loop()
         finished: asyncio.Future[str | None] = loop.create_future()
-        passing = Relay(lambda _, error: finished.set_result(error))
-        passing.add(connection)
+        forwarder = Relay(lambda _, error: finished.set_result(error))
+        forwarder.add(connection)
         await asyncio.wait_for(talk(client, server), 20)
         error = await asyncio.wait_for(finished, 5) if client.fileno() >= 0 else None
-        passing.remove(connection)
-        passing.close()
+        forwarder.remove(connection)
+        forwarder.close()
         return error
 
     return asyncio.run(run()), connection.sent, connection.received
 
 
-async def read(end: socket.socket, size: int = 100) -> bytes:
-    return await asyncio.get_running_loop().sock_recv(end, size)
+async def read(sock: socket.socket, size: int = 100) -> bytes:
+    return await asyncio.get_running_loop().sock_recv(sock, size)
 
 
-def test_half_close_is_passed_on_and_the_other_half_goes_on(sockets: tuple[socket.socket, ...]) -> None:
+def test_half_close_is_forwarded(sockets: tuple[socket.socket, ...]) -> None:
     async def talk(client: socket.socket, server: socket.socket) -> None:
         client.send(b"question")
         client.shutdown(socket.SHUT_WR)
@@ -55,24 +55,24 @@ def test_half_close_is_passed_on_and_the_other_half_goes_on(sockets: tuple[socke
         server.shutdown(socket.SHUT_WR)
         assert await read(client) == b"answer"
 
-    assert relayed(sockets, talk) == (None, 8, 6)
+    assert run_relay(sockets, talk) == (None, 8, 6)
 
 
 @pytest.mark.parametrize(("half_closed", "error"), [(False, "server: connection reset by peer"), (True, None)])
 def test_a_reset_ends_the_connection(sockets: tuple[socket.socket, ...], half_closed: bool, error: str | None) -> None:
-    """After the end of what a server sends it is no error: many close without waiting for the end of TLS."""
+    """A reset after the server's EOF is not an error: many servers do not wait for the TLS close_notify."""
 
     async def talk(_: socket.socket, server: socket.socket) -> None:
         if half_closed:
             server.shutdown(socket.SHUT_WR)
             await asyncio.sleep(0.01)
-        reset(server)
+        close_with_reset(server)
 
-    assert relayed(sockets, talk) == (error, 0, 0)
+    assert run_relay(sockets, talk) == (error, 0, 0)
 
 
-def test_urgent_data_doesn_t_hide_what_follows(sockets: tuple[socket.socket, ...]) -> None:
-    """A read stops before an urgent byte, which is left out as it is between two hosts."""
+def test_data_after_an_urgent_byte_is_forwarded(sockets: tuple[socket.socket, ...]) -> None:
+    """A read stops at an urgent byte. The byte itself is dropped, as it would be without a proxy."""
 
     async def talk(client: socket.socket, server: socket.socket) -> None:
         client.send(b"one")
@@ -85,11 +85,11 @@ def test_urgent_data_doesn_t_hide_what_follows(sockets: tuple[socket.socket, ...
         server.close()
         client.shutdown(socket.SHUT_WR)
 
-    assert relayed(sockets, talk) == (None, 6, 0)
+    assert run_relay(sockets, talk) == (None, 6, 0)
 
 
-def test_a_reader_that_waits_holds_the_writer_back(sockets: tuple[socket.socket, ...]) -> None:
-    """And gets everything in the end."""
+def test_slow_reader_applies_backpressure(sockets: tuple[socket.socket, ...]) -> None:
+    """No data is lost once the reader catches up."""
     sent = 0
 
     async def talk(client: socket.socket, server: socket.socket) -> None:
@@ -108,13 +108,13 @@ def test_a_reader_that_waits_holds_the_writer_back(sockets: tuple[socket.socket,
         assert received == sent < 1 << 26
         server.close()
 
-    assert relayed(sockets, talk) == (None, sent, 0)
+    assert run_relay(sockets, talk) == (None, sent, 0)
 
 
-def test_a_connection_that_is_never_idle_leaves_others_their_turn(
+def test_busy_connection_does_not_starve_other_tasks(
     sockets: tuple[socket.socket, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay, "CHUNK", 100)
+    monkeypatch.setattr(relay, "CHUNK_BYTES", 100)
     turns = 0
 
     async def count() -> None:
@@ -132,13 +132,13 @@ def test_a_connection_that_is_never_idle_leaves_others_their_turn(
         counting.cancel()
         client.close()
 
-    relayed(sockets, talk)
-    assert turns >= 100 // relay.TURN
+    run_relay(sockets, talk)
+    assert turns >= 100 // relay.CHUNKS_PER_TURN
 
 
-def test_a_listener_hands_its_options_down() -> None:
+def test_accepted_sockets_inherit_listener_options() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        prepare(listener)
+        configure_socket(listener)
         with socket.create_connection(listener.getsockname()):
             accepted, _ = listener.accept()
             with accepted:
