@@ -304,10 +304,10 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
 
     A packet that enters the pod is sent from the namespace ``peer``.
 
-        traced = meshnet.trace(meshnet.Packet(way="out", uid=1000, dst="203.0.113.9", dport=443), netns="pod")
+        traced = meshnet.trace(meshnet.Packet(direction="out", uid=1000, dst="203.0.113.9", dport=443), netns="pod")
         assert traced.agree, traced
     """
-    from meshnet.diagnosis.explanation import path_of
+    from meshnet.diagnosis.explanation import describe_trace
     from meshnet.kernel.sockets import listening_sockets
     from meshnet.probe import trace as tracing
     from meshnet.simulate.walk import Pod
@@ -323,9 +323,9 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
         flow = packet.flow(subject.host)
         predicted = Pod(subject.rules, subject.host).walk(flow)
         events = tracing.follow(namespace, flow, far, found.numbers(flow.family))
-        real = tracing.seen(events, subject.of(flow.family))
+        real = tracing.seen(events, subject.ruleset(flow.family))
         sockets = listening_sockets(namespace) if predicted.end == "delivered" else ()
-    path = path_of(predicted, subject)
+    path = describe_trace(predicted, subject)
     traced = tracing.Traced(flow, path.result, path.sentence, tracing.predicted(predicted), real, subject.notes)
     if predicted.end != "delivered":
         return traced
@@ -355,7 +355,7 @@ def _watched(matches: str, family: Family, netns: str | None, pid: int | None) -
 
     with _traced_namespace(netns, pid) as namespace:
         subject, found = _subject_of(namespace, traceable=True)
-        yield from live(namespace, family, matches, subject.of(family), found.numbers(family))
+        yield from live(namespace, family, matches, subject.ruleset(family), found.numbers(family))
 
 
 def read_text(file: File, what: str, *, errors: str = "strict") -> tuple[str, str]:
@@ -388,7 +388,7 @@ def subject_of(
     rules: Rules, families: tuple[Family, ...] = (4, 6), backend: Backend = "auto", family: Family | None = None
 ) -> Subject:
     """Return what a caller asks about. Saved rules are of one ``family``, a spec's of ``families``."""
-    from meshnet.diagnosis.subject import Subject, is_rules, of_spec, of_text
+    from meshnet.diagnosis.subject import Subject, is_saved_rules, rules_from_spec, rules_from_text
     from meshnet.spec.load import load_text
 
     if isinstance(rules, Subject):
@@ -396,20 +396,20 @@ def subject_of(
     if not isinstance(rules, Spec):
         # A comment in a rule may have any bytes: the kernel takes it as it is, and iptables-save prints it so.
         text, name = read_text(rules, "spec or rule set", errors="replace")
-        if is_rules(text):
-            return of_text(text, name, family)
+        if is_saved_rules(text):
+            return rules_from_text(text, name, family)
         rules = load_text(text, name)
-    return of_spec(rules, families, backend, _facts_of_machine(rules))
+    return rules_from_spec(rules, families, backend, _facts_of_machine(rules))
 
 
 def saved_rules(rules: File | None, rules6: File | None) -> Subject:
     """Return the rules in files that ``iptables-save`` and ``ip6tables-save`` have written."""
-    from meshnet.diagnosis.subject import joined, of_text
+    from meshnet.diagnosis.subject import merge_subjects, rules_from_text
 
     _require_one_stdin(rules, rules6)
     files: tuple[tuple[Family, File | None], ...] = ((4, rules), (6, rules6))
     texts = [(*read_text(file, "rule set", errors="replace"), family) for family, file in files if file is not None]
-    return joined([of_text(*text) for text in texts])
+    return merge_subjects([rules_from_text(*text) for text in texts])
 
 
 def _require_one_stdin(one: object, other: object) -> None:

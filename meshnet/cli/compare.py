@@ -1,4 +1,4 @@
-"""``compare``: are two specs or rule sets the same for every packet, and if not, which packet shows it."""
+"""``meshnet compare``: find a packet that two specs or rule sets treat differently."""
 
 from __future__ import annotations
 
@@ -15,19 +15,20 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.argument("one", metavar="A")
-@click.argument("other", metavar="B")
-@click.option("--family", type=click.Choice(["4", "6"]), help="Of saved rules: the family, if the text doesn't say.")
+@click.argument("first", metavar="A")
+@click.argument("second", metavar="B")
+@click.option(
+    "--family", type=click.Choice(["4", "6"]), help="Address family of saved rules, if the file has no header."
+)
 @rules_backend_option
 @namespace_options
 @output_option
-def compare(one: str, other: str, family: str | None, output_format: str, **options: Any) -> int:
-    """Say whether A and B treat every packet alike. Each is a spec, or rules as iptables-save or nft list prints them.
+def compare(first: str, second: str, family: str | None, output_format: str, **options: Any) -> int:
+    """Check whether A and B treat every packet the same. Each is a spec, or the output of iptables-save or nft list.
 
-    This is no sample: every kind of packet that a rule of either tells apart is followed through both. If any is
-    treated differently, the plainest one is shown with its path through each; exit 1. Alike means the same end, the
-    same addresses, ports, interface and marks, and the same connection left behind; what is only logged doesn't count.
-    Needs no root.
+    The check covers all possible packets. It compares the result, addresses, ports, interface, marks and conntrack
+    entry, and ignores logging. If there is a difference, it shows the simplest such packet with both paths, and exits
+    with code 1. It doesn't need root.
 
     \b
     Examples:
@@ -35,8 +36,8 @@ def compare(one: str, other: str, family: str | None, output_format: str, **opti
       meshnet compare before.txt after.txt -o json
       meshnet compare pod.yaml table.nft
     """
-    saved = {"4": 4, "6": 6}.get(family or "")
-    found = meshnet.compare(one, other, family=saved, pod=pop_pod_settings(options), **options)  # type: ignore[arg-type]
-    output.print_notes(found.notes)
-    output.print_result(found, output_format)
-    return EXIT_OK if found.equal else EXIT_NEGATIVE
+    family_number = {"4": 4, "6": 6}.get(family or "")
+    comparison = meshnet.compare(first, second, family=family_number, pod=pop_pod_settings(options), **options)  # type: ignore[arg-type]
+    output.print_notes(comparison.notes)
+    output.print_result(comparison, output_format)
+    return EXIT_OK if comparison.equal else EXIT_NEGATIVE

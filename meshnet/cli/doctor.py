@@ -6,7 +6,7 @@ import click
 
 import meshnet
 from meshnet.cli import output
-from meshnet.cli.explain import rules_of
+from meshnet.cli.explain import select_rules
 from meshnet.cli.options import (
     netns_options,
     output_option,
@@ -57,7 +57,7 @@ def doctor(
       meshnet doctor pod.yaml
       sudo iptables-save | meshnet doctor -
     """
-    diagnosis = meshnet.doctor(rules_of(file, rules, rules6), pod=pop_pod_settings(options), **options)
+    diagnosis = meshnet.doctor(select_rules(file, rules, rules6), pod=pop_pod_settings(options), **options)
     verbose = verbose or options["thorough"]
     output.print_notes(diagnosis.notes + (diagnosis.assumptions if verbose else ()))
     output.print_result(diagnosis, output_format, diagnosis.text(verbose=verbose))

@@ -1,4 +1,4 @@
-"""``explain``: what happens to a packet, and why, without root and without a namespace."""
+"""``meshnet explain``: show what happens to a packet, and why."""
 
 from __future__ import annotations
 
@@ -26,18 +26,20 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.argument("words", metavar="[SPEC]", nargs=-1)
+@click.argument("arguments", metavar="[SPEC]", nargs=-1)
 @rules_options
-@click.option("--scenario", metavar="FILE", help="Predict every measurement of a scenario file; SPEC names its cases.")
+@click.option(
+    "--scenario", metavar="FILE", help="Compare predictions with the measurements in FILE. Arguments then select cases."
+)
 @netns_options
 @rules_backend_option
 @packet_options
 @pod_options
-@click.option("--conversation", is_flag=True, help="Tell the whole story: client, sidecar, application, and answers.")
-@click.option("--svg", metavar="FILE", help="Draw the path as a picture.")
+@click.option("--conversation", is_flag=True, help="Follow a whole connection through the sidecar, including replies.")
+@click.option("--svg", metavar="FILE", help="Also draw the path as an SVG picture in FILE.")
 @output_option
 def explain(
-    words: tuple[str, ...],
+    arguments: tuple[str, ...],
     rules: str | None,
     rules6: str | None,
     scenario: str | None,
@@ -45,11 +47,11 @@ def explain(
     output_format: str,
     **options: Any,
 ) -> int:
-    """Tell what happens to a packet, and why: every hook and every rule that fits, and how it ends.
+    """Show what happens to a packet: the result, then every rule that matches.
 
-    The rules are those of SPEC, or anybody's as iptables-save or nft list printed them; that needs no root. With
-    --netns or --pid they are those in force in a namespace. What isn't known is never guessed: a match that can't be
-    answered ends in "undecided", with its rule.
+    The rules come from SPEC, from the output of iptables-save or nft list (--rules), or from a live namespace (--netns
+    or --pid). Only a live namespace needs root. If the packet reaches a rule that meshnet cannot simulate, the result
+    is "undecided" and names that rule.
 
     \b
     Examples:
@@ -61,54 +63,66 @@ def explain(
     """
     if scenario is not None:
         if rules or rules6:
-            raise meshnet.UsageError("--scenario names its own rules", hint="leave --rules and --rules6 out")
-        return _scenario(scenario, words, output_format)
-    if len(words) > 1:
-        raise meshnet.UsageError("explain takes one SPEC", hint="names of cases go with --scenario")
-    asked = rules_of(words[0] if words else None, rules, rules6)
-    if asked is None and options["netns"] is None and options["pid"] is None:
-        hint = "meshnet explain --help shows both"
-        raise meshnet.UsageError("name a SPEC, or rules with --rules and --rules6", hint=hint)
-    found = meshnet.explain(asked, pop_packet(options), pod=pop_pod_settings(options), **options)
-    output.print_notes(found.notes)
+            raise meshnet.UsageError(
+                "--scenario cannot be combined with --rules or --rules6",
+                hint="remove them; the scenario file lists its rules",
+            )
+        return _explain_scenario(scenario, arguments, output_format)
+    if len(arguments) > 1:
+        raise meshnet.UsageError(
+            "too many arguments: explain takes one SPEC",
+            hint="pass one SPEC, or add --scenario FILE if the arguments are case names",
+        )
+    rule_source = select_rules(arguments[0] if arguments else None, rules, rules6)
+    if rule_source is None and options["netns"] is None and options["pid"] is None:
+        hint = "pass a SPEC, --rules FILE, --netns NAME or --pid PID"
+        raise meshnet.UsageError("no rules to explain", hint=hint)
+    explanation = meshnet.explain(rule_source, pop_packet(options), pod=pop_pod_settings(options), **options)
+    output.print_notes(explanation.notes)
     if svg is not None:
         from meshnet.diagnosis.picture import picture
 
-        _draw(svg, picture(found))
-    single = output.to_json_value(found.steps[0]) if len(found.steps) == 1 else {}
-    output.print_result(single | output.to_json_value(found), output_format, found)
+        _write_svg(svg, picture(explanation))
+    path_fields = output.to_json_value(explanation.steps[0]) if len(explanation.steps) == 1 else {}
+    output.print_result(path_fields | output.to_json_value(explanation), output_format, explanation)
     return EXIT_OK
 
 
-def _scenario(file: str, names: tuple[str, ...], output_format: str) -> int:
-    """Predict the cases that are named, or all; exit 1 if any prediction isn't what was measured."""
+def _explain_scenario(file: str, names: tuple[str, ...], output_format: str) -> int:
+    """Print predictions for the named cases, or for all. Return exit code 1 if any differs from its measurement."""
     from meshnet.api import read_text
     from meshnet.diagnosis.scenario import predict_all
 
-    folder, slash, _ = file.rpartition("/")
-    found = predict_all(
+    directory, slash, _ = file.rpartition("/")
+    predictions = predict_all(
         *read_text(file, "scenario"),
         names,
-        lambda rules: read_text(f"{folder}{slash}{rules}", "rule set", errors="replace")[0],
+        lambda rules: read_text(f"{directory}{slash}{rules}", "rule set", errors="replace")[0],
     )
-    output.print_result(found, output_format, f"{found.reasons()}\n\n{found}" if names else found)
-    return EXIT_OK if found.right == len(found.cases) else EXIT_NEGATIVE
+    output.print_result(
+        predictions, output_format, f"{predictions.reasons()}\n\n{predictions}" if names else predictions
+    )
+    return EXIT_OK if predictions.correct == len(predictions.cases) else EXIT_NEGATIVE
 
 
-def rules_of(spec: str | None, rules: str | None, rules6: str | None) -> Rules | None:
-    """Return what a command's arguments name: a spec, saved rules of both families, or None for neither."""
+def select_rules(spec: str | None, rules: str | None, rules6: str | None) -> Rules | None:
+    """Return the spec's file name or the parsed --rules and --rules6 files, or None if none of them was passed."""
     from meshnet.api import saved_rules
 
     if rules is None and rules6 is None:
         return spec
     if spec is not None:
-        raise meshnet.UsageError("both a SPEC and saved rules", hint="one of the two")
+        raise meshnet.UsageError(
+            "SPEC cannot be combined with --rules or --rules6", hint="pass either a spec or saved rules"
+        )
     return saved_rules(rules, rules6)
 
 
-def _draw(name: str, text: str) -> None:
+def _write_svg(path: str, text: str) -> None:
     try:
-        with open(name, "w", encoding="utf-8") as file:
+        with open(path, "w", encoding="utf-8") as file:
             file.write(text)
     except OSError as error:
-        raise meshnet.UsageError(f"can't write {name}: {error.strerror}", hint="a file's name for --svg") from error
+        raise meshnet.UsageError(
+            f"cannot write {path}: {error.strerror}", hint="pass a writable path to --svg"
+        ) from error

@@ -128,8 +128,8 @@ netns_options = with_options(
 )
 
 packet_options = with_options(
-    click.option("--in", "way", flag_value="in", help="A packet that enters the pod (the default)."),
-    click.option("--out", "way", flag_value="out", help="A packet that a process of the pod sends."),
+    click.option("--in", "direction", flag_value="in", help="A packet that enters the pod (the default)."),
+    click.option("--out", "direction", flag_value="out", help="A packet that a process of the pod sends."),
     click.option("--src", metavar="ADDRESS", help="Who sends; by default a client, or with --out as routed."),
     click.option("--dst", metavar="ADDRESS", help="To whom; by default the pod, or with --out a remote server."),
     click.option(

@@ -29,25 +29,28 @@ def print_result(result: Any, output_format: str, text: object = None, **extra_k
 
 
 def to_json_value(item: Any) -> Any:
-    """Return a value as JSON has it: an object of its fields and properties. Flows and differences are text."""
+    """Convert a result to data that ``json.dumps`` accepts.
+
+    A ``@value`` object becomes a dict of its fields and properties. Flows and differences become strings.
+    """
     from meshnet.model.flow import Flow
     from meshnet.reconciler.changes import Difference
 
-    kind = type(item)
+    item_type = type(item)
     if isinstance(item, Flow | Difference):
         return str(item)
     if isinstance(item, list | tuple):
-        return [to_json_value(each) for each in item]
+        return [to_json_value(element) for element in item]
     if isinstance(item, dict):
-        return {key: to_json_value(each) for key, each in item.items()}
-    if not hasattr(kind, "__match_args__"):
+        return {key: to_json_value(element) for key, element in item.items()}
+    if not hasattr(item_type, "__match_args__"):
         return item
-    properties = [name for name, part in vars(kind).items() if isinstance(part, property)]
-    return {name: to_json_value(getattr(item, name)) for name in (*kind.__match_args__, *properties)}
+    properties = [name for name, attribute in vars(item_type).items() if isinstance(attribute, property)]
+    return {name: to_json_value(getattr(item, name)) for name in (*item_type.__match_args__, *properties)}
 
 
 def yaml_text(objects: list[dict[str, Any]]) -> str:
-    """Return documents for a person: nothing by reference, and a text of several lines on several lines."""
+    """Return objects as readable YAML documents, without aliases and with multi-line strings in block style."""
     import yaml
 
     class Dumper(yaml.SafeDumper):
@@ -55,10 +58,10 @@ def yaml_text(objects: list[dict[str, Any]]) -> str:
             del data
             return True
 
-    def text(dumper: Dumper, word: str) -> yaml.ScalarNode:
-        return dumper.represent_scalar("tag:yaml.org,2002:str", word, style="|" if "\n" in word else None)
+    def represent_string(dumper: Dumper, string: str) -> yaml.ScalarNode:
+        return dumper.represent_scalar("tag:yaml.org,2002:str", string, style="|" if "\n" in string else None)
 
-    Dumper.add_representer(str, text)
+    Dumper.add_representer(str, represent_string)
     documents: str = yaml.dump_all(objects, Dumper=Dumper, sort_keys=False, explicit_start=len(objects) > 1, width=120)
     return documents
 
@@ -69,7 +72,7 @@ def print_stderr(line: str) -> None:
 
 
 def print_log(line: str) -> None:
-    """Print a line to stderr that begins with the program's name, as it ends up in a log."""
+    """Print a log line to stderr, prefixed with the program name."""
     print_stderr(f"meshnet: {line}")
 
 
@@ -80,7 +83,7 @@ def print_notes(lines: Iterable[str]) -> None:
 
 
 def print_error(error: MeshnetError, output_format: str) -> None:
-    """Print an error to stderr, and with ``-o json`` an object to stdout."""
+    """Print an error to stderr. With ``-o json``, also print it to stdout as a JSON object."""
     from meshnet.model.errors import SpecError
 
     for line in error.lines():
@@ -90,7 +93,7 @@ def print_error(error: MeshnetError, output_format: str) -> None:
 
 
 def colour_diff(lines: Iterable[object]) -> str:
-    """Return lines that begin with ``+`` or ``-``, in colour on a terminal."""
+    """Join diff lines into one text. On a terminal, added lines are green and removed lines red."""
     colours = {"+": "green", "-": "red"}
-    words = map(str, lines)
-    return "\n".join(click.style(line, fg=colours.get(line[:1])) if sys.stdout.isatty() else line for line in words)
+    texts = map(str, lines)
+    return "\n".join(click.style(line, fg=colours.get(line[:1])) if sys.stdout.isatty() else line for line in texts)

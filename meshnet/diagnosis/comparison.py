@@ -1,10 +1,10 @@
-"""Whether two subjects treat every packet alike, and if not, a packet that shows it."""
+"""Check whether two rule sets treat every packet the same, and find a counterexample if they don't."""
 
 from __future__ import annotations
 
-from meshnet.diagnosis.explanation import path_of
+from meshnet.diagnosis.explanation import describe_trace
 from meshnet.diagnosis.packet import Packet
-from meshnet.diagnosis.pod import host_for
+from meshnet.diagnosis.pod import simulated_host
 from meshnet.diagnosis.subject import Subject
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
 
 @value
 class PacketDifference:
-    """A packet that is treated differently: ``what`` differs, and its path through ``a`` and through ``b``.
+    """A packet that two rule sets treat differently, with its path through each (``a`` and ``b``).
 
-    ``more`` says what else is assumed of the packet.
+    ``aspect`` names the property that differs. ``assumptions`` are further conditions that the packet must meet.
     """
 
     flow: Flow
-    what: str
-    more: tuple[str, ...]
+    aspect: str
+    assumptions: tuple[str, ...]
     a: PacketPath
     b: PacketPath
 
     @property
     def packet(self) -> Packet:
-        """The same packet for ``explain``."""
+        """This packet in the form that ``explain`` accepts."""
         flow = self.flow
         return Packet(
             flow.direction,
@@ -56,8 +56,8 @@ class PacketDifference:
 
 
 @value
-class ComparedFamily:
-    """``kinds`` is how many kinds of packets the rules tell apart."""
+class FamilyComparison:
+    """The result for one address family. ``kinds`` counts the classes of packets that the rules distinguish."""
 
     family: Family
     kinds: int
@@ -70,67 +70,80 @@ class ComparedFamily:
 
 @value
 class Comparison:
-    """The result for each family that both subjects have; true if they are equal."""
+    """The result of comparing the rule sets named ``a`` and ``b``. Truthy if they are equivalent."""
 
     a: str
     b: str
-    families: tuple[ComparedFamily, ...]
+    families: tuple[FamilyComparison, ...]
     notes: tuple[str, ...] = ()
 
     @property
     def equal(self) -> bool:
-        return all(item.equal for item in self.families)
+        return all(result.equal for result in self.families)
 
     def __bool__(self) -> bool:
         return self.equal
 
     def __str__(self) -> str:
         lines = []
-        for item in self.families:
-            difference = item.difference
+        for result in self.families:
+            difference = result.difference
             if difference is None:
-                lines.append(f"IPv{item.family}: the same for every packet ({item.kinds} kinds of packets)")
+                lines.append(f"IPv{result.family}: the same for every packet ({result.kinds} kinds of packets)")
                 continue
-            more = f" ({', '.join(difference.more)})" if difference.more else ""
+            assumptions = f" ({', '.join(difference.assumptions)})" if difference.assumptions else ""
             state = f", {difference.flow.state}" if difference.flow.state != "NEW" else ""
-            lines += [f"IPv{item.family}: different in {difference.what}", "", f"{difference.flow}{state}{more}"]
+            lines += [
+                f"IPv{result.family}: different in {difference.aspect}",
+                "",
+                f"{difference.flow}{state}{assumptions}",
+            ]
             for name, path in ((self.a, difference.a), (self.b, difference.b)):
                 lines += ["", f"{name}:", *(f"  {line}" for line in str(path).splitlines())]
                 lines.append(f"  => {path.result}: {path.sentence}")
         return "\n".join(lines)
 
 
-def compare(one: Subject, other: Subject, settings: PodSettings) -> Comparison:
-    """Follow every kind of packet that a rule of either tells apart through both. UsageError without a common family.
+def compare(first: Subject, second: Subject, settings: PodSettings) -> Comparison:
+    """Simulate every distinct class of packet against both rule sets, and return the differences.
 
-    Specs are compared in every family; saved rules are of one.
+    Two specs are compared in every address family that either has. Saved rules are compared only in the families that
+    both sides have. Raises UsageError if there is no such family.
     """
-    spoken = [{held.family for held in subject.rules} for subject in (one, other)]
-    families = sorted(spoken[0] | spoken[1] if one.spec and other.spec else spoken[0] & spoken[1])
+    first_families = {ruleset.family for ruleset in first.rules}
+    second_families = {ruleset.family for ruleset in second.rules}
+    families = sorted(
+        first_families | second_families if first.spec and second.spec else first_families & second_families
+    )
     if not families:
-        raise UsageError("the two are of different families", hint="--family says which one saved rules are of")
-    compared = tuple(_compared((one, other), family, settings) for family in families)
-    return Comparison(one.name, other.name, compared, (*one.notes, *other.notes))
-
-
-def _compared(subjects: tuple[Subject, Subject], family: Family, settings: PodSettings) -> ComparedFamily:
-    found = compare_sides(*(_side(subject, subjects, family, settings) for subject in subjects))
-    difference = None
-    if found.difference is not None:
-        paths = (found.difference.left, found.difference.right)
-        a, b = (path_of(trace, subject) for trace, subject in zip(paths, subjects, strict=True))
-        difference = PacketDifference(
-            found.difference.flow, found.difference.summary, tuple(found.difference.conditions), a, b
+        raise UsageError(
+            "cannot compare IPv4 rules with IPv6 rules", hint="set the family of saved rules with --family"
         )
-    return ComparedFamily(family, found.regions, difference)
+    results = tuple(_compare_family((first, second), family, settings) for family in families)
+    return Comparison(first.name, second.name, results, (*first.notes, *second.notes))
 
 
-def _side(subject: Subject, subjects: Sequence[Subject], family: Family, settings: PodSettings) -> Side:
-    """Saved rules are compared in the namespace that the other side's spec makes; without a spec, in one that has the
-    policy routes which either of them needs."""
-    around = subject
+def _compare_family(subjects: tuple[Subject, Subject], family: Family, settings: PodSettings) -> FamilyComparison:
+    result = compare_sides(*(_build_side(subject, subjects, family, settings) for subject in subjects))
+    difference = None
+    if result.difference is not None:
+        traces = (result.difference.left, result.difference.right)
+        a, b = (describe_trace(trace, subject) for trace, subject in zip(traces, subjects, strict=True))
+        difference = PacketDifference(
+            result.difference.flow, result.difference.summary, tuple(result.difference.conditions), a, b
+        )
+    return FamilyComparison(family, result.regions, difference)
+
+
+def _build_side(subject: Subject, subjects: Sequence[Subject], family: Family, settings: PodSettings) -> Side:
+    """Return one side of a comparison: its rules, and the network configuration to simulate them in.
+
+    Saved rules include no routing. They borrow it from the other side if that is a spec. If both sides are saved rules,
+    both get the policy routes that either needs.
+    """
+    routing_source = subject
     if subject.program is None:
-        saved = Subject("", tuple(held for item in subjects for held in item.rules))
-        around = next((item for item in subjects if item.program is not None), saved)
-    host = host_for(around, Packet(), settings, route_localnet=bool(settings.route_localnet))
-    return Side(subject.of(family), host)
+        combined = Subject("", tuple(ruleset for side in subjects for ruleset in side.rules))
+        routing_source = next((side for side in subjects if side.program is not None), combined)
+    host = simulated_host(routing_source, Packet(), settings, route_localnet=bool(settings.route_localnet))
+    return Side(subject.ruleset(family), host)

@@ -16,7 +16,7 @@ from meshnet.diagnosis.finding import Diagnosis, in_namespace
 from meshnet.diagnosis.mesh import mesh_of, setup_of
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.patient import Patient
-from meshnet.diagnosis.pod import PodSettings, conduct_for, host_for, proxies_for
+from meshnet.diagnosis.pod import PodSettings, proxy_ports, sidecar_behaviour, simulated_host
 from meshnet.model.value import replace
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.tproxy import Tproxy
@@ -116,7 +116,7 @@ def patient_of(subject: Subject, settings: PodSettings, family: Family) -> tuple
     Unless the settings name one, each identity that the spec lists is a sidecar.
     """
     packet = Packet()
-    first, note = conduct_for(subject, packet, settings, family)
+    first, note = sidecar_behaviour(subject, packet, settings, family)
     sidecars = [first]
     if subject.spec is not None:
         listed = subject.spec.sidecar
@@ -127,12 +127,12 @@ def patient_of(subject: Subject, settings: PodSettings, family: Family) -> tuple
     else:
         known = settings.route_localnet
         hosts = [
-            (f"route_localnet={int(one)}", host_for(subject, packet, settings, route_localnet=one))
+            (f"route_localnet={int(one)}", simulated_host(subject, packet, settings, route_localnet=one))
             for one in ((False, True) if known is None else (known,))
         ]
-    proxies = proxies_for(subject, settings)
+    proxies = proxy_ports(subject, settings)
     return Patient(
-        subject.of(family), tuple(hosts), tuple(dict.fromkeys(sidecars)), proxies, subject.host is None, subject
+        subject.ruleset(family), tuple(hosts), tuple(dict.fromkeys(sidecars)), proxies, subject.host is None, subject
     ), note
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.diagnosis.pod import conduct_for, host_for, proxies_for
+from meshnet.diagnosis.pod import proxy_ports, sidecar_behaviour, simulated_host
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
 from meshnet.model.host import Listener
@@ -33,15 +33,15 @@ SENTENCES = {
     "rejected": "its sender gets an error",
     "undecided": "unknown",
 }
-WORST = ("loop", "lost-reply", "dropped", "rejected", "undecided")
+FAILURES_WORST_FIRST = ("loop", "lost-reply", "dropped", "rejected", "undecided")
 
 
 @value
 class Hop:
-    """A rule that matched, or a decision of the kernel's own, which has no ``rule``.
+    """One step on a packet's path: a rule that matched, or a kernel decision such as routing (``rule`` is then empty).
 
-    ``number`` is the rule's position in its chain, and ``mark`` the packet's mark afterwards. ``origin`` is the path in
-    the spec that the rule comes from, and ``place`` its file and line.
+    ``number`` is the rule's position in its chain, and ``mark`` is the packet mark after this step. ``origin`` is the
+    spec field that produced the rule, and ``location`` is that field's file and line.
     """
 
     hook: str
@@ -53,12 +53,15 @@ class Hop:
     mark: int
     comment: str = ""
     origin: str = ""
-    place: str = ""
+    location: str = ""
 
 
 @value
 class PacketPath:
-    """The path of one packet, and how it ended. ``app_sees`` is the client's address, if the application got it."""
+    """The path of one packet and its result.
+
+    ``app_sees`` is the packet's source address if it was delivered without being intercepted.
+    """
 
     title: str
     result: Disposition
@@ -83,15 +86,15 @@ class PacketPath:
             rule = hop.rule if len(hop.rule) <= WIDEST_RULE else f"{hop.rule[: WIDEST_RULE - 1]}…"
             where = f"{hop.chain}:{hop.number}" if hop.number else hop.chain
             mark = f"{hop.mark:#x}" if hop.mark else ""
-            rows.append((hop.hook, hop.table, where, rule, hop.verdict, mark, hop.place))
+            rows.append((hop.hook, hop.table, where, rule, hop.verdict, mark, hop.location))
         return table(("hook", "table", "rule", "words", "verdict", "mark", "from"), rows) if rows else "no rule fits"
 
 
 @value
 class Explanation:
-    """What happens to a packet (one step), or to all packets of a connection.
+    """What happens to a single packet or to a whole connection. ``steps`` has one path for each packet.
 
-    ``rules`` says whose rules they are, and ``app_sees`` which address the application reads from its connection.
+    ``rules`` names the source of the rules. ``app_sees`` is the client address that the application sees.
     """
 
     flow: Flow
@@ -118,57 +121,68 @@ class Explanation:
 
 
 def explain(subject: Subject, packet: Packet, settings: PodSettings) -> Explanation:
-    """Follow one packet."""
-    host = host_for(subject, packet, settings, route_localnet=bool(settings.route_localnet))
+    """Simulate one packet and return its path."""
+    host = simulated_host(subject, packet, settings, route_localnet=bool(settings.route_localnet))
     flow = packet.flow(host)
-    path = path_of(Pod(subject.rules, host, proxies_for(subject, settings)).walk(flow), subject)
+    path = describe_trace(Pod(subject.rules, host, proxy_ports(subject, settings)).walk(flow), subject)
     notes = _notes(subject, packet.family)
     return Explanation(flow, subject.name, path.result, path.port, path.app_sees, path.sentence, (path,), notes)
 
 
 def explain_connection(subject: Subject, packet: Packet, settings: PodSettings) -> Explanation:
-    """Follow a connection with a sidecar, until the client has the application's answer or something goes wrong.
+    """Simulate a connection through the sidecar, until the reply reaches the client or a step fails.
 
-    If route_localnet isn't known and makes a difference, this is the connection that ends worse.
+    If the route_localnet sysctl is unknown, both values are simulated. The worse result is returned, and a note
+    mentions the other.
     """
     if packet.proto == "icmp":
-        raise UsageError("a conversation is one of TCP or UDP", hint="leave --conversation out for a single packet")
-    conduct, why = conduct_for(subject, packet, settings, packet.family)
-    unknown = settings.route_localnet is None and subject.host is None and not subject.route_localnet
-    told = []
-    for localnet in (False, True) if unknown else (bool(settings.route_localnet),):
-        host = host_for(subject, packet, settings, route_localnet=localnet)
+        raise UsageError(
+            "--conversation supports only TCP and UDP", hint="remove --conversation to explain an ICMP packet"
+        )
+    behaviour, sidecar_note = sidecar_behaviour(subject, packet, settings, packet.family)
+    localnet_unknown = settings.route_localnet is None and subject.host is None and not subject.route_localnet
+    runs = []
+    for localnet in (False, True) if localnet_unknown else (bool(settings.route_localnet),):
+        host = simulated_host(subject, packet, settings, route_localnet=localnet)
         flow = packet.flow(host)
-        pod = with_sidecar(subject, host, conduct, proxies_for(subject, settings))
-        told.append((localnet, flow, simulate_connection(pod, flow, conduct)))
-    told.sort(key=lambda item: WORST.index(item[2].disposition) if item[2].disposition in WORST else len(WORST))
-    (localnet, flow, story), other = told[0], told[-1][2]
-    notes = [*_notes(subject, packet.family), why]
-    if (story.disposition, story.app_sees) != (other.disposition, other.app_sees):
-        otherwise = f"{other.disposition}: {other.sentence}"
-        notes.append(f"with route_localnet={int(not localnet)} it ends otherwise: {otherwise}")
-    steps = tuple(path_of(step.trace, subject, step.title) for step in story.steps)
-    sees = None if story.app_sees is None else format_address(flow.family, story.app_sees)
-    return Explanation(flow, subject.name, story.disposition, story.port, sees, story.sentence, steps, tuple(notes))
+        pod = pod_with_sidecar(subject, host, behaviour, proxy_ports(subject, settings))
+        runs.append((localnet, flow, simulate_connection(pod, flow, behaviour)))
+    runs.sort(
+        key=lambda run: (
+            FAILURES_WORST_FIRST.index(run[2].disposition)
+            if run[2].disposition in FAILURES_WORST_FIRST
+            else len(FAILURES_WORST_FIRST)
+        )
+    )
+    localnet, flow, worst = runs[0]
+    _, _, best = runs[-1]
+    notes = [*_notes(subject, packet.family), sidecar_note]
+    if (worst.disposition, worst.app_sees) != (best.disposition, best.app_sees):
+        alternative = f"{best.disposition}: {best.sentence}"
+        notes.append(f"with route_localnet={int(not localnet)} the result is {alternative}")
+    steps = tuple(describe_trace(step.trace, subject, step.title) for step in worst.steps)
+    app_sees = None if worst.app_sees is None else format_address(flow.family, worst.app_sees)
+    return Explanation(flow, subject.name, worst.disposition, worst.port, app_sees, worst.sentence, steps, tuple(notes))
 
 
 def _notes(subject: Subject, family: Family) -> tuple[str, ...]:
-    if any(held.family == family for held in subject.rules):
+    """Return the notes about the rules, plus a note if there are no rules for ``family``."""
+    if any(ruleset.family == family for ruleset in subject.rules):
         return subject.notes
     return (*subject.notes, f"{subject.name} has no rules for IPv{family}")
 
 
-def with_sidecar(subject: Subject, host: Host, conduct: SidecarBehaviour, proxies: ProxyPorts) -> Pod:
-    """Return a pod in which the sidecar listens."""
+def pod_with_sidecar(subject: Subject, host: Host, behaviour: SidecarBehaviour, proxies: ProxyPorts) -> Pod:
+    """Return a simulated pod in which the sidecar listens on its inbound and outbound ports."""
     listeners = tuple(
-        Listener("sidecar", "tcp", port, None, None, conduct.transparent, conduct.uid, conduct.gid)
-        for port in (conduct.inbound_port, conduct.outbound_port)
+        Listener("sidecar", "tcp", port, None, None, behaviour.transparent, behaviour.uid, behaviour.gid)
+        for port in (behaviour.inbound_port, behaviour.outbound_port)
     )
     return Pod(subject.rules, replace(host, listeners=listeners), proxies)
 
 
-def path_of(trace: Trace, subject: Subject, title: str = "") -> PacketPath:
-    """Return a trace in words."""
+def describe_trace(trace: Trace, subject: Subject, title: str = "") -> PacketPath:
+    """Convert a simulator trace to a printable path, adding the spec location of each rule."""
     direct = trace.end == "delivered" and not trace.captured
     hops = tuple(
         Hop(

@@ -1,4 +1,4 @@
-"""Calls that end alike for the same reason are one finding, told by the first of them."""
+"""Group simulated connections that fail at the same rule, so that doctor reports each problem once."""
 
 from __future__ import annotations
 
@@ -15,8 +15,12 @@ if TYPE_CHECKING:
 
 
 @value
-class Group:
-    """A call that went wrong; ``others`` like it did as well, and ``only`` is the setting under which they do."""
+class FailureGroup:
+    """A failed connection that represents ``similar_count`` other connections with the same problem.
+
+    ``setting`` describes the sysctl value that it was simulated with. ``required_setting`` is set if the failure occurs
+    only with that value.
+    """
 
     flow: Flow
     sidecar: SidecarBehaviour
@@ -24,33 +28,37 @@ class Group:
     where: RulePlace | None
     sentence: str
     steps: tuple[Step, ...]
-    others: int = 0
-    only: str = ""
+    similar_count: int = 0
+    required_setting: str = ""
 
-    def more(self) -> tuple[str, ...]:
-        lines = [f"the call: {self.flow}"]
-        if self.others:
-            several = self.others > 1
-            lines.append(f"{self.others} other kind{'s of calls end' if several else ' of call ends'} the same way")
-        if self.only:
-            lines.append(f"only with {self.only}")
+    def details(self) -> tuple[str, ...]:
+        """Return the detail lines for the finding."""
+        lines = [f"example connection: {self.flow}"]
+        if self.similar_count:
+            kinds = "kinds of connection fail" if self.similar_count > 1 else "kind of connection fails"
+            lines.append(f"{self.similar_count} other {kinds} the same way")
+        if self.required_setting:
+            lines.append(f"only with {self.required_setting}")
         return tuple(lines)
 
 
-def grouped(found: Iterable[Group | None], settings: int) -> list[Group]:
-    """One of each identity and place. ``settings``: of how many namespaces they come."""
+def group_failures(failures: Iterable[FailureGroup | None], setting_count: int) -> list[FailureGroup]:
+    """Return one failure for each combination of sidecar uid, gid and responsible rule. None entries are skipped.
+
+    ``setting_count`` is the number of sysctl settings that were simulated.
+    """
     from meshnet.model.value import replace
 
-    groups: dict[object, list[Group]] = {}
-    for item in found:
-        if item is not None:
-            at = item.where
-            place = None if at is None else (at.table, at.chain, at.number)
-            groups.setdefault((item.sidecar.uid, item.sidecar.gid, place), []).append(item)
-    told = []
-    for alike in groups.values():
-        seen = list(dict.fromkeys(item.setting for item in alike))
-        only = seen[0] if len(seen) == 1 and settings > 1 else ""
-        flows = {str(item.flow) for item in alike}
-        told.append(replace(alike[0], others=len(flows) - 1, only=only))
-    return told
+    groups: dict[object, list[FailureGroup]] = {}
+    for failure in failures:
+        if failure is not None:
+            rule = failure.where
+            rule_key = None if rule is None else (rule.table, rule.chain, rule.number)
+            groups.setdefault((failure.sidecar.uid, failure.sidecar.gid, rule_key), []).append(failure)
+    representatives = []
+    for similar in groups.values():
+        failing_settings = list(dict.fromkeys(failure.setting for failure in similar))
+        required_setting = failing_settings[0] if len(failing_settings) == 1 and setting_count > 1 else ""
+        flows = {str(failure.flow) for failure in similar}
+        representatives.append(replace(similar[0], similar_count=len(flows) - 1, required_setting=required_setting))
+    return representatives

@@ -138,7 +138,7 @@ class ObservedPod:
 
     def _named(self, family: Family, kind: type[Address | Port]) -> list[int]:
         """Return an address or port in each range of destinations that the rules name, but for loopback."""
-        matches = (match for rule in self.subject.of(family).rules() for match in rule.matches)
+        matches = (match for rule in self.subject.ruleset(family).rules() for match in rule.matches)
         spans = [
             span for match in matches if isinstance(match, kind) and match.side == "destination" for span in match.spans
         ]
@@ -180,7 +180,7 @@ class ObservedPod:
 
     def patient(self, family: Family) -> Patient:
         """Return the rules of one family, to name a rule by its place."""
-        return Patient(self.subject.of(family), (("", self.host),), (), subject=self.subject)
+        return Patient(self.subject.ruleset(family), (("", self.host),), (), subject=self.subject)
 
     @cached_property
     def keeps_client_address(self) -> bool:

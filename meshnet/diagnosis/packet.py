@@ -1,4 +1,4 @@
-"""A packet to ask about, as a user describes it, and what it is in a namespace."""
+"""The user's description of a packet, and its conversion to a flow that the simulator can follow."""
 
 from __future__ import annotations
 
@@ -13,26 +13,28 @@ if TYPE_CHECKING:
     from meshnet.model.flow import Direction, FlowTransport, State
     from meshnet.model.host import Host
 
-REMOTE: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
-CLIENT: dict[Family, str] = {4: "192.0.2.1", 6: "2001:db8::1"}
-POD: dict[Family, str] = {4: "192.0.2.2", 6: "2001:db8::2"}
-"""The addresses of documentation (RFC 5737, RFC 3849) stand for ends that aren't named."""
+DEFAULT_SERVER: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
+DEFAULT_CLIENT: dict[Family, str] = {4: "192.0.2.1", 6: "2001:db8::1"}
+DEFAULT_POD: dict[Family, str] = {4: "192.0.2.2", 6: "2001:db8::2"}
+"""Defaults for omitted addresses, from the ranges reserved for documentation (RFC 5737, RFC 3849)."""
 
-DPORT, SPORT = 80, 40000
-ECHO: dict[Family, int] = {4: 8, 6: 128}
-"""RFC 792, RFC 4443."""
+DEFAULT_DPORT, DEFAULT_SPORT = 80, 40000
+ECHO_REQUEST: dict[Family, int] = {4: 8, 6: 128}
+"""The ICMP type of an echo request in each family (RFC 792, RFC 4443)."""
 
 
 @value
 class Packet:
-    """A packet that enters a pod (``way="in"``), or that a process of the pod sends (``"out"``).
+    """A packet that enters a pod (``direction="in"``) or is sent by a process in the pod (``"out"``).
 
-    By default a client sends it to port 80 of the pod, or the pod to port 80 of a remote server. ``dport`` is the type
-    for ICMP, by default an echo request. ``uid``, ``gid`` and ``groups`` are the sender's; with ``way="in"`` they are
-    the sidecar's. ``mark`` is on the packet, and ``state`` is what conntrack makes of it.
+    By default, an inbound packet goes to port 80 of the pod, and an outbound packet to port 80 of a remote server. For
+    ICMP, ``dport`` is the message type and defaults to an echo request.
+
+    For an outbound packet, ``uid``, ``gid`` and ``groups`` identify the sender. For an inbound packet, they identify
+    the sidecar. ``mark`` is the packet mark, and ``state`` is the conntrack state.
     """
 
-    way: Direction = "in"
+    direction: Direction = "in"
     src: str = ""
     dst: str = ""
     dport: int | None = None
@@ -46,13 +48,15 @@ class Packet:
     state: State = "NEW"
 
     def __post_init__(self) -> None:
-        families = {end: address_of(text, end)[0] for end, text in (("src", self.src), ("dst", self.dst)) if text}
+        families = {
+            field: parse_address_field(text, field)[0] for field, text in (("src", self.src), ("dst", self.dst)) if text
+        }
         if len(set(families.values())) > 1:
-            raise UsageError("src and dst are of different families", hint="both IPv4 or both IPv6")
+            raise UsageError("src and dst have different address families", hint="use two IPv4 or two IPv6 addresses")
         if self.proto == "icmp" and (self.dport or 0) > 255:
-            raise InvalidValue(f"dport {self.dport} is not a type of ICMP", "0 to 255")
+            raise InvalidValue(f"invalid ICMP type {self.dport} in dport", "use a value from 0 to 255")
         if not 0 < len(self.iface.encode()) <= 15:
-            raise InvalidValue(f"iface {self.iface!r} is not an interface name", "1 to 15 bytes, such as eth0")
+            raise InvalidValue(f"invalid interface name {self.iface!r} in iface", "use 1 to 15 bytes, such as eth0")
 
     @property
     def family(self) -> Family:
@@ -61,46 +65,52 @@ class Packet:
 
     @property
     def port(self) -> int:
+        """The destination port or ICMP type, with the default applied."""
         if self.dport is not None:
             return self.dport
-        return ECHO[self.family] if self.proto == "icmp" else DPORT
+        return ECHO_REQUEST[self.family] if self.proto == "icmp" else DEFAULT_DPORT
 
     def flow(self, host: Host) -> Flow:
-        """Return the flow that this packet begins in a namespace."""
+        """Return this packet as a flow, filling in omitted addresses and the output interface from ``host``."""
         from meshnet.simulate.routing import Routing
 
-        family, way, uid = self.family, self.way, self.uid or 0
+        family, direction, uid = self.family, self.direction, self.uid or 0
         link = host.link(self.iface)
-        mine = (link.primary_address(family) if link is not None else None) or parse_address(POD[family])[1]
-        other = parse_address((self.src if way == "in" else self.dst) or (CLIENT if way == "in" else REMOTE)[family])[1]
+        pod_address = (link.primary_address(family) if link is not None else None) or parse_address(
+            DEFAULT_POD[family]
+        )[1]
         routing = Routing(host, family)
-        if way == "in":
-            source, destination = other, parse_address(self.dst)[1] if self.dst else mine
+        if direction == "in":
+            source = parse_address(self.src or DEFAULT_CLIENT[family])[1]
+            destination = parse_address(self.dst)[1] if self.dst else pod_address
         else:
-            chosen = parse_address(self.src)[1] if self.src else routing.default_source(other, self.mark, uid)
-            source, destination = mine if chosen is None else chosen, other
-        found = routing.find(destination, source, self.mark, "lo", uid=uid)
-        leaves = "lo" if found is None or found.kind == "local" else found.link
+            destination = parse_address(self.dst or DEFAULT_SERVER[family])[1]
+            preferred_source = (
+                parse_address(self.src)[1] if self.src else routing.default_source(destination, self.mark, uid)
+            )
+            source = pod_address if preferred_source is None else preferred_source
+        route = routing.find(destination, source, self.mark, "lo", uid=uid)
+        output_interface = "lo" if route is None or route.kind == "local" else route.link
         return Flow(
-            way,
+            direction,
             family,
             self.proto,
             source,
             destination,
             self.port,
-            self.iface if way == "in" else leaves,
-            uid if way == "out" else None,
-            (self.gid or 0) if way == "out" else None,
+            self.iface if direction == "in" else output_interface,
+            uid if direction == "out" else None,
+            (self.gid or 0) if direction == "out" else None,
             self.mark,
-            self.sport or SPORT,
+            self.sport or DEFAULT_SPORT,
             self.groups,
             self.state,
         )
 
 
-def address_of(text: str, name: str) -> tuple[Family, int]:
-    """Return the family and number of an address. InvalidValue says which field it is in."""
+def parse_address_field(text: str, field: str) -> tuple[Family, int]:
+    """Return the family and integer value of an IP address. Raises InvalidValue with ``field`` in its message."""
     try:
         return parse_address(text)
     except InvalidValue as error:
-        raise InvalidValue(f"{name}: {error.message}", error.hint) from None
+        raise InvalidValue(f"{field}: {error.message}", error.hint) from None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.diagnosis.explanation import path_of
+from meshnet.diagnosis.explanation import describe_trace
 from meshnet.diagnosis.finding import RulePlace
 from meshnet.diagnosis.subject import Subject
 from meshnet.model.value import value
@@ -42,7 +42,7 @@ class Patient:
         )
 
     def paths(self, steps: Iterable[Step]) -> tuple[PacketPath, ...]:
-        return tuple(path_of(step.trace, self.subject, step.title) for step in steps)
+        return tuple(describe_trace(step.trace, self.subject, step.title) for step in steps)
 
     def in_words(self, iptables: str, nft: str) -> str:
         """Return the words of nft if any rule is one of nftables, else those of iptables."""

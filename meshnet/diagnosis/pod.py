@@ -1,8 +1,11 @@
-"""The pod around rules: a namespace that was looked at, or what is assumed of one, and how its sidecar behaves."""
+"""Build the pod that the simulator needs in addition to the rules: its interfaces, routes and sidecar.
+
+A live namespace supplies its real network configuration. For a spec or saved rules, meshnet assumes a typical pod.
+"""
 
 from __future__ import annotations
 
-from meshnet.diagnosis.packet import POD, Packet, address_of
+from meshnet.diagnosis.packet import DEFAULT_POD, Packet, parse_address_field
 from meshnet.model import names
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address
 from meshnet.model.errors import InvalidValue
@@ -25,20 +28,23 @@ if TYPE_CHECKING:
     from meshnet.rules.ruleset import RuleSet
     from meshnet.rules.trace import ProxyPorts
 
-    Dialling = Literal["original-source", "passthrough", "loopback"]
+    SidecarMode = Literal["original-source", "passthrough", "loopback"]
 
-PRIORITY, TABLE = 109, 133
+RULE_PRIORITY, ROUTING_TABLE = 109, 133
 FAMILIES: tuple[Family, ...] = (4, 6)
-OTHER_LINK = (Address(4, 0xC6120001, 24), Address(6, 0x20010DB8000200000000000000000001, 64))
+EXTRA_INTERFACE_ADDRESSES = (Address(4, 0xC6120001, 24), Address(6, 0x20010DB8000200000000000000000001, 64))
+"""198.18.0.1/24 and 2001:db8:2::1/64: the default addresses of an interface other than eth0."""
 
 
 @value
 class PodSettings:
-    """What to assume about a pod that isn't looked at, and about its sidecar.
+    """Assumptions about a simulated pod and its sidecar. Fields set to None are inferred from the spec or the rules.
 
-    ``addresses`` are written as ``10.0.0.9/24`` or ``net1=10.1.0.9/24``. ``policy_route`` is whether marked packets are
-    led to a local route. ``sidecar`` is how the sidecar calls the application: with the client's address, from the
-    passthrough address, or at 127.0.0.1. What is None is taken from the spec, or from what the rules provide for.
+    ``addresses`` have the format ``10.0.0.9/24`` or ``net1=10.1.0.9/24``. If ``policy_route`` is true, a policy rule
+    delivers marked packets locally.
+
+    ``sidecar`` selects how the sidecar connects to the application: from the client's address ("original-source"), from
+    127.0.0.6 or ::6 ("passthrough"), or to localhost ("loopback").
     """
 
     addresses: tuple[str, ...] = ()
@@ -49,44 +55,57 @@ class PodSettings:
     inbound_port: int | None = None
     outbound_port: int | None = None
     dns_port: int | None = None
-    sidecar: Dialling | None = None
+    sidecar: SidecarMode | None = None
     sidecar_uid: int | None = None
     sidecar_gid: int | None = None
     sidecar_mark: int | None = None
 
 
-def host_for(subject: Subject, packet: Packet, settings: PodSettings, *, route_localnet: bool = False) -> Host:
-    """Return the namespace that was looked at, or one with the addresses that are named and the routing that the rules
-    expect."""
+def simulated_host(subject: Subject, packet: Packet, settings: PodSettings, *, route_localnet: bool = False) -> Host:
+    """Return the network configuration to simulate.
+
+    For a live namespace, this is the real configuration. Otherwise it is built from the addresses in ``settings`` and
+    ``packet``, plus the policy routing that the rules need.
+    """
     if subject.host is not None:
         return subject.host
-    addresses = _named_addresses(settings.addresses)
-    mine = packet.dst if packet.way == "in" else packet.src
-    if "eth0" not in addresses and mine and (packet.way == "out" or packet.iface == "eth0") and not _is_loopback(mine):
-        addresses["eth0"] = [Address(packet.family, parse_address(mine)[1], 24 if packet.family == 4 else 64)]
-    own = addresses.setdefault("eth0", [])
+    addresses = _parse_interface_addresses(settings.addresses)
+    pod_address = packet.dst if packet.direction == "in" else packet.src
+    if (
+        "eth0" not in addresses
+        and pod_address
+        and (packet.direction == "out" or packet.iface == "eth0")
+        and not _is_loopback(pod_address)
+    ):
+        addresses["eth0"] = [Address(packet.family, parse_address(pod_address)[1], 24 if packet.family == 4 else 64)]
+    eth0_addresses = addresses.setdefault("eth0", [])
     for family in FAMILIES:
-        if not any(item.family == family for item in own):
-            own.append(Address(family, parse_address(POD[family])[1], 24 if family == 4 else 64))
+        if not any(address.family == family for address in eth0_addresses):
+            eth0_addresses.append(Address(family, parse_address(DEFAULT_POD[family])[1], 24 if family == 4 else 64))
     if packet.iface not in addresses and packet.iface != "lo":
-        addresses[packet.iface] = list(OTHER_LINK)
+        addresses[packet.iface] = list(EXTRA_INTERFACE_ADDRESSES)
     localnet = route_localnet or subject.route_localnet
     links = tuple(
-        Link(name, tuple(items), route_localnet=localnet, src_valid_mark=settings.src_valid_mark)
-        for name, items in addresses.items()
+        Link(name, tuple(link_addresses), route_localnet=localnet, src_valid_mark=settings.src_valid_mark)
+        for name, link_addresses in addresses.items()
     )
-    lookups, routes, local = _policy(subject) if settings.policy_route else ((), (), ())
-    default = tuple(Route(Cidr(family, 0, 0), "eth0") for family in FAMILIES)
+    lookups, routes, loopback_cidrs = _policy_routing(subject) if settings.policy_route else ((), (), ())
+    default_routes = tuple(Route(Cidr(family, 0, 0), "eth0") for family in FAMILIES)
     loopback = replace(
         LOOPBACK_LINK,
-        addresses=(*LOOPBACK_LINK.addresses, *(Address(b.family, b.network, ADDRESS_BITS[b.family]) for b in local)),
+        addresses=(
+            *LOOPBACK_LINK.addresses,
+            *(Address(cidr.family, cidr.network, ADDRESS_BITS[cidr.family]) for cidr in loopback_cidrs),
+        ),
     )
-    forwards = FAMILIES if settings.forward else ()
-    return Host((loopback, *links), (*default, *routes), lookups, sets=subject.sets, forwards=forwards)
+    forwarding_families = FAMILIES if settings.forward else ()
+    return Host(
+        (loopback, *links), (*default_routes, *routes), lookups, sets=subject.sets, forwards=forwarding_families
+    )
 
 
-def proxies_for(subject: Subject, settings: PodSettings) -> ProxyPorts:
-    """Return the sidecar's ports: the settings', or the subject's."""
+def proxy_ports(subject: Subject, settings: PodSettings) -> ProxyPorts:
+    """Return the sidecar's listening ports, with the overrides from ``settings`` applied."""
     proxies = subject.proxies
     inbound = settings.inbound_port
     return replace(
@@ -97,13 +116,16 @@ def proxies_for(subject: Subject, settings: PodSettings) -> ProxyPorts:
     )
 
 
-def conduct_for(
+def sidecar_behaviour(
     subject: Subject, packet: Packet, settings: PodSettings, family: Family
 ) -> tuple[SidecarBehaviour, str]:
-    """Return how the sidecar behaves, and a sentence about what that was taken from."""
+    """Return the behaviour of the simulated sidecar, and a note that describes it to the user.
+
+    The behaviour comes from the spec, or is inferred from the rules if there is no spec. ``settings`` override both.
+    """
     spec = subject.spec
     if spec is not None:
-        conduct = SidecarBehaviour(
+        behaviour = SidecarBehaviour(
             next(iter(spec.sidecar.uids), 0),
             next(iter(spec.sidecar.gids), 0),
             inbound_port=spec.inbound.port.first,
@@ -116,92 +138,102 @@ def conduct_for(
             default_mark=spec.sidecar.mark or 0,
         )
         if spec.inbound.connect_to == "loopback":
-            conduct = replace(conduct, connect_to=(LOOPBACK_LINK.primary_address(family) or 0, packet.port))
+            behaviour = replace(behaviour, connect_to=(LOOPBACK_LINK.primary_address(family) or 0, packet.port))
     else:
-        conduct = _provided_for(subject.of(family), family)
+        behaviour = _infer_sidecar(subject.ruleset(family), family)
     match settings.sidecar:
         case "original-source":
-            conduct = replace(conduct, uses_client_address=True, bind=None, connect_to=None)
+            behaviour = replace(behaviour, uses_client_address=True, bind=None, connect_to=None)
         case "passthrough":
-            conduct = replace(conduct, uses_client_address=False, bind=_passthrough(family), connect_to=None, mark=0)
+            behaviour = replace(
+                behaviour, uses_client_address=False, bind=_passthrough_address(family), connect_to=None, mark=0
+            )
         case "loopback":
-            conduct = replace(conduct, connect_to=(LOOPBACK_LINK.primary_address(family) or 0, packet.port))
-    sender = packet if packet.way == "in" else Packet()
-    changes = {
-        "uid": sender.uid if settings.sidecar_uid is None else settings.sidecar_uid,
-        "gid": sender.gid if settings.sidecar_gid is None else settings.sidecar_gid,
+            behaviour = replace(behaviour, connect_to=(LOOPBACK_LINK.primary_address(family) or 0, packet.port))
+    # On an inbound packet, --uid and --gid describe the sidecar.
+    inbound_packet = packet if packet.direction == "in" else Packet()
+    overrides = {
+        "uid": inbound_packet.uid if settings.sidecar_uid is None else settings.sidecar_uid,
+        "gid": inbound_packet.gid if settings.sidecar_gid is None else settings.sidecar_gid,
         "mark": settings.sidecar_mark,
         "inbound_port": settings.inbound_port,
         "outbound_port": settings.outbound_port,
     }
-    conduct = replace(conduct, **{name: item for name, item in changes.items() if item is not None})
-    way = (
-        "keeps the client's address"
-        if conduct.uses_client_address
-        else "binds an address of its own"
-        if conduct.bind
-        else "dials"
+    behaviour = replace(behaviour, **{name: override for name, override in overrides.items() if override is not None})
+    source = "the client's" if behaviour.uses_client_address else "the passthrough" if behaviour.bind else "the default"
+    mark = behaviour.mark or behaviour.default_mark
+    mark_text = f" with mark {mark:#x}" if mark else ""
+    basis = (
+        "based on the spec" if spec is not None else "inferred from the rules; override with --sidecar, --uid and --gid"
     )
-    mark = conduct.mark or conduct.default_mark
-    marked = f", mark {mark:#x}" if mark else ""
-    reason = "as the spec says" if spec is not None else "as far as the rules tell; see --sidecar, --uid and --gid"
-    return conduct, f"the sidecar runs under uid {conduct.uid}, gid {conduct.gid} and {way}{marked}: {reason}"
+    identity = f"uid {behaviour.uid}, gid {behaviour.gid}"
+    return behaviour, f"the sidecar runs as {identity} and connects from {source} address{mark_text} ({basis})"
 
 
 def _is_loopback(text: str) -> bool:
+    """Return whether an address belongs on lo. Low IPv6 addresses count too, because sidecars use ::6."""
     family, address = parse_address(text)
     return LOOPBACK[family].contains(family, address) or (family == 6 and address < 0x10000)
 
 
-def _named_addresses(words: Iterable[str]) -> dict[str, list[Address]]:
-    found: dict[str, list[Address]] = {}
-    for word in words:
-        link, _, block = word.rpartition("=")
-        text, slash, prefix = block.partition("/")
-        family, address = address_of(text, "address")
+def _parse_interface_addresses(entries: Iterable[str]) -> dict[str, list[Address]]:
+    """Parse ``[INTERFACE=]CIDR`` entries and return the addresses of each interface."""
+    addresses: dict[str, list[Address]] = {}
+    for entry in entries:
+        interface, _, cidr = entry.rpartition("=")
+        text, slash, prefix = cidr.partition("/")
+        family, address = parse_address_field(text, "address")
         bits = parse_decimal(prefix) if slash else ADDRESS_BITS[family]
         if bits is None or bits > ADDRESS_BITS[family]:
-            raise InvalidValue(f"address: not a prefix length ({word})", f"0 to {ADDRESS_BITS[family]}")
-        found.setdefault(link or "eth0", []).append(Address(family, address, bits))
-    return found
+            raise InvalidValue(
+                f"invalid prefix length in address {entry}", f"use a value from 0 to {ADDRESS_BITS[family]}"
+            )
+        addresses.setdefault(interface or "eth0", []).append(Address(family, address, bits))
+    return addresses
 
 
-def _policy(subject: Subject) -> tuple[tuple[RoutingRule, ...], tuple[Route, ...], tuple[Cidr, ...]]:
-    """The policy rules and local routes of a spec; for saved rules, those that TPROXY's marks need."""
+def _policy_routing(subject: Subject) -> tuple[tuple[RoutingRule, ...], tuple[Route, ...], tuple[Cidr, ...]]:
+    """Return the policy rules, local routes and extra loopback addresses that the rules need.
+
+    A spec defines all three. Saved rules get a policy rule for each mark that TPROXY sets.
+    """
     if subject.program is not None:
         program = subject.program
-        lookups = tuple(RoutingRule(rule.family, PRIORITY, rule.table, rule.mark) for rule in program.policy_rules)
+        lookups = tuple(RoutingRule(rule.family, RULE_PRIORITY, rule.table, rule.mark) for rule in program.policy_rules)
         routes = tuple(Route(route.destination, "lo", route.table, "local") for route in program.local_routes)
         return lookups, routes, tuple(item.address for item in program.loopback_addresses)
-    marks = [(held.family, mark) for held in subject.rules for mark in tproxy_marks(held)]
+    marks = [(ruleset.family, mark) for ruleset in subject.rules for mark in tproxy_marks(ruleset)]
     families = sorted({family for family, _ in marks})
     return (
-        tuple(RoutingRule(family, PRIORITY, TABLE, mark) for family, mark in marks),
-        tuple(Route(Cidr(family, 0, 0), "lo", TABLE, "local") for family in families),
+        tuple(RoutingRule(family, RULE_PRIORITY, ROUTING_TABLE, mark) for family, mark in marks),
+        tuple(Route(Cidr(family, 0, 0), "lo", ROUTING_TABLE, "local") for family in families),
         (),
     )
 
 
-def tproxy_marks(held: RuleSet) -> list[Mark]:
-    """Return the marks that TPROXY sets, in order and once."""
-    targets = [rule.target for rule in held.rules() if isinstance(rule.target, Tproxy) and rule.target.mask]
+def tproxy_marks(ruleset: RuleSet) -> list[Mark]:
+    """Return the distinct marks that TPROXY targets set, in rule order."""
+    targets = [rule.target for rule in ruleset.rules() if isinstance(rule.target, Tproxy) and rule.target.mask]
     return list(dict.fromkeys(Mark(target.mark & target.mask, target.mask) for target in targets))
 
 
-def _provided_for(held: RuleSet, family: Family) -> SidecarBehaviour:
-    """The sidecar that rules provide for: the owner that they name first, and the client's address if they save a mark
-    on a connection or give it back; where one half of that is missing, it is what they were meant to do."""
-    matches = [item for rule in held.rules() for item in rule.matches]
-    owners = [item for item in matches if isinstance(item, Owner)]
-    uid = next((item.spans[0][0] for item in owners if item.field == "uid"), names.SIDECAR_ID)
-    gid = next((item.spans[0][0] for item in owners if item.field == "gid"), uid)
-    if not any(saves_mark(rule) or restores_mark(rule) for rule in held.rules()):
-        return SidecarBehaviour(uid, gid, bind=_passthrough(family))
-    marks = [mark.number for mark in tproxy_marks(held)]
-    restoring = [item for rule in held.rules() if restores_mark(rule) for item in rule.matches]
-    marks += [item.numbers[0] for item in restoring if isinstance(item, HasConnectionMark)]
+def _infer_sidecar(ruleset: RuleSet, family: Family) -> SidecarBehaviour:
+    """Infer the sidecar's behaviour from rules that have no spec.
+
+    The sidecar runs as the first uid and gid in an owner match. It connects from the client's address if any rule saves
+    or restores a connection mark. One of the two is enough, because broken rule sets often lack the other.
+    """
+    matches = [match for rule in ruleset.rules() for match in rule.matches]
+    owners = [match for match in matches if isinstance(match, Owner)]
+    uid = next((match.spans[0][0] for match in owners if match.field == "uid"), names.SIDECAR_ID)
+    gid = next((match.spans[0][0] for match in owners if match.field == "gid"), uid)
+    if not any(saves_mark(rule) or restores_mark(rule) for rule in ruleset.rules()):
+        return SidecarBehaviour(uid, gid, bind=_passthrough_address(family))
+    marks = [mark.number for mark in tproxy_marks(ruleset)]
+    restore_matches = [match for rule in ruleset.rules() if restores_mark(rule) for match in rule.matches]
+    marks += [match.numbers[0] for match in restore_matches if isinstance(match, HasConnectionMark)]
     return SidecarBehaviour(uid, gid, uses_client_address=True, mark=next(iter(marks), 0))
 
 
-def _passthrough(family: Family) -> int:
+def _passthrough_address(family: Family) -> int:
     return parse_address(names.PASSTHROUGH4 if family == 4 else names.PASSTHROUGH6)[1]

@@ -1,8 +1,8 @@
-"""Measurements of rule sets beside what is predicted: a JSON file of cases, each with its rules and its sidecar.
+"""Compare the simulator's predictions with measured outcomes from a JSON scenario file (``explain --scenario``).
 
-Two calls are followed, since a pod has both: the client's, and that of an ordinary process in the pod to the pod's
-own address, as a readiness check makes it. The second never leaves by a link, so its answers can't get lost, and a
-sidecar that dials the address it was called at may meet itself there and nowhere else. A loop in either is a loop.
+Each case in the file has a rule set and a sidecar. Two connections are simulated for it: one from the client, and one
+from inside the pod to the pod's own address, like a readiness check. Some redirect loops show only on the second
+connection, because the client's connection fails earlier with a lost reply.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 
     from meshnet.rules.ruleset import RuleSet
 
-ORIGINAL = "original destination"
+ORIGINAL_DESTINATION = "original destination"
 APPLICATION_PORT = 80
 RULE_PRIORITY = 32765
-"""What ``ip rule add`` takes by itself: the one ahead of ``main``."""
+"""The default priority of ``ip rule add``, just before the rule for the main table."""
 
-HINT = "see docs/guides/explain.md for the form of a scenario file"
+HINT = "see docs/guides/explain.md for the format of a scenario file"
 
 
 @value
@@ -46,24 +46,27 @@ class Measurement:
 
 @value
 class Case:
-    """``rules`` is the name of a file beside the scenario's own. ``host`` is the pod, and ``client`` who calls it."""
+    """A rule set, the pod that it ran in, and the measured outcomes.
+
+    ``rules`` is a file name relative to the scenario file. ``client`` is the client's IPv4 address.
+    """
 
     name: str
     rules: str
     host: Host
     client: int
-    conduct: SidecarBehaviour
+    behaviour: SidecarBehaviour
     measured: tuple[Measurement, ...]
     about: str = ""
 
     def pod(self, rules: RuleSet, measurement: Measurement) -> Pod:
-        """Return the pod as it was for a measurement."""
-        conduct, (loopback, eth0) = self.conduct, self.host.links
+        """Return a simulated pod with the proxy uid and route_localnet value of one measurement."""
+        behaviour, (loopback, eth0) = self.behaviour, self.host.links
         listeners = (
             Listener("application", "tcp", APPLICATION_PORT, 4),
             *(
-                Listener("sidecar", "tcp", port, 4, None, conduct.transparent, measurement.proxy_uid, conduct.gid)
-                for port in (conduct.inbound_port, conduct.outbound_port)
+                Listener("sidecar", "tcp", port, 4, None, behaviour.transparent, measurement.proxy_uid, behaviour.gid)
+                for port in (behaviour.inbound_port, behaviour.outbound_port)
             ),
         )
         links = (loopback, replace(eth0, route_localnet=bool(measurement.route_localnet)))
@@ -71,24 +74,28 @@ class Case:
 
 
 @value
-class Predicted:
-    """``call`` is "own" if the pod's own call loops, and "client" otherwise."""
+class CasePrediction:
+    """The predicted and the measured outcome of one measurement.
+
+    ``connection`` is "own" if the pod's connection to its own address loops, and "client" otherwise.
+    """
 
     name: str
     proxy_uid: int
     route_localnet: int
     predicted: str
     measured: str
-    because: str
-    call: str
+    reason: str
+    connection: str
 
 
 @value
 class Predictions:
-    cases: tuple[Predicted, ...]
+    cases: tuple[CasePrediction, ...]
 
     @property
-    def right(self) -> int:
+    def correct(self) -> int:
+        """The number of predictions that match the measurement."""
         return sum(case.predicted == case.measured for case in self.cases)
 
     def __str__(self) -> str:
@@ -100,95 +107,111 @@ class Predictions:
             for case in self.cases
         ]
         lines = table(("case", "uid", "route_localnet", "predicted", "measured", ""), rows)
-        return f"{lines}\n\n{self.right} of {len(self.cases)} predictions are what was measured"
+        return f"{lines}\n\n{self.correct} of {len(self.cases)} predictions match the measurements"
 
     def reasons(self) -> str:
-        """Return a line for each prediction."""
-        calls = {"own": "a call from inside the pod to its own address", "client": "the client's call"}
+        """Return the reason for each prediction, one per line."""
+        connection_names = {"own": "connection from the pod to its own address", "client": "connection from the client"}
         lines = []
         for case in self.cases:
-            about = f"{case.name}, uid {case.proxy_uid}, route_localnet {case.route_localnet}"
-            lines.append(f"{about}: {calls[case.call]}: {case.because}")
+            label = f"{case.name}, uid {case.proxy_uid}, route_localnet {case.route_localnet}"
+            lines.append(f"{label}: {connection_names[case.connection]}: {case.reason}")
         return "\n".join(dict.fromkeys(lines))
 
 
 def predict_all(text: str, file: str, names: Sequence[str], read_file: Callable[[str], str]) -> Predictions:
-    """Predict the measurements of the cases that are named, or of all. ``read_file`` returns the text of rules."""
-    known = {case.name: case for case in read_cases(text, file)}
-    if missing := [name for name in names if name not in known]:
-        raise UsageError(f"no case {', '.join(missing)}", hint=f"one of {', '.join(known)}")
-    cases = [known[name] for name in names] or list(known.values())
+    """Predict the outcomes of the cases in ``names``, or of all cases if it is empty.
+
+    ``text`` is the content of the scenario file. ``read_file`` returns the content of a rules file, given its name.
+    """
+    cases_by_name = {case.name: case for case in parse_cases(text, file)}
+    if missing := [name for name in names if name not in cases_by_name]:
+        raise UsageError(f"unknown case {', '.join(missing)}", hint=f"use one of: {', '.join(cases_by_name)}")
+    cases = [cases_by_name[name] for name in names] or list(cases_by_name.values())
     return Predictions(
-        tuple(item for case in cases for item in _predicted(case, parse_iptables(read_file(case.rules), 4, case.rules)))
+        tuple(
+            prediction
+            for case in cases
+            for prediction in _predict_case(case, parse_iptables(read_file(case.rules), 4, case.rules))
+        )
     )
 
 
-def _predicted(case: Case, rules: RuleSet) -> Iterator[Predicted]:
+def _predict_case(case: Case, rules: RuleSet) -> Iterator[CasePrediction]:
     for measurement in case.measured:
-        outcome, because, call = predict(case, rules, measurement)
-        yield Predicted(
+        outcome, reason, connection = predict(case, rules, measurement)
+        yield CasePrediction(
             *(case.name, measurement.proxy_uid, measurement.route_localnet),
-            *(outcome, measurement.outcome, because, call),
+            *(outcome, measurement.outcome, reason, connection),
         )
 
 
 def predict(case: Case, rules: RuleSet, measurement: Measurement) -> tuple[str, str, str]:
-    """Return the outcome in the words of the measurement, the reason, and whose call decides."""
-    conduct, pod = replace(case.conduct, uid=measurement.proxy_uid), case.pod(rules, measurement)
-    mine = case.host.links[1].addresses[0].number
-    story = simulate_connection(pod, Flow("in", 4, "tcp", case.client, mine, APPLICATION_PORT, "eth0"), conduct)
-    if story.disposition != "loop":
-        own = simulate_connection(pod, Flow("out", 4, "tcp", mine, mine, APPLICATION_PORT, "lo", 0, 0), conduct)
-        if own.disposition == "loop":
-            return "loop", own.sentence, "own"
-    seen = "reset" if story.app_sees is None else format_address(4, story.app_sees)
-    return "loop" if story.disposition == "loop" else seen, story.sentence, "client"
+    """Return (outcome, reason, connection) for one measurement.
+
+    The outcome is "loop", "reset" or the client address that the application sees. The connection that caused it is
+    "client", or "own" for the pod's connection to its own address.
+    """
+    behaviour, pod = replace(case.behaviour, uid=measurement.proxy_uid), case.pod(rules, measurement)
+    pod_address = case.host.links[1].addresses[0].number
+    from_client = simulate_connection(
+        pod, Flow("in", 4, "tcp", case.client, pod_address, APPLICATION_PORT, "eth0"), behaviour
+    )
+    if from_client.disposition != "loop":
+        from_pod = simulate_connection(
+            pod, Flow("out", 4, "tcp", pod_address, pod_address, APPLICATION_PORT, "lo", 0, 0), behaviour
+        )
+        if from_pod.disposition == "loop":
+            return "loop", from_pod.sentence, "own"
+    outcome = "reset" if from_client.app_sees is None else format_address(4, from_client.app_sees)
+    return "loop" if from_client.disposition == "loop" else outcome, from_client.sentence, "client"
 
 
-def read_cases(text: str, name: str) -> tuple[Case, ...]:
-    """Return the cases in a JSON text; UsageError says what is wrong and where."""
+def parse_cases(text: str, name: str) -> tuple[Case, ...]:
+    """Parse the cases of a scenario file. Raises UsageError with the location of the first mistake."""
     try:
         document = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise UsageError(f"{name} is no JSON: {error}", hint=HINT) from error
-    where = "topology"
+        raise UsageError(f"{name} is not valid JSON: {error}", hint=HINT) from error
+    location = "topology"
     cases = []
     try:
         topology = document["topology"]
-        # The first word of a sentence, as in ``10.0.0.2/24 on eth0, …``.
-        client, pod = (topology[end].split()[0].partition("/") for end in ("client", "pod"))
-        mine, caller = Address(4, _address(pod[0]), int(pod[2])), _address(client[0])
-        routing = _policy_routing(topology.get("policy_routing", ""))
+        # Each value is a description that starts with an address, such as "10.0.0.2/24 on eth0, …".
+        client, pod = (topology[key].split()[0].partition("/") for key in ("client", "pod"))
+        pod_address, client_address = Address(4, _parse_ipv4(pod[0]), int(pod[2])), _parse_ipv4(client[0])
+        routing = _parse_policy_routing(topology.get("policy_routing", ""))
         for number, case in enumerate(document["cases"]):
-            where = f"cases[{number}]"
-            cases.append(_case(case, caller, mine, routing))
+            location = f"cases[{number}]"
+            cases.append(_parse_case(case, client_address, pod_address, routing))
     except KeyError as error:
-        raise UsageError(f"{name}: {where} has no {error.args[0]}", hint=HINT) from error
+        raise UsageError(f"{name}: {location}: missing field {error.args[0]}", hint=HINT) from error
     except InvalidValue as error:
-        raise UsageError(f"{name}: {where}: {error}", hint=HINT) from error
+        raise UsageError(f"{name}: {location}: {error}", hint=HINT) from error
     except (TypeError, ValueError, AttributeError, IndexError) as error:
-        raise UsageError(f"{name}: {where} isn't of the form of a scenario", hint=HINT) from error
+        raise UsageError(f"{name}: {location}: a value has the wrong type or format", hint=HINT) from error
     return tuple(cases)
 
 
-def _policy_routing(text: str) -> tuple[Mark, int]:
-    """The mark and the table in ``ip rule add fwmark N lookup N; …``."""
+def _parse_policy_routing(text: str) -> tuple[Mark, int]:
+    """Parse ``ip rule add fwmark N lookup N; …`` and return the mark and the routing table."""
     words = text.replace(";", " ").split()
     options = dict(pairwise(words))
     number, _, mask = options.get("fwmark", "1337").partition("/")
     return Mark(int(number, 0), int(mask or "0xffffffff", 0)), int(options.get("lookup", "133"))
 
 
-def _case(case: dict[str, Any], client: int, pod: Address, routing: tuple[Mark, int]) -> Case:
+def _parse_case(case: dict[str, Any], client: int, pod: Address, routing: tuple[Mark, int]) -> Case:
+    """Parse one case. ``routing`` is the mark and the table of the scenario's policy rule."""
     proxy = case["proxy"]
     address, _, port = proxy["dials"].rpartition(":")
-    conduct = SidecarBehaviour(
+    behaviour = SidecarBehaviour(
         gid=int(proxy["gid"]),
         inbound_port=int(proxy["inbound_port"]),
         outbound_port=int(proxy["outbound_port"]),
         transparent=bool(proxy["transparent"]),
-        connect_to=None if proxy["dials"] == ORIGINAL else (_address(address), int(port)),
-        bind=_address(proxy["bind"]) if proxy["bind"] is not None else None,
+        connect_to=None if proxy["dials"] == ORIGINAL_DESTINATION else (_parse_ipv4(address), int(port)),
+        bind=_parse_ipv4(proxy["bind"]) if proxy["bind"] is not None else None,
         uses_client_address=bool(proxy["original_src"]),
         mark=int(proxy["original_src_mark"] or 0),
     )
@@ -196,17 +219,19 @@ def _case(case: dict[str, Any], client: int, pod: Address, routing: tuple[Mark, 
         Measurement(int(item["proxy_uid"]), int(item["route_localnet"]), str(item["outcome"]))
         for item in case["measured"]
     )
-    everything, (mark, number) = Cidr(4, 0, 0), routing
-    routes = [Route(everything, "eth0"), Route(everything, "lo", number, "local")]
-    lookups = [RoutingRule(4, RULE_PRIORITY, number, mark)]
-    if not case["policy_routing"]:
-        del routes[1], lookups[0]
+    any_address = Cidr(4, 0, 0)
+    routes = [Route(any_address, "eth0")]
+    lookups = []
+    if case["policy_routing"]:
+        mark, routing_table = routing
+        routes.append(Route(any_address, "lo", routing_table, "local"))
+        lookups.append(RoutingRule(4, RULE_PRIORITY, routing_table, mark))
     host = Host((LOOPBACK_LINK, Link("eth0", (pod,))), tuple(routes), tuple(lookups), assume_listeners=False)
-    return Case(str(case["name"]), str(case["rules"]), host, client, conduct, measured, str(case.get("about", "")))
+    return Case(str(case["name"]), str(case["rules"]), host, client, behaviour, measured, str(case.get("about", "")))
 
 
-def _address(text: str) -> int:
+def _parse_ipv4(text: str) -> int:
     family, number = parse_address(text)
     if family != 4:
-        raise InvalidValue(f"not an IPv4 address ({text})", "scenarios are of IPv4")
+        raise InvalidValue(f"{text} is not an IPv4 address", "use an IPv4 address; scenarios don't support IPv6")
     return number

@@ -1,4 +1,4 @@
-"""Rules to examine: those of a spec, anybody's saved ones, or the ones in force in a namespace."""
+"""The input of ``explain``, ``compare`` and ``doctor``: rules from a spec, a saved file or a live namespace."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
     from meshnet.rules.program import Program
     from meshnet.rules.ruleset import Rule, RuleSet
 
-UNKNOWN = Facts()
+NO_FACTS = Facts()
 
 
 @value
 class Subject:
-    """Rules of one or both families, with what they were compiled from, if that is known.
+    """The rules to analyse, with one rule set for each address family.
 
-    ``host`` is the namespace that they are in force in, if it was looked at. ``sets`` are those of ipset that the rules
-    look into.
+    ``spec`` and ``program`` are set if the rules were compiled from a spec. ``host`` is set if they were read from a
+    live namespace. ``sets`` are the ipsets that the rules refer to.
     """
 
     name: str
@@ -35,13 +35,17 @@ class Subject:
     host: Host | None = None
     sets: tuple[AddressSet, ...] = ()
 
-    def of(self, family: Family) -> RuleSet:
+    def ruleset(self, family: Family) -> RuleSet:
+        """Return the rules of one address family, or an empty rule set if there are none."""
         from meshnet.rules.ruleset import RuleSet
 
-        return next((held for held in self.rules if held.family == family), RuleSet(family))
+        return next((ruleset for ruleset in self.rules if ruleset.family == family), RuleSet(family))
 
     def origin(self, rule: Rule) -> tuple[str, str]:
-        """Return the path in the spec that a rule comes from, and its place as file:line; nothing for other rules."""
+        """Return the spec field that produced a rule, and that field's location as file:line.
+
+        Both strings are empty if the rule doesn't come from the spec.
+        """
         from meshnet.model.names import parse_rule_id
 
         rule_id = parse_rule_id(rule.comment)
@@ -52,30 +56,30 @@ class Subject:
 
             rule_id = base_rule_id(rule_id)
         entries = (entry.rule for entry in self.program.entries)
-        origin = next((known.origin for known in (*self.program.rules(), *entries) if known.id == rule_id), "")
+        origin = next((compiled.origin for compiled in (*self.program.rules(), *entries) if compiled.id == rule_id), "")
         return (origin, self.spec.source.location(origin)) if origin else ("", "")
 
     @property
     def route_localnet(self) -> bool:
-        """Whether the spec has route_localnet turned on."""
+        """Whether the spec enables the route_localnet sysctl."""
         return self.program is not None and self.program.route_localnet
 
     @property
     def proxies(self) -> ProxyPorts:
-        """The sidecar's ports: the spec's, or the usual ones."""
+        """The sidecar's listening ports according to the spec, or the defaults if there is no spec."""
         if self.spec is None:
             return ProxyPorts()
         outbound = self.spec.outbound
         return ProxyPorts(self.spec.inbound.port, outbound.port, self.spec.dns.port, outbound.udp_port)
 
 
-def of_spec(
-    spec: Spec, families: tuple[Family, ...] = (4, 6), backend: str = "auto", facts: Facts = UNKNOWN
+def rules_from_spec(
+    spec: Spec, families: tuple[Family, ...] = (4, 6), backend: str = "auto", facts: Facts = NO_FACTS
 ) -> Subject:
-    """Return a spec's rules as they are once they are loaded: read back from the text that the tools are given.
+    """Compile a spec and return its rules for analysis.
 
-    Only the rules of ``families`` are read; a packet has one, and reading both costs a tenth of a short process. All
-    backends but ``nftables`` are given the same text.
+    The rules are rendered and then parsed again, so the simulator sees exactly the text that iptables or nft would
+    load. To save time, iptables rules are parsed only for ``families``.
     """
     from meshnet.compiler.pipeline import compile_spec
     from meshnet.model.host import to_address_set
@@ -90,8 +94,8 @@ def of_spec(
         from meshnet.rules.nft_ruleset import parse_nftables as read_nft
 
         (text,) = (step.text for step in fresh_steps(render(program, backend)) if step.tool == "nft")
-        held = tuple(rules for rules in read_nft(text) if rules.family in program.families)
-        return Subject(name, held, spec, program, notes)
+        rulesets = tuple(rules for rules in read_nft(text) if rules.family in program.families)
+        return Subject(name, rulesets, spec, program, notes)
     plan = render(program)
     steps = fresh_steps(plan)
     rules = tuple(
@@ -99,13 +103,13 @@ def of_spec(
         for family in program.families
         if family in families
     )
-    return Subject(name, rules, spec, program, notes, sets=tuple(to_address_set(made) for made in plan.sets))
+    return Subject(name, rules, spec, program, notes, sets=tuple(to_address_set(ipset) for ipset in plan.sets))
 
 
-def of_text(text: str, name: str, family: Family | None = None) -> Subject:
-    """Return saved rules as ``iptables-save`` or ``nft list`` prints them. RulesError.
+def rules_from_text(text: str, name: str, family: Family | None = None) -> Subject:
+    """Parse the output of ``iptables-save`` or ``nft list``. Raises RulesError if it is invalid.
 
-    Rules of iptables are of one ``family``: by default IPv6 if ``ip6tables-save`` has printed them.
+    ``family`` applies to iptables rules only. It defaults to IPv6 if the header mentions ``ip6tables-save``.
     """
     from meshnet.rules.iptables import hidden_tables, parse_iptables
     from meshnet.rules.listing import is_listing
@@ -114,42 +118,42 @@ def of_text(text: str, name: str, family: Family | None = None) -> Subject:
     from meshnet.simulate.chains import validate_rules
 
     if is_nft(text):
-        found: tuple[RuleSet, ...] = read_nft(text, name)
+        rulesets: tuple[RuleSet, ...] = read_nft(text, name)
         notes: tuple[str, ...] = ()
     else:
-        found = (parse_iptables(text, family or (6 if "ip6tables-save" in text.partition("*")[0] else 4), name),)
-        missing = is_listing(text) and not any(table.name == "nat" for rules in found for table in rules.tables)
+        rulesets = (parse_iptables(text, family or (6 if "ip6tables-save" in text.partition("*")[0] else 4), name),)
+        lacks_nat = is_listing(text) and not any(table.name == "nat" for rules in rulesets for table in rules.tables)
         notes = (
-            (f"{name} has no table nat, where traffic is redirected: iptables -t nat -S prints it",) if missing else ()
+            (f"{name} has no nat table, so redirects are missing; print it with iptables -t nat -S",)
+            if lacks_nat
+            else ()
         )
         notes += tuple(
-            f"{name}: table {table} could not be printed by the tool that saved the rules; what is in it is unknown"
+            f"{name}: the rules of the {table} table are unknown, because iptables-save could not print them"
             for table in hidden_tables(text)
         )
-    for held in found:
-        validate_rules(held, name)
-    return Subject(name, found, notes=notes)
+    for ruleset in rulesets:
+        validate_rules(ruleset, name)
+    return Subject(name, rulesets, notes=notes)
 
 
-def is_rules(text: str) -> bool:
-    """Whether a text is of rules, and not a spec."""
+def is_saved_rules(text: str) -> bool:
+    """Return whether a text contains saved iptables or nftables rules rather than a spec."""
     from meshnet.rules.listing import is_listing
     from meshnet.rules.nftables import is_nft
 
-    first = next((line for line in text.splitlines() if line.strip() and not line.startswith("#")), "")
-    return first.startswith(("*", "-", ":")) or is_listing(text) or is_nft(text)
+    first_line = next((line for line in text.splitlines() if line.strip() and not line.startswith("#")), "")
+    return first_line.startswith(("*", "-", ":")) or is_listing(text) or is_nft(text)
 
 
-def joined(subjects: Sequence[Subject]) -> Subject:
-    """Return saved rules of several files as one subject."""
+def merge_subjects(subjects: Sequence[Subject]) -> Subject:
+    """Merge the saved rules from several files."""
     from meshnet.rules.ruleset import merge_by_family
 
-    names = " and ".join(item.name for item in subjects)
-    held = merge_by_family(held for item in subjects for held in item.rules)
-    notes = [note for item in subjects for note in item.notes]
-    rules = [rule for item in held for table in item.tables for chain in table.chains for rule in chain.rules]
+    names = " and ".join(source.name for source in subjects)
+    rulesets = merge_by_family(ruleset for subject in subjects for ruleset in subject.rules)
+    notes = [note for subject in subjects for note in subject.notes]
+    rules = [rule for ruleset in rulesets for table in ruleset.tables for chain in table.chains for rule in chain.rules]
     if not rules:
-        notes.append(
-            f"no rule is in {names}: iptables-legacy-save and iptables-nft-save print those of one variant each"
-        )
-    return Subject(names, held, notes=tuple(notes))
+        notes.append(f"no rules found in {names}; try both iptables-legacy-save and iptables-nft-save")
+    return Subject(names, rulesets, notes=tuple(notes))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from meshnet.diagnosis.scenario import read_cases
+from meshnet.diagnosis.scenario import parse_cases
 from meshnet.lab.scenario import ForeignRules, Scenario, Sidecar, Step, Variant
 from meshnet.sidecar.envoy import DeclaredPort
 
@@ -34,7 +34,9 @@ def scenarios() -> tuple[Scenario, ...]:
     """The 20 cases; none where the files are absent. UsageError for files that aren't of their form."""
     file = conformance_directory() / SUBDIRECTORY / "cases.json"
     return (
-        tuple(_scenario(case, file.parent) for case in read_cases(file.read_text(), str(file))) if file.exists() else ()
+        tuple(_scenario(case, file.parent) for case in parse_cases(file.read_text(), str(file)))
+        if file.exists()
+        else ()
     )
 
 
@@ -46,7 +48,7 @@ def _scenario(case: Case, place: Path) -> Scenario:
 
 
 def _variant(case: Case, measurement: Measurement, text: str) -> Variant:
-    conduct, localnet = case.conduct, measurement.route_localnet
+    conduct, localnet = case.behaviour, measurement.route_localnet
     loopback = conduct.connect_to is not None
     sidecar = Sidecar(
         declared=(DeclaredPort(80, "tcp"),) if loopback else (),

@@ -6,7 +6,7 @@ rules (a held connection, DNS, a service) is not, and has no word.
 
 from __future__ import annotations
 
-from meshnet.diagnosis.subject import of_spec
+from meshnet.diagnosis.subject import rules_from_spec
 from meshnet.lab.measured import CLIENT_STEP, OWN_POD_STEP
 from meshnet.lab.scenario import LOOP
 from meshnet.lab.testbed import sidecar_settings
@@ -106,7 +106,7 @@ def _pod(row: Row) -> Pod:
     if spec is None:
         return Pod([], _host(row, [], localnet=False))
     node = tuple(parse_cidr(ADDRESSES["node"][each]) for each in FAMILIES)
-    subject = of_spec(spec, (family,), facts=Facts(node=node))
+    subject = rules_from_spec(spec, (family,), facts=Facts(node=node))
     way = (spec.marks.inbound_mark, spec.routing.table, 109)
     localnet = subject.route_localnet or bool(dict(variant.sysctls).get("net/ipv4/conf/all/route_localnet", 0))
     return Pod(subject.rules, _host(row, [way], localnet), subject.proxies)

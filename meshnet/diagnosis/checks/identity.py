@@ -38,7 +38,7 @@ def exempted(pod: ObservedPod, family: Family) -> list[tuple[str, int]]:
     """Return the users and groups whose packets rules don't redirect, as (``uid`` or ``gid``, number)."""
     owners = [
         match
-        for rule in pod.subject.of(family).rules()
+        for rule in pod.subject.ruleset(family).rules()
         for match in rule.matches
         if isinstance(match, Owner) and not match.negated and isinstance(rule.target, Return)
     ]

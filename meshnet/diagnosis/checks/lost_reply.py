@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.diagnosis.checks.redirect_loop import capture, let_go, recaptured
 from meshnet.diagnosis.finding import Finding
-from meshnet.diagnosis.grouped import Group, grouped
+from meshnet.diagnosis.grouped import FailureGroup, group_failures
 from meshnet.rules.extensions.connmark import restores_mark, saves_mark
 
 TYPE_CHECKING = False
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 
 def lost_replies(patient: Patient, told: Iterable[Told]) -> Iterator[Finding]:
-    for group in grouped((_of(patient, item) for item in told), len(patient.hosts)):
+    for group in group_failures((_of(patient, item) for item in told), len(patient.hosts)):
         sidecar = group.sidecar
         yield Finding(
             "lost-reply",
             group.flow.family,
             f"reply lost, with the sidecar under uid {sidecar.uid}, gid {sidecar.gid}",
-            (group.sentence, *group.more()),
+            (group.sentence, *group.details()),
             _next(patient, group),
             group.where,
             steps=patient.paths(group.steps),
@@ -31,16 +31,16 @@ def lost_replies(patient: Patient, told: Iterable[Told]) -> Iterator[Finding]:
         )
 
 
-def _of(patient: Patient, told: Told) -> Group | None:
+def _of(patient: Patient, told: Told) -> FailureGroup | None:
     story = told.story
     if story.disposition != "lost-reply" or undecided(story):
         return None
     again = recaptured(story)
     if again is not None:  # the answer is lost because the call went astray
-        return Group(told.flow, told.sidecar, told.setting, capture(patient, again), story.sentence, story.steps)
+        return FailureGroup(told.flow, told.sidecar, told.setting, capture(patient, again), story.sentence, story.steps)
     last = [hop for hop in story.steps[-1].trace.hops if hop.rule is not None]
     at = patient.place(last[-1].table, last[-1].chain, last[-1].number) if last else None
-    return Group(told.flow, told.sidecar, told.setting, at, story.sentence, story.steps)
+    return FailureGroup(told.flow, told.sidecar, told.setting, at, story.sentence, story.steps)
 
 
 def undecided(story: ConversationTrace) -> bool:
@@ -48,7 +48,7 @@ def undecided(story: ConversationTrace) -> bool:
     return story.steps[-1].trace.end == "undecided"
 
 
-def _next(patient: Patient, group: Group) -> str:
+def _next(patient: Patient, group: FailureGroup) -> str:
     sidecar = group.sidecar
     if any(step.trace.captured and step.by_sidecar for step in group.steps):
         return let_go(patient, sidecar, group.where)

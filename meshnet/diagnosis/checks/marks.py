@@ -37,7 +37,7 @@ def marks(pod: ObservedPod) -> Iterator[Finding]:
 
 def _no_policy_rule(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     """Yield the mark that rules give to replies and that no policy rule looks for."""
-    matches = [match for rule in pod.subject.of(family).rules() if restores_mark(rule) for match in rule.matches]
+    matches = [match for rule in pod.subject.ruleset(family).rules() if restores_mark(rule) for match in rule.matches]
     asked = [match for match in matches if isinstance(match, HasConnectionMark) and not match.negated]
     known = [item for item in pod.host.lookups if item.family == family and item.mark]
     mesh = mesh_of(pod)
@@ -57,7 +57,7 @@ def _no_policy_rule(pod: ObservedPod, family: Family) -> Iterator[Finding]:
 
 def _envoy(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     """Yield the mark that Envoy sets on its calls to the application, if the rules look for others."""
-    matches = [match for rule in pod.subject.of(family).rules() for match in rule.matches]
+    matches = [match for rule in pod.subject.ruleset(family).rules() for match in rule.matches]
     asked = [match for match in matches if isinstance(match, HasMark | HasConnectionMark) and not match.negated]
     for mark in {item.mark for item in pod.envoy if item.original_source}:
         if asked and not any(mark & match.mask in match.numbers for match in asked):
@@ -73,7 +73,7 @@ def _envoy(pod: ObservedPod, family: Family) -> Iterator[Finding]:
 
 def _collisions(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     """Yield other software in the same namespace whose marks the mesh's rules overwrite."""
-    chains = [chain for table in pod.subject.of(family).tables for chain in table.chains]
+    chains = [chain for table in pod.subject.ruleset(family).tables for chain in table.chains]
     present = {prefix for prefix in OTHERS if any(chain.name.startswith(prefix) for chain in chains)}
     own = [rule.target for chain in chains if not chain.name.startswith(tuple(OTHERS)) for rule in chain.rules]
     changed = [target.mask for target in own if isinstance(target, SetMark | Tproxy) and target.mask]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.diagnosis.finding import Finding
-from meshnet.diagnosis.grouped import Group, grouped
+from meshnet.diagnosis.grouped import FailureGroup, group_failures
 from meshnet.rules.conversation import Step
 from meshnet.rules.extensions.protocol import Protocol
 
@@ -25,29 +25,29 @@ PROXIES = ("inbound-proxy", "outbound-proxy", "dns-proxy")
 def redirect_loops(patient: Patient, told: Iterable[Told], own: Iterable[Own]) -> Iterator[Finding]:
     """One finding for each identity of the sidecar and each rule that sends its calls back."""
     settings = len(patient.hosts)
-    for group in grouped((_of_story(patient, item) for item in told), settings):
+    for group in group_failures((_of_story(patient, item) for item in told), settings):
         yield _finding(patient, group)
-    for group in grouped((_of_own(patient, item) for item in own), settings):
+    for group in group_failures((_of_own(patient, item) for item in own), settings):
         yield _finding(patient, group)
 
 
-def _of_story(patient: Patient, told: Told) -> Group | None:
+def _of_story(patient: Patient, told: Told) -> FailureGroup | None:
     story = told.story
     if story.disposition != "loop":
         return None
     again = recaptured(story)
     at = capture(patient, again) if again is not None else None
-    return Group(told.flow, told.sidecar, told.setting, at, story.sentence, story.steps)
+    return FailureGroup(told.flow, told.sidecar, told.setting, at, story.sentence, story.steps)
 
 
-def _of_own(patient: Patient, own: Own) -> Group | None:
+def _of_own(patient: Patient, own: Own) -> FailureGroup | None:
     trace = own.trace
     if trace.disposition not in PROXIES:
         return None
     name = {"dns-proxy": "its own DNS proxy"}.get(trace.disposition, "itself")
     step = Step(f"the sidecar (uid {own.sidecar.uid}, gid {own.sidecar.gid}) sends {own.flow}", trace, by_sidecar=True)
     sentence = f"what the sidecar itself sends out is taken back to {name} (port {trace.port})"
-    return Group(own.flow, own.sidecar, own.setting, capture(patient, trace), sentence, (step,))
+    return FailureGroup(own.flow, own.sidecar, own.setting, capture(patient, trace), sentence, (step,))
 
 
 def capture(patient: Patient, trace: Trace) -> RulePlace | None:
@@ -78,7 +78,7 @@ def recaptured(story: ConversationTrace) -> Trace | None:
     return again[-1] if again else None
 
 
-def _finding(patient: Patient, group: Group) -> Finding:
+def _finding(patient: Patient, group: FailureGroup) -> Finding:
     sidecar = group.sidecar
     who = f"the sidecar (uid {sidecar.uid}, gid {sidecar.gid})"
     captured = [n for n, step in enumerate(group.steps, 1) if step.by_sidecar and step.trace.captured]
@@ -86,7 +86,7 @@ def _finding(patient: Patient, group: Group) -> Finding:
         "loop",
         group.flow.family,
         f"redirect loop: {who} is redirected back to itself",
-        (group.sentence, *group.more()),
+        (group.sentence, *group.details()),
         let_go(patient, sidecar, group.where),
         group.where,
         steps=patient.paths(group.steps),

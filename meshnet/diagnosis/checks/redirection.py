@@ -89,7 +89,7 @@ def _half_a_rule_set(pod: ObservedPod, family: Family, mesh: Mesh) -> Iterator[F
     ways = {call.inbound for call in pod.interceptions(family)}
     if len(ways) == 2:
         return
-    tables = pod.subject.of(family).tables
+    tables = pod.subject.ruleset(family).tables
     called = {
         rule.target.chain
         for table in tables
@@ -116,7 +116,7 @@ def _half_excluded(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     """Yield interfaces that one table excludes, and whose traffic another one redirects."""
     excluded = {
         name: table.name
-        for table in pod.subject.of(family).tables
+        for table in pod.subject.ruleset(family).tables
         for chain in table.chains
         if table.base(chain)
         for rule in chain.rules

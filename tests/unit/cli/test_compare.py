@@ -77,7 +77,7 @@ def test_a_spec_and_its_table_of_nftables(called: Any, tmp_path: Path) -> None:
         "nat_out",
         "meshnet:nat.out.capture.all",
     )
-    assert hops[0]["place"].startswith(spec_file) and hops[0]["rule"] == "meta l4proto tcp redirect to :15001"
+    assert hops[0]["location"].startswith(spec_file) and hops[0]["rule"] == "meta l4proto tcp redirect to :15001"
 
 
 def test_a_table_of_one_family_and_saved_rules_of_the_other(called: Any, tmp_path: Path) -> None:

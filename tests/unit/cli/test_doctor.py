@@ -22,7 +22,7 @@ def written(folder: Path, text: str, name: str = "saved.txt") -> str:
 def test_a_spec_is_healthy(called: Any, spec_file: str) -> None:
     code, out, err = called("doctor", spec_file)
     assert (code, out, err) == (0, "no problem found\n", "")
-    assert "IPv4: the sidecar runs under uid 1337" in called("doctor", spec_file, "-v")[2]
+    assert "IPv4: the sidecar runs as uid 1337" in called("doctor", spec_file, "-v")[2]
     answer = data(called("doctor", spec_file, "-o", "json")[1])
     assert (answer["rules"], answer["healthy"], answer["findings"], len(answer["assumptions"])) == (
         spec_file,
@@ -102,7 +102,7 @@ def test_what_isn_t_judged_is_said(called: Any, tmp_path: Path) -> None:
 
 WRONG = [
     (("pod.yaml", "--netns", "pod"), "a namespace has rules of its own"),
-    (("pod.yaml", "--rules", "saved.txt"), "both a SPEC and saved rules"),
+    (("pod.yaml", "--rules", "saved.txt"), "SPEC cannot be combined"),
     (("absent.yaml",), "can't read absent.yaml"),
     (("--netns", "one", "--netns", "two"), "--netns is given 2 times"),
     (("--rules", "-", "--rules6", "-"), "standard input is one file"),

@@ -45,7 +45,7 @@ def test_json_has_the_promised_fields(called: Any, spec_file: str) -> None:
     answer = data(out)
     assert (answer["result"], answer["port"], answer["app_sees"]) == ("inbound-proxy", 15006, None)
     assert all(set(hop) >= HOPS for hop in answer["hops"])
-    assert {hop["place"] for hop in answer["hops"]} == {"", f"{spec_file}:5"}
+    assert {hop["location"] for hop in answer["hops"]} == {"", f"{spec_file}:5"}
 
 
 @pytest.mark.parametrize(
@@ -154,7 +154,7 @@ def test_a_spec_s_long_lists_are_known(called: Any, tmp_path: Path) -> None:
 def test_rules_that_are_none_are_noted(called: Any, tmp_path: Path) -> None:
     path = tmp_path / "rules.v4"
     path.write_text("*nat\n:OUTPUT ACCEPT [0:0]\nCOMMIT\n")
-    assert f"note: no rule is in {path}" in called("explain", "--rules", str(path))[2]
+    assert f"note: no rules found in {path}" in called("explain", "--rules", str(path))[2]
 
 
 def test_comments_in_any_bytes(called: Any, tmp_path: Path) -> None:
@@ -182,7 +182,7 @@ def test_scenarios_beside_what_was_measured(called: Any, tmp_path: Path) -> None
     assert code == 0 and len(rows) == 74
     assert all(row["predicted"] == row["measured"] for row in rows)
     code, out, _ = called("explain", "--scenario", str(file), "current", "connmark")
-    assert code == 0 and out.splitlines()[-1] == "8 of 8 predictions are what was measured"
+    assert code == 0 and out.splitlines()[-1] == "8 of 8 predictions match the measurements"
     wrong = file.read_text().replace('"outcome": "127.0.0.1"', '"outcome": "127.0.0.2"')
     for path in file.parent.glob("*.v4"):
         (tmp_path / path.name).write_text(path.read_text())
@@ -195,21 +195,21 @@ def test_scenarios_beside_what_was_measured(called: Any, tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ((), "name a SPEC, or rules"),
-        (("{spec}", "--rules", "{saved}"), "both a SPEC and saved rules"),
+        ((), "no rules to explain"),
+        (("{spec}", "--rules", "{saved}"), "SPEC cannot be combined"),
         (("{spec}", "{spec}"), "explain takes one SPEC"),
         (("{spec}", "--dst", "10.0.0"), "dst: not an IPv4 address"),
-        (("{spec}", "--dst", "10.0.0.1", "--src", "fd00::1"), "different families"),
+        (("{spec}", "--dst", "10.0.0.1", "--src", "fd00::1"), "different address families"),
         (("{spec}", "--mark", "x"), "x is not a number"),
         (("{spec}", "--dport", "70000"), "70000 is not in the range"),
-        (("{spec}", "--dport", "256", "--proto", "icmp"), "dport 256 is not a type of ICMP"),
-        (("{spec}", "--iface", "a-name-of-16-byt"), "is not an interface name"),
-        (("{spec}", "--iface", ""), "is not an interface name"),
+        (("{spec}", "--dport", "256", "--proto", "icmp"), "invalid ICMP type 256"),
+        (("{spec}", "--iface", "a-name-of-16-byt"), "invalid interface name"),
+        (("{spec}", "--iface", ""), "invalid interface name"),
         (("--rules", "/nowhere"), "can't read /nowhere"),
         (("--rules", "-", "--rules6", "-"), "standard input is one file"),
         (("--rules", "{spec}"), "pod.yaml:1: expected a table"),
-        (("--scenario", "{spec}"), "is no JSON"),
-        (("--scenario", "{saved}", "--rules", "{saved}"), "--scenario names its own rules"),
+        (("--scenario", "{spec}"), "is not valid JSON"),
+        (("--scenario", "{saved}", "--rules", "{saved}"), "--scenario cannot be combined"),
         (("{spec}", "--conversation", "--proto", "icmp"), "TCP or UDP"),
     ],
 )
@@ -221,10 +221,10 @@ def test_what_can_t_be_asked(called: Any, spec_file: str, saved: str, words: tup
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("{}", "topology has no"),
+        ("{}", "topology: missing field"),
         ('{"topology": {"client": "x", "pod": "10.0.0.1/24"}}', "not an IPv4 address"),
-        ('{"topology": {"client": "10.0.0.2", "pod": "10.0.0.1/24"}, "cases": [{}]}', "cases[0] has no proxy"),
-        ("[]", "isn't of the form"),
+        ('{"topology": {"client": "10.0.0.2", "pod": "10.0.0.1/24"}, "cases": [{}]}', "cases[0]: missing field proxy"),
+        ("[]", "wrong type"),
     ],
 )
 def test_what_is_no_scenario(called: Any, tmp_path: Path, text: str, said: str) -> None:
@@ -260,7 +260,7 @@ def test_nftables_and_iptables_tell_the_same(called: Any, tmp_path: Path, spec_f
         assert len({one["result"] for one in told}) == 1 == len({one["reason"].split(" of ")[0] for one in told})
         ids = [[hop["comment"] for hop in one["hops"] if hop["comment"]] for one in told]
         assert ids[0] == ids[1] == ids[2]
-        places = [[(hop["origin"], hop["place"]) for hop in one["hops"] if hop["origin"]] for one in told]
+        places = [[(hop["origin"], hop["location"]) for hop in one["hops"] if hop["origin"]] for one in told]
         assert places[0] == places[1] and places[2] == []
 
 
@@ -326,7 +326,7 @@ def test_what_is_predicted_beside_what_was_measured(told: Callable[..., tuple[in
     assert code == 0
     assert lines[0].split() == ["case", "uid", "route_localnet", "predicted", "measured"]
     assert lines[2].split() == ["plain", "1337", "1", "10.9.0.2", "10.9.0.2"]
-    assert lines[-1] == "2 of 2 predictions are what was measured"
+    assert lines[-1] == "2 of 2 predictions match the measurements"
 
 
 def test_one_difference_is_a_negative_answer(told: Callable[..., tuple[int, str, str]]) -> None:
@@ -339,7 +339,7 @@ def test_a_case_that_was_named_is_told_with_its_reason(told: Callable[..., tuple
     code, out, _ = told([WRONG, SEEN], "plain")
     assert code == 0
     assert "wrong" not in out
-    assert "plain, uid 0, route_localnet 0: the client's call: " in out
+    assert "plain, uid 0, route_localnet 0: connection from the client: " in out
     assert "the client's call" not in told([SEEN])[1]
 
 
@@ -347,15 +347,15 @@ def test_cases_come_in_the_order_in_which_they_are_named(told: Callable[..., tup
     found = data(told([SEEN, WRONG], "wrong", "plain", "-o", "json")[1])["cases"]
     assert [item["name"] for item in found] == ["wrong", "plain", "plain"]
     first = found[0]
-    assert (first["proxy_uid"], first["route_localnet"], first["call"]) == (7, 1, "client")
+    assert (first["proxy_uid"], first["route_localnet"], first["connection"]) == (7, 1, "client")
     assert (first["predicted"], first["measured"]) == ("10.9.0.2", "127.0.0.6")
-    assert first["because"]
+    assert first["reason"]
 
 
 def test_every_case_that_nobody_knows_is_named(told: Callable[..., tuple[int, str, str]]) -> None:
     code, _, err = told([SEEN, WRONG], "plain", "one", "two")
     assert code == 2
-    assert "no case one, two" in err
+    assert "unknown case one, two" in err
     assert "one of plain, wrong" in err
 
 
@@ -368,7 +368,7 @@ def test_rules_that_aren_t_there(told: Callable[..., tuple[int, str, str]]) -> N
 def test_no_cases_at_all(told: Callable[..., tuple[int, str, str]]) -> None:
     code, out, _ = told([])
     assert code == 0
-    assert out.splitlines()[-1] == "0 of 0 predictions are what was measured"
+    assert out.splitlines()[-1] == "0 of 0 predictions match the measurements"
 
 
 @pytest.mark.parametrize("client", ["", " ", "x", "fd00::1"])

@@ -49,7 +49,7 @@ def test_groups() -> None:
 
 
 def test_options_become_a_packet_and_a_pod() -> None:
-    given = {"way": None, "dport": 53, "no_policy_route": True, "sidecar_uid": 0, "netns": "pod"}
+    given = {"direction": None, "dport": 53, "no_policy_route": True, "sidecar_uid": 0, "netns": "pod"}
     packet, pod = options.pop_packet(given), options.pop_pod_settings(given)
-    assert (packet.way, packet.dport, pod.policy_route, pod.sidecar_uid) == ("in", 53, False, 0)
+    assert (packet.direction, packet.dport, pod.policy_route, pod.sidecar_uid) == ("in", 53, False, 0)
     assert given == {"netns": "pod"}

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from meshnet.diagnosis.observed import ObservedPod, is_captured
 from meshnet.diagnosis.packet import Packet
-from meshnet.diagnosis.pod import PodSettings, host_for
-from meshnet.diagnosis.subject import of_text
+from meshnet.diagnosis.pod import PodSettings, simulated_host
+from meshnet.diagnosis.subject import rules_from_text
 from meshnet.model.sockets import ListeningSocket, Process
 from meshnet.model.value import replace
 
@@ -84,12 +84,12 @@ LISTENERS = (socket(15001), socket(15006), socket(8080, WEBAPP))
 
 def pod_with(rules: str = ISTIO, *sockets: ListeningSocket) -> ObservedPod:
     """A pod with an IPv4 address, these rules and these sockets; by default those of a healthy one."""
-    return pod_of(of_text(rules, "rules", 4), *(sockets or LISTENERS))
+    return pod_of(rules_from_text(rules, "rules", 4), *(sockets or LISTENERS))
 
 
 def pod_of(subject: Subject, *sockets: ListeningSocket) -> ObservedPod:
     """The pod has addresses of the families that there are rules for."""
-    host = host_for(subject, Packet(), PodSettings())
+    host = simulated_host(subject, Packet(), PodSettings())
     families = {rules.family for rules in subject.rules if any(True for _ in rules.rules())}
     links = (
         replace(link, addresses=tuple(item for item in link.addresses if item.family in families))

@@ -5,12 +5,12 @@ import pytest
 from meshnet.diagnosis.comparison import compare
 from meshnet.diagnosis.explanation import explain
 from meshnet.diagnosis.pod import PodSettings
-from meshnet.diagnosis.subject import of_text
+from meshnet.diagnosis.subject import rules_from_text
 from meshnet.model.errors import UsageError
 from tests.unit.simulate.pods import table
 
-ONE = of_text(table("filter", "-A INPUT -p tcp -m tcp --dport 22 -j DROP"), "one")
-OTHER = of_text(table("filter", "-A INPUT -p tcp -m tcp --dport 23 -j DROP"), "other")
+ONE = rules_from_text(table("filter", "-A INPUT -p tcp -m tcp --dport 22 -j DROP"), "one")
+OTHER = rules_from_text(table("filter", "-A INPUT -p tcp -m tcp --dport 23 -j DROP"), "other")
 
 
 def test_equal_rules() -> None:
@@ -31,4 +31,4 @@ def test_the_packet_that_shows_a_difference_can_be_explained() -> None:
 
 def test_rules_of_different_families() -> None:
     with pytest.raises(UsageError, match="different families"):
-        compare(ONE, of_text("*nat\nCOMMIT\n", "six", 6), PodSettings())
+        compare(ONE, rules_from_text("*nat\nCOMMIT\n", "six", 6), PodSettings())

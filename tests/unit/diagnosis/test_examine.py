@@ -12,8 +12,8 @@ from meshnet.diagnosis.checks.redirect_loop import redirect_loops
 from meshnet.diagnosis.examine import diagnose, examine, patient_of
 from meshnet.diagnosis.patient import Patient
 from meshnet.diagnosis.pod import PodSettings
-from meshnet.diagnosis.scenario import read_cases
-from meshnet.diagnosis.subject import of_spec
+from meshnet.diagnosis.scenario import parse_cases
+from meshnet.diagnosis.subject import rules_from_spec
 from meshnet.model.errors import SpecError
 from meshnet.model.value import replace
 from meshnet.rules.iptables import parse_iptables
@@ -31,7 +31,7 @@ FOLDER = conformance.FOLDER / "original-source"
 
 def of_case(path: Path, profile: str) -> list[Patient]:
     text = (path / "spec.yaml").read_text() + f"\nprofile: {profile}\n"
-    subject = of_spec(load_text(text, path.name))
+    subject = rules_from_spec(load_text(text, path.name))
     return [patient_of(subject, PodSettings(), held.family)[0] for held in subject.rules]
 
 
@@ -76,7 +76,7 @@ def measurements():
     path = FOLDER / "cases.json"
     if not path.exists():
         return [None]
-    return [(case, measured) for case in read_cases(path.read_text(), "cases.json") for measured in case.measured]
+    return [(case, measured) for case in parse_cases(path.read_text(), "cases.json") for measured in case.measured]
 
 
 @pytest.mark.conformance
@@ -120,7 +120,7 @@ def test_undecided_calls_are_noted() -> None:
 
 
 def test_each_sidecar_of_a_spec_is_examined_unless_one_is_named() -> None:
-    subject = of_spec(load_text(f"{HEAD}families: [ipv4]\nsidecar: {{uids: [7, 8], gids: [9]}}\n", "pod.yaml"))
+    subject = rules_from_spec(load_text(f"{HEAD}families: [ipv4]\nsidecar: {{uids: [7, 8], gids: [9]}}\n", "pod.yaml"))
     assert {one.uid for one in patient_of(subject, PodSettings(), 4)[0].sidecars} == {7, 8}
     assert {one.uid for one in patient_of(subject, PodSettings(sidecar_uid=5), 4)[0].sidecars} == {5}
     found = diagnose(subject, PodSettings())

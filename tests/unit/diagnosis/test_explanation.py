@@ -7,10 +7,17 @@ from typing import Any
 import pytest
 
 from meshnet.diagnosis import explanation
-from meshnet.diagnosis.explanation import SENTENCES, Explanation, PacketPath, explain, explain_connection, path_of
+from meshnet.diagnosis.explanation import (
+    SENTENCES,
+    Explanation,
+    PacketPath,
+    describe_trace,
+    explain,
+    explain_connection,
+)
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import PodSettings
-from meshnet.diagnosis.subject import Subject, of_spec, of_text
+from meshnet.diagnosis.subject import Subject, rules_from_spec, rules_from_text
 from meshnet.model import flow
 from meshnet.model.errors import UsageError
 from meshnet.model.value import replace
@@ -36,7 +43,7 @@ def trace(family: int = 4, **more: Any) -> Trace:
 
 
 def subject(rules: str, family: int = 4) -> Subject:
-    return of_text(rules, "saved", family)  # type: ignore[arg-type]
+    return rules_from_text(rules, "saved", family)  # type: ignore[arg-type]
 
 
 def test_there_is_a_sentence_for_every_end_of_a_packet() -> None:
@@ -47,7 +54,7 @@ def test_there_is_a_sentence_for_every_end_of_a_packet() -> None:
 
 
 def test_a_line_for_each_hop() -> None:
-    head, *lines = str(path_of(walk(CAPTURE, inward()), subject(CAPTURE))).splitlines()
+    head, *lines = str(describe_trace(walk(CAPTURE, inward()), subject(CAPTURE))).splitlines()
     assert head.split() == ["hook", "table", "rule", "words", "verdict", "mark", "from"]
     assert any("PREROUTING:1" in line and "-p tcp -j IN" in line for line in lines)
     assert any("IN:2" in line and "--to-ports 15006" in line for line in lines)
@@ -55,7 +62,7 @@ def test_a_line_for_each_hop() -> None:
 
 
 def test_no_hop_is_said_too() -> None:
-    assert str(path_of(trace(), NOBODY)) == "no rule fits"
+    assert str(describe_trace(trace(), NOBODY)) == "no rule fits"
 
 
 def test_a_long_rule_is_cut_in_the_table_alone() -> None:
@@ -63,7 +70,7 @@ def test_a_long_rule_is_cut_in_the_table_alone() -> None:
     rules = table(
         "nat", f"-A PREROUTING -p tcp -m multiport ! --dports {ports} -m mark ! --mark 0x1234/0xffff -j ACCEPT"
     )
-    path = path_of(walk(rules, inward()), subject(rules))
+    path = describe_trace(walk(rules, inward()), subject(rules))
     (line,) = (line for line in str(path).splitlines() if "PREROUTING:1" in line)
     assert "…" in line and "--mark" not in line
     assert any("--mark" in hop.rule for hop in path.hops)
@@ -72,9 +79,9 @@ def test_a_long_rule_is_cut_in_the_table_alone() -> None:
 
 def test_a_rule_of_a_spec_leads_to_its_line() -> None:
     spec = load_text(f"{HEAD}families: [ipv4]\ninbound:\n  mode: redirect\n  excludePorts: [22]\n", "pod.yaml")
-    found = of_spec(spec, (4,))
-    path = path_of(Pod(found.rules, host()).walk(inward(port=22)), found)
-    assert "pod.yaml:6" in {hop.place for hop in path.hops}
+    found = rules_from_spec(spec, (4,))
+    path = describe_trace(Pod(found.rules, host()).walk(inward(port=22)), found)
+    assert "pod.yaml:6" in {hop.location for hop in path.hops}
     assert all(hop.comment.startswith("meshnet:") for hop in path.hops if hop.origin)
     assert "pod.yaml:6" in str(path)
 
@@ -88,19 +95,19 @@ def test_a_rule_of_a_spec_leads_to_its_line() -> None:
     ],
 )
 def test_the_port_is_said_where_a_packet_was_redirected_to_it(more: dict[str, Any], said: str) -> None:
-    assert said in path_of(trace(**more), NOBODY).sentence
+    assert said in describe_trace(trace(**more), NOBODY).sentence
 
 
 @pytest.mark.parametrize(("family", "source"), [(4, CLIENT), (6, CLIENT6)])
 def test_the_application_sees_the_source_of_what_reaches_it_directly(family: int, source: str) -> None:
     direct = trace(family, source=number(source))
-    assert path_of(direct, NOBODY).app_sees == source
-    assert path_of(replace(direct, captured=True), NOBODY).app_sees is None
-    assert path_of(replace(direct, end="dropped"), NOBODY).app_sees is None
+    assert describe_trace(direct, NOBODY).app_sees == source
+    assert describe_trace(replace(direct, captured=True), NOBODY).app_sees is None
+    assert describe_trace(replace(direct, end="dropped"), NOBODY).app_sees is None
 
 
 def test_a_hop_of_the_kernel_s_own_has_no_rule() -> None:
-    path = path_of(trace(hops=(Hop("PREROUTING", "", "routing", 0, None, "local", 0x539),)), NOBODY)
+    path = describe_trace(trace(hops=(Hop("PREROUTING", "", "routing", 0, None, "local", 0x539),)), NOBODY)
     assert path.hops == (explanation.Hop("PREROUTING", "", "routing", 0, "", "local", 0x539),)
     assert str(path).splitlines()[1].split() == ["PREROUTING", "routing", "local", "0x539"]
 

@@ -1,18 +1,18 @@
 from __future__ import annotations
 
 from meshnet.diagnosis.finding import RulePlace
-from meshnet.diagnosis.grouped import Group, grouped
+from meshnet.diagnosis.grouped import FailureGroup, group_failures
 from meshnet.model.value import replace
 from meshnet.rules.conversation import SidecarBehaviour
 from tests.unit.simulate.pods import inward
 
 HERE = RulePlace(4, "nat", "A", 1, "-j DROP")
-ONE = Group(inward(port=80), SidecarBehaviour(), "route_localnet=0", HERE, "it meets itself", ())
+ONE = FailureGroup(inward(port=80), SidecarBehaviour(), "route_localnet=0", HERE, "it meets itself", ())
 
 
 def test_calls_that_end_alike_are_one_told_by_the_first():
-    (found,) = grouped([ONE, replace(ONE, flow=inward(port=81)), None, replace(ONE, flow=inward(port=82))], 1)
-    assert (found.flow, found.others, found.only) == (ONE.flow, 2, "")
+    (found,) = group_failures([ONE, replace(ONE, flow=inward(port=81)), None, replace(ONE, flow=inward(port=82))], 1)
+    assert (found.flow, found.similar_count, found.required_setting) == (ONE.flow, 2, "")
 
 
 def test_another_place_or_identity_is_another_finding():
@@ -23,24 +23,27 @@ def test_another_place_or_identity_is_another_finding():
         replace(ONE, sidecar=SidecarBehaviour(7)),
         replace(ONE, sidecar=SidecarBehaviour(gid=7)),
     ]
-    assert len(grouped([ONE, *others], 1)) == 6
+    assert len(group_failures([ONE, *others], 1)) == 6
 
 
 def test_a_setting_is_told_where_it_decides():
-    assert grouped([ONE], 2)[0].only == "route_localnet=0"
-    assert grouped([ONE, replace(ONE, setting="route_localnet=1")], 2)[0].only == ""
-    assert grouped([ONE], 1)[0].only == ""
+    assert group_failures([ONE], 2)[0].required_setting == "route_localnet=0"
+    assert group_failures([ONE, replace(ONE, setting="route_localnet=1")], 2)[0].required_setting == ""
+    assert group_failures([ONE], 1)[0].required_setting == ""
 
 
 def test_the_same_call_under_two_settings_is_one_call():
-    assert grouped([ONE, replace(ONE, setting="route_localnet=1")], 2)[0].others == 0
+    assert group_failures([ONE, replace(ONE, setting="route_localnet=1")], 2)[0].similar_count == 0
 
 
 def test_what_is_said_beside():
-    assert ONE.more() == (f"the call: {ONE.flow}",)
-    assert replace(ONE, others=1).more()[1] == "1 other kind of call ends the same way"
-    assert replace(ONE, others=2, only="x").more()[1:] == ("2 other kinds of calls end the same way", "only with x")
+    assert ONE.details() == (f"example connection: {ONE.flow}",)
+    assert replace(ONE, similar_count=1).details()[1] == "1 other kind of connection fails the same way"
+    assert replace(ONE, similar_count=2, required_setting="x").details()[1:] == (
+        "2 other kinds of connection fail the same way",
+        "only with x",
+    )
 
 
 def test_nothing_went_wrong():
-    assert grouped([None, None], 2) == []
+    assert group_failures([None, None], 2) == []

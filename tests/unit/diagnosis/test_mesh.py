@@ -11,7 +11,7 @@ from meshnet.diagnosis.examine import diagnose_pod
 from meshnet.diagnosis.mesh import mesh_of, setup_of
 from meshnet.diagnosis.observed import ObservedPod
 from meshnet.diagnosis.pod import PodSettings
-from meshnet.diagnosis.subject import joined, of_text
+from meshnet.diagnosis.subject import merge_subjects, rules_from_text
 from meshnet.model.host import RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
@@ -28,7 +28,7 @@ def test_the_first_line() -> None:
 
 
 def test_linkerd() -> None:
-    pod = healthy(of_text(LINKERD, "linkerd", 4), (2102,))
+    pod = healthy(rules_from_text(LINKERD, "linkerd", 4), (2102,))
     mesh = mesh_of(pod)
     assert mesh is not None and mesh.name == "Linkerd"
     assert not diagnose_pod(pod, PodSettings(), {}).findings
@@ -58,8 +58,8 @@ def test_rules_of_other_meshes(path: Path) -> None:
     else:
         other = path.with_name(path.name.replace(".iptables", ".ip6tables"))
         rules = {4: path.read_text(), 6: other.read_text() if other.exists() else ""}
-    found = [of_text(text.replace("ifPlaceholder", "lo"), path.name, family) for family, text in rules.items()]  # type: ignore[arg-type]
+    found = [rules_from_text(text.replace("ifPlaceholder", "lo"), path.name, family) for family, text in rules.items()]  # type: ignore[arg-type]
     identities = tuple(int(number) for text in rules.values() for number in re.findall(r"--[ug]id-owner (\d+)", text))
-    diagnosis = diagnose_pod(healthy(joined(found), identities), PodSettings(), {})
+    diagnosis = diagnose_pod(healthy(merge_subjects(found), identities), PodSettings(), {})
     assert diagnosis.setup.startswith(("Istio sidecar, ", "Kuma, "))
     assert diagnosis.healthy, str(diagnosis)

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from meshnet.diagnosis.packet import CLIENT, POD, REMOTE, Packet
+from meshnet.diagnosis.packet import DEFAULT_CLIENT, DEFAULT_POD, DEFAULT_SERVER, Packet
 from meshnet.model.cidr import parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.flow import Flow
@@ -36,40 +36,40 @@ def test_the_family_is_that_of_the_addresses(src: str, dst: str, family: int) ->
 
 
 def test_one_family_at_a_time() -> None:
-    with pytest.raises(UsageError, match="different families"):
+    with pytest.raises(UsageError, match="different address families"):
         Packet(src="10.0.0.1", dst="fd00::1")
 
 
 def test_a_packet_comes_from_a_client_to_the_pod_s_address() -> None:
     found = flow()
-    assert (found.direction, found.source, found.destination) == ("in", number(CLIENT[4]), 0x0A000005)
+    assert (found.direction, found.source, found.destination) == ("in", number(DEFAULT_CLIENT[4]), 0x0A000005)
     assert (found.interface, found.uid, found.gid) == ("eth0", None, None)
     assert flow(iface="net1").destination == 0x0B000005
 
 
 def test_a_packet_goes_from_the_pod_s_address_to_a_remote_server() -> None:
-    found = flow(way="out")
-    assert (found.source, found.destination) == (0x0A000005, number(REMOTE[4]))
+    found = flow(direction="out")
+    assert (found.source, found.destination) == (0x0A000005, number(DEFAULT_SERVER[4]))
     assert (found.uid, found.gid) == (0, 0)
 
 
-@pytest.mark.parametrize("way", ["in", "out"])
-def test_the_other_end_is_of_the_family_that_was_named(way: Any) -> None:
-    named = {"src": "fd00::9"} if way == "in" else {"dst": "fd00::9"}
-    found = flow(way=way, **named)
+@pytest.mark.parametrize("direction", ["in", "out"])
+def test_the_other_end_is_of_the_family_that_was_named(direction: Any) -> None:
+    named = {"src": "fd00::9"} if direction == "in" else {"dst": "fd00::9"}
+    found = flow(direction=direction, **named)
     assert found.family == 6
-    assert (found.source if way == "out" else found.destination) == ETH0.primary_address(6)
+    assert (found.source if direction == "out" else found.destination) == ETH0.primary_address(6)
 
 
 def test_what_is_named_stands() -> None:
-    found = flow(way="out", src="10.0.0.77", dst="203.0.113.1", uid=7, gid=8, groups=(1, 0xFFFFFFFE), mark=16)
+    found = flow(direction="out", src="10.0.0.77", dst="203.0.113.1", uid=7, gid=8, groups=(1, 0xFFFFFFFE), mark=16)
     assert (found.source, found.destination) == (number("10.0.0.77"), number("203.0.113.1"))
     assert (found.uid, found.gid, found.groups, found.mark) == (7, 8, (1, 0xFFFFFFFE), 16)
 
 
 @pytest.mark.parametrize(
     ("given", "words"),
-    [({"proto": "icmp", "dport": 256}, "not a type of ICMP"), ({"iface": ""}, "iface"), ({"iface": "a" * 16}, "iface")],
+    [({"proto": "icmp", "dport": 256}, "invalid ICMP type"), ({"iface": ""}, "iface"), ({"iface": "a" * 16}, "iface")],
 )
 def test_what_is_no_packet(given: dict[str, Any], words: str) -> None:
     with pytest.raises(InvalidValue, match=words):
@@ -77,8 +77,8 @@ def test_what_is_no_packet(given: dict[str, Any], words: str) -> None:
 
 
 def test_an_interface_without_an_address_leaves_the_usual_one() -> None:
-    assert flow(iface="eth9").destination == number(POD[4])
-    assert flow(iface="net1", src="fd00::9").destination == number(POD[6])
+    assert flow(iface="eth9").destination == number(DEFAULT_POD[4])
+    assert flow(iface="net1", src="fd00::9").destination == number(DEFAULT_POD[6])
 
 
 def test_it_leaves_by_the_route_and_stays_on_lo_for_an_own_address() -> None:

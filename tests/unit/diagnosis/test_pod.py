@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.diagnosis.packet import Packet
-from meshnet.diagnosis.pod import PodSettings, conduct_for, host_for, tproxy_marks
-from meshnet.diagnosis.subject import Subject, of_spec, of_text
+from meshnet.diagnosis.pod import PodSettings, sidecar_behaviour, simulated_host, tproxy_marks
+from meshnet.diagnosis.subject import Subject, rules_from_spec, rules_from_text
 from meshnet.model.cidr import parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.host import Address
@@ -38,7 +38,7 @@ def asked(given: dict[str, Any]) -> tuple[Packet, PodSettings]:
 
 
 def host(about: Subject = NOBODY, *, route_localnet: bool = False, **given: Any) -> Host:
-    return host_for(about, *asked({"forward": False} | given), route_localnet=route_localnet)
+    return simulated_host(about, *asked({"forward": False} | given), route_localnet=route_localnet)
 
 
 def addresses(found: Host, link: str = "eth0") -> dict[int, list[tuple[int, int]]]:
@@ -48,15 +48,15 @@ def addresses(found: Host, link: str = "eth0") -> dict[int, list[tuple[int, int]
 
 
 def spec(body: str = "", families: tuple[Any, ...] = (4, 6)) -> Subject:
-    return of_spec(load_text(HEAD + body, "pod.yaml"), families)
+    return rules_from_spec(load_text(HEAD + body, "pod.yaml"), families)
 
 
 def saved(*lines: str, name: str = "mangle", family: int = 4) -> Subject:
-    return of_text(table(name, *lines), "saved", family)  # type: ignore[arg-type]
+    return rules_from_text(table(name, *lines), "saved", family)  # type: ignore[arg-type]
 
 
 def conduct(about: Subject, family: int = 4, **given: Any) -> SidecarBehaviour:
-    return conduct_for(about, *asked(given), family)[0]  # type: ignore[arg-type]
+    return sidecar_behaviour(about, *asked(given), family)[0]  # type: ignore[arg-type]
 
 
 def test_a_pod_has_addresses_of_both_families_that_belong_to_nobody() -> None:
@@ -64,7 +64,7 @@ def test_a_pod_has_addresses_of_both_families_that_belong_to_nobody() -> None:
     assert found == {4: [(number("192.0.2.2"), 24)], 6: [(number("2001:db8::2"), 64)]}
 
 
-@pytest.mark.parametrize(("given"), [{"dst": "10.0.0.9"}, {"way": "out", "src": "10.0.0.9"}])
+@pytest.mark.parametrize(("given"), [{"dst": "10.0.0.9"}, {"direction": "out", "src": "10.0.0.9"}])
 def test_an_end_that_was_named_is_the_pod_s_address(given: dict[str, Any]) -> None:
     found = addresses(host(**given))
     assert found[4] == [(number("10.0.0.9"), 24)]
@@ -76,10 +76,10 @@ def test_an_end_that_was_named_is_the_pod_s_address(given: dict[str, Any]) -> No
     [
         {"dst": "127.0.0.1"},
         {"dst": "::1"},
-        {"way": "out", "src": "127.0.0.6"},
-        {"way": "out", "src": "::6"},
+        {"direction": "out", "src": "127.0.0.6"},
+        {"direction": "out", "src": "::6"},
         {"dst": "10.0.0.9", "iface": "net1"},
-        {"way": "out", "dst": "10.0.0.9"},
+        {"direction": "out", "dst": "10.0.0.9"},
     ],
 )
 def test_what_is_no_address_of_eth0(given: dict[str, Any]) -> None:
@@ -194,7 +194,7 @@ def test_a_way_of_dialling_that_was_named(word: str, bind: str | None, spoofs: b
 
 def test_ids_of_the_flags_are_the_sidecar_s_but_for_a_packet_that_somebody_sends() -> None:
     assert conduct(NOBODY, uid=5, gid=6).uid == 5
-    assert conduct(NOBODY, uid=5, way="out").uid == 1337
+    assert conduct(NOBODY, uid=5, direction="out").uid == 1337
     assert conduct(NOBODY, uid=5, sidecar_uid=7, sidecar_gid=0).uid == 7
     assert conduct(NOBODY, sidecar_gid=0).gid == 0
 
@@ -205,6 +205,6 @@ def test_a_mark_and_ports_of_the_flags() -> None:
 
 
 def test_what_it_was_taken_from_is_said() -> None:
-    said = conduct_for(spec(), Packet(), PodSettings(), 4)[1]
+    said = sidecar_behaviour(spec(), Packet(), PodSettings(), 4)[1]
     assert said.endswith("keeps the client's address, mark 0x539: as the spec says")
-    assert "as far as the rules tell" in conduct_for(NOBODY, Packet(), PodSettings(), 4)[1]
+    assert "as far as the rules tell" in sidecar_behaviour(NOBODY, Packet(), PodSettings(), 4)[1]

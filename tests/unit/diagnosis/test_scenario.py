@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from meshnet.diagnosis.scenario import predict, read_cases
+from meshnet.diagnosis.scenario import parse_cases, predict
 from meshnet.model.cidr import parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.marks import Mark
@@ -32,13 +32,13 @@ TOPOLOGY = {"client": "10.0.0.2/24 on eth0", "pod": "10.0.0.10/24 on eth0, defau
 
 
 def one(case=None, **topology):
-    (found,) = read_cases(json.dumps({"topology": TOPOLOGY | topology, "cases": [CASE | (case or {})]}), "x.json")
+    (found,) = parse_cases(json.dumps({"topology": TOPOLOGY | topology, "cases": [CASE | (case or {})]}), "x.json")
     return found
 
 
 def refused(text):
     with pytest.raises(UsageError) as error:
-        read_cases(text if isinstance(text, str) else json.dumps(text), "x.json")
+        parse_cases(text if isinstance(text, str) else json.dumps(text), "x.json")
     assert error.value.hint
     return error.value.message
 
@@ -48,13 +48,13 @@ def test_a_whole_one():
     (measured,), (lookup,) = case.measured, case.host.lookups
     assert (case.client, case.host.links[1].addresses[0].prefix) == (parse_address("10.0.0.2")[1], 24)
     assert (lookup.mark, lookup.table) == (Mark(0x539, 0xFFF), 77)
-    assert (case.conduct.gid, case.conduct.uses_client_address, case.conduct.mark, case.conduct.connect_to) == (
+    assert (case.behaviour.gid, case.behaviour.uses_client_address, case.behaviour.mark, case.behaviour.connect_to) == (
         9,
         True,
         1337,
         None,
     )
-    assert case.conduct.bind == parse_address("127.0.0.6")[1]
+    assert case.behaviour.bind == parse_address("127.0.0.6")[1]
     assert (measured.proxy_uid, measured.route_localnet, measured.outcome) == (7, 1, "loop")
 
 
@@ -62,36 +62,39 @@ def test_what_is_usual_is_taken_where_nothing_is_said():
     assert [(lookup.mark, lookup.table) for lookup in one().host.lookups] == [(Mark(1337, 0xFFFFFFFF), 133)]
     assert one({"policy_routing": False}).host.lookups == ()
     plain = PROXY | {"bind": None, "original_src_mark": None, "dials": "127.0.0.1:8080"}
-    conduct = one({"proxy": plain}).conduct
+    conduct = one({"proxy": plain}).behaviour
     assert (conduct.bind, conduct.mark, conduct.connect_to) == (None, 0, (0x7F000001, 8080))
 
 
 def test_no_case_is_a_scenario_too():
-    assert read_cases(json.dumps({"topology": TOPOLOGY, "cases": []}), "x") == ()
+    assert parse_cases(json.dumps({"topology": TOPOLOGY, "cases": []}), "x") == ()
 
 
 @pytest.mark.parametrize("text", ["", "{", "nul", "[" * 100_000])
 def test_what_is_no_json(text):
-    assert "is no JSON" in refused(text)
+    assert "is not valid JSON" in refused(text)
 
 
 @pytest.mark.parametrize(
     ("document", "said"),
     [
-        ([], "topology isn't of the form"),
-        ({}, "topology has no topology"),
-        ({"topology": {}}, "topology has no client"),
-        ({"topology": TOPOLOGY}, "topology has no cases"),
-        ({"topology": TOPOLOGY | {"client": ""}, "cases": []}, "topology isn't of the form"),
-        ({"topology": TOPOLOGY | {"client": 7}, "cases": []}, "topology isn't of the form"),
+        ([], "topology: a value has the wrong type"),
+        ({}, "topology: missing field topology"),
+        ({"topology": {}}, "topology: missing field client"),
+        ({"topology": TOPOLOGY}, "topology: missing field cases"),
+        ({"topology": TOPOLOGY | {"client": ""}, "cases": []}, "topology: a value has the wrong type"),
+        ({"topology": TOPOLOGY | {"client": 7}, "cases": []}, "topology: a value has the wrong type"),
         ({"topology": TOPOLOGY | {"client": "fd00::2"}, "cases": []}, "not an IPv4 address"),
-        ({"topology": TOPOLOGY | {"pod": "10.0.0.1"}, "cases": []}, "topology isn't of the form"),
-        ({"topology": TOPOLOGY, "cases": 7}, "isn't of the form"),
-        ({"topology": TOPOLOGY, "cases": [CASE, {}]}, "cases[1] has no proxy"),
-        ({"topology": TOPOLOGY, "cases": [CASE, CASE | {"measured": [{}]}]}, "cases[1] has no proxy_uid"),
+        ({"topology": TOPOLOGY | {"pod": "10.0.0.1"}, "cases": []}, "topology: a value has the wrong type"),
+        ({"topology": TOPOLOGY, "cases": 7}, "wrong type"),
+        ({"topology": TOPOLOGY, "cases": [CASE, {}]}, "cases[1]: missing field proxy"),
+        ({"topology": TOPOLOGY, "cases": [CASE, CASE | {"measured": [{}]}]}, "cases[1]: missing field proxy_uid"),
         ({"topology": TOPOLOGY, "cases": [CASE | {"proxy": PROXY | {"bind": "x"}}]}, "cases[0]: "),
         ({"topology": TOPOLOGY, "cases": [CASE | {"proxy": PROXY | {"dials": "127.0.0.1"}}]}, "cases[0]"),
-        ({"topology": TOPOLOGY, "cases": [CASE | {"proxy": PROXY | {"gid": "x"}}]}, "cases[0] isn't of the form"),
+        (
+            {"topology": TOPOLOGY, "cases": [CASE | {"proxy": PROXY | {"gid": "x"}}]},
+            "cases[0]: a value has the wrong type",
+        ),
     ],
 )
 def test_what_is_no_scenario_is_said_with_its_place(document, said):
@@ -103,7 +106,7 @@ FOLDER = conformance.FOLDER / "original-source"
 
 def cases():
     path = FOLDER / "cases.json"
-    return read_cases(path.read_text(), "cases.json") if path.exists() else [None]
+    return parse_cases(path.read_text(), "cases.json") if path.exists() else [None]
 
 
 def outcomes(case, rules):
