@@ -86,8 +86,8 @@ def told(found: ComparisonResult) -> str:
     one = found.difference
     if one is None:
         return ""
-    paths = [[f"{h.table} {h.chain}:{h.number} {h.verdict}" for h in trace.hops] for trace in (one.one, one.other)]
-    return f"{one.what}: {one.flow} {one.flow.state} {one.more} {paths}"
+    paths = [[f"{h.table} {h.chain}:{h.number} {h.verdict}" for h in trace.hops] for trace in (one.left, one.right)]
+    return f"{one.summary}: {one.flow} {one.flow.state} {one.conditions} {paths}"
 
 
 def document(name: str) -> Spec:
@@ -154,8 +154,8 @@ def test_without_a_listener_nothing_slips_by() -> None:
     behind = (*place[:2], place[2] + 1)
     assert _rule(whole, behind).comment.endswith(".no-listener")
     found = compare(Side(on_iptables(program, 4), there), Side(without(whole, *behind), there)).difference
-    assert found is not None and found.more == ("and nobody listens where TPROXY leads",)
-    assert (found.one.disposition, found.other.disposition) == ("dropped", "direct")
+    assert found is not None and found.conditions == ("and nobody listens where TPROXY leads",)
+    assert (found.left.disposition, found.right.disposition) == ("dropped", "direct")
 
 
 def _rule(held: RuleSet, at: tuple[int, ...]):

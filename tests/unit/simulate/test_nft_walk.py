@@ -137,7 +137,7 @@ def test_out_of_reach_in_a_table_with_several_base_chains() -> None:
             chain("f", "", "drop"),
         )
     )[0]
-    found = {f"{item.place.chain} {item.place.number}": item for item in find_unreachable_rules(held, [host()])}
+    found = {f"{item.position.chain} {item.position.number}": item for item in find_unreachable_rules(held, [host()])}
     assert set(found) == {"b 2", "e 1", "f 1"}
     assert [taker.number for taker in found["b 2"].shadowed_by] == [1]
     assert found["e 1"].undecided_reason and found["f 1"].in_unused_chain
