@@ -7,7 +7,7 @@
     for finding in meshnet.doctor(netns="pod"):
         print(finding.summary, finding.fix)
 
-docs/guides/python.md shows the most common tasks. Each name is loaded when it is first used.
+docs/guides/python.md shows the most common tasks. The names below are imported lazily, on first use.
 """
 
 __version__ = "0.1.0"
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from meshnet.sandbox.call import RunResult as RunResult
     from meshnet.sandbox.call import run as run
 else:
-    _NAMES = {
+    _EXPORTS_BY_MODULE = {
         "meshnet.api": "apply compare compile diff doctor explain load remove trace verify watch",
         "meshnet.diagnosis.packet": "Packet",
         "meshnet.diagnosis.pod": "PodSettings",
@@ -51,10 +51,10 @@ else:
         "meshnet.model.spec": "Spec",
         "meshnet.sandbox.call": "RunResult run",
     }
-    __all__ = sorted(" ".join(_NAMES.values()).split())
+    __all__ = sorted(" ".join(_EXPORTS_BY_MODULE.values()).split())
 
     def __getattr__(name):
-        for module, names in _NAMES.items():
+        for module, names in _EXPORTS_BY_MODULE.items():
             if name in names.split():
                 from importlib import import_module
 

@@ -1,4 +1,4 @@
-"""``python -m meshnet`` and the console script ``meshnet``."""
+"""The entry point of ``python -m meshnet`` and of the ``meshnet`` console script."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import sys
 
 
 def run() -> None:
-    """Run the command line. Loading it takes half of a short command's time, so Ctrl-C is handled here as well."""
+    """Run the CLI, and exit cleanly on Ctrl-C even while it is still being imported."""
     try:
-        from meshnet.cli.main import run as command_line
+        from meshnet.cli.main import run as run_cli
 
-        command_line()
+        run_cli()
     except KeyboardInterrupt:
         sys.stderr.write("meshnet: interrupted\n")
-        sys.exit(130)
+        sys.exit(130)  # 128 + SIGINT
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
-"""The functions of ``import meshnet``. The commands call the same ones.
+"""The public functions of ``import meshnet``. The CLI commands call the same functions.
 
-``netns`` is a network namespace by name or path, ``pid`` that of a process; without either it is the current one.
+Select a network namespace with ``netns`` (a name or path) or ``pid`` (a process in it). The default is the current
+namespace.
 """
 
 from __future__ import annotations
@@ -34,23 +35,24 @@ if TYPE_CHECKING:
     from meshnet.model.facts import Facts
     from meshnet.model.flow import Flow
     from meshnet.model.sockets import ListeningSocket
-    from meshnet.probe.trace import LivePacket, Traced
+    from meshnet.probe.trace import LivePacket, TraceResult
     from meshnet.probe.verify import Verification
     from meshnet.reconciler.changes import Changes
-    from meshnet.reconciler.compiled import Compiled
-    from meshnet.reconciler.in_force import InForce
+    from meshnet.reconciler.compiled import CompileResult
+    from meshnet.reconciler.in_force import ActiveRules
     from meshnet.reconciler.session import BackendOption as Backend
 
     File = str | PathLike[str]
     Rules = Spec | Subject | File
 
-LARGEST_FILE = 64 * 1024 * 1024
+MAX_FILE_BYTES = 64 * 1024 * 1024
+EPHEMERAL_PORTS = range(32768, 61000)  # the default ip_local_port_range
 
 
 def load(file: File) -> Spec:
-    """Return the spec in a YAML or JSON file; ``-`` is standard input.
+    """Load a spec from a YAML or JSON file, or from standard input if ``file`` is ``-``.
 
-    SpecError has all problems at once, each with its line.
+    Raises SpecError if the spec is invalid. The error lists every problem with its line number.
 
         spec = meshnet.load("pod.yaml")
         print(spec.inbound.port)
@@ -67,47 +69,49 @@ def compile(  # noqa: A001 (meshnet.compile)
     pid: int | None = None,
     backend: Backend = "auto",
     families: tuple[Family, ...] = (4, 6),
-) -> Compiled:
-    """Return exactly what would be applied to a namespace that has no rules of meshnet's yet.
+) -> CompileResult:
+    """Return the rules and routes that a spec would add to an empty namespace.
 
-    Without ``netns`` and ``pid`` no namespace is looked at, and ``families: auto`` in the spec means both.
+    Without ``netns`` or ``pid``, no namespace is inspected, and ``families: auto`` means both IPv4 and IPv6.
 
         plan = meshnet.compile(spec)
         print(plan)
         for rule in plan.rules:
             print(rule.chain, rule.rule, rule.origin)
     """
-    from meshnet.reconciler.compiled import compiled
+    from meshnet.reconciler.compiled import compile_for_backend
 
-    return compiled(spec, _facts(spec, netns, pid), backend, families)
+    return compile_for_backend(spec, _gather_facts(spec, netns, pid), backend, families)
 
 
 def apply(spec: Spec, *, netns: str | None = None, pid: int | None = None, backend: Backend = "auto") -> Changes:
-    """Make a namespace do what a spec says, all or nothing, and return what was changed.
+    """Apply a spec to a namespace and return the changes made.
 
-    If it fails, the namespace is as it was, and the error says so.
+    If a step fails, all changes are rolled back and a MeshnetError is raised.
 
         changes = meshnet.apply(spec, netns="pod")
         print(len(changes), "changes on", changes.backend)
     """
-    from meshnet.reconciler.changes import changes_of
+    from meshnet.reconciler.changes import describe_changes
     from meshnet.reconciler.session import Session
 
     with Session(namespace_ref(netns, pid), backend) as session:
-        return changes_of(session, session.apply(spec).changes)
+        return describe_changes(session, session.apply(spec).changes)
 
 
 def diff(spec: Spec, *, netns: str | None = None, pid: int | None = None, backend: Backend = "auto") -> Changes:
-    """Return what ``apply`` would change, and change nothing.
+    """Return the changes that ``apply`` would make, without making them.
 
-    for difference in meshnet.diff(spec, netns="pod"):
-        print("missing" if difference.missing else "unexpected", difference.entry)
+    The result is falsy if the namespace already matches the spec.
+
+        for difference in meshnet.diff(spec, netns="pod"):
+            print("missing" if difference.missing else "unexpected", difference.entry)
     """
-    from meshnet.reconciler.changes import changes_of
+    from meshnet.reconciler.changes import describe_changes
     from meshnet.reconciler.session import Session
 
     with Session(namespace_ref(netns, pid), backend) as session:
-        return changes_of(session, session.changes(spec))
+        return describe_changes(session, session.changes(spec))
 
 
 def remove(
@@ -121,21 +125,21 @@ def remove(
 ) -> Changes:
     """Remove everything meshnet added to a namespace, whichever spec it came from.
 
-    ``drain`` intercepts nothing new and waits at most so many seconds until the intercepted connections have ended;
-    ``progress`` is called with the number of open ones whenever it changes.
+    If ``drain`` is set, first stop intercepting new connections and wait up to that many seconds for the open ones to
+    close. ``progress`` is called whenever the number of open connections changes.
 
         meshnet.remove(netns="pod")
     """
-    from meshnet.reconciler.changes import changes_of
+    from meshnet.reconciler.changes import describe_changes
     from meshnet.reconciler.session import Session
 
-    place = namespace_ref(netns, pid)
+    location = namespace_ref(netns, pid)
     if drain is not None and not dry_run:
         from meshnet.reconciler.drain import drain as drain_namespace
 
-        return drain_namespace(place, backend, drain, progress)
-    with Session(place, backend) as session:
-        return changes_of(session, session.removal_changes() if dry_run else session.remove().changes)
+        return drain_namespace(location, backend, drain, progress)
+    with Session(location, backend) as session:
+        return describe_changes(session, session.removal_changes() if dry_run else session.remove().changes)
 
 
 def verify(
@@ -147,39 +151,48 @@ def verify(
     backend: Backend = "auto",
     progress: Callable[[int, int], None] = lambda *_: None,
 ) -> Verification:
-    """Send real packets for every flow that matters to a spec, and return where each lands.
+    """Send test packets through a namespace, and return whether each one went where the spec predicts.
 
-    The namespace needs neither the application nor the proxy, and both may be running. ``peer`` is the namespace to
-    send from; by default one is created and removed. ``progress`` is called with how many of how many packets have
-    landed.
+    This works whether or not the application and the proxy are running. ``peer`` is the namespace to send inbound
+    packets from, by default a temporary one. ``progress`` is called with (packets done, total).
 
         result = meshnet.verify(spec, netns="pod")
         assert result.ok, result
     """
     from meshnet.kernel.sockets import listening_sockets
-    from meshnet.probe.beside import verify_beside
+    from meshnet.probe.beside import verify_by_tracing
     from meshnet.probe.verify import UntouchedRule
     from meshnet.probe.verify import verify as send_probes
     from meshnet.reconciler.session import Session
 
     with Session(namespace_ref(netns, pid), backend) as session:
-        settled, families = session.resolve(spec)
+        resolved, families = session.resolve(spec)
         drift = len(session.changes(spec).differences)
-        notices = [f"the namespace differs from the spec in {drift} places (meshnet diff)"] if drift else []
-        before = session.counters()
-        with _opened(peer) as far:
+        notices = (
+            [f"the namespace does not match the spec; run `meshnet diff` to see the {drift} differences"]
+            if drift
+            else []
+        )
+        counters_before = session.counters()
+        with _open_peer(peer) as peer_namespace:
             try:
-                found = send_probes(session.namespace, settled, families, peer=far, progress=progress)
-            except BusyError:  # the proxy is running
-                subject, known = _subject_of(session.namespace, traceable=True)
-                rules = [rules for rules in subject.rules if rules.family in families]
+                result = send_probes(session.namespace, resolved, families, peer=peer_namespace, progress=progress)
+            except BusyError:  # a port is in use, so the proxy is running
+                subject, active = _read_namespace(session.namespace, traceable=True)
+                rules = [rule_set for rule_set in subject.rules if rule_set.family in families]
                 sockets = listening_sockets(session.namespace)
-                found = verify_beside(
-                    session.namespace, settled, rules, known.numbers, sockets, peer=far, progress=progress
+                result = verify_by_tracing(
+                    session.namespace,
+                    resolved,
+                    rules,
+                    active.rule_numbers,
+                    sockets,
+                    peer=peer_namespace,
+                    progress=progress,
                 )
-                notices.append("the proxy is running: the rules that each packet met tell where it went")
-        untouched = tuple(UntouchedRule(**rule) for rule in session.untouched_rules(before))
-        return replace(found, backend=session.backend, rules_untouched=untouched, notices=tuple(notices))
+                notices.append("the proxy is running, so results come from tracing each packet through the rules")
+        untouched = tuple(UntouchedRule(**rule) for rule in session.untouched_rules(counters_before))
+        return replace(result, backend=session.backend, rules_untouched=untouched, notices=tuple(notices))
 
 
 def explain(
@@ -192,10 +205,10 @@ def explain(
     backend: Backend = "auto",
     pod: PodSettings | None = None,
 ) -> Explanation:
-    """Return what happens to a packet, and why: every rule that matches, and how it ends.
+    """Simulate a packet, and return the rules it matches and its outcome.
 
-    ``rules`` is a spec, or a file of rules as iptables-save or nft list prints them; without it they are the ones in
-    force in a namespace. ``conversation`` follows the whole connection, with the sidecar and all answers.
+    ``rules`` is a spec, or a file of iptables-save or ``nft list`` output. By default, the namespace's active rules are
+    used. With ``conversation``, simulate the whole connection, including the sidecar and the replies.
 
         explanation = meshnet.explain(spec, meshnet.Packet(dst="10.0.0.9", dport=80))
         print(explanation.result, [hop.rule for hop in explanation.hops])
@@ -206,19 +219,21 @@ def explain(
     from meshnet.kernel.sockets import listening_sockets
 
     packet, pod = packet or Packet(), pod or PodSettings()
-    explained = explanation.explain_connection if conversation else explanation.explain
+    simulate = explanation.explain_connection if conversation else explanation.explain
     if rules is not None:
         _require_no_namespace(netns, pid)
-        return explained(subject_of(rules, (packet.family,), backend), packet, pod)
-    with _readable_namespace("explain", netns, pid, pod) as namespace:
-        subject, _ = _subject_of(namespace)
+        return simulate(load_subject(rules, (packet.family,), backend), packet, pod)
+    with _open_for_inspection("explain", netns, pid, pod) as namespace:
+        subject, _ = _read_namespace(namespace)
         sockets = listening_sockets(namespace)
-    found = explained(subject, packet, pod)
-    first = found.steps[0]
-    if first.end != "delivered" or _taking(sockets, found.flow, first.port, parse_address(first.destination)[1]):
-        return found
-    note = f"nothing listens on port {first.port} in this namespace, so the connection fails (see meshnet doctor)"
-    return replace(found, notes=(*found.notes, note))
+    result = simulate(subject, packet, pod)
+    first_step = result.steps[0]
+    if first_step.end != "delivered" or _find_listeners(
+        sockets, result.flow, first_step.port, parse_address(first_step.destination)[1]
+    ):
+        return result
+    note = f"nothing listens on port {first_step.port} in this namespace, so the connection fails (see meshnet doctor)"
+    return replace(result, notes=(*result.notes, note))
 
 
 def doctor(
@@ -231,11 +246,11 @@ def doctor(
     envoy_config: File | None = None,
     thorough: bool = False,
 ) -> Diagnosis:
-    """Return what is wrong with a pod, or with rules.
+    """Check a pod or a set of rules for problems, and return the findings.
 
-    Without ``rules`` the namespace of a pod is examined: its rules, routes, listening sockets and proxy. Nothing is
-    changed. ``envoy_config`` is the output of Envoy's ``/config_dump``; by default Envoy's admin port is asked.
-    ``thorough`` searches for rules that no packet reaches.
+    Without ``rules``, inspect the namespace's rules, routes, listening sockets and proxy. Nothing is changed.
+    ``envoy_config`` is a file with Envoy's ``/config_dump``, which is otherwise fetched from Envoy's admin port.
+    With ``thorough``, also search for unreachable rules.
 
         for finding in meshnet.doctor(netns="pod"):
             print(finding.summary, finding.fix)
@@ -246,46 +261,47 @@ def doctor(
     pod = pod or PodSettings()
     if rules is not None:
         _require_no_namespace(netns, pid)
-        return diagnose(subject_of(rules, (4, 6), backend), pod, thorough=thorough)
-    with _readable_namespace("doctor", netns, pid, pod) as namespace:
-        subject, found = _subject_of(namespace)
-        observed = _observed_pod(namespace, subject, found, envoy_config)
+        return diagnose(load_subject(rules, (4, 6), backend), pod, thorough=thorough)
+    with _open_for_inspection("doctor", netns, pid, pod) as namespace:
+        subject, active = _read_namespace(namespace)
+        observed = _observe_pod(namespace, subject, active, envoy_config)
     return diagnose_pod(
-        observed, pod, found.intercepting, thorough=thorough, prefix=namespace_ref(netns, pid).command_prefix
+        observed, pod, active.intercepting, thorough=thorough, prefix=namespace_ref(netns, pid).command_prefix
     )
 
 
-def _observed_pod(namespace: Namespace, subject: Subject, found: InForce, envoy_config: File | None) -> ObservedPod:
+def _observe_pod(namespace: Namespace, subject: Subject, active: ActiveRules, envoy_config: File | None) -> ObservedPod:
+    """Collect the pod state that ``doctor`` checks: rules, listening sockets, Envoy's config and conntrack usage."""
     from meshnet.diagnosis.envoy import read_config
     from meshnet.diagnosis.observed import ObservedPod
     from meshnet.kernel.sockets import listening_sockets
-    from meshnet.probe.envoy_admin import PORTS, config_dump
-    from meshnet.probe.host import tracked_connections
+    from meshnet.probe.envoy_admin import ADMIN_PORTS, fetch_config_dump
+    from meshnet.probe.host import conntrack_usage
 
     sockets = listening_sockets(namespace)
     if envoy_config is not None:
-        envoy = read_config(*read_text(envoy_config, "configuration of Envoy"))
+        envoy = read_config(*read_text(envoy_config, "config dump"))
     else:
-        ports = {item.port for item in sockets if item.transport == "tcp"}
-        text = config_dump(namespace, [port for port in PORTS if port in ports])
+        ports = {listener.port for listener in sockets if listener.transport == "tcp"}
+        text = fetch_config_dump(namespace, [port for port in ADMIN_PORTS if port in ports])
         try:
             envoy = read_config(text, "Envoy's admin port") if text else ()
         except UsageError:
-            envoy = ()  # another program has this port
-    return ObservedPod(subject, sockets, envoy, tracked_connections(namespace), found.unread)
+            envoy = ()  # the program on this port is not Envoy
+    return ObservedPod(subject, sockets, envoy, conntrack_usage(namespace), active.foreign_tables)
 
 
 def compare(
-    one: Rules,
-    other: Rules,
+    first: Rules,
+    second: Rules,
     *,
     family: Family | None = None,
     backend: Backend = "auto",
     pod: PodSettings | None = None,
 ) -> Comparison:
-    """Return whether two specs or files of saved rules treat every packet alike, and if not, a packet that shows it.
+    """Check whether two specs or rule files treat every packet alike. If not, the result has a counterexample.
 
-    ``family`` is that of saved rules whose text doesn't say it.
+    ``family`` is the IP family to assume for saved rules if it can't be detected from the file.
 
         comparison = meshnet.compare("before.txt", "after.txt")
         if not comparison.equal:
@@ -294,15 +310,15 @@ def compare(
     from meshnet.diagnosis import comparison
     from meshnet.diagnosis.pod import PodSettings
 
-    _require_one_stdin(one, other)
-    subjects = [subject_of(rules, (4, 6), backend, family) for rules in (one, other)]
+    _reject_double_stdin(first, second)
+    subjects = [load_subject(rules, (4, 6), backend, family) for rules in (first, second)]
     return comparison.compare(subjects[0], subjects[1], pod or PodSettings())
 
 
-def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, peer: str | None = None) -> Traced:
-    """Send a packet and return the rules that it met, by the kernel's own account, beside the predicted ones.
+def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, peer: str | None = None) -> TraceResult:
+    """Send a packet, and return both the rules it really matched in the kernel and the predicted ones.
 
-    A packet that enters the pod is sent from the namespace ``peer``.
+    An inbound packet is sent from the ``peer`` namespace.
 
         traced = meshnet.trace(meshnet.Packet(direction="out", uid=1000, dst="203.0.113.9", dport=443), netns="pod")
         assert traced.agree, traced
@@ -313,128 +329,157 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
     from meshnet.simulate.walk import Pod
 
     if packet.proto == "icmp" or packet.state != "NEW":
-        raise UsageError("trace sends the first packet of a connection", hint="meshnet explain answers for others")
-    # An unanswered packet stays in conntrack for two minutes. A second one from the same port would belong to it, and
-    # nat's rules would not be asked again. The range is that of ip_local_port_range.
-    packet = replace(packet, sport=packet.sport or 32768 + int.from_bytes(os.urandom(4), "big") % 28232)
-    with _traced_namespace(netns, pid) as namespace, _opened(peer) as far:
-        subject, found = _subject_of(namespace, traceable=True)
+        raise UsageError(
+            "trace only supports the first packet of a TCP or UDP connection",
+            hint="use `meshnet explain` for ICMP and for states other than NEW",
+        )
+    # Default to a random source port. An unanswered packet stays in conntrack for two minutes, and a second packet from
+    # the same port would reuse that entry and skip the nat table.
+    random_port = EPHEMERAL_PORTS[int.from_bytes(os.urandom(4), "big") % len(EPHEMERAL_PORTS)]
+    packet = replace(packet, sport=packet.sport or random_port)
+    with _open_for_tracing(netns, pid) as namespace, _open_peer(peer) as peer_namespace:
+        subject, active = _read_namespace(namespace, traceable=True)
         assert subject.host is not None
         flow = packet.flow(subject.host)
         predicted = Pod(subject.rules, subject.host).walk(flow)
-        events = tracing.follow(namespace, flow, far, found.numbers(flow.family))
-        real = tracing.seen(events, subject.ruleset(flow.family))
+        events = tracing.send_and_trace(namespace, flow, peer_namespace, active.rule_numbers(flow.family))
+        real = tracing.matched_rules(events, subject.ruleset(flow.family))
         sockets = listening_sockets(namespace) if predicted.end == "delivered" else ()
     path = describe_trace(predicted, subject)
-    traced = tracing.Traced(flow, path.result, path.sentence, tracing.predicted(predicted), real, subject.notes)
+    result = tracing.TraceResult(
+        flow, path.result, path.sentence, tracing.predicted_rules(predicted), real, subject.notes
+    )
     if predicted.end != "delivered":
-        return traced
-    taking = _taking(sockets, flow, predicted.port, predicted.to)
-    if not taking:
-        return replace(traced, refused=predicted.port)
-    return replace(traced, listener=f"{taking[0].process or 'a process of another pod'} on {taking[0]}")
+        return result
+    listeners = _find_listeners(sockets, flow, predicted.port, predicted.to)
+    if not listeners:
+        return replace(result, refused=predicted.port)
+    return replace(result, listener=f"{listeners[0].process or 'an unknown process'} on {listeners[0]}")
 
 
 def watch(
     matches: str = "", *, family: Family = 4, netns: str | None = None, pid: int | None = None
 ) -> Iterator[LivePacket]:
-    """Return an iterator over live packets: their ends, the rules that each of them meets, and the result.
+    """Return an iterator over live packets, each with its endpoints, the rules it matched and its outcome.
 
-    ``matches`` says which packets, in nft's words; by default all of them.
+    ``matches`` is an nft match expression that selects the packets. By default, all packets are reported.
 
         for packet in meshnet.watch("tcp dport 80", netns="pod"):
             print(packet.source, packet.result)
     """
     if set("{};\n\"'\\#") & set(matches):
-        raise UsageError("only matches select packets", hint="such as 'tcp dport 80' (nft(8), PAYLOAD EXPRESSIONS)")
-    return _watched(matches, family, netns, pid)
+        raise UsageError(
+            f"invalid filter {matches!r}: braces, quotes, semicolons, backslashes, # and newlines are not allowed",
+            hint="use a plain nft match such as 'tcp dport 80' (see PAYLOAD EXPRESSIONS in nft(8))",
+        )
+    return _watch_packets(matches, family, netns, pid)
 
 
-def _watched(matches: str, family: Family, netns: str | None, pid: int | None) -> Iterator[LivePacket]:
-    from meshnet.probe.trace import live
+def _watch_packets(matches: str, family: Family, netns: str | None, pid: int | None) -> Iterator[LivePacket]:
+    """Yield live packets. This is separate from ``watch`` so that an invalid filter fails before iteration starts."""
+    from meshnet.probe.trace import watch_packets
 
-    with _traced_namespace(netns, pid) as namespace:
-        subject, found = _subject_of(namespace, traceable=True)
-        yield from live(namespace, family, matches, subject.ruleset(family), found.numbers(family))
+    with _open_for_tracing(netns, pid) as namespace:
+        subject, active = _read_namespace(namespace, traceable=True)
+        yield from watch_packets(namespace, family, matches, subject.ruleset(family), active.rule_numbers(family))
 
 
-def read_text(file: File, what: str, *, errors: str = "strict") -> tuple[str, str]:
-    """Return the text of a file that a user named, or of standard input for ``-``, and its name in messages."""
+def read_text(file: File, kind: str, *, errors: str = "strict") -> tuple[str, str]:
+    """Read a UTF-8 file, or standard input for ``-``, and return (text, display name).
+
+    ``kind`` describes the expected content in error messages, such as "spec". ``errors`` is passed to ``bytes.decode``.
+    Raises UsageError if the file is unreadable, too large or not text.
+    """
     name = "<stdin>" if file == "-" else str(file)
     try:
         if file == "-":
-            data = sys.stdin.buffer.read(LARGEST_FILE + 1)
+            data = sys.stdin.buffer.read(MAX_FILE_BYTES + 1)
         else:
-            with open(file, "rb") as opened:
-                data = opened.read(LARGEST_FILE + 1)
-        if len(data) > LARGEST_FILE:
-            raise UsageError(f"{name} is larger than {LARGEST_FILE >> 20} MiB", hint=f"is this a {what}?")
+            with open(file, "rb") as stream:
+                data = stream.read(MAX_FILE_BYTES + 1)
+        if len(data) > MAX_FILE_BYTES:
+            raise UsageError(
+                f"{name} is larger than {MAX_FILE_BYTES >> 20} MiB", hint=f"check that it is the right {kind} file"
+            )
         if b"\0" in data:
-            raise UsageError(f"{name} is not text (byte {data.index(0)} is 0)", hint=f"is this a {what}?")
+            raise UsageError(
+                f"{name} is not text: NUL byte at offset {data.index(0)}",
+                hint=f"check that it is the right {kind} file",
+            )
         return data.decode("utf-8", errors), name
     except OSError as error:
         is_namespace = "/" not in name and Path("/run/netns", name).exists()
         hint = (
-            f"a network namespace has this name: --netns {name}"
+            f"if you meant the network namespace, use --netns {name}"
             if is_namespace
-            else f"a {what}'s file name, or - for stdin"
+            else f"pass the path of the {kind} file, or - for stdin"
         )
-        raise UsageError(f"can't read {name}: {error.strerror}", hint) from error
+        raise UsageError(f"cannot read {name}: {error.strerror}", hint) from error
     except UnicodeDecodeError as error:
-        raise UsageError(f"{name} is not UTF-8 (byte {error.start})", f"save the {what} as UTF-8") from error
+        raise UsageError(
+            f"{name} is not UTF-8: invalid byte at offset {error.start}", f"save the {kind} as UTF-8"
+        ) from error
 
 
-def subject_of(
+def load_subject(
     rules: Rules, families: tuple[Family, ...] = (4, 6), backend: Backend = "auto", family: Family | None = None
 ) -> Subject:
-    """Return what a caller asks about. Saved rules are of one ``family``, a spec's of ``families``."""
+    """Return the rules to analyse (a Subject), given a spec, a spec file or a file of saved rules.
+
+    A spec is compiled for ``families`` and ``backend``. ``family`` is the IP family of a file of saved rules.
+    """
     from meshnet.diagnosis.subject import Subject, is_saved_rules, rules_from_spec, rules_from_text
     from meshnet.spec.load import load_text
 
     if isinstance(rules, Subject):
         return rules
     if not isinstance(rules, Spec):
-        # A comment in a rule may have any bytes: the kernel takes it as it is, and iptables-save prints it so.
+        # Rule comments can contain invalid UTF-8, which iptables-save prints unchanged.
         text, name = read_text(rules, "spec or rule set", errors="replace")
         if is_saved_rules(text):
             return rules_from_text(text, name, family)
         rules = load_text(text, name)
-    return rules_from_spec(rules, families, backend, _facts_of_machine(rules))
+    return rules_from_spec(rules, families, backend, _local_facts(rules))
 
 
 def saved_rules(rules: File | None, rules6: File | None) -> Subject:
-    """Return the rules in files that ``iptables-save`` and ``ip6tables-save`` have written."""
+    """Load and combine an iptables-save file and an ip6tables-save file. Either may be None."""
     from meshnet.diagnosis.subject import merge_subjects, rules_from_text
 
-    _require_one_stdin(rules, rules6)
+    _reject_double_stdin(rules, rules6)
     files: tuple[tuple[Family, File | None], ...] = ((4, rules), (6, rules6))
     texts = [(*read_text(file, "rule set", errors="replace"), family) for family, file in files if file is not None]
     return merge_subjects([rules_from_text(*text) for text in texts])
 
 
-def _require_one_stdin(one: object, other: object) -> None:
-    if one == other == "-":
-        raise UsageError("standard input is one file", hint="a file's name for the other one")
+def _reject_double_stdin(first: object, second: object) -> None:
+    if first == second == "-":
+        raise UsageError("only one of the two files can be standard input (-)", hint="pass a path for the other file")
 
 
-def _facts(spec: Spec, netns: str | None, pid: int | None) -> Facts:
+def _gather_facts(spec: Spec, netns: str | None, pid: int | None) -> Facts:
+    """Return the facts that the compiler needs about the given namespace, or about this machine if none is given."""
     if netns is None and pid is None:
-        return _facts_of_machine(spec)
+        return _local_facts(spec)
     from meshnet.kernel.facts import gather_facts
     from meshnet.kernel.netlink import ROUTE, Netlink
 
-    place = namespace_ref(netns, pid)
-    with Netlink(ROUTE, "the node's routes") as outside, open_namespace(place) as namespace, namespace.entered():
-        facts = gather_facts(place)
+    location = namespace_ref(netns, pid)
+    with (
+        Netlink(ROUTE, "the node's routes") as node_netlink,
+        open_namespace(location) as namespace,
+        namespace.entered(),
+    ):
+        facts = gather_facts(location)
         if spec.inbound.excludes_node:
             from meshnet.kernel.node import with_node_addresses
 
-            facts = with_node_addresses(facts, outside)
+            facts = with_node_addresses(facts, node_netlink)
     return facts
 
 
-def _facts_of_machine(spec: Spec) -> Facts:
-    """Return what a spec leaves to a pod or its node, as if the pod were to start on this machine."""
+def _local_facts(spec: Spec) -> Facts:
+    """Return this machine's DNS resolvers and addresses, if the spec needs them, for compiling without a pod."""
     from meshnet.model.facts import Facts
 
     facts = Facts()
@@ -449,56 +494,71 @@ def _facts_of_machine(spec: Spec) -> Facts:
     return facts
 
 
-def _taking(sockets: Iterable[ListeningSocket], flow: Flow, port: int, address: int) -> list[ListeningSocket]:
-    """Return the sockets that take a packet of a flow that arrives at a port and address."""
-    own = [item for item in sockets if (item.transport, item.port) == (flow.transport, port)]
-    return [item for item in own if flow.family in item.families and item.address in (None, address)]
+def _find_listeners(sockets: Iterable[ListeningSocket], flow: Flow, port: int, address: int) -> list[ListeningSocket]:
+    """Return the listening sockets that would receive a flow delivered to ``address`` and ``port``."""
+    on_port = [listener for listener in sockets if (listener.transport, listener.port) == (flow.transport, port)]
+    return [
+        listener for listener in on_port if flow.family in listener.families and listener.address in (None, address)
+    ]
 
 
-def _readable_namespace(work: str, netns: str | None, pid: int | None, pod: PodSettings) -> Namespace:
-    given = {
+def _open_for_inspection(command: str, netns: str | None, pid: int | None, pod: PodSettings) -> Namespace:
+    """Open a namespace for ``command`` to inspect, after checking for the required capabilities.
+
+    Raises UsageError if ``pod`` overrides a setting that is read from the namespace itself.
+    """
+    overrides = {
         "addresses": pod.addresses,
         "route_localnet": pod.route_localnet is not None,
         "src_valid_mark": pod.src_valid_mark,
         "policy_route": not pod.policy_route,
     }
-    wrong = [name for name, is_given in given.items() if is_given]
-    if wrong:
-        raise UsageError(f"{' and '.join(wrong)}: the namespace says so itself", hint="these are for rules in a file")
-    place = namespace_ref(netns, pid)
-    needed = ("CAP_NET_ADMIN",) if place.kind == "own" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
-    require_capabilities(needed, work)
-    return open_namespace(place)
-
-
-def _subject_of(namespace: Namespace, *, traceable: bool = False) -> tuple[Subject, InForce]:
-    """UnsupportedError for rules that are to be ``traceable`` and have an order that the kernel doesn't tell."""
-    from meshnet.diagnosis.subject import Subject
-    from meshnet.probe.host import host_of
-    from meshnet.reconciler.in_force import rules_in_force
-
-    found = rules_in_force(namespace)
-    if traceable and found.unordered:
-        hint = "a rule set lives in one backend; meshnet doctor says where ours is"
-        raise UnsupportedError(found.unordered, hint=hint)
-    if traceable and found.tables and found.legacy:
-        raise UnsupportedError(
-            "rules are in iptables-legacy and in our table of nftables",
-            hint="the kernel tells of each by a way of its own, and not in which order; meshnet explain follows both",
+    conflicts = [name for name, is_set in overrides.items() if is_set]
+    if conflicts:
+        raise UsageError(
+            f"cannot override {' and '.join(conflicts)} when inspecting a live namespace",
+            hint="omit these settings; they only apply to a spec or a rules file",
         )
-    notes = (*found.notes, *found.unordered)
-    return Subject(str(namespace.ref), found.rules, notes=notes, host=host_of(namespace)), found
+    location = namespace_ref(netns, pid)
+    needed = ("CAP_NET_ADMIN",) if location.kind == "own" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
+    require_capabilities(needed, command)
+    return open_namespace(location)
 
 
-def _traced_namespace(netns: str | None, pid: int | None) -> Namespace:
+def _read_namespace(namespace: Namespace, *, traceable: bool = False) -> tuple[Subject, ActiveRules]:
+    """Read a namespace, and return its model for the simulator together with its active rules.
+
+    With ``traceable``, raises UnsupportedError if the rules span several backends whose order can't be determined.
+    """
+    from meshnet.diagnosis.subject import Subject
+    from meshnet.probe.host import read_host
+    from meshnet.reconciler.in_force import read_active_rules
+
+    active = read_active_rules(namespace)
+    if traceable and active.order_warnings:
+        hint = "keep all rules in one backend; `meshnet doctor` shows which backends are in use"
+        raise UnsupportedError(active.order_warnings, hint=hint)
+    if traceable and active.tables and active.has_legacy_rules:
+        raise UnsupportedError(
+            "cannot trace: the namespace has rules in both iptables-legacy and nftables",
+            hint="use `meshnet explain` instead; the kernel traces these backends separately, so the order is unknown",
+        )
+    notes = (*active.notes, *active.order_warnings)
+    return Subject(str(namespace.ref), active.rules, notes=notes, host=read_host(namespace)), active
+
+
+def _open_for_tracing(netns: str | None, pid: int | None) -> Namespace:
     require_capabilities(("CAP_NET_ADMIN", "CAP_SYS_ADMIN", "CAP_NET_RAW"), "trace")
     return open_namespace(namespace_ref(netns, pid))
 
 
-def _opened(peer: str | None) -> AbstractContextManager[Namespace | None]:
+def _open_peer(peer: str | None) -> AbstractContextManager[Namespace | None]:
+    """Return a context manager for the peer namespace, which yields None if no peer is given."""
     return open_namespace(namespace_ref(peer)) if peer else nullcontext()
 
 
 def _require_no_namespace(netns: str | None, pid: int | None) -> None:
     if netns is not None or pid is not None:
-        raise UsageError("a namespace has rules of its own", hint="either rules, or netns or pid")
+        raise UsageError(
+            "cannot use both a spec or rules file and a namespace", hint="pass either the file, or --netns or --pid"
+        )

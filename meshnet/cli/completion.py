@@ -1,4 +1,4 @@
-"""``completion``: the script that a shell sources."""
+"""The ``completion`` command."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import click
 @click.command()
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
-    """Print the completion script of SHELL.
+    """Print the completion script for SHELL.
 
     \b
     Example:
@@ -18,7 +18,7 @@ def completion(shell: str) -> None:
 
     from meshnet.cli.main import meshnet
 
-    found = get_completion_class(shell)
-    if found is None:
-        raise click.UsageError(f"no completion for {shell}")
-    click.echo(found(meshnet, {}, "meshnet", "_MESHNET_COMPLETE").source())
+    completion_class = get_completion_class(shell)
+    if completion_class is None:
+        raise click.UsageError(f"shell completion is not supported for {shell}")
+    click.echo(completion_class(meshnet, {}, "meshnet", "_MESHNET_COMPLETE").source())

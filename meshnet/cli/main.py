@@ -1,4 +1,4 @@
-"""``meshnet``: the group of commands. A command's module is loaded when the command is called."""
+"""The top-level ``meshnet`` command. Each subcommand's module is imported only when that subcommand runs."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
+# command name: (module, function, one-line help)
 COMMANDS = {
     "apply": (
         "meshnet.cli.namespace",
@@ -42,11 +43,11 @@ COMMANDS = {
     "lab": (
         "meshnet.cli.lab",
         "lab",
-        "Reproduce bugs around the client's address with real servers, and show what solves them.",
+        "Reproduce client address problems with real servers, and show how to fix them.",
     ),
     "init-container": ("meshnet.cli.cni", "init_container", "Print an init container that loads the rules of a spec."),
     "remove": ("meshnet.cli.namespace", "remove", "Remove everything meshnet added to a namespace."),
-    "run": ("meshnet.cli.run", "run", "Run a command whose only way to the network is a proxy."),
+    "run": ("meshnet.cli.run", "run", "Run a command with all its network traffic forced through a proxy."),
     "schema": ("meshnet.cli.program", "schema", "Print the JSON Schema of a spec."),
     "sidecar": ("meshnet.cli.sidecar", "sidecar", "Run the embedded transparent proxy for a spec."),
     "trace": (
@@ -54,20 +55,20 @@ COMMANDS = {
         "trace",
         "Send a packet, and show its path through the rules next to the predicted one.",
     ),
-    "verify": ("meshnet.cli.verify", "verify", "Check with real packets that a namespace does what a spec says."),
+    "verify": ("meshnet.cli.verify", "verify", "Send test packets to check that a namespace matches a spec."),
 }
 
 EXIT_CODES = """\b
 Exit codes:
-  0  everything is fine
-  1  a problem was found: a difference, a packet that arrived elsewhere, a finding of doctor
-  2  wrong command line or spec
-  3  the kernel or a tool refused
-  4  not permitted, or not supported here"""
+  0  success
+  1  a check found a problem, such as a difference, a failed probe or a doctor finding
+  2  invalid command line or spec
+  3  the kernel or an external tool reported an error
+  4  permission denied, or not supported on this system"""
 
 
-class Commands(click.Group):
-    """Knows the names and one-line helps without importing what is behind them."""
+class LazyGroup(click.Group):
+    """A click group that lists its subcommands without importing them."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted(COMMANDS)
@@ -83,7 +84,7 @@ class Commands(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(name, COMMANDS[name][2]) for name in sorted(COMMANDS)])
+            formatter.write_dl([(name, summary) for name, (_, _, summary) in sorted(COMMANDS.items())])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -91,36 +92,39 @@ class Commands(click.Group):
         if args and args[0] not in COMMANDS and not args[0].startswith("-"):
             from difflib import get_close_matches
 
-            near = get_close_matches(args[0], COMMANDS, 1)
-            meant = f" Did you mean {near[0]}?" if near else ""
-            raise click.UsageError(f"No such command: {args[0]}.{meant}", ctx)
+            similar = get_close_matches(args[0], COMMANDS, 1)
+            suggestion = f" Did you mean {similar[0]}?" if similar else ""
+            raise click.UsageError(f"No such command: {args[0]}.{suggestion}", ctx)
         return super().resolve_command(ctx, args)
 
 
 @click.group(
-    cls=Commands,
+    cls=LazyGroup,
     epilog=EXIT_CODES,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
 @click.version_option(__version__, "-V", "--version", prog_name="meshnet")
 def meshnet() -> None:
-    """Transparent traffic interception on Linux: compile a spec to netfilter rules and policy routes, apply them to a
-    network namespace, and prove with packets that they do what the spec says."""
+    """Transparent traffic interception on Linux.
+
+    Compile a spec to netfilter rules and policy routes, apply them to a network namespace, and verify them with real
+    packets.
+    """
 
 
 def run(arguments: list[str] | None = None) -> None:
-    """The console script: every way to fail ends in a line and an exit code, none in a traceback."""
+    """Run the CLI and exit with its exit code."""
     sys.exit(call(arguments))
 
 
 def call(arguments: list[str] | None = None) -> int:
-    """Run a command line and return its exit code."""
+    """Run a command line and return its exit code. Errors are printed as messages, without a traceback."""
     from meshnet.cli import output
     from meshnet.model.errors import EXIT_FAILED, EXIT_USAGE, MeshnetError
 
-    words = sys.argv[1:] if arguments is None else arguments
+    argv = sys.argv[1:] if arguments is None else arguments
     try:
-        code: Any = meshnet.main(words, prog_name="meshnet", standalone_mode=False)
+        code: Any = meshnet.main(argv, prog_name="meshnet", standalone_mode=False)
         return code if isinstance(code, int) else 0
     except click.exceptions.NoArgsIsHelpError as error:
         output.print_stderr(error.format_message())
@@ -129,15 +133,15 @@ def call(arguments: list[str] | None = None) -> int:
         error.show()
         return EXIT_USAGE
     except MeshnetError as error:
-        output.print_error(error, _form(words))
+        output.print_error(error, _detect_output_format(argv))
         return error.exit_code
     except (KeyboardInterrupt, click.exceptions.Abort):
         output.print_stderr("meshnet: interrupted")
-        return 130
+        return 130  # 128 + SIGINT
     except SystemExit:
-        return 0  # click's way to end when the reader of our output went away; it raises this for nothing else here
+        return 0  # outside standalone mode, click raises this when stdout is a closed pipe
     except BrokenPipeError:
-        # The reader of our output went away (`meshnet compile … | head`): nobody is left to tell.
+        # The pipe was closed, as in `meshnet compile … | head`. Exit quietly.
         sys.stderr.close()
         return 0
     except OSError as error:
@@ -145,10 +149,10 @@ def call(arguments: list[str] | None = None) -> int:
         return EXIT_FAILED
 
 
-def _form(words: list[str]) -> str:
-    """Whether the answer was wanted as JSON, also when the command line was never parsed to its end."""
-    wanted = any(
-        word in ("-ojson", "--output=json") or (word in ("-o", "--output") and words[place + 1 : place + 2] == ["json"])
-        for place, word in enumerate(words)
+def _detect_output_format(argv: list[str]) -> str:
+    """Return "json" or "text" by scanning the raw arguments, so that it works even if parsing them failed."""
+    is_json = any(
+        arg in ("-ojson", "--output=json") or (arg in ("-o", "--output") and argv[index + 1 : index + 2] == ["json"])
+        for index, arg in enumerate(argv)
     )
-    return "json" if wanted else "text"
+    return "json" if is_json else "text"

@@ -1,4 +1,4 @@
-"""``apply``, ``diff`` and ``remove``: the commands that read or change a namespace."""
+"""The ``apply``, ``diff`` and ``remove`` commands."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from meshnet.reconciler.changes import Changes
 
 dry_run_options = with_options(
-    click.option("-n", "--dry-run", is_flag=True, help="Print what would change, and change nothing."),
-    click.option("-v", "--verbose", is_flag=True, help="With --dry-run: print all that the tools would get."),
+    click.option("-n", "--dry-run", is_flag=True, help="Print the changes without making them."),
+    click.option("-v", "--verbose", is_flag=True, help="With --dry-run, print the full input for each tool."),
 )
 
 
@@ -27,21 +27,22 @@ dry_run_options = with_options(
 @backend_option
 @dry_run_options
 @output_option
-def apply(spec: str, dry_run: bool, verbose: bool, output_format: str, **where: Any) -> int:
-    """Make a namespace do what SPEC says: all or nothing, repairing whatever half or tampered state is there.
+def apply(spec: str, dry_run: bool, verbose: bool, output_format: str, **options: Any) -> int:
+    """Apply the rules and routes of SPEC to a network namespace.
 
-    A spec that was applied before is replaced in one go; the second run of the same one changes nothing.
+    This replaces any spec applied earlier, and repairs missing or modified rules. Applying the same spec again changes
+    nothing. If a step fails, all changes are rolled back.
 
     \b
     Examples:
       meshnet apply pod.yaml --netns pod
       meshnet apply - --pid 4711 < pod.yaml
     """
-    wanted = meshnet.load(spec)
+    loaded_spec = meshnet.load(spec)
     if dry_run:
-        return _show(meshnet.diff(wanted, **where), output_format, "apply", verbose=verbose)
-    changes = meshnet.apply(wanted, **where)
-    return _tell(changes, output_format, f"applied {wanted.name} to {changes.namespace}")
+        return _print_dry_run(meshnet.diff(loaded_spec, **options), output_format, "apply", verbose=verbose)
+    changes = meshnet.apply(loaded_spec, **options)
+    return _print_outcome(changes, output_format, f"applied {loaded_spec.name} to {changes.namespace}")
 
 
 @click.command()
@@ -49,15 +50,18 @@ def apply(spec: str, dry_run: bool, verbose: bool, output_format: str, **where: 
 @netns_options
 @backend_option
 @output_option
-def diff(spec: str, output_format: str, **where: Any) -> int:
-    """Show what differs between SPEC and a namespace: + is missing there, - is too much. Exit 1 if anything differs.
+def diff(spec: str, output_format: str, **options: Any) -> int:
+    """Show the differences between SPEC and a network namespace.
+
+    Lines that start with + are missing from the namespace, and lines that start with - should not be there. The exit
+    code is 1 if there are differences.
 
     \b
     Example:
       meshnet diff pod.yaml --netns pod
     """
-    changes = meshnet.diff(meshnet.load(spec), **where)
-    _notices(changes)
+    changes = meshnet.diff(meshnet.load(spec), **options)
+    _print_notices(changes)
     output.print_result(
         changes, output_format, output.colour_diff(changes) if changes else "in sync", in_sync=not changes
     )
@@ -68,22 +72,24 @@ def diff(spec: str, output_format: str, **where: Any) -> int:
 @netns_options
 @backend_option
 @dry_run_options
-@click.option("--drain", is_flag=True, help="Capture nothing new, and wait until all captured connections have ended.")
+@click.option("--drain", is_flag=True, help="Stop intercepting new connections, and wait for open ones to close first.")
 @click.option(
     "--patience",
     metavar="SECONDS",
     type=SECONDS,
     default=300.0,
     show_default=True,
-    help="With --drain: how long to wait at most.",
+    help="With --drain, the maximum time to wait.",
 )
 @output_option
-def remove(dry_run: bool, verbose: bool, drain: bool, patience: float, output_format: str, **where: Any) -> int:
-    """Remove everything meshnet added to a namespace: rules, chains, policy rules, routes, addresses. Needs no spec.
+def remove(dry_run: bool, verbose: bool, drain: bool, patience: float, output_format: str, **options: Any) -> int:
+    """Remove all rules, chains, policy rules, routes and addresses that meshnet added to a namespace.
 
-    What is ours is known by its tag; what is anybody else's stays as it is. A connection that was captured may break
-    with it, unless --drain waits for its end; when the patience is over first, the rules that carry it stay, nothing
-    new is captured, and the exit code is 1.
+    No spec is needed, and other programs' rules are not touched.
+
+    Removing the rules can break intercepted connections. Use --drain to wait for them to close. If some are still open
+    after --patience seconds, the rules they need are kept, new connections are no longer intercepted, and the exit code
+    is 1.
 
     \b
     Examples:
@@ -92,39 +98,45 @@ def remove(dry_run: bool, verbose: bool, drain: bool, patience: float, output_fo
     """
 
     def progress(count: int) -> None:
-        output.print_stderr(f"… {_connections(count)} open; nothing new is captured")
+        output.print_stderr(f"draining: {_connections_phrase(count)} still open")
 
-    changes = meshnet.remove(**where, dry_run=dry_run, drain=patience if drain else None, progress=progress)
+    changes = meshnet.remove(**options, dry_run=dry_run, drain=patience if drain else None, progress=progress)
     if dry_run:
-        return _show(changes, output_format, "remove", verbose=verbose)
-    return _tell(changes, output_format, f"removed meshnet's rules from {changes.namespace}")
+        return _print_dry_run(changes, output_format, "remove", verbose=verbose)
+    return _print_outcome(changes, output_format, f"removed meshnet's rules from {changes.namespace}")
 
 
-def _show(changes: Changes, output_format: str, verb: str, *, verbose: bool) -> int:
-    _notices(changes)
+def _print_dry_run(changes: Changes, output_format: str, verb: str, *, verbose: bool) -> int:
+    """Print the changes that a dry run would make, and return the exit code."""
+    _print_notices(changes)
     text = "\n".join(map(str, changes.steps)) if verbose else output.colour_diff(changes)
     output.print_result(changes, output_format, text if changes else f"nothing to {verb}", dry_run=True)
     return EXIT_OK
 
 
-def _tell(changes: Changes, output_format: str, done: str) -> int:
-    _notices(changes)
+def _print_outcome(changes: Changes, output_format: str, summary: str) -> int:
+    """Print the result of an apply or remove, and return the exit code. ``summary`` is the message for success."""
+    _print_notices(changes)
     if changes.superseded:
-        done = "a spec was applied meanwhile: its rules stay"
+        summary = "removal cancelled: another spec was applied during the drain, so its rules were kept"
     elif changes.left_open:
-        done = f"{_connections(changes.left_open)} still open; what carries them stays: remove again when they end"
+        summary = (
+            f"drain timed out: {_connections_phrase(changes.left_open)} still open, so some rules were kept. "
+            "Run `meshnet remove` again later"
+        )
     elif changes:
-        done += f": {len(changes)} change{'s' if len(changes) != 1 else ''}"
+        summary += f": {len(changes)} change{'s' if len(changes) != 1 else ''}"
     else:
-        done = "nothing to do: already as it should be"
-    output.print_result(changes, output_format, done, changed=bool(changes))
+        summary = "nothing to do: already up to date"
+    output.print_result(changes, output_format, summary, changed=bool(changes))
     return EXIT_NEGATIVE if changes.left_open or changes.superseded else EXIT_OK
 
 
-def _notices(changes: Changes) -> None:
+def _print_notices(changes: Changes) -> None:
     output.print_stderr(f"backend {changes.backend}: {changes.reason}")
     output.print_notes(changes.notices)
 
 
-def _connections(count: int) -> str:
-    return f"{count} captured connection{' is' if count == 1 else 's are'}"
+def _connections_phrase(count: int) -> str:
+    """Return "1 intercepted connection is" or "N intercepted connections are"."""
+    return f"{count} intercepted connection{' is' if count == 1 else 's are'}"

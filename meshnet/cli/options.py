@@ -22,20 +22,20 @@ BACKENDS = ("auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables")
 
 
 class Seconds(click.FloatRange):
-    """A time of up to a year. ``nan`` passes any comparison with bounds, and no clock would ever come to it."""
+    """A duration in seconds, up to one year."""
 
-    def __init__(self, least: float = 0) -> None:
-        super().__init__(least, 366 * 86400)
+    def __init__(self, minimum: float = 0) -> None:
+        super().__init__(minimum, 366 * 86400)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        found = super().convert(value, param, ctx)
-        if found != found:
-            self.fail(f"{value} is no time.", param, ctx)
-        return found
+        seconds = super().convert(value, param, ctx)
+        if seconds != seconds:  # NaN, which passes the range check and would never time out
+            self.fail(f"{value} is not a valid number of seconds.", param, ctx)
+        return seconds
 
 
 class Number(click.ParamType[int]):
-    """A decimal or hexadecimal number of 32 bits."""
+    """An unsigned 32-bit number, in decimal or hexadecimal."""
 
     name = "number"
 
@@ -49,15 +49,13 @@ class Number(click.ParamType[int]):
 
 
 class Groups(click.ParamType[tuple[int, ...]]):
-    """Group ids with commas between them."""
+    """A comma-separated list of group IDs."""
 
     name = "groups"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[int, ...]:
         return (
-            value
-            if isinstance(value, tuple)
-            else tuple(ID.convert(word, param, ctx) for word in value.split(",") if word)
+            value if isinstance(value, tuple) else tuple(ID.convert(gid, param, ctx) for gid in value.split(",") if gid)
         )
 
 
@@ -67,6 +65,8 @@ ID = click.IntRange(0, 4294967294)
 
 
 def with_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Combine several click options into one decorator, keeping their order in ``--help``."""
+
     def decorate(command: F) -> F:
         for option in reversed(options):
             command = option(command)
@@ -82,34 +82,35 @@ output_option = click.option(
     "output_format",
     type=click.Choice(["text", "json"]),
     default="text",
-    help="Form of the answer on standard output.",
+    help="Output format.",
 )
 backend_option = click.option(
     "--backend",
     type=click.Choice(BACKENDS),
     default="auto",
     show_default=True,
-    help="Who loads the rules; auto looks at what the namespace already uses.",
+    help="Backend that loads the rules. auto prefers the one that the namespace already uses.",
 )
 rules_backend_option = click.option(
     "--backend",
     type=click.Choice(BACKENDS),
     default="auto",
-    help="Whose rules of a SPEC are followed: nftables', or those that all the others share.",
+    help="Backend to compile SPEC for. All backends except nftables produce the same rules.",
 )
 sidecar_option = click.option(
     "--sidecar",
     type=click.Choice(["envoy", "embedded"]),
-    help="The proxy in the pod.  [default: envoy if it runs here]",
+    help="Proxy to run in the pod.  [default: envoy if available]",
 )
 
 
-def once(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> str | None:
-    """Return the only value. click would take the last of several, and the user wouldn't notice."""
+def reject_repeated(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> str | None:
+    """Return an option's value, and raise UsageError if it was repeated. click would silently use the last one."""
     del context
     if len(values) > 1:
         raise meshnet.UsageError(
-            f"--{option.name} is given {len(values)} times", hint="run the command for each of them"
+            f"--{option.name} can only be used once, but was given {len(values)} times",
+            hint="run the command separately for each value",
         )
     return values[0] if values else None
 
@@ -118,96 +119,123 @@ netns_options = with_options(
     click.option(
         "--netns",
         multiple=True,
-        callback=once,
+        callback=reject_repeated,
         metavar="NAME|PATH",
-        help="A namespace by the name that `ip netns` shows, or by path; without it the current one.",
+        help="Network namespace, as a name from `ip netns` or a path.  [default: the current namespace]",
     ),
     click.option(
-        "--pid", type=click.IntRange(1, 4194304), help="The network namespace of this process.", metavar="PID"
+        "--pid", type=click.IntRange(1, 4194304), help="Use the network namespace of this process.", metavar="PID"
     ),
 )
 
 packet_options = with_options(
-    click.option("--in", "direction", flag_value="in", help="A packet that enters the pod (the default)."),
-    click.option("--out", "direction", flag_value="out", help="A packet that a process of the pod sends."),
-    click.option("--src", metavar="ADDRESS", help="Who sends; by default a client, or with --out as routed."),
-    click.option("--dst", metavar="ADDRESS", help="To whom; by default the pod, or with --out a remote server."),
+    click.option("--in", "direction", flag_value="in", help="The packet is inbound: it enters the pod (default)."),
+    click.option("--out", "direction", flag_value="out", help="The packet is outbound: a process in the pod sends it."),
     click.option(
-        "--dport", type=click.IntRange(0, 65535), help="The port; by default 80. ICMP: the type; an echo request."
+        "--src", metavar="ADDRESS", help="Source address.  [default: a remote client; with --out, chosen by routing]"
     ),
-    click.option("--sport", type=PORT, help="The sender's port; by default 40000, for trace a fresh one."),
-    click.option("--proto", type=click.Choice(["tcp", "udp", "icmp"]), default="tcp", show_default=True),
-    click.option("--iface", metavar="NAME", default="eth0", show_default=True, help="Where an incoming packet enters."),
-    click.option("--uid", type=ID, help="The sender's uid; with --in the sidecar's."),
-    click.option("--gid", type=ID, help="The sender's gid; with --in the sidecar's."),
-    click.option("--groups", type=Groups(), metavar="GID,…", help="The sender's supplementary groups."),
-    click.option("--mark", type=Number(), metavar="N", help="The mark that the sender sets, or that the packet has."),
+    click.option(
+        "--dst", metavar="ADDRESS", help="Destination address.  [default: the pod; with --out, a remote server]"
+    ),
+    click.option(
+        "--dport", type=click.IntRange(0, 65535), help="Destination port, or ICMP type.  [default: 80, or echo request]"
+    ),
+    click.option("--sport", type=PORT, help="Source port.  [default: 40000; random for trace]"),
+    click.option(
+        "--proto", type=click.Choice(["tcp", "udp", "icmp"]), default="tcp", show_default=True, help="Protocol."
+    ),
+    click.option(
+        "--iface",
+        metavar="NAME",
+        default="eth0",
+        show_default=True,
+        help="Interface that an inbound packet arrives on.",
+    ),
+    click.option("--uid", type=ID, help="User ID of the sending process. With --in, of the sidecar."),
+    click.option("--gid", type=ID, help="Group ID of the sending process. With --in, of the sidecar."),
+    click.option("--groups", type=Groups(), metavar="GID,…", help="Supplementary groups of the sending process."),
+    click.option("--mark", type=Number(), metavar="N", help="Initial packet mark (fwmark)."),
     click.option(
         "--state",
         type=click.Choice(["NEW", "ESTABLISHED", "RELATED", "INVALID", "UNTRACKED"]),
         default="NEW",
         show_default=True,
-        help="What conntrack makes of it.",
+        help="Conntrack state of the packet.",
     ),
 )
 namespace_options = with_options(
     click.option(
-        "--address", "addresses", multiple=True, metavar="[IFACE=]CIDR", help="An address of the pod; may be repeated."
+        "--address", "addresses", multiple=True, metavar="[IFACE=]CIDR", help="Address of the pod. Can be repeated."
     ),
-    click.option("--route-localnet/--no-route-localnet", default=None, help="The sysctl of the pod's interfaces."),
-    click.option("--no-policy-route", is_flag=True, help="No policy rule leads marked packets to a local route."),
+    click.option(
+        "--route-localnet/--no-route-localnet", default=None, help="Assume that the route_localnet sysctl is on or off."
+    ),
+    click.option(
+        "--no-policy-route",
+        is_flag=True,
+        help="Assume that the policy rule for delivering marked packets locally is missing.",
+    ),
 )
 pod_options = with_options(
     namespace_options,
-    click.option("--src-valid-mark", is_flag=True, help="The sysctl: source checks look at the mark."),
+    click.option(
+        "--src-valid-mark",
+        is_flag=True,
+        help="Assume that the src_valid_mark sysctl is on (reverse path filtering uses the mark).",
+    ),
     click.option("--forward/--no-forward", default=True, show_default=True, help="Whether the pod forwards packets."),
-    click.option("--inbound-port", type=PORT, help="What counts as the inbound proxy; the spec's, or 15006."),
-    click.option("--outbound-port", type=PORT, help="What counts as the outbound proxy; the spec's, or 15001."),
-    click.option("--dns-port", type=PORT, help="What counts as the DNS proxy; the spec's, or 15053."),
+    click.option("--inbound-port", type=PORT, help="Inbound proxy port.  [default: from the spec, or 15006]"),
+    click.option("--outbound-port", type=PORT, help="Outbound proxy port.  [default: from the spec, or 15001]"),
+    click.option("--dns-port", type=PORT, help="DNS proxy port.  [default: from the spec, or 15053]"),
     click.option(
         "--sidecar",
         type=click.Choice(["original-source", "passthrough", "loopback"]),
-        help="How the sidecar calls the application: with the client's address, from 127.0.0.6, or at 127.0.0.1.",
+        help="How the sidecar connects to the application: from the client's address (original-source), "
+        "from 127.0.0.6 (passthrough), or to 127.0.0.1 (loopback).",
     ),
-    click.option("--sidecar-uid", type=ID, help="The sidecar's uid; with --in, --uid means the same."),
-    click.option("--sidecar-gid", type=ID, help="The sidecar's gid; with --in, --gid means the same."),
+    click.option("--sidecar-uid", type=ID, help="User ID of the sidecar. Same as --uid for inbound packets."),
+    click.option("--sidecar-gid", type=ID, help="Group ID of the sidecar. Same as --gid for inbound packets."),
     click.option(
-        "--sidecar-mark", type=Number(), metavar="N", help="The mark on the sidecar's call to the application."
+        "--sidecar-mark",
+        type=Number(),
+        metavar="N",
+        help="Mark that the sidecar sets on its connection to the application.",
     ),
 )
 rules_options = with_options(
-    click.option("--rules", metavar="FILE", help="Rules as iptables-save or nft list prints them; - is stdin."),
-    click.option("--rules6", metavar="FILE", help="IPv6 rules as ip6tables-save prints them."),
+    click.option("--rules", metavar="FILE", help="File with iptables-save or `nft list` output, or - for stdin."),
+    click.option("--rules6", metavar="FILE", help="File with ip6tables-save output."),
 )
 
 
-def choose_sidecar(given: ProxyKind | None) -> ProxyKind:
-    """Return the proxy that was asked for, or else the one that runs here."""
-    if given:
-        return given
+def choose_sidecar(requested: ProxyKind | None) -> ProxyKind:
+    """Return the requested proxy. The default is Envoy if it is available, and otherwise the embedded proxy."""
+    if requested:
+        return requested
     from meshnet.lab.servers import detect_sidecar
 
-    found, problem = detect_sidecar()
+    sidecar, problem = detect_sidecar()
     if problem:
         output.print_stderr(f"using meshnet's own proxy instead of Envoy: {problem}")
-    return found
+    return sidecar
 
 
 def pop_packet(options: dict[str, Any]) -> Packet:
-    """Take the packet's options out of those of a command."""
+    """Remove the packet options from ``options`` and return them as a Packet."""
     from meshnet.diagnosis.packet import Packet
 
-    return Packet(**_taken(options, Packet.__match_args__))
+    return Packet(**_pop_options(options, Packet.__match_args__))
 
 
 def pop_pod_settings(options: dict[str, Any]) -> PodSettings:
-    """Take the pod's options out of those of a command."""
+    """Remove the pod options from ``options`` and return them as PodSettings."""
     from meshnet.diagnosis.pod import PodSettings
 
     options["policy_route"] = not options.pop("no_policy_route")
-    return PodSettings(**_taken(options, PodSettings.__match_args__))
+    return PodSettings(**_pop_options(options, PodSettings.__match_args__))
 
 
-def _taken(options: dict[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
-    found = {name: options.pop(name) for name in names if name in options}
-    return {name: word for name, word in found.items() if word is not None}
+def _pop_options(options: dict[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
+    """Remove ``names`` from ``options``, and return those that are set."""
+    popped = {name: options.pop(name) for name in names if name in options}
+    return {name: value for name, value in popped.items() if value is not None}

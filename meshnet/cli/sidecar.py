@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 @click.option(
     "--idle-timeout",
     "idle_seconds",
-    type=Seconds(least=1),
+    type=Seconds(minimum=1),
     default=86400,
     show_default=True,
     metavar="SECONDS",
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 @click.option(
     "--half-closed-timeout",
     "half_closed_seconds",
-    type=Seconds(least=1),
+    type=Seconds(minimum=1),
     default=600,
     show_default=True,
     metavar="SECONDS",

@@ -1,4 +1,4 @@
-"""``trace``: what the kernel does with a packet, rule by rule, beside what was predicted."""
+"""The ``trace`` command."""
 
 from __future__ import annotations
 
@@ -19,18 +19,21 @@ if TYPE_CHECKING:
 @click.command()
 @netns_options
 @packet_options
-@click.option("--peer", metavar="NAME|PATH", help="With --in: the namespace at the other end, to send from.")
-@click.option("--follow", is_flag=True, help="Send nothing; show live packets until Ctrl-C.")
-@click.option("--filter", "matches", metavar="EXPR", default="", help="With --follow: which packets, in nft's words.")
-@click.option("--family", type=click.Choice(["4", "6"]), default="4", help="With --follow: of which family.")
+@click.option("--peer", metavar="NAME|PATH", help="With --in, the namespace to send the packet from.")
+@click.option("--follow", is_flag=True, help="Show live packets until Ctrl-C, instead of sending one.")
+@click.option(
+    "--filter", "matches", metavar="EXPR", default="", help="With --follow, an nft expression that selects packets."
+)
+@click.option("--family", type=click.Choice(["4", "6"]), default="4", help="With --follow, the IP family to show.")
 @output_option
 def trace(peer: str | None, follow: bool, matches: str, family: str, output_format: str, **options: Any) -> int:
-    """Send one packet and show its real path beside the predicted one, rule by rule, and the process that accepts it.
+    """Send one packet, and show the rules it really matches next to the predicted ones.
 
-    Exit code 1 means that the paths differ, or that nothing listens where the packet arrives.
+    The output also names the process that receives the packet. The exit code is 1 if the two paths differ, or if
+    nothing listens where the packet arrives.
 
-    The real path is the kernel's own account: nft's trace events, or the legacy tables' log. Which packets it tells of
-    is decided by a table of meshnet's own that is gone afterwards, also after Ctrl-C; nobody's rules are touched.
+    The real path comes from the kernel, as nftables trace events or the iptables-legacy trace log. meshnet enables
+    tracing with a temporary table, which it removes afterwards, even on Ctrl-C. Existing rules are not changed.
 
     \b
     Examples:
@@ -47,9 +50,9 @@ def trace(peer: str | None, follow: bool, matches: str, family: str, output_form
             sys.stdout.flush()
         return EXIT_OK
     if matches:
-        hint = "flags such as --dst and --dport describe the one packet"
-        raise meshnet.UsageError("--filter is for --follow", hint=hint)
-    found = meshnet.trace(packet, peer=peer, **options)
-    output.print_notes(found.notes)
-    output.print_result(found, output_format)
-    return EXIT_OK if found.agree and not found.refused else EXIT_NEGATIVE
+        hint = "add --follow, or describe a single packet with options such as --dst and --dport"
+        raise meshnet.UsageError("--filter requires --follow", hint=hint)
+    result = meshnet.trace(packet, peer=peer, **options)
+    output.print_notes(result.notes)
+    output.print_result(result, output_format)
+    return EXIT_OK if result.agree and not result.refused else EXIT_NEGATIVE

@@ -1,4 +1,4 @@
-"""``verify``: the proof, as a table."""
+"""The ``verify`` command."""
 
 from __future__ import annotations
 
@@ -19,27 +19,28 @@ if TYPE_CHECKING:
 @click.command()
 @spec_argument
 @netns_options
-@click.option("--peer", metavar="NAME|PATH", help="The namespace to send from; without it one is made, and taken away.")
+@click.option("--peer", metavar="NAME|PATH", help="Namespace to send inbound packets from.  [default: a temporary one]")
 @backend_option
 @output_option
-def verify(spec: str, output_format: str, **where: Any) -> int:
-    """Send real packets for every flow that matters to SPEC and show where each lands. Exit 1 if any lands elsewhere.
+def verify(spec: str, output_format: str, **options: Any) -> int:
+    """Send test packets through a namespace, and check that each one goes where SPEC predicts.
 
-    The namespace needs neither the application nor the proxy: verify brings listeners of its own, so their ports
-    must be free. It leaves nothing behind. Rules that no packet touched are named at the end.
+    The application and the proxy don't have to be running: verify opens its own listeners, or traces the packets if the
+    ports are in use. It cleans up afterwards, and lists any rules that no packet matched. The exit code is 1 if a
+    packet went to the wrong place.
 
     \b
     Example:
       meshnet verify pod.yaml --netns pod
     """
-    wanted = meshnet.load(spec)
+    loaded_spec = meshnet.load(spec)
     with click.progressbar(length=1, label="probes", file=sys.stderr, hidden=not sys.stderr.isatty()) as bar:
 
         def progress(done: int, total: int) -> None:
             bar.length = total
             bar.update(done - bar.pos)
 
-        found = meshnet.verify(wanted, **where, progress=progress)
-    output.print_notes(found.notices)
-    output.print_result(found, output_format)
-    return EXIT_OK if found.ok else EXIT_NEGATIVE
+        result = meshnet.verify(loaded_spec, **options, progress=progress)
+    output.print_notes(result.notices)
+    output.print_result(result, output_format)
+    return EXIT_OK if result.ok else EXIT_NEGATIVE

@@ -1,1 +1,1 @@
-"""Packets sent and watched: the proof that a namespace does what the spec says."""
+"""Send real packets through a namespace and observe where they go, for ``verify`` and ``trace``."""

@@ -1,6 +1,7 @@
-"""Verify beside a running proxy: its ports are taken, so the kernel tells which rules each packet meets.
+"""Verify a pod whose proxy is already running.
 
-The packets are real connections for the proxy and the application. They are closed as soon as their way is known.
+The proxy occupies the ports that the test listeners would use, so the outcome of each probe (test packet) is taken from
+the kernel's rule trace instead. The proxy and the application see the probes as real, short-lived connections.
 """
 
 from __future__ import annotations
@@ -11,10 +12,10 @@ import time
 from meshnet.kernel.tracing import Tracer
 from meshnet.probe import craft
 from meshnet.probe.flows import generate_probes
-from meshnet.probe.ground import Ground
+from meshnet.probe.ground import ProbeTestbed
 from meshnet.probe.launch import ProbeClient
-from meshnet.probe.trace import QUIET, redirected_to, seen, target_of
-from meshnet.probe.verify import Unprobed, Verification, leads, result_of, source_ports
+from meshnet.probe.trace import IDLE_TIMEOUT_SECONDS, find_target, matched_rules, redirect_port
+from meshnet.probe.verify import SkippedInterface, Verification, probe_result, required_routes, source_ports
 from meshnet.rules.extensions.reject import Reject
 
 TYPE_CHECKING = False
@@ -31,96 +32,109 @@ if TYPE_CHECKING:
     from meshnet.probe.verify import ProbeResult
     from meshnet.rules.ruleset import RuleSet
 
-MOST_AT_ONCE = 64
-"""Packets that are traced together: each has some ten events, and the kernel drops what nobody has read yet."""
+BATCH_SIZE = 64
+"""How many packets to trace at once. Each causes about ten events, and the kernel drops events if its buffer fills."""
 
 
-def verify_beside(
+def verify_by_tracing(
     pod: Namespace,
     spec: Spec,
     rules: Sequence[RuleSet],
-    numbers: Callable[[Family], RuleNumbers],
+    rule_numbers: Callable[[Family], RuleNumbers],
     sockets: Iterable[ListeningSocket],
     *,
     peer: Namespace | None = None,
     progress: Callable[[int, int], None] = lambda *_: None,
 ) -> Verification:
-    """Probe a pod whose proxy is running. ``rules`` are those in force, with the ``numbers`` of our tables' rules, and
-    ``sockets`` are those that listen in the pod."""
-    craft.check()
+    """Send the probes for a spec, trace them, and return where each one went.
+
+    ``rules`` are the pod's active rules, and ``sockets`` its listening sockets. ``rule_numbers`` returns a family's map
+    from nftables rule handles to chain positions. ``progress`` is called with (probes done, total).
+    """
+    craft.require_scapy()
     listening = tuple(sockets)
     results: list[ProbeResult] = []
-    with Ground(pod, spec, tuple(item.family for item in rules), peer) as ground:
-        wanted = generate_probes(spec, ground.scene)
-        ground.lead(leads(wanted, ground))
-        ports = source_ports(time.time(), {item.port for item in listening})
-        for held in rules:
-            for batch in _batches([probe for probe in wanted if probe.flow.family == held.family]):
-                part = {next(ports): probe for probe in batch}
-                events = _send(ground, held.family, part, numbers(held.family))
-                results += [landed(spec, held, probe, events.get(port, []), listening) for port, probe in part.items()]
-                progress(len(results), len(wanted))
-        return Verification(tuple(results), tuple(Unprobed(*item) for item in ground.scene.absent))
+    with ProbeTestbed(pod, spec, tuple(rule_set.family for rule_set in rules), peer) as testbed:
+        probes = generate_probes(spec, testbed.layout)
+        testbed.add_routes(required_routes(probes, testbed))
+        ports = source_ports(time.time(), {listener.port for listener in listening})
+        for rule_set in rules:
+            for batch in _batches([probe for probe in probes if probe.flow.family == rule_set.family]):
+                probes_by_port = {next(ports): probe for probe in batch}
+                events = _send_and_trace(testbed, rule_set.family, probes_by_port, rule_numbers(rule_set.family))
+                results += [
+                    result_from_trace(spec, rule_set, probe, events.get(port, []), listening)
+                    for port, probe in probes_by_port.items()
+                ]
+                progress(len(results), len(probes))
+        return Verification(
+            tuple(results), tuple(SkippedInterface(name, reason) for name, reason in testbed.layout.skipped_interfaces)
+        )
 
 
 def _batches(probes: list[Probe]) -> Iterator[list[Probe]]:
-    """Yield probes that can be traced together: a ping, which has no port, is alone."""
-    ported = [probe for probe in probes if probe.flow.transport != "icmp"]
-    yield from (ported[start : start + MOST_AT_ONCE] for start in range(0, len(ported), MOST_AT_ONCE))
+    """Yield batches of probes to trace together. Probes are identified by source port, so each ping is sent alone."""
+    with_ports = [probe for probe in probes if probe.flow.transport != "icmp"]
+    yield from (with_ports[start : start + BATCH_SIZE] for start in range(0, len(with_ports), BATCH_SIZE))
     yield from ([probe] for probe in probes if probe.flow.transport == "icmp")
 
 
-def _send(ground: Ground, family: Family, part: dict[int, Probe], numbers: RuleNumbers) -> dict[int, list[Event]]:
-    """Send packets, and return what the kernel tells of each, by source port."""
-    wanted = f"meta l4proto {{ tcp, udp }} th sport {{ {', '.join(map(str, part))} }}"
-    is_ping = any(probe.flow.transport == "icmp" for probe in part.values())
+def _send_and_trace(
+    testbed: ProbeTestbed, family: Family, probes_by_port: dict[int, Probe], rule_numbers: RuleNumbers
+) -> dict[int, list[Event]]:
+    """Send each probe from its source port, and return the kernel's trace events by source port."""
+    nft_filter = f"meta l4proto {{ tcp, udp }} th sport {{ {', '.join(map(str, probes_by_port))} }}"
+    is_ping = any(probe.flow.transport == "icmp" for probe in probes_by_port.values())
     if is_ping:
-        wanted = f"{'icmp' if family == 4 else 'icmpv6'} id {next(iter(part))}"
-    launched: list[ProbeClient] = []
-    with ground.pod.entered(), Tracer(family, wanted, wanted, numbers) as tracing:
+        nft_filter = f"{'icmp' if family == 4 else 'icmpv6'} id {next(iter(probes_by_port))}"
+    clients: list[ProbeClient] = []
+    with testbed.pod.entered(), Tracer(family, nft_filter, nft_filter, rule_numbers) as tracing:
         try:
-            for port, probe in part.items():
+            for port, probe in probes_by_port.items():
                 if probe.flow.direction == "out":
-                    launched.append(ProbeClient(probe.flow, port))
+                    clients.append(ProbeClient(probe.flow, port))
                 else:
-                    _inject(ground, probe.flow, port)
-            events = list(tracing.events(QUIET))
+                    _inject(testbed, probe.flow, port)
+            events = list(tracing.events(IDLE_TIMEOUT_SECONDS))
         finally:
-            for one in launched:
-                one.close()
+            for client in clients:
+                client.close()
     if is_ping:
-        return dict.fromkeys(part, events)
-    found: dict[int, list[Event]] = {}
+        return dict.fromkeys(probes_by_port, events)
+    events_by_port: dict[int, list[Event]] = {}
     for event in events:
-        source = tracing.packets.get(event.packet, ("", ""))[0].rpartition(":")[2]
-        if source:
-            found.setdefault(int(source), []).append(event)
-    return found
+        source, _ = tracing.packets.get(event.packet, ("", ""))
+        if source_port := source.rpartition(":")[2]:
+            events_by_port.setdefault(int(source_port), []).append(event)
+    return events_by_port
 
 
-def _inject(ground: Ground, flow: Flow, port: int) -> None:
-    cable = next(item for item in ground.cables if item.lane.interface == flow.interface)
-    with ground.peer.entered(), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as wire:
-        wire.bind((cable.far_link, 0))
-        wire.send(craft.first_packet(flow, port, (cable.peer_mac, cable.pod_mac)))
+def _inject(testbed: ProbeTestbed, flow: Flow, source_port: int) -> None:
+    """Send the first packet of an inbound flow from the peer namespace into the pod."""
+    veth = next(candidate for candidate in testbed.veths if candidate.link.interface == flow.interface)
+    with testbed.peer.entered(), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:
+        raw_socket.bind((veth.peer_interface, 0))
+        raw_socket.send(craft.first_packet(flow, source_port, (veth.peer_mac, veth.pod_mac)))
 
 
-def landed(
+def result_from_trace(
     spec: Spec, rules: RuleSet, probe: Probe, events: list[Event], sockets: tuple[ListeningSocket, ...]
 ) -> ProbeResult:
-    """Return where a packet went, by the rules that it met."""
-    met = seen(events, rules)
-    port = redirected_to(rules, met)
-    if met and isinstance(target_of(rules, met[-1]), Reject):
-        return result_of(probe, "rejected")
+    """Return the outcome of a probe, derived from its trace events and the pod's listening sockets."""
+    matched = matched_rules(events, rules)
+    port = redirect_port(rules, matched)
+    if matched and isinstance(find_target(rules, matched[-1]), Reject):
+        return probe_result(probe, "rejected")
     if any(event.verdict == "DROP" for event in events):
-        return result_of(probe, "dropped")
+        return probe_result(probe, "dropped")
     if port is None:
-        return result_of(probe, "direct")
-    known = {number: "outbound-proxy" for _, number in spec.outbound.listeners} | {spec.dns.port: "dns-proxy"}
-    name = "inbound-proxy" if spec.inbound.port.covers(port) else known.get(port, f"port {port}")
+        return probe_result(probe, "direct")
+    proxy_by_port = {number: "outbound-proxy" for _, number in spec.outbound.listeners} | {spec.dns.port: "dns-proxy"}
+    outcome = "inbound-proxy" if spec.inbound.port.covers(port) else proxy_by_port.get(port, f"port {port}")
     family = probe.flow.family
-    taking = [item for item in sockets if item.port == port and item.transport == probe.flow.transport]
-    if not any(family in item.families for item in taking):
-        return result_of(probe, f"refused: nothing listens on port {port}")
-    return result_of(probe, name)
+    listeners = [
+        listener for listener in sockets if listener.port == port and listener.transport == probe.flow.transport
+    ]
+    if not any(family in listener.families for listener in listeners):
+        return probe_result(probe, f"refused: nothing listens on port {port}")
+    return probe_result(probe, outcome)

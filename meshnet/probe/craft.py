@@ -1,7 +1,7 @@
-"""Packets written and read with scapy: the only module that imports it (GPL-2.0-only, the extra ``probe``).
+"""Build and parse Ethernet frames with scapy.
 
-A packet is built once per probe (a millisecond) and sent as bytes on an open packet socket; frames that come back
-are taken apart by scapy too.
+scapy is GPL-2.0-only and optional (the ``probe`` extra), so no other module imports it. Building a frame takes about a
+millisecond, so each is built once and then sent as bytes.
 """
 
 from __future__ import annotations
@@ -19,14 +19,16 @@ if TYPE_CHECKING:
     from meshnet.model.flow import Flow, FlowTransport
 
 DNS_QUERY = bytes.fromhex("6d6e01000001000000000000") + b"\x05probe\x07meshnet\x00" + bytes.fromhex("00010001")
-"""A query for the address of probe.meshnet (RFC 1035 section 4)."""
+"""An A query for probe.meshnet (RFC 1035 section 4)."""
+
+INITIAL_SEQUENCE = 1000
 
 
 @value
 class Segment:
-    """What a frame held: ends, TCP flags and announced segment size, or what a UDP datagram said.
+    """A parsed TCP segment, UDP datagram or ping.
 
-    The ports of a ping are its number and its type.
+    ``port`` is the destination port. For a ping, ``source_port`` is the ICMP identifier and ``port`` is the ICMP type.
     """
 
     transport: FlowTransport
@@ -38,10 +40,11 @@ class Segment:
     flags: str = ""
     mss: int = 0
     sequence: int = 0
-    said: bytes = b""
+    payload: bytes = b""
 
 
-def _scapy() -> Any:
+def _import_scapy() -> Any:
+    """Return scapy's inet, inet6 and l2 modules. Raises UnsupportedError if scapy is not installed."""
     try:
         from scapy.layers import inet, inet6, l2
     except ImportError as error:
@@ -50,40 +53,42 @@ def _scapy() -> Any:
     return inet, inet6, l2
 
 
-def check() -> None:
-    """UnsupportedError where scapy is missing, before anything was made in a namespace."""
-    _scapy()
+def require_scapy() -> None:
+    """Raise UnsupportedError if scapy is not installed. Call this before changing a namespace."""
+    _import_scapy()
 
 
 def first_packet(flow: Flow, source_port: int, macs: tuple[str, str]) -> bytes:
-    """The frame of a flow's first packet, from ``macs[0]`` to ``macs[1]``: a SYN, or a DNS query over UDP."""
-    inet, _, _ = _scapy()
-    ends = {"sport": source_port, "dport": flow.port}
+    """Build the first frame of a flow: a SYN for TCP, or a DNS query for UDP. ``macs`` is (source, destination)."""
+    inet, _, _ = _import_scapy()
+    ports = {"sport": source_port, "dport": flow.port}
     if flow.transport == "tcp":
-        body = inet.TCP(**ends, flags="S", seq=1000, options=[("MSS", 1400)])
+        body = inet.TCP(**ports, flags="S", seq=INITIAL_SEQUENCE, options=[("MSS", 1400)])
     else:
-        body = inet.UDP(**ends) / DNS_QUERY
-    return _frame(flow.family, flow.source, flow.destination, macs, body)
+        body = inet.UDP(**ports) / DNS_QUERY
+    return _build_frame(flow.family, flow.source, flow.destination, macs, body)
 
 
-def reset(answered: Segment, macs: tuple[str, str]) -> bytes:
-    """The frame that ends a connection whose SYN or SYN-ACK was seen, from its receiver's side."""
-    inet, _, _ = _scapy()
-    ports = {"sport": answered.port, "dport": answered.source_port}
-    body = inet.TCP(**ports, flags="RA", seq=0 if answered.flags == "S" else 1001, ack=answered.sequence + 1)
-    return _frame(answered.family, answered.destination, answered.source, macs, body)
+def reset_packet(received: Segment, macs: tuple[str, str]) -> bytes:
+    """Build the RST frame that replies to a received SYN or SYN-ACK. ``macs`` is (source, destination)."""
+    inet, _, _ = _import_scapy()
+    ports = {"sport": received.port, "dport": received.source_port}
+    sequence = 0 if received.flags == "S" else INITIAL_SEQUENCE + 1
+    body = inet.TCP(**ports, flags="RA", seq=sequence, ack=received.sequence + 1)
+    return _build_frame(received.family, received.destination, received.source, macs, body)
 
 
-def _frame(family: Family, source: int, destination: int, macs: tuple[str, str], body: Any) -> bytes:
-    inet, inet6, l2 = _scapy()
-    ends = {"src": format_address(family, source), "dst": format_address(family, destination)}
-    network = inet.IP(**ends) if family == 4 else inet6.IPv6(**ends)
+def _build_frame(family: Family, source: int, destination: int, macs: tuple[str, str], body: Any) -> bytes:
+    """Wrap a TCP or UDP layer in IP and Ethernet headers. ``macs`` is (source, destination)."""
+    inet, inet6, l2 = _import_scapy()
+    addresses = {"src": format_address(family, source), "dst": format_address(family, destination)}
+    network = inet.IP(**addresses) if family == 4 else inet6.IPv6(**addresses)
     return bytes(l2.Ether(src=macs[0], dst=macs[1]) / network / body)
 
 
-def read_frame(frame: bytes) -> Segment | None:
-    """The TCP or UDP segment in a frame, or the ping; None for anything else."""
-    inet, inet6, l2 = _scapy()
+def parse_frame(frame: bytes) -> Segment | None:
+    """Parse a frame that contains TCP, UDP or a ping. Return None for any other frame."""
+    inet, inet6, l2 = _import_scapy()
     packet = l2.Ether(frame)
     network = packet.getlayer(inet.IP) or packet.getlayer(inet6.IPv6)
     body = packet.getlayer(inet.TCP) or packet.getlayer(inet.UDP)
@@ -95,6 +100,6 @@ def read_frame(frame: bytes) -> Segment | None:
     if body is None:
         return Segment("icmp", family, source, destination, ping.id or 0, ping.type)
     if not isinstance(body, inet.TCP):
-        return Segment("udp", family, source, destination, body.sport, body.dport, said=bytes(body.payload))
+        return Segment("udp", family, source, destination, body.sport, body.dport, payload=bytes(body.payload))
     mss = next((option[1] for option in body.options if option[0] == "MSS"), 0)
     return Segment("tcp", family, source, destination, body.sport, body.dport, str(body.flags), mss, body.seq)

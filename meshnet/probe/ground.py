@@ -1,7 +1,7 @@
-"""The ground for probes: cables from a peer namespace into the pod, and routes there, gone when the work is done.
+"""Set up a temporary network for probes (test packets): veth pairs between the pod and a peer namespace, and routes.
 
-The peer that is made when none is given has no name: it lives as long as this process holds it, and its cables die
-with it, so that nothing is left in the pod after ``kill -9`` either.
+Unless the caller provides a peer, an unnamed namespace is created. The kernel deletes it, together with its veth pairs,
+when this process exits, so nothing is left in the pod even after ``kill -9``.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from meshnet.kernel import links, netns
 from meshnet.model.cidr import ADDRESS_BITS, format_address, parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.value import value
-from meshnet.probe.flows import is_listed
-from meshnet.probe.scene import Lane, Scene
+from meshnet.probe.flows import matches_interface
+from meshnet.probe.scene import NetworkLayout, PodLink
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,44 +22,49 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.spec import Spec
 
-FIRST4, FIRST6 = "198.18.109.0", "fd6d:6573:686e:6574::"
-"""Where the ends of made cables get their addresses: the block for benchmarks (RFC 2544), and a unique local one."""
+VETH_BASE4, VETH_BASE6 = "198.18.109.0", "fd6d:6573:686e:6574::"
+"""Base addresses for temporary veth pairs: the benchmarking range (RFC 2544) and a unique local range."""
 
 OUTSIDE4, OUTSIDE6 = "203.0.113.16", "2001:db8:6d::10"
-NAMES = ("mnprobe0", "xnprobe0", "qprobe0")
+INTERFACE_NAMES = ("mnprobe0", "xnprobe0", "qprobe0")
 
 
 @value
-class Cable:
-    """A lane and what is needed to send on it from the peer's side."""
+class VethPair:
+    """A link between the pod and the peer, with the details needed to send raw frames from the peer's end.
 
-    lane: Lane
-    far_link: str
+    ``temporary`` is true if the testbed created the pair and must delete it.
+    """
+
+    link: PodLink
+    peer_interface: str
     pod_mac: str
     peer_mac: str
-    made: bool
+    temporary: bool
 
 
-class Ground:
-    """A context manager: prepares the pod for probes of a spec, and takes back what it did."""
+class ProbeTestbed:
+    """A context manager that connects a pod to a peer namespace for probing, and undoes its changes on exit."""
 
     def __init__(self, pod: Namespace, spec: Spec, families: tuple[Family, ...], peer: Namespace | None) -> None:
         self.pod, self.spec, self.families = pod, spec, families
-        self._given = peer
+        self._existing_peer = peer
         self.peer = peer if peer is not None else netns.create_anonymous()
-        self.cables: list[Cable] = []
+        self.veths: list[VethPair] = []
         self._routes: list[str] = []
 
-    def __enter__(self) -> Ground:
+    def __enter__(self) -> ProbeTestbed:
         try:
-            if self._given is None and 6 in self.families:
+            if self._existing_peer is None and 6 in self.families:
                 links.disable_ipv6_autoconf(self.peer)
-            self.cables.append(self._make(self._free_name(), 0) if self._given is None else self._find())
-            absent = tuple(self._others())
-            taken = frozenset(
-                (item.family, item.number) for ns in (self.pod, self.peer) for item in links.addresses(ns)
+            self.veths.append(
+                self._create_veth(self._free_name(), 0) if self._existing_peer is None else self._find_existing_veth()
             )
-            self.scene = Scene(self.families, tuple(cable.lane for cable in self.cables), absent, taken)
+            skipped = tuple(self._create_spec_interfaces())
+            used_addresses = frozenset(
+                (address.family, address.number) for ns in (self.pod, self.peer) for address in links.addresses(ns)
+            )
+            self.layout = NetworkLayout(self.families, tuple(veth.link for veth in self.veths), skipped, used_addresses)
         except BaseException:
             self.__exit__(None, None, None)
             raise
@@ -68,87 +73,104 @@ class Ground:
     def __exit__(self, *_: object) -> None:
         for destination in self._routes:
             links.delete_route(self.pod, destination)
-        for cable in self.cables:
-            if cable.made:
-                links.delete_link(self.pod, cable.lane.interface)
-        self._routes, self.cables = [], []
-        if self._given is None:
+        for veth in self.veths:
+            if veth.temporary:
+                links.delete_link(self.pod, veth.link.interface)
+        self._routes, self.veths = [], []
+        if self._existing_peer is None:
             self.peer.close()
 
-    def lead(self, addresses: Iterable[tuple[Family, int, int]]) -> None:
-        """Routes in the pod to (family, address, lane), so that what is sent there leaves by that lane."""
-        for family, address, place in dict.fromkeys(addresses):
-            lane = self.cables[place].lane
+    def add_routes(self, addresses: Iterable[tuple[Family, int, int]]) -> None:
+        """Add a host route in the pod for each (family, address, link index), via the peer on that link."""
+        for family, address, index in dict.fromkeys(addresses):
+            link = self.veths[index].link
             destination = f"{format_address(family, address)}/{ADDRESS_BITS[family]}"
-            links.add_route(self.pod, destination, via=lane.text(family, "peer"), dev=lane.interface)
-            if not self.cables[place].made:
+            links.add_route(self.pod, destination, via=link.format_address(family, "peer"), dev=link.interface)
+            if not self.veths[index].temporary:
                 self._routes.append(destination)
 
     def _free_name(self) -> str:
+        """Return an interface name that is unused in the pod and matches no interface pattern in the spec."""
         patterns = (*self.spec.interfaces.exclude, *self.spec.interfaces.all_guests)
-        present = links.interface_names(self.pod)
-        return next(name for name in NAMES if name not in present and not is_listed(patterns, name))
+        existing = links.interface_names(self.pod)
+        return next(name for name in INTERFACE_NAMES if name not in existing and not matches_interface(patterns, name))
 
-    def _others(self) -> Iterator[tuple[str, str]]:
-        """Cables for interfaces with a meaning; those that exist and lead elsewhere are left alone and named."""
-        present = links.interface_names(self.pod)
+    def _create_spec_interfaces(self) -> Iterator[tuple[str, str]]:
+        """Create a veth pair for each interface listed in the spec. Yield (pattern, reason) for each one skipped."""
+        existing = links.interface_names(self.pod)
         for pattern in (*self.spec.interfaces.exclude, *self.spec.interfaces.all_guests):
             name = pattern[:-1] + "0" if pattern.endswith("+") else pattern
-            if name in present or (pattern.endswith("+") and is_listed([pattern], self.cables[0].lane.interface)):
-                yield pattern, "exists in the pod and leads elsewhere: a packet can't be sent in by it"
+            if name in existing or (
+                pattern.endswith("+") and matches_interface([pattern], self.veths[0].link.interface)
+            ):
+                yield pattern, "it already exists in the pod, so meshnet cannot send test packets from its other end"
                 continue
-            self.cables.append(self._make(name, len(self.cables)))
+            self.veths.append(self._create_veth(name, len(self.veths)))
 
-    def _make(self, name: str, place: int) -> Cable:
-        far = f"probe{place}"
-        links.add_veth(self.pod, name, self.peer, far)
+    def _create_veth(self, name: str, index: int) -> VethPair:
+        """Create and configure a veth pair whose pod end is called ``name``. ``index`` selects its 4-address subnet."""
+        peer_interface = f"probe{index}"
+        links.add_veth(self.pod, name, self.peer, peer_interface)
         try:
             pod, peer, outside = {}, {}, {}
             for family in self.families:
-                base = parse_address(FIRST4 if family == 4 else FIRST6)[1] + 4 * place
+                base = parse_address(VETH_BASE4 if family == 4 else VETH_BASE6)[1] + 4 * index
                 pod[family], peer[family] = base + 1, base + 2
-                outside[family] = parse_address(OUTSIDE4 if family == 4 else OUTSIDE6)[1] + place
-                length = ADDRESS_BITS[family] - 2
-                links.add_address(self.pod, name, f"{format_address(family, base + 1)}/{length}")
-                links.add_address(self.peer, far, f"{format_address(family, base + 2)}/{length}")
+                outside[family] = parse_address(OUTSIDE4 if family == 4 else OUTSIDE6)[1] + index
+                prefix_length = ADDRESS_BITS[family] - 2
+                links.add_address(self.pod, name, f"{format_address(family, base + 1)}/{prefix_length}")
+                links.add_address(self.peer, peer_interface, f"{format_address(family, base + 2)}/{prefix_length}")
             links.set_up(self.pod, name)
-            links.set_up(self.peer, far)
-            macs = links.mac_address(self.pod, name), links.mac_address(self.peer, far)
-            lane = Lane(name, pod, peer, outside)
+            links.set_up(self.peer, peer_interface)
+            pod_mac, peer_mac = links.mac_address(self.pod, name), links.mac_address(self.peer, peer_interface)
+            link = PodLink(name, pod, peer, outside)
             for family in self.families:
-                links.add_neighbour(self.pod, name, lane.text(family, "peer"), macs[1])
-                links.add_neighbour(self.peer, far, lane.text(family, "pod"), macs[0])
+                links.add_neighbour(self.pod, name, link.format_address(family, "peer"), peer_mac)
+                links.add_neighbour(self.peer, peer_interface, link.format_address(family, "pod"), pod_mac)
         except BaseException:
             links.delete_link(self.pod, name)
             raise
-        return Cable(lane, far, *macs, made=True)
+        return VethPair(link, peer_interface, pod_mac, peer_mac, temporary=True)
 
-    def _find(self) -> Cable:
-        """The cable between pod and a given peer: two addresses of one network, for each family."""
-        pairs = {family: self._pair(family) for family in self.families}
-        lacking = [family for family, pair in pairs.items() if pair is None]
-        found = {family: pair for family, pair in pairs.items() if pair is not None}
-        if lacking or len({(pod.link, peer.link) for pod, peer in found.values()}) != 1:
-            families = " and ".join(f"IPv{family}" for family in lacking or found)
+    def _find_existing_veth(self) -> VethPair:
+        """Find the existing link between the pod and the caller's peer namespace.
+
+        Raises UsageError unless a single link has a shared subnet for every IP family.
+        """
+        pairs = {family: self._find_address_pair(family) for family in self.families}
+        missing_families = [family for family, pair in pairs.items() if pair is None]
+        shared = {family: pair for family, pair in pairs.items() if pair is not None}
+        if missing_families or len({(pod.link, peer.link) for pod, peer in shared.values()}) != 1:
+            families = " and ".join(f"IPv{family}" for family in missing_families or shared)
             raise UsageError(
-                f"{self.peer.ref} shares no {families} network with the pod on one link",
-                hint="name a neighbour of the pod, or leave --peer out and one is made",
+                f"peer {self.peer.ref} is not directly connected to the pod: no link has a shared {families} subnet",
+                hint="pass a directly connected namespace as --peer, or omit --peer to use a temporary one",
             )
-        pod, peer = next(iter(found.values()))
-        lane = Lane(
+        pod, peer = next(iter(shared.values()))
+        link = PodLink(
             pod.link,
-            {family: pair[0].number for family, pair in found.items()},
-            {family: pair[1].number for family, pair in found.items()},
-            {family: parse_address(OUTSIDE4 if family == 4 else OUTSIDE6)[1] for family in found},
+            {family: pair[0].number for family, pair in shared.items()},
+            {family: pair[1].number for family, pair in shared.items()},
+            {family: parse_address(OUTSIDE4 if family == 4 else OUTSIDE6)[1] for family in shared},
         )
-        return Cable(
-            lane, peer.link, links.mac_address(self.pod, pod.link), links.mac_address(self.peer, peer.link), made=False
+        return VethPair(
+            link,
+            peer.link,
+            links.mac_address(self.pod, pod.link),
+            links.mac_address(self.peer, peer.link),
+            temporary=False,
         )
 
-    def _pair(self, family: Family) -> tuple[InterfaceAddress, InterfaceAddress] | None:
-        mine, theirs = (
-            [item for item in links.addresses(namespace) if item.family == family and item.is_global]
+    def _find_address_pair(self, family: Family) -> tuple[InterfaceAddress, InterfaceAddress] | None:
+        """Return a (pod address, peer address) pair on the same subnet, or None if there is none."""
+        pod_addresses, peer_addresses = (
+            [address for address in links.addresses(namespace) if address.family == family and address.is_global]
             for namespace in (self.pod, self.peer)
         )
-        pairs = ((one, other) for one in mine for other in theirs if not one.on_loopback and not other.on_loopback)
-        return next(((one, other) for one, other in pairs if one.subnet == other.subnet and one != other), None)
+        pairs = (
+            (pod, peer)
+            for pod in pod_addresses
+            for peer in peer_addresses
+            if not pod.on_loopback and not peer.on_loopback
+        )
+        return next(((pod, peer) for pod, peer in pairs if pod.subnet == peer.subnet and pod != peer), None)

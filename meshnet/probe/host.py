@@ -1,4 +1,4 @@
-"""A namespace's own facts for the simulator: its links, addresses, routes, policy rules and sysctls."""
+"""Read a namespace's interfaces, addresses, routes, policy rules and sysctls, for the simulator."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.host import RouteKind
 
-KINDS: dict[int, RouteKind] = {
+ROUTE_KINDS: dict[int, RouteKind] = {
     1: "unicast",
     2: "local",
     6: "blackhole",
@@ -25,78 +25,91 @@ KINDS: dict[int, RouteKind] = {
     8: "prohibit",
     9: "throw",
 }
-"""linux/rtnetlink.h, RTN_*; broadcast, anycast and multicast routes come with the links' addresses."""
+"""RTN_* from linux/rtnetlink.h. Broadcast, anycast and multicast routes are implied by the interface addresses."""
+
+RESERVED_TABLES = (0, 253, 254, 255)  # unspec, default, main, local
 
 
-def host_of(namespace: Namespace) -> Host:
-    """Everything that decides a packet's way besides rules and sockets. Of sets those of ours: others' have types and
-    options whose members mean something else. ToolError, NamespaceError, PermissionMissing."""
-    held: dict[str, list[Address]] = {}
-    for item in links.addresses(namespace):
-        held.setdefault(item.link, []).append(Address(item.family, item.number, item.prefix))
-    held.setdefault("lo", list(LOOPBACK_LINK.addresses))
+def read_host(namespace: Namespace) -> Host:
+    """Return the simulator's model of a namespace: everything that affects packets except rules and sockets.
+
+    Only meshnet's ipsets are included, because other sets may use types and options that aren't modelled. Raises
+    ToolError, NamespaceError or PermissionMissing if the namespace can't be read.
+    """
+    addresses_by_interface: dict[str, list[Address]] = {}
+    for address in links.addresses(namespace):
+        addresses_by_interface.setdefault(address.link, []).append(
+            Address(address.family, address.number, address.prefix)
+        )
+    addresses_by_interface.setdefault("lo", list(LOOPBACK_LINK.addresses))
     families: tuple[Family, ...] = (4, 6)
     with namespace.entered():
-        seen = {family: rtnetlink.read_routing(family) for family in families}
+        routing_state = {family: rtnetlink.read_routing(family) for family in families}
         sets = ipsets.read_sets(CHAIN_PREFIX)
     return Host(
-        tuple(_link(namespace, name, tuple(addresses)) for name, addresses in held.items()),
-        tuple(route for family in families for route in _routes(seen[family].routes)),
-        tuple(lookup for family in families for lookup in _lookups(family, seen[family].rules)),
-        sets=tuple(to_address_set(made) for made in sets),
-        forwards=tuple(family for family in families if _is_set(namespace, FORWARDS[family])),
+        tuple(_read_interface(namespace, name, tuple(addresses)) for name, addresses in addresses_by_interface.items()),
+        tuple(route for family in families for route in _convert_routes(routing_state[family].routes)),
+        tuple(lookup for family in families for lookup in _convert_policy_rules(family, routing_state[family].rules)),
+        sets=tuple(to_address_set(ipset) for ipset in sets),
+        forwards=tuple(family for family in families if _is_sysctl_enabled(namespace, FORWARDING_SYSCTLS[family])),
     )
 
 
-FORWARDS: dict[Family, str] = {4: "net.ipv4.ip_forward", 6: "net.ipv6.conf.all.forwarding"}
+FORWARDING_SYSCTLS: dict[Family, str] = {4: "net.ipv4.ip_forward", 6: "net.ipv6.conf.all.forwarding"}
 
 
-def _link(namespace: Namespace, name: str, addresses: tuple[Address, ...]) -> Link:
-    def either(key: str) -> bool:
-        return any(_is_set(namespace, f"net/ipv4/conf/{scope}/{key}") for scope in ("all", name))
+def _read_interface(namespace: Namespace, name: str, addresses: tuple[Address, ...]) -> Link:
+    """Return the simulator's model of an interface, with its effective IPv4 sysctls."""
 
-    rp = max(int(links.read_sysctl(namespace, f"net/ipv4/conf/{scope}/rp_filter")) for scope in ("all", name))
-    made = Link(name, addresses, either("route_localnet"), 0, either("src_valid_mark"), either("accept_local"))
-    return replace(made, rp_filter=rp)
+    def is_enabled(key: str) -> bool:
+        """Return whether a sysctl is enabled for this interface or for all interfaces."""
+        return any(_is_sysctl_enabled(namespace, f"net/ipv4/conf/{scope}/{key}") for scope in ("all", name))
+
+    rp_filter = max(int(links.read_sysctl(namespace, f"net/ipv4/conf/{scope}/rp_filter")) for scope in ("all", name))
+    link = Link(
+        name, addresses, is_enabled("route_localnet"), 0, is_enabled("src_valid_mark"), is_enabled("accept_local")
+    )
+    return replace(link, rp_filter=rp_filter)
 
 
-def _is_set(namespace: Namespace, key: str) -> bool:
+def _is_sysctl_enabled(namespace: Namespace, key: str) -> bool:
     path = key if "/" in key else key.replace(".", "/")
     return links.read_sysctl(namespace, path).strip() not in ("", "0")
 
 
-def _routes(seen: tuple[routing.Route, ...]) -> Iterator[Route]:
-    for item in seen:
-        kind = KINDS.get(item.kind)
-        if kind is None or (item.table == LOCAL_TABLE and kind != "local"):
+def _convert_routes(routes: tuple[routing.Route, ...]) -> Iterator[Route]:
+    """Convert kernel routes for the simulator, skipping the route types that it derives from addresses."""
+    for route in routes:
+        kind = ROUTE_KINDS.get(route.kind)
+        if kind is None or (route.table == LOCAL_TABLE and kind != "local"):
             continue
-        yield Route(item.destination, item.device, item.table, kind)
+        yield Route(route.destination, route.device, route.table, kind)
 
 
-def _lookups(family: Family, seen: tuple[routing.PolicyRule, ...]) -> Iterator[RoutingRule]:
-    """The three that every namespace has are the simulator's own."""
-    for item in seen:
-        if item.table in (0, 253, 254, 255) and not (item.mark or item.source or item.destination or item.incoming):
+def _convert_policy_rules(family: Family, rules: tuple[routing.PolicyRule, ...]) -> Iterator[RoutingRule]:
+    """Convert policy rules for the simulator, skipping the three default rules, which it already includes."""
+    for rule in rules:
+        if rule.table in RESERVED_TABLES and not (rule.mark or rule.source or rule.destination or rule.incoming):
             continue
         yield RoutingRule(
             family,
-            item.priority,
-            item.table,
-            item.mark,
-            item.source,
-            item.destination,
-            item.incoming,
-            item.outgoing,
-            negated=item.inverted,
+            rule.priority,
+            rule.table,
+            rule.mark,
+            rule.source,
+            rule.destination,
+            rule.incoming,
+            rule.outgoing,
+            negated=rule.inverted,
         )
 
 
-def tracked_connections(namespace: Namespace) -> tuple[int, int]:
-    """Return how many connections conntrack has, and how many fit in its table; zeros without conntrack."""
+def conntrack_usage(namespace: Namespace) -> tuple[int, int]:
+    """Return (current entries, maximum entries) of the conntrack table, or (0, 0) if conntrack is not loaded."""
     try:
-        count, most = (
+        count, limit = (
             int(links.read_sysctl(namespace, f"net/netfilter/nf_conntrack_{name}")) for name in ("count", "max")
         )
     except ToolError:
         return 0, 0
-    return count, most
+    return count, limit

@@ -1,4 +1,4 @@
-"""Sockets that send what leaves the pod: as a given uid and gid, from a given address, with a given mark."""
+"""Send outbound probes from inside the pod, with a chosen uid, gid, source address and mark."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import struct
 from meshnet.model.cidr import LOOPBACK, format_address
 from meshnet.model.errors import PermissionMissing
 from meshnet.probe.craft import DNS_QUERY
-from meshnet.probe.listen import AF, make_transparent
+from meshnet.probe.listen import ADDRESS_FAMILY, make_transparent
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -20,85 +20,95 @@ if TYPE_CHECKING:
     from meshnet.model.flow import Flow
 
 
-KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM, "icmp": socket.SOCK_RAW}
-PROTOCOLS = {4: socket.IPPROTO_ICMP, 6: socket.IPPROTO_ICMPV6}
+SOCKET_TYPES = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM, "icmp": socket.SOCK_RAW}
+ICMP_PROTOCOLS = {4: socket.IPPROTO_ICMP, 6: socket.IPPROTO_ICMPV6}
 
 
 class ProbeClient:
-    """A connection under way; ``problem`` says why it couldn't even be sent."""
+    """A non-blocking socket that sends a flow's first packet when created. ``error`` is set if that fails."""
 
-    def __init__(self, flow: Flow, port: int) -> None:
-        self.problem = ""
-        self.socket = _as_owner(flow)
-        # Closed with a reset, so that no TIME_WAIT keeps the source port from the next verify.
+    def __init__(self, flow: Flow, source_port: int) -> None:
+        self.error = ""
+        self.socket = _create_socket_as_owner(flow)
+        # Close with a reset, so that TIME_WAIT doesn't block the source port for the next run.
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         try:
-            self._aim(flow, port)
+            self._send(flow, source_port)
         except OSError as error:
             if error.errno != errno.EINPROGRESS:
-                self.problem = error.strerror or str(error)
+                self.error = error.strerror or str(error)
 
-    def _aim(self, flow: Flow, port: int) -> None:
+    def _send(self, flow: Flow, source_port: int) -> None:
+        """Bind and connect the socket, and send the first packet. A ping uses ``source_port`` as its identifier."""
         if flow.mark:
-            self.socket.setsockopt(
-                socket.SOL_SOCKET, socket.SO_MARK, struct.pack("=I", flow.mark)
-            )  # an int would be signed
+            # Pack the mark as unsigned, because setsockopt treats an int as signed.
+            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("=I", flow.mark))
             if not LOOPBACK[flow.family].contains(flow.family, flow.source):
                 make_transparent(self.socket, flow.family)
         is_ping = flow.transport == "icmp"
-        self.socket.bind((format_address(flow.family, flow.source), 0 if is_ping else port))
+        self.socket.bind((format_address(flow.family, flow.source), 0 if is_ping else source_port))
         self.socket.connect((format_address(flow.family, flow.destination), 0 if is_ping else flow.port))
         if flow.transport != "tcp":
-            # A rule has stopped it. If it was refused, and not dropped in silence, ``heard`` will tell.
+            # EPERM means that a rule dropped or rejected the packet. ``read_reply`` reports a rejection later.
             with contextlib.suppress(PermissionError):
-                self.socket.send(_ping(flow, port) if is_ping else DNS_QUERY)
+                self.socket.send(_echo_request(flow, source_port) if is_ping else DNS_QUERY)
 
-    def heard(self) -> str:
-        """What came back so far: a listener's name, ``refused`` for a reset, empty while there is nothing."""
+    def read_reply(self) -> str:
+        """Return the name of the listener that replied, "refused" if the connection failed, or "" if there is no reply
+        yet.
+        """
         try:
-            said = self.socket.recv(64)
+            reply = self.socket.recv(64)
         except BlockingIOError:
             return ""
         except ConnectionRefusedError:
             return "refused"
         except OSError as error:
             return "" if error.errno in (errno.ENOTCONN, errno.EAGAIN) else "refused"
-        return said.decode("ascii", "replace") or "refused"
+        return reply.decode("ascii", "replace") or "refused"
 
     def close(self) -> None:
         self.socket.close()
 
 
-def _ping(flow: Flow, number: int) -> bytes:
-    """ICMP's question whether somebody is there (RFC 792, RFC 4443). The kernel writes the checksum for IPv6 alone."""
-    checksum = 0xFFFF - ((flow.port << 8) + number) % 0xFFFF if flow.family == 4 else 0
-    return struct.pack("!BBHHH", flow.port, 0, checksum, number, 0)
+def _echo_request(flow: Flow, identifier: int) -> bytes:
+    """Build an ICMP echo request (RFC 792, RFC 4443). ``flow.port`` holds the ICMP type.
+
+    The checksum is left at 0 for IPv6, where the kernel fills it in.
+    """
+    checksum = 0xFFFF - ((flow.port << 8) + identifier) % 0xFFFF if flow.family == 4 else 0
+    return struct.pack("!BBHHH", flow.port, 0, checksum, identifier, 0)
 
 
-def _as_owner(flow: Flow) -> socket.socket:
-    """A socket that belongs to the flow's uid, gid and groups: xt_owner looks at the credentials of who opened it.
+def _create_socket_as_owner(flow: Flow) -> socket.socket:
+    """Create a socket owned by the flow's uid, gid and supplementary groups.
 
-    Only these change, and only for this call, so the process stays what it is. Supplementary groups don't count for
-    ``--gid-owner`` without ``--suppl-groups``; a user namespace without a say in them keeps those it has.
+    The iptables owner match uses the credentials that a socket was created with, so the process switches credentials
+    only for this call. If a user namespace forbids setgroups and the flow has no groups, the current groups are kept.
+    They only affect rules with ``--suppl-groups``.
     """
     uid, gid, groups = os.geteuid(), os.getegid(), os.getgroups()
-    joined = _join(flow.groups)
+    groups_changed = _set_groups(flow.groups)
     try:
         if flow.gid is not None:
             os.setegid(flow.gid)
         if flow.uid is not None:
             os.seteuid(flow.uid)
-        kind, protocol = KINDS[flow.transport], PROTOCOLS[flow.family] if flow.transport == "icmp" else 0
-        return socket.socket(AF[flow.family], kind | socket.SOCK_NONBLOCK, protocol)
+        kind, protocol = SOCKET_TYPES[flow.transport], ICMP_PROTOCOLS[flow.family] if flow.transport == "icmp" else 0
+        return socket.socket(ADDRESS_FAMILY[flow.family], kind | socket.SOCK_NONBLOCK, protocol)
     finally:
         os.seteuid(uid)
         os.setegid(gid)
-        if joined:
-            _join(groups)
+        if groups_changed:
+            _set_groups(groups)
 
 
-def _join(groups: Sequence[int]) -> bool:
-    """setgroups(2); False where it isn't allowed, as under ``unshare -r``, and nobody asked for any."""
+def _set_groups(groups: Sequence[int]) -> bool:
+    """Set the supplementary groups of the process, and return whether that succeeded.
+
+    If it isn't permitted, as under ``unshare -r``, return False for an empty list and raise PermissionMissing
+    otherwise.
+    """
     try:
         os.setgroups(groups)
     except PermissionError as error:

@@ -1,7 +1,7 @@
-"""Listeners in the pod that say who they are, so that every packet that lands tells where.
+"""Test listeners that take the place of the proxy and the application, and identify themselves in their replies.
 
-Each answers in two ways: a connection gets its name as text, and a bare SYN gets it in the maximum segment size of
-the SYN-ACK, which each listener has for itself. The second one needs no handshake, so it works from any source.
+A listener sends its name to every client. Each kind of listener also announces a different maximum segment size (MSS)
+in its SYN-ACK. That identifies it without a full handshake, so a probe can use any source address.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ if TYPE_CHECKING:
     from meshnet.model.ports import Transport
     from meshnet.model.spec import Spec
 
-SEGMENT_SIZES: dict[Disposition, int] = {
+MSS_BY_LISTENER: dict[Disposition, int] = {
     "direct": 1111,
     "inbound-proxy": 1112,
     "outbound-proxy": 1113,
     "dns-proxy": 1114,
 }
-BY_SIZE = {size: name for name, size in SEGMENT_SIZES.items()}
+LISTENER_BY_MSS = {size: name for name, size in MSS_BY_LISTENER.items()}
 IPV6_TRANSPARENT = 75  # linux/in6.h
 IP_PKTINFO = 8  # linux/in.h
-AF = {4: socket.AF_INET, 6: socket.AF_INET6}
-ANY = {4: "0.0.0.0", 6: "::"}  # noqa: S104 (in the pod's namespace, for as long as the probes run)
+ADDRESS_FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
+WILDCARD_ADDRESS = {4: "0.0.0.0", 6: "::"}  # noqa: S104 (only inside the pod's namespace, while the probes run)
 
 
 @value
-class Post:
-    """One place to listen: who answers there, and on what."""
+class ListenerConfig:
+    """One test listener. ``name`` is its role, such as "inbound-proxy", or "direct" for the application."""
 
     name: Disposition
     family: Family
@@ -46,12 +46,14 @@ class Post:
     transparent: bool = False
 
 
-def posts(spec: Spec, family: Family, application: Iterable[tuple[Transport, int]]) -> tuple[Post, ...]:
-    """The proxy's listeners, and the application's on every port that a flow may reach it at."""
-    found: dict[tuple[Transport, int], Post] = {}
+def listener_configs(
+    spec: Spec, family: Family, app_ports: Iterable[tuple[Transport, int]]
+) -> tuple[ListenerConfig, ...]:
+    """Return the listeners to open: one for each proxy port in the spec, and one for each of ``app_ports``."""
+    configs: dict[tuple[Transport, int], ListenerConfig] = {}
 
     def add(name: Disposition, transport: Transport, port: int, transparent: bool = False) -> None:
-        found.setdefault((transport, port), Post(name, family, transport, port, transparent))
+        configs.setdefault((transport, port), ListenerConfig(name, family, transport, port, transparent))
 
     for port in range(spec.inbound.port.first, spec.inbound.port.last + 1) if spec.inbound.active else ():
         add("inbound-proxy", "tcp", port, spec.inbound.mode == "tproxy")
@@ -60,44 +62,44 @@ def posts(spec: Spec, family: Family, application: Iterable[tuple[Transport, int
     if spec.dns.capture != "off":
         add("dns-proxy", "tcp", spec.dns.port)
         add("dns-proxy", "udp", spec.dns.port)
-    for transport, port in application:
+    for transport, port in app_ports:
         add("direct", transport, port)
-    return tuple(found.values())
+    return tuple(configs.values())
 
 
 class Listeners:
-    """The sockets of all posts, opened in the namespace that the thread is in; a context manager that closes them."""
+    """Opens test listeners in the current namespace. Use it as a context manager to close them."""
 
-    def __init__(self, wanted: Iterable[Post]) -> None:
-        self.servers: dict[socket.socket, Post] = {}
+    def __init__(self, configs: Iterable[ListenerConfig]) -> None:
+        self.servers: dict[socket.socket, ListenerConfig] = {}
         self.accepted: list[socket.socket] = []
         try:
-            for post in wanted:
-                self.servers[_open(post)] = post
+            for config in configs:
+                self.servers[_open_listener(config)] = config
         except BaseException:
             self.close()
             raise
 
-    def answer(self, server: socket.socket) -> None:
-        """Take what has come to a server and say who is there."""
-        post = self.servers[server]
+    def reply(self, server: socket.socket) -> None:
+        """Accept a pending connection or datagram, and reply with the listener's name."""
+        config = self.servers[server]
         try:
-            if post.transport == "udp":
-                _answer_datagram(server, post)
+            if config.transport == "udp":
+                _reply_to_datagram(server, config)
                 return
             connection, _ = server.accept()
         except (BlockingIOError, ConnectionError):
-            return  # a reset came between the readiness and the accept
+            return  # the client reset the connection before it was accepted
         self.accepted.append(connection)
         connection.setblocking(False)
         try:
-            connection.send(post.name.encode())
+            connection.send(config.name.encode())
         except ConnectionError:
             return
 
     def close(self) -> None:
-        for item in (*self.accepted, *self.servers):
-            item.close()
+        for sock in (*self.accepted, *self.servers):
+            sock.close()
         self.accepted.clear()
         self.servers.clear()
 
@@ -108,50 +110,53 @@ class Listeners:
         self.close()
 
 
-def _answer_datagram(server: socket.socket, post: Post) -> None:
-    """Answer from the address that was asked: a socket on the wildcard would be given the route's favourite one, and
-    conntrack, which waits for the other, would not translate the answer back. A DNS proxy meets the same.
+def _reply_to_datagram(server: socket.socket, config: ListenerConfig) -> None:
+    """Receive a datagram and reply with the listener's name, from the address that the datagram was sent to.
+
+    A wildcard socket would otherwise use the route's preferred source address. Conntrack would then not recognise the
+    reply, and would not reverse the NAT.
     """
-    _, told, _, sender = server.recvmsg(2048, socket.CMSG_SPACE(32))
-    level, kind = (socket.SOL_IP, IP_PKTINFO) if post.family == 4 else (socket.IPPROTO_IPV6, socket.IPV6_PKTINFO)
-    asked = next((data for level_of, kind_of, data in told if (level_of, kind_of) == (level, kind)), b"")
-    if post.family == 4:  # struct in_pktinfo: interface, address to answer from, address asked (ip(7))
-        asked = struct.pack("=I4s4s", 0, asked[8:12], b"")
-    server.sendmsg([post.name.encode()], [(level, kind, asked)], 0, sender)
+    _, ancillary, _, sender = server.recvmsg(2048, socket.CMSG_SPACE(32))
+    level, kind = (socket.SOL_IP, IP_PKTINFO) if config.family == 4 else (socket.IPPROTO_IPV6, socket.IPV6_PKTINFO)
+    pktinfo = next((data for cmsg_level, cmsg_type, data in ancillary if (cmsg_level, cmsg_type) == (level, kind)), b"")
+    if config.family == 4:  # struct in_pktinfo: interface index, source address, destination address (ip(7))
+        pktinfo = struct.pack("=I4s4s", 0, pktinfo[8:12], b"")
+    server.sendmsg([config.name.encode()], [(level, kind, pktinfo)], 0, sender)
 
 
-def _open(post: Post) -> socket.socket:
-    kind = socket.SOCK_STREAM if post.transport == "tcp" else socket.SOCK_DGRAM
-    server = socket.socket(AF[post.family], kind | socket.SOCK_NONBLOCK)
+def _open_listener(config: ListenerConfig) -> socket.socket:
+    """Open a listening socket. Raises BusyError if the port is in use, and ToolError on other failures."""
+    kind = socket.SOCK_STREAM if config.transport == "tcp" else socket.SOCK_DGRAM
+    server = socket.socket(ADDRESS_FAMILY[config.family], kind | socket.SOCK_NONBLOCK)
     try:
         server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if post.family == 6:
+        if config.family == 6:
             server.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        if post.transparent:
-            make_transparent(server, post.family)
-        if post.transport == "udp" and post.family == 4:
+        if config.transparent:
+            make_transparent(server, config.family)
+        if config.transport == "udp" and config.family == 4:
             server.setsockopt(socket.SOL_IP, IP_PKTINFO, 1)
-        elif post.transport == "udp":
+        elif config.transport == "udp":
             server.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
-        if post.transport == "tcp":
-            server.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_SIZES[post.name])
-        server.bind((ANY[post.family], post.port))
-        if post.transport == "tcp":
+        if config.transport == "tcp":
+            server.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, MSS_BY_LISTENER[config.name])
+        server.bind((WILDCARD_ADDRESS[config.family], config.port))
+        if config.transport == "tcp":
             server.listen(64)
     except OSError as error:
         server.close()
         if error.errno == errno.EADDRINUSE:
             raise BusyError(
-                f"port {post.port}/{post.transport} is in use in the namespace",
-                hint="verify brings its own proxy and application: run it before they start, or in a copy of the pod",
+                f"port {config.port}/{config.transport} is in use in the namespace",
+                hint="verify needs this port: run it before the proxy and application start, or in a copy of the pod",
             ) from error
-        raise ToolError(f"can't listen on port {post.port}/{post.transport}: {error.strerror}") from error
+        raise ToolError(f"cannot listen on port {config.port}/{config.transport}: {error.strerror}") from error
     return server
 
 
-def make_transparent(item: socket.socket, family: Family) -> None:
-    """Let a socket have addresses that are nobody's here (ip(7) IP_TRANSPARENT; needs CAP_NET_ADMIN)."""
+def make_transparent(sock: socket.socket, family: Family) -> None:
+    """Allow a socket to use non-local addresses (IP_TRANSPARENT in ip(7)). Requires CAP_NET_ADMIN."""
     if family == 6:
-        item.setsockopt(socket.IPPROTO_IPV6, IPV6_TRANSPARENT, 1)
+        sock.setsockopt(socket.IPPROTO_IPV6, IPV6_TRANSPARENT, 1)
     else:
-        item.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+        sock.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)

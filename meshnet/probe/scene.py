@@ -1,4 +1,4 @@
-"""Where probes run: the pod's interfaces that lead outside, and the addresses at both ends of each."""
+"""Describe the network that probes run in: the pod's links to a peer namespace, and their addresses."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ if TYPE_CHECKING:
 
 
 @value
-class Lane:
-    """One way into the pod: its interface there, and per family the pod's and the peer's address on it.
+class PodLink:
+    """A link between the pod and the peer: the pod's ``interface``, and the address of each end by IP family.
 
-    ``outside`` are addresses beyond the peer that the pod reaches by this lane; they belong to nobody (RFC 5737,
-    RFC 3849).
+    ``outside`` is a fictitious remote address (RFC 5737, RFC 3849) that the pod routes over this link.
     """
 
     interface: str
@@ -23,23 +22,26 @@ class Lane:
     peer: dict[Family, int]
     outside: dict[Family, int]
 
-    def text(self, family: Family, end: str) -> str:
-        ends = {"pod": self.pod, "peer": self.peer, "outside": self.outside}
-        return format_address(family, ends[end][family])
+    def format_address(self, family: Family, role: str) -> str:
+        """Return the "pod", "peer" or "outside" address as a string."""
+        addresses = {"pod": self.pod, "peer": self.peer, "outside": self.outside}
+        return format_address(family, addresses[role][family])
 
 
 @value
-class Scene:
-    """``lanes[0]`` is the pod's ordinary interface; the others stand for interfaces with a meaning of their own.
+class NetworkLayout:
+    """The links available for probing.
 
-    ``absent``: interfaces of the spec that nothing can be sent by, each with the reason.
+    ``links[0]`` is the pod's main interface. The others represent interfaces that the spec lists by name.
+    ``skipped_interfaces`` holds (name, reason) for those that can't be probed. ``used_addresses`` holds every (family,
+    address) assigned in the pod or the peer.
     """
 
     families: tuple[Family, ...]
-    lanes: tuple[Lane, ...]
-    absent: tuple[tuple[str, str], ...] = ()
-    taken: frozenset[tuple[Family, int]] = frozenset()
+    links: tuple[PodLink, ...]
+    skipped_interfaces: tuple[tuple[str, str], ...] = ()
+    used_addresses: frozenset[tuple[Family, int]] = frozenset()
 
     @property
-    def main(self) -> Lane:
-        return self.lanes[0]
+    def main(self) -> PodLink:
+        return self.links[0]

@@ -1,4 +1,4 @@
-"""One packet sent and followed by the kernel itself, and what was predicted of it beside."""
+"""Trace packets through the kernel's rules, and compare their real path with the simulator's prediction."""
 
 from __future__ import annotations
 
@@ -27,13 +27,16 @@ if TYPE_CHECKING:
     from meshnet.rules.ruleset import RuleSet
     from meshnet.rules.trace import Trace
 
-QUIET = 0.3
-"""Seconds without an event after which a packet's way is over."""
+IDLE_TIMEOUT_SECONDS = 0.3
+"""A trace is complete after this long without a new event."""
 
 
 @value
-class MetRule:
-    """A rule that a packet met, in either account; ``mark`` is the packet's afterwards, None if it isn't known."""
+class MatchedRule:
+    """A rule that matched a packet. ``number`` is its 1-based position in the chain.
+
+    ``mark`` is the packet mark after the rule, or None if unknown.
+    """
 
     table: str
     chain: str
@@ -51,114 +54,134 @@ class MetRule:
 
 
 @value
-class Traced:
-    """The rules that a packet was ``predicted`` to meet, with the prediction in words, and those that it ``real``ly
-    met. A prediction that is undecided says nothing about what comes after its last rule.
+class TraceResult:
+    """The rules that were ``predicted`` to match a packet, and the ``real`` ones that the kernel reported.
 
-    ``listener`` is the process and socket that the packet comes to, empty if it leaves the pod or nothing listens;
-    ``refused`` is the port where nothing listens.
+    ``result`` is the predicted outcome, and ``prediction`` describes it in a sentence. ``listener`` is the process and
+    socket that receives the packet, or "" if there is none. ``refused`` is the port that the packet reached if nothing
+    listens on it, otherwise 0.
     """
 
     flow: Flow
     result: Disposition
     prediction: str
-    predicted: tuple[MetRule, ...]
-    real: tuple[MetRule, ...]
+    predicted: tuple[MatchedRule, ...]
+    real: tuple[MatchedRule, ...]
     notes: tuple[str, ...] = ()
     listener: str = ""
     refused: int = 0
 
     @property
     def agree(self) -> bool:
-        predicted, real = ([met.position for met in account] for account in (self.predicted, self.real))
+        """Whether the real path matches the prediction.
+
+        If the simulator stopped at a rule it could not evaluate ("undecided"), only the earlier rules are compared.
+        """
+        predicted, real = ([rule.position for rule in path] for path in (self.predicted, self.real))
         if self.result != "undecided":
             return predicted == real
         return predicted[:-1] == real[: len(predicted[:-1])]
 
     def __str__(self) -> str:
         rows = [
-            (*_shown(one), *_shown(other), one.rule if one else other.rule if other else "")
-            for one, other in self._rows()
+            (
+                *_format_cells(expected),
+                *_format_cells(actual),
+                expected.rule if expected else actual.rule if actual else "",
+            )
+            for expected, actual in self._rows()
         ]
-        lines = table(("predicted", "mark", "real", "mark", "rule"), rows) if rows else "no rule was met"
-        far = ", as far as that goes" if self.result == "undecided" else ""
-        end = f"the kernel did what was predicted{far}" if self.agree else "THE KERNEL DID SOMETHING ELSE"
-        accepted = f"\naccepted by {self.listener}" if self.listener else ""
+        rule_table = table(("predicted", "mark", "real", "mark", "rule"), rows) if rows else "no rule matched"
+        caveat = " up to the undecided rule" if self.result == "undecided" else ""
+        verdict = (
+            f"the real path matches the prediction{caveat}"
+            if self.agree
+            else "THE REAL PATH DIFFERS FROM THE PREDICTION"
+        )
+        listener_line = f"\naccepted by {self.listener}" if self.listener else ""
         if self.refused:
-            accepted = f"\nNOTHING LISTENS on port {self.refused}: the connection fails (see meshnet doctor)"
-        return f"{self.flow}\n\n{lines}\n\npredicted {self.result}: {self.prediction}\n{end}{accepted}"
+            listener_line = f"\nNOTHING LISTENS on port {self.refused}: the connection fails (see meshnet doctor)"
+        return f"{self.flow}\n\n{rule_table}\n\npredicted {self.result}: {self.prediction}\n{verdict}{listener_line}"
 
-    def _rows(self) -> Iterator[tuple[MetRule | None, MetRule | None]]:
-        """Both accounts side by side; what only one has stands alone."""
+    def _rows(self) -> Iterator[tuple[MatchedRule | None, MatchedRule | None]]:
+        """Yield aligned (predicted, real) pairs. One side is None if a rule appears in only one of the paths."""
         from difflib import SequenceMatcher
 
-        one, other = ([met.position for met in account] for account in (self.predicted, self.real))
-        for tag, start, end, start2, end2 in SequenceMatcher(None, one, other, autojunk=False).get_opcodes():
+        expected, actual = ([rule.position for rule in path] for path in (self.predicted, self.real))
+        for tag, start, end, real_start, real_end in SequenceMatcher(
+            None, expected, actual, autojunk=False
+        ).get_opcodes():
             if tag == "equal":
-                yield from zip(self.predicted[start:end], self.real[start2:end2], strict=True)
+                yield from zip(self.predicted[start:end], self.real[real_start:real_end], strict=True)
             else:
-                yield from ((met, None) for met in self.predicted[start:end])
-                yield from ((None, met) for met in self.real[start2:end2])
+                yield from ((rule, None) for rule in self.predicted[start:end])
+                yield from ((None, rule) for rule in self.real[real_start:real_end])
 
 
-def _shown(met: MetRule | None) -> tuple[str, str]:
-    if met is None:
+def _format_cells(rule: MatchedRule | None) -> tuple[str, str]:
+    """Return the table cells (location, mark) for a rule, or placeholders for None."""
+    if rule is None:
         return "-", ""
-    return str(met), "?" if met.mark is None else f"{met.mark:#x}"
+    return str(rule), "?" if rule.mark is None else f"{rule.mark:#x}"
 
 
 @value
 class LivePacket:
-    """A packet on its way through a pod. ``time`` is in seconds since 1970; ``result`` is what the last rules did."""
+    """A packet observed in a pod. ``time`` is a Unix timestamp, and ``result`` describes what the rules did with it."""
 
     time: float
     source: str
     destination: str
     result: str
-    rules: tuple[MetRule, ...]
+    rules: tuple[MatchedRule, ...]
 
     def __str__(self) -> str:
         clock = time.strftime("%H:%M:%S", time.localtime(self.time)) + f".{int(self.time * 1000) % 1000:03}"
-        head = f"{clock}  {self.source} > {self.destination}  {self.result}"
-        rows = [(f"  {met}", "?" if met.mark is None else f"{met.mark:#x}", met.rule) for met in self.rules]
-        return "\n".join([head, *([table(("  rule", "mark", "words"), rows)] if rows else [])])
+        heading = f"{clock}  {self.source} > {self.destination}  {self.result}"
+        rows = [
+            (f"  {matched}", "?" if matched.mark is None else f"{matched.mark:#x}", matched.rule)
+            for matched in self.rules
+        ]
+        return "\n".join([heading, *([table(("  rule", "mark", "text"), rows)] if rows else [])])
 
 
-def result_of(rules: RuleSet, met: tuple[MetRule, ...], events: Iterable[Event]) -> str:
-    """Return what became of a packet, by the last rule that decided it."""
-    if met and isinstance(target_of(rules, met[-1]), Reject):
-        return f"rejected by {met[-1]}"
+def describe_outcome(rules: RuleSet, matched: tuple[MatchedRule, ...], events: Iterable[Event]) -> str:
+    """Describe what happened to a packet, based on the last rule that rejected, dropped or redirected it."""
+    if matched and isinstance(find_target(rules, matched[-1]), Reject):
+        return f"rejected by {matched[-1]}"
     if any(event.verdict == "DROP" for event in events):
-        return f"dropped by {met[-1]}" if met else "dropped by a chain's policy"
-    targets = [target_of(rules, one) for one in met]
-    for one, target in zip(reversed(met), reversed(targets), strict=True):
+        return f"dropped by {matched[-1]}" if matched else "dropped by a chain's policy"
+    targets = [find_target(rules, rule) for rule in matched]
+    for rule, target in zip(reversed(matched), reversed(targets), strict=True):
         if isinstance(target, Tproxy):
             return f"redirected to port {target.port}"
         if isinstance(target, Translate):
             ports = f" to port {target.ports[0]}" if target.ports else ""
             return f"{'redirected' if target.kind == 'REDIRECT' else target.kind}{ports}"
         if isinstance(target, Drop):
-            return f"dropped by {one}"
+            return f"dropped by {rule}"
     return "not redirected"
 
 
-def redirected_to(rules: RuleSet, met: tuple[MetRule, ...]) -> int | None:
-    """Return the port that the last redirecting rule sends a packet to; None if none does."""
-    targets = [target_of(rules, one) for one in met]
+def redirect_port(rules: RuleSet, matched: tuple[MatchedRule, ...]) -> int | None:
+    """Return the port that the matched rules redirect a packet to, or None if they don't redirect it."""
+    targets = [find_target(rules, rule) for rule in matched]
     ports = [target.port for target in targets if isinstance(target, Tproxy)]
     ports += [target.ports[0] for target in targets if isinstance(target, Translate) and target.ports]
     return ports[-1] if ports else None
 
 
-def target_of(rules: RuleSet, met: MetRule) -> Target | None:
-    held = rules.table(met.table)
-    chain = held.chain(met.chain) if held is not None else None
-    return chain.rules[met.number - 1].target if chain is not None else None
+def find_target(rules: RuleSet, matched: MatchedRule) -> Target | None:
+    """Look up the target of a matched rule. Return None if its chain is not in ``rules``."""
+    rule_table = rules.table(matched.table)
+    chain = rule_table.chain(matched.chain) if rule_table is not None else None
+    return chain.rules[matched.number - 1].target if chain is not None else None
 
 
-def predicted(trace: Trace) -> tuple[MetRule, ...]:
+def predicted_rules(trace: Trace) -> tuple[MatchedRule, ...]:
+    """Return the rules that matched in a simulated trace."""
     return tuple(
-        MetRule(
+        MatchedRule(
             hop.table,
             hop.chain,
             hop.number,
@@ -171,94 +194,107 @@ def predicted(trace: Trace) -> tuple[MetRule, ...]:
     )
 
 
-def seen(events: Iterable[Event], rules: RuleSet) -> tuple[MetRule, ...]:
-    """The rules that the kernel told of. Ends of chains, which the legacy log numbers as one rule more, are left out.
+def matched_rules(events: Iterable[Event], rules: RuleSet) -> tuple[MatchedRule, ...]:
+    """Convert the kernel's trace events to the rules that matched, skipping end-of-chain events.
 
-    The legacy log has a packet's mark as it was before the rule, so each mark there is taken from the line behind,
-    which may be the end of a chain.
+    The iptables-legacy log reports the mark from before each rule, so the resulting mark is taken from the next event.
     """
-    told = tuple(events)
-    found = []
-    for place, event in enumerate(told):
-        held = rules.table(event.table)
-        chain = held.chain(event.chain) if held is not None else None
+    all_events = tuple(events)
+    matched = []
+    for index, event in enumerate(all_events):
+        rule_table = rules.table(event.table)
+        chain = rule_table.chain(event.chain) if rule_table is not None else None
         if chain is None or not 0 < event.number <= len(chain.rules):
             continue
         mark: int | None = event.mark
         if event.mark_is_before_rule:
-            mark = told[place + 1].mark if place + 1 < len(told) else None
-        words = chain.rules[event.number - 1].display_text
-        found.append(MetRule(event.table, event.chain, event.number, event.verdict, mark, words))
-    return tuple(found)
+            mark = all_events[index + 1].mark if index + 1 < len(all_events) else None
+        rule_text = chain.rules[event.number - 1].display_text
+        matched.append(MatchedRule(event.table, event.chain, event.number, event.verdict, mark, rule_text))
+    return tuple(matched)
 
 
-def expression(flow: Flow) -> str:
-    """nft's words for a flow's first packet and no other."""
+def first_packet_filter(flow: Flow) -> str:
+    """Return an nft expression that matches only the first packet of a flow."""
     family = "ip6" if flow.family == 6 else "ip"
-    ends = f"{family} saddr {format_address(flow.family, flow.source)} {family} daddr "
-    ends += format_address(flow.family, flow.destination)
+    addresses = f"{family} saddr {format_address(flow.family, flow.source)} {family} daddr "
+    addresses += format_address(flow.family, flow.destination)
     ports = f"{flow.transport} sport {flow.source_port} {flow.transport} dport {flow.port}"
-    first = " tcp flags & (syn | ack) == syn" if flow.transport == "tcp" else ""
-    return f"{ends} {ports}{first}"
+    syn_only = " tcp flags & (syn | ack) == syn" if flow.transport == "tcp" else ""
+    return f"{addresses} {ports}{syn_only}"
 
 
-def follow(namespace: Namespace, flow: Flow, peer: Namespace | None, numbers: RuleNumbers) -> tuple[Event, ...]:
-    """Send a flow's first packet and collect what the kernel tells of it; nothing is left behind, also after Ctrl-C.
-    ``numbers`` are those of the rules in our own tables of nftables."""
-    wanted = expression(flow)
-    inward = flow.direction == "in"
-    incoming, outgoing = (wanted, None) if inward else (None, wanted)
-    with namespace.entered(), Tracer(flow.family, incoming, outgoing, numbers) as tracing:
-        if inward:
+def send_and_trace(
+    namespace: Namespace, flow: Flow, peer: Namespace | None, rule_numbers: RuleNumbers
+) -> tuple[Event, ...]:
+    """Send a flow's first packet and return the kernel's trace events for it.
+
+    Inbound packets are sent from ``peer``. ``rule_numbers`` maps nftables rule handles to chain positions. Tracing is
+    turned off afterwards, even on Ctrl-C. Raises UsageError if the packet can't be sent.
+    """
+    nft_filter = first_packet_filter(flow)
+    is_inbound = flow.direction == "in"
+    incoming, outgoing = (nft_filter, None) if is_inbound else (None, nft_filter)
+    with namespace.entered(), Tracer(flow.family, incoming, outgoing, rule_numbers) as tracing:
+        if is_inbound:
             if peer is None:
-                raise UsageError("a packet that enters needs somebody to send it", hint="--peer names the namespace")
+                raise UsageError(
+                    "tracing an inbound packet requires --peer",
+                    hint="pass the namespace to send from as --peer, or use --out for an outbound packet",
+                )
             _inject(namespace, flow, peer)
-            return tuple(tracing.events(QUIET))
+            return tuple(tracing.events(IDLE_TIMEOUT_SECONDS))
         from meshnet.probe.launch import ProbeClient
 
-        launched = ProbeClient(flow, flow.source_port)
+        client = ProbeClient(flow, flow.source_port)
         try:
-            if launched.problem:
-                raise UsageError(f"the packet can't be sent: {launched.problem}", hint="meshnet explain tells why")
-            return tuple(tracing.events(QUIET))
+            if client.error:
+                raise UsageError(
+                    f"cannot send the packet: {client.error}",
+                    hint="run `meshnet explain` with the same options to see why",
+                )
+            return tuple(tracing.events(IDLE_TIMEOUT_SECONDS))
         finally:
-            launched.close()
+            client.close()
 
 
 def _inject(namespace: Namespace, flow: Flow, peer: Namespace) -> None:
-    """By the peer's end of the cable: the link with an address in the network of the one that the packet enters by."""
+    """Send the first packet of an inbound flow as a raw frame from the peer namespace."""
     import socket
 
     from meshnet.probe.craft import first_packet
 
-    link = _cable(namespace, flow, peer)
-    macs = links.mac_address(peer, link), links.mac_address(namespace, flow.interface)
-    with peer.entered(), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as made:
-        made.bind((link, 0))
-        made.send(first_packet(flow, flow.source_port, macs))
+    interface = _find_peer_interface(namespace, flow, peer)
+    macs = links.mac_address(peer, interface), links.mac_address(namespace, flow.interface)
+    with peer.entered(), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:
+        raw_socket.bind((interface, 0))
+        raw_socket.send(first_packet(flow, flow.source_port, macs))
 
 
-def _cable(namespace: Namespace, flow: Flow, peer: Namespace) -> str:
-    here = [item.subnet for item in links.addresses(namespace) if item.link == flow.interface]
-    for item in links.addresses(peer):
-        if item.is_global and not item.on_loopback and item.subnet in here:
-            return item.link
+def _find_peer_interface(namespace: Namespace, flow: Flow, peer: Namespace) -> str:
+    """Return the peer's interface on the same subnet as the pod's ``flow.interface``. Raises UsageError if there is
+    none.
+    """
+    pod_subnets = [address.subnet for address in links.addresses(namespace) if address.link == flow.interface]
+    for address in links.addresses(peer):
+        if address.is_global and not address.on_loopback and address.subnet in pod_subnets:
+            return address.link
     raise UsageError(
-        f"{peer.ref} has no interface in the network of {flow.interface}",
-        hint="--iface names where the packet enters",
+        f"peer {peer.ref} has no interface on the same subnet as the pod's {flow.interface}",
+        hint="set --iface to the pod interface that is connected to the peer",
     )
 
 
-def live(
-    namespace: Namespace, family: Family, wanted: str, rules: RuleSet, numbers: RuleNumbers | None = None
+def watch_packets(
+    namespace: Namespace, family: Family, nft_filter: str, rules: RuleSet, rule_numbers: RuleNumbers | None = None
 ) -> Iterator[LivePacket]:
-    """Yield packets that fit nft's words, or all of them, as they come, until the caller stops."""
-    with namespace.entered(), Tracer(family, wanted, wanted, numbers) as tracing:
+    """Yield live packets that match an nft expression ("" matches all), until the caller stops iterating."""
+    with namespace.entered(), Tracer(family, nft_filter, nft_filter, rule_numbers) as tracing:
         while True:
             tracing.packets.clear()
-            events = tuple(tracing.events(QUIET))
-            for packet in dict.fromkeys(event.packet for event in events):
-                own = [event for event in events if event.packet == packet]
-                met = seen(own, rules)
-                ends = tracing.packets.get(packet, ("?", "?"))
-                yield LivePacket(time.time(), *ends, result_of(rules, met, own), met)
+            events = tuple(tracing.events(IDLE_TIMEOUT_SECONDS))
+            for packet_id in dict.fromkeys(event.packet for event in events):
+                packet_events = [event for event in events if event.packet == packet_id]
+                matched = matched_rules(packet_events, rules)
+                endpoints = tracing.packets.get(packet_id, ("?", "?"))
+                yield LivePacket(time.time(), *endpoints, describe_outcome(rules, matched, packet_events), matched)

@@ -1,7 +1,7 @@
-"""Is a connection redirected here? The question that an init container asks before the pod's proxy starts.
+"""Check that connections are redirected, from an init container, before the pod's proxy starts.
 
-The sidecar's user connects to the pod's own address, which every rule set sends to the inbound listener; this process
-listens in the listener's place and asks the kernel where the connection was meant to go. It needs no raw socket.
+The check listens on the proxy's inbound port and connects to the pod's own address as the sidecar's user. The rules
+should redirect that connection to the listener, which then checks its original destination. No raw socket is needed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from meshnet.kernel.netns import missing_capabilities, open_namespace
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import ToolError
 from meshnet.model.value import value
-from meshnet.probe.listen import AF, ANY, make_transparent
+from meshnet.probe.listen import ADDRESS_FAMILY, WILDCARD_ADDRESS, make_transparent
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -31,15 +31,17 @@ if TYPE_CHECKING:
 SO_ORIGINAL_DST = 80
 """linux/netfilter_ipv4.h; IP6T_SO_ORIGINAL_DST of linux/netfilter_ipv6/ip6_tables.h has the same number."""
 
-NO_ADDRESS = "no interface has an address to connect to; bring the network up first"
-NO_ANSWER = "no answer in time; the rules or another filter drop it"
-HELD_BACK = 0.3
-"""Seconds within the pod after which a call that hasn't arrived was dropped; the next attempt would come after one."""
+NO_ADDRESS_MESSAGE = "no interface has an address to connect to; bring the network up first"
+TIMEOUT_MESSAGE = "connection timed out; the interception rules or another firewall may be dropping it"
+DROP_TIMEOUT_SECONDS = 0.3
+"""A connection inside the pod counts as dropped after this long. The first SYN retransmission is after one second."""
+
+FALLBACK_PORTS = range(15030, 15060)
 
 
 @value
 class Outcome:
-    """One family's answer, in words for a person too."""
+    """The result of the check for one IP family, with a message for the user."""
 
     family: Family
     redirected: bool
@@ -56,194 +58,227 @@ class Validation:
 
 
 def validate(
-    place: NamespaceRef, spec: Spec, families: tuple[Family, ...], *, probe_port: int, wait: float
+    location: NamespaceRef, spec: Spec, families: tuple[Family, ...], *, probe_port: int, wait: float
 ) -> Validation:
-    """Connect in each family, within ``wait`` seconds for each; nothing is left behind.
+    """Make a test connection in each IP family, waiting up to ``wait`` seconds for each, and return the results.
 
-    Empty, and so fine, when the spec leads no such connection to a listener. A family without an address is passed
-    over when another one has any: rules for it may be there all the same.
+    The result is empty, which counts as success, if the spec doesn't redirect such connections. A family without an
+    address is skipped, but the check fails if no family has one.
     """
-    port = _port(spec, probe_port)
+    port = _choose_port(spec, probe_port)
     if port is None:
         return Validation(())
-    with open_namespace(place) as namespace, namespace.entered():
-        own = {family: found for family in families if (found := _addresses(family))}
-        if not own:
-            return Validation(tuple(Outcome(family, False, NO_ADDRESS) for family in families))
-        captured = [
-            (family, next((item for item in numbers if not _excluded(spec, family, item)), 0))
-            for family, numbers in own.items()
+    with open_namespace(location) as namespace, namespace.entered():
+        addresses_by_family = {
+            family: family_addresses for family in families if (family_addresses := _pod_addresses(family))
+        }
+        if not addresses_by_family:
+            return Validation(tuple(Outcome(family, False, NO_ADDRESS_MESSAGE) for family in families))
+        targets = [
+            (family, next((address for address in addresses if not _is_excluded(spec, family, address)), 0))
+            for family, addresses in addresses_by_family.items()
         ]
         return Validation(
-            tuple(_family(spec, family, format_address(family, item), port, wait) for family, item in captured if item)
+            tuple(
+                _check_address(spec, family, format_address(family, address), port, wait)
+                for family, address in targets
+                if address
+            )
         )
 
 
-def _addresses(family: Family) -> list[int]:
-    """The addresses by which others reach this namespace."""
-    return [item.number for item in rtnetlink.addresses(family) if item.is_global and not item.on_loopback]
+def _pod_addresses(family: Family) -> list[int]:
+    """Return the global, non-loopback addresses of the current namespace."""
+    return [address.number for address in rtnetlink.addresses(family) if address.is_global and not address.on_loopback]
 
 
-def _excluded(spec: Spec, family: Family, address: int) -> bool:
-    """Whether calls to an address are left alone, the sidecar's own included: whole clusters' blocks are excluded."""
+def _is_excluded(spec: Spec, family: Family, address: int) -> bool:
+    """Return whether the sidecar's connections to a pod address bypass the proxy because of an excluded CIDR."""
     if spec.profile == "istio":
-        return False  # whose rule about the own pod stands ahead of the blocks
-    return any(block.contains(family, address) for block in spec.outbound.exclude_cidrs)
+        return False  # Istio redirects connections to the pod's own address before it checks excluded CIDRs
+    return any(cidr.contains(family, address) for cidr in spec.outbound.exclude_cidrs)
 
 
-def _port(spec: Spec, wanted: int) -> int | None:
-    """A port that the rules send to the listener when the sidecar calls it; None when they send none there."""
+def _choose_port(spec: Spec, preferred: int) -> int | None:
+    """Return a port on which the sidecar's connections to its own pod are redirected, or None if there is none."""
     inbound = spec.inbound
     included: tuple[PortRange, ...] = ()
-    passed_by = list(spec.outbound.exclude_ports)
-    if spec.profile != "istio":  # whose rule about the own pod looks at no inbound port but the tunnel's
-        left_alone = any(gid in spec.outbound.exclude_groups for gid in spec.sidecar.gids[:1])
-        if not inbound.active or not inbound.own_pod or left_alone:
+    excluded = list(spec.outbound.exclude_ports)
+    if spec.profile != "istio":  # Istio ignores the inbound port lists for these connections
+        is_sidecar_excluded = any(gid in spec.outbound.exclude_groups for gid in spec.sidecar.gids[:1])
+        if not inbound.active or not inbound.own_pod or is_sidecar_excluded:
             return None
         included = () if inbound.ports == "*" else inbound.ports
-        passed_by += inbound.exclude_ports
-    candidates = (wanted, *(port for ports in included for port in (ports.first, ports.last)), *range(15030, 15060))
+        excluded += inbound.exclude_ports
+    candidates = (preferred, *(port for ports in included for port in (ports.first, ports.last)), *FALLBACK_PORTS)
     listed = (port for port in candidates if not included or any(ports.covers(port) for ports in included))
-    kept = (port for port in listed if not any(ports.covers(port) for ports in passed_by))
-    dns = 53 if spec.dns.capture != "off" else None
-    return next((port for port in kept if port not in (inbound.tunnel_port, dns)), None)
+    intercepted = (port for port in listed if not any(ports.covers(port) for ports in excluded))
+    dns_port = 53 if spec.dns.capture != "off" else None
+    return next((port for port in intercepted if port not in (inbound.tunnel_port, dns_port)), None)
 
 
-def _family(spec: Spec, family: Family, address: str, port: int, wait: float) -> Outcome:
-    with contextlib.ExitStack() as opened:
+def _check_address(spec: Spec, family: Family, address: str, port: int, timeout: float) -> Outcome:
+    """Run the check against one address, and return any error as a failed outcome."""
+    with contextlib.ExitStack() as stack:
         try:
-            attempt = _Attempt(spec, family, address, opened)
-            return Outcome(family, True, attempt.run(port, time.monotonic() + wait))
-        except ToolError as failed:
-            return Outcome(family, False, failed.message)
+            check = _RedirectCheck(spec, family, address, stack)
+            return Outcome(family, True, check.run(port, time.monotonic() + timeout))
+        except ToolError as failure:
+            return Outcome(family, False, failure.message)
         except OSError as error:
             return Outcome(family, False, error.strerror or str(error))
 
 
-class _Attempt:
-    """Calls to one address of the namespace. Its sockets live as long as ``opened``."""
+class _RedirectCheck:
+    """Makes test connections to one of the namespace's addresses. Its sockets are closed when ``stack`` exits."""
 
-    def __init__(self, spec: Spec, family: Family, address: str, opened: contextlib.ExitStack) -> None:
-        self._spec, self._family, self._address, self._opened = spec, family, address, opened
+    def __init__(self, spec: Spec, family: Family, address: str, stack: contextlib.ExitStack) -> None:
+        self._spec, self._family, self._address, self._stack = spec, family, address, stack
         self._transparent = not missing_capabilities(("CAP_NET_ADMIN",))
 
-    def run(self, port: int, end: float) -> str:
-        """Say how a connection to a port was redirected. ToolError."""
+    def run(self, port: int, deadline: float) -> str:
+        """Check that a connection to ``port`` is redirected, and return a success message. Raises ToolError if it
+        isn't.
+        """
         if self._spec.profile != "istio" and self._spec.inbound.mode == "tproxy" and not self._transparent:
-            return self._held_back(port, end)
-        proxy = self._spec.inbound.port.first
-        listener = self._listen(proxy)
-        reached = self._call(port, [listener, *self._passed_by(port)], end)
-        if reached is None:
-            raise ToolError(f"{self._at(port)}: {NO_ANSWER}")
-        if reached is not listener:
-            raise ToolError(f"the connection to {self._at(port)} came through to that port; no rule redirects it")
-        meant = self._meant(listener)
-        if meant != (self._address, port):
-            said = f"came to the listener, and is said to be meant for {meant}"
-            raise ToolError(f"the connection to {self._at(port)} {said}")
-        return f"the connection to {self._at(port)} was redirected to port {proxy}"
+            return self._check_tproxy_unprivileged(port, deadline)
+        proxy_port = self._spec.inbound.port.first
+        listener = self._listen(proxy_port)
+        receiver = self._connect(port, [listener, *self._listen_if_free(port)], deadline)
+        if receiver is None:
+            raise ToolError(f"{self._endpoint(port)}: {TIMEOUT_MESSAGE}")
+        if receiver is not listener:
+            raise ToolError(
+                f"the connection to {self._endpoint(port)} was not redirected; check that the rules are installed"
+            )
+        destination = self._original_destination(listener)
+        if destination != (self._address, port):
+            raise ToolError(
+                f"the connection to {self._endpoint(port)} arrived with the wrong original destination {destination}"
+            )
+        return f"the connection to {self._endpoint(port)} was redirected to port {proxy_port}"
 
-    def _held_back(self, port: int, end: float) -> str:
-        """Without CAP_NET_ADMIN no listener is transparent, and TPROXY drops what it finds no such listener for.
+    def _check_tproxy_unprivileged(self, port: int, deadline: float) -> str:
+        """Check TPROXY rules without CAP_NET_ADMIN, and return a success message. Raises ToolError on failure.
 
-        So the rules show in two calls: one to a port that they leave alone arrives, and the other one doesn't.
+        Without that capability there can be no transparent listener, so TPROXY drops the connections it intercepts. The
+        rules therefore work if a connection to an excluded port arrives and a connection to ``port`` does not.
         """
         inbound = self._spec.inbound
-        alone = [inbound.tunnel_port, *(ports.first for ports in inbound.exclude_ports)]
-        excluded = self._spec.outbound.exclude_ports
-        free = (item for item in alone if item is not None and not any(ports.covers(item) for ports in excluded))
-        open_port = next(free, None)
-        if open_port is None:
-            raise ToolError("TPROXY can't be looked at without CAP_NET_ADMIN where the rules leave no port alone")
-        if self._call(open_port, [self._listen(open_port)], end) is None:
-            raise ToolError(f"{self._at(open_port)}: {NO_ANSWER}")
-        if self._call(port, self._passed_by(port), min(end, time.monotonic() + HELD_BACK)) is not None:
-            raise ToolError(f"the connection to {self._at(port)} came through to that port; no rule redirects it")
-        kept = f"the connection to {self._at(port)} is kept for port {inbound.port.first}"
-        return f"{kept}, one to {open_port} is let through"
+        inbound_excluded = [inbound.tunnel_port, *(ports.first for ports in inbound.exclude_ports)]
+        outbound_excluded = self._spec.outbound.exclude_ports
+        candidates = (
+            candidate
+            for candidate in inbound_excluded
+            if candidate is not None and not any(ports.covers(candidate) for ports in outbound_excluded)
+        )
+        bypass_port = next(candidates, None)
+        if bypass_port is None:
+            raise ToolError("cannot validate TPROXY rules: add CAP_NET_ADMIN, or exclude at least one inbound port")
+        if self._connect(bypass_port, [self._listen(bypass_port)], deadline) is None:
+            raise ToolError(f"{self._endpoint(bypass_port)}: {TIMEOUT_MESSAGE}")
+        if (
+            self._connect(port, self._listen_if_free(port), min(deadline, time.monotonic() + DROP_TIMEOUT_SECONDS))
+            is not None
+        ):
+            raise ToolError(
+                f"the connection to {self._endpoint(port)} was not redirected; check that the rules are installed"
+            )
+        return (
+            f"the connection to {self._endpoint(port)} was intercepted for port {inbound.port.first}, "
+            f"and a connection to excluded port {bypass_port} bypassed the proxy"
+        )
 
-    def _at(self, port: int) -> str:
+    def _endpoint(self, port: int) -> str:
         return f"{self._address}:{port}" if self._family == 4 else f"[{self._address}]:{port}"
 
-    def _call(self, port: int, listeners: list[socket.socket], end: float) -> socket.socket | None:
-        """Connect as the sidecar, and return the listener that gets the connection, or None if nobody answers.
+    def _connect(self, port: int, listeners: list[socket.socket], deadline: float) -> socket.socket | None:
+        """Connect to ``port`` as the sidecar, and return the listener that receives the connection.
 
-        If somebody else's listener got it, that is the calling socket. ToolError when the connection is refused.
+        Returns None on timeout, or the client socket if another process accepted the connection. Raises ToolError if
+        the connection is refused.
         """
-        client = self._client()
+        client = self._sidecar_socket()
         client.setblocking(False)
-        started = client.connect_ex((self._address, port))
-        if started not in (0, errno.EINPROGRESS):
-            raise ToolError(f"can't connect to {self._at(port)}: {os.strerror(started)}")
+        status = client.connect_ex((self._address, port))
+        if status not in (0, errno.EINPROGRESS):
+            raise ToolError(f"cannot connect to {self._endpoint(port)}: {os.strerror(status)}")
         poll = select.poll()
-        by_number = {item.fileno(): item for item in listeners}
-        for number in by_number:
-            poll.register(number, select.POLLIN)
+        listeners_by_fd = {listener.fileno(): listener for listener in listeners}
+        for fd in listeners_by_fd:
+            poll.register(fd, select.POLLIN)
         poll.register(client.fileno(), select.POLLERR)
-        while (left := end - time.monotonic()) > 0:
-            for number, _ in poll.poll(left * 1000):
-                if number in by_number:
-                    return by_number[number]
-                if refused := client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-                    raise ToolError(f"{self._at(port)}: {os.strerror(refused)}")
+        while (remaining := deadline - time.monotonic()) > 0:
+            for fd, _ in poll.poll(remaining * 1000):
+                if fd in listeners_by_fd:
+                    return listeners_by_fd[fd]
+                if error_code := client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                    raise ToolError(f"cannot connect to {self._endpoint(port)}: {os.strerror(error_code)}")
         try:
             client.getpeername()
         except OSError:
             return None
         return client
 
-    def _meant(self, listener: socket.socket) -> tuple[str, int]:
-        """Where the connection was going: conntrack knows after REDIRECT, the socket itself after TPROXY."""
-        connection = self._opened.enter_context(listener.accept()[0])
-        level, size = (socket.SOL_IP, 16) if self._family == 4 else (socket.IPPROTO_IPV6, 28)
-        try:
-            found = connection.getsockopt(level, SO_ORIGINAL_DST, size)
-        except OSError:
-            own: tuple[str, int] = connection.getsockname()[:2]
-            return own
-        place, length = (4, 4) if self._family == 4 else (8, 16)
-        (port,) = struct.unpack_from("!H", found, 2)
-        return format_address(self._family, int.from_bytes(found[place : place + length], "big")), port
+    def _original_destination(self, listener: socket.socket) -> tuple[str, int]:
+        """Accept a connection and return its original (address, port).
 
-    def _passed_by(self, port: int) -> list[socket.socket]:
-        """A listener that the rules should keep the connection from, unless somebody else has the port."""
+        After REDIRECT this comes from conntrack. After TPROXY it is the socket's local address.
+        """
+        connection = self._stack.enter_context(listener.accept()[0])
+        level, sockaddr_size = (socket.SOL_IP, 16) if self._family == 4 else (socket.IPPROTO_IPV6, 28)
+        try:
+            sockaddr = connection.getsockopt(level, SO_ORIGINAL_DST, sockaddr_size)
+        except OSError:
+            local_address: tuple[str, int] = connection.getsockname()[:2]
+            return local_address
+        offset, length = (4, 4) if self._family == 4 else (8, 16)  # the address in sockaddr_in or sockaddr_in6
+        (port,) = struct.unpack_from("!H", sockaddr, 2)
+        return format_address(self._family, int.from_bytes(sockaddr[offset : offset + length], "big")), port
+
+    def _listen_if_free(self, port: int) -> list[socket.socket]:
+        """Listen on ``port`` to catch connections that aren't redirected. Return [listener], or [] if the port is in
+        use.
+        """
         try:
             return [self._listen(port)]
         except ToolError:
             return []
 
     def _listen(self, port: int) -> socket.socket:
-        made = self._socket()
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if self._transparent:  # else TPROXY finds no socket that it may use
-            make_transparent(made, self._family)
+        sock = self._new_socket()
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if self._transparent:  # TPROXY only delivers to transparent sockets
+            make_transparent(sock, self._family)
         try:
-            made.bind((ANY[self._family], port))
-            made.listen(8)
+            sock.bind((WILDCARD_ADDRESS[self._family], port))
+            sock.listen(8)
         except OSError as error:
-            raise ToolError(f"can't listen on port {port}, as the proxy will: {error.strerror}") from error
-        return made
+            raise ToolError(f"cannot listen on port {port} for the test connection: {error.strerror}") from error
+        return sock
 
-    def _client(self) -> socket.socket:
-        """A socket that the rules take for the sidecar's: its owner is who is at work when it is made (xt_owner)."""
+    def _sidecar_socket(self) -> socket.socket:
+        """Create a socket owned by the sidecar's uid and gid, so that the rules treat it as the sidecar's."""
         uids, gids = self._spec.sidecar.uids, self._spec.sidecar.gids
-        before = os.geteuid(), os.getegid()
-        if before[0] in uids or (not uids and before[1] in gids):
-            return self._socket()
+        original_uid, original_gid = os.geteuid(), os.getegid()
+        if original_uid in uids or (not uids and original_gid in gids):
+            return self._new_socket()
         if missing_capabilities(("CAP_SETUID", "CAP_SETGID")):
-            who = f"uid {uids[0]}" if uids else f"gid {gids[0]}"
-            raise ToolError(f"this process can't connect as the proxy; run the validation as {who}")
+            identity = f"uid {uids[0]}" if uids else f"gid {gids[0]}"
+            raise ToolError(
+                f"cannot switch to the proxy's user without CAP_SETUID and CAP_SETGID; run the validation as {identity}"
+            )
         try:
-            os.setegid(gids[0] if gids else before[1])  # groups may be excluded, and root's is the likely one
-            os.seteuid(uids[0] if uids else before[0])
-            return self._socket()
+            # Switch the group too, because the spec may exclude the current one (usually root's).
+            os.setegid(gids[0] if gids else original_gid)
+            os.seteuid(uids[0] if uids else original_uid)
+            return self._new_socket()
         finally:
-            os.seteuid(before[0])
-            os.setegid(before[1])
+            os.seteuid(original_uid)
+            os.setegid(original_gid)
 
-    def _socket(self) -> socket.socket:
-        made = self._opened.enter_context(socket.socket(AF[self._family], socket.SOCK_STREAM))
+    def _new_socket(self) -> socket.socket:
+        sock = self._stack.enter_context(socket.socket(ADDRESS_FAMILY[self._family], socket.SOCK_STREAM))
         if self._family == 6:
-            made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        return made
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        return sock

@@ -1,4 +1,7 @@
-"""Verify: send every probe, watch where each lands, and hold that against what the spec's meaning predicts."""
+"""Send probes (test packets) through a pod, and compare where each one arrives with the spec's prediction.
+
+Test listeners take the place of the proxy and the application. A peer namespace plays the outside world.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,10 @@ from meshnet.model.cidr import LOOPBACK
 from meshnet.model.text import table
 from meshnet.model.value import value
 from meshnet.probe import craft
-from meshnet.probe.flows import Probe, generate_probes, is_listed
-from meshnet.probe.ground import Ground
+from meshnet.probe.flows import Probe, generate_probes, matches_interface
+from meshnet.probe.ground import ProbeTestbed
 from meshnet.probe.launch import ProbeClient
-from meshnet.probe.listen import BY_SIZE, Listeners, posts
+from meshnet.probe.listen import LISTENER_BY_MSS, Listeners, listener_configs
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -26,27 +29,26 @@ if TYPE_CHECKING:
     from meshnet.model.ports import Transport
     from meshnet.model.spec import Spec
     from meshnet.probe.craft import Segment
-    from meshnet.probe.ground import Cable
+    from meshnet.probe.ground import VethPair
 
-PATIENCE = 1.6
-"""Seconds of looking without anything new until a packet that nobody has seen counts as lost: one retransmission of a
-SYN (RFC 6298) and some."""
+REPLY_TIMEOUT_SECONDS = 1.6
+"""Pending probes count as dropped after this long without progress. It allows for one SYN retransmission (RFC 6298)."""
 
-RESEND = 0.8
-"""Seconds of the same kind after which packets from outside that nobody has answered are sent once more, as a real
-client would: a busy kernel may lose one."""
+RESEND_AFTER_SECONDS = 0.8
+"""Unanswered inbound probes are resent once after this long without progress, since a busy kernel may lose packets."""
 
-LOOK = 0.05
-"""Seconds that one look lasts at most. On a machine that leaves no time to this process, a look of seconds has seen no
-more than one of these; counted in full, all that was under way would be told as dropped."""
+POLL_SECONDS = 0.05
+"""The timeout of one poll, and the most that one poll adds to the idle time. Without that cap, a stall on an overloaded
+machine would make all pending probes count as dropped."""
 
-QUIET = 0.25
-"""Seconds without anything new after which only silence is left to wait for, when all other probes have landed."""
+SILENCE_TIMEOUT_SECONDS = 0.25
+"""The shorter timeout that applies when none of the pending probes expects a reply."""
 
-LOWEST, HIGHEST, A_SECOND = 20000, 65000, 360
-"""Source ports of probes, and how fast they are walked through. The conntrack entries of a run stay for two minutes
-(nf_conntrack_tcp_timeout_time_wait), and a second run that met them would be translated as the first one was, by
-rules that may be gone; in two minutes the walk has not come round.
+MIN_PORT, MAX_PORT, PORTS_PER_SECOND = 20000, 65000, 360
+"""The range of source ports, and how fast a run's first port advances with the clock.
+
+Conntrack entries last two minutes (nf_conntrack_tcp_timeout_time_wait). A run that reused a port within that time would
+inherit the previous run's NAT. At this rate, the range takes more than two minutes to wrap around.
 """
 
 ETH_P_ALL = 3
@@ -54,7 +56,7 @@ ETH_P_ALL = 3
 
 @value
 class ProbeResult:
-    """Where one packet landed, and where it should have, ``because`` of a field of the spec."""
+    """The ``predicted`` and the observed (``seen``) outcome of a probe. ``because`` names the spec field."""
 
     name: str
     flow: Flow
@@ -72,8 +74,8 @@ class ProbeResult:
 
 
 @value
-class Unprobed:
-    """An interface that no packet could be sent by."""
+class SkippedInterface:
+    """An interface in the spec that could not be probed."""
 
     interface: str
     reason: str
@@ -81,7 +83,7 @@ class Unprobed:
 
 @value
 class UntouchedRule:
-    """A rule of meshnet's that no packet has touched."""
+    """A meshnet rule that matched none of the probes."""
 
     family: Family | Literal["inet"]
     table: str
@@ -91,34 +93,34 @@ class UntouchedRule:
 
 @value
 class Verification:
-    """Every packet that was sent, and the rules that none of them touched."""
+    """The result of ``verify``: the outcome of every probe, and the rules that no probe matched."""
 
     probes: tuple[ProbeResult, ...]
-    not_probed: tuple[Unprobed, ...] = ()
+    not_probed: tuple[SkippedInterface, ...] = ()
     backend: str = ""
     rules_untouched: tuple[UntouchedRule, ...] = ()
     notices: tuple[str, ...] = ()
 
     @property
     def ok(self) -> bool:
-        return all(item.ok for item in self.probes)
+        return all(probe.ok for probe in self.probes)
 
     def __str__(self) -> str:
         rows = [
-            (item.name, f"IPv{item.family}", item.predicted, item.seen, "yes" if item.ok else "NO")
-            for item in self.probes
+            (probe.name, f"IPv{probe.family}", probe.predicted, probe.seen, "yes" if probe.ok else "NO")
+            for probe in self.probes
         ]
         lines = [table(("flow", "", "predicted", "seen", "ok"), rows), ""]
-        wrong = [item for item in self.probes if not item.ok]
-        for item in wrong:
-            lines.append(f"wrong: {item.flow}: {item.seen}, not {item.predicted}")
-            lines.append(f"       by {item.because}")
-        lines += [f"not probed: interface {item.interface}: {item.reason}" for item in self.not_probed]
+        failed = [probe for probe in self.probes if not probe.ok]
+        for probe in failed:
+            lines.append(f"failed: {probe.flow}: expected {probe.predicted}, got {probe.seen}")
+            lines.append(f"        expected because of {probe.because}")
+        lines += [f"not probed: interface {skipped.interface}: {skipped.reason}" for skipped in self.not_probed]
         for rule in self.rules_untouched:
             family = rule.family if rule.family == "inet" else f"IPv{rule.family}"
-            lines.append(f"untouched: {family} {rule.table} {rule.rule}")
-        right = len(self.probes) - len(wrong)
-        return "\n".join([*lines, f"{right} of {len(self.probes)} probes landed where the spec says"])
+            lines.append(f"rule not exercised: {family} {rule.table} {rule.rule}")
+        passed = len(self.probes) - len(failed)
+        return "\n".join([*lines, f"{passed} of {len(self.probes)} probes behaved as the spec predicts"])
 
 
 def verify(
@@ -129,220 +131,250 @@ def verify(
     peer: Namespace | None = None,
     progress: Callable[[int, int], None] = lambda *_: None,
 ) -> Verification:
-    """Probe a namespace for a settled spec; ``progress`` hears how many of how many probes have landed.
+    """Send the probes for a resolved spec through a pod, clean up, and return the results.
 
-    UnsupportedError without scapy, BusyError when a port that a listener needs is taken, UsageError for a peer that
-    is no neighbour. Leaves nothing behind.
+    ``progress`` is called with (probes done, total). Raises UnsupportedError if scapy is missing, BusyError if a port
+    needed for a test listener is in use, and UsageError if ``peer`` is not directly connected to the pod.
     """
-    craft.check()
-    with Ground(pod, spec, families, peer) as ground:
-        wanted = generate_probes(spec, ground.scene)
-        ground.lead(leads(wanted, ground))
-        application = _application(wanted)
+    craft.require_scapy()
+    with ProbeTestbed(pod, spec, families, peer) as testbed:
+        probes = generate_probes(spec, testbed.layout)
+        testbed.add_routes(required_routes(probes, testbed))
+        app_ports = _application_ports(probes)
         with pod.entered():
-            listeners = Listeners(post for family in families for post in posts(spec, family, application))
+            listeners = Listeners(config for family in families for config in listener_configs(spec, family, app_ports))
         with listeners:
-            run = Run(ground, listeners, wanted, spec)
+            run = ProbeRun(testbed, listeners, probes, spec)
             try:
                 run.send()
-                run.watch(progress)
+                run.wait(progress)
             finally:
                 run.close()
-            return Verification(run.results(), tuple(Unprobed(*item) for item in ground.scene.absent))
+            return Verification(
+                run.results(),
+                tuple(SkippedInterface(name, reason) for name, reason in testbed.layout.skipped_interfaces),
+            )
 
 
-def result_of(probe: Probe, seen: str) -> ProbeResult:
-    return ProbeResult(probe.name, probe.flow, probe.predicted.disposition, probe.predicted.reason, seen)
+def probe_result(probe: Probe, outcome: str) -> ProbeResult:
+    return ProbeResult(probe.name, probe.flow, probe.predicted.disposition, probe.predicted.reason, outcome)
 
 
-def leads(wanted: tuple[Probe, ...], ground: Ground) -> Iterator[tuple[Family, int, int]]:
-    """The addresses that the pod must send to by a lane: outside ones, and sources that aren't the peer's own."""
-    local = {(family, lane.pod[family]) for lane in ground.scene.lanes for family in ground.families}
-    near = {(family, lane.peer[family]) for lane in ground.scene.lanes for family in ground.families}
-    for probe in wanted:
+def required_routes(probes: tuple[Probe, ...], testbed: ProbeTestbed) -> Iterator[tuple[Family, int, int]]:
+    """Yield (family, address, link index) for each remote probe address that the pod needs a route to."""
+    pod_addresses = {(family, link.pod[family]) for link in testbed.layout.links for family in testbed.families}
+    peer_addresses = {(family, link.peer[family]) for link in testbed.layout.links for family in testbed.families}
+    for probe in probes:
         flow = probe.flow
         address = flow.source if flow.direction == "in" else flow.destination
-        if (flow.family, address) in local | near or (flow.direction == "out" and flow.interface == "lo"):
+        if (flow.family, address) in pod_addresses | peer_addresses or (
+            flow.direction == "out" and flow.interface == "lo"
+        ):
             continue
         if LOOPBACK[flow.family].contains(flow.family, address):
             continue
-        yield flow.family, address, probe.lane
+        yield flow.family, address, probe.link_index
 
 
-def _application(wanted: tuple[Probe, ...]) -> tuple[tuple[Transport, int], ...]:
-    """Where the application listens: on every port at which a flow can reach the pod itself."""
-    reached = [probe.flow for probe in wanted if probe.flow.direction == "in" or probe.flow.interface == "lo"]
-    return tuple(dict.fromkeys((flow.transport, flow.port) for flow in reached if flow.transport != "icmp"))
+def _application_ports(probes: tuple[Probe, ...]) -> tuple[tuple[Transport, int], ...]:
+    """Return each (transport, port) on which a probe could reach the application."""
+    flows_to_pod = [probe.flow for probe in probes if probe.flow.direction == "in" or probe.flow.interface == "lo"]
+    return tuple(dict.fromkeys((flow.transport, flow.port) for flow in flows_to_pod if flow.transport != "icmp"))
 
 
-def source_ports(now: float, taken: set[int]) -> Iterator[int]:
-    """Ports for probes from a moment on (in seconds), without those that somebody listens on.
+def source_ports(now: float, used_ports: set[int]) -> Iterator[int]:
+    """Return unique source ports for probes, skipping ``used_ports``.
 
-    Each probe has its own: left to the kernel, two sockets with different source addresses may get the same one, and
-    the answer to one would count for the other.
+    The first port depends on the Unix time ``now``, so that consecutive runs avoid each other's conntrack entries.
+    Kernel-assigned ports would not be unique: two sockets with different source addresses can get the same one.
     """
-    start = int(now * A_SECOND)
-    walk = (LOWEST + (start + step) % (HIGHEST - LOWEST) for step in range(HIGHEST - LOWEST))
-    return (port for port in walk if port not in taken)
+    start = int(now * PORTS_PER_SECOND)
+    ports = (MIN_PORT + (start + step) % (MAX_PORT - MIN_PORT) for step in range(MAX_PORT - MIN_PORT))
+    return (port for port in ports if port not in used_ports)
 
 
-class Run:
-    """All probes under way at once: each is known by its own source port."""
+class ProbeRun:
+    """Sends all probes at once and collects their outcomes. Replies are matched to probes by source port.
 
-    def __init__(self, ground: Ground, listeners: Listeners, wanted: tuple[Probe, ...], spec: Spec) -> None:
-        self._ground, self._listeners, self._wanted, self._spec = ground, listeners, wanted, spec
-        self._seen: dict[int, str] = {}
-        self._launched: dict[int, ProbeClient] = {}
-        self._by_port: dict[tuple[str, int, int], int] = {}
+    An ``index`` is a probe's position in ``probes``. The outcome "direct" means that the probe was not intercepted.
+    """
+
+    def __init__(self, testbed: ProbeTestbed, listeners: Listeners, probes: tuple[Probe, ...], spec: Spec) -> None:
+        self._testbed, self._listeners, self._probes, self._spec = testbed, listeners, probes, spec
+        self._outcomes: dict[int, str] = {}
+        self._clients: dict[int, ProbeClient] = {}
+        self._index_by_port: dict[tuple[str, int, int], int] = {}
         self._selector = selectors.DefaultSelector()
-        self._wires: dict[socket.socket, Cable] = {}
+        self._veth_by_socket: dict[socket.socket, VethPair] = {}
         self._frames: dict[int, tuple[socket.socket, bytes]] = {}
-        self._ports = source_ports(time.time(), {post.port for post in listeners.servers.values()})
+        self._ports = source_ports(time.time(), {config.port for config in listeners.servers.values()})
 
     def send(self) -> None:
-        with self._ground.peer.entered():
-            for cable in self._ground.cables:
-                wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.htons(ETH_P_ALL))
-                wire.bind((cable.far_link, ETH_P_ALL))
-                self._wires[wire] = cable
-                self._selector.register(wire, selectors.EVENT_READ, self._on_frame)
+        """Start capturing frames in the peer namespace, then send every probe."""
+        with self._testbed.peer.entered():
+            for veth in self._testbed.veths:
+                raw_socket = socket.socket(
+                    socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.htons(ETH_P_ALL)
+                )
+                raw_socket.bind((veth.peer_interface, ETH_P_ALL))
+                self._veth_by_socket[raw_socket] = veth
+                self._selector.register(raw_socket, selectors.EVENT_READ, self._on_frame)
         for server in self._listeners.servers:
             self._selector.register(server, selectors.EVENT_READ, self._on_server)
-        wires = {cable.lane.interface: wire for wire, cable in self._wires.items()}
-        for number, probe in enumerate(self._wanted):
+        sockets_by_interface = {veth.link.interface: raw_socket for raw_socket, veth in self._veth_by_socket.items()}
+        for index, probe in enumerate(self._probes):
             if probe.flow.direction == "in":
-                self._send_in(number, probe, wires[probe.flow.interface])
-        with self._ground.pod.entered():
-            for number, probe in enumerate(self._wanted):
+                self._send_inbound(index, probe, sockets_by_interface[probe.flow.interface])
+        with self._testbed.pod.entered():
+            for index, probe in enumerate(self._probes):
                 if probe.flow.direction == "out":
-                    self._send_out(number, probe)
+                    self._send_outbound(index, probe)
 
-    def _send_in(self, number: int, probe: Probe, wire: socket.socket) -> None:
-        cable, port = self._wires[wire], next(self._ports)
-        self._by_port[probe.flow.transport, probe.flow.family, port] = number
-        frame = craft.first_packet(probe.flow, port, (cable.peer_mac, cable.pod_mac))
-        self._frames[number] = (wire, frame)
-        wire.send(frame)
+    def _send_inbound(self, index: int, probe: Probe, raw_socket: socket.socket) -> None:
+        veth, port = self._veth_by_socket[raw_socket], next(self._ports)
+        self._index_by_port[probe.flow.transport, probe.flow.family, port] = index
+        frame = craft.first_packet(probe.flow, port, (veth.peer_mac, veth.pod_mac))
+        self._frames[index] = (raw_socket, frame)
+        raw_socket.send(frame)
 
-    def _send_out(self, number: int, probe: Probe) -> None:
+    def _send_outbound(self, index: int, probe: Probe) -> None:
         port = next(self._ports)
-        launched = ProbeClient(probe.flow, port)
-        self._launched[number] = launched
-        if launched.problem:
-            self._seen[number] = f"unsent: {launched.problem}"
+        client = ProbeClient(probe.flow, port)
+        self._clients[index] = client
+        if client.error:
+            self._outcomes[index] = f"not sent: {client.error}"
             return
-        self._by_port[probe.flow.transport, probe.flow.family, port] = number
-        self._selector.register(launched.socket, selectors.EVENT_READ, lambda _, number=number: self._on_client(number))
+        self._index_by_port[probe.flow.transport, probe.flow.family, port] = index
+        self._selector.register(client.socket, selectors.EVENT_READ, lambda _, index=index: self._on_client(index))
 
-    def watch(self, progress: Callable[[int, int], None]) -> None:
-        """Until every probe has landed, or nothing more is to be expected."""
-        waited, resent = 0.0, False
-        while len(self._seen) < len(self._wanted):
-            before, begun = len(self._seen), time.monotonic()
-            # Frames first: a peer that really has the address refuses, and the departure must be known before that.
-            for key, _ in sorted(self._selector.select(LOOK), key=lambda ready: ready[0].fileobj not in self._wires):
+    def wait(self, progress: Callable[[int, int], None]) -> None:
+        """Process replies until every probe has an outcome, or until the wait times out."""
+        idle_seconds, resent = 0.0, False
+        while len(self._outcomes) < len(self._probes):
+            done_before, poll_start = len(self._outcomes), time.monotonic()
+            # Handle captured frames first. If the peer owns the destination address it refuses the connection, and
+            # the probe must be recorded as having left the pod before its client sees that refusal.
+            for key, _ in sorted(
+                self._selector.select(POLL_SECONDS), key=lambda ready: ready[0].fileobj not in self._veth_by_socket
+            ):
                 key.data(key.fileobj)
-            waited += min(time.monotonic() - begun, LOOK)
-            if len(self._seen) > before:
-                waited = 0.0
-                progress(len(self._seen), len(self._wanted))
-            silent = all(self._may_be_silent(number) or self._is_dropped(number) for number in self._open())
-            if waited > (QUIET if silent else PATIENCE):
+            idle_seconds += min(time.monotonic() - poll_start, POLL_SECONDS)
+            if len(self._outcomes) > done_before:
+                idle_seconds = 0.0
+                progress(len(self._outcomes), len(self._probes))
+            no_reply_expected = all(
+                self._may_be_silent(index) or self._expects_drop(index) for index in self._pending()
+            )
+            if idle_seconds > (SILENCE_TIMEOUT_SECONDS if no_reply_expected else REPLY_TIMEOUT_SECONDS):
                 return
-            if waited > RESEND and not resent:
+            if idle_seconds > RESEND_AFTER_SECONDS and not resent:
                 resent = True
-                for wire, frame in (self._frames[number] for number in self._open() if number in self._frames):
-                    wire.send(frame)
+                for raw_socket, frame in (self._frames[index] for index in self._pending() if index in self._frames):
+                    raw_socket.send(frame)
 
-    def _open(self) -> Iterator[int]:
-        return (number for number in range(len(self._wanted)) if number not in self._seen)
+    def _pending(self) -> Iterator[int]:
+        """Return the indexes of the probes that have no outcome yet."""
+        return (index for index in range(len(self._probes)) if index not in self._outcomes)
 
-    def _is_dropped(self, number: int) -> bool:
-        return self._wanted[number].predicted.disposition == "dropped"
+    def _expects_drop(self, index: int) -> bool:
+        return self._probes[index].predicted.disposition == "dropped"
 
-    def _may_be_silent(self, number: int) -> bool:
-        """What comes in for others and nobody captures is forwarded or dropped by the pod's routing: no answer."""
-        probe = self._wanted[number]
-        guest = probe.flow.direction == "in" and is_listed(self._spec.interfaces.all_guests, probe.flow.interface)
-        return guest and probe.predicted.disposition == "direct"
+    def _may_be_silent(self, index: int) -> bool:
+        """Return whether a probe may succeed without a reply.
+
+        This applies to traffic from a guest (a VM or nested container) that isn't intercepted: the pod just forwards or
+        drops it.
+        """
+        probe = self._probes[index]
+        is_from_guest = probe.flow.direction == "in" and matches_interface(
+            self._spec.interfaces.all_guests, probe.flow.interface
+        )
+        return is_from_guest and probe.predicted.disposition == "direct"
 
     def _on_server(self, server: socket.socket) -> None:
-        self._listeners.answer(server)
+        self._listeners.reply(server)
 
-    def _on_client(self, number: int) -> None:
-        heard = self._launched[number].heard()
-        if heard:
-            self._selector.unregister(self._launched[number].socket)
-            self._seen.setdefault(number, "rejected" if heard == "refused" else heard)
+    def _on_client(self, index: int) -> None:
+        """Record the outcome of an outbound probe if its socket has received a reply."""
+        reply = self._clients[index].read_reply()
+        if reply:
+            self._selector.unregister(self._clients[index].socket)
+            self._outcomes.setdefault(index, "rejected" if reply == "refused" else reply)
 
-    def _on_frame(self, wire: socket.socket) -> None:
-        """All frames that have come so far."""
+    def _on_frame(self, raw_socket: socket.socket) -> None:
+        """Read all pending frames from a raw socket, ignoring those that the peer itself sent."""
         while True:
             try:
-                frame, source = wire.recvfrom(65535)
+                frame, (_, _, packet_type, *_) = raw_socket.recvfrom(65535)
             except BlockingIOError:
                 return
-            if source[2] != socket.PACKET_OUTGOING:
-                self._read(frame, wire)
+            if packet_type != socket.PACKET_OUTGOING:
+                self._handle_frame(frame, raw_socket)
 
-    def _read(self, frame: bytes, wire: socket.socket) -> None:
-        segment = craft.read_frame(frame)
+    def _handle_frame(self, frame: bytes, raw_socket: socket.socket) -> None:
+        """Dispatch a frame from the pod: either a reply to an inbound probe, or an outbound probe that left the pod."""
+        segment = craft.parse_frame(frame)
         if segment is None:
             return
-        cable = self._wires[wire]
+        veth = self._veth_by_socket[raw_socket]
         if segment.flags in ("SA", "RA", "R"):
-            self._on_answer(segment, wire, cable)
-        elif segment.transport == "udp" and ("udp", segment.family, segment.port) in self._by_port:
-            self._on_datagram(segment)
+            self._on_tcp_reply(segment, raw_socket, veth)
+        elif segment.transport == "udp" and ("udp", segment.family, segment.port) in self._index_by_port:
+            self._on_udp_reply(segment)
         elif segment.flags in ("S", ""):
-            self._on_departure(segment, wire, cable)
+            self._on_departure(segment, raw_socket, veth)
 
-    def _on_answer(self, segment: Segment, wire: socket.socket, cable: Cable) -> None:
-        """A SYN-ACK for a probe from outside tells by its segment size whose it is."""
-        number = self._by_port.get((segment.transport, segment.family, segment.port))
-        if number is None or self._wanted[number].flow.direction != "in":
+    def _on_tcp_reply(self, segment: Segment, raw_socket: socket.socket, veth: VethPair) -> None:
+        """Record the outcome of an inbound probe from its SYN-ACK or RST. The MSS identifies the listener."""
+        index = self._index_by_port.get((segment.transport, segment.family, segment.port))
+        if index is None or self._probes[index].flow.direction != "in":
             return
-        landed = BY_SIZE.get(segment.mss, "direct") if segment.flags == "SA" else "rejected"
-        self._seen.setdefault(number, landed)
+        outcome = LISTENER_BY_MSS.get(segment.mss, "direct") if segment.flags == "SA" else "rejected"
+        self._outcomes.setdefault(index, outcome)
         if segment.flags == "SA":
-            wire.send(craft.reset(segment, (cable.peer_mac, cable.pod_mac)))
+            raw_socket.send(craft.reset_packet(segment, (veth.peer_mac, veth.pod_mac)))
 
-    def _on_datagram(self, segment: Segment) -> None:
-        """The answer to a guest's query says in words who gave it."""
-        number = self._by_port["udp", segment.family, segment.port]
-        if self._wanted[number].flow.direction == "in":
-            self._seen.setdefault(number, segment.said.decode("ascii", "replace"))
+    def _on_udp_reply(self, segment: Segment) -> None:
+        """Record the outcome of an inbound UDP probe. The reply's payload is the name of the listener."""
+        index = self._index_by_port["udp", segment.family, segment.port]
+        if self._probes[index].flow.direction == "in":
+            self._outcomes.setdefault(index, segment.payload.decode("ascii", "replace"))
 
-    def _on_departure(self, segment: Segment, wire: socket.socket, cable: Cable) -> None:
-        """A packet of the pod's own has come out at the other end: nobody captured it."""
-        number = self._by_port.get((segment.transport, segment.family, segment.source_port))
-        if number is None or self._wanted[number].flow.direction != "out":
+    def _on_departure(self, segment: Segment, raw_socket: socket.socket, veth: VethPair) -> None:
+        """Record that an outbound probe reached the peer, which means that it was not intercepted."""
+        index = self._index_by_port.get((segment.transport, segment.family, segment.source_port))
+        if index is None or self._probes[index].flow.direction != "out":
             return
-        flow = self._wanted[number].flow
+        flow = self._probes[index].flow
         if (segment.destination, segment.port) != (flow.destination, flow.port):
             return
-        lane = self._ground.scene.lanes[self._wanted[number].lane].interface
-        self._seen.setdefault(number, "direct" if cable.lane.interface == lane else f"left by {cable.lane.interface}")
+        expected_interface = self._testbed.layout.links[self._probes[index].link_index].interface
+        self._outcomes.setdefault(
+            index, "direct" if veth.link.interface == expected_interface else f"left via {veth.link.interface}"
+        )
         if segment.flags:
-            wire.send(craft.reset(segment, (cable.peer_mac, cable.pod_mac)))
+            raw_socket.send(craft.reset_packet(segment, (veth.peer_mac, veth.pod_mac)))
 
     def results(self) -> tuple[ProbeResult, ...]:
-        return tuple(result_of(probe, self._landed(number)) for number, probe in enumerate(self._wanted))
+        return tuple(probe_result(probe, self._final_outcome(index)) for index, probe in enumerate(self._probes))
 
-    def _landed(self, number: int) -> str:
-        """A listener that was addressed on its own port was reached directly: nobody led the packet to it."""
-        seen = self._seen.get(number, "direct" if self._may_be_silent(number) else "dropped")
-        transport, port = self._wanted[number].flow.transport, self._wanted[number].flow.port
-        own = {
+    def _final_outcome(self, index: int) -> str:
+        """Return the final outcome of a probe.
+
+        A probe addressed to a proxy's own port reaches the proxy without a redirect, so it counts as "direct".
+        """
+        outcome = self._outcomes.get(index, "direct" if self._may_be_silent(index) else "dropped")
+        transport, port = self._probes[index].flow.transport, self._probes[index].flow.port
+        addressed_to = {
             "inbound-proxy": self._spec.inbound.port.covers(port),
             "outbound-proxy": (transport, port) in self._spec.outbound.listeners,
             "dns-proxy": port == self._spec.dns.port,
         }
-        return "direct" if own.get(seen) else seen
+        return "direct" if addressed_to.get(outcome) else outcome
 
     def close(self) -> None:
         self._selector.close()
-        for launched in self._launched.values():
-            launched.close()
-        for wire in self._wires:
-            wire.close()
+        for client in self._clients.values():
+            client.close()
+        for raw_socket in self._veth_by_socket:
+            raw_socket.close()

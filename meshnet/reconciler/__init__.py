@@ -1,1 +1,1 @@
-"""Plan minus observed, done and undone: all or nothing."""
+"""Compare a namespace with a plan and apply the differences, rolling back on failure."""

@@ -1,4 +1,7 @@
-"""Make a namespace hold a plan: all of it, or nothing. Remove is the apply of an empty plan."""
+"""Apply a plan (the desired rules and routes) to a namespace, and roll back if a step fails.
+
+To remove everything, apply an empty plan.
+"""
 
 from __future__ import annotations
 
@@ -14,74 +17,83 @@ if TYPE_CHECKING:
 
 
 def pending_changes(host: Host, plan: Plan) -> ChangeSet:
-    """Return what ``apply`` would do, and change nothing."""
-    return _planned(host, plan, host.observe(plan))
+    """Return the changes that ``apply`` would make, without making them."""
+    return _compute_changes(host, plan, host.observe(plan))
 
 
 def apply(host: Host, plan: Plan, *, rewrite: bool = False) -> ChangeSet:
-    """Make a namespace hold a plan, and return what has changed. If anything fails the namespace is as it was.
+    """Apply a plan to a namespace and return the changes made. If a step fails, roll back and re-raise the error.
 
-    ``rewrite``: write the plan's tables even if nothing differs.
+    With ``rewrite``, write the plan's tables even if they are already up to date.
     """
     before = host.observe(plan)
-    work = _planned(host, plan, before, rewrite=rewrite)
+    changes = _compute_changes(host, plan, before, rewrite=rewrite)
     try:
-        if any(step.tool == "nft" for step in work.steps):
+        if any(step.tool == "nft" for step in changes.steps):
             from meshnet.kernel import nft
 
-            run_task(nft.begin_version)  # says what an nft that is too old lacks
-        host.run_steps(work.steps)
-        if work.steps:
-            _forget_stale(host, before.own, plan)
+            run_task(nft.begin_version)  # raises a clear error if nft is too old
+        host.run_steps(changes.steps)
+        if changes.steps:
+            _delete_stale_udp_entries(host, before.own, plan)
     except BaseException as error:
         _roll_back(host, before, error)
         raise
-    return work
+    return changes
 
 
-def _planned(host: Host, plan: Plan, before: Observed, *, rewrite: bool = False) -> ChangeSet:
-    """Return the changes, with notices about what they mean for other backends and open connections."""
-    work = reconcile(plan, before, rewrite=rewrite)
-    if not work.steps or not before.own.backends:
-        return work
-    from meshnet.reconciler.captures import lost
+def _compute_changes(host: Host, plan: Plan, before: Observed, *, rewrite: bool = False) -> ChangeSet:
+    """Return the changes needed to reach ``plan``.
 
-    others = [name for name in before.own.backends if plan.backends and name not in plan.backends]
-    notices = [f"meshnet's rules in {name} are removed" for name in others]
-    if plan.backends and (count := lost(before.own, plan, host.connections)):
-        many = "s lose" if count > 1 else " loses"
-        note = f"{count} open connection{many} the way back to the sidecar, which the new rules don't have"
-        notices.append(f"{note}: meshnet remove --drain, before apply, waits for the end of such")
-    return replace(work, notices=(*work.notices, *notices))
+    Adds a notice if they remove rules from another backend or break open connections.
+    """
+    changes = reconcile(plan, before, rewrite=rewrite)
+    if not changes.steps or not before.own.backends:
+        return changes
+    from meshnet.reconciler.captures import count_broken_connections
+
+    old_backends = [name for name in before.own.backends if plan.backends and name not in plan.backends]
+    notices = [f"switching backends removes meshnet's rules from {name}" for name in old_backends]
+    if plan.backends and (count := count_broken_connections(before.own, plan, host.connections)):
+        notices.append(
+            f"{count} open connection{'s' if count > 1 else ''} will break because the new rules don't route replies "
+            "back to the sidecar. To let connections finish first, run `meshnet remove --drain` before applying"
+        )
+    return replace(changes, notices=(*changes.notices, *notices))
 
 
-def _forget_stale(host: Host, before: Plan, after: Plan) -> None:
-    """Have conntrack forget queries from before: repeated ones would go where they went then."""
+def _delete_stale_udp_entries(host: Host, before: Plan, after: Plan) -> None:
+    """Delete UDP conntrack entries that would keep sending packets where the old rules sent them."""
     if not any(" udp " in rule for plan in (before, after) for rule in plan.rules()):
-        return  # most specs are not about UDP, and then no more is loaded or looked at
-    from meshnet.reconciler.captures import stale, udp_ports
+        return  # most specs have no UDP rules, so skip the import and the conntrack dump
+    from meshnet.reconciler.captures import is_stale_udp_entry, udp_redirect_ports
 
-    old, new = udp_ports(before), udp_ports(after)
-    if old or new:
-        host.forget(entry for entry in host.connections() if stale(entry, old, new))
+    old_ports, new_ports = udp_redirect_ports(before), udp_redirect_ports(after)
+    if old_ports or new_ports:
+        host.delete_connections(
+            entry for entry in host.connections() if is_stale_udp_entry(entry, old_ports, new_ports)
+        )
 
 
 def _roll_back(host: Host, before: Observed, cause: BaseException) -> None:
-    """Lead the namespace back after an error or Ctrl-C, or raise ToolError with what stayed."""
-    from meshnet.reconciler.restorable import restorable
+    """Restore the state ``before`` after an error or Ctrl-C, and record the rollback in the message of ``cause``.
+
+    Raises ToolError if the rollback itself fails.
+    """
+    from meshnet.reconciler.restorable import rollback_plan
 
     try:
-        now = host.observe()
-        plan, lost = restorable(before.own, now.own)
-        host.run_steps(reconcile(plan, now).steps)
-    except MeshnetError as second:
-        first = cause.lines() if isinstance(cause, MeshnetError) else [str(cause) or type(cause).__name__]
-        stuck = ToolError(
-            "the work failed half-way",
-            hint="meshnet diff shows what is there; apply or remove again finishes it",
-            detail="\n".join([*first, "and taking it back failed too:", *second.lines()]),
+        current = host.observe()
+        plan, losses = rollback_plan(before.own, current.own)
+        host.run_steps(reconcile(plan, current).steps)
+    except MeshnetError as rollback_error:
+        cause_lines = cause.lines() if isinstance(cause, MeshnetError) else [str(cause) or type(cause).__name__]
+        error = ToolError(
+            "the change was only partly applied",
+            hint="run `meshnet diff` to see the current state, then run apply or remove again",
+            detail="\n".join([*cause_lines, "the rollback also failed:", *rollback_error.lines()]),
         )
-        stuck.outcome = " and could not be taken back"
-        raise stuck from cause
+        error.outcome = " and could not be rolled back"
+        raise error from cause
     if isinstance(cause, MeshnetError):
-        cause.outcome = "; the namespace is as it was" + (f", but for {' and '.join(lost)}" if lost else "")
+        cause.outcome = "; all changes were rolled back" + (f", but {' and '.join(losses)} were lost" if losses else "")

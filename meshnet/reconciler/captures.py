@@ -1,8 +1,8 @@
-"""Which connections the rules of a plan have captured, on any backend. The spec that they came from isn't needed.
+"""Work out which connections a plan's rules have intercepted, from the rule text alone, on any backend.
 
-Conntrack remembers what the rules did with a connection's first packet. So a UDP exchange that began under earlier
-rules continues under those until conntrack forgets it, and a captured connection needs the rules that carry it until it
-ends.
+Conntrack records what the rules did with a connection's first packet. A UDP flow therefore keeps following the old
+rules until its conntrack entry is deleted. An intercepted connection needs some of the rules until it closes, so they
+are removed in two stages: "draining" first removes only the rules that act on new connections.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from meshnet.model.names import COMMENT_PREFIX
 from meshnet.model.nft import UNKNOWN
 from meshnet.model.ports import parse_decimal
 from meshnet.model.value import replace, value
-from meshnet.reconciler.restorable import own_part, own_rules
+from meshnet.reconciler.restorable import restorable_iptables, restorable_nft
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,126 +24,138 @@ if TYPE_CHECKING:
 
     T = TypeVar("T", TableText, NftTable)
 
-DNS = 53
-NO_LISTENER = '.no-listener"'
-DRAINED = f"{COMMENT_PREFIX}drained."
-"""The comment of a rule that was a redirection, with the ports it led to: a second draining has to know which
-connections are captured."""
+DNS_SERVER_PORT = 53
+IPPROTO_UDP = 17
+NO_LISTENER_COMMENT_SUFFIX = '.no-listener"'
+DRAINED_COMMENT_PREFIX = f"{COMMENT_PREFIX}drained."
+"""Comment prefix of a rule that replaces a redirect during a drain. The redirect's ports follow the prefix, so that a
+second drain can still identify the intercepted connections."""
 
 
 @value
-class Captures:
-    """What tells a captured connection: the ports it was led to, and the (mark, mask) kept on it."""
+class ConnectionMatcher:
+    """Identifies intercepted connections by their redirect ``ports`` or their connection ``marks`` (mark, mask)."""
 
     ports: frozenset[int]
     marks: frozenset[tuple[int, int]]
 
-    def includes(self, entry: Entry) -> bool:
-        """Whether a tracked connection is one that was captured, by its translation or its mark."""
-        return self.leads_back(entry) or (entry.translated and entry.reply_port in self.ports)
+    def matches(self, entry: Entry) -> bool:
+        """Return whether a conntrack entry belongs to an intercepted connection."""
+        return self.matches_mark(entry) or (entry.translated and entry.reply_port in self.ports)
 
-    def leads_back(self, entry: Entry) -> bool:
-        """Whether the application's answers to a client's address go to the sidecar, by the connection's mark."""
+    def matches_mark(self, entry: Entry) -> bool:
+        """Return whether a connection has one of the marks that route the application's replies to the sidecar."""
         return any(entry.mark & mask == mark for mark, mask in self.marks)
 
 
-def captures_of(plan: Plan) -> Captures:
-    """Return what tells the connections that the rules of a plan have captured."""
+def connection_matcher(plan: Plan) -> ConnectionMatcher:
+    """Return the ports and marks that identify connections intercepted by a plan's rules."""
     ports: set[int] = set()
     marks: set[tuple[int, int]] = set()
     for rule in (rule for rule in plan.rules() if COMMENT_PREFIX in rule):
-        ports |= set(_ports_of(rule))
-        if (mark := _mark_of(rule)) is not None:
+        ports |= set(_redirect_ports(rule))
+        if (mark := _restored_mark(rule)) is not None:
             marks.add(mark)
-    return Captures(frozenset(ports), frozenset(marks))
+    return ConnectionMatcher(frozenset(ports), frozenset(marks))
 
 
-def lost(before: Plan, after: Plan, connections: Callable[[], tuple[Entry, ...]]) -> int:
-    """Return how many open connections have their answers led back by the rules of ``before`` and not of ``after``.
+def count_broken_connections(before: Plan, after: Plan, connections: Callable[[], tuple[Entry, ...]]) -> int:
+    """Count the open connections that break when the plan changes from ``before`` to ``after``.
 
-    What was translated goes on by itself. Conntrack is only asked if a mark goes.
+    A connection breaks if its replies are routed by a mark that the new plan no longer handles. Connections redirected
+    with NAT keep working. ``connections`` dumps conntrack, and is only called if a mark is being removed.
     """
-    old, new = captures_of(before), captures_of(after)
+    old, new = connection_matcher(before), connection_matcher(after)
     if old.marks <= new.marks:
         return 0
-    return sum(entry.open and old.leads_back(entry) and not new.leads_back(entry) for entry in connections())
+    return sum(entry.open and old.matches_mark(entry) and not new.matches_mark(entry) for entry in connections())
 
 
-def udp_ports(plan: Plan) -> frozenset[int]:
-    """Return the ports to which UDP is redirected, also by what an istio-iptables run left, which lacks our comment."""
-    ports = (set(_ports_of(rule)) for rule in plan.rules() if "-p udp" in rule or "l4proto udp" in rule)
+def udp_redirect_ports(plan: Plan) -> frozenset[int]:
+    """Return the ports that a plan redirects UDP to, including in rules adopted from istio-iptables."""
+    ports = (set(_redirect_ports(rule)) for rule in plan.rules() if "-p udp" in rule or "l4proto udp" in rule)
     return frozenset[int]().union(*ports)
 
 
-def stale(entry: Entry, before: frozenset[int], after: frozenset[int]) -> bool:
-    """Whether UDP that conntrack remembers goes elsewhere than under rules that redirect to ``after``.
+def is_stale_udp_entry(entry: Entry, old_ports: frozenset[int], new_ports: frozenset[int]) -> bool:
+    """Return whether a UDP conntrack entry must be deleted for the new rules to take effect.
 
-    ``before``: where earlier rules redirected to. An exchange that was direct goes on, unless it is a DNS query. The
-    sidecar's own queries aren't translated either; forgotten, they go where they went.
+    ``old_ports`` and ``new_ports`` are the ports that the old and the new rules redirect UDP to. An entry is stale if
+    it is redirected to a port that is no longer used, or if it is a direct DNS query and UDP is now redirected. The
+    second case includes the sidecar's own queries, but deleting those entries is harmless.
     """
-    if entry.protocol != 17:
+    if entry.protocol != IPPROTO_UDP:
         return False
     if not entry.translated:
-        return entry.port == DNS and bool(after)
-    return entry.reply_port in before and entry.reply_port not in after
+        return entry.port == DNS_SERVER_PORT and bool(new_ports)
+    return entry.reply_port in old_ports and entry.reply_port not in new_ports
 
 
-def without_captures(plan: Plan) -> Plan:
-    """Return the plan without rules that capture or refuse new connections, but with all that carry the old ones.
+def draining_plan(plan: Plan) -> Plan:
+    """Return a plan that keeps existing connections working, but no longer intercepts or rejects new ones.
 
-    A redirection becomes a return that remembers the ports; the rules that TPROXY or refuse are left out.
+    Each redirect becomes a RETURN rule that records the ports in its comment. TPROXY and REJECT rules are dropped.
     """
     return replace(
         plan,
-        tables=tuple(_drained(own_rules(table)) for table in plan.tables),
-        nft=tuple(_drained(table) for table in map(own_part, plan.nft) if table is not None),
+        tables=tuple(_drained_table(restorable_iptables(table)) for table in plan.tables),
+        nft=tuple(_drained_table(table) for table in map(restorable_nft, plan.nft) if table is not None),
     )
 
 
-def _drained(table: T) -> T:
+def _drained_table(table: T) -> T:
+    """Return the table without the rules that intercept or reject new connections."""
     chains = (replace(chain, rules=tuple(filter(None, map(_drained_rule, chain.rules)))) for chain in table.chains)
     return replace(table, chains=tuple(chains))
 
 
 def _drained_rule(rule: str) -> str:
-    """Return a rule, or what is left of one that captures; empty if nothing is, or if it can't be written again."""
-    words = rule.split()
-    if UNKNOWN in rule or NO_LISTENER in rule or {"tproxy", "TPROXY", "reject", "REJECT"} & {*words}:
+    """Return the replacement for a rule during a drain, or "" to delete the rule.
+
+    Redirects become RETURN rules. Rules that divert or reject new connections are deleted, as are rules that meshnet
+    could not parse. All other rules are returned unchanged.
+    """
+    tokens = rule.split()
+    if UNKNOWN in rule or NO_LISTENER_COMMENT_SUFFIX in rule or {"tproxy", "TPROXY", "reject", "REJECT"} & {*tokens}:
         return ""
-    ports = _ports_of(rule)
-    if not ports or COMMENT_PREFIX not in rule or DRAINED in rule:
+    ports = _redirect_ports(rule)
+    if not ports or COMMENT_PREFIX not in rule or DRAINED_COMMENT_PREFIX in rule:
         return rule
     matches = rule.partition(f'"{COMMENT_PREFIX}')[0]
     if " -j REDIRECT " in rule:
-        return f'{matches}"{DRAINED}{ports[0]}-{ports[-1]}" -j RETURN'
+        return f'{matches}"{DRAINED_COMMENT_PREFIX}{ports[0]}-{ports[-1]}" -j RETURN'
     matches = matches.partition("redirect to ")[0]
-    return f'{matches}return comment "{DRAINED}{ports[0]}-{ports[-1]}"'
+    return f'{matches}return comment "{DRAINED_COMMENT_PREFIX}{ports[0]}-{ports[-1]}"'
 
 
-def _ports_of(rule: str) -> range:
-    """Return the ports after ``--to-ports`` or ``redirect to``, or those that a drained rule remembers."""
-    words = rule.split()
-    if DRAINED in rule:
-        words = ["--to-ports", rule.partition(DRAINED)[2].partition('"')[0], ""]
-    for name, cut in (("--to-ports", 0), ("redirect", 1)):
-        if name in words[: -1 - cut]:
-            first, _, last = words[words.index(name) + 1 + cut].removeprefix(":").partition("-")
+def _redirect_ports(rule: str) -> range:
+    """Return the ports that a rule redirects to, or did before it was drained. Empty for any other rule."""
+    tokens = rule.split()
+    if DRAINED_COMMENT_PREFIX in rule:
+        tokens = ["--to-ports", rule.partition(DRAINED_COMMENT_PREFIX)[2].partition('"')[0], ""]
+    # The ports are the first token after `--to-ports` (iptables), or the second after `redirect` (nft).
+    for keyword, offset in (("--to-ports", 1), ("redirect", 2)):
+        if keyword in tokens[:-offset]:
+            first, _, last = tokens[tokens.index(keyword) + offset].removeprefix(":").partition("-")
             start, end = parse_decimal(first), parse_decimal(last or first)
             if start is not None and end is not None and end <= 65535:
                 return range(start, end + 1)
     return range(0)
 
 
-def _mark_of(rule: str) -> tuple[int, int] | None:
-    """Return the (mark, mask) of the connections whose packets a rule marks."""
-    words = rule.split()
+def _restored_mark(rule: str) -> tuple[int, int] | None:
+    """Return the (mark, mask) that a rule matches before it copies the connection mark to the packet.
+
+    Returns None for any other kind of rule.
+    """
+    tokens = rule.split()
     try:
-        if "--restore-mark" in words and "connmark" in words:
-            mark, _, mask = words[words.index("connmark") + 2].partition("/")
+        if "--restore-mark" in tokens and "connmark" in tokens:
+            mark, _, mask = tokens[tokens.index("connmark") + 2].partition("/")
             return int(mark, 0), int(mask or "0xffffffff", 0)
         if "ct mark " in rule and " meta mark set " in rule:
-            parts = rule.partition("ct mark ")[2].split()
+            parts = rule.partition("ct mark ")[2].split()  # either "& MASK == MARK ..." or "MARK ..."
             return (int(parts[3], 0), int(parts[1], 0)) if parts[0] == "&" else (int(parts[0], 0), 0xFFFFFFFF)
-    except (ValueError, IndexError):  # somebody else's rule in a chain of ours
+    except (ValueError, IndexError):  # a foreign rule in one of meshnet's chains
         return None
     return None

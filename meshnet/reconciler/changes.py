@@ -1,4 +1,4 @@
-"""What was changed in a namespace, or differs there, as values for a user."""
+"""The result types of ``apply``, ``diff`` and ``remove``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @value
 class Difference:
-    """A rule, route, address or set that is ``missing`` in a namespace, or one that shouldn't be there."""
+    """A rule, route, address or set that is either ``missing`` from a namespace or present but unwanted."""
 
     missing: bool
     entry: str
@@ -27,7 +27,7 @@ class Difference:
 
 @value
 class ToolInput:
-    """What one tool is given. ``print`` shows it as it can be fed to the tool by hand."""
+    """The input for one run of a tool such as iptables-restore. ``str()`` adds the command line as a comment."""
 
     tool: str
     backend: str
@@ -35,7 +35,7 @@ class ToolInput:
     text: str
 
     def __str__(self) -> str:
-        names = {
+        restore_commands = {
             "iptables-nft": "{}-nft-restore",
             "iptables-legacy": "{}-legacy-restore",
             "libiptc": "libiptc: {}-restore",
@@ -44,7 +44,7 @@ class ToolInput:
             case "ip":
                 command = f"ip -{self.family} -batch -"
             case "restore":
-                restore = names.get(self.backend, "{}-restore")
+                restore = restore_commands.get(self.backend, "{}-restore")
                 command = restore.format("ip6tables" if self.family == 6 else "iptables") + " --noflush"
             case "ipset" | "ipset destroy":
                 command = "ipset restore"
@@ -57,11 +57,13 @@ class ToolInput:
 
 @value
 class Changes:
-    """The ``differences`` between a spec and a namespace, and the ``steps`` that remove them; it iterates over the
-    differences, and is false if there are none.
+    """The ``differences`` between a spec and a namespace, and the ``steps`` that resolve them.
 
-    ``reason`` says why this backend was chosen. After a removal that waited, ``left_open`` captured connections still
-    needed the rules, or another spec was applied meanwhile (``superseded``); then rules are still there.
+    Iterating yields the differences. The object is falsy if there is nothing to do. ``reason`` explains why ``backend``
+    was chosen.
+
+    A drain can finish with rules still in place, for two reasons. ``left_open`` counts the intercepted connections that
+    were still open at the timeout. ``superseded`` is true if another spec was applied during the drain.
     """
 
     namespace: str
@@ -86,18 +88,18 @@ class Changes:
         return "\n".join(map(str, self.differences))
 
 
-def changes_of(session: Session, found: ChangeSet) -> Changes:
-    """Return a change set of a session, with what the session says about it."""
+def describe_changes(session: Session, change_set: ChangeSet) -> Changes:
+    """Return the public result for a change set, adding the session's namespace, backend and notices."""
     return Changes(
         str(session.location),
         session.backend,
         session.reason,
-        tuple(Difference(line[0] == "+", line[2:]) for line in found.differences),
-        tool_inputs(session.backend, found.steps),
+        tuple(Difference(line[0] == "+", line[2:]) for line in change_set.differences),
+        tool_inputs(session.backend, change_set.steps),
         tuple(session.notices),
     )
 
 
 def tool_inputs(backend: str, steps: Iterable[Step]) -> tuple[ToolInput, ...]:
-    """Return the steps as text; ``backend`` is the one that was chosen."""
+    """Return the tool input for each step. ``backend`` is the default for steps that don't specify one."""
     return tuple(ToolInput(step.tool, step.backend or backend, step.family, step.script) for step in steps)

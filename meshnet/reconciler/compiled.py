@@ -1,4 +1,4 @@
-"""A spec as exactly what an empty namespace would get, each rule with its origin in the spec."""
+"""Build the result of ``meshnet compile``: the rules for an empty namespace, each linked to its spec field."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 
 @value
 class CompiledRule:
-    """``rule`` is its text; ``origin`` is the path in the spec that it comes from, on ``line`` of the file if any."""
+    """One generated rule. ``origin`` is the spec field that produced it, and ``line`` is that field's line number.
+
+    ``line`` is None if the spec was not loaded from a file.
+    """
 
     id: str
     family: Family | Literal["inet"]
@@ -36,8 +39,8 @@ class CompiledRule:
 
 
 @value
-class Compiled:
-    """A plan for one backend. ``print`` shows the input of each tool. ``notices`` say what was assumed."""
+class CompileResult:
+    """A spec compiled for one backend. ``str()`` gives the input for each tool. ``notices`` lists any assumptions."""
 
     name: str
     backend: str
@@ -50,18 +53,19 @@ class Compiled:
         return "\n".join(map(str, self.steps))
 
 
-def compiled(spec: Spec, facts: Facts, backend: str, families: tuple[Family, ...]) -> Compiled:
-    """Return the plan for a namespace of which ``facts`` are known, as far as it is about these families."""
+def compile_for_backend(spec: Spec, facts: Facts, backend: str, families: tuple[Family, ...]) -> CompileResult:
+    """Compile a spec for a backend and the given IP families. ``facts`` describes the target namespace."""
     program = compile_spec(spec, facts)
     program = replace(program, families=tuple(family for family in program.families if family in families))
     plan = render(program, backend)
-    rules = tuple(_nft_rules(spec, program, plan) if plan.nft else _rules(spec, program))
+    rules = tuple(_nft_rules(spec, program, plan) if plan.nft else _iptables_rules(spec, program))
     steps = (step for step in fresh_steps(plan) if step.family in (*families, "inet"))
     notices = (facts.node_notice,) if spec.inbound.excludes_node else ()
-    return Compiled(program.name, backend, program.families, rules, tool_inputs(backend, steps), notices)
+    return CompileResult(program.name, backend, program.families, rules, tool_inputs(backend, steps), notices)
 
 
-def _rules(spec: Spec, program: Program) -> Iterator[CompiledRule]:
+def _iptables_rules(spec: Spec, program: Program) -> Iterator[CompiledRule]:
+    """Yield the program's rules in iptables syntax, each with the spec field that produced it."""
     for family in program.families:
         for chain in program.chains:
             for rule in chain.rules:
@@ -71,7 +75,7 @@ def _rules(spec: Spec, program: Program) -> Iterator[CompiledRule]:
 
 
 def _nft_rules(spec: Spec, program: Program, plan: Plan) -> Iterator[CompiledRule]:
-    """The rules of the table, each with the origin of the program's rule that its comment names."""
+    """Yield the plan's nftables rules, each with its spec field, which is looked up by the rule ID in the comment."""
     from meshnet.render.nftables import extract_rule_id
 
     origins = {rule.id: rule.origin for rule in program.rules()}

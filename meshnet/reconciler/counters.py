@@ -1,4 +1,4 @@
-"""Which of our rules have seen packets, on all backends."""
+"""Read the packet counters of meshnet's rules, on all backends."""
 
 from __future__ import annotations
 
@@ -12,49 +12,50 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.reconciler.host import Host
 
-    Key = tuple[Family | str, str, str, str]
-    Counters = dict[Key, int]
+    RuleKey = tuple[Family | str, str, str, str]
+    Counters = dict[RuleKey, int]
 
 
-def counters(host: Host) -> Counters:
-    """Return how many packets each rule of ours has seen, by family, table, chain and words."""
-    seen: list[tuple[Key, int]] = [
+def read_counters(host: Host) -> Counters:
+    """Return the packet count of each meshnet rule, keyed by (family, table, chain, rule text)."""
+    counts: list[tuple[RuleKey, int]] = [
         ((family, table.name, rule.chain, rule.text), rule.packets)
         for (_, family), text in host.save().items()
         for table in saved.parse(text)
         for rule in table.rules
     ]
-    seen += [
-        (("inet", found.table.name, chain, words), packets)
-        for found in host.read_nft()[0]
-        for (chain, words), packets in found.packets.items()
+    nft_tables, _ = host.read_nft()
+    counts += [
+        (("inet", observed.table.name, chain, rule_text), packets)
+        for observed in nft_tables
+        for (chain, rule_text), packets in observed.packets.items()
     ]
-    return {key: packets for key, packets in seen if _id_of(key[-1])}
+    return {key: packets for key, packets in counts if _rule_id(key[-1])}
 
 
-def sum_by_rule_id(found: Counters) -> dict[str, int]:
-    """How many packets the rules of each id have seen."""
+def sum_by_rule_id(counts: Counters) -> dict[str, int]:
+    """Return the total packet count for each rule ID."""
     sums: dict[str, int] = {}
-    for (*_, words), packets in found.items():
-        sums[_id_of(words)] = sums.get(_id_of(words), 0) + packets
+    for (*_, rule_text), packets in counts.items():
+        sums[_rule_id(rule_text)] = sums.get(_rule_id(rule_text), 0) + packets
     return sums
 
 
-def untouched(before: Counters, now: Counters) -> tuple[dict[str, Any], ...]:
-    """The rules that have seen no packet since ``before``."""
+def untouched_rules(before: Counters, after: Counters) -> tuple[dict[str, Any], ...]:
+    """Return the rules whose packet count is the same in both readings."""
     return tuple(
         {
             "family": family,
             "table": table,
-            "id": _id_of(words),
-            "rule": f"{'' if family == 'inet' else '-A '}{chain} {words}",
+            "id": _rule_id(rule_text),
+            "rule": f"{'' if family == 'inet' else '-A '}{chain} {rule_text}",
         }
-        for (family, table, chain, words), packets in now.items()
-        if packets == before.get((family, table, chain, words), 0)
+        for (family, table, chain, rule_text), packets in after.items()
+        if packets == before.get((family, table, chain, rule_text), 0)
     )
 
 
-def _id_of(words: str) -> str:
-    """The id in a rule's comment, in iptables' words or nft's."""
-    said = words.rpartition(' comment "')[2].removesuffix('"') if words.endswith('"') else ""
-    return parse_rule_id(said) or parse_rule_id(saved.extract_comment(words))
+def _rule_id(rule_text: str) -> str:
+    """Return the meshnet rule ID from the comment of an iptables or nftables rule, or "" if there is none."""
+    nft_comment = rule_text.rpartition(' comment "')[2].removesuffix('"') if rule_text.endswith('"') else ""
+    return parse_rule_id(nft_comment) or parse_rule_id(saved.extract_comment(rule_text))

@@ -1,7 +1,8 @@
-"""Remove without breaking captured connections: capture nothing new, wait until they have ended, remove the rest.
+"""Remove meshnet's rules without breaking open connections.
 
-The rules that stay meanwhile keep conntrack at work in the namespace. Without them the next segment of a redirected
-connection would go to the application, which knows nothing of it.
+A drain stops intercepting new connections, waits for the intercepted ones to close, and then removes the remaining
+rules. Those rules keep conntrack active in the namespace. Without conntrack, the next segment of a redirected
+connection would reach the application, which has no socket for it.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ import time
 from meshnet.kernel import conntrack, netns
 from meshnet.model.plan import Plan
 from meshnet.model.value import replace
-from meshnet.reconciler.captures import captures_of, without_captures
-from meshnet.reconciler.changes import changes_of
+from meshnet.reconciler.captures import connection_matcher, draining_plan
+from meshnet.reconciler.changes import describe_changes
 from meshnet.reconciler.session import Session
 
 TYPE_CHECKING = False
@@ -20,43 +21,42 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from meshnet.kernel.netns import NamespaceRef
-    from meshnet.reconciler.captures import Captures
+    from meshnet.reconciler.captures import ConnectionMatcher
     from meshnet.reconciler.changes import Changes
     from meshnet.reconciler.session import BackendOption
 
-STEP = 0.25
-"""Seconds between two counts."""
+POLL_INTERVAL_SECONDS = 0.25
 
 
 def drain(
-    place: NamespaceRef, backend: BackendOption, patience: float, progress: Callable[[int], None] = lambda _: None
+    location: NamespaceRef, backend: BackendOption, timeout: float, progress: Callable[[int], None] = lambda _: None
 ) -> Changes:
-    """Remove everything that is ours, after waiting at most ``patience`` seconds for captured connections to end.
+    """Wait up to ``timeout`` seconds for intercepted connections to close, then remove meshnet's rules.
 
-    ``progress`` is called with the number of open ones whenever it changes. The namespace isn't locked meanwhile: if
-    somebody applies a spec, its rules stay.
+    ``progress`` is called whenever the number of open connections changes. The remaining rules are kept if the timeout
+    expires, or if another process applies a spec during the wait (the namespace is unlocked while waiting).
     """
-    with Session(place, backend) as session:
-        own = session.own_plan()
-        captures = captures_of(own)
-        receipt = session.apply_plan(without_captures(own))
+    with Session(location, backend) as session:
+        installed = session.own_plan()
+        matcher = connection_matcher(installed)
+        receipt = session.apply_plan(draining_plan(installed))
         drained = session.own_plan()
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + timeout
     last_count = -1
-    while (count := _count_open(place, captures)) and time.monotonic() < deadline:
-        if count != last_count:
-            last_count = count
-            progress(count)
-        time.sleep(STEP)
-    with Session(place, backend) as session:
+    while (open_count := _count_open(location, matcher)) and time.monotonic() < deadline:
+        if open_count != last_count:
+            last_count = open_count
+            progress(open_count)
+        time.sleep(POLL_INTERVAL_SECONDS)
+    with Session(location, backend) as session:
         superseded = session.own_plan() not in (drained, Plan())
-        if count or superseded:
-            return replace(changes_of(session, receipt.changes), left_open=count, superseded=superseded)
-        return changes_of(session, session.remove().changes)
+        if open_count or superseded:
+            return replace(describe_changes(session, receipt.changes), left_open=open_count, superseded=superseded)
+        return describe_changes(session, session.remove().changes)
 
 
-def _count_open(place: NamespaceRef, captures: Captures) -> int:
-    """Return how many captured connections are open."""
-    with netns.open_namespace(place) as namespace, namespace.entered():
+def _count_open(location: NamespaceRef, matcher: ConnectionMatcher) -> int:
+    """Count the intercepted connections that are still open."""
+    with netns.open_namespace(location) as namespace, namespace.entered():
         connections = [entry for family in (4, 6) for entry in conntrack.list_entries(family)]
-    return sum(entry.open and captures.includes(entry) for entry in connections)
+    return sum(entry.open and matcher.matches(entry) for entry in connections)

@@ -1,4 +1,4 @@
-"""The network namespace that the calling thread has entered: read it, and carry out steps in it."""
+"""Read and change the rules and routes of the network namespace that the calling thread is in."""
 
 from __future__ import annotations
 
@@ -24,70 +24,77 @@ if TYPE_CHECKING:
     from meshnet.reconciler.nft_observe import ObservedTable
 
     Key = tuple[str, Family]
-    """A packet filter's name, and one of its families."""
+    """A backend name and an IP family."""
 
-NOTHING = Plan()
+EMPTY_PLAN = Plan()
+ANY_PROTOCOL = 0
 FAMILIES: tuple[Family, ...] = (4, 6)
 
-MOST_REFUSED = 50
-"""Deletions in one restore that a tool may refuse."""
+MAX_RESTORE_ATTEMPTS = 50
+"""Limit on the runs of iptables-restore for one step. Each retry skips one more failed deletion."""
 
 
 class Host:
-    """``filters``: the packet filters that can be used. ``texts``: what they have just printed, for the first look.
+    """Access to the rules, routes and sets of the current namespace.
 
-    ``adopting``: what an istio-iptables run left counts as ours. ``notices``: what steps have left in place.
+    ``filters`` holds the usable iptables adapters by (backend, family). ``texts`` is iptables-save output that the
+    caller already has, which saves the first ``save`` from running the tools again.
+
+    If ``adopting`` is set, rules left by istio-iptables are treated as meshnet's own. ``notices`` collects messages
+    about anything that could not be deleted.
     """
 
     def __init__(self, filters: Mapping[Key, Xtables], texts: Mapping[Key, str] | None = None) -> None:
         self.filters = filters
         self.adopting = False
         self.notices: list[str] = []
-        self._texts = dict(texts or {})
+        self._cached_texts = dict(texts or {})
 
-    def observe(self, plan: Plan = NOTHING) -> Observed:
-        """Return what is ours in the namespace, on all backends, and what matters of the rest.
+    def observe(self, plan: Plan = EMPTY_PLAN) -> Observed:
+        """Return meshnet's rules and routes on all backends, plus the foreign state that affects them.
 
-        A rule that ``plan`` has needs no parsing.
+        ``plan`` is the plan about to be applied. Rules that match it exactly don't need to be parsed.
         """
         planned = frozenset(entry.rule for table in plan.tables for entry in table.entries)
         routing = {family: self.read_routing(family) for family in FAMILIES}
         observed = observe(self.save(), routing, planned, adopting=self.adopting)
-        tables, taken = self.read_nft()
-        own = replace(observed.own, nft=tuple(found.table for found in tables), sets=self.read_sets())
-        if (marked := any(map(is_localnet_marker, own.routing))) or plan.route_localnet:
-            is_on = self.read_localnet()
-            own = replace(own, route_localnet=marked and is_on)
-            observed = replace(observed, route_localnet=is_on)
-        return replace(observed, own=own, foreign_nft_tables=taken)
+        tables, foreign_tables = self.read_nft()
+        own = replace(observed.own, nft=tuple(nft.table for nft in tables), sets=self.read_sets())
+        if (has_marker_route := any(map(is_localnet_marker, own.routing))) or plan.route_localnet:
+            localnet_enabled = self.read_localnet()
+            own = replace(own, route_localnet=has_marker_route and localnet_enabled)
+            observed = replace(observed, route_localnet=localnet_enabled)
+        return replace(observed, own=own, foreign_nft_tables=foreign_tables)
 
     def save(self) -> dict[Key, str]:
-        """Return the rules of iptables with their counters, read side by side."""
-        texts, self._texts = self._texts, {}
+        """Return the iptables-save output, with counters, for each (backend, family). The tools run in parallel."""
+        texts, self._cached_texts = self._cached_texts, {}
         missing = [key for key in self.filters if key not in texts]
         saved = run_all(lambda key: self.filters[key].begin_save(key[1], counters=True), missing)
         return texts | dict(zip(missing, saved, strict=True))
 
     def read_nft(self) -> tuple[tuple[ObservedTable, ...], frozenset[str]]:
-        """Return our tables of nftables, with the packets that each rule has seen, and the names of others' tables."""
-        listed = nft_table.inet_tables()
+        """Return meshnet's nftables tables with their packet counts, and the names of all foreign inet tables."""
+        all_tables = nft_table.inet_tables()
         adopted = ISTIO_TABLES if self.adopting else ()
-        tagged = {name for name, comment in listed if comment.startswith(COMMENT_PREFIX)}
-        own = [name for name, _ in listed if name in tagged or name in adopted]
-        others = frozenset(name for name, _ in listed if name not in own)
-        if not own:
-            return (), others
+        tagged = {name for name, comment in all_tables if comment.startswith(COMMENT_PREFIX)}
+        managed = [name for name, _ in all_tables if name in tagged or name in adopted]
+        foreign = frozenset(name for name, _ in all_tables if name not in managed)
+        if not managed:
+            return (), foreign
         from meshnet.model.nft import ADOPTED
         from meshnet.reconciler.nft_observe import list_tables, normalise_table
 
-        tables = [normalise_table(table) for table in list_tables(own)]
+        tables = [normalise_table(table) for table in list_tables(managed)]
         return tuple(
-            replace(found, table=replace(found.table, extras=(ADOPTED,))) if found.table.name not in tagged else found
-            for found in tables
-        ), others
+            replace(observed, table=replace(observed.table, extras=(ADOPTED,)))
+            if observed.table.name not in tagged
+            else observed
+            for observed in tables
+        ), foreign
 
     def read_sets(self) -> tuple[SetText, ...]:
-        """Return our sets, which rules of iptables look into."""
+        """Return the ipsets that meshnet created."""
         return ipsets.read_sets(CHAIN_PREFIX)
 
     def read_localnet(self) -> bool:
@@ -97,37 +104,40 @@ class Host:
         return localnet.is_enabled()
 
     def read_routing(self, family: Family) -> RoutingState:
-        """Return the policy rules and routes of our protocol, or of any when adopting, and every address of ``lo``."""
-        return rtnetlink.read_routing(family, 0 if self.adopting else ROUTE_PROTOCOL)
+        """Return meshnet's policy rules and routes, and all addresses on ``lo``.
+
+        When adopting, foreign policy rules and routes are included too.
+        """
+        return rtnetlink.read_routing(family, ANY_PROTOCOL if self.adopting else ROUTE_PROTOCOL)
 
     def connections(self) -> tuple[Entry, ...]:
-        """Return the connections that conntrack knows."""
+        """Return all IPv4 and IPv6 conntrack entries."""
         from meshnet.kernel import conntrack
 
         return tuple(entry for family in FAMILIES for entry in conntrack.list_entries(family))
 
-    def forget(self, stale: Iterable[Entry]) -> None:
-        """Have conntrack forget connections."""
+    def delete_connections(self, entries: Iterable[Entry]) -> None:
+        """Delete the given conntrack entries."""
         from meshnet.kernel import conntrack
 
-        conntrack.delete_entries(stale)
+        conntrack.delete_entries(entries)
 
     def run_steps(self, steps: Iterable[Step]) -> None:
-        """Carry out steps one after the other, and those of one tool for both families side by side. MeshnetError."""
-        for group in side_by_side(steps):
+        """Run steps in order, with the IPv4 and IPv6 steps of a tool in parallel. Raises MeshnetError if one fails."""
+        for group in parallel_groups(steps):
             run_all(self.begin, group)
 
     def begin(self, step: Step) -> Task[object]:
-        """Start one step; its ``finish`` waits for it and raises why it failed."""
+        """Start a step. Call ``finish()`` on the result to wait for it and raise any error."""
         match step.tool:
             case "restore":
-                return Restore(self.filters[step.backend, step.one_family], step, self.notices)
+                return RestoreJob(self.filters[step.backend, step.one_family], step, self.notices)
             case "nft":
                 from meshnet.kernel import nft
 
                 return nft.begin_apply(step.text)
             case "ip":
-                from meshnet.kernel import routes  # a second run has no such step
+                from meshnet.kernel import routes  # imported lazily: not needed if the routes are up to date
 
                 return deferred_task(lambda: routes.apply_changes(step.routing))
             case "sysctl":
@@ -137,17 +147,18 @@ class Host:
             case "ipset":
                 return ipsets.begin_restore(step.text)
             case "ipset destroy":
-                return deferred_task(lambda: self._destroy(step.names))
+                return deferred_task(lambda: self._destroy_sets(step.names))
             case "drop":
-                return deferred_task(lambda: self._drop(step))
+                return deferred_task(lambda: self._delete_tables(step))
             case _:
                 assert_never(step.tool)
 
-    def _destroy(self, names: tuple[str, ...]) -> None:
-        left = ipsets.destroy(names)
-        self.notices += [f"the set {name} stays: a rule that isn't meshnet's looks into it" for name in left]
+    def _destroy_sets(self, names: tuple[str, ...]) -> None:
+        in_use = ipsets.destroy(names)
+        self.notices += [f"cannot delete ipset {name}: another program's rule still uses it" for name in in_use]
 
-    def _drop(self, step: Step) -> None:
+    def _delete_tables(self, step: Step) -> None:
+        """Delete the tables that a step names. An iptables table is only deleted if it is empty."""
         if step.family == "inet":
             nft_table.delete_inet_tables(step.names)
             return
@@ -155,46 +166,50 @@ class Host:
             self.filters[step.backend, step.family].delete_empty_table(step.family, name)
 
 
-class Restore:
-    """A restore under way. Lines that delete something are left out if the tool refuses them.
+class RestoreJob:
+    """A running iptables-restore that skips any deletion the tool rejects.
 
-    Between our look and the restore somebody may have deleted the same rule, or led another one to a chain of ours.
-    And whoever names an interface or a set in his rules can have iptables-save print rules that don't exist.
+    A deletion can fail because another program has since deleted the same rule, or added a jump to a meshnet chain. A
+    crafted interface or set name can also make iptables-save print rules that don't exist.
     """
 
     def __init__(self, tool: Xtables, step: Step, notices: list[str]) -> None:
         self._tool, self._family, self._text, self._notices = tool, step.one_family, step.text, notices
-        self._work = tool.begin_restore(self._family, self._text)
+        self._job = tool.begin_restore(self._family, self._text)
 
     def finish(self) -> None:
-        for left in reversed(range(MOST_REFUSED)):
+        """Wait for the restore, retrying without each deletion that fails. Raises ToolError on any other failure."""
+        for retries_left in reversed(range(MAX_RESTORE_ATTEMPTS)):
             try:
-                self._work.finish()
+                self._job.finish()
                 return
             except ToolError as error:
-                rest = _without_deletion(self._text, error.line)
-                if not left or not rest:
+                remaining_text = _without_deletion(self._text, error.line)
+                if not retries_left or not remaining_text:
                     raise
                 self._notices.append(f"IPv{self._family}: {error.message}")
-                self._text = rest
-                self._work = self._tool.begin_restore(self._family, rest)
+                self._text = remaining_text
+                self._job = self._tool.begin_restore(self._family, remaining_text)
 
     def stop(self) -> None:
-        self._work.stop()
+        self._job.stop()
 
 
-def _without_deletion(text: str, line: int) -> str:
-    """Return what is left to do after a tool has refused a line: nothing unless that line deletes something. The tables
-    before it are done."""
-    lines, place = text.split("\n"), line - 1
-    if not lines[place : place + 1] or not lines[place].startswith(("-D ", "-X ")):
+def _without_deletion(text: str, failed_line: int) -> str:
+    """Return the iptables-restore input to retry after ``failed_line`` (1-based) was rejected.
+
+    The result omits that line and the earlier tables, which are already committed. Returns "" if the line is not a
+    deletion, because only deletions may be skipped.
+    """
+    lines, failed_index = text.split("\n"), failed_line - 1
+    if not lines[failed_index : failed_index + 1] or not lines[failed_index].startswith(("-D ", "-X ")):
         return ""
-    start = max(at for at, line in enumerate(lines[:place]) if line[:1] == "*")
-    return "\n".join([*lines[start:place], *lines[place + 1 :]])
+    table_start = max(index for index, line in enumerate(lines[:failed_index]) if line[:1] == "*")
+    return "\n".join([*lines[table_start:failed_index], *lines[failed_index + 1 :]])
 
 
-def side_by_side(steps: Iterable[Step]) -> list[list[Step]]:
-    """Return the steps in their order, neighbours in one group if one tool does them for different families."""
+def parallel_groups(steps: Iterable[Step]) -> list[list[Step]]:
+    """Split steps into groups that can run in parallel: consecutive steps of one tool for different families."""
     groups: list[list[Step]] = []
     for step in steps:
         if groups and groups[-1][0].tool == step.tool and all(other.family != step.family for other in groups[-1]):

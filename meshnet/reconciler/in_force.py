@@ -1,6 +1,7 @@
-"""The rules that are in force in a namespace: iptables' of either variant, and meshnet's and Istio's of nftables.
+"""Read the active rules of a namespace, for the simulator.
 
-Other tables of nftables are named and not looked at.
+This covers iptables-nft, iptables-legacy, and the nftables tables of meshnet and Istio. Other nftables tables are
+listed by name but not read.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from meshnet.kernel import detect, nft_table
 from meshnet.model.names import COMMENT_PREFIX, ISTIO_TABLES
 from meshnet.model.text import printable
 from meshnet.model.value import value
-from meshnet.reconciler.nft_observe import NOT_READ, list_tables
+from meshnet.reconciler.nft_observe import UNREADABLE, list_tables
 from meshnet.rules.iptables import hidden_tables, parse_iptables
 from meshnet.rules.nft_ruleset import rule_numbers, to_rule_sets
 from meshnet.rules.ruleset import RuleSet, merge_by_family
@@ -26,94 +27,123 @@ if TYPE_CHECKING:
 
 
 @value
-class InForce:
-    """``rules`` are those that can be followed. ``unordered`` says for each family where more are in force, since no
-    text tells what comes first. ``intercepting`` is how many rules of a mesh each backend holds, by family; ``tables``
-    are meshnet's and Istio's of nftables, ``unread`` the names of others' tables, and ``legacy`` is whether there are
-    rules in iptables-legacy."""
+class ActiveRules:
+    """The active rules of a namespace.
+
+    ``rules``: the rule sets to simulate, one per family.
+    ``notes``: messages about rules that could not be read.
+    ``order_warnings``: messages about rules left out of ``rules`` because their evaluation order is unknown.
+    ``intercepting``: the number of interception rules (for nftables, tables), by family and backend.
+    ``tables``: the nftables tables of meshnet and Istio.
+    ``has_legacy_rules``: whether iptables-legacy has any rules.
+    ``foreign_tables``: the names of all other nftables tables.
+    """
 
     rules: tuple[RuleSet, ...]
     notes: tuple[str, ...]
-    unordered: tuple[str, ...]
+    order_warnings: tuple[str, ...]
     intercepting: Mapping[Family, Mapping[str, int]]
     tables: tuple[ListedTable, ...]
-    legacy: bool
-    unread: tuple[str, ...] = ()
+    has_legacy_rules: bool
+    foreign_tables: tuple[str, ...] = ()
 
-    def numbers(self, family: Family) -> dict[tuple[str, str, int], int]:
-        """Return the number of each rule of our tables, by table, chain and handle."""
+    def rule_numbers(self, family: Family) -> dict[tuple[str, str, int], int]:
+        """Map each nftables rule's (table, chain, handle) to its position in the chain."""
         return {key: number for table in self.tables for key, number in rule_numbers(table, family).items()}
 
 
-def rules_in_force(namespace: Namespace) -> InForce:
-    """Read the rules of a namespace. Needs CAP_NET_ADMIN there. ToolError, PermissionMissing."""
+def read_active_rules(namespace: Namespace) -> ActiveRules:
+    """Read the active rules of a namespace.
+
+    Raises PermissionMissing without CAP_NET_ADMIN, and ToolError if a tool fails.
+    """
     with namespace.entered():
-        seen = detect.inspect_iptables()
-        there = nft_table.inet_tables()
-        mine = [name for name, comment in there if comment.startswith(COMMENT_PREFIX)]
-        known = [name for name, _ in there if name in mine or name in ISTIO_TABLES]
-        tables = tuple(list_tables(known))
+        all_evidence = detect.inspect_iptables()
+        all_tables = nft_table.inet_tables()
+        meshnet_tables = [name for name, comment in all_tables if comment.startswith(COMMENT_PREFIX)]
+        mesh_tables = [name for name, _ in all_tables if name in meshnet_tables or name in ISTIO_TABLES]
+        tables = tuple(list_tables(mesh_tables))
     rules: list[RuleSet] = []
     notes: list[str] = []
-    unordered: list[str] = []
-    for item in seen:
-        held, several, hidden = _of_iptables(item)
-        followed, tied = _of_family(held, tables)
-        rules.append(followed)
-        notes += [*hidden, *_problems(item)]
-        unordered += [*several, *tied]
-    notes += [f"table inet {printable(one.table.name)}: {NOT_READ}" for one in tables if NOT_READ in one.table.extras]
-    others = tuple(printable(name) for name, _ in there if name not in known)
-    notes += [f"table inet {name} is somebody else's and isn't looked at" for name in others]
-    intercepting: dict[Family, dict[str, int]] = {
-        item.family: {f"iptables-{one.variant}": one.managed_rules or _redirects(one.text) for one in item.variants}
-        | {"nftables": len(known)}
-        for item in seen
-    }
-    legacy = any(one.variant == "legacy" and "-A " in one.text for item in seen for one in item.variants)
-    return InForce(tuple(rules), tuple(notes), tuple(unordered), intercepting, tables, legacy, others)
-
-
-def _redirects(text: str) -> int:
-    return sum(text.count(f" -j {target}") for target in ("REDIRECT", "TPROXY"))
-
-
-def _of_family(iptables: RuleSet, tables: Sequence[ListedTable]) -> tuple[RuleSet, list[str]]:
-    """All that is in force side by side; where no text tells what comes first, our table alone."""
-    family = iptables.family
-    ours = [held for held in to_rule_sets(tables, "rules in force") if held.family == family]
-    (both,) = merge_by_family((iptables, *ours))
-    tied = list(find_priority_ties(both)) if ours else []
-    if not tied:
-        return both, []
-    (alone,) = merge_by_family((RuleSet(family), *ours))
-    followed = " and ".join(printable(table.name) for table in alone.tables)
-    return alone, [f"IPv{family}: {tied[0]}; both are in force, and followed is {followed}"]
-
-
-def _of_iptables(seen: FamilyState) -> tuple[RuleSet, list[str], list[str]]:
-    """Of the variant that has any rules, and of two the one with rules of ours, or with more of them."""
-    full = [one for one in seen.variants if "-A " in one.text]
-    full.sort(key=lambda one: (one.managed_rules, one.foreign_rules), reverse=True)
-    text, name = full[0].text if full else "", f"IPv{seen.family} rules"
-    held = parse_iptables(text, seen.family, name)
-    validate_rules(held, name)
-    hidden = [
-        f"{name}: table {table} can't be printed by its tool: its rules are unknown" for table in hidden_tables(text)
+    order_warnings: list[str] = []
+    for evidence in all_evidence:
+        iptables_rules, variant_warnings, unreadable_notes = _parse_iptables(evidence)
+        merged, priority_warnings = _merge_with_nftables(iptables_rules, tables)
+        rules.append(merged)
+        notes += [*unreadable_notes, *_describe_read_errors(evidence)]
+        order_warnings += [*variant_warnings, *priority_warnings]
+    notes += [
+        f"table inet {printable(listing.table.name)}: {UNREADABLE}"
+        for listing in tables
+        if UNREADABLE in listing.table.extras
     ]
-    if len(full) < 2:
-        return held, [], hidden
-    return (
-        held,
-        [
-            f"IPv{seen.family} rules are in iptables-{full[0].variant} and in iptables-{full[1].variant}, and both are "
-            f"in force; followed are those of iptables-{full[0].variant}"
-        ],
-        hidden,
+    foreign_tables = tuple(printable(name) for name, _ in all_tables if name not in mesh_tables)
+    notes += [f"table inet {name} belongs to another program and was not analysed" for name in foreign_tables]
+    intercepting: dict[Family, dict[str, int]] = {
+        evidence.family: {
+            f"iptables-{dump.variant}": dump.managed_rules or _count_redirects(dump.text) for dump in evidence.variants
+        }
+        | {"nftables": len(mesh_tables)}
+        for evidence in all_evidence
+    }
+    has_legacy_rules = any(
+        dump.variant == "legacy" and "-A " in dump.text for evidence in all_evidence for dump in evidence.variants
+    )
+    return ActiveRules(
+        tuple(rules), tuple(notes), tuple(order_warnings), intercepting, tables, has_legacy_rules, foreign_tables
     )
 
 
-def _problems(seen: FamilyState) -> Iterator[str]:
-    for one in seen.variants:
-        if one.problem and (one.installed or one.has_unreadable_tables):
-            yield f"IPv{seen.family} with {one.variant}: {one.problem}"
+def _count_redirects(text: str) -> int:
+    return sum(text.count(f" -j {target}") for target in ("REDIRECT", "TPROXY"))
+
+
+def _merge_with_nftables(iptables: RuleSet, tables: Sequence[ListedTable]) -> tuple[RuleSet, list[str]]:
+    """Merge one family's iptables rules with the nftables tables, and return (rule set, warnings).
+
+    If two chains share a hook and a priority, their order is unknown. In that case, return only the nftables rules,
+    with a warning.
+    """
+    family = iptables.family
+    nft_rules = [rule_set for rule_set in to_rule_sets(tables, "active rules") if rule_set.family == family]
+    (merged,) = merge_by_family((iptables, *nft_rules))
+    conflicts = list(find_priority_ties(merged)) if nft_rules else []
+    if not conflicts:
+        return merged, []
+    (nft_only,) = merge_by_family((RuleSet(family), *nft_rules))
+    table_names = " and ".join(printable(table.name) for table in nft_only.tables)
+    return nft_only, [f"IPv{family}: {conflicts[0]}; both are active, but only {table_names} was analysed"]
+
+
+def _parse_iptables(evidence: FamilyState) -> tuple[RuleSet, list[str], list[str]]:
+    """Parse one family's iptables rules, and return (rule set, order warnings, notes about unreadable tables).
+
+    If both iptables-nft and iptables-legacy have rules, only one is parsed, with a warning. The variant with more
+    meshnet rules wins, and then the one with more foreign rules.
+    """
+    with_rules = [dump for dump in evidence.variants if "-A " in dump.text]
+    with_rules.sort(key=lambda dump: (dump.managed_rules, dump.foreign_rules), reverse=True)
+    text, name = with_rules[0].text if with_rules else "", f"IPv{evidence.family} rules"
+    rule_set = parse_iptables(text, evidence.family, name)
+    validate_rules(rule_set, name)
+    unreadable_notes = [
+        f"{name}: iptables-save cannot list table {table}, so its rules were not analysed"
+        for table in hidden_tables(text)
+    ]
+    if len(with_rules) < 2:
+        return rule_set, [], unreadable_notes
+    return (
+        rule_set,
+        [
+            f"both iptables-nft and iptables-legacy have active IPv{evidence.family} rules, "
+            f"but only those of iptables-{with_rules[0].variant} were analysed"
+        ],
+        unreadable_notes,
+    )
+
+
+def _describe_read_errors(evidence: FamilyState) -> Iterator[str]:
+    """Yield a message for each iptables variant that is installed or in use but could not be read."""
+    for dump in evidence.variants:
+        if dump.problem and (dump.installed or dump.has_unreadable_tables):
+            yield f"cannot read the IPv{evidence.family} rules of iptables-{dump.variant}: {dump.problem}"

@@ -1,7 +1,8 @@
-"""What an istio-iptables run leaves in built-in chains, where no name of a chain tells whose a rule is.
+"""Recognise the rules and routes that istio-iptables leaves outside its own ``ISTIO_`` chains.
 
-Known by its exact form, and only in a table that has istio's chains: the marks must be those that these chains use,
-and an interface's RETURN must have its counterpart in the other direction, or stand at the head of the chain.
+These have no comment or tag, so they are matched by their exact shape, and only in tables that istio-iptables has
+written to. A mark must be one that Istio's chains use. A RETURN rule for an interface must have a counterpart in the
+other direction, or be at the top of the chain.
 """
 
 from __future__ import annotations
@@ -44,154 +45,190 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
     from meshnet.rules.saved import SavedTable
 
-KERNEL = (0, 253, 254, 255)
-SIDES: dict[str, InterfaceDirection] = {"PREROUTING": "in", "OUTPUT": "out"}
-DNS, DNS_LISTENER = ((53, 53),), ((DNS_PORT, DNS_PORT),)
+RESERVED_TABLES = (0, 253, 254, 255)
+DIRECTION_BY_HOOK: dict[str, InterfaceDirection] = {"PREROUTING": "in", "OUTPUT": "out"}
+DNS_SERVER_PORTS, DNS_PROXY_PORTS = ((53, 53),), ((DNS_PORT, DNS_PORT),)
 TO_LOOPBACK = Interface("out", ("lo",))
-NOTHING = Rule((), Continue())
+NO_OP_RULE = Rule((), Continue())
 NFLOG_GROUP = 1337
-"""Where the original's trace logging sends packets; it has such rules in built-in chains too."""
+"""The NFLOG group of the trace rules that istio-iptables adds, including to built-in chains."""
 
 
-def left_by_istio(table: SavedTable, family: Family) -> frozenset[tuple[str, str]]:
-    """Return the rules, as (hook, words), that belong to istio's chains in this table though they lead to none."""
+def find_istio_rules(table: SavedTable, family: Family) -> frozenset[tuple[str, str]]:
+    """Return (chain, rule text) for each rule that istio-iptables put in this table's built-in chains.
+
+    Jumps to Istio's chains are not included, because their target already identifies them.
+    """
     marks = istio_marks(table, family)
-    rules = [(rule.chain, rule.text, _read(rule.text, family)) for rule in table.rules if rule.chain in SIDES]
-    guests = _returned_guests([(words, rule) for hook, words, rule in rules if hook == "PREROUTING"])
-    dns = any(_about_dns(hook, rule) and _names_dns_listener(rule) for hook, _, rule in rules)
-    came, went = ({_returned(rule, side) for at, _, rule in rules if at == hook} for hook, side in SIDES.items())
-    excluded = came & went - {""}  # an interface that is excluded is returned both ways
+    rules = [
+        (rule.chain, rule.text, _parse_known_rule(rule.text, family))
+        for rule in table.rules
+        if rule.chain in DIRECTION_BY_HOOK
+    ]
+    guest_returns = _guest_return_rules([(text, rule) for hook, text, rule in rules if hook == "PREROUTING"])
+    has_dns_capture = any(_is_dns_rule(hook, rule) and _uses_dns_proxy_port(rule) for hook, _, rule in rules)
+    inbound_interfaces, outbound_interfaces = (
+        {_bypassed_interface(rule, direction) for chain, _, rule in rules if chain == hook}
+        for hook, direction in DIRECTION_BY_HOOK.items()
+    )
+    excluded = inbound_interfaces & outbound_interfaces - {
+        ""
+    }  # an excluded interface has a RETURN rule in both directions
     return frozenset(
-        (hook, words)
-        for hook, words, rule in rules
-        if _keeps_a_mark(hook, rule, marks)
-        or _logs(rule)
-        or (dns and _about_dns(hook, rule))
-        or _returned(rule, SIDES[hook]) in excluded
-        or (hook == "PREROUTING" and words in guests)
+        (hook, text)
+        for hook, text, rule in rules
+        if _is_mark_rule(hook, rule, marks)
+        or _is_trace_rule(rule)
+        or (has_dns_capture and _is_dns_rule(hook, rule))
+        or _bypassed_interface(rule, DIRECTION_BY_HOOK[hook]) in excluded
+        or (hook == "PREROUTING" and text in guest_returns)
     )
 
 
 def istio_marks(table: SavedTable, family: Family) -> frozenset[int]:
-    """Return the marks that istio's chains of a table set or look at, and the one of its own-pod calls."""
-    found = {OUTBOUND_MARK}
+    """Return the marks that Istio's chains set or match in a table, plus Istio's fixed outbound mark."""
+    marks = {OUTBOUND_MARK}
     for saved in table.rules:
         if saved.chain.startswith(ISTIO_PREFIX):
-            rule = _read(saved.text, family)
-            found |= {rule.target.number} if isinstance(rule.target, SetMark | SetConnectionMark) else set()
-            found |= {number for item in rule.matches for number in _marks(item)}
-    return frozenset(found)
+            rule = _parse_known_rule(saved.text, family)
+            marks |= {rule.target.number} if isinstance(rule.target, SetMark | SetConnectionMark) else set()
+            marks |= {number for match in rule.matches for number in _matched_marks(match)}
+    return frozenset(marks)
 
 
-def left_routing(family: Family, seen: RoutingState, tables: tuple[SavedTable, ...]) -> list[RoutingEntry]:
-    """Policy rules and routes for istio's mark, one for each run of the original, and its address on ``lo``.
+def find_istio_routing(family: Family, routing: RoutingState, tables: tuple[SavedTable, ...]) -> list[RoutingEntry]:
+    """Return the routes, loopback address and policy rules that istio-iptables added.
 
-    They are looked for without its chains too: its own clean-up leaves them. Then a mark other than the usual one is
-    known by where it leads: to the usual table, with the route that delivers everything here.
+    Each run of istio-iptables adds another copy of the policy rule. Its clean-up deletes the chains but leaves the
+    routing, so the chains may not be available to look up a custom mark. A policy rule therefore also matches if it
+    points to Istio's default routing table and that table has a catch-all local route.
     """
-    marked = [
-        rule for rule in seen.rules if rule.protocol != ROUTE_PROTOCOL and rule.mark and rule.mark.mask == FULL_MASK
+    fwmark_rules = [
+        rule for rule in routing.rules if rule.protocol != ROUTE_PROTOCOL and rule.mark and rule.mark.mask == FULL_MASK
     ]
     marks = {INBOUND_MARK}
-    if marked:
+    if fwmark_rules:
         marks = marks.union(*(istio_marks(table, family) for table in tables)) - {OUTBOUND_MARK}
-    delivering = [
+    catch_all_routes = [
         route
-        for route in seen.routes
+        for route in routing.routes
         if route.protocol != ROUTE_PROTOCOL
         and (route.kind, route.device, route.gateway) == (LOCAL, "lo", "")
         and route.destination.covers_all
     ]
-    usual = any(route.table == ROUTE_TABLE for route in delivering)
+    uses_default_table = any(route.table == ROUTE_TABLE for route in catch_all_routes)
     rules = [
         rule
-        for rule in marked
-        if _only_a_mark(rule) and ((rule.mark and rule.mark.number in marks) or (usual and rule.table == ROUTE_TABLE))
+        for rule in fwmark_rules
+        if _is_plain_fwmark_rule(rule)
+        and ((rule.mark and rule.mark.number in marks) or (uses_default_table and rule.table == ROUTE_TABLE))
     ]
-    numbers = {ROUTE_TABLE, *(rule.table for rule in rules)}
-    routes = [route for route in delivering if route.table in numbers]
-    istio = family == 6 and (
+    table_ids = {ROUTE_TABLE, *(rule.table for rule in rules)}
+    routes = [route for route in catch_all_routes if route.table in table_ids]
+    has_istio_ipv6 = family == 6 and (
         bool(rules) or any(chain.name.startswith(ISTIO_PREFIX) for table in tables for chain in table.chains)
     )
     address = parse_cidr(PASSTHROUGH6)
-    tagged = any(route.destination == address for route in seen.routes if route.protocol == ROUTE_PROTOCOL)
-    addresses = [LocalAddress(address)] if istio and not tagged and str(address) in seen.loopback else []
+    is_managed = any(route.destination == address for route in routing.routes if route.protocol == ROUTE_PROTOCOL)
+    addresses = (
+        [LocalAddress(address)] if has_istio_ipv6 and not is_managed and str(address) in routing.loopback else []
+    )
     return [*routes, *addresses, *rules]
 
 
-def _only_a_mark(rule: PolicyRule) -> bool:
-    return not rule.message and rule.table not in KERNEL
+def _is_plain_fwmark_rule(rule: PolicyRule) -> bool:
+    """Return whether a policy rule selects on nothing but a mark and points to a custom routing table."""
+    # ``message`` holds the raw netlink message only if the rule has further selectors or attributes.
+    return not rule.message and rule.table not in RESERVED_TABLES
 
 
-def _read(words: str, family: Family) -> Rule:
-    """Return a rule as values; one that does nothing if it has words that the original doesn't write either."""
-    return parse_rule(words, family) if normalise_iptables_rule(words, family) else NOTHING
+def _parse_known_rule(text: str, family: Family) -> Rule:
+    """Parse a rule. Return a no-op rule if it uses options that neither meshnet nor istio-iptables generates."""
+    return parse_rule(text, family) if normalise_iptables_rule(text, family) else NO_OP_RULE
 
 
-def _marks(match: Match) -> tuple[int, ...]:
-    known = isinstance(match, HasMark | HasConnectionMark) and match.mask == FULL_MASK and not match.negated
-    return match.numbers if known else ()  # type: ignore[attr-defined]
+def _matched_marks(match: Match) -> tuple[int, ...]:
+    """Return the packet or connection marks that a match tests for, or () if it isn't an exact mark match."""
+    is_exact = isinstance(match, HasMark | HasConnectionMark) and match.mask == FULL_MASK and not match.negated
+    return match.numbers if is_exact else ()  # type: ignore[attr-defined]
 
 
-def _keeps_a_mark(hook: str, rule: Rule, marks: frozenset[int]) -> bool:
-    """Whether a rule keeps one of the marks in the connection, or gives it back, or is about own-pod calls."""
-    asked = {match for match in rule.matches if match != TCP}
-    if len(asked) == len(rule.matches):
+def _is_mark_rule(hook: str, rule: Rule, marks: frozenset[int]) -> bool:
+    """Return whether a rule is one of the TCP mark rules that istio-iptables adds in TPROXY mode.
+
+    In PREROUTING, it saves one of ``marks`` to the connection. In OUTPUT, it marks the proxy's connections to its own
+    pod, restores the connection mark, or exempts marked loopback traffic.
+    """
+    if TCP not in rule.matches:
         return False
-    marked = {match for match in asked if marks.intersection(_marks(match))}
-    kind = type(next(iter(marked), None))
+    matches = {match for match in rule.matches if match != TCP}
+    mark_matches = {match for match in matches if marks.intersection(_matched_marks(match))}
+    mark_type = type(next(iter(mark_matches), None))
     if hook == "PREROUTING":
-        return isinstance(rule.target, SaveMark) and kind is HasMark and asked == marked
+        return isinstance(rule.target, SaveMark) and mark_type is HasMark and matches == mark_matches
     if isinstance(rule.target, SetMark):
-        others = {type(match) for match in asked - {TO_LOOPBACK}}
-        return rule.target.number in marks and TO_LOOPBACK in asked and len(asked) == 3 and others == {Address, Owner}
+        other_types = {type(match) for match in matches - {TO_LOOPBACK}}
+        return (
+            rule.target.number in marks
+            and TO_LOOPBACK in matches
+            and len(matches) == 3
+            and other_types == {Address, Owner}
+        )
     if isinstance(rule.target, RestoreMark):
-        return kind is HasConnectionMark and asked == marked
-    return rule.target == Return() and kind is HasMark and asked == {*marked, TO_LOOPBACK}
+        return mark_type is HasConnectionMark and matches == mark_matches
+    return rule.target == Return() and mark_type is HasMark and matches == {*mark_matches, TO_LOOPBACK}
 
 
-def _logs(rule: Rule) -> bool:
+def _is_trace_rule(rule: Rule) -> bool:
     return isinstance(rule.target, Log) and rule.target.group == NFLOG_GROUP
 
 
-def _names_dns_listener(rule: Rule) -> bool:
+def _uses_dns_proxy_port(rule: Rule) -> bool:
+    """Return whether a rule matches on the DNS proxy's port or redirects to it."""
     ports = [match.spans for match in rule.matches if isinstance(match, Port)]
-    return DNS_LISTENER in ports or rule.target == redirect_to(PortRange(DNS_PORT, DNS_PORT))
+    return DNS_PROXY_PORTS in ports or rule.target == redirect_to(PortRange(DNS_PORT, DNS_PORT))
 
 
-def _about_dns(hook: str, rule: Rule) -> bool:
-    """Earlier releases had their rules about DNS over UDP in nat's and raw's built-in chains."""
+def _is_dns_rule(hook: str, rule: Rule) -> bool:
+    """Return whether a rule is one of the UDP DNS rules that older Istio releases put in built-in chains."""
     ports = [match for match in rule.matches if isinstance(match, Port)]
-    others = {type(match) for match in rule.matches if match != UDP} - {Port}
-    if UDP not in rule.matches or len(ports) != 1 or ports[0].spans not in (DNS, DNS_LISTENER) or ports[0].negated:
+    other_types = {type(match) for match in rule.matches if match != UDP} - {Port}
+    if (
+        UDP not in rule.matches
+        or len(ports) != 1
+        or ports[0].spans not in (DNS_SERVER_PORTS, DNS_PROXY_PORTS)
+        or ports[0].negated
+    ):
         return False
     if isinstance(rule.target, Track):
-        return rule.target in (zone(1), zone(2)) and others <= {Address, Owner}
+        return rule.target in (zone(1), zone(2)) and other_types <= {Address, Owner}
     if hook != "OUTPUT" or ports[0].side != "destination":
         return False
     if isinstance(rule.target, Return):
-        return Owner in others and others <= {Address, Owner}
-    return rule.target == redirect_to(PortRange(DNS_PORT, DNS_PORT)) and others <= {Address, Owner}
+        return Owner in other_types and other_types <= {Address, Owner}
+    return rule.target == redirect_to(PortRange(DNS_PORT, DNS_PORT)) and other_types <= {Address, Owner}
 
 
-def _returned(rule: Rule, side: InterfaceDirection) -> str:
-    """Return the interface that a rule returns packets of, if it does nothing else."""
+def _bypassed_interface(rule: Rule, direction: InterfaceDirection) -> str:
+    """Return NAME if the rule is exactly ``-i NAME -j RETURN`` (``-o`` for direction "out"), otherwise ""."""
     if rule.target != Return() or len(rule.matches) != 1:
         return ""
     (match,) = rule.matches
-    return match.names[0] if isinstance(match, Interface) and match == Interface(side, match.names) else ""
+    return match.names[0] if isinstance(match, Interface) and match == Interface(direction, match.names) else ""
 
 
-def _returned_guests(rules: list[tuple[str, Rule]]) -> set[str]:
-    """Return guests' returns. Their captures tell which interfaces are guests'.
+def _guest_return_rules(rules: list[tuple[str, Rule]]) -> set[str]:
+    """Return the text of Istio's RETURN rules for guest (VM or nested container) interfaces.
 
-    With no block to capture there are returns alone: those at the very head, where the original puts them.
+    ``rules`` is the PREROUTING chain as (text, parsed rule). Guest interfaces are those that jump to ISTIO_REDIRECT. If
+    no CIDR is intercepted there are no such jumps, so use the RETURN rules at the top of the chain, where
+    istio-iptables inserts them.
     """
-    captures = [rule for _, rule in rules if rule.target == Jump(f"{ISTIO_PREFIX}REDIRECT")]
-    captured = {
-        name for rule in captures for match in rule.matches if isinstance(match, Interface) for name in match.names
+    redirects = [rule for _, rule in rules if rule.target == Jump(f"{ISTIO_PREFIX}REDIRECT")]
+    guest_interfaces = {
+        name for rule in redirects for match in rule.matches if isinstance(match, Interface) for name in match.names
     }
-    if captured:
-        return {words for words, rule in rules if _returned(rule, "in") in captured}
-    returns = [words if _returned(rule, "in") else "" for words, rule in rules if not _logs(rule)]
+    if guest_interfaces:
+        return {text for text, rule in rules if _bypassed_interface(rule, "in") in guest_interfaces}
+    returns = [text if _bypassed_interface(rule, "in") else "" for text, rule in rules if not _is_trace_rule(rule)]
     return set(returns[: returns.index("")] if "" in returns else returns)

@@ -1,4 +1,4 @@
-"""Tables of nftables that are ours, from what ``nft`` prints of them."""
+"""Read meshnet's nftables tables by parsing the output of ``nft list``."""
 
 from __future__ import annotations
 
@@ -12,54 +12,59 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-NOT_READ = "nft can't print it"
+UNREADABLE = "nft cannot list this table"
 
 
 @value
 class ObservedTable:
-    """``packets`` says how many packets the rules have counted, by chain and text; equal rules count together."""
+    """A table and its packet counts, keyed by (chain, rule text). Identical rules in a chain share one count."""
 
     table: NftTable
     packets: Mapping[tuple[str, str], int]
 
 
 def list_tables(names: Iterable[str]) -> Iterator[ListedTable]:
-    """Read tables of family inet in the current namespace. One that can't be read is strange: it can only be replaced
-    or deleted as a whole."""
+    """Yield the named inet tables of the current namespace.
+
+    An unreadable table is yielded as an empty placeholder, which can only be replaced or deleted as a whole.
+    """
     from meshnet.kernel import nft
     from meshnet.kernel.tasks import run_all
 
     names = tuple(names)
     for name, text in zip(names, run_all(nft.begin_list, names), strict=True):
-        yield listed(name, text)
+        yield parse_listing(name, text)
 
 
-def listed(name: str, text: str) -> ListedTable:
-    """Return the table of this name from the text that nft printed."""
+def parse_listing(name: str, text: str) -> ListedTable:
+    """Parse the named table from ``nft list`` output. On failure, return an empty table marked as unreadable."""
     try:
         tables = parse_tables(text)
     except RulesError:
         tables = ()
-    found = next((table for table in tables if (table.family, table.table.name) == ("inet", name)), None)
-    return found or ListedTable("inet", NftTable(name, (), (), (NOT_READ,)), RuleLocations({}, {}))
+    listing = next((table for table in tables if (table.family, table.table.name) == ("inet", name)), None)
+    return listing or ListedTable("inet", NftTable(name, (), (), (UNREADABLE,)), RuleLocations({}, {}))
 
 
-def normalise_table(found: ListedTable) -> ObservedTable:
-    """Return a table with its rules in the words that a plan has for them."""
-    table = found.table
-    sets = {item.name: item for item in table.sets}
+def normalise_table(listing: ListedTable) -> ObservedTable:
+    """Rewrite a table's rules in the syntax that meshnet generates, and collect their packet counts.
+
+    nft's output varies between versions, so rules must be normalised before they are compared with a plan.
+    """
+    table = listing.table
+    sets = {nft_set.name: nft_set for nft_set in table.sets}
     packets: dict[tuple[str, str], int] = {}
     chains = []
     for chain in table.chains:
         rules = tuple(normalise_nft_rule(text, sets) for text in chain.rules)
-        for words, text in zip(rules, chain.rules, strict=True):
-            packets[chain.name, words] = packets.get((chain.name, words), 0) + parse_packet_count(text)
+        for normalised, text in zip(rules, chain.rules, strict=True):
+            packets[chain.name, normalised] = packets.get((chain.name, normalised), 0) + parse_packet_count(text)
         chains.append(replace(chain, rules=rules))
     chains.sort(key=lambda chain: chain.name)
     return ObservedTable(replace(table, chains=tuple(chains)), packets)
 
 
 def parse_packet_count(text: str) -> int:
-    """Return how many packets a printed rule has counted."""
+    """Return the packet count in a rule listed by nft, or 0 if the rule has no counter."""
     count = text.partition("counter packets ")[2].partition(" ")[0]
     return int(count) if count.isdigit() else 0

@@ -1,7 +1,8 @@
-"""What a namespace holds, sorted into ours and others', from what the tools and the kernel say.
+"""Separate meshnet's rules and routes in a namespace from foreign ones, which other programs created.
 
-Ours by tag and nothing else: chains by their prefix, entries by comment or by the chain they lead to, policy rules
-and routes by their protocol, an address on ``lo`` by the route of our protocol that stands beside it.
+Ownership is decided by tags alone. meshnet's chains have a name prefix. Its rules in built-in chains have a comment or
+jump to one of those chains. Its routes and policy rules have a dedicated protocol number. An address on ``lo`` can't be
+tagged, so meshnet adds a marker route for each address it owns.
 """
 
 from __future__ import annotations
@@ -28,46 +29,46 @@ def observe(
     *,
     adopting: bool = False,
 ) -> Observed:
-    """Return what a namespace holds.
+    """Return the state of a namespace, given its iptables rules and its routing.
 
-    ``texts`` is the output of iptables-save by backend and family. ``planned`` are rules in built-in chains that
-    meshnet writes itself. ``adopting``: what an istio-iptables run left counts as ours too.
+    ``texts`` is the iptables-save output by (backend, family). ``planned`` holds rules that meshnet generated for
+    built-in chains, which don't need parsing. With ``adopting``, anything left by istio-iptables counts as meshnet's.
     """
-    rules = Observed()
+    observed = Observed()
     tables: dict[tuple[str, Family], tuple[SavedTable, ...]] = {}
-    if any(texts.values()):  # a pod that starts has no rules yet, and doesn't wait for these imports
-        from meshnet.reconciler.own_rules import own_rules
+    if any(texts.values()):  # a new pod has no rules, so skip these imports to start faster
+        from meshnet.reconciler.own_rules import find_managed_rules
         from meshnet.rules.saved import parse
 
         tables = {key: parse(text) for key, text in texts.items()}
-        rules = own_rules(tables, planned, adopting)
+        observed = find_managed_rules(tables, planned, adopting)
     entries: list[RoutingEntry] = []
-    for family, part in routing.items():
-        entries += _own_routing(part)
-        if adopting and _may_be_of_istio(part):
-            from meshnet.reconciler.leftovers import left_routing
+    for family, family_routing in routing.items():
+        entries += _managed_routing(family_routing)
+        if adopting and _may_have_istio_routing(family_routing):
+            from meshnet.reconciler.leftovers import find_istio_routing
 
-            of_family = tuple(table for key, parsed in tables.items() if key[1] == family for table in parsed)
-            entries += left_routing(family, part, of_family)
-    on_loopback = frozenset(address for part in routing.values() for address in part.loopback)
-    return replace(rules, own=replace(rules.own, routing=tuple(entries)), on_loopback=on_loopback)
+            family_tables = tuple(table for key, parsed in tables.items() if key[1] == family for table in parsed)
+            entries += find_istio_routing(family, family_routing, family_tables)
+    on_loopback = frozenset(address for family_routing in routing.values() for address in family_routing.loopback)
+    return replace(observed, own=replace(observed.own, routing=tuple(entries)), on_loopback=on_loopback)
 
 
-def _may_be_of_istio(routing: RoutingState) -> bool:
-    """Whether anything here could be of an istio-iptables run: a cheap test before the exact one."""
+def _may_have_istio_routing(routing: RoutingState) -> bool:
+    """Return whether istio-iptables may have left routing entries. This is a cheap check before the exact one."""
     address = f"{PASSTHROUGH6}/128"
-    ours = any(route.protocol == ROUTE_PROTOCOL and str(route.destination) == address for route in routing.routes)
+    is_managed = any(route.protocol == ROUTE_PROTOCOL and str(route.destination) == address for route in routing.routes)
     return (
         any(rule.mark and rule.protocol != ROUTE_PROTOCOL for rule in routing.rules)
         or any(route.table == ROUTE_TABLE and route.protocol != ROUTE_PROTOCOL for route in routing.routes)
-        or (address in routing.loopback and not ours)
+        or (address in routing.loopback and not is_managed)
     )
 
 
-def _own_routing(routing: RoutingState) -> list[RoutingEntry]:
-    """Return what has our protocol, and the addresses on ``lo`` that have such a route beside them."""
+def _managed_routing(routing: RoutingState) -> list[RoutingEntry]:
+    """Return the routes, loopback addresses and policy rules that meshnet owns."""
     routes = [route for route in routing.routes if route.protocol == ROUTE_PROTOCOL]
-    # Once each: between two steps of a move to another table there are two routes beside one address.
+    # Deduplicate: an address briefly has two marker routes while the routes move to another table.
     tagged = dict.fromkeys(route.destination for route in routes if route.kind == LOCAL and route.destination.single)
-    addresses = [LocalAddress(block) for block in tagged if str(block) in routing.loopback]
+    addresses = [LocalAddress(cidr) for cidr in tagged if str(cidr) in routing.loopback]
     return [*routes, *addresses, *(rule for rule in routing.rules if rule.protocol == ROUTE_PROTOCOL)]

@@ -1,6 +1,7 @@
-"""Rules of iptables in a namespace, sorted into ours and others'.
+"""Separate meshnet's iptables rules from foreign ones, which other programs created.
 
-A chain is ours by its prefix, a rule in a built-in chain by its comment or by the chain that it leads to.
+meshnet's chains are recognised by their name prefix. Its rules in built-in chains, called entries, are recognised by
+their comment or by the chain they jump to.
 """
 
 from __future__ import annotations
@@ -25,42 +26,56 @@ if TYPE_CHECKING:
     from meshnet.rules.saved import SavedRule, SavedTable
 
 HOOKS = ("PREROUTING", "OUTPUT")
-EARLIER_DNS = f"--sport {DNS_PORT} "
+DNS_PROXY_PORT_MATCH = f"--sport {DNS_PORT} "
 
 
-def own_rules(
+def find_managed_rules(
     tables: Mapping[tuple[str, Family], tuple[SavedTable, ...]], planned: Container[str], adopting: bool
 ) -> Observed:
-    """Return what is ours in the tables of each backend and family. The arguments are those of ``observe``."""
-    own: list[TableText] = []
+    """Return meshnet's chains and entries in ``tables``, plus the foreign rules that precede the entries.
+
+    ``tables`` is keyed by (backend, family). ``planned`` holds entries that meshnet generated, which don't need
+    parsing. With ``adopting``, rules left by istio-iptables count as meshnet's.
+    """
+    managed_tables: list[TableText] = []
     unshared: set[tuple[Family, str]] = set()
     earlier: list[EarlierRule] = []
     notices: list[str] = []
     for (backend, family), table in ((key, table) for key, parsed in tables.items() for table in parsed):
-        own_table, lookalikes = _own_part(backend, family, table, planned, adopting)
-        if own_table.chains or own_table.entries:
-            own.append(own_table)
-        earlier += _earlier_rules(own_table, table)
-        if backend == "iptables-nft" and _is_unshared(own_table, table):
+        managed, lookalikes = _managed_part(backend, family, table, planned, adopting)
+        if managed.chains or managed.entries:
+            managed_tables.append(managed)
+        earlier += _earlier_rules(managed, table)
+        if backend == "iptables-nft" and _is_unshared(managed, table):
             unshared.add((family, table.name))
         if lookalikes:
             rule = printable(f"-A {lookalikes[0].chain} {lookalikes[0].text}", MAX_DISPLAY_LENGTH)
-            more = f" and {len(lookalikes) - 1} more" if len(lookalikes) > 1 else ""
-            notices.append(f"IPv{family} {table.name}: left alone, since meshnet writes no such rule: {rule}{more}")
-    return Observed(Plan(tuple(own)), frozenset(unshared), earlier_rules=tuple(earlier), notices=tuple(notices))
+            suffix = f" and {len(lookalikes) - 1} more" if len(lookalikes) > 1 else ""
+            notices.append(
+                f"IPv{family} {table.name} table: ignoring a rule that refers to meshnet but was not created by it: "
+                f"{rule}{suffix}"
+            )
+    return Observed(
+        Plan(tuple(managed_tables)), frozenset(unshared), earlier_rules=tuple(earlier), notices=tuple(notices)
+    )
 
 
-def _own_part(
+def _managed_part(
     backend: str, family: Family, table: SavedTable, planned: Container[str], adopting: bool
 ) -> tuple[TableText, list[SavedRule]]:
-    """Return what is ours in a table, and rules that look like ours but have words that meshnet never writes."""
-    has_own_istio = _has_own_istio(table)
-    adopted: frozenset[tuple[str, str]] = frozenset()
-    if is_adopted := adopting and not has_own_istio and _is_of_istio(table):
-        from meshnet.reconciler.leftovers import left_by_istio
+    """Return (meshnet's part of a table, lookalike rules).
 
-        adopted = left_by_istio(table, family)
-    prefixes = (CHAIN_PREFIX, ISTIO_PREFIX) if has_own_istio or is_adopted else (CHAIN_PREFIX,)
+    A lookalike has meshnet's comment or jumps to one of its chains, but contains text that meshnet never generates.
+    ``planned`` holds entries that are known to be genuine. With ``adopting``, rules left by istio-iptables count as
+    meshnet's.
+    """
+    uses_istio_profile = _uses_istio_profile(table)
+    adopted: frozenset[tuple[str, str]] = frozenset()
+    if is_adopted := adopting and not uses_istio_profile and _has_istio_iptables_rules(table):
+        from meshnet.reconciler.leftovers import find_istio_rules
+
+        adopted = find_istio_rules(table, family)
+    prefixes = (CHAIN_PREFIX, ISTIO_PREFIX) if uses_istio_profile or is_adopted else (CHAIN_PREFIX,)
     rules: dict[str, list[str]] = {
         chain.name: []
         for chain in table.chains
@@ -68,17 +83,17 @@ def _own_part(
     }
     entries: list[EntryText] = []
     lookalikes: list[SavedRule] = []
-    lengths: dict[str, int] = {}
+    chain_lengths: dict[str, int] = {}
     for rule in table.rules:
         if rule.chain in rules:
-            is_strange = rule.is_multiline or not rule.text.isprintable()
+            is_malformed = rule.is_multiline or not rule.text.isprintable()
             rules[rule.chain].append(
-                f"{UNKNOWN} {printable(rule.text, MAX_DISPLAY_LENGTH)})" if is_strange else rule.text
+                f"{UNKNOWN} {printable(rule.text, MAX_DISPLAY_LENGTH)})" if is_malformed else rule.text
             )
             continue
-        position = lengths[rule.chain] = lengths.get(rule.chain, 0) + 1
+        position = chain_lengths[rule.chain] = chain_lengths.get(rule.chain, 0) + 1
         if _is_entry(rule.text, prefixes) or (rule.chain, rule.text) in adopted:
-            text = rule.text if rule.text in planned else _plain_words(rule, family)
+            text = rule.text if rule.text in planned else _safe_rule_text(rule, family)
             if text and saved.is_safe_chain_name(rule.chain):
                 entries.append(EntryText(rule.chain, text, position))  # type: ignore[arg-type]
             else:
@@ -87,43 +102,49 @@ def _own_part(
     return TableText(family, table.name, chains, tuple(entries), backend), lookalikes  # type: ignore[arg-type]
 
 
-def _plain_words(rule: SavedRule, family: Family) -> str:
-    from meshnet.render.rewrite import requote_iptables_rule  # which loads all extensions
+def _safe_rule_text(rule: SavedRule, family: Family) -> str:
+    """Return the rule as text that is safe to pass back to iptables, or "" if that isn't possible."""
+    from meshnet.render.rewrite import requote_iptables_rule  # imported lazily because it loads every extension
 
     return requote_iptables_rule(rule.text, family)
 
 
-def _earlier_rules(own: TableText, table: SavedTable) -> Iterator[EarlierRule]:
-    """Yield others' rules that stand before the last one of ours in a built-in chain, and can end a packet's way."""
+def _earlier_rules(managed: TableText, table: SavedTable) -> Iterator[EarlierRule]:
+    """Yield the foreign rules in built-in chains that could stop a packet before it reaches meshnet's entries."""
     for hook in HOOKS:
-        positions = {entry.position for entry in own.entries if entry.hook == hook}
-        if positions and max(positions) > len(positions):
+        positions = {entry.position for entry in managed.entries if entry.hook == hook}
+        if positions and max(positions) > len(positions):  # at least one foreign rule precedes an entry
             from meshnet.rules.terminating import terminating_rules
 
             for position, rule in terminating_rules(table, hook):
                 if position < max(positions) and position not in positions:
                     text = printable(rule.text, MAX_DISPLAY_LENGTH)
-                    yield EarlierRule(own.backend, own.family, table.name, hook, position, text)
+                    yield EarlierRule(managed.backend, managed.family, table.name, hook, position, text)
 
 
-def _is_unshared(own: TableText, table: SavedTable) -> bool:
-    """Whether nobody else has a rule, a chain or a policy in a table."""
-    rules = sum(len(chain.rules) for chain in own.chains) + len(own.entries)
-    policies = [chain.policy for chain in table.chains]
-    return len(table.rules) == rules and policies.count("-") == len(own.chains) and {*policies} <= {"-", "ACCEPT"}
+def _is_unshared(managed: TableText, table: SavedTable) -> bool:
+    """Return whether a table has no foreign rules, no foreign chains and no policy other than ACCEPT."""
+    rule_count = sum(len(chain.rules) for chain in managed.chains) + len(managed.entries)
+    policies = [chain.policy for chain in table.chains]  # "-" for a user-defined chain
+    return (
+        len(table.rules) == rule_count and policies.count("-") == len(managed.chains) and {*policies} <= {"-", "ACCEPT"}
+    )
 
 
-def _is_of_istio(table: SavedTable) -> bool:
-    """Whether a table has the chains of istio-iptables. Ambient mode uses some of the same names, and its agent removes
-    them itself."""
-    istio = [chain.name for chain in table.chains if chain.name.startswith(ISTIO_PREFIX)]
-    if not istio and table.name == "raw":  # where earlier releases had no chain, but its DNS listener is named
-        return any(rule.chain == "OUTPUT" and EARLIER_DNS in rule.text for rule in table.rules)
-    return bool(istio) and AMBIENT_POD not in istio and AMBIENT_NODE not in istio
+def _has_istio_iptables_rules(table: SavedTable) -> bool:
+    """Return whether istio-iptables has written to a table.
+
+    Istio's ambient mode doesn't count. It uses some of the same chain names, but its agent removes its own chains.
+    """
+    istio_chains = [chain.name for chain in table.chains if chain.name.startswith(ISTIO_PREFIX)]
+    # Older releases created no chains in the raw table, so look for a rule with the DNS proxy's port.
+    if not istio_chains and table.name == "raw":
+        return any(rule.chain == "OUTPUT" and DNS_PROXY_PORT_MATCH in rule.text for rule in table.rules)
+    return bool(istio_chains) and AMBIENT_POD not in istio_chains and AMBIENT_NODE not in istio_chains
 
 
-def _has_own_istio(table: SavedTable) -> bool:
-    """Whether a table's ``ISTIO_`` chains are of profile istio, and not of an istio-iptables run."""
+def _uses_istio_profile(table: SavedTable) -> bool:
+    """Return whether a table's ``ISTIO_`` chains were created by meshnet's istio profile, not by istio-iptables."""
     return any(
         COMMENT_PREFIX in rule.text
         and saved.extract_comment(rule.text).startswith(COMMENT_PREFIX)
@@ -133,7 +154,7 @@ def _has_own_istio(table: SavedTable) -> bool:
 
 
 def _is_entry(rule: str, prefixes: tuple[str, ...]) -> bool:
-    """A rule outside of our chains is ours by its comment, or when all it does is to lead to one of our chains."""
+    """Return whether a rule has meshnet's comment, or jumps to a chain whose name starts with one of ``prefixes``."""
     if COMMENT_PREFIX in rule and saved.extract_comment(rule).startswith(COMMENT_PREFIX):
         return True
     return any(prefix in rule for prefix in prefixes) and saved.extract_target(rule).startswith(prefixes)

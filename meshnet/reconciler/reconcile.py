@@ -1,14 +1,17 @@
-"""The steps from what a namespace holds to a plan, in an order in which no packet slips past.
+"""Compute the steps that take a namespace from its observed state to a plan.
 
-1. Routes, addresses and policy rules that are added, so that a mark never leads nowhere, and sets that are filled.
-2. The plan's rules. Each table is one transaction. Of nat and mangle the one that captures inbound traffic from now on
-   is written first, so that both capture for a moment when one takes over from the other.
-3. Our rules on other backends.
-4. Routing, sets and tables that no rule needs any more.
+The steps are ordered so that no packet escapes interception in between:
 
-route_localnet is turned on after the rule that protects localhost has come, and off before that rule goes.
+1. Add routes, addresses, policy rules and sets, so that they exist before any rule depends on them.
+2. Write the plan's rules, one transaction per table. The table that will intercept inbound traffic (nat or mangle)
+   comes first, so the old and new rules briefly overlap when the mode changes.
+3. Remove meshnet's rules from other backends.
+4. Delete the routes, sets and tables that are no longer needed.
 
-After a kill between two steps the old rules are in force, the new ones, or both.
+route_localnet is only enabled while the rule that protects localhost is in place. If the process is killed between two
+steps, the old rules, the new rules or both are active.
+
+In an iptables table, an "entry" is a meshnet rule in a built-in chain. "Foreign" means created by another program.
 """
 
 from __future__ import annotations
@@ -25,178 +28,209 @@ if TYPE_CHECKING:
     from meshnet.model.hooks import Hook, TableName
     from meshnet.model.plan import EarlierRule, EntryText, RoutingEntry
 
-TOOLS: dict[Family, str] = {4: "iptables", 6: "ip6tables"}
-LISTENERS = ("MESHNET_INBOUND", "ISTIO_INBOUND")
+IPTABLES_BY_FAMILY: dict[Family, str] = {4: "iptables", 6: "ip6tables"}
+INBOUND_CHAINS = ("MESHNET_INBOUND", "ISTIO_INBOUND")
 
 
 def reconcile(plan: Plan, observed: Observed, *, rewrite: bool = False) -> ChangeSet:
-    """Return what has to change for a namespace to hold a plan. ToolError if a table's name is taken by somebody else.
+    """Return the changes that make a namespace match a plan.
 
-    ``rewrite``: write the plan's tables even if nothing differs.
+    With ``rewrite``, write the plan's tables even if they are already up to date. Raises ToolError if a foreign
+    nftables table has the name of a planned one.
     """
     current = observed.own
-    added, deleted, routing_differences = _routing(plan, observed)
-    filled, destroyed, differences = _sets(plan, current) if plan.sets or current.sets else ([], [], [])
-    rules: list[Step] = []
-    last: list[Step] = []
-    backends = dict.fromkeys((*plan.backends, *current.backends))  # the plan's first
+    add_routing, delete_routing, routing_differences = _reconcile_routing(plan, observed)
+    fill_sets, destroy_sets, differences = _reconcile_sets(plan, current) if plan.sets or current.sets else ([], [], [])
+    rule_steps: list[Step] = []
+    final_steps: list[Step] = []
+    backends = dict.fromkeys((*plan.backends, *current.backends))  # write new rules before removing old ones
     for backend in backends:
         if backend == "nftables":
             from meshnet.reconciler.nft_reconcile import reconcile_tables
 
-            steps, last, lines = reconcile_tables(plan.nft, observed, rewrite)
+            steps, final_steps, lines = reconcile_tables(plan.nft, observed, rewrite)
         else:
-            steps, lines = _iptables(backend, plan, observed, rewrite, named=len(backends) > 1)
-        rules += steps
+            steps, lines = _reconcile_iptables(backend, plan, observed, rewrite, show_variant=len(backends) > 1)
+        rule_steps += steps
         differences += lines
-    turned_on = [_localnet(1)] if plan.route_localnet and not observed.route_localnet else []
-    turned_off = [_localnet(0)] if current.route_localnet and not plan.route_localnet else []
-    differences += [f"{'+' if turned_on else '-'} sysctl {ROUTE_LOCALNET}=1"] if turned_on or turned_off else []
-    rules = [*turned_off, *rules, *turned_on]
-    steps = [*added, *filled, *rules, *deleted, *destroyed, *_empty_tables(plan, observed), *last]
+    enable_localnet = [_localnet_step(1)] if plan.route_localnet and not observed.route_localnet else []
+    disable_localnet = [_localnet_step(0)] if current.route_localnet and not plan.route_localnet else []
+    differences += (
+        [f"{'+' if enable_localnet else '-'} sysctl {ROUTE_LOCALNET}=1"] if enable_localnet or disable_localnet else []
+    )
+    rule_steps = [*disable_localnet, *rule_steps, *enable_localnet]
+    steps = [
+        *add_routing,
+        *fill_sets,
+        *rule_steps,
+        *delete_routing,
+        *destroy_sets,
+        *_table_cleanup_steps(plan, observed),
+        *final_steps,
+    ]
     return ChangeSet(tuple(steps), (*differences, *routing_differences), observed.notices)
 
 
-def _localnet(number: int) -> Step:
-    return Step("sysctl", 4, f"{ROUTE_LOCALNET}={number}\n")
+def _localnet_step(setting: int) -> Step:
+    """Return the step that sets the route_localnet sysctl to 0 or 1."""
+    return Step("sysctl", 4, f"{ROUTE_LOCALNET}={setting}\n")
 
 
 def fresh_steps(plan: Plan) -> tuple[Step, ...]:
-    """Return the steps of a plan in a namespace that holds nothing."""
+    """Return the steps that apply a plan to an empty namespace."""
     return reconcile(plan, Observed()).steps
 
 
-def _routing(plan: Plan, observed: Observed) -> tuple[list[Step], list[Step], list[str]]:
-    """Return the steps that add, those that delete, and the differences."""
+def _reconcile_routing(plan: Plan, observed: Observed) -> tuple[list[Step], list[Step], list[str]]:
+    """Compare planned and observed routing, and return (add steps, delete steps, diff lines)."""
     copies = dict.fromkeys(observed.own.routing, 0)
     for entry in observed.own.routing:
         copies[entry] += 1
     missing = []
-    for entry in sorted(plan.routing, key=_order_of):
+    for entry in sorted(plan.routing, key=_routing_order):
         if copies.get(entry):
-            copies[entry] -= 1  # a second copy of the same rule is deleted
-        elif entry not in copies and not _belongs_to_others(entry, observed, copies):
+            copies[entry] -= 1  # keep one copy; any duplicates are deleted below
+        elif entry not in copies and not _is_foreign(entry, observed, copies):
             missing.append(entry)
-    surplus = sorted((entry for entry, count in copies.items() for _ in range(count)), key=_order_of, reverse=True)
+    surplus = sorted((entry for entry, count in copies.items() for _ in range(count)), key=_routing_order, reverse=True)
     differences = [f"+ {RoutingChange('add', entry)}" for entry in missing]
     differences += [f"- {RoutingChange('add', entry)}" for entry in surplus]
-    replaced = {_key_of(entry) for entry in surplus if isinstance(entry, Route)}
-    changes = [RoutingChange("replace" if _key_of(entry) in replaced else "add", entry) for entry in missing]
+    replaced = {_route_key(entry) for entry in surplus if isinstance(entry, Route)}
+    changes = [RoutingChange("replace" if _route_key(entry) in replaced else "add", entry) for entry in missing]
     return _routing_steps(changes), _routing_steps([RoutingChange("del", entry) for entry in surplus]), differences
 
 
 def _routing_steps(changes: list[RoutingChange]) -> list[Step]:
-    parts = ((family, tuple(change for change in changes if change.entry.family == family)) for family in TOOLS)
-    return [Step("ip", family, routing=part) for family, part in parts if part]
+    """Group routing changes into one step per IP family."""
+    by_family = (
+        (family, tuple(change for change in changes if change.entry.family == family)) for family in IPTABLES_BY_FAMILY
+    )
+    return [Step("ip", family, routing=group) for family, group in by_family if group]
 
 
-def _order_of(entry: RoutingEntry) -> int:
-    """Policy rules are added last and deleted first, so that a mark never leads to an empty table."""
+def _routing_order(entry: RoutingEntry) -> int:
+    """Return the sort key for adding a routing entry: routes, then addresses, then policy rules.
+
+    Entries are deleted in reverse order, so a policy rule never points to an empty table.
+    """
     return ("route", "addr", "rule").index(entry.noun)
 
 
-def _belongs_to_others(entry: RoutingEntry, observed: Observed, own: Container[RoutingEntry]) -> bool:
-    """Whether an address was on ``lo`` before us, or route_localnet was on. Then it is used as it is, and gets no route
-    that would make it ours.
+def _is_foreign(entry: RoutingEntry, observed: Observed, managed: Container[RoutingEntry]) -> bool:
+    """Return whether ``entry`` would claim a loopback address or route_localnet that another program already set up.
 
-    What is ours stays ours if the spec names another table: it needs a route in the new one too.
+    meshnet records that it owns these with a marker route. If they were already set up, it uses them without adding the
+    marker, so that ``remove`` leaves them in place. ``managed`` holds the routing entries that meshnet already owns.
     """
-    if isinstance(entry, PolicyRule) or entry in own:
+    if isinstance(entry, PolicyRule) or entry in managed:
         return False
     if is_localnet_marker(entry):
         return observed.route_localnet and not observed.own.route_localnet
     address = entry.address if isinstance(entry, LocalAddress) else entry.destination
-    return str(address) in observed.on_loopback and LocalAddress(address) not in own
+    return str(address) in observed.on_loopback and LocalAddress(address) not in managed
 
 
-def _key_of(entry: RoutingEntry) -> tuple[Cidr, int, int] | None:
-    """Return what the kernel has one route for: a second one has to replace the first."""
+def _route_key(entry: RoutingEntry) -> tuple[Cidr, int, int] | None:
+    """Return the key that identifies a route in the kernel, or None if the entry isn't a route.
+
+    A new route with an existing key must replace the old route.
+    """
     return (entry.destination, entry.table, entry.metric) if isinstance(entry, Route) else None
 
 
-def _sets(plan: Plan, current: Plan) -> tuple[list[Step], list[Step], list[str]]:
-    """Return the step that fills sets, the one that destroys others, and the differences."""
+def _reconcile_sets(plan: Plan, current: Plan) -> tuple[list[Step], list[Step], list[str]]:
+    """Compare planned and current ipsets, and return (create or update steps, destroy steps, diff lines)."""
     from meshnet.render.ipset import render_create, render_repair
 
-    unused = {item.name: item for item in current.sets}
+    unused = {ipset.name: ipset for ipset in current.sets}
     texts: list[str] = []
     differences: list[str] = []
-    for item in plan.sets:
-        old = unused.pop(item.name, None)
+    for ipset in plan.sets:
+        old = unused.pop(ipset.name, None)
         if old is None:
-            texts.append(render_create(item))
-            differences.append(f"+ ipset {item.name} {item.type}, {len(item.members)} members")
-        elif (old.type, old.family) != (item.type, item.family):  # somebody else's, so none of our rules uses it yet
-            texts.append(f"destroy {item.name}\n{render_create(item)}")
-            differences.append(f"+ ipset {item.name} {item.type}, in place of another type")
-        elif old != item:
-            texts.append(render_repair(old, item))
-            differences.append(f"+ ipset {item.name}: its members were changed")
+            texts.append(render_create(ipset))
+            differences.append(f"+ ipset {ipset.name} {ipset.type}, {len(ipset.members)} members")
+        elif (old.type, old.family) != (ipset.type, ipset.family):
+            # Another program created this set, so no meshnet rule uses it yet and it can be destroyed.
+            texts.append(f"destroy {ipset.name}\n{render_create(ipset)}")
+            differences.append(f"+ ipset {ipset.name} {ipset.type}, replacing a set of another type")
+        elif old != ipset:
+            texts.append(render_repair(old, ipset))
+            differences.append(f"+ ipset {ipset.name}: its members were changed")
     differences += [f"- ipset {name}" for name in unused]
-    fill = [Step("ipset", "inet", "".join(texts))] if texts else []
-    return fill, [Step("ipset destroy", "inet", names=tuple(unused))] if unused else [], differences
+    fill_steps = [Step("ipset", "inet", "".join(texts))] if texts else []
+    return fill_steps, [Step("ipset destroy", "inet", names=tuple(unused))] if unused else [], differences
 
 
-def _iptables(
-    backend: str, plan: Plan, observed: Observed, rewrite: bool, *, named: bool
+def _reconcile_iptables(
+    backend: str, plan: Plan, observed: Observed, rewrite: bool, *, show_variant: bool
 ) -> tuple[list[Step], list[str]]:
-    """Return a backend's steps and the differences. ``named``: these say which variant of iptables is meant."""
+    """Compare the planned and observed rules of one iptables backend, and return (steps, diff lines).
+
+    With ``rewrite``, unchanged tables are written too. With ``show_variant``, diff lines name iptables-nft or
+    iptables-legacy instead of plain iptables.
+    """
     planned, current = (
-        {(table.family, table.table): table for table in part.tables if table.backend == backend}
-        for part in (plan, observed.own)
+        {(table.family, table.table): table for table in state.tables if table.backend == backend}
+        for state in (plan, observed.own)
     )
-    variant = ("-nft" if backend == "iptables-nft" else "-legacy") if named else ""
+    variant = ("-nft" if backend == "iptables-nft" else "-legacy") if show_variant else ""
     steps: list[Step] = []
     differences: list[str] = []
-    for family, tool in TOOLS.items():
+    for family, tool in IPTABLES_BY_FAMILY.items():
         text = ""
-        for name in _order(planned.get((family, "nat")), refusing=(family, "filter") in planned):
+        for name in _table_order(planned.get((family, "nat")), has_filter=(family, "filter") in planned):
             empty = TableText(family, name, (), (), backend)
             new, old = planned.get((family, name), empty), current.get((family, name), empty)
             lines = table_differences(new, old, observed.earlier_rules)
             if lines or (rewrite and new is not empty):
-                text += _table_text(new, old)
+                text += _restore_input(new, old)
                 differences += [f"{line[0]} {tool}{variant} -t {name} {line[2:]}" for line in lines]
         steps += [Step("restore", family, text, backend)] if text else []
     return steps, differences
 
 
-def _order(nat: TableText | None = None, *, refusing: bool = False) -> tuple[TableName, ...]:
-    """Return the tables in the order in which they are written: first the one that captures inbound traffic.
+def _table_order(nat: TableText | None = None, *, has_filter: bool = False) -> tuple[TableName, ...]:
+    """Return the table names in write order, given the planned nat table and whether a filter table is planned.
 
-    filter refuses what nat has marked, so it is there before the marks, and goes after them.
+    The table that intercepts inbound traffic (nat or mangle) is written before the other. The filter table rejects
+    connections that nat has marked, so its rules are added first and removed last.
     """
-    captures = nat is not None and _captures_inbound(nat)
-    steering: tuple[TableName, ...] = ("nat", "raw", "mangle") if captures else ("mangle", "raw", "nat")
-    return ("filter", *steering) if refusing else (*steering, "filter")
+    nat_intercepts = nat is not None and _intercepts_inbound(nat)
+    tables: tuple[TableName, ...] = ("nat", "raw", "mangle") if nat_intercepts else ("mangle", "raw", "nat")
+    return ("filter", *tables) if has_filter else (*tables, "filter")
 
 
-def _captures_inbound(table: TableText) -> bool:
-    """Whether anything in the table leads to the inbound listener's chain, which may exist without being used."""
-    rules = [rule for chain in table.chains if chain.name not in LISTENERS for rule in chain.rules]
+def _intercepts_inbound(table: TableText) -> bool:
+    """Return whether any rule jumps to the inbound chain. The chain can exist without being used."""
+    rules = [rule for chain in table.chains if chain.name not in INBOUND_CHAINS for rule in chain.rules]
     rules += [entry.rule for entry in table.entries if entry.hook == "PREROUTING"]
-    return any(rule.endswith(f"-j {name}") for rule in rules for name in LISTENERS)
+    return any(rule.endswith(f"-j {name}") for rule in rules for name in INBOUND_CHAINS)
 
 
-def _empty_tables(plan: Plan, observed: Observed) -> list[Step]:
-    """Return the steps that delete tables of iptables-nft in which nothing is left. Legacy tables can't be deleted.
+def _table_cleanup_steps(plan: Plan, observed: Observed) -> list[Step]:
+    """Return the steps that delete iptables-nft tables left empty by the plan. Legacy tables can't be deleted.
 
-    A kill before such a step leaves empty tables, which do nothing. Remove deletes all empty ones, whoever made them:
-    iptables makes a table again when it needs one.
+    An empty plan (``remove``) deletes every empty table, to clean up after an earlier run that was killed. This is safe
+    even if another program created the table, because iptables recreates tables on demand.
     """
     planned, current = (
-        {(table.family, table.table) for table in part.tables if table.backend == "iptables-nft"}
-        for part in (plan, observed.own)
+        {(table.family, table.table) for table in state.tables if table.backend == "iptables-nft"}
+        for state in (plan, observed.own)
     )
     empty = observed.unshared_tables - planned if plan == Plan() else observed.unshared_tables & current - planned
-    names = {family: tuple(name for name in _order() if (family, name) in empty) for family in TOOLS}
-    return [Step("drop", family, backend="iptables-nft", names=names[family]) for family in TOOLS if names[family]]
+    names = {family: tuple(name for name in _table_order() if (family, name) in empty) for family in IPTABLES_BY_FAMILY}
+    return [
+        Step("drop", family, backend="iptables-nft", names=names[family])
+        for family in IPTABLES_BY_FAMILY
+        if names[family]
+    ]
 
 
 def table_differences(new: TableText, old: TableText, earlier: Sequence[EarlierRule] = ()) -> list[str]:
-    """Return what has to change in a table as ``+ -A CHAIN rule`` and ``- -A CHAIN rule``.
+    """Return the diff between two versions of a table, as lines like ``+ -A CHAIN rule`` and ``- -A CHAIN rule``.
 
-    ``earlier``: others' rules that may keep packets from ours.
+    ``earlier`` lists the foreign rules that could stop packets before they reach meshnet's rules.
     """
     chains, old_chains = ({chain.name: chain.rules for chain in table.chains} for table in (new, old))
     differences: list[str] = []
@@ -204,69 +238,71 @@ def table_differences(new: TableText, old: TableText, earlier: Sequence[EarlierR
         if name not in chains or name not in old_chains:
             differences.append(f"{'+' if name in chains else '-'} -N {name}")
         differences += chain_differences(name, chains.get(name, ()), old_chains.get(name, ()), new.family)
-    for hook, entries, old_entries in _by_hook(new, old):
-        rules, old_rules = ([entry.rule for entry in part] for part in (entries, old_entries))
+    for hook, entries, old_entries in _entries_by_hook(new, old):
+        rules, old_rules = ([entry.rule for entry in group] for group in (entries, old_entries))
         differences += chain_differences(hook, rules, old_rules, new.family)
-    return [*differences, *_late_entries(new, old, earlier)]
+    return [*differences, *_diff_displaced_entries(new, old, earlier)]
 
 
 def chain_differences(chain: str, new: Sequence[str], old: Sequence[str], family: Family | None = None) -> list[str]:
-    """Return the rules that go and those that come, without the equal ones at both ends of the chain.
+    """Return the diff lines for a chain, omitting the unchanged rules at its start and end.
 
-    ``family`` of rules of iptables, which versions print differently.
+    Pass ``family`` for iptables rules, to ignore formatting differences between iptables versions.
     """
     if new == old:
         return []
     length = min(len(new), len(old))
-    start = next((index for index in range(length) if not _same_rule(new[index], old[index], family)), length)
-    length -= start
-    end = next((index for index in range(length) if not _same_rule(new[-1 - index], old[-1 - index], family)), length)
-    parts = (("-", old[start : len(old) - end]), ("+", new[start : len(new) - end]))
+    prefix = next((index for index in range(length) if not _same_rule(new[index], old[index], family)), length)
+    length -= prefix
+    suffix = next(
+        (index for index in range(length) if not _same_rule(new[-1 - index], old[-1 - index], family)), length
+    )
+    parts = (("-", old[prefix : len(old) - suffix]), ("+", new[prefix : len(new) - suffix]))
     return [f"{sign} -A {chain} {rule}" for sign, rules in parts for rule in rules]
 
 
-def _late_entries(new: TableText, old: TableText, earlier: Sequence[EarlierRule]) -> Iterator[str]:
-    """Yield a line for each hook where somebody else's rule may keep packets from entries that belong before it.
+def _diff_displaced_entries(new: TableText, old: TableText, earlier: Sequence[EarlierRule]) -> Iterator[str]:
+    """Yield a diff line for each built-in chain where a foreign rule has been inserted before meshnet's entries.
 
-    The next apply moves the entries back to their positions.
+    Such a rule could stop packets from reaching the entries, so the next apply moves them back in front of it.
     """
     key = (new.backend, new.family, new.table)
     blocking = [rule for rule in earlier if (rule.backend, rule.family, rule.table) == key]
-    for hook, entries, old_entries in _by_hook(new, old) if blocking else ():
+    for hook, entries, old_entries in _entries_by_hook(new, old) if blocking else ():
         pairs = list(zip((entry for entry in entries if entry.position != APPENDED), old_entries, strict=False))
-        late = [
+        lines = [
             f"+ -I {hook} {entry.position} {old_entry.rule} # now after: {rule.rule}"
             for rule in blocking
             for entry, old_entry in pairs
             if rule.hook == hook and entry.position <= rule.position < old_entry.position
         ]
-        yield from late[:1]
+        yield from lines[:1]
 
 
-def _by_hook(new: TableText, old: TableText) -> Iterator[tuple[Hook, list[EntryText], list[EntryText]]]:
-    """Yield the entries of both tables for each built-in chain that has any."""
+def _entries_by_hook(new: TableText, old: TableText) -> Iterator[tuple[Hook, list[EntryText], list[EntryText]]]:
+    """Yield (built-in chain, new entries, old entries) for each built-in chain that has entries in either table."""
     for hook in dict.fromkeys(entry.hook for table in (new, old) for entry in table.entries):
         entries, old_entries = ([entry for entry in table.entries if entry.hook == hook] for table in (new, old))
         yield hook, entries, old_entries
 
 
-def _table_text(new: TableText, old: TableText) -> str:
-    """Return one transaction: chains emptied or made, entries that go, rules, entries that come, chains that go.
+def _restore_input(new: TableText, old: TableText) -> str:
+    """Return the iptables-restore transaction that turns table ``old`` into ``new``.
 
-    If anything differs in a built-in chain, all of our entries there are written again, since their order matters. An
-    entry that has a position is put there: a roll-back restores where it was.
+    If any entry of a built-in chain differs, all entries of that chain are rewritten, because their order matters.
+    Entries with a position are inserted at that position, which lets a rollback restore the original order.
     """
     names = [chain.name for chain in new.chains]
     stale = [chain.name for chain in old.chains if chain.name not in names]
     missing: list[EntryText] = []
     surplus: list[EntryText] = []
-    for _, entries, old_entries in _by_hook(new, old):
+    for _, entries, old_entries in _entries_by_hook(new, old):
         if len(entries) != len(old_entries) or not all(
             _is_in_place(*pair, new.family) for pair in zip(entries, old_entries, strict=True)
         ):
             missing += entries
             surplus += old_entries
-    # From the first position to the last, so that each is counted when everything before it is there again.
+    # Insert in ascending order, so that a later insertion doesn't shift an earlier one.
     inserted = sorted((entry for entry in missing if entry.position != APPENDED), key=lambda entry: entry.position)
     lines = [
         f"*{new.table}",
@@ -281,12 +317,15 @@ def _table_text(new: TableText, old: TableText) -> str:
 
 
 def _is_in_place(new: EntryText, old: EntryText, family: Family) -> bool:
+    """Return whether the existing entry ``old`` has the rule and the position that ``new`` requires."""
     return new.position in (APPENDED, old.position) and _same_rule(new.rule, old.rule, family)
 
 
-def _same_rule(one: str, other: str, family: Family | None) -> bool:
-    if one == other or family is None:
-        return one == other
+def _same_rule(left: str, right: str, family: Family | None) -> bool:
+    """Return whether two rules are equal. If ``family`` is given, normalise them as iptables rules first."""
+    if left == right or family is None:
+        return left == right
     from meshnet.render.rewrite import normalise_iptables_rule
 
-    return "" != normalise_iptables_rule(one, family) == normalise_iptables_rule(other, family)
+    normalised = normalise_iptables_rule(left, family)  # "" if the rule can't be parsed
+    return bool(normalised) and normalised == normalise_iptables_rule(right, family)

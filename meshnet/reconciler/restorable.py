@@ -1,4 +1,7 @@
-"""The part of a plan that may be written again: only what meshnet could have written itself."""
+"""Reduce rules read from a namespace to those that are safe to write back.
+
+Text from a pod is untrusted, so meshnet only restores rules that it could have generated itself.
+"""
 
 from __future__ import annotations
 
@@ -14,25 +17,25 @@ if TYPE_CHECKING:
     from meshnet.model.plan import Plan, TableText
 
 
-def restorable(before: Plan, now: Plan) -> tuple[Plan, list[str]]:
-    """Return the plan of a roll-back to ``before``, and what is lost.
+def rollback_plan(before: Plan, current: Plan) -> tuple[Plan, list[str]]:
+    """Return the plan that rolls ``current`` back to ``before``, and descriptions of anything it cannot restore.
 
-    What somebody else put into our tables stays if it is still there.
+    Foreign rules inside meshnet's tables survive only if the table has not been changed yet.
     """
-    changed = [table for table in before.nft if table.has_foreign_content and table not in now.nft]
-    nft = (own_part(table) if table in changed else table for table in before.nft)
-    lost = [f"what others had in table inet {printable(table.name)}" for table in changed]
+    changed = [table for table in before.nft if table.has_foreign_content and table not in current.nft]
+    nft = (restorable_nft(table) if table in changed else table for table in before.nft)
+    losses = [f"other programs' rules in table inet {printable(table.name)}" for table in changed]
     tables = []
     for table in before.tables:
-        part = table if table in now.tables else own_rules(table)
-        if sum(len(chain.rules) for chain in part.chains) < sum(len(chain.rules) for chain in table.chains):
-            lost.append(f"what others had in meshnet's chains of IPv{table.family} {table.table}")
-        tables.append(part)
-    return replace(before, tables=tuple(tables), nft=tuple(table for table in nft if table is not None)), lost
+        restored = table if table in current.tables else restorable_iptables(table)
+        if sum(len(chain.rules) for chain in restored.chains) < sum(len(chain.rules) for chain in table.chains):
+            losses.append(f"other programs' rules in meshnet's IPv{table.family} {table.table} chains")
+        tables.append(restored)
+    return replace(before, tables=tuple(tables), nft=tuple(table for table in nft if table is not None)), losses
 
 
-def own_rules(table: TableText) -> TableText:
-    """Return a table of iptables without rules in its chains that meshnet doesn't write."""
+def restorable_iptables(table: TableText) -> TableText:
+    """Return an iptables table whose chains keep only the rules that meshnet could have generated."""
     chains = []
     for chain in table.chains:
         rules = (normalise_iptables_rule(rule, table.family) for rule in chain.rules)
@@ -40,23 +43,29 @@ def own_rules(table: TableText) -> TableText:
     return replace(table, chains=tuple(chains))
 
 
-def own_part(table: NftTable) -> NftTable | None:
-    """Return a table without rules, chains and sets that meshnet doesn't write; None for one that was never ours."""
+def restorable_nft(table: NftTable) -> NftTable | None:
+    """Return an nftables table with only the rules, chains and sets that meshnet could have generated.
+
+    Returns None for a table adopted from Istio.
+    """
     if ADOPTED in table.extras:
         return None
     chains = {chain.name for chain in table.chains if is_own_name(chain.name)}
-    sets = {f"@{item.name}" for item in table.sets if is_own_name(item.name)}
+    sets = {f"@{nft_set.name}" for nft_set in table.sets if is_own_name(nft_set.name)}
 
-    def is_own(rule: str) -> bool:
-        words = rule.partition(' comment "')[0].split(" ")
-        targets = {words[index + 1] for index, word in enumerate(words[:-1]) if word in ("jump", "goto")}
-        return UNKNOWN not in rule and targets <= chains and {word for word in words if word[:1] == "@"} <= sets
+    def is_restorable(rule: str) -> bool:
+        """Return whether a rule was fully parsed and refers only to meshnet's chains and sets."""
+        tokens = rule.partition(' comment "')[0].split(" ")
+        targets = {tokens[index + 1] for index, token in enumerate(tokens[:-1]) if token in ("jump", "goto")}
+        return UNKNOWN not in rule and targets <= chains and {token for token in tokens if token[:1] == "@"} <= sets
 
     return replace(
         table,
-        sets=tuple(item for item in table.sets if f"@{item.name}" in sets),
+        sets=tuple(nft_set for nft_set in table.sets if f"@{nft_set.name}" in sets),
         chains=tuple(
-            replace(chain, rules=tuple(filter(is_own, chain.rules))) for chain in table.chains if chain.name in chains
+            replace(chain, rules=tuple(filter(is_restorable, chain.rules)))
+            for chain in table.chains
+            if chain.name in chains
         ),
         extras=(),
     )

@@ -1,4 +1,4 @@
-"""Work in one network namespace: enter it, choose a backend, compare it with a spec, and change it."""
+"""Enter a network namespace, choose a backend, and apply, diff or remove meshnet's rules there."""
 
 from __future__ import annotations
 
@@ -31,17 +31,21 @@ if TYPE_CHECKING:
     BackendOption = Literal["auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables"]
 
 LOCK_TIMEOUT_SECONDS = 10.0
-"""Seconds to wait for somebody else's work in the same namespace."""
+"""How long to wait for another meshnet process to finish in the same namespace."""
 
 
 class Session:
-    """A context manager; inside, the calling thread is in the namespace and alone there among meshnet's processes.
+    """A context manager that locks a network namespace and moves the calling thread into it.
 
-    ``adopting``: what an istio-iptables run left counts as ours. ``first``: our rules stand before everybody else's in
-    built-in chains; profile istio appends them otherwise. ``traced``: each rule is preceded by one that logs.
-    ``meanwhile`` is called with the facts while the tools read, for a caller who has work of his own to do.
-    ``outside`` asks for the routes of the pod's node: by default those of the namespace that the thread came from.
-    PermissionMissing, NamespaceError and BusyError on entering; UnsupportedError when no backend can be used.
+    ``lock``: keep other meshnet processes out for the duration of the session.
+    ``adopting``: treat rules left by istio-iptables as meshnet's own.
+    ``insert_first``: insert rules at the top of built-in chains even with the istio profile, which normally appends.
+    ``traced``: add a logging rule before each rule.
+    ``on_facts``: called with the namespace's facts (IP families, resolvers and so on) while iptables-save is running.
+    ``node_netlink``: a socket for reading the node's routes. By default it is opened in the caller's namespace.
+
+    Raises PermissionMissing, NamespaceError or BusyError if the namespace can't be entered or locked, and
+    UnsupportedError if no backend is usable.
     """
 
     def __init__(
@@ -56,97 +60,100 @@ class Session:
         on_facts: Callable[[Facts], object] | None = None,
         node_netlink: Netlink | None = None,
     ) -> None:
-        # An init container has no CAP_SYS_ADMIN, and needs none to stay where it is.
+        # CAP_SYS_ADMIN is only needed to enter another namespace. An init container doesn't have it.
         needed = ("CAP_NET_ADMIN",) if location.kind == "own" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
         netns.require_capabilities(needed, "changing the rules of a network namespace")
         self.location = location
         self.notices: list[str] = []
-        self._asked: BackendOption = backend
+        self._requested_backend: BackendOption = backend
         self._adopting = adopting
-        self._first = insert_first
+        self._insert_first = insert_first
         self._traced = traced
-        self._meanwhile = on_facts
-        self._outside = node_netlink
+        self._on_facts = on_facts
+        self._node_netlink = node_netlink
         self._namespace = netns.open_namespace(location)
         self._lock = NamespaceLock(self._namespace, LOCK_TIMEOUT_SECONDS) if lock else None
-        self._entered = self._namespace.entered()
+        self._namespace_context = self._namespace.entered()
 
     def __enter__(self) -> Session:
         try:
             if self._lock is not None:
                 self._lock.__enter__()
-            if self._outside is None and not self._namespace.is_current:
-                self._outside = Netlink(ROUTE, "the node's routes")
-            self._entered.__enter__()
+            if self._node_netlink is None and not self._namespace.is_current:
+                self._node_netlink = Netlink(ROUTE, "the node's routes")
+            self._namespace_context.__enter__()
             self._choose_backend()
         except BaseException:
             self.__exit__(None, None, None)
             raise
         return self
 
-    def __exit__(self, *said: Any) -> None:
-        self._entered.__exit__(*said)
-        if self._outside is not None:
-            self._outside.__exit__()
+    def __exit__(self, *exc_info: Any) -> None:
+        self._namespace_context.__exit__(*exc_info)
+        if self._node_netlink is not None:
+            self._node_netlink.__exit__()
         if self._lock is not None:
-            self._lock.__exit__(*said)
+            self._lock.__exit__(*exc_info)
         self._namespace.close()
 
     def changes(self, spec: Spec) -> ChangeSet:
-        """Return what ``apply`` would do."""
+        """Return the changes that ``apply`` would make, without making them."""
         from meshnet.reconciler.apply import pending_changes
 
-        return self._with_notices(pending_changes(self.host, self.compile(spec)))
+        return self._collect_notices(pending_changes(self.host, self.compile(spec)))
 
     def apply(self, spec: Spec, *, rewrite: bool = False) -> Receipt:
-        """Make the namespace hold the spec, on this backend alone. MeshnetError; then the namespace is as it was.
+        """Apply a spec with the chosen backend, and remove meshnet's rules from all other backends.
 
-        ``rewrite``: write the tables even if nothing differs.
+        With ``rewrite``, write the tables even if they are already up to date. If the attempt fails and the namespace
+        doesn't need IPv6, retry with IPv4 only. On failure, rolls back and raises MeshnetError.
         """
         from meshnet.reconciler.apply import apply
 
         facts = self._facts_for(spec)
-        plan = self._plan(spec, facts)
+        plan = self._build_plan(spec, facts)
         try:
             changes = apply(self.host, plan, rewrite=rewrite)
         except MeshnetError as error:
-            optional = spec.families == "auto" and 6 in facts.families and not facts.global_ipv6
-            if not optional or isinstance(error, BusyError):
+            ipv6_optional = spec.families == "auto" and 6 in facts.families and not facts.global_ipv6
+            if not ipv6_optional or isinstance(error, BusyError):
                 raise
-            changes = apply(self.host, self._plan(spec, replace(facts, families=(4,))), rewrite=rewrite)
+            changes = apply(self.host, self._build_plan(spec, replace(facts, families=(4,))), rewrite=rewrite)
             reason = " ".join(error.lines())
-            self.notices.append(f"IPv6 left out, no interface has a global IPv6 address: {reason}")
+            self.notices.append(
+                f"skipped IPv6: no interface has a global IPv6 address, and the rules failed to load: {reason}"
+            )
         return self._receipt(changes)
 
     def removal_changes(self) -> ChangeSet:
-        """Return what ``remove`` would do."""
+        """Return the changes that ``remove`` would make, without making them."""
         from meshnet.reconciler.apply import pending_changes
 
-        return self._with_notices(pending_changes(self.host, Plan()))
+        return self._collect_notices(pending_changes(self.host, Plan()))
 
     def remove(self) -> Receipt:
-        """Remove everything that is ours, on all backends."""
+        """Remove everything meshnet added to the namespace, on all backends."""
         return self.apply_plan(Plan())
 
     def own_plan(self) -> Plan:
-        """Return what is ours in the namespace, on all backends."""
+        """Return meshnet's currently installed rules and routes, on all backends, as a plan."""
         return self.host.observe().own
 
     def apply_plan(self, plan: Plan) -> Receipt:
-        """Make the namespace hold a plan, on the backends that it names."""
+        """Apply an already compiled plan, using the backends that the plan specifies."""
         from meshnet.reconciler.apply import apply
 
         return self._receipt(apply(self.host, plan))
 
     def compile(self, spec: Spec) -> Plan:
-        """Return the plan of a spec for this namespace. UnsupportedError if IPv6 is needed and can't be had."""
-        return self._plan(spec, self._facts_for(spec))
+        """Compile a spec for this namespace. Raises UnsupportedError if IPv6 is needed but unavailable."""
+        return self._build_plan(spec, self._facts_for(spec))
 
     def resolve(self, spec: Spec) -> tuple[Spec, tuple[Family, ...]]:
-        """Return the spec with everything in it that it leaves to the namespace, and the families of its rules."""
+        """Return the spec with its namespace-dependent defaults filled in, and the IP families that need rules."""
         from meshnet.compiler.pipeline import resolve
 
-        return resolve(spec, self._with_node(spec))
+        return resolve(spec, self._facts_with_node(spec))
 
     @property
     def namespace(self) -> Namespace:
@@ -154,134 +161,152 @@ class Session:
 
     @property
     def missing_lock(self) -> str:
-        """Why other meshnet processes aren't locked out; empty if they are."""
+        """The reason why the namespace could not be locked, or "" if it is locked or no lock was requested."""
         return self._lock.warning if self._lock is not None else ""
 
     def counters(self) -> Counters:
-        """Return how many packets each rule of ours has seen, by family, table, chain and words."""
-        from meshnet.reconciler.counters import counters
+        """Return the packet count of each meshnet rule, keyed by (family, table, chain, rule text)."""
+        from meshnet.reconciler.counters import read_counters
 
-        return counters(self.host)
+        return read_counters(self.host)
 
     def untouched_rules(self, before: Counters) -> tuple[dict[str, Any], ...]:
-        """Return the rules of ours that have seen no packet since ``before``."""
-        from meshnet.reconciler.counters import untouched
+        """Return the meshnet rules that have matched no packet since the counters ``before`` were read."""
+        from meshnet.reconciler.counters import untouched_rules
 
-        return untouched(before, self.counters())
+        return untouched_rules(before, self.counters())
 
     def _choose_backend(self) -> None:
+        """Inspect the namespace's existing rules, and set ``backend``, ``reason``, ``families`` and ``host``."""
         evidence = detect.inspect_iptables(while_waiting=self._prepare)
         self._in_ambient_mode = any(
-            f":{names.AMBIENT_POD} " in found.text for item in evidence for found in item.variants
+            f":{names.AMBIENT_POD} " in dump.text for per_family in evidence for dump in per_family.variants
         )
-        usable = [item for item in evidence if item.family == 4 or any(found.installed for found in item.variants)]
-        if self._asked == "auto":
+        usable = [
+            per_family
+            for per_family in evidence
+            if per_family.family == 4 or any(dump.installed for dump in per_family.variants)
+        ]
+        if self._requested_backend == "auto":
             choice = detect.choose_backend(usable, detect.managed_tables(), nft=detect.has_nft())
             self.backend: Backend = choice.backend
             self.reason = choice.reason
         else:
-            self.backend = self._asked
-            self.reason = "asked for"
-        if self._asked != "auto" or self.backend == "nftables":  # else the reason says it
+            self.backend = self._requested_backend
+            self.reason = "requested explicitly"
+        # When an iptables backend is auto-detected, ``reason`` already mentions unreadable tables.
+        if self._requested_backend != "auto" or self.backend == "nftables":
             self.notices += [
-                f"{line}: rules of ours may be in force there" for line in detect.unreadable_variants(evidence)
+                f"{line}; old meshnet rules may still be active there" for line in detect.unreadable_variants(evidence)
             ]
         self.families: tuple[Family, ...] = (
-            (4, 6) if self.backend == "nftables" else tuple(item.family for item in usable)
+            (4, 6) if self.backend == "nftables" else tuple(per_family.family for per_family in usable)
         )
-        self.host = self._host(evidence)
+        self.host = self._create_host(evidence)
         self.host.adopting = self._adopting
 
     def _prepare(self) -> None:
-        """Load the compiler and gather facts while the tools read: both take as long."""
+        """Import the compiler and gather the namespace's facts. To save time, this runs while iptables-save does."""
         import meshnet.compiler.pipeline
         import meshnet.reconciler.apply
         import meshnet.reconciler.host
         import meshnet.render.plan  # noqa: F401
 
         self.facts: Facts = gather_facts(self.location)
-        if self._meanwhile is not None:
-            self._meanwhile(self.facts)
+        if self._on_facts is not None:
+            self._on_facts(self.facts)
 
-    def _host(self, evidence: tuple[FamilyState, ...]) -> Host:
-        """Return the namespace with every packet filter that can be used, since each may hold rules of ours."""
+    def _create_host(self, evidence: tuple[FamilyState, ...]) -> Host:
+        """Return a Host with an adapter for every usable iptables variant, since any of them may hold meshnet rules."""
         from meshnet.reconciler.host import Host
 
-        found = {
-            (detect.BACKEND[one.variant], item.family): one for item in evidence for one in item.variants if one.usable
+        dumps = {
+            (detect.BACKEND[dump.variant], per_family.family): dump
+            for per_family in evidence
+            for dump in per_family.variants
+            if dump.usable
         }
-        if self.backend == "libiptc":  # which reads the same tables
-            found = {key: one for key, one in found.items() if one.variant != "legacy"}
-        filters: dict[tuple[str, Family], Xtables] = {key: Xtables(one.variant) for key, one in found.items()}
+        if self.backend == "libiptc":  # libiptc and iptables-legacy share the same tables
+            dumps = {key: dump for key, dump in dumps.items() if dump.variant != "legacy"}
+        filters: dict[tuple[str, Family], Xtables] = {key: Xtables(dump.variant) for key, dump in dumps.items()}
         if self.backend != "nftables":
             chosen = xtables_adapter(self.backend)
             filters |= {(self.backend, family): chosen for family in self.families}
-        return Host(filters, {key: one.text for key, one in found.items()})
+        return Host(filters, {key: dump.text for key, dump in dumps.items()})
 
     def _facts_for(self, spec: Spec) -> Facts:
-        """Return the facts, without IPv6 if its tool is missing. UnsupportedError if IPv6 is needed."""
-        facts = self._with_node(spec)
-        asked = spec.families != "auto" and 6 in spec.families
-        if 6 in self.families or not (asked or (spec.families == "auto" and 6 in facts.families)):
+        """Return the namespace's facts for compiling ``spec``, limited to IPv4 if ip6tables is missing.
+
+        Raises UnsupportedError if ip6tables is missing and the spec or the namespace needs IPv6.
+        """
+        facts = self._facts_with_node(spec)
+        ipv6_requested = spec.families != "auto" and 6 in spec.families
+        if 6 in self.families or not (ipv6_requested or (spec.families == "auto" and 6 in facts.families)):
             return facts
-        if asked or self.facts.global_ipv6:
+        if ipv6_requested or self.facts.global_ipv6:
             raise UnsupportedError(
-                ["ip6tables is missing, and this namespace speaks IPv6: its traffic would pass uncaptured"],
-                hint=f"{install_hint('ip6tables')}, choose the backend nftables, or list families: [ipv4] to leave "
-                "IPv6 alone",
+                ["ip6tables is missing, so the IPv6 traffic of this namespace would bypass the proxy"],
+                hint=f"{install_hint('ip6tables')}, use the nftables backend, or set `families: [ipv4]` in the spec "
+                "to intercept IPv4 only",
             )
-        self.notices.append("IPv6 left out: ip6tables is missing, and no interface has a global IPv6 address")
+        self.notices.append("skipped IPv6: ip6tables is missing, and no interface has a global IPv6 address")
         return replace(facts, families=(4,))
 
-    def _with_node(self, spec: Spec) -> Facts:
-        """Return the facts, with the node's addresses if the spec needs them."""
+    def _facts_with_node(self, spec: Spec) -> Facts:
+        """Return the namespace's facts, first looking up the node's addresses if the spec excludes node traffic."""
         if spec.inbound.excludes_node and not self.facts.node:
             from meshnet.kernel.node import with_node_addresses
 
-            self.facts = with_node_addresses(self.facts, self._outside)
+            self.facts = with_node_addresses(self.facts, self._node_netlink)
             if self.facts.node:
-                self._note(self.facts.node_notice)
+                self._add_notices(self.facts.node_notice)
         return self.facts
 
-    def _plan(self, spec: Spec, facts: Facts) -> Plan:
+    def _build_plan(self, spec: Spec, facts: Facts) -> Plan:
+        """Compile a spec and render it for the chosen backend."""
         from meshnet.compiler.pipeline import compile_spec
         from meshnet.render.plan import render
 
-        # Profile istio writes chains of the original's names: those of an earlier run of the original are replaced.
+        # The istio profile uses the same chain names as istio-iptables, so it must replace any existing ones.
         self.host.adopting = self._adopting or spec.profile == "istio"
         if spec.profile == "istio" and self._in_ambient_mode:
             raise UnsupportedError(
-                ["this pod is in Istio's ambient mode, whose agent has chains of the same names as profile istio"],
-                hint="take the pod out of ambient mode first (istio.io/dataplane-mode: none)",
+                ["cannot use the istio profile: this pod is in Istio's ambient mode, which uses the same chain names"],
+                hint="take the pod out of ambient mode first, with the label istio.io/dataplane-mode=none",
             )
         program = compile_spec(spec, facts)
-        if self._first:
+        if self._insert_first:
             program = replace(program, entries=tuple(replace(entry, first=True) for entry in program.entries))
         return render(program, self.backend, traced=self._traced, sets=self._can_use_sets(program))
 
     def _can_use_sets(self, program: Program) -> bool:
-        """Whether long lists may be sets. Without ipset each entry is a rule, which is slower and means the same."""
+        """Return False, and add a notice, if the program has long port or CIDR lists but ipset is missing.
+
+        Each list entry then becomes a separate rule, which is equivalent but slower.
+        """
         from meshnet.render.iptables import has_long_lists
 
         if self.backend == "nftables" or not has_long_lists(program) or ipsets.is_installed():
             return True
-        self._note(f"ipset is missing, so each entry of a long list is a rule of its own: {install_hint('ipset')}")
+        self._add_notices(
+            f"ipset is missing, so long lists need one rule per entry, which is slower: {install_hint('ipset')}"
+        )
         return False
 
     def _receipt(self, changes: ChangeSet) -> Receipt:
-        return Receipt(self.backend, self._with_notices(changes), tuple(self.notices))
+        return Receipt(self.backend, self._collect_notices(changes), tuple(self.notices))
 
-    def _with_notices(self, changes: ChangeSet) -> ChangeSet:
-        """Add the notices about changes to those of the session."""
-        self._note(*changes.notices, *self.host.notices)
+    def _collect_notices(self, changes: ChangeSet) -> ChangeSet:
+        """Copy the notices of ``changes`` and of the host to the session, and return ``changes`` unmodified."""
+        self._add_notices(*changes.notices, *self.host.notices)
         return changes
 
-    def _note(self, *notices: str) -> None:
+    def _add_notices(self, *notices: str) -> None:
         self.notices += [notice for notice in notices if notice not in self.notices]
 
 
 def xtables_adapter(backend: Backend) -> Xtables:
-    """Return the packet filter of a backend that speaks iptables. UnsupportedError if its library is missing."""
+    """Return the adapter for an iptables-based backend. Raises UnsupportedError if libiptc is chosen but missing."""
     if backend != "libiptc":
         return Xtables("nft" if backend == "iptables-nft" else "legacy")
     from meshnet.kernel.xtables_legacy import LegacyLibrary, unavailable_reason
@@ -289,6 +314,6 @@ def xtables_adapter(backend: Backend) -> Xtables:
     if problem := unavailable_reason():
         raise UnsupportedError(
             [problem],
-            hint="use another --backend, or compile it: that takes gcc, python3-dev and libxtables-dev",
+            hint="use another --backend, or build python-iptables (requires gcc, python3-dev and libxtables-dev)",
         )
     return LegacyLibrary()

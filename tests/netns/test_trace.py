@@ -11,7 +11,7 @@ import pytest
 from meshnet.cli.main import call
 from meshnet.kernel.netns import namespace_ref
 from meshnet.kernel.tracing import Tracer
-from meshnet.probe.trace import live
+from meshnet.probe.trace import watch_packets
 from meshnet.reconciler.session import Session
 from meshnet.rules.iptables import parse_iptables
 from tests.netns.landing import call as call_from
@@ -195,7 +195,7 @@ def test_live_packets(pod: Pod, variant: str, wanted: str) -> None:
     load(pod, variant)
     caller = threading.Timer(0.5, lambda: call_from(pod.client, 4, POD[4], 80))
     caller.start()
-    watching = live(pod.pod, 4, wanted, parse_iptables(RULES, 4))
+    watching = watch_packets(pod.pod, 4, wanted, parse_iptables(RULES, 4))
     try:
         packet = next(one for one in watching if one.destination.endswith(":80"))
     finally:

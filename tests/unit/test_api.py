@@ -20,7 +20,7 @@ from meshnet.model.names import NFT_TABLE_COMMENT
 from meshnet.model.sockets import ListeningSocket
 from meshnet.probe import host as probing
 from meshnet.probe import trace as tracing
-from meshnet.probe.trace import MetRule
+from meshnet.probe.trace import MatchedRule
 from tests.unit.cli.commands import HEAD
 from tests.unit.cli.places import FakePlace
 from tests.unit.kernel.held import hold
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 VARIANTS: tuple[Variant, ...] = ("nft", "legacy")
 FAMILIES: tuple[Family, ...] = (4, 6)
 RULES = {4: table("nat", "-A PREROUTING -p tcp -j REDIRECT --to-ports 15006"), 6: ""}
-CAPTURED = MetRule("nat", "PREROUTING", 1, "redirect", 0, "-p tcp -j REDIRECT --to-ports 15006")
-OTHER = MetRule("filter", "INPUT", 1, "drop", None)
+CAPTURED = MatchedRule("nat", "PREROUTING", 1, "redirect", 0, "-p tcp -j REDIRECT --to-ports 15006")
+OTHER = MatchedRule("filter", "INPUT", 1, "drop", None)
 PACKET = meshnet.Packet(src=CLIENT, dst=POD)
 
 
@@ -50,7 +50,7 @@ class Pod(FakePlace):
         super().__init__()
         self.ref = namespace_ref("pod")
         self.saved: dict[str, dict[int, str]] = {"nft": RULES, "legacy": {4: "", 6: ""}}
-        self.real: tuple[MetRule, ...] = (CAPTURED,)
+        self.real: tuple[MatchedRule, ...] = (CAPTURED,)
         self.tables: Tables = {}
         self.followed: list[Any] = []
         self.sockets = (ListeningSocket("tcp", 4, None, 15006),)
@@ -75,10 +75,10 @@ def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
     monkeypatch.setattr(api, "open_namespace", made.open)
     monkeypatch.setattr(detect, "inspect_iptables", made.evidence)
     made.tables = hold(monkeypatch)
-    monkeypatch.setattr(probing, "host_of", lambda _: host())
-    monkeypatch.setattr(tracing, "follow", lambda *_: made.real)
-    monkeypatch.setattr(tracing, "seen", lambda events, _: events)
-    monkeypatch.setattr(tracing, "live", made.live)
+    monkeypatch.setattr(probing, "read_host", lambda _: host())
+    monkeypatch.setattr(tracing, "send_and_trace", lambda *_: made.real)
+    monkeypatch.setattr(tracing, "matched_rules", lambda events, _: events)
+    monkeypatch.setattr(tracing, "watch_packets", made.live)
     monkeypatch.setattr(sockets, "listening_sockets", lambda _: made.sockets)
     return made
 
@@ -102,7 +102,7 @@ def test_nothing_listens(pod: Pod) -> None:
 
 
 @pytest.mark.parametrize("real", [(), (OTHER,), (CAPTURED, OTHER)])
-def test_they_differ(pod: Pod, real: tuple[MetRule, ...]) -> None:
+def test_they_differ(pod: Pod, real: tuple[MatchedRule, ...]) -> None:
     pod.real = real
     found = meshnet.trace(PACKET, netns="pod")
     assert (found.agree, len(found.predicted), found.real) == (False, 1, real)
@@ -203,7 +203,7 @@ def test_a_spec_from_standard_input(monkeypatch: pytest.MonkeyPatch) -> None:
     ("content", "words"), [(b"name: \xff\n", "not UTF-8"), (b"#" * 100, "larger than"), (b"\x7fELF\0", "is not text")]
 )
 def test_what_is_no_file_of_text(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, content: bytes, words: str) -> None:
-    monkeypatch.setattr(api, "LARGEST_FILE", 99)
+    monkeypatch.setattr(api, "MAX_FILE_BYTES", 99)
     (tmp_path / "pod.yaml").write_bytes(content)
     with pytest.raises(meshnet.UsageError, match=words):
         meshnet.load(tmp_path / "pod.yaml")

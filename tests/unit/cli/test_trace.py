@@ -5,23 +5,23 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet import api
-from meshnet.probe.trace import LivePacket, MetRule, Traced
+from meshnet.probe.trace import LivePacket, MatchedRule, TraceResult
 from tests.unit.cli.commands import data
 from tests.unit.simulate.pods import inward
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-MET = MetRule("nat", "PREROUTING", 1, "redirect", 0, "-p tcp -j REDIRECT --to-ports 15006")
+MET = MatchedRule("nat", "PREROUTING", 1, "redirect", 0, "-p tcp -j REDIRECT --to-ports 15006")
 
 
 @pytest.mark.parametrize(("real", "code"), [((MET,), 0), ((), 1)])
 def test_another_path_is_a_negative_answer(
-    called: Any, monkeypatch: pytest.MonkeyPatch, real: tuple[MetRule, ...], code: int
+    called: Any, monkeypatch: pytest.MonkeyPatch, real: tuple[MatchedRule, ...], code: int
 ) -> None:
-    def trace(packet: Any, **where: Any) -> Traced:
+    def trace(packet: Any, **where: Any) -> TraceResult:
         assert (packet.dport, where) == (81, {"netns": "pod", "pid": None, "peer": "client"})
-        return Traced(inward(), "inbound-proxy", "it gets there", (MET,), real, ("a note",))
+        return TraceResult(inward(), "inbound-proxy", "it gets there", (MET,), real, ("a note",))
 
     monkeypatch.setattr(api, "trace", trace)
     words = ("trace", "--netns", "pod", "--peer", "client", "--dport", "81")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import parse_address
-from meshnet.probe.scene import Lane, Scene
+from meshnet.probe.scene import NetworkLayout, PodLink
 from meshnet.spec.load import load_text
 
 if TYPE_CHECKING:
@@ -35,14 +35,14 @@ def number(text: str) -> int:
     return parse_address(text)[1]
 
 
-def lane(interface: str, place: int) -> Lane:
+def lane(interface: str, place: int) -> PodLink:
     def both(last: int) -> dict[int, int]:
         return {4: number(f"198.18.{place}.{last}"), 6: number(f"fd6d:{place}::{last}")}
 
-    return Lane(
+    return PodLink(
         interface, both(1), both(2), {4: number(f"203.0.113.{16 + place}"), 6: number(f"2001:db8::{16 + place}")}
     )
 
 
-def scene(*others: str, families: tuple[int, ...] = (4, 6)) -> Scene:
-    return Scene(families, tuple(lane(name, place) for place, name in enumerate(("mnprobe0", *others))))
+def scene(*others: str, families: tuple[int, ...] = (4, 6)) -> NetworkLayout:
+    return NetworkLayout(families, tuple(lane(name, place) for place, name in enumerate(("mnprobe0", *others))))

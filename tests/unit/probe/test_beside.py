@@ -7,7 +7,7 @@ import pytest
 from meshnet.kernel.tracing import Event
 from meshnet.model.flow import Prediction
 from meshnet.model.sockets import ListeningSocket
-from meshnet.probe.beside import landed
+from meshnet.probe.beside import result_from_trace
 from meshnet.probe.flows import Probe
 from meshnet.rules.iptables import parse_iptables
 from meshnet.spec.load import load_text
@@ -37,7 +37,7 @@ def met(number: int, verdict: str = "") -> Event:
     ],
 )
 def test_where_a_packet_went(events: list[Event], sockets: tuple[ListeningSocket, ...], seen: str) -> None:
-    assert landed(SPEC, RULES, PROBE, events, sockets).seen == seen
+    assert result_from_trace(SPEC, RULES, PROBE, events, sockets).seen == seen
 
 
 def test_a_refusal_is_no_drop() -> None:
@@ -45,4 +45,4 @@ def test_a_refusal_is_no_drop() -> None:
         table("filter", "-A OUTPUT -p tcp -j REJECT --reject-with tcp-reset", "-A OUTPUT -j DROP"), 4
     )
     events = [Event(1, "filter", "OUTPUT", number, "DROP", 0, False) for number in (1, 2)]
-    assert [landed(SPEC, rules, PROBE, [event], ()).seen for event in events] == ["rejected", "dropped"]
+    assert [result_from_trace(SPEC, rules, PROBE, [event], ()).seen for event in events] == ["rejected", "dropped"]

@@ -21,7 +21,7 @@ def flow(family: int, transport: str) -> Flow:
 @pytest.mark.parametrize("family", [4, 6])
 def test_a_syn_reads_back(family: int) -> None:
     frame = craft.first_packet(flow(family, "tcp"), 61000, MACS)
-    read = craft.read_frame(frame)
+    read = craft.parse_frame(frame)
     assert read is not None and (read.family, read.source_port, read.port) == (family, 61000, 53)
     assert (read.flags, read.mss, read.sequence) == ("S", 1400, 1000)
     assert (read.source, read.destination) == tuple(parse_address(text)[1] for text in ENDS[family])
@@ -30,24 +30,24 @@ def test_a_syn_reads_back(family: int) -> None:
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_a_query_reads_back(family: int) -> None:
-    read = craft.read_frame(craft.first_packet(flow(family, "udp"), 61000, MACS))
-    assert read is not None and read.flags == "" and read.said == craft.DNS_QUERY
+    read = craft.parse_frame(craft.first_packet(flow(family, "udp"), 61000, MACS))
+    assert read is not None and read.flags == "" and read.payload == craft.DNS_QUERY
 
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_a_reset_goes_back_to_the_sender(family: int) -> None:
-    syn = craft.read_frame(craft.first_packet(flow(family, "tcp"), 61000, MACS))
-    back = craft.read_frame(craft.reset(syn, MACS))
+    syn = craft.parse_frame(craft.first_packet(flow(family, "tcp"), 61000, MACS))
+    back = craft.parse_frame(craft.reset_packet(syn, MACS))
     assert back is not None and (back.source_port, back.port, back.flags) == (53, 61000, "RA")
     assert (back.source, back.destination) == (syn.destination, syn.source)
 
 
 def test_what_is_no_segment() -> None:
-    assert craft.read_frame(bytes(12) + b"\x08\x06" + bytes(28)) is None
+    assert craft.parse_frame(bytes(12) + b"\x08\x06" + bytes(28)) is None
 
 
 def test_without_scapy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "scapy.layers", None)
     with pytest.raises(UnsupportedError) as caught:
-        craft.check()
+        craft.require_scapy()
     assert caught.value.hint == f"{sys.executable} -m pip install scapy"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.probe import envoy_admin
-from meshnet.probe.envoy_admin import config_dump
+from meshnet.probe.envoy_admin import fetch_config_dump
 from tests.scratch import scratch as scratch
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ ENDLESS = b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 4096
 def test_what_a_port_answers(
     monkeypatch: pytest.MonkeyPatch, scratch: Callable[[], Namespace], answer: bytes, text: str
 ) -> None:
-    monkeypatch.setattr(envoy_admin, "LARGEST", 1000)
+    monkeypatch.setattr(envoy_admin, "MAX_RESPONSE_BYTES", 1000)
     namespace = scratch()
     with namespace.entered():
         listener = socket.create_server(("127.0.0.1", 15000))
@@ -40,9 +40,9 @@ def test_what_a_port_answers(
     with listener:
         server = threading.Thread(target=serve)
         server.start()
-        assert config_dump(namespace, [15000]) == text
+        assert fetch_config_dump(namespace, [15000]) == text
         server.join(10)
 
 
 def test_nobody_listens(scratch: Callable[[], Namespace]) -> None:
-    assert config_dump(scratch(), [15000, 9901]) == ""
+    assert fetch_config_dump(scratch(), [15000, 9901]) == ""

@@ -11,7 +11,14 @@ from meshnet.model.cidr import parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.ports import PortRange
 from meshnet.probe import flows
-from meshnet.probe.flows import MOST_ENTRIES, ends, generate_probes, is_listed, plain_port, sample
+from meshnet.probe.flows import (
+    MAX_SAMPLES,
+    boundary_ports,
+    find_unlisted_port,
+    generate_probes,
+    matches_interface,
+    sample,
+)
 from tests.strategies import specs
 from tests.unit.probe.scenes import RICH, scene, spec
 
@@ -122,7 +129,7 @@ def test_probes_of_any_spec(wanted) -> None:
     assert len({item.flow for item in found}) == len(found) > 0
     for item in found:
         assert item.predicted == predict(settled, item.flow)
-        assert 0 <= item.lane < len(ground.lanes)
+        assert 0 <= item.link_index < len(ground.links)
         assert 1 <= item.flow.port <= 65535
         assert item.flow.direction == "out" or item.flow.uid is None
 
@@ -130,17 +137,19 @@ def test_probes_of_any_spec(wanted) -> None:
 def test_sampling_keeps_both_ends() -> None:
     assert sample(range(5)) == (0, 1, 2, 3, 4)
     taken = sample(range(10_000))
-    assert len(taken) == MOST_ENTRIES and taken[0] == 0 and taken[-1] == 9999
+    assert len(taken) == MAX_SAMPLES and taken[0] == 0 and taken[-1] == 9999
     assert list(taken) == sorted(set(taken))
 
 
 def test_ends_of_ranges_once_each() -> None:
-    assert ends((PortRange(80, 80), PortRange(79, 81), PortRange(81, 90))) == (80, 79, 81, 90)
+    assert boundary_ports((PortRange(80, 80), PortRange(79, 81), PortRange(81, 90))) == (80, 79, 81, 90)
 
 
 def test_the_plain_port_is_in_no_list() -> None:
-    assert plain_port(spec()) == 80
-    assert plain_port(spec('inbound: {ports: ["1-100"]}\noutbound: {excludePorts: [8080], ports: [9080]}')) == 7070
+    assert find_unlisted_port(spec()) == 80
+    assert (
+        find_unlisted_port(spec('inbound: {ports: ["1-100"]}\noutbound: {excludePorts: [8080], ports: [9080]}')) == 7070
+    )
 
 
 @pytest.mark.parametrize(
@@ -148,4 +157,4 @@ def test_the_plain_port_is_in_no_list() -> None:
     [(["tap+"], "tap0", True), (["tap+"], "tap", True), (["tap+"], "eth0", False), (["eth0"], "eth01", False)],
 )
 def test_interface_patterns(patterns: list[str], name: str, listed: bool) -> None:
-    assert is_listed(patterns, name) is listed
+    assert matches_interface(patterns, name) is listed

@@ -20,12 +20,12 @@ def flow(port: int, **more: int) -> Flow:
 def test_what_a_listener_says_is_heard() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         launched = ProbeClient(flow(server.getsockname()[1]), 0)
-        assert launched.problem == "" and launched.heard() == ""
+        assert launched.error == "" and launched.read_reply() == ""
         accepted, _ = server.accept()
         with accepted:
             accepted.send(b"direct")
             select.select([launched.socket], [], [], 10)
-            assert launched.heard() == "direct"
+            assert launched.read_reply() == "direct"
             launched.close()
 
 
@@ -34,7 +34,7 @@ def test_nobody_there() -> None:
         port = gone.getsockname()[1]
     launched = ProbeClient(flow(port), 0)
     select.select([launched.socket], [], [], 10)
-    assert launched.heard() == "refused"
+    assert launched.read_reply() == "refused"
     launched.close()
 
 
@@ -50,7 +50,7 @@ def test_a_ping_is_answered(identifier: int) -> None:
 
 def test_a_source_that_is_not_ours_is_a_problem() -> None:
     launched = ProbeClient(Flow("out", 4, "tcp", parse_address("192.0.2.1")[1], HERE, 80, "lo"), 0)
-    assert "assign" in launched.problem
+    assert "assign" in launched.error
     launched.close()
 
 
@@ -67,7 +67,7 @@ def test_a_source_port_is_free_again_at_once() -> None:
         source = 0
         for _ in range(2):
             launched = ProbeClient(flow(port), source)
-            assert launched.problem == ""
+            assert launched.error == ""
             source = launched.socket.getsockname()[1]
             server.accept()[0].close()
             launched.close()

@@ -5,12 +5,15 @@ import socket
 import pytest
 
 from meshnet.model.errors import BusyError
-from meshnet.probe.listen import BY_SIZE, SEGMENT_SIZES, Listeners, Post, posts
+from meshnet.probe.listen import LISTENER_BY_MSS, MSS_BY_LISTENER, ListenerConfig, Listeners, listener_configs
 from tests.unit.probe.scenes import spec
 
 
 def places(text: str, application: tuple[tuple[str, int], ...] = ()) -> set[tuple[str, str, int, bool]]:
-    return {(post.name, post.transport, post.port, post.transparent) for post in posts(spec(text), 4, application)}
+    return {
+        (post.name, post.transport, post.port, post.transparent)
+        for post in listener_configs(spec(text), 4, application)
+    }
 
 
 def test_posts_of_a_tproxy_spec() -> None:
@@ -38,13 +41,13 @@ def test_the_application_does_not_take_the_proxy_s_port() -> None:
 
 
 def test_each_listener_is_told_by_its_segment_size() -> None:
-    assert len(set(SEGMENT_SIZES.values())) == len(SEGMENT_SIZES) == len(BY_SIZE)
+    assert len(set(MSS_BY_LISTENER.values())) == len(MSS_BY_LISTENER) == len(LISTENER_BY_MSS)
 
 
 def test_a_port_in_use_is_named_and_nothing_stays_open() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         with pytest.raises(BusyError, match=f"port {port}/tcp is in use"):
-            Listeners([Post("direct", 4, "udp", port), Post("direct", 4, "tcp", port)])
+            Listeners([ListenerConfig("direct", 4, "udp", port), ListenerConfig("direct", 4, "tcp", port)])
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as free:
             free.bind(("127.0.0.1", port))

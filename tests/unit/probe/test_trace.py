@@ -3,7 +3,7 @@ from __future__ import annotations
 from meshnet.kernel.tracing import Event
 from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
-from meshnet.probe.trace import expression, predicted, seen
+from meshnet.probe.trace import first_packet_filter, matched_rules, predicted
 from meshnet.rules.iptables import parse_iptables
 from tests.unit.simulate.pods import inward, table, walk
 
@@ -21,13 +21,13 @@ def test_the_legacy_log_has_each_mark_one_line_late_and_chains_one_rule_more() -
         event(3, 7, before=True),
         event(1, 7, before=True, chain="INPUT"),
     ]
-    assert [(met.number, met.mark) for met in seen(told, parse_iptables(RULES, 4))] == [(1, 7), (2, 7)]
-    assert [(met.number, met.mark) for met in seen(told[:2], parse_iptables(RULES, 4))] == [(1, 7), (2, None)]
+    assert [(met.number, met.mark) for met in matched_rules(told, parse_iptables(RULES, 4))] == [(1, 7), (2, 7)]
+    assert [(met.number, met.mark) for met in matched_rules(told[:2], parse_iptables(RULES, 4))] == [(1, 7), (2, None)]
 
 
 def test_nft_has_the_mark_from_after_the_rule_and_policies_without_a_number() -> None:
     told = [event(1, 7, before=False), event(0, 7, before=False), event(-1, 7, before=False)]
-    assert [(met.number, met.mark) for met in seen(told, parse_iptables(RULES, 4))] == [(1, 7)]
+    assert [(met.number, met.mark) for met in matched_rules(told, parse_iptables(RULES, 4))] == [(1, 7)]
 
 
 def test_a_prediction_has_the_same_form() -> None:
@@ -40,5 +40,5 @@ def test_a_prediction_has_the_same_form() -> None:
 def test_one_packet_in_nft_s_words() -> None:
     ends = [parse_address(text)[1] for text in ("fd00::1", "fd00::2")]
     flow = Flow("in", 6, "udp", *ends, 53, "eth0", source_port=4000)
-    assert expression(flow) == "ip6 saddr fd00::1 ip6 daddr fd00::2 udp sport 4000 udp dport 53"
-    assert "tcp flags & (syn | ack) == syn" in expression(Flow("in", 6, "tcp", *ends, 53, "eth0"))
+    assert first_packet_filter(flow) == "ip6 saddr fd00::1 ip6 daddr fd00::2 udp sport 4000 udp dport 53"
+    assert "tcp flags & (syn | ack) == syn" in first_packet_filter(Flow("in", 6, "tcp", *ends, 53, "eth0"))

@@ -7,7 +7,7 @@ import pytest
 from meshnet.model.cidr import parse_address
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace
-from meshnet.probe.validation import Outcome, Validation, _excluded, _port
+from meshnet.probe.validation import Outcome, Validation, _choose_port, _is_excluded
 from meshnet.spec.dialects.istio import spec_from_options
 from meshnet.spec.dialects.istio_options import RULE_OPTIONS, OptionValue
 
@@ -40,27 +40,27 @@ def spec(profile: Any = "istio", **options: str) -> Spec:
     ids=str,
 )
 def test_a_port_that_is_captured(options: dict[str, str], istio: int | None, meshnet: int | None, mode: str) -> None:
-    assert _port(spec(m=mode, **options), PROBE) == istio
-    assert _port(spec("meshnet", m=mode, **options), PROBE) == meshnet
+    assert _choose_port(spec(m=mode, **options), PROBE) == istio
+    assert _choose_port(spec("meshnet", m=mode, **options), PROBE) == meshnet
 
 
 def test_the_port_of_dns_is_another_listener_s() -> None:
     captured = spec(b="*", redirect_dns="true", capture_all_dns="true")
-    assert _port(captured, 53) == 15030
-    assert _port(spec(b="*"), 53) == 53
+    assert _choose_port(captured, 53) == 15030
+    assert _choose_port(spec(b="*"), 53) == 53
 
 
 def test_a_spec_that_leaves_own_pod_calls_alone() -> None:
     alone = spec("meshnet", b="*")
-    assert _port(replace(alone, inbound=replace(alone.inbound, own_pod=False)), PROBE) is None
+    assert _choose_port(replace(alone, inbound=replace(alone.inbound, own_pod=False)), PROBE) is None
 
 
 def test_an_address_in_an_excluded_block() -> None:
     blocks = {"x": "10.0.0.0/8,fd00::/8"}
-    assert _excluded(spec("meshnet", **blocks), 4, parse_address("10.1.2.3")[1])
-    assert _excluded(spec("meshnet", **blocks), 6, parse_address("fd01::1")[1])
-    assert not _excluded(spec("meshnet", **blocks), 4, parse_address("192.0.2.1")[1])
-    assert not _excluded(spec("istio", **blocks), 4, parse_address("10.1.2.3")[1])
+    assert _is_excluded(spec("meshnet", **blocks), 4, parse_address("10.1.2.3")[1])
+    assert _is_excluded(spec("meshnet", **blocks), 6, parse_address("fd01::1")[1])
+    assert not _is_excluded(spec("meshnet", **blocks), 4, parse_address("192.0.2.1")[1])
+    assert not _is_excluded(spec("istio", **blocks), 4, parse_address("10.1.2.3")[1])
 
 
 def test_redirected_is_what_every_family_says() -> None:

@@ -45,7 +45,7 @@ class MemoryHost(Host):
     def connections(self) -> tuple[Entry, ...]:
         return self.tracked
 
-    def forget(self, stale: Iterable[Entry]) -> None:
+    def delete_connections(self, stale: Iterable[Entry]) -> None:
         self.forgotten += stale
 
     def begin(self, step: Step) -> Task[object]:

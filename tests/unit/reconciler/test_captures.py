@@ -4,7 +4,14 @@ import pytest
 
 from meshnet.kernel.conntrack import TCP, UDP, Entry
 from meshnet.model.plan import ChainText, EntryText, Plan, TableText
-from meshnet.reconciler.captures import _drained_rule, captures_of, lost, stale, udp_ports, without_captures
+from meshnet.reconciler.captures import (
+    _drained_rule,
+    connection_matcher,
+    count_broken_connections,
+    draining_plan,
+    is_stale_udp_entry,
+    udp_redirect_ports,
+)
 from meshnet.render.plan import render
 from tests.unit.compiler.compiling import program
 
@@ -27,25 +34,25 @@ def plan(text, backend):
 
 
 def test_where_connections_were_led(backend):
-    found = captures_of(plan("inbound: {mode: redirect, port: 15006-15009}\ndns: {capture: all}\n", backend))
+    found = connection_matcher(plan("inbound: {mode: redirect, port: 15006-15009}\ndns: {capture: all}\n", backend))
     assert found.ports == {15001, 15006, 15007, 15008, 15009, 15053}
     assert found.marks == {(0x539, 0xFFF)}
-    assert captures_of(plan("inbound: {mode: tproxy, originalSource: false}\n", backend)).marks == frozenset()
+    assert connection_matcher(plan("inbound: {mode: tproxy, originalSource: false}\n", backend)).marks == frozenset()
 
 
 def test_which_connections_were(backend):
-    found = captures_of(plan("inbound: {mode: redirect}\n", backend))
-    assert found.includes(entry(TCP, 80, 15006, translated=True))
-    assert found.includes(entry(TCP, 80, 80, mark=0x7539))
-    assert not found.includes(entry(TCP, 80, 80))
-    assert not found.includes(entry(TCP, 80, 8080, translated=True)), "somebody else's translation"
-    assert not found.includes(entry(TCP, 80, 80, mark=0x53A))
+    found = connection_matcher(plan("inbound: {mode: redirect}\n", backend))
+    assert found.matches(entry(TCP, 80, 15006, translated=True))
+    assert found.matches(entry(TCP, 80, 80, mark=0x7539))
+    assert not found.matches(entry(TCP, 80, 80))
+    assert not found.matches(entry(TCP, 80, 8080, translated=True)), "somebody else's translation"
+    assert not found.matches(entry(TCP, 80, 80, mark=0x53A))
 
 
 def test_whose_answers_are_led_back(backend):
-    found = captures_of(plan("inbound: {mode: redirect}\n", backend))
-    assert found.leads_back(entry(TCP, 80, 80, mark=0x7539))
-    assert not found.leads_back(entry(TCP, 80, 15006, translated=True)), "its answers need no mark"
+    found = connection_matcher(plan("inbound: {mode: redirect}\n", backend))
+    assert found.matches_mark(entry(TCP, 80, 80, mark=0x7539))
+    assert not found.matches_mark(entry(TCP, 80, 15006, translated=True)), "its answers need no mark"
 
 
 SOURCE = "inbound: {mode: redirect}\n"
@@ -62,7 +69,7 @@ def test_connections_that_other_rules_do_not_lead_back(backend):
     )
     held = plan(SOURCE, backend)
     for text in ("inbound: {originalSource: false}\n", "marks: {inbound: 0x53b}\n"):
-        assert lost(held, plan(text, backend), lambda: seen) == 1
+        assert count_broken_connections(held, plan(text, backend), lambda: seen) == 1
 
 
 @pytest.mark.parametrize("then", [SOURCE, "inbound: {mode: tproxy, port: 16006}\n"])
@@ -70,21 +77,23 @@ def test_conntrack_is_not_asked_where_every_mark_stays(backend, then):
     def never():
         raise AssertionError("asked")
 
-    assert lost(plan(SOURCE, backend), plan(then, backend), never) == 0
-    assert lost(plan("inbound: {originalSource: false}\n", backend), plan(then, backend), never) == 0
+    assert count_broken_connections(plan(SOURCE, backend), plan(then, backend), never) == 0
+    assert (
+        count_broken_connections(plan("inbound: {originalSource: false}\n", backend), plan(then, backend), never) == 0
+    )
 
 
 def test_only_dns_captures_udp(backend):
-    assert udp_ports(plan("", backend)) == frozenset()
-    assert udp_ports(plan("dns: {capture: all, port: 5300}\n", backend)) == {5300}
-    assert udp_ports(plan('dns: {capture: resolvers, resolvers: [10.0.0.1, "fd00::1"]}\n', backend)) == {15053}
+    assert udp_redirect_ports(plan("", backend)) == frozenset()
+    assert udp_redirect_ports(plan("dns: {capture: all, port: 5300}\n", backend)) == {5300}
+    assert udp_redirect_ports(plan('dns: {capture: resolvers, resolvers: [10.0.0.1, "fd00::1"]}\n', backend)) == {15053}
 
 
 def test_what_istio_left_captures_udp_too():
     """Its rules bear no comment, and those of earlier releases stand in nat's own OUTPUT."""
     entry = EntryText("OUTPUT", "-p udp -m udp --dport 53 -j REDIRECT --to-ports 15053", 1)
     chain = ChainText("ISTIO_OUTPUT_DNS", ("-p udp -m udp --dport 53 -j REDIRECT --to-ports 15054",))
-    assert udp_ports(Plan((TableText(4, "nat", (chain,), (entry,)),))) == {15053, 15054}
+    assert udp_redirect_ports(Plan((TableText(4, "nat", (chain,), (entry,)),))) == {15053, 15054}
 
 
 NONE: frozenset[int] = frozenset()
@@ -107,7 +116,7 @@ OLD, NEW = frozenset({15053}), frozenset({15054})
     ],
 )
 def test_which_exchanges_are_stale(remembered, before, after, expected):
-    assert stale(remembered, before, after) is expected
+    assert is_stale_udp_entry(remembered, before, after) is expected
 
 
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
@@ -115,15 +124,15 @@ def test_which_exchanges_are_stale(remembered, before, after, expected):
 def test_what_is_left_captures_nothing_and_carries_on(backend, mode, profile):
     source = "originalSource: false" if (profile, mode) == ("istio", "redirect") else "originalSource: true"
     full = plan(f"profile: {profile}\ninbound: {{mode: {mode}, {source}}}\nmarks: {{mask: 0xffffffff}}\n", backend)
-    left = without_captures(full)
+    left = draining_plan(full)
     rules = list(left.rules())
     assert not [rule for rule in rules if "REDIRECT --to" in rule or "redirect to" in rule or "tproxy to" in rule]
     assert not [rule for rule in rules if "no-listener" in rule], "nobody listens for what isn't captured any more"
     assert left.routing == full.routing
     gone = set(full.rules()) - set(rules)
     assert gone and all("capture" in rule or "tproxy" in rule or "redirect" in rule for rule in gone)
-    assert captures_of(left) == captures_of(full), "who drains again knows the same"
-    assert without_captures(left) == left
+    assert connection_matcher(left) == connection_matcher(full), "who drains again knows the same"
+    assert draining_plan(left) == left
 
 
 @pytest.mark.parametrize(

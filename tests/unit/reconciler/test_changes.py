@@ -5,7 +5,7 @@ from typing import Any
 from meshnet.model.marks import Mark
 from meshnet.model.plan import ChangeSet, Step
 from meshnet.model.routing import PolicyRule, RoutingChange
-from meshnet.reconciler.changes import Difference, changes_of, tool_inputs
+from meshnet.reconciler.changes import Difference, describe_changes, tool_inputs
 
 STEPS = (
     Step("ip", 4, routing=(RoutingChange("add", PolicyRule(4, Mark(1), 133)),)),
@@ -38,8 +38,8 @@ def test_steps_are_shown_as_what_would_be_run() -> None:
 
 def test_changes_are_their_differences() -> None:
     session: Any = Session
-    changes = changes_of(session, ChangeSet(STEPS, ("+ -A OUTPUT -j A", "- ipset old")))
+    changes = describe_changes(session, ChangeSet(STEPS, ("+ -A OUTPUT -j A", "- ipset old")))
     assert list(changes) == [Difference(True, "-A OUTPUT -j A"), Difference(False, "ipset old")]
     assert (str(changes), len(changes), bool(changes)) == ("+ -A OUTPUT -j A\n- ipset old", 2, True)
     assert (changes.namespace, changes.backend, changes.notices) == ("pod", "iptables-nft", ("a note",))
-    assert not changes_of(session, ChangeSet())
+    assert not describe_changes(session, ChangeSet())

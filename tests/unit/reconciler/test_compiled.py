@@ -4,7 +4,7 @@ import pytest
 
 from meshnet.model.facts import Facts
 from meshnet.model.spec import Spec
-from meshnet.reconciler.compiled import compiled
+from meshnet.reconciler.compiled import compile_for_backend
 from meshnet.spec.load import load_text
 from tests.unit.cli.commands import HEAD
 
@@ -12,8 +12,8 @@ from tests.unit.cli.commands import HEAD
 @pytest.mark.parametrize("backend", ["auto", "nftables"])
 def test_a_plan_has_each_rule_s_origin(backend: str) -> None:
     spec = load_text(f"{HEAD}inbound:\n  excludePorts: [22]\n", "pod.yaml")
-    plan = compiled(spec, Facts(), backend, (6,))
+    plan = compile_for_backend(spec, Facts(), backend, (6,))
     (rule,) = (rule for rule in plan.rules if rule.origin == "inbound.excludePorts" and "22" in rule.rule)
     assert (rule.line, plan.families) == (4, (6,))
     assert rule.rule in str(plan) and "ip -4" not in str(plan)
-    assert {rule.line for rule in compiled(Spec(), Facts(), backend, (4, 6)).rules} == {None}
+    assert {rule.line for rule in compile_for_backend(Spec(), Facts(), backend, (4, 6)).rules} == {None}

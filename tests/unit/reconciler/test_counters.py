@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.model.nft import NftTable
-from meshnet.reconciler.counters import counters, untouched
+from meshnet.reconciler.counters import read_counters, untouched_rules
 from meshnet.reconciler.nft_observe import ObservedTable
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class Tables(Texts):
 
 
 def counted(host: Any) -> Any:
-    return counters(host)
+    return read_counters(host)
 
 
 def test_rules_of_ours_alone_are_counted() -> None:
@@ -88,24 +88,24 @@ def test_tables_of_nftables() -> None:
 def test_what_has_seen_no_packet_since() -> None:
     before = counted(Texts(v4=SAVED))
     now = counted(Texts(v4=SAVED.replace("[0:0] -A", "[1:60] -A")))
-    (quiet,) = untouched(before, now)
+    (quiet,) = untouched_rules(before, now)
     assert quiet == {"family": 4, "table": "nat", "id": "out.enter", "rule": f"-A OUTPUT {ENTER}"}
 
 
 def test_a_rule_that_is_new_is_untouched_until_it_saw_one() -> None:
     now = counted(Texts(v4=SAVED))
-    assert [item["id"] for item in untouched({}, now)] == ["out.capture"]
+    assert [item["id"] for item in untouched_rules({}, now)] == ["out.capture"]
 
 
 def test_a_rule_whose_table_was_written_anew_has_seen_packets_all_the_same() -> None:
     """A replacement sets counters back: three packets after seven are three that came since."""
     before = counted(Texts(v4=SAVED))
     now = counted(Texts(v4=SAVED.replace("[7:420]", "[3:180]")))
-    assert [item["id"] for item in untouched(before, now)] == ["out.capture"]
+    assert [item["id"] for item in untouched_rules(before, now)] == ["out.capture"]
 
 
 def test_an_nft_rule_s_words_name_no_chain_by_a_flag() -> None:
     found = counted(Tables({("outbound", RETURNED): 0}))
-    assert untouched(found, found) == (
+    assert untouched_rules(found, found) == (
         {"family": "inet", "table": "meshnet0", "id": "out.direct", "rule": f"outbound {RETURNED}"},
     )

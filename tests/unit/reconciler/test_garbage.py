@@ -9,11 +9,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshnet.model.plan import Observed, Plan
-from meshnet.reconciler.captures import captures_of, udp_ports, without_captures
-from meshnet.reconciler.nft_observe import listed, normalise_table
+from meshnet.reconciler.captures import connection_matcher, draining_plan, udp_redirect_ports
+from meshnet.reconciler.nft_observe import normalise_table, parse_listing
 from meshnet.reconciler.observe import observe
 from meshnet.reconciler.reconcile import reconcile
-from meshnet.reconciler.restorable import restorable
+from meshnet.reconciler.restorable import rollback_plan
 from meshnet.render.plan import render
 from tests.sections import with_counters
 from tests.unit.compiler.compiling import program
@@ -94,17 +94,17 @@ RULES = st.tuples(CHAINS, st.lists(st.sampled_from([*WORDS, "\n"]), max_size=12)
 def test_rules_of_any_words(adopting: bool, rules: list[tuple[str, str]]) -> None:
     text = with_counters(f"{HEAD}{''.join(f'-A {chain} {rule}{chr(10)}' for chain, rule in rules)}COMMIT\n")
     seen = observe({KEY: text}, {}, adopting=adopting)
-    before, _ = restorable(seen.own, Plan())
+    before, _ = rollback_plan(seen.own, Plan())
     works = [
         reconcile(Plan(), seen),
         reconcile(REDIRECT, seen),
         reconcile(before, Observed()),
-        reconcile(without_captures(seen.own), seen),
+        reconcile(draining_plan(seen.own), seen),
     ]
     texts = [step.text.replace('--comment "evil"', "") for work in works for step in work.steps]
     assert not any("evil" in text for text in texts), "other than as a comment in quotes"
     assert all(line.isprintable() for work in works for line in (*work.differences, *work.notices))
-    assert len(captures_of(seen.own).ports | udp_ports(seen.own)) <= 65536
+    assert len(connection_matcher(seen.own).ports | udp_redirect_ports(seen.own)) <= 65536
 
 
 @settings(max_examples=300, deadline=None)
@@ -124,12 +124,12 @@ RULE = st.builds('oifname "{}" counter packets 1 bytes 2 jump {} comment "{}"\n'
 @settings(max_examples=300, deadline=None)
 @given(parts=st.lists(st.one_of(CHAIN, SET, RULE, st.just("}\n")), max_size=12))
 def test_a_table_of_any_names(parts: list[str]) -> None:
-    table = normalise_table(listed("meshnet", f"table inet meshnet {{\n{''.join(parts)}}}\n")).table
-    before, _ = restorable(Plan(nft=(table,)), Plan())
+    table = normalise_table(parse_listing("meshnet", f"table inet meshnet {{\n{''.join(parts)}}}\n")).table
+    before, _ = rollback_plan(Plan(nft=(table,)), Plan())
     works = [
         reconcile(NATIVE, Observed(Plan(nft=(table,)))),
         reconcile(before, Observed()),
-        reconcile(without_captures(Plan(nft=(table,))), Observed(Plan(nft=(table,)))),
+        reconcile(draining_plan(Plan(nft=(table,))), Observed(Plan(nft=(table,)))),
     ]
     assert not any("evil" in re.sub('"[^"\n]*"', "", step.text) for work in works for step in work.steps)
     assert all(line.isprintable() for work in works for line in work.differences)

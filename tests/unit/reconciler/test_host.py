@@ -11,7 +11,7 @@ from meshnet.model.names import NFT_TABLE_COMMENT, ROUTE_PROTOCOL
 from meshnet.model.plan import Step
 from meshnet.model.routing import LocalAddress, RoutingChange
 from meshnet.reconciler import host as module
-from meshnet.reconciler.host import Host, side_by_side
+from meshnet.reconciler.host import Host, parallel_groups
 from tests.fake import FakeXtables
 from tests.unit.kernel.held import hold
 from tests.unit.reconciler.memory import MemoryHost
@@ -82,7 +82,7 @@ def test_tables_before_the_refused_line_are_written_once(host: MemoryHost) -> No
 def test_steps_of_one_tool_for_different_families_go_side_by_side() -> None:
     steps = [Step(tool, family) for tool, family in (("ip", 4), ("ip", 6), ("restore", 6), ("ip", 4), ("drop", 4))]  # type: ignore[arg-type]
     one, two, three, four, five = steps
-    assert side_by_side((*steps, five)) == [[one, two], [three], [four], [five], [five]]
+    assert parallel_groups((*steps, five)) == [[one, two], [three], [four], [five], [five]]
 
 
 @pytest.fixture

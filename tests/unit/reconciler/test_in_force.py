@@ -10,7 +10,7 @@ from meshnet.kernel import detect
 from meshnet.kernel.detect import FamilyState, VariantState
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.names import NFT_TABLE_COMMENT
-from meshnet.reconciler.in_force import InForce, rules_in_force
+from meshnet.reconciler.in_force import ActiveRules, read_active_rules
 from tests.unit.cli.places import FakePlace
 from tests.unit.kernel.held import hold
 from tests.unit.simulate.pods import table
@@ -42,8 +42,8 @@ class Pod(FakePlace):
         assert self.inside
         return tuple(FamilyState(family, self.variants[family]) for family in (4, 6))
 
-    def read(self) -> InForce:
-        return rules_in_force(self)  # type: ignore[arg-type]
+    def read(self) -> ActiveRules:
+        return read_active_rules(self)  # type: ignore[arg-type]
 
 
 @pytest.fixture
@@ -54,14 +54,19 @@ def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
     return made
 
 
-def names(found: InForce, family: int) -> list[str]:
+def names(found: ActiveRules, family: int) -> list[str]:
     return [held.name for rules in found.rules if rules.family == family for held in rules.tables]
 
 
 def test_nothing_at_all(pod: Pod) -> None:
     found = pod.read()
     assert [rules.family for rules in found.rules] == [4, 6]
-    assert (found.intercepting[4], found.unordered, found.tables, found.legacy) == ({"nftables": 0}, (), (), False)
+    assert (found.intercepting[4], found.order_warnings, found.tables, found.has_legacy_rules) == (
+        {"nftables": 0},
+        (),
+        (),
+        False,
+    )
 
 
 def test_our_table_is_beside_iptables(pod: Pod) -> None:
@@ -76,8 +81,8 @@ def test_our_table_is_beside_iptables(pod: Pod) -> None:
 def test_a_rule_s_number_is_its_place_among_those_of_the_family(pod: Pod) -> None:
     pod.tables["meshnet"] = (NFT_TABLE_COMMENT, OURS)
     found = pod.read()
-    assert found.numbers(4) == {("inet meshnet", "out", 8): 1, ("inet meshnet", "out", 9): 2}
-    assert found.numbers(6) == {("inet meshnet", "out", 7): 1, ("inet meshnet", "out", 9): 2}
+    assert found.rule_numbers(4) == {("inet meshnet", "out", 8): 1, ("inet meshnet", "out", 9): 2}
+    assert found.rule_numbers(6) == {("inet meshnet", "out", 7): 1, ("inet meshnet", "out", 9): 2}
 
 
 def test_at_one_place_with_iptables_our_table_is_followed_alone(pod: Pod) -> None:
@@ -85,7 +90,7 @@ def test_at_one_place_with_iptables_our_table_is_followed_alone(pod: Pod) -> Non
     pod.tables["meshnet"] = (NFT_TABLE_COMMENT, OURS)
     found = pod.read()
     assert names(found, 4) == ["inet meshnet"]
-    (told,) = found.unordered
+    (told,) = found.order_warnings
     assert told.startswith("IPv4: ") and told.endswith("followed is inet meshnet")
 
 
@@ -96,8 +101,8 @@ def test_of_two_variants_the_one_with_rules_of_ours(pod: Pod) -> None:
     )
     found = pod.read()
     assert names(found, 6) == ["raw"]
-    assert found.legacy
-    (told,) = found.unordered
+    assert found.has_legacy_rules
+    (told,) = found.order_warnings
     assert "followed are those of iptables-legacy" in told
 
 

@@ -7,7 +7,7 @@ from meshnet.model.cidr import parse_cidr
 from meshnet.model.marks import Mark
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
 from meshnet.model.value import replace
-from meshnet.reconciler.leftovers import istio_marks, left_by_istio, left_routing
+from meshnet.reconciler.leftovers import find_istio_routing, find_istio_rules, istio_marks
 from meshnet.rules.saved import SavedTable, parse
 from tests.sections import with_counters
 
@@ -26,7 +26,7 @@ def table(*rules: str, name: str = "mangle", mark: str = "0x539") -> SavedTable:
 
 
 def left(*rules: str, name: str = "mangle", mark: str = "0x539") -> list[str]:
-    found = left_by_istio(table(*rules, name=name, mark=mark), 4)
+    found = find_istio_rules(table(*rules, name=name, mark=mark), 4)
     return [f"{hook} {words}" for hook, words in sorted(found)]
 
 
@@ -125,7 +125,7 @@ def test_dns_rules_of_earlier_releases_are_known_by_the_listener() -> None:
 
 def test_every_run_s_policy_rule_and_the_route() -> None:
     seen = routing(RULE, replace(RULE, priority=32764), routes=(ROUTE,))
-    assert left_routing(4, seen, ()) == [ROUTE, *seen.rules]
+    assert find_istio_routing(4, seen, ()) == [ROUTE, *seen.rules]
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_every_run_s_policy_rule_and_the_route() -> None:
     ],
 )
 def test_policy_rules_of_others(rule: PolicyRule) -> None:
-    assert left_routing(4, routing(rule), ()) == []
+    assert find_istio_routing(4, routing(rule), ()) == []
 
 
 @pytest.mark.parametrize(
@@ -157,29 +157,29 @@ def test_policy_rules_of_others(rule: PolicyRule) -> None:
     ],
 )
 def test_routes_of_others(route: Route) -> None:
-    assert left_routing(4, routing(routes=(route,)), ()) == []
+    assert find_istio_routing(4, routing(routes=(route,)), ()) == []
 
 
 def test_a_table_of_one_s_own_is_known_by_the_rule_that_leads_there() -> None:
     rule, route = replace(RULE, table=200), replace(ROUTE, table=200)
-    assert left_routing(4, routing(rule, routes=(route,)), ()) == [route, rule]
-    assert left_routing(4, routing(routes=(route,)), ()) == []
+    assert find_istio_routing(4, routing(rule, routes=(route,)), ()) == [route, rule]
+    assert find_istio_routing(4, routing(routes=(route,)), ()) == []
 
 
 def test_a_mark_of_one_s_own_is_known_by_the_chains_or_by_where_it_leads() -> None:
     rule = replace(RULE, mark=Mark(0x7D0), table=200)
-    assert left_routing(4, routing(rule), (table(mark="0x7d0"),)) == [rule]
-    assert left_routing(4, routing(rule, routes=(ROUTE,)), ()) == [ROUTE]
+    assert find_istio_routing(4, routing(rule), (table(mark="0x7d0"),)) == [rule]
+    assert find_istio_routing(4, routing(rule, routes=(ROUTE,)), ()) == [ROUTE]
     usual = replace(rule, table=133)
-    assert left_routing(4, routing(usual, routes=(ROUTE,)), ()) == [ROUTE, usual]
-    assert left_routing(4, routing(usual), ()) == []
+    assert find_istio_routing(4, routing(usual, routes=(ROUTE,)), ()) == [ROUTE, usual]
+    assert find_istio_routing(4, routing(usual), ()) == []
 
 
 def test_the_address_goes_with_the_chains_or_with_the_rules() -> None:
     loopback = ("::1/128", "::6/128")
     address, ours = LocalAddress(parse_cidr("::6")), Route(parse_cidr("::6"), 133)
-    assert left_routing(6, routing(loopback=loopback), (table(),)) == [address]
-    assert left_routing(6, routing(RULE, loopback=loopback), ()) == [address, RULE]
-    assert left_routing(6, routing(loopback=loopback), ()) == []
-    assert left_routing(4, routing(loopback=loopback), (table(),)) == []
-    assert left_routing(6, routing(RULE, routes=(ours,), loopback=loopback), (table(),)) == [RULE]
+    assert find_istio_routing(6, routing(loopback=loopback), (table(),)) == [address]
+    assert find_istio_routing(6, routing(RULE, loopback=loopback), ()) == [address, RULE]
+    assert find_istio_routing(6, routing(loopback=loopback), ()) == []
+    assert find_istio_routing(4, routing(loopback=loopback), (table(),)) == []
+    assert find_istio_routing(6, routing(RULE, routes=(ours,), loopback=loopback), (table(),)) == [RULE]

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.reconciler.nft_observe import NOT_READ, listed, normalise_table
+from meshnet.reconciler.nft_observe import UNREADABLE, normalise_table, parse_listing
 
 TEXT = """table inet pod { # handle 3
 	comment "meshnet:table"
@@ -24,7 +24,7 @@ TEXT = """table inet pod { # handle 3
 
 
 def test_a_table_in_the_words_of_a_plan() -> None:
-    found = normalise_table(listed("pod", TEXT))
+    found = normalise_table(parse_listing("pod", TEXT))
     redirect = "meta l4proto udp udp dport 53 counter redirect to :15053"
     assert [(item.name, item.ranges) for item in found.table.sets] == [("ports", ((80, 80), (90, 95)))]
     assert [(chain.name, chain.head, chain.rules) for chain in found.table.chains] == [
@@ -37,10 +37,10 @@ def test_a_table_in_the_words_of_a_plan() -> None:
 
 @pytest.mark.parametrize("text", ["", "table inet other {\n}\n", "table inet pod {", "Error: no such table"])
 def test_a_table_that_can_t_be_read_is_replaced_as_a_whole(text: str) -> None:
-    found = normalise_table(listed("pod", text)).table
-    assert (found.name, found.extras, found.has_foreign_content) == ("pod", (NOT_READ,), True)
+    found = normalise_table(parse_listing("pod", text)).table
+    assert (found.name, found.extras, found.has_foreign_content) == ("pod", (UNREADABLE,), True)
 
 
 @pytest.mark.parametrize("thing", ["flags dormant", "counter c {\n packets 1 bytes 1\n}", "set s {\n type mark\n}"])
 def test_what_else_a_table_may_hold_makes_it_strange(thing: str) -> None:
-    assert normalise_table(listed("pod", f"table inet pod {{\n{thing}\n}}\n")).table.has_foreign_content
+    assert normalise_table(parse_listing("pod", f"table inet pod {{\n{thing}\n}}\n")).table.has_foreign_content

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.plan import EarlierRule, EntryText
-from meshnet.reconciler.own_rules import own_rules
+from meshnet.reconciler.own_rules import find_managed_rules
 from meshnet.rules.saved import parse
 from tests.sections import with_counters
 
@@ -21,7 +21,7 @@ COMMIT
 
 
 def observed(text, key=KEY, planned=(), *, adopting=False):
-    return own_rules({key: parse(with_counters(text))}, planned, adopting)
+    return find_managed_rules({key: parse(with_counters(text))}, planned, adopting)
 
 
 def test_ours_and_others_rules_are_told_apart():

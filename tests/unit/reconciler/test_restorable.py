@@ -3,7 +3,7 @@ from __future__ import annotations
 from meshnet.model.nft import ADOPTED, UNKNOWN, NftChain, NftSet, NftTable
 from meshnet.model.plan import Plan
 from meshnet.model.value import replace
-from meshnet.reconciler.restorable import own_part, restorable
+from meshnet.reconciler.restorable import restorable_nft, rollback_plan
 
 PORTS = NftSet("in_ports", "inet_service", ((80, 80),))
 RULES = ("tcp dport @in_ports jump nat_in", 'accept comment "meshnet:jump nobody @here"')
@@ -21,14 +21,14 @@ STRANGE = replace(
 
 
 def test_a_table_of_ours_comes_back():
-    assert restorable(Plan(nft=(OURS,)), Plan()) == (Plan(nft=(OURS,)), [])
+    assert rollback_plan(Plan(nft=(OURS,)), Plan()) == (Plan(nft=(OURS,)), [])
 
 
 def test_what_others_put_there_is_lost_unless_it_is_still_there():
     before = Plan(nft=(STRANGE,))
-    assert restorable(before, before) == (before, [])
-    assert restorable(before, Plan()) == (Plan(nft=(OURS,)), ["what others had in table inet meshnet"])
+    assert rollback_plan(before, before) == (before, [])
+    assert rollback_plan(before, Plan()) == (Plan(nft=(OURS,)), ["what others had in table inet meshnet"])
 
 
 def test_a_table_of_istio_s_is_never_written():
-    assert own_part(replace(OURS, extras=(ADOPTED,))) is None
+    assert restorable_nft(replace(OURS, extras=(ADOPTED,))) is None
