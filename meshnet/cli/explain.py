@@ -80,9 +80,9 @@ def explain(
     explanation = meshnet.explain(rule_source, pop_packet(options), pod=pop_pod_settings(options), **options)
     output.print_notes(explanation.notes)
     if svg is not None:
-        from meshnet.diagnosis.picture import picture
+        from meshnet.diagnosis.picture import draw_explanation
 
-        _write_svg(svg, picture(explanation))
+        _write_svg(svg, draw_explanation(explanation))
     path_fields = output.to_json_value(explanation.steps[0]) if len(explanation.steps) == 1 else {}
     output.print_result(path_fields | output.to_json_value(explanation), output_format, explanation)
     return EXIT_OK

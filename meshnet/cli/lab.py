@@ -35,7 +35,7 @@ def lab() -> None:
 def list_command(output_format: str) -> None:
     """List the scenarios, and say which can't run here."""
     from meshnet.lab.catalog import list_scenarios, missing_conformance_notice
-    from meshnet.model.text import table
+    from meshnet.model.layout import table
 
     output.print_notes(filter(None, [missing_conformance_notice()]))
     found = list_scenarios()

@@ -123,6 +123,7 @@ def call(arguments: list[str] | None = None) -> int:
     from meshnet.model.errors import EXIT_FAILED, EXIT_USAGE, MeshnetError
 
     argv = sys.argv[1:] if arguments is None else arguments
+    output.fit_to_terminal()
     try:
         code: Any = meshnet.main(argv, prog_name="meshnet", standalone_mode=False)
         return code if isinstance(code, int) else 0

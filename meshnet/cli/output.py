@@ -14,6 +14,16 @@ if TYPE_CHECKING:
     from meshnet.model.errors import MeshnetError
 
 
+def fit_to_terminal() -> None:
+    """Wrap tables and notes at the terminal's width from now on. Does nothing if stdout is a file or a pipe."""
+    if sys.stdout is not None and sys.stdout.isatty():
+        import shutil
+
+        from meshnet.model.layout import line_width
+
+        line_width.set(shutil.get_terminal_size().columns)
+
+
 def print_result(result: Any, output_format: str, text: object = None, **extra_keys: object) -> None:
     """Print a result as JSON or as text.
 
@@ -78,8 +88,10 @@ def print_log(line: str) -> None:
 
 def print_notes(lines: Iterable[str]) -> None:
     """Print each line to stderr as a note."""
+    from meshnet.model.layout import paragraph
+
     for line in lines:
-        print_stderr(f"note: {line}")
+        print_stderr(paragraph(line, "note: "))
 
 
 def print_error(error: MeshnetError, output_format: str) -> None:

@@ -8,6 +8,7 @@ from meshnet.diagnosis.pod import simulated_host
 from meshnet.diagnosis.subject import Subject
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
+from meshnet.model.layout import paragraph
 from meshnet.model.value import value
 from meshnet.simulate.compare import Side
 from meshnet.simulate.compare import compare as compare_sides
@@ -93,14 +94,10 @@ class Comparison:
                 continue
             assumptions = f" ({', '.join(difference.assumptions)})" if difference.assumptions else ""
             state = f", {difference.flow.state}" if difference.flow.state != "NEW" else ""
-            lines += [
-                f"IPv{result.family}: different in {difference.aspect}",
-                "",
-                f"{difference.flow}{state}{assumptions}",
-            ]
+            lines.append(paragraph(f"IPv{result.family}: different in {difference.aspect}"))
+            lines += ["", paragraph(f"{difference.flow}{state}{assumptions}")]
             for name, path in ((self.a, difference.a), (self.b, difference.b)):
-                lines += ["", f"{name}:", *(f"  {line}" for line in str(path).splitlines())]
-                lines.append(f"  => {path.result}: {path.sentence}")
+                lines += ["", f"{name}:", path.format_hops("  "), paragraph(f"{path.result}: {path.sentence}", "  => ")]
         return "\n".join(lines)
 
 

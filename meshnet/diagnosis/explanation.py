@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import groupby
+
 from meshnet.diagnosis.pod import proxy_ports, sidecar_behaviour, simulated_host
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
 from meshnet.model.host import Listener
-from meshnet.model.text import table
+from meshnet.model.layout import paragraph, table
+from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace, value
 from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod
@@ -22,16 +25,15 @@ if TYPE_CHECKING:
     from meshnet.rules.conversation import SidecarBehaviour
     from meshnet.rules.trace import End, ProxyPorts, Trace
 
-WIDEST_RULE = 100
-SENTENCES = {
-    "inbound-proxy": "the inbound proxy gets it",
-    "outbound-proxy": "the outbound proxy gets it",
-    "dns-proxy": "the DNS proxy gets it",
-    "captured": "redirected to another port",
+RESULT_DESCRIPTIONS = {
+    "inbound-proxy": "intercepted",
+    "outbound-proxy": "intercepted",
+    "dns-proxy": "intercepted",
+    "captured": "redirected, but not to the proxy",
     "direct": "not intercepted",
-    "dropped": "it is dropped",
-    "rejected": "its sender gets an error",
-    "undecided": "unknown",
+    "dropped": "not delivered",
+    "rejected": "the sender gets an error",
+    "undecided": "result unknown",
 }
 FAILURES_WORST_FIRST = ("loop", "lost-reply", "dropped", "rejected", "undecided")
 
@@ -57,6 +59,34 @@ class Hop:
 
 
 @value
+class HopText:
+    """A hop, ready to display: a label such as ``nat OUTPUT:1``, and lines with the rule and its effect."""
+
+    hook: str
+    label: str
+    lines: tuple[str, ...]
+
+
+def _describe_hop(hop: Hop, previous_mark: int) -> HopText:
+    """Return the text for a hop. An obvious verdict and an unchanged mark are omitted."""
+    position = f"{hop.chain}:{hop.number}" if hop.number else hop.chain
+    label = f"{hop.table} {position}".strip() or "kernel"
+    # For example, "-j DROP" has the verdict "DROP", and "-j MESHNET_PRE" has "to MESHNET_PRE".
+    is_obvious = hop.rule.lower().split()[-1:] == hop.verdict.lower().split()[-1:]
+    effects = [hop.verdict] if hop.verdict and not is_obvious else []
+    mark_text = f"mark {hop.mark:#x}"
+    if hop.mark != previous_mark and mark_text not in effects:
+        effects.append(mark_text)
+    lines = []
+    if hop.rule:
+        lines.append(f"{hop.rule}  ({hop.location})" if hop.location else hop.rule)
+    if effects:
+        lines.append(("=> " if hop.rule else "") + ", ".join(effects))
+    # A pod can put terminal control characters in its chain names and rules.
+    return HopText(hop.hook, printable(label), tuple(printable(line, MAX_DISPLAY_LENGTH) for line in lines))
+
+
+@value
 class PacketPath:
     """The path of one packet and its result.
 
@@ -76,18 +106,29 @@ class PacketPath:
 
     @property
     def sentence(self) -> str:
-        port = f" (port {self.port})" if self.end == "delivered" and self.app_sees is None else ""
-        return f"{SENTENCES[self.result]}{port}; the packet {self.reason}"
+        """The result in plain English."""
+        needs_port = self.end == "delivered" and self.app_sees is None and f"port {self.port}" not in self.reason
+        port = f" (port {self.port})" if needs_port else ""
+        return f"{RESULT_DESCRIPTIONS[self.result]}{port}; the packet {self.reason}"
+
+    def describe_hops(self) -> list[HopText]:
+        """Return the display text of each hop."""
+        previous_marks = [0, *(hop.mark for hop in self.hops)]
+        return [_describe_hop(hop, mark) for hop, mark in zip(self.hops, previous_marks, strict=False)]
+
+    def format_hops(self, indent: str = "") -> str:
+        """Return the hops as a table, with a heading for each hook."""
+        rows = []
+        for hook, hops in groupby(self.describe_hops(), key=lambda hop: hop.hook):
+            rows.append((hook, ""))
+            for hop in hops:
+                first_line, *other_lines = hop.lines or ("",)
+                rows.append((f"  {hop.label}", first_line))
+                rows += [("", line) for line in other_lines]
+        return table((), rows, indent) if rows else f"{indent}no rule matches"
 
     def __str__(self) -> str:
-        """Return a line for each hop."""
-        rows = []
-        for hop in self.hops:
-            rule = hop.rule if len(hop.rule) <= WIDEST_RULE else f"{hop.rule[: WIDEST_RULE - 1]}…"
-            where = f"{hop.chain}:{hop.number}" if hop.number else hop.chain
-            mark = f"{hop.mark:#x}" if hop.mark else ""
-            rows.append((hop.hook, hop.table, where, rule, hop.verdict, mark, hop.location))
-        return table(("hook", "table", "rule", "words", "verdict", "mark", "from"), rows) if rows else "no rule fits"
+        return self.format_hops()
 
 
 @value
@@ -110,14 +151,18 @@ class Explanation:
     def hops(self) -> tuple[Hop, ...]:
         return tuple(hop for step in self.steps for hop in step.hops)
 
+    def headline(self) -> str:
+        """Return the result code followed by its explanation."""
+        return printable(f"{self.result}: {self.sentence}", MAX_DISPLAY_LENGTH)
+
     def __str__(self) -> str:
+        lines = [paragraph(self.headline()), paragraph(str(self.flow), "packet: ")]
         if len(self.steps) == 1:
-            return f"{self.flow}\n\n{self.steps[0]}\n\n{self.result}: {self.sentence}"
-        lines = []
+            return "\n".join([*lines, "", self.steps[0].format_hops()])
         for number, step in enumerate(self.steps, 1):
-            path = "".join(f"   {line}\n" for line in str(step).splitlines())
-            lines.append(f"{number}. {step.title}\n{path}   => {step.reason}\n")
-        return "\n".join([*lines, f"{self.result}: {self.sentence}"])
+            outcome = printable(f"the packet {step.reason}", MAX_DISPLAY_LENGTH)
+            lines += ["", paragraph(step.title, f"{number}. "), step.format_hops("   "), paragraph(outcome, "   => ")]
+        return "\n".join(lines)
 
 
 def explain(subject: Subject, packet: Packet, settings: PodSettings) -> Explanation:

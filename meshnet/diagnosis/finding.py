@@ -74,7 +74,7 @@ class Finding:
         for number, step in enumerate(self.steps if verbose else (), 1):
             lines.append(f"   {number}. {step.title}: the packet {step.reason}")
             if number == self.deciding:
-                lines += [f"      {line}" for line in str(step).splitlines()]
+                lines += step.format_hops("      ").splitlines()
         # Names in a pod may hold any characters, also those that control a terminal.
         return "\n".join(printable(line, LONGEST_LINE) for line in [*lines, f"   fix: {self.fix}"])
 

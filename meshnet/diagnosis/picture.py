@@ -1,152 +1,107 @@
-"""An explanation as a picture (SVG 1.1): the hooks as cards from left to right, with the rules that matched."""
+"""Draw an explanation as SVG: the result first, then each packet's path from top to bottom, with one box per hook.
+
+Colours mean the same as in the lab's report: red is a failure, green is a success, and everything else is neutral.
+"""
 
 from __future__ import annotations
 
+from html import escape
+from itertools import groupby
+
+from meshnet.diagnosis.explanation import FAILURES_WORST_FIRST
+from meshnet.model.layout import wrap
+from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable
 
-    from meshnet.diagnosis.explanation import Explanation, Hop, PacketPath
+    from meshnet.diagnosis.explanation import Explanation, PacketPath
 
-LETTER, LINE = 6.6, 16
-"""Width of a letter and height of a line of 11 pixel monospace text."""
-
-MARGIN, GAP, PADDING = 24, 36, 10
-MOST_LETTERS = 46
+# Sizes in pixels. A single narrow column stays readable on a phone.
+WIDTH, MARGIN, PADDING, ARROW_LENGTH = 480, 12, 10, 20
+FONT_SIZE, CHARACTER_WIDTH, LINE_HEIGHT = 13, 7.9, 18
 FONT = "ui-monospace, 'DejaVu Sans Mono', Menlo, Consolas, monospace"
-TABLES = {
-    "raw": "#7c6f9f",
-    "mangle": "#b7791f",
-    "nat": "#2b6cb0",
-    "filter": "#c53030",
-    "security": "#97266d",
-    "": "#4a5568",
-}
-ENDS = {
-    "inbound-proxy": "#2f855a",
-    "outbound-proxy": "#2f855a",
-    "dns-proxy": "#2f855a",
-    "captured": "#2f855a",
-    "direct": "#2b6cb0",
-    "undecided": "#b7791f",
-}
-BAD = "#c53030"
+BLACK, GREY, RED, GREEN = "#1d2129", "#646a75", "#c22d2d", "#1f7a45"
 
 
-class _Card:
-    """One passage through a hook: its name and its lines, as (colour, text, is it the kernel's own)."""
+class _Canvas:
+    """Collects SVG elements, placing each one below the previous one."""
 
-    def __init__(self, hook: str) -> None:
-        self.hook = hook
-        self.lines: list[tuple[str, str, bool]] = []
+    def __init__(self) -> None:
+        self.elements: list[str] = []
+        self.y = MARGIN
 
-    @property
-    def width(self) -> float:
-        longest = max((len(text) for _, text, _ in self.lines), default=0)
-        return max(longest, len(self.hook) + 4, 16) * LETTER + 2 * PADDING
-
-    @property
-    def height(self) -> float:
-        return (len(self.lines) + 1) * LINE + 2 * PADDING
-
-
-def picture(explanation: Explanation) -> str:
-    """Return the SVG of one packet, or of a connection's packets below each other."""
-    flow, end = str(explanation.flow), f"{explanation.result}: {explanation.sentence}"
-    rows = [(path.title, _cards(path), path) for path in explanation.steps]
-    width = max(_row_width(cards) for _, cards, _ in rows)
-    width = max(width, (max(len(flow), len(end)) + 2) * LETTER + 2 * MARGIN)
-    body: list[str] = [_text(MARGIN, MARGIN + 14, flow, "#1a202c", bold=True)]
-    y = MARGIN + 2.0 * LINE
-    for number, (title, cards, path) in enumerate(rows, 1):
-        if title:
-            body.append(_text(MARGIN, y + 12, f"{number}. {title}", "#1a202c"))
-            y += 1.5 * LINE
-        body += _row(cards, path, y)
-        y += max(card.height for card in cards) + GAP / 1.5
-    body.append(_text(MARGIN, y + 6, end, ENDS.get(explanation.result, BAD), bold=True))
-    height = y + LINE + MARGIN / 2
-    head = (
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width:.0f}" height="{height:.0f}" '
-        f'viewBox="0 0 {width:.0f} {height:.0f}" font-family="{_escaped(FONT)}" font-size="11" role="img">'
-    )
-    arrow = (
-        '<defs><marker id="arrow" viewBox="0 0 8 8" refX="7" refY="4" markerWidth="7" markerHeight="7" orient="auto">'
-        '<path d="M0 0 L8 4 L0 8 z" fill="#4a5568"/></marker></defs>'
-    )
-    ground = f'<rect width="{width:.0f}" height="{height:.0f}" fill="#ffffff"/>'
-    named = f"<title>{_escaped(flow)}</title><desc>{_escaped(end)}</desc>"
-    return "\n".join([head, named, arrow, ground, *body, "</svg>", ""])
-
-
-def _cards(path: PacketPath) -> list[_Card]:
-    cards: list[_Card] = []
-    for hop in path.hops:
-        if not cards or cards[-1].hook != hop.hook:
-            cards.append(_Card(hop.hook))
-        cards[-1].lines += _lines(hop)
-    last = _Card("END")
-    last.lines = [("", text, True) for text in _wrapped(f"{path.result}: {path.reason}")]
-    return [*cards, last]
-
-
-def _lines(hop: Hop) -> Iterable[tuple[str, str, bool]]:
-    colour = TABLES.get(hop.table, TABLES[""])
-    if not hop.number:
-        where = f"{hop.table} {hop.chain}: " if hop.table else ""
-        return [(colour, text, True) for text in _wrapped(f"{where}{hop.verdict}")]
-    head = f"{hop.table} {hop.chain}:{hop.number}{f'  mark {hop.mark:#x}' if hop.mark else ''}"
-    return [(colour, head, False), *((colour, f"  {text}", True) for text in _wrapped(hop.rule))]
-
-
-def _wrapped(text: str) -> list[str]:
-    """Lines of at most ``MOST_LETTERS`` letters, broken between words."""
-    lines: list[str] = [""]
-    for word in text.split(" "):
-        if lines[-1] and len(lines[-1]) + 1 + len(word) > MOST_LETTERS:
-            lines.append("")
-        lines[-1] += f" {word}" if lines[-1] else word
-    return lines
-
-
-def _row_width(cards: Sequence[_Card]) -> float:
-    return sum(card.width + GAP for card in cards) - GAP + 2 * MARGIN
-
-
-def _row(cards: Sequence[_Card], path: PacketPath, y: float) -> list[str]:
-    body = []
-    x = float(MARGIN)
-    middle = y + LINE + PADDING / 2
-    for place, card in enumerate(cards):
-        if place:
-            body.append(
-                f'<path d="M{x - GAP + 3:.1f} {middle:.1f} L{x - 3:.1f} {middle:.1f}" stroke="#4a5568" '
-                'stroke-width="1.5" fill="none" marker-end="url(#arrow)"/>'
+    def add_text(self, text: str, colour: str, *, indent: int = 0, bold: bool = False) -> None:
+        """Add text, wrapped to the picture's width. ``indent`` is in pixels."""
+        x = MARGIN + indent
+        weight = ' font-weight="bold"' if bold else ""
+        max_characters = int((WIDTH - MARGIN - PADDING - x) / CHARACTER_WIDTH)
+        for line in wrap(printable(text, MAX_DISPLAY_LENGTH), max_characters):
+            self.elements.append(
+                f'<text x="{x}" y="{self.y + FONT_SIZE}" fill="{colour}"{weight}>{escape(line)}</text>'
             )
-        last = card.hook == "END"
-        colour = ENDS.get(path.result, BAD) if last else "#cbd5e0"
-        fill = "#ffffff" if last else "#f7fafc"
-        body.append(
-            f'<rect x="{x:.1f}" y="{y:.1f}" width="{card.width:.1f}" height="{card.height:.1f}" rx="6" '
-            f'fill="{fill}" stroke="{colour}" stroke-width="{2 if last else 1}"/>'
+            self.y += LINE_HEIGHT
+
+    def add_box(self, title: str, colour: str, entries: Iterable[tuple[str, list[str]]] = ()) -> None:
+        """Add a box with a title. Each entry is a label and the lines to show below that label."""
+        top = self.y
+        self.y += PADDING
+        self.add_text(title, colour, indent=PADDING, bold=True)
+        for label, lines in entries:
+            self.add_text(label, GREY, indent=PADDING)
+            for line in lines:
+                self.add_text(line, BLACK, indent=3 * PADDING)
+        self.y += PADDING
+        self.elements.append(
+            f'<rect x="{MARGIN}" y="{top}" width="{WIDTH - 2 * MARGIN}" height="{self.y - top}" rx="6" '
+            f'fill="none" stroke="{colour}"/>'
         )
-        line = y + PADDING + 11
-        body.append(
-            _text(x + PADDING, line, card.hook if not last else path.end, colour if last else "#1a202c", bold=True)
-        )
-        for shade, text, quiet in card.lines:
-            line += LINE
-            body.append(_text(x + PADDING, line, text, ("#4a5568" if quiet else shade) or "#1a202c"))
-        x += card.width + GAP
-    return body
+
+    def add_arrow(self) -> None:
+        """Add an arrow that points down to the next box."""
+        outline = f"M{WIDTH // 2} {self.y} v{ARROW_LENGTH - 1} m-5 -7 l5 7 l5 -7"
+        self.elements.append(f'<path d="{outline}" stroke="{GREY}" stroke-width="1.5" fill="none"/>')
+        self.y += ARROW_LENGTH
 
 
-def _text(x: float, y: float, text: str, colour: str, *, bold: bool = False) -> str:
-    weight = ' font-weight="bold"' if bold else ""
-    return f'<text x="{x:.1f}" y="{y:.1f}" fill="{colour}"{weight} xml:space="preserve">{_escaped(text)}</text>'
+def draw_explanation(explanation: Explanation) -> str:
+    """Return an SVG document that shows the path of a packet, or of each packet in a connection."""
+    colour = _result_colour(explanation.result)
+    canvas = _Canvas()
+    canvas.add_text(explanation.headline(), colour, bold=True)
+    canvas.add_text(f"packet: {explanation.flow}", BLACK)
+    for number, path in enumerate(explanation.steps, 1):
+        # The simulation stops at the first failure, so only the last step can have failed.
+        step_colour = colour if number == len(explanation.steps) else BLACK
+        canvas.y += LINE_HEIGHT
+        if path.title:
+            canvas.add_text(f"{number}. {path.title}", step_colour, bold=True)
+            canvas.y += PADDING // 2
+        _draw_path(canvas, path, step_colour)
+    title = escape(printable(explanation.headline(), MAX_DISPLAY_LENGTH))
+    return "\n".join(
+        [
+            f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {canvas.y + MARGIN}" width="{WIDTH}" '
+            f'height="{canvas.y + MARGIN}" style="max-width: 100%; height: auto" font-family="{FONT}" '
+            f'font-size="{FONT_SIZE}" role="img">',
+            f'<title>{title}</title><rect width="{WIDTH}" height="{canvas.y + MARGIN}" fill="#ffffff"/>',
+            *canvas.elements,
+            "</svg>\n",
+        ]
+    )
 
 
-def _escaped(text: str) -> str:
-    """For XML text and attributes; control characters, which XML has no form for, are left out."""
-    plain = "".join(letter for letter in text if letter >= " ")
-    return plain.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;").replace('"', "&quot;")
+def _result_colour(result: str) -> str:
+    if result == "undecided":
+        return BLACK
+    return RED if result in FAILURES_WORST_FIRST else GREEN
+
+
+def _draw_path(canvas: _Canvas, path: PacketPath, end_colour: str) -> None:
+    """Draw a box for each hook that the packet passes, and a final box that says where it ends up."""
+    for hook, hops in groupby(path.describe_hops(), key=lambda hop: hop.hook):
+        canvas.add_box(hook, BLACK, [(hop.label, list(hop.lines)) for hop in hops])
+        canvas.add_arrow()
+    cross = "✗ " if end_colour == RED else ""
+    canvas.add_box(f"{cross}the packet {path.reason}", end_colour)

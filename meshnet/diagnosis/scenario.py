@@ -14,8 +14,8 @@ from meshnet.model.cidr import Cidr, format_address, parse_address
 from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.flow import Flow
 from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Route, RoutingRule
+from meshnet.model.layout import table
 from meshnet.model.marks import Mark
-from meshnet.model.text import table
 from meshnet.model.value import replace, value
 from meshnet.rules.conversation import SidecarBehaviour
 from meshnet.rules.iptables import parse_iptables

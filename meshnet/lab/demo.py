@@ -11,8 +11,8 @@ from meshnet.lab.client import Endpoints, HttpConnection
 from meshnet.lab.process import start_application
 from meshnet.lab.scenario import APPLICATION_UID
 from meshnet.lab.topology import ADDRESSES, FAMILIES, Layout, Topology
+from meshnet.model.layout import table
 from meshnet.model.spec import Inbound, Spec
-from meshnet.model.text import table
 from meshnet.model.value import value
 from meshnet.probe.verify import verify
 from meshnet.reconciler.session import Session

@@ -21,7 +21,7 @@ from meshnet.lab.scenario import Application, Row, Scenario, Sidecar, Variant
 from meshnet.lab.testbed import Testbed
 from meshnet.lab.topology import ADDRESSES
 from meshnet.model.errors import MeshnetError, NamespaceError
-from meshnet.model.text import table
+from meshnet.model.layout import table
 from meshnet.model.value import value
 from meshnet.sidecar.envoy import DeclaredPort
 from meshnet.sidecar.process import module_command

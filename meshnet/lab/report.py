@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from meshnet.lab.story import STEP
-from meshnet.model.text import table
+from meshnet.model.layout import table
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

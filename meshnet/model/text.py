@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
 UNKNOWN = "(not meshnet's words:"
 """Begins what stands in a rule of ours for something that meshnet never writes."""
 
@@ -17,15 +13,6 @@ def printable(text: str, longest: int = 60) -> str:
     """Text without control characters, cut to ``longest`` characters."""
     cut = text if len(text) <= longest else text[: longest - 1] + "…"
     return cut if cut.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in cut)
-
-
-def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Return columns as wide as their widest word."""
-    lines = [list(head), *([str(word) for word in row] for row in rows)]
-    widths = [max(len(line[column]) for line in lines) for column in range(len(head))]
-    return "\n".join(
-        "  ".join(word.ljust(width) for word, width in zip(line, widths, strict=True)).rstrip() for line in lines
-    )
 
 
 def split_tokens(line: str) -> list[str]:

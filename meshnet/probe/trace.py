@@ -8,7 +8,7 @@ from meshnet.kernel import links
 from meshnet.kernel.tracing import Tracer
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
-from meshnet.model.text import table
+from meshnet.model.layout import table
 from meshnet.model.value import value
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.reject import Reject

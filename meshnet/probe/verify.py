@@ -10,7 +10,7 @@ import socket
 import time
 
 from meshnet.model.cidr import LOOPBACK
-from meshnet.model.text import table
+from meshnet.model.layout import table
 from meshnet.model.value import value
 from meshnet.probe import craft
 from meshnet.probe.flows import Probe, generate_probes, matches_interface

@@ -30,12 +30,12 @@ def saved(tmp_path: Path) -> str:
     return str(path)
 
 
-def test_the_path_ends_in_a_sentence_and_rules_name_the_spec_s_lines(called: Any, spec_file: str) -> None:
+def test_the_result_comes_first_and_rules_name_the_spec_s_lines(called: Any, spec_file: str) -> None:
     code, out, err = called("explain", spec_file, "--in", "--src", "10.0.0.7", "--dst", "10.0.0.9", "--dport", "80")
     lines = out.splitlines()
     assert (code, err) == (0, "")
-    assert lines[0] == "in by eth0: 10.0.0.7 > 10.0.0.9:80/tcp"
-    assert lines[-1] == "inbound-proxy: the inbound proxy gets it (port 15006); the packet reaches port 15006"
+    assert lines[1] == "packet: in by eth0: 10.0.0.7 > 10.0.0.9:80/tcp"
+    assert lines[0] == "inbound-proxy: intercepted; the packet reaches port 15006"
     tproxy = next(line for line in lines if "TPROXY --on-port" in line)
     assert f"{spec_file}:5" in tproxy and "0x539" in tproxy
 
@@ -69,14 +69,16 @@ def test_flags(called: Any, spec_file: str, words: tuple[str, ...], disposition:
 def test_a_match_that_nobody_knows_is_undecided(called: Any, saved: str) -> None:
     code, out, _ = called("explain", "--rules", saved, "--in")
     assert code == 0
-    assert out.splitlines()[-1].startswith("undecided: unknown; the packet is undecided at rule 1 of mangle PREROUTING")
+    assert out.splitlines()[0].startswith(
+        "undecided: result unknown; the packet is undecided at rule 1 of mangle PREROUTING"
+    )
     assert "note: " in called("explain", "--rules", saved, "--in", "--dst", "fd00::1")[2]
 
 
 def test_a_conversation_says_what_the_application_sees(called: Any, spec_file: str) -> None:
     code, out, err = called("explain", spec_file, "--conversation", "--src", "10.0.0.7", "--dst", "10.0.0.9")
     assert code == 0 and "uid 1337" in err
-    assert out.splitlines()[-1].endswith("gets the connection, by way of the sidecar, and sees 10.0.0.7")
+    assert out.splitlines()[0].endswith("gets the connection, by way of the sidecar, and sees 10.0.0.7")
     answer = data(called("explain", spec_file, "--conversation", "--sidecar", "passthrough", "-o", "json")[1])
     assert answer["app_sees"] == "127.0.0.6" and len(answer["steps"]) == 8
     assert all(set(hop) >= HOPS for hop in answer["hops"])
@@ -123,7 +125,7 @@ def test_a_call_comes_from_where_the_route_says(called: Any, tmp_path: Path) -> 
     path.write_text("*filter\n-A INPUT ! -s 127.0.0.0/8 -d 127.0.0.0/8 -j DROP\nCOMMIT\n")
     for to, source in (("127.0.0.11", "127.0.0.1"), ("192.0.2.2", "192.0.2.2"), ("203.0.113.5", "192.0.2.2")):
         _, out, _ = called("explain", "--rules", str(path), "--out", "--dst", to)
-        assert f": {source} > {to}:80/tcp" in out and out.splitlines()[-1].startswith("direct: ")
+        assert f": {source} > {to}:80/tcp" in out and out.splitlines()[0].startswith("direct: ")
 
 
 @pytest.mark.parametrize(("family", "number"), [("--rules", 8), ("--rules6", 128)])
@@ -132,8 +134,8 @@ def test_a_ping_is_an_echo_request(called: Any, tmp_path: Path, family: str, num
     path.write_text("*filter\nCOMMIT\n")
     to = "192.0.2.2" if number == 8 else "2001:db8::2"
     _, out, _ = called("explain", family, str(path), "--proto", "icmp", "--dst", to)
-    assert f":{number}/icmp" in out.splitlines()[0]
-    assert out.splitlines()[-1] == "direct: not intercepted; the packet reaches the pod"
+    assert f":{number}/icmp" in out.splitlines()[1]
+    assert out.splitlines()[0] == "direct: not intercepted; the packet reaches the pod"
 
 
 def test_a_spec_s_long_lists_are_known(called: Any, tmp_path: Path) -> None:
@@ -210,7 +212,7 @@ def test_scenarios_beside_what_was_measured(called: Any, tmp_path: Path) -> None
         (("--rules", "{spec}"), "pod.yaml:1: expected a table"),
         (("--scenario", "{spec}"), "is not valid JSON"),
         (("--scenario", "{saved}", "--rules", "{saved}"), "--scenario cannot be combined"),
-        (("{spec}", "--conversation", "--proto", "icmp"), "TCP or UDP"),
+        (("{spec}", "--conversation", "--proto", "icmp"), "TCP and UDP"),
     ],
 )
 def test_what_can_t_be_asked(called: Any, spec_file: str, saved: str, words: tuple[str, ...], said: str) -> None:
@@ -356,7 +358,7 @@ def test_every_case_that_nobody_knows_is_named(told: Callable[..., tuple[int, st
     code, _, err = told([SEEN, WRONG], "plain", "one", "two")
     assert code == 2
     assert "unknown case one, two" in err
-    assert "one of plain, wrong" in err
+    assert "one of: plain, wrong" in err
 
 
 def test_rules_that_aren_t_there(told: Callable[..., tuple[int, str, str]]) -> None:

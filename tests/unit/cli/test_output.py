@@ -1,14 +1,19 @@
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+import termios
 from typing import Any
 
+import pytest
 import yaml
 
 from meshnet.cli import output
 from meshnet.diagnosis.finding import Diagnosis, RulePlace
 from meshnet.model.errors import SpecError, UsageError
 from meshnet.reconciler.changes import Difference
-from tests.unit.cli.commands import data
+from tests.unit.cli.commands import HEAD, data
 from tests.unit.simulate.pods import inward
 
 
@@ -52,3 +57,17 @@ def test_yaml_says_everything_out_and_texts_on_lines_of_their_own() -> None:
     assert "script: |\n  one\n  two\n" in text
     assert not text.startswith("---")
     assert list(yaml.safe_load_all(output.yaml_text([{"a": 1}, {"b": "yes"}]))) == [{"a": 1}, {"b": "yes"}]
+
+
+@pytest.mark.parametrize("columns", [60, 80])
+def test_explain_fits_a_real_terminal(columns: int) -> None:
+    controller, terminal = os.openpty()
+    termios.tcsetwinsize(terminal, (24, columns))
+    command = [sys.executable, "-m", "meshnet", "explain", "-", "--in"]
+    with open(controller, "rb", buffering=0) as screen:
+        with open(terminal, "wb") as stdout:
+            subprocess.run(command, input=HEAD.encode(), stdout=stdout, env={}, check=True, timeout=60)
+        lines = screen.read(4096).decode().splitlines()
+    assert lines[0].startswith("inbound-proxy: ")
+    assert any("--tproxy-mark" in line for line in lines)
+    assert max(map(len, lines)) <= columns

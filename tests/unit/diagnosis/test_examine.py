@@ -88,7 +88,7 @@ def measurements():
 def test_what_was_measured_to_go_wrong_is_found_and_nothing_else(item) -> None:
     """ "loop" is a loop, "reset" an answer that never came; what worked has neither."""
     case, measured = item
-    conduct = replace(case.conduct, uid=measured.proxy_uid)
+    conduct = replace(case.behaviour, uid=measured.proxy_uid)
     loopback, eth0 = case.host.links
     links = (loopback, replace(eth0, route_localnet=bool(measured.route_localnet)))
     space = replace(case.host, links=links, assume_listeners=True)
@@ -124,4 +124,4 @@ def test_each_sidecar_of_a_spec_is_examined_unless_one_is_named() -> None:
     assert {one.uid for one in patient_of(subject, PodSettings(), 4)[0].sidecars} == {7, 8}
     assert {one.uid for one in patient_of(subject, PodSettings(sidecar_uid=5), 4)[0].sidecars} == {5}
     found = diagnose(subject, PodSettings())
-    assert found.healthy and found.assumptions[0].startswith("IPv4: the sidecar runs under uid 7, gid 9")
+    assert found.healthy and found.assumptions[0].startswith("IPv4: the sidecar runs as uid 7, gid 9")

@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.diagnosis import explanation
 from meshnet.diagnosis.explanation import (
-    SENTENCES,
+    RESULT_DESCRIPTIONS,
     Explanation,
     PacketPath,
     describe_trace,
@@ -25,6 +25,7 @@ from meshnet.rules.trace import Hop, Trace
 from meshnet.simulate.walk import Pod
 from meshnet.spec.load import load_text
 from tests.unit.cli.commands import HEAD
+from tests.unit.model.test_layout import terminal
 from tests.unit.simulate.pods import CLIENT, CLIENT6, host, inward, number, table, walk
 
 CAPTURE = table(
@@ -50,31 +51,37 @@ def test_there_is_a_sentence_for_every_end_of_a_packet() -> None:
     """The ends are a type for the checker alone, so that they are taken from its text."""
     text = Path(flow.__file__ or "").read_text()
     words = text.partition("Disposition = Literal[")[2].partition("]")[0]
-    assert set(re.findall('"(.+?)"', words)) == {*SENTENCES, "loop", "lost-reply"}
+    assert set(re.findall('"(.+?)"', words)) == {*RESULT_DESCRIPTIONS, "loop", "lost-reply"}
 
 
 def test_a_line_for_each_hop() -> None:
     head, *lines = str(describe_trace(walk(CAPTURE, inward()), subject(CAPTURE))).splitlines()
-    assert head.split() == ["hook", "table", "rule", "words", "verdict", "mark", "from"]
+    assert head == "PREROUTING"
     assert any("PREROUTING:1" in line and "-p tcp -j IN" in line for line in lines)
     assert any("IN:2" in line and "--to-ports 15006" in line for line in lines)
     assert not any("--dport 81" in line for line in lines)
 
 
 def test_no_hop_is_said_too() -> None:
-    assert str(describe_trace(trace(), NOBODY)) == "no rule fits"
+    assert str(describe_trace(trace(), NOBODY)) == "no rule matches"
 
 
-def test_a_long_rule_is_cut_in_the_table_alone() -> None:
+def test_a_long_rule_is_wrapped_on_a_terminal() -> None:
     ports = ",".join(str(20000 + number) for number in range(15))
     rules = table(
         "nat", f"-A PREROUTING -p tcp -m multiport ! --dports {ports} -m mark ! --mark 0x1234/0xffff -j ACCEPT"
     )
     path = describe_trace(walk(rules, inward()), subject(rules))
-    (line,) = (line for line in str(path).splitlines() if "PREROUTING:1" in line)
-    assert "…" in line and "--mark" not in line
-    assert any("--mark" in hop.rule for hop in path.hops)
-    assert explanation.WIDEST_RULE <= 120, "what a terminal has"
+    with terminal(60):
+        text = str(path)
+    assert max(map(len, text.splitlines())) <= 60
+    assert "--mark" in text
+
+
+def test_control_characters_in_a_rule_are_escaped() -> None:
+    rules = table("filter", ":A\x1b[2J - [0:0]", "-A INPUT -j A\x1b[2J", "-A A\x1b[2J -j DROP")
+    text = str(explain(subject(rules), Packet(), PodSettings()))
+    assert "\x1b" not in text and "A\\x1b[2J" in text
 
 
 def test_a_rule_of_a_spec_leads_to_its_line() -> None:
@@ -89,9 +96,9 @@ def test_a_rule_of_a_spec_leads_to_its_line() -> None:
 @pytest.mark.parametrize(
     ("more", "said"),
     [
-        ({"captured": True, "port": 15006, "disposition": "inbound-proxy"}, "the inbound proxy gets it (port 15006);"),
+        ({"captured": True, "port": 15006, "disposition": "inbound-proxy"}, "intercepted (port 15006);"),
         ({"captured": False}, "not intercepted;"),
-        ({"captured": True, "end": "dropped", "disposition": "dropped"}, "it is dropped;"),
+        ({"captured": True, "end": "dropped", "disposition": "dropped"}, "not delivered;"),
     ],
 )
 def test_the_port_is_said_where_a_packet_was_redirected_to_it(more: dict[str, Any], said: str) -> None:
@@ -109,15 +116,15 @@ def test_the_application_sees_the_source_of_what_reaches_it_directly(family: int
 def test_a_hop_of_the_kernel_s_own_has_no_rule() -> None:
     path = describe_trace(trace(hops=(Hop("PREROUTING", "", "routing", 0, None, "local", 0x539),)), NOBODY)
     assert path.hops == (explanation.Hop("PREROUTING", "", "routing", 0, "", "local", 0x539),)
-    assert str(path).splitlines()[1].split() == ["PREROUTING", "routing", "local", "0x539"]
+    assert str(path) == "PREROUTING\n  routing   local, mark 0x539"
 
 
-def test_a_packet_begins_with_its_flow_and_ends_with_its_result() -> None:
+def test_the_result_comes_before_the_packet() -> None:
     found = explain(subject(CAPTURE), Packet(), PodSettings())
     assert (found.result, found.port, found.rules) == ("inbound-proxy", 15006, "saved")
     assert found.hops == found.steps[0].hops
     lines = str(found).splitlines()
-    assert lines[0] == str(found.flow) and lines[-1].startswith("inbound-proxy: the inbound proxy gets it")
+    assert lines[1] == f"packet: {found.flow}" and lines[0].startswith("inbound-proxy: intercepted")
 
 
 def test_a_family_without_rules_is_noted() -> None:
@@ -125,16 +132,17 @@ def test_a_family_without_rules_is_noted() -> None:
     assert (found.result, found.notes) == ("direct", ("saved has no rules for IPv6",))
 
 
-def test_a_connection_s_steps_are_numbered_and_its_end_stands_last() -> None:
+def test_a_connection_shows_its_result_and_then_numbered_steps() -> None:
     found = explain_connection(subject(CAPTURE), Packet(), PodSettings())
-    assert str(found).startswith("1. the client calls 192.0.2.2:80\n   hook ")
-    assert str(found).splitlines()[-1] == f"{found.result}: {found.sentence}"
+    assert re.search(r"\n1\. the client .* 192.0.2.2:80\n   PREROUTING\n", str(found))
+    assert str(found).splitlines()[0] == f"{found.result}: {found.sentence}"
     assert len(found.steps) > 2 and len(found.hops) == sum(len(step.hops) for step in found.steps)
-    with pytest.raises(UsageError, match="TCP or UDP"):
+    with pytest.raises(UsageError, match="TCP and UDP"):
         explain_connection(subject(CAPTURE), Packet(proto="icmp"), PodSettings())
 
 
 def test_a_step_without_rules() -> None:
     path = PacketPath("x", "dropped", 80, None, "dropped", "is gone", "10.0.0.1", "", 0, ())
     text = str(Explanation(inward(), "saved", "dropped", 0, None, "lost", (path, path)))
-    assert text == "1. x\n   no rule fits\n   => is gone\n\n2. x\n   no rule fits\n   => is gone\n\ndropped: lost"
+    step = "x\n   no rule matches\n   => the packet is gone"
+    assert text == f"dropped: lost\npacket: {inward()}\n\n1. {step}\n\n2. {step}"

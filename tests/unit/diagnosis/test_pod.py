@@ -206,5 +206,5 @@ def test_a_mark_and_ports_of_the_flags() -> None:
 
 def test_what_it_was_taken_from_is_said() -> None:
     said = sidecar_behaviour(spec(), Packet(), PodSettings(), 4)[1]
-    assert said.endswith("keeps the client's address, mark 0x539: as the spec says")
-    assert "as far as the rules tell" in sidecar_behaviour(NOBODY, Packet(), PodSettings(), 4)[1]
+    assert said.endswith("address with mark 0x539 (based on the spec)")
+    assert "inferred from the rules" in sidecar_behaviour(NOBODY, Packet(), PodSettings(), 4)[1]
