@@ -272,7 +272,7 @@ def doctor(
 
 def _observe_pod(namespace: Namespace, subject: Subject, active: ActiveRules, envoy_config: File | None) -> ObservedPod:
     """Collect the pod state that ``doctor`` checks: rules, listening sockets, Envoy's config and conntrack usage."""
-    from meshnet.diagnosis.envoy import read_config
+    from meshnet.diagnosis.envoy import parse_envoy_listeners
     from meshnet.diagnosis.observed import ObservedPod
     from meshnet.kernel.sockets import listening_sockets
     from meshnet.probe.envoy_admin import ADMIN_PORTS, fetch_config_dump
@@ -280,12 +280,12 @@ def _observe_pod(namespace: Namespace, subject: Subject, active: ActiveRules, en
 
     sockets = listening_sockets(namespace)
     if envoy_config is not None:
-        envoy = read_config(*read_text(envoy_config, "config dump"))
+        envoy = parse_envoy_listeners(*read_text(envoy_config, "config dump"))
     else:
         ports = {listener.port for listener in sockets if listener.transport == "tcp"}
         text = fetch_config_dump(namespace, [port for port in ADMIN_PORTS if port in ports])
         try:
-            envoy = read_config(text, "Envoy's admin port") if text else ()
+            envoy = parse_envoy_listeners(text, "Envoy's admin port") if text else ()
         except UsageError:
             envoy = ()  # the program on this port is not Envoy
     return ObservedPod(subject, sockets, envoy, conntrack_usage(namespace), active.foreign_tables)

@@ -1,4 +1,4 @@
-"""``doctor``: why a pod isn't reachable, or what is wrong with rules in a file."""
+"""``meshnet doctor``: diagnose a running pod or the rules in a file."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 @click.argument("file", metavar="[FILE]", required=False)
 @rules_options
 @netns_options
-@click.option("--envoy-config", metavar="FILE", help="Envoy's config_dump; by default its admin port is asked.")
+@click.option("--envoy-config", metavar="FILE", help="Read Envoy's config_dump from FILE instead of its admin port.")
 @click.option("--thorough", is_flag=True, help="Also search for rules that no packet reaches. Implies -v.")
-@click.option("--strict", is_flag=True, help="Exit with 1 for warnings too, and not only for errors.")
-@click.option("-v", "--verbose", is_flag=True, help="Show what is untidy but does no harm, and what was assumed.")
+@click.option("--strict", is_flag=True, help="Exit with code 1 on warnings as well as errors.")
+@click.option("-v", "--verbose", is_flag=True, help="Also show harmless findings, packet paths and assumptions.")
 @rules_backend_option
 @pod_options
 @output_option
@@ -44,9 +44,11 @@ def doctor(
 ) -> int:
     """Find out why a pod isn't reachable, or why its traffic bypasses the proxy.
 
-    With --netns or --pid, doctor compares the rules in force in the pod with its routes, its listening sockets and the
-    proxy's configuration. It changes nothing. With FILE it examines a spec, or rules that iptables-save, iptables -S,
-    iptables -L -n -v or nft list ruleset have printed; that needs no root.
+    With --netns or --pid, doctor checks the pod's active rules against its routes, its listening sockets and the
+    proxy's configuration. It changes nothing.
+
+    With FILE, doctor checks a spec or the saved output of iptables-save, iptables -S, iptables -L -n -v or
+    nft list ruleset. This does not need root.
 
     Exit code 1 means that traffic is lost or bypasses the proxy.
 
@@ -61,4 +63,4 @@ def doctor(
     verbose = verbose or options["thorough"]
     output.print_notes(diagnosis.notes + (diagnosis.assumptions if verbose else ()))
     output.print_result(diagnosis, output_format, diagnosis.text(verbose=verbose))
-    return EXIT_NEGATIVE if diagnosis.of("error", *(("warning",) if strict else ())) else EXIT_OK
+    return EXIT_NEGATIVE if diagnosis.with_severity("error", *(("warning",) if strict else ())) else EXIT_OK

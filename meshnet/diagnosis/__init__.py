@@ -1,1 +1,1 @@
-"""Checks on rules, saved or in force, whoever wrote them: one file for one family of findings."""
+"""Explain, compare and check netfilter rules, from a file or a running pod, whichever tool wrote them."""

@@ -1,4 +1,4 @@
-"""What Envoy's ``config_dump`` says of its listeners: where they wait, and which marks and addresses they use."""
+"""Parse the listeners in Envoy's ``config_dump``: their addresses, ports and packet marks."""
 
 from __future__ import annotations
 
@@ -12,13 +12,17 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from typing import Any
 
-MOST_LISTENERS = 1000
+MAX_LISTENERS = 1000
 ORIGINAL_DST, ORIGINAL_SRC = "envoy.filters.listener.original_dst", "envoy.filters.listener.original_src"
 
 
 @value
 class EnvoyListener:
-    """``original_source``: it calls the application from the client's address, with ``mark`` on its packets."""
+    """One listener in Envoy's configuration.
+
+    With ``original_source``, Envoy connects to the application from the client's address and sets ``mark`` on the
+    packets.
+    """
 
     name: str
     address: str
@@ -29,18 +33,22 @@ class EnvoyListener:
     mark: int = 0
 
 
-def read_config(text: str, name: str) -> tuple[EnvoyListener, ...]:
-    """The listeners in a ``config_dump``, or in a bootstrap file as JSON. UsageError for anything else."""
+def parse_envoy_listeners(text: str, name: str) -> tuple[EnvoyListener, ...]:
+    """Return the listeners in a ``config_dump`` or a JSON bootstrap file.
+
+    Raises UsageError if the text is neither. ``name`` identifies the input in that error.
+    """
     try:
         document = json.loads(text)
-        found = [_listener(item) for item in _listeners(document)]
+        listeners = [_parse_listener(config) for config in _listener_configs(document)]
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-        hint = "save it with: curl -s localhost:15000/config_dump"
-        raise UsageError(f"{name} is no configuration of Envoy", hint=hint) from error
-    return tuple(found[:MOST_LISTENERS])
+        hint = "get Envoy's configuration with: curl -s localhost:15000/config_dump"
+        raise UsageError(f"{name} is not a valid Envoy configuration in JSON format", hint=hint) from error
+    return tuple(listeners[:MAX_LISTENERS])
 
 
-def _listeners(document: Any) -> Iterator[dict[str, Any]]:
+def _listener_configs(document: Any) -> Iterator[dict[str, Any]]:
+    """Yield the JSON object of each static or active dynamic listener."""
     yield from document.get("static_resources", {}).get("listeners", ())
     for part in document.get("configs", ()):
         for item in part.get("static_listeners", ()):
@@ -50,15 +58,15 @@ def _listeners(document: Any) -> Iterator[dict[str, Any]]:
                 yield item["active_state"]["listener"]
 
 
-def _listener(item: dict[str, Any]) -> EnvoyListener:
-    where = item["address"].get("socket_address", {})
-    filters = {one.get("name"): one.get("typed_config", {}) for one in item.get("listener_filters", ())}
+def _parse_listener(config: dict[str, Any]) -> EnvoyListener:
+    address = config["address"].get("socket_address", {})
+    filters = {entry.get("name"): entry.get("typed_config", {}) for entry in config.get("listener_filters", ())}
     return EnvoyListener(
-        str(item.get("name", "")),
-        str(where.get("address", "")),
-        int(where.get("port_value", 0)),
-        bool(item.get("transparent")),
-        ORIGINAL_DST in filters or bool(item.get("use_original_dst")),
+        str(config.get("name", "")),
+        str(address.get("address", "")),
+        int(address.get("port_value", 0)),
+        bool(config.get("transparent")),
+        ORIGINAL_DST in filters or bool(config.get("use_original_dst")),
         ORIGINAL_SRC in filters,
         int(filters.get(ORIGINAL_SRC, {}).get("mark", 0)),
     )

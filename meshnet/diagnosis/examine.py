@@ -1,22 +1,22 @@
-"""What ``doctor`` checks: a running pod, or rules in a file, and in which order."""
+"""Run the checks of ``meshnet doctor`` on a running pod or on rules from a file."""
 
 from __future__ import annotations
 
-from meshnet.diagnosis.calls import own_calls, stories
-from meshnet.diagnosis.checks.connections import connections
-from meshnet.diagnosis.checks.identity import identities
-from meshnet.diagnosis.checks.listener import listeners
-from meshnet.diagnosis.checks.lost_reply import lost_replies, undecided
-from meshnet.diagnosis.checks.marks import marks
-from meshnet.diagnosis.checks.redirect_loop import redirect_loops
-from meshnet.diagnosis.checks.redirection import redirection
-from meshnet.diagnosis.checks.two_backends import two_backends
-from meshnet.diagnosis.checks.unreachable_rule import unreachable_rules
-from meshnet.diagnosis.finding import Diagnosis, in_namespace
-from meshnet.diagnosis.mesh import mesh_of, setup_of
+from meshnet.diagnosis.checks.connections import check_conntrack_usage
+from meshnet.diagnosis.checks.identity import check_identities
+from meshnet.diagnosis.checks.listener import check_listeners
+from meshnet.diagnosis.checks.lost_reply import check_lost_replies, is_undecided
+from meshnet.diagnosis.checks.marks import check_marks
+from meshnet.diagnosis.checks.redirect_loop import check_redirect_loops
+from meshnet.diagnosis.checks.redirection import check_redirection
+from meshnet.diagnosis.checks.two_backends import check_backends
+from meshnet.diagnosis.checks.unreachable_rule import check_unreachable_rules
+from meshnet.diagnosis.context import CheckContext
+from meshnet.diagnosis.finding import Diagnosis, with_command_prefix
+from meshnet.diagnosis.mesh import describe_setup, detect_mesh
 from meshnet.diagnosis.packet import Packet
-from meshnet.diagnosis.patient import Patient
 from meshnet.diagnosis.pod import PodSettings, proxy_ports, sidecar_behaviour, simulated_host
+from meshnet.diagnosis.samples import simulate_connections, simulate_sidecar_packets
 from meshnet.model.value import replace
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.tproxy import Tproxy
@@ -31,78 +31,80 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.rules.ruleset import RuleSet
 
-POD_CHECKS = (listeners, redirection, identities, marks, connections)
-"""The checks of a running pod; what is said first is most often the cause."""
+POD_CHECKS = (check_listeners, check_redirection, check_identities, check_marks, check_conntrack_usage)
+"""Checks for a running pod, ordered so that the most likely root cause is reported first."""
 
 SEVERITIES = ("error", "warning", "note")
 
 
 def diagnose(subject: Subject, settings: PodSettings, *, thorough: bool = False) -> Diagnosis:
-    """Check the rules of a spec or a file. RulesError for rules that no kernel loads.
+    """Check the rules of a spec or a file. Raises RulesError if the kernel would reject them.
 
-    ``thorough``: search for rules that no packet reaches, which takes long for large rule sets.
+    With ``thorough``, also search for unreachable rules, which is slow for large rule sets.
     """
     findings: list[Finding] = []
     notes, assumptions = list(subject.notes), []
     for rules in subject.rules:
-        patient, note = patient_of(subject, settings, rules.family)
-        found, doubts = examine(patient, thorough=thorough)
-        findings += found
-        notes += doubts
-        assumptions += [f"IPv{rules.family}: {note}"] if redirects(rules) else []
-    return replace(_diagnosis(subject, findings, notes), assumptions=tuple(assumptions))
+        context, note = build_context(subject, settings, rules.family)
+        family_findings, family_notes = examine(context, thorough=thorough)
+        findings += family_findings
+        notes += family_notes
+        assumptions += [f"IPv{rules.family}: {note}"] if has_redirect_rule(rules) else []
+    return replace(_build_diagnosis(subject, findings, notes), assumptions=tuple(assumptions))
 
 
 def diagnose_pod(
     pod: ObservedPod,
     settings: PodSettings,
-    intercepting: Mapping[Family, Mapping[str, int]],
+    mesh_rule_counts: Mapping[Family, Mapping[str, int]],
     *,
     thorough: bool = False,
     prefix: str = "",
 ) -> Diagnosis:
-    """Check a running pod. ``intercepting`` counts the rules of a mesh by family and backend.
+    """Check a running pod and return the findings.
 
-    ``prefix`` begins commands that are run in the pod's namespace.
+    ``mesh_rule_counts`` is the number of mesh rules per family and backend. ``prefix``, such as ``ip netns exec pod``,
+    is prepended to suggested commands so that they run in the pod's namespace.
     """
     findings = [finding for check in POD_CHECKS for finding in check(pod)]
-    findings += two_backends(intercepting)
+    findings += check_backends(mesh_rule_counts)
     notes = list(pod.subject.notes)
-    mesh = mesh_of(pod)
+    mesh = detect_mesh(pod)
     is_broken = any(finding.severity == "error" for finding in findings)
     for rules in pod.subject.rules:
-        patient, _ = patient_of(pod.subject, _observed(pod, settings, rules.family), rules.family)
-        # How another mesh's proxy calls the application from the client's address isn't known well enough.
-        is_known = (mesh is not None and mesh.name == "meshnet") or not patient.sidecars[0].uses_client_address
-        calls = is_known and not is_broken and rules.family in pod.families
-        found, doubts = examine(patient, thorough=thorough, calls=calls)
-        findings += found
-        notes += doubts
-    findings = [in_namespace(finding, prefix) for finding in findings]
-    return _diagnosis(pod.subject, findings, notes, setup_of(pod))
+        context, _ = build_context(pod.subject, _with_observed_proxy(pod, settings, rules.family), rules.family)
+        # We cannot reliably simulate another mesh's proxy when it connects from the client's address.
+        can_simulate = (mesh is not None and mesh.name == "meshnet") or not context.sidecars[0].uses_client_address
+        check_connections = can_simulate and not is_broken and rules.family in pod.families
+        family_findings, family_notes = examine(context, thorough=thorough, check_connections=check_connections)
+        findings += family_findings
+        notes += family_notes
+    findings = [with_command_prefix(finding, prefix) for finding in findings]
+    return _build_diagnosis(pod.subject, findings, notes, describe_setup(pod))
 
 
-def _diagnosis(subject: Subject, findings: list[Finding], notes: list[str], setup: str = "") -> Diagnosis:
-    once: dict[object, Finding] = {}
+def _build_diagnosis(subject: Subject, findings: list[Finding], notes: list[str], setup: str = "") -> Diagnosis:
+    """Build a Diagnosis: drop duplicate findings, merge identical IPv4 and IPv6 findings, and sort by severity."""
+    unique: dict[object, Finding] = {}
     for finding in findings:
-        once.setdefault((finding.kind, finding.family, finding.where or finding.summary), finding)
-    both: dict[object, Finding] = {}
-    for finding in once.values():
-        text = (finding.kind, finding.summary, finding.why, finding.fix)
-        both[text] = replace(finding, family=None) if text in both else finding
-    ordered = sorted(both.values(), key=lambda finding: SEVERITIES.index(finding.severity))
+        unique.setdefault((finding.kind, finding.family, finding.where or finding.summary), finding)
+    merged: dict[object, Finding] = {}
+    for finding in unique.values():
+        key = (finding.kind, finding.summary, finding.why, finding.fix)
+        merged[key] = replace(finding, family=None) if key in merged else finding
+    ordered = sorted(merged.values(), key=lambda finding: SEVERITIES.index(finding.severity))
     return Diagnosis(subject.name, tuple(ordered), tuple(notes), setup)
 
 
-def _observed(pod: ObservedPod, settings: PodSettings, family: Family) -> PodSettings:
-    """Return the settings with the identity and ports of the proxy that is running, unless they name others."""
-    ports = {call.inbound: call.port for call in pod.interceptions(family)}
+def _with_observed_proxy(pod: ObservedPod, settings: PodSettings, family: Family) -> PodSettings:
+    """Return ``settings`` with unset fields filled in from the running proxy: its ports, uid, gid and mark."""
+    ports = {interception.direction: interception.port for interception in pod.interceptions(family)}
     proxy = next((item.process for item in pod.sockets if item.port in ports.values() and item.process), None)
     envoy = next((item for item in pod.envoy if item.original_source), None)
     return replace(
         settings,
-        inbound_port=ports.get(True) if settings.inbound_port is None else settings.inbound_port,
-        outbound_port=ports.get(False) if settings.outbound_port is None else settings.outbound_port,
+        inbound_port=ports.get("inbound") if settings.inbound_port is None else settings.inbound_port,
+        outbound_port=ports.get("outbound") if settings.outbound_port is None else settings.outbound_port,
         sidecar_uid=proxy.uid if proxy and settings.sidecar_uid is None else settings.sidecar_uid,
         sidecar_gid=proxy.gid if proxy and settings.sidecar_gid is None else settings.sidecar_gid,
         sidecar="original-source" if envoy and settings.sidecar is None else settings.sidecar,
@@ -110,34 +112,34 @@ def _observed(pod: ObservedPod, settings: PodSettings, family: Family) -> PodSet
     )
 
 
-def patient_of(subject: Subject, settings: PodSettings, family: Family) -> tuple[Patient, str]:
-    """Return what is examined for one family, and a sentence about the sidecar that was assumed.
+def build_context(subject: Subject, settings: PodSettings, family: Family) -> tuple[CheckContext, str]:
+    """Return the check context for one family, and a note that describes the assumed sidecar.
 
-    Unless the settings name one, each identity that the spec lists is a sidecar.
+    Every sidecar uid and gid in the spec is checked, unless ``settings`` selects one.
     """
     packet = Packet()
-    first, note = sidecar_behaviour(subject, packet, settings, family)
-    sidecars = [first]
+    default_sidecar, note = sidecar_behaviour(subject, packet, settings, family)
+    sidecars = [default_sidecar]
     if subject.spec is not None:
-        listed = subject.spec.sidecar
-        sidecars += [replace(first, uid=uid) for uid in listed.uids if settings.sidecar_uid is None]
-        sidecars += [replace(first, gid=gid) for gid in listed.gids if settings.sidecar_gid is None]
+        identity = subject.spec.sidecar
+        sidecars += [replace(default_sidecar, uid=uid) for uid in identity.uids if settings.sidecar_uid is None]
+        sidecars += [replace(default_sidecar, gid=gid) for gid in identity.gids if settings.sidecar_gid is None]
     if subject.host is not None:
         hosts = [("", subject.host)]
     else:
-        known = settings.route_localnet
+        configured = settings.route_localnet
         hosts = [
-            (f"route_localnet={int(one)}", simulated_host(subject, packet, settings, route_localnet=one))
-            for one in ((False, True) if known is None else (known,))
+            (f"route_localnet={int(enabled)}", simulated_host(subject, packet, settings, route_localnet=enabled))
+            for enabled in ((False, True) if configured is None else (configured,))
         ]
     proxies = proxy_ports(subject, settings)
-    return Patient(
+    return CheckContext(
         subject.ruleset(family), tuple(hosts), tuple(dict.fromkeys(sidecars)), proxies, subject.host is None, subject
     ), note
 
 
-def redirects(rules: RuleSet) -> bool:
-    """Whether any rule redirects traffic to a listener."""
+def has_redirect_rule(rules: RuleSet) -> bool:
+    """Return whether any rule has a REDIRECT or TPROXY target."""
     targets = (rule.target for rule in rules.rules())
     return any(
         isinstance(target, Tproxy) or (isinstance(target, Translate) and target.kind == "REDIRECT")
@@ -145,23 +147,37 @@ def redirects(rules: RuleSet) -> bool:
     )
 
 
-def examine(patient: Patient, *, thorough: bool = True, calls: bool = True) -> tuple[list[Finding], list[str]]:
-    """Return loops and lost replies, with ``thorough`` rules that no packet reaches, and notes on what is unknown."""
+def examine(
+    context: CheckContext, *, thorough: bool = True, check_connections: bool = True
+) -> tuple[list[Finding], list[str]]:
+    """Check one family's rules. Return the findings, and notes about anything that could not be decided.
+
+    ``check_connections`` looks for redirect loops and lost replies. ``thorough`` looks for unreachable rules.
+    """
     findings: list[Finding] = []
     notes: list[str] = []
-    if calls and redirects(patient.rules):
-        told, own = tuple(stories(patient)), tuple(own_calls(patient))
-        family = patient.rules.family
-        doubts = dict.fromkeys(
-            f"IPv{family}: {item.flow}: {item.story.sentence}" for item in told if undecided(item.story)
+    if check_connections and has_redirect_rule(context.rules):
+        simulated, sidecar_packets = tuple(simulate_connections(context)), tuple(simulate_sidecar_packets(context))
+        family = context.rules.family
+        undecided_notes = dict.fromkeys(
+            f"IPv{family}: {item.flow}: {item.conversation.sentence}"
+            for item in simulated
+            if is_undecided(item.conversation)
         )
         notes += [
-            *list(doubts)[:1],
-            *([f"IPv{family}: and {len(doubts) - 1} more such calls"] if len(doubts) > 1 else []),
+            *list(undecided_notes)[:1],
+            *(
+                [f"IPv{family}: {len(undecided_notes) - 1} more connections are also undecided"]
+                if len(undecided_notes) > 1
+                else []
+            ),
         ]
-        findings += [*redirect_loops(patient, told, own), *lost_replies(patient, told)]
+        findings += [
+            *check_redirect_loops(context, simulated, sidecar_packets),
+            *check_lost_replies(context, simulated),
+        ]
     if thorough:
-        unreachable, more = unreachable_rules(patient)
+        unreachable, reachability_notes = check_unreachable_rules(context)
         findings += unreachable
-        notes += more
+        notes += reachability_notes
     return findings, notes

@@ -1,4 +1,4 @@
-"""What a check finds: a value that says what is wrong, where, why, and what to do."""
+"""The results of ``meshnet doctor``: findings, and the diagnosis that collects them."""
 
 from __future__ import annotations
 
@@ -16,14 +16,15 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
     Severity = Literal["error", "warning", "note"]
-    """Traffic is lost or passes the proxy by; it will be under a condition that the finding names; only untidy."""
+    """error: traffic is lost or bypasses the proxy. warning: that happens under some condition. note: harmless."""
 
 
 @value
-class RulePlace:
-    """A rule and where it stands: the ``number``-th of its chain, on ``line`` of the text that it was read from.
+class RuleLocation:
+    """A rule and its location.
 
-    ``origin`` is the path in the spec that it comes from, and ``place`` the file and line of that.
+    ``number`` is its position in the chain, starting at 1, and ``line`` is its line in the parsed text. For a rule
+    compiled from a spec, ``origin`` is the spec field and ``place`` is that field's file and line.
     """
 
     family: Family
@@ -42,11 +43,11 @@ class RulePlace:
 
 @value
 class Finding:
-    """One thing that is wrong (``summary``), the evidence and the consequence (``why``), and what to do (``fix``).
+    """One problem (``summary``), its evidence and consequence (``why``), and how to solve it (``fix``).
 
-    ``kind`` is a word for programs, such as ``wrong-port``. ``family`` is None if it is about both.
-    ``where`` is the rule to look at, None if one is missing; ``taken_by`` are the rules that take all its packets.
-    ``steps`` are the packets that show it, and ``deciding`` is the number of the one that matters, from 1.
+    ``kind`` is a stable code such as ``wrong-port``. ``family`` is None if both IPv4 and IPv6 are affected.
+    ``where`` is the rule at fault, if any. For a shadowed rule, ``taken_by`` lists the rules that shadow it.
+    ``steps`` are the packets that demonstrate the problem. ``deciding`` is the step where it occurs, starting at 1.
     """
 
     kind: str
@@ -54,8 +55,8 @@ class Finding:
     summary: str
     why: tuple[str, ...]
     fix: str
-    where: RulePlace | None = None
-    taken_by: tuple[RulePlace, ...] = ()
+    where: RuleLocation | None = None
+    taken_by: tuple[RuleLocation, ...] = ()
     steps: tuple[PacketPath, ...] = ()
     deciding: int = 0
     severity: Severity = "error"
@@ -64,40 +65,41 @@ class Finding:
         return self.text()
 
     def text(self, *, verbose: bool = False) -> str:
-        """Return the finding for a person. ``verbose``: with every packet that shows it."""
+        """Format the finding for display. With ``verbose``, include the packets that demonstrate it."""
         family = f" (IPv{self.family})" if self.family else ""
         lines = [f"{self.severity}{family}: {self.summary} [{self.kind}]"]
         if self.where is not None:
-            lines.append(f"   {_line(self.where)}")
+            lines.append(f"   {_format_rule(self.where)}")
         lines += [f"   {line}" for line in self.why]
-        lines += [f"     {_line(rule)}" for rule in self.taken_by]
+        lines += [f"     {_format_rule(rule)}" for rule in self.taken_by]
         for number, step in enumerate(self.steps if verbose else (), 1):
             lines.append(f"   {number}. {step.title}: the packet {step.reason}")
             if number == self.deciding:
                 lines += step.format_hops("      ").splitlines()
-        # Names in a pod may hold any characters, also those that control a terminal.
-        return "\n".join(printable(line, LONGEST_LINE) for line in [*lines, f"   fix: {self.fix}"])
+        # Names read from a pod may contain terminal control characters.
+        return "\n".join(printable(line, MAX_LINE_LENGTH) for line in [*lines, f"   fix: {self.fix}"])
 
 
-def _line(at: RulePlace) -> str:
-    return f"{at.table} {at.chain}:{at.number}  {at.rule}{f'  ({at.place})' if at.place else ''}"
+def _format_rule(location: RuleLocation) -> str:
+    source = f"  ({location.place})" if location.place else ""
+    return f"{location.table} {location.chain}:{location.number}  {location.rule}{source}"
 
 
-LONGEST_LINE = 2000
-COMMAND = re.compile(r"(?<![\w-])(ip6?tables -t|sysctl -w|ip (?:-[46] )?(?:rule|route) (?:add|del|replace))")
+MAX_LINE_LENGTH = 2000
+COMMAND_PATTERN = re.compile(r"(?<![\w-])(ip6?tables -t|sysctl -w|ip (?:-[46] )?(?:rule|route) (?:add|del|replace))")
 
 
-def in_namespace(finding: Finding, prefix: str) -> Finding:
-    """Return a finding whose commands can be run from outside of the pod, with ``prefix`` before each."""
-    return replace(finding, fix=COMMAND.sub(lambda match: prefix + match[1], finding.fix))
+def with_command_prefix(finding: Finding, prefix: str) -> Finding:
+    """Return the finding with ``prefix``, such as ``ip netns exec pod``, before each command in its fix."""
+    return replace(finding, fix=COMMAND_PATTERN.sub(lambda match: prefix + match[1], finding.fix))
 
 
 @value
 class Diagnosis:
-    """The findings about some rules, errors first; it iterates over them.
+    """The findings for one pod or rule set, errors first. Iterating yields the findings.
 
-    ``setup`` is the mesh that set the pod up, how traffic is redirected, and the proxy. ``notes`` say what could not be
-    judged, and ``assumptions`` what was taken for granted.
+    ``rules`` names the file or namespace that was checked. ``setup`` summarises the mesh, the interception mode and the
+    proxy. ``notes`` list anything that could not be checked, and ``assumptions`` describe the assumed sidecar.
     """
 
     rules: str
@@ -109,9 +111,10 @@ class Diagnosis:
     @property
     def healthy(self) -> bool:
         """Whether there are neither errors nor warnings."""
-        return not self.of("error", "warning")
+        return not self.with_severity("error", "warning")
 
-    def of(self, *severities: Severity) -> tuple[Finding, ...]:
+    def with_severity(self, *severities: Severity) -> tuple[Finding, ...]:
+        """Return the findings that have one of the given severities."""
         return tuple(finding for finding in self.findings if finding.severity in severities)
 
     def __iter__(self) -> Iterator[Finding]:
@@ -124,11 +127,11 @@ class Diagnosis:
         return self.text()
 
     def text(self, *, verbose: bool = False) -> str:
-        """Return the findings for a person. ``verbose``: with those that are only notes."""
-        shown = self.findings if verbose else self.of("error", "warning")
+        """Format the findings for display. Findings of severity "note" are shown only with ``verbose``."""
+        shown = self.findings if verbose else self.with_severity("error", "warning")
         hidden = len(self.findings) - len(shown)
         lines = [f"{self.rules}: {self.setup}\n"] if self.setup else []
         lines += [f"{finding.text(verbose=verbose)}\n" for finding in shown] or ["no problem found"]
         if hidden:
-            lines.append(f"{hidden} thing{'s' if hidden > 1 else ''} to tidy up: meshnet doctor -v")
+            lines.append(f"{hidden} harmless finding{'s' if hidden > 1 else ''} hidden (use -v to show)")
         return "\n".join(lines).rstrip("\n")

@@ -9,7 +9,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from meshnet.diagnosis.finding import RulePlace
+    from meshnet.diagnosis.finding import RuleLocation
     from meshnet.model.flow import Flow
     from meshnet.rules.conversation import SidecarBehaviour
 
@@ -25,7 +25,7 @@ class FailureGroup:
     flow: Flow
     sidecar: SidecarBehaviour
     setting: str
-    where: RulePlace | None
+    where: RuleLocation | None
     sentence: str
     steps: tuple[Step, ...]
     similar_count: int = 0

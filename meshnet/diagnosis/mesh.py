@@ -1,4 +1,4 @@
-"""Which mesh set a pod up, known by the names of its chains and tables."""
+"""Detect which service mesh set up a pod from the names of its chains and tables."""
 
 from __future__ import annotations
 
@@ -19,34 +19,34 @@ MESHES = (
     ("CONSUL_PROXY_", "Consul"),
     ("CILIUM_", "Cilium"),
 )
-"""The beginning of a chain's or table's name, and whose it is. The first one that fits counts."""
+"""Pairs of (chain or table name prefix, mesh name). The first match wins."""
 
 
 @value
 class Mesh:
-    """``prefix`` begins the names of its chains."""
+    """A service mesh and the prefix of its chain names."""
 
     name: str
     prefix: str
 
 
-def mesh_of(pod: ObservedPod) -> Mesh | None:
+def detect_mesh(pod: ObservedPod) -> Mesh | None:
     """Return the mesh that a pod belongs to, or None."""
     tables = [table for rules in pod.subject.rules for table in rules.tables]
     names = {chain.name for table in tables for chain in table.chains}
-    names |= {table.name.partition(" ")[2] for table in tables}
+    names |= {table.name.partition(" ")[2] for table in tables}  # nftables tables are named like "inet meshnet"
     return next((Mesh(name, prefix) for prefix, name in MESHES if any(n.startswith(prefix) for n in names)), None)
 
 
-def setup_of(pod: ObservedPod) -> str:
-    """Return a line such as ``Istio sidecar, REDIRECT, proxy envoy (uid 1337)``; empty without mesh and proxy."""
-    mesh = mesh_of(pod)
-    calls = [call for family in pod.families for call in pod.interceptions(family)]
-    modes = dict.fromkeys("TPROXY" if call.is_tproxy else "REDIRECT" for call in calls)
+def describe_setup(pod: ObservedPod) -> str:
+    """Return a line such as ``Istio sidecar, REDIRECT, proxy envoy (uid 1337)``, or "" for a pod without a mesh."""
+    mesh = detect_mesh(pod)
+    interceptions = [interception for family in pod.families for interception in pod.interceptions(family)]
+    modes = dict.fromkeys("TPROXY" if interception.is_tproxy else "REDIRECT" for interception in interceptions)
     proxy = next((f"proxy {process.name} (uid {process.uid})" for process in pod.proxies), "")
-    if mesh is None and not calls and not proxy:
+    if mesh is None and not interceptions and not proxy:
         return ""
-    if not proxy and any(socket.port == call.port for socket in pod.sockets for call in calls):
+    if not proxy and any(socket.port == interception.port for socket in pod.sockets for interception in interceptions):
         proxy = "proxy outside of the pod"
     parts = (
         mesh.name if mesh else "no known mesh",

@@ -1,10 +1,10 @@
-"""A running pod: the rules in force, and the sockets, processes and routes that these rules have to fit."""
+"""A snapshot of a running pod: its active rules, routes, sockets and processes."""
 
 from __future__ import annotations
 
 from functools import cached_property
 
-from meshnet.diagnosis.patient import Patient
+from meshnet.diagnosis.context import CheckContext
 from meshnet.model.cidr import ADDRESS_BITS, parse_address
 from meshnet.model.flow import Flow
 from meshnet.model.value import value
@@ -27,31 +27,44 @@ if TYPE_CHECKING:
     from meshnet.model.sockets import ListeningSocket, Process
     from meshnet.rules.trace import Hop, Trace
 
-PROXIES = ("envoy", "pilot-agent", "linkerd2-proxy", "linkerd-proxy", "kuma-dp", "consul-dataplan", "ztunnel")
-"""Names of a sidecar's processes; the kernel cuts them after 15 letters."""
+PROXY_PROCESS_NAMES = (
+    "envoy",
+    "pilot-agent",
+    "linkerd2-proxy",
+    "linkerd-proxy",
+    "kuma-dp",
+    "consul-dataplan",
+    "ztunnel",
+)
+"""Process names of known sidecars. The kernel truncates names to 15 characters."""
 
-NOBODY = 54321
-"""A user and group that no rule names."""
+UNMATCHED_ID = 54321
+"""A uid and gid that rules are unlikely to match, used to simulate an ordinary application."""
 
-MOST_PORTS = 20
+MAX_SAMPLES = 20
+LOOPBACK_ADDRESSES = {4: range(0x7F000000, 0x80000000), 6: range(2)}
+"""127.0.0.0/8 for IPv4, and :: and ::1 for IPv6."""
 
 
 @value
 class Interception:
-    """A call that rules send to a proxy: by which interface it comes or goes, and its path."""
+    """A simulated connection that the rules redirect to a proxy.
+
+    ``link`` is the interface that it arrives on, or "" if it is outbound.
+    """
 
     link: str
     inbound: bool
     trace: Trace
 
     @property
-    def way(self) -> str:
+    def direction(self) -> str:
         return "inbound" if self.inbound else "outbound"
 
     @property
     def hop(self) -> Hop:
-        """The last rule that redirects."""
-        return [hop for hop in self.trace.hops if redirects(hop)][-1]
+        """The last hop of the trace that redirects the packet."""
+        return [hop for hop in self.trace.hops if is_redirect(hop)][-1]
 
     @property
     def is_tproxy(self) -> bool:
@@ -59,141 +72,174 @@ class Interception:
 
     @property
     def port(self) -> int:
-        """The port that the listener should have."""
+        """The port that the connection is redirected to."""
         target = self.hop.rule.target if self.hop.rule is not None else None
         return target.port if isinstance(target, Tproxy) and target.port else self.trace.port
 
 
 class ObservedPod:
-    """``tracked`` is how many connections conntrack has, and how many fit in. ``unread`` are tables of nftables whose
-    rules aren't known."""
+    """A running pod, with methods that simulate sample connections through its rules.
+
+    ``conntrack_usage`` is (current entries, maximum entries). ``unparsed_tables`` names the nftables tables whose rules
+    meshnet did not parse.
+    """
 
     def __init__(
         self,
         subject: Subject,
         sockets: tuple[ListeningSocket, ...] = (),
         envoy: tuple[EnvoyListener, ...] = (),
-        tracked: tuple[int, int] = (0, 0),
-        unread: tuple[str, ...] = (),
+        conntrack_usage: tuple[int, int] = (0, 0),
+        unparsed_tables: tuple[str, ...] = (),
     ) -> None:
         assert subject.host is not None
         self.subject = subject
         self.host: Host = subject.host
         self.sockets = sockets
         self.envoy = envoy
-        self.tracked = tracked
-        self.unread = unread
+        self.conntrack_usage = conntrack_usage
+        self.unparsed_tables = unparsed_tables
         self._pod = Pod(subject.rules, self.host)
 
     @cached_property
     def families(self) -> tuple[Family, ...]:
-        """The families in which others can reach the pod."""
+        """The address families in which the pod has an address other than loopback or link-local."""
         both: tuple[Family, ...] = (4, 6)
         return tuple(family for family in both if any(True for _ in self.links(family)))
 
     def links(self, family: Family) -> Iterator[tuple[Link, int, int]]:
-        """Yield interfaces with an address of the pod, and another address of the same network for a client."""
+        """Yield (interface, pod address, made-up client address in the same subnet) for each usable interface."""
         for link in self.host.links:
-            for item in link.addresses:
-                is_link_local = family == 6 and item.number >> 118 == 0xFE80 >> 6
-                if link.name != "lo" and item.family == family and not is_link_local:
-                    network = (
-                        item.number >> (ADDRESS_BITS[family] - item.prefix) << (ADDRESS_BITS[family] - item.prefix)
-                    )
-                    yield link, item.number, network + 1 if item.number != network + 1 else network + 2
+            for address in link.addresses:
+                is_link_local = family == 6 and address.number >> 118 == 0xFE80 >> 6  # fe80::/10
+                if link.name != "lo" and address.family == family and not is_link_local:
+                    host_bits = ADDRESS_BITS[family] - address.prefix
+                    network = address.number >> host_bits << host_bits
+                    yield link, address.number, network + 1 if address.number != network + 1 else network + 2
                     break
 
-    def inbound(self, family: Family) -> Iterator[tuple[str, Trace]]:
-        """Yield a client's calls by each interface, to ports that rules name or something listens on."""
-        ports = [item.port for item in self.sockets if item.transport == "tcp" and family in item.families]
-        for link, pod, client in self.links(family):
-            for port in list(dict.fromkeys((80, *ports, *self._named(family, Port))))[:MOST_PORTS]:
-                yield link.name, self._pod.walk(Flow("in", family, "tcp", client, pod, port, link.name))
+    def trace_inbound(self, family: Family) -> Iterator[tuple[str, Trace]]:
+        """Simulate client connections on each interface, and yield (interface name, trace) for each.
 
-    def outbound(
-        self, family: Family, uid: int = NOBODY, gid: int = NOBODY, groups: tuple[int, ...] = (), mark: int = 0
+        The destinations are port 80, the listening ports, and the ports that the rules match on.
+        """
+        ports = [socket.port for socket in self.sockets if socket.transport == "tcp" and family in socket.families]
+        for link, pod_address, client in self.links(family):
+            for port in list(dict.fromkeys((80, *ports, *self._sample_destinations(family, Port))))[:MAX_SAMPLES]:
+                yield link.name, self._pod.walk(Flow("in", family, "tcp", client, pod_address, port, link.name))
+
+    def trace_outbound(
+        self,
+        family: Family,
+        uid: int = UNMATCHED_ID,
+        gid: int = UNMATCHED_ID,
+        groups: tuple[int, ...] = (),
+        mark: int = 0,
     ) -> Trace | None:
-        """Return the path of a call to a server outside, whose calls are redirected if any are; None if the pod has no
-        address of this family."""
+        """Simulate a connection to an external server. Return None if the pod has no address in this family."""
         if family not in self.families:
             return None
-        return self._call(family, *self._server[family], uid, gid, groups, mark)
+        return self._trace_connection(family, *self._sample_servers[family], uid, gid, groups, mark)
 
-    def _call(
+    def _trace_connection(
         self, family: Family, server: int, port: int, uid: int, gid: int, groups: tuple[int, ...] = (), mark: int = 0
     ) -> Trace:
-        link, pod, _ = next(self.links(family))
-        return self._pod.walk(Flow("out", family, "tcp", pod, server, port, link.name, uid, gid, mark, groups=groups))
+        """Simulate the first packet of a TCP connection from the pod to ``server``."""
+        link, pod_address, _ = next(self.links(family))
+        return self._pod.walk(
+            Flow("out", family, "tcp", pod_address, server, port, link.name, uid, gid, mark, groups=groups)
+        )
 
     @cached_property
-    def _server(self) -> dict[Family, tuple[int, int]]:
-        """A server outside for each family, as (address, port): one that calls are redirected to, if there is any."""
-        found: dict[Family, tuple[int, int]] = {}
+    def _sample_servers(self) -> dict[Family, tuple[int, int]]:
+        """The (address, port) of a sample external server per family, preferably one whose traffic is intercepted."""
+        by_family: dict[Family, tuple[int, int]] = {}
         for family in self.families:
-            servers = [parse_address(REMOTE_ADDRESS[family])[1], *self._named(family, Address)]
-            calls = [(server, port) for server in servers for port in (443, 80, *self._named(family, Port))]
-            redirected = (call for call in calls if is_captured(self._call(family, *call, NOBODY, NOBODY)))
-            found[family] = next(redirected, calls[0])
-        return found
+            servers = [parse_address(REMOTE_ADDRESS[family])[1], *self._sample_destinations(family, Address)]
+            candidates = [
+                (server, port) for server in servers for port in (443, 80, *self._sample_destinations(family, Port))
+            ]
+            redirected = (
+                endpoint
+                for endpoint in candidates
+                if is_intercepted(self._trace_connection(family, *endpoint, UNMATCHED_ID, UNMATCHED_ID))
+            )
+            by_family[family] = next(redirected, candidates[0])
+        return by_family
 
-    def _named(self, family: Family, kind: type[Address | Port]) -> list[int]:
-        """Return an address or port in each range of destinations that the rules name, but for loopback."""
+    def _sample_destinations(self, family: Family, kind: type[Address | Port]) -> list[int]:
+        """Return one address or port from each destination range that the rules match on, except loopback addresses."""
         matches = (match for rule in self.subject.ruleset(family).rules() for match in rule.matches)
         spans = [
             span for match in matches if isinstance(match, kind) and match.side == "destination" for span in match.spans
         ]
-        loopback = range(0x7F000000, 0x80000000) if family == 4 else range(2)
-        values = [first + (first < last) for first, last in spans]
-        return list(dict.fromkeys(item for item in values if kind is Port or item not in loopback))[:MOST_PORTS]
+        loopback = LOOPBACK_ADDRESSES[family]
+        # The first value of a range may be a network address, so prefer the second.
+        values = [min(first + 1, last) for first, last in spans]
+        return list(dict.fromkeys(item for item in values if kind is Port or item not in loopback))[:MAX_SAMPLES]
 
-    def outbound_of(self, family: Family, process: Process, mark: int = 0) -> Trace | None:
-        return self.outbound(family, process.uid, process.gid, process.groups, mark)
+    def trace_outbound_from(self, family: Family, process: Process, mark: int = 0) -> Trace | None:
+        """Simulate a connection to an external server with the uid and groups of ``process``."""
+        return self.trace_outbound(family, process.uid, process.gid, process.groups, mark)
 
     def interceptions(self, family: Family) -> tuple[Interception, ...]:
-        """Return the calls that are redirected, one for each listener, direction and interface."""
+        """Return one redirected sample connection per proxy port, direction and interface."""
         return self._interceptions[family]
 
     @cached_property
     def _interceptions(self) -> dict[Family, tuple[Interception, ...]]:
-        found: dict[Family, tuple[Interception, ...]] = {4: (), 6: ()}
+        """The redirected sample connections of each family."""
+        by_family: dict[Family, tuple[Interception, ...]] = {4: (), 6: ()}
         for family in self.families:
-            calls = [Interception(link, True, trace) for link, trace in self.inbound(family) if is_captured(trace)]
-            call = self.outbound(family)
-            calls += [Interception("", False, call)] if call is not None and is_captured(call) else []
-            found[family] = tuple({(item.link, item.port): item for item in reversed(calls)}.values())[::-1]
-        return found
+            redirected = [
+                Interception(link, True, trace) for link, trace in self.trace_inbound(family) if is_intercepted(trace)
+            ]
+            outbound = self.trace_outbound(family)
+            redirected += (
+                [Interception("", False, outbound)] if outbound is not None and is_intercepted(outbound) else []
+            )
+            # Keep the first connection for each interface and port.
+            unique = {(item.link, item.port): item for item in reversed(redirected)}
+            by_family[family] = tuple(reversed(unique.values()))
+        return by_family
 
     @cached_property
     def proxies(self) -> tuple[Process, ...]:
-        """The processes that rules send traffic to, and those with the name of a sidecar."""
+        """The processes that listen on a port that traffic is redirected to, or that have a known sidecar name."""
         ports = {item.port for family in self.families for item in self.interceptions(family)}
-        held = [socket for socket in self.sockets if socket.process is not None]
-        found = [socket.process for socket in held if socket.port in ports]
-        found += [socket.process for socket in held if socket.process and socket.process.name in PROXIES]
-        return tuple(dict.fromkeys(process for process in found if process is not None))
+        sockets = [socket for socket in self.sockets if socket.process is not None]
+        processes = [socket.process for socket in sockets if socket.port in ports]
+        processes += [
+            socket.process for socket in sockets if socket.process and socket.process.name in PROXY_PROCESS_NAMES
+        ]
+        return tuple(dict.fromkeys(process for process in processes if process is not None))
 
     @cached_property
     def applications(self) -> tuple[Process, ...]:
-        """The other processes that listen for TCP."""
-        found = (item.process for item in self.sockets if item.transport == "tcp" and item.process not in self.proxies)
-        return tuple(dict.fromkeys(process for process in found if process is not None))
+        """The processes that listen on a TCP port and are not proxies."""
+        processes = (
+            socket.process
+            for socket in self.sockets
+            if socket.transport == "tcp" and socket.process not in self.proxies
+        )
+        return tuple(dict.fromkeys(process for process in processes if process is not None))
 
-    def patient(self, family: Family) -> Patient:
-        """Return the rules of one family, to name a rule by its place."""
-        return Patient(self.subject.ruleset(family), (("", self.host),), (), subject=self.subject)
+    def check_context(self, family: Family) -> CheckContext:
+        """Return a check context for one family, without sidecars, for looking up rules."""
+        return CheckContext(self.subject.ruleset(family), (("", self.host),), (), subject=self.subject)
 
     @cached_property
     def keeps_client_address(self) -> bool:
-        """Whether the rules lead replies back to a proxy that calls the application from the client's address."""
-        return any(saves_mark(rule) for held in self.subject.rules for rule in held.rules())
+        """Whether the rules expect the proxy to connect from the client's address, judging by CONNMARK --save-mark."""
+        return any(saves_mark(rule) for rule_set in self.subject.rules for rule in rule_set.rules())
 
 
-def redirects(hop: Hop) -> bool:
-    """Whether a rule hands the packet to a listener in this namespace."""
+def is_redirect(hop: Hop) -> bool:
+    """Return whether the hop's rule has a REDIRECT or TPROXY target."""
     target = hop.rule.target if hop.rule is not None else None
     return isinstance(target, Tproxy) or (isinstance(target, Translate) and target.kind == "REDIRECT")
 
 
-def is_captured(trace: Trace) -> bool:
-    """Whether a rule redirects the packet, wherever it ends."""
-    return any(map(redirects, trace.hops))
+def is_intercepted(trace: Trace) -> bool:
+    """Return whether any rule redirects the packet, even if it is dropped later."""
+    return any(map(is_redirect, trace.hops))

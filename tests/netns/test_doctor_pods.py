@@ -1,4 +1,4 @@
-"""``doctor`` on pods with real rules and real listeners: healthy ones, and each way in which one can be broken."""
+"""Run doctor on healthy and broken pods with real rules and real listeners."""
 
 from __future__ import annotations
 
@@ -43,20 +43,24 @@ class Sidecar(Servers):
     def application(self, uid: int = 1000) -> None:
         self.start("webapp", uid, 8080)
 
-    def envoy(self, uid: int = 1337, *ports: int, **more: object) -> None:
-        self.start("envoy", uid, *(ports or (15001, 15006)), **more)  # type: ignore[arg-type]
+    def envoy(self, uid: int = 1337, *ports: int, **options: object) -> None:
+        self.start("envoy", uid, *(ports or (15001, 15006)), **options)  # type: ignore[arg-type]
 
-    def found(self, *severities: str, **more: object) -> dict[str, str]:
-        """The kinds of the findings with their summaries."""
-        diagnosis = meshnet.doctor(netns=self.pod.name, **more)  # type: ignore[arg-type]
+    def findings(self, *severities: str, **options: object) -> dict[str, str]:
+        """Run doctor and return the text of each finding by kind."""
+        diagnosis = meshnet.doctor(netns=self.pod.name, **options)  # type: ignore[arg-type]
         assert isinstance(diagnosis, Diagnosis)
-        return {one.kind: str(one) for one in diagnosis if one.severity in (severities or ("error", "warning"))}
+        return {
+            finding.kind: str(finding)
+            for finding in diagnosis
+            if finding.severity in (severities or ("error", "warning"))
+        }
 
 
 @pytest.fixture
 def sidecar(pod: Pod) -> Iterator[Sidecar]:
-    with Sidecar(pod) as made:
-        yield made
+    with Sidecar(pod) as servers:
+        yield servers
 
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
@@ -93,7 +97,7 @@ def test_the_proxy_listens_on_another_port(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.application()
     sidecar.envoy(1337, 15001, 15016)
-    text = sidecar.found()["wrong-port"]
+    text = sidecar.findings()["wrong-port"]
     assert "15006" in text and "15016" in text and "envoy" in text
 
 
@@ -101,56 +105,56 @@ def test_the_proxy_is_stopped(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.application()
     sidecar.envoy()
-    assert not sidecar.found()
+    assert not sidecar.findings()
     sidecar.stop(1)
-    assert set(sidecar.found()) == {"no-proxy"}
+    assert set(sidecar.findings()) == {"no-proxy"}
 
 
 def test_the_proxy_listens_on_loopback_only(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.envoy(addresses=("127.0.0.1", "::1"))
-    assert set(sidecar.found()) == {"listener-address"}, "outbound traffic is redirected to 127.0.0.1, which is fine"
+    assert set(sidecar.findings()) == {"listener-address"}, "outbound traffic is redirected to 127.0.0.1, which is fine"
 
 
 def test_the_proxy_listens_for_one_family_only(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.envoy(addresses=("0.0.0.0",))
-    assert set(sidecar.found()) == {"listener-family"}
+    assert set(sidecar.findings()) == {"listener-family"}
 
 
-def test_the_listener_isn_t_transparent(sidecar: Sidecar) -> None:
+def test_listener_is_not_transparent(sidecar: Sidecar) -> None:
     sidecar.set_up(TPROXY)
     sidecar.envoy(net_admin=True)
-    assert set(sidecar.found()) == {"not-transparent"}
+    assert set(sidecar.findings()) == {"not-transparent"}
 
 
 def test_the_proxy_lacks_a_capability(sidecar: Sidecar) -> None:
     sidecar.set_up(f"{HEAD}inbound: {{mode: redirect}}\n")
     sidecar.envoy()
-    assert set(sidecar.found()) == {"no-net-admin"}
+    assert set(sidecar.findings()) == {"no-net-admin"}
 
 
 def test_the_proxy_runs_as_root(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.application()
     sidecar.envoy(0)
-    text = sidecar.found()["loop"]
+    text = sidecar.findings()["loop"]
     assert "uid 0" in text and "uid 1337" in text
 
 
-def test_the_application_runs_as_the_proxy_s_user(sidecar: Sidecar) -> None:
+def test_application_runs_as_proxy_user(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.application(1337)
     sidecar.envoy()
-    found = sidecar.found()
-    assert set(found) == {"bypass"} and "webapp" in found["bypass"]
+    findings = sidecar.findings()
+    assert set(findings) == {"bypass"} and "webapp" in findings["bypass"]
 
 
-def test_the_proxy_s_group_is_a_supplementary_one(sidecar: Sidecar) -> None:
+def test_exempt_group_is_only_supplementary(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.application()
     sidecar.envoy(200, groups=(1337,))
-    assert "supplementary" in sidecar.found()["loop"]
+    assert "supplementary" in sidecar.findings()["loop"]
 
 
 def envoy_config(path: Path, mark: int) -> str:
@@ -167,17 +171,17 @@ def envoy_config(path: Path, mark: int) -> str:
 def test_envoy_sets_another_mark(sidecar: Sidecar, tmp_path: Path) -> None:
     sidecar.set_up(TPROXY)
     sidecar.envoy(transparent=True, net_admin=True)
-    assert "0x53a" in sidecar.found(envoy_config=envoy_config(tmp_path / "dump", 1338))["envoy-mark"]
-    assert not sidecar.found(envoy_config=envoy_config(tmp_path / "dump", 1337))
+    assert "0x53a" in sidecar.findings(envoy_config=envoy_config(tmp_path / "dump", 1338))["envoy-mark"]
+    assert not sidecar.findings(envoy_config=envoy_config(tmp_path / "dump", 1337))
 
 
-def test_a_policy_rule_that_is_there_three_times(sidecar: Sidecar) -> None:
+def test_duplicate_policy_rules(sidecar: Sidecar) -> None:
     sidecar.set_up(TPROXY)
     sidecar.envoy(transparent=True, net_admin=True)
     for _ in range(3):
         run(sidecar.pod.pod, "ip", "rule", "add", "fwmark", "0x7", "lookup", "77")
-    assert not sidecar.found()
-    assert "3 times" in sidecar.found("note")["duplicate-rule"]
+    assert not sidecar.findings()
+    assert "3 times" in sidecar.findings("note")["duplicate-rule"]
 
 
 def test_a_policy_rule_without_a_mask(sidecar: Sidecar) -> None:
@@ -187,23 +191,23 @@ def test_a_policy_rule_without_a_mask(sidecar: Sidecar) -> None:
     pod = sidecar.pod.pod
     run(pod, "ip", "rule", "del", "priority", "109")
     run(pod, "ip", "rule", "add", "fwmark", "0x539", "lookup", "133")
-    assert not sidecar.found()
+    assert not sidecar.findings()
     run(pod, "iptables", "-t", "mangle", "-A", "OUTPUT", "-j", "MARK", "--or-mark", "0x4000")
-    assert "the answer has mark 0x4539, and the policy rule looks for 0x539" in sidecar.found()["lost-reply"]
+    assert "the reply has mark 0x4539 but the policy rule matches 0x539" in sidecar.findings()["lost-reply"]
 
 
 def test_a_lost_policy_rule(sidecar: Sidecar) -> None:
     sidecar.set_up(TPROXY)
     sidecar.envoy(transparent=True, net_admin=True)
     run(sidecar.pod.pod, "ip", "rule", "del", "priority", "109")
-    assert "ip -4 rule add fwmark 0x539/0xfff lookup 133" in sidecar.found()["no-policy-rule"]
+    assert "ip -4 rule add fwmark 0x539/0xfff lookup 133" in sidecar.findings()["no-policy-rule"]
 
 
 def test_a_sysctl_that_breaks_tproxy(sidecar: Sidecar) -> None:
     sidecar.set_up(TPROXY)
     sidecar.envoy(transparent=True, net_admin=True)
     links.write_sysctl(sidecar.pod.pod, "net.ipv4.conf.all.src_valid_mark", 1)
-    text = sidecar.found()["dropped"]
+    text = sidecar.findings()["dropped"]
     assert "martian source" in text
     assert f"ip netns exec {sidecar.pod.name} sysctl -w net.ipv4.conf.all.src_valid_mark=0" in text
 
@@ -211,7 +215,7 @@ def test_a_sysctl_that_breaks_tproxy(sidecar: Sidecar) -> None:
 def test_a_proxy_that_listens_for_outbound_traffic_only(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.envoy(1337, 15001)
-    assert set(sidecar.found()) == {"no-listener"}
+    assert set(sidecar.findings()) == {"no-listener"}
 
 
 MESHES = {
@@ -240,7 +244,7 @@ def test_healthy_pods_of_other_meshes(sidecar: Sidecar, name: str, variant: str)
         sidecar.start("linkerd2-proxy", uid, *ports)
     sidecar.application()
     if name == "Istio ambient":  # its proxy is in another pod, and only its sockets are here
-        with Foreign(pod, *ports):
+        with ExternalListeners(pod, *ports):
             diagnosis = meshnet.doctor(netns=sidecar.pod.name)
     else:
         diagnosis = meshnet.doctor(netns=sidecar.pod.name)
@@ -293,14 +297,14 @@ def test_istio_with_tables_of_nftables(sidecar: Sidecar) -> None:
     assert diagnosis.setup == "Istio sidecar with nftables, REDIRECT, proxy envoy (uid 1337)"
 
 
-def test_a_table_that_isn_t_read_may_redirect(sidecar: Sidecar) -> None:
+def test_unparsed_table_may_redirect(sidecar: Sidecar) -> None:
     run(sidecar.pod.pod, "nft", "add table inet mesh")
     sidecar.envoy()
-    assert "unless table inet mesh redirects it" in sidecar.found("warning")["not-redirected"]
+    assert "table inet mesh, which may still redirect it" in sidecar.findings("warning")["not-redirected"]
 
 
-class Foreign:
-    """Sockets in a namespace that a process of another one holds: this test."""
+class ExternalListeners:
+    """Listening sockets in the pod that belong to a process outside it, namely this test."""
 
     def __init__(self, namespace: Namespace, *ports: int) -> None:
         with namespace.entered():
@@ -308,32 +312,32 @@ class Foreign:
                 socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True) for port in ports
             ]
 
-    def __enter__(self) -> Foreign:
+    def __enter__(self) -> ExternalListeners:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for one in self._sockets:
-            one.close()
+        for listener in self._sockets:
+            listener.close()
 
 
 def test_a_rule_before_the_jump(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.envoy()
     run(sidecar.pod.pod, "iptables", "-t", "nat", "-I", "OUTPUT", "-p", "tcp", "-j", "ACCEPT")
-    text = sidecar.found()["earlier-rule"]
+    text = sidecar.findings()["earlier-rule"]
     assert f"ip netns exec {sidecar.pod.name} iptables -t nat -D OUTPUT 1" in text
 
 
 def test_one_family_is_redirected(sidecar: Sidecar) -> None:
     sidecar.set_up(ISTIO.replace(", ipv6", ""))
     sidecar.envoy()
-    assert set(sidecar.found()) == {"one-family"}
+    assert set(sidecar.findings()) == {"one-family"}
 
 
 def test_no_rules_at_all(sidecar: Sidecar) -> None:
     sidecar.application()
     sidecar.envoy()
-    assert set(sidecar.found()) == {"not-redirected"}
+    assert set(sidecar.findings()) == {"not-redirected"}
 
 
 def test_half_a_rule_set(sidecar: Sidecar) -> None:
@@ -341,29 +345,29 @@ def test_half_a_rule_set(sidecar: Sidecar) -> None:
     sidecar.envoy()
     for tool in ("iptables", "ip6tables"):
         run(sidecar.pod.pod, tool, "-t", "nat", "-F", "OUTPUT")
-    assert "outbound traffic" in sidecar.found()["half-rules"]
+    assert "outbound traffic" in sidecar.findings()["half-rules"]
 
 
 def test_rules_on_two_backends(sidecar: Sidecar) -> None:
     sidecar.set_up(backend="iptables-nft")
     sidecar.envoy()
     run(sidecar.pod.pod, "iptables-legacy", "-t", "nat", "-A", "PREROUTING", "-p", "tcp", "-j", "REDIRECT")
-    assert "two-backends" in sidecar.found("warning")
+    assert "two-backends" in sidecar.findings("warning")
 
 
-def test_a_card_that_is_excluded_in_one_table_only(sidecar: Sidecar) -> None:
+def test_interface_excluded_in_one_table_only(sidecar: Sidecar) -> None:
     sidecar.pod.second()
     sidecar.set_up(TPROXY)
     sidecar.envoy(transparent=True, net_admin=True)
     run(sidecar.pod.pod, "iptables", "-t", "nat", "-I", "PREROUTING", "-i", "eth1", "-j", "RETURN")
-    assert "eth1" in sidecar.found()["half-excluded"]
+    assert "eth1" in sidecar.findings()["half-excluded"]
 
 
-def test_others_marks_are_overwritten(sidecar: Sidecar) -> None:
+def test_foreign_marks_are_overwritten(sidecar: Sidecar) -> None:
     sidecar.set_up(f"{TPROXY}marks: {{mask: 0xffffffff}}\n")
     sidecar.envoy(transparent=True, net_admin=True)
     run(sidecar.pod.pod, "iptables", "-N", "KUBE-FIREWALL")
-    assert "kube-proxy" in sidecar.found("warning")["mark-collision"]
+    assert "kube-proxy" in sidecar.findings("warning")["mark-collision"]
 
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])

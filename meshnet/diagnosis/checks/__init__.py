@@ -1,1 +1,1 @@
-"""The checks of `meshnet doctor`: one file for each, and each yields findings."""
+"""The checks of ``meshnet doctor``, one per module."""

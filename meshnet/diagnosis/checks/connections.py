@@ -1,4 +1,4 @@
-"""Whether the connection-tracking table has room."""
+"""Check whether the connection-tracking table is running out of space."""
 
 from __future__ import annotations
 
@@ -10,18 +10,19 @@ if TYPE_CHECKING:
 
     from meshnet.diagnosis.observed import ObservedPod
 
-NEARLY_FULL = 0.9
+NEARLY_FULL_RATIO = 0.9
 
 
-def connections(pod: ObservedPod) -> Iterator[Finding]:
+def check_conntrack_usage(pod: ObservedPod) -> Iterator[Finding]:
     """Yield a finding if the table is full or nearly so."""
-    count, most = pod.tracked
-    if most and count >= NEARLY_FULL * most:
+    count, limit = pod.conntrack_usage
+    if limit and count >= NEARLY_FULL_RATIO * limit:
+        state = "full" if count >= limit else "nearly full"
         yield Finding(
             "conntrack-full",
             None,
-            f"the connection-tracking table is {'full' if count >= most else 'nearly full'}: {count} of {most} entries",
-            ("new connections are dropped once it is full (nf_conntrack: table full in the kernel's log)",),
-            f"sysctl -w net.netfilter.nf_conntrack_max={2 * most} on the node",
-            severity="error" if count >= most else "warning",
+            f"the connection-tracking table is {state}: {count} of {limit} entries",
+            ("new connections are dropped once it is full (the kernel logs 'nf_conntrack: table full')",),
+            f"sysctl -w net.netfilter.nf_conntrack_max={2 * limit} on the node",
+            severity="error" if count >= limit else "warning",
         )

@@ -1,9 +1,9 @@
-"""Whether the proxy, the rules and the policy rules agree on marks, and leave those of others alone."""
+"""Check that the proxy, the rules and the policy rules agree on packet marks, and that other tools' marks survive."""
 
 from __future__ import annotations
 
 from meshnet.diagnosis.finding import Finding
-from meshnet.diagnosis.mesh import mesh_of
+from meshnet.diagnosis.mesh import detect_mesh
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.value import replace
 from meshnet.rules.extensions.connmark import HasConnectionMark, restores_mark
@@ -17,92 +17,98 @@ if TYPE_CHECKING:
     from meshnet.diagnosis.observed import ObservedPod
     from meshnet.model.cidr import Family
 
-OTHERS = {
+FOREIGN_MARKS = {
     "ts-": ("Tailscale", 0xFF0000),
     "KUBE-": ("kube-proxy", 0xC000),
     "cali-": ("Calico", 0xFFFF0000),
     "CILIUM_": ("Cilium", 0xF00),
 }
-"""The beginnings of chains, whose they are, and the bits of marks that these use by default."""
+"""Maps a chain name prefix to the tool that owns such chains and the mark bits that it uses by default."""
 
 
-def marks(pod: ObservedPod) -> Iterator[Finding]:
-    """Yield findings about marks that don't fit together, and about policy rules that are there several times."""
+def check_marks(pod: ObservedPod) -> Iterator[Finding]:
+    """Yield findings for mismatched or colliding marks, and for duplicate policy rules."""
     for family in pod.families:
-        yield from _no_policy_rule(pod, family)
-        yield from _envoy(pod, family)
-        yield from _collisions(pod, family)
-    yield from _duplicates(pod)
+        yield from _check_policy_rules(pod, family)
+        yield from _check_envoy_mark(pod, family)
+        yield from _check_collisions(pod, family)
+    yield from _check_duplicate_rules(pod)
 
 
-def _no_policy_rule(pod: ObservedPod, family: Family) -> Iterator[Finding]:
-    """Yield the mark that rules give to replies and that no policy rule looks for."""
+def _check_policy_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
+    """Yield a finding for each mark that is restored on replies but not matched by any policy rule."""
     matches = [match for rule in pod.subject.ruleset(family).rules() if restores_mark(rule) for match in rule.matches]
-    asked = [match for match in matches if isinstance(match, HasConnectionMark) and not match.negated]
-    known = [item for item in pod.host.lookups if item.family == family and item.mark]
-    mesh = mesh_of(pod)
-    again = "meshnet apply with the pod's spec, or " if mesh is not None and mesh.name == "meshnet" else ""
-    for mark, mask in dict.fromkeys((number, match.mask) for match in asked for number in match.numbers):
-        if not any(item.mark and item.mark.matches(mark) for item in known):
+    mark_matches = [match for match in matches if isinstance(match, HasConnectionMark) and not match.negated]
+    policy_rules = [item for item in pod.host.lookups if item.family == family and item.mark]
+    mesh = detect_mesh(pod)
+    reapply_hint = (
+        "run meshnet apply with the pod's spec, or run: " if mesh is not None and mesh.name == "meshnet" else ""
+    )
+    for mark, mask in dict.fromkeys((number, match.mask) for match in mark_matches for number in match.numbers):
+        if not any(item.mark and item.mark.matches(mark) for item in policy_rules):
             ip = f"ip -{family}"
             yield Finding(
                 "no-policy-rule",
                 family,
-                f"replies get mark {mark:#x}, and no policy rule leads them back to the proxy",
-                (f"{ip} rule shows no fwmark {mark:#x}", "inbound connections time out: the replies leave by eth0"),
-                f"{again}{ip} rule add fwmark {mark:#x}/{mask:#x} lookup 133; "
+                f"replies get mark {mark:#x}, but no policy rule routes them back to the proxy",
+                (f"{ip} rule shows no fwmark {mark:#x}", "inbound connections time out: the replies leave via eth0"),
+                f"{reapply_hint}{ip} rule add fwmark {mark:#x}/{mask:#x} lookup 133; "
                 f"{ip} route replace local {'0.0.0.0/0' if family == 4 else '::/0'} dev lo table 133",
             )
 
 
-def _envoy(pod: ObservedPod, family: Family) -> Iterator[Finding]:
-    """Yield the mark that Envoy sets on its calls to the application, if the rules look for others."""
+def _check_envoy_mark(pod: ObservedPod, family: Family) -> Iterator[Finding]:
+    """Yield a finding if Envoy marks its connections to the application with a mark that no rule matches."""
     matches = [match for rule in pod.subject.ruleset(family).rules() for match in rule.matches]
-    asked = [match for match in matches if isinstance(match, HasMark | HasConnectionMark) and not match.negated]
+    mark_matches = [match for match in matches if isinstance(match, HasMark | HasConnectionMark) and not match.negated]
     for mark in {item.mark for item in pod.envoy if item.original_source}:
-        if asked and not any(mark & match.mask in match.numbers for match in asked):
-            numbers = dict.fromkeys(f"{number:#x}" for match in asked for number in match.numbers)
+        if mark_matches and not any(mark & match.mask in match.numbers for match in mark_matches):
+            numbers = dict.fromkeys(f"{number:#x}" for match in mark_matches for number in match.numbers)
             yield Finding(
                 "envoy-mark",
                 family,
-                f"Envoy sets mark {mark:#x} on calls to the application, and the rules look for {' or '.join(numbers)}",
-                ("replies to these calls don't come back to Envoy", "inbound connections time out"),
-                f"set mark: {int(next(iter(numbers)), 16)} in Envoy's filter envoy.filters.listener.original_src",
+                f"Envoy sets mark {mark:#x} on connections to the application, "
+                f"but the rules match {' or '.join(numbers)}",
+                ("the application's replies are not routed back to Envoy", "inbound connections time out"),
+                f"set mark: {int(next(iter(numbers)), 16)} in the envoy.filters.listener.original_src filter",
             )
 
 
-def _collisions(pod: ObservedPod, family: Family) -> Iterator[Finding]:
-    """Yield other software in the same namespace whose marks the mesh's rules overwrite."""
+def _check_collisions(pod: ObservedPod, family: Family) -> Iterator[Finding]:
+    """Yield a finding for each other tool in the namespace whose mark bits the mesh's rules overwrite."""
     chains = [chain for table in pod.subject.ruleset(family).tables for chain in table.chains]
-    present = {prefix for prefix in OTHERS if any(chain.name.startswith(prefix) for chain in chains)}
-    own = [rule.target for chain in chains if not chain.name.startswith(tuple(OTHERS)) for rule in chain.rules]
-    changed = [target.mask for target in own if isinstance(target, SetMark | Tproxy) and target.mask]
+    present = {prefix for prefix in FOREIGN_MARKS if any(chain.name.startswith(prefix) for chain in chains)}
+    mesh_targets = [
+        rule.target for chain in chains if not chain.name.startswith(tuple(FOREIGN_MARKS)) for rule in chain.rules
+    ]
+    written_masks = [target.mask for target in mesh_targets if isinstance(target, SetMark | Tproxy) and target.mask]
     for prefix in sorted(present):
-        name, bits = OTHERS[prefix]
-        if mask := next((mask for mask in changed if mask & bits), 0):
+        name, bits = FOREIGN_MARKS[prefix]
+        if mask := next((mask for mask in written_masks if mask & bits), 0):
             yield Finding(
                 "mark-collision",
                 family,
-                f"the rules overwrite marks of {name}",
+                f"the rules overwrite {name}'s packet marks",
                 (
                     f"they change the bits {mask:#x} of a packet's mark, and {name} uses {bits:#x}",
-                    f"packets that {name} has marked before are treated as if they had no mark",
+                    f"packets that {name} has already marked lose that mark",
                 ),
-                f"use a mask without these bits, such as {FULL_MASK & 0xFFF:#x} (meshnet: marks.mask)",
+                f"use a mask without these bits, such as {FULL_MASK & 0xFFF:#x} (marks.mask in a meshnet spec)",
                 severity="warning",
             )
 
 
-def _duplicates(pod: ObservedPod) -> Iterator[Finding]:
-    lookups = [replace(item, priority=0) for item in pod.host.lookups if item.mark]
-    for item in dict.fromkeys(lookups):
-        if (count := lookups.count(item)) > 1 and item.mark:
-            ip = f"ip{' -6' if item.family == 6 else ''} rule del fwmark {item.mark} lookup {item.table}"
+def _check_duplicate_rules(pod: ObservedPod) -> Iterator[Finding]:
+    """Yield a note for each fwmark policy rule that exists more than once, ignoring priorities."""
+    policy_rules = [replace(rule, priority=0) for rule in pod.host.lookups if rule.mark]
+    for rule in dict.fromkeys(policy_rules):
+        if (count := policy_rules.count(rule)) > 1 and rule.mark:
+            command = f"ip{' -6' if rule.family == 6 else ''} rule del fwmark {rule.mark} lookup {rule.table}"
             yield Finding(
                 "duplicate-rule",
-                item.family,
-                f"the policy rule for mark {item.mark} is there {count} times",
-                ("one is enough; each run of an init container without meshnet may add another",),
-                f"{ip}, {count - 1} time{'s' if count > 2 else ''}",
+                rule.family,
+                f"the policy rule for mark {rule.mark} exists {count} times",
+                ("one is enough, but some init containers add another copy every time they run",),
+                f"run this {'once' if count == 2 else f'{count - 1} times'}: {command}",
                 severity="note",
             )

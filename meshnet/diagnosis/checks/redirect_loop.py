@@ -1,4 +1,4 @@
-"""The sidecar meets itself: a call that it makes is captured, and comes back to it."""
+"""Find redirect loops, in which a connection that the sidecar opens is redirected back to the sidecar."""
 
 from __future__ import annotations
 
@@ -11,96 +11,113 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from meshnet.diagnosis.calls import Own, Told
-    from meshnet.diagnosis.finding import RulePlace
-    from meshnet.diagnosis.patient import Patient
+    from meshnet.diagnosis.context import CheckContext
+    from meshnet.diagnosis.finding import RuleLocation
+    from meshnet.diagnosis.samples import SidecarPacket, SimulatedConnection
     from meshnet.rules.conversation import ConversationTrace, SidecarBehaviour
     from meshnet.rules.ruleset import RuleSet
     from meshnet.rules.trace import Hop, Trace
 
-CAPTURES = ("REDIRECT", "TPROXY", "DNAT")
-PROXIES = ("inbound-proxy", "outbound-proxy", "dns-proxy")
+REDIRECT_TARGETS = ("REDIRECT", "TPROXY", "DNAT")
+PROXY_DISPOSITIONS = ("inbound-proxy", "outbound-proxy", "dns-proxy")
 
 
-def redirect_loops(patient: Patient, told: Iterable[Told], own: Iterable[Own]) -> Iterator[Finding]:
-    """One finding for each identity of the sidecar and each rule that sends its calls back."""
-    settings = len(patient.hosts)
-    for group in group_failures((_of_story(patient, item) for item in told), settings):
-        yield _finding(patient, group)
-    for group in group_failures((_of_own(patient, item) for item in own), settings):
-        yield _finding(patient, group)
+def check_redirect_loops(
+    context: CheckContext, connections: Iterable[SimulatedConnection], sidecar_packets: Iterable[SidecarPacket]
+) -> Iterator[Finding]:
+    """Yield one finding per sidecar identity and rule that causes a redirect loop."""
+    host_count = len(context.hosts)
+    for group in group_failures((_find_connection_loop(context, item) for item in connections), host_count):
+        yield _loop_finding(context, group)
+    for group in group_failures((_find_packet_loop(context, item) for item in sidecar_packets), host_count):
+        yield _loop_finding(context, group)
 
 
-def _of_story(patient: Patient, told: Told) -> FailureGroup | None:
-    story = told.story
-    if story.disposition != "loop":
+def _find_connection_loop(context: CheckContext, connection: SimulatedConnection) -> FailureGroup | None:
+    """Return the connection and the rule at fault as a Group, or None if the connection does not loop."""
+    conversation = connection.conversation
+    if conversation.disposition != "loop":
         return None
-    again = recaptured(story)
-    at = capture(patient, again) if again is not None else None
-    return FailureGroup(told.flow, told.sidecar, told.setting, at, story.sentence, story.steps)
-
-
-def _of_own(patient: Patient, own: Own) -> FailureGroup | None:
-    trace = own.trace
-    if trace.disposition not in PROXIES:
-        return None
-    name = {"dns-proxy": "its own DNS proxy"}.get(trace.disposition, "itself")
-    step = Step(f"the sidecar (uid {own.sidecar.uid}, gid {own.sidecar.gid}) sends {own.flow}", trace, by_sidecar=True)
-    sentence = f"what the sidecar itself sends out is taken back to {name} (port {trace.port})"
-    return FailureGroup(own.flow, own.sidecar, own.setting, capture(patient, trace), sentence, (step,))
-
-
-def capture(patient: Patient, trace: Trace) -> RulePlace | None:
-    """The rule that took a packet elsewhere; where that one takes whatever comes, the one that led there."""
-    hops = [hop for hop in trace.hops if hop.rule is not None]
-    for place in range(len(hops) - 1, -1, -1):
-        if hops[place].verdict.startswith(CAPTURES):
-            hop = _decides(patient.rules, hops[: place + 1])
-            return patient.place(hop.table, hop.chain, hop.number)
-    return None
-
-
-def _decides(rules: RuleSet, hops: list[Hop]) -> Hop:
-    last = hops[-1]
-    held = rules.table(last.table)
-    chain = held.chain(last.chain) if held is not None else None
-    assert chain is not None
-    if all(isinstance(item, Protocol) for rule in chain.rules for item in rule.matches):
-        leads = (f"to {last.chain}", f"goto {last.chain}")
-        callers = [hop for hop in hops if hop.verdict in leads and (hop.hook, hop.table) == (last.hook, last.table)]
-        return callers[-1] if callers else last
-    return last
-
-
-def recaptured(story: ConversationTrace) -> Trace | None:
-    """The last of the sidecar's calls that came back to it."""
-    again = [step.trace for step in story.steps if step.trace.captured and step.by_sidecar]
-    return again[-1] if again else None
-
-
-def _finding(patient: Patient, group: FailureGroup) -> Finding:
-    sidecar = group.sidecar
-    who = f"the sidecar (uid {sidecar.uid}, gid {sidecar.gid})"
-    captured = [n for n, step in enumerate(group.steps, 1) if step.by_sidecar and step.trace.captured]
-    return Finding(
-        "loop",
-        group.flow.family,
-        f"redirect loop: {who} is redirected back to itself",
-        (group.sentence, *group.details()),
-        let_go(patient, sidecar, group.where),
-        group.where,
-        steps=patient.paths(group.steps),
-        deciding=max(captured, default=0),
+    intercepted = last_intercepted_sidecar_packet(conversation)
+    location = find_redirecting_rule(context, intercepted) if intercepted is not None else None
+    return FailureGroup(
+        connection.flow, connection.sidecar, connection.setting, location, conversation.sentence, conversation.steps
     )
 
 
-def let_go(patient: Patient, sidecar: SidecarBehaviour, at: RulePlace | None) -> str:
-    """The next step where the sidecar's own call is captured."""
-    ahead = f"ahead of {at}" if at is not None else "ahead of what captures"
+def _find_packet_loop(context: CheckContext, packet: SidecarPacket) -> FailureGroup | None:
+    """Return the sidecar's packet and the rule at fault as a Group, or None if the packet is not intercepted."""
+    trace = packet.trace
+    if trace.disposition not in PROXY_DISPOSITIONS:
+        return None
+    name = "its own DNS proxy" if trace.disposition == "dns-proxy" else "the sidecar"
+    step = Step(
+        f"the sidecar (uid {packet.sidecar.uid}, gid {packet.sidecar.gid}) sends {packet.flow}", trace, by_sidecar=True
+    )
+    sentence = f"the sidecar's outbound traffic is redirected back to {name} (port {trace.port})"
+    return FailureGroup(
+        packet.flow, packet.sidecar, packet.setting, find_redirecting_rule(context, trace), sentence, (step,)
+    )
+
+
+def find_redirecting_rule(context: CheckContext, trace: Trace) -> RuleLocation | None:
+    """Return the rule responsible for redirecting a packet, or None if the packet was not redirected."""
+    hops = [hop for hop in trace.hops if hop.rule is not None]
+    for index in range(len(hops) - 1, -1, -1):
+        if hops[index].verdict.startswith(REDIRECT_TARGETS):
+            hop = _responsible_hop(context.rules, hops[: index + 1])
+            return context.locate_rule(hop.table, hop.chain, hop.number)
+    return None
+
+
+def _responsible_hop(rules: RuleSet, hops: list[Hop]) -> Hop:
+    """Return the hop to blame for the redirect at the end of ``hops``.
+
+    If the redirecting chain matches on nothing but the protocol, the real decision was the jump to that chain.
+    """
+    last = hops[-1]
+    table = rules.table(last.table)
+    chain = table.chain(last.chain) if table is not None else None
+    assert chain is not None
+    if all(isinstance(item, Protocol) for rule in chain.rules for item in rule.matches):
+        jump_verdicts = (f"to {last.chain}", f"goto {last.chain}")
+        jumps = [
+            hop for hop in hops if hop.verdict in jump_verdicts and (hop.hook, hop.table) == (last.hook, last.table)
+        ]
+        return jumps[-1] if jumps else last
+    return last
+
+
+def last_intercepted_sidecar_packet(conversation: ConversationTrace) -> Trace | None:
+    """Return the trace of the last packet from the sidecar that was intercepted, or None."""
+    intercepted = [step.trace for step in conversation.steps if step.trace.captured and step.by_sidecar]
+    return intercepted[-1] if intercepted else None
+
+
+def _loop_finding(context: CheckContext, group: FailureGroup) -> Finding:
+    """Build the finding for a group of looping connections."""
+    sidecar = group.sidecar
+    sidecar_name = f"the sidecar (uid {sidecar.uid}, gid {sidecar.gid})"
+    intercepted_steps = [n for n, step in enumerate(group.steps, 1) if step.by_sidecar and step.trace.captured]
+    return Finding(
+        "loop",
+        group.flow.family,
+        f"redirect loop: {sidecar_name} is redirected back to itself",
+        (group.sentence, *group.details()),
+        suggest_exemption(context, sidecar, group.where),
+        group.where,
+        steps=context.paths(group.steps),
+        deciding=max(intercepted_steps, default=0),
+    )
+
+
+def suggest_exemption(context: CheckContext, sidecar: SidecarBehaviour, location: RuleLocation | None) -> str:
+    """Return a suggested fix that exempts the sidecar's connections from the rule at ``location``."""
+    position = f"before {location}" if location is not None else "before the redirect rule"
     if sidecar.uses_client_address and sidecar.mark:
         mark = f"{sidecar.mark:#x}"
-        words = patient.in_words(f"-m mark --mark {mark} -j RETURN", f"meta mark {mark} return")
-        return f"let calls with the sidecar's mark go {ahead}: {words}"
+        rule_text = context.choose_syntax(f"-m mark --mark {mark} -j RETURN", f"meta mark {mark} return")
+        return f"exempt the sidecar's mark by inserting this {position}: {rule_text}"
     uid = sidecar.uid
-    words = patient.in_words(f"-m owner --uid-owner {uid} -j RETURN", f"meta skuid {uid} return")
-    return f"let the sidecar's calls go {ahead}: {words}; or run the sidecar under the uid that the rules let go"
+    rule_text = context.choose_syntax(f"-m owner --uid-owner {uid} -j RETURN", f"meta skuid {uid} return")
+    return f"run the sidecar as an exempt uid, or exempt its uid by inserting this {position}: {rule_text}"

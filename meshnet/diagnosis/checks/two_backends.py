@@ -1,4 +1,4 @@
-"""Rules on both variants of iptables, or of meshnet's on several backends."""
+"""Check whether mesh rules are installed in more than one of iptables-legacy, iptables-nft and nftables."""
 
 from __future__ import annotations
 
@@ -11,17 +11,18 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
 
-def two_backends(ours: Mapping[Family, Mapping[str, int]]) -> Iterator[Finding]:
-    """Yield a finding for each family with rules on several backends. ``ours`` counts rules by family and backend."""
-    for family, counts in ours.items():
-        holders = {backend: count for backend, count in counts.items() if count}
-        if len(holders) > 1:
-            each = ", ".join(f"{count} in {backend}" for backend, count in holders.items())
+def check_backends(rule_counts: Mapping[Family, Mapping[str, int]]) -> Iterator[Finding]:
+    """Yield a finding for each family that has rules in several backends. ``rule_counts`` is by family and backend."""
+    for family, counts in rule_counts.items():
+        in_use = {backend: count for backend, count in counts.items() if count}
+        if len(in_use) > 1:
+            breakdown = ", ".join(f"{count} in {backend}" for backend, count in in_use.items())
             yield Finding(
                 "two-backends",
                 family,
-                f"rules of a mesh are in {' and '.join(holders)} at once",
-                (f"all of them are in force ({each}), and which come first depends on which were loaded first",),
-                "meshnet apply --backend moves them to one backend, and meshnet remove deletes those of meshnet",
+                f"mesh rules are installed in more than one backend: {' and '.join(in_use)}",
+                (f"all of them are active ({breakdown}), and their order depends on which backend was loaded first",),
+                "move the rules to one backend with meshnet apply --backend, "
+                "or delete meshnet's rules with meshnet remove",
                 severity="warning",
             )

@@ -1,4 +1,4 @@
-"""Rules that no packet can reach, and the rules ahead of them that take everything."""
+"""Find rules that no packet can reach, and the earlier rules that shadow them."""
 
 from __future__ import annotations
 
@@ -8,57 +8,65 @@ from meshnet.simulate.reach import find_unreachable_rules
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.diagnosis.finding import RulePlace
-    from meshnet.diagnosis.patient import Patient
+    from meshnet.diagnosis.context import CheckContext
+    from meshnet.diagnosis.finding import RuleLocation
     from meshnet.simulate.reach import UnreachableRule
 
 
-def unreachable_rules(patient: Patient) -> tuple[list[Finding], list[str]]:
-    """Findings, and a note for each rule that packets can't be shown for and that isn't judged."""
+def check_unreachable_rules(context: CheckContext) -> tuple[list[Finding], list[str]]:
+    """Return a finding for each unreachable rule, and a note for each rule whose reachability is undecided."""
     findings, notes = [], []
-    _, host = patient.hosts[0]
-    hosts = (host, with_matching_addresses(patient.rules, host)) if patient.assumed else (host,)
-    for item in find_unreachable_rules(patient.rules, hosts):
-        at = patient.place(item.position.table, item.position.chain, item.position.number)
-        if item.undecided_reason:
-            notes.append(f"IPv{at.family}: whether {at} is reached can't be told: {item.undecided_reason} ({at.rule})")
+    _, host = context.hosts[0]
+    hosts = (host, with_matching_addresses(context.rules, host)) if context.assumed else (host,)
+    for unreachable in find_unreachable_rules(context.rules, hosts):
+        location = context.locate_rule(
+            unreachable.position.table, unreachable.position.chain, unreachable.position.number
+        )
+        if unreachable.undecided_reason:
+            reason = unreachable.undecided_reason
+            notes.append(
+                f"IPv{location.family}: cannot tell whether {location} is reachable: {reason} ({location.rule})"
+            )
         else:
-            findings.append(_finding(patient, item, at))
+            findings.append(_unreachable_finding(context, unreachable, location))
     return findings, notes
 
 
-def _finding(patient: Patient, item: UnreachableRule, at: RulePlace) -> Finding:
-    family = patient.rules.family
-    jump = patient.in_words("-j", "jump")
-    if item.in_unused_chain:
+def _unreachable_finding(context: CheckContext, unreachable: UnreachableRule, location: RuleLocation) -> Finding:
+    """Build the finding for a rule that is in an unused chain, never matches, or is shadowed by earlier rules."""
+    family = context.rules.family
+    jump = context.choose_syntax("-j", "jump")
+    if unreachable.in_unused_chain:
         return Finding(
             "unreachable",
             family,
-            f"nothing leads to chain {at.chain} of {at.table}",
-            ("the chain has rules, and no rule that is reached jumps there",),
-            f"delete the chain, or put a rule with {jump} {at.chain} where it belongs",
-            at,
+            f"chain {location.chain} in table {location.table} is never used",
+            ("the chain has rules, but no reachable rule jumps to it",),
+            f"delete the chain, or add the missing rule with {jump} {location.chain}",
+            location,
             severity="note",
         )
-    if not item.shadowed_by:
+    if not unreachable.shadowed_by:
         return Finding(
             "unreachable",
             family,
-            f"no packet fits {at}",
-            ("nothing that comes to its chain has all that it asks for",),
-            "delete it, or ask for less",
-            at,
+            f"no packet matches {location}",
+            ("no packet that enters the chain meets all of the rule's conditions",),
+            "delete the rule, or loosen its conditions",
+            location,
             severity="note",
         )
-    takers = tuple(patient.place(taker.table, taker.chain, taker.number) for taker in item.shadowed_by)
-    several = len(takers) > 1
+    shadowing_rules = tuple(
+        context.locate_rule(rule.table, rule.chain, rule.number) for rule in unreachable.shadowed_by
+    )
+    several = len(shadowing_rules) > 1
     return Finding(
         "shadowed",
         family,
-        f"no packet reaches {at}",
-        (f"{'rules' if several else 'a rule'} ahead of it take{'' if several else 's'} all its packets",),
-        "none is needed; without the rule nothing changes",
-        at,
-        takers,
+        f"no packet reaches {location}",
+        (f"every matching packet is already handled by {'earlier rules' if several else 'an earlier rule'}",),
+        "none needed, but the rule can safely be deleted",
+        location,
+        shadowing_rules,
         severity="note",
     )

@@ -7,14 +7,14 @@ import pytest
 import meshnet
 from meshnet.diagnosis.finding import Diagnosis, Finding
 from tests.unit.cli.commands import HEAD, data
-from tests.unit.diagnosis.patients import CAPTURE
+from tests.unit.diagnosis.contexts import REDIRECT_RULES
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 
-def written(folder: Path, text: str, name: str = "saved.txt") -> str:
-    path = folder / name
+def write_file(directory: Path, text: str, name: str = "saved.txt") -> str:
+    path = directory / name
     path.write_text(text)
     return str(path)
 
@@ -23,8 +23,8 @@ def test_a_spec_is_healthy(called: Any, spec_file: str) -> None:
     code, out, err = called("doctor", spec_file)
     assert (code, out, err) == (0, "no problem found\n", "")
     assert "IPv4: the sidecar runs as uid 1337" in called("doctor", spec_file, "-v")[2]
-    answer = data(called("doctor", spec_file, "-o", "json")[1])
-    assert (answer["rules"], answer["healthy"], answer["findings"], len(answer["assumptions"])) == (
+    result = data(called("doctor", spec_file, "-o", "json")[1])
+    assert (result["rules"], result["healthy"], result["findings"], len(result["assumptions"])) == (
         spec_file,
         True,
         [],
@@ -32,23 +32,26 @@ def test_a_spec_is_healthy(called: Any, spec_file: str) -> None:
     )
 
 
-def test_saved_rules_and_a_sidecar_that_they_don_t_know(called: Any, tmp_path: Path) -> None:
-    saved = written(tmp_path, CAPTURE)
+def test_saved_rules_loop_if_sidecar_is_not_exempt(called: Any, tmp_path: Path) -> None:
+    saved = write_file(tmp_path, REDIRECT_RULES)
     assert called("doctor", "--rules", saved)[0] == 0
     code, out, _ = called("doctor", "--rules", saved, "--sidecar-uid", "7")
     assert code == 1
     assert "error (IPv4): redirect loop: the sidecar (uid 7, gid 1337) is redirected back to itself" in out
-    assert "nat OUT:4  -p tcp -m tcp -j REDIRECT --to-ports 15001" in out and "fix: let the sidecar's calls go" in out
-    answer = data(called("doctor", "--rules", saved, "--sidecar-uid", "7", "-o", "json")[1])
-    found = answer["findings"][0]
-    assert not answer["healthy"] and (found["kind"], found["family"], found["taken_by"]) == ("loop", 4, [])
+    assert (
+        "nat OUT:4  -p tcp -m tcp -j REDIRECT --to-ports 15001" in out
+        and "fix: run the sidecar as an exempt uid" in out
+    )
+    result = data(called("doctor", "--rules", saved, "--sidecar-uid", "7", "-o", "json")[1])
+    finding = result["findings"][0]
+    assert not result["healthy"] and (finding["kind"], finding["family"], finding["taken_by"]) == ("loop", 4, [])
     where = {"family": 4, "table": "nat", "chain": "OUT", "number": 4, "line": 8}
-    assert found["where"].items() >= (where | {"rule": "-p tcp -m tcp -j REDIRECT --to-ports 15001"}).items()
-    assert found["steps"][0]["hops"] and found["summary"] and found["fix"]
+    assert finding["where"].items() >= (where | {"rule": "-p tcp -m tcp -j REDIRECT --to-ports 15001"}).items()
+    assert finding["steps"][0]["hops"] and finding["summary"] and finding["fix"]
 
 
-def test_ports_of_the_sidecar_s_own(called: Any, tmp_path: Path) -> None:
-    saved = written(tmp_path, CAPTURE.replace("15001", "4140").replace("15006", "4143"))
+def test_custom_sidecar_ports(called: Any, tmp_path: Path) -> None:
+    saved = write_file(tmp_path, REDIRECT_RULES.replace("15001", "4140").replace("15006", "4143"))
     code, out, _ = called(
         "doctor", "--rules", saved, "--sidecar-uid", "7", "--outbound-port", "4140", "--inbound-port", "4143"
     )
@@ -56,7 +59,7 @@ def test_ports_of_the_sidecar_s_own(called: Any, tmp_path: Path) -> None:
     assert called("doctor", "--rules", saved, "--outbound-port", "4140", "--inbound-port", "4143")[0] == 0
 
 
-def test_what_depends_on_route_localnet(called: Any) -> None:
+def test_finding_that_depends_on_route_localnet(called: Any) -> None:
     marked = "docs/scenario/marked.rules"
     _, out, _ = called("doctor", "--rules", marked)
     assert "only with route_localnet=0" in out and "redirect loop" in out
@@ -66,18 +69,18 @@ def test_what_depends_on_route_localnet(called: Any) -> None:
 
 def test_a_shadowed_rule_of_both_families(called: Any, tmp_path: Path) -> None:
     text = "*mangle\n-A INPUT -p tcp -j ACCEPT\n-A INPUT -p tcp -m tcp --dport 80 -j DROP\nCOMMIT\n"
-    saved = written(tmp_path, text)
+    saved = write_file(tmp_path, text)
     assert called("doctor", "--rules", saved, "--rules6", saved)[1] == "no problem found\n"
     code, out, _ = called("doctor", "--rules", saved, "--rules6", saved, "--thorough")
     assert code == 0 and out.startswith("note: no packet reaches"), "the same in both is one finding"
     assert "     mangle INPUT:1  -p tcp -j ACCEPT" in out
-    answer = data(called("doctor", "--rules", saved, "--rules6", saved, "--thorough", "-o", "json")[1])
-    assert [(one["family"], one["taken_by"][0]["number"]) for one in answer["findings"]] == [(None, 1)]
+    result = data(called("doctor", "--rules", saved, "--rules6", saved, "--thorough", "-o", "json")[1])
+    assert [(finding["family"], finding["taken_by"][0]["number"]) for finding in result["findings"]] == [(None, 1)]
 
 
-def test_a_rule_of_a_spec_leads_back_to_its_line(called: Any, tmp_path: Path) -> None:
+def test_finding_shows_spec_line(called: Any, tmp_path: Path) -> None:
     text = f"{HEAD}profile: istio\nfamilies: [ipv4]\noutbound: {{excludePorts: [22]}}\n"
-    spec = written(tmp_path, text, "pod.yaml")
+    spec = write_file(tmp_path, text, "pod.yaml")
     code, out, _ = called("doctor", spec, "--thorough")
     assert code == 1 and "no packet reaches" in out and f"({spec}:" in out
 
@@ -85,22 +88,22 @@ def test_a_rule_of_a_spec_leads_back_to_its_line(called: Any, tmp_path: Path) ->
 def test_strict_counts_warnings(called: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     warning = Finding("two-backends", 4, "rules in two backends", (), "use one", severity="warning")
     monkeypatch.setattr(meshnet, "doctor", lambda *_, **__: Diagnosis("pod", (warning,)))
-    assert [called("doctor", "--netns", "pod", *more)[0] for more in ((), ("--strict",))] == [0, 1]
+    assert [called("doctor", "--netns", "pod", *options)[0] for options in ((), ("--strict",))] == [0, 1]
 
 
 def test_a_listing_of_one_table(called: Any, tmp_path: Path) -> None:
-    code, _, err = called("doctor", written(tmp_path, "-P INPUT ACCEPT\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"))
+    code, _, err = called("doctor", write_file(tmp_path, "-P INPUT ACCEPT\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"))
     assert code == 0 and "iptables -t nat -S" in err
 
 
-def test_what_isn_t_judged_is_said(called: Any, tmp_path: Path) -> None:
-    saved = written(tmp_path, "*mangle\n-A INPUT -m geoip --cc XX -j DROP\n-A INPUT -f -j DROP\nCOMMIT\n")
+def test_undecided_rules_are_noted(called: Any, tmp_path: Path) -> None:
+    saved = write_file(tmp_path, "*mangle\n-A INPUT -m geoip --cc XX -j DROP\n-A INPUT -f -j DROP\nCOMMIT\n")
     code, _, err = called("doctor", "--rules", saved, "--thorough")
     assert code == 0 and "meshnet doesn't follow fragments" in err
     assert len(data(called("doctor", "--rules", saved, "--thorough", "-o", "json")[1])["notes"]) == 1
 
 
-WRONG = [
+INVALID_ARGUMENTS = [
     (("pod.yaml", "--netns", "pod"), "a namespace has rules of its own"),
     (("pod.yaml", "--rules", "saved.txt"), "SPEC cannot be combined"),
     (("absent.yaml",), "can't read absent.yaml"),
@@ -110,27 +113,27 @@ WRONG = [
 ]
 
 
-@pytest.mark.parametrize(("words", "said"), WRONG)
-def test_what_is_refused(called: Any, words: tuple[str, ...], said: str) -> None:
-    code, out, err = called("doctor", *words)
-    assert (code, out) == (2, "") and said in err
+@pytest.mark.parametrize(("arguments", "message"), INVALID_ARGUMENTS)
+def test_invalid_arguments(called: Any, arguments: tuple[str, ...], message: str) -> None:
+    code, out, err = called("doctor", *arguments)
+    assert (code, out) == (2, "") and message in err
 
 
-def test_a_text_that_no_kernel_takes(called: Any, tmp_path: Path) -> None:
-    saved = written(tmp_path, "*mangle\n-A INPUT -j NOWHERE\nCOMMIT\n")
+def test_invalid_rules(called: Any, tmp_path: Path) -> None:
+    saved = write_file(tmp_path, "*mangle\n-A INPUT -j NOWHERE\nCOMMIT\n")
     code, _, err = called("doctor", "--rules", saved)
     assert code == 2 and "there is no such chain" in err
 
 
-def test_a_table_of_nftables(called: Any, tmp_path: Path, spec_file: str) -> None:
-    """A spec's own is healthy; a sidecar that it doesn't know loops, and the advice is in nft's words."""
+def test_nftables_rules(called: Any, tmp_path: Path, spec_file: str) -> None:
+    """The compiled table is healthy. With a sidecar that is not exempt it loops, and the fix uses nft syntax."""
     assert called("doctor", spec_file, "--backend", "nftables")[0] == 0
-    saved = written(tmp_path, called("compile", spec_file, "--backend", "nftables")[1])
+    saved = write_file(tmp_path, called("compile", spec_file, "--backend", "nftables")[1])
     code, out, _ = called(
         "doctor", "--rules", saved, "--sidecar-uid", "7", "--sidecar-gid", "7", "--sidecar", "passthrough"
     )
     assert code == 1 and "inet meshnet nat_out:" in out
     assert "meta skuid 7 return" in out and "-m owner" not in out
-    answer = data(called("doctor", "--rules", saved, "--sidecar-uid", "7", "--sidecar-gid", "7", "-o", "json")[1])
-    where = answer["findings"][0]["where"]
+    result = data(called("doctor", "--rules", saved, "--sidecar-uid", "7", "--sidecar-gid", "7", "-o", "json")[1])
+    where = result["findings"][0]["where"]
     assert where["comment"].startswith("meshnet:nat.out.") and where["line"] > 0

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from meshnet.cli import output
-from meshnet.diagnosis.finding import Diagnosis, RulePlace
+from meshnet.diagnosis.finding import Diagnosis, RuleLocation
 from meshnet.model.errors import SpecError, UsageError
 from meshnet.reconciler.changes import Difference
 from tests.unit.cli.commands import HEAD, data
@@ -29,7 +29,7 @@ def test_an_answer_in_both_forms(capsys: Any) -> None:
 def test_values_as_data_have_their_fields_and_properties() -> None:
     data = output.to_json_value(Diagnosis("saved", ()))
     assert data.items() >= {"rules": "saved", "findings": [], "notes": [], "healthy": True}.items()
-    place = output.to_json_value([RulePlace(4, "nat", "A", 1, "-j DROP")])[0]
+    place = output.to_json_value([RuleLocation(4, "nat", "A", 1, "-j DROP")])[0]
     assert (place["rule"], place["comment"]) == ("-j DROP", "")
     assert output.to_json_value({"a": (inward(), Difference(True, "x"))}) == {"a": [str(inward()), "+ x"]}
 

@@ -1,10 +1,10 @@
-"""Running pods as values: rules, and the sockets that they need."""
+"""Build ObservedPod values from rules and sockets, without a kernel."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshnet.diagnosis.observed import ObservedPod, is_captured
+from meshnet.diagnosis.observed import ObservedPod, is_intercepted
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import PodSettings, simulated_host
 from meshnet.diagnosis.subject import rules_from_text
@@ -83,12 +83,12 @@ LISTENERS = (socket(15001), socket(15006), socket(8080, WEBAPP))
 
 
 def pod_with(rules: str = ISTIO, *sockets: ListeningSocket) -> ObservedPod:
-    """A pod with an IPv4 address, these rules and these sockets; by default those of a healthy one."""
-    return pod_of(rules_from_text(rules, "rules", 4), *(sockets or LISTENERS))
+    """Return an IPv4 pod with the given rules and sockets. The defaults make a healthy Istio pod."""
+    return build_pod(rules_from_text(rules, "rules", 4), *(sockets or LISTENERS))
 
 
-def pod_of(subject: Subject, *sockets: ListeningSocket) -> ObservedPod:
-    """The pod has addresses of the families that there are rules for."""
+def build_pod(subject: Subject, *sockets: ListeningSocket) -> ObservedPod:
+    """Return a pod that has addresses only in the families that ``subject`` has rules for."""
     host = simulated_host(subject, Packet(), PodSettings())
     families = {rules.family for rules in subject.rules if any(True for _ in rules.rules())}
     links = (
@@ -98,16 +98,19 @@ def pod_of(subject: Subject, *sockets: ListeningSocket) -> ObservedPod:
     return ObservedPod(replace(subject, host=replace(host, links=tuple(links))), sockets)
 
 
-def healthy(subject: Subject, identities: tuple[int, ...]) -> ObservedPod:
-    """The pod with a proxy on every port that traffic is redirected to, as the first user who isn't redirected."""
-    pod = pod_of(subject)
-    calls = [(family, call) for family in pod.families for call in pod.interceptions(family)]
+def healthy_pod(subject: Subject, identities: tuple[int, ...]) -> ObservedPod:
+    """Return a pod whose proxy listens on every redirect port and runs as the first exempt uid in ``identities``."""
+    pod = build_pod(subject)
+    redirects = [(family, redirect) for family in pod.families for redirect in pod.interceptions(family)]
 
     def is_exempt(uid: int) -> bool:
-        traces = [pod.outbound(family, uid, uid) for family in pod.families]
-        return not any(trace is not None and is_captured(trace) for trace in traces)
+        traces = [pod.trace_outbound(family, uid, uid) for family in pod.families]
+        return not any(trace is not None and is_intercepted(trace) for trace in traces)
 
     uid = next(filter(is_exempt, identities), 1337)
     proxy = replace(ENVOY, uid=uid, gid=uid)
-    sockets = [ListeningSocket("tcp", family, None, call.port, uid, 0, True, process=proxy) for family, call in calls]
-    return pod_of(subject, *dict.fromkeys(sockets), socket(8080, WEBAPP))
+    sockets = [
+        ListeningSocket("tcp", family, None, redirect.port, uid, 0, True, process=proxy)
+        for family, redirect in redirects
+    ]
+    return build_pod(subject, *dict.fromkeys(sockets), socket(8080, WEBAPP))

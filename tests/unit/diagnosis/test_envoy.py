@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from meshnet.diagnosis.envoy import EnvoyListener, read_config
+from meshnet.diagnosis.envoy import EnvoyListener, parse_envoy_listeners
 from meshnet.model.errors import UsageError
 
 LISTENER = {
@@ -27,11 +27,11 @@ EXPECTED = (EnvoyListener("virtualInbound", "0.0.0.0", 15006, True, True, True, 
         {"configs": [{"dynamic_listeners": [{"active_state": {"listener": LISTENER}}, {"warming_state": {}}]}]},
     ],
 )
-def test_where_listeners_stand(document: object) -> None:
-    assert read_config(json.dumps(document), "dump") == EXPECTED
+def test_parses_static_and_dynamic_listeners(document: object) -> None:
+    assert parse_envoy_listeners(json.dumps(document), "dump") == EXPECTED
 
 
 @pytest.mark.parametrize("text", ["", "[]", "no json", '{"configs": 5}', '{"configs": [{"static_listeners": [{}]}]}'])
-def test_no_configuration(text: str) -> None:
-    with pytest.raises(UsageError, match="dump is no configuration of Envoy"):
-        read_config(text, "dump")
+def test_invalid_configuration_is_rejected(text: str) -> None:
+    with pytest.raises(UsageError, match="dump is not a valid Envoy configuration"):
+        parse_envoy_listeners(text, "dump")

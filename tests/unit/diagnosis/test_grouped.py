@@ -1,12 +1,12 @@
 from __future__ import annotations
 
-from meshnet.diagnosis.finding import RulePlace
+from meshnet.diagnosis.finding import RuleLocation
 from meshnet.diagnosis.grouped import FailureGroup, group_failures
 from meshnet.model.value import replace
 from meshnet.rules.conversation import SidecarBehaviour
 from tests.unit.simulate.pods import inward
 
-HERE = RulePlace(4, "nat", "A", 1, "-j DROP")
+HERE = RuleLocation(4, "nat", "A", 1, "-j DROP")
 ONE = FailureGroup(inward(port=80), SidecarBehaviour(), "route_localnet=0", HERE, "it meets itself", ())
 
 

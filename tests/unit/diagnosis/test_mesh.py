@@ -1,4 +1,4 @@
-"""Which mesh it is, and that a healthy pod of each has neither errors nor warnings."""
+"""Each mesh is detected, and its healthy pods have no errors or warnings."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshnet.diagnosis.examine import diagnose_pod
-from meshnet.diagnosis.mesh import mesh_of, setup_of
+from meshnet.diagnosis.mesh import describe_setup, detect_mesh
 from meshnet.diagnosis.observed import ObservedPod
 from meshnet.diagnosis.pod import PodSettings
 from meshnet.diagnosis.subject import merge_subjects, rules_from_text
@@ -17,19 +17,19 @@ from meshnet.model.marks import Mark
 from meshnet.model.value import replace
 from tests import conformance
 from tests.netns.golden import texts
-from tests.unit.diagnosis.observed_pods import AMBIENT, LINKERD, WEBAPP, healthy, pod_with, socket
+from tests.unit.diagnosis.observed_pods import AMBIENT, LINKERD, WEBAPP, healthy_pod, pod_with, socket
 
 FILES = (("istio-cni", "*.golden"), ("iptables-save", "*.iptables-nft.txt"), ("iptables-save", "*.iptables.txt"))
 
 
-def test_the_first_line() -> None:
-    assert setup_of(pod_with()) == "Istio sidecar, REDIRECT, proxy envoy (uid 1337)"
-    assert setup_of(pod_with("*nat\nCOMMIT\n", socket(80, None))) == ""
+def test_describe_setup() -> None:
+    assert describe_setup(pod_with()) == "Istio sidecar, REDIRECT, proxy envoy (uid 1337)"
+    assert describe_setup(pod_with("*nat\nCOMMIT\n", socket(80, None))) == ""
 
 
 def test_linkerd() -> None:
-    pod = healthy(rules_from_text(LINKERD, "linkerd", 4), (2102,))
-    mesh = mesh_of(pod)
+    pod = healthy_pod(rules_from_text(LINKERD, "linkerd", 4), (2102,))
+    mesh = detect_mesh(pod)
     assert mesh is not None and mesh.name == "Linkerd"
     assert not diagnose_pod(pod, PodSettings(), {}).findings
 
@@ -58,8 +58,10 @@ def test_rules_of_other_meshes(path: Path) -> None:
     else:
         other = path.with_name(path.name.replace(".iptables", ".ip6tables"))
         rules = {4: path.read_text(), 6: other.read_text() if other.exists() else ""}
-    found = [rules_from_text(text.replace("ifPlaceholder", "lo"), path.name, family) for family, text in rules.items()]  # type: ignore[arg-type]
+    subjects = [
+        rules_from_text(text.replace("ifPlaceholder", "lo"), path.name, family) for family, text in rules.items()
+    ]  # type: ignore[arg-type]
     identities = tuple(int(number) for text in rules.values() for number in re.findall(r"--[ug]id-owner (\d+)", text))
-    diagnosis = diagnose_pod(healthy(merge_subjects(found), identities), PodSettings(), {})
+    diagnosis = diagnose_pod(healthy_pod(merge_subjects(subjects), identities), PodSettings(), {})
     assert diagnosis.setup.startswith(("Istio sidecar, ", "Kuma, "))
     assert diagnosis.healthy, str(diagnosis)

@@ -1,23 +1,23 @@
 from __future__ import annotations
 
-from meshnet.diagnosis.checks.identity import exempted, identities
+from meshnet.diagnosis.checks.identity import check_identities, exempt_ids
 from meshnet.model.value import replace
 from tests.unit.diagnosis.observed_pods import ENVOY, ISTIO, WEBAPP, pod_with, socket
 
 
 def test_healthy() -> None:
     pod = pod_with()
-    assert not list(identities(pod))
-    assert exempted(pod, 4) == [("uid", 1337), ("gid", 1337)]
+    assert not list(check_identities(pod))
+    assert exempt_ids(pod, 4) == [("uid", 1337), ("gid", 1337)]
 
 
-def test_a_proxy_that_no_rule_exempts() -> None:
+def test_proxy_that_is_not_exempt_loops() -> None:
     proxy = replace(ENVOY, uid=5, gid=5)
-    (found,) = identities(pod_with(ISTIO, socket(15001, proxy), socket(15006, proxy)))
-    assert found.kind == "loop" and "run the proxy as uid 1337" in found.fix
+    (finding,) = check_identities(pod_with(ISTIO, socket(15001, proxy), socket(15006, proxy)))
+    assert finding.kind == "loop" and "run the proxy as uid 1337" in finding.fix
 
 
-def test_an_application_under_the_proxy_s_group() -> None:
+def test_application_in_proxy_group_bypasses_proxy() -> None:
     application = replace(WEBAPP, gid=1337)
-    (found,) = identities(pod_with(ISTIO, socket(15001), socket(15006), socket(8080, application)))
-    assert found.kind == "bypass" and "gid 1337" in found.why[0]
+    (finding,) = check_identities(pod_with(ISTIO, socket(15001), socket(15006), socket(8080, application)))
+    assert finding.kind == "bypass" and "gid 1337" in finding.why[0]

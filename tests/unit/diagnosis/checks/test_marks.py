@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshnet.diagnosis.checks.marks import marks
+from meshnet.diagnosis.checks.marks import check_marks
 from meshnet.diagnosis.envoy import EnvoyListener
 from meshnet.diagnosis.observed import ObservedPod
 from meshnet.model.value import replace
@@ -17,7 +17,7 @@ COMMIT
 
 
 def kinds(pod: ObservedPod) -> list[str]:
-    return [found.kind for found in marks(pod)]
+    return [finding.kind for finding in check_marks(pod)]
 
 
 def test_healthy() -> None:
@@ -31,22 +31,22 @@ def test_without_a_policy_rule() -> None:
     assert kinds(ObservedPod(replace(pod.subject, host=host))) == ["no-policy-rule"]
 
 
-def test_envoy_s_mark() -> None:
+def test_envoy_mark_must_match_rules() -> None:
     subject = pod_with(MANGLE + ISTIO).subject
     for mark, expected in ((0x539, []), (0x53A, ["envoy-mark"])):
         envoy = (EnvoyListener("in", "0.0.0.0", 15006, original_source=True, mark=mark),)
         assert kinds(ObservedPod(subject, envoy=envoy)) == expected
 
 
-def test_others_marks() -> None:
+def test_collision_with_foreign_marks() -> None:
     """TPROXY's mark has no mask here, so that it overwrites kube-proxy's."""
     assert kinds(pod_with(MANGLE.replace("-A PRE", ":KUBE-MARK-MASQ - [0:0]\n-A PRE", 1) + ISTIO)) == ["mark-collision"]
     masked = MANGLE.replace("0xffffffff", "0xfff").replace("-A PRE", ":KUBE-MARK-MASQ - [0:0]\n-A PRE", 1)
     assert not kinds(pod_with(masked + ISTIO))
 
 
-def test_the_same_policy_rule_again() -> None:
+def test_duplicate_policy_rule() -> None:
     pod = pod_with(MANGLE + ISTIO)
-    again = tuple(replace(item, priority=item.priority - 1) for item in pod.host.lookups)
-    host = replace(pod.host, lookups=pod.host.lookups + again)
+    duplicates = tuple(replace(item, priority=item.priority - 1) for item in pod.host.lookups)
+    host = replace(pod.host, lookups=pod.host.lookups + duplicates)
     assert kinds(ObservedPod(replace(pod.subject, host=host))) == ["duplicate-rule"]

@@ -1,55 +1,59 @@
 from __future__ import annotations
 
-from meshnet.diagnosis.calls import own_calls, stories
-from meshnet.diagnosis.checks.redirect_loop import redirect_loops
+from meshnet.diagnosis.checks.redirect_loop import check_redirect_loops
+from meshnet.diagnosis.samples import simulate_connections, simulate_sidecar_packets
 from meshnet.model.value import replace
 from meshnet.rules.conversation import SidecarBehaviour
-from tests.unit.diagnosis.patients import CAPTURE, PLAIN, patient
+from tests.unit.diagnosis.contexts import PLAIN_SIDECAR, REDIRECT_RULES, context
 
 
-def found(text: str, sidecar: SidecarBehaviour = PLAIN):
-    one = patient(text, sidecar)
-    return list(redirect_loops(one, tuple(stories(one)), tuple(own_calls(one))))
+def run_check(text: str, sidecar: SidecarBehaviour = PLAIN_SIDECAR):
+    check_context = context(text, sidecar)
+    return list(
+        check_redirect_loops(
+            check_context, tuple(simulate_connections(check_context)), tuple(simulate_sidecar_packets(check_context))
+        )
+    )
 
 
-def test_a_sound_rule_set_has_none() -> None:
-    assert found(CAPTURE) == []
+def test_correct_rules_have_no_loop() -> None:
+    assert run_check(REDIRECT_RULES) == []
 
 
-def test_a_sidecar_that_no_rule_knows() -> None:
-    """The application's call comes to it again and again, and so does what it sends by itself."""
-    called, own = found(CAPTURE, replace(PLAIN, uid=7, gid=7))
-    for one in (called, own):
-        assert one.kind == "loop" and one.where is not None and one.steps
-        assert (one.where.table, one.where.chain, one.where.number) == ("nat", "OUT", 4)
-        assert "--uid-owner 7" in one.fix and "ahead of rule 4 of nat OUT" in one.fix
-    assert "own connection again" in called.why[0]
-    assert "taken back to itself" in own.why[0]
+def test_sidecar_that_is_not_exempt_loops() -> None:
+    """Both the connections that it forwards and those that it opens itself loop."""
+    forwarded, originated = run_check(REDIRECT_RULES, replace(PLAIN_SIDECAR, uid=7, gid=7))
+    for finding in (forwarded, originated):
+        assert finding.kind == "loop" and finding.where is not None and finding.steps
+        assert (finding.where.table, finding.where.chain, finding.where.number) == ("nat", "OUT", 4)
+        assert "--uid-owner 7" in finding.fix and "before rule 4 of nat OUT" in finding.fix
+    assert "own connection again" in forwarded.why[0]
+    assert "redirected back to the sidecar" in originated.why[0]
 
 
-def test_its_own_queries_alone() -> None:
-    text = CAPTURE.replace(
+def test_only_dns_queries_loop() -> None:
+    text = REDIRECT_RULES.replace(
         "-A OUT -s 127", "-A OUT -p tcp -m tcp --dport 53 -j REDIRECT --to-ports 15053\n-A OUT -s 127"
     )
-    (own,) = found(text)
-    assert "its own DNS proxy" in own.why[0] and ":53/tcp" in own.why[1]
+    (originated,) = run_check(text)
+    assert "its own DNS proxy" in originated.why[0] and ":53/tcp" in originated.why[1]
 
 
-def test_the_rule_that_decides_is_named_and_not_the_one_that_only_redirects() -> None:
-    text = CAPTURE.replace(":OUT -", ":TO - [0:0]\n:OUT -").replace(
+def test_jump_to_unconditional_redirect_is_blamed() -> None:
+    text = REDIRECT_RULES.replace(":OUT -", ":TO - [0:0]\n:OUT -").replace(
         "-A OUT -p tcp -m tcp -j REDIRECT --to-ports 15001", "-A OUT -j TO\n-A TO -p tcp -j REDIRECT --to-ports 15001"
     )
-    for one in found(text, replace(PLAIN, uid=7, gid=7)):
-        assert one.where is not None and (one.where.chain, one.where.rule) == ("OUT", "-j TO")
+    for finding in run_check(text, replace(PLAIN_SIDECAR, uid=7, gid=7)):
+        assert finding.where is not None and (finding.where.chain, finding.where.rule) == ("OUT", "-j TO")
 
 
-def test_calls_that_end_alike_are_one_finding() -> None:
-    text = CAPTURE.replace("-A OUT -o lo", "-A OUT -p tcp -m tcp --dport 8080 -j RETURN\n-A OUT -o lo")
-    called, _ = found(text, replace(PLAIN, uid=7, gid=7))
-    assert any("the same way" in line for line in called.why)
+def test_connections_with_same_cause_are_one_finding() -> None:
+    text = REDIRECT_RULES.replace("-A OUT -o lo", "-A OUT -p tcp -m tcp --dport 8080 -j RETURN\n-A OUT -o lo")
+    forwarded, _ = run_check(text, replace(PLAIN_SIDECAR, uid=7, gid=7))
+    assert any("the same way" in line for line in forwarded.why)
 
 
-def test_a_sidecar_that_is_known_by_a_mark_on_its_calls() -> None:
-    text = CAPTURE.replace("-m owner --uid-owner 1337", "-m mark --mark 0x7")
-    assert found(text, replace(PLAIN, default_mark=7)) == []
-    assert found(text)
+def test_sidecar_exempted_by_mark() -> None:
+    text = REDIRECT_RULES.replace("-m owner --uid-owner 1337", "-m mark --mark 0x7")
+    assert run_check(text, replace(PLAIN_SIDECAR, default_mark=7)) == []
+    assert run_check(text)

@@ -2,46 +2,48 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.diagnosis.checks.unreachable_rule import unreachable_rules
-from tests.unit.diagnosis.patients import CAPTURE, patient
+from meshnet.diagnosis.checks.unreachable_rule import check_unreachable_rules
+from tests.unit.diagnosis.contexts import REDIRECT_RULES, context
 from tests.unit.simulate.pods import table
 
 
-def test_a_shadowed_rule_and_what_takes_its_packets() -> None:
-    text = CAPTURE.replace("COMMIT", "-A OUT -p tcp -m tcp --dport 80 -j RETURN\nCOMMIT")
-    (only,), _ = unreachable_rules(patient(text))
-    assert only.kind == "shadowed" and only.where is not None
-    assert (only.where.number, only.where.rule) == (5, "-p tcp -m tcp --dport 80 -j RETURN")
-    assert [taker.number for taker in only.taken_by] == [1, 2, 3, 4]
+def test_shadowed_rule_lists_shadowing_rules() -> None:
+    text = REDIRECT_RULES.replace("COMMIT", "-A OUT -p tcp -m tcp --dport 80 -j RETURN\nCOMMIT")
+    (finding,), _ = check_unreachable_rules(context(text))
+    assert finding.kind == "shadowed" and finding.where is not None
+    assert (finding.where.number, finding.where.rule) == (5, "-p tcp -m tcp --dport 80 -j RETURN")
+    assert [rule.number for rule in finding.taken_by] == [1, 2, 3, 4]
 
 
-def test_a_chain_that_nothing_leads_to_and_words_that_nothing_fits() -> None:
+def test_unused_chain_and_rule_that_never_matches() -> None:
     text = table(
         "mangle", ":LOST - [0:0]", ":T - [0:0]", "-A LOST -j DROP", "-A INPUT -p tcp -j T", "-A T -p udp -j DROP"
     )
-    (loose, misfit), _ = unreachable_rules(patient(text))
-    assert (loose.kind, loose.summary) == ("unreachable", "nothing leads to chain LOST of mangle")
-    assert (misfit.kind, misfit.summary) == ("unreachable", "no packet fits rule 1 of mangle T")
+    (unused, unmatched), _ = check_unreachable_rules(context(text))
+    assert (unused.kind, unused.summary) == ("unreachable", "chain LOST in table mangle is never used")
+    assert (unmatched.kind, unmatched.summary) == ("unreachable", "no packet matches rule 1 of mangle T")
 
 
-def test_what_isn_t_judged_is_noted() -> None:
-    findings, notes = unreachable_rules(patient(table("mangle", "-A INPUT -f -j DROP")))
+def test_undecided_reachability_is_noted() -> None:
+    findings, notes = check_unreachable_rules(context(table("mangle", "-A INPUT -f -j DROP")))
     assert not findings
     assert notes == [
-        "IPv4: whether rule 1 of mangle INPUT is reached can't be told: "
+        "IPv4: cannot tell whether rule 1 of mangle INPUT is reachable: "
         "meshnet doesn't follow fragments, which conntrack has put together (-f -j DROP)",
     ]
 
 
 @pytest.mark.parametrize(
-    ("words", "unreachable"),
+    ("match", "unreachable"),
     [
         ("-m limit --limit 5/sec", 0),
         ("-m statistic --mode nth --every 2 --packet 0", 0),
         ("-m geoip --source-country XX", 1),
     ],
 )
-def test_the_same_question_again(words: str, unreachable: int) -> None:
-    """A limit that a packet is above may have room for it in the next rule."""
-    found, _ = unreachable_rules(patient(table("mangle", f"-A INPUT {words} -j ACCEPT", f"-A INPUT {words} -j DROP")))
-    assert len(found) == unreachable
+def test_repeated_match_is_shadowed_only_if_stateless(match: str, unreachable: int) -> None:
+    """Each rule has its own limit, so a packet that exceeds the first may still match the second."""
+    findings, _ = check_unreachable_rules(
+        context(table("mangle", f"-A INPUT {match} -j ACCEPT", f"-A INPUT {match} -j DROP"))
+    )
+    assert len(findings) == unreachable

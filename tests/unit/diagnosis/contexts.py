@@ -1,23 +1,23 @@
-"""Patients made of rules as text: a pod with one link, and a sidecar of the usual ids."""
+"""Build check contexts from iptables text, for a pod with one interface and a default sidecar."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from meshnet.diagnosis.patient import Patient
+from meshnet.diagnosis.context import CheckContext
 from meshnet.rules.conversation import SidecarBehaviour
 from meshnet.rules.iptables import parse_iptables
 from tests.unit.simulate.pods import host, number
 
-SPOOFS = SidecarBehaviour(uses_client_address=True, mark=0x539)
-PLAIN = SidecarBehaviour(bind=number("127.0.0.6"))
+ORIGINAL_SOURCE_SIDECAR = SidecarBehaviour(uses_client_address=True, mark=0x539)
+PLAIN_SIDECAR = SidecarBehaviour(bind=number("127.0.0.6"))
 
 
-def patient(text: str, sidecar: SidecarBehaviour = PLAIN, **more: Any) -> Patient:
-    return Patient(parse_iptables(text, 4), (("", host(**more)),), (sidecar,))
+def context(text: str, sidecar: SidecarBehaviour = PLAIN_SIDECAR, **host_options: Any) -> CheckContext:
+    return CheckContext(parse_iptables(text, 4), (("", host(**host_options)),), (sidecar,))
 
 
-CAPTURE = """\
+REDIRECT_RULES = """\
 *nat
 :OUT - [0:0]
 -A PREROUTING -p tcp -j REDIRECT --to-ports 15006
@@ -28,9 +28,9 @@ CAPTURE = """\
 -A OUT -p tcp -m tcp -j REDIRECT --to-ports 15001
 COMMIT
 """
-"""As simple as it gets, and sound."""
+"""A minimal, correct REDIRECT rule set."""
 
-KEPT = """\
+TPROXY_RULES = """\
 *mangle
 -A PREROUTING -p tcp -m mark --mark 0x539 -j CONNMARK --save-mark
 -A PREROUTING -p tcp -m mark --mark 0x539 -j RETURN
@@ -42,4 +42,4 @@ KEPT = """\
 -A OUTPUT -p tcp -m connmark --mark 0x539 -j CONNMARK --restore-mark
 COMMIT
 """
-"""The client's address kept under TPROXY."""
+"""A correct TPROXY rule set that keeps the client's address."""

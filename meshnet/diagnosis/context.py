@@ -1,0 +1,61 @@
+"""The input to doctor's rule checks: one family's rules, the network configuration and the sidecar's identity."""
+
+from __future__ import annotations
+
+from meshnet.diagnosis.explanation import describe_trace
+from meshnet.diagnosis.finding import RuleLocation
+from meshnet.diagnosis.subject import Subject
+from meshnet.model.value import value
+from meshnet.rules.trace import ProxyPorts
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from meshnet.diagnosis.explanation import PacketPath
+    from meshnet.model.host import Host
+    from meshnet.rules.conversation import SidecarBehaviour, Step
+    from meshnet.rules.ruleset import RuleSet
+
+
+@value
+class CheckContext:
+    """Everything a check needs to simulate traffic through one family's rules.
+
+    ``hosts`` holds (label, network configuration) pairs. A real namespace has one, with an empty label. For rules from
+    a file, ``assumed`` is true, the addresses are made up, and there is one pair per possible ``route_localnet`` value.
+    ``sidecars`` are the identities that the sidecar may run as. ``subject`` is the source of the rules.
+    """
+
+    rules: RuleSet
+    hosts: tuple[tuple[str, Host], ...]
+    sidecars: tuple[SidecarBehaviour, ...]
+    proxies: ProxyPorts = ProxyPorts()
+    assumed: bool = False
+    subject: Subject = Subject("", ())
+
+    def locate_rule(self, table_name: str, chain_name: str, number: int) -> RuleLocation:
+        """Return the text and location of rule ``number`` (starting at 1) in a chain."""
+        table = self.rules.table(table_name)
+        chain = table.chain(chain_name) if table is not None else None
+        assert chain is not None
+        rule, family = chain.rules[number - 1], self.rules.family
+        return RuleLocation(
+            family,
+            table_name,
+            chain_name,
+            number,
+            rule.display_text,
+            rule.comment,
+            rule.line,
+            *self.subject.origin(rule),
+        )
+
+    def paths(self, steps: Iterable[Step]) -> tuple[PacketPath, ...]:
+        """Convert the steps of a simulated connection to packet paths for display."""
+        return tuple(describe_trace(step.trace, self.subject, step.title) for step in steps)
+
+    def choose_syntax(self, iptables: str, nft: str) -> str:
+        """Return the ``nft`` text if the rules use nftables, otherwise the ``iptables`` text."""
+        uses_nftables = any(" " in table.name for table in self.rules.tables)  # named like "inet meshnet"
+        return nft if uses_nftables else iptables

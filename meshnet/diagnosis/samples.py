@@ -1,0 +1,188 @@
+"""Simulate a representative sample of the connections that a pod with a sidecar must handle.
+
+The sample has one connection for each group of ports and addresses that the rules treat differently. It covers client
+to pod, pod to itself (a readiness check), and application or sidecar to an external server.
+"""
+
+from __future__ import annotations
+
+from meshnet.model.cidr import ADDRESS_BITS, parse_address
+from meshnet.model.flow import Flow
+from meshnet.model.host import Listener
+from meshnet.model.value import replace, value
+from meshnet.simulate import space
+from meshnet.simulate.compare import REMOTE_ADDRESS
+from meshnet.simulate.conversation import simulate_connection
+from meshnet.simulate.merge import merge_similar_rules
+from meshnet.simulate.routing import Routing
+from meshnet.simulate.walk import Pod
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from meshnet.diagnosis.context import CheckContext
+    from meshnet.model.flow import FlowTransport
+    from meshnet.model.host import Host, Link
+    from meshnet.rules.conversation import ConversationTrace, SidecarBehaviour
+    from meshnet.rules.trace import Trace
+
+TUNNEL_PORT = 15008
+"""Istio's HBONE port, which only other sidecars connect to."""
+
+SOURCE_PORT = 40000
+
+
+@value
+class SimulatedConnection:
+    """A simulated connection from a client or the application.
+
+    ``setting`` is the sysctl value that was assumed, such as ``route_localnet=1``, or "" for a real namespace.
+    """
+
+    flow: Flow
+    sidecar: SidecarBehaviour
+    setting: str
+    conversation: ConversationTrace
+
+
+@value
+class SidecarPacket:
+    """The simulated first packet of a connection that the sidecar opens. ``setting`` is the assumed sysctl value."""
+
+    flow: Flow
+    sidecar: SidecarBehaviour
+    setting: str
+    trace: Trace
+
+
+def simulate_connections(context: CheckContext) -> Iterator[SimulatedConnection]:
+    """Simulate each sample connection from a client or the application, for every host and sidecar identity."""
+    for setting, host in context.hosts:
+        for sidecar in context.sidecars:
+            pod = _simulated_pod(context, host, sidecar)
+            for flow in (*_flows_to_pod(context, host, sidecar), *_flows_from_application(context, host, sidecar)):
+                yield SimulatedConnection(flow, sidecar, setting, simulate_connection(pod, flow, sidecar))
+
+
+def simulate_sidecar_packets(context: CheckContext) -> Iterator[SidecarPacket]:
+    """Simulate the first packet of each sample connection from the sidecar to an external server, including DNS."""
+    for setting, host in context.hosts:
+        for sidecar in context.sidecars:
+            pod = _simulated_pod(context, host, sidecar)
+            for flow in _flows_from_sidecar(context, host, sidecar):
+                yield SidecarPacket(flow, sidecar, setting, pod.walk(flow))
+
+
+def _simulated_pod(context: CheckContext, host: Host, sidecar: SidecarBehaviour) -> Pod:
+    """Return a simulated pod in which only the sidecar's inbound and outbound ports are listening."""
+    listeners = tuple(
+        Listener("sidecar", "tcp", port, None, None, sidecar.transparent, sidecar.uid, sidecar.gid)
+        for port in (sidecar.inbound_port, sidecar.outbound_port)
+    )
+    return Pod([context.rules], replace(host, listeners=listeners), context.proxies)
+
+
+def _matched_values(context: CheckContext, host: Host) -> space.MatchedValues:
+    """Return the ports, addresses and ids that the rules match on.
+
+    Similar rules are merged first, so that a thousand exclusions need only one sample.
+    """
+    return space.MatchedValues([merge_similar_rules(context.rules)], host, context.rules.family)
+
+
+def _sample_ports(context: CheckContext, matched_values: space.MatchedValues, sidecar: SidecarBehaviour) -> list[int]:
+    """Return one destination port from each group of ports that the rules treat alike.
+
+    The sidecar's own ports are skipped, because the sidecar itself rejects direct connections to them.
+    """
+    proxies = context.proxies
+    sidecar_ports = {
+        sidecar.inbound_port,
+        sidecar.outbound_port,
+        proxies.outbound,
+        proxies.udp,
+        proxies.dns,
+        TUNNEL_PORT,
+    }
+    candidates = matched_values.ports("port", (80, 443, 53)).values
+    return [port for port in candidates if port and port not in sidecar_ports and not proxies.inbound.covers(port)]
+
+
+def _flows_to_pod(context: CheckContext, host: Host, sidecar: SidecarBehaviour) -> Iterator[Flow]:
+    """Yield sample TCP flows to each of the pod's addresses, from a client and from the pod itself."""
+    family = context.rules.family
+    matched_values = _matched_values(context, host)
+    uid, gid = matched_values.ids("uid")[0], matched_values.ids("gid")[0]
+    ports = _sample_ports(context, matched_values, sidecar)
+    for link in _reachable_interfaces(context, host):
+        pod_address = link.primary_address(family)
+        client = _neighbour_address(link, context)
+        assert pod_address is not None
+        for port in ports:
+            if client is not None:
+                yield Flow("in", family, "tcp", client, pod_address, port, link.name)
+            yield Flow("out", family, "tcp", pod_address, pod_address, port, "lo", uid, gid)
+
+
+def _reachable_interfaces(context: CheckContext, host: Host) -> Iterator[Link]:
+    """Yield the interfaces, except lo, whose primary address is not link-local."""
+    for link in host.links:
+        address = link.primary_address(context.rules.family)
+        if link.name != "lo" and address is not None and not _is_link_local(context, address):
+            yield link
+
+
+def _is_link_local(context: CheckContext, address: int) -> bool:
+    return context.rules.family == 6 and address >> 118 == 0xFE80 >> 6  # fe80::/10
+
+
+def _neighbour_address(link: Link, context: CheckContext) -> int | None:
+    """Return another address in the interface's subnet, or None if the subnet is too small.
+
+    It serves as the client address, because replies to it always have a route.
+    """
+    for address in link.addresses:
+        host_bits = ADDRESS_BITS[address.family] - address.prefix
+        if address.family == context.rules.family and host_bits >= 2:
+            network = address.number >> host_bits << host_bits
+            return network + 1 if address.number != network + 1 else network + 2
+    return None
+
+
+def _flows_from_application(context: CheckContext, host: Host, sidecar: SidecarBehaviour) -> Iterator[Flow]:
+    """Yield sample TCP flows from the application to external servers."""
+    matched_values = _matched_values(context, host)
+    uid, gid = matched_values.ids("uid")[0], matched_values.ids("gid")[0]
+    for server, pod_address in _sample_servers(context, host, matched_values):
+        for port in _sample_ports(context, matched_values, sidecar):
+            yield Flow("out", context.rules.family, "tcp", pod_address, server, port, "eth0", uid, gid)
+
+
+def _flows_from_sidecar(context: CheckContext, host: Host, sidecar: SidecarBehaviour) -> Iterator[Flow]:
+    """Yield sample TCP and UDP flows from the sidecar to external servers."""
+    family, matched_values = context.rules.family, _matched_values(context, host)
+    transports: tuple[FlowTransport, ...] = ("tcp", "udp")
+    for server, pod_address in _sample_servers(context, host, matched_values):
+        for transport in transports:
+            for port in _sample_ports(context, matched_values, sidecar):
+                ids, groups = (sidecar.uid, sidecar.gid), sidecar.groups
+                mark = sidecar.default_mark
+                yield Flow("out", family, transport, pod_address, server, port, "eth0", *ids, mark, SOURCE_PORT, groups)
+
+
+def _sample_servers(
+    context: CheckContext, host: Host, matched_values: space.MatchedValues
+) -> Iterator[tuple[int, int]]:
+    """Yield (server address, pod's source address) for each group of external addresses that the rules treat alike."""
+    family = context.rules.family
+    routing = Routing(host, family)
+    for server in matched_values.addresses("destination", (parse_address(REMOTE_ADDRESS[family])[1],)).values:
+        route = routing.find(server, 0, 0, "lo")
+        if route is None or route.kind != "unicast" or route.link == "lo" or routing.is_loopback(server):
+            continue
+        if routing.address_type(server) != "UNICAST":
+            continue
+        pod_address = routing.default_source(server, 0, 0)
+        if pod_address is not None:
+            yield server, pod_address
