@@ -1,4 +1,4 @@
-"""``cni``: the plugin on a node and in a cluster; ``init-container``: the way without one."""
+"""The ``meshnet cni`` commands, and ``meshnet init-container`` for clusters that do not use the plugin."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from meshnet import __version__
 from meshnet.cli import output
 from meshnet.cli.options import SECONDS, output_option, with_options
 from meshnet.cni.config import BACKENDS
-from meshnet.cni.places import PROFILES, places_of
+from meshnet.cni.places import PROFILES, resolve_paths
 from meshnet.cni.repair import POLICIES
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 from meshnet.model.names import SIDECAR_ID
@@ -18,50 +18,52 @@ if TYPE_CHECKING:
     from threading import Event
     from typing import Any
 
-    from meshnet.cni.installer import Desired, Plan
-    from meshnet.cni.repair import Checked, Policy
+    from meshnet.cni.installer import DesiredState, Plan
+    from meshnet.cni.repair import PodReport, Policy
 
 IMAGE = f"meshnet:{__version__}"
 
-place_options = with_options(
+path_options = with_options(
     click.option(
         "--profile",
         type=click.Choice(sorted(PROFILES)),
         default="standard",
         show_default=True,
-        help="A distribution, for the folders that aren't named.",
+        help="Kubernetes distribution. Sets the defaults for --binaries and --networks.",
     ),
-    click.option("--binaries", metavar="DIR", help="The node's folder of CNI plugins."),
-    click.option("--networks", metavar="DIR", help="The node's folder of network configurations."),
+    click.option("--binaries", metavar="DIR", help="Directory of CNI plugin binaries on the node."),
+    click.option("--networks", metavar="DIR", help="Directory of CNI network configurations on the node."),
     click.option("--root", metavar="DIR", default="", help="Where the node's file system is mounted."),
 )
 network_option = click.option(
-    "--network", metavar="NAME", default="", help="A network by the name in its file; by default the one pods get."
+    "--network", metavar="NAME", default="", help="Name of the CNI network. Default: the network that pods use."
 )
 install_options = with_options(
-    place_options,
-    click.option("--packed", metavar="DIR", default="", help="Copy the plugin from here; `make cni-binary` builds it."),
-    click.option("--entry", metavar="FILE", help="JSON: the plugin's configuration, without type."),
+    path_options,
+    click.option(
+        "--packed", metavar="DIR", default="", help="Copy the plugin from this directory, built by `make cni-binary`."
+    ),
+    click.option("--entry", metavar="FILE", help='JSON file with the plugin configuration, without the "type" key.'),
     network_option,
 )
-dry_run_option = click.option("-n", "--dry-run", is_flag=True, help="Print what would be changed, and change nothing.")
+dry_run_option = click.option("-n", "--dry-run", is_flag=True, help="Show the changes without making them.")
 
 
 @click.group()
 def cni() -> None:
-    """Put the CNI plugin on a node or into a cluster, keep it there, and find pods that it missed."""
+    """Install and manage the CNI plugin, and find pods that started without it."""
 
 
 @cni.command()
 @install_options
-@click.option("--wait", type=SECONDS, default=0.0, metavar="SECONDS", help="Wait so long for a network.")
+@click.option("--wait", type=SECONDS, default=0.0, metavar="SECONDS", help="How long to wait for a usable network.")
 @dry_run_option
 @output_option
 def install(wait: float, dry_run: bool, output_format: str, **options: Any) -> int:
     """Add the plugin to a CNI network, so that new containers in it are intercepted.
 
-    Without --network it is the network that Kubernetes gives pods, the first one by file name. Networks of podman and
-    nerdctl are only changed by name. The exit code is 1 if there is no network that the plugin can be added to.
+    By default this changes the network that Kubernetes pods use: the one whose file name sorts first. A podman or
+    nerdctl network is changed only if you select it with --network. Exits with code 1 if there is no usable network.
 
     \b
     Examples:
@@ -72,27 +74,27 @@ def install(wait: float, dry_run: bool, output_format: str, **options: Any) -> i
     """
     from meshnet.cni.installer import Installer
 
-    installer = Installer(_desired(**options), output.print_log)
-    plan = installer.plan() if dry_run else installer.install_within(wait)
-    return _answer(plan, "installed", output_format, dry_run=dry_run)
+    installer = Installer(_desired_state(**options), output.print_log)
+    plan = installer.plan() if dry_run else installer.install_with_retry(wait)
+    return _print_plan(plan, "installed", output_format, dry_run=dry_run)
 
 
 @cni.command()
-@place_options
+@path_options
 @dry_run_option
 @output_option
 def uninstall(dry_run: bool, output_format: str, **options: Any) -> int:
-    """Remove the plugin from all networks, and then its program. The networks' files are as before, byte by byte.
+    """Remove the plugin from this node and restore the original network configurations.
 
     \b
     Examples:
       meshnet cni uninstall --dry-run
       meshnet cni uninstall --profile k3s
     """
-    from meshnet.cni.installer import Desired, Installer
+    from meshnet.cni.installer import DesiredState, Installer
 
-    installer = Installer(Desired(places_of(**options), {}), output.print_log)
-    return _answer(
+    installer = Installer(DesiredState(resolve_paths(**options), {}), output.print_log)
+    return _print_plan(
         installer.plan_removal() if dry_run else installer.uninstall(), "uninstalled", output_format, dry_run=dry_run
     )
 
@@ -103,16 +105,15 @@ def uninstall(dry_run: bool, output_format: str, **options: Any) -> int:
     "--daemon-set",
     metavar="NAMESPACE/NAME",
     default="",
-    help="The agent's own: the plugin gets tokens of the service account with this name. Uninstall if it is deleted.",
+    help="The DaemonSet that runs this command. Deleting it uninstalls the plugin. "
+    "The plugin uses the service account of the same name.",
 )
-@click.option(
-    "--remove-taint", "taint", metavar="KEY", default="", help="Take this taint off the node once it is ready."
-)
-@click.option("--node", metavar="NAME", default="", help="The node's name, for the taint.")
+@click.option("--remove-taint", "taint", metavar="KEY", default="", help="Remove this taint once the node is ready.")
+@click.option("--node", metavar="NAME", default="", help="The node's name in Kubernetes. Required with --remove-taint.")
 def watch(daemon_set: str, taint: str, node: str, **options: Any) -> None:
     """Install the plugin and keep it installed until SIGTERM or SIGINT.
 
-    If several of these run on a node, only the one that was started last changes files.
+    If several instances run on a node, only the newest one changes files.
 
     \b
     Example:
@@ -121,18 +122,18 @@ def watch(daemon_set: str, taint: str, node: str, **options: Any) -> None:
     from meshnet.cni import watcher
 
     if taint and not node:
-        raise click.UsageError("--remove-taint without --node: off which node?")
-    duties = watcher.Duties(daemon_set, taint, node)
-    watcher.watch(_desired(**options), duties, output.print_log, _ended_by_signal())
+        raise click.UsageError("--remove-taint requires --node")
+    agent_options = watcher.AgentOptions(daemon_set, taint, node)
+    watcher.watch(_desired_state(**options), agent_options, output.print_log, _stop_event())
 
 
 @cni.command()
-@place_options
+@path_options
 @network_option
 def ready(**options: Any) -> int:
-    """Check that a network uses the plugin, and that the plugin can write rules on this node (STATUS).
+    """Check that the plugin is installed and can write rules on this node.
 
-    The exit code is 1 if not, and a line says why.
+    If not, prints the reason and exits with code 1.
 
     \b
     Example:
@@ -140,7 +141,7 @@ def ready(**options: Any) -> int:
     """
     from meshnet.cni.node import why_not_ready
 
-    if problem := why_not_ready(places_of(**options)):
+    if problem := why_not_ready(resolve_paths(**options)):
         output.print_log(problem)
         return EXIT_NEGATIVE
     output.print_result("ready", "text")
@@ -148,11 +149,15 @@ def ready(**options: Any) -> int:
 
 
 @cni.command()
-@place_options
+@path_options
 @network_option
 @click.option("--node", metavar="NAME", required=True, help="The node's name in Kubernetes.")
 @click.option(
-    "--policy", type=click.Choice(POLICIES), default="report", show_default=True, help="What to do about these pods."
+    "--policy",
+    type=click.Choice(POLICIES),
+    default="report",
+    show_default=True,
+    help="What to do with pods whose rules are missing or wrong.",
 )
 @click.option(
     "--delete-limit",
@@ -160,10 +165,10 @@ def ready(**options: Any) -> int:
     default=1,
     show_default=True,
     metavar="N",
-    help="With --policy delete: delete at most so many pods each time.",
+    help="With --policy delete: the maximum number of pods to evict per check.",
 )
-@click.option("--every", type=SECONDS, default=0.0, metavar="SECONDS", help="Repeat this until SIGTERM.")
-@click.option("--metrics-file", metavar="FILE", help="Write the metrics to this file and not to standard output.")
+@click.option("--every", type=SECONDS, default=0.0, metavar="SECONDS", help="Repeat at this interval until stopped.")
+@click.option("--metrics-file", metavar="FILE", help="Write the metrics to this file instead of standard output.")
 @output_option
 def repair(
     node: str,
@@ -174,58 +179,72 @@ def repair(
     output_format: str,
     **options: Any,
 ) -> int:
-    """Find running pods that should be intercepted and aren't, and report, repair, label or delete them.
+    """Find running pods that are missing their rules, and report, repair, label or delete them.
 
-    The answer is metrics in Prometheus' text format. The exit code is 1 if a pod still isn't intercepted. With --every,
-    failures are reported in the metrics and don't end the command.
+    Prints metrics in the Prometheus text format. Exits with code 1 if a pod is still not intercepted. With --every,
+    the command keeps running after a failure and reports it in the metrics.
 
     \b
     Examples:
       meshnet cni repair --node "$NODE_NAME"
       meshnet cni repair --node "$NODE_NAME" --policy apply --every 60 --metrics-file /metrics/meshnet.prom
     """
-    from meshnet.cni.evictions import Evictions
-    from meshnet.cni.metrics import metrics, write
+    from meshnet.cni.evictions import Evictor
+    from meshnet.cni.metrics import format_metrics, write_atomically
     from meshnet.cni.repair import repair_node
-    from meshnet.cni.rounds import Rounds, describe
+    from meshnet.cni.rounds import RepairLoop, format_reports
 
-    evictions = Evictions(delete_limit)
+    evictor = Evictor(delete_limit)
 
-    def look() -> list[Checked]:
-        return repair_node(places_of(**options), node, policy, evictions)
+    def check_pods() -> list[PodReport]:
+        return repair_node(resolve_paths(**options), node, policy, evictor)
 
-    def publish(checked: list[Checked] | None) -> None:
-        text = metrics(checked, node)
+    def publish(reports: list[PodReport] | None) -> None:
+        text = format_metrics(reports, node)
         if metrics_file is not None:
-            write(metrics_file, text)
+            write_atomically(metrics_file, text)
             text = ""
-        output.print_result({"up": checked is not None, "pods": checked or ()}, output_format, text)
+        output.print_result({"up": reports is not None, "pods": reports or ()}, output_format, text)
 
     if every:
-        ended = _ended_by_signal()
-        Rounds(look, publish, output.print_log, lambda seconds: not ended.wait(seconds)).run(every)
+        stop = _stop_event()
+        RepairLoop(check_pods, publish, output.print_log, lambda seconds: not stop.wait(seconds)).run(every)
         return EXIT_OK
-    checked = look()
-    for line in describe(checked):
+    reports = check_pods()
+    for line in format_reports(reports):
         output.print_log(line)
-    publish(checked)
-    return EXIT_OK if all(item.good for item in checked) else EXIT_NEGATIVE
+    publish(reports)
+    return EXIT_OK if all(report.good for report in reports) else EXIT_NEGATIVE
 
 
 @cni.command()
-@click.option("--image", default=IMAGE, show_default=True, help="What scripts/Containerfile makes.")
-@click.option("--namespace", default="kube-system", show_default=True, help="Where the agent runs.")
-@click.option("--profile", type=click.Choice(sorted(PROFILES)), default="standard", show_default=True)
-@click.option("--interception", metavar="FILE", help="YAML or JSON: a spec's fields, the defaults of all pods.")
-@click.option("--exclude-namespace", multiple=True, default=("kube-system",), show_default=True)
-@click.option("--log-level", type=click.Choice(["debug", "info", "warn", "error"]), default="info")
+@click.option("--image", default=IMAGE, show_default=True, help="The meshnet image, built from scripts/Containerfile.")
+@click.option("--namespace", default="kube-system", show_default=True, help="Kubernetes namespace for the agent.")
 @click.option(
-    "--backend", type=click.Choice(BACKENDS), default="auto", show_default=True, help="What writes the rules."
+    "--profile",
+    type=click.Choice(sorted(PROFILES)),
+    default="standard",
+    show_default=True,
+    help="Kubernetes distribution. Selects the CNI directories on the nodes.",
 )
-@click.option("--taint", metavar="KEY", default="", help="Have this taint taken off a node that is ready.")
+@click.option("--interception", metavar="FILE", help="YAML or JSON file with default spec fields for all pods.")
+@click.option(
+    "--exclude-namespace",
+    multiple=True,
+    default=("kube-system",),
+    show_default=True,
+    help="Never intercept pods in this namespace. Can be repeated.",
+)
+@click.option(
+    "--log-level", type=click.Choice(["debug", "info", "warn", "error"]), default="info", help="The plugin's log level."
+)
+@click.option(
+    "--backend", type=click.Choice(BACKENDS), default="auto", show_default=True, help="Backend used to write rules."
+)
+@click.option("--taint", metavar="KEY", default="", help="Remove this taint from each node once it is ready.")
 @click.option("--repair", type=click.Choice(POLICIES), help="Run `meshnet cni repair` with this policy.")
 @click.option(
-    "--no-surge", is_flag=True, help="For clusters before 1.22: end a node's agent before the new one starts."
+    "--no-surge", is_flag=True, help="Stop the old agent before starting the new one. Required before Kubernetes 1.22."
 )
 @click.option("--uninstall", "removal", is_flag=True, help="Print a DaemonSet that uninstalls the plugin instead.")
 @output_option
@@ -243,7 +262,9 @@ def manifests(
     removal: bool,
     output_format: str,
 ) -> int:
-    """Print what a cluster needs: an agent on each node that installs and watches, with the rights that it takes.
+    """Print the Kubernetes manifests that install the plugin on every node.
+
+    They contain a DaemonSet for the agent that keeps the plugin installed, its settings and its RBAC permissions.
 
     \b
     Examples:
@@ -252,14 +273,14 @@ def manifests(
       meshnet cni manifests --uninstall | kubectl apply -f -
     """
     from meshnet.api import read_text
-    from meshnet.cni import manifests as objects
-    from meshnet.cni.node import read_interception
+    from meshnet.cni import manifests as builder
+    from meshnet.cni.node import parse_interception
 
-    cluster = objects.Cluster(
+    cluster = builder.ClusterOptions(
         image,
         namespace,
         PROFILES[profile],
-        read_interception(*read_text(interception, "spec")) if interception else None,
+        parse_interception(*read_text(interception, "spec")) if interception else None,
         exclude_namespace,
         log_level,
         backend,
@@ -267,73 +288,75 @@ def manifests(
         repair or "",
         surge=not no_surge,
     )
-    found = objects.removal(cluster) if removal else objects.manifests(cluster)
-    output.print_result({"apiVersion": "v1", "kind": "List", "items": found}, output_format, output.yaml_text(found))
+    objects = builder.uninstall_manifests(cluster) if removal else builder.install_manifests(cluster)
+    output.print_result({"apiVersion": "v1", "kind": "List", "items": objects}, output_format, output.yaml_text(objects))
     return EXIT_OK
 
 
 @click.command(name="init-container", context_settings={"ignore_unknown_options": True})
-@click.option("--image", default=IMAGE, show_default=True, help="What scripts/Containerfile makes.")
+@click.option("--image", default=IMAGE, show_default=True, help="The meshnet image, built from scripts/Containerfile.")
 @click.argument("flags", nargs=-1, type=click.UNPROCESSED)
 @output_option
 def init_container(image: str, flags: tuple[str, ...], output_format: str) -> int:
-    """Print the part of a Pod that writes its rules by itself, with the capabilities that this takes.
+    """Print a Pod fragment with an init container that sets up interception.
 
-    FLAGS stand behind two hyphens: those of meshnet-init.
+    FLAGS are passed to meshnet-init. Put them after "--".
 
     \b
     Example:
       meshnet init-container -- -p 15001 -z 15006 -u 1337 -m REDIRECT -i '*' -b '*' -d 15090,15021,15020
     """
     from meshnet.cli.init_flags import parse_settings, validate_choices
-    from meshnet.cni.manifests import init_container as snippet
+    from meshnet.cni.manifests import init_container as build_fragment
     from meshnet.spec.dialects.istio import IdLookup, spec_from_options
 
-    # A wrong flag is said here and not by a pod that doesn't start. Users by name are the image's to know.
+    # Validate the flags now, so that a mistake does not first show up as a pod that fails to start.
     settings = parse_settings(flags, {})
     validate_choices(settings)
     profile: Any = settings.text("profile", "istio")
     spec = spec_from_options(
-        settings.options, profile=profile, families=(4, 6), directory=IdLookup(_of_image, _of_image)
+        settings.options, profile=profile, families=(4, 6), directory=IdLookup(_placeholder_id, _placeholder_id)
     )
-    found = snippet(image, list(flags), needs_node=spec.inbound.excludes_node)
-    output.print_result(found, output_format, output.yaml_text([found]))
+    fragment = build_fragment(image, list(flags), needs_node_ips=spec.inbound.excludes_node)
+    output.print_result(fragment, output_format, output.yaml_text([fragment]))
     return EXIT_OK
 
 
-def _of_image(name: str) -> int:
+def _placeholder_id(name: str) -> int:
+    """Return a placeholder id for a user or group name, which can only be resolved inside the image."""
     del name
     return SIDECAR_ID
 
 
-def _desired(entry: str | None, packed: str, **places: Any) -> Desired:
+def _desired_state(entry: str | None, packed: str, **options: Any) -> DesiredState:
+    """Build the installer's desired state from the command-line options."""
     from meshnet.api import read_text
-    from meshnet.cni.installer import Desired
-    from meshnet.cni.node import read_entry
+    from meshnet.cni.installer import DesiredState
+    from meshnet.cni.node import parse_entry
 
-    said = read_entry(*read_text(entry, "entry")) if entry else {"interception": {}}
-    return Desired(places_of(**places), said, packed.rstrip("/"))
+    plugin_config = parse_entry(*read_text(entry, "entry")) if entry else {"interception": {}}
+    return DesiredState(resolve_paths(**options), plugin_config, packed.rstrip("/"))
 
 
-def _ended_by_signal() -> Event:
-    """Return what is set by SIGTERM or SIGINT, which process 1 ignores otherwise."""
+def _stop_event() -> Event:
+    """Return an event that is set on SIGTERM or SIGINT. Without handlers, a container's process 1 ignores both."""
     import signal
     import threading
 
-    ended = threading.Event()
+    stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: ended.set())
-    return ended
+        signal.signal(number, lambda *_: stop.set())
+    return stop
 
 
-def _answer(plan: Plan, done: str, output_format: str, *, dry_run: bool) -> int:
-    """Print what was done on a node, or with ``dry_run`` what would be done, and return the exit code."""
+def _print_plan(plan: Plan, success_text: str, output_format: str, *, dry_run: bool) -> int:
+    """Print the result of an install or uninstall, or its preview with ``dry_run``, and return the exit code."""
     output.print_notes(plan.notices)
-    text = "\n".join(map(str, plan.steps)) if dry_run else done
+    text = "\n".join(map(str, plan.steps)) if dry_run else success_text
     data = {"changed": plan.changed, "dry_run": dry_run, "notices": plan.notices, "steps": plan.steps}
-    if plan.obstacle is None:
-        output.print_result(data, output_format, text if plan.changed else "nothing to do: already as it should be")
+    if plan.blocker is None:
+        output.print_result(data, output_format, text if plan.changed else f"nothing to do: already {success_text}")
         return EXIT_OK
-    output.print_result(data, output_format, text, error={"kind": plan.obstacle.kind, "lines": plan.obstacle.lines()})
-    output.print_error(plan.obstacle, "text")
-    return plan.obstacle.exit_code
+    output.print_result(data, output_format, text, error={"kind": plan.blocker.kind, "lines": plan.blocker.lines()})
+    output.print_error(plan.blocker, "text")
+    return plan.blocker.exit_code

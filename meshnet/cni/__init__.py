@@ -1,1 +1,1 @@
-"""The CNI plugin: the protocol and its verbs, which pod is meant, and what the node keeps about it."""
+"""The CNI plugin, its installer and node agent, and the repair of pods that started without it."""

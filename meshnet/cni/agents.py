@@ -1,7 +1,8 @@
-"""Decides which agent changes a node's files while two are running, as during an upgrade: the one that started last.
+"""Leader election between the agents (``meshnet cni watch`` processes) on one node.
 
-Each agent holds a lock on a file of its own, and the last one to start has given its file the name ``AGENT``. The
-kernel releases the lock when an agent ends, however it ends.
+Two agents overlap during an upgrade. Only the leader, which is the newer one, may change the node's files. An agent
+becomes leader by locking a new file and renaming it to ``LEADER_FILE``. The kernel releases the lock when the agent
+exits, even after a crash.
 """
 
 from __future__ import annotations
@@ -10,48 +11,52 @@ import fcntl
 import os
 import tempfile
 
-from meshnet.cni.node_files import TEMPORARY
+from meshnet.cni.node_files import TEMP_PREFIX
 
-AGENT = ".meshnet-agent"
+LEADER_FILE = ".meshnet-agent"
 
 
 class Agent:
-    """This process as an agent of the node whose networks are in ``folder``."""
+    """This process's part in the election. ``directory`` is the node's CNI configuration directory."""
 
-    def __init__(self, folder: str) -> None:
-        self._folder = folder
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
         self._fd = -1
 
-    def in_charge(self) -> bool:
-        """Return whether this agent is the one that changes files: no later one is running. OSError."""
-        if not os.path.isdir(self._folder):
+    def try_to_lead(self) -> bool:
+        """Become or remain the leader, unless a newer agent is running. Return whether this agent leads.
+
+        Raises OSError if the lock file cannot be read or created.
+        """
+        if not os.path.isdir(self._directory):
             return True  # there is nothing to change yet
         if self._fd >= 0:
-            if _same_file(self._fd, f"{self._folder}/{AGENT}"):
+            if _is_same_file(self._fd, f"{self._directory}/{LEADER_FILE}"):
                 return True
-            if agent_running(self._folder):
+            if is_agent_running(self._directory):
                 return False
-        self._take_charge()
+        self._become_leader()
         return True
 
-    def end(self) -> None:
-        """Let another agent take charge, or an uninstallation remove the files."""
+    def resign(self) -> None:
+        """Release the lock, so that another agent can take over or the plugin can be uninstalled."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
-    def _take_charge(self) -> None:
-        fd, temporary = tempfile.mkstemp(prefix=TEMPORARY, dir=self._folder)
+    def _become_leader(self) -> None:
+        """Replace the leader file with a new file that this process has locked."""
+        fd, temp_path = tempfile.mkstemp(prefix=TEMP_PREFIX, dir=self._directory)
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        os.replace(temporary, f"{self._folder}/{AGENT}")
-        self.end()
+        os.replace(temp_path, f"{self._directory}/{LEADER_FILE}")
+        self.resign()
         self._fd = fd
 
 
-def agent_running(folder: str) -> bool:
-    """Return whether an agent is in charge of the networks in a folder. OSError."""
+def is_agent_running(directory: str) -> bool:
+    """Return whether a running agent holds the leader lock in a CNI configuration directory."""
     try:
-        fd = os.open(f"{folder}/{AGENT}", os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        fd = os.open(f"{directory}/{LEADER_FILE}", os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
     except FileNotFoundError:
         return False
     try:
@@ -63,7 +68,7 @@ def agent_running(folder: str) -> bool:
     return False
 
 
-def _same_file(fd: int, path: str) -> bool:
+def _is_same_file(fd: int, path: str) -> bool:
     try:
         return os.path.samestat(os.fstat(fd), os.stat(path))
     except FileNotFoundError:

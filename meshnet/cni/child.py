@@ -1,12 +1,16 @@
-"""Work in a copy of this process: for another user namespace, which nobody leaves again, and for pods of an agent."""
+"""Runs a function in a forked child process, with limits on time and memory.
+
+The plugin forks to enter a pod's user namespace, which a process cannot leave again. ``meshnet cni repair`` forks so
+that one pod cannot exhaust its resources.
+"""
 
 from __future__ import annotations
 
 import os
 
-from meshnet.cni.limits import MEMORY, Deadline, limit_memory, postpone
+from meshnet.cni.limits import MAX_MEMORY_BYTES, Deadline, extend_deadline, limit_memory
 from meshnet.cni.protocol import TRY_LATER
-from meshnet.cni.refusals import refusal_of
+from meshnet.cni.refusals import to_cni_error
 from meshnet.kernel.run import start_fork
 from meshnet.model.errors import CniError
 from meshnet.spec.jsontext import decode, encode
@@ -16,40 +20,45 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any, NoReturn
 
-SECONDS = 10.0
-"""For the work of a child if its parent has no deadline."""
+DEFAULT_TIMEOUT_SECONDS = 10.0
+"""The child's time limit if the parent has no deadline."""
 
-LONGEST = 60.0
+KILL_AFTER_SECONDS = 60.0
 
 
-def in_child(what: str, work: Callable[[], list[str]], memory: int = MEMORY) -> list[str]:
-    """Return the lines that ``work`` returns. CniError if it fails, takes too long or needs too much memory.
+def run_in_child(description: str, action: Callable[[], list[str]], memory_bytes: int = MAX_MEMORY_BYTES) -> list[str]:
+    """Run ``action`` in a child process and return its result, a list of lines.
 
-    The child has this process's deadline, which is moved back here, so that the child can undo its changes.
+    The child inherits the current deadline. The parent's deadline is extended, to give the child time to roll back.
+    ``description`` names the action in error messages. Raises CniError if the action fails or exceeds a limit.
     """
-    seconds = postpone() or SECONDS
+    seconds = extend_deadline() or DEFAULT_TIMEOUT_SECONDS
 
-    def answer(out: int, _: int) -> NoReturn:
-        rest = memoryview(encode(_outcome(what, work, seconds, memory)).encode())
-        while rest:
-            rest = rest[os.write(out, rest) :]
+    def child_main(stdout_fd: int, _: int) -> NoReturn:
+        """Run the action in the child, write its outcome to ``stdout_fd`` as JSON, and exit."""
+        unwritten = memoryview(encode(_run_with_limits(description, action, seconds, memory_bytes)).encode())
+        while unwritten:
+            unwritten = unwritten[os.write(stdout_fd, unwritten) :]
         os._exit(0)
 
-    ran = start_fork(what, answer, timeout=LONGEST).wait()
-    if not ran.ok:
-        raise CniError(TRY_LATER, f"{what} ended with {ran.code}")
-    answered: dict[str, Any] = decode(ran.out)
-    if "lines" not in answered:
-        raise CniError(**answered)
-    lines: list[str] = answered["lines"]
+    result = start_fork(description, child_main, timeout=KILL_AFTER_SECONDS).wait()
+    if not result.ok:
+        raise CniError(TRY_LATER, f"{description} failed: the child process exited with code {result.code}")
+    outcome: dict[str, Any] = decode(result.out)
+    if "lines" not in outcome:
+        raise CniError(**outcome)
+    lines: list[str] = outcome["lines"]
     return lines
 
 
-def _outcome(what: str, work: Callable[[], list[str]], seconds: float, memory: int) -> dict[str, Any]:
+def _run_with_limits(
+    description: str, action: Callable[[], list[str]], seconds: float, memory_bytes: int
+) -> dict[str, Any]:
+    """Run ``action`` and return {"lines": its result}, or the fields of a CniError if it fails."""
     try:
-        limit_memory(memory)
-        with Deadline(what, seconds, give_up=lambda: os._exit(1)):
-            return {"lines": work()}
+        limit_memory(memory_bytes)
+        with Deadline(description, seconds, give_up=lambda: os._exit(1)):
+            return {"lines": action()}
     except BaseException as error:
-        refusal = refusal_of(error)
-        return {"code": refusal.code, "message": refusal.message, "detail": refusal.detail, "log": refusal.log}
+        cni_error = to_cni_error(error)
+        return {"code": cni_error.code, "message": cni_error.message, "detail": cni_error.detail, "log": cni_error.log}

@@ -1,96 +1,104 @@
-"""GC, and the removal of rules from a namespace that goes on living without its attachment."""
+"""The CNI GC verb, and rule removal for containers that keep running after they leave a network."""
 
 from __future__ import annotations
 
-from meshnet.cni.attachments import Attachments
-from meshnet.cni.protocol import BAD_CONFIG, BAD_NAMESPACE, REFUSED, UNKNOWN_CONTAINER
-from meshnet.cni.visit import open_pod, visit
+from meshnet.cni.attachments import AttachmentStore
+from meshnet.cni.protocol import BAD_CONFIG, BAD_NAMESPACE, OPERATION_FAILED, UNKNOWN_CONTAINER
+from meshnet.cni.visit import open_pod_netns, run_in_netns
 from meshnet.model.errors import CniError, HostNamespaceError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.cni.attachments import Attachment
     from meshnet.cni.config import Config
-    from meshnet.cni.journal import Journal
+    from meshnet.cni.journal import Logger
     from meshnet.reconciler.session import Session
 
-VALID = ("cni.dev/valid-attachments", "cni.dev/attachments")
-"""Keys of GC's list; the second is what libcni also writes, as an earlier text of the specification had it."""
+ATTACHMENT_LIST_KEYS = ("cni.dev/valid-attachments", "cni.dev/attachments")
+"""Keys under which the runtime lists live attachments. libcni also writes the second, from an earlier CNI draft."""
 
 
-def collect(config: Config, journal: Journal) -> str:
-    """Forget the attachments of a network that the runtime doesn't list, and do with their rules what DEL does.
+def collect_garbage(config: Config, logger: Logger) -> str:
+    """Delete the records of attachments that the runtime no longer lists. Return "", as GC has no output.
 
-    It goes on after a failure and reports all of them at the end. What failed is forgotten too: a pod whose rules can't
-    be removed would otherwise hold up every GC.
+    With ``removeRulesOnDelete``, also remove their rules. Failures are raised together at the end, as one CniError. A
+    record is deleted even if removing its rules fails; otherwise one pod could make every later GC fail.
     """
-    valid = _valid(config)
-    attachments = Attachments(config.state_folder)
+    live = _live_attachments(config)
+    attachments = AttachmentStore(config.state_dir)
     failures: list[str] = []
     for container, interface in attachments.keys(config.network):
-        if (container, interface) in valid:
+        if (container, interface) in live:
             continue
         key = (config.network, container, interface)
         attachment = attachments.find(*key) if config.remove_rules else None
         try:
             if attachment is not None:
-                remove_rules(attachment.netns, key, attachments, journal, attachment)
+                remove_rules(attachment.netns, key, attachments, logger, attachment)
         except CniError as error:
-            journal.refusal(container, error)
+            logger.cni_error(container, error)
             failures.append(f"{container} {interface}: {error.message}")
         finally:
-            attachments.drop(*key)
-            journal.info(f"{container} {interface}: forgotten, the runtime doesn't list it")
+            attachments.delete(*key)
+            logger.info(f"{container} {interface}: record deleted: the runtime no longer lists this attachment")
     if failures:
         count = f"{len(failures)} attachment{'s' if len(failures) != 1 else ''}"
-        raise CniError(REFUSED, f"can't remove the rules of {count}", "\n".join(failures))
+        raise CniError(OPERATION_FAILED, f"cannot remove the rules of {count}", "\n".join(failures))
     return ""
 
 
 def remove_rules(
     path: str,
     key: tuple[str, str, str],
-    attachments: Attachments,
-    journal: Journal,
-    recorded: Attachment | None = None,
+    attachments: AttachmentStore,
+    logger: Logger,
+    record: Attachment | None = None,
 ) -> None:
-    """Remove our rules from the namespace of an attachment; ``key`` is its network, container and interface. CniError.
+    """Remove meshnet's rules from the network namespace at ``path``. Raises CniError on failure.
 
-    They stay if another attachment is in the same namespace, or if it isn't the ``recorded`` one any more.
+    ``key`` is the attachment's (network, container, interface). Does nothing if the namespace is gone, is shared with
+    another attachment, or differs from the namespace in ``record``.
     """
     container = key[1]
     try:
-        namespace = open_pod(path)
+        namespace = open_pod_netns(path)
     except HostNamespaceError:
         raise
     except CniError as error:
         if error.code not in (UNKNOWN_CONTAINER, BAD_NAMESPACE):
             raise
-        journal.debug(f"{container}: {error.message}")
+        logger.debug(f"{container}: {error.message}")
         return
     with namespace:
-        if recorded is not None and not recorded.is_in(namespace.device, namespace.inode):
+        if record is not None and not record.is_in_namespace(namespace.device, namespace.inode):
             return
-        others = attachments.others_in(namespace.device, namespace.inode, key)
+        others = attachments.others_in_namespace(namespace.device, namespace.inode, key)
         if sharing := [other for other in others if other.netns == path]:
-            journal.info(f"{container}: the rules stay for {sharing[0].container} {sharing[0].interface}")
+            logger.info(f"{container}: rules not removed: still used by {sharing[0].container} {sharing[0].interface}")
             return
-        for line in visit(namespace, _removed):
-            journal.info(f"{container}: {line}")
+        for line in run_in_netns(namespace, _remove_and_summarise):
+            logger.info(f"{container}: {line}")
 
 
-def _removed(session: Session) -> list[str]:
+def _remove_and_summarise(session: Session) -> list[str]:
+    """Remove meshnet's rules and routes, and return a summary for the log."""
     return [f"{len(session.remove().changes.differences)} changes undone"]
 
 
-def _valid(config: Config) -> set[tuple[str, str]]:
-    """The attachments that live. Without a list nothing would, so that it has to be there; null is Go's empty one."""
-    key = next((key for key in VALID if key in config.raw), "")
+def _live_attachments(config: Config) -> set[tuple[str, str]]:
+    """Return (container, interface) for each attachment that the runtime lists as live.
+
+    Raises CniError if the list is malformed or missing, since treating it as empty would delete every record. JSON null
+    is accepted, because Go encodes an empty list that way.
+    """
+    key = next((key for key in ATTACHMENT_LIST_KEYS if key in config.raw), "")
     if not key:
-        raise CniError(BAD_CONFIG, f"{VALID[0]} is missing: which attachments live?")
-    listed = [] if config.raw[key] is None else config.raw[key]
-    whole = isinstance(listed, list) and all(isinstance(item, dict) for item in listed)
-    pairs = [(item.get("containerID"), item.get("ifname")) for item in listed] if whole else []
-    if not whole or not all(isinstance(word, str) for pair in pairs for word in pair):
-        raise CniError(BAD_CONFIG, f"{key} is no list of objects with containerID and ifname")
+        raise CniError(
+            BAD_CONFIG, f"{ATTACHMENT_LIST_KEYS[0]} is missing: GC needs the runtime's list of live attachments"
+        )
+    entries = [] if config.raw[key] is None else config.raw[key]
+    is_object_list = isinstance(entries, list) and all(isinstance(item, dict) for item in entries)
+    pairs = [(item.get("containerID"), item.get("ifname")) for item in entries] if is_object_list else []
+    if not is_object_list or not all(isinstance(field, str) for pair in pairs for field in pair):
+        raise CniError(BAD_CONFIG, f"{key} must be a list of objects with containerID and ifname")
     return {(str(container), str(interface)) for container, interface in pairs}

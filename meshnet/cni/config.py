@@ -1,8 +1,15 @@
-"""The network's configuration as it comes by standard input, read as far as this plugin has to do with it."""
+"""Parses and validates the CNI network configuration that the runtime passes on standard input."""
 
 from __future__ import annotations
 
-from meshnet.cni.protocol import BAD_CONFIG, INCOMPATIBLE, UNDECODABLE, UNSUPPORTED_FIELD, is_name, require_version
+from meshnet.cni.protocol import (
+    BAD_CONFIG,
+    INCOMPATIBLE,
+    UNDECODABLE,
+    UNSUPPORTED_FIELD,
+    is_valid_name,
+    require_version,
+)
 from meshnet.model.errors import CniError
 from meshnet.model.value import replace, value
 from meshnet.spec.jsontext import decode
@@ -14,26 +21,26 @@ if TYPE_CHECKING:
 
     from meshnet.reconciler.session import BackendOption
 
-ANNOTATIONS = "io.kubernetes.cri.pod-annotations"
-"""The capability by which containerd and CRI-O hand over a pod's annotations (their documents on CNI)."""
+ANNOTATIONS_CAPABILITY = "io.kubernetes.cri.pod-annotations"
+"""The CNI capability that makes containerd and CRI-O pass a pod's annotations to the plugin."""
 
-STATE_FOLDER = "/run/meshnet-cni"
-"""Gone after a boot, as the namespaces are that it tells of."""
+STATE_DIR = "/run/meshnet-cni"
+"""In /run, so that a reboot clears the records along with the namespaces they describe."""
 
 LOG_FILE = "/var/log/meshnet-cni.log"
-LEVELS = ("debug", "info", "warn", "error")
+LOG_LEVELS = ("debug", "info", "warn", "error")
 BACKENDS: tuple[BackendOption, ...] = ("auto", "nftables", "iptables-nft", "iptables-legacy")
 
-AGENT = "kube-system/meshnet-cni"
-"""Namespace, and what the name begins with, of the pods that install this plugin: they never wait for it."""
+DEFAULT_AGENT = "kube-system/meshnet-cni"
+"""Namespace and name prefix of the agent pods. They install the plugin, so it must never block their start."""
 
-LONGEST_NETWORK = 200
-"""Letters of a network's name, which becomes that of a folder."""
+MAX_NETWORK_NAME_LENGTH = 200
+"""The network name is used as a directory name."""
 
-MOST_STRANGE = 100
-"""Keys that are looked at for a misspelling: a document of a hundred thousand of them would take minutes."""
+MAX_TYPO_CHECKS = 100
+"""How many unknown keys are checked for typos. Checking 100,000 would take minutes."""
 
-OWN_KEYS = (
+PLUGIN_KEYS = (
     *("interception", "kubernetes", "excludeNamespaces", "logLevel", "logFile", "stateDir"),
     *("removeRulesOnDelete", "backend"),
 )
@@ -41,145 +48,166 @@ STANDARD_KEYS = (
     *("cniVersion", "name", "type", "prevResult", "runtimeConfig", "capabilities", "args", "dns", "ipMasq"),
     *("disableCheck", "cniVersions", "cni.dev/valid-attachments", "cni.dev/attachments", "plugins", "disableGC"),
 )
-"""Keys that runtimes and network lists bring along (section 1). Others' own keys say nothing to us either."""
+"""Keys set by runtimes and configuration lists (CNI specification, section 1)."""
 
 
 @value
 class Config:
-    """``raw`` is the whole document. ``complaint`` is what is wrong with our part of it: DEL does without that part."""
+    """The plugin's settings. ``raw`` is the complete JSON object they were parsed from.
+
+    ``error`` is set only for DEL, which has to proceed even if the settings are invalid.
+    """
 
     raw: Mapping[str, Any]
     version: str
     network: str
     interception: Mapping[str, Any] | None = None
     kubeconfig: str = ""
-    agent: str = AGENT
+    agent: str = DEFAULT_AGENT
     exclude_namespaces: tuple[str, ...] = ()
     log_level: str = "info"
     log_file: str = LOG_FILE
-    state_folder: str = STATE_FOLDER
+    state_dir: str = STATE_DIR
     remove_rules: bool = False
     backend: BackendOption = "auto"
-    complaint: CniError | None = None
+    error: CniError | None = None
 
     @property
     def annotations(self) -> Mapping[str, Any] | None:
-        """The pod's annotations, when the runtime was asked to hand them over; empty when the pod has none."""
-        for key, inside in (("runtimeConfig", self.raw), ("args", self.raw), ("cni", _mapping(self.raw, "args"))):
-            if isinstance(found := _mapping(inside, key).get(ANNOTATIONS), dict):
-                return found
-        return {} if _mapping(self.raw, "capabilities").get(ANNOTATIONS) is True else None
+        """The pod's annotations: None if the runtime is not configured to pass them, {} if the pod has none."""
+        for key, parent in (("runtimeConfig", self.raw), ("args", self.raw), ("cni", _get_object(self.raw, "args"))):
+            if isinstance(pod_annotations := _get_object(parent, key).get(ANNOTATIONS_CAPABILITY), dict):
+                return pod_annotations
+        return {} if _get_object(self.raw, "capabilities").get(ANNOTATIONS_CAPABILITY) is True else None
 
 
-def read_object(text: bytes) -> dict[str, Any]:
-    """The JSON object on standard input; CniError 6."""
+def decode_config(text: bytes) -> dict[str, Any]:
+    """Decode the network configuration. Raises CniError (UNDECODABLE) unless it is a JSON object."""
     try:
-        found = decode(text.decode("utf-8"))
+        decoded = decode(text.decode("utf-8"))
     except UnicodeDecodeError as error:
-        raise CniError(UNDECODABLE, f"the network configuration is not UTF-8 (byte {error.start})") from None
+        raise CniError(UNDECODABLE, f"the network configuration is not valid UTF-8 (at byte {error.start})") from None
     except ValueError as error:
-        said = "empty" if not text.strip() else f"no JSON: {error}"
-        raise CniError(UNDECODABLE, f"the network configuration is {said}") from None
-    if not isinstance(found, dict):
-        kind = {list: "a list", str: "a text", type(None): "null"}.get(type(found), "a number or a truth value")
-        raise CniError(UNDECODABLE, f"the network configuration is {kind} in place of an object")
-    return found
+        problem = "empty" if not text.strip() else f"not valid JSON: {error}"
+        raise CniError(UNDECODABLE, f"the network configuration is {problem}") from None
+    if not isinstance(decoded, dict):
+        kind = {list: "a list", str: "a string", type(None): "null"}.get(type(decoded), "a number or a boolean")
+        raise CniError(UNDECODABLE, f"the network configuration must be a JSON object, not {kind}")
+    return decoded
 
 
-def version_of(raw: Mapping[str, Any]) -> str:
+def get_cni_version(raw: Mapping[str, Any]) -> str:
+    """Return ``cniVersion``, or "" if it is missing. Raises CniError if it is not a string."""
     version = raw.get("cniVersion", "")
     if not isinstance(version, str):
-        raise CniError(INCOMPATIBLE, "cniVersion is no text")
+        raise CniError(INCOMPATIBLE, "cniVersion must be a string")
     return version
 
 
-def read_config(verb: str, raw: Mapping[str, Any]) -> Config:
-    """Return the configuration for a verb. CniError 1, 2 or 7, but for DEL, which takes half a configuration."""
+def parse_config(verb: str, raw: Mapping[str, Any]) -> Config:
+    """Validate the network configuration for a CNI verb and return the plugin's settings.
+
+    Raises CniError if it is invalid. DEL must not fail, so it gets the usable settings with ``Config.error`` set.
+    """
     version, network = raw.get("cniVersion", ""), raw.get("name", "")
-    is_network = isinstance(network, str) and is_name(network) and len(network) <= LONGEST_NETWORK
-    plain = _plain_part(raw, str(version), network if is_network else "")
+    has_valid_name = isinstance(network, str) and is_valid_name(network) and len(network) <= MAX_NETWORK_NAME_LENGTH
+    basic = _parse_basic_settings(raw, str(version), network if has_valid_name else "")
     try:
-        require_version(verb, version_of(raw))
-        if not is_network:
-            rule = "letters, digits, _ . and -, the first a letter or digit"
-            raise CniError(BAD_CONFIG, f"invalid network name: use {rule}" if network else "the network has no name")
-        return _whole(plain, raw)
+        require_version(verb, get_cni_version(raw))
+        if not has_valid_name:
+            if not network:
+                raise CniError(BAD_CONFIG, 'the network configuration has no "name"')
+            rule = "letters, digits, '_', '.' and '-', starting with a letter or digit"
+            raise CniError(BAD_CONFIG, f"invalid network name: use up to {MAX_NETWORK_NAME_LENGTH} {rule}")
+        return _parse_all_settings(basic, raw)
     except CniError as error:
         if verb != "DEL":
             raise
-        return replace(plain, complaint=error)
+        return replace(basic, error=error)
 
 
-def _plain_part(raw: Mapping[str, Any], version: str, network: str) -> Config:
-    """Log and state: as far as these are good words they count, whatever is wrong with the rest."""
-    level, log, state = raw.get("logLevel"), raw.get("logFile"), raw.get("stateDir")
+def _parse_basic_settings(raw: Mapping[str, Any], version: str, network: str) -> Config:
+    """Return the logging and state settings that DEL needs. Invalid values fall back to their defaults."""
+    level, log_file, state_dir = raw.get("logLevel"), raw.get("logFile"), raw.get("stateDir")
     return Config(
         raw,
         version,
         network,
-        log_level=level if level in LEVELS else "info",
-        log_file=str(log) if _is_path(log) else LOG_FILE,
-        state_folder=str(state) if _is_path(state) else STATE_FOLDER,
+        log_level=level if level in LOG_LEVELS else "info",
+        log_file=str(log_file) if _is_absolute_path(log_file) else LOG_FILE,
+        state_dir=str(state_dir) if _is_absolute_path(state_dir) else STATE_DIR,
         remove_rules=raw.get("removeRulesOnDelete") is True,
     )
 
 
-def _whole(plain: Config, raw: Mapping[str, Any]) -> Config:
-    _no_misspelled(raw)
-    _check_words(raw)
+def _parse_all_settings(basic: Config, raw: Mapping[str, Any]) -> Config:
+    """Validate all settings and return ``basic`` with the remaining ones filled in. Raises CniError if one is invalid."""
+    _reject_misspelled_keys(raw)
+    _validate_scalars(raw)
     namespaces = raw.get("excludeNamespaces") or []
     if not isinstance(namespaces, list) or not all(isinstance(item, str) for item in namespaces):
-        raise CniError(BAD_CONFIG, "excludeNamespaces is no list of names")
-    body, kubernetes = raw.get("interception"), raw.get("kubernetes")
-    if body is not None and not isinstance(body, dict):
-        raise CniError(BAD_CONFIG, "interception is no object: the body of a spec, without apiVersion and kind")
+        raise CniError(BAD_CONFIG, "excludeNamespaces must be a list of namespace names")
+    interception, kubernetes = raw.get("interception"), raw.get("kubernetes")
+    if interception is not None and not isinstance(interception, dict):
+        raise CniError(
+            BAD_CONFIG, "interception must be an object with the fields of a spec, without apiVersion and kind"
+        )
     if kubernetes is not None and not isinstance(kubernetes, dict):
-        raise CniError(BAD_CONFIG, "kubernetes is no object")
-    found = replace(plain, interception=body, exclude_namespaces=tuple(namespaces), backend=raw.get("backend", "auto"))
+        raise CniError(BAD_CONFIG, "kubernetes must be an object")
+    config = replace(
+        basic, interception=interception, exclude_namespaces=tuple(namespaces), backend=raw.get("backend", "auto")
+    )
     if kubernetes is not None:
-        kubeconfig, agent = kubernetes.get("kubeconfig"), kubernetes.get("agent", AGENT)
-        if not _is_path(kubeconfig):
-            raise CniError(BAD_CONFIG, "kubernetes.kubeconfig is no absolute path")
-        if not isinstance(agent, str) or not all(agent.partition("/")):  # without a name it would be any pod of it
-            raise CniError(BAD_CONFIG, "kubernetes.agent is no namespace and name, such as kube-system/meshnet-cni")
-        return replace(found, kubeconfig=kubeconfig, agent=agent)
-    if body is None and found.annotations is None:
+        kubeconfig, agent = kubernetes.get("kubeconfig"), kubernetes.get("agent", DEFAULT_AGENT)
+        if not _is_absolute_path(kubeconfig):
+            raise CniError(BAD_CONFIG, "kubernetes.kubeconfig must be an absolute path")
+        if not isinstance(agent, str) or not all(agent.partition("/")):  # an empty name would match every pod
+            raise CniError(BAD_CONFIG, "kubernetes.agent must be NAMESPACE/NAME, such as kube-system/meshnet-cni")
+        return replace(config, kubeconfig=kubeconfig, agent=agent)
+    if interception is None and config.annotations is None:
         raise CniError(
             BAD_CONFIG,
-            "neither interception nor kubernetes nor the pods' annotations: nothing says who gets which rules",
-            f"interception: the body of a spec; kubernetes: a kubeconfig; capabilities: {ANNOTATIONS}",
+            "the plugin's configuration selects no pods to intercept",
+            f'set "interception" or "kubernetes.kubeconfig", or enable {ANNOTATIONS_CAPABILITY} in "capabilities"',
         )
-    return found
+    return config
 
 
-def _check_words(raw: Mapping[str, Any]) -> None:
-    for key, usual, allowed in (("logLevel", "info", LEVELS), ("backend", "auto", BACKENDS)):
-        if (word := raw.get(key, usual)) not in allowed:
-            raise CniError(BAD_CONFIG, f"invalid {key} {str(word)[:60]}: use {', '.join(allowed)}")
+def _validate_scalars(raw: Mapping[str, Any]) -> None:
+    """Raise CniError if logLevel, backend, logFile, stateDir or removeRulesOnDelete is invalid."""
+    for key, default, allowed in (("logLevel", "info", LOG_LEVELS), ("backend", "auto", BACKENDS)):
+        if (setting := raw.get(key, default)) not in allowed:
+            raise CniError(BAD_CONFIG, f"invalid {key} {str(setting)[:60]}: use one of {', '.join(allowed)}")
     for key in ("logFile", "stateDir"):
-        if key in raw and not _is_path(raw[key]):
-            raise CniError(BAD_CONFIG, f"{key} is no absolute path")
+        if key in raw and not _is_absolute_path(raw[key]):
+            raise CniError(BAD_CONFIG, f"{key} must be an absolute path")
     if not isinstance(raw.get("removeRulesOnDelete", False), bool):
-        raise CniError(BAD_CONFIG, "removeRulesOnDelete is neither true nor false")
+        raise CniError(BAD_CONFIG, "removeRulesOnDelete must be true or false")
 
 
-def _no_misspelled(raw: Mapping[str, Any]) -> None:
-    """A misspelled key of ours would be a promise that nobody keeps; keys of a kind of their own are somebody's."""
-    strange = [key for key in raw if key not in OWN_KEYS and key not in STANDARD_KEYS]
-    if not strange:
+def _reject_misspelled_keys(raw: Mapping[str, Any]) -> None:
+    """Raise CniError if an unknown key looks like a typo of one of the plugin's keys.
+
+    Other unknown keys are allowed, because they may belong to other programs.
+    """
+    unknown_keys = [key for key in raw if key not in PLUGIN_KEYS and key not in STANDARD_KEYS]
+    if not unknown_keys:
         return
     from meshnet.spec.nearest import closest_match
 
-    for key in strange[:MOST_STRANGE]:
-        if near := closest_match(key, OWN_KEYS):
-            said = str(raw[key])
-            raise CniError(UNSUPPORTED_FIELD, f"unknown key {key} ({said[:60]})", f"{near}?")
+    for key in unknown_keys[:MAX_TYPO_CHECKS]:
+        if suggestion := closest_match(key, PLUGIN_KEYS):
+            setting = str(raw[key])
+            raise CniError(
+                UNSUPPORTED_FIELD, f"unknown key {key} (set to {setting[:60]})", f"did you mean {suggestion}?"
+            )
 
 
-def _mapping(inside: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-    found = inside.get(key)
-    return found if isinstance(found, dict) else {}
+def _get_object(parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
+    """Return ``parent[key]`` if it is a JSON object, otherwise {}."""
+    child = parent.get(key)
+    return child if isinstance(child, dict) else {}
 
 
-def _is_path(word: object) -> bool:
-    return isinstance(word, str) and word.startswith("/") and word.isprintable()
+def _is_absolute_path(setting: object) -> bool:
+    return isinstance(setting, str) and setting.startswith("/") and setting.isprintable()

@@ -1,14 +1,15 @@
-"""Adds the plugin's entry to the text of a network configuration and removes it, without changing any other byte.
+"""Adds the plugin's entry to a CNI configuration list (.conflist) or removes it, preserving every other byte.
 
-Parsing the file and writing it again would change blanks, numbers such as 1e3 and duplicate keys, and an owner who
-compares the file with his own would find a difference. So the text is cut and joined.
+The text is edited in place. Parsing and re-serialising it would change whitespace, numbers such as 1e3 and duplicate
+keys, which the program that owns the file might treat as a modification. Functions raise NotReady if the text is not a
+usable configuration.
 """
 
 from __future__ import annotations
 
 import json
 
-from meshnet.cni.protocol import VERSIONS, is_name
+from meshnet.cni.protocol import SUPPORTED_VERSIONS, is_valid_name
 from meshnet.model.errors import NotReady
 from meshnet.model.value import value
 
@@ -16,159 +17,166 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-TYPE = "meshnet-cni"
-OTHERS = ("istio-cni", "linkerd-cni", "kuma-cni")
-"""Types of plugins that write rules of the same kind: two of them in a chain would capture twice."""
+PLUGIN_TYPE = "meshnet-cni"
+CONFLICTING_PLUGINS = ("istio-cni", "linkerd-cni", "kuma-cni")
+"""Plugins of other meshes. Chaining meshnet-cni with one of them would intercept traffic twice."""
 
-BLANKS = " \t\r\n"
+WHITESPACE = " \t\r\n"
 
 
 @value
 class Span:
-    """A value in a text: where it begins and ends, and what it is."""
+    """A decoded JSON value (``data``) with its start and end offsets in the source text."""
 
     start: int
     end: int
     data: Any
 
 
-def members(text: str) -> dict[str, Span]:
-    """Return the values of a JSON object by key, each with its place in the text. NotReady."""
-    found = _value(text, _skip(text, 0))
-    if not isinstance(found.data, dict):
+def parse_members(text: str) -> dict[str, Span]:
+    """Parse a JSON object and return the span of each top-level value, by key."""
+    root = _decode_value(text, _skip_whitespace(text, 0))
+    if not isinstance(root.data, dict):
         raise NotReady("not a JSON object")
-    if text[found.end :].strip(BLANKS):
-        raise NotReady(f"text after the JSON object (character {found.end})")
+    if text[root.end :].strip(WHITESPACE):
+        raise NotReady(f"unexpected text after the JSON object (at character {root.end})")
     spans: dict[str, Span] = {}
-    place = _skip(text, found.start + 1)
-    while text[place] != "}":
-        key = _value(text, place)
-        item = _value(text, _skip(text, _skip(text, key.end) + 1))
-        spans[key.data] = item
-        place = _skip(text, item.end)
-        place = _skip(text, place + 1) if text[place] == "," else place
+    offset = _skip_whitespace(text, root.start + 1)
+    while text[offset] != "}":
+        key = _decode_value(text, offset)
+        member = _decode_value(text, _skip_whitespace(text, _skip_whitespace(text, key.end) + 1))
+        spans[key.data] = member
+        offset = _skip_whitespace(text, member.end)
+        offset = _skip_whitespace(text, offset + 1) if text[offset] == "," else offset
     return spans
 
 
-def plugins_of(text: str) -> list[Span]:
-    """Return the plugins of a configuration list. NotReady when libcni would refuse it (ConfListFromBytes)."""
-    keys = members(text)
-    listed = keys.get("plugins")
-    if listed is None:
-        raise NotReady('it has no "plugins"')
-    if not isinstance(listed.data, list) or not listed.data:
+def parse_plugins(text: str) -> list[Span]:
+    """Return the span of each plugin in a list. Raises NotReady if libcni's ConfListFromBytes would reject the list."""
+    fields = parse_members(text)
+    array = fields.get("plugins")
+    if array is None:
+        raise NotReady('the "plugins" key is missing')
+    if not isinstance(array.data, list) or not array.data:
         raise NotReady('"plugins" is empty or not a list')
-    _named(keys)
-    found: list[Span] = []
-    place = _skip(text, listed.start + 1)
-    while text[place] != "]":
-        item = _value(text, place)
-        if not isinstance(item.data, dict) or not isinstance(item.data.get("type"), str):
-            raise NotReady(f"plugin {len(found) + 1} has no type")
-        found.append(item)
-        place = _skip(text, item.end)
-        place = _skip(text, place + 1) if text[place] == "," else place
-    return found
+    _validate_name_and_version(fields)
+    plugins: list[Span] = []
+    offset = _skip_whitespace(text, array.start + 1)
+    while text[offset] != "]":
+        plugin = _decode_value(text, offset)
+        if not isinstance(plugin.data, dict) or not isinstance(plugin.data.get("type"), str):
+            raise NotReady(f'plugin {len(plugins) + 1} in the list has no "type"')
+        plugins.append(plugin)
+        offset = _skip_whitespace(text, plugin.end)
+        offset = _skip_whitespace(text, offset + 1) if text[offset] == "," else offset
+    return plugins
 
 
-def with_entry(text: str, entry: dict[str, Any]) -> str:
-    """Return a list's text with the plugin's entry once, as the last plugin. NotReady."""
-    bare = without_entry(text)
-    plugins = plugins_of(bare)
-    for other in (item.data["type"] for item in plugins):
-        if other in OTHERS:
-            raise NotReady(f"{other} is in the chain, and both would redirect traffic", f"remove {other} first")
+def add_entry(text: str, entry: dict[str, Any]) -> str:
+    """Return the list with ``entry`` as its last plugin, replacing any existing meshnet-cni entry."""
+    base_text = remove_entry(text)
+    plugins = parse_plugins(base_text)
+    for plugin_type in (plugin.data["type"] for plugin in plugins):
+        if plugin_type in CONFLICTING_PLUGINS:
+            raise NotReady(
+                f"{plugin_type} conflicts with {PLUGIN_TYPE}: both would redirect traffic",
+                f"remove {plugin_type} first",
+            )
     last = plugins[-1]
-    # In the file's own manner: on a line of its own, as deep as its neighbour, if that stands on one.
-    line = bare.rfind("\n", 0, last.start) + 1
-    indent = bare[line : last.start]
-    joint = f",\n{indent}" if line and not indent.strip(BLANKS) else ", "
-    found = f"{bare[: last.end]}{joint}{_written(entry)}{bare[last.end :]}"
-    return found if "cniVersion" in members(found) else _with_version(found)
+    # Follow the file's layout: if the last plugin starts a line, put the entry on a new line with the same indent.
+    line_start = base_text.rfind("\n", 0, last.start) + 1
+    indent = base_text[line_start : last.start]
+    separator = f",\n{indent}" if line_start and not indent.strip(WHITESPACE) else ", "
+    new_text = f"{base_text[: last.end]}{separator}{json.dumps(entry)}{base_text[last.end :]}"
+    return new_text if "cniVersion" in parse_members(new_text) else _insert_version(new_text)
 
 
-def without_entry(text: str) -> str:
-    """Return a list's text without the plugin's entry and without all that was added with it. NotReady."""
-    plugins = plugins_of(text)
-    ours = [place for place, item in enumerate(plugins) if item.data["type"] == TYPE]
-    if len(ours) == len(plugins):
-        raise NotReady(f"{TYPE} is the only plugin, so nothing creates an interface")
-    first = next(place for place in range(len(plugins)) if place not in ours)
-    # From the end to the beginning, so that the places of what is still to be cut stay right.
-    for place in reversed(ours):
-        if place > first:
-            text = text[: plugins[place - 1].end] + text[plugins[place].end :]
-    text = text[: plugins[0].start] + text[plugins[first].start :]
-    return _without_version(text) if ours else text
+def remove_entry(text: str) -> str:
+    """Return the list without meshnet-cni entries, and without the cniVersion that ``add_entry`` may have inserted."""
+    plugins = parse_plugins(text)
+    meshnet_indexes = [index for index, plugin in enumerate(plugins) if plugin.data["type"] == PLUGIN_TYPE]
+    if len(meshnet_indexes) == len(plugins):
+        raise NotReady(
+            f"{PLUGIN_TYPE} is the only plugin in the list: it must follow a plugin that creates the interface"
+        )
+    first_foreign = next(index for index in range(len(plugins)) if index not in meshnet_indexes)
+    # Cut from the end, so that the earlier offsets stay valid.
+    for index in reversed(meshnet_indexes):
+        if index > first_foreign:
+            text = text[: plugins[index - 1].end] + text[plugins[index].end :]
+    text = text[: plugins[0].start] + text[plugins[first_foreign].start :]
+    return _remove_inserted_version(text) if meshnet_indexes else text
 
 
-def entry_of(text: str) -> dict[str, Any] | None:
-    """Return the plugin's entry in a list if it is there once, as the last plugin."""
-    types = [item.data["type"] for item in plugins_of(text)]
-    if types.count(TYPE) != 1 or types[-1] != TYPE:
+def find_entry(text: str) -> dict[str, Any] | None:
+    """Return the meshnet-cni entry of a list, or None if it is missing, duplicated or not the last plugin."""
+    types = [plugin.data["type"] for plugin in parse_plugins(text)]
+    if types.count(PLUGIN_TYPE) != 1 or types[-1] != PLUGIN_TYPE:
         return None
-    found: dict[str, Any] = plugins_of(text)[-1].data
-    return found
+    entry: dict[str, Any] = parse_plugins(text)[-1].data
+    return entry
 
 
-def list_of(text: str, entry: dict[str, Any]) -> str:
-    """Return a list made of a plain configuration and the plugin's entry. NotReady."""
-    keys = members(text)
-    if "type" not in keys or not isinstance(keys["type"].data, str):
-        raise NotReady('it has neither "type" nor "plugins"')
-    if keys["type"].data in OTHERS or keys["type"].data == TYPE:
-        raise NotReady(f"{keys['type'].data} creates no interface")
-    _named(keys)
-    version = keys["cniVersion"].data if "cniVersion" in keys else VERSIONS[0]
-    head = f'"cniVersion": {json.dumps(version)}, "name": {json.dumps(keys["name"].data)}'
-    return f'{{{head}, "plugins": [\n{text.strip(BLANKS)},\n{_written(entry)}\n]}}\n'
+def wrap_in_list(text: str, entry: dict[str, Any]) -> str:
+    """Convert a single-plugin configuration (.conf) into a list of that plugin followed by ``entry``."""
+    fields = parse_members(text)
+    if "type" not in fields or not isinstance(fields["type"].data, str):
+        raise NotReady('the network configuration has neither "type" nor "plugins"')
+    if fields["type"].data in CONFLICTING_PLUGINS or fields["type"].data == PLUGIN_TYPE:
+        raise NotReady(f"the network's only plugin, {fields['type'].data}, does not create an interface")
+    _validate_name_and_version(fields)
+    version = fields["cniVersion"].data if "cniVersion" in fields else SUPPORTED_VERSIONS[0]
+    head = f'"cniVersion": {json.dumps(version)}, "name": {json.dumps(fields["name"].data)}'
+    return f'{{{head}, "plugins": [\n{text.strip(WHITESPACE)},\n{json.dumps(entry)}\n]}}\n'
 
 
-def plain_of(text: str) -> str:
-    """Return the text that ``list_of`` was given. NotReady when the list has other plugins by now."""
-    plugins = [item for item in plugins_of(text) if item.data["type"] != TYPE]
+def unwrap_list(text: str) -> str:
+    """Undo ``wrap_in_list``: return the single-plugin configuration. Raises NotReady if plugins were added since."""
+    plugins = [item for item in parse_plugins(text) if item.data["type"] != PLUGIN_TYPE]
     if len(plugins) != 1:
-        raise NotReady("the list has other plugins")
+        raise NotReady(f"expected one plugin besides {PLUGIN_TYPE} in the list, found {len(plugins)}")
     return text[plugins[0].start : plugins[0].end]
 
 
-MARK = '"cniVersion" : "0.3.1" , '
-"""Put at the head of a list that names no version. That means 0.1.0, in which no plugin gets a result of another. Its
-blanks tell it from what somebody else has written, so that it goes with us."""
+INSERTED_VERSION = '"cniVersion" : "0.3.1" , '
+"""Inserted into a list that has no cniVersion, because the default (0.1.0) does not pass results between plugins.
+
+The unusual spacing identifies it as meshnet's, so that uninstalling can remove it.
+"""
 
 
-def _with_version(text: str) -> str:
-    place = text.index("{") + 1
-    return f"{text[:place]}{MARK}{text[place:]}"
+def _insert_version(text: str) -> str:
+    """Insert a cniVersion as the first key of a JSON object."""
+    offset = text.index("{") + 1
+    return f"{text[:offset]}{INSERTED_VERSION}{text[offset:]}"
 
 
-def _without_version(text: str) -> str:
-    place = text.index("{") + 1
-    return text[:place] + text[place:].removeprefix(MARK)
+def _remove_inserted_version(text: str) -> str:
+    """Remove the cniVersion that ``_insert_version`` added, if any."""
+    offset = text.index("{") + 1
+    return text[:offset] + text[offset:].removeprefix(INSERTED_VERSION)
 
 
-def _named(keys: dict[str, Span]) -> None:
-    name = keys["name"].data if "name" in keys else None
-    if not isinstance(name, str) or not is_name(name):
-        raise NotReady('it has no valid "name"')
-    version = keys["cniVersion"].data if "cniVersion" in keys else VERSIONS[0]
-    if version not in VERSIONS:
-        raise NotReady(f"cniVersion {version} is not supported: use one of {', '.join(VERSIONS)}")
+def _validate_name_and_version(fields: dict[str, Span]) -> None:
+    name = fields["name"].data if "name" in fields else None
+    if not isinstance(name, str) or not is_valid_name(name):
+        raise NotReady('the "name" of the network is missing or invalid')
+    version = fields["cniVersion"].data if "cniVersion" in fields else SUPPORTED_VERSIONS[0]
+    if version not in SUPPORTED_VERSIONS:
+        raise NotReady(f"cniVersion {version} is not supported: use one of {', '.join(SUPPORTED_VERSIONS)}")
 
 
-def _written(entry: dict[str, Any]) -> str:
-    return json.dumps(entry)
-
-
-def _value(text: str, start: int) -> Span:
+def _decode_value(text: str, start: int) -> Span:
+    """Decode the JSON value that begins at offset ``start``."""
     try:
         data, end = json.JSONDecoder().raw_decode(text, start)
     except (ValueError, RecursionError) as error:
-        raise NotReady(f"not valid JSON, or not completely written yet ({error})") from None
+        raise NotReady(f"invalid JSON ({error}); the file may be only partly written") from None
     return Span(start, end, data)
 
 
-def _skip(text: str, place: int) -> int:
-    while place < len(text) and text[place] in BLANKS:
-        place += 1
-    return place
+def _skip_whitespace(text: str, offset: int) -> int:
+    """Return the offset of the first non-whitespace character at or after ``offset``."""
+    while offset < len(text) and text[offset] in WHITESPACE:
+        offset += 1
+    return offset

@@ -1,7 +1,7 @@
-"""Tells an agent whether it is being stopped because its DaemonSet was deleted, or only to be replaced.
+"""Watches the agent's DaemonSet, so that a stopping agent can distinguish an uninstall from an upgrade.
 
-By then the agent can't ask: `kubectl delete -f` deletes its service account as well. But the API server checks a token
-only at the beginning of a request, so a watch that was started earlier still reports the deletion.
+The agent cannot query the API at shutdown, because `kubectl delete -f` also deletes its service account. The API server
+checks the token only when a request starts, so a watch opened earlier still reports the deletion.
 """
 
 from __future__ import annotations
@@ -18,52 +18,52 @@ if TYPE_CHECKING:
     from meshnet.cni.kubernetes import Api
 
 WATCH_SECONDS = 600
-"""Length of one watch. A deletion between two of them is missed, because the next one is refused."""
+"""Duration of one watch request. A deletion between two requests is missed, because the second is unauthorised."""
 
-PAUSE = 5.0
-"""Seconds until the next try after a failure."""
+RETRY_SECONDS = 5.0
 
 
-class DaemonSet:
-    """``say`` is told once why the DaemonSet can't be watched."""
+class DaemonSetWatch:
+    """Tracks whether a DaemonSet has been deleted. Errors are passed to ``log``, without repeats."""
 
-    def __init__(self, api: Api, namespace: str, name: str, say: Callable[[str], None]) -> None:
+    def __init__(self, api: Api, namespace: str, name: str, log: Callable[[str], None]) -> None:
         self._api = api
-        self._label = f"{namespace}/{name}"
+        self._full_name = f"{namespace}/{name}"
         self._path = f"/apis/apps/v1/namespaces/{namespace}/daemonsets?fieldSelector=metadata.name%3D{name}"
-        self._say = say
+        self._log = log
         self._existed = False
         self._deleted = threading.Event()
 
     def start(self) -> None:
-        """Watch it in a thread, as long as this process lives."""
+        """Start watching in a background thread, which runs until the process exits."""
         threading.Thread(target=self._watch_forever, daemon=True).start()
 
-    def deleted(self, seconds: float = 0.0) -> bool:
-        """Return whether it was deleted and not created again. Wait for that for some seconds."""
+    def is_deleted(self, seconds: float = 0.0) -> bool:
+        """Return whether the DaemonSet was deleted and not recreated, waiting up to ``seconds`` for a deletion."""
         return self._deleted.wait(seconds)
 
     def watch(self) -> None:
-        """Watch it until the API server ends the watch. ApiError, OSError, ValueError."""
-        found = self._api.get(self._path)
-        self._note(exists=bool(found.get("items")))
-        version = (found.get("metadata") or {}).get("resourceVersion", "")
+        """Process events until the API server closes the watch. Raises ApiError, OSError or ValueError on failure."""
+        listing = self._api.get(self._path)
+        self._update_state(exists=bool(listing.get("items")))
+        version = (listing.get("metadata") or {}).get("resourceVersion", "")
         for event in self._api.events(f"{self._path}&resourceVersion={version}", WATCH_SECONDS):
             if event.get("type") == "ERROR":
-                return  # the version is too old
+                return  # the resourceVersion has expired; the caller starts a new watch
             metadata = (event.get("object") or {}).get("metadata") or {}
-            # With --cascade=foreground it exists until its pods have ended.
-            self._note(exists=event.get("type") != "DELETED" and not metadata.get("deletionTimestamp"))
+            # With --cascade=foreground, a deleted DaemonSet exists until its pods have stopped.
+            self._update_state(exists=event.get("type") != "DELETED" and not metadata.get("deletionTimestamp"))
 
-    def _note(self, *, exists: bool) -> None:
+    def _update_state(self, *, exists: bool) -> None:
+        """Record whether the DaemonSet currently exists."""
         if exists:
             self._existed = True
             self._deleted.clear()
-        elif self._existed:  # otherwise its name is wrong
+        elif self._existed:  # if it never existed, the configured name is wrong; that is not a deletion
             self._deleted.set()
 
     def _watch_forever(self) -> None:
-        told = ""
+        last_problem = ""
         while True:
             try:
                 self.watch()
@@ -72,7 +72,9 @@ class DaemonSet:
                 problem = f"{error.status} {error}"
             except (OSError, ValueError) as error:
                 problem = str(error) or type(error).__name__
-            if problem != told and not self.deleted():
-                self._say(f"can't watch the DaemonSet {self._label}, whose deletion uninstalls the plugin: {problem}")
-                told = problem
-            time.sleep(PAUSE)
+            if problem != last_problem and not self.is_deleted():
+                self._log(
+                    f"cannot watch DaemonSet {self._full_name}, so deleting it won't uninstall the plugin: {problem}"
+                )
+                last_problem = problem
+            time.sleep(RETRY_SECONDS)

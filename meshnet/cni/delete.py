@@ -1,18 +1,18 @@
-"""DEL: forget an attachment.
+"""The CNI DEL verb: deletes the record of an attachment.
 
-It always succeeds, within five seconds: a runtime repeats a DEL that fails, and the pod can't end until then. Right
-afterwards the runtime deletes the namespace with its rules, so DEL enters it only if the configuration says so.
+DEL always succeeds within five seconds, because a pod cannot terminate while the runtime retries a failed DEL. The
+runtime then deletes the namespace along with its rules, so DEL removes rules only if ``removeRulesOnDelete`` is set.
 """
 
 from __future__ import annotations
 
 import os
 
-from meshnet.cni.attachments import Attachments
-from meshnet.cni.config import read_config, read_object
-from meshnet.cni.journal import Journal
+from meshnet.cni.attachments import AttachmentStore
+from meshnet.cni.config import decode_config, parse_config
+from meshnet.cni.journal import Logger
 from meshnet.cni.limits import Deadline
-from meshnet.cni.protocol import read_call
+from meshnet.cni.protocol import parse_request
 from meshnet.model.errors import CniError
 
 TYPE_CHECKING = False
@@ -20,53 +20,56 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from meshnet.cni.config import Config
-    from meshnet.cni.protocol import Call
+    from meshnet.cni.protocol import Request
 
-SECONDS, EXTRA = 3.0, 0.9
-"""Until the work is interrupted, and twice between that and the end of the process."""
+TIMEOUT_SECONDS, GRACE_SECONDS = 3.0, 0.9
+"""DEL is interrupted after the timeout. The process exits at most two grace periods later."""
 
 
-def delete(environment: Mapping[str, str], read: Callable[[], bytes]) -> None:
-    """Forget the attachment that the CNI_ variables name. What goes wrong is only logged."""
+def delete(environment: Mapping[str, str], read_stdin: Callable[[], bytes]) -> None:
+    """Handle DEL for the attachment in the CNI_* variables. Errors are logged, never raised."""
     try:
-        with Deadline("DEL", SECONDS, EXTRA, give_up=lambda: os._exit(0)):
-            _delete(environment, read)
+        with Deadline("DEL", TIMEOUT_SECONDS, GRACE_SECONDS, give_up=lambda: os._exit(0)):
+            _delete_and_log(environment, read_stdin)
     except BaseException:
-        return  # not even the log could be written in time
+        return  # logging the error failed or timed out as well
 
 
-def _delete(environment: Mapping[str, str], read: Callable[[], bytes]) -> None:
-    journal = Journal("DEL")
+def _delete_and_log(environment: Mapping[str, str], read_stdin: Callable[[], bytes]) -> None:
+    """Parse the request, delete the attachment, and log any error."""
+    logger = Logger("DEL")
     try:
-        call = read_call(environment)
-        config = _config(read, journal)
-        journal = Journal(f"DEL {config.network}", config.log_level, config.log_file)
-        if config.complaint is not None:
-            journal.warn(f"{call.container}: incomplete configuration: {config.complaint.message}")
-        _forget(call, config, journal)
+        request = parse_request(environment)
+        config = _read_config(read_stdin, logger)
+        logger = Logger(f"DEL {config.network}", config.log_level, config.log_file)
+        if config.error is not None:
+            logger.warn(f"{request.container}: incomplete configuration: {config.error.message}")
+        _delete_attachment(request, config, logger)
     except BaseException as error:
-        from meshnet.cni.refusals import refusal_of
+        from meshnet.cni.refusals import to_cni_error
 
-        journal.refusal(environment.get("CNI_CONTAINERID", ""), refusal_of(error))
+        logger.cni_error(environment.get("CNI_CONTAINERID", ""), to_cni_error(error))
 
 
-def _config(read: Callable[[], bytes], journal: Journal) -> Config:
+def _read_config(read_stdin: Callable[[], bytes], logger: Logger) -> Config:
+    """Read the configuration from standard input, falling back to defaults if it cannot be decoded."""
     try:
-        raw = read_object(read())
+        raw = decode_config(read_stdin())
     except CniError as error:
-        journal.warn(error.message)
+        logger.warn(error.message)
         raw = {}
-    return read_config("DEL", raw)
+    return parse_config("DEL", raw)
 
 
-def _forget(call: Call, config: Config, journal: Journal) -> None:
-    attachments = Attachments(config.state_folder)
-    key = (config.network, call.container, call.interface)
+def _delete_attachment(request: Request, config: Config, logger: Logger) -> None:
+    """Delete the attachment's record, after removing its rules if ``removeRulesOnDelete`` is set."""
+    attachments = AttachmentStore(config.state_dir)
+    key = (config.network, request.container, request.interface)
     try:
-        if config.remove_rules and call.netns:
+        if config.remove_rules and request.netns:
             from meshnet.cni.cleanup import remove_rules
 
-            remove_rules(call.netns, key, attachments, journal)
+            remove_rules(request.netns, key, attachments, logger)
     finally:
-        attachments.drop(*key)
-        journal.info(f"{call.container}: forgotten")
+        attachments.delete(*key)
+        logger.info(f"{request.container}: record deleted")

@@ -1,4 +1,4 @@
-"""``meshnet-cni``: one call of the protocol, from the environment and standard input to standard output."""
+"""Entry point of ``meshnet-cni``: reads one CNI request from the environment and stdin, and replies on stdout."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import sys
 
 from meshnet.cni.limits import Deadline, limit_memory
-from meshnet.cni.protocol import IO_FAILURE, NEWEST, TRY_LATER, UNDECODABLE, VERSIONS, read_call
+from meshnet.cni.protocol import IO_FAILURE, LATEST_VERSION, SUPPORTED_VERSIONS, TRY_LATER, UNDECODABLE, parse_request
 from meshnet.model.errors import CniError
 
 TYPE_CHECKING = False
@@ -14,129 +14,142 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from typing import Any, NoReturn
 
-    from meshnet.cni.protocol import Call
+    from meshnet.cni.protocol import Request
 
-LARGEST = 4 * 1024 * 1024
-"""Bytes of a configuration. What runtimes add, results and annotations, is bounded by etcd's 1.5 MB for an object."""
+MAX_CONFIG_BYTES = 4 * 1024 * 1024
+"""Generous: the results and annotations that runtimes add are bounded by etcd's limit of 1.5 MB per object."""
 
-SECONDS = 15.0
-"""For everything that a call does. A runtime waits two minutes for a pod."""
+TIMEOUT_SECONDS = 15.0
+"""Time limit for a whole request. Runtimes wait two minutes for a pod."""
 
-SECONDS_OF_VERSION = 1.0
+VERSION_TIMEOUT_SECONDS = 1.0
 
 USAGE = f"""\
-meshnet-cni is a CNI plugin: a container runtime starts it, with CNI_COMMAND and a network's configuration.
-It speaks versions {", ".join(VERSIONS)}. A line for a configuration list, behind the plugin that makes the interface:
+meshnet-cni is a CNI plugin. A container runtime runs it with CNI_COMMAND set and a network configuration on stdin.
+Supported CNI versions: {", ".join(SUPPORTED_VERSIONS)}.
+To use it, add this entry to a configuration list, after the plugin that creates the interface:
   {{"type": "meshnet-cni", "interception": {{}}}}"""
 
 
 def run() -> None:
-    """The console script: every way to fail ends in an error object and an exit code, none in a traceback."""
+    """Run the plugin and exit. Failures produce a CNI error object and a non-zero exit code, never a traceback."""
     if len(sys.argv) > 1:
-        os._exit(_explain(sys.argv[1:]))
+        os._exit(_print_version_or_usage(sys.argv[1:]))
     if os.environ.get("CNI_COMMAND") not in ("VERSION", "DEL"):
         limit_memory()
-    _end(*call(os.environ, read_input))
+    _reply_and_exit(*handle_request(os.environ, read_input))
 
 
-def call(environment: Mapping[str, str], read: Callable[[], bytes]) -> tuple[int, str]:
-    """Return the exit code and the text for standard output. ``read`` returns standard input."""
+def handle_request(environment: Mapping[str, str], read_stdin: Callable[[], bytes]) -> tuple[int, str]:
+    """Handle one CNI request and return (exit code, text for standard output)."""
     if environment.get("CNI_COMMAND") == "DEL":
         from meshnet.cni.delete import delete
 
-        delete(environment, read)
+        delete(environment, read_stdin)
         return 0, ""
-    version = NEWEST
+    version = LATEST_VERSION
     try:
-        asked = read_call(environment)
-        if asked.verb == "VERSION":
-            return 0, _versions(read)
-        with Deadline(asked.verb, SECONDS, give_up=lambda: _end(1, _too_late(asked.verb))):
-            from meshnet.cni.config import read_object, version_of
+        request = parse_request(environment)
+        if request.verb == "VERSION":
+            return 0, _version_reply(read_stdin)
+        with Deadline(request.verb, TIMEOUT_SECONDS, give_up=lambda: _reply_and_exit(1, _timeout_reply(request.verb))):
+            from meshnet.cni.config import decode_config, get_cni_version
 
-            raw = read_object(read())
-            given = version_of(raw)
-            version = given if given in VERSIONS else NEWEST
-            return 0, _carried_out(asked, raw)
-    except BaseException as error:  # the runtime parses what we print, and can't parse a traceback
-        return 1, _answer(error, version)
+            raw = decode_config(read_stdin())
+            requested_version = get_cni_version(raw)
+            version = requested_version if requested_version in SUPPORTED_VERSIONS else LATEST_VERSION
+            return 0, _dispatch(request, raw)
+    except BaseException as error:  # the runtime expects a JSON error, not a traceback
+        return 1, _error_reply(error, version)
 
 
 def read_input() -> bytes:
-    """Return all of standard input. CniError 5 if it can't be read, 6 if it is longer than any configuration."""
-    found = bytearray()
+    """Return all of standard input. Raises CniError if it is unreadable or exceeds ``MAX_CONFIG_BYTES``."""
+    data = bytearray()
     while True:
         try:
-            piece = os.read(0, 1 << 16)
+            chunk = os.read(0, 1 << 16)
         except OSError as error:
-            raise CniError(IO_FAILURE, f"can't read the network configuration: {error.strerror}") from None
-        if not piece:
-            return bytes(found)
-        found += piece
-        if len(found) > LARGEST:
-            raise CniError(UNDECODABLE, f"the network configuration is longer than {LARGEST >> 20} MiB")
+            raise CniError(IO_FAILURE, f"cannot read the network configuration: {error.strerror}") from None
+        if not chunk:
+            return bytes(data)
+        data += chunk
+        if len(data) > MAX_CONFIG_BYTES:
+            raise CniError(UNDECODABLE, f"the network configuration exceeds the limit of {MAX_CONFIG_BYTES >> 20} MiB")
 
 
-def _carried_out(asked: Call, raw: dict[str, Any]) -> str:
-    from meshnet.cni.config import read_config
-    from meshnet.cni.journal import Journal
-    from meshnet.cni.verbs import VERBS
+def _dispatch(request: Request, raw: dict[str, Any]) -> str:
+    """Run the handler for the request's verb and return its output. Failures are logged and raised as CniError."""
+    from meshnet.cni.config import parse_config
+    from meshnet.cni.journal import Logger
+    from meshnet.cni.verbs import HANDLERS
 
-    config = read_config(asked.verb, raw)
-    journal = Journal(f"{asked.verb} {config.network}", config.log_level, config.log_file)
+    config = parse_config(request.verb, raw)
+    logger = Logger(f"{request.verb} {config.network}", config.log_level, config.log_file)
     try:
-        return VERBS[asked.verb](asked, config, journal)
+        return HANDLERS[request.verb](request, config, logger)
     except BaseException as error:
-        from meshnet.cni.refusals import refusal_of
+        from meshnet.cni.refusals import to_cni_error
 
-        refusal = refusal_of(error)
-        journal.refusal(asked.container, refusal)
-        raise refusal from None
+        cni_error = to_cni_error(error)
+        logger.cni_error(request.container, cni_error)
+        raise cni_error from None
 
 
-def _versions(read: Callable[[], bytes]) -> str:
-    """The answer in the version that was named, if any was: ``cniVersion`` is that of the input (section 5)."""
+def _version_reply(read_stdin: Callable[[], bytes]) -> str:
+    """Return the JSON reply to VERSION. It echoes the request's ``cniVersion`` if that is supported (CNI section 5)."""
     from meshnet.spec.jsontext import decode, encode
 
     version: object = None
     try:
-        with Deadline("VERSION", SECONDS_OF_VERSION):
-            found = decode(read().decode("utf-8"))
-        version = found.get("cniVersion") if isinstance(found, dict) else None
+        with Deadline("VERSION", VERSION_TIMEOUT_SECONDS):
+            config = decode(read_stdin().decode("utf-8"))
+        version = config.get("cniVersion") if isinstance(config, dict) else None
     except (CniError, ValueError):
         pass  # the oldest runtimes send nothing
-    return encode({"cniVersion": version if version in VERSIONS else NEWEST, "supportedVersions": list(VERSIONS)})
+    return encode(
+        {
+            "cniVersion": version if version in SUPPORTED_VERSIONS else LATEST_VERSION,
+            "supportedVersions": list(SUPPORTED_VERSIONS),
+        }
+    )
 
 
-def _answer(error: BaseException, version: str) -> str:
-    from meshnet.cni.refusals import refusal_of
+def _error_reply(error: BaseException, version: str) -> str:
+    """Format an exception as a CNI error object in JSON."""
+    from meshnet.cni.refusals import to_cni_error
     from meshnet.spec.jsontext import encode
 
-    refusal = refusal_of(error)
-    details = {"details": refusal.detail} if refusal.detail else {}
-    return encode({"cniVersion": version, "code": refusal.code, "msg": refusal.message, **details})
+    cni_error = to_cni_error(error)
+    details = {"details": cni_error.detail} if cni_error.detail else {}
+    return encode({"cniVersion": version, "code": cni_error.code, "msg": cni_error.message, **details})
 
 
-def _too_late(verb: str) -> str:
-    return _answer(CniError(TRY_LATER, f"{verb} took too long, and undoing it as well"), NEWEST)
+def _timeout_reply(verb: str) -> str:
+    """Return the error reply for a request whose rollback also timed out."""
+    return _error_reply(
+        CniError(TRY_LATER, f"{verb} timed out, and so did the rollback of its changes"), LATEST_VERSION
+    )
 
 
-def _end(code: int, answer: str) -> NoReturn:
+def _reply_and_exit(code: int, reply: str) -> NoReturn:
+    """Write ``reply`` to standard output and exit immediately."""
     try:
-        rest = memoryview(answer.encode("ascii"))
-        while rest:
-            rest = rest[os.write(1, rest) :]
+        unwritten = memoryview(reply.encode("ascii"))
+        while unwritten:
+            unwritten = unwritten[os.write(1, unwritten) :]
     except OSError:
-        code = 1  # the runtime went away
-    os._exit(code)  # without taking every module apart first, which costs a tenth of a start
+        code = 1  # the runtime closed the pipe
+    os._exit(code)  # skip interpreter shutdown, which would add about 10% to the run time
 
 
-def _explain(words: list[str]) -> int:
-    if words in (["--version"], ["-V"]):
+def _print_version_or_usage(arguments: list[str]) -> int:
+    """Print the version or the usage text, and return the exit code."""
+    if arguments in (["--version"], ["-V"]):
         from meshnet import __version__
 
         os.write(1, f"meshnet-cni, version {__version__}\n".encode())
         return 0
-    fine = words in (["--help"], ["-h"])
-    os.write(1 if fine else 2, f"{USAGE}\n".encode())
-    return 0 if fine else 2
+    is_help = arguments in (["--help"], ["-h"])
+    os.write(1 if is_help else 2, f"{USAGE}\n".encode())
+    return 0 if is_help else 2

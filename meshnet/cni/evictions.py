@@ -1,10 +1,10 @@
-"""Decides which uncaptured pods are evicted: those that a controller creates again, a few at a time."""
+"""Evicts pods that are missing their rules, a few at a time and only if a controller will recreate them."""
 
 from __future__ import annotations
 
 import time
 
-from meshnet.cni.kubernetes import STATIC_UID
+from meshnet.cni.kubernetes import MIRROR_ANNOTATION
 from meshnet.cni.limits import Deadline
 
 TYPE_CHECKING = False
@@ -14,51 +14,63 @@ if TYPE_CHECKING:
 
     from meshnet.cni.kubernetes import Api
 
-API_SECONDS = 15.0
+API_TIMEOUT_SECONDS = 15.0
 
-AGAIN = 3600.0
-"""Seconds until a controller's new pods may be evicted too. A pod that changes its own rules would be replaced for ever
-without this limit, and so would every pod if the runtime doesn't call the plugin."""
+COOLDOWN_SECONDS = 3600.0
+"""How long after an eviction the controller's new pods are exempt.
+
+This prevents an endless eviction loop if a pod changes its own rules or the runtime never calls the plugin.
+"""
 
 
-class Evictions:
-    """Evicts at most ``most`` pods in a round."""
+class Evictor:
+    """Evicts at most ``limit`` pods per round. A round is one pass over the node's pods."""
 
-    def __init__(self, most: int = 1, clock: Callable[[], float] = time.monotonic) -> None:
-        self._most = self._left = most
+    def __init__(self, limit: int = 1, clock: Callable[[], float] = time.monotonic) -> None:
+        self._limit = self._remaining = limit
         self._clock = clock
-        self._present: frozenset[str] = frozenset()
-        self._evicted: dict[str, tuple[float, frozenset[str]]] = {}
-        """By controller: when one of its pods was evicted, and which pods the node had then."""
+        self._current_pods: frozenset[str] = frozenset()
+        self._cooldowns: dict[str, tuple[float, frozenset[str]]] = {}
+        """Maps a controller's uid to (time of its first eviction, uids of the pods on the node at that time)."""
 
     def start_round(self, uids: Iterable[str]) -> None:
-        """Begin a round with these pods on the node."""
-        self._left, self._present = self._most, frozenset(uids)
+        """Reset the eviction limit and drop expired cooldowns. ``uids`` are the pods now on the node."""
+        self._remaining, self._current_pods = self._limit, frozenset(uids)
         now = self._clock()
-        self._evicted = {key: entry for key, entry in self._evicted.items() if now < entry[0] + AGAIN}
+        self._cooldowns = {
+            controller: (evicted_at, pods)
+            for controller, (evicted_at, pods) in self._cooldowns.items()
+            if now < evicted_at + COOLDOWN_SECONDS
+        }
 
     def evict(self, api: Api, pod: dict[str, Any]) -> str:
-        """Evict a pod, and return nothing or why it was left alone. CniError."""
+        """Try to evict a pod. Return "" on success, otherwise the reason why it was not evicted.
+
+        Raises CniError if the API request fails.
+        """
         metadata = pod["metadata"]
         uid = str(metadata["uid"])
-        controller = _controller(metadata)
+        controller = _find_controller(metadata)
         if controller is None:
-            return "no controller would create it again"
-        if controller.get("kind") == "Node" or STATIC_UID in (metadata.get("annotations") or {}):
+            return "it has no controller to recreate it"
+        if controller.get("kind") == "Node" or MIRROR_ANNOTATION in (metadata.get("annotations") or {}):
             return "it is a static pod, which only kubelet can restart"
-        key = str(controller.get("uid"))
-        if key in self._evicted and uid not in self._evicted[key][1]:
-            return "it has replaced a deleted pod and isn't intercepted either"
-        if not self._left:
-            return "others are deleted first"
-        with Deadline("deleting the pod", API_SECONDS):
-            refusal = api.evict(str(metadata["namespace"]), str(metadata["name"]), uid)
-        if not refusal:
-            self._left -= 1
-            self._evicted.setdefault(key, (self._clock(), self._present))
-        return refusal
+        controller_uid = str(controller.get("uid"))
+        if controller_uid in self._cooldowns:
+            _, pods_at_eviction = self._cooldowns[controller_uid]
+            if uid not in pods_at_eviction:
+                return "it replaces a recently evicted pod that had the same problem"
+        if not self._remaining:
+            return "--delete-limit reached for this round"
+        with Deadline("deleting the pod", API_TIMEOUT_SECONDS):
+            denial_reason = api.evict(str(metadata["namespace"]), str(metadata["name"]), uid)
+        if not denial_reason:
+            self._remaining -= 1
+            self._cooldowns.setdefault(controller_uid, (self._clock(), self._current_pods))
+        return denial_reason
 
 
-def _controller(metadata: dict[str, Any]) -> dict[str, Any] | None:
+def _find_controller(metadata: dict[str, Any]) -> dict[str, Any] | None:
+    """Return the owner reference of the pod's controller, or None if it has none."""
     owners = metadata.get("ownerReferences") or []
     return next((owner for owner in owners if owner.get("controller") is True), None)

@@ -1,6 +1,6 @@
-"""The ids that a spec's rules name, and whether the user namespace that loads them has these ids at all.
+"""Checks that the user and group ids in a spec are mapped in the current user namespace.
 
-The kernel says EINVAL about a rule with an id that the map lacks, and no more than that.
+The kernel rejects a rule with an unmapped id with a bare EINVAL, so checking first gives a better error message.
 """
 
 from __future__ import annotations
@@ -14,20 +14,21 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
 
 
-def require_mapped(spec: Spec) -> None:
-    """UnsupportedError names every id that the calling process's user namespace doesn't map."""
+def require_mapped_ids(spec: Spec) -> None:
+    """Raise UnsupportedError listing every uid and gid in the spec that this user namespace does not map."""
     missing = [
-        f"{place} {first if first == last else f'{first}-{last}'}: the pod's user namespace has no such id"
+        f"{field} {first if first == last else f'{first}-{last}'}: id not mapped in the pod's user namespace"
         for kind in ("uid", "gid")
-        for mapped in [_map(kind)]
-        for place, first, last in _named(spec, kind)
-        if not _holds(mapped, first, last)
+        for id_map in [_read_id_map(kind)]
+        for field, first, last in _id_ranges(spec, kind)
+        if not _is_range_mapped(id_map, first, last)
     ]
     if missing:
-        raise UnsupportedError(missing, hint="give the proxy an id that is mapped, or the pod hostUsers: true")
+        raise UnsupportedError(missing, hint="run the proxy with a mapped id, or set hostUsers: true on the pod")
 
 
-def _named(spec: Spec, kind: str) -> Iterator[tuple[str, int, int]]:
+def _id_ranges(spec: Spec, kind: str) -> Iterator[tuple[str, int, int]]:
+    """Yield (spec field, first id, last id) for each id range in the spec. ``kind`` is "uid" or "gid"."""
     if kind == "uid":
         yield from (("sidecar.uids", number, number) for number in spec.sidecar.uids)
         for exclusion in spec.outbound.exclude_users:
@@ -39,30 +40,32 @@ def _named(spec: Spec, kind: str) -> Iterator[tuple[str, int, int]]:
     yield from (("outbound.excludeGroups", number, number) for number in spec.outbound.exclude_groups)
 
 
-def _holds(mapped: list[tuple[int, int, int]], first: int, last: int) -> bool:
-    """Whether a rule about a range is about these ids and no others.
+def _is_range_mapped(id_map: list[tuple[int, int, int]], first: int, last: int) -> bool:
+    """Return whether a rule for the ids ``first`` to ``last`` would match exactly those ids.
 
-    The kernel turns both ends into the node's numbers and compares these. So a range may lie across several parts of
-    the map (podman's for an ordinary user has two) when their order is the same on both sides.
+    The kernel translates only the two bounds to host ids and matches everything between them. A range may therefore
+    span several rows of the map (rootless podman has two) if the rows have the same order inside and on the host.
     """
-    ends = [
-        outer + number - start
+    host_bounds = [
+        host_start + number - start
         for number in (first, last)
-        for start, outer, count in mapped
+        for start, host_start, count in id_map
         if start <= number < start + count
     ]
-    if len(ends) != 2:
+    if len(host_bounds) != 2:
         return False
-    for start, outer, count in mapped:
-        asked = range(max(start, first), min(start + count - 1, last) + 1)
-        met = range(max(outer, ends[0]) - outer + start, min(outer + count - 1, ends[1]) - outer + start + 1)
-        if asked != met:  # two empty ones are the same
+    host_first, host_last = host_bounds
+    for start, host_start, count in id_map:
+        intended = range(max(start, first), min(start + count - 1, last) + 1)
+        shift = start - host_start
+        matched = range(max(host_start, host_first) + shift, min(host_start + count - 1, host_last) + shift + 1)
+        if intended != matched:  # all empty ranges compare equal
             return False
     return True
 
 
-def _map(kind: str) -> list[tuple[int, int, int]]:
-    """The first inner id, the outer one that it stands for, and how many: user_namespaces(7)'s three columns."""
+def _read_id_map(kind: str) -> list[tuple[int, int, int]]:
+    """Return the rows of this process's uid_map or gid_map as (first id inside, first id on the host, count)."""
     with open(f"/proc/self/{kind}_map", encoding="utf-8") as file:
         rows = [line.split() for line in file]
     return [(int(row[0]), int(row[1]), int(row[2])) for row in rows if len(row) == 3]

@@ -1,6 +1,8 @@
-"""Puts the plugin on a node and removes it: the program, a kubeconfig, and an entry in a network's configuration.
+"""Installs and uninstalls the plugin on a node.
 
-What the entry needs is there before the entry and is removed after it. Otherwise no container could start in between.
+An installation consists of an entry in a CNI network configuration and its support files: the plugin binary and a
+kubeconfig. Support files are installed first and removed last, because no container can start while the entry refers to
+a missing file.
 """
 
 from __future__ import annotations
@@ -9,36 +11,44 @@ import json
 import os
 import time
 
-from meshnet.cni.agents import AGENT, agent_running
-from meshnet.cni.config import ANNOTATIONS
-from meshnet.cni.conflist import TYPE, entry_of, list_of, members, plain_of, with_entry, without_entry
-from meshnet.cni.kubernetes import own_server
+from meshnet.cni.agents import LEADER_FILE, is_agent_running
+from meshnet.cni.config import ANNOTATIONS_CAPABILITY
+from meshnet.cni.conflist import (
+    PLUGIN_TYPE,
+    add_entry,
+    find_entry,
+    parse_members,
+    remove_entry,
+    unwrap_list,
+    wrap_in_list,
+)
+from meshnet.cni.kubernetes import in_cluster_server
 from meshnet.cni.networks import (
-    ENDINGS,
+    CONFIG_EXTENSIONS,
     Network,
-    containers_with_plugin,
-    network_in,
-    network_to_change,
-    networks_in,
+    choose_target_network,
+    count_dependent_containers,
+    find_network,
+    list_networks,
 )
 from meshnet.cni.node_files import (
-    PROGRAM,
-    TEMPORARY,
-    VERSIONS,
+    BINARY_NAME,
+    TEMP_PREFIX,
+    VERSION_DIR_PREFIX,
     CopyPlugin,
     Remove,
     Rename,
     Step,
     Write,
-    carry_out,
-    difference,
-    digest,
-    locked,
-    names_in,
+    directory_digest,
+    execute_step,
+    format_diff,
+    list_directory,
+    lock_directory,
     read_text,
     version_in_use,
 )
-from meshnet.cni.places import containerd_binaries
+from meshnet.cni.places import containerd_bin_dirs
 from meshnet.model.errors import InvalidValue, NotReady, PermissionMissing, ToolError
 from meshnet.model.value import replace, value
 
@@ -47,40 +57,43 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-    from meshnet.cni.places import Places
+    from meshnet.cni.places import NodePaths
     from meshnet.model.errors import MeshnetError
 
-ASIDE = ".before-meshnet"
-"""Suffix of a plain configuration that was replaced by a list. Runtimes don't read files with such a name."""
+BACKUP_SUFFIX = ".before-meshnet"
+"""Appended to a single-plugin configuration file when a list replaces it. Runtimes ignore files with this suffix."""
 
-RUNTIME_SECONDS = 5.0
-"""How long a runtime may go on with the configuration that it read before the entry was removed."""
+RUNTIME_RELOAD_SECONDS = 5.0
+"""How long a runtime may keep using its cached configuration after the entry is removed."""
 
 KUBECONFIG = "meshnet-cni.kubeconfig"
 
 
 @value
-class Desired:
-    """The plugin as it should be on a node.
+class DesiredState:
+    """Desired state of the plugin on a node.
 
-    ``entry`` is its configuration, without ``type`` and the kubeconfig. ``packed`` is the folder that ``make
-    cni-binary`` builds; empty if the program is already on the node. ``account`` is the folder of a service account's
-    token; empty if the plugin doesn't ask the API.
+    ``entry`` is the plugin's configuration, without ``type`` and the kubeconfig path. ``packed`` is the directory built
+    by ``make cni-binary``, or "" if the binary is already on the node. ``account_dir`` holds the service account token,
+    or is "" if the plugin does not use the Kubernetes API.
     """
 
-    places: Places
+    paths: NodePaths
     entry: dict[str, Any]
     packed: str = ""
-    account: str = ""
+    account_dir: str = ""
 
     def __post_init__(self) -> None:
-        if self.packed and not os.path.isfile(f"{self.packed}/{PROGRAM}"):
-            raise InvalidValue(f"there is no {PROGRAM} in {self.packed}", "make cni-binary builds dist/meshnet-cni")
+        if self.packed and not os.path.isfile(f"{self.packed}/{BINARY_NAME}"):
+            raise InvalidValue(
+                f"{BINARY_NAME} not found in {self.packed}",
+                "run `make cni-binary`, then pass --packed dist/meshnet-cni",
+            )
 
 
 @value
-class Shown:
-    """A step for people: ``difference`` is what it changes in a text, as ``diff -u`` shows it."""
+class StepPreview:
+    """A step as displayed to the user. ``note`` describes it, and ``format_diff`` is its unified diff, if any."""
 
     path: str
     note: str
@@ -92,297 +105,338 @@ class Shown:
 
 @value
 class Plan:
-    """What has to change on a node. ``entry`` are the steps in networks, ``support`` those for what the entry needs.
+    """The steps that install or uninstall the plugin.
 
-    ``obstacle`` is why the entry can't be written, or the support can't be removed, for now.
+    ``entry_steps`` edit network configurations. ``support_steps`` change the binary and the kubeconfig. ``blocker``, if
+    set, is the reason why the plan cannot be completed yet.
     """
 
-    support: tuple[Step, ...] = ()
-    entry: tuple[Step, ...] = ()
-    obstacle: NotReady | None = None
+    support_steps: tuple[Step, ...] = ()
+    entry_steps: tuple[Step, ...] = ()
+    blocker: NotReady | None = None
     notices: tuple[str, ...] = ()
 
     @property
     def changed(self) -> bool:
-        return bool(self.support or self.entry)
+        return bool(self.support_steps or self.entry_steps)
 
     @property
-    def steps(self) -> tuple[Shown, ...]:
-        """All steps as they can be shown; none if the entry can't be written."""
-        steps = (*self.support, *self.entry) if self.entry or not self.obstacle else ()
-        return tuple(Shown(step.path, step.note, difference(step)) for step in steps)
+    def steps(self) -> tuple[StepPreview, ...]:
+        """A preview of each step. Empty if the plan is blocked and has no entry steps."""
+        steps = (*self.support_steps, *self.entry_steps) if self.entry_steps or not self.blocker else ()
+        return tuple(StepPreview(step.path, step.note, format_diff(step)) for step in steps)
 
 
 class Installer:
-    """``say`` is told each step that is carried out."""
+    """Brings a node to the desired state, and passes a description of each completed step to ``log``."""
 
-    def __init__(self, desired: Desired, say: Callable[[str], None]) -> None:
+    def __init__(self, desired: DesiredState, log: Callable[[str], None]) -> None:
         self._desired = desired
-        self._say = say
-        self._places = desired.places
-        self._networks = desired.places.network_folder
-        self._binaries = desired.places.binary_folder
+        self._log = log
+        self._paths = desired.paths
+        self._conf_dir = desired.paths.mounted_conf_dir
+        self._bin_dir = desired.paths.mounted_bin_dir
 
-    def install_within(self, seconds: float) -> Plan:
-        """Like ``install``, but wait so long for what isn't ready."""
+    def install_with_retry(self, seconds: float) -> Plan:
+        """Call ``install``, retrying for up to ``seconds`` while it raises NotReady."""
         deadline = time.monotonic() + seconds
-        waiting = ""
+        last_reason = ""
         while True:
             try:
                 return self.install()
             except NotReady as error:
                 if time.monotonic() >= deadline:
                     raise
-                if str(error) != waiting:
-                    waiting = str(error)
-                    self._say(f"waiting: {waiting}")
+                if str(error) != last_reason:
+                    last_reason = str(error)
+                    self._log(f"waiting: {last_reason}")
                 time.sleep(0.5)
 
-    def install(self, *, partly: bool = False) -> Plan:
-        """Put everything in place, and return what was done.
+    def install(self, *, allow_partial: bool = False) -> Plan:
+        """Install the plugin and return the executed plan.
 
-        NotReady when that isn't possible for now. Then nothing is changed; with ``partly`` the program and the
-        kubeconfig are still brought up to date, since a runtime may be using them. ToolError, PermissionMissing.
+        Raises NotReady, without changing anything, if the plan is blocked. With ``allow_partial``, the binary and the
+        kubeconfig are updated even then, since a runtime may be using them. Raises ToolError or PermissionMissing if a
+        file cannot be changed.
         """
         try:
-            with locked(self._networks):
+            with lock_directory(self._conf_dir):
                 plan = self.plan()
-                if plan.obstacle is None:
-                    self._carry_out((*plan.support, *plan.entry))
+                if plan.blocker is None:
+                    self._execute((*plan.support_steps, *plan.entry_steps))
                     return plan
-                if partly:
-                    self._carry_out(plan.support)
-                raise plan.obstacle
+                if allow_partial:
+                    self._execute(plan.support_steps)
+                raise plan.blocker
         except OSError as error:
-            raise _refused(error) from error
+            raise _convert_os_error(error) from error
 
     def uninstall(self) -> Plan:
-        """Remove everything that belongs to the plugin, and return what was done.
+        """Remove the plugin's entries and then its support files, and return the executed plan.
 
-        NotReady when a network still needs the program or an agent is running; the program stays then. BusyError,
-        ToolError, PermissionMissing.
+        Raises NotReady, and keeps the binary, if a network still needs it or an agent is running. Raises BusyError,
+        ToolError or PermissionMissing if a file cannot be changed.
         """
         try:
-            with locked(self._networks):
+            with lock_directory(self._conf_dir):
                 plan = self.plan_removal()
-                self._carry_out(plan.entry)
-                if plan.obstacle is not None:
-                    raise plan.obstacle
-            if plan.entry:
-                self._say(f"wait {RUNTIME_SECONDS:g} s for containers that are just starting")
-                time.sleep(RUNTIME_SECONDS)
-            with locked(self._networks):
-                rest = self.plan_removal()
-                if rest.entry or rest.obstacle is not None:
-                    raise rest.obstacle or NotReady(f"somebody has installed {TYPE} again, so its program stays")
-                self._carry_out(rest.support)
-                return replace(plan, support=rest.support, notices=rest.notices)
+                self._execute(plan.entry_steps)
+                if plan.blocker is not None:
+                    raise plan.blocker
+            if plan.entry_steps:
+                self._log(f"waiting {RUNTIME_RELOAD_SECONDS:g} s for containers that are still starting")
+                time.sleep(RUNTIME_RELOAD_SECONDS)
+            with lock_directory(self._conf_dir):
+                remaining = self.plan_removal()
+                if remaining.entry_steps or remaining.blocker is not None:
+                    raise remaining.blocker or NotReady(
+                        f"{PLUGIN_TYPE} was reinstalled during the uninstall, so its binary was not removed",
+                        "stop the other installer and try again",
+                    )
+                self._execute(remaining.support_steps)
+                return replace(plan, support_steps=remaining.support_steps, notices=remaining.notices)
         except OSError as error:
-            raise _refused(error) from error
+            raise _convert_os_error(error) from error
 
     def plan(self) -> Plan:
-        """Return what ``install`` would do. OSError."""
-        support: tuple[Step, ...] = ()
+        """Return the plan for ``install`` without changing anything. Raises OSError if a file is unreadable."""
+        support_steps: tuple[Step, ...] = ()
         try:
-            support = self._plugin_steps()
-            support += self._kubeconfig_steps()
-            network = network_to_change(self._places)
-            entry = self._entry_steps(network)
+            support_steps = self._binary_steps()
+            support_steps += self._kubeconfig_steps()
+            network = choose_target_network(self._paths)
+            entry_steps = self._entry_steps(network)
         except NotReady as error:
-            return Plan(support, obstacle=error)
-        return Plan(support, entry, self._missing_plugin(network), self._notices(network))
+            return Plan(support_steps, blocker=error)
+        return Plan(support_steps, entry_steps, self._missing_binary_error(network), self._notices(network))
 
     def plan_removal(self) -> Plan:
-        """Return what ``uninstall`` would do. OSError."""
-        if agent_running(self._networks):
+        """Return the plan for ``uninstall`` without changing anything. Raises OSError if a file is unreadable."""
+        if is_agent_running(self._conf_dir):
             return Plan(
-                obstacle=NotReady(
+                blocker=NotReady(
                     "`meshnet cni watch` is running on this node and would install the plugin again",
                     "stop it first; in a cluster, delete its DaemonSet",
                 )
             )
-        entry: list[Step] = []
-        obstacle = None
-        for network in networks_in(self._networks):
+        entry_steps: list[Step] = []
+        blocker = None
+        for network in list_networks(self._conf_dir):
             try:
-                entry += self._entry_removal(network.file)
+                entry_steps += self._entry_removal_steps(network.file)
             except NotReady as error:
-                path = f"{self._networks}/{network.file}"
+                path = f"{self._conf_dir}/{network.file}"
                 if _mentions_plugin(path):
-                    obstacle = NotReady(f"{path} still needs {TYPE}: {error}", "correct the file, and try again")
-        support = [
-            name for name in names_in(self._networks) if name in (KUBECONFIG, AGENT) or name.startswith(TEMPORARY)
+                    blocker = NotReady(
+                        f"cannot remove {PLUGIN_TYPE} from {path}: {error}", "fix the file and try again"
+                    )
+        support_files = [
+            name
+            for name in list_directory(self._conf_dir)
+            if name in (KUBECONFIG, LEADER_FILE) or name.startswith(TEMP_PREFIX)
         ]
-        support = [f"{self._networks}/{name}" for name in support]
-        program = [name for name in names_in(self._binaries) if name == PROGRAM or name.startswith(VERSIONS)]
-        running = containers_with_plugin(self._places.root) if program else 0
+        support_files = [f"{self._conf_dir}/{name}" for name in support_files]
+        binary_files = [
+            name for name in list_directory(self._bin_dir) if name == BINARY_NAME or name.startswith(VERSION_DIR_PREFIX)
+        ]
+        container_count = count_dependent_containers(self._paths.root) if binary_files else 0
         notices: tuple[str, ...] = ()
-        if running:
-            containers = f"{running} running container{'s need' if running > 1 else ' needs'}"
-            notices = (f"{self._binaries}/{PROGRAM} stays: {containers} it to end. Run uninstall again after that",)
+        if container_count:
+            containers = f"{container_count} running container{'s need' if container_count > 1 else ' needs'}"
+            notices = (
+                f"{self._bin_dir}/{BINARY_NAME} was not removed: {containers} it to shut down. "
+                "Run uninstall again once no such container is running",
+            )
         else:
-            support += [f"{self._binaries}/{name}" for name in program]
-        steps = () if obstacle else tuple(Remove(path, f"remove {path}") for path in support)
-        return Plan(steps, tuple(entry), obstacle, notices)
+            support_files += [f"{self._bin_dir}/{name}" for name in binary_files]
+        support_steps = () if blocker else tuple(Remove(path, f"remove {path}") for path in support_files)
+        return Plan(support_steps, tuple(entry_steps), blocker, notices)
 
-    def signature(self) -> tuple[object, ...]:
-        """Return something that stays equal until somebody changes a file that an installation depends on."""
-        paths = [f"{self._networks}/{network.file}" for network in networks_in(self._networks)]
-        if self._desired.account:
-            paths += [f"{self._desired.account}/token", f"{self._networks}/{KUBECONFIG}"]
-        paths.append(f"{self._binaries}/{PROGRAM}")
-        return tuple((path, _stamp(path)) for path in paths)
+    def fingerprint(self) -> tuple[object, ...]:
+        """Return a value that changes whenever a network configuration, the binary or the credentials change."""
+        paths = [f"{self._conf_dir}/{network.file}" for network in list_networks(self._conf_dir)]
+        if self._desired.account_dir:
+            paths += [f"{self._desired.account_dir}/token", f"{self._conf_dir}/{KUBECONFIG}"]
+        paths.append(f"{self._bin_dir}/{BINARY_NAME}")
+        return tuple((path, _file_fingerprint(path)) for path in paths)
 
-    def _carry_out(self, steps: tuple[Step, ...]) -> None:
+    def _execute(self, steps: tuple[Step, ...]) -> None:
         for step in steps:
-            carry_out(step)
-            self._say(step.note)
+            execute_step(step)
+            self._log(step.note)
 
-    def _plugin_steps(self) -> tuple[Step, ...]:
+    def _binary_steps(self) -> tuple[Step, ...]:
+        """Return the step that copies the plugin binary, or () if no copy is needed."""
         packed = self._desired.packed
         if not packed:
             return ()
-        version = digest(packed)
-        used = version_in_use(self._binaries)
-        # The link may be newer than the files behind it: after a power cut they can be empty.
-        if used and digest(f"{self._binaries}/{used}") == version:
+        version = directory_digest(packed)
+        installed_dir = version_in_use(self._bin_dir)
+        # Compare the contents: after a power cut, the symlink may point to empty files.
+        if installed_dir and directory_digest(f"{self._bin_dir}/{installed_dir}") == version:
             return ()
-        return (CopyPlugin(packed, self._binaries, f"copy {PROGRAM} {version} to {self._binaries}"),)
+        return (CopyPlugin(packed, self._bin_dir, f"copy {BINARY_NAME} {version} to {self._bin_dir}"),)
 
     def _kubeconfig_steps(self) -> tuple[Step, ...]:
-        """The token is copied into it, since the node can't see the pod's files."""
-        if not self._desired.account:
+        """Return the step that writes the kubeconfig, or () if it is up to date or not needed.
+
+        The token is embedded, because the plugin runs on the node and cannot read the agent pod's files.
+        """
+        if not self._desired.account_dir:
             return ()
-        path = f"{self._networks}/{KUBECONFIG}"
-        text = kubeconfig(self._desired.account)
+        path = f"{self._conf_dir}/{KUBECONFIG}"
+        text = build_kubeconfig(self._desired.account_dir)
         before = read_text(path) if os.path.lexists(path) else ""
         if text == before:
             return ()
         return (Write(path, text, f"write {path} with the service account's token", before, secret=True),)
 
     def _entry_steps(self, network: Network) -> tuple[Step, ...]:
-        path = f"{self._networks}/{network.file}"
+        """Return the steps that add the plugin's entry to a network, or () if the entry is up to date.
+
+        A single-plugin configuration is converted to a .conflist, and the original is kept as a backup.
+        """
+        path = f"{self._conf_dir}/{network.file}"
         text = read_text(path)
-        entry = self._entry()
-        target = f"{path[: path.rindex('.')]}.conflist"
+        entry = self._build_entry()
+        list_path = f"{path[: path.rindex('.')]}.conflist"
         try:
-            plain = path != target and "plugins" not in members(text)
-            if not plain and entry_of(text) == entry:
+            is_single_plugin = path != list_path and "plugins" not in parse_members(text)
+            if not is_single_plugin and find_entry(text) == entry:
                 return ()
-            new = list_of(text, entry) if plain else with_entry(text, entry)
-            before = read_text(target) if plain and os.path.lexists(target) else ""
-            if before and entry_of(before) is None:
-                raise NotReady(f"its list would replace {target}, which meshnet didn't write")
+            new_text = wrap_in_list(text, entry) if is_single_plugin else add_entry(text, entry)
+            existing_list = read_text(list_path) if is_single_plugin and os.path.lexists(list_path) else ""
+            if existing_list and find_entry(existing_list) is None:
+                raise NotReady(f"converting it to a list would overwrite {list_path}, which meshnet did not create")
         except NotReady as error:
             raise NotReady(f"{path}: {error}", error.hint) from None
-        if not plain:
-            return (Write(path, new, f"add {TYPE} to network {network.name} in {path}", text, path),)
-        # The plain file comes first by name, so a runtime uses it until it is renamed.
+        if not is_single_plugin:
+            return (Write(path, new_text, f"add {PLUGIN_TYPE} to network {network.name} in {path}", text, path),)
+        # The original file sorts first, so the runtime keeps using it until it is renamed.
         return (
-            Write(target, new, f"add {TYPE} to network {network.name} in {target}", before, path),
-            Rename(path, path + ASIDE, f"rename {path} to {network.file}{ASIDE}"),
+            Write(
+                list_path, new_text, f"add {PLUGIN_TYPE} to network {network.name} in {list_path}", existing_list, path
+            ),
+            Rename(path, path + BACKUP_SUFFIX, f"rename {path} to {network.file}{BACKUP_SUFFIX}"),
         )
 
-    def _entry_removal(self, file: str) -> tuple[Step, ...]:
-        path = f"{self._networks}/{file}"
-        text = read_text(path)
-        new = without_entry(text)
-        if new == text:
-            return ()
-        change = Write(path, new, f"remove {TYPE} from {path}", text, path)
-        discard = Remove(path, f"remove {path}")
-        others = [f"{path[: path.rindex('.')]}{end}" for end in ENDINGS]
-        plain = next((other for other in others if os.path.lexists(other + ASIDE)), "")
-        if not plain:
-            # An installation that was killed has left the list beside the plain file that it was made from.
-            return (discard if any(_made_from(text, other) for other in others if other != path) else change,)
-        aside = plain + ASIDE
-        if not _made_from(text, aside):
-            return (change, Remove(aside, f"remove {aside}"))
-        if os.path.lexists(plain):  # its owner has written a new one
-            return (discard, Remove(aside, f"remove {aside}"))
-        return (Rename(aside, plain, f"restore {plain}"), discard)
+    def _entry_removal_steps(self, file: str) -> tuple[Step, ...]:
+        """Return the steps that remove the plugin's entry from a configuration file.
 
-    def _entry(self) -> dict[str, Any]:
-        entry: dict[str, Any] = {"type": TYPE, **self._desired.entry}
-        if self._desired.account:
-            path = f"{self._places.networks}/{KUBECONFIG}"
+        If ``install`` generated the file from a single-plugin configuration, restore that from its backup, unless the
+        plugins in the list have changed since.
+        """
+        path = f"{self._conf_dir}/{file}"
+        text = read_text(path)
+        new_text = remove_entry(text)
+        if new_text == text:
+            return ()
+        rewrite_list = Write(path, new_text, f"remove {PLUGIN_TYPE} from {path}", text, path)
+        delete_list = Remove(path, f"remove {path}")
+        siblings = [f"{path[: path.rindex('.')]}{extension}" for extension in CONFIG_EXTENSIONS]
+        original = next((sibling for sibling in siblings if os.path.lexists(sibling + BACKUP_SUFFIX)), "")
+        if not original:
+            # No backup. An interrupted install may have left a generated list next to its original.
+            return (
+                delete_list
+                if any(_is_generated_from(text, sibling) for sibling in siblings if sibling != path)
+                else rewrite_list,
+            )
+        backup = original + BACKUP_SUFFIX
+        if not _is_generated_from(text, backup):
+            return (rewrite_list, Remove(backup, f"remove {backup}"))
+        if os.path.lexists(original):  # the network provider has recreated it
+            return (delete_list, Remove(backup, f"remove {backup}"))
+        return (Rename(backup, original, f"restore {original}"), delete_list)
+
+    def _build_entry(self) -> dict[str, Any]:
+        """Return the complete entry, including its type and the settings for API access."""
+        entry: dict[str, Any] = {"type": PLUGIN_TYPE, **self._desired.entry}
+        if self._desired.account_dir:
+            path = f"{self._paths.conf_dir}/{KUBECONFIG}"
             entry["kubernetes"] = {"kubeconfig": path, **self._desired.entry.get("kubernetes", {})}
-            entry["capabilities"] = {ANNOTATIONS: True, **self._desired.entry.get("capabilities", {})}
+            entry["capabilities"] = {ANNOTATIONS_CAPABILITY: True, **self._desired.entry.get("capabilities", {})}
         return entry
 
-    def _missing_plugin(self, network: Network) -> NotReady | None:
-        """Whether a runtime would find the program; otherwise no container of the network could start."""
-        binaries = self._places.binaries
-        folders = containerd_binaries(self._places.root)
-        # podman looks everywhere. And if the network's own plugins are there, the runtime isn't that containerd.
-        elsewhere = folders and binaries not in folders and network.owner != "podman"
-        if elsewhere and not any(
-            os.path.lexists(f"{self._binaries}/{name}") for name in network.plugins if name != TYPE
+    def _missing_binary_error(self, network: Network) -> NotReady | None:
+        """Return an error if the runtime would not find the plugin binary, otherwise None.
+
+        Adding the entry in that state would stop every container in the network from starting.
+        """
+        bin_dir = self._paths.bin_dir
+        containerd_dirs = containerd_bin_dirs(self._paths.root)
+        # containerd's setting is irrelevant for podman, which searches all the usual directories. It is also
+        # irrelevant if the network's other plugins are in the target directory: another runtime must be using them.
+        containerd_looks_elsewhere = containerd_dirs and bin_dir not in containerd_dirs and network.owner != "podman"
+        if containerd_looks_elsewhere and not any(
+            os.path.lexists(f"{self._bin_dir}/{name}") for name in network.plugins if name != PLUGIN_TYPE
         ):
             return NotReady(
-                f"containerd looks for plugins in {folders[0]} and not in {binaries}, so it wouldn't find {TYPE}",
-                f"add --binaries {folders[0]}",
+                f"containerd looks for plugins in {containerd_dirs[0]} instead of {bin_dir}",
+                f"add --binaries {containerd_dirs[0]}",
             )
-        if self._desired.packed or os.path.exists(f"{self._binaries}/{PROGRAM}"):
+        if self._desired.packed or os.path.exists(f"{self._bin_dir}/{BINARY_NAME}"):
             return None
         return NotReady(
-            f"{self._binaries}/{PROGRAM} doesn't exist, and without it no container of {network.name} could start",
-            "add --packed DIR, the folder that `make cni-binary` builds",
+            f"{self._bin_dir}/{BINARY_NAME} not found: containers in network {network.name} could not start without it",
+            "add --packed DIR to copy it from the directory built by `make cni-binary`",
         )
 
     def _notices(self, network: Network) -> tuple[str, ...]:
+        """Return warnings about cases in which containers will not use this network."""
         notices = []
-        first = network_in(self._networks)
+        first = find_network(self._conf_dir)
         if first != network:
-            notices.append(f"Kubernetes gives pods the first network by file name, {first}, and not {network}")
+            notices.append(f"Kubernetes pods will not use {network}: they use {first}, whose file name sorts first")
         if network.owner == "podman":
-            notices.append("podman uses this network only with its CNI backend; `podman info` shows networkBackend")
+            notices.append("podman uses this network only with its CNI backend; see networkBackend in `podman info`")
         return tuple(notices)
 
 
-def kubeconfig(account: str) -> str:
-    """Return a kubeconfig for a service account's folder, in JSON, which the plugin reads without a YAML parser.
+def build_kubeconfig(account_dir: str) -> str:
+    """Return a kubeconfig with the credentials in a service account directory.
 
-    NotReady when the token isn't there, or outside of a pod.
+    It is JSON, so that the plugin need not load a YAML parser. Raises NotReady if the credentials are missing or this
+    process is not in a pod.
     """
-    server = own_server()
+    server = in_cluster_server()
     if not server:
-        raise NotReady("KUBERNETES_SERVICE_HOST isn't set", "this works in a pod only")
+        raise NotReady("KUBERNETES_SERVICE_HOST isn't set", "run this command in a Kubernetes pod")
     from base64 import b64encode
 
     try:
-        token = read_text(f"{account}/token").strip()
-        authority = read_text(f"{account}/ca.crt")
+        token = read_text(f"{account_dir}/token").strip()
+        ca_certificate = read_text(f"{account_dir}/ca.crt")
     except FileNotFoundError as error:
-        raise NotReady(f"no service account in {account}: {error.filename} is missing") from None
-    data = b64encode(authority.encode()).decode()
+        raise NotReady(f"no service account in {account_dir}: {error.filename} is missing") from None
+    ca_data = b64encode(ca_certificate.encode()).decode()
     return json.dumps(
         {
             "apiVersion": "v1",
             "kind": "Config",
-            "clusters": [{"name": "local", "cluster": {"server": server, "certificate-authority-data": data}}],
-            "users": [{"name": PROGRAM, "user": {"token": token}}],
-            "contexts": [{"name": PROGRAM, "context": {"cluster": "local", "user": PROGRAM}}],
-            "current-context": PROGRAM,
+            "clusters": [{"name": "local", "cluster": {"server": server, "certificate-authority-data": ca_data}}],
+            "users": [{"name": BINARY_NAME, "user": {"token": token}}],
+            "contexts": [{"name": BINARY_NAME, "context": {"cluster": "local", "user": BINARY_NAME}}],
+            "current-context": BINARY_NAME,
         }
     )
 
 
-def _made_from(text: str, plain: str) -> bool:
-    """Whether a list is still what was made from a plain configuration."""
+def _is_generated_from(list_text: str, original_path: str) -> bool:
+    """Return whether a list contains just the configuration at ``original_path``, apart from meshnet's entry."""
     try:
-        return plain_of(text).strip() == read_text(plain).strip()
+        return unwrap_list(list_text).strip() == read_text(original_path).strip()
     except (NotReady, FileNotFoundError):
         return False
 
 
 def _mentions_plugin(path: str) -> bool:
     with open(path, "rb") as file:
-        return f'"{TYPE}"'.encode() in file.read()
+        return f'"{PLUGIN_TYPE}"'.encode() in file.read()
 
 
-def _stamp(path: str) -> tuple[int, ...]:
+def _file_fingerprint(path: str) -> tuple[int, ...]:
+    """Return a file's (inode, size, modification time), or () if it is inaccessible."""
     try:
         status = os.stat(path)
     except OSError:
@@ -390,8 +444,11 @@ def _stamp(path: str) -> tuple[int, ...]:
     return (status.st_ino, status.st_size, status.st_mtime_ns)
 
 
-def _refused(error: OSError) -> MeshnetError:
+def _convert_os_error(error: OSError) -> MeshnetError:
+    """Convert a file system error into a meshnet error with a hint."""
     path = error.filename or "the node's files"
     if isinstance(error, PermissionError):
-        return PermissionMissing(f"can't change {path}: {error.strerror}", hint="run it as root")
-    return ToolError(f"can't change {path}: {error.strerror}", hint="are the node's folders writable and not full?")
+        return PermissionMissing(f"cannot change {path}: {error.strerror}", hint="run it as root")
+    return ToolError(
+        f"cannot change {path}: {error.strerror}", hint="check that the file system is writable and not full"
+    )

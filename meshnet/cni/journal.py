@@ -1,91 +1,101 @@
-"""What the plugin says about its work: lines on standard error, and the same in a file that can't fill a disk."""
+"""The plugin's log, written to standard error and to a size-limited file."""
 
 from __future__ import annotations
 
 import os
 import time
 
-from meshnet.cni.config import LEVELS
+from meshnet.cni.config import LOG_LEVELS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.errors import CniError
 
-LARGEST = 2 * 1024 * 1024
-"""Bytes of the file; one older file of that size is kept beside it. A line for each call: some ten thousand pods."""
+MAX_FILE_BYTES = 2 * 1024 * 1024
+"""The file is rotated at this size, roughly 10,000 pods. One old file is kept."""
 
-LONGEST = 2000
-"""Letters of one line. What stands in an annotation may be as long as somebody likes."""
+MAX_LINE_LENGTH = 2000
+"""Longer lines are truncated, since they may quote annotations of any length."""
+
+MAX_DETAIL_LINES = 20
+"""Lines of detail logged per error."""
+
+STDERR_FD = 2
 
 
-MOST = 20
-"""Lines about one refusal."""
+class Logger:
+    """Logs lines at ``level`` or above, each starting with ``prefix``.
 
+    If ``file`` cannot be written, it warns once and continues on standard error only.
+    """
 
-class Journal:
-    """``about`` is put in front of every line. A file that can't be written is told once, on standard error."""
-
-    def __init__(self, about: str = "", level: str = "info", file: str = "") -> None:
-        self.about = about
-        self._least = LEVELS.index(level)
+    def __init__(self, prefix: str = "", level: str = "info", file: str = "") -> None:
+        self.prefix = prefix
+        self._min_level = LOG_LEVELS.index(level)
         self._file = file
 
     def debug(self, line: str) -> None:
-        self._say("debug", line)
+        self._log("debug", line)
 
     def info(self, line: str) -> None:
-        self._say("info", line)
+        self._log("info", line)
 
     def warn(self, line: str) -> None:
-        self._say("warn", line)
+        self._log("warn", line)
 
     def error(self, line: str) -> None:
-        self._say("error", line)
+        self._log("error", line)
 
-    def refusal(self, container: str, refusal: CniError) -> None:
-        """Log an error object, with what only the log may tell."""
-        for line in (f"{refusal.code}: {refusal.message}", *(refusal.detail + "\n" + refusal.log).split("\n")[:MOST]):
+    def cni_error(self, container: str, error: CniError) -> None:
+        """Log a CNI error, including the tool output that is withheld from the runtime."""
+        for line in (
+            f"{error.code}: {error.message}",
+            *(error.detail + "\n" + error.log).split("\n")[:MAX_DETAIL_LINES],
+        ):
             if line:
                 self.error(f"{container}: {line}" if container else line)
 
-    def _say(self, level: str, line: str) -> None:
-        if LEVELS.index(level) < self._least:
+    def _log(self, level: str, line: str) -> None:
+        """Log one line, truncated and with unprintable characters escaped."""
+        if LOG_LEVELS.index(level) < self._min_level:
             return
-        cut = line if len(line) <= LONGEST else line[: LONGEST - 1] + "…"
-        clean = "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in cut)
-        said = f"{level}: {f'{self.about}: ' if self.about else ''}{clean}\n"
-        _write(2, f"meshnet-cni: {said}")
+        truncated = line if len(line) <= MAX_LINE_LENGTH else line[: MAX_LINE_LENGTH - 1] + "…"
+        escaped = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in truncated)
+        message = f"{level}: {f'{self.prefix}: ' if self.prefix else ''}{escaped}\n"
+        _write(STDERR_FD, f"meshnet-cni: {message}")
         if self._file:
             try:
-                self._keep(f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())} {os.getpid()} {said}")
+                self._append_to_file(f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())} {os.getpid()} {message}")
             except OSError as error:
-                _write(2, f"meshnet-cni: warn: no log in {self._file}: {error.strerror}\n")
+                _write(STDERR_FD, f"meshnet-cni: warn: cannot write log file {self._file}: {error.strerror}\n")
                 self._file = ""
 
-    def _keep(self, line: str) -> None:
-        # Without a link followed and without a FIFO waited for: the folder may be somebody else's to write to.
+    def _append_to_file(self, line: str) -> None:
+        """Append a line to the log file, and rotate the file if it is full."""
+        # Other users may be able to write to the directory, so don't follow symlinks or block on a FIFO.
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
         fd = os.open(self._file, flags, 0o640)
         try:
             _write(fd, line)
-            if os.fstat(fd).st_size > LARGEST:
-                self._turn(fd)
+            if os.fstat(fd).st_size > MAX_FILE_BYTES:
+                self._rotate(fd)
         finally:
             os.close(fd)
 
-    def _turn(self, fd: int) -> None:
-        """Put the full file aside. Of several plugins at once one does it; the others see that it is done."""
-        import fcntl  # once in some ten thousand pods
+    def _rotate(self, fd: int) -> None:
+        """Rename the full log file to ``FILE.1``, unless a concurrent plugin process already has."""
+        import fcntl  # rarely needed, so not imported at start-up
 
         fcntl.flock(fd, fcntl.LOCK_EX)
-        there = os.stat(self._file, follow_symlinks=False)
-        if (there.st_dev, there.st_ino) == (os.fstat(fd).st_dev, os.fstat(fd).st_ino):
+        current = os.stat(self._file, follow_symlinks=False)
+        if (current.st_dev, current.st_ino) == (os.fstat(fd).st_dev, os.fstat(fd).st_ino):
             os.replace(self._file, f"{self._file}.1")
 
 
 def _write(fd: int, text: str) -> None:
+    """Write text to a file descriptor. Errors on stderr are ignored: they must not leave a pod without its rules."""
     try:
         os.write(fd, text.encode("utf-8", "backslashreplace"))
     except OSError:
-        if fd != 2:
-            raise  # nobody reads standard error: that is no reason to leave a pod without its rules
+        if fd != STDERR_FD:
+            raise

@@ -1,6 +1,7 @@
-"""The Kubernetes API, as much of it as a node's plugin needs: a kubeconfig, one pod, the pods of a node.
+"""A minimal Kubernetes API client for the plugin and the node agent.
 
-On ``http.client`` and ``ssl``, loaded when a request is made: a client library takes longer to load than a whole ADD.
+It uses ``http.client`` and ``ssl``, imported on first use, because importing a full client library takes longer than an
+entire ADD.
 """
 
 from __future__ import annotations
@@ -22,22 +23,22 @@ if TYPE_CHECKING:
     from http.client import HTTPConnection, HTTPResponse
     from typing import Any, NoReturn
 
-ONE_TRY = 5.0
-"""Seconds until one connection or answer counts as lost."""
+ATTEMPT_TIMEOUT_SECONDS = 5.0
+"""Timeout for one connection attempt or response."""
 
-STATIC_UID = "kubernetes.io/config.mirror"
-"""The annotation with the uid that kubelet gave a static pod. The API has another one for it."""
+MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
+"""Holds the uid that kubelet assigned to a static pod. Its mirror pod in the API has a different uid."""
 
-SERVICE_ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
+SERVICE_ACCOUNT_DIR = "/var/run/secrets/kubernetes.io/serviceaccount"
 
-FIRST_PAUSE, LONGEST_PAUSE = 0.1, 2.0
-LARGEST = 64 * 1024 * 1024
-"""Bytes of an answer: a node holds some hundred pods of at most 1.5 MB each, and mostly a thousandth of it."""
+MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 0.1, 2.0
+MAX_RESPONSE_BYTES = 64 * 1024 * 1024
+"""Enough to list a node's pods: a few hundred, usually of a few kilobytes each and at most 1.5 MB."""
 
 
 @value
-class Access:
-    """Where the API is and how to get in."""
+class Credentials:
+    """The API server's URL and the credentials for it. Certificates and the key are PEM text."""
 
     server: str
     authority: str = ""
@@ -47,227 +48,240 @@ class Access:
     insecure: bool = False
 
 
-def own_server() -> str:
-    """Return the API server's address, which is in the environment of every pod, or nothing outside of one."""
+def in_cluster_server() -> str:
+    """Return the API server's URL from the pod's environment, or "" outside a pod."""
     host, port = os.environ.get("KUBERNETES_SERVICE_HOST", ""), os.environ.get("KUBERNETES_SERVICE_PORT", "443")
     if not host:
         return ""
     return f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
 
 
-def own_account() -> str:
-    """Return the folder with the account that Kubernetes gives to this pod, or nothing outside of a pod."""
-    return SERVICE_ACCOUNT if own_server() and os.path.exists(f"{SERVICE_ACCOUNT}/token") else ""
+def in_cluster_account_dir() -> str:
+    """Return the directory with this pod's service account credentials, or "" if there are none."""
+    return SERVICE_ACCOUNT_DIR if in_cluster_server() and os.path.exists(f"{SERVICE_ACCOUNT_DIR}/token") else ""
 
 
-def read_access(path: str) -> Access:
-    """Return the access in a kubeconfig, or in the folder of ``own_account``. OSError for that one, CniError 50."""
-    if path == SERVICE_ACCOUNT:
-        return Access(own_server(), _read(f"{path}/ca.crt"), _read(f"{path}/token").strip())
+def load_credentials(path: str) -> Credentials:
+    """Load credentials from ``path``, which is a kubeconfig or this pod's service account directory.
+
+    Raises CniError for an unusable kubeconfig, and OSError for an unreadable service account.
+    """
+    if path == SERVICE_ACCOUNT_DIR:
+        return Credentials(in_cluster_server(), _read_file(f"{path}/ca.crt"), _read_file(f"{path}/token").strip())
     return read_kubeconfig(path)
 
 
-def read_kubeconfig(path: str) -> Access:
-    """The access that the file's current context names. CniError 50 when it can't be read or understood.
+def read_kubeconfig(path: str) -> Credentials:
+    """Return the credentials of a kubeconfig's current context.
 
-    JSON, as ``meshnet cni install`` writes it, is read without loading a YAML reader.
+    Raises CniError (NOT_AVAILABLE) if the file is unreadable or invalid.
     """
     try:
-        data = _plain(_read(path))
-        contexts, clusters, users = (_by_name(data, key) for key in ("contexts", "clusters", "users"))
+        data = _parse_json_or_yaml(_read_file(path))
+        contexts, clusters, users = (_index_by_name(data, key) for key in ("contexts", "clusters", "users"))
         current = data.get("current-context") or next(iter(contexts))
         context = contexts[current]["context"]
         cluster = clusters[context["cluster"]]["cluster"]
         user = users[context["user"]].get("user") or {} if context.get("user") else {}
-        return _access(cluster, user, path.rpartition("/")[0])
+        return _build_credentials(cluster, user, path.rpartition("/")[0])
     except OSError as error:
-        raise CniError(
-            NOT_AVAILABLE, f"the kubeconfig {path}: can't read {error.filename}: {error.strerror}"
-        ) from error
+        raise CniError(NOT_AVAILABLE, f"kubeconfig {path}: cannot read {error.filename}: {error.strerror}") from error
     except (KeyError, TypeError, AttributeError, StopIteration, ValueError) as error:
-        said = f"{type(error).__name__}: {str(error)[:120]}"
-        raise CniError(NOT_AVAILABLE, f"the kubeconfig {path} can't be understood", said) from error
+        detail = f"{type(error).__name__}: {str(error)[:120]}"
+        raise CniError(NOT_AVAILABLE, f"invalid kubeconfig {path}", detail) from error
 
 
-def _plain(text: str) -> dict[str, Any]:
+def _parse_json_or_yaml(text: str) -> dict[str, Any]:
+    """Parse a JSON or YAML mapping. The YAML parser is slow to import, so it is loaded only if needed."""
     if text.lstrip()[:1] == "{":
-        found = decode(text)
+        data = decode(text)
     else:
         import yaml
 
         try:
-            found = yaml.safe_load(text)
+            data = yaml.safe_load(text)
         except yaml.YAMLError as error:
             raise ValueError(str(error).replace("\n", " ")) from None
-    if not isinstance(found, dict):
-        raise ValueError("no keys and values")
-    return found
+    if not isinstance(data, dict):
+        raise ValueError("expected a mapping at the top level")
+    return data
 
 
-def _by_name(data: dict[str, Any], key: str) -> dict[str, dict[str, Any]]:
+def _index_by_name(data: dict[str, Any], key: str) -> dict[str, dict[str, Any]]:
+    """Index the kubeconfig list ``data[key]`` by the names of its items."""
     return {item["name"]: item for item in data.get(key) or []}
 
 
-def _access(cluster: dict[str, Any], user: dict[str, Any], folder: str) -> Access:
-    def content(inside: dict[str, Any], key: str) -> str:
-        """What stands under a key with -data, or in the file that the key names."""
-        if inside.get(f"{key}-data"):
+def _build_credentials(cluster: dict[str, Any], user: dict[str, Any], directory: str) -> Credentials:
+    """Build credentials from a kubeconfig's cluster and user sections. File paths are relative to ``directory``."""
+
+    def load_field(section: dict[str, Any], key: str) -> str:
+        """Return the decoded value of ``<key>-data``, else the contents of the file named by ``key``, else ""."""
+        if section.get(f"{key}-data"):
             from binascii import a2b_base64
 
-            return a2b_base64(str(inside[f"{key}-data"])).decode("ascii")
-        return _read(os.path.join(folder, str(inside[key]))) if inside.get(key) else ""
+            return a2b_base64(str(section[f"{key}-data"])).decode("ascii")
+        return _read_file(os.path.join(directory, str(section[key]))) if section.get(key) else ""
 
     server = str(cluster["server"])
     if not server.startswith(("https://", "http://")):
-        raise ValueError(f"server is no address of the web ({server})")
-    return Access(
+        raise ValueError(f"invalid server URL {server}: it must start with https:// or http://")
+    return Credentials(
         server.rstrip("/"),
-        content(cluster, "certificate-authority"),
-        content(user, "tokenFile").strip() or str(user.get("token") or ""),
-        content(user, "client-certificate"),
-        content(user, "client-key"),
+        load_field(cluster, "certificate-authority"),
+        load_field(user, "tokenFile").strip() or str(user.get("token") or ""),
+        load_field(user, "client-certificate"),
+        load_field(user, "client-key"),
         cluster.get("insecure-skip-tls-verify") is True,
     )
 
 
-def _read(path: str) -> str:
+def _read_file(path: str) -> str:
     with open(path, encoding="utf-8") as file:
         return file.read()
 
 
 class Api:
-    """Asks the API, and asks again while it doesn't answer or says that it can't now.
+    """A Kubernetes API client that retries temporary failures until the caller's ``Deadline`` expires.
 
-    ``access`` can be a path for ``read_access``. It is read again for each request, since tokens are renewed. Only a
-    ``Deadline`` of the caller ends this. CniError 11, which has a runtime try again later, and 50 for a kubeconfig that
-    can't be read.
+    ``credentials`` may be the path of a kubeconfig or service account directory. It is then re-read for each request,
+    because tokens are rotated. Methods raise CniError: TRY_LATER if the request fails, NOT_AVAILABLE if the kubeconfig
+    is unusable.
     """
 
-    def __init__(self, access: Access | str) -> None:
-        self._given = access
+    def __init__(self, credentials: Credentials | str) -> None:
+        self._credentials = credentials
 
     def pod(self, namespace: str, name: str, uid: str = "") -> dict[str, Any]:
-        """Return one pod.
+        """Return a pod's manifest.
 
-        ``uid``: a pod of the same name from before counts as not there yet, for the API's cache may be behind kubelet.
+        If ``uid`` is given and the API returns an older pod with the same name, retry: its cache may lag behind
+        kubelet.
         """
 
-        def ask() -> dict[str, Any]:
-            found = self._request("GET", f"/api/v1/namespaces/{namespace}/pods/{name}")
-            metadata = found.get("metadata") or {}
-            known = (metadata.get("uid"), (metadata.get("annotations") or {}).get(STATIC_UID))
-            if uid and known[0] and uid not in known:
-                raise ApiError(404, f"the pod {namespace}/{name} that the API knows is another one (uid)")
-            return found
+        def fetch_pod() -> dict[str, Any]:
+            pod = self._request("GET", f"/api/v1/namespaces/{namespace}/pods/{name}")
+            metadata = pod.get("metadata") or {}
+            api_uid, static_uid = metadata.get("uid"), (metadata.get("annotations") or {}).get(MIRROR_ANNOTATION)
+            if uid and api_uid and uid not in (api_uid, static_uid):
+                raise ApiError(404, f"pod {namespace}/{name} has uid {api_uid} in the API, expected {uid}")
+            return pod
 
-        return self._patiently(ask, f"the pod {namespace}/{name}")
+        return self._retry(fetch_pod, f"pod {namespace}/{name}")
 
-    def pods_of(self, node: str) -> list[dict[str, Any]]:
-        """The pods of a node, as the API's cache has them."""
+    def list_pods(self, node: str) -> list[dict[str, Any]]:
+        """Return the pods on a node, from the API server's cache."""
         query = f"fieldSelector=spec.nodeName%3D{node}&resourceVersion=0"
-        found = self._patiently(lambda: self._request("GET", f"/api/v1/pods?{query}"), f"the pods of {node}")
-        items = found.get("items")
+        reply = self._retry(lambda: self._request("GET", f"/api/v1/pods?{query}"), f"the pods on {node}")
+        items = reply.get("items")
         return [item for item in items if isinstance(item, dict)] if isinstance(items, list) else []
 
     def label(self, namespace: str, name: str, labels: dict[str, str | None]) -> None:
-        """Set labels of a pod, and remove those that are None."""
+        """Set labels on a pod. A value of None removes the label."""
         path = f"/api/v1/namespaces/{namespace}/pods/{name}"
-        self._patiently(lambda: self._request("PATCH", path, {"metadata": {"labels": labels}}), path)
+        self._retry(lambda: self._request("PATCH", path, {"metadata": {"labels": labels}}), path)
 
     def evict(self, namespace: str, name: str, uid: str) -> str:
-        """Delete that very pod, and return nothing or why not, such as a PodDisruptionBudget that has no room now."""
+        """Evict a pod. Return "" on success, otherwise the API's reason, such as an exhausted PodDisruptionBudget."""
         path = f"/api/v1/namespaces/{namespace}/pods/{name}/eviction"
         metadata = {"namespace": namespace, "name": name}
-        # Without the uid it could be a successor of the same name.
+        # The uid precondition protects a replacement pod with the same name.
         body = {"kind": "Eviction", "metadata": metadata, "deleteOptions": {"preconditions": {"uid": uid}}}
 
-        def ask(version: str = "v1") -> dict[str, Any]:
+        def post_eviction(version: str = "v1") -> dict[str, Any]:
             try:
                 return self._request("POST", path, {"apiVersion": f"policy/{version}", **body})
             except ApiError as error:
                 if error.status == 400 and version == "v1":
-                    return ask("v1beta1")  # Kubernetes before 1.22
-                if error.status in (404, 429):
-                    return {"refusal": str(error)}
+                    return post_eviction("v1beta1")  # Kubernetes before 1.22
+                if error.status in (404, 429):  # already gone, or blocked by a disruption budget
+                    return {"denial_reason": str(error)}
                 raise
 
-        return str(self._patiently(ask, f"the eviction of {namespace}/{name}").get("refusal", ""))
+        return str(self._retry(post_eviction, f"the eviction of {namespace}/{name}").get("denial_reason", ""))
 
     def token(self, namespace: str, account: str, seconds: int) -> tuple[str, int]:
-        """Return a new token of a service account, and for how many seconds it is valid."""
+        """Request a service account token valid for ``seconds``. Return (token, granted lifetime in seconds)."""
         path = f"/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token"
         spec = {"expirationSeconds": seconds}
         body = {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": spec}
-        found = self._patiently(lambda: self._request("POST", path, body), f"a token of {namespace}/{account}")
-        return str(found["status"]["token"]), int(found["spec"]["expirationSeconds"])
+        reply = self._retry(lambda: self._request("POST", path, body), f"a token for {namespace}/{account}")
+        return str(reply["status"]["token"]), int(reply["spec"]["expirationSeconds"])
 
-    def untaint(self, node: str, key: str) -> bool:
-        """Take a taint off a node; whether it was there."""
+    def remove_taint(self, node: str, key: str) -> bool:
+        """Remove a taint from a node. Return whether the node had it."""
         path = f"/api/v1/nodes/{node}"
-        found = self._patiently(lambda: self._request("GET", path), path)
-        taints = (found.get("spec") or {}).get("taints") or []
-        kept = [taint for taint in taints if taint.get("key") != key]
-        if len(kept) == len(taints):
+        manifest = self._retry(lambda: self._request("GET", path), path)
+        taints = (manifest.get("spec") or {}).get("taints") or []
+        remaining = [taint for taint in taints if taint.get("key") != key]
+        if len(remaining) == len(taints):
             return False
-        version = (found.get("metadata") or {}).get("resourceVersion")
-        body = {"metadata": {"resourceVersion": version}, "spec": {"taints": kept}}
-        self._patiently(lambda: self._request("PATCH", path, body), path)
+        version = (manifest.get("metadata") or {}).get("resourceVersion")
+        body = {"metadata": {"resourceVersion": version}, "spec": {"taints": remaining}}
+        self._retry(lambda: self._request("PATCH", path, body), path)
         return True
 
-    def _patiently(self, ask: Any, what: str) -> dict[str, Any]:
-        pause, problem = FIRST_PAUSE, "no answer yet"
+    def _retry(self, send_request: Any, subject: str) -> dict[str, Any]:
+        """Call ``send_request`` until it succeeds, with exponential backoff. ``subject`` is used in error messages."""
+        delay, problem = MIN_RETRY_SECONDS, "no response"
         try:
             while True:
                 try:
-                    found: dict[str, Any] = ask()
-                    return found
+                    reply: dict[str, Any] = send_request()
+                    return reply
                 except ApiError as error:
                     problem = f"{error.status} {error}"
-                    # 401: the token was just replaced, and is read anew; 404: the API's cache is behind kubelet.
+                    # Retry 401 because the token may just have been rotated, and 404 because the API's cache may lag.
                     if error.status not in (401, 404, 408, 429) and error.status < 500:
-                        raise CniError(TRY_LATER, f"the Kubernetes API refuses {what}", problem) from None
+                        raise CniError(
+                            TRY_LATER, f"the Kubernetes API rejected the request for {subject}", problem
+                        ) from None
                 except (OSError, ValueError) as error:
                     problem = (str(error) or type(error).__name__)[:500]
-                time.sleep(pause)
-                pause = min(2 * pause, LONGEST_PAUSE)
+                time.sleep(delay)
+                delay = min(2 * delay, MAX_RETRY_SECONDS)
         except DeadlineExceeded as expired:
-            expired.add_note(f"the Kubernetes API doesn't return {what}: {problem}")
+            expired.add_note(f"the Kubernetes API request for {subject} failed: {problem}")
             raise
 
     def get(self, path: str) -> dict[str, Any]:
-        """Return what is at a path, without a second try. ApiError, OSError, ValueError."""
+        """Return the object at an API path, without retrying. Raises ApiError, OSError or ValueError on failure."""
         return self._request("GET", path)
 
     def events(self, path: str, seconds: int) -> Iterator[dict[str, Any]]:
-        """Yield a watch's events, with the objects' metadata only, for ``seconds``. ApiError, OSError, ValueError."""
+        """Watch an API path for ``seconds`` and yield its events, which contain only object metadata.
+
+        Does not retry. Raises ApiError, OSError or ValueError on failure.
+        """
         from http.client import HTTPException
 
-        metadata = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"
-        connection, answer = self._send(
-            "GET", f"{path}&watch=1&timeoutSeconds={seconds}", None, metadata, seconds + ONE_TRY
+        accept = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"
+        connection, response = self._send(
+            "GET", f"{path}&watch=1&timeoutSeconds={seconds}", None, accept, seconds + ATTEMPT_TIMEOUT_SECONDS
         )
         try:
-            if answer.status >= 300:
-                _understood(answer.status, answer.read(LARGEST))
-            while line := answer.readline(LARGEST):
-                yield _understood(answer.status, line)
+            if response.status >= 300:
+                _parse_response(response.status, response.read(MAX_RESPONSE_BYTES))  # raises ApiError
+            while line := response.readline(MAX_RESPONSE_BYTES):
+                yield _parse_response(response.status, line)
         except HTTPException as error:
             raise OSError(f"the watch was interrupted: {type(error).__name__}") from error
         finally:
-            answer.close()
+            response.close()
             connection.close()
 
     def _request(self, method: str, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
+        """Send one request and return the decoded JSON response."""
         from http.client import HTTPException
 
-        connection, answer = self._send(method, path, body)
+        connection, response = self._send(method, path, body)
         try:
-            text = answer.read(LARGEST + 1)
+            text = response.read(MAX_RESPONSE_BYTES + 1)
         except HTTPException as error:
-            raise OSError(f"an incomplete answer: {type(error).__name__}") from error
+            raise OSError(f"incomplete response from the API server: {type(error).__name__}") from error
         finally:
             connection.close()
-        return _understood(answer.status, text)
+        return _parse_response(response.status, text)
 
     def _send(
         self,
@@ -275,17 +289,20 @@ class Api:
         path: str,
         body: dict[str, Any] | None,
         accept: str = "application/json",
-        timeout: float = ONE_TRY,
+        timeout: float = ATTEMPT_TIMEOUT_SECONDS,
     ) -> tuple[HTTPConnection, HTTPResponse]:
+        """Send a request on a new connection. The caller must read the response and close the connection."""
         from http.client import HTTPConnection, HTTPException
 
-        access = self._given if isinstance(self._given, Access) else read_access(self._given)
-        scheme, _, rest = access.server.partition("://")
+        credentials = (
+            self._credentials if isinstance(self._credentials, Credentials) else load_credentials(self._credentials)
+        )
+        scheme, _, rest = credentials.server.partition("://")
         server, slash, prefix = rest.partition("/")
-        host, port = _host_and_port(server, 443 if scheme == "https" else 80)
+        host, port = _split_host_port(server, 443 if scheme == "https" else 80)
         headers = {"Accept": accept, "User-Agent": "meshnet-cni", "Connection": "close"}
-        if access.token:
-            headers["Authorization"] = f"Bearer {access.token}"
+        if credentials.token:
+            headers["Authorization"] = f"Bearer {credentials.token}"
         if body is not None:
             merge = "application/merge-patch+json"
             headers["Content-Type"] = merge if method == "PATCH" else "application/json"
@@ -293,83 +310,90 @@ class Api:
         try:
             connection.sock = _connect(host, port)
             if scheme == "https":
-                connection.sock = _context(access).wrap_socket(connection.sock, server_hostname=host)
+                connection.sock = _tls_context(credentials).wrap_socket(connection.sock, server_hostname=host)
             connection.sock.settimeout(timeout)
             connection.request(method, f"{slash}{prefix}{path}", encode(body) if body is not None else None, headers)
             return connection, connection.getresponse()
         except HTTPException as error:
             connection.close()
-            raise OSError(f"no HTTP from {server}: {type(error).__name__}") from error
+            raise OSError(f"invalid HTTP response from {server}: {type(error).__name__}") from error
         except BaseException:
             connection.close()
             raise
 
 
-def _context(access: Access) -> ssl.SSLContext:
+def _tls_context(credentials: Credentials) -> ssl.SSLContext:
     import ssl
 
-    context = ssl.create_default_context(cadata=access.authority or None)
-    if access.insecure:
+    context = ssl.create_default_context(cadata=credentials.authority or None)
+    if credentials.insecure:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-    if access.certificate:
-        # The library takes only a file, and a private key is not to lie in one for that.
+    if credentials.certificate:
+        # ssl loads keys only from files. An in-memory file keeps the private key off the disk.
         fd = os.memfd_create("meshnet-credential")
         try:
-            os.write(fd, f"{access.certificate}\n{access.key}".encode())
+            os.write(fd, f"{credentials.certificate}\n{credentials.key}".encode())
             context.load_cert_chain(f"/proc/self/fd/{fd}")
         finally:
             os.close(fd)
     return context
 
 
-def _host_and_port(server: str, usual: int) -> tuple[str, int]:
+def _split_host_port(server: str, default_port: int) -> tuple[str, int]:
     host, colon, port = server.rpartition(":")
     if not colon or port.endswith("]"):  # an IPv6 address without a port
-        return server.strip("[]"), usual
+        return server.strip("[]"), default_port
     return host.strip("[]"), int(port)
 
 
 def _connect(host: str, port: int) -> socket.socket:
+    """Connect to the first reachable address of ``host``. Raises the last OSError if all fail."""
     import socket
 
-    problem = OSError(f"{host} has no address")
-    for address in _addresses(host):
+    last_error = OSError(f"cannot resolve {host}: no addresses found")
+    for address in _resolve(host):
         try:
-            return socket.create_connection((address, port), ONE_TRY)
+            return socket.create_connection((address, port), ATTEMPT_TIMEOUT_SECONDS)
         except OSError as error:
-            problem = error
-    raise problem
+            last_error = error
+    raise last_error
 
 
-def _addresses(host: str) -> list[str]:
-    """Look a name up in a child: no signal interrupts the C library while it waits for a name server."""
+def _resolve(host: str) -> list[str]:
+    """Return the IP addresses of ``host``.
+
+    The lookup runs in a child process, because the deadline's signal cannot interrupt getaddrinfo().
+    """
     import socket
 
-    def look_up(out: int, err: int) -> NoReturn:
+    def look_up(stdout_fd: int, stderr_fd: int) -> NoReturn:
         try:
-            found = dict.fromkeys(str(item[4][0]) for item in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))
-            os.write(out, "\n".join(found).encode())
+            addresses = dict.fromkeys(
+                str(item[4][0]) for item in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            )
+            os.write(stdout_fd, "\n".join(addresses).encode())
         except OSError as error:
-            os.write(err, str(error).encode())
+            os.write(stderr_fd, str(error).encode())
         os._exit(0)
 
     if ":" in host or host.replace(".", "").isdigit():
         return [host]
-    ran = start_fork(f"the name server for {host}", look_up, timeout=DEFAULT_TIMEOUT).wait()
-    if ran.err:
-        raise OSError(f"{host}: {ran.err}")
-    return ran.out.split()
+    result = start_fork(f"DNS lookup of {host}", look_up, timeout=DEFAULT_TIMEOUT).wait()
+    if result.err:
+        raise OSError(f"cannot resolve {host}: {result.err}")
+    return result.out.split()
 
 
-def _understood(status: int, text: bytes) -> dict[str, Any]:
+def _parse_response(status: int, text: bytes) -> dict[str, Any]:
+    """Decode a JSON response. Raises ApiError for an error status, and ValueError if the body is not an object."""
     try:
-        found = decode(text.decode("utf-8"))
+        body = decode(text.decode("utf-8"))
     except ValueError:
-        found = None
+        body = None
     if status >= 300:
-        said = found.get("message") if isinstance(found, dict) else None
-        raise ApiError(status, str(said or "no word about why")[:300])
-    if not isinstance(found, dict):
-        raise ValueError("an answer that is no object")
-    return found
+        message = body.get("message") if isinstance(body, dict) else None
+        raise ApiError(status, str(message or "no reason given")[:300])
+    if not isinstance(body, dict):
+        raise ValueError("the API response is not a JSON object")
+    return body

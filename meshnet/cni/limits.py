@@ -1,6 +1,6 @@
-"""What one call of the plugin may use: a deadline for everything it does, and memory.
+"""Time and memory limits for one plugin request.
 
-A pod decides how much there is to read in its namespace, and the API server how fast it answers.
+They are needed because a pod can fill its namespace with any number of rules, and the API server can be slow.
 """
 
 from __future__ import annotations
@@ -15,68 +15,82 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-MEMORY = 256 * 1024 * 1024
-"""Bytes for each process: a call's own and those of the tools that it starts."""
+MAX_MEMORY_BYTES = 256 * 1024 * 1024
+"""Applies separately to the plugin process and to each tool that it starts."""
 
-FILE = 64 * 1024 * 1024
-"""Bytes for each file: the output of a tool is one in memory."""
+MAX_FILE_BYTES = 64 * 1024 * 1024
+"""Also limits the output of tools, which is collected in in-memory files."""
 
 
-def refusal_of_expired(error: DeadlineExceeded) -> CniError:
-    """Return the error object. Its details are the notes of those who were waiting for something."""
+def timeout_error(error: DeadlineExceeded) -> CniError:
+    """Convert an expired deadline into a CNI error. Notes attached to the exception become the error's details."""
     return CniError(TRY_LATER, str(error), "\n".join(getattr(error, "__notes__", ())))
 
 
 class Deadline:
-    """A context manager that raises CniError 11 if the work inside takes longer than ``seconds``.
+    """A context manager that raises CniError (TRY_LATER) if its body takes longer than ``seconds``.
 
-    The work is interrupted, and tools that it is waiting for are killed. Undoing its changes may then take ``extra``
-    seconds before that is interrupted too. If the work still doesn't end, ``give_up`` is called to end the process.
-    A deadline inside another one suspends it, and the time counts for both.
+    SIGALRM interrupts the body, which kills any tool it is waiting for. The rollback gets ``grace_seconds`` before it
+    is interrupted too. After a second grace period, ``give_up`` is called to exit the process. A nested deadline
+    suspends the outer one, but the elapsed time counts for both. ``description`` names the operation in the error
+    message.
     """
 
     def __init__(
-        self, what: str, seconds: float, extra: float = 3.0, give_up: Callable[[], object] | None = None
+        self, description: str, seconds: float, grace_seconds: float = 3.0, give_up: Callable[[], object] | None = None
     ) -> None:
-        self._what, self._seconds, self._extra = what, seconds, extra
+        self._description, self._seconds, self._grace_seconds = description, seconds, grace_seconds
         self._give_up = give_up
-        self._alarms = 0
+        self._alarm_count = 0
 
     def __enter__(self) -> None:
-        self._handler = _signal.signal(_signal.SIGALRM, self._alarm)
-        self._outer, self._start = _signal.setitimer(_signal.ITIMER_REAL, self._seconds, self._extra), time.monotonic()
+        self._previous_handler = _signal.signal(_signal.SIGALRM, self._on_alarm)
+        self._outer_timer, self._start = (
+            _signal.setitimer(_signal.ITIMER_REAL, self._seconds, self._grace_seconds),
+            time.monotonic(),
+        )
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         _signal.setitimer(_signal.ITIMER_REAL, 0)
-        _signal.signal(_signal.SIGALRM, self._handler)
-        seconds, extra = self._outer
+        _signal.signal(_signal.SIGALRM, self._previous_handler)
+        seconds, grace_seconds = self._outer_timer
         if seconds:
-            _signal.setitimer(_signal.ITIMER_REAL, max(0.001, seconds - time.monotonic() + self._start), extra)
+            _signal.setitimer(_signal.ITIMER_REAL, max(0.001, seconds - time.monotonic() + self._start), grace_seconds)
         if isinstance(error, DeadlineExceeded):
-            raise refusal_of_expired(error) from None
+            raise timeout_error(error) from None
 
-    def _alarm(self, *_: object) -> None:
-        self._alarms += 1
-        if self._alarms > 2 and self._give_up is not None:
+    def _on_alarm(self, *_: object) -> None:
+        self._alarm_count += 1
+        if self._alarm_count > 2 and self._give_up is not None:  # the timeout and both grace periods have passed
             self._give_up()
-        raise DeadlineExceeded(f"{self._what} took longer than {self._seconds:g} s")
+        raise DeadlineExceeded(f"{self._description} timed out after {self._seconds:g} s")
 
 
-def postpone() -> float:
-    """Return the seconds until the current deadline, 0 if there is none, and move it back by twice its extra time."""
-    seconds, extra = _signal.getitimer(_signal.ITIMER_REAL)
+def extend_deadline() -> float:
+    """Extend the current deadline by two grace periods.
+
+    Returns the seconds that were left before the extension, or 0 if there is no deadline.
+    """
+    seconds, grace_seconds = _signal.getitimer(_signal.ITIMER_REAL)
     if seconds:
-        _signal.setitimer(_signal.ITIMER_REAL, seconds + 2 * extra, extra)
+        _signal.setitimer(_signal.ITIMER_REAL, seconds + 2 * grace_seconds, grace_seconds)
     return float(seconds)
 
 
-def limit_memory(memory: int = MEMORY) -> None:
-    """Limit this process and all that it starts. A tool that needs more fails, Python raises MemoryError."""
+def limit_memory(memory_bytes: int = MAX_MEMORY_BYTES) -> None:
+    """Limit memory and file size for this process and its children.
+
+    A tool that exceeds the memory limit fails, and Python raises MemoryError.
+    """
     import resource
 
-    # Not RLIMIT_AS, which counts every mapped library and locale as well. And a pod can have rules that crash a tool:
-    # the core files would fill the disk.
-    for kind, most in ((resource.RLIMIT_DATA, memory), (resource.RLIMIT_FSIZE, FILE), (resource.RLIMIT_CORE, 0)):
-        hard = resource.getrlimit(kind)[1]
-        most = most if hard == resource.RLIM_INFINITY else min(most, hard)
-        resource.setrlimit(kind, (most, most))
+    # RLIMIT_DATA is used because RLIMIT_AS would also count mapped libraries and locales. Core dumps are disabled
+    # because a pod's rules can crash a tool, and the dumps would fill the disk.
+    for kind, limit in (
+        (resource.RLIMIT_DATA, memory_bytes),
+        (resource.RLIMIT_FSIZE, MAX_FILE_BYTES),
+        (resource.RLIMIT_CORE, 0),
+    ):
+        hard_limit = resource.getrlimit(kind)[1]
+        limit = limit if hard_limit == resource.RLIM_INFINITY else min(limit, hard_limit)
+        resource.setrlimit(kind, (limit, limit))

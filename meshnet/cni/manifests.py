@@ -1,13 +1,13 @@
-"""What a cluster needs to have the plugin on its nodes, as plain data in Kubernetes' own forms."""
+"""Builds the Kubernetes manifests that deploy the plugin. The agent is the DaemonSet pod that installs it on a node."""
 
 from __future__ import annotations
 
 import hashlib
 import json
 
-from meshnet.cni.config import STATE_FOLDER
-from meshnet.cni.places import Places
-from meshnet.cni.sandboxes import RESULTS
+from meshnet.cni.config import STATE_DIR
+from meshnet.cni.places import NodePaths
+from meshnet.cni.sandboxes import RESULT_CACHE_DIR
 from meshnet.kernel.locks import LOCK_DIRECTORIES
 from meshnet.kernel.netns import NETNS_DIRECTORIES
 from meshnet.model.facts import NODE_VARIABLE
@@ -19,36 +19,39 @@ if TYPE_CHECKING:
     from typing import Any
 
 NAME = "meshnet-cni"
-AGENT = f"{NAME}-agent"
-"""The agent's service account. That of the plugin has the plugin's name."""
+AGENT_ACCOUNT = f"{NAME}-agent"
+"""The agent's service account. The plugin's service account is called ``NAME``."""
 
-HOST = "/host"
-PACKED = "/opt/meshnet/meshnet-cni"
-"""Where the image of ``scripts/Containerfile`` has the packed plugin."""
+HOST_ROOT = "/host"
+PACKED_DIR = "/opt/meshnet/meshnet-cni"
+"""Location of the self-contained plugin in the image built from ``scripts/Containerfile``."""
 
-REPAIR_MEMORY = "1Gi"
-"""Only needed while a pod with very many rules is looked at."""
+REPAIR_MEMORY_LIMIT = "1Gi"
+"""Only reached while checking a pod with a very large rule set."""
 
-LOCKS = LOCK_DIRECTORIES[0]
+LOCK_DIR = LOCK_DIRECTORIES[0]
 
-SETTINGS = "cni.meshnet/settings"
-"""An annotation of the agent's pods: a digest of their settings."""
+SETTINGS_ANNOTATION = "cni.meshnet/settings"
+"""Holds a digest of the settings on the agent pods."""
 
 NO_SIDECAR = {"sidecar.istio.io/inject": "false"}
 
 HIGHEST_PRIORITY = 1_000_000_000
-"""What a class of one's own may have at most; above it are the system's. A node without the plugin captures nothing."""
+"""The maximum for a user-defined PriorityClass. Nothing is intercepted on a node until its agent has run."""
 
 
 @value
-class Cluster:
-    """The words that differ from cluster to cluster. ``taint``: the key of a taint that is taken off a node that is
-    ready; ``repair``: a policy of ``cni/repair``, or empty for none; ``interception``: the body of a spec; ``surge``:
-    start a node's new agent before the old one ends, which Kubernetes does since 1.22."""
+class ClusterOptions:
+    """The cluster-specific options for the manifests.
+
+    ``interception`` holds the default spec fields for all pods. ``taint`` is the key of a taint to remove once a node
+    is ready. ``repair`` is a ``meshnet cni repair`` policy, or "" to disable repair. ``surge`` starts a node's new
+    agent before the old one stops, which needs Kubernetes 1.22.
+    """
 
     image: str
     namespace: str = "kube-system"
-    places: Places = Places()
+    paths: NodePaths = NodePaths()
     interception: dict[str, Any] | None = None
     exclude_namespaces: tuple[str, ...] = ("kube-system",)
     log_level: str = "info"
@@ -58,31 +61,31 @@ class Cluster:
     surge: bool = True
 
 
-def manifests(cluster: Cluster) -> list[dict[str, Any]]:
-    """The objects in the order in which they are to be made."""
+def install_manifests(cluster: ClusterOptions) -> list[dict[str, Any]]:
+    """Return the Kubernetes objects that install the plugin, in creation order."""
     return [
-        *_account(cluster, NAME, (), [_rule("pods", "get")]),
-        *_account(cluster, AGENT, _own_rules(), _agent_rules(cluster)),
+        *_service_account_objects(cluster, NAME, (), [_rbac_rule("pods", "get")]),
+        *_service_account_objects(cluster, AGENT_ACCOUNT, _agent_namespace_rules(), _agent_cluster_rules(cluster)),
         _object(
             "scheduling.k8s.io/v1",
             "PriorityClass",
             None,
             value=HIGHEST_PRIORITY,
             globalDefault=False,
-            description="Pods on a node without meshnet-cni run past their proxies.",
+            description="For the meshnet-cni agent. Without it, pod traffic bypasses the sidecar proxies.",
         ),
-        _object("v1", "ConfigMap", cluster, data={"entry.json": _entry(cluster)}),
-        _object("apps/v1", "DaemonSet", cluster, spec=_daemon_set(cluster)),
+        _object("v1", "ConfigMap", cluster, data={"entry.json": _entry_json(cluster)}),
+        _object("apps/v1", "DaemonSet", cluster, spec=_daemon_set_spec(cluster)),
     ]
 
 
-def removal(cluster: Cluster) -> list[dict[str, Any]]:
-    """Return a DaemonSet that uninstalls the plugin. Its pods are ready on the nodes where that is done."""
+def uninstall_manifests(cluster: ClusterOptions) -> list[dict[str, Any]]:
+    """Return a DaemonSet that uninstalls the plugin. Each pod becomes ready once its node is clean."""
     name = f"{NAME}-uninstall"
     labels = {"app.kubernetes.io/name": name}
     common = {"image": cluster.image, "imagePullPolicy": "IfNotPresent", "resources": _resources("10m", "64Mi")}
     pod = {
-        **_on_node(cluster, {}),
+        **_node_pod_spec(cluster, {}),
         "automountServiceAccountToken": False,
         "terminationGracePeriodSeconds": 1,
         "initContainers": [
@@ -102,10 +105,10 @@ def removal(cluster: Cluster) -> list[dict[str, Any]]:
     return [{"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata, "spec": spec}]
 
 
-def init_container(image: str, words: list[str], *, needs_node: bool = False) -> dict[str, Any]:
-    """The part of a Pod that writes its rules by itself: the capabilities that this takes, and none besides.
+def init_container(image: str, arguments: list[str], *, needs_node_ips: bool = False) -> dict[str, Any]:
+    """Return a Pod fragment with an init container that runs ``meshnet-init`` with minimal capabilities.
 
-    ``needs_node``: it is told the node's addresses. Kubernetes before 1.29 refuses such a pod (``status.hostIPs``).
+    ``needs_node_ips`` passes the node's addresses from ``status.hostIPs``, which needs Kubernetes 1.29.
     """
     security = {
         "runAsUser": 0,
@@ -120,11 +123,11 @@ def init_container(image: str, words: list[str], *, needs_node: bool = False) ->
         "name": "meshnet-init",
         "image": image,
         "imagePullPolicy": "IfNotPresent",
-        "command": ["meshnet-init", *words],
-        **({"env": [_from_field(NODE_VARIABLE, "status.hostIPs")]} if needs_node else {}),
+        "command": ["meshnet-init", *arguments],
+        **({"env": [_env_from_field(NODE_VARIABLE, "status.hostIPs")]} if needs_node_ips else {}),
         "securityContext": security,
         "resources": _resources("10m", "64Mi"),
-        # The legacy tools want a lock file, and the container's own file system is not to be written to.
+        # iptables-legacy needs a lock file in /run, and the root file system is read-only.
         "volumeMounts": [{"name": "meshnet-run", "mountPath": "/run"}],
     }
     return {
@@ -135,12 +138,13 @@ def init_container(image: str, words: list[str], *, needs_node: bool = False) ->
     }
 
 
-def _entry(cluster: Cluster) -> str:
+def _entry_json(cluster: ClusterOptions) -> str:
+    """Return the plugin's configuration as JSON, for the agent's ConfigMap."""
     entry: dict[str, Any] = {
         "excludeNamespaces": list(cluster.exclude_namespaces),
         "logLevel": cluster.log_level,
         "backend": cluster.backend,
-        # The installer puts the kubeconfig's path in.
+        # The installer adds the kubeconfig path.
         "kubernetes": {"agent": f"{cluster.namespace}/{NAME}"},
     }
     if cluster.interception is not None:
@@ -148,118 +152,133 @@ def _entry(cluster: Cluster) -> str:
     return json.dumps(entry, indent=2) + "\n"
 
 
-def _account(
-    cluster: Cluster, name: str, own_rules: Sequence[dict[str, Any]], rules: Sequence[dict[str, Any]]
+def _service_account_objects(
+    cluster: ClusterOptions,
+    name: str,
+    namespace_rules: Sequence[dict[str, Any]],
+    cluster_rules: Sequence[dict[str, Any]],
 ) -> Iterator[dict[str, Any]]:
-    """Yield a service account with what it may do in its own namespace and in the whole cluster."""
+    """Yield a ServiceAccount, plus the roles and bindings that grant it the given RBAC rules."""
     yield _object("v1", "ServiceAccount", cluster, name)
     group = "rbac.authorization.k8s.io"
     subjects = [{"kind": "ServiceAccount", "name": name, "namespace": cluster.namespace}]
-    for kind, place, allowed in (("Role", cluster, own_rules), ("ClusterRole", None, rules)):
-        if allowed:
+    for kind, scope, rules in (("Role", cluster, namespace_rules), ("ClusterRole", None, cluster_rules)):
+        if rules:
             role = {"apiGroup": group, "kind": kind, "name": name}
-            yield _object(f"{group}/v1", kind, place, name, rules=list(allowed))
-            yield _object(f"{group}/v1", f"{kind}Binding", place, name, roleRef=role, subjects=subjects)
+            yield _object(f"{group}/v1", kind, scope, name, rules=list(rules))
+            yield _object(f"{group}/v1", f"{kind}Binding", scope, name, roleRef=role, subjects=subjects)
 
 
-def _own_rules() -> list[dict[str, Any]]:
-    """Return what every agent needs: tokens for the plugin, and the news that its DaemonSet was deleted."""
+def _agent_namespace_rules() -> list[dict[str, Any]]:
+    """Return the RBAC rules that let the agent create tokens for the plugin and watch its own DaemonSet."""
     return [
-        {**_rule("serviceaccounts/token", "create"), "resourceNames": [NAME]},
-        {**_rule("daemonsets", "list", "watch", group="apps"), "resourceNames": [NAME]},
+        {**_rbac_rule("serviceaccounts/token", "create"), "resourceNames": [NAME]},
+        {**_rbac_rule("daemonsets", "list", "watch", group="apps"), "resourceNames": [NAME]},
     ]
 
 
-def _agent_rules(cluster: Cluster) -> list[dict[str, Any]]:
-    """Return what the agent needs for its options."""
+def _agent_cluster_rules(cluster: ClusterOptions) -> list[dict[str, Any]]:
+    """Return the cluster-wide RBAC rules that the agent needs for --repair and --taint."""
     rules = []
     if cluster.repair:
-        rules.append(_rule("pods", "list", *(["patch"] if cluster.repair == "label" else [])))
+        rules.append(_rbac_rule("pods", "list", *(["patch"] if cluster.repair == "label" else [])))
     if cluster.repair == "delete":
-        rules.append(_rule("pods/eviction", "create"))
+        rules.append(_rbac_rule("pods/eviction", "create"))
     if cluster.taint:
-        rules.append(_rule("nodes", "get", "patch"))
+        rules.append(_rbac_rule("nodes", "get", "patch"))
     return rules
 
 
-def _rule(resource: str, *verbs: str, group: str = "") -> dict[str, Any]:
+def _rbac_rule(resource: str, *verbs: str, group: str = "") -> dict[str, Any]:
     return {"apiGroups": [group], "resources": [resource], "verbs": list(verbs)}
 
 
-def _daemon_set(cluster: Cluster) -> dict[str, Any]:
-    one_by_one = {"maxSurge": 1, "maxUnavailable": 0} if cluster.surge else {"maxUnavailable": 1}
-    # Agents read their settings when they start, so other settings have to make other pods.
-    settings = {SETTINGS: hashlib.sha256(_entry(cluster).encode()).hexdigest()[:16]}
+def _daemon_set_spec(cluster: ClusterOptions) -> dict[str, Any]:
+    rolling_update = {"maxSurge": 1, "maxUnavailable": 0} if cluster.surge else {"maxUnavailable": 1}
+    # Agents read their settings only at start-up. The digest triggers a rollout whenever the settings change.
+    settings = {SETTINGS_ANNOTATION: hashlib.sha256(_entry_json(cluster).encode()).hexdigest()[:16]}
     return {
         "selector": {"matchLabels": {"app.kubernetes.io/name": NAME}},
-        "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": one_by_one},
+        "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": rolling_update},
         "template": {
             "metadata": {
                 "labels": {"app.kubernetes.io/name": NAME},
                 "annotations": NO_SIDECAR | settings,
             },
-            "spec": _pod(cluster),
+            "spec": _agent_pod_spec(cluster),
         },
     }
 
 
-def _pod(cluster: Cluster) -> dict[str, Any]:
-    folders = {}
-    containers = [_installer(cluster)]
+def _agent_pod_spec(cluster: ClusterOptions) -> dict[str, Any]:
+    directories = {}
+    containers = [_installer_container(cluster)]
     if cluster.repair:
-        folders = {"results": RESULTS, "attachments": STATE_FOLDER, "namespaces": NETNS_DIRECTORIES[0], "locks": LOCKS}
-        containers.append(_repairer(cluster))
-    pod = _on_node(cluster, folders)
+        directories = {
+            "results": RESULT_CACHE_DIR,
+            "attachments": STATE_DIR,
+            "namespaces": NETNS_DIRECTORIES[0],
+            "locks": LOCK_DIR,
+        }
+        containers.append(_repair_container(cluster))
+    pod = _node_pod_spec(cluster, directories)
     pod["volumes"].append({"name": "entry", "configMap": {"name": NAME}})
     return {
-        "serviceAccountName": AGENT,
+        "serviceAccountName": AGENT_ACCOUNT,
         "priorityClassName": NAME,
         **pod,
-        "terminationGracePeriodSeconds": 60,  # an uninstallation waits for calls of the plugin
+        "terminationGracePeriodSeconds": 60,  # uninstalling waits for running plugin processes
         "containers": containers,
     }
 
 
-def _on_node(cluster: Cluster, folders: dict[str, str]) -> dict[str, Any]:
-    """Return what has a pod run on every node and see its file system and some more of its folders."""
+def _node_pod_spec(cluster: ClusterOptions, directories: dict[str, str]) -> dict[str, Any]:
+    """Return the pod spec fields for running on every node with access to its file system.
+
+    ``directories`` maps the names of additional volumes to host paths.
+    """
     host = {"name": "host", "hostPath": {"path": "/", "type": "Directory"}}
-    folders = {"binaries": cluster.places.binaries, "networks": cluster.places.networks} | folders
-    made = [{"name": name, "hostPath": {"path": path, "type": "DirectoryOrCreate"}} for name, path in folders.items()]
+    directories = {"binaries": cluster.paths.bin_dir, "networks": cluster.paths.conf_dir} | directories
+    volumes = [
+        {"name": name, "hostPath": {"path": path, "type": "DirectoryOrCreate"}} for name, path in directories.items()
+    ]
     return {
-        # Not behind the network that it has a part in: it has to come up on a node whose network isn't ready.
+        # The pod must be able to start before the node's CNI network is ready.
         "hostNetwork": True,
         "tolerations": [{"operator": "Exists"}],
         "nodeSelector": {"kubernetes.io/os": "linux"},
-        "volumes": [host, *made],
+        "volumes": [host, *volumes],
     }
 
 
-def _node_options(cluster: Cluster) -> list[str]:
-    return ["--root", HOST, "--binaries", cluster.places.binaries, "--networks", cluster.places.networks]
+def _node_options(cluster: ClusterOptions) -> list[str]:
+    """Return the command-line options that locate the node's CNI directories from inside the pod."""
+    return ["--root", HOST_ROOT, "--binaries", cluster.paths.bin_dir, "--networks", cluster.paths.conf_dir]
 
 
-def _node_mounts(cluster: Cluster) -> list[dict[str, Any]]:
+def _node_mounts(cluster: ClusterOptions) -> list[dict[str, Any]]:
+    """Return volume mounts for the node's root (read-only) and its CNI directories (writable)."""
     return [
-        {"name": "host", "mountPath": HOST, "readOnly": True},
-        {"name": "binaries", "mountPath": HOST + cluster.places.binaries},
-        {"name": "networks", "mountPath": HOST + cluster.places.networks},
+        {"name": "host", "mountPath": HOST_ROOT, "readOnly": True},
+        {"name": "binaries", "mountPath": HOST_ROOT + cluster.paths.bin_dir},
+        {"name": "networks", "mountPath": HOST_ROOT + cluster.paths.conf_dir},
     ]
 
 
-def _installer(cluster: Cluster) -> dict[str, Any]:
-    words = _node_options(cluster)
+def _installer_container(cluster: ClusterOptions) -> dict[str, Any]:
+    arguments = _node_options(cluster)
     taint = ["--remove-taint", cluster.taint, "--node", "$(NODE_NAME)"] if cluster.taint else []
-    installing = ["--entry", "/etc/meshnet/entry.json", "--packed", PACKED]
-    installing += ["--daemon-set", f"{cluster.namespace}/{NAME}"]
+    install_arguments = ["--entry", "/etc/meshnet/entry.json", "--packed", PACKED_DIR]
+    install_arguments += ["--daemon-set", f"{cluster.namespace}/{NAME}"]
     return {
         "name": "installer",
         "image": cluster.image,
         "imagePullPolicy": "IfNotPresent",
-        "command": ["meshnet", "cni", "watch", *words, *installing, *taint],
-        "env": [_node_name()],
-        "securityContext": {"privileged": True, "runAsUser": 0},  # STATUS makes a namespace and puts rules into it
+        "command": ["meshnet", "cni", "watch", *arguments, *install_arguments, *taint],
+        "env": [_node_name_env()],
+        "securityContext": {"privileged": True, "runAsUser": 0},  # STATUS creates a test namespace with rules
         "readinessProbe": {
-            "exec": {"command": ["meshnet", "cni", "ready", *words]},
+            "exec": {"command": ["meshnet", "cni", "ready", *arguments]},
             "initialDelaySeconds": 1,
             "periodSeconds": 10,
             "timeoutSeconds": 10,
@@ -269,42 +288,44 @@ def _installer(cluster: Cluster) -> dict[str, Any]:
     }
 
 
-def _repairer(cluster: Cluster) -> dict[str, Any]:
-    words = ["--root", HOST, "--networks", cluster.places.networks, "--policy", cluster.repair]
+def _repair_container(cluster: ClusterOptions) -> dict[str, Any]:
+    arguments = ["--root", HOST_ROOT, "--networks", cluster.paths.conf_dir, "--policy", cluster.repair]
     return {
         "name": "repair",
         "image": cluster.image,
         "imagePullPolicy": "IfNotPresent",
-        "command": ["meshnet", "cni", "repair", *words, "--node", "$(NODE_NAME)", "--every", "60"],
-        "env": [_node_name()],
+        "command": ["meshnet", "cni", "repair", *arguments, "--node", "$(NODE_NAME)", "--every", "60"],
+        "env": [_node_name_env()],
         "securityContext": {"privileged": True, "runAsUser": 0},  # it enters every pod's namespace
-        "resources": _resources("20m", "128Mi", REPAIR_MEMORY),
+        "resources": _resources("20m", "128Mi", REPAIR_MEMORY_LIMIT),
         "volumeMounts": [
-            {"name": "networks", "mountPath": HOST + cluster.places.networks, "readOnly": True},
-            {"name": "results", "mountPath": HOST + RESULTS, "readOnly": True},
-            {"name": "attachments", "mountPath": HOST + STATE_FOLDER, "readOnly": True},
-            {"name": "namespaces", "mountPath": HOST + NETNS_DIRECTORIES[0], "mountPropagation": "HostToContainer"},
-            {"name": "locks", "mountPath": LOCKS},
+            {"name": "networks", "mountPath": HOST_ROOT + cluster.paths.conf_dir, "readOnly": True},
+            {"name": "results", "mountPath": HOST_ROOT + RESULT_CACHE_DIR, "readOnly": True},
+            {"name": "attachments", "mountPath": HOST_ROOT + STATE_DIR, "readOnly": True},
+            {"name": "namespaces", "mountPath": HOST_ROOT + NETNS_DIRECTORIES[0], "mountPropagation": "HostToContainer"},
+            {"name": "locks", "mountPath": LOCK_DIR},
         ],
     }
 
 
-def _node_name() -> dict[str, Any]:
-    return _from_field("NODE_NAME", "spec.nodeName")
+def _node_name_env() -> dict[str, Any]:
+    return _env_from_field("NODE_NAME", "spec.nodeName")
 
 
-def _from_field(name: str, field: str) -> dict[str, Any]:
-    """An environment variable with what Kubernetes knows of the pod."""
+def _env_from_field(name: str, field: str) -> dict[str, Any]:
+    """Return an environment variable that is set from a pod field via the downward API."""
     return {"name": name, "valueFrom": {"fieldRef": {"fieldPath": field}}}
 
 
-def _resources(cpu: str, memory: str, most: str = "") -> dict[str, Any]:
-    return {"requests": {"cpu": cpu, "memory": memory}, "limits": {"memory": most or memory}}
+def _resources(cpu: str, memory: str, memory_limit: str = "") -> dict[str, Any]:
+    """Return a container's resource requests and limits. The memory limit defaults to the request."""
+    return {"requests": {"cpu": cpu, "memory": memory}, "limits": {"memory": memory_limit or memory}}
 
 
-def _object(version: str, kind: str, cluster: Cluster | None, name: str = NAME, **more: Any) -> dict[str, Any]:
+def _object(version: str, kind: str, cluster: ClusterOptions | None, name: str = NAME, **fields: Any) -> dict[str, Any]:
+    """Return a Kubernetes object in ``cluster.namespace``, or a cluster-scoped object if ``cluster`` is None."""
     metadata: dict[str, Any] = {"name": name}
     if cluster is not None:
         metadata["namespace"] = cluster.namespace
     metadata["labels"] = {"app.kubernetes.io/name": NAME}
-    return {"apiVersion": version, "kind": kind, "metadata": metadata, **more}
+    return {"apiVersion": version, "kind": kind, "metadata": metadata, **fields}

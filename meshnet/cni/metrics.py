@@ -1,4 +1,4 @@
-"""What ``meshnet cni repair`` found, in Prometheus' text format."""
+"""The results of ``meshnet cni repair`` in the Prometheus text format."""
 
 from __future__ import annotations
 
@@ -9,41 +9,40 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from meshnet.cni.repair import Checked
+    from meshnet.cni.repair import PodReport
 
 
-def write(path: str, text: str) -> None:
-    """Replace a file, so that a collector that reads it meanwhile sees either the old text or the new one. OSError."""
-    new = Path(f"{path}.{os.getpid()}")
+def write_atomically(path: str, text: str) -> None:
+    """Replace a file atomically, so that a collector never reads partial metrics. Raises OSError on failure."""
+    temp_path = Path(f"{path}.{os.getpid()}")
     try:
-        new.write_text(text, encoding="utf-8")
-        new.replace(path)
+        temp_path.write_text(text, encoding="utf-8")
+        temp_path.replace(path)
     except OSError:
-        new.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)
         raise
 
 
-def metrics(checked: Sequence[Checked] | None, node: str) -> str:
-    """Return a line for each pod. ``checked`` is None if the pods couldn't be looked at."""
+def format_metrics(reports: Sequence[PodReport] | None, node: str) -> str:
+    """Return the metrics text, with one sample per pod. ``reports`` is None if the pods could not be checked."""
     lines = [
-        "# HELP meshnet_cni_repair_up Whether the node's pods could be looked at.",
+        "# HELP meshnet_cni_repair_up Whether the node's pods could be checked.",
         "# TYPE meshnet_cni_repair_up gauge",
-        f"meshnet_cni_repair_up{_labels({'node': node})} {int(checked is not None)}",
+        f"meshnet_cni_repair_up{_format_labels({'node': node})} {int(reports is not None)}",
     ]
-    if checked is not None:
+    if reports is not None:
         lines += [
-            "# HELP meshnet_cni_pod_captured Whether a running pod that should be captured is.",
+            "# HELP meshnet_cni_pod_captured 1 if the pod is intercepted as configured, otherwise 0.",
             "# TYPE meshnet_cni_pod_captured gauge",
         ]
-    for item in checked or ():
-        labels = {"node": node, "namespace": item.namespace, "pod": item.name, "state": item.state}
-        lines.append(f"meshnet_cni_pod_captured{_labels(labels)} {int(item.good)}")
+    for report in reports or ():
+        labels = {"node": node, "namespace": report.namespace, "pod": report.name, "state": report.state}
+        lines.append(f"meshnet_cni_pod_captured{_format_labels(labels)} {int(report.good)}")
     return "\n".join([*lines, ""])
 
 
-def _labels(labels: dict[str, str]) -> str:
-    quoted = (
-        f'{key}="{word.replace(chr(92), chr(92) * 2).replace(chr(34), chr(92) + chr(34)).replace(chr(10), " ")}"'
-        for key, word in labels.items()
-    )
-    return f"{{{','.join(quoted)}}}"
+def _format_labels(labels: dict[str, str]) -> str:
+    """Format labels as ``{key="value",...}``, escaping the values."""
+    escapes = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": " "})
+    pairs = (f'{key}="{text.translate(escapes)}"' for key, text in labels.items())
+    return "{" + ",".join(pairs) + "}"

@@ -1,4 +1,4 @@
-"""The CNI networks that are configured on a node, and which of them gets the plugin."""
+"""Finds the CNI networks configured on a node and chooses the one to install the plugin in."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import base64
 import json
 import os
 
-from meshnet.cni.conflist import TYPE
+from meshnet.cni.conflist import PLUGIN_TYPE
 from meshnet.cni.places import PROFILES
-from meshnet.cni.sandboxes import results
+from meshnet.cni.sandboxes import read_cached_results
 from meshnet.model.errors import NotReady
 from meshnet.model.value import value
 
@@ -16,20 +16,20 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from meshnet.cni.places import Places
+    from meshnet.cni.places import NodePaths
 
-ENDINGS = (".conf", ".conflist", ".json")
-"""Names of files that libcni reads. containerd and CRI-O give pods the first of these networks, in order of names."""
+CONFIG_EXTENSIONS = (".conf", ".conflist", ".json")
+"""File extensions that libcni reads. containerd and CRI-O attach pods to the network whose file name sorts first."""
 
-SET_UP = "on a Kubernetes node, set up the cluster's network first, or name the runtime's folder with --networks"
-DOCKER = "Docker doesn't use CNI: for one of its containers, use meshnet apply --pid"
+SETUP_HINT = "on a Kubernetes node, set up the cluster network first, or pass the CNI config directory with --networks"
+DOCKER_HINT = "Docker doesn't use CNI: to intercept a Docker container, use meshnet apply --pid"
 
 
 @value
 class Network:
-    """A configuration file. ``name`` and ``plugins`` are empty if it can't be read.
+    """A CNI network configuration file. ``name`` and ``plugins`` are empty if it cannot be parsed.
 
-    ``owner`` is podman or nerdctl for a network that one of them made for its own containers.
+    ``owner`` is "podman" or "nerdctl" if that tool created the network, otherwise "".
     """
 
     file: str
@@ -41,93 +41,105 @@ class Network:
         return f"{self.name} ({self.file})" if self.name else self.file
 
     @property
-    def unfit(self) -> str:
-        """Why this can't be the network of a cluster's pods, or nothing."""
+    def unsuitable_reason(self) -> str:
+        """Why this cannot be a cluster's pod network, as a phrase that follows "is". Empty if it can be."""
         if self.plugins == ("loopback",):
-            return "only for the loopback interface"
-        return f"{self.owner}'s own network" if self.owner else ""
+            return "a loopback-only network"
+        return f"a {self.owner} network" if self.owner else ""
 
 
-def networks_in(folder: str) -> list[Network]:
-    """Return the networks of a folder in the runtimes' order. A folder that doesn't exist has none."""
+def list_networks(directory: str) -> list[Network]:
+    """Return the networks in a directory, sorted by file name as runtimes do. Return [] if it does not exist."""
     try:
-        names = sorted(os.listdir(folder))
+        names = sorted(os.listdir(directory))
     except (FileNotFoundError, NotADirectoryError):
         return []
-    return [_read(folder, name) for name in names if name.endswith(ENDINGS)]
+    return [_read_network(directory, name) for name in names if name.endswith(CONFIG_EXTENSIONS)]
 
 
-def network_in(folder: str, name: str = "") -> Network:
-    """Return the network with a name, or without one the network that pods get. NotReady."""
-    networks = networks_in(folder)
+def find_network(directory: str, name: str = "") -> Network:
+    """Return the network called ``name``, or by default the first, which pods use. Raises NotReady if not found."""
+    networks = list_networks(directory)
     if not networks:
-        problem = "has no CNI network yet" if os.path.isdir(folder) else "doesn't exist"
-        raise NotReady(f"{folder} {problem}", f"{SET_UP}\n{DOCKER}")
+        problem = "has no CNI network yet" if os.path.isdir(directory) else "doesn't exist"
+        raise NotReady(f"{directory} {problem}", f"{SETUP_HINT}\n{DOCKER_HINT}")
     if not name:
         return networks[0]
     for network in networks:
         if network.name == name:
             return network
-    raise NotReady(f"{folder} has no network {name}", f"choose {' or '.join(map(str, networks))}")
+    raise NotReady(f"network {name} not found in {directory}", f"choose {' or '.join(map(str, networks))}")
 
 
-def network_to_change(places: Places) -> Network:
-    """Like ``network_in``, but refuse a network that isn't meant for pods, unless it was chosen by name."""
-    folder = places.network_folder
+def choose_target_network(paths: NodePaths) -> Network:
+    """Return the network to install the plugin in.
+
+    Raises NotReady if there is none, or if the default network is not meant for pods. A network that the user selected
+    by name is always accepted.
+    """
+    directory = paths.mounted_conf_dir
     try:
-        network = network_in(folder, places.network)
+        network = find_network(directory, paths.network)
     except NotReady as error:
-        raise NotReady(error.message, "\n".join(_profile_hints(places)) or error.hint) from None
-    if places.network or not network.unfit:
+        raise NotReady(error.message, "\n".join(_profile_hints(paths)) or error.hint) from None
+    if paths.network or not network.unsuitable_reason:
         return network
     hints = [f"to intercept {network.owner}'s containers, add --network {network.name}"] if network.owner else []
-    pods = _for_pods(folder)
-    if pods:
-        first = f"mv {folder}/{pods.file} {folder}/00-{pods.file}"
-        hints.append(f"Kubernetes gives pods the first network by file name. To make that {pods.name}: {first}")
+    pod_network = _first_pod_network(directory)
+    if pod_network:
+        command = f"mv {directory}/{pod_network.file} {directory}/00-{pod_network.file}"
+        hints.append(
+            f"pods use the network whose file name sorts first. To put {pod_network.name} first, run: {command}"
+        )
     else:
-        hints += _profile_hints(places) or [SET_UP]
-    raise NotReady(f"{folder}/{network.file} is {network.unfit} and was not changed", "\n".join(hints))
+        hints += _profile_hints(paths) or [SETUP_HINT]
+    raise NotReady(f"{directory}/{network.file} is {network.unsuitable_reason} and was not changed", "\n".join(hints))
 
 
-def containers_with_plugin(root: str) -> int:
-    """Count running containers whose runtime calls the plugin when they end, whatever the networks say by then.
+def count_dependent_containers(root: str) -> int:
+    """Count the running containers whose runtime will call the plugin when they stop, even after an uninstall.
 
-    podman and CRI-O do so: they use the configuration that a container was started with, from libcni's cache.
-    containerd writes that cache too, but uses the networks as they are by then.
+    podman and CRI-O tear a container down with the configuration it started with, which libcni caches. containerd also
+    writes that cache, but uses the current configuration.
     """
-    return sum(_calls_plugin(root, *result) for result in results(root))
+    return sum(_needs_plugin_to_stop(root, *result) for result in read_cached_results(root))
 
 
-def _calls_plugin(root: str, given: dict[str, str], namespaces: list[str], config: str) -> bool:
-    # After a reboot the cache is still there, but the namespaces are not. /var/run is a link out of ``root``.
+def _needs_plugin_to_stop(root: str, cni_args: dict[str, str], namespaces: list[str], config_base64: str) -> bool:
+    """Return whether a libcni cache entry belongs to a running container that needs the plugin for its DEL."""
+    # The cache survives a reboot, so check that the namespace still exists. Use /run instead of /var/run, which is a
+    # symlink that would lead outside ``root``.
     paths = [root + path.removeprefix("/var") for path in namespaces]
-    if "K8S_POD_NAMESPACE" in given and any(os.path.basename(path).startswith("cni-") for path in paths):
-        return False  # containerd's names for namespaces
+    if "K8S_POD_NAMESPACE" in cni_args and any(os.path.basename(path).startswith("cni-") for path in paths):
+        return False  # a containerd pod; containerd does not use the cached configuration
     try:
-        names_plugin = f'"{TYPE}"'.encode() in base64.b64decode(config)
+        uses_plugin = f'"{PLUGIN_TYPE}"'.encode() in base64.b64decode(config_base64)
     except ValueError:
         return False
-    return names_plugin and any(map(os.path.exists, paths))
+    return uses_plugin and any(map(os.path.exists, paths))
 
 
-def _read(folder: str, file: str) -> Network:
+def _read_network(directory: str, file: str) -> Network:
+    """Parse a network configuration file. If it is unreadable or invalid, only ``Network.file`` is set."""
     try:
-        with open(f"{folder}/{file}", encoding="utf-8") as opened:
-            data = json.load(opened)
+        with open(f"{directory}/{file}", encoding="utf-8") as stream:
+            data = json.load(stream)
     except (OSError, ValueError, RecursionError):
         return Network(file)
     if not isinstance(data, dict):
         return Network(file)
-    listed = data.get("plugins", [data])
-    plugins = [item for item in listed if isinstance(item, dict)] if isinstance(listed, list) else []
+    entries = data.get("plugins", [data])
+    plugins = [item for item in entries if isinstance(item, dict)] if isinstance(entries, list) else []
     types = tuple(item["type"] for item in plugins if isinstance(item.get("type"), str))
     name = data.get("name")
-    return Network(file, name if isinstance(name, str) else "", types, _owner(file, data, plugins))
+    return Network(file, name if isinstance(name, str) else "", types, _detect_owner(file, data, plugins))
 
 
-def _owner(file: str, data: dict[str, Any], plugins: list[dict[str, Any]]) -> str:
-    """By the marks of podman 4.3 and nerdctl 2. Only podman's macvlan networks have none."""
+def _detect_owner(file: str, data: dict[str, Any], plugins: list[dict[str, Any]]) -> str:
+    """Return "podman" or "nerdctl" if that tool created the network, otherwise "".
+
+    Based on the files that podman 4.3 and nerdctl 2 write. podman's macvlan networks cannot be recognised.
+    """
     if "nerdctlID" in data or "nerdctlLabels" in data:
         return "nerdctl"
     args = data.get("args")
@@ -141,15 +153,20 @@ def _owner(file: str, data: dict[str, Any], plugins: list[dict[str, Any]]) -> st
     return ""
 
 
-def _for_pods(folder: str) -> Network | None:
-    return next((network for network in networks_in(folder) if network.name and not network.unfit), None)
+def _first_pod_network(directory: str) -> Network | None:
+    """Return the first network in a directory that is suitable for Kubernetes pods, or None."""
+    return next(
+        (network for network in list_networks(directory) if network.name and not network.unsuitable_reason), None
+    )
 
 
-def _profile_hints(places: Places) -> list[str]:
-    """Look for distributions on this node that keep their networks in another folder."""
-    found = {other.networks: name for name, other in PROFILES.items() if other.networks != places.networks}
+def _profile_hints(paths: NodePaths) -> list[str]:
+    """Return a --profile hint for each other Kubernetes distribution whose directory contains a pod network."""
+    profile_by_directory = {
+        other.conf_dir: name for name, other in PROFILES.items() if other.conf_dir != paths.conf_dir
+    }
     return [
-        f"{folder} has networks: add --profile {name}"
-        for folder, name in found.items()
-        if _for_pods(places.root + folder)
+        f"found networks in {directory}: add --profile {name}"
+        for directory, name in profile_by_directory.items()
+        if _first_pod_network(paths.root + directory)
     ]

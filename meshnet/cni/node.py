@@ -1,13 +1,13 @@
-"""The plugin on this node as others than the runtime see it: its entry, and whether it works."""
+"""Helpers for the ``meshnet cni`` commands: load the plugin's configuration and check that it works on this node."""
 
 from __future__ import annotations
 
-from meshnet.cni.config import read_config, read_object
-from meshnet.cni.conflist import entry_of, members
-from meshnet.cni.kubernetes import own_account
-from meshnet.cni.networks import network_in
-from meshnet.cni.node_files import PROGRAM, read_text
-from meshnet.cni.protocol import NEWEST
+from meshnet.cni.config import decode_config, parse_config
+from meshnet.cni.conflist import find_entry, parse_members
+from meshnet.cni.kubernetes import in_cluster_account_dir
+from meshnet.cni.networks import find_network
+from meshnet.cni.node_files import BINARY_NAME, read_text
+from meshnet.cni.protocol import LATEST_VERSION
 from meshnet.kernel.run import run
 from meshnet.model.errors import CniError, MeshnetError, NotReady, SpecError, ToolError
 from meshnet.spec.dialects.texts import parse_yaml
@@ -19,68 +19,78 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.cni.config import Config
-    from meshnet.cni.places import Places
+    from meshnet.cni.places import NodePaths
 
 STATUS_VERSION = "1.1.0"
-"""The version of the specification that STATUS came with."""
+"""The CNI version that introduced STATUS."""
 
 
-def read_entry(text: str, name: str) -> dict[str, Any]:
-    """Return a text's configuration for the plugin. SpecError if the plugin would refuse it, and with it every pod."""
+def parse_entry(text: str, source: str) -> dict[str, Any]:
+    """Parse and validate the plugin's JSON configuration. ``source`` names the file in error messages.
+
+    Raises SpecError if the plugin would reject it, since installing it would stop every pod from starting.
+    """
     try:
-        found = read_object(text.encode())
-        judged = {"cniVersion": NEWEST, "name": "any", **found}
-        if isinstance(found.get("kubernetes"), dict):
-            judged["kubernetes"] = {"kubeconfig": "/any", **found["kubernetes"]}
-        read_config("ADD", judged)
+        entry = decode_config(text.encode())
+        # Use placeholders for the keys that the runtime and the installer add later.
+        full_config = {"cniVersion": LATEST_VERSION, "name": "any", **entry}
+        if isinstance(entry.get("kubernetes"), dict):
+            full_config["kubernetes"] = {"kubeconfig": "/any", **entry["kubernetes"]}
+        parse_config("ADD", full_config)
     except CniError as error:
-        raise SpecError([f"{name}: {error}"]) from None
-    load_body(found.get("interception") or {}, f"{name}: interception")
-    return found
+        raise SpecError([f"{source}: {error}"]) from None
+    load_body(entry.get("interception") or {}, f"{source}: interception")
+    return entry
 
 
-def read_interception(text: str, name: str) -> dict[str, Any]:
-    """Return the fields of a spec in YAML or JSON. SpecError."""
-    found: dict[str, Any] = parse_yaml(text, name, "spec", typed=True)
-    load_body(found, f"{name}: interception")
-    return found
+def parse_interception(text: str, source: str) -> dict[str, Any]:
+    """Parse the fields of a spec from YAML or JSON. Raises SpecError, naming ``source``, if they are invalid."""
+    fields: dict[str, Any] = parse_yaml(text, source, "spec", typed=True)
+    load_body(fields, f"{source}: interception")
+    return fields
 
 
-def installed_config(places: Places) -> Config:
-    """Return the plugin's configuration in the network that has it. ToolError."""
-    folder = path = places.network_folder
+def installed_config(paths: NodePaths) -> Config:
+    """Return the plugin's configuration as installed on the node. Raises ToolError if it is not installed."""
+    directory = path = paths.mounted_conf_dir
     try:
-        path = f"{folder}/{network_in(folder, places.network).file}"
+        path = f"{directory}/{find_network(directory, paths.network).file}"
         text = read_text(path)
-        entry = entry_of(text)
+        entry = find_entry(text)
         if entry is None:
-            raise ToolError(f"{path} doesn't use {PROGRAM}", hint="meshnet cni install")
-        keys = members(text)
-        given: dict[str, Any] = {key: keys[key].data for key in ("name", "cniVersion") if key in keys}
-        return read_config("ADD", {"cniVersion": NEWEST, **entry, **given})
+            raise ToolError(f"{path} doesn't use {BINARY_NAME}", hint="run `meshnet cni install`")
+        fields = parse_members(text)
+        network_fields: dict[str, Any] = {key: fields[key].data for key in ("name", "cniVersion") if key in fields}
+        return parse_config("ADD", {"cniVersion": LATEST_VERSION, **entry, **network_fields})
     except NotReady as error:
-        why = str(error) if path == folder else f"{path}: {error}"
-        raise ToolError(f"no network uses {PROGRAM}: {why}", hint="meshnet cni install") from None
+        reason = str(error) if path == directory else f"{path}: {error}"
+        raise ToolError(f"no network uses {BINARY_NAME}: {reason}", hint="run `meshnet cni install`") from None
 
 
-def access_of(config: Config, root: str) -> str:
-    """Return the path of this pod's own account, or outside of a pod that of the plugin's kubeconfig. ToolError."""
-    if account := own_account():
+def credentials_path(config: Config, root: str) -> str:
+    """Return the path of the API credentials: this pod's service account, or else the plugin's kubeconfig.
+
+    ``root`` is where the node's file system is mounted. Raises ToolError if neither is available.
+    """
+    if account := in_cluster_account_dir():
         return account
     if not config.kubeconfig:
-        hint = "add kubernetes.kubeconfig to the entry"
-        raise ToolError("the plugin's entry on the node has no kubeconfig", hint=hint)
+        hint = "add kubernetes.kubeconfig to the meshnet-cni entry in the network configuration"
+        raise ToolError("cannot access the Kubernetes API: the installed plugin has no kubeconfig", hint=hint)
     return f"{root}{config.kubeconfig}"
 
 
-def why_not_ready(places: Places) -> str:
-    """Return why the node can't run pods yet, or nothing. The plugin itself is asked, with the node's own tools."""
+def why_not_ready(paths: NodePaths) -> str:
+    """Return the reason why the plugin cannot set up pods on this node, or "" if it can.
+
+    Sends STATUS to the installed plugin, chrooted into the node's file system so that it uses the node's tools.
+    """
     try:
-        asked = {**installed_config(places).raw, "cniVersion": STATUS_VERSION}
-        argv = [*(["chroot", places.root] if places.root else []), f"{places.binaries}/{PROGRAM}"]
-        ran = run(argv, text=encode(asked), env={"CNI_COMMAND": "STATUS", "CNI_PATH": places.binaries}, timeout=20)
+        config = {**installed_config(paths).raw, "cniVersion": STATUS_VERSION}
+        argv = [*(["chroot", paths.root] if paths.root else []), f"{paths.bin_dir}/{BINARY_NAME}"]
+        result = run(argv, text=encode(config), env={"CNI_COMMAND": "STATUS", "CNI_PATH": paths.bin_dir}, timeout=20)
     except (MeshnetError, OSError) as error:
         return str(error)
-    if ran.ok:
+    if result.ok:
         return ""
-    return f"the plugin says on the node: {ran.out.strip() or ran.err.strip() or f'it ended with {ran.code}'}"
+    return f"the plugin's STATUS check failed: {result.out.strip() or result.err.strip() or f'exit code {result.code}'}"

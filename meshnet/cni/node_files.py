@@ -1,7 +1,7 @@
-"""Changes to files on a node: as values that can be shown first, and carried out so that they survive a power cut.
+"""File changes on a node, represented as steps that can be previewed and then executed.
 
-Whatever is written is on the disk before it gets its name. So a runtime, also one that starts after a power cut, sees
-the old file or the new one.
+Each step's ``note`` describes it to the user. Files are synced to disk before they are renamed into place, so a runtime
+sees either the old or the new file, even after a power cut.
 """
 
 from __future__ import annotations
@@ -21,32 +21,33 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PROGRAM = "meshnet-cni"
-VERSIONS = ".meshnet-cni-"
-"""Prefix of the folders that hold a version of the plugin. A link named ``meshnet-cni`` leads into one of them.
+BINARY_NAME = "meshnet-cni"
+VERSION_DIR_PREFIX = ".meshnet-cni-"
+"""Prefix of the directories that each hold one plugin version. The ``meshnet-cni`` symlink points into the active one.
 
-A plugin that runs holds a shared lock on its folder (``scripts/pack/launcher.c``).
+A running plugin holds a shared lock on its directory (see ``scripts/pack/launcher.c``).
 """
 
-TEMPORARY = ".meshnet-half."
-LOCK_SECONDS = 30.0
+TEMP_PREFIX = ".meshnet-half."
+LOCK_TIMEOUT_SECONDS = 30.0
 
-CALL_SECONDS = 20.0
-"""No call of the plugin takes longer."""
+MAX_PLUGIN_RUN_SECONDS = 20.0
+"""Upper bound on how long one plugin process runs."""
 
 
 @value
 class Write:
-    """Give a file the text ``after``, with mode and owner of ``like``; otherwise only root may read it.
+    """A step that changes a file's text from ``before`` to ``after``.
 
-    ``before`` is its text now. A secret text isn't shown.
+    Mode and owner are copied from the file ``permissions_from``; without it, only root can read the file. ``secret``
+    hides the text from previews.
     """
 
     path: str
     after: str
     note: str
     before: str = ""
-    like: str = ""
+    permissions_from: str = ""
     secret: bool = False
 
 
@@ -59,7 +60,7 @@ class Rename:
 
 @value
 class Remove:
-    """Remove a file, a link, or a folder with all that is in it."""
+    """A step that removes a file, a symlink or a directory tree."""
 
     path: str
     note: str
@@ -67,7 +68,7 @@ class Remove:
 
 @value
 class CopyPlugin:
-    """Copy a packed plugin to a folder of plugins, beside the version that is in use, and switch to it."""
+    """A step that copies the plugin from ``packed`` into the CNI binary directory ``path`` and activates it."""
 
     packed: str
     path: str
@@ -77,8 +78,8 @@ class CopyPlugin:
 Step = Write | Rename | Remove | CopyPlugin
 
 
-def carry_out(step: Step) -> None:
-    """OSError. NotReady when somebody has changed a file since the step was planned."""
+def execute_step(step: Step) -> None:
+    """Execute a step. Raises NotReady if the file has changed since planning, and OSError on I/O errors."""
     match step:
         case Write():
             _write(step)
@@ -91,129 +92,139 @@ def carry_out(step: Step) -> None:
             _copy_plugin(step)
 
 
-def difference(step: Step) -> str:
-    """Return what a step changes in a text, as ``diff -u`` shows it."""
+def format_diff(step: Step) -> str:
+    """Return the unified diff of a Write step, or "" for secret files and other steps."""
     if not isinstance(step, Write) or step.secret:
         return ""
     before, after = step.before.splitlines(), step.after.splitlines()
-    old = step.path if step.before else "/dev/null"
-    return "\n".join(difflib.unified_diff(before, after, old, step.path, lineterm=""))
+    old_path = step.path if step.before else "/dev/null"
+    return "\n".join(difflib.unified_diff(before, after, old_path, step.path, lineterm=""))
 
 
 @contextlib.contextmanager
-def locked(folder: str) -> Iterator[None]:
-    """Keep other installers out of a folder, and nerdctl, which takes the same lock. BusyError."""
-    if not os.path.isdir(folder):
+def lock_directory(directory: str) -> Iterator[None]:
+    """Lock a CNI configuration directory against other installers and nerdctl, which takes the same lock.
+
+    Does nothing if the directory does not exist. Raises BusyError if waiting for the lock times out.
+    """
+    if not os.path.isdir(directory):
         yield
         return
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        acquire_lock(fd, LOCK_SECONDS, f"{folder}: another program is changing the networks")
+        acquire_lock(fd, LOCK_TIMEOUT_SECONDS, f"{directory}: another program is changing the network configuration")
         yield
     finally:
         os.close(fd)
 
 
 def read_text(path: str) -> str:
-    """OSError, NotReady."""
+    """Return a file's text with its line endings unchanged. Raises NotReady if it is not valid UTF-8."""
     with open(path, "rb") as file:
         content = file.read()
     try:
         return content.decode("utf-8")
     except UnicodeDecodeError as error:
-        raise NotReady(f"{path} is not UTF-8 (byte {error.start})") from None
+        raise NotReady(f"{path} is not valid UTF-8 (at byte {error.start})") from None
 
 
-def names_in(folder: str) -> list[str]:
-    """Return the sorted names of all files in a folder; none if it doesn't exist."""
+def list_directory(directory: str) -> list[str]:
+    """Return the sorted entries of a directory, or [] if it does not exist."""
     try:
-        return sorted(os.listdir(folder))
+        return sorted(os.listdir(directory))
     except (FileNotFoundError, NotADirectoryError):
         return []
 
 
-def version_in_use(folder: str) -> str:
-    """Return the name of the version that the link to the plugin leads to; empty if there is none of ours."""
-    link = f"{folder}/{PROGRAM}"
+def version_in_use(directory: str) -> str:
+    """Return the name of the version directory that the plugin symlink points into, or "" if there is none."""
+    link = f"{directory}/{BINARY_NAME}"
     version = os.path.dirname(os.readlink(link)) if os.path.islink(link) else ""
-    return version if version.startswith(VERSIONS) else ""
+    return version if version.startswith(VERSION_DIR_PREFIX) else ""
 
 
-def digest(folder: str) -> str:
-    """Return twelve digits for all that is in a folder: names, contents, links, and which files are executable."""
-    found = hashlib.sha256()
-    for place, folders, files in os.walk(folder):
-        folders.sort()
+def directory_digest(directory: str) -> str:
+    """Return a 12-digit hex digest of a directory tree: names, contents, symlink targets and executable bits."""
+    hasher = hashlib.sha256()
+    for parent, subdirectories, files in os.walk(directory):
+        subdirectories.sort()
         for name in sorted(files):
-            path = f"{place}/{name}"
-            found.update(path.removeprefix(folder).encode() + b"\0")
+            path = f"{parent}/{name}"
+            hasher.update(path.removeprefix(directory).encode() + b"\0")
             if os.path.islink(path):
-                found.update(os.readlink(path).encode())
+                hasher.update(os.readlink(path).encode())
                 continue
             with open(path, "rb") as file:
-                found.update(b"x" if os.fstat(file.fileno()).st_mode & 0o111 else b"-")
-                found.update(hashlib.file_digest(file, "sha256").digest())
-    return found.hexdigest()[:12]
+                hasher.update(b"x" if os.fstat(file.fileno()).st_mode & 0o111 else b"-")
+                hasher.update(hashlib.file_digest(file, "sha256").digest())
+    return hasher.hexdigest()[:12]
 
 
 def _write(step: Write) -> None:
+    """Replace a file atomically. Raises NotReady if it has changed since the step was planned."""
     if os.path.lexists(step.path) and read_text(step.path) != step.before:
-        raise NotReady(f"{step.path} was changed a moment ago")
-    folder = os.path.dirname(step.path)
-    fd, temporary = tempfile.mkstemp(prefix=TEMPORARY, dir=folder)
+        raise NotReady(f"{step.path} was just modified by another program", "try again")
+    directory = os.path.dirname(step.path)
+    fd, temp_path = tempfile.mkstemp(prefix=TEMP_PREFIX, dir=directory)
     try:
         with open(fd, "wb") as file:
-            if step.like:
-                status = os.stat(step.like)
+            if step.permissions_from:
+                status = os.stat(step.permissions_from)
                 os.fchown(fd, status.st_uid, status.st_gid)
                 os.fchmod(fd, status.st_mode & 0o7777)
             file.write(step.after.encode())
             file.flush()
             os.fsync(fd)
-        os.replace(temporary, step.path)
+        os.replace(temp_path, step.path)
     except BaseException:
         with contextlib.suppress(OSError):
-            os.unlink(temporary)
+            os.unlink(temp_path)
         raise
-    _sync(folder)
+    _sync(directory)
 
 
 def _copy_plugin(step: CopyPlugin) -> None:
-    """Keep the version before, which a runtime may just be starting, and older ones that still run."""
+    """Copy the plugin into a new version directory, switch the symlink to it, and delete old versions.
+
+    Versions that are still running are kept. So is the previous version, which a runtime may be about to start.
+    """
     os.makedirs(step.path, exist_ok=True)
     previous = version_in_use(step.path)
-    copy = tempfile.mkdtemp(prefix=VERSIONS, dir=step.path)
-    version = os.path.basename(copy)
-    shutil.copytree(step.packed, copy, symlinks=True, dirs_exist_ok=True)
-    for folder, _, files in os.walk(copy):
-        for path in (f"{folder}/{name}" for name in files):
+    version_dir = tempfile.mkdtemp(prefix=VERSION_DIR_PREFIX, dir=step.path)
+    version = os.path.basename(version_dir)
+    shutil.copytree(step.packed, version_dir, symlinks=True, dirs_exist_ok=True)
+    for directory, _, files in os.walk(version_dir):
+        for path in (f"{directory}/{name}" for name in files):
             if not os.path.islink(path):
                 _sync(path)
-        _sync(folder)
-    os.symlink(f"{version}/{PROGRAM}", f"{copy}.link")
-    os.replace(f"{copy}.link", f"{step.path}/{PROGRAM}")
+        _sync(directory)
+    os.symlink(f"{version}/{BINARY_NAME}", f"{version_dir}.link")
+    os.replace(f"{version_dir}.link", f"{step.path}/{BINARY_NAME}")
     _sync(step.path)
-    for name in names_in(step.path):
-        if name.startswith(VERSIONS) and name not in (version, previous):
+    for name in list_directory(step.path):
+        if name.startswith(VERSION_DIR_PREFIX) and name not in (version, previous):
             with contextlib.suppress(BusyError):
-                _remove(f"{step.path}/{name}", patience=0)
+                _remove(f"{step.path}/{name}", wait_seconds=0)
 
 
-def _remove(path: str, patience: float = CALL_SECONDS) -> None:
-    """BusyError if a plugin in the folder still runs after ``patience`` seconds."""
+def _remove(path: str, wait_seconds: float = MAX_PLUGIN_RUN_SECONDS) -> None:
+    """Remove a file, symlink or version directory.
+
+    Raises BusyError if a plugin is still running from the directory after ``wait_seconds``.
+    """
     if os.path.islink(path) or not os.path.isdir(path):
         os.unlink(path)
         return
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        acquire_lock(fd, patience, f"{path}: the plugin is still running")
+        acquire_lock(fd, wait_seconds, f"{path}: the plugin is still running")
         shutil.rmtree(path)
     finally:
         os.close(fd)
 
 
 def _sync(path: str) -> None:
-    """Wait until a file or folder is on the disk."""
+    """Flush a file or directory to disk."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(fd)

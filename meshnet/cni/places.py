@@ -1,67 +1,75 @@
-"""Where a node keeps its plugins and its networks' configurations, by the distribution that set it up."""
+"""The locations of CNI binaries and network configurations in each Kubernetes distribution."""
 
 from __future__ import annotations
 
 from meshnet.model.errors import UsageError
 from meshnet.model.value import value
 
-CONTAINERD = "/etc/containerd/config.toml"
-CRI = ("io.containerd.cri.v1.runtime", "io.containerd.grpc.v1.cri", "cri")
-"""The part of containerd that runs pods, by its names in versions 3, 2 and 1 of the configuration."""
+CONTAINERD_CONFIG = "/etc/containerd/config.toml"
+CRI_SECTIONS = ("io.containerd.cri.v1.runtime", "io.containerd.grpc.v1.cri", "cri")
+"""The name of containerd's CRI section in versions 3, 2 and 1 of its configuration format."""
 
 
 @value
-class Places:
-    """``binaries``: the runtime's folder of plugins; ``networks``: that of its configurations.
+class NodePaths:
+    """Where to install the plugin on a node.
 
-    ``root`` is where the node's file system is mounted. ``network`` is the network that gets the plugin; without a name
-    it is the one that pods get.
+    ``bin_dir`` (plugin binaries) and ``conf_dir`` (network configurations) are paths as the node sees them. ``root`` is
+    where the node's file system is mounted in this process. ``network`` names the target network; "" selects the
+    network that pods use.
     """
 
-    binaries: str = "/opt/cni/bin"
-    networks: str = "/etc/cni/net.d"
+    bin_dir: str = "/opt/cni/bin"
+    conf_dir: str = "/etc/cni/net.d"
     root: str = ""
     network: str = ""
 
     @property
-    def binary_folder(self) -> str:
-        return self.root + self.binaries
+    def mounted_bin_dir(self) -> str:
+        return self.root + self.bin_dir
 
     @property
-    def network_folder(self) -> str:
-        return self.root + self.networks
+    def mounted_conf_dir(self) -> str:
+        return self.root + self.conf_dir
 
 
 PROFILES = {
-    "standard": Places(),
-    "gke": Places("/home/kubernetes/bin"),
-    "openshift": Places("/var/lib/cni/bin", "/etc/cni/multus/net.d"),
-    "k3s": Places("/var/lib/rancher/k3s/data/cni", "/var/lib/rancher/k3s/agent/etc/cni/net.d"),
-    "microk8s": Places("/var/snap/microk8s/current/opt/cni/bin", "/var/snap/microk8s/current/args/cni-network"),
-    "minikube": Places(),
+    "standard": NodePaths(),
+    "gke": NodePaths("/home/kubernetes/bin"),
+    "openshift": NodePaths("/var/lib/cni/bin", "/etc/cni/multus/net.d"),
+    "k3s": NodePaths("/var/lib/rancher/k3s/data/cni", "/var/lib/rancher/k3s/agent/etc/cni/net.d"),
+    "microk8s": NodePaths("/var/snap/microk8s/current/opt/cni/bin", "/var/snap/microk8s/current/args/cni-network"),
+    "minikube": NodePaths(),
 }
-"""As the distributions' own documents and Istio's platform profiles have them. OpenShift's is where multus looks for
-what it delegates to."""
+"""Taken from each distribution's documentation and Istio's platform profiles. OpenShift uses Multus's directory."""
 
 
-def places_of(profile: str, binaries: str | None, networks: str | None, root: str = "", network: str = "") -> Places:
-    """Return the places of a distribution, except the folders that are given. UsageError."""
-    for option, folder in (("--binaries", binaries), ("--networks", networks)):
-        if folder and not folder.startswith("/"):
-            raise UsageError(f"{option} {folder} isn't an absolute path", hint="--network NAME chooses a network")
-    usual = PROFILES[profile]
-    return Places(binaries or usual.binaries, networks or usual.networks, root.rstrip("/"), network)
+def resolve_paths(
+    profile: str, binaries: str | None, networks: str | None, root: str = "", network: str = ""
+) -> NodePaths:
+    """Return a distribution's paths, overridden by the --binaries and --networks options if given.
+
+    Raises UsageError if either is a relative path.
+    """
+    for option, directory in (("--binaries", binaries), ("--networks", networks)):
+        if directory and not directory.startswith("/"):
+            raise UsageError(
+                f"{option} {directory} isn't an absolute path",
+                hint="pass a directory starting with /, or use --network NAME to select a network by name",
+            )
+    defaults = PROFILES[profile]
+    return NodePaths(binaries or defaults.bin_dir, networks or defaults.conf_dir, root.rstrip("/"), network)
 
 
-def containerd_binaries(root: str) -> tuple[str, ...]:
-    """Return the folders in which containerd looks for plugins, if its configuration says so."""
+def containerd_bin_dirs(root: str) -> tuple[str, ...]:
+    """Return the CNI binary directories set in containerd's configuration, or () if it is unreadable or sets none."""
     import tomllib
 
     try:
-        with open(root + CONTAINERD, "rb") as file:
+        with open(root + CONTAINERD_CONFIG, "rb") as file:
             plugins = tomllib.load(file)["plugins"]
-        cni = next(plugins[name]["cni"] for name in CRI if name in plugins)
-        folders = cni.get("bin_dirs") or [cni["bin_dir"]]
+        cni = next(plugins[name]["cni"] for name in CRI_SECTIONS if name in plugins)
+        directories = cni.get("bin_dirs") or [cni["bin_dir"]]
     except (OSError, ValueError, LookupError, TypeError, AttributeError, StopIteration):
         return ()
-    return tuple(folder.rstrip("/") for folder in folders if isinstance(folder, str))
+    return tuple(directory.rstrip("/") for directory in directories if isinstance(directory, str))

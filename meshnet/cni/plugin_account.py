@@ -1,4 +1,4 @@
-"""Tokens for the plugin on a node, of a service account that may do less than the agent's own."""
+"""Renews the token of the plugin's service account, which has fewer permissions than the agent's."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import tempfile
 import time
 
-from meshnet.cni.kubernetes import SERVICE_ACCOUNT
+from meshnet.cni.kubernetes import SERVICE_ACCOUNT_DIR
 from meshnet.cni.limits import Deadline
 from meshnet.model.errors import CniError
 
@@ -16,19 +16,18 @@ if TYPE_CHECKING:
 
     from meshnet.cni.kubernetes import Api
 
-VALID_SECONDS = 24 * 3600
-"""These tokens belong to no pod, so the plugin can use them while its node has no agent."""
+TOKEN_LIFETIME_SECONDS = 24 * 3600
+"""The token is not bound to a pod, so it stays valid while the node has no agent."""
 
-INTERVAL = 3600.0
-API_SECONDS = 3.0
-PAUSE = 10.0
-"""Seconds until the next try after a failure."""
+RENEWAL_SECONDS = 3600.0
+API_TIMEOUT_SECONDS = 3.0
+RETRY_SECONDS = 10.0
 
 
 class PluginAccount:
-    """Keeps a token in ``folder``, which has the same files as the one that Kubernetes gives to a pod.
+    """Keeps a fresh token in ``directory``, which is laid out like a pod's service account mount.
 
-    ``say`` is told about failures.
+    Failures are passed to ``log``.
     """
 
     def __init__(
@@ -36,35 +35,36 @@ class PluginAccount:
         api: Api,
         namespace: str,
         name: str,
-        say: Callable[[str], None],
+        log: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._api, self._namespace, self._name = api, namespace, name
-        self._say, self._said = say, ""
+        self._log, self._last_problem = log, ""
         self._clock = clock
-        self._next: float | None = None
-        self._temporary = tempfile.TemporaryDirectory(prefix="meshnet-account-")
-        self.folder = self._temporary.name
-        os.symlink(f"{SERVICE_ACCOUNT}/ca.crt", f"{self.folder}/ca.crt")
+        self._renew_at: float | None = None
+        self._temp_dir = tempfile.TemporaryDirectory(prefix="meshnet-account-")
+        self.directory = self._temp_dir.name
+        os.symlink(f"{SERVICE_ACCOUNT_DIR}/ca.crt", f"{self.directory}/ca.crt")
 
     def renew(self) -> None:
-        """Request a new token every hour, or at half the time for which the API server lets it be valid."""
-        if self._next is not None and self._clock() < self._next:
+        """Request a new token if one is due: after an hour or half the token's lifetime, whichever is shorter."""
+        if self._renew_at is not None and self._clock() < self._renew_at:
             return
         try:
-            with Deadline("requesting the plugin's token", API_SECONDS):
-                token, seconds = self._api.token(self._namespace, self._name, VALID_SECONDS)
+            with Deadline("requesting the plugin's token", API_TIMEOUT_SECONDS):
+                token, lifetime = self._api.token(self._namespace, self._name, TOKEN_LIFETIME_SECONDS)
         except CniError as error:
-            self._next = self._clock() + PAUSE
-            self._tell(f"the plugin gets no new token for now: {error}")
+            self._renew_at = self._clock() + RETRY_SECONDS
+            self._log_once(f"cannot renew the plugin's token, will retry: {error}")
             return
-        with open(f"{self.folder}/new", "w", encoding="ascii") as file:
+        with open(f"{self.directory}/new", "w", encoding="ascii") as file:
             file.write(token)
-        os.replace(f"{self.folder}/new", f"{self.folder}/token")
-        self._next = self._clock() + min(INTERVAL, seconds / 2)
-        self._tell("")
+        os.replace(f"{self.directory}/new", f"{self.directory}/token")
+        self._renew_at = self._clock() + min(RENEWAL_SECONDS, lifetime / 2)
+        self._log_once("")
 
-    def _tell(self, problem: str) -> None:
-        if problem and problem != self._said:
-            self._say(problem)
-        self._said = problem
+    def _log_once(self, problem: str) -> None:
+        """Log a problem unless it repeats the previous one. Pass "" once the problem is resolved."""
+        if problem and problem != self._last_problem:
+            self._log(problem)
+        self._last_problem = problem

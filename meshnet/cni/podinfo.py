@@ -1,4 +1,4 @@
-"""What is known about a pod, and from whom: the runtime's arguments, its annotations, or the Kubernetes API."""
+"""Extracts information about a pod from the CNI_ARGS and annotations that the runtime passes."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Any
 
-    from meshnet.cni.protocol import Call
+    from meshnet.cni.protocol import Request
 
 
-TEMPLATES = "inject.istio.io/templates"
-"""The injector's templates for a pod. ``gateway`` runs the proxy as a router, and that isn't intercepted."""
+TEMPLATES_ANNOTATION = "inject.istio.io/templates"
+"""Lists the Istio injection templates of a pod. ``gateway`` runs the proxy as a router, which is not intercepted."""
 
 
 @value
 class PodName:
-    """Of which pod the sandbox is, as kubelet's runtimes say in CNI_ARGS; ``uid`` tells two of one name apart."""
+    """A pod's identity, from CNI_ARGS. ``uid`` distinguishes successive pods with the same name."""
 
     namespace: str
     name: str
@@ -30,40 +30,42 @@ class PodName:
         return f"{self.namespace}/{self.name}"
 
 
-def pod_name(call: Call) -> PodName | None:
-    """None when the runtime is none of kubelet's. CniError 4 for words that would be another path of the API.
+def pod_name(request: Request) -> PodName | None:
+    """Return the pod named in CNI_ARGS, or None if the container is not a Kubernetes pod.
 
-    Half a name is none: podman gives its containers' names as K8S_POD_NAME, and no namespace.
+    Both namespace and name must be present, because podman sets only K8S_POD_NAME. Raises CniError if either is
+    invalid, since they become part of an API path.
     """
-    given = call.arguments
-    namespace, name = given.get("K8S_POD_NAMESPACE", ""), given.get("K8S_POD_NAME", "")
+    cni_args = request.arguments
+    namespace, name = cni_args.get("K8S_POD_NAMESPACE", ""), cni_args.get("K8S_POD_NAME", "")
     if not namespace or not name:
         return None
-    for key, word in (("K8S_POD_NAMESPACE", namespace), ("K8S_POD_NAME", name)):
-        if not _is_object_name(word):
-            raise CniError(BAD_ENVIRONMENT, f"CNI_ARGS: {key} is no name of Kubernetes")
-    return PodName(namespace, name, given.get("K8S_POD_UID", ""))
+    for key, text in (("K8S_POD_NAMESPACE", namespace), ("K8S_POD_NAME", name)):
+        if not _is_object_name(text):
+            raise CniError(BAD_ENVIRONMENT, f"CNI_ARGS: {key} is not a valid Kubernetes name")
+    return PodName(namespace, name, cni_args.get("K8S_POD_UID", ""))
 
 
-def from_annotations(annotations: Mapping[str, Any], name: PodName | None) -> dict[str, Any]:
-    """A manifest with what annotations alone say. The injector's status lists the containers that it put in.
+def manifest_from_annotations(annotations: Mapping[str, Any], name: PodName | None) -> dict[str, Any]:
+    """Reconstruct a minimal pod manifest from the pod's annotations.
 
-    The proxy's user and variables stand in the pod's spec alone, so that they take their defaults here.
+    Container names come from the Istio injector's status annotation. Annotations do not include the proxy's user or
+    environment, so the defaults apply to those.
     """
     from meshnet.spec.dialects.istio_annotations import PROXY_CONTAINER, STATUS_ANNOTATION
 
     status = annotations.get(STATUS_ANNOTATION)
     spec: dict[str, Any] = {"containers": [], "initContainers": []}
-    listed = _injected(status) if isinstance(status, str) else {}
+    injected = _parse_injection_status(status) if isinstance(status, str) else {}
     for key in spec:
-        names = listed.get(key)
+        names = injected.get(key)
         spec[key] = [{"name": item} for item in names if isinstance(item, str)] if isinstance(names, list) else []
     for container in spec["initContainers"]:
         if container["name"] == PROXY_CONTAINER:
-            container["restartPolicy"] = "Always"  # the injector puts it there for that alone
-    if status is not None and not listed:
+            container["restartPolicy"] = "Always"  # a proxy among the init containers is a native sidecar
+    if status is not None and not injected:
         spec["containers"] = [{"name": PROXY_CONTAINER}]
-    if "gateway" in str(annotations.get(TEMPLATES)).split(","):
+    if "gateway" in str(annotations.get(TEMPLATES_ANNOTATION)).split(","):
         for container in (*spec["containers"], *spec["initContainers"]):
             container["args"] = ["proxy", "router"]
     metadata = {"annotations": dict(annotations)}
@@ -72,17 +74,18 @@ def from_annotations(annotations: Mapping[str, Any], name: PodName | None) -> di
     return {"metadata": metadata, "spec": spec}
 
 
-def _injected(status: str) -> dict[str, Any]:
+def _parse_injection_status(status: str) -> dict[str, Any]:
+    """Parse the injector's status annotation. Return {} if it is invalid or has no container lists."""
     from meshnet.spec.jsontext import decode
 
     try:
-        found = decode(status)
+        decoded = decode(status)
     except ValueError:
         return {}
-    return found if isinstance(found, dict) and ("containers" in found or "initContainers" in found) else {}
+    return decoded if isinstance(decoded, dict) and ("containers" in decoded or "initContainers" in decoded) else {}
 
 
-def _is_object_name(word: str) -> bool:
-    """A DNS subdomain name (Kubernetes, "Object Names and IDs")."""
-    letters = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-.")
-    return 0 < len(word) <= 253 and letters.issuperset(word) and word[0] not in "-." and word[-1] not in "-."
+def _is_object_name(name: str) -> bool:
+    """Return whether ``name`` is a valid Kubernetes object name (a DNS subdomain)."""
+    allowed = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-.")
+    return 0 < len(name) <= 253 and allowed.issuperset(name) and name[0] not in "-." and name[-1] not in "-."

@@ -1,7 +1,8 @@
-"""What a container runtime and a plugin say to each other (CNI specification 1.1.0, sections 2 and 5).
+"""Request parameters and error codes of the CNI protocol (specification 1.1.0, sections 2 and 5).
 
-Parameters come by environment, the network's configuration by standard input; a result or an error goes to standard
-output as JSON. Nothing is imported here that a bare VERSION could do without: every runtime asks it first.
+The runtime passes parameters in environment variables and the network configuration on stdin. The plugin writes a JSON
+result or error to stdout. Keep the imports minimal: this module is loaded even for VERSION, which every runtime sends
+first.
 """
 
 from __future__ import annotations
@@ -13,34 +14,43 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-VERSIONS = ("0.3.1", "0.4.0", "1.0.0", "1.1.0")
-NEWEST = VERSIONS[-1]
+SUPPORTED_VERSIONS = ("0.3.1", "0.4.0", "1.0.0", "1.1.0")
+LATEST_VERSION = SUPPORTED_VERSIONS[-1]
 
-SINCE = {"ADD": "0.3.1", "DEL": "0.3.1", "VERSION": "0.3.1", "CHECK": "0.4.0", "GC": "1.1.0", "STATUS": "1.1.0"}
-"""Every verb, and the first version of the specification that has it."""
+MIN_VERSION_BY_VERB = {
+    "ADD": "0.3.1",
+    "DEL": "0.3.1",
+    "VERSION": "0.3.1",
+    "CHECK": "0.4.0",
+    "GC": "1.1.0",
+    "STATUS": "1.1.0",
+}
+"""The oldest supported CNI version that has each verb."""
 
 INCOMPATIBLE, UNSUPPORTED_FIELD, UNKNOWN_CONTAINER, BAD_ENVIRONMENT = 1, 2, 3, 4
 IO_FAILURE, UNDECODABLE, BAD_CONFIG, BAD_NAMESPACE, TRY_LATER = 5, 6, 7, 8, 11
 NOT_AVAILABLE = 50
-"""Section "Error"; 8 is libcni's ErrInvalidNetNS, for a namespace that is the plugin's own or none at all."""
+"""Error codes from the specification. BAD_NAMESPACE is libcni's ErrInvalidNetNS."""
 
-REFUSED, DRIFTED, POD_REFUSED, INTERNAL = 100, 101, 102, 110
-"""Our own, from 100 on: the kernel or a tool refused; CHECK found differences; the pod asks for what is no spec; a
-mistake of this program."""
+# Codes from 100 up are specific to this plugin.
+OPERATION_FAILED = 100  # the kernel or a tool reported an error
+DRIFTED = 101  # CHECK found differences
+BAD_POD_SETTINGS = 102  # the pod's settings do not form a valid spec
+INTERNAL = 110  # a bug in the plugin
 
-LONGEST_ID = 200
-"""Bytes of a container id: with the interface it becomes a file's name, of which there are 255."""
+MAX_CONTAINER_ID_LENGTH = 200
+"""The container id becomes part of a file name, which is limited to 255 bytes."""
 
-LONGEST_INTERFACE = 15
-"""IFNAMSIZ of linux/if.h without the zero."""
+MAX_INTERFACE_BYTES = 15
+"""IFNAMSIZ from linux/if.h, minus the terminating NUL."""
 
 ALPHANUMERIC = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789")
-NAME = ALPHANUMERIC | set("_.-")
+NAME_CHARACTERS = ALPHANUMERIC | set("_.-")
 
 
 @value
-class Call:
-    """The parameters of one call; ``arguments`` are those of CNI_ARGS."""
+class Request:
+    """The parameters of one plugin invocation. ``verb`` is CNI_COMMAND, and ``arguments`` is the parsed CNI_ARGS."""
 
     verb: str
     container: str = ""
@@ -49,64 +59,73 @@ class Call:
     arguments: Mapping[str, str] = {}
 
 
-def read_call(environment: Mapping[str, str]) -> Call:
-    """The call that the CNI_ variables describe; CniError 4 names every one that is missing or wrong.
+def parse_request(environment: Mapping[str, str]) -> Request:
+    """Parse the CNI_* environment variables. Raises CniError listing every missing or invalid variable.
 
-    Section "Parameters". CNI_PATH is for plugins that call others, and this one calls none.
+    CNI_PATH is ignored, because this plugin does not run other plugins.
     """
     verb = environment.get("CNI_COMMAND", "")
-    if verb not in SINCE:
-        said = f"CNI_COMMAND is none of {', '.join(SINCE)} ({_shown(verb)})" if verb else "CNI_COMMAND is missing"
-        raise CniError(BAD_ENVIRONMENT, said)
+    if verb not in MIN_VERSION_BY_VERB:
+        message = (
+            f"unknown CNI_COMMAND {_sanitise(verb)}: use one of {', '.join(MIN_VERSION_BY_VERB)}"
+            if verb
+            else "CNI_COMMAND is missing"
+        )
+        raise CniError(BAD_ENVIRONMENT, message)
     container, interface = environment.get("CNI_CONTAINERID", ""), environment.get("CNI_IFNAME", "")
     netns = environment.get("CNI_NETNS", "")
     if verb not in ("ADD", "DEL", "CHECK"):
-        return Call(verb)
-    needed = {"CNI_CONTAINERID": container, "CNI_IFNAME": interface}
+        return Request(verb)
+    required = {"CNI_CONTAINERID": container, "CNI_IFNAME": interface}
     if verb != "DEL":
-        needed["CNI_NETNS"] = netns
-    wrong = [f"{name} is missing" for name, word in needed.items() if not word]
-    if container and (not is_name(container) or len(container) > LONGEST_ID):
-        wrong.append(f"CNI_CONTAINERID is no container id ({_shown(container)})")
-    if interface and not is_interface(interface):
-        wrong.append(f"CNI_IFNAME is no interface name ({_shown(interface)})")
+        required["CNI_NETNS"] = netns
+    problems = [f"{name} is missing" for name, text in required.items() if not text]
+    if container and (not is_valid_name(container) or len(container) > MAX_CONTAINER_ID_LENGTH):
+        problems.append(f"CNI_CONTAINERID is not a valid container id ({_sanitise(container)})")
+    if interface and not is_valid_interface(interface):
+        problems.append(f"CNI_IFNAME is not a valid interface name ({_sanitise(interface)})")
     if netns and (not netns.startswith("/") or not netns.isprintable()):
-        wrong.append(f"CNI_NETNS is no absolute path ({_shown(netns)})")
-    if wrong:
-        raise CniError(BAD_ENVIRONMENT, "; ".join(wrong))
-    return Call(verb, container, netns, interface, _arguments(environment.get("CNI_ARGS", "")))
+        problems.append(f"CNI_NETNS is not an absolute path ({_sanitise(netns)})")
+    if problems:
+        raise CniError(BAD_ENVIRONMENT, "; ".join(problems))
+    return Request(verb, container, netns, interface, _parse_cni_args(environment.get("CNI_ARGS", "")))
 
 
 def require_version(verb: str, version: str) -> None:
-    """CniError 1 when the configuration's version is none of ours, or has no such verb."""
-    if version not in VERSIONS:
+    """Raise CniError (INCOMPATIBLE) if the CNI version is unsupported or too old for the verb."""
+    if version not in SUPPORTED_VERSIONS:
         raise CniError(
             INCOMPATIBLE,
-            f"cniVersion {_shown(version) or 'is missing, which means 0.1.0,'} is not supported",
-            f"supported: {', '.join(VERSIONS)}",
+            f"cniVersion {_sanitise(version) or '0.1.0 (the default when it is missing)'} is not supported",
+            f"supported: {', '.join(SUPPORTED_VERSIONS)}",
         )
-    if VERSIONS.index(version) < VERSIONS.index(SINCE[verb]):
-        raise CniError(INCOMPATIBLE, f"cniVersion {version} has no {verb}", f"{verb} came with {SINCE[verb]}")
+    if SUPPORTED_VERSIONS.index(version) < SUPPORTED_VERSIONS.index(MIN_VERSION_BY_VERB[verb]):
+        raise CniError(
+            INCOMPATIBLE,
+            f"cniVersion {version} does not support {verb}",
+            f"{verb} requires {MIN_VERSION_BY_VERB[verb]} or later",
+        )
 
 
-def is_name(word: str) -> bool:
-    """What a container id and a network's name may be: letters, digits, ``_``, ``.``, ``-``; the first alphanumeric."""
-    return word[:1] in ALPHANUMERIC and word != "" and NAME.issuperset(word)
+def is_valid_name(name: str) -> bool:
+    """Return whether ``name`` is a valid CNI container id or network name."""
+    return name[:1] in ALPHANUMERIC and name != "" and NAME_CHARACTERS.issuperset(name)
 
 
-def is_interface(word: str) -> bool:
-    """What the kernel takes as a name (dev_valid_name of net/core/dev.c)."""
-    if not word.isprintable() or word in ("", ".", "..") or any(letter in "/: " for letter in word):
+def is_valid_interface(name: str) -> bool:
+    """Return whether the kernel accepts ``name`` for an interface (dev_valid_name in net/core/dev.c)."""
+    if not name.isprintable() or name in ("", ".", "..") or any(char in "/: " for char in name):
         return False
-    return len(word.encode()) <= LONGEST_INTERFACE
+    return len(name.encode()) <= MAX_INTERFACE_BYTES
 
 
-def _arguments(text: str) -> dict[str, str]:
-    """``KEY=value;KEY=value``. Runtimes pass what they like here, so that what is no pair says nothing to us."""
+def _parse_cni_args(text: str) -> dict[str, str]:
+    """Parse ``KEY=value;KEY=value``. Malformed items are ignored, since runtimes may pass anything here."""
     pairs = (pair.partition("=") for pair in text.split(";"))
-    return {key: word for key, equals, word in pairs if key and equals}
+    return {key: argument for key, equals, argument in pairs if key and equals}
 
 
-def _shown(text: str, longest: int = 60) -> str:
-    cut = text if len(text) <= longest else text[: longest - 1] + "…"
-    return cut if cut.isprintable() else ascii(cut)[1:-1]
+def _sanitise(text: str, max_length: int = 60) -> str:
+    """Truncate and escape untrusted text for use in an error message."""
+    truncated = text if len(text) <= max_length else text[: max_length - 1] + "…"
+    return truncated if truncated.isprintable() else ascii(truncated)[1:-1]

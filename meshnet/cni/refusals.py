@@ -1,32 +1,41 @@
-"""Errors of any kind in the form that the protocol has for them."""
+"""Converts exceptions into CNI errors."""
 
 from __future__ import annotations
 
 import os
 
-from meshnet.cni.limits import refusal_of_expired
-from meshnet.cni.protocol import BAD_NAMESPACE, INTERNAL, REFUSED, TRY_LATER
+from meshnet.cni.limits import timeout_error
+from meshnet.cni.protocol import BAD_NAMESPACE, INTERNAL, OPERATION_FAILED, TRY_LATER
 from meshnet.model.errors import BusyError, CniError, DeadlineExceeded, MeshnetError, NamespaceError
 
 
-def refusal_of(error: BaseException) -> CniError:
-    """Return the error object for an exception. What a tool printed goes to the log only: it may quote root's files."""
+def to_cni_error(error: BaseException) -> CniError:
+    """Convert any exception into a CniError with the matching error code.
+
+    Tool output is only logged, never returned to the runtime, because it may quote files that only root can read.
+    """
     if isinstance(error, CniError):
         return error
     if isinstance(error, MeshnetError):
-        code = TRY_LATER if isinstance(error, BusyError) else REFUSED
+        code = TRY_LATER if isinstance(error, BusyError) else OPERATION_FAILED
         code = BAD_NAMESPACE if isinstance(error, NamespaceError) else code
         return CniError(code, error.message, "\n".join(error.lines(with_detail=False)), log=error.detail)
     if isinstance(error, DeadlineExceeded):
-        return refusal_of_expired(error)
+        return timeout_error(error)
     if isinstance(error, KeyboardInterrupt):
         return CniError(TRY_LATER, "interrupted")
     if isinstance(error, MemoryError):
-        return CniError(REFUSED, "this needs more memory than it may use: are there very many rules?")
-    return CniError(INTERNAL, f"a bug in meshnet-cni: {type(error).__name__}: {error}{_line_of(error)}")
+        return CniError(
+            OPERATION_FAILED, "memory limit exceeded: check whether the pod has an unusually large rule set"
+        )
+    return CniError(
+        INTERNAL,
+        f"internal error in meshnet-cni, please report it: {type(error).__name__}: {error}{_format_location(error)}",
+    )
 
 
-def _line_of(error: BaseException) -> str:
+def _format_location(error: BaseException) -> str:
+    """Return " (file:line)" for the code that raised an exception, or "" if it has no traceback."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next

@@ -1,21 +1,21 @@
-"""Finds running pods of a node that should be captured and are not, and does about it what the policy says.
+"""Finds running pods that should be intercepted but are not, and reports, repairs, labels or evicts them.
 
-A pod that started while the plugin wasn't in the chain runs on, and its traffic goes past the proxy; nobody is told.
+A pod that started while the plugin was not installed runs normally, but its traffic silently bypasses the proxy.
 """
 
 from __future__ import annotations
 
 from functools import partial
 
-from meshnet.cni.child import in_child
-from meshnet.cni.evictions import Evictions
+from meshnet.cni.child import run_in_child
+from meshnet.cni.evictions import Evictor
 from meshnet.cni.kubernetes import Api
 from meshnet.cni.limits import Deadline
-from meshnet.cni.node import access_of, installed_config
+from meshnet.cni.node import credentials_path, installed_config
 from meshnet.cni.protocol import BAD_NAMESPACE
-from meshnet.cni.sandboxes import Sandboxes
-from meshnet.cni.selection import of_manifest
-from meshnet.cni.visit import visit
+from meshnet.cni.sandboxes import SandboxIndex
+from meshnet.cni.selection import decide_from_manifest
+from meshnet.cni.visit import run_in_netns
 from meshnet.model.errors import CniError, MeshnetError
 from meshnet.model.value import replace, value
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from typing import Any, Literal
 
     from meshnet.cni.config import Config
-    from meshnet.cni.places import Places
+    from meshnet.cni.places import NodePaths
     from meshnet.cni.sandboxes import Sandbox
     from meshnet.model.spec import Spec
     from meshnet.reconciler.session import BackendOption, Session
@@ -33,22 +33,28 @@ if TYPE_CHECKING:
     Policy = Literal["report", "apply", "label", "delete"]
     State = Literal["captured", "drifted", "repaired", "labelled", "deleted", "unknown"]
 
-API_SECONDS = 15.0
-MEMORY = 128 * 1024 * 1024
-"""Bytes for each of at most five processes that look at a pod. Together they have to fit into the agent's container
-(``manifests.REPAIR_MEMORY``), since Kubernetes ends all of it otherwise."""
+API_TIMEOUT_SECONDS = 15.0
+CHILD_MEMORY_BYTES = 128 * 1024 * 1024
+"""Limit for each of the up to five processes that check a pod.
 
-MOST_DIFFERENCES = 100
-"""Of each pod: it decides how many there are."""
+Their total must fit in ``manifests.REPAIR_MEMORY_LIMIT``, or Kubernetes kills the whole container.
+"""
+
+MAX_DIFFERENCES = 100
+"""Per pod. A hostile pod can create any number of differences."""
 
 POLICIES: tuple[Policy, ...] = ("report", "apply", "label", "delete")
-LABEL = "cni.meshnet/uncaptured"
-GOOD = ("captured", "repaired")
+UNCAPTURED_LABEL = "cni.meshnet/uncaptured"
+GOOD_STATES = ("captured", "repaired")
 
 
 @value
-class Checked:
-    """One pod that should be captured. ``details``: how many differences, or why it couldn't be seen."""
+class PodReport:
+    """The result of checking one pod that should be intercepted.
+
+    The state "captured" means that its rules match its spec, and "drifted" that they do not. ``details`` summarises the
+    differences, or explains why the state is "unknown".
+    """
 
     namespace: str
     name: str
@@ -57,114 +63,136 @@ class Checked:
 
     @property
     def good(self) -> bool:
-        return self.state in GOOD
+        """Whether the pod now has the correct rules."""
+        return self.state in GOOD_STATES
 
 
-def repair_node(places: Places, node: str, policy: Policy, evictions: Evictions) -> list[Checked]:
-    """Look at the running pods of a node with the configuration of the plugin there. ToolError, CniError."""
-    config = installed_config(places)
-    return repair(Api(access_of(config, places.root)), config, node, policy, places.root, evictions)
+def repair_node(paths: NodePaths, node: str, policy: Policy, evictor: Evictor) -> list[PodReport]:
+    """Run ``repair`` with the plugin configuration that is installed on the node.
+
+    Raises ToolError if the plugin is not installed, and CniError if the pods cannot be listed.
+    """
+    config = installed_config(paths)
+    return repair(Api(credentials_path(config, paths.root)), config, node, policy, paths.root, evictor)
 
 
 def repair(
-    api: Api, config: Config, node: str, policy: Policy, root: str = "", evictions: Evictions | None = None
-) -> list[Checked]:
-    """Look at every running pod of a node that the plugin selects, in the order of their names.
+    api: Api, config: Config, node: str, policy: Policy, root: str = "", evictor: Evictor | None = None
+) -> list[PodReport]:
+    """Check each running pod that should be intercepted, apply the policy, and return reports sorted by pod name.
 
-    ``root`` is where the node's file system is mounted. Pass the same ``evictions`` each time. CniError when the API
-    can't be asked; what goes wrong with one pod is said of that pod alone.
+    ``root`` is where the node's file system is mounted. Reuse one ``evictor`` across calls, because it remembers recent
+    evictions. Raises CniError if the pods cannot be listed. An error that affects one pod goes into that pod's report.
     """
-    with Deadline("listing the node's pods", API_SECONDS):
-        pods = sorted(api.pods_of(node), key=_key)
-    evictions = evictions or Evictions()
-    evictions.start_round(_key(pod)[2] for pod in pods)
-    sandboxes = Sandboxes(root, config.state_folder)
-    found = []
+    with Deadline("listing the node's pods", API_TIMEOUT_SECONDS):
+        pods = sorted(api.list_pods(node), key=_pod_identity)
+    evictor = evictor or Evictor()
+    evictor.start_round(uid for _, _, uid in map(_pod_identity, pods))
+    sandboxes = SandboxIndex(root, config.state_dir)
+    reports = []
     for pod in pods:
         if _is_running(pod):
-            checked = _look(config, pod, sandboxes, apply=policy == "apply")
-            found.append(_act(api, pod, checked, policy, evictions))
-    return [checked for checked in found if checked is not None]
+            report = _check_pod(config, pod, sandboxes, apply=policy == "apply")
+            reports.append(_enforce_policy(api, pod, report, policy, evictor))
+    return [report for report in reports if report is not None]
 
 
-def _look(config: Config, pod: dict[str, Any], sandboxes: Sandboxes, *, apply: bool) -> Checked | None:
-    """Compare a pod's rules with its spec, and ``apply`` the spec if they differ. None if the pod isn't selected."""
-    namespace, name, uid = _key(pod)
+def _check_pod(config: Config, pod: dict[str, Any], sandboxes: SandboxIndex, *, apply: bool) -> PodReport | None:
+    """Compare a pod's rules with its spec and, if ``apply`` is set, fix them.
+
+    Returns None if the pod is not meant to be intercepted.
+    """
+    namespace, name, uid = _pod_identity(pod)
     if namespace in config.exclude_namespaces:
         return None
-    checked = Checked(namespace, name, "captured")
+    report = PodReport(namespace, name, "captured")
     try:
-        spec = of_manifest(config, pod, f"{namespace}/{name}", "the pod's manifest").spec
+        spec = decide_from_manifest(config, pod, f"{namespace}/{name}", "the pod's manifest").spec
         if spec is None:
             return None
-        found = sandboxes.of(f"{namespace}/{name}", uid)
-        if not found:
-            return replace(checked, state="unknown", details="the runtime has recorded no network namespace of it")
-        drift = _in_each(sandboxes, found, lambda session: _differences(session, spec))
+        pod_sandboxes = sandboxes.find(f"{namespace}/{name}", uid)
+        if not pod_sandboxes:
+            return replace(report, state="unknown", details="network namespace not found in the runtime's records")
+        drift = _run_in_sandboxes(sandboxes, pod_sandboxes, lambda session: _differences(session, spec))
         if not drift:
-            return checked
+            return report
         state: State = "drifted"
         if apply:
-            left = _in_each(sandboxes, found, lambda session: _applied(session, spec), config.backend)
-            state, drift = ("drifted", left) if left else ("repaired", drift)
-        count = drift[0] if len(drift) == 1 else f"{len(drift)} differences, the first: {drift[0]}"
-        return replace(checked, state=state, details=count)
+            remaining = _run_in_sandboxes(
+                sandboxes, pod_sandboxes, lambda session: _apply_and_diff(session, spec), config.backend
+            )
+            state, drift = ("drifted", remaining) if remaining else ("repaired", drift)
+        summary = drift[0] if len(drift) == 1 else f"{len(drift)} differences, starting with: {drift[0]}"
+        return replace(report, state=state, details=summary)
     except MeshnetError as error:
-        return replace(checked, state="unknown", details=error.message)
+        return replace(report, state="unknown", details=error.message)
 
 
-def _act(
-    api: Api, pod: dict[str, Any], checked: Checked | None, policy: Policy, evictions: Evictions
-) -> Checked | None:
-    """Ask the API for what the policy says, and return what came of it."""
+def _enforce_policy(
+    api: Api, pod: dict[str, Any], report: PodReport | None, policy: Policy, evictor: Evictor
+) -> PodReport | None:
+    """Label or evict the pod if the policy requires it, and return the updated report.
+
+    ``report`` is None for a pod that is not meant to be intercepted.
+    """
     try:
         if policy == "label":
-            return _label(api, pod, checked)
-        if policy != "delete" or checked is None or checked.state != "drifted":
-            return checked
-        if refusal := evictions.evict(api, pod):
-            return replace(checked, details=f"not deleted, {refusal}; {checked.details}")
-        return replace(checked, state="deleted")
+            return _update_label(api, pod, report)
+        if policy != "delete" or report is None or report.state != "drifted":
+            return report
+        if reason := evictor.evict(api, pod):
+            return replace(report, details=f"not deleted ({reason}); {report.details}")
+        return replace(report, state="deleted")
     except CniError as error:
-        problem = "; ".join(text for text in (str(error), checked.details if checked else "") if text)
-        return replace(checked, details=problem) if checked else None
+        problem = "; ".join(text for text in (str(error), report.details if report else "") if text)
+        return replace(report, details=problem) if report else None
 
 
-def _label(api: Api, pod: dict[str, Any], checked: Checked | None) -> Checked | None:
-    """Label a pod that isn't intercepted but should be, and remove the label from others."""
-    if checked is not None and checked.state == "unknown":
-        return checked
-    drifted = checked is not None and checked.state == "drifted"
-    if drifted != (LABEL in (pod["metadata"].get("labels") or {})):
-        with Deadline("labelling the pod", API_SECONDS):
-            api.label(*_key(pod)[:2], {LABEL: "true" if drifted else None})
-    return replace(checked, state="labelled") if checked is not None and drifted else checked
+def _update_label(api: Api, pod: dict[str, Any], report: PodReport | None) -> PodReport | None:
+    """Add the warning label if the pod's rules have drifted, otherwise remove it. Return the updated report."""
+    if report is not None and report.state == "unknown":
+        return report
+    drifted = report is not None and report.state == "drifted"
+    if drifted != (UNCAPTURED_LABEL in (pod["metadata"].get("labels") or {})):
+        namespace, name, _ = _pod_identity(pod)
+        with Deadline("labelling the pod", API_TIMEOUT_SECONDS):
+            api.label(namespace, name, {UNCAPTURED_LABEL: "true" if drifted else None})
+    return replace(report, state="labelled") if report is not None and drifted else report
 
 
-def _in_each(
-    sandboxes: Sandboxes, found: list[Sandbox], work: Callable[[Session], list[str]], backend: BackendOption = "auto"
+def _run_in_sandboxes(
+    sandboxes: SandboxIndex,
+    pod_sandboxes: list[Sandbox],
+    action: Callable[[Session], list[str]],
+    backend: BackendOption = "auto",
 ) -> list[str]:
-    """Work in children: a pod with a million rules must not use up the agent's memory, nor the time of other pods."""
+    """Run ``action`` in each of a pod's network namespaces and return the combined lines.
+
+    Each run uses a child process, so that a pod with a huge rule set cannot exhaust the agent's memory or time.
+    """
     lines = []
-    for sandbox in found:
+    for sandbox in pod_sandboxes:
         with sandboxes.open(sandbox) as namespace:
             if namespace.is_current or namespace.is_initial:
-                raise CniError(BAD_NAMESPACE, "it has the network namespace of this agent")
-            lines += in_child("looking at the pod's rules", partial(visit, namespace, work, backend), MEMORY)
+                raise CniError(BAD_NAMESPACE, "skipped: the pod shares the network namespace of the node or agent")
+            lines += run_in_child(
+                "checking the pod's rules", partial(run_in_netns, namespace, action, backend), CHILD_MEMORY_BYTES
+            )
     return lines
 
 
 def _differences(session: Session, spec: Spec) -> list[str]:
-    return list(session.changes(spec).differences[:MOST_DIFFERENCES])
+    return list(session.changes(spec).differences[:MAX_DIFFERENCES])
 
 
-def _applied(session: Session, spec: Spec) -> list[str]:
-    """Apply the spec and return what still differs, such as a rule of the pod that comes before all others."""
+def _apply_and_diff(session: Session, spec: Spec) -> list[str]:
+    """Apply the spec and return the remaining differences, such as a foreign rule that still precedes meshnet's."""
     session.apply(spec)
     return _differences(session, spec)
 
 
-def _key(pod: dict[str, Any]) -> tuple[str, str, str]:
+def _pod_identity(pod: dict[str, Any]) -> tuple[str, str, str]:
+    """Return a pod's (namespace, name, uid)."""
     metadata = pod.get("metadata") or {}
     return (str(metadata.get("namespace", "")), str(metadata.get("name", "")), str(metadata.get("uid", "")))
 

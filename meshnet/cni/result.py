@@ -1,8 +1,8 @@
-"""The result of the plugins before us, passed on in the version that was asked for (section 5, "ADD Success")."""
+"""Validates the previous plugin's result and converts it to the requested version (CNI section 5, "ADD Success")."""
 
 from __future__ import annotations
 
-from meshnet.cni.protocol import BAD_CONFIG, VERSIONS, require_version
+from meshnet.cni.protocol import BAD_CONFIG, SUPPORTED_VERSIONS, require_version
 from meshnet.model.errors import CniError
 
 TYPE_CHECKING = False
@@ -11,35 +11,44 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-def previous(raw: Mapping[str, Any]) -> dict[str, Any]:
-    """``prevResult``; CniError 7 without one: this plugin makes no interface, so it is never the first of a chain."""
-    found = raw.get("prevResult")
-    if not isinstance(found, dict):
-        what = "is missing" if found is None else "is no object"
-        raise CniError(BAD_CONFIG, f"prevResult {what}: meshnet-cni stands behind the plugin that makes the interface")
-    version = found.get("cniVersion")
+def require_prev_result(raw: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``prevResult`` from the network configuration. Raises CniError if it is missing or malformed.
+
+    It is required because this plugin creates no interface, and so cannot be first in a chain.
+    """
+    result = raw.get("prevResult")
+    if not isinstance(result, dict):
+        problem = "is missing" if result is None else "is not an object"
+        raise CniError(
+            BAD_CONFIG, f"prevResult {problem}: meshnet-cni must come after the plugin that creates the interface"
+        )
+    version = result.get("cniVersion")
     if version is not None:
         if not isinstance(version, str):
-            raise CniError(BAD_CONFIG, "prevResult.cniVersion is no text")
+            raise CniError(BAD_CONFIG, "prevResult.cniVersion must be a string")
         require_version("ADD", version)
     for key in ("ips", "interfaces", "routes"):
-        entries = found.get(key)
+        entries = result.get(key)
         if entries is not None and not (isinstance(entries, list) and all(isinstance(item, dict) for item in entries)):
-            raise CniError(BAD_CONFIG, f"prevResult.{key} is no list of objects")
-    return found
+            raise CniError(BAD_CONFIG, f"prevResult.{key} must be a list of objects")
+    return result
 
 
-def passed_on(found: dict[str, Any], version: str) -> dict[str, Any]:
-    """The result in another version's form: until 0.4.0 each address names its family (``"version": "4"``), and from
-    1.0.0 on none does. What is newer than a version stays: older readers pass over it."""
-    said = {**found, "cniVersion": version}
-    if isinstance(found.get("ips"), list):
-        old = VERSIONS.index(version) < VERSIONS.index("1.0.0")
-        said["ips"] = [_address(item, old) for item in found["ips"]]
-    return said
+def convert_result(result: dict[str, Any], version: str) -> dict[str, Any]:
+    """Return a CNI result in the format of ``version``.
+
+    Before 1.0.0 each address has a "version" key with its IP family; later versions omit it. Newer fields are kept,
+    because older readers ignore them.
+    """
+    converted = {**result, "cniVersion": version}
+    if isinstance(result.get("ips"), list):
+        include_family = SUPPORTED_VERSIONS.index(version) < SUPPORTED_VERSIONS.index("1.0.0")
+        converted["ips"] = [_convert_address(item, include_family) for item in result["ips"]]
+    return converted
 
 
-def _address(item: dict[str, Any], old: bool) -> dict[str, Any]:
-    if not old:
-        return {key: word for key, word in item.items() if key != "version"}
+def _convert_address(item: dict[str, Any], include_family: bool) -> dict[str, Any]:
+    """Return an entry of "ips" with its "version" key (the IP family) added or removed."""
+    if not include_family:
+        return {key: field for key, field in item.items() if key != "version"}
     return {"version": "6" if ":" in str(item.get("address", "")) else "4", **item}

@@ -1,4 +1,4 @@
-"""Looks at a node's pods again and again. While that isn't possible it says why, and tries again."""
+"""The loop behind ``meshnet cni repair --every``: checks a node's pods periodically and retries after failures."""
 
 from __future__ import annotations
 
@@ -9,65 +9,68 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from meshnet.cni.repair import Checked
+    from meshnet.cni.repair import PodReport
 
-FIRST_PAUSE = 1.0
-"""Seconds until the next try after a failure. Twice as many after each further one, up to the usual interval."""
+MIN_RETRY_SECONDS = 1.0
+"""Delay after the first failure. It doubles with each further failure, up to the normal interval."""
 
 
-class Rounds:
-    """``look`` returns the pods, ``publish`` gets them, or None after a failure. ``wait`` returns whether to go on."""
+class RepairLoop:
+    """Calls ``check_pods`` repeatedly and passes its reports, or None after a failure, to ``publish``.
+
+    ``wait`` sleeps for the given number of seconds and returns False to stop the loop.
+    """
 
     def __init__(
         self,
-        look: Callable[[], list[Checked]],
-        publish: Callable[[list[Checked] | None], None],
-        say: Callable[[str], None],
+        check_pods: Callable[[], list[PodReport]],
+        publish: Callable[[list[PodReport] | None], None],
+        log: Callable[[str], None],
         wait: Callable[[float], bool],
     ) -> None:
-        self._look = look
+        self._check_pods = check_pods
         self._publish = publish
-        self._say = say
+        self._log = log
         self._wait = wait
-        self._said: set[str] = set()
+        self._previous_lines: set[str] = set()
         self._failed = False
 
     def run(self, interval: float) -> None:
-        """Look every ``interval`` seconds."""
-        pause = FIRST_PAUSE
+        """Check the pods every ``interval`` seconds, or sooner after a failure, until ``wait`` returns False."""
+        retry_delay = MIN_RETRY_SECONDS
         while True:
-            if self.look() is not None:
-                pause, next_look = FIRST_PAUSE, interval
+            if self.run_once() is not None:
+                retry_delay, delay = MIN_RETRY_SECONDS, interval
             else:
-                pause, next_look = 2 * pause, min(pause, interval)
-            if not self._wait(next_look):
+                retry_delay, delay = 2 * retry_delay, min(retry_delay, interval)
+            if not self._wait(delay):
                 return
 
-    def look(self) -> list[Checked] | None:
-        """Look once, and return the pods or None. What was said after the last look isn't repeated."""
+    def run_once(self) -> list[PodReport] | None:
+        """Check the pods once and return the reports, or None on failure. Log only lines that are new in this round."""
         try:
-            checked = self._look()
-            lines = describe(checked)
+            reports = self._check_pods()
+            lines = format_reports(reports)
         except (MeshnetError, OSError) as error:
-            checked, lines = None, [f"can't look at the node's pods: {error}"]
-        if self._failed and checked is not None:
-            self._say("the node's pods can be looked at again")
-        self._failed = checked is None
+            reports, lines = None, [f"cannot check the node's pods: {error}"]
+        if self._failed and reports is not None:
+            self._log("recovered: checking the node's pods works again")
+        self._failed = reports is None
         try:
-            self._publish(checked)
+            self._publish(reports)
         except OSError as error:
-            lines.append(f"can't write the metrics: {error}")
+            lines.append(f"cannot write the metrics: {error}")
         for line in lines:
-            if line not in self._said:
-                self._say(line)
-        self._said = set(lines)
-        return checked
+            if line not in self._previous_lines:
+                self._log(line)
+        self._previous_lines = set(lines)
+        return reports
 
 
-def describe(checked: list[Checked]) -> list[str]:
-    """Return a line for each pod that there is something to say about."""
+def format_reports(reports: list[PodReport]) -> list[str]:
+    """Return a log line for each pod that had differences or could not be checked."""
     return [
-        f"{item.namespace}/{item.name}: {item.state}: {printable(item.details, MAX_DISPLAY_LENGTH)}"
-        for item in checked
-        if item.details
+        f"{report.namespace}/{report.name}: {report.state}: {printable(report.details, MAX_DISPLAY_LENGTH)}"
+        for report in reports
+        if report.details
     ]

@@ -1,14 +1,14 @@
-"""Which pod gets which rules, and why: by the runtime's words, the pod's own, and the network's configuration.
+"""Decides whether a pod is intercepted, and with which spec.
 
-Who is selected is what Istio's CNI plugin selects (``spec/dialects/istio_annotations``); here is who is asked, and in
-which order, so that a pod that can't be meant waits for nobody.
+The criteria match those of Istio's CNI plugin (see ``spec/dialects/istio_annotations``). Local information is checked
+first, so that pods outside the mesh do not wait for the Kubernetes API.
 """
 
 from __future__ import annotations
 
 from meshnet.cni.limits import Deadline
-from meshnet.cni.podinfo import from_annotations, pod_name
-from meshnet.cni.protocol import BAD_CONFIG, POD_REFUSED
+from meshnet.cni.podinfo import manifest_from_annotations, pod_name
+from meshnet.cni.protocol import BAD_CONFIG, BAD_POD_SETTINGS
 from meshnet.model.errors import CniError, SpecError
 from meshnet.model.value import replace, value
 
@@ -18,92 +18,103 @@ if TYPE_CHECKING:
 
     from meshnet.cni.config import Config
     from meshnet.cni.podinfo import PodName
-    from meshnet.cni.protocol import Call
+    from meshnet.cni.protocol import Request
     from meshnet.model.spec import Spec
 
 
-API_SECONDS = 3.0
-"""How long the API may take if the annotations are enough without it."""
+API_TIMEOUT_SECONDS = 3.0
+"""How long to wait for the API before falling back to the annotations from the runtime."""
 
 
 @value
 class Decision:
-    """``spec`` is None for a pod that gets no rules; ``reason`` is a sentence's rest in either case."""
+    """The spec for a pod, or None if it is not intercepted. ``reason`` explains the decision in the log."""
 
     spec: Spec | None
     reason: str
     pod: str = ""
 
 
-def decide(config: Config, call: Call) -> Decision:
-    """Whether and how a pod is intercepted. CniError: 102 for a pod whose words are wrong, 11 for an API that is away,
-    4 for what is no pod's name, 7 for an ``interception`` that is no spec, 50 for a kubeconfig that is none."""
-    name = pod_name(call)
+def decide(config: Config, request: Request) -> Decision:
+    """Decide whether and how to intercept the container in a CNI request.
+
+    Raises CniError if the pod's name or settings, the ``load_configured_spec`` setting or the kubeconfig are invalid, or if the
+    Kubernetes API is needed but unavailable.
+    """
+    name = pod_name(request)
     pod = str(name) if name else ""
     if name is not None:
         if name.namespace in config.exclude_namespaces:
-            return Decision(None, f"excludeNamespaces has {name.namespace}", pod)
-        namespace, _, start = config.agent.partition("/")
-        if config.kubeconfig and name.namespace == namespace and name.name.startswith(start):
-            return Decision(None, f"it is the node's own agent ({config.agent})", pod)
+            return Decision(None, f"namespace {name.namespace} is listed in excludeNamespaces", pod)
+        namespace, _, name_prefix = config.agent.partition("/")
+        if config.kubeconfig and name.namespace == namespace and name.name.startswith(name_prefix):
+            return Decision(None, f"it is the meshnet agent ({config.agent})", pod)
     annotations = config.annotations
     if config.kubeconfig:
         if name is None:
-            # Somebody else's container on the node: podman and its like take their networks from the same folder.
-            return Decision(None, "the runtime names no pod (K8S_POD_NAMESPACE and K8S_POD_NAME in CNI_ARGS)")
-        return _by_manifest(config, name, pod)
+            # Tools such as podman use the same CNI configuration directory for their containers.
+            return Decision(None, "not a Kubernetes pod (CNI_ARGS lacks K8S_POD_NAMESPACE or K8S_POD_NAME)")
+        return _decide_with_api(config, name, pod)
     if annotations is not None:
-        return of_manifest(config, from_annotations(annotations, name), pod, "the annotations from the runtime")
-    return Decision(interception(config)[0], "every pod of this network is intercepted", pod)
+        return decide_from_manifest(
+            config, manifest_from_annotations(annotations, name), pod, "the annotations from the runtime"
+        )
+    spec, _ = load_configured_spec(config)
+    return Decision(spec, "every pod in this network is intercepted", pod)
 
 
-def _by_manifest(config: Config, name: PodName, pod: str) -> Decision:
-    """Decide by the pod's manifest, or by the annotations from the runtime where these are enough.
+def _decide_with_api(config: Config, name: PodName, pod: str) -> Decision:
+    """Decide from the pod's manifest in the API, falling back to the runtime's annotations if the API fails.
 
-    kubelet's pods always have annotations: none at all means that the runtime doesn't pass them on.
+    The API is skipped if the annotations show that the pod has no sidecar. kubelet annotates every pod, so empty
+    annotations mean that the runtime does not pass them.
     """
     from meshnet.spec.dialects.istio_annotations import STATUS_ANNOTATION
 
     annotations = config.annotations
     if annotations and STATUS_ANNOTATION not in annotations:
-        return Decision(None, f"it has no annotation {STATUS_ANNOTATION}, so no sidecar was injected", pod)
+        return Decision(None, f"it has no {STATUS_ANNOTATION} annotation, so no sidecar was injected", pod)
     if not annotations:
-        return of_manifest(config, _manifest(config, name), pod, "the pod's manifest")
+        return decide_from_manifest(config, _fetch_manifest(config, name), pod, "the pod's manifest")
     source = "the pod's manifest"
     try:
-        with Deadline("the Kubernetes API", API_SECONDS):
-            manifest = _manifest(config, name)
+        with Deadline("fetching the pod's manifest", API_TIMEOUT_SECONDS):
+            manifest = _fetch_manifest(config, name)
     except CniError as error:
-        manifest = from_annotations(annotations, name)
+        manifest = manifest_from_annotations(annotations, name)
         source = f"its annotations alone: {error}"
-    return of_manifest(config, manifest, pod, source)
+    return decide_from_manifest(config, manifest, pod, source)
 
 
-def _manifest(config: Config, name: PodName) -> dict[str, Any]:
+def _fetch_manifest(config: Config, name: PodName) -> dict[str, Any]:
     from meshnet.cni.kubernetes import Api
 
     return Api(config.kubeconfig).pod(name.namespace, name.name, name.uid)
 
 
-def of_manifest(config: Config, manifest: dict[str, Any], pod: str, whence: str) -> Decision:
-    """What a pod's manifest asks for, with the configuration's words where it says nothing. CniError 7 or 102."""
+def decide_from_manifest(config: Config, manifest: dict[str, Any], pod: str, source: str) -> Decision:
+    """Decide from a pod's manifest, using the ``load_configured_spec`` setting for defaults.
+
+    ``source`` describes where the manifest came from, for the log. Raises CniError if the pod's settings or the
+    defaults are invalid.
+    """
     from meshnet.spec.dialects.istio_annotations import NotIntercepted, explicit_fields, spec_from_pod
 
-    base, given = interception(config) if config.interception else (None, frozenset())
-    profile = base.profile if base is not None and "profile" in given else "istio"
+    defaults, default_fields = load_configured_spec(config) if config.interception else (None, frozenset())
+    profile = defaults.profile if defaults is not None and "profile" in default_fields else "istio"
     try:
         spec = spec_from_pod(manifest, profile=profile)
     except SpecError as error:
-        raise CniError(POD_REFUSED, f"{pod or 'the pod'}: {error}", "\n".join(error.problems)) from None
+        raise CniError(BAD_POD_SETTINGS, f"{pod or 'the pod'}: {error}", "\n".join(error.problems)) from None
     if isinstance(spec, NotIntercepted):
         return Decision(None, spec.reason, pod)
-    if base is not None:
-        spec = _with_defaults(spec, base, given - explicit_fields(manifest), pod)
-    return Decision(spec, f"by {whence}", pod)
+    if defaults is not None:
+        spec = _with_defaults(spec, defaults, default_fields - explicit_fields(manifest), pod)
+    return Decision(spec, f"based on {source}", pod)
 
 
-def interception(config: Config) -> tuple[Spec, frozenset[str]]:
-    """The configuration's spec, and which of its fields are written there."""
+def load_configured_spec(config: Config) -> tuple[Spec, frozenset[str]]:
+    """Return the spec in the ``load_configured_spec`` setting, and the paths of the fields that it sets explicitly."""
     from meshnet.spec.load import load_body
 
     try:
@@ -113,21 +124,21 @@ def interception(config: Config) -> tuple[Spec, frozenset[str]]:
     return spec, frozenset(spec.source.lines)
 
 
-def _with_defaults(spec: Spec, base: Spec, paths: frozenset[str], pod: str) -> Spec:
-    """The pod's spec with the configuration's word wherever the pod has none of its own."""
+def _with_defaults(spec: Spec, defaults: Spec, paths: frozenset[str], pod: str) -> Spec:
+    """Return ``spec`` with the fields in ``paths`` copied from ``defaults``. Raises CniError if they conflict."""
     from meshnet.spec.check import find_conflicts
     from meshnet.spec.fields import FIELDS, Section
 
     for field in FIELDS:
-        mine, theirs = getattr(spec, field.attribute), getattr(base, field.attribute)
+        pod_value, default_value = getattr(spec, field.attribute), getattr(defaults, field.attribute)
         if isinstance(field.shape, Section):
-            inner = [item for item in field.shape.fields if f"{field.key}.{item.key}" in paths]
-            changes = {item.attribute: getattr(theirs, item.attribute) for item in inner}
-            spec = replace(spec, **{field.attribute: replace(mine, **changes)}) if changes else spec
+            subfields = [item for item in field.shape.fields if f"{field.key}.{item.key}" in paths]
+            changes = {item.attribute: getattr(default_value, item.attribute) for item in subfields}
+            spec = replace(spec, **{field.attribute: replace(pod_value, **changes)}) if changes else spec
         elif field.key in paths and field.key != "name":
-            spec = replace(spec, **{field.attribute: theirs})
+            spec = replace(spec, **{field.attribute: default_value})
     problems = [": ".join((item.path, item.message, item.hint)) for item in find_conflicts(spec)]
     if problems:
-        said = f"{pod or 'the pod'}: its words and those of interception don't fit each other"
-        raise CniError(POD_REFUSED, said, "\n".join(problems))
+        message = f'{pod or "the pod"}: its settings conflict with the "interception" defaults in the CNI configuration'
+        raise CniError(BAD_POD_SETTINGS, message, "\n".join(problems))
     return spec

@@ -1,12 +1,12 @@
-"""What each verb does (CNI specification 1.1.0, section 2). Each returns the text for standard output."""
+"""Handlers for the CNI verbs (specification 1.1.0, section 2). Each returns the text for standard output."""
 
 from __future__ import annotations
 
 from meshnet.cni import result
-from meshnet.cni.attachments import Attachment, Attachments
-from meshnet.cni.identities import require_mapped
+from meshnet.cni.attachments import Attachment, AttachmentStore
+from meshnet.cni.identities import require_mapped_ids
 from meshnet.cni.protocol import BAD_NAMESPACE, DRIFTED, NOT_AVAILABLE
-from meshnet.cni.visit import open_pod, visit
+from meshnet.cni.visit import open_pod_netns, run_in_netns
 from meshnet.model.errors import CniError
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.spec.jsontext import encode
@@ -16,122 +16,131 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from meshnet.cni.config import Config
-    from meshnet.cni.journal import Journal
-    from meshnet.cni.protocol import Call
+    from meshnet.cni.journal import Logger
+    from meshnet.cni.protocol import Request
     from meshnet.kernel.netns import Namespace
     from meshnet.model.spec import Spec
     from meshnet.reconciler.session import Session
 
-    Verb = Callable[[Call, Config, Journal], str]
+    Handler = Callable[[Request, Config, Logger], str]
 
-MOST_DIFFERENCES = 50
-"""Lines that CHECK returns: a pod decides how many there are."""
+MAX_DIFFERENCES = 50
+"""Limits the output of CHECK. A hostile pod can create any number of differences."""
 
 
-def add(call: Call, config: Config, journal: Journal) -> str:
-    """Give a selected pod its rules, and hand the result of the plugins before us on.
+def add(request: Request, config: Config, logger: Logger) -> str:
+    """Handle ADD: apply the pod's rules if it should be intercepted, and return the previous plugin's result.
 
-    A selected pod that can't get them fails: it would start with its traffic going past the proxy.
+    Raises CniError if the rules cannot be applied, so that the pod does not start with its traffic bypassing the proxy.
     """
     from meshnet.cni.selection import decide
     from meshnet.spec.dump import to_document
 
-    said = encode(result.passed_on(result.previous(config.raw), config.version))
-    decision = decide(config, call)
-    who = decision.pod or call.container
+    reply = encode(result.convert_result(result.require_prev_result(config.raw), config.version))
+    decision = decide(config, request)
+    pod_label = decision.pod or request.container
     if decision.spec is None:
-        journal.info(f"{who}: not intercepted: {decision.reason}")
-        return said
+        logger.info(f"{pod_label}: not intercepted: {decision.reason}")
+        return reply
     spec = decision.spec
-    kept = Attachments(config.state_folder)
-    with open_pod(call.netns) as namespace:
-        _not_another_s(call, config, kept, namespace)
-        kept.keep(
+    store = AttachmentStore(config.state_dir)
+    with open_pod_netns(request.netns) as namespace:
+        _reject_foreign_namespace(request, config, store, namespace)
+        store.save(
             Attachment(
                 config.network,
-                call.container,
-                call.interface,
-                call.netns,
+                request.container,
+                request.interface,
+                request.netns,
                 namespace.device,
                 namespace.inode,
                 decision.pod,
                 to_document(spec),
-                call.arguments.get("K8S_POD_UID", ""),
+                request.arguments.get("K8S_POD_UID", ""),
             )
         )
-        done = visit(namespace, lambda session: _applied(session, spec), config.backend)
-    for line in done:
-        journal.debug(f"{who}: {line}")
-    journal.info(f"{who}: intercepted: {decision.reason}")
-    return said
+        log_lines = run_in_netns(namespace, lambda session: _apply_spec(session, spec), config.backend)
+    for line in log_lines:
+        logger.debug(f"{pod_label}: {line}")
+    logger.info(f"{pod_label}: intercepted: {decision.reason}")
+    return reply
 
 
-def check(call: Call, config: Config, journal: Journal) -> str:
-    """Compare the namespace with what ADD was asked for; CniError 101 names every object that differs."""
-    result.previous(config.raw)
-    kept = Attachments(config.state_folder)
-    record = kept.find(config.network, call.container, call.interface)
-    spec, reason = _asked_for(call, config, record)
+def check(request: Request, config: Config, logger: Logger) -> str:
+    """Handle CHECK: raise CniError (DRIFTED) listing the differences from the spec that ADD applied, if any."""
+    result.require_prev_result(config.raw)
+    store = AttachmentStore(config.state_dir)
+    record = store.find(config.network, request.container, request.interface)
+    spec, reason = _expected_spec(request, config, record)
     if spec is None:
-        journal.info(f"{call.container}: nothing to check: {reason}")
+        logger.info(f"{request.container}: nothing to check: {reason}")
         return ""
-    with open_pod(call.netns) as namespace:
-        if record is not None and not record.is_in(namespace.device, namespace.inode):
-            raise CniError(BAD_NAMESPACE, f"CNI_NETNS is another namespace than the one that {call.container} got")
-        _not_another_s(call, config, kept, namespace)
-        drift = visit(namespace, lambda session: list(session.changes(spec).differences))
+    with open_pod_netns(request.netns) as namespace:
+        if record is not None and not record.is_in_namespace(namespace.device, namespace.inode):
+            raise CniError(
+                BAD_NAMESPACE, f"CNI_NETNS differs from the namespace that ADD set up for {request.container}"
+            )
+        _reject_foreign_namespace(request, config, store, namespace)
+        drift = run_in_netns(namespace, lambda session: list(session.changes(spec).differences))
     if drift:
         count = f"{len(drift)} difference{'s' if len(drift) != 1 else ''}"
-        shown = [printable(line, MAX_DISPLAY_LENGTH) for line in drift[:MOST_DIFFERENCES]]
-        rest = [f"and {len(drift) - len(shown)} more"] if len(drift) > len(shown) else []
-        message = f"{count} from what ADD wrote (+ is missing, - was added): {shown[0]}"
-        raise CniError(DRIFTED, message, "\n".join([*shown, *rest]))
+        lines = [printable(line, MAX_DISPLAY_LENGTH) for line in drift[:MAX_DIFFERENCES]]
+        overflow = [f"and {len(drift) - len(lines)} more"] if len(drift) > len(lines) else []
+        message = f"{count} from the rules that ADD applied (+ missing, - unexpected): {lines[0]}"
+        raise CniError(DRIFTED, message, "\n".join([*lines, *overflow]))
     return ""
 
 
-def collect(call: Call, config: Config, journal: Journal) -> str:
-    """GC: forget the attachments that the runtime doesn't list."""
-    del call
+def gc(request: Request, config: Config, logger: Logger) -> str:
+    """Handle GC: delete the records of attachments that the runtime no longer lists."""
+    del request
     from meshnet.cni import cleanup
 
-    return cleanup.collect(config, journal)
+    return cleanup.collect_garbage(config, logger)
 
 
-def status(call: Call, config: Config, journal: Journal) -> str:
-    """Whether ADD would work now: rules are really put into a namespace made for it. CniError 50 says what lacks."""
-    del call
-    from meshnet.cni.readiness import missing
+def status(request: Request, config: Config, logger: Logger) -> str:
+    """Handle STATUS: apply rules in a temporary namespace, and raise CniError (NOT_AVAILABLE) if that fails."""
+    del request
+    from meshnet.cni.readiness import find_readiness_problems
 
-    if problems := missing(config, journal):
+    if problems := find_readiness_problems(config, logger):
         raise CniError(NOT_AVAILABLE, f"this node can't apply rules: {problems[0]}", "\n".join(problems))
     return ""
 
 
-VERBS: dict[str, Verb] = {"ADD": add, "CHECK": check, "GC": collect, "STATUS": status}
+HANDLERS: dict[str, Handler] = {"ADD": add, "CHECK": check, "GC": gc, "STATUS": status}
 
 
-def _applied(session: Session, spec: Spec) -> list[str]:
-    require_mapped(spec)
+def _apply_spec(session: Session, spec: Spec) -> list[str]:
+    """Apply the spec and return lines for the debug log."""
+    require_mapped_ids(spec)
     receipt = session.apply(spec)
-    about = [f"backend {session.backend}: {session.reason}", session.missing_lock, *receipt.notices]
-    return [*filter(None, about), f"{len(receipt.changes.differences)} changes"]
+    log_lines = [f"backend {session.backend}: {session.reason}", session.missing_lock, *receipt.notices]
+    return [*filter(None, log_lines), f"{len(receipt.changes.differences)} changes"]
 
 
-def _asked_for(call: Call, config: Config, record: Attachment | None) -> tuple[Spec | None, str]:
-    """What ADD was asked for, as it was kept; decided anew for a pod that is older than this plugin."""
+def _expected_spec(request: Request, config: Config, record: Attachment | None) -> tuple[Spec | None, str]:
+    """Return (spec, reason) for CHECK. If the spec is None, the reason explains why the pod is not intercepted.
+
+    Uses the spec that ADD recorded. Without a record, as for a pod that predates the plugin, decides as ADD would.
+    """
     if record is not None and record.spec is not None:
         from meshnet.spec.load import load_body
 
-        return load_body(record.spec, "kept"), ""
+        return load_body(record.spec, "recorded spec"), ""
     from meshnet.cni.selection import decide
 
-    decision = decide(config, call)
+    decision = decide(config, request)
     return decision.spec, decision.reason
 
 
-def _not_another_s(call: Call, config: Config, kept: Attachments, namespace: Namespace) -> None:
-    """CniError 8 for the namespace of another container. Inode numbers come again, a path together with one doesn't."""
-    mine = (config.network, call.container, call.interface)
-    for other in kept.others_in(namespace.device, namespace.inode, mine):
-        if other.container != call.container and other.netns == call.netns:
-            raise CniError(BAD_NAMESPACE, f"CNI_NETNS ({call.netns}) is the namespace of container {other.container}")
+def _reject_foreign_namespace(request: Request, config: Config, store: AttachmentStore, namespace: Namespace) -> None:
+    """Raise CniError if the network namespace is recorded for a different container.
+
+    The kernel reuses inode numbers, so both the inode and the path have to match.
+    """
+    key = (config.network, request.container, request.interface)
+    for other in store.others_in_namespace(namespace.device, namespace.inode, key):
+        if other.container != request.container and other.netns == request.netns:
+            raise CniError(BAD_NAMESPACE, f"CNI_NETNS ({request.netns}) already belongs to container {other.container}")

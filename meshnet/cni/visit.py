@@ -1,7 +1,8 @@
-"""A pod's namespace by the path that the runtime gave: opened once, looked at before and after entering it.
+"""Safely opens and enters a pod's network namespace.
 
-What is done to the node's own namespace cuts the node off. So the file is opened once, judged by its inode, entered by
-that open file, and looked at again inside; a path that is swapped meanwhile leads nowhere.
+Applying rules to the node's own namespace by mistake would cut the node off. So the path is opened only once, checked
+by inode, entered through the open file descriptor, and checked again from inside. Swapping the path in between has no
+effect.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import os
 
 from meshnet.cni.protocol import BAD_NAMESPACE, UNKNOWN_CONTAINER
-from meshnet.cni.refusals import refusal_of
+from meshnet.cni.refusals import to_cni_error
 from meshnet.kernel import userns
 from meshnet.kernel.locks import NamespaceLock
 from meshnet.kernel.netlink import ROUTE, Netlink
@@ -23,78 +24,87 @@ if TYPE_CHECKING:
 
     from meshnet.reconciler.session import BackendOption
 
-    Work = Callable[[Session], list[str]]
+    Action = Callable[[Session], list[str]]
 
-NODE = "/proc/1/ns/net"
+NODE_NETNS_PATH = "/proc/1/ns/net"
 
 
-def open_pod(path: str) -> Namespace:
-    """The open namespace. CniError 3 when nothing is there any more, 8 for no namespace and for the node's own."""
+def open_pod_netns(path: str) -> Namespace:
+    """Open the pod network namespace at ``path``.
+
+    Raises CniError: UNKNOWN_CONTAINER if the path does not exist, BAD_NAMESPACE if it is not a network namespace or is
+    the node's own.
+    """
     try:
         namespace = open_namespace(NamespaceRef("path", path))
     except NamespaceError as error:
         gone = not os.path.lexists(path)
         raise CniError(UNKNOWN_CONTAINER if gone else BAD_NAMESPACE, f"CNI_NETNS: {error}") from None
     except MeshnetError as error:
-        raise refusal_of(error) from None
-    if namespace.is_current or namespace.is_initial or _is_node_s(namespace):
+        raise to_cni_error(error) from None
+    if namespace.is_current or namespace.is_initial or _is_node_namespace(namespace):
         namespace.close()
         raise HostNamespaceError(
-            BAD_NAMESPACE, f"CNI_NETNS ({path}) is the node's own namespace: no rules are put there"
+            BAD_NAMESPACE, f"CNI_NETNS ({path}) is the node's own namespace: refusing to change its rules"
         )
     return namespace
 
 
-def visit(namespace: Namespace, work: Work, backend: BackendOption = "auto") -> list[str]:
-    """Return the lines that ``work`` returns from inside. CniError.
+def run_in_netns(namespace: Namespace, action: Action, backend: BackendOption = "auto") -> list[str]:
+    """Run ``action`` inside a pod's network namespace and return its lines. Failures are raised as CniError.
 
-    ``backend`` is for new rules; to look at those that ADD wrote, leave it out, as the configuration may have changed.
-    If the pod has a user namespace of its own, both are entered by a child.
+    Pass ``backend`` only to write rules. Omit it to inspect existing rules, since the configured backend may have
+    changed since ADD. If the pod has its own user namespace, a child process enters both namespaces.
     """
     try:
-        user = userns.open_owner(namespace)
-        if user is None:
-            return _inside(namespace, namespace.fd_ref, work, backend)
+        userns_fd = userns.open_owner(namespace)
+        if userns_fd is None:
+            return _run_session(namespace, namespace.fd_ref, action, backend)
         try:
-            return _as_its_root(user, namespace, work, backend)
+            return _run_as_pod_root(userns_fd, namespace, action, backend)
         finally:
-            os.close(user)
+            os.close(userns_fd)
     except MeshnetError as error:
-        raise refusal_of(error) from None
+        raise to_cni_error(error) from None
 
 
-def _inside(
+def _run_session(
     namespace: Namespace,
-    place: NamespaceRef,
-    work: Work,
+    target: NamespaceRef,
+    action: Action,
     backend: BackendOption,
     *,
     alone: bool = True,
     outside: Netlink | None = None,
 ) -> list[str]:
-    # First: rules before ours could lead a pod's traffic past its proxy.
-    with Session(place, backend, lock=alone, insert_first=True, node_netlink=outside) as session:
+    """Open a session on ``target``, verify that it entered ``namespace``, and run ``action`` in it.
+
+    The keyword arguments are passed to ``Session``.
+    """
+    # Put meshnet's rules first in their chains: an earlier rule could let traffic bypass the proxy.
+    with Session(target, backend, lock=alone, insert_first=True, node_netlink=outside) as session:
         inside = session.namespace
         if not inside.is_current or (inside.device, inside.inode) != (namespace.device, namespace.inode):
-            raise CniError(BAD_NAMESPACE, f"{namespace.ref}: another namespace was entered than was opened")
-        return work(session)
+            raise CniError(BAD_NAMESPACE, f"{namespace.ref}: the namespace changed between opening and entering it")
+        return action(session)
 
 
-def _as_its_root(user: int, namespace: Namespace, work: Work, backend: BackendOption) -> list[str]:
-    from meshnet.cni.child import in_child
+def _run_as_pod_root(userns_fd: int, namespace: Namespace, action: Action, backend: BackendOption) -> list[str]:
+    """Run ``action`` in a child process, as root of the pod's user namespace."""
+    from meshnet.cni.child import run_in_child
 
     def enter() -> list[str]:
-        userns.enter_as_root(user, namespace)
-        return _inside(namespace, CURRENT_NAMESPACE, work, backend, alone=False, outside=outside)
+        userns.enter_as_root(userns_fd, namespace)
+        return _run_session(namespace, CURRENT_NAMESPACE, action, backend, alone=False, outside=outside)
 
-    _load_what_is_needed()
-    # The inner root can neither write to the node's /run nor go back to the node's namespace.
+    _preload_modules()
+    # Take the lock and open the socket now: the child cannot write to the node's /run or return to its namespace.
     with NamespaceLock(namespace, LOCK_TIMEOUT_SECONDS), Netlink(ROUTE, "the node's routes") as outside:
-        return in_child("work in the pod's user namespace", enter)
+        return run_in_child("running in the pod's user namespace", enter)
 
 
-def _load_what_is_needed() -> None:
-    """The inner root may read less of the node's files than we do: what is loaded late is loaded before."""
+def _preload_modules() -> None:
+    """Import lazily loaded modules now, because the pod's root user may not be allowed to read their files."""
     import meshnet.compiler.istio.dns
     import meshnet.compiler.istio.interfaces
     import meshnet.compiler.istio.order
@@ -116,9 +126,10 @@ def _load_what_is_needed() -> None:
     import meshnet.rules.terminating  # noqa: F401
 
 
-def _is_node_s(namespace: Namespace) -> bool:
+def _is_node_namespace(namespace: Namespace) -> bool:
+    """Return whether this is the network namespace of process 1."""
     try:
-        found = os.stat(NODE)
+        status = os.stat(NODE_NETNS_PATH)
     except OSError:
         return False
-    return (found.st_dev, found.st_ino) == (namespace.device, namespace.inode)
+    return (status.st_dev, status.st_ino) == (namespace.device, namespace.inode)

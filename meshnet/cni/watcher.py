@@ -1,15 +1,15 @@
-"""The agent of a node. It keeps the plugin installed: whoever rewrites a network's configuration removes the entry."""
+"""The node agent (``meshnet cni watch``): reinstalls the plugin when another program overwrites the configuration."""
 
 from __future__ import annotations
 
 import time
 
 from meshnet.cni.agents import Agent
-from meshnet.cni.daemon_set import DaemonSet
+from meshnet.cni.daemon_set import DaemonSetWatch
 from meshnet.cni.installer import Installer
-from meshnet.cni.kubernetes import Api, own_account
+from meshnet.cni.kubernetes import Api, in_cluster_account_dir
 from meshnet.cni.limits import Deadline
-from meshnet.cni.node import access_of, installed_config, why_not_ready
+from meshnet.cni.node import credentials_path, installed_config, why_not_ready
 from meshnet.cni.plugin_account import PluginAccount
 from meshnet.model.errors import MeshnetError, UsageError
 from meshnet.model.value import replace, value
@@ -19,25 +19,25 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from threading import Event
 
-    from meshnet.cni.installer import Desired
-    from meshnet.cni.places import Places
+    from meshnet.cni.installer import DesiredState
+    from meshnet.cni.places import NodePaths
 
-PAUSE = 1.0
-"""Seconds between two looks: some stat calls each."""
+POLL_SECONDS = 1.0
+"""Polling is cheap: it takes a few stat calls."""
 
-LONGEST_BACK_OFF = 60.0
+MAX_BACKOFF_SECONDS = 60.0
 
-DELETION_SECONDS = 2.0
-"""How long a stopped agent waits for the news that its DaemonSet was deleted; usually it is there before."""
+DELETION_WAIT_SECONDS = 2.0
+"""How long a stopping agent waits for its DaemonSet's deletion event, which has usually arrived already."""
 
 
 @value
-class Duties:
-    """What an agent does besides installing.
+class AgentOptions:
+    """Options for the agent's tasks besides installing.
 
-    ``daemon_set`` is the agent's own, as ``namespace/name``: the plugin gets tokens of the service account with the
-    same name, and the agent uninstalls if it ends after the DaemonSet was deleted. ``taint`` is the key of one that is
-    taken off ``node`` when it is ready.
+    ``daemon_set`` is the agent's DaemonSet, as ``namespace/name``. If set, the plugin gets tokens for the service
+    account of the same name, and deleting the DaemonSet uninstalls the plugin. ``taint`` is the key of a taint to
+    remove from ``node`` once it is ready.
     """
 
     daemon_set: str = ""
@@ -45,141 +45,157 @@ class Duties:
     node: str = ""
 
 
-def watch(desired: Desired, duties: Duties, say: Callable[[str], None], ended: Event) -> None:
-    """Keep the plugin installed until ``ended`` is set. UsageError."""
-    tokens = daemon_set = None
-    if duties.daemon_set:
-        own = _own_object(duties.daemon_set)
-        tokens, daemon_set = PluginAccount(*own, say), DaemonSet(*own, say)
-        tokens.renew()
-        desired = replace(desired, account=tokens.folder)
+def watch(desired: DesiredState, options: AgentOptions, log: Callable[[str], None], stop: Event) -> None:
+    """Keep the plugin installed until ``stop`` is set, then uninstall it if the agent's DaemonSet was deleted.
+
+    Raises UsageError if ``options.daemon_set`` is malformed or used outside a pod.
+    """
+    account = daemon_set = None
+    if options.daemon_set:
+        api, namespace, name = _resolve_daemon_set(options.daemon_set)
+        account, daemon_set = PluginAccount(api, namespace, name, log), DaemonSetWatch(api, namespace, name, log)
+        account.renew()
+        desired = replace(desired, account_dir=account.directory)
         daemon_set.start()
-    installer = Installer(desired, say)
-    taint = Taint(duties.taint, duties.node, desired.places, say)
-    agent = Agent(desired.places.network_folder)
+    installer = Installer(desired, log)
+    taint = TaintRemover(options.taint, options.node, desired.paths, log)
+    agent = Agent(desired.paths.mounted_conf_dir)
 
     def wait(seconds: float) -> bool:
-        if tokens:
-            tokens.renew()
-        taint.look()
-        return not ended.wait(seconds)
+        """Run the periodic tasks, then sleep. Return False if the agent should stop."""
+        if account:
+            account.renew()
+        taint.remove_if_ready()
+        return not stop.wait(seconds)
 
-    def standby() -> str:
-        if daemon_set and daemon_set.deleted():
+    def standby_reason() -> str:
+        """Return the reason why this agent must not change files now, or "" if it may."""
+        if daemon_set and daemon_set.is_deleted():
             return "the DaemonSet was deleted"
-        return "" if agent.in_charge() else "another agent was started after this one and keeps the plugin installed"
+        return "" if agent.try_to_lead() else "standing by: a newer agent has taken over this node"
 
-    Watcher(installer, say, wait, standby=standby).run()
-    agent.end()
-    if daemon_set and daemon_set.deleted(DELETION_SECONDS):
+    Watcher(installer, log, wait, standby_reason=standby_reason).run()
+    agent.resign()
+    if daemon_set and daemon_set.is_deleted(DELETION_WAIT_SECONDS):
         for notice in installer.uninstall().notices:
-            say(notice)
+            log(notice)
 
 
-def _own_object(word: str) -> tuple[Api, str, str]:
-    """Return the API as this pod's account may use it, and the DaemonSet's namespace and name. UsageError."""
-    namespace, _, name = word.partition("/")
+def _resolve_daemon_set(full_name: str) -> tuple[Api, str, str]:
+    """Return (in-cluster API client, namespace, name) for the value of --daemon-set.
+
+    Raises UsageError if the value is malformed or this process has no service account.
+    """
+    namespace, _, name = full_name.partition("/")
     if not namespace or not name:
-        raise UsageError(f"--daemon-set {word}: not a namespace and a name", hint="kube-system/meshnet-cni")
-    access = own_account()
-    if not access:
+        raise UsageError(
+            f"invalid --daemon-set {full_name}", hint="use NAMESPACE/NAME, such as kube-system/meshnet-cni"
+        )
+    account_dir = in_cluster_account_dir()
+    if not account_dir:
         raise UsageError("--daemon-set works only in a pod that has a service account")
-    return Api(access), namespace, name
+    return Api(account_dir), namespace, name
 
 
-class Taint:
-    """A taint that keeps pods off the node until it is ready; taken off once."""
+class TaintRemover:
+    """Removes the taint that keeps pods off the node until the plugin is ready. An empty ``key`` disables it."""
 
-    def __init__(self, key: str, node: str, places: Places, say: Callable[[str], None]) -> None:
-        self._key, self._node, self._places, self._say = key, node, places, say
-        self._said = ""
+    def __init__(self, key: str, node: str, paths: NodePaths, log: Callable[[str], None]) -> None:
+        self._key, self._node, self._paths, self._log = key, node, paths, log
+        self._last_problem = ""
 
-    def look(self) -> None:
-        if not self._key or why_not_ready(self._places):
+    def remove_if_ready(self) -> None:
+        """Remove the taint if the plugin is ready. A failure is logged, and retried on the next call."""
+        if not self._key or why_not_ready(self._paths):
             return
         try:
-            access = access_of(installed_config(self._places), self._places.root)
+            credentials = credentials_path(installed_config(self._paths), self._paths.root)
             with Deadline("removing the taint", 3.0):
-                removed = Api(access).untaint(self._node, self._key)
+                removed = Api(credentials).remove_taint(self._node, self._key)
             if removed:
-                self._say(f"the taint {self._key} is off {self._node}")
+                self._log(f"removed taint {self._key} from node {self._node}")
             self._key = ""
-        except MeshnetError as error:  # our entry may have been taken out since the node was ready
-            if error.message != self._said:
-                self._say(f"the taint {self._key} stays for now: {error.message}")
-            self._said = error.message
+        except MeshnetError as error:  # the plugin's entry may have been removed since the readiness check
+            if error.message != self._last_problem:
+                self._log(f"cannot remove taint {self._key}, will retry: {error.message}")
+            self._last_problem = error.message
 
 
 class Watcher:
-    """Looks, puts back, and backs off from somebody who rewrites again and again: two writers who insist would wear the
-    disk out and give every other pod the wrong chain. ``wait`` sleeps some seconds and says whether to go on.
-    ``standby`` returns why this process must not change the node's files now, or nothing."""
+    """Polls the node's CNI files and reinstalls the plugin when they change.
+
+    It backs off if another program keeps rewriting the configuration. Competing writers would wear out the disk and
+    give pods inconsistent plugin chains.
+
+    ``wait`` sleeps for the given number of seconds and returns False to stop. ``standby_reason`` returns why this
+    process must not change files now, or "" if it may.
+    """
 
     def __init__(
         self,
         installer: Installer,
-        say: Callable[[str], None],
+        log: Callable[[str], None],
         wait: Callable[[float], bool],
         clock: Callable[[], float] = time.monotonic,
-        standby: Callable[[], str] = lambda: "",
+        standby_reason: Callable[[], str] = lambda: "",
     ) -> None:
         self._installer = installer
-        self._say = say
+        self._log = log
         self._wait = wait
         self._clock = clock
-        self._standby = standby
-        self._seen: tuple[object, ...] | None = None
-        self._said = ""
-        self._back_off = 0.0
+        self._standby_reason = standby_reason
+        self._last_fingerprint: tuple[object, ...] | None = None
+        self._last_problem = ""
+        self._backoff = 0.0
         self._last_write: float | None = None
 
     def run(self) -> None:
-        """Until ``wait`` says no."""
+        """Poll until ``wait`` returns False."""
         while True:
-            self.look()
-            if not self._wait(PAUSE):
+            self.poll()
+            if not self._wait(POLL_SECONDS):
                 return
 
-    def look(self) -> bool:
-        """One look; whether everything is in place after it."""
+    def poll(self) -> bool:
+        """Reinstall the plugin if its files have changed. Return whether it is now known to be installed."""
         now = self._clock()
         try:
-            reason = self._standby()
+            reason = self._standby_reason()
         except OSError as error:
             reason = f"waiting: {error}"
         if reason:
-            self._tell(reason)
+            self._log_once(reason)
             return False
-        signature = self._installer.signature()
-        if signature == self._seen and not self._said:
+        fingerprint = self._installer.fingerprint()
+        if fingerprint == self._last_fingerprint and not self._last_problem:
             return True
-        if self._last_write is not None and now < self._last_write + self._back_off:
+        if self._last_write is not None and now < self._last_write + self._backoff:
             return False
         try:
-            wrote = bool(self._installer.install(partly=True).entry)
+            wrote = bool(self._installer.install(allow_partial=True).entry_steps)
         except MeshnetError as error:
-            self._tell(f"waiting: {error}")
-            self._seen = signature
+            self._log_once(f"waiting: {error}")
+            self._last_fingerprint = fingerprint
             return False
-        self._tell("")
+        self._log_once("")
         if wrote:
-            self._wrote(now)
-        # What was there before the look is what was looked at. Taken afterwards it could be of a file that its owner
-        # wrote in between, and nobody would look at that one; so after a write of ours there is another look.
-        self._seen = None if wrote else signature
+            self._record_write(now)
+        # Store the fingerprint from before the install: a newer one could hide a concurrent change by another program.
+        # After a write that fingerprint is stale, so clear it to force another check.
+        self._last_fingerprint = None if wrote else fingerprint
         return True
 
-    def _wrote(self, now: float) -> None:
-        """Twice as long a pause for each writing that comes soon after the one before."""
+    def _record_write(self, now: float) -> None:
+        """Record a write. Double the backoff if it came soon after the previous write, otherwise reset it."""
         if self._last_write is not None:
-            soon = now - self._last_write < 4 * max(self._back_off, PAUSE)
-            self._back_off = min(max(2 * self._back_off, PAUSE), LONGEST_BACK_OFF) if soon else 0.0
-            if self._back_off:
-                self._say(f"somebody rewrites the network's configuration: the next look in {self._back_off:g} s")
+            is_repeat = now - self._last_write < 4 * max(self._backoff, POLL_SECONDS)
+            self._backoff = min(max(2 * self._backoff, POLL_SECONDS), MAX_BACKOFF_SECONDS) if is_repeat else 0.0
+            if self._backoff:
+                self._log(f"another program keeps rewriting the CNI configuration; next check in {self._backoff:g} s")
         self._last_write = now
 
-    def _tell(self, said: str) -> None:
-        """Once, and again when it is another reason."""
-        if said and said != self._said:
-            self._say(said)
-        self._said = said
+    def _log_once(self, problem: str) -> None:
+        """Log a problem unless it repeats the previous one. Pass "" once the problem is resolved."""
+        if problem and problem != self._last_problem:
+            self._log(problem)
+        self._last_problem = problem

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlsplit
 
-from meshnet.cni.manifests import Cluster, manifests
+from meshnet.cni.manifests import ClusterOptions, install_manifests
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -205,7 +205,7 @@ def injected(name: str = "web", namespace: str = "shop", **annotations: str) -> 
 
 def role_of(account: str, **options: str) -> list[dict[str, Any]]:
     """The rules that the manifests give to a service account."""
-    objects = manifests(Cluster("meshnet:1", **options))  # type: ignore[arg-type]
+    objects = install_manifests(ClusterOptions("meshnet:1", **options))  # type: ignore[arg-type]
     roles = {(item["kind"], item["metadata"]["name"]): item for item in objects if "rules" in item}
     bindings = [item for item in objects if account in [subject["name"] for subject in item.get("subjects", [])]]
     return [rule for item in bindings for rule in roles[item["roleRef"]["kind"], item["roleRef"]["name"]]["rules"]]

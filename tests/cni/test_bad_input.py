@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from meshnet.cni import config as config_module
 from meshnet.cni import entry
-from meshnet.cni.protocol import SINCE, VERSIONS
+from meshnet.cni.protocol import MIN_VERSION_BY_VERB, SUPPORTED_VERSIONS
 from tests.cni.conftest import path_of
 from tests.cni.runner import MESHNET_CNI, start
 from tests.netns.snapshot import snapshot
@@ -69,7 +69,7 @@ def mostly(draw: st.DrawFn, good: st.SearchStrategy[Any], bad: st.SearchStrategy
 def documents(draw: st.DrawFn) -> Any:
     """A good configuration of which some keys are gone, and others hold anything."""
     found: dict[str, Any] = {
-        "cniVersion": draw(st.sampled_from(VERSIONS)),
+        "cniVersion": draw(st.sampled_from(SUPPORTED_VERSIONS)),
         "name": "net",
         "interception": {},
         "prevResult": {"cniVersion": "1.0.0", "ips": [{"address": "10.0.0.2/24"}]},
@@ -77,7 +77,7 @@ def documents(draw: st.DrawFn) -> Any:
     }
     kinds = {
         "interception": bodies,
-        "runtimeConfig": st.fixed_dictionaries({config_module.ANNOTATIONS: annotations}),
+        "runtimeConfig": st.fixed_dictionaries({config_module.ANNOTATIONS_CAPABILITY: annotations}),
         "kubernetes": st.fixed_dictionaries({"kubeconfig": st.sampled_from(["/nonexistent", "/etc/hostname", "/dev"])}),
     }
     if draw(st.integers(0, 3)) == 0:
@@ -101,7 +101,7 @@ texts = mostly(
 
 
 def environments(places: list[str]) -> st.SearchStrategy[dict[str, str]]:
-    verbs = mostly(st.sampled_from(("ADD", "CHECK", "DEL")), st.sampled_from((*SINCE, "add", "")))
+    verbs = mostly(st.sampled_from(("ADD", "CHECK", "DEL")), st.sampled_from((*MIN_VERSION_BY_VERB, "add", "")))
     return st.fixed_dictionaries(
         {
             "CNI_COMMAND": verbs,
@@ -116,7 +116,7 @@ def environments(places: list[str]) -> st.SearchStrategy[dict[str, str]]:
 @pytest.fixture
 def elsewhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """A configuration that names no file writes to the test's folder and not to the host's."""
-    monkeypatch.setattr(config_module, "STATE_FOLDER", str(tmp_path / "state"))
+    monkeypatch.setattr(config_module, "STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr(config_module, "LOG_FILE", str(tmp_path / "log"))
 
 
@@ -127,7 +127,7 @@ def judge(verb: str, code: int, answer: str, tally: Counter[tuple[str, int]]) ->
         return
     said = json.loads(answer)
     assert said["code"] in CODES, said
-    assert said["msg"] and said["cniVersion"] in VERSIONS
+    assert said["msg"] and said["cniVersion"] in SUPPORTED_VERSIONS
     assert "Traceback" not in answer
     tally[verb, said["code"]] += 1
 
@@ -151,7 +151,7 @@ def test_no_input_gets_past_the_protocol(
     @settings(max_examples=18_000, phases=PHASES)
     @given(environments(no_places(tmp_path)), texts)
     def examine(environment: dict[str, str], text: bytes) -> None:
-        judge(environment["CNI_COMMAND"], *entry.call(environment, lambda: text), tally)
+        judge(environment["CNI_COMMAND"], *entry.handle_request(environment, lambda: text), tally)
 
     tally: Counter[tuple[str, int]] = Counter()
     own = os.stat("/proc/thread-self/ns/net").st_ino
@@ -171,7 +171,7 @@ def test_no_input_touches_another_pod(
     @settings(max_examples=20 * settings().max_examples, phases=PHASES)
     @given(environments([path_of(named)]), texts)
     def examine(environment: dict[str, str], text: bytes) -> None:
-        judge(environment["CNI_COMMAND"], *entry.call(environment, lambda: text), tally)
+        judge(environment["CNI_COMMAND"], *entry.handle_request(environment, lambda: text), tally)
 
     tally: Counter[tuple[str, int]] = Counter()
     examine()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni.protocol import SINCE, VERSIONS
+from meshnet.cni.protocol import MIN_VERSION_BY_VERB, SUPPORTED_VERSIONS
 from tests.cni.conftest import path_of
 from tests.cni.runner import Refused, Runtime, call
 from tests.netns.commands import meshnet
@@ -41,7 +41,7 @@ def chain(first: str, version: str, folder: Path, kept: dict[str, str]) -> dict[
 
 
 def knows(version: str, verb: str) -> bool:
-    return VERSIONS.index(version) >= VERSIONS.index(SINCE[verb])
+    return SUPPORTED_VERSIONS.index(version) >= SUPPORTED_VERSIONS.index(MIN_VERSION_BY_VERB[verb])
 
 
 @pytest.fixture(params=["bridge", "ptp"])
@@ -50,7 +50,7 @@ def runtime(request: pytest.FixtureRequest, node: Namespace, tmp_path: Path, kep
     return Runtime(node, chain(request.param, "0.3.1", tmp_path, kept), portmap)
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", SUPPORTED_VERSIONS)
 def test_every_verb_that_a_version_has(runtime: Runtime, pod: Namespace, version: str, tmp_path: Path) -> None:
     runtime.network["cniVersion"] = version
     if version == "0.3.1":
@@ -80,8 +80,8 @@ def test_every_verb_that_a_version_has(runtime: Runtime, pod: Namespace, version
     runtime.delete("one", where)
 
 
-@pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.parametrize("verb", SINCE)
+@pytest.mark.parametrize("version", SUPPORTED_VERSIONS)
+@pytest.mark.parametrize("verb", MIN_VERSION_BY_VERB)
 def test_a_verb_that_a_version_lacks_is_refused(config: Callable[..., Any], verb: str, version: str) -> None:
     if knows(version, verb):
         return
@@ -90,10 +90,10 @@ def test_a_verb_that_a_version_lacks_is_refused(config: Callable[..., Any], verb
     assert (refused.value.code, refused.value.answer["cniVersion"]) == (1, version)
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", SUPPORTED_VERSIONS)
 def test_version(version: str) -> None:
     said = call("VERSION", "meshnet-cni", {"cniVersion": version})
-    assert said == {"cniVersion": version, "supportedVersions": list(VERSIONS)}
+    assert said == {"cniVersion": version, "supportedVersions": list(SUPPORTED_VERSIONS)}
 
 
 def test_gc_takes_what_is_not_listed_and_nothing_else(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni import entry
-from meshnet.cni.limits import MEMORY
+from meshnet.cni.limits import MAX_MEMORY_BYTES
 from tests.cni.api import injected
 from tests.cni.conftest import path_of
 from tests.cni.runner import MESHNET_CNI, Refused, call, start
@@ -82,13 +82,13 @@ def test_annotations_that_would_take_minutes(
 @pytest.fixture
 def quick(config: Made, pod: Namespace, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, Any]]:
     """Call the plugin in this process, with a deadline of a second."""
-    monkeypatch.setattr(entry, "SECONDS", 1.0)
+    monkeypatch.setattr(entry, "TIMEOUT_SECONDS", 1.0)
 
     def made(verb: str, variables: dict[str, str]) -> dict[str, Any]:
         for name, word in variables.items():
             monkeypatch.setenv(name, word)
         about = {"CNI_COMMAND": verb, "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": path_of(pod)}
-        answer: dict[str, Any] = json.loads(entry.call(about, json.dumps(config()).encode)[1])
+        answer: dict[str, Any] = json.loads(entry.handle_request(about, json.dumps(config()).encode)[1])
         return answer
 
     return made
@@ -127,7 +127,7 @@ def test_a_tool_that_wants_all_memory(config: Made, pod: Namespace, tmp_path: Pa
     done = subprocess.run(words, input=json.dumps(config()), capture_output=True, text=True, env=variables, check=True)
     answer, _, largest = done.stdout.strip().rpartition("\n")
     assert json.loads(answer)["code"] == 100
-    assert int(largest) * 1024 < MEMORY + (32 << 20)  # of the largest process, with its libraries
+    assert int(largest) * 1024 < MAX_MEMORY_BYTES + (32 << 20)  # of the largest process, with its libraries
 
 
 def test_what_a_tool_prints_is_only_in_the_log(config: Made, pod: Namespace, tmp_path: Path) -> None:
@@ -144,12 +144,12 @@ def test_a_name_server_that_never_answers(tmp_path: Path) -> None:
     (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\n" * 3 + "search a.example b.example c.example\n")
     program = (
         "import socket\n"
-        "from meshnet.cni.kubernetes import Access, Api\n"
+        "from meshnet.cni.kubernetes import Credentials, Api\n"
         "from meshnet.cni.limits import Deadline\n"
         "from meshnet.model.errors import CniError\n"
         "server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); server.bind(('127.0.0.1', 53))\n"
         "try:\n"
-        "    with Deadline('ADD', 0.5): Api(Access('https://api.example')).pod('shop', 'web')\n"
+        "    with Deadline('ADD', 0.5): Api(Credentials('https://api.example')).pod('shop', 'web')\n"
         "except CniError as error: print(error.code, error.detail)\n"
     )
     script = f'ip link set lo up && mount --bind {tmp_path}/resolv.conf /etc/resolv.conf && exec "$@"'

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni.manifests import AGENT
-from meshnet.cni.repair import LABEL
-from meshnet.cni.sandboxes import RESULTS
+from meshnet.cni.manifests import AGENT_ACCOUNT
+from meshnet.cni.repair import UNCAPTURED_LABEL
+from meshnet.cni.sandboxes import RESULT_CACHE_DIR
 from meshnet.kernel.netns import namespace_ref, open_namespace
 from tests.cni.api import TOKEN, FakeApi, injected, role_of
 from tests.cni.conftest import path_of
@@ -49,7 +49,7 @@ class Node:
         (folder / "run").mkdir()
         (folder / "run" / "netns").symlink_to("/run/netns")
         (folder / "net.d").mkdir()
-        self.results = folder / RESULTS.lstrip("/")
+        self.results = folder / RESULT_CACHE_DIR.lstrip("/")
         self.results.mkdir(parents=True)
         kubeconfig = json.loads(Path(api.kubeconfig(folder)).read_text())
         kubeconfig["users"][0]["user"]["tokenFile"] = "token"
@@ -69,7 +69,7 @@ class Node:
 
     def repair(self, policy: str, code: int, *more: str) -> dict[str, str]:
         """Return the state of each pod, from the metrics. The agent may do what its policy needs."""
-        self._api.role = role_of(AGENT, repair=policy)
+        self._api.role = role_of(AGENT_ACCOUNT, repair=policy)
         words = ("cni", "repair", "--node", "here", "--policy", policy, "--networks", "/net.d", *more)
         answer = meshnet(*words, "--root", str(self.folder))
         assert answer.code == code, answer.err
@@ -104,7 +104,7 @@ def test_each_policy_does_what_it_says(api: FakeApi, pods: Node, config: Callabl
     assert pods.repair("report", 1) == {"fine": "captured", "gone": "unknown", "missed": "drifted"}
     assert (snapshot(missed), snapshot(fine)) == before
     assert pods.repair("label", 1)["missed"] == "labelled"
-    assert api.pods["shop/missed"]["metadata"]["labels"] == {LABEL: "true"}
+    assert api.pods["shop/missed"]["metadata"]["labels"] == {UNCAPTURED_LABEL: "true"}
     del api.pods["shop/gone"]
     assert pods.repair("apply", 0) == {"fine": "captured", "missed": "repaired"}
     assert snapshot(missed) == snapshot(fine) == before[1]

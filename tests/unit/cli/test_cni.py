@@ -11,8 +11,8 @@ import pytest
 
 from meshnet.cni import node as on_this_node
 from meshnet.cni import watcher
-from meshnet.cni.kubernetes import Access
-from meshnet.cni.manifests import AGENT
+from meshnet.cni.kubernetes import Credentials
+from meshnet.cni.manifests import AGENT_ACCOUNT
 from tests.cni.api import TOKEN, FakeApi, role_of
 from tests.unit.cli.commands import data
 from tests.unit.cni.nodes import LIST, Node
@@ -29,7 +29,7 @@ def node(tmp_path: Path) -> Node:
 
 @pytest.fixture
 def on_node(called: Any, node: Node, monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[int, str, str]]:
-    monkeypatch.setattr("meshnet.cni.installer.RUNTIME_SECONDS", 0)  # no runtime reads these networks
+    monkeypatch.setattr("meshnet.cni.installer.RUNTIME_RELOAD_SECONDS", 0)  # no runtime reads these networks
 
     def run(verb: str, *words: str) -> tuple[int, str, str]:
         found: tuple[int, str, str] = called("cni", verb, "--root", str(node.root), *words)
@@ -44,7 +44,7 @@ def test_install_twice_and_uninstall_once(on_node: Any, node: Node) -> None:
     assert on_node("install")[:2] == (0, "nothing to do: already as it should be\n")
     assert node.types("10-a.conflist") == ["bridge", "meshnet-cni"]
     assert on_node("uninstall")[:2] == (0, "uninstalled\n")
-    assert (node.networks / "10-a.conflist").read_text() == LIST
+    assert (node.conf_dir / "10-a.conflist").read_text() == LIST
 
 
 def test_a_dry_run_shows_the_difference_and_changes_nothing(on_node: Any, node: Node) -> None:
@@ -131,7 +131,7 @@ def test_what_install_does_not_take(on_node: Any, words: tuple[str, ...]) -> Non
 def test_watch_installs_until_a_signal(on_node: Any, node: Node, monkeypatch: pytest.MonkeyPatch, ending: int) -> None:
     node.put("10-a.conflist", LIST)
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
-    monkeypatch.setattr(watcher.Taint, "look", lambda _: os.kill(os.getpid(), ending))
+    monkeypatch.setattr(watcher.TaintRemover, "look", lambda _: os.kill(os.getpid(), ending))
     try:
         assert on_node("watch")[0] == 0
     finally:
@@ -167,7 +167,7 @@ def test_an_agent_uninstalls_if_its_daemon_set_was_deleted(
     monkeypatch.setattr(watcher, "PluginAccount", NoTokens)
     monkeypatch.setattr(watcher.DaemonSet, "start", lambda _: None)
     monkeypatch.setattr(watcher.DaemonSet, "deleted", lambda *_: ended and deleted)
-    monkeypatch.setattr(watcher.Taint, "look", end)
+    monkeypatch.setattr(watcher.TaintRemover, "look", end)
     before = signal.getsignal(signal.SIGTERM)
     try:
         assert on_node("watch", "--daemon-set", "a/b")[0] == 0
@@ -183,19 +183,19 @@ def test_the_plugin_gets_tokens_of_an_account_of_its_own(
     node.put("10-a.conflist", LIST)
     (tmp_path / "ca.crt").write_text("authority")
     api = FakeApi()
-    api.role = role_of(AGENT)
+    api.role = role_of(AGENT_ACCOUNT)
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.96.0.1")
-    monkeypatch.setattr(watcher, "own_account", lambda: Access(api.url, token=TOKEN))
+    monkeypatch.setattr(watcher, "own_account", lambda: Credentials(api.url, token=TOKEN))
     monkeypatch.setattr(watcher.DaemonSet, "start", lambda _: None)
     monkeypatch.setattr("meshnet.cni.plugin_account.SERVICE_ACCOUNT", str(tmp_path))
-    monkeypatch.setattr(watcher.Taint, "look", lambda _: os.kill(os.getpid(), signal.SIGTERM))
+    monkeypatch.setattr(watcher.TaintRemover, "look", lambda _: os.kill(os.getpid(), signal.SIGTERM))
     before = signal.getsignal(signal.SIGTERM)
     try:
         assert on_node("watch", "--daemon-set", "kube-system/meshnet-cni")[0] == 0
     finally:
         signal.signal(signal.SIGTERM, before)
         api.close()
-    written = json.loads((node.networks / "meshnet-cni.kubeconfig").read_text())
+    written = json.loads((node.conf_dir / "meshnet-cni.kubeconfig").read_text())
     assert written["users"][0]["user"] == {"token": "meshnet-cni-1"}
 
 

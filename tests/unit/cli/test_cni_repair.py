@@ -11,7 +11,7 @@ import pytest
 
 from meshnet.cni import repair as repairing
 from meshnet.cni.node import installed_config
-from meshnet.cni.repair import Checked
+from meshnet.cni.repair import PodReport
 from meshnet.model.errors import CniError, ToolError
 from tests.unit.cli.commands import data
 from tests.unit.cni.nodes import LIST, Node
@@ -44,10 +44,10 @@ class Look:
 
     def __init__(self) -> None:
         self.calls: list[tuple[Any, ...]] = []
-        self.found: list[Checked] = [Checked("shop", "a", "captured")]
+        self.found: list[PodReport] = [PodReport("shop", "a", "captured")]
         self.error: CniError | None = None
 
-    def __call__(self, api: Any, config: Any, node: str, policy: str, root: str, evictions: Any) -> list[Checked]:
+    def __call__(self, api: Any, config: Any, node: str, policy: str, root: str, evictions: Any) -> list[PodReport]:
         self.calls.append((api._given, config.network, node, policy, evictions))
         if self.error is not None:
             raise self.error
@@ -62,7 +62,7 @@ def look(monkeypatch: pytest.MonkeyPatch) -> Look:
 
 
 def test_metrics_go_to_standard_output_and_words_to_standard_error(repair: Called, node: Node, look: Look) -> None:
-    look.found += [Checked("shop", "b", "repaired", "2 differences")]
+    look.found += [PodReport("shop", "b", "repaired", "2 differences")]
     code, out, err = repair("--policy", "apply")
     assert (code, look.calls[0][:4]) == (0, (f"{node.root}/kubeconfig", "n", "here", "apply"))
     assert 'pod="b",state="repaired"} 1' in out
@@ -78,7 +78,7 @@ def test_the_same_as_json(repair: Called, look: Look) -> None:
 
 @pytest.mark.parametrize("state", ["drifted", "labelled", "deleted", "unknown"])
 def test_the_answer_is_negative_while_a_pod_is_not_intercepted(repair: Called, look: Look, state: Any) -> None:
-    look.found += [Checked("shop", "b", state, "why")]
+    look.found += [PodReport("shop", "b", state, "why")]
     assert repair()[0] == 1
 
 

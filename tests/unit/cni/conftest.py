@@ -23,4 +23,4 @@ def api() -> Iterator[FakeApi]:
 @pytest.fixture(autouse=True)
 def _no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """No runtime reads the networks of these tests."""
-    monkeypatch.setattr(installer, "RUNTIME_SECONDS", 0)
+    monkeypatch.setattr(installer, "RUNTIME_RELOAD_SECONDS", 0)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
-from meshnet.cni.installer import Desired, Installer
-from meshnet.cni.places import Places
+from meshnet.cni.installer import DesiredState, Installer
+from meshnet.cni.places import NodePaths
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -17,26 +17,26 @@ LIST = '{"cniVersion": "0.4.0", "name": "n", "plugins": [\n  {"type": "bridge"}\
 class Node:
     def __init__(self, folder: Path, **more: Any) -> None:
         self.root = folder / "node"
-        self.networks = self.root / "etc/cni/net.d"
-        self.binaries = self.root / "opt/cni/bin"
-        self.networks.mkdir(parents=True)
+        self.conf_dir = self.root / "etc/cni/net.d"
+        self.bin_dir = self.root / "opt/cni/bin"
+        self.conf_dir.mkdir(parents=True)
         if "packed" not in more:
-            self.binaries.mkdir(parents=True)
-            (self.binaries / "meshnet-cni").write_text("the plugin")
+            self.bin_dir.mkdir(parents=True)
+            (self.bin_dir / "meshnet-cni").write_text("the plugin")
         self.said: list[str] = []
-        self.places = Places(root=str(self.root), network=more.pop("network", ""), **more.pop("folders", {}))
+        self.paths = NodePaths(root=str(self.root), network=more.pop("network", ""), **more.pop("folders", {}))
         self.installer = Installer(
-            Desired(**{"places": self.places, "entry": {"interception": {}}} | more), self.said.append
+            DesiredState(**{"places": self.paths, "entry": {"interception": {}}} | more), self.said.append
         )
 
     def put(self, name: str, text: str) -> Path:
-        path = self.networks / name
+        path = self.conf_dir / name
         path.write_text(text)
         return path
 
     def content(self) -> dict[str, bytes]:
         """The files with networks."""
-        return {path.name: path.read_bytes() for path in self.networks.iterdir()}
+        return {path.name: path.read_bytes() for path in self.conf_dir.iterdir()}
 
     def types(self, name: str) -> list[str]:
-        return [plugin["type"] for plugin in json.loads((self.networks / name).read_text())["plugins"]]
+        return [plugin["type"] for plugin in json.loads((self.conf_dir / name).read_text())["plugins"]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from meshnet.cni.protocol import UNKNOWN_CONTAINER
-from meshnet.cni.refusals import refusal_of
+from meshnet.cni.refusals import to_cni_error
 from meshnet.kernel.netns import NamespaceRef
 from meshnet.model.errors import CniError, MeshnetError
 from meshnet.model.plan import ChangeSet, Receipt
@@ -28,14 +28,14 @@ class FakeSession:
         return ChangeSet((), (*missing, *self._pod.drift))
 
     def apply(self, spec: Spec) -> Receipt:
-        if self._pod.refusal is not None:
-            raise self._pod.refusal
+        if self._pod.error is not None:
+            raise self._pod.error
         self._pod.rules = [spec.name]
         return Receipt(self.backend, ChangeSet((), (f"+ rules of {spec.name}",)), ("a notice",))
 
     def remove(self) -> Receipt:
-        if self._pod.refusal is not None:
-            raise self._pod.refusal
+        if self._pod.error is not None:
+            raise self._pod.error
         gone, self._pod.rules = self._pod.rules, []
         return Receipt(self.backend, ChangeSet((), tuple(f"- rules of {name}" for name in gone)))
 
@@ -52,7 +52,7 @@ class FakePod:
         self.rules: list[str] = []
         self.drift: tuple[str, ...] = ()
         self.backends: list[str] = []
-        self.refusal: MeshnetError | None = None
+        self.error: MeshnetError | None = None
         self.is_current = self.is_initial = False
 
     def __enter__(self) -> FakePod:
@@ -86,4 +86,4 @@ class Pods:
         try:
             return work(FakeSession(pod))
         except MeshnetError as error:
-            raise refusal_of(error) from None
+            raise to_cni_error(error) from None

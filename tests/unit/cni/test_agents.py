@@ -5,7 +5,7 @@ import subprocess
 import sys
 from typing import TYPE_CHECKING
 
-from meshnet.cni.agents import AGENT, Agent, agent_running
+from meshnet.cni.agents import LEADER_FILE, Agent, is_agent_running
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -14,44 +14,44 @@ if TYPE_CHECKING:
 def test_the_agent_that_started_last_is_in_charge_until_it_ends(tmp_path: Path) -> None:
     folder = str(tmp_path)
     old, new = Agent(folder), Agent(folder)
-    assert not agent_running(folder)
-    assert old.in_charge() and old.in_charge()
-    assert agent_running(folder)
+    assert not is_agent_running(folder)
+    assert old.try_to_lead() and old.try_to_lead()
+    assert is_agent_running(folder)
     for _ in range(2):
-        assert new.in_charge()
-        assert not old.in_charge()
-    new.end()
-    assert not agent_running(folder)
-    assert old.in_charge()
-    old.end()
-    old.end()
-    assert os.listdir(folder) == [AGENT]
+        assert new.try_to_lead()
+        assert not old.try_to_lead()
+    new.resign()
+    assert not is_agent_running(folder)
+    assert old.try_to_lead()
+    old.resign()
+    old.resign()
+    assert os.listdir(folder) == [LEADER_FILE]
 
 
 def test_an_agent_that_was_killed_is_not_running(tmp_path: Path) -> None:
     code = "import sys; from meshnet.cni.agents import Agent; Agent(sys.argv[1]).in_charge(); print(); input()"
     argv = (sys.executable, "-c", code, str(tmp_path))
     old = Agent(str(tmp_path))
-    assert old.in_charge()
+    assert old.try_to_lead()
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
         child.stdout.readline()
-        assert not old.in_charge()
+        assert not old.try_to_lead()
         child.kill()
         child.wait()
-        assert not agent_running(str(tmp_path))
-        assert old.in_charge()
+        assert not is_agent_running(str(tmp_path))
+        assert old.try_to_lead()
 
 
 def test_a_node_without_a_folder_for_networks(tmp_path: Path) -> None:
     folder = tmp_path / "net.d"
     agent = Agent(str(folder))
-    assert agent.in_charge()
-    assert not agent_running(str(folder))
+    assert agent.try_to_lead()
+    assert not is_agent_running(str(folder))
     folder.mkdir()
-    assert agent.in_charge()
-    assert agent_running(str(folder))
-    (folder / AGENT).unlink()
-    assert agent.in_charge()
-    assert agent_running(str(folder))
-    agent.end()
+    assert agent.try_to_lead()
+    assert is_agent_running(str(folder))
+    (folder / LEADER_FILE).unlink()
+    assert agent.try_to_lead()
+    assert is_agent_running(str(folder))
+    agent.resign()

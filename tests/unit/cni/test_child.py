@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.cni import child
-from meshnet.cni.child import in_child
+from meshnet.cni.child import run_in_child
 from meshnet.cni.limits import Deadline
 from meshnet.model.errors import CniError, ToolError
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 def test_its_lines_come_back() -> None:
     parent = str(os.getpid())
-    lines = in_child("work", lambda: ["a", "b\n", "ä" * 100_000, str(os.getppid()), str(os.getpid())])
+    lines = run_in_child("work", lambda: ["a", "b\n", "ä" * 100_000, str(os.getppid()), str(os.getpid())])
     assert lines[:4] == ["a", "b\n", "ä" * 100_000, parent]
     assert lines[4] != parent
 
@@ -30,7 +30,7 @@ def fail() -> list[str]:
 
 def test_its_error_comes_back() -> None:
     with pytest.raises(CniError) as refused:
-        in_child("work", fail)
+        run_in_child("work", fail)
     assert (refused.value.code, refused.value.message, refused.value.log) == (100, "refused", "said")
 
 
@@ -53,9 +53,9 @@ def die() -> list[str]:
     [(wait, 11, "work took longer than 0.1 s"), (use_memory, 100, "memory"), (die, 11, "work ended with -9")],
 )
 def test_it_is_limited(work: Callable[[], list[str]], code: int, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(child, "SECONDS", 0.1)
+    monkeypatch.setattr(child, "DEFAULT_TIMEOUT_SECONDS", 0.1)
     with pytest.raises(CniError, match=message) as refused:
-        in_child("work", work)
+        run_in_child("work", work)
     assert refused.value.code == code
 
 
@@ -67,5 +67,5 @@ def test_it_has_the_deadline_of_its_parent_and_time_to_undo_its_work() -> None:
             time.sleep(0.2)
         return []
 
-    with pytest.raises(CniError, match=r"work took longer than 0\.\d+ s"), Deadline("ADD", 0.2, extra=1):
-        in_child("work", undo)
+    with pytest.raises(CniError, match=r"work took longer than 0\.\d+ s"), Deadline("ADD", 0.2, grace_seconds=1):
+        run_in_child("work", undo)

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni import cleanup
-from meshnet.cni.attachments import Attachment, Attachments
-from meshnet.cni.config import read_config
-from meshnet.cni.journal import Journal
+from meshnet.cni.attachments import Attachment, AttachmentStore
+from meshnet.cni.config import parse_config
+from meshnet.cni.journal import Logger
 from meshnet.model.errors import CniError, HostNamespaceError, ToolError
 from tests.unit.cni.pods import FakePod, Pods
 
@@ -23,21 +23,21 @@ class Node:
     def __init__(self, folder: Path) -> None:
         self.pods = Pods()
         self._folder = folder
-        self.attachments = Attachments(str(folder / "state"))
+        self.attachments = AttachmentStore(str(folder / "state"))
 
     def add(self, container: str, network: str = "net") -> FakePod:
         path = f"/{container}"
         pod: FakePod = self.pods.by_path.get(path) or self.pods.add(path)
         pod.rules = ["web"]
-        self.attachments.keep(Attachment(network, container, "eth0", path, pod.device, pod.inode))
+        self.attachments.save(Attachment(network, container, "eth0", path, pod.device, pod.inode))
         return pod
 
     def collect(self, *valid: str, **more: Any) -> None:
         listed = [{"containerID": name, "ifname": "eth0"} for name in valid]
         plain = {"cniVersion": "1.1.0", "name": "net", "interception": {}, "removeRulesOnDelete": True}
-        raw = plain | {"stateDir": self.attachments.folder, "cni.dev/valid-attachments": listed} | more
+        raw = plain | {"stateDir": self.attachments.directory, "cni.dev/valid-attachments": listed} | more
         raw = {key: word for key, word in raw.items() if word is not ...}
-        cleanup.collect(read_config("GC", raw), Journal("", "debug", str(self._folder / "log")))
+        cleanup.collect_garbage(parse_config("GC", raw), Logger("", "debug", str(self._folder / "log")))
 
     @property
     def containers(self) -> list[str]:
@@ -69,7 +69,7 @@ def test_rules_are_removed_if_the_configuration_says_so(node: Node) -> None:
 
 def test_it_goes_on_after_a_failure_and_doesn_t_repeat_it(node: Node) -> None:
     first, second = node.add("a"), node.add("b")
-    first.refusal = ToolError("no", detail="root:$6$secret:19000")
+    first.error = ToolError("no", detail="root:$6$secret:19000")
     with pytest.raises(CniError) as refused:
         node.collect()
     assert (refused.value.code, refused.value.detail) == (100, "a eth0: no")

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from meshnet.cni.config import ANNOTATIONS, read_config, read_object
+from meshnet.cni.config import ANNOTATIONS_CAPABILITY, decode_config, parse_config
 from meshnet.model.errors import CniError
 
 GOOD: dict[str, Any] = {"cniVersion": "1.1.0", "name": "net", "interception": {}}
@@ -12,7 +12,7 @@ GOOD: dict[str, Any] = {"cniVersion": "1.1.0", "name": "net", "interception": {}
 
 def refused(verb: str, raw: dict[str, Any]) -> CniError:
     with pytest.raises(CniError) as error:
-        read_config(verb, raw)
+        parse_config(verb, raw)
     return error.value
 
 
@@ -49,8 +49,8 @@ def test_what_is_wrong_has_its_code(change: dict[str, Any], code: int) -> None:
 
 
 def test_a_backend_can_be_named() -> None:
-    assert read_config("ADD", GOOD).backend == "auto"
-    assert read_config("ADD", GOOD | {"backend": "nftables"}).backend == "nftables"
+    assert parse_config("ADD", GOOD).backend == "auto"
+    assert parse_config("ADD", GOOD | {"backend": "nftables"}).backend == "nftables"
     assert refused("ADD", GOOD | {"backend": "nft"}).message == (
         "invalid backend nft: use auto, nftables, iptables-nft, iptables-legacy"
     )
@@ -58,7 +58,7 @@ def test_a_backend_can_be_named() -> None:
 
 def test_others_keys_are_theirs() -> None:
     raw = GOOD | {"type": "meshnet-cni", "ipam": {}, "dns": {}, "bridge": "cni0", "mtu": 1500, "x-note": "y"}
-    assert read_config("ADD", raw).network == "net"
+    assert parse_config("ADD", raw).network == "net"
 
 
 @pytest.mark.parametrize(
@@ -68,28 +68,28 @@ def test_others_keys_are_theirs() -> None:
     + [GOOD | {"removeRulesOnDelete": "yes"}],
 )
 def test_del_takes_half_a_configuration(raw: dict[str, Any]) -> None:
-    assert read_config("DEL", raw).complaint is not None
+    assert parse_config("DEL", raw).error is not None
 
 
 @pytest.mark.parametrize(
     "more",
     [
-        {"runtimeConfig": {ANNOTATIONS: {"a": "b"}}},
-        {"args": {ANNOTATIONS: {"a": "b"}}},
-        {"args": {"cni": {ANNOTATIONS: {"a": "b"}}}},
+        {"runtimeConfig": {ANNOTATIONS_CAPABILITY: {"a": "b"}}},
+        {"args": {ANNOTATIONS_CAPABILITY: {"a": "b"}}},
+        {"args": {"cni": {ANNOTATIONS_CAPABILITY: {"a": "b"}}}},
     ],
 )
 def test_where_annotations_are(more: dict[str, Any]) -> None:
-    assert read_config("ADD", GOOD | more).annotations == {"a": "b"}
+    assert parse_config("ADD", GOOD | more).annotations == {"a": "b"}
 
 
 def test_a_capability_without_annotations_means_none_and_no_capability_means_unknown() -> None:
-    assert read_config("ADD", GOOD | {"capabilities": {ANNOTATIONS: True}}).annotations == {}
-    assert read_config("ADD", GOOD).annotations is None
+    assert parse_config("ADD", GOOD | {"capabilities": {ANNOTATIONS_CAPABILITY: True}}).annotations == {}
+    assert parse_config("ADD", GOOD).annotations is None
 
 
 @pytest.mark.parametrize("text", [b"", b"[1]", b"7", b"null", b"{", b"\xff", b'"x"'])
 def test_what_is_no_object(text: bytes) -> None:
     with pytest.raises(CniError) as error:
-        read_object(text)
+        decode_config(text)
     assert error.value.code == 6

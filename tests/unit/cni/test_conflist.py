@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.cni.conflist import entry_of, list_of, members, plain_of, with_entry, without_entry
+from meshnet.cni.conflist import add_entry, find_entry, parse_members, remove_entry, unwrap_list, wrap_in_list
 from meshnet.model.errors import NotReady
 from tests import conformance
 
@@ -40,7 +40,7 @@ def test_every_file_has_its_place_in_the_table() -> None:
 @pytest.mark.parametrize("name", LISTS)
 def test_a_list_gets_our_entry_last_and_keeps_all_else(name: str) -> None:
     text = text_of(name)
-    new = with_entry(text, ENTRY)
+    new = add_entry(text, ENTRY)
     before, after = json.loads(text), json.loads(new)
     assert after["plugins"] == [*before["plugins"], ENTRY]
     assert list(after) == (list(before) if "cniVersion" in before else ["cniVersion", *before])
@@ -48,31 +48,31 @@ def test_a_list_gets_our_entry_last_and_keeps_all_else(name: str) -> None:
         key: before[key] for key in before if key != "plugins"
     }
     assert after["cniVersion"] == before.get("cniVersion", "0.3.1")
-    assert with_entry(with_entry(new, ENTRY), ENTRY) == new
-    assert entry_of(new) == ENTRY and entry_of(text) is None
-    changed = with_entry(new, {**ENTRY, "logLevel": "debug"})
+    assert add_entry(add_entry(new, ENTRY), ENTRY) == new
+    assert find_entry(new) == ENTRY and find_entry(text) is None
+    changed = add_entry(new, {**ENTRY, "logLevel": "debug"})
     assert len(json.loads(changed)["plugins"]) == len(after["plugins"])
     for written in (new, changed):
-        assert without_entry(written) == text
-    assert without_entry(text) == text
+        assert remove_entry(written) == text
+    assert remove_entry(text) == text
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("name", PLAIN)
 def test_a_plain_configuration_becomes_a_list(name: str) -> None:
     text = text_of(name)
-    new = list_of(text, ENTRY)
+    new = wrap_in_list(text, ENTRY)
     before, after = json.loads(text), json.loads(new)
     assert after["plugins"] == [before, ENTRY]
     assert (after["name"], after["cniVersion"]) == (before["name"], before.get("cniVersion", "0.3.1"))
-    assert plain_of(new) == text.strip()
-    assert entry_of(new) == ENTRY
+    assert unwrap_list(new) == text.strip()
+    assert find_entry(new) == ENTRY
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("name", REFUSED)
 def test_what_is_broken_is_refused_in_words(name: str) -> None:
-    for change in (with_entry, list_of) if not name.endswith(".conflist") else (with_entry,):
+    for change in (add_entry, wrap_in_list) if not name.endswith(".conflist") else (add_entry,):
         with pytest.raises(NotReady) as refused:
             change(text_of(name), ENTRY)
     assert REFUSED[name] in str(refused.value)
@@ -84,7 +84,7 @@ def test_half_a_file_is_refused_wherever_it_ends(name: str) -> None:
     text = text_of(name).strip()
     for end in range(0, len(text) - 1, 3):
         with pytest.raises(NotReady):
-            (with_entry if name.endswith(".conflist") else list_of)(text[:end], ENTRY)
+            (add_entry if name.endswith(".conflist") else wrap_in_list)(text[:end], ENTRY)
 
 
 @pytest.mark.parametrize(
@@ -103,19 +103,19 @@ def test_half_a_file_is_refused_wherever_it_ends(name: str) -> None:
 )
 def test_what_no_runtime_or_no_chain_would_take(text: str) -> None:
     with pytest.raises(NotReady):
-        with_entry(text, ENTRY)
+        add_entry(text, ENTRY)
 
 
 def test_several_entries_of_ours_are_cut_whatever_separates_them() -> None:
     ours = '{"type": "meshnet-cni"}'
     text = f'{{"name": "a", "plugins": [{ours}  ,\n\n   {ours},{{"type": "bridge"}} , {ours},   {ours}]}}'
-    assert without_entry(text) == '{"name": "a", "plugins": [{"type": "bridge"}]}'
+    assert remove_entry(text) == '{"name": "a", "plugins": [{"type": "bridge"}]}'
 
 
 def test_an_entry_of_ours_in_the_middle_is_put_last() -> None:
     chain = '{"type":"meshnet-cni"},{"type":"a"},{"type":"meshnet-cni"},{"type":"b"}'
     text = f'{{"cniVersion":"1.0.0","name":"n","plugins":[{chain}]}}'
-    types = [plugin["type"] for plugin in json.loads(with_entry(text, ENTRY))["plugins"]]
+    types = [plugin["type"] for plugin in json.loads(add_entry(text, ENTRY))["plugins"]]
     assert types == ["a", "b", "meshnet-cni"]
 
 
@@ -143,7 +143,7 @@ def test_any_list_is_given_back_byte_by_byte(
     more = {key: item for key, item in more.items() if key != "cniVersion"}
     document = {**more, "name": "n", "plugins": chain} | ({} if old else {"cniVersion": "1.0.0"})
     text = json.dumps(document, indent=indent, separators=marks, ensure_ascii=False) + "\n"
-    new = with_entry(text, ENTRY)
-    assert without_entry(new) == text
+    new = add_entry(text, ENTRY)
+    assert remove_entry(new) == text
     assert json.loads(new)["plugins"] == [*chain, ENTRY]
-    assert members(text).keys() == document.keys()
+    assert parse_members(text).keys() == document.keys()

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni import daemon_set
-from meshnet.cni.daemon_set import DaemonSet
+from meshnet.cni.daemon_set import DaemonSetWatch
 from meshnet.model.errors import ApiError
 
 if TYPE_CHECKING:
@@ -44,9 +44,9 @@ class StubApi:
         return found
 
 
-def watched(lists: list[Any], watches: list[list[Any]]) -> tuple[DaemonSet, StubApi, list[str]]:
+def watched(lists: list[Any], watches: list[list[Any]]) -> tuple[DaemonSetWatch, StubApi, list[str]]:
     api, said = StubApi(lists, watches), list[str]()
-    return DaemonSet(api, "kube-system", "agent", said.append), api, said  # type: ignore[arg-type]
+    return DaemonSetWatch(api, "kube-system", "agent", said.append), api, said  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -63,21 +63,21 @@ def watched(lists: list[Any], watches: list[list[Any]]) -> tuple[DaemonSet, Stub
 def test_what_the_api_server_reports(events: list[Any], deleted: bool) -> None:
     watch, api, _ = watched([HERE], [events])
     watch.watch()
-    assert watch.deleted() is deleted
+    assert watch.is_deleted() is deleted
     assert api.paths[1] == f"{api.paths[0]}&resourceVersion=7"
 
 
 def test_a_deletion_between_two_watches() -> None:
     watch, _, _ = watched([HERE, GONE], [[], []])
     watch.watch()
-    assert not watch.deleted()
+    assert not watch.is_deleted()
     watch.watch()
-    assert watch.deleted()
+    assert watch.is_deleted()
 
 
 def test_a_name_that_never_existed_is_not_deleted() -> None:
     watch, _, _ = watched([GONE], [[event("MODIFIED")]])
-    assert not watch.deleted()
+    assert not watch.is_deleted()
 
 
 def eventually(check: Callable[[], bool]) -> None:
@@ -88,10 +88,10 @@ def eventually(check: Callable[[], bool]) -> None:
 
 
 def test_the_deletion_is_remembered_when_the_account_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(daemon_set, "PAUSE", 0.01)
+    monkeypatch.setattr(daemon_set, "RETRY_SECONDS", 0.01)
     watch, api, said = watched([OSError("refused"), OSError("refused"), HERE], [[event("DELETED")]])
     watch.start()
-    assert watch.deleted(20)
+    assert watch.is_deleted(20)
     eventually(lambda: not api.lists and len(api.paths) > 5)
-    assert watch.deleted()
+    assert watch.is_deleted()
     assert [line.rpartition(": ")[2] for line in said] == ["refused"]

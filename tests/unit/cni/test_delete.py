@@ -12,9 +12,9 @@ import pytest
 from meshnet.cni import cleanup
 from meshnet.cni import config as config_module
 from meshnet.cni import delete as module
-from meshnet.cni.attachments import Attachment, Attachments
+from meshnet.cni.attachments import Attachment, AttachmentStore
 from meshnet.cni.delete import delete
-from meshnet.cni.journal import Journal
+from meshnet.cni.journal import Logger
 from meshnet.kernel.run import run
 from meshnet.model.errors import CniError, HostNamespaceError, ToolError
 from tests.unit.cni.pods import Pods
@@ -29,7 +29,7 @@ class Node:
     """A pod with rules and its attachments, and a log."""
 
     def __init__(self, folder: Path, pods: Pods) -> None:
-        self.attachments = Attachments(str(folder / "state"))
+        self.attachments = AttachmentStore(str(folder / "state"))
         self.pod = pods.add("/one")
         self.pod.rules = ["web"]
         self._log = folder / "log"
@@ -41,7 +41,7 @@ class Node:
             "logFile": str(self._log),
         }
         for network in ("net", "second"):
-            self.attachments.keep(Attachment(network, "one", "eth0", "/one", self.pod.device, self.pod.inode))
+            self.attachments.save(Attachment(network, "one", "eth0", "/one", self.pod.device, self.pod.inode))
 
     def delete(self, **more: Any) -> None:
         text = json.dumps({key: word for key, word in (self.config | more).items() if word is not ...})
@@ -61,7 +61,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
     pods = Pods()
     monkeypatch.setattr(cleanup, "open_pod", pods.open)
     monkeypatch.setattr(cleanup, "visit", pods.visit)
-    monkeypatch.setattr(config_module, "STATE_FOLDER", str(tmp_path / "state"))
+    monkeypatch.setattr(config_module, "STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr(config_module, "LOG_FILE", str(tmp_path / "log"))
     return Node(tmp_path, pods)
 
@@ -107,7 +107,7 @@ def test_a_bug_is_only_logged(node: Node, monkeypatch: pytest.MonkeyPatch, broke
     def fail(*_: object) -> None:
         raise broken
 
-    monkeypatch.setattr(Attachments, "drop", fail)
+    monkeypatch.setattr(AttachmentStore, "drop", fail)
     node.delete()
     assert "error: DEL net: one: " in node.log
 
@@ -117,7 +117,7 @@ def test_a_configuration_without_an_end(node: Node, monkeypatch: pytest.MonkeyPa
         time.sleep(30)
         return b""
 
-    monkeypatch.setattr(module, "SECONDS", 0.1)
+    monkeypatch.setattr(module, "TIMEOUT_SECONDS", 0.1)
     delete(ENVIRONMENT, read)
 
 
@@ -126,9 +126,9 @@ def test_a_log_that_can_t_be_written(node: Node, monkeypatch: pytest.MonkeyPatch
         time.sleep(30)
 
     for method in ("info", "refusal"):
-        monkeypatch.setattr(Journal, method, block)
-    monkeypatch.setattr(module, "SECONDS", 0.1)
-    monkeypatch.setattr(module, "EXTRA", 0.1)
+        monkeypatch.setattr(Logger, method, block)
+    monkeypatch.setattr(module, "TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(module, "GRACE_SECONDS", 0.1)
     node.delete()
     assert node.networks == ["second"]
 
@@ -149,11 +149,11 @@ def test_rules_that_can_t_be_removed(node: Node, monkeypatch: pytest.MonkeyPatch
             run(["sleep", "30"])
         raise refusal
 
-    monkeypatch.setattr(module, "SECONDS", 0.2)
+    monkeypatch.setattr(module, "TIMEOUT_SECONDS", 0.2)
     monkeypatch.setattr(cleanup, "open_pod", refuse)
     node.delete(name=..., removeRulesOnDelete=True)
     assert node.networks == []
 
 
 def test_it_has_five_seconds_in_all() -> None:
-    assert module.SECONDS + 2 * module.EXTRA < 5
+    assert module.TIMEOUT_SECONDS + 2 * module.GRACE_SECONDS < 5

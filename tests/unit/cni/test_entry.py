@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni import entry, verbs
-from meshnet.cni.entry import call, read_input
+from meshnet.cni.entry import handle_request, read_input
 from meshnet.cni.limits import Deadline
 from meshnet.kernel.run import run
 from meshnet.model.errors import BusyError, CniError, NamespaceError, ToolError
@@ -33,7 +33,7 @@ def asked(tmp_path: Path) -> Callable[..., tuple[int, dict[str, Any]]]:
             "logFile": str(tmp_path / "log"),
         }
         given = json.dumps(plain | more).encode() if text is None else text
-        code, answer = call(GOOD | {"CNI_COMMAND": verb}, lambda: given)
+        code, answer = handle_request(GOOD | {"CNI_COMMAND": verb}, lambda: given)
         return code, json.loads(answer) if answer else {}
 
     return made
@@ -53,14 +53,14 @@ def standard_input(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
 
 @pytest.mark.parametrize("given", [b"", b"no json", b"[]", b"\xff", b'{"cniVersion": "9.9"}', b'{"cniVersion": []}'])
 def test_version_answers_whatever_comes(given: bytes) -> None:
-    code, answer = call({"CNI_COMMAND": "VERSION"}, lambda: given)
+    code, answer = handle_request({"CNI_COMMAND": "VERSION"}, lambda: given)
     assert code == 0
     found = json.loads(answer)
     assert found == {"cniVersion": "1.1.0", "supportedVersions": ["0.3.1", "0.4.0", "1.0.0", "1.1.0"]}
 
 
 def test_version_answers_in_the_version_that_was_named() -> None:
-    _, answer = call({"CNI_COMMAND": "VERSION"}, lambda: b'{"cniVersion": "0.4.0"}')
+    _, answer = handle_request({"CNI_COMMAND": "VERSION"}, lambda: b'{"cniVersion": "0.4.0"}')
     assert json.loads(answer)["cniVersion"] == "0.4.0"
 
 
@@ -68,7 +68,7 @@ def test_version_answers_without_a_standard_input() -> None:
     def never() -> bytes:
         raise CniError(5, "nothing came")
 
-    assert call({"CNI_COMMAND": "VERSION"}, never)[0] == 0
+    assert handle_request({"CNI_COMMAND": "VERSION"}, never)[0] == 0
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_of_many_details_the_log_has_the_first_and_the_answer_all(
     def refuse(*_: object) -> str:
         raise CniError(101, "drift", "\n".join(f"line {number}." for number in range(30)))
 
-    monkeypatch.setitem(verbs.VERBS, "CHECK", refuse)
+    monkeypatch.setitem(verbs.HANDLERS, "CHECK", refuse)
     _, answer = asked("CHECK")
     assert answer["details"].count("\n") == 29
     log = (tmp_path / "log").read_text()
@@ -127,7 +127,7 @@ def test_whatever_a_verb_raises_becomes_an_error_object(
     def broken(*_: object) -> str:
         raise raised
 
-    monkeypatch.setitem(verbs.VERBS, "CHECK", broken)
+    monkeypatch.setitem(verbs.HANDLERS, "CHECK", broken)
     exit_code, answer = asked("CHECK")
     assert (exit_code, answer["code"]) == (1, code)
 
@@ -139,8 +139,8 @@ def test_a_call_that_takes_too_long_is_interrupted(
         run(["sleep", "30"])
         return ""
 
-    monkeypatch.setitem(verbs.VERBS, "CHECK", slow)
-    monkeypatch.setattr(entry, "SECONDS", 0.1)
+    monkeypatch.setitem(verbs.HANDLERS, "CHECK", slow)
+    monkeypatch.setattr(entry, "TIMEOUT_SECONDS", 0.1)
     assert asked("CHECK")[1] == {
         "cniVersion": "1.1.0",
         "code": 11,
@@ -158,7 +158,7 @@ def test_what_a_tool_printed_goes_to_the_log_only(
     def refuse(*_: object) -> str:
         raise ToolError("nft refused", hint="do this", detail="Error: root:$6$secret:19000")
 
-    monkeypatch.setitem(verbs.VERBS, "CHECK", refuse)
+    monkeypatch.setitem(verbs.HANDLERS, "CHECK", refuse)
     answer = asked("CHECK")[1]
     assert (answer["msg"], answer["details"]) == ("nft refused", "nft refused\n  next: do this")
     assert "secret" in (tmp_path / "log").read_text()
@@ -168,7 +168,7 @@ def test_a_mistake_of_ours_says_where_it_is(asked: Callable[..., Any], monkeypat
     def broken(*_: object) -> str:
         raise KeyError("who")
 
-    monkeypatch.setitem(verbs.VERBS, "GC", broken)
+    monkeypatch.setitem(verbs.HANDLERS, "GC", broken)
     assert "KeyError: 'who' (test_entry.py:" in asked("GC")[1]["msg"]
 
 
@@ -190,7 +190,7 @@ def test_a_standard_input_without_an_end_is_given_up(standard_input: int) -> Non
 def test_a_standard_input_that_is_too_long_is_given_up_at_once(
     standard_input: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(entry, "LARGEST", 10)
+    monkeypatch.setattr(entry, "MAX_CONFIG_BYTES", 10)
     os.write(standard_input, b"x" * 11)
     with pytest.raises(CniError) as refused:
         read_input()

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from meshnet.cni.evictions import AGAIN, Evictions
+from meshnet.cni.evictions import COOLDOWN_SECONDS, Evictor
 from tests.cni.api import injected
 
 
@@ -29,7 +29,7 @@ def api() -> Api:
     return Api()
 
 
-def evict(evictions: Evictions, api: Api, *pods: dict[str, Any]) -> list[str]:
+def evict(evictions: Evictor, api: Api, *pods: dict[str, Any]) -> list[str]:
     evictions.start_round(pod["metadata"]["uid"] for pod in pods)
     return [evictions.evict(api, pod) for pod in pods]  # type: ignore[arg-type]
 
@@ -50,27 +50,27 @@ def test_only_pods_that_a_controller_creates_again(api: Api, owners: Any, annota
     pod = injected(**annotations)
     if owners is not ...:
         pod["metadata"]["ownerReferences"] = owners
-    assert evict(Evictions(), api, pod) == [reason]
+    assert evict(Evictor(), api, pod) == [reason]
     assert api.evicted == ([] if reason else ["shop/web/uid-web"])
 
 
 def test_a_few_at_a_time(api: Api) -> None:
     pods = [injected(name) for name in "abcde"]
-    evictions = Evictions(2)
+    evictions = Evictor(2)
     assert evict(evictions, api, *pods) == ["", "", *["others are deleted first"] * 3]
     assert evict(evictions, api, *pods[2:]) == ["", "", "others are deleted first"]
 
 
 def test_a_pod_with_a_budget_takes_nobody_s_turn(api: Api) -> None:
-    refusal, evicted = evict(Evictions(), api, injected("budget"), injected("web"))
+    refusal, evicted = evict(Evictor(), api, injected("budget"), injected("web"))
     assert (refusal, evicted) == ("it would violate the pod's disruption budget", "")
 
 
 def test_a_pod_that_came_instead_is_left_alone_for_an_hour(api: Api) -> None:
-    evictions = Evictions(clock=lambda: api.now)
+    evictions = Evictor(clock=lambda: api.now)
     first, second, successor = injected("a"), injected("b"), injected("c")
     assert evict(evictions, api, first, second) == ["", "others are deleted first"]
     assert evict(evictions, api, second, successor)[0] == ""
     assert evict(evictions, api, successor) == ["it has replaced a deleted pod and isn't intercepted either"]
-    api.now = AGAIN
+    api.now = COOLDOWN_SECONDS
     assert evict(evictions, api, successor) == [""]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.cni import identities
-from meshnet.cni.identities import require_mapped
+from meshnet.cni.identities import require_mapped_ids
 from meshnet.model.errors import UnsupportedError
 from tests.unit.spec.writing import spec_of
 
@@ -25,7 +25,7 @@ MIDDLE_AWAY = [(0, 1000, 1), (1, 90000, 9), (10, 2000, 100)]
 def refused(spec: Spec, monkeypatch: pytest.MonkeyPatch, uid: object, gid: object = POD) -> tuple[str, ...]:
     monkeypatch.setattr(identities, "_map", lambda kind: uid if kind == "uid" else gid)
     try:
-        require_mapped(spec)
+        require_mapped_ids(spec)
     except UnsupportedError as error:
         assert "hostUsers" in error.hint
         return error.problems

@@ -12,7 +12,7 @@ import pytest
 from meshnet.cni import installer as module
 from meshnet.cni import node_files
 from meshnet.cni.agents import Agent
-from meshnet.cni.installer import ASIDE
+from meshnet.cni.installer import BACKUP_SUFFIX
 from meshnet.model.errors import BusyError, NotReady, PermissionMissing
 from tests import conformance
 from tests.unit.cni.nodes import LIST, Node
@@ -29,7 +29,7 @@ def node(tmp_path: Path) -> Node:
 @pytest.mark.conformance
 @pytest.mark.parametrize("name", sorted(path.name for path in FOLDER.glob("*")) or ["absent"])
 def test_every_file_of_the_field_is_undone_byte_by_byte(node: Node, name: str) -> None:
-    shutil.copy(FOLDER / name, node.networks / name)
+    shutil.copy(FOLDER / name, node.conf_dir / name)
     before = node.content()
     try:
         assert node.installer.install().entry
@@ -39,7 +39,7 @@ def test_every_file_of_the_field_is_undone_byte_by_byte(node: Node, name: str) -
         return
     assert not node.installer.install().entry
     assert not node.installer.install().entry
-    written = (node.networks / name).with_suffix(".conflist").name
+    written = (node.conf_dir / name).with_suffix(".conflist").name
     assert node.types(written).count("meshnet-cni") == 1
     assert node.types(written)[-1] == "meshnet-cni"
     node.installer.uninstall()
@@ -87,7 +87,7 @@ def test_a_plain_configuration_steps_aside_without_a_gap(node: Node, monkeypatch
     replace = os.replace
 
     def killed(source: str, target: str) -> None:
-        if target.endswith(ASIDE):
+        if target.endswith(BACKUP_SUFFIX):
             raise KeyboardInterrupt
         replace(source, target)
 
@@ -96,13 +96,13 @@ def test_a_plain_configuration_steps_aside_without_a_gap(node: Node, monkeypatch
         with pytest.raises(KeyboardInterrupt):
             node.installer.install()
         monkeypatch.undo()
-        assert sorted(os.listdir(node.networks)) == ["10-a.conf", "10-a.conflist"]
+        assert sorted(os.listdir(node.conf_dir)) == ["10-a.conf", "10-a.conflist"]
 
     install_and_be_killed()
     assert node.installer.install().entry
-    assert sorted(os.listdir(node.networks)) == [f"10-a.conf{ASIDE}", "10-a.conflist"]
+    assert sorted(os.listdir(node.conf_dir)) == [f"10-a.conf{BACKUP_SUFFIX}", "10-a.conflist"]
     node.installer.uninstall()
-    (node.binaries / "meshnet-cni").touch()
+    (node.bin_dir / "meshnet-cni").touch()
     install_and_be_killed()
     node.installer.uninstall()
     assert node.content() == {"10-a.conf": PLAIN.encode()}
@@ -122,10 +122,10 @@ def test_a_plain_configuration_that_its_owner_writes_anew(node: Node) -> None:
 def test_a_list_of_ours_with_somebody_else_s_plugin_stays_a_list(node: Node) -> None:
     node.put("10-a.conf", PLAIN)
     node.installer.install()
-    path = node.networks / "10-a.conflist"
+    path = node.conf_dir / "10-a.conflist"
     path.write_text(path.read_text().replace('{"type": "meshnet-cni"', '{"type": "other"},\n{"type": "meshnet-cni"'))
     node.installer.uninstall()
-    assert sorted(os.listdir(node.networks)) == ["10-a.conflist"]
+    assert sorted(os.listdir(node.conf_dir)) == ["10-a.conflist"]
     assert node.types("10-a.conflist") == ["bridge", "other"]
 
 
@@ -169,7 +169,7 @@ def test_the_program_is_there_before_the_entry_and_goes_after_it(tmp_path: Path)
     node.said.clear()
     node.installer.uninstall()
     assert node.said[0].startswith("remove meshnet-cni from ")
-    assert os.listdir(node.binaries) == []
+    assert os.listdir(node.bin_dir) == []
 
 
 def test_without_a_network_the_program_is_kept_up_to_date_if_asked(tmp_path: Path) -> None:
@@ -177,16 +177,16 @@ def test_without_a_network_the_program_is_kept_up_to_date_if_asked(tmp_path: Pat
     node = Node(tmp_path, packed=packed(tmp_path, "one"))
     with pytest.raises(NotReady):
         node.installer.install()
-    assert not node.binaries.exists()
+    assert not node.bin_dir.exists()
     with pytest.raises(NotReady):
-        node.installer.install(partly=True)
-    assert (node.binaries / "meshnet-cni").read_text() == "one"
+        node.installer.install(allow_partial=True)
+    assert (node.bin_dir / "meshnet-cni").read_text() == "one"
 
 
 def test_an_entry_without_its_program_would_stop_all_containers(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.put("10-a.conflist", LIST)
-    (node.binaries / "meshnet-cni").unlink()
+    (node.bin_dir / "meshnet-cni").unlink()
     with pytest.raises(NotReady, match="no container of n could start") as refused:
         node.installer.install()
     assert "--packed" in refused.value.hint
@@ -202,8 +202,8 @@ def test_a_program_where_the_runtime_does_not_look(tmp_path: Path) -> None:
     with pytest.raises(NotReady, match="wouldn't find") as refused:
         node.installer.install()
     assert refused.value.hint == "add --binaries /usr/lib/cni"
-    node.binaries.mkdir(parents=True)
-    (node.binaries / "bridge").touch()
+    node.bin_dir.mkdir(parents=True)
+    (node.bin_dir / "bridge").touch()
     assert node.installer.install().entry
 
 
@@ -211,9 +211,9 @@ def test_files_that_a_power_cut_emptied_are_written_again(tmp_path: Path) -> Non
     node = Node(tmp_path, packed=packed(tmp_path, "one"))
     node.put("10-a.conflist", LIST)
     node.installer.install()
-    (node.binaries / "meshnet-cni").resolve().with_name("lib").joinpath("a").write_text("")
+    (node.bin_dir / "meshnet-cni").resolve().with_name("lib").joinpath("a").write_text("")
     assert node.installer.install().support
-    assert (node.binaries / "meshnet-cni").resolve().with_name("link").read_text() == "a"
+    assert (node.bin_dir / "meshnet-cni").resolve().with_name("link").read_text() == "a"
     assert not node.installer.install().changed
 
 
@@ -236,7 +236,7 @@ def test_an_installation_that_was_killed_while_copying_is_repeated(
         assert node.types("10-a.conflist") == ["bridge"]
     monkeypatch.undo()
     assert node.installer.install().entry
-    assert len(os.listdir(node.binaries)) == 2
+    assert len(os.listdir(node.bin_dir)) == 2
 
 
 def test_a_network_that_still_needs_the_program_keeps_it(tmp_path: Path) -> None:
@@ -246,7 +246,7 @@ def test_a_network_that_still_needs_the_program_keeps_it(tmp_path: Path) -> None
     path.write_text(path.read_text()[:-5])
     with pytest.raises(NotReady, match="still needs meshnet-cni"):
         node.installer.uninstall()
-    assert (node.binaries / "meshnet-cni").exists()
+    assert (node.bin_dir / "meshnet-cni").exists()
 
 
 def test_a_plan_changes_nothing(tmp_path: Path) -> None:
@@ -254,10 +254,10 @@ def test_a_plan_changes_nothing(tmp_path: Path) -> None:
     node.put("10-a.conflist", LIST)
     plan = node.installer.plan()
     assert [step.path for step in (*plan.support, *plan.entry)] == [
-        str(node.binaries),
-        str(node.networks / "10-a.conflist"),
+        str(node.bin_dir),
+        str(node.conf_dir / "10-a.conflist"),
     ]
-    assert (node.binaries.exists(), node.content()) == (False, {"10-a.conflist": LIST.encode()})
+    assert (node.bin_dir.exists(), node.content()) == (False, {"10-a.conflist": LIST.encode()})
     node.installer.install()
     before = node.content()
     plan = node.installer.plan_removal()
@@ -284,17 +284,17 @@ def test_a_newer_binary_takes_the_link_and_the_last_one_stays_for_who_runs_it(tm
     for text in ("one", "one", "two", "three"):
         packed(tmp_path, text)
         node.installer.install()
-        assert (node.binaries / "meshnet-cni").read_text() == text
-        assert (node.binaries / "meshnet-cni").resolve().with_name("link").read_text() == "a"
-        folders.add((node.binaries / "meshnet-cni").readlink().parent)
+        assert (node.bin_dir / "meshnet-cni").read_text() == text
+        assert (node.bin_dir / "meshnet-cni").resolve().with_name("link").read_text() == "a"
+        folders.add((node.bin_dir / "meshnet-cni").readlink().parent)
     assert len(folders) == 3
-    assert len(os.listdir(node.binaries)) == 3
+    assert len(os.listdir(node.bin_dir)) == 3
 
 
 def test_the_kubeconfig_follows_the_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     account = tmp_path / "account"
     account.mkdir()
-    node = Node(tmp_path, account=str(account))
+    node = Node(tmp_path, account_dir=str(account))
     node.put("10-a.conflist", LIST)
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "fd00::1")
     with pytest.raises(NotReady, match="token"):
@@ -302,12 +302,12 @@ def test_the_kubeconfig_follows_the_token(tmp_path: Path, monkeypatch: pytest.Mo
     (account / "token").write_text("first\n")
     (account / "ca.crt").write_text("certificate")
     node.installer.install()
-    path = node.networks / "meshnet-cni.kubeconfig"
+    path = node.conf_dir / "meshnet-cni.kubeconfig"
     assert path.stat().st_mode & 0o777 == 0o600
     data = json.loads(path.read_text())
     assert data["users"][0]["user"]["token"] == "first"
     assert data["clusters"][0]["cluster"]["server"] == "https://[fd00::1]:443"
-    entry = json.loads((node.networks / "10-a.conflist").read_text())["plugins"][-1]
+    entry = json.loads((node.conf_dir / "10-a.conflist").read_text())["plugins"][-1]
     assert entry["kubernetes"] == {"kubeconfig": "/etc/cni/net.d/meshnet-cni.kubeconfig"}
     assert entry["capabilities"] == {"io.kubernetes.cri.pod-annotations": True}
     (account / "token").write_text("second")
@@ -320,13 +320,13 @@ def test_the_kubeconfig_follows_the_token(tmp_path: Path, monkeypatch: pytest.Mo
 def test_a_running_agent_would_undo_a_removal(tmp_path: Path) -> None:
     node = Node(tmp_path, packed=packed(tmp_path, "one"))
     node.put("10-a.conflist", LIST)
-    agent = Agent(str(node.networks))
-    assert agent.in_charge()
+    agent = Agent(str(node.conf_dir))
+    assert agent.try_to_lead()
     node.installer.install()
     with pytest.raises(NotReady, match="would install the plugin again"):
         node.installer.uninstall()
     assert node.types("10-a.conflist")[-1] == "meshnet-cni"
-    agent.end()
+    agent.resign()
     node.installer.uninstall()
     assert node.content() == {"10-a.conflist": LIST.encode()}
 
@@ -340,24 +340,24 @@ def test_a_plugin_that_is_installed_again_meanwhile_keeps_its_program(
     monkeypatch.setattr(module.time, "sleep", lambda _: node.installer.install())
     with pytest.raises(NotReady, match="installed meshnet-cni again"):
         node.installer.uninstall()
-    assert (node.binaries / "meshnet-cni").read_text() == "one"
+    assert (node.bin_dir / "meshnet-cni").read_text() == "one"
 
 
 def test_a_version_that_still_runs_is_not_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node = Node(tmp_path, packed=packed(tmp_path, "one"))
     node.put("10-a.conflist", LIST)
     node.installer.install()
-    first = (node.binaries / "meshnet-cni").resolve().parent
+    first = (node.bin_dir / "meshnet-cni").resolve().parent
     running = os.open(first, os.O_RDONLY)
     fcntl.flock(running, fcntl.LOCK_SH)
     for text in ("two", "three", "four"):
         packed(tmp_path, text)
         node.installer.install()
     assert first.exists()
-    assert len(os.listdir(node.binaries)) == 4
-    monkeypatch.setattr(node_files, "CALL_SECONDS", 0.01)
+    assert len(os.listdir(node.bin_dir)) == 4
+    monkeypatch.setattr(node_files, "MAX_PLUGIN_RUN_SECONDS", 0.01)
     with pytest.raises(BusyError, match="still running"):
         node.installer.uninstall()
     os.close(running)
     node.installer.uninstall()
-    assert os.listdir(node.binaries) == []
+    assert os.listdir(node.bin_dir) == []

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from meshnet.cni import journal as module
-from meshnet.cni.journal import Journal
+from meshnet.cni.journal import Logger
 
 
 def test_lines_go_to_standard_error_and_to_the_file(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    journal = Journal("ADD net", "info", str(tmp_path / "log"))
+    journal = Logger("ADD net", "info", str(tmp_path / "log"))
     journal.debug("not this")
     journal.info("intercepted")
     journal.error("a\nb\x1b[2J \ud800")
@@ -27,13 +27,13 @@ def test_lines_go_to_standard_error_and_to_the_file(tmp_path: Path, capfd: pytes
 
 
 def test_the_file_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: object) -> None:
-    monkeypatch.setattr(module, "LARGEST", 10_000)
-    journal = Journal(file=str(tmp_path / "log"))
+    monkeypatch.setattr(module, "MAX_FILE_BYTES", 10_000)
+    journal = Logger(file=str(tmp_path / "log"))
     for number in range(60):
         journal.info(f"line {number} {'x' * 3000}")
     sizes = [path.stat().st_size for path in tmp_path.iterdir()]
     assert 1 <= len(sizes) <= 2
-    assert max(sizes) < 10_000 + module.LONGEST + 100
+    assert max(sizes) < 10_000 + module.MAX_LINE_LENGTH + 100
     kept = "".join(path.read_text() for path in tmp_path.iterdir())
     assert "line 59 " in kept
     assert "line 0 " not in kept
@@ -52,7 +52,7 @@ def test_a_file_that_can_t_be_written_is_said_once(
         path.symlink_to(tmp_path / "target")
     else:
         path = tmp_path / "none" / "log"
-    journal = Journal(file=str(path))
+    journal = Logger(file=str(path))
     journal.info("one")
     journal.info("two")
     said = capfd.readouterr().err

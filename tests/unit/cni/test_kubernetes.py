@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 import yaml
 
-from meshnet.cni.kubernetes import Access, Api, _host_and_port, read_kubeconfig
+from meshnet.cni.kubernetes import Api, Credentials, _host_and_port, read_kubeconfig
 from meshnet.cni.limits import Deadline
 from meshnet.model.errors import ApiError, CniError
 from tests.cni.api import TOKEN, FakeApi, certified, injected
 
 
-def access(api: FakeApi, **more: Any) -> Access:
-    return Access(api.url, token=TOKEN, **more)
+def access(api: FakeApi, **more: Any) -> Credentials:
+    return Credentials(api.url, token=TOKEN, **more)
 
 
 def test_a_pod_is_asked_for_once(api: FakeApi) -> None:
@@ -54,7 +54,7 @@ def test_trying_ends(api: FakeApi) -> None:
 
 def test_a_server_that_is_not_there(api: FakeApi) -> None:
     with pytest.raises(CniError) as refused, Deadline("ADD", 0.3):
-        Api(Access("http://127.0.0.1:1")).pod("shop", "web")
+        Api(Credentials("http://127.0.0.1:1")).pod("shop", "web")
     assert refused.value.code == 11
 
 
@@ -83,14 +83,14 @@ def test_pods_labels_and_taints(api: FakeApi) -> None:
     asked = Api(access(api))
     api.put(injected("other"))
     api.pods["shop/other"]["spec"]["nodeName"] = "elsewhere"
-    assert [pod["metadata"]["name"] for pod in asked.pods_of("here")] == ["web"]
+    assert [pod["metadata"]["name"] for pod in asked.list_pods("here")] == ["web"]
     asked.label("shop", "web", {"a": "b"})
     assert api.pods["shop/web"]["metadata"]["labels"] == {"a": "b"}
     asked.label("shop", "web", {"a": None, "c": "d"})
     assert api.pods["shop/web"]["metadata"]["labels"] == {"c": "d"}
     api.nodes["here"] = {"metadata": {"resourceVersion": "1"}, "spec": {"taints": [{"key": "a"}, {"key": "b"}]}}
-    assert asked.untaint("here", "a")
-    assert not asked.untaint("here", "a")
+    assert asked.remove_taint("here", "a")
+    assert not asked.remove_taint("here", "a")
     assert api.nodes["here"]["spec"]["taints"] == [{"key": "b"}]
 
 
@@ -112,12 +112,12 @@ def test_an_eviction_respects_a_budget(api: FakeApi) -> None:
 
 
 def test_a_server_by_name(api: FakeApi) -> None:
-    assert Api(Access(api.url.replace("127.0.0.1", "localhost"), token=TOKEN)).pod("shop", "web")
+    assert Api(Credentials(api.url.replace("127.0.0.1", "localhost"), token=TOKEN)).pod("shop", "web")
 
 
 def test_a_name_that_nobody_knows(api: FakeApi) -> None:
     with pytest.raises(CniError) as refused, Deadline("ADD", 2.0):
-        Api(Access("http://no-such-host.invalid")).pod("shop", "web")
+        Api(Credentials("http://no-such-host.invalid")).pod("shop", "web")
     assert "no-such-host.invalid: " in refused.value.detail
 
 
@@ -149,7 +149,7 @@ def test_a_server_that_sends_one_byte_after_the_other() -> None:
     thread = threading.Thread(target=trickle)
     thread.start()
     with pytest.raises(CniError) as refused, Deadline("ADD", 0.5):
-        Api(Access(f"http://127.0.0.1:{listener.getsockname()[1]}")).pod("shop", "web")
+        Api(Credentials(f"http://127.0.0.1:{listener.getsockname()[1]}")).pod("shop", "web")
     thread.join()
     listener.close()
     assert refused.value.code == 11
@@ -173,7 +173,7 @@ def test_a_kubeconfig_in_either_form(tmp_path: Path, as_yaml: bool) -> None:
     (tmp_path / "ca.crt").write_text("authority")
     (tmp_path / "token").write_text("secret\n")
     path = kubeconfig(tmp_path, cluster, {"tokenFile": str(tmp_path / "token")}, as_yaml=as_yaml)
-    assert read_kubeconfig(path) == Access("https://10.96.0.1:443", "authority", "secret")
+    assert read_kubeconfig(path) == Credentials("https://10.96.0.1:443", "authority", "secret")
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{", "a: [", "{}", '{"contexts": [{"name": "x"}]}', '{"contexts": 7}'])
@@ -196,9 +196,9 @@ def test_the_server_s_certificate_is_judged(api: FakeApi, authority: tuple[Path,
     for cluster in ({"certificate-authority": str(authority[1])}, {"certificate-authority-data": data}):
         path = kubeconfig(tmp_path, {"server": url, **cluster}, {"token": TOKEN}, as_yaml=False)
         assert Api(read_kubeconfig(path)).pod("shop", "web")
-    assert Api(Access(url, token=TOKEN, insecure=True)).pod("shop", "web")
+    assert Api(Credentials(url, token=TOKEN, insecure=True)).pod("shop", "web")
     with pytest.raises(CniError) as refused, Deadline("ADD", 0.5):
-        Api(Access(url, token=TOKEN)).pod("shop", "web")
+        Api(Credentials(url, token=TOKEN)).pod("shop", "web")
     assert "certificate" in refused.value.detail.lower()
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.cni.limits import Deadline, postpone
+from meshnet.cni.limits import Deadline, extend_deadline
 from meshnet.model.errors import CniError
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -20,14 +20,14 @@ def test_work_that_ends_in_time_is_left_alone() -> None:
     with Deadline("ADD", 0.05):
         pass
     time.sleep(0.1)
-    assert postpone() == 0
+    assert extend_deadline() == 0
 
 
 def test_a_deadline_inside_another_one_leaves_that_its_time() -> None:
     with pytest.raises(CniError, match="ADD took"), Deadline("ADD", 0.3):
         with pytest.raises(CniError, match="the API took"), Deadline("the API", 0.05):
             time.sleep(5)
-        assert 0 < postpone() < 0.26
+        assert 0 < extend_deadline() < 0.26
         with Deadline("ADD", 0.3), Deadline("the API", 5):
             pass
         time.sleep(10)
@@ -45,7 +45,7 @@ def test_what_nobody_expects_still_ends_the_work() -> None:
 
 def test_undoing_the_work_may_take_a_little_longer() -> None:
     steps = []
-    with pytest.raises(CniError), Deadline("ADD", 0.05, extra=0.3):
+    with pytest.raises(CniError), Deadline("ADD", 0.05, grace_seconds=0.3):
         try:
             time.sleep(5)
         finally:
@@ -63,7 +63,7 @@ def test_work_that_doesn_t_end_is_given_up() -> None:
         given_up.append(True)
         raise SystemExit
 
-    with pytest.raises(SystemExit), Deadline("ADD", 0.05, extra=0.05, give_up=give_up):
+    with pytest.raises(SystemExit), Deadline("ADD", 0.05, grace_seconds=0.05, give_up=give_up):
         while True:
             try:
                 time.sleep(5)
@@ -75,8 +75,8 @@ def test_work_that_doesn_t_end_is_given_up() -> None:
 
 
 def test_a_deadline_can_be_moved_back() -> None:
-    with Deadline("ADD", 0.2, extra=5):
-        assert 0 < postpone() <= 0.2
+    with Deadline("ADD", 0.2, grace_seconds=5):
+        assert 0 < extend_deadline() <= 0.2
         time.sleep(0.3)
 
 

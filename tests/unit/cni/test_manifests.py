@@ -12,7 +12,14 @@ from click.testing import CliRunner
 
 from meshnet import __version__
 from meshnet.cli.main import meshnet
-from meshnet.cni.manifests import AGENT, NAME, Cluster, init_container, manifests, removal
+from meshnet.cni.manifests import (
+    AGENT_ACCOUNT,
+    NAME,
+    ClusterOptions,
+    init_container,
+    install_manifests,
+    uninstall_manifests,
+)
 from meshnet.cni.places import PROFILES
 from meshnet.cni.repair import POLICIES
 from tests.cni.api import role_of
@@ -28,7 +35,7 @@ def judged(item: dict[str, Any]) -> None:
 @pytest.mark.parametrize("taint", ["", "node.example.com/no-mesh"])
 @pytest.mark.parametrize("profile", sorted(PROFILES))
 def test_every_object_is_of_its_kind_s_form(profile: str, taint: str, repair: str) -> None:
-    objects = manifests(Cluster("meshnet:1", places=PROFILES[profile], taint=taint, repair=repair))
+    objects = install_manifests(ClusterOptions("meshnet:1", paths=PROFILES[profile], taint=taint, repair=repair))
     kinds = [item["kind"] for item in objects if not item["kind"].endswith(("Account", "Role", "Binding"))]
     assert kinds == ["PriorityClass", "ConfigMap", "DaemonSet"]
     for item in objects:
@@ -36,7 +43,7 @@ def test_every_object_is_of_its_kind_s_form(profile: str, taint: str, repair: st
 
 
 def test_the_judge_sees_a_misspelled_field() -> None:
-    (*_, daemon_set) = manifests(Cluster("meshnet:1"))
+    (*_, daemon_set) = install_manifests(ClusterOptions("meshnet:1"))
     daemon_set["spec"]["template"]["spec"]["hostNetworks"] = True
     with pytest.raises(kubernetes_validate.ValidationError):
         judged(daemon_set)
@@ -61,16 +68,16 @@ OWN = {"create serviceaccounts/token", "list daemonsets", "watch daemonsets"}
     ],
 )
 def test_an_agent_may_do_what_its_options_need(options: dict[str, str], more: set[str]) -> None:
-    assert rights(AGENT, **options) == OWN | more
+    assert rights(AGENT_ACCOUNT, **options) == OWN | more
     assert rights(NAME, **options) == {"get pods"}
 
 
 def test_an_agent_gets_tokens_of_the_plugin_s_account_alone() -> None:
-    objects = manifests(Cluster("meshnet:1", repair="delete", taint="a/b"))
+    objects = install_manifests(ClusterOptions("meshnet:1", repair="delete", taint="a/b"))
     (role,) = [item for item in objects if item["kind"] == "Role"]
     assert [rule["resourceNames"] for rule in role["rules"]] == [[NAME], [NAME]]
     pod = objects[-1]["spec"]["template"]["spec"]
-    assert pod["serviceAccountName"] == AGENT
+    assert pod["serviceAccountName"] == AGENT_ACCOUNT
     command = pod["containers"][0]["command"]
     assert command[command.index("--daemon-set") + 1] == f"kube-system/{NAME}"
 
@@ -82,14 +89,14 @@ def test_the_snippet_makes_a_pod() -> None:
 
 
 def test_the_snippet_tells_the_node_s_addresses_if_they_are_needed() -> None:
-    (container,) = init_container("meshnet:1", [], needs_node=True)["spec"]["initContainers"]
+    (container,) = init_container("meshnet:1", [], needs_node_ips=True)["spec"]["initContainers"]
     field = {"valueFrom": {"fieldRef": {"fieldPath": "status.hostIPs"}}}
     assert container["env"] == [{"name": "MESHNET_NODE_IPS", **field}]
     assert "env" not in init_container("meshnet:1", [])["spec"]["initContainers"][0]
 
 
 def agent_pod(**more: Any) -> dict[str, Any]:
-    pod: dict[str, Any] = manifests(Cluster("meshnet:1", **more))[-1]["spec"]["template"]
+    pod: dict[str, Any] = install_manifests(ClusterOptions("meshnet:1", **more))[-1]["spec"]["template"]
     return pod
 
 
@@ -100,7 +107,10 @@ def test_other_settings_make_other_pods() -> None:
 
 
 def test_a_node_keeps_an_agent_while_it_gets_a_new_one() -> None:
-    strategies = [manifests(Cluster("meshnet:1", surge=surge))[-1]["spec"]["updateStrategy"] for surge in (True, False)]
+    strategies = [
+        install_manifests(ClusterOptions("meshnet:1", surge=surge))[-1]["spec"]["updateStrategy"]
+        for surge in (True, False)
+    ]
     assert [item["rollingUpdate"] for item in strategies] == [
         {"maxSurge": 1, "maxUnavailable": 0},
         {"maxUnavailable": 1},  # before 1.22 there is no maxSurge, and 0 is refused
@@ -108,12 +118,12 @@ def test_a_node_keeps_an_agent_while_it_gets_a_new_one() -> None:
 
 
 def test_the_removal_runs_on_the_nodes_that_have_an_agent() -> None:
-    cluster = Cluster("meshnet:1", places=PROFILES["k3s"])
-    (item,) = removal(cluster)
+    cluster = ClusterOptions("meshnet:1", paths=PROFILES["k3s"])
+    (item,) = uninstall_manifests(cluster)
     judged(item)
-    pod, agent = item["spec"]["template"]["spec"], manifests(cluster)[-1]["spec"]["template"]["spec"]
+    pod, agent = item["spec"]["template"]["spec"], install_manifests(cluster)[-1]["spec"]["template"]["spec"]
     assert (pod["tolerations"], pod["nodeSelector"]) == (agent["tolerations"], agent["nodeSelector"])
-    assert PROFILES["k3s"].networks in pod["initContainers"][0]["command"]
+    assert PROFILES["k3s"].conf_dir in pod["initContainers"][0]["command"]
     assert "serviceAccountName" not in pod
 
 

@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.cni.metrics import metrics, write
-from meshnet.cni.repair import Checked
+from meshnet.cni.metrics import format_metrics, write_atomically
+from meshnet.cni.repair import PodReport
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -15,7 +15,9 @@ LINE = re.compile(r'^[a-z_]+(\{[a-z]+="([^"\\\n]|\\["\\n])*"(,[a-z]+="([^"\\\n]|
 
 
 def test_metrics_have_a_line_for_each_pod() -> None:
-    text = metrics([Checked("shop", "a", "captured"), Checked("shop", "b", "drifted", "2 differences")], "here")
+    text = format_metrics(
+        [PodReport("shop", "a", "captured"), PodReport("shop", "b", "drifted", "2 differences")], "here"
+    )
     lines = text.splitlines()
     assert text.endswith("\n")
     assert all(line.startswith("# ") or LINE.match(line) for line in lines)
@@ -23,19 +25,19 @@ def test_metrics_have_a_line_for_each_pod() -> None:
 
 
 def test_without_a_look_at_the_pods_nothing_is_said_about_them() -> None:
-    lines = metrics(None, "here").splitlines()
+    lines = format_metrics(None, "here").splitlines()
     assert [line for line in lines if not line.startswith("#")] == ['meshnet_cni_repair_up{node="here"} 0']
-    assert 'meshnet_cni_repair_up{node="here"} 1' in metrics([], "here").splitlines()
+    assert 'meshnet_cni_repair_up{node="here"} 1' in format_metrics([], "here").splitlines()
 
 
 @pytest.mark.parametrize("word", ['a"b', "a\\", "a\nb", '\\"', '"}'])
 def test_what_stands_in_a_label_can_t_end_it(word: str) -> None:
-    lines = metrics([Checked(word, word, "captured")], word).splitlines()
+    lines = format_metrics([PodReport(word, word, "captured")], word).splitlines()
     assert all(line.startswith("# ") or LINE.match(line) for line in lines), lines
 
 
 def test_metrics_that_can_t_be_written_leave_nothing_behind(tmp_path: Path) -> None:
     (tmp_path / "m.prom").mkdir()
     with pytest.raises(OSError):
-        write(str(tmp_path / "m.prom"), "a 1\n")
+        write_atomically(str(tmp_path / "m.prom"), "a 1\n")
     assert [path.name for path in tmp_path.iterdir()] == ["m.prom"]

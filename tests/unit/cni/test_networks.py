@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from meshnet.cni.networks import containers_with_plugin, network_in, network_to_change, networks_in
-from meshnet.cni.places import PROFILES, Places
+from meshnet.cni.networks import choose_target_network, count_dependent_containers, find_network, list_networks
+from meshnet.cni.places import PROFILES, NodePaths
 from meshnet.model.errors import NotReady
 
 FOLDER = "/etc/cni/net.d"
@@ -51,7 +51,7 @@ def put(root: Path, name: str, content: str, folder: str = FOLDER) -> None:
 def test_whose_network_it_is(root: Path, case: str) -> None:
     file, content, owner = OWNED[case]
     put(root, file, content)
-    (network,) = networks_in(f"{root}{FOLDER}")
+    (network,) = list_networks(f"{root}{FOLDER}")
     assert (network.file, network.name, network.owner) == (file, json.loads(content)["name"], owner)
 
 
@@ -61,12 +61,12 @@ def test_whose_network_it_is(root: Path, case: str) -> None:
 def test_a_file_that_can_t_be_read_is_still_the_first(root: Path, content: str) -> None:
     put(root, "10-a.conflist", content)
     put(root, "20-b.conflist", text("b"))
-    assert (network_in(f"{root}{FOLDER}").file, network_in(f"{root}{FOLDER}").name) == ("10-a.conflist", "")
+    assert (find_network(f"{root}{FOLDER}").file, find_network(f"{root}{FOLDER}").name) == ("10-a.conflist", "")
 
 
 def refused(root: Path, name: str = "", folder: str = FOLDER) -> list[str]:
     with pytest.raises(NotReady) as caught:
-        network_to_change(Places(networks=folder, root=str(root), network=name))
+        choose_target_network(NodePaths(conf_dir=folder, root=str(root), network=name))
     return caught.value.lines()
 
 
@@ -76,7 +76,7 @@ def test_podman_s_network_is_not_taken_for_that_of_pods(root: Path) -> None:
     assert problem == f"{root}{FOLDER}/87-podman-bridge.conflist is podman's own network and was not changed"
     assert "--network podman" in own
     assert "set up the cluster's network first" in cluster
-    assert network_to_change(Places(root=str(root), network="podman")).owner == "podman"
+    assert choose_target_network(NodePaths(root=str(root), network="podman")).owner == "podman"
 
 
 def test_a_network_after_podman_s_is_not_taken_either(root: Path) -> None:
@@ -87,13 +87,13 @@ def test_a_network_after_podman_s_is_not_taken_either(root: Path) -> None:
     assert "first network by file name" in hint
     _, source, target = hint[hint.index("mv ") :].split()
     Path(source).rename(target)
-    assert network_to_change(Places(root=str(root))).name == "kube"
+    assert choose_target_network(NodePaths(root=str(root))).name == "kube"
 
 
 def test_a_network_before_podman_s_is_taken(root: Path) -> None:
     put(root, "10-flannel.conflist", text("cbr0", "flannel"))
     put(root, "87-podman-bridge.conflist", bridge("podman", "cni-podman0"))
-    assert network_to_change(Places(root=str(root))).name == "cbr0"
+    assert choose_target_network(NodePaths(root=str(root))).name == "cbr0"
 
 
 def test_the_loopback_interface_is_no_network_for_pods(root: Path) -> None:
@@ -113,22 +113,22 @@ def test_an_unknown_name_lists_those_that_there_are(root: Path) -> None:
 
 def test_a_machine_without_networks(root: Path) -> None:
     assert "has no CNI network yet" in refused(root)[0]
-    assert "doesn't exist" in refused(root, folder="/none")[0]
+    assert "doesn't exist" in refused(root, directory="/none")[0]
     assert any("Docker" in line for line in refused(root))
 
 
 @pytest.mark.parametrize("podman", [False, True])
 def test_a_distribution_with_folders_of_its_own_is_found(root: Path, podman: bool) -> None:
-    put(root, "10-flannel.conflist", text("cbr0", "flannel"), PROFILES["k3s"].networks)
+    put(root, "10-flannel.conflist", text("cbr0", "flannel"), PROFILES["k3s"].conf_dir)
     if podman:
         put(root, "87-podman-bridge.conflist", bridge("podman", "cni-podman0"))
-    assert refused(root)[-1] == f"  next: {PROFILES['k3s'].networks} has networks: add --profile k3s"
+    assert refused(root)[-1] == f"  next: {PROFILES['k3s'].conf_dir} has networks: add --profile k3s"
 
 
 def test_containers_that_still_need_the_plugin(root: Path) -> None:
     """Their configuration is in libcni's cache; after a reboot it is still there, but the containers aren't."""
     cache = root / "var/lib/cni/results"
-    assert containers_with_plugin(str(root)) == 0
+    assert count_dependent_containers(str(root)) == 0
     cache.mkdir(parents=True)
     (root / "run/netns").mkdir(parents=True)
     (root / "run/netns/alive").touch()
@@ -154,4 +154,4 @@ def test_containers_that_still_need_the_plugin(root: Path) -> None:
     put_result("other", "bridge", "/run/netns/alive")
     for number, content in enumerate(("", "[]", "{}", '{"config": 1, "result": {}}', '{"config": "", "result": null}')):
         (cache / str(number)).write_text(content)
-    assert containers_with_plugin(str(root)) == 2
+    assert count_dependent_containers(str(root)) == 2

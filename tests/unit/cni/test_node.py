@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni.kubernetes import Access, read_access
-from meshnet.cni.node import access_of, installed_config, read_entry, read_interception, why_not_ready
+from meshnet.cni.kubernetes import Credentials, load_credentials
+from meshnet.cni.node import credentials_path, installed_config, parse_entry, parse_interception, why_not_ready
 from meshnet.kernel.run import CommandResult
 from meshnet.model.errors import CniError, MissingToolError, SpecError, ToolError
 from tests.unit.cni.nodes import LIST, Node
@@ -25,7 +25,7 @@ def node(tmp_path: Path) -> Node:
 
 
 def config(node: Node) -> Any:
-    return installed_config(node.places)
+    return installed_config(node.paths)
 
 
 def written(text: object) -> str:
@@ -41,7 +41,7 @@ def written(text: object) -> str:
     ],
 )
 def test_an_entry_that_the_plugin_takes(entry: dict[str, Any]) -> None:
-    assert read_entry(written(entry), "entry.json") == entry
+    assert parse_entry(written(entry), "entry.json") == entry
 
 
 @pytest.mark.parametrize(
@@ -58,19 +58,19 @@ def test_an_entry_that_the_plugin_takes(entry: dict[str, Any]) -> None:
 )
 def test_an_entry_that_the_plugin_would_refuse(text: object, said: str) -> None:
     with pytest.raises(SpecError) as refused:
-        read_entry(written(text), "entry.json")
+        parse_entry(written(text), "entry.json")
     assert said in "\n".join(refused.value.problems)
 
 
 def test_the_fields_of_a_spec_in_either_form() -> None:
-    assert read_interception("dns: {capture: all}", "x") == {"dns": {"capture": "all"}}
-    assert read_interception('{"dns": {"capture": "all"}}', "x") == {"dns": {"capture": "all"}}
+    assert parse_interception("dns: {capture: all}", "x") == {"dns": {"capture": "all"}}
+    assert parse_interception('{"dns": {"capture": "all"}}', "x") == {"dns": {"capture": "all"}}
 
 
 @pytest.mark.parametrize("text", ["", "[]", "a: [", "outbond: {}", "a: " + "9" * 5000, "[" * 5000])
 def test_what_are_no_fields(text: str) -> None:
     with pytest.raises(SpecError):
-        read_interception(text, "x")
+        parse_interception(text, "x")
 
 
 def test_the_node_s_configuration_is_that_of_our_entry(node: Node) -> None:
@@ -86,7 +86,7 @@ def test_without_our_entry_there_is_none(node: Node) -> None:
 
 @pytest.mark.parametrize("text", [None, "", LIST[:30]])
 def test_without_a_whole_network_there_is_none(node: Node, text: str | None) -> None:
-    (node.networks / "10-a.conflist").unlink()
+    (node.conf_dir / "10-a.conflist").unlink()
     if text is not None:
         node.put("10-a.conflist", text)
     with pytest.raises(ToolError, match="no network uses meshnet-cni"):
@@ -103,7 +103,7 @@ def test_an_entry_that_somebody_spoiled_is_told_in_the_plugin_s_words(node: Node
 @pytest.mark.parametrize("root", ["/host", ""])
 def test_the_kubeconfig_lies_below_the_root(node: Node, root: str) -> None:
     node.installer.install()
-    assert access_of(config(node), root) == f"{root}/kubeconfig"
+    assert credentials_path(config(node), root) == f"{root}/kubeconfig"
 
 
 def test_an_entry_without_a_kubeconfig_is_told_so(tmp_path: Path) -> None:
@@ -111,7 +111,7 @@ def test_an_entry_without_a_kubeconfig_is_told_so(tmp_path: Path) -> None:
     bare.put("10-a.conflist", LIST)
     bare.installer.install()
     with pytest.raises(ToolError, match="has no kubeconfig"):
-        access_of(config(bare), str(bare.root))
+        credentials_path(config(bare), str(bare.root))
 
 
 class Plugin:
@@ -140,7 +140,7 @@ def plugin(monkeypatch: pytest.MonkeyPatch) -> Plugin:
 
 def test_the_plugin_is_asked_on_the_node_in_the_version_that_has_status(node: Node, plugin: Plugin) -> None:
     node.installer.install()
-    assert why_not_ready(node.places) == ""
+    assert why_not_ready(node.paths) == ""
     assert plugin.argv == ["chroot", str(node.root), "/opt/cni/bin/meshnet-cni"]
     assert (plugin.asked["cniVersion"], plugin.asked["name"]) == ("1.1.0", "n")
 
@@ -158,19 +158,21 @@ def test_the_plugin_is_asked_on_the_node_in_the_version_that_has_status(node: No
 def test_why_a_node_is_not_ready(node: Node, plugin: Plugin, ran: Any, said: str) -> None:
     node.installer.install()
     plugin.ran = ran
-    assert said in why_not_ready(node.places)
+    assert said in why_not_ready(node.paths)
 
 
 def test_a_node_without_our_entry_is_not_ready(node: Node, plugin: Plugin) -> None:
-    assert "doesn't use meshnet-cni" in why_not_ready(node.places)
+    assert "doesn't use meshnet-cni" in why_not_ready(node.paths)
     assert plugin.argv == []
 
 
 def test_in_a_pod_the_agent_uses_its_own_account(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node.installer.install()
     (tmp_path / "token").write_text("t")
-    monkeypatch.setattr("meshnet.cni.kubernetes.SERVICE_ACCOUNT", str(tmp_path))
+    monkeypatch.setattr("meshnet.cni.kubernetes.SERVICE_ACCOUNT_DIR", str(tmp_path))
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.96.0.1")
     monkeypatch.delenv("KUBERNETES_SERVICE_PORT", raising=False)
     (tmp_path / "ca.crt").write_text("authority")
-    assert read_access(access_of(config(node), str(node.root))) == Access("https://10.96.0.1:443", "authority", "t")
+    assert load_credentials(credentials_path(config(node), str(node.root))) == Credentials(
+        "https://10.96.0.1:443", "authority", "t"
+    )

@@ -14,10 +14,10 @@ from meshnet.cni.node_files import (
     Remove,
     Rename,
     Write,
-    carry_out,
-    difference,
-    digest,
-    locked,
+    directory_digest,
+    execute_step,
+    format_diff,
+    lock_directory,
     version_in_use,
 )
 from meshnet.model.errors import BusyError, NotReady
@@ -46,7 +46,7 @@ def log(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def test_a_text_is_on_the_disk_before_it_has_its_name(tmp_path: Path, log: list[str]) -> None:
-    carry_out(Write(f"{tmp_path}/a", "new\n", ""))
+    execute_step(Write(f"{tmp_path}/a", "new\n", ""))
     assert log[0].startswith("sync .meshnet-half.")
     assert log[1:] == ["rename to a", f"sync {tmp_path.name}"]
     assert (tmp_path / "a").read_text() == "new\n"
@@ -58,26 +58,26 @@ def test_a_text_that_its_owner_changed_meanwhile_stays(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("newer")
     for before in ("old", ""):
         with pytest.raises(NotReady, match="changed a moment ago"):
-            carry_out(Write(f"{tmp_path}/a", "ours", "", before))
+            execute_step(Write(f"{tmp_path}/a", "ours", "", before))
     assert (tmp_path / "a").read_text() == "newer"
 
 
 def test_the_difference_is_shown_unless_it_is_secret() -> None:
-    lines = difference(Write("/n", "a\nc\n", "", "a\nb\n")).splitlines()
+    lines = format_diff(Write("/n", "a\nc\n", "", "a\nb\n")).splitlines()
     assert lines[:2] == ["--- /n", "+++ /n"] and lines[-2:] == ["-b", "+c"]
-    assert difference(Write("/n", "a\n", "")).startswith("--- /dev/null\n")
-    assert difference(Write("/n", "token", "", secret=True)) == ""
-    assert difference(Remove("/n", "")) == ""
+    assert format_diff(Write("/n", "a\n", "")).startswith("--- /dev/null\n")
+    assert format_diff(Write("/n", "token", "", secret=True)) == ""
+    assert format_diff(Remove("/n", "")) == ""
 
 
 def test_files_links_and_folders_are_removed_and_renamed(tmp_path: Path) -> None:
     (tmp_path / "folder").mkdir()
     (tmp_path / "folder" / "file").touch()
     (tmp_path / "link").symlink_to("folder")
-    carry_out(Rename(f"{tmp_path}/link", f"{tmp_path}/other", ""))
-    carry_out(Remove(f"{tmp_path}/other", ""))
+    execute_step(Rename(f"{tmp_path}/link", f"{tmp_path}/other", ""))
+    execute_step(Remove(f"{tmp_path}/other", ""))
     assert (tmp_path / "folder" / "file").exists()
-    carry_out(Remove(f"{tmp_path}/folder", ""))
+    execute_step(Remove(f"{tmp_path}/folder", ""))
     assert os.listdir(tmp_path) == []
 
 
@@ -87,12 +87,12 @@ def test_the_link_is_switched_when_every_file_is_on_the_disk(tmp_path: Path, log
     for name in ("meshnet-cni", "lib/a", "lib/b"):
         (packed / name).write_text(name)
     (packed / "missing").symlink_to("nowhere")
-    carry_out(CopyPlugin(str(packed), str(binaries), ""))
+    execute_step(CopyPlugin(str(packed), str(binaries), ""))
     version = version_in_use(str(binaries))
     switched = log.index("rename to meshnet-cni")
     assert set(log[:switched]) == {f"sync {name}" for name in ("meshnet-cni", "lib", "a", "b", version)}
     assert log[switched + 1 :] == ["sync bin"]
-    assert digest(f"{binaries}/{version}") == digest(str(packed))
+    assert directory_digest(f"{binaries}/{version}") == directory_digest(str(packed))
     assert (binaries / "meshnet-cni").read_text() == "meshnet-cni"
 
 
@@ -106,27 +106,27 @@ def test_the_digest_sees_names_contents_links_and_what_is_executable(tmp_path: P
     path, link = tmp_path / "a", tmp_path / "link"
     path.write_text("one")
     link.symlink_to("a")
-    digests = {digest(str(tmp_path))}
+    digests = {directory_digest(str(tmp_path))}
     path.write_text("two")
-    digests.add(digest(str(tmp_path)))
+    digests.add(directory_digest(str(tmp_path)))
     path.chmod(0o755)
-    digests.add(digest(str(tmp_path)))
+    digests.add(directory_digest(str(tmp_path)))
     path.rename(tmp_path / "b")
-    digests.add(digest(str(tmp_path)))
+    digests.add(directory_digest(str(tmp_path)))
     link.unlink()
     link.symlink_to("b")
-    digests.add(digest(str(tmp_path)))
+    digests.add(directory_digest(str(tmp_path)))
     assert len(digests) == 5
 
 
 def test_one_installer_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_files, "LOCK_SECONDS", 0.01)
+    monkeypatch.setattr(node_files, "LOCK_TIMEOUT_SECONDS", 0.01)
     fd = os.open(tmp_path, os.O_RDONLY)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX)
-        with pytest.raises(BusyError, match="another program"), locked(str(tmp_path)):
+        with pytest.raises(BusyError, match="another program"), lock_directory(str(tmp_path)):
             pass
     finally:
         os.close(fd)
-    with locked(str(tmp_path)), locked(f"{tmp_path}/none"):
+    with lock_directory(str(tmp_path)), lock_directory(f"{tmp_path}/none"):
         pass

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.cni.places import PROFILES, Places, containerd_binaries, places_of
+from meshnet.cni.places import PROFILES, NodePaths, containerd_bin_dirs, resolve_paths
 from meshnet.model.errors import UsageError
 
 if TYPE_CHECKING:
@@ -12,13 +12,13 @@ if TYPE_CHECKING:
 
 
 def test_the_standard_folders_are_those_of_the_runtimes() -> None:
-    assert PROFILES["standard"] == Places("/opt/cni/bin", "/etc/cni/net.d")
+    assert PROFILES["standard"] == NodePaths("/opt/cni/bin", "/etc/cni/net.d")
 
 
 @pytest.mark.parametrize("name", sorted(PROFILES))
 def test_every_folder_can_be_put_behind_a_root(name: str) -> None:
     """``/host`` in front of it has to be a path again: absolute, and without an end of its own."""
-    for folder in (PROFILES[name].binaries, PROFILES[name].networks):
+    for folder in (PROFILES[name].bin_dir, PROFILES[name].conf_dir):
         assert folder.startswith("/")
         assert not folder.endswith("/")
         assert "//" not in folder
@@ -45,18 +45,18 @@ def test_where_containerd_looks_for_plugins(tmp_path: Path, text: str | None, fo
     if text is not None:
         (tmp_path / "etc/containerd").mkdir(parents=True)
         (tmp_path / "etc/containerd/config.toml").write_text(text)
-    assert containerd_binaries(str(tmp_path)) == folders
+    assert containerd_bin_dirs(str(tmp_path)) == folders
 
 
 def test_folders_are_the_distribution_s_but_for_those_that_are_named() -> None:
     usual = PROFILES["k3s"]
-    assert places_of("k3s", None, None) == usual
-    assert places_of("k3s", "/b", None) == Places("/b", usual.networks)
-    assert places_of("k3s", None, "/n") == Places(usual.binaries, "/n")
-    assert places_of("standard", "", "", "/host/") == Places(root="/host")
+    assert resolve_paths("k3s", None, None) == usual
+    assert resolve_paths("k3s", "/b", None) == NodePaths("/b", usual.conf_dir)
+    assert resolve_paths("k3s", None, "/n") == NodePaths(usual.bin_dir, "/n")
+    assert resolve_paths("standard", "", "", "/host/") == NodePaths(root="/host")
 
 
 @pytest.mark.parametrize("folders", [("podman", None), (None, "./net.d")])
 def test_a_folder_of_the_node_is_an_absolute_path(folders: tuple[str | None, str | None]) -> None:
     with pytest.raises(UsageError, match="isn't an absolute path"):
-        places_of("standard", *folders)
+        resolve_paths("standard", *folders)

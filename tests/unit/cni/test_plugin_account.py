@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.cni.kubernetes import Access, Api
-from meshnet.cni.manifests import AGENT
-from meshnet.cni.plugin_account import INTERVAL, PAUSE, VALID_SECONDS, PluginAccount
+from meshnet.cni.kubernetes import Api, Credentials
+from meshnet.cni.manifests import AGENT_ACCOUNT
+from meshnet.cni.plugin_account import RENEWAL_SECONDS, RETRY_SECONDS, TOKEN_LIFETIME_SECONDS, PluginAccount
 from tests.cni.api import TOKEN, FakeApi, role_of
 
 
@@ -16,31 +16,31 @@ class Agent:
     """An agent with the role that the manifests give it, and a clock."""
 
     def __init__(self, api: FakeApi, name: str = "meshnet-cni") -> None:
-        api.role = role_of(AGENT)
+        api.role = role_of(AGENT_ACCOUNT)
         self.now = 0.0
         self.said: list[str] = []
-        asked = Api(Access(api.url, token=TOKEN))
-        self.account = PluginAccount(asked, "kube-system", name, self.said.append, lambda: self.now)
+        asked = Api(Credentials(api.url, token=TOKEN))
+        self.account_dir = PluginAccount(asked, "kube-system", name, self.said.append, lambda: self.now)
 
     def token(self, now: float) -> str:
         self.now = now
-        self.account.renew()
-        path = Path(self.account.folder, "token")
+        self.account_dir.renew()
+        path = Path(self.account_dir.directory, "token")
         return path.read_text() if path.exists() else ""
 
 
 def test_a_token_is_renewed_every_hour(api: FakeApi) -> None:
     agent = Agent(api)
-    assert agent.token(0) == agent.token(INTERVAL - 1) == "meshnet-cni-1"
-    assert agent.token(INTERVAL) == "meshnet-cni-2"
+    assert agent.token(0) == agent.token(RENEWAL_SECONDS - 1) == "meshnet-cni-1"
+    assert agent.token(RENEWAL_SECONDS) == "meshnet-cni-2"
     assert api.requests == ["POST /api/v1/namespaces/kube-system/serviceaccounts/meshnet-cni/token"] * 2
     assert agent.said == []
 
 
 def test_a_cluster_may_have_shorter_ones(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
     agent = Agent(api)
-    monkeypatch.setattr("meshnet.cni.plugin_account.VALID_SECONDS", 600)
-    assert VALID_SECONDS > 2 * INTERVAL
+    monkeypatch.setattr("meshnet.cni.plugin_account.TOKEN_LIFETIME_SECONDS", 600)
+    assert TOKEN_LIFETIME_SECONDS > 2 * RENEWAL_SECONDS
     assert (agent.token(0), agent.token(299), agent.token(300)) == (*["meshnet-cni-1"] * 2, "meshnet-cni-2")
 
 
@@ -48,12 +48,12 @@ def test_the_old_token_stays_while_there_is_no_new_one(api: FakeApi) -> None:
     agent = Agent(api)
     assert agent.token(0) == "meshnet-cni-1"
     api.failing = [403, 403]
-    for now in (INTERVAL, INTERVAL + PAUSE - 1, INTERVAL + PAUSE):
+    for now in (RENEWAL_SECONDS, RENEWAL_SECONDS + RETRY_SECONDS - 1, RENEWAL_SECONDS + RETRY_SECONDS):
         assert agent.token(now) == "meshnet-cni-1"
     assert len(api.requests) == 3
     (said,) = agent.said
     assert said.startswith("the plugin gets no new token for now: ") and "403" in said
-    assert agent.token(INTERVAL + 2 * PAUSE) == "meshnet-cni-4"
+    assert agent.token(RENEWAL_SECONDS + 2 * RETRY_SECONDS) == "meshnet-cni-4"
 
 
 def test_no_agent_gets_a_token_of_another_account(api: FakeApi) -> None:
@@ -63,4 +63,4 @@ def test_no_agent_gets_a_token_of_another_account(api: FakeApi) -> None:
 
 
 def test_only_root_can_read_them(api: FakeApi) -> None:
-    assert Path(Agent(api).account.folder).stat().st_mode & 0o777 == 0o700
+    assert Path(Agent(api).account_dir.directory).stat().st_mode & 0o777 == 0o700

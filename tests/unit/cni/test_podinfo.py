@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from meshnet.cni.podinfo import PodName, from_annotations, pod_name
-from meshnet.cni.protocol import Call
+from meshnet.cni.podinfo import PodName, manifest_from_annotations, pod_name
+from meshnet.cni.protocol import Request
 from meshnet.model.errors import CniError
 from meshnet.spec.dialects.istio_annotations import NotIntercepted, spec_from_pod
 
@@ -13,7 +13,7 @@ STATUS = "sidecar.istio.io/status"
 
 
 def named(**arguments: str) -> PodName | None:
-    return pod_name(Call("ADD", arguments=arguments))
+    return pod_name(Request("ADD", arguments=arguments))
 
 
 def test_a_pod_s_name_and_uid() -> None:
@@ -44,7 +44,7 @@ def test_the_longest_name() -> None:
 
 
 def containers(annotations: dict[str, Any], key: str = "containers") -> list[str]:
-    return [item["name"] for item in from_annotations(annotations, None)["spec"][key]]
+    return [item["name"] for item in manifest_from_annotations(annotations, None)["spec"][key]]
 
 
 @pytest.mark.parametrize(
@@ -69,26 +69,26 @@ def test_without_a_status_nothing_was_put_in() -> None:
 
 
 def test_a_proxy_among_the_init_containers_lasts_and_others_do_not() -> None:
-    made = from_annotations({STATUS: '{"initContainers": ["istio-validation", "istio-proxy"]}'}, None)
+    made = manifest_from_annotations({STATUS: '{"initContainers": ["istio-validation", "istio-proxy"]}'}, None)
     assert [item.get("restartPolicy") for item in made["spec"]["initContainers"]] == [None, "Always"]
 
 
 def test_a_gateway_is_not_intercepted() -> None:
     annotations = {STATUS: '{"containers": ["istio-proxy"]}', "inject.istio.io/templates": "gateway"}
-    assert spec_from_pod(from_annotations(annotations, None)) == NotIntercepted(
+    assert spec_from_pod(manifest_from_annotations(annotations, None)) == NotIntercepted(
         "its istio-proxy is a router, not a sidecar"
     )
     annotations["inject.istio.io/templates"] = "sidecar,spire"
-    assert not isinstance(spec_from_pod(from_annotations(annotations, None)), NotIntercepted)
+    assert not isinstance(spec_from_pod(manifest_from_annotations(annotations, None)), NotIntercepted)
 
 
 def test_it_is_a_manifest_that_the_dialect_reads() -> None:
     annotations = {STATUS: '{"containers": ["istio-proxy"]}', "sidecar.istio.io/interceptionMode": "TPROXY"}
-    spec = spec_from_pod(from_annotations(annotations, PodName("shop", "web")))
+    spec = spec_from_pod(manifest_from_annotations(annotations, PodName("shop", "web")))
     assert not isinstance(spec, NotIntercepted)
     assert (spec.name, spec.inbound.mode) == ("web", "tproxy")
 
 
 def test_the_name_is_left_out_where_the_runtime_gave_none() -> None:
-    assert from_annotations({}, None)["metadata"] == {"annotations": {}}
-    assert from_annotations({}, PodName("shop", "web"))["metadata"]["namespace"] == "shop"
+    assert manifest_from_annotations({}, None)["metadata"] == {"annotations": {}}
+    assert manifest_from_annotations({}, PodName("shop", "web"))["metadata"]["namespace"] == "shop"

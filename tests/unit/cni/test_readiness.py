@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni import readiness
-from meshnet.cni.config import read_config
-from meshnet.cni.journal import Journal
-from meshnet.cni.readiness import missing
+from meshnet.cni.config import parse_config
+from meshnet.cni.journal import Logger
+from meshnet.cni.readiness import find_readiness_problems
 from meshnet.model.errors import CniError, PermissionMissing
 
 if TYPE_CHECKING:
@@ -28,13 +28,13 @@ class Node:
 
     def __init__(self) -> None:
         self.tried: list[Spec] = []
-        self.refusal: CniError | None = None
+        self.error: CniError | None = None
         self.backend = "auto"
 
     def apply(self, spec: Spec) -> Node:
         self.tried.append(spec)
-        if self.refusal is not None:
-            raise self.refusal
+        if self.error is not None:
+            raise self.error
         return self
 
     def visit(self, namespace: object, work: Callable[[Any], list[str]], backend: str) -> list[str]:
@@ -64,7 +64,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Node:
 
 
 def config(**more: Any) -> Config:
-    return read_config("STATUS", {"cniVersion": "1.1.0", "name": "net", **more})
+    return parse_config("STATUS", {"cniVersion": "1.1.0", "name": "net", **more})
 
 
 def kubeconfig(folder: Path, token: str) -> dict[str, Any]:
@@ -78,13 +78,15 @@ def kubeconfig(folder: Path, token: str) -> dict[str, Any]:
 
 
 def test_the_network_s_own_words_are_what_is_tried(node: Node) -> None:
-    assert missing(config(interception={"families": ["ipv4"], "dns": {"capture": "all"}}), Journal()) == []
+    assert (
+        find_readiness_problems(config(interception={"families": ["ipv4"], "dns": {"capture": "all"}}), Logger()) == []
+    )
     (spec,) = node.tried
     assert (spec.families, spec.dns.capture) == ((4,), "all")
 
 
 def test_the_configured_backend_is_the_one_that_is_tried(node: Node) -> None:
-    assert missing(config(interception={}, backend="nftables"), Journal()) == []
+    assert find_readiness_problems(config(interception={}, backend="nftables"), Logger()) == []
     assert node.backend == "nftables"
 
 
@@ -95,7 +97,7 @@ def test_families_that_are_left_open_are_the_node_s(
     monkeypatch.setattr(readiness.os.path, "isdir", lambda path: there)
     for given in ({"interception": {}}, FOR_PODS):
         node.tried.clear()
-        missing(config(**given), Journal())
+        find_readiness_problems(config(**given), Logger())
         assert {spec.families for spec in node.tried} == {families}
 
 
@@ -103,32 +105,32 @@ def test_where_pods_decide_both_modes_are_tried_and_captured_queries(node: Node,
     (tmp_path / "token").write_text("t")
     for given in (FOR_PODS, {"interception": {}} | kubeconfig(tmp_path, str(tmp_path / "token"))):
         node.tried.clear()
-        assert missing(config(**given), Journal()) == []
+        assert find_readiness_problems(config(**given), Logger()) == []
         assert [spec.inbound.mode for spec in node.tried] == ["tproxy", "redirect"]
         assert {spec.dns.capture for spec in node.tried} == {"all"}
 
 
 def test_everything_that_lacks_is_said_at_once(node: Node, tmp_path: Path) -> None:
-    node.refusal = CniError(100, "refused", "iptables said no\n  next: modprobe")
-    problems = missing(config(**kubeconfig(tmp_path, "/none/token")), Journal())
+    node.error = CniError(100, "refused", "iptables said no\n  next: modprobe")
+    problems = find_readiness_problems(config(**kubeconfig(tmp_path, "/none/token")), Logger())
     assert len(problems) == 2
     assert "can't read /none/token" in problems[0]
     assert problems[1] == "iptables said no next: modprobe"
 
 
 def test_a_kubeconfig_that_is_none(node: Node, tmp_path: Path) -> None:
-    (problem,) = missing(config(kubernetes={"kubeconfig": str(tmp_path / "none")}), Journal())
+    (problem,) = find_readiness_problems(config(kubernetes={"kubeconfig": str(tmp_path / "none")}), Logger())
     assert "kubeconfig" in problem
-    assert not missing(config(kubernetes={"kubeconfig": str(tmp_path / "none")}, **FOR_PODS), Journal())
+    assert not find_readiness_problems(config(kubernetes={"kubeconfig": str(tmp_path / "none")}, **FOR_PODS), Logger())
 
 
 def test_a_refusal_without_details_is_said_in_its_own_words(node: Node) -> None:
-    node.refusal = CniError(100, "no backend")
-    assert missing(config(interception={}), Journal()) == ["no backend"]
+    node.error = CniError(100, "no backend")
+    assert find_readiness_problems(config(interception={}), Logger()) == ["no backend"]
 
 
 def test_a_wrong_interception_is_said_and_not_raised(node: Node) -> None:
-    (problem,) = missing(config(interception={"inbound": {"mode": "sideways"}}), Journal())
+    (problem,) = find_readiness_problems(config(interception={"inbound": {"mode": "sideways"}}), Logger())
     assert "inbound.mode" in problem
 
 
@@ -137,13 +139,13 @@ def test_a_plugin_without_capabilities_says_so(node: Node, monkeypatch: pytest.M
         raise PermissionMissing("making a network namespace needs CAP_SYS_ADMIN", hint="run as root")
 
     monkeypatch.setattr(readiness.netns, "create_anonymous", refuse)
-    assert missing(config(interception={}), Journal()) == [
+    assert find_readiness_problems(config(interception={}), Logger()) == [
         "making a network namespace needs CAP_SYS_ADMIN: run as root"
     ]
 
 
 def test_what_a_tool_printed_goes_to_the_log_only(node: Node, tmp_path: Path) -> None:
-    node.refusal = CniError(100, "ip6tables-nft-restore refused line 3", "", "missing kernel module?")
-    problems = missing(config(interception={}), Journal("", "info", str(tmp_path / "log")))
+    node.error = CniError(100, "ip6tables-nft-restore refused line 3", "", "missing kernel module?")
+    problems = find_readiness_problems(config(interception={}), Logger("", "info", str(tmp_path / "log")))
     assert problems == ["ip6tables-nft-restore refused line 3", "/var/log/meshnet-cni.log has the tool's own words"]
     assert "missing kernel module?" in (tmp_path / "log").read_text()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.cni.refusals import refusal_of
+from meshnet.cni.refusals import to_cni_error
 from meshnet.model.errors import (
     BusyError,
     CniError,
@@ -32,7 +32,7 @@ from meshnet.model.errors import (
     ],
 )
 def test_every_error_has_a_code(error: BaseException, code: int, details: str, log: str) -> None:
-    found = refusal_of(error)
+    found = to_cni_error(error)
     assert (found.code, found.detail, found.log) == (code, details, log)
     assert found.message
 
@@ -40,10 +40,10 @@ def test_every_error_has_a_code(error: BaseException, code: int, details: str, l
 def test_what_was_waited_for_is_named() -> None:
     error = DeadlineExceeded("ADD took longer than 15 s")
     error.add_note("while waiting for iptables-nft-save")
-    assert refusal_of(error).detail == "while waiting for iptables-nft-save"
+    assert to_cni_error(error).detail == "while waiting for iptables-nft-save"
 
 
 def test_only_the_log_has_what_a_tool_printed() -> None:
-    refusal = refusal_of(ToolError("nft refused", detail="root:$6$secret:19000"))
+    refusal = to_cni_error(ToolError("nft refused", detail="root:$6$secret:19000"))
     assert "secret" not in str(refusal)
     assert "secret" in refusal.log

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from meshnet.cni import repair as module
-from meshnet.cni.config import read_config
-from meshnet.cni.repair import LABEL, POLICIES, repair
+from meshnet.cni.config import parse_config
+from meshnet.cni.repair import POLICIES, UNCAPTURED_LABEL, repair
 from meshnet.cni.sandboxes import Sandbox
 from meshnet.model.errors import CniError
 from tests.cni.api import injected
 from tests.unit.cni.pods import FakePod, Pods
 
-CONFIG = read_config("ADD", {"cniVersion": "1.1.0", "name": "net", "kubernetes": {"kubeconfig": "/k"}})
+CONFIG = parse_config("ADD", {"cniVersion": "1.1.0", "name": "net", "kubernetes": {"kubeconfig": "/k"}})
 
 
 class Node:
@@ -36,7 +36,7 @@ class Node:
         self.checked = repair(self, config, "here", policy)  # type: ignore[arg-type]
         return {item.name: item.state for item in self.checked}
 
-    def pods_of(self, node: str) -> list[dict[str, Any]]:
+    def list_pods(self, node: str) -> list[dict[str, Any]]:
         assert node == "here"
         return self.listed
 
@@ -86,7 +86,7 @@ def test_many_differences_are_counted(node: Node) -> None:
     [
         ("report", "drifted", []),
         ("apply", "repaired", []),
-        ("label", "labelled", [("label", "shop", "web", {LABEL: "true"})]),
+        ("label", "labelled", [("label", "shop", "web", {UNCAPTURED_LABEL: "true"})]),
         ("delete", "deleted", [("evict", "shop", "web", "uid-web")]),
     ],
 )
@@ -108,7 +108,7 @@ def test_nothing_is_done_to_a_pod_that_is_captured(node: Node, policy: str) -> N
 def test_a_label_that_is_right_already_stays(node: Node, rules: list[str]) -> None:
     node.run("web").rules = rules
     if not rules:
-        node.listed[0]["metadata"]["labels"] = {LABEL: "true"}
+        node.listed[0]["metadata"]["labels"] = {UNCAPTURED_LABEL: "true"}
     assert node.repair("label") == {"web": "captured" if rules else "labelled"}
     assert node.done == []
 
@@ -116,16 +116,16 @@ def test_a_label_that_is_right_already_stays(node: Node, rules: list[str]) -> No
 @pytest.mark.parametrize("selected", [True, False])
 def test_the_label_goes_when_it_is_wrong(node: Node, selected: bool) -> None:
     node.run("web").rules = ["web"]
-    node.listed[0]["metadata"]["labels"] = {LABEL: "true"}
+    node.listed[0]["metadata"]["labels"] = {UNCAPTURED_LABEL: "true"}
     if not selected:
         node.listed[0]["metadata"]["annotations"] = {}
     assert node.repair("label") == ({"web": "captured"} if selected else {})
-    assert node.done == [("label", "shop", "web", {LABEL: None})]
+    assert node.done == [("label", "shop", "web", {UNCAPTURED_LABEL: None})]
 
 
 def test_a_pod_that_can_t_be_looked_at_keeps_its_label(node: Node) -> None:
     node.run("web")
-    node.listed[0]["metadata"]["labels"] = {LABEL: "true"}
+    node.listed[0]["metadata"]["labels"] = {UNCAPTURED_LABEL: "true"}
     node.recorded.clear()
     assert node.repair("label") == {"web": "unknown"}
     assert node.done == []
@@ -142,7 +142,7 @@ def test_a_pod_that_is_not_deleted_stays_drifted_and_says_why(node: Node) -> Non
 def test_new_rules_are_written_with_the_configured_backend(node: Node, policy: str) -> None:
     pod = node.run("web")
     raw = {"cniVersion": "1.1.0", "name": "n", "kubernetes": {"kubeconfig": "/k"}, "backend": "nftables"}
-    node.repair(policy, read_config("ADD", raw))
+    node.repair(policy, parse_config("ADD", raw))
     assert pod.backends == (["auto", "nftables"] if policy == "apply" else ["auto"])
 
 
@@ -166,7 +166,7 @@ def test_who_is_not_looked_at(node: Node, more: dict[str, Any]) -> None:
 def test_an_excluded_namespace_is_not_looked_at(node: Node) -> None:
     node.run("web")
     raw = {"cniVersion": "1.1.0", "name": "n", "kubernetes": {"kubeconfig": "/k"}, "excludeNamespaces": ["x", "shop"]}
-    assert node.repair(config=read_config("ADD", raw)) == {}
+    assert node.repair(config=parse_config("ADD", raw)) == {}
 
 
 def test_what_goes_wrong_with_one_pod_is_said_of_that_pod_alone(node: Node) -> None:

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from meshnet.cni.result import passed_on, previous
+from meshnet.cni.result import convert_result, require_prev_result
 from meshnet.model.errors import CniError
 
 IPS = [{"address": "10.0.0.2/24", "interface": 0}, {"address": "fd00::2/64", "gateway": "fd00::1"}]
@@ -24,18 +24,18 @@ IPS = [{"address": "10.0.0.2/24", "interface": 0}, {"address": "fd00::2/64", "ga
 )
 def test_what_is_no_result(raw: dict[str, Any], code: int) -> None:
     with pytest.raises(CniError) as refused:
-        previous(raw)
+        require_prev_result(raw)
     assert refused.value.code == code
 
 
 def test_an_older_version_names_the_family_of_each_address() -> None:
-    said = passed_on({"cniVersion": "1.1.0", "ips": IPS, "x-other": [1]}, "0.4.0")
+    said = convert_result({"cniVersion": "1.1.0", "ips": IPS, "x-other": [1]}, "0.4.0")
     assert [address["version"] for address in said["ips"]] == ["4", "6"]
     assert (said["cniVersion"], said["x-other"]) == ("0.4.0", [1])
-    assert passed_on(said, "1.0.0") == {"cniVersion": "1.0.0", "ips": IPS, "x-other": [1]}
+    assert convert_result(said, "1.0.0") == {"cniVersion": "1.0.0", "ips": IPS, "x-other": [1]}
 
 
 @pytest.mark.parametrize("version", ["0.3.1", "0.4.0", "1.0.0", "1.1.0"])
 def test_everything_else_is_handed_on_as_it_came(version: str) -> None:
     found = {"cniVersion": version, "interfaces": [{"name": "eth0", "mtu": 9}], "routes": [{"dst": "::/0"}], "dns": {}}
-    assert passed_on(previous({"prevResult": found}), version) == found
+    assert convert_result(require_prev_result({"prevResult": found}), version) == found

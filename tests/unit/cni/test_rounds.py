@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from meshnet.cni.repair import Checked
-from meshnet.cni.rounds import Rounds
+from meshnet.cni.repair import PodReport
+from meshnet.cni.rounds import RepairLoop
 from meshnet.model.errors import CniError, ToolError
 
-FINE = [Checked("shop", "a", "captured")]
-DRIFTED = [*FINE, Checked("shop", "b", "drifted", "2 differences")]
+FINE = [PodReport("shop", "a", "captured")]
+DRIFTED = [*FINE, PodReport("shop", "b", "drifted", "2 differences")]
 
 
 class Agent:
@@ -25,15 +25,15 @@ class Agent:
         self.full = False
 
     def run(self, interval: float = 60.0) -> None:
-        Rounds(self.look, self.publish, self.said.append, self.wait).run(interval)
+        RepairLoop(self.run_once, self.publish, self.said.append, self.wait).run(interval)
 
-    def look(self) -> list[Checked]:
+    def run_once(self) -> list[PodReport]:
         found = self.rounds.pop(0)
         if isinstance(found, Exception):
             raise found
         return found  # type: ignore[no-any-return]
 
-    def publish(self, checked: list[Checked] | None) -> None:
+    def publish(self, checked: list[PodReport] | None) -> None:
         if self.full:
             raise OSError(28, "No space left on device")
         self.published.append(checked)

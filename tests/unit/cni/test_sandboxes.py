@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni import sandboxes as module
-from meshnet.cni.attachments import Attachment, Attachments
-from meshnet.cni.sandboxes import RESULTS, Sandbox, Sandboxes
+from meshnet.cni.attachments import Attachment, AttachmentStore
+from meshnet.cni.sandboxes import RESULT_CACHE_DIR, Sandbox, SandboxIndex
 from meshnet.model.errors import CniError, NamespaceError
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ class Node:
         self.root = root
         self.netns = root / "run" / "netns"
         self.netns.mkdir(parents=True)
-        self._results = root / RESULTS.lstrip("/")
+        self._results = root / RESULT_CACHE_DIR.lstrip("/")
         self._results.mkdir(parents=True)
 
     def result(self, name: str, pod: str, uid: str = "", paths: tuple[str, ...] = ()) -> None:
@@ -37,14 +37,14 @@ class Node:
 
     def attach(self, path: str, inode: int, **more: Any) -> None:
         attachment = Attachment("net", "one", "eth0", path, 4, inode, "shop/web", None, **more)
-        Attachments(f"{self.root}/state").keep(attachment)
+        AttachmentStore(f"{self.root}/state").save(attachment)
 
-    def of(self, pod: str, uid: str) -> list[str]:
-        return [sandbox.path for sandbox in self.sandboxes.of(pod, uid)]
+    def find(self, pod: str, uid: str) -> list[str]:
+        return [sandbox.path for sandbox in self.sandboxes.find(pod, uid)]
 
     @property
-    def sandboxes(self) -> Sandboxes:
-        return Sandboxes(str(self.root), "/state")
+    def sandboxes(self) -> SandboxIndex:
+        return SandboxIndex(str(self.root), "/state")
 
 
 @pytest.fixture
@@ -60,29 +60,29 @@ def test_what_libcni_cached(node: Node) -> None:
     node.result("other", "shop/other", "uid-other", ("/run/netns/cni-2",))
     node.result("before", "shop/web", "uid-before", ("/run/netns/cni-3",))
     node.result("ended", "shop/web", "uid-web", ("/run/netns/cni-0",))
-    assert node.of("shop/web", "uid-web") == ["/var/run/netns/cni-1"]
-    assert node.of("shop/none", "uid-none") == []
+    assert node.find("shop/web", "uid-web") == ["/var/run/netns/cni-1"]
+    assert node.find("shop/none", "uid-none") == []
 
 
 def test_a_runtime_that_gives_no_uid(node: Node) -> None:
     (node.netns / "cni-1").touch()
     node.result("eth0", "shop/web", "", ("/run/netns/cni-1",))
-    assert node.of("shop/web", "uid-web") == ["/run/netns/cni-1"]
+    assert node.find("shop/web", "uid-web") == ["/run/netns/cni-1"]
 
 
 @pytest.mark.parametrize(
     "text", ["", "[]", "{", "null", '{"cniArgs": 7}', '{"cniArgs": [["a"]]}', '{"cniArgs": []}', "\xff"]
 )
 def test_files_of_others_are_ignored(node: Node, text: str) -> None:
-    (node.root / RESULTS.lstrip("/") / "x").write_bytes(text.encode("latin-1"))
-    assert node.of("shop/web", "uid-web") == []
+    (node.root / RESULT_CACHE_DIR.lstrip("/") / "x").write_bytes(text.encode("latin-1"))
+    assert node.find("shop/web", "uid-web") == []
 
 
 def test_the_plugin_s_own_record_has_the_inode(node: Node) -> None:
     (node.netns / "cni-1").touch()
     node.result("eth0", "shop/web", "uid-web", ("/var/run/netns/cni-1",))
     node.attach("/var/run/netns/cni-1", 77, uid="uid-web")
-    assert node.sandboxes.of("shop/web", "uid-web") == [Sandbox("/var/run/netns/cni-1", 4, 77)]
+    assert node.sandboxes.find("shop/web", "uid-web") == [Sandbox("/var/run/netns/cni-1", 4, 77)]
 
 
 class Opened:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni import selection
-from meshnet.cni.config import ANNOTATIONS, read_config
-from meshnet.cni.protocol import Call
-from meshnet.cni.selection import decide, interception, of_manifest
+from meshnet.cni.config import ANNOTATIONS_CAPABILITY, parse_config
+from meshnet.cni.protocol import Request
+from meshnet.cni.selection import decide, decide_from_manifest, load_configured_spec
 from meshnet.model.errors import CniError
 from tests.cni.api import FakeApi, injected
 
@@ -29,11 +29,11 @@ def kubernetes(api: FakeApi, tmp_path: Path) -> dict[str, Any]:
 
 
 def config(**more: Any) -> Config:
-    return read_config("ADD", {"cniVersion": "1.1.0", "name": "net", **more})
+    return parse_config("ADD", {"cniVersion": "1.1.0", "name": "net", **more})
 
 
 def decided(given: Config, **arguments: str) -> Decision:
-    return decide(given, Call("ADD", "one", "/n", "eth0", arguments))
+    return decide(given, Request("ADD", "one", "/n", "eth0", arguments))
 
 
 def refused(given: Config, **arguments: str) -> CniError:
@@ -43,7 +43,7 @@ def refused(given: Config, **arguments: str) -> CniError:
 
 
 def spec_by(manifest: dict[str, Any], **more: Any) -> Spec:
-    found = of_manifest(config(**{"interception": {}, **more}), manifest, "shop/web", "the pod's manifest")
+    found = decide_from_manifest(config(**{"interception": {}, **more}), manifest, "shop/web", "the pod's manifest")
     assert found.spec is not None
     return found.spec
 
@@ -97,19 +97,21 @@ def test_a_container_that_is_no_pod_is_somebody_else_s(kubernetes: dict[str, Any
 
 
 def test_annotations_without_a_sidecar_spare_the_api_a_question(kubernetes: dict[str, Any], api: FakeApi) -> None:
-    found = decided(config(**kubernetes, runtimeConfig={ANNOTATIONS: {"a": "b"}}), **WEB)
+    found = decided(config(**kubernetes, runtimeConfig={ANNOTATIONS_CAPABILITY: {"a": "b"}}), **WEB)
     assert (found.spec, api.requests) == (None, [])
-    assert decided(config(**kubernetes, runtimeConfig={ANNOTATIONS: STATUS}), **WEB).spec is not None
+    assert decided(config(**kubernetes, runtimeConfig={ANNOTATIONS_CAPABILITY: STATUS}), **WEB).spec is not None
     assert len(api.requests) == 1
 
 
 def test_no_annotations_at_all_are_no_word_about_them(kubernetes: dict[str, Any], api: FakeApi) -> None:
     """A runtime that leaves an empty list out must not keep a pod of the mesh without its rules."""
-    assert decided(config(**kubernetes, capabilities={ANNOTATIONS: True}), **WEB).spec is not None
+    assert decided(config(**kubernetes, capabilities={ANNOTATIONS_CAPABILITY: True}), **WEB).spec is not None
 
 
 def test_a_pod_outside_the_mesh_starts_without_a_kubeconfig(tmp_path: Path) -> None:
-    given = config(kubernetes={"kubeconfig": str(tmp_path / "none")}, runtimeConfig={ANNOTATIONS: {"a": "b"}})
+    given = config(
+        kubernetes={"kubeconfig": str(tmp_path / "none")}, runtimeConfig={ANNOTATIONS_CAPABILITY: {"a": "b"}}
+    )
     assert decided(given, **WEB).spec is None
 
 
@@ -117,7 +119,7 @@ def test_a_pod_outside_the_mesh_starts_without_a_kubeconfig(tmp_path: Path) -> N
 def test_without_the_api_the_annotations_decide(
     kubernetes: dict[str, Any], api: FakeApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    monkeypatch.setattr(selection, "API_SECONDS", 0.2)
+    monkeypatch.setattr(selection, "API_TIMEOUT_SECONDS", 0.2)
     if fault == "token":
         api.token = "renewed"
     elif fault == "refusal":
@@ -127,7 +129,9 @@ def test_without_the_api_the_annotations_decide(
     else:
         api.close()
     annotations = STATUS | {"traffic.sidecar.istio.io/excludeInboundPorts": "7"}
-    given = config(**kubernetes, runtimeConfig={ANNOTATIONS: annotations}, interception={"sidecar": {"uids": [4]}})
+    given = config(
+        **kubernetes, runtimeConfig={ANNOTATIONS_CAPABILITY: annotations}, interception={"sidecar": {"uids": [4]}}
+    )
     found = decided(given, **WEB)
     assert found.spec is not None
     assert (found.spec.name, found.spec.sidecar.uids) == ("web", (4,))
@@ -136,10 +140,10 @@ def test_without_the_api_the_annotations_decide(
 
 
 def test_annotations_from_the_runtime_decide_without_an_api() -> None:
-    found = decided(config(runtimeConfig={ANNOTATIONS: STATUS}), **WEB)
+    found = decided(config(runtimeConfig={ANNOTATIONS_CAPABILITY: STATUS}), **WEB)
     assert found.spec is not None
     assert (found.spec.name, found.reason) == ("web", "by the annotations from the runtime")
-    assert decided(config(capabilities={ANNOTATIONS: True})).spec is None
+    assert decided(config(capabilities={ANNOTATIONS_CAPABILITY: True})).spec is None
 
 
 def test_a_pod_that_the_api_does_not_give_fails(kubernetes: dict[str, Any], api: FakeApi) -> None:
@@ -164,7 +168,7 @@ def test_a_pod_whose_words_are_wrong_is_refused_with_all_of_them() -> None:
 def test_an_interception_that_is_no_spec_is_the_configuration_s_fault() -> None:
     given = config(interception={"inbound": {"mode": "sideways"}, "outbond": {}})
     with pytest.raises(CniError) as error:
-        interception(given)
+        load_configured_spec(given)
     assert (error.value.code, error.value.detail.count("\n")) == (7, 1)
 
 

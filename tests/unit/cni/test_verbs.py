@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni import verbs
-from meshnet.cni.attachments import Attachments
-from meshnet.cni.config import read_config
-from meshnet.cni.journal import Journal
-from meshnet.cni.protocol import Call
-from meshnet.cni.verbs import VERBS
+from meshnet.cni.attachments import AttachmentStore
+from meshnet.cni.config import parse_config
+from meshnet.cni.journal import Logger
+from meshnet.cni.protocol import Request
+from meshnet.cni.verbs import HANDLERS
 from meshnet.model.errors import BusyError, CniError, ToolError
 from tests.unit.cni.pods import FakePod, FakeSession, Pods
 
@@ -26,7 +26,7 @@ class Plugin:
     def __init__(self, folder: Path, pods: Pods) -> None:
         self._folder = folder
         self._pods = pods
-        self.kept = Attachments(str(folder / "state"))
+        self.kept = AttachmentStore(str(folder / "state"))
         self.logged: list[str] = []
 
     def __call__(self, verb: str, container: str = "one", netns: str = "/one", **more: Any) -> Any:
@@ -40,9 +40,11 @@ class Plugin:
         interface = more.pop("interface", "eth0")
         arguments = more.pop("arguments", {})
         raw = {key: word for key, word in (plain | more).items() if word is not ...}
-        config = read_config(verb, raw)
+        config = parse_config(verb, raw)
         log = self._folder / "log"
-        said = VERBS[verb](Call(verb, container, netns, interface, arguments), config, Journal("", "debug", str(log)))
+        said = HANDLERS[verb](
+            Request(verb, container, netns, interface, arguments), config, Logger("", "debug", str(log))
+        )
         self.logged = log.read_text().splitlines() if log.exists() else []
         return json.loads(said) if said else None
 
@@ -108,7 +110,7 @@ def test_add_of_a_pod_that_is_not_selected_touches_nothing(plugin: Plugin) -> No
 @pytest.mark.parametrize(("error", "code"), [(ToolError("no such table"), 100), (BusyError("at work"), 11)])
 def test_add_fails_closed_and_knows_the_attachment(plugin: Plugin, one: FakePod, error: ToolError, code: int) -> None:
     """What was half written has to be found again by GC, also when the runtime never calls DEL."""
-    one.refusal = error
+    one.error = error
     assert plugin.refused("ADD").code == code
     assert plugin.containers == ["one"]
 
@@ -195,8 +197,8 @@ def test_check_of_a_namespace_that_is_gone(plugin: Plugin, one: FakePod, pods: P
 
 
 def test_status_is_code_50_with_every_reason(plugin: Plugin, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshnet.cni.readiness.missing", lambda *_: ["no ip", "no table"])
+    monkeypatch.setattr("meshnet.cni.readiness.find_readiness_problems", lambda *_: ["no ip", "no table"])
     error = plugin.refused("STATUS", "", "")
     assert (error.code, error.detail) == (50, "no ip\nno table")
-    monkeypatch.setattr("meshnet.cni.readiness.missing", lambda *_: [])
+    monkeypatch.setattr("meshnet.cni.readiness.find_readiness_problems", lambda *_: [])
     assert plugin("STATUS", "", "") is None

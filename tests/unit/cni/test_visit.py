@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni import visit as module
-from meshnet.cni.visit import open_pod, visit
+from meshnet.cni.visit import open_pod_netns, run_in_netns
 from meshnet.kernel.netns import CURRENT_NAMESPACE_PATH, NamespaceRef, open_namespace
 from meshnet.model.errors import (
     BusyError,
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 def code_of(path: str) -> int:
     with pytest.raises(CniError) as error:
-        open_pod(path)
+        open_pod_netns(path)
     return error.value.code
 
 
@@ -63,7 +63,7 @@ def test_the_own_namespace_is_refused_by_whichever_path(tmp_path: Path, through_
         path = str(tmp_path / "it")
     before = len(os.listdir("/proc/self/fd"))
     with pytest.raises(HostNamespaceError):
-        open_pod(path)
+        open_pod_netns(path)
     assert len(os.listdir("/proc/self/fd")) == before
 
 
@@ -72,16 +72,16 @@ def test_each_of_the_node_s_namespaces_alone_is_reason_enough(monkeypatch: pytes
     """The plugin may be started in a namespace of its own, with the node's only to be seen as process 1's."""
     for name in ("is_current", "is_initial"):
         monkeypatch.setattr(f"meshnet.kernel.netns.Namespace.{name}", property(lambda _, name=name: name == which))
-    monkeypatch.setattr(module, "NODE", CURRENT_NAMESPACE_PATH if which == "node" else "/none")
+    monkeypatch.setattr(module, "NODE_NETNS_PATH", CURRENT_NAMESPACE_PATH if which == "node" else "/none")
     with pytest.raises(HostNamespaceError):
-        open_pod("/proc/self/ns/net")
+        open_pod_netns("/proc/self/ns/net")
 
 
 def test_any_other_is_opened(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("is_current", "is_initial"):
         monkeypatch.setattr(f"meshnet.kernel.netns.Namespace.{name}", property(lambda _: False))
-    monkeypatch.setattr(module, "NODE", "/none")
-    with open_pod("/proc/self/ns/net") as namespace:
+    monkeypatch.setattr(module, "NODE_NETNS_PATH", "/none")
+    with open_pod_netns("/proc/self/ns/net") as namespace:
         assert namespace.inode == os.stat(CURRENT_NAMESPACE_PATH).st_ino
 
 
@@ -91,7 +91,7 @@ def test_who_may_not_look_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(module, "open_namespace", refuse)
     with pytest.raises(CniError) as error:
-        open_pod("/n")
+        open_pod_netns("/n")
     assert (error.value.code, error.value.detail) == (100, "it can't be looked at: run it as root")
 
 
@@ -143,7 +143,7 @@ def test_it_is_entered_by_the_file_that_was_judged(
     own: Namespace, entered: list[NamespaceRef], its_owner: Callable[[bool], None]
 ) -> None:
     its_owner(False)
-    assert visit(own, lambda _: ["done"]) == ["done"]
+    assert run_in_netns(own, lambda _: ["done"]) == ["done"]
     assert entered == [own.fd_ref]
 
 
@@ -156,7 +156,7 @@ def test_another_namespace_than_the_one_that_was_opened(
 
     its_owner(foreign)
     with pytest.raises(CniError) as error:
-        visit(Other(), lambda _: pytest.fail("it was entered"))  # type: ignore[arg-type]
+        run_in_netns(Other(), lambda _: pytest.fail("it was entered"))  # type: ignore[arg-type]
     assert error.value.code == 8
 
 
@@ -170,7 +170,7 @@ def test_a_refusal_inside_names_the_path_that_the_runtime_gave(
 
     its_owner(foreign)
     with pytest.raises(CniError) as error:
-        visit(own, refuse)
+        run_in_netns(own, refuse)
     assert error.value.code == 11
     assert "/proc/self/ns/net: another meshnet" in error.value.message
     assert "/fd/" not in error.value.message
@@ -181,7 +181,7 @@ def test_what_a_pod_s_own_root_did_comes_back_as_text(
 ) -> None:
     its_owner(True)
     pid = str(os.getpid())
-    assert visit(own, lambda _: [str(os.getppid()), *(place.kind for place in entered)]) == [pid, "own"]
+    assert run_in_netns(own, lambda _: [str(os.getppid()), *(place.kind for place in entered)]) == [pid, "own"]
 
 
 @pytest.mark.parametrize(
@@ -195,7 +195,7 @@ def test_whatever_fails_there_keeps_its_code(
 
     its_owner(True)
     with pytest.raises(CniError) as error:
-        visit(own, fail)
+        run_in_netns(own, fail)
     assert error.value.code == code
 
 
@@ -204,5 +204,5 @@ def test_the_owner_s_file_is_closed_again(
 ) -> None:
     before = len(os.listdir("/proc/self/fd"))
     its_owner(True)
-    visit(own, lambda _: [])
+    run_in_netns(own, lambda _: [])
     assert len(os.listdir("/proc/self/fd")) == before

@@ -7,7 +7,7 @@ import pytest
 
 from meshnet.cni import watcher
 from meshnet.cni.installer import Plan
-from meshnet.cni.watcher import Taint, Watcher
+from meshnet.cni.watcher import TaintRemover, Watcher
 from meshnet.model.errors import NotReady, ToolError
 from tests.unit.cni.nodes import LIST, Node
 
@@ -34,39 +34,39 @@ def test_the_watcher_puts_back_what_is_taken_out_and_backs_off(node: Node) -> No
     clock, said = Clock(), []
     path = node.put("10-a.conflist", LIST)
     watcher = Watcher(node.installer, said.append, lambda _: False, clock)
-    assert watcher.look()
+    assert watcher.poll()
     writes = []
     for _ in range(600):
         if node.types("10-a.conflist") == ["bridge", "meshnet-cni"]:
             path.write_text(LIST + " " * len(writes))
         clock.now += 1
-        if watcher.look():
+        if watcher.poll():
             writes.append(clock.now)
     pauses = [later - earlier for earlier, later in pairwise(writes)]
     assert pauses[-1] >= 60
     assert len(writes) < 20
     assert pauses == sorted(pauses)
     clock.now += 1000
-    assert watcher.look()
+    assert watcher.poll()
     path.write_text(LIST)
     clock.now += 1
-    assert watcher.look()
+    assert watcher.poll()
 
 
 def test_the_watcher_waits_for_a_whole_file_and_says_so_once(node: Node) -> None:
     clock, said = Clock(), []
     watcher = Watcher(node.installer, said.append, lambda _: False, clock)
     for _ in range(3):
-        assert not watcher.look()
+        assert not watcher.poll()
         clock.now += 1
     assert len(said) == 1
     node.put("10-a.conflist", LIST[:30])
     for _ in range(3):
-        assert not watcher.look()
+        assert not watcher.poll()
         clock.now += 1
-    assert (len(said), (node.networks / "10-a.conflist").read_text()) == (2, LIST[:30])
+    assert (len(said), (node.conf_dir / "10-a.conflist").read_text()) == (2, LIST[:30])
     node.put("10-a.conflist", LIST)
-    assert watcher.look()
+    assert watcher.poll()
     assert node.types("10-a.conflist")[-1] == "meshnet-cni"
 
 
@@ -78,16 +78,16 @@ def test_what_is_rewritten_right_behind_the_watcher_s_own_writing_is_seen(
     install = node.installer.install
 
     def overtaken(*, partly: bool) -> Plan:
-        plan = install(partly=partly)
+        plan = install(allow_partial=partly)
         path.write_text(LIST)
         return plan
 
     watcher = Watcher(node.installer, lambda _: None, lambda _: False, clock)
     monkeypatch.setattr(node.installer, "install", overtaken)
-    watcher.look()
+    watcher.poll()
     monkeypatch.undo()
     clock.now += 5
-    assert watcher.look()
+    assert watcher.poll()
     assert node.types("10-a.conflist")[-1] == "meshnet-cni"
 
 
@@ -107,9 +107,9 @@ def test_what_is_in_place_is_not_read_again(node: Node, monkeypatch: pytest.Monk
     node.put("10-a.conflist", LIST)
     watcher = Watcher(node.installer, node.said.append, lambda _: False, Clock())
     for _ in range(3):
-        assert watcher.look()
+        assert watcher.poll()
     monkeypatch.setattr(node.installer, "install", lambda **_: pytest.fail("nothing has changed"))
-    assert watcher.look()
+    assert watcher.poll()
 
 
 def test_another_reason_to_wait_is_said_and_the_same_one_is_not(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -122,7 +122,7 @@ def test_another_reason_to_wait_is_said_and_the_same_one_is_not(node: Node, monk
     monkeypatch.setattr(node.installer, "install", refuse)
     watcher = Watcher(node.installer, said.append, lambda _: False, Clock())
     for _ in range(4):
-        assert not watcher.look()
+        assert not watcher.poll()
     assert said == ["waiting: a", "waiting: b", "waiting: a"]
 
 
@@ -134,9 +134,9 @@ def test_a_refusal_of_the_node_is_waited_for_as_well(node: Node, monkeypatch: py
         raise ToolError("no space left")
 
     monkeypatch.setattr(node.installer, "install", refuse)
-    assert not watcher.look()
+    assert not watcher.poll()
     monkeypatch.undo()
-    assert watcher.look()
+    assert watcher.poll()
     assert node.types("10-a.conflist")[-1] == "meshnet-cni"
 
 
@@ -153,9 +153,9 @@ def test_an_agent_that_is_not_in_charge_changes_nothing(node: Node) -> None:
     said: list[str] = []
     watcher = Watcher(node.installer, said.append, lambda _: False, Clock(), standby)
     for _ in range(3):
-        assert not watcher.look()
+        assert not watcher.poll()
         assert path.read_text() == LIST
-    assert watcher.look()
+    assert watcher.poll()
     assert node.types("10-a.conflist")[-1] == "meshnet-cni"
     assert said == ["another agent", "waiting: disk full"]
 
@@ -170,7 +170,7 @@ class Tainted(Node):
         api.kubeconfig(self.root)
         self.installer.install()
         self.said.clear()
-        self.taint = Taint("wait", "here", self.places, self.said.append)
+        self.taint = TaintRemover("wait", "here", self.paths, self.said.append)
 
 
 @pytest.fixture
@@ -181,7 +181,7 @@ def tainted(tmp_path: Path, api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> Ta
 
 def test_a_taint_is_taken_off_once(tainted: Tainted, api: FakeApi) -> None:
     for _ in range(3):
-        tainted.taint.look()
+        tainted.taint.poll()
     assert api.nodes["here"]["spec"]["taints"] == [{"key": "x"}]
     assert tainted.said == ["the taint wait is off here"]
     assert len(api.requests) == 2
@@ -189,28 +189,28 @@ def test_a_taint_is_taken_off_once(tainted: Tainted, api: FakeApi) -> None:
 
 def test_a_taint_stays_until_the_node_is_ready(tainted: Tainted, api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watcher, "why_not_ready", lambda _: "not yet")
-    tainted.taint.look()
+    tainted.taint.poll()
     assert api.requests == []
 
 
 def test_without_a_taint_nobody_is_asked(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watcher, "why_not_ready", lambda _: pytest.fail("asked"))
-    Taint("", "", node.places, node.said.append).look()
+    TaintRemover("", "", node.paths, node.said.append).poll()
 
 
 def test_an_entry_that_is_taken_out_meanwhile_does_not_end_the_watch(tainted: Tainted, api: FakeApi) -> None:
     tainted.put("10-a.conflist", LIST)
     for _ in range(3):
-        tainted.taint.look()
+        tainted.taint.poll()
     assert len(tainted.said) == 1 and "stays for now" in tainted.said[0]
     tainted.installer.install()
-    tainted.taint.look()
+    tainted.taint.poll()
     assert api.nodes["here"]["spec"]["taints"] == [{"key": "x"}]
 
 
 def test_an_api_that_refuses_is_asked_again_and_told_once(tainted: Tainted, api: FakeApi) -> None:
     api.failing = [403, 403]
     for _ in range(3):
-        tainted.taint.look()
+        tainted.taint.poll()
     assert len(tainted.said) == 2
     assert api.nodes["here"]["spec"]["taints"] == [{"key": "x"}]

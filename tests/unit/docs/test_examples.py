@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from meshnet.cli import init
 from meshnet.cli.main import meshnet
 from meshnet.cni import conflist
-from meshnet.cni.config import read_config
+from meshnet.cni.config import parse_config
 from meshnet.compiler.pipeline import compile_spec
 from meshnet.model.facts import Facts
 from meshnet.render.plan import render
@@ -100,9 +100,9 @@ def test_a_command_of_meshnet_init_runs(page: str, line: str, capsys: pytest.Cap
 
 def test_a_network_on_the_page_is_one_that_the_plugin_takes() -> None:
     text = (ROOT / "docs" / "cni" / "10-mesh.conflist").read_text(encoding="utf-8")
-    entry = conflist.entry_of(text)
+    entry = conflist.find_entry(text)
     assert entry is not None
-    config = read_config("ADD", {"cniVersion": "1.0.0", "name": "mesh", **entry})
+    config = parse_config("ADD", {"cniVersion": "1.0.0", "name": "mesh", **entry})
     assert load_body(config.interception, "").inbound.mode == "redirect"
 
 
