@@ -8,7 +8,7 @@ from meshnet import __version__
 from meshnet.cli import output
 from meshnet.cli.options import SECONDS, output_option, with_options
 from meshnet.cni.config import BACKENDS
-from meshnet.cni.places import PROFILES, resolve_paths
+from meshnet.cni.paths import PROFILES, resolve_paths
 from meshnet.cni.repair import POLICIES
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 from meshnet.model.names import SIDECAR_ID
@@ -192,7 +192,7 @@ def repair(
     from meshnet.cni.evictions import Evictor
     from meshnet.cni.metrics import format_metrics, write_atomically
     from meshnet.cni.repair import repair_node
-    from meshnet.cni.rounds import RepairLoop, format_reports
+    from meshnet.cni.repair_loop import RepairLoop, format_reports
 
     evictor = Evictor(delete_limit)
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import os
 
+from meshnet.cni.errors import to_cni_error
 from meshnet.cni.limits import MAX_MEMORY_BYTES, Deadline, extend_deadline, limit_memory
 from meshnet.cni.protocol import TRY_LATER
-from meshnet.cni.refusals import to_cni_error
 from meshnet.kernel.run import start_fork
 from meshnet.model.errors import CniError
 from meshnet.spec.jsontext import decode, encode

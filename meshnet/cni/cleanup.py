@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from meshnet.cni.attachments import AttachmentStore
+from meshnet.cni.pod_netns import open_pod_netns, run_in_netns
 from meshnet.cni.protocol import BAD_CONFIG, BAD_NAMESPACE, OPERATION_FAILED, UNKNOWN_CONTAINER
-from meshnet.cni.visit import open_pod_netns, run_in_netns
 from meshnet.model.errors import CniError, HostNamespaceError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.cni.attachments import Attachment
     from meshnet.cni.config import Config
-    from meshnet.cni.journal import Logger
+    from meshnet.cni.log import Logger
     from meshnet.reconciler.session import Session
 
 ATTACHMENT_LIST_KEYS = ("cni.dev/valid-attachments", "cni.dev/attachments")

@@ -10,8 +10,8 @@ import os
 
 from meshnet.cni.attachments import AttachmentStore
 from meshnet.cni.config import decode_config, parse_config
-from meshnet.cni.journal import Logger
 from meshnet.cni.limits import Deadline
+from meshnet.cni.log import Logger
 from meshnet.cni.protocol import parse_request
 from meshnet.model.errors import CniError
 
@@ -46,7 +46,7 @@ def _delete_and_log(environment: Mapping[str, str], read_stdin: Callable[[], byt
             logger.warn(f"{request.container}: incomplete configuration: {config.error.message}")
         _delete_attachment(request, config, logger)
     except BaseException as error:
-        from meshnet.cni.refusals import to_cni_error
+        from meshnet.cni.errors import to_cni_error
 
         logger.cni_error(environment.get("CNI_CONTAINERID", ""), to_cni_error(error))
 

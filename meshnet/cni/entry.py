@@ -81,7 +81,7 @@ def read_input() -> bytes:
 def _dispatch(request: Request, raw: dict[str, Any]) -> str:
     """Run the handler for the request's verb and return its output. Failures are logged and raised as CniError."""
     from meshnet.cni.config import parse_config
-    from meshnet.cni.journal import Logger
+    from meshnet.cni.log import Logger
     from meshnet.cni.verbs import HANDLERS
 
     config = parse_config(request.verb, raw)
@@ -89,7 +89,7 @@ def _dispatch(request: Request, raw: dict[str, Any]) -> str:
     try:
         return HANDLERS[request.verb](request, config, logger)
     except BaseException as error:
-        from meshnet.cni.refusals import to_cni_error
+        from meshnet.cni.errors import to_cni_error
 
         cni_error = to_cni_error(error)
         logger.cni_error(request.container, cni_error)
@@ -117,7 +117,7 @@ def _version_reply(read_stdin: Callable[[], bytes]) -> str:
 
 def _error_reply(error: BaseException, version: str) -> str:
     """Format an exception as a CNI error object in JSON."""
-    from meshnet.cni.refusals import to_cni_error
+    from meshnet.cni.errors import to_cni_error
     from meshnet.spec.jsontext import encode
 
     cni_error = to_cni_error(error)

@@ -48,7 +48,7 @@ from meshnet.cni.node_files import (
     read_text,
     version_in_use,
 )
-from meshnet.cni.places import containerd_bin_dirs
+from meshnet.cni.paths import containerd_bin_dirs
 from meshnet.model.errors import InvalidValue, NotReady, PermissionMissing, ToolError
 from meshnet.model.value import replace, value
 
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-    from meshnet.cni.places import NodePaths
+    from meshnet.cni.paths import NodePaths
     from meshnet.model.errors import MeshnetError
 
 BACKUP_SUFFIX = ".before-meshnet"

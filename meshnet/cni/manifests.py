@@ -6,7 +6,7 @@ import hashlib
 import json
 
 from meshnet.cni.config import STATE_DIR
-from meshnet.cni.places import NodePaths
+from meshnet.cni.paths import NodePaths
 from meshnet.cni.sandboxes import RESULT_CACHE_DIR
 from meshnet.kernel.locks import LOCK_DIRECTORIES
 from meshnet.kernel.netns import NETNS_DIRECTORIES

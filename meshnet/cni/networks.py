@@ -7,7 +7,7 @@ import json
 import os
 
 from meshnet.cni.conflist import PLUGIN_TYPE
-from meshnet.cni.places import PROFILES
+from meshnet.cni.paths import PROFILES
 from meshnet.cni.sandboxes import read_cached_results
 from meshnet.model.errors import NotReady
 from meshnet.model.value import value
@@ -16,7 +16,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from meshnet.cni.places import NodePaths
+    from meshnet.cni.paths import NodePaths
 
 CONFIG_EXTENSIONS = (".conf", ".conflist", ".json")
 """File extensions that libcni reads. containerd and CRI-O attach pods to the network whose file name sorts first."""

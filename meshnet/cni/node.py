@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.cni.config import Config
-    from meshnet.cni.places import NodePaths
+    from meshnet.cni.paths import NodePaths
 
 STATUS_VERSION = "1.1.0"
 """The CNI version that introduced STATUS."""

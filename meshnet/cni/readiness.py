@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import os
 
-from meshnet.cni.refusals import to_cni_error
+from meshnet.cni.errors import to_cni_error
+from meshnet.cni.pod_netns import run_in_netns
 from meshnet.cni.selection import load_configured_spec
-from meshnet.cni.visit import run_in_netns
 from meshnet.kernel import netns
 from meshnet.kernel.routes import enable_loopback
 from meshnet.model.errors import CniError, MeshnetError
@@ -19,7 +19,7 @@ from meshnet.model.value import replace
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.cni.config import Config
-    from meshnet.cni.journal import Logger
+    from meshnet.cni.log import Logger
     from meshnet.model.cidr import Family
 
 IPV6_SYSCTL_DIR = "/proc/sys/net/ipv6"

@@ -12,10 +12,10 @@ from meshnet.cni.evictions import Evictor
 from meshnet.cni.kubernetes import Api
 from meshnet.cni.limits import Deadline
 from meshnet.cni.node import credentials_path, installed_config
+from meshnet.cni.pod_netns import run_in_netns
 from meshnet.cni.protocol import BAD_NAMESPACE
 from meshnet.cni.sandboxes import SandboxIndex
 from meshnet.cni.selection import decide_from_manifest
-from meshnet.cni.visit import run_in_netns
 from meshnet.model.errors import CniError, MeshnetError
 from meshnet.model.value import replace, value
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from typing import Any, Literal
 
     from meshnet.cni.config import Config
-    from meshnet.cni.places import NodePaths
+    from meshnet.cni.paths import NodePaths
     from meshnet.cni.sandboxes import Sandbox
     from meshnet.model.spec import Spec
     from meshnet.reconciler.session import BackendOption, Session

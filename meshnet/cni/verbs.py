@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from meshnet.cni import result
 from meshnet.cni.attachments import Attachment, AttachmentStore
-from meshnet.cni.identities import require_mapped_ids
+from meshnet.cni.id_map import require_mapped_ids
+from meshnet.cni.pod_netns import open_pod_netns, run_in_netns
 from meshnet.cni.protocol import BAD_NAMESPACE, DRIFTED, NOT_AVAILABLE
-from meshnet.cni.visit import open_pod_netns, run_in_netns
 from meshnet.model.errors import CniError
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.spec.jsontext import encode
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from meshnet.cni.config import Config
-    from meshnet.cni.journal import Logger
+    from meshnet.cni.log import Logger
     from meshnet.cni.protocol import Request
     from meshnet.kernel.netns import Namespace
     from meshnet.model.spec import Spec

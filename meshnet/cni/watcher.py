@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from threading import Event
 
     from meshnet.cni.installer import DesiredState
-    from meshnet.cni.places import NodePaths
+    from meshnet.cni.paths import NodePaths
 
 POLL_SECONDS = 1.0
 """Polling is cheap: it takes a few stat calls."""

@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from meshnet.cni.installer import DesiredState, Installer
-from meshnet.cni.places import NodePaths
+from meshnet.cni.paths import NodePaths
 
 if TYPE_CHECKING:
     from pathlib import Path

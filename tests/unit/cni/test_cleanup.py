@@ -9,7 +9,7 @@ import pytest
 from meshnet.cni import cleanup
 from meshnet.cni.attachments import Attachment, AttachmentStore
 from meshnet.cni.config import parse_config
-from meshnet.cni.journal import Logger
+from meshnet.cni.log import Logger
 from meshnet.model.errors import CniError, HostNamespaceError, ToolError
 from tests.unit.cni.pods import FakePod, Pods
 

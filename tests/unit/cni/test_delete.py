@@ -14,7 +14,7 @@ from meshnet.cni import config as config_module
 from meshnet.cni import delete as module
 from meshnet.cni.attachments import Attachment, AttachmentStore
 from meshnet.cni.delete import delete
-from meshnet.cni.journal import Logger
+from meshnet.cni.log import Logger
 from meshnet.kernel.run import run
 from meshnet.model.errors import CniError, HostNamespaceError, ToolError
 from tests.unit.cni.pods import Pods

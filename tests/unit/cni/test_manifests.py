@@ -20,7 +20,7 @@ from meshnet.cni.manifests import (
     install_manifests,
     uninstall_manifests,
 )
-from meshnet.cni.places import PROFILES
+from meshnet.cni.paths import PROFILES
 from meshnet.cni.repair import POLICIES
 from tests.cni.api import role_of
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from meshnet.cni.networks import choose_target_network, count_dependent_containers, find_network, list_networks
-from meshnet.cni.places import PROFILES, NodePaths
+from meshnet.cni.paths import PROFILES, NodePaths
 from meshnet.model.errors import NotReady
 
 FOLDER = "/etc/cni/net.d"

@@ -9,7 +9,7 @@ import pytest
 
 from meshnet.cni import readiness
 from meshnet.cni.config import parse_config
-from meshnet.cni.journal import Logger
+from meshnet.cni.log import Logger
 from meshnet.cni.readiness import find_readiness_problems
 from meshnet.model.errors import CniError, PermissionMissing
 

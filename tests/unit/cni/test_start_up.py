@@ -19,10 +19,10 @@ FOR_VERSION = {
     "spec",
     "spec.jsontext",
 }
-FOR_DELETE = {"cni.attachments", "cni.config", "cni.delete", "cni.journal"}
+FOR_DELETE = {"cni.attachments", "cni.config", "cni.delete", "cni.log"}
 _ADD = """
-cni.attachments cni.config cni.identities cni.journal cni.podinfo cni.refusals cni.result cni.selection
-cni.verbs cni.visit
+cni.attachments cni.config cni.id_map cni.log cni.podinfo cni.errors cni.result cni.selection
+cni.verbs cni.pod_netns
 compiler compiler.draft compiler.passes compiler.common compiler.pipeline
 kernel kernel.container_files kernel.detect kernel.facts kernel.ipsets kernel.locks kernel.netlink kernel.netns
 kernel.nft_table kernel.routes kernel.rtnetlink kernel.run kernel.tasks kernel.userns

@@ -10,7 +10,7 @@ import pytest
 from meshnet.cni import verbs
 from meshnet.cni.attachments import AttachmentStore
 from meshnet.cni.config import parse_config
-from meshnet.cni.journal import Logger
+from meshnet.cni.log import Logger
 from meshnet.cni.protocol import Request
 from meshnet.cni.verbs import HANDLERS
 from meshnet.model.errors import BusyError, CniError, ToolError

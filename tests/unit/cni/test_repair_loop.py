@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from meshnet.cni.repair import PodReport
-from meshnet.cni.rounds import RepairLoop
+from meshnet.cni.repair_loop import RepairLoop
 from meshnet.model.errors import CniError, ToolError
 
 FINE = [PodReport("shop", "a", "captured")]

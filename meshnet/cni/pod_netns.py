@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import os
 
+from meshnet.cni.errors import to_cni_error
 from meshnet.cni.protocol import BAD_NAMESPACE, UNKNOWN_CONTAINER
-from meshnet.cni.refusals import to_cni_error
 from meshnet.kernel import userns
 from meshnet.kernel.locks import NamespaceLock
 from meshnet.kernel.netlink import ROUTE, Netlink

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.cni import identities
-from meshnet.cni.identities import require_mapped_ids
+from meshnet.cni.id_map import require_mapped_ids
 from meshnet.model.errors import UnsupportedError
 from tests.unit.spec.writing import spec_of
 

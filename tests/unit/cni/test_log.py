@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshnet.cni import journal as module
-from meshnet.cni.journal import Logger
+from meshnet.cni.log import Logger
 
 
 def test_lines_go_to_standard_error_and_to_the_file(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
