@@ -141,7 +141,7 @@ def _parse_basic_settings(raw: Mapping[str, Any], version: str, network: str) ->
 
 
 def _parse_all_settings(basic: Config, raw: Mapping[str, Any]) -> Config:
-    """Validate all settings and return ``basic`` with the remaining ones filled in. Raises CniError if one is invalid."""
+    """Validate all settings and return ``basic`` with the remaining ones filled in. Raises CniError if invalid."""
     _reject_misspelled_keys(raw)
     _validate_scalars(raw)
     namespaces = raw.get("excludeNamespaces") or []

@@ -38,7 +38,7 @@ class Decision:
 def decide(config: Config, request: Request) -> Decision:
     """Decide whether and how to intercept the container in a CNI request.
 
-    Raises CniError if the pod's name or settings, the ``load_configured_spec`` setting or the kubeconfig are invalid, or if the
+    Raises CniError if the pod's name or settings, the ``interception`` setting or the kubeconfig are invalid, or if the
     Kubernetes API is needed but unavailable.
     """
     name = pod_name(request)
@@ -93,7 +93,7 @@ def _fetch_manifest(config: Config, name: PodName) -> dict[str, Any]:
 
 
 def decide_from_manifest(config: Config, manifest: dict[str, Any], pod: str, source: str) -> Decision:
-    """Decide from a pod's manifest, using the ``load_configured_spec`` setting for defaults.
+    """Decide from a pod's manifest, using the ``interception`` setting for defaults.
 
     ``source`` describes where the manifest came from, for the log. Raises CniError if the pod's settings or the
     defaults are invalid.
@@ -114,7 +114,7 @@ def decide_from_manifest(config: Config, manifest: dict[str, Any], pod: str, sou
 
 
 def load_configured_spec(config: Config) -> tuple[Spec, frozenset[str]]:
-    """Return the spec in the ``load_configured_spec`` setting, and the paths of the fields that it sets explicitly."""
+    """Return the spec in the ``interception`` setting, and the paths of the fields that it sets explicitly."""
     from meshnet.spec.load import load_body
 
     try:

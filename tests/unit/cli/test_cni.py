@@ -131,7 +131,7 @@ def test_what_install_does_not_take(on_node: Any, words: tuple[str, ...]) -> Non
 def test_watch_installs_until_a_signal(on_node: Any, node: Node, monkeypatch: pytest.MonkeyPatch, ending: int) -> None:
     node.put("10-a.conflist", LIST)
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
-    monkeypatch.setattr(watcher.TaintRemover, "look", lambda _: os.kill(os.getpid(), ending))
+    monkeypatch.setattr(watcher.TaintRemover, "remove_if_ready", lambda _: os.kill(os.getpid(), ending))
     try:
         assert on_node("watch")[0] == 0
     finally:
@@ -163,11 +163,11 @@ def test_an_agent_uninstalls_if_its_daemon_set_was_deleted(
         ended = True
         os.kill(os.getpid(), signal.SIGTERM)
 
-    monkeypatch.setattr(watcher, "_own_object", lambda word: (None, *word.split("/")))
+    monkeypatch.setattr(watcher, "_resolve_daemon_set", lambda word: (None, *word.split("/")))
     monkeypatch.setattr(watcher, "PluginAccount", NoTokens)
-    monkeypatch.setattr(watcher.DaemonSet, "start", lambda _: None)
-    monkeypatch.setattr(watcher.DaemonSet, "deleted", lambda *_: ended and deleted)
-    monkeypatch.setattr(watcher.TaintRemover, "look", end)
+    monkeypatch.setattr(watcher.DaemonSetWatch, "start", lambda _: None)
+    monkeypatch.setattr(watcher.DaemonSetWatch, "is_deleted", lambda *_: ended and deleted)
+    monkeypatch.setattr(watcher.TaintRemover, "remove_if_ready", end)
     before = signal.getsignal(signal.SIGTERM)
     try:
         assert on_node("watch", "--daemon-set", "a/b")[0] == 0
@@ -185,10 +185,10 @@ def test_the_plugin_gets_tokens_of_an_account_of_its_own(
     api = FakeApi()
     api.role = role_of(AGENT_ACCOUNT)
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.96.0.1")
-    monkeypatch.setattr(watcher, "own_account", lambda: Credentials(api.url, token=TOKEN))
-    monkeypatch.setattr(watcher.DaemonSet, "start", lambda _: None)
-    monkeypatch.setattr("meshnet.cni.plugin_account.SERVICE_ACCOUNT", str(tmp_path))
-    monkeypatch.setattr(watcher.TaintRemover, "look", lambda _: os.kill(os.getpid(), signal.SIGTERM))
+    monkeypatch.setattr(watcher, "in_cluster_account_dir", lambda: Credentials(api.url, token=TOKEN))
+    monkeypatch.setattr(watcher.DaemonSetWatch, "start", lambda _: None)
+    monkeypatch.setattr("meshnet.cni.plugin_account.SERVICE_ACCOUNT_DIR", str(tmp_path))
+    monkeypatch.setattr(watcher.TaintRemover, "remove_if_ready", lambda _: os.kill(os.getpid(), signal.SIGTERM))
     before = signal.getsignal(signal.SIGTERM)
     try:
         assert on_node("watch", "--daemon-set", "kube-system/meshnet-cni")[0] == 0

@@ -26,7 +26,7 @@ class Node:
         self.said: list[str] = []
         self.paths = NodePaths(root=str(self.root), network=more.pop("network", ""), **more.pop("folders", {}))
         self.installer = Installer(
-            DesiredState(**{"places": self.paths, "entry": {"interception": {}}} | more), self.said.append
+            DesiredState(**{"paths": self.paths, "entry": {"interception": {}}} | more), self.said.append
         )
 
     def put(self, name: str, text: str) -> Path:

@@ -81,7 +81,7 @@ class Pods:
             raise found
         return found  # type: ignore[no-any-return]
 
-    def visit(self, pod: FakePod, work: Callable[[Any], list[str]], backend: str = "auto") -> list[str]:
+    def run_in_netns(self, pod: FakePod, work: Callable[[Any], list[str]], backend: str = "auto") -> list[str]:
         pod.backends.append(backend)
         try:
             return work(FakeSession(pod))

@@ -47,8 +47,8 @@ class Node:
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
     made = Node(tmp_path)
-    monkeypatch.setattr(cleanup, "open_pod", made.pods.open)
-    monkeypatch.setattr(cleanup, "visit", made.pods.visit)
+    monkeypatch.setattr(cleanup, "open_pod_netns", made.pods.open)
+    monkeypatch.setattr(cleanup, "run_in_netns", made.pods.run_in_netns)
     return made
 
 

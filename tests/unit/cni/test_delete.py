@@ -59,8 +59,8 @@ class Node:
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
     pods = Pods()
-    monkeypatch.setattr(cleanup, "open_pod", pods.open)
-    monkeypatch.setattr(cleanup, "visit", pods.visit)
+    monkeypatch.setattr(cleanup, "open_pod_netns", pods.open)
+    monkeypatch.setattr(cleanup, "run_in_netns", pods.run_in_netns)
     monkeypatch.setattr(config_module, "STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr(config_module, "LOG_FILE", str(tmp_path / "log"))
     return Node(tmp_path, pods)
@@ -107,7 +107,7 @@ def test_a_bug_is_only_logged(node: Node, monkeypatch: pytest.MonkeyPatch, broke
     def fail(*_: object) -> None:
         raise broken
 
-    monkeypatch.setattr(AttachmentStore, "drop", fail)
+    monkeypatch.setattr(AttachmentStore, "delete", fail)
     node.delete()
     assert "error: DEL net: one: " in node.log
 
@@ -150,7 +150,7 @@ def test_rules_that_can_t_be_removed(node: Node, monkeypatch: pytest.MonkeyPatch
         raise refusal
 
     monkeypatch.setattr(module, "TIMEOUT_SECONDS", 0.2)
-    monkeypatch.setattr(cleanup, "open_pod", refuse)
+    monkeypatch.setattr(cleanup, "open_pod_netns", refuse)
     node.delete(name=..., removeRulesOnDelete=True)
     assert node.networks == []
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.cni import identities
+from meshnet.cni import id_map
 from meshnet.cni.id_map import require_mapped_ids
 from meshnet.model.errors import UnsupportedError
 from tests.unit.spec.writing import spec_of
@@ -23,7 +23,7 @@ MIDDLE_AWAY = [(0, 1000, 1), (1, 90000, 9), (10, 2000, 100)]
 
 
 def refused(spec: Spec, monkeypatch: pytest.MonkeyPatch, uid: object, gid: object = POD) -> tuple[str, ...]:
-    monkeypatch.setattr(identities, "_map", lambda kind: uid if kind == "uid" else gid)
+    monkeypatch.setattr(id_map, "_read_id_map", lambda kind: uid if kind == "uid" else gid)
     try:
         require_mapped_ids(spec)
     except UnsupportedError as error:
@@ -88,6 +88,6 @@ def test_a_range_over_several_parts_of_the_map(
 
 
 def test_the_map_of_this_process_has_three_columns() -> None:
-    first, outer, count = identities._map("uid")[0]
+    first, outer, count = id_map._read_id_map("uid")[0]
     assert (first, count > 0) == (0, True)
     assert outer >= 0

@@ -271,7 +271,7 @@ def test_one_who_may_not_write_is_told_to_be_root(node: Node, monkeypatch: pytes
     def refuse(step: object) -> None:
         raise PermissionError(13, "Permission denied", "/etc/cni")
 
-    monkeypatch.setattr(module, "carry_out", refuse)
+    monkeypatch.setattr(module, "execute_step", refuse)
     with pytest.raises(PermissionMissing, match="can't change /etc/cni") as refused:
         node.installer.install()
     assert refused.value.hint == "run it as root"

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.cni import journal as module
+from meshnet.cni import log as module
 from meshnet.cni.log import Logger
 
 
 def test_lines_go_to_standard_error_and_to_the_file(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    journal = Logger("ADD net", "info", str(tmp_path / "log"))
-    journal.debug("not this")
-    journal.info("intercepted")
-    journal.error("a\nb\x1b[2J \ud800")
+    logger = Logger("ADD net", "info", str(tmp_path / "log"))
+    logger.debug("not this")
+    logger.info("intercepted")
+    logger.error("a\nb\x1b[2J \ud800")
     said = capfd.readouterr().err
     assert said.splitlines() == [
         "meshnet-cni: info: ADD net: intercepted",
@@ -28,9 +28,9 @@ def test_lines_go_to_standard_error_and_to_the_file(tmp_path: Path, capfd: pytes
 
 def test_the_file_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: object) -> None:
     monkeypatch.setattr(module, "MAX_FILE_BYTES", 10_000)
-    journal = Logger(file=str(tmp_path / "log"))
+    logger = Logger(file=str(tmp_path / "log"))
     for number in range(60):
-        journal.info(f"line {number} {'x' * 3000}")
+        logger.info(f"line {number} {'x' * 3000}")
     sizes = [path.stat().st_size for path in tmp_path.iterdir()]
     assert 1 <= len(sizes) <= 2
     assert max(sizes) < 10_000 + module.MAX_LINE_LENGTH + 100
@@ -52,9 +52,9 @@ def test_a_file_that_can_t_be_written_is_said_once(
         path.symlink_to(tmp_path / "target")
     else:
         path = tmp_path / "none" / "log"
-    journal = Logger(file=str(path))
-    journal.info("one")
-    journal.info("two")
+    logger = Logger(file=str(path))
+    logger.info("one")
+    logger.info("two")
     said = capfd.readouterr().err
     assert (said.count("no log in"), said.count("info:")) == (1, 2)
     assert not (tmp_path / "target").exists()

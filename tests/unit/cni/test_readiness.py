@@ -37,7 +37,7 @@ class Node:
             raise self.error
         return self
 
-    def visit(self, namespace: object, work: Callable[[Any], list[str]], backend: str) -> list[str]:
+    def run_in_netns(self, namespace: object, work: Callable[[Any], list[str]], backend: str) -> list[str]:
         self.backend = backend
         return work(self)
 
@@ -59,7 +59,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Node:
     made = Node()
     monkeypatch.setattr(readiness.netns, "create_anonymous", Made)
     monkeypatch.setattr(readiness, "enable_loopback", lambda: None)
-    monkeypatch.setattr(readiness, "visit", made.visit)
+    monkeypatch.setattr(readiness, "run_in_netns", made.run_in_netns)
     return made
 
 

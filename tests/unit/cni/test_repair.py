@@ -61,9 +61,9 @@ class Node:
 def node(monkeypatch: pytest.MonkeyPatch) -> Node:
     pods = Pods()
     made = Node(pods)
-    monkeypatch.setattr(module, "Sandboxes", lambda *_: made)
-    monkeypatch.setattr(module, "visit", pods.visit)
-    monkeypatch.setattr(module, "in_child", lambda _, work, memory: work())
+    monkeypatch.setattr(module, "SandboxIndex", lambda *_: made)
+    monkeypatch.setattr(module, "run_in_netns", pods.run_in_netns)
+    monkeypatch.setattr(module, "run_in_child", lambda _, work, memory: work())
     return made
 
 

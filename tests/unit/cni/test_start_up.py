@@ -50,7 +50,7 @@ import os, sys
 bare = set(sys.modules)
 sys.path.insert(0, sys.argv[1])
 from meshnet.cni import entry
-code, answer = entry.call(os.environ, lambda: sys.argv[2].encode())
+code, answer = entry.handle_request(os.environ, lambda: sys.argv[2].encode())
 print(code, answer)
 print(*set(sys.modules) - bare)
 """

@@ -61,9 +61,9 @@ class Plugin:
 @pytest.fixture
 def pods(monkeypatch: pytest.MonkeyPatch) -> Pods:
     made = Pods()
-    monkeypatch.setattr(verbs, "open_pod", made.open)
-    monkeypatch.setattr(verbs, "visit", made.visit)
-    monkeypatch.setattr(verbs, "require_mapped", lambda _: None)
+    monkeypatch.setattr(verbs, "open_pod_netns", made.open)
+    monkeypatch.setattr(verbs, "run_in_netns", made.run_in_netns)
+    monkeypatch.setattr(verbs, "require_mapped_ids", lambda _: None)
     return made
 
 
