@@ -289,7 +289,9 @@ def manifests(
         surge=not no_surge,
     )
     objects = builder.uninstall_manifests(cluster) if removal else builder.install_manifests(cluster)
-    output.print_result({"apiVersion": "v1", "kind": "List", "items": objects}, output_format, output.yaml_text(objects))
+    output.print_result(
+        {"apiVersion": "v1", "kind": "List", "items": objects}, output_format, output.yaml_text(objects)
+    )
     return EXIT_OK
 
 

@@ -302,7 +302,11 @@ def _repair_container(cluster: ClusterOptions) -> dict[str, Any]:
             {"name": "networks", "mountPath": HOST_ROOT + cluster.paths.conf_dir, "readOnly": True},
             {"name": "results", "mountPath": HOST_ROOT + RESULT_CACHE_DIR, "readOnly": True},
             {"name": "attachments", "mountPath": HOST_ROOT + STATE_DIR, "readOnly": True},
-            {"name": "namespaces", "mountPath": HOST_ROOT + NETNS_DIRECTORIES[0], "mountPropagation": "HostToContainer"},
+            {
+                "name": "namespaces",
+                "mountPath": HOST_ROOT + NETNS_DIRECTORIES[0],
+                "mountPropagation": "HostToContainer",
+            },
             {"name": "locks", "mountPath": LOCK_DIR},
         ],
     }

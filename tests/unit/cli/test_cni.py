@@ -1,4 +1,4 @@
-"""The commands about a node's plugin, with folders of the test's own as the node."""
+"""The ``meshnet cni`` commands, with a temporary directory as the node."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ def node(tmp_path: Path) -> Node:
 def on_node(called: Any, node: Node, monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[int, str, str]]:
     monkeypatch.setattr("meshnet.cni.installer.RUNTIME_RELOAD_SECONDS", 0)  # no runtime reads these networks
 
-    def run(verb: str, *words: str) -> tuple[int, str, str]:
-        found: tuple[int, str, str] = called("cni", verb, "--root", str(node.root), *words)
-        return found
+    def run(verb: str, *args: str) -> tuple[int, str, str]:
+        result: tuple[int, str, str] = called("cni", verb, "--root", str(node.root), *args)
+        return result
 
     return run
 
@@ -41,7 +41,7 @@ def on_node(called: Any, node: Node, monkeypatch: pytest.MonkeyPatch) -> Callabl
 def test_install_twice_and_uninstall_once(on_node: Any, node: Node) -> None:
     node.put("10-a.conflist", LIST)
     assert on_node("install")[:2] == (0, "installed\n")
-    assert on_node("install")[:2] == (0, "nothing to do: already as it should be\n")
+    assert on_node("install")[:2] == (0, "nothing to do: already installed\n")
     assert node.types("10-a.conflist") == ["bridge", "meshnet-cni"]
     assert on_node("uninstall")[:2] == (0, "uninstalled\n")
     assert (node.conf_dir / "10-a.conflist").read_text() == LIST
@@ -55,28 +55,28 @@ def test_a_dry_run_shows_the_difference_and_changes_nothing(on_node: Any, node: 
     assert '\n+  {"type": "meshnet-cni", "interception": {}}\n' in out
     assert node.types("10-a.conflist") == ["bridge"]
     on_node("install")
-    assert on_node("install", "-n")[1] == "nothing to do: already as it should be\n"
+    assert on_node("install", "-n")[1] == "nothing to do: already installed\n"
     code, out, _ = on_node("uninstall", "-n")
     assert code == 0
     assert '\n-  {"type": "meshnet-cni", "interception": {}}\n' in out and "would remove " in out
     assert node.types("10-a.conflist") == ["bridge", "meshnet-cni"]
 
 
-def test_the_same_as_json(on_node: Any, node: Node) -> None:
+def test_json_output(on_node: Any, node: Node) -> None:
     path = node.put("10-a.conflist", LIST)
-    for words, dry_run, changed in ((("-n",), True, True), ((), False, True), ((), False, False)):
-        answer = data(on_node("install", "-o", "json", *words)[1])
-        assert (answer["dry_run"], answer["changed"]) == (dry_run, changed)
-        assert [step["path"] for step in answer["steps"]] == ([str(path)] if changed else [])
+    for args, dry_run, changed in ((("-n",), True, True), ((), False, True), ((), False, False)):
+        result = data(on_node("install", "-o", "json", *args)[1])
+        assert (result["dry_run"], result["changed"]) == (dry_run, changed)
+        assert [step["path"] for step in result["steps"]] == ([str(path)] if changed else [])
     assert len(data(on_node("uninstall", "-o", "json")[1])["steps"]) == 2
 
 
-def test_podman_s_network_is_changed_by_name_alone(on_node: Any, node: Node) -> None:
+def test_podman_network_is_changed_only_if_named(on_node: Any, node: Node) -> None:
     node.put("87-podman-bridge.conflist", LIST.replace('"n"', '"podman"'))
     code, out, err = on_node("install", "-o", "json")
     assert code == 1
     assert data(out)["error"]["kind"] == "not-ready"
-    assert "87-podman-bridge.conflist is podman's own network" in err and "--network podman" in err
+    assert "87-podman-bridge.conflist is a podman network" in err and "--network podman" in err
     code, out, _ = on_node("install", "-n", "-o", "json")
     assert (code, data(out)["changed"], data(out)["error"]["kind"]) == (1, False, "not-ready")
     assert node.types("87-podman-bridge.conflist") == ["bridge"]
@@ -91,7 +91,7 @@ def test_a_network_that_pods_do_not_get_is_noted(on_node: Any, node: Node) -> No
     node.put("20-b.conflist", LIST.replace('"n"', '"second"'))
     code, _, err = on_node("install", "--network", "second")
     assert code == 0
-    assert "note: Kubernetes gives pods the first network by file name, n (10-a.conflist)" in err
+    assert "note: Kubernetes pods will not use second (20-b.conflist): they use n (10-a.conflist)" in err
     assert (node.types("10-a.conflist"), len(node.types("20-b.conflist"))) == (["bridge"], 2)
 
 
@@ -115,16 +115,16 @@ def test_install_waits_and_says_each_reason_once(on_node: Any, node: Node, monke
     assert err.count("waiting: ") == 1
 
 
-def test_a_wrong_entry_is_refused_before_the_node_is_looked_at(on_node: Any, node: Node, tmp_path: Path) -> None:
+def test_invalid_entry_changes_nothing(on_node: Any, node: Node, tmp_path: Path) -> None:
     node.put("10-a.conflist", LIST)
     (tmp_path / "entry.json").write_text('{"interception": {"inbound": {"mode": "sideways"}}}')
     assert on_node("install", "--entry", str(tmp_path / "entry.json"))[0] == 2
     assert node.types("10-a.conflist") == ["bridge"]
 
 
-@pytest.mark.parametrize("words", [("--profile", "none"), ("--wait", "-1"), ("--wait", "nan"), ("--root",)])
-def test_what_install_does_not_take(on_node: Any, words: tuple[str, ...]) -> None:
-    assert on_node("install", *words)[0] == 2
+@pytest.mark.parametrize("args", [("--profile", "none"), ("--wait", "-1"), ("--wait", "nan"), ("--root",)])
+def test_invalid_install_options(on_node: Any, args: tuple[str, ...]) -> None:
+    assert on_node("install", *args)[0] == 2
 
 
 @pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGINT])
@@ -141,9 +141,9 @@ def test_watch_installs_until_a_signal(on_node: Any, node: Node, monkeypatch: py
 
 
 class NoTokens:
-    """In place of the service account of the plugin, where there is no API."""
+    """A fake PluginAccount that needs no API."""
 
-    folder = ""
+    directory = ""
 
     def __init__(self, *_: object) -> None: ...
 
@@ -176,10 +176,10 @@ def test_an_agent_uninstalls_if_its_daemon_set_was_deleted(
     assert node.types("10-a.conflist") == (["bridge"] if deleted else ["bridge", "meshnet-cni"])
 
 
-def test_the_plugin_gets_tokens_of_an_account_of_its_own(
+def test_plugin_uses_a_separate_service_account(
     on_node: Any, node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The agent's own one may do more, and every process of the node's root can read the kubeconfig."""
+    """The agent's account has more permissions, and any root process on the node can read the kubeconfig."""
     node.put("10-a.conflist", LIST)
     (tmp_path / "ca.crt").write_text("authority")
     api = FakeApi()
@@ -199,17 +199,15 @@ def test_the_plugin_gets_tokens_of_an_account_of_its_own(
     assert written["users"][0]["user"] == {"token": "meshnet-cni-1"}
 
 
-def test_outside_of_a_pod_there_is_no_account_to_request_tokens_with(
-    on_node: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_invalid_use_of_daemon_set(on_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     code, _, err = on_node("watch", "--daemon-set", "kube-system/meshnet-cni")
     assert (code, "--daemon-set works only in a pod" in err) == (2, True)
     code, _, err = on_node("watch", "--daemon-set", "meshnet-cni")
-    assert (code, "not a namespace and a name" in err) == (2, True)
+    assert (code, "use NAMESPACE/NAME" in err) == (2, True)
 
 
-def test_a_taint_is_of_a_node(on_node: Any) -> None:
+def test_remove_taint_requires_node(on_node: Any) -> None:
     code, _, err = on_node("watch", "--remove-taint", "wait")
     assert code == 2
     assert "--node" in err
@@ -223,7 +221,7 @@ def test_ready(on_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     assert (code, out, err) == (1, "", "meshnet: no table nat\n")
 
 
-def test_manifests_in_both_forms(called: Any) -> None:
+def test_manifests_in_yaml_and_json(called: Any) -> None:
     code, out, _ = called("cni", "manifests", "--profile", "k3s", "--image", "mesh:1", "-o", "json")
     kinds = {item["kind"] for item in data(out)["items"]}
     assert code == 0
@@ -233,7 +231,7 @@ def test_manifests_in_both_forms(called: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ("-d", "x"),
         ("-m", "SIDEWAYS"),
@@ -244,10 +242,10 @@ def test_manifests_in_both_forms(called: Any) -> None:
         ("stray",),
     ],
 )
-def test_a_wrong_flag_of_meshnet_init_is_said_before_a_pod_has_it(called: Any, words: tuple[str, ...]) -> None:
-    code, out, err = called("init-container", "--", *words)
+def test_init_container_rejects_invalid_flags(called: Any, args: tuple[str, ...]) -> None:
+    code, out, err = called("init-container", "--", *args)
     assert (code, out) == (2, "")
-    assert words[-1] in err
+    assert args[-1] in err
 
 
 def test_the_init_container_has_the_flags_as_they_were_given(called: Any) -> None:

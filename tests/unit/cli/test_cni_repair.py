@@ -1,4 +1,4 @@
-"""``cni repair`` around the look at the pods: options, metrics, exit codes, and how it ends."""
+"""Options, metrics, exit codes and shutdown of ``meshnet cni repair``."""
 
 from __future__ import annotations
 
@@ -25,51 +25,51 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def node(tmp_path: Path) -> Node:
-    made = Node(tmp_path)
+    fake = Node(tmp_path)
     entry = {"type": "meshnet-cni", "kubernetes": {"kubeconfig": "/kubeconfig"}}
-    made.put("10-a.conflist", json.dumps({"cniVersion": "1.0.0", "name": "n", "plugins": [{"type": "x"}, entry]}))
-    return made
+    fake.put("10-a.conflist", json.dumps({"cniVersion": "1.0.0", "name": "n", "plugins": [{"type": "x"}, entry]}))
+    return fake
 
 
 @pytest.fixture
 def repair(called: Called, node: Node) -> Called:
-    def run(*words: str) -> tuple[int, str, str]:
-        return called("cni", "repair", "--root", str(node.root), "--node", "here", *words)
+    def run(*args: str) -> tuple[int, str, str]:
+        return called("cni", "repair", "--root", str(node.root), "--node", "here", *args)
 
     return run
 
 
-class Look:
-    """In place of the look at the pods: how it was called, and what it finds."""
+class FakeRepair:
+    """A fake ``repair`` function that records its calls and returns ``reports``."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[Any, ...]] = []
-        self.found: list[PodReport] = [PodReport("shop", "a", "captured")]
+        self.reports: list[PodReport] = [PodReport("shop", "a", "captured")]
         self.error: CniError | None = None
 
     def __call__(self, api: Any, config: Any, node: str, policy: str, root: str, evictions: Any) -> list[PodReport]:
-        self.calls.append((api._given, config.network, node, policy, evictions))
+        self.calls.append((api._credentials, config.network, node, policy, evictions))
         if self.error is not None:
             raise self.error
-        return self.found
+        return self.reports
 
 
 @pytest.fixture
-def look(monkeypatch: pytest.MonkeyPatch) -> Look:
-    made = Look()
-    monkeypatch.setattr(repairing, "repair", made)
-    return made
+def fake_repair(monkeypatch: pytest.MonkeyPatch) -> FakeRepair:
+    fake = FakeRepair()
+    monkeypatch.setattr(repairing, "repair", fake)
+    return fake
 
 
-def test_metrics_go_to_standard_output_and_words_to_standard_error(repair: Called, node: Node, look: Look) -> None:
-    look.found += [PodReport("shop", "b", "repaired", "2 differences")]
+def test_metrics_go_to_stdout_and_logs_to_stderr(repair: Called, node: Node, fake_repair: FakeRepair) -> None:
+    fake_repair.reports += [PodReport("shop", "b", "repaired", "2 differences")]
     code, out, err = repair("--policy", "apply")
-    assert (code, look.calls[0][:4]) == (0, (f"{node.root}/kubeconfig", "n", "here", "apply"))
+    assert (code, fake_repair.calls[0][:4]) == (0, (f"{node.root}/kubeconfig", "n", "here", "apply"))
     assert 'pod="b",state="repaired"} 1' in out
     assert err == "meshnet: shop/b: repaired: 2 differences\n"
 
 
-def test_the_same_as_json(repair: Called, look: Look) -> None:
+def test_json_output(repair: Called, fake_repair: FakeRepair) -> None:
     assert data(repair("-o", "json")[1]) == {
         "up": True,
         "pods": [{"namespace": "shop", "name": "a", "state": "captured", "details": "", "good": True}],
@@ -77,8 +77,8 @@ def test_the_same_as_json(repair: Called, look: Look) -> None:
 
 
 @pytest.mark.parametrize("state", ["drifted", "labelled", "deleted", "unknown"])
-def test_the_answer_is_negative_while_a_pod_is_not_intercepted(repair: Called, look: Look, state: Any) -> None:
-    look.found += [PodReport("shop", "b", state, "why")]
+def test_exit_code_is_1_if_a_pod_is_not_intercepted(repair: Called, fake_repair: FakeRepair, state: Any) -> None:
+    fake_repair.reports += [PodReport("shop", "b", state, "why")]
     assert repair()[0] == 1
 
 
@@ -91,21 +91,21 @@ def _handlers() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("_handlers")
-def test_again_and_again_until_a_signal(
-    repair: Called, look: Look, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_every_repeats_until_a_signal(
+    repair: Called, fake_repair: FakeRepair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever is wrong with the node or the API."""
+    """Errors from the node or the API do not stop the loop."""
     path = tmp_path / "m.prom"
     texts: list[str] = []
 
-    def config_of(*words: Any) -> Any:
+    def config_of(*args: Any) -> Any:
         texts.append(path.read_text() if path.exists() else "")
-        look.error = CniError(11, "the API is away") if len(texts) == 2 else None
+        fake_repair.error = CniError(11, "the API is away") if len(texts) == 2 else None
         if len(texts) == 1:
             raise ToolError("no network uses meshnet-cni")
         if len(texts) == 4:
             os.kill(os.getpid(), signal.SIGTERM)
-        return installed_config(*words)
+        return installed_config(*args)
 
     monkeypatch.setattr(repairing, "installed_config", config_of)
     code, out, err = repair("--every", "0.01", "--metrics-file", str(path))
@@ -116,24 +116,24 @@ def test_again_and_again_until_a_signal(
     ]
 
 
-def test_without_our_entry_it_fails_at_once(repair: Called, node: Node) -> None:
+def test_fails_if_the_plugin_is_not_installed(repair: Called, node: Node) -> None:
     node.put("10-a.conflist", LIST)
     code, _, err = repair()
     assert code == 3
     assert "doesn't use meshnet-cni" in err
 
 
-def test_an_api_that_is_away_is_told_with_its_words(repair: Called, look: Look) -> None:
-    look.error = CniError(11, "the API doesn't give the pods", "503 not now")
+def test_api_error_is_shown_with_details(repair: Called, fake_repair: FakeRepair) -> None:
+    fake_repair.error = CniError(11, "the API doesn't give the pods", "503 not now")
     code, _, err = repair()
     assert code == 3
     assert "the API doesn't give the pods" in err and "503 not now" in err
 
 
-def test_a_node_has_to_be_named(called: Called) -> None:
+def test_node_is_required(called: Called) -> None:
     assert called("cni", "repair")[0] == 2
 
 
 @pytest.mark.parametrize("number", ["0", "-1", "x"])
-def test_some_pod_has_to_be_deleted(repair: Called, number: str) -> None:
+def test_delete_limit_must_be_positive(repair: Called, number: str) -> None:
     assert repair("--policy", "delete", "--delete-limit", number)[0] == 2

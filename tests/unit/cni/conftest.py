@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 @pytest.fixture
 def api() -> Iterator[FakeApi]:
     """An API that has one pod, shop/web."""
-    made = FakeApi()
-    made.put(injected())
-    yield made
-    made.close()
+    server = FakeApi()
+    server.put(injected())
+    yield server
+    server.close()
 
 
 @pytest.fixture(autouse=True)

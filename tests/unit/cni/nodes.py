@@ -1,4 +1,4 @@
-"""A node's folders below a test's own, and an installer for it."""
+"""A fake node in a temporary directory, with an installer for it."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ LIST = '{"cniVersion": "0.4.0", "name": "n", "plugins": [\n  {"type": "bridge"}\
 
 
 class Node:
-    def __init__(self, folder: Path, **more: Any) -> None:
-        self.root = folder / "node"
+    def __init__(self, directory: Path, **extra: Any) -> None:
+        self.root = directory / "node"
         self.conf_dir = self.root / "etc/cni/net.d"
         self.bin_dir = self.root / "opt/cni/bin"
         self.conf_dir.mkdir(parents=True)
-        if "packed" not in more:
+        if "packed" not in extra:
             self.bin_dir.mkdir(parents=True)
             (self.bin_dir / "meshnet-cni").write_text("the plugin")
-        self.said: list[str] = []
-        self.paths = NodePaths(root=str(self.root), network=more.pop("network", ""), **more.pop("folders", {}))
+        self.logged: list[str] = []
+        self.paths = NodePaths(root=str(self.root), network=extra.pop("network", ""), **extra.pop("directories", {}))
         self.installer = Installer(
-            DesiredState(**{"paths": self.paths, "entry": {"interception": {}}} | more), self.said.append
+            DesiredState(**{"paths": self.paths, "entry": {"interception": {}}} | extra), self.logged.append
         )
 
     def put(self, name: str, text: str) -> Path:
@@ -35,7 +35,7 @@ class Node:
         return path
 
     def content(self) -> dict[str, bytes]:
-        """The files with networks."""
+        """Return the contents of the CNI configuration directory, by file name."""
         return {path.name: path.read_bytes() for path in self.conf_dir.iterdir()}
 
     def types(self, name: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""A pod's namespace and the work in it without a kernel: what it holds is a list of lines, and it may refuse."""
+"""Fake pod namespaces and sessions, for testing without a kernel."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ class FakeSession:
     def remove(self) -> Receipt:
         if self._pod.error is not None:
             raise self._pod.error
-        gone, self._pod.rules = self._pod.rules, []
-        return Receipt(self.backend, ChangeSet((), tuple(f"- rules of {name}" for name in gone)))
+        removed, self._pod.rules = self._pod.rules, []
+        return Receipt(self.backend, ChangeSet((), tuple(f"- rules of {name}" for name in removed)))
 
 
 class FakePod:
-    """``rules``: names of the specs that it holds. ``drift``: what differs besides. ``refusal``: what steps raise.
+    """A fake namespace. ``rules`` lists the names of the applied specs, and ``drift`` any extra differences.
 
-    ``backends``: the one that was asked for at each visit.
+    ``error``, if set, is raised by apply and remove. ``backends`` records the backend requested by each session.
     """
 
     def __init__(self, path: str, inode: int) -> None:
@@ -65,21 +65,21 @@ class FakePod:
 
 
 class Pods:
-    """What stands at which path; in place of ``open_pod`` and ``visit``."""
+    """Fake pods by namespace path. Replaces ``open_pod_netns`` and ``run_in_netns``."""
 
     def __init__(self) -> None:
         self.by_path: dict[str, Any] = {}
 
     def add(self, path: str) -> FakePod:
-        made = FakePod(path, 100 + len(self.by_path))
-        self.by_path[path] = made
-        return made
+        pod = FakePod(path, 100 + len(self.by_path))
+        self.by_path[path] = pod
+        return pod
 
     def open(self, path: str) -> FakePod:
-        found = self.by_path.get(path, CniError(UNKNOWN_CONTAINER, f"CNI_NETNS: there is no {path}"))
-        if isinstance(found, CniError):
-            raise found
-        return found  # type: ignore[no-any-return]
+        pod = self.by_path.get(path, CniError(UNKNOWN_CONTAINER, f"CNI_NETNS: there is no {path}"))
+        if isinstance(pod, CniError):
+            raise pod
+        return pod  # type: ignore[no-any-return]
 
     def run_in_netns(self, pod: FakePod, work: Callable[[Any], list[str]], backend: str = "auto") -> list[str]:
         pod.backends.append(backend)

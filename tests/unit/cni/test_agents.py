@@ -11,25 +11,25 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def test_the_agent_that_started_last_is_in_charge_until_it_ends(tmp_path: Path) -> None:
-    folder = str(tmp_path)
-    old, new = Agent(folder), Agent(folder)
-    assert not is_agent_running(folder)
+def test_newest_agent_leads_until_it_resigns(tmp_path: Path) -> None:
+    directory = str(tmp_path)
+    old, new = Agent(directory), Agent(directory)
+    assert not is_agent_running(directory)
     assert old.try_to_lead() and old.try_to_lead()
-    assert is_agent_running(folder)
+    assert is_agent_running(directory)
     for _ in range(2):
         assert new.try_to_lead()
         assert not old.try_to_lead()
     new.resign()
-    assert not is_agent_running(folder)
+    assert not is_agent_running(directory)
     assert old.try_to_lead()
     old.resign()
     old.resign()
-    assert os.listdir(folder) == [LEADER_FILE]
+    assert os.listdir(directory) == [LEADER_FILE]
 
 
 def test_an_agent_that_was_killed_is_not_running(tmp_path: Path) -> None:
-    code = "import sys; from meshnet.cni.agents import Agent; Agent(sys.argv[1]).in_charge(); print(); input()"
+    code = "import sys; from meshnet.cni.agents import Agent; Agent(sys.argv[1]).try_to_lead(); print(); input()"
     argv = (sys.executable, "-c", code, str(tmp_path))
     old = Agent(str(tmp_path))
     assert old.try_to_lead()
@@ -43,15 +43,15 @@ def test_an_agent_that_was_killed_is_not_running(tmp_path: Path) -> None:
         assert old.try_to_lead()
 
 
-def test_a_node_without_a_folder_for_networks(tmp_path: Path) -> None:
-    folder = tmp_path / "net.d"
-    agent = Agent(str(folder))
+def test_missing_configuration_directory(tmp_path: Path) -> None:
+    directory = tmp_path / "net.d"
+    agent = Agent(str(directory))
     assert agent.try_to_lead()
-    assert not is_agent_running(str(folder))
-    folder.mkdir()
+    assert not is_agent_running(str(directory))
+    directory.mkdir()
     assert agent.try_to_lead()
-    assert is_agent_running(str(folder))
-    (folder / LEADER_FILE).unlink()
+    assert is_agent_running(str(directory))
+    (directory / LEADER_FILE).unlink()
     assert agent.try_to_lead()
-    assert is_agent_running(str(folder))
+    assert is_agent_running(str(directory))
     agent.resign()

@@ -1,4 +1,4 @@
-"""Work in a child: what comes back of it, and how it ends if it doesn't by itself."""
+"""Results, errors and limits of functions run in a child process."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def test_its_lines_come_back() -> None:
+def test_result_is_returned_to_the_parent() -> None:
     parent = str(os.getpid())
     lines = run_in_child("work", lambda: ["a", "b\n", "ä" * 100_000, str(os.getppid()), str(os.getpid())])
     assert lines[:4] == ["a", "b\n", "ä" * 100_000, parent]
@@ -28,10 +28,10 @@ def fail() -> list[str]:
     raise ToolError("refused", detail="said")
 
 
-def test_its_error_comes_back() -> None:
-    with pytest.raises(CniError) as refused:
+def test_error_is_raised_in_the_parent() -> None:
+    with pytest.raises(CniError) as caught:
         run_in_child("work", fail)
-    assert (refused.value.code, refused.value.message, refused.value.log) == (100, "refused", "said")
+    assert (caught.value.code, caught.value.message, caught.value.log) == (100, "refused", "said")
 
 
 def wait() -> list[str]:
@@ -50,16 +50,22 @@ def die() -> list[str]:
 
 @pytest.mark.parametrize(
     ("work", "code", "message"),
-    [(wait, 11, "work took longer than 0.1 s"), (use_memory, 100, "memory"), (die, 11, "work ended with -9")],
+    [
+        (wait, 11, "work timed out after 0.1 s"),
+        (use_memory, 100, "memory"),
+        (die, 11, "work failed: the child process exited with code -9"),
+    ],
 )
-def test_it_is_limited(work: Callable[[], list[str]], code: int, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timeout_memory_limit_and_kill_are_reported(
+    work: Callable[[], list[str]], code: int, message: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(child, "DEFAULT_TIMEOUT_SECONDS", 0.1)
-    with pytest.raises(CniError, match=message) as refused:
+    with pytest.raises(CniError, match=message) as caught:
         run_in_child("work", work)
-    assert refused.value.code == code
+    assert caught.value.code == code
 
 
-def test_it_has_the_deadline_of_its_parent_and_time_to_undo_its_work() -> None:
+def test_child_inherits_the_deadline_and_has_time_to_roll_back() -> None:
     def undo() -> list[str]:
         try:
             time.sleep(30)
@@ -67,5 +73,5 @@ def test_it_has_the_deadline_of_its_parent_and_time_to_undo_its_work() -> None:
             time.sleep(0.2)
         return []
 
-    with pytest.raises(CniError, match=r"work took longer than 0\.\d+ s"), Deadline("ADD", 0.2, grace_seconds=1):
+    with pytest.raises(CniError, match=r"work timed out after 0\.\d+ s"), Deadline("ADD", 0.2, grace_seconds=1):
         run_in_child("work", undo)

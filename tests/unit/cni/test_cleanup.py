@@ -1,4 +1,4 @@
-"""GC with pods that are lists: what it forgets, and whose rules it removes."""
+"""The GC verb, tested with fake pods."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 class Node:
     """Pods by the name of their container. They all have rules."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.pods = Pods()
-        self._folder = folder
-        self.attachments = AttachmentStore(str(folder / "state"))
+        self._folder = directory
+        self.attachments = AttachmentStore(str(directory / "state"))
 
     def add(self, container: str, network: str = "net") -> FakePod:
         path = f"/{container}"
@@ -32,11 +32,11 @@ class Node:
         self.attachments.save(Attachment(network, container, "eth0", path, pod.device, pod.inode))
         return pod
 
-    def collect(self, *valid: str, **more: Any) -> None:
+    def collect(self, *valid: str, **extra: Any) -> None:
         listed = [{"containerID": name, "ifname": "eth0"} for name in valid]
-        plain = {"cniVersion": "1.1.0", "name": "net", "interception": {}, "removeRulesOnDelete": True}
-        raw = plain | {"stateDir": self.attachments.directory, "cni.dev/valid-attachments": listed} | more
-        raw = {key: word for key, word in raw.items() if word is not ...}
+        defaults = {"cniVersion": "1.1.0", "name": "net", "interception": {}, "removeRulesOnDelete": True}
+        raw = defaults | {"stateDir": self.attachments.directory, "cni.dev/valid-attachments": listed} | extra
+        raw = {key: setting for key, setting in raw.items() if setting is not ...}
         cleanup.collect_garbage(parse_config("GC", raw), Logger("", "debug", str(self._folder / "log")))
 
     @property
@@ -46,19 +46,19 @@ class Node:
 
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
-    made = Node(tmp_path)
-    monkeypatch.setattr(cleanup, "open_pod_netns", made.pods.open)
-    monkeypatch.setattr(cleanup, "run_in_netns", made.pods.run_in_netns)
-    return made
+    fake_node = Node(tmp_path)
+    monkeypatch.setattr(cleanup, "open_pod_netns", fake_node.pods.open)
+    monkeypatch.setattr(cleanup, "run_in_netns", fake_node.pods.run_in_netns)
+    return fake_node
 
 
-def test_what_is_not_listed_is_forgotten_and_only_that(node: Node) -> None:
+def test_only_unlisted_records_are_deleted(node: Node) -> None:
     first, second = node.add("a"), node.add("b")
     node.collect("b", removeRulesOnDelete=False)
     assert (node.containers, first.rules, second.rules) == (["b"], ["web"], ["web"])
 
 
-def test_rules_are_removed_if_the_configuration_says_so(node: Node) -> None:
+def test_rules_are_removed_if_configured(node: Node) -> None:
     pods = {name: node.add(name) for name in ("a", "b", "c")}
     node.add("a", network="second")
     node.collect("b")
@@ -67,17 +67,17 @@ def test_rules_are_removed_if_the_configuration_says_so(node: Node) -> None:
     assert pods["a"].rules == []
 
 
-def test_it_goes_on_after_a_failure_and_doesn_t_repeat_it(node: Node) -> None:
+def test_failure_does_not_stop_this_gc_or_the_next(node: Node) -> None:
     first, second = node.add("a"), node.add("b")
     first.error = ToolError("no", detail="root:$6$secret:19000")
-    with pytest.raises(CniError) as refused:
+    with pytest.raises(CniError) as caught:
         node.collect()
-    assert (refused.value.code, refused.value.detail) == (100, "a eth0: no")
+    assert (caught.value.code, caught.value.detail) == (100, "a eth0: no")
     assert (second.rules, node.containers) == ([], [])
     node.collect()
 
 
-def test_a_namespace_whose_path_is_another_pod_s_by_now_is_left_alone(node: Node) -> None:
+def test_reused_namespace_path_is_skipped(node: Node) -> None:
     pod = node.add("a")
     pod.inode += 1
     node.collect()
@@ -92,14 +92,14 @@ def test_a_namespace_that_is_gone(node: Node, state: CniError) -> None:
     assert node.containers == []
 
 
-def test_the_node_s_own_namespace_is_never_entered(node: Node) -> None:
+def test_node_namespace_is_never_entered(node: Node) -> None:
     node.add("a")
     node.pods.by_path["/a"] = HostNamespaceError(8, "/a")
-    with pytest.raises(CniError, match="can't remove the rules of 1 attachment"):
+    with pytest.raises(CniError, match="cannot remove the rules of 1 attachment"):
         node.collect()
 
 
-def test_a_record_that_can_t_be_read_is_removed(node: Node, tmp_path: Path) -> None:
+def test_corrupt_record_is_deleted(node: Node, tmp_path: Path) -> None:
     node.add("a")
     (path,) = (tmp_path / "state" / "net").iterdir()
     path.write_text("{")
@@ -107,7 +107,7 @@ def test_a_record_that_can_t_be_read_is_removed(node: Node, tmp_path: Path) -> N
     assert node.containers == []
 
 
-def test_a_list_of_null_is_go_s_empty_one(node: Node) -> None:
+def test_null_means_an_empty_list(node: Node) -> None:
     node.add("a")
     node.collect(**{"cni.dev/valid-attachments": None})
     assert node.containers == []
@@ -115,10 +115,11 @@ def test_a_list_of_null_is_go_s_empty_one(node: Node) -> None:
 
 @pytest.mark.parametrize("key", ["cni.dev/valid-attachments", "cni.dev/attachments"])
 @pytest.mark.parametrize(
-    "words", [..., False, 0, "", {}, "one", [1], [{}], [{"containerID": "one"}], [{"containerID": 1, "ifname": "eth0"}]]
+    "entries",
+    [..., False, 0, "", {}, "one", [1], [{}], [{"containerID": "one"}], [{"containerID": 1, "ifname": "eth0"}]],
 )
-def test_without_a_list_nothing_is_forgotten(node: Node, key: str, words: object) -> None:
+def test_invalid_list_deletes_nothing(node: Node, key: str, entries: object) -> None:
     node.add("a")
-    with pytest.raises(CniError) as refused:
-        node.collect(**{"cni.dev/valid-attachments": ...} | {key: words})
-    assert (refused.value.code, node.containers) == (7, ["a"])
+    with pytest.raises(CniError) as caught:
+        node.collect(**{"cni.dev/valid-attachments": ...} | {key: entries})
+    assert (caught.value.code, node.containers) == (7, ["a"])

@@ -10,7 +10,7 @@ from meshnet.model.errors import CniError
 GOOD: dict[str, Any] = {"cniVersion": "1.1.0", "name": "net", "interception": {}}
 
 
-def refused(verb: str, raw: dict[str, Any]) -> CniError:
+def parse_error(verb: str, raw: dict[str, Any]) -> CniError:
     with pytest.raises(CniError) as error:
         parse_config(verb, raw)
     return error.value
@@ -44,19 +44,19 @@ def refused(verb: str, raw: dict[str, Any]) -> CniError:
         ({"Interception": {}}, 2),
     ],
 )
-def test_what_is_wrong_has_its_code(change: dict[str, Any], code: int) -> None:
-    assert refused("ADD", GOOD | change).code == code
+def test_error_code_of_each_invalid_setting(change: dict[str, Any], code: int) -> None:
+    assert parse_error("ADD", GOOD | change).code == code
 
 
 def test_a_backend_can_be_named() -> None:
     assert parse_config("ADD", GOOD).backend == "auto"
     assert parse_config("ADD", GOOD | {"backend": "nftables"}).backend == "nftables"
-    assert refused("ADD", GOOD | {"backend": "nft"}).message == (
-        "invalid backend nft: use auto, nftables, iptables-nft, iptables-legacy"
+    assert parse_error("ADD", GOOD | {"backend": "nft"}).message == (
+        "invalid backend nft: use one of auto, nftables, iptables-nft, iptables-legacy"
     )
 
 
-def test_others_keys_are_theirs() -> None:
+def test_foreign_keys_are_ignored() -> None:
     raw = GOOD | {"type": "meshnet-cni", "ipam": {}, "dns": {}, "bridge": "cni0", "mtu": 1500, "x-note": "y"}
     assert parse_config("ADD", raw).network == "net"
 
@@ -67,20 +67,20 @@ def test_others_keys_are_theirs() -> None:
     + [GOOD | {"cniVersion": version} for version in ("7", 7, "9.9.9")]
     + [GOOD | {"removeRulesOnDelete": "yes"}],
 )
-def test_del_takes_half_a_configuration(raw: dict[str, Any]) -> None:
+def test_del_accepts_an_invalid_configuration(raw: dict[str, Any]) -> None:
     assert parse_config("DEL", raw).error is not None
 
 
 @pytest.mark.parametrize(
-    "more",
+    "extra",
     [
         {"runtimeConfig": {ANNOTATIONS_CAPABILITY: {"a": "b"}}},
         {"args": {ANNOTATIONS_CAPABILITY: {"a": "b"}}},
         {"args": {"cni": {ANNOTATIONS_CAPABILITY: {"a": "b"}}}},
     ],
 )
-def test_where_annotations_are(more: dict[str, Any]) -> None:
-    assert parse_config("ADD", GOOD | more).annotations == {"a": "b"}
+def test_annotations_are_found_in_each_location(extra: dict[str, Any]) -> None:
+    assert parse_config("ADD", GOOD | extra).annotations == {"a": "b"}
 
 
 def test_a_capability_without_annotations_means_none_and_no_capability_means_unknown() -> None:
@@ -89,7 +89,7 @@ def test_a_capability_without_annotations_means_none_and_no_capability_means_unk
 
 
 @pytest.mark.parametrize("text", [b"", b"[1]", b"7", b"null", b"{", b"\xff", b'"x"'])
-def test_what_is_no_object(text: bytes) -> None:
+def test_input_must_be_a_json_object(text: bytes) -> None:
     with pytest.raises(CniError) as error:
         decode_config(text)
     assert error.value.code == 6

@@ -1,4 +1,4 @@
-"""Configurations as found on nodes, good and broken: what becomes of each, and that all of it can be undone."""
+"""Adding and removing the plugin's entry in valid and broken real-world configurations."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ PLAIN = ("10-flannel.conf", "bridge.conf", "minikube_cni.conf")
 REFUSED = {
     "bad_minikube_cni.conf": "neither",
     "invalid-arr.conflist": "not a JSON object",
-    "invalid-map.conflist": 'no "plugins"',
-    "list-with-istio.conflist": "istio-cni is in the chain",
+    "invalid-map.conflist": '"plugins" key is missing',
+    "list-with-istio.conflist": "istio-cni conflicts with meshnet-cni",
     "non_json.conf": "not a JSON object",
-    "noname_calico.conflist": 'no valid "name"',
-    "noplugins_calico.conflist": 'no "plugins"',
+    "noname_calico.conflist": '"name" of the network is missing or invalid',
+    "noplugins_calico.conflist": '"plugins" key is missing',
 }
 
 
-def text_of(name: str) -> str:
+def read_sample(name: str) -> str:
     return (FOLDER / name).read_text()
 
 
 @pytest.mark.conformance
-def test_every_file_has_its_place_in_the_table() -> None:
+def test_every_sample_file_is_covered() -> None:
     assert sorted((*LISTS, *PLAIN, *REFUSED)) == sorted(path.name for path in FOLDER.iterdir())
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("name", LISTS)
-def test_a_list_gets_our_entry_last_and_keeps_all_else(name: str) -> None:
-    text = text_of(name)
+def test_entry_is_appended_and_the_rest_preserved(name: str) -> None:
+    text = read_sample(name)
     new = add_entry(text, ENTRY)
     before, after = json.loads(text), json.loads(new)
     assert after["plugins"] == [*before["plugins"], ENTRY]
@@ -60,7 +60,7 @@ def test_a_list_gets_our_entry_last_and_keeps_all_else(name: str) -> None:
 @pytest.mark.conformance
 @pytest.mark.parametrize("name", PLAIN)
 def test_a_plain_configuration_becomes_a_list(name: str) -> None:
-    text = text_of(name)
+    text = read_sample(name)
     new = wrap_in_list(text, ENTRY)
     before, after = json.loads(text), json.loads(new)
     assert after["plugins"] == [before, ENTRY]
@@ -71,17 +71,17 @@ def test_a_plain_configuration_becomes_a_list(name: str) -> None:
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_is_broken_is_refused_in_words(name: str) -> None:
+def test_invalid_file_is_rejected_with_a_reason(name: str) -> None:
     for change in (add_entry, wrap_in_list) if not name.endswith(".conflist") else (add_entry,):
-        with pytest.raises(NotReady) as refused:
-            change(text_of(name), ENTRY)
-    assert REFUSED[name] in str(refused.value)
+        with pytest.raises(NotReady) as caught:
+            change(read_sample(name), ENTRY)
+    assert REFUSED[name] in str(caught.value)
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("name", [*LISTS, *PLAIN])
-def test_half_a_file_is_refused_wherever_it_ends(name: str) -> None:
-    text = text_of(name).strip()
+def test_truncated_file_is_rejected(name: str) -> None:
+    text = read_sample(name).strip()
     for end in range(0, len(text) - 1, 3):
         with pytest.raises(NotReady):
             (add_entry if name.endswith(".conflist") else wrap_in_list)(text[:end], ENTRY)
@@ -101,48 +101,54 @@ def test_half_a_file_is_refused_wherever_it_ends(name: str) -> None:
         "",
     ],
 )
-def test_what_no_runtime_or_no_chain_would_take(text: str) -> None:
+def test_unusable_list_is_rejected(text: str) -> None:
     with pytest.raises(NotReady):
         add_entry(text, ENTRY)
 
 
-def test_several_entries_of_ours_are_cut_whatever_separates_them() -> None:
-    ours = '{"type": "meshnet-cni"}'
-    text = f'{{"name": "a", "plugins": [{ours}  ,\n\n   {ours},{{"type": "bridge"}} , {ours},   {ours}]}}'
+def test_duplicate_entries_are_all_removed() -> None:
+    entry = '{"type": "meshnet-cni"}'
+    text = f'{{"name": "a", "plugins": [{entry}  ,\n\n   {entry},{{"type": "bridge"}} , {entry},   {entry}]}}'
     assert remove_entry(text) == '{"name": "a", "plugins": [{"type": "bridge"}]}'
 
 
-def test_an_entry_of_ours_in_the_middle_is_put_last() -> None:
+def test_misplaced_entry_is_moved_to_the_end() -> None:
     chain = '{"type":"meshnet-cni"},{"type":"a"},{"type":"meshnet-cni"},{"type":"b"}'
     text = f'{{"cniVersion":"1.0.0","name":"n","plugins":[{chain}]}}'
     types = [plugin["type"] for plugin in json.loads(add_entry(text, ENTRY))["plugins"]]
     assert types == ["a", "b", "meshnet-cni"]
 
 
-words = st.text(max_size=6)
+strings = st.text(max_size=6)
 values = st.recursive(
-    st.one_of(st.none(), st.booleans(), st.integers(), st.floats(allow_nan=False, allow_infinity=False), words),
-    lambda inner: st.one_of(st.lists(inner, max_size=2), st.dictionaries(words, inner, max_size=2)),
+    st.one_of(st.none(), st.booleans(), st.integers(), st.floats(allow_nan=False, allow_infinity=False), strings),
+    lambda inner: st.one_of(st.lists(inner, max_size=2), st.dictionaries(strings, inner, max_size=2)),
     max_leaves=5,
 )
 plugins = st.builds(
-    lambda more, kind: {**more, "type": kind}, st.dictionaries(words, values, max_size=3), st.sampled_from(["a", "b"])
+    lambda extra, kind: {**extra, "type": kind},
+    st.dictionaries(strings, values, max_size=3),
+    st.sampled_from(["a", "b"]),
 )
 
 
 @given(
-    st.dictionaries(words, values, max_size=3),
+    st.dictionaries(strings, values, max_size=3),
     st.lists(plugins, min_size=1, max_size=3),
     st.sampled_from([None, 1, 3, "\t"]),
     st.sampled_from([(", ", ": "), (",", ":"), (" ,", " : ")]),
     st.booleans(),
 )
-def test_any_list_is_given_back_byte_by_byte(
-    more: dict[str, object], chain: list[dict[str, object]], indent: str | int | None, marks: tuple[str, str], old: bool
+def test_add_then_remove_restores_every_byte(
+    extra: dict[str, object],
+    chain: list[dict[str, object]],
+    indent: str | int | None,
+    separators: tuple[str, str],
+    old: bool,
 ) -> None:
-    more = {key: item for key, item in more.items() if key != "cniVersion"}
-    document = {**more, "name": "n", "plugins": chain} | ({} if old else {"cniVersion": "1.0.0"})
-    text = json.dumps(document, indent=indent, separators=marks, ensure_ascii=False) + "\n"
+    extra = {key: item for key, item in extra.items() if key != "cniVersion"}
+    document = {**extra, "name": "n", "plugins": chain} | ({} if old else {"cniVersion": "1.0.0"})
+    text = json.dumps(document, indent=indent, separators=separators, ensure_ascii=False) + "\n"
     new = add_entry(text, ENTRY)
     assert remove_entry(new) == text
     assert json.loads(new)["plugins"] == [*chain, ENTRY]

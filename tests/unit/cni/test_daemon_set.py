@@ -1,4 +1,4 @@
-"""Whether an agent is deleted for good, by what the API server reports before and after the account is deleted."""
+"""Detecting that the agent's DaemonSet was deleted."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from meshnet.model.errors import ApiError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-HERE = {"metadata": {"resourceVersion": "7"}, "items": [{}]}
+PRESENT = {"metadata": {"resourceVersion": "7"}, "items": [{}]}
 GONE: dict[str, Any] = {"metadata": {"resourceVersion": "8"}, "items": []}
 
 
@@ -23,7 +23,7 @@ def event(kind: str, **metadata: str) -> dict[str, Any]:
 
 
 class StubApi:
-    """``lists`` are the answers to the next lists, ``watches`` the events of the next watches."""
+    """Replays ``lists`` as the responses to list requests, and ``watches`` as the events of watch requests."""
 
     def __init__(self, lists: list[Any], watches: list[list[Any]]) -> None:
         self.lists, self.watches = lists, watches
@@ -40,13 +40,13 @@ class StubApi:
     def _next(self, item: Any) -> dict[str, Any]:
         if isinstance(item, Exception):
             raise item
-        found: dict[str, Any] = item
-        return found
+        response: dict[str, Any] = item
+        return response
 
 
-def watched(lists: list[Any], watches: list[list[Any]]) -> tuple[DaemonSetWatch, StubApi, list[str]]:
-    api, said = StubApi(lists, watches), list[str]()
-    return DaemonSetWatch(api, "kube-system", "agent", said.append), api, said  # type: ignore[arg-type]
+def make_watch(lists: list[Any], watches: list[list[Any]]) -> tuple[DaemonSetWatch, StubApi, list[str]]:
+    api, logged = StubApi(lists, watches), list[str]()
+    return DaemonSetWatch(api, "kube-system", "agent", logged.append), api, logged  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -60,15 +60,15 @@ def watched(lists: list[Any], watches: list[list[Any]]) -> tuple[DaemonSetWatch,
         ([{"type": "ERROR", "object": {"code": 410}}, event("DELETED")], False),
     ],
 )
-def test_what_the_api_server_reports(events: list[Any], deleted: bool) -> None:
-    watch, api, _ = watched([HERE], [events])
+def test_watch_events_update_the_deleted_state(events: list[Any], deleted: bool) -> None:
+    watch, api, _ = make_watch([PRESENT], [events])
     watch.watch()
     assert watch.is_deleted() is deleted
     assert api.paths[1] == f"{api.paths[0]}&resourceVersion=7"
 
 
 def test_a_deletion_between_two_watches() -> None:
-    watch, _, _ = watched([HERE, GONE], [[], []])
+    watch, _, _ = make_watch([PRESENT, GONE], [[], []])
     watch.watch()
     assert not watch.is_deleted()
     watch.watch()
@@ -76,7 +76,8 @@ def test_a_deletion_between_two_watches() -> None:
 
 
 def test_a_name_that_never_existed_is_not_deleted() -> None:
-    watch, _, _ = watched([GONE], [[event("MODIFIED")]])
+    watch, _, _ = make_watch([GONE], [[]])
+    watch.watch()
     assert not watch.is_deleted()
 
 
@@ -87,11 +88,11 @@ def eventually(check: Callable[[], bool]) -> None:
         time.sleep(0.01)
 
 
-def test_the_deletion_is_remembered_when_the_account_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deletion_is_remembered_after_the_token_is_revoked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(daemon_set, "RETRY_SECONDS", 0.01)
-    watch, api, said = watched([OSError("refused"), OSError("refused"), HERE], [[event("DELETED")]])
+    watch, api, logged = make_watch([OSError("refused"), OSError("refused"), PRESENT], [[event("DELETED")]])
     watch.start()
     assert watch.is_deleted(20)
     eventually(lambda: not api.lists and len(api.paths) > 5)
     assert watch.is_deleted()
-    assert [line.rpartition(": ")[2] for line in said] == ["refused"]
+    assert [line.rpartition(": ")[2] for line in logged] == ["refused"]

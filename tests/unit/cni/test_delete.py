@@ -1,4 +1,4 @@
-"""DEL succeeds whatever it is given, and forgets what it can."""
+"""DEL succeeds on any input, and deletes as much as it can."""
 
 from __future__ import annotations
 
@@ -28,23 +28,23 @@ ENVIRONMENT = {"CNI_COMMAND": "DEL", "CNI_CONTAINERID": "one", "CNI_IFNAME": "et
 class Node:
     """A pod with rules and its attachments, and a log."""
 
-    def __init__(self, folder: Path, pods: Pods) -> None:
-        self.attachments = AttachmentStore(str(folder / "state"))
+    def __init__(self, directory: Path, pods: Pods) -> None:
+        self.attachments = AttachmentStore(str(directory / "state"))
         self.pod = pods.add("/one")
         self.pod.rules = ["web"]
-        self._log = folder / "log"
+        self._log = directory / "log"
         self.config = {
             "cniVersion": "1.1.0",
             "name": "net",
             "interception": {},
-            "stateDir": str(folder / "state"),
+            "stateDir": str(directory / "state"),
             "logFile": str(self._log),
         }
         for network in ("net", "second"):
             self.attachments.save(Attachment(network, "one", "eth0", "/one", self.pod.device, self.pod.inode))
 
-    def delete(self, **more: Any) -> None:
-        text = json.dumps({key: word for key, word in (self.config | more).items() if word is not ...})
+    def delete(self, **extra: Any) -> None:
+        text = json.dumps({key: word for key, word in (self.config | extra).items() if word is not ...})
         delete(ENVIRONMENT, text.encode)
 
     @property
@@ -66,16 +66,16 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
     return Node(tmp_path, pods)
 
 
-def test_the_attachment_is_forgotten_and_the_namespace_left_alone(node: Node) -> None:
+def test_record_is_deleted_and_rules_are_kept(node: Node) -> None:
     node.delete()
     assert (node.networks, node.pod.rules) == (["second"], ["web"])
     node.delete()
-    assert "one: forgotten" in node.log
+    assert "one: record deleted" in node.log
 
 
-@pytest.mark.parametrize("more", [{"name": ...}, {"name": ..., "cniVersion": "9"}, {"name": 7, "interception": 7}])
-def test_without_a_network_s_name_it_is_forgotten_in_all_of_them(node: Node, more: dict[str, Any]) -> None:
-    node.delete(**more)
+@pytest.mark.parametrize("extra", [{"name": ...}, {"name": ..., "cniVersion": "9"}, {"name": 7, "interception": 7}])
+def test_missing_network_name_deletes_from_all_networks(node: Node, extra: dict[str, Any]) -> None:
+    node.delete(**extra)
     assert node.networks == []
     assert "incomplete configuration" in node.log
 
@@ -93,7 +93,7 @@ def test_wrong_variables(node: Node, name: str, word: str) -> None:
     assert node.pod.rules == ["web"]
 
 
-def test_records_that_can_t_be_removed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_that_cannot_be_removed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(path: str) -> None:
         raise OSError(30, "Read-only file system")
 
@@ -112,7 +112,7 @@ def test_a_bug_is_only_logged(node: Node, monkeypatch: pytest.MonkeyPatch, broke
     assert "error: DEL net: one: " in node.log
 
 
-def test_a_configuration_without_an_end(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stdin_that_never_closes(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def read() -> bytes:
         time.sleep(30)
         return b""
@@ -121,11 +121,11 @@ def test_a_configuration_without_an_end(node: Node, monkeypatch: pytest.MonkeyPa
     delete(ENVIRONMENT, read)
 
 
-def test_a_log_that_can_t_be_written(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_log_that_cannot_be_written(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def block(*_: object) -> None:
         time.sleep(30)
 
-    for method in ("info", "refusal"):
+    for method in ("info", "cni_error"):
         monkeypatch.setattr(Logger, method, block)
     monkeypatch.setattr(module, "TIMEOUT_SECONDS", 0.1)
     monkeypatch.setattr(module, "GRACE_SECONDS", 0.1)
@@ -133,7 +133,7 @@ def test_a_log_that_can_t_be_written(node: Node, monkeypatch: pytest.MonkeyPatch
     assert node.networks == ["second"]
 
 
-def test_rules_are_removed_if_the_configuration_says_so(node: Node) -> None:
+def test_rules_are_removed_if_configured(node: Node) -> None:
     node.delete(removeRulesOnDelete=True)
     assert node.pod.rules == ["web"]  # the other network's attachment is in the same namespace
     node.delete(removeRulesOnDelete=True, name="second")
@@ -143,7 +143,7 @@ def test_rules_are_removed_if_the_configuration_says_so(node: Node) -> None:
 @pytest.mark.parametrize(
     "refusal", [ToolError("no"), HostNamespaceError(8, "/one"), CniError(3, "gone"), ZeroDivisionError(), "stuck"]
 )
-def test_rules_that_can_t_be_removed(node: Node, monkeypatch: pytest.MonkeyPatch, refusal: Any) -> None:
+def test_rules_that_cannot_be_removed(node: Node, monkeypatch: pytest.MonkeyPatch, refusal: Any) -> None:
     def refuse(*_: object) -> Any:
         if refusal == "stuck":
             run(["sleep", "30"])
@@ -155,5 +155,5 @@ def test_rules_that_can_t_be_removed(node: Node, monkeypatch: pytest.MonkeyPatch
     assert node.networks == []
 
 
-def test_it_has_five_seconds_in_all() -> None:
+def test_total_time_limit_is_under_five_seconds() -> None:
     assert module.TIMEOUT_SECONDS + 2 * module.GRACE_SECONDS < 5

@@ -1,4 +1,4 @@
-"""One call from its variables and its standard input to an exit code and an answer, without a process."""
+"""Handling of a CNI request, tested in-process."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ GOOD = {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "C
 
 
 @pytest.fixture
-def asked(tmp_path: Path) -> Callable[..., tuple[int, dict[str, Any]]]:
-    def made(verb: str = "ADD", text: bytes | None = None, **more: Any) -> tuple[int, dict[str, Any]]:
-        plain = {
+def invoke(tmp_path: Path) -> Callable[..., tuple[int, dict[str, Any]]]:
+    def send(verb: str = "ADD", text: bytes | None = None, **extra: Any) -> tuple[int, dict[str, Any]]:
+        defaults = {
             "cniVersion": "1.1.0",
             "name": "net",
             "interception": {},
@@ -32,11 +32,11 @@ def asked(tmp_path: Path) -> Callable[..., tuple[int, dict[str, Any]]]:
             "stateDir": str(tmp_path / "state"),
             "logFile": str(tmp_path / "log"),
         }
-        given = json.dumps(plain | more).encode() if text is None else text
-        code, answer = handle_request(GOOD | {"CNI_COMMAND": verb}, lambda: given)
-        return code, json.loads(answer) if answer else {}
+        stdin = json.dumps(defaults | extra).encode() if text is None else text
+        code, reply = handle_request(GOOD | {"CNI_COMMAND": verb}, lambda: stdin)
+        return code, json.loads(reply) if reply else {}
 
-    return made
+    return send
 
 
 @pytest.fixture
@@ -51,17 +51,17 @@ def standard_input(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     os.close(before)
 
 
-@pytest.mark.parametrize("given", [b"", b"no json", b"[]", b"\xff", b'{"cniVersion": "9.9"}', b'{"cniVersion": []}'])
-def test_version_answers_whatever_comes(given: bytes) -> None:
-    code, answer = handle_request({"CNI_COMMAND": "VERSION"}, lambda: given)
+@pytest.mark.parametrize("stdin", [b"", b"no json", b"[]", b"\xff", b'{"cniVersion": "9.9"}', b'{"cniVersion": []}'])
+def test_version_succeeds_on_any_input(stdin: bytes) -> None:
+    code, reply = handle_request({"CNI_COMMAND": "VERSION"}, lambda: stdin)
     assert code == 0
-    found = json.loads(answer)
-    assert found == {"cniVersion": "1.1.0", "supportedVersions": ["0.3.1", "0.4.0", "1.0.0", "1.1.0"]}
+    decoded = json.loads(reply)
+    assert decoded == {"cniVersion": "1.1.0", "supportedVersions": ["0.3.1", "0.4.0", "1.0.0", "1.1.0"]}
 
 
-def test_version_answers_in_the_version_that_was_named() -> None:
-    _, answer = handle_request({"CNI_COMMAND": "VERSION"}, lambda: b'{"cniVersion": "0.4.0"}')
-    assert json.loads(answer)["cniVersion"] == "0.4.0"
+def test_version_echoes_the_requested_version() -> None:
+    _, reply = handle_request({"CNI_COMMAND": "VERSION"}, lambda: b'{"cniVersion": "0.4.0"}')
+    assert json.loads(reply)["cniVersion"] == "0.4.0"
 
 
 def test_version_answers_without_a_standard_input() -> None:
@@ -82,29 +82,27 @@ def test_version_answers_without_a_standard_input() -> None:
         (b'{"cniVersion": "1.0.0", "name": "net", "intercepton": {}}', 2, "1.0.0"),
     ],
 )
-def test_an_error_is_of_the_version_that_was_asked_for(
-    asked: Callable[..., Any], text: bytes, code: int, version: str
-) -> None:
-    exit_code, answer = asked(text=text)
-    assert (exit_code, answer["code"], answer["cniVersion"]) == (1, code, version)
+def test_error_uses_the_requested_version(invoke: Callable[..., Any], text: bytes, code: int, version: str) -> None:
+    exit_code, reply = invoke(text=text)
+    assert (exit_code, reply["code"], reply["cniVersion"]) == (1, code, version)
 
 
-def test_what_a_verb_refuses_is_logged_with_the_container(asked: Callable[..., Any], tmp_path: Path) -> None:
-    code, answer = asked()
-    assert (code, answer["code"]) == (1, 3)
+def test_error_is_logged_with_the_container_id(invoke: Callable[..., Any], tmp_path: Path) -> None:
+    code, reply = invoke()
+    assert (code, reply["code"]) == (1, 3)
     line = (tmp_path / "log").read_text()
     assert "error: ADD net: one: 3: CNI_NETNS" in line
 
 
-def test_of_many_details_the_log_has_the_first_and_the_answer_all(
-    asked: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_details_are_truncated_in_the_log_but_not_in_the_reply(
+    invoke: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> str:
         raise CniError(101, "drift", "\n".join(f"line {number}." for number in range(30)))
 
     monkeypatch.setitem(verbs.HANDLERS, "CHECK", refuse)
-    _, answer = asked("CHECK")
-    assert answer["details"].count("\n") == 29
+    _, reply = invoke("CHECK")
+    assert reply["details"].count("\n") == 29
     log = (tmp_path / "log").read_text()
     assert "line 19." in log
     assert "line 20." not in log
@@ -121,19 +119,19 @@ def test_of_many_details_the_log_has_the_first_and_the_answer_all(
         (RecursionError(), 110),
     ],
 )
-def test_whatever_a_verb_raises_becomes_an_error_object(
-    asked: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, raised: BaseException, code: int
+def test_any_exception_becomes_a_cni_error(
+    invoke: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, raised: BaseException, code: int
 ) -> None:
     def broken(*_: object) -> str:
         raise raised
 
     monkeypatch.setitem(verbs.HANDLERS, "CHECK", broken)
-    exit_code, answer = asked("CHECK")
-    assert (exit_code, answer["code"]) == (1, code)
+    exit_code, reply = invoke("CHECK")
+    assert (exit_code, reply["code"]) == (1, code)
 
 
 def test_a_call_that_takes_too_long_is_interrupted(
-    asked: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    invoke: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def slow(*_: object) -> str:
         run(["sleep", "30"])
@@ -141,17 +139,17 @@ def test_a_call_that_takes_too_long_is_interrupted(
 
     monkeypatch.setitem(verbs.HANDLERS, "CHECK", slow)
     monkeypatch.setattr(entry, "TIMEOUT_SECONDS", 0.1)
-    assert asked("CHECK")[1] == {
+    assert invoke("CHECK")[1] == {
         "cniVersion": "1.1.0",
         "code": 11,
-        "msg": "CHECK took longer than 0.1 s",
+        "msg": "CHECK timed out after 0.1 s",
         "details": "while waiting for sleep",
     }
-    assert "CHECK took longer than 0.1 s" in (tmp_path / "log").read_text()
+    assert "CHECK timed out after 0.1 s" in (tmp_path / "log").read_text()
 
 
-def test_what_a_tool_printed_goes_to_the_log_only(
-    asked: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_tool_output_is_only_logged(
+    invoke: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """It may quote a file that only root can read."""
 
@@ -159,17 +157,17 @@ def test_what_a_tool_printed_goes_to_the_log_only(
         raise ToolError("nft refused", hint="do this", detail="Error: root:$6$secret:19000")
 
     monkeypatch.setitem(verbs.HANDLERS, "CHECK", refuse)
-    answer = asked("CHECK")[1]
-    assert (answer["msg"], answer["details"]) == ("nft refused", "nft refused\n  next: do this")
+    reply = invoke("CHECK")[1]
+    assert (reply["msg"], reply["details"]) == ("nft refused", "nft refused\n  next: do this")
     assert "secret" in (tmp_path / "log").read_text()
 
 
-def test_a_mistake_of_ours_says_where_it_is(asked: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_internal_error_includes_its_location(invoke: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object) -> str:
         raise KeyError("who")
 
     monkeypatch.setitem(verbs.HANDLERS, "GC", broken)
-    assert "KeyError: 'who' (test_entry.py:" in asked("GC")[1]["msg"]
+    assert "KeyError: 'who' (test_entry.py:" in invoke("GC")[1]["msg"]
 
 
 def test_standard_input_is_read_to_its_end(standard_input: int) -> None:
@@ -179,46 +177,44 @@ def test_standard_input_is_read_to_its_end(standard_input: int) -> None:
     assert read_input() == b'{"cniVersion": ""}'
 
 
-def test_a_standard_input_without_an_end_is_given_up(standard_input: int) -> None:
+def test_stdin_that_never_closes_times_out(standard_input: int) -> None:
     os.write(standard_input, b"{")
-    with pytest.raises(CniError) as refused, Deadline("ADD", 0.05):
+    with pytest.raises(CniError) as caught, Deadline("ADD", 0.05):
         read_input()
     os.close(standard_input)
-    assert refused.value.code == 11
+    assert caught.value.code == 11
 
 
-def test_a_standard_input_that_is_too_long_is_given_up_at_once(
-    standard_input: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_oversized_stdin_is_rejected_immediately(standard_input: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(entry, "MAX_CONFIG_BYTES", 10)
     os.write(standard_input, b"x" * 11)
-    with pytest.raises(CniError) as refused:
+    with pytest.raises(CniError) as caught:
         read_input()
     os.close(standard_input)
-    assert refused.value.code == 6
+    assert caught.value.code == 6
 
 
-def test_a_standard_input_that_can_t_be_read() -> None:
+def test_a_standard_input_that_cannot_be_read() -> None:
     before = os.dup(0)
-    folder = os.open("/", os.O_RDONLY)
+    directory = os.open("/", os.O_RDONLY)
     try:
-        os.dup2(folder, 0)
-        with pytest.raises(CniError) as refused:
+        os.dup2(directory, 0)
+        with pytest.raises(CniError) as caught:
             read_input()
     finally:
         os.dup2(before, 0)
         os.close(before)
-        os.close(folder)
-    assert refused.value.code == 5
+        os.close(directory)
+    assert caught.value.code == 5
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "stream"), [(["--version"], 0, 1), (["-h"], 0, 1), (["install"], 2, 2), (["-V", "-h"], 2, 2)]
+    ("args", "code", "stream"), [(["--version"], 0, 1), (["-h"], 0, 1), (["install"], 2, 2), (["-V", "-h"], 2, 2)]
 )
-def test_a_person_who_calls_it_is_told_what_it_is(
-    capfd: pytest.CaptureFixture[str], words: list[str], code: int, stream: int
+def test_arguments_print_the_version_or_usage(
+    capfd: pytest.CaptureFixture[str], args: list[str], code: int, stream: int
 ) -> None:
-    assert entry._explain(words) == code
-    said = capfd.readouterr()
-    assert said[stream - 1].startswith("meshnet-cni")
-    assert said[2 - stream] == ""
+    assert entry._print_version_or_usage(args) == code
+    output = capfd.readouterr()
+    assert output[stream - 1].startswith("meshnet-cni")
+    assert output[2 - stream] == ""

@@ -1,4 +1,4 @@
-"""Each kind of error as the error object that a runtime gets."""
+"""Conversion of exceptions to CNI errors."""
 
 from __future__ import annotations
 
@@ -25,25 +25,25 @@ from meshnet.model.errors import (
         (UnsupportedError(["a", "b"], hint="c"), 100, "a\nb\n  next: c", ""),
         (SpecError(["x: y", "z: w"]), 100, "x: y\nz: w", ""),
         (CniError(7, "m", "d", "l"), 7, "d", "l"),
-        (DeadlineExceeded("ADD took longer than 15 s"), 11, "", ""),
+        (DeadlineExceeded("ADD timed out after 15 s"), 11, "", ""),
         (KeyboardInterrupt(), 11, "", ""),
         (MemoryError(), 100, "", ""),
         (ZeroDivisionError("x"), 110, "", ""),
     ],
 )
 def test_every_error_has_a_code(error: BaseException, code: int, details: str, log: str) -> None:
-    found = to_cni_error(error)
-    assert (found.code, found.detail, found.log) == (code, details, log)
-    assert found.message
+    cni_error = to_cni_error(error)
+    assert (cni_error.code, cni_error.detail, cni_error.log) == (code, details, log)
+    assert cni_error.message
 
 
-def test_what_was_waited_for_is_named() -> None:
-    error = DeadlineExceeded("ADD took longer than 15 s")
+def test_timeout_names_the_pending_tool() -> None:
+    error = DeadlineExceeded("ADD timed out after 15 s")
     error.add_note("while waiting for iptables-nft-save")
     assert to_cni_error(error).detail == "while waiting for iptables-nft-save"
 
 
-def test_only_the_log_has_what_a_tool_printed() -> None:
+def test_tool_output_is_only_logged() -> None:
     refusal = to_cni_error(ToolError("nft refused", detail="root:$6$secret:19000"))
     assert "secret" not in str(refusal)
     assert "secret" in refusal.log

@@ -1,4 +1,4 @@
-"""Which pods are evicted: only those that come again, not too many, and not for ever."""
+"""Which pods are evicted, and how evictions are rate-limited."""
 
 from __future__ import annotations
 
@@ -29,24 +29,24 @@ def api() -> Api:
     return Api()
 
 
-def evict(evictions: Evictor, api: Api, *pods: dict[str, Any]) -> list[str]:
-    evictions.start_round(pod["metadata"]["uid"] for pod in pods)
-    return [evictions.evict(api, pod) for pod in pods]  # type: ignore[arg-type]
+def evict(evictor: Evictor, api: Api, *pods: dict[str, Any]) -> list[str]:
+    evictor.start_round(pod["metadata"]["uid"] for pod in pods)
+    return [evictor.evict(api, pod) for pod in pods]  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
     ("owners", "annotations", "reason"),
     [
-        ([], {}, "no controller would create it again"),
-        (None, {}, "no controller would create it again"),
-        ([{"kind": "Database", "uid": "a"}], {}, "no controller would create it again"),
+        ([], {}, "it has no controller to recreate it"),
+        (None, {}, "it has no controller to recreate it"),
+        ([{"kind": "Database", "uid": "a"}], {}, "it has no controller to recreate it"),
         ([{"kind": "Node", "uid": "a", "controller": True}], {}, "it is a static pod, which only kubelet can restart"),
         (..., {"kubernetes.io/config.mirror": "a"}, "it is a static pod, which only kubelet can restart"),
         ([{"kind": "Database", "uid": "a"}, {"kind": "StatefulSet", "uid": "b", "controller": True}], {}, ""),
         (..., {}, ""),
     ],
 )
-def test_only_pods_that_a_controller_creates_again(api: Api, owners: Any, annotations: Any, reason: str) -> None:
+def test_only_pods_with_a_controller_are_evicted(api: Api, owners: Any, annotations: Any, reason: str) -> None:
     pod = injected(**annotations)
     if owners is not ...:
         pod["metadata"]["ownerReferences"] = owners
@@ -54,23 +54,23 @@ def test_only_pods_that_a_controller_creates_again(api: Api, owners: Any, annota
     assert api.evicted == ([] if reason else ["shop/web/uid-web"])
 
 
-def test_a_few_at_a_time(api: Api) -> None:
+def test_evictions_are_limited_per_round(api: Api) -> None:
     pods = [injected(name) for name in "abcde"]
-    evictions = Evictor(2)
-    assert evict(evictions, api, *pods) == ["", "", *["others are deleted first"] * 3]
-    assert evict(evictions, api, *pods[2:]) == ["", "", "others are deleted first"]
+    evictor = Evictor(2)
+    assert evict(evictor, api, *pods) == ["", "", *["--delete-limit reached for this round"] * 3]
+    assert evict(evictor, api, *pods[2:]) == ["", "", "--delete-limit reached for this round"]
 
 
-def test_a_pod_with_a_budget_takes_nobody_s_turn(api: Api) -> None:
+def test_blocked_eviction_does_not_count_towards_the_limit(api: Api) -> None:
     refusal, evicted = evict(Evictor(), api, injected("budget"), injected("web"))
     assert (refusal, evicted) == ("it would violate the pod's disruption budget", "")
 
 
-def test_a_pod_that_came_instead_is_left_alone_for_an_hour(api: Api) -> None:
-    evictions = Evictor(clock=lambda: api.now)
+def test_replacement_pod_is_exempt_for_an_hour(api: Api) -> None:
+    evictor = Evictor(clock=lambda: api.now)
     first, second, successor = injected("a"), injected("b"), injected("c")
-    assert evict(evictions, api, first, second) == ["", "others are deleted first"]
-    assert evict(evictions, api, second, successor)[0] == ""
-    assert evict(evictions, api, successor) == ["it has replaced a deleted pod and isn't intercepted either"]
+    assert evict(evictor, api, first, second) == ["", "--delete-limit reached for this round"]
+    assert evict(evictor, api, second, successor)[0] == ""
+    assert evict(evictor, api, successor) == ["it replaces a recently evicted pod that had the same problem"]
     api.now = COOLDOWN_SECONDS
-    assert evict(evictions, api, successor) == [""]
+    assert evict(evictor, api, successor) == [""]

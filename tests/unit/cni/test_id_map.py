@@ -1,4 +1,4 @@
-"""The ids that rules name, against the map of the user namespace that loads them."""
+"""Checking a spec's ids against a user namespace's id maps."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ if TYPE_CHECKING:
 
 POD = [(0, 200000, 65536)]
 ROOTLESS = [(0, 1000, 1), (1, 100000, 65536)]
-"""As podman maps for an ordinary user: its own id as 0, and behind that what /etc/subuid gives."""
+"""Rootless podman maps the user's id to 0, followed by the range from /etc/subuid."""
 
-TURNED = [(0, 300000, 1), (1, 100000, 65536)]
-MIDDLE_AWAY = [(0, 1000, 1), (1, 90000, 9), (10, 2000, 100)]
+REVERSED = [(0, 300000, 1), (1, 100000, 65536)]
+MIDDLE_OUTSIDE = [(0, 1000, 1), (1, 90000, 9), (10, 2000, 100)]
 
 
-def refused(spec: Spec, monkeypatch: pytest.MonkeyPatch, uid: object, gid: object = POD) -> tuple[str, ...]:
+def mapping_problems(spec: Spec, monkeypatch: pytest.MonkeyPatch, uid: object, gid: object = POD) -> tuple[str, ...]:
     monkeypatch.setattr(id_map, "_read_id_map", lambda kind: uid if kind == "uid" else gid)
     try:
         require_mapped_ids(spec)
@@ -36,11 +36,11 @@ def test_ids_that_are_mapped(monkeypatch: pytest.MonkeyPatch) -> None:
     spec = spec_of(
         "sidecar: {uids: [0, 65535], gids: [65535]}\noutbound: {groups: [0], excludeUsers: [{uids: [1-65535]}]}"
     )
-    assert refused(spec, monkeypatch, POD) == ()
+    assert mapping_problems(spec, monkeypatch, POD) == ()
 
 
 @pytest.mark.parametrize(
-    ("words", "place"),
+    ("text", "field"),
     [
         ("sidecar: {uids: [65536]}", "sidecar.uids 65536"),
         ("sidecar: {uids: [1337, 70000]}", "sidecar.uids 70000"),
@@ -50,19 +50,19 @@ def test_ids_that_are_mapped(monkeypatch: pytest.MonkeyPatch) -> None:
         ("outbound: {excludeGroups: [1, 70000]}", "outbound.excludeGroups 70000"),
     ],
 )
-def test_each_place_that_names_an_id_is_looked_at(words: str, place: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    (reason,) = refused(spec_of(words), monkeypatch, POD)
-    assert reason.startswith(place)
+def test_every_id_field_is_checked(text: str, field: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    (reason,) = mapping_problems(spec_of(text), monkeypatch, POD)
+    assert reason.startswith(field)
 
 
-def test_all_of_them_are_named_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_unmapped_ids_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     spec = spec_of("sidecar: {uids: [70000], gids: [70001, 70002]}")
-    assert len(refused(spec, monkeypatch, POD)) == 3
+    assert len(mapping_problems(spec, monkeypatch, POD)) == 3
 
 
-def test_a_user_and_a_group_have_maps_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_uids_and_gids_use_separate_maps(monkeypatch: pytest.MonkeyPatch) -> None:
     spec = spec_of("sidecar: {uids: [5], gids: [5]}")
-    (reason,) = refused(spec, monkeypatch, [(0, 1000, 10)], [(0, 1000, 1)])
+    (reason,) = mapping_problems(spec, monkeypatch, [(0, 1000, 10)], [(0, 1000, 1)])
     assert reason.startswith("sidecar.gids")
 
 
@@ -70,9 +70,9 @@ def test_a_user_and_a_group_have_maps_of_their_own(monkeypatch: pytest.MonkeyPat
     ("mapped", "fine"),
     [
         (ROOTLESS, True),
-        (TURNED, False),  # the kernel compares outer numbers, and there the first is above the last (xt_owner.c)
-        (MIDDLE_AWAY, False),  # a rule from the first to the last would not hold what lies outside of both
-        ([(0, 1000, 5), (10, 1100, 100)], True),  # nobody has an id that is in no map, and no rule misses it
+        (REVERSED, False),  # the kernel compares host ids, where the first is larger than the last (xt_owner.c)
+        (MIDDLE_OUTSIDE, False),  # the middle ids map to host ids outside the translated range
+        ([(0, 1000, 5), (10, 1100, 100)], True),  # a gap is harmless: no process has an unmapped id
         ([(5, 1000, 100)], False),
         ([(0, 1000, 20)], False),
         ([], False),
@@ -83,8 +83,8 @@ def test_a_range_over_several_parts_of_the_map(
 ) -> None:
     spec = spec_of("sidecar: {uids: [4000]}\noutbound: {excludeUsers: [{uids: [0-50]}]}")
     wide = [*mapped, (4000, 500000, 1)]
-    found = refused(spec, monkeypatch, wide)
-    assert ("outbound.excludeUsers" in " ".join(found)) is not fine
+    problems = mapping_problems(spec, monkeypatch, wide)
+    assert ("outbound.excludeUsers" in " ".join(problems)) is not fine
 
 
 def test_the_map_of_this_process_has_three_columns() -> None:

@@ -28,17 +28,17 @@ def node(tmp_path: Path) -> Node:
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("name", sorted(path.name for path in FOLDER.glob("*")) or ["absent"])
-def test_every_file_of_the_field_is_undone_byte_by_byte(node: Node, name: str) -> None:
+def test_uninstall_restores_every_sample_file(node: Node, name: str) -> None:
     shutil.copy(FOLDER / name, node.conf_dir / name)
     before = node.content()
     try:
-        assert node.installer.install().entry
+        assert node.installer.install().entry_steps
     except NotReady as waiting:
         assert name in str(waiting)
         assert node.content() == before
         return
-    assert not node.installer.install().entry
-    assert not node.installer.install().entry
+    assert not node.installer.install().entry_steps
+    assert not node.installer.install().entry_steps
     written = (node.conf_dir / name).with_suffix(".conflist").name
     assert node.types(written).count("meshnet-cni") == 1
     assert node.types(written)[-1] == "meshnet-cni"
@@ -48,7 +48,7 @@ def test_every_file_of_the_field_is_undone_byte_by_byte(node: Node, name: str) -
     assert node.content() == before
 
 
-def test_the_first_by_name_is_the_primary(node: Node) -> None:
+def test_first_file_by_name_is_changed(node: Node) -> None:
     node.put("20-b.conflist", LIST)
     node.put("10-a.conflist", LIST)
     node.put("05-notes.txt", "no network")
@@ -57,8 +57,8 @@ def test_the_first_by_name_is_the_primary(node: Node) -> None:
     assert node.types("20-b.conflist") == ["bridge"]
 
 
-def test_a_broken_primary_is_not_passed_over(node: Node) -> None:
-    """The next one by name isn't what the runtime will use as soon as the first one is whole."""
+def test_broken_first_file_is_not_skipped(node: Node) -> None:
+    """The runtime will use the first file as soon as it is complete."""
     node.put("10-a.conflist", LIST[:20])
     node.put("20-b.conflist", LIST)
     before = node.content()
@@ -81,8 +81,8 @@ def test_mode_and_owner_are_kept(node: Node) -> None:
     assert (again.st_mode, again.st_uid, again.st_gid) == (before.st_mode, before.st_uid, before.st_gid)
 
 
-def test_a_plain_configuration_steps_aside_without_a_gap(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Killed between the two renames, a runtime still takes the plain file, and the next run goes on."""
+def test_interrupted_conversion_to_a_list_is_recoverable(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a kill between the two renames, the runtime still uses the .conf file and the next run finishes the job."""
     node.put("10-a.conf", PLAIN)
     replace = os.replace
 
@@ -99,7 +99,7 @@ def test_a_plain_configuration_steps_aside_without_a_gap(node: Node, monkeypatch
         assert sorted(os.listdir(node.conf_dir)) == ["10-a.conf", "10-a.conflist"]
 
     install_and_be_killed()
-    assert node.installer.install().entry
+    assert node.installer.install().entry_steps
     assert sorted(os.listdir(node.conf_dir)) == [f"10-a.conf{BACKUP_SUFFIX}", "10-a.conflist"]
     node.installer.uninstall()
     (node.bin_dir / "meshnet-cni").touch()
@@ -108,18 +108,18 @@ def test_a_plain_configuration_steps_aside_without_a_gap(node: Node, monkeypatch
     assert node.content() == {"10-a.conf": PLAIN.encode()}
 
 
-def test_a_plain_configuration_that_its_owner_writes_anew(node: Node) -> None:
+def test_recreated_conf_file_is_converted_again(node: Node) -> None:
     node.put("10-a.conf", PLAIN)
     node.installer.install()
     newer = PLAIN.replace("bridge", "ptp")
     node.put("10-a.conf", newer)
-    assert node.installer.install().entry
+    assert node.installer.install().entry_steps
     assert node.types("10-a.conflist") == ["ptp", "meshnet-cni"]
     node.installer.uninstall()
     assert node.content() == {"10-a.conf": newer.encode()}
 
 
-def test_a_list_of_ours_with_somebody_else_s_plugin_stays_a_list(node: Node) -> None:
+def test_generated_list_with_a_foreign_plugin_is_kept(node: Node) -> None:
     node.put("10-a.conf", PLAIN)
     node.installer.install()
     path = node.conf_dir / "10-a.conflist"
@@ -129,11 +129,11 @@ def test_a_list_of_ours_with_somebody_else_s_plugin_stays_a_list(node: Node) -> 
     assert node.types("10-a.conflist") == ["bridge", "other"]
 
 
-def test_somebody_else_s_list_is_not_overwritten(node: Node) -> None:
+def test_foreign_list_is_not_overwritten(node: Node) -> None:
     node.put("10-a.conf", PLAIN)
     node.put("10-a.conflist", LIST)
     before = node.content()
-    with pytest.raises(NotReady, match="meshnet didn't write"):
+    with pytest.raises(NotReady, match="meshnet did not create"):
         node.installer.install()
     assert node.content() == before
 
@@ -150,8 +150,8 @@ def test_a_write_that_fails_leaves_the_file(node: Node, monkeypatch: pytest.Monk
     assert node.content() == {"10-a.conflist": LIST.encode()}
 
 
-def packed(folder: Path, text: str) -> str:
-    path = folder / "packed"
+def packed(directory: Path, text: str) -> str:
+    path = directory / "packed"
     (path / "lib").mkdir(parents=True, exist_ok=True)
     (path / "meshnet-cni").write_text(text)
     (path / "lib" / "a").write_text("a")
@@ -160,19 +160,19 @@ def packed(folder: Path, text: str) -> str:
     return str(path)
 
 
-def test_the_program_is_there_before_the_entry_and_goes_after_it(tmp_path: Path) -> None:
+def test_binary_is_installed_first_and_removed_last(tmp_path: Path) -> None:
     node = Node(tmp_path, packed=packed(tmp_path, "one"))
     node.put("10-a.conflist", LIST)
     node.installer.install()
-    copied, added = node.said
+    copied, added = node.logged
     assert copied.startswith("copy meshnet-cni") and added.startswith("add meshnet-cni to network n in ")
-    node.said.clear()
+    node.logged.clear()
     node.installer.uninstall()
-    assert node.said[0].startswith("remove meshnet-cni from ")
+    assert node.logged[0].startswith("remove meshnet-cni from ")
     assert os.listdir(node.bin_dir) == []
 
 
-def test_without_a_network_the_program_is_kept_up_to_date_if_asked(tmp_path: Path) -> None:
+def test_partial_install_updates_the_binary_without_a_network(tmp_path: Path) -> None:
     """A runtime may still be using it, while the configuration is broken for a moment."""
     node = Node(tmp_path, packed=packed(tmp_path, "one"))
     with pytest.raises(NotReady):
@@ -183,28 +183,28 @@ def test_without_a_network_the_program_is_kept_up_to_date_if_asked(tmp_path: Pat
     assert (node.bin_dir / "meshnet-cni").read_text() == "one"
 
 
-def test_an_entry_without_its_program_would_stop_all_containers(tmp_path: Path) -> None:
+def test_missing_binary_blocks_the_install(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.put("10-a.conflist", LIST)
     (node.bin_dir / "meshnet-cni").unlink()
-    with pytest.raises(NotReady, match="no container of n could start") as refused:
+    with pytest.raises(NotReady, match="containers in network n could not start") as caught:
         node.installer.install()
-    assert "--packed" in refused.value.hint
+    assert "--packed" in caught.value.hint
     assert node.types("10-a.conflist") == ["bridge"]
 
 
-def test_a_program_where_the_runtime_does_not_look(tmp_path: Path) -> None:
+def test_wrong_binary_directory_blocks_the_install(tmp_path: Path) -> None:
     """Debian's containerd takes plugins from /usr/lib/cni alone."""
     node = Node(tmp_path, packed=packed(tmp_path, "one"))
     node.put("10-a.conflist", LIST)
     (node.root / "etc/containerd").mkdir(parents=True)
     (node.root / "etc/containerd/config.toml").write_text('[plugins.cri.cni]\nbin_dir = "/usr/lib/cni"\n')
-    with pytest.raises(NotReady, match="wouldn't find") as refused:
+    with pytest.raises(NotReady, match="looks for plugins in /usr/lib/cni instead of") as caught:
         node.installer.install()
-    assert refused.value.hint == "add --binaries /usr/lib/cni"
+    assert caught.value.hint == "add --binaries /usr/lib/cni"
     node.bin_dir.mkdir(parents=True)
     (node.bin_dir / "bridge").touch()
-    assert node.installer.install().entry
+    assert node.installer.install().entry_steps
 
 
 def test_files_that_a_power_cut_emptied_are_written_again(tmp_path: Path) -> None:
@@ -212,7 +212,7 @@ def test_files_that_a_power_cut_emptied_are_written_again(tmp_path: Path) -> Non
     node.put("10-a.conflist", LIST)
     node.installer.install()
     (node.bin_dir / "meshnet-cni").resolve().with_name("lib").joinpath("a").write_text("")
-    assert node.installer.install().support
+    assert node.installer.install().support_steps
     assert (node.bin_dir / "meshnet-cni").resolve().with_name("link").read_text() == "a"
     assert not node.installer.install().changed
 
@@ -220,13 +220,13 @@ def test_files_that_a_power_cut_emptied_are_written_again(tmp_path: Path) -> Non
 def test_an_installation_that_was_killed_while_copying_is_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An agent in a container always has the same process number, so no name may be made of that."""
+    """A containerised agent always has the same pid, so temporary names must not depend on it."""
     node = Node(tmp_path, packed=packed(tmp_path, "one"))
     node.put("10-a.conflist", LIST)
     copytree = shutil.copytree
 
-    def killed(*arguments: Any, **more: Any) -> None:
-        copytree(*arguments, **more)
+    def killed(*arguments: Any, **extra: Any) -> None:
+        copytree(*arguments, **extra)
         raise SystemExit
 
     for _ in range(2):
@@ -235,16 +235,16 @@ def test_an_installation_that_was_killed_while_copying_is_repeated(
             node.installer.install()
         assert node.types("10-a.conflist") == ["bridge"]
     monkeypatch.undo()
-    assert node.installer.install().entry
+    assert node.installer.install().entry_steps
     assert len(os.listdir(node.bin_dir)) == 2
 
 
-def test_a_network_that_still_needs_the_program_keeps_it(tmp_path: Path) -> None:
+def test_binary_is_kept_if_an_entry_cannot_be_removed(tmp_path: Path) -> None:
     node = Node(tmp_path, packed=packed(tmp_path, "one"))
     path = node.put("10-a.conflist", LIST)
     node.installer.install()
     path.write_text(path.read_text()[:-5])
-    with pytest.raises(NotReady, match="still needs meshnet-cni"):
+    with pytest.raises(NotReady, match="cannot remove meshnet-cni from"):
         node.installer.uninstall()
     assert (node.bin_dir / "meshnet-cni").exists()
 
@@ -253,7 +253,7 @@ def test_a_plan_changes_nothing(tmp_path: Path) -> None:
     node = Node(tmp_path, packed=packed(tmp_path, "one"))
     node.put("10-a.conflist", LIST)
     plan = node.installer.plan()
-    assert [step.path for step in (*plan.support, *plan.entry)] == [
+    assert [step.path for step in (*plan.support_steps, *plan.entry_steps)] == [
         str(node.bin_dir),
         str(node.conf_dir / "10-a.conflist"),
     ]
@@ -261,33 +261,33 @@ def test_a_plan_changes_nothing(tmp_path: Path) -> None:
     node.installer.install()
     before = node.content()
     plan = node.installer.plan_removal()
-    assert len(plan.support) == 2 and len(plan.entry) == 1
+    assert len(plan.support_steps) == 2 and len(plan.entry_steps) == 1
     assert node.content() == before
 
 
-def test_one_who_may_not_write_is_told_to_be_root(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permission_error_suggests_root(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.put("10-a.conflist", LIST)
 
     def refuse(step: object) -> None:
         raise PermissionError(13, "Permission denied", "/etc/cni")
 
     monkeypatch.setattr(module, "execute_step", refuse)
-    with pytest.raises(PermissionMissing, match="can't change /etc/cni") as refused:
+    with pytest.raises(PermissionMissing, match="cannot change /etc/cni") as caught:
         node.installer.install()
-    assert refused.value.hint == "run it as root"
+    assert caught.value.hint == "run it as root"
 
 
-def test_a_newer_binary_takes_the_link_and_the_last_one_stays_for_who_runs_it(tmp_path: Path) -> None:
+def test_upgrade_keeps_the_previous_version(tmp_path: Path) -> None:
     node = Node(tmp_path, packed=packed(tmp_path, "one"))
     node.put("10-a.conflist", LIST)
-    folders = set()
+    directories = set()
     for text in ("one", "one", "two", "three"):
         packed(tmp_path, text)
         node.installer.install()
         assert (node.bin_dir / "meshnet-cni").read_text() == text
         assert (node.bin_dir / "meshnet-cni").resolve().with_name("link").read_text() == "a"
-        folders.add((node.bin_dir / "meshnet-cni").readlink().parent)
-    assert len(folders) == 3
+        directories.add((node.bin_dir / "meshnet-cni").readlink().parent)
+    assert len(directories) == 3
     assert len(os.listdir(node.bin_dir)) == 3
 
 
@@ -311,13 +311,13 @@ def test_the_kubeconfig_follows_the_token(tmp_path: Path, monkeypatch: pytest.Mo
     assert entry["kubernetes"] == {"kubeconfig": "/etc/cni/net.d/meshnet-cni.kubeconfig"}
     assert entry["capabilities"] == {"io.kubernetes.cri.pod-annotations": True}
     (account / "token").write_text("second")
-    assert not node.installer.install().entry
+    assert not node.installer.install().entry_steps
     assert json.loads(path.read_text())["users"][0]["user"]["token"] == "second"
     node.installer.uninstall()
     assert node.content() == {"10-a.conflist": LIST.encode()}
 
 
-def test_a_running_agent_would_undo_a_removal(tmp_path: Path) -> None:
+def test_running_agent_blocks_the_uninstall(tmp_path: Path) -> None:
     node = Node(tmp_path, packed=packed(tmp_path, "one"))
     node.put("10-a.conflist", LIST)
     agent = Agent(str(node.conf_dir))
@@ -331,14 +331,12 @@ def test_a_running_agent_would_undo_a_removal(tmp_path: Path) -> None:
     assert node.content() == {"10-a.conflist": LIST.encode()}
 
 
-def test_a_plugin_that_is_installed_again_meanwhile_keeps_its_program(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_concurrent_reinstall_keeps_the_binary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node = Node(tmp_path, packed=packed(tmp_path, "one"))
     node.put("10-a.conflist", LIST)
     node.installer.install()
     monkeypatch.setattr(module.time, "sleep", lambda _: node.installer.install())
-    with pytest.raises(NotReady, match="installed meshnet-cni again"):
+    with pytest.raises(NotReady, match="meshnet-cni was reinstalled"):
         node.installer.uninstall()
     assert (node.bin_dir / "meshnet-cni").read_text() == "one"
 

@@ -1,4 +1,4 @@
-"""The small client against a server: TLS, tokens, faults; and kubeconfigs as they are found."""
+"""The Kubernetes client against a fake server: TLS, tokens, failures and kubeconfig parsing."""
 
 from __future__ import annotations
 
@@ -14,100 +14,100 @@ from typing import Any
 import pytest
 import yaml
 
-from meshnet.cni.kubernetes import Api, Credentials, _host_and_port, read_kubeconfig
+from meshnet.cni.kubernetes import Api, Credentials, _split_host_port, read_kubeconfig
 from meshnet.cni.limits import Deadline
 from meshnet.model.errors import ApiError, CniError
 from tests.cni.api import TOKEN, FakeApi, certified, injected
 
 
-def access(api: FakeApi, **more: Any) -> Credentials:
-    return Credentials(api.url, token=TOKEN, **more)
+def credentials(api: FakeApi, **extra: Any) -> Credentials:
+    return Credentials(api.url, token=TOKEN, **extra)
 
 
-def test_a_pod_is_asked_for_once(api: FakeApi) -> None:
-    assert Api(access(api)).pod("shop", "web", "uid-web")["metadata"]["name"] == "web"
+def test_fetching_a_pod_takes_one_request(api: FakeApi) -> None:
+    assert Api(credentials(api)).pod("shop", "web", "uid-web")["metadata"]["name"] == "web"
     assert api.requests == ["GET /api/v1/namespaces/shop/pods/web"]
 
 
 @pytest.mark.parametrize("faults", [[500], [503, 429], [408], [401, 404]])
-def test_what_may_pass_is_asked_again(api: FakeApi, faults: list[int]) -> None:
+def test_temporary_errors_are_retried(api: FakeApi, faults: list[int]) -> None:
     api.failing = list(faults)
-    assert Api(access(api)).pod("shop", "web")
+    assert Api(credentials(api)).pod("shop", "web")
     assert len(api.requests) == 1 + len(faults)
 
 
 @pytest.mark.parametrize("status", [400, 403])
-def test_what_lasts_is_not(api: FakeApi, status: int) -> None:
+def test_permanent_errors_are_not_retried(api: FakeApi, status: int) -> None:
     api.failing = [status] * 9
-    with pytest.raises(CniError) as refused:
-        Api(access(api)).pod("shop", "web")
-    assert (refused.value.code, len(api.requests)) == (11, 1)
+    with pytest.raises(CniError) as caught:
+        Api(credentials(api)).pod("shop", "web")
+    assert (caught.value.code, len(api.requests)) == (11, 1)
 
 
-def test_trying_ends(api: FakeApi) -> None:
-    with pytest.raises(CniError) as refused, Deadline("ADD", 0.5):
-        Api(access(api)).pod("shop", "not-there")
-    assert (refused.value.code, refused.value.message) == (11, "ADD took longer than 0.5 s")
-    assert refused.value.detail == "the Kubernetes API doesn't return the pod shop/not-there: 404 not-there not found"
+def test_retries_stop_at_the_deadline(api: FakeApi) -> None:
+    with pytest.raises(CniError) as caught, Deadline("ADD", 0.5):
+        Api(credentials(api)).pod("shop", "not-there")
+    assert (caught.value.code, caught.value.message) == (11, "ADD timed out after 0.5 s")
+    assert caught.value.detail == "the Kubernetes API request for pod shop/not-there failed: 404 not-there not found"
     assert 1 < len(api.requests) < 10
 
 
-def test_a_server_that_is_not_there(api: FakeApi) -> None:
-    with pytest.raises(CniError) as refused, Deadline("ADD", 0.3):
+def test_unreachable_server(api: FakeApi) -> None:
+    with pytest.raises(CniError) as caught, Deadline("ADD", 0.3):
         Api(Credentials("http://127.0.0.1:1")).pod("shop", "web")
-    assert refused.value.code == 11
+    assert caught.value.code == 11
 
 
-def test_a_pod_of_the_same_name_from_before_is_another_one(api: FakeApi) -> None:
-    with pytest.raises(CniError) as refused, Deadline("ADD", 0.3):
-        Api(access(api)).pod("shop", "web", "uid-of-the-new-one")
-    assert "uid" in refused.value.detail
+def test_older_pod_with_the_same_name_is_rejected(api: FakeApi) -> None:
+    with pytest.raises(CniError) as caught, Deadline("ADD", 0.3):
+        Api(credentials(api)).pod("shop", "web", "uid-of-the-new-one")
+    assert "uid" in caught.value.detail
 
 
 def test_a_static_pod_has_two_uids(api: FakeApi) -> None:
     api.put(injected(**{"kubernetes.io/config.mirror": "uid-of-kubelet"}))
-    assert Api(access(api)).pod("shop", "web", "uid-of-kubelet")["metadata"]["uid"] == "uid-web"
+    assert Api(credentials(api)).pod("shop", "web", "uid-of-kubelet")["metadata"]["uid"] == "uid-web"
 
 
 def test_a_token_is_read_at_each_request(api: FakeApi, tmp_path: Path) -> None:
     """A service account's token is replaced while the plugin waits for its turn."""
-    asked = Api(api.kubeconfig(tmp_path))
+    client = Api(api.kubeconfig(tmp_path))
     api.token = "new"
     with pytest.raises(CniError), Deadline("ADD", 0.2):
-        asked.pod("shop", "web")
+        client.pod("shop", "web")
     (tmp_path / "token").write_text("new\n")
-    assert asked.pod("shop", "web")
+    assert client.pod("shop", "web")
 
 
 def test_pods_labels_and_taints(api: FakeApi) -> None:
-    asked = Api(access(api))
+    client = Api(credentials(api))
     api.put(injected("other"))
     api.pods["shop/other"]["spec"]["nodeName"] = "elsewhere"
-    assert [pod["metadata"]["name"] for pod in asked.list_pods("here")] == ["web"]
-    asked.label("shop", "web", {"a": "b"})
+    assert [pod["metadata"]["name"] for pod in client.list_pods("here")] == ["web"]
+    client.label("shop", "web", {"a": "b"})
     assert api.pods["shop/web"]["metadata"]["labels"] == {"a": "b"}
-    asked.label("shop", "web", {"a": None, "c": "d"})
+    client.label("shop", "web", {"a": None, "c": "d"})
     assert api.pods["shop/web"]["metadata"]["labels"] == {"c": "d"}
     api.nodes["here"] = {"metadata": {"resourceVersion": "1"}, "spec": {"taints": [{"key": "a"}, {"key": "b"}]}}
-    assert asked.remove_taint("here", "a")
-    assert not asked.remove_taint("here", "a")
+    assert client.remove_taint("here", "a")
+    assert not client.remove_taint("here", "a")
     assert api.nodes["here"]["spec"]["taints"] == [{"key": "b"}]
 
 
 @pytest.mark.parametrize("version", ["policy/v1", "policy/v1beta1"])
-def test_an_eviction_is_of_that_very_pod(api: FakeApi, version: str) -> None:
+def test_eviction_requires_a_matching_uid(api: FakeApi, version: str) -> None:
     """Before Kubernetes 1.22 the API has another version."""
     api.evictions = version
-    with pytest.raises(CniError, match="refuses the eviction of shop/web"):
-        Api(access(api)).evict("shop", "web", "uid-of-its-successor")
-    assert Api(access(api)).evict("shop", "web", "uid-web") == ""
+    with pytest.raises(CniError, match="rejected the request for the eviction of shop/web"):
+        Api(credentials(api)).evict("shop", "web", "uid-of-its-successor")
+    assert Api(credentials(api)).evict("shop", "web", "uid-web") == ""
     assert api.deleted == ["web"]
-    assert Api(access(api)).evict("shop", "web", "uid-web") == 'pods "web" not found'
+    assert Api(credentials(api)).evict("shop", "web", "uid-web") == 'pods "web" not found'
 
 
 def test_an_eviction_respects_a_budget(api: FakeApi) -> None:
     api.budgets = {"web"}
-    assert "disruption budget" in Api(access(api)).evict("shop", "web", "uid-web")
+    assert "disruption budget" in Api(credentials(api)).evict("shop", "web", "uid-web")
     assert (api.deleted, len(api.requests)) == ([], 1)
 
 
@@ -115,14 +115,14 @@ def test_a_server_by_name(api: FakeApi) -> None:
     assert Api(Credentials(api.url.replace("127.0.0.1", "localhost"), token=TOKEN)).pod("shop", "web")
 
 
-def test_a_name_that_nobody_knows(api: FakeApi) -> None:
-    with pytest.raises(CniError) as refused, Deadline("ADD", 2.0):
+def test_unresolvable_server_name(api: FakeApi) -> None:
+    with pytest.raises(CniError) as caught, Deadline("ADD", 2.0):
         Api(Credentials("http://no-such-host.invalid")).pod("shop", "web")
-    assert "no-such-host.invalid: " in refused.value.detail
+    assert "no-such-host.invalid: " in caught.value.detail
 
 
 @pytest.mark.parametrize(
-    ("server", "found"),
+    ("server", "expected"),
     [
         ("10.0.0.1", ("10.0.0.1", 443)),
         ("10.0.0.1:6443", ("10.0.0.1", 6443)),
@@ -131,12 +131,12 @@ def test_a_name_that_nobody_knows(api: FakeApi) -> None:
         ("api.example:1", ("api.example", 1)),
     ],
 )
-def test_host_and_port(server: str, found: tuple[str, int]) -> None:
-    assert _host_and_port(server, 443) == found
+def test_host_and_port(server: str, expected: tuple[str, int]) -> None:
+    assert _split_host_port(server, 443) == expected
 
 
-def test_a_server_that_sends_one_byte_after_the_other() -> None:
-    """No single wait is long, so that only a deadline for all of them ends it."""
+def test_trickling_response_times_out() -> None:
+    """No single read times out, so only the overall deadline can stop the request."""
     listener = socket.create_server(("127.0.0.1", 0))
 
     def trickle() -> None:
@@ -148,27 +148,27 @@ def test_a_server_that_sends_one_byte_after_the_other() -> None:
 
     thread = threading.Thread(target=trickle)
     thread.start()
-    with pytest.raises(CniError) as refused, Deadline("ADD", 0.5):
+    with pytest.raises(CniError) as caught, Deadline("ADD", 0.5):
         Api(Credentials(f"http://127.0.0.1:{listener.getsockname()[1]}")).pod("shop", "web")
     thread.join()
     listener.close()
-    assert refused.value.code == 11
+    assert caught.value.code == 11
 
 
-def kubeconfig(folder: Path, cluster: dict[str, Any], user: dict[str, Any], *, as_yaml: bool) -> str:
+def kubeconfig(directory: Path, cluster: dict[str, Any], user: dict[str, Any], *, as_yaml: bool) -> str:
     data = {
         "clusters": [{"name": "c", "cluster": cluster}],
         "users": [{"name": "u", "user": user}],
         "contexts": [{"name": "x", "context": {"cluster": "c", "user": "u"}}],
         "current-context": "x",
     }
-    path = folder / "kubeconfig"
+    path = directory / "kubeconfig"
     path.write_text(yaml.safe_dump(data) if as_yaml else json.dumps(data))
     return str(path)
 
 
 @pytest.mark.parametrize("as_yaml", [True, False])
-def test_a_kubeconfig_in_either_form(tmp_path: Path, as_yaml: bool) -> None:
+def test_kubeconfig_in_json_or_yaml(tmp_path: Path, as_yaml: bool) -> None:
     cluster = {"server": "https://10.96.0.1:443/", "certificate-authority": "ca.crt"}
     (tmp_path / "ca.crt").write_text("authority")
     (tmp_path / "token").write_text("secret\n")
@@ -177,12 +177,12 @@ def test_a_kubeconfig_in_either_form(tmp_path: Path, as_yaml: bool) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{", "a: [", "{}", '{"contexts": [{"name": "x"}]}', '{"contexts": 7}'])
-def test_a_kubeconfig_that_is_none(tmp_path: Path, text: str) -> None:
+def test_invalid_kubeconfig(tmp_path: Path, text: str) -> None:
     (tmp_path / "k").write_text(text)
     for path in (tmp_path / "k", tmp_path / "none", tmp_path):
-        with pytest.raises(CniError) as refused:
+        with pytest.raises(CniError) as caught:
             read_kubeconfig(str(path))
-        assert refused.value.code == 50
+        assert caught.value.code == 50
 
 
 @pytest.fixture(scope="module")
@@ -190,19 +190,19 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     return certified(tmp_path_factory.mktemp("tls"))
 
 
-def test_the_server_s_certificate_is_judged(api: FakeApi, authority: tuple[Path, Path], tmp_path: Path) -> None:
+def test_server_certificate_is_verified(api: FakeApi, authority: tuple[Path, Path], tmp_path: Path) -> None:
     url = api.over_tls(*authority)
     data = base64.b64encode(authority[1].read_bytes()).decode()
     for cluster in ({"certificate-authority": str(authority[1])}, {"certificate-authority-data": data}):
         path = kubeconfig(tmp_path, {"server": url, **cluster}, {"token": TOKEN}, as_yaml=False)
         assert Api(read_kubeconfig(path)).pod("shop", "web")
     assert Api(Credentials(url, token=TOKEN, insecure=True)).pod("shop", "web")
-    with pytest.raises(CniError) as refused, Deadline("ADD", 0.5):
+    with pytest.raises(CniError) as caught, Deadline("ADD", 0.5):
         Api(Credentials(url, token=TOKEN)).pod("shop", "web")
-    assert "certificate" in refused.value.detail.lower()
+    assert "certificate" in caught.value.detail.lower()
 
 
-def test_a_client_certificate_lies_in_no_file(api: FakeApi, authority: tuple[Path, Path], tmp_path: Path) -> None:
+def test_inline_client_certificate(api: FakeApi, authority: tuple[Path, Path], tmp_path: Path) -> None:
     url = api.over_tls(*authority, asks_client=True)
     key, certificate = (base64.b64encode(path.read_bytes()).decode() for path in authority)
     user = {"client-certificate-data": certificate, "client-key-data": key, "token": TOKEN}
@@ -213,8 +213,8 @@ def test_a_client_certificate_lies_in_no_file(api: FakeApi, authority: tuple[Pat
 def test_a_watch_yields_each_event(api: FakeApi) -> None:
     path = "/api/v1/pods?fieldSelector=spec.nodeName%3Dhere"
     api.events = [{"type": "ADDED"}, {"type": "DELETED"}]
-    assert list(Api(access(api)).events(path, 9)) == api.events
+    assert list(Api(credentials(api)).events(path, 9)) == api.events
     assert api.requests == [f"GET {path}&watch=1&timeoutSeconds=9"]
     api.failing = [403]
     with pytest.raises(ApiError, match="not now"):
-        list(Api(access(api)).events(path, 9))
+        list(Api(credentials(api)).events(path, 9))

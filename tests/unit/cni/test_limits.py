@@ -1,4 +1,4 @@
-"""Deadlines end whatever the main thread does, and the memory of a process is limited."""
+"""Deadlines and memory limits."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from meshnet.model.errors import CniError
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def test_work_that_ends_in_time_is_left_alone() -> None:
+def test_timer_is_cancelled_on_exit() -> None:
     with Deadline("ADD", 0.05):
         pass
     time.sleep(0.1)
     assert extend_deadline() == 0
 
 
-def test_a_deadline_inside_another_one_leaves_that_its_time() -> None:
-    with pytest.raises(CniError, match="ADD took"), Deadline("ADD", 0.3):
-        with pytest.raises(CniError, match="the API took"), Deadline("the API", 0.05):
+def test_nested_deadline_restores_the_outer_timer() -> None:
+    with pytest.raises(CniError, match="ADD timed out"), Deadline("ADD", 0.3):
+        with pytest.raises(CniError, match="the API timed out"), Deadline("the API", 0.05):
             time.sleep(5)
         assert 0 < extend_deadline() < 0.26
         with Deadline("ADD", 0.3), Deadline("the API", 5):
@@ -33,17 +33,17 @@ def test_a_deadline_inside_another_one_leaves_that_its_time() -> None:
         time.sleep(10)
 
 
-def test_what_nobody_expects_still_ends_the_work() -> None:
-    with pytest.raises(CniError, match=r"ADD took longer than 0\.05 s") as refused, Deadline("ADD", 0.05):
+def test_except_exception_does_not_swallow_the_timeout() -> None:
+    with pytest.raises(CniError, match=r"ADD timed out after 0\.05 s") as caught, Deadline("ADD", 0.05):
         while True:
             try:
                 time.sleep(5)
             except Exception:
                 pytest.fail("the work went on")
-    assert refused.value.code == 11
+    assert caught.value.code == 11
 
 
-def test_undoing_the_work_may_take_a_little_longer() -> None:
+def test_rollback_gets_a_grace_period() -> None:
     steps = []
     with pytest.raises(CniError), Deadline("ADD", 0.05, grace_seconds=0.3):
         try:
@@ -56,7 +56,7 @@ def test_undoing_the_work_may_take_a_little_longer() -> None:
     assert steps == ["undone"]
 
 
-def test_work_that_doesn_t_end_is_given_up() -> None:
+def test_give_up_is_called_if_the_timeout_is_ignored() -> None:
     given_up = []
 
     def give_up() -> None:
@@ -70,11 +70,11 @@ def test_work_that_doesn_t_end_is_given_up() -> None:
             except SystemExit:
                 raise
             except BaseException as error:
-                assert "longer" in str(error)
+                assert "timed out" in str(error)
     assert given_up == [True]
 
 
-def test_a_deadline_can_be_moved_back() -> None:
+def test_deadline_can_be_extended() -> None:
     with Deadline("ADD", 0.2, grace_seconds=5):
         assert 0 < extend_deadline() <= 0.2
         time.sleep(0.3)

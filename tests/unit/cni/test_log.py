@@ -14,13 +14,13 @@ def test_lines_go_to_standard_error_and_to_the_file(tmp_path: Path, capfd: pytes
     logger.debug("not this")
     logger.info("intercepted")
     logger.error("a\nb\x1b[2J \ud800")
-    said = capfd.readouterr().err
-    assert said.splitlines() == [
+    stderr = capfd.readouterr().err
+    assert stderr.splitlines() == [
         "meshnet-cni: info: ADD net: intercepted",
         "meshnet-cni: error: ADD net: a\\nb\\x1b[2J \\ud800",
     ]
-    kept = (tmp_path / "log").read_text().splitlines()
-    assert [line.partition(f" {os.getpid()} ")[2] for line in kept] == [
+    logged = (tmp_path / "log").read_text().splitlines()
+    assert [line.partition(f" {os.getpid()} ")[2] for line in logged] == [
         "info: ADD net: intercepted",
         "error: ADD net: a\\nb\\x1b[2J \\ud800",
     ]
@@ -34,17 +34,15 @@ def test_the_file_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ca
     sizes = [path.stat().st_size for path in tmp_path.iterdir()]
     assert 1 <= len(sizes) <= 2
     assert max(sizes) < 10_000 + module.MAX_LINE_LENGTH + 100
-    kept = "".join(path.read_text() for path in tmp_path.iterdir())
-    assert "line 59 " in kept
-    assert "line 0 " not in kept
+    logged = "".join(path.read_text() for path in tmp_path.iterdir())
+    assert "line 59 " in logged
+    assert "line 0 " not in logged
 
 
-@pytest.mark.parametrize("kind", ["folder", "fifo", "link", "gone"])
-def test_a_file_that_can_t_be_written_is_said_once(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str], kind: str
-) -> None:
+@pytest.mark.parametrize("kind", ["directory", "fifo", "link", "gone"])
+def test_unwritable_file_is_reported_once(tmp_path: Path, capfd: pytest.CaptureFixture[str], kind: str) -> None:
     path = tmp_path / kind
-    if kind == "folder":
+    if kind == "directory":
         path.mkdir()
     elif kind == "fifo":
         os.mkfifo(path)
@@ -55,6 +53,6 @@ def test_a_file_that_can_t_be_written_is_said_once(
     logger = Logger(file=str(path))
     logger.info("one")
     logger.info("two")
-    said = capfd.readouterr().err
-    assert (said.count("no log in"), said.count("info:")) == (1, 2)
+    stderr = capfd.readouterr().err
+    assert (stderr.count("cannot write log file"), stderr.count("info:")) == (1, 2)
     assert not (tmp_path / "target").exists()

@@ -1,4 +1,4 @@
-"""The objects against Kubernetes' own schemas, as an API server would judge them; without a network."""
+"""Validates the manifests offline against the Kubernetes schemas."""
 
 from __future__ import annotations
 
@@ -27,29 +27,29 @@ from tests.cni.api import role_of
 RELEASE = "1.31"
 
 
-def judged(item: dict[str, Any]) -> None:
+def validate(item: dict[str, Any]) -> None:
     kubernetes_validate.validate(item, RELEASE, strict=True)
 
 
 @pytest.mark.parametrize("repair", ["", *POLICIES])
 @pytest.mark.parametrize("taint", ["", "node.example.com/no-mesh"])
 @pytest.mark.parametrize("profile", sorted(PROFILES))
-def test_every_object_is_of_its_kind_s_form(profile: str, taint: str, repair: str) -> None:
+def test_every_object_matches_its_schema(profile: str, taint: str, repair: str) -> None:
     objects = install_manifests(ClusterOptions("meshnet:1", paths=PROFILES[profile], taint=taint, repair=repair))
     kinds = [item["kind"] for item in objects if not item["kind"].endswith(("Account", "Role", "Binding"))]
     assert kinds == ["PriorityClass", "ConfigMap", "DaemonSet"]
     for item in objects:
-        judged(item)
+        validate(item)
 
 
-def test_the_judge_sees_a_misspelled_field() -> None:
+def test_validator_rejects_a_misspelled_field() -> None:
     (*_, daemon_set) = install_manifests(ClusterOptions("meshnet:1"))
     daemon_set["spec"]["template"]["spec"]["hostNetworks"] = True
     with pytest.raises(kubernetes_validate.ValidationError):
-        judged(daemon_set)
+        validate(daemon_set)
 
 
-def rights(account: str, **options: str) -> set[str]:
+def permissions(account: str, **options: str) -> set[str]:
     return {f"{verb} {rule['resources'][0]}" for rule in role_of(account, **options) for verb in rule["verbs"]}
 
 
@@ -57,7 +57,7 @@ OWN = {"create serviceaccounts/token", "list daemonsets", "watch daemonsets"}
 
 
 @pytest.mark.parametrize(
-    ("options", "more"),
+    ("options", "extra"),
     [
         ({}, set()),
         ({"repair": "report"}, {"list pods"}),
@@ -67,12 +67,12 @@ OWN = {"create serviceaccounts/token", "list daemonsets", "watch daemonsets"}
         ({"taint": "a/b"}, {"get nodes", "patch nodes"}),
     ],
 )
-def test_an_agent_may_do_what_its_options_need(options: dict[str, str], more: set[str]) -> None:
-    assert rights(AGENT_ACCOUNT, **options) == OWN | more
-    assert rights(NAME, **options) == {"get pods"}
+def test_agent_permissions_follow_its_options(options: dict[str, str], extra: set[str]) -> None:
+    assert permissions(AGENT_ACCOUNT, **options) == OWN | extra
+    assert permissions(NAME, **options) == {"get pods"}
 
 
-def test_an_agent_gets_tokens_of_the_plugin_s_account_alone() -> None:
+def test_agent_can_create_tokens_only_for_the_plugin() -> None:
     objects = install_manifests(ClusterOptions("meshnet:1", repair="delete", taint="a/b"))
     (role,) = [item for item in objects if item["kind"] == "Role"]
     assert [rule["resourceNames"] for rule in role["rules"]] == [[NAME], [NAME]]
@@ -85,22 +85,22 @@ def test_an_agent_gets_tokens_of_the_plugin_s_account_alone() -> None:
 def test_the_snippet_makes_a_pod() -> None:
     snippet = init_container("meshnet:1", ["-p", "15001"])
     snippet["spec"]["containers"] = [{"name": "application", "image": "web:1"}]
-    judged({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"}, **snippet})
+    validate({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"}, **snippet})
 
 
-def test_the_snippet_tells_the_node_s_addresses_if_they_are_needed() -> None:
+def test_init_container_gets_node_ips_only_if_needed() -> None:
     (container,) = init_container("meshnet:1", [], needs_node_ips=True)["spec"]["initContainers"]
     field = {"valueFrom": {"fieldRef": {"fieldPath": "status.hostIPs"}}}
     assert container["env"] == [{"name": "MESHNET_NODE_IPS", **field}]
     assert "env" not in init_container("meshnet:1", [])["spec"]["initContainers"][0]
 
 
-def agent_pod(**more: Any) -> dict[str, Any]:
-    pod: dict[str, Any] = install_manifests(ClusterOptions("meshnet:1", **more))[-1]["spec"]["template"]
+def agent_pod(**extra: Any) -> dict[str, Any]:
+    pod: dict[str, Any] = install_manifests(ClusterOptions("meshnet:1", **extra))[-1]["spec"]["template"]
     return pod
 
 
-def test_other_settings_make_other_pods() -> None:
+def test_changed_settings_trigger_a_rollout() -> None:
     assert agent_pod() == agent_pod()
     assert agent_pod() != agent_pod(interception={"dns": {"capture": "all"}})
     assert agent_pod(log_level="debug")["spec"] == agent_pod()["spec"]
@@ -120,46 +120,48 @@ def test_a_node_keeps_an_agent_while_it_gets_a_new_one() -> None:
 def test_the_removal_runs_on_the_nodes_that_have_an_agent() -> None:
     cluster = ClusterOptions("meshnet:1", paths=PROFILES["k3s"])
     (item,) = uninstall_manifests(cluster)
-    judged(item)
+    validate(item)
     pod, agent = item["spec"]["template"]["spec"], install_manifests(cluster)[-1]["spec"]["template"]["spec"]
     assert (pod["tolerations"], pod["nodeSelector"]) == (agent["tolerations"], agent["nodeSelector"])
     assert PROFILES["k3s"].conf_dir in pod["initContainers"][0]["command"]
     assert "serviceAccountName" not in pod
 
 
-def said(*words: str, code: int = 0) -> str:
-    done = CliRunner().invoke(meshnet, words, catch_exceptions=False)
-    assert done.exit_code == code, done.output
-    return done.output
+def run_cli(*args: str, code: int = 0) -> str:
+    result = CliRunner().invoke(meshnet, args, catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result.output
 
 
-def test_the_commands_print_what_kubectl_takes(tmp_path: Any) -> None:
+def test_commands_print_valid_manifests(tmp_path: Any) -> None:
     defaults = tmp_path / "defaults.yaml"
     defaults.write_text("profile: meshnet\ninbound: {mode: tproxy}\n")
-    words = ("--backend", "nftables")
-    text = said("cni", "manifests", "--interception", str(defaults), "--namespace", "mesh", "--profile", "k3s", *words)
+    args = ("--backend", "nftables")
+    text = run_cli(
+        "cni", "manifests", "--interception", str(defaults), "--namespace", "mesh", "--profile", "k3s", *args
+    )
     assert "&id" not in text
     objects = list(yaml.safe_load_all(text))
     for item in objects:
-        judged(item)
+        validate(item)
     entry = json.loads(next(item for item in objects if item["kind"] == "ConfigMap")["data"]["entry.json"])
     assert entry["interception"] == {"profile": "meshnet", "inbound": {"mode": "tproxy"}}
     assert (entry["kubernetes"]["agent"], entry["backend"]) == ("mesh/meshnet-cni", "nftables")
     images = [item["image"] for item in objects[-1]["spec"]["template"]["spec"]["containers"]]
     assert images == [f"meshnet:{__version__}"]
-    as_json = json.loads(said("cni", "manifests", "-o", "json"))
+    as_json = json.loads(run_cli("cni", "manifests", "-o", "json"))
     assert [item["kind"] for item in as_json["items"]][-1] == "DaemonSet"
-    assert yaml.safe_load(said("cni", "manifests", "--uninstall"))["metadata"]["name"] == "meshnet-cni-uninstall"
-    snippet = yaml.safe_load(said("init-container", "--", "-p", "15001", "-m", "TPROXY"))
+    assert yaml.safe_load(run_cli("cni", "manifests", "--uninstall"))["metadata"]["name"] == "meshnet-cni-uninstall"
+    snippet = yaml.safe_load(run_cli("init-container", "--", "-p", "15001", "-m", "TPROXY"))
     assert snippet["spec"]["initContainers"][0]["command"] == ["meshnet-init", "-p", "15001", "-m", "TPROXY"]
 
 
-def test_a_wrong_word_is_said_here_and_not_on_the_node(tmp_path: Any) -> None:
+def test_invalid_settings_are_rejected_before_deployment(tmp_path: Any) -> None:
     from meshnet.model.errors import SpecError
 
     wrong = tmp_path / "wrong.yaml"
     wrong.write_text("inbound: {mode: sideways}\n")
     with pytest.raises(SpecError, match="sideways"):
-        said("cni", "manifests", "--interception", str(wrong))
+        run_cli("cni", "manifests", "--interception", str(wrong))
     with pytest.raises(SpecError):
-        said("init-container", "--", "--no-such-flag")
+        run_cli("init-container", "--", "--no-such-flag")

@@ -24,19 +24,19 @@ def test_metrics_have_a_line_for_each_pod() -> None:
     assert 'meshnet_cni_pod_captured{node="here",namespace="shop",pod="b",state="drifted"} 0' in lines
 
 
-def test_without_a_look_at_the_pods_nothing_is_said_about_them() -> None:
+def test_failed_check_has_no_pod_samples() -> None:
     lines = format_metrics(None, "here").splitlines()
     assert [line for line in lines if not line.startswith("#")] == ['meshnet_cni_repair_up{node="here"} 0']
     assert 'meshnet_cni_repair_up{node="here"} 1' in format_metrics([], "here").splitlines()
 
 
 @pytest.mark.parametrize("word", ['a"b', "a\\", "a\nb", '\\"', '"}'])
-def test_what_stands_in_a_label_can_t_end_it(word: str) -> None:
+def test_label_values_are_escaped(word: str) -> None:
     lines = format_metrics([PodReport(word, word, "captured")], word).splitlines()
     assert all(line.startswith("# ") or LINE.match(line) for line in lines), lines
 
 
-def test_metrics_that_can_t_be_written_leave_nothing_behind(tmp_path: Path) -> None:
+def test_metrics_that_cannot_be_written_leave_nothing_behind(tmp_path: Path) -> None:
     (tmp_path / "m.prom").mkdir()
     with pytest.raises(OSError):
         write_atomically(str(tmp_path / "m.prom"), "a 1\n")

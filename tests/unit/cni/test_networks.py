@@ -16,12 +16,12 @@ from meshnet.model.errors import NotReady
 FOLDER = "/etc/cni/net.d"
 
 
-def text(name: str, kind: str = "ptp", **more: Any) -> str:
-    return json.dumps({"cniVersion": "0.4.0", "name": name, "plugins": [{"type": kind}], **more})
+def text(name: str, kind: str = "ptp", **extra: Any) -> str:
+    return json.dumps({"cniVersion": "0.4.0", "name": name, "plugins": [{"type": kind}], **extra})
 
 
-def bridge(name: str, device: str, **more: Any) -> str:
-    return text(name, plugins=[{"type": "bridge", "bridge": device}], **more)
+def bridge(name: str, device: str, **extra: Any) -> str:
+    return text(name, plugins=[{"type": "bridge", "bridge": device}], **extra)
 
 
 OWNED = {
@@ -42,13 +42,13 @@ def root(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def put(root: Path, name: str, content: str, folder: str = FOLDER) -> None:
-    (root / folder[1:]).mkdir(parents=True, exist_ok=True)
-    (root / folder[1:] / name).write_text(content)
+def put(root: Path, name: str, content: str, directory: str = FOLDER) -> None:
+    (root / directory[1:]).mkdir(parents=True, exist_ok=True)
+    (root / directory[1:] / name).write_text(content)
 
 
 @pytest.mark.parametrize("case", OWNED)
-def test_whose_network_it_is(root: Path, case: str) -> None:
+def test_owner_is_detected(root: Path, case: str) -> None:
     file, content, owner = OWNED[case]
     put(root, file, content)
     (network,) = list_networks(f"{root}{FOLDER}")
@@ -58,71 +58,71 @@ def test_whose_network_it_is(root: Path, case: str) -> None:
 @pytest.mark.parametrize(
     "content", ["", "{", "[]", "1", '{"plugins": 3}', '{"plugins": [1, {"type": 2}]}', "[" * 99999]
 )
-def test_a_file_that_can_t_be_read_is_still_the_first(root: Path, content: str) -> None:
+def test_a_file_that_cannot_be_read_is_still_the_first(root: Path, content: str) -> None:
     put(root, "10-a.conflist", content)
     put(root, "20-b.conflist", text("b"))
     assert (find_network(f"{root}{FOLDER}").file, find_network(f"{root}{FOLDER}").name) == ("10-a.conflist", "")
 
 
-def refused(root: Path, name: str = "", folder: str = FOLDER) -> list[str]:
+def error_lines(root: Path, name: str = "", directory: str = FOLDER) -> list[str]:
     with pytest.raises(NotReady) as caught:
-        choose_target_network(NodePaths(conf_dir=folder, root=str(root), network=name))
+        choose_target_network(NodePaths(conf_dir=directory, root=str(root), network=name))
     return caught.value.lines()
 
 
-def test_podman_s_network_is_not_taken_for_that_of_pods(root: Path) -> None:
+def test_podman_network_is_not_chosen_by_default(root: Path) -> None:
     put(root, "87-podman-bridge.conflist", bridge("podman", "cni-podman0"))
-    problem, own, cluster = refused(root)
-    assert problem == f"{root}{FOLDER}/87-podman-bridge.conflist is podman's own network and was not changed"
+    problem, own, cluster = error_lines(root)
+    assert problem == f"{root}{FOLDER}/87-podman-bridge.conflist is a podman network and was not changed"
     assert "--network podman" in own
-    assert "set up the cluster's network first" in cluster
+    assert "set up the cluster network first" in cluster
     assert choose_target_network(NodePaths(root=str(root), network="podman")).owner == "podman"
 
 
-def test_a_network_after_podman_s_is_not_taken_either(root: Path) -> None:
+def test_network_hidden_by_podman_gets_a_rename_hint(root: Path) -> None:
     """Pods don't get it, so the plugin would never be called. The command in the message changes that."""
     put(root, "87-podman-bridge.conflist", bridge("podman", "cni-podman0"))
     put(root, "kube.conflist", text("kube"))
-    *_, hint = refused(root)
-    assert "first network by file name" in hint
+    *_, hint = error_lines(root)
+    assert "file name sorts first" in hint
     _, source, target = hint[hint.index("mv ") :].split()
     Path(source).rename(target)
     assert choose_target_network(NodePaths(root=str(root))).name == "kube"
 
 
-def test_a_network_before_podman_s_is_taken(root: Path) -> None:
+def test_network_sorted_before_podman_is_chosen(root: Path) -> None:
     put(root, "10-flannel.conflist", text("cbr0", "flannel"))
     put(root, "87-podman-bridge.conflist", bridge("podman", "cni-podman0"))
     assert choose_target_network(NodePaths(root=str(root))).name == "cbr0"
 
 
-def test_the_loopback_interface_is_no_network_for_pods(root: Path) -> None:
+def test_loopback_network_is_not_chosen(root: Path) -> None:
     put(root, "99-loopback.conf", '{"cniVersion": "0.3.1", "name": "lo", "type": "loopback"}')
-    problem, hint = refused(root)
-    assert "only for the loopback interface" in problem and "--network " not in hint
+    problem, hint = error_lines(root)
+    assert "a loopback-only network" in problem and "--network " not in hint
 
 
-def test_an_unknown_name_lists_those_that_there_are(root: Path) -> None:
+def test_unknown_name_lists_the_available_networks(root: Path) -> None:
     put(root, "10-flannel.conflist", text("cbr0", "flannel"))
     put(root, "20-broken.conflist", "{")
-    assert refused(root, "flannel") == [
-        f"{root}{FOLDER} has no network flannel",
+    assert error_lines(root, "flannel") == [
+        f"network flannel not found in {root}{FOLDER}",
         "  next: choose cbr0 (10-flannel.conflist) or 20-broken.conflist",
     ]
 
 
 def test_a_machine_without_networks(root: Path) -> None:
-    assert "has no CNI network yet" in refused(root)[0]
-    assert "doesn't exist" in refused(root, directory="/none")[0]
-    assert any("Docker" in line for line in refused(root))
+    assert "has no CNI network yet" in error_lines(root)[0]
+    assert "doesn't exist" in error_lines(root, directory="/none")[0]
+    assert any("Docker" in line for line in error_lines(root))
 
 
 @pytest.mark.parametrize("podman", [False, True])
-def test_a_distribution_with_folders_of_its_own_is_found(root: Path, podman: bool) -> None:
+def test_matching_profile_is_suggested(root: Path, podman: bool) -> None:
     put(root, "10-flannel.conflist", text("cbr0", "flannel"), PROFILES["k3s"].conf_dir)
     if podman:
         put(root, "87-podman-bridge.conflist", bridge("podman", "cni-podman0"))
-    assert refused(root)[-1] == f"  next: {PROFILES['k3s'].conf_dir} has networks: add --profile k3s"
+    assert error_lines(root)[-1] == f"  next: found networks in {PROFILES['k3s'].conf_dir}: add --profile k3s"
 
 
 def test_containers_that_still_need_the_plugin(root: Path) -> None:

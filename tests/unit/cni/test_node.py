@@ -1,4 +1,4 @@
-"""The plugin on a node: its entry as it is written and found, and whether it works."""
+"""Loading the plugin's configuration and checking its readiness on a node."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def node(tmp_path: Path) -> Node:
-    made = Node(tmp_path, entry={"kubernetes": {"kubeconfig": "/kubeconfig"}})
-    made.put("10-a.conflist", LIST)
-    return made
+    fake = Node(tmp_path, entry={"kubernetes": {"kubeconfig": "/kubeconfig"}})
+    fake.put("10-a.conflist", LIST)
+    return fake
 
 
 def config(node: Node) -> Any:
     return installed_config(node.paths)
 
 
-def written(text: object) -> str:
+def to_json(text: object) -> str:
     return text if isinstance(text, str) else json.dumps(text)
 
 
@@ -36,56 +36,56 @@ def written(text: object) -> str:
     "entry",
     [
         {"interception": {"inbound": {"mode": "redirect"}}},
-        {"kubernetes": {}},  # the kubeconfig's path is the installer's to know
+        {"kubernetes": {}},  # the installer adds the kubeconfig path
         {"kubernetes": {"agent": "mesh/agent"}, "excludeNamespaces": ["a"], "logLevel": "debug"},
     ],
 )
-def test_an_entry_that_the_plugin_takes(entry: dict[str, Any]) -> None:
-    assert parse_entry(written(entry), "entry.json") == entry
+def test_valid_entry(entry: dict[str, Any]) -> None:
+    assert parse_entry(to_json(entry), "entry.json") == entry
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("", "empty"),
         ("[]", "a list"),
-        ({}, "nothing says who gets which rules"),
+        ({}, "selects no pods to intercept"),
         ({"interception": {}, "logLevel": "loud"}, "logLevel"),
         ({"intercepton": {}}, "intercepton"),
         ({"interception": {"inbound": {"mode": "sideways"}}}, "inbound.mode"),
         ({"kubernetes": {"agent": "ns/"}}, "kubernetes.agent"),
     ],
 )
-def test_an_entry_that_the_plugin_would_refuse(text: object, said: str) -> None:
-    with pytest.raises(SpecError) as refused:
-        parse_entry(written(text), "entry.json")
-    assert said in "\n".join(refused.value.problems)
+def test_invalid_entry(text: object, message: str) -> None:
+    with pytest.raises(SpecError) as caught:
+        parse_entry(to_json(text), "entry.json")
+    assert message in "\n".join(caught.value.problems)
 
 
-def test_the_fields_of_a_spec_in_either_form() -> None:
+def test_interception_in_yaml_or_json() -> None:
     assert parse_interception("dns: {capture: all}", "x") == {"dns": {"capture": "all"}}
     assert parse_interception('{"dns": {"capture": "all"}}', "x") == {"dns": {"capture": "all"}}
 
 
 @pytest.mark.parametrize("text", ["", "[]", "a: [", "outbond: {}", "a: " + "9" * 5000, "[" * 5000])
-def test_what_are_no_fields(text: str) -> None:
+def test_invalid_interception(text: str) -> None:
     with pytest.raises(SpecError):
         parse_interception(text, "x")
 
 
-def test_the_node_s_configuration_is_that_of_our_entry(node: Node) -> None:
+def test_installed_config_comes_from_the_entry(node: Node) -> None:
     node.installer.install()
-    found = config(node)
-    assert (found.network, found.version, found.kubeconfig) == ("n", "0.4.0", "/kubeconfig")
+    installed = config(node)
+    assert (installed.network, installed.version, installed.kubeconfig) == ("n", "0.4.0", "/kubeconfig")
 
 
-def test_without_our_entry_there_is_none(node: Node) -> None:
+def test_installed_config_fails_without_an_entry(node: Node) -> None:
     with pytest.raises(ToolError, match="doesn't use meshnet-cni"):
         config(node)
 
 
 @pytest.mark.parametrize("text", [None, "", LIST[:30]])
-def test_without_a_whole_network_there_is_none(node: Node, text: str | None) -> None:
+def test_installed_config_fails_without_a_valid_network(node: Node, text: str | None) -> None:
     (node.conf_dir / "10-a.conflist").unlink()
     if text is not None:
         node.put("10-a.conflist", text)
@@ -93,7 +93,7 @@ def test_without_a_whole_network_there_is_none(node: Node, text: str | None) -> 
         config(node)
 
 
-def test_an_entry_that_somebody_spoiled_is_told_in_the_plugin_s_words(node: Node) -> None:
+def test_invalid_installed_entry_is_reported(node: Node) -> None:
     text = json.dumps({"cniVersion": "1.0.0", "name": "n", "plugins": [{"type": "meshnet-cni", "logLevel": "loud"}]})
     node.put("10-a.conflist", text)
     with pytest.raises(CniError, match="logLevel"):
@@ -101,12 +101,12 @@ def test_an_entry_that_somebody_spoiled_is_told_in_the_plugin_s_words(node: Node
 
 
 @pytest.mark.parametrize("root", ["/host", ""])
-def test_the_kubeconfig_lies_below_the_root(node: Node, root: str) -> None:
+def test_kubeconfig_path_is_relative_to_the_root(node: Node, root: str) -> None:
     node.installer.install()
     assert credentials_path(config(node), root) == f"{root}/kubeconfig"
 
 
-def test_an_entry_without_a_kubeconfig_is_told_so(tmp_path: Path) -> None:
+def test_missing_kubeconfig_is_reported(tmp_path: Path) -> None:
     bare = Node(tmp_path)
     bare.put("10-a.conflist", LIST)
     bare.installer.install()
@@ -115,38 +115,38 @@ def test_an_entry_without_a_kubeconfig_is_told_so(tmp_path: Path) -> None:
 
 
 class Plugin:
-    """In place of the plugin on the node: what it was called with, and its answer."""
+    """A fake plugin binary that records its invocation and returns ``result``."""
 
     def __init__(self) -> None:
         self.argv: list[str] = []
-        self.asked: dict[str, Any] = {}
-        self.ran: CommandResult | Exception = CommandResult((), 0, "", "")
+        self.config: dict[str, Any] = {}
+        self.result: CommandResult | Exception = CommandResult((), 0, "", "")
 
     def __call__(self, argv: list[str], *, text: str, env: dict[str, str], timeout: float) -> CommandResult:
         assert env["CNI_COMMAND"] == "STATUS"
         assert 0 < timeout < 60
-        self.argv, self.asked = argv, json.loads(text)
-        if isinstance(self.ran, Exception):
-            raise self.ran
-        return self.ran
+        self.argv, self.config = argv, json.loads(text)
+        if isinstance(self.result, Exception):
+            raise self.result
+        return self.result
 
 
 @pytest.fixture
 def plugin(monkeypatch: pytest.MonkeyPatch) -> Plugin:
-    made = Plugin()
-    monkeypatch.setattr("meshnet.cni.node.run", made)
-    return made
+    fake = Plugin()
+    monkeypatch.setattr("meshnet.cni.node.run", fake)
+    return fake
 
 
-def test_the_plugin_is_asked_on_the_node_in_the_version_that_has_status(node: Node, plugin: Plugin) -> None:
+def test_status_runs_in_a_chroot_with_cni_1_1(node: Node, plugin: Plugin) -> None:
     node.installer.install()
     assert why_not_ready(node.paths) == ""
     assert plugin.argv == ["chroot", str(node.root), "/opt/cni/bin/meshnet-cni"]
-    assert (plugin.asked["cniVersion"], plugin.asked["name"]) == ("1.1.0", "n")
+    assert (plugin.config["cniVersion"], plugin.config["name"]) == ("1.1.0", "n")
 
 
 @pytest.mark.parametrize(
-    ("ran", "said"),
+    ("result", "message"),
     [
         (CommandResult((), 1, '{"code": 50}', ""), '{"code": 50}'),
         (CommandResult((), 1, "", "no such file"), "no such file"),
@@ -155,10 +155,10 @@ def test_the_plugin_is_asked_on_the_node_in_the_version_that_has_status(node: No
         (OSError("no"), "no"),
     ],
 )
-def test_why_a_node_is_not_ready(node: Node, plugin: Plugin, ran: Any, said: str) -> None:
+def test_why_a_node_is_not_ready(node: Node, plugin: Plugin, result: Any, message: str) -> None:
     node.installer.install()
-    plugin.ran = ran
-    assert said in why_not_ready(node.paths)
+    plugin.result = result
+    assert message in why_not_ready(node.paths)
 
 
 def test_a_node_without_our_entry_is_not_ready(node: Node, plugin: Plugin) -> None:

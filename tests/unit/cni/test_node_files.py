@@ -1,4 +1,4 @@
-"""Changes to files: what is shown of them, and what is on the disk when."""
+"""Previews and crash safety of file changes."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def log(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return events
 
 
-def test_a_text_is_on_the_disk_before_it_has_its_name(tmp_path: Path, log: list[str]) -> None:
+def test_file_is_synced_before_the_rename(tmp_path: Path, log: list[str]) -> None:
     execute_step(Write(f"{tmp_path}/a", "new\n", ""))
     assert log[0].startswith("sync .meshnet-half.")
     assert log[1:] == ["rename to a", f"sync {tmp_path.name}"]
@@ -54,10 +54,10 @@ def test_a_text_is_on_the_disk_before_it_has_its_name(tmp_path: Path, log: list[
     assert os.listdir(tmp_path) == ["a"]
 
 
-def test_a_text_that_its_owner_changed_meanwhile_stays(tmp_path: Path) -> None:
+def test_concurrently_modified_file_is_not_overwritten(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("newer")
     for before in ("old", ""):
-        with pytest.raises(NotReady, match="changed a moment ago"):
+        with pytest.raises(NotReady, match="modified by another program"):
             execute_step(Write(f"{tmp_path}/a", "ours", "", before))
     assert (tmp_path / "a").read_text() == "newer"
 
@@ -70,14 +70,14 @@ def test_the_difference_is_shown_unless_it_is_secret() -> None:
     assert format_diff(Remove("/n", "")) == ""
 
 
-def test_files_links_and_folders_are_removed_and_renamed(tmp_path: Path) -> None:
-    (tmp_path / "folder").mkdir()
-    (tmp_path / "folder" / "file").touch()
-    (tmp_path / "link").symlink_to("folder")
+def test_files_links_and_directories_are_removed_and_renamed(tmp_path: Path) -> None:
+    (tmp_path / "directory").mkdir()
+    (tmp_path / "directory" / "file").touch()
+    (tmp_path / "link").symlink_to("directory")
     execute_step(Rename(f"{tmp_path}/link", f"{tmp_path}/other", ""))
     execute_step(Remove(f"{tmp_path}/other", ""))
-    assert (tmp_path / "folder" / "file").exists()
-    execute_step(Remove(f"{tmp_path}/folder", ""))
+    assert (tmp_path / "directory" / "file").exists()
+    execute_step(Remove(f"{tmp_path}/directory", ""))
     assert os.listdir(tmp_path) == []
 
 
@@ -96,7 +96,7 @@ def test_the_link_is_switched_when_every_file_is_on_the_disk(tmp_path: Path, log
     assert (binaries / "meshnet-cni").read_text() == "meshnet-cni"
 
 
-def test_a_link_of_somebody_else_leads_to_no_version(tmp_path: Path) -> None:
+def test_foreign_symlink_has_no_version(tmp_path: Path) -> None:
     assert version_in_use(str(tmp_path)) == ""
     (tmp_path / "meshnet-cni").symlink_to("/usr/bin/meshnet-cni")
     assert version_in_use(str(tmp_path)) == ""

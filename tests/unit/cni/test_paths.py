@@ -11,25 +11,24 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def test_the_standard_folders_are_those_of_the_runtimes() -> None:
+def test_standard_profile_uses_the_runtime_defaults() -> None:
     assert PROFILES["standard"] == NodePaths("/opt/cni/bin", "/etc/cni/net.d")
 
 
 @pytest.mark.parametrize("name", sorted(PROFILES))
-def test_every_folder_can_be_put_behind_a_root(name: str) -> None:
-    """``/host`` in front of it has to be a path again: absolute, and without an end of its own."""
-    for folder in (PROFILES[name].bin_dir, PROFILES[name].conf_dir):
-        assert folder.startswith("/")
-        assert not folder.endswith("/")
-        assert "//" not in folder
+def test_profile_paths_can_be_appended_to_a_root(name: str) -> None:
+    for directory in (PROFILES[name].bin_dir, PROFILES[name].conf_dir):
+        assert directory.startswith("/")
+        assert not directory.endswith("/")
+        assert "//" not in directory
 
 
-def test_every_distribution_that_was_asked_for_is_there() -> None:
+def test_all_supported_distributions_have_a_profile() -> None:
     assert set(PROFILES) >= {"standard", "gke", "openshift", "k3s", "microk8s", "minikube"}
 
 
 @pytest.mark.parametrize(
-    ("text", "folders"),
+    ("text", "directories"),
     [
         ('version = 2\n[plugins."io.containerd.grpc.v1.cri".cni]\nbin_dir = "/usr/lib/cni/"', ("/usr/lib/cni",)),
         ('version = 3\n[plugins."io.containerd.cri.v1.runtime".cni]\nbin_dirs = ["/a", "/b"]', ("/a", "/b")),
@@ -41,14 +40,14 @@ def test_every_distribution_that_was_asked_for_is_there() -> None:
         (None, ()),
     ],
 )
-def test_where_containerd_looks_for_plugins(tmp_path: Path, text: str | None, folders: tuple[str, ...]) -> None:
+def test_where_containerd_looks_for_plugins(tmp_path: Path, text: str | None, directories: tuple[str, ...]) -> None:
     if text is not None:
         (tmp_path / "etc/containerd").mkdir(parents=True)
         (tmp_path / "etc/containerd/config.toml").write_text(text)
-    assert containerd_bin_dirs(str(tmp_path)) == folders
+    assert containerd_bin_dirs(str(tmp_path)) == directories
 
 
-def test_folders_are_the_distribution_s_but_for_those_that_are_named() -> None:
+def test_options_override_the_profile() -> None:
     usual = PROFILES["k3s"]
     assert resolve_paths("k3s", None, None) == usual
     assert resolve_paths("k3s", "/b", None) == NodePaths("/b", usual.conf_dir)
@@ -56,7 +55,7 @@ def test_folders_are_the_distribution_s_but_for_those_that_are_named() -> None:
     assert resolve_paths("standard", "", "", "/host/") == NodePaths(root="/host")
 
 
-@pytest.mark.parametrize("folders", [("podman", None), (None, "./net.d")])
-def test_a_folder_of_the_node_is_an_absolute_path(folders: tuple[str | None, str | None]) -> None:
+@pytest.mark.parametrize("directories", [("podman", None), (None, "./net.d")])
+def test_relative_paths_are_rejected(directories: tuple[str | None, str | None]) -> None:
     with pytest.raises(UsageError, match="isn't an absolute path"):
-        resolve_paths("standard", *folders)
+        resolve_paths("standard", *directories)

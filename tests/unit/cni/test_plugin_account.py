@@ -1,4 +1,4 @@
-"""The plugin's tokens: when the agent requests a new one, and what happens while it gets none."""
+"""Renewal of the plugin's token."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ class Agent:
     def __init__(self, api: FakeApi, name: str = "meshnet-cni") -> None:
         api.role = role_of(AGENT_ACCOUNT)
         self.now = 0.0
-        self.said: list[str] = []
-        asked = Api(Credentials(api.url, token=TOKEN))
-        self.account_dir = PluginAccount(asked, "kube-system", name, self.said.append, lambda: self.now)
+        self.logged: list[str] = []
+        client = Api(Credentials(api.url, token=TOKEN))
+        self.account = PluginAccount(client, "kube-system", name, self.logged.append, lambda: self.now)
 
     def token(self, now: float) -> str:
         self.now = now
-        self.account_dir.renew()
-        path = Path(self.account_dir.directory, "token")
+        self.account.renew()
+        path = Path(self.account.directory, "token")
         return path.read_text() if path.exists() else ""
 
 
@@ -34,10 +34,10 @@ def test_a_token_is_renewed_every_hour(api: FakeApi) -> None:
     assert agent.token(0) == agent.token(RENEWAL_SECONDS - 1) == "meshnet-cni-1"
     assert agent.token(RENEWAL_SECONDS) == "meshnet-cni-2"
     assert api.requests == ["POST /api/v1/namespaces/kube-system/serviceaccounts/meshnet-cni/token"] * 2
-    assert agent.said == []
+    assert agent.logged == []
 
 
-def test_a_cluster_may_have_shorter_ones(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_lived_token_is_renewed_at_half_its_lifetime(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
     agent = Agent(api)
     monkeypatch.setattr("meshnet.cni.plugin_account.TOKEN_LIFETIME_SECONDS", 600)
     assert TOKEN_LIFETIME_SECONDS > 2 * RENEWAL_SECONDS
@@ -51,16 +51,16 @@ def test_the_old_token_stays_while_there_is_no_new_one(api: FakeApi) -> None:
     for now in (RENEWAL_SECONDS, RENEWAL_SECONDS + RETRY_SECONDS - 1, RENEWAL_SECONDS + RETRY_SECONDS):
         assert agent.token(now) == "meshnet-cni-1"
     assert len(api.requests) == 3
-    (said,) = agent.said
-    assert said.startswith("the plugin gets no new token for now: ") and "403" in said
+    (message,) = agent.logged
+    assert message.startswith("cannot renew the plugin's token, will retry: ") and "403" in message
     assert agent.token(RENEWAL_SECONDS + 2 * RETRY_SECONDS) == "meshnet-cni-4"
 
 
 def test_no_agent_gets_a_token_of_another_account(api: FakeApi) -> None:
     agent = Agent(api, "cluster-admin")
     assert agent.token(0) == ""
-    assert "forbidden" in agent.said[0]
+    assert "forbidden" in agent.logged[0]
 
 
-def test_only_root_can_read_them(api: FakeApi) -> None:
-    assert Path(Agent(api).account_dir.directory).stat().st_mode & 0o777 == 0o700
+def test_token_directory_is_private(api: FakeApi) -> None:
+    assert Path(Agent(api).account.directory).stat().st_mode & 0o777 == 0o700

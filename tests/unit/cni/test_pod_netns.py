@@ -1,4 +1,4 @@
-"""Which namespaces a call may enter, and how a refusal inside becomes an error object."""
+"""Which namespaces the plugin may enter, and how errors inside them are reported."""
 
 from __future__ import annotations
 
@@ -25,24 +25,24 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
 
 
-def code_of(path: str) -> int:
+def open_error_code(path: str) -> int:
     with pytest.raises(CniError) as error:
         open_pod_netns(path)
     return error.value.code
 
 
-def test_nothing_there_any_more_is_an_unknown_container() -> None:
-    assert code_of("/none/at/all") == 3
-    assert code_of("/proc/999999999/ns/net") == 3
+def test_missing_path_is_an_unknown_container() -> None:
+    assert open_error_code("/none/at/all") == 3
+    assert open_error_code("/proc/999999999/ns/net") == 3
 
 
-@pytest.mark.parametrize("kind", ["file", "folder", "fifo", "link", "loop", "uts"])
-def test_what_is_no_network_namespace(tmp_path: Path, kind: str) -> None:
+@pytest.mark.parametrize("kind", ["file", "directory", "fifo", "link", "loop", "uts"])
+def test_other_file_types_are_rejected(tmp_path: Path, kind: str) -> None:
     path = tmp_path / "it"
     match kind:
         case "file":
             path.write_text("")
-        case "folder":
+        case "directory":
             path.mkdir()
         case "fifo":
             os.mkfifo(path)
@@ -52,11 +52,11 @@ def test_what_is_no_network_namespace(tmp_path: Path, kind: str) -> None:
             path.symlink_to(path)
         case _:
             path.symlink_to("/proc/self/ns/uts")
-    assert code_of(str(path)) == 8
+    assert open_error_code(str(path)) == 8
 
 
 @pytest.mark.parametrize("through_a_link", [False, True])
-def test_the_own_namespace_is_refused_by_whichever_path(tmp_path: Path, through_a_link: bool) -> None:
+def test_current_namespace_is_rejected_via_any_path(tmp_path: Path, through_a_link: bool) -> None:
     path = "/proc/self/ns/net"
     if through_a_link:
         (tmp_path / "it").symlink_to(path)
@@ -68,8 +68,8 @@ def test_the_own_namespace_is_refused_by_whichever_path(tmp_path: Path, through_
 
 
 @pytest.mark.parametrize("which", ["is_current", "is_initial", "node"])
-def test_each_of_the_node_s_namespaces_alone_is_reason_enough(monkeypatch: pytest.MonkeyPatch, which: str) -> None:
-    """The plugin may be started in a namespace of its own, with the node's only to be seen as process 1's."""
+def test_each_node_namespace_check_is_sufficient(monkeypatch: pytest.MonkeyPatch, which: str) -> None:
+    """If the plugin runs in a separate namespace, only process 1 identifies the node's."""
     for name in ("is_current", "is_initial"):
         monkeypatch.setattr(f"meshnet.kernel.netns.Namespace.{name}", property(lambda _, name=name: name == which))
     monkeypatch.setattr(module, "NODE_NETNS_PATH", CURRENT_NAMESPACE_PATH if which == "node" else "/none")
@@ -77,7 +77,7 @@ def test_each_of_the_node_s_namespaces_alone_is_reason_enough(monkeypatch: pytes
         open_pod_netns("/proc/self/ns/net")
 
 
-def test_any_other_is_opened(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pod_namespace_is_opened(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("is_current", "is_initial"):
         monkeypatch.setattr(f"meshnet.kernel.netns.Namespace.{name}", property(lambda _: False))
     monkeypatch.setattr(module, "NODE_NETNS_PATH", "/none")
@@ -85,7 +85,7 @@ def test_any_other_is_opened(monkeypatch: pytest.MonkeyPatch) -> None:
         assert namespace.inode == os.stat(CURRENT_NAMESPACE_PATH).st_ino
 
 
-def test_who_may_not_look_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_permission_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_: NamespaceRef) -> Namespace:
         raise PermissionMissing("it can't be looked at", hint="run it as root")
 
@@ -96,7 +96,7 @@ def test_who_may_not_look_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class FakeSession:
-    """Enters nothing. ``namespace``: which one it says that it is in."""
+    """Pretends to have entered ``namespace``."""
 
     def __init__(self, namespace: Namespace) -> None:
         self.namespace = namespace
@@ -116,59 +116,59 @@ def own() -> Any:
 
 @pytest.fixture
 def entered(own: Namespace, monkeypatch: pytest.MonkeyPatch) -> list[NamespaceRef]:
-    """Places that were entered, each of them said to be the test's own namespace."""
-    places: list[NamespaceRef] = []
+    """Replace Session with a fake, and return the list of namespaces it is asked to enter."""
+    targets: list[NamespaceRef] = []
 
-    def session(place: NamespaceRef, backend: str, **_: object) -> FakeSession:
-        places.append(place)
+    def session(target: NamespaceRef, backend: str, **_: object) -> FakeSession:
+        targets.append(target)
         return FakeSession(own)
 
     monkeypatch.setattr(module, "Session", session)
-    return places
+    return targets
 
 
 @pytest.fixture
-def its_owner(monkeypatch: pytest.MonkeyPatch) -> Callable[[bool], None]:
-    """Says whether the namespace belongs to a user namespace of its own."""
+def set_user_namespace(monkeypatch: pytest.MonkeyPatch) -> Callable[[bool], None]:
+    """Return a function that sets whether the pod has a separate user namespace."""
 
-    def said(foreign: bool) -> None:
+    def configure(foreign: bool) -> None:
         opened = os.open("/proc/self/ns/user", os.O_RDONLY) if foreign else None
         monkeypatch.setattr(module.userns, "open_owner", lambda _: opened)
         monkeypatch.setattr(module.userns, "enter_as_root", lambda user, namespace: None)
 
-    return said
+    return configure
 
 
-def test_it_is_entered_by_the_file_that_was_judged(
-    own: Namespace, entered: list[NamespaceRef], its_owner: Callable[[bool], None]
+def test_namespace_is_entered_via_the_open_descriptor(
+    own: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None]
 ) -> None:
-    its_owner(False)
+    set_user_namespace(False)
     assert run_in_netns(own, lambda _: ["done"]) == ["done"]
     assert entered == [own.fd_ref]
 
 
 @pytest.mark.parametrize("foreign", [False, True])
-def test_another_namespace_than_the_one_that_was_opened(
-    own: Namespace, entered: list[NamespaceRef], its_owner: Callable[[bool], None], foreign: bool
+def test_entering_a_different_namespace_is_detected(
+    own: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None], foreign: bool
 ) -> None:
     class Other:
         inode, device, fd, fd_ref, ref = own.inode + 1, own.device, own.fd, own.fd_ref, own.ref
 
-    its_owner(foreign)
+    set_user_namespace(foreign)
     with pytest.raises(CniError) as error:
         run_in_netns(Other(), lambda _: pytest.fail("it was entered"))  # type: ignore[arg-type]
     assert error.value.code == 8
 
 
 @pytest.mark.parametrize("foreign", [False, True])
-def test_a_refusal_inside_names_the_path_that_the_runtime_gave(
-    own: Namespace, entered: list[NamespaceRef], its_owner: Callable[[bool], None], foreign: bool
+def test_errors_name_the_original_path(
+    own: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None], foreign: bool
 ) -> None:
     def refuse(_: object) -> list[str]:
         where = own.ref if foreign else entered[0]
         raise BusyError(f"{where}: another meshnet is at work there")
 
-    its_owner(foreign)
+    set_user_namespace(foreign)
     with pytest.raises(CniError) as error:
         run_in_netns(own, refuse)
     assert error.value.code == 11
@@ -176,33 +176,37 @@ def test_a_refusal_inside_names_the_path_that_the_runtime_gave(
     assert "/fd/" not in error.value.message
 
 
-def test_what_a_pod_s_own_root_did_comes_back_as_text(
-    own: Namespace, entered: list[NamespaceRef], its_owner: Callable[[bool], None]
+def test_user_namespace_is_entered_in_a_child(
+    own: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None]
 ) -> None:
-    its_owner(True)
+    set_user_namespace(True)
     pid = str(os.getpid())
-    assert run_in_netns(own, lambda _: [str(os.getppid()), *(place.kind for place in entered)]) == [pid, "own"]
+    assert run_in_netns(own, lambda _: [str(os.getppid()), *(target.kind for target in entered)]) == [pid, "own"]
 
 
 @pytest.mark.parametrize(
     ("raised", "code"), [(CniError(102, "x", "y"), 102), (ToolError("x"), 100), (KeyError("x"), 110)]
 )
-def test_whatever_fails_there_keeps_its_code(
-    own: Namespace, entered: list[NamespaceRef], its_owner: Callable[[bool], None], raised: Exception, code: int
+def test_errors_in_the_child_keep_their_code(
+    own: Namespace,
+    entered: list[NamespaceRef],
+    set_user_namespace: Callable[[bool], None],
+    raised: Exception,
+    code: int,
 ) -> None:
     def fail(_: object) -> list[str]:
         raise raised
 
-    its_owner(True)
+    set_user_namespace(True)
     with pytest.raises(CniError) as error:
         run_in_netns(own, fail)
     assert error.value.code == code
 
 
-def test_the_owner_s_file_is_closed_again(
-    own: Namespace, entered: list[NamespaceRef], its_owner: Callable[[bool], None]
+def test_user_namespace_descriptor_is_closed(
+    own: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None]
 ) -> None:
     before = len(os.listdir("/proc/self/fd"))
-    its_owner(True)
+    set_user_namespace(True)
     run_in_netns(own, lambda _: [])
     assert len(os.listdir("/proc/self/fd")) == before

@@ -16,27 +16,27 @@ def named(**arguments: str) -> PodName | None:
     return pod_name(Request("ADD", arguments=arguments))
 
 
-def test_a_pod_s_name_and_uid() -> None:
-    found = named(K8S_POD_NAMESPACE="shop", K8S_POD_NAME="web-1.a", K8S_POD_UID="u", IgnoreUnknown="1")
-    assert found == PodName("shop", "web-1.a", "u")
-    assert str(found) == "shop/web-1.a"
+def test_pod_name_and_uid() -> None:
+    name = named(K8S_POD_NAMESPACE="shop", K8S_POD_NAME="web-1.a", K8S_POD_UID="u", IgnoreUnknown="1")
+    assert name == PodName("shop", "web-1.a", "u")
+    assert str(name) == "shop/web-1.a"
 
 
 @pytest.mark.parametrize(
     "arguments",
     [{}, {"K8S_POD_NAME": "web"}, {"K8S_POD_NAMESPACE": "shop"}, {"K8S_POD_NAMESPACE": "", "K8S_POD_NAME": "w"}],
 )
-def test_half_a_name_is_none(arguments: dict[str, str]) -> None:
+def test_namespace_and_name_are_both_required(arguments: dict[str, str]) -> None:
     assert named(**arguments) is None
 
 
 @pytest.mark.parametrize("word", ["../x", "a/b", "A", "a b", "a\n", "-a", "a-", ".a", "a.", "é", "a%2fb", "x" * 254])
 @pytest.mark.parametrize("key", ["K8S_POD_NAMESPACE", "K8S_POD_NAME"])
-def test_a_word_that_would_be_another_path_of_the_api(key: str, word: str) -> None:
-    with pytest.raises(CniError) as refused:
+def test_invalid_names_are_rejected(key: str, word: str) -> None:
+    with pytest.raises(CniError) as caught:
         named(**({"K8S_POD_NAMESPACE": "shop", "K8S_POD_NAME": "web"} | {key: word}))
-    assert refused.value.code == 4
-    assert key in refused.value.message
+    assert caught.value.code == 4
+    assert key in caught.value.message
 
 
 def test_the_longest_name() -> None:
@@ -48,29 +48,29 @@ def containers(annotations: dict[str, Any], key: str = "containers") -> list[str
 
 
 @pytest.mark.parametrize(
-    ("status", "found"),
+    ("status", "expected"),
     [
         ('{"containers": ["istio-proxy", "other"]}', ["istio-proxy", "other"]),
         ('{"containers": null, "initContainers": ["istio-proxy"]}', []),
         ('{"containers": "istio-proxy"}', []),
         ('{"containers": [1, null, "istio-proxy"]}', ["istio-proxy"]),
-        ("injected", ["istio-proxy"]),  # a status without a list says that there is one, as old injectors' did
+        ("injected", ["istio-proxy"]),  # old injectors wrote a status without a container list
         ("", ["istio-proxy"]),
         ("[]", ["istio-proxy"]),
         ('{"revision": "x"}', ["istio-proxy"]),
     ],
 )
-def test_what_the_injector_put_in(status: str, found: list[str]) -> None:
-    assert containers({STATUS: status}) == found
+def test_containers_come_from_the_status_annotation(status: str, expected: list[str]) -> None:
+    assert containers({STATUS: status}) == expected
 
 
-def test_without_a_status_nothing_was_put_in() -> None:
+def test_no_status_means_no_containers() -> None:
     assert containers({"a": "b"}) == containers({}) == []
 
 
-def test_a_proxy_among_the_init_containers_lasts_and_others_do_not() -> None:
-    made = manifest_from_annotations({STATUS: '{"initContainers": ["istio-validation", "istio-proxy"]}'}, None)
-    assert [item.get("restartPolicy") for item in made["spec"]["initContainers"]] == [None, "Always"]
+def test_only_the_proxy_becomes_a_native_sidecar() -> None:
+    manifest = manifest_from_annotations({STATUS: '{"initContainers": ["istio-validation", "istio-proxy"]}'}, None)
+    assert [item.get("restartPolicy") for item in manifest["spec"]["initContainers"]] == [None, "Always"]
 
 
 def test_a_gateway_is_not_intercepted() -> None:
@@ -82,7 +82,7 @@ def test_a_gateway_is_not_intercepted() -> None:
     assert not isinstance(spec_from_pod(manifest_from_annotations(annotations, None)), NotIntercepted)
 
 
-def test_it_is_a_manifest_that_the_dialect_reads() -> None:
+def test_manifest_converts_to_a_spec() -> None:
     annotations = {STATUS: '{"containers": ["istio-proxy"]}', "sidecar.istio.io/interceptionMode": "TPROXY"}
     spec = spec_from_pod(manifest_from_annotations(annotations, PodName("shop", "web")))
     assert not isinstance(spec, NotIntercepted)

@@ -8,7 +8,7 @@ from meshnet.model.errors import CniError
 GOOD = {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": "c-1_x.y", "CNI_IFNAME": "eth0", "CNI_NETNS": "/run/netns/x"}
 
 
-def test_a_call_is_its_variables() -> None:
+def test_request_is_parsed_from_the_environment() -> None:
     call = parse_request(GOOD | {"CNI_ARGS": "IgnoreUnknown=1;K8S_POD_NAME=web;;odd;=x;A=b=c"})
     assert (call.verb, call.container, call.interface, call.netns) == ("ADD", "c-1_x.y", "eth0", "/run/netns/x")
     assert call.arguments == {"IgnoreUnknown": "1", "K8S_POD_NAME": "web", "A": "b=c"}
@@ -19,12 +19,12 @@ def test_verbs_without_a_container(verb: str) -> None:
     assert parse_request({"CNI_COMMAND": verb}).verb == verb
 
 
-def test_everything_that_is_missing_is_named_at_once() -> None:
-    with pytest.raises(CniError) as refused:
+def test_all_missing_variables_are_reported() -> None:
+    with pytest.raises(CniError) as caught:
         parse_request({"CNI_COMMAND": "ADD"})
-    assert refused.value.code == 4
+    assert caught.value.code == 4
     for name in ("CNI_CONTAINERID", "CNI_IFNAME", "CNI_NETNS"):
-        assert name in refused.value.message
+        assert name in caught.value.message
 
 
 def test_del_needs_no_namespace() -> None:
@@ -32,22 +32,22 @@ def test_del_needs_no_namespace() -> None:
 
 
 @pytest.mark.parametrize("word", ["a", "A9", "0.a_b-c", "z" * 150])
-def test_names(word: str) -> None:
+def test_valid_names(word: str) -> None:
     assert is_valid_name(word)
 
 
 @pytest.mark.parametrize("word", ["", "-a", ".a", "_a", "a/b", "a b", "a\n", "ä", "..", "../a", "a;b"])
-def test_no_names(word: str) -> None:
+def test_invalid_names(word: str) -> None:
     assert not is_valid_name(word)
 
 
 @pytest.mark.parametrize("word", ["eth0", "a-b_c.d", "x" * 15, "@", "ö"])
-def test_interfaces(word: str) -> None:
+def test_valid_interfaces(word: str) -> None:
     assert is_valid_interface(word)
 
 
 @pytest.mark.parametrize("word", ["", ".", "..", "a/b", "a:b", "a b", "a\tb", "x" * 16, "ö" * 8, "\ud800"])
-def test_no_interfaces(word: str) -> None:
+def test_invalid_interfaces(word: str) -> None:
     assert not is_valid_interface(word)
 
 
@@ -69,6 +69,6 @@ def test_versions(verb: str, version: str, fine: bool) -> None:
     if fine:
         require_version(verb, version)
         return
-    with pytest.raises(CniError) as refused:
+    with pytest.raises(CniError) as caught:
         require_version(verb, version)
-    assert refused.value.code == 1
+    assert caught.value.code == 1

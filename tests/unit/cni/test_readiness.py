@@ -1,4 +1,4 @@
-"""What keeps a node from applying rules, as STATUS says it; the rules themselves are not written here."""
+"""The problems that STATUS reports, tested without writing real rules."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ FOR_PODS = {"capabilities": {"io.kubernetes.cri.pod-annotations": True}}
 
 
 class Node:
-    """What was tried in the namespace that was made for it, and what refuses there."""
+    """A fake session that records the applied specs and raises ``error`` if it is set."""
 
     def __init__(self) -> None:
         self.tried: list[Spec] = []
@@ -42,12 +42,12 @@ class Node:
         return work(self)
 
 
-class Made:
+class FakeNamespace:
     @contextmanager
     def entered(self) -> Iterator[None]:
         yield
 
-    def __enter__(self) -> Made:
+    def __enter__(self) -> FakeNamespace:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -56,19 +56,19 @@ class Made:
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> Node:
-    made = Node()
-    monkeypatch.setattr(readiness.netns, "create_anonymous", Made)
+    fake = Node()
+    monkeypatch.setattr(readiness.netns, "create_anonymous", FakeNamespace)
     monkeypatch.setattr(readiness, "enable_loopback", lambda: None)
-    monkeypatch.setattr(readiness, "run_in_netns", made.run_in_netns)
-    return made
+    monkeypatch.setattr(readiness, "run_in_netns", fake.run_in_netns)
+    return fake
 
 
-def config(**more: Any) -> Config:
-    return parse_config("STATUS", {"cniVersion": "1.1.0", "name": "net", **more})
+def config(**extra: Any) -> Config:
+    return parse_config("STATUS", {"cniVersion": "1.1.0", "name": "net", **extra})
 
 
-def kubeconfig(folder: Path, token: str) -> dict[str, Any]:
-    path = folder / "kubeconfig"
+def kubeconfig(directory: Path, token: str) -> dict[str, Any]:
+    path = directory / "kubeconfig"
     path.write_text(
         '{"clusters": [{"name": "c", "cluster": {"server": "https://api"}}],'
         f'"users": [{{"name": "u", "user": {{"tokenFile": "{token}"}}}}],'
@@ -77,7 +77,7 @@ def kubeconfig(folder: Path, token: str) -> dict[str, Any]:
     return {"kubernetes": {"kubeconfig": str(path)}}
 
 
-def test_the_network_s_own_words_are_what_is_tried(node: Node) -> None:
+def test_configured_spec_is_tested(node: Node) -> None:
     assert (
         find_readiness_problems(config(interception={"families": ["ipv4"], "dns": {"capture": "all"}}), Logger()) == []
     )
@@ -85,57 +85,57 @@ def test_the_network_s_own_words_are_what_is_tried(node: Node) -> None:
     assert (spec.families, spec.dns.capture) == ((4,), "all")
 
 
-def test_the_configured_backend_is_the_one_that_is_tried(node: Node) -> None:
+def test_configured_backend_is_tested(node: Node) -> None:
     assert find_readiness_problems(config(interception={}, backend="nftables"), Logger()) == []
     assert node.backend == "nftables"
 
 
-@pytest.mark.parametrize(("there", "families"), [(True, (4, 6)), (False, (4,))])
-def test_families_that_are_left_open_are_the_node_s(
-    node: Node, there: bool, families: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("has_ipv6", "families"), [(True, (4, 6)), (False, (4,))])
+def test_auto_families_follow_the_node(
+    node: Node, has_ipv6: bool, families: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(readiness.os.path, "isdir", lambda path: there)
-    for given in ({"interception": {}}, FOR_PODS):
+    monkeypatch.setattr(readiness.os.path, "isdir", lambda path: has_ipv6)
+    for settings in ({"interception": {}}, FOR_PODS):
         node.tried.clear()
-        find_readiness_problems(config(**given), Logger())
+        find_readiness_problems(config(**settings), Logger())
         assert {spec.families for spec in node.tried} == {families}
 
 
-def test_where_pods_decide_both_modes_are_tried_and_captured_queries(node: Node, tmp_path: Path) -> None:
+def test_per_pod_settings_test_both_modes_and_dns_capture(node: Node, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("t")
-    for given in (FOR_PODS, {"interception": {}} | kubeconfig(tmp_path, str(tmp_path / "token"))):
+    for settings in (FOR_PODS, {"interception": {}} | kubeconfig(tmp_path, str(tmp_path / "token"))):
         node.tried.clear()
-        assert find_readiness_problems(config(**given), Logger()) == []
+        assert find_readiness_problems(config(**settings), Logger()) == []
         assert [spec.inbound.mode for spec in node.tried] == ["tproxy", "redirect"]
         assert {spec.dns.capture for spec in node.tried} == {"all"}
 
 
-def test_everything_that_lacks_is_said_at_once(node: Node, tmp_path: Path) -> None:
+def test_all_problems_are_reported(node: Node, tmp_path: Path) -> None:
     node.error = CniError(100, "refused", "iptables said no\n  next: modprobe")
     problems = find_readiness_problems(config(**kubeconfig(tmp_path, "/none/token")), Logger())
     assert len(problems) == 2
-    assert "can't read /none/token" in problems[0]
+    assert "cannot read /none/token" in problems[0]
     assert problems[1] == "iptables said no next: modprobe"
 
 
-def test_a_kubeconfig_that_is_none(node: Node, tmp_path: Path) -> None:
+def test_missing_kubeconfig(node: Node, tmp_path: Path) -> None:
     (problem,) = find_readiness_problems(config(kubernetes={"kubeconfig": str(tmp_path / "none")}), Logger())
     assert "kubeconfig" in problem
     assert not find_readiness_problems(config(kubernetes={"kubeconfig": str(tmp_path / "none")}, **FOR_PODS), Logger())
 
 
-def test_a_refusal_without_details_is_said_in_its_own_words(node: Node) -> None:
+def test_error_without_details_reports_its_message(node: Node) -> None:
     node.error = CniError(100, "no backend")
     assert find_readiness_problems(config(interception={}), Logger()) == ["no backend"]
 
 
-def test_a_wrong_interception_is_said_and_not_raised(node: Node) -> None:
+def test_invalid_interception_is_reported(node: Node) -> None:
     (problem,) = find_readiness_problems(config(interception={"inbound": {"mode": "sideways"}}), Logger())
     assert "inbound.mode" in problem
 
 
-def test_a_plugin_without_capabilities_says_so(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse() -> Made:
+def test_missing_capability_is_reported(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse() -> FakeNamespace:
         raise PermissionMissing("making a network namespace needs CAP_SYS_ADMIN", hint="run as root")
 
     monkeypatch.setattr(readiness.netns, "create_anonymous", refuse)
@@ -144,8 +144,11 @@ def test_a_plugin_without_capabilities_says_so(node: Node, monkeypatch: pytest.M
     ]
 
 
-def test_what_a_tool_printed_goes_to_the_log_only(node: Node, tmp_path: Path) -> None:
+def test_tool_output_is_only_logged(node: Node, tmp_path: Path) -> None:
     node.error = CniError(100, "ip6tables-nft-restore refused line 3", "", "missing kernel module?")
     problems = find_readiness_problems(config(interception={}), Logger("", "info", str(tmp_path / "log")))
-    assert problems == ["ip6tables-nft-restore refused line 3", "/var/log/meshnet-cni.log has the tool's own words"]
+    assert problems == [
+        "ip6tables-nft-restore refused line 3",
+        "see /var/log/meshnet-cni.log for the failed command's output",
+    ]
     assert "missing kernel module?" in (tmp_path / "log").read_text()

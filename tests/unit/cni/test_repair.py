@@ -1,4 +1,4 @@
-"""Which running pods are looked at and what is done about each, without a kernel."""
+"""Pod selection and repair policies, tested with fake pods."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ CONFIG = parse_config("ADD", {"cniVersion": "1.1.0", "name": "net", "kubernetes"
 
 
 class Node:
-    """A node's pods by name, each with a namespace that is recorded; in place of the API and of the records as well."""
+    """A fake node that acts as both the Kubernetes API and the sandbox index."""
 
     def __init__(self, pods: Pods) -> None:
         self._pods = pods
         self.listed: list[dict[str, Any]] = []
         self.recorded: dict[str, list[Sandbox]] = {}
-        self.done: list[tuple[Any, ...]] = []
+        self.api_calls: list[tuple[Any, ...]] = []
 
-    def run(self, name: str, **more: Any) -> FakePod:
+    def run(self, name: str, **extra: Any) -> FakePod:
         path = f"/run/netns/{name}"
         self.recorded[f"uid-{name}"] = [Sandbox(path)]
-        self.listed.append(injected(name) | more)
+        self.listed.append(injected(name) | extra)
         return self._pods.add(path)
 
     def repair(self, policy: Any = "report", config: Any = CONFIG) -> dict[str, str]:
-        self.checked = repair(self, config, "here", policy)  # type: ignore[arg-type]
-        return {item.name: item.state for item in self.checked}
+        self.reports = repair(self, config, "here", policy)  # type: ignore[arg-type]
+        return {item.name: item.state for item in self.reports}
 
     def list_pods(self, node: str) -> list[dict[str, Any]]:
         assert node == "here"
@@ -43,13 +43,13 @@ class Node:
     def label(self, namespace: str, name: str, labels: dict[str, str | None]) -> None:
         if name == "refused":
             raise CniError(11, "the API says no", "403")
-        self.done.append(("label", namespace, name, labels))
+        self.api_calls.append(("label", namespace, name, labels))
 
     def evict(self, namespace: str, name: str, uid: str) -> str:
-        self.done.append(("evict", namespace, name, uid))
+        self.api_calls.append(("evict", namespace, name, uid))
         return ""
 
-    def of(self, pod: str, uid: str) -> list[Sandbox]:
+    def find(self, pod: str, uid: str) -> list[Sandbox]:
         assert pod.startswith("shop/")
         return self.recorded.get(uid, [])
 
@@ -60,25 +60,25 @@ class Node:
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> Node:
     pods = Pods()
-    made = Node(pods)
-    monkeypatch.setattr(module, "SandboxIndex", lambda *_: made)
+    fake = Node(pods)
+    monkeypatch.setattr(module, "SandboxIndex", lambda *_: fake)
     monkeypatch.setattr(module, "run_in_netns", pods.run_in_netns)
     monkeypatch.setattr(module, "run_in_child", lambda _, work, memory: work())
-    return made
+    return fake
 
 
-def test_what_is_captured_and_what_is_not(node: Node) -> None:
+def test_captured_and_drifted_pods_are_reported(node: Node) -> None:
     node.run("b-missed")
     node.run("a-fine").rules = ["a-fine"]
     assert list(node.repair().items()) == [("a-fine", "captured"), ("b-missed", "drifted")]
-    assert [item.good for item in node.checked] == [True, False]
-    assert node.checked[1].details == "+ rules of b-missed"
+    assert [item.good for item in node.reports] == [True, False]
+    assert node.reports[1].details == "+ rules of b-missed"
 
 
 def test_many_differences_are_counted(node: Node) -> None:
     node.run("missed").drift = ("- x", "- y")
     node.repair()
-    assert node.checked[0].details == "3 differences, the first: + rules of missed"
+    assert node.reports[0].details == "3 differences, starting with: + rules of missed"
 
 
 @pytest.mark.parametrize(
@@ -90,10 +90,10 @@ def test_many_differences_are_counted(node: Node) -> None:
         ("delete", "deleted", [("evict", "shop", "web", "uid-web")]),
     ],
 )
-def test_each_policy_does_what_it_says(node: Node, policy: str, state: str, done: list[object]) -> None:
+def test_effect_of_each_policy(node: Node, policy: str, state: str, done: list[object]) -> None:
     pod = node.run("web")
     assert node.repair(policy) == {"web": state}
-    assert node.done == done
+    assert node.api_calls == done
     assert pod.rules == (["web"] if policy == "apply" else [])
 
 
@@ -101,41 +101,41 @@ def test_each_policy_does_what_it_says(node: Node, policy: str, state: str, done
 def test_nothing_is_done_to_a_pod_that_is_captured(node: Node, policy: str) -> None:
     node.run("web").rules = ["web"]
     assert node.repair(policy) == {"web": "captured"}
-    assert node.done == []
+    assert node.api_calls == []
 
 
 @pytest.mark.parametrize("rules", [["web"], []])
-def test_a_label_that_is_right_already_stays(node: Node, rules: list[str]) -> None:
+def test_correct_label_is_not_rewritten(node: Node, rules: list[str]) -> None:
     node.run("web").rules = rules
     if not rules:
         node.listed[0]["metadata"]["labels"] = {UNCAPTURED_LABEL: "true"}
     assert node.repair("label") == {"web": "captured" if rules else "labelled"}
-    assert node.done == []
+    assert node.api_calls == []
 
 
 @pytest.mark.parametrize("selected", [True, False])
-def test_the_label_goes_when_it_is_wrong(node: Node, selected: bool) -> None:
+def test_stale_label_is_removed(node: Node, selected: bool) -> None:
     node.run("web").rules = ["web"]
     node.listed[0]["metadata"]["labels"] = {UNCAPTURED_LABEL: "true"}
     if not selected:
         node.listed[0]["metadata"]["annotations"] = {}
     assert node.repair("label") == ({"web": "captured"} if selected else {})
-    assert node.done == [("label", "shop", "web", {UNCAPTURED_LABEL: None})]
+    assert node.api_calls == [("label", "shop", "web", {UNCAPTURED_LABEL: None})]
 
 
-def test_a_pod_that_can_t_be_looked_at_keeps_its_label(node: Node) -> None:
+def test_pod_in_unknown_state_keeps_its_label(node: Node) -> None:
     node.run("web")
     node.listed[0]["metadata"]["labels"] = {UNCAPTURED_LABEL: "true"}
     node.recorded.clear()
     assert node.repair("label") == {"web": "unknown"}
-    assert node.done == []
+    assert node.api_calls == []
 
 
 def test_a_pod_that_is_not_deleted_stays_drifted_and_says_why(node: Node) -> None:
     node.run("web")
     node.listed[0]["metadata"]["ownerReferences"] = []
     assert node.repair("delete") == {"web": "drifted"}
-    assert node.checked[0].details == "not deleted, no controller would create it again; + rules of web"
+    assert node.reports[0].details == "not deleted (it has no controller to recreate it); + rules of web"
 
 
 @pytest.mark.parametrize("policy", ["report", "apply"])
@@ -147,7 +147,7 @@ def test_new_rules_are_written_with_the_configured_backend(node: Node, policy: s
 
 
 @pytest.mark.parametrize(
-    "more",
+    "extra",
     [
         {"status": {"phase": "Pending"}},
         {"status": {"phase": "Succeeded"}},
@@ -157,19 +157,19 @@ def test_new_rules_are_written_with_the_configured_backend(node: Node, policy: s
         {"spec": {**injected("web")["spec"], "hostNetwork": True}},
     ],
 )
-def test_who_is_not_looked_at(node: Node, more: dict[str, Any]) -> None:
-    node.run("web", **more)
+def test_stopped_and_unselected_pods_are_skipped(node: Node, extra: dict[str, Any]) -> None:
+    node.run("web", **extra)
     assert node.repair("delete") == {}
-    assert node.done == []
+    assert node.api_calls == []
 
 
-def test_an_excluded_namespace_is_not_looked_at(node: Node) -> None:
+def test_excluded_namespace_is_skipped(node: Node) -> None:
     node.run("web")
     raw = {"cniVersion": "1.1.0", "name": "n", "kubernetes": {"kubeconfig": "/k"}, "excludeNamespaces": ["x", "shop"]}
     assert node.repair(config=parse_config("ADD", raw)) == {}
 
 
-def test_what_goes_wrong_with_one_pod_is_said_of_that_pod_alone(node: Node) -> None:
+def test_error_in_one_pod_does_not_affect_others(node: Node) -> None:
     wrong = injected("a-wrong", **{"traffic.sidecar.istio.io/includeInboundPorts": "x"})
     node.run("a-wrong", **wrong)
     node.run("refused")
@@ -182,26 +182,26 @@ def test_what_goes_wrong_with_one_pod_is_said_of_that_pod_alone(node: Node) -> N
         "refused": "drifted",
         "web": "labelled",
     }
-    assert node.checked[2].details == "the API says no: 403; + rules of refused"
+    assert node.reports[2].details == "the API says no: 403; + rules of refused"
 
 
-def test_a_namespace_that_ends_meanwhile(node: Node) -> None:
+def test_namespace_deleted_during_the_check(node: Node) -> None:
     node.run("web")
     node._pods.by_path.clear()
     assert node.repair() == {"web": "unknown"}
-    assert "there is no" in node.checked[0].details
+    assert "there is no" in node.reports[0].details
 
 
 @pytest.mark.parametrize("which", ["is_current", "is_initial"])
 @pytest.mark.parametrize("policy", POLICIES)
-def test_the_agent_s_own_namespace_is_never_changed(node: Node, which: str, policy: str) -> None:
+def test_agent_namespace_is_never_changed(node: Node, which: str, policy: str) -> None:
     pod = node.run("web")
     setattr(pod, which, True)
     assert node.repair(policy) == {"web": "unknown"}
-    assert (pod.rules, node.done) == ([], [])
+    assert (pod.rules, node.api_calls) == ([], [])
 
 
-def test_every_recorded_namespace_of_a_pod_is_looked_at(node: Node) -> None:
+def test_all_namespaces_of_a_pod_are_checked(node: Node) -> None:
     """A sandbox that ended without DEL may have left one."""
     node.run("web").rules = ["web"]
     second = node._pods.add("/run/netns/second")
@@ -211,7 +211,7 @@ def test_every_recorded_namespace_of_a_pod_is_looked_at(node: Node) -> None:
     assert second.rules == ["web"]
 
 
-def test_what_still_differs_after_a_repair_is_not_called_repaired(node: Node) -> None:
+def test_incomplete_repair_is_reported_as_drifted(node: Node) -> None:
     node.run("web").drift = ("- a rule before all others",)
     assert node.repair("apply") == {"web": "drifted"}
-    assert node.checked[0].details == "- a rule before all others"
+    assert node.reports[0].details == "- a rule before all others"

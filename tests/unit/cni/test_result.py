@@ -22,20 +22,20 @@ IPS = [{"address": "10.0.0.2/24", "interface": 0}, {"address": "fd00::2/64", "ga
         ({"prevResult": {"cniVersion": "0.2.0"}}, 1),
     ],
 )
-def test_what_is_no_result(raw: dict[str, Any], code: int) -> None:
-    with pytest.raises(CniError) as refused:
+def test_invalid_prev_result(raw: dict[str, Any], code: int) -> None:
+    with pytest.raises(CniError) as caught:
         require_prev_result(raw)
-    assert refused.value.code == code
+    assert caught.value.code == code
 
 
 def test_an_older_version_names_the_family_of_each_address() -> None:
-    said = convert_result({"cniVersion": "1.1.0", "ips": IPS, "x-other": [1]}, "0.4.0")
-    assert [address["version"] for address in said["ips"]] == ["4", "6"]
-    assert (said["cniVersion"], said["x-other"]) == ("0.4.0", [1])
-    assert convert_result(said, "1.0.0") == {"cniVersion": "1.0.0", "ips": IPS, "x-other": [1]}
+    converted = convert_result({"cniVersion": "1.1.0", "ips": IPS, "x-other": [1]}, "0.4.0")
+    assert [address["version"] for address in converted["ips"]] == ["4", "6"]
+    assert (converted["cniVersion"], converted["x-other"]) == ("0.4.0", [1])
+    assert convert_result(converted, "1.0.0") == {"cniVersion": "1.0.0", "ips": IPS, "x-other": [1]}
 
 
 @pytest.mark.parametrize("version", ["0.3.1", "0.4.0", "1.0.0", "1.1.0"])
-def test_everything_else_is_handed_on_as_it_came(version: str) -> None:
-    found = {"cniVersion": version, "interfaces": [{"name": "eth0", "mtu": 9}], "routes": [{"dst": "::/0"}], "dns": {}}
-    assert convert_result(require_prev_result({"prevResult": found}), version) == found
+def test_other_fields_are_passed_through(version: str) -> None:
+    result = {"cniVersion": version, "interfaces": [{"name": "eth0", "mtu": 9}], "routes": [{"dst": "::/0"}], "dns": {}}
+    assert convert_result(require_prev_result({"prevResult": result}), version) == result

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Node:
-    """A folder with what the runtime and the plugin have recorded."""
+    """A directory with what the runtime and the plugin have recorded."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -35,8 +35,8 @@ class Node:
         cached = {"kind": "cniCacheV1", "cniArgs": arguments, "result": {"interfaces": interfaces}}
         (self._results / name).write_text(json.dumps(cached))
 
-    def attach(self, path: str, inode: int, **more: Any) -> None:
-        attachment = Attachment("net", "one", "eth0", path, 4, inode, "shop/web", None, **more)
+    def attach(self, path: str, inode: int, **extra: Any) -> None:
+        attachment = Attachment("net", "one", "eth0", path, 4, inode, "shop/web", None, **extra)
         AttachmentStore(f"{self.root}/state").save(attachment)
 
     def find(self, pod: str, uid: str) -> list[str]:
@@ -52,7 +52,7 @@ def node(tmp_path: Path) -> Node:
     return Node(tmp_path)
 
 
-def test_what_libcni_cached(node: Node) -> None:
+def test_sandboxes_are_found_in_the_libcni_cache(node: Node) -> None:
     for name in ("cni-1", "cni-2", "cni-3"):
         (node.netns / name).touch()
     node.result("lo", "shop/web", "uid-web", ("/var/run/netns/cni-1",))
@@ -73,12 +73,12 @@ def test_a_runtime_that_gives_no_uid(node: Node) -> None:
 @pytest.mark.parametrize(
     "text", ["", "[]", "{", "null", '{"cniArgs": 7}', '{"cniArgs": [["a"]]}', '{"cniArgs": []}', "\xff"]
 )
-def test_files_of_others_are_ignored(node: Node, text: str) -> None:
+def test_foreign_files_are_ignored(node: Node, text: str) -> None:
     (node.root / RESULT_CACHE_DIR.lstrip("/") / "x").write_bytes(text.encode("latin-1"))
     assert node.find("shop/web", "uid-web") == []
 
 
-def test_the_plugin_s_own_record_has_the_inode(node: Node) -> None:
+def test_plugin_record_adds_the_inode(node: Node) -> None:
     (node.netns / "cni-1").touch()
     node.result("eth0", "shop/web", "uid-web", ("/var/run/netns/cni-1",))
     node.attach("/var/run/netns/cni-1", 77, uid="uid-web")
@@ -97,7 +97,7 @@ def test_the_inode_has_to_be_the_recorded_one(node: Node, monkeypatch: pytest.Mo
     monkeypatch.setattr(module, "open_namespace", lambda place: opened)
     (node.netns / "cni-1").touch()
     assert node.sandboxes.open(Sandbox("/run/netns/cni-1", 4, 77)) is opened  # type: ignore[comparison-overlap]
-    with pytest.raises(CniError, match="isn't the namespace any more"):
+    with pytest.raises(CniError, match="no longer refers to the pod's original"):
         node.sandboxes.open(Sandbox("/run/netns/cni-1", 4, 78))
     assert opened.closed
 
@@ -105,18 +105,18 @@ def test_the_inode_has_to_be_the_recorded_one(node: Node, monkeypatch: pytest.Mo
 @pytest.mark.parametrize(
     "path", ["/proc/1/ns/net", "/run/netns/../../etc/passwd", "/run/netns", "/run/netns/none", "x", ""]
 )
-def test_only_a_runtime_s_own_mounts_are_opened(node: Node, path: str) -> None:
+def test_only_mounts_in_run_netns_are_opened(node: Node, path: str) -> None:
     with pytest.raises((CniError, NamespaceError)):
         node.sandboxes.open(Sandbox(path))
 
 
 def test_a_link_is_not_followed(node: Node) -> None:
     (node.netns / "cni-1").symlink_to("/proc/self/ns/net")
-    with pytest.raises(CniError, match="isn't the mount of a namespace"):
+    with pytest.raises(CniError, match="is not a namespace mount"):
         node.sandboxes.open(Sandbox("/run/netns/cni-1"))
 
 
-def test_a_plain_file_is_no_namespace(node: Node) -> None:
+def test_regular_file_is_rejected(node: Node) -> None:
     (node.netns / "cni-1").touch()
     with pytest.raises(NamespaceError):
         node.sandboxes.open(Sandbox("/run/netns/cni-1"))

@@ -1,4 +1,4 @@
-"""What a call loads: a plugin is started for every pod, and a runtime asks for the version before that."""
+"""Limits the modules that the plugin imports, since it is started for every pod."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ rules.extensions.tproxy rules.extensions.track rules.extensions.verdicts
 spec.check spec.decode spec.dump spec.fields spec.load spec.nodes spec.problem spec.readers
 """
 FOR_ADD = set(_ADD.split())
-"""Of meshnet, besides ``FOR_VERSION`` and the passes. A new name here is a new cost of every pod's start."""
+"""meshnet modules besides ``FOR_VERSION`` and the passes. Each addition slows down the start of every pod."""
 
 STANDARD = {"ctypes", "errno", "fcntl", "select", "struct", "types"}
 """Modules of the standard library that ADD loads, besides `os` and what the interpreter itself loads, which differs
@@ -58,9 +58,9 @@ print(*set(sys.modules) - bare)
 
 def loaded(environment: dict[str, str], text: str) -> tuple[str, set[str]]:
     argv = (sys.executable, "-I", "-S", "-c", SCRIPT, str(ROOT), text)
-    said = subprocess.run(argv, env=environment, capture_output=True, text=True, check=True).stdout
-    answer, _, modules = said.strip().rpartition("\n")
-    return answer, {name for name in modules.split() if not name.startswith("_frozen")}
+    stdout = subprocess.run(argv, env=environment, capture_output=True, text=True, check=True).stdout
+    reply, _, modules = stdout.strip().rpartition("\n")
+    return reply, {name for name in modules.split() if not name.startswith("_frozen")}
 
 
 def of_meshnet(modules: set[str]) -> set[str]:
@@ -73,8 +73,8 @@ def foreign(modules: set[str]) -> set[str]:
 
 
 def test_version_loads_next_to_nothing() -> None:
-    answer, modules = loaded({"CNI_COMMAND": "VERSION"}, "{}")
-    assert answer.startswith("0 ")
+    reply, modules = loaded({"CNI_COMMAND": "VERSION"}, "{}")
+    assert reply.startswith("0 ")
     assert of_meshnet(modules) == FOR_VERSION
     assert not foreign(modules)
 
@@ -83,20 +83,20 @@ def test_del_loads_next_to_nothing(tmp_path: Path) -> None:
     """A runtime waits for it before it deletes a pod, and it does no more than remove a file."""
     environment = {"CNI_COMMAND": "DEL", "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": "/none"}
     text = f'{{"cniVersion": "1.1.0", "name": "net", "stateDir": "{tmp_path}", "logFile": "{tmp_path}/log"}}'
-    answer, modules = loaded(environment, text)
-    assert answer == "0 "
+    reply, modules = loaded(environment, text)
+    assert reply == "0 "
     assert of_meshnet(modules) == FOR_VERSION | FOR_DELETE
     assert not foreign(modules)
 
 
 def test_add_loads_what_it_needs(tmp_path: Path) -> None:
-    """As far as the namespace, which isn't there; what is loaded inside is held by the tests with a kernel."""
+    """Covers ADD up to opening the namespace. The kernel tests cover the imports after that."""
     environment = {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": "/none"}
     text = (
         '{"cniVersion": "1.1.0", "name": "net", "interception": {}, "prevResult": {}, '
         f'"stateDir": "{tmp_path}", "logFile": "{tmp_path}/log"}}'
     )
-    answer, modules = loaded(environment, text)
-    assert '"code": 3' in answer
+    reply, modules = loaded(environment, text)
+    assert '"code": 3' in reply
     assert of_meshnet(modules) <= FOR_VERSION | FOR_ADD
     assert foreign(modules) <= STANDARD

@@ -30,10 +30,10 @@ class Clock:
         return self.now
 
 
-def test_the_watcher_puts_back_what_is_taken_out_and_backs_off(node: Node) -> None:
-    clock, said = Clock(), []
+def test_removed_entry_is_restored_with_backoff(node: Node) -> None:
+    clock, logged = Clock(), []
     path = node.put("10-a.conflist", LIST)
-    watcher = Watcher(node.installer, said.append, lambda _: False, clock)
+    watcher = Watcher(node.installer, logged.append, lambda _: False, clock)
     assert watcher.poll()
     writes = []
     for _ in range(600):
@@ -53,32 +53,30 @@ def test_the_watcher_puts_back_what_is_taken_out_and_backs_off(node: Node) -> No
     assert watcher.poll()
 
 
-def test_the_watcher_waits_for_a_whole_file_and_says_so_once(node: Node) -> None:
-    clock, said = Clock(), []
-    watcher = Watcher(node.installer, said.append, lambda _: False, clock)
+def test_incomplete_file_is_awaited_and_logged_once(node: Node) -> None:
+    clock, logged = Clock(), []
+    watcher = Watcher(node.installer, logged.append, lambda _: False, clock)
     for _ in range(3):
         assert not watcher.poll()
         clock.now += 1
-    assert len(said) == 1
+    assert len(logged) == 1
     node.put("10-a.conflist", LIST[:30])
     for _ in range(3):
         assert not watcher.poll()
         clock.now += 1
-    assert (len(said), (node.conf_dir / "10-a.conflist").read_text()) == (2, LIST[:30])
+    assert (len(logged), (node.conf_dir / "10-a.conflist").read_text()) == (2, LIST[:30])
     node.put("10-a.conflist", LIST)
     assert watcher.poll()
     assert node.types("10-a.conflist")[-1] == "meshnet-cni"
 
 
-def test_what_is_rewritten_right_behind_the_watcher_s_own_writing_is_seen(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rewrite_right_after_an_install_is_detected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock()
     path = node.put("10-a.conflist", LIST)
     install = node.installer.install
 
-    def overtaken(*, partly: bool) -> Plan:
-        plan = install(allow_partial=partly)
+    def overtaken(*, allow_partial: bool) -> Plan:
+        plan = install(allow_partial=allow_partial)
         path.write_text(LIST)
         return plan
 
@@ -91,7 +89,7 @@ def test_what_is_rewritten_right_behind_the_watcher_s_own_writing_is_seen(
     assert node.types("10-a.conflist")[-1] == "meshnet-cni"
 
 
-def test_it_looks_until_it_is_told_to_stop_and_pauses_in_between(node: Node) -> None:
+def test_run_polls_until_stopped(node: Node) -> None:
     node.put("10-a.conflist", LIST)
     pauses: list[float] = []
 
@@ -99,38 +97,38 @@ def test_it_looks_until_it_is_told_to_stop_and_pauses_in_between(node: Node) -> 
         pauses.append(seconds)
         return len(pauses) < 3
 
-    Watcher(node.installer, node.said.append, wait).run()
+    Watcher(node.installer, node.logged.append, wait).run()
     assert pauses == [1.0] * 3
 
 
-def test_what_is_in_place_is_not_read_again(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unchanged_files_are_not_read_again(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.put("10-a.conflist", LIST)
-    watcher = Watcher(node.installer, node.said.append, lambda _: False, Clock())
+    watcher = Watcher(node.installer, node.logged.append, lambda _: False, Clock())
     for _ in range(3):
         assert watcher.poll()
     monkeypatch.setattr(node.installer, "install", lambda **_: pytest.fail("nothing has changed"))
     assert watcher.poll()
 
 
-def test_another_reason_to_wait_is_said_and_the_same_one_is_not(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    said: list[str] = []
+def test_only_new_problems_are_logged(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    logged: list[str] = []
     reasons = iter(["a", "a", "b", "a"])
 
-    def refuse(*, partly: bool) -> Plan:
+    def refuse(*, allow_partial: bool) -> Plan:
         raise NotReady(next(reasons))
 
     monkeypatch.setattr(node.installer, "install", refuse)
-    watcher = Watcher(node.installer, said.append, lambda _: False, Clock())
+    watcher = Watcher(node.installer, logged.append, lambda _: False, Clock())
     for _ in range(4):
         assert not watcher.poll()
-    assert said == ["waiting: a", "waiting: b", "waiting: a"]
+    assert logged == ["waiting: a", "waiting: b", "waiting: a"]
 
 
-def test_a_refusal_of_the_node_is_waited_for_as_well(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_system_error_is_retried(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.put("10-a.conflist", LIST)
-    watcher = Watcher(node.installer, node.said.append, lambda _: False, Clock())
+    watcher = Watcher(node.installer, node.logged.append, lambda _: False, Clock())
 
-    def refuse(*, partly: bool) -> Plan:
+    def refuse(*, allow_partial: bool) -> Plan:
         raise ToolError("no space left")
 
     monkeypatch.setattr(node.installer, "install", refuse)
@@ -140,7 +138,7 @@ def test_a_refusal_of_the_node_is_waited_for_as_well(node: Node, monkeypatch: py
     assert node.types("10-a.conflist")[-1] == "meshnet-cni"
 
 
-def test_an_agent_that_is_not_in_charge_changes_nothing(node: Node) -> None:
+def test_standby_agent_changes_nothing(node: Node) -> None:
     reasons: list[Any] = ["another agent", "another agent", OSError("disk full"), ""]
 
     def standby() -> str:
@@ -150,27 +148,27 @@ def test_an_agent_that_is_not_in_charge_changes_nothing(node: Node) -> None:
         return str(reason)
 
     path = node.put("10-a.conflist", LIST)
-    said: list[str] = []
-    watcher = Watcher(node.installer, said.append, lambda _: False, Clock(), standby)
+    logged: list[str] = []
+    watcher = Watcher(node.installer, logged.append, lambda _: False, Clock(), standby)
     for _ in range(3):
         assert not watcher.poll()
         assert path.read_text() == LIST
     assert watcher.poll()
     assert node.types("10-a.conflist")[-1] == "meshnet-cni"
-    assert said == ["another agent", "waiting: disk full"]
+    assert logged == ["another agent", "waiting: disk full"]
 
 
 class Tainted(Node):
     """A ready node whose taint is to be taken off."""
 
-    def __init__(self, folder: Path, api: FakeApi) -> None:
-        super().__init__(folder, entry={"kubernetes": {"kubeconfig": "/kubeconfig"}})
+    def __init__(self, directory: Path, api: FakeApi) -> None:
+        super().__init__(directory, entry={"kubernetes": {"kubeconfig": "/kubeconfig"}})
         self.put("10-a.conflist", LIST)
         api.nodes["here"] = {"metadata": {"resourceVersion": "7"}, "spec": {"taints": [{"key": "wait"}, {"key": "x"}]}}
         api.kubeconfig(self.root)
         self.installer.install()
-        self.said.clear()
-        self.taint = TaintRemover("wait", "here", self.paths, self.said.append)
+        self.logged.clear()
+        self.taint = TaintRemover("wait", "here", self.paths, self.logged.append)
 
 
 @pytest.fixture
@@ -179,38 +177,38 @@ def tainted(tmp_path: Path, api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> Ta
     return Tainted(tmp_path, api)
 
 
-def test_a_taint_is_taken_off_once(tainted: Tainted, api: FakeApi) -> None:
+def test_taint_is_removed_once(tainted: Tainted, api: FakeApi) -> None:
     for _ in range(3):
-        tainted.taint.poll()
+        tainted.taint.remove_if_ready()
     assert api.nodes["here"]["spec"]["taints"] == [{"key": "x"}]
-    assert tainted.said == ["the taint wait is off here"]
+    assert tainted.logged == ["removed taint wait from node here"]
     assert len(api.requests) == 2
 
 
 def test_a_taint_stays_until_the_node_is_ready(tainted: Tainted, api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watcher, "why_not_ready", lambda _: "not yet")
-    tainted.taint.poll()
+    tainted.taint.remove_if_ready()
     assert api.requests == []
 
 
-def test_without_a_taint_nobody_is_asked(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_taint_means_no_readiness_check(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watcher, "why_not_ready", lambda _: pytest.fail("asked"))
-    TaintRemover("", "", node.paths, node.said.append).poll()
+    TaintRemover("", "", node.paths, node.logged.append).remove_if_ready()
 
 
-def test_an_entry_that_is_taken_out_meanwhile_does_not_end_the_watch(tainted: Tainted, api: FakeApi) -> None:
+def test_taint_removal_survives_a_missing_entry(tainted: Tainted, api: FakeApi) -> None:
     tainted.put("10-a.conflist", LIST)
     for _ in range(3):
-        tainted.taint.poll()
-    assert len(tainted.said) == 1 and "stays for now" in tainted.said[0]
+        tainted.taint.remove_if_ready()
+    assert len(tainted.logged) == 1 and "cannot remove taint" in tainted.logged[0]
     tainted.installer.install()
-    tainted.taint.poll()
+    tainted.taint.remove_if_ready()
     assert api.nodes["here"]["spec"]["taints"] == [{"key": "x"}]
 
 
-def test_an_api_that_refuses_is_asked_again_and_told_once(tainted: Tainted, api: FakeApi) -> None:
+def test_api_error_is_logged_once_and_retried(tainted: Tainted, api: FakeApi) -> None:
     api.failing = [403, 403]
     for _ in range(3):
-        tainted.taint.poll()
-    assert len(tainted.said) == 2
+        tainted.taint.remove_if_ready()
+    assert len(tainted.logged) == 2
     assert api.nodes["here"]["spec"]["taints"] == [{"key": "x"}]
