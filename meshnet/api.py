@@ -37,9 +37,9 @@ if TYPE_CHECKING:
     from meshnet.model.sockets import ListeningSocket
     from meshnet.probe.trace import LivePacket, TraceResult
     from meshnet.probe.verify import Verification
+    from meshnet.reconciler.active_rules import ActiveRules
     from meshnet.reconciler.changes import Changes
     from meshnet.reconciler.compiled import CompileResult
-    from meshnet.reconciler.in_force import ActiveRules
     from meshnet.reconciler.session import BackendOption as Backend
 
     File = str | PathLike[str]
@@ -160,19 +160,15 @@ def verify(
         assert result.ok, result
     """
     from meshnet.kernel.sockets import listening_sockets
-    from meshnet.probe.beside import verify_by_tracing
     from meshnet.probe.verify import UntouchedRule
     from meshnet.probe.verify import verify as send_probes
+    from meshnet.probe.verify_traced import verify_by_tracing
     from meshnet.reconciler.session import Session
 
     with Session(namespace_ref(netns, pid), backend) as session:
         resolved, families = session.resolve(spec)
-        drift = len(session.changes(spec).differences)
-        notices = (
-            [f"the namespace does not match the spec; run `meshnet diff` to see the {drift} differences"]
-            if drift
-            else []
-        )
+        drift = session.changes(spec).differences
+        notices = ["the namespace does not match the spec; run `meshnet diff` for details"] if drift else []
         counters_before = session.counters()
         with _open_peer(peer) as peer_namespace:
             try:
@@ -532,7 +528,7 @@ def _read_namespace(namespace: Namespace, *, traceable: bool = False) -> tuple[S
     """
     from meshnet.diagnosis.subject import Subject
     from meshnet.probe.host import read_host
-    from meshnet.reconciler.in_force import read_active_rules
+    from meshnet.reconciler.active_rules import read_active_rules
 
     active = read_active_rules(namespace)
     if traceable and active.order_warnings:

@@ -116,9 +116,9 @@ def _preload_modules() -> None:
     import meshnet.kernel.routes
     import meshnet.model.nft
     import meshnet.reconciler.apply
-    import meshnet.reconciler.captures
+    import meshnet.reconciler.connections
     import meshnet.reconciler.host
-    import meshnet.reconciler.own_rules
+    import meshnet.reconciler.managed_rules
     import meshnet.reconciler.restorable
     import meshnet.render.iptables
     import meshnet.render.plan

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from meshnet.model.flow import Direction, Prediction
     from meshnet.model.ports import PortRange, Transport
     from meshnet.model.spec import InterfaceNetwork, Spec
-    from meshnet.probe.scene import NetworkLayout, PodLink
+    from meshnet.probe.layout import NetworkLayout, PodLink
 
     T = TypeVar("T")
 

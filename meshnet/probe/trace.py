@@ -244,7 +244,7 @@ def send_and_trace(
                 )
             _inject(namespace, flow, peer)
             return tuple(tracing.events(IDLE_TIMEOUT_SECONDS))
-        from meshnet.probe.launch import ProbeClient
+        from meshnet.probe.client import ProbeClient
 
         client = ProbeClient(flow, flow.source_port)
         try:

@@ -13,10 +13,10 @@ from meshnet.model.cidr import LOOPBACK
 from meshnet.model.layout import table
 from meshnet.model.value import value
 from meshnet.probe import craft
+from meshnet.probe.client import ProbeClient
 from meshnet.probe.flows import Probe, generate_probes, matches_interface
-from meshnet.probe.ground import ProbeTestbed
-from meshnet.probe.launch import ProbeClient
 from meshnet.probe.listen import LISTENER_BY_MSS, Listeners, listener_configs
+from meshnet.probe.testbed import ProbeTestbed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from meshnet.model.ports import Transport
     from meshnet.model.spec import Spec
     from meshnet.probe.craft import Segment
-    from meshnet.probe.ground import VethPair
+    from meshnet.probe.testbed import VethPair
 
 REPLY_TIMEOUT_SECONDS = 1.6
 """Pending probes count as dropped after this long without progress. It allows for one SYN retransmission (RFC 6298)."""

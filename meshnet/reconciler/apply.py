@@ -50,7 +50,7 @@ def _compute_changes(host: Host, plan: Plan, before: Observed, *, rewrite: bool 
     changes = reconcile(plan, before, rewrite=rewrite)
     if not changes.steps or not before.own.backends:
         return changes
-    from meshnet.reconciler.captures import count_broken_connections
+    from meshnet.reconciler.connections import count_broken_connections
 
     old_backends = [name for name in before.own.backends if plan.backends and name not in plan.backends]
     notices = [f"switching backends removes meshnet's rules from {name}" for name in old_backends]
@@ -66,7 +66,7 @@ def _delete_stale_udp_entries(host: Host, before: Plan, after: Plan) -> None:
     """Delete UDP conntrack entries that would keep sending packets where the old rules sent them."""
     if not any(" udp " in rule for plan in (before, after) for rule in plan.rules()):
         return  # most specs have no UDP rules, so skip the import and the conntrack dump
-    from meshnet.reconciler.captures import is_stale_udp_entry, udp_redirect_ports
+    from meshnet.reconciler.connections import is_stale_udp_entry, udp_redirect_ports
 
     old_ports, new_ports = udp_redirect_ports(before), udp_redirect_ports(after)
     if old_ports or new_ports:

@@ -12,8 +12,8 @@ import time
 from meshnet.kernel import conntrack, netns
 from meshnet.model.plan import Plan
 from meshnet.model.value import replace
-from meshnet.reconciler.captures import connection_matcher, draining_plan
 from meshnet.reconciler.changes import describe_changes
+from meshnet.reconciler.connections import connection_matcher, draining_plan
 from meshnet.reconciler.session import Session
 
 TYPE_CHECKING = False
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from meshnet.kernel.netns import NamespaceRef
-    from meshnet.reconciler.captures import ConnectionMatcher
     from meshnet.reconciler.changes import Changes
+    from meshnet.reconciler.connections import ConnectionMatcher
     from meshnet.reconciler.session import BackendOption
 
 POLL_INTERVAL_SECONDS = 0.25

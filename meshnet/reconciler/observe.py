@@ -37,7 +37,7 @@ def observe(
     observed = Observed()
     tables: dict[tuple[str, Family], tuple[SavedTable, ...]] = {}
     if any(texts.values()):  # a new pod has no rules, so skip these imports to start faster
-        from meshnet.reconciler.own_rules import find_managed_rules
+        from meshnet.reconciler.managed_rules import find_managed_rules
         from meshnet.rules.saved import parse
 
         tables = {key: parse(text) for key, text in texts.items()}

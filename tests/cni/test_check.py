@@ -150,7 +150,7 @@ def test_add_fails_closed_and_leaves_the_namespace_as_it_was(config: Made, pod: 
     more = {"PATH": f"{tmp_path}:{os.environ['PATH']}:/usr/sbin"}
     done = start("ADD", "meshnet-cni", json.dumps(config()).encode(), "one", path_of(pod), more=more)
     assert (done.returncode, json.loads(done.stdout)["code"]) == (1, 100)
-    assert "as it was" in json.loads(done.stdout)["msg"]
+    assert "all changes were rolled back" in json.loads(done.stdout)["msg"]
     assert snapshot(pod) == before
 
 

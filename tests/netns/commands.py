@@ -1,4 +1,4 @@
-"""The command line as a user runs it: a process of its own, its answer, its words and its exit code."""
+"""Run meshnet's commands in a subprocess, as a user would, and collect their output and exit code."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MESHNET_INIT = (
     "-c",
     f"import sys; sys.path.insert(0, {str(ROOT)!r}); from meshnet.cli.init import run; run()",
 )
-LIMIT = 60
+TIMEOUT_SECONDS = 60
 
 OPEN_CHECKOUT = """
 checkout=$1 closed=$2
@@ -25,32 +25,32 @@ shift 2
 mount --bind "$checkout" /mnt && mount -t tmpfs -o mode=755 tmpfs "$closed" && mkdir -p "$checkout" &&
 mount --move /mnt "$checkout" && cd "$checkout" && exec "$@"
 """
-"""Put an empty folder that everybody can enter in the place of a closed one, with nothing in it but the checkout."""
+"""Mount a world-readable tmpfs over an inaccessible parent directory, and expose only the checkout inside it."""
 
 
 def as_user(uid: int, *options: str) -> tuple[str, ...]:
-    """Words before a command that run it as another user, who can read the checkout even if it lies below /root."""
+    """Return a command prefix that switches to another user, who can read the checkout even if it is under /root."""
     setpriv = ("setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups", *options)
-    closed = [str(folder) for folder in ROOT.parents if not folder.stat().st_mode & 0o001]
-    if not closed:
+    inaccessible = [str(directory) for directory in ROOT.parents if not directory.stat().st_mode & 0o001]
+    if not inaccessible:
         return setpriv
-    return ("unshare", "--mount", "sh", "-c", OPEN_CHECKOUT, "sh", str(ROOT), closed[-1], *setpriv)
+    return ("unshare", "--mount", "sh", "-c", OPEN_CHECKOUT, "sh", str(ROOT), inaccessible[-1], *setpriv)
 
 
-_HIDE = """\
+_HIDE_IPTABLES = """\
 PATH="$PATH:/usr/sbin:/sbin"
 for program in xtables-nft-multi xtables-legacy-multi; do mount --bind /dev/null "$(command -v $program)" || exit; done
 exec "$@"
 """
-WITHOUT_IPTABLES = ("unshare", "--mount", "sh", "-c", _HIDE, "sh")
-"""Words before a command that has to run as on a node with nftables only."""
+WITHOUT_IPTABLES = ("unshare", "--mount", "sh", "-c", _HIDE_IPTABLES, "sh")
+"""A command prefix that hides iptables, as on a node that has only nftables."""
 
 
-class Answer:
-    """What a process said. No way to end shows a traceback, so that is looked at here for all of them."""
+class CliResult:
+    """The exit code and output of a command. Fails the test if the command printed a traceback."""
 
-    def __init__(self, done: subprocess.CompletedProcess[str]) -> None:
-        self.code, self.out, self.err = done.returncode, done.stdout, done.stderr
+    def __init__(self, process: subprocess.CompletedProcess[str]) -> None:
+        self.code, self.out, self.err = process.returncode, process.stdout, process.stderr
         assert "Traceback" not in self.err, self.err
 
     @property
@@ -62,26 +62,28 @@ class Answer:
         return self.err.splitlines()
 
 
-def meshnet(*arguments: str, text: str = "", before: tuple[str, ...] = (), env: dict[str, str] | None = None) -> Answer:
-    """Run ``python -m meshnet``, behind the words of ``before`` when it is to run under something else."""
-    around = {**os.environ, "PYTHONPATH": str(ROOT), **(env or {})}
-    return _run((*before, *MESHNET, *arguments), around, text)
+def meshnet(
+    *arguments: str, text: str = "", before: tuple[str, ...] = (), env: dict[str, str] | None = None
+) -> CliResult:
+    """Run ``python -m meshnet`` with ``text`` on stdin. ``before`` is a command prefix, such as ``as_user(...)``."""
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), **(env or {})}
+    return _run((*before, *MESHNET, *arguments), environment, text)
 
 
-def meshnet_init(*arguments: str, before: tuple[str, ...] = (), env: dict[str, str] | None = None) -> Answer:
-    """Run ``meshnet-init`` as its launcher does, with no variables but PATH and those of ``env``."""
+def meshnet_init(*arguments: str, before: tuple[str, ...] = (), env: dict[str, str] | None = None) -> CliResult:
+    """Run ``meshnet-init`` as its launcher does, with only PATH and ``env`` in the environment."""
     return _run((*before, *MESHNET_INIT, *arguments), {"PATH": os.environ["PATH"], **(env or {})})
 
 
-def _run(argv: tuple[str, ...], around: dict[str, str], text: str = "") -> Answer:
-    done = subprocess.run(
+def _run(argv: tuple[str, ...], environment: dict[str, str], text: str = "") -> CliResult:
+    process = subprocess.run(
         argv,
         input=text,
         capture_output=True,
         text=True,
-        timeout=LIMIT,
+        timeout=TIMEOUT_SECONDS,
         check=False,
         cwd=ROOT,
-        env=around,
+        env=environment,
     )
-    return Answer(done)
+    return CliResult(process)

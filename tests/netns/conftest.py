@@ -1,4 +1,4 @@
-"""Scratch namespaces and pods for kernel tests: unique names, gone after the test whatever happened in it."""
+"""Fixtures for kernel tests: scratch namespaces and pods with unique names, deleted even if the test fails."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TOOLS = ("iptables-nft-restore", "iptables-legacy-restore", "ip6tables-legacy-re
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _host_can_do_it() -> None:
+def _require_tools() -> None:
     require(TOOLS)
 
 
@@ -49,8 +49,8 @@ def pod(pods: Callable[[], Pod]) -> Pod:
 
 @pytest.fixture
 def listeners(pod: Pod) -> Iterator[Listeners]:
-    """Everybody who listens in the pod and in the rest of the world."""
-    made = landing.usual(pod)
-    made.start()
-    yield made
-    made.stop()
+    """Start the standard listeners in the pod and in the client namespace."""
+    servers = landing.standard_listeners(pod)
+    servers.start()
+    yield servers
+    servers.stop()

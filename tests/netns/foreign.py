@@ -1,4 +1,4 @@
-"""What others have in a namespace: rules in the tables that meshnet uses too, policy rules, routes."""
+"""Rules, policy rules and routes of other programs, in the same tables that meshnet uses."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ COMMIT
 """
 
 
-IN_NFT = ("iptables-nft", "nftables")
+NFT_BACKENDS = ("iptables-nft", "nftables")
 TABLE = """\
 table inet stranger {
 	set ports {
@@ -53,27 +53,26 @@ table inet stranger {
 
 
 def tool(backend: str, family: int, verb: str = "") -> str:
-    """The program of a backend, as ``iptables-nft`` or ``ip6tables-legacy-restore``; beside nftables, others use the
-    former."""
-    variant = "nft" if backend in IN_NFT else "legacy"
+    """Return a program name such as ``ip6tables-legacy-restore``. The nftables backend maps to iptables-nft."""
+    variant = "nft" if backend in NFT_BACKENDS else "legacy"
     return f"{'ip6tables' if family == 6 else 'iptables'}-{variant}{'-' + verb if verb else ''}"
 
 
 def restore(namespace: Namespace, backend: str, family: int, text: str) -> None:
-    more = [] if backend in IN_NFT else ["-w", "5"]
-    run(namespace, tool(backend, family, "restore"), "--noflush", *more, text=text)
+    lock_options = [] if backend in NFT_BACKENDS else ["-w", "5"]
+    run(namespace, tool(backend, family, "restore"), "--noflush", *lock_options, text=text)
 
 
-def settle(namespace: Namespace, backend: str) -> None:
-    """Put it all there, both families."""
+def populate(namespace: Namespace, backend: str) -> None:
+    """Add the foreign rules, routes and addresses to a namespace, for both IP families."""
     if backend == "nftables":
         run(namespace, "nft", "-f", "-", text=TABLE)
     for family in (4, 6):
         restore(namespace, backend, family, RULES)
-        block = "10.9.9.0/24" if family == 4 else "fd99::/64"
+        cidr = "10.9.9.0/24" if family == 4 else "fd99::/64"
         ip = ("ip", f"-{family}")
         run(namespace, *ip, "rule", "add", "fwmark", "0x40000/0xff0000", "lookup", "77", "pref", "100")
-        run(namespace, *ip, "rule", "add", "from", block, "lookup", "133", "pref", "109")
-        run(namespace, *ip, "route", "add", "blackhole", block, "table", "77")
-        run(namespace, *ip, "route", "add", "unreachable", block, "table", "133")
+        run(namespace, *ip, "rule", "add", "from", cidr, "lookup", "133", "pref", "109")
+        run(namespace, *ip, "route", "add", "blackhole", cidr, "table", "77")
+        run(namespace, *ip, "route", "add", "unreachable", cidr, "table", "133")
         run(namespace, *ip, "addr", "add", "192.0.2.7/32" if family == 4 else "fd99::7/128", "dev", "lo")

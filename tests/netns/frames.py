@@ -1,4 +1,4 @@
-"""Ethernet frames by hand: an IP packet of either family with TCP, UDP or an ICMP echo in it, there and back."""
+"""Build and parse Ethernet frames that carry TCP, UDP or an ICMP echo, over IPv4 or IPv6."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ ETHERTYPE = {4: 0x0800, 6: 0x86DD}
 BYTES = {4: 4, 6: 16}
 
 
-class Seen(NamedTuple):
+class Headers(NamedTuple):
     family: int
     protocol: int
     source: int
@@ -29,28 +29,28 @@ def checksum(data: bytes) -> int:
     return ~total & 0xFFFF
 
 
-def frame(macs: tuple[bytes, bytes], packet: Seen) -> bytes:
-    """From ``macs[0]`` to ``macs[1]``. Of ICMP the port is the type and the source port the identifier."""
+def frame(macs: tuple[bytes, bytes], packet: Headers) -> bytes:
+    """Build a frame. ``macs`` is (source, destination). For ICMP, the port is the type and the source port the ID."""
     family = packet.family
-    ends = packet.source.to_bytes(BYTES[family]) + packet.destination.to_bytes(BYTES[family])
+    addresses = packet.source.to_bytes(BYTES[family]) + packet.destination.to_bytes(BYTES[family])
     body = _body(packet)
-    pseudo = ends + (
+    pseudo_header = addresses + (
         struct.pack("!BBH", 0, packet.protocol, len(body))
         if family == 4
         else struct.pack("!IHBB", len(body), 0, 0, packet.protocol)
     )
-    place = {TCP: 16, UDP: 6}.get(packet.protocol, 2)
-    summed = checksum((b"" if packet.protocol == ICMP else pseudo) + body)
-    body = body[:place] + struct.pack("!H", summed) + body[place + 2 :]
+    checksum_offset = {TCP: 16, UDP: 6}.get(packet.protocol, 2)
+    body_checksum = checksum((b"" if packet.protocol == ICMP else pseudo_header) + body)
+    body = body[:checksum_offset] + struct.pack("!H", body_checksum) + body[checksum_offset + 2 :]
     if family == 6:
-        head = struct.pack("!IHBB", 0x60000000, len(body), packet.protocol, 64) + ends
+        ip_header = struct.pack("!IHBB", 0x60000000, len(body), packet.protocol, 64) + addresses
     else:
-        head = struct.pack("!BBHHHBBH", 0x45, 0, 20 + len(body), 1, 0, 64, packet.protocol, 0) + ends
-        head = head[:10] + struct.pack("!H", checksum(head)) + head[12:]
-    return macs[1] + macs[0] + struct.pack("!H", ETHERTYPE[family]) + head + body
+        ip_header = struct.pack("!BBHHHBBH", 0x45, 0, 20 + len(body), 1, 0, 64, packet.protocol, 0) + addresses
+        ip_header = ip_header[:10] + struct.pack("!H", checksum(ip_header)) + ip_header[12:]
+    return macs[1] + macs[0] + struct.pack("!H", ETHERTYPE[family]) + ip_header + body
 
 
-def _body(packet: Seen) -> bytes:
+def _body(packet: Headers) -> bytes:
     if packet.protocol == TCP:
         return struct.pack("!HHIIBBHHH", packet.source_port, packet.port, 1000, 0, 5 << 4, packet.flags, 65535, 0, 0)
     if packet.protocol == UDP:
@@ -58,8 +58,8 @@ def _body(packet: Seen) -> bytes:
     return struct.pack("!BBHHH", packet.port, 0, 0, packet.source_port, 1)
 
 
-def read(data: bytes) -> Seen | None:
-    """The packet in a frame; None for what is none of these."""
+def read(data: bytes) -> Headers | None:
+    """Parse a frame. Return None unless it carries TCP, UDP or ICMP."""
     (kind,) = struct.unpack_from("!H", data, 12)
     if kind == 0x0800:
         length, protocol = (data[14] & 15) * 4, data[23]
@@ -70,11 +70,13 @@ def read(data: bytes) -> Seen | None:
     else:
         return None
     body = data[14 + length :]
-    ends = int.from_bytes(source), int.from_bytes(destination)
+    addresses = int.from_bytes(source), int.from_bytes(destination)
     family = 4 if kind == 0x0800 else 6
     if protocol in (TCP, UDP):
         source_port, port = struct.unpack_from("!HH", body)
-        return Seen(family, protocol, ends[0], source_port, ends[1], port, body[13] if protocol == TCP else 0)
+        return Headers(
+            family, protocol, addresses[0], source_port, addresses[1], port, body[13] if protocol == TCP else 0
+        )
     if protocol in (ICMP, ICMP6):
-        return Seen(family, protocol, ends[0], struct.unpack_from("!H", body, 4)[0], ends[1], body[0], 0)
+        return Headers(family, protocol, addresses[0], struct.unpack_from("!H", body, 4)[0], addresses[1], body[0], 0)
     return None

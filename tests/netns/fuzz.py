@@ -26,7 +26,7 @@ from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.packet import RST
 from meshnet.simulate.walk import Pod
 from tests.netns import frames, landing, randomrules
-from tests.netns.frames import Seen
+from tests.netns.frames import Headers
 from tests.netns.pods import Scratch
 from tests.netns.randomrules import CLIENT, FAR, GIDS, GROUPS, LOOP, ODD, POD, PORTS, UIDS
 from tests.netns.snapshot import run
@@ -258,7 +258,9 @@ class World:
 
     def _inject(self, flow: Flow) -> str:
         flags = 2 if flow.state == "NEW" else 16 if flow.state == "ESTABLISHED" else 4
-        packet = Seen(flow.family, _protocol(flow), flow.source, flow.source_port, flow.destination, flow.port, flags)
+        packet = Headers(
+            flow.family, _protocol(flow), flow.source, flow.source_port, flow.destination, flow.port, flags
+        )
         self.watching[flow.interface].send(frames.frame(self.macs[flow.interface], packet))
         return ""
 
@@ -325,7 +327,7 @@ class World:
         return None
 
 
-def _is_own(seen: Seen, flow: Flow) -> bool:
+def _is_own(seen: Headers, flow: Flow) -> bool:
     """Not the kernel's neighbour discovery or errors; nat may change the number of what asks for an answer."""
     return seen.port == flow.port and (flow.port in (8, 13, 128) or seen.source_port == flow.source_port)
 

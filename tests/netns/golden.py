@@ -1,4 +1,4 @@
-"""istio-iptables' golden files on the kernel: their text as restore texts, and a namespace's rules without comments."""
+"""Load the golden files of istio-iptables into the kernel, and read the rules back for comparison."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ if TYPE_CHECKING:
 VARIANTS = ("nft", "legacy")
 TOOLS = {4: "iptables", 6: "ip6tables"}
 GROUPS = {"java": 203, "ftp": 204}
-"""Names that the golden files use for groups. They need not exist here, and the tools would look them up."""
+"""IDs for the group names in the golden files. iptables would fail to look up names that don't exist on this host."""
 
 
 def texts(path: Path) -> dict[int, str]:
-    """Restore texts by family: IPv4 first, IPv6 from where a table appears a second time."""
-    found: dict[int, list[str]] = {4: [], 6: []}
-    family, seen = 4, set()
+    """Convert a golden file to iptables-restore input by family. The IPv6 part starts where a table name repeats."""
+    lines_by_family: dict[int, list[str]] = {4: [], 6: []}
+    family, table_headers = 4, set()
     for line in path.read_text().splitlines():
         if line.startswith("* "):
-            if line in seen:
-                family, seen = 6, set()
-            seen.add(line)
-            found[family].append(line.replace(" ", ""))
+            if line in table_headers:
+                family, table_headers = 6, set()
+            table_headers.add(line)
+            lines_by_family[family].append(line.replace(" ", ""))
         elif line.startswith("-N "):
-            found[family].append(f":{line[3:]} - [0:0]")
+            lines_by_family[family].append(f":{line[3:]} - [0:0]")
         elif line and not line.endswith("-save"):
-            found[family].append(_numbers(line))
-    return {family: "\n".join([*lines, ""]) for family, lines in found.items() if lines}
+            lines_by_family[family].append(_replace_group_names(line))
+    return {family: "\n".join([*lines, ""]) for family, lines in lines_by_family.items() if lines}
 
 
-def _numbers(line: str) -> str:
+def _replace_group_names(line: str) -> str:
     for name, number in GROUPS.items():
         line = line.replace(f"--gid-owner {name}", f"--gid-owner {number}")
     return line
@@ -55,13 +55,13 @@ def load_golden(namespace: Namespace, variant: str, path: Path) -> None:
 
 
 def load_compiled(namespace: Namespace, variant: str, spec: Spec, facts: Facts) -> None:
-    """What ``meshnet compile`` prints for a spec, but for the routing."""
+    """Load the rules that ``meshnet compile`` prints for a spec, without the routes."""
     for step in fresh_steps(render(compile_spec(spec, facts))):
         if step.tool == "restore":
             load(namespace, variant, step.family, step.text)
 
 
 def saved(namespace: Namespace, variant: str) -> dict[str, str]:
-    """The rules by family as iptables-save prints them, without our comments."""
-    found = {tool: rules(run(namespace, f"{tool}-{variant}-save")) for tool in TOOLS.values()}
-    return {tool: re.sub(r' -m comment --comment "?meshnet:[^" ]*"?', "", text) for tool, text in found.items()}
+    """Return the iptables-save and ip6tables-save output, without meshnet's comments."""
+    dumps = {tool: rules(run(namespace, f"{tool}-{variant}-save")) for tool in TOOLS.values()}
+    return {tool: re.sub(r' -m comment --comment "?meshnet:[^" ]*"?', "", text) for tool, text in dumps.items()}

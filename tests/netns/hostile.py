@@ -1,4 +1,4 @@
-"""What a pod with CAP_NET_ADMIN can put into its own namespace: names that are commands to whoever copies them."""
+"""Objects that a malicious pod with CAP_NET_ADMIN can create, with names crafted for command injection."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FRA_IIFNAME, FRA_PRIORITY, FRA_OIFNAME, FRA_PROTOCOL = 3, 6, 17, 21
 def policy_rule(
     namespace: Namespace, family: int, name: bytes, *, outgoing: bool = False, priority: int = 200, protocol: int = 109
 ) -> None:
-    """A policy rule about an interface of any name, which ``ip`` would not add."""
+    """Add a policy rule with an arbitrary interface name, including names that ``ip`` rejects."""
     header = struct.pack("=8BI", netlink.PROTOCOL_FAMILY[family], 0, 0, 0, 133, 0, 0, 1, 0)
     body = header + attribute(FRA_OIFNAME if outgoing else FRA_IIFNAME, name + b"\0")
     body += attribute(FRA_PRIORITY, struct.pack("=I", priority)) + attribute(FRA_PROTOCOL, bytes((protocol,)))
@@ -32,9 +32,9 @@ def policy_rule(
 
 
 def take_over_ip(namespace: Namespace, family: int) -> None:
-    """Policy rules whose names would have ``ip -batch`` start a shell that makes the file ``marker``.
+    """Add policy rules that, if passed to ``ip -batch``, would start a shell that creates the file ``marker``.
 
-    Each name begins a new line of the batch. The last ones let the first line of each of those succeed.
+    Each name injects a new line into the batch. The final rules make the truncated line before each injection succeed.
     """
     padding = [b"padding%d" % n for n in range(200)]  # ip has read the first 4096 bytes when the shell starts
     names = [b"x\nnet a a#", b"x\nnet e a sh#", *padding, *[b"x\n>marker #"] * 3, *[b"x"] * 9]
@@ -43,24 +43,26 @@ def take_over_ip(namespace: Namespace, family: int) -> None:
 
 
 def nft_table(namespace: Namespace, name: bytes, comment: bytes = b"meshnet:table") -> None:
-    """A table of family inet with any name and comment."""
-    said = comment + b"\0"
-    _in_batch(namespace, NEW_TABLE, attribute(1, name + b"\0") + attribute(6, bytes((0, len(said))) + said))
+    """Add an inet table with an arbitrary name and comment."""
+    terminated = comment + b"\0"
+    _send_nft_message(
+        namespace, NEW_TABLE, attribute(1, name + b"\0") + attribute(6, bytes((0, len(terminated))) + terminated)
+    )
 
 
 def nft_chain(namespace: Namespace, table: bytes, name: bytes) -> None:
-    _in_batch(namespace, NEW_CHAIN, attribute(1, table + b"\0") + attribute(3, name + b"\0"))
+    _send_nft_message(namespace, NEW_CHAIN, attribute(1, table + b"\0") + attribute(3, name + b"\0"))
 
 
 def nft_set(namespace: Namespace, table: bytes, name: bytes) -> None:
-    """A set of ports."""
-    numbers = ((3, 4), (4, 13), (5, 2), (10, 1))  # flags: of intervals; type and length of the keys; an id
+    """Add a set of ports with an arbitrary name."""
+    numbers = ((3, 4), (4, 13), (5, 2), (10, 1))  # interval flag, key type, key length, set ID
     body = b"".join(attribute(kind, struct.pack("!I", number)) for kind, number in numbers)
-    _in_batch(namespace, NEW_SET, attribute(1, table + b"\0") + attribute(2, name + b"\0") + body)
+    _send_nft_message(namespace, NEW_SET, attribute(1, table + b"\0") + attribute(2, name + b"\0") + body)
 
 
 INTERFACES = ("a\n-A OUTPUT", "a\nCOMMIT\n#", 'a --comment "', '"', "a b", "\x1b[2J", "-M")
-"""15 bytes that the tools take for the name of an interface, and print as they are."""
+"""Interface names (at most 15 bytes) that iptables accepts and prints unescaped."""
 
 COMMENTS = (
     "two\nlines",
@@ -73,7 +75,7 @@ COMMENTS = (
 
 
 def iptables_garbage(namespace: Namespace, tool: str, chain: str, target: str = "RETURN") -> None:
-    """Rules of one chain with everything that the tools take and whoever reads them can stumble over."""
+    """Append rules whose interface names and comments are valid for iptables but likely to break a parser."""
     lock = ["-w", "5"] if "legacy" in tool else []
     for name in INTERFACES:
         run(namespace, tool, *lock, "-t", "nat", "-A", chain, "-i", name, *TAGGED, "-j", target)
@@ -85,54 +87,71 @@ TAGGED = ("-m", "comment", "--comment", "meshnet:nat.out.entry")
 
 
 def ip_chain(namespace: Namespace, family: int, name: bytes, jump: bytes = b"") -> None:
-    """A chain of table nat with any name, as iptables-nft-save prints it; with a rule that leads to another chain."""
+    """Add a chain with an arbitrary name to the iptables-nft nat table, optionally with a jump to ``jump``."""
     number = netlink.PROTOCOL_FAMILY[family]
     table = attribute(1, b"nat\0")
-    _in_batch(namespace, NEW_CHAIN, table + attribute(3, name + b"\0"), number)
+    _send_nft_message(namespace, NEW_CHAIN, table + attribute(3, name + b"\0"), number)
     if jump:
         verdict = attribute(1, struct.pack("!i", -3)) + attribute(2, jump + b"\0")
         data = attribute(1, struct.pack("!I", 0)) + attribute(2, attribute(2, verdict))
         expression = attribute(1, attribute(1, b"immediate\0") + attribute(2, data))
-        _in_batch(namespace, NFT | 6, table + attribute(2, name + b"\0") + attribute(4, expression), number)
+        _send_nft_message(namespace, NFT | 6, table + attribute(2, name + b"\0") + attribute(4, expression), number)
 
 
-def _in_batch(namespace: Namespace, kind: int, body: bytes, family: int = INET) -> None:
-    header, around = struct.pack("=BBH", family, 0, 0), struct.pack("!BBH", 0, 0, 10)
+def _send_nft_message(namespace: Namespace, kind: int, body: bytes, family: int = INET) -> None:
+    header, batch_header = struct.pack("=BBH", family, 0, 0), struct.pack("!BBH", 0, 0, 10)
     parts = (
-        message(BATCH_BEGIN, REQUEST, 0, around),
+        message(BATCH_BEGIN, REQUEST, 0, batch_header),
         message(kind, REQUEST | ACK | CREATE, 0, header + body),
-        message(BATCH_END, REQUEST, 0, around),
+        message(BATCH_END, REQUEST, 0, batch_header),
     )
     with namespace.entered(), Netlink(NETFILTER, "nftables") as socket:
         assert socket.send_batch(b"".join(part + bytes(-len(part) % 4) for part in parts)) == 0
 
 
-def name_everything(namespace: Namespace, word: str) -> None:
-    """Things of every kind with a word in their names and a line break after it: ours by their tags, and others'."""
-    name = f"{word}\n".encode()
+def name_everything(namespace: Namespace, marker: str) -> None:
+    """Create objects of every kind, with and without meshnet's tags, whose names contain ``marker`` and a newline."""
+    name = f"{marker}\n".encode()
     for family in (4, 6):
         policy_rule(namespace, family, name)
         policy_rule(namespace, family, name, outgoing=True, protocol=3)
         for variant in ("nft", "legacy"):
-            _name_rules(namespace, foreign.tool(f"iptables-{variant}", family), word)
+            _name_rules(namespace, foreign.tool(f"iptables-{variant}", family), marker)
         ip_chain(namespace, family, b"MESHNET_" + name, b"MESHNET_MINE")
         ip_chain(namespace, family, name)
-        run(namespace, "ip", f"-{family}", "route", "add", "default", "dev", f"{word}0", "table", "133", "proto", "109")
+        run(
+            namespace,
+            "ip",
+            f"-{family}",
+            "route",
+            "add",
+            "default",
+            "dev",
+            f"{marker}0",
+            "table",
+            "133",
+            "proto",
+            "109",
+        )
     nft_table(namespace, name)
     nft_table(namespace, b"meshnet")
     nft_chain(namespace, b"meshnet", name)
     nft_set(namespace, b"meshnet", name)
-    run(namespace, "nft", f'add chain inet meshnet x; add rule inet meshnet x iifname "{word}" return comment "{word}"')
-    run(namespace, "ipset", "create", f"MESHNET_{word}\n", "hash:net")
+    run(
+        namespace,
+        "nft",
+        f'add chain inet meshnet x; add rule inet meshnet x iifname "{marker}" return comment "{marker}"',
+    )
+    run(namespace, "ipset", "create", f"MESHNET_{marker}\n", "hash:net")
 
 
-def _name_rules(namespace: Namespace, tool: str, word: str) -> None:
+def _name_rules(namespace: Namespace, tool: str, marker: str) -> None:
     table = (tool, *(["-w", "5"] if "legacy" in tool else []), "-t", "nat")
     for chain in ("MESHNET_MINE", "OTHERS"):
         run(namespace, *table, "-N", chain)
     comment = ("-m", "comment", "--comment")
     for chain in ("OUTPUT", "MESHNET_MINE", "OTHERS"):
-        run(namespace, *table, "-A", chain, *comment, f"meshnet:{word}\n", "-j", "RETURN")
-        run(namespace, *table, "-A", chain, "-o", f"{word}\n", *comment, "meshnet:x", "-j", "RETURN")
-        run(namespace, *table, "-A", chain, "-m", "string", "--algo", "bm", "--string", word, "-j", "RETURN")
-    run(namespace, *table, "-A", "OTHERS", *comment, f"{word}\n", "-j", "MESHNET_MINE")
+        run(namespace, *table, "-A", chain, *comment, f"meshnet:{marker}\n", "-j", "RETURN")
+        run(namespace, *table, "-A", chain, "-o", f"{marker}\n", *comment, "meshnet:x", "-j", "RETURN")
+        run(namespace, *table, "-A", chain, "-m", "string", "--algo", "bm", "--string", marker, "-j", "RETURN")
+    run(namespace, *table, "-A", "OTHERS", *comment, f"{marker}\n", "-j", "MESHNET_MINE")

@@ -1,4 +1,4 @@
-"""Sessions that stop in the middle of the work: one that fails at a step, one that kills its process there."""
+"""Sessions that fail, or kill their own process, at a chosen step."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def stop_at(host: Host, at: int, stop: Callable[[], None], *, after: bool = False) -> None:
-    """Have a host call ``stop`` at step ``at`` (from 0), before doing it or after; then it works as before."""
+    """Make a host call ``stop`` once, before or ``after`` the step with index ``at``."""
     begin, steps = host.begin, iter(range(1000))
 
     def stopping(step: Step) -> Task[object]:
@@ -35,7 +35,7 @@ def stop_at(host: Host, at: int, stop: Callable[[], None], *, after: bool = Fals
 
 
 class StoppedAfter:
-    """Work that is done, and then ``stop`` is called all the same."""
+    """Wraps a task, and calls ``stop`` once the task has finished."""
 
     def __init__(self, work: Task[object], stop: Callable[[], None]) -> None:
         self._work, self._stop = work, stop
@@ -55,7 +55,7 @@ def kill() -> None:
 
 
 def stopped_session(namespace: Namespace, backend: str, at: int, stop: Callable[[], None], after: bool) -> Session:
-    """A session to enter, whose host stops once at a step."""
+    """Return a session, not yet entered, that calls ``stop`` once at the step with index ``at``."""
 
     class StoppedSession(Session):
         def __enter__(self) -> Session:
@@ -67,7 +67,7 @@ def stopped_session(namespace: Namespace, backend: str, at: int, stop: Callable[
 
 
 def killed_at(namespace: Namespace, backend: str, at: int, work: Callable[[Session], object]) -> bool:
-    """Do the work in a child that kills itself ahead of step ``at``; False when there was no such step."""
+    """Run ``work`` in a child that kills itself before step ``at``. Return False if there is no such step."""
     pid = os.fork()
     if pid == 0:
         code = 1
@@ -78,7 +78,7 @@ def killed_at(namespace: Namespace, backend: str, at: int, work: Callable[[Sessi
         finally:
             os._exit(code)
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    assert code in (0, -signal.SIGKILL), f"the child ended with {code}"
-    with NamespaceLock(namespace):  # the other family's tool, started side by side, outlives who started it
+    assert code in (0, -signal.SIGKILL), f"the child exited with {code}"
+    with NamespaceLock(namespace):  # wait for the other family's tool, which can outlive the killed child
         pass
     return code != 0

@@ -1,7 +1,7 @@
-"""A client and a pod, joined by a cable; more cables and guests when a test wants them.
+"""A client namespace and a pod namespace connected by a veth pair, with optional extra interfaces and guests.
 
-The client is all the rest of the world: it holds whole networks of addresses on its lo, so that whatever the pod
-calls is answered there unless a rule of the pod takes it elsewhere.
+The client plays the rest of the internet. It has local routes for whole networks, so it receives the pod's outbound
+connections unless a rule redirects them.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ INET = {4: socket.AF_INET, 6: socket.AF_INET6}
 
 
 class Scratch:
-    """Makes namespaces and takes them away again."""
+    """Creates a namespace on each call. ``clean`` deletes them all."""
 
     def __init__(self) -> None:
         self._open: list[Namespace] = []
@@ -61,10 +61,10 @@ class Pod:
     def __init__(self, scratch: Scratch) -> None:
         self._scratch = scratch
         self.client, self.pod = scratch(), scratch()
-        self.cable("eth0", CLIENT, POD)
-        lines = "".join(f"route add local {block} dev lo\n" for block in NETWORKS if ":" not in block)
+        self.add_veth("eth0", CLIENT, POD)
+        lines = "".join(f"route add local {cidr} dev lo\n" for cidr in NETWORKS if ":" not in cidr)
         run(self.client, "ip", "-batch", "-", text=lines)
-        lines = "".join(f"route add local {block} dev lo\n" for block in NETWORKS if ":" in block)
+        lines = "".join(f"route add local {cidr} dev lo\n" for cidr in NETWORKS if ":" in cidr)
         run(self.client, "ip", "-6", "-batch", "-", text=lines)
         links.add_route(self.pod, "default", via=CLIENT[4])
         links.add_route(self.pod, "default6", via=CLIENT[6])
@@ -73,25 +73,27 @@ class Pod:
     def name(self) -> str:
         return self.pod.ref.text
 
-    def cable(self, link: str, here: dict[int, str], there: dict[int, str], to: Namespace | None = None) -> None:
-        """A cable from the client (or ``to``) to the pod, the same name on both sides, with addresses of both."""
-        outside = to or self.client
-        links.add_veth(outside, link, self.pod, link)
-        for namespace, mine in ((outside, here), (self.pod, there)):
+    def add_veth(
+        self, link: str, peer_addresses: dict[int, str], pod_addresses: dict[int, str], to: Namespace | None = None
+    ) -> None:
+        """Connect the client (or ``to``) to the pod with a veth pair named ``link`` on both ends."""
+        peer = to or self.client
+        links.add_veth(peer, link, self.pod, link)
+        for namespace, addresses in ((peer, peer_addresses), (self.pod, pod_addresses)):
             links.set_up(namespace, link)
             for family in (4, 6):
-                links.add_address(namespace, link, f"{mine[family]}/{LENGTH[family]}")
-        for namespace in (outside, self.pod):
+                links.add_address(namespace, link, f"{addresses[family]}/{LENGTH[family]}")
+        for namespace in (peer, self.pod):
             _wait_for_link_local(namespace, link)
 
     def second(self) -> None:
-        """Another network of the pod, by eth1."""
-        self.cable("eth1", SECOND_CLIENT, SECOND_POD)
+        """Connect the pod to a second network, on eth1."""
+        self.add_veth("eth1", SECOND_CLIENT, SECOND_POD)
 
     def guest(self) -> Namespace:
-        """A virtual machine in the pod: behind vm0, and the pod forwards for it."""
+        """Create a namespace that acts as a VM behind the pod's vm0 interface, and enable forwarding for it."""
         guest = self._scratch()
-        self.cable("vm0", GUEST, GUEST_POD, to=guest)
+        self.add_veth("vm0", GUEST, GUEST_POD, to=guest)
         links.write_sysctl(self.pod, "net.ipv4.ip_forward", 1)
         links.write_sysctl(self.pod, "net.ipv6.conf.all.forwarding", 1)
         links.add_route(guest, "default", via=GUEST_POD[4])
@@ -102,7 +104,7 @@ class Pod:
 
 
 def _wait_for_link_local(namespace: Namespace, link: str) -> None:
-    """It comes a moment after both ends are up, and later would look like something that a test left behind."""
+    """Wait for the link-local address. If it appeared later, it would look like something the test left behind."""
     deadline = time.monotonic() + 10
     with namespace.entered():
         while not any(

@@ -1,4 +1,4 @@
-"""Processes that listen in a namespace, with a name, an identity and capabilities of their own."""
+"""Start listening processes in a namespace, with a chosen name, user and capabilities."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PROGRAM = """
 import json, socket, sys
 name, sockets = json.loads(sys.argv[1])
 open("/proc/self/comm", "w").write(name)
-held = []
+listeners = []
 for address, port, transparent in sockets:
     sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
     if ":" in address:
@@ -23,14 +23,14 @@ for address, port, transparent in sockets:
         sock.setsockopt(socket.SOL_IP, 19, 1)
     sock.bind((address, port))
     sock.listen()
-    held.append(sock)
+    listeners.append(sock)
 print("ready", flush=True)
 sys.stdin.read()
 """
 
 
 class Servers:
-    """A context manager; what was started ends with it."""
+    """A context manager that starts servers and kills them on exit."""
 
     def __init__(self, namespace: Namespace) -> None:
         self._name = namespace.ref.text

@@ -1,4 +1,4 @@
-"""Everything in a namespace that an apply may change, as text that is equal when the namespace is."""
+"""Capture everything that an apply can change in a namespace, as text that can be compared."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ ROUTING = (
 
 
 def run(namespace: Namespace, *argv: str, text: str | None = None, env: dict[str, str] | None = None) -> str:
-    """Run a program in a namespace; its output. Fails the test with the program's words when it fails."""
+    """Run a program in a namespace and return its stdout. If it fails, fail the test with its stderr."""
     with namespace.entered():
-        done = subprocess.run(
+        process = subprocess.run(
             argv,
             input=text or "",
             capture_output=True,
@@ -30,41 +30,40 @@ def run(namespace: Namespace, *argv: str, text: str | None = None, env: dict[str
             check=False,
             env=_environment(env),
         )
-    assert done.returncode == 0, f"{' '.join(argv)}: {done.stderr}\n{text or ''}"
-    return done.stdout
+    assert process.returncode == 0, f"{' '.join(argv)}: {process.stderr}\n{text or ''}"
+    return process.stdout
 
 
-def _environment(more: dict[str, str] | None) -> dict[str, str]:
-    """The legacy tools' lock is one file for all namespaces of a host: here it is their own standard input."""
+def _environment(extra: dict[str, str] | None) -> dict[str, str]:
+    """Return the environment for tools. The legacy tools lock their own stdin instead of the host-wide lock file."""
     path = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-    return {"PATH": path, "LC_ALL": "C", "XTABLES_LOCKFILE": "/proc/self/fd/0", **(more or {})}
+    return {"PATH": path, "LC_ALL": "C", "XTABLES_LOCKFILE": "/proc/self/fd/0", **(extra or {})}
 
 
 def snapshot(namespace: Namespace) -> dict[str, str]:
-    """By what was asked: rules of both variants and families, nft tables, policy rules, routes, addresses of lo,
-    route_localnet."""
-    seen = {f"{tool}-nft": rules(run(namespace, f"{tool}-nft-save")) for tool in NFT_TOOLS}
+    """Return the namespace's iptables rules, nftables tables, ipsets, routing, sysctl and ``lo`` addresses by name."""
+    state = {f"{tool}-nft": rules(run(namespace, f"{tool}-nft-save")) for tool in NFT_TOOLS}
     for tool, names in LEGACY_TABLES.items():
-        seen[f"{tool}-legacy"] = legacy(namespace, tool, names)
+        state[f"{tool}-legacy"] = legacy(namespace, tool, names)
     tables = sorted(run(namespace, "nft", "list", "tables").split("\n"))
-    seen["nft tables"] = "\n".join(tables)
+    state["nft tables"] = "\n".join(tables)
     for table in tables:
         if table.startswith("table inet "):
             listed = run(namespace, "nft", "-s", "list", *table.split()).rstrip("\n").removesuffix("}")
-            # Sets and chains in no order: those that stay when a table is replaced are listed ahead of the new ones.
+            # Sort sets and chains, because nft lists those that survive a table replacement first.
             blocks = re.split(r"\n(?=\t(?:set|chain|counter) )", listed)
-            seen[table] = "\n".join([blocks[0], *sorted(block.strip() for block in blocks[1:])])
-    seen["sets"] = "\n".join(sorted(run(namespace, "ipset", "save", "-sorted").splitlines()))
-    seen["sets"] = re.sub(r" (bucketsize|initval) \S+", "", seen["sets"])
+            state[table] = "\n".join([blocks[0], *sorted(block.strip() for block in blocks[1:])])
+    state["sets"] = "\n".join(sorted(run(namespace, "ipset", "save", "-sorted").splitlines()))
+    state["sets"] = re.sub(r" (bucketsize|initval) \S+", "", state["sets"])
     for argv in ROUTING:
-        seen[" ".join(argv)] = "\n".join(sorted(_timeless(run(namespace, *argv)).splitlines()))
-    seen["sysctl"] = run(namespace, "sysctl", "net.ipv4.conf.all.route_localnet")
-    seen["lo"] = _timeless(run(namespace, "ip", "-o", "addr", "show", "lo"))
-    return seen
+        state[" ".join(argv)] = "\n".join(sorted(_strip_volatile(run(namespace, *argv)).splitlines()))
+    state["sysctl"] = run(namespace, "sysctl", "net.ipv4.conf.all.route_localnet")
+    state["lo"] = _strip_volatile(run(namespace, "ip", "-o", "addr", "show", "lo"))
+    return state
 
 
 def legacy(namespace: Namespace, tool: str, names: str) -> str:
-    """The legacy rules; nothing is asked, and so no table made, where there is none. An empty table equals none."""
+    """Return the iptables-legacy rules, ignoring empty tables. Skips the tool if no table exists, to create none."""
     with namespace.entered(), open(f"/proc/thread-self/net/{names}") as file:
         if not file.read().strip():
             return ""
@@ -72,7 +71,7 @@ def legacy(namespace: Namespace, tool: str, names: str) -> str:
 
 
 def rules(text: str, *, without_empty: bool = False) -> str:
-    """The output of iptables-save: tables by name, without comments and counters; the order of rules is kept."""
+    """Normalise iptables-save output: sort the tables, drop comment lines and zero the counters."""
     tables: dict[str, list[str]] = {}
     name = ""
     for line in text.splitlines():
@@ -83,19 +82,19 @@ def rules(text: str, *, without_empty: bool = False) -> str:
             tables[name] = []
         else:
             tables[name].append(re.sub(r"\[\d+:\d+\]", "[0:0]", line))
-    kept = {
+    selected = {
         name: lines
         for name, lines in tables.items()
         if not without_empty or any(re.match(r"-A |:\S+ (?!ACCEPT)", line) for line in lines)
     }
-    return "\n".join("\n".join([name, *kept[name]]) for name in sorted(kept))
+    return "\n".join("\n".join([name, *selected[name]]) for name in sorted(selected))
 
 
-def _timeless(text: str) -> str:
-    """Without life times, what the kernel counts down, and that it hasn't yet heard of a cable's other end."""
+def _strip_volatile(text: str) -> str:
+    """Strip the parts of ``ip`` output that change over time: lifetimes and the linkdown flag."""
     return re.sub(r" (expires|valid_lft|preferred_lft) \S+| linkdown", "", text)
 
 
 def foreign_lines(text: str) -> list[str]:
-    """The lines of a save output that aren't meshnet's, in their order."""
+    """Return the lines of iptables-save output that aren't meshnet's."""
     return [line for line in text.splitlines() if "MESHNET_" not in line and "meshnet:" not in line]

@@ -1,4 +1,4 @@
-"""Specs of the kernel tests, from documents as a user writes them."""
+"""Build specs for kernel tests from YAML snippets."""
 
 from __future__ import annotations
 
@@ -17,6 +17,6 @@ def spec(text: str = "") -> Spec:
 
 
 def pod_spec(mode: str, families: str = "both", *, ports: str = '"*"', more: str = "", source: bool = True) -> Spec:
-    """A sidecar's usual spec: inbound by ``mode``, all of outbound, the client's address kept if ``source``."""
+    """Return a typical sidecar spec. ``source`` sets ``originalSource``, and ``more`` is extra YAML to append."""
     inbound = f"{{mode: {mode}, ports: {ports}, originalSource: {str(source).lower()}}}"
     return spec(f"families: {FAMILIES[families]}\ninbound: {inbound}\n{more}")

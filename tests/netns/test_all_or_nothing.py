@@ -75,7 +75,7 @@ def test_any_step_fails(namespace: Namespace, backend: str, work: str, others: b
             try:
                 second(session)
             except ToolError as error:
-                assert "the namespace is as it was" in error.message
+                assert "all changes were rolled back" in error.message
                 assert snapshot(namespace) == before, f"step {at} refused"
             else:
                 break
@@ -116,7 +116,7 @@ def test_a_foreign_route_is_in_the_way(namespace: Namespace, backend: str, famil
     ):
         session.apply(TPROXY)
     assert "routing.table" in error.value.hint
-    assert "the namespace is as it was" in error.value.message
+    assert "all changes were rolled back" in error.value.message
     assert snapshot(namespace) == before
 
 
@@ -131,7 +131,7 @@ def test_ipv6_switched_off(namespace: Namespace, backend: str) -> None:
         pytest.raises(MeshnetError) as error,
     ):
         session.apply(TPROXY)
-    assert "the namespace is as it was" in error.value.message
+    assert "all changes were rolled back" in error.value.message
     assert snapshot(namespace) == before
 
 
@@ -163,5 +163,5 @@ def test_a_tool_refuses_one_family(namespace: Namespace, backend: str, families:
         session.host.filters = {(backend, 4): Spoiled(), (backend, 6): Spoiled()}  # type: ignore[dict-item]
         with pytest.raises(ToolError, match="NO_SUCH_CHAIN") as error:
             session.apply(TPROXY)
-        assert not spoiled and "the namespace is as it was" in error.value.message
+        assert not spoiled and "all changes were rolled back" in error.value.message
     assert snapshot(namespace) == before

@@ -159,7 +159,7 @@ TAMPERINGS = [(backend, what) for backend in ("iptables-nft", "nftables") for wh
 @pytest.mark.parametrize("families", ["4", "6", "both"])
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_apply_reapply_replace_remove(namespace: Namespace, backend: str, mode: str, families: str) -> None:
-    foreign.settle(namespace, backend)
+    foreign.populate(namespace, backend)
     before = snapshot(namespace)
     first = pod_spec(mode, families, more=REFUSING)
     assert not apply(namespace, first, backend).changes.empty

@@ -41,7 +41,7 @@ def name_of(namespace: Namespace) -> str:
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_the_whole_way_and_back(namespace: Namespace, pod_file: str, backend: str) -> None:
     """Somebody else's rules are there first, and neither a table nor an address differs when we are gone again."""
-    foreign.settle(namespace, "iptables-nft" if backend == "iptables-nft" else "iptables-legacy")
+    foreign.populate(namespace, "iptables-nft" if backend == "iptables-nft" else "iptables-legacy")
     here = ("--netns", name_of(namespace), "--backend", backend, "-o", "json")
     before = snapshot(namespace)
 
@@ -76,7 +76,7 @@ def test_the_whole_way_and_back(namespace: Namespace, pod_file: str, backend: st
 def test_what_others_have_in_our_tables_stays(namespace: Namespace, pod_file: str, backend: str) -> None:
     """Line by line in the save output of both families, under apply, another spec's apply, and remove."""
     variant = "iptables-nft" if backend == "iptables-nft" else "iptables-legacy"
-    foreign.settle(namespace, variant)
+    foreign.populate(namespace, variant)
     here = ("--netns", name_of(namespace), "--backend", backend)
 
     def others() -> dict[str, list[str]]:

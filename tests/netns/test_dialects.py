@@ -9,7 +9,7 @@ import pytest
 from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
 from meshnet.spec.dialects import kuma, linkerd
-from tests.netns.landing import PLACES, call
+from tests.netns.landing import ADDRESSES, call
 
 if TYPE_CHECKING:
     from meshnet.model.spec import Spec
@@ -83,8 +83,8 @@ def test_flows(pod: Pod, listeners: Listeners, dialect: str, backend: str) -> No
     wrong = []
     for family in (4, 6):
         for sender, to, port, how, lands in FLOWS[dialect]:
-            given = {key: PLACES[item][family] if key == "source" else item for key, item in how.items()}
-            found, _ = call(places[sender], family, PLACES[to][family], port, **given)
+            given = {key: ADDRESSES[item][family] if key == "source" else item for key, item in how.items()}
+            found, _ = call(places[sender], family, ADDRESSES[to][family], port, **given)
             if found != lands:
                 wrong.append(f"IPv{family} {sender} > {to}:{port} {how}: {found}, not {lands}")
     assert not wrong, "\n".join(wrong)

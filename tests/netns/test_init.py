@@ -20,7 +20,7 @@ from tests.netns.snapshot import run, snapshot
 
 if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
-    from tests.netns.commands import Answer
+    from tests.netns.commands import CliResult
     from tests.netns.pods import Pod, Scratch
 
 SHELL_SCRIPT = (
@@ -37,7 +37,7 @@ def variant(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
-def init(namespace: Namespace, *words: str, code: int = 0, env: dict[str, str] | None = None) -> Answer:
+def init(namespace: Namespace, *words: str, code: int = 0, env: dict[str, str] | None = None) -> CliResult:
     answer = meshnet_init("--network-namespace", namespace.ref.text, *words, env=env)
     assert answer.code == code, answer.err
     return answer
@@ -176,7 +176,7 @@ NAMES = sorted(path.stem for path in GOLDEN.glob("*.golden")) or ["absent"]
 @pytest.mark.parametrize("name", sample(NAMES, every=4))
 def test_cleanup_takes_away_what_istio_iptables_left(namespace: Namespace, variant: str, name: str) -> None:
     """And nothing of anybody else, who has rules of a similar kind."""
-    foreign.settle(namespace, f"iptables-{variant}")
+    foreign.populate(namespace, f"iptables-{variant}")
     table = "mangle"
     for words in (
         "-p tcp -m mark --mark 0x4000 -j RETURN",

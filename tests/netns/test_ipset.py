@@ -56,7 +56,7 @@ def backend(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def listeners(pod: Pod) -> Iterator[Listeners]:
-    made = landing.usual(pod)
+    made = landing.standard_listeners(pod)
     for family in (4, 6):
         made.tcp(pod.client, "remote", family, 20004)
         made.tcp(pod.client, "remote", family, 20005)
@@ -174,7 +174,7 @@ def test_any_step_fails(namespace: Namespace, backend: str, after: bool) -> None
             try:
                 session.apply(WANTED)
             except ToolError as error:
-                assert "the namespace is as it was" in error.message
+                assert "all changes were rolled back" in error.message
                 assert snapshot(namespace) == before, f"step {at}"
             else:
                 break

@@ -86,7 +86,7 @@ def leave(namespace: Namespace, variant: str, options: dict[str, str], *, runs: 
 
 
 def others(namespace: Namespace, variant: str) -> None:
-    foreign.settle(namespace, f"iptables-{variant}")
+    foreign.populate(namespace, f"iptables-{variant}")
     foreign.restore(namespace, f"iptables-{variant}", 4, OTHERS)
     run(namespace, "ip", "rule", "add", "fwmark", "0x539/0xfff", "lookup", "77", "pref", "50")
     run(namespace, "ip", "rule", "add", "fwmark", "0x7d1", "lookup", "77", "pref", "51")
@@ -315,7 +315,7 @@ def test_tables_of_the_original_go_when_nothing_can_fail_any_more(namespace: Nam
             try:
                 session.apply(wanted)
             except ToolError as error:
-                if "but for what others had in table inet istio-proxy-" in error.message:
+                if "but other programs' rules in table inet istio-proxy-" in error.message:
                     assert after and at > 2
                     break
                 assert snapshot(namespace) == before, f"step {at}"

@@ -39,7 +39,7 @@ def backend(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def listeners(pod: Pod) -> Iterator[Listeners]:
-    made = landing.usual(pod)
+    made = landing.standard_listeners(pod)
     for family in (4, 6):
         made.udp(pod.pod, "other-dns-proxy", family, "", 15054)
     made.start()
@@ -69,7 +69,7 @@ class Asking:
     def __init__(self, pod: Pod, family: int) -> None:
         with pod.pod.entered():
             self.socket = socket.socket(INET[family], socket.SOCK_DGRAM)
-        self.socket.settimeout(landing.PATIENCE)
+        self.socket.settimeout(landing.TIMEOUT_SECONDS)
         self.socket.connect((RESOLVER[family], 53))
 
     def ask(self) -> str:
@@ -137,17 +137,17 @@ class Captured:
             made.bind(("", port))
             made.listen()
         with pod.client.entered():
-            self.client = socket.create_connection((POD[family], 80), timeout=landing.PATIENCE)
+            self.client = socket.create_connection((POD[family], 80), timeout=landing.TIMEOUT_SECONDS)
         self.proxy, _ = self.listening.accept()
         transparent(self.onward)
         self.onward.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 0x539)
         self.onward.bind((CLIENT[family], 0))
-        self.onward.settimeout(landing.PATIENCE)
+        self.onward.settimeout(landing.TIMEOUT_SECONDS)
         self.onward.connect((POD[family], 80))
         self.served, caller = self.application.accept()
         assert caller[0] == CLIENT[family]
         for made in (self.proxy, self.served):
-            made.settimeout(landing.PATIENCE)
+            made.settimeout(landing.TIMEOUT_SECONDS)
 
     def say(self) -> None:
         """To and fro, on both connections."""
@@ -175,12 +175,12 @@ def test_draining(pod: Pod, backend: str, mode: str, family: int) -> None:
     draining = subprocess.Popen((sys.executable, "-m", "meshnet", *words), cwd=ROOT, stderr=subprocess.PIPE, text=True)
     try:
         assert draining.stderr is not None
-        assert "open; nothing new is captured" in draining.stderr.readline()
+        assert "still open" in draining.stderr.readline()
         for _ in range(3):
             held.say()
             time.sleep(0.2)
         with pod.client.entered():
-            fresh = socket.create_connection((POD[family], 80), timeout=landing.PATIENCE)
+            fresh = socket.create_connection((POD[family], 80), timeout=landing.TIMEOUT_SECONDS)
         with fresh:
             direct, _ = held.application.accept()
             direct.close()
@@ -236,7 +236,7 @@ def test_a_spec_that_is_applied_while_draining_stays(pod: Pod, backend: str) -> 
     words = ("remove", "--netns", pod.name, "--drain", "--patience", "20")
     draining = subprocess.Popen((sys.executable, "-m", "meshnet", *words), cwd=ROOT, stderr=subprocess.PIPE, text=True)
     assert draining.stderr is not None
-    assert "open; nothing new is captured" in draining.stderr.readline()
+    assert "still open" in draining.stderr.readline()
     apply(pod, pod_spec("tproxy"), backend)
     held.close()
     assert draining.wait(20) == 1
@@ -261,7 +261,7 @@ def test_draining_where_two_backends_hold_rules(pod: Pod, backend: str, other: s
         assert (left.code, left.data["left_open"]) == (1, 2), left.err
         held.say()
     with pod.client.entered():
-        fresh = socket.create_connection((POD[4], 80), timeout=landing.PATIENCE)
+        fresh = socket.create_connection((POD[4], 80), timeout=landing.TIMEOUT_SECONDS)
     with fresh:
         held.application.accept()[0].close()
     held.close()
@@ -278,9 +278,9 @@ class Redirected:
             listening = socket.create_server(("", port), family=INET[family])
         with listening:
             with caller.entered():
-                self.caller = socket.create_connection((address, 80), timeout=landing.PATIENCE)
+                self.caller = socket.create_connection((address, 80), timeout=landing.TIMEOUT_SECONDS)
             self.proxy, _ = listening.accept()
-        self.proxy.settimeout(landing.PATIENCE)
+        self.proxy.settimeout(landing.TIMEOUT_SECONDS)
 
     def close(self) -> None:
         self.caller.close()
@@ -341,7 +341,7 @@ def test_a_word_about_connections_that_the_new_rules_do_not_lead_back(
     with Session(namespace_ref(pod.name), backend) as session:  # type: ignore[arg-type]
         session.changes(spec(source[then]))
         (would,) = session.notices
-    assert would.startswith("1 open connection loses the way back to the sidecar")
+    assert would.startswith("1 open connection will break because the new rules don't route replies")
     assert apply(pod, spec(source[then]), backend) == (would,)
     to_and_fro(held.client, held.proxy)
     held.onward.settimeout(0.3)

@@ -145,7 +145,7 @@ def test_a_read_only_proc_names_the_pods_setting(namespace: Namespace, tmp_path:
             check=False,
         )
     assert done.returncode == 3, done.stderr
-    assert "the namespace is as it was" in done.stderr
+    assert "all changes were rolled back" in done.stderr
     assert f"securityContext.sysctls: [{{name: {ROUTE_LOCALNET}, value: '1'}}]" in done.stderr
     assert f"--allowed-unsafe-sysctls={ROUTE_LOCALNET}" in done.stderr
     assert snapshot(namespace) == was

@@ -15,7 +15,7 @@ from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
 from meshnet.spec.load import load_text
 from tests.netns import foreign, landing
-from tests.netns.landing import PLACES, call
+from tests.netns.landing import ADDRESSES, call
 from tests.netns.pods import CLIENT, INET, POD, REMOTE, RESOLVER
 from tests.netns.snapshot import run
 
@@ -40,7 +40,7 @@ def apply(pod: Pod, text: str, backend: str) -> None:
 
 
 def address_of(word: str, family: int) -> str:
-    return PLACES[word][family] if word in PLACES else word
+    return ADDRESSES[word][family] if word in ADDRESSES else word
 
 
 def landed(flow: dict[str, Any], family: int, places: dict[str, Namespace]) -> dict[str, str]:
@@ -122,7 +122,7 @@ def test_a_port_that_has_just_been_used_is_captured_again(
             made = socket.socket(INET[family])
         with made:
             made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            made.settimeout(landing.PATIENCE)
+            made.settimeout(landing.TIMEOUT_SECONDS)
             made.bind((CLIENT[family], 41555))
             made.connect((POD[family], 80))
             answer = b"".join(iter(lambda made=made: made.recv(512), b""))
@@ -177,10 +177,10 @@ class Talk:
             self._listening = socket.create_server(("", 80), family=INET[family])
         with there.entered():
             self._near = socket.socket(INET[family])
-        self._near.settimeout(landing.PATIENCE)
+        self._near.settimeout(landing.TIMEOUT_SECONDS)
         self._near.connect((CLIENT[family] if outward else POD[family], 80))
         self._far, _ = self._listening.accept()
-        self._far.settimeout(landing.PATIENCE)
+        self._far.settimeout(landing.TIMEOUT_SECONDS)
 
     def say(self) -> None:
         for one, other in ((self._near, self._far), (self._far, self._near), (self._far, self._near)):

@@ -41,7 +41,7 @@ def remove(namespace: Namespace, backend: str = "auto") -> Receipt:
 
 
 def test_one_table_and_nothing_beside_it(namespace: Namespace) -> None:
-    foreign.settle(namespace, "nftables")
+    foreign.populate(namespace, "nftables")
     before = snapshot(namespace)
     apply(namespace, TPROXY)
     now = snapshot(namespace)
@@ -167,7 +167,7 @@ def test_no_iptables_at_all_is_no_matter(namespace: Namespace) -> None:
 
 
 def test_auto_goes_where_our_table_is(namespace: Namespace) -> None:
-    foreign.settle(namespace, "iptables-legacy")
+    foreign.populate(namespace, "iptables-legacy")
     apply(namespace, TPROXY)
     with Session(namespace_ref(namespace.ref.text)) as session:
         assert (session.backend, session.reason) == ("nftables", "table inet meshnet is ours")
@@ -190,12 +190,12 @@ def test_moving_there_and_back(namespace: Namespace, other: str, mode: str) -> N
     at_first = snapshot(namespace)
     moved = apply(namespace, wanted)
     name = "iptables-nft" if other == "iptables-nft" else "iptables-legacy"
-    assert any(f"meshnet's rules in {name} are removed" in notice for notice in moved.notices)
+    assert any(f"switching backends removes meshnet's rules from {name}" in notice for notice in moved.notices)
     now = snapshot(namespace)
     assert "MESHNET" not in "".join(text for key, text in now.items() if "tables-" in key)
     assert "table inet meshnet" in now
     back = apply(namespace, wanted, other)
-    assert any("meshnet's rules in nftables are removed" in notice for notice in back.notices)
+    assert any("switching backends removes meshnet's rules from nftables" in notice for notice in back.notices)
     assert snapshot(namespace) == at_first
     remove(namespace)
     assert snapshot(namespace) == before
@@ -246,8 +246,8 @@ def test_a_roll_back_says_which_rules_it_can_t_write_again(namespace: Namespace,
             try:
                 session.apply(pod_spec("redirect"))
             except MeshnetError as error:
-                assert "as it was" in error.message
-                if "but for what others had in table inet meshnet" in error.message:
+                assert "all changes were rolled back" in error.message
+                if "but other programs' rules in table inet meshnet" in error.message:
                     before = applied
                 failed += 1
             else:
@@ -372,4 +372,4 @@ def test_tables_that_no_tool_can_read_are_told(namespace: Namespace) -> None:
     here = ("--netns", namespace.ref.text, "--backend", "nftables")
     for command in (("apply", "-"), ("diff", "-"), ("remove",)):
         answer = meshnet(*command, *here, text=HEAD, before=("unshare", "-m", "sh", "-c", hide, "sh"))
-        assert answer.code == 0 and "rules of ours may be in force there" in answer.err, answer.err
+        assert answer.code == 0 and "old meshnet rules may still be active there" in answer.err, answer.err

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.netns.commands import meshnet_init
-from tests.netns.landing import PLACES, call
+from tests.netns.landing import ADDRESSES, call
 from tests.netns.pods import CLIENT, INET, POD, SECOND_CLIENT, SECOND_POD
 from tests.netns.snapshot import run
 
@@ -61,16 +61,16 @@ def test_the_packet_shows_the_difference(pod: Pod, listeners: Listeners, variant
         places["guest"] = pod.guest()
     for profile in PROFILES:
         init(pod, profile, variant, *shlex.split(row["flags"]))
-        for family in (4,) if found["to"] not in PLACES else (4, 6):
+        for family in (4,) if found["to"] not in ADDRESSES else (4, 6):
             landed, _ = call(
                 places[found["place"]],
                 family,
-                PLACES[found["to"]][family] if found["to"] in PLACES else found["to"],
+                ADDRESSES[found["to"]][family] if found["to"] in ADDRESSES else found["to"],
                 int(found["port"]),
                 uid=int(found["uid"] or 0),
                 gid=int(found["gid"] or 0),
                 mark=int(found["mark"] or "0", 0),
-                source=PLACES[found["source"]][family] if found["source"] else "",
+                source=ADDRESSES[found["source"]][family] if found["source"] else "",
             )
             wanted = row[profile].strip()
             agrees = landed != wanted.removeprefix("not ") if wanted.startswith("not ") else landed == wanted

@@ -16,10 +16,10 @@ import pytest
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
-from meshnet.probe.launch import ProbeClient
+from meshnet.probe.client import ProbeClient
 from meshnet.reconciler.session import Session
 from tests.netns.commands import ROOT, as_user
-from tests.netns.landing import PATIENCE, call
+from tests.netns.landing import TIMEOUT_SECONDS, call
 from tests.netns.pods import CLIENT, POD, REMOTE
 from tests.netns.snapshot import run
 from tests.netns.specs import spec
@@ -79,7 +79,7 @@ def test_errors_and_what_goes_on(pod: Pod, listeners: Listeners, backend: str, f
     ):
         with pod.pod.entered():
             launched = ProbeClient(Flow("out", family, transport, address[1], address[0], port, "eth0"), 40000)
-        assert select.select([launched.socket], [], [], PATIENCE)[0], f"{transport}: no answer"
+        assert select.select([launched.socket], [], [], TIMEOUT_SECONDS)[0], f"{transport}: no answer"
         assert launched.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == expected, transport
         launched.close()
     # The pod finds its neighbour anew, and answers a client's ping.
@@ -88,7 +88,7 @@ def test_errors_and_what_goes_on(pod: Pod, listeners: Listeners, backend: str, f
     with pod.client.entered():
         client, here = parse_address(CLIENT[family])[1], address[1]
         launched = ProbeClient(Flow("out", family, "icmp", client, here, ECHO[family], "eth0"), 40000)
-    assert select.select([launched.socket], [], [], PATIENCE)[0]
+    assert select.select([launched.socket], [], [], TIMEOUT_SECONDS)[0]
     assert launched.socket.recv(64), "a ping of the client's"
     launched.close()
 

@@ -147,12 +147,12 @@ def test_a_captured_connection_goes_on(pod: Pod, backend: str, old: Spec, new: S
     with pod.client.entered():
         client = socket.socket(INET[family])
     with listening, client:
-        client.settimeout(landing.PATIENCE)
+        client.settimeout(landing.TIMEOUT_SECONDS)
         client.bind((CLIENT[family], 0))
         client.connect((POD[family], 80))
         accepted, _ = listening.accept()
         with accepted:
-            accepted.settimeout(landing.PATIENCE)
+            accepted.settimeout(landing.TIMEOUT_SECONDS)
             for _ in range(2):
                 for one, other in ((client, accepted), (accepted, client), (client, accepted)):
                     one.sendall(b"still there?")

@@ -77,7 +77,7 @@ def test_each_kind_goes_and_comes_back(pods: Callable[[], Pod], family: int) -> 
             try:
                 session.apply(pod_spec("tproxy"))
             except Exception as error:
-                assert "the namespace is as it was" in str(error), str(error)
+                assert "all changes were rolled back" in str(error), str(error)
                 assert snapshot(pod.pod) == before, f"step {at}"
             else:
                 break

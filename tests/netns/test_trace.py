@@ -178,7 +178,7 @@ def test_the_table_for_people(pod: Pod, variant: str, capsys: pytest.CaptureFixt
     load(pod, variant)
     assert call(["trace", "--netns", pod.name, "--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443"]) == 1
     out = capsys.readouterr().out
-    assert "the kernel did what was predicted" in out and "NOTHING LISTENS on port 15001" in out
+    assert "the real path matches the prediction" in out and "NOTHING LISTENS on port 15001" in out
     assert "nat OUTPUT:1" in out and "--to-ports 15001" in out
 
 
@@ -238,9 +238,9 @@ def test_what_a_killed_trace_left_goes_with_the_next(pod: Pod, variant: str) -> 
     ("words", "said"),
     [
         (("--in", "--dst", POD[4]), "--peer names the namespace"),
-        (("--filter", "tcp dport 80"), "--filter is for --follow"),
-        (("--follow", "--filter", "tcp dport 80; drop"), "only matches select packets"),
-        (("--proto", "icmp"), "first packet of a connection"),
+        (("--filter", "tcp dport 80"), "--filter requires --follow"),
+        (("--follow", "--filter", "tcp dport 80; drop"), "invalid filter"),
+        (("--proto", "icmp"), "first packet of a TCP or UDP connection"),
     ],
 )
 def test_what_can_t_be_traced(pod: Pod, words: tuple[str, ...], said: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from meshnet.kernel.netns import Namespace
-    from tests.netns.commands import Answer
+    from tests.netns.commands import CliResult
 
 ALL = ("-b", "*", "-i", "*", "--dual-stack")
 VALIDATE = ("--run-validation", "--probe-timeout", "2s")
@@ -26,11 +26,11 @@ PROFILES = ("istio", "meshnet")
 BACKENDS: tuple[tuple[str, ...], ...] = ((), ("--native-nftables",))
 
 
-def init(namespace: Namespace, *words: str, around: tuple[str, ...] = ()) -> Answer:
+def init(namespace: Namespace, *words: str, around: tuple[str, ...] = ()) -> CliResult:
     return meshnet_init("--network-namespace", namespace.ref.text, *words, before=around)
 
 
-def inside(pod: Pod, *words: str, uid: int = 1337) -> Answer:
+def inside(pod: Pod, *words: str, uid: int = 1337) -> CliResult:
     """As a container runs it: in the pod's namespace, as a user, and with no capability at all."""
     powerless = as_user(uid, "--bounding-set=-all", "--inh-caps=-all")
     return meshnet_init(*words, before=("ip", "netns", "exec", pod.name, *powerless))
@@ -80,7 +80,7 @@ def test_without_a_capability_a_filter_isn_t_taken_for_the_rules(pod: Pod, mode:
     for tool in ("iptables-nft", "ip6tables-nft"):
         run(pod.pod, tool, "-I", "INPUT", "-p", "tcp", "-j", "DROP")
     answer = inside(pod, *words, "--skip-rule-apply", "--run-validation", "--probe-timeout", "500ms")
-    assert (answer.code, answer.err.count("no answer in time")) == (126, 2), answer.err
+    assert (answer.code, answer.err.count("connection timed out")) == (126, 2), answer.err
 
 
 @pytest.mark.parametrize("profile", PROFILES)
@@ -91,7 +91,7 @@ def test_without_rules_it_fails_and_says_what_to_do(pod: Pod, mode: str, profile
         inside(pod, *ALL, "-m", mode, "--profile", profile, *LOOK),
     ):
         assert answer.code == 126, answer.out
-        assert answer.err.count("no rule redirects it") == 2, answer.err
+        assert answer.err.count("was not redirected") == 2, answer.err
         assert answer.words[-1].startswith("meshnet-init: next: ")
     assert nothing_is_left(pod.pod)
 
@@ -102,7 +102,7 @@ def test_a_filter_in_the_way_is_waited_for_no_longer_than_asked(pod: Pod, mode: 
     for tool in ("iptables-nft", "ip6tables-nft"):
         run(pod.pod, tool, "-I", "INPUT", "-p", "tcp", "-j", "DROP")
     answer = init(pod.pod, *ALL, "-m", mode, "--skip-rule-apply", "--run-validation", "--probe-timeout", "300ms")
-    assert (answer.code, answer.err.count("no answer in time")) == (126, 2), answer.err
+    assert (answer.code, answer.err.count("connection timed out")) == (126, 2), answer.err
     assert nothing_is_left(pod.pod)
 
 
@@ -119,7 +119,7 @@ def test_the_proxy_runs_already(pod: Pod, profile: str) -> None:
     with pod.pod.entered(), socket.create_server(("", 15006)):
         pass_by = init(pod.pod, *ALL, "--profile", profile, *LOOK)
     assert pass_by.code == 126, pass_by.out
-    assert "can't listen on port 15006" in pass_by.err
+    assert "cannot listen on port 15006" in pass_by.err
     assert "Address already in use" in pass_by.err
 
 

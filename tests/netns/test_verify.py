@@ -207,7 +207,7 @@ def test_a_taken_capture_rule_shows(namespace: Namespace, backend: str, mode: st
     take_rule(namespace, backend, family, rule)
     found, _ = proof(namespace, wanted, backend)
     lost = [item for item in found.probes if not item.ok]
-    assert any(item.name == "inbound: a port in no list" and item.seen == "direct" for item in lost)
+    assert any(item.name == "inbound: unlisted port" and item.seen == "direct" for item in lost)
     assert {item.flow.family for item in lost} == {family}
     assert all(item.predicted == "inbound-proxy" for item in lost), wrong(found)
 
@@ -264,7 +264,7 @@ def test_a_neighbour_as_peer(pod: Pod, backend: str, mode: str) -> None:
 def test_a_stranger_as_peer(namespace: Namespace, scratch: Scratch) -> None:
     stranger = scratch()
     before = everything(namespace)
-    with pytest.raises(UsageError, match="shares no"):
+    with pytest.raises(UsageError, match="not directly connected"):
         proof(namespace, pod_spec("tproxy"), "iptables-nft", peer=stranger)
     assert everything(namespace) == before
 

@@ -60,7 +60,7 @@ def test_without_the_tool_and_without_a_global_address_ipv6_is_left_out(
     with Session(place(namespace)) as session:
         receipt = session.apply(AUTO)
         assert {step.family for step in receipt.changes.steps} == {4}
-        assert any("IPv6 left out" in notice for notice in receipt.notices)
+        assert any("skipped IPv6" in notice for notice in receipt.notices)
         assert session.changes(AUTO).empty
 
 
@@ -86,7 +86,7 @@ def test_without_the_tool_who_asks_for_ipv6_is_refused_and_who_asks_for_ipv4_is_
 def test_refused_rules_and_no_global_address_leave_ipv6_out(namespace: Namespace, refused_ip6tables: None) -> None:
     with Session(place(namespace)) as session:
         receipt = session.apply(AUTO)
-        assert any("IPv6 left out" in notice and "no such table" in notice for notice in receipt.notices)
+        assert any("skipped IPv6" in notice and "no such table" in notice for notice in receipt.notices)
         assert session.changes(ONLY4).empty
 
 
@@ -95,6 +95,6 @@ def test_refused_rules_in_a_pod_that_is_reached_by_ipv6_are_an_error(
 ) -> None:
     reach_by_ipv6(namespace)
     before = snapshot(namespace)
-    with Session(place(namespace)) as session, pytest.raises(ToolError, match="the namespace is as it was"):
+    with Session(place(namespace)) as session, pytest.raises(ToolError, match="all changes were rolled back"):
         session.apply(AUTO)
     assert snapshot(namespace) == before

@@ -89,8 +89,8 @@ def test_both_accounts_agree(pod: Pod) -> None:
     assert found.agree and found.result == "inbound-proxy"
     assert line.split()[:6] == ["nat", "PREROUTING:1", "0x0", "nat", "PREROUTING:1", "0x0"]
     assert str(found).splitlines()[-2:] == [
-        "the kernel did what was predicted",
-        "accepted by a process of another pod on *:15006",
+        "the real path matches the prediction",
+        "accepted by an unknown process on *:15006",
     ]
     assert 32768 <= found.flow.source_port <= 60999
 
@@ -106,7 +106,7 @@ def test_they_differ(pod: Pod, real: tuple[MatchedRule, ...]) -> None:
     pod.real = real
     found = meshnet.trace(PACKET, netns="pod")
     assert (found.agree, len(found.predicted), found.real) == (False, 1, real)
-    assert "THE KERNEL DID SOMETHING ELSE" in str(found)
+    assert "THE REAL PATH DIFFERS FROM THE PREDICTION" in str(found)
 
 
 def test_a_mark_that_isn_t_known_is_a_question(pod: Pod) -> None:
@@ -118,7 +118,7 @@ def test_a_mark_that_isn_t_known_is_a_question(pod: Pod) -> None:
 def test_no_rule_at_all(pod: Pod) -> None:
     pod.saved, pod.real = {"nft": {4: "", 6: ""}, "legacy": {4: "", 6: ""}}, ()
     found = meshnet.trace(PACKET, netns="pod")
-    assert found.agree and "no rule was met" in str(found)
+    assert found.agree and "no rule matched" in str(found)
 
 
 def test_the_peer_is_opened_and_closed_again(pod: Pod) -> None:
@@ -131,7 +131,7 @@ def test_the_peer_is_opened_and_closed_again(pod: Pod) -> None:
 def test_rules_of_both_variants_have_an_order_that_no_text_tells(pod: Pod, family: int) -> None:
     full = table("nat", "-A OUTPUT -j ACCEPT")
     pod.saved = {name: {4: "", 6: "", family: full} for name in ("nft", "legacy")}
-    with pytest.raises(UnsupportedError, match=f"IPv{family} rules are in iptables-nft and in iptables-legacy"):
+    with pytest.raises(UnsupportedError, match=f"iptables-nft and iptables-legacy have active IPv{family}"):
         meshnet.trace(PACKET, netns="pod")
     notes = meshnet.explain(netns="pod").notes
     assert notes, "the others follow one of them, and say so"
@@ -141,21 +141,23 @@ def test_a_table_of_ours_beside_the_legacy_log_has_an_order_that_nobody_tells(po
     pod.tables["meshnet"] = (NFT_TABLE_COMMENT, "table inet meshnet {\n}\n")
     meshnet.trace(PACKET, netns="pod")
     pod.saved = {"nft": {4: "", 6: ""}, "legacy": RULES}
-    with pytest.raises(UnsupportedError, match="iptables-legacy and in our table"):
+    with pytest.raises(UnsupportedError, match="both iptables-legacy and nftables"):
         meshnet.trace(PACKET, netns="pod")
 
 
 def test_somebody_else_s_table_is_named(pod: Pod) -> None:
     pod.tables["theirs"] = ("", "")
-    assert meshnet.trace(PACKET, netns="pod").notes == ("table inet theirs is somebody else's and isn't looked at",)
+    assert meshnet.trace(PACKET, netns="pod").notes == (
+        "table inet theirs belongs to another program and was not analysed",
+    )
 
 
 def test_what_can_t_be_traced(pod: Pod) -> None:
     for packet in (meshnet.Packet(proto="icmp"), meshnet.Packet(state="ESTABLISHED")):
-        with pytest.raises(meshnet.UsageError, match="first packet of a connection"):
+        with pytest.raises(meshnet.UsageError, match="first packet of a TCP or UDP connection"):
             meshnet.trace(packet, netns="pod")
     for matches in ("tcp dport 80; flush ruleset", "tcp dport { 80 }", 'iifname "a"', "a\nb"):
-        with pytest.raises(meshnet.UsageError, match="only matches"):
+        with pytest.raises(meshnet.UsageError, match="invalid filter"):
             meshnet.watch(matches, netns="pod")
     assert pod.opened == []
 
@@ -174,9 +176,9 @@ def test_a_namespace_is_explained_with_its_own_addresses(pod: Pod) -> None:
     )
     for given in ({"addresses": ("10.0.0.1",)}, {"route_localnet": True}, {"policy_route": False}):
         settings: Any = given
-        with pytest.raises(meshnet.UsageError, match="the namespace says so itself"):
+        with pytest.raises(meshnet.UsageError, match="when inspecting a live namespace"):
             meshnet.explain(netns="pod", pod=meshnet.PodSettings(**settings))
-    with pytest.raises(meshnet.UsageError, match="rules of its own"):
+    with pytest.raises(meshnet.UsageError, match="cannot use both"):
         meshnet.explain(meshnet.Spec(), netns="pod")
 
 
@@ -207,7 +209,7 @@ def test_what_is_no_file_of_text(monkeypatch: pytest.MonkeyPatch, tmp_path: Path
     (tmp_path / "pod.yaml").write_bytes(content)
     with pytest.raises(meshnet.UsageError, match=words):
         meshnet.load(tmp_path / "pod.yaml")
-    with pytest.raises(meshnet.UsageError, match="can't read"):
+    with pytest.raises(meshnet.UsageError, match="cannot read"):
         meshnet.load(tmp_path)
 
 

@@ -104,12 +104,12 @@ def test_undecided_rules_are_noted(called: Any, tmp_path: Path) -> None:
 
 
 INVALID_ARGUMENTS = [
-    (("pod.yaml", "--netns", "pod"), "a namespace has rules of its own"),
+    (("pod.yaml", "--netns", "pod"), "cannot use both"),
     (("pod.yaml", "--rules", "saved.txt"), "SPEC cannot be combined"),
-    (("absent.yaml",), "can't read absent.yaml"),
-    (("--netns", "one", "--netns", "two"), "--netns is given 2 times"),
-    (("--rules", "-", "--rules6", "-"), "standard input is one file"),
-    (("--netns", "pod", "--route-localnet"), "the namespace says so itself"),
+    (("absent.yaml",), "cannot read absent.yaml"),
+    (("--netns", "one", "--netns", "two"), "--netns can only be used once, but was given 2 times"),
+    (("--rules", "-", "--rules6", "-"), "only one of the two files can be standard input"),
+    (("--netns", "pod", "--route-localnet"), "when inspecting a live namespace"),
 ]
 
 

@@ -52,7 +52,7 @@ class FakeSession:
         pass
 
     def changes(self, spec: Any) -> ChangeSet:
-        self.notices.append("IPv6 left out")
+        self.notices.append("skipped IPv6")
         self.done.append(f"changes {spec.name}")
         return self.differs
 
@@ -93,7 +93,7 @@ def test_one_change_is_one(called: Any, session: type[FakeSession], spec_file: s
 def test_nothing_to_do(called: Any, session: type[FakeSession], spec_file: str) -> None:
     session.differs = ChangeSet()
     for words in (("apply", spec_file), ("remove",)):
-        assert called(*words)[:2] == (0, "nothing to do: already as it should be\n")
+        assert called(*words)[:2] == (0, "nothing to do: already up to date\n")
         assert data(called(*words, "-o", "json")[1])["changed"] is False
 
 
@@ -117,11 +117,11 @@ def test_a_dry_run_prints_the_difference_and_changes_nothing(
 def test_diff_is_negative_when_anything_differs(called: Any, session: type[FakeSession], spec_file: str) -> None:
     code, out, err = called("diff", spec_file)
     assert (code, out) == (1, "+ -A OUTPUT -j A\n- -A OUTPUT -j B\n")
-    assert "note: IPv6 left out" in err
+    assert "note: skipped IPv6" in err
     session.differs = ChangeSet()
     assert called("diff", spec_file)[:2] == (0, "in sync\n")
     found = data(called("diff", spec_file, "-o", "json")[1])
-    assert (found["in_sync"], found["differences"], found["notices"]) == (True, [], ["IPv6 left out"])
+    assert (found["in_sync"], found["differences"], found["notices"]) == (True, [], ["skipped IPv6"])
 
 
 @pytest.mark.parametrize("verb", ["apply", "diff"])
@@ -175,7 +175,9 @@ def drained(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
             progress(2)
             differences = (Difference(True, "a"), Difference(False, "b"))
             steps: Any = (1,)
-            return Changes(str(place), "iptables-nft", "asked for", differences, steps, ("a notice",), **more)
+            return Changes(
+                str(place), "iptables-nft", "requested explicitly", differences, steps, ("a notice",), **more
+            )
 
         monkeypatch.setattr(draining, "drain", drain)
         return asked
@@ -189,8 +191,8 @@ def test_draining(called: Any, drained: Callable[..., list[Any]]) -> None:
     assert (code, out) == (0, "removed meshnet's rules from pod: 2 changes\n")
     assert asked == [namespace_ref("pod"), "iptables-nft", 7.0]
     assert err.splitlines() == [
-        "… 2 captured connections are open; nothing new is captured",
-        "backend iptables-nft: asked for",
+        "draining: 2 intercepted connections are still open",
+        "backend iptables-nft: requested explicitly",
         "note: a notice",
     ]
 
@@ -198,9 +200,9 @@ def test_draining(called: Any, drained: Callable[..., list[Any]]) -> None:
 @pytest.mark.parametrize(
     ("more", "said", "key"),
     [
-        ({"left_open": 2}, "2 captured connections are still open", "left_open"),
-        ({"superseded": True}, "a spec was applied meanwhile", "superseded"),
-        ({"left_open": 2, "superseded": True}, "a spec was applied meanwhile", "superseded"),
+        ({"left_open": 2}, "2 intercepted connections are still open", "left_open"),
+        ({"superseded": True}, "another spec was applied during the drain", "superseded"),
+        ({"left_open": 2, "superseded": True}, "another spec was applied during the drain", "superseded"),
     ],
 )
 def test_a_draining_that_did_not_come_to_its_end(

@@ -135,7 +135,7 @@ def test_a_list_that_holds_itself(called: Any, written: Any) -> None:
         (("a.yaml", "b.yaml"), "2 specs (a.yaml b.yaml)"),
         (("a.yaml", "--pod", "b.yaml"), "both a spec (a.yaml) and --pod (b.yaml)"),
         (("a.yaml", "--profile", "istio"), "--profile without --pod"),
-        (("--pod", "/nowhere/pod.yaml"), "can't read /nowhere/pod.yaml"),
+        (("--pod", "/nowhere/pod.yaml"), "cannot read /nowhere/pod.yaml"),
         (("--pod", "b.yaml", "--dialect", "kuma"), "both --dialect kuma and --pod (b.yaml)"),
         (("--dialect", "kuma"), "no file with --dialect kuma"),
         (("--dialect", "kuma", "a", "b"), "2 files (a b) with --dialect kuma"),

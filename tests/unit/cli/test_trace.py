@@ -49,4 +49,4 @@ def test_following_shows_each_packet(called: Any, monkeypatch: pytest.MonkeyPatc
 
 def test_a_filter_is_for_following(called: Any) -> None:
     code, _, err = called("trace", "--netns", "pod", "--filter", "tcp dport 80")
-    assert code == 2 and "--filter is for --follow" in err
+    assert code == 2 and "--filter requires --follow" in err

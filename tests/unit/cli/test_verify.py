@@ -23,6 +23,6 @@ def test_a_packet_that_lands_elsewhere_is_a_negative_answer(
     monkeypatch.setattr(api, "verify", verify)
     found, out, err = called("verify", spec_file, "--netns", "pod")
     assert (found, err) == (code, "note: it differs\n")
-    assert out.splitlines()[-1] == f"{1 - code} of 1 probes landed where the spec says"
+    assert out.splitlines()[-1] == f"{1 - code} of 1 probes behaved as the spec predicts"
     answer = data(called("verify", spec_file, "--netns", "pod", "-o", "json")[1])
     assert (answer["ok"], answer["probes"][0]["flow"]) == (not code, str(inward()))

@@ -20,7 +20,7 @@ from meshnet.probe.flows import (
     sample,
 )
 from tests.strategies import specs
-from tests.unit.probe.scenes import RICH, scene, spec
+from tests.unit.probe.layouts import FULL_SPEC, make_layout, spec
 
 
 def named(found: tuple[flows.Probe, ...], family: int) -> dict[str, str]:
@@ -29,14 +29,14 @@ def named(found: tuple[flows.Probe, ...], family: int) -> dict[str, str]:
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_every_entry_of_a_rich_spec_has_a_probe(family: int) -> None:
-    found = named(generate_probes(spec(RICH), scene("net5", "tap0")), family)
+    found = named(generate_probes(spec(FULL_SPEC), make_layout("net5", "tap0")), family)
     blocks = (
         ("198.51.100.0/24", "10.96.5.0/24", "10.96.0.0/12")
         if family == 4
         else ("fd05::/64", "fd00:96::5:0/112", "fd00:96::/64")
     )
     expected = {
-        "inbound: a port in no list": "direct",
+        "inbound: unlisted port": "direct",
         "inbound: listed port 80": "inbound-proxy",
         "inbound: listed port 9000": "inbound-proxy",
         "inbound: listed port 9100": "inbound-proxy",
@@ -79,14 +79,14 @@ def test_networks_and_users_have_probes() -> None:
         'families: [ipv4, ipv6]\ninterfaces: {networks: [{interface: br+, cidrs: [172.17.0.0/16, "fd17::/64"]}]}\n'
         "outbound: {excludeUsers: [{uids: [106-108], ports: [443]}, {uids: [500]}]}\ndns: {capture: all}\n"
     )
-    found = named(generate_probes(spec(text), scene("br0")), 4)
+    found = named(generate_probes(spec(text), make_layout("br0")), 4)
     expected = {
         "guest br0: to outside": "outbound-proxy",
         "network br0: inside 172.17.0.0/16": "inbound-proxy",
         "network br0: DNS over udp inside 172.17.0.0/16": "dns-proxy",
         "network br0: DNS over tcp inside 172.17.0.0/16": "inbound-proxy",
         "outbound: excluded users 0, port 443": "direct",
-        "outbound: excluded users 0, a port in no list": "outbound-proxy",
+        "outbound: excluded users 0, unlisted port": "outbound-proxy",
         "outbound: excluded users 1, port 80": "direct",
         "DNS over udp: excluded users 0": "dns-proxy",
         "DNS over udp: excluded users 1": "direct",
@@ -100,30 +100,34 @@ def test_udp_and_pings_have_probes_where_they_are_captured_or_refused(family: in
     expected = {
         "outbound: application to outside, over UDP": "outbound-proxy",
         "outbound: excluded port 443, over UDP": "direct",
-        "outbound: a group in no list": "rejected",
-        "outbound: a group in no list, over UDP": "rejected",
+        "outbound: unlisted group": "rejected",
+        "outbound: unlisted group, over UDP": "rejected",
         "application: to loopback, over UDP": "direct",
         "sidecar uid 1337: to outside, over UDP": "direct",
         "outbound: ping to outside": "rejected",
     }
-    found = named(generate_probes(spec(text), scene()), family)
+    found = named(generate_probes(spec(text), make_layout()), family)
     assert {name: found.get(name) for name in expected} == expected
-    assert not [name for name in named(generate_probes(spec(), scene()), family) if "UDP" in name or "ping" in name]
+    assert not [
+        name for name in named(generate_probes(spec(), make_layout()), family) if "UDP" in name or "ping" in name
+    ]
 
 
 def test_where_every_user_is_excluded_the_application_is_one_too() -> None:
-    found = named(generate_probes(spec("outbound: {excludeUsers: [{uids: [0-4294967294]}]}\n"), scene()), 4)
+    found = named(generate_probes(spec("outbound: {excludeUsers: [{uids: [0-4294967294]}]}\n"), make_layout()), 4)
     assert found["outbound: application to outside"] == "direct"
 
 
 def test_a_family_that_is_not_asked_for_has_no_probe() -> None:
-    assert {item.flow.family for item in generate_probes(spec(RICH), scene("net5", "tap0", families=(6,)))} == {6}
+    assert {
+        item.flow.family for item in generate_probes(spec(FULL_SPEC), make_layout("net5", "tap0", families=(6,)))
+    } == {6}
 
 
 @given(specs())
 def test_probes_of_any_spec(wanted) -> None:
     """Each flow once, so each has a source port of its own; predicted by the spec's meaning; by a lane of the scene."""
-    ground = scene("net5", "tap0")
+    ground = make_layout("net5", "tap0")
     settled, _ = resolve(wanted, Facts(resolvers=(parse_cidr("192.0.2.53/32"), parse_cidr("2001:db8::53/128"))))
     found = generate_probes(settled, ground)
     assert len({item.flow for item in found}) == len(found) > 0

@@ -6,7 +6,7 @@ import pytest
 
 from meshnet.model.errors import BusyError
 from meshnet.probe.listen import LISTENER_BY_MSS, MSS_BY_LISTENER, ListenerConfig, Listeners, listener_configs
-from tests.unit.probe.scenes import spec
+from tests.unit.probe.layouts import spec
 
 
 def places(text: str, application: tuple[tuple[str, int], ...] = ()) -> set[tuple[str, str, int, bool]]:

@@ -3,7 +3,7 @@ from __future__ import annotations
 from meshnet.kernel.tracing import Event
 from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
-from meshnet.probe.trace import first_packet_filter, matched_rules, predicted
+from meshnet.probe.trace import first_packet_filter, matched_rules, predicted_rules
 from meshnet.rules.iptables import parse_iptables
 from tests.unit.simulate.pods import inward, table, walk
 
@@ -31,7 +31,7 @@ def test_nft_has_the_mark_from_after_the_rule_and_policies_without_a_number() ->
 
 
 def test_a_prediction_has_the_same_form() -> None:
-    assert [met.position for met in predicted(walk(RULES, inward()))] == [
+    assert [met.position for met in predicted_rules(walk(RULES, inward()))] == [
         ("mangle", "PREROUTING", 1),
         ("mangle", "PREROUTING", 2),
     ]

@@ -18,30 +18,30 @@ from meshnet.probe.verify import (
     probe_result,
     source_ports,
 )
-from tests.unit.probe.scenes import scene, spec
+from tests.unit.probe.layouts import make_layout, spec
 
 if TYPE_CHECKING:
     import pytest
 
 
 def test_one_wrong_probe_is_enough() -> None:
-    found = generate_probes(spec(), scene())
+    found = generate_probes(spec(), make_layout())
     right = tuple(probe_result(item, item.predicted.disposition) for item in found)
     assert Verification(right, ()).ok
     assert not Verification((*right[1:], probe_result(found[0], "dropped")), ()).ok
 
 
 def test_the_table_says_what_is_wrong_and_what_was_not_probed() -> None:
-    found = generate_probes(spec(), scene(families=(4,)))
+    found = generate_probes(spec(), make_layout(families=(4,)))
     seen = (probe_result(found[0], "dropped"), *(probe_result(item, item.predicted.disposition) for item in found[1:]))
     untouched = (UntouchedRule(6, "nat", "nat.x", "-A MESHNET_OUT -j RETURN"),)
     lines = str(Verification(seen, (SkippedInterface("eth5", "leads elsewhere"),), "nftables", untouched)).splitlines()
     assert lines[0].split() == ["flow", "predicted", "seen", "ok"]
     assert lines[1].endswith("NO") and all(line.endswith("yes") for line in lines[2 : len(seen) + 1])
-    assert any(line.startswith("wrong: in by mnprobe0") for line in lines)
+    assert any(line.startswith("failed: in by mnprobe0") for line in lines)
     assert "not probed: interface eth5: leads elsewhere" in lines
-    assert "untouched: IPv6 nat -A MESHNET_OUT -j RETURN" in lines
-    assert lines[-1] == f"{len(seen) - 1} of {len(seen)} probes landed where the spec says"
+    assert "rule not exercised: IPv6 nat -A MESHNET_OUT -j RETURN" in lines
+    assert lines[-1] == f"{len(seen) - 1} of {len(seen)} probes behaved as the spec predicts"
 
 
 def test_every_probe_has_a_source_port_of_its_own() -> None:
@@ -60,7 +60,7 @@ def test_a_run_that_follows_another_has_other_ports() -> None:
 
 
 def test_the_application_listens_wherever_it_is_called() -> None:
-    found = generate_probes(spec(), scene())
+    found = generate_probes(spec(), make_layout())
     posts = _application_ports(found)
     assert len(posts) == len(set(posts)) and ("tcp", 80) in posts and ("tcp", 15008) in posts
 
@@ -71,7 +71,11 @@ class Machine:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, each: float, landing: set[int]) -> None:
         self.each, self.landing, self.clock, self.looks = each, landing, 0.0, 0
         self.run: Any = object.__new__(ProbeRun)
-        self.run._probes, self.run._outcomes, self.run._veth_by_socket = generate_probes(spec(), scene())[:3], {}, {}
+        self.run._probes, self.run._outcomes, self.run._veth_by_socket = (
+            generate_probes(spec(), make_layout())[:3],
+            {},
+            {},
+        )
         self.run._spec, self.run._selector, self.run._frames = spec(), self, {}
         monkeypatch.setattr(module.time, "monotonic", lambda: self.clock)
 

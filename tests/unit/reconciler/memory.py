@@ -1,4 +1,4 @@
-"""A namespace in memory: rules in fake packet filters, routing as a list of what was added."""
+"""An in-memory namespace, with fake iptables backends and a list of routing entries."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class MemoryHost(Host):
-    """``fail_at``: the numbers of steps, from 1, that are refused before they do anything."""
+    """A Host that needs no kernel. Steps whose 1-based number is in ``fail_at`` raise ``error`` instead of running."""
 
     def __init__(self, *backends: str) -> None:
         self.fakes = {
@@ -57,12 +57,12 @@ class MemoryHost(Host):
         return super().begin(step)
 
     def _route(self, step: Step) -> None:
-        for item in step.routing:
-            there = item.entry in self.routing[step.one_family]
-            if there == (item.verb == "add"):
-                raise ToolError(f"{item}: {'there already' if there else 'not there'}")
-            change = self.routing[step.one_family]
-            (change.append if item.verb == "add" else change.remove)(item.entry)
+        for change in step.routing:
+            exists = change.entry in self.routing[step.one_family]
+            if exists == (change.verb == "add"):
+                raise ToolError(f"{change}: {'already exists' if exists else 'not found'}")
+            entries = self.routing[step.one_family]
+            (entries.append if change.verb == "add" else entries.remove)(change.entry)
 
     def read_routing(self, family: Family) -> RoutingState:
         entries = self.routing[family]
@@ -73,7 +73,7 @@ class MemoryHost(Host):
         )
 
     def state(self) -> tuple[dict[tuple[str, Family, str], str], dict[Family, set[RoutingEntry]]]:
-        """Tables with all their text, and routing; in no order of coming."""
+        """Return the tables and the routing in a form that doesn't depend on the order they were added in."""
         texts = {
             (name, *key): table.text(counters=False)
             for name, fake in self.fakes.items()

@@ -107,14 +107,14 @@ def test_whichever_step_fails_the_namespace_is_as_it_was(before, error):
 def test_the_error_says_that_it_was_taken_back():
     host = MemoryHost()
     host.fail_at = {2}
-    with pytest.raises(ToolError, match="the namespace is as it was"):
+    with pytest.raises(ToolError, match="all changes were rolled back"):
         apply(host, TPROXY)
 
 
 def test_a_roll_back_that_fails_says_both():
     host = MemoryHost()
     host.fail_at, host.error = {3, 5}, ToolError("first of all", detail="the kernel's words")
-    with pytest.raises(ToolError, match="could not be taken back") as caught:
+    with pytest.raises(ToolError, match="could not be rolled back") as caught:
         apply(host, TPROXY)
     assert "first of all" in caught.value.detail
     assert "meshnet diff" in caught.value.hint
@@ -137,7 +137,7 @@ def test_one_family_refused_while_the_other_goes_in(before, failing):
         done.append(family)
 
     fake.restore = restore
-    with pytest.raises(ToolError, match=f"IPv{failing} refused; the namespace is as it was"):
+    with pytest.raises(ToolError, match=f"IPv{failing} refused; all changes were rolled back"):
         apply(host, TPROXY)
     assert asked[:2] == [4, 6] and done[0] == 10 - failing
     assert host.state() == there
@@ -153,14 +153,14 @@ def test_a_notice_about_connections_that_lose_their_way_back():
     assert apply(host, REDIRECT).notices == ()
     without = render(program("inbound: {mode: redirect, originalSource: false}\n"), "iptables-nft")
     (notice,) = pending_changes(host, without).notices
-    assert notice.startswith("1 open connection loses the way back to the sidecar")
+    assert notice.startswith("1 open connection will break because the new rules don't route replies")
     assert pending_changes(host, REDIRECT).notices == pending_changes(host, Plan()).notices == ()
 
 
 def test_a_notice_about_another_backend():
     host = MemoryHost(*BACKENDS)
     apply(host, LEGACY)
-    assert apply(host, TPROXY).notices == ("meshnet's rules in iptables-legacy are removed",)
+    assert apply(host, TPROXY).notices == ("switching backends removes meshnet's rules from iptables-legacy",)
     assert host.observe().own.backends == ("iptables-nft",)
 
 

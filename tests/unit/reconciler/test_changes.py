@@ -16,7 +16,7 @@ STEPS = (
 
 
 class Session:
-    place, backend, reason, notices = "pod", "iptables-nft", "asked for", ["a note"]
+    location, backend, reason, notices = "pod", "iptables-nft", "requested explicitly", ["a note"]
 
 
 def test_steps_are_shown_as_what_would_be_run() -> None:

@@ -35,7 +35,7 @@ class Pod:
         self.then: Plan | None = None
         self.clock = 0.0
         self.pauses = 0
-        self.backend, self.reason = "iptables-nft", "asked for"
+        self.backend, self.reason = "iptables-nft", "requested explicitly"
         self.location, self.notices = CURRENT_NAMESPACE, []
 
     def __call__(self, *_: object) -> Pod:

@@ -151,4 +151,4 @@ def test_each_step_goes_to_its_tool(monkeypatch: pytest.MonkeyPatch) -> None:
         ]
     )
     assert done == [(change,), "table", "create", ("kept",), ("old",)]
-    assert host.notices == ["the set kept stays: a rule that isn't meshnet's looks into it"]
+    assert host.notices == ["cannot delete ipset kept: another program's rule still uses it"]

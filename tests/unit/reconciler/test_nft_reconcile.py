@@ -136,6 +136,6 @@ def test_what_can_t_be_written_again_goes_last():
 
 
 def test_somebody_else_s_table():
-    with pytest.raises(ToolError, match="isn't meshnet's"):
+    with pytest.raises(ToolError, match="not created by meshnet"):
         changes([TABLE], foreign_nft_tables=["meshnet"])
     assert changes([], foreign_nft_tables=["meshnet"]).empty

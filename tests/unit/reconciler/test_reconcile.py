@@ -223,7 +223,7 @@ def test_a_changed_set_gets_its_members_back_one_by_one():
 def test_a_set_of_another_type_is_made_anew(there):
     ((tool, text),), differences = sets((ONE,), (replace(ONE, **there),))
     assert tool == "ipset" and text.startswith("destroy MESHNET_A\ncreate -exist MESHNET_A hash:net family inet ")
-    assert differences == ("+ ipset MESHNET_A hash:net, in place of another type",)
+    assert differences == ("+ ipset MESHNET_A hash:net, replacing a set of another type",)
 
 
 def test_localhost_is_protected_while_the_kernel_routes_it():

@@ -27,7 +27,7 @@ def test_a_table_of_ours_comes_back():
 def test_what_others_put_there_is_lost_unless_it_is_still_there():
     before = Plan(nft=(STRANGE,))
     assert rollback_plan(before, before) == (before, [])
-    assert rollback_plan(before, Plan()) == (Plan(nft=(OURS,)), ["what others had in table inet meshnet"])
+    assert rollback_plan(before, Plan()) == (Plan(nft=(OURS,)), ["other programs' rules in table inet meshnet"])
 
 
 def test_a_table_of_istio_s_is_never_written():

@@ -29,7 +29,7 @@ from meshnet.simulate.walk import Pod
 from meshnet.spec.load import load_text
 from tests.netns import pods
 from tests.strategies import specs
-from tests.unit.probe.scenes import RICH, scene, spec
+from tests.unit.probe.layouts import FULL_SPEC, make_layout, spec
 
 if TYPE_CHECKING:
     from meshnet.model.spec import Spec
@@ -83,7 +83,7 @@ def disagreements(wanted: Spec) -> list[str]:
     facts = Facts(resolvers=RESOLVERS)
     settled, families = resolve(wanted, facts)
     names = [*settled.interfaces.exclude, *settled.interfaces.guest]
-    where = scene(
+    where = make_layout(
         *(name.rstrip("+") + "0" if name.endswith("+") else name for name in names if name != "lo"), families=families
     )
     links = [
@@ -104,7 +104,7 @@ def disagreements(wanted: Spec) -> list[str]:
     return wrong
 
 
-@pytest.mark.parametrize("text", ["", RICH, "inbound: {mode: redirect}\n", "inbound: {mode: none}\n"])
+@pytest.mark.parametrize("text", ["", FULL_SPEC, "inbound: {mode: redirect}\n", "inbound: {mode: none}\n"])
 def test_walks_and_meaning_agree(text: str) -> None:
     assert disagreements(spec(text)) == []
 
@@ -118,11 +118,11 @@ def test_a_wrong_rule_is_noticed() -> None:
     """The test itself can fail: rules of another spec don't do what this one says."""
     wanted, other = spec("inbound: {mode: redirect}\n"), spec("inbound: {mode: none}\n")
     settled, _ = resolve(wanted, Facts())
-    link = Link("mnprobe0", tuple(Address(f, scene().main.pod[f], 24 if f == 4 else 64) for f in (4, 6)))
+    link = Link("mnprobe0", tuple(Address(f, make_layout().main.pod[f], 24 if f == 4 else 64) for f in (4, 6)))
     pod = pod_of(compile_spec(other, Facts()), settled, [link])
     found = [
         (pod.walk(replace(p.flow, transparent=True)).disposition, p.predicted.disposition)
-        for p in generate_probes(settled, scene())
+        for p in generate_probes(settled, make_layout())
     ]
     assert any(one != two for one, two in found)
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.plan import EarlierRule, EntryText
-from meshnet.reconciler.own_rules import find_managed_rules
+from meshnet.reconciler.managed_rules import find_managed_rules
 from meshnet.rules.saved import parse
 from tests.sections import with_counters
 

@@ -1,17 +1,17 @@
-"""A scene without a kernel: a pod's ordinary cable, an excluded interface's and a guest's."""
+"""Network layouts and specs for testing probes without a kernel."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import parse_address
-from meshnet.probe.scene import NetworkLayout, PodLink
+from meshnet.probe.layout import NetworkLayout, PodLink
 from meshnet.spec.load import load_text
 
 if TYPE_CHECKING:
     from meshnet.model.spec import Spec
 
-RICH = """\
+FULL_SPEC = """\
 families: [ipv4, ipv6]
 sidecar: {uids: [1337, 1338], gids: [1339], mark: 0x53b}
 inbound: {mode: tproxy, ports: [80, "9000-9100"], excludePorts: [9050], excludeSources: [198.51.100.0/24, "fd05::/64"]}
@@ -35,14 +35,19 @@ def number(text: str) -> int:
     return parse_address(text)[1]
 
 
-def lane(interface: str, place: int) -> PodLink:
-    def both(last: int) -> dict[int, int]:
-        return {4: number(f"198.18.{place}.{last}"), 6: number(f"fd6d:{place}::{last}")}
+def pod_link(interface: str, index: int) -> PodLink:
+    def addresses(last: int) -> dict[int, int]:
+        return {4: number(f"198.18.{index}.{last}"), 6: number(f"fd6d:{index}::{last}")}
 
     return PodLink(
-        interface, both(1), both(2), {4: number(f"203.0.113.{16 + place}"), 6: number(f"2001:db8::{16 + place}")}
+        interface,
+        addresses(1),
+        addresses(2),
+        {4: number(f"203.0.113.{16 + index}"), 6: number(f"2001:db8::{16 + index}")},
     )
 
 
-def scene(*others: str, families: tuple[int, ...] = (4, 6)) -> NetworkLayout:
-    return NetworkLayout(families, tuple(lane(name, place) for place, name in enumerate(("mnprobe0", *others))))
+def make_layout(*extra_interfaces: str, families: tuple[int, ...] = (4, 6)) -> NetworkLayout:
+    return NetworkLayout(
+        families, tuple(pod_link(name, index) for index, name in enumerate(("mnprobe0", *extra_interfaces)))
+    )

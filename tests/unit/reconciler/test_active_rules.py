@@ -10,7 +10,7 @@ from meshnet.kernel import detect
 from meshnet.kernel.detect import FamilyState, VariantState
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.names import NFT_TABLE_COMMENT
-from meshnet.reconciler.in_force import ActiveRules, read_active_rules
+from meshnet.reconciler.active_rules import ActiveRules, read_active_rules
 from tests.unit.cli.places import FakePlace
 from tests.unit.kernel.held import hold
 from tests.unit.simulate.pods import table
@@ -91,7 +91,7 @@ def test_at_one_place_with_iptables_our_table_is_followed_alone(pod: Pod) -> Non
     found = pod.read()
     assert names(found, 4) == ["inet meshnet"]
     (told,) = found.order_warnings
-    assert told.startswith("IPv4: ") and told.endswith("followed is inet meshnet")
+    assert told.startswith("IPv4: ") and told.endswith("only inet meshnet was analysed")
 
 
 def test_of_two_variants_the_one_with_rules_of_ours(pod: Pod) -> None:
@@ -103,7 +103,7 @@ def test_of_two_variants_the_one_with_rules_of_ours(pod: Pod) -> None:
     assert names(found, 6) == ["raw"]
     assert found.has_legacy_rules
     (told,) = found.order_warnings
-    assert "followed are those of iptables-legacy" in told
+    assert "only those of iptables-legacy were analysed" in told
 
 
 def test_what_couldn_t_be_read_and_others_tables_are_named(pod: Pod) -> None:
@@ -115,11 +115,11 @@ def test_what_couldn_t_be_read_and_others_tables_are_named(pod: Pod) -> None:
     pod.variants[6] = (VariantState("legacy", False, problem="not installed"),)
     pod.tables["theirs"] = ("", "")
     assert pod.read().notes == (
-        "IPv4 with legacy: tables exist, but iptables-legacy-save is missing",
-        "table inet theirs is somebody else's and isn't looked at",
+        "cannot read the IPv4 rules of iptables-legacy: tables exist, but iptables-legacy-save is missing",
+        "table inet theirs belongs to another program and was not analysed",
     )
 
 
 def test_a_table_of_ours_that_nft_can_t_print(pod: Pod) -> None:
     pod.tables["meshnet"] = (NFT_TABLE_COMMENT, "")
-    assert pod.read().notes == ("table inet meshnet: nft can't print it",)
+    assert pod.read().notes == ("table inet meshnet: nft cannot list this table",)

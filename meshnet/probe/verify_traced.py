@@ -11,9 +11,9 @@ import time
 
 from meshnet.kernel.tracing import Tracer
 from meshnet.probe import craft
+from meshnet.probe.client import ProbeClient
 from meshnet.probe.flows import generate_probes
-from meshnet.probe.ground import ProbeTestbed
-from meshnet.probe.launch import ProbeClient
+from meshnet.probe.testbed import ProbeTestbed
 from meshnet.probe.trace import IDLE_TIMEOUT_SECONDS, find_target, matched_rules, redirect_port
 from meshnet.probe.verify import SkippedInterface, Verification, probe_result, required_routes, source_ports
 from meshnet.rules.extensions.reject import Reject

@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
-from meshnet.probe.launch import ProbeClient
+from meshnet.probe.client import ProbeClient
 
 HERE = parse_address("127.0.0.1")[1]
 

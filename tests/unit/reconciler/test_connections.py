@@ -4,7 +4,7 @@ import pytest
 
 from meshnet.kernel.conntrack import TCP, UDP, Entry
 from meshnet.model.plan import ChainText, EntryText, Plan, TableText
-from meshnet.reconciler.captures import (
+from meshnet.reconciler.connections import (
     _drained_rule,
     connection_matcher,
     count_broken_connections,

@@ -11,7 +11,7 @@ from meshnet.model.cidr import ADDRESS_BITS, format_address, parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.value import value
 from meshnet.probe.flows import matches_interface
-from meshnet.probe.scene import NetworkLayout, PodLink
+from meshnet.probe.layout import NetworkLayout, PodLink
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -3,8 +3,8 @@ from __future__ import annotations
 from typing import Any
 
 from meshnet.kernel import links
-from meshnet.probe.ground import INTERFACE_NAMES, ProbeTestbed
-from tests.unit.probe.scenes import spec
+from meshnet.probe.testbed import INTERFACE_NAMES, ProbeTestbed
+from tests.unit.probe.layouts import spec
 
 
 def test_the_cable_s_name_is_free_and_in_no_list(monkeypatch: Any) -> None:
