@@ -1,1 +1,1 @@
-"""The nouns: values that are frozen and check themselves. No I/O."""
+"""Immutable, self-validating value types shared by all packages. No I/O."""

@@ -1,8 +1,8 @@
-"""Addresses and CIDR blocks of both families, read strictly and without a resolver.
+"""Strict parsing and formatting of IPv4 and IPv6 addresses and CIDRs. Host names are never resolved.
 
-An own reader and not ``ipaddress``: that module costs half a bare start of the interpreter, and 10,000 blocks are
-read in a fraction of its time. The rules are those of RFC 4291 section 2.2 and RFC 5952 for IPv6; for IPv4 four
-decimal numbers without leading zeros, because iptables takes ``010`` for eight and ``10.0.0`` for ``10.0.0.0``.
+This module avoids ``ipaddress``, which adds 50% to interpreter start-up and is much slower on a list of 10,000 CIDRs.
+IPv6 follows RFC 4291 section 2.2 and RFC 5952. An IPv4 address must be four decimal numbers without leading zeros,
+because iptables parses ``010`` as eight and ``10.0.0`` as ``10.0.0.0``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ EXAMPLE = "such as 10.0.0.0/8 or 2001:db8::/32"
 
 @value
 class Cidr:
-    """The block ``network``/``prefix`` of one family; ``network`` is the address as a number, host bits zero."""
+    """An IPv4 or IPv6 network. ``network`` is its first address as an integer, and ``prefix`` its prefix length."""
 
     family: Family
     network: int
@@ -34,25 +34,29 @@ class Cidr:
         if not 0 <= self.prefix <= bits:
             raise InvalidValue(f"a prefix of {self.prefix} bits", f"0 to {bits}")
         if self.network & ((1 << (bits - self.prefix)) - 1):
-            right = enclosing_cidr(self.family, self.network, self.prefix)
+            corrected = enclosing_cidr(self.family, self.network, self.prefix)
             raise InvalidValue(
                 f"host bits are set ({format_address(self.family, self.network)}/{self.prefix})",
-                f"the network, {right}",
+                f"the network, {corrected}",
             )
 
     @property
     def single(self) -> bool:
+        """Whether the CIDR is a single address (/32 or /128)."""
         return self.prefix == ADDRESS_BITS[self.family]
 
     @property
     def last(self) -> int:
+        """The last address, as an integer."""
         return self.network | ((1 << (ADDRESS_BITS[self.family] - self.prefix)) - 1)
 
     @property
     def covers_all(self) -> bool:
+        """Whether the CIDR is 0.0.0.0/0 or ::/0."""
         return self.prefix == 0
 
     def covers(self, other: Cidr) -> bool:
+        """Return whether ``other`` lies entirely within this CIDR."""
         return (
             self.family == other.family and self.prefix <= other.prefix and self.network <= other.network <= self.last
         )
@@ -74,108 +78,115 @@ LOCALHOST: dict[Family, Cidr] = {4: Cidr(4, 127 << 24 | 1, 32), 6: Cidr(6, 1, 12
 
 
 def enclosing_cidr(family: Family, address: int, prefix: int) -> Cidr:
-    """The block of ``prefix`` bits that holds an address."""
+    """Return the CIDR with the given prefix length that contains ``address``."""
     shift = ADDRESS_BITS[family] - prefix
     return Cidr(family, address >> shift << shift, prefix)
 
 
-def parse_address(word: object) -> tuple[Family, int]:
-    """One address of either family, as (family, number)."""
-    if not isinstance(word, str):
-        raise InvalidValue(f"not an address ({word})", "text, such as 10.0.0.1 or 2001:db8::1")
-    family: Family = 6 if ":" in word else 4
-    found = _read6(word) if family == 6 else _read4(word)
-    if found is None:
+def parse_address(text: object) -> tuple[Family, int]:
+    """Parse an IPv4 or IPv6 address into (family, integer). Raises InvalidValue if it is malformed."""
+    if not isinstance(text, str):
+        raise InvalidValue(f"not an address ({text})", "text, such as 10.0.0.1 or 2001:db8::1")
+    family: Family = 6 if ":" in text else 4
+    address = _parse_ipv6(text) if family == 6 else _parse_ipv4(text)
+    if address is None:
         raise InvalidValue(
-            f"not an IPv{family} address ({word})",
+            f"not an IPv{family} address ({text})",
             "16-bit hexadecimal groups, such as 2001:db8::1"
             if family == 6
             else "four decimal numbers from 0 to 255 without leading zeros, such as 10.0.0.1",
         )
-    return family, found
+    return family, address
 
 
-def parse_cidr(word: object) -> Cidr:
-    """A block ``address/prefix``, or a lone address as the block of itself."""
-    if not isinstance(word, str):
-        raise InvalidValue(f"not a CIDR ({word})", EXAMPLE)
-    text, slash, length = word.partition("/")
-    family, address = parse_address(text)
-    prefix = parse_decimal(length) if slash else ADDRESS_BITS[family]
+def parse_cidr(text: object) -> Cidr:
+    """Parse ``address/prefix``, or a bare address as a /32 or /128.
+
+    Raises InvalidValue if the text is malformed or has host bits set.
+    """
+    if not isinstance(text, str):
+        raise InvalidValue(f"not a CIDR ({text})", EXAMPLE)
+    address_text, slash, prefix_text = text.partition("/")
+    family, address = parse_address(address_text)
+    prefix = parse_decimal(prefix_text) if slash else ADDRESS_BITS[family]
     if prefix is None or prefix > ADDRESS_BITS[family]:
-        raise InvalidValue(f"not a prefix length ({word})", f"0 to {ADDRESS_BITS[family]}, {EXAMPLE}")
+        raise InvalidValue(f"not a prefix length ({text})", f"0 to {ADDRESS_BITS[family]}, {EXAMPLE}")
     return Cidr(family, address, prefix)
 
 
 def format_address(family: Family, address: int) -> str:
-    """The canonical text of an address (RFC 5952 section 4 for IPv6)."""
+    """Format an address in canonical notation (RFC 5952 section 4 for IPv6)."""
     if family == 4:
         return ".".join(str(address >> shift & 255) for shift in (24, 16, 8, 0))
     groups = [address >> shift & 0xFFFF for shift in range(112, -1, -16)]
-    start, length = _longest_zeros(groups)
-    words = [f"{group:x}" for group in groups]
+    start, length = _longest_zero_run(groups)
+    hex_groups = [f"{group:x}" for group in groups]
     if length < 2:
-        return ":".join(words)
-    return ":".join(words[:start]) + "::" + ":".join(words[start + length :])
+        return ":".join(hex_groups)
+    return ":".join(hex_groups[:start]) + "::" + ":".join(hex_groups[start + length :])
 
 
-def _read4(text: str) -> int | None:
+def _parse_ipv4(text: str) -> int | None:
+    """Return an IPv4 address as an integer, or None if it is malformed."""
     parts = text.split(".")
     if len(parts) != 4:
         return None
-    found = 0
+    address = 0
     for part in parts:
-        read = parse_decimal(part)
-        if read is None or read > 255:
+        octet = parse_decimal(part)
+        if octet is None or octet > 255:
             return None
-        found = found << 8 | read
-    return found
+        address = address << 8 | octet
+    return address
 
 
-def _read6(text: str) -> int | None:
-    head, gap, tail = text.partition("::")
-    if gap and "::" in tail:
+def _parse_ipv6(text: str) -> int | None:
+    """Return an IPv6 address as an integer, or None if it is malformed."""
+    head, double_colon, tail = text.partition("::")
+    if double_colon and "::" in tail:
         return None
-    left = _groups(head, last=not gap)
-    right = _groups(tail, last=True) if gap else []
+    left = _parse_groups(head, allow_ipv4_suffix=not double_colon)
+    right = _parse_groups(tail, allow_ipv4_suffix=True) if double_colon else []
     if left is None or right is None:
         return None
     missing = 8 - len(left) - len(right)
-    if (missing < 1) if gap else missing:
+    has_valid_length = missing >= 1 if double_colon else missing == 0  # "::" replaces at least one group
+    if not has_valid_length:
         return None
-    found = 0
+    address = 0
     for group in [*left, *([0] * missing), *right]:
-        found = found << 16 | group
-    return found
+        address = address << 16 | group
+    return address
 
 
-def _groups(text: str, *, last: bool) -> list[int] | None:
-    """The 16-bit groups of one side of ``::``; the last word of all may be a dotted IPv4 address."""
+def _parse_groups(text: str, *, allow_ipv4_suffix: bool) -> list[int] | None:
+    """Parse one side of ``::`` into 16-bit groups, or return None if it is malformed."""
     if not text:
         return []
     groups: list[int] = []
-    words = text.split(":")
-    for place, word in enumerate(words):
-        if "." in word:
-            dotted = _read4(word) if last and place == len(words) - 1 else None
-            if dotted is None:
+    parts = text.split(":")
+    for index, part in enumerate(parts):
+        if "." in part:
+            ipv4 = _parse_ipv4(part) if allow_ipv4_suffix and index == len(parts) - 1 else None
+            if ipv4 is None:
                 return None
-            groups += [dotted >> 16, dotted & 0xFFFF]
-        elif 1 <= len(word) <= 4 and all(letter in "0123456789abcdefABCDEF" for letter in word):
-            groups.append(int(word, 16))
+            groups += [ipv4 >> 16, ipv4 & 0xFFFF]
+        elif 1 <= len(part) <= 4 and all(char in "0123456789abcdefABCDEF" for char in part):
+            groups.append(int(part, 16))
         else:
             return None
     return groups
 
 
-def _longest_zeros(groups: list[int]) -> tuple[int, int]:
-    best = (0, 0)
+def _longest_zero_run(groups: list[int]) -> tuple[int, int]:
+    """Return (start index, length) of the longest run of zero groups. The first run wins a tie."""
+    best_start, best_length = 0, 0
     start = None
-    for place, group in enumerate([*groups, 1]):
+    for index, group in enumerate([*groups, 1]):  # the extra non-zero group terminates a trailing run
         if group == 0:
-            start = place if start is None else start
+            start = index if start is None else start
         elif start is not None:
-            if place - start > best[1]:
-                best = (start, place - start)
+            if index - start > best_length:
+                best_start, best_length = start, index - start
             start = None
-    return best
+    return best_start, best_length

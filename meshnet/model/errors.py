@@ -1,4 +1,4 @@
-"""All exceptions of meshnet, and the exit codes of its commands.
+"""meshnet's exceptions and exit codes.
 
 MeshnetError
   UsageError
@@ -14,16 +14,16 @@ MeshnetError
   PermissionMissing
   UnsupportedError
   CniError
-    OwnNamespace
+    HostNamespaceError
   NotReady
   ApiError
-Ended (ends a simulated conversation)
-NotAllowed (refuses a client of the embedded proxy)
-IncompleteHello (of the first message of a TLS client, some bytes are missing)
-AmbiguousHello (servers could read that message in different ways)
+ConversationEnded (stops a simulated conversation)
+NotAllowed (the embedded proxy denies a connection)
+IncompleteHello (a TLS ClientHello is truncated)
+AmbiguousHello (servers could parse a ClientHello in different ways)
 ConnectRefused (a ConnectionRefusedError)
-EndedEarly (a sandbox that a signal has ended)
-Expired (a BaseException)
+SandboxInterrupted (a signal arrived during sandbox setup)
+DeadlineExceeded (a BaseException)
 """
 
 from __future__ import annotations
@@ -34,16 +34,23 @@ if TYPE_CHECKING:
 
     from meshnet.model.flow import Disposition
 
-EXIT_OK, EXIT_NEGATIVE, EXIT_USAGE, EXIT_FAILED, EXIT_UNAVAILABLE = 0, 1, 2, 3, 4
+EXIT_OK = 0
+EXIT_NEGATIVE = 1  # the command ran, and its result is negative: rules differ, a check failed
+EXIT_USAGE = 2  # invalid arguments or input
+EXIT_FAILED = 3  # the operation failed
+EXIT_UNAVAILABLE = 4  # this host lacks a program, permission or kernel feature
 
 MAX_PROBLEMS = 100
-"""A document from outside may have any number of them."""
+"""Limit on the problems in one error. Untrusted input can contain any number of them."""
 
 
 class MeshnetError(Exception):
-    """``hint`` is what to do next, a step a line; ``detail`` is what a tool printed; ``outcome`` ends the message.
+    """Base class for errors that are reported to the user.
 
-    The message may be a list of ``problems``, of which the first ``MAX_PROBLEMS`` are kept.
+    ``problems``: one or more messages, truncated to ``MAX_PROBLEMS``.
+    ``hint``: what to do next, one step per line.
+    ``detail``: the output of the external tool that failed.
+    ``outcome``: text that a handler appends to the message, such as the result of a rollback.
     """
 
     exit_code = EXIT_FAILED
@@ -51,78 +58,80 @@ class MeshnetError(Exception):
     def __init__(self, message: str | Sequence[str], hint: str = "", *, detail: str = "") -> None:
         super().__init__(message)
         problems = (message,) if isinstance(message, str) else tuple(message)
-        more = len(problems) - MAX_PROBLEMS
-        rest = (f"{more} more problem{'s' if more > 1 else ''} not shown",) if more > 0 else ()
-        self.problems = (*problems[:MAX_PROBLEMS], *rest)
+        omitted_count = len(problems) - MAX_PROBLEMS
+        truncation_note = (
+            (f"{omitted_count} more problem{'s' if omitted_count > 1 else ''} not shown",) if omitted_count > 0 else ()
+        )
+        self.problems = (*problems[:MAX_PROBLEMS], *truncation_note)
         self.hint, self.detail, self.outcome = hint, detail, ""
 
     @property
     def message(self) -> str:
-        """The error in one line."""
-        more = len(self.problems) - 1
-        return f"{self.problems[0]}{f' (and {more} more)' if more else ''}{self.outcome}"
+        """A one-line summary with the first problem and the number of remaining ones."""
+        remaining = len(self.problems) - 1
+        return f"{self.problems[0]}{f' (and {remaining} more)' if remaining else ''}{self.outcome}"
 
     @property
     def kind(self) -> str:
-        """The class in lower case, such as ``missing-tool``."""
+        """The error type for JSON output, derived from the class name: ``missing-tool`` for MissingToolError."""
         name = type(self).__name__.removesuffix("Error").removesuffix("Missing")
-        return "".join(f"-{letter.lower()}" if letter.isupper() else letter for letter in name)[1:]
+        return "".join(f"-{char.lower()}" if char.isupper() else char for char in name)[1:]
 
     def __str__(self) -> str:
         return self.message
 
     def lines(self, *, with_detail: bool = True) -> list[str]:
-        """Return everything that a person should see, with or without what a tool printed."""
-        from meshnet.model.text import MAX_DISPLAY_LENGTH, printable  # a tool may repeat names that a pod has made
+        """Return the lines to print: the problems, the tool's output (if ``with_detail``) and the next steps."""
+        from meshnet.model.text import MAX_DISPLAY_LENGTH, printable  # tool output can echo untrusted names
 
         output = self.detail.strip().expandtabs().splitlines()[:20] if with_detail else []
-        said = [f"  said: {printable(line, MAX_DISPLAY_LENGTH)}" for line in output]
+        output_lines = [f"  output: {printable(line, MAX_DISPLAY_LENGTH)}" for line in output]
         steps = [f"  next: {step}" for step in self.hint.splitlines()]
-        return [*self.problems[:-1], self.problems[-1] + self.outcome, *said, *steps]
+        return [*self.problems[:-1], self.problems[-1] + self.outcome, *output_lines, *steps]
 
 
 class UsageError(MeshnetError):
-    """Arguments that contradict each other, or name nothing."""
+    """The arguments conflict, or refer to something that does not exist."""
 
     exit_code = EXIT_USAGE
 
 
 class InvalidValue(UsageError, ValueError):
-    """A word that isn't valid in its place. ``hint`` says what a valid one looks like."""
+    """A value is malformed or out of range. ``hint`` describes a valid one."""
 
     def __str__(self) -> str:
         return f"{self.message}: {self.hint}"
 
 
 class SpecError(MeshnetError):
-    """A document that is no valid spec."""
+    """The spec is invalid."""
 
     exit_code = EXIT_USAGE
 
 
 class RulesError(MeshnetError):
-    """Rules that can't be parsed, or that no kernel loads."""
+    """The rules cannot be parsed, or the kernel would reject them."""
 
     exit_code = EXIT_USAGE
 
 
 class RuleSyntaxError(RulesError):
-    """A line that isn't part of any rule set. The message is what was expected."""
+    """A line of a rule set has a syntax error. The message describes what the parser expected."""
 
 
 class UnknownSyntax(MeshnetError):
-    """A rule has a word that meshnet doesn't know; whoever reads the rule keeps the word."""
+    """A rule uses syntax that meshnet does not support. The rule parser catches this and keeps the raw tokens."""
 
-    def __init__(self, message: str = "an unknown word") -> None:
+    def __init__(self, message: str = "unknown syntax") -> None:
         super().__init__(message)
 
 
 class NamespaceError(MeshnetError):
-    """There is no such network namespace, or it can't be entered."""
+    """The network namespace does not exist or cannot be entered."""
 
 
 class ToolError(MeshnetError):
-    """A tool or the kernel refused. ``line`` is the line of its input that it names, or 0."""
+    """An external tool or a kernel request failed. ``line`` is the offending input line, or 0 if unknown."""
 
     def __init__(self, message: str, hint: str = "", *, detail: str = "", line: int = 0) -> None:
         super().__init__(message, hint, detail=detail)
@@ -150,13 +159,13 @@ class PermissionMissing(MeshnetError):
 
 
 class UnsupportedError(MeshnetError):
-    """This backend, kernel or build can't do it."""
+    """The backend, kernel or build does not support the operation."""
 
     exit_code = EXIT_UNAVAILABLE
 
 
 class CniError(MeshnetError):
-    """An error object: ``code``, message and ``detail`` go to the container runtime, ``log`` only to the log."""
+    """A CNI error result. The runtime receives ``code``, ``message`` and ``detail``; ``log`` is only logged."""
 
     def __init__(self, code: int, message: str, detail: str = "", log: str = "") -> None:
         super().__init__(message, detail=detail)
@@ -167,17 +176,17 @@ class CniError(MeshnetError):
 
 
 class HostNamespaceError(CniError):
-    """The namespace is the node's own, which no call may change."""
+    """A CNI request targets the node's network namespace, which the plugin must never change."""
 
 
 class NotReady(MeshnetError):
-    """A CNI network can't be changed for now, for example because its file is still being written."""
+    """A CNI network configuration cannot be changed yet, for example because its file is still being written."""
 
     exit_code = EXIT_NEGATIVE
 
 
 class ApiError(MeshnetError):
-    """The Kubernetes API refused a request, with this HTTP status."""
+    """A Kubernetes API request failed. ``status`` is the HTTP status code."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -185,15 +194,18 @@ class ApiError(MeshnetError):
 
 
 class ConversationEnded(Exception):
-    """A simulated conversation is over: how it ended, and which address the application has ``seen``."""
+    """Stops a simulated conversation and carries its result.
 
-    def __init__(self, sentence: str, disposition: Disposition | None = None, seen: int | None = None) -> None:
-        super().__init__(sentence)
-        self.sentence, self.disposition, self.seen = sentence, disposition, seen
+    ``summary`` describes the result. ``client_address`` is the source address that the application saw, if any.
+    """
+
+    def __init__(self, summary: str, disposition: Disposition | None = None, client_address: int | None = None) -> None:
+        super().__init__(summary)
+        self.summary, self.disposition, self.client_address = summary, disposition, client_address
 
 
 class NotAllowed(Exception):
-    """A connector refuses a connection. The client gets a reset, and the record says which ``rule`` it was."""
+    """The proxy denies a connection. The client gets a reset, and ``rule`` goes into the connection record."""
 
     def __init__(self, rule: str) -> None:
         super().__init__(rule)
@@ -201,11 +213,11 @@ class NotAllowed(Exception):
 
 
 class DeadlineExceeded(BaseException):
-    """The CNI plugin's time is over. No ``except Exception`` on the way stops it."""
+    """The CNI plugin ran out of time. Derives from BaseException so that ``except Exception`` cannot swallow it."""
 
 
 class IncompleteHello(Exception):
-    """The client has to send more. The name can't be known before there are ``needed`` bytes in all."""
+    """A TLS ClientHello is truncated. Finding the server name requires at least ``needed`` bytes in total."""
 
     def __init__(self, needed: int) -> None:
         super().__init__(f"at least {needed} bytes are needed")
@@ -213,7 +225,7 @@ class IncompleteHello(Exception):
 
 
 class AmbiguousHello(ValueError):
-    """A server could take these bytes for a ClientHello with any name."""
+    """The bytes are malformed, but a server might still accept them as a ClientHello for an arbitrary name."""
 
 
 class ConnectRefused(ConnectionRefusedError):
@@ -221,4 +233,4 @@ class ConnectRefused(ConnectionRefusedError):
 
 
 class SandboxInterrupted(Exception):
-    """A signal has ended the child before its sandbox was ready."""
+    """A signal killed the child process before the sandbox was ready."""

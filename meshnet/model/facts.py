@@ -1,4 +1,4 @@
-"""What a namespace says about itself and a spec may leave to it."""
+"""Properties of a network namespace that are needed to resolve spec values such as ``families: auto``."""
 
 from __future__ import annotations
 
@@ -10,20 +10,22 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
 MAX_RESOLVERS = 32
-"""The C library asks the first three servers of a resolv.conf, and other resolvers a few more."""
+"""A generous limit: libc uses the first three servers in resolv.conf, and other resolvers only a few more."""
 
 
 NODE_VARIABLE = "MESHNET_NODE_IPS"
-"""Names the addresses of a pod's node to a process in the pod, which can't see them."""
+"""Environment variable that passes the node's addresses into a pod, which cannot discover them itself."""
 
 
 @value
 class Facts:
-    """``families``: those that the namespace speaks; ``global_…``: it has an address that others can reach.
+    """Properties detected in a network namespace.
 
-    That is an address of global scope on an interface other than ``lo``, private ones (RFC 1918, RFC 4193) included
-    and those of 169.254.0.0/16 left out. ``node`` are the addresses from which the node calls the pod; they are looked
-    up only for a spec that asks for them.
+    ``families``: the enabled address families.
+    ``global_ipv4``, ``global_ipv6``: whether an interface other than ``lo`` has a global-scope address. Private
+    addresses (RFC 1918, RFC 4193) count, but 169.254.0.0/16 does not.
+    ``node``: the addresses that the node uses to connect to the pod. Only looked up if the spec needs them.
+    ``resolvers_from``, ``node_from``: where the addresses were found, for messages.
     """
 
     families: tuple[Family, ...] = (4, 6)
@@ -36,5 +38,5 @@ class Facts:
 
     @property
     def node_notice(self) -> str:
-        """What ``node`` stands for in ``inbound.excludeSources``."""
-        return f"inbound.excludeSources: node is {', '.join(block.address for block in self.node)} ({self.node_from})"
+        """A notice listing the addresses that the ``node`` keyword in ``inbound.excludeSources`` resolved to."""
+        return f"inbound.excludeSources: node is {', '.join(cidr.address for cidr in self.node)} ({self.node_from})"

@@ -1,4 +1,7 @@
-"""A flow: the first packet of a connection, and how it ends."""
+"""Flows and their dispositions.
+
+A flow describes the first packet of a connection. Its disposition is the outcome: proxied, direct, dropped and so on.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +33,16 @@ if TYPE_CHECKING:
 
 @value
 class Flow:
-    """Who sends what to whom. ``way`` is seen from the pod; ``interface`` is where it enters or would leave.
+    """A packet that enters or leaves a pod, normally the first of a connection.
 
-    Addresses are numbers of the flow's family. ``uid`` and ``gid`` are those of the sending socket, None for what
-    comes from outside; ``mark`` is set by the sender itself. ``transport`` may be ICMP: ``port`` is its type then.
-
-    ``state`` says what conntrack makes of the packet, if it isn't the first one of a connection that nobody has
-    met: a later one (ESTABLISHED), RELATED, INVALID or UNTRACKED. ``transparent`` senders may use foreign addresses.
+    ``direction``: relative to the pod.
+    ``source``, ``destination``: addresses as integers.
+    ``port``: the destination port, or the ICMP type.
+    ``interface``: where the packet enters, or where it would leave if no rule applied.
+    ``uid``, ``gid``: the owner of the sending socket, or None for packets from outside.
+    ``mark``: the mark set by the sender.
+    ``state``: the conntrack state.
+    ``transparent``: whether the sender may use a non-local source address (IP_TRANSPARENT).
     """
 
     direction: Direction
@@ -55,20 +61,22 @@ class Flow:
     transparent: bool = False
 
     def __str__(self) -> str:
-        ends = f"{self._end(self.source)} > {self._end(self.destination)}:{self.port}/{self.transport}"
+        endpoints = (
+            f"{self._format_host(self.source)} > {self._format_host(self.destination)}:{self.port}/{self.transport}"
+        )
         if self.direction == "in":
-            return f"in by {self.interface}: {ends}"
-        who = f"uid {self.uid} gid {self.gid}" + (f" mark {self.mark:#x}" if self.mark else "")
-        return f"out by {self.interface}, {who}: {ends}"
+            return f"in via {self.interface}: {endpoints}"
+        sender = f"uid {self.uid} gid {self.gid}" + (f" mark {self.mark:#x}" if self.mark else "")
+        return f"out via {self.interface}, {sender}: {endpoints}"
 
-    def _end(self, address: int) -> str:
+    def _format_host(self, address: int) -> str:
         text = format_address(self.family, address)
         return f"[{text}]" if self.family == 6 else text
 
 
 @value
 class Prediction:
-    """Where a flow ends, and the path in the spec that decided it."""
+    """The expected outcome of a flow. ``reason`` is the path of the spec field that determines it."""
 
     disposition: Disposition
     reason: str

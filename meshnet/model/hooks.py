@@ -1,7 +1,7 @@
-"""Where the kernel enters a chain: its hook, and how far conntrack and translation are when its turn comes.
+"""Netfilter hooks and chain priorities.
 
-iptables' tables have fixed places (net/ipv4/netfilter/iptable_*.c); a base chain of nftables says its own. What matters
-about a priority is its order, and on which side of conntrack and of translation it lies.
+The iptables tables have fixed priorities (net/ipv4/netfilter/iptable_*.c), while an nftables base chain declares its
+priority. The priority orders the chains at a hook and determines whether they run before or after conntrack and NAT.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ STEERING_TABLES: tuple[TableName, ...] = ("raw", "mangle", "nat")
 """The tables that decide where a packet goes."""
 
 TABLES: tuple[TableName, ...] = (*STEERING_TABLES, "filter")
-"""The tables that meshnet writes to, in the order in which a packet meets them. filter only has what is refused."""
+"""The tables that meshnet writes to, in traversal order. The filter table is only used to reject traffic."""
 
 BUILT_IN_CHAINS = {
     "raw": ("PREROUTING", "OUTPUT"),
@@ -30,19 +30,21 @@ BUILT_IN_CHAINS = {
     "filter": ("INPUT", "FORWARD", "OUTPUT"),
     "security": ("INPUT", "FORWARD", "OUTPUT"),
 }
-"""The hooks of each table of iptables."""
+"""The built-in chains of each iptables table."""
 
 PRIORITIES = {"raw": -300, "mangle": -150, "filter": 0, "security": 50}
 CONNTRACK_PRIORITY = -200
 NAT_PRIORITIES = {"PREROUTING": -100, "OUTPUT": -100, "INPUT": 100, "POSTROUTING": 100}
-"""linux/netfilter_ipv4.h. All chains of nat at a hook are asked at these, whatever their own priority
-(nf_nat_core.c): that one only orders them among themselves."""
+"""From linux/netfilter_ipv4.h. All nat chains at a hook run at this priority (nf_nat_core.c). Their declared
+priorities only order them relative to each other."""
 
 
 @value
 class BaseChain:
-    """What makes a chain a base chain. Only behind a chain of kind ``route`` does a new mark have a packet that is sent
-    routed anew."""
+    """The type, hook and priority that attach a chain to netfilter.
+
+    Changing the mark of an outgoing packet triggers rerouting only in a chain of kind ``route``.
+    """
 
     kind: Kind
     hook: str
@@ -50,16 +52,20 @@ class BaseChain:
 
     @property
     def stage(self) -> Stage:
+        """When the chain runs: before conntrack (untracked), after it (tracked), in NAT, or after NAT (translated)."""
         if self.kind == "nat":
             return "nat"
         if self.hook in ("PREROUTING", "OUTPUT") and self.priority < CONNTRACK_PRIORITY:
             return "untracked"
-        translation = NAT_PRIORITIES.get(self.hook)
-        return "tracked" if translation is None or self.priority < translation else "translated"
+        nat_priority = NAT_PRIORITIES.get(self.hook)
+        return "tracked" if nat_priority is None or self.priority < nat_priority else "translated"
 
     @property
     def tied_with(self) -> str:
-        """What has the same priority, so that either may come first; empty where nothing has."""
+        """The kernel step with the same priority as this chain: "translation" (NAT), "conntrack", or "" for none.
+
+        With equal priorities, either may run first.
+        """
         if self.kind != "nat" and self.priority == NAT_PRIORITIES.get(self.hook):
             return "translation"
         if self.hook in ("PREROUTING", "OUTPUT") and self.priority == CONNTRACK_PRIORITY:
@@ -68,7 +74,7 @@ class BaseChain:
 
 
 def built_in_chain(table: str, chain: str) -> BaseChain | None:
-    """The place of a built-in chain of iptables; None for any other."""
+    """Return the type, hook and priority of a built-in iptables chain, or None for a user-defined chain."""
     if chain not in BUILT_IN_CHAINS.get(table, ()):
         return None
     if table == "nat":

@@ -1,4 +1,4 @@
-"""What a simulator has to know of a namespace besides its rules: links, routes, policy rules, sockets and sets."""
+"""The simulator's model of a network namespace: interfaces, routes, policy rules, sockets and ipsets."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ if TYPE_CHECKING:
     RouteKind = Literal["unicast", "local", "blackhole", "unreachable", "prohibit", "throw"]
 
 LOCAL_TABLE, MAIN_TABLE, DEFAULT_TABLE = 255, 254, 253
-"""linux/rtnetlink.h."""
+"""Routing table numbers from linux/rtnetlink.h."""
 
 
 @value
 class Address:
-    """An address on a link and the length of the network that comes with it."""
+    """An interface address (``number``, as an integer) and its prefix length."""
 
     family: Family
     number: int
@@ -32,7 +32,10 @@ class Address:
 
 @value
 class Link:
-    """The settings are those in force, so ``all`` and the link's own taken together (ip-sysctl.rst)."""
+    """A network interface.
+
+    The sysctl fields hold effective values, which combine the ``all`` and per-interface settings (ip-sysctl.rst).
+    """
 
     name: str
     addresses: tuple[Address, ...] = ()
@@ -42,7 +45,7 @@ class Link:
     accept_local: bool = False
 
     def primary_address(self, family: Family) -> int | None:
-        """The primary address, which REDIRECT and TPROXY take."""
+        """Return the first address of ``family``, or None. REDIRECT and TPROXY use this address by default."""
         return next((address.number for address in self.addresses if address.family == family), None)
 
 
@@ -51,7 +54,7 @@ LOOPBACK_LINK = Link("lo", (Address(4, 0x7F000001, 8), Address(6, 1, 128)))
 
 @value
 class Route:
-    """A route that somebody added; those of the links' own addresses come with the links."""
+    """An explicitly added route. Local and connected routes are derived from the interface addresses instead."""
 
     cidr: Cidr
     link: str
@@ -62,7 +65,7 @@ class Route:
 
 @value
 class RoutingRule:
-    """A policy rule: which packets look into which table, or what becomes of them instead (``kind``)."""
+    """A policy rule (``ip rule``). Matching packets use ``table``, unless ``kind`` specifies another action."""
 
     family: Family
     priority: int
@@ -79,7 +82,7 @@ class RoutingRule:
 
 @value
 class Listener:
-    """A socket that waits. ``address`` None is the wildcard; ``family`` None is a socket of IPv6 that serves both."""
+    """A listening socket. ``address`` is None for the wildcard address, and ``family`` is None for dual-stack."""
 
     name: str
     transport: Transport
@@ -93,7 +96,7 @@ class Listener:
 
 @value
 class SetMember:
-    """One entry of a set: a block, a span of ports (all if None), or both."""
+    """An ipset entry: a CIDR, a port range, or both. ``ports`` is None to match all ports."""
 
     cidr: Cidr | None = None
     ports: tuple[int, int] | None = None
@@ -102,7 +105,7 @@ class SetMember:
 
 @value
 class AddressSet:
-    """An ipset; ``dimensions`` is the part of its type behind the colon, such as ``("net", "port")``."""
+    """An ipset. ``dimensions`` comes from the set type: ``("net", "port")`` for ``hash:net,port``."""
 
     name: str
     dimensions: tuple[str, ...]
@@ -110,26 +113,31 @@ class AddressSet:
 
     @property
     def address_spans(self) -> Ranges:
-        return tuple((item.cidr.network, item.cidr.last) for item in self.members if item.cidr is not None)
+        return tuple((member.cidr.network, member.cidr.last) for member in self.members if member.cidr is not None)
 
     @property
     def port_spans(self) -> Ranges:
-        return tuple(item.ports for item in self.members if item.ports is not None)
+        return tuple(member.ports for member in self.members if member.ports is not None)
 
 
-def to_address_set(made: SetText) -> AddressSet:
-    """A set that was rendered, or read back."""
-    if made.type == "bitmap:port":
-        return AddressSet(made.name, ("port",), tuple(SetMember(ports=ports) for ports in made.members))
-    family: Family = 6 if made.family == 6 else 4
-    blocks = (Cidr(family, network, prefix) for network, prefix in made.members)
-    return AddressSet(made.name, ("net",), tuple(SetMember(block) for block in blocks))
+def to_address_set(ipset: SetText) -> AddressSet:
+    """Convert an ipset from a plan to the simulator's representation."""
+    if ipset.type == "bitmap:port":
+        return AddressSet(ipset.name, ("port",), tuple(SetMember(ports=ports) for ports in ipset.members))
+    family: Family = 6 if ipset.family == 6 else 4
+    cidrs = (Cidr(family, network, prefix) for network, prefix in ipset.members)
+    return AddressSet(ipset.name, ("net",), tuple(SetMember(cidr) for cidr in cidrs))
 
 
 @value
 class Host:
-    """``assume``: whoever isn't listed among the listeners is taken to be there: an application on every port that is
-    addressed, and a transparent socket on every port that TPROXY names."""
+    """The state of a network namespace, apart from its netfilter rules.
+
+    ``lookups``: the policy rules.
+    ``forwards``: the families with IP forwarding enabled.
+    ``assume_listeners``: in addition to ``listeners``, assume that an application listens on every destination port and
+    a transparent socket on every TPROXY port.
+    """
 
     links: tuple[Link, ...] = (LOOPBACK_LINK,)
     routes: tuple[Route, ...] = ()

@@ -1,4 +1,4 @@
-"""Packet and connection marks. A mark never goes without its mask: the other bits belong to somebody else."""
+"""Packet and connection marks. A mark always has a mask, because other software may use the remaining bits."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ FULL_MASK = 0xFFFFFFFF
 
 @value
 class Mark:
-    """The bits ``number`` under ``mask``; matches when ``packet mark & mask == number``."""
+    """A mark value and its mask. It matches a packet if ``packet mark & mask == number``."""
 
     number: int
     mask: int = FULL_MASK
@@ -23,12 +23,12 @@ class Mark:
                 f"mark {self.number:#x} has bits outside its mask {self.mask:#x}", "a mask that covers the mark"
             )
 
-    def matches(self, mark: int) -> bool:
-        return mark & self.mask == self.number
+    def matches(self, packet_mark: int) -> bool:
+        return packet_mark & self.mask == self.number
 
-    def apply_to(self, mark: int) -> int:
-        """The packet's mark after this one was written into its bits."""
-        return mark & ~self.mask | self.number
+    def apply_to(self, packet_mark: int) -> int:
+        """Return ``packet_mark`` with the masked bits replaced by this mark's value."""
+        return packet_mark & ~self.mask | self.number
 
     def __str__(self) -> str:
         return f"{self.number:#x}/{self.mask:#x}"

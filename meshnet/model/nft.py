@@ -1,7 +1,7 @@
-"""One table of nftables, as it is planned or was read.
+"""An nftables table, either planned or read from the kernel.
 
-A rule is text in the words that ``render/nftables`` writes. What ``nft`` prints differs from version to version, and
-isn't what it was given even in one, so ``render/rewrite`` writes it again from values.
+Rules are stored as text, in the syntax that the renderer produces. The output of ``nft`` differs from its input and
+varies between versions, so rules read from the kernel are parsed and rendered again.
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ if TYPE_CHECKING:
 
     SetType = Literal["ipv4_addr", "ipv6_addr", "inet_service", "uid", "gid", "ifname"]
 
-ADOPTED = "without a comment of meshnet's"
-"""Said of a table that istio-iptables left. It can be deleted, and is never written."""
+ADOPTED = "no meshnet comment"
+"""Entry in ``NftTable.extras`` for a table created by istio-iptables. meshnet may delete it, but never writes it."""
 
 MAX_NAME_LENGTH = 100
 
 
 def is_own_name(name: str) -> bool:
-    """Whether meshnet could have given a chain or set this name. No word of nft's own language has this form."""
+    """Return whether ``name`` has the format of a meshnet chain or set name, which never matches an nft keyword."""
     return "_" in name and name.isascii() and name.isidentifier() and len(name) <= MAX_NAME_LENGTH
 
 
 def is_quotable(text: str) -> bool:
-    """Whether a text can stand in quotes in the language of nft, and says nothing but itself there."""
+    """Return whether ``text`` is safe to put in double quotes in an nft script without escaping."""
     return text.isascii() and text.isprintable() and '"' not in text and "\\" not in text
 
 
 @value
 class NftSet:
-    """A named set of intervals; ``ranges`` are sorted, both ends included, and never touch one another.
+    """A named interval set. ``ranges`` are sorted, inclusive, and neither overlapping nor adjacent.
 
-    Of type ``ifname`` it holds single names, as the numbers that ``ranges.name_number`` makes of them.
+    An ``ifname`` set contains individual interface names, encoded with ``ranges.ifname_to_int``.
     """
 
     name: str
@@ -45,7 +45,7 @@ class NftSet:
 
 @value
 class NftChain:
-    """``head`` is what makes it a base chain (``type filter hook … priority …; policy accept;``); empty for others."""
+    """A chain. ``head`` is the base chain declaration (``type filter hook …``), or "" for a regular chain."""
 
     name: str
     head: str
@@ -54,7 +54,7 @@ class NftChain:
 
 @value
 class NftTable:
-    """A table of family ``inet``. ``more`` says what is in it besides sets and chains, or about the table itself."""
+    """An ``inet`` table. ``extras`` describes anything besides sets and chains, such as flags or other objects."""
 
     name: str
     sets: tuple[NftSet, ...]
@@ -63,8 +63,10 @@ class NftTable:
 
     @property
     def has_foreign_content(self) -> bool:
-        """Whether it holds anything that can't be written again from these values: rules or names that meshnet
-        doesn't write. Such a table is replaced or deleted as a whole."""
+        """Whether the table contains objects, rules or names that meshnet never writes.
+
+        Such a table cannot be rendered again, so it is replaced or deleted as a whole.
+        """
         return (
             bool(self.extras)
             or any(UNKNOWN in rule for chain in self.chains for rule in chain.rules)

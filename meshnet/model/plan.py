@@ -1,8 +1,8 @@
-"""The plan: everything that meshnet wants a namespace to hold, or has found there.
+"""Plans, which describe the desired or current state of a namespace, and the steps between two plans.
 
-A rule of iptables is the text after ``-A CHAIN``; for routing and tables of nftables see ``model/routing`` and
-``model/nft``. What is planned and what is read back have the same form, so that apply, repair, replace, roll back and
-remove are all the difference between two plans.
+Desired and current state have the same representation, so apply, repair, replace, rollback and remove all reduce to
+comparing two plans. An iptables rule is stored as the text after ``-A CHAIN``. See ``model/routing`` for routes and
+``model/nft`` for nftables.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 NFT_FAMILIES = {4: "ip", 6: "ip6", "inet": "inet"}
 
 APPENDED = 0
-"""The position of an entry that belongs at the end of a built-in chain, after everything that others have there."""
+"""Position of an entry rule that goes at the end of a built-in chain, after all foreign rules."""
 
 
 @value
@@ -37,9 +37,9 @@ class ChainText:
 
 @value
 class EntryText:
-    """A rule in a built-in chain, the way into one of ours.
+    """An entry rule: a rule in a built-in chain that jumps to a meshnet chain.
 
-    ``position`` counts from 1, or is ``APPENDED``. A roll-back puts an entry where it was.
+    ``position`` is 1-based, or ``APPENDED``. A rollback uses it to restore the rule's original position.
     """
 
     hook: Hook
@@ -49,9 +49,9 @@ class EntryText:
 
 @value
 class TableText:
-    """One family's table of iptables: our chains, and our rules in built-in chains.
+    """meshnet's chains and entry rules in one iptables table of one family.
 
-    ``backend`` is iptables-nft, iptables-legacy or libiptc; empty in a plan that is only printed.
+    ``backend`` is iptables-nft, iptables-legacy or libiptc. It is empty if the plan is only printed.
     """
 
     family: Family
@@ -63,8 +63,11 @@ class TableText:
 
 @value
 class SetText:
-    """A set that rules of iptables look into. ``members`` are (network, prefix) of a ``hash:net`` of one family, and
-    (first, last) of a ``bitmap:port``, sorted; its family is 0."""
+    """An ipset used by iptables rules.
+
+    ``members`` are sorted pairs: (network, prefix) for ``hash:net``, or (first, last) for ``bitmap:port``. A port set
+    has ``family`` 0.
+    """
 
     name: str
     type: str
@@ -74,7 +77,10 @@ class SetText:
 
 @value
 class Plan:
-    """``route_localnet``: the kernel's setting is on, and meshnet has turned it on (``marks_localnet``)."""
+    """Everything that meshnet manages in a namespace.
+
+    ``route_localnet`` is true only if meshnet itself enabled that sysctl (see ``is_localnet_marker``).
+    """
 
     tables: tuple[TableText, ...] = ()
     routing: tuple[RoutingEntry, ...] = ()
@@ -84,23 +90,23 @@ class Plan:
 
     @property
     def backends(self) -> tuple[str, ...]:
-        """The backends that have rules in this plan. More than one while rules move from one to another."""
+        """The backends that have rules in this plan. There can be several during a migration."""
         return tuple(dict.fromkeys((*(table.backend for table in self.tables), *(["nftables"] if self.nft else []))))
 
     def rules(self) -> Iterator[str]:
-        """All rules of ours, those in built-in chains too, whichever language they are in."""
+        """Yield the text of every iptables and nftables rule, including those in built-in chains."""
         for table in self.tables:
             yield from (entry.rule for entry in table.entries)
             for chain in table.chains:
                 yield from chain.rules
-        for own in self.nft:
-            for part in own.chains:
-                yield from part.rules
+        for nft_table in self.nft:
+            for nft_chain in nft_table.chains:
+                yield from nft_chain.rules
 
 
 @value
 class EarlierRule:
-    """A rule of somebody else's before one of ours in a built-in chain, that can end a packet's way there."""
+    """A foreign rule that precedes meshnet's in a built-in chain and may stop packets from reaching it."""
 
     backend: str
     family: Family
@@ -112,12 +118,15 @@ class EarlierRule:
 
 @value
 class Observed:
-    """What a namespace holds: ``own`` is the part that is ours, on all backends.
+    """The current state of a namespace.
 
-    ``unshared``: tables of iptables-nft in which nobody else has anything; ``on_loopback``: every address on ``lo``
-    with its prefix length; ``taken``: the names of others' tables of nftables; ``earlier``: others' rules that may keep
-    packets from ours; ``notices``: lines about rules that look like ours and are left alone; ``route_localnet``: the
-    setting is on, whoever turned it on.
+    ``own``: everything that meshnet manages, across all backends.
+    ``unshared_tables``: iptables-nft tables without foreign content.
+    ``on_loopback``: the addresses on ``lo``, with prefix lengths.
+    ``foreign_nft_tables``: the names of nftables tables that meshnet does not manage.
+    ``earlier_rules``: foreign rules that may stop packets from reaching meshnet's.
+    ``notices``: messages about rules that resemble meshnet's but are not managed.
+    ``route_localnet``: whether that sysctl is enabled, by meshnet or anything else.
     """
 
     own: Plan = Plan()
@@ -131,12 +140,16 @@ class Observed:
 
 @value
 class Step:
-    """One call of a tool with ``text``, or one message to the kernel.
+    """One tool invocation or kernel request. ``tool`` selects the action:
 
-    ``ip`` makes the changes in ``routing``. ``drop`` deletes the tables ``names``: those of nftables with all that is
-    in them, those of iptables only if they are empty. ``ipset destroy`` deletes the sets ``names``. ``sysctl`` sets
-    route_localnet, the only one that is changed. ``family`` is ``inet`` for both at once. ``backend`` is the one whose
-    rules change; empty for routing and sets, which all share.
+    ``restore``, ``nft``, ``ipset``: run the tool with ``text`` as input.
+    ``ip``: apply the changes in ``routing``.
+    ``drop``: delete the tables in ``names``. An iptables table is only deleted if it is empty.
+    ``ipset destroy``: delete the sets in ``names``.
+    ``sysctl``: set route_localnet.
+
+    ``family`` is ``inet`` if the step covers both families. ``backend`` is empty for routing and ipsets, which all
+    backends share.
     """
 
     tool: Literal["restore", "ip", "drop", "nft", "ipset", "ipset destroy", "sysctl"]
@@ -148,25 +161,25 @@ class Step:
 
     @property
     def script(self) -> str:
-        """What the tool would be given by hand."""
-        lines = [item.line for item in self.routing]
+        """The tool input that would perform this step manually."""
+        lines = [change.line for change in self.routing]
         verb = "destroy" if self.tool == "ipset destroy" else f"delete table {NFT_FAMILIES[self.family]}"
         lines += [f"{verb} {printable(name)}" for name in self.names]
         return self.text or "".join(f"{line}\n" for line in lines)
 
     @property
     def one_family(self) -> Family:
-        """The family of a step that is about one; every tool but nft's has one."""
+        """The step's family, 4 or 6. Raises ValueError if the step covers both."""
         if self.family == "inet":
-            raise ValueError(f"a step of {self.tool} for both families")
+            raise ValueError(f"the {self.tool} step covers both families, but a single family is required")
         return self.family
 
 
 @value
 class ChangeSet:
-    """The steps that make what is there into the plan, in order; none means in sync.
+    """The ordered steps that bring a namespace in line with a plan. It is empty if they already match.
 
-    ``differences`` says the same for a person: lines that begin with ``+`` or ``-``. ``notices`` are about what stays.
+    ``differences`` is a human-readable diff of ``+`` and ``-`` lines. ``notices`` describe things left unchanged.
     """
 
     steps: tuple[Step, ...] = ()
@@ -180,7 +193,7 @@ class ChangeSet:
 
 @value
 class Receipt:
-    """What one apply or remove did."""
+    """The result of an apply or remove."""
 
     backend: str
     changes: ChangeSet

@@ -1,4 +1,4 @@
-"""Ports and port ranges, read strictly: decimal, 1 to 65535, nothing else means a port."""
+"""Ports and port ranges. Only decimal numbers from 1 to 65535 are accepted."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MAX_PORT = 65535
 
 @value
 class PortRange:
-    """Ports ``first`` to ``last``, both included; a single port has ``first == last``."""
+    """An inclusive port range. A single port has ``first == last``."""
 
     first: int
     last: int
@@ -40,35 +40,38 @@ class PortRange:
 
 
 def parse_decimal(text: str) -> int | None:
-    """A plain decimal number without sign, blank or leading zero; None for anything else."""
+    """Parse up to 20 decimal digits. Return None for anything else, including signs, spaces and leading zeros."""
     if not text.isascii() or not text.isdigit() or (len(text) > 1 and text[0] == "0") or len(text) > 20:
         return None
     return int(text)
 
 
-def parse_port(word: object) -> int:
-    """One port from a spec's number or text. Service names, octal, blanks and 0 are refused, never looked up."""
-    read = word if isinstance(word, int) and not isinstance(word, bool) else None
-    if isinstance(word, str):
-        read = parse_decimal(word)
-    if read is None:
-        raise InvalidValue(f"not a port number ({word})", "a decimal number from 1 to 65535, such as 80")
-    if not 1 <= read <= MAX_PORT:
-        raise InvalidValue(f"outside the ports ({read})", "1 to 65535")
-    return read
+def parse_port(raw: object) -> int:
+    """Parse a port from an int or a string.
+
+    Raises InvalidValue unless it is a decimal number from 1 to 65535. Service names are not looked up.
+    """
+    port = raw if isinstance(raw, int) and not isinstance(raw, bool) else None
+    if isinstance(raw, str):
+        port = parse_decimal(raw)
+    if port is None:
+        raise InvalidValue(f"not a port number ({raw})", "a decimal number from 1 to 65535, such as 80")
+    if not 1 <= port <= MAX_PORT:
+        raise InvalidValue(f"outside the ports ({port})", "1 to 65535")
+    return port
 
 
-def parse_port_range(word: object) -> PortRange:
-    """A port or ``first-last``, from a spec's number or text."""
-    if isinstance(word, str) and "-" in word:
-        first, _, last = word.partition("-")
+def parse_port_range(raw: object) -> PortRange:
+    """Parse a single port or a ``first-last`` range. Raises InvalidValue if it is malformed or out of range."""
+    if isinstance(raw, str) and "-" in raw:
+        first, _, last = raw.partition("-")
         low, high = parse_decimal(first), parse_decimal(last)
         if low is None or high is None:
-            raise InvalidValue(f"not a port range ({word})", "two decimal numbers, such as 9000-9100")
+            raise InvalidValue(f"not a port range ({raw})", "two decimal numbers, such as 9000-9100")
         if low > high:
-            raise InvalidValue(f"invalid range ({word})", f"the smaller number first, {high}-{low}")
+            raise InvalidValue(f"invalid range ({raw})", f"the smaller number first, {high}-{low}")
         if low < 1 or high > MAX_PORT:
-            raise InvalidValue(f"outside the ports ({word})", "1 to 65535")
+            raise InvalidValue(f"outside the ports ({raw})", "1 to 65535")
         return PortRange(low, high)
-    port = parse_port(word)
+    port = parse_port(raw)
     return PortRange(port, port)

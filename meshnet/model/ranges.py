@@ -1,4 +1,4 @@
-"""Ranges of numbers, as sets of nftables and of ipset hold them: addresses, ports, ids, names of interfaces."""
+"""Inclusive integer ranges, as stored in nftables sets and ipsets: addresses, ports, ids and interface names."""
 
 from __future__ import annotations
 
@@ -15,40 +15,44 @@ if TYPE_CHECKING:
 
 
 NAME_BYTES = 16
-"""IFNAMSIZ of linux/if.h. The last byte is never part of a name, so two names never stand next to each other."""
+"""IFNAMSIZ from linux/if.h. The last byte is always zero, so two names never encode to adjacent integers."""
 
 
 def merge_ranges(ranges: Iterable[tuple[int, int]]) -> Ranges:
-    """The same numbers in the fewest ranges, sorted: the kernel refuses overlaps, and tells neighbours from one."""
-    found: list[tuple[int, int]] = []
+    """Sort ranges and merge those that overlap or are adjacent.
+
+    The kernel rejects overlaps, and does not treat two adjacent ranges as equal to the combined range.
+    """
+    merged: list[tuple[int, int]] = []
     for first, last in sorted(ranges):
-        if found and first <= found[-1][1] + 1:
-            found[-1] = (found[-1][0], max(last, found[-1][1]))
+        if merged and first <= merged[-1][1] + 1:
+            previous_first, previous_last = merged[-1]
+            merged[-1] = (previous_first, max(last, previous_last))
         else:
-            found.append((first, last))
-    return tuple(found)
+            merged.append((first, last))
+    return tuple(merged)
 
 
 def ifname_to_int(name: str) -> int:
-    """The name of an interface as the number that its bytes make in the kernel's register."""
+    """Encode an interface name as a zero-padded, big-endian integer, as in an nftables register."""
     return int.from_bytes(name.encode().ljust(NAME_BYTES, b"\0"), "big")
 
 
 def int_to_ifname(number: int) -> str:
-    """What ``ifname_to_int`` made a number of."""
+    """Decode an interface name that was encoded with ``ifname_to_int``."""
     return number.to_bytes(NAME_BYTES, "big").rstrip(b"\0").decode("utf-8", "replace")
 
 
-def format_range(kind: SetType, first: int, last: int) -> str:
-    """A range of values as nft reads it: a lone value, a block of addresses, or both ends."""
-    if kind == "ifname":
+def format_range(set_type: SetType, first: int, last: int) -> str:
+    """Format a range in nft syntax: a single value, a CIDR, or ``first-last``."""
+    if set_type == "ifname":
         return f'"{int_to_ifname(first)}"'
-    if kind not in ("ipv4_addr", "ipv6_addr"):
+    if set_type not in ("ipv4_addr", "ipv6_addr"):
         return str(first) if first == last else f"{first}-{last}"
-    family: Family = 4 if kind == "ipv4_addr" else 6
+    family: Family = 4 if set_type == "ipv4_addr" else 6
     if first == last:
         return format_address(family, first)
     size = last - first + 1
-    if size & (size - 1) == 0 and first % size == 0:
+    if size & (size - 1) == 0 and first % size == 0:  # an aligned power of two is a CIDR
         return f"{format_address(family, first)}/{ADDRESS_BITS[family] - size.bit_length() + 1}"
     return f"{format_address(family, first)}-{format_address(family, last)}"

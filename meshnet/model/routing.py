@@ -1,4 +1,4 @@
-"""Policy rules, routes and addresses of ``lo``, planned or read from a namespace. Their text is what ``ip`` takes."""
+"""Policy rules, routes and loopback addresses. ``str()`` formats each of them as arguments for ``ip``."""
 
 from __future__ import annotations
 
@@ -27,15 +27,16 @@ TYPES = {
     8: "prohibit",
     9: "throw",
 }
-"""The types of routes, as linux/rtnetlink.h numbers them (RTN_UNICAST and so on)."""
+"""Route type names by number (RTN_UNICAST and so on in linux/rtnetlink.h)."""
 
 
 @value
 class PolicyRule:
-    """Packets with these properties look up ``table`` first. An empty field selects nothing.
+    """A policy rule (``ip rule``) that routes matching packets using ``table``. Empty selectors are ignored.
 
-    ``message`` is the kernel's own message about a rule that was read and has more than a mark. It is sent back as it
-    is to delete the rule or to add it again, so selectors that have no field here are kept, and names are never text.
+    ``message`` is the raw netlink message of a rule read from the kernel that matches on more than a mark. It is sent
+    back unchanged to delete or restore the rule. This preserves selectors that have no field here, and keeps untrusted
+    names out of command text.
     """
 
     family: Family
@@ -63,15 +64,15 @@ class PolicyRule:
             ("pref", self.priority),
             ("protocol", self.protocol),
         )
-        return ("not " if self.inverted else "") + _words(selectors)
+        return ("not " if self.inverted else "") + _format_selectors(selectors)
 
 
 @value
 class Route:
-    """Packets to ``destination`` are delivered here, or as ``kind`` says.
+    """A route. By default, it delivers packets for ``destination`` locally.
 
-    ``metric`` is 0 for the family's default. ``message`` is there for every route that is more than local, as for a
-    policy rule.
+    ``metric`` is 0 for the family's default. ``message`` is the raw netlink message (see ``PolicyRule``), and is empty
+    for a plain local route.
     """
 
     destination: Cidr
@@ -90,8 +91,8 @@ class Route:
         return self.destination.family
 
     def __str__(self) -> str:
-        block = self.destination
-        destination = "default" if block.covers_all else block.address if block.single else str(block)
+        cidr = self.destination
+        destination = "default" if cidr.covers_all else cidr.address if cidr.single else str(cidr)
         selectors = (
             ("via", self.gateway),
             ("dev", printable(self.device)),
@@ -99,14 +100,14 @@ class Route:
             ("proto", self.protocol),
             ("metric", self.metric or None),
         )
-        return f"{TYPES.get(self.kind, self.kind)} {destination} {_words(selectors)}"
+        return f"{TYPES.get(self.kind, self.kind)} {destination} {_format_selectors(selectors)}"
 
 
 def is_localnet_marker(entry: PolicyRule | Route | LocalAddress) -> bool:
-    """Whether this is the route that stands beside route_localnet while the setting is meshnet's.
+    """Return whether ``entry`` is the marker route recording that meshnet enabled route_localnet.
 
-    A sysctl has no field for who has set it. Such a route is only added if the setting was off before, so remove knows
-    the value to go back to.
+    A sysctl cannot be tagged with an owner. meshnet therefore adds this route when it turns the sysctl on, and turns
+    the sysctl off on removal only if the route exists.
     """
     return isinstance(entry, Route) and entry.kind == LOCAL and entry.destination == LOOPBACK[4]
 
@@ -129,21 +130,22 @@ class LocalAddress:
 
 @value
 class RoutingChange:
-    """One entry to add, to delete, or to put in the place of the same route of somebody else's."""
+    """A change to one routing entry. ``replace`` overwrites a matching foreign route."""
 
     verb: Literal["add", "replace", "del"]
     entry: PolicyRule | Route | LocalAddress
 
     @property
     def line(self) -> str:
-        """The line of ``ip -batch`` that would do it."""
+        """The equivalent ``ip -batch`` line."""
         entry = self.entry
-        tail = " nodad" if isinstance(entry, LocalAddress) and (self.verb, entry.family) == ("add", 6) else ""
-        return f"{entry.noun} {self.verb} {entry}{tail}"
+        suffix = " nodad" if isinstance(entry, LocalAddress) and (self.verb, entry.family) == ("add", 6) else ""
+        return f"{entry.noun} {self.verb} {entry}{suffix}"
 
     def __str__(self) -> str:
         return f"ip -{self.entry.family} {self.line}"
 
 
-def _words(selectors: Iterable[tuple[str, object]]) -> str:
-    return " ".join(f"{name} {selected}" for name, selected in selectors if selected not in (None, ""))
+def _format_selectors(selectors: Iterable[tuple[str, object]]) -> str:
+    """Join (name, value) pairs into ``ip`` arguments, skipping unset values."""
+    return " ".join(f"{name} {argument}" for name, argument in selectors if argument not in (None, ""))

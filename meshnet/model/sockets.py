@@ -1,4 +1,4 @@
-"""A socket that listens, and the process that holds it."""
+"""Listening sockets and the processes that own them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @value
 class Process:
-    """``net_admin``: it may use foreign addresses and set marks."""
+    """A process. ``net_admin`` is whether it may bind non-local addresses and set marks (CAP_NET_ADMIN)."""
 
     pid: int
     name: str
@@ -28,8 +28,11 @@ class Process:
 
 @value
 class ListeningSocket:
-    """``address`` None is every address. ``both``: a socket of IPv6 that takes IPv4 too. ``uid`` is the user who made
-    it; ``process`` is None if it can't be seen from here."""
+    """A listening socket in a live namespace.
+
+    ``address`` is None for the wildcard address. ``dual_stack`` marks an IPv6 socket that also accepts IPv4. ``uid`` is
+    the user who created the socket. ``process`` is None if the owning process is not visible.
+    """
 
     transport: Transport
     family: Family

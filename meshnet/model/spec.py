@@ -1,7 +1,7 @@
-"""The spec: what a user wants intercepted, as values. ``spec/`` reads it from text, ``compiler/`` gives it rules.
+"""The spec, which describes the traffic to intercept. ``spec/`` parses it and ``compiler/`` turns it into rules.
 
-Lists are one of three things everywhere: ``"*"`` (all), empty (none), or the entries. Field names are those of the
-document in snake case; ``docs/reference/spec.md`` is generated from the schema and says what each of them means.
+In list fields, ``"*"`` means all and an empty tuple means none. Attribute names are the YAML keys in snake case.
+``docs/reference/spec.md`` describes every field.
 """
 
 from __future__ import annotations
@@ -38,20 +38,21 @@ if TYPE_CHECKING:
 
 ALL: Literal["*"] = "*"
 NODE: Literal["node"] = "node"
-"""In place of a client's block: the addresses from which the pod's node calls it."""
+"""Keyword in ``inbound.excludeSources`` for the addresses that the node uses to connect to the pod."""
 
 
 MAX_ID = 4294967294
-"""The id above it is the kernel's "no id" (uid_t -1)."""
+"""The largest valid user or group id. The next value is (uid_t) -1, which means "no id"."""
 
 
 def port(number: int) -> PortRange:
+    """Return a range that contains a single port."""
     return PortRange(number, number)
 
 
 @value
 class IdRange:
-    """User ids ``first`` to ``last``, both included."""
+    """An inclusive range of user ids."""
 
     first: int
     last: int
@@ -69,7 +70,7 @@ class IdRange:
 
 @value
 class Sidecar:
-    """Whose traffic is never captured on its way out: user ids, group ids, or a mark that the proxy sets itself."""
+    """Identifies the proxy's outbound traffic, which is never intercepted: by user id, group id or socket mark."""
 
     uids: tuple[int, ...] = (names.SIDECAR_ID,)
     gids: tuple[int, ...] = (names.SIDECAR_ID,)
@@ -82,6 +83,8 @@ class Sidecar:
 
 @value
 class Inbound:
+    """Settings for traffic that enters the pod."""
+
     mode: InboundMode = "tproxy"
     port: PortRange = port(names.INBOUND_PORT)
     ports: Ports = ALL
@@ -96,21 +99,23 @@ class Inbound:
 
     @property
     def active(self) -> bool:
+        """Whether any inbound traffic is intercepted."""
         return self.mode != "none" and self.ports != ()
 
     @property
     def excluded_cidrs(self) -> tuple[Cidr, ...]:
-        """The excluded sources without the word for the node; all of them once the spec is resolved."""
+        """The CIDRs in ``exclude_sources``, skipping the ``node`` keyword if it has not been resolved yet."""
         return tuple(client for client in self.exclude_sources if not isinstance(client, str))
 
     @property
     def excludes_node(self) -> bool:
+        """Whether ``exclude_sources`` contains the ``node`` keyword, which is its only possible string entry."""
         return any(isinstance(client, str) for client in self.exclude_sources)
 
 
 @value
 class UserExclusion:
-    """What users send that is never captured: everything, or what goes to some ports by one transport."""
+    """Excludes some users' outbound traffic from interception, optionally limited by port and transport."""
 
     uids: tuple[IdRange, ...]
     ports: Ports = ALL
@@ -119,6 +124,8 @@ class UserExclusion:
 
 @value
 class Outbound:
+    """Settings for traffic that the pod's processes send."""
+
     mode: OutboundMode = "redirect"
     port: int = names.OUTBOUND_PORT
     udp_port: int | None = None
@@ -135,14 +142,17 @@ class Outbound:
 
     @property
     def active(self) -> bool:
+        """Whether any outbound traffic is intercepted."""
         return self.mode != "none" and bool(self.cidrs or self.ports or self.loopback_ports)
 
     @property
     def listeners(self) -> tuple[tuple[Transport, int], ...]:
-        """The transports that are captured, each with the proxy's port for it."""
+        """The (transport, proxy port) pair for each intercepted transport."""
         if not self.active:
             return ()
-        return ("tcp", self.port), *(() if self.udp_port is None else (("udp", self.udp_port),))
+        if self.udp_port is None:
+            return (("tcp", self.port),)
+        return ("tcp", self.port), ("udp", self.udp_port)
 
 
 @value
@@ -154,7 +164,7 @@ class Dns:
 
 @value
 class InterfaceNetwork:
-    """An interface and the network behind it: a block of each family that it has."""
+    """An interface and its attached network, with at most one CIDR per family."""
 
     interface: str
     cidrs: tuple[Cidr, ...]
@@ -162,7 +172,7 @@ class InterfaceNetwork:
 
 @value
 class Interfaces:
-    """Interface names; a trailing ``+`` stands for any rest, as in iptables."""
+    """Interfaces that need special handling. A trailing ``+`` in a name is a wildcard, as in iptables."""
 
     exclude: tuple[str, ...] = ()
     guest: tuple[str, ...] = ()
@@ -170,13 +180,13 @@ class Interfaces:
 
     @property
     def all_guests(self) -> tuple[str, ...]:
-        """Those by which outbound traffic comes in."""
+        """All interfaces that lead to guests (VMs or nested containers), whose traffic is treated as outbound."""
         return (*self.guest, *(network.interface for network in self.networks))
 
 
 @value
 class Passthrough:
-    """The address that the sidecar binds when it passes an inbound connection on without the client's address."""
+    """Source addresses that the sidecar uses to reach the application when it does not preserve the client's."""
 
     ipv4: Cidr = parse_cidr(names.PASSTHROUGH4)
     ipv6: Cidr = parse_cidr(names.PASSTHROUGH6)
@@ -207,16 +217,16 @@ class Routing:
 
 @value
 class Nftables:
-    """The table that the backend nftables writes."""
+    """Settings for the nftables backend."""
 
     table: str = names.NFT_TABLE
 
 
 @value
 class Source:
-    """Where a spec is written: its file, and the lines of its keys and of the items of its lists.
+    """The file that a spec was loaded from, with the line numbers of its keys (``lines``) and list items (``items``).
 
-    All sources are equal, as two specs are compared by what they mean.
+    All instances compare equal, so that source locations do not affect the equality of specs.
     """
 
     file: str = ""
@@ -224,20 +234,23 @@ class Source:
     items: Mapping[str, Sequence[int]] = {}
 
     def line_number(self, path: str) -> int:
-        """Return the line (from 1) of a path such as ``inbound.excludePorts[1]``, or of what is around it."""
+        """Return the 1-based line of a path such as ``inbound.excludePorts[1]``.
+
+        Falls back to the closest parent if the path does not appear in the file.
+        """
         while path and path not in self.lines:
-            base, bracket, place = path.rpartition("[")
-            index = place.removesuffix("]")
+            list_path, bracket, subscript = path.rpartition("[")
+            index = subscript.removesuffix("]")
             if not bracket or not path.endswith("]"):
                 path = path.rpartition(".")[0]
-            elif index.isdecimal() and int(index) < len(self.items.get(base, ())):
-                return self.items[base][int(index)]
+            elif index.isdecimal() and int(index) < len(self.items.get(list_path, ())):
+                return self.items[list_path][int(index)]
             else:
-                path = base
+                path = list_path
         return self.lines.get(path, 1)
 
     def location(self, path: str) -> str:
-        """Return ``file:line``, or nothing for a spec that was not read from a file."""
+        """Return ``file:line`` for a field path, or "" if the spec was not loaded from a file."""
         return f"{self.file}:{self.line_number(path)}" if self.file else ""
 
     def __eq__(self, other: object) -> bool:
@@ -252,7 +265,7 @@ class Source:
 
 @value
 class Spec:
-    """One interception: everything that decides the rules of one pod. Always consistent (``spec/check``)."""
+    """The complete interception settings for one pod. ``spec/check`` validates that the fields are consistent."""
 
     name: str = "default"
     profile: Profile = "meshnet"

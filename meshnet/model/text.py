@@ -1,42 +1,47 @@
-"""Text from outside, made safe to print and cut into words, and tables for people."""
+"""Text helpers: escape untrusted text, split rules into tokens, and format tables."""
 
 from __future__ import annotations
 
-UNKNOWN = "(not meshnet's words:"
-"""Begins what stands in a rule of ours for something that meshnet never writes."""
+UNKNOWN = "(not written by meshnet:"
+"""Prefix of the placeholder that replaces unrecognised parts of a managed rule."""
 
 MAX_DISPLAY_LENGTH = 400
-"""Characters that are shown of a rule or name that somebody else wrote."""
+"""Maximum number of characters to display from a foreign rule or name."""
 
 
-def printable(text: str, longest: int = 60) -> str:
-    """Text without control characters, cut to ``longest`` characters."""
-    cut = text if len(text) <= longest else text[: longest - 1] + "…"
-    return cut if cut.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in cut)
+def printable(text: str, max_length: int = 60) -> str:
+    """Truncate ``text`` to ``max_length`` characters and escape any that are unprintable."""
+    truncated = text if len(text) <= max_length else text[: max_length - 1] + "…"
+    return (
+        truncated if truncated.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in truncated)
+    )
 
 
 def split_tokens(line: str) -> list[str]:
-    """The words of a rule as iptables-restore cuts them: blanks part, double quotes hold together, and a backslash in
-    quotes takes the next character as it is. A quote that stays open ends with the line."""
+    """Split a rule into tokens the way iptables-restore does.
+
+    Whitespace separates tokens, except inside double quotes. Inside quotes, a backslash escapes the next character. An
+    unterminated quote runs to the end of the line.
+    """
     if '"' not in line:
         return line.split()
     head, _, rest = line.partition('"')
-    quote, _, tail = rest.partition('"')
-    # Nearly every rule has one comment, and no letter of it needs a look of its own.
-    if rest.count('"') == 1 and "\\" not in line and head.endswith(" ") and quote and tail[:1] in ("", " "):
-        return [*head.split(), quote, *tail.split()]
-    found: list[str] = []
-    word, begun, quoted, escaped = "", False, False, False
-    for letter in line:
+    quoted_text, _, tail = rest.partition('"')
+    # Fast path for the common case: one quoted comment and no escapes.
+    if rest.count('"') == 1 and "\\" not in line and head.endswith(" ") and quoted_text and tail[:1] in ("", " "):
+        return [*head.split(), quoted_text, *tail.split()]
+    tokens: list[str] = []
+    token, in_token, in_quotes, escaped = "", False, False, False
+    for char in line:
         if escaped:
-            word, escaped = word + letter, False
-        elif letter == "\\" and quoted:
+            token, escaped = token + char, False
+        elif char == "\\" and in_quotes:
             escaped = True
-        elif letter == '"':
-            quoted, begun = not quoted, True
-        elif letter.isspace() and not quoted:
-            found += [word] if begun else []
-            word, begun = "", False
+        elif char == '"':
+            in_quotes, in_token = not in_quotes, True
+        elif char.isspace() and not in_quotes:
+            tokens += [token] if in_token else []
+            token, in_token = "", False
         else:
-            word, begun = word + letter, True
-    return [*found, word] if begun else found
+            token, in_token = token + char, True
+    return [*tokens, token] if in_token else tokens

@@ -1,17 +1,16 @@
-"""How meshnet writes its nouns: frozen, slotted classes with the shape of a dataclass.
+"""``@value``, a fast-loading replacement for ``@dataclass(frozen=True, slots=True)``.
 
-A type checker reads ``@value`` as ``@dataclass(frozen=True, slots=True)``. At run time it is this module and not
-``dataclasses``, because an init container pays for the start of the process on every pod: importing ``dataclasses``
-costs as much as the bare interpreter (it loads inspect, ast, dis and re), and each frozen slotted class another
-millisecond. This decorator costs a fiftieth of that and gives the same behaviour: positional and keyword
-construction, defaults, ``__post_init__``, equality and hash by class and fields, ``match`` patterns, no assignment.
+Start-up time matters because meshnet runs once for every pod. Importing ``dataclasses`` takes as long as starting the
+interpreter (it loads inspect, ast, dis and re), and each class adds a millisecond. This decorator is about 50 times
+cheaper. It supports positional and keyword arguments, defaults, ``__post_init__``, equality, hashing and ``match``
+patterns. Type checkers treat it as a dataclass.
 """
 
 from __future__ import annotations
 
-from _operator import attrgetter  # ``operator`` itself is a module of Python around it, which nothing else needs
+from _operator import attrgetter  # avoids importing the pure-Python ``operator`` wrapper
 
-TYPE_CHECKING = False  # a type checker takes this name as true; ``typing`` itself costs a third of a bare start
+TYPE_CHECKING = False  # type checkers treat this as true; importing ``typing`` would add a third to start-up time
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any, TypeVar, dataclass_transform
@@ -25,11 +24,11 @@ if TYPE_CHECKING:
 else:
 
     def assert_never(item):
-        """The end of a ``match`` that a type checker has found complete."""
-        raise AssertionError(f"nobody knows what to do with {item!r}")
+        """Mark the unreachable branch of an exhaustive ``match``, like ``typing.assert_never``."""
+        raise AssertionError(f"unhandled value: {item!r}")
 
     def value(cls):
-        """Turn an annotated class into a frozen, slotted value (fields in order of annotation; no inheritance)."""
+        """Make a class frozen and slotted, with one field per annotation. Inheritance is not supported."""
         namespace = {"__eq__": _eq, "__repr__": _repr} | cls.__dict__
         names = tuple(namespace.get("__annotations__", ()))
         defaults = {name: namespace.pop(name) for name in names if name in namespace}
@@ -40,18 +39,18 @@ else:
         namespace |= {
             "__slots__": names,
             "__match_args__": names,
-            "__setattr__": _refuse,
-            "__delattr__": _refuse,
+            "__setattr__": _raise_frozen,
+            "__delattr__": _raise_frozen,
             "__reduce__": _reduce,
             "_key": attrgetter("__class__", *names),
         }
-        made = type(cls)(cls.__name__, cls.__bases__, namespace)
-        made.__init__ = _init(made, names, defaults, "__post_init__" in namespace)
-        return made
+        value_class = type(cls)(cls.__name__, cls.__bases__, namespace)
+        value_class.__init__ = _make_init(value_class, names, defaults, "__post_init__" in namespace)
+        return value_class
 
 
 def replace(item: T, **changes: Any) -> T:
-    """A copy of a value with some fields changed; it checks itself again like any new value."""
+    """Return a copy of a ``@value`` instance with some fields changed. ``__post_init__`` validates the copy."""
     names: tuple[str, ...] = type(item).__match_args__  # type: ignore[attr-defined]
     fields = {name: getattr(item, name) for name in names}
     unknown = sorted(set(changes) - set(names))
@@ -60,44 +59,52 @@ def replace(item: T, **changes: Any) -> T:
     return type(item)(**{**fields, **changes})
 
 
-def _init(made: type, names: tuple[str, ...], defaults: dict[str, Any], checks: bool) -> Callable[..., None]:
-    """A closure and not generated source: to compile that takes 60 us a class, and a start meets 66 classes."""
-    setters = [made.__dict__[name].__set__ for name in names]
-    count = len(names)
-    needed = count
-    while needed and names[needed - 1] in defaults:
-        needed -= 1
-    rest = tuple(defaults[name] for name in names[needed:])
+def _make_init(
+    value_class: type, names: tuple[str, ...], defaults: dict[str, Any], has_post_init: bool
+) -> Callable[..., None]:
+    """Build the ``__init__`` method for a value class.
 
-    def __init__(self: Any, *given: Any, **named: Any) -> None:  # noqa: N807 (it becomes the class's own)
-        if named or not needed <= len(given) <= count:
-            given = _fields_of(made.__name__, names, defaults, given, named)
-        elif len(given) < count:
-            given += rest[len(given) - needed :]
-        for put, item in zip(setters, given):  # noqa: B905 (of equal length by now)
-            put(self, item)
-        if checks:
+    It is a closure because compiling generated source would take 60 us for each of the 66 classes loaded at start-up.
+    """
+    setters = [value_class.__dict__[name].__set__ for name in names]
+    field_count = len(names)
+    required_count = field_count
+    while required_count and names[required_count - 1] in defaults:
+        required_count -= 1
+    trailing_defaults = tuple(defaults[name] for name in names[required_count:])
+
+    def __init__(self: Any, *args: Any, **kwargs: Any) -> None:  # noqa: N807 (installed as a method)
+        if kwargs or not required_count <= len(args) <= field_count:
+            args = _bind_arguments(value_class.__name__, names, defaults, args, kwargs)
+        elif len(args) < field_count:
+            args += trailing_defaults[len(args) - required_count :]
+        for set_field, field_value in zip(setters, args):  # noqa: B905 (the lengths are equal here)
+            set_field(self, field_value)
+        if has_post_init:
             self.__post_init__()
 
     return __init__
 
 
-def _fields_of(
-    kind: str, names: tuple[str, ...], defaults: dict[str, Any], given: tuple[Any, ...], named: dict[str, Any]
+def _bind_arguments(
+    class_name: str, names: tuple[str, ...], defaults: dict[str, Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[Any, ...]:
-    """All fields in order, from what was given by place, by name and by default; TypeError when that isn't all."""
-    if len(given) > len(names):
-        raise TypeError(f"{kind} takes {len(names)} fields, not {len(given)}")
-    rest = names[len(given) :]
-    if strange := [name for name in named if name not in rest]:
-        raise TypeError(f"{kind} takes no {', '.join(strange)} here")
-    if missing := [name for name in rest if name not in named and name not in defaults]:
-        raise TypeError(f"{kind} needs {', '.join(missing)}")
-    return (*given, *(named[name] if name in named else defaults[name] for name in rest))
+    """Return all field values in order, combining positional arguments, keyword arguments and defaults.
+
+    Raises TypeError if an argument is missing or unexpected.
+    """
+    if len(args) > len(names):
+        raise TypeError(f"{class_name} takes {len(names)} fields, not {len(args)}")
+    remaining = names[len(args) :]
+    if unexpected := [name for name in kwargs if name not in remaining]:
+        raise TypeError(f"{class_name} got unexpected or duplicate fields: {', '.join(unexpected)}")
+    if missing := [name for name in remaining if name not in kwargs and name not in defaults]:
+        raise TypeError(f"{class_name} is missing required fields: {', '.join(missing)}")
+    return (*args, *(kwargs[name] if name in kwargs else defaults[name] for name in remaining))
 
 
-def _refuse(self: Any, name: str, *_: Any) -> None:
-    raise AttributeError(f"{type(self).__name__} is frozen: {name} can't change")
+def _raise_frozen(self: Any, name: str, *_: Any) -> None:
+    raise AttributeError(f"{type(self).__name__} is frozen: cannot modify {name}")
 
 
 def _eq(self: Any, other: Any) -> Any:
@@ -111,8 +118,8 @@ def _hash(self: Any) -> int:
 
 
 def _repr(self: Any) -> str:
-    inside = ", ".join(f"{name}={getattr(self, name)!r}" for name in type(self).__match_args__)
-    return f"{type(self).__name__}({inside})"
+    fields = ", ".join(f"{name}={getattr(self, name)!r}" for name in type(self).__match_args__)
+    return f"{type(self).__name__}({fields})"
 
 
 def _reduce(self: Any) -> tuple[type, tuple[Any, ...]]:

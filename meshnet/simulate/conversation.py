@@ -77,7 +77,7 @@ class _Conversation:
             self._follow(arrival, caller)
         except ConversationEnded as over:
             disposition = over.disposition or first.disposition
-            return ConversationTrace(tuple(self._steps), disposition, over.sentence, over.seen, first.port)
+            return ConversationTrace(tuple(self._steps), disposition, over.summary, over.client_address, first.port)
         raise AssertionError("a conversation without an end")
 
     def _follow(self, arrival: Arrival, caller: _Caller) -> None:
@@ -202,7 +202,7 @@ class _Conversation:
         assert seen is not None
         by = "" if len(self._open) == 1 else ", by way of the sidecar"
         raise ConversationEnded(
-            f"{made.name} gets the connection{by}, and sees {format_address(self._family, seen)}", seen=seen
+            f"{made.name} gets the connection{by}, and sees {format_address(self._family, seen)}", client_address=seen
         )
 
     def _dial(self, made: _Connected) -> tuple[Arrival, _Caller]:

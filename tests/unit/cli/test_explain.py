@@ -34,7 +34,7 @@ def test_the_result_comes_first_and_rules_name_the_spec_s_lines(called: Any, spe
     code, out, err = called("explain", spec_file, "--in", "--src", "10.0.0.7", "--dst", "10.0.0.9", "--dport", "80")
     lines = out.splitlines()
     assert (code, err) == (0, "")
-    assert lines[1] == "packet: in by eth0: 10.0.0.7 > 10.0.0.9:80/tcp"
+    assert lines[1] == "packet: in via eth0: 10.0.0.7 > 10.0.0.9:80/tcp"
     assert lines[0] == "inbound-proxy: intercepted; the packet reaches port 15006"
     tproxy = next(line for line in lines if "TPROXY --on-port" in line)
     assert f"{spec_file}:5" in tproxy and "0x539" in tproxy

@@ -121,7 +121,7 @@ def test_tables_without_a_rule_are_no_evidence():
 
 def test_what_couldn_t_be_read_is_a_problem():
     found = detect._found(4, "nft", ToolError("refused", detail="why"))
-    assert (found.installed, found.usable, found.problem) == (True, False, "refused; said: why")
+    assert (found.installed, found.usable, found.problem) == (True, False, "refused; output: why")
 
 
 @pytest.fixture

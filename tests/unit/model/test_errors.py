@@ -28,7 +28,7 @@ def test_the_next_steps_come_last() -> None:
 
 def test_a_tools_output_stands_between() -> None:
     error = errors.ToolError("it refused", hint="look", detail="a\nb\n", line=3)
-    assert error.lines() == ["it refused", "  said: a", "  said: b", "  next: look"]
+    assert error.lines() == ["it refused", "  output: a", "  output: b", "  next: look"]
     assert error.lines(with_detail=False) == ["it refused", "  next: look"]
     assert error.line == 3
 
@@ -39,7 +39,7 @@ def test_a_tools_flood_of_words_is_cut() -> None:
 
 def test_control_characters_of_a_tools_output_are_escaped() -> None:
     error = errors.ToolError("refused", detail="chain \x1b[2Jx\n\tby the kernel\n")
-    assert error.lines() == ["refused", "  said: chain \\x1b[2Jx", "  said:         by the kernel"]
+    assert error.lines() == ["refused", "  output: chain \\x1b[2Jx", "  output:         by the kernel"]
 
 
 def test_an_outcome_ends_the_message() -> None:

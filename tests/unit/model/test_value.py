@@ -39,13 +39,13 @@ class One:
 
 def test_construction_by_place_by_name_and_by_default() -> None:
     assert Pair(1) == Pair(1, 2) == Pair(left=1, right=2) == Pair(right=2, left=1)
-    with pytest.raises(TypeError, match="Pair needs left"):
+    with pytest.raises(TypeError, match="Pair is missing required fields: left"):
         Pair()  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="Pair takes 2 fields, not 3"):
         Pair(1, 2, 3)  # type: ignore[call-arg]
-    with pytest.raises(TypeError, match="Pair takes no middle"):
+    with pytest.raises(TypeError, match="Pair got unexpected or duplicate fields: middle"):
         Pair(1, middle=2)  # type: ignore[call-arg]
-    with pytest.raises(TypeError, match="Pair takes no left"):
+    with pytest.raises(TypeError, match="Pair got unexpected or duplicate fields: left"):
         Pair(1, left=1)  # type: ignore[misc]
 
 
@@ -56,7 +56,7 @@ def test_a_value_checks_itself() -> None:
 
 def test_a_value_does_not_change() -> None:
     pair = Pair(1)
-    with pytest.raises(AttributeError, match="Pair is frozen: left can't change"):
+    with pytest.raises(AttributeError, match="Pair is frozen: cannot modify left"):
         pair.left = 2  # type: ignore[misc]
     with pytest.raises(AttributeError, match="frozen"):
         del pair.left

@@ -38,7 +38,7 @@ def test_the_table_says_what_is_wrong_and_what_was_not_probed() -> None:
     lines = str(Verification(seen, (SkippedInterface("eth5", "leads elsewhere"),), "nftables", untouched)).splitlines()
     assert lines[0].split() == ["flow", "predicted", "seen", "ok"]
     assert lines[1].endswith("NO") and all(line.endswith("yes") for line in lines[2 : len(seen) + 1])
-    assert any(line.startswith("failed: in by mnprobe0") for line in lines)
+    assert any(line.startswith("failed: in via mnprobe0") for line in lines)
     assert "not probed: interface eth5: leads elsewhere" in lines
     assert "rule not exercised: IPv6 nat -A MESHNET_OUT -j RETURN" in lines
     assert lines[-1] == f"{len(seen) - 1} of {len(seen)} probes behaved as the spec predicts"

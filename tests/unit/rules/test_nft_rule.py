@@ -185,7 +185,7 @@ def test_what_isn_t_known_is_kept_with_all_behind_it(words, known, begins, actio
         "meta mark set meta mark | 0x1 & 0x2",
         "queue to 1",
         "meta mark set 0x1 ip saddr 10.0.0.1 accept",
-        "(not meshnet's words: bitwise 1=00)",
+        "(not written by meshnet: bitwise 1=00)",
         "tcp dport",
     ],
 )

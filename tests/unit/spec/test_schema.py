@@ -62,7 +62,7 @@ def test_every_kind_of_word_has_a_form() -> None:
 def test_every_kinds_example_is_one() -> None:
     for kind in vars(fields).values():
         if isinstance(kind, fields.ScalarType):
-            kind.read(kind.example)
+            kind.parse(kind.example)
 
 
 def test_enumerations_are_what_decoding_takes() -> None:
