@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from meshnet.model.errors import UnsupportedError as UnsupportedError
     from meshnet.model.errors import UsageError as UsageError
     from meshnet.model.spec import Spec as Spec
-    from meshnet.sandbox.call import RunResult as RunResult
-    from meshnet.sandbox.call import run as run
+    from meshnet.sandbox.python_api import RunResult as RunResult
+    from meshnet.sandbox.python_api import run as run
 else:
     _EXPORTS_BY_MODULE = {
         "meshnet.api": "apply compare compile diff doctor explain load remove trace verify watch",
@@ -49,7 +49,7 @@ else:
         "meshnet.model.errors": "BusyError InvalidValue MeshnetError MissingToolError NamespaceError PermissionMissing "
         "RulesError SpecError ToolError UnsupportedError UsageError",
         "meshnet.model.spec": "Spec",
-        "meshnet.sandbox.call": "RunResult run",
+        "meshnet.sandbox.python_api": "RunResult run",
     }
     __all__ = sorted(" ".join(_EXPORTS_BY_MODULE.values()).split())
 

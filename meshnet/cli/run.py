@@ -53,7 +53,7 @@ def validate_log_path(context: click.Context, option: click.Parameter, value: st
 )
 @click.option(
     "--ca",
-    "authorities",
+    "ca_file",
     metavar="FILE",
     help="Make the command also trust the CA certificates in this PEM file, such as mitmproxy's.",
 )
@@ -98,9 +98,9 @@ def run(command: tuple[str, ...], print_spec: bool, **options: Any) -> int:
         return EXIT_OK
     if not command:
         raise click.UsageError("Missing command. For example: meshnet run -- curl -s https://example.com/")
-    from meshnet.sandbox.run import RunOptions, end_like
+    from meshnet.sandbox.run import RunOptions, propagate_exit
     from meshnet.sandbox.run import run as run_in_sandbox
 
     options["allow"] = options["allow"] or None
     options["host_ports"] = tuple(port for ports in options["host_ports"] for port in ports)
-    return end_like(run_in_sandbox(command, RunOptions(**options)))
+    return propagate_exit(run_in_sandbox(command, RunOptions(**options)))

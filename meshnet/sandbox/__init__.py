@@ -1,1 +1,1 @@
-"""Commands whose only way to the network is a proxy."""
+"""``meshnet run``: run a command in a network namespace (the sandbox) whose only exit is a proxy."""

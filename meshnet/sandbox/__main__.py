@@ -1,6 +1,6 @@
-"""``python -m meshnet.sandbox LOG FAILURE '<options as JSON>' COMMAND…``: one sandbox for ``meshnet.run``.
+"""The subprocess that ``meshnet.run`` starts: ``python -m meshnet.sandbox LOG_FD ERROR_FD OPTIONS_JSON COMMAND…``.
 
-Both are file descriptors: for the records of connections, and for an error that keeps the command from running.
+Connection records are written to LOG_FD. If the command cannot be started, the error is written to ERROR_FD.
 """
 
 from __future__ import annotations
@@ -11,20 +11,20 @@ import sys
 from typing import Any
 
 from meshnet.model.errors import MeshnetError
-from meshnet.sandbox.error_text import error_as_json
-from meshnet.sandbox.run import RunOptions, end_like, run
+from meshnet.sandbox.error_json import error_to_json
+from meshnet.sandbox.run import RunOptions, propagate_exit, run
 
 
-def main(log: str, failure: str, options: str, *command: str) -> int:
-    """Run a command, and end like it has."""
-    for number in (log, failure):
-        os.set_inheritable(int(number), False)  # the command could write there as well
-    fields: dict[str, Any] = json.loads(options)
+def main(log_fd: str, error_fd: str, options_json: str, *command: str) -> int:
+    """Run the command in a sandbox and return its exit code. If a signal kills it, raise the same signal here."""
+    for fd in (log_fd, error_fd):
+        os.set_inheritable(int(fd), False)  # the command must not be able to forge records
+    fields: dict[str, Any] = json.loads(options_json)
     fields |= {name: tuple(item) for name, item in fields.items() if isinstance(item, list)}
     try:
-        return end_like(run(command, RunOptions(**fields, log=f"/dev/fd/{log}")))
+        return propagate_exit(run(command, RunOptions(**fields, log=f"/dev/fd/{log_fd}")))
     except MeshnetError as error:
-        os.write(int(failure), error_as_json(error))
+        os.write(int(error_fd), error_to_json(error))
         return error.exit_code
 
 

@@ -1,4 +1,4 @@
-"""Which hosts a sandboxed command may reach: rules for names, addresses and ports."""
+"""Allow and deny rules that decide which hosts and ports a sandboxed command can reach."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from meshnet.model.ports import parse_port_range
 from meshnet.model.ranges import merge_ranges
 from meshnet.model.text import printable
 from meshnet.model.value import value
-from meshnet.sandbox.hostname import host_name
+from meshnet.sandbox.hostname import normalise_host_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -18,216 +18,233 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.ports import PortRange
 
-MOST_RULES = 10_000
+MAX_RULES = 10_000
 
 EXAMPLES = "such as example.org, *.example.org:443, 10.0.0.0/8 or [2001:db8::/32]:443"
 
 NO_ALLOW_RULE = "no rule allows it"
-OWN_ADDRESS = "the address is this host's own"
+HOST_LOOPBACK = "loopback address of the host (use --host-port)"
 
-MAPPED = Cidr(6, 0xFFFF << 32, 96)
-"""IPv4 addresses in the form of IPv6 ones (``::ffff:10.0.0.1``): the kernel connects to them by IPv4."""
+IPV4_MAPPED = Cidr(6, 0xFFFF << 32, 96)
+"""IPv4-mapped IPv6 addresses, such as ``::ffff:10.0.0.1``. The kernel connects to them over IPv4."""
 
 
 @value
 class Rule:
-    """One entry of a list; ``text`` is what people see of it. ``host`` is a name, ``*.domain``, ``*`` or a block."""
+    """An allow or deny rule. ``host`` is a name, ``*.domain``, ``*`` or a CIDR. ``text`` identifies it in messages."""
 
     text: str
     host: str | Cidr
     ports: PortRange | None = None
 
     def covers(self, port: int | None) -> bool:
-        """Whether the rule holds for a port; None means all ports."""
+        """Return whether the rule applies to ``port``, or to every port if ``port`` is None."""
         return self.ports is None or (port is not None and self.ports.covers(port))
 
 
 @value
 class Decision:
-    """Whether a host may be reached, by which rule, and at which of its addresses.
+    """The result of an access check, with the deciding rule or reason and the addresses that may be used.
 
-    "by address" means that rules for addresses decide, so that the name has to be looked up first.
+    The verdict "needs lookup" means that the result depends on CIDR rules, so the name must be resolved first.
     """
 
-    answer: Literal["allowed", "refused", "by address"]
+    verdict: Literal["allowed", "refused", "needs lookup"]
     rule: str = ""
     addresses: tuple[str, ...] = ()
 
 
 @value
 class AccessRules:
-    """Rules that allow and deny. Deny wins. If ``restricted``, what no rule allows is refused."""
+    """Allow and deny rules. Deny takes precedence. With ``default_deny``, hosts that match no rule are refused."""
 
     allow: RuleIndex
     deny: RuleIndex
-    restricted: bool
+    default_deny: bool
 
     def check_host(self, host: str, port: int) -> Decision:
-        """Decide about a name before it is looked up, or about an address.
+        """Check a host name or IP address without doing a DNS lookup.
 
-        A look-up sends the name out, and a name can hold any data. So a host that no rule can allow is refused here.
+        A lookup could leak data encoded in the name, so a name that no rule can allow is refused before it is resolved.
         """
-        if _address(host) is not None:
+        if _parse_ip(host) is not None:
             return self.check_addresses((host,), port)
-        name = host_name(host)
+        name = normalise_host_name(host)
         if name is None:
-            return Decision("refused", "not a host name")
-        if denying := self.deny.for_name(name, port):
-            return Decision("refused", denying.text)
-        allowing = self.allow.for_name(name, port)
-        if self.restricted and allowing is None and not self.allow.has_blocks(port):
+            return Decision("refused", "invalid host name")
+        if deny_rule := self.deny.match_name(name, port):
+            return Decision("refused", deny_rule.text)
+        allow_rule = self.allow.match_name(name, port)
+        if self.default_deny and allow_rule is None and not self.allow.has_cidr_rule(port):
             return Decision("refused", NO_ALLOW_RULE)
-        if self.deny.has_blocks(port) or (self.restricted and allowing is None):
-            return Decision("by address")
-        return Decision("allowed", allowing.text if allowing else "")
+        if self.deny.has_cidr_rule(port) or (self.default_deny and allow_rule is None):
+            return Decision("needs lookup")
+        return Decision("allowed", allow_rule.text if allow_rule else "")
 
     def may_allow(self, name: str) -> bool:
-        """Whether a host of this name could be reached at any port, so that it makes sense to look it up."""
-        if self.deny.for_name(name, None):
+        """Return whether the rules could allow ``name`` on any port, and so whether it may be looked up."""
+        if self.deny.match_name(name, None):
             return False
-        return not self.restricted or self.allow.has_name(name) or self.allow.has_blocks()
+        return not self.default_deny or self.allow.has_name_rule(name) or self.allow.has_cidr_rule()
 
     def check_addresses(self, addresses: Sequence[str], port: int, host: str = "") -> Decision:
-        """Decide which addresses may be used; ``host`` is the name that they belong to, if it is known.
+        """Decide which of ``addresses`` may be used. ``host`` is the name that resolved to them, if any.
 
-        The loopback address is never one of them: it would open the services of this host.
+        Loopback addresses are always refused, because they would expose the host's local services.
         """
-        name = host_name(host) or ""
-        denying, named = self.deny.for_name(name, port), self.allow.for_name(name, port)
+        name = normalise_host_name(host) or ""
+        deny_rule, name_allow_rule = self.deny.match_name(name, port), self.allow.match_name(name, port)
         usable: dict[str, Rule | None] = {}
-        for text in () if denying else addresses:
-            address = _address(text)
-            if address is None or address[1] == 0 or LOOPBACK[address[0]].contains(*address):
-                continue  # 0.0.0.0 and :: are this host, too
-            refusal = self.deny.for_address(*address, port)
-            allowing = named or self.allow.for_address(*address, port)
-            if refusal is None and (allowing or not self.restricted):
-                usable[text] = allowing
-            denying = denying or refusal
+        if deny_rule:
+            return Decision("refused", deny_rule.text)
+        for text in addresses:
+            address = _parse_ip(text)
+            if address is None:
+                continue
+            family, number = address
+            if number == 0 or LOOPBACK[family].contains(family, number):
+                continue  # 0.0.0.0 and :: also reach the host
+            address_deny_rule = self.deny.match_address(family, number, port)
+            allow_rule = name_allow_rule or self.allow.match_address(family, number, port)
+            if address_deny_rule is None and (allow_rule or not self.default_deny):
+                usable[text] = allow_rule
+            deny_rule = deny_rule or address_deny_rule
         if usable:
-            allowing = next(iter(usable.values()))
-            return Decision("allowed", allowing.text if allowing else "", tuple(usable))
-        unmatched = NO_ALLOW_RULE if self.restricted and not named else OWN_ADDRESS
-        return Decision("refused", denying.text if denying else unmatched)
+            allow_rule = next(iter(usable.values()))
+            return Decision("allowed", allow_rule.text if allow_rule else "", tuple(usable))
+        default_reason = NO_ALLOW_RULE if self.default_deny and not name_allow_rule else HOST_LOOPBACK
+        return Decision("refused", deny_rule.text if deny_rule else default_reason)
 
 
 class RuleIndex:
-    """Rules by name and by address, so that 10,000 of them take no longer than ten."""
+    """Rules indexed by name and by CIDR, so that matching stays fast with thousands of rules."""
 
-    __slots__ = ("_blocks", "_names", "_ports")
+    __slots__ = ("_cidr_ports", "_cidrs", "_names")
 
     def __init__(self, rules: Iterable[Rule]) -> None:
         self._names: dict[str, list[Rule]] = {}
-        self._blocks: dict[tuple[Family, int], dict[int, list[Rule]]] = {}
+        self._cidrs: dict[tuple[Family, int], dict[int, list[Rule]]] = {}  # (family, prefix length) -> network
         ports = []
         for rule in rules:
             if isinstance(rule.host, str):
                 self._names.setdefault(rule.host, []).append(rule)
                 continue
-            block = rule.host
-            by_network = self._blocks.setdefault((block.family, block.prefix), {})
-            by_network.setdefault(block.network, []).append(rule)
+            cidr = rule.host
+            by_network = self._cidrs.setdefault((cidr.family, cidr.prefix), {})
+            by_network.setdefault(cidr.network, []).append(rule)
             ports.append((rule.ports.first, rule.ports.last) if rule.ports else (0, 65535))
-        self._ports = merge_ranges(ports)
+        self._cidr_ports = merge_ranges(ports)
 
-    def has_blocks(self, port: int | None = None) -> bool:
-        """Whether a rule for addresses covers a port, by default any port."""
-        return any(port is None or first <= port <= last for first, last in self._ports)
+    def has_cidr_rule(self, port: int | None = None) -> bool:
+        """Return whether any CIDR rule applies to ``port``, or to any port if it is None."""
+        return any(port is None or first <= port <= last for first, last in self._cidr_ports)
 
     def is_empty(self) -> bool:
-        return not (self._names or self._blocks)
+        return not (self._names or self._cidrs)
 
-    def has_name(self, name: str) -> bool:
-        """Whether a rule matches a name at any port."""
-        parts = name.split(".")
-        return any(
-            rule in self._names for rule in (name, "*", *(f"*.{'.'.join(parts[n:])}" for n in range(1, len(parts))))
-        )
+    def has_name_rule(self, name: str) -> bool:
+        """Return whether a name or wildcard rule matches ``name`` on any port."""
+        labels = name.split(".")
+        wildcards = ("*." + ".".join(labels[start:]) for start in range(1, len(labels)))
+        return any(pattern in self._names for pattern in (name, "*", *wildcards))
 
-    def for_name(self, name: str, port: int | None) -> Rule | None:
-        """Return a rule that matches a name: its own first, then those of its domains, then ``*``."""
-        if rule := _covering(self._names.get(name), port):
+    def match_name(self, name: str, port: int | None) -> Rule | None:
+        """Return the most specific matching rule (exact name, then ``*.domain``, then ``*``), or None."""
+        if rule := _first_rule_for_port(self._names.get(name), port):
             return rule
         while name:
             _, _, name = name.partition(".")
-            if rule := _covering(self._names.get(f"*.{name}" if name else "*"), port):
+            if rule := _first_rule_for_port(self._names.get(f"*.{name}" if name else "*"), port):
                 return rule
         return None
 
-    def for_address(self, family: Family, address: int, port: int) -> Rule | None:
-        """Return a rule that matches an address."""
-        for (of_family, prefix), by_network in self._blocks.items():
-            shift = ADDRESS_BITS[of_family] - prefix
-            if of_family == family and (rule := _covering(by_network.get(address >> shift << shift), port)):
+    def match_address(self, family: Family, address: int, port: int) -> Rule | None:
+        """Return a CIDR rule or ``*`` rule that matches the address and port, or None."""
+        for (rule_family, prefix), by_network in self._cidrs.items():
+            host_bits = ADDRESS_BITS[rule_family] - prefix
+            if rule_family == family and (
+                rule := _first_rule_for_port(by_network.get(address >> host_bits << host_bits), port)
+            ):
                 return rule
-        return _covering(self._names.get("*"), port)
+        return _first_rule_for_port(self._names.get("*"), port)
 
 
-def access_rules(
-    allow: Sequence[Rule] = (), deny: Sequence[Rule] = (), *, restricted: bool | None = None
+def build_access_rules(
+    allow: Sequence[Rule] = (), deny: Sequence[Rule] = (), *, default_deny: bool | None = None
 ) -> AccessRules:
-    """Restricted by default if any rule allows something. Errors: UsageError for more than 10,000 rules."""
-    if len(allow) + len(deny) > MOST_RULES:
-        raise UsageError(f"{len(allow) + len(deny)} rules for hosts; at most {MOST_RULES} are possible")
-    return AccessRules(RuleIndex(allow), RuleIndex(deny), bool(allow) if restricted is None else restricted)
+    """Index the allow and deny rules. If ``default_deny`` is None, it is enabled when there is an allow rule.
+
+    Raises UsageError if there are more than ``MAX_RULES`` rules.
+    """
+    if len(allow) + len(deny) > MAX_RULES:
+        raise UsageError(
+            f"too many allow and deny rules: {len(allow) + len(deny)} (the limit is {MAX_RULES})",
+            hint="combine hosts into *.domain patterns or CIDRs",
+        )
+    return AccessRules(RuleIndex(allow), RuleIndex(deny), bool(allow) if default_deny is None else default_deny)
 
 
-def read_rules(text: str, origin: str) -> tuple[Rule, ...]:
-    """Return the rules of a list with commas or blanks; ``origin`` is the option or line that it comes from.
+def parse_rules(text: str, origin: str) -> tuple[Rule, ...]:
+    """Parse a list of hosts separated by commas or spaces. ``origin`` is the option or line to quote in messages.
 
-    Errors: UsageError with every wrong entry. An empty list is one, because ``--allow ""`` would allow everything.
+    Raises UsageError listing every invalid entry. An empty list is also an error, because ``--allow ""`` would
+    otherwise allow everything.
     """
     rules, problems = [], []
     for entry in text.replace(",", " ").split():
         try:
-            rules.append(_read_rule(entry, f"{origin} {entry}"))
+            rules.append(_parse_rule(entry, f"{origin} {entry}"))
         except InvalidValue as error:
             problems.append(f"{origin} {printable(entry)}: {error}")
     if not rules and not problems:
-        problems.append(f"{origin}: no host; name at least one, {EXAMPLES}")
+        problems.append(f"{origin}: expected at least one host, {EXAMPLES}")
     if problems:
         raise UsageError(problems)
     return tuple(rules)
 
 
-def _read_rule(entry: str, text: str) -> Rule:
+def _parse_rule(entry: str, label: str) -> Rule:
+    """Parse a ``HOST[:PORTS]`` entry into a rule that messages will show as ``label``."""
     if "://" in entry:
-        raise InvalidValue("a URL", f"only the host and a port, {EXAMPLES}")
+        raise InvalidValue("expected a host, not a URL", f"use HOST or HOST:PORT, {EXAMPLES}")
     host, colon, ports = entry, "", ""
     if entry.startswith("["):
         host, bracket, rest = entry[1:].partition("]")
         colon, ports = rest[:1], rest[1:]
         if not bracket or colon not in ("", ":") or ":" not in host:
-            raise InvalidValue("wrong brackets", "an IPv6 address with a port, such as [2001:db8::1]:443")
+            raise InvalidValue(
+                "invalid use of brackets", "put them only around an IPv6 address, such as [2001:db8::1]:443"
+            )
     elif entry.count(":") == 1:
         host, colon, ports = entry.partition(":")
-    return Rule(text, _read_host(host), parse_port_range(ports) if colon else None)
+    return Rule(label, _parse_host(host), parse_port_range(ports) if colon else None)
 
 
-def _read_host(text: str) -> str | Cidr:
+def _parse_host(text: str) -> str | Cidr:
+    """Parse a host name, wildcard, IP address or CIDR. Raises InvalidValue if it is none of these."""
     if text == "*":
         return text
-    name = host_name(text.removeprefix("*."))
+    name = normalise_host_name(text.removeprefix("*."))
     if name is not None:
         return f"*.{name}" if text.startswith("*.") else name
     if "*" in text:
-        raise InvalidValue("* is only possible as the whole first part of a name", EXAMPLES)
-    if ":" not in text and text.strip("0123456789./"):
-        raise InvalidValue("not a host name", f"letters, digits and hyphens between dots, {EXAMPLES}")
-    block = parse_cidr(text)
-    if MAPPED.covers(block):
-        return Cidr(4, block.network & 0xFFFFFFFF, block.prefix - MAPPED.prefix)
-    return block
+        raise InvalidValue("invalid wildcard", "use * alone or as the first label, such as *.example.org")
+    if ":" not in text and text.strip("0123456789./"):  # does not look like an address either
+        raise InvalidValue("invalid host name", f"use a name, IP address or CIDR, {EXAMPLES}")
+    cidr = parse_cidr(text)
+    if IPV4_MAPPED.covers(cidr):
+        return Cidr(4, cidr.network & 0xFFFFFFFF, cidr.prefix - IPV4_MAPPED.prefix)
+    return cidr
 
 
-def _covering(rules: list[Rule] | None, port: int | None) -> Rule | None:
+def _first_rule_for_port(rules: list[Rule] | None, port: int | None) -> Rule | None:
     return next((rule for rule in rules if rule.covers(port)), None) if rules else None
 
 
-def _address(text: str) -> tuple[Family, int] | None:
-    """Return an address as the kernel uses it, or None for other text."""
+def _parse_ip(text: str) -> tuple[Family, int] | None:
+    """Return (family, address), converting IPv4-mapped addresses to IPv4. Return None if it is not an IP address."""
     try:
-        family, address = parse_address(text.partition("%")[0])  # fe80::1%eth0
+        family, address = parse_address(text.partition("%")[0])  # drop the zone, as in fe80::1%eth0
     except InvalidValue:
         return None
-    return (4, address & 0xFFFFFFFF) if MAPPED.contains(family, address) else (family, address)
+    return (4, address & 0xFFFFFFFF) if IPV4_MAPPED.contains(family, address) else (family, address)

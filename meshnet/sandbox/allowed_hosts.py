@@ -1,6 +1,6 @@
-"""A pytest plugin for tests that may talk to named hosts only: the fixture and marker ``allowed_hosts``.
+"""A pytest plugin that restricts a test's network access with the ``allowed_hosts`` marker or fixture.
 
-pytest loads it wherever meshnet is installed, so it imports nothing before a test needs it.
+pytest loads this plugin wherever meshnet is installed, so the rest of meshnet is imported only when a test needs it.
 """
 
 from __future__ import annotations
@@ -20,30 +20,31 @@ if TYPE_CHECKING:
     from meshnet.sandbox.supervisor import Serve
     from meshnet.sidecar.record import ConnectionRecord
 
-MARKER = "allowed_hosts(*hosts): fail the test if it talks to any other host."
-MOST_HOST_PORTS = 100
+MARKER_HELP = "allowed_hosts(*hosts): fail the test if it connects to any other host."
+MAX_HOST_PORTS = 100
 
 
 @pytest.fixture
 def allowed_hosts(request: pytest.FixtureRequest) -> list[str]:
-    """The hosts that a test may talk to: those of its marker, or none. Define it anew to choose them for many tests."""
+    """The hosts that the test may connect to, from its marker. Override this fixture to set them for many tests."""
     marker = request.node.get_closest_marker("allowed_hosts")
     return [host for item in marker.args for host in ([item] if isinstance(item, str) else item)] if marker else []
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", MARKER)
+    config.addinivalue_line("markers", MARKER_HELP)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """A test with the marker needs no fixture among its arguments."""
+    """Add the ``allowed_hosts`` fixture to every test that has the marker."""
     for item in items:
-        if item.get_closest_marker("allowed_hosts") and isinstance(item, pytest.Function):
-            item.fixturenames += ["allowed_hosts"] * ("allowed_hosts" not in item.fixturenames)
+        has_marker = item.get_closest_marker("allowed_hosts")
+        if has_marker and isinstance(item, pytest.Function) and "allowed_hosts" not in item.fixturenames:
+            item.fixturenames.append("allowed_hosts")
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Fail tests that would run with the whole network."""
+    """Fail unittest.TestCase tests that use ``allowed_hosts``, because they would run outside the sandbox."""
     if "allowed_hosts" in getattr(item, "fixturenames", ()) and hasattr(item, "_testcase"):
         pytest.fail(
             "allowed_hosts works with test functions and plain classes, not with unittest.TestCase", pytrace=False
@@ -52,14 +53,16 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Call a test function in a copy of this process that has a network of its own."""
+    """Run a test that uses ``allowed_hosts`` in a forked, sandboxed process. Return None to let pytest run others."""
     if "allowed_hosts" not in pyfuncitem.fixturenames:
         return None
-    outcome, refused = _called(pyfuncitem, _rules(pyfuncitem.funcargs["allowed_hosts"]))
+    outcome, refused = _run_in_sandbox(pyfuncitem, _allow_only(pyfuncitem.funcargs["allowed_hosts"]))
     _add_coverage(outcome.get("coverage", ""))
     text = outcome["text"]
     if refused:
-        pytest.fail(f"talked to hosts that are not allowed: {', '.join(refused)}\n{text}".strip(), pytrace=False)
+        pytest.fail(
+            f"tried to connect to hosts that are not allowed: {', '.join(refused)}\n{text}".strip(), pytrace=False
+        )
     if outcome["kind"] == "skipped":
         pytest.skip(text)
     if outcome["kind"] == "xfailed":
@@ -69,28 +72,33 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     return True
 
 
-def _rules(hosts: Any) -> AccessRules:
-    """UsageError for what isn't a host."""
-    from meshnet.sandbox.access import access_rules, read_rules
+def _allow_only(hosts: Any) -> AccessRules:
+    """Return rules that allow only ``hosts``. Raises UsageError if a host is invalid."""
+    from meshnet.sandbox.access import build_access_rules, parse_rules
 
-    return access_rules([rule for host in hosts for rule in read_rules(host, "allowed_hosts")], restricted=True)
+    return build_access_rules(
+        [rule for host in hosts for rule in parse_rules(host, "allowed_hosts")], default_deny=True
+    )
 
 
-def _called(function: pytest.Function, rules: AccessRules) -> tuple[dict[str, str], list[str]]:
-    """Call a test function in a sandbox; return its outcome, and the hosts that it was refused."""
-    outcome, refusals = (os.memfd_create(name) for name in ("outcome", "refusals"))
+def _run_in_sandbox(function: pytest.Function, rules: AccessRules) -> tuple[dict[str, str], list[str]]:
+    """Run a test in a sandbox. Return its outcome and the ``host:port`` of each refused destination."""
+    outcome_fd, refusals_fd = (os.memfd_create(name) for name in ("outcome", "refusals"))
     sys.stdout.flush()
     sys.stderr.flush()
     pid = os.fork()
     if pid == 0:
-        _supervise(function, rules, outcome, refusals)
+        _supervise(function, rules, outcome_fd, refusals_fd)
     os.waitpid(pid, 0)
-    died = {"kind": "failed", "text": "the test's process ended before the test did"}
-    return _read(outcome) or died, sorted(set(_read(refusals) or ()))
+    crash_outcome = {"kind": "failed", "text": "the test process exited or crashed before the test finished"}
+    return _read_json(outcome_fd) or crash_outcome, sorted(set(_read_json(refusals_fd) or ()))
 
 
-def _supervise(function: pytest.Function, rules: AccessRules, outcome: int, refusals: int) -> NoReturn:
-    """Serve the sandbox of a test function, in a child of pytest's process, which may have threads."""
+def _supervise(function: pytest.Function, rules: AccessRules, outcome_fd: int, refusals_fd: int) -> NoReturn:
+    """Run the sandbox and its proxy for one test, write the results to the two descriptors, and exit.
+
+    This runs in a forked child, because the pytest process may have threads.
+    """
     refused: list[str] = []
 
     def report(record: ConnectionRecord) -> None:
@@ -102,8 +110,8 @@ def _supervise(function: pytest.Function, rules: AccessRules, outcome: int, refu
 
         return lambda sockets: serve(sockets, lambda: rules, None, report)
 
-    def call() -> NoReturn:
-        _write(outcome, _outcome(function))
+    def run_test_and_exit() -> NoReturn:
+        _write_json(outcome_fd, _run_test(function))
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(0)
@@ -111,30 +119,31 @@ def _supervise(function: pytest.Function, rules: AccessRules, outcome: int, refu
     try:
         from meshnet.sandbox.supervisor import supervise
 
-        supervise(_sandbox(), call, load_proxy)
-        _write(refusals, refused)
-    except BaseException as error:  # whatever it is, pytest must not go on twice
-        _write(outcome, {"kind": "failed", "text": f"no sandbox for this test: {error}"})
+        supervise(_sandbox_settings(), run_test_and_exit, load_proxy)
+        _write_json(refusals_fd, refused)
+    except BaseException as error:  # the forked child must never return into pytest
+        _write_json(outcome_fd, {"kind": "failed", "text": f"cannot create the sandbox for this test: {error}"})
     finally:
         os._exit(0)
 
 
-def _sandbox() -> Sandbox:
-    """With the servers that fixtures have started, and others of this host, on the same ports of 127.0.0.1."""
+def _sandbox_settings() -> Sandbox:
+    """Return sandbox settings that expose the host's listening TCP ports, so that fixture servers stay reachable."""
     from meshnet.kernel.netns import open_namespace
     from meshnet.kernel.sockets import listening_sockets
     from meshnet.sandbox.enter import Sandbox
     from meshnet.sandbox.isolation import can_map_all_ids
-    from meshnet.sandbox.rules import OWN_PORTS
+    from meshnet.sandbox.rules import RESERVED_PORTS
 
     with open_namespace() as namespace:
-        ports = {item.port for item in listening_sockets(namespace) if item.transport == "tcp"} - OWN_PORTS
+        ports = {item.port for item in listening_sockets(namespace) if item.transport == "tcp"} - RESERVED_PORTS
     return Sandbox(
-        os.geteuid(), os.getegid(), privileged=can_map_all_ids(), host_ports=tuple(sorted(ports)[:MOST_HOST_PORTS])
+        os.geteuid(), os.getegid(), privileged=can_map_all_ids(), host_ports=tuple(sorted(ports)[:MAX_HOST_PORTS])
     )
 
 
-def _outcome(function: pytest.Function) -> dict[str, str]:
+def _run_test(function: pytest.Function) -> dict[str, str]:
+    """Call the test function. Return a dict with the ``kind`` of outcome, its message ``text`` and any ``coverage``."""
     arguments = {name: function.funcargs[name] for name in function._fixtureinfo.argnames}
     try:
         if hasattr(function.obj(**arguments), "__await__"):
@@ -144,31 +153,32 @@ def _outcome(function: pytest.Function) -> dict[str, str]:
     except pytest.xfail.Exception as reason:
         return {"kind": "xfailed", "text": str(reason)}
     except BaseException:
-        error = pytest.ExceptionInfo.from_current()  # pytest's last lines show the first one of a message
+        error = pytest.ExceptionInfo.from_current()  # put the exception first: pytest's summary shows one line
         return {"kind": "failed", "text": f"{error.exconly(tryshort=True)}\n{function.repr_failure(error)}"}
-    return {"kind": "passed", "text": "", "coverage": _coverage()}
+    return {"kind": "passed", "text": "", "coverage": _dump_coverage()}
 
 
-def _coverage() -> str:
-    """What coverage.py has measured in this process, if it does; empty otherwise."""
-    measuring = "coverage" in sys.modules and sys.modules["coverage"].Coverage.current()
-    return measuring.get_data().dumps().hex() if measuring else ""
+def _dump_coverage() -> str:
+    """Return this process's coverage.py data as hex, or "" if coverage is not running."""
+    coverage = "coverage" in sys.modules and sys.modules["coverage"].Coverage.current()
+    return coverage.get_data().dumps().hex() if coverage else ""
 
 
-def _add_coverage(measured: str) -> None:
-    """Add what was measured in the test's process to the coverage of this one."""
-    if measured:
+def _add_coverage(hex_data: str) -> None:
+    """Merge hex-encoded coverage data from the test process into this process's data."""
+    if hex_data:
         coverage = sys.modules["coverage"]
         data = coverage.CoverageData(no_disk=True)
-        data.loads(bytes.fromhex(measured))
+        data.loads(bytes.fromhex(hex_data))
         coverage.Coverage.current().get_data().update(data)
 
 
-def _write(file: int, content: object) -> None:
-    os.pwrite(file, json.dumps(content).encode(), 0)
+def _write_json(fd: int, content: object) -> None:
+    os.pwrite(fd, json.dumps(content).encode(), 0)
 
 
-def _read(file: int) -> Any:
-    with open(file, "rb") as opened:
-        opened.seek(0)
-        return json.loads(opened.read() or "null")
+def _read_json(fd: int) -> Any:
+    """Parse the JSON in a file descriptor and close it. Return None if the file is empty."""
+    with open(fd, "rb") as file:
+        file.seek(0)
+        return json.loads(file.read() or "null")

@@ -1,4 +1,4 @@
-"""A plain socket for a connection whose bytes have to be changed on their way."""
+"""Present a connection whose data must be transformed, for example encrypted, as a plain TCP socket."""
 
 from __future__ import annotations
 
@@ -12,47 +12,48 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
     from typing import Any
 
-    Direction = Callable[[socket.socket], Coroutine[Any, Any, None]]
+    Copier = Callable[[socket.socket], Coroutine[Any, Any, None]]
 
-CHUNK = 65536
+CHUNK_BYTES = 65536
 
-RUNNING: set[asyncio.Task[None]] = set()
-"""The loop itself keeps no reference to a task."""
+BACKGROUND_TASKS: set[asyncio.Task[None]] = set()
+"""Keeps the tasks alive, because the event loop holds only weak references to them."""
 
 
-def open_bridge(other: socket.socket, send: Direction, receive: Direction) -> socket.socket:
-    """Return a socket whose other end ``send`` and ``receive`` serve, and close ``other`` after them.
+def open_bridge(upstream: socket.socket, send: Copier, receive: Copier) -> socket.socket:
+    """Return one end of a TCP socket pair, and run ``send`` and ``receive`` on the other end in the background.
 
-    It is a TCP socket, because a relay sets options of TCP, and because the end of a broken connection must be a reset.
-    Errors: ConnectionError if another program of the host has connected to it first.
+    The two coroutines copy data to and from ``upstream``, which is closed when they finish. The pair uses TCP because
+    the relay sets TCP options, and because a failure must show up as a reset.
     """
-    near, far = _tcp_pair()
+    caller_end, bridge_end = _tcp_pair()
 
-    async def carry() -> None:
-        with far, other:
+    async def copy_both_ways() -> None:
+        with bridge_end, upstream:
             try:
-                async with asyncio.TaskGroup() as directions:
-                    directions.create_task(send(far))
-                    directions.create_task(receive(far))
+                async with asyncio.TaskGroup() as tasks:
+                    tasks.create_task(send(bridge_end))
+                    tasks.create_task(receive(bridge_end))
             except* OSError:
-                reset_on_close(far)
-                reset_on_close(other)
+                reset_on_close(bridge_end)
+                reset_on_close(upstream)
 
-    task = asyncio.create_task(carry())
-    RUNNING.add(task)
-    task.add_done_callback(RUNNING.discard)
-    return near
+    task = asyncio.create_task(copy_both_ways())
+    BACKGROUND_TASKS.add(task)
+    task.add_done_callback(BACKGROUND_TASKS.discard)
+    return caller_end
 
 
 def _tcp_pair() -> tuple[socket.socket, socket.socket]:
+    """Return two sockets connected over loopback. Raises ConnectionError if another program connects first."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        near = socket.create_connection(listener.getsockname())
-        far, peer = listener.accept()
-    for item in (near, far):
-        item.setblocking(False)
-        item.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    if peer != near.getsockname():
-        near.close()
-        far.close()
-        raise ConnectionError("another program has connected to a port of meshnet's")
-    return near, far
+        caller_end = socket.create_connection(listener.getsockname())
+        bridge_end, peer = listener.accept()
+    for sock in (caller_end, bridge_end):
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    if peer != caller_end.getsockname():
+        caller_end.close()
+        bridge_end.close()
+        raise ConnectionError("another program connected to meshnet's internal loopback port; retry the connection")
+    return caller_end, bridge_end

@@ -1,4 +1,4 @@
-"""UDP of a sandbox: one socket outside for each flow, by the same rules as for connections."""
+"""Forward a sandbox's UDP traffic, with one upstream socket per flow and the same access rules as for TCP."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshnet.kernel.conntrack import original_destination
 from meshnet.kernel.netlink import NETFILTER, Netlink
 from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import MeshnetError
-from meshnet.sandbox.names import is_reserved
+from meshnet.sandbox.names import UNASSIGNED_ADDRESS, is_synthetic
 from meshnet.sidecar.connector import NotAllowed
 from meshnet.sidecar.origin import Endpoint, endpoint_from_sockaddr
 from meshnet.sidecar.record import ConnectionRecord, error_text
@@ -23,28 +23,31 @@ if TYPE_CHECKING:
 
     from meshnet.sandbox.gateway import Gateway
 
-MOST_FLOWS = 4096
-MOST_WAITING = 32
-"""Datagrams that are kept while a host name is looked up, with at most as many bytes as the largest one."""
+MAX_FLOWS = 4096
+MAX_PENDING_DATAGRAMS = 32
+"""Queue length during a name lookup. The queue's total size is also limited, to ``MAX_DATAGRAM_BYTES``."""
 
-IDLE_SECONDS = 120.0
-"""As long as conntrack remembers a flow with answers (nf_conntrack_udp_timeout_stream)."""
+IDLE_TIMEOUT_SECONDS = 120.0
+"""Matches the conntrack timeout for flows that have had replies (nf_conntrack_udp_timeout_stream)."""
 
-SURE_SECONDS = 25.0
-"""Without answers it is 30 s (nf_conntrack_udp_timeout). Then datagrams of the same socket may be for another host."""
+RECHECK_DESTINATION_SECONDS = 25.0
+"""Conntrack drops a flow without replies after 30 s (nf_conntrack_udp_timeout). Its destination may then change."""
 
-LARGEST = 65535
-TURN = 64
-"""Datagrams in a row before others have their turn."""
+MAX_DATAGRAM_BYTES = 65535
+BATCH_SIZE = 64
+"""Maximum number of datagrams to read before yielding to the event loop."""
 
 
 class Flow:
-    """What one socket in the sandbox exchanges with one host. ``waiting`` is None as soon as the way out is known."""
+    """The UDP traffic between one socket in the sandbox and one destination.
+
+    ``pending`` queues datagrams while the upstream socket is being opened, and is None afterwards.
+    """
 
     def __init__(self, client: Endpoint, destination: Endpoint) -> None:
         self.client, self.destination = client, destination
         self.upstream: socket.socket | None = None
-        self.waiting: list[bytes] | None = []
+        self.pending: list[bytes] | None = []
         self.started = self.last_used = time.monotonic()
         self.sent = self.received = 0
         self.host: str | None = None
@@ -52,94 +55,108 @@ class Flow:
         self.error: str | None = None
 
     def has_room_for(self, data: bytes) -> bool:
-        """Whether one more datagram may wait."""
-        waiting = self.waiting or ()
-        return len(waiting) < MOST_WAITING and sum(map(len, waiting), len(data)) <= LARGEST
+        """Return whether ``data`` fits in the pending queue."""
+        pending = self.pending or ()
+        return len(pending) < MAX_PENDING_DATAGRAMS and sum(map(len, pending), len(data)) <= MAX_DATAGRAM_BYTES
 
 
 class DatagramForwarder:
-    """``connections`` is a netlink socket of the sandbox. ``report`` gets a record of each flow at its end."""
+    """Forwards redirected UDP datagrams to their original destinations, and the replies back.
+
+    ``conntrack_socket`` is a netlink socket opened inside the sandbox. ``report`` is called with a log record when a
+    flow ends.
+    """
 
     def __init__(
-        self, gateway: Gateway, connections: socket.socket, report: Callable[[ConnectionRecord], None]
+        self, gateway: Gateway, conntrack_socket: socket.socket, report: Callable[[ConnectionRecord], None]
     ) -> None:
         self._gateway = gateway
-        self._netlink = Netlink(NETFILTER, "connections of the sandbox", connections)
+        self._netlink = Netlink(NETFILTER, "the sandbox's conntrack table", conntrack_socket)
         self._report = report
-        self._flows: OrderedDict[tuple[int, Any], Flow] = OrderedDict()  # the longest unused first
+        # Keyed by (listener fd, client address), least recently used first.
+        self._flows: OrderedDict[tuple[int, Any], Flow] = OrderedDict()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def serve(self, sockets: list[socket.socket]) -> None:
-        """Forward what arrives at these sockets until cancelled."""
+        """Forward datagrams from ``sockets`` and expire idle flows, until cancelled."""
         loop = asyncio.get_running_loop()
-        for item in sockets:
-            loop.add_reader(item, self._receive, item)
+        for listener in sockets:
+            loop.add_reader(listener, self._receive, listener)
         try:
             while True:
-                await asyncio.sleep(IDLE_SECONDS / 4)
-                while self._flows and next(iter(self._flows.values())).last_used < time.monotonic() - IDLE_SECONDS:
-                    self._end(next(iter(self._flows)))
+                await asyncio.sleep(IDLE_TIMEOUT_SECONDS / 4)
+                while (
+                    self._flows and next(iter(self._flows.values())).last_used < time.monotonic() - IDLE_TIMEOUT_SECONDS
+                ):
+                    self._close_flow(next(iter(self._flows)))
         finally:
-            for item in sockets:
-                loop.remove_reader(item)
+            for listener in sockets:
+                loop.remove_reader(listener)
             for task in self._tasks:
                 task.cancel()
             for key in list(self._flows):
-                self._end(key)
+                self._close_flow(key)
 
-    def _receive(self, source: socket.socket) -> None:
-        for _ in range(TURN):
+    def _receive(self, listener: socket.socket) -> None:
+        """Read a batch of datagrams from the sandbox, and forward, queue or drop each one."""
+        for _ in range(BATCH_SIZE):
             try:
-                data, client = source.recvfrom(LARGEST)
+                data, client = listener.recvfrom(MAX_DATAGRAM_BYTES)
             except OSError:
                 return
-            flow = self._flow_of(source, client)
+            flow = self._get_or_create_flow(listener, client)
             if flow is None:
                 continue
-            self._flows.move_to_end((source.fileno(), client))
+            self._flows.move_to_end((listener.fileno(), client))
             flow.last_used = time.monotonic()
             if flow.upstream is not None:
                 self._send(flow, data)
-            elif flow.waiting is not None and flow.has_room_for(data):
-                flow.waiting.append(data)
+            elif flow.pending is not None and flow.has_room_for(data):
+                flow.pending.append(data)
 
-    def _flow_of(self, source: socket.socket, client: Any) -> Flow | None:
-        """Return the flow of a datagram; None if it wasn't redirected but sent to this port."""
-        key = (source.fileno(), client)
+    def _get_or_create_flow(self, listener: socket.socket, client: Any) -> Flow | None:
+        """Return the client's flow, creating it if needed. Return None if the datagram was not redirected here."""
+        key = (listener.fileno(), client)
         flow = self._flows.get(key)
-        if flow is not None and time.monotonic() - flow.last_used < SURE_SECONDS:
+        if flow is not None and time.monotonic() - flow.last_used < RECHECK_DESTINATION_SECONDS:
             return flow
-        destination = self._destination(endpoint_from_sockaddr(source.getsockname()), endpoint_from_sockaddr(client))
+        destination = self._original_destination(
+            endpoint_from_sockaddr(listener.getsockname()), endpoint_from_sockaddr(client)
+        )
         if flow is not None:
             if flow.destination == destination:
                 return flow
-            self._end(key)
+            self._close_flow(key)
         if destination is None:
             return None
-        if len(self._flows) >= MOST_FLOWS:
-            self._end(next(iter(self._flows)))
+        if len(self._flows) >= MAX_FLOWS:
+            self._close_flow(next(iter(self._flows)))
         flow = self._flows[key] = Flow(endpoint_from_sockaddr(client), destination)
-        task = asyncio.create_task(self._open(flow, source, client))
+        task = asyncio.create_task(self._open_upstream(flow, listener, client))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return flow
 
-    def _destination(self, own: Endpoint, sender: Endpoint) -> Endpoint | None:
+    def _original_destination(self, local: Endpoint, sender: Endpoint) -> Endpoint | None:
+        """Return the original destination from conntrack, or None if it is unknown or is the listener itself."""
         try:
-            found = original_destination(self._netlink, own.family, _numeric(own), _numeric(sender))
+            original = original_destination(
+                self._netlink, local.family, _numeric_endpoint(local), _numeric_endpoint(sender)
+            )
         except (OSError, MeshnetError):
             return None
-        if found is None or found == _numeric(own):
+        if original is None or original == _numeric_endpoint(local):
             return None
-        return Endpoint(format_address(own.family, found[0]), found[1])
+        address, port = original
+        return Endpoint(format_address(local.family, address), port)
 
-    async def _open(self, flow: Flow, source: socket.socket, client: Any) -> None:
-        """Open the way out, and send what has come meanwhile."""
-        flow.host = self._gateway.names.name_of(flow.destination.host)
+    async def _open_upstream(self, flow: Flow, listener: socket.socket, client: Any) -> None:
+        """Check the access rules, open the flow's upstream socket and send the queued datagrams."""
+        flow.host = self._gateway.names.find_name(flow.destination.host)
         upstream = None
         try:
-            if flow.host is None and is_reserved(flow.destination.host):
-                raise ConnectionRefusedError("no host has this address")
+            if flow.host is None and is_synthetic(flow.destination.host):
+                raise ConnectionRefusedError(UNASSIGNED_ADDRESS)
             host, port = flow.host or flow.destination.host, flow.destination.port
             address = (await self._gateway.allowed_addresses(host, port))[0]
             upstream = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM)
@@ -149,39 +166,41 @@ class DatagramForwarder:
             flow.rule = refusal.rule
         except OSError as error:
             flow.error = error_text(error)
-        waiting, flow.waiting = flow.waiting or [], None
-        has_ended = self._flows.get((source.fileno(), client)) is not flow
+        pending, flow.pending = flow.pending or [], None
+        has_ended = self._flows.get((listener.fileno(), client)) is not flow
         if has_ended or flow.rule is not None or flow.error is not None or upstream is None:
             if upstream is not None:
                 upstream.close()
             return
         flow.upstream = upstream
-        asyncio.get_running_loop().add_reader(upstream, self._answer, flow, source, client)
-        for data in waiting:
+        asyncio.get_running_loop().add_reader(upstream, self._forward_replies, flow, listener, client)
+        for data in pending:
             self._send(flow, data)
 
     def _send(self, flow: Flow, data: bytes) -> None:
         assert flow.upstream is not None
         try:
             flow.sent += flow.upstream.send(data)
-        except OSError as error:  # the host is out of reach, or a buffer is full: datagrams may be lost
+        except OSError as error:  # unreachable host or full buffer: drop the datagram
             flow.error = error_text(error)
 
-    def _answer(self, flow: Flow, source: socket.socket, client: Any) -> None:
+    def _forward_replies(self, flow: Flow, listener: socket.socket, client: Any) -> None:
+        """Forward a batch of replies from the upstream socket to the client."""
         assert flow.upstream is not None
-        for _ in range(TURN):
+        for _ in range(BATCH_SIZE):
             try:
-                data = flow.upstream.recv(LARGEST)
+                data = flow.upstream.recv(MAX_DATAGRAM_BYTES)
                 flow.received += len(data)
                 flow.last_used = time.monotonic()
-                source.sendto(data, client)  # conntrack gives it the source that the client expects
+                listener.sendto(data, client)  # conntrack restores the source address
             except BlockingIOError:
                 return
             except OSError as error:
                 flow.error = error_text(error)
                 return
 
-    def _end(self, key: tuple[int, Any]) -> None:
+    def _close_flow(self, key: tuple[int, Any]) -> None:
+        """Close a flow and report its log record."""
         flow = self._flows.pop(key)
         if flow.upstream is not None:
             asyncio.get_running_loop().remove_reader(flow.upstream)
@@ -209,5 +228,5 @@ class DatagramForwarder:
         )
 
 
-def _numeric(endpoint: Endpoint) -> tuple[int, int]:
+def _numeric_endpoint(endpoint: Endpoint) -> tuple[int, int]:
     return parse_address(endpoint.host)[1], endpoint.port

@@ -1,4 +1,4 @@
-"""The DNS server of a sandbox: answers each name with the addresses that stand for it, and asks no other server."""
+"""The sandbox's DNS server. It replies with synthetic addresses (see ``names``) and never forwards a query."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from meshnet.sandbox.dns_message import (
     PTR,
     SERVER_FAILURE,
     A,
-    address_in,
     address_records,
-    name_record,
-    read_query,
-    write_answer,
+    build_reply,
+    parse_query,
+    parse_reverse_name,
+    ptr_record,
 )
 from meshnet.sandbox.receive import receive_exactly
 
@@ -29,126 +29,135 @@ if TYPE_CHECKING:
 
     Resolve = Callable[[str], Awaitable[tuple[str, ...] | None]]
 
-MOST_QUERIES, MOST_CONNECTIONS = 256, 64
-"""At the same time. Further ones wait in the buffers of the kernel."""
+MAX_QUERIES, MAX_CONNECTIONS = 256, 64
+"""Concurrency limits. Further queries and connections wait in the kernel's buffers."""
 
-LARGEST_QUERY = 4096
+MAX_QUERY_BYTES = 4096
 
-RESOLVE_SECONDS = 20.0
-"""Longer than the 5 seconds after which most clients ask again. The new query waits for the same look-up, so that names
-are also resolved if the first name server of this host is down."""
+RESOLVE_TIMEOUT_SECONDS = 20.0
+"""Longer than the 5 seconds after which most clients retry. A retry joins the lookup in progress, so names still
+resolve when the host's first name server is down."""
 
-IDLE_SECONDS = 10.0
-PAUSE_SECONDS = 0.05
+IDLE_TIMEOUT_SECONDS = 10.0
+RETRY_SECONDS = 0.05
 
 LOOPBACK = ("127.0.0.1", "::1")
 
 
 class DnsServer:
-    """``resolve`` returns the addresses of a name or None, and ``name_of`` the name that an address stands for."""
+    """Serves A, AAAA and PTR queries over UDP and TCP.
 
-    def __init__(self, resolve: Resolve, name_of: Callable[[str], str | None]) -> None:
-        self._resolve, self._name_of = resolve, name_of
+    ``resolve`` returns a name's addresses, or None if it does not exist. ``reverse_lookup`` maps an address to a name.
+    """
+
+    def __init__(self, resolve: Resolve, reverse_lookup: Callable[[str], str | None]) -> None:
+        self._resolve, self._reverse_lookup = resolve, reverse_lookup
         self._lookups: dict[str, asyncio.Task[tuple[str, ...] | None]] = {}
-        self._queries = asyncio.Semaphore(MOST_QUERIES)
-        self._connections = asyncio.Semaphore(MOST_CONNECTIONS)
+        self._query_slots = asyncio.Semaphore(MAX_QUERIES)
+        self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
 
     async def serve(self, sockets: Iterable[socket.socket]) -> None:
-        """Answer on non-blocking UDP sockets and TCP listeners until cancelled. The sockets stay open."""
+        """Serve queries on non-blocking UDP sockets and TCP listeners until cancelled. The sockets stay open."""
         async with asyncio.TaskGroup() as tasks:
-            for item in sockets:
-                serve = self._accept if item.type == socket.SOCK_STREAM else self._receive
-                tasks.create_task(serve(item, tasks))
+            for sock in sockets:
+                serve = self._serve_tcp if sock.type == socket.SOCK_STREAM else self._serve_udp
+                tasks.create_task(serve(sock, tasks))
 
-    async def answer(self, message: bytes) -> bytes | None:
-        """Return the answer to a query, or None if there must be none."""
-        query = read_query(message)
+    async def handle_query(self, message: bytes) -> bytes | None:
+        """Return the reply to a DNS message, or None if the message should be ignored."""
+        query = parse_query(message)
         if query is None:
             return None
-        if query.code:
-            return write_answer(query)
-        if query.kind in (A, AAAA):
+        if query.rcode:
+            return build_reply(query)
+        if query.record_type in (A, AAAA):
             try:
-                addresses = await self._addresses(query.name) if query.name else None
+                addresses = await self._resolve_shared(query.name) if query.name else None
             except (MeshnetError, OSError):
-                return write_answer(query, code=SERVER_FAILURE)
+                return build_reply(query, rcode=SERVER_FAILURE)
             if addresses is None:
-                return write_answer(query, code=NO_SUCH_NAME)
-            return write_answer(query, address_records(query.kind, addresses))
-        return write_answer(query, self._names(query))
+                return build_reply(query, rcode=NO_SUCH_NAME)
+            return build_reply(query, address_records(query.record_type, addresses))
+        return build_reply(query, self._ptr_records(query))
 
-    def _names(self, query: Query) -> list[bytes]:
-        """Other records stay unknown. HTTPS and SVCB records would lead around the proxy."""
-        address = address_in(query.name) if query.name and query.kind == PTR else None
-        name = self._name_of(address) if address else None
-        return [name_record(name)] if name else []
+    def _ptr_records(self, query: Query) -> list[bytes]:
+        """Return the record for a PTR query, or an empty list for an unknown address or another query type.
 
-    async def _addresses(self, name: str) -> tuple[str, ...] | None:
+        Other types are withheld on purpose: HTTPS and SVCB records would give clients real addresses.
+        """
+        address = parse_reverse_name(query.name) if query.name and query.record_type == PTR else None
+        name = self._reverse_lookup(address) if address else None
+        return [ptr_record(name)] if name else []
+
+    async def _resolve_shared(self, name: str) -> tuple[str, ...] | None:
+        """Return the addresses for ``name``, or None if it does not exist. Concurrent queries share one lookup."""
         if name == "localhost" or name.endswith(".localhost"):
-            return LOOPBACK  # that of the sandbox (RFC 6761 section 6.3), not that of the proxy
+            return LOOPBACK  # the sandbox's loopback, not the host's (RFC 6761 section 6.3)
         lookup = self._lookups.get(name)
         if lookup is None:
-            lookup = self._lookups[name] = asyncio.create_task(self._look_up(name))
+            lookup = self._lookups[name] = asyncio.create_task(self._resolve_with_timeout(name))
             lookup.add_done_callback(lambda _: self._lookups.pop(name))
-        return await lookup  # cancels it too, but queries are only cancelled together
+        # Cancelling this query also cancels the shared lookup. That is safe, because it only happens on shutdown.
+        return await lookup
 
-    async def _look_up(self, name: str) -> tuple[str, ...] | None:
-        async with asyncio.timeout(RESOLVE_SECONDS):
+    async def _resolve_with_timeout(self, name: str) -> tuple[str, ...] | None:
+        async with asyncio.timeout(RESOLVE_TIMEOUT_SECONDS):
             return await self._resolve(name)
 
-    async def _receive(self, source: socket.socket, tasks: asyncio.TaskGroup) -> None:
+    async def _serve_udp(self, sock: socket.socket, tasks: asyncio.TaskGroup) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            await self._queries.acquire()
-            await asyncio.sleep(0)  # nothing here waits while datagrams keep coming
+            await self._query_slots.acquire()
+            await asyncio.sleep(0)  # yield, so that a flood of queries cannot starve other tasks
             try:
-                message, client = await loop.sock_recvfrom(source, LARGEST_QUERY)
+                message, client = await loop.sock_recvfrom(sock, MAX_QUERY_BYTES)
             except OSError:
-                self._queries.release()
-                await asyncio.sleep(PAUSE_SECONDS)
+                self._query_slots.release()
+                await asyncio.sleep(RETRY_SECONDS)
                 continue
-            tasks.create_task(self._reply(source, message, client))
+            tasks.create_task(self._reply(sock, message, client))
 
-    async def _reply(self, source: socket.socket, message: bytes, client: Any) -> None:
+    async def _reply(self, sock: socket.socket, message: bytes, client: Any) -> None:
+        """Reply to one UDP query, then release its concurrency slot."""
         try:
-            answer = await self.answer(message)
-            if answer is not None:
-                await asyncio.get_running_loop().sock_sendto(source, answer, client)
+            reply = await self.handle_query(message)
+            if reply is not None:
+                await asyncio.get_running_loop().sock_sendto(sock, reply, client)
         except OSError:
-            pass  # the client asks again
+            pass  # the client will retry
         finally:
-            self._queries.release()
+            self._query_slots.release()
 
-    async def _accept(self, listener: socket.socket, tasks: asyncio.TaskGroup) -> None:
+    async def _serve_tcp(self, listener: socket.socket, tasks: asyncio.TaskGroup) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            await self._connections.acquire()
+            await self._connection_slots.acquire()
             await asyncio.sleep(0)
             try:
                 client, _ = await loop.sock_accept(listener)
             except OSError:
-                self._connections.release()
-                await asyncio.sleep(PAUSE_SECONDS)
+                self._connection_slots.release()
+                await asyncio.sleep(RETRY_SECONDS)
                 continue
-            tasks.create_task(self._converse(client))
+            tasks.create_task(self._serve_connection(client))
 
-    async def _converse(self, client: socket.socket) -> None:
-        """Answer one query after the other; each message comes after its length (RFC 1035 section 4.2.2)."""
+    async def _serve_connection(self, client: socket.socket) -> None:
+        """Serve the queries on one TCP connection. Each message has a 2-byte length prefix (RFC 1035 section 4.2.2)."""
         try:
             with client:
                 while True:
-                    async with asyncio.timeout(IDLE_SECONDS):
+                    async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
                         length = int.from_bytes(await receive_exactly(client, 2), "big")
-                        if length > LARGEST_QUERY:
+                        if length > MAX_QUERY_BYTES:
                             break
                         message = await receive_exactly(client, length)
-                    answer = await self.answer(message)
-                    if answer is None:
+                    reply = await self.handle_query(message)
+                    if reply is None:
                         break
-                    async with asyncio.timeout(IDLE_SECONDS):
-                        framed = len(answer).to_bytes(2, "big") + answer
+                    async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
+                        framed = len(reply).to_bytes(2, "big") + reply
                         await asyncio.get_running_loop().sock_sendall(client, framed)
         except (OSError, EOFError):
             pass  # the client is gone or too slow
         finally:
-            self._connections.release()
+            self._connection_slots.release()

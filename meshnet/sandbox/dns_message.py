@@ -1,4 +1,4 @@
-"""DNS queries and their answers as bytes (RFC 1035 section 4, RFC 6891)."""
+"""Parse DNS queries and build replies in wire format (RFC 1035 section 4, RFC 6891)."""
 
 from __future__ import annotations
 
@@ -7,94 +7,106 @@ import struct
 from meshnet.model.cidr import ADDRESS_BITS, format_address, parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.value import value
-from meshnet.sandbox.hostname import LONGEST_LABEL, LONGEST_NAME, host_name
+from meshnet.sandbox.hostname import MAX_LABEL_LENGTH, MAX_NAME_LENGTH, normalise_host_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 A, PTR, AAAA, OPT = 1, 12, 28, 41
-INTERNET = 1
+CLASS_IN = 1
 
 NO_ERROR, FORMAT_ERROR, SERVER_FAILURE, NO_SUCH_NAME, NOT_IMPLEMENTED = range(5)
 
 HEADER = struct.Struct("!6H")
-RESPONSE, OPERATION, RECURSION_DESIRED, RECURSION_AVAILABLE, CHECKING_DISABLED = 0x8000, 0x7800, 0x0100, 0x0080, 0x0010
+RESPONSE, OPCODE_MASK, RECURSION_DESIRED, RECURSION_AVAILABLE, CHECKING_DISABLED = (
+    0x8000,
+    0x7800,
+    0x0100,
+    0x0080,
+    0x0010,
+)
 
-SECONDS_VALID = 60
+TTL_SECONDS = 60
 
-MOST_ADDRESSES = 8
-"""With a name of 255 bytes these still fit into the 512 bytes that every client takes."""
+QUESTION_FIELDS = struct.Struct("!2H")
+"""The type and class, which follow the name."""
 
-OWN_OPT = struct.pack("!BHHIH", 0, OPT, 1232, 0, 0)
-"""A query with such a record has to be answered with one. 1232 bytes of UDP fit into any packet of IPv6."""
+POINTER_TO_QUESTION_NAME = 0xC000 | HEADER.size
+
+MAX_ADDRESSES = 8
+"""Even with a 255-byte name, this many fit in the 512 bytes that every client accepts."""
+
+OPT_RECORD = struct.pack("!BHHIH", 0, OPT, 1232, 0, 0)
+"""The EDNS record that a reply must include if the query had one. 1232 bytes fit in the minimum IPv6 MTU."""
 
 
 @value
 class Query:
-    """A query; ``code`` is the error that it has to be answered with, if any. ``name`` is None if no host has it."""
+    """A parsed query. ``rcode`` is the error to reply with, if any. ``name`` is None if it is not a valid host name."""
 
-    number: int
+    id: int
     flags: int
-    code: int = NO_ERROR
+    rcode: int = NO_ERROR
     question: bytes = b""
     name: str | None = None
-    kind: int = 0
-    extended: bool = False
+    record_type: int = 0
+    has_edns: bool = False
 
 
-def read_query(message: bytes) -> Query | None:
-    """Return None for a message that must not be answered: a response, or less than a header."""
+def parse_query(message: bytes) -> Query | None:
+    """Parse a query. Return None if the message must be ignored because it is a response or is too short."""
     if len(message) < HEADER.size:
         return None
-    number, flags, questions, *_ = HEADER.unpack_from(message)
+    query_id, flags, question_count, *_ = HEADER.unpack_from(message)
     if flags & RESPONSE:
         return None
-    if flags & OPERATION:
-        return Query(number, flags, NOT_IMPLEMENTED)
-    labels, end = _read_labels(message)
-    if questions != 1 or end + 4 > len(message):
-        return Query(number, flags, FORMAT_ERROR)
-    kind, network = struct.unpack_from("!2H", message, end)
+    if flags & OPCODE_MASK:
+        return Query(query_id, flags, NOT_IMPLEMENTED)
+    labels, name_end = _parse_labels(message)
+    question_end = name_end + QUESTION_FIELDS.size
+    if question_count != 1 or question_end > len(message):
+        return Query(query_id, flags, FORMAT_ERROR)
+    record_type, record_class = QUESTION_FIELDS.unpack_from(message, name_end)
     text = b".".join(labels).decode("ascii", "replace")
     return Query(
-        number,
+        query_id,
         flags,
-        question=message[HEADER.size : end + 4],
-        name=host_name(text) if text.count(".") == len(labels) - 1 else None,
-        kind=kind if network == INTERNET else 0,
-        extended=message[end + 4 : end + 7] == OWN_OPT[:3],
+        question=message[HEADER.size : question_end],
+        name=normalise_host_name(text) if text.count(".") == len(labels) - 1 else None,  # no label may contain a dot
+        record_type=record_type if record_class == CLASS_IN else 0,
+        has_edns=message.startswith(OPT_RECORD[:3], question_end),  # the root name and the OPT type
     )
 
 
-def write_answer(query: Query, records: Sequence[bytes] = (), code: int = NO_ERROR) -> bytes:
-    """Return the answer; ``records`` are the contents of records of the type that was asked for."""
-    flags = RESPONSE | RECURSION_AVAILABLE | query.flags & (OPERATION | RECURSION_DESIRED | CHECKING_DISABLED)
+def build_reply(query: Query, records: Sequence[bytes] = (), rcode: int = NO_ERROR) -> bytes:
+    """Return the reply to ``query``. ``records`` holds the RDATA of each answer, all of the queried type."""
+    flags = RESPONSE | RECURSION_AVAILABLE | query.flags & (OPCODE_MASK | RECURSION_DESIRED | CHECKING_DISABLED)
     header = HEADER.pack(
-        query.number, flags | query.code | code, bool(query.question), len(records), 0, int(query.extended)
+        query.id, flags | query.rcode | rcode, bool(query.question), len(records), 0, int(query.has_edns)
     )
     answers = [
-        struct.pack("!3HIH", 0xC000 | HEADER.size, query.kind, INTERNET, SECONDS_VALID, len(record)) + record
+        struct.pack("!3HIH", POINTER_TO_QUESTION_NAME, query.record_type, CLASS_IN, TTL_SECONDS, len(record)) + record
         for record in records
     ]
-    return b"".join((header, query.question, *answers, OWN_OPT if query.extended else b""))
+    return b"".join((header, query.question, *answers, OPT_RECORD if query.has_edns else b""))
 
 
-def address_records(kind: int, addresses: Iterable[str]) -> list[bytes]:
-    """Return the contents of A or AAAA records for the addresses of that family."""
-    family = 4 if kind == A else 6
-    numbers = [parse_address(text) for text in addresses]
-    return [number.to_bytes(ADDRESS_BITS[of] // 8, "big") for of, number in numbers if of == family][:MOST_ADDRESSES]
+def address_records(record_type: int, addresses: Iterable[str]) -> list[bytes]:
+    """Return the RDATA for an A or AAAA reply, skipping addresses of the other family."""
+    family = 4 if record_type == A else 6
+    numbers = [number for address_family, number in map(parse_address, addresses) if address_family == family]
+    return [number.to_bytes(ADDRESS_BITS[family] // 8, "big") for number in numbers[:MAX_ADDRESSES]]
 
 
-def name_record(name: str) -> bytes:
-    """Return the content of a PTR record."""
+def ptr_record(name: str) -> bytes:
+    """Return the RDATA of a PTR record for ``name``."""
     return b"".join(bytes((len(label),)) + label.encode() for label in name.split(".")) + b"\0"
 
 
-def address_in(name: str) -> str | None:
-    """Return the address that a reverse look-up is about, such as 198.18.1.0 for ``0.1.18.198.in-addr.arpa``."""
-    parts = name.split(".")[-3::-1]
+def parse_reverse_name(name: str) -> str | None:
+    """Return the address in a reverse DNS name, such as 198.18.1.0 for ``0.1.18.198.in-addr.arpa``, or None."""
+    parts = name.split(".")[-3::-1]  # reversed, without the two suffix labels
     if name.endswith(".in-addr.arpa") and len(parts) == 4:
         text = ".".join(parts)
     elif name.endswith(".ip6.arpa") and [len(part) for part in parts] == [1] * 32:
@@ -107,16 +119,17 @@ def address_in(name: str) -> str | None:
         return None
 
 
-def _read_labels(message: bytes) -> tuple[list[bytes], int]:
-    """Return the labels of the first question and where they end, which is after the message if they are broken.
+def _parse_labels(message: bytes) -> tuple[list[bytes], int]:
+    """Return the labels of the first question's name, and the offset after the name.
 
-    Pointers can only lead to names earlier in a message, and there is none.
+    If the name is malformed, the offset is at or beyond the end of the message. A compression pointer counts as
+    malformed, because there is no earlier name to point to.
     """
     labels = []
     position = HEADER.size
     while position < len(message) and (length := message[position]):
         position += 1 + length
-        if length > LONGEST_LABEL or position - HEADER.size > LONGEST_NAME + 1:
+        if length > MAX_LABEL_LENGTH or position - HEADER.size > MAX_NAME_LENGTH + 1:
             return [], len(message)
         labels.append(message[position - length : position])
     return labels, position + 1

@@ -1,4 +1,4 @@
-"""Turn this process into the first one of a new sandbox, and hand the sandbox's sockets to the proxy outside."""
+"""Set up a sandbox in the child process, and pass its listening sockets to the parent, which runs the proxy."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshnet.kernel.sockets import SOCK_DIAG
 from meshnet.model.errors import MeshnetError, PermissionMissing
 from meshnet.model.value import value
 from meshnet.sandbox import isolation, java_store, transparent, trust
-from meshnet.sandbox.interface import connect_to, connect_to_nothing
+from meshnet.sandbox.interface import create_interface_to_proxy, create_isolated_interface
 from meshnet.sandbox.rules import DNS_PORT, TCP_PORT, UDP_PORT, apply_rules, choose_backend, sandbox_spec
 from meshnet.sandbox.seccomp import restrict_system_calls
 from meshnet.sidecar.listener import LOOPBACK, create_listener
@@ -23,23 +23,29 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.spec import Spec
 
-MAP_IDS, READY, GO = b"m", b"r", b"g"
-"""What the two processes say to each other, apart from errors."""
+MSG_MAP_IDS, MSG_READY, MSG_CONTINUE = b"m", b"r", b"g"
+"""Message types on the channel between the child and the parent."""
 
-MOST_SOCKETS = 250
-"""As many descriptors as one message takes (SCM_MAX_FD of linux/net/scm.h is 253)."""
+MAX_SOCKETS = 250
+"""Limit on the descriptors passed in one message (SCM_MAX_FD in linux/net/scm.h is 253)."""
 
-UDP_BUFFER = 1 << 20
+UDP_BUFFER_BYTES = 1 << 20
+
+LOW_CAPABILITIES = range(32)
+"""All the capability numbers that ``sidecar.privilege`` can keep."""
 
 
 @value
 class Sandbox:
-    """How a sandbox is made.
+    """The settings for creating a sandbox.
 
-    ``uid`` and ``gid`` run the command. ``groups`` are its supplementary ones if this process is ``privileged`` and
-    changes its ids; None leaves them as they are. ``host_ports`` are ports of 127.0.0.1 outside that are reachable
-    inside too. ``transparent_proxy`` is a command to run between the sandbox and the proxy outside. ``authorities`` is
-    a file of certificates to trust.
+    Attributes:
+        uid, gid: The ids that the command runs as.
+        groups: The supplementary groups to set when switching user, or None to stay the current user.
+        privileged: Whether meshnet can map all ids into the user namespace, which normally requires root.
+        host_ports: Ports on the host's 127.0.0.1 that are reachable from the sandbox.
+        transparent_proxy: The command line of a proxy to run between the command and meshnet's proxy.
+        ca_file: A file of extra CA certificates to trust.
     """
 
     uid: int
@@ -49,11 +55,14 @@ class Sandbox:
     udp: bool = False
     host_ports: tuple[int, ...] = ()
     transparent_proxy: tuple[str, ...] = ()
-    authorities: str | None = None
+    ca_file: str | None = None
 
 
 class SandboxNetwork:
-    """The network of a sandbox while it is made: its sockets, by purpose, and perhaps a transparent proxy."""
+    """Builds a sandbox's network: interface, rules, sockets and the optional transparent proxy (``--with``).
+
+    ``sockets`` collects the (purpose, socket) pairs to pass to the parent.
+    """
 
     def __init__(self, sandbox: Sandbox) -> None:
         self._sandbox = sandbox
@@ -62,31 +71,31 @@ class SandboxNetwork:
         self.sockets: list[tuple[str, socket.socket]] = []
         self.proxy_pid = 0
 
-    def make(self) -> None:
-        """Connect the calling thread's new namespace, load its rules, and open its sockets. MeshnetError."""
+    def set_up(self) -> None:
+        """Create the interface, load the rules and open the sockets in the current, new network namespace."""
         if self._proxy_namespace is None:
-            self._families = connect_to_nothing()
+            self._families = create_isolated_interface()
             apply_rules(self._spec, self._backend)
         else:
-            self._families = connect_to(self._proxy_namespace)
+            self._families = create_interface_to_proxy(self._proxy_namespace)
             apply_rules(transparent.command_spec(self._spec), self._backend)
             with self._proxy_namespace.entered():
                 apply_rules(self._spec, self._backend)
-                self._open_proxy_sockets()
+                self._open_egress_sockets()
         self._open_command_sockets()
 
-    def start_proxy(self, parent: int) -> None:
-        """Start the transparent proxy, if there is one. OSError."""
+    def start_proxy(self, parent_pid: int) -> None:
+        """Start the transparent proxy, if one is configured. It is killed when ``parent_pid`` exits."""
         if self._proxy_namespace is not None:
 
             def prepare() -> None:
                 _drop_privileges(self._sandbox)
-                transparent.follow(parent)
+                transparent.exit_with_parent(parent_pid)
 
             self.proxy_pid = transparent.start(self._sandbox.transparent_proxy, self._proxy_namespace, prepare)
 
-    def finish(self) -> None:
-        """Lead the command's connections to the transparent proxy as soon as it listens. MeshnetError."""
+    def redirect_to_proxy(self) -> None:
+        """Wait until the transparent proxy, if any, is listening, then redirect the command's connections to it."""
         if self._proxy_namespace is not None:
             name = self._sandbox.transparent_proxy[0]
             port = transparent.wait_for_listener(self.proxy_pid, self._proxy_namespace, name)
@@ -97,20 +106,24 @@ class SandboxNetwork:
     def _spec(self) -> Spec:
         return sandbox_spec(self._families, udp=self._sandbox.udp)
 
-    def _open_proxy_sockets(self) -> None:
-        """Where TCP and UDP leave the sandbox, and what tells who has sent something, and to which address."""
-        self.sockets.append(("processes", socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, SOCK_DIAG)))
+    def _open_egress_sockets(self) -> None:
+        """Open the TCP, DNS and UDP listeners through which traffic leaves the sandbox.
+
+        Also open netlink sockets for finding a connection's process and a datagram's original destination.
+        """
+        self.sockets.append(("sock_diag", socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, SOCK_DIAG)))
         if self._sandbox.udp:
-            self.sockets.append(("connections", socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETFILTER)))
+            self.sockets.append(("conntrack", socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETFILTER)))
         for family in self._families:
             self.sockets.append(("tcp", create_listener(family, TCP_PORT, LOOPBACK[family])))
             self.sockets += _dns_sockets(family)
             if self._sandbox.udp:
-                self.sockets.append(("udp", _datagrams(family, UDP_PORT)))
+                self.sockets.append(("udp", _udp_socket(family, UDP_PORT)))
 
     def _open_command_sockets(self) -> None:
+        """Open the listeners in the command's namespace. With a transparent proxy, open only DNS and host ports."""
         if self._proxy_namespace is None:
-            self._open_proxy_sockets()
+            self._open_egress_sockets()
         else:
             self.sockets += [item for family in self._families for item in _dns_sockets(family)]
         for family in self._families:
@@ -119,75 +132,81 @@ class SandboxNetwork:
             ]
 
 
-def enter(sandbox: Sandbox, channel: socket.socket, parent: int) -> SandboxNetwork:
-    """Move this process into a new sandbox, and hand its sockets to process ``parent``, which is the proxy outside.
+def enter_sandbox(sandbox: Sandbox, channel: socket.socket, parent_pid: int) -> SandboxNetwork:
+    """Move this process into a new sandbox, and send the sandbox's sockets to the parent over ``channel``.
 
-    MeshnetError, OSError.
+    Raises MeshnetError or OSError if the sandbox cannot be created.
     """
-    isolation.new_namespaces()
+    isolation.unshare_namespaces()
     try:
         _map_ids(sandbox, channel)
-        # nft isn't run by root here, and needs the capability all the same.
-        set_ambient_capabilities((CAP_NET_ADMIN,), until_exec=range(32))
+        # nft needs CAP_NET_ADMIN. It may not run as root here, so it must inherit the capability.
+        set_ambient_capabilities((CAP_NET_ADMIN,), until_exec=LOW_CAPABILITIES)
         network = SandboxNetwork(sandbox)
-        network.make()
+        network.set_up()
         isolation.hide_resolvers()
         if not sandbox.privileged:
-            isolation.adopt_ssh_settings()
+            isolation.fix_ssh_config_owner()
     except PermissionMissing as error:
-        raise isolation.restricted(error) from error
-    network.start_proxy(parent)
-    text = json.dumps([network.proxy_pid, *(purpose for purpose, _ in network.sockets)]).encode()
-    socket.send_fds(channel, [READY + text], [item.fileno() for _, item in network.sockets])
-    for _, item in network.sockets:
-        item.close()
+        raise isolation.namespace_error(error) from error
+    network.start_proxy(parent_pid)
+    payload = json.dumps([network.proxy_pid, *(purpose for purpose, _ in network.sockets)]).encode()
+    socket.send_fds(channel, [MSG_READY + payload], [sock.fileno() for _, sock in network.sockets])
+    for _, sock in network.sockets:
+        sock.close()
     return network
 
 
-def settle(sandbox: Sandbox, network: SandboxNetwork, parent: int) -> None:
-    """Wait for the transparent proxy, and give up what the command must not have. MeshnetError, OSError."""
-    network.finish()
-    if sandbox.authorities is not None:
-        patience = transparent.AUTHORITY_SECONDS if sandbox.transparent_proxy else 0
-        authorities = trust.bundle_with(sandbox.authorities, patience)
-        isolation.replace_file(trust.system_bundle(), authorities)
-        for_java = java_store.java_store(authorities)
-        for path in java_store.STORES:
-            isolation.replace_file(path, for_java)
+def finish_setup(sandbox: Sandbox, network: SandboxNetwork, parent_pid: int) -> None:
+    """Prepare to run the command: wait for the transparent proxy, install CA certificates and drop privileges."""
+    network.redirect_to_proxy()
+    if sandbox.ca_file is not None:
+        timeout = transparent.CA_TIMEOUT_SECONDS if sandbox.transparent_proxy else 0
+        ca_bundle = trust.build_bundle(sandbox.ca_file, timeout)
+        isolation.replace_file(trust.system_bundle_path(), ca_bundle)
+        keystore = java_store.build_keystore(ca_bundle)
+        for path in java_store.KEYSTORE_PATHS:
+            isolation.replace_file(path, keystore)
     _drop_privileges(sandbox)
-    transparent.follow(parent)
+    transparent.exit_with_parent(parent_pid)
 
 
 def _map_ids(sandbox: Sandbox, channel: socket.socket) -> None:
-    """Keep this process's ids, and if it is root everybody else's too: installers create files of other users."""
+    """Map user and group ids into the new user namespace.
+
+    An unprivileged user can map only their own ids. For root, the parent maps all ids, because installers often create
+    files owned by other users.
+    """
     if not sandbox.privileged:
         isolation.map_own_ids(sandbox.uid, sandbox.gid)
         return
-    channel.send(MAP_IDS)
-    if channel.recv(1) != GO:
-        raise MeshnetError("the user ids of the sandbox can't be mapped")
+    channel.send(MSG_MAP_IDS)
+    if channel.recv(1) != MSG_CONTINUE:
+        raise MeshnetError("cannot create the sandbox: the parent process failed to map user ids into it")
 
 
 def _dns_sockets(family: Family) -> list[tuple[str, socket.socket]]:
-    return [("dns", create_listener(family, DNS_PORT, LOOPBACK[family])), ("dns", _datagrams(family, DNS_PORT))]
+    return [("dns", create_listener(family, DNS_PORT, LOOPBACK[family])), ("dns", _udp_socket(family, DNS_PORT))]
 
 
-def _datagrams(family: Family, port: int) -> socket.socket:
-    opened = socket.socket(socket.AF_INET if family == 4 else socket.AF_INET6, socket.SOCK_DGRAM)
-    opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, UDP_BUFFER)
-    opened.bind((LOOPBACK[family], port))
-    opened.setblocking(False)
-    return opened
+def _udp_socket(family: Family, port: int) -> socket.socket:
+    sock = socket.socket(socket.AF_INET if family == 4 else socket.AF_INET6, socket.SOCK_DGRAM)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, UDP_BUFFER_BYTES)
+    sock.bind((LOOPBACK[family], port))
+    sock.setblocking(False)
+    return sock
 
 
 def _drop_privileges(sandbox: Sandbox) -> None:
-    isolation.close_connections_at_exec()
+    """Switch to the sandbox's user, and give up the sockets, system calls and capabilities that allow an escape."""
+    isolation.close_host_sockets_on_exec()
     restrict_system_calls()
-    isolation.forget_capabilities()
+    isolation.drop_bounding_capabilities()
     if sandbox.groups is not None:
         os.setgroups(sandbox.groups)
         os.setresgid(sandbox.gid, sandbox.gid, sandbox.gid)
         os.setresuid(sandbox.uid, sandbox.uid, sandbox.uid)
     if sandbox.uid != 0:
-        isolation.stay_this_user()
-    limit_capabilities(set(range(32)) - set(isolation.DROPPED) if os.geteuid() == 0 and sandbox.privileged else ())
+        isolation.set_no_new_privs()
+    is_root = os.geteuid() == 0 and sandbox.privileged
+    limit_capabilities(set(LOW_CAPABILITIES) - set(isolation.DROPPED_CAPABILITIES) if is_root else ())

@@ -1,25 +1,26 @@
-"""Host names in one spelling, so that they can be compared and passed on."""
+"""Validate and normalise host names."""
 
 from __future__ import annotations
 
-LONGEST_NAME, LONGEST_LABEL = 253, 63
-"""Characters, without the final dot (RFC 1035 section 2.3.4)."""
+MAX_NAME_LENGTH, MAX_LABEL_LENGTH = 253, 63
+"""In characters, excluding the trailing dot (RFC 1035 section 2.3.4)."""
 
-LETTERS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-_")
+LABEL_CHARS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-_")
 
-AMBIGUOUS = frozenset("ßς\u200c\u200d")
-"""Python's codec replaces or drops these (IDNA 2003). Browsers and curl keep them, and so reach another host."""
+AMBIGUOUS_CHARS = frozenset("ßς\u200c\u200d")
+"""Python's IDNA 2003 codec replaces or drops these. Browsers and curl keep them, and so reach a different host."""
 
 
-def host_name(text: str) -> str | None:
-    """Return a name in lower case and ASCII, without the final dot, or None if no host can have it.
+def normalise_host_name(text: str) -> str | None:
+    """Return the name in lower-case ASCII without a trailing dot, or None if it is not a valid host name.
 
-    A name whose last label is a number is an address to most resolvers, such as ``127.1`` or ``0x7f000001``.
+    A name whose last label is a number, such as ``127.1`` or ``0x7f000001``, is invalid because most resolvers treat it
+    as an IP address.
     """
-    if len(text) > LONGEST_NAME + 1:
+    if len(text) > MAX_NAME_LENGTH + 1:
         return None
     if not text.isascii():
-        if not AMBIGUOUS.isdisjoint(text):
+        if not AMBIGUOUS_CHARS.isdisjoint(text):
             return None
         try:
             text = text.encode("idna").decode()
@@ -27,9 +28,11 @@ def host_name(text: str) -> str | None:
             return None
     name = text.lower().removesuffix(".")
     labels = name.split(".")
-    if len(name) > LONGEST_NAME or _is_number(labels[-1]):
+    if len(name) > MAX_NAME_LENGTH or _is_number(labels[-1]):
         return None
-    return name if all(0 < len(label) <= LONGEST_LABEL and LETTERS.issuperset(label) for label in labels) else None
+    return (
+        name if all(0 < len(label) <= MAX_LABEL_LENGTH and LABEL_CHARS.issuperset(label) for label in labels) else None
+    )
 
 
 def _is_number(label: str) -> bool:

@@ -1,4 +1,4 @@
-"""The sandbox's network interface: ``eth0`` with an address of each family and a default route."""
+"""Create the sandbox's ``eth0`` interface, with addresses and default routes. Failures raise ToolError."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from meshnet.model.cidr import Family
 
-NAME, UNUSED = "eth0", "unused"
+INTERFACE_NAME, UNUSED_PEER_NAME = "eth0", "unused"
 
 COMMAND_ADDRESSES: dict[Family, str] = {4: "198.18.0.1", 6: "2001:2::1"}
 PROXY_ADDRESSES: dict[Family, str] = {4: "198.18.0.2", 6: "2001:2::2"}
-"""The first 256 addresses of ``names.BLOCKS`` stand for no name."""
+"""From the first 256 addresses of ``names.SYNTHETIC_CIDRS``, which are never assigned to names."""
 
-PREFIXES: dict[Family, int] = {4: 24, 6: 120}
+PREFIX_LENGTHS: dict[Family, int] = {4: 24, 6: 120}
 
 NEW_LINK = 16
 IFLA_IFNAME, IFLA_LINKINFO, IFLA_NET_NS_FD, INFO_KIND, INFO_DATA, VETH_PEER = 3, 18, 28, 1, 2, 1
@@ -33,48 +33,52 @@ IFLA_IFNAME, IFLA_LINKINFO, IFLA_NET_NS_FD, INFO_KIND, INFO_DATA, VETH_PEER = 3,
 TABLE_MAIN, PROTOCOL_BOOT, SCOPE_GLOBAL, SCOPE_LINK, UNICAST = 254, 3, 0, 253, 1
 """linux/rtnetlink.h."""
 
-NO_FAMILY = (errno.EAFNOSUPPORT, errno.EOPNOTSUPP, errno.EACCES)
-"""What the kernel says about IPv6 if that is disabled."""
+NO_IPV6_ERRNOS = (errno.EAFNOSUPPORT, errno.EOPNOTSUPP, errno.EACCES)
+"""Errors that mean IPv6 is unavailable or disabled."""
 
 
-def connect_to_nothing() -> tuple[Family, ...]:
-    """Give the calling thread's new namespace an interface, and return the families that it speaks. ToolError.
+def create_isolated_interface() -> tuple[Family, ...]:
+    """Create an ``eth0`` that leads nowhere in the current namespace, and return its address families.
 
-    A program then finds an address and a route like everywhere else, and what it sends is redirected to the proxy or
-    refused. The interface is one end of a virtual cable, because each kernel that runs containers has those.
+    Programs then see a normal address and default route, while the rules redirect or refuse their traffic. The
+    interface is one end of a veth pair, because every kernel that runs containers supports veth.
     """
-    _create(text_attribute(IFLA_IFNAME, UNUSED))
-    _enable(UNUSED)
+    _create_veth_pair(text_attribute(IFLA_IFNAME, UNUSED_PEER_NAME))
+    _bring_up(UNUSED_PEER_NAME)
     return _configure(COMMAND_ADDRESSES, {})
 
 
-def connect_to(proxy: Namespace) -> tuple[Family, ...]:
-    """Connect the calling thread's new namespace to another new one, through which all its packets go. ToolError."""
-    _create(text_attribute(IFLA_IFNAME, NAME) + attribute(IFLA_NET_NS_FD, struct.pack("=I", proxy.fd)))
+def create_interface_to_proxy(proxy: Namespace) -> tuple[Family, ...]:
+    """Route the current namespace through the ``proxy`` namespace via a veth pair. Return the address families."""
+    _create_veth_pair(
+        text_attribute(IFLA_IFNAME, INTERFACE_NAME) + attribute(IFLA_NET_NS_FD, struct.pack("=I", proxy.fd))
+    )
     with proxy.entered():
         _configure(PROXY_ADDRESSES, {})
     return _configure(COMMAND_ADDRESSES, PROXY_ADDRESSES)
 
 
-def _create(peer: bytes) -> None:
-    """Add ``eth0`` and the other end of its cable, which has the attributes in ``peer``."""
-    header = struct.pack("=BxHiII", 0, 0, 0, 0, 0)
+def _create_veth_pair(peer: bytes) -> None:
+    """Create a veth pair: ``eth0``, and a peer described by the netlink attributes in ``peer``."""
+    header = struct.pack("=BxHiII", 0, 0, 0, 0, 0)  # an empty struct ifinfomsg
     info = text_attribute(INFO_KIND, "veth") + attribute(INFO_DATA | NESTED, attribute(VETH_PEER, header + peer))
-    body = header + text_attribute(IFLA_IFNAME, NAME) + attribute(IFLA_LINKINFO | NESTED, info)
-    with Netlink(ROUTE, f"the interface {NAME}") as netlink:
+    body = header + text_attribute(IFLA_IFNAME, INTERFACE_NAME) + attribute(IFLA_LINKINFO | NESTED, info)
+    with Netlink(ROUTE, f"the interface {INTERFACE_NAME}") as netlink:
         _request(netlink, NEW_LINK, body, "create")
 
 
-def _enable(name: str) -> None:
+def _bring_up(name: str) -> None:
     with Netlink(ROUTE, f"the interface {name}") as netlink:
-        _request(netlink, NEW_LINK, struct.pack("=BxHiII", 0, 0, if_nametoindex(name), IFF_UP, IFF_UP), "enable", 0)
+        ifinfomsg = struct.pack("=BxHiII", 0, 0, if_nametoindex(name), IFF_UP, IFF_UP)
+        _request(netlink, NEW_LINK, ifinfomsg, "bring up", flags=0)
 
 
 def _configure(addresses: dict[Family, str], gateways: dict[Family, str]) -> tuple[Family, ...]:
+    """Bring up ``lo`` and ``eth0``, add addresses and default routes, and return the families that are available."""
     enable_loopback()
-    _enable(NAME)
+    _bring_up(INTERFACE_NAME)
     families: list[Family] = [4]
-    with Netlink(ROUTE, f"the interface {NAME}") as netlink:
+    with Netlink(ROUTE, f"the interface {INTERFACE_NAME}") as netlink:
         _add_address(netlink, 4, addresses, gateways)
         if _add_address(netlink, 6, addresses, gateways):
             families.append(6)
@@ -82,27 +86,32 @@ def _configure(addresses: dict[Family, str], gateways: dict[Family, str]) -> tup
 
 
 def _add_address(netlink: Netlink, family: Family, addresses: dict[Family, str], gateways: dict[Family, str]) -> bool:
-    """Add the address of a family, and a default route. False if the kernel has no IPv6, or has it disabled."""
-    number, index = PROTOCOL_FAMILY[family], if_nametoindex(NAME)
-    address = _packed(addresses[family])
-    header = struct.pack("=4BI", number, PREFIXES[family], IFA_F_NODAD if family == 6 else 0, SCOPE_GLOBAL, index)
+    """Add the address and default route for one family. Return False if IPv6 is unavailable."""
+    protocol_family, index = PROTOCOL_FAMILY[family], if_nametoindex(INTERFACE_NAME)
+    address = _pack_address(addresses[family])
+    header = struct.pack(
+        "=4BI", protocol_family, PREFIX_LENGTHS[family], IFA_F_NODAD if family == 6 else 0, SCOPE_GLOBAL, index
+    )
     body = header + attribute(IFA_LOCAL, address) + attribute(IFA_ADDRESS, address)
-    if family == 6 and netlink.request(NEW_ADDRESS, CREATE | EXCLUSIVE, body)[0] in NO_FAMILY:
+    if family == 6 and netlink.request(NEW_ADDRESS, CREATE | EXCLUSIVE, body)[0] in NO_IPV6_ERRNOS:
         return False
     if family == 4:
-        _request(netlink, NEW_ADDRESS, body, "address")
-    gateway = attribute(RTA_GATEWAY, _packed(gateways[family])) if gateways else b""
+        _request(netlink, NEW_ADDRESS, body, "add an address to")
+    gateway = attribute(RTA_GATEWAY, _pack_address(gateways[family])) if gateways else b""
     scope = SCOPE_LINK if family == 4 and not gateways else SCOPE_GLOBAL
-    header = struct.pack("=8BI", number, 0, 0, 0, TABLE_MAIN, PROTOCOL_BOOT, scope, UNICAST, 0)
-    _request(netlink, NEW_ROUTE, header + attribute(RTA_OIF, struct.pack("=I", index)) + gateway, "route through")
+    header = struct.pack("=8BI", protocol_family, 0, 0, 0, TABLE_MAIN, PROTOCOL_BOOT, scope, UNICAST, 0)
+    _request(
+        netlink, NEW_ROUTE, header + attribute(RTA_OIF, struct.pack("=I", index)) + gateway, "add a default route via"
+    )
     return True
 
 
-def _packed(address: str) -> bytes:
+def _pack_address(address: str) -> bytes:
     family, number = parse_address(address)
     return number.to_bytes(ADDRESS_BITS[family] // 8, "big")
 
 
-def _request(netlink: Netlink, kind: int, body: bytes, work: str, flags: int = CREATE | EXCLUSIVE) -> None:
-    if code := netlink.request(kind, flags, body)[0]:
-        raise ToolError(f"can't {work} the sandbox's interface {NAME}: {posix.strerror(code)}")
+def _request(netlink: Netlink, message_type: int, body: bytes, action: str, flags: int = CREATE | EXCLUSIVE) -> None:
+    """Send a netlink request. If it fails, raise ToolError with "cannot <action> the sandbox's interface"."""
+    if code := netlink.request(message_type, flags, body)[0]:
+        raise ToolError(f"cannot {action} the sandbox's interface {INTERFACE_NAME}: {posix.strerror(code)}")

@@ -1,9 +1,13 @@
-"""Put this process into namespaces of its own, as an ordinary user or as root, and give up what could undo it."""
+"""Move this process into new namespaces, and drop the privileges that would let it escape them.
+
+This works for both root and unprivileged users. Failed system calls raise OSError or PermissionMissing.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import os
 import socket
 
@@ -21,145 +25,148 @@ MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_BIND, MS_REC, MS_PRIVATE = 0x2, 0x4, 0x8, 0x1
 
 MNT_DETACH = 2
 
-SCRATCH = "/tmp"  # noqa: S108
-"""A folder that every system has, and that a file system of this process's own covers for a moment."""
+SCRATCH_DIR = "/tmp"  # noqa: S108
+"""A directory that exists on every system, used briefly as the mount point of a private tmpfs."""
 
-RESOLVERS = ("/run/systemd/resolve", "/run/nscd", "/var/run/nscd", "/run/avahi-daemon")
-"""Folders with sockets of services that look up names outside of the sandbox. Without them the C library asks DNS."""
+RESOLVER_DIRS = ("/run/systemd/resolve", "/run/nscd", "/var/run/nscd", "/run/avahi-daemon")
+"""Socket directories of services that resolve names outside the sandbox. Without them, libc falls back to DNS."""
 
-RESTRICTIONS = {
+NAMESPACE_SYSCTLS = {
     "kernel.apparmor_restrict_unprivileged_userns": ("1", "0"),
     "kernel.unprivileged_userns_clone": ("0", "1"),
     "user.max_user_namespaces": ("0", "10000"),
     "user.max_net_namespaces": ("0", "10000"),
 }
-"""Sysctls that forbid namespaces to ordinary users: the value that does, and one that doesn't."""
+"""Sysctls that can block namespace creation, each with its (blocking value, suggested value)."""
 
-DROPPED = (12, 13, 16, 17, 19, 21, 38, 39)
-"""CAP_NET_ADMIN, NET_RAW, SYS_MODULE, SYS_RAWIO, SYS_PTRACE, SYS_ADMIN, PERFMON and BPF of linux/capability.h: with
-them root in the sandbox could change its rules and mounts."""
+DROPPED_CAPABILITIES = (12, 13, 16, 17, 19, 21, 38, 39)
+"""CAP_NET_ADMIN, NET_RAW, SYS_MODULE, SYS_RAWIO, SYS_PTRACE, SYS_ADMIN, PERFMON and BPF (linux/capability.h).
+They would let root in the sandbox change its rules and mounts."""
 
 PR_CAPBSET_DROP, PR_SET_NO_NEW_PRIVS = 24, 38
 
 
 def can_map_all_ids() -> bool:
-    """Whether this process may give a user namespace more ids than its own."""
+    """Return whether this process can map other users' ids into a user namespace."""
     return not missing_capabilities(("CAP_SYS_ADMIN", "CAP_SETUID", "CAP_SETGID"))
 
 
-def new_namespaces() -> None:
-    """Move this process into a new user, network and mount namespace, without any id yet. UnsupportedError."""
+def unshare_namespaces() -> None:
+    """Enter new user, network and mount namespaces, with no ids mapped yet. Raises UnsupportedError if not allowed."""
     try:
         unshare(CLONE_NEWUSER | CLONE_NEWNET | CLONE_NEWNS)
     except OSError as error:
-        raise restricted(error) from error
+        raise namespace_error(error) from error
 
 
-def restricted(error: OSError | MeshnetError) -> UnsupportedError:
-    """The error for namespaces that the system refuses, with the setting that forbids them."""
-    settings = []
-    for name, (forbidding, allowing) in RESTRICTIONS.items():
+def namespace_error(error: OSError | MeshnetError) -> UnsupportedError:
+    """Return the error to report when namespaces cannot be created, naming the responsible sysctl if there is one."""
+    blocking_sysctls = []
+    for name, (blocking_value, suggested_value) in NAMESPACE_SYSCTLS.items():
         with contextlib.suppress(OSError):
-            if _read(f"/proc/sys/{name.replace('.', '/')}").strip() == forbidding:
-                settings.append((name, forbidding, allowing))
+            if _read(f"/proc/sys/{name.replace('.', '/')}").strip() == blocking_value:
+                blocking_sysctls.append((name, blocking_value, suggested_value))
     user = os.environ.get("USER") or os.getuid()
     hint = f"run it as root: sudo meshnet run --user {user} -- COMMAND"
-    if not settings:
+    if not blocking_sysctls:
         reason = error.strerror if isinstance(error, OSError) else error.message
         return UnsupportedError(
-            f"can't create a user namespace: {reason}",
-            hint=f"{hint}\nin a container, allow it with its security options (seccomp, AppArmor)",
+            f"cannot create a user namespace: {reason}",
+            hint=f"{hint}\nin a container, allow user namespaces in its seccomp and AppArmor profiles",
         )
-    name, number, allowing = settings[0]
-    if name.startswith("user."):
-        hint = "it holds for root too"
+    name, current_value, suggested_value = blocking_sysctls[0]
+    allow_hint = f"allow namespaces: sudo sysctl -w {name}={suggested_value}"
+    is_root_blocked = name.startswith("user.")
     return UnsupportedError(
-        f"this system doesn't let ordinary users create namespaces ({name} = {number})",
-        hint=f"{hint}\nor allow it: sudo sysctl -w {name}={allowing}",
+        f"cannot create the sandbox: namespaces are restricted ({name} = {current_value})",
+        hint=f"{allow_hint} (the limit also applies to root)" if is_root_blocked else f"{hint}\nor {allow_hint}",
     )
 
 
 def map_own_ids(uid: int, gid: int) -> None:
-    """Keep the user and group of this process, which has just entered a new user namespace. OSError."""
+    """Map ``uid`` and ``gid`` to themselves in the user namespace that this process has just entered."""
     _write("/proc/self/setgroups", "deny")
     _write("/proc/self/uid_map", f"{uid} {uid} 1")
     _write("/proc/self/gid_map", f"{gid} {gid} 1")
 
 
 def map_all_ids(pid: int) -> None:
-    """Give every id of this user namespace to that of a child process, under the same number. OSError."""
+    """Map every uid and gid of the current user namespace, unchanged, into the namespace of child process ``pid``."""
     for name in ("uid_map", "gid_map"):
         lines = [line.split() for line in _read(f"/proc/self/{name}").splitlines()]
         _write(f"/proc/{pid}/{name}", "".join(f"{first} {first} {count}\n" for first, _, count in lines))
 
 
 def hide_resolvers() -> None:
-    """Have programs look up names by DNS alone, and find no hosts but their own in /etc/hosts. OSError."""
+    """Force name lookups through the sandbox's DNS server: hide resolver sockets, and replace resolv.conf and hosts."""
     _mount("none", "/", flags=MS_REC | MS_PRIVATE)
-    hidden = {os.path.realpath(folder) for folder in RESOLVERS if os.path.isdir(folder)}
-    for folder in sorted(hidden):
-        _mount("tmpfs", folder, "tmpfs", MS_NOSUID | MS_NODEV | MS_NOEXEC, "mode=755,size=64k")
-    # Without search domains: the proxy looks names up as this host does, and adds them there.
-    replace_file("/etc/resolv.conf", "nameserver 127.0.0.1\n", hidden)
-    own = os.uname().nodename
-    replace_file("/etc/hosts", f"127.0.0.1 localhost\n::1 localhost ip6-localhost\n127.0.1.1 {own}\n", hidden)
+    tmpfs_dirs = {os.path.realpath(directory) for directory in RESOLVER_DIRS if os.path.isdir(directory)}
+    for directory in sorted(tmpfs_dirs):
+        _mount("tmpfs", directory, "tmpfs", MS_NOSUID | MS_NODEV | MS_NOEXEC, "mode=755,size=64k")
+    # No search domains are needed, because the host's resolver adds them when the proxy looks up a name.
+    replace_file("/etc/resolv.conf", "nameserver 127.0.0.1\n", tmpfs_dirs)
+    hostname = os.uname().nodename
+    replace_file("/etc/hosts", f"127.0.0.1 localhost\n::1 localhost ip6-localhost\n127.0.1.1 {hostname}\n", tmpfs_dirs)
 
 
-def adopt_ssh_settings() -> None:
-    """Give the system's settings for ssh to this process's user, for its own eyes.
+def fix_ssh_config_owner() -> None:
+    """Replace the system's ssh include files, inside the sandbox only, with copies owned by the current user.
 
-    ssh insists that included files belong to root or to its user. In the user namespace of an ordinary user root has no
-    id, so ssh would refuse to start.
+    ssh refuses to start unless included files belong to root or to the user. Root is not mapped in an unprivileged user
+    namespace, so the originals fail that check.
     """
-    included = "/etc/ssh/ssh_config.d"
-    names = sorted(os.listdir(included)) if os.path.isdir(included) else []
-    for path in (*(f"{included}/{name}" for name in names), "/etc/crypto-policies/back-ends/openssh.config"):
-        with contextlib.suppress(OSError), open(path, "rb") as file:  # this user may not read it
+    include_dir = "/etc/ssh/ssh_config.d"
+    names = sorted(os.listdir(include_dir)) if os.path.isdir(include_dir) else []
+    for path in (*(f"{include_dir}/{name}" for name in names), "/etc/crypto-policies/back-ends/openssh.config"):
+        with contextlib.suppress(OSError), open(path, "rb") as file:  # skip missing or unreadable files
             replace_file(path, file.read())
 
 
-def replace_file(path: str, content: str | bytes, hidden: Iterable[str] = ()) -> None:
-    """Show other content in the place of a file; nothing happens if there is none."""
+def replace_file(path: str, content: str | bytes, tmpfs_dirs: Iterable[str] = ()) -> None:
+    """Bind-mount ``content`` over a file, in this mount namespace only. Do nothing if the file does not exist.
+
+    ``tmpfs_dirs`` are directories already covered by a private tmpfs. A file inside one is written directly.
+    """
     target = os.path.realpath(path)
-    if any(target.startswith(f"{folder}/") for folder in hidden):
+    if any(target.startswith(f"{directory}/") for directory in tmpfs_dirs):
         _write(target, content)
         return
     if not os.path.isfile(target):
         return
-    # A file without a name could not be mounted over again, in a sandbox inside of this one.
-    place = os.open(target, os.O_PATH | os.O_CLOEXEC)
+    # Use a named file on a temporary tmpfs. A nested sandbox could not mount over an anonymous file.
+    target_fd = os.open(target, os.O_PATH | os.O_CLOEXEC)
     try:
-        _mount("tmpfs", SCRATCH, "tmpfs", MS_NOSUID | MS_NODEV | MS_NOEXEC, "mode=755,size=8m")
+        _mount("tmpfs", SCRATCH_DIR, "tmpfs", MS_NOSUID | MS_NODEV | MS_NOEXEC, "mode=755,size=8m")
         try:
-            _write(f"{SCRATCH}/file", content)
-            _mount(f"{SCRATCH}/file", f"/proc/self/fd/{place}", flags=MS_BIND)
+            _write(f"{SCRATCH_DIR}/file", content)
+            _mount(f"{SCRATCH_DIR}/file", f"/proc/self/fd/{target_fd}", flags=MS_BIND)
         finally:
-            _checked(_libc.umount2(SCRATCH.encode(), MNT_DETACH), f"umount {SCRATCH}")
+            _check_result(_libc.umount2(SCRATCH_DIR.encode(), MNT_DETACH), f"umount {SCRATCH_DIR}")
     finally:
-        os.close(place)
+        os.close(target_fd)
 
 
-def forget_capabilities() -> None:
-    """Keep root in the sandbox from changing its rules and mounts, whatever it executes. OSError."""
-    for number in DROPPED:
-        _checked(_libc.prctl(PR_CAPBSET_DROP, ctypes.c_ulong(number), 0, 0, 0), "prctl")
+def drop_bounding_capabilities() -> None:
+    """Shrink the capability bounding set, so that no program in the sandbox can change its rules or mounts."""
+    for capability in DROPPED_CAPABILITIES:
+        _check_result(_libc.prctl(PR_CAPBSET_DROP, ctypes.c_ulong(capability), 0, 0, 0), "prctl")
 
 
-def stay_this_user() -> None:
-    """Have programs like sudo run as this process's user: as root they could change files that lead out. OSError."""
-    _checked(_libc.prctl(PR_SET_NO_NEW_PRIVS, ctypes.c_ulong(1), 0, 0, 0), "prctl")
+def set_no_new_privs() -> None:
+    """Stop setuid programs such as sudo from becoming root, which could escape by editing the host's files."""
+    _check_result(_libc.prctl(PR_SET_NO_NEW_PRIVS, ctypes.c_ulong(1), 0, 0, 0), "prctl")
 
 
-def close_connections_at_exec() -> None:
-    """Keep sockets that this process was started with from the command: they were created outside of the sandbox.
+def close_host_sockets_on_exec() -> None:
+    """Mark inherited network sockets close-on-exec, because they belong to the host's network.
 
-    Those of unix(7) stay, like others that a program finds by their path, and so do standard input and output.
+    The standard streams stay open. So do unix sockets, which the command could reach by path anyway.
     """
-    for number in map(int, os.listdir("/proc/self/fd")):
-        with contextlib.suppress(OSError):  # no socket
-            inherited = socket.socket(fileno=number)
-            if number > 2 and inherited.family != socket.AF_UNIX:
-                os.set_inheritable(number, False)
+    for fd in map(int, os.listdir("/proc/self/fd")):
+        with contextlib.suppress(OSError):  # not a socket
+            inherited = socket.socket(fileno=fd)
+            if fd > 2 and inherited.family != socket.AF_UNIX:
+                os.set_inheritable(fd, False)
             inherited.detach()
 
 
@@ -176,16 +183,17 @@ def _write(path: str, content: str | bytes) -> None:
         file.write(content.encode() if isinstance(content, str) else content)
 
 
-def _mount(source: str, target: str, kind: str = "", flags: int = 0, options: str = "") -> None:
-    texts = (os.fsencode(text) if text else None for text in (source, target, kind, options))
-    source_bytes, target_bytes, kind_bytes, option_bytes = texts
-    code = _libc.mount(source_bytes, target_bytes, kind_bytes, ctypes.c_ulong(flags), option_bytes)
-    _checked(code, f"mount on {target}")
+def _mount(source: str, target: str, fs_type: str = "", flags: int = 0, options: str = "") -> None:
+    texts = (os.fsencode(text) if text else None for text in (source, target, fs_type, options))
+    source_bytes, target_bytes, fs_type_bytes, option_bytes = texts
+    result = _libc.mount(source_bytes, target_bytes, fs_type_bytes, ctypes.c_ulong(flags), option_bytes)
+    _check_result(result, f"mount on {target}")
 
 
-def _checked(code: int, work: str) -> None:
-    if code:
-        number = ctypes.get_errno()
-        if number in (1, 13):  # EPERM, EACCES: the namespace exists, and a security module keeps its capabilities
-            raise PermissionMissing(f"{work}: {os.strerror(number)}")
-        raise OSError(number, f"{work}: {os.strerror(number)}")
+def _check_result(result: int, operation: str) -> None:
+    """Raise an error based on errno if a libc call returned a non-zero ``result``."""
+    if result:
+        error_number = ctypes.get_errno()
+        if error_number in (errno.EPERM, errno.EACCES):  # a security module denies capabilities in the new namespace
+            raise PermissionMissing(f"{operation} failed: {os.strerror(error_number)}")
+        raise OSError(error_number, f"{operation} failed: {os.strerror(error_number)}")

@@ -1,4 +1,4 @@
-"""Certificate authorities in the form that Java reads: a key store of type JKS."""
+"""Convert CA certificates to a Java keystore (JKS)."""
 
 from __future__ import annotations
 
@@ -6,31 +6,37 @@ import contextlib
 import struct
 from binascii import a2b_base64
 
-from meshnet.sandbox.trust import MARK
+from meshnet.sandbox.trust import PEM_BEGIN
 
-STORES = ("/etc/ssl/certs/java/cacerts", "/etc/pki/ca-trust/extracted/java/cacerts")
-"""The system's authorities for Java on Debian and Alpine, and on Red Hat."""
+KEYSTORE_PATHS = ("/etc/ssl/certs/java/cacerts", "/etc/pki/ca-trust/extracted/java/cacerts")
+"""The system's Java trust stores: Debian and Alpine, then Red Hat."""
 
-MAGIC, VERSION, CERTIFICATE = 0xFEEDFEED, 2, 2
-END = "-----END CERTIFICATE-----"
+MAGIC, VERSION, TRUSTED_CERT_TAG = 0xFEEDFEED, 2, 2
+PEM_END = "-----END CERTIFICATE-----"
 PASSWORD, SALT = "changeit", b"Mighty Aphrodite"
-"""The usual password of such a store, and what else goes into its checksum."""
+"""The default keystore password, and the fixed salt of the JKS checksum."""
 
 
-def java_store(authorities: str) -> bytes:
-    """Return a key store with the certificates of a text in PEM form."""
+def build_keystore(pem_text: str) -> bytes:
+    """Return a JKS keystore that contains the certificates in ``pem_text``."""
     from hashlib import sha1
 
     certificates = []
-    for part in authorities.split(MARK)[1:]:
-        with contextlib.suppress(ValueError):  # no certificate; OpenSSL skips it as well
-            certificates.append(a2b_base64(part.partition(END)[0]))
+    for part in pem_text.split(PEM_BEGIN)[1:]:
+        with contextlib.suppress(ValueError):  # skip invalid base64, as OpenSSL does
+            certificates.append(a2b_base64(part.partition(PEM_END)[0]))
     store = struct.pack(">3I", MAGIC, VERSION, len(certificates))
-    for number, certificate in enumerate(certificates):
-        store += struct.pack(">I", CERTIFICATE) + _short(str(number)) + struct.pack(">Q", 0) + _short("X.509")
+    for index, certificate in enumerate(certificates):
+        # Each entry has a tag, an alias, a creation time, a certificate type and the length-prefixed certificate.
+        store += (
+            struct.pack(">I", TRUSTED_CERT_TAG)
+            + _length_prefixed(str(index))
+            + struct.pack(">Q", 0)
+            + _length_prefixed("X.509")
+        )
         store += struct.pack(">I", len(certificate)) + certificate
     return store + sha1(PASSWORD.encode("utf-16-be") + SALT + store).digest()  # noqa: S324
 
 
-def _short(text: str) -> bytes:
+def _length_prefixed(text: str) -> bytes:
     return struct.pack(">H", len(text)) + text.encode()

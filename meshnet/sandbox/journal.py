@@ -1,4 +1,4 @@
-"""What people learn about a sandbox's connections: the first refusal at once, the rest at the end."""
+"""Report a sandbox's connections to the user: the first refusal immediately, and the rest when the command exits."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ if TYPE_CHECKING:
 
     from meshnet.sidecar.record import ConnectionRecord, RecordWriter
 
-PROXY_ENDED = "the proxy shut down"
-"""What ``sidecar.proxy`` says of connections that are open when it ends."""
+SHUTDOWN_ERROR = "the proxy shut down"
+"""The error that ``sidecar.proxy`` records for connections that are still open at shutdown."""
 
-MOST_HOSTS = 10_000
-"""A command may connect to any number of them. Further ones are counted together."""
+MAX_HOSTS = 10_000
+"""Bounds memory use. Any further hosts are counted together as ``OTHER_HOSTS``."""
 
-MOST_NAMED = 5
-OTHERS = "other hosts"
+MAX_LISTED = 5
+OTHER_HOSTS = "other hosts"
 
 
 class HostTotal:
-    """The connections to one port of a host that ended alike."""
+    """Totals for the connections that share a host, port and result."""
 
     __slots__ = ("count", "received", "sent")
 
@@ -33,38 +33,42 @@ class HostTotal:
 
 
 class Journal:
-    """``writer`` gets each record; ``show_summary`` prints a table at the end.
+    """Collects connection records, writes them to the log, and prints notices and the summary table.
 
-    ``unused_proxy`` is a variable with the address of a proxy, which a person may need to know if connections fail.
+    ``ignored_proxy_variable`` is the name of a variable such as HTTPS_PROXY that is set but not used. The first failed
+    connection prints a hint about it.
     """
 
-    def __init__(self, writer: RecordWriter | None, *, show_summary: bool, unused_proxy: str = "") -> None:
+    def __init__(self, writer: RecordWriter | None, *, show_summary: bool, ignored_proxy_variable: str = "") -> None:
         self._writer = writer
         self._show_summary = show_summary
-        self._unused_proxy = unused_proxy
+        self._ignored_proxy_variable = ignored_proxy_variable
         self._totals: dict[tuple[str, str], HostTotal] = {}
         self._refused: dict[str, None] = {}
 
     @property
-    def has_refused(self) -> bool:
+    def has_refusals(self) -> bool:
         return bool(self._refused)
 
     def add(self, record: ConnectionRecord) -> None:
-        """Note a connection that has ended or was refused."""
-        if record.error == PROXY_ENDED:  # the command has ended, which is no error
+        """Record a closed or refused connection."""
+        if record.error == SHUTDOWN_ERROR:  # not a failure: the command exited with the connection open
             record = replace(record, error=None)
         host = printable(record.host or record.address or "")
-        place = f"[{host}]:{record.port}" if ":" in host else f"{host}:{record.port}"
+        target = f"[{host}]:{record.port}" if ":" in host else f"{host}:{record.port}"
         if record.rule is not None:
             if not self._refused:
-                process = f"{record.process} (pid {record.pid}) " if record.process else ""
-                tell(f"refused: {process}to {place}: {record.rule}")
-            self._refused[place if len(self._refused) < MOST_HOSTS else OTHERS] = None
-        elif record.error is not None and self._unused_proxy:
-            tell(f'a connection failed: {record.error}. To use the proxy of this host: --proxy "${self._unused_proxy}"')
-            self._unused_proxy = ""
+                process = f"from {record.process} (pid {record.pid}) " if record.process else ""
+                print_notice(f"refused connection {process}to {target}: {record.rule}")
+            self._refused[target if len(self._refused) < MAX_HOSTS else OTHER_HOSTS] = None
+        elif record.error is not None and self._ignored_proxy_variable:
+            print_notice(
+                f"connection to {target} failed: {record.error}. "
+                f'If this host needs a proxy, pass --proxy "${self._ignored_proxy_variable}"'
+            )
+            self._ignored_proxy_variable = ""
         result = f"refused: {record.rule}" if record.rule else record.error or "allowed"
-        key = (place, result) if len(self._totals) < MOST_HOSTS else (OTHERS, "")
+        key = (target, result) if len(self._totals) < MAX_HOSTS else (OTHER_HOSTS, "")
         total = self._totals.setdefault(key, HostTotal())
         total.count += 1
         total.sent += record.sent
@@ -73,36 +77,36 @@ class Journal:
             self._writer.write(record)
 
     def finish(self) -> None:
-        """Print what is left to say."""
+        """Warn about lost log records, then print the summary table or the list of refused hosts."""
         if self._writer is not None and self._writer.lost:
-            tell(f"--log: {self._writer.lost} lines could not be written")
+            print_notice(f"--log: {self._writer.lost} lines could not be written (disk full, or pipe not being read)")
         if self._show_summary:
-            print("\n".join(summary(self._totals)), file=sys.stderr)
+            print("\n".join(format_summary(self._totals)), file=sys.stderr)
         elif len(self._refused) > 1:
             hosts = list(self._refused)
-            more = f" and {len(hosts) - MOST_NAMED} more" if len(hosts) > MOST_NAMED else ""
-            tell(f"refused connections to {len(hosts)} hosts: {', '.join(hosts[:MOST_NAMED])}{more}")
+            suffix = f" and {len(hosts) - MAX_LISTED} more" if len(hosts) > MAX_LISTED else ""
+            print_notice(f"refused connections to {len(hosts)} hosts: {', '.join(hosts[:MAX_LISTED])}{suffix}")
 
 
-def summary(totals: dict[tuple[str, str], HostTotal]) -> Iterable[str]:
-    """Return a table of connections by host, those with most bytes first."""
+def format_summary(totals: dict[tuple[str, str], HostTotal]) -> Iterable[str]:
+    """Return the lines of the summary table, busiest host first. ``totals`` is keyed by (host:port, result)."""
     if not totals:
         return ["meshnet: no connections"]
     rows = [("host", "connections", "sent", "received", "result")]
     by_size = sorted(totals.items(), key=lambda item: (-item[1].sent - item[1].received, item[0]))
     rows += [
-        (place, str(total.count), size_text(total.sent), size_text(total.received), result)
-        for (place, result), total in by_size
+        (target, str(total.count), format_size(total.sent), format_size(total.received), result)
+        for (target, result), total in by_size
     ]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return [
-        f"{place:{widths[0]}}  {count:>{widths[1]}}  {sent:>{widths[2]}}  {received:>{widths[3]}}  {result}"
-        for place, count, sent, received, result in rows
+        f"{target:{widths[0]}}  {count:>{widths[1]}}  {sent:>{widths[2]}}  {received:>{widths[3]}}  {result}"
+        for target, count, sent, received, result in rows
     ]
 
 
-def size_text(size: int) -> str:
-    """Return a number of bytes with a unit, such as ``1.4 MB``."""
+def format_size(size: int) -> str:
+    """Format a byte count with a decimal unit, such as ``1.4 MB``."""
     if size < 1000:
         return f"{size} B"
     number = float(size)
@@ -113,6 +117,6 @@ def size_text(size: int) -> str:
     return f"{number:.1f} {unit}"
 
 
-def tell(line: str) -> None:
-    """Print a line for people, who see the command's output as well."""
+def print_notice(line: str) -> None:
+    """Print a message to stderr, prefixed with ``meshnet:`` to distinguish it from the command's output."""
     print(f"meshnet: {line}", file=sys.stderr, flush=True)

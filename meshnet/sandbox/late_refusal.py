@@ -1,7 +1,7 @@
-"""Refusing connections of a transparent proxy only after it has sent something.
+"""Delay refusing a transparent proxy's connection until it has sent some data.
 
-mitmproxy connects to the server as soon as a client has connected to mitmproxy. If the server's side ends before the
-client has sent anything, the client waits forever. If it ends later, the client gets an error.
+mitmproxy connects to the server as soon as it accepts a client. If that connection closes before the client has sent
+anything, the client hangs forever. If it closes later, the client gets an error.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from meshnet.sandbox.receive import readable
+from meshnet.sandbox.receive import wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -18,22 +18,22 @@ if TYPE_CHECKING:
     from meshnet.sidecar.connections import Connection
     from meshnet.sidecar.connector import Connector
 
-SECONDS = 10.0
-"""Then the connection is refused all the same: some clients let the server speak first."""
+MAX_DELAY_SECONDS = 10.0
+"""After this long the connection is refused anyway, because some clients wait for the server to send first."""
 
 
-class LateRefusal:
-    """Connects like another connector, and delays its errors until the client has sent something or has ended."""
+class LateRefusalConnector:
+    """Wraps a connector and delays its errors until the client sends data or disconnects."""
 
     def __init__(self, connector: Connector) -> None:
         self._connector = connector
 
     async def connect(self, connection: Connection) -> socket.socket:
-        """Return a connected socket. NotAllowed, OSError."""
+        """Return the wrapped connector's socket, or re-raise its error after the delay."""
         try:
             return await self._connector.connect(connection)
         except Exception:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(SECONDS):
-                    await readable(connection.accepted)
+                async with asyncio.timeout(MAX_DELAY_SECONDS):
+                    await wait_readable(connection.accepted)
             raise

@@ -1,4 +1,4 @@
-"""Looking up host names outside of the sandbox, like any other program of the host."""
+"""Resolve host names outside the sandbox, using the host's resolver."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    Entries = list[tuple[Any, Any, Any, str, Any]]
+    AddrInfoList = list[tuple[Any, Any, Any, str, Any]]
 
-MOST_THREADS = 64
-MOST_ADDRESSES = 16
+MAX_THREADS = 64
+MAX_ADDRESSES = 16
 
-PAUSE_SECONDS = 0.01
+POLL_SECONDS = 0.01
 
 
 async def look_up(host: str) -> tuple[str, ...]:
-    """Return the addresses of a name, the best one first. Errors: ConnectionError.
+    """Return the addresses of ``host`` in order of preference. Raises ConnectionError if the lookup fails.
 
-    The thread is a daemon, unlike asyncio's own: a name server that doesn't answer must not delay the end of a command.
+    This uses a daemon thread rather than asyncio's executor, so that an unresponsive name server cannot delay exit.
     """
     try:
         parse_address(host)
@@ -33,27 +33,27 @@ async def look_up(host: str) -> tuple[str, ...]:
         pass
     else:
         return (host,)
-    while threading.active_count() > MOST_THREADS:
-        await asyncio.sleep(PAUSE_SECONDS)
-    answer: Future[Entries] = Future()
-    answer.set_running_or_notify_cancel()  # from now on the thread may set a result even if nobody waits for it
+    while threading.active_count() > MAX_THREADS:
+        await asyncio.sleep(POLL_SECONDS)
+    future: Future[AddrInfoList] = Future()
+    future.set_running_or_notify_cancel()  # lets the thread set a result even if the caller is cancelled
     try:
-        threading.Thread(target=_ask, args=(host, answer), daemon=True).start()
-        entries = await asyncio.wrap_future(answer)
-    except (OSError, UnicodeError, RuntimeError) as error:  # the last if the user has too many processes
+        threading.Thread(target=_resolve_blocking, args=(host, future), daemon=True).start()
+        entries = await asyncio.wrap_future(future)
+    except (OSError, UnicodeError, RuntimeError) as error:  # RuntimeError: cannot start another thread
         reason = error.strerror if isinstance(error, socket.gaierror) else str(error)
-        raise ConnectionError(f"can't look up {host}: {reason}") from error
-    return tuple(_address(sockaddr) for *_, sockaddr in entries[:MOST_ADDRESSES])
+        raise ConnectionError(f"cannot resolve {host}: {reason}") from error
+    return tuple(_format_sockaddr(sockaddr) for *_, sockaddr in entries[:MAX_ADDRESSES])
 
 
-def _ask(host: str, answer: Future[Entries]) -> None:
+def _resolve_blocking(host: str, future: Future[AddrInfoList]) -> None:
     try:
-        answer.set_result(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))
-    except Exception as error:  # whoever waits gets it
-        answer.set_exception(error)
+        future.set_result(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))
+    except Exception as error:  # re-raised in the waiting task
+        future.set_exception(error)
 
 
-def _address(sockaddr: Any) -> str:
-    """Return the address, with its interface if it is valid only there."""
+def _format_sockaddr(sockaddr: Any) -> str:
+    """Return the IP address of a socket address, with a ``%scope`` suffix if it is link-local IPv6."""
     scope = sockaddr[3] if len(sockaddr) == 4 else 0
     return f"{sockaddr[0]}%{scope}" if scope else str(sockaddr[0])

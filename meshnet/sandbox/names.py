@@ -1,7 +1,7 @@
-"""The addresses that stand for host names inside of a sandbox.
+"""Synthetic IP addresses, which represent host names inside a sandbox.
 
-A connection to one of them says which name the program has looked up, so that the proxy outside knows names and not
-only numbers. The blocks are reserved for benchmarks (RFC 2544, RFC 5180) and belong to no host.
+The sandbox's DNS server gives each name a unique address, so the proxy can recover the name from a connection's
+destination. The addresses come from ranges reserved for benchmarking (RFC 2544, RFC 5180), which no real host uses.
 """
 
 from __future__ import annotations
@@ -10,47 +10,52 @@ from collections import OrderedDict
 
 from meshnet.model.cidr import ADDRESS_BITS, Cidr, format_address, parse_address
 
-BLOCKS = (Cidr(4, 198 << 24 | 18 << 16, 15), Cidr(6, 0x20010002 << 96, 48))
+SYNTHETIC_CIDRS = (Cidr(4, 198 << 24 | 18 << 16, 15), Cidr(6, 0x20010002 << 96, 48))
 
-FIRST_NUMBER = 256
+UNASSIGNED_ADDRESS = "this sandbox address is not assigned to a host name (resolve the name again)"
+
+FIRST_OFFSET = 256
 """198.18.0.0 to 198.18.0.255 are for the sandbox itself."""
 
-MOST_NAMES = (1 << (ADDRESS_BITS[4] - BLOCKS[0].prefix)) - FIRST_NUMBER
+MAX_NAMES = (1 << (ADDRESS_BITS[4] - SYNTHETIC_CIDRS[0].prefix)) - FIRST_OFFSET
 
 
 class NameTable:
-    """Gives every name one address of each family. When it is full, the longest unused name loses its addresses."""
+    """Assigns each name an IPv4 and an IPv6 address, at the same offset in both ranges.
 
-    def __init__(self, limit: int = MOST_NAMES) -> None:
-        self._limit = min(limit, MOST_NAMES)
-        self._numbers: OrderedDict[str, int] = OrderedDict()  # the longest unused first
+    When the table is full, the addresses of the least recently used name are reassigned.
+    """
+
+    def __init__(self, limit: int = MAX_NAMES) -> None:
+        self._limit = min(limit, MAX_NAMES)
+        self._offsets: OrderedDict[str, int] = OrderedDict()  # least recently used first
         self._names: dict[int, str] = {}
 
-    def addresses_of(self, name: str) -> tuple[str, str]:
-        """Return the IPv4 and the IPv6 address of a name."""
-        number = self._numbers.get(name)
-        if number is not None:
-            self._numbers.move_to_end(name)
+    def assign_addresses(self, name: str) -> tuple[str, str]:
+        """Return the (IPv4, IPv6) addresses for ``name``, assigning them on first use."""
+        offset = self._offsets.get(name)
+        if offset is not None:
+            self._offsets.move_to_end(name)
         else:
-            if len(self._numbers) < self._limit:
-                number = FIRST_NUMBER + len(self._numbers)
+            if len(self._offsets) < self._limit:
+                offset = FIRST_OFFSET + len(self._offsets)
             else:
-                _, number = self._numbers.popitem(last=False)
-            self._numbers[name], self._names[number] = number, name
-        first, second = (format_address(block.family, block.network + number) for block in BLOCKS)
-        return first, second
+                _, offset = self._offsets.popitem(last=False)
+            self._offsets[name], self._names[offset] = offset, name
+        ipv4, ipv6 = (format_address(cidr.family, cidr.network + offset) for cidr in SYNTHETIC_CIDRS)
+        return ipv4, ipv6
 
-    def name_of(self, address: str) -> str | None:
-        """Return the name that an address stands for; None if it isn't reserved or its name has lost it."""
+    def find_name(self, address: str) -> str | None:
+        """Return the name that ``address`` is assigned to, or None."""
         family, value = parse_address(address)
-        for block in BLOCKS:
-            if block.contains(family, value) and (name := self._names.get(value - block.network)):
-                self._numbers.move_to_end(name)
+        for cidr in SYNTHETIC_CIDRS:
+            if cidr.contains(family, value) and (name := self._names.get(value - cidr.network)):
+                self._offsets.move_to_end(name)
                 return name
         return None
 
 
-def is_reserved(address: str) -> bool:
-    """Whether an address is from the blocks for names, so that no host outside has it."""
+def is_synthetic(address: str) -> bool:
+    """Return whether ``address`` is in one of the synthetic ranges."""
     family, value = parse_address(address)
-    return any(block.contains(family, value) for block in BLOCKS)
+    return any(cidr.contains(family, value) for cidr in SYNTHETIC_CIDRS)

@@ -1,7 +1,7 @@
-"""Plain HTTP through a proxy that has no CONNECT to port 80: it gets the request with the whole URL (RFC 9112, 3.2.2).
+"""Send plain HTTP through a proxy that forbids CONNECT to port 80, using an absolute URL (RFC 9112 section 3.2.2).
 
-A connection carries one request. The proxy would also take a second one, to any host, so nothing follows the first: its
-head is written anew from its parts, and a body has to have a length that can only be read in one way.
+Only one request is forwarded per connection, because a second one could name any host and bypass the access rules. To
+prevent request smuggling, the headers are parsed and rebuilt, and the body's length must be unambiguous.
 """
 
 from __future__ import annotations
@@ -9,45 +9,47 @@ from __future__ import annotations
 import asyncio
 import socket
 
-from meshnet.sandbox.bridge import CHUNK, open_bridge
-from meshnet.sandbox.http_tunnel import END, authorization, receive_head
-from meshnet.sandbox.proxy_address import host_and_port
+from meshnet.sandbox.bridge import CHUNK_BYTES, open_bridge
+from meshnet.sandbox.http_tunnel import END_OF_HEADERS, auth_headers, receive_head
+from meshnet.sandbox.proxy_address import join_host_port
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.sandbox.proxy_address import ProxyAddress
 
-TOKEN = frozenset(b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ")
-VISIBLE = frozenset(range(0x21, 0x7F))
-TEXT = frozenset(range(0x20, 0x100)) - {0x7F} | {0x09}
+TOKEN_CHARS = frozenset(b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ")
+PATH_CHARS = frozenset(range(0x21, 0x7F))
+HEADER_VALUE_CHARS = frozenset(range(0x20, 0x100)) - {0x7F} | {0x09}
 
-REPLACED = (b"host", b"connection", b"proxy-connection", b"keep-alive", b"upgrade", b"proxy-authorization")
+DROPPED_HEADERS = (b"host", b"connection", b"proxy-connection", b"keep-alive", b"upgrade", b"proxy-authorization")
 
-REFUSAL = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n"
+MAX_LENGTH_DIGITS = 18
+
+BAD_REQUEST_HEAD = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n"
 
 
 def forward_request(proxy_socket: socket.socket, proxy: ProxyAddress, host: str, port: int) -> socket.socket:
-    """Return a socket for one plain HTTP request to a host. It takes the other one over."""
+    """Return a socket that forwards one HTTP request to ``host`` via the proxy. Takes ownership of ``proxy_socket``."""
 
     async def send(client: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         try:
             head, length = rewrite_head(await receive_head(client), proxy, host, port)
         except ValueError as error:
-            await loop.sock_sendall(client, REFUSAL + f"meshnet: {error}\n".encode())
+            await loop.sock_sendall(client, BAD_REQUEST_HEAD + f"meshnet: {error}\n".encode())
             proxy_socket.shutdown(socket.SHUT_RDWR)
             length = 0
         else:
             await loop.sock_sendall(proxy_socket, head)
-        while length and (data := await loop.sock_recv(client, min(length, CHUNK))):
+        while length and (data := await loop.sock_recv(client, min(length, CHUNK_BYTES))):
             await loop.sock_sendall(proxy_socket, data)
             length -= len(data)
-        while await loop.sock_recv(client, CHUNK):
-            pass  # the answer says that the connection ends, so the client repeats further requests on a new one
+        while await loop.sock_recv(client, CHUNK_BYTES):
+            pass  # discard further requests: after "Connection: close" the client retries them on a new connection
 
     async def receive(client: socket.socket) -> None:
         loop = asyncio.get_running_loop()
-        while data := await loop.sock_recv(proxy_socket, CHUNK):
+        while data := await loop.sock_recv(proxy_socket, CHUNK_BYTES):
             await loop.sock_sendall(client, data)
         client.shutdown(socket.SHUT_WR)
 
@@ -55,29 +57,32 @@ def forward_request(proxy_socket: socket.socket, proxy: ProxyAddress, host: str,
 
 
 def rewrite_head(head: bytes, proxy: ProxyAddress, host: str, port: int) -> tuple[bytes, int]:
-    """Return the head for the proxy and the length of the body. Errors: ValueError, if in doubt."""
-    request, *fields = head.removesuffix(END).split(b"\r\n")
+    """Rewrite a request line and headers for the proxy, and return them with the length of the body.
+
+    Raises ValueError if the request is malformed or ambiguous.
+    """
+    request, *fields = head.removesuffix(END_OF_HEADERS).split(b"\r\n")
     method, _, rest = request.partition(b" ")
     path, _, version = rest.partition(b" ")
-    valid = method and TOKEN.issuperset(method) and path.startswith(b"/") and VISIBLE.issuperset(path)
+    valid = method and TOKEN_CHARS.issuperset(method) and path.startswith(b"/") and PATH_CHARS.issuperset(path)
     if not valid or method == b"CONNECT" or version not in (b"HTTP/1.0", b"HTTP/1.1"):
-        raise ValueError("not a plain HTTP request")
-    target = host_and_port(host, port).removesuffix(":80").encode()
+        raise ValueError("invalid request line: the proxy accepts only plain HTTP/1 requests on port 80")
+    target = join_host_port(host, port).removesuffix(":80").encode()
     lines = [b"%s http://%s%s %s" % (method, target, path, version), b"Host: " + target, b"Connection: close"]
-    lines += authorization(proxy)
+    lines += auth_headers(proxy)
     length = None
     for field in fields:
         name, colon, content = field.partition(b":")
-        if not (colon and name and TOKEN.issuperset(name) and TEXT.issuperset(content)):
-            raise ValueError("a header field is not valid")
+        if not (colon and name and TOKEN_CHARS.issuperset(name) and HEADER_VALUE_CHARS.issuperset(content)):
+            raise ValueError("the request has a malformed HTTP header")
         name = name.lower()
         if name == b"transfer-encoding":
-            raise ValueError("the proxy needs a request with Content-Length")
+            raise ValueError("Transfer-Encoding is not supported through this proxy: send Content-Length instead")
         if name == b"content-length":
             digits = content.strip(b" \t")
-            if length is not None or not digits.isdigit() or len(digits) > 18:
-                raise ValueError("Content-Length is not valid")
+            if length is not None or not digits.isdigit() or len(digits) > MAX_LENGTH_DIGITS:
+                raise ValueError("invalid or duplicate Content-Length header")
             length = int(digits)
-        if name not in REPLACED:
+        if name not in DROPPED_HEADERS:
             lines.append(field)
-    return b"\r\n".join(lines) + END, length or 0
+    return b"\r\n".join(lines) + END_OF_HEADERS, length or 0

@@ -1,4 +1,4 @@
-"""A file with rules for hosts, which may change while the command runs."""
+"""The ``--policy`` file of allow and deny rules, which is reloaded when it changes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 
 from meshnet.model.errors import MeshnetError, UsageError
 from meshnet.model.text import printable
-from meshnet.sandbox.access import access_rules, read_rules
+from meshnet.sandbox.access import build_access_rules, parse_rules
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -16,23 +16,22 @@ if TYPE_CHECKING:
 
     from meshnet.sandbox.access import AccessRules, Rule
 
-MOST_BYTES = 4 << 20
+MAX_FILE_BYTES = 4 << 20
 
-SETTLED_NS = 200_000_000
-"""A file that changed a moment ago may still be being written. Half of a list of allowed hosts could be none, which
-allows everything."""
+RELOAD_DELAY_NS = 200_000_000
+"""How long to wait after a change before reloading. The file may still be half written and lack some of its rules."""
 
-PIPE = (0, 0, 0)
-"""The version of a pipe, as in ``--policy <(command)``. It can be read only once, and a later one could block."""
+PIPE_VERSION = (0, 0, 0)
+"""The version reported for a pipe, as in ``--policy <(command)``. A pipe is never reread, as that could block."""
 
 
 class PolicyFile:
-    """The rules of a file and of the command line, as of the file's last valid version.
+    """The rules from the last valid version of a policy file, combined with the rules from the command line.
 
-    What no rule allows is refused, or an empty file would allow everything.
+    Hosts that match no rule are refused, so an empty file allows nothing.
 
-    ``report`` is called once for each version that is wrong, or when the file can't be read any more. Errors at the
-    start: UsageError.
+    The constructor raises UsageError if the file is unreadable or invalid. Errors during a reload are passed to
+    ``report`` instead, once each.
     """
 
     def __init__(
@@ -41,68 +40,75 @@ class PolicyFile:
         self.path = path
         self._report = report
         self._allow, self._deny = tuple(allow), tuple(deny)
-        self._problem = ""
+        self._last_problem = ""
         self._version = self._current_version()
-        self._rules = self._read()
+        self._rules = self._load()
 
     def rules(self) -> AccessRules:
-        """Return the rules in force; reads the file again if it has changed."""
+        """Return the active rules, reloading the file first if it has changed."""
         version = self._current_version()
-        changed_at = version[0] if version else 0
-        if version not in (self._version, PIPE) and not 0 <= time.time_ns() - changed_at < SETTLED_NS:
+        mtime_ns = version[0] if version else 0
+        may_be_half_written = 0 <= time.time_ns() - mtime_ns < RELOAD_DELAY_NS
+        if version not in (self._version, PIPE_VERSION) and not may_be_half_written:
             problem = ""
             try:
-                self._rules = self._read()
+                self._rules = self._load()
             except MeshnetError as error:
-                error.outcome = "; the previous rules stay in force"
+                error.outcome = "; keeping the previous rules"
                 problem = str(error)
-                if problem != self._problem:
+                if problem != self._last_problem:
                     self._report(error)
-                if isinstance(error.__cause__, OSError):  # perhaps only for now: a command can use up all descriptors
+                if isinstance(error.__cause__, OSError):  # may be temporary (too many open files), so retry next time
                     version = self._version
-            self._version, self._problem = version, problem
+            self._version, self._last_problem = version, problem
         return self._rules
 
     def _current_version(self) -> tuple[int, int, int] | None:
+        """Return the file's (mtime, size, inode), ``PIPE_VERSION`` for a non-regular file, or None if stat fails."""
         try:
             status = os.stat(self.path)
         except OSError:
             return None
         if not stat.S_ISREG(status.st_mode):
-            return PIPE
+            return PIPE_VERSION
         return status.st_mtime_ns, status.st_size, status.st_ino
 
-    def _read(self) -> AccessRules:
+    def _load(self) -> AccessRules:
         try:
             with open(self.path, "rb") as file:
-                content = file.read(MOST_BYTES + 1)
+                content = file.read(MAX_FILE_BYTES + 1)
         except OSError as error:
-            raise UsageError(f"can't read the policy file {self.path}: {os.strerror(error.errno or 0)}") from error
-        if len(content) > MOST_BYTES:
-            raise UsageError(f"the policy file {self.path} is larger than {MOST_BYTES >> 20} MiB")
-        allow, deny = read_policy(content, os.path.basename(self.path))
-        return access_rules(self._allow + allow, self._deny + deny, restricted=True)
+            raise UsageError(f"cannot read the policy file {self.path}: {os.strerror(error.errno or 0)}") from error
+        if len(content) > MAX_FILE_BYTES:
+            raise UsageError(f"the policy file {self.path} is larger than {MAX_FILE_BYTES >> 20} MiB")
+        allow, deny = parse_policy(content, os.path.basename(self.path))
+        return build_access_rules(self._allow + allow, self._deny + deny, default_deny=True)
 
 
-def read_policy(content: bytes, name: str) -> tuple[tuple[Rule, ...], tuple[Rule, ...]]:
-    """Return the rules that allow and those that deny. Errors: UsageError with every wrong line."""
+def parse_policy(content: bytes, file_name: str) -> tuple[tuple[Rule, ...], tuple[Rule, ...]]:
+    """Parse a policy file into (allow rules, deny rules). Raises UsageError listing every invalid line."""
     rules: dict[str, list[Rule]] = {"allow": [], "deny": []}
     problems: list[str] = []
-    for number, line in enumerate(_text(content).split("\n"), 1):
-        verb, *hosts = line.partition("#")[0].split(maxsplit=1) or [""]
-        if verb in rules:
+    for number, line in enumerate(_decode(content).split("\n"), 1):
+        keyword, *hosts = line.partition("#")[0].split(maxsplit=1) or [""]
+        if keyword in rules:
             try:
-                rules[verb] += read_rules(hosts[0] if hosts else "", f"{name} line {number}: {verb}")
+                rules[keyword] += parse_rules(hosts[0] if hosts else "", f"{file_name} line {number}: {keyword}")
             except UsageError as error:
                 problems += error.problems
-        elif verb:
-            problems.append(f"{name} line {number}: unknown word {printable(verb)}: use allow HOST or deny HOST")
+        elif keyword:
+            problems.append(
+                f"{file_name} line {number}: unknown keyword {printable(keyword)}: use allow HOST or deny HOST"
+            )
     if problems:
         raise UsageError(problems)
     return tuple(rules["allow"]), tuple(rules["deny"])
 
 
-def _text(content: bytes) -> str:
-    """Bytes that no encoding explains become characters that no host name has. In comments they do no harm."""
+def _decode(content: bytes) -> str:
+    """Decode UTF-8 or UTF-16 text and normalise its line endings.
+
+    Invalid bytes become U+FFFD, which is harmless in a comment and is rejected in a host name.
+    """
     encoding = "utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
     return content.decode(encoding, "replace").replace("\r\n", "\n").replace("\r", "\n")

@@ -1,4 +1,4 @@
-"""The address of a proxy, as in ``--proxy http://user:password@proxy.example:3128``."""
+"""Parse the URL of an upstream proxy, as in ``--proxy http://user:password@proxy.example:3128``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.ports import MAX_PORT, parse_decimal
 from meshnet.model.value import value
-from meshnet.sandbox.hostname import host_name
+from meshnet.sandbox.hostname import normalise_host_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -15,20 +15,20 @@ if TYPE_CHECKING:
     Scheme = Literal["http", "https", "socks5"]
 
 SCHEMES: dict[str, Scheme] = {"http": "http", "https": "https", "socks5": "socks5", "socks5h": "socks5"}
-"""curl looks names up itself for socks5. Here the proxy always does, since the sandbox knows only names."""
+"""Unlike in curl, socks5 and socks5h are equivalent: with both, the proxy resolves host names."""
 
 DEFAULT_PORTS: dict[Scheme, int] = {"http": 1080, "https": 443, "socks5": 1080}
-"""Those of curl."""
+"""The same defaults as curl."""
 
-LONGEST_CREDENTIAL = 255
-"""Bytes (RFC 1929)."""
+MAX_CREDENTIAL_BYTES = 255
+"""The SOCKS5 limit (RFC 1929)."""
 
 EXAMPLES = "such as http://proxy.example:3128 or socks5://user:password@127.0.0.1:1080"
 
 
 @value
 class ProxyAddress:
-    """A proxy, and who uses it. Its text leaves the user and password out."""
+    """A proxy's address and credentials. ``str`` and ``repr`` omit the credentials."""
 
     scheme: Scheme
     host: str
@@ -37,50 +37,57 @@ class ProxyAddress:
     password: str = ""
 
     def __str__(self) -> str:
-        return f"{self.scheme}://{host_and_port(self.host, self.port)}"
+        return f"{self.scheme}://{join_host_port(self.host, self.port)}"
 
     def __repr__(self) -> str:
         return f"ProxyAddress({self})"
 
 
-def read_proxy(text: str) -> ProxyAddress:
-    """Read an address like curl, which takes one without a scheme for that of an HTTP proxy.
+def parse_proxy_url(text: str) -> ProxyAddress:
+    """Parse a proxy URL. As in curl, the scheme defaults to http.
 
-    Errors: InvalidValue, without any part of the text, because it may be the password.
+    Raises InvalidValue if it is invalid. The message never quotes the URL, which may contain a password.
     """
-    word, separator, rest = text.strip().partition("://")
-    scheme = SCHEMES.get(word.lower()) if separator else "http"
+    prefix, separator, rest = text.strip().partition("://")
+    scheme = SCHEMES.get(prefix.lower()) if separator else "http"
     if scheme is None:
-        raise InvalidValue("unknown kind of proxy", f"use http, https or socks5, {EXAMPLES}")
-    credentials, _, place = (rest if separator else word).rpartition("@")
-    host, port = _split_place(place.partition("/")[0])
+        raise InvalidValue("unsupported scheme in the --proxy URL", f"use http, https or socks5, {EXAMPLES}")
+    credentials, _, address = (rest if separator else prefix).rpartition("@")
+    host, port_text = _split_host_port(address.partition("/")[0])
     try:
-        known = host_name(host) or (host if parse_address(host) else "")
+        valid_host = normalise_host_name(host)
+        if valid_host is None:
+            parse_address(host)  # raises unless it is an IP address
+            valid_host = host
     except InvalidValue:
-        raise InvalidValue("the proxy's address has no valid host", EXAMPLES) from None
-    numeric = parse_decimal(port) if port else DEFAULT_PORTS[scheme]
-    if numeric is None or not 1 <= numeric <= MAX_PORT:
-        raise InvalidValue("the proxy's address has no valid port", f"1 to {MAX_PORT}, {EXAMPLES}")
-    user, password = _decode(credentials)
-    if max(len(user.encode()), len(password.encode())) > LONGEST_CREDENTIAL:
-        raise InvalidValue("the proxy's user or password is too long", f"at most {LONGEST_CREDENTIAL} bytes")
-    return ProxyAddress(scheme, known, numeric, user, password)
+        raise InvalidValue("missing or invalid host in the --proxy URL", f"use a URL {EXAMPLES}") from None
+    port = parse_decimal(port_text) if port_text else DEFAULT_PORTS[scheme]
+    if port is None or not 1 <= port <= MAX_PORT:
+        raise InvalidValue("invalid port in the --proxy URL", f"use a port from 1 to {MAX_PORT}, {EXAMPLES}")
+    user, password = _parse_credentials(credentials)
+    if max(len(user.encode()), len(password.encode())) > MAX_CREDENTIAL_BYTES:
+        raise InvalidValue(
+            "the user name or password in the --proxy URL is too long", f"use at most {MAX_CREDENTIAL_BYTES} bytes"
+        )
+    return ProxyAddress(scheme, valid_host, port, user, password)
 
 
-def host_and_port(host: str, port: int) -> str:
-    """Return both as in a URL."""
+def join_host_port(host: str, port: int) -> str:
+    """Return ``host:port``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _split_place(place: str) -> tuple[str, str]:
-    if place.startswith("["):
-        host, bracket, rest = place[1:].partition("]")
+def _split_host_port(address: str) -> tuple[str, str]:
+    """Split ``host[:port]`` into (host, port). The port is "" if absent, and both are "" if brackets are misused."""
+    if address.startswith("["):
+        host, bracket, rest = address[1:].partition("]")
         return (host, rest[1:]) if bracket and rest[:1] in ("", ":") and ":" in host else ("", "")
-    host, _, port = place.partition(":")
+    host, _, port = address.partition(":")
     return host, port
 
 
-def _decode(credentials: str) -> tuple[str, str]:
+def _parse_credentials(credentials: str) -> tuple[str, str]:
+    """Split ``user:password`` and percent-decode both parts."""
     user, _, password = credentials.partition(":")
     if "%" not in credentials:
         return user, password

@@ -1,4 +1,4 @@
-"""Reading from non-blocking sockets: an exact number of bytes, or only waiting for some."""
+"""Helpers for reading from non-blocking sockets with asyncio."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ if TYPE_CHECKING:
 
 
 async def receive_exactly(source: socket.socket, size: int) -> bytes:
-    """Return the next ``size`` bytes and take none after them. Errors: EOFError, OSError."""
+    """Read exactly ``size`` bytes. Raises EOFError if the connection closes first."""
     loop = asyncio.get_running_loop()
     received = b""
     while len(received) < size:
         part = await loop.sock_recv(source, size - len(received))
         if not part:
-            raise EOFError(f"the connection ended after {len(received)} of {size} bytes")
+            raise EOFError(f"connection closed after {len(received)} of {size} expected bytes")
         received += part
     return received
 
 
-async def readable(*sockets: socket.socket) -> socket.socket:
-    """Return the first of the sockets that has bytes or has ended. Nothing is read."""
+async def wait_readable(*sockets: socket.socket) -> socket.socket:
+    """Wait until one of the sockets has data or reaches EOF, and return it without reading from it."""
     loop = asyncio.get_running_loop()
     ready: asyncio.Future[socket.socket] = loop.create_future()
-    numbers = {item.fileno(): item for item in sockets}
+    sockets_by_fd = {sock.fileno(): sock for sock in sockets}
 
-    def wake(item: socket.socket) -> None:
+    def wake(sock: socket.socket) -> None:
         if not ready.done():
-            ready.set_result(item)
+            ready.set_result(sock)
 
     try:
-        for number, item in numbers.items():
-            loop.add_reader(number, wake, item)
+        for fd, sock in sockets_by_fd.items():
+            loop.add_reader(fd, wake, sock)
         return await ready
     finally:
-        for number in numbers:
-            loop.remove_reader(number)
+        for fd in sockets_by_fd:
+            loop.remove_reader(fd)

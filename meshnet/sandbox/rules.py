@@ -1,4 +1,4 @@
-"""The rules of a sandbox: a spec like that of any pod, whose proxy is a process outside."""
+"""The sandbox's netfilter rules, which are compiled from an ordinary spec."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
 TCP_PORT, UDP_PORT, DNS_PORT = 15001, 15002, 15053
-OWN_PORTS = frozenset((TCP_PORT, UDP_PORT, DNS_PORT))
+RESERVED_PORTS = frozenset((TCP_PORT, UDP_PORT, DNS_PORT))
 
 UNUSED_MARK = 0x53B
-"""A spec says how the proxy's own traffic is known. Here it has none inside, and nobody there may set marks."""
+"""A spec must identify the proxy's traffic somehow. This mark never matches, because nothing inside can set marks."""
 
 
 def sandbox_spec(families: tuple[Family, ...], *, udp: bool = False) -> Spec:
-    """Return the spec of a sandbox: TCP and DNS go to the proxy, with ``udp`` UDP as well, and the rest is refused."""
+    """Return a spec that redirects TCP, DNS and optionally UDP to the proxy, and rejects all other traffic."""
     outbound = Outbound(
         port=TCP_PORT, otherwise="reject", udp_port=UDP_PORT if udp else None, loopback_cidr=parse_cidr("127.0.0.0/8")
     )
@@ -38,9 +38,9 @@ def sandbox_spec(families: tuple[Family, ...], *, udp: bool = False) -> Spec:
 
 
 def choose_backend() -> Backend:
-    """Return nftables if ``nft`` is installed, else iptables-nft. MissingToolError.
+    """Return nftables if ``nft`` is installed, otherwise iptables-nft. Raises MissingToolError if neither is.
 
-    iptables-legacy is no choice: its kernel modules can only be loaded by root.
+    iptables-legacy is not an option, because only root can load its kernel modules.
     """
     if find_program("nft"):
         return "nftables"
@@ -50,9 +50,9 @@ def choose_backend() -> Backend:
 
 
 def apply_rules(spec: Spec, backend: Backend) -> None:
-    """Load the rules of a spec in the calling thread's namespace, which nobody else uses yet. MeshnetError.
+    """Load a spec's rules into the current network namespace. Raises MeshnetError on failure.
 
-    So there are no connections that the rules could break, and no state to return to after an error.
+    The namespace is new and unused, so there are no connections to protect and nothing to roll back.
     """
     from meshnet.compiler.pipeline import compile_spec
     from meshnet.reconciler.host import Host
@@ -61,13 +61,13 @@ def apply_rules(spec: Spec, backend: Backend) -> None:
 
     assert spec.families != "auto"
     plan = render(compile_spec(spec, Facts()), backend)
-    iptables = () if backend == "nftables" else spec.families
-    host = Host({(backend, family): Xtables("nft") for family in iptables})
+    iptables_families = () if backend == "nftables" else spec.families
+    host = Host({(backend, family): Xtables("nft") for family in iptables_families})
     try:
         host.run_steps(reconcile(plan, host.observe(plan)).steps)
     except ToolError:
         if backend == "nftables":
             from meshnet.kernel import nft
 
-            run_task(nft.begin_version)  # says what an nft that is too old lacks
+            run_task(nft.begin_version)  # raises a clearer error if nft is too old
         raise

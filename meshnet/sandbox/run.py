@@ -1,4 +1,4 @@
-"""``meshnet run``: a command in a sandbox, with its rules, its record and its way out."""
+"""``meshnet run``: validate the options, run the command in a sandbox, and report its connections."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from meshnet.model.errors import EXIT_NEGATIVE, UsageError
 from meshnet.model.text import printable
 from meshnet.model.value import replace, value
 from meshnet.sandbox import trust
-from meshnet.sandbox.access import access_rules, read_rules
+from meshnet.sandbox.access import build_access_rules, parse_rules
 from meshnet.sandbox.enter import Sandbox
 from meshnet.sandbox.isolation import can_map_all_ids
-from meshnet.sandbox.journal import Journal, tell
+from meshnet.sandbox.journal import Journal, print_notice
 from meshnet.sandbox.policy import PolicyFile
-from meshnet.sandbox.proxy_address import read_proxy
-from meshnet.sandbox.rules import OWN_PORTS
+from meshnet.sandbox.proxy_address import parse_proxy_url
+from meshnet.sandbox.rules import RESERVED_PORTS
 from meshnet.sandbox.supervisor import run_command
 
 TYPE_CHECKING = False
@@ -29,15 +29,15 @@ if TYPE_CHECKING:
     from meshnet.sidecar.record import RecordWriter
 
 PROXY_VARIABLES = ("http_proxy", "https_proxy", "all_proxy", "ftp_proxy", "no_proxy")
-"""They would have a program connect to another proxy, so that no rule sees where it wants to go."""
+"""Removed from the command's environment. A program that used them would hide its destinations from the rules."""
 
 
 @value
 class RunOptions:
-    """What may be reached, how, and what is written about it.
+    """The options of ``meshnet run``.
 
-    Everything is allowed if ``allow`` is None. ``transparent_proxy`` is a command line. ``strict`` has a refusal count
-    as a failure of the command. ``user`` is a name or number, for root alone.
+    ``allow=None`` allows every host. ``transparent_proxy`` is the command line from ``--with``. ``strict`` makes a
+    refused connection fail the run. ``user`` is a user name or uid, and requires root.
     """
 
     allow: tuple[str, ...] | None = None
@@ -45,7 +45,7 @@ class RunOptions:
     policy: str | None = None
     proxy: str | None = None
     transparent_proxy: str | None = None
-    authorities: str | None = None
+    ca_file: str | None = None
     udp: bool = False
     host_ports: tuple[int, ...] = ()
     log: str | None = None
@@ -55,35 +55,44 @@ class RunOptions:
 
 
 def run(command: tuple[str, ...], options: RunOptions) -> int:
-    """Run a command whose only way to the network is this process; return its exit status, or minus a signal.
+    """Run a command in a sandbox, with this process as its proxy. Return its exit code, or -N if signal N killed it.
 
-    MeshnetError.
+    Raises MeshnetError if an option is invalid or the sandbox cannot be created.
     """
-    proxy = read_proxy(options.proxy) if options.proxy is not None else None
+    proxy = parse_proxy_url(options.proxy) if options.proxy is not None else None
     if proxy is not None and options.udp:
-        raise UsageError("--udp and --proxy exclude each other", hint="UDP would go around the proxy")
-    rules = _rules(options)
-    sandbox = _sandbox(options)
-    variables = {name: word for name, word in os.environ.items() if name.lower() not in PROXY_VARIABLES}
-    if options.authorities is not None:
-        variables |= dict.fromkeys(trust.VARIABLES, trust.system_bundle())
+        raise UsageError(
+            "--udp cannot be used with --proxy, because UDP would bypass the proxy",
+            hint="remove one of the two options",
+        )
+    rules = _rules_provider(options)
+    sandbox = _sandbox_settings(options)
+    environment = {name: text for name, text in os.environ.items() if name.lower() not in PROXY_VARIABLES}
+    if options.ca_file is not None:
+        environment |= dict.fromkeys(trust.CA_VARIABLES, trust.system_bundle_path())
     writer = _open_log(options.log) if options.log is not None else None
-    ignored = [name for name in ("HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy") if os.environ.get(name)]
-    journal = Journal(writer, show_summary=options.summary, unused_proxy=ignored[0] if ignored and not proxy else "")
+    proxy_variables = [
+        name for name in ("HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy") if os.environ.get(name)
+    ]
+    journal = Journal(
+        writer,
+        show_summary=options.summary,
+        ignored_proxy_variable=proxy_variables[0] if proxy_variables and not proxy else "",
+    )
     transparent = bool(sandbox.transparent_proxy)
     try:
         code = run_command(
-            sandbox, command, variables, lambda: _load_proxy(rules, proxy, journal, transparent=transparent)
+            sandbox, command, environment, lambda: _load_proxy(rules, proxy, journal, transparent=transparent)
         )
     finally:
         journal.finish()
-    return EXIT_NEGATIVE if options.strict and journal.has_refused and code == 0 else code
+    return EXIT_NEGATIVE if options.strict and journal.has_refusals and code == 0 else code
 
 
-def end_like(code: int) -> int:
-    """Return an exit status of ``run``, or end by the signal that it stands for.
+def propagate_exit(code: int) -> int:
+    """Return ``code`` if it is an exit code. If it is -N, kill this process with signal N, without a core dump.
 
-    So a shell that runs a script learns that Ctrl-C was meant for the script as well.
+    A calling shell script stops on Ctrl-C only if it sees that its child was killed by the signal.
     """
     if code < 0:
         import resource
@@ -95,35 +104,40 @@ def end_like(code: int) -> int:
     return code
 
 
-def _rules(options: RunOptions) -> Callable[[], AccessRules]:
-    allow = tuple(rule for text in options.allow or () for rule in read_rules(text, "--allow"))
-    deny = tuple(rule for text in options.deny for rule in read_rules(text, "--deny"))
+def _rules_provider(options: RunOptions) -> Callable[[], AccessRules]:
+    """Return a function that gives the active access rules. With ``--policy`` they can change during the run."""
+    allow = tuple(rule for text in options.allow or () for rule in parse_rules(text, "--allow"))
+    deny = tuple(rule for text in options.deny for rule in parse_rules(text, "--deny"))
     if options.policy is not None:
-        return PolicyFile(options.policy, lambda error: tell(error.message), allow, deny).rules
-    fixed = access_rules(allow, deny, restricted=options.allow is not None)
-    return lambda: fixed
+        return PolicyFile(options.policy, lambda error: print_notice(error.message), allow, deny).rules
+    rules = build_access_rules(allow, deny, default_deny=options.allow is not None)
+    return lambda: rules
 
 
-def _sandbox(options: RunOptions) -> Sandbox:
-    if reserved := OWN_PORTS & set(options.host_ports):
-        raise UsageError(f"--host-port {min(reserved)}: meshnet run uses this port itself")
+def _sandbox_settings(options: RunOptions) -> Sandbox:
+    """Return the sandbox settings for the options. Raises UsageError if an option is invalid."""
+    if reserved := RESERVED_PORTS & set(options.host_ports):
+        raise UsageError(
+            f"--host-port {min(reserved)}: this port is reserved by meshnet run",
+            hint="move the service to another port",
+        )
     sandbox = Sandbox(
         os.geteuid(),
         os.getegid(),
         privileged=can_map_all_ids(),
         udp=options.udp,
         host_ports=options.host_ports,
-        transparent_proxy=_words(options.transparent_proxy or ""),
-        authorities=options.authorities and os.path.abspath(options.authorities),
+        transparent_proxy=_split_command(options.transparent_proxy or ""),
+        ca_file=options.ca_file and os.path.abspath(options.ca_file),
     )
     if options.user is None:
         return sandbox
     if not sandbox.privileged:
-        raise UsageError("--user is for root", hint=f"sudo meshnet run --user {options.user} -- COMMAND")
+        raise UsageError("--user requires root", hint=f"run: sudo meshnet run --user {options.user} -- COMMAND")
     try:
         account = pwd.getpwuid(int(options.user)) if options.user.isdecimal() else pwd.getpwnam(options.user)
     except (KeyError, OverflowError):
-        raise UsageError(f"there is no user {printable(options.user)}") from None
+        raise UsageError(f"--user: unknown user {printable(options.user)}") from None
     groups = tuple(os.getgrouplist(account.pw_name, account.pw_gid))
     return replace(sandbox, uid=account.pw_uid, gid=account.pw_gid, groups=groups)
 
@@ -134,11 +148,11 @@ def _open_log(path: str) -> RecordWriter:
     try:
         return RecordWriter(path)
     except OSError as error:
-        raise UsageError(f"--log: can't open {printable(path)}: {error.strerror}") from error
+        raise UsageError(f"--log: cannot open {printable(path)}: {error.strerror}") from error
 
 
-def _words(command: str) -> tuple[str, ...]:
-    """The words of a command line, as a shell splits them. UsageError."""
+def _split_command(command: str) -> tuple[str, ...]:
+    """Split the ``--with`` command line like a shell, and expand ``~`` in the program. Raises UsageError if invalid."""
     if not command:
         return ()
     from shlex import split
@@ -147,12 +161,13 @@ def _words(command: str) -> tuple[str, ...]:
         program, *arguments = split(command)
         return os.path.expanduser(program), *arguments
     except ValueError as error:
-        raise UsageError(f"--with {printable(command)}: {error}".lower()) from error
+        raise UsageError(f"invalid --with command {printable(command)}: {str(error).lower()}") from error
 
 
 def _load_proxy(
     rules: Callable[[], AccessRules], proxy: ProxyAddress | None, journal: Journal, *, transparent: bool
 ) -> Serve:
+    """Import the proxy, which is slow to load, and return a function that serves the sandbox's sockets."""
     from meshnet.sandbox.service import serve
 
     return lambda sockets: serve(sockets, rules, proxy, journal.add, behind_transparent_proxy=transparent)

@@ -1,4 +1,4 @@
-"""The proxy of a sandbox: everything that the process outside does for the one inside."""
+"""The TCP proxy, DNS server and UDP forwarder that the parent process runs for a sandbox."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from meshnet.kernel.sockets import ClientProcesses
 from meshnet.sandbox.datagrams import DatagramForwarder
 from meshnet.sandbox.dns import DnsServer
 from meshnet.sandbox.gateway import Gateway
-from meshnet.sandbox.late_refusal import LateRefusal
+from meshnet.sandbox.late_refusal import LateRefusalConnector
 from meshnet.sandbox.rules import TCP_PORT
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.listener import Listener
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 SETTINGS = Settings(
     inbound_mode="none", outbound_port=TCP_PORT, connections=16384, client_connections=16384, connect_seconds=86400
 )
-"""The gateway has limits of its own for connecting. After that it waits for the first bytes of a client, which may take
-as long as an idle connection."""
+"""``connect_seconds`` equals the idle timeout, because ``Gateway.connect`` also waits for the client's first bytes.
+The gateway applies a shorter timeout to the connection attempt itself."""
 
 
 async def serve(
@@ -38,20 +38,20 @@ async def serve(
     *,
     behind_transparent_proxy: bool = False,
 ) -> None:
-    """Serve a sandbox until cancelled, and close its sockets. ``report`` gets the record of each connection."""
-    listeners = [Listener("outbound", item.getsockname()[1], item) for item in sockets["tcp"]]
-    host_ports = {item.port for item in listeners} - {TCP_PORT}
-    gateway = Gateway(rules, proxy, ClientProcesses(sockets["processes"][0]), host_ports)
-    connector = LateRefusal(gateway) if behind_transparent_proxy else gateway
-    dns = DnsServer(gateway.resolve, gateway.names.name_of)
+    """Serve a sandbox until cancelled, then close its sockets. ``report`` is called with each connection's record."""
+    listeners = [Listener("outbound", sock.getsockname()[1], sock) for sock in sockets["tcp"]]
+    host_ports = {listener.port for listener in listeners} - {TCP_PORT}
+    gateway = Gateway(rules, proxy, ClientProcesses(sockets["sock_diag"][0]), host_ports)
+    connector = LateRefusalConnector(gateway) if behind_transparent_proxy else gateway
+    dns = DnsServer(gateway.resolve, gateway.names.find_name)
     try:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(Proxy(SETTINGS, connector, report).serve(listeners))
             tasks.create_task(dns.serve(sockets["dns"]))
             if "udp" in sockets:
-                forwarder = DatagramForwarder(gateway, sockets["connections"][0], report)
+                forwarder = DatagramForwarder(gateway, sockets["conntrack"][0], report)
                 tasks.create_task(forwarder.serve(sockets["udp"]))
     finally:
-        for items in sockets.values():
-            for item in items:
-                item.close()
+        for group in sockets.values():
+            for sock in group:
+                sock.close()

@@ -1,4 +1,4 @@
-"""Run a command in a new sandbox, with the proxy in this process: signals, terminal and exit code are the command's."""
+"""Run a command in a sandboxed child process, while this process runs the proxy and forwards signals to the child."""
 
 from __future__ import annotations
 
@@ -16,9 +16,17 @@ from meshnet.kernel.sockets import processes_in, socket_namespace
 from meshnet.model import errors
 from meshnet.model.errors import MeshnetError, SandboxInterrupted
 from meshnet.sandbox import isolation, transparent
-from meshnet.sandbox.enter import GO, MAP_IDS, MOST_SOCKETS, READY, Sandbox, enter, settle
-from meshnet.sandbox.error_text import error_as_json, error_from_json
-from meshnet.sandbox.journal import MOST_NAMED, tell
+from meshnet.sandbox.enter import (
+    MAX_SOCKETS,
+    MSG_CONTINUE,
+    MSG_MAP_IDS,
+    MSG_READY,
+    Sandbox,
+    enter_sandbox,
+    finish_setup,
+)
+from meshnet.sandbox.error_json import error_from_json, error_to_json
+from meshnet.sandbox.journal import MAX_LISTED, print_notice
 from meshnet.sidecar.privilege import CAP_KILL, CAP_NET_ADMIN, CAP_SYS_PTRACE, drop_privileges, set_subreaper
 
 TYPE_CHECKING = False
@@ -27,52 +35,55 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
     Sockets = dict[str, list[socket.socket]]
-    """The sandbox's sockets by their purpose."""
+    """The sandbox's sockets, keyed by purpose: "tcp", "udp", "dns", "sock_diag" or "conntrack"."""
 
     Serve = Callable[[Sockets], Coroutine[None, None, None]]
 
-FAILED = b"e"
-LONGEST_MESSAGE = 1 << 16
-LATE_MODULES = ("encodings.idna", "encodings.utf_8_sig", "encodings.utf_16", "resource")
-"""Those that Python or this package import when they are needed, which may be after the command has started."""
+MSG_FAILED = b"e"
+MAX_MESSAGE_BYTES = 1 << 16
+PRELOADED_MODULES = ("encodings.idna", "encodings.utf_8_sig", "encodings.utf_16", "resource")
+"""Modules that are normally imported on demand, and so must be loaded before ``sys.path`` is cleared."""
 
 RESTORED_SIGNALS = (signal.SIGPIPE, signal.SIGXFSZ)
-"""Python ignores them, and a command would inherit that."""
+"""Python ignores these signals, and the command would otherwise inherit that setting."""
 
 FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-"""Signals for this process that are meant for the command. Those of the terminal reach both."""
+"""SIGINT and SIGQUIT are not listed, because the terminal sends them to both processes."""
 
 
 def run_command(
-    sandbox: Sandbox, command: tuple[str, ...], variables: dict[str, str], load_proxy: Callable[[], Serve]
+    sandbox: Sandbox, command: tuple[str, ...], environment: dict[str, str], load_proxy: Callable[[], Serve]
 ) -> int:
-    """Run a command with these environment variables in a new sandbox; return its exit status, or minus the signal that
-    ended it. MeshnetError."""
+    """Run a command in a new sandbox. Return its exit code, or -N if signal N killed it.
+
+    As in a shell, the code is 127 if the command is not found and 126 if it cannot be executed. See ``supervise`` for
+    ``load_proxy`` and errors.
+    """
 
     def execute() -> NoReturn:
-        for number in RESTORED_SIGNALS:
-            signal.signal(number, signal.SIG_DFL)
+        for signum in RESTORED_SIGNALS:
+            signal.signal(signum, signal.SIG_DFL)
         try:
-            os.execvpe(command[0], command, variables)  # noqa: S606
+            os.execvpe(command[0], command, environment)  # noqa: S606
         except OSError as error:
-            # A folder of PATH that this user can't read is no reason to say more than that.
-            missing = error.errno in (errno.ENOENT, errno.EACCES) and not (
-                os.sep in command[0] and os.path.exists(command[0])
-            )
+            # An unreadable directory on PATH causes EACCES. Report that as "command not found" too.
+            is_existing_path = os.sep in command[0] and os.path.exists(command[0])
+            missing = error.errno in (errno.ENOENT, errno.EACCES) and not is_existing_path
             reason = "command not found" if missing else error.strerror
-            _complain([f"{command[0]}: {reason}"])
+            _print_errors([f"{command[0]}: {reason}"])
             os._exit(127 if missing else 126)
 
     return supervise(sandbox, execute, load_proxy)
 
 
-def supervise(sandbox: Sandbox, work: Callable[[], NoReturn], load_proxy: Callable[[], Serve]) -> int:
-    """Do ``work`` in a child process in a new sandbox, and return how the child ended. MeshnetError.
+def supervise(sandbox: Sandbox, child_main: Callable[[], NoReturn], load_proxy: Callable[[], Serve]) -> int:
+    """Call ``child_main`` in a sandboxed child process. Return its exit code, or -N if signal N killed it.
 
-    ``load_proxy`` is called while the child makes the sandbox, because both take as long, and returns what serves it.
+    ``load_proxy`` returns the coroutine function that serves the sandbox's sockets. To save time, it is called while
+    the child is setting up. Raises MeshnetError if the sandbox cannot be created.
     """
-    own_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    parent = os.getpid()
+    parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    parent_pid = os.getpid()
     set_subreaper(enabled=bool(sandbox.transparent_proxy))
     with SignalsBlocked():
         pid = os.fork()
@@ -81,27 +92,27 @@ def supervise(sandbox: Sandbox, work: Callable[[], NoReturn], load_proxy: Callab
         elif signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             signal.signal(signal.SIGINT, signal.SIG_DFL)
     if pid == 0:
-        own_end.close()
-        _child(sandbox, work, child_end, parent)
+        parent_end.close()
+        _run_child(sandbox, child_main, child_end, parent_pid)
     child_end.close()
     try:
-        with own_end:
+        with parent_end:
             if sandbox.privileged:
-                _receive(own_end, MAP_IDS)
+                _receive(parent_end, MSG_MAP_IDS)
                 isolation.map_all_ids(pid)
-                own_end.send(GO)
+                parent_end.send(MSG_CONTINUE)
             serve = load_proxy()
-            sockets, proxy_pid = _receive_sockets(own_end)
+            sockets, proxy_pid = _receive_sockets(parent_end)
             set_subreaper(enabled=False)
-            _end_imports()
-            if sandbox.groups is not None:  # root's work is done
+            _lock_down_imports()
+            if sandbox.groups is not None:  # --user was given, and root is no longer needed
                 drop_privileges(sandbox.uid, sandbox.gid, (CAP_KILL, CAP_NET_ADMIN, CAP_SYS_PTRACE))
-            with contextlib.suppress(BrokenPipeError):  # a signal has ended the child
-                own_end.send(GO)
-        namespace = socket_namespace(sockets["dns"][-1])  # the command's, which may have ended already
+            with contextlib.suppress(BrokenPipeError):  # the child was killed by a signal
+                parent_end.send(MSG_CONTINUE)
+        namespace = socket_namespace(sockets["dns"][-1])  # use a socket, since the child may have exited already
         try:
-            code = _serve_until_end(pid, sockets, serve)
-            _tell_what_remains(namespace)
+            code = _serve_until_exit(pid, sockets, serve)
+            _warn_about_background_processes(namespace)
             return code
         finally:
             if proxy_pid:
@@ -115,46 +126,52 @@ def supervise(sandbox: Sandbox, work: Callable[[], NoReturn], load_proxy: Callab
         raise
 
 
-def _tell_what_remains(namespace: os.stat_result) -> None:
-    """Name the processes that the command has left in its sandbox, since they have no network from now on."""
+def _warn_about_background_processes(namespace: os.stat_result) -> None:
+    """Warn about background processes that are still in the sandbox, because they lose network access."""
     names = [f"{process.name} (pid {process.pid})" for process in processes_in(namespace)]
     if names:
-        more = f" and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else ""
-        tell(f"the command has ended; without network from now on: {', '.join(names[:MOST_NAMED])}{more}")
+        suffix = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
+        listed = ", ".join(names[:MAX_LISTED])
+        print_notice(
+            f"the command has exited, so its background processes no longer have network access: {listed}{suffix}"
+        )
 
 
-def _child(sandbox: Sandbox, work: Callable[[], NoReturn], channel: socket.socket, parent: int) -> NoReturn:
+def _run_child(
+    sandbox: Sandbox, child_main: Callable[[], NoReturn], channel: socket.socket, parent_pid: int
+) -> NoReturn:
+    """Set up the sandbox in the forked child, then call ``child_main``. On failure, report the error and exit."""
     code = errors.EXIT_FAILED
     try:
         try:
-            network = enter(sandbox, channel, parent)
+            network = enter_sandbox(sandbox, channel, parent_pid)
         except (MeshnetError, OSError) as error:
-            channel.send(FAILED + error_as_json(error))
+            channel.send(MSG_FAILED + error_to_json(error))
             os._exit(code)
-        if channel.recv(1) != GO:
-            os._exit(code)  # the parent says why
+        if channel.recv(1) != MSG_CONTINUE:
+            os._exit(code)  # the parent failed and reports the error
         channel.close()
-        settle(sandbox, network, parent)
-        work()
+        finish_setup(sandbox, network, parent_pid)
+        child_main()
     except MeshnetError as error:
         code = error.exit_code
-        _complain(error.lines())
+        _print_errors(error.lines())
     except OSError as error:
-        _complain([f"can't make the sandbox: {error}"])
+        _print_errors([f"cannot create the sandbox: {error}"])
     finally:
         os._exit(code)
 
 
-def _complain(lines: Sequence[str]) -> None:
+def _print_errors(lines: Sequence[str]) -> None:
     os.write(2, "".join(f"meshnet: {line}\n" for line in lines).encode(errors="backslashreplace"))
 
 
 def _receive_sockets(channel: socket.socket) -> tuple[Sockets, int]:
-    """Return the sockets of a sandbox that a child process makes, and the pid of its transparent proxy or 0.
+    """Receive the sandbox's sockets from the child, along with the transparent proxy's pid (0 if there is none).
 
-    MeshnetError if the child fails.
+    Raises MeshnetError if the child reports a failure.
     """
-    text, descriptors = _receive(channel, READY)
+    text, descriptors = _receive(channel, MSG_READY)
     proxy_pid, *purposes = json.loads(text)
     sockets: Sockets = {}
     for purpose, descriptor in zip(purposes, descriptors, strict=True):
@@ -162,60 +179,63 @@ def _receive_sockets(channel: socket.socket) -> tuple[Sockets, int]:
     return sockets, proxy_pid
 
 
-def _receive(channel: socket.socket, expected: bytes) -> tuple[bytes, list[int]]:
-    """Return the text and the descriptors of the next message. MeshnetError if it isn't of the expected kind."""
-    message, descriptors, _, _ = socket.recv_fds(channel, LONGEST_MESSAGE, MOST_SOCKETS)
-    if message[:1] == FAILED:
+def _receive(channel: socket.socket, expected_type: bytes) -> tuple[bytes, list[int]]:
+    """Return the payload and file descriptors of the child's next message, whose first byte is its type.
+
+    Raises the child's error if it reports one, and SandboxInterrupted if it exits without sending ``expected_type``.
+    """
+    message, descriptors, _, _ = socket.recv_fds(channel, MAX_MESSAGE_BYTES, MAX_SOCKETS)
+    if message[:1] == MSG_FAILED:
         raise error_from_json(message[1:])
-    if message[:1] != expected:
+    if message[:1] != expected_type:
         raise SandboxInterrupted
     return message[1:], descriptors
 
 
-def _end_imports() -> None:
-    """Let this process import nothing more that isn't part of a package it knows.
+def _lock_down_imports() -> None:
+    """Clear ``sys.path``, so that only submodules of already loaded packages can be imported.
 
-    The command could write a module into the current folder, or into that of meshnet's program, and so run outside.
+    Otherwise the command could plant a module in a directory on the path, and have it run outside the sandbox.
     """
-    for name in LATE_MODULES:
+    for name in PRELOADED_MODULES:
         import_module(name)
     sys.path.clear()
 
 
 def _forward_signals(pid: int) -> None:
-    """Leave it to a child process what signals mean. Those of the terminal reach it as well."""
-    child = os.pidfd_open(pid)  # its number may soon be that of another process
+    """Forward signals to the child. Ignore SIGINT and SIGQUIT, which the child gets directly from the terminal."""
+    pidfd = os.pidfd_open(pid)  # unlike a pid, a pidfd cannot be reused by another process
 
-    def forward(number: int, _: object) -> None:
+    def forward(signum: int, _: object) -> None:
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(child, number)
+            signal.pidfd_send_signal(pidfd, signum)
 
-    for number in (signal.SIGINT, signal.SIGQUIT):
-        signal.signal(number, signal.SIG_IGN)
-    for number in FORWARDED_SIGNALS:
-        signal.signal(number, forward)
+    for signum in (signal.SIGINT, signal.SIGQUIT):
+        signal.signal(signum, signal.SIG_IGN)
+    for signum in FORWARDED_SIGNALS:
+        signal.signal(signum, forward)
 
 
-def _serve_until_end(pid: int, sockets: Sockets, serve: Serve) -> int:
-    """Serve a sandbox until its first process ends, and return how it ended."""
+def _serve_until_exit(pid: int, sockets: Sockets, serve: Serve) -> int:
+    """Run the proxy until process ``pid`` exits. Return its exit code, or -N if signal N killed it."""
     import asyncio
 
     async def serve_and_wait() -> None:
         loop = asyncio.get_running_loop()
-        ended = asyncio.Event()
+        exited = asyncio.Event()
         pidfd = os.pidfd_open(pid)
-        loop.add_reader(pidfd, ended.set)
-        serving = loop.create_task(serve(sockets))
-        waiting = loop.create_task(ended.wait())
+        loop.add_reader(pidfd, exited.set)
+        serve_task = loop.create_task(serve(sockets))
+        exit_task = loop.create_task(exited.wait())
         try:
-            await asyncio.wait((serving, waiting), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((serve_task, exit_task), return_when=asyncio.FIRST_COMPLETED)
         finally:
             loop.remove_reader(pidfd)
             os.close(pidfd)
-            waiting.cancel()
-            serving.cancel()
+            exit_task.cancel()
+            serve_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await serving
+                await serve_task
 
     asyncio.run(serve_and_wait())
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])

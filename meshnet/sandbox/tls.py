@@ -1,66 +1,70 @@
-"""The name of the server that a TLS client asks for, in the first bytes that it sends (RFC 8446 section 4.1.2).
+"""Extract the server name (SNI) from a TLS ClientHello (RFC 8446 section 4.1.2).
 
-The bytes come from programs that may want to reach another server than the one they seem to ask for. Servers read them
-in many ways, so anything that two servers could read differently is an error here.
+The client is untrusted, and may craft a message that shows one name here and another to the server. Any message that
+servers could parse in different ways therefore raises AmbiguousHello.
 """
 
 from __future__ import annotations
 
+import struct
+
 from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import AmbiguousHello, IncompleteHello, InvalidValue
-from meshnet.sandbox.hostname import host_name
-from meshnet.sandbox.receive import readable
+from meshnet.sandbox.hostname import normalise_host_name
+from meshnet.sandbox.receive import wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import socket
 
-RECORDS, HANDSHAKE = range(20, 25), 22
-LARGEST_MAJOR_VERSION = 15
-"""Some servers take a first record of any version below 16.0."""
+RECORD_TYPES, HANDSHAKE = range(20, 25), 22
+MAX_MAJOR_VERSION = 15
+"""Some servers accept a first record with any version below 16.0."""
 
-TLS, CLIENT_HELLO = 3, b"\x01"
+TLS_MAJOR_VERSION, CLIENT_HELLO = 3, b"\x01"
 SERVER_NAME, HOST_NAME = b"\0\0", b"\0"
 
+RECORD_HEADER_BYTES, HANDSHAKE_HEADER_BYTES = 5, 4
+VERSION_BYTES, RANDOM_BYTES = 2, 32
 ALERT_SIZE = 2
-LARGEST_RECORD = 1 << 14
-LARGEST_HELLO = 1 << 16
-MOST_RECORDS = 64
-"""Most clients send one. Without a limit, records of one byte would cost more time with each of them."""
+MAX_RECORD_BYTES = 1 << 14
+MAX_HELLO_BYTES = 1 << 16
+MAX_RECORDS = 64
+"""Most clients send one record. The limit stops a stream of one-byte records from taking quadratic time."""
 
-CHUNK = 1 << 16
+CHUNK_BYTES = 1 << 16
 
 
-def server_name(data: bytes) -> str | None:
-    """Return the name or address in the first bytes of a client; None if it names no server, or doesn't speak TLS.
+def parse_server_name(data: bytes) -> str | None:
+    """Return the server name in a client's first bytes, or None if they are not TLS or contain no name.
 
-    Errors: IncompleteHello, AmbiguousHello.
+    Raises IncompleteHello if more data is needed, and AmbiguousHello if the message is malformed.
     """
-    hello = _read_hello(data)
-    names = _names_in(hello) if hello is not None else []
+    hello = _reassemble_hello(data)
+    names = _find_server_names(hello) if hello is not None else []
     if not names:
         return None
     text = names[0].decode("ascii", "replace")
     try:
-        name = host_name(text) or format_address(*parse_address(text))
+        name = normalise_host_name(text) or format_address(*parse_address(text))
     except InvalidValue:
         name = ""
     if not name or len(names) > 1:
-        raise AmbiguousHello("not exactly one valid name")
+        raise AmbiguousHello("the ClientHello must contain exactly one valid server name")
     return name
 
 
-async def receive_start(client: socket.socket, server: socket.socket) -> bytes:
-    """Take from a client's socket what it sends first: all of a ClientHello, or a part of anything else.
+async def receive_first_bytes(client: socket.socket, server: socket.socket) -> bytes:
+    """Read the client's first bytes: a complete ClientHello for TLS, otherwise the first chunk of data.
 
-    Less if the client ends, or if the server speaks first. Errors: OSError.
+    Returns early, possibly with no data, if the client disconnects or the server sends data first.
     """
     data = b""
     needed = 1
     while len(data) < needed:
-        ready = await readable(client, server)
+        ready = await wait_readable(client, server)
         try:
-            part = client.recv(CHUNK)
+            part = client.recv(CHUNK_BYTES)
         except BlockingIOError:
             if ready is server:
                 break
@@ -70,7 +74,7 @@ async def receive_start(client: socket.socket, server: socket.socket) -> bytes:
         data += part
         if len(data) >= needed:
             try:
-                server_name(data)
+                parse_server_name(data)
             except IncompleteHello as error:
                 needed = error.needed
             except AmbiguousHello:
@@ -78,77 +82,77 @@ async def receive_start(client: socket.socket, server: socket.socket) -> bytes:
     return data
 
 
-def _read_hello(data: bytes) -> bytes | None:
-    """Put the first message together, which may span several records. None if it can't be one of TLS."""
-    if data and (data[0] not in RECORDS or data[1:2] > bytes((LARGEST_MAJOR_VERSION,))):
+def _reassemble_hello(data: bytes) -> bytes | None:
+    """Return the body of the ClientHello, which may span several records, or None if the data is not TLS."""
+    if data and (data[0] not in RECORD_TYPES or data[1:2] > bytes((MAX_MAJOR_VERSION,))):
         return None
     message = b""
     position = 0
-    for _ in range(MOST_RECORDS):
-        header = data[position : position + 5]
-        if len(header) < 5:
-            raise IncompleteHello(position + 5)
-        length = int.from_bytes(header[3:], "big")
-        end = position + 5 + length
-        message += data[position + 5 : end]
-        size = 4 + int.from_bytes(message[1:4], "big")
+    for _ in range(MAX_RECORDS):
+        start = position + RECORD_HEADER_BYTES
+        if len(data) < start:
+            raise IncompleteHello(start)
+        record_type, major_version, _minor_version, length = struct.unpack_from("!BBBH", data, position)
+        end = start + length
+        message += data[start:end]
+        size = HANDSHAKE_HEADER_BYTES + int.from_bytes(message[1:HANDSHAKE_HEADER_BYTES], "big")
         if (
-            header[0] != HANDSHAKE
-            or not 0 < length <= LARGEST_RECORD
+            record_type != HANDSHAKE
+            or not 0 < length <= MAX_RECORD_BYTES
             or not CLIENT_HELLO.startswith(message[:1])
-            or size > LARGEST_HELLO
+            or size > MAX_HELLO_BYTES
         ):
-            if position == 0 and header[1] != TLS and length != ALERT_SIZE:
-                return None
-            raise AmbiguousHello("servers may skip a record before the ClientHello")
+            if position == 0 and major_version != TLS_MAJOR_VERSION and length != ALERT_SIZE:
+                return None  # another protocol whose first byte happens to be a TLS record type
+            raise AmbiguousHello("unexpected TLS record before the end of the ClientHello")
         if len(message) >= size:
-            return message[4:size]
+            return message[HANDSHAKE_HEADER_BYTES:size]
         if len(data) < end:
             raise IncompleteHello(end)
         position = end
-    raise AmbiguousHello("too many records")
+    raise AmbiguousHello(f"the ClientHello spans more than {MAX_RECORDS} TLS records")
 
 
-def _names_in(hello: bytes) -> list[bytes]:
-    """Errors: AmbiguousHello for a message that contradicts itself."""
-    _, position = _field(hello, 2 + 32, 1)  # the session, after version and random bytes
-    _, position = _field(hello, position, 2)  # the ciphers
-    _, position = _field(hello, position, 1)  # the compressions
+def _find_server_names(hello: bytes) -> list[bytes]:
+    """Return all server names in a ClientHello body. Raises AmbiguousHello if its lengths are inconsistent."""
+    _session_id, position = _read_prefixed(hello, VERSION_BYTES + RANDOM_BYTES, 1)
+    _cipher_suites, position = _read_prefixed(hello, position, 2)
+    _compression_methods, position = _read_prefixed(hello, position, 1)
     if position == len(hello):
         return []
     names = []
-    extensions, end = _field(hello, position, 2)
+    extensions, end = _read_prefixed(hello, position, 2)
     if end != len(hello):
-        raise AmbiguousHello("bytes after the extensions")
+        raise AmbiguousHello("unexpected data after the ClientHello extensions")
     position = 0
     while position < len(extensions):
-        kind = extensions[position : position + 2]
-        content, position = _field(extensions, position + 2, 2)
-        if kind == SERVER_NAME:
-            names += _host_names(content)
+        extension_type = extensions[position : position + 2]
+        content, position = _read_prefixed(extensions, position + 2, 2)
+        if extension_type == SERVER_NAME:
+            names += _parse_sni_extension(content)
     return names
 
 
-def _host_names(extension: bytes) -> list[bytes]:
-    """Return the names, at least one. Errors: AmbiguousHello."""
-    entries, end = _field(extension, 0, 2)
+def _parse_sni_extension(extension: bytes) -> list[bytes]:
+    """Return the names in a server_name extension. Raises AmbiguousHello if it is empty or malformed."""
+    entries, end = _read_prefixed(extension, 0, 2)
     names = []
     position = 0
     while position < len(entries):
-        kind = entries[position : position + 1]
-        name, position = _field(entries, position + 1, 2)
-        if kind != HOST_NAME:
-            raise AmbiguousHello("a name of unknown kind")
+        name_type = entries[position : position + 1]
+        name, position = _read_prefixed(entries, position + 1, 2)
+        if name_type != HOST_NAME:
+            raise AmbiguousHello("unknown name type in the TLS server_name extension")
         names.append(name)
     if not names or end != len(extension):
-        raise AmbiguousHello("no name, or bytes after the names")
+        raise AmbiguousHello("the TLS server_name extension is empty or has trailing data")
     return names
 
 
-def _field(data: bytes, position: int, width: int) -> tuple[bytes, int]:
-    """Return a field that begins with its length in ``width`` bytes, and the position after it. AmbiguousHello."""
-    start = position + width
+def _read_prefixed(data: bytes, position: int, prefix_size: int) -> tuple[bytes, int]:
+    """Return the content of the length-prefixed field at ``position``, and the position after it."""
+    start = position + prefix_size
     end = start + int.from_bytes(data[position:start], "big")
     if end > len(data):
-        raise AmbiguousHello("a field is longer than its message")
+        raise AmbiguousHello("a field extends past the end of the ClientHello")
     return data[start:end], end

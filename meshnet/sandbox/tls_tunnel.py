@@ -1,4 +1,4 @@
-"""TLS to a proxy, with a plain socket at this end."""
+"""Connect to an ``https://`` proxy over TLS, and expose the connection as a plain socket."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import functools
 import socket
 import ssl
 
-from meshnet.sandbox.bridge import CHUNK, open_bridge
+from meshnet.sandbox.bridge import CHUNK_BYTES, open_bridge
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -18,83 +18,87 @@ if TYPE_CHECKING:
     T = TypeVar("T")
 
 QUIET_SECONDS = 1.0
-"""Many servers take the end of one direction of TLS for that of both, and drop what they were sending. So the proxy
-learns that a client has finished when nothing has come from the proxy for this long."""
+"""Many servers treat a TLS half-close as a full close and drop any unsent data. The client's EOF is therefore forwarded
+only after the proxy has been silent for this long."""
 
 
-async def encrypt(proxy: socket.socket, host: str) -> socket.socket:
-    """Return a socket whose bytes reach the proxy encrypted. It takes the other one over. Errors: ConnectionError."""
-    tls = _Tls(proxy, host)
+async def open_tls_tunnel(proxy: socket.socket, host: str) -> socket.socket:
+    """Start TLS on the ``proxy`` socket, and return a plain socket whose data is sent through it.
+
+    Takes ownership of ``proxy`` on success. Raises ConnectionError if the handshake fails.
+    """
+    tls = _TlsStream(proxy, host)
     try:
-        await tls.shake_hands()
+        await tls.handshake()
     except ssl.SSLCertVerificationError as error:
-        raise ConnectionError(f"its certificate is not valid: {error.verify_message}") from error
+        raise ConnectionError(f"cannot verify the proxy's certificate: {error.verify_message}") from error
     except ssl.SSLError as error:
-        raise ConnectionError(f"no TLS: {(error.reason or str(error)).lower().replace('_', ' ')}") from error
-    return open_bridge(proxy, tls.send_from, tls.receive_for)
+        reason = (error.reason or str(error)).lower().replace("_", " ")
+        raise ConnectionError(f"TLS handshake with the proxy failed: {reason}") from error
+    return open_bridge(proxy, tls.send_from, tls.receive_into)
 
 
 @functools.cache
 def _context() -> ssl.SSLContext:
-    """Loading the authorities takes 50 ms."""
+    """Return the TLS client context. It is cached because loading the CA certificates takes 50 ms."""
     context = ssl.create_default_context()
-    context.options |= ssl.OP_NO_RENEGOTIATION  # so that sending never waits for a message of the other side
+    context.options |= ssl.OP_NO_RENEGOTIATION  # so that a write never has to wait for a read
     return context
 
 
-class _Tls:
+class _TlsStream:
     """TLS over a socket. One task may send while another one receives."""
 
     def __init__(self, raw: socket.socket, host: str) -> None:
         self._raw = raw
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = _context().wrap_bio(self._incoming, self._outgoing, server_hostname=host)
-        self._sending = asyncio.Lock()
-        self._received = 0
+        self._send_lock = asyncio.Lock()
+        self._bytes_received = 0
 
-    async def shake_hands(self) -> None:
-        await self._complete(self._tls.do_handshake)
+    async def handshake(self) -> None:
+        await self._run_operation(self._tls.do_handshake)
 
     async def send_from(self, plain: socket.socket) -> None:
-        """Send everything that comes from a plain socket, and then its end."""
+        """Encrypt and send data from ``plain`` until EOF, then send close_notify once the proxy goes quiet."""
         loop = asyncio.get_running_loop()
-        while data := await loop.sock_recv(plain, CHUNK):
+        while data := await loop.sock_recv(plain, CHUNK_BYTES):
             self._tls.write(data)
-            await self._send()
-        received = None
-        while received != self._received:
-            received = self._received
+            await self._flush()
+        previous_count = None
+        while previous_count != self._bytes_received:
+            previous_count = self._bytes_received
             await asyncio.sleep(QUIET_SECONDS)
         with contextlib.suppress(OSError):  # the proxy has closed the connection already
-            with contextlib.suppress(ssl.SSLWantReadError):  # the proxy's own end may come later
+            with contextlib.suppress(ssl.SSLWantReadError):  # do not wait for the proxy's close_notify
                 self._tls.unwrap()
-            await self._send()
+            await self._flush()
 
-    async def receive_for(self, plain: socket.socket) -> None:
-        """Pass everything that comes to a plain socket, and then its end."""
+    async def receive_into(self, plain: socket.socket) -> None:
+        """Decrypt data from the proxy and write it to ``plain`` until EOF, then half-close ``plain``."""
         with contextlib.suppress(ssl.SSLEOFError, ssl.SSLZeroReturnError):
-            while data := await self._complete(lambda: self._tls.read(CHUNK)):
+            while data := await self._run_operation(lambda: self._tls.read(CHUNK_BYTES)):
                 await asyncio.get_running_loop().sock_sendall(plain, data)
         plain.shutdown(socket.SHUT_WR)
 
-    async def _complete(self, step: Callable[[], T]) -> T:
-        """Repeat a step until it has the bytes that it needs."""
+    async def _run_operation(self, operation: Callable[[], T]) -> T:
+        """Run a TLS operation and return its result, reading from the socket and retrying while it needs more data."""
         while True:
             try:
-                result = step()
+                result = operation()
             except ssl.SSLWantReadError:
-                await self._send()
-                data = await asyncio.get_running_loop().sock_recv(self._raw, CHUNK)
-                self._received += len(data)
+                await self._flush()
+                data = await asyncio.get_running_loop().sock_recv(self._raw, CHUNK_BYTES)
+                self._bytes_received += len(data)
                 if data:
                     self._incoming.write(data)
                 else:
                     self._incoming.write_eof()
             else:
-                await self._send()
+                await self._flush()
                 return result
 
-    async def _send(self) -> None:
-        async with self._sending:  # records must keep their order
+    async def _flush(self) -> None:
+        async with self._send_lock:  # records must keep their order
             while data := self._outgoing.read():
                 await asyncio.get_running_loop().sock_sendall(self._raw, data)

@@ -1,7 +1,7 @@
-"""A transparent proxy between the command and the way out, such as ``mitmdump --mode transparent``.
+"""Run the ``--with`` proxy, such as ``mitmdump --mode transparent``, between the command and meshnet's proxy.
 
-It runs in a network namespace of its own, to which the command's one is connected. So its own connections need no mark
-or user by which rules would know them.
+It runs in a separate network namespace, through which the command's traffic is routed. The rules therefore need no mark
+or uid to distinguish the proxy's connections from the command's.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from meshnet.model.errors import MeshnetError, ToolError
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Inbound, port
 from meshnet.model.value import replace
-from meshnet.sandbox.journal import tell
+from meshnet.sandbox.journal import print_notice
 from meshnet.sidecar.privilege import die_with_parent
 
 TYPE_CHECKING = False
@@ -28,117 +28,128 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from meshnet.model.spec import Spec
 
-START_SECONDS = 60.0
-AUTHORITY_SECONDS = 10.0
-"""Until the proxy has written its certificate authority. When mitmproxy is first started, it listens before that."""
+START_TIMEOUT_SECONDS = 60.0
+CA_TIMEOUT_SECONDS = 10.0
+"""How long to wait for the proxy's CA certificate. On its first run, mitmproxy starts listening before writing it."""
 
-ORPHAN_SECONDS = 1.0
-NOTICE_SECONDS = 2.0
-PAUSE_SECONDS = 0.05
+REPARENT_TIMEOUT_SECONDS = 1.0
+NOTICE_DELAY_SECONDS = 2.0
+POLL_SECONDS = 0.05
 
-DNS_SERVICE = 53
-OTHER_TCP_PORTS = (PortRange(1, DNS_SERVICE - 1), PortRange(DNS_SERVICE + 1, 65535))
+DNS_PORT = 53
+NON_DNS_PORTS = (PortRange(1, DNS_PORT - 1), PortRange(DNS_PORT + 1, 65535))
 
 
 def command_spec(spec: Spec) -> Spec:
-    """Return the rules for the command's namespace: TCP goes out to the proxy, DNS is answered as always."""
-    return replace(spec, outbound=replace(spec.outbound, exclude_ports=OTHER_TCP_PORTS, udp_port=None))
+    """Return the spec for the command's namespace: intercept only DNS, and let other TCP be routed to the proxy."""
+    return replace(spec, outbound=replace(spec.outbound, exclude_ports=NON_DNS_PORTS, udp_port=None))
 
 
-def proxy_spec(spec: Spec, listener: int) -> Spec:
-    """Return the rules for the proxy's namespace: what comes in from the command goes to the proxy's listener."""
+def proxy_spec(spec: Spec, listener_port: int) -> Spec:
+    """Return the spec for the proxy's namespace, which redirects the command's connections to ``listener_port``."""
     inbound = Inbound(
-        mode="redirect", port=port(listener), exclude_ports=(), tunnel_port=None, original_source=False, own_pod=False
+        mode="redirect",
+        port=port(listener_port),
+        exclude_ports=(),
+        tunnel_port=None,
+        original_source=False,
+        own_pod=False,
     )
     return replace(spec, inbound=inbound)
 
 
 def start(command: tuple[str, ...], namespace: Namespace, prepare: Callable[[], None]) -> int:
-    """Run a program in a namespace, as a child of this process's parent, and return its pid. OSError.
+    """Start ``command`` in ``namespace`` and return its pid. ``prepare`` is called in the new process before exec.
 
-    The parent has to be a subreaper. This process becomes the user's command, which must not have children that it
-    doesn't know.
+    This process later becomes the user's command, which must not have unexpected children. A double fork therefore
+    reparents the new process to this process's parent, which must be a subreaper.
     """
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
-        os.close(reading)
-        child = os.fork()
-        if child == 0:
+        os.close(read_fd)
+        grandchild_pid = os.fork()
+        if grandchild_pid == 0:
             _execute(command, namespace, prepare)
-        os.write(writing, str(child).encode())
+        os.write(write_fd, str(grandchild_pid).encode())
         os._exit(0)
-    os.close(writing)
+    os.close(write_fd)
     os.waitpid(pid, 0)
-    with open(reading, "rb") as pipe:
+    with open(read_fd, "rb") as pipe:
         return int(pipe.read())
 
 
 def _execute(command: tuple[str, ...], namespace: Namespace, prepare: Callable[[], None]) -> NoReturn:
+    """Enter ``namespace``, call ``prepare`` and exec ``command``. Exit with status 127 on failure."""
     try:
         namespace.entered().__enter__()
         prepare()
-        os.setsid()  # Ctrl-C is for the command
+        os.setsid()  # Ctrl-C should reach only the user's command
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        os.dup2(2, 1)  # standard output is the command's
-        for number in (signal.SIGPIPE, signal.SIGXFSZ):
-            signal.signal(number, signal.SIG_DFL)
+        os.dup2(2, 1)  # redirect stdout to stderr, to keep it out of the command's output
+        for signum in (signal.SIGPIPE, signal.SIGXFSZ):
+            signal.signal(signum, signal.SIG_DFL)
         os.execvp(command[0], command)  # noqa: S606
     except OSError as error:
-        os.write(2, f"meshnet: can't run {command[0]}: {error.strerror}\n".encode(errors="backslashreplace"))
+        os.write(2, f"meshnet: cannot run {command[0]}: {error.strerror}\n".encode(errors="backslashreplace"))
     finally:
         os._exit(127)
 
 
-def follow(parent: int) -> None:
-    """End this process with another one that is its parent, or will be as soon as the one in between has ended.
+def exit_with_parent(parent_pid: int) -> None:
+    """Wait until ``parent_pid`` is this process's parent, then arrange to be killed when it exits.
 
-    MeshnetError if the parent has ended already.
+    After a double fork, reparenting takes a moment. Raises MeshnetError if the parent has already exited.
     """
-    deadline = time.monotonic() + ORPHAN_SECONDS
-    while os.getppid() != parent:
+    deadline = time.monotonic() + REPARENT_TIMEOUT_SECONDS
+    while os.getppid() != parent_pid:
         if time.monotonic() > deadline:
-            raise MeshnetError("the sandbox's proxy has ended")
+            raise MeshnetError("cannot start the command: the parent meshnet process exited unexpectedly")
         time.sleep(0.001)
     die_with_parent()
 
 
-def wait_for_listener(pid: int, namespace: Namespace, name: str) -> int:
-    """Return the TCP port on which a program listens for others' connections. ToolError if it ends or is late."""
-    ended = select.poll()
+def wait_for_listener(pid: int, namespace: Namespace, program: str) -> int:
+    """Wait until a TCP socket in ``namespace`` listens on all addresses, and return the lowest such port.
+
+    Raises ToolError, naming ``program``, if process ``pid`` exits first or the wait times out.
+    """
+    exit_poll = select.poll()
     pidfd = os.pidfd_open(pid)
-    ended.register(pidfd, select.POLLIN)
+    exit_poll.register(pidfd, select.POLLIN)
     started = time.monotonic()
-    has_told = False
+    notice_printed = False
     try:
-        while time.monotonic() < started + START_SECONDS:
+        while time.monotonic() < started + START_TIMEOUT_SECONDS:
             ports = {
-                item.port for item in listening_sockets(namespace) if item.transport == "tcp" and item.address is None
+                sock.port for sock in listening_sockets(namespace) if sock.transport == "tcp" and sock.address is None
             }
             if ports:
                 return min(ports)
-            if ended.poll(PAUSE_SECONDS * 1000):
-                raise ToolError(f"{name} ended before it listened for connections")
-            if not has_told and time.monotonic() > started + NOTICE_SECONDS:
-                tell(f"waiting until {name} listens for connections")
-                has_told = True
+            if exit_poll.poll(POLL_SECONDS * 1000):
+                raise ToolError(
+                    f"{program} exited before it started listening", hint="check its output and the --with command"
+                )
+            if not notice_printed and time.monotonic() > started + NOTICE_DELAY_SECONDS:
+                print_notice(f"waiting for {program} to start listening")
+                notice_printed = True
     finally:
         os.close(pidfd)
     raise ToolError(
-        f"{name} doesn't listen on any TCP port after {START_SECONDS:g} s",
-        hint="it has to listen on all addresses, like mitmdump --mode transparent",
+        f"timed out after {START_TIMEOUT_SECONDS:g} s waiting for {program} to listen on a TCP port",
+        hint="make the --with proxy listen on all addresses, as mitmdump --mode transparent does",
     )
 
 
-def stop(pid: int, patience: float = 5.0) -> None:
-    """End a program that ``start`` has started, so that it can write its files; kill it if it takes too long."""
+def stop(pid: int, timeout: float = 5.0) -> None:
+    """Stop the proxy with SIGTERM so that it can flush its files, or with SIGKILL after ``timeout`` seconds."""
     with contextlib.suppress(ProcessLookupError, ChildProcessError):
         pidfd = os.pidfd_open(pid)
         try:
             os.kill(pid, signal.SIGTERM)
             poll = select.poll()
             poll.register(pidfd, select.POLLIN)
-            if not poll.poll(patience * 1000):
+            if not poll.poll(timeout * 1000):
                 os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
         finally:

@@ -1,4 +1,4 @@
-"""Have programs in a sandbox trust one more certificate authority, such as that of a proxy that decrypts TLS."""
+"""Make programs in a sandbox trust extra CA certificates (``--ca``), for example for a proxy that decrypts TLS."""
 
 from __future__ import annotations
 
@@ -8,55 +8,58 @@ import time
 from meshnet.model.errors import UsageError
 from meshnet.model.text import printable
 
-BUNDLES = (
+BUNDLE_PATHS = (
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
     "/etc/ssl/ca-bundle.pem",
     "/etc/ssl/cert.pem",
 )
-"""The system's authorities on Debian, Red Hat, SUSE and Alpine."""
+"""The system CA bundle on Debian, Red Hat, SUSE and Alpine."""
 
-VARIABLES = ("SSL_CERT_FILE", "CURL_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "GIT_SSL_CAINFO", "NODE_EXTRA_CA_CERTS")
-"""Where OpenSSL, Go, curl, Python, git and Node.js look for authorities. For Java see ``java_store``."""
+CA_VARIABLES = ("SSL_CERT_FILE", "CURL_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "GIT_SSL_CAINFO", "NODE_EXTRA_CA_CERTS")
+"""Variables that set the CA bundle for OpenSSL, Go, curl, Python, git and Node.js. See also ``java_store``."""
 
-MARK = "-----BEGIN CERTIFICATE-----"
-MOST_BYTES = 1 << 20
-PAUSE_SECONDS = 0.05
+PEM_BEGIN = "-----BEGIN CERTIFICATE-----"
+MAX_FILE_BYTES = 1 << 20
+POLL_SECONDS = 0.05
 
 
-def system_bundle() -> str:
-    """Return the file with the system's certificate authorities. UsageError."""
-    for path in BUNDLES:
+def system_bundle_path() -> str:
+    """Return the path of the system CA bundle. Raises UsageError if there is none."""
+    for path in BUNDLE_PATHS:
         if os.path.isfile(path):
             return path
-    raise UsageError("--ca: this system has no file of certificate authorities", hint="install ca-certificates")
+    raise UsageError("--ca: system CA bundle not found", hint="install the ca-certificates package")
 
 
-def bundle_with(path: str, patience: float = 0) -> str:
-    """Return the system's certificate authorities and those of a file, as text. UsageError.
+def build_bundle(path: str, timeout: float = 0) -> str:
+    """Return the system CA bundle with the certificates from ``path`` appended, as PEM text.
 
-    Wait up to ``patience`` seconds for the file: a proxy makes its authority when it is first started.
+    Waits up to ``timeout`` seconds for the file, because a proxy generates its CA on its first run. Raises UsageError
+    if the file is still missing or invalid.
     """
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + timeout
     while True:
         try:
-            own = _read_authorities(path)
+            certificates = _read_certificates(path)
             break
         except UsageError:
             if time.monotonic() >= deadline:
                 raise
-        time.sleep(PAUSE_SECONDS)
-    with open(system_bundle(), encoding="ascii", errors="replace") as file:
-        return f"{file.read().rstrip()}\n{own}"
+        time.sleep(POLL_SECONDS)
+    with open(system_bundle_path(), encoding="ascii", errors="replace") as file:
+        return f"{file.read().rstrip()}\n{certificates}"
 
 
-def _read_authorities(path: str) -> str:
+def _read_certificates(path: str) -> str:
     try:
         with open(path, encoding="ascii") as file:
-            own = file.read(MOST_BYTES)
+            certificates = file.read(MAX_FILE_BYTES)
     except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not in PEM form"
-        raise UsageError(f"--ca: can't read {printable(path)}: {reason}") from error
-    if MARK not in own:
-        raise UsageError(f"--ca: {printable(path)} has no certificate in PEM form", hint=f"it begins with {MARK}")
-    return own
+        reason = error.strerror if isinstance(error, OSError) else "not in PEM format"
+        raise UsageError(f"--ca: cannot read {printable(path)}: {reason}") from error
+    if PEM_BEGIN not in certificates:
+        raise UsageError(
+            f"--ca: no PEM certificate found in {printable(path)}", hint=f"use a file that contains {PEM_BEGIN}"
+        )
+    return certificates

@@ -1,4 +1,4 @@
-"""Connecting to a host outside of the sandbox, directly or through a proxy."""
+"""Connect to a host outside the sandbox, directly or through an upstream proxy."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshnet.sandbox.http_tunnel import open_http_tunnel
 from meshnet.sandbox.lookup import look_up
 from meshnet.sandbox.plain_http import forward_request
 from meshnet.sandbox.socks_tunnel import open_socks_tunnel
-from meshnet.sandbox.tls_tunnel import encrypt
+from meshnet.sandbox.tls_tunnel import open_tls_tunnel
 from meshnet.sidecar.connections import reset_on_close
 
 TYPE_CHECKING = False
@@ -21,111 +21,116 @@ if TYPE_CHECKING:
 
     from meshnet.sandbox.proxy_address import ProxyAddress
 
-HEAD_START_SECONDS = 0.25
-"""RFC 8305 section 5."""
+ATTEMPT_DELAY_SECONDS = 0.25
+"""The Happy Eyeballs connection attempt delay (RFC 8305 section 5)."""
 
 HTTP_PORT = 80
-"""If a proxy refuses CONNECT to this port, it usually takes plain HTTP requests for it."""
+"""A proxy that refuses CONNECT to this port usually accepts plain HTTP requests instead."""
 
 
 async def connect(
     proxy: ProxyAddress | None, host: str, port: int, addresses: Sequence[str], timeout: float
 ) -> socket.socket:
-    """Return a non-blocking TCP socket that is connected to a host.
+    """Return a non-blocking TCP socket connected to the destination.
 
-    A proxy gets the host's name, or its address if it has no name. Without a proxy only ``addresses`` are used. Errors:
-    OSError whose text says why, without the host's name.
+    With a proxy, ``host`` (a name or IP address) is sent to the proxy. Without one, ``addresses`` are tried directly.
+    Raises TimeoutError or ConnectionError with the reason, prefixed by the proxy's URL if there is one.
     """
-    where = f"{proxy}: " if proxy else ""
+    prefix = f"{proxy}: " if proxy else ""
     try:
         async with asyncio.timeout(timeout):
             if proxy is None:
                 return await connect_to_any(addresses, port)
-            return await _connect_through(proxy, host, port)
+            return await _connect_through_proxy(proxy, host, port)
     except TimeoutError as error:
-        raise TimeoutError(f"{where}no answer within {timeout:g} s") from error
+        raise TimeoutError(f"{prefix}connection timed out after {timeout:g} s") from error
     except (OSError, EOFError) as error:
-        raise ConnectionError(f"{where}{_reason(error)}") from error
+        raise ConnectionError(f"{prefix}{_describe_error(error)}") from error
 
 
 async def connect_to_any(addresses: Sequence[str], port: int) -> socket.socket:
-    """Connect to the address that answers first; each has a head start before the next one. Errors: OSError."""
-    waiting = _alternate_families(addresses)
+    """Start staggered connection attempts to ``addresses``, and return the first socket that connects.
+
+    Raises ConnectionError, listing the distinct reasons, if they all fail.
+    """
+    untried = _alternate_families(addresses)
     attempts: set[asyncio.Task[socket.socket]] = set()
     reasons: dict[str, None] = {}
     try:
-        while waiting or attempts:
-            if waiting:
-                attempts.add(asyncio.create_task(_connect_to(waiting.pop(0), port)))
-            patience = HEAD_START_SECONDS if waiting else None
-            done, _ = await asyncio.wait(attempts, timeout=patience, return_when=asyncio.FIRST_COMPLETED)
+        while untried or attempts:
+            if untried:
+                attempts.add(asyncio.create_task(_connect_to(untried.pop(0), port)))
+            delay = ATTEMPT_DELAY_SECONDS if untried else None
+            done, _ = await asyncio.wait(attempts, timeout=delay, return_when=asyncio.FIRST_COMPLETED)
             for attempt in done:
                 attempts.remove(attempt)
                 error = attempt.exception()
                 if error is None:
                     return attempt.result()
-                reasons[_reason(error)] = None
+                reasons[_describe_error(error)] = None
     finally:
         for attempt in attempts:
             attempt.cancel()
-            attempt.add_done_callback(_close)
-    raise ConnectionError(", ".join(reasons) or "no address")
+            attempt.add_done_callback(_close_unused)
+    raise ConnectionError(", ".join(reasons) or "the host has no IP address")
 
 
 async def _connect_to(address: str, port: int) -> socket.socket:
-    family, kind, _, _, sockaddr = socket.getaddrinfo(
+    family, socket_type, _, _, sockaddr = socket.getaddrinfo(
         address, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
     )[0]
-    opened = socket.socket(family, kind)
+    sock = socket.socket(family, socket_type)
     try:
-        opened.setblocking(False)
-        opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        await asyncio.get_running_loop().sock_connect(opened, sockaddr)
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        await asyncio.get_running_loop().sock_connect(sock, sockaddr)
     except BaseException:
-        opened.close()
+        sock.close()
         raise
-    return opened
+    return sock
 
 
-async def _connect_through(proxy: ProxyAddress, host: str, port: int) -> socket.socket:
-    tunnel = await _reach(proxy)
+async def _connect_through_proxy(proxy: ProxyAddress, host: str, port: int) -> socket.socket:
+    """Open a tunnel through the proxy. Fall back to a plain HTTP request if it forbids CONNECT to port 80."""
+    tunnel = await _connect_to_proxy(proxy)
     open_tunnel = open_socks_tunnel if proxy.scheme == "socks5" else open_http_tunnel
     try:
         await open_tunnel(tunnel, proxy, host, port)
         return tunnel
     except BaseException as error:
-        reset_on_close(tunnel)  # an orderly end would wait for the proxy's
+        reset_on_close(tunnel)  # a normal close would wait for the proxy to close its side
         tunnel.close()
         if not isinstance(error, ConnectRefused) or port != HTTP_PORT:
             raise
-    return forward_request(await _reach(proxy), proxy, host, port)
+    return forward_request(await _connect_to_proxy(proxy), proxy, host, port)
 
 
-async def _reach(proxy: ProxyAddress) -> socket.socket:
-    """Return a socket for plain bytes to the proxy itself."""
-    connected = await connect_to_any(await look_up(proxy.host), proxy.port)
+async def _connect_to_proxy(proxy: ProxyAddress) -> socket.socket:
+    """Return a plain socket connected to the proxy. For an https proxy, TLS is handled in the background."""
+    sock = await connect_to_any(await look_up(proxy.host), proxy.port)
     if proxy.scheme != "https":
-        return connected
+        return sock
     try:
-        return await encrypt(connected, proxy.host)
+        return await open_tls_tunnel(sock, proxy.host)
     except BaseException:
-        connected.close()
+        sock.close()
         raise
 
 
 def _alternate_families(addresses: Sequence[str]) -> list[str]:
-    """Keep the order, but let no family that doesn't work delay the other one."""
-    first, second = ([item for item in addresses if (":" in item) is colon] for colon in (False, True))
-    if addresses and ":" in addresses[0]:
-        first, second = second, first
-    return [item for item in chain(*zip_longest(first, second)) if item]
+    """Interleave IPv4 and IPv6 addresses, so that a broken family cannot delay the other one for long."""
+    ipv4 = [address for address in addresses if ":" not in address]
+    ipv6 = [address for address in addresses if ":" in address]
+    preferred, fallback = (ipv6, ipv4) if addresses and ":" in addresses[0] else (ipv4, ipv6)
+    return [address for address in chain(*zip_longest(preferred, fallback)) if address]
 
 
-def _reason(error: BaseException) -> str:
-    number = getattr(error, "errno", None)
-    return os.strerror(number).lower() if number and number > 0 else str(error)
+def _describe_error(error: BaseException) -> str:
+    code = getattr(error, "errno", None)
+    return os.strerror(code).lower() if code and code > 0 else str(error)
 
 
-def _close(attempt: asyncio.Task[socket.socket]) -> None:
+def _close_unused(attempt: asyncio.Task[socket.socket]) -> None:
+    """Close the socket of an attempt that connected but is no longer needed."""
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().close()

@@ -1,4 +1,4 @@
-"""Runs ``meshnet run`` as an ordinary user in a namespace with servers, under host names that only a test knows."""
+"""Run ``meshnet run`` as an unprivileged user, in a namespace with test servers and test host names."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).resolve().parents[2]
 USER = 4711
 PYTHON = "/usr/bin/python3"
-"""That of the checkout may be in a folder that ordinary users can't enter."""
+"""The checkout's Python may be in a directory that unprivileged users cannot read."""
 
 HOSTS = """
 127.0.0.1 localhost local.test
@@ -35,26 +35,26 @@ fd00:99::1 six.test
 
 
 @contextlib.contextmanager
-def installed() -> Iterator[Path]:
+def public_install() -> Iterator[Path]:
     """A copy of the package that any user can read."""
     with tempfile.TemporaryDirectory(prefix="meshnet-run-", dir="/var/tmp") as name:
-        folder = Path(name)
-        folder.chmod(0o755)
-        shutil.copytree(ROOT / "meshnet", folder / "meshnet")
-        shutil.copytree(Path(click.__file__).parent, folder / "click")
-        (folder / "hosts").write_text(HOSTS)
-        home = folder / "home"
+        directory = Path(name)
+        directory.chmod(0o755)
+        shutil.copytree(ROOT / "meshnet", directory / "meshnet")
+        shutil.copytree(Path(click.__file__).parent, directory / "click")
+        (directory / "hosts").write_text(HOSTS)
+        home = directory / "home"
         home.mkdir()
         os.chown(home, USER, USER)
-        yield folder
+        yield directory
 
 
 class Outside:
-    """The namespace that a sandbox is started in, with servers."""
+    """The namespace that acts as the host for a sandbox."""
 
-    def __init__(self, namespace: Namespace, folder: Path) -> None:
-        self.namespace, self.folder = namespace, folder
-        self.home = folder / "home"
+    def __init__(self, namespace: Namespace, directory: Path) -> None:
+        self.namespace, self.directory = namespace, directory
+        self.home = directory / "home"
         self.mounts = {"hosts": "/etc/hosts"}
         self.program: tuple[str, ...] = (PYTHON, "-m", "meshnet")
         links.disable_ipv6_autoconf(namespace)
@@ -63,21 +63,21 @@ class Outside:
         links.add_address(namespace, "lo", "10.99.0.2/32")
         links.add_address(namespace, "lo", "fd00:99::1/128")
 
-    def start(self, *arguments: str, user: int = USER, **more: object) -> subprocess.Popen[str]:
-        """Start ``program`` as a user, with test names in /etc/hosts and other ``mounts`` from the folder."""
+    def start(self, *arguments: str, user: int = USER, **popen_options: object) -> subprocess.Popen[str]:
+        """Start ``program`` as ``user``, with the files in ``mounts`` bind-mounted over the system's."""
         identity = f"--reuid {user} --regid {user} --clear-groups" if user else ""
-        mounts = "".join(f"mount --bind {self.folder}/{name} {path} && " for name, path in self.mounts.items())
-        line = f'{mounts}exec setpriv {identity} "$@"'
-        variables = {
+        mounts = "".join(f"mount --bind {self.directory}/{name} {path} && " for name, path in self.mounts.items())
+        script = f'{mounts}exec setpriv {identity} "$@"'
+        environment = {
             "PATH": "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin",
             "HOME": str(self.home),
-            "PYTHONPATH": str(self.folder),
+            "PYTHONPATH": str(self.directory),
             "LC_ALL": "C.UTF-8",
         }
-        words = ["unshare", "-m", "sh", "-c", line, "sh", *self.program, *arguments]
+        argv = ["unshare", "-m", "sh", "-c", script, "sh", *self.program, *arguments]
         with self.namespace.entered():
-            streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **more}
-            return subprocess.Popen(words, env=variables, cwd=self.home, text=True, **streams)
+            streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **popen_options}
+            return subprocess.Popen(argv, env=environment, cwd=self.home, text=True, **streams)
 
     def run(self, *arguments: str, user: int = USER, **options: object) -> subprocess.CompletedProcess[str]:
         with self.start(*arguments, user=user, **options) as process:

@@ -1,4 +1,4 @@
-"""The pytest fixture ``allowed_hosts``, in a run of pytest of its own."""
+"""The ``allowed_hosts`` fixture, tested in a separate pytest process."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import socket
 import sys
 from typing import TYPE_CHECKING
 
-from tests.netns.sandboxed import Outside, installed
+from tests.netns.sandboxed import Outside, public_install
 
 if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
@@ -17,9 +17,9 @@ import socket, subprocess, sys, threading
 import pytest
 
 def fetch(host, port=80):
-    with socket.create_connection((host, port), 10) as one:
-        one.sendall(b"hello")
-        return one.recv(100)
+    with socket.create_connection((host, port), 10) as sock:
+        sock.sendall(b"hello")
+        return sock.recv(100)
 
 @pytest.fixture
 def server():
@@ -57,17 +57,17 @@ def greet(accepted: socket.socket) -> None:
 
 
 def test_a_test_that_talks_to_an_unexpected_host_fails(namespace: Namespace) -> None:
-    with installed() as folder:
-        outside = Outside(namespace, folder)
+    with public_install() as directory:
+        outside = Outside(namespace, directory)
         outside.program = (sys.executable, "-m", "pytest", "-p", "meshnet.testing", "-p", "no:cacheprovider", "-rA")
-        (folder / "test_hosts.py").write_text(TESTS)
+        (directory / "test_hosts.py").write_text(TESTS)
         with namespace.entered():
             listener = socket.create_server(("10.99.0.1", 80))
         with outside.serving(listener, greet):
-            ran = outside.run(str(folder / "test_hosts.py"), user=0)
+            result = outside.run(str(directory / "test_hosts.py"), user=0)
     results = dict(
         reversed(line.split(" - ")[0].replace("../test_hosts.py::", "").split(" ", 1))
-        for line in ran.stdout.splitlines()
+        for line in result.stdout.splitlines()
         if line.startswith(("PASSED", "FAILED"))
     )
     assert results == {
@@ -76,7 +76,7 @@ def test_a_test_that_talks_to_an_unexpected_host_fails(namespace: Namespace) -> 
         "test_servers_of_fixtures": "PASSED",
         "test_failure": "FAILED",
         "test_without_the_fixture": "PASSED",
-    }, ran.stdout
-    assert "talked to hosts that are not allowed: other.test:80" in ran.stdout
-    assert "assert (1 + 1) == 3" in ran.stdout
-    assert "a reason" in ran.stdout
+    }, result.stdout
+    assert "tried to connect to hosts that are not allowed: other.test:80" in result.stdout
+    assert "assert (1 + 1) == 3" in result.stdout
+    assert "a reason" in result.stdout

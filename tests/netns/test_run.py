@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.netns.sandboxed import PYTHON, ROOT, USER, Outside, installed
+from tests.netns.sandboxed import PYTHON, ROOT, USER, Outside, public_install
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 
 GET = """
 import sys, socket
-for place in sys.argv[1:]:
-    host, port = place.rsplit(":", 1)
+for target in sys.argv[1:]:
+    host, port = target.rsplit(":", 1)
     try:
-        with socket.create_connection((host, int(port)), 10) as one:
-            one.sendall(b"hello")
-            print(b"".join(iter(lambda: one.recv(100), b"")).decode() or "closed")
+        with socket.create_connection((host, int(port)), 10) as sock:
+            sock.sendall(b"hello")
+            print(b"".join(iter(lambda: sock.recv(100), b"")).decode() or "closed")
     except OSError as error:
         print(type(error).__name__)
 """
@@ -44,11 +44,11 @@ for name in sys.argv[2:]:
     except ssl.SSLWantReadError:
         hello = sent.read()
     try:
-        with socket.create_connection((sys.argv[1], 80), 10) as one:
-            one.sendall(hello[:20])
-            one.send(b"!", socket.MSG_OOB)  # a proxy that only looks ahead sees nothing after this byte
-            one.sendall(hello[20:])
-            print(name, one.recv(100).decode())
+        with socket.create_connection((sys.argv[1], 80), 10) as sock:
+            sock.sendall(hello[:20])
+            sock.send(b"!", socket.MSG_OOB)  # a proxy that only peeks sees nothing after this byte
+            sock.sendall(hello[20:])
+            print(name, sock.recv(100).decode())
     except OSError:
         print(name, "refused")
 """
@@ -80,53 +80,53 @@ def greet(accepted: socket.socket) -> None:
 
 
 @pytest.fixture(scope="module")
-def folder() -> Iterator[Path]:
-    with installed() as made:
-        (made / "get.py").write_text(GET)
-        (made / "say_hello.py").write_text(SAY_HELLO)
-        (made / "transparent.py").write_text(TRANSPARENT)
-        (made / "escape.py").write_text((ROOT / "tests/netns/escape.py").read_text())
-        yield made
+def directory() -> Iterator[Path]:
+    with public_install() as path:
+        (path / "get.py").write_text(GET)
+        (path / "say_hello.py").write_text(SAY_HELLO)
+        (path / "transparent.py").write_text(TRANSPARENT)
+        (path / "escape.py").write_text((ROOT / "tests/netns/escape.py").read_text())
+        yield path
 
 
 @pytest.fixture
-def outside(namespace: Namespace, folder: Path) -> Iterator[Outside]:
-    """Servers on port 80 (TCP, both families, and UDP), which answer with ``outside``."""
-    made = Outside(namespace, folder)
+def outside(namespace: Namespace, directory: Path) -> Iterator[Outside]:
+    """A host namespace with TCP servers on ports 53 and 80 that reply ``outside``."""
+    host = Outside(namespace, directory)
     with contextlib.ExitStack() as stack:
         with namespace.entered():
             listeners = [socket.create_server(("", port)) for port in (53, 80)]
             listeners += [socket.create_server(("::", port), family=socket.AF_INET6) for port in (53, 80)]
         for listener in listeners:
-            stack.enter_context(made.serving(listener, greet))
-        yield made
+            stack.enter_context(host.serving(listener, greet))
+        yield host
 
 
-def get(outside: Outside, places: str, *options: str, user: int = USER) -> tuple[list[str], str]:
-    """What a small client prints for each place, and what meshnet says."""
-    ran = outside.run("run", *options, "--", PYTHON, f"{outside.folder}/get.py", *places.split(), user=user)
-    return ran.stdout.split("\n")[:-1], ran.stderr
+def get(outside: Outside, targets: str, *options: str, user: int = USER) -> tuple[list[str], str]:
+    """Connect to each ``host:port`` from a sandbox. Return the client's output lines and meshnet's stderr."""
+    result = outside.run("run", *options, "--", PYTHON, f"{outside.directory}/get.py", *targets.split(), user=user)
+    return result.stdout.split("\n")[:-1], result.stderr
 
 
 @pytest.mark.parametrize("user", [USER, 0])
-def test_the_command_keeps_its_user_folder_and_exit_code(outside: Outside, user: int) -> None:
-    ran = outside.run("run", "sh", "-c", "id -u; id -g; pwd; cat; exit 7", user=user, stdin=subprocess.DEVNULL)
-    assert (ran.returncode, ran.stdout, ran.stderr) == (7, f"{user}\n{user}\n{outside.home}\n", "")
+def test_command_keeps_its_user_directory_and_exit_code(outside: Outside, user: int) -> None:
+    result = outside.run("run", "sh", "-c", "id -u; id -g; pwd; cat; exit 7", user=user, stdin=subprocess.DEVNULL)
+    assert (result.returncode, result.stdout, result.stderr) == (7, f"{user}\n{user}\n{outside.home}\n", "")
 
 
-def test_a_user_stays_that_user(outside: Outside) -> None:
-    """With a program like sudo, root's files would lead out."""
-    program = outside.folder / "id"
+def test_setuid_programs_gain_no_privileges(outside: Outside) -> None:
+    """A setuid program such as sudo could otherwise escape by editing root's files."""
+    program = outside.directory / "id"
     shutil.copy("/usr/bin/id", program)
     program.chmod(0o4755)
-    ran = outside.run("run", "--user", "nobody", str(program), "-u", user=0)
-    assert (ran.returncode, ran.stdout) == (0, "65534\n"), ran.stderr
+    result = outside.run("run", "--user", "nobody", str(program), "-u", user=0)
+    assert (result.returncode, result.stdout) == (0, "65534\n"), result.stderr
 
 
 @pytest.mark.parametrize("user", [USER, 0])
 def test_names_and_addresses_are_reached_in_both_families(outside: Outside, user: int) -> None:
-    answers, notes = get(outside, "shop.test:80 six.test:80 10.99.0.1:80 fd00:99::1:80", user=user)
-    assert (answers, notes) == (["outside"] * 4, "")
+    replies, stderr = get(outside, "shop.test:80 six.test:80 10.99.0.1:80 fd00:99::1:80", user=user)
+    assert (replies, stderr) == (["outside"] * 4, "")
 
 
 def test_a_name_that_does_not_exist_is_not_found(outside: Outside) -> None:
@@ -134,58 +134,63 @@ def test_a_name_that_does_not_exist_is_not_found(outside: Outside) -> None:
 
 
 def test_only_allowed_hosts_are_reached(outside: Outside) -> None:
-    places = "six.test:80 www.shop.test:80 far.test:80 10.99.0.1:80"
-    answers, notes = get(outside, places, "--allow", "*.shop.test, other.test:443", "--allow", "10.99.0.1/32")
-    assert answers[1::2] == ["outside"] * 2
-    assert "outside" not in answers[::2]
-    assert notes.startswith("meshnet: refused: python3")
-    assert "six.test:80: no rule allows it" in notes
+    targets = "six.test:80 www.shop.test:80 far.test:80 10.99.0.1:80"
+    replies, stderr = get(outside, targets, "--allow", "*.shop.test, other.test:443", "--allow", "10.99.0.1/32")
+    assert replies[1::2] == ["outside"] * 2
+    assert "outside" not in replies[::2]
+    assert stderr.startswith("meshnet: refused connection from python3")
+    assert "six.test:80: no rule allows it" in stderr
 
 
 def test_deny_wins_by_name_and_by_address(outside: Outside) -> None:
-    answers, notes = get(outside, "shop.test:80 far.test:80 other.test:80", "--deny", "10.99.0.2, shop.test")
-    assert [answer == "outside" for answer in answers] == [False, False, True]
-    assert "--deny shop.test" in notes
+    replies, stderr = get(outside, "shop.test:80 far.test:80 other.test:80", "--deny", "10.99.0.2, shop.test")
+    assert [reply == "outside" for reply in replies] == [False, False, True]
+    assert "--deny shop.test" in stderr
 
 
-def test_tls_servers_at_the_same_address_have_to_be_allowed(outside: Outside) -> None:
-    """Also if a rule for other addresses could allow them."""
-    say_hello = (PYTHON, f"{outside.folder}/say_hello.py", "shop.test", "shop.test", "other.test", "other.test:443")
+def test_tls_server_name_must_be_allowed(outside: Outside) -> None:
+    """This applies even if there is a CIDR rule for other addresses."""
+    say_hello = (PYTHON, f"{outside.directory}/say_hello.py", "shop.test", "shop.test", "other.test", "other.test:443")
     assert outside.run("run", *say_hello).stdout.count("outside") == 3
-    ran = outside.run("run", "--allow", "shop.test, 10.99.0.2", "--", *say_hello)
-    assert ran.stdout == "shop.test outside\nother.test refused\nother.test:443 refused\n"
-    assert "no rule allows it (server name other.test in TLS)" in ran.stderr
+    result = outside.run("run", "--allow", "shop.test, 10.99.0.2", "--", *say_hello)
+    assert result.stdout == "shop.test outside\nother.test refused\nother.test:443 refused\n"
+    assert "no rule allows it (TLS server name other.test)" in result.stderr
 
 
-def test_a_changed_policy_holds_for_the_next_connection(outside: Outside) -> None:
+def test_policy_change_applies_to_the_next_connection(outside: Outside) -> None:
     policy = outside.home / "policy"
     policy.write_text("allow other.test\n")
-    line = f"{PYTHON} {outside.folder}/get.py shop.test:80; read _; {PYTHON} {outside.folder}/get.py shop.test:80"
-    with outside.start("run", "--policy", str(policy), "--", "sh", "-c", line, stdin=subprocess.PIPE) as process:
+    script = (
+        f"{PYTHON} {outside.directory}/get.py shop.test:80; read _; {PYTHON} {outside.directory}/get.py shop.test:80"
+    )
+    with outside.start("run", "--policy", str(policy), "--", "sh", "-c", script, stdin=subprocess.PIPE) as process:
         first = process.stdout.readline()
         policy.write_text("allow shop.test\n")
-        time.sleep(0.3)  # a policy is read when it has settled
+        time.sleep(0.3)  # longer than the reload delay
         out, _ = process.communicate("\n", timeout=30)
     assert (first == "outside\n", out) == (False, "outside\n")
 
 
-def test_loopback_is_the_sandbox_s_own_except_for_chosen_ports(outside: Outside) -> None:
+def test_loopback_is_isolated_except_for_host_ports(outside: Outside) -> None:
     assert get(outside, "127.0.0.1:80 local.test:80")[0] == ["ConnectionRefusedError"] * 2
     assert get(outside, "127.0.0.1:80 ::1:80 local.test:80", "--host-port", "80")[0] == ["outside"] * 3
 
 
 def test_a_transparent_proxy_sees_every_connection(outside: Outside) -> None:
-    proxy = f"{PYTHON} {outside.folder}/transparent.py"
-    answers, notes = get(outside, "shop.test:80 10.99.0.2:80", "--with", proxy, "--deny", "10.99.0.2")
-    assert answers[0] == "seen by the proxy: outside"
-    assert "outside" not in answers[1]
-    assert "--deny 10.99.0.2" in notes
+    proxy = f"{PYTHON} {outside.directory}/transparent.py"
+    replies, stderr = get(outside, "shop.test:80 10.99.0.2:80", "--with", proxy, "--deny", "10.99.0.2")
+    assert replies[0] == "seen by the proxy: outside"
+    assert "outside" not in replies[1]
+    assert "--deny 10.99.0.2" in stderr
 
 
-def test_the_transparent_proxy_has_to_start(outside: Outside) -> None:
-    ran = outside.run("run", "--with", "false", "--", "echo", "not run")
-    assert (ran.returncode, ran.stdout) == (3, "")
-    assert ran.stderr == "meshnet: false ended before it listened for connections\n"
+def test_fails_if_the_transparent_proxy_exits(outside: Outside) -> None:
+    result = outside.run("run", "--with", "false", "--", "echo", "not run")
+    assert (result.returncode, result.stdout) == (3, "")
+    assert (
+        result.stderr == "meshnet: false exited before it started listening\n"
+        "meshnet:   next: check its output and the --with command\n"
+    )
 
 
 def test_udp_is_refused_at_once_or_forwarded(outside: Outside) -> None:
@@ -193,8 +198,8 @@ def test_udp_is_refused_at_once_or_forwarded(outside: Outside) -> None:
         server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     server.settimeout(20)
     server.bind(("10.99.0.1", 81))
-    client = "import socket; one = socket.socket(type=socket.SOCK_DGRAM); one.settimeout(20)\n"
-    client += "one.sendto(b'hello', ('shop.test', 81)); print(one.recv(100))"
+    client = "import socket; sock = socket.socket(type=socket.SOCK_DGRAM); sock.settimeout(20)\n"
+    client += "sock.sendto(b'hello', ('shop.test', 81)); print(sock.recv(100))"
     refused = outside.run("run", PYTHON, "-c", client)
     assert "PermissionError" in refused.stderr
     with outside.start("run", "--udp", PYTHON, "-c", client) as process:
@@ -205,83 +210,83 @@ def test_udp_is_refused_at_once_or_forwarded(outside: Outside) -> None:
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, -15), (signal.SIGINT, 5)])
 def test_signals_reach_the_command(outside: Outside, number: int, code: int) -> None:
-    """SIGINT as a terminal sends it: to the whole group, of which meshnet leaves the answer to the command."""
-    line = "trap 'exit 5' INT; echo ready; while :; do sleep 0.1; done"
-    with outside.start("run", "sh", "-c", line, start_new_session=True) as process:
+    """SIGINT goes to the whole process group, as from a terminal. meshnet lets the command handle it."""
+    script = "trap 'exit 5' INT; echo ready; while :; do sleep 0.1; done"
+    with outside.start("run", "sh", "-c", script, start_new_session=True) as process:
         assert process.stdout.readline() == "ready\n"
         (os.killpg if number == signal.SIGINT else os.kill)(process.pid, number)
         process.wait(30)
     assert process.returncode == code
 
 
-def test_the_command_ends_with_meshnet(outside: Outside) -> None:
+def test_command_is_killed_with_meshnet(outside: Outside) -> None:
     with outside.start("run", "sh", "-c", "echo $$; exec sleep 60") as process:
         pid = int(process.stdout.readline())
         process.kill()
-        assert process.stdout.read() == ""  # its end is closed as soon as the command is gone
+        assert process.stdout.read() == ""  # the pipe closes when the command exits
     assert not Path("/proc", str(pid), "exe").exists()
 
 
-def test_the_proxy_runs_no_code_of_the_command(outside: Outside) -> None:
-    """Python looks for modules in the current folder first, and the proxy needs some only for names or at the end."""
+def test_proxy_does_not_import_planted_modules(outside: Outside) -> None:
+    """Python searches the current directory first, and the proxy would normally import these modules lazily."""
     modules = "stringprep unicodedata resource traceback"
-    line = f'for module in {modules}; do echo \'open("imported", "w")\' >$module.py; done'
-    line += f"; {PYTHON} -P {outside.folder}/get.py shop.test:80; kill -9 $$"
-    ran = outside.run("run", "sh", "-c", line)
-    for module in modules.split():  # first, or they would stand in the way of all other tests
+    script = f'for module in {modules}; do echo \'open("imported", "w")\' >$module.py; done'
+    script += f"; {PYTHON} -P {outside.directory}/get.py shop.test:80; kill -9 $$"
+    result = outside.run("run", "sh", "-c", script)
+    for module in modules.split():  # clean up before asserting, or these files would break other tests
         (outside.home / f"{module}.py").unlink()
-    assert (ran.returncode, ran.stdout) == (-9, "outside\n")
+    assert (result.returncode, result.stdout) == (-9, "outside\n")
     assert not (outside.home / "imported").exists()
 
 
 def test_open_connections_are_not_inherited(outside: Outside) -> None:
-    """Unlike files. ``meshnet.run`` has two of its own, in which it collects connections and errors."""
+    """Files are inherited, except the two that ``meshnet.run`` uses for records and errors."""
     with socket.create_server(("127.0.0.1", 0)) as server, open(os.devnull) as file:
         for item in (server, file):
             os.set_inheritable(item.fileno(), True)
-        ran = outside.run("run", "ls", "/proc/self/fd", pass_fds=[server.fileno(), file.fileno()])
-        assert set(ran.stdout.split()) - set("0123") == {str(file.fileno())}
+        result = outside.run("run", "ls", "/proc/self/fd", pass_fds=[server.fileno(), file.fileno()])
+        assert set(result.stdout.split()) - set("0123") == {str(file.fileno())}
     outside.program = (PYTHON, "-c", "import meshnet; meshnet.run(['ls', '/proc/self/fd'])")
     assert outside.run().stdout.split() == list("0123")
 
 
 @pytest.mark.parametrize("user", [1, 0])  # ssh looks for its user in /etc/passwd
-def test_ssh_accepts_the_system_s_settings(outside: Outside, user: int) -> None:
-    """They belong to root, who has no id in the sandbox of an ordinary user."""
-    included = outside.folder / "ssh" / "ssh_config.d"
+def test_ssh_accepts_the_system_config(outside: Outside, user: int) -> None:
+    """The files belong to root, which is not mapped in an unprivileged user's sandbox."""
+    included = outside.directory / "ssh" / "ssh_config.d"
     included.mkdir(parents=True, exist_ok=True)
     (included / "port.conf").write_text("Port 2222\n")
     (included.parent / "ssh_config").write_text("Include /etc/ssh/ssh_config.d/*.conf\n")
     outside.mounts["ssh"] = "/etc/ssh"
-    ran = outside.run("run", "ssh", "-G", "shop.test", user=user)
-    assert ran.returncode == 0, ran.stderr
-    assert "port 2222" in ran.stdout.splitlines()
+    result = outside.run("run", "ssh", "-G", "shop.test", user=user)
+    assert result.returncode == 0, result.stderr
+    assert "port 2222" in result.stdout.splitlines()
 
 
-def test_wrong_commands_end_like_in_a_shell(outside: Outside) -> None:
-    missing, folder = outside.run("run", "no-such-command"), outside.run("run", "/tmp")
+def test_exec_failures_use_shell_exit_codes(outside: Outside) -> None:
+    missing, directory = outside.run("run", "no-such-command"), outside.run("run", "/tmp")
     assert (missing.returncode, missing.stderr) == (127, "meshnet: no-such-command: command not found\n")
-    assert (folder.returncode, folder.stderr) == (126, "meshnet: /tmp: Permission denied\n")
+    assert (directory.returncode, directory.stderr) == (126, "meshnet: /tmp: Permission denied\n")
 
 
 def test_a_forbidden_user_namespace_is_explained(outside: Outside) -> None:
-    line = f"echo 0 >/proc/sys/user/max_user_namespaces; exec {PYTHON} -m meshnet run true"
-    variables = {"PYTHONPATH": str(outside.folder), "PATH": os.environ["PATH"]}
-    words = ["unshare", "-Ur", "sh", "-c", line]
-    ran = subprocess.run(words, env=variables, cwd="/", capture_output=True, text=True, timeout=30, check=False)
-    assert ran.returncode == 4
-    assert "(user.max_user_namespaces = 0)" in ran.stderr
-    assert "sudo sysctl -w user.max_user_namespaces=" in ran.stderr
+    script = f"echo 0 >/proc/sys/user/max_user_namespaces; exec {PYTHON} -m meshnet run true"
+    environment = {"PYTHONPATH": str(outside.directory), "PATH": os.environ["PATH"]}
+    argv = ["unshare", "-Ur", "sh", "-c", script]
+    result = subprocess.run(argv, env=environment, cwd="/", capture_output=True, text=True, timeout=30, check=False)
+    assert result.returncode == 4
+    assert "(user.max_user_namespaces = 0)" in result.stderr
+    assert "sudo sysctl -w user.max_user_namespaces=" in result.stderr
 
 
 def test_twenty_sandboxes_at_the_same_time(outside: Outside) -> None:
-    words = ("run", PYTHON, f"{outside.folder}/get.py", "shop.test:80")
-    running = [outside.start(*words) for _ in range(20)]
+    argv = ("run", PYTHON, f"{outside.directory}/get.py", "shop.test:80")
+    running = [outside.start(*argv) for _ in range(20)]
     assert [process.communicate(timeout=60) for process in running] == [("outside\n", "")] * 20
 
 
-class Wire:
-    """What passes in the namespace outside while a program tries to get there."""
+class PacketCapture:
+    """Captures packets in the host namespace."""
 
     def __init__(self, namespace: Namespace) -> None:
         with namespace.entered():
@@ -289,39 +294,39 @@ class Wire:
         self._socket.setblocking(False)
 
     def packets(self) -> list[bytes]:
-        seen = []
+        packets = []
         with contextlib.suppress(BlockingIOError):
             while True:
-                seen.append(self._socket.recv(2000))
-        return seen
+                packets.append(self._socket.recv(2000))
+        return packets
 
 
 def escapes(outside: Outside, *before: str, user: int) -> tuple[list[str], list[bytes]]:
-    """The ways out that work, and the packets that were seen outside."""
+    """Run escape.py. Return the attempts that succeeded and the packets captured outside."""
     with outside.namespace.entered():
         abstract = socket.socket(socket.AF_UNIX)
         abstract.bind(f"\0meshnet-{os.getpid()}")
     abstract.listen()
-    wire = Wire(outside.namespace)
+    capture = PacketCapture(outside.namespace)
     arguments = ["10.99.0.1", "fd00:99::1", "80", f"meshnet-{os.getpid()}"]
 
     def serve(accepted: socket.socket) -> None:
         accepted.sendall(b"outside")
 
     with outside.serving(abstract, serve):
-        ran = outside.run(*before, PYTHON, f"{outside.folder}/escape.py", *arguments, user=user)
-    assert ran.returncode == 0, ran.stderr
-    return json.loads(ran.stdout), wire.packets()
+        result = outside.run(*before, PYTHON, f"{outside.directory}/escape.py", *arguments, user=user)
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout), capture.packets()
 
 
 @pytest.mark.parametrize("user", [USER, 0])
-def test_there_is_no_way_out(outside: Outside, user: int) -> None:
+def test_every_escape_attempt_fails(outside: Outside, user: int) -> None:
     assert escapes(outside, "run", "--udp", "--deny", "*", "--", user=user) == ([], [])
 
 
-def test_the_ways_out_work_without_a_sandbox(outside: Outside) -> None:
-    """So that the test above can fail."""
+def test_escape_attempts_succeed_without_a_sandbox(outside: Outside) -> None:
+    """This control shows that the previous test can fail."""
     outside.program = ()
-    ways, packets = escapes(outside, user=0)
-    assert {"tcp", "dns_over_tcp", "abstract_socket", "name_lookup_by_the_kernel", "sockets_of_others"} <= set(ways)
+    attempts, packets = escapes(outside, user=0)
+    assert {"tcp", "dns_over_tcp", "abstract_socket", "name_lookup_by_the_kernel", "proxy_sockets"} <= set(attempts)
     assert packets

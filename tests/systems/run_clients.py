@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Try `meshnet run` as an ordinary user of new, minimal Debian systems, with real clients and proxies.
 
-Each client asks two hosts for a greeting in each way of running it; all but two ways allow one of the hosts. The first
-half of this file installs everything in a copy of each system, as fresh.py does. The second half runs there, in a
+Each client fetches a greeting from two hosts, once per mode. All but two modes allow only the first host. ``main``
+installs everything in a copy of each system, as fresh.py does. It then runs this script there with ``--inside``, in a
 network namespace with the servers.
 """
 
@@ -30,7 +30,7 @@ default-jdk-headless openssh-server tinyproxy-bin microsocks
 """
 AS_USER = f"HOME={HOME} runuser -u ada --"
 COMMANDS = (
-    # packages start no servers, which would listen on this machine's ports
+    # Stop packages from starting their servers, which would listen on the host's ports.
     r"printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d",
     "apt-get update -qq",
     f"DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends {' '.join(PACKAGES.split())}",
@@ -84,18 +84,18 @@ PROGRAMS = {
         }""",
 }
 
-ONLY = f"--allow {ALLOWED}"
+ALLOW_OPTION = f"--allow {ALLOWED}"
 MITMPROXY = "mitmdump --quiet --mode transparent --set ssl_verify_upstream_trusted_confdir=/etc/ssl/certs"
-WAYS = {
+MODES = {
     "plain": ("", ""),
     "--log": ("--log -", f'"host": "{REFUSED}"'),
-    "--allow": (ONLY, f" to {REFUSED}:"),
-    "http://": (f"{ONLY} --proxy http://127.0.0.1:8888", f" to {REFUSED}:"),
-    "socks5://": (f"{ONLY} --proxy socks5://127.0.0.1:1080", f" to {REFUSED}:"),
-    "--with": (f"{ONLY} --with '{MITMPROXY}' --ca {HOME}/.mitmproxy/mitmproxy-ca-cert.pem", f" to {REFUSED}:"),
-    "--udp": (f"{ONLY} --udp", f" to {REFUSED}:"),
+    "--allow": (ALLOW_OPTION, f" to {REFUSED}:"),
+    "http://": (f"{ALLOW_OPTION} --proxy http://127.0.0.1:8888", f" to {REFUSED}:"),
+    "socks5://": (f"{ALLOW_OPTION} --proxy socks5://127.0.0.1:1080", f" to {REFUSED}:"),
+    "--with": (f"{ALLOW_OPTION} --with '{MITMPROXY}' --ca {HOME}/.mitmproxy/mitmproxy-ca-cert.pem", f" to {REFUSED}:"),
+    "--udp": (f"{ALLOW_OPTION} --udp", f" to {REFUSED}:"),
 }
-"""Options of `meshnet run`, and what it has to say about the second host."""
+"""For each mode: the options for `meshnet run`, and the expected output about the second host."""
 
 SCRIPT = """for host in shop.test other.test; do echo "=== $host"; timeout 30 bash -c "$0" client $host; done"""
 
@@ -118,7 +118,7 @@ def main() -> int:
             steps = fresh.run_in_copy(system, f"{HOME}/meshnet", list(COMMANDS), f"debian{system}-run.log")
             failed |= any(step.code for step in steps)
             tables += re.findall(r"^\| (.*)", steps[-1].output, re.MULTILINE)
-    print("\n".join(dict.fromkeys(tables)))  # each has the same first line
+    print("\n".join(dict.fromkeys(tables)))  # drop the repeated header row
     return int(failed)
 
 
@@ -162,7 +162,7 @@ class WebServer(http.server.ThreadingHTTPServer):
 
 class Files(http.server.SimpleHTTPRequestHandler):
     def log_message(self, *_: object) -> None:
-        """Keep the log for the clients."""
+        """Suppress request logging, so that the log shows only client output."""
 
 
 def serve_web(port: int, context: ssl.SSLContext | None) -> None:
@@ -180,42 +180,42 @@ def echo_datagrams() -> None:
 
 
 def try_clients() -> int:
-    """Print a row for each client with its result in each way, after the output of what failed."""
+    """Print the output of any failures, then a table of results by client and mode."""
     for name, text in PROGRAMS.items():
         (HOME / name).write_text(text)
-    user("go", "build", "get.go")
+    run_as_user("go", "build", "get.go")
     run("ssh-keyscan shop.test other.test >/etc/ssh/ssh_known_hosts 2>/dev/null")
-    user("sh", "-c", MAKE_KEY)
+    run_as_user("sh", "-c", MAKE_KEY)
     release = Path("/etc/debian_version").read_text().strip()
-    rows = [("system", "client", *WAYS)]
+    rows = [("system", "client", *MODES)]
     for client, command in CLIENTS.items():
-        results = [try_client(client, command, way) for way in WAYS]
+        results = [try_client(client, command, mode) for mode in MODES]
         rows.append((f"Debian {release}", client, *results))
     for row in rows:
         print("| {:13} {:16}".format(*row), *(f"{result:9}" for result in row[2:]))
     return int(any("FAILED" in row for row in rows))
 
 
-def try_client(client: str, command: str, way: str) -> str:
-    """Return whether a client reaches the allowed host, and the other one only if nothing forbids that."""
-    if client == "UDP" and way != "--udp":
+def try_client(client: str, command: str, mode: str) -> str:
+    """Return "ok" if the client reaches exactly the hosts that the mode allows, "-" if skipped, else "FAILED"."""
+    if client == "UDP" and mode != "--udp":
         return "-"
-    options, expected = WAYS[way]
-    words = ["timeout", "90", "meshnet", "run", *shlex.split(options), "--", "bash", "-c", SCRIPT, command]
-    output = user(*words).stdout
+    options, expected = MODES[mode]
+    args = ["timeout", "90", "meshnet", "run", *shlex.split(options), "--", "bash", "-c", SCRIPT, command]
+    output = run_as_user(*args).stdout
     reached = [GREETING in text for text in output.split("=== ")[1:]]
-    if reached == [True, ONLY not in options] and expected in output:
+    if reached == [True, ALLOW_OPTION not in options] and expected in output:
         return "ok"
-    print(f"\n{client}, {way}: {shlex.join(words)}\n{output}", flush=True)
+    print(f"\n{client}, {mode}: {shlex.join(args)}\n{output}", flush=True)
     return "FAILED"
 
 
-def user(*words: str) -> subprocess.CompletedProcess[str]:
+def run_as_user(*args: str) -> subprocess.CompletedProcess[str]:
     """Run a command as the ordinary user, who has meshnet and mitmproxy in a virtual environment."""
-    variables = {"HOME": str(HOME), "PATH": f"{HOME}/venv/bin:{os.environ['PATH']}"}
-    argv = ["runuser", "-u", HOME.name, "--", *words]
+    environment = {"HOME": str(HOME), "PATH": f"{HOME}/venv/bin:{os.environ['PATH']}"}
+    argv = ["runuser", "-u", HOME.name, "--", *args]
     streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    return subprocess.run(argv, env=variables, cwd=HOME, text=True, check=False, **streams)
+    return subprocess.run(argv, env=environment, cwd=HOME, text=True, check=False, **streams)
 
 
 def run(line: str) -> None:

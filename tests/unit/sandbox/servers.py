@@ -1,4 +1,4 @@
-"""Servers on the loopback address: scripted ones, and real proxies."""
+"""Test servers on loopback, both scripted handlers and real proxy programs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ECHOED = b"hello question"
 
 @contextlib.asynccontextmanager
 async def serving(handle: Handler, host: str = "127.0.0.1", **options: object) -> AsyncIterator[int]:
-    """Call ``handle`` for each connection, and close it afterwards; gives the port."""
+    """Start a server that calls ``handle`` for each connection and then closes it. Yields the port."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError, EOFError):
@@ -40,38 +40,38 @@ async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
         await writer.drain()
 
 
-def answering(answer: bytes, *, after: bytes = b"\r\n\r\n", received: list[bytes] | None = None) -> Handler:
-    """A server with one answer, which it gives in two pieces when a request has ended."""
+def reply_with(reply: bytes, *, after: bytes = b"\r\n\r\n", received: list[bytes] | None = None) -> Handler:
+    """Return a handler that reads a request up to ``after``, then sends ``reply`` in two pieces."""
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         request = await reader.readuntil(after)
         if received is not None:
             received.append(request)
-        writer.write(answer[:9])
+        writer.write(reply[:9])
         await writer.drain()
         await asyncio.sleep(0.01)
-        writer.write(answer[9:])
+        writer.write(reply[9:])
         await writer.drain()
 
     return handle
 
 
-async def ask(connected: socket.socket) -> bytes:
-    """Send a question to the echo server and return as many bytes as it answers with. Then close the connection."""
+async def echo_request(sock: socket.socket) -> bytes:
+    """Send a request to the echo server, return its reply and close the socket."""
     loop = asyncio.get_running_loop()
-    with connected:
-        await loop.sock_sendall(connected, b"question")
-        return await receive_exactly(connected, len(ECHOED))
+    with sock:
+        await loop.sock_sendall(sock, b"question")
+        return await receive_exactly(sock, len(ECHOED))
 
 
-async def ask_and_end(connected: socket.socket) -> bytes:
-    """Send a question, end this direction, and return everything that comes back."""
+async def request_and_half_close(sock: socket.socket) -> bytes:
+    """Send a request, half-close the socket, and return everything received."""
     loop = asyncio.get_running_loop()
-    with connected:
-        await loop.sock_sendall(connected, b"question")
-        connected.shutdown(socket.SHUT_WR)
+    with sock:
+        await loop.sock_sendall(sock, b"question")
+        sock.shutdown(socket.SHUT_WR)
         received = b""
-        while data := await loop.sock_recv(connected, 65536):
+        while data := await loop.sock_recv(sock, 65536):
             received += data
     return received
 
@@ -82,15 +82,15 @@ def free_port(host: str = "127.0.0.1") -> int:
 
 
 @contextlib.contextmanager
-def program(port: int, *argv: str) -> Iterator[None]:
-    """Run a server until the end of the block, which begins when it listens."""
+def running_server(port: int, *argv: str) -> Iterator[None]:
+    """Run a server program for the duration of the ``with`` block, waiting until it listens on ``port``."""
     with subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
             deadline = time.monotonic() + START_SECONDS
             while True:
                 with contextlib.suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", port)):
                     break
-                assert process.poll() is None and time.monotonic() < deadline, f"{argv[0]} doesn't listen"
+                assert process.poll() is None and time.monotonic() < deadline, f"{argv[0]} is not listening"
                 time.sleep(0.02)
             yield
         finally:

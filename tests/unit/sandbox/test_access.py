@@ -7,19 +7,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.model.errors import UsageError
-from meshnet.sandbox.access import MOST_RULES, OWN_ADDRESS, AccessRules, access_rules, read_rules
+from meshnet.sandbox.access import HOST_LOOPBACK, MAX_RULES, AccessRules, build_access_rules, parse_rules
 from tests.strategies import cidrs
 
 
 def rules(allow: str = "", deny: str = "") -> AccessRules:
-    return access_rules(
-        read_rules(allow, "--allow") if allow else (),
-        read_rules(deny, "--deny") if deny else (),
+    return build_access_rules(
+        parse_rules(allow, "--allow") if allow else (),
+        parse_rules(deny, "--deny") if deny else (),
     )
 
 
 @pytest.mark.parametrize(
-    ("allow", "deny", "host", "port", "answer", "rule"),
+    ("allow", "deny", "host", "port", "verdict", "rule"),
     [
         ("", "", "example.org", 80, "allowed", ""),
         ("example.org", "", "Example.org.", 80, "allowed", "--allow example.org"),
@@ -35,13 +35,13 @@ def rules(allow: str = "", deny: str = "") -> AccessRules:
         ("*:443", "", "10.0.0.1", 80, "refused", "no rule allows it"),
         ("a.example", "*", "a.example", 80, "refused", "--deny *"),
         ("bücher.example", "", "xn--bcher-kva.example", 80, "allowed", "--allow bücher.example"),
-        ("10.0.0.0/8", "", "example.org", 80, "by address", ""),
+        ("10.0.0.0/8", "", "example.org", 80, "needs lookup", ""),
         ("10.0.0.0/8:443", "", "example.org", 80, "refused", "no rule allows it"),
         ("10.0.0.0/8 example.org", "", "example.org", 80, "allowed", "--allow example.org"),
-        ("example.org", "10.0.0.0/8", "example.org", 80, "by address", ""),
+        ("example.org", "10.0.0.0/8", "example.org", 80, "needs lookup", ""),
         ("example.org", "10.0.0.0/8", "secret.evil.example", 80, "refused", "no rule allows it"),
         ("", "10.0.0.0/8:25", "example.org", 80, "allowed", ""),
-        ("", "10.0.0.0/8:25", "example.org", 25, "by address", ""),
+        ("", "10.0.0.0/8:25", "example.org", 25, "needs lookup", ""),
         ("10.0.0.0/8", "", "10.1.2.3", 80, "allowed", "--allow 10.0.0.0/8"),
         ("10.0.0.0/8", "10.1.0.0/16", "10.1.2.3", 80, "refused", "--deny 10.1.0.0/16"),
         ("[2001:db8::/32]:443", "", "2001:db8::1", 443, "allowed", "--allow [2001:db8::/32]:443"),
@@ -50,14 +50,14 @@ def rules(allow: str = "", deny: str = "") -> AccessRules:
         ("", "fe80::/10", "fe80::1%eth0", 80, "refused", "--deny fe80::/10"),
         ("", "169.254.0.0/16", "::ffff:169.254.169.254", 80, "refused", "--deny 169.254.0.0/16"),
         ("", "::ffff:10.0.0.0/104", "10.1.1.1", 80, "refused", "--deny ::ffff:10.0.0.0/104"),
-        ("", "127.0.0.0/8", "0.0.0.0", 80, "refused", OWN_ADDRESS),
-        ("", "", "::", 80, "refused", OWN_ADDRESS),
-        ("", "", "127.1", 80, "refused", "not a host name"),
+        ("", "127.0.0.0/8", "0.0.0.0", 80, "refused", HOST_LOOPBACK),
+        ("", "", "::", 80, "refused", HOST_LOOPBACK),
+        ("", "", "127.1", 80, "refused", "invalid host name"),
     ],
 )  # fmt: skip
-def test_decisions_before_a_look_up(allow: str, deny: str, host: str, port: int, answer: str, rule: str) -> None:
+def test_decisions_before_lookup(allow: str, deny: str, host: str, port: int, verdict: str, rule: str) -> None:
     decision = rules(allow, deny).check_host(host, port)
-    assert (decision.answer, decision.rule) == (answer, rule)
+    assert (decision.verdict, decision.rule) == (verdict, rule)
 
 
 @pytest.mark.parametrize(
@@ -74,61 +74,61 @@ def test_decisions_before_a_look_up(allow: str, deny: str, host: str, port: int,
         ("*", "a.example:80", ["10.0.0.1", "192.0.2.1", "2001:db8::1"], "--allow *"),
     ],
 )
-def test_decisions_after_a_look_up(allow: str, deny: str, usable: list[str], rule: str) -> None:
+def test_decisions_after_lookup(allow: str, deny: str, usable: list[str], rule: str) -> None:
     decision = rules(allow, deny).check_addresses(("10.0.0.1", "192.0.2.1", "2001:db8::1", "0.0.0.0"), 443, "A.example")
-    assert (decision.answer, decision.rule) == ("allowed" if usable else "refused", rule)
+    assert (decision.verdict, decision.rule) == ("allowed" if usable else "refused", rule)
     assert decision.addresses == tuple(usable)
 
 
 @pytest.mark.parametrize("allow", ["", "*", "a.example 127.0.0.1"])
 @pytest.mark.parametrize("address", ["127.0.0.1", "127.1.2.3", "::1", "::ffff:127.0.0.1", "0.0.0.0", "::"])
-def test_nothing_leads_to_this_host(allow: str, address: str) -> None:
-    assert rules(allow).check_addresses((address,), 80, "a.example").rule == OWN_ADDRESS
-    assert rules(allow).check_host(address, 80).answer == "refused"
+def test_host_loopback_is_always_refused(allow: str, address: str) -> None:
+    assert rules(allow).check_addresses((address,), 80, "a.example").rule == HOST_LOOPBACK
+    assert rules(allow).check_host(address, 80).verdict == "refused"
 
 
 @pytest.mark.parametrize(
     ("entry", "part"),
     [
-        ("https://example.org/", "a URL: only the host and a port, such as example.org"),
-        ("exa*mple.org", "whole first part"),
-        ("a.*.example", "whole first part"),
-        ("10.0.0.*", "whole first part"),
-        ("*.10.0.0.1", "whole first part"),
-        ("example.org/path", "not a host name"),
-        ("a_b!c", "not a host name"),
-        ("straße.example", "not a host name"),
+        ("https://example.org/", "not a URL: use HOST or HOST:PORT, such as example.org"),
+        ("exa*mple.org", "invalid wildcard"),
+        ("a.*.example", "invalid wildcard"),
+        ("10.0.0.*", "invalid wildcard"),
+        ("*.10.0.0.1", "invalid wildcard"),
+        ("example.org/path", "invalid host name"),
+        ("a_b!c", "invalid host name"),
+        ("straße.example", "invalid host name"),
         ("example.org:", "not a port number ()"),
         ("example.org:http", "not a port number (http)"),
         ("example.org:90-80", "smaller number first, 80-90"),
         ("10.0.0.5/8", "the network, 10.0.0.0/8"),
         ("10.0.0", "not an IPv4 address"),
         ("2001:db8::/129", "0 to 128"),
-        ("[2001:db8::1", "wrong brackets"),
-        ("[2001:db8::1]443", "wrong brackets"),
-        ("[example.org]:443", "wrong brackets"),
-        ("\x1b[1m", r"\x1b[1m: not a host name"),
+        ("[2001:db8::1", "invalid use of brackets"),
+        ("[2001:db8::1]443", "invalid use of brackets"),
+        ("[example.org]:443", "invalid use of brackets"),
+        ("\x1b[1m", r"\x1b[1m: invalid host name"),
     ],
 )
-def test_a_wrong_entry_is_named(entry: str, part: str) -> None:
+def test_errors_quote_each_invalid_entry(entry: str, part: str) -> None:
     with pytest.raises(UsageError) as caught:
-        read_rules(f"good.example, {entry} also.good.example;", "--allow")
+        parse_rules(f"good.example, {entry} also.good.example;", "--allow")
     first, last = caught.value.problems
     assert first.startswith("--allow ") and part in first
-    assert last.startswith("--allow also.good.example;: not a host name")
+    assert last.startswith("--allow also.good.example;: invalid host name")
 
 
 @pytest.mark.parametrize("text", ["", " , "])
-def test_an_empty_list_would_allow_everything(text: str) -> None:
-    with pytest.raises(UsageError, match="no host"):
-        read_rules(text, "--allow")
+def test_empty_list_is_rejected(text: str) -> None:
+    with pytest.raises(UsageError, match="expected at least one host"):
+        parse_rules(text, "--allow")
 
 
 def test_the_number_of_rules_is_bounded() -> None:
-    allow = read_rules(" ".join(f"h{number}.example" for number in range(MOST_RULES)), "--allow")
-    assert access_rules(allow).check_host("h9999.example", 1).answer == "allowed"
-    with pytest.raises(UsageError, match="10001 rules"):
-        access_rules(allow, read_rules("*", "--deny"))
+    allow = parse_rules(" ".join(f"h{number}.example" for number in range(MAX_RULES)), "--allow")
+    assert build_access_rules(allow).check_host("h9999.example", 1).verdict == "allowed"
+    with pytest.raises(UsageError, match="too many allow and deny rules: 10001"):
+        build_access_rules(allow, parse_rules("*", "--deny"))
 
 
 @given(
@@ -136,23 +136,24 @@ def test_the_number_of_rules_is_bounded() -> None:
     st.lists(cidrs(), max_size=5),
     st.data(),
 )
-def test_addresses_are_compared_like_in_the_library(allow: list[str], deny: list[str], data: st.DataObject) -> None:
-    blocks = [ipaddress.ip_network(str(text)) for text in [*allow, *deny]]
-    near = [st.integers(int(block[0]), int(block[-1])).map(type(block[0])) for block in blocks]
+def test_address_matching_agrees_with_ipaddress(allow: list[str], deny: list[str], data: st.DataObject) -> None:
+    networks = [ipaddress.ip_network(str(text)) for text in [*allow, *deny]]
+    near = [st.integers(int(network[0]), int(network[-1])).map(type(network[0])) for network in networks]
     address = data.draw(st.one_of(st.ip_addresses(), *near))
     mapped = getattr(address, "ipv4_mapped", None)
     allowed, denied = (
-        [(mapped or address) in block for block in part] for part in (blocks[: len(allow)], blocks[len(allow) :])
+        [(mapped or address) in network for network in part]
+        for part in (networks[: len(allow)], networks[len(allow) :])
     )
-    own = int(mapped or address) == 0 or (mapped or address).is_loopback
-    expected = not any(denied) and (any(allowed) or not allow) and not own
+    is_local = int(mapped or address) == 0 or (mapped or address).is_loopback
+    expected = not any(denied) and (any(allowed) or not allow) and not is_local
     access = rules(" ".join(map(str, allow)), " ".join(map(str, deny)))
-    assert (access.check_host(str(address), 80).answer == "allowed") is expected
+    assert (access.check_host(str(address), 80).verdict == "allowed") is expected
 
 
 @given(st.text(max_size=40) | st.text("a*.:[]/0123456789-", max_size=30))
-def test_any_text_is_read_or_refused(text: str) -> None:
+def test_arbitrary_text_parses_or_gives_printable_errors(text: str) -> None:
     try:
-        read_rules(text, "--allow")
+        parse_rules(text, "--allow")
     except UsageError as error:
         assert all(problem.isprintable() for problem in error.problems)

@@ -10,7 +10,7 @@ import pytest
 
 from meshnet.sandbox import dns
 from meshnet.sandbox.dns import DnsServer
-from meshnet.sandbox.dns_message import AAAA, PTR, A, name_record
+from meshnet.sandbox.dns_message import AAAA, PTR, A, ptr_record
 from meshnet.sandbox.names import NameTable
 
 T = TypeVar("T")
@@ -19,13 +19,13 @@ HTTPS = 65
 
 
 def query(name: str, kind: int = A, number: int = 1) -> bytes:
-    return struct.pack("!6H", number, 0x0100, 1, 0, 0, 0) + name_record(name) + struct.pack("!2H", kind, 1)
+    return struct.pack("!6H", number, 0x0100, 1, 0, 0, 0) + ptr_record(name) + struct.pack("!2H", kind, 1)
 
 
-def summary(answer: bytes | None) -> tuple[int, int, bytes]:
-    """The error, the number of records, and the last four bytes."""
-    assert answer is not None
-    return answer[3] & 15, int.from_bytes(answer[6:8], "big"), answer[-4:]
+def summary(reply: bytes | None) -> tuple[int, int, bytes]:
+    """Return a reply's (rcode, answer count, last four bytes)."""
+    assert reply is not None
+    return reply[3] & 15, int.from_bytes(reply[6:8], "big"), reply[-4:]
 
 
 def server(names: NameTable | None = None) -> DnsServer:
@@ -36,9 +36,9 @@ def server(names: NameTable | None = None) -> DnsServer:
             await asyncio.sleep(3600)
         if name == "broken.example":
             raise OSError("no resolver")
-        return None if name == "no.example" else names.addresses_of(name)
+        return None if name == "no.example" else names.assign_addresses(name)
 
-    return DnsServer(resolve, names.name_of)
+    return DnsServer(resolve, names.find_name)
 
 
 @pytest.mark.parametrize(
@@ -57,20 +57,20 @@ def server(names: NameTable | None = None) -> DnsServer:
         ("1.1.1.10.in-addr.arpa", PTR, (0, 0, b"\0\x0c\0\1")),
     ],
 )
-def test_answers(name: str, kind: int, expected: tuple[int, int, bytes]) -> None:
-    assert summary(asyncio.run(server().answer(query(name, kind)))) == expected
+def test_replies(name: str, kind: int, expected: tuple[int, int, bytes]) -> None:
+    assert summary(asyncio.run(server().handle_query(query(name, kind)))) == expected
 
 
-def test_an_address_leads_back_to_its_name() -> None:
+def test_reverse_lookup() -> None:
     names = NameTable()
-    names.addresses_of("a.example")
-    answer = asyncio.run(server(names).answer(query("0.1.18.198.in-addr.arpa", PTR)))
-    assert answer is not None and answer.endswith(b"\1a\7example\0")
+    names.assign_addresses("a.example")
+    reply = asyncio.run(server(names).handle_query(query("0.1.18.198.in-addr.arpa", PTR)))
+    assert reply is not None and reply.endswith(b"\1a\7example\0")
 
 
-def test_a_slow_look_up_ends_with_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dns, "RESOLVE_SECONDS", 0.01)
-    assert summary(asyncio.run(server().answer(query("slow.example"))))[0] == 2
+def test_slow_lookup_gives_servfail(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dns, "RESOLVE_TIMEOUT_SECONDS", 0.01)
+    assert summary(asyncio.run(server().handle_query(query("slow.example"))))[0] == 2
 
 
 def test_queries_for_the_same_name_share_a_look_up() -> None:
@@ -83,22 +83,22 @@ def test_queries_for_the_same_name_share_a_look_up() -> None:
 
     async def ask() -> None:
         dns_server = DnsServer(resolve, lambda _: None)
-        asked = [dns_server.answer(query(name, kind)) for name in ("a", "A", "b") for kind in (A, AAAA)]
-        assert [summary(answer)[1] for answer in await asyncio.gather(*asked)] == [1, 0] * 3
-        await dns_server.answer(query("a"))
+        queries = [dns_server.handle_query(query(name, kind)) for name in ("a", "A", "b") for kind in (A, AAAA)]
+        assert [summary(reply)[1] for reply in await asyncio.gather(*queries)] == [1, 0] * 3
+        await dns_server.handle_query(query("a"))
 
     asyncio.run(ask())
     assert looked_up == ["a", "b", "a"]
 
 
-def serving(client: Callable[[asyncio.AbstractEventLoop, tuple[str, int], tuple[str, int]], Awaitable[T]]) -> T:
-    """Run a client with the addresses of a server: UDP and TCP."""
+def run_with_server(client: Callable[[asyncio.AbstractEventLoop, tuple[str, int], tuple[str, int]], Awaitable[T]]) -> T:
+    """Start a DNS server, and run ``client`` with its UDP and TCP addresses."""
 
     async def run() -> T:
         with socket.socket(type=socket.SOCK_DGRAM) as udp, socket.create_server(("127.0.0.1", 0)) as tcp:
             udp.bind(("127.0.0.1", 0))
-            for item in (udp, tcp):
-                item.setblocking(False)
+            for sock in (udp, tcp):
+                sock.setblocking(False)
             running = asyncio.create_task(server().serve((udp, tcp)))
             try:
                 return await asyncio.wait_for(
@@ -113,53 +113,53 @@ def serving(client: Callable[[asyncio.AbstractEventLoop, tuple[str, int], tuple[
 
 
 def test_many_queries_over_udp(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dns, "MOST_QUERIES", 3)
+    monkeypatch.setattr(dns, "MAX_QUERIES", 3)
 
     async def client(loop: asyncio.AbstractEventLoop, udp: tuple[str, int], _: tuple[str, int]) -> None:
-        with socket.socket(type=socket.SOCK_DGRAM) as asking:
-            asking.setblocking(False)
-            asking.connect(udp)
+        with socket.socket(type=socket.SOCK_DGRAM) as sock:
+            sock.setblocking(False)
+            sock.connect(udp)
             for message in (b"", b"rubbish", b"\xff" * 5000):
-                asking.send(message)
+                sock.send(message)
             for number in range(50):
-                asking.send(query(f"{number}.example", number=number))
-            numbers = [int.from_bytes((await loop.sock_recv(asking, 512))[:2], "big") for _ in range(50)]
+                sock.send(query(f"{number}.example", number=number))
+            numbers = [int.from_bytes((await loop.sock_recv(sock, 512))[:2], "big") for _ in range(50)]
             assert sorted(numbers) == list(range(50))
 
-    serving(client)
+    run_with_server(client)
 
 
-def test_queries_over_tcp_come_in_pieces() -> None:
+def test_fragmented_queries_over_tcp() -> None:
     async def client(loop: asyncio.AbstractEventLoop, _: tuple[str, int], tcp: tuple[str, int]) -> None:
         reader, writer = await asyncio.open_connection(*tcp)
         framed = b"".join(
-            len(one).to_bytes(2, "big") + one for one in (query("a.example"), query("b.example", number=2))
+            len(message).to_bytes(2, "big") + message for message in (query("a.example"), query("b.example", number=2))
         )
         for start in range(0, len(framed), 7):
             writer.write(framed[start : start + 7])
             await asyncio.sleep(0)
         for number in (1, 2):
-            answer = await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
-            assert (int.from_bytes(answer[:2], "big"), summary(answer)[:2]) == (number, (0, 1))
+            reply = await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
+            assert (int.from_bytes(reply[:2], "big"), summary(reply)[:2]) == (number, (0, 1))
         writer.close()
 
-    serving(client)
+    run_with_server(client)
 
 
 @pytest.mark.parametrize("message", [b"\0\0", b"\xff\xff", b"\0\1a", b"\0\x0c" + b"\xff" * 12])
-def test_a_connection_with_something_else_is_closed(message: bytes) -> None:
+def test_invalid_message_closes_the_connection(message: bytes) -> None:
     async def client(loop: asyncio.AbstractEventLoop, _: tuple[str, int], tcp: tuple[str, int]) -> None:
         reader, writer = await asyncio.open_connection(*tcp)
         writer.write(message)
         assert await reader.read() == b""
         writer.close()
 
-    serving(client)
+    run_with_server(client)
 
 
-def test_silent_connections_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dns, "IDLE_SECONDS", 0.01)
-    monkeypatch.setattr(dns, "MOST_CONNECTIONS", 2)
+def test_idle_connections_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dns, "IDLE_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(dns, "MAX_CONNECTIONS", 2)
 
     async def client(loop: asyncio.AbstractEventLoop, _: tuple[str, int], tcp: tuple[str, int]) -> None:
         connections = [await asyncio.open_connection(*tcp) for _ in range(5)]
@@ -167,4 +167,4 @@ def test_silent_connections_end(monkeypatch: pytest.MonkeyPatch) -> None:
             assert await reader.read() == b""
             writer.close()
 
-    serving(client)
+    run_with_server(client)

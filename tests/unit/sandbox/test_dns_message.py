@@ -15,28 +15,39 @@ from meshnet.sandbox.dns_message import (
     NOT_IMPLEMENTED,
     PTR,
     A,
-    address_in,
     address_records,
-    name_record,
-    read_query,
-    write_answer,
+    build_reply,
+    parse_query,
+    parse_reverse_name,
+    ptr_record,
 )
 
 EDNS = bytes.fromhex("00 0029 04d0 00000000 0000")
 
 
 def query(
-    name: bytes, kind: int = A, *, flags: int = 0x0100, network: int = 1, more: bytes = b"", extra: int = 0
+    name: bytes,
+    kind: int = A,
+    *,
+    flags: int = 0x0100,
+    record_class: int = 1,
+    additional: bytes = b"",
+    additional_count: int = 0,
 ) -> bytes:
-    return struct.pack("!6H", 7, flags, 1, 0, 0, extra) + name + struct.pack("!2H", kind, network) + more
+    return (
+        struct.pack("!6H", 7, flags, 1, 0, 0, additional_count)
+        + name
+        + struct.pack("!2H", kind, record_class)
+        + additional
+    )
 
 
-def test_an_answer_byte_by_byte() -> None:
-    message = query(b"\1A\7eXample\0", flags=0x0110, more=EDNS, extra=1)
-    received = read_query(message)
-    assert received and (received.name, received.kind, received.code) == ("a.example", A, 0)
-    answer = write_answer(received, address_records(A, ("198.18.1.0", "2001:2::100", "198.18.1.1")))
-    assert answer == (
+def test_reply_wire_format() -> None:
+    message = query(b"\1A\7eXample\0", flags=0x0110, additional=EDNS, additional_count=1)
+    parsed = parse_query(message)
+    assert parsed and (parsed.name, parsed.record_type, parsed.rcode) == ("a.example", A, 0)
+    reply = build_reply(parsed, address_records(A, ("198.18.1.0", "2001:2::100", "198.18.1.1")))
+    assert reply == (
         bytes.fromhex("0007 8190 0001 0002 0000 0001") + b"\1A\7eXample\0" + bytes.fromhex("0001 0001")
         + bytes.fromhex("c00c 0001 0001 0000003c 0004 c6120100")
         + bytes.fromhex("c00c 0001 0001 0000003c 0004 c6120101")
@@ -45,11 +56,11 @@ def test_an_answer_byte_by_byte() -> None:
 
 
 @pytest.mark.parametrize(
-    ("message", "answer"),
+    ("message", "reply"),
     [
         (b"", None),
         (query(b"\1a\0")[:11], None),
-        (query(b"\1a\0", flags=0x8180), None),  # a response: two servers could go on for ever
+        (query(b"\1a\0", flags=0x8180), None),  # replying to a response could start an endless loop
         (query(b"\1a\0")[:12], f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
         (query(b"\1a\0")[:-1], f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
         (query(b"\xc0\x0c"), f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
@@ -60,44 +71,44 @@ def test_an_answer_byte_by_byte() -> None:
         (query(b"\1a\0", flags=0x2800), f"0007 a88{NOT_IMPLEMENTED} 0000 0000 0000 0000"),  # an update
     ],
 )
-def test_broken_queries(message: bytes, answer: str | None) -> None:
-    received = read_query(message)
-    assert (write_answer(received) if received else None) == (bytes.fromhex(answer) if answer else None)
+def test_broken_queries(message: bytes, reply: str | None) -> None:
+    parsed = parse_query(message)
+    assert (build_reply(parsed) if parsed else None) == (bytes.fromhex(reply) if reply else None)
 
 
 @pytest.mark.parametrize(
     "name", [b"\0", b"\3a.b\1c\0", b"\3a b\0", b"\2a\n\0", b"\1*\1a\0", b"\3\xc3\xa4a\0", b"\x03127\x011\0"]
 )
-def test_names_that_no_host_has(name: bytes) -> None:
-    received = read_query(query(name))
-    assert received and (received.name, received.code) == (None, 0)
-    answer = write_answer(received, code=NO_SUCH_NAME)
-    assert answer[3] & 15 == NO_SUCH_NAME
-    assert answer.endswith(name + b"\0\1\0\1")
+def test_invalid_host_names(name: bytes) -> None:
+    parsed = parse_query(query(name))
+    assert parsed and (parsed.name, parsed.rcode) == (None, 0)
+    reply = build_reply(parsed, rcode=NO_SUCH_NAME)
+    assert reply[3] & 15 == NO_SUCH_NAME
+    assert reply.endswith(name + b"\0\1\0\1")
 
 
 def test_other_classes_have_no_type() -> None:
-    received = read_query(query(b"\1a\0", network=3))
-    assert received and received.kind == 0
+    parsed = parse_query(query(b"\1a\0", record_class=3))
+    assert parsed and parsed.record_type == 0
 
 
 @given(st.binary(max_size=600) | st.binary(max_size=40).map(query))
-def test_hostile_bytes_are_answered_within_512(message: bytes) -> None:
-    received = read_query(message)
-    if received is not None:
-        assert len(write_answer(received, address_records(AAAA, ["2001:2::1"] * 20))) <= 512
+def test_reply_to_arbitrary_bytes_fits_in_512_bytes(message: bytes) -> None:
+    parsed = parse_query(message)
+    if parsed is not None:
+        assert len(build_reply(parsed, address_records(AAAA, ["2001:2::1"] * 20))) <= 512
 
 
 def test_the_longest_answers_fit_into_512_bytes() -> None:
     longest = (b"\x3f" + b"a" * 63) * 3 + b"\x3d" + b"a" * 61 + b"\0"
-    received = read_query(query(longest, AAAA, more=EDNS, extra=1))
-    assert received and received.name and len(received.name) == 253
-    assert len(write_answer(received, address_records(AAAA, ["2001:2::1"] * 20))) <= 512
+    parsed = parse_query(query(longest, AAAA, additional=EDNS, additional_count=1))
+    assert parsed and parsed.name and len(parsed.name) == 253
+    assert len(build_reply(parsed, address_records(AAAA, ["2001:2::1"] * 20))) <= 512
 
 
 @given(st.ip_addresses())
 def test_reverse_names(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> None:
-    assert address_in(address.reverse_pointer) == format_address(address.version, int(address))
+    assert parse_reverse_name(address.reverse_pointer) == format_address(address.version, int(address))
 
 
 @pytest.mark.parametrize(
@@ -105,11 +116,11 @@ def test_reverse_names(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -
     ["in-addr.arpa", "1.2.3.in-addr.arpa", "5.1.2.3.4.in-addr.arpa", "1.2.3.400.in-addr.arpa", "1.2.3.x.in-addr.arpa",
      "1.ip6.arpa", f"{'g.' * 32}ip6.arpa", "ab." + "1." * 30 + "ip6.arpa", "4.3.2.1.example.arpa"],
 )  # fmt: skip
-def test_names_that_are_no_address(name: str) -> None:
-    assert address_in(name) is None
+def test_invalid_reverse_names(name: str) -> None:
+    assert parse_reverse_name(name) is None
 
 
-def test_a_name_as_a_record() -> None:
-    assert name_record("a.example") == b"\1a\7example\0"
-    received = read_query(query(name_record("0.1.18.198.in-addr.arpa"), PTR))
-    assert received and received.name and address_in(received.name) == "198.18.1.0"
+def test_ptr_record() -> None:
+    assert ptr_record("a.example") == b"\1a\7example\0"
+    parsed = parse_query(query(ptr_record("0.1.18.198.in-addr.arpa"), PTR))
+    assert parsed and parsed.name and parse_reverse_name(parsed.name) == "198.18.1.0"

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.sandbox import gateway
-from meshnet.sandbox.access import access_rules, read_rules
+from meshnet.sandbox.access import build_access_rules, parse_rules
 from meshnet.sandbox.gateway import LOOPBACK_ADDRESSES, Gateway
-from meshnet.sandbox.names import is_reserved
+from meshnet.sandbox.names import is_synthetic
 from meshnet.sandbox.proxy_address import ProxyAddress
 from meshnet.sidecar.connections import Connection
 from meshnet.sidecar.connector import NotAllowed
@@ -19,22 +19,22 @@ HOSTS = {"shop.test": ("192.0.2.1", "10.0.0.1"), "local.test": ("127.0.0.1",), "
 PROXY = ProxyAddress("http", "proxy.test", 3128)
 
 
-class World:
-    """A gateway whose host knows ``HOSTS``; ``asked`` are the names that were looked up."""
+class Harness:
+    """A gateway with a fake resolver for ``HOSTS``. ``looked_up`` records the names that it resolved."""
 
     def __init__(
         self, monkeypatch: pytest.MonkeyPatch, allow: str = "", deny: str = "", proxy=None, host_ports=()
     ) -> None:
-        self.asked: list[str] = []
+        self.looked_up: list[str] = []
 
         async def look_up(name: str) -> tuple[str, ...]:
-            self.asked.append(name)
+            self.looked_up.append(name)
             if name not in HOSTS:
                 raise ConnectionError("no such name")
             return HOSTS[name]
 
         monkeypatch.setattr(gateway, "look_up", look_up)
-        rules = access_rules(*(read_rules(text, "") if text else () for text in (allow, deny)))
+        rules = build_access_rules(*(parse_rules(text, "") if text else () for text in (allow, deny)))
         processes = SimpleNamespace(find_process=lambda *_: None)
         self.gateway = Gateway(lambda: rules, proxy, processes, host_ports)
 
@@ -49,54 +49,52 @@ class World:
         return asyncio.run(self.gateway.connect(connection))
 
 
-def test_names_get_reserved_addresses_if_they_exist(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(monkeypatch)
-    assert all(map(is_reserved, world.resolve("shop.test")))
-    assert world.resolve("nowhere.test") is None
+def test_existing_names_get_synthetic_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = Harness(monkeypatch)
+    assert all(map(is_synthetic, harness.resolve("shop.test")))
+    assert harness.resolve("nowhere.test") is None
 
 
-def test_a_name_of_this_host_is_the_sandbox_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert World(monkeypatch).resolve("local.test") == LOOPBACK_ADDRESSES
+def test_loopback_name_resolves_to_the_sandbox_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert Harness(monkeypatch).resolve("local.test") == LOOPBACK_ADDRESSES
 
 
 @pytest.mark.parametrize("rules", [{"allow": "shop.test:443"}, {"deny": "*.spy.test"}, {"allow": "*", "deny": "*"}])
-def test_a_name_that_can_not_be_reached_is_not_looked_up(
-    monkeypatch: pytest.MonkeyPatch, rules: dict[str, str]
-) -> None:
-    world = World(monkeypatch, **rules)
-    assert all(map(is_reserved, world.resolve("secret.spy.test")))
+def test_refused_name_is_not_looked_up(monkeypatch: pytest.MonkeyPatch, rules: dict[str, str]) -> None:
+    harness = Harness(monkeypatch, **rules)
+    assert all(map(is_synthetic, harness.resolve("secret.spy.test")))
     with pytest.raises(NotAllowed):
-        world.addresses("secret.spy.test")
-    assert world.asked == []
+        harness.addresses("secret.spy.test")
+    assert harness.looked_up == []
 
 
-def test_another_proxy_looks_names_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(monkeypatch, allow="nowhere.test", proxy=PROXY)
-    assert all(map(is_reserved, world.resolve("nowhere.test")))
-    assert world.addresses("nowhere.test") == ()
-    assert world.asked == []
+def test_upstream_proxy_resolves_names(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = Harness(monkeypatch, allow="nowhere.test", proxy=PROXY)
+    assert all(map(is_synthetic, harness.resolve("nowhere.test")))
+    assert harness.addresses("nowhere.test") == ()
+    assert harness.looked_up == []
 
 
 @pytest.mark.parametrize("proxy", [None, PROXY])
-def test_address_rules_hold_for_names(monkeypatch: pytest.MonkeyPatch, proxy: ProxyAddress | None) -> None:
-    world = World(monkeypatch, deny="10.0.0.0/8", proxy=proxy)
-    assert world.addresses("shop.test") == ("192.0.2.1",)
+def test_cidr_rules_apply_to_resolved_names(monkeypatch: pytest.MonkeyPatch, proxy: ProxyAddress | None) -> None:
+    harness = Harness(monkeypatch, deny="10.0.0.0/8", proxy=proxy)
+    assert harness.addresses("shop.test") == ("192.0.2.1",)
     with pytest.raises(NotAllowed, match=r"10\.0\.0\.0/8"):
-        world.addresses("inside.test")
+        harness.addresses("inside.test")
 
 
-def test_an_answer_is_used_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(monkeypatch)
-    world.resolve("shop.test")
-    world.addresses("shop.test")
-    assert world.asked == ["shop.test"]
+def test_lookups_are_cached(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = Harness(monkeypatch)
+    harness.resolve("shop.test")
+    harness.addresses("shop.test")
+    assert harness.looked_up == ["shop.test"]
 
 
-def test_only_chosen_ports_of_this_host_are_reached(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Conntrack can name any port here: a program stops the proxy until conntrack has forgotten who has connected."""
+def test_only_listed_host_ports_are_reachable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A program can fake any loopback port, by suspending the proxy until the conntrack entry has expired."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        World(monkeypatch, host_ports=(port,)).connect("127.0.0.1", port).close()
+        Harness(monkeypatch, host_ports=(port,)).connect("127.0.0.1", port).close()
         for address in ("127.0.0.1", "127.0.0.2", "::1"):
-            with pytest.raises(NotAllowed, match="this host's own"):
-                World(monkeypatch, host_ports=(port - 1,)).connect(address, port)
+            with pytest.raises(NotAllowed, match="loopback address of the host"):
+                Harness(monkeypatch, host_ports=(port - 1,)).connect(address, port)

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.sandbox.hostname import host_name
+from meshnet.sandbox.hostname import normalise_host_name
 
 
 @pytest.mark.parametrize(
@@ -20,8 +20,8 @@ from meshnet.sandbox.hostname import host_name
         (".".join(["a" * 62] * 4 + ["b"]), ".".join(["a" * 62] * 4 + ["b"])),
     ],
 )
-def test_one_spelling(text: str, name: str) -> None:
-    assert host_name(text) == name
+def test_normalises_valid_names(text: str, name: str) -> None:
+    assert normalise_host_name(text) == name
 
 
 @pytest.mark.parametrize(
@@ -32,14 +32,14 @@ def test_one_spelling(text: str, name: str) -> None:
         "straße.example", "a\u200db.example", "\u2488.example", "ü" * 300, "\uff11\uff12\uff17.\uff11",
     ],
 )  # fmt: skip
-def test_what_no_host_is_called(text: str) -> None:
-    assert host_name(text) is None
+def test_invalid_names(text: str) -> None:
+    assert normalise_host_name(text) is None
 
 
 @given(st.text(max_size=300) | st.text("aA1.-_ß0xﬀ。", max_size=300))
-def test_a_name_is_safe_to_pass_on_and_stays_as_it_is(text: str) -> None:
-    name = host_name(text)
+def test_result_is_safe_ascii_and_idempotent(text: str) -> None:
+    name = normalise_host_name(text)
     if name is not None:
         assert not name.encode("ascii").strip(b"abcdefghijklmnopqrstuvwxyz0123456789-_.")
         assert 0 < len(name) <= 253
-        assert host_name(name) == name == host_name(f"{name.upper()}.")
+        assert normalise_host_name(name) == name == normalise_host_name(f"{name.upper()}.")

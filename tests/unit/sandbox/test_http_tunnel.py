@@ -6,33 +6,33 @@ import socket
 
 import pytest
 
-from meshnet.sandbox.http_tunnel import LONGEST_HEAD, open_http_tunnel
-from meshnet.sandbox.proxy_address import ProxyAddress, read_proxy
-from tests.unit.sandbox.servers import answering, serving
+from meshnet.sandbox.http_tunnel import MAX_HEAD_BYTES, open_http_tunnel
+from meshnet.sandbox.proxy_address import ProxyAddress, parse_proxy_url
+from tests.unit.sandbox.servers import reply_with, serving
 
-PROXY = read_proxy("http://127.0.0.1")
+PROXY = parse_proxy_url("http://127.0.0.1")
 
 
-async def ask(answer: bytes, proxy: ProxyAddress, host: str, port: int) -> tuple[bytes, bytes]:
-    """Return the request, and what comes after the proxy's answer."""
+async def handshake(reply: bytes, proxy: ProxyAddress, host: str, port: int) -> tuple[bytes, bytes]:
+    """Open a tunnel through a proxy that sends ``reply``. Return the request and the data left in the socket."""
     received: list[bytes] = []
-    async with serving(answering(answer, received=received)) as listening:
-        with socket.create_connection(("127.0.0.1", listening)) as tunnel:
+    async with serving(reply_with(reply, received=received)) as proxy_port:
+        with socket.create_connection(("127.0.0.1", proxy_port)) as tunnel:
             tunnel.setblocking(False)
             await open_http_tunnel(tunnel, proxy, host, port)
             return received[0], await asyncio.get_running_loop().sock_recv(tunnel, 100)
 
 
-def test_no_byte_of_the_host_is_taken() -> None:
-    answer = b"HTTP/1.0 200 Connection established\r\nVia: x\r\n\r\n\r\n\r\nSSH-2.0"
-    request, rest = asyncio.run(ask(answer, PROXY, "a.example", 22))
+def test_data_after_the_reply_stays_in_the_socket() -> None:
+    reply = b"HTTP/1.0 200 Connection established\r\nVia: x\r\n\r\n\r\n\r\nSSH-2.0"
+    request, rest = asyncio.run(handshake(reply, PROXY, "a.example", 22))
     assert request == b"CONNECT a.example:22 HTTP/1.1\r\nHost: a.example:22\r\n\r\n"
     assert rest == b"\r\n\r\nSSH-2.0"
 
 
 def test_credentials_and_an_ipv6_address() -> None:
-    answer = b"HTTP/1.1 200 OK\r\n\r\n."
-    request, _ = asyncio.run(ask(answer, read_proxy("http://me:p%C3%A4ss@a"), "2001:db8::1", 443))
+    reply = b"HTTP/1.1 200 OK\r\n\r\n."
+    request, _ = asyncio.run(handshake(reply, parse_proxy_url("http://me:p%C3%A4ss@a"), "2001:db8::1", 443))
     line, host, authorization, *_ = request.split(b"\r\n")
     assert (line, host) == (b"CONNECT [2001:db8::1]:443 HTTP/1.1", b"Host: [2001:db8::1]:443")
     assert authorization == b"Proxy-Authorization: Basic " + base64.b64encode("me:päss".encode())
@@ -43,26 +43,26 @@ def test_credentials_and_an_ipv6_address() -> None:
     [
         (PROXY, 80, "403 Forbidden", " (many proxies allow CONNECT to port 443 only)"),
         (PROXY, 443, "403 Forbidden", ""),
-        (PROXY, 443, "407 Who?", " (--proxy needs a user and a password)"),
-        (read_proxy("http://me@a"), 443, "407 Who?", " (wrong user or password)"),
+        (PROXY, 443, "407 Who?", " (add user:password@ to the --proxy URL)"),
+        (parse_proxy_url("http://me@a"), 443, "407 Who?", " (wrong user name or password)"),
     ],
 )
 def test_refusals(proxy: ProxyAddress, port: int, status: str, advice: str) -> None:
     with pytest.raises(ConnectionError) as caught:
-        asyncio.run(ask(f"HTTP/1.1 {status}\r\n\r\n".encode(), proxy, "a.example", port))
-    assert str(caught.value) == f"refused CONNECT a.example:{port}: {status}{advice}"
+        asyncio.run(handshake(f"HTTP/1.1 {status}\r\n\r\n".encode(), proxy, "a.example", port))
+    assert str(caught.value) == f"the proxy refused CONNECT a.example:{port}: {status}{advice}"
 
 
 @pytest.mark.parametrize(
-    ("answer", "message"),
+    ("reply", "message"),
     [
-        (b"HTTP/1.1 500 \x1b[1m\r\n\r\n", r"refused CONNECT a.example:443: 500 \x1b[1m"),
-        (b"SSH-2.0-OpenSSH\r\n\r\n", "the answer is not HTTP"),
-        (b"HTTP/1.1 200 OK\r\n", "the connection ended without an answer"),
-        (b"HTTP/1.1 200 OK\r\n" + b"a" * LONGEST_HEAD, "the answer has no end"),
+        (b"HTTP/1.1 500 \x1b[1m\r\n\r\n", r"the proxy refused CONNECT a.example:443: 500 \x1b[1m"),
+        (b"SSH-2.0-OpenSSH\r\n\r\n", "the proxy's reply is not HTTP (check the scheme and port in --proxy)"),
+        (b"HTTP/1.1 200 OK\r\n", "connection closed before the end of the HTTP headers"),
+        (b"HTTP/1.1 200 OK\r\n" + b"a" * MAX_HEAD_BYTES, "HTTP headers too large (more than 16384 bytes)"),
     ],
 )
-def test_strange_answers(answer: bytes, message: str) -> None:
+def test_malformed_replies(reply: bytes, message: str) -> None:
     with pytest.raises(ConnectionError) as caught:
-        asyncio.run(ask(answer, PROXY, "a.example", 443))
+        asyncio.run(handshake(reply, PROXY, "a.example", 443))
     assert str(caught.value) == message

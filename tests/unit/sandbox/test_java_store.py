@@ -6,19 +6,19 @@ import ssl
 import subprocess
 from pathlib import Path
 
-from meshnet.sandbox.java_store import java_store
-from meshnet.sandbox.trust import system_bundle
+from meshnet.sandbox.java_store import build_keystore
+from meshnet.sandbox.trust import system_bundle_path
 
 
-def test_java_reads_the_system_s_authorities(tmp_path: Path) -> None:
-    authorities = Path(system_bundle()).read_text()
+def test_keytool_reads_the_keystore(tmp_path: Path) -> None:
+    bundle = Path(system_bundle_path()).read_text()
     store = tmp_path / "cacerts"
-    store.write_bytes(java_store(f"{authorities}\n-----BEGIN CERTIFICATE-----\nx\n-----END CERTIFICATE-----\n"))
-    words = ["keytool", "-list", "-keystore", str(store), "-storepass", "changeit"]
-    ran = subprocess.run(words, capture_output=True, text=True, timeout=60, check=True)
+    store.write_bytes(build_keystore(f"{bundle}\n-----BEGIN CERTIFICATE-----\nx\n-----END CERTIFICATE-----\n"))
+    argv = ["keytool", "-list", "-keystore", str(store), "-storepass", "changeit"]
+    result = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True)
     expected = {
         hashlib.sha256(ssl.PEM_cert_to_DER_cert(text)).hexdigest()
-        for text in re.findall("-----BEGIN.*?-----END CERTIFICATE-----", authorities, re.DOTALL)
+        for text in re.findall("-----BEGIN.*?-----END CERTIFICATE-----", bundle, re.DOTALL)
     }
-    fingerprints = re.findall(r"\(SHA-256\): (\S+)", ran.stdout)
+    fingerprints = re.findall(r"\(SHA-256\): (\S+)", result.stdout)
     assert {text.replace(":", "").lower() for text in fingerprints} == expected

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.value import replace
-from meshnet.sandbox.journal import Journal, size_text
+from meshnet.sandbox.journal import Journal, format_size
 from meshnet.sidecar.record import ConnectionRecord
 
 ALLOWED = ConnectionRecord(
@@ -25,18 +25,20 @@ ALLOWED = ConnectionRecord(
 REFUSED = replace(ALLOWED, host="spy.test", sent=0, received=0, allowed=False, rule="no rule allows it")
 
 
-def test_the_first_refusal_is_told_at_once_and_all_of_them_at_the_end(capsys: pytest.CaptureFixture[str]) -> None:
+def test_first_refusal_is_printed_immediately_and_all_at_exit(capsys: pytest.CaptureFixture[str]) -> None:
     journal = Journal(None, show_summary=False)
     journal.add(ALLOWED)
     assert capsys.readouterr().err == ""
     journal.add(REFUSED)
-    assert capsys.readouterr().err == "meshnet: refused: curl (pid 7) to spy.test:443: no rule allows it\n"
+    assert (
+        capsys.readouterr().err == "meshnet: refused connection from curl (pid 7) to spy.test:443: no rule allows it\n"
+    )
     journal.add(replace(REFUSED, host=None, address="2001:db8::1"))
     journal.finish()
     assert capsys.readouterr().err == "meshnet: refused connections to 2 hosts: spy.test:443, [2001:db8::1]:443\n"
 
 
-def test_the_summary_has_the_most_bytes_first(capsys: pytest.CaptureFixture[str]) -> None:
+def test_summary_is_sorted_by_bytes(capsys: pytest.CaptureFixture[str]) -> None:
     journal = Journal(None, show_summary=True)
     for record in (
         REFUSED,
@@ -55,7 +57,7 @@ def test_the_summary_has_the_most_bytes_first(capsys: pytest.CaptureFixture[str]
     ]
 
 
-def test_names_that_a_program_makes_up_reach_no_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_control_characters_in_host_names_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     journal = Journal(None, show_summary=True)
     journal.add(replace(REFUSED, host="\x1b[2Jx"))
     journal.finish()
@@ -64,4 +66,4 @@ def test_names_that_a_program_makes_up_reach_no_terminal(capsys: pytest.CaptureF
 
 @pytest.mark.parametrize(("size", "text"), [(0, "0 B"), (999, "999 B"), (1000, "1.0 kB"), (25 * 10**14, "2500.0 TB")])
 def test_sizes_have_a_unit(size: int, text: str) -> None:
-    assert size_text(size) == text
+    assert format_size(size) == text

@@ -7,22 +7,24 @@ from typing import Any, NoReturn
 
 import pytest
 
-from meshnet.sandbox.late_refusal import LateRefusal
+from meshnet.sandbox.late_refusal import LateRefusalConnector
 from meshnet.sidecar.connector import NotAllowed
 
 
-class Refusing:
+class RefusingConnector:
     async def connect(self, connection: Any) -> NoReturn:
         raise NotAllowed("--deny shop.test")
 
 
 @pytest.mark.parametrize("ending", ["bytes", "end"])
-def test_a_client_is_refused_after_its_first_bytes_or_its_end(ending: str) -> None:
+def test_refusal_waits_for_data_or_eof(ending: str) -> None:
     async def refuse() -> None:
         client, accepted = socket.socketpair()
         accepted.setblocking(False)
         with client, accepted:
-            connecting = asyncio.create_task(LateRefusal(Refusing()).connect(SimpleNamespace(accepted=accepted)))
+            connecting = asyncio.create_task(
+                LateRefusalConnector(RefusingConnector()).connect(SimpleNamespace(accepted=accepted))
+            )
             for _ in range(100):
                 await asyncio.sleep(0)
             assert not connecting.done()

@@ -8,18 +8,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.sandbox.plain_http import forward_request, rewrite_head
-from meshnet.sandbox.proxy_address import read_proxy
+from meshnet.sandbox.proxy_address import parse_proxy_url
 from tests.unit.sandbox.servers import serving
 
-PROXY = read_proxy("http://127.0.0.1")
+PROXY = parse_proxy_url("http://127.0.0.1")
 
 
-def test_the_proxy_gets_the_whole_url() -> None:
+def test_request_is_rewritten_with_an_absolute_url() -> None:
     head = (
         b"POST /a?b=//c HTTP/1.1\r\nhost: other.example\r\nCookie: a=\xff\r\nConnection: keep-alive, Upgrade\r\n"
         b"Upgrade: h2c\r\nProxy-Authorization: Basic eDp5\r\nContent-Length: 12 \r\n\r\n"
     )
-    assert rewrite_head(head, read_proxy("http://me:secret@a"), "2001:db8::1", 80) == (
+    assert rewrite_head(head, parse_proxy_url("http://me:secret@a"), "2001:db8::1", 80) == (
         b"POST http://[2001:db8::1]/a?b=//c HTTP/1.1\r\nHost: [2001:db8::1]\r\nConnection: close\r\n"
         b"Proxy-Authorization: Basic bWU6c2VjcmV0\r\nCookie: a=\xff\r\nContent-Length: 12 \r\n\r\n",
         12,
@@ -39,13 +39,13 @@ def test_the_proxy_gets_the_whole_url() -> None:
         b"GET / HTTP/1.1\r\na: \0", b"GET / HTTP/1.1\r\na", b"GET / HTTP/1.1\r\nContent-Length: " + b"9" * 19,
     ],
 )  # fmt: skip
-def test_doubtful_requests(head: bytes) -> None:
-    with pytest.raises(ValueError, match=r"request|valid"):
+def test_malformed_or_ambiguous_requests_are_rejected(head: bytes) -> None:
+    with pytest.raises(ValueError, match=r"request|valid|Transfer-Encoding"):
         rewrite_head(head + b"\r\n\r\n", PROXY, "a.example", 80)
 
 
 @given(st.lists(st.sampled_from((b"GET ", b"/", b" HTTP/1.1", b"\r\n", b"\n", b"\r", b"a:", b"\x0b", b" ", b"\t"))))
-def test_a_new_head_has_one_request(parts: list[bytes]) -> None:
+def test_rewritten_head_contains_exactly_one_request(parts: list[bytes]) -> None:
     try:
         head, _ = rewrite_head(b"".join(parts).replace(b"\r\n\r\n", b"") + b"\r\n\r\n", PROXY, "a.example", 80)
     except ValueError:
@@ -73,22 +73,24 @@ async def exchange(request: bytes) -> tuple[bytes, bytes]:
         with forward_request(upstream, PROXY, "a.example", 80) as client:
             loop = asyncio.get_running_loop()
             await loop.sock_sendall(client, request)
-            answer = b""
+            response = b""
             while data := await loop.sock_recv(client, 1000):
-                answer += data
-    return bytes(received), answer
+                response += data
+    return bytes(received), response
 
 
-def test_nothing_follows_the_first_request() -> None:
+def test_only_the_first_request_is_forwarded() -> None:
     second = b"GET http://evil.example/ HTTP/1.1\r\n\r\n"
     request = b"POST / HTTP/1.1\r\nContent-Length: 3\r\n\r\nend" + second * 1000
-    received, answer = asyncio.run(exchange(request))
+    received, response = asyncio.run(exchange(request))
     assert received.endswith(b"Connection: close\r\nContent-Length: 3\r\n\r\nend")
-    assert answer == b"HTTP/1.1 200 OK\r\n\r\nanswer"
+    assert response == b"HTTP/1.1 200 OK\r\n\r\nanswer"
 
 
-def test_a_refusal_says_why() -> None:
-    received, answer = asyncio.run(exchange(b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"))
+def test_rejection_includes_the_reason() -> None:
+    received, response = asyncio.run(exchange(b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"))
     assert received == b""
-    assert answer.startswith(b"HTTP/1.1 400 ")
-    assert answer.endswith(b"\r\n\r\nmeshnet: the proxy needs a request with Content-Length\n")
+    assert response.startswith(b"HTTP/1.1 400 ")
+    assert response.endswith(
+        b"\r\n\r\nmeshnet: Transfer-Encoding is not supported through this proxy: send Content-Length instead\n"
+    )

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from meshnet.model.errors import MeshnetError, UsageError
-from meshnet.sandbox.access import read_rules
-from meshnet.sandbox.policy import MOST_BYTES, PolicyFile, read_policy
+from meshnet.sandbox.access import parse_rules
+from meshnet.sandbox.policy import MAX_FILE_BYTES, PolicyFile, parse_policy
 
 
 def write(path: Path, text: str, *, age: float = 10) -> None:
@@ -25,14 +25,14 @@ def fail(error: MeshnetError) -> None:
     raise AssertionError(error)
 
 
-def test_rules_of_the_file_and_of_the_command_line_count(tmp_path: Path) -> None:
+def test_file_and_command_line_rules_are_combined(tmp_path: Path) -> None:
     path = tmp_path / "policy"
     write(path, "allow a.example b.example\ndeny c.example\n")
     policy = PolicyFile(
-        str(path), fail, read_rules("c.example d.example", "--allow"), read_rules("b.example", "--deny")
+        str(path), fail, parse_rules("c.example d.example", "--allow"), parse_rules("b.example", "--deny")
     )
-    answers = [policy.rules().check_host(f"{letter}.example", 80) for letter in "abcde"]
-    assert [answer.rule for answer in answers] == [
+    decisions = [policy.rules().check_host(f"{letter}.example", 80) for letter in "abcde"]
+    assert [decision.rule for decision in decisions] == [
         "policy line 1: allow a.example", "--deny b.example", "policy line 2: deny c.example",
         "--allow d.example", "no rule allows it",
     ]  # fmt: skip
@@ -45,44 +45,44 @@ def test_a_changed_file_is_read_again(tmp_path: Path) -> None:
     before = policy.rules()
     assert policy.rules() is before
     write(path, "allow b.example", age=9)
-    assert policy.rules().check_host("b.example", 80).answer == "allowed"
+    assert policy.rules().check_host("b.example", 80).verdict == "allowed"
 
 
-def test_a_file_that_is_being_written_has_to_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshnet.sandbox.policy.SETTLED_NS", 3600 * 10**9)
+def test_reload_waits_for_the_file_to_settle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshnet.sandbox.policy.RELOAD_DELAY_NS", 3600 * 10**9)
     path = tmp_path / "policy"
     write(path, "allow a.example")
     policy = PolicyFile(str(path), fail)
     write(path, "", age=60)
-    assert policy.rules().check_host("b.example", 80).answer == "refused"
+    assert policy.rules().check_host("b.example", 80).verdict == "refused"
     write(path, "allow b.example", age=7200)
-    assert policy.rules().check_host("b.example", 80).answer == "allowed"
+    assert policy.rules().check_host("b.example", 80).verdict == "allowed"
 
 
-def test_wrong_text_is_reported_once_and_changes_nothing(tmp_path: Path) -> None:
+def test_invalid_change_is_reported_once_and_ignored(tmp_path: Path) -> None:
     path = tmp_path / "policy"
     write(path, "allow *\ndeny a.example")
     errors: list[MeshnetError] = []
     policy = PolicyFile(str(path), errors.append)
     write(path, "deny b.example\npermit c.example")
     for _ in range(3):
-        assert policy.rules().check_host("a.example", 80).answer == "refused"
-        assert policy.rules().check_host("b.example", 80).answer == "allowed"
+        assert policy.rules().check_host("a.example", 80).verdict == "refused"
+        assert policy.rules().check_host("b.example", 80).verdict == "allowed"
     path.unlink()
-    assert policy.rules().check_host("a.example", 80).answer == "refused"
-    assert policy.rules().check_host("a.example", 80).answer == "refused"
+    assert policy.rules().check_host("a.example", 80).verdict == "refused"
+    assert policy.rules().check_host("a.example", 80).verdict == "refused"
     assert [str(error) for error in errors] == [
-        "policy line 2: unknown word permit: use allow HOST or deny HOST; the previous rules stay in force",
-        f"can't read the policy file {path}: No such file or directory; the previous rules stay in force",
+        "policy line 2: unknown keyword permit: use allow HOST or deny HOST; keeping the previous rules",
+        f"cannot read the policy file {path}: No such file or directory; keeping the previous rules",
     ]
     write(path, "allow *\ndeny c.example")
-    assert policy.rules().check_host("a.example", 80).answer == "allowed"
+    assert policy.rules().check_host("a.example", 80).verdict == "allowed"
     write(path, "# nothing any more")
-    assert policy.rules().check_host("a.example", 80).answer == "refused"
+    assert policy.rules().check_host("a.example", 80).verdict == "refused"
 
 
-def test_a_change_is_not_lost_while_no_file_can_be_opened(tmp_path: Path) -> None:
-    """A command with many connections could have the proxy stay with its old rules."""
+def test_reload_is_retried_after_running_out_of_descriptors(tmp_path: Path) -> None:
+    """Otherwise a command could keep the old rules active by exhausting the proxy's file descriptors."""
     path = tmp_path / "policy"
     write(path, "allow a.example")
     errors: list[MeshnetError] = []
@@ -91,20 +91,20 @@ def test_a_change_is_not_lost_while_no_file_can_be_opened(tmp_path: Path) -> Non
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
-        answers = [policy.rules().check_host("b.example", 80).answer for _ in range(2)]
+        decisions = [policy.rules().check_host("b.example", 80).verdict for _ in range(2)]
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    assert (answers, len(errors)) == (["refused"] * 2, 1)
-    assert policy.rules().check_host("b.example", 80).answer == "allowed"
+    assert (decisions, len(errors)) == (["refused"] * 2, 1)
+    assert policy.rules().check_host("b.example", 80).verdict == "allowed"
 
 
-def test_a_wrong_file_at_the_start_is_an_error(tmp_path: Path) -> None:
+def test_invalid_file_at_startup_is_an_error(tmp_path: Path) -> None:
     path = tmp_path / "policy"
     with pytest.raises(UsageError, match="No such file"):
         PolicyFile(str(path), fail)
     with pytest.raises(UsageError, match="Is a directory"):
         PolicyFile(str(tmp_path), fail)
-    path.write_bytes(b"#" * (MOST_BYTES + 1))
+    path.write_bytes(b"#" * (MAX_FILE_BYTES + 1))
     with pytest.raises(UsageError, match="larger than 4 MiB"):
         PolicyFile(str(path), fail)
 
@@ -116,19 +116,19 @@ def test_a_pipe_is_read_once() -> None:
     try:
         policy = PolicyFile(f"/dev/fd/{read}", fail)
         for _ in range(2):
-            assert policy.rules().check_host("a.example", 80).answer == "allowed"
+            assert policy.rules().check_host("a.example", 80).verdict == "allowed"
     finally:
         os.close(read)
 
 
-def test_a_pipe_in_the_place_of_the_file_is_not_opened(tmp_path: Path) -> None:
-    """It would keep the proxy waiting for whoever writes there."""
+def test_fifo_that_replaces_the_file_is_not_opened(tmp_path: Path) -> None:
+    """Opening it would block the proxy until a writer appears."""
     path = tmp_path / "policy"
     write(path, "allow a.example")
     policy = PolicyFile(str(path), fail)
     path.unlink()
     os.mkfifo(path)
-    assert policy.rules().check_host("b.example", 80).answer == "refused"
+    assert policy.rules().check_host("b.example", 80).verdict == "refused"
 
 
 @pytest.mark.parametrize(
@@ -140,18 +140,18 @@ def test_a_pipe_in_the_place_of_the_file_is_not_opened(tmp_path: Path) -> None:
         b"# Gr\xfc\xdfe\x0ballow x.example\rallow a.example\rdeny b.example , c.example\r",
     ],
 )
-def test_files_of_other_systems(content: bytes) -> None:
-    allow, deny = read_policy(content, "policy")
+def test_encodings_and_line_endings(content: bytes) -> None:
+    allow, deny = parse_policy(content, "policy")
     assert [rule.host for rule in allow] == ["a.example"]
     assert [rule.host for rule in deny] == ["b.example", "c.example"]
 
 
-def test_every_wrong_line_is_named() -> None:
+def test_every_invalid_line_is_reported() -> None:
     with pytest.raises(UsageError) as caught:
-        read_policy(b"allow\nAllow a\ndeny b\xfcc.example\nallow http://a", "policy")
+        parse_policy(b"allow\nAllow a\ndeny b\xfcc.example\nallow http://a", "policy")
     assert [problem.partition(",")[0] for problem in caught.value.problems] == [
-        "policy line 1: allow: no host; name at least one",
-        "policy line 2: unknown word Allow: use allow HOST or deny HOST",
-        "policy line 3: deny b\ufffdc.example: not a host name: letters",
-        "policy line 4: allow http://a: a URL: only the host and a port",
+        "policy line 1: allow: expected at least one host",
+        "policy line 2: unknown keyword Allow: use allow HOST or deny HOST",
+        "policy line 3: deny b\ufffdc.example: invalid host name: use a name",
+        "policy line 4: allow http://a: expected a host",
     ]

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.model.errors import InvalidValue
-from meshnet.sandbox.proxy_address import ProxyAddress, read_proxy
+from meshnet.sandbox.proxy_address import ProxyAddress, parse_proxy_url
 
 
 @pytest.mark.parametrize(
@@ -23,44 +23,44 @@ from meshnet.sandbox.proxy_address import ProxyAddress, read_proxy
         ("http://me:p/a@ss@a:80", ("http", "a", 80, "me", "p/a@ss")),
     ],
 )
-def test_addresses_of_proxies(text: str, proxy: tuple[object, ...]) -> None:
-    assert read_proxy(text) == ProxyAddress(*proxy)  # type: ignore[arg-type]
+def test_valid_urls(text: str, proxy: tuple[object, ...]) -> None:
+    assert parse_proxy_url(text) == ProxyAddress(*proxy)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
     ("text", "part"),
     [
-        ("", "no valid host"),
-        ("http://", "no valid host"),
-        ("http://:80", "no valid host"),
-        ("http://::1", "no valid host"),
-        ("http://[::1", "no valid host"),
-        ("http://[::1]80", "no valid host"),
-        ("http://[a]:80", "no valid host"),
-        ("http://a b", "no valid host"),
+        ("", "invalid host"),
+        ("http://", "invalid host"),
+        ("http://:80", "invalid host"),
+        ("http://::1", "invalid host"),
+        ("http://[::1", "invalid host"),
+        ("http://[::1]80", "invalid host"),
+        ("http://[a]:80", "invalid host"),
+        ("http://a b", "invalid host"),
         ("http://a:", None),
-        ("http://a:0", "no valid port"),
-        ("http://a:http", "no valid port"),
-        ("http://a:99999", "no valid port"),
-        ("socks4://a", "unknown kind of proxy: use http, https or socks5"),
+        ("http://a:0", "invalid port"),
+        ("http://a:http", "invalid port"),
+        ("http://a:99999", "invalid port"),
+        ("socks4://a", "unsupported scheme in the --proxy URL: use http, https or socks5"),
         (f"http://{'a' * 256}@a", "too long"),
         (f"http://a:{'%C3%A4' * 128}@a", "too long"),
     ],
 )
-def test_wrong_addresses(text: str, part: str | None) -> None:
+def test_invalid_urls(text: str, part: str | None) -> None:
     if part is None:
-        assert read_proxy(text).port == 1080
+        assert parse_proxy_url(text).port == 1080
         return
     with pytest.raises(InvalidValue) as caught:
-        read_proxy(text)
+        parse_proxy_url(text)
     assert part in str(caught.value)
 
 
 @given(st.text(max_size=20), st.text("a1:/@%[]?#", max_size=12), st.text("a1:/@%[]?#", max_size=12))
-def test_no_message_has_the_password(secret: str, before: str, after: str) -> None:
+def test_password_never_appears_in_messages(secret: str, before: str, after: str) -> None:
     secret = f"SECRET{secret}"
     try:
-        proxy = read_proxy(f"http://me:{before}{secret}{after}@proxy.example:80")
+        proxy = parse_proxy_url(f"http://me:{before}{secret}{after}@proxy.example:80")
     except InvalidValue as error:
         assert "SECRET" not in str(error)
     else:

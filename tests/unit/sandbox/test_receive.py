@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from meshnet.sandbox.receive import readable, receive_exactly
+from meshnet.sandbox.receive import receive_exactly, wait_readable
 
 
 @pytest.fixture
@@ -17,7 +17,7 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield near, far
 
 
-def test_no_byte_more_is_taken(pair: tuple[socket.socket, socket.socket]) -> None:
+def test_receive_exactly_leaves_later_data(pair: tuple[socket.socket, socket.socket]) -> None:
     near, far = pair
 
     async def run() -> None:
@@ -29,25 +29,25 @@ def test_no_byte_more_is_taken(pair: tuple[socket.socket, socket.socket]) -> Non
         assert near.recv(9) == b"f"
         far.send(b"g")
         far.close()
-        with pytest.raises(EOFError, match="after 1 of 2 bytes"):
+        with pytest.raises(EOFError, match="after 1 of 2 expected bytes"):
             await receive_exactly(near, 2)
 
     asyncio.run(run())
 
 
-def test_waiting_reads_nothing(pair: tuple[socket.socket, socket.socket]) -> None:
+def test_wait_readable_consumes_nothing(pair: tuple[socket.socket, socket.socket]) -> None:
     near, far = pair
 
     async def run() -> None:
         other, silent = socket.socketpair()
         with other, silent:
-            waiting = asyncio.create_task(readable(other, near))
+            waiting = asyncio.create_task(wait_readable(other, near))
             await asyncio.sleep(0.01)
             assert not waiting.done()
             far.send(b"a")
             assert await asyncio.wait_for(waiting, 5) is near
             assert near.recv(9) == b"a"
             far.close()
-            await asyncio.wait_for(readable(near), 5)
+            await asyncio.wait_for(wait_readable(near), 5)
 
     asyncio.run(run())

@@ -10,8 +10,8 @@ from meshnet.sandbox.run import RunOptions
 
 
 @pytest.fixture
-def started(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
-    """What would be started, as (sandbox, command, variables)."""
+def run_calls(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
+    """Record the (sandbox, command, environment) of each run instead of starting it."""
     calls: list[tuple[Any, ...]] = []
 
     def run_command(*arguments: Any) -> int:
@@ -22,20 +22,20 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
     return calls
 
 
-def test_variables_that_name_another_proxy_are_hidden(started: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxy_variables_are_removed(run_calls: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HTTPS_PROXY", "http://proxy.test:3128")
     monkeypatch.setenv("no_proxy", "*")
     monkeypatch.setenv("KEPT", "yes")
     assert running.run(("true",), RunOptions()) == 5
-    ((_, command, variables),) = started
-    assert (command, variables["KEPT"]) == (("true",), "yes")
-    assert not {"HTTPS_PROXY", "no_proxy"} & set(variables)
+    ((_, command, environment),) = run_calls
+    assert (command, environment["KEPT"]) == (("true",), "yes")
+    assert not {"HTTPS_PROXY", "no_proxy"} & set(environment)
 
 
-def test_root_can_run_a_command_as_another_user(started: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_root_can_run_a_command_as_another_user(run_calls: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(running, "can_map_all_ids", lambda: True)
     running.run(("true",), RunOptions(user="nobody"))
-    sandbox = started[0][0]
+    sandbox = run_calls[0][0]
     assert (sandbox.uid, sandbox.gid, sandbox.groups) == (65534, 65534, (65534,))
 
 
@@ -44,25 +44,25 @@ def test_root_can_run_a_command_as_another_user(started: list[Any], monkeypatch:
     [
         (RunOptions(allow=("a..b",)), "--allow a..b"),
         (RunOptions(policy="/no/such/file"), "/no/such/file"),
-        (RunOptions(user="no-such-user"), "there is no user no-such-user"),
-        (RunOptions(transparent_proxy="mitmdump '"), "no closing quotation"),
+        (RunOptions(user="no-such-user"), "unknown user no-such-user"),
+        (RunOptions(transparent_proxy="mitmdump -H '"), "mitmdump -H ': no closing quotation"),
         (RunOptions(log="/no/such/folder/log"), "No such file"),
-        (RunOptions(proxy="ftp://proxy.test"), "unknown kind of proxy"),
+        (RunOptions(proxy="ftp://proxy.test"), "unsupported scheme"),
         (RunOptions(proxy="socks5://proxy.test", udp=True), "--udp"),
     ],
 )
-def test_wrong_options_are_refused_before_anything_starts(
-    started: list[Any], monkeypatch: pytest.MonkeyPatch, options: RunOptions, message: str
+def test_invalid_options_fail_before_anything_starts(
+    run_calls: list[Any], monkeypatch: pytest.MonkeyPatch, options: RunOptions, message: str
 ) -> None:
     monkeypatch.setattr(running, "can_map_all_ids", lambda: True)
     with pytest.raises(UsageError) as caught:
         running.run(("true",), options)
     assert message in " ".join(caught.value.lines())
-    assert started == []
+    assert run_calls == []
 
 
-def test_user_is_for_root(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_option_requires_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(running, "can_map_all_ids", lambda: False)
     with pytest.raises(UsageError) as caught:
         running.run(("true",), RunOptions(user="nobody"))
-    assert caught.value.hint == "sudo meshnet run --user nobody -- COMMAND"
+    assert caught.value.hint == "run: sudo meshnet run --user nobody -- COMMAND"

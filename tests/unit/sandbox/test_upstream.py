@@ -1,4 +1,4 @@
-"""Over the loopback address: direct connections, and those through tinyproxy and microsocks."""
+"""Upstream connections over loopback: direct, and through tinyproxy and microsocks."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from pathlib import Path
 import pytest
 
 from meshnet.sandbox import upstream
-from meshnet.sandbox.proxy_address import read_proxy
+from meshnet.sandbox.proxy_address import parse_proxy_url
 from meshnet.sandbox.upstream import _alternate_families, connect
-from tests.unit.sandbox.servers import ECHOED, answering, ask, echo, free_port, program, serving
+from tests.unit.sandbox.servers import ECHOED, echo, echo_request, free_port, reply_with, running_server, serving
 
 
-async def reach(proxy: str, host: str, *addresses: str, server: str = "127.0.0.1") -> bytes:
-    """Connect to an echo server, and return what it answers."""
+async def echo_via(proxy: str, host: str, *addresses: str, server: str = "127.0.0.1") -> bytes:
+    """Connect to an echo server and return its reply."""
     async with serving(echo, server) as port:
-        connected = await connect(read_proxy(proxy) if proxy else None, host, port, addresses, 20)
+        connected = await connect(parse_proxy_url(proxy) if proxy else None, host, port, addresses, 20)
         assert not connected.getblocking()
-        return await ask(connected)
+        return await echo_request(connected)
 
 
 @pytest.fixture(scope="module")
@@ -28,45 +28,45 @@ def tinyproxy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     port = free_port()
     settings = tmp_path_factory.mktemp("tinyproxy") / "settings"
     settings.write_text(f"Port {port}\nListen 127.0.0.1\nTimeout 60\nBasicAuth me secret\n")
-    with program(port, "tinyproxy", "-d", "-c", str(settings)):
+    with running_server(port, "tinyproxy", "-d", "-c", str(settings)):
         yield f"127.0.0.1:{port}"
 
 
 @pytest.fixture(scope="module")
 def microsocks() -> Iterator[str]:
     port = free_port()
-    with program(port, "microsocks", "-i", "127.0.0.1", "-p", str(port), "-u", "me", "-P", "secret"):
+    with running_server(port, "microsocks", "-i", "127.0.0.1", "-p", str(port), "-u", "me", "-P", "secret"):
         yield f"127.0.0.1:{port}"
 
 
 @pytest.mark.parametrize(("host", "server"), [("localhost", "127.0.0.1"), ("127.0.0.1", "127.0.0.1"), ("::1", "::1")])
 def test_through_real_proxies(tinyproxy: str, microsocks: str, host: str, server: str) -> None:
     for proxy in (f"http://me:secret@{tinyproxy}", f"socks5://me:secret@{microsocks}"):
-        assert asyncio.run(reach(proxy, host, server=server)) == ECHOED
+        assert asyncio.run(echo_via(proxy, host, server=server)) == ECHOED
 
 
 def test_refusals_of_real_proxies(tinyproxy: str, microsocks: str) -> None:
     for proxy, message in (
-        (f"http://me:wrong@{tinyproxy}", f"http://{tinyproxy}: refused CONNECT localhost:"),
-        (f"http://{tinyproxy}", "Proxy Authentication Required (--proxy needs a user and a password)"),
-        (f"socks5://me:wrong@{microsocks}", f"socks5://{microsocks}: wrong user or password"),
-        (f"socks5://{microsocks}", f"socks5://{microsocks}: needs a user and a password in --proxy"),
+        (f"http://me:wrong@{tinyproxy}", f"http://{tinyproxy}: the proxy refused CONNECT localhost:"),
+        (f"http://{tinyproxy}", "Proxy Authentication Required (add user:password@ to the --proxy URL)"),
+        (f"socks5://me:wrong@{microsocks}", f"socks5://{microsocks}: proxy authentication failed: wrong user name"),
+        (f"socks5://{microsocks}", f"socks5://{microsocks}: the proxy requires authentication: add user:password@"),
     ):
         with pytest.raises(ConnectionError) as caught:
-            asyncio.run(reach(proxy, "localhost"))
+            asyncio.run(echo_via(proxy, "localhost"))
         assert message in str(caught.value)
         assert "wrong@" not in str(caught.value)
 
 
-def test_plain_http_needs_no_tunnel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    listening = free_port()
+def test_falls_back_to_plain_http(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    proxy_port = free_port()
     settings = tmp_path / "settings"
-    settings.write_text(f"Port {listening}\nListen 127.0.0.1\nConnectPort 443\n")
-    proxy = read_proxy(f"http://127.0.0.1:{listening}")
+    settings.write_text(f"Port {proxy_port}\nListen 127.0.0.1\nConnectPort 443\n")
+    proxy = parse_proxy_url(f"http://127.0.0.1:{proxy_port}")
     requests: list[bytes] = []
 
     async def run() -> None:
-        async with serving(answering(b"HTTP/1.1 200 OK\r\n\r\nanswer", received=requests)) as port:
+        async with serving(reply_with(b"HTTP/1.1 200 OK\r\n\r\nanswer", received=requests)) as port:
             with pytest.raises(ConnectionError, match=r"403 Access violation \(many proxies allow"):
                 await connect(proxy, "localhost", port, (), 20)
             monkeypatch.setattr(upstream, "HTTP_PORT", port)
@@ -75,20 +75,20 @@ def test_plain_http_needs_no_tunnel(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             assert (await reader.read()).endswith(b"\r\n\r\nanswer")
             writer.close()
 
-    with program(listening, "tinyproxy", "-d", "-c", str(settings)):
+    with running_server(proxy_port, "tinyproxy", "-d", "-c", str(settings)):
         asyncio.run(run())
     assert [request.split(b"\r\n")[0].split()[:2] for request in requests] == [[b"GET", b"/path"]]
 
 
 def test_an_https_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With plain bytes in place of TLS, which has its own tests."""
+    """TLS is stubbed out, because it is tested separately."""
     encrypted = []
 
     async def encrypt(raw: socket.socket, host: str) -> socket.socket:
         encrypted.append(host)
         return raw
 
-    monkeypatch.setattr(upstream, "encrypt", encrypt)
+    monkeypatch.setattr(upstream, "open_tls_tunnel", encrypt)
 
     async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
@@ -97,19 +97,19 @@ def test_an_https_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def run() -> None:
         async with serving(proxy) as port:
-            connected = await connect(read_proxy(f"https://127.0.0.1:{port}"), "a.example", 443, (), 20)
-            assert await ask(connected) == ECHOED
+            connected = await connect(parse_proxy_url(f"https://127.0.0.1:{port}"), "a.example", 443, (), 20)
+            assert await echo_request(connected) == ECHOED
 
     asyncio.run(run())
     assert encrypted == ["127.0.0.1"]
 
 
 @pytest.mark.parametrize("addresses", [("127.0.0.1",), ("::1", "127.0.0.1"), ("127.0.0.2", "::1", "127.0.0.1")])
-def test_direct_connections_use_the_address_that_answers(addresses: tuple[str, ...]) -> None:
-    assert asyncio.run(reach("", "a.example", *addresses)) == ECHOED
+def test_direct_connection_uses_the_first_working_address(addresses: tuple[str, ...]) -> None:
+    assert asyncio.run(echo_via("", "a.example", *addresses)) == ECHOED
 
 
-def test_an_address_without_an_answer_costs_a_head_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_address_is_overtaken_and_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
     real = upstream._connect_to
     cancelled = []
 
@@ -123,29 +123,29 @@ def test_an_address_without_an_answer_costs_a_head_start(monkeypatch: pytest.Mon
         return await real(address, port)
 
     monkeypatch.setattr(upstream, "_connect_to", connect_to)
-    monkeypatch.setattr(upstream, "HEAD_START_SECONDS", 0.01)
-    assert asyncio.run(reach("", "a.example", "192.0.2.1", "127.0.0.1")) == ECHOED
+    monkeypatch.setattr(upstream, "ATTEMPT_DELAY_SECONDS", 0.01)
+    assert asyncio.run(echo_via("", "a.example", "192.0.2.1", "127.0.0.1")) == ECHOED
     assert cancelled == ["192.0.2.1"]
 
 
-def test_errors_say_why() -> None:
+def test_errors_include_the_reason() -> None:
     port = free_port()
 
     async def silent(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
         await reader.read()
 
-    async def wait_for_nothing() -> None:
+    async def connect_to_silent_proxy() -> None:
         async with serving(silent) as port:
-            await connect(read_proxy(f"socks5://127.0.0.1:{port}"), "a.example", 80, (), 0.05)
+            await connect(parse_proxy_url(f"socks5://127.0.0.1:{port}"), "a.example", 80, (), 0.05)
 
     with pytest.raises(ConnectionError, match=r"^connection refused$"):
         asyncio.run(connect(None, "a.example", port, ("127.0.0.1", "::1"), 20))
-    with pytest.raises(ConnectionError, match=r"^no address$"):
+    with pytest.raises(ConnectionError, match=r"^the host has no IP address$"):
         asyncio.run(connect(None, "a.example", port, (), 20))
     with pytest.raises(ConnectionError, match=rf"^http://\[::1\]:{port}: connection refused$"):
-        asyncio.run(connect(read_proxy(f"http://[::1]:{port}"), "a.example", 80, (), 20))
-    with pytest.raises(TimeoutError, match=r"^socks5://127.0.0.1:\d+: no answer within 0.05 s$"):
-        asyncio.run(wait_for_nothing())
+        asyncio.run(connect(parse_proxy_url(f"http://[::1]:{port}"), "a.example", 80, (), 20))
+    with pytest.raises(TimeoutError, match=r"^socks5://127.0.0.1:\d+: connection timed out after 0.05 s$"):
+        asyncio.run(connect_to_silent_proxy())
 
 
 def test_a_cancelled_attempt_leaves_no_connection() -> None:
@@ -164,7 +164,7 @@ def test_a_cancelled_attempt_leaves_no_connection() -> None:
     asyncio.run(run())
 
 
-def test_families_take_turns() -> None:
+def test_families_are_interleaved() -> None:
     assert _alternate_families(("::1", "::2", "::3", "10.0.0.1", "10.0.0.2")) == [
         "::1", "10.0.0.1", "::2", "10.0.0.2", "::3",
     ]  # fmt: skip

@@ -7,8 +7,8 @@ import pytest
 
 import meshnet
 from meshnet.model.errors import UnsupportedError
-from meshnet.sandbox import call
-from meshnet.sandbox.error_text import error_as_json
+from meshnet.sandbox import python_api
+from meshnet.sandbox.error_json import error_to_json
 from tests.unit.sandbox.test_journal import ALLOWED, REFUSED
 
 PROGRAM = """
@@ -22,18 +22,18 @@ sys.exit(7)
 
 
 @pytest.fixture
-def instead(monkeypatch: pytest.MonkeyPatch):
-    """Run a program that writes these records or this error in the place of a sandbox."""
+def stub_sandbox(monkeypatch: pytest.MonkeyPatch):
+    """Return a function that replaces the sandbox process with a stub that writes fixed records or an error."""
 
-    def replace_by(records: str = "", error: bytes = b"") -> None:
+    def install(records: str = "", error: bytes = b"") -> None:
         program = PROGRAM.replace("RECORDS", repr(records.encode())).replace("ERROR", repr(error))
-        monkeypatch.setattr(call, "module_command", lambda _, *words: [sys.executable, "-c", program, *words])
+        monkeypatch.setattr(python_api, "module_command", lambda _, *args: [sys.executable, "-c", program, *args])
 
-    return replace_by
+    return install
 
 
-def test_options_go_in_and_connections_come_out(instead) -> None:
-    instead(records=f"{ALLOWED.to_json()}\n{REFUSED.to_json()}\n")
+def test_passes_options_and_returns_connections(stub_sandbox) -> None:
+    stub_sandbox(records=f"{ALLOWED.to_json()}\n{REFUSED.to_json()}\n")
     result = meshnet.run(["a", "--b"], allow="x.test", deny=["y.test"], host_ports=range(80, 82), capture_output=True)
     assert json.loads(result.stdout) == [
         {"allow": ["x.test"], "deny": ["y.test"], "host_ports": [80, 81], "udp": False},
@@ -42,8 +42,8 @@ def test_options_go_in_and_connections_come_out(instead) -> None:
     assert (result.exit_code, result.connections, result.refused) == (7, (ALLOWED, REFUSED), (REFUSED,))
 
 
-def test_an_error_is_raised_here(instead) -> None:
-    instead(error=error_as_json(UnsupportedError(["no namespaces", "no rules"], hint="run it as root")))
+def test_subprocess_error_is_raised_in_the_caller(stub_sandbox) -> None:
+    stub_sandbox(error=error_to_json(UnsupportedError(["no namespaces", "no rules"], hint="run it as root")))
     with pytest.raises(UnsupportedError) as caught:
         meshnet.run(["true"])
     assert caught.value.lines() == ["no namespaces", "no rules", "  next: run it as root"]

@@ -1,0 +1,109 @@
+"""``meshnet.run``: the Python API for the ``meshnet run`` command."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+
+from meshnet.model.errors import UsageError
+from meshnet.model.value import value
+from meshnet.sandbox.error_json import error_from_json
+from meshnet.sidecar.process import module_command, module_environment
+from meshnet.sidecar.record import ConnectionRecord
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+
+@value
+class RunResult:
+    """A command's exit code and connections. ``stdout`` and ``stderr`` are empty unless they were captured."""
+
+    exit_code: int
+    connections: tuple[ConnectionRecord, ...]
+    stdout: str = ""
+    stderr: str = ""
+
+    @property
+    def refused(self) -> tuple[ConnectionRecord, ...]:
+        """The connections that were refused."""
+        return tuple(connection for connection in self.connections if not connection.allowed)
+
+
+def run(
+    command: Sequence[str],
+    *,
+    allow: str | Iterable[str] | None = None,
+    deny: str | Iterable[str] = (),
+    policy: str | os.PathLike[str] | None = None,
+    proxy: str | None = None,
+    transparent_proxy: str | None = None,
+    ca: str | os.PathLike[str] | None = None,
+    udp: bool = False,
+    host_ports: Iterable[int] = (),
+    user: str | None = None,
+    cwd: str | os.PathLike[str] | None = None,
+    capture_output: bool = False,
+    timeout: float | None = None,
+) -> RunResult:
+    """Run a command with all of its network traffic going through a proxy, and return its exit code and connections.
+
+    ``allow`` and ``deny`` take hosts such as ``example.org``, ``*.example.org:443`` or ``10.0.0.0/8``. By default all
+    hosts are allowed, and ``allow=[]`` allows none. ``cwd``, ``capture_output`` and ``timeout`` work as in
+    ``subprocess.run``. The other arguments match the options of ``meshnet run``.
+
+    Raises MeshnetError if an option is invalid or the sandbox cannot be created, and subprocess.TimeoutExpired after
+    ``timeout`` seconds.
+
+    Example:
+
+        result = meshnet.run(["./installer.sh"], allow=["registry.example.com", "*.example.org:443"])
+        print([record.host for record in result.refused])
+    """
+    if isinstance(command, str):
+        raise UsageError("the command must be a list of arguments, not a string", hint=f"pass {command.split()}")
+    text_options = {
+        "policy": policy,
+        "proxy": proxy,
+        "transparent_proxy": transparent_proxy,
+        "ca_file": ca,
+        "user": user,
+    }
+    log_fd, error_fd = os.memfd_create("connections"), os.memfd_create("failure")
+    options = {
+        "allow": [allow] if isinstance(allow, str) else None if allow is None else list(allow),
+        "deny": [deny] if isinstance(deny, str) else list(deny),
+        "udp": udp,
+        "host_ports": list(host_ports),
+        **{name: os.fspath(text) for name, text in text_options.items() if text is not None},
+    }
+    try:
+        # Use a new interpreter: the sandbox forks without exec, which is unsafe if the caller has threads.
+        process = subprocess.run(
+            module_command("meshnet.sandbox", str(log_fd), str(error_fd), json.dumps(options), *command),
+            env=module_environment(),
+            cwd=cwd,
+            pass_fds=[log_fd, error_fd],
+            capture_output=capture_output,
+            text=True,
+            timeout=timeout,
+            check=False,
+        )
+        if error := _read_from_start(error_fd):
+            raise error_from_json(error.encode())
+        records = tuple(map(ConnectionRecord.from_json, _read_from_start(log_fd).splitlines()))
+    except subprocess.TimeoutExpired as error:
+        error.cmd = list(command)
+        raise
+    finally:
+        os.close(log_fd)
+        os.close(error_fd)
+    return RunResult(process.returncode, records, process.stdout or "", process.stderr or "")
+
+
+def _read_from_start(fd: int) -> str:
+    with open(fd, encoding="utf-8", closefd=False) as file:
+        file.seek(0)
+        return file.read()
