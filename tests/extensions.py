@@ -53,7 +53,7 @@ MATCHES = [
     (INITIAL_SYN, "-m tcp --tcp-flags FIN,SYN,RST,ACK SYN", "tcp flags & (fin | syn | rst | ack) == syn"),
     (NOT_INITIAL_SYN, "-m tcp ! --tcp-flags FIN,SYN,RST,ACK SYN", "tcp flags & (fin | syn | rst | ack) != syn"),
     (
-        HashLimit("calls", 5, "sec", sides=("srcip", "dstport")),
+        HashLimit("calls", 5, "sec", modes=("srcip", "dstport")),
         "-m hashlimit --hashlimit-upto 5/sec --hashlimit-burst 5 --hashlimit-mode srcip,dstport --hashlimit-name calls",
         "",
     ),

@@ -1,1 +1,1 @@
-"""Program to the text of one backend. A renderer knows no feature."""
+"""Render a Program in the syntax of a backend. Renderers handle only rules and routes, never spec features."""

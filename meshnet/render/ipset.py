@@ -1,7 +1,7 @@
-"""Long lists for iptables: one set in the kernel in place of a rule for each entry.
+"""Render long address and port lists as ipsets, so that iptables needs one rule instead of one per entry.
 
-A set's name tells what is in it. So another list is another set, and the rules move from one to the other in the
-transaction that they are written in; a set's own content is exchanged only when somebody has changed it.
+A set's name is a hash of its members. Changing a list therefore creates a new set, and the rules switch to it
+atomically. An existing set is modified only to undo changes made by another program.
 """
 
 from __future__ import annotations
@@ -22,79 +22,92 @@ if TYPE_CHECKING:
     from meshnet.model.ranges import Ranges
 
 MIN_HASH_SIZE = 1024
-"""Buckets of a hash at least; more members get more, so that the kernel need not make the table anew while it fills."""
+"""The minimum number of hash buckets. Larger sets get more, so that the kernel need not rehash while filling them."""
+
+DEFAULT_MAX_ELEMENTS = 65536
 
 
 class SetRegistry:
-    """The sets that rules look into, in the order in which they first do; each list is one set."""
+    """The ipsets that a program's rules use, in order of first use. Equal lists share one set."""
 
     def __init__(self) -> None:
-        self._names: dict[tuple[int, Family], tuple[Ranges, str]] = {}
-        self._made: dict[str, SetText] = {}
+        self._name_cache: dict[tuple[int, Family], tuple[Ranges, str]] = {}
+        self._sets: dict[str, SetText] = {}
 
     def all(self) -> tuple[SetText, ...]:
-        return tuple(self._made.values())
+        return tuple(self._sets.values())
 
-    def name_of(self, kind: str, family: Family, spans: Ranges) -> str:
-        """The name of the set of these blocks or ports. Empty if there are few once neighbours are merged, or if they
-        are all addresses, which no set of blocks can hold."""
+    def set_name(self, set_type: str, family: Family, spans: Ranges) -> str:
+        """Return the name of the ipset for these address or port ranges, registering it on first use.
+
+        Returns "" if the addresses merge into only a few CIDRs, or into a /0, which hash:net cannot hold.
+        """
         key = (id(spans), family)
-        if key not in self._names:
-            self._names[key] = (spans, self._name(kind, family, spans))  # with the list, so that its id stays its own
-        return self._names[key][1]
+        if key not in self._name_cache:
+            # Keep a reference to spans, so that its id() cannot be reused.
+            self._name_cache[key] = (spans, self._register(set_type, family, spans))
+        _, name = self._name_cache[key]
+        return name
 
-    def _name(self, kind: str, family: Family, spans: Ranges) -> str:
-        if kind == "bitmap:port":
-            members, family_or_none = merge_ranges(spans), 0
+    def _register(self, set_type: str, family: Family, spans: Ranges) -> str:
+        """Register an ipset and return its name, or return "" if the addresses should not be a set."""
+        if set_type == "bitmap:port":
+            members, set_family = merge_ranges(spans), 0  # port sets have no family and use "P" in their name
         else:
-            members, family_or_none = tuple(_blocks(merge_ranges(spans), ADDRESS_BITS[family])), family
-            if len(members) < MIN_SET_ENTRIES or members[0][1] == 0:
+            members, set_family = tuple(_ranges_to_cidrs(merge_ranges(spans), ADDRESS_BITS[family])), family
+            if len(members) < MIN_SET_ENTRIES or members[0][1] == 0:  # hash:net cannot hold a /0
                 return ""
-        name = f"{CHAIN_PREFIX}{family_or_none or 'P'}_{crc32(repr(members).encode()):08x}"
-        self._made.setdefault(name, SetText(name, kind, family_or_none, members))
+        name = f"{CHAIN_PREFIX}{set_family or 'P'}_{crc32(repr(members).encode()):08x}"
+        self._sets.setdefault(name, SetText(name, set_type, set_family, members))
         return name
 
 
-def _blocks(ranges: Ranges, bits: int) -> Iterator[tuple[int, int]]:
-    """The fewest blocks, as (network, prefix), that hold the same addresses."""
+def _ranges_to_cidrs(ranges: Ranges, address_bits: int) -> Iterator[tuple[int, int]]:
+    """Yield the fewest CIDRs that cover the address ranges exactly, as ``(network, prefix length)``."""
     for first, last in ranges:
         while first <= last:
-            size = first & -first or 1 << bits
+            size = first & -first or 1 << address_bits  # the largest CIDR that can start at this address
             while first + size - 1 > last:
                 size >>= 1
-            yield first, bits - size.bit_length() + 1
+            yield first, address_bits - size.bit_length() + 1
             first += size
 
 
-def render_create(item: SetText) -> str:
-    """Return lines for ``ipset restore`` that fill a new set, or one that a killed apply has left half full."""
-    size = MIN_HASH_SIZE
-    while size < len(item.members):
-        size *= 2
-    most = max(65536, len(item.members))
-    kind = f"hash:net family {'inet6' if item.family == 6 else 'inet'} hashsize {size} maxelem {most}"
-    if item.type == "bitmap:port":
-        kind = "bitmap:port range 0-65535"
-    lines = [f"create -exist {item.name} {kind}", f"flush {item.name}"]
-    return "\n".join([*lines, *(f"add {item.name} {_text(item, member)}" for member in item.members), ""])
+def render_create(ipset: SetText) -> str:
+    """Return ``ipset restore`` input that creates and fills a set.
+
+    The set is flushed first, in case an interrupted apply left it half filled.
+    """
+    hash_size = MIN_HASH_SIZE
+    while hash_size < len(ipset.members):
+        hash_size *= 2
+    max_elements = max(DEFAULT_MAX_ELEMENTS, len(ipset.members))
+    definition = (
+        f"hash:net family {'inet6' if ipset.family == 6 else 'inet'} hashsize {hash_size} maxelem {max_elements}"
+    )
+    if ipset.type == "bitmap:port":
+        definition = "bitmap:port range 0-65535"
+    lines = [f"create -exist {ipset.name} {definition}", f"flush {ipset.name}"]
+    return "\n".join([*lines, *(f"add {ipset.name} {_format_member(ipset, member)}" for member in ipset.members), ""])
 
 
 def render_repair(old: SetText, new: SetText) -> str:
-    """Return lines that change the members of a set one by one, since rules are looking into it."""
-    extra, missing = _each(old) - _each(new), _each(new) - _each(old)
+    """Return ``ipset restore`` input that turns ``old`` into ``new`` without flushing it, as it is in use."""
+    extra, missing = _expand_members(old) - _expand_members(new), _expand_members(new) - _expand_members(old)
     changes = [("del", member) for member in sorted(extra)] + [("add", member) for member in sorted(missing)]
-    return "".join(f"{verb} {new.name} {_text(new, member)}\n" for verb, member in changes)
+    return "".join(f"{verb} {new.name} {_format_member(new, member)}\n" for verb, member in changes)
 
 
-def _each(item: SetText) -> set[tuple[int, int]]:
-    """The members of a set, each port on its own."""
-    if item.type != "bitmap:port":
-        return set(item.members)
-    return {(port, port) for first, last in item.members for port in range(first, last + 1)}
+def _expand_members(ipset: SetText) -> set[tuple[int, int]]:
+    """Return a set's members, with port ranges expanded to single ports."""
+    if ipset.type != "bitmap:port":
+        return set(ipset.members)
+    return {(port, port) for first, last in ipset.members for port in range(first, last + 1)}
 
 
-def _text(item: SetText, member: tuple[int, int]) -> str:
+def _format_member(ipset: SetText, member: tuple[int, int]) -> str:
+    """Format a member, which is ``(first port, last port)`` or ``(network, prefix length)``."""
     first, second = member
-    if item.type == "bitmap:port":
+    if ipset.type == "bitmap:port":
         return f"{first}-{second}" if first != second else str(first)
-    return f"{format_address(6 if item.family == 6 else 4, first)}/{second}"
+    return f"{format_address(6 if ipset.family == 6 else 4, first)}/{second}"

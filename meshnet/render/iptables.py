@@ -1,7 +1,7 @@
-"""Program to the rules of iptables, in the words and the order in which iptables-save prints them.
+"""Render a Program as iptables rules, exactly as iptables-save would print them.
 
-A match with several values becomes one rule for each value, or one rule that looks into a set. A negated match with
-several values becomes several matches of one rule.
+A match with several values becomes one rule per value, or a single rule that uses an ipset. If it is negated, it
+becomes several matches in one rule.
 """
 
 from __future__ import annotations
@@ -25,37 +25,39 @@ if TYPE_CHECKING:
     from meshnet.rules.program import Program, SpecRule
 
 MIN_SET_ENTRIES = 100
-"""Entries from which a list is a set. Below, a rule for each costs a packet less than it can notice, and needs no
-further tool."""
+"""Lists of this length or more become ipsets. For shorter ones, a rule per entry is as fast and needs no ipset tool."""
 
 
 LOG_GROUP, LOG_SIZE, MAX_LOG_PREFIX_LENGTH = 1337, 20, 63
-"""Of the rules that log, as istio-iptables has them (iptables-trace-logging), so that what reads there reads here. A
-prefix of xt_NFLOG has 64 bytes with its end."""
+"""The NFLOG settings of istio-iptables' --iptables-trace-logging, so that the same log readers work.
+
+xt_NFLOG limits the prefix to 64 bytes, including the terminating NUL.
+"""
 
 
 def render(program: Program, sets: SetRegistry | None = None, *, traced: bool = False) -> tuple[TableText, ...]:
-    """One text for each family and table that the program has chains in.
+    """Render each table that the program uses, once per IP family.
 
-    With ``sets``, long lists are looked up there. ``traced``: before each rule stands one that logs its packets.
+    If ``sets`` is given, long lists become ipsets and are registered there. If ``traced`` is true, each rule is
+    preceded by a rule that logs the same packets.
     """
-    texts = _Texts(sets, traced)
+    renderer = _RuleRenderer(sets, traced)
     return tuple(
         table
         for family in program.families
         for name in TABLES
-        if (table := _table(program, family, name, texts)) is not None
+        if (table := _render_table(program, family, name, renderer)) is not None
     )
 
 
 def has_long_lists(program: Program) -> bool:
-    """Whether a program has a match with entries enough for a set."""
+    """Return whether any match in the program has enough entries to need an ipset."""
     rules = [*program.rules(), *(entry.rule for entry in program.entries)]
     return any(len(getattr(match, "spans", ())) >= MIN_SET_ENTRIES for rule in rules for match in rule.matches)
 
 
 class RuleContext:
-    """What the matches of one rule are told (``rules.match.IptablesRule``)."""
+    """The rule being rendered, as its matches see it. Implements ``rules.match.IptablesContext``."""
 
     def __init__(self, family: Family, matches: Sequence[Match], sets: SetRegistry | None = None) -> None:
         self.family = family
@@ -63,86 +65,100 @@ class RuleContext:
         self._sets = sets
 
     def ipset_name(self, kind: str, spans: Ranges) -> str:
+        """Return the name of an ipset for these ranges, or "" if ipsets are disabled or the list is short."""
         if self._sets is None or len(spans) < MIN_SET_ENTRIES:
             return ""
-        return self._sets.name_of(kind, self.family, spans)
+        return self._sets.set_name(kind, self.family, spans)
 
 
 def format_rules(
     matches: Sequence[Match], target: Target, comment: str, family: Family, sets: SetRegistry | None = None
 ) -> Iterator[str]:
-    """The rules of iptables for some matches and a target, as they stand after ``-A CHAIN``."""
-    rule = RuleContext(family, matches, sets)
-    choices = [match.to_iptables(rule) for match in sorted(matches, key=lambda match: match.sort_order)]
-    choices.sort(key=lambda words: words[0].startswith("-m set"))  # after what is part of every rule
-    tail = [f'-m comment --comment "{comment}"'] if comment else []
+    """Yield the rule texts (without ``-A CHAIN``) for these matches and this target.
+
+    A match may render as several alternatives. There is one rule for each combination of them.
+    """
+    context = RuleContext(family, matches, sets)
+    rendered_matches = [match.to_iptables(context) for match in sorted(matches, key=lambda match: match.sort_order)]
+    # Move ipset lookups to the end, because iptables-save prints them after options such as -p and -i.
+    rendered_matches.sort(key=lambda alternatives: alternatives[0].startswith("-m set"))
+    suffix = [f'-m comment --comment "{comment}"'] if comment else []
     jump = "-g" if isinstance(target, Jump) and target.goto else "-j"
-    if words := target.to_iptables(family):
-        tail.append(f"{jump} {words}")
-    ways: list[tuple[str, ...]] = [()]
-    for choice in choices:
-        ways = [(*way, one) for way in ways for one in choice]
-    for way in ways:
-        yield " ".join((*filter(None, way), *tail))
+    if target_text := target.to_iptables(family):
+        suffix.append(f"{jump} {target_text}")
+    combinations: list[tuple[str, ...]] = [()]
+    for alternatives in rendered_matches:
+        combinations = [(*options, alternative) for options in combinations for alternative in alternatives]
+    for options in combinations:
+        yield " ".join((*filter(None, options), *suffix))
 
 
 def render_rule(rule: SpecRule, family: Family, sets: SetRegistry | None = None) -> Iterator[str]:
-    """The rules of iptables that one rule of the program becomes for one family."""
+    """Yield the iptables rules for one program rule and one IP family."""
     return format_rules(rule.matches, rule.target, rule_comment(rule.id), family, sets)
 
 
-class _Texts:
-    """The texts of a program's rules; of a rule for both families they are the same, but where a family's address
-    stands in its target."""
+class _RuleRenderer:
+    """Renders program rules, caching those whose text is the same for IPv4 and IPv6."""
 
     def __init__(self, sets: SetRegistry | None, traced: bool) -> None:
         self._sets = sets
         self._traced = traced
-        self._of_both: dict[int, tuple[str, ...]] = {}
+        self._cache: dict[int, tuple[str, ...]] = {}
 
-    def of(self, rule: SpecRule, family: Family) -> tuple[str, ...]:
+    def render(self, rule: SpecRule, family: Family) -> tuple[str, ...]:
+        """Return the iptables rules for a program rule, from the cache if possible."""
         if rule.family is not None or rule.target.differs_by_family:
-            return self._written(rule, family)
-        place = id(rule)  # it lives as long as the program, and to hash it costs more than to write it
-        if place not in self._of_both:
-            self._of_both[place] = self._written(rule, family)
-        return self._of_both[place]
+            return self._render_uncached(rule, family)
+        key = id(rule)  # hashing a rule costs more than rendering it, and the program keeps the rule alive
+        if key not in self._cache:
+            self._cache[key] = self._render_uncached(rule, family)
+        return self._cache[key]
 
-    def _written(self, rule: SpecRule, family: Family) -> tuple[str, ...]:
+    def _render_uncached(self, rule: SpecRule, family: Family) -> tuple[str, ...]:
+        """Render a program rule. With tracing on, put a logging rule before each resulting rule."""
         texts = tuple(render_rule(rule, family, self._sets))
         if not self._traced:
             return texts
         from meshnet.rules.extensions.log import Log
 
-        log = replace(rule, target=Log(rule.id[:MAX_LOG_PREFIX_LENGTH], LOG_GROUP, LOG_SIZE))
-        return tuple(text for pair in zip(render_rule(log, family, self._sets), texts, strict=True) for text in pair)
+        log_rule = replace(rule, target=Log(rule.id[:MAX_LOG_PREFIX_LENGTH], LOG_GROUP, LOG_SIZE))
+        return tuple(
+            text for pair in zip(render_rule(log_rule, family, self._sets), texts, strict=True) for text in pair
+        )
 
 
-def _table(program: Program, family: Family, table: TableName, texts: _Texts) -> TableText | None:
+def _render_table(program: Program, family: Family, table: TableName, renderer: _RuleRenderer) -> TableText | None:
+    """Render one table for one IP family, or return None if it would be empty.
+
+    An empty chain is kept only if a rule jumps to it.
+    """
     chains = []
-    called = _called(program, family, table)
+    jump_targets = _jump_targets(program, family, table)
     for chain in (chain for chain in program.chains if chain.table == table):
         rules = [rule for rule in chain.rules if rule.applies_to(family)]
-        if rules or chain.name in called:
-            chains.append(ChainText(chain.name, tuple(text for rule in rules for text in texts.of(rule, family))))
-    entries = tuple(_entries(program, family, table, texts))
+        if rules or chain.name in jump_targets:
+            chains.append(
+                ChainText(chain.name, tuple(text for rule in rules for text in renderer.render(rule, family)))
+            )
+    entries = tuple(_render_entries(program, family, table, renderer))
     return TableText(family, table, tuple(chains), entries) if chains or entries else None
 
 
-def _called(program: Program, family: Family, table: TableName) -> set[str]:
-    """The chains that a rule of this family leads to: they have to be there, with rules in them or not."""
+def _jump_targets(program: Program, family: Family, table: TableName) -> set[str]:
+    """Return the names of the chains that this table's rules jump to in this IP family."""
     rules = [rule for chain in program.chains if chain.table == table for rule in chain.rules]
     rules += [entry.rule for entry in program.entries if entry.table == table]
     return {rule.target.chain for rule in rules if isinstance(rule.target, Jump) and rule.applies_to(family)}
 
 
-def _entries(program: Program, family: Family, table: TableName, texts: _Texts) -> Iterator[EntryText]:
-    """The rules in built-in chains; those that go first are numbered in their order, hook by hook."""
-    places: dict[Hook, int] = {}
+def _render_entries(program: Program, family: Family, table: TableName, renderer: _RuleRenderer) -> Iterator[EntryText]:
+    """Yield the rules for built-in chains, each with its 1-based insert position or ``APPENDED``."""
+    positions: dict[Hook, int] = {}
     for entry in program.entries:
         if entry.table != table or not entry.rule.applies_to(family):
             continue
-        for text in texts.of(entry.rule, family):
+        for text in renderer.render(entry.rule, family):
             if entry.first:
-                places[entry.hook] = places.get(entry.hook, 0) + 1
-            yield EntryText(entry.hook, text, places[entry.hook] if entry.first else APPENDED)
+                positions[entry.hook] = positions.get(entry.hook, 0) + 1
+            yield EntryText(entry.hook, text, positions[entry.hook] if entry.first else APPENDED)

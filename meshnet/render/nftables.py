@@ -1,9 +1,8 @@
-"""Program to one nftables table of family ``inet``, for both IP families from one text.
+"""Render a Program as a single ``inet`` table that covers both IPv4 and IPv6.
 
-Each chain of the program is a chain here, ``nat_out`` for ``MESHNET_OUT`` in nat, and each hook that it has entries in
-is a base chain at the priority of iptables' table, by number: nft 1.0.6 takes the name ``dstnat`` on prerouting alone.
-What several values may match is a named set of intervals, of interfaces one of names, and rules that ask for the same
-values share it; so 10,000 blocks cost a packet a search in a tree, and are written once.
+Each program chain becomes a regular chain: ``MESHNET_OUT`` in the nat table becomes ``nat_out``. Each hook in use gets
+a base chain with the priority of the corresponding iptables table. A match with several values becomes a named set,
+shared by all rules that use the same values.
 """
 
 from __future__ import annotations
@@ -34,181 +33,220 @@ if TYPE_CHECKING:
 
 HOOKS: tuple[Hook, ...] = ("PREROUTING", "OUTPUT")
 NO_LISTENER_SUFFIX = ".no-listener"
-"""After the id of a TPROXY rule: the rule for what found nobody. xt_TPROXY drops that, nft's goes on to the next
-rule, and a call would reach the application past a sidecar that isn't there yet."""
+"""Rule id suffix for the drop rule that follows each TPROXY rule.
+
+Without a listener, iptables' TPROXY drops the packet, but nft's continues with the next rule. Connections would then
+bypass a sidecar that has not started yet.
+"""
 
 LOG_GROUP, SNAPLEN, MAX_LOG_PREFIX_LENGTH = 1337, 20, 127
-"""As istio-iptables' own (--iptables-trace-logging); a prefix has 127 bytes (NF_LOG_PREFIXLEN)."""
+"""The log settings of istio-iptables' --iptables-trace-logging, and the kernel's prefix limit (NF_LOG_PREFIXLEN)."""
 
 NO_OWNER_SUFFIX = ".no-owner"
-"""After the id of a rule about everybody but some: the rule for packets that no process sent."""
+"""Rule id suffix for the extra rule that lets a negated owner match cover packets without a socket owner."""
 
 
 def render(program: Program, name: str, *, traced: bool = False) -> NftTable:
-    """The table ``name``. UnsupportedError for what nft can't express."""
-    writer = _Writer(program, traced)
-    chains = [chain for item in program.chains for chain in writer.chain(item)]
-    chains += [base for table in TABLES for hook in HOOKS if (base := writer.base(table, hook)) is not None]
-    return NftTable(name, tuple(writer.sets.values()), tuple(sorted(chains, key=lambda chain: chain.name)))
+    """Render the program as a table called ``name``. If ``traced`` is true, add a logging rule before each rule.
+
+    Raises UnsupportedError if a rule cannot be expressed in nftables.
+    """
+    renderer = _TableRenderer(program, traced)
+    chains = [chain for spec_chain in program.chains for chain in renderer.render_chain(spec_chain)]
+    chains += [
+        base for table in TABLES for hook in HOOKS if (base := renderer.render_base_chain(table, hook)) is not None
+    ]
+    return NftTable(name, tuple(renderer.sets.values()), tuple(sorted(chains, key=lambda chain: chain.name)))
 
 
 def extract_rule_id(text: str) -> str:
-    """The id of the program's rule that a rule's text was made from."""
+    """Return the id of the program rule that an nft rule was rendered from, taken from its comment."""
     comment = text.rpartition(' comment "')[2].removesuffix('"')
     return base_rule_id(parse_rule_id(comment))
 
 
 def base_rule_id(rule_id: str) -> str:
-    """The id of the program's rule behind that of one that came of it."""
+    """Return a rule id without the suffix that the renderer adds for auxiliary rules."""
     return rule_id.removesuffix(NO_LISTENER_SUFFIX).removesuffix(NO_OWNER_SUFFIX)
 
 
 def chain_name(table: str, name: str) -> str:
-    """The chain of a program's chain, such as ``mangle_inbound``; one of profile istio is ``nat_istio_output``."""
+    """Return the nftables name of a program chain, such as ``mangle_inbound`` or ``nat_istio_output``."""
     return f"{table}_{name.removeprefix('MESHNET_').lower()}"
 
 
 def base_chain_header(table: TableName, hook: Hook) -> str:
-    """What makes a base chain. In mangle's OUTPUT only the type ``route`` has a packet routed by its new mark."""
+    """Return the ``type … hook … priority …`` line that corresponds to a built-in iptables chain.
+
+    mangle OUTPUT needs the ``route`` type, the only one that reroutes a packet when its mark changes. The priority is
+    numeric because nft 1.0.6 accepts the name ``dstnat`` only for prerouting.
+    """
     kind = "nat" if table == "nat" else "route" if (table, hook) == ("mangle", "OUTPUT") else "filter"
     priority = NAT_PRIORITIES[hook] if table == "nat" else PRIORITIES[table]
     return f"type {kind} hook {hook.lower()} priority {priority}; policy accept;"
 
 
-class _Writer:
-    """One table while it is written; ``sets`` by what is in them, in the order in which rules asked for them."""
+class _TableRenderer:
+    """Renders the chains of one table and collects the named sets they use, in order of first use."""
 
     def __init__(self, program: Program, traced: bool) -> None:
         self._program = program
         self._traced = traced
         self.sets: dict[tuple[SetType, Ranges], NftSet] = {}
-        self._names: set[str] = set()
+        self._set_names: set[str] = set()
 
-    def chain(self, chain: SpecChain) -> Iterator[NftChain]:
-        """A chain of the program; more than one where a rule about everybody but some needs the rest of it apart."""
+    def render_chain(self, chain: SpecChain) -> Iterator[NftChain]:
+        """Yield the nftables chains for one program chain.
+
+        The chain is split after each negated owner rule, and continues in ``NAME_2``, ``NAME_3`` and so on.
+        """
         name = chain_name(chain.table, chain.name)
-        written, texts, part = name, [], 1
-        for rule in self._rules(chain.rules):
-            if _everybody_but(rule):
-                part += 1
-                rest = f"{name}_{part}"
-                texts += self._everybody_but(rule, rest)
-                yield NftChain(written, "", tuple(texts))
-                written, texts = rest, []
+        current_name, texts, part_number = name, [], 1
+        for rule in self._applicable_rules(chain.rules):
+            if _is_negated_owner_rule(rule):
+                part_number += 1
+                next_chain = f"{name}_{part_number}"
+                texts += self._render_negated_owner(rule, next_chain)
+                yield NftChain(current_name, "", tuple(texts))
+                current_name, texts = next_chain, []
             else:
-                texts += self._texts(rule)
-        yield NftChain(written, "", tuple(texts))
+                texts += self._render_rule(rule)
+        yield NftChain(current_name, "", tuple(texts))
 
-    def base(self, table: TableName, hook: Hook) -> NftChain | None:
+    def render_base_chain(self, table: TableName, hook: Hook) -> NftChain | None:
+        """Render the base chain for a table and hook, or return None if it would have no rules."""
         entries = [entry.rule for entry in self._program.entries if (entry.table, entry.hook) == (table, hook)]
-        texts = [text for rule in self._rules(self._in_families(entries)) for text in self._texts(rule)]
+        texts = [
+            text for rule in self._applicable_rules(self._restrict_family(entries)) for text in self._render_rule(rule)
+        ]
         return NftChain(f"{table}_{hook.lower()}", base_chain_header(table, hook), tuple(texts)) if texts else None
 
-    def _rules(self, rules: Iterable[SpecRule]) -> Iterator[SpecRule]:
-        held = (rule for rule in rules if any(rule.applies_to(family) for family in self._program.families))
-        return (part for rule in held for part in _apart(rule))
+    def _applicable_rules(self, rules: Iterable[SpecRule]) -> Iterator[SpecRule]:
+        """Yield the rules that apply to the program's IP families, with interface wildcards split off."""
+        applicable = (rule for rule in rules if any(rule.applies_to(family) for family in self._program.families))
+        return (part for rule in applicable for part in _split_interface_wildcards(rule))
 
-    def _in_families(self, rules: Iterable[SpecRule]) -> Iterator[SpecRule]:
-        """A table is of both families: a program of one alone has its entries say so."""
+    def _restrict_family(self, rules: Iterable[SpecRule]) -> Iterator[SpecRule]:
+        """Restrict the rules to the program's IP family if it has only one, as an inet table sees both."""
         families = self._program.families
         return (replace(rule, family=families[0]) if len(families) == 1 else rule for rule in rules)
 
-    def _everybody_but(self, rule: SpecRule, rest: str) -> list[str]:
-        """Whoever is listed goes on in the rest of the chain, and all others, packets without an owner included, take
-        the rule's way out."""
-        (who,) = [match for match in rule.matches if isinstance(match, Owner)]
-        family = self._family(rule)
-        listed = replace(who, negated=False, ownerless=False).to_nft(RuleContext(rule, self))
+    def _render_negated_owner(self, rule: SpecRule, next_chain: str) -> list[str]:
+        """Render a negated owner match so that it also covers packets without a socket owner.
+
+        nft's ``skuid !=`` never matches such packets, so the test is inverted. Packets of the listed owners go to
+        ``next_chain``, which holds the remaining rules, and all others get the rule's verdict. If the rule is for one
+        IP family, the other family also goes to ``next_chain``.
+        """
+        (owner,) = [match for match in rule.matches if isinstance(match, Owner)]
+        family_match = self._family_match(rule)
+        owner_match = replace(owner, negated=False, ownerless=False).to_nft(RuleContext(rule, self))
         return [
-            *self._written([*family, listed], f"goto {rest}", rule.id),
-            *self._written(family, rule.target.to_nft(RuleContext(rule, self)), rule.id + NO_OWNER_SUFFIX),
-            *(self._written([], f"goto {rest}", rule.id) if family else []),
+            *self._format_rule([*family_match, owner_match], f"goto {next_chain}", rule.id),
+            *self._format_rule(family_match, rule.target.to_nft(RuleContext(rule, self)), rule.id + NO_OWNER_SUFFIX),
+            *(self._format_rule([], f"goto {next_chain}", rule.id) if family_match else []),
         ]
 
-    def _texts(self, rule: SpecRule) -> list[str]:
-        """The rules of nftables that one rule of the program becomes: none when it can't match anything."""
-        every = [match for match in rule.matches if _asks_every_address(match, rule.family)]
-        if any(isinstance(match, Address) and match.negated for match in every):
+    def _render_rule(self, rule: SpecRule) -> list[str]:
+        """Return the nftables rules for one program rule, or an empty list if it can never match."""
+        any_address = [match for match in rule.matches if _covers_all_addresses(match, rule.family)]
+        if any(isinstance(match, Address) and match.negated for match in any_address):
             return []
-        matches = sorted((match for match in rule.matches if match not in every), key=lambda match: match.sort_order)
-        words = RuleContext(rule, self)
-        phrases = [*self._family(rule), *filter(None, (match.to_nft(words) for match in matches))]
-        texts = self._written(phrases, rule.target.to_nft(words), rule.id)
+        matches = sorted(
+            (match for match in rule.matches if match not in any_address), key=lambda match: match.sort_order
+        )
+        context = RuleContext(rule, self)
+        expressions = [*self._family_match(rule), *filter(None, (match.to_nft(context) for match in matches))]
+        texts = self._format_rule(expressions, rule.target.to_nft(context), rule.id)
         if isinstance(rule.target, Tproxy):
-            texts += self._written(phrases, "drop", rule.id + NO_LISTENER_SUFFIX)
+            texts += self._format_rule(expressions, "drop", rule.id + NO_LISTENER_SUFFIX)
         return texts
 
-    def _written(self, phrases: list[str], target: str, rule_id: str) -> list[str]:
+    def _format_rule(self, expressions: list[str], target: str, rule_id: str) -> list[str]:
+        """Return the text of a rule with its counter and comment, preceded by a logging rule if tracing is on."""
         comment = f'comment "{rule_comment(rule_id)}"'
-        logged = [
-            *phrases,
+        log_rule = [
+            *expressions,
             f'log prefix "{rule_id[:MAX_LOG_PREFIX_LENGTH]}" snaplen {SNAPLEN} group {LOG_GROUP}',
             comment,
         ]
-        rule = [*phrases, "counter", target, comment]
-        return [" ".join(text) for text in ([logged, rule] if self._traced else [rule])]
+        rule = [*expressions, "counter", target, comment]
+        return [" ".join(text) for text in ([log_rule, rule] if self._traced else [rule])]
 
-    def _family(self, rule: SpecRule) -> list[str]:
-        """The family, where no address says it."""
-        says = any(isinstance(item, Address) and not _asks_every_address(item, rule.family) for item in rule.matches)
-        return [] if rule.family is None or says else [f"meta nfproto ipv{rule.family}"]
+    def _family_match(self, rule: SpecRule) -> list[str]:
+        """Return a ``meta nfproto`` match if the rule is for one IP family and no address match implies it."""
+        is_implied = any(
+            isinstance(match, Address) and not _covers_all_addresses(match, rule.family) for match in rule.matches
+        )
+        return [] if rule.family is None or is_implied else [f"meta nfproto ipv{rule.family}"]
 
     def set_name(self, kind: SetType, spans: Ranges, origin: str) -> str:
-        """The name of the set with these values: the spec's field that first asked for them, and a family."""
-        made = self.sets.get((kind, spans))
-        if made is None:
-            wanted = "".join(letter if letter.isalnum() else "_" for letter in origin).strip("_")
-            wanted = wanted if is_own_name(wanted) else f"{wanted}_values"
-            wanted += {"ipv4_addr": "_ipv4", "ipv6_addr": "_ipv6"}.get(kind, "")
-            name, number = wanted, 1
-            while name in self._names:
+        """Return the name of the set that holds these ranges, creating the set on first use.
+
+        A new set is named after ``origin``, the spec field that the values come from.
+        """
+        nft_set = self.sets.get((kind, spans))
+        if nft_set is None:
+            base_name = "".join(char if char.isalnum() else "_" for char in origin).strip("_")
+            base_name = base_name if is_own_name(base_name) else f"{base_name}_values"
+            base_name += {"ipv4_addr": "_ipv4", "ipv6_addr": "_ipv6"}.get(kind, "")
+            name, number = base_name, 1
+            while name in self._set_names:
                 number += 1
-                name = f"{wanted}_{number}"
-            self._names.add(name)
-            made = self.sets[kind, spans] = NftSet(name, kind, spans)
-        return made.name
+                name = f"{base_name}_{number}"
+            self._set_names.add(name)
+            nft_set = self.sets[kind, spans] = NftSet(name, kind, spans)
+        return nft_set.name
 
 
 class RuleContext:
-    """What the matches and the target of one rule are told (``rules.match.NftRule``)."""
+    """The rule being rendered, as its matches and target see it. Implements ``rules.match.NftContext``."""
 
-    def __init__(self, rule: SpecRule, writer: _Writer) -> None:
+    def __init__(self, rule: SpecRule, renderer: _TableRenderer) -> None:
         self._rule = rule
-        self._writer = writer
+        self._renderer = renderer
         self.family = rule.family
         self.matches = rule.matches
         self.protocol = next((match.name for match in rule.matches if isinstance(match, Protocol)), "")
 
     def format_comparison(self, field: str, kind: SetType, spans: Ranges, negated: bool) -> str:
-        found = merge_ranges(spans)
-        if len(found) == 1:
-            return f"{field} {nft_negation(negated)}{format_range(kind, *found[0])}"
-        return f"{field} {nft_negation(negated)}@{self._writer.set_name(kind, found, self._rule.origin)}"
+        """Return an expression that compares ``field`` with one range, or with a named set of several."""
+        ranges = merge_ranges(spans)
+        if len(ranges) == 1:
+            return f"{field} {nft_negation(negated)}{format_range(kind, *ranges[0])}"
+        return f"{field} {nft_negation(negated)}@{self._renderer.set_name(kind, ranges, self._rule.origin)}"
 
     def chain(self, name: str) -> str:
-        return chain_name(self._rule.id.partition(".")[0], name)
+        """Return the nftables name of a program chain in the same table as this rule."""
+        table = self._rule.id.partition(".")[0]
+        return chain_name(table, name)
 
 
-def _asks_every_address(match: Match, family: Family | None) -> bool:
-    return family is not None and isinstance(match, Address) and match.is_everything(family)
+def _covers_all_addresses(match: Match, family: Family | None) -> bool:
+    """Return whether this is an address match for 0.0.0.0/0 or ::/0, negated or not."""
+    return family is not None and isinstance(match, Address) and match.covers_all_addresses(family)
 
 
-def _everybody_but(rule: SpecRule) -> bool:
+def _is_negated_owner_rule(rule: SpecRule) -> bool:
+    """Return whether a rule leaves its chain for all packets except those of certain users or groups."""
     matches: tuple[Match, ...] = rule.matches
     target: Target = rule.target
-    leaves = isinstance(target, Return) or (isinstance(target, Jump) and target.goto)
-    return leaves and len(matches) == 1 and isinstance(matches[0], Owner) and matches[0].ownerless
+    leaves_chain = isinstance(target, Return) or (isinstance(target, Jump) and target.goto)
+    return leaves_chain and len(matches) == 1 and isinstance(matches[0], Owner) and matches[0].ownerless
 
 
-def _apart(rule: SpecRule) -> Iterator[SpecRule]:
-    """A rule for the whole names, and one for each beginning of a name: nft before 1.0.3 takes none into a set."""
-    for place, match in enumerate(rule.matches):
+def _split_interface_wildcards(rule: SpecRule) -> Iterator[SpecRule]:
+    """Split a rule into one rule for its exact interface names and one per wildcard.
+
+    nft before 1.0.3 does not allow wildcards in a set.
+    """
+    for index, match in enumerate(rule.matches):
         if isinstance(match, Interface) and not match.negated:
-            whole, beginnings = match.split_wildcards()
-            parts = [part for part in (whole, *((name,) for name in beginnings)) if part]
+            exact_names, wildcards = match.split_wildcards()
+            parts = [part for part in (exact_names, *((name,) for name in wildcards)) if part]
             if len(parts) > 1:
                 for names in parts:
-                    matches = (*rule.matches[:place], replace(match, names=names), *rule.matches[place + 1 :])
-                    yield from _apart(replace(rule, matches=matches))
+                    matches = (*rule.matches[:index], replace(match, names=names), *rule.matches[index + 1 :])
+                    yield from _split_interface_wildcards(replace(rule, matches=matches))
                 return
     yield rule

@@ -1,4 +1,4 @@
-"""Program to Plan, whichever backend: its rules and its routes."""
+"""Render a Program as a Plan: the rules and routes to install with one backend."""
 
 from __future__ import annotations
 
@@ -13,10 +13,9 @@ if TYPE_CHECKING:
 
 
 def render(program: Program, backend: str = "", *, traced: bool = False, sets: bool = True) -> Plan:
-    """The same for iptables-nft, iptables-legacy and libiptc: they share one language and differ in who takes it.
+    """Render the program for a backend. All backends except "nftables" share the iptables syntax.
 
-    ``nftables`` has one of its own. ``traced``: before each rule stands one that logs its packets. ``sets``: whether
-    rules of iptables may look into sets.
+    If ``traced`` is true, a logging rule precedes each rule. ``sets`` allows iptables rules to use ipsets.
     """
     if backend == "nftables":
         from meshnet.render import nftables
@@ -25,21 +24,28 @@ def render(program: Program, backend: str = "", *, traced: bool = False, sets: b
         return Plan((), routing_entries(program), (table,), route_localnet=program.route_localnet)
     from meshnet.render import iptables
 
-    known = None
+    ipsets = None
     if sets and iptables.has_long_lists(program):
         from meshnet.render.ipset import SetRegistry
 
-        known = SetRegistry()
-    tables = tuple(replace(table, backend=backend) for table in iptables.render(program, known, traced=traced))
-    return Plan(tables, routing_entries(program), (), known.all() if known else (), program.route_localnet)
+        ipsets = SetRegistry()
+    tables = tuple(replace(table, backend=backend) for table in iptables.render(program, ipsets, traced=traced))
+    return Plan(tables, routing_entries(program), (), ipsets.all() if ipsets else (), program.route_localnet)
 
 
 def routing_entries(program: Program) -> tuple[RoutingEntry, ...]:
-    """Policy rules, routes and addresses. An address on ``lo`` has no field that says who added it, so each gets a
-    route of our protocol beside it, and an address with such a route is ours to delete."""
+    """Return the program's loopback addresses, routes and policy rules.
+
+    An address cannot record who added it. Each one is therefore paired with a route that carries meshnet's protocol
+    number, which marks the address as safe to delete later.
+    """
     addresses = program.loopback_addresses
     return (
-        *(entry for it in addresses for entry in (Route(it.address, it.table), LocalAddress(it.address))),
+        *(
+            entry
+            for loopback in addresses
+            for entry in (Route(loopback.address, loopback.table), LocalAddress(loopback.address))
+        ),
         *program.local_routes,
         *program.policy_rules,
     )

@@ -1,8 +1,7 @@
-"""Rules that were read from a namespace, in the words that meshnet itself writes.
+"""Normalise rules read from a namespace by parsing them and rendering them again.
 
-Whoever may write rules in a pod can have any text printed there, and versions of the tools print one rule
-differently. So what was read is never given to a tool again as it is: it is read as values, and these are written.
-Two rules are the same if they come out the same.
+Rule text from a pod is untrusted, so it is never passed back to iptables or nft as it is. Tool versions also print the
+same rule differently. Two rules are considered equal if their normalised text is equal.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.verdicts import Jump
 from meshnet.rules.iptables_rule import parse_rule, quote
 from meshnet.rules.match import nft_negation
-from meshnet.rules.nft_rule import parse_rule as read_nft_rule
+from meshnet.rules.nft_rule import parse_rule as parse_nft_rule
 from meshnet.rules.parsing import RuleSyntaxError
 
 TYPE_CHECKING = False
@@ -31,65 +30,79 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
 
 
-def normalise_iptables_rule(words: str, family: Family) -> str:
-    """The rule as meshnet writes it; empty if meshnet doesn't know all of it, or if it needs others' chains or sets,
-    which may be gone when it is written."""
-    if not words.isprintable():  # to a tool, a line break is the end of a rule
+def normalise_iptables_rule(text: str, family: Family) -> str:
+    """Return the rule as meshnet would render it, or "" if it cannot be rendered safely.
+
+    That is the case if it has unrecognised syntax, or refers to foreign chains or ipsets, which may no longer exist
+    when the rule is written.
+    """
+    if not text.isprintable():  # a line break would start a new command in iptables-restore
         return ""
     try:
-        rule = parse_rule(words, family)
-        (text,) = format_rules(rule.matches, rule.target, rule.comment, family)
-    except (RuleSyntaxError, UnsupportedError, ValueError):  # the last if it is none or several rules
+        rule = parse_rule(text, family)
+        (normalised,) = format_rules(rule.matches, rule.target, rule.comment, family)
+    except (RuleSyntaxError, UnsupportedError, ValueError):  # ValueError: not exactly one rule
         return ""
-    foreign = isinstance(rule.target, Jump) and not rule.target.chain.startswith((CHAIN_PREFIX, ISTIO_PREFIX))
-    foreign |= any(isinstance(match, InSet) and not match.name.startswith(CHAIN_PREFIX) for match in rule.matches)
-    return "" if foreign or not is_quotable(rule.comment) else text
+    has_foreign_reference = isinstance(rule.target, Jump) and not rule.target.chain.startswith(
+        (CHAIN_PREFIX, ISTIO_PREFIX)
+    )
+    has_foreign_reference |= any(
+        isinstance(match, InSet) and not match.name.startswith(CHAIN_PREFIX) for match in rule.matches
+    )
+    return "" if has_foreign_reference or not is_quotable(rule.comment) else normalised
 
 
-def requote_iptables_rule(words: str, family: Family) -> str:
-    """The words of a rule as they were read, with its matches in their order: a tool deletes a rule only by the words
-    that it was made with. Empty if ``normalise_iptables_rule`` doesn't know it."""
-    parts = split_tokens(words) if normalise_iptables_rule(words, family) else []
-    before = ["", *parts]
+def requote_iptables_rule(text: str, family: Family) -> str:
+    """Return the rule with its tokens safely quoted, or "" if it cannot be normalised.
+
+    The matches keep their order, because ``iptables -D`` finds a rule only if the order is the same.
+    """
+    tokens = split_tokens(text) if normalise_iptables_rule(text, family) else []
+    previous_tokens = ["", *tokens]
     return " ".join(
-        f'"{part}"' if option == "--comment" else quote(part) for option, part in zip(before, parts, strict=False)
+        f'"{token}"' if previous == "--comment" else quote(token)
+        for previous, token in zip(previous_tokens, tokens, strict=False)
     )
 
 
 def normalise_nft_rule(text: str, sets: Mapping[str, NftSet]) -> str:
-    """The rule as meshnet writes it; a text that no plan has if meshnet doesn't know all of it."""
-    families, rule = read_nft_rule(text, sets)
-    words = _NftContext(families[0] if len(families) == 1 else None, rule.matches, sets)
+    """Return the rule as meshnet would render it.
+
+    A rule with unrecognised syntax becomes a placeholder that never equals a rendered rule.
+    """
+    families, rule = parse_nft_rule(text, sets)
+    context = _NftContext(families[0] if len(families) == 1 else None, rule.matches, sets)
     try:
-        phrases = [match.to_nft(words) for match in sorted(rule.matches, key=lambda match: match.sort_order)]
-        target = rule.target.to_nft(words)
+        expressions = [match.to_nft(context) for match in sorted(rule.matches, key=lambda match: match.sort_order)]
+        target = rule.target.to_nft(context)
     except UnsupportedError:
         return f"{UNKNOWN} {printable(text)})"
-    if words.family and not any(phrase.startswith("ip") for phrase in phrases):
-        phrases = [f"meta nfproto ipv{words.family}", *phrases]
+    if context.family and not any(expression.startswith("ip") for expression in expressions):
+        expressions = [f"meta nfproto ipv{context.family}", *expressions]
     counter = ["counter"] if " counter " in f" {text}" else []
     comment = [f'comment "{rule.comment}"'] if rule.comment else []
     if not families or not is_quotable(rule.comment):
         return f"{UNKNOWN} {printable(text)})"
-    return " ".join([*phrases, *counter, target, *comment])
+    return " ".join([*expressions, *counter, target, *comment])
 
 
 class _NftContext:
-    """What the matches and the target of one rule are told (``rules.match.NftRule``)."""
+    """A ``rules.match.NftContext`` for rendering a parsed rule again, using its table's existing sets."""
 
     def __init__(self, family: Family | None, matches: tuple[Match, ...], sets: Mapping[str, NftSet]) -> None:
         self.family = family
         self.matches = matches
         self.protocol = next((match.name for match in matches if isinstance(match, Protocol)), "")
-        self._names = {(item.type, item.ranges): item.name for item in sets.values()}
+        self._set_names = {(nft_set.type, nft_set.ranges): nft_set.name for nft_set in sets.values()}
 
     def format_comparison(self, field: str, kind: SetType, spans: Ranges, negated: bool) -> str:
-        found = merge_ranges(spans)
-        if len(found) == 1:
-            return f"{field} {nft_negation(negated)}{format_range(kind, *found[0])}"
-        if (kind, found) not in self._names:
-            raise UnsupportedError(["meshnet gives a list of values a name"])
-        return f"{field} {nft_negation(negated)}@{self._names[kind, found]}"
+        """Return an expression that compares ``field`` with one range, or with an existing named set."""
+        ranges = merge_ranges(spans)
+        if len(ranges) == 1:
+            return f"{field} {nft_negation(negated)}{format_range(kind, *ranges[0])}"
+        if (kind, ranges) not in self._set_names:
+            raise UnsupportedError([f"cannot render the {field} match: no named set in the table has these values"])
+        return f"{field} {nft_negation(negated)}@{self._set_names[kind, ranges]}"
 
     def chain(self, name: str) -> str:
         return name

@@ -1,1 +1,1 @@
-"""The language of netfilter: what rules ask of packets and do to them, in the words of iptables and of nft."""
+"""The shared model of netfilter rules: matches, targets, and parsers for iptables and nft syntax."""

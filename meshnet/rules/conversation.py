@@ -1,4 +1,4 @@
-"""A whole conversation: client, sidecar and application, packet by packet, and what the application sees of it."""
+"""Input and result types for simulating a conversation: the packets between client, sidecar and application."""
 
 from __future__ import annotations
 
@@ -13,12 +13,7 @@ if TYPE_CHECKING:
 
 @value
 class SidecarBehaviour:
-    """How a sidecar runs and how it passes an inbound connection on.
-
-    ``dials`` is (address, port), or None for where the client wanted to go. ``bind`` is the source address that it
-    takes; ``spoofs`` that it takes the client's, with ``mark`` on the socket; ``own_mark`` is on all its other calls.
-    ``transparent`` listeners can be reached by TPROXY.
-    """
+    """The simulated sidecar's identity, its listeners, and how it forwards inbound connections."""
 
     uid: int = names.SIDECAR_ID
     gid: int = names.SIDECAR_ID
@@ -26,18 +21,20 @@ class SidecarBehaviour:
     inbound_port: int = names.INBOUND_PORT
     outbound_port: int = names.OUTBOUND_PORT
     udp_port: int | None = None
-    transparent: bool = True
-    connect_to: tuple[int, int] | None = None
-    bind: int | None = None
-    uses_client_address: bool = False
-    mark: int = 0
-    default_mark: int = 0
+    transparent: bool = True  # the listeners have IP_TRANSPARENT, so TPROXY can reach them
+    connect_to: tuple[int, int] | None = None  # upstream (address, port), or None for the original destination
+    bind: int | None = None  # source address of forwarded connections
+    uses_client_address: bool = False  # use the client's address as the source instead
+    mark: int = 0  # socket mark of connections that use the client's address
+    default_mark: int = 0  # socket mark of all other connections
 
 
 @value
 class Step:
-    """One packet of the conversation: who sends what to whom, in words, and its path. ``by_sidecar``: the first packet
-    of a call that the sidecar makes."""
+    """One packet of a conversation, with its trace and a title that names the sender and receiver.
+
+    ``by_sidecar`` is true for the first packet of a connection that the sidecar opens.
+    """
 
     title: str
     trace: Trace
@@ -46,7 +43,10 @@ class Step:
 
 @value
 class ConversationTrace:
-    """``app_sees`` is the address that the application reads from its connection, None where it never gets one."""
+    """The packets of a simulated conversation and its outcome.
+
+    ``app_sees`` is the peer address that the application sees, or None if no connection reaches it.
+    """
 
     steps: tuple[Step, ...]
     disposition: Disposition

@@ -1,4 +1,4 @@
-"""The fields of a packet that rules ask about, and the sets of values that they ask for."""
+"""The packet fields that rules match on, and the sets of values they compare them with."""
 
 from __future__ import annotations
 
@@ -17,68 +17,69 @@ if TYPE_CHECKING:
     ]  # fmt: skip
 
     class Values(Protocol):
-        """A set of values of one field; equal sets are the same question."""
+        """A set of values for one packet field. Sets that compare equal must match the same values."""
 
         def build_test(self) -> Callable[[Any], bool]: ...
 
 
 @value
 class Spans:
-    """Numbers from ``first`` to ``last``, both included, of any of the spans."""
+    """A set of numbers, given as inclusive ``(first, last)`` ranges."""
 
     spans: Ranges
 
     def build_test(self) -> Callable[[int], bool]:
-        return within(self.spans)
+        return build_range_test(self.spans)
 
 
 @value
 class Bits:
-    """Numbers whose bits under ``mask`` are one of ``numbers``."""
+    """The set of all numbers ``n`` for which ``n & mask`` is in ``numbers``."""
 
     numbers: tuple[int, ...]
     mask: int
 
     def build_test(self) -> Callable[[int], bool]:
+        """Return a predicate that tests whether a number is in this set."""
         mask = self.mask
         if len(self.numbers) == 1:
             (number,) = self.numbers
             return lambda mark: mark & mask == number
-        known = frozenset(self.numbers)
-        return lambda mark: mark & mask in known
+        numbers = frozenset(self.numbers)
+        return lambda mark: mark & mask in numbers
 
 
 @value
 class Names:
-    """Names of interfaces; a trailing ``+`` stands for any rest."""
+    """A set of interface names. A trailing ``+`` is a wildcard, as in iptables."""
 
     names: tuple[str, ...]
 
     def build_test(self) -> Callable[[str], bool]:
-        whole = frozenset(name for name in self.names if not name.endswith("+"))
-        beginnings = tuple(name[:-1] for name in self.names if name.endswith("+"))
-        if not beginnings:
-            return whole.__contains__
-        return lambda name: name in whole or name.startswith(beginnings)
+        """Return a predicate that tests whether an interface name is in this set."""
+        exact_names = frozenset(name for name in self.names if not name.endswith("+"))
+        prefixes = tuple(name[:-1] for name in self.names if name.endswith("+"))
+        if not prefixes:
+            return exact_names.__contains__
+        return lambda name: name in exact_names or name.startswith(prefixes)
 
 
-def within(spans: Iterable[tuple[int, int]]) -> Callable[[int], bool]:
-    """Return a function that tells whether a number lies in any of the spans."""
-    from meshnet.model.ranges import (
-        merge_ranges,  # only the simulator needs it, and every pod's start loads this module
-    )
+def build_range_test(spans: Iterable[tuple[int, int]]) -> Callable[[int], bool]:
+    """Return a predicate that tests whether a number is in any of the inclusive ranges."""
+    # Imported lazily: only the simulator needs it, and this module is loaded whenever a pod starts.
+    from meshnet.model.ranges import merge_ranges
 
-    apart = merge_ranges(spans)
-    if len(apart) == 1:
-        ((low, high),) = apart
+    ranges = merge_ranges(spans)
+    if len(ranges) == 1:
+        ((low, high),) = ranges
         return low.__eq__ if low == high else lambda number: low <= number <= high
     from bisect import bisect_right
 
-    starts = [first for first, _ in apart]
-    ends = [last for _, last in apart]
+    starts = [first for first, _ in ranges]
+    ends = [last for _, last in ranges]
 
     def test(number: int) -> bool:
-        place = bisect_right(starts, number)
-        return place > 0 and number <= ends[place - 1]
+        index = bisect_right(starts, number)
+        return index > 0 and number <= ends[index - 1]
 
     return test

@@ -1,8 +1,8 @@
-"""The text of iptables-save, ``iptables -S`` or ``iptables -L -n -v``, or one for iptables-restore, as a rule set.
+"""Parse iptables rules into a rule set.
 
-Reads what any version and variant prints (counters or none, ``!`` before the option or after it, quoted comments) and
-what people give to iptables-restore (``-N``, ``-I``, ``-P``). Built-in chains that the text doesn't declare have the
-policy ACCEPT, as in a new table. Every line that is none of these is named with its number.
+The input is the output of iptables-save, ``iptables -S`` or ``iptables -L -n -v`` from any version, or a file for
+iptables-restore (which may use ``-N``, ``-I`` and ``-P``). Counters are optional, and ``!`` may come before or after an
+option. Undeclared built-in chains get the ACCEPT policy, as in a new table.
 """
 
 from __future__ import annotations
@@ -18,26 +18,31 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
-EXPECTED = "a table (*nat), a chain (:NAME POLICY), a rule (-A CHAIN …) or COMMIT"
-SHORT = {"--append": "-A", "--insert": "-I", "--new-chain": "-N", "--policy": "-P", "--flush": "-F"}
+UNKNOWN_LINE_MESSAGE = "expected a table (*nat), a chain (:NAME POLICY), a rule (-A CHAIN …) or COMMIT"
+SHORT_COMMANDS = {"--append": "-A", "--insert": "-I", "--new-chain": "-N", "--policy": "-P", "--flush": "-F"}
 MAX_PROBLEMS = 20
 
 
 def parse_iptables(text: str, family: Family, name: str = "rules") -> RuleSet:
-    """The rule set; ``name`` stands in messages. RulesError with every line that isn't understood."""
-    return _Reader(family, name).read(text)
+    """Parse the rules of one IP family. ``name`` identifies the input in error messages.
+
+    Raises RulesError, listing the invalid lines with their numbers.
+    """
+    return _Parser(family, name).parse(text)
 
 
 def hidden_tables(text: str) -> tuple[str, ...]:
-    """Tables of which iptables-nft-save says that it can't express them: what is in them isn't in the text."""
-    found = []
+    """Return the tables that iptables-nft-save omitted from its output as incompatible."""
+    tables = []
     for line in text.split("\n"):
         if line.startswith("#") and "incompatible, use 'nft'" in line:
-            found.append(line.partition("`")[2].partition("'")[0])
-    return tuple(found)
+            tables.append(line.partition("`")[2].partition("'")[0])
+    return tuple(tables)
 
 
-class _Table:
+class _TableBuilder:
+    """A table whose chains and rules are still being collected."""
+
     def __init__(self, name: str) -> None:
         self.name = name
         self.policies: dict[str, str] = {}
@@ -47,107 +52,116 @@ class _Table:
         self.policies[chain] = policy
         self.rules[chain] = []
 
-    def has(self, chain: str) -> bool:
-        """Whether a rule may go there; a built-in chain is there as soon as somebody speaks of it."""
+    def has_chain(self, chain: str) -> bool:
+        """Return whether the chain exists. A built-in chain is declared on first use."""
         if chain not in self.rules and chain in BUILT_IN_CHAINS.get(self.name, ()):
             self.declare(chain, "ACCEPT")
         return chain in self.rules
 
-    def done(self) -> Table:
+    def build(self) -> Table:
         return Table(
             self.name,
             tuple(Chain(chain, self.policies[chain], tuple(rules)) for chain, rules in self.rules.items()),
         )
 
 
-class _Reader:
+class _Parser:
+    """A line-by-line parser for the iptables-save format."""
+
     def __init__(self, family: Family, name: str) -> None:
         self._family = family
-        self._name = name
-        self._tables: dict[str, _Table] = {}
-        self._current: _Table | None = None
-        self._line = 0
+        self._input_name = name
+        self._tables: dict[str, _TableBuilder] = {}
+        self._open_table: _TableBuilder | None = None
+        self._line_number = 0
         self._problems: list[str] = []
 
-    def read(self, text: str) -> RuleSet:
-        # A comment may hold any other end of lines.
+    def parse(self, text: str) -> RuleSet:
+        """Parse the whole input. Raises RulesError with up to ``MAX_PROBLEMS`` invalid lines."""
+        # Split only at "\n": splitlines() would also split at other line separators inside a comment.
         lines = to_save_format(text) if is_listing(text) else enumerate(text.removesuffix("\n").split("\n"), 1)
         for number, line in lines:
-            self._line = number
+            self._line_number = number
             stripped = line.strip()
             if not stripped or stripped.startswith("#"):
                 continue
             try:
-                self._take(stripped)
-            except RuleSyntaxError as problem:
-                self._problems.append(f"{self._name}:{number}: expected {problem}: {_short(stripped)}")
+                self._parse_line(stripped)
+            except RuleSyntaxError as error:
+                self._problems.append(f"{self._input_name}:{number}: {error}: {_truncate(stripped)}")
             if len(self._problems) == MAX_PROBLEMS:
-                raise RulesError([*self._problems, "… and perhaps more"])
-        if self._current is not None:
-            where = f"{self._name}:{self._line}: ends inside table {self._current.name}"
-            self._problems.append(f"{where}: expected COMMIT; is the file cut off?")
+                raise RulesError([*self._problems, f"too many errors: stopped after the first {MAX_PROBLEMS}"])
+        if self._open_table is not None:
+            self._problems.append(
+                f"{self._input_name}:{self._line_number}: missing COMMIT for table {self._open_table.name}; is the file truncated?"
+            )
         if self._problems:
-            raise RulesError(self._problems, hint="rules are read as iptables-save or ip6tables-save print them")
-        return RuleSet(self._family, tuple(table.done() for table in self._tables.values()))
+            raise RulesError(self._problems, hint="use the unmodified output of iptables-save or ip6tables-save")
+        return RuleSet(self._family, tuple(table.build() for table in self._tables.values()))
 
-    def _take(self, line: str) -> None:
+    def _parse_line(self, line: str) -> None:
         if line.startswith("*"):
-            self._begin(line[1:].strip())
-        elif self._current is None:
-            raise RuleSyntaxError("a table (*nat) first" if line[0] in "-:[" or line == "COMMIT" else EXPECTED)
+            self._begin_table(line[1:].strip())
+        elif self._open_table is None:
+            if line[0] in "-:[" or line == "COMMIT":
+                raise RuleSyntaxError("expected a table header such as *nat before this line")
+            raise RuleSyntaxError(UNKNOWN_LINE_MESSAGE)
         elif line == "COMMIT":
-            self._current = None
+            self._open_table = None
         elif line.startswith(":"):
-            self._chain(self._current, line)
+            self._parse_chain(self._open_table, line)
         elif line.startswith("["):
             counters, bracket, rest = line.partition("] ")
             if not bracket or not counters[1:].replace(":", "").isdigit():
-                raise RuleSyntaxError("counters as in [12:720] -A CHAIN …")
-            self._command(self._current, rest)
+                raise RuleSyntaxError("invalid counters (expected [PACKETS:BYTES] before the rule)")
+            self._apply_command(self._open_table, rest)
         else:
-            self._command(self._current, line)
+            self._apply_command(self._open_table, line)
 
-    def _begin(self, name: str) -> None:
+    def _begin_table(self, name: str) -> None:
         if not name or " " in name:
-            raise RuleSyntaxError("a table's name after *")
-        if self._current is not None:
-            raise RuleSyntaxError(f"COMMIT at the end of table {self._current.name}")
-        self._current = self._tables.setdefault(name, _Table(name))
+            raise RuleSyntaxError("expected a table name after *")
+        if self._open_table is not None:
+            raise RuleSyntaxError(f"expected COMMIT for table {self._open_table.name} before the next table")
+        self._open_table = self._tables.setdefault(name, _TableBuilder(name))
 
-    def _chain(self, table: _Table, line: str) -> None:
-        name, policy, *counters = [*line[1:].split(), "", ""]
-        if not name or policy not in ("-", "ACCEPT", "DROP", "QUEUE") or len(counters) > 3:
-            raise RuleSyntaxError("a chain as in :NAME ACCEPT [0:0] or :NAME - [0:0]")
+    def _parse_chain(self, table: _TableBuilder, line: str) -> None:
+        """Parse a ``:NAME POLICY [packets:bytes]`` line and declare the chain. The counters are optional."""
+        fields = line[1:].split()
+        if len(fields) not in (2, 3) or fields[1] not in ("-", "ACCEPT", "DROP", "QUEUE"):
+            raise RuleSyntaxError("invalid chain declaration (expected ':NAME ACCEPT [0:0]' or ':NAME - [0:0]')")
+        name, policy = fields[:2]
         table.declare(name, "" if policy == "-" else policy)
 
-    def _command(self, table: _Table, line: str) -> None:
-        verb, name, rest = [*line.split(None, 2), "", ""][:3]
-        verb = SHORT.get(verb, verb)
-        if verb not in ("-A", "-I", "-N", "-P", "-F"):
-            raise RuleSyntaxError(EXPECTED)
-        if not name:
-            raise RuleSyntaxError(f"a chain's name after {verb}")
-        if verb == "-N":
-            table.declare(name, "")
+    def _apply_command(self, table: _TableBuilder, line: str) -> None:
+        """Apply one ``-A``, ``-I``, ``-N``, ``-P`` or ``-F`` command to the table."""
+        command, chain, rest = [*line.split(None, 2), "", ""][:3]
+        command = SHORT_COMMANDS.get(command, command)
+        if command not in ("-A", "-I", "-N", "-P", "-F"):
+            raise RuleSyntaxError(UNKNOWN_LINE_MESSAGE)
+        if not chain:
+            raise RuleSyntaxError(f"expected a chain name after {command}")
+        if command == "-N":
+            table.declare(chain, "")
             return
-        if not table.has(name):
-            raise RuleSyntaxError(f"chain {name} of table {table.name} declared before it is used (:{name} - [0:0])")
-        rules = table.rules[name]
-        if verb == "-P":
+        if not table.has_chain(chain):
+            raise RuleSyntaxError(f"unknown chain {chain} in table {table.name} (declare it with ':{chain} - [0:0]')")
+        rules = table.rules[chain]
+        if command == "-P":
             if rest not in ("ACCEPT", "DROP"):
-                raise RuleSyntaxError("the policy ACCEPT or DROP")
-            table.policies[name] = rest
-        elif verb == "-F":
+                raise RuleSyntaxError("invalid chain policy (expected ACCEPT or DROP)")
+            table.policies[chain] = rest
+        elif command == "-F":
             rules.clear()
-        elif verb == "-A":
-            rules += parse_rules(rest, self._family, self._line)
-        else:
-            number, _, more = rest.partition(" ")
-            place, words = (int(number), more) if number.isdigit() else (1, rest)
-            if not 1 <= place <= len(rules) + 1:
-                raise RuleSyntaxError(f"a place from 1 to {len(rules) + 1}")
-            rules[place - 1 : place - 1] = parse_rules(words, self._family, self._line)
+        elif command == "-A":
+            rules += parse_rules(rest, self._family, self._line_number)
+        else:  # -I CHAIN [POSITION] RULE
+            number, _, after_number = rest.partition(" ")
+            position, rule_text = (int(number), after_number) if number.isdigit() else (1, rest)
+            if not 1 <= position <= len(rules) + 1:
+                raise RuleSyntaxError(f"invalid insert position {position} (expected 1 to {len(rules) + 1})")
+            rules[position - 1 : position - 1] = parse_rules(rule_text, self._family, self._line_number)
 
 
-def _short(line: str) -> str:
+def _truncate(line: str) -> str:
     return line if len(line) <= 80 else f"{line[:77]}…"

@@ -1,10 +1,14 @@
-"""The words of one rule of iptables, cut into options and read as matches and a target."""
+"""Parse a single iptables rule into matches and a target.
+
+A rule consists of base options, which need no extension (``-s``, ``-d``, ``-i``, ``-o``, ``-p``, ``-f``), and clauses.
+A clause is one ``-m NAME`` or ``-j NAME`` together with its long options.
+"""
 
 from __future__ import annotations
 
 from meshnet.model.text import split_tokens
 from meshnet.model.value import value
-from meshnet.rules import registry as registry  # which makes the extensions known
+from meshnet.rules import registry as registry  # importing it registers the extension parsers
 from meshnet.rules.extensions.log import PASSIVE_TARGETS, PassiveTarget
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Return
@@ -18,221 +22,258 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.rules.match import Match, Target
 
-SHORT = {
+SHORT_OPTIONS = {
     "--protocol": "-p", "--proto": "-p", "--source": "-s", "--src": "-s", "--destination": "-d", "--dst": "-d",
     "--in-interface": "-i", "--out-interface": "-o", "--match": "-m", "--jump": "-j", "--goto": "-g",
     "--fragment": "-f", "--set-counters": "-c", "--ipv4": "-4", "--ipv6": "-6",
 }  # fmt: skip
-VALUES = {"-p": 1, "-s": 1, "-d": 1, "-i": 1, "-o": 1, "-m": 1, "-j": 1, "-g": 1, "-f": 0, "-c": 2, "-4": 0, "-6": 0}
-"""How many values the options have that belong to no match."""
+VALUE_COUNTS = {
+    "-p": 1,
+    "-s": 1,
+    "-d": 1,
+    "-i": 1,
+    "-o": 1,
+    "-m": 1,
+    "-j": 1,
+    "-g": 1,
+    "-f": 0,
+    "-c": 2,
+    "-4": 0,
+    "-6": 0,
+}
+"""The number of values that each short option takes."""
 
-TAKES_ANY_WORD = ("--comment", "--log-prefix", "--nflog-prefix", "--string", "--ulog-prefix")
+FREE_TEXT_OPTIONS = ("--comment", "--log-prefix", "--nflog-prefix", "--string", "--ulog-prefix")
 """Options whose value may begin with a dash."""
 
-PORTED = ("tcp", "udp", "sctp", "dccp", "udplite")
-OWNED = {
-    **dict.fromkeys(("--sport", "--source-port", "--dport", "--destination-port"), PORTED),
+PROTOCOLS_WITH_PORTS = ("tcp", "udp", "sctp", "dccp", "udplite")
+OPTION_OWNERS = {
+    **dict.fromkeys(("--sport", "--source-port", "--dport", "--destination-port"), PROTOCOLS_WITH_PORTS),
     **dict.fromkeys(("--tcp-flags", "--syn"), ("tcp",)),
     "--icmp-type": ("icmp",),
     "--icmpv6-type": ("icmp6", "icmpv6", "ipv6-icmp"),
 }
-"""Options that a rule written by hand may have after another match than their own."""
+"""The matches that each option belongs to. A hand-written rule may put these options after an unrelated match."""
 
-OF_PROTOCOL = (*PORTED, "6", "17", "icmp", "1", "icmp6", "icmpv6", "ipv6-icmp", "58")
-"""Protocols whose own match comes with ``-p``."""
+IMPLICIT_MATCHES = (*PROTOCOLS_WITH_PORTS, "6", "17", "icmp", "1", "icmp6", "icmpv6", "ipv6-icmp", "58")
+"""Protocols for which ``-p`` implicitly loads the match of the same name."""
 
 UNKNOWN_TARGETS = frozenset(
     (
         "CLUSTERIP", "DNPT", "HL", "HMARK", "NETMAP", "NFQUEUE", "QUEUE", "SET", "SNPT", "SYNPROXY", "TEE", "TTL",
     )
 )  # fmt: skip
-"""The other targets of iptables 1.8. Any other word after ``-j`` is the name of a chain."""
+"""The iptables 1.8 targets that meshnet does not model. Other unrecognised names after ``-j`` are chains."""
 
 VERDICTS: dict[str, Target] = {"ACCEPT": Accept(), "DROP": Drop(), "RETURN": Return()}
 
 
 @value
 class Clause:
-    """A match or a target. ``flag`` is ``-m``, ``-j``, ``-g``, or ``-p`` for the match that comes with a protocol."""
+    """A match or target with its options, such as ``-m tcp --dport 80``.
+
+    ``flag`` is ``-m``, ``-j``, ``-g``, or ``-p`` for the match that a protocol loads implicitly.
+    """
 
     flag: str
     name: str
     options: list[Option]
 
     def tokens(self) -> tuple[str, ...]:
-        """The words without the flag."""
-        return (self.name, *(word for option in self.options for word in option.tokens()))
+        """Return the name and options as tokens, without the leading flag."""
+        return (self.name, *(token for option in self.options for token in option.tokens()))
 
 
-def parse_rules(words: str, family: Family, line: int = 0) -> list[Rule]:
-    """The rule in the text that stands after ``-A CHAIN``, or one for each address where several are listed with
-    commas. RuleSyntaxError if it is no rule of iptables; a match or target that isn't known keeps its words."""
-    own, parts = group_options(split_tokens(words))
+def parse_rules(text: str, family: Family, line: int = 0) -> list[Rule]:
+    """Parse the text after ``-A CHAIN``. ``line`` is its line number in the input.
+
+    Like iptables, this expands comma-separated addresses into one rule each. Unrecognised extensions become
+    UnknownMatch or UnknownTarget. Raises RuleSyntaxError if the text is not a valid rule.
+    """
+    base_options, clauses = group_options(split_tokens(text))
     target: Target | None = None
     matches: list[Match] = []
     comment = ""
-    for part in parts:
-        if part.flag in ("-j", "-g"):
+    for clause in clauses:
+        if clause.flag in ("-j", "-g"):
             if target is not None:
-                raise RuleSyntaxError("one target and not two")
-            target = _target(part, family)
-        elif part.name == "comment" and [option.name for option in part.options] == ["--comment"]:
-            comment = comment or part.options[0].value
+                raise RuleSyntaxError("a rule can have only one target (-j or -g)")
+            target = _parse_target(clause, family)
+        elif clause.name == "comment" and [option.name for option in clause.options] == ["--comment"]:
+            comment = comment or clause.options[0].value
         else:
-            matches += _matches(part, family)
+            matches += _parse_matches(clause, family)
     return [
-        Rule((*front, *matches), target or Continue(), comment, line, words) for front in _alternatives(own, family)
+        Rule((*base_matches, *matches), target or Continue(), comment, line, text)
+        for base_matches in _expand_base_options(base_options, family)
     ]
 
 
-def parse_rule(words: str, family: Family) -> Rule:
-    """A rule as iptables-save prints it."""
-    (rule,) = parse_rules(words, family)
+def parse_rule(text: str, family: Family) -> Rule:
+    """Parse exactly one rule, as iptables-save prints it after ``-A CHAIN``."""
+    (rule,) = parse_rules(text, family)
     return rule
 
 
-def without_comment(words: str) -> str:
-    """The text of a rule without its comment."""
-    if "--comment" not in words:
-        return words
-    parts = split_tokens(words)
-    place = parts.index("--comment") if "--comment" in parts else 0
-    if parts[place - 1 : place] == ["comment"]:
-        del parts[place - 2 : place + 2]
-    return " ".join(map(quote, parts))
+def without_comment(text: str) -> str:
+    """Return the rule text without its ``-m comment --comment TEXT`` clause."""
+    if "--comment" not in text:
+        return text
+    tokens = split_tokens(text)
+    position = tokens.index("--comment") if "--comment" in tokens else 0
+    if tokens[position - 1 : position] == ["comment"]:
+        del tokens[position - 2 : position + 2]
+    return " ".join(map(quote, tokens))
 
 
-def quote(word: str) -> str:
-    """In quotes if the word has anything but plain letters. What isn't printable could be a blank, as U+2028 is."""
-    if word.isprintable() and word and not set(" \t\"'\\") & set(word):
-        return word
-    return '"' + "".join(f"\\{letter}" if letter in "\"'\\" else letter for letter in word) + '"'
+def quote(token: str) -> str:
+    """Quote a token if it is empty or contains spaces, quotes, backslashes or unprintable characters."""
+    if token.isprintable() and token and not set(" \t\"'\\") & set(token):
+        return token
+    return '"' + "".join(f"\\{char}" if char in "\"'\\" else char for char in token) + '"'
 
 
-def group_options(words: Sequence[str]) -> tuple[list[Option], list[Clause]]:
-    """The rule's own options, and its matches and target in order."""
-    own: list[Option] = []
-    parts: list[Clause] = []
-    place, negated = 0, False
-    while place < len(words):
-        word = SHORT.get(words[place], words[place])
-        place += 1
-        if word == "!":
+def group_options(tokens: Sequence[str]) -> tuple[list[Option], list[Clause]]:
+    """Group a rule's tokens into ``(base options, clauses)``, both in their original order."""
+    base_options: list[Option] = []
+    clauses: list[Clause] = []
+    position, negated = 0, False
+    while position < len(tokens):
+        token = SHORT_OPTIONS.get(tokens[position], tokens[position])
+        position += 1
+        if token == "!":
             if negated:
-                raise RuleSyntaxError("one ! and not two")
+                raise RuleSyntaxError("'!' cannot be repeated")
             negated = True
             continue
-        if not word.startswith("-") or len(word) < 2:
-            raise RuleSyntaxError(f"an option such as -p or --dport, not {word}")
-        values, inner, place = _values(word, words, place)
-        option = Option(word, values, negated or inner)
+        if not token.startswith("-") or len(token) < 2:
+            raise RuleSyntaxError(f"unexpected argument {token} (expected an option such as -p or --dport)")
+        values, value_negated, position = _option_values(token, tokens, position)
+        option = Option(token, values, negated or value_negated)
         negated = False
-        if word in ("-m", "-j", "-g"):
+        if token in ("-m", "-j", "-g"):
             if option.negated:
-                raise RuleSyntaxError(f"no ! before {word}")
-            parts.append(Clause(word, values[0], []))
-        elif word.startswith("--"):
-            _owner(parts, word).options.append(option)
-        elif word in VALUES:
-            own.append(option)
-            if word == "-p":
-                parts.append(Clause("-p", values[0], []))
+                raise RuleSyntaxError(f"{token} cannot be negated with '!'")
+            clauses.append(Clause(token, values[0], []))
+        elif token.startswith("--"):
+            _owning_clause(clauses, token).options.append(option)
+        elif token in VALUE_COUNTS:
+            base_options.append(option)
+            if token == "-p":
+                clauses.append(Clause("-p", values[0], []))
         else:
-            raise RuleSyntaxError(f"an option of iptables, not {word}")
+            raise RuleSyntaxError(f"unknown iptables option {token}")
     if negated:
-        raise RuleSyntaxError("an option after !")
-    return own, parts
+        raise RuleSyntaxError("expected an option after '!'")
+    return base_options, clauses
 
 
-def _values(word: str, words: Sequence[str], place: int) -> tuple[tuple[str, ...], bool, int]:
-    """The values of an option, whether a ``!`` stood before them (the older way), and the place after them."""
+def _option_values(option: str, tokens: Sequence[str], position: int) -> tuple[tuple[str, ...], bool, int]:
+    """Collect the values of an option, starting at ``position``.
+
+    Returns ``(values, negated, next position)``. ``negated`` is true for the old syntax ``--option ! value``.
+    """
     negated = False
-    if words[place : place + 1] == ["!"] and place + 1 < len(words) and not _is_option(words[place + 1]):
-        negated, place = True, place + 1
-    if word in VALUES or word in TAKES_ANY_WORD:
-        count = VALUES.get(word, 1)
-        found = tuple(words[place : place + count])
-        if len(found) < count:
-            raise RuleSyntaxError(f"a value after {word}")
-        return found, negated, place + count
-    end = place
-    while end < len(words) and words[end] != "!" and not _is_option(words[end]):
+    if tokens[position : position + 1] == ["!"] and position + 1 < len(tokens) and not _is_option(tokens[position + 1]):
+        negated, position = True, position + 1
+    if option in VALUE_COUNTS or option in FREE_TEXT_OPTIONS:
+        count = VALUE_COUNTS.get(option, 1)
+        values = tuple(tokens[position : position + count])
+        if len(values) < count:
+            raise RuleSyntaxError(f"missing value for {option}")
+        return values, negated, position + count
+    end = position
+    while end < len(tokens) and tokens[end] != "!" and not _is_option(tokens[end]):
         end += 1
-    return tuple(words[place:end]), negated, end
+    return tuple(tokens[position:end]), negated, end
 
 
-def _is_option(word: str) -> bool:
-    return len(word) > 1 and word[0] == "-" and not word[1].isdigit()
+def _is_option(token: str) -> bool:
+    return len(token) > 1 and token[0] == "-" and not token[1].isdigit()
 
 
-def _owner(parts: list[Clause], option: str) -> Clause:
-    """The match or target that an option belongs to: the last one, or the one that is known to have it."""
-    if not parts:
-        raise RuleSyntaxError(f"a match (-m) or a protocol (-p) before {option}")
-    names = OWNED.get(option, ())
-    if parts[-1].name in names or not names:
-        return parts[-1]
-    return next((part for part in reversed(parts) if part.name in names), parts[-1])
+def _owning_clause(clauses: list[Clause], option: str) -> Clause:
+    """Return the clause that a long option belongs to.
+
+    That is the most recent clause that ``OPTION_OWNERS`` lists for the option, or otherwise the last clause.
+    """
+    if not clauses:
+        raise RuleSyntaxError(f"expected a match (-m) or a protocol (-p) before {option}")
+    names = OPTION_OWNERS.get(option, ())
+    if clauses[-1].name in names or not names:
+        return clauses[-1]
+    return next((clause for clause in reversed(clauses) if clause.name in names), clauses[-1])
 
 
-def _matches(part: Clause, family: Family) -> list[Match]:
-    if part.flag == "-p" and not part.options:
+def _parse_matches(clause: Clause, family: Family) -> list[Match]:
+    """Parse a ``-m`` or ``-p`` clause. Unrecognised syntax becomes an UnknownMatch."""
+    if clause.flag == "-p" and not clause.options:
         return []
-    if part.flag == "-p" and part.name not in OF_PROTOCOL:
-        raise RuleSyntaxError(f"a match (-m) before {part.options[0].name}")
-    reader = IPTABLES_MATCHES.get(part.name)
-    if reader is not None and part.name[:1] != "-":  # ``-s`` and its like are no matches by name
+    if clause.flag == "-p" and clause.name not in IMPLICIT_MATCHES:
+        raise RuleSyntaxError(f"expected a match (-m) before {clause.options[0].name}")
+    parser = IPTABLES_MATCHES.get(clause.name)
+    # Base options such as -s are in the same registry, but are not valid names after -m.
+    if parser is not None and not clause.name.startswith("-"):
         try:
-            return list(reader(part.options, family))
+            return list(parser(clause.options, family))
         except UnknownSyntax:
             pass
-    return [UnknownMatch(("-m", *part.tokens()))]
+    return [UnknownMatch(("-m", *clause.tokens()))]
 
 
-def _target(part: Clause, family: Family) -> Target:
-    name = part.name
-    if part.flag == "-g":
+def _parse_target(clause: Clause, family: Family) -> Target:
+    """Parse a ``-j`` or ``-g`` clause. Unrecognised syntax becomes an UnknownTarget."""
+    name = clause.name
+    if clause.flag == "-g":
         return Jump(name, goto=True)
-    if name in VERDICTS and not part.options:
+    if name in VERDICTS and not clause.options:
         return VERDICTS[name]
     if name in PASSIVE_TARGETS:
         return PassiveTarget(name)
     if name in IPTABLES_TARGETS:
         try:
-            return IPTABLES_TARGETS[name](_by_name(part.options), family)
+            return IPTABLES_TARGETS[name](_options_by_name(clause.options), family)
         except UnknownSyntax:
-            return UnknownTarget(part.tokens())
-    return UnknownTarget(part.tokens()) if name in UNKNOWN_TARGETS or part.options else Jump(name)
+            return UnknownTarget(clause.tokens())
+    return UnknownTarget(clause.tokens()) if name in UNKNOWN_TARGETS or clause.options else Jump(name)
 
 
-def _by_name(options: list[Option]) -> dict[str, str]:
-    """Options by name with their one value; UnknownSyntax if one is there twice, is negated or has several values."""
-    found = {option.name: option.values[0] if option.values else "" for option in options}
-    if len(found) < len(options) or any(option.negated or len(option.values) > 1 for option in options):
+def _options_by_name(options: list[Option]) -> dict[str, str]:
+    """Map each option name to its value, or to "" if it has none.
+
+    Raises UnknownSyntax if an option is repeated, is negated or has several values.
+    """
+    values = {option.name: option.values[0] if option.values else "" for option in options}
+    if len(values) < len(options) or any(option.negated or len(option.values) > 1 for option in options):
         raise UnknownSyntax
-    return found
+    return values
 
 
-def _alternatives(own: list[Option], family: Family) -> Iterator[tuple[Match, ...]]:
-    """The matches of the rule's own options, once for each combination of listed addresses."""
-    ways: list[tuple[Match, ...]] = [()]
-    for option in own:
-        several = option.values[0].split(",") if option.name in ("-s", "-d") else [""]
-        if len(several) > 1 and option.negated:
-            raise RuleSyntaxError("one address after ! and not several")
-        each = [Option(option.name, (text,)) for text in several] if len(several) > 1 else [option]
-        ways = [(*way, *_own(item, family)) for way in ways for item in each]
-    yield from ways
+def _expand_base_options(base_options: list[Option], family: Family) -> Iterator[tuple[Match, ...]]:
+    """Yield the matches for the base options, once per combination of comma-separated addresses."""
+    combinations: list[tuple[Match, ...]] = [()]
+    for option in base_options:
+        addresses = option.values[0].split(",") if option.name in ("-s", "-d") else [""]
+        if len(addresses) > 1 and option.negated:
+            raise RuleSyntaxError(f"cannot negate {option.name} with more than one address")
+        variants = [Option(option.name, (address,)) for address in addresses] if len(addresses) > 1 else [option]
+        combinations = [
+            (*matches, *_parse_base_option(variant, family)) for matches in combinations for variant in variants
+        ]
+    yield from combinations
 
 
-def _own(option: Option, family: Family) -> list[Match]:
-    reader = IPTABLES_MATCHES.get(option.name)
-    if reader is None:  # -4, -6 and -c ask nothing of packets
+def _parse_base_option(option: Option, family: Family) -> list[Match]:
+    """Parse one base option. Raises RuleSyntaxError for an address of the wrong IP family."""
+    parser = IPTABLES_MATCHES.get(option.name)
+    if parser is None:  # -4, -6 and -c do not affect which packets match
         return []
     try:
-        return list(reader([option], family))
+        return list(parser([option], family))
     except UnknownSyntax:
         text = option.value
-        if option.name in ("-s", "-d") and (":" in text if family == 4 else text[:1].isdigit() and ":" not in text):
-            raise RuleSyntaxError(f"an address of IPv{family} after {option.name}") from None
+        looks_like_ipv6 = ":" in text
+        looks_like_ipv4 = text[:1].isdigit() and not looks_like_ipv6
+        if option.name in ("-s", "-d") and (looks_like_ipv6 if family == 4 else looks_like_ipv4):
+            raise RuleSyntaxError(f"expected an IPv{family} address after {option.name}") from None
         return [UnknownMatch(option.tokens())]

@@ -1,7 +1,7 @@
-"""What ``iptables -S`` and ``iptables -L`` print, as lines of iptables-save.
+"""Convert a listing (the output of ``iptables -S`` or ``iptables -L``) to the iptables-save format.
 
-Neither says the name of its table, which is known by its built-in chains. ``-L`` has words of its own for what a rule
-asks and does; a text that isn't known becomes a match that isn't known.
+A listing does not name its table, so the name is inferred from the built-in chains. ``-L`` describes matches and
+targets in prose, which is translated back to options. Unrecognised text becomes an unknown match.
 """
 
 from __future__ import annotations
@@ -15,48 +15,56 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    Line = tuple[int, str]
+    Line = tuple[int, str]  # line number in the input, text
+    Record = tuple[int, str, str, str]  # line number, kind ("policy", "chain" or "rule"), chain, policy or rule text
 
-CHAIN = re.compile(r"Chain (\S+) \((?:policy (\w+).*|\d+ references\s*)\)")
+CHAIN_HEADER = re.compile(r"Chain (\S+) \((?:policy (\w+).*|\d+ references\s*)\)")
 
 
 def is_listing(text: str) -> bool:
-    """Whether a text was printed by ``iptables -S`` or ``iptables -L``."""
+    """Return whether the text is the output of ``iptables -S`` or ``iptables -L``."""
     first = next((line for line in text.split("\n") if line.strip() and not line.startswith("#")), "")
-    return first.startswith(("-P ", "-N ")) or CHAIN.match(first) is not None
+    return first.startswith(("-P ", "-N ")) or CHAIN_HEADER.match(first) is not None
 
 
 def to_save_format(text: str) -> list[Line]:
-    """The lines that iptables-save would print, each with the number of the line that it comes from."""
+    """Return the equivalent iptables-save lines as ``(line number in the input, text)`` pairs."""
     lines = [(number, line.rstrip()) for number, line in enumerate(text.split("\n"), 1)]
-    is_list = any(CHAIN.match(line) for _, line in lines)
-    rules = _listed(lines) if is_list else _spelled(lines)
-    found: list[Line] = []
-    chains: dict[str, str] = {}
-    body: list[Line] = []
-    for number, verb, chain, rest in (*rules, (len(lines), "end", "", "")):
-        # A table's built-in chains come first, so another one after a user's chain begins the next table.
-        later = chain in chains or "-" in chains.values() or (body and not is_list)
-        if verb == "end" or (verb == "policy" and later):
-            if chains:
-                found += [(number, f"*{_table(chains)}"), *((number, f":{name} {p}") for name, p in chains.items())]
-                found += [*body, (number, "COMMIT")]
-            chains, body = {}, []
-        if verb in ("policy", "chain"):
-            chains[chain] = rest
-        elif verb == "rule":
-            body.append((number, f"-A {chain} {rest}"))
-    return found
+    is_columnar = any(CHAIN_HEADER.match(line) for _, line in lines)
+    records = _parse_columns(lines) if is_columnar else _parse_commands(lines)
+    output: list[Line] = []
+    policies: dict[str, str] = {}  # chain name -> policy, or "-" for a user-defined chain
+    rule_lines: list[Line] = []
+    for number, kind, chain, rest in (*records, (len(lines), "end", "", "")):
+        # A table lists its built-in chains first, so a policy that comes after them starts the next table.
+        past_built_ins = chain in policies or "-" in policies.values() or (rule_lines and not is_columnar)
+        if kind == "end" or (kind == "policy" and past_built_ins):
+            if policies:
+                output += [
+                    (number, f"*{_infer_table(policies)}"),
+                    *((number, f":{name} {policy}") for name, policy in policies.items()),
+                ]
+                output += [*rule_lines, (number, "COMMIT")]
+            policies, rule_lines = {}, []
+        if kind in ("policy", "chain"):
+            policies[chain] = rest
+        elif kind == "rule":
+            rule_lines.append((number, f"-A {chain} {rest}"))
+    return output
 
 
-def _table(chains: dict[str, str]) -> str:
-    """The table that has these built-in chains; of one chain alone, the first that has it."""
+def _infer_table(chains: dict[str, str]) -> str:
+    """Infer the table name from a mapping of chain names to policies ("-" for user-defined chains).
+
+    Prefer the table with exactly these built-in chains, then the first one that includes them, then "filter".
+    """
     built_in = {name for name, policy in chains.items() if policy != "-"}
     exact = (table for table, hooks in BUILT_IN_CHAINS.items() if set(hooks) == built_in)
     return next(exact, next((table for table, hooks in BUILT_IN_CHAINS.items() if built_in <= set(hooks)), "filter"))
 
 
-def _spelled(lines: list[Line]) -> Iterator[tuple[int, str, str, str]]:
+def _parse_commands(lines: list[Line]) -> Iterator[Record]:
+    """Yield ``(line number, kind, chain, policy or rule text)`` for each line of ``iptables -S`` output."""
     for number, line in lines:
         verb, chain, rest = [*line.split(None, 2), "", "", ""][:3]
         if verb == "-P":
@@ -67,43 +75,49 @@ def _spelled(lines: list[Line]) -> Iterator[tuple[int, str, str, str]]:
             yield number, "rule", chain, rest
 
 
-def _listed(lines: list[Line]) -> Iterator[tuple[int, str, str, str]]:
-    chain, wide = "", False
+def _parse_columns(lines: list[Line]) -> Iterator[Record]:
+    """Yield ``(line number, kind, chain, policy or rule text)`` for each chain and rule of ``iptables -L``."""
+    chain, verbose = "", False
     for number, line in lines:
-        if head := CHAIN.match(line):
-            chain = head[1]
-            yield number, "policy" if head[2] else "chain", chain, head[2] or "-"
-        elif line.split()[-2:] == ["source", "destination"]:
-            wide = " in " in line
+        if header := CHAIN_HEADER.match(line):
+            chain, policy = header.groups()
+            yield number, "policy" if policy else "chain", chain, policy or "-"
+        elif line.split()[-2:] == ["source", "destination"]:  # the column headings
+            verbose = " in " in line  # only -v prints the interface columns
         elif line.strip():
-            yield number, "rule", chain, _rule(line, wide)
+            yield number, "rule", chain, _convert_row(line, verbose)
 
 
-def _rule(line: str, wide: bool) -> str:
-    words = line.split()
-    if wide:
-        del words[:2]  # packets and bytes
-    target = "" if words[1] in ("--", "-f", "!f") else words.pop(0)  # a rule may have none
-    protocol, fragment = words[0], words[1]
-    incoming, outgoing, source, destination = words[2:6] if wide else ("*", "*", *words[2:4])
-    extra = " ".join(words[6 if wide else 4 :])
+def _convert_row(line: str, verbose: bool) -> str:
+    """Convert one row of ``iptables -L`` to iptables options.
+
+    The columns are: target, prot, opt, source, destination and free text. ``verbose`` output (``-v``) also has two
+    counters at the start, and the in and out interfaces after opt.
+    """
+    fields = line.split()
+    if verbose:
+        del fields[:2]  # packets and bytes
+    target = "" if fields[1] in ("--", "-f", "!f") else fields.pop(0)  # the target column may be blank
+    protocol, fragment = fields[0], fields[1]
+    incoming, outgoing, source, destination = fields[2:6] if verbose else ("*", "*", *fields[2:4])
+    details = " ".join(fields[6 if verbose else 4 :])
     columns = (("-p", protocol, ("0", "all")), ("-i", incoming, ("*", "any")), ("-o", outgoing, ("*", "any")))
     columns += (("-s", source, ANYWHERE), ("-d", destination, ANYWHERE))  # type: ignore[assignment]
     options = [
         f"{'! ' if text[0] == '!' else ''}{name} {text.lstrip('!')}"
-        for name, text, every in columns
-        if text not in every
+        for name, text, wildcards in columns
+        if text not in wildcards
     ]
     options += {"-f": ["-f"], "!f": ["! -f"]}.get(fragment, [])
-    matches, of_target, rest = _extra(extra, target)
-    jump = "-g" if "[goto]" in extra else "-j"
+    matches, target_options, unrecognised = _convert_details(details, target)
+    jump = "-g" if "[goto]" in details else "-j"
     return " ".join(
         [
             *options,
             *matches,
-            *([f"-m unknown --text {rest}"] if rest else []),
+            *([f"-m unknown --text {unrecognised}"] if unrecognised else []),
             *([f"{jump} {target}"] if target else []),
-            *of_target,
+            *target_options,
         ]
     )
 
@@ -111,55 +125,60 @@ def _rule(line: str, wide: bool) -> str:
 ANYWHERE = ("0.0.0.0/0", "::/0", "anywhere")
 
 
-def _negated(mark: str | None) -> str:
-    return "! " if mark and "!" in mark else ""
+def _negation(captured_text: str | None) -> str:
+    """Return "! " if a regex group captured a negation, otherwise ""."""
+    return "! " if captured_text and "!" in captured_text else ""
 
 
-def _flags(text: str) -> str:
+def _flag_names(text: str) -> str:
+    """Convert a hexadecimal TCP flag mask to comma-separated flag names."""
     bits = int(text, 16)
     return ",".join(name for name, bit in TCP_FLAGS.items() if bits & bit) or "NONE"
 
 
-MATCHES: list[tuple[str, Callable[[re.Match[str]], str]]] = [
+MATCH_PATTERNS: list[tuple[str, Callable[[re.Match[str]], str]]] = [
     (r"/\* (.*?) \*/", lambda m: f'-m comment --comment "{m[1]}"'),
     (r"\[goto\]", lambda _: ""),
-    (r"(tcp|udp|sctp|dccp) ([sd])pts?:(!?)([\d:]+)", lambda m: f"-m {m[1]} {_negated(m[3])}--{m[2]}port {m[4]}"),
-    (r"tcp flags:(!?)(0x\w+)/(0x\w+)", lambda m: f"-m tcp {_negated(m[1])}--tcp-flags {_flags(m[2])} {_flags(m[3])}"),
+    (r"(tcp|udp|sctp|dccp) ([sd])pts?:(!?)([\d:]+)", lambda m: f"-m {m[1]} {_negation(m[3])}--{m[2]}port {m[4]}"),
+    (
+        r"tcp flags:(!?)(0x\w+)/(0x\w+)",
+        lambda m: f"-m tcp {_negation(m[1])}--tcp-flags {_flag_names(m[2])} {_flag_names(m[3])}",
+    ),
     (r"\b(tcp|udp)\b(?! )", lambda _: ""),
-    (r"multiport ([sd]?)ports\s+(!?)([\d:,]+)", lambda m: f"-m multiport {_negated(m[2])}--{m[1]}ports {m[3]}"),
+    (r"multiport ([sd]?)ports\s+(!?)([\d:,]+)", lambda m: f"-m multiport {_negation(m[2])}--{m[1]}ports {m[3]}"),
     (
         r"(! )?owner ([UG])ID match ([\d-]+)( incl\. suppl\. groups)?",
-        lambda m: f"-m owner {_negated(m[1])}--{m[2].lower()}id-owner {m[3]}{' --suppl-groups' if m[4] else ''}",
+        lambda m: f"-m owner {_negation(m[1])}--{m[2].lower()}id-owner {m[3]}{' --suppl-groups' if m[4] else ''}",
     ),
-    (r"(! )?owner socket exists", lambda m: f"-m owner {_negated(m[1])}--socket-exists"),
-    (r"\b(conn)?mark match\s+(! ?)?(0x\S+)", lambda m: f"-m {m[1] or ''}mark {_negated(m[2])}--mark {m[3]}"),
+    (r"(! )?owner socket exists", lambda m: f"-m owner {_negation(m[1])}--socket-exists"),
+    (r"\b(conn)?mark match\s+(! ?)?(0x\S+)", lambda m: f"-m {m[1] or ''}mark {_negation(m[2])}--mark {m[3]}"),
     (
         r"(! )?ctstate (\S+)(?: ctdir (\S+))?",
-        lambda m: f"-m conntrack {_negated(m[1])}--ctstate {m[2]}{f' --ctdir {m[3]}' if m[3] else ''}",
+        lambda m: f"-m conntrack {_negation(m[1])}--ctstate {m[2]}{f' --ctdir {m[3]}' if m[3] else ''}",
     ),
     (r"ctdir (\S+)", lambda m: f"-m conntrack --ctdir {m[1]}"),
-    (r"(! )?state (\S+)", lambda m: f"-m state {_negated(m[1])}--state {m[2]}"),
+    (r"(! )?state (\S+)", lambda m: f"-m state {_negation(m[1])}--state {m[2]}"),
     (r"\bsocket((?: --[\w-]+)*)", lambda m: f"-m socket{m[1]}"),
     (
         r"ADDRTYPE match (src|dst)-type (!?)(\S+)(?: limit-(in|out))?",
-        lambda m: f"-m addrtype {_negated(m[2])}--{m[1]}-type {m[3]}{f' --limit-iface-{m[4]}' if m[4] else ''}",
+        lambda m: f"-m addrtype {_negation(m[2])}--{m[1]}-type {m[3]}{f' --limit-iface-{m[4]}' if m[4] else ''}",
     ),
-    (r"(! )?match-set (\S+) (\S+)", lambda m: f"-m set {_negated(m[1])}--match-set {m[2]} {m[3]}"),
+    (r"(! )?match-set (\S+) (\S+)", lambda m: f"-m set {_negation(m[1])}--match-set {m[2]} {m[3]}"),
     (
         r"(source|destination) IP range (! )?(\S+)",
-        lambda m: f"-m iprange {_negated(m[2])}--{'src' if m[1] == 'source' else 'dst'}-range {m[3]}",
+        lambda m: f"-m iprange {_negation(m[2])}--{'src' if m[1] == 'source' else 'dst'}-range {m[3]}",
     ),
     (
         r"(ipv6-)?icmp ?(!?)type (\d+)(?: code (\d+))?",
         lambda m: (
-            f"-m {'icmp6' if m[1] else 'icmp'} {_negated(m[2])}--icmp{'v6' if m[1] else ''}-type {m[3]}"
+            f"-m {'icmp6' if m[1] else 'icmp'} {_negation(m[2])}--icmp{'v6' if m[1] else ''}-type {m[3]}"
             f"{f'/{m[4]}' if m[4] else ''}"
         ),
     ),
 ]
-"""What ``-L`` says of a match, and the options that mean it."""
+"""Patterns for how ``-L`` describes a match, each with a function that returns the equivalent options."""
 
-TARGETS: list[tuple[str, Callable[[re.Match[str]], str]]] = [
+TARGET_PATTERNS: list[tuple[str, Callable[[re.Match[str]], str]]] = [
     (r"redir ports (\S+)", lambda m: f"--to-ports {m[1]}"),
     (r"masq ports: (\S+)", lambda m: f"--to-ports {m[1]}"),
     (r"(?:CONN)?MARK (xset|set) (0x\S+)", lambda m: f"--set-xmark {m[2]}"),
@@ -180,16 +199,24 @@ TARGETS: list[tuple[str, Callable[[re.Match[str]], str]]] = [
 ]
 
 
-def _extra(text: str, target: str) -> tuple[list[str], list[str], str]:
-    """The matches and the target's options in the last column, and the words that aren't known."""
-    matches: list[str] = []
-    options: list[str] = []
-    to = {"DNAT": "--to-destination", "SNAT": "--to-source"}.get(target)
-    targets = [*TARGETS, *([(r"to:(\S+)", lambda m: f"{to} {m[1]}")] if to else [])]
-    for found, known in ((matches, MATCHES[:1]), (options, targets), (matches, MATCHES[1:])):
-        for pattern, words in known:
+def _convert_details(text: str, target: str) -> tuple[list[str], list[str], str]:
+    """Convert the free text at the end of an ``iptables -L`` row to options.
+
+    Returns ``(match options, target options, unrecognised text)``.
+    """
+    match_options: list[str] = []
+    target_options: list[str] = []
+    nat_option = {"DNAT": "--to-destination", "SNAT": "--to-source"}.get(target)
+    target_patterns = [*TARGET_PATTERNS, *([(r"to:(\S+)", lambda m: f"{nat_option} {m[1]}")] if nat_option else [])]
+    # The first match pattern removes comments, so that no other pattern can match their text.
+    for output, patterns in (
+        (match_options, MATCH_PATTERNS[:1]),
+        (target_options, target_patterns),
+        (match_options, MATCH_PATTERNS[1:]),
+    ):
+        for pattern, convert in patterns:
             for match in re.finditer(pattern, text):
-                found.append(words(match))
+                output.append(convert(match))
             text = re.sub(pattern, " ", text)
-    rest = " ".join(text.split())
-    return list(filter(None, matches)), options, rest
+    unrecognised = " ".join(text.split())
+    return list(filter(None, match_options)), target_options, unrecognised

@@ -1,4 +1,4 @@
-"""What matches and targets have in common: each can be written for iptables and for nft, and applied to a packet."""
+"""Base classes for matches and targets, which can be rendered for iptables or nft and run in the simulator."""
 
 from __future__ import annotations
 
@@ -18,146 +18,163 @@ if TYPE_CHECKING:
 
     PacketTest = Callable[[Packet], Any]
     Action = Callable[[Packet], tuple[str | None, str] | None]
-    """Changes a packet; returns the verdict (None: the next rule is asked) and a word about it for the trace. Returns
-    None if the rule doesn't fit after all."""
+    """Applies a target to a packet and returns ``(verdict, description for the trace)``.
+
+    A verdict of None continues with the next rule. Returning None instead of a tuple means the rule did not match.
+    """
 
     class IptablesContext(Protocol):
-        """The rule of iptables that a match is written into. ``protocol`` is its protocol's name, if it has one."""
+        """The iptables rule being rendered. ``protocol`` is its protocol name, or "" if it has none."""
 
         family: Family
         protocol: str
 
         def ipset_name(self, kind: str, spans: Ranges) -> str:
-            """The name of an ipset with these values; empty if the list is short enough for a rule each."""
+            """Return the name of an ipset holding these ranges, or "" to list them in rules instead."""
 
     class NftContext(Protocol):
-        """The rule of nftables that a match or target is written into."""
+        """The nftables rule being rendered. ``family`` is None if it applies to both IPv4 and IPv6."""
 
         family: Family | None
         protocol: str
         matches: tuple[Match, ...]
 
         def format_comparison(self, field: str, kind: SetType, spans: Ranges, negated: bool) -> str:
-            """A comparison with one value or range, or with a named set of several."""
+            """Return an expression that compares ``field`` with one range, or with a named set of several."""
 
         def chain(self, name: str) -> str:
-            """The name in nftables of a chain of iptables."""
+            """Return the nftables name of an iptables chain."""
 
     class Simulator(Protocol):
-        """What the simulator knows besides the packet."""
+        """The simulator as matches and targets see it: packet tests, sockets, routing and NAT."""
 
         family: Family
         sets: dict[str, AddressSet]
 
         def field_test(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> PacketTest:
-            """A test of one field of a packet; ``absent`` is the answer for packets that lack it."""
+            """Return a test for whether a packet's ``field`` is in ``values``.
+
+            ``absent`` is the result for packets that lack the field.
+            """
 
         def opaque_test(
-            self, words: Sequence[str], negated: bool = False, test: PacketTest | None = None
+            self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None
         ) -> PacketTest:
-            """A test that isn't about fields. Without ``test`` the answer is unknown."""
+            """Return a test for a match that cannot be reduced to packet fields, identified by its tokens.
+
+            ``test`` evaluates the match. Without it, the result is undecided.
+            """
 
         def find_socket(self, packet: Packet) -> Sock | None:
-            """The socket that a packet belongs to (xt_socket.c)."""
+            """Return the local socket that the packet belongs to, if any (xt_socket.c)."""
 
         def has_address_type(self, address: int, types: tuple[str, ...], link: str) -> bool:
-            """Whether the local routing table gives an address one of these types (xt_addrtype.c)."""
+            """Return whether an address has one of these types, such as LOCAL (xt_addrtype.c)."""
 
         def translate(self, packet: Packet, target: Any) -> tuple[str, str]:
-            """Apply a target of nat; returns its verdict and a word about it."""
+            """Apply a NAT target and return ``(verdict, description for the trace)``."""
 
         def socket_for_tproxy(self, packet: Packet, address: int, port: int) -> Sock | None:
-            """The socket that TPROXY finds (nf_tproxy_core.c)."""
+            """Return the socket that TPROXY would deliver the packet to, if any (nf_tproxy_core.c)."""
 
 
 ACCEPTED, DROPPED, REJECTED, UNDECIDED, RETURNED = "accept", "drop", "reject", "undecided", "return"
 
 
+class SortOrder:
+    """The order in which iptables-save prints matches. Rules are rendered in the same order."""
+
+    SOURCE, DESTINATION, IN_INTERFACE, OUT_INTERFACE, PROTOCOL, SOURCE_PORT, DESTINATION_PORT, OTHER = range(8)
+
+
 class Match:
-    """Something that a rule asks of a packet."""
+    """A condition that a packet must meet for a rule to apply."""
 
     __slots__ = ()
 
     may_be_undecided = False
-    """Whether the simulator may not know the answer; such a match is asked after all others."""
+    """Whether the simulator may be unable to evaluate this match. Such matches are evaluated last."""
 
     @property
     def sort_order(self) -> int:
-        """Matches are written in this order, which is that of iptables-save."""
-        return 9
+        """The position of this match within a rendered rule."""
+        return SortOrder.OTHER
 
-    def to_iptables(self, rule: IptablesContext) -> Sequence[str]:
-        """Return the words, or several alternatives: a rule is written for each."""
-        del rule
-        raise UnsupportedError([f"iptables can't express {self}"])
+    def to_iptables(self, context: IptablesContext) -> Sequence[str]:
+        """Return the iptables options as a list of alternatives, each of which becomes a separate rule."""
+        del context
+        raise UnsupportedError([f"cannot render this match for iptables: {self}"])
 
-    def to_nft(self, rule: NftContext) -> str:
-        """Return the phrase; empty if every packet fits."""
-        del rule
-        raise UnsupportedError([f"nft can't express {self}"])
+    def to_nft(self, context: NftContext) -> str:
+        """Return the nft expression, or "" if every packet matches."""
+        del context
+        raise UnsupportedError([f"cannot render this match for nftables: {self}"])
 
-    def build_test(self, world: Simulator) -> PacketTest | None:
-        """Return a function that tells whether a packet fits; None if every packet does."""
+    def build_test(self, simulator: Simulator) -> PacketTest | None:
+        """Return a predicate that tests whether a packet matches, or None if every packet does."""
         raise NotImplementedError
 
     def unsimulated_feature(self) -> str:
-        """Return what it asks for that no simulated packet has; empty if there is nothing."""
+        """Name the feature this match needs that the simulator lacks, or return "" if there is none."""
         return ""
 
 
 class Target:
-    """What a rule does with a packet that fits."""
+    """The action that a rule takes on a matching packet."""
 
     __slots__ = ()
 
     ends_chain = False
-    """Whether no later rule of the chain is asked."""
+    """Whether the remaining rules of the chain are skipped."""
 
     affects_later_tables = False
-    """Whether later tables don't see the packet, or see it changed."""
+    """Whether the packet is dropped or redirected, which changes what later tables see."""
 
     is_passive = False
-    """Whether the packet goes on unchanged."""
+    """Whether the packet continues unchanged."""
 
     differs_by_family = False
-    """Whether its words for iptables aren't the same in both families."""
+    """Whether the iptables syntax differs between IPv4 and IPv6."""
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
-        """Return the values of a packet's fields that make a difference to it, or that it writes."""
+        """Return the ``(field, values)`` pairs that this target reads or writes.
+
+        The simulator uses them to choose which packets to try.
+        """
         return ()
 
     def to_iptables(self, family: Family) -> str:
-        """Return the words after ``-j``."""
+        """Return the text that follows ``-j``."""
         del family
-        raise UnsupportedError([f"iptables can't express {self}"])
+        raise UnsupportedError([f"cannot render this target for iptables: {self}"])
 
-    def to_nft(self, rule: NftContext) -> str:
-        """Return the statement."""
-        del rule
-        raise UnsupportedError([f"nft can't express {self}"])
+    def to_nft(self, context: NftContext) -> str:
+        """Return the nft statement."""
+        del context
+        raise UnsupportedError([f"cannot render this target for nftables: {self}"])
 
-    def build_action(self, world: Simulator) -> Action:
-        """Return a function that does it to a packet."""
+    def build_action(self, simulator: Simulator) -> Action:
+        """Return a function that applies this target to a simulated packet."""
         raise NotImplementedError
 
 
 def iptables_negation(negated: bool) -> str:
-    """The ``!`` that stands before a negated option of iptables."""
+    """Return the "! " prefix for a negated iptables option, or ""."""
     return "! " if negated else ""
 
 
 def nft_negation(negated: bool) -> str:
-    """The ``!=`` that stands before the value of a negated phrase of nft."""
+    """Return the "!= " operator for a negated nft comparison, or ""."""
     return "!= " if negated else ""
 
 
 def check_safe_name(text: str) -> str:
-    """A name as a word of a rule. UnsupportedError for one that a tool could take for something else."""
+    """Return the name unchanged. Raises UnsupportedError if iptables or nft could mistake it for syntax."""
     if not text or not text.isascii() or not text.isprintable() or text[0] in "-!@" or set(text) & set(" \"'\\;{}#"):
-        raise UnsupportedError([f"no name that can stand in a rule: {text!r}"])
+        raise UnsupportedError([f"invalid name {text!r} in a rule"], "use ASCII letters, digits and underscores")
     return text
 
 
-def format_number_range(first: int, last: int, between: str = "-") -> str:
-    """A number, or both ends of a range."""
-    return str(first) if first == last else f"{first}{between}{last}"
+def format_number_range(first: int, last: int, separator: str = "-") -> str:
+    """Format an inclusive range, or a single number if ``first`` equals ``last``."""
+    return str(first) if first == last else f"{first}{separator}{last}"

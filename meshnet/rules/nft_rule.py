@@ -1,14 +1,14 @@
-"""The text of one rule of nftables, read as matches and a target.
+"""Parse a single nftables rule into matches and a target.
 
-Read from left to right, as the kernel runs it. The reading ends at the first phrase that isn't known, since its end
-isn't known either; the rest of the rule is kept as unknown. What stands before it still says which packets come that
-far.
+The rule is parsed from left to right, the order in which the kernel evaluates it. Parsing stops at the first
+unrecognised expression, because there is no way to tell where it ends. The rest of the rule is kept as an unknown match
+or target, and the matches before it still apply.
 """
 
 from __future__ import annotations
 
 from meshnet.model.value import replace
-from meshnet.rules import registry as registry  # which makes the extensions known
+from meshnet.rules import registry as registry  # importing it registers the extension parsers
 from meshnet.rules.extensions.log import Log, PassiveTarget
 from meshnet.rules.extensions.mark import SetMark
 from meshnet.rules.extensions.tproxy import Tproxy
@@ -34,127 +34,147 @@ JUMPS = ("jump", "goto")
 
 
 def parse_rule(text: str, sets: Mapping[str, NftSet], line: int = 0) -> tuple[tuple[Family, ...], Rule]:
-    """The families whose packets can fit, and the rule. Never fails: what isn't known is in it as unknown."""
+    """Parse a rule and return ``(IP families it can match, rule)``.
+
+    ``sets`` holds the table's named sets. Unrecognised syntax becomes UnknownMatch or UnknownTarget, so this never
+    fails.
+    """
     tokens = list(tokenise(text))
     comment = ""
     if len(tokens) > 1 and tokens[-2] == "comment":
         comment = tokens[-1].strip('"')
         del tokens[-2:]
-    reader = _Reader(NftTokens(tokens, sets))
-    target = reader.read()
-    return reader.tokens.families, Rule(tuple(reader.matches), target, comment, line, text)
+    parser = _Parser(NftTokens(tokens, sets))
+    target = parser.parse()
+    return parser.tokens.families, Rule(tuple(parser.matches), target, comment, line, text)
 
 
 def tokenise(text: str) -> Iterator[str]:
-    """The words of a rule; a text in quotes is one, and braces, brackets and commas stand for themselves."""
-    for place, part in enumerate(text.split('"')):
-        if place % 2:
+    """Split a rule into tokens. Each quoted string, brace, parenthesis and comma is one token."""
+    for index, part in enumerate(text.split('"')):
+        if index % 2:  # every second part is inside quotes
             yield f'"{part}"'
             continue
-        for sign in "{}(),":
-            part = part.replace(sign, f" {sign} ")
+        for delimiter in "{}(),":
+            part = part.replace(delimiter, f" {delimiter} ")
         yield from part.split()
 
 
 def without_comment(text: str) -> str:
-    """The text of a rule without its comment and counters."""
-    words = (
-        text.rpartition(' comment "')[0].split(" ") if text.endswith('"') and ' comment "' in text else text.split(" ")
-    )
-    if "counter" in words:
-        place = words.index("counter")
-        del words[place : place + (5 if words[place + 1 : place + 2] == ["packets"] else 1)]
-    return " ".join(words)
+    """Return the rule text without its comment and counter."""
+    if text.endswith('"') and ' comment "' in text:
+        text = text.rpartition(' comment "')[0]
+    tokens = text.split(" ")
+    if "counter" in tokens:
+        index = tokens.index("counter")
+        has_counts = tokens[index + 1 : index + 2] == ["packets"]  # counter packets N bytes N
+        del tokens[index : index + (5 if has_counts else 1)]
+    return " ".join(tokens)
 
 
-class _Reader:
-    def __init__(self, words: NftTokens) -> None:
-        self.tokens = words
+class _Parser:
+    """A parser for one rule. An "effect" is a verdict or a statement that does more than log or trace."""
+
+    def __init__(self, tokens: NftTokens) -> None:
+        self.tokens = tokens
         self.matches: list[Match] = []
         self._targets: list[Target] = []
-        self._acts_from = 0
-        """The place of the first word that changes the packet."""
+        self._first_effect_index = 0
+        """The token index at which the first effect starts."""
 
-    def read(self) -> Target:
-        words = self.tokens
-        while words.remaining:
-            start = words.position
+    def parse(self) -> Target:
+        """Parse all tokens, collect the matches in ``self.matches``, and return the rule's target."""
+        tokens = self.tokens
+        while tokens.remaining:
+            start = tokens.position
             try:
-                self._phrase()
+                self._parse_next()
             except (UnknownSyntax, IndexError):
-                words.position = start
-                return self._unknown()
-        return self._target()
+                tokens.position = start
+                return self._parse_unknown_tail()
+        return self._combine_targets()
 
     @property
-    def _changes(self) -> list[Target]:
-        return [item for item in self._targets if not isinstance(item, (Log, PassiveTarget))]
+    def _effects(self) -> list[Target]:
+        """The targets parsed so far, except those that only log or trace."""
+        return [target for target in self._targets if not isinstance(target, (Log, PassiveTarget))]
 
-    def _phrase(self) -> None:
-        words = self.tokens
-        if words.consume("counter"):
-            if words.consume("packets"):
-                words.position += 3
+    def _parse_next(self) -> None:
+        """Parse the next counter, verdict, statement or match. Raises UnknownSyntax if it is none of these."""
+        tokens = self.tokens
+        if tokens.consume("counter"):
+            if tokens.consume("packets"):
+                tokens.position += 3  # skip "N bytes N"
             return
-        start = words.position
-        done = self._verdict() or self._statement()
-        if done is not None:
-            if not self._changes:
-                self._acts_from = start
-            self._targets.append(done)
+        start = tokens.position
+        target = self._parse_verdict() or self._parse_statement()
+        if target is not None:
+            if not self._effects:
+                self._first_effect_index = start
+            self._targets.append(target)
             return
-        if self._changes:
-            raise UnknownSyntax  # a question after the packet was changed
-        words.consume("meta")
-        reader = self._reader(NFT_MATCHES, 2) or self._reader(NFT_MATCHES, 1)
-        if reader is None:
+        if self._effects:
+            raise UnknownSyntax  # a Rule cannot represent a match that comes after an effect
+        tokens.consume("meta")
+        parser = self._find_parser(NFT_MATCHES, 2) or self._find_parser(NFT_MATCHES, 1)
+        if parser is None:
             raise UnknownSyntax
-        self.matches += [item for item in reader(words) if item not in self.matches]
+        self.matches += [match for match in parser(tokens) if match not in self.matches]
 
-    def _reader(self, readers: dict[str, R], size: int) -> R | None:
-        words = self.tokens
-        key = tuple(words.tokens[words.position : words.position + size])
-        reader = readers.get(" ".join(key))
-        if reader is not None:
-            words.keywords = key
-            words.position += len(key)
-        return reader
+    def _find_parser(self, parsers: dict[str, R], keyword_count: int) -> R | None:
+        """Return the parser registered for the next ``keyword_count`` tokens and consume them, or return None."""
+        tokens = self.tokens
+        keywords = tuple(tokens.items[tokens.position : tokens.position + keyword_count])
+        parser = parsers.get(" ".join(keywords))
+        if parser is not None:
+            tokens.keywords = keywords
+            tokens.position += len(keywords)
+        return parser
 
-    def _verdict(self) -> Target | None:
-        words = self.tokens
-        word = words.peek()
-        if word not in VERDICTS and word not in JUMPS:
+    def _parse_verdict(self) -> Target | None:
+        """Parse the next token as a verdict, or return None if it is not one. A verdict must end the rule."""
+        tokens = self.tokens
+        token = tokens.peek()
+        if token not in VERDICTS and token not in JUMPS:
             return None
-        words.position += 1
-        found = VERDICTS[word] if word in VERDICTS else Jump(words.next(), goto=word == "goto")
-        if words.remaining:
+        tokens.position += 1
+        verdict = VERDICTS[token] if token in VERDICTS else Jump(tokens.next(), goto=token == "goto")
+        if tokens.remaining:
             raise UnknownSyntax
-        return found
+        return verdict
 
-    def _statement(self) -> Target | None:
-        reader = self._reader(NFT_STATEMENTS, 3) or self._reader(NFT_STATEMENTS, 1)
-        return reader(self.tokens) if reader is not None else None
+    def _parse_statement(self) -> Target | None:
+        """Parse a statement such as ``meta mark set`` or ``redirect``, or return None if none comes next."""
+        parser = self._find_parser(NFT_STATEMENTS, 3) or self._find_parser(NFT_STATEMENTS, 1)
+        return parser(self.tokens) if parser is not None else None
 
-    def _target(self) -> Target:
-        """The one target that says it all. A packet that TPROXY took is marked and accepted; for other combinations
-        there is none."""
-        match self._changes:
+    def _combine_targets(self) -> Target:
+        """Combine the parsed statements into a single target.
+
+        The only supported sequence of several effects is ``tproxy [meta mark set] accept``, the equivalent of the
+        iptables TPROXY target. Any other sequence becomes an UnknownTarget.
+        """
+        match self._effects:
             case []:
                 return self._targets[0] if self._targets else Continue()
-            case [Tproxy() as one, Accept()]:
-                return one
-            case [Tproxy() as one, SetMark(number, mask), Accept()]:
-                return replace(one, mark=number, mask=mask)
-            case [one] if not isinstance(one, Tproxy):
-                return one
-        return UnknownTarget(tuple(self.tokens.tokens[self._acts_from :]))
+            case [Tproxy() as tproxy, Accept()]:
+                return tproxy
+            case [Tproxy() as tproxy, SetMark(number, mask), Accept()]:
+                return replace(tproxy, mark=number, mask=mask)
+            case [target] if not isinstance(target, Tproxy):
+                return target
+        return UnknownTarget(tuple(self.tokens.items[self._first_effect_index :]))
 
-    def _unknown(self) -> Target:
-        """The rest of the rule: a match if only a verdict follows it, else a target that may do anything."""
-        tokens = self.tokens.tokens
+    def _parse_unknown_tail(self) -> Target:
+        """Return the target for a rule whose remaining tokens cannot be parsed.
+
+        If they end in a verdict, record the tokens before it as an UnknownMatch and return the verdict. Otherwise, or
+        if an effect came earlier, return an UnknownTarget.
+        """
+        tokens = self.tokens.items
         rest = tokens[self.tokens.position :]
-        if self._changes:
-            return UnknownTarget(tuple(tokens[self._acts_from :]))
+        if self._effects:
+            return UnknownTarget(tuple(tokens[self._first_effect_index :]))
         if len(rest) > 1 and rest[-1] in VERDICTS and rest[-1] != "continue":
             self.matches.append(UnknownMatch(tuple(rest[:-1])))
             return VERDICTS[rest[-1]]

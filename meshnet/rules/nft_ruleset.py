@@ -1,7 +1,7 @@
-"""Tables of nftables as rule sets, one for each family, so that packets can walk through them.
+"""Convert nftables tables to one rule set per IP family, for the simulator.
 
-A rule that no packet of a family fits, since it asks for the other one's addresses, is no rule of that family: a rule's
-number is its place among those that are, as it is with iptables.
+A rule that can match only one family is left out of the other family's rule set. Rules are therefore numbered per
+family, as they are with iptables.
 """
 
 from __future__ import annotations
@@ -26,89 +26,103 @@ if TYPE_CHECKING:
 
 FAMILIES: dict[str, tuple[Family, ...]] = {"inet": (4, 6), "ip": (4,), "ip6": (6,), "arp": ()}
 HOOKS = ("prerouting", "input", "forward", "output", "postrouting")
-KINDS: dict[str, Kind] = {"filter": "filter", "route": "route", "nat": "nat"}
+CHAIN_TYPES: dict[str, Kind] = {"filter": "filter", "route": "route", "nat": "nat"}
 PRIORITIES = {"raw": -300, "mangle": -150, "dstnat": -100, "filter": 0, "security": 50, "srcnat": 100}
-"""nft's names for priorities in the families of IP (its src/rule.c)."""
+"""The named priorities for the ip, ip6 and inet families (src/rule.c in nftables)."""
 
-HEAD = re.compile(r"type (\w+) hook (\w+) priority ([\w-]+)(?: ([+-]) (\d+))?;(?: policy (\w+);)?")
+CHAIN_HEADER = re.compile(r"type (\w+) hook (\w+) priority ([\w-]+)(?: ([+-]) (\d+))?;(?: policy (\w+);)?")
 
 
 def parse_nftables(text: str, name: str = "rules") -> tuple[RuleSet, ...]:
-    """The rule sets of the families that the text has tables of. RulesError for what isn't understood as a whole."""
+    """Parse nft syntax into one rule set per IP family. ``name`` identifies the input in error messages.
+
+    Raises RulesError if a table is malformed or cannot be simulated.
+    """
     return to_rule_sets(parse_tables(text, name), name)
 
 
 def table_rule_sets(table: NftTable) -> tuple[RuleSet, ...]:
-    """The rule sets of a table of family ``inet`` that was rendered or read."""
+    """Return the IPv4 and IPv6 rule sets of an ``inet`` table."""
     return to_rule_sets([ListedTable("inet", table, RuleLocations({}, {}))], f"table inet {table.name}")
 
 
-def rule_numbers(listed: ListedTable, family: Family) -> dict[tuple[str, str, int], int]:
-    """The number of each rule in the rule set of a family, by table, chain and the kernel's handle of it."""
-    sets = {item.name: item for item in listed.table.sets}
-    found: dict[tuple[str, str, int], int] = {}
-    for chain in listed.table.chains:
-        last = 0
-        for place, text in enumerate(chain.rules):
-            if family in parse_rule(text, sets)[0]:
-                last += 1
-                found[f"inet {listed.table.name}", chain.name, listed.locations.handles.get((chain.name, place), 0)] = (
-                    last
-                )
-    return found
+def rule_numbers(listing: ListedTable, family: Family) -> dict[tuple[str, str, int], int]:
+    """Map each ``(table, chain, kernel handle)`` to the rule's 1-based number in its chain for this family."""
+    sets = {nft_set.name: nft_set for nft_set in listing.table.sets}
+    numbers: dict[tuple[str, str, int], int] = {}
+    for chain in listing.table.chains:
+        number = 0
+        for index, text in enumerate(chain.rules):
+            families, _ = parse_rule(text, sets)
+            if family in families:
+                number += 1
+                handle = listing.locations.handles.get((chain.name, index), 0)
+                numbers[f"inet {listing.table.name}", chain.name, handle] = number
+    return numbers
 
 
 def to_rule_sets(tables: Iterable[ListedTable], name: str) -> tuple[RuleSet, ...]:
-    held: dict[Family, list[Table]] = {}
+    """Convert tables to one rule set per IP family. ``name`` identifies the input in error messages.
+
+    Raises RulesError, listing each table that cannot be simulated.
+    """
+    tables_by_family: dict[Family, list[Table]] = {}
     problems: list[str] = []
-    for listed in tables:
-        where = f"{name}: table {listed.family} {listed.table.name}"
-        if listed.family not in FAMILIES:
-            problems.append(f"{where}: only inet, ip and ip6 are followed")
+    for listing in tables:
+        location = f"{name}: table {listing.family} {listing.table.name}"
+        if listing.family not in FAMILIES:
+            problems.append(f"{location}: unsupported table family (only inet, ip and ip6 can be simulated)")
             continue
         try:
-            for family, table in _of_families(listed):
-                held.setdefault(family, []).append(table)
-        except UnknownSyntax as problem:
-            problems.append(f"{where}: {problem}")
+            for family, table in _split_by_family(listing):
+                tables_by_family.setdefault(family, []).append(table)
+        except UnknownSyntax as error:
+            problems.append(f"{location}: {error}")
     if problems:
-        raise RulesError(problems, hint="leave the table out, if no packet that you ask about comes there")
-    return tuple(RuleSet(family, tuple(found)) for family, found in sorted(held.items()))
+        raise RulesError(problems, hint="remove the table from the input if it does not affect the traffic in question")
+    return tuple(RuleSet(family, tuple(family_tables)) for family, family_tables in sorted(tables_by_family.items()))
 
 
-def _of_families(listed: ListedTable) -> Iterator[tuple[Family, Table]]:
-    table = listed.table
-    if any("dormant" in word for word in table.extras):
-        return  # the kernel enters none of its chains
-    sets = {item.name: item for item in table.sets}
+def _split_by_family(listing: ListedTable) -> Iterator[tuple[Family, Table]]:
+    """Yield ``(family, table)`` for each IP family the table covers, keeping only that family's rules."""
+    table = listing.table
+    if any("dormant" in extra for extra in table.extras):
+        return  # the kernel ignores dormant tables
+    sets = {nft_set.name: nft_set for nft_set in table.sets}
     chains: list[tuple[str, BaseChain | None, str, list[tuple[tuple[Family, ...], Rule]]]] = []
     for chain in table.chains:
-        lines = (listed.locations.lines.get((chain.name, place), 0) for place in range(len(chain.rules)))
+        lines = (listing.locations.lines.get((chain.name, index), 0) for index in range(len(chain.rules)))
         rules = [parse_rule(text, sets, line) for text, line in zip(chain.rules, lines, strict=True)]
-        chains.append((chain.name, *_base(chain), rules))
-    for family in FAMILIES[listed.family]:
-        made = tuple(
+        chains.append((chain.name, *_parse_header(chain), rules))
+    for family in FAMILIES[listing.family]:
+        family_chains = tuple(
             Chain(name, policy, tuple(rule for families, rule in rules if family in families), base)
             for name, base, policy, rules in chains
         )
-        yield family, Table(f"{listed.family} {table.name}", made)
+        yield family, Table(f"{listing.family} {table.name}", family_chains)
 
 
-def _base(chain: NftChain) -> tuple[BaseChain | None, str]:
-    """Where a chain is entered and its policy; UnknownSyntax for a place that no packet's way here leads by."""
+def _parse_header(chain: NftChain) -> tuple[BaseChain | None, str]:
+    """Parse a chain's header into ``(hook attachment, policy)``, or return ``(None, "")`` for a regular chain.
+
+    Raises UnknownSyntax if the chain type or hook cannot be simulated.
+    """
     if not chain.head:
         return None, ""
-    found = HEAD.fullmatch(chain.head)
-    if found is None or found[1] not in KINDS or found[2] not in HOOKS:
-        raise UnknownSyntax(f"chain {chain.name} is entered where meshnet doesn't follow packets ({chain.head})")
-    priority = PRIORITIES[found[3]] if found[3] in PRIORITIES else _priority(found[3], chain)
-    if found[4]:
-        priority += int(f"{found[4]}{found[5]}")
-    return BaseChain(KINDS[found[1]], found[2].upper(), priority), (found[6] or "accept").upper()
+    match = CHAIN_HEADER.fullmatch(chain.head)
+    if match is None or match[1] not in CHAIN_TYPES or match[2] not in HOOKS:
+        raise UnknownSyntax(f"cannot simulate chain {chain.name}: unsupported type or hook ({chain.head})")
+    chain_type, hook, priority_text, sign, offset, policy = match.groups()
+    priority = (
+        PRIORITIES[priority_text] if priority_text in PRIORITIES else _parse_numeric_priority(priority_text, chain)
+    )
+    if sign:
+        priority += int(f"{sign}{offset}")
+    return BaseChain(CHAIN_TYPES[chain_type], hook.upper(), priority), (policy or "accept").upper()
 
 
-def _priority(word: str, chain: NftChain) -> int:
+def _parse_numeric_priority(text: str, chain: NftChain) -> int:
     try:
-        return -parse_number(word[1:]) if word.startswith("-") else parse_number(word)
+        return -parse_number(text[1:]) if text.startswith("-") else parse_number(text)
     except UnknownSyntax:
-        raise UnknownSyntax(f"chain {chain.name} has a priority that meshnet doesn't know ({word})") from None
+        raise UnknownSyntax(f"unknown priority {text} in chain {chain.name}") from None

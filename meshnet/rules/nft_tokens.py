@@ -1,4 +1,4 @@
-"""The words of one rule of nftables, and the values of its sets, while the rule is read from left to right."""
+"""A cursor over the tokens of an nftables rule, and parsers for set elements."""
 
 from __future__ import annotations
 
@@ -15,125 +15,143 @@ if TYPE_CHECKING:
     from meshnet.model.nft import NftSet, SetType
     from meshnet.model.ranges import Ranges
 
-FAMILY_OF: dict[str, Family] = {"ipv4_addr": 4, "ipv6_addr": 6}
-NO_VALUES = frozenset(("map", "vmap", *".:,(){}&|^<>", "<<", ">>", "<=", ">="))
+ADDRESS_FAMILIES: dict[str, Family] = {"ipv4_addr": 4, "ipv6_addr": 6}
+OPERATOR_TOKENS = frozenset(("map", "vmap", *".:,(){}&|^<>", "<<", ">>", "<=", ">="))
 BIT_OPERATORS = {"&": "&", "and": "&", "|": "|", "or": "|", "^": "^", "xor": "^"}
 
 
 class NftTokens:
-    """A rule's words, and how far they are read. ``families`` are those whose packets can fit, and ``protocols`` those
-    that a phrase implied. IndexError at the end of the words, which is a phrase that was cut off."""
+    """A cursor over the tokens of one rule.
+
+    ``families`` holds the IP families that the rule can still match. Reading past the last token raises IndexError.
+    """
 
     def __init__(self, tokens: list[str], sets: Mapping[str, NftSet]) -> None:
-        self.tokens = tokens
+        self.items = tokens
         self.sets = sets
         self.position = 0
         self.families: tuple[Family, ...] = (4, 6)
         self.keywords: tuple[str, ...] = ()
-        """The words by which the reader of the current phrase was found."""
+        """The keywords that selected the current parser, such as ``("ip", "daddr")``."""
 
     @property
     def remaining(self) -> int:
-        return len(self.tokens) - self.position
+        return len(self.items) - self.position
 
     def restrict_family(self, family: Family) -> None:
-        """From here on only packets of this family can fit."""
-        self.families = tuple(each for each in self.families if each == family)
+        """Record that the rule can match only packets of this IP family."""
+        self.families = tuple(candidate for candidate in self.families if candidate == family)
 
     def peek(self) -> str:
-        return self.tokens[self.position] if self.remaining else ""
+        """Return the next token without consuming it, or "" at the end."""
+        return self.items[self.position] if self.remaining else ""
 
     def next(self) -> str:
-        found = self.tokens[self.position]
+        token = self.items[self.position]
         self.position += 1
-        return found
+        return token
 
-    def consume(self, word: str) -> bool:
-        """Go past a word if it is the next one."""
-        if self.peek() != word:
+    def consume(self, token: str) -> bool:
+        """Skip the next token if it equals ``token``, and return whether it did."""
+        if self.peek() != token:
             return False
         self.position += 1
         return True
 
-    def expect(self, word: str) -> None:
-        if not self.consume(word):
+    def expect(self, token: str) -> None:
+        """Consume ``token``. Raises UnknownSyntax if something else comes next."""
+        if not self.consume(token):
             raise UnknownSyntax
 
-    def negated(self) -> bool:
-        return self.consume("!=") or (self.consume("==") and False)
+    def parse_negation(self) -> bool:
+        """Consume an optional ``==`` or ``!=``, and return whether it was ``!=``."""
+        if self.consume("!="):
+            return True
+        self.consume("==")
+        return False
 
-    def values(self) -> list[str]:
-        """One value, or those of a set without a name; UnknownSyntax for an expression or a map."""
-        inside = self.consume("{")
-        listed = [self.next()]
-        while inside and self.consume(","):
-            listed.append(self.next())
-        if inside:
+    def parse_values(self) -> list[str]:
+        """Parse a single value or an anonymous set ``{ a, b }``. Raises UnknownSyntax for an expression or map."""
+        in_braces = self.consume("{")
+        values = [self.next()]
+        while in_braces and self.consume(","):
+            values.append(self.next())
+        if in_braces:
             self.expect("}")
-        if self.peek() in NO_VALUES or NO_VALUES & set(listed):
+        if self.peek() in OPERATOR_TOKENS or OPERATOR_TOKENS & set(values):
             raise UnknownSyntax
-        return listed
+        return values
 
-    def spans(self, kind: SetType) -> Ranges:
-        """The values that stand here or in the set that is named here, which has to be of this type."""
+    def parse_spans(self, set_type: SetType) -> Ranges:
+        """Parse a value, an anonymous set or an ``@name`` reference into inclusive ranges.
+
+        Raises UnknownSyntax if the named set does not exist or has a different type.
+        """
         if not self.peek().startswith("@"):
-            return merge_ranges(parse_element(kind, word) for word in self.values())
-        found = self.sets.get(self.next().removeprefix("@"))
-        if found is None or found.type != kind:
+            return merge_ranges(parse_element(set_type, token) for token in self.parse_values())
+        named_set = self.sets.get(self.next().removeprefix("@"))
+        if named_set is None or named_set.type != set_type:
             raise UnknownSyntax
-        return found.ranges
+        return named_set.ranges
 
-    def bits(self, names: Mapping[str, int]) -> int:
-        """``a``, ``a,b``, ``a | b`` or ``(a | b)``."""
-        inside = self.consume("(")
-        found = flag_bit(names, self.next())
+    def parse_bits(self, bits_by_name: Mapping[str, int]) -> int:
+        """Parse flags written as ``a``, ``a,b``, ``a | b`` or ``(a | b)`` into a bit mask."""
+        in_parentheses = self.consume("(")
+        mask = flag_bit(bits_by_name, self.next())
         while self.consume("|") or self.consume(","):
-            found |= flag_bit(names, self.next())
-        if inside:
+            mask |= flag_bit(bits_by_name, self.next())
+        if in_parentheses:
             self.expect(")")
-        return found
+        return mask
 
 
-def flag_bit(names: Mapping[str, int], word: str) -> int:
-    if word not in names:
+def flag_bit(bits_by_name: Mapping[str, int], token: str) -> int:
+    if token not in bits_by_name:
         raise UnknownSyntax
-    return names[word]
+    return bits_by_name[token]
 
 
-def parse_element(kind: SetType, word: str) -> tuple[int, int]:
-    """One element of a set: a value, a block, or both ends of a range."""
-    family = FAMILY_OF.get(kind)
+def parse_element(set_type: SetType, token: str) -> tuple[int, int]:
+    """Parse a set element (a value, CIDR or range) into an inclusive ``(first, last)`` pair of integers."""
+    family = ADDRESS_FAMILIES.get(set_type)
     if family is not None:
-        return _addresses(word, family)
-    if kind == "ifname":
-        name = ifname_to_int(parse_interface_name(word))
+        return _parse_address_range(token, family)
+    if set_type == "ifname":
+        name = ifname_to_int(parse_interface_name(token))
         return name, name
-    first, dash, last = word.strip('"').partition("-")
-    low = _number(kind, first)
-    return low, _number(kind, last) if dash else low
+    first, dash, last = token.strip('"').partition("-")
+    low = _parse_port_or_id(set_type, first)
+    return low, _parse_port_or_id(set_type, last) if dash else low
 
 
-def parse_interface_name(word: str) -> str:
-    """The whole name of an interface; one that ends in ``+`` means something else in iptables."""
-    name = word.strip('"')
-    if not name or not is_quotable(name) or len(name) >= NAME_BYTES or name[-1] in "+*" or word[0] == "@":
+def parse_interface_name(token: str) -> str:
+    """Return an exact interface name without its quotes.
+
+    Raises UnknownSyntax for an invalid name, a set reference, or a name that ends in a wildcard (``*`` in nft, ``+`` in
+    iptables).
+    """
+    name = token.strip('"')
+    if not name or not is_quotable(name) or len(name) >= NAME_BYTES or name[-1] in "+*" or token[0] == "@":
         raise UnknownSyntax
     return name
 
 
-def _number(kind: SetType, word: str) -> int:
-    if kind == "inet_service":
-        return SERVICES[word] if word in SERVICES else parse_number(word, 0xFFFF)
-    return 0 if word == "root" else parse_number(word, MAX_OWNER_ID)
+def _parse_port_or_id(set_type: SetType, token: str) -> int:
+    """Parse a port, uid or gid, given as a number or a well-known name."""
+    if set_type == "inet_service":
+        return SERVICES[token] if token in SERVICES else parse_number(token, 0xFFFF)
+    return 0 if token == "root" else parse_number(token, MAX_OWNER_ID)
 
 
-def _addresses(word: str, family: Family) -> tuple[int, int]:
-    first, dash, last = word.partition("-")
+def _parse_address_range(token: str, family: Family) -> tuple[int, int]:
+    """Parse an address, CIDR or address range into ``(first, last)``."""
+    first, dash, last = token.partition("-")
     text, slash, prefix = first.partition("/")
     low = parse_ip(text, family)
     if dash:
         return low, parse_ip(last, family)
     if not slash:
         return low, low
-    rest = (1 << ADDRESS_BITS[family] - parse_number(prefix, ADDRESS_BITS[family])) - 1
-    return low & ~rest, low | rest
+    host_bits = ADDRESS_BITS[family] - parse_number(prefix, ADDRESS_BITS[family])
+    host_mask = (1 << host_bits) - 1
+    return low & ~host_mask, low | host_mask

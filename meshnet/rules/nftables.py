@@ -1,7 +1,7 @@
-"""The text of nftables' tables, as ``nft list`` and ``meshnet compile --backend nftables`` print them.
+"""Parse nftables tables, as printed by ``nft list`` or ``meshnet compile --backend nftables``.
 
-Only taken apart: sets into their values, chains into heads and rules, whose words ``nft_rule`` reads. A set of a type
-that meshnet doesn't use is left out, so that a rule that looks into it is unknown.
+This module splits a table into sets and chains. The rules stay text, which ``nft_rule`` parses. Sets of unsupported
+types are left out, so rules that use them are treated as unknown.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from meshnet.model.nft import SetType
 
 FAMILIES = ("inet", "ip", "ip6", "arp", "bridge", "netdev")
-TYPES: dict[str, SetType] = {
+SET_TYPES: dict[str, SetType] = {
     "ipv4_addr": "ipv4_addr",
     "ipv6_addr": "ipv6_addr",
     "inet_service": "inet_service",
@@ -30,7 +30,7 @@ TYPES: dict[str, SetType] = {
     "gid": "gid",
     "ifname": "ifname",
 }
-EXPECTED = "a table of nftables (table inet NAME { … })"
+EXPECTED_TABLE = "an nftables table (table inet NAME { … })"
 TOKEN = re.compile(r'"[^"\n]*"|#[^\n]*|[{};\n]|[^\s{};"#]+|"')
 
 
@@ -39,8 +39,10 @@ ELEMENT = re.compile(r'(?:"[^"]*"|[^,"])+')
 
 @value
 class RuleLocations:
-    """The lines of a table's rules, and the kernel's numbers for them if ``nft --handle`` printed the text, by chain
-    and place in it."""
+    """The line number and kernel handle of each rule, keyed by ``(chain name, rule index)``.
+
+    Handles are available only in the output of ``nft --handle``.
+    """
 
     lines: dict[tuple[str, int], int]
     handles: dict[tuple[str, int], int]
@@ -48,7 +50,7 @@ class RuleLocations:
 
 @value
 class ListedTable:
-    """A table with its family."""
+    """A parsed table with its nftables family (such as "inet") and the locations of its rules."""
 
     family: str
     table: NftTable
@@ -56,187 +58,207 @@ class ListedTable:
 
 
 def is_nft(text: str) -> bool:
-    """Whether a text is one of nftables: by its first word, or as the part of a compiled plan that ``nft`` is given."""
+    """Return whether the text is in nft syntax, judging by its first statement."""
     lines = (line for line in extract_nft_section(text).split("\n") if not line.startswith("#"))
-    words = next((line for line in lines if line.strip()), "").split()[:2]
-    return words[:1] == ["table"] or words[:2] in (["add", "table"], ["flush", "table"], ["flush", "ruleset"])
+    tokens = next((line for line in lines if line.strip()), "").split()[:2]
+    return tokens[:1] == ["table"] or tokens[:2] in (["add", "table"], ["flush", "table"], ["flush", "ruleset"])
 
 
 def extract_nft_section(text: str) -> str:
-    """What ``nft`` is given of a compiled plan, whose other steps stand in front of it; any other text as it is. Line
-    breaks are kept, so that numbers hold."""
+    """Return the ``# nft -f`` section of ``meshnet compile`` output, or any other text unchanged.
+
+    Lines of other sections are replaced with empty lines, so that line numbers stay correct.
+    """
     if "\n# nft -f" not in f"\n{text}":
         return text
-    lines, ours = [], False
+    lines, in_nft_section = [], False
     for line in text.split("\n"):
         if line.startswith("# "):
-            ours = line.startswith("# nft -f")
-        lines.append(line if ours else "")
+            in_nft_section = line.startswith("# nft -f")
+        lines.append(line if in_nft_section else "")
     return "\n".join(lines)
 
 
 def parse_tables(text: str, name: str = "rules") -> tuple[ListedTable, ...]:
-    """The tables in the order in which they stand. RulesError at the first word that isn't understood."""
-    return _Reader(extract_nft_section(text), name).read()
+    """Parse all tables in order. ``name`` identifies the input in error messages.
+
+    Raises RulesError at the first syntax error.
+    """
+    return _Parser(extract_nft_section(text), name).parse()
 
 
-class _Reader:
+class _Parser:
+    """A recursive-descent parser for nft syntax. Tokens are kept as regex matches, to preserve their offsets."""
+
     def __init__(self, text: str, name: str) -> None:
         self._text = text
-        self._name = name
-        self._tokens = [found for found in TOKEN.finditer(text) if not found[0].startswith("#")]
-        self._place = 0
-        self._line, self._counted = 1, 0
+        self._input_name = name
+        self._tokens = [match for match in TOKEN.finditer(text) if not match[0].startswith("#")]
+        self._position = 0
+        self._line, self._counted_offset = 1, 0
 
-    def read(self) -> tuple[ListedTable, ...]:
-        found: dict[tuple[str, str], ListedTable] = {}
+    def parse(self) -> tuple[ListedTable, ...]:
+        tables: dict[tuple[str, str], ListedTable] = {}
         try:
-            while self._skip_ends():
-                self._statement(found)
-        except (RuleSyntaxError, UnknownSyntax) as problem:
-            where = f"{self._name}:{self._at()}"
+            while self._skip_separators():
+                self._parse_statement(tables)
+        except (RuleSyntaxError, UnknownSyntax) as error:
             raise RulesError(
-                [f"{where}: expected {problem or EXPECTED}"], hint="rules of nftables are read as nft list prints them"
+                [f"{self._input_name}:{self._current_line()}: {error}"],
+                hint="use the unmodified output of 'nft list ruleset'",
             ) from None
-        return tuple(found.values())
+        return tuple(tables.values())
 
-    def _at(self) -> int:
-        """The line of the word under way."""
-        place = min(self._place, len(self._tokens) - 1)
-        end = self._tokens[place].start() if place >= 0 else 0
-        self._line += self._text.count("\n", self._counted, end)
-        self._counted = max(end, self._counted)
+    def _current_line(self) -> int:
+        """Return the line number of the current token, counting on from the previous call."""
+        index = min(self._position, len(self._tokens) - 1)
+        end = self._tokens[index].start() if index >= 0 else 0
+        self._line += self._text.count("\n", self._counted_offset, end)
+        self._counted_offset = max(end, self._counted_offset)
         return self._line
 
     def _peek(self) -> str:
-        return self._tokens[self._place][0] if self._place < len(self._tokens) else ""
+        """Return the next token without consuming it, or "" at the end."""
+        return self._tokens[self._position][0] if self._position < len(self._tokens) else ""
 
     def _next(self, expected: str) -> str:
-        found = self._peek()
-        if not found or found in "{};\n":
-            raise RuleSyntaxError(expected)
-        self._place += 1
-        return found
+        """Consume and return a keyword or name. ``expected`` describes it for the error if there is none."""
+        token = self._peek()
+        if not token or token in "{};\n":
+            raise RuleSyntaxError(f"expected {expected}")
+        self._position += 1
+        return token
 
-    def _open(self) -> None:
+    def _expect_open_brace(self) -> None:
         if self._peek() != "{":
-            raise RuleSyntaxError("{")
-        self._place += 1
+            raise RuleSyntaxError("expected '{'")
+        self._position += 1
 
-    def _skip_ends(self) -> bool:
+    def _skip_separators(self) -> bool:
+        """Skip semicolons and line breaks, and return whether any tokens remain."""
         while self._peek() in (";", "\n"):
-            self._place += 1
+            self._position += 1
         return bool(self._peek())
 
-    def _inside(self) -> Iterator[str]:
-        """The first word of each thing within braces, until they close."""
-        self._open()
-        while self._skip_ends():
+    def _block_keywords(self) -> Iterator[str]:
+        """Yield the first token of each statement in a ``{ … }`` block. The caller consumes the rest of it."""
+        self._expect_open_brace()
+        while self._skip_separators():
             if self._peek() == "}":
-                self._place += 1
+                self._position += 1
                 return
-            yield self._next("a chain, a set or }")
-        raise RuleSyntaxError("}: the text is cut off")
+            yield self._next("a chain, a set or '}'")
+        raise RuleSyntaxError("missing '}' at the end of the input; is the file truncated?")
 
-    def _rest(self) -> str:
-        """The text up to the end of the line, or to a semicolon outside of braces."""
-        begin = end = self._tokens[self._place].start() if self._peek() else len(self._text)
+    def _rest_of_statement(self) -> str:
+        """Consume the rest of the current statement, including nested braces, and return it as one line."""
+        begin = end = self._tokens[self._position].start() if self._peek() else len(self._text)
         depth = 0
-        while (word := self._peek()) and not (depth == 0 and word in "};\n"):
-            depth += {"{": 1, "}": -1}.get(word, 0)
-            end = self._tokens[self._place].end()
-            self._place += 1
+        while (token := self._peek()) and not (depth == 0 and token in "};\n"):
+            depth += {"{": 1, "}": -1}.get(token, 0)
+            end = self._tokens[self._position].end()
+            self._position += 1
         if depth:
-            raise RuleSyntaxError("}: the text is cut off")
-        words = self._text[begin:end]
-        return " ".join(words.split()) if "\n" in words else words
+            raise RuleSyntaxError("missing '}' at the end of the input; is the file truncated?")
+        text = self._text[begin:end]
+        return " ".join(text.split()) if "\n" in text else text
 
-    def _handle(self) -> int:
-        """The kernel's number of the rule that was just read, which stands in a comment at the end of the line."""
-        end = self._tokens[self._place - 1].end()
+    def _rule_handle(self) -> int:
+        """Return the number in the ``# handle N`` comment after the rule just parsed, or 0 if there is none."""
+        end = self._tokens[self._position - 1].end()
         rest = self._text[end : self._text.find("\n", end)]
         text = rest.partition("# handle ")[2]
         return int(text) if text.isdigit() else 0
 
-    def _statement(self, found: dict[tuple[str, str], ListedTable]) -> None:
-        verb = self._next(EXPECTED)
+    def _parse_statement(self, tables: dict[tuple[str, str], ListedTable]) -> None:
+        """Parse one top-level statement, adding a table definition to ``tables`` under ``(family, name)``.
+
+        Commands such as ``flush ruleset`` and ``add table`` are skipped.
+        """
+        verb = self._next(EXPECTED_TABLE)
         if verb in ("add", "delete", "flush", "destroy"):
-            what = self._next(EXPECTED)
-            if what not in ("table", "ruleset"):
-                raise RuleSyntaxError(f"whole tables, and not what is to be done to them ({verb} {what} …)")
-            self._rest()
+            object_type = self._next(EXPECTED_TABLE)
+            if object_type not in ("table", "ruleset"):
+                raise RuleSyntaxError(
+                    f"unsupported command '{verb} {object_type}': expected complete table definitions"
+                )
+            self._rest_of_statement()
             return
         if verb != "table":
-            raise RuleSyntaxError(EXPECTED)
-        family = self._next("a family or the name of a table")
-        if family not in FAMILIES:
+            raise RuleSyntaxError(f"expected {EXPECTED_TABLE}")
+        family = self._next("a family or a table name")
+        if family not in FAMILIES:  # the family is optional, so this was the name
             family, name = "ip", family
         else:
-            name = self._next("the name of a table")
-        if (family, name) in found:
-            raise RuleSyntaxError(f"table {family} {name} once")
-        found[family, name] = self._table(family, name)
+            name = self._next("a table name")
+        if (family, name) in tables:
+            raise RuleSyntaxError(f"duplicate table {family} {name}")
+        tables[family, name] = self._parse_table(family, name)
 
-    def _table(self, family: str, name: str) -> ListedTable:
+    def _parse_table(self, family: str, name: str) -> ListedTable:
+        """Parse a table's body. Flags and unsupported objects are recorded by name in the table's ``extras``."""
         sets: list[NftSet] = []
         chains: dict[str, NftChain] = {}
-        places = RuleLocations({}, {})
-        more: list[str] = []
-        for word in self._inside():
-            if word == "chain":
-                chain = self._chain(places)
+        locations = RuleLocations({}, {})
+        extras: list[str] = []
+        for keyword in self._block_keywords():
+            if keyword == "chain":
+                chain = self._parse_chain(locations)
                 if chain.name in chains:
-                    raise RuleSyntaxError(f"chain {chain.name} once")
+                    raise RuleSyntaxError(f"duplicate chain {chain.name}")
                 chains[chain.name] = chain
-            elif word == "set":
-                made = self._set()
-                sets += [made] if isinstance(made, NftSet) else []
-                more += [] if isinstance(made, NftSet) else [f"set {made}"]
-            elif word == "comment":
+            elif keyword == "set":
+                set_or_name = self._parse_set()
+                if isinstance(set_or_name, NftSet):
+                    sets.append(set_or_name)
+                else:
+                    extras.append(f"set {set_or_name}")
+            elif keyword == "comment":
                 self._next("a comment")
-            elif word == "flags":
-                more.append(f"flags {self._rest()}")
-            else:  # a map, a counter, a flow table: a rule that looks into it is unknown
-                more.append(f"{word} {self._rest().partition(' ')[0]}")
-        return ListedTable(family, NftTable(name, tuple(sets), tuple(chains.values()), tuple(more)), places)
+            elif keyword == "flags":
+                extras.append(f"flags {self._rest_of_statement()}")
+            else:  # an unsupported object, such as a map, counter or flowtable
+                extras.append(f"{keyword} {self._rest_of_statement().partition(' ')[0]}")
+        return ListedTable(family, NftTable(name, tuple(sets), tuple(chains.values()), tuple(extras)), locations)
 
-    def _chain(self, places: RuleLocations) -> NftChain:
-        name = self._next("the name of a chain")
-        head: list[str] = []
+    def _parse_chain(self, locations: RuleLocations) -> NftChain:
+        """Parse a chain's name and body, recording each rule's line number and handle in ``locations``."""
+        name = self._next("a chain name")
+        header: list[str] = []
         rules: list[str] = []
-        for word in self._inside():
-            if word in ("type", "policy", "comment", "flags"):
-                said = f"{word} {self._rest()};"
-                head += [said] if word in ("type", "policy") else []
+        for keyword in self._block_keywords():
+            if keyword in ("type", "policy", "comment", "flags"):
+                statement = f"{keyword} {self._rest_of_statement()};"
+                header += [statement] if keyword in ("type", "policy") else []
                 continue
-            self._place -= 1
-            places.lines[name, len(rules)] = self._at()
-            words = self._rest()
-            if handle := self._handle():
-                places.handles[name, len(rules)] = handle
-            rules.append(words)
-        return NftChain(name, " ".join(head), tuple(rules))
+            self._position -= 1  # the keyword is the first token of a rule
+            locations.lines[name, len(rules)] = self._current_line()
+            rule_text = self._rest_of_statement()
+            if handle := self._rule_handle():
+                locations.handles[name, len(rules)] = handle
+            rules.append(rule_text)
+        return NftChain(name, " ".join(header), tuple(rules))
 
-    def _set(self) -> NftSet | str:
-        """The set; only its name if it is of no use to rules that meshnet knows."""
-        name = self._next("the name of a set")
-        kind = ""
-        steady, elements = True, ""
-        for word in self._inside():
-            if word == "type":
-                kind = self._rest()
-            elif word == "flags":
-                steady &= not {"dynamic", "timeout"} & set(self._rest().replace(",", " ").split())
-            elif word == "elements":
-                elements = self._rest().removeprefix("=").strip().removeprefix("{").removesuffix("}")
+    def _parse_set(self) -> NftSet | str:
+        """Parse a set. Return only its name if it is dynamic, or if its type or elements are unsupported."""
+        name = self._next("a set name")
+        type_name = ""
+        is_static, elements = True, ""
+        for keyword in self._block_keywords():
+            if keyword == "type":
+                type_name = self._rest_of_statement()
+            elif keyword == "flags":
+                is_static &= not {"dynamic", "timeout"} & set(self._rest_of_statement().replace(",", " ").split())
+            elif keyword == "elements":
+                elements = self._rest_of_statement().removeprefix("=").strip().removeprefix("{").removesuffix("}")
             else:
-                self._rest()
-        known = TYPES.get(kind)
-        if known is None or not steady:
+                self._rest_of_statement()
+        set_type = SET_TYPES.get(type_name)
+        if set_type is None or not is_static:
             return name
         try:
-            words = (word.strip() for word in ELEMENT.findall(elements))
-            spans = [parse_element(known, word) for word in words if word]
+            texts = (element.strip() for element in ELEMENT.findall(elements))
+            spans = [parse_element(set_type, text) for text in texts if text]
         except (UnknownSyntax, InvalidValue):
             return name
-        return NftSet(name, known, merge_ranges(spans))
+        return NftSet(name, set_type, merge_ranges(spans))

@@ -1,4 +1,4 @@
-"""A simulated packet, with its connection and its socket: what rules look at and change."""
+"""The mutable state that rules inspect and change in the simulator: packets, sockets and conntrack entries."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ PROTOCOL_NUMBERS = {"tcp": TCP, "udp": UDP}
 ICMP = {4: 1, 6: 58}
 FIN, SYN, RST, ACK = 1, 2, 4, 16
 PROTOCOLS_WITH_PORTS = frozenset((TCP, UDP, 33, 132, 136))
-"""Protocols with ports: also DCCP, SCTP and UDP-Lite."""
+"""TCP, UDP, DCCP, SCTP and UDP-Lite."""
 
 NEW, ESTABLISHED, RELATED, INVALID, UNTRACKED = "NEW", "ESTABLISHED", "RELATED", "INVALID", "UNTRACKED"
 
 
 class Sock:
-    """A socket: listening while ``peer`` is None. ``accepted`` from one that listens, it keeps that one's owner."""
+    """A simulated socket. It is a listener if ``peer`` is None, and bound to all addresses if ``address`` is None.
+
+    An accepted socket has the same owner as its listener.
+    """
 
     __slots__ = (
         "address", "family", "gid", "groups", "mark", "name", "peer", "peer_port", "port", "protocol", "transparent",
@@ -60,7 +63,11 @@ class Sock:
 
 
 class Connection:
-    """Conntrack's entry. ``reply`` is the answer's ends as they are expected, which is where translation shows."""
+    """A simulated conntrack entry.
+
+    ``original`` and ``reply`` are the 5-tuples of the two directions, and ``zones`` holds their conntrack zones. NAT is
+    recorded by changing ``reply``.
+    """
 
     __slots__ = (
         "confirmed", "destination_done", "destination_translated", "mark", "original", "related", "reply", "seen_reply",
@@ -69,41 +76,23 @@ class Connection:
 
     def __init__(self, original: FiveTuple, zones: tuple[int, int]) -> None:
         self.original = original
-        self.reply: FiveTuple = (original[0], original[3], original[4], original[1], original[2])
+        protocol, source, source_port, destination, port = original
+        self.reply: FiveTuple = (protocol, destination, port, source, source_port)
         self.zones = zones
         self.mark = 0
         self.confirmed = False
         self.seen_reply = False
         self.related = False
-        self.source_done = self.destination_done = False
-        self.source_translated = self.destination_translated = False
+        self.source_done = self.destination_done = False  # the SNAT or DNAT decision has been made
+        self.source_translated = self.destination_translated = False  # that decision changed the tuple
 
 
 class Packet:
-    """``template`` are the zones that a CT target gave (or None); ``state`` is empty before conntrack has seen it;
-    ``wanted`` is the state that conntrack is told to find, if any."""
+    """A simulated packet. Addresses are integers, ``port`` is the destination port, and ``flags`` are TCP flags."""
 
     __slots__ = (
-        "captured",
-        "connection",
-        "destination",
-        "family",
-        "flags",
-        "forced_state",
-        "hook",
-        "hops",
-        "in_link",
-        "mark",
-        "out_link",
-        "port",
-        "protocol",
-        "reply",
-        "route",
-        "sender",
-        "source",
-        "source_port",
-        "state",
-        "tproxy_socket",
+        "captured", "connection", "destination", "family", "flags", "forced_state", "hook", "hops", "in_link", "mark",
+        "out_link", "port", "protocol", "reply", "route", "sender", "source", "source_port", "state", "tproxy_socket",
         "zones",
     )  # fmt: skip
 
@@ -131,13 +120,14 @@ class Packet:
         self.hook = ""
         self.sender: Sock | None = None
         self.connection: Connection | None = None
-        self.state = self.forced_state = ""
-        self.reply = False
-        self.zones: tuple[int, int] | None = None
+        self.state = ""  # empty until conntrack has seen the packet
+        self.forced_state = ""  # if set, conntrack reports this state
+        self.reply = False  # travels in the connection's reply direction
+        self.zones: tuple[int, int] | None = None  # (original, reply) zones set by a CT target
         self.tproxy_socket: Sock | None = None
-        self.captured = False
+        self.captured = False  # redirected by DNAT, REDIRECT or TPROXY
         self.route: Any = None
-        self.hops: list[tuple[str, str, str, int, Rule | None, str, int]] = []
+        self.hops: list[tuple[str, str, str, int, Rule | None, str, int]] = []  # the fields of trace.Hop
 
     @property
     def has_ports(self) -> bool:
@@ -147,5 +137,5 @@ class Packet:
         return self.protocol, self.source, self.source_port, self.destination, self.port
 
     def note(self, text: str) -> None:
-        """A decision of the kernel's own."""
+        """Add a hop without a table, chain or rule to the trace, for a kernel decision such as routing."""
         self.hops.append((self.hook, "", "", 0, None, text, self.mark))

@@ -1,7 +1,7 @@
-"""How extensions are found by the words of a rule, and the numbers and addresses in these words.
+"""The registry of extension parsers, and helpers that parse numbers and addresses in rules.
 
-``UnknownSyntax`` is raised for a word without a known meaning. Whoever reads the rule keeps the words then, and the
-simulator says "undecided" instead of guessing.
+Parsers raise UnknownSyntax for anything they do not recognise. The caller then keeps the raw tokens, and the simulator
+reports "undecided" instead of guessing.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ IPTABLES_MATCHES: dict[str, IptablesMatchParser] = {}
 IPTABLES_TARGETS: dict[str, IptablesTargetParser] = {}
 NFT_MATCHES: dict[str, NftMatchParser] = {}
 NFT_STATEMENTS: dict[str, NftStatementParser] = {}
-"""Filled by the extensions; ``rules/registry.py`` imports them all."""
+"""The extensions fill these registries when ``rules/registry.py`` imports them."""
 
 SERVICES = {"ssh": 22, "domain": 53, "http": 80, "ntp": 123, "https": 443}
 MAX_OWNER_ID = 0xFFFFFFFE
@@ -40,7 +40,7 @@ MAX_OWNER_ID = 0xFFFFFFFE
 
 @value
 class Option:
-    """An option of iptables with its values."""
+    """An iptables option with its values, such as ``! --dport 80``."""
 
     name: str
     values: tuple[str, ...] = ()
@@ -48,7 +48,7 @@ class Option:
 
     @property
     def value(self) -> str:
-        """The only value; UnknownSyntax if there are none or several."""
+        """The option's value. Raises UnknownSyntax unless it has exactly one."""
         if len(self.values) != 1:
             raise UnknownSyntax
         return self.values[0]
@@ -57,44 +57,55 @@ class Option:
         return (*(("!",) if self.negated else ()), self.name, *self.values)
 
 
-def _register(table: dict[str, R], names: tuple[str, ...]) -> Callable[[R], R]:
-    def add(reader: R) -> R:
-        table.update(dict.fromkeys(names, reader))
-        return reader
+def _register(registry: dict[str, R], names: tuple[str, ...]) -> Callable[[R], R]:
+    """Return a decorator that adds a parser to ``registry`` under each of the names."""
+
+    def add(parser: R) -> R:
+        registry.update(dict.fromkeys(names, parser))
+        return parser
 
     return add
 
 
 def parses_iptables_match(*names: str) -> Callable[[IptablesMatchParser], IptablesMatchParser]:
-    """Register a reader of ``-m NAME`` with its options."""
+    """Register the decorated function as the parser for ``-m NAME``."""
     return _register(IPTABLES_MATCHES, names)
 
 
 def parses_iptables_target(*names: str) -> Callable[[IptablesTargetParser], IptablesTargetParser]:
-    """Register a reader of ``-j NAME`` with its options, each of which has one value at most."""
+    """Register the decorated function as the parser for ``-j NAME``."""
     return _register(IPTABLES_TARGETS, names)
 
 
-def parses_nft_match(*beginnings: str) -> Callable[[NftMatchParser], NftMatchParser]:
-    """Register a reader of a question in nft's words, by its first word or two, without ``meta``."""
-    return _register(NFT_MATCHES, beginnings)
+def parses_nft_match(*keywords: str) -> Callable[[NftMatchParser], NftMatchParser]:
+    """Register the decorated function as the parser for nft matches that start with these keywords.
+
+    Each entry has one or two keywords and omits a leading ``meta``, for example "ip daddr" or "mark".
+    """
+    return _register(NFT_MATCHES, keywords)
 
 
-def parses_nft_statement(*beginnings: str) -> Callable[[NftStatementParser], NftStatementParser]:
-    """Register a reader of a statement in nft's words, by its first words."""
-    return _register(NFT_STATEMENTS, beginnings)
+def parses_nft_statement(*keywords: str) -> Callable[[NftStatementParser], NftStatementParser]:
+    """Register the decorated function as the parser for nft statements that start with these keywords.
+
+    Each entry has one or three keywords, for example "tproxy" or "meta mark set".
+    """
+    return _register(NFT_STATEMENTS, keywords)
 
 
-def check_options(options: dict[str, str], *names: str) -> dict[str, str]:
-    """The options of a target; UnknownSyntax if there are others than these."""
-    if not options.keys() <= set(names):
+def check_options(options: dict[str, str], *allowed: str) -> dict[str, str]:
+    """Return ``options`` unchanged. Raises UnknownSyntax if any of them is not in ``allowed``."""
+    if not options.keys() <= set(allowed):
         raise UnknownSyntax
     return options
 
 
-def parse_number(text: str, most: int = FULL_MASK) -> int:
-    """Decimal or hexadecimal; never octal, which iptables would read from a leading zero, nor what Python alone takes
-    for a number: ``1_000``, ``+5``, blanks around it, digits of other scripts."""
+def parse_number(text: str, maximum: int = FULL_MASK) -> int:
+    """Parse a decimal or hexadecimal number from 0 to ``maximum``. Raises UnknownSyntax otherwise.
+
+    Leading zeros are rejected because iptables would treat them as octal. So are forms that only Python accepts, such
+    as ``1_000``, ``+5``, surrounding spaces and non-ASCII digits.
+    """
     hexadecimal = text[:2].lower() == "0x"
     digits = text[2:] if hexadecimal else text
     if not (digits.isascii() and (digits.isalnum() if hexadecimal else digits.isdigit())):
@@ -102,57 +113,61 @@ def parse_number(text: str, most: int = FULL_MASK) -> int:
     if not hexadecimal and len(digits) > 1 and digits[0] == "0":
         raise UnknownSyntax
     try:
-        read = int(digits, 16 if hexadecimal else 10)
+        number = int(digits, 16 if hexadecimal else 10)
     except ValueError:
         raise UnknownSyntax from None
-    if read > most:
+    if number > maximum:
         raise UnknownSyntax
-    return read
+    return number
 
 
 def parse_masked(text: str) -> tuple[int, int]:
-    """``parse_number`` or ``number/mask``."""
-    head, slash, tail = text.partition("/")
-    return parse_number(head), parse_number(tail) if slash else FULL_MASK
+    """Parse ``number[/mask]`` into ``(number, mask)``. The mask defaults to all ones."""
+    number, slash, mask = text.partition("/")
+    return parse_number(number), parse_number(mask) if slash else FULL_MASK
 
 
-def parse_range(text: str, between: str, most: int) -> tuple[int, int]:
-    """``first``, ``first:last``, ``:last`` or ``first:``."""
-    first, sign, last = text.partition(between)
-    if not sign:
-        low = parse_number(first, most)
+def parse_range(text: str, separator: str, maximum: int) -> tuple[int, int]:
+    """Parse a number or a range into ``(first, last)``. Omitted bounds default to 0 and ``maximum``."""
+    first, has_separator, last = text.partition(separator)
+    if not has_separator:
+        low = parse_number(first, maximum)
         return low, low
-    return parse_number(first, most) if first else 0, parse_number(last, most) if last else most
+    return parse_number(first, maximum) if first else 0, parse_number(last, maximum) if last else maximum
 
 
 def parse_port_range(text: str) -> tuple[int, int]:
-    """A port, a range of ports, or one of the few services that tools print by name."""
+    """Parse a port, a ``first:last`` range or a well-known service name into ``(first, last)``."""
     if text in SERVICES:
         return SERVICES[text], SERVICES[text]
     return parse_range(text, ":", 65535)
 
 
 def parse_ip(text: str, family: Family) -> int:
+    """Parse an IP address into an integer. Raises UnknownSyntax if it is invalid or of the other family."""
     try:
-        found, read = parse_address(text)
+        actual_family, address = parse_address(text)
     except InvalidValue:
         raise UnknownSyntax from None
-    if found != family:
+    if actual_family != family:
         raise UnknownSyntax
-    return read
+    return address
 
 
 def parse_network(text: str, family: Family) -> tuple[int, int]:
-    """The first and last address of a block. UnknownSyntax for a mask with holes."""
-    head, slash, tail = text.partition("/")
+    """Parse ``address[/prefix]`` or ``address/netmask`` into the network's first and last address.
+
+    Raises UnknownSyntax if the netmask is not contiguous.
+    """
+    address, slash, mask_text = text.partition("/")
     bits = ADDRESS_BITS[family]
-    every = (1 << bits) - 1
-    rest = 0
-    if slash and ("." in tail or ":" in tail):
-        rest = every ^ parse_ip(tail, family)
-        if rest & (rest + 1):
+    all_ones = (1 << bits) - 1
+    host_mask = 0
+    if slash and ("." in mask_text or ":" in mask_text):
+        host_mask = all_ones ^ parse_ip(mask_text, family)
+        if host_mask & (host_mask + 1):
             raise UnknownSyntax
     elif slash:
-        rest = every >> parse_number(tail, bits)
-    first = parse_ip(head, family) & ~rest
-    return first, first | rest
+        host_mask = all_ones >> parse_number(mask_text, bits)
+    first = parse_ip(address, family) & ~host_mask
+    return first, first | host_mask

@@ -1,7 +1,8 @@
-"""The program: what a spec means as rules and routes, before it is written for one backend.
+"""The Program: the backend-independent rules and routes that a spec compiles to.
 
-A rule that names addresses belongs to their family; every other rule holds for each family of the program. A match with
-several values is one match (any of them; negated: none of them): a backend writes one rule for each value, or a set.
+A rule that contains addresses applies only to their IP family. All other rules apply to every family of the program. A
+match with several values matches any of them, or none of them if negated. Backends render it as a set or as one rule
+per value.
 """
 
 from __future__ import annotations
@@ -19,8 +20,11 @@ if TYPE_CHECKING:
 
 @value
 class SpecRule:
-    """A rule that a spec asks for. ``id`` names table, direction, pass and step; ``origin`` is the field of the
-    spec."""
+    """A rule compiled from a spec.
+
+    ``id`` has the form ``table.direction.pass.step``. ``origin`` is the spec field that produced the rule. ``family``
+    is None if the rule applies to both IPv4 and IPv6.
+    """
 
     id: str
     matches: tuple[Match, ...]
@@ -34,6 +38,8 @@ class SpecRule:
 
 @value
 class SpecChain:
+    """A user-defined chain compiled from a spec."""
+
     table: TableName
     name: str
     rules: tuple[SpecRule, ...]
@@ -41,7 +47,10 @@ class SpecChain:
 
 @value
 class Entry:
-    """A rule in a built-in chain, the way into ours; ``first``: before what others have there, else after it."""
+    """A rule in a built-in chain, usually a jump to one of meshnet's chains.
+
+    It is inserted before foreign rules if ``first`` is true, and appended otherwise.
+    """
 
     table: TableName
     hook: Hook
@@ -51,7 +60,10 @@ class Entry:
 
 @value
 class LoopbackAddress:
-    """An address that must be on ``lo``, since a socket can't bind it otherwise."""
+    """An address to add to ``lo`` so that sockets can bind to it.
+
+    ``table`` is the routing table for the route that marks the address as meshnet's.
+    """
 
     address: Cidr
     table: int
@@ -59,10 +71,10 @@ class LoopbackAddress:
 
 @value
 class Program:
-    """Everything that has to be in a namespace for one spec; the order of chains and rules is the order of meaning.
+    """Everything that a spec needs in a namespace. The order of chains and rules is significant.
 
-    ``nft_table``: what the table is called, where there is one table for all of it. ``route_localnet``: whether the
-    kernel has to route 127.0.0.0/8 by other interfaces than ``lo``.
+    ``nft_table`` is the table name for the nftables backend. ``route_localnet`` is true if the kernel must route
+    127.0.0.0/8 on interfaces other than ``lo``.
     """
 
     name: str

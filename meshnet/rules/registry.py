@@ -1,4 +1,4 @@
-"""All extensions: importing this module makes them known to whoever reads rules."""
+"""Import this module to register the parsers of all extensions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A rule set as a namespace holds it: anybody's tables, chains and rules."""
+"""Parsed tables, chains and rules, whether written by meshnet or by another tool."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ if TYPE_CHECKING:
 
 @value
 class Rule:
-    """One rule. ``words`` is its text and ``line`` where it stands; neither is part of what makes two rules the
-    same."""
+    """A parsed rule. ``text`` and ``line`` are its source text and line number, and are ignored in comparisons."""
 
     matches: tuple[Match, ...]
     target: Target
@@ -35,17 +34,20 @@ class Rule:
 
     @property
     def display_text(self) -> str:
-        """The text without the comment, which is often long and tells who wrote the rule, and without counters."""
+        """The rule text without its comment and counters."""
         from meshnet.rules import iptables_rule, nft_rule
 
-        if not self.text or self.text[0] in "-!":
+        if not self.text or self.text[0] in "-!":  # iptables syntax
             return iptables_rule.without_comment(self.text)
         return nft_rule.without_comment(self.text)
 
 
 @value
 class Chain:
-    """``policy`` of a chain that the kernel enters, empty for any other; ``base`` is where, for one of nftables."""
+    """A parsed chain.
+
+    ``policy`` is empty unless the chain is attached to a hook. ``base`` is set only for nftables base chains.
+    """
 
     name: str
     policy: str
@@ -55,7 +57,7 @@ class Chain:
 
 @value
 class Table:
-    """One of iptables' tables, or one of nftables under its family and name (``inet meshnet``)."""
+    """A parsed table. The name of an nftables table includes its family, as in ``inet meshnet``."""
 
     name: str
     chains: tuple[Chain, ...]
@@ -64,13 +66,13 @@ class Table:
         return next((chain for chain in self.chains if chain.name == name), None)
 
     def base(self, chain: Chain) -> BaseChain | None:
-        """Where the kernel enters a chain of this table; None for one that is only called."""
+        """Return the chain's type, hook and priority, or None if it is only reachable by a jump."""
         return chain.base or built_in_chain(self.name, chain.name)
 
 
 @value
 class RuleSet:
-    """Every table of one family, in the order in which they were printed."""
+    """All tables of one IP family, in input order."""
 
     family: Family
     tables: tuple[Table, ...] = ()
@@ -82,9 +84,9 @@ class RuleSet:
         return (rule for table in self.tables for chain in table.chains for rule in chain.rules)
 
 
-def merge_by_family(parts: Iterable[RuleSet]) -> tuple[RuleSet, ...]:
-    """One rule set for each family, with the tables of all: what is in force side by side."""
-    found: dict[Family, tuple[Table, ...]] = {}
-    for held in parts:
-        found[held.family] = (*found.get(held.family, ()), *held.tables)
-    return tuple(RuleSet(family, tables) for family, tables in sorted(found.items()))
+def merge_by_family(rule_sets: Iterable[RuleSet]) -> tuple[RuleSet, ...]:
+    """Merge rule sets into one per IP family by concatenating their tables."""
+    by_family: dict[Family, tuple[Table, ...]] = {}
+    for rule_set in rule_sets:
+        by_family[rule_set.family] = (*by_family.get(rule_set.family, ()), *rule_set.tables)
+    return tuple(RuleSet(family, tables) for family, tables in sorted(by_family.items()))

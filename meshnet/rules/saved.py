@@ -1,8 +1,8 @@
-"""The output of ``iptables-save -c``, of any version and variant, as chains and rules; nothing is interpreted.
+"""Split the output of ``iptables-save -c`` into tables, chains and rules, without interpreting the rules.
 
-The tools print names as they are, and whoever may write rules in a namespace may use any bytes in the names of chains,
-interfaces and sets, and in comments. So a line is a rule only if it begins with counters, a comment is read to its
-closing quote, and what is neither belongs to the rule before it. Such a rule is ``broken``. Nothing is ever refused.
+The input is untrusted: comments and the names of chains, interfaces and sets can contain any bytes, including line
+breaks. A line therefore counts as a rule only if it starts with counters, and a comment runs to its closing quote.
+Stray lines are appended to the previous rule. Parsing never fails.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 MAX_QUOTED_LENGTH = 600
-"""Characters between two quotes: a comment has 255 bytes, each printed as two characters at most."""
+"""An upper bound: a comment has at most 255 bytes, and each is printed as one or two characters."""
 
 
 MAX_CHAIN_NAME_LENGTH = 28
@@ -24,7 +24,7 @@ SAFE_NAME_CHARACTERS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrst
 
 @value
 class SavedChain:
-    """``policy`` is ACCEPT, DROP or QUEUE for a built-in chain, ``-`` for any other."""
+    """A chain declaration. ``policy`` is ACCEPT, DROP or QUEUE, or "-" for a user-defined chain."""
 
     name: str
     policy: str
@@ -32,7 +32,10 @@ class SavedChain:
 
 @value
 class SavedRule:
-    """``words`` is what stands behind ``-A CHAIN``. ``broken``: a name or comment in it goes on in another line."""
+    """An unparsed rule: the ``text`` after ``-A CHAIN``, and its packet counter.
+
+    ``is_multiline`` is true if a name or comment in the rule contains a line break.
+    """
 
     chain: str
     text: str
@@ -48,126 +51,144 @@ class SavedTable:
 
 
 def is_safe_chain_name(name: str) -> bool:
-    """Whether a chain's name says nothing but itself in the text of a rule."""
+    """Return whether a chain name can be passed to iptables without being mistaken for syntax."""
     return 0 < len(name) <= MAX_CHAIN_NAME_LENGTH and name[0] != "-" and set(name) <= SAFE_NAME_CHARACTERS
 
 
-def extract_comment(words: str) -> str:
-    """The text of a rule's comment, or nothing."""
-    return _after(words, "--comment") if "--comment" in words else ""
+def extract_comment(rule_text: str) -> str:
+    """Return a rule's comment, or "" if it has none."""
+    return _option_value(rule_text, "--comment") if "--comment" in rule_text else ""
 
 
-def extract_target(words: str) -> str:
-    """The name of a rule's target, or nothing."""
-    return _after(words, "-j", "-g")
+def extract_target(rule_text: str) -> str:
+    """Return the name of a rule's target, or "" if it has none."""
+    return _option_value(rule_text, "-j", "-g")
 
 
-def _after(words: str, *options: str) -> str:
-    parts = split_tokens(words)
-    return next((parts[parts.index(option) + 1] for option in options if option in parts[:-1]), "")
+def _option_value(rule_text: str, *options: str) -> str:
+    """Return the value of the first of ``options`` that the rule has, or ""."""
+    tokens = split_tokens(rule_text)
+    return next((tokens[tokens.index(option) + 1] for option in options if option in tokens[:-1]), "")
 
 
 def parse(text: str) -> tuple[SavedTable, ...]:
-    """Every table of a saved rule set, in order."""
-    return tuple(_tables(text))
+    """Return all tables in the output of ``iptables-save -c``, in order."""
+    return tuple(_parse_tables(text))
 
 
-def _tables(text: str) -> Iterator[SavedTable]:
+def _parse_tables(text: str) -> Iterator[SavedTable]:
+    """Yield each table in the text."""
     name = ""
     chains: dict[str, str] = {}
     rules: list[SavedRule] = []
-    other: list[str] = []  # lines since the last chain or rule
-    for line in _lines(text):
-        if (rule := _rule(line)) is not None:
-            _continue_last(rules, other)
+    stray_lines: list[str] = []  # lines since the last chain or rule
+    for line in _split_lines(text):
+        if (rule := _parse_rule(line)) is not None:
+            _extend_last_rule(rules, stray_lines)
             rules.append(rule)
-        elif (chain := _chain(line)) is not None:
-            if other and other[-1][:1] == "*" and other[-1][1:].isalpha():  # a table always has chains
-                yield from _finished(name, chains, rules, other)
-                name, chains, rules = other[-1][1:], {}, []
+        elif (chain := _parse_chain(line)) is not None:
+            # A "*name" line counts as a table header only if a chain declaration follows it.
+            if stray_lines and stray_lines[-1][:1] == "*" and stray_lines[-1][1:].isalpha():
+                yield from _finish_table(name, chains, rules, stray_lines)
+                name, chains, rules = stray_lines[-1][1:], {}, []
             chains[chain.name] = chain.policy
         else:
-            other.append(line)
+            stray_lines.append(line)
             continue
-        other = []
-    yield from _finished(name, chains, rules, other)
+        stray_lines = []
+    yield from _finish_table(name, chains, rules, stray_lines)
 
 
-def _finished(name: str, chains: dict[str, str], rules: list[SavedRule], other: list[str]) -> Iterator[SavedTable]:
+def _finish_table(
+    name: str, chains: dict[str, str], rules: list[SavedRule], stray_lines: list[str]
+) -> Iterator[SavedTable]:
+    """Yield the completed table, or nothing if no table has started (``name`` is empty).
+
+    Stray lines before COMMIT are appended to the table's last rule.
+    """
     if name:
-        _continue_last(rules, other[: other.index("COMMIT")] if "COMMIT" in other else other)
+        _extend_last_rule(rules, stray_lines[: stray_lines.index("COMMIT")] if "COMMIT" in stray_lines else stray_lines)
         yield SavedTable(name, tuple(SavedChain(*chain) for chain in chains.items()), tuple(rules))
 
 
-def _continue_last(rules: list[SavedRule], lines: list[str]) -> None:
-    """Lines that are neither chains nor rules belong to the last rule."""
+def _extend_last_rule(rules: list[SavedRule], lines: list[str]) -> None:
+    """Append stray lines to the last rule and mark it as multi-line."""
     if rules and lines:
         last = rules[-1]
         rules[-1] = SavedRule(last.chain, "\n".join((last.text, *lines)), last.packets, is_multiline=True)
 
 
-def _lines(text: str) -> Iterator[str]:
-    """The lines of a text; a quoted comment with line breaks is part of one.
+def _split_lines(text: str) -> Iterator[str]:
+    """Split the text into lines, ignoring line breaks inside quoted comments.
 
-    splitlines() would also part a rule at a form feed or U+2028 in somebody's comment.
+    str.splitlines() would also split at a form feed or U+2028 in a comment.
     """
-    place, end = 0, len(text)
-    while place < end:
-        stop = text.find("\n", place)
-        stop = end if stop < 0 else stop
-        line = text[place:stop]
+    line_start, end = 0, len(text)
+    while line_start < end:
+        line_end = text.find("\n", line_start)
+        line_end = end if line_end < 0 else line_end
+        line = text[line_start:line_end]
         if '"' in line and line[0] == "[":
-            stop = _end_of_quotes(text, place, stop)
-            line = text[place:stop]
+            line_end = _find_line_end(text, line_start, line_end)
+            line = text[line_start:line_end]
         yield line
-        place = stop + 1
+        line_start = line_end + 1
 
 
-def _end_of_quotes(text: str, place: int, stop: int) -> int:
-    """Where the line ends that begins at ``place``, if line breaks between quotes don't count.
+def _find_line_end(text: str, line_start: int, line_end: int) -> int:
+    """Return the offset at which a line ends, ignoring line breaks inside quotes.
 
-    The tools put a text in quotes after an option, as one word, with a backslash before each quote in it.
+    ``line_end`` is the first line break after ``line_start``. iptables-save prints a quoted string as a separate token
+    and escapes quotes inside it with a backslash.
     """
-    start = text.find(' "', place, stop)
-    while start >= 0:
-        close = start + 2
-        while (close := text.find('"', close, start + MAX_QUOTED_LENGTH)) >= 0 and _is_escaped(text, close):
-            close += 1
-        if close < 0 or text[close + 1 : close + 2] not in (" ", "\n", ""):
-            return stop  # not a quoted text, but a name with a quote in it
-        if close > stop:
-            stop = text.find("\n", close)
-            stop = len(text) if stop < 0 else stop
-        start = text.find(' "', close, stop)
-    return stop
+    opening = text.find(' "', line_start, line_end)
+    while opening >= 0:
+        closing = opening + 2
+        while (closing := text.find('"', closing, opening + MAX_QUOTED_LENGTH)) >= 0 and _is_escaped(text, closing):
+            closing += 1
+        if closing < 0 or text[closing + 1 : closing + 2] not in (" ", "\n", ""):
+            return line_end  # the quote is part of a name and does not open a string
+        if closing > line_end:
+            line_end = text.find("\n", closing)
+            line_end = len(text) if line_end < 0 else line_end
+        opening = text.find(' "', closing, line_end)
+    return line_end
 
 
-def _is_escaped(text: str, place: int) -> bool:
+def _is_escaped(text: str, index: int) -> bool:
+    """Return whether an odd number of backslashes precedes the character at ``index``."""
     count = 0
-    while text[place - count - 1] == "\\":
+    while text[index - count - 1] == "\\":
         count += 1
     return count % 2 == 1
 
 
-def _chain(line: str) -> SavedChain | None:
-    """``:NAME POLICY [packets:bytes]``."""
+def _parse_chain(line: str) -> SavedChain | None:
+    """Parse a ``:NAME POLICY [packets:bytes]`` line, or return None if the line is something else."""
     if line[:1] != ":":
         return None
-    words = line[1:].split(" ")
-    return SavedChain(words[0], words[1]) if len(words) == 3 and _are_counters(words[2]) else None
+    fields = line[1:].split(" ")
+    return SavedChain(fields[0], fields[1]) if len(fields) == 3 and _is_counter_pair(fields[2]) else None
 
 
-def _rule(line: str) -> SavedRule | None:
-    """``[packets:bytes] -A CHAIN words``; None for anything else, such as the rest of a chain's name."""
+def _parse_rule(line: str) -> SavedRule | None:
+    """Parse a ``[packets:bytes] -A CHAIN …`` line, or return None if the line is something else.
+
+    A line that also ends in counters is not a rule. It is the tail of a chain declaration with a line break in its
+    name.
+    """
     if line[:1] != "[":
         return None
     counters, _, rest = line.partition(" -A ")
-    if not _are_counters(counters) or (line[-1] == "]" and _are_counters(line.rpartition(" ")[2])):
+    if not _is_counter_pair(counters) or (line[-1] == "]" and _is_counter_pair(line.rpartition(" ")[2])):
         return None
-    chain, _, words = rest.partition(" ")
-    return SavedRule(chain, words, int(counters[1:].partition(":")[0]), "\n" in line)
+    chain, _, rule_text = rest.partition(" ")
+    return SavedRule(chain, rule_text, int(counters[1:].partition(":")[0]), "\n" in line)
 
 
-def _are_counters(word: str) -> bool:
-    packets, _, size = word[1:-1].partition(":")
-    return word[:1] == "[" and word[-1:] == "]" and all(it.isascii() and it.isdigit() for it in (packets, size))
+def _is_counter_pair(token: str) -> bool:
+    """Return whether a token has the form ``[packets:bytes]``."""
+    packets, _, size = token[1:-1].partition(":")
+    return (
+        token[:1] == "[" and token[-1:] == "]" and all(count.isascii() and count.isdigit() for count in (packets, size))
+    )

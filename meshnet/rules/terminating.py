@@ -1,4 +1,4 @@
-"""Which rules can end a packet's way through a table, so that what comes after them isn't asked."""
+"""Find terminating rules: those that can end a packet's traversal of a table, so that later rules never see it."""
 
 from __future__ import annotations
 
@@ -10,55 +10,59 @@ if TYPE_CHECKING:
 
     from meshnet.rules.saved import SavedRule, SavedTable
 
-_GOING_ON = """
+_NON_TERMINATING_NAMES = """
 AUDIT CHECKSUM CLASSIFY CONNMARK CONNSECMARK CT DSCP ECN HL HMARK IDLETIMER LED LOG MARK NFLOG NOTRACK RATEEST SECMARK
 SET TCPMSS TCPOPTSTRIP TEE TOS TRACE TTL ULOG
 """
-NON_TERMINATING_TARGETS = frozenset(_GOING_ON.split())
-"""Targets after which the next rule is asked (iptables-extensions(8)). Any other one counts as an end."""
+NON_TERMINATING_TARGETS = frozenset(_NON_TERMINATING_NAMES.split())
+"""Targets that continue with the next rule (iptables-extensions(8)). All others are assumed to terminate."""
 
 
 def terminating_rules(table: SavedTable, hook: str) -> Iterator[tuple[int, SavedRule]]:
-    """The rules of a built-in chain that can end a packet's way, with their places from 1."""
-    chains = _chains(table)
-    place = 0
+    """Yield ``(1-based position, rule)`` for each rule in the built-in chain ``hook`` that may terminate.
+
+    Multi-line rules cannot be parsed reliably and are assumed to terminate.
+    """
+    chain_terminates = _classify_chains(table)
+    position = 0
     for rule in table.rules:
         if rule.chain == hook:
-            place += 1
-            goto, target = _target(rule)
-            # Whoever returns from a built-in chain, or from one that was gone to, leaves it.
-            if rule.is_multiline or goto or target == "RETURN" or _ends(target, chains):
-                yield place, rule
+            position += 1
+            goto, target = _parse_target(rule)
+            # Both RETURN and a goto skip the rest of a built-in chain.
+            if rule.is_multiline or goto or target == "RETURN" or _may_terminate(target, chain_terminates):
+                yield position, rule
 
 
-def _chains(table: SavedTable) -> dict[str, bool]:
-    """The chains of users, and whether a packet may not come back from one."""
-    chains = {chain.name: False for chain in table.chains if chain.policy == "-"}
+def _classify_chains(table: SavedTable) -> dict[str, bool]:
+    """Map each user-defined chain to whether it may terminate, directly or through a chain it jumps to."""
+    chain_terminates = {chain.name: False for chain in table.chains if chain.policy == "-"}
     callers: dict[str, list[str]] = {}
     for rule in table.rules:
-        if rule.chain in chains and not chains[rule.chain]:
-            _, target = _target(rule)
+        if rule.chain in chain_terminates and not chain_terminates[rule.chain]:
+            _, target = _parse_target(rule)
             callers.setdefault(target, []).append(rule.chain)
-            chains[rule.chain] = rule.is_multiline or _ends(target, chains)
-    waiting = [chain for chain, ends in chains.items() if ends]
-    while waiting:
-        for caller in callers.pop(waiting.pop(), ()):
-            if not chains[caller]:
-                chains[caller] = True
-                waiting.append(caller)
-    return chains
+            chain_terminates[rule.chain] = rule.is_multiline or _may_terminate(target, chain_terminates)
+    pending = [chain for chain, terminates in chain_terminates.items() if terminates]
+    while pending:
+        for caller in callers.pop(pending.pop(), ()):
+            if not chain_terminates[caller]:
+                chain_terminates[caller] = True
+                pending.append(caller)
+    return chain_terminates
 
 
-def _ends(target: str, chains: dict[str, bool]) -> bool:
-    if target in chains:
-        return chains[target]
+def _may_terminate(target: str, chain_terminates: dict[str, bool]) -> bool:
+    """Return whether a target, or the user-defined chain of that name, may terminate."""
+    if target in chain_terminates:
+        return chain_terminates[target]
     return target not in NON_TERMINATING_TARGETS and target not in ("", "RETURN")
 
 
-def _target(rule: SavedRule) -> tuple[bool, str]:
-    """Whether a rule goes to its chain without a way back, and its target; empty for a rule that only counts."""
-    words = split_tokens(rule.text)
+def _parse_target(rule: SavedRule) -> tuple[bool, str]:
+    """Return ``(is goto, target name)``. The name is "" if the rule has no target."""
+    tokens = split_tokens(rule.text)
     for option in ("-g", "-j"):
-        if option in words[:-1]:
-            return option == "-g", words[words.index(option) + 1]
+        if option in tokens[:-1]:
+            return option == "-g", tokens[tokens.index(option) + 1]
     return False, ""

@@ -1,4 +1,4 @@
-"""A trace: the path of one packet, hop by hop, and how it ended."""
+"""The result of simulating one packet: its path, hop by hop, and its outcome."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 @value
 class Hop:
-    """One rule that fitted, or a decision of the kernel's own (``rule`` None).
+    """One step of a trace: a rule that matched, or a kernel decision (``rule`` is None).
 
-    ``table`` is empty for what no table decided (conntrack, routing, sockets), ``number`` the rule's place in its
-    chain from 1, ``mark`` the packet's mark afterwards.
+    ``table`` is empty for conntrack, routing and socket decisions. ``number`` is the rule's 1-based position in its
+    chain, and ``mark`` is the packet mark after this step.
     """
 
     hook: str
@@ -36,37 +36,34 @@ class Hop:
 
 @value
 class Trace:
-    """``port`` and ``to`` are where the packet ended, after every translation; ``source`` is who it says it is from.
-
-    ``link`` is the interface by which it left, ``socket`` the name of who got it, ``captured`` whether a rule took it
-    elsewhere than where it was sent, ``reason`` the end in words.
-    """
+    """The path and outcome of one packet. Addresses and ports are the final ones, after any NAT."""
 
     family: Family
     hops: tuple[Hop, ...]
     end: End
-    reason: str
+    reason: str  # a human-readable description of the outcome
     disposition: Disposition
     source: int
     source_port: int
-    to: int
+    to: int  # destination address
     port: int
     mark: int
-    link: str = ""
-    socket: str = ""
-    captured: bool = False
+    link: str = ""  # the interface through which the packet left
+    socket: str = ""  # the name of the socket that received it
+    captured: bool = False  # whether a rule redirected it
 
 
 @value
 class ProxyPorts:
-    """The ports that make a capture the inbound, the outbound or the DNS proxy's; ``udp`` is the outbound one's too."""
+    """The ports of the inbound, outbound and DNS proxies. ``udp`` is the outbound proxy's UDP port."""
 
     inbound: PortRange = PortRange(names.INBOUND_PORT, names.INBOUND_PORT)
     outbound: int = names.OUTBOUND_PORT
     dns: int = names.DNS_PORT
     udp: int | None = None
 
-    def name(self, port: int) -> Disposition:
+    def classify(self, port: int) -> Disposition:
+        """Return which proxy receives traffic redirected to ``port``, or "captured" for any other port."""
         if self.inbound.covers(port):
             return "inbound-proxy"
         if port in (self.outbound, self.udp):

@@ -346,7 +346,7 @@ class Pod:
             case "dropped" | "unsent":
                 return "dropped"
             case "delivered":
-                return self.proxies.name(port) if arrival.packet.captured else "direct"
+                return self.proxies.classify(port) if arrival.packet.captured else "direct"
             case _:
                 return "captured" if arrival.packet.captured else "direct"
 

@@ -1,1 +1,1 @@
-"""One file for each match or target of iptables, and for the phrases of nft that mean the same."""
+"""One module per iptables match or target, together with its nftables equivalent."""

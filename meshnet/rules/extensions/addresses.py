@@ -1,4 +1,4 @@
-"""Where a packet comes from and goes to: iptables `-s`, `-d` and `-m iprange`, nft `ip saddr` and `ip6 daddr`."""
+"""Source and destination address matches: iptables `-s`, `-d` and `-m iprange`, nft `ip saddr` and `ip daddr`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from meshnet.model.cidr import ADDRESS_BITS, format_address
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
 from meshnet.rules.fields import Spans
-from meshnet.rules.match import Match, iptables_negation
+from meshnet.rules.match import Match, SortOrder, iptables_negation
 from meshnet.rules.parsing import UnknownSyntax, parse_ip, parse_network, parses_iptables_match, parses_nft_match
 
 TYPE_CHECKING = False
@@ -21,41 +21,46 @@ if TYPE_CHECKING:
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.parsing import Option
 
-    End = Literal["source", "destination"]
+    Side = Literal["source", "destination"]
 
 SET_TYPES: dict[Family, SetType] = {4: "ipv4_addr", 6: "ipv6_addr"}
 
 
 @value
 class Address(Match):
-    """Packets whose source or destination lies in one of the spans."""
+    """Matches packets whose source or destination address is in one of the inclusive ranges in ``spans``."""
 
-    side: End
+    side: Side
     spans: Ranges
     negated: bool = False
 
     @property
     def sort_order(self) -> int:
-        return 0 if self.side == "source" else 1
+        return SortOrder.SOURCE if self.side == "source" else SortOrder.DESTINATION
 
-    def is_everything(self, family: Family) -> bool:
-        """Whether every address of a family is listed."""
+    def covers_all_addresses(self, family: Family) -> bool:
+        """Return whether one of the ranges is the whole address space of the IP family."""
         return (0, (1 << ADDRESS_BITS[family]) - 1) in self.spans
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        """Return an ipset lookup for a long list, or otherwise one alternative per range."""
         option, side = ("-s", "src") if self.side == "source" else ("-d", "dst")
-        if name := rule.ipset_name("hash:net", self.spans):
+        if name := context.ipset_name("hash:net", self.spans):
             return [f"-m set {iptables_negation(self.negated)}--match-set {name} {side}"]
         if self.negated and len(self.spans) > 1:
             raise UnsupportedError(
-                [f"iptables takes {option} once: it can't say 'none of these {len(self.spans)} blocks'"]
+                [f"cannot negate {len(self.spans)} CIDRs in one iptables rule: {option} is allowed only once"]
             )
-        return [self._iptables_words(option, first, last, rule.family) for first, last in self.spans]
+        return [self._format_range(option, first, last, context.family) for first, last in self.spans]
 
-    def _iptables_words(self, option: str, first: int, last: int, family: Family) -> str:
-        """A block of all addresses needs no words: the tools print none for it."""
+    def _format_range(self, option: str, first: int, last: int, family: Family) -> str:
+        """Format a range as a CIDR if possible, otherwise with ``-m iprange``.
+
+        Returns "" for a /0 that is not negated, because iptables-save omits it.
+        """
         size = last - first + 1
-        if size & (size - 1) or first % size:
+        is_cidr = size.bit_count() == 1 and first % size == 0
+        if not is_cidr:
             option = f"-m iprange {iptables_negation(self.negated)}--{'src' if option == '-s' else 'dst'}-range"
             return f"{option} {format_address(family, first)}-{format_address(family, last)}"
         prefix = ADDRESS_BITS[family] - size.bit_length() + 1
@@ -63,26 +68,28 @@ class Address(Match):
             return ""
         return f"{iptables_negation(self.negated)}{option} {format_address(family, first)}/{prefix}"
 
-    def to_nft(self, rule: NftContext) -> str:
-        family: Family = 6 if rule.family == 6 else 4
+    def to_nft(self, context: NftContext) -> str:
+        family: Family = 6 if context.family == 6 else 4
         field = f"{'ip6' if family == 6 else 'ip'} {'saddr' if self.side == 'source' else 'daddr'}"
-        return rule.format_comparison(field, SET_TYPES[family], self.spans, self.negated)
+        return context.format_comparison(field, SET_TYPES[family], self.spans, self.negated)
 
-    def build_test(self, world: Simulator) -> PacketTest:
-        return world.field_test(self.side, Spans(self.spans), self.negated)
-
-
-def source(blocks: Iterable[Cidr], *, negated: bool = False) -> Address:
-    return Address("source", tuple((item.network, item.last) for item in blocks), negated)
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        return simulator.field_test(self.side, Spans(self.spans), self.negated)
 
 
-def destination(blocks: Iterable[Cidr], *, negated: bool = False) -> Address:
-    return Address("destination", tuple((item.network, item.last) for item in blocks), negated)
+def source(cidrs: Iterable[Cidr], *, negated: bool = False) -> Address:
+    """Return a match for packets from any of the CIDRs."""
+    return Address("source", tuple((cidr.network, cidr.last) for cidr in cidrs), negated)
+
+
+def destination(cidrs: Iterable[Cidr], *, negated: bool = False) -> Address:
+    """Return a match for packets to any of the CIDRs."""
+    return Address("destination", tuple((cidr.network, cidr.last) for cidr in cidrs), negated)
 
 
 @parses_iptables_match("-s", "-d")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
-    """A host's name is unknown: the tool looked it up when the rule was loaded."""
+    """Parse ``-s`` or ``-d``. Raises UnknownSyntax for a host name, which iptables resolves at load time."""
     return [
         Address(
             "source" if option.name == "-s" else "destination", (parse_network(option.value, family),), option.negated
@@ -93,21 +100,23 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
 
 @parses_iptables_match("iprange")
 def range_from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
-    ends: dict[str, End] = {"--src-range": "source", "--dst-range": "destination"}
+    sides: dict[str, Side] = {"--src-range": "source", "--dst-range": "destination"}
     for option in options:
-        if option.name not in ends:
+        if option.name not in sides:
             raise UnknownSyntax
         first, dash, last = option.value.partition("-")
         low = parse_ip(first, family)
-        yield Address(ends[option.name], ((low, parse_ip(last, family) if dash else low),), option.negated)
+        yield Address(sides[option.name], ((low, parse_ip(last, family) if dash else low),), option.negated)
 
 
 @parses_nft_match("ip saddr", "ip daddr", "ip6 saddr", "ip6 daddr")
-def from_nft(words: NftTokens) -> Iterable[Match]:
-    """No packet of the other family fits, whether the phrase is negated or not."""
-    family: Family = 4 if words.keywords[0] == "ip" else 6
-    words.restrict_family(family)
-    negated = words.negated()
+def from_nft(tokens: NftTokens) -> Iterable[Match]:
+    """Parse an address match. Even when negated, it restricts the rule to the address's IP family."""
+    family: Family = 4 if tokens.keywords[0] == "ip" else 6
+    tokens.restrict_family(family)
+    negated = tokens.parse_negation()
     return [
-        Address("source" if words.keywords[1] == "saddr" else "destination", words.spans(SET_TYPES[family]), negated)
+        Address(
+            "source" if tokens.keywords[1] == "saddr" else "destination", tokens.parse_spans(SET_TYPES[family]), negated
+        )
     ]

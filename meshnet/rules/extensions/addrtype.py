@@ -1,4 +1,4 @@
-"""What the local routing table says of an address: iptables `-m addrtype`, nft `fib daddr type`."""
+"""Address type matches, based on the local routing table: iptables `-m addrtype`, nft `fib daddr type`."""
 
 from __future__ import annotations
 
@@ -24,63 +24,68 @@ TYPES = frozenset(
         "THROW", "NAT", "XRESOLVE",
     )
 )  # fmt: skip
-SIMULATED = frozenset(("LOCAL", "UNICAST", "BROADCAST", "MULTICAST"))
+SIMULATED_TYPES = frozenset(("LOCAL", "UNICAST", "BROADCAST", "MULTICAST"))
 
 
 @value
 class AddressType(Match):
-    """Packets whose source or destination is of one of these types; ``limit`` asks about one interface's addresses."""
+    """Matches packets whose source or destination address has one of these types, such as LOCAL.
+
+    ``limit`` restricts the lookup to the packet's input or output interface.
+    """
 
     side: Literal["source", "destination"]
     types: tuple[str, ...]
     negated: bool = False
     limit: Literal["", "in", "out"] = ""
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        del rule
-        words = f"-m addrtype {iptables_negation(self.negated)}--{'src' if self.side == 'source' else 'dst'}-type"
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        del context
+        option = f"-m addrtype {iptables_negation(self.negated)}--{'src' if self.side == 'source' else 'dst'}-type"
         limit = f" --limit-iface-{self.limit}" if self.limit else ""
-        return [f"{words} {','.join(self.types)}{limit}"]
+        return [f"{option} {','.join(self.types)}{limit}"]
 
-    def to_nft(self, rule: NftContext) -> str:
-        """Of other types nft and the routing tables have a different notion."""
-        del rule
+    def to_nft(self, context: NftContext) -> str:
+        """Return a ``fib`` expression. Only LOCAL is supported, as nft defines the other types differently."""
+        del context
         if self.types != ("LOCAL",) or self.limit:
-            raise UnsupportedError(["nft can only ask whether an address is local"])
+            raise UnsupportedError(["the nftables backend supports addrtype only for LOCAL, without --limit-iface"])
         return f"fib {'saddr' if self.side == 'source' else 'daddr'} type {nft_negation(self.negated)}local"
 
-    def build_test(self, world: Simulator) -> PacketTest:
-        """xt_addrtype.c. IPv4 asks the local table for the one type that an address has. In IPv6 every type that is
-        listed has to hold, but for those of a route, of which one is enough; and an own address is a unicast address
-        too."""
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        """Return a packet test that behaves like xt_addrtype.c.
 
-        def test(p: Packet) -> bool:
-            link = p.in_link if self.limit == "in" else p.out_link if self.limit == "out" else ""
-            address = p.source if self.side == "source" else p.destination
-            return world.has_address_type(address, self.types, link) != self.negated
+        An IPv4 address has exactly one type. An IPv6 address must have every listed type, except that one of the
+        route-based types is enough. A local IPv6 address also counts as unicast.
+        """
+
+        def test(packet: Packet) -> bool:
+            interface = packet.in_link if self.limit == "in" else packet.out_link if self.limit == "out" else ""
+            address = packet.source if self.side == "source" else packet.destination
+            return simulator.has_address_type(address, self.types, interface) != self.negated
 
         return test
 
     def unsimulated_feature(self) -> str:
-        return "" if SIMULATED.issuperset(self.types) else f"addresses of type {', '.join(self.types)}"
+        return "" if SIMULATED_TYPES.issuperset(self.types) else f"addresses of type {', '.join(self.types)}"
 
 
 @parses_iptables_match("addrtype")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     limit: Literal["", "in", "out"] = ""
-    asked = []
+    type_options = []
     for option in options:
         match option.name:
             case "--src-type" | "--dst-type":
-                asked.append(option)
+                type_options.append(option)
             case "--limit-iface-in":
                 limit = "in"
             case "--limit-iface-out":
                 limit = "out"
             case _:
                 raise UnknownSyntax
-    for option in asked:
+    for option in type_options:
         types = tuple(option.value.split(","))
         if not TYPES.issuperset(types):
             raise UnknownSyntax
@@ -88,8 +93,8 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
 
 
 @parses_nft_match("fib saddr", "fib daddr")
-def from_nft(words: NftTokens) -> Iterable[Match]:
-    words.expect("type")
-    negated = words.negated()
-    words.expect("local")
-    return [AddressType("source" if words.keywords[1] == "saddr" else "destination", ("LOCAL",), negated)]
+def from_nft(tokens: NftTokens) -> Iterable[Match]:
+    tokens.expect("type")
+    negated = tokens.parse_negation()
+    tokens.expect("local")
+    return [AddressType("source" if tokens.keywords[1] == "saddr" else "destination", ("LOCAL",), negated)]

@@ -1,4 +1,4 @@
-"""A connection's mark: iptables `-m connmark` and `-j CONNMARK`, nft `ct mark`."""
+"""Connection mark matches and targets: iptables `-m connmark` and `-j CONNMARK`, nft `ct mark`."""
 
 from __future__ import annotations
 
@@ -44,30 +44,30 @@ if TYPE_CHECKING:
 
 @value
 class HasConnectionMark(Match):
-    """Packets of a connection whose mark is one of ``numbers`` under ``mask``; without a connection none fits."""
+    """Matches packets for which ``connection mark & mask`` is in ``numbers``. Untracked packets never match."""
 
     numbers: tuple[int, ...]
     mask: int = FULL_MASK
     negated: bool = False
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        del rule
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        del context
         return [
-            f"-m connmark {iptables_negation(self.negated)}--mark {format_iptables_mark(item, self.mask)}"
-            for item in self.numbers
+            f"-m connmark {iptables_negation(self.negated)}--mark {format_iptables_mark(number, self.mask)}"
+            for number in self.numbers
         ]
 
-    def to_nft(self, rule: NftContext) -> str:
-        del rule
+    def to_nft(self, context: NftContext) -> str:
+        del context
         return format_nft_mark_match("ct mark", self.numbers, self.mask, self.negated)
 
-    def build_test(self, world: Simulator) -> PacketTest:
-        return world.field_test("connmark", Bits(self.numbers, self.mask), self.negated)
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        return simulator.field_test("connmark", Bits(self.numbers, self.mask), self.negated)
 
 
 @value
 class SetConnectionMark(Target):
-    """``mark & ~mask ^ number`` of the packet's connection."""
+    """Sets the connection mark to ``(mark & ~mask) ^ number``."""
 
     number: int
     mask: int = FULL_MASK
@@ -79,100 +79,125 @@ class SetConnectionMark(Target):
         del family
         return f"CONNMARK --set-xmark {self.number:#x}/{self.mask:#x}"
 
-    def to_nft(self, rule: NftContext) -> str:
-        del rule
+    def to_nft(self, context: NftContext) -> str:
+        del context
         return f"ct mark set {format_nft_mark_update('ct mark', self.number, self.mask)}"
 
-    def build_action(self, world: Simulator) -> Action:
-        del world
-        return _on_connection(lambda _, connection: _put(connection, self.number, self.mask))
+    def build_action(self, simulator: Simulator) -> Action:
+        del simulator
+        return _connection_action(lambda _, connection: _set_connection_mark(connection, self.number, self.mask))
 
 
 @value
 class SaveMark(Target):
-    """The packet's mark into the connection's, each under its mask."""
+    """Copies the masked bits of the packet mark to the connection mark."""
 
     packet_mask: int = FULL_MASK
     connection_mask: int = FULL_MASK
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
+        """Return the masks of both marks. No particular mark value matters."""
         return [("mark", Bits((), self.packet_mask)), ("connmark", Bits((), self.connection_mask))]
 
     def to_iptables(self, family: Family) -> str:
         del family
         return f"CONNMARK --save-mark --nfmask {self.packet_mask:#x} --ctmask {self.connection_mask:#x}"
 
-    def to_nft(self, rule: NftContext) -> str:
-        bits = _known_bits(rule, HasMark, self.packet_mask)
+    def to_nft(self, context: NftContext) -> str:
+        bits = _matched_mark(context, HasMark, self.packet_mask)
         return f"ct mark set {format_nft_mark_update('ct mark', bits, self.connection_mask)}"
 
-    def build_action(self, world: Simulator) -> Action:
-        del world
-        return _on_connection(lambda p, connection: _put(connection, p.mark & self.packet_mask, self.connection_mask))
+    def build_action(self, simulator: Simulator) -> Action:
+        del simulator
+        return _connection_action(
+            lambda packet, connection: _set_connection_mark(
+                connection, packet.mark & self.packet_mask, self.connection_mask
+            )
+        )
 
 
 @value
 class RestoreMark(Target):
-    """The connection's mark into the packet's, each under its mask."""
+    """Copies the masked bits of the connection mark to the packet mark."""
 
     packet_mask: int = FULL_MASK
     connection_mask: int = FULL_MASK
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
+        """Return the masks of both marks. No particular mark value matters."""
         return [("mark", Bits((), self.packet_mask)), ("connmark", Bits((), self.connection_mask))]
 
     def to_iptables(self, family: Family) -> str:
         del family
         return f"CONNMARK --restore-mark --nfmask {self.packet_mask:#x} --ctmask {self.connection_mask:#x}"
 
-    def to_nft(self, rule: NftContext) -> str:
-        bits = _known_bits(rule, HasConnectionMark, self.connection_mask)
+    def to_nft(self, context: NftContext) -> str:
+        bits = _matched_mark(context, HasConnectionMark, self.connection_mask)
         return f"meta mark set {format_nft_mark_update('meta mark', bits, self.packet_mask)}"
 
-    def build_action(self, world: Simulator) -> Action:
-        del world
+    def build_action(self, simulator: Simulator) -> Action:
+        del simulator
 
-        def restore(p: Packet, connection: Connection) -> str:
-            p.mark = p.mark & ~self.packet_mask ^ connection.mark & self.connection_mask
-            return f"mark {p.mark:#x}"
+        def restore(packet: Packet, connection: Connection) -> str:
+            packet.mark = (packet.mark & ~self.packet_mask) ^ (connection.mark & self.connection_mask)
+            return f"mark {packet.mark:#x}"
 
-        return _on_connection(restore)
+        return _connection_action(restore)
 
 
-def _known_bits(rule: NftContext, kind: type[HasMark] | type[HasConnectionMark], mask: int) -> int:
-    """The bits that a rule copies from one mark to another.
+def _matched_mark(context: NftContext, match_type: type[HasMark] | type[HasConnectionMark], mask: int) -> int:
+    """Return the masked mark value that the rule matches on, so that a copy can be rendered as a constant.
 
-    nft merges the bits of two marks only since 1.1.2, with Linux 6.13. But a rule that copies a mark has asked for
-    it, so its value is known.
+    Combining the bits of two marks directly needs nft 1.1.2 and Linux 6.13. Raises UnsupportedError if the rule does
+    not match on exactly one value.
     """
-    for match in rule.matches:
-        if isinstance(match, kind) and not match.negated and len(match.numbers) == 1 and match.mask & mask == mask:
+    for match in context.matches:
+        if (
+            isinstance(match, match_type)
+            and not match.negated
+            and len(match.numbers) == 1
+            and match.mask & mask == mask
+        ):
             return match.numbers[0] & mask
-    raise UnsupportedError(["nft can't copy a mark that the rule doesn't ask for"])
+    raise UnsupportedError(["cannot save or restore a mark with nftables unless the rule matches on its exact value"])
 
 
 def saves_mark(rule: Rule) -> bool:
-    """Whether a packet's mark goes to its connection: by its number, if the rule has asked for it."""
-    by_number = isinstance(rule.target, SetConnectionMark) and any(isinstance(item, HasMark) for item in rule.matches)
-    return by_number or isinstance(rule.target, SaveMark)
+    """Return whether a rule copies the packet mark to the connection.
+
+    Matching on the packet mark and setting a constant connection mark also counts.
+    """
+    as_constant = isinstance(rule.target, SetConnectionMark) and any(
+        isinstance(match, HasMark) for match in rule.matches
+    )
+    return as_constant or isinstance(rule.target, SaveMark)
 
 
 def restores_mark(rule: Rule) -> bool:
-    """Whether a connection's mark goes to the packet."""
-    by_number = isinstance(rule.target, SetMark) and any(isinstance(item, HasConnectionMark) for item in rule.matches)
-    return by_number or isinstance(rule.target, RestoreMark)
+    """Return whether a rule copies the connection mark to the packet.
+
+    Matching on the connection mark and setting a constant packet mark also counts.
+    """
+    as_constant = isinstance(rule.target, SetMark) and any(
+        isinstance(match, HasConnectionMark) for match in rule.matches
+    )
+    return as_constant or isinstance(rule.target, RestoreMark)
 
 
-def _put(connection: Connection, flipped: int, mask: int) -> str:
-    connection.mark = connection.mark & ~mask ^ flipped
+def _set_connection_mark(connection: Connection, xor_bits: int, mask: int) -> str:
+    """Update the connection mark and return a description for the trace."""
+    connection.mark = (connection.mark & ~mask) ^ xor_bits
     return f"connmark {connection.mark:#x}"
 
 
-def _on_connection(change: Callable[[Packet, Connection], str]) -> Action:
-    """What isn't tracked goes on unchanged (xt_connmark.c)."""
+def _connection_action(update: Callable[[Packet, Connection], str]) -> Action:
+    """Return an action that calls ``update`` for tracked packets and ignores others (xt_connmark.c).
 
-    def act(p: Packet) -> tuple[None, str]:
-        return None, "no connection" if p.connection is None else change(p, p.connection)
+    ``update`` returns a description for the trace. The action has no verdict, so the next rule runs.
+    """
+
+    def act(packet: Packet) -> tuple[None, str]:
+        return None, "no connection" if packet.connection is None else update(packet, packet.connection)
 
     return act
 
@@ -186,32 +211,34 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     if len(options) != 1 or options[0].name != "--mark":
         raise UnknownSyntax
-    item, mask = parse_masked(options[0].value)
-    return [HasConnectionMark((item,), mask, options[0].negated)]
+    number, mask = parse_masked(options[0].value)
+    return [HasConnectionMark((number,), mask, options[0].negated)]
 
 
 @parses_nft_match("ct mark")
-def from_nft(words: NftTokens) -> Iterable[Match]:
-    return [HasConnectionMark(*parse_nft_mark_match(words))]
+def from_nft(tokens: NftTokens) -> Iterable[Match]:
+    return [HasConnectionMark(*parse_nft_mark_match(tokens))]
 
 
 @parses_iptables_target("CONNMARK")
 def target_from_iptables(options: dict[str, str], family: Family) -> Target:
+    """Parse ``-j CONNMARK``, which sets, saves or restores a mark."""
     del family
     saves, restores = "--save-mark" in options, "--restore-mark" in options
     if saves == restores:
         return SetConnectionMark(*parse_iptables_mark_update(options))
     check_options(options, "--save-mark", "--restore-mark", "--mask", "--nfmask", "--ctmask")
-    both = options.get("--mask", hex(FULL_MASK))
-    masks = parse_number(options.get("--nfmask", both)), parse_number(options.get("--ctmask", both))
+    default_mask = options.get("--mask", hex(FULL_MASK))
+    masks = parse_number(options.get("--nfmask", default_mask)), parse_number(options.get("--ctmask", default_mask))
     return SaveMark(*masks) if saves else RestoreMark(*masks)
 
 
 @parses_nft_statement("ct mark set")
-def statement_from_nft(words: NftTokens) -> Target:
-    source, kept, flipped = parse_nft_mark_update(words)
+def statement_from_nft(tokens: NftTokens) -> Target:
+    """Parse ``ct mark set``, which either changes the connection mark or copies the packet mark to it."""
+    source, keep_mask, xor_bits = parse_nft_mark_update(tokens)
     if source != "meta":
-        return SetConnectionMark(flipped, ~kept & FULL_MASK)
-    if flipped:
+        return SetConnectionMark(xor_bits, ~keep_mask & FULL_MASK)
+    if xor_bits:
         raise UnknownSyntax
-    return SaveMark(kept, FULL_MASK)
+    return SaveMark(keep_mask, FULL_MASK)

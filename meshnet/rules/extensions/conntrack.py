@@ -1,5 +1,4 @@
-"""What conntrack knows of a packet's connection: iptables `-m conntrack` and `-m state`, nft `ct state`, `ct status`
-and `ct direction`."""
+"""Connection state matches: iptables `-m conntrack` and `-m state`, nft `ct state`, `ct status` and `ct direction`."""
 
 from __future__ import annotations
 
@@ -23,15 +22,15 @@ STATES = ("INVALID", "NEW", "RELATED", "ESTABLISHED", "UNTRACKED", "SNAT", "DNAT
 """In the order in which iptables-save prints them."""
 
 NFT_STATES = ("invalid", "established", "related", "new", "untracked")
-TRANSLATED = ("SNAT", "DNAT")
+NAT_STATES = ("SNAT", "DNAT")
 
 
 @value
 class Conntrack(Match):
-    """Packets in one of these states and of this direction.
+    """Matches packets by conntrack state and direction. ``negated`` applies only to the states.
 
-    ``tracked``: without a connection none fits, as with nft's ``ct status``. In iptables such a packet fits a match
-    about a state and a direction by its state alone (xt_conntrack.c), so the two are one match.
+    If ``tracked`` is true, packets without a conntrack entry never match, as with nft's ``ct status``. Otherwise they
+    are matched on their state alone and the direction is ignored (xt_conntrack.c).
     """
 
     states: frozenset[str] = frozenset()
@@ -39,65 +38,69 @@ class Conntrack(Match):
     direction: Direction = ""
     tracked: bool = False
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        del rule
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        del context
         states = ",".join(name for name in STATES if name in self.states)
-        words = [f"{iptables_negation(self.negated)}--ctstate {states}"] if states else []
-        words += [f"--ctdir {self.direction}"] if self.direction else []
-        return [f"-m conntrack {' '.join(words)}"]
+        options = [f"{iptables_negation(self.negated)}--ctstate {states}"] if states else []
+        options += [f"--ctdir {self.direction}"] if self.direction else []
+        return [f"-m conntrack {' '.join(options)}"]
 
-    def to_nft(self, rule: NftContext) -> str:
-        del rule
+    def to_nft(self, context: NftContext) -> str:
+        del context
         names = [name for name in NFT_STATES if name.upper() in self.states]
-        phrases = [self._nft_states(names)] if names else []
-        phrases += [
-            f"ct status & {end.lower()} == 0" if self.negated else f"ct status {end.lower()}"
-            for end in TRANSLATED
-            if end in self.states
+        expressions = [self._format_nft_states(names)] if names else []
+        expressions += [
+            f"ct status & {nat_state.lower()} == 0" if self.negated else f"ct status {nat_state.lower()}"
+            for nat_state in NAT_STATES
+            if nat_state in self.states
         ]
-        phrases += [f"ct direction {self.direction.lower()}"] if self.direction else []
-        return " ".join(phrases)
+        expressions += [f"ct direction {self.direction.lower()}"] if self.direction else []
+        return " ".join(expressions)
 
-    def _nft_states(self, names: list[str]) -> str:
+    def _format_nft_states(self, names: list[str]) -> str:
         if not self.negated:
             return f"ct state {','.join(names)}"
         return f"ct state != {names[0]}" if len(names) == 1 else f"ct state & ({' | '.join(names)}) == 0"
 
-    def build_test(self, world: Simulator) -> PacketTest:
-        return world.field_test("state", _Fits(self))
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        return simulator.field_test("state", _MatchingStates(self))
 
 
 @value
-class _Fits:
-    """The states, as (state, whether in reply direction, the ends that were translated), that fit a match."""
+class _MatchingStates:
+    """The set of conntrack states that a Conntrack match accepts. Implements ``fields.Values``."""
 
-    asked: Conntrack
+    match: Conntrack
 
     @property
     def states(self) -> frozenset[str]:
-        return self.asked.states
+        return self.match.states
 
     def build_test(self) -> Callable[[tuple[str, bool, str]], bool]:
-        asked = self.asked
-        translations = [end for end in TRANSLATED if end in asked.states]
+        """Return a predicate over ``(state, is reply, NAT applied)``. The last may contain "SNAT" and "DNAT"."""
+        match = self.match
+        nat_states = [nat_state for nat_state in NAT_STATES if nat_state in match.states]
 
-        def test(held: tuple[str, bool, str]) -> bool:
-            state, reply, translated = held
+        def test(packet_state: tuple[str, bool, str]) -> bool:
+            state, is_reply, applied_nat = packet_state
             tracked = state not in ("INVALID", "UNTRACKED")
-            if asked.tracked and not tracked:
+            if match.tracked and not tracked:
                 return False
-            if asked.states:
-                fits = state in asked.states or (tracked and any(end in translated for end in translations))
-                if fits == asked.negated:
+            if match.states:
+                has_state = state in match.states or (
+                    tracked and any(nat_state in applied_nat for nat_state in nat_states)
+                )
+                if has_state == match.negated:
                     return False
-            if not asked.direction:
+            if not match.direction:
                 return True
-            return reply == (asked.direction == "REPLY") if tracked else bool(asked.states)
+            return is_reply == (match.direction == "REPLY") if tracked else bool(match.states)
 
         return test
 
 
 def in_state(*states: str, negated: bool = False) -> Conntrack:
+    """Return a match for packets in any of these conntrack states."""
     return Conntrack(frozenset(states), negated)
 
 
@@ -105,7 +108,7 @@ def in_direction(direction: Literal["ORIGINAL", "REPLY"]) -> Conntrack:
     return Conntrack(direction=direction)
 
 
-def _states(option: Option) -> frozenset[str]:
+def _parse_states(option: Option) -> frozenset[str]:
     states = frozenset(option.value.split(","))
     if not states <= set(STATES):
         raise UnknownSyntax
@@ -120,7 +123,7 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     direction: Direction = ""
     for option in options:
         if option.name in ("--ctstate", "--state"):
-            states, negated = _states(option), option.negated
+            states, negated = _parse_states(option), option.negated
         elif option.name == "--ctdir" and not option.negated and option.value in ("ORIGINAL", "REPLY"):
             direction = "REPLY" if option.value == "REPLY" else "ORIGINAL"
         else:
@@ -129,57 +132,59 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
 
 
 @parses_nft_match("ct direction")
-def direction_from_nft(words: NftTokens) -> Iterable[Match]:
-    negated, word = words.negated(), words.next()
-    if word not in ("original", "reply"):
+def direction_from_nft(tokens: NftTokens) -> Iterable[Match]:
+    negated, direction = tokens.parse_negation(), tokens.next()
+    if direction not in ("original", "reply"):
         raise UnknownSyntax
-    return [Conntrack(direction="REPLY" if (word == "reply") != negated else "ORIGINAL")]
+    return [Conntrack(direction="REPLY" if (direction == "reply") != negated else "ORIGINAL")]
 
 
 @parses_nft_match("ct state")
-def state_from_nft(words: NftTokens) -> Iterable[Match]:
-    """A packet has one state, so "none of these bits" and "not this one" are the same.
+def state_from_nft(tokens: NftTokens) -> Iterable[Match]:
+    """Parse a ``ct state`` match in any of its forms.
 
-    After ``==`` or ``!=`` nft compares the whole value, and no packet has two states at once.
+    The forms are ``& FLAGS == 0``, ``! FLAGS``, an anonymous set and a list of flags. With an explicit ``==`` or
+    ``!=``, nft compares the exact value. A packet has only one state, so it never equals several flags.
     """
-    names = {name: 1 << place for place, name in enumerate(NFT_STATES)}
-    whole = False
-    if words.consume("&"):
-        bits = words.bits(names)
-        negated = words.consume("==")
+    state_bits = {name: 1 << index for index, name in enumerate(NFT_STATES)}
+    is_exact = False
+    if tokens.consume("&"):
+        bits = tokens.parse_bits(state_bits)
+        negated = tokens.consume("==")
         if not negated:
-            words.expect("!=")
-        words.expect("0")
-    elif words.consume("!"):
-        bits, negated = words.bits(names), True
+            tokens.expect("!=")
+        tokens.expect("0")
+    elif tokens.consume("!"):
+        bits, negated = tokens.parse_bits(state_bits), True
     else:
-        compared = words.peek() in ("==", "!=")
-        negated = words.negated()
-        if words.peek() == "{":
-            listed = words.values()
-            if not set(listed) <= names.keys():
+        has_operator = tokens.peek() in ("==", "!=")
+        negated = tokens.parse_negation()
+        if tokens.peek() == "{":
+            states = tokens.parse_values()
+            if not set(states) <= state_bits.keys():
                 raise UnknownSyntax
-            bits = sum(names[word] for word in set(listed))
+            bits = sum(state_bits[state] for state in set(states))
         else:
-            start = words.position
-            bits, whole = words.bits(names), compared
-            if not compared and "|" in words.tokens[start : words.position]:
-                raise UnknownSyntax  # nft reads this as "any of them", and prints it for "== established,related"
-    if whole and bits.bit_count() > 1:
+            start = tokens.position
+            bits, is_exact = tokens.parse_bits(state_bits), has_operator
+            if not has_operator and "|" in tokens.items[start : tokens.position]:
+                raise UnknownSyntax  # ambiguous: "a | b" means either state, but nft also prints it for "== a,b"
+    if is_exact and bits.bit_count() > 1:
         from meshnet.rules.extensions.protocol import Protocol
 
-        return [] if negated else [Protocol(())]  # which no packet fits
-    return [Conntrack(frozenset(name.upper() for name in NFT_STATES if bits & names[name]), negated)]
+        return [] if negated else [Protocol(())]  # an empty protocol list never matches
+    return [Conntrack(frozenset(name.upper() for name in NFT_STATES if bits & state_bits[name]), negated)]
 
 
 @parses_nft_match("ct status")
-def status_from_nft(words: NftTokens) -> Iterable[Match]:
-    negated = words.consume("!")
-    masked = not negated and words.consume("&")
-    end = words.next().upper()
-    if end not in TRANSLATED:
+def status_from_nft(tokens: NftTokens) -> Iterable[Match]:
+    """Parse ``ct status snat`` or ``dnat``, including the negated forms ``! dnat`` and ``& dnat == 0``."""
+    negated = tokens.consume("!")
+    masked = not negated and tokens.consume("&")
+    nat_state = tokens.next().upper()
+    if nat_state not in NAT_STATES:
         raise UnknownSyntax
     if masked:
-        words.expect("==")
-        words.expect("0")
-    return [Conntrack(frozenset((end,)), negated or masked, tracked=True)]
+        tokens.expect("==")
+        tokens.expect("0")
+    return [Conntrack(frozenset((nat_state,)), negated or masked, tracked=True)]

@@ -1,9 +1,9 @@
-"""Fragments of a packet but the first one: iptables `-f`."""
+"""The IP fragment match: iptables `-f`."""
 
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.match import Match, iptables_negation
+from meshnet.rules.match import Match, SortOrder, iptables_negation
 from meshnet.rules.parsing import parses_iptables_match
 
 TYPE_CHECKING = False
@@ -17,24 +17,28 @@ if TYPE_CHECKING:
 
 @value
 class Fragment(Match):
-    """A later fragment. Conntrack has put fragments together before any rule sees them."""
+    """Matches the second and later fragments of a packet.
+
+    The simulator has no fragments, because conntrack reassembles them before any rule runs.
+    """
 
     negated: bool = False
 
     @property
     def sort_order(self) -> int:
-        return 4
+        return SortOrder.PROTOCOL
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        del rule
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        del context
         return [f"{iptables_negation(self.negated)}-f"]
 
-    def build_test(self, world: Simulator) -> PacketTest | None:
-        del world
+    def build_test(self, simulator: Simulator) -> PacketTest | None:
+        """Return a test that never matches or, if negated, None (every packet matches)."""
+        del simulator
         return None if self.negated else lambda _: False
 
     def unsimulated_feature(self) -> str:
-        return "fragments, which conntrack has put together"
+        return "fragments, which conntrack reassembles first"
 
 
 @parses_iptables_match("-f")

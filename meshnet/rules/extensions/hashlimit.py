@@ -1,4 +1,4 @@
-"""How many packets came lately from one sender, or to one receiver: iptables `-m hashlimit`."""
+"""Rate limits per address or port: iptables `-m hashlimit`."""
 
 from __future__ import annotations
 
@@ -15,46 +15,50 @@ if TYPE_CHECKING:
     from meshnet.rules.parsing import Option
 
 UNITS = {"second": "sec", "minute": "min", "hour": "hour", "day": "day"}
-"""As they may be written, or any beginning of it, and as iptables-save prints them."""
+"""Maps each unit to the form that iptables-save prints. iptables accepts any prefix of a unit."""
 
-SIDES = ("srcip", "srcport", "dstip", "dstport")
+MODES = ("srcip", "srcport", "dstip", "dstport")
 
 
 @value
 class HashLimit(Match):
-    """Packets up to a rate, or ``above`` it, each of those with other values of ``sides`` for itself."""
+    """Matches packets up to a rate or, if ``above`` is true, beyond it.
+
+    ``modes`` lists the fields, such as "srcip", by which packets are grouped. Each group has its own limit.
+    """
 
     name: str
     rate: int
     unit: str
     above: bool = False
     burst: int = 5
-    sides: tuple[str, ...] = ()
+    modes: tuple[str, ...] = ()
 
     may_be_undecided = True
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        del rule
-        words = (
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        del context
+        rate_options = (
             f"--hashlimit-{'above' if self.above else 'upto'} {self.rate}/{self.unit} --hashlimit-burst {self.burst}"
         )
-        mode = f" --hashlimit-mode {','.join(self.sides)}" if self.sides else ""
-        return [f"-m hashlimit {words}{mode} --hashlimit-name {check_safe_name(self.name)}"]
+        mode = f" --hashlimit-mode {','.join(self.modes)}" if self.modes else ""
+        return [f"-m hashlimit {rate_options}{mode} --hashlimit-name {check_safe_name(self.name)}"]
 
-    def build_test(self, world: Simulator) -> PacketTest:
-        """Nobody knows which packets came before."""
-        return world.opaque_test(("hashlimit", self.name))
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        """Return an undecided test, because the result depends on earlier traffic."""
+        return simulator.opaque_test(("hashlimit", self.name))
 
 
 @parses_iptables_match("hashlimit")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
+    """Parse ``-m hashlimit``. Only the rate, burst, mode and name options are supported."""
     del family
-    said = {option.name.removeprefix("--hashlimit-"): option.value for option in options if not option.negated}
-    above = "above" in said
-    amount, _, unit = said.pop("above" if above else "upto", "").partition("/")
+    settings = {option.name.removeprefix("--hashlimit-"): option.value for option in options if not option.negated}
+    above = "above" in settings
+    amount, _, unit = settings.pop("above" if above else "upto", "").partition("/")
     units = [short for name, short in UNITS.items() if unit and name.startswith(unit)]
-    sides = tuple(said.pop("mode", "").split(",")) if "mode" in said else ()
-    burst = parse_number(said.pop("burst", "5"))
-    if len(options) < len(said) or not units or not set(sides) <= set(SIDES) or said.keys() != {"name"}:
+    modes = tuple(settings.pop("mode", "").split(",")) if "mode" in settings else ()
+    burst = parse_number(settings.pop("burst", "5"))
+    if len(options) < len(settings) or not units or not set(modes) <= set(MODES) or settings.keys() != {"name"}:
         raise UnknownSyntax
-    return [HashLimit(said["name"], parse_number(amount), units[0], above, burst, sides)]
+    return [HashLimit(settings["name"], parse_number(amount), units[0], above, burst, modes)]

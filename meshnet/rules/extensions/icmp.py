@@ -1,9 +1,9 @@
-"""The type of an ICMP message: iptables `-m icmp` and `-m icmp6`, nft `icmp type` and `icmpv6 type`."""
+"""ICMP type matches: iptables `-m icmp` and `-m icmp6`, nft `icmp type` and `icmpv6 type`."""
 
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.extensions.protocol import Protocol
+from meshnet.rules.extensions.protocol import PROTOCOLS, Protocol
 from meshnet.rules.fields import Spans
 from meshnet.rules.match import Match, iptables_negation, nft_negation
 from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_match, parses_nft_match
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.parsing import Option
 
-NAMES: dict[Family, dict[str, int]] = {
+TYPES_BY_NAME: dict[Family, dict[str, int]] = {
     4: {
         "echo-reply": 0, "pong": 0, "destination-unreachable": 3, "source-quench": 4, "redirect": 5,
         "echo-request": 8, "ping": 8, "router-advertisement": 9, "router-solicitation": 10, "time-exceeded": 11,
@@ -39,25 +39,28 @@ ANY_TYPE = 255
 
 @value
 class IcmpType(Match):
-    """Messages of one of these types (none: any), with a code in the range."""
+    """Matches ICMP messages of one of ``types`` (any type if empty) whose code is in the range ``codes``."""
 
     types: tuple[int, ...]
     codes: tuple[int, int] = ANY_CODE
     negated: bool = False
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        option = "-m icmp {}--icmp-type " if rule.family == 4 else "-m icmp6 {}--icmpv6-type "
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        option = "-m icmp {}--icmp-type " if context.family == 4 else "-m icmp6 {}--icmpv6-type "
         code = "" if self.codes == ANY_CODE else f"/{self.codes[0]}"
-        return [option.format(iptables_negation(self.negated)) + f"{item}{code}" for item in self.types or ("any",)]
+        return [
+            option.format(iptables_negation(self.negated)) + f"{icmp_type}{code}"
+            for icmp_type in self.types or ("any",)
+        ]
 
-    def to_nft(self, rule: NftContext) -> str:
-        listed = f"{{ {', '.join(map(str, self.types))} }}" if len(self.types) != 1 else str(self.types[0])
-        return f"{'icmpv6' if rule.family == 6 else 'icmp'} type {nft_negation(self.negated)}{listed}"
+    def to_nft(self, context: NftContext) -> str:
+        operand = f"{{ {', '.join(map(str, self.types))} }}" if len(self.types) != 1 else str(self.types[0])
+        return f"{'icmpv6' if context.family == 6 else 'icmp'} type {nft_negation(self.negated)}{operand}"
 
-    def build_test(self, world: Simulator) -> PacketTest:
-        """The simulated messages have code 0."""
-        spans = tuple((item, item) for item in self.types) or ((0, 255),)
-        return world.field_test("icmp", Spans(spans if self.codes[0] == 0 else ()), self.negated)
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        """Return a packet test. Simulated messages always have code 0, so other codes never match."""
+        spans = tuple((icmp_type, icmp_type) for icmp_type in self.types) or ((0, 255),)
+        return simulator.field_test("icmp", Spans(spans if self.codes[0] == 0 else ()), self.negated)
 
     def unsimulated_feature(self) -> str:
         return "" if self.codes == ANY_CODE else "ICMP codes"
@@ -68,18 +71,22 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     for option in options:
         if option.name != ("--icmp-type" if family == 4 else "--icmpv6-type"):
             raise UnknownSyntax
-        kind, slash, code = option.value.partition("/")
-        if kind == "any" or (kind == str(ANY_TYPE) and family == 4):
+        type_text, slash, code = option.value.partition("/")
+        if type_text == "any" or (type_text == str(ANY_TYPE) and family == 4):
             yield IcmpType((), negated=option.negated)
             continue
-        item = NAMES[family][kind] if kind in NAMES[family] else parse_number(kind, 255)
-        yield IcmpType((item,), (parse_number(code, 255),) * 2 if slash else ANY_CODE, option.negated)
+        icmp_type = (
+            TYPES_BY_NAME[family][type_text] if type_text in TYPES_BY_NAME[family] else parse_number(type_text, 255)
+        )
+        yield IcmpType((icmp_type,), (parse_number(code, 255),) * 2 if slash else ANY_CODE, option.negated)
 
 
 @parses_nft_match("icmp type", "icmpv6 type")
-def from_nft(words: NftTokens) -> Iterable[Match]:
-    family: Family = 4 if words.keywords[0] == "icmp" else 6
-    words.restrict_family(family)
-    negated, names = words.negated(), NAMES[family]
-    types = tuple(names[word] if word in names else parse_number(word, 255) for word in words.values())
-    return [Protocol((1 if family == 4 else 58,)), IcmpType(types, negated=negated)]
+def from_nft(tokens: NftTokens) -> Iterable[Match]:
+    family: Family = 4 if tokens.keywords[0] == "icmp" else 6
+    tokens.restrict_family(family)
+    negated, types_by_name = tokens.parse_negation(), TYPES_BY_NAME[family]
+    types = tuple(
+        types_by_name[token] if token in types_by_name else parse_number(token, 255) for token in tokens.parse_values()
+    )
+    return [Protocol((PROTOCOLS["icmp" if family == 4 else "icmpv6"],)), IcmpType(types, negated=negated)]

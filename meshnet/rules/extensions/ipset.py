@@ -1,4 +1,4 @@
-"""Whether a packet's addresses or ports are in an ipset: iptables `-m set`."""
+"""The ipset match: iptables `-m set`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @value
 class InSet(Match):
-    """Packets that a set has an entry for; ``sides`` are ``src`` or ``dst`` for each of the set's dimensions."""
+    """Matches packets that are in an ipset. ``sides`` holds "src" or "dst" for each dimension of the set."""
 
     name: str
     sides: tuple[str, ...]
@@ -29,43 +29,50 @@ class InSet(Match):
 
     may_be_undecided = True
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        del rule
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        del context
         return [
             f"-m set {iptables_negation(self.negated)}--match-set {check_safe_name(self.name)} {','.join(self.sides)}"
         ]
 
-    def build_test(self, world: Simulator) -> PacketTest:
-        known = world.sets.get(self.name)
-        words = ("set", self.name, *self.sides)
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        """Return a packet test. Its result is undecided if the set is unknown or has an unsupported type."""
+        ipset = simulator.sets.get(self.name)
+        tokens = ("set", self.name, *self.sides)
         if (
-            known is None
-            or not set(known.dimensions) <= {"ip", "net", "port"}
-            or len(self.sides) < len(known.dimensions)
+            ipset is None
+            or not set(ipset.dimensions) <= {"ip", "net", "port"}
+            or len(self.sides) < len(ipset.dimensions)
         ):
-            return world.opaque_test(words, self.negated)
+            return simulator.opaque_test(tokens, self.negated)
         is_source = self.sides[0] == "src"
-        if known.dimensions in (("net",), ("ip",)):
-            return world.field_test("source" if is_source else "destination", Spans(known.address_spans), self.negated)
-        if known.dimensions == ("port",):
+        if ipset.dimensions in (("net",), ("ip",)):
+            return simulator.field_test(
+                "source" if is_source else "destination", Spans(ipset.address_spans), self.negated
+            )
+        if ipset.dimensions == ("port",):
             field: Field = "source_port" if is_source else "port"
-            return world.field_test(field, Spans(known.port_spans), self.negated, absent=self.negated)
-        return world.opaque_test(words, self.negated, lambda p: _has_entry(known, self.sides, p) != self.negated)
+            return simulator.field_test(field, Spans(ipset.port_spans), self.negated, absent=self.negated)
+        return simulator.opaque_test(
+            tokens, self.negated, lambda packet: _has_entry(ipset, self.sides, packet) != self.negated
+        )
 
 
-def _has_entry(known: AddressSet, sides: tuple[str, ...], p: Packet) -> bool:
-    """Whether a member of a set of several dimensions fits in each of them."""
-    for member in known.members:
-        for dimension, side in zip(known.dimensions, sides, strict=False):
+def _has_entry(ipset: AddressSet, sides: tuple[str, ...], packet: Packet) -> bool:
+    """Return whether any member of a multi-dimensional ipset matches the packet in every dimension."""
+    for member in ipset.members:
+        for dimension, side in zip(ipset.dimensions, sides, strict=False):
             if dimension == "port":
-                port = p.source_port if side == "src" else p.port
-                fits = member.ports is None or (
-                    p.has_ports and member.protocol in (None, p.protocol) and member.ports[0] <= port <= member.ports[1]
+                port = packet.source_port if side == "src" else packet.port
+                matches = member.ports is None or (
+                    packet.has_ports
+                    and member.protocol in (None, packet.protocol)
+                    and member.ports[0] <= port <= member.ports[1]
                 )
             else:
-                address = p.source if side == "src" else p.destination
-                fits = member.cidr is None or member.cidr.contains(p.family, address)
-            if not fits:
+                address = packet.source if side == "src" else packet.destination
+                matches = member.cidr is None or member.cidr.contains(packet.family, address)
+            if not matches:
                 break
         else:
             return True

@@ -1,5 +1,4 @@
-"""Targets that tell of a packet or change nothing that a verdict depends on: iptables `-j NFLOG`, `-j LOG` and others,
-nft `log`."""
+"""Targets that do not affect a packet's path, such as iptables `-j NFLOG` and `-j LOG`, and nft `log`."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ LOG_OPTIONS = ("prefix", "snaplen", "group", "queue-threshold", "level")
 
 @value
 class Log(Target):
-    """Send the head of the packet to a netlink group."""
+    """Sends the first ``size`` bytes of the packet to an NFLOG netlink group."""
 
     prefix: str
     group: int
@@ -36,30 +35,31 @@ class Log(Target):
             f"NFLOG --nflog-prefix {check_safe_name(self.prefix)} --nflog-group {self.group} --nflog-size {self.size}"
         )
 
-    def to_nft(self, rule: NftContext) -> str:
-        del rule
+    def to_nft(self, context: NftContext) -> str:
+        del context
         return f'log prefix "{check_safe_name(self.prefix)}" snaplen {self.size} group {self.group}'
 
-    def build_action(self, world: Simulator) -> Action:
-        del world
+    def build_action(self, simulator: Simulator) -> Action:
+        del simulator
         return lambda _: (None, "NFLOG")
 
 
 @value
 class PassiveTarget(Target):
-    """Any other target of this kind, by its name."""
+    """A target that does not affect the packet's path. Only its name is kept, so it cannot be rendered."""
 
     name: str
 
     is_passive = True
 
-    def build_action(self, world: Simulator) -> Action:
-        del world
+    def build_action(self, simulator: Simulator) -> Action:
+        del simulator
         return lambda _: (None, self.name)
 
 
 @parses_iptables_target("NFLOG")
 def nflog_from_iptables(options: dict[str, str], family: Family) -> Target:
+    """Parse ``-j NFLOG``. Only the exact form that meshnet renders becomes a Log."""
     del family
     if options.keys() != {"--nflog-prefix", "--nflog-group", "--nflog-size"}:
         return PassiveTarget("NFLOG")
@@ -67,12 +67,13 @@ def nflog_from_iptables(options: dict[str, str], family: Family) -> Target:
 
 
 @parses_nft_statement("log")
-def from_nft(words: NftTokens) -> Target:
+def from_nft(tokens: NftTokens) -> Target:
+    """Parse a ``log`` statement. Only the exact form that meshnet renders becomes a Log."""
     options: dict[str, str] = {}
-    while words.peek() in LOG_OPTIONS:
-        name = words.next()
-        options[name] = words.next().strip('"')
-    if words.peek() == "flags":
+    while tokens.peek() in LOG_OPTIONS:
+        name = tokens.next()
+        options[name] = tokens.next().strip('"')
+    if tokens.peek() == "flags":
         raise UnknownSyntax
     if options.keys() != {"prefix", "snaplen", "group"}:
         return PassiveTarget("log")
@@ -80,6 +81,6 @@ def from_nft(words: NftTokens) -> Target:
 
 
 @parses_nft_statement("meta nftrace set")
-def trace_from_nft(words: NftTokens) -> Target:
-    words.next()
+def trace_from_nft(tokens: NftTokens) -> Target:
+    tokens.next()  # skip the value
     return PassiveTarget("nftrace")

@@ -1,4 +1,4 @@
-"""A packet's mark: iptables `-m mark` and `-j MARK`, nft `meta mark`."""
+"""Packet mark matches and targets: iptables `-m mark` and `-j MARK`, nft `meta mark`."""
 
 from __future__ import annotations
 
@@ -31,30 +31,30 @@ if TYPE_CHECKING:
 
 @value
 class HasMark(Match):
-    """Packets whose mark is one of ``numbers`` under ``mask``."""
+    """Matches packets for which ``mark & mask`` is in ``numbers``."""
 
     numbers: tuple[int, ...]
     mask: int = FULL_MASK
     negated: bool = False
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        del rule
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        del context
         return [
-            f"-m mark {iptables_negation(self.negated)}--mark {format_iptables_mark(item, self.mask)}"
-            for item in self.numbers
+            f"-m mark {iptables_negation(self.negated)}--mark {format_iptables_mark(number, self.mask)}"
+            for number in self.numbers
         ]
 
-    def to_nft(self, rule: NftContext) -> str:
-        del rule
+    def to_nft(self, context: NftContext) -> str:
+        del context
         return format_nft_mark_match("meta mark", self.numbers, self.mask, self.negated)
 
-    def build_test(self, world: Simulator) -> PacketTest:
-        return world.field_test("mark", Bits(self.numbers, self.mask), self.negated)
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        return simulator.field_test("mark", Bits(self.numbers, self.mask), self.negated)
 
 
 @value
 class SetMark(Target):
-    """``mark & ~mask ^ number`` (xt_mark.c), of which all forms of the option are cases."""
+    """Sets the packet mark to ``(mark & ~mask) ^ number``. Every MARK option reduces to this form (xt_mark.c)."""
 
     number: int
     mask: int = FULL_MASK
@@ -66,17 +66,17 @@ class SetMark(Target):
         del family
         return f"MARK --set-xmark {self.number:#x}/{self.mask:#x}"
 
-    def to_nft(self, rule: NftContext) -> str:
-        del rule
+    def to_nft(self, context: NftContext) -> str:
+        del context
         return f"meta mark set {format_nft_mark_update('meta mark', self.number, self.mask)}"
 
-    def build_action(self, world: Simulator) -> Action:
-        del world
-        kept, flipped = ~self.mask & FULL_MASK, self.number
+    def build_action(self, simulator: Simulator) -> Action:
+        del simulator
+        keep_mask, xor_bits = ~self.mask & FULL_MASK, self.number
 
-        def act(p: Packet) -> tuple[None, str]:
-            p.mark = p.mark & kept ^ flipped
-            return None, f"mark {p.mark:#x}"
+        def act(packet: Packet) -> tuple[None, str]:
+            packet.mark = (packet.mark & keep_mask) ^ xor_bits
+            return None, f"mark {packet.mark:#x}"
 
         return act
 
@@ -89,44 +89,44 @@ def set_mark(mark: Mark) -> SetMark:
     return SetMark(mark.number, mark.mask)
 
 
-def format_iptables_mark(item: int, mask: int) -> str:
-    """A mark that is looked for, in iptables' words: a full mask goes unsaid."""
-    return f"{item:#x}" if mask == FULL_MASK else f"{item:#x}/{mask:#x}"
+def format_iptables_mark(number: int, mask: int) -> str:
+    """Format a mark as ``number/mask``, omitting a mask of all ones."""
+    return f"{number:#x}" if mask == FULL_MASK else f"{number:#x}/{mask:#x}"
 
 
 def format_nft_mark_match(field: str, numbers: tuple[int, ...], mask: int, negated: bool) -> str:
-    """A comparison of a packet's or a connection's mark in nft's words."""
-    listed = f"{{ {', '.join(map(hex, numbers))} }}" if len(numbers) != 1 else hex(numbers[0])
+    """Return an nft expression that compares ``field`` ("meta mark" or "ct mark") with the numbers."""
+    operand = f"{{ {', '.join(map(hex, numbers))} }}" if len(numbers) != 1 else hex(numbers[0])
     if mask == FULL_MASK:
-        return f"{field} {nft_negation(negated)}{listed}"
-    return f"{field} & {mask:#x} {'!=' if negated else '=='} {listed}"
+        return f"{field} {nft_negation(negated)}{operand}"
+    return f"{field} & {mask:#x} {'!=' if negated else '=='} {operand}"
 
 
-def format_nft_mark_update(field: str, item: int, mask: int) -> str:
-    """The value of a mark after ``item`` was written under ``mask``, in nft's words."""
-    kept = FULL_MASK & ~mask
-    if not kept:
-        return f"{item:#x}"
-    sign = "^" if item & kept else "|"
-    return f"{field} & {kept:#x} {sign} {item:#x}" if item else f"{field} & {kept:#x}"
+def format_nft_mark_update(field: str, number: int, mask: int) -> str:
+    """Return the simplest nft expression for ``(field & ~mask) ^ number``."""
+    keep_mask = FULL_MASK & ~mask
+    if not keep_mask:
+        return f"{number:#x}"
+    operator = "^" if number & keep_mask else "|"
+    return f"{field} & {keep_mask:#x} {operator} {number:#x}" if number else f"{field} & {keep_mask:#x}"
 
 
-def parse_nft_mark_match(words: NftTokens) -> tuple[tuple[int, ...], int, bool]:
-    """The numbers, the mask and the negation of a question about a mark."""
+def parse_nft_mark_match(tokens: NftTokens) -> tuple[tuple[int, ...], int, bool]:
+    """Parse a mark comparison such as ``& 0xff != 0x1`` into ``(numbers, mask, negated)``."""
     from meshnet.rules.nft_tokens import BIT_OPERATORS
 
     mask = FULL_MASK
-    if BIT_OPERATORS.get(words.peek()) == "&":
-        words.position += 1
-        mask = parse_number(words.next())
-        if words.peek() not in ("==", "!="):
+    if BIT_OPERATORS.get(tokens.peek()) == "&":
+        tokens.position += 1
+        mask = parse_number(tokens.next())
+        if tokens.peek() not in ("==", "!="):
             raise UnknownSyntax
-    negated = words.negated()
-    return tuple(map(parse_number, words.values())), mask, negated
+    negated = tokens.parse_negation()
+    return tuple(map(parse_number, tokens.parse_values())), mask, negated
 
 
 def parse_iptables_mark_update(options: dict[str, str]) -> tuple[int, int]:
-    """``(number, mask)`` of a ``MARK`` or ``CONNMARK`` (libxt_MARK.c)."""
+    """Convert a MARK or CONNMARK option to the ``(number, mask)`` of ``--set-xmark`` (libxt_MARK.c)."""
     if len(options) != 1:
         raise UnknownSyntax
     ((name, text),) = options.items()
@@ -146,28 +146,37 @@ def parse_iptables_mark_update(options: dict[str, str]) -> tuple[int, int]:
             raise UnknownSyntax
 
 
-def parse_nft_mark_update(words: NftTokens) -> tuple[str, int, int]:
-    """What is written into a mark: the one it is made from (``meta``, ``ct`` or none), the bits of it that are kept,
-    and the bits that are turned over. Signs count from left to right."""
+def parse_nft_mark_update(tokens: NftTokens) -> tuple[str, int, int]:
+    """Parse the expression after ``mark set`` into ``(source, keep_mask, xor_bits)``.
+
+    The new mark is ``(source mark & keep_mask) ^ xor_bits``. ``source`` is "meta" for the packet mark, "ct" for the
+    connection mark, or "" for a constant.
+    """
     from meshnet.rules.nft_tokens import BIT_OPERATORS
 
-    kept, flipped, source = 0, 0, ""
-    first = words.next()
+    keep_mask, xor_bits, source = 0, 0, ""
+    first = tokens.next()
     if first in ("meta", "ct"):
-        words.expect("mark")
-        kept, source = FULL_MASK, first
+        tokens.expect("mark")
+        keep_mask, source = FULL_MASK, first
     else:
-        flipped = parse_number(first)
-    ored = False
-    while (sign := BIT_OPERATORS.get(words.peek())) is not None:
-        words.position += 1
-        bits = parse_number(words.next())
-        if sign == "&" and ored:
-            raise UnknownSyntax  # nft binds & closer than | and ^
-        ored |= sign != "&"
-        kept &= bits if sign == "&" else ~bits if sign == "|" else FULL_MASK
-        flipped = flipped & bits if sign == "&" else flipped & ~bits | bits if sign == "|" else flipped ^ bits
-    return source, kept, flipped
+        xor_bits = parse_number(first)
+    after_or_xor = False
+    while (operator := BIT_OPERATORS.get(tokens.peek())) is not None:
+        tokens.position += 1
+        bits = parse_number(tokens.next())
+        if operator == "&" and after_or_xor:
+            raise UnknownSyntax  # & binds tighter than | and ^, so evaluating left to right would be wrong
+        after_or_xor |= operator != "&"
+        if operator == "&":
+            keep_mask &= bits
+            xor_bits &= bits
+        elif operator == "|":
+            keep_mask &= ~bits
+            xor_bits |= bits
+        else:
+            xor_bits ^= bits
+    return source, keep_mask, xor_bits
 
 
 @parses_iptables_match("mark")
@@ -175,13 +184,13 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     if len(options) != 1 or options[0].name != "--mark":
         raise UnknownSyntax
-    item, mask = parse_masked(options[0].value)
-    return [HasMark((item,), mask, options[0].negated)]
+    number, mask = parse_masked(options[0].value)
+    return [HasMark((number,), mask, options[0].negated)]
 
 
 @parses_nft_match("mark")
-def from_nft(words: NftTokens) -> Iterable[Match]:
-    return [HasMark(*parse_nft_mark_match(words))]
+def from_nft(tokens: NftTokens) -> Iterable[Match]:
+    return [HasMark(*parse_nft_mark_match(tokens))]
 
 
 @parses_iptables_target("MARK")
@@ -191,12 +200,13 @@ def target_from_iptables(options: dict[str, str], family: Family) -> Target:
 
 
 @parses_nft_statement("meta mark set")
-def statement_from_nft(words: NftTokens) -> Target:
+def statement_from_nft(tokens: NftTokens) -> Target:
+    """Parse ``meta mark set``, which either changes the packet mark or copies the connection mark to it."""
     from meshnet.rules.extensions.connmark import RestoreMark
 
-    source, kept, flipped = parse_nft_mark_update(words)
+    source, keep_mask, xor_bits = parse_nft_mark_update(tokens)
     if source != "ct":
-        return SetMark(flipped, ~kept & FULL_MASK)
-    if flipped:
+        return SetMark(xor_bits, ~keep_mask & FULL_MASK)
+    if xor_bits:
         raise UnknownSyntax
-    return RestoreMark(FULL_MASK, kept)
+    return RestoreMark(FULL_MASK, keep_mask)

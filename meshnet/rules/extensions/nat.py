@@ -1,5 +1,4 @@
-"""Translated addresses and ports: iptables `-j REDIRECT`, `DNAT`, `SNAT` and `MASQUERADE`, nft `redirect to`, `dnat`,
-`snat` and `masquerade`."""
+"""NAT targets: iptables `-j REDIRECT`, `DNAT`, `SNAT` and `MASQUERADE`, and the nft statements of the same names."""
 
 from __future__ import annotations
 
@@ -36,10 +35,11 @@ NFT_FLAGS = {"random": "--random", "fully-random": "--random-fully", "persistent
 
 @value
 class Translate(Target):
-    """A new destination or source for a connection.
+    """Rewrites the destination or source of a connection.
 
-    ``addresses`` None keeps the address; REDIRECT and MASQUERADE choose it themselves. ``shift`` is the base of a
-    range of ports that keeps distances (``--to-destination :80-90/8080``).
+    ``addresses`` and ``ports`` are inclusive ranges, or None if not specified. REDIRECT and MASQUERADE choose the
+    address themselves. ``shift`` is the base port of a shifted port mapping, the 8080 in ``--to-destination
+    :80-90/8080``.
     """
 
     kind: Kind
@@ -56,46 +56,52 @@ class Translate(Target):
         return self.kind in ("SNAT", "MASQUERADE")
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
-        for item in self.addresses or ():
-            yield from (("source", Spans(((item, item),))), ("destination", Spans(((item, item),))))
-        for ports in (self.ports, *((item, item) for item in self.ports)) if self.ports else ():
-            yield from (("source_port", Spans((ports,))), ("port", Spans((ports,))))
+        """Yield the addresses and ports that this target may write, as both source and destination values."""
+        for address in self.addresses or ():
+            yield from (("source", Spans(((address, address),))), ("destination", Spans(((address, address),))))
+        if self.ports:
+            first, last = self.ports
+            for ports in ((first, last), (first, first), (last, last)):
+                yield from (("source_port", Spans((ports,))), ("port", Spans((ports,))))
 
     def to_iptables(self, family: Family) -> str:
-        words: list[str] = [self.kind]
+        options: list[str] = [self.kind]
         if self.kind in ("REDIRECT", "MASQUERADE"):
-            words += [f"--to-ports {format_number_range(*self.ports)}"] if self.ports else []
+            options += [f"--to-ports {format_number_range(*self.ports)}"] if self.ports else []
         else:
-            words += ["--to-destination" if self.kind == "DNAT" else "--to-source", self._ends(family)]
-        return " ".join([*words, *self.flags])
+            options += ["--to-destination" if self.kind == "DNAT" else "--to-source", self._format_endpoint(family)]
+        return " ".join([*options, *self.flags])
 
-    def _ends(self, family: Family) -> str:
+    def _format_endpoint(self, family: Family) -> str:
+        """Format the value of ``--to-destination`` or ``--to-source``."""
         addresses = ""
         if self.addresses is not None:
-            addresses = "-".join(format_address(family, item) for item in dict.fromkeys(self.addresses))
+            addresses = "-".join(format_address(family, address) for address in dict.fromkeys(self.addresses))
         if not self.ports:
             return addresses
         addresses = f"[{addresses}]" if family == 6 and addresses else addresses
         return f"{addresses}:{format_number_range(*self.ports)}" + (f"/{self.shift}" if self.shift is not None else "")
 
-    def to_nft(self, rule: NftContext) -> str:
+    def to_nft(self, context: NftContext) -> str:
+        """Return a ``redirect`` statement. Raises UnsupportedError for anything but REDIRECT with ports."""
         if self.kind != "REDIRECT" or self.ports is None:
-            return Target.to_nft(self, rule)
+            return Target.to_nft(self, context)
         return f"redirect to :{format_number_range(*self.ports)}"
 
-    def build_action(self, world: Simulator) -> Action:
-        return lambda p: world.translate(p, self)
+    def build_action(self, simulator: Simulator) -> Action:
+        return lambda packet: simulator.translate(packet, self)
 
 
 def redirect_to(ports: PortRange) -> Translate:
     return Translate("REDIRECT", ports=(ports.first, ports.last))
 
 
-def _ports(text: str) -> tuple[int, int]:
+def _parse_ports(text: str) -> tuple[int, int]:
+    """Parse ``port``, ``first-last`` or ``first:last`` into ``(first, last)``."""
     return parse_range(text.replace(":", "-"), "-", 65535)
 
 
-def _flags(options: dict[str, str]) -> tuple[str, ...]:
+def _nat_flags(options: dict[str, str]) -> tuple[str, ...]:
     return tuple(name for name in FLAGS if name in options)
 
 
@@ -104,81 +110,91 @@ def redirect_from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
     check_options(options, "--to-ports", "--to-port", *FLAGS)
     text = options.get("--to-ports", options.get("--to-port"))
-    return Translate("REDIRECT", ports=_ports(text) if text is not None else None, flags=_flags(options))
+    return Translate("REDIRECT", ports=_parse_ports(text) if text is not None else None, flags=_nat_flags(options))
 
 
 @parses_iptables_target("MASQUERADE")
 def masquerade_from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
     text = check_options(options, "--to-ports", *FLAGS).get("--to-ports")
-    return Translate("MASQUERADE", ports=_ports(text) if text is not None else None, flags=_flags(options))
+    return Translate("MASQUERADE", ports=_parse_ports(text) if text is not None else None, flags=_nat_flags(options))
 
 
 @parses_iptables_target("DNAT")
 def dnat_from_iptables(options: dict[str, str], family: Family) -> Target:
-    return _to(
-        check_options(options, "--to-destination", *FLAGS).get("--to-destination", "?"), "DNAT", family, _flags(options)
-    )
+    if "--to-destination" not in check_options(options, "--to-destination", *FLAGS):
+        raise UnknownSyntax
+    return _parse_translation(options["--to-destination"], "DNAT", family, _nat_flags(options))
 
 
 @parses_iptables_target("SNAT")
 def snat_from_iptables(options: dict[str, str], family: Family) -> Target:
-    return _to(check_options(options, "--to-source", *FLAGS).get("--to-source", "?"), "SNAT", family, _flags(options))
+    if "--to-source" not in check_options(options, "--to-source", *FLAGS):
+        raise UnknownSyntax
+    return _parse_translation(options["--to-source"], "SNAT", family, _nat_flags(options))
 
 
-def _to(text: str, kind: Kind, family: Family, flags: tuple[str, ...]) -> Translate:
-    """``[address[-address]][:port[-port[/base]]]``; IPv6 writes the addresses in brackets when ports follow."""
-    if family == 6:
-        inside, bracket, rest = text[1:].partition("]") if text.startswith("[") else (text, "", "")
-        addresses, port_text = inside, rest.removeprefix(":") if bracket else ""
+def _parse_translation(text: str, kind: Kind, family: Family, flags: tuple[str, ...]) -> Translate:
+    """Parse ``[address[-address]][:port[-port[/base]]]`` into a DNAT or SNAT target.
+
+    IPv6 addresses are in square brackets if a port follows.
+    """
+    if family == 6 and text.startswith("["):
+        addresses, _, rest = text[1:].partition("]")
+        port_text = rest.removeprefix(":")
+    elif family == 6:
+        addresses, port_text = text, ""
     else:
         addresses, _, port_text = text.partition(":")
     first, dash, last = addresses.partition("-")
-    pair = None
+    address_range = None
     if first:
         low = parse_ip(first.strip("[]"), family)
-        pair = low, parse_ip(last.strip("[]"), family) if dash else low
+        address_range = low, parse_ip(last.strip("[]"), family) if dash else low
     span_text, slash, base = port_text.partition("/")
     shift = parse_number(base, 65535) if slash else None
-    return Translate(kind, pair, _ports(span_text) if span_text else None, shift, flags)
+    return Translate(kind, address_range, _parse_ports(span_text) if span_text else None, shift, flags)
 
 
-def parse_nft_endpoint(words: NftTokens) -> tuple[int | None, tuple[int, int] | None]:
-    """``[ip|ip6] to ADDRESS``, ``to :PORT`` or ``to ADDRESS:PORT``; None for what isn't said."""
+def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] | None]:
+    """Parse ``[ip|ip6] to [ADDRESS][:PORTS]`` into ``(address, port range)``. Omitted parts are None."""
     from meshnet.rules.nft_tokens import parse_element
 
     families: dict[str, Family] = {"ip": 4, "ip6": 6}
-    family = families.get(words.peek())
+    family = families.get(tokens.peek())
     if family is not None:
-        words.position += 1
-        words.restrict_family(family)
-    if not words.consume("to"):
+        tokens.position += 1
+        tokens.restrict_family(family)
+    if not tokens.consume("to"):
         return None, None
-    text = words.next()
+    text = tokens.next()
     if text.startswith(":"):
         return None, parse_element("inet_service", text[1:])
-    six = text.startswith("[") or text.count(":") > 1
+    is_ipv6 = text.startswith("[") or text.count(":") > 1
     if text.startswith("["):
         host, _, port = text[1:].partition("]")
         port = port.removeprefix(":")
     else:
-        host, _, port = (text, "", "") if six else text.partition(":")
-    low, high = parse_element("ipv6_addr" if six else "ipv4_addr", host)
+        host, _, port = (text, "", "") if is_ipv6 else text.partition(":")
+    low, high = parse_element("ipv6_addr" if is_ipv6 else "ipv4_addr", host)
     if low != high:
         raise UnknownSyntax
-    words.restrict_family(6 if six else 4)
+    tokens.restrict_family(6 if is_ipv6 else 4)
     return low, parse_element("inet_service", port) if port else None
 
 
-@parses_nft_statement(*(name.lower() for name in ("REDIRECT", "MASQUERADE", "DNAT", "SNAT")))
-def from_nft(words: NftTokens) -> Target:
+@parses_nft_statement("redirect", "masquerade", "dnat", "snat")
+def from_nft(tokens: NftTokens) -> Target:
+    """Parse a NAT statement. dnat and snat need an address or port, and the others cannot have an address."""
     kinds: dict[str, Kind] = {"redirect": "REDIRECT", "masquerade": "MASQUERADE", "dnat": "DNAT", "snat": "SNAT"}
-    kind = kinds[words.keywords[0]]
-    item, ports = parse_nft_endpoint(words)
-    if (item is None and ports is None) if kind in ("DNAT", "SNAT") else item is not None:
+    kind = kinds[tokens.keywords[0]]
+    address, ports = parse_nft_endpoint(tokens)
+    if kind in ("DNAT", "SNAT") and address is None and ports is None:
+        raise UnknownSyntax
+    if kind in ("REDIRECT", "MASQUERADE") and address is not None:
         raise UnknownSyntax
     flags = []
-    while words.peek() in (*NFT_FLAGS, ","):
-        flags.append(words.next())
-    pair = None if item is None else (item, item)
-    return Translate(kind, pair, ports, flags=tuple(NFT_FLAGS[flag] for flag in flags if flag != ","))
+    while tokens.peek() in (*NFT_FLAGS, ","):
+        flags.append(tokens.next())
+    address_range = None if address is None else (address, address)
+    return Translate(kind, address_range, ports, flags=tuple(NFT_FLAGS[flag] for flag in flags if flag != ","))

@@ -1,4 +1,4 @@
-"""The process that sent a packet: iptables `-m owner`, nft `meta skuid` and `meta skgid`."""
+"""Socket owner matches: iptables `-m owner`, nft `meta skuid` and `meta skgid`."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 @value
 class Owner(Match):
-    """Packets sent by one of these users or groups.
+    """Matches packets whose socket is owned by a uid or gid in one of the ranges in ``spans``.
 
-    ``ownerless``: packets that no process sent fit too. A negated match of iptables includes them, one of nft doesn't.
-    ``groups``: the process's supplementary groups count as well.
+    If ``ownerless`` is true, packets without a socket owner also match. A negated match includes them in iptables, but
+    not in nft. If ``groups`` is true, supplementary groups count as well.
     """
 
     field: Literal["uid", "gid"]
@@ -34,74 +34,76 @@ class Owner(Match):
     ownerless: bool = False
     groups: bool = False
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        """Each id is a rule of its own, unless the match is negated: then it has to be none of them."""
-        del rule
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        """Return one alternative per id range or, if negated, a single alternative that excludes them all."""
+        del context
         if self.ownerless != (self.negated and not self.groups):
-            raise UnsupportedError(["iptables always includes packets without an owner in a negated match"])
+            raise UnsupportedError([f"cannot render {self}: iptables treats packets without an owner differently"])
         option = f"-m owner {iptables_negation(self.negated)}--{self.field}-owner"
         groups = " --suppl-groups" if self.groups else ""
-        words = [f"{option} {format_number_range(*pair)}{groups}" for pair in self.spans]
-        return [" ".join(words)] if self.negated else words
+        clauses = [f"{option} {format_number_range(*pair)}{groups}" for pair in self.spans]
+        return [" ".join(clauses)] if self.negated else clauses
 
-    def to_nft(self, rule: NftContext) -> str:
-        """For packets without an owner the renderer of nftables writes a rule of its own."""
+    def to_nft(self, context: NftContext) -> str:
+        """Return the nft expression. ``ownerless`` is handled by the table renderer, which adds an extra rule."""
         if self.groups:
-            raise UnsupportedError(["nft can't look at supplementary groups"])
-        return rule.format_comparison(f"meta sk{self.field}", self.field, self.spans, self.negated)
+            raise UnsupportedError(["nftables cannot match supplementary groups"], "use an iptables backend")
+        return context.format_comparison(f"meta sk{self.field}", self.field, self.spans, self.negated)
 
-    def build_test(self, world: Simulator) -> PacketTest:
+    def build_test(self, simulator: Simulator) -> PacketTest:
         spans = Spans(self.spans)
         if not self.groups:
-            return world.field_test(self.field, spans, self.negated, self.ownerless)
-        main, others = world.field_test("gid", spans), world.field_test("groups", spans)
-        has_owner, negated = world.field_test("gid", Spans(((0, MAX_OWNER_ID),))), self.negated
-        return lambda p: has_owner(p) and (main(p) or others(p)) != negated
+            return simulator.field_test(self.field, spans, self.negated, self.ownerless)
+        in_primary, in_supplementary = simulator.field_test("gid", spans), simulator.field_test("groups", spans)
+        has_owner, negated = simulator.field_test("gid", Spans(((0, MAX_OWNER_ID),))), self.negated
+        return lambda packet: has_owner(packet) and (in_primary(packet) or in_supplementary(packet)) != negated
 
 
 @value
 class SocketExists(Match):
-    """Packets that a socket of this namespace sent."""
+    """Matches packets that were sent from a local socket."""
 
     negated: bool = False
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        del rule
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        del context
         return [f"-m owner {iptables_negation(self.negated)}--socket-exists"]
 
-    def build_test(self, world: Simulator) -> PacketTest:
-        return world.field_test("uid", Spans(((0, MAX_OWNER_ID),)), self.negated, self.negated)
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        return simulator.field_test("uid", Spans(((0, MAX_OWNER_ID),)), self.negated, absent=self.negated)
 
     def unsimulated_feature(self) -> str:
         return "packets without a socket" if self.negated else ""
 
 
 def user(*ids: int) -> Owner:
+    """Return a match for packets sent by any of these uids."""
     return Owner("uid", tuple((number, number) for number in ids))
 
 
 def group(*ids: int) -> Owner:
+    """Return a match for packets sent by any of these gids."""
     return Owner("gid", tuple((number, number) for number in ids))
 
 
-def not_owned_by(who: Owner) -> Owner:
-    """Packets of all others, and those that no process sent."""
-    return Owner(who.field, who.spans, negated=True, ownerless=True)
+def not_owned_by(owner: Owner) -> Owner:
+    """Return a match for all packets except those of ``owner``, including packets without a socket owner."""
+    return Owner(owner.field, owner.spans, negated=True, ownerless=True)
 
 
 @parses_iptables_match("owner")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
-    """All questions of one ``-m owner`` have to fit, so each can be a match of its own."""
+    """Parse ``-m owner``, yielding a separate match for each of its conditions."""
     del family
     groups = any(option.name == "--suppl-groups" for option in options)
     for option in options:
         match option.name:
             case "--uid-owner":
                 spans = (parse_range(option.value, "-", MAX_OWNER_ID),)
-                yield Owner("uid", spans, option.negated, option.negated)
+                yield Owner("uid", spans, option.negated, ownerless=option.negated)
             case "--gid-owner":
                 spans = (parse_range(option.value, "-", MAX_OWNER_ID),)
-                yield Owner("gid", spans, option.negated, option.negated and not groups, groups)
+                yield Owner("gid", spans, option.negated, ownerless=option.negated and not groups, groups=groups)
             case "--socket-exists":
                 yield SocketExists(option.negated)
             case "--suppl-groups":
@@ -111,8 +113,8 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
 
 
 @parses_nft_match("skuid", "skgid")
-def from_nft(words: NftTokens) -> Iterable[Match]:
-    negated = words.negated()
-    if words.keywords[0] == "skuid":
-        return [Owner("uid", words.spans("uid"), negated)]
-    return [Owner("gid", words.spans("gid"), negated)]
+def from_nft(tokens: NftTokens) -> Iterable[Match]:
+    negated = tokens.parse_negation()
+    if tokens.keywords[0] == "skuid":
+        return [Owner("uid", tokens.parse_spans("uid"), negated)]
+    return [Owner("gid", tokens.parse_spans("gid"), negated)]

@@ -1,11 +1,11 @@
-"""Ports: iptables `-m tcp`, `-m udp` and `-m multiport`, nft `tcp dport` and `th sport`."""
+"""Port matches: iptables `-m tcp`, `-m udp` and `-m multiport`, nft `tcp dport`, `th sport` and the like."""
 
 from __future__ import annotations
 
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.fields import Spans
-from meshnet.rules.match import Match, format_number_range, iptables_negation
+from meshnet.rules.match import Match, SortOrder, format_number_range, iptables_negation
 from meshnet.rules.parsing import UnknownSyntax, parse_port_range, parses_iptables_match, parses_nft_match
 
 TYPE_CHECKING = False
@@ -20,73 +20,81 @@ if TYPE_CHECKING:
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.parsing import Option
 
-    End = Literal["source", "destination", "either"]
+    Side = Literal["source", "destination", "either"]
 
 MULTIPORT_SLOTS = 15
-"""Of one ``-m multiport``; a range takes two (libxt_multiport)."""
+"""The number of ports that fit in one ``-m multiport``. A range counts as two (libxt_multiport)."""
 
-WITH_PORTS = {"tcp": 6, "udp": 17, "sctp": 132, "dccp": 33, "udplite": 136}
+PROTOCOLS_WITH_PORTS = {"tcp": 6, "udp": 17, "sctp": 132, "dccp": 33, "udplite": 136}
 OPTIONS = {"source": "--sport", "destination": "--dport", "either": "--port"}
 
 
 @value
 class Port(Match):
-    """Packets from or to one of the ports; ``either`` asks about both ends."""
+    """Matches packets whose source port, destination port or either one is in the inclusive ranges in ``spans``."""
 
-    side: End
+    side: Side
     spans: Ranges
     negated: bool = False
 
     @property
     def sort_order(self) -> int:
-        return 5 if self.side == "source" else 6
+        return SortOrder.SOURCE_PORT if self.side == "source" else SortOrder.DESTINATION_PORT
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        """A single port or range by the protocol's own match, more of them by multiport."""
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        """Return an ipset lookup for a long list, a plain port match for one range, or otherwise multiport.
+
+        Several multiport clauses are alternatives, one per rule. If the match is negated, they all go in the same rule.
+        """
         option, negation = OPTIONS[self.side], iptables_negation(self.negated)
-        if name := rule.ipset_name("bitmap:port", self.spans):
+        if name := context.ipset_name("bitmap:port", self.spans):
             return [f"-m set {negation}--match-set {name} {'src' if self.side == 'source' else 'dst'}"]
-        if len(self.spans) == 1 and self.side != "either" and rule.protocol in WITH_PORTS:
-            return [f"-m {rule.protocol} {negation}{option} {format_number_range(*self.spans[0], ':')}"]
+        if len(self.spans) == 1 and self.side != "either" and context.protocol in PROTOCOLS_WITH_PORTS:
+            return [f"-m {context.protocol} {negation}{option} {format_number_range(*self.spans[0], ':')}"]
         groups: list[list[str]] = [[]]
-        used = 0
+        used_slots = 0
         for first, last in self.spans:
             slots = 1 if first == last else 2
-            if used + slots > MULTIPORT_SLOTS:
+            if used_slots + slots > MULTIPORT_SLOTS:
                 groups.append([])
-                used = 0
+                used_slots = 0
             groups[-1].append(format_number_range(first, last, ":"))
-            used += slots
-        words = [f"-m multiport {negation}{option}s {','.join(group)}" for group in groups]
-        return [" ".join(words)] if self.negated else words
+            used_slots += slots
+        clauses = [f"-m multiport {negation}{option}s {','.join(group)}" for group in groups]
+        return [" ".join(clauses)] if self.negated else clauses
 
-    def to_nft(self, rule: NftContext) -> str:
+    def to_nft(self, context: NftContext) -> str:
+        """Return the nft expression, using ``th`` (transport header) if the rule has no single protocol.
+
+        Raises UnsupportedError if ``side`` is "either".
+        """
         if self.side == "either":
-            return Match.to_nft(self, rule)
-        field = f"{rule.protocol or 'th'} {'sport' if self.side == 'source' else 'dport'}"
-        return rule.format_comparison(field, "inet_service", self.spans, self.negated)
+            return Match.to_nft(self, context)
+        field = f"{context.protocol or 'th'} {'sport' if self.side == 'source' else 'dport'}"
+        return context.format_comparison(field, "inet_service", self.spans, self.negated)
 
-    def build_test(self, world: Simulator) -> PacketTest:
+    def build_test(self, simulator: Simulator) -> PacketTest:
         spans = Spans(self.spans)
         if self.side != "either":
-            return world.field_test("source_port" if self.side == "source" else "port", spans, self.negated)
-        source, destination = world.field_test("source_port", spans), world.field_test("port", spans)
+            return simulator.field_test("source_port" if self.side == "source" else "port", spans, self.negated)
+        source, destination = simulator.field_test("source_port", spans), simulator.field_test("port", spans)
         if self.negated:
-            has_ports = world.field_test("port", Spans(((0, 65535),)))
-            return lambda p: has_ports(p) and not source(p) and not destination(p)
-        return lambda p: source(p) or destination(p)
+            has_ports = simulator.field_test("port", Spans(((0, 65535),)))
+            return lambda packet: has_ports(packet) and not source(packet) and not destination(packet)
+        return lambda packet: source(packet) or destination(packet)
 
 
 def source_ports(ranges: Iterable[PortRange], *, negated: bool = False) -> Port:
-    return Port("source", tuple((item.first, item.last) for item in ranges), negated)
+    return Port("source", tuple((ports.first, ports.last) for ports in ranges), negated)
 
 
 def destination_ports(ranges: Iterable[PortRange], *, negated: bool = False) -> Port:
-    return Port("destination", tuple((item.first, item.last) for item in ranges), negated)
+    return Port("destination", tuple((ports.first, ports.last) for ports in ranges), negated)
 
 
-@parses_iptables_match(*WITH_PORTS, "6", "17")
+@parses_iptables_match(*PROTOCOLS_WITH_PORTS, "6", "17")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
+    """Parse the port and TCP flag options of a protocol match such as ``-m tcp``."""
     from meshnet.rules.extensions.tcp_flags import flags_from_option
 
     del family
@@ -101,19 +109,22 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
 
 
 @parses_iptables_match("multiport")
-def several_from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
+def multiport_from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
-    ends: dict[str, End] = {"--sports": "source", "--dports": "destination", "--ports": "either"}
-    ends |= {"--source-ports": "source", "--destination-ports": "destination"}
-    if len(options) != 1 or options[0].name not in ends:
+    sides: dict[str, Side] = {"--sports": "source", "--dports": "destination", "--ports": "either"}
+    sides |= {"--source-ports": "source", "--destination-ports": "destination"}
+    if len(options) != 1 or options[0].name not in sides:
         raise UnknownSyntax
     (option,) = options
-    return [Port(ends[option.name], tuple(map(parse_port_range, option.value.split(","))), option.negated)]
+    return [Port(sides[option.name], tuple(map(parse_port_range, option.value.split(","))), option.negated)]
 
 
-@parses_nft_match(*(f"{protocol} {field}" for protocol in (*WITH_PORTS, "th") for field in ("sport", "dport")))
-def from_nft(words: NftTokens) -> Iterable[Match]:
-    protocol, field = words.keywords
-    negated = words.negated()
-    made = Port("source" if field == "sport" else "destination", words.spans("inet_service"), negated)
-    return [made] if protocol == "th" else [Protocol((WITH_PORTS[protocol],)), made]
+@parses_nft_match(
+    *(f"{protocol} {field}" for protocol in (*PROTOCOLS_WITH_PORTS, "th") for field in ("sport", "dport"))
+)
+def from_nft(tokens: NftTokens) -> Iterable[Match]:
+    """Parse a port match. Except with ``th`` (any transport header), it also implies a protocol match."""
+    protocol, field = tokens.keywords
+    negated = tokens.parse_negation()
+    port_match = Port("source" if field == "sport" else "destination", tokens.parse_spans("inet_service"), negated)
+    return [port_match] if protocol == "th" else [Protocol((PROTOCOLS_WITH_PORTS[protocol],)), port_match]

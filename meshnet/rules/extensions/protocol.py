@@ -1,10 +1,10 @@
-"""The transport protocol: iptables `-p`, nft `meta l4proto`."""
+"""Transport protocol matches: iptables `-p`, nft `meta l4proto`."""
 
 from __future__ import annotations
 
 from meshnet.model.value import value
 from meshnet.rules.fields import Spans
-from meshnet.rules.match import Match, iptables_negation, nft_negation
+from meshnet.rules.match import Match, SortOrder, iptables_negation, nft_negation
 from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_match, parses_nft_match
 
 TYPE_CHECKING = False
@@ -30,84 +30,86 @@ PROTOCOLS = {
     "sctp": 132,
     "udplite": 136,
 }
-"""/etc/protocols, as far as rules name them; the tools print a number for all others."""
+"""The names from /etc/protocols that appear in rules. Other protocols are written as numbers."""
 
 NAMES = {number: name for name, number in reversed(PROTOCOLS.items())}
 
 
 @value
 class Protocol(Match):
-    """Packets of one of these protocols."""
+    """Matches packets with one of these IP protocol numbers."""
 
     numbers: tuple[int, ...]
     negated: bool = False
 
     @property
     def sort_order(self) -> int:
-        return 4
+        return SortOrder.PROTOCOL
 
     @property
     def name(self) -> str:
-        """The name of the only protocol; empty if others fit too."""
+        """The protocol's name if exactly one protocol matches, otherwise ""."""
         return protocol_name(self.numbers[0]) if len(self.numbers) == 1 and not self.negated else ""
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        del rule
-        return [f"{iptables_negation(self.negated)}-p {protocol_name(item)}" for item in self.numbers]
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        del context
+        return [f"{iptables_negation(self.negated)}-p {protocol_name(number)}" for number in self.numbers]
 
-    def to_nft(self, rule: NftContext) -> str:
-        del rule
-        names = [protocol_name(item) for item in self.numbers]
-        listed = names[0] if len(names) == 1 else f"{{ {', '.join(names)} }}"
-        return f"meta l4proto {nft_negation(self.negated)}{listed}"
+    def to_nft(self, context: NftContext) -> str:
+        del context
+        names = [protocol_name(number) for number in self.numbers]
+        operand = names[0] if len(names) == 1 else f"{{ {', '.join(names)} }}"
+        return f"meta l4proto {nft_negation(self.negated)}{operand}"
 
-    def build_test(self, world: Simulator) -> PacketTest:
-        return world.field_test("protocol", Spans(tuple((item, item) for item in self.numbers)), self.negated)
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        return simulator.field_test("protocol", Spans(tuple((number, number) for number in self.numbers)), self.negated)
 
 
 TCP, UDP = Protocol((6,)), Protocol((17,))
 TRANSPORTS = {"tcp": TCP, "udp": UDP}
 
 
-def protocol_name(item: int) -> str:
-    return NAMES.get(item, str(item))
+def protocol_name(number: int) -> str:
+    return NAMES.get(number, str(number))
 
 
-def _number(word: str) -> int:
-    return PROTOCOLS[word] if word in PROTOCOLS else parse_number(word, 255)
+def _parse_protocol(token: str) -> int:
+    return PROTOCOLS[token] if token in PROTOCOLS else parse_number(token, 255)
 
 
 @parses_iptables_match("-p")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
+    """Parse ``-p``. Protocol 0 ("all") needs no match."""
     del family
     (option,) = options
-    found = _number(option.value.lower())
-    if found:
-        return [Protocol((found,), option.negated)]
+    number = _parse_protocol(option.value.lower())
+    if number:
+        return [Protocol((number,), option.negated)]
     if option.negated:
         raise UnknownSyntax
     return []
 
 
 @parses_nft_match("l4proto")
-def from_nft(words: NftTokens) -> Iterable[Match]:
-    negated = words.negated()
-    return [Protocol(tuple(map(_number, words.values())), negated)]
+def from_nft(tokens: NftTokens) -> Iterable[Match]:
+    negated = tokens.parse_negation()
+    return [Protocol(tuple(map(_parse_protocol, tokens.parse_values())), negated)]
 
 
 @parses_nft_match("ip protocol", "ip6 nexthdr")
-def from_nft_header(words: NftTokens) -> Iterable[Match]:
-    words.restrict_family(4 if words.keywords[0] == "ip" else 6)
-    return from_nft(words)
+def from_nft_header(tokens: NftTokens) -> Iterable[Match]:
+    """Parse ``ip protocol`` or ``ip6 nexthdr``, which also restrict the rule to one IP family."""
+    tokens.restrict_family(4 if tokens.keywords[0] == "ip" else 6)
+    return from_nft(tokens)
 
 
 @parses_nft_match("nfproto", "protocol")
-def family_from_nft(words: NftTokens) -> Iterable[Match]:
-    """The IP family, which isn't a match here but decides which rule set the rule is in."""
-    negated = words.negated()
+def family_from_nft(tokens: NftTokens) -> Iterable[Match]:
+    """Parse ``meta nfproto`` or ``meta protocol``, which restrict the rule's IP family but add no match."""
+    negated = tokens.parse_negation()
     families: dict[str, Family] = {"ipv4": 4, "ipv6": 6, "ip": 4, "ip6": 6}
-    family = families.get(words.next())
+    family = families.get(tokens.next())
     if family is None:
         raise UnknownSyntax
-    words.restrict_family((6 if family == 4 else 4) if negated else family)
+    tokens.restrict_family((6 if family == 4 else 4) if negated else family)
     return []

@@ -1,4 +1,4 @@
-"""Refusing a packet, so that its sender knows at once: iptables `-j REJECT`, nft `reject`."""
+"""Rejecting a packet with an error reply: iptables `-j REJECT`, nft `reject`."""
 
 from __future__ import annotations
 
@@ -13,65 +13,72 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Action, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
 
-RESET, PORT, PROHIBITED = "tcp reset", "port-unreachable", "admin-prohibited"
+RESET, PORT_UNREACHABLE, PROHIBITED = "tcp reset", "port-unreachable", "admin-prohibited"
 
-WORDS: dict[str, dict[Family, str]] = {
+IPTABLES_REPLIES: dict[str, dict[Family, str]] = {
     RESET: {4: "tcp-reset", 6: "tcp-reset"},
-    PORT: {4: "icmp-port-unreachable", 6: "icmp6-port-unreachable"},
+    PORT_UNREACHABLE: {4: "icmp-port-unreachable", 6: "icmp6-port-unreachable"},
     PROHIBITED: {4: "icmp-admin-prohibited", 6: "icmp6-adm-prohibited"},
     "host-unreachable": {4: "icmp-host-unreachable", 6: "icmp6-addr-unreachable"},
     "no-route": {4: "icmp-net-unreachable", 6: "icmp6-no-route"},
 }
-"""The answers that both families have: nft's words after ``icmpx``, and iptables' after ``--reject-with``."""
+"""Maps the nft name of each reply that exists in both IP families to its ``--reject-with`` values."""
 
-OTHER_NAMES = {"net-unreachable": "no-route", "addr-unreachable": "host-unreachable"}
-"""Of the same answers, after nft's ``icmp`` and ``icmpv6``."""
+NFT_REPLY_ALIASES = {"net-unreachable": "no-route", "addr-unreachable": "host-unreachable"}
+"""Maps nft's ``icmp`` and ``icmpv6`` reply names to their family-independent ``icmpx`` names."""
 
 
 @value
 class Reject(Target):
-    """Drop the packet and tell its sender; ``answer`` is one of ``WORDS``, or what a rule says that has another."""
+    """Drops the packet and sends an error reply.
 
-    reply: str = PORT
+    ``reply`` is normally a key of ``IPTABLES_REPLIES``. A parsed rule may have another value, which cannot be rendered.
+    """
+
+    reply: str = PORT_UNREACHABLE
 
     ends_chain = True
     affects_later_tables = True
     differs_by_family = True
 
     def to_iptables(self, family: Family) -> str:
-        return f"REJECT --reject-with {self._words()[family]}"
+        return f"REJECT --reject-with {self._iptables_names()[family]}"
 
-    def to_nft(self, rule: NftContext) -> str:
-        """With the word ``type``, which nft before 1.0 needs."""
-        del rule
-        self._words()
+    def to_nft(self, context: NftContext) -> str:
+        """Return the ``reject`` statement, including the ``type`` keyword that nft before 1.0 requires."""
+        del context
+        self._iptables_names()  # raises if the reply is unsupported
         return f"reject with {self.reply if self.reply == RESET else f'icmpx type {self.reply}'}"
 
-    def _words(self) -> dict[Family, str]:
-        if self.reply not in WORDS:
-            raise UnsupportedError([f"no answer that both families have: {self.reply!r}"])
-        return WORDS[self.reply]
+    def _iptables_names(self) -> dict[Family, str]:
+        """Return the ``--reject-with`` value for each IP family. Raises UnsupportedError for other replies."""
+        if self.reply not in IPTABLES_REPLIES:
+            raise UnsupportedError(
+                [f"unsupported reject type {self.reply!r}: use one of {', '.join(IPTABLES_REPLIES)}"]
+            )
+        return IPTABLES_REPLIES[self.reply]
 
-    def build_action(self, world: Simulator) -> Action:
-        del world
+    def build_action(self, simulator: Simulator) -> Action:
+        del simulator
         return lambda _: (REJECTED, "REJECT")
 
 
 @parses_iptables_target("REJECT")
 def from_iptables(options: dict[str, str], family: Family) -> Target:
-    text = check_options(options, "--reject-with").get("--reject-with", WORDS[PORT][family])
-    return Reject(next((answer for answer, words in WORDS.items() if words[family] == text), text))
+    """Parse ``-j REJECT``, converting the reply to its nft name if it has one."""
+    text = check_options(options, "--reject-with").get("--reject-with", IPTABLES_REPLIES[PORT_UNREACHABLE][family])
+    return Reject(next((reply for reply, names in IPTABLES_REPLIES.items() if names[family] == text), text))
 
 
 @parses_nft_statement("reject")
-def from_nft(words: NftTokens) -> Target:
-    if not words.consume("with"):
+def from_nft(tokens: NftTokens) -> Target:
+    if not tokens.consume("with"):
         return Reject()
-    protocol = words.next()
+    protocol = tokens.next()
     if protocol not in ("tcp", "icmp", "icmpv6", "icmpx"):
         raise UnknownSyntax
     if protocol in ("icmp", "icmpv6"):
-        words.restrict_family(4 if protocol == "icmp" else 6)
-    words.consume("type")
-    answer = words.next()
-    return Reject(f"tcp {answer}" if protocol == "tcp" else OTHER_NAMES.get(answer, answer))
+        tokens.restrict_family(4 if protocol == "icmp" else 6)
+    tokens.consume("type")
+    reply = tokens.next()
+    return Reject(f"tcp {reply}" if protocol == "tcp" else NFT_REPLY_ALIASES.get(reply, reply))

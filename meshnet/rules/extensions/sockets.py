@@ -1,4 +1,4 @@
-"""Whether a socket for a packet exists here: iptables `-m socket`, nft `socket transparent`."""
+"""Local socket matches: iptables `-m socket`, nft `socket transparent`."""
 
 from __future__ import annotations
 
@@ -20,36 +20,38 @@ if TYPE_CHECKING:
 
 @value
 class HasSocket(Match):
-    """Packets that a socket of this namespace waits for.
+    """Matches packets that belong to a local socket.
 
-    ``transparent``: only sockets that may use foreign addresses. ``wildcard``: a listener on all addresses counts
-    too, as it does in nft. ``restore_mark``: the packet gets the socket's mark.
+    ``transparent`` requires a socket with IP_TRANSPARENT. ``wildcard`` also accepts listeners bound to all addresses,
+    which nft always does and iptables does with ``--nowildcard``. ``restore_mark`` copies the socket's mark to the
+    packet.
     """
 
     transparent: bool = False
     wildcard: bool = False
     restore_mark: bool = False
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        del rule
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        del context
         options = {"transparent": self.transparent, "nowildcard": self.wildcard, "restore-skmark": self.restore_mark}
         return [" ".join(["-m socket", *(f"--{name}" for name, is_set in options.items() if is_set)])]
 
-    def to_nft(self, rule: NftContext) -> str:
+    def to_nft(self, context: NftContext) -> str:
+        """Return the nft expression. ``transparent <= 1`` is true for any socket, so it tests for existence."""
         if self.restore_mark:
-            raise UnsupportedError(["nft restores a socket's mark by another rule"])
-        del rule
+            raise UnsupportedError(["the nftables backend does not support --restore-skmark in a socket match"])
+        del context
         return "socket transparent 1" if self.transparent else "socket transparent <= 1"
 
-    def build_test(self, world: Simulator) -> PacketTest:
-        def test(p: Packet) -> bool:
-            sock = world.find_socket(p)
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        def test(packet: Packet) -> bool:
+            sock = simulator.find_socket(packet)
             if sock is None or (sock.address is None and not self.wildcard):
                 return False
             if self.transparent and not sock.transparent:
                 return False
             if self.restore_mark:
-                p.mark = sock.mark
+                packet.mark = sock.mark
             return True
 
         return test
@@ -65,9 +67,10 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
 
 
 @parses_nft_match("socket transparent")
-def from_nft(words: NftTokens) -> Iterable[Match]:
-    any_socket = words.consume("<=")
+def from_nft(tokens: NftTokens) -> Iterable[Match]:
+    """Parse ``socket transparent 1`` (a transparent socket) or ``socket transparent <= 1`` (any socket)."""
+    any_socket = tokens.consume("<=")
     if not any_socket:
-        words.consume("==")
-    words.expect("1")
+        tokens.consume("==")
+    tokens.expect("1")
     return [HasSocket(transparent=not any_socket, wildcard=True)]

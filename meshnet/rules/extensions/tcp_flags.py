@@ -1,4 +1,4 @@
-"""The flags of a TCP segment: iptables `-m tcp --tcp-flags` and `--syn`, nft `tcp flags`."""
+"""TCP flag matches: iptables `-m tcp --tcp-flags` and `--syn`, nft `tcp flags`."""
 
 from __future__ import annotations
 
@@ -17,47 +17,52 @@ if TYPE_CHECKING:
     from meshnet.rules.parsing import Option
 
 TCP_FLAGS = {"FIN": 1, "SYN": 2, "RST": 4, "PSH": 8, "ACK": 16, "URG": 32}
-"""linux/tcp.h; ``ALL`` is every one of them and ``NONE`` none."""
+"""The flag bits from linux/tcp.h."""
+
+SYN = TCP_FLAGS["SYN"]
+SYN_MASK = TCP_FLAGS["FIN"] | SYN | TCP_FLAGS["RST"] | TCP_FLAGS["ACK"]
+"""The flags that ``--syn`` examines."""
 
 
 @value
 class TcpFlags(Match):
-    """Segments of which exactly the flags ``set`` are set, of those under ``mask``."""
+    """Matches TCP segments for which ``flags & mask == set``."""
 
     mask: int
     set: int
     negated: bool = False
 
-    def to_iptables(self, rule: IptablesContext) -> list[str]:
-        del rule
-        mask, flags = (",".join(_names(bits)) or "NONE" for bits in (self.mask, self.set))
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        del context
+        mask, flags = (",".join(_flag_names(bits)) or "NONE" for bits in (self.mask, self.set))
         return [f"-m tcp {iptables_negation(self.negated)}--tcp-flags {mask} {flags}"]
 
-    def to_nft(self, rule: NftContext) -> str:
-        del rule
-        mask, flags = (" | ".join(_names(bits)).lower() for bits in (self.mask, self.set))
+    def to_nft(self, context: NftContext) -> str:
+        del context
+        mask, flags = (" | ".join(_flag_names(bits)).lower() for bits in (self.mask, self.set))
         mask = f"({mask})" if "|" in mask else mask
         return f"tcp flags & {mask or '0x0'} {'!=' if self.negated else '=='} {flags or '0x0'}"
 
-    def build_test(self, world: Simulator) -> PacketTest:
-        return world.field_test("flags", Bits((self.set,), self.mask), self.negated)
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        return simulator.field_test("flags", Bits((self.set,), self.mask), self.negated)
 
 
-INITIAL_SYN = TcpFlags(23, 2)
+INITIAL_SYN = TcpFlags(SYN_MASK, SYN)
 """The first segment of a connection: SYN without ACK, RST and FIN."""
 
-NOT_INITIAL_SYN = TcpFlags(23, 2, negated=True)
+NOT_INITIAL_SYN = TcpFlags(SYN_MASK, SYN, negated=True)
 
 
-def _names(bits: int) -> list[str]:
+def _flag_names(bits: int) -> list[str]:
     return [name for name, bit in TCP_FLAGS.items() if bits & bit]
 
 
-def _bits(text: str) -> int:
+def _parse_flags(text: str) -> int:
+    """Parse comma-separated flag names, including ALL and NONE, into a bit mask."""
     bits = 0
     for name in text.split(","):
         if name == "ALL":
-            bits |= 63
+            bits |= sum(TCP_FLAGS.values())
         elif name in TCP_FLAGS:
             bits |= TCP_FLAGS[name]
         elif name != "NONE":
@@ -66,26 +71,26 @@ def _bits(text: str) -> int:
 
 
 def flags_from_option(option: Option) -> TcpFlags:
-    """An option of ``-m tcp``, which is about ports as well."""
+    """Parse ``--syn`` or ``--tcp-flags MASK FLAGS``. Raises UnknownSyntax for any other option."""
     if option.name == "--syn":
-        return TcpFlags(23, 2, option.negated)
+        return TcpFlags(SYN_MASK, SYN, option.negated)
     if option.name != "--tcp-flags" or len(option.values) != 2:
         raise UnknownSyntax
     mask, flags = option.values
-    return TcpFlags(_bits(mask), _bits(flags), option.negated)
+    return TcpFlags(_parse_flags(mask), _parse_flags(flags), option.negated)
 
 
 @parses_nft_match("tcp flags")
-def from_nft(words: NftTokens) -> Iterable[Match]:
-    """``& MASK == FLAGS``, or ``FLAGS / MASK`` as nft 1.0 prints it."""
-    names = {name.lower(): bit for name, bit in TCP_FLAGS.items()} | {"0x0": 0}
-    if words.consume("&"):
-        mask = words.bits(names)
-        negated = words.consume("!=")
+def from_nft(tokens: NftTokens) -> Iterable[Match]:
+    """Parse ``tcp flags & MASK == FLAGS``, or ``tcp flags FLAGS / MASK`` as nft 1.0 prints it."""
+    flag_bits = {name.lower(): bit for name, bit in TCP_FLAGS.items()} | {"0x0": 0}
+    if tokens.consume("&"):
+        mask = tokens.parse_bits(flag_bits)
+        negated = tokens.consume("!=")
         if not negated:
-            words.expect("==")
-        return [TCP, TcpFlags(mask, words.bits(names), negated)]
-    negated = words.negated()
-    flags = words.bits(names)
-    words.expect("/")
-    return [TCP, TcpFlags(words.bits(names), flags, negated)]
+            tokens.expect("==")
+        return [TCP, TcpFlags(mask, tokens.parse_bits(flag_bits), negated)]
+    negated = tokens.parse_negation()
+    flags = tokens.parse_bits(flag_bits)
+    tokens.expect("/")
+    return [TCP, TcpFlags(tokens.parse_bits(flag_bits), flags, negated)]

@@ -1,4 +1,4 @@
-"""Packets handed to a transparent socket, whatever their destination: iptables `-j TPROXY`, nft `tproxy to`."""
+"""Delivering packets to a transparent socket without NAT: iptables `-j TPROXY`, nft `tproxy to`."""
 
 from __future__ import annotations
 
@@ -31,9 +31,10 @@ if TYPE_CHECKING:
 
 @value
 class Tproxy(Target):
-    """Hand the packet to the socket on ``port`` (0: the packet's own) of ``address`` (0: the interface's), and mark it.
+    """Marks the packet and assigns it to the transparent socket at ``address`` and ``port``.
 
-    What finds no transparent socket is dropped by iptables, and meets the next rule in nft (``or_continue``).
+    Port 0 means the packet's destination port, and address 0 means the input interface's address. If there is no such
+    socket, iptables drops the packet, whereas nft continues with the next rule (``or_continue``).
     """
 
     port: int
@@ -53,31 +54,33 @@ class Tproxy(Target):
             yield "destination", Spans(((self.address, self.address),))
 
     def to_iptables(self, family: Family) -> str:
-        to = format_address(family, self.address)
-        return f"TPROXY --on-port {self.port} --on-ip {to} --tproxy-mark {self.mark:#x}/{self.mask:#x}"
+        address = format_address(family, self.address)
+        return f"TPROXY --on-port {self.port} --on-ip {address} --tproxy-mark {self.mark:#x}/{self.mask:#x}"
 
-    def to_nft(self, rule: NftContext) -> str:
-        """Where an address has said the family, nft wants to hear it again."""
-        family = {4: " ip", 6: " ip6", None: ""}[rule.family]
+    def to_nft(self, context: NftContext) -> str:
+        """Return the nft statements. If the rule is for one IP family, nft requires ``tproxy`` to name it too."""
+        family = {4: " ip", 6: " ip6", None: ""}[context.family]
         mark = format_nft_mark_update("meta mark", self.mark, self.mask)
         return f"tproxy{family} to :{self.port} meta mark set {mark} accept"
 
-    def build_action(self, world: Simulator) -> Action:
-        """xt_TPROXY.c and nft_tproxy.c: a connection between the packet's own ends is found before a listener;
-        neither may be an ordinary socket."""
+    def build_action(self, simulator: Simulator) -> Action:
+        """Return an action that behaves like xt_TPROXY.c and nft_tproxy.c.
 
-        def act(p: Packet) -> tuple[str | None, str] | None:
-            port = self.port or p.port
-            sock = world.socket_for_tproxy(p, self.address, port)
+        An established socket takes precedence over a listener. Either must be transparent.
+        """
+
+        def act(packet: Packet) -> tuple[str | None, str] | None:
+            port = self.port or packet.port
+            sock = simulator.socket_for_tproxy(packet, self.address, port)
             if sock is None or not sock.transparent:
-                why = "nobody listens there" if sock is None else "the socket there is not transparent"
-                if self.or_continue:  # to the kernel the rule doesn't fit
-                    p.note(f"no TPROXY to port {port}: {why}")
+                reason = "nothing is listening" if sock is None else "the socket is not transparent"
+                if self.or_continue:  # nftables treats the rule as not matching
+                    packet.note(f"TPROXY to port {port} skipped: {reason}")
                     return None
-                return DROPPED, f"DROP: TPROXY to port {port}, and {why}"
-            p.mark = p.mark & ~self.mask ^ self.mark
-            p.tproxy_socket = sock
-            p.captured = True
+                return DROPPED, f"DROP: TPROXY to port {port}, but {reason}"
+            packet.mark = (packet.mark & ~self.mask) ^ self.mark
+            packet.tproxy_socket = sock
+            packet.captured = True
             return ACCEPTED, f"TPROXY to port {port}"
 
         return act
@@ -91,15 +94,16 @@ def tproxy_to(port: int, mark: Mark) -> Tproxy:
 def from_iptables(options: dict[str, str], family: Family) -> Target:
     check_options(options, "--on-port", "--on-ip", "--tproxy-mark")
     mark, mask = parse_masked(options["--tproxy-mark"]) if "--tproxy-mark" in options else (0, 0)
-    to = parse_ip(options["--on-ip"], family) if "--on-ip" in options else 0
-    return Tproxy(parse_number(options.get("--on-port", "0"), 65535), to, mark, mask)
+    address = parse_ip(options["--on-ip"], family) if "--on-ip" in options else 0
+    return Tproxy(parse_number(options.get("--on-port", "0"), 65535), address, mark, mask)
 
 
 @parses_nft_statement("tproxy")
-def from_nft(words: NftTokens) -> Target:
+def from_nft(tokens: NftTokens) -> Target:
+    """Parse ``tproxy to``, which needs an address, a single port or both."""
     from meshnet.rules.extensions.nat import parse_nft_endpoint
 
-    to, ports = parse_nft_endpoint(words)
-    if (ports is None and to is None) or (ports is not None and ports[0] != ports[1]):
+    address, ports = parse_nft_endpoint(tokens)
+    if (ports is None and address is None) or (ports is not None and ports[0] != ports[1]):
         raise UnknownSyntax
-    return Tproxy(ports[0] if ports is not None else 0, to or 0, or_continue=True)
+    return Tproxy(ports[0] if ports is not None else 0, address or 0, or_continue=True)

@@ -1,4 +1,4 @@
-"""Which conntrack zone a packet belongs to, if it is tracked at all: iptables `-j CT`, nft `ct zone set`, `notrack`."""
+"""Conntrack zones and untracked packets: iptables `-j CT` and `-j NOTRACK`, nft `ct zone set` and `notrack`."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ if TYPE_CHECKING:
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 
-HELPERS = ("--helper", "--ctevents", "--expevents", "--timeout")
-"""Options that change nothing a later rule asks about."""
+HELPER_OPTIONS = ("--helper", "--ctevents", "--expevents", "--timeout")
+"""CT options that do not affect later matches."""
 
 
 @value
 class Track(Target):
-    """The zone of a packet's connection in each direction, or no tracking.
+    """Sets a packet's conntrack zone for each direction, or disables tracking.
 
-    The first such rule that a packet meets counts. Only nft's zone (``again``) has a packet tracked after all that
-    was not to be. ``helpers`` are options that the simulator ignores.
+    The first such rule wins, except that nft's ``ct zone set`` undoes an earlier notrack (``overrides_notrack``).
+    ``helpers`` holds options such as ``--helper``, which the simulator ignores.
     """
 
     notrack: bool = False
@@ -35,59 +35,63 @@ class Track(Target):
     def to_iptables(self, family: Family) -> str:
         del family
         if self.helpers:
-            raise UnsupportedError(["meshnet doesn't write conntrack helpers"])
-        words = ["--notrack"] if self.notrack else []
+            raise UnsupportedError([f"unsupported options for the CT target: {', '.join(dict(self.helpers))}"])
+        options = ["--notrack"] if self.notrack else []
         if self.original_zone == self.reply_zone:
-            words += [f"--zone {self.original_zone}"] if self.original_zone is not None else []
+            options += [f"--zone {self.original_zone}"] if self.original_zone is not None else []
         else:
-            words += [f"--zone-orig {self.original_zone}"] if self.original_zone is not None else []
-            words += [f"--zone-reply {self.reply_zone}"] if self.reply_zone is not None else []
-        return " ".join(["CT", *words])
+            options += [f"--zone-orig {self.original_zone}"] if self.original_zone is not None else []
+            options += [f"--zone-reply {self.reply_zone}"] if self.reply_zone is not None else []
+        return " ".join(["CT", *options])
 
-    def to_nft(self, rule: NftContext) -> str:
-        del rule
+    def to_nft(self, context: NftContext) -> str:
+        del context
         if self.notrack:
             return "notrack"
         if self.original_zone is not None and self.reply_zone is not None and self.original_zone != self.reply_zone:
-            raise UnsupportedError(["nft sets the zone of one direction, or of both"])
-        way = "" if self.original_zone == self.reply_zone else "original " if self.reply_zone is None else "reply "
-        return f"ct {way}zone set {self.reply_zone if self.original_zone is None else self.original_zone}"
+            raise UnsupportedError(["nftables cannot set different original and reply conntrack zones in one rule"])
+        if self.original_zone == self.reply_zone:
+            return f"ct zone set {self.original_zone}"
+        if self.reply_zone is None:
+            return f"ct original zone set {self.original_zone}"
+        return f"ct reply zone set {self.reply_zone}"
 
-    def build_action(self, world: Simulator) -> Action:
-        """What already has a connection or a zone keeps it (xt_CT.c, nft_ct.c)."""
-        del world
+    def build_action(self, simulator: Simulator) -> Action:
+        """Return an action that applies unless the packet already has a state or zone (xt_CT.c, nft_ct.c)."""
+        del simulator
         zones = (self.original_zone or 0, self.reply_zone or 0)
-        word = "notrack" if self.notrack else f"zone {zones[0]}" if zones[0] == zones[1] else f"zones {zones}"
+        description = "notrack" if self.notrack else f"zone {zones[0]}" if zones[0] == zones[1] else f"zones {zones}"
 
-        def act(p: Packet) -> tuple[None, str]:
-            if self.overrides_notrack and p.state == "UNTRACKED":
-                p.state = ""
-            if p.state or p.zones is not None:
-                return None, "tracked already"
+        def act(packet: Packet) -> tuple[None, str]:
+            if self.overrides_notrack and packet.state == "UNTRACKED":
+                packet.state = ""
+            if packet.state or packet.zones is not None:
+                return None, "already tracked"
             if self.notrack:
-                p.state = "UNTRACKED"
+                packet.state = "UNTRACKED"
             else:
-                p.zones = zones
-            return None, word
+                packet.zones = zones
+            return None, description
 
         return act
 
 
-def zone(item: int) -> Track:
-    return Track(original_zone=item, reply_zone=item)
+def zone(zone_id: int) -> Track:
+    """Return a target that puts both directions of a connection in this conntrack zone."""
+    return Track(original_zone=zone_id, reply_zone=zone_id)
 
 
 @parses_iptables_target("CT")
 def from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
-    check_options(options, "--zone", "--zone-orig", "--zone-reply", "--notrack", *HELPERS)
-    both = options.get("--zone")
-    original, reply = options.get("--zone-orig", both), options.get("--zone-reply", both)
+    check_options(options, "--zone", "--zone-orig", "--zone-reply", "--notrack", *HELPER_OPTIONS)
+    default_zone = options.get("--zone")
+    original, reply = options.get("--zone-orig", default_zone), options.get("--zone-reply", default_zone)
     return Track(
         "--notrack" in options,
         parse_number(original, 65535) if original is not None else None,
         parse_number(reply, 65535) if reply is not None else None,
-        helpers=tuple(item for item in options.items() if item[0] in HELPERS),
+        helpers=tuple((name, text) for name, text in options.items() if name in HELPER_OPTIONS),
     )
 
 
@@ -99,23 +103,23 @@ def notrack_from_iptables(options: dict[str, str], family: Family) -> Target:
 
 
 @parses_nft_statement("notrack")
-def notrack_from_nft(words: NftTokens) -> Target:
-    del words
+def notrack_from_nft(tokens: NftTokens) -> Target:
+    del tokens
     return Track(notrack=True)
 
 
 @parses_nft_statement("ct zone set")
-def zone_from_nft(words: NftTokens) -> Target:
-    item = parse_number(words.next(), 0xFFFF)
-    return Track(original_zone=item, reply_zone=item, overrides_notrack=True)
+def zone_from_nft(tokens: NftTokens) -> Target:
+    zone_id = parse_number(tokens.next(), 0xFFFF)
+    return Track(original_zone=zone_id, reply_zone=zone_id, overrides_notrack=True)
 
 
 @parses_nft_statement("ct original zone", "ct reply zone")
-def zone_of_direction_from_nft(words: NftTokens) -> Target:
-    words.expect("set")
-    item = parse_number(words.next(), 0xFFFF)
+def directional_zone_from_nft(tokens: NftTokens) -> Target:
+    tokens.expect("set")
+    zone_id = parse_number(tokens.next(), 0xFFFF)
     return (
-        Track(original_zone=item, overrides_notrack=True)
-        if words.keywords[1] == "original"
-        else Track(reply_zone=item, overrides_notrack=True)
+        Track(original_zone=zone_id, overrides_notrack=True)
+        if tokens.keywords[1] == "original"
+        else Track(reply_zone=zone_id, overrides_notrack=True)
     )

@@ -1,4 +1,4 @@
-"""Matches and targets that meshnet doesn't know, or knows only in part, in their own words."""
+"""Placeholders that keep the raw tokens of matches and targets that meshnet cannot fully parse."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ if TYPE_CHECKING:
 
 @value
 class UnknownMatch(Match):
-    """Packets about which only the kernel can decide."""
+    """A match that the simulator cannot evaluate."""
 
     tokens: tuple[str, ...]
 
     may_be_undecided = True
 
-    def build_test(self, world: Simulator) -> PacketTest:
-        return world.opaque_test(self.tokens)
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        return simulator.opaque_test(self.tokens)
 
 
 @value
 class UnknownTarget(Target):
-    """What happens to a packet here is unknown."""
+    """A target with an unknown effect. The simulator reports packets that reach it as undecided."""
 
     tokens: tuple[str, ...]
 
     ends_chain = True
     affects_later_tables = True
 
-    def build_action(self, world: Simulator) -> Action:
-        del world
-        answer = UNDECIDED, f"undecided: nobody knows what {self.tokens[0]} does here"
-        return lambda _: answer
+    def build_action(self, simulator: Simulator) -> Action:
+        del simulator
+        result = UNDECIDED, f"undecided: cannot simulate the {self.tokens[0]} target"
+        return lambda _: result

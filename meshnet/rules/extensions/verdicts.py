@@ -19,12 +19,12 @@ class Accept(Target):
         del family
         return "ACCEPT"
 
-    def to_nft(self, rule: NftContext) -> str:
-        del rule
+    def to_nft(self, context: NftContext) -> str:
+        del context
         return "accept"
 
-    def build_action(self, world: Simulator) -> Action:
-        del world
+    def build_action(self, simulator: Simulator) -> Action:
+        del simulator
         return lambda _: (ACCEPTED, "ACCEPT")
 
 
@@ -37,18 +37,18 @@ class Drop(Target):
         del family
         return "DROP"
 
-    def to_nft(self, rule: NftContext) -> str:
-        del rule
+    def to_nft(self, context: NftContext) -> str:
+        del context
         return "drop"
 
-    def build_action(self, world: Simulator) -> Action:
-        del world
+    def build_action(self, simulator: Simulator) -> Action:
+        del simulator
         return lambda _: (DROPPED, "DROP")
 
 
 @value
 class Return(Target):
-    """Back to the rule that led to this chain; from a built-in chain to its policy."""
+    """Returns to the calling chain. In a built-in chain, the chain's policy applies."""
 
     ends_chain = True
 
@@ -56,34 +56,34 @@ class Return(Target):
         del family
         return "RETURN"
 
-    def to_nft(self, rule: NftContext) -> str:
-        del rule
+    def to_nft(self, context: NftContext) -> str:
+        del context
         return "return"
 
-    def build_action(self, world: Simulator) -> Action:
-        del world
+    def build_action(self, simulator: Simulator) -> Action:
+        del simulator
         return lambda _: (RETURNED, "RETURN")
 
 
 @value
 class Jump(Target):
-    """To another chain of the table; with ``goto`` the packet doesn't come back to this one."""
+    """Jumps to another chain in the same table. With ``goto``, the packet does not return to the current chain."""
 
     chain: str
     goto: bool = False
 
     def to_iptables(self, family: Family) -> str:
-        """The words after ``-j``, which is ``-g`` for a ``goto``."""
+        """Return the chain name. The caller adds ``-j`` or ``-g``."""
         del family
         return check_safe_name(self.chain)
 
-    def to_nft(self, rule: NftContext) -> str:
-        return f"{'goto' if self.goto else 'jump'} {rule.chain(self.chain)}"
+    def to_nft(self, context: NftContext) -> str:
+        return f"{'goto' if self.goto else 'jump'} {context.chain(self.chain)}"
 
 
 @value
 class Continue(Target):
-    """No target: the rule only counts."""
+    """The target of a rule that has none: the rule only counts packets."""
 
     is_passive = True
 
@@ -91,10 +91,10 @@ class Continue(Target):
         del family
         return ""
 
-    def to_nft(self, rule: NftContext) -> str:
-        del rule
+    def to_nft(self, context: NftContext) -> str:
+        del context
         return "continue"
 
-    def build_action(self, world: Simulator) -> Action:
-        del world
+    def build_action(self, simulator: Simulator) -> Action:
+        del simulator
         return lambda _: (None, "")

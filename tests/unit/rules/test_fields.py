@@ -1,12 +1,12 @@
 from __future__ import annotations
 
-from meshnet.rules.fields import Bits, Names, Spans, within
+from meshnet.rules.fields import Bits, Names, Spans, build_range_test
 
 
 def test_numbers_in_spans_in_any_order():
     inside = Spans(((90, 95), (80, 80), (1, 2))).build_test()
     assert [number for number in range(100) if inside(number)] == [1, 2, 80, *range(90, 96)]
-    assert not within(())(0) and within(((5, 5),))(5)
+    assert not build_range_test(())(0) and build_range_test(((5, 5),))(5)
 
 
 def test_bits_under_a_mask():

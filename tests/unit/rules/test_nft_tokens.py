@@ -63,28 +63,28 @@ def words(text: str) -> NftTokens:
 
 def test_values_and_what_is_left() -> None:
     one = words("{ a , b } accept")
-    assert (one.values(), one.remaining, one.peek()) == (["a", "b"], 1, "accept")
+    assert (one.parse_values(), one.remaining, one.peek()) == (["a", "b"], 1, "accept")
     assert not one.consume("drop") and one.consume("accept") and one.peek() == ""
     with pytest.raises(IndexError):
         one.next()
 
 
 def test_negation() -> None:
-    assert [words(text).negated() for text in ("!= a", "== a", "a")] == [True, False, False]
+    assert [words(text).parse_negation() for text in ("!= a", "== a", "a")] == [True, False, False]
 
 
 def test_bits() -> None:
     known = {"a": 1, "b": 2, "c": 4}
-    assert [words(text).bits(known) for text in ("a", "a , c", "a | b", "( b | c )")] == [1, 5, 3, 6]
+    assert [words(text).parse_bits(known) for text in ("a", "a , c", "a | b", "( b | c )")] == [1, 5, 3, 6]
     with pytest.raises(UnknownSyntax):
         flag_bit(known, "d")
 
 
 def test_a_set_has_to_be_known_and_of_the_type() -> None:
-    assert words("@ports").spans("inet_service") == words("{ 80 }").spans("inet_service") == ((80, 80),)
+    assert words("@ports").parse_spans("inet_service") == words("{ 80 }").parse_spans("inet_service") == ((80, 80),)
     for name, kind in (("@ports", "uid"), ("@others", "inet_service")):
         with pytest.raises(UnknownSyntax):
-            words(name).spans(kind)  # type: ignore[arg-type]
+            words(name).parse_spans(kind)  # type: ignore[arg-type]
 
 
 def test_families_only_get_fewer() -> None:

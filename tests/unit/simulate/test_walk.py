@@ -228,7 +228,7 @@ def test_nat_is_for_new_connections_only() -> None:
 def test_notrack_keeps_nat_away_and_the_first_ct_target_holds() -> None:
     raw = table("raw", "-A PREROUTING -j CT --notrack", "-A PREROUTING -j CT --zone 3")
     trace = walk(raw + REDIRECT, inward())
-    assert (trace.disposition, trace.hops[1].verdict) == ("direct", "tracked already")
+    assert (trace.disposition, trace.hops[1].verdict) == ("direct", "already tracked")
 
 
 def test_gotos_returns_and_policies() -> None:
