@@ -1,7 +1,7 @@
-"""Every match and target of ``meshnet/rules/extensions`` in the words of iptables and of nft: one row for each form.
+"""One row for each form of every match and target in ``meshnet/rules/extensions``, with its iptables and nft syntax.
 
-tests/unit/rules/test_extensions.py compares words and values; tests/netns/test_extensions.py has the real tools
-load them and reads what they print.
+tests/unit/rules/test_extensions.py renders and parses each row. tests/netns/test_extensions.py loads it with the real
+tools and parses their output.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from meshnet.rules.extensions.verdicts import Accept, Drop, Jump, Return
 TEN, LOOPBACK = [parse_cidr("10.0.0.0/8")], [parse_cidr("127.0.0.1")]
 
 MATCHES = [
-    # what the rule asks, its words in iptables, and in nft ("" if one can't say it)
+    # match, iptables syntax, nft syntax ("" if the tool cannot express it)
     (TCP, "-p tcp", "meta l4proto tcp"),
     (Protocol((17,), negated=True), "! -p udp", "meta l4proto != udp"),
     (Protocol((6, 17)), "", "meta l4proto { tcp, udp }"),
@@ -101,7 +101,7 @@ MATCHES = [
     (InSet("test_set", ("dst",), negated=True), "-m set ! --match-set test_set dst", ""),
     (Fragment(), "-f", ""),
 ]
-"""Ports and flags stand after ``-p tcp``, and all rules are of IPv4."""
+"""Ports and flags require ``-p tcp``, and all rules are IPv4."""
 
 ICMP = [
     (4, IcmpType((8,)), "-m icmp --icmp-type 8", "icmp type 8"),
@@ -111,7 +111,7 @@ ICMP = [
 ]
 
 TARGETS = [
-    # what the rule does, the table and hook that take it, and its words
+    # target, a table that allows it, iptables syntax, nft syntax
     (Accept(), "mangle", "-j ACCEPT", "accept"),
     (Drop(), "mangle", "-j DROP", "drop"),
     (Return(), "mangle", "-j RETURN", "return"),
@@ -176,6 +176,6 @@ TARGETS = [
         'log prefix "in.a" snaplen 20 group 1337',
     ),
 ]
-"""REDIRECT, DNAT, TPROXY and REJECT stand after ``-p tcp``."""
+"""REDIRECT, DNAT, TPROXY and REJECT require ``-p tcp``."""
 
 NEED_TCP = (Port, TcpFlags, HasSocket, Translate, Tproxy, Reject)

@@ -1,4 +1,4 @@
-"""A rule set that was read, as a text for iptables-restore."""
+"""Format a parsed rule set as input for iptables-restore."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ if TYPE_CHECKING:
     from meshnet.rules.ruleset import RuleSet
 
 
-def format_rule_set(held: RuleSet) -> str:
+def format_rule_set(rule_set: RuleSet) -> str:
     lines = []
-    for table in held.tables:
+    for table in rule_set.tables:
         lines += [f"*{table.name}", *(f":{chain.name} {chain.policy or '-'} [0:0]" for chain in table.chains)]
-        # One line may be several rules, one for each address that it lists.
+        # A line with several addresses was parsed into several rules. Write it only once.
         rules = dict.fromkeys((chain.name, rule.line, rule.text) for chain in table.chains for rule in chain.rules)
-        lines += [f"-A {chain} {words}" for chain, _, words in rules]
+        lines += [f"-A {chain} {text}" for chain, _, text in rules]
         lines.append("COMMIT")
     return "".join(f"{line}\n" for line in lines)

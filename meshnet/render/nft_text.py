@@ -49,7 +49,7 @@ def render_missing_sets(desired: Iterable[NftTable], current: Iterable[NftTable]
 
 def _flush_commands(old: NftTable, new: NftTable) -> list[str]:
     """Return the commands that empty a table, keeping only the base chains and sets that ``new`` also has."""
-    new_set_types = {nft_set.name: nft_set.type for nft_set in new.sets}
+    new_types = {nft_set.name: nft_set.type for nft_set in new.sets}
     new_headers = {chain.name: chain.head for chain in new.chains}
     chains_to_delete = [
         chain.name for chain in old.chains if not chain.head or new_headers.get(chain.name) != chain.head
@@ -58,7 +58,7 @@ def _flush_commands(old: NftTable, new: NftTable) -> list[str]:
         f"flush table inet {new.name}",
         *(f"delete chain inet {new.name} {name}" for name in chains_to_delete),
         *(
-            f"{'flush' if new_set_types.get(nft_set.name) == nft_set.type else 'delete'} set inet {new.name} {nft_set.name}"
+            f"{'flush' if new_types.get(nft_set.name) == nft_set.type else 'delete'} set inet {new.name} {nft_set.name}"
             for nft_set in old.sets
         ),
     ]

@@ -93,7 +93,8 @@ class _Parser:
                 raise RulesError([*self._problems, f"too many errors: stopped after the first {MAX_PROBLEMS}"])
         if self._open_table is not None:
             self._problems.append(
-                f"{self._input_name}:{self._line_number}: missing COMMIT for table {self._open_table.name}; is the file truncated?"
+                f"{self._input_name}:{self._line_number}: missing COMMIT for table {self._open_table.name}; "
+                "is the file truncated?"
             )
         if self._problems:
             raise RulesError(self._problems, hint="use the unmodified output of iptables-save or ip6tables-save")

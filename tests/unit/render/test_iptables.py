@@ -26,24 +26,24 @@ def texts(*matches, target=None, family=4):
     return [text.removesuffix("ACCEPT").removesuffix(TAIL) for text in render_rule(rule, family)]
 
 
-def ports(*words):
-    return tuple(PortRange(*word) if isinstance(word, tuple) else PortRange(word, word) for word in words)
+def ports(*values):
+    return tuple(PortRange(*value) if isinstance(value, tuple) else PortRange(value, value) for value in values)
 
 
-@pytest.mark.parametrize("block", ["0.0.0.0/0", "::/0"])
-def test_a_block_of_all_addresses_is_no_words(block):
-    """The tools print none for it, and a text that differs from theirs would be applied again and again."""
-    family = 6 if ":" in block else 4
-    assert texts(destination((parse_cidr(block),)), family=family) == [TAIL.lstrip()]
-    assert texts(source((parse_cidr(block),), negated=True), family=family) == [f"! -s {block}"]
+@pytest.mark.parametrize("cidr", ["0.0.0.0/0", "::/0"])
+def test_zero_length_prefix_is_omitted(cidr):
+    """iptables-save omits a /0. Any difference from its output would make every apply rewrite the rule."""
+    family = 6 if ":" in cidr else 4
+    assert texts(destination((parse_cidr(cidr),)), family=family) == [TAIL.lstrip()]
+    assert texts(source((parse_cidr(cidr),), negated=True), family=family) == [f"! -s {cidr}"]
 
 
-def test_each_range_of_users_is_a_rule():
+def test_one_rule_per_uid_range():
     ranges = Owner("uid", ((5, 5), (106, 108)))
     assert texts(ranges) == ["-m owner --uid-owner 5", "-m owner --uid-owner 106-108"]
 
 
-def test_tproxy_names_the_unset_address_of_the_family():
+def test_tproxy_uses_the_unspecified_address():
     target = tproxy_to(15006, MARK)
     for family, any_address in ((4, "0.0.0.0"), (6, "::")):
         (text,) = texts(TCP, target=target, family=family)
@@ -68,31 +68,31 @@ def test_a_range_takes_two_slots():
     assert [text.rpartition(" ")[2] for text in split] == [",".join(f"{a}:{b}" for a, b in seven), "100:101"]
 
 
-def test_negated_ports_are_matches_of_one_rule():
+def test_negated_ports_share_one_rule():
     """As two rules, each port would be outside of one of them, and every packet would match."""
     (text,) = texts(TCP, destination_ports(ports(*range(1, 17)), negated=True))
     assert text.count("-m multiport ! --dports") == 2
 
 
-def test_owners_are_a_rule_each_and_negated_one_rule_for_all():
+def test_one_rule_per_owner_unless_negated():
     assert texts(group(5, 6)) == ["-m owner --gid-owner 5", "-m owner --gid-owner 6"]
     assert texts(not_owned_by(group(5, 6))) == ["-m owner ! --gid-owner 5 -m owner ! --gid-owner 6"]
 
 
-def test_several_values_of_several_matches_are_every_combination():
-    blocks = (parse_cidr("10.0.0.0/8"), parse_cidr("192.0.2.0/24"))
-    found = texts(source(blocks), user(1, 2))
-    assert len(set(found)) == 4
+def test_one_rule_per_combination_of_values():
+    cidrs = (parse_cidr("10.0.0.0/8"), parse_cidr("192.0.2.0/24"))
+    rules = texts(source(cidrs), user(1, 2))
+    assert len(set(rules)) == 4
 
 
-def test_none_of_several_blocks_is_refused():
-    blocks = (parse_cidr("10.0.0.0/8"), parse_cidr("192.0.2.0/24"))
+def test_cannot_negate_several_cidrs():
+    cidrs = (parse_cidr("10.0.0.0/8"), parse_cidr("192.0.2.0/24"))
     with pytest.raises(UnsupportedError, match="-d"):
-        texts(destination(blocks, negated=True))
+        texts(destination(cidrs, negated=True))
 
 
-def test_matches_in_the_order_in_which_they_are_printed():
-    found = texts(
+def test_matches_are_in_iptables_save_order():
+    rules = texts(
         has_mark(MARK),
         destination_ports(ports(80)),
         TCP,
@@ -100,29 +100,29 @@ def test_matches_in_the_order_in_which_they_are_printed():
         destination((parse_cidr("::1"),)),
         family=6,
     )
-    assert found == ["-d ::1/128 -o lo -p tcp -m tcp --dport 80 -m mark --mark 0x539/0xfff"]
+    assert rules == ["-d ::1/128 -o lo -p tcp -m tcp --dport 80 -m mark --mark 0x539/0xfff"]
 
 
-BLOCKS = ("10.0.0.0/8", "12.0.0.0/8")
+CIDRS = ("10.0.0.0/8", "12.0.0.0/8")
 
 
-def test_interfaces_are_a_rule_each_in_the_order_in_which_they_were_named():
-    assert texts(destination(tuple(map(parse_cidr, BLOCKS))), Interface("in", ("eth1", "eth0", "net+"))) == [
-        f"-d {block} -i {name}" for block in BLOCKS for name in ("eth1", "eth0", "net+")
+def test_one_rule_per_interface_in_order():
+    assert texts(destination(tuple(map(parse_cidr, CIDRS))), Interface("in", ("eth1", "eth0", "net+"))) == [
+        f"-d {cidr} -i {name}" for cidr in CIDRS for name in ("eth1", "eth0", "net+")
     ]
 
 
-def test_none_of_several_interfaces_cannot_be_said():
-    with pytest.raises(UnsupportedError, match="-o once"):
+def test_cannot_negate_several_interfaces():
+    with pytest.raises(UnsupportedError, match="-o is allowed only once"):
         texts(Interface("out", ("eth0", "eth1"), negated=True))
 
 
 def test_a_table_for_each_family_with_its_own_rules():
-    four = SpecRule("nat.a", (source((parse_cidr("10.0.0.0/8"),)),), Accept(), "x", 4)
+    ipv4_only = SpecRule("nat.a", (source((parse_cidr("10.0.0.0/8"),)),), Accept(), "x", 4)
     both = SpecRule("nat.b", (), Accept(), "x")
     entry = Entry("nat", "OUTPUT", SpecRule("nat.out.entry", (), Jump("MESHNET_OUT"), ""))
-    made = Program("p", (4, 6), (SpecChain("nat", "MESHNET_OUT", (four, both)),), (entry,))
-    first, second = render(made)
+    program = Program("p", (4, 6), (SpecChain("nat", "MESHNET_OUT", (ipv4_only, both)),), (entry,))
+    first, second = render(program)
     assert (first.family, second.family) == (4, 6)
     assert [len(table.chains[0].rules) for table in (first, second)] == [2, 1]
     (text,) = second.entries
@@ -130,7 +130,7 @@ def test_a_table_for_each_family_with_its_own_rules():
     assert text.rule == '-m comment --comment "meshnet:nat.out.entry" -j MESHNET_OUT'
 
 
-def test_entries_are_numbered_hook_by_hook_and_some_go_behind():
+def test_entries_are_numbered_per_hook_or_appended():
     def entry(hook, name, *, first=True, family=None):
         return Entry("nat", hook, SpecRule(f"nat.{name}", (), Jump(name), "", family), first)
 
@@ -152,7 +152,7 @@ def test_entries_are_numbered_hook_by_hook_and_some_go_behind():
 
 @pytest.mark.parametrize("matches", [(), (TCP, destination_ports(ports(80)))])
 @pytest.mark.parametrize("target", [Jump("A_CHAIN"), Return()])
-def test_a_rule_that_logs_stands_before_each(matches, target):
+def test_tracing_adds_a_log_rule_before_each_rule(matches, target):
     rule = SpecRule(f"nat.{'x' * 99}", matches, target, "x")
     entry = Entry("nat", "OUTPUT", rule)
     (table,) = render(Program("p", (4,), (SpecChain("nat", "A_CHAIN", (rule,)),), (entry,)), traced=True)

@@ -12,16 +12,16 @@ PORTS = NftSet("in_ports", "inet_service", ((80, 80), (90, 95)))
 TABLE = NftTable("meshnet", (PORTS,), (BASE, PLAIN))
 
 
-def lines(*tables, there=()):
-    return [line.strip() for line in render_transaction(tables, there).splitlines()]
+def lines(*tables, current=()):
+    return [line.strip() for line in render_transaction(tables, current).splitlines()]
 
 
-def test_a_table_that_is_not_there_is_made_anew():
+def test_missing_table_is_created():
     assert lines(TABLE)[:3] == ["add table inet meshnet", "delete table inet meshnet", "table inet meshnet {"]
 
 
-def test_of_one_that_is_there_the_base_chains_and_sets_stay():
-    assert lines(TABLE, there=(TABLE,))[:4] == [
+def test_existing_table_keeps_base_chains_and_sets():
+    assert lines(TABLE, current=(TABLE,))[:4] == [
         "flush table inet meshnet",
         "delete chain inet meshnet nat_out",
         "flush set inet meshnet in_ports",
@@ -29,12 +29,12 @@ def test_of_one_that_is_there_the_base_chains_and_sets_stay():
     ]
 
 
-def test_a_set_of_another_type_goes():
+def test_set_with_a_different_type_is_deleted():
     other = replace(TABLE, sets=(replace(PORTS, type="uid"),))
-    assert "delete set inet meshnet in_ports" in lines(TABLE, there=(other,))
+    assert "delete set inet meshnet in_ports" in lines(TABLE, current=(other,))
 
 
-def test_sets_that_are_missing_are_made_without_any_rule():
+def test_missing_sets_are_created_without_rules():
     bare = replace(TABLE, sets=())
     text = render_missing_sets([TABLE], [bare])
     assert "elements" in text and "chain" not in text
@@ -44,13 +44,13 @@ def test_sets_that_are_missing_are_made_without_any_rule():
         == render_missing_sets([bare], [TABLE])
         == ""
     )
-    assert render_missing_sets([TABLE], [replace(bare, extras=("flags 0x1",))]) == "", "it is made anew altogether"
+    assert render_missing_sets([TABLE], [replace(bare, extras=("flags 0x1",))]) == "", "the table will be recreated"
 
 
-def test_a_base_chain_of_another_head_goes():
+def test_changed_or_unused_base_chain_is_deleted():
     other = replace(BASE, head=HEAD.replace("-100", "-90"))
-    assert "delete chain inet meshnet nat_output" in lines(TABLE, there=(replace(TABLE, chains=(other, PLAIN)),))
-    assert "delete chain inet meshnet nat_output" in lines(replace(TABLE, chains=(PLAIN,)), there=(TABLE,))
+    assert "delete chain inet meshnet nat_output" in lines(TABLE, current=(replace(TABLE, chains=(other, PLAIN)),))
+    assert "delete chain inet meshnet nat_output" in lines(replace(TABLE, chains=(PLAIN,)), current=(TABLE,))
 
 
 @pytest.mark.parametrize(
@@ -62,18 +62,18 @@ def test_a_base_chain_of_another_head_goes():
         replace(TABLE, sets=(replace(PORTS, name="counter"),)),
     ],
 )
-def test_a_strange_one_is_made_anew_altogether(old):
-    assert lines(TABLE, there=(old,)) == lines(TABLE)
+def test_table_with_foreign_content_is_recreated(old):
+    assert lines(TABLE, current=(old,)) == lines(TABLE)
 
 
-def test_a_long_set_has_several_lines_and_an_empty_one_no_elements():
+def test_format_long_and_empty_sets():
     long = NftSet("s", "ipv4_addr", tuple((n * 2, n * 2) for n in range(17)))
     text = format_table(NftTable("t", (long,), ()))
     assert text.count(",\n") == 2
     assert "elements" not in format_table(NftTable("t", (NftSet("s", "ipv6_addr", ()),), ()))
 
 
-def test_how_sets_differ():
+def test_set_differences():
     other = replace(PORTS, ranges=((80, 80), (90, 96)))
     assert set_differences(PORTS, other) == ["- set in_ports { 90-96 }", "+ set in_ports { 90-95 }"]
     assert set_differences(PORTS, PORTS) == []
@@ -83,6 +83,6 @@ def test_how_sets_differ():
     assert set_differences(kind, PORTS)[:2] == ["- set in_ports type inet_service", "+ set in_ports type uid"]
 
 
-def test_of_a_long_set_the_first_values_are_told():
+def test_long_set_is_abbreviated_in_a_diff():
     long = NftSet("s", "uid", tuple((n * 2, n * 2) for n in range(10)))
     assert set_differences(long, None)[0].endswith("14, and 2 more }")

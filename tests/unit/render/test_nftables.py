@@ -29,18 +29,18 @@ MARK = Mark(0x539, 0xFFF)
 FULL = Mark(0x539)
 
 
-def ports(*words):
-    return tuple(PortRange(*word) if isinstance(word, tuple) else PortRange(word, word) for word in words)
+def ports(*values):
+    return tuple(PortRange(*value) if isinstance(value, tuple) else PortRange(value, value) for value in values)
 
 
 FAMILIES = {}
-"""Of the blocks in this file: a match has only their numbers."""
+"""The IP family of each CIDR list in this file, because a match stores only integer ranges."""
 
 
-def blocks(*words):
-    found = tuple(parse_cidr(word) for word in words)
-    FAMILIES[tuple((block.network, block.last) for block in found)] = found[0].family
-    return found
+def cidrs(*values):
+    parsed = tuple(parse_cidr(value) for value in values)
+    FAMILIES[tuple((cidr.network, cidr.last) for cidr in parsed)] = parsed[0].family
+    return parsed
 
 
 def rule(*matches, target=None, family=None, rule_id="nat.x"):
@@ -49,28 +49,28 @@ def rule(*matches, target=None, family=None, rule_id="nat.x"):
 
 
 def chains(*rules, families=(4, 6)):
-    made = render(Program("p", families, (SpecChain("nat", "MESHNET_X", rules),)), "meshnet")
-    return {chain.name: chain.rules for chain in made.chains}
+    rendered = render(Program("p", families, (SpecChain("nat", "MESHNET_X", rules),)), "meshnet")
+    return {chain.name: chain.rules for chain in rendered.chains}
 
 
 def texts(*matches, target=None, family=None, families=(4, 6)):
-    found = chains(rule(*matches, target=target, family=family), families=families)["nat_x"]
-    return [text.removesuffix(' comment "meshnet:nat.x"') for text in found]
+    rule_texts = chains(rule(*matches, target=target, family=family), families=families)["nat_x"]
+    return [text.removesuffix(' comment "meshnet:nat.x"') for text in rule_texts]
 
 
 @pytest.mark.parametrize(
-    ("match", "words"),
+    ("match", "expected"),
     [
         (TCP, "meta l4proto tcp"),
-        (source(blocks("10.0.0.0/8")), "ip saddr 10.0.0.0/8"),
-        (destination(blocks("10.0.0.1/32")), "ip daddr 10.0.0.1"),
-        (destination(blocks("127.0.0.0/8"), negated=True), "ip daddr != 127.0.0.0/8"),
-        (destination(blocks("fd00::/8")), "ip6 daddr fd00::/8"),
-        (destination(blocks("10.0.0.0/9", "10.128.0.0/9")), "ip daddr 10.0.0.0/8"),
-        (source(blocks("10.0.0.0/9", "10.128.0.0/10")), "ip saddr 10.0.0.0-10.191.255.255"),
-        (source(blocks("10.0.0.0/8", "12.0.0.0/8")), "ip saddr @inbound_mode_ipv4"),
-        (source(blocks("10.0.0.0/8", "12.0.0.0/8"), negated=True), "ip saddr != @inbound_mode_ipv4"),
-        (source(blocks("fd00::/16", "fd02::/16")), "ip6 saddr @inbound_mode_ipv6"),
+        (source(cidrs("10.0.0.0/8")), "ip saddr 10.0.0.0/8"),
+        (destination(cidrs("10.0.0.1/32")), "ip daddr 10.0.0.1"),
+        (destination(cidrs("127.0.0.0/8"), negated=True), "ip daddr != 127.0.0.0/8"),
+        (destination(cidrs("fd00::/8")), "ip6 daddr fd00::/8"),
+        (destination(cidrs("10.0.0.0/9", "10.128.0.0/9")), "ip daddr 10.0.0.0/8"),
+        (source(cidrs("10.0.0.0/9", "10.128.0.0/10")), "ip saddr 10.0.0.0-10.191.255.255"),
+        (source(cidrs("10.0.0.0/8", "12.0.0.0/8")), "ip saddr @inbound_mode_ipv4"),
+        (source(cidrs("10.0.0.0/8", "12.0.0.0/8"), negated=True), "ip saddr != @inbound_mode_ipv4"),
+        (source(cidrs("fd00::/16", "fd02::/16")), "ip6 saddr @inbound_mode_ipv6"),
         (Interface("in", ("eth0",)), 'iifname "eth0"'),
         (Interface("in", ("net+",), True), 'iifname != "net*"'),
         (Interface("out", ("lo",)), 'oifname "lo"'),
@@ -100,12 +100,12 @@ def texts(*matches, target=None, family=None, families=(4, 6)):
         (HasSocket(transparent=True), "socket transparent 1"),
     ],
 )
-def test_matches(match, words):
-    assert texts(match) == [f"{words} counter accept"]
+def test_matches(match, expected):
+    assert texts(match) == [f"{expected} counter accept"]
 
 
 @pytest.mark.parametrize(
-    ("match", "words"),
+    ("match", "expected"),
     [
         (destination_ports(ports(80)), "tcp dport 80"),
         (destination_ports(ports((9000, 9100))), "tcp dport 9000-9100"),
@@ -117,12 +117,12 @@ def test_matches(match, words):
         (NOT_INITIAL_SYN, "tcp flags & (fin | syn | rst | ack) != syn"),
     ],
 )
-def test_what_needs_a_protocol(match, words):
-    assert texts(match, TCP) == [f"meta l4proto tcp {words} counter accept"]
+def test_tcp_matches(match, expected):
+    assert texts(match, TCP) == [f"meta l4proto tcp {expected} counter accept"]
 
 
 @pytest.mark.parametrize(
-    ("target", "words"),
+    ("target", "expected"),
     [
         (Accept(), "accept"),
         (Drop(), "drop"),
@@ -137,11 +137,11 @@ def test_what_needs_a_protocol(match, words):
         (redirect_to(PortRange(15006, 15009)), "redirect to :15006-15009"),
     ],
 )
-def test_targets(target, words):
-    assert texts(TCP, target=target) == [f"meta l4proto tcp counter {words}"]
+def test_targets(target, expected):
+    assert texts(TCP, target=target) == [f"meta l4proto tcp counter {expected}"]
 
 
-def test_a_copied_mark_is_the_one_that_was_asked_for():
+def test_mark_copy_uses_the_matched_value():
     saved = texts(has_mark(MARK), target=SaveMark(0xFFF, 0xFFF))
     assert saved == ["meta mark & 0xfff == 0x539 counter ct mark set ct mark & 0xfffff000 | 0x539"]
     restored = texts(has_connection_mark(FULL), target=RestoreMark(0xFFFFFFFF, 0xFFFFFFFF))
@@ -156,24 +156,24 @@ def test_a_copied_mark_is_the_one_that_was_asked_for():
     ids=lambda item: str(item),
 )
 def test_a_mark_that_is_unknown_cannot_be_copied(matches):
-    with pytest.raises(UnsupportedError, match="copy a mark"):
+    with pytest.raises(UnsupportedError, match="cannot save or restore a mark"):
         texts(*matches, target=SaveMark(0xFFF, 0xFFF))
 
 
-def test_what_tproxy_finds_no_listener_for_is_dropped():
-    """iptables' TPROXY drops it; nft's goes on to the next rule, and the application would get the call."""
-    found = chains(rule(TCP, target=tproxy_to(15006, MARK)))["nat_x"]
-    assert found == (
+def test_tproxy_without_a_listener_drops():
+    """Unlike iptables' TPROXY, nft's continues with the next rule, which would let the connection bypass the proxy."""
+    rule_texts = chains(rule(TCP, target=tproxy_to(15006, MARK)))["nat_x"]
+    assert rule_texts == (
         "meta l4proto tcp counter tproxy to :15006 meta mark set meta mark & 0xfffff000 | 0x539 accept "
         'comment "meshnet:nat.x"',
         'meta l4proto tcp counter drop comment "meshnet:nat.x.no-listener"',
     )
-    six = texts(TCP, destination(blocks("::1/128"), negated=True), target=tproxy_to(1, FULL))
-    assert six[0] == "ip6 daddr != ::1 meta l4proto tcp counter tproxy ip6 to :1 meta mark set 0x539 accept"
+    ipv6 = texts(TCP, destination(cidrs("::1/128"), negated=True), target=tproxy_to(1, FULL))
+    assert ipv6[0] == "ip6 daddr != ::1 meta l4proto tcp counter tproxy ip6 to :1 meta mark set 0x539 accept"
 
 
-def test_everybody_but_some_is_whoever_has_no_owner_too():
-    """``skgid !=`` gives up on a packet that no process sent; ``! --gid-owner`` holds for it."""
+def test_negated_owner_includes_ownerless_packets():
+    """``! --gid-owner`` matches packets without a socket owner, but ``skgid !=`` does not."""
     others = rule(not_owned_by(group(5)), target=Return(), rule_id="nat.others")
     assert chains(others, rule(TCP, target=Drop())) == {
         "nat_x": (
@@ -184,7 +184,7 @@ def test_everybody_but_some_is_whoever_has_no_owner_too():
     }
 
 
-def test_everybody_but_some_of_one_family_leaves_the_other_alone():
+def test_negated_owner_skips_the_other_family():
     others = rule(not_owned_by(group(5)), target=Return(), family=4)
     assert [text.rpartition(" comment ")[0] for text in chains(others)["nat_x"]] == [
         "meta nfproto ipv4 meta skgid 5 counter goto nat_x_2",
@@ -193,18 +193,18 @@ def test_everybody_but_some_of_one_family_leaves_the_other_alone():
     ]
 
 
-def test_a_family_is_said_where_no_address_says_it():
+def test_nfproto_is_added_unless_an_address_implies_it():
     assert texts(TCP, family=4) == ["meta nfproto ipv4 meta l4proto tcp counter accept"]
-    assert texts(destination(blocks("0.0.0.0/0"))) == ["meta nfproto ipv4 counter accept"]
-    assert texts(destination(blocks("::/0"), negated=True)) == [], "none of all addresses: never"
+    assert texts(destination(cidrs("0.0.0.0/0"))) == ["meta nfproto ipv4 counter accept"]
+    assert texts(destination(cidrs("::/0"), negated=True)) == [], "a negated /0 never matches"
     assert texts(TCP, family=6, families=(4,)) == []
 
 
-def test_one_family_alone_says_so_at_the_door():
+def test_single_family_is_checked_in_the_base_chain():
     entry = Entry("nat", "OUTPUT", rule(target=Jump("MESHNET_X")))
-    made = render(Program("p", (6,), (SpecChain("nat", "MESHNET_X", (rule(TCP),)),), (entry,)), "meshnet")
-    doors = [chain for chain in made.chains if chain.head]
-    assert [chain.rules for chain in doors] == [('meta nfproto ipv6 counter jump nat_x comment "meshnet:nat.x"',)]
+    rendered = render(Program("p", (6,), (SpecChain("nat", "MESHNET_X", (rule(TCP),)),), (entry,)), "meshnet")
+    base_chains = [chain for chain in rendered.chains if chain.head]
+    assert [chain.rules for chain in base_chains] == [('meta nfproto ipv6 counter jump nat_x comment "meshnet:nat.x"',)]
 
 
 @pytest.mark.parametrize(
@@ -219,16 +219,16 @@ def test_one_family_alone_says_so_at_the_door():
     ],
 )
 def test_base_chains(table, hook, name, head):
-    made = render(Program("p", (4, 6), (), (Entry(table, hook, rule(target=Drop())),)), "meshnet")
-    assert [(chain.name, chain.head) for chain in made.chains] == [(name, head)]
+    rendered = render(Program("p", (4, 6), (), (Entry(table, hook, rule(target=Drop())),)), "meshnet")
+    assert [(chain.name, chain.head) for chain in rendered.chains] == [(name, head)]
 
 
 def test_rules_share_a_set_of_the_same_values():
-    one, other = destination_ports(ports(1, 3)), destination_ports(ports(3, 1))
+    first, second = destination_ports(ports(1, 3)), destination_ports(ports(3, 1))
     third = destination_ports(ports(1, 5))
-    rules = (rule(TCP, one), rule(TCP, other), rule(TCP, third))
-    made = render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", rules),)), "meshnet")
-    assert [(item.name, item.type, item.ranges) for item in made.sets] == [
+    rules = (rule(TCP, first), rule(TCP, second), rule(TCP, third))
+    rendered = render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", rules),)), "meshnet")
+    assert [(item.name, item.type, item.ranges) for item in rendered.sets] == [
         ("inbound_mode", "inet_service", ((1, 1), (3, 3))),
         ("inbound_mode_2", "inet_service", ((1, 1), (5, 5))),
     ]
@@ -236,16 +236,16 @@ def test_rules_share_a_set_of_the_same_values():
 
 def test_both_directions_share_a_set_of_names():
     rules = (rule(Interface("in", ("eth1", "eth0"))), rule(Interface("out", ("eth0", "eth1"))))
-    made = render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", rules),)), "meshnet")
-    (found,) = made.sets
-    assert (found.name, found.type) == ("inbound_mode", "ifname")
-    assert [format_range("ifname", *pair) for pair in found.ranges] == ['"eth0"', '"eth1"']
-    lines = [line.strip() for line in format_table(made).splitlines()]
+    rendered = render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", rules),)), "meshnet")
+    (name_set,) = rendered.sets
+    assert (name_set.name, name_set.type) == ("inbound_mode", "ifname")
+    assert [format_range("ifname", *pair) for pair in name_set.ranges] == ['"eth0"', '"eth1"']
+    lines = [line.strip() for line in format_table(rendered).splitlines()]
     assert lines[2:6] == ["set inbound_mode {", "type ifname", "elements = {", '"eth0", "eth1"']
 
 
-def test_a_beginning_of_names_is_a_rule_of_its_own():
-    """nft 0.9.7, the oldest that is supported, takes no ``net*`` into a set."""
+def test_each_interface_wildcard_gets_its_own_rule():
+    """nft 0.9.7, the oldest supported version, does not allow ``net*`` in a set."""
     assert texts(Interface("in", ("net+", "eth0", "tun+", "eth1")), TCP) == [
         "iifname @inbound_mode meta l4proto tcp counter accept",
         'iifname "net*" meta l4proto tcp counter accept',
@@ -257,27 +257,29 @@ def test_a_beginning_of_names_is_a_rule_of_its_own():
     ]
     both = texts(Interface("in", ("a", "b+")), Interface("out", ("c+", "d")))
     assert both == [
-        f"iifname {came} oifname {goes} counter accept" for came in ('"a"', '"b*"') for goes in ('"d"', '"c*"')
+        f"iifname {incoming} oifname {outgoing} counter accept"
+        for incoming in ('"a"', '"b*"')
+        for outgoing in ('"d"', '"c*"')
     ]
 
 
-def test_tracing_puts_a_rule_in_front_of_each():
-    made = render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", (rule(TCP),)),)), "meshnet", traced=True)
-    assert made.chains[0].rules == (
+def test_tracing_adds_a_log_rule_before_each_rule():
+    rendered = render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", (rule(TCP),)),)), "meshnet", traced=True)
+    assert rendered.chains[0].rules == (
         'meta l4proto tcp log prefix "nat.x" snaplen 20 group 1337 comment "meshnet:nat.x"',
         'meta l4proto tcp counter accept comment "meshnet:nat.x"',
     )
 
 
 def test_one_transaction():
-    made = render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", (rule(TCP),)),)), "meshnet")
-    lines = render_transaction((made,)).splitlines()
+    rendered = render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", (rule(TCP),)),)), "meshnet")
+    lines = render_transaction((rendered,)).splitlines()
     assert lines[:2] == ["add table inet meshnet", "delete table inet meshnet"]
     assert lines[2:4] == ["table inet meshnet {", '\tcomment "meshnet:table"']
-    assert "\n".join(lines[2:]) == format_table(made)
+    assert "\n".join(lines[2:]) == format_table(rendered)
 
 
-def test_a_rule_s_text_leads_back_to_the_program():
-    found = chains(rule(TCP, target=tproxy_to(1, MARK)), rule(not_owned_by(user(1)), target=Return()))
-    assert {extract_rule_id(text) for rules in found.values() for text in rules} == {"nat.x"}
+def test_extract_rule_id():
+    rules_by_chain = chains(rule(TCP, target=tproxy_to(1, MARK)), rule(not_owned_by(user(1)), target=Return()))
+    assert {extract_rule_id(text) for rules in rules_by_chain.values() for text in rules} == {"nat.x"}
     assert extract_rule_id("tcp dport 1 drop") == ""

@@ -20,7 +20,7 @@ FACTS = Facts(resolvers=(parse_cidr("10.96.0.10"), parse_cidr("2001:db8::a")))
 
 
 @given(specs())
-def test_a_plan_is_rules_and_routes_and_every_rule_is_tagged(spec):
+def test_plan_has_tagged_rules_and_routes(spec):
     program = compile_spec(spec, FACTS)
     plan = render(program)
     assert (plan.tables, plan.routing) == (iptables.render(program), routing_entries(program))
@@ -31,17 +31,17 @@ def test_a_plan_is_rules_and_routes_and_every_rule_is_tagged(spec):
 
 
 @given(specs())
-def test_a_table_takes_every_plan(spec):
-    """The fake refuses a target in the wrong table, an owner on the way in, a jump to nowhere, a loop."""
+def test_every_plan_can_be_loaded(spec):
+    """The fake rejects targets in the wrong table, inbound owner matches, jumps to missing chains, and loops."""
     tables = FakeXtables()
     for step in fresh_steps(render(compile_spec(spec, FACTS))):
         if step.tool == "restore":
             tables.restore(step.family, step.text)
 
 
-def test_an_address_comes_with_the_route_that_says_it_is_ours():
+def test_loopback_address_gets_a_marker_route():
     route, rule = Route(Cidr(6, 0, 0), 133), PolicyRule(6, Mark(0x539, 0xFFF), 133)
     address = parse_cidr("::6")
-    made = Program("p", (6,), (), (), (rule,), (route,), (LoopbackAddress(address, 133),))
-    assert routing_entries(made) == (Route(address, 133), LocalAddress(address), route, rule)
+    program = Program("p", (6,), (), (), (rule,), (route,), (LoopbackAddress(address, 133),))
+    assert routing_entries(program) == (Route(address, 133), LocalAddress(address), route, rule)
     assert routing_entries(Program("p", (4,))) == ()

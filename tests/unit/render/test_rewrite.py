@@ -1,4 +1,4 @@
-"""Rules that were read come out as meshnet writes them, or not at all."""
+"""Normalising rules read from a namespace, and rejecting those that are unsafe to write back."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SPECS = (
 
 @pytest.mark.parametrize("traced", [False, True])
 @pytest.mark.parametrize("spec", SPECS)
-def test_our_own_rules_stay_as_they_are(spec: str, traced: bool) -> None:
+def test_rendered_rules_are_already_normalised(spec: str, traced: bool) -> None:
     tables = render(program(spec), traced=traced).tables
     rules = [(rule, table.family) for table in tables for chain in table.chains for rule in chain.rules]
     rules += [(entry.rule, table.family) for table in tables for entry in table.entries]
@@ -32,7 +32,7 @@ def test_our_own_rules_stay_as_they_are(spec: str, traced: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    "words",
+    "text",
     [
         "--modprobe=/tmp/x -j RETURN",
         "-M /tmp/x -j RETURN",
@@ -54,12 +54,12 @@ def test_our_own_rules_stay_as_they_are(spec: str, traced: bool) -> None:
         "",
     ],
 )
-def test_what_meshnet_doesn_t_write(words: str) -> None:
-    assert normalise_iptables_rule(words, 4) == ""
+def test_unsafe_rules_are_rejected(text: str) -> None:
+    assert normalise_iptables_rule(text, 4) == ""
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("first", "second"),
     [
         ("-p tcp -m tcp --dport 80 -j RETURN", "-p tcp --dport 80 -j RETURN"),
         ("-d 127.0.0.1/32 -j RETURN", "-d 127.0.0.1 -j RETURN"),
@@ -75,13 +75,13 @@ def test_what_meshnet_doesn_t_write(words: str) -> None:
         ),
     ],
 )
-def test_two_prints_of_one_rule(one: str, other: str) -> None:
-    assert one != other
-    assert "" != normalise_iptables_rule(one, 4) == normalise_iptables_rule(other, 4)
+def test_equivalent_spellings_normalise_equally(first: str, second: str) -> None:
+    assert first != second
+    assert "" != normalise_iptables_rule(first, 4) == normalise_iptables_rule(second, 4)
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("first", "second"),
     [
         ("-d 10.0.0.1/32 -j RETURN", "! -d 10.0.0.1/32 -j RETURN"),
         ("-d 10.0.0.1/32 -j RETURN", "-s 10.0.0.1/32 -j RETURN"),
@@ -98,11 +98,11 @@ def test_two_prints_of_one_rule(one: str, other: str) -> None:
         ("-j MESHNET_OUT", "-g MESHNET_OUT"),
     ],
 )
-def test_two_rules(one: str, other: str) -> None:
-    assert normalise_iptables_rule(one, 4) != normalise_iptables_rule(other, 4)
+def test_different_rules_stay_different(first: str, second: str) -> None:
+    assert normalise_iptables_rule(first, 4) != normalise_iptables_rule(second, 4)
 
 
-def test_of_nft() -> None:
+def test_normalise_nft_rule() -> None:
     ports = {"in_ports": NftSet("in_ports", "inet_service", ((80, 80), (443, 443)))}
     assert normalise_nft_rule("tcp dport @in_ports counter packets 5 bytes 9 accept", ports) == (
         "meta l4proto tcp tcp dport @in_ports counter accept"
@@ -113,6 +113,6 @@ def test_of_nft() -> None:
 
 
 @given(st.text(st.sampled_from('"{}@! -/0aipmetadrcpjump'), max_size=60))
-def test_any_text(text: str) -> None:
+def test_result_is_always_printable(text: str) -> None:
     assert normalise_iptables_rule(text, 4).isprintable()
     assert normalise_nft_rule(text, {}).isprintable()

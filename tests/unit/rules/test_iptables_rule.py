@@ -16,15 +16,17 @@ from meshnet.rules.iptables_rule import group_options, parse_rule, parse_rules, 
 from meshnet.rules.parsing import Option, RuleSyntaxError
 
 
-def apart(text):
-    own, blocks = group_options(text.split())
-    return own, [(item.flag, item.name, item.options) for item in blocks]
+def grouped(text):
+    base_options, clauses = group_options(text.split())
+    return base_options, [(item.flag, item.name, item.options) for item in clauses]
 
 
-def test_the_rule_s_own_options_each_match_and_the_target():
-    own, blocks = apart("-s 10.0.0.0/8 -p tcp -m owner ! --uid-owner 7 -m comment --comment x -j REDIRECT --to-ports 1")
-    assert own == [Option("-s", ("10.0.0.0/8",)), Option("-p", ("tcp",))]
-    assert blocks == [
+def test_groups_base_options_and_clauses():
+    base_options, clauses = grouped(
+        "-s 10.0.0.0/8 -p tcp -m owner ! --uid-owner 7 -m comment --comment x -j REDIRECT --to-ports 1"
+    )
+    assert base_options == [Option("-s", ("10.0.0.0/8",)), Option("-p", ("tcp",))]
+    assert clauses == [
         ("-p", "tcp", []),
         ("-m", "owner", [Option("--uid-owner", ("7",), True)]),
         ("-m", "comment", [Option("--comment", ("x",))]),
@@ -32,67 +34,67 @@ def test_the_rule_s_own_options_each_match_and_the_target():
     ]
 
 
-def test_long_names_are_the_short_ones():
-    assert apart("--protocol tcp --source a --jump X") == apart("-p tcp -s a -j X")
+def test_long_options_equal_short_ones():
+    assert grouped("--protocol tcp --source a --jump X") == grouped("-p tcp -s a -j X")
 
 
 @pytest.mark.parametrize("text", ["! -s 10.0.0.1", "-s ! 10.0.0.1"])
-def test_both_ways_to_negate(text):
-    assert apart(text)[0] == [Option("-s", ("10.0.0.1",), True)]
+def test_negation_before_or_after_the_option(text):
+    assert grouped(text)[0] == [Option("-s", ("10.0.0.1",), True)]
 
 
-def test_an_option_behind_another_match_goes_to_its_own():
-    _, blocks = apart("-p tcp -m owner --uid-owner 5 --dport 80")
-    assert blocks[0] == ("-p", "tcp", [Option("--dport", ("80",))])
-    _, blocks = apart("-p tcp -m tcp -m owner --dport 80")
-    assert blocks[1] == ("-m", "tcp", [Option("--dport", ("80",))]), "the nearest that knows it"
+def test_misplaced_option_joins_its_own_clause():
+    _, clauses = grouped("-p tcp -m owner --uid-owner 5 --dport 80")
+    assert clauses[0] == ("-p", "tcp", [Option("--dport", ("80",))])
+    _, clauses = grouped("-p tcp -m tcp -m owner --dport 80")
+    assert clauses[1] == ("-m", "tcp", [Option("--dport", ("80",))]), "the most recent matching clause wins"
 
 
-def test_a_value_may_begin_with_a_dash_where_it_is_a_text():
-    assert apart("-j LOG --log-prefix -x")[1][0][2] == [Option("--log-prefix", ("-x",))]
-    assert apart("-j X --priority -150")[1][0][2] == [Option("--priority", ("-150",))]
+def test_text_and_numbers_may_start_with_a_dash():
+    assert grouped("-j LOG --log-prefix -x")[1][0][2] == [Option("--log-prefix", ("-x",))]
+    assert grouped("-j X --priority -150")[1][0][2] == [Option("--priority", ("-150",))]
 
 
 def test_options_without_a_value_and_with_several():
-    assert apart("-m socket --transparent --nowildcard")[1][0][2] == [Option("--transparent"), Option("--nowildcard")]
-    assert apart("-p tcp --tcp-flags SYN,ACK SYN")[1][0][2] == [Option("--tcp-flags", ("SYN,ACK", "SYN"))]
-    assert apart("-c 1 2 -f")[0] == [Option("-c", ("1", "2")), Option("-f")]
+    assert grouped("-m socket --transparent --nowildcard")[1][0][2] == [Option("--transparent"), Option("--nowildcard")]
+    assert grouped("-p tcp --tcp-flags SYN,ACK SYN")[1][0][2] == [Option("--tcp-flags", ("SYN,ACK", "SYN"))]
+    assert grouped("-c 1 2 -f")[0] == [Option("-c", ("1", "2")), Option("-f")]
 
 
-def test_words_come_back():
-    _, (block,) = group_options(["-m", "x", "!", "--a", "1", "2", "--b"])
-    assert block.tokens() == ("x", "!", "--a", "1", "2", "--b")
-    _, (block,) = group_options(["-p", "tcp", "--dport", "1"])
-    assert block.tokens() == ("tcp", "--dport", "1")
+def test_clause_tokens_round_trip():
+    _, (clause,) = group_options(["-m", "x", "!", "--a", "1", "2", "--b"])
+    assert clause.tokens() == ("x", "!", "--a", "1", "2", "--b")
+    _, (clause,) = group_options(["-p", "tcp", "--dport", "1"])
+    assert clause.tokens() == ("tcp", "--dport", "1")
 
 
-def test_nothing_at_all():
+def test_empty_rule():
     assert group_options([]) == ([], [])
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
-        ("! ! -s a", "one !"),
+        ("! ! -s a", "'!' cannot be repeated"),
         ("tcp", "an option such as"),
         ("-", "an option such as"),
-        ("-s", "a value after -s"),
-        ("-c 1", "a value after -c"),
-        ("-m x --comment", "a value after --comment"),
-        ("-s a !", "after !"),
-        ("! -j X", "no ! before -j"),
-        ("-j ! X", "no ! before -j"),
+        ("-s", "missing value for -s"),
+        ("-c 1", "missing value for -c"),
+        ("-m x --comment", "missing value for --comment"),
+        ("-s a !", "after '!'"),
+        ("! -j X", "-j cannot be negated"),
+        ("-j ! X", "-j cannot be negated"),
         ("--dport 80", "before --dport"),
-        ("-z", "an option of iptables, not -z"),
+        ("-z", "unknown iptables option -z"),
     ],
 )
-def test_what_can_t_be_taken_apart(text, said):
-    with pytest.raises(RuleSyntaxError, match=said):
+def test_invalid_options_are_rejected(text, message):
+    with pytest.raises(RuleSyntaxError, match=message):
         group_options(text.split())
 
 
 @pytest.mark.parametrize(
-    ("words", "match"),
+    ("text", "match"),
     [
         ("-p 6", TCP),
         ("-p tcp --syn", INITIAL_SYN),
@@ -106,12 +108,12 @@ def test_what_can_t_be_taken_apart(text, said):
         ("-m conntrack --ctproto 6", UnknownMatch(("-m", "conntrack", "--ctproto", "6"))),
     ],
 )
-def test_other_spellings_of_a_match(words, match):
-    assert match in parse_rule(f"{words} -j RETURN", 4).matches
+def test_other_spellings_of_a_match(text, match):
+    assert match in parse_rule(f"{text} -j RETURN", 4).matches
 
 
 @pytest.mark.parametrize(
-    ("words", "target"),
+    ("text", "target"),
     [
         ("", Continue()),
         ("-j MISSING", Jump("MISSING")),
@@ -127,29 +129,29 @@ def test_other_spellings_of_a_match(words, match):
         ("-j MARK --set-mark 1 --set-xmark 2", UnknownTarget(("MARK", "--set-mark", "1", "--set-xmark", "2"))),
     ],
 )
-def test_other_spellings_of_a_target(words, target):
-    assert parse_rule(words, 4).target == target
+def test_other_spellings_of_a_target(text, target):
+    assert parse_rule(text, 4).target == target
 
 
 def test_dnat_writes_ipv6_in_brackets():
-    ends = (0xFD << 120 | 1,) * 2
-    assert parse_rule("-j DNAT --to-destination [fd00::1]:80", 6).target == Translate("DNAT", ends, (80, 80))
+    addresses = (0xFD << 120 | 1,) * 2
+    assert parse_rule("-j DNAT --to-destination [fd00::1]:80", 6).target == Translate("DNAT", addresses, (80, 80))
 
 
-def test_several_addresses_are_several_rules():
-    found = parse_rules("-s 10.0.0.1,10.0.0.2 -j RETURN", 4)
-    assert [item.matches for item in found] == [(Address("source", ((10 << 24 | n,) * 2,)),) for n in (1, 2)]
+def test_address_list_expands_to_several_rules():
+    rules = parse_rules("-s 10.0.0.1,10.0.0.2 -j RETURN", 4)
+    assert [item.matches for item in rules] == [(Address("source", ((10 << 24 | n,) * 2,)),) for n in (1, 2)]
 
 
 @pytest.mark.parametrize(
-    ("words", "comment", "shown"),
+    ("text", "comment", "display_text"),
     [
         ('-p tcp -m comment --comment "a \\"b\\" c" -j DROP', 'a "b" c', "-p tcp -j DROP"),
         ("-m comment --comment -x -j DROP", "-x", "-j DROP"),
         ('-m comment --comment x -j LOG --log-prefix "-> "', "x", '-j LOG --log-prefix "-> "'),
     ],
 )
-def test_a_comment_is_no_match(words, comment, shown):
-    rule = parse_rule(words, 4)
-    assert (rule.comment, rule.matches, rule.display_text) == (comment, rule.matches, shown)
-    assert without_comment(shown) == shown
+def test_comment_is_separate_from_the_matches(text, comment, display_text):
+    rule = parse_rule(text, 4)
+    assert (rule.comment, rule.matches, rule.display_text) == (comment, rule.matches, display_text)
+    assert without_comment(display_text) == display_text

@@ -1,4 +1,4 @@
-"""The two listings of iptables; that every match and target is read back is tests/netns/test_extensions.py."""
+"""Parsing ``iptables -S`` and ``-L`` output. tests/netns/test_extensions.py covers every match and target."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from meshnet.rules.extensions.unknown import UnknownMatch
 from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.listing import is_listing, to_save_format
 
-SPELLED = """-P PREROUTING ACCEPT
+COMMAND_LISTING = """-P PREROUTING ACCEPT
 -P INPUT ACCEPT
 -P OUTPUT DROP
 -P POSTROUTING ACCEPT
@@ -16,7 +16,7 @@ SPELLED = """-P PREROUTING ACCEPT
 -P FORWARD ACCEPT
 -P OUTPUT ACCEPT
 """
-LISTED = """Chain INPUT (policy DROP 1 packets, 60 bytes)
+COLUMN_LISTING = """Chain INPUT (policy DROP 1 packets, 60 bytes)
  pkts bytes target     prot opt in     out     source               destination
     0     0 ACCEPT     tcp  --  lo     *       0.0.0.0/0            10.0.0.0/8           tcp dpt:80 /* a ; b */
    10  600            all  --  *      *       0.0.0.0/0            0.0.0.0/0            limit: avg 5/min burst 5
@@ -33,10 +33,10 @@ target     prot opt source               destination
 """
 
 
-def test_the_tables_are_known_by_their_chains():
-    held = parse_iptables(SPELLED, 4)
-    assert [table.name for table in held.tables] == ["nat", "filter"]
-    chain = held.tables[0].chain("OUTPUT")
+def test_table_names_are_inferred_from_chains():
+    rule_set = parse_iptables(COMMAND_LISTING, 4)
+    assert [table.name for table in rule_set.tables] == ["nat", "filter"]
+    chain = rule_set.tables[0].chain("OUTPUT")
     assert chain is not None and (chain.policy, chain.rules[0].line, chain.rules[0].text) == (
         "DROP",
         6,
@@ -44,8 +44,8 @@ def test_the_tables_are_known_by_their_chains():
     )
 
 
-def test_columns_and_words_of_a_listing():
-    (table,) = parse_iptables(LISTED, 4).tables
+def test_columns_are_converted_to_options():
+    (table,) = parse_iptables(COLUMN_LISTING, 4).tables
     chain, output = table.chain("INPUT"), table.chain("OUTPUT")
     assert chain is not None and output is not None
     first, second = chain.rules
@@ -55,7 +55,7 @@ def test_columns_and_words_of_a_listing():
     assert output.rules[0].text == "-g MINE"
 
 
-def test_what_is_no_listing():
-    assert is_listing("# printed\n\n-N A\n") and is_listing(LISTED)
+def test_is_listing():
+    assert is_listing("# printed\n\n-N A\n") and is_listing(COLUMN_LISTING)
     assert not any(map(is_listing, ("*nat\nCOMMIT\n", "", "table inet a {\n}\n", "-A OUTPUT -j DROP\n")))
     assert to_save_format("") == []

@@ -8,14 +8,14 @@ from meshnet.rules.match import check_safe_name, format_number_range, iptables_n
 
 
 @pytest.mark.parametrize(
-    "word", ["", "a b", "-j", "!", "a\n", 'a"', "a'", "a\\b", "a;b", "{a", "a#", "@a", "\u2028", "é"]
+    "name", ["", "a b", "-j", "!", "a\n", 'a"', "a'", "a\\b", "a;b", "{a", "a#", "@a", "\u2028", "é"]
 )
-def test_a_word_that_a_tool_could_take_for_something_else(word):
+def test_unsafe_names_are_rejected(name):
     with pytest.raises(UnsupportedError):
-        check_safe_name(word)
+        check_safe_name(name)
 
 
-def test_words_of_a_rule():
+def test_formatting_helpers():
     assert check_safe_name("eth0.100") == "eth0.100"
     assert (iptables_negation(True), iptables_negation(False), nft_negation(True), nft_negation(False)) == (
         "! ",
@@ -26,9 +26,9 @@ def test_words_of_a_rule():
     assert (format_number_range(5, 5), format_number_range(5, 9), format_number_range(5, 9, ":")) == ("5", "5-9", "5:9")
 
 
-def test_what_is_unknown_is_never_written():
+def test_unknown_extensions_cannot_be_rendered():
     for part in (UnknownMatch(("-m", "x")), UnknownTarget(("X",))):
-        with pytest.raises(UnsupportedError, match="can't express"):
+        with pytest.raises(UnsupportedError, match="cannot render"):
             part.to_iptables(None)  # type: ignore[arg-type]
-        with pytest.raises(UnsupportedError, match="can't express"):
+        with pytest.raises(UnsupportedError, match="cannot render"):
             part.to_nft(None)  # type: ignore[arg-type]

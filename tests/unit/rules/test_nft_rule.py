@@ -1,4 +1,4 @@
-"""Rules of nftables in the words of every version; what isn't known stays as it is."""
+"""Parsing nftables rules as different nft versions print them, including unrecognised syntax."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ SETS = {
 }
 
 
-def said(words: str):
-    return parse_rule(words, SETS)[1]
+def parse(text: str):
+    return parse_rule(text, SETS)[1]
 
 
 @pytest.mark.parametrize(
-    ("words", "matches"),
+    ("text", "matches"),
     [
         ("meta l4proto tcp tcp dport 80", (TCP, Port("destination", ((80, 80),)))),
         ("tcp dport @ports", (TCP, Port("destination", PORTS))),
@@ -64,14 +64,14 @@ def said(words: str):
         ("tcp flags != syn / fin,syn,rst,ack", (TCP, NOT_INITIAL_SYN)),
     ],
 )
-def test_other_spellings_of_matches(words, matches) -> None:
-    families, rule = parse_rule(f'{words} counter packets 5 bytes 300 return comment "meshnet:a"', SETS)
+def test_other_spellings_of_matches(text, matches) -> None:
+    families, rule = parse_rule(f'{text} counter packets 5 bytes 300 return comment "meshnet:a"', SETS)
     assert (families, rule.matches, rule.target, rule.comment) == ((4, 6), matches, Return(), "meshnet:a")
-    assert rule.display_text == f"{words} return"
+    assert rule.display_text == f"{text} return"
 
 
 @pytest.mark.parametrize(
-    ("words", "family", "matches"),
+    ("text", "family", "matches"),
     [
         ("ip daddr 10.0.0.0-10.0.0.255", 4, (Address("destination", ((10 << 24, 10 << 24 | 255),)),)),
         ("ip saddr @blocks", 4, (Address("source", TEN),)),
@@ -83,14 +83,14 @@ def test_other_spellings_of_matches(words, matches) -> None:
         ("meta protocol ip", 4, ()),
     ],
 )
-def test_phrases_that_only_one_family_fits(words, family, matches) -> None:
-    families, rule = parse_rule(f"{words} accept", SETS)
+def test_matches_that_restrict_the_family(text, family, matches) -> None:
+    families, rule = parse_rule(f"{text} accept", SETS)
     assert (families, rule.matches, rule.target) == ((family,), matches, Accept())
-    assert parse_rule(f"ip saddr 10.0.0.1 ip6 daddr ::1 {words} accept", SETS)[0] == ()
+    assert parse_rule(f"ip saddr 10.0.0.1 ip6 daddr ::1 {text} accept", SETS)[0] == ()
 
 
 @pytest.mark.parametrize(
-    ("words", "target"),
+    ("text", "target"),
     [
         ("", Continue()),
         ("continue", Continue()),
@@ -113,12 +113,12 @@ def test_phrases_that_only_one_family_fits(words, family, matches) -> None:
         ("vmap { 1 : drop }", UnknownTarget(("vmap", "{", "1", ":", "drop", "}"))),
     ],
 )
-def test_other_spellings_of_targets(words, target) -> None:
-    assert parse_rule(f"counter {words}", SETS) == ((4, 6), said(words))
-    assert (said(words).matches, said(words).target) == ((), target)
+def test_other_spellings_of_targets(text, target) -> None:
+    assert parse_rule(f"counter {text}", SETS) == ((4, 6), parse(text))
+    assert (parse(text).matches, parse(text).target) == ((), target)
 
 
-def test_targets_of_one_family() -> None:
+def test_targets_that_restrict_the_family() -> None:
     ten, six = 10 << 24 | 1, 0xFD << 120 | 1
     families, dnat = parse_rule("dnat ip to 10.0.0.1:80", {})
     assert (families, dnat.target) == ((4,), Translate("DNAT", (ten, ten), (80, 80)))
@@ -142,11 +142,11 @@ def test_targets_of_one_family() -> None:
         "fib iif type local ct zone set 1",
     ],
 )
-def test_statements_that_are_not_known(text: str) -> None:
-    assert isinstance(said(text).target, UnknownTarget)
+def test_unsupported_statements_become_unknown_targets(text: str) -> None:
+    assert isinstance(parse(text).target, UnknownTarget)
 
 
-def test_words_and_text_in_quotes() -> None:
+def test_tokenise_and_strip_comment() -> None:
     assert list(tokenise('tcp dport {80,443} log prefix "a {b" accept')) == [
         *("tcp", "dport", "{", "80", ",", "443", "}", "log", "prefix", '"a {b"', "accept"),
     ]
@@ -168,16 +168,20 @@ UNKNOWN = [
 ]
 
 
-@pytest.mark.parametrize(("words", "known", "begins", "action"), UNKNOWN, ids=lambda item: str(item)[:40])
-def test_what_isn_t_known_is_kept_with_all_behind_it(words, known, begins, action) -> None:
-    found = said(words)
-    *front, last = found.matches
-    assert tuple(front) == known and isinstance(last, UnknownMatch)
-    assert last.tokens[: len(begins)] == begins and found.target == action
+@pytest.mark.parametrize(
+    ("text", "known_matches", "unknown_prefix", "action"), UNKNOWN, ids=lambda item: str(item)[:40]
+)
+def test_unrecognised_expression_before_a_verdict_becomes_an_unknown_match(
+    text, known_matches, unknown_prefix, action
+) -> None:
+    rule = parse(text)
+    *leading, last = rule.matches
+    assert tuple(leading) == known_matches and isinstance(last, UnknownMatch)
+    assert last.tokens[: len(unknown_prefix)] == unknown_prefix and rule.target == action
 
 
 @pytest.mark.parametrize(
-    "words",
+    "text",
     [
         "ct state vmap { established : accept, invalid : drop }",
         "numgen random mod 2 vmap { 0 : jump a, 1 : jump b }",
@@ -189,11 +193,11 @@ def test_what_isn_t_known_is_kept_with_all_behind_it(words, known, begins, actio
         "tcp dport",
     ],
 )
-def test_a_rule_that_may_do_anything(words: str) -> None:
-    assert isinstance(said(words).target, UnknownTarget)
+def test_unrecognised_tail_becomes_an_unknown_target(text: str) -> None:
+    assert isinstance(parse(text).target, UnknownTarget)
 
 
-WORDS = (
+TOKENS = (
     *(
         "meta",
         "ct",
@@ -231,7 +235,7 @@ WORDS = (
 )
 
 
-@given(st.lists(st.one_of(st.sampled_from(WORDS), st.text(max_size=4)), max_size=12))
-def test_any_words_are_a_rule(words: list[str]) -> None:
-    families, _ = parse_rule(" ".join(words), SETS)
+@given(st.lists(st.one_of(st.sampled_from(TOKENS), st.text(max_size=4)), max_size=12))
+def test_parsing_never_fails(tokens: list[str]) -> None:
+    families, _ = parse_rule(" ".join(tokens), SETS)
     assert set(families) <= {4, 6}

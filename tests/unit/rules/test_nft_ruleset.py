@@ -1,4 +1,4 @@
-"""Tables of nftables as rule sets: what their text says, where their chains stand, and of which family rules are."""
+"""Converting nftables tables to rule sets: hooks, priorities and IP families."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from meshnet.spec.load import load_text
 from tests.strategies import specs
 
 CASES = sorted((Path(__file__).resolve().parents[2] / "cases").iterdir())
-LISTED = """\
+LISTING = """\
 table inet pod { # handle 3
 	comment "somebody's"
 	set blocks {
@@ -66,14 +66,14 @@ table ip6 other {
 """
 
 
-def test_a_text_as_nft_prints_it() -> None:
-    four, six = parse_nftables(LISTED)
-    assert [table.name for table in four.tables] == ["inet pod"]
-    assert [table.name for table in six.tables] == ["inet pod", "ip6 other"]
-    pre, rest, out = four.tables[0].chains
+def test_parses_nft_list_output() -> None:
+    ipv4, ipv6 = parse_nftables(LISTING)
+    assert [table.name for table in ipv4.tables] == ["inet pod"]
+    assert [table.name for table in ipv6.tables] == ["inet pod", "ip6 other"]
+    pre, rest, out = ipv4.tables[0].chains
     assert (pre.name, pre.policy, pre.base) == ("pre", "DROP", BaseChain("filter", "PREROUTING", -145))
     assert (rest.policy, rest.base, out.policy, out.base) == ("", None, "ACCEPT", BaseChain("route", "OUTPUT", -150))
-    assert six.tables[1].chains[0].base == BaseChain("nat", "POSTROUTING", 100)
+    assert ipv6.tables[1].chains[0].base == BaseChain("nat", "POSTROUTING", 100)
     assert [(rule.line, rule.display_text) for rule in pre.rules] == [
         (20, "ip saddr @blocks accept"),
         (23, "ip saddr @seen accept"),
@@ -83,9 +83,9 @@ def test_a_text_as_nft_prints_it() -> None:
     ]
     first = pre.rules[0].matches[0]
     assert isinstance(first, Address) and len(first.spans) == 3
-    assert isinstance(pre.rules[1].matches[0], UnknownMatch), "what is in such a set changes with every packet"
+    assert isinstance(pre.rules[1].matches[0], UnknownMatch), "a dynamic set cannot be simulated"
     assert isinstance(pre.rules[2].target, UnknownTarget)
-    assert [(rule.line, rule.display_text) for rule in six.tables[0].chains[0].rules] == [
+    assert [(rule.line, rule.display_text) for rule in ipv6.tables[0].chains[0].rules] == [
         (21, "ip6 saddr { ::1, fd00::/8 } jump rest"),
         (25, "meta l4proto tcp accept"),
         (25, "meta l4proto udp drop"),
@@ -108,44 +108,44 @@ def test_a_text_as_nft_prints_it() -> None:
         ("filter", "POSTROUTING", 0, "tracked"),
     ],
 )
-def test_where_a_chain_is_entered(kind, hook: str, priority: int, stage: str) -> None:
+def test_base_chain_stage(kind, hook: str, priority: int, stage: str) -> None:
     assert BaseChain(kind, hook, priority).stage == stage
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("table inet a {\n chain b {\n  accept\n", "rules:3"),
-        ("table inet a {\n}\ntable inet a {\n}\n", "table inet a once"),
-        ("add rule inet a b accept\n", "whole tables"),
-        ("table inet a { chain b { type filter hook ingress device eth0 priority 0; } }", "doesn't follow packets"),
-        ("table inet a { chain b { type filter hook input priority soon; } }", "a priority that meshnet doesn't know"),
+        ("table inet a {\n}\ntable inet a {\n}\n", "duplicate table inet a"),
+        ("add rule inet a b accept\n", "expected complete table definitions"),
+        ("table inet a { chain b { type filter hook ingress device eth0 priority 0; } }", "unsupported type or hook"),
+        ("table inet a { chain b { type filter hook input priority soon; } }", "unknown priority soon"),
         ("table netdev a { }", "only inet, ip and ip6"),
         ("table", "rules:1"),
-        ("*nat\nCOMMIT\n", "expected a table of nftables"),
+        ("*nat\nCOMMIT\n", "expected an nftables table"),
     ],
 )
-def test_what_is_no_table(text: str, said: str) -> None:
+def test_invalid_tables_are_rejected(text: str, message: str) -> None:
     with pytest.raises(RulesError) as caught:
         parse_nftables(text)
-    assert said in " ".join(caught.value.lines())
+    assert message in " ".join(caught.value.lines())
 
 
-def test_a_table_that_sleeps_and_one_of_arp_do_nothing() -> None:
-    sleeping = "table inet a { flags dormant; chain b { type filter hook input priority 0; drop; } }"
-    assert parse_nftables(sleeping) == ()
+def test_dormant_and_arp_tables_are_ignored() -> None:
+    dormant = "table inet a { flags dormant; chain b { type filter hook input priority 0; drop; } }"
+    assert parse_nftables(dormant) == ()
     assert parse_nftables("table arp a { chain b { drop; } }") == ()
 
 
 @pytest.mark.parametrize("path", CASES, ids=lambda path: path.name)
 @pytest.mark.parametrize("traced", [False, True])
-def test_a_rendered_table_is_known_throughout_and_its_text_is_the_same(path: Path, traced: bool) -> None:
+def test_rendered_tables_parse_completely(path: Path, traced: bool) -> None:
     program = compile_spec(load_text((path / "spec.yaml").read_text(), ""), Facts())
     table = nftables.render(program, "pod", traced=traced)
-    found = table_rule_sets(table)
-    assert parse_nftables(format_table(table)) == found == parse_nftables(render_transaction([table]))
-    for held in found:
-        for chain in held.tables[0].chains:
+    rule_sets = table_rule_sets(table)
+    assert parse_nftables(format_table(table)) == rule_sets == parse_nftables(render_transaction([table]))
+    for rule_set in rule_sets:
+        for chain in rule_set.tables[0].chains:
             for rule in chain.rules:
                 assert not isinstance(rule.target, UnknownTarget), rule.text
                 assert not any(isinstance(item, UnknownMatch) for item in rule.matches), rule.text
@@ -153,7 +153,7 @@ def test_a_rendered_table_is_known_throughout_and_its_text_is_the_same(path: Pat
 
 
 @given(specs())
-def test_any_rendered_table_comes_back(spec) -> None:
+def test_random_tables_round_trip(spec) -> None:
     try:
         table = nftables.render(compile_spec(spec, Facts()), "pod")
     except MeshnetError:
@@ -161,19 +161,19 @@ def test_any_rendered_table_comes_back(spec) -> None:
     assert parse_nftables(format_table(table)) == table_rule_sets(table)
 
 
-def test_the_part_of_a_compiled_plan_that_is_nft_s() -> None:
+def test_nft_section_of_a_compiled_plan() -> None:
     plan = "# ip -4 -batch -\nroute add local default dev lo\n\n# nft -f -\nadd table inet a\ntable inet a {\n}\n"
     assert is_nft(plan) and extract_nft_section(plan).splitlines()[4:] == ["add table inet a", "table inet a {", "}"]
-    assert [written.table.name for written in nft_text.parse_tables(plan)] == ["a"]
+    assert [listing.table.name for listing in nft_text.parse_tables(plan)] == ["a"]
     assert is_nft("#!/usr/sbin/nft -f\n\ntable ip a {}")
     for other in ("*nat\nCOMMIT\n", "apiVersion: meshnet/v1\n", "", "tables: 5", "# nft\n"):
         assert not is_nft(other)
 
 
-def test_numbers_are_those_of_a_family() -> None:
-    four, six = parse_nftables("table inet a { chain b { ip6 saddr ::1 drop; ip saddr 10.0.0.1 drop; accept; } }")
-    assert [rule.display_text for rule in four.tables[0].chains[0].rules] == ["ip saddr 10.0.0.1 drop", "accept"]
-    assert [rule.display_text for rule in six.tables[0].chains[0].rules] == ["ip6 saddr ::1 drop", "accept"]
+def test_rules_are_numbered_per_family() -> None:
+    ipv4, ipv6 = parse_nftables("table inet a { chain b { ip6 saddr ::1 drop; ip saddr 10.0.0.1 drop; accept; } }")
+    assert [rule.display_text for rule in ipv4.tables[0].chains[0].rules] == ["ip saddr 10.0.0.1 drop", "accept"]
+    assert [rule.display_text for rule in ipv6.tables[0].chains[0].rules] == ["ip6 saddr ::1 drop", "accept"]
 
 
 PIECES = st.one_of(
@@ -187,10 +187,10 @@ PIECES = st.one_of(
 
 
 @given(st.lists(PIECES, max_size=25))
-def test_junk_is_refused_in_the_project_s_own_words(pieces: list[str]) -> None:
+def test_junk_raises_only_rules_error(pieces: list[str]) -> None:
     try:
-        found = parse_nftables(" ".join(pieces))
+        rule_sets = parse_nftables(" ".join(pieces))
     except RulesError as error:
         assert error.lines()[0].startswith("rules")
     else:
-        assert all(held.family in (4, 6) for held in found)
+        assert all(rule_set.family in (4, 6) for rule_set in rule_sets)

@@ -11,7 +11,7 @@ TEN = 10 << 24
 
 
 @pytest.mark.parametrize(
-    ("kind", "word", "span"),
+    ("kind", "token", "span"),
     [
         ("ipv4_addr", "10.0.0.1", (TEN | 1, TEN | 1)),
         ("ipv4_addr", "10.1.2.3/8", (TEN, TEN | 0xFFFFFF)),
@@ -25,12 +25,12 @@ TEN = 10 << 24
         ("ifname", '"eth0"', (ifname_to_int("eth0"), ifname_to_int("eth0"))),
     ],
 )
-def test_an_element_is_a_span(kind, word, span) -> None:
-    assert parse_element(kind, word) == span
+def test_parse_element(kind, token, span) -> None:
+    assert parse_element(kind, token) == span
 
 
 @pytest.mark.parametrize(
-    ("kind", "word"),
+    ("kind", "token"),
     [
         ("ipv4_addr", "fd00::1"),
         ("ipv6_addr", "10.0.0.1"),
@@ -43,53 +43,53 @@ def test_an_element_is_a_span(kind, word, span) -> None:
         ("ifname", '"eth*"'),
     ],
 )
-def test_what_is_none(kind, word) -> None:
+def test_invalid_elements_are_rejected(kind, token) -> None:
     with pytest.raises(UnknownSyntax):
-        parse_element(kind, word)
+        parse_element(kind, token)
 
 
-@pytest.mark.parametrize("word", ['""', "eth+", "eth*", "@links", "a" * 16, "a\\b"])
-def test_a_name_that_is_no_whole_one(word: str) -> None:
+@pytest.mark.parametrize("token", ['""', "eth+", "eth*", "@links", "a" * 16, "a\\b"])
+def test_inexact_interface_names_are_rejected(token: str) -> None:
     with pytest.raises(UnknownSyntax):
-        parse_interface_name(word)
+        parse_interface_name(token)
 
 
 SETS = {"ports": NftSet("ports", "inet_service", ((80, 80),))}
 
 
-def words(text: str) -> NftTokens:
+def tokens(text: str) -> NftTokens:
     return NftTokens(text.split(), SETS)
 
 
-def test_values_and_what_is_left() -> None:
-    one = words("{ a , b } accept")
-    assert (one.parse_values(), one.remaining, one.peek()) == (["a", "b"], 1, "accept")
-    assert not one.consume("drop") and one.consume("accept") and one.peek() == ""
+def test_parse_values_advances_the_cursor() -> None:
+    cursor = tokens("{ a , b } accept")
+    assert (cursor.parse_values(), cursor.remaining, cursor.peek()) == (["a", "b"], 1, "accept")
+    assert not cursor.consume("drop") and cursor.consume("accept") and cursor.peek() == ""
     with pytest.raises(IndexError):
-        one.next()
+        cursor.next()
 
 
 def test_negation() -> None:
-    assert [words(text).parse_negation() for text in ("!= a", "== a", "a")] == [True, False, False]
+    assert [tokens(text).parse_negation() for text in ("!= a", "== a", "a")] == [True, False, False]
 
 
 def test_bits() -> None:
-    known = {"a": 1, "b": 2, "c": 4}
-    assert [words(text).parse_bits(known) for text in ("a", "a , c", "a | b", "( b | c )")] == [1, 5, 3, 6]
+    flag_bits = {"a": 1, "b": 2, "c": 4}
+    assert [tokens(text).parse_bits(flag_bits) for text in ("a", "a , c", "a | b", "( b | c )")] == [1, 5, 3, 6]
     with pytest.raises(UnknownSyntax):
-        flag_bit(known, "d")
+        flag_bit(flag_bits, "d")
 
 
-def test_a_set_has_to_be_known_and_of_the_type() -> None:
-    assert words("@ports").parse_spans("inet_service") == words("{ 80 }").parse_spans("inet_service") == ((80, 80),)
+def test_named_set_must_exist_with_the_right_type() -> None:
+    assert tokens("@ports").parse_spans("inet_service") == tokens("{ 80 }").parse_spans("inet_service") == ((80, 80),)
     for name, kind in (("@ports", "uid"), ("@others", "inet_service")):
         with pytest.raises(UnknownSyntax):
-            words(name).parse_spans(kind)  # type: ignore[arg-type]
+            tokens(name).parse_spans(kind)  # type: ignore[arg-type]
 
 
-def test_families_only_get_fewer() -> None:
-    one = words("accept")
-    one.restrict_family(4)
-    assert one.families == (4,)
-    one.restrict_family(6)
-    assert one.families == ()
+def test_family_restrictions_accumulate() -> None:
+    cursor = tokens("accept")
+    cursor.restrict_family(4)
+    assert cursor.families == (4,)
+    cursor.restrict_family(6)
+    assert cursor.families == ()

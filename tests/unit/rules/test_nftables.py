@@ -29,7 +29,7 @@ table inet mine {
 
 
 @pytest.mark.parametrize(
-    ("text", "ours"),
+    ("text", "expected"),
     [
         (TABLE, True),
         ("\n\ntable ip a {\n}\n", True),
@@ -42,48 +42,48 @@ table inet mine {
         ("", False),
     ],
 )
-def test_whose_text_it_is(text: str, ours: bool) -> None:
-    assert is_nft(text) is ours
+def test_is_nft(text: str, expected: bool) -> None:
+    assert is_nft(text) is expected
 
 
-def test_sets_chains_and_the_lines_of_rules() -> None:
-    (found,) = parse_tables(TABLE)
-    table = found.table
-    assert (found.family, table.name) == ("inet", "mine")
+def test_parses_sets_chains_and_line_numbers() -> None:
+    (listing,) = parse_tables(TABLE)
+    table = listing.table
+    assert (listing.family, table.name) == ("inet", "mine")
     assert [(item.name, item.ranges) for item in table.sets] == [
         ("blocks", ((10 << 24, (11 << 24) - 1), (0x7F000001, 0x7F000001)))
     ]
-    into, out = table.chains
-    assert into.head == "type filter hook input priority filter; policy drop;"
-    assert into.rules == (
+    input_chain, out = table.chains
+    assert input_chain.head == "type filter hook input priority filter; policy drop;"
+    assert input_chain.rules == (
         "tcp dport { 80, 443 } accept",
         "counter drop",
         'ip saddr @blocks comment "x; } y" accept',
     )
     assert (out.name, out.head, out.rules) == ("out", "", ())
-    assert found.locations.lines == {("in", 0): 16, ("in", 1): 16, ("in", 2): 17}
+    assert listing.locations.lines == {("in", 0): 16, ("in", 1): 16, ("in", 2): 17}
 
 
-def test_a_plan_s_other_steps_are_left_out_and_lines_kept() -> None:
+def test_extracting_the_nft_section_keeps_line_numbers() -> None:
     plan = (
         "# ip -batch\nrule add\u2028a\n# nft -f -\ntable inet a {\n chain b {\n  drop\n }\n}\n# ip -batch\nroute add\n"
     )
     assert [len(text.split("\n")) for text in (extract_nft_section(plan), plan)] == [11, 11]
-    (found,) = parse_tables(plan)
-    assert found.locations.lines == {("b", 0): 6}
+    (listing,) = parse_tables(plan)
+    assert listing.locations.lines == {("b", 0): 6}
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
-        ("table inet a {\n chain b {\n", "rules:2: expected }: the text is cut off"),
-        ("table inet a {\n chain b {\n }\n chain b {\n }\n}\n", "expected chain b once"),
-        ("table a {\n}\ntable ip a {\n}\n", "expected table ip a once"),
-        ("add rule inet a b drop\n", "expected whole tables"),
-        ("table inet a {\n set {\n }\n}\n", "rules:2: expected the name of a set"),
+        ("table inet a {\n chain b {\n", "rules:2: missing '}' at the end of the input"),
+        ("table inet a {\n chain b {\n }\n chain b {\n }\n}\n", "duplicate chain b"),
+        ("table a {\n}\ntable ip a {\n}\n", "duplicate table ip a"),
+        ("add rule inet a b drop\n", "expected complete table definitions"),
+        ("table inet a {\n set {\n }\n}\n", "rules:2: expected a set name"),
     ],
 )
-def test_what_isn_t_understood_as_a_whole(text: str, said: str) -> None:
+def test_syntax_errors(text: str, message: str) -> None:
     with pytest.raises(RulesError) as caught:
         parse_tables(text)
-    assert said in str(caught.value)
+    assert message in str(caught.value)

@@ -3,13 +3,13 @@ from __future__ import annotations
 from meshnet.rules.packet import PROTOCOL_NUMBERS, TCP, UDP, Connection, Packet, Sock
 
 
-def test_a_connection_expects_its_answer_from_the_other_end():
-    ends = Packet(4, TCP, 1, 1000, 2, 80).five_tuple()
-    assert ends == (TCP, 1, 1000, 2, 80)
-    assert Connection(ends, (0, 0)).reply == (TCP, 2, 80, 1, 1000)
+def test_reply_tuple_is_the_reverse_of_the_original():
+    original = Packet(4, TCP, 1, 1000, 2, 80).five_tuple()
+    assert original == (TCP, 1, 1000, 2, 80)
+    assert Connection(original, (0, 0)).reply == (TCP, 2, 80, 1, 1000)
 
 
-def test_a_fresh_packet_belongs_to_nothing():
+def test_new_packet_has_no_state():
     packet = Packet(6, UDP, 1, 2, 3, 4, mark=5)
     assert (packet.connection, packet.state, packet.zones, packet.tproxy_socket, packet.hops) == (
         None,
@@ -21,7 +21,7 @@ def test_a_fresh_packet_belongs_to_nothing():
     assert not packet.captured and not packet.reply
 
 
-def test_a_decision_of_the_kernel_s_own_is_noted_with_hook_and_mark():
+def test_note_records_hook_and_mark():
     packet = Packet(4, TCP, 1, 1000, 2, 80, mark=7)
     packet.hook = "INPUT"
     packet.note("delivered")

@@ -15,9 +15,11 @@ from meshnet.rules.parsing import (
 FULL_MASK = 0xFFFFFFFF
 
 
-@pytest.mark.parametrize(("text", "found"), [("0", 0), ("7", 7), ("0x0", 0), ("0XfF", 255), ("4294967295", FULL_MASK)])
-def test_numbers(text, found):
-    assert parse_number(text) == found
+@pytest.mark.parametrize(
+    ("text", "expected"), [("0", 0), ("7", 7), ("0x0", 0), ("0XfF", 255), ("4294967295", FULL_MASK)]
+)
+def test_numbers(text, expected):
+    assert parse_number(text) == expected
 
 
 @pytest.mark.parametrize(
@@ -40,12 +42,12 @@ def test_numbers(text, found):
         "4294967296",
     ],
 )
-def test_what_is_no_number_or_would_be_another_one_elsewhere(text):
+def test_invalid_or_ambiguous_numbers_are_rejected(text):
     with pytest.raises(UnknownSyntax):
         parse_number(text)
 
 
-def test_the_most_is_one_itself():
+def test_maximum_is_inclusive():
     assert parse_number("32", 32) == 32
     with pytest.raises(UnknownSyntax):
         parse_number("33", 32)
@@ -59,11 +61,11 @@ def test_marks_with_and_without_a_mask():
 
 
 @pytest.mark.parametrize(
-    ("text", "found"),
+    ("text", "expected"),
     [("80", (80, 80)), ("80:90", (80, 90)), (":90", (0, 90)), ("80:", (80, 65535)), (":", (0, 65535))],
 )
-def test_spans(text, found):
-    assert parse_range(text, ":", 65535) == found == parse_port_range(text)
+def test_spans(text, expected):
+    assert parse_range(text, ":", 65535) == expected == parse_port_range(text)
 
 
 def test_services_by_name():
@@ -74,13 +76,13 @@ def test_services_by_name():
 
 
 @pytest.mark.parametrize(("text", "family"), [("10.0.0.1", 6), ("fd00::1", 4), ("10.0.0", 4), ("name", 4), ("", 6)])
-def test_what_is_no_address_of_a_family(text, family):
+def test_invalid_or_wrong_family_addresses_are_rejected(text, family):
     with pytest.raises(UnknownSyntax):
         parse_ip(text, family)
 
 
 @pytest.mark.parametrize(
-    ("text", "family", "found"),
+    ("text", "family", "expected"),
     [
         ("10.1.2.3", 4, (0x0A010203, 0x0A010203)),
         ("10.1.2.3/8", 4, (0x0A000000, 0x0AFFFFFF)),
@@ -90,13 +92,13 @@ def test_what_is_no_address_of_a_family(text, family):
         ("fd00::1/ffff::", 6, (0xFD00 << 112, (0xFD01 << 112) - 1)),
     ],
 )
-def test_blocks_lose_their_host_bits(text, family, found):
-    assert parse_network(text, family) == found
+def test_parse_network_clears_host_bits(text, family, expected):
+    assert parse_network(text, family) == expected
 
 
 @pytest.mark.parametrize(
     "text", ["10.0.0.0/33", "10.0.0.0/", "10.0.0.0/-1", "10.0.0.0/::", "/8", "10.0.0.0/8/8", "10.0.0.0/255.0.255.0"]
 )
-def test_what_is_no_block(text):
+def test_invalid_networks_are_rejected(text):
     with pytest.raises(UnknownSyntax):
         parse_network(text, 4)

@@ -11,7 +11,7 @@ SMALL = "# a comment\n*nat\n:OUTPUT ACCEPT [0:0]\n:A - [0:0]\n[0:0] -A OUTPUT -j
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("path", conformance.files("iptables-save"), ids=lambda path: path.stem)
-def test_nothing_of_a_real_rule_set_is_lost(path):
+def test_real_rule_sets_are_parsed_completely(path):
     text = with_counters(path.read_text(encoding="utf-8"))
     lines = [line for line in text.splitlines() if line.startswith("[")]
     tables = parse(text)
@@ -28,20 +28,20 @@ def test_chains_policies_and_rules():
     assert table.rules == (SavedRule("OUTPUT", "-j A"), SavedRule("A", ""))
 
 
-@pytest.mark.parametrize("letter", ["\u2028", "\x0c", "\x1c", "\x85", "\r"])
-def test_a_comment_may_hold_what_ends_lines_elsewhere(letter):
-    """One such comment, of anybody's rule, would have kept meshnet out of the pod."""
-    words = f'-m comment --comment "a{letter}b" -j A'
-    (table,) = parse(SMALL.replace("-j A", words))
-    assert table.rules[0] == SavedRule("OUTPUT", words)
+@pytest.mark.parametrize("separator", ["\u2028", "\x0c", "\x1c", "\x85", "\r"])
+def test_comment_may_contain_unicode_line_separators(separator):
+    """Otherwise one such comment in a foreign rule would stop meshnet from managing the pod."""
+    text = f'-m comment --comment "a{separator}b" -j A'
+    (table,) = parse(SMALL.replace("-j A", text))
+    assert table.rules[0] == SavedRule("OUTPUT", text)
 
 
-def test_counters_are_packets_and_no_part_of_the_rule():
+def test_packet_counter_is_separate_from_the_text():
     (table,) = parse("*nat\n:OUTPUT ACCEPT [7:420]\n[3:180] -A OUTPUT -p tcp -j RETURN\nCOMMIT\n")
     assert table.rules == (SavedRule("OUTPUT", "-p tcp -j RETURN", 3),)
 
 
-def test_tables_don_t_share_chains():
+def test_tables_do_not_share_chains():
     first, second = parse(SMALL + SMALL.replace("*nat", "*raw"))
     assert (first.name, second.name) == ("nat", "raw")
     assert first.rules == second.rules
@@ -59,10 +59,10 @@ QUOTED = '-m comment --comment "{}" -j RETURN'
         'say \\"\n[0:0] -A OUTPUT -j A\\\\',
     ],
 )
-def test_a_comment_goes_on_to_its_closing_quote(comment):
-    words = QUOTED.format(comment)
-    (table,) = parse(SMALL.replace("-j A", words, 1))
-    assert table.rules == (SavedRule("OUTPUT", words, 0, True), SavedRule("A", ""))
+def test_comment_runs_to_its_closing_quote(comment):
+    text = QUOTED.format(comment)
+    (table,) = parse(SMALL.replace("-j A", text, 1))
+    assert table.rules == (SavedRule("OUTPUT", text, 0, True), SavedRule("A", ""))
 
 
 @pytest.mark.parametrize(
@@ -78,23 +78,23 @@ def test_a_comment_goes_on_to_its_closing_quote(comment):
         "a\n[x:0] -A A",
     ],
 )
-def test_the_name_of_an_interface_makes_no_other_rule(name):
-    """15 bytes, which the tools print as they are."""
-    words = f"-i {name} {QUOTED.format('meshnet:x')}"
-    (table,) = parse(SMALL.replace("-j A", words, 1))
-    assert table.rules == (SavedRule("OUTPUT", words, 0, "\n" in name), SavedRule("A", ""))
+def test_interface_name_cannot_inject_a_rule(name):
+    """An interface name is up to 15 arbitrary bytes, which iptables-save prints unescaped."""
+    text = f"-i {name} {QUOTED.format('meshnet:x')}"
+    (table,) = parse(SMALL.replace("-j A", text, 1))
+    assert table.rules == (SavedRule("OUTPUT", text, 0, "\n" in name), SavedRule("A", ""))
 
 
-def test_a_chain_of_any_name_hides_no_other():
+def test_hostile_chain_name_cannot_hide_other_chains():
     (table,) = parse(SMALL.replace(":A -", ":x\n[0:0] -A OUTPUT -j ACCEPT - [0:0]\n:y\nz - [0:0]\n:A -"))
     assert SavedChain("A", "-") in table.chains
     assert [rule.chain for rule in table.rules] == ["OUTPUT", "A"]
 
 
-def test_a_text_that_was_cut_off():
+def test_truncated_input():
     (table,) = parse(SMALL.partition("\nCOMMIT")[0])
     assert len(table.rules) == 2
 
 
-def test_nothing_is_no_table():
+def test_empty_input():
     assert parse("# empty\n\n") == ()

@@ -10,7 +10,7 @@ from meshnet.rules.trace import ProxyPorts
     ("port", "name"),
     [(15006, "inbound-proxy"), (15001, "outbound-proxy"), (15053, "dns-proxy"), (15008, "captured"), (0, "captured")],
 )
-def test_who_is_behind_a_port(port, name):
+def test_classify_default_ports(port, name):
     assert ProxyPorts().classify(port) == name
 
 
