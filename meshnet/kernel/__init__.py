@@ -1,1 +1,4 @@
-"""The host: namespaces, processes, rules, routes, links. Text and numbers in, text and numbers out."""
+"""Low-level access to the host: namespaces, child processes, netlink and the packet filter tools.
+
+Throughout this package, "the current namespace" is the network namespace of the calling thread.
+"""

@@ -1,4 +1,4 @@
-"""Connections that conntrack knows in the namespace that the calling thread is in: listed, forgotten one by one."""
+"""List, look up and delete conntrack entries in the current network namespace."""
 
 from __future__ import annotations
 
@@ -35,20 +35,24 @@ GET, DELETE = SUBSYSTEM << 8 | 1, SUBSYSTEM << 8 | 2
 TUPLE_ORIG, TUPLE_REPLY, STATUS, PROTOINFO, MARK, ID, ZONE = 1, 2, 3, 4, 8, 12, 18
 TUPLE_IP, TUPLE_PROTO, PROTO_NUMBER, PROTO_SOURCE, PROTO_DESTINATION = 1, 2, 1, 2, 3
 PROTOINFO_TCP, TCP_STATE = 1, 1
-"""linux/netfilter/nfnetlink.h, nfnetlink_conntrack.h."""
+IP_SOURCE, IP_DESTINATION = {4: 1, 6: 3}, {4: 2, 6: 4}
+"""Message and attribute types from linux/netfilter/nfnetlink_conntrack.h."""
 
 TCP, UDP = 6, 17
 DESTINATION_TRANSLATED = 0x20
-"""IPS_DST_NAT of linux/netfilter/nf_conntrack_common.h."""
+"""The IPS_DST_NAT status bit from linux/netfilter/nf_conntrack_common.h."""
 
-OPEN = range(1, 7)
-"""SYN_SENT to LAST_ACK (linux/netfilter/nf_conntrack_tcp.h): not yet over."""
+OPEN_TCP_STATES = range(1, 7)
+"""SYN_SENT to LAST_ACK, from linux/netfilter/nf_conntrack_tcp.h."""
 
 
 @value
 class Entry:
-    """``port``: where the first packet was sent; ``answered_from``: the port that its answers come from, another one
-    when the destination was translated. ``tuple`` and ``number`` are what the kernel knows it by."""
+    """A tracked TCP or UDP connection.
+
+    ``port`` is the original destination port, and ``reply_port`` is the source port of replies. They differ if the
+    connection was redirected to another port. ``raw_tuple`` and ``raw_id`` identify the entry to the kernel.
+    """
 
     family: Family
     protocol: int
@@ -58,102 +62,107 @@ class Entry:
     mark: int
     zone: int
     tcp_state: int
-    tuple: bytes
-    number: bytes
+    raw_tuple: bytes
+    raw_id: bytes
 
     @property
     def translated(self) -> bool:
+        """Whether destination NAT, such as REDIRECT, was applied to the connection."""
         return bool(self.status & DESTINATION_TRANSLATED)
 
     @property
     def open(self) -> bool:
-        """Whether it is a connection over TCP that isn't over."""
-        return self.protocol == TCP and self.tcp_state in OPEN
+        """Whether this is a TCP connection that has not finished closing."""
+        return self.protocol == TCP and self.tcp_state in OPEN_TCP_STATES
 
 
 def list_entries(family: Family) -> tuple[Entry, ...]:
-    """Every connection of a family over TCP or UDP; none without conntrack in the kernel.
+    """Return all TCP and UDP entries of an address family, or () if the kernel has no conntrack.
 
-    Some may be told twice, or not at all, when they come and go meanwhile. PermissionMissing, ToolError.
+    Entries may be duplicated or missed if the table changes during the dump. Raises PermissionMissing without
+    CAP_NET_ADMIN, and ToolError if the request fails.
     """
     try:
-        with Netlink(NETFILTER, "tracked connections") as netlink:
+        with Netlink(NETFILTER, "conntrack entries") as netlink:
             bodies = netlink.dump(GET, nfgenmsg(PROTOCOL_FAMILY[family]), reports_interruption=True)
     except OSError as error:
         if error.errno in UNSUPPORTED_ERRNOS:
             return ()
-        raise kernel_error(error.errno or 0, "listing tracked connections") from error
-    return tuple(entry for body in bodies if (entry := _entry(family, body)) is not None)
+        raise kernel_error(error.errno or 0, "listing conntrack entries") from error
+    return tuple(entry for body in bodies if (entry := _parse_entry(family, body)) is not None)
 
 
-def delete_entries(stale: Iterable[Entry]) -> int:
-    """Have the kernel forget these; how many of them were still there. ToolError."""
-    count = 0
-    with Netlink(NETFILTER, "tracked connections") as netlink:
-        for entry in stale:
+def delete_entries(entries: Iterable[Entry]) -> int:
+    """Delete the entries and return how many of them still existed. Raises ToolError if a deletion fails."""
+    deleted = 0
+    with Netlink(NETFILTER, "conntrack entries") as netlink:
+        for entry in entries:
             body = nfgenmsg(PROTOCOL_FAMILY[entry.family])
-            body += attribute(TUPLE_ORIG | NESTED, entry.tuple) + attribute(ID, entry.number)
+            body += attribute(TUPLE_ORIG | NESTED, entry.raw_tuple) + attribute(ID, entry.raw_id)
             if entry.zone:
                 body += attribute(ZONE, struct.pack("!H", entry.zone))
             code = netlink.send_batch(message(DELETE, REQUEST | ACK, 0, body))
             if code not in (0, errno.ENOENT):
-                raise kernel_error(code, "having a tracked connection forgotten")
-            count += code == 0
-    return count
+                raise kernel_error(code, "deleting a conntrack entry")
+            deleted += code == 0
+    return deleted
 
 
 def original_destination(
     netlink: Netlink, family: Family, server: tuple[int, int], client: tuple[int, int]
 ) -> tuple[int, int] | None:
-    """Return the address and port to which a client sent UDP before it was redirected to a server's.
+    """Return the original (address, port) of a redirected UDP flow, or None if it is not tracked.
 
-    Both are given as address and port, as the server sees them. None if conntrack doesn't know of it. OSError.
+    ``server`` and ``client`` are (address, port) pairs as seen by the server that received the datagram. Raises OSError
+    if the lookup fails.
     """
     size = ADDRESS_BITS[family] // 8
-    source, destination = (1, 2) if family == 4 else (3, 4)
-    addresses = attribute(source, server[0].to_bytes(size, "big")) + attribute(
-        destination, client[0].to_bytes(size, "big")
-    )
+    (server_address, server_port), (client_address, client_port) = server, client
+    addresses = attribute(IP_SOURCE[family], server_address.to_bytes(size, "big"))
+    addresses += attribute(IP_DESTINATION[family], client_address.to_bytes(size, "big"))
     ports = attribute(PROTO_NUMBER, bytes((UDP,)))
-    ports += attribute(PROTO_SOURCE, struct.pack("!H", server[1]))
-    ports += attribute(PROTO_DESTINATION, struct.pack("!H", client[1]))
-    answer = attribute(TUPLE_IP | NESTED, addresses) + attribute(TUPLE_PROTO | NESTED, ports)
-    code, body = netlink.request(GET, 0, nfgenmsg(PROTOCOL_FAMILY[family]) + attribute(TUPLE_REPLY | NESTED, answer))
+    ports += attribute(PROTO_SOURCE, struct.pack("!H", server_port))
+    ports += attribute(PROTO_DESTINATION, struct.pack("!H", client_port))
+    reply_tuple = attribute(TUPLE_IP | NESTED, addresses) + attribute(TUPLE_PROTO | NESTED, ports)
+    code, body = netlink.request(
+        GET, 0, nfgenmsg(PROTOCOL_FAMILY[family]) + attribute(TUPLE_REPLY | NESTED, reply_tuple)
+    )
     if code == errno.ENOENT:
         return None
     if code:
         raise OSError(code, posix.strerror(code))
-    sent = parse_attributes(parse_attributes(body, NFGENMSG_SIZE).get(TUPLE_ORIG, b""), 0)
-    address = parse_attributes(sent.get(TUPLE_IP, b""), 0).get(destination)
-    port = parse_attributes(sent.get(TUPLE_PROTO, b""), 0).get(PROTO_DESTINATION)
-    return (_number(address), _number(port)) if address and port else None
+    original_tuple = parse_attributes(parse_attributes(body, NFGENMSG_SIZE).get(TUPLE_ORIG, b""))
+    address = parse_attributes(original_tuple.get(TUPLE_IP, b"")).get(IP_DESTINATION[family])
+    port = parse_attributes(original_tuple.get(TUPLE_PROTO, b"")).get(PROTO_DESTINATION)
+    return (_decode_int(address), _decode_int(port)) if address and port else None
 
 
-def _entry(family: Family, body: bytes) -> Entry | None:
-    found = parse_attributes(body, NFGENMSG_SIZE)
-    if TUPLE_ORIG not in found or TUPLE_REPLY not in found:
+def _parse_entry(family: Family, body: bytes) -> Entry | None:
+    """Parse a conntrack message. Return None if it is incomplete, or neither TCP nor UDP."""
+    attrs = parse_attributes(body, NFGENMSG_SIZE)
+    if TUPLE_ORIG not in attrs or TUPLE_REPLY not in attrs:
         return None
-    sent, answered = (
-        parse_attributes(parse_attributes(found[kind], 0).get(TUPLE_PROTO, b""), 0)
-        for kind in (TUPLE_ORIG, TUPLE_REPLY)
+    original, reply = (
+        parse_attributes(parse_attributes(attrs[direction]).get(TUPLE_PROTO, b""))
+        for direction in (TUPLE_ORIG, TUPLE_REPLY)
     )
-    protocol = _number(sent.get(PROTO_NUMBER))
+    protocol = _decode_int(original.get(PROTO_NUMBER))
     if protocol not in (TCP, UDP):
         return None
-    state = parse_attributes(parse_attributes(found.get(PROTOINFO, b""), 0).get(PROTOINFO_TCP, b""), 0)
+    tcp_info = parse_attributes(parse_attributes(attrs.get(PROTOINFO, b"")).get(PROTOINFO_TCP, b""))
     return Entry(
         family,
         protocol,
-        _number(sent.get(PROTO_DESTINATION)),
-        _number(answered.get(PROTO_SOURCE)),
-        _number(found.get(STATUS)),
-        _number(found.get(MARK)),
-        _number(found.get(ZONE)),
-        _number(state.get(TCP_STATE)),
-        found[TUPLE_ORIG],
-        found.get(ID, bytes(4)),
+        _decode_int(original.get(PROTO_DESTINATION)),
+        _decode_int(reply.get(PROTO_SOURCE)),
+        _decode_int(attrs.get(STATUS)),
+        _decode_int(attrs.get(MARK)),
+        _decode_int(attrs.get(ZONE)),
+        _decode_int(tcp_info.get(TCP_STATE)),
+        attrs[TUPLE_ORIG],
+        attrs.get(ID, bytes(4)),
     )
 
 
-def _number(body: bytes | None) -> int:
+def _decode_int(body: bytes | None) -> int:
     return int.from_bytes(body, "big") if body else 0

@@ -1,8 +1,8 @@
-"""Read a file of a container from outside, when the container may have prepared it.
+"""Safely read a file inside an untrusted container from the host.
 
-A container decides what its paths lead to: a FIFO that blocks the reader, ``/dev/zero``, or a link that ends on the
-node if the kernel follows it from here. So links are followed one by one, with the container's root as ``/``, and
-only a regular file is opened for reading.
+A container can point any path at a FIFO that blocks the reader, at ``/dev/zero``, or at a symlink that would resolve to
+a file on the host. This module therefore resolves symlinks itself, relative to the container's root, and only reads
+regular files.
 """
 
 from __future__ import annotations
@@ -10,80 +10,80 @@ from __future__ import annotations
 import errno
 import posix
 
-LARGEST = 64 * 1024
-MOST_STEPS = 256
-"""Directories and links on the way to a file. The kernel itself gives up after 40 links (path_resolution(7))."""
+MAX_FILE_BYTES = 64 * 1024
+MAX_PATH_COMPONENTS = 256
+"""Limit on the directories and symlinks traversed for one path. The kernel allows 40 symlinks (path_resolution(7))."""
 
-REGULAR, DIRECTORY, LINK = 0o100000, 0o040000, 0o120000
-FILE_TYPE = 0o170000
-"""inode(7). The module ``stat`` has them too, and costs the start of every pod."""
+REGULAR, DIRECTORY, SYMLINK = 0o100000, 0o040000, 0o120000
+FILE_TYPE_MASK = 0o170000
+"""File type bits from inode(7). Importing ``stat`` for them would slow down every pod's start-up."""
 
 
-def read_file(root: str, path: str, largest: int = LARGEST) -> bytes:
-    """Return at most the first ``largest`` bytes of a regular file, with ``root`` as the root of its path and links.
+def read_file(root: str, path: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
+    """Return up to ``max_bytes`` of the file at ``path``, resolved as if chrooted to ``root``.
 
-    ``root`` is a directory or ``/proc/PID/root``. Errors: OSError, also for anything but a regular file.
+    ``root`` is typically ``/proc/PID/root``. Raises OSError if the file is unreadable or not a regular file.
     """
-    fd = _find(root, path)
+    fd = _resolve_in_root(root, path)
     try:
         status = posix.fstat(fd)
-        if status.st_mode & FILE_TYPE != REGULAR:
+        if status.st_mode & FILE_TYPE_MASK != REGULAR:
             raise OSError(errno.EINVAL, "not a regular file", path)
-        if not status.st_size:  # files of /proc say so too, and some of them block their reader
+        if not status.st_size:  # /proc files also report size 0, and reading some of them blocks
             return b""
         reader = posix.open(f"/proc/self/fd/{fd}", posix.O_RDONLY | posix.O_NONBLOCK | posix.O_CLOEXEC)
     finally:
         posix.close(fd)
     try:
-        return _read(reader, largest)
+        return _read_up_to(reader, max_bytes)
     finally:
         posix.close(reader)
 
 
-def _find(root: str, path: str) -> int:
-    """Open what a path leads to, without reading it (O_PATH).
+def _resolve_in_root(root: str, path: str) -> int:
+    """Resolve ``path`` inside ``root`` and return an O_PATH descriptor for it.
 
-    ``..`` goes back to the directory that was passed before and never above the root, even if the container moves
-    directories meanwhile.
+    ``..`` returns to the previously opened directory. It can never escape the root, even if the container renames
+    directories during the walk.
     """
     flags = posix.O_PATH | posix.O_CLOEXEC
-    passed = [posix.open(root, flags | posix.O_DIRECTORY)]
-    names = _names(path)
+    fd_stack = [posix.open(root, flags | posix.O_DIRECTORY)]
+    components = _reversed_components(path)
     try:
-        for _ in range(MOST_STEPS):
-            if not names:
-                return passed.pop()
-            name = names.pop()
+        for _ in range(MAX_PATH_COMPONENTS):
+            if not components:
+                return fd_stack.pop()
+            name = components.pop()
             if name == "..":
-                if len(passed) > 1:
-                    posix.close(passed.pop())
+                if len(fd_stack) > 1:
+                    posix.close(fd_stack.pop())
                 continue
-            fd = posix.open(name, flags | posix.O_NOFOLLOW, dir_fd=passed[-1])
-            if posix.fstat(fd).st_mode & FILE_TYPE != LINK:
-                passed.append(fd)
+            fd = posix.open(name, flags | posix.O_NOFOLLOW, dir_fd=fd_stack[-1])
+            if posix.fstat(fd).st_mode & FILE_TYPE_MASK != SYMLINK:
+                fd_stack.append(fd)
                 continue
             try:
                 target = posix.readlink("", dir_fd=fd)
             finally:
                 posix.close(fd)
             if target.startswith("/"):
-                while len(passed) > 1:
-                    posix.close(passed.pop())
-            names += _names(target)
-        raise OSError(errno.ELOOP, "too many directories or links", path)
+                while len(fd_stack) > 1:
+                    posix.close(fd_stack.pop())
+            components += _reversed_components(target)
+        raise OSError(errno.ELOOP, "too many levels of directories or symbolic links", path)
     finally:
-        for fd in passed:
+        for fd in fd_stack:
             posix.close(fd)
 
 
-def _names(path: str) -> list[str]:
-    """The parts of a path, the last one first."""
+def _reversed_components(path: str) -> list[str]:
+    """Split a path into its components, in reverse order."""
     return [name for name in reversed(path.split("/")) if name not in ("", ".")]
 
 
-def _read(fd: int, largest: int) -> bytes:
-    pieces: list[bytes] = []
-    while largest > 0 and (piece := posix.read(fd, largest)):
-        pieces.append(piece)
-        largest -= len(piece)
-    return b"".join(pieces)
+def _read_up_to(fd: int, max_bytes: int) -> bytes:
+    chunks: list[bytes] = []
+    while max_bytes > 0 and (chunk := posix.read(fd, max_bytes)):
+        chunks.append(chunk)
+        max_bytes -= len(chunk)
+    return b"".join(chunks)

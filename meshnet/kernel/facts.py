@@ -1,4 +1,4 @@
-"""What the namespace that this thread is in says about itself."""
+"""Gather the facts about the current network namespace that are needed to compile a spec."""
 
 from __future__ import annotations
 
@@ -14,47 +14,53 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
 
-def gather_facts(place: NamespaceRef) -> Facts:
-    """Families, global addresses, resolvers. IPv4 is always there; IPv6 when any interface has an address."""
-    inet, inet6 = addresses(4), addresses(6)
-    families: tuple[Family, ...] = (4, 6) if inet6 else (4,)
-    reachable, reachable6 = (any(item.is_reachable for item in seen) for seen in (inet, inet6))
-    path, text = _resolv_conf(place)
-    return Facts(families, reachable, reachable6, _nameservers(text), path)
+def gather_facts(ref: NamespaceRef) -> Facts:
+    """Return the namespace's address families, whether it has global addresses, and its DNS resolvers.
+
+    IPv4 is always included. IPv6 is included if any interface has an IPv6 address. ``ref`` must refer to the current
+    namespace, and is only used to locate its resolv.conf.
+    """
+    ipv4, ipv6 = addresses(4), addresses(6)
+    families: tuple[Family, ...] = (4, 6) if ipv6 else (4,)
+    reachable4, reachable6 = (
+        any(address.is_reachable for address in family_addresses) for family_addresses in (ipv4, ipv6)
+    )
+    path, text = _read_resolv_conf(ref)
+    return Facts(families, reachable4, reachable6, _parse_nameservers(text), path)
 
 
-def _resolv_conf(place: NamespaceRef) -> tuple[str, str]:
+def _read_resolv_conf(ref: NamespaceRef) -> tuple[str, str]:
     """Return the path and the text of the resolv.conf that processes of the namespace use."""
-    if place.kind == "pid":
-        root = f"/proc/{place.text}/root"
-        return f"{root}/etc/resolv.conf", _read(root, "/etc/resolv.conf")
-    if place.kind == "name":  # ip-netns(8) mounts this file over /etc/resolv.conf
-        path = f"/etc/netns/{place.text}/resolv.conf"
-        if text := _read("/", path):
+    if ref.kind == "pid":
+        root = f"/proc/{ref.text}/root"
+        return f"{root}/etc/resolv.conf", _read_or_empty(root, "/etc/resolv.conf")
+    if ref.kind == "name":  # ip-netns(8) mounts this file over /etc/resolv.conf
+        path = f"/etc/netns/{ref.text}/resolv.conf"
+        if text := _read_or_empty("/", path):
             return path, text
-    return "/etc/resolv.conf", _read("/", "/etc/resolv.conf")
+    return "/etc/resolv.conf", _read_or_empty("/", "/etc/resolv.conf")
 
 
-def _nameservers(text: str) -> tuple[Cidr, ...]:
-    """resolv.conf(5): ``nameserver ADDRESS``; a scope behind ``%`` says by which link, not who."""
-    found: list[Cidr] = []
+def _parse_nameservers(text: str) -> tuple[Cidr, ...]:
+    """Return the distinct ``nameserver`` addresses in a resolv.conf, ignoring any ``%interface`` suffix."""
+    resolvers: list[Cidr] = []
     for line in text.splitlines():
-        words = line.split()
-        if len(words) < 2 or words[0] != "nameserver":
+        fields = line.split()
+        if len(fields) < 2 or fields[0] != "nameserver":
             continue
         try:
-            family, address = parse_address(words[1].partition("%")[0])
+            family, address = parse_address(fields[1].partition("%")[0])
         except InvalidValue:
-            continue  # the resolver library passes over such a line too
-        block = Cidr(family, address, 32 if family == 4 else 128)
-        if block not in found:
-            found.append(block)
-        if len(found) == MAX_RESOLVERS:
+            continue  # the resolver library also skips invalid lines
+        cidr = Cidr(family, address, 32 if family == 4 else 128)
+        if cidr not in resolvers:
+            resolvers.append(cidr)
+        if len(resolvers) == MAX_RESOLVERS:
             break
-    return tuple(found)
+    return tuple(resolvers)
 
 
-def _read(root: str, path: str) -> str:
+def _read_or_empty(root: str, path: str) -> str:
     try:
         return read_file(root, path).decode("utf-8", "replace")
     except OSError:

@@ -1,4 +1,4 @@
-"""Sets of the kernel that iptables' rules look into: read over netlink, written through ``ipset restore``."""
+"""Manage the ipsets that iptables rules match against: read and delete over netlink, write with ``ipset restore``."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from meshnet.kernel.run import CommandResult
     from meshnet.kernel.tasks import Task
 
-MODULE = "/sys/module/ip_set"
-"""There, built in or loaded, once any set was made. Asking an absent one by netlink would have it loaded."""
+MODULE_PATH = "/sys/module/ip_set"
+"""Exists if ip_set is built in or loaded. Check it first, because a netlink request would load the module."""
 
 SUBSYSTEM = 6
 DESTROY, LIST = SUBSYSTEM << 8 | 3, SUBSYSTEM << 8 | 7
@@ -43,11 +43,13 @@ IP, CIDR, PORT, PORT_TO = 1, 3, 4, 5
 IPV4, IPV6 = 1, 2
 NAMES_ONLY = 1 << 2
 VERSION = 6
-"""linux/netfilter/ipset/ip_set.h. Protocol 6 is what Linux 2.6.39 and all later ones speak."""
+"""From linux/netfilter/ipset/ip_set.h. Every kernel since Linux 2.6.39 supports protocol version 6."""
+
+NLA_F_NET_BYTEORDER = 0x4000
 
 INET, INET6 = 2, 10
-PATIENCE = 1.5
-"""Seconds. Rules that were deleted let go of their sets a moment later (nf_tables_trans_destroy_work)."""
+DESTROY_TIMEOUT_SECONDS = 1.5
+"""Deleted rules release their sets asynchronously (nf_tables_trans_destroy_work), so deletion is retried this long."""
 
 
 def is_installed() -> bool:
@@ -55,61 +57,66 @@ def is_installed() -> bool:
 
 
 def read_sets(prefix: str) -> tuple[SetText, ...]:
-    """The sets whose names begin so, with their members; none without sets in the kernel. Looking loads no module.
+    """Return the sets whose names start with ``prefix``, with their members. Never loads a kernel module.
 
-    A name may hold any bytes, and ours become lines for ``ipset restore``: one that meshnet never gives is left out.
+    Names that are not plain identifiers are skipped. meshnet never creates them, and they would be unsafe to pass to
+    ``ipset restore``.
     """
-    if posix.access("/sys/module", posix.F_OK) and not posix.access(MODULE, posix.F_OK):
+    if posix.access("/sys/module", posix.F_OK) and not posix.access(MODULE_PATH, posix.F_OK):
         return ()
     try:
-        with Netlink(NETFILTER, "sets") as netlink:
-            asked = attribute(PROTOCOL, bytes((VERSION,))) + attribute(FLAGS | 0x4000, struct.pack("!I", NAMES_ONLY))
-            listed = netlink.dump(LIST, nfgenmsg(INET) + asked, reports_interruption=True)
-            names = [decode_string(parse_attributes(body, NFGENMSG_SIZE)[NAME]) for body in listed]
-            own = [name for name in names if name.startswith(prefix) and name.isascii() and name.isidentifier()]
-            return tuple(_read(netlink, name) for name in own)
+        with Netlink(NETFILTER, "ipsets") as netlink:
+            request = attribute(PROTOCOL, bytes((VERSION,))) + attribute(
+                FLAGS | NLA_F_NET_BYTEORDER, struct.pack("!I", NAMES_ONLY)
+            )
+            replies = netlink.dump(LIST, nfgenmsg(INET) + request, reports_interruption=True)
+            names = [decode_string(parse_attributes(body, NFGENMSG_SIZE)[NAME]) for body in replies]
+            matching = [name for name in names if name.startswith(prefix) and name.isascii() and name.isidentifier()]
+            return tuple(_read_set(netlink, name) for name in matching)
     except OSError as error:
         if error.errno in UNSUPPORTED_ERRNOS:
             return ()
-        raise kernel_error(error.errno or 0, "listing sets") from error
+        raise kernel_error(error.errno or 0, "listing ipsets") from error
 
 
 def begin_restore(lines: str) -> Task[None]:
-    """Start ``ipset restore``, and return at once; ``finish`` raises ToolError with the tool's words."""
-    return process_task(start(["ipset", "restore"], text=lines), _restored)
+    """Start ``ipset restore`` with ``lines`` as input. The task raises ToolError if the tool fails."""
+    return process_task(start(["ipset", "restore"], text=lines), _check_restore)
 
 
 def destroy(names: tuple[str, ...]) -> tuple[str, ...]:
-    """Delete sets, and return those that the kernel keeps because somebody's rule looks into them.
+    """Delete the named sets, and return those that could not be deleted because a rule still uses them.
 
-    It needs no program. PermissionMissing, ToolError.
+    Raises PermissionMissing without CAP_NET_ADMIN, and ToolError if the kernel does not reply.
     """
-    deadline = time.monotonic() + PATIENCE
-    left = names
-    with Netlink(NETFILTER, "sets") as netlink:
-        while left := tuple(name for name in left if not _destroyed(netlink, name)):
+    deadline = time.monotonic() + DESTROY_TIMEOUT_SECONDS
+    remaining = names
+    with Netlink(NETFILTER, "ipsets") as netlink:
+        while remaining := tuple(name for name in remaining if not _try_destroy(netlink, name)):
             if time.monotonic() > deadline:
                 break
             time.sleep(0.02)
-    return left
+    return remaining
 
 
-def _destroyed(netlink: Netlink, name: str) -> bool:
-    asked = attribute(PROTOCOL, bytes((VERSION,))) + text_attribute(NAME, name)
-    code = netlink.send_batch(message(DESTROY, REQUEST | ACK, 0, nfgenmsg(INET) + asked))
+def _try_destroy(netlink: Netlink, name: str) -> bool:
+    """Try once to delete a set, and return whether it is now gone."""
+    request = attribute(PROTOCOL, bytes((VERSION,))) + text_attribute(NAME, name)
+    code = netlink.send_batch(message(DESTROY, REQUEST | ACK, 0, nfgenmsg(INET) + request))
     if code == errno.EPERM:
-        raise kernel_error(code, "deleting sets")
+        raise kernel_error(code, "deleting ipsets")
     return code in (0, errno.ENOENT)
 
 
-def _read(netlink: Netlink, name: str) -> SetText:
-    asked = attribute(PROTOCOL, bytes((VERSION,))) + text_attribute(NAME, name)
+def _read_set(netlink: Netlink, name: str) -> SetText:
+    """Read one set's type, family and members, which may span several messages."""
+    request = attribute(PROTOCOL, bytes((VERSION,))) + text_attribute(NAME, name)
     kind, family, members = "", 0, []
-    for body in netlink.dump(LIST, nfgenmsg(INET) + asked, reports_interruption=True):
-        found = parse_attributes(body, NFGENMSG_SIZE)
-        kind = decode_string(found[TYPE]) if TYPE in found else kind
-        family = {INET: 4, INET6: 6}.get(found[FAMILY][0], 0) if FAMILY in found else family
-        members += [_member(item) for item in parse_attribute_list(found.get(ADT, b""))]
+    for body in netlink.dump(LIST, nfgenmsg(INET) + request, reports_interruption=True):
+        attrs = parse_attributes(body, NFGENMSG_SIZE)
+        kind = decode_string(attrs[TYPE]) if TYPE in attrs else kind
+        family = {INET: 4, INET6: 6}.get(attrs[FAMILY][0], 0) if FAMILY in attrs else family
+        members += [_parse_member(item) for item in parse_attribute_list(attrs.get(ADT, b""))]
     if kind == "bitmap:port":
         from meshnet.model.ranges import merge_ranges
 
@@ -117,17 +124,19 @@ def _read(netlink: Netlink, name: str) -> SetText:
     return SetText(name, kind, family, tuple(sorted(members)))
 
 
-def _member(body: bytes) -> tuple[int, int]:
-    """A block as (network, prefix), or ports as (first, last)."""
-    found = parse_attributes(body, 0)
-    if PORT in found:
-        first = int.from_bytes(found[PORT], "big")
-        return first, int.from_bytes(found[PORT_TO], "big") if PORT_TO in found else first
-    address = parse_attributes(found.get(IP, b""), 0)
+def _parse_member(body: bytes) -> tuple[int, int]:
+    """Parse a set member into (network, prefix length) for a CIDR, or (first, last) for a port range."""
+    attrs = parse_attributes(body)
+    if PORT in attrs:
+        first = int.from_bytes(attrs[PORT], "big")
+        return first, int.from_bytes(attrs[PORT_TO], "big") if PORT_TO in attrs else first
+    address = parse_attributes(attrs.get(IP, b""))
     packed = address.get(IPV4, address.get(IPV6, b""))
-    return int.from_bytes(packed, "big"), found[CIDR][0] if CIDR in found else 8 * len(packed)
+    return int.from_bytes(packed, "big"), attrs[CIDR][0] if CIDR in attrs else 8 * len(packed)
 
 
-def _restored(ran: CommandResult) -> None:
-    if not ran.ok:
-        raise ToolError("ipset refused", hint="does this kernel have ip_set_hash_net?", detail=ran.err)
+def _check_restore(result: CommandResult) -> None:
+    if not result.ok:
+        raise ToolError(
+            "ipset restore failed", hint="check that the kernel has the ip_set_hash_net module", detail=result.err
+        )

@@ -1,8 +1,8 @@
-"""The head of a legacy rule as the kernel keeps it (struct ipt_entry, struct ip6t_entry), from words and to words.
+"""Encode and decode the fixed header of a legacy iptables rule (struct ipt_entry and struct ip6t_entry).
 
-python-iptables can make these heads too, but in its IPv6 half (1.2.0) an interface matches by the lowest bit of each
-letter (mask 0x01 for 0xff), and ``! -p tcp`` matches everything, since the flag that says "look at the protocol" is
-taken away. So the bytes are made here; parsing and printing of matches and targets stays with libxtables.
+python-iptables 1.2.0 builds IPv6 headers incorrectly. Interface names are compared with mask 0x01 instead of 0xff, and
+``! -p tcp`` matches everything because the protocol flag is cleared. This module therefore builds the header itself.
+Matches and targets are left to libxtables.
 """
 
 from __future__ import annotations
@@ -18,15 +18,16 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
-HEAD = {4: struct.Struct("=4s4s4s4s16s16s16s16sHBB"), 6: struct.Struct("=16s16s16s16s16s16s16s16sHBBB3x")}
-REST = {4: struct.Struct("=IHHIQQ"), 6: struct.Struct("=IHHI4xQQ")}
+IP_FIELDS = {4: struct.Struct("=4s4s4s4s16s16s16s16sHBB"), 6: struct.Struct("=16s16s16s16s16s16s16s16sHBBB3x")}
+OFFSETS_AND_COUNTERS = {4: struct.Struct("=IHHIQQ"), 6: struct.Struct("=IHHI4xQQ")}
 """nfcache, target_offset, next_offset, comefrom, packets, bytes; IPv6 has four bytes of padding before the counters."""
 
-SIZE = {family: HEAD[family].size + REST[family].size for family in (4, 6)}
+HEADER_SIZE = {family: IP_FIELDS[family].size + OFFSETS_AND_COUNTERS[family].size for family in (4, 6)}
 PROTOCOL_FLAG = 0x01
+FRAGMENT_FLAG, INVERT_FRAGMENT = 0x01, 0x20
 GOTO_FLAG = {4: 0x02, 6: 0x04}
-INVERTED = {"-i": 0x01, "-o": 0x02, "-s": 0x08, "-d": 0x10, "-p": 0x40}
-"""IPT_F_…, IP6T_F_…, IPT_INV_… of linux/netfilter_ipv4/ip_tables.h and its IPv6 twin."""
+INVERT_FLAGS = {"-i": 0x01, "-o": 0x02, "-s": 0x08, "-d": 0x10, "-p": 0x40}
+"""IPT_F_*, IP6T_F_* and IPT_INV_* from linux/netfilter_ipv4/ip_tables.h and linux/netfilter_ipv6/ip6_tables.h."""
 
 PROTOCOLS = {
     "icmp": 1,
@@ -39,156 +40,171 @@ PROTOCOLS = {
     "sctp": 132,
     "udplite": 136,
 }
-NUMBERS = {number: name for name, number in PROTOCOLS.items()}
-STANDARD = struct.Struct("=H29sBi4x")
+PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
+STANDARD_TARGET = struct.Struct("=H29sBi4x")
 """struct xt_standard_target: size, name, revision, verdict. libiptc turns the name into the verdict."""
 
-EXTENSION = struct.Struct("=H29sB")
+EXTENSION_HEADER = struct.Struct("=H29sB")
 """The start of every struct xt_entry_match and xt_entry_target."""
 
 
-class Head:
-    """The part of a rule that needs no extension. Set fields by their options, then ``pack``."""
+class RuleHeader:
+    """The addresses, interfaces and protocol that a rule matches. Call ``set`` for each option, then ``pack``."""
 
-    __slots__ = ("family", "goto", "inverted", "protocol", "words")
+    __slots__ = ("family", "goto", "inverted", "protocol", "values")
 
     def __init__(self, family: Family) -> None:
         self.family = family
-        self.words: dict[str, str] = {}
+        self.values: dict[str, str] = {}
         self.inverted = 0
         self.protocol = 0
         self.goto = False
 
-    def set(self, option: str, word: str, negated: bool) -> None:
-        """Take ``-p``, ``-s``, ``-d``, ``-i`` or ``-o`` with its word. ToolError for a word that is none."""
+    def set(self, option: str, text: str, negated: bool) -> None:
+        """Record the value of ``-p``, ``-s``, ``-d``, ``-i`` or ``-o``. Raises ToolError for an invalid protocol."""
         if option == "-p":
-            self.protocol = _protocol(word)
+            self.protocol = _parse_protocol(text)
             if negated and not self.protocol:
-                raise ToolError("! -p all matches nothing")
-        self.words[option] = word
+                raise ToolError("invalid rule: `! -p all` can never match")
+        self.values[option] = text
         if negated:
-            self.inverted |= INVERTED[option]
+            self.inverted |= INVERT_FLAGS[option]
 
-    def pack(self, matches: int = 0, target: int = 0) -> bytes:
-        """The bytes, given how many bytes of matches and of target follow."""
-        source, source_mask = _address(self.family, self.words.get("-s"))
-        to, to_mask = _address(self.family, self.words.get("-d"))
-        inside, inside_mask = _interface(self.words.get("-i"))
-        out, out_mask = _interface(self.words.get("-o"))
+    def pack(self, matches_size: int = 0, target_size: int = 0) -> bytes:
+        """Return the binary header, given the sizes in bytes of the matches and the target that follow it."""
+        source, source_mask = _pack_address(self.family, self.values.get("-s"))
+        destination, destination_mask = _pack_address(self.family, self.values.get("-d"))
+        in_name, in_mask = _pack_interface(self.values.get("-i"))
+        out_name, out_mask = _pack_interface(self.values.get("-o"))
         flags = GOTO_FLAG[self.family] if self.goto else 0
-        addresses = (source, to, source_mask, to_mask)
-        ends: tuple[int, ...] = (self.protocol, flags, self.inverted)
+        addresses = (source, destination, source_mask, destination_mask)
+        protocol_fields: tuple[int, ...] = (self.protocol, flags, self.inverted)
         if self.family == 6:
-            ends = (self.protocol, 0, flags | (PROTOCOL_FLAG if self.protocol else 0), self.inverted)
-        head = HEAD[self.family].pack(*addresses, inside, out, inside_mask, out_mask, *ends)
-        offset = SIZE[self.family] + matches
-        return head + REST[self.family].pack(0, offset, offset + target, 0, 0, 0)
+            protocol_fields = (self.protocol, 0, flags | (PROTOCOL_FLAG if self.protocol else 0), self.inverted)
+        header = IP_FIELDS[self.family].pack(*addresses, in_name, out_name, in_mask, out_mask, *protocol_fields)
+        offset = HEADER_SIZE[self.family] + matches_size
+        return header + OFFSETS_AND_COUNTERS[self.family].pack(0, offset, offset + target_size, 0, 0, 0)
 
 
 def standard_target(name: str) -> bytes:
-    """The bytes of a target that is a verdict or a jump; an empty name is a rule that only counts."""
-    return STANDARD.pack(STANDARD.size, name.encode(), 0, 0)
+    """Return the binary target for a verdict or jump. An empty name gives a rule that only counts packets."""
+    return STANDARD_TARGET.pack(STANDARD_TARGET.size, name.encode(), 0, 0)
 
 
-def head_text(family: Family, entry: bytes) -> str:
-    """A rule's head as iptables-save prints it, in its order, with a blank in front of each option."""
-    fields = HEAD[family].unpack_from(entry)
-    source, to, source_mask, to_mask, inside, out, inside_mask, out_mask, protocol = fields[:9]
+def format_header(family: Family, entry: bytes) -> str:
+    """Format a rule's header options as iptables-save does, each preceded by a space."""
+    fields = IP_FIELDS[family].unpack_from(entry)
+    source, destination, source_mask, destination_mask, in_name, out_name, in_mask, out_mask, protocol = fields[:9]
     inverted = fields[-1]
     parts = [
-        ("-s", _block_text(family, source, source_mask, bool(inverted & INVERTED["-s"]))),
-        ("-d", _block_text(family, to, to_mask, bool(inverted & INVERTED["-d"]))),
-        ("-i", _interface_text(inside, inside_mask)),
-        ("-o", _interface_text(out, out_mask)),
-        ("-p", NUMBERS.get(protocol, str(protocol)) if protocol else ""),
+        ("-s", _format_cidr(family, source, source_mask, bool(inverted & INVERT_FLAGS["-s"]))),
+        ("-d", _format_cidr(family, destination, destination_mask, bool(inverted & INVERT_FLAGS["-d"]))),
+        ("-i", _format_interface(in_name, in_mask)),
+        ("-o", _format_interface(out_name, out_mask)),
+        ("-p", PROTOCOL_NAMES.get(protocol, str(protocol)) if protocol else ""),
     ]
-    text = "".join(f"{' !' if inverted & INVERTED[option] else ''} {option} {word}" for option, word in parts if word)
-    fragment = "" if family == 6 or not fields[9] & 0x01 else f"{' !' if inverted & 0x20 else ''} -f"
-    return text + fragment
+    text = "".join(
+        f"{' !' if inverted & INVERT_FLAGS[option] else ''} {option} {argument}"
+        for option, argument in parts
+        if argument
+    )
+    is_fragment_rule = family == 4 and fields[-2] & FRAGMENT_FLAG
+    if is_fragment_rule:
+        text += " ! -f" if inverted & INVERT_FRAGMENT else " -f"
+    return text
 
 
 def is_goto(family: Family, entry: bytes) -> bool:
-    return bool(HEAD[family].unpack_from(entry)[-2] & GOTO_FLAG[family])
+    *_, flags, _inverted = IP_FIELDS[family].unpack_from(entry)
+    return bool(flags & GOTO_FLAG[family])
 
 
-def counters_of(family: Family, entry: bytes) -> tuple[int, int]:
-    """Packets and bytes that the rule has seen."""
-    rest = REST[family].unpack_from(entry, HEAD[family].size)
-    return rest[4], rest[5]
+def parse_counters(family: Family, entry: bytes) -> tuple[int, int]:
+    """Return the rule's (packets, bytes) counters."""
+    *_, packet_count, byte_count = OFFSETS_AND_COUNTERS[family].unpack_from(entry, IP_FIELDS[family].size)
+    return packet_count, byte_count
 
 
 def target_offset(family: Family, entry: bytes) -> int:
-    return int(REST[family].unpack_from(entry, HEAD[family].size)[1])
+    _nfcache, offset, *_ = OFFSETS_AND_COUNTERS[family].unpack_from(entry, IP_FIELDS[family].size)
+    return int(offset)
 
 
-def extension_name(raw: bytes, offset: int) -> tuple[int, str, int]:
-    """Size, name and revision of the match or target at an offset."""
-    size, name, revision = EXTENSION.unpack_from(raw, offset)
+def parse_extension_header(raw: bytes, offset: int) -> tuple[int, str, int]:
+    """Return (size, name, revision) of the match or target at ``offset``."""
+    size, name, revision = EXTENSION_HEADER.unpack_from(raw, offset)
     return size, name.split(b"\0")[0].decode(), revision
 
 
-def _protocol(word: str) -> int:
-    if word == "all":
+def _parse_protocol(text: str) -> int:
+    """Return the IP protocol number for a name or decimal string, or 0 for "all"."""
+    if text == "all":
         return 0
-    read = {"icmpv6": 58}.get(word, PROTOCOLS.get(word, parse_decimal(word)))
-    if read is None or read > 255:
-        raise ToolError(f"not a protocol ({word})")
-    return read
+    protocol = {"icmpv6": 58}.get(text, PROTOCOLS.get(text, parse_decimal(text)))
+    if protocol is None or protocol > 255:
+        raise ToolError(f"unknown protocol {text}")
+    return protocol
 
 
-def _address(family: Family, word: str | None) -> tuple[bytes, bytes]:
+def _pack_address(family: Family, text: str | None) -> tuple[bytes, bytes]:
+    """Convert ``ADDRESS[/PREFIX]`` or ``ADDRESS/MASK`` to (network, mask) bytes. None matches any address."""
     bits = ADDRESS_BITS[family]
     length = bits // 8
-    if word is None:
+    if text is None:
         return b"\0" * length, b"\0" * length
-    host, slash, tail = word.partition("/")
+    host, slash, suffix = text.partition("/")
     try:
-        found, base = parse_address(host)
-        prefix = parse_decimal(tail) if slash else bits
+        address_family, base = parse_address(host)
+        prefix = parse_decimal(suffix) if slash else bits
         if prefix is None:
-            mask = parse_address(tail)[1]
+            mask = parse_address(suffix)[1]
         elif prefix <= bits:
             mask = (1 << bits) - (1 << (bits - prefix))
         else:
-            raise ToolError(f"not a prefix length ({word})")
+            raise ToolError(f"invalid prefix length in {text}: the maximum is {bits}")
     except InvalidValue as error:
         raise ToolError(str(error)) from error
-    if found != family:
+    if address_family != family:
         raise ToolError(f"{host} is not an IPv{family} address")
     return (base & mask).to_bytes(length, "big"), mask.to_bytes(length, "big")
 
 
-def _interface(word: str | None) -> tuple[bytes, bytes]:
-    """Name and mask, 16 bytes each. The mask covers the zero byte that ends a name, or only what precedes a ``+``.
+def _pack_interface(text: str | None) -> tuple[bytes, bytes]:
+    """Return (name, mask) bytes for an interface. None matches any interface.
 
-    The ``+`` itself stays in the name, as iptables has it: releases from 1.8.11 on print the name as it is.
+    The mask covers an exact name including its terminating NUL, or only the part before a ``+`` wildcard. The ``+``
+    stays in the name, because iptables 1.8.11 and later print the name verbatim.
     """
-    if not word:
+    if not text:
         return b"", b""
-    name = word.encode()
+    name = text.encode()
     if len(name) > 15:
-        raise ToolError(f"an interface name of more than 15 bytes ({word})")
+        raise ToolError(f"interface name {text} is longer than 15 bytes")
     if name.endswith(b"+"):
         return name, b"\xff" * (len(name) - 1)
     return name, b"\xff" * (len(name) + 1)
 
 
-def _block_text(family: Family, base: bytes, mask: bytes, inverted: bool) -> str:
+def _format_cidr(family: Family, base: bytes, mask: bytes, inverted: bool) -> str:
+    """Format an address and mask as iptables-save does, or return "" if they match any address."""
     bits = ADDRESS_BITS[family]
-    value = int.from_bytes(mask, "big")
-    if not value and not inverted:
+    mask_value = int.from_bytes(mask, "big")
+    if not mask_value and not inverted:
         return ""
-    prefix = value.bit_count()
-    plain = value == (1 << bits) - (1 << (bits - prefix))
-    # inet_ntop(3) as in the tools: it writes ::ffff:0:0 as ::ffff:0.0.0.0
-    kind = socket.AF_INET6 if family == 6 else socket.AF_INET
-    return f"{socket.inet_ntop(kind, base)}/{prefix if plain else socket.inet_ntop(kind, mask)}"
+    prefix = mask_value.bit_count()
+    is_contiguous = mask_value == (1 << bits) - (1 << (bits - prefix))
+    # Use inet_ntop(3) to get the same output as iptables, which prints ::ffff:0:0 as ::ffff:0.0.0.0.
+    socket_family = socket.AF_INET6 if family == 6 else socket.AF_INET
+    return (
+        f"{socket.inet_ntop(socket_family, base)}/{prefix if is_contiguous else socket.inet_ntop(socket_family, mask)}"
+    )
 
 
-def _interface_text(name: bytes, mask: bytes) -> str:
+def _format_interface(name: bytes, mask: bytes) -> str:
+    """Return the interface name, with ``+`` if the mask covers only a prefix, or "" for any interface."""
     if not mask[0]:
         return ""
-    word, compared = name.split(b"\0")[0], mask.count(b"\xff")
-    if compared > len(word):
-        return word.decode(errors="replace")
-    return f"{word[:compared].decode(errors='replace')}+"
+    unpadded, mask_length = name.split(b"\0")[0], mask.count(b"\xff")
+    if mask_length > len(unpadded):
+        return unpadded.decode(errors="replace")
+    return f"{unpadded[:mask_length].decode(errors='replace')}+"

@@ -1,7 +1,7 @@
-"""Links, addresses, routes and neighbours of a namespace, and its sysctls: what labs and probes are built from.
+"""Configure a namespace's interfaces, addresses, routes, neighbours and sysctls, for labs and probes.
 
-Each function enters the namespace, asks the kernel over one netlink socket of its own, and is back out: the socket
-belongs to the namespace that it was opened in, so no helper process is needed. ToolError carries the kernel's words.
+Each function enters the namespace only for the duration of the call, so no helper process is needed. All of them raise
+ToolError if the kernel rejects a request.
 """
 
 from __future__ import annotations
@@ -21,27 +21,30 @@ if TYPE_CHECKING:
     from meshnet.kernel.rtnetlink import InterfaceAddress
 
 IFA_F_NODAD = 0x02
-"""linux/if_addr.h. An IPv6 address without it is tentative for a second, and binding to it fails that long."""
+"""From linux/if_addr.h. Without it, a new IPv6 address is tentative for a second and cannot be bound."""
 
 
 class _Netlink:
-    """A netlink socket inside a namespace for the length of a ``with``; the kernel's refusal becomes a ToolError."""
+    """A context manager that enters a namespace and yields a pyroute2 socket.
 
-    __slots__ = ("_entered", "_socket", "_what")
+    Netlink errors become a ToolError of the form "cannot <action> in <namespace>: <reason>".
+    """
 
-    def __init__(self, namespace: Namespace, what: str) -> None:
-        self._entered = NamespaceSwitch(namespace)
-        self._what = f"{namespace.ref}: {what}"
+    __slots__ = ("_error_prefix", "_socket", "_switch")
+
+    def __init__(self, namespace: Namespace, action: str) -> None:
+        self._switch = NamespaceSwitch(namespace)
+        self._error_prefix = f"cannot {action} in {namespace.ref}"
         self._socket: Any = None
 
     def __enter__(self) -> Any:
         from pyroute2 import IPRoute
 
-        self._entered.__enter__()
+        self._switch.__enter__()
         try:
             self._socket = IPRoute()
         except BaseException:
-            self._entered.__exit__(None, None, None)
+            self._switch.__exit__(None, None, None)
             raise
         return self._socket
 
@@ -51,126 +54,127 @@ class _Netlink:
         try:
             self._socket.close()
         finally:
-            self._entered.__exit__(kind, error, trace)
+            self._switch.__exit__(kind, error, trace)
         code = getattr(error, "code", None)
         if isinstance(error, Exception) and isinstance(code, int) and not isinstance(error, ToolError):
-            raise ToolError(f"{self._what}: {os.strerror(code)}") from error
+            raise ToolError(f"{self._error_prefix}: {os.strerror(code)}") from error
 
 
-def add_veth(here: Namespace, name: str, there: Namespace, peer: str) -> None:
-    """A pair of virtual cables: ``name`` in one namespace, ``peer`` in the other. Both come without addresses, down."""
-    with _Netlink(here, f"making the pair {name} and {peer}") as netlink:
-        netlink.link("add", ifname=name, kind="veth", peer={"ifname": peer, "net_ns_fd": there.fd})
+def add_veth(namespace: Namespace, name: str, peer_namespace: Namespace, peer: str) -> None:
+    """Create a veth pair between two namespaces. Both interfaces start down and without addresses."""
+    with _Netlink(namespace, f"create the veth pair {name} and {peer}") as netlink:
+        netlink.link("add", ifname=name, kind="veth", peer={"ifname": peer, "net_ns_fd": peer_namespace.fd})
 
 
-def delete_link(namespace: Namespace, link: str) -> None:
-    with _Netlink(namespace, f"deleting {link}") as netlink:
-        netlink.link("del", index=_index(link))
+def delete_link(namespace: Namespace, interface: str) -> None:
+    with _Netlink(namespace, f"delete interface {interface}") as netlink:
+        netlink.link("del", index=_interface_index(interface))
 
 
 def set_up(namespace: Namespace, *interfaces: str) -> None:
-    """Switch links on."""
-    with _Netlink(namespace, f"switching on {', '.join(interfaces)}") as netlink:
-        for link in interfaces:
-            netlink.link("set", index=_index(link), state="up")
+    """Bring the interfaces up."""
+    with _Netlink(namespace, f"bring up {', '.join(interfaces)}") as netlink:
+        for interface in interfaces:
+            netlink.link("set", index=_interface_index(interface), state="up")
 
 
-def add_address(namespace: Namespace, link: str, block: str) -> None:
-    """Give a link an address such as ``10.0.0.1/24``; IPv6 ones without duplicate detection, usable at once."""
-    family, host, prefix = _block(block)
-    with _Netlink(namespace, f"adding {block} to {link}") as netlink:
+def add_address(namespace: Namespace, interface: str, cidr: str) -> None:
+    """Add an address such as ``10.0.0.1/24``. IPv6 skips duplicate address detection, so it is usable immediately."""
+    family, host, prefix = _split_cidr(cidr)
+    with _Netlink(namespace, f"add address {cidr} to {interface}") as netlink:
         flags = {"flags": IFA_F_NODAD} if family == socket.AF_INET6 else {}
-        netlink.addr("add", index=_index(link), address=host, prefixlen=prefix, family=family, **flags)
+        netlink.addr("add", index=_interface_index(interface), address=host, prefixlen=prefix, family=family, **flags)
 
 
 def add_route(namespace: Namespace, destination: str, *, via: str = "", dev: str = "") -> None:
-    """A route to a block (``default``, ``default6``, or a CIDR) through a gateway, a link, or both."""
+    """Add a route via a gateway, an interface or both. ``destination`` is a CIDR, ``default`` or ``default6``."""
     family = socket.AF_INET6 if ":" in destination + via or destination == "default6" else socket.AF_INET
     target = {"default": "", "default6": ""}.get(destination, destination)
-    with _Netlink(namespace, f"adding the route to {destination}") as netlink:
-        words: dict[str, Any] = {
+    with _Netlink(namespace, f"add a route to {destination}") as netlink:
+        options: dict[str, Any] = {
             "family": family,
             "dst": target or ("::/0" if family == socket.AF_INET6 else "0.0.0.0/0"),
         }
         if via:
-            words["gateway"] = via
+            options["gateway"] = via
         if dev:
-            words["oif"] = _index(dev)
-        netlink.route("add", **words)
+            options["oif"] = _interface_index(dev)
+        netlink.route("add", **options)
 
 
 def delete_route(namespace: Namespace, destination: str) -> None:
-    """Take a route to a block away."""
-    family, host, prefix = _block(destination)
-    with _Netlink(namespace, f"taking the route to {destination} away") as netlink:
+    """Delete the route to a CIDR."""
+    family, host, prefix = _split_cidr(destination)
+    with _Netlink(namespace, f"delete the route to {destination}") as netlink:
         netlink.route("del", dst=f"{host}/{prefix}", family=family)
 
 
-def add_neighbour(namespace: Namespace, link: str, host: str, hardware: str) -> None:
-    """A permanent neighbour entry, so that the first packet needs no ARP or neighbour discovery."""
+def add_neighbour(namespace: Namespace, interface: str, host: str, mac: str) -> None:
+    """Add a permanent neighbour entry, so that the first packet needs no ARP or neighbour discovery."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with _Netlink(namespace, f"naming {host} on {link}") as netlink:
-        number = _index(link)
-        netlink.neigh("replace", dst=host, lladdr=hardware, ifindex=number, family=family, state="permanent")
+    with _Netlink(namespace, f"add neighbour {host} on {interface}") as netlink:
+        index = _interface_index(interface)
+        netlink.neigh("replace", dst=host, lladdr=mac, ifindex=index, family=family, state="permanent")
 
 
 def interface_names(namespace: Namespace) -> tuple[str, ...]:
-    """The links of a namespace, in the kernel's order."""
-    with _Netlink(namespace, "listing links") as netlink:
-        return tuple(link.get("ifname") for link in netlink.link("dump"))
+    """Return the names of all interfaces in a namespace."""
+    with _Netlink(namespace, "list interfaces") as netlink:
+        return tuple(interface.get("ifname") for interface in netlink.link("dump"))
 
 
-def mac_address(namespace: Namespace, link: str) -> str:
-    """The hardware address of a link."""
-    with _Netlink(namespace, f"looking at {link}") as netlink:
-        found = netlink.link("get", index=_index(link))
-        return str(found[0].get("address"))
+def mac_address(namespace: Namespace, interface: str) -> str:
+    """Return the MAC address of an interface."""
+    with _Netlink(namespace, f"inspect interface {interface}") as netlink:
+        replies = netlink.link("get", index=_interface_index(interface))
+        return str(replies[0].get("address"))
 
 
 def addresses(namespace: Namespace) -> tuple[InterfaceAddress, ...]:
-    """All addresses of both families, loopback included."""
+    """Return all IPv4 and IPv6 addresses in a namespace, including loopback addresses."""
     with namespace.entered():
         return (*rtnetlink.addresses(4), *rtnetlink.addresses(6))
 
 
-def write_sysctl(namespace: Namespace, key: str, word: str | int) -> None:
-    """Write a sysctl of the namespace, such as ``net.ipv4.ip_forward``. ToolError when the kernel has no such key."""
+def write_sysctl(namespace: Namespace, key: str, value: str | int) -> None:
+    """Set a sysctl such as ``net.ipv4.ip_forward`` in a namespace."""
     try:
         with namespace.entered(), open(_sysctl_path(key), "w", encoding="utf-8") as file:
-            file.write(f"{word}\n")
+            file.write(f"{value}\n")
     except OSError as error:
-        raise ToolError(f"{namespace.ref}: can't set {key} to {word}: {error.strerror}") from error
+        raise ToolError(f"cannot set {key} to {value} in {namespace.ref}: {error.strerror}") from error
 
 
 def read_sysctl(namespace: Namespace, key: str) -> str:
-    """Read a sysctl of the namespace. ToolError when the kernel has no such key."""
+    """Return the value of a sysctl in a namespace."""
     try:
         with namespace.entered(), open(_sysctl_path(key), encoding="utf-8") as file:
             return file.read().strip()
     except OSError as error:
-        raise ToolError(f"{namespace.ref}: can't read {key}: {error.strerror}") from error
+        raise ToolError(f"cannot read {key} in {namespace.ref}: {error.strerror}") from error
 
 
 def disable_ipv6_autoconf(namespace: Namespace) -> None:
-    """No duplicate detection and no router advertisements on links made from now on: a lab decides alone."""
+    """Turn off duplicate address detection and ignore router advertisements on interfaces created from now on."""
     for scope in ("all", "default"):
         write_sysctl(namespace, f"net.ipv6.conf.{scope}.accept_dad", 0)
         write_sysctl(namespace, f"net.ipv6.conf.{scope}.accept_ra", 0)
 
 
 def _sysctl_path(key: str) -> str:
-    """``net.ipv4.conf.eth0.rp_filter`` as a path; a name with dots in it, like a VLAN, can be given with slashes."""
+    """Return a sysctl's path. Use slashes in ``key`` if an interface name contains dots, as VLAN names do."""
     return "/proc/sys/" + (key if "/" in key else key.replace(".", "/"))
 
 
-def _block(block: str) -> tuple[int, str, int]:
-    host, _, prefix = block.partition("/")
+def _split_cidr(cidr: str) -> tuple[int, str, int]:
+    """Split ``ADDRESS[/PREFIX]`` into (socket family, address, prefix length)."""
+    host, _, prefix = cidr.partition("/")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     return family, host, int(prefix) if prefix else (128 if family == socket.AF_INET6 else 32)
 
 
-def _index(link: str) -> int:
+def _interface_index(interface: str) -> int:
     try:
-        return socket.if_nametoindex(link)
+        return socket.if_nametoindex(interface)
     except OSError as error:
-        raise ToolError(f"there is no link {link}") from error
+        raise ToolError(f"interface {interface} not found") from error

@@ -1,4 +1,4 @@
-"""Locks with a time limit, among them the one that keeps two meshnet processes out of each other's namespace."""
+"""File locks with a timeout, including the lock that stops two meshnet processes changing one namespace at once."""
 
 from __future__ import annotations
 
@@ -14,40 +14,41 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
 
 LOCK_DIRECTORIES = ("/run/meshnet", "/run/meshnet/locks")
-"""Only root may write here. A lock on the namespace itself could be taken by every process inside."""
+"""Writable only by root. Locking the namespace file itself would let any process in the pod block meshnet."""
 
-UNWRITABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+UNWRITABLE_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
 class NamespaceLock:
-    """A context manager: the only meshnet process that works in a namespace, whatever name or path it was opened by.
+    """A context manager that gives one meshnet process exclusive access to a network namespace.
 
-    BusyError after ``timeout`` seconds. Processes started inside hold the lock too: after a ``kill -9`` a restore may
-    still be running, and nobody may look before it ends.
+    The lock is keyed by the namespace's inode, so it does not matter how the namespace was named. Child processes
+    inherit it: if meshnet is killed, the namespace stays locked until a running iptables-restore has exited. Entering
+    raises BusyError after ``timeout`` seconds.
 
-    Without a writable /run there is no lock, and ``missing`` says why. That is the case in an init container, which is
-    alone in its pod, and for users other than root.
+    If /run is not writable, no lock is taken and ``warning`` explains why. This happens for non-root users and in init
+    containers, which run alone in their pod.
     """
 
-    __slots__ = ("_fd", "_folder", "_name", "_timeout", "_where", "warning")
+    __slots__ = ("_dir_fd", "_fd", "_name", "_ref", "_timeout", "warning")
 
     def __init__(self, namespace: Namespace, timeout: float = 10.0) -> None:
         self._name = f"{namespace.device}.{namespace.inode}"
-        self._where = namespace.ref
+        self._ref = namespace.ref
         self._timeout = timeout
-        self._folder = self._fd = -1
+        self._dir_fd = self._fd = -1
         self.warning = ""
 
     def __enter__(self) -> NamespaceLock:
         try:
-            self._folder = _open_folder()
+            self._dir_fd = _open_lock_directory()
             self._fd = self._lock()
-            _remove_stale(self._folder, self._name)
+            _remove_stale(self._dir_fd, self._name)
         except OSError as error:
             self._close()
-            if error.errno not in UNWRITABLE:
-                raise ToolError(f"can't write a lock file in {LOCK_DIRECTORIES[-1]}: {error.strerror}") from error
-            self.warning = f"no lock: {LOCK_DIRECTORIES[-1]}: {error.strerror}"
+            if error.errno not in UNWRITABLE_ERRNOS:
+                raise ToolError(f"cannot create a lock file in {LOCK_DIRECTORIES[-1]}: {error.strerror}") from error
+            self.warning = f"running without a lock: cannot use {LOCK_DIRECTORIES[-1]}: {error.strerror}"
         except BaseException:
             self._close()
             raise
@@ -55,39 +56,40 @@ class NamespaceLock:
 
     def __exit__(self, *_: object) -> None:
         if self._fd >= 0:
-            _remove(self._folder, self._name)
-            fcntl.flock(self._fd, fcntl.LOCK_UN)  # closing alone would leave it to a child that still runs
+            _unlink_if_exists(self._dir_fd, self._name)
+            fcntl.flock(self._fd, fcntl.LOCK_UN)  # just closing would not unlock it while a child is running
         self._close()
 
     def _lock(self) -> int:
+        """Create and lock the lock file, and return its descriptor."""
         deadline = time.monotonic() + self._timeout
         while True:
             fd = posix.open(
                 self._name,
                 posix.O_RDWR | posix.O_CREAT | posix.O_NOFOLLOW | posix.O_CLOEXEC,
                 0o600,
-                dir_fd=self._folder,
+                dir_fd=self._dir_fd,
             )
             try:
-                left = max(0.0, deadline - time.monotonic())
-                acquire_lock(fd, left, f"another meshnet process is working in {self._where}")
-                if _is_named(fd, self._folder, self._name):
+                remaining = max(0.0, deadline - time.monotonic())
+                acquire_lock(fd, remaining, f"another meshnet process holds the lock on {self._ref}")
+                if _is_same_file(fd, self._dir_fd, self._name):
                     posix.set_inheritable(fd, True)
                     return fd
             except BaseException:
                 posix.close(fd)
                 raise
-            posix.close(fd)  # the process before us has removed it
+            posix.close(fd)  # the previous holder deleted the file, so retry with a new one
 
     def _close(self) -> None:
-        for fd in (self._fd, self._folder):
+        for fd in (self._fd, self._dir_fd):
             if fd >= 0:
                 posix.close(fd)
-        self._fd = self._folder = -1
+        self._fd = self._dir_fd = -1
 
 
-def acquire_lock(fd: int, timeout: float, busy: str) -> None:
-    """Take an exclusive flock on an open file within ``timeout`` seconds. BusyError with the words of ``busy``."""
+def acquire_lock(fd: int, timeout: float, busy_message: str) -> None:
+    """Take an exclusive flock on ``fd``. Raises BusyError with ``busy_message`` after ``timeout`` seconds."""
     deadline = time.monotonic() + timeout
     pause = 0.002
     while True:
@@ -95,65 +97,67 @@ def acquire_lock(fd: int, timeout: float, busy: str) -> None:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return
         except BlockingIOError as error:
-            left = deadline - time.monotonic()
-            if left <= 0:
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
                 raise BusyError(
-                    f"{busy}, waited {timeout:.3g} s", hint="try again; `lslocks` shows who it is"
+                    f"{busy_message} (timed out after {timeout:.3g} s)",
+                    hint="try again, or run `lslocks` to find the process",
                 ) from error
-            time.sleep(min(pause, left))
+            time.sleep(min(pause, remaining))
             pause = min(pause * 2, 0.05)
 
 
-def _open_folder() -> int:
-    for folder in LOCK_DIRECTORIES:
-        if not posix.access(folder, posix.F_OK):
-            _create(folder)
-        fd = posix.open(folder, posix.O_RDONLY | posix.O_DIRECTORY | posix.O_NOFOLLOW | posix.O_CLOEXEC)
+def _open_lock_directory() -> int:
+    """Open the lock directory, creating it if needed. Raises PermissionError if other users can write to it."""
+    for directory in LOCK_DIRECTORIES:
+        if not posix.access(directory, posix.F_OK):
+            _ensure_directory(directory)
+        fd = posix.open(directory, posix.O_RDONLY | posix.O_DIRECTORY | posix.O_NOFOLLOW | posix.O_CLOEXEC)
         status = posix.fstat(fd)
         if status.st_uid != posix.geteuid() or status.st_mode & 0o022:
             posix.close(fd)
-            raise PermissionError(errno.EPERM, f"{folder} can be written by other users")
-        if folder != LOCK_DIRECTORIES[-1]:
+            raise PermissionError(errno.EPERM, f"{directory} is writable by other users")
+        if directory != LOCK_DIRECTORIES[-1]:
             posix.close(fd)
     return fd
 
 
-def _create(folder: str) -> None:
+def _ensure_directory(directory: str) -> None:
     try:
-        posix.mkdir(folder, 0o700)
+        posix.mkdir(directory, 0o700)
     except FileExistsError:
-        return  # by another process, a moment ago
+        return  # another process has just created it
 
 
-def _remove(folder: int, name: str) -> None:
+def _unlink_if_exists(dir_fd: int, name: str) -> None:
     try:
-        posix.unlink(name, dir_fd=folder)
+        posix.unlink(name, dir_fd=dir_fd)
     except FileNotFoundError:
-        return  # somebody has cleared /run
+        return  # /run was cleaned up in the meantime
 
 
-def _is_named(fd: int, folder: int, name: str) -> bool:
-    """Return whether an open file is still the one that its name leads to."""
+def _is_same_file(fd: int, dir_fd: int, name: str) -> bool:
+    """Return whether ``name`` still refers to the open file ``fd``, rather than having been deleted or replaced."""
     try:
-        named = posix.stat(name, dir_fd=folder, follow_symlinks=False)
+        status = posix.stat(name, dir_fd=dir_fd, follow_symlinks=False)
     except FileNotFoundError:
         return False
-    return (named.st_dev, named.st_ino) == (posix.fstat(fd).st_dev, posix.fstat(fd).st_ino)
+    return (status.st_dev, status.st_ino) == (posix.fstat(fd).st_dev, posix.fstat(fd).st_ino)
 
 
-def _remove_stale(folder: int, own: str) -> None:
-    """Remove the files of processes that were killed: nobody holds a lock on them."""
-    for name in posix.listdir(folder):
-        if name == own:
+def _remove_stale(dir_fd: int, own_name: str) -> None:
+    """Delete unlocked lock files, which are left behind by killed processes."""
+    for name in posix.listdir(dir_fd):
+        if name == own_name:
             continue
         try:
-            fd = posix.open(name, posix.O_RDONLY | posix.O_NOFOLLOW | posix.O_CLOEXEC, dir_fd=folder)
+            fd = posix.open(name, posix.O_RDONLY | posix.O_NOFOLLOW | posix.O_CLOEXEC, dir_fd=dir_fd)
         except OSError:
-            continue  # removed meanwhile
+            continue  # already deleted
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if _is_named(fd, folder, name):
-                posix.unlink(name, dir_fd=folder)
+            if _is_same_file(fd, dir_fd, name):
+                posix.unlink(name, dir_fd=dir_fd)
         except BlockingIOError:
             pass  # in use
         finally:

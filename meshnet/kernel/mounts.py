@@ -1,4 +1,4 @@
-"""A mount namespace of one's own, with an empty /dev/shm: files that end with the processes that are in it."""
+"""Give a process a private /dev/shm that disappears when the process and its children exit."""
 
 from __future__ import annotations
 
@@ -7,27 +7,29 @@ import os
 
 CLONE_NEWNS = 0x00020000
 MS_NOSUID, MS_NODEV, MS_REC, MS_PRIVATE = 0x2, 0x4, 0x4000, 0x40000
-"""linux/sched.h and linux/mount.h."""
+"""From linux/sched.h and linux/mount.h."""
 
-SHARED_MEMORY = "/dev/shm"  # noqa: S108  the point is that it becomes a private one
+SHARED_MEMORY = "/dev/shm"  # noqa: S108  replaced by a private mount before use
 
 
 def mount_private_shared_memory(size: str = "256m") -> None:
-    """Move this process into a new mount namespace whose /dev/shm is empty, and its own.
+    """Move this process into a new mount namespace with an empty /dev/shm.
 
-    Whatever is written there is gone with the last process in the namespace, also after SIGKILL, and the host never
-    sees it: Envoy leaves its shared memory behind, and no run can clean up after one that was killed. Needs
-    CAP_SYS_ADMIN, also that of a user namespace. Errors: OSError.
+    Envoy leaves shared memory files behind when it is killed. On a private mount the host never sees them, and they
+    disappear with the last process in the namespace.
+
+    Requires CAP_SYS_ADMIN, which may come from a user namespace. Raises OSError on failure.
     """
     libc = ctypes.CDLL(None, use_errno=True)
-    _done(libc.unshare(CLONE_NEWNS), "unshare")
-    _done(libc.mount(b"none", b"/", None, ctypes.c_ulong(MS_REC | MS_PRIVATE), None), "making mounts private")
+    _check_libc(libc.unshare(CLONE_NEWNS), "unshare")
+    _check_libc(libc.mount(b"none", b"/", None, ctypes.c_ulong(MS_REC | MS_PRIVATE), None), "making mounts private")
     flags = ctypes.c_ulong(MS_NOSUID | MS_NODEV)
     options = f"size={size},mode=1777".encode()
-    _done(libc.mount(b"tmpfs", SHARED_MEMORY.encode(), b"tmpfs", flags, options), f"mounting {SHARED_MEMORY}")
+    _check_libc(libc.mount(b"tmpfs", SHARED_MEMORY.encode(), b"tmpfs", flags, options), f"mounting {SHARED_MEMORY}")
 
 
-def _done(code: int, what: str) -> None:
+def _check_libc(code: int, action: str) -> None:
+    """Raise OSError from errno if a libc call returned a non-zero ``code``."""
     if code:
-        number = ctypes.get_errno()
-        raise OSError(number, f"{what}: {os.strerror(number)}")
+        error_number = ctypes.get_errno()
+        raise OSError(error_number, f"{action}: {os.strerror(error_number)}")

@@ -1,8 +1,8 @@
-"""Network namespaces by name, path or process: open one, enter it for a while, come back.
+"""Open, enter, create and delete network namespaces.
 
-No ``ip netns exec`` and no shell: setns(2) moves the calling thread, and a socket or a process made there belongs to
-the namespace. Whoever reads /proc while inside: /proc/sys/net follows the reading thread, but /proc/net is a link to
-``self/net``, the process's first thread; ``/proc/thread-self/net`` is right for any thread.
+Namespaces are entered with setns(2), which moves only the calling thread. Sockets and processes created by that thread
+belong to the namespace. /proc/sys/net follows the calling thread, but /proc/net follows the main thread, so use
+``/proc/thread-self/net`` instead.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     Kind = Literal["own", "name", "path", "pid"]
 
 NETNS_DIRECTORIES = ("/run/netns", "/var/run/netns")
-"""Where ip-netns(8) keeps names. One is a link to the other, except in images without the link."""
+"""Where ip-netns(8) mounts named namespaces. /var/run is usually a symlink to /run, but not in every image."""
 
 CLONE_NEWNET = 0x40000000
 NS_GET_NSTYPE = 0xB703
-"""ioctl_ns(2), linux/nsfs.h."""
+"""From linux/nsfs.h; see ioctl_ns(2)."""
 
 CURRENT_NAMESPACE_PATH = "/proc/thread-self/ns/net"
-TYPES = {
+NAMESPACE_TYPES = {
     0x00020000: "mount",
     0x02000000: "cgroup",
     0x04000000: "UTS",
@@ -37,7 +37,7 @@ TYPES = {
     0x20000000: "PID",
     0x00000080: "time",
 }
-"""CLONE_NEW… flags of linux/sched.h, for the words about a namespace of another type."""
+"""Names of the other namespace types by CLONE_NEW* flag (linux/sched.h), for error messages."""
 
 CAPABILITIES = {
     "CAP_DAC_OVERRIDE": 1,
@@ -50,25 +50,28 @@ CAPABILITIES = {
     "CAP_SYS_PTRACE": 19,
     "CAP_SYS_ADMIN": 21,
 }
-"""Bit numbers of linux/capability.h."""
+"""Bit numbers from linux/capability.h."""
 
 
 @value
 class NamespaceRef:
-    """Which namespace is meant: the thread's own, or one by ``name``, ``path`` or ``pid``. Messages have its label."""
+    """A reference to a network namespace: the current one ("own"), or one given by name, path or pid.
+
+    ``text`` is the name, path or pid. If ``label`` is set, messages show it instead.
+    """
 
     kind: Kind = "own"
     text: str = ""
     label: str = ""
 
     def __post_init__(self) -> None:
-        if self.kind == "name" and not _good_name(self.text):
+        if self.kind == "name" and not _is_valid_name(self.text):
             raise NamespaceError(
-                f"no name of a network namespace ({self.text!r})",
-                hint="a name as `ip netns list` prints it, or an absolute path such as /proc/4711/ns/net",
+                f"invalid network namespace name {self.text!r}",
+                hint="use a name from `ip netns list`, or an absolute path such as /proc/4711/ns/net",
             )
         if self.kind == "pid" and not (self.text.isascii() and self.text.isdigit() and 0 < int(self.text) < 1 << 31):
-            raise NamespaceError(f"not a process id ({self.text})", hint="a positive number, as `ps` prints it")
+            raise NamespaceError(f"invalid process id {self.text}", hint="use a positive integer, as shown by `ps`")
 
     def __str__(self) -> str:
         label = {"own": "this network namespace", "pid": f"process {self.text}"}.get(self.kind, self.text)
@@ -76,7 +79,7 @@ class NamespaceRef:
 
     @property
     def command_prefix(self) -> str:
-        """The beginning of a command line that runs the rest in this namespace; empty for the own one."""
+        """The shell prefix that runs a command in this namespace, or "" for the current namespace."""
         if self.kind == "own":
             return ""
         if self.kind == "pid":
@@ -88,9 +91,12 @@ CURRENT_NAMESPACE = NamespaceRef()
 
 
 def namespace_ref(netns: str | None = None, pid: int | str | None = None) -> NamespaceRef:
-    """What ``--netns`` and ``--pid`` say: an absolute path is a path, any other word a name, nothing is one's own."""
+    """Convert the ``--netns`` and ``--pid`` options to a reference. With neither, refer to the current namespace.
+
+    ``netns`` is a path if it starts with a slash, and a name otherwise.
+    """
     if netns is not None and pid is not None:
-        raise UsageError("a namespace by name and by process at once", hint="give --netns or --pid, not both")
+        raise UsageError("--netns and --pid cannot be used together", hint="use only one of them")
     if pid is not None:
         return NamespaceRef("pid", str(pid))
     if netns is None:
@@ -99,35 +105,35 @@ def namespace_ref(netns: str | None = None, pid: int | str | None = None) -> Nam
 
 
 class Namespace:
-    """An open network namespace: it lives at least as long as this does. Close it, or use it as a context manager."""
+    """An open handle that keeps a network namespace alive. Close it, or use it as a context manager."""
 
     __slots__ = ("device", "fd", "inode", "ref")
 
-    def __init__(self, place: NamespaceRef, fd: int) -> None:
-        self.ref = place
+    def __init__(self, ref: NamespaceRef, fd: int) -> None:
+        self.ref = ref
         self.fd = fd
-        found = posix.fstat(fd)
-        self.inode = found.st_ino
-        self.device = found.st_dev
+        status = posix.fstat(fd)
+        self.inode = status.st_ino
+        self.device = status.st_dev
 
     @property
     def fd_ref(self) -> NamespaceRef:
-        """This very namespace, whatever its name leads to by now. Valid while it is open."""
+        """A reference via the open descriptor. It stays valid until ``close``, even if the name is reused."""
         return NamespaceRef("path", f"/proc/self/fd/{self.fd}", str(self.ref))
 
     @property
     def is_current(self) -> bool:
-        """Whether the calling thread is in it now."""
-        now = posix.stat(CURRENT_NAMESPACE_PATH)
-        return (now.st_dev, now.st_ino) == (self.device, self.inode)
+        """Whether the calling thread is in this namespace."""
+        current = posix.stat(CURRENT_NAMESPACE_PATH)
+        return (current.st_dev, current.st_ino) == (self.device, self.inode)
 
     @property
     def is_initial(self) -> bool:
-        """Whether this process came up in it (seen when this module was loaded)."""
-        return (self.device, self.inode) == _BORN_IN
+        """Whether the process started in this namespace, as recorded when this module was imported."""
+        return (self.device, self.inode) == _INITIAL_IDENTITY
 
     def entered(self) -> NamespaceSwitch:
-        """A context manager: the calling thread is inside, and back where it was afterwards, whatever happens."""
+        """Return a context manager that moves the calling thread into this namespace, and back on exit."""
         return NamespaceSwitch(self)
 
     def close(self) -> None:
@@ -146,95 +152,109 @@ class Namespace:
 
 
 class NamespaceSwitch:
-    """One stay in a namespace. PermissionMissing when the kernel lets this process not in."""
+    """A context manager that moves the calling thread into a namespace, and back on exit.
 
-    __slots__ = ("_back", "_namespace")
+    Entering raises PermissionMissing without CAP_SYS_ADMIN.
+    """
+
+    __slots__ = ("_namespace", "_previous_fd")
 
     def __init__(self, namespace: Namespace) -> None:
         self._namespace = namespace
-        self._back = -1
+        self._previous_fd = -1
 
     def __enter__(self) -> Namespace:
         if not self._namespace.is_current:
-            back = posix.open(CURRENT_NAMESPACE_PATH, posix.O_RDONLY | posix.O_CLOEXEC)
+            previous_fd = posix.open(CURRENT_NAMESPACE_PATH, posix.O_RDONLY | posix.O_CLOEXEC)
             try:
                 _setns(self._namespace.fd, self._namespace.ref)
             except BaseException:
-                posix.close(back)
+                posix.close(previous_fd)
                 raise
-            self._back = back
+            self._previous_fd = previous_fd
         return self._namespace
 
     def __exit__(self, *_: object) -> None:
-        if self._back >= 0:
-            back, self._back = self._back, -1
+        if self._previous_fd >= 0:
+            previous_fd, self._previous_fd = self._previous_fd, -1
             try:
-                _setns(back, CURRENT_NAMESPACE)
+                _setns(previous_fd, CURRENT_NAMESPACE)
             finally:
-                posix.close(back)
+                posix.close(previous_fd)
 
 
-def open_namespace(place: NamespaceRef = CURRENT_NAMESPACE) -> Namespace:
-    """Open a namespace. NamespaceError when there is none there, PermissionMissing when /proc doesn't let us look."""
-    path = _path_of(place)
+def open_namespace(ref: NamespaceRef = CURRENT_NAMESPACE) -> Namespace:
+    """Open a network namespace.
+
+    Raises NamespaceError if it does not exist or is not a network namespace, and PermissionMissing if access is denied.
+    """
+    path = _namespace_path(ref)
     try:
-        # O_PATH opens without side effects: a FIFO would wait for a writer, a device might start something
-        seen = posix.open(path, posix.O_PATH | posix.O_CLOEXEC)
+        # O_PATH has no side effects. A normal open could block on a FIFO or activate a device.
+        path_fd = posix.open(path, posix.O_PATH | posix.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError, ProcessLookupError) as error:
-        raise NamespaceError(_gone(place, path), hint="`ip netns list` and `lsns -t net` show what there is") from error
+        raise NamespaceError(
+            _not_found_message(ref, path), hint="list namespaces with `ip netns list` or `lsns -t net`"
+        ) from error
     except PermissionError as error:
-        raise _no_permission(place) from error
+        raise _permission_error(ref) from error
     except (OSError, ValueError) as error:
-        raise NamespaceError(f"{place}: can't be opened: {error}") from error
+        raise NamespaceError(f"cannot open {ref}: {error}") from error
     try:
-        if posix.fstat(seen).st_dev != posix.stat(CURRENT_NAMESPACE_PATH).st_dev:
-            raise NamespaceError(f"{path} is no namespace", hint="a name left behind by a namespace that is gone?")
-        fd = posix.open(f"/proc/self/fd/{seen}", posix.O_RDONLY | posix.O_NONBLOCK | posix.O_CLOEXEC)
+        if posix.fstat(path_fd).st_dev != posix.stat(CURRENT_NAMESPACE_PATH).st_dev:
+            raise NamespaceError(
+                f"{path} is not a namespace", hint="check the path; the file may be left over from a deleted namespace"
+            )
+        fd = posix.open(f"/proc/self/fd/{path_fd}", posix.O_RDONLY | posix.O_NONBLOCK | posix.O_CLOEXEC)
     except PermissionError as error:
-        raise _no_permission(place) from error
+        raise _permission_error(ref) from error
     finally:
-        posix.close(seen)
+        posix.close(path_fd)
     try:
         kind = fcntl.ioctl(fd, NS_GET_NSTYPE)
         if kind != CLONE_NEWNET:
-            raise NamespaceError(f"{path} is a {TYPES.get(kind, 'different')} namespace, not a network namespace")
-        return Namespace(place, fd)
+            raise NamespaceError(
+                f"{path} is a {NAMESPACE_TYPES.get(kind, 'different')} namespace, not a network namespace"
+            )
+        return Namespace(ref, fd)
     except BaseException:
         posix.close(fd)
         raise
 
 
 def in_initial_namespace() -> bool:
-    """Whether the calling thread is in the namespace that this process came up in."""
-    return _identity(CURRENT_NAMESPACE_PATH) == _BORN_IN
+    """Return whether the calling thread is in the namespace that this process started in."""
+    return _identity(CURRENT_NAMESPACE_PATH) == _INITIAL_IDENTITY
 
 
-def missing_capabilities(wanted: tuple[str, ...]) -> tuple[str, ...]:
-    """Those of the capabilities that this thread has not in its effective set (proc_pid_status(5), CapEff)."""
+def missing_capabilities(required: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the required capabilities that are not in this thread's effective set."""
     with open("/proc/thread-self/status", encoding="utf-8", errors="replace") as file:
         effective = next((int(line.split()[1], 16) for line in file if line.startswith("CapEff:")), 0)
-    return tuple(name for name in wanted if not effective >> CAPABILITIES[name] & 1)
+    return tuple(name for name in required if not effective >> CAPABILITIES[name] & 1)
 
 
-def require_capabilities(wanted: tuple[str, ...], work: str) -> None:
-    """PermissionMissing, in one line, when a capability is lacking for ``work``."""
-    missing = missing_capabilities(wanted)
+def require_capabilities(required: tuple[str, ...], action: str) -> None:
+    """Raise PermissionMissing if a required capability is missing. ``action`` is the subject of the message."""
+    missing = missing_capabilities(required)
     if missing:
-        raise PermissionMissing(f"{work} needs {' and '.join(missing)}", hint="run it as root, or give the capability")
+        raise PermissionMissing(
+            f"{action} needs {' and '.join(missing)}", hint="run it as root, or grant the capability"
+        )
 
 
 def create(name: str) -> None:
-    """Make a named network namespace, as ``ip netns add`` does. NamespaceError if the name is taken."""
-    place = NamespaceRef("name", name)
-    require_capabilities(("CAP_SYS_ADMIN",), f"making the network namespace {name}")
-    if posix.access(_path_of(place), posix.F_OK):
-        raise NamespaceError(f"the network namespace {name} exists already")
+    """Create a named network namespace with ``ip netns add``. Raises NamespaceError if the name is taken."""
+    ref = NamespaceRef("name", name)
+    require_capabilities(("CAP_SYS_ADMIN",), f"creating the network namespace {name}")
+    if posix.access(_namespace_path(ref), posix.F_OK):
+        raise NamespaceError(f"network namespace {name} already exists")
     _ip_netns("add", name)
 
 
 def create_anonymous() -> Namespace:
-    """A new namespace without a name: it ends when it is closed, or with this process, however that ends."""
-    before = posix.open(CURRENT_NAMESPACE_PATH, posix.O_RDONLY | posix.O_CLOEXEC)
+    """Create an unnamed network namespace. The kernel frees it when the handle is closed or this process dies."""
+    previous_fd = posix.open(CURRENT_NAMESPACE_PATH, posix.O_RDONLY | posix.O_CLOEXEC)
     try:
         unshare(CLONE_NEWNET)
         try:
@@ -243,92 +263,94 @@ def create_anonymous() -> Namespace:
                 posix.open(CURRENT_NAMESPACE_PATH, posix.O_RDONLY | posix.O_CLOEXEC),
             )
         finally:
-            setns(before, CLONE_NEWNET)
+            setns(previous_fd, CLONE_NEWNET)
     except PermissionError as error:
-        raise PermissionMissing("making a network namespace needs CAP_SYS_ADMIN", hint="run as root") from error
+        raise PermissionMissing("creating a network namespace needs CAP_SYS_ADMIN", hint="run as root") from error
     finally:
-        posix.close(before)
+        posix.close(previous_fd)
 
 
 def delete(name: str) -> None:
-    """Delete a name, as ``ip netns del`` does; the namespace ends with its last process, socket or open file."""
-    if not posix.access(_path_of(NamespaceRef("name", name)), posix.F_OK):
-        raise NamespaceError(f"there is no network namespace {name}")
+    """Delete a named namespace. The kernel frees it once no process, socket or open file refers to it."""
+    if not posix.access(_namespace_path(NamespaceRef("name", name)), posix.F_OK):
+        raise NamespaceError(f"network namespace {name} not found")
     _ip_netns("delete", name)
 
 
 def _ip_netns(verb: str, name: str) -> None:
-    ran = run(("ip", "netns", verb, name))
-    if not ran.ok:
-        raise NamespaceError(f"`ip netns {verb} {name}` failed: {ran.err.strip()}")
+    result = run(("ip", "netns", verb, name))
+    if not result.ok:
+        raise NamespaceError(f"`ip netns {verb} {name}` failed: {result.err.strip()}")
 
 
-def _good_name(name: str) -> bool:
-    """What iproute2 takes as a name (its invalid_name), and nothing that a terminal would act upon."""
+def _is_valid_name(name: str) -> bool:
+    """Return whether iproute2 accepts ``name`` and it contains no control characters."""
     return 0 < len(name.encode()) <= 255 and name not in (".", "..") and "/" not in name and name.isprintable()
 
 
-def _path_of(place: NamespaceRef) -> str:
-    if place.kind == "own":
+def _namespace_path(ref: NamespaceRef) -> str:
+    if ref.kind == "own":
         return CURRENT_NAMESPACE_PATH
-    if place.kind == "pid":
-        return f"/proc/{place.text}/ns/net"
-    if place.kind == "path":
-        return place.text
-    found = [
-        f"{folder}/{place.text}" for folder in NETNS_DIRECTORIES if posix.access(f"{folder}/{place.text}", posix.F_OK)
+    if ref.kind == "pid":
+        return f"/proc/{ref.text}/ns/net"
+    if ref.kind == "path":
+        return ref.text
+    existing = [
+        f"{directory}/{ref.text}"
+        for directory in NETNS_DIRECTORIES
+        if posix.access(f"{directory}/{ref.text}", posix.F_OK)
     ]
-    return found[0] if found else f"{NETNS_DIRECTORIES[0]}/{place.text}"
+    return existing[0] if existing else f"{NETNS_DIRECTORIES[0]}/{ref.text}"
 
 
-def _gone(place: NamespaceRef, path: str) -> str:
-    if place.kind == "pid":
-        return f"there is no process {place.text}"
-    if place.kind == "name":
-        return f"there is no network namespace {place.text} (no {path})"
-    return f"there is no {path}"
+def _not_found_message(ref: NamespaceRef, path: str) -> str:
+    if ref.kind == "pid":
+        return f"process {ref.text} not found"
+    if ref.kind == "name":
+        return f"network namespace {ref.text} not found ({path} does not exist)"
+    return f"network namespace {path} not found"
 
 
-def _no_permission(place: NamespaceRef) -> PermissionMissing:
-    return PermissionMissing(
-        f"the namespace of {place} can't be looked at without CAP_SYS_PTRACE", hint="run it as root"
-    )
+def _permission_error(ref: NamespaceRef) -> PermissionMissing:
+    return PermissionMissing(f"opening the namespace of {ref} needs CAP_SYS_PTRACE", hint="run it as root")
 
 
 def _identity(path: str) -> tuple[int, int]:
+    """Return the (device, inode) that identifies the namespace at ``path``, or (0, 0) if it is inaccessible."""
     try:
-        found = posix.stat(path)
-    except OSError:  # no /proc: whatever asks for a namespace later says so in words
+        status = posix.stat(path)
+    except OSError:  # /proc is not mounted; open_namespace reports that later
         return (0, 0)
-    return (found.st_dev, found.st_ino)
+    return (status.st_dev, status.st_ino)
 
 
-_BORN_IN = _identity(CURRENT_NAMESPACE_PATH)
+_INITIAL_IDENTITY = _identity(CURRENT_NAMESPACE_PATH)
 
 
-def _setns(fd: int, place: NamespaceRef) -> None:
+def _setns(fd: int, ref: NamespaceRef) -> None:
+    """Enter the network namespace ``fd``, converting OSError to a meshnet error that mentions ``ref``."""
     try:
         setns(fd, CLONE_NEWNET)
     except PermissionError as error:
         raise PermissionMissing(
-            f"entering {place} needs CAP_SYS_ADMIN", hint="run it as root, in the user namespace that owns the pod"
+            f"entering {ref} needs CAP_SYS_ADMIN", hint="run it as root, in the user namespace that owns the pod"
         ) from error
     except OSError as error:
-        raise NamespaceError(f"can't enter {place}: {error.strerror}") from error
+        raise NamespaceError(f"cannot enter {ref}: {error.strerror}") from error
 
 
 def setns(fd: int, kind: int) -> None:
-    """Move the calling thread (setns(2)); ``kind`` is a CLONE_NEW… flag. OSError."""
-    _call("setns", fd, kind)
+    """Move the calling thread into the namespace ``fd``. ``kind`` is a CLONE_NEW* flag. Raises OSError on failure."""
+    _syscall("setns", fd, kind)
 
 
-def unshare(kinds: int) -> None:
-    """Move the calling thread into new namespaces (unshare(2)); ``kinds`` are CLONE_NEW… flags. OSError."""
-    _call("unshare", kinds)
+def unshare(flags: int) -> None:
+    """Move the calling thread into new namespaces, given as CLONE_NEW* flags. Raises OSError on failure."""
+    _syscall("unshare", flags)
 
 
-def _call(name: str, *arguments: int) -> None:
-    """Call what ``posix`` has in Python 3.12 and later, and the C library before. OSError."""
+def _syscall(name: str, *arguments: int) -> None:
+    """Make a system call via ``posix`` if available (Python 3.12+), and via libc otherwise."""
     native = getattr(posix, name, None)
     if native is not None:
         native(*arguments)
@@ -336,5 +358,5 @@ def _call(name: str, *arguments: int) -> None:
     import ctypes
 
     if getattr(ctypes.CDLL(None, use_errno=True), name)(*arguments):
-        number = ctypes.get_errno()
-        raise OSError(number, posix.strerror(number))
+        error_number = ctypes.get_errno()
+        raise OSError(error_number, posix.strerror(error_number))

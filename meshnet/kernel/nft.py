@@ -1,4 +1,4 @@
-"""The ``nft`` program: one text, one transaction, in the namespace that the calling thread is in."""
+"""Run the ``nft`` program in the current network namespace."""
 
 from __future__ import annotations
 
@@ -11,85 +11,89 @@ if TYPE_CHECKING:
     from meshnet.kernel.run import CommandResult
     from meshnet.kernel.tasks import Task
 
-NEEDS: dict[tuple[int, int, int], str] = {
+REQUIRED_FEATURES: dict[tuple[int, int, int], str] = {
     (0, 9, 1): "tproxy",
-    (0, 9, 2): "redirect in family inet",
+    (0, 9, 2): "redirect in inet tables",
     (0, 9, 7): "comments on tables",
 }
-"""Which version of nft brought what every table of ours has (its release announcements). 1.0.6 is the oldest one that
-the tests run."""
+"""The features that meshnet needs, by the nft release that added them. The oldest release tested is 1.0.6."""
 
 HINTS = {
     "Operation not permitted": "the process needs CAP_NET_ADMIN in the namespace",
-    "Could not process rule: No such file or directory": "this kernel lacks a module: nft_tproxy, nft_redir, "
-    "nft_socket, nft_ct or nft_chain_nat; Linux 5.2 and later have nat in family inet",
-    "expecting string": "is that name a word of nft's own? Another one under nftables.table in the spec",
-    "not supported": "this kernel lacks nf_tables or a part of it; Linux 5.2 and later have nat in family inet",
+    "Could not process rule: No such file or directory": "check that the kernel has the nft_tproxy, nft_redir, "
+    "nft_socket, nft_ct and nft_chain_nat modules (NAT in inet tables needs Linux 5.2 or later)",
+    "expecting string": "the table name may be an nft keyword: set nftables.table in the spec to another name",
+    "not supported": "check that the kernel supports nf_tables (NAT in inet tables needs Linux 5.2 or later)",
 }
 
 
 def begin_version() -> Task[str]:
-    """Ask which version is installed; ``finish`` gives it, such as ``1.0.6``.
+    """Start ``nft --version``. The task returns the version, such as ``1.0.6``.
 
-    MissingToolError when there is none, UnsupportedError when it is too old for what our tables need.
+    Raises MissingToolError if nft is not installed. The task raises UnsupportedError if it is too old.
     """
-    return process_task(start(["nft", "--version"], timeout=10.0), _version)
+    return process_task(start(["nft", "--version"], timeout=10.0), _check_version)
 
 
 def begin_apply(text: str) -> Task[None]:
-    """Start to carry out a text, all of it or nothing, and return at once; ``finish`` raises ToolError with the line
-    that was refused."""
-    return process_task(start(["nft", "-f", "-"], text=text), lambda ran: _written(ran, text))
+    """Start applying an nft script as one transaction. The task raises ToolError if a line is rejected."""
+    return process_task(start(["nft", "-f", "-"], text=text), lambda result: _check_apply(result, text))
 
 
 def begin_list(name: str) -> Task[str]:
-    """Start to print a table of family inet, with the kernel's numbers for its rules. ``finish`` gives the text, or
-    none if nft isn't installed, doesn't understand the table, or takes the name for a word of its own."""
-    # A pod names its tables: one that begins with a dash would be an option, and -f reads a file.
+    """Start listing an inet table with its rule handles.
+
+    The task returns the listing, or "" if nft is missing or cannot print the table, or if the name is unsafe.
+    """
+    # The pod controls table names. A name such as "-f" would be parsed as an option and make nft read a file.
     if not name[:1].isalpha() or not name.replace("-", "_").isidentifier() or not name.isascii():
         return deferred_task(lambda: "")
     try:
         return process_task(
-            start(["nft", "-a", "-y", "list", "table", "inet", name]), lambda ran: ran.out if ran.ok else ""
+            start(["nft", "-a", "-y", "list", "table", "inet", name]), lambda result: result.out if result.ok else ""
         )
     except MissingToolError:
         return deferred_task(lambda: "")
 
 
-def parse_version(said: str) -> tuple[int, int, int]:
-    """The version in ``nftables v1.0.6 (Lester Gooch #5)``; zeros when there is none."""
-    word = next((word[1:] for word in said.split() if word.startswith("v") and word[1:2].isdigit()), "")
-    parts = [int(part) if part.isdigit() else 0 for part in (*word.split("."), "0", "0")[:3]]
-    return (parts[0], parts[1], parts[2])
+def parse_version(output: str) -> tuple[int, int, int]:
+    """Parse output such as ``nftables v1.0.6 (Lester Gooch #5)``. Return (0, 0, 0) if it has no version."""
+    version = next((token[1:] for token in output.split() if token.startswith("v") and token[1:2].isdigit()), "")
+    major, minor, patch = (int(part) if part.isdigit() else 0 for part in (*version.split("."), "0", "0")[:3])
+    return major, minor, patch
 
 
-def _version(ran: CommandResult) -> str:
-    if not ran.ok:
-        raise ToolError("nft doesn't say its version", detail=ran.err)
-    found = parse_version(ran.out)
-    said = ".".join(map(str, found))
-    lacking = [
-        f"nft {said} has no {what}: {'.'.join(map(str, since))} or later"
-        for since, what in NEEDS.items()
-        if found < since
+def _check_version(result: CommandResult) -> str:
+    """Return the version that ``nft --version`` printed. Raises UnsupportedError if it is too old."""
+    if not result.ok:
+        raise ToolError("`nft --version` failed", detail=result.err)
+    version = parse_version(result.out)
+    version_text = ".".join(map(str, version))
+    problems = [
+        f"nft {version_text} does not support {feature} (needs {'.'.join(map(str, min_version))} or later)"
+        for min_version, feature in REQUIRED_FEATURES.items()
+        if version < min_version
     ]
-    if lacking:
-        raise UnsupportedError(lacking, hint="a newer package nftables, or another --backend")
-    return said
+    if problems:
+        raise UnsupportedError(problems, hint="upgrade the nftables package, or choose another --backend")
+    return version_text
 
 
-def _written(ran: CommandResult, text: str) -> None:
-    if ran.ok:
+def _check_apply(result: CommandResult, text: str) -> None:
+    """Raise ToolError if nft failed to apply the script ``text``."""
+    if result.ok:
         return
-    hint = next((hint for words, hint in HINTS.items() if words in ran.err), "")
-    if ran.code < 0:
-        raise ToolError(f"nft was ended by signal {-ran.code}", detail=ran.err)
-    line = _line(ran.err, text)
-    raise ToolError(f"nft refused: {line}" if line else "nft refused", hint=hint, detail=ran.err)
+    hint = next((hint for fragment, hint in HINTS.items() if fragment in result.err), "")
+    if result.code < 0:
+        raise ToolError(f"nft was killed by signal {-result.code}", detail=result.err)
+    line = _rejected_line(result.err, text)
+    raise ToolError(
+        f"nft rejected this line: {line}" if line else "nft rejected the rules", hint=hint, detail=result.err
+    )
 
 
-def _line(said: str, text: str) -> str:
-    """nft names the place as ``/dev/stdin:7:3-12: Error: …``."""
-    place = said.partition(":")[2].partition(":")[0]
+def _rejected_line(stderr: str, text: str) -> str:
+    """Return the line of ``text`` that an error such as ``/dev/stdin:7:3-12: Error: ...`` points to, or ""."""
+    number = stderr.partition(":")[2].partition(":")[0]
     lines = text.splitlines()
-    return lines[int(place) - 1].strip() if place.isdigit() and 0 < int(place) <= len(lines) else ""
+    return lines[int(number) - 1].strip() if number.isdigit() and 0 < int(number) <= len(lines) else ""

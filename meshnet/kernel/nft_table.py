@@ -1,7 +1,7 @@
-"""Which nftables tables there are, and taking an empty one away: over netlink, without the ``nft`` program.
+"""List and delete nftables tables over netlink, without the ``nft`` program.
 
-``nft delete table`` would take a table with all that is in it, so that a rule which somebody adds between our look and
-our delete is lost; the kernel's NLM_F_NONREC flag refuses instead. Chains and table go in one batch, so all or none.
+``nft delete table`` deletes a table's contents too, so a rule that another process has just added would be lost.
+Netlink has the NLM_F_NONREC flag, which makes the deletion fail unless the table is empty.
 """
 
 from __future__ import annotations
@@ -43,42 +43,44 @@ CHAIN_NAME, CHAIN_POLICY = 3, 5
 NF_ACCEPT = b"\0\0\0\1"
 NON_RECURSIVE = 0x100
 INET = 1  # NFPROTO_INET
-"""linux/netlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nf_tables.h."""
+"""From linux/netlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nf_tables.h."""
 
 COMMENT = 0
-"""The kind of a comment in a table's and a rule's user data (NFTNL_UDATA_TABLE_COMMENT, NFTNL_UDATA_RULE_COMMENT)."""
+"""The type of a comment entry in user data (NFTNL_UDATA_TABLE_COMMENT, NFTNL_UDATA_RULE_COMMENT)."""
 
 
 def tables(family: Family) -> tuple[str, ...]:
-    """The names of a family's tables in the current namespace, whoever made them; none when there is no nf_tables.
+    """Return the names of all ip or ip6 tables, or () if the kernel has no nf_tables.
 
-    Looking creates none. PermissionMissing without CAP_NET_ADMIN.
+    Raises PermissionMissing without CAP_NET_ADMIN.
     """
-    return tuple(name for name, _ in _listed(PROTOCOL_FAMILY[family]))
+    return tuple(name for name, _ in _list_tables(PROTOCOL_FAMILY[family]))
 
 
 def inet_tables() -> tuple[tuple[str, str], ...]:
-    """Name and comment of each table of family inet; errors as for ``tables``."""
-    return tuple(_listed(INET))
+    """Return (name, comment) for each inet table. Raises PermissionMissing without CAP_NET_ADMIN."""
+    return tuple(_list_tables(INET))
 
 
 def delete_empty_table(family: Family, table: str) -> bool:
-    """Delete a table of iptables-nft that holds nothing but empty built-in chains with policy ACCEPT.
+    """Atomically delete an iptables-nft table if it has only empty built-in chains with policy ACCEPT.
 
-    False, and nothing is changed, when it holds more, a chain has a rule or is jumped to, or it isn't there.
+    Returns False, and changes nothing, if the table contains anything else or does not exist.
     """
-    kind = PROTOCOL_FAMILY[family]
+    nfproto = PROTOCOL_FAMILY[family]
     with Netlink(NETFILTER, f"table {table}") as netlink:
-        # iptables-nft-save prints every built-in chain of a table, though only those exist that had a rule once
-        listed = [parse_attributes(body, NFGENMSG_SIZE) for body in netlink.dump(GET_CHAIN, nfgenmsg(kind))]
-        mine = [item for item in listed if decode_string(item[CHAIN_TABLE]) == table]
-        if not all(_is_untouched(table, item) for item in mine):
+        # Query the kernel, because iptables-nft-save also prints built-in chains that were never created.
+        all_chains = [parse_attributes(body, NFGENMSG_SIZE) for body in netlink.dump(GET_CHAIN, nfgenmsg(nfproto))]
+        chains = [chain for chain in all_chains if decode_string(chain[CHAIN_TABLE]) == table]
+        if not all(_is_default_chain(table, chain) for chain in chains):
             return False
-        bodies = [attribute(CHAIN_TABLE, item[CHAIN_TABLE]) + attribute(CHAIN_NAME, item[CHAIN_NAME]) for item in mine]
-        parts = [message(DELETE_CHAIN, REQUEST | NON_RECURSIVE, 0, nfgenmsg(kind) + body) for body in bodies]
-        last = nfgenmsg(kind) + text_attribute(TABLE_NAME, table)
-        parts.append(message(DELETE_TABLE, REQUEST | ACK | NON_RECURSIVE, 0, last))
-        code = netlink.send_batch(_batch(*parts))
+        bodies = [
+            attribute(CHAIN_TABLE, chain[CHAIN_TABLE]) + attribute(CHAIN_NAME, chain[CHAIN_NAME]) for chain in chains
+        ]
+        messages = [message(DELETE_CHAIN, REQUEST | NON_RECURSIVE, 0, nfgenmsg(nfproto) + body) for body in bodies]
+        table_body = nfgenmsg(nfproto) + text_attribute(TABLE_NAME, table)
+        messages.append(message(DELETE_TABLE, REQUEST | ACK | NON_RECURSIVE, 0, table_body))
+        code = netlink.send_batch(_batch(*messages))
     if code == 0:
         return True
     if code in (errno.EBUSY, errno.ENOENT):
@@ -86,34 +88,36 @@ def delete_empty_table(family: Family, table: str) -> bool:
     raise kernel_error(code, f"deleting the empty table {table}")
 
 
-def _is_untouched(table: str, chain: dict[int, bytes]) -> bool:
-    """Whether a chain is one that iptables makes by itself, with the policy that it gives it."""
+def _is_default_chain(table: str, chain: dict[int, bytes]) -> bool:
+    """Return whether a chain is a built-in iptables chain with the default ACCEPT policy."""
     return decode_string(chain[CHAIN_NAME]) in BUILT_IN_CHAINS.get(table, ()) and chain.get(CHAIN_POLICY) == NF_ACCEPT
 
 
 def delete_inet_tables(names: Sequence[str]) -> None:
-    """Delete tables of family inet with all that is in them: all at one instant, or none. PermissionMissing, ToolError.
+    """Atomically delete inet tables and their contents, skipping any that do not exist.
 
-    Those that are gone already are left out.
+    Raises PermissionMissing without CAP_NET_ADMIN, and ToolError if the deletion fails.
     """
-    held = {name for name, _ in inet_tables()}
-    bodies = [nfgenmsg(INET) + text_attribute(TABLE_NAME, name) for name in names if name in held]
+    existing = {name for name, _ in inet_tables()}
+    bodies = [nfgenmsg(INET) + text_attribute(TABLE_NAME, name) for name in names if name in existing]
     flags = [REQUEST] * (len(bodies) - 1) + [REQUEST | ACK]
     if not bodies:
         return
     with Netlink(NETFILTER, "nft tables") as netlink:
-        parts = [message(DELETE_TABLE, flag, 0, body) for flag, body in zip(flags, bodies, strict=True)]
-        code = netlink.send_batch(_batch(*parts))
+        messages = [message(DELETE_TABLE, flag, 0, body) for flag, body in zip(flags, bodies, strict=True)]
+        code = netlink.send_batch(_batch(*messages))
     if code:
         raise kernel_error(code, f"deleting the tables {printable(', '.join(names))}")
 
 
-def _batch(*parts: bytes) -> bytes:
-    begin, end = (message(word, REQUEST, 0, nfgenmsg(0, SUBSYSTEM)) for word in (BATCH_BEGIN, BATCH_END))
-    return b"".join((begin, *parts, end))
+def _batch(*messages: bytes) -> bytes:
+    """Wrap messages in a batch, which the kernel applies as one transaction."""
+    begin, end = (message(kind, REQUEST, 0, nfgenmsg(0, SUBSYSTEM)) for kind in (BATCH_BEGIN, BATCH_END))
+    return b"".join((begin, *messages, end))
 
 
-def _listed(family: int) -> list[tuple[str, str]]:
+def _list_tables(family: int) -> list[tuple[str, str]]:
+    """Return (name, comment) for each table of an NFPROTO_* family."""
     try:
         with Netlink(NETFILTER, "nft tables") as netlink:
             bodies = netlink.dump(GET_TABLE, nfgenmsg(family))
@@ -121,17 +125,16 @@ def _listed(family: int) -> list[tuple[str, str]]:
         if error.errno in UNSUPPORTED_ERRNOS:
             return []
         raise kernel_error(error.errno or 0, "listing nft tables") from error
-    found = (parse_attributes(body, NFGENMSG_SIZE) for body in bodies)
-    return [(decode_string(item[TABLE_NAME]), comment(item.get(TABLE_USERDATA, b""))) for item in found]
+    table_attrs = (parse_attributes(body, NFGENMSG_SIZE) for body in bodies)
+    return [(decode_string(attrs[TABLE_NAME]), parse_comment(attrs.get(TABLE_USERDATA, b""))) for attrs in table_attrs]
 
 
-def comment(data: bytes) -> str:
-    """User data are entries of a kind, a length and as many bytes; nft puts comments there, and the kernel looks at
-    none of it."""
-    place = 0
-    while place + 2 <= len(data):
-        kind, length = data[place], data[place + 1]
+def parse_comment(data: bytes) -> str:
+    """Return the comment in nft user data, which is a sequence of type-length-value entries, or "" if it has none."""
+    offset = 0
+    while offset + 2 <= len(data):
+        kind, length = data[offset], data[offset + 1]
         if kind == COMMENT:
-            return decode_string(data[place + 2 : place + 2 + length])
-        place += 2 + length
+            return decode_string(data[offset + 2 : offset + 2 + length])
+        offset += 2 + length
     return ""

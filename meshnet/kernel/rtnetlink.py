@@ -1,7 +1,6 @@
-"""Policy rules, routes and addresses of the namespace that the calling thread is in, asked of the kernel itself.
+"""Read the policy rules, routes and addresses of the current network namespace over netlink.
 
-Over netlink and not through ``ip -json``: two processes and a JSON reader cost more than everything else on the way
-to an apply that finds nothing to do.
+Running ``ip -json`` and parsing its output would take longer than the whole rest of a no-op apply.
 """
 
 from __future__ import annotations
@@ -35,41 +34,48 @@ RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH = 1, 4, 
 RTA_CACHEINFO, RTA_TABLE = 12, 15
 RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP, RTA_NH_ID = 18, 20, 21, 22, 30
 IFA_ADDRESS, IFA_LOCAL = 1, 2
-"""linux/rtnetlink.h, linux/if_addr.h."""
+"""From linux/rtnetlink.h and linux/if_addr.h."""
+
+RTMSG_SIZE, IFADDRMSG_SIZE = 12, 8
+RTM_PROTOCOL_OFFSET, RTM_TYPE_OFFSET, RTM_FLAGS_OFFSET = 5, 7, 8
+"""Header layouts. struct fib_rule_hdr has the same size and flags offset as struct rtmsg."""
 
 FRA_DST, FRA_SRC, FRA_IIFNAME, FRA_PRIORITY, FRA_FWMARK, FRA_SUPPRESS_PREFIXLEN = 1, 2, 3, 6, 10, 14
 FRA_TABLE, FRA_FWMASK, FRA_OIFNAME, FRA_PROTOCOL = 15, 16, 17, 21
 FR_ACT_TO_TBL = 1
 FIB_RULE_INVERT = 0x2
-"""linux/fib_rules.h."""
+"""From linux/fib_rules.h."""
 
-PLAIN_RULE = {FRA_PRIORITY, FRA_FWMARK, FRA_FWMASK, FRA_TABLE, FRA_PROTOCOL, FRA_SUPPRESS_PREFIXLEN}
-PLAIN_ROUTE = {RTA_DST, RTA_OIF, RTA_PRIORITY, RTA_TABLE, RTA_PREF, RTA_CACHEINFO}
-"""What the kernel says of a rule with a mark, and of a route to ``lo``, as meshnet adds them."""
+SIMPLE_RULE_ATTRS = {FRA_PRIORITY, FRA_FWMARK, FRA_FWMASK, FRA_TABLE, FRA_PROTOCOL, FRA_SUPPRESS_PREFIXLEN}
+SIMPLE_ROUTE_ATTRS = {RTA_DST, RTA_OIF, RTA_PRIORITY, RTA_TABLE, RTA_PREF, RTA_CACHEINFO}
+"""The attributes that the kernel reports for meshnet's own fwmark rules and local routes."""
 
-NEXT_HOP = (RTA_OIF, RTA_GATEWAY, RTA_MULTIPATH, RTA_VIA, RTA_ENCAP_TYPE, RTA_ENCAP)
+NEXT_HOP_ATTRS = (RTA_OIF, RTA_GATEWAY, RTA_MULTIPATH, RTA_VIA, RTA_ENCAP_TYPE, RTA_ENCAP)
 
 LOOPBACK_INDEX = 1
-"""The index of ``lo`` in every namespace (LOOPBACK_IFINDEX; loopback_net_init insists on it)."""
+"""The index of ``lo`` in every namespace (LOOPBACK_IFINDEX)."""
 
 GLOBAL, HOST = 0, 254
 SCOPE = {4: HOST, 6: GLOBAL}
-"""Of a local route: RT_SCOPE_HOST, and RT_SCOPE_UNIVERSE for every route of IPv6 (linux/rtnetlink.h)."""
+"""The scope of a local route: RT_SCOPE_HOST for IPv4. IPv6 routes always have RT_SCOPE_UNIVERSE."""
 
 RTNH_F_ONLINK = 4
 UNICAST, MAIN = 1, 254
 """RTN_UNICAST and RT_TABLE_MAIN."""
 
 DEFAULT_METRIC = {4: 0, 6: 1024}
-"""What the kernel gives a route without a metric (IP6_RT_PRIO_USER in linux/ipv6_route.h)."""
+"""The metric that the kernel assigns if none is given (IP6_RT_PRIO_USER in linux/ipv6_route.h)."""
 
 LINK_LOCAL4 = bytes((169, 254))
-"""RFC 3927. Pods of an IPv6 cluster have one for their way out to IPv4; it has global scope, and nobody reaches it."""
+"""RFC 3927. Pods in IPv6 clusters use such an address for IPv4 egress. It has global scope but is unreachable."""
 
 
 @value
 class InterfaceAddress:
-    """An address of an interface. ``is_global``: others may reach it."""
+    """An address assigned to the interface ``link``.
+
+    ``number`` is the address as an integer. ``is_global`` means that it has global scope and is not link-local.
+    """
 
     link: str
     family: Family
@@ -80,12 +86,12 @@ class InterfaceAddress:
 
     @property
     def is_reachable(self) -> bool:
-        """Whether another host can call it."""
+        """Whether other hosts can connect to this address."""
         return self.is_global and not self.on_loopback
 
     @property
     def subnet(self) -> Cidr:
-        """The network that it is in."""
+        """The subnet that contains this address."""
         return enclosing_cidr(self.family, self.number, self.prefix)
 
     def __str__(self) -> str:
@@ -94,7 +100,7 @@ class InterfaceAddress:
 
 @value
 class RoutingState:
-    """What one family of a namespace has; ``loopback`` are the addresses on ``lo`` with their prefix lengths."""
+    """The policy rules and routes of one family. ``loopback`` lists the addresses on ``lo`` in CIDR notation."""
 
     rules: tuple[PolicyRule, ...] = ()
     routes: tuple[Route, ...] = ()
@@ -102,147 +108,168 @@ class RoutingState:
 
 
 def read_routing(family: Family, protocol: int = 0) -> RoutingState:
-    """Rules and routes of all tables that bear a protocol (0: any), and the addresses of ``lo``. ToolError."""
+    """Return the policy rules, the routes in all tables, and the addresses on ``lo``.
+
+    A non-zero ``protocol`` selects only rules and routes with that routing protocol number. Raises ToolError on
+    failure.
+    """
     try:
         with Netlink(ROUTE, f"IPv{family} rules and routes") as netlink:
-            # Addresses first: what comes first on a socket comes in small pieces, and of rules one might be missed.
-            held = _addresses(netlink, family)
-            rules = [parse_rule(family, body) for body in _listed(netlink, GET_RULE, family, bytes(11))]
-            # A gateway may hold a million routes of a routing daemon: the kernel leaves out those of other protocols.
-            routes = _listed(netlink, GET_ROUTE, family, struct.pack("=4xB6x", protocol))
+            # Read addresses first. A socket's first dump is split into small datagrams, which could skip a rule.
+            all_addresses = _dump_addresses(netlink, family)
+            rules = [
+                parse_rule(family, body) for body in _dump_family(netlink, GET_RULE, family, bytes(RTMSG_SIZE - 1))
+            ]
+            # Let the kernel filter by protocol, because a router may have a million routes.
+            routes = _dump_family(netlink, GET_ROUTE, family, struct.pack("=4xB6x", protocol))
     except OSError as error:
-        raise ToolError(f"can't read IPv{family} rules and routes: {error.strerror}") from error
+        raise ToolError(f"cannot read IPv{family} rules and routes: {error.strerror}") from error
     return RoutingState(
         tuple(rule for rule in rules if protocol in (0, rule.protocol)),
-        tuple(parse_route(family, body) for body in routes if protocol in (0, body[5])),
-        tuple(str(item) for item in held if item.on_loopback),
+        tuple(parse_route(family, body) for body in routes if protocol in (0, body[RTM_PROTOCOL_OFFSET])),
+        tuple(str(address) for address in all_addresses if address.on_loopback),
     )
 
 
 def addresses(family: Family) -> tuple[InterfaceAddress, ...]:
-    """Every address of a family that an interface has. ToolError."""
+    """Return the addresses of one family on all interfaces. Raises ToolError on failure."""
     try:
         with Netlink(ROUTE, f"IPv{family} addresses") as netlink:
-            return _addresses(netlink, family)
+            return _dump_addresses(netlink, family)
     except OSError as error:
-        raise ToolError(f"can't read IPv{family} addresses: {error.strerror}") from error
+        raise ToolError(f"cannot read IPv{family} addresses: {error.strerror}") from error
 
 
 def source_address_for(netlink: Netlink, family: Family, address: int) -> int | None:
-    """The address from which the namespace of a socket calls another one; None if it has no way there. ToolError."""
+    """Return the source address that the socket's namespace uses to reach ``address``, or None without a route."""
     header = struct.pack("=8BI", PROTOCOL_FAMILY[family], ADDRESS_BITS[family], *bytes(6), 0)
     code, route = netlink.request(
         GET_ROUTE, 0, header + attribute(RTA_DST, address.to_bytes(ADDRESS_BITS[family] // 8, "big"))
     )
-    source = parse_attributes(route, 12).get(RTA_PREFSRC)
+    source = parse_attributes(route, RTMSG_SIZE).get(RTA_PREFSRC)
     return None if code or source is None else int.from_bytes(source, "big")
 
 
 def parse_rule(family: Family, body: bytes) -> PolicyRule:
-    """The policy rule in a message: fib_rule_hdr and its attributes (fib_nl_fill_rule in net/core/fib_rules.c)."""
-    _, to_bits, from_bits, tos, table, _, _, action, flags = struct.unpack_from("=8BI", body)
-    found = parse_attributes(body, 12)
-    # The other flags say which interfaces are there, and a priority of 0 isn't listed: left out, it would be any.
-    message = body[:8] + struct.pack("=I", flags & FIB_RULE_INVERT) + body[12:]
-    message += b"" if FRA_PRIORITY in found else attribute(FRA_PRIORITY, bytes(4))
-    mark, number = None, _number(found, FRA_FWMARK)
-    if FRA_FWMARK in found or FRA_FWMASK in found:
-        mask = _number(found, FRA_FWMASK, FULL_MASK)
-        mark = Mark(number & mask, mask)
-    plain = (
-        found.keys() <= PLAIN_RULE
+    """Parse a policy rule message (see fib_nl_fill_rule in net/core/fib_rules.c).
+
+    Anything other than a simple fwmark rule keeps its raw message, so that it can be deleted or restored exactly.
+    """
+    _, destination_prefix, source_prefix, tos, table, _, _, action, flags = struct.unpack_from("=8BI", body)
+    attrs = parse_attributes(body, RTMSG_SIZE)
+    # Make the message reusable as a request. Drop the flags that only report interface state, and make priority 0
+    # explicit, because a request without a priority matches any rule.
+    message = body[:RTM_FLAGS_OFFSET] + struct.pack("=I", flags & FIB_RULE_INVERT) + body[RTMSG_SIZE:]
+    message += b"" if FRA_PRIORITY in attrs else attribute(FRA_PRIORITY, bytes(4))
+    mark, fwmark = None, _int_attribute(attrs, FRA_FWMARK)
+    if FRA_FWMARK in attrs or FRA_FWMASK in attrs:
+        mask = _int_attribute(attrs, FRA_FWMASK, FULL_MASK)
+        mark = Mark(fwmark & mask, mask)
+    is_simple = (
+        attrs.keys() <= SIMPLE_RULE_ATTRS
         and (tos, action, flags & FIB_RULE_INVERT) == (0, FR_ACT_TO_TBL, 0)
-        and _number(found, FRA_SUPPRESS_PREFIXLEN, FULL_MASK) == FULL_MASK
+        and _int_attribute(attrs, FRA_SUPPRESS_PREFIXLEN, FULL_MASK) == FULL_MASK
         and mark is not None
-        and mark.number == number
+        and mark.number == fwmark
     )
     return PolicyRule(
         family,
         mark,
-        _number(found, FRA_TABLE, table),
-        _number(found, FRA_PRIORITY),
-        found.get(FRA_PROTOCOL, b"\0")[0],
-        _block(family, found[FRA_SRC], from_bits) if FRA_SRC in found else None,
-        _block(family, found[FRA_DST], to_bits) if FRA_DST in found else None,
-        decode_string(found.get(FRA_IIFNAME, b"")),
-        decode_string(found.get(FRA_OIFNAME, b"")),
+        _int_attribute(attrs, FRA_TABLE, table),
+        _int_attribute(attrs, FRA_PRIORITY),
+        attrs.get(FRA_PROTOCOL, b"\0")[0],
+        _decode_cidr(family, attrs[FRA_SRC], source_prefix) if FRA_SRC in attrs else None,
+        _decode_cidr(family, attrs[FRA_DST], destination_prefix) if FRA_DST in attrs else None,
+        decode_string(attrs.get(FRA_IIFNAME, b"")),
+        decode_string(attrs.get(FRA_OIFNAME, b"")),
         bool(flags & FIB_RULE_INVERT),
-        b"" if plain else message,
+        b"" if is_simple else message,
     )
 
 
 def parse_route(family: Family, body: bytes) -> Route:
-    """The route in a message: rtmsg and its attributes (fib_dump_info in net/ipv4/fib_semantics.c, rt6_fill_node in
-    net/ipv6/route.c)."""
-    _, bits, from_bits, tos, table, protocol, scope, kind, flags = struct.unpack_from("=8BI", body)
-    found = parse_attributes(body, 12)
-    device = _number(found, RTA_OIF)
-    local = (from_bits, tos, kind, scope, device) == (0, 0, LOCAL, SCOPE[family], LOOPBACK_INDEX)
-    metric = _number(found, RTA_PRIORITY)
+    """Parse a route message (see fib_dump_info and rt6_fill_node in the kernel).
+
+    Anything other than a simple local route keeps its raw message, so that it can be deleted or restored exactly.
+    """
+    _, prefix, source_prefix, tos, table, protocol, scope, kind, flags = struct.unpack_from("=8BI", body)
+    attrs = parse_attributes(body, RTMSG_SIZE)
+    device = _int_attribute(attrs, RTA_OIF)
+    is_local = (source_prefix, tos, kind, scope, device) == (0, 0, LOCAL, SCOPE[family], LOOPBACK_INDEX)
+    metric = _int_attribute(attrs, RTA_PRIORITY)
     return Route(
-        _block(family, found.get(RTA_DST, bytes(ADDRESS_BITS[family] // 8)), bits),
-        _number(found, RTA_TABLE, table),
+        _decode_cidr(family, attrs.get(RTA_DST, bytes(ADDRESS_BITS[family] // 8)), prefix),
+        _int_attribute(attrs, RTA_TABLE, table),
         protocol,
         kind,
-        _name(device),
-        _address_text(family, found[RTA_GATEWAY]) if RTA_GATEWAY in found else "",
+        _interface_name(device),
+        _decode_address(family, attrs[RTA_GATEWAY]) if RTA_GATEWAY in attrs else "",
         0 if metric == DEFAULT_METRIC[family] else metric,
-        b"" if local and found.keys() <= PLAIN_ROUTE else _to_send(body, flags, with_nexthop=RTA_NH_ID in found),
+        b""
+        if is_local and attrs.keys() <= SIMPLE_ROUTE_ATTRS
+        else _route_as_request(body, flags, with_nexthop=RTA_NH_ID in attrs),
     )
 
 
-def _to_send(body: bytes, flags: int, *, with_nexthop: bool) -> bytes:
-    """The message about a route as the kernel takes it back: without the route's use, and what its link does.
+def _route_as_request(body: bytes, flags: int, *, with_nexthop: bool) -> bytes:
+    """Convert a dumped route into a valid request by removing usage statistics and link state flags.
 
-    Beside the number of a nexthop object the kernel lists what that says, and refuses it.
+    For a route that uses a nexthop object, the dump has both the object's id and its contents. A request may only have
+    the id.
     """
-    header = body[:7] + bytes((UNICAST if with_nexthop else body[7],)) + struct.pack("=I", flags & RTNH_F_ONLINK)
-    return header + strip_attributes(body, 12, (RTA_CACHEINFO, *(NEXT_HOP if with_nexthop else ())))[12:]
+    route_type = UNICAST if with_nexthop else body[RTM_TYPE_OFFSET]
+    header = body[:RTM_TYPE_OFFSET] + bytes((route_type,)) + struct.pack("=I", flags & RTNH_F_ONLINK)
+    unwanted = (RTA_CACHEINFO, *(NEXT_HOP_ATTRS if with_nexthop else ()))
+    return header + strip_attributes(body, RTMSG_SIZE, unwanted)[RTMSG_SIZE:]
 
 
-def _addresses(netlink: Netlink, family: Family) -> tuple[InterfaceAddress, ...]:
-    return tuple(_address(family, body) for body in _listed(netlink, GET_ADDRESS, family, bytes(7)))
+def _dump_addresses(netlink: Netlink, family: Family) -> tuple[InterfaceAddress, ...]:
+    return tuple(
+        _parse_address(family, body) for body in _dump_family(netlink, GET_ADDRESS, family, bytes(IFADDRMSG_SIZE - 1))
+    )
 
 
-def _listed(netlink: Netlink, kind: int, family: Family, rest: bytes) -> list[bytes]:
-    """What the kernel lists of a family; nothing when it hasn't got that family.
+def _dump_family(netlink: Netlink, kind: int, family: Family, header_tail: bytes) -> list[bytes]:
+    """Dump the entries of one family, or return [] if the kernel does not support it.
 
-    Without IPv6 in the kernel it answers about addresses and routes with those of IPv4 (rtnl_dump_all), so that each
-    answer is asked for its family.
+    ``header_tail`` is the request header after its first byte, the family. Replies are filtered on that byte, because a
+    kernel without IPv6 responds with IPv4 entries instead (rtnl_dump_all).
     """
-    number = PROTOCOL_FAMILY[family]
+    socket_family = PROTOCOL_FAMILY[family]
     try:
-        return [body for body in netlink.dump(kind, bytes((number,)) + rest) if body[0] == number]
+        return [body for body in netlink.dump(kind, bytes((socket_family,)) + header_tail) if body[0] == socket_family]
     except OSError as error:
         if error.errno in (errno.EAFNOSUPPORT, errno.EOPNOTSUPP):
             return []
         raise
 
 
-def _address(family: Family, body: bytes) -> InterfaceAddress:
-    """ifaddrmsg and its attributes; with a peer on the other end, IFA_ADDRESS is the peer's."""
-    _, bits, _, scope, index = struct.unpack_from("=4BI", body)
-    found = parse_attributes(body, 8)
-    own = found[IFA_LOCAL] if IFA_LOCAL in found else found[IFA_ADDRESS]
-    is_global = scope == GLOBAL and (family == 6 or own[:2] != LINK_LOCAL4)
-    return InterfaceAddress(_name(index), family, int.from_bytes(own, "big"), bits, is_global, index == LOOPBACK_INDEX)
+def _parse_address(family: Family, body: bytes) -> InterfaceAddress:
+    """Parse an address message. IFA_LOCAL is preferred, because IFA_ADDRESS is the peer on point-to-point links."""
+    _, prefix, _, scope, index = struct.unpack_from("=4BI", body)
+    attrs = parse_attributes(body, IFADDRMSG_SIZE)
+    packed = attrs[IFA_LOCAL] if IFA_LOCAL in attrs else attrs[IFA_ADDRESS]
+    is_global = scope == GLOBAL and (family == 6 or packed[:2] != LINK_LOCAL4)
+    return InterfaceAddress(
+        _interface_name(index), family, int.from_bytes(packed, "big"), prefix, is_global, index == LOOPBACK_INDEX
+    )
 
 
-def _number(found: dict[int, bytes], kind: int, otherwise: int = 0) -> int:
-    return int.from_bytes(found[kind], sys.byteorder) if kind in found else otherwise
+def _int_attribute(attrs: dict[int, bytes], kind: int, default: int = 0) -> int:
+    return int.from_bytes(attrs[kind], sys.byteorder) if kind in attrs else default
 
 
-def _block(family: Family, body: bytes, bits: int) -> Cidr:
-    """The kernel keeps what follows the prefix of a policy rule's block as it was given."""
-    return enclosing_cidr(family, int.from_bytes(body, "big"), bits)
+def _decode_cidr(family: Family, body: bytes, prefix: int) -> Cidr:
+    """Decode a CIDR and clear its host bits, which the kernel preserves in policy rules."""
+    return enclosing_cidr(family, int.from_bytes(body, "big"), prefix)
 
 
-def _address_text(family: Family, body: bytes) -> str:
+def _decode_address(family: Family, body: bytes) -> str:
     return format_address(family, int.from_bytes(body, "big"))
 
 
-def _name(index: int) -> str:
-    """The name of an interface; empty for none, and for one that went away meanwhile and took its routes along."""
+def _interface_name(index: int) -> str:
+    """Return an interface's name, or "" if the index is 0 or the interface no longer exists."""
     try:
         return if_indextoname(index) if index else ""
     except OSError:

@@ -1,14 +1,13 @@
-"""The only place that starts processes: bounded in time, without a shell, without threads, without dead-locks.
+"""Run child processes with a timeout, without a shell or threads.
 
-``posix_spawn`` and not ``subprocess``: importing that module costs as much as the bare interpreter. And in this room
-``posix``, the module in C, and not ``os`` around it, which costs a tenth of that. All three standard streams of a child
-are memfds: it can write tens of megabytes before anybody reads, so that no pipe fills up while the other one is waited
-on, and the child runs in the network namespace of the thread that started it.
+To keep start-up fast, this uses ``posix.posix_spawn`` directly. Importing ``subprocess`` would double the interpreter's
+start-up time, and even ``os`` adds a tenth. A child's standard streams are memfds rather than pipes, so large output
+cannot cause a deadlock. A child runs in the network namespace of the thread that started it.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # ``signal`` itself brings ``enum`` along
+import _signal  # type: ignore[import-not-found]  # ``signal`` would import ``enum``
 import posix
 import select
 import sys
@@ -23,25 +22,25 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
 DEFAULT_TIMEOUT = 30.0
-"""Seconds. A restore of 20,000 rules takes less than one; whatever takes 30 is waiting for somebody."""
+"""In seconds. Restoring 20,000 rules takes under a second, so a tool that takes this long is stuck."""
 
 SBIN = ("/usr/local/sbin", "/usr/sbin", "/sbin")
-"""Minimal containers and cron have no sbin in PATH, and that is where all of these tools live."""
+"""Searched after PATH. The tools are installed here, but minimal containers and cron leave sbin out of PATH."""
 
 DEFAULT_SIGNALS = (_signal.SIGPIPE, _signal.SIGTERM, _signal.SIGXFSZ)
-"""Signals that end a tool even if this process ignores them. Python ignores SIGPIPE and SIGXFSZ.
+"""Signals reset to their default action in the child. Python itself ignores SIGPIPE and SIGXFSZ.
 
-SIGINT and SIGHUP aren't here: a shell ignores SIGINT for a command in the background, and nohup ignores SIGHUP. If a
-tool didn't, Ctrl-C would end a restore half-way while meshnet went on.
+SIGINT and SIGHUP are deliberately inherited. Background jobs ignore SIGINT and nohup ignores SIGHUP, and resetting
+them could kill a restore half-way while meshnet keeps running.
 """
 
 PACKAGES = {"nft": "nftables", "ip": "iproute2", "ss": "iproute2", "conntrack": "conntrack", "modprobe": "kmod"}
-"""Debian's name for the package, where it isn't that of the program."""
+"""The Debian package for each program. Programs not listed are assumed to be in a package of the same name."""
 
 
 @value
 class CommandResult:
-    """A process that ended. ``code`` is its exit status, or minus the signal that ended it."""
+    """The result of a finished process. ``code`` is its exit status, or -N if it was killed by signal N."""
 
     argv: tuple[str, ...]
     code: int
@@ -53,50 +52,52 @@ class CommandResult:
         return self.code == 0
 
 
-_BORN_WITH: dict[str, str] = {}
+_INITIAL_ENVIRONMENT: dict[str, str] = {}
 
 
 def environment() -> Mapping[str, str]:
-    """This process's variables. Whoever has ``os`` changes them there, and ``posix`` isn't told."""
+    """Return the environment variables without importing ``os``.
+
+    If ``os`` is already imported, use ``os.environ``, because it has any changes made since start-up.
+    """
     if "os" in sys.modules:
         return sys.modules["os"].environ  # type: ignore[no-any-return]
-    if not _BORN_WITH:
+    if not _INITIAL_ENVIRONMENT:
         encoding = sys.getfilesystemencoding()
         for name, text in posix.environ.items():
-            _BORN_WITH[name.decode(encoding, "surrogateescape")] = text.decode(encoding, "surrogateescape")
-    return _BORN_WITH
+            _INITIAL_ENVIRONMENT[name.decode(encoding, "surrogateescape")] = text.decode(encoding, "surrogateescape")
+    return _INITIAL_ENVIRONMENT
 
 
 def find_program(program: str) -> str | None:
-    """The path of a program in PATH and the sbin directories; None when it is not installed."""
+    """Return the path of a program in PATH or the sbin directories, or None if it is not installed."""
     if "/" in program:
-        return program if _executable(program) else None
-    for folder in (*environment().get("PATH", "/bin:/usr/bin").split(":"), *SBIN):
-        path = f"{folder or '.'}/{program}"
-        if _executable(path):
+        return program if _is_executable_file(program) else None
+    for directory in (*environment().get("PATH", "/bin:/usr/bin").split(":"), *SBIN):
+        path = f"{directory or '.'}/{program}"
+        if _is_executable_file(path):
             return path
     return None
 
 
 class SignalsBlocked:
-    """Hold signals back until the end of a ``with`` block.
+    """A context manager that defers all signals until the block exits.
 
-    Python can raise KeyboardInterrupt after any step, also after a process was started and before its pid is stored.
-    Nothing could end that process then.
+    Otherwise KeyboardInterrupt could be raised between starting a process and storing its pid, leaking the process.
     """
 
-    __slots__ = ("_before",)
+    __slots__ = ("_previous_mask",)
 
     def __enter__(self) -> None:
-        self._before = _signal.pthread_sigmask(_signal.SIG_BLOCK, ())
+        self._previous_mask = _signal.pthread_sigmask(_signal.SIG_BLOCK, ())
         try:
             _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
-        except BaseException:  # from the handler of a signal that came just before
-            _signal.pthread_sigmask(_signal.SIG_SETMASK, self._before)
+        except BaseException:  # raised by the handler of a signal that was already pending
+            _signal.pthread_sigmask(_signal.SIG_SETMASK, self._previous_mask)
             raise
 
     def __exit__(self, *_: object) -> None:
-        _signal.pthread_sigmask(_signal.SIG_SETMASK, self._before)
+        _signal.pthread_sigmask(_signal.SIG_SETMASK, self._previous_mask)
 
 
 def run(
@@ -107,16 +108,17 @@ def run(
     env: Mapping[str, str] | None = None,
     keep_fds: Sequence[int] = (),
 ) -> CommandResult:
-    """Run a program to its end; a non-zero exit status is an answer, not an exception.
+    """Run a program and return its result. A non-zero exit status does not raise an exception.
 
-    ``text`` is its standard input, ``timeout`` is in seconds, ``env`` is added to the environment (LC_ALL is C),
-    ``keep_fds`` are inherited under their own numbers. MissingToolError when it is not installed, ToolError when it
-    can't be started or was killed at the bound.
+    ``text`` is its standard input, and ``timeout`` is in seconds. ``env`` extends the environment, which has LC_ALL=C.
+    The child inherits the descriptors in ``keep_fds``.
+
+    Raises MissingToolError if the program is not installed, and ToolError if it cannot be started or times out.
     """
-    create = _spawn(argv, env, keep_fds)
+    spawn = _make_spawner(argv, env, keep_fds)
     process = ChildProcess(argv, timeout)
     try:
-        return process.launch(create, text).wait()
+        return process.launch(spawn, text).wait()
     finally:
         process.stop()
 
@@ -129,29 +131,30 @@ def start(
     env: Mapping[str, str] | None = None,
     keep_fds: Sequence[int] = (),
 ) -> ChildProcess:
-    """Start a program and return at once, so that two can run side by side. Arguments and errors as for ``run``."""
-    create = _spawn(argv, env, keep_fds)
-    return ChildProcess(argv, timeout).launch(create, text)
+    """Start a program without waiting for it. Takes the same arguments as ``run``."""
+    spawn = _make_spawner(argv, env, keep_fds)
+    return ChildProcess(argv, timeout).launch(spawn, text)
 
 
-def start_fork(name: str, work: Callable[[int, int], NoReturn], *, timeout: float) -> ChildProcess:
-    """Run ``work`` in a copy of this process; it gets the descriptors that become ``Ran.out`` and ``Ran.err``."""
+def start_fork(name: str, child_main: Callable[[int, int], NoReturn], *, timeout: float) -> ChildProcess:
+    """Fork and call ``child_main(stdout_fd, stderr_fd)`` in the child. ``name`` is used in error messages."""
 
-    def create(streams: Sequence[int]) -> int:
+    def spawn(streams: Sequence[int]) -> int:
         pid = posix.fork()
         if pid == 0:
             try:
                 _signal.pthread_sigmask(_signal.SIG_SETMASK, ())
-                work(streams[1], streams[2])
+                _, stdout_fd, stderr_fd = streams
+                child_main(stdout_fd, stderr_fd)
             finally:
-                posix._exit(1)  # an exception must not go on here: this would be a second meshnet
+                posix._exit(1)  # never let an exception unwind into the parent's code
         return pid
 
-    return ChildProcess((name,), timeout).launch(create)
+    return ChildProcess((name,), timeout).launch(spawn)
 
 
 class ChildProcess:
-    """A process under way. Call ``wait`` once, or use it as a context manager, which kills it if it still runs."""
+    """A running child process. Call ``wait`` once, or use it as a context manager that kills the child on exit."""
 
     __slots__ = ("_deadline", "_pid", "_pidfd", "_streams", "_timeout", "argv")
 
@@ -162,23 +165,27 @@ class ChildProcess:
         self._deadline = time.monotonic() + timeout
         self.argv = tuple(argv)
 
-    def launch(self, create: Callable[[Sequence[int]], int], text: str = "") -> ChildProcess:
-        """Call ``create`` with the descriptors of the three standard streams; it returns the new process's pid."""
+    def launch(self, spawn: Callable[[Sequence[int]], int], text: str = "") -> ChildProcess:
+        """Start the process with ``text`` as its input, and return self.
+
+        ``spawn`` receives the stdin, stdout and stderr descriptors and must return the child's pid.
+        """
         try:
             with SignalsBlocked():
                 for name in ("stdin", "stdout", "stderr"):
-                    self._streams.append(_memory_file(name))
-                _fill(self._streams[0], text)
-                self._pid = create(self._streams)
+                    self._streams.append(_create_memfd(name))
+                _write_text(self._streams[0], text)
+                self._pid = spawn(self._streams)
                 self._pidfd = posix.pidfd_open(self._pid)
         except ProcessLookupError as error:
             self._pid = 0
             self.stop()
-            raise _lost(self.argv[0]) from error
+            raise _lost_status_error(self.argv[0]) from error
         except OSError as error:
             self.stop()
             raise ToolError(
-                f"can't watch {self.argv[0]}: {error.strerror}", hint="meshnet needs Linux 5.3 or later"
+                f"cannot monitor the child process {self.argv[0]}: {error.strerror}",
+                hint="meshnet needs Linux 5.3 or later",
             ) from error
         except BaseException:
             self.stop()
@@ -186,15 +193,16 @@ class ChildProcess:
         return self
 
     def wait(self) -> CommandResult:
-        """Wait until the process ends. ToolError when it took longer than its timeout, and was killed.
+        """Wait for the process to exit and return its result. Raises ToolError on timeout.
 
-        Ctrl-C, or any other exception here, kills it as well.
+        A timeout or any other exception, including KeyboardInterrupt, kills the process.
         """
         try:
-            if not self._ended(self._deadline - time.monotonic()):
-                raise ToolError(f"{self.argv[0]} did not end within {self._timeout:g} s and was killed")
+            if not self._wait_for_exit(self._deadline - time.monotonic()):
+                raise ToolError(f"{self.argv[0]} timed out after {self._timeout:g} s and was killed")
             code = self._reap()
-            return CommandResult(self.argv, code, _content(self._streams[1]), _content(self._streams[2]))
+            _, stdout_fd, stderr_fd = self._streams
+            return CommandResult(self.argv, code, _read_text(stdout_fd), _read_text(stderr_fd))
         except BaseException as error:
             error.add_note(f"while waiting for {self.argv[0]}")
             raise
@@ -202,19 +210,19 @@ class ChildProcess:
             self.stop()
 
     def stop(self) -> None:
-        """Kill what still runs, reap it, and close everything. Does nothing the second time."""
+        """Kill and reap the process if it is still running, and close its descriptors. Safe to call twice."""
         if not self._streams:
             return
         with SignalsBlocked():
             try:
                 if self._pid:
                     posix.kill(self._pid, _signal.SIGKILL)
-                    if self._pidfd < 0 or self._ended(5.0):  # a child in an uninterruptible wait can't be reaped
+                    if self._pidfd < 0 or self._wait_for_exit(5.0):  # do not hang on a child in uninterruptible sleep
                         self._reap()
             except (ProcessLookupError, ToolError):
                 pass  # SIGCHLD is ignored, and the kernel has reaped it
             finally:
-                _close([fd for fd in (self._pidfd, *self._streams) if fd >= 0])
+                _close_all([fd for fd in (self._pidfd, *self._streams) if fd >= 0])
                 self._pid, self._pidfd, self._streams = 0, -1, []
 
     def __enter__(self) -> ChildProcess:
@@ -223,22 +231,23 @@ class ChildProcess:
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def _ended(self, seconds: float) -> bool:
+    def _wait_for_exit(self, seconds: float) -> bool:
+        """Wait up to ``seconds`` and return whether the process has exited."""
         poll = select.poll()
         poll.register(self._pidfd, select.POLLIN)
         return bool(poll.poll(max(0, int(seconds * 1000))))
 
     def _reap(self) -> int:
         with SignalsBlocked():
-            pid, self._pid = self._pid, 0  # the kernel may give the number to another process from now on
+            pid, self._pid = self._pid, 0  # forget the pid, since it can be reused once reaped
             try:
                 return posix.waitstatus_to_exitcode(posix.waitpid(pid, 0)[1])
             except ChildProcessError as error:
-                raise _lost(self.argv[0]) from error
+                raise _lost_status_error(self.argv[0]) from error
 
 
 def debian_package(program: str) -> str:
-    """Debian's package that has a program."""
+    """Return the Debian package that provides a program."""
     name = program.rpartition("/")[2]
     if name.startswith(("iptables", "ip6tables", "xtables")):
         return "iptables"
@@ -246,26 +255,29 @@ def debian_package(program: str) -> str:
 
 
 def install_hint(program: str) -> str:
-    """How to install a program here: as a command on Debian, whose names of packages meshnet knows."""
+    """Return an apt-get command that installs a program, or a generic hint on systems without apt-get."""
     return f"apt-get install {debian_package(program)}" if find_program("apt-get") else f"install {program}"
 
 
 def pip_install_hint(package: str) -> str:
-    """The command that installs a Python package for this interpreter, whether meshnet is a checkout or a wheel."""
+    """Return the command that installs a Python package for the running interpreter."""
     return f"{sys.executable} -m pip install {package}"
 
 
-def _spawn(
+def _make_spawner(
     argv: Sequence[str], env: Mapping[str, str] | None, keep_fds: Sequence[int]
 ) -> Callable[[Sequence[int]], int]:
-    """Return what starts a program on given standard streams. MissingToolError."""
+    """Return a function that starts the program on the given standard streams and returns its pid.
+
+    Raises MissingToolError if the program is not installed.
+    """
     path = find_program(argv[0])
     if path is None:
         raise MissingToolError(f"{argv[0]} is not installed", hint=install_hint(argv[0]))
 
-    def create(streams: Sequence[int]) -> int:
+    def spawn(streams: Sequence[int]) -> int:
         actions = [(posix.POSIX_SPAWN_DUP2, stream, number) for number, stream in enumerate(streams)]
-        # a dup2 onto itself takes close-on-exec off, in the child only (posix_spawn_file_actions_adddup2(3))
+        # Duplicating a descriptor onto itself clears close-on-exec in the child (posix_spawn_file_actions_adddup2(3)).
         actions += [(posix.POSIX_SPAWN_DUP2, fd, fd) for fd in keep_fds]
         variables = {**environment(), "LC_ALL": "C", **(env or {})}
         try:
@@ -273,55 +285,57 @@ def _spawn(
                 path, list(argv), variables, file_actions=actions, setsigmask=(), setsigdef=DEFAULT_SIGNALS
             )
         except OSError as error:
-            raise ToolError(f"can't start {path}: {error.strerror}") from error
+            raise ToolError(f"cannot start {path}: {error.strerror}") from error
 
-    return create
-
-
-def _executable(path: str) -> bool:
-    return posix.access(path, posix.X_OK) and not posix.access(f"{path}/", posix.F_OK)  # which only a folder has
+    return spawn
 
 
-def _memory_file(name: str) -> int:
+def _is_executable_file(path: str) -> bool:
+    # A path with a trailing slash only resolves if it is a directory.
+    return posix.access(path, posix.X_OK) and not posix.access(f"{path}/", posix.F_OK)
+
+
+def _create_memfd(name: str) -> int:
+    """Create a memfd whose descriptor is above the standard streams (0 to 2)."""
     fd = posix.memfd_create(f"meshnet-{name}")
     if fd > 2:
         return fd
-    # Started with standard streams closed (some daemons do): the memfd got number 0, 1 or 2, and laying out the
-    # child's streams would overwrite one with another.
-    low = [fd]
+    # Some daemons start meshnet with its standard streams closed. A memfd numbered 0, 1 or 2 could be overwritten
+    # while the child's streams are set up, so duplicate it until the number is higher.
+    copies = [fd]
     try:
-        while low[-1] <= 2:
-            low.append(posix.dup(low[-1]))
+        while copies[-1] <= 2:
+            copies.append(posix.dup(copies[-1]))
     finally:
-        _close([fd for fd in low if fd <= 2])
-    return low[-1]
+        _close_all([fd for fd in copies if fd <= 2])
+    return copies[-1]
 
 
-def _fill(fd: int, text: str) -> None:
-    body, done = memoryview(text.encode("utf-8", "surrogateescape")), 0
-    while done < len(body):
-        done += posix.pwrite(fd, body[done:], done)  # and so the child reads from the start
+def _write_text(fd: int, text: str) -> None:
+    body, written = memoryview(text.encode("utf-8", "surrogateescape")), 0
+    while written < len(body):
+        written += posix.pwrite(fd, body[written:], written)  # pwrite leaves the file offset at 0 for the child
 
 
-def _content(fd: int) -> str:
+def _read_text(fd: int) -> str:
     size = posix.fstat(fd).st_size
-    read = bytearray()
-    while len(read) < size:
-        piece = posix.pread(fd, size - len(read), len(read))
-        if not piece:
+    data = bytearray()
+    while len(data) < size:
+        chunk = posix.pread(fd, size - len(data), len(data))
+        if not chunk:
             break
-        read += piece
-    return read.decode("utf-8", "replace")
+        data += chunk
+    return data.decode("utf-8", "replace")
 
 
-def _lost(program: str) -> ToolError:
-    """The kernel reaped the child by itself, at its end or even before we could look."""
+def _lost_status_error(program: str) -> ToolError:
+    """Return the error for a child that the kernel reaped automatically because SIGCHLD is ignored."""
     return ToolError(
-        f"the exit status of {program} is lost",
-        hint="start meshnet without SIGCHLD ignored: whoever starts it told the kernel to forget its children",
+        f"cannot get the exit status of {program} because SIGCHLD is ignored",
+        hint="reset SIGCHLD to its default action in the process that starts meshnet",
     )
 
 
-def _close(fds: Sequence[int]) -> None:
+def _close_all(fds: Sequence[int]) -> None:
     for fd in fds:
         posix.close(fd)

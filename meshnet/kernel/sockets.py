@@ -1,4 +1,4 @@
-"""The sockets of a namespace, over sock_diag, and the processes that hold them."""
+"""List a namespace's sockets via sock_diag, and find the processes that own them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import fcntl
 import os
 import socket
 import struct
+import sys
 import time
 
 from meshnet.kernel.netlink import PROTOCOL_FAMILY, Netlink, parse_attributes
@@ -33,93 +34,101 @@ REQUEST = struct.Struct("=BBBBI 2s2s 16s16s I8s")
 """inet_diag_req_v2: family, protocol, attributes, padding, states; then a socket as above."""
 
 V6_ONLY, MARK, OPTIONS = 11, 15, 22
-"""Attributes of an answer. The mark is there only for who has CAP_NET_ADMIN."""
+"""Reply attributes. The kernel only includes the mark for callers with CAP_NET_ADMIN."""
 
 TRANSPARENT = 1 << 5
-"""Of the first byte of ``inet_diag_sockopt``."""
+"""The IP_TRANSPARENT bit in the first byte of ``inet_diag_sockopt``."""
+
+ALL_STATES, NO_COOKIE = 0xFFFFFFFF, b"\xff" * 8
 
 TRANSPORTS: dict[Transport, tuple[int, int]] = {"tcp": (6, 1 << 10), "udp": (17, 1 << 7)}
-"""Each protocol's number, and the state in which its sockets wait: TCP_LISTEN, or TCP_CLOSE for one without a peer."""
+"""(protocol number, state mask) of listening sockets: TCP_LISTEN for TCP, and TCP_CLOSE for unconnected UDP."""
 
 NET_ADMIN = 1 << 12
-SEARCH_TIME = 1.0
-"""Seconds for the search for processes: a pod can have any number of them, with any number of files open."""
+SEARCH_TIMEOUT_SECONDS = 1.0
+"""Time limit for finding the owners of listeners. A pod can have any number of processes and open files."""
 
-CLIENT_SEARCH_TIME = 0.05
-"""The same for the process of one connection."""
+CLIENT_SEARCH_TIMEOUT_SECONDS = 0.05
+"""Time limit for finding the owner of one connection."""
 
-SEARCH_SHARE = 0.1
-"""The part of a second that searches for the processes of connections may take together."""
+SEARCH_TIME_FRACTION = 0.1
+"""The largest fraction of time to spend on finding the owners of connections."""
 
-RECENT_PROCESSES = 8
+MAX_RECENT_PIDS = 8
 SIOCGSKNS = 0x894C
-"""linux/sockios.h: opens the network namespace of a socket."""
+"""The ioctl that opens a socket's network namespace (linux/sockios.h)."""
 
 
 def listening_sockets(namespace: Namespace) -> tuple[ListeningSocket, ...]:
-    """Every TCP and UDP socket that waits for a first packet in a namespace, by port.
+    """Return a namespace's listening TCP and unconnected UDP sockets with their owners, sorted by port.
 
-    Several sockets of one program on the same port count once. ToolError, OSError of the kernel.
+    Identical sockets of one process are listed once. Raises OSError or ToolError if the dump fails.
     """
-    found: dict[int, ListeningSocket] = {}
+    by_inode: dict[int, ListeningSocket] = {}
     with namespace.entered(), Netlink(SOCK_DIAG, "sockets") as netlink:
         families: tuple[Family, ...] = (4, 6)
-        for transport, (number, states) in TRANSPORTS.items():
+        for transport, (protocol, states) in TRANSPORTS.items():
             for family in families:
-                request = struct.pack("=BBBBI48x", PROTOCOL_FAMILY[family], number, 0, 0, states)
+                request = struct.pack("=BBBBI48x", PROTOCOL_FAMILY[family], protocol, 0, 0, states)
                 for body in netlink.dump(BY_FAMILY, request):
-                    inode, made = _socket(transport, family, body)
-                    found[inode] = made
-    holders = _holders(set(found), os.fstat(namespace.fd), _processes(), time.monotonic() + SEARCH_TIME)
-    sockets = dict.fromkeys(replace(made, process=holders.get(inode)) for inode, made in found.items())
+                    inode, listener = _parse_socket(transport, family, body)
+                    by_inode[inode] = listener
+    owners = _find_owners(set(by_inode), os.fstat(namespace.fd), _all_pids(), time.monotonic() + SEARCH_TIMEOUT_SECONDS)
+    sockets = dict.fromkeys(replace(listener, process=owners.get(inode)) for inode, listener in by_inode.items())
     return tuple(sorted(sockets, key=lambda item: (item.port, item.transport, item.family, item.address or 0)))
 
 
 class ClientProcesses:
-    """Finds the processes that open TCP connections in one namespace.
+    """Finds the process that opened a TCP connection in one namespace.
 
-    ``diag`` is a socket of NETLINK_SOCK_DIAG that was created there. OSError without CAP_NET_ADMIN in the namespace.
+    ``diag`` is a NETLINK_SOCK_DIAG socket created in that namespace. Raises OSError without CAP_NET_ADMIN there.
     """
 
     def __init__(self, diag: socket.socket) -> None:
         self._netlink = Netlink(SOCK_DIAG, "sockets", diag)
         self._namespace = socket_namespace(diag)
-        self._recent: list[int] = []
+        self._recent_pids: list[int] = []
         self._next_search = 0.0
 
     def find_process(self, source: tuple[str, int, int], destination: tuple[str, int, int]) -> Process | None:
-        """Return the process that connected from ``source`` to ``destination`` (address, port, scope of the address).
+        """Return the process that connected from ``source`` to ``destination``, each (address, port, scope id).
 
-        None if it has closed the connection, if this process may not see it, or if searches take too much time.
+        Returns None if the connection is closed, the process is inaccessible, or the time budget for searches is used
+        up.
         """
         start = time.monotonic()
-        inode = self._inode(source, destination) if start >= self._next_search else 0
+        inode = self._find_inode(source, destination) if start >= self._next_search else 0
         if not inode:
             return None
-        for pids in (self._recent, _processes()):
-            holders = _holders({inode}, self._namespace, pids, start + CLIENT_SEARCH_TIME)
-            if holders:
+        for pids in (self._recent_pids, _all_pids()):
+            owners = _find_owners({inode}, self._namespace, pids, start + CLIENT_SEARCH_TIMEOUT_SECONDS)
+            if owners:
                 break
         end = time.monotonic()
-        self._next_search = max(self._next_search, end - 1) + (end - start) / SEARCH_SHARE
-        process = holders.get(inode)
+        # Rate limit: each search delays the next in proportion to its duration, with up to one second of credit.
+        self._next_search = max(self._next_search, end - 1) + (end - start) / SEARCH_TIME_FRACTION
+        process = owners.get(inode)
         if process is not None:
-            self._recent = [process.pid, *(pid for pid in self._recent if pid != process.pid)][:RECENT_PROCESSES]
+            self._recent_pids = [process.pid, *(pid for pid in self._recent_pids if pid != process.pid)][
+                :MAX_RECENT_PIDS
+            ]
         return process
 
-    def _inode(self, source: tuple[str, int, int], destination: tuple[str, int, int]) -> int:
-        """The number of a connected socket, or 0 if there is none."""
-        family = socket.AF_INET6 if ":" in source[0] else socket.AF_INET
-        ports = (item[1].to_bytes(2, "big") for item in (source, destination))
-        addresses = (socket.inet_pton(family, item[0]) for item in (source, destination))
-        request = REQUEST.pack(family, 6, 0, 0, 0xFFFFFFFF, *ports, *addresses, source[2], b"\xff" * 8)
+    def _find_inode(self, source: tuple[str, int, int], destination: tuple[str, int, int]) -> int:
+        """Return the inode of the TCP socket with these endpoints, or 0 if there is none."""
+        source_address, _, scope_id = source
+        family = socket.AF_INET6 if ":" in source_address else socket.AF_INET
+        ports = (port.to_bytes(2, "big") for _, port, _ in (source, destination))
+        addresses = (socket.inet_pton(family, address) for address, _, _ in (source, destination))
+        request = REQUEST.pack(family, socket.IPPROTO_TCP, 0, 0, ALL_STATES, *ports, *addresses, scope_id, NO_COOKIE)
         code, body = self._netlink.request(BY_FAMILY, 0, request)
         return 0 if code else int(MESSAGE.unpack_from(body)[-1])
 
 
-def _socket(transport: Transport, family: Family, body: bytes) -> tuple[int, ListeningSocket]:
+def _parse_socket(transport: Transport, family: Family, body: bytes) -> tuple[int, ListeningSocket]:
+    """Parse an inet_diag_msg into (inode, socket)."""
     *_, port, _, source, _, _, _, _, _, _, uid, inode = MESSAGE.unpack_from(body)
-    more = parse_attributes(body, MESSAGE.size)
+    attrs = parse_attributes(body, MESSAGE.size)
     address = int.from_bytes(source[: 4 if family == 4 else 16], "big")
     return inode, ListeningSocket(
         transport,
@@ -127,20 +136,20 @@ def _socket(transport: Transport, family: Family, body: bytes) -> tuple[int, Lis
         address or None,
         int.from_bytes(port, "big"),
         uid,
-        int.from_bytes(more.get(MARK, b""), "little" if struct.pack("=H", 1)[0] else "big"),
-        bool(more.get(OPTIONS, b"\0")[0] & TRANSPARENT),
-        family == 6 and not address and more.get(V6_ONLY, b"\1") == b"\0",
+        int.from_bytes(attrs.get(MARK, b""), sys.byteorder),
+        bool(attrs.get(OPTIONS, b"\0")[0] & TRANSPARENT),
+        family == 6 and not address and attrs.get(V6_ONLY, b"\1") == b"\0",  # also accepts IPv4
     )
 
 
-def _processes() -> Iterator[int]:
-    """All process ids, the youngest first."""
+def _all_pids() -> Iterator[int]:
+    """Yield all process ids, highest (usually newest) first."""
     yield from sorted((int(name) for name in os.listdir("/proc") if name.isdigit()), reverse=True)
 
 
-def socket_namespace(opened: socket.socket) -> os.stat_result:
-    """Return the identity of the network namespace that a socket was created in. OSError without CAP_NET_ADMIN."""
-    namespace = fcntl.ioctl(opened, SIOCGSKNS)
+def socket_namespace(sock: socket.socket) -> os.stat_result:
+    """Return the stat result that identifies a socket's network namespace. Raises OSError without CAP_NET_ADMIN."""
+    namespace = fcntl.ioctl(sock, SIOCGSKNS)
     try:
         return os.fstat(namespace)
     finally:
@@ -148,33 +157,39 @@ def socket_namespace(opened: socket.socket) -> os.stat_result:
 
 
 def processes_in(namespace: os.stat_result) -> list[Process]:
-    """Return the processes in a network namespace that may be looked at."""
-    found = []
-    for pid in _processes():
+    """Return the processes in a network namespace, skipping those that the caller may not inspect."""
+    processes = []
+    for pid in _all_pids():
         with contextlib.suppress(OSError):
-            here = os.stat(f"/proc/{pid}/ns/net")
-            if (here.st_dev, here.st_ino) == (namespace.st_dev, namespace.st_ino):
-                found.append(_process(pid))
-    return found
+            process_ns = os.stat(f"/proc/{pid}/ns/net")
+            if (process_ns.st_dev, process_ns.st_ino) == (namespace.st_dev, namespace.st_ino):
+                processes.append(_read_process(pid))
+    return processes
 
 
-def _holders(inodes: set[int], namespace: os.stat_result, pids: Iterable[int], deadline: float) -> dict[int, Process]:
-    """The process that holds each socket, of those in the namespace that can be looked at."""
-    found: dict[int, Process] = {}
+def _find_owners(
+    inodes: set[int], namespace: os.stat_result, pids: Iterable[int], deadline: float
+) -> dict[int, Process]:
+    """Map socket inodes to their owning processes, searching those ``pids`` that are in the namespace.
+
+    The result is incomplete if the deadline passes first.
+    """
+    owners: dict[int, Process] = {}
     for pid in pids:
-        if len(found) == len(inodes) or time.monotonic() > deadline:
+        if len(owners) == len(inodes) or time.monotonic() > deadline:
             break
-        with contextlib.suppress(OSError):  # it ended, or it is somebody else's
-            here = os.stat(f"/proc/{pid}/ns/net")
-            if (here.st_dev, here.st_ino) != (namespace.st_dev, namespace.st_ino):
+        with contextlib.suppress(OSError):  # the process exited or belongs to another user
+            process_ns = os.stat(f"/proc/{pid}/ns/net")
+            if (process_ns.st_dev, process_ns.st_ino) != (namespace.st_dev, namespace.st_ino):
                 continue
-            held = {inode for inode in _open_sockets(pid, deadline) if inode in inodes and inode not in found}
-            if held:
-                found |= dict.fromkeys(held, _process(pid))
-    return found
+            owned = {inode for inode in _socket_inodes(pid, deadline) if inode in inodes and inode not in owners}
+            if owned:
+                owners |= dict.fromkeys(owned, _read_process(pid))
+    return owners
 
 
-def _open_sockets(pid: int, deadline: float) -> Iterator[int]:
+def _socket_inodes(pid: int, deadline: float) -> Iterator[int]:
+    """Yield the inodes of a process's open sockets, stopping at the deadline."""
     with os.scandir(f"/proc/{pid}/fd") as files:
         for file in files:
             if time.monotonic() > deadline:
@@ -185,7 +200,8 @@ def _open_sockets(pid: int, deadline: float) -> Iterator[int]:
                     yield int(number[:-1])
 
 
-def _process(pid: int) -> Process:
+def _read_process(pid: int) -> Process:
+    """Read a process's name, effective ids, groups and CAP_NET_ADMIN status from /proc."""
     with open(f"/proc/{pid}/status", encoding="utf-8", errors="replace") as file:
         fields = dict(line.partition(":")[::2] for line in file.read(1 << 16).split("\n"))
     uid, gid = (int(fields[name].split()[1]) for name in ("Uid", "Gid"))

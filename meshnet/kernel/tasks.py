@@ -1,4 +1,4 @@
-"""Several pieces of work side by side: all are started before the first is waited for."""
+"""Run tasks, usually child processes, in parallel by starting all of them before waiting for any."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     T_co = TypeVar("T_co", covariant=True)
 
     class Task(Protocol[T_co]):
-        """Something under way: ``finish`` waits for it and raises why it failed, ``stop`` ends it at once."""
+        """An operation in progress. ``finish`` waits for it and returns its result or raises. ``stop`` cancels it."""
 
         def finish(self) -> T_co: ...
 
@@ -25,74 +25,77 @@ if TYPE_CHECKING:
 
 
 def deferred_task(finish: Callable[[], T]) -> Task[T]:
-    """Work that needs no process: done when it is waited for."""
-    return _Work(finish)
+    """Return a task that needs no process and simply calls ``finish`` when it is waited for."""
+    return _Task(finish)
 
 
-def process_task(started: ChildProcess, finish: Callable[[CommandResult], T]) -> Task[T]:
-    """The work of a process under way: ``finish`` makes its end a result, or raises why there is none."""
-    return _Work(finish, started)
+def process_task(process: ChildProcess, finish: Callable[[CommandResult], T]) -> Task[T]:
+    """Wrap a running process in a task. ``finish`` converts its CommandResult to the task's result, or raises."""
+    return _Task(finish, process)
 
 
 def try_all(
-    begin: Callable[[A], Task[T]], items: Iterable[A], meanwhile: Callable[[], object] | None = None
+    begin: Callable[[A], Task[T]], items: Iterable[A], while_waiting: Callable[[], object] | None = None
 ) -> list[T | MeshnetError]:
-    """What came of each item, or why it failed, in their order. One that fails leaves the others to their end.
+    """Run ``begin(item)`` for all items in parallel, and return each task's result or MeshnetError, in order.
 
-    ``meanwhile`` is done here after the start of all. Whatever it raises, and anything that is no MeshnetError, Ctrl-C
-    above all, stops what is under way and goes on to the caller.
+    ``while_waiting`` is called once all tasks have started. A task that raises MeshnetError does not affect the others.
+    Any other exception, such as KeyboardInterrupt or one from ``while_waiting``, stops all tasks and propagates.
     """
-    under_way: list[Task[T] | MeshnetError] = []
+    tasks: list[Task[T] | MeshnetError] = []
     try:
-        with SignalsBlocked():  # so that Ctrl-C can't come after the start of a process and before it is in the list
+        with SignalsBlocked():  # Ctrl-C must not arrive between starting a process and recording it
             for item in items:
                 try:
-                    under_way.append(begin(item))
+                    tasks.append(begin(item))
                 except MeshnetError as error:
-                    under_way.append(error)
-        if meanwhile is not None:
-            meanwhile()
-        return [_outcome(work) for work in under_way]
+                    tasks.append(error)
+        if while_waiting is not None:
+            while_waiting()
+        return [_result_or_error(task) for task in tasks]
     except BaseException:
-        for work in under_way:
-            if not isinstance(work, MeshnetError):
-                work.stop()
+        for task in tasks:
+            if not isinstance(task, MeshnetError):
+                task.stop()
         raise
 
 
 def run_all(begin: Callable[[A], Task[T]], items: Iterable[A]) -> list[T]:
-    """What came of each item; when any failed, the first failure is raised as soon as all have ended."""
-    found: list[T] = []
+    """Run ``begin(item)`` for all items in parallel and return the results.
+
+    If any task fails, wait for the others and then raise the first error.
+    """
+    results: list[T] = []
     for outcome in try_all(begin, items):
         if isinstance(outcome, MeshnetError):
             raise outcome
-        found.append(outcome)
-    return found
+        results.append(outcome)
+    return results
 
 
 def run_task(begin: Callable[[], Task[T]]) -> T:
-    """Start one piece of work and return its result. Unlike ``begin().finish()`` it leaves no process on Ctrl-C."""
+    """Run one task and return its result. Unlike ``begin().finish()``, this cannot leak a process on Ctrl-C."""
     return run_all(lambda _: begin(), (None,))[0]
 
 
-class _Work:
-    __slots__ = ("_finish", "_started")
+class _Task:
+    __slots__ = ("_finish", "_process")
 
-    def __init__(self, finish: Callable[..., Any], started: ChildProcess | None = None) -> None:
-        self._finish, self._started = finish, started
+    def __init__(self, finish: Callable[..., Any], process: ChildProcess | None = None) -> None:
+        self._finish, self._process = finish, process
 
     def finish(self) -> Any:
-        return self._finish() if self._started is None else self._finish(self._started.wait())
+        return self._finish() if self._process is None else self._finish(self._process.wait())
 
     def stop(self) -> None:
-        if self._started is not None:
-            self._started.stop()
+        if self._process is not None:
+            self._process.stop()
 
 
-def _outcome(work: Task[T] | MeshnetError) -> T | MeshnetError:
-    if isinstance(work, MeshnetError):
-        return work
+def _result_or_error(task: Task[T] | MeshnetError) -> T | MeshnetError:
+    if isinstance(task, MeshnetError):
+        return task
     try:
-        return work.finish()
+        return task.finish()
     except MeshnetError as error:
         return error

@@ -1,8 +1,8 @@
-"""What the kernel does with marked-out packets, rule by rule: nft's trace events and the legacy tables' log.
+"""Trace selected packets through the kernel's rules, using nftables trace events and the legacy tables' log.
 
-One bit of a packet (``nf_trace``) asks for both. An nft table of our own sets it on the packets that are wanted, ahead
-of every other table, and goes away afterwards; rules of others are never touched. Legacy tables log what such a packet
-meets by nfnetlink_log, group 0, for which the namespace's logger is chosen while it lasts (netfilter/nf_log).
+A temporary nftables table, which runs before all others, sets the ``nf_trace`` bit on the packets of interest. Existing
+rules are not modified. Legacy tables report traced packets through the namespace's netfilter logger, so that is
+switched to nfnetlink_log for the duration of the trace.
 """
 
 from __future__ import annotations
@@ -11,11 +11,12 @@ import contextlib
 import os
 import struct
 from _socket import AF_NETLINK, SOCK_CLOEXEC, SOCK_RAW, SOL_SOCKET
-from _socket import socket as Socket  # noqa: N812 (the class is named as a function is)
+from _socket import socket as Socket  # noqa: N812 (a class with a lower-case name)
 
 from meshnet.kernel.netlink import (
     ACK,
     NETFILTER,
+    NFGENMSG_SIZE,
     PROTOCOL_FAMILY,
     REQUEST,
     Netlink,
@@ -42,24 +43,38 @@ if TYPE_CHECKING:
 
 TABLE = "meshnet_trace"
 LOGGER = "nfnetlink_log"
-WAS = "logger_was_"
-"""Ahead of the former logger's name: an empty chain in the helper's table, for the trace after one that was killed."""
+SAVED_LOGGER_PREFIX = "logger_was_"
+"""The original logger is saved in the name of an empty chain, so that the next trace can restore it after a crash."""
 
 NFT, ULOG = 10, 4
 """NFNL_SUBSYS_NFTABLES and NFNL_SUBSYS_ULOG (linux/netfilter/nfnetlink.h)."""
 
 GET_RULE, TRACE = NFT << 8 | 7, NFT << 8 | 17
 LOG_PACKET, LOG_CONFIG = ULOG << 8 | 0, ULOG << 8 | 1
-SOL_NETLINK, ADD_MEMBERSHIP, RECEIVE_FORCE = 270, 1, 33
+SOL_NETLINK, ADD_MEMBERSHIP, SO_RCVBUFFORCE = 270, 1, 33
 INET = 1  # NFPROTO_INET
 TRACE_GROUP = 9
 """NFNLGRP_NFTRACE."""
 
-FIRST = -450
-"""Priority of the helper's chains: ahead of raw (-300) and of defragmentation (-400)."""
+TRACE_PRIORITY = -450
+"""The priority of the trace table's chains, which run before raw (-300) and defragmentation (-400)."""
 
 POLICY, RETURN, RULE = 1, 2, 3
-"""Kinds of nft's trace events (nft_trace_types)."""
+"""Trace event types (enum nft_trace_types)."""
+
+RULE_TABLE, RULE_CHAIN, RULE_HANDLE = 1, 2, 3
+TRACE_TABLE, TRACE_CHAIN, TRACE_RULE_HANDLE, TRACE_TYPE, TRACE_VERDICT, TRACE_ID = 1, 2, 3, 4, 5, 6
+TRACE_NETWORK_HEADER, TRACE_TRANSPORT_HEADER, TRACE_MARK, TRACE_POLICY = 8, 9, 14, 16
+VERDICT_CODE, VERDICT_CHAIN = 1, 2
+"""NFTA_* attribute types from linux/netfilter/nf_tables.h."""
+
+LOG_MARK, LOG_PAYLOAD, LOG_PREFIX = 2, 9, 10
+CONFIG_COMMAND, CONFIG_MODE = 1, 2
+COMMAND_BIND, COPY_PACKET = b"\1", 2
+"""NFULA_* attribute types and their values, from linux/netfilter/nfnetlink_log.h."""
+
+TCP, UDP = 6, 17
+IPV6_HEADER_SIZE = 40
 
 VERDICTS = {
     0: "DROP",
@@ -71,17 +86,20 @@ VERDICTS = {
     0xFFFFFFFC: "goto",
     0xFFFFFFFB: "RETURN",
 }
-LONGEST = 1 << 16
-MOST_PACKETS = 1000
-BUFFER = 16 << 20
-HEADERS = 64
-"""Bytes of each packet that the log copies (NFULNL_COPY_PACKET)."""
+MAX_DATAGRAM_BYTES = 1 << 16
+MAX_PACKETS = 1000
+RECEIVE_BUFFER_BYTES = 16 << 20
+COPY_BYTES = 64
+"""How much of each packet the log copies: enough for the addresses and ports."""
 
 
 @value
 class Event:
-    """A rule that a packet met. ``number`` is its place in the chain from 1, 0 for a chain's policy; ``mark`` is the
-    packet's afterwards in nft's events and before in the legacy log, which ``before`` tells."""
+    """A rule or chain policy that a traced packet matched.
+
+    ``number`` is the rule's 1-based position in its chain, 0 for the policy, or -1 if unknown. nftables reports the
+    packet's ``mark`` after the rule has run. The legacy log reports it before, and sets ``mark_is_before_rule``.
+    """
 
     packet: int
     table: str
@@ -93,228 +111,247 @@ class Event:
 
 
 class Tracer:
-    """A context manager in the namespace that the calling thread is in: packets that fit (in nft's words) are traced.
+    """A context manager that traces packets in the current namespace and undoes its changes on exit.
 
-    An empty text fits every packet, and None none. ``packets`` are the ends of those seen, by the number in events.
-    ``numbers`` are those of rules in tables of family inet, by table (``inet NAME``), chain and handle.
+    ``incoming`` and ``outgoing`` are nft expressions that select packets: "" selects all, and None selects none.
+    ``numbers`` maps ("inet NAME", chain, handle) to the position of each rule in the inet tables. The ``packets``
+    attribute maps each ``Event.packet`` id to the packet's (source, destination).
 
-    MissingToolError without nft; ToolError when the kernel refuses. What was changed is taken back on leaving.
+    Entering raises MissingToolError if nft is not installed, and ToolError if tracing cannot be set up.
     """
 
     def __init__(
         self, family: Family, incoming: str | None, outgoing: str | None, numbers: RuleNumbers | None = None
     ) -> None:
         self._family = family
-        self._inet = numbers or {}
-        self._wanted = {"prerouting": incoming, "output": outgoing}
-        self._logger = f"/proc/sys/net/netfilter/nf_log/{PROTOCOL_FAMILY[family]}"
+        self._inet_rule_numbers = numbers or {}
+        self._selectors = {"prerouting": incoming, "output": outgoing}
+        self._logger_path = f"/proc/sys/net/netfilter/nf_log/{PROTOCOL_FAMILY[family]}"
         self.packets: dict[int, tuple[str, str]] = {}
-        self._before = ""
-        self._numbers: dict[tuple[str, str, int], int] = {}
-        self._lengths: dict[tuple[str, str], int] = {}
-        self._events: Socket | None = None
-        self._log: Socket | None = None
+        self._original_logger = ""
+        self._rule_numbers: dict[tuple[str, str, int], int] = {}
+        self._legacy_rule_counts: dict[tuple[str, str], int] = {}
+        self._trace_socket: Socket | None = None
+        self._log_socket: Socket | None = None
 
     def __enter__(self) -> Tracer:
         try:
-            self._events = self._listen()
-            self._numbers = {**self._handles(), **self._inet}
-            self._lengths = self._legacy()
-            self._before = self._logger_before()
-            self._install()
-            self._log = self._open_log()
+            self._trace_socket = self._open_trace_socket()
+            self._rule_numbers = {**self._read_rule_numbers(), **self._inet_rule_numbers}
+            self._legacy_rule_counts = self._count_legacy_rules()
+            self._original_logger = self._read_original_logger()
+            self._install_table()
+            self._log_socket = self._open_log_socket()
         except BaseException:
-            self._leave()
+            self._clean_up()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._leave()
+        self._clean_up()
 
-    def events(self, quiet: float) -> Iterator[Event]:
-        """What comes until nothing has come for ``quiet`` seconds."""
-        assert self._events is not None and self._log is not None
-        for source, read in ((self._events, self._traced), (self._log, self._logged)):
-            source.settimeout(quiet)
+    def events(self, idle_seconds: float) -> Iterator[Event]:
+        """Yield nftables events, then legacy log events, until each source has been idle for ``idle_seconds``."""
+        assert self._trace_socket is not None and self._log_socket is not None
+        for source, parse in ((self._trace_socket, self._parse_trace_event), (self._log_socket, self._parse_log_event)):
+            source.settimeout(idle_seconds)
             while True:
                 try:
-                    data = source.recv(LONGEST)
+                    data = source.recv(MAX_DATAGRAM_BYTES)
                 except TimeoutError:
                     break
                 for _, kind, _, body in parse_messages(data, "trace events"):
-                    event = read(kind, body)
+                    event = parse(kind, body)
                     if event is not None:
                         yield event
 
-    def _listen(self) -> Socket:
-        made = Socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETFILTER)
-        made.bind((0, 0))
-        made.setsockopt(SOL_NETLINK, ADD_MEMBERSHIP, TRACE_GROUP)
-        made.setsockopt(SOL_SOCKET, RECEIVE_FORCE, BUFFER)  # a packet may have twenty events, and nobody waits for us
-        return made
+    def _open_trace_socket(self) -> Socket:
+        """Open a socket that is subscribed to nftables trace events."""
+        sock = Socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETFILTER)
+        sock.bind((0, 0))
+        sock.setsockopt(SOL_NETLINK, ADD_MEMBERSHIP, TRACE_GROUP)
+        sock.setsockopt(SOL_SOCKET, SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)  # events are dropped if it fills up
+        return sock
 
-    def _handles(self) -> dict[tuple[str, str, int], int]:
-        """The place of every nft rule in its chain, by table, chain and handle."""
-        found: dict[tuple[str, str, int], int] = {}
-        places: dict[tuple[str, str], int] = {}
+    def _read_rule_numbers(self) -> dict[tuple[str, str, int], int]:
+        """Map (table, chain, handle) to the 1-based position of each nftables rule in its chain."""
+        positions: dict[tuple[str, str, int], int] = {}
+        counts: dict[tuple[str, str], int] = {}
         header = nfgenmsg(PROTOCOL_FAMILY[self._family])
         with Netlink(NETFILTER, "nft rules") as netlink:
             try:
-                listed = netlink.dump(GET_RULE, header)
+                replies = netlink.dump(GET_RULE, header)
             except OSError:
                 return {}  # a kernel without nf_tables, or a namespace without any table
-        for body in listed:
-            had = parse_attributes(body, 4)
-            table, chain = decode_string(had[1]), decode_string(had[2])
-            places[table, chain] = places.get((table, chain), 0) + 1
-            found[table, chain, int.from_bytes(had[3], "big")] = places[table, chain]
-        return found
+        for body in replies:
+            attrs = parse_attributes(body, NFGENMSG_SIZE)
+            table, chain = decode_string(attrs[RULE_TABLE]), decode_string(attrs[RULE_CHAIN])
+            counts[table, chain] = counts.get((table, chain), 0) + 1
+            positions[table, chain, _int_attribute(attrs, RULE_HANDLE)] = counts[table, chain]
+        return positions
 
-    def _legacy(self) -> dict[tuple[str, str], int]:
-        """How many rules each chain of the legacy tables has: the log numbers its end as one rule more. Tables without
-        a rule, which listing them makes, say "mangle:OUTPUT:policy:1" beside nft's rules, and that is nobody's rule 1.
+    def _count_legacy_rules(self) -> dict[tuple[str, str], int]:
+        """Return the number of rules in each legacy chain, keyed by (table, chain).
+
+        The log reports the end of a chain as one extra rule, such as "mangle:OUTPUT:policy:1" for an empty chain. The
+        counts distinguish these entries from real rules.
         """
-        found: dict[tuple[str, str], int] = {}
+        counts: dict[tuple[str, str], int] = {}
         table = ""
         for line in Xtables("legacy").save(self._family).split("\n"):
             if line.startswith("*"):
                 table = line[1:]
             elif line.startswith("-A "):
                 chain = line.split(" ", 2)[1]
-                found[table, chain] = found.get((table, chain), 0) + 1
-        return found
+                counts[table, chain] = counts.get((table, chain), 0) + 1
+        return counts
 
-    def _logger_before(self) -> str:
-        """The namespace's logger; where a trace was killed, the one ahead of that, which its table names. Empty without
-        one: legacy tables can't log then, and nft's events don't need it."""
+    def _read_original_logger(self) -> str:
+        """Return the netfilter logger to restore after tracing, or "" if the setting is unavailable.
+
+        If an earlier trace was killed, the original logger is recovered from the table it left behind.
+        """
         try:
-            with open(self._logger, encoding="ascii") as file:
-                now = file.read().strip()
+            with open(self._logger_path, encoding="ascii") as file:
+                current = file.read().strip()
         except OSError:
             return ""
-        if now == LOGGER:
-            left = run(["nft", "list", "table", "ip6" if self._family == 6 else "ip", TABLE])
-            before = left.out.partition(f"chain {WAS}")[2].partition(" ")[0]
-            # The next table names it again, and whoever may add a chain can give it any name.
-            return before if left.ok and before.isascii() and before.isidentifier() else now
-        return now
+        if current == LOGGER:
+            leftover = run(["nft", "list", "table", "ip6" if self._family == 6 else "ip", TABLE])
+            saved = leftover.out.partition(f"chain {SAVED_LOGGER_PREFIX}")[2].partition(" ")[0]
+            # The pod can forge this chain name, and it is passed back to nft, so validate it.
+            return saved if leftover.ok and saved.isascii() and saved.isidentifier() else current
+        return current
 
-    def _open_log(self) -> Socket:
-        """Group 0 of nfnetlink_log, and the namespace's logger set to it; the legacy tables log nothing otherwise."""
-        made = Socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETFILTER)
-        made.settimeout(2.0)
+    def _open_log_socket(self) -> Socket:
+        """Bind a socket to nfnetlink_log group 0, and direct the legacy tables' trace output to it."""
+        sock = Socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETFILTER)
+        sock.settimeout(2.0)
         header = nfgenmsg(0)
-        for config in (attribute(1, b"\1"), attribute(2, struct.pack("!IBx", HEADERS, 2))):
-            made.send(message(LOG_CONFIG, REQUEST | ACK, 1, header + config))
-            _, _, _, body = parse_messages(made.recv(LONGEST), "nfnetlink_log")[0]
+        bind = attribute(CONFIG_COMMAND, COMMAND_BIND)
+        copy_mode = attribute(CONFIG_MODE, struct.pack("!IBx", COPY_BYTES, COPY_PACKET))
+        for config in (bind, copy_mode):
+            sock.send(message(LOG_CONFIG, REQUEST | ACK, 1, header + config))
+            _, _, _, body = parse_messages(sock.recv(MAX_DATAGRAM_BYTES), "nfnetlink_log")[0]
             if (code := -struct.unpack_from("=i", body)[0]) != 0:
                 raise ToolError(
-                    f"can't read the kernel's packet log: {os.strerror(code)}", hint="is another tracer running?"
+                    f"cannot read the kernel's packet log: {os.strerror(code)}",
+                    hint="stop any other trace that is running in this namespace",
                 )
-        if self._before:
-            self._choose(LOGGER)
-        return made
+        if self._original_logger:
+            self._set_logger(LOGGER)
+        return sock
 
-    def _choose(self, logger: str) -> None:
-        with contextlib.suppress(OSError), open(self._logger, "w", encoding="ascii") as file:
+    def _set_logger(self, logger: str) -> None:
+        with contextlib.suppress(OSError), open(self._logger_path, "w", encoding="ascii") as file:
             file.write(logger)
 
-    def _install(self) -> None:
+    def _install_table(self) -> None:
+        """Create the table that marks the selected packets for tracing, replacing any leftover one."""
         family = "ip6" if self._family == 6 else "ip"
         chains = "".join(
-            f" chain {hook} {{ type filter hook {hook} priority {FIRST}; {wanted} meta nftrace set 1; }}\n"
-            for hook, wanted in self._wanted.items()
-            if wanted is not None
+            f" chain {hook} {{ type filter hook {hook} priority {TRACE_PRIORITY}; {selector} meta nftrace set 1; }}\n"
+            for hook, selector in self._selectors.items()
+            if selector is not None
         )
-        if self._before:
-            chains += f" chain {WAS}{self._before} {{ }}\n"
+        if self._original_logger:
+            chains += f" chain {SAVED_LOGGER_PREFIX}{self._original_logger} {{ }}\n"
         name = f"{family} {TABLE}"
-        done = run(["nft", "-f", "-"], text=f"add table {name}\ndelete table {name}\ntable {name} {{\n{chains}}}\n")
-        if not done.ok:
-            raise ToolError("nft refused to trace these packets", detail=done.err)
+        result = run(["nft", "-f", "-"], text=f"add table {name}\ndelete table {name}\ntable {name} {{\n{chains}}}\n")
+        if not result.ok:
+            raise ToolError("cannot start tracing: nft rejected the trace rules", detail=result.err)
 
-    def _leave(self) -> None:
-        """In whatever state it is: the helper's table goes, and the logger is what it was."""
-        for made in (self._events, self._log):
-            if made is not None:
-                made.close()
-        self._events = self._log = None
+    def _clean_up(self) -> None:
+        """Close the sockets, delete the trace table and restore the logger. Safe to call after a partial set-up."""
+        for sock in (self._trace_socket, self._log_socket):
+            if sock is not None:
+                sock.close()
+        self._trace_socket = self._log_socket = None
         family = "ip6" if self._family == 6 else "ip"
         if find_program("nft") is not None:
             run(["nft", "-f", "-"], text=f"add table {family} {TABLE}\ndelete table {family} {TABLE}\n")
-        if self._before:
-            self._choose(self._before)
-            self._before = ""
+        if self._original_logger:
+            self._set_logger(self._original_logger)
+            self._original_logger = ""
 
-    def _traced(self, kind: int, body: bytes) -> Event | None:
-        """One of nft's events (nf_tables_trace.c); those of the helper's own table are left out."""
+    def _parse_trace_event(self, kind: int, body: bytes) -> Event | None:
+        """Parse an nftables trace message. Return None unless it reports a rule or policy outside the trace table."""
         if kind != TRACE:
             return None
-        had = parse_attributes(body, 4)
-        if 8 in had:  # the packet's headers come with the first event of each hook
-            self._note(int.from_bytes(had.get(6, b""), "big"), had[8], had.get(9, b""))
+        attrs = parse_attributes(body, NFGENMSG_SIZE)
+        packet = _int_attribute(attrs, TRACE_ID)
+        if TRACE_NETWORK_HEADER in attrs:  # only the first event of each hook includes the headers
+            self._record_endpoints(packet, attrs[TRACE_NETWORK_HEADER], attrs.get(TRACE_TRANSPORT_HEADER, b""))
         family = "inet " if body[0] == INET else ""
-        table, chain = family + decode_string(had.get(1, b"")), decode_string(had.get(2, b""))
-        sort = int.from_bytes(had.get(4, b""), "big")
-        if table == TABLE or sort not in (RULE, POLICY):
+        table = family + decode_string(attrs.get(TRACE_TABLE, b""))
+        chain = decode_string(attrs.get(TRACE_CHAIN, b""))
+        event_type = _int_attribute(attrs, TRACE_TYPE)
+        if table == TABLE or event_type not in (RULE, POLICY):
             return None
-        verdict = parse_attributes(had.get(5, b""), 0)
-        code = int.from_bytes(verdict.get(1, b""), "big")
-        name = f"{VERDICTS.get(code, str(code))} {decode_string(verdict.get(2, b''))}".strip()
-        mark = int.from_bytes(had.get(14, b""), "big")
-        packet = int.from_bytes(had.get(6, b""), "big")
-        if sort == POLICY:
-            return Event(
-                packet, table, chain, 0, VERDICTS.get(int.from_bytes(had.get(16, b""), "big"), ""), mark, False
-            )
-        number = self._numbers.get((table, chain, int.from_bytes(had.get(3, b""), "big")), -1)
-        return Event(packet, table, chain, number, name, mark, False)
+        if event_type == POLICY:
+            number, verdict = 0, VERDICTS.get(_int_attribute(attrs, TRACE_POLICY), "")
+        else:
+            number = self._rule_numbers.get((table, chain, _int_attribute(attrs, TRACE_RULE_HANDLE)), -1)
+            verdict_attrs = parse_attributes(attrs.get(TRACE_VERDICT, b""))
+            code = _int_attribute(verdict_attrs, VERDICT_CODE)
+            verdict = f"{VERDICTS.get(code, str(code))} {decode_string(verdict_attrs.get(VERDICT_CHAIN, b''))}".strip()
+        mark = _int_attribute(attrs, TRACE_MARK)
+        return Event(packet, table, chain, number, verdict, mark, mark_is_before_rule=False)
 
-    def _logged(self, kind: int, body: bytes) -> Event | None:
-        """One line of the legacy tables' log: ``TRACE: mangle:PREROUTING:rule:3``."""
+    def _parse_log_event(self, kind: int, body: bytes) -> Event | None:
+        """Parse a legacy log message such as ``TRACE: mangle:PREROUTING:rule:3``. Return None for anything else."""
         if kind != LOG_PACKET:
             return None
-        had = parse_attributes(body, 4)
+        attrs = parse_attributes(body, NFGENMSG_SIZE)
         packet = 0
-        if data := had.get(9, b""):
-            length = 40 if data[0] >> 4 == 6 else 4 * (data[0] & 15)
-            packet = self._numbered(data[:length], data[length:])
-        prefix = decode_string(had.get(10, b""))
+        if data := attrs.get(LOG_PAYLOAD, b""):
+            version, ihl = data[0] >> 4, data[0] & 0xF
+            header_size = IPV6_HEADER_SIZE if version == 6 else 4 * ihl
+            packet = self._assign_packet_id(data[:header_size], data[header_size:])
+        prefix = decode_string(attrs.get(LOG_PREFIX, b""))
         parts = prefix.removeprefix("TRACE: ").strip().split(":")
         if not prefix.startswith("TRACE: ") or len(parts) != 4:
             return None
         table, chain, number = parts[0], parts[1], int(parts[3])
-        if number > self._lengths.get((table, chain), 0):
-            number = 0
-        return Event(packet, table, chain, number, "", int.from_bytes(had.get(2, b""), "big"), True)
+        if number > self._legacy_rule_counts.get((table, chain), 0):
+            number = 0  # past the last rule, so this is the chain's policy
+        return Event(packet, table, chain, number, "", _int_attribute(attrs, LOG_MARK), mark_is_before_rule=True)
 
-    def _numbered(self, network: bytes, transport: bytes) -> int:
-        """Return a number for packets of one sender and port, as the legacy log has none."""
-        source = parse_endpoints(network, transport)[0]
-        known = (number for number, (other, _) in self.packets.items() if other == source)
-        number = next(known, len(self.packets) + 1)
-        self._note(number, network, transport)
-        return number
+    def _assign_packet_id(self, ip_header: bytes, transport_header: bytes) -> int:
+        """Return an id for a packet in the legacy log, which has no ids. Packets with the same source share one."""
+        source, _ = parse_endpoints(ip_header, transport_header)
+        existing_ids = (packet_id for packet_id, (known_source, _) in self.packets.items() if known_source == source)
+        packet_id = next(existing_ids, len(self.packets) + 1)
+        self._record_endpoints(packet_id, ip_header, transport_header)
+        return packet_id
 
-    def _note(self, packet: int, network: bytes, transport: bytes) -> None:
-        """Keep the first ends of a packet, which are those before any translation."""
+    def _record_endpoints(self, packet: int, ip_header: bytes, transport_header: bytes) -> None:
+        """Record a packet's endpoints when it is first seen, before any NAT. Evict the oldest packet if full."""
         if packet not in self.packets:
-            if len(self.packets) >= MOST_PACKETS:
+            if len(self.packets) >= MAX_PACKETS:
                 del self.packets[next(iter(self.packets))]
-            self.packets[packet] = parse_endpoints(network, transport)
+            self.packets[packet] = parse_endpoints(ip_header, transport_header)
 
 
-def parse_endpoints(network: bytes, transport: bytes) -> tuple[str, str]:
-    """Return source and destination of a packet from its headers, with ports if it has any."""
-    family: Family = 6 if network[:1] and network[0] >> 4 == 6 else 4
-    size, start, protocol = (16, 8, 6) if family == 6 else (4, 12, 9)
-    if len(network) < start + 2 * size:
+def _int_attribute(attrs: dict[int, bytes], kind: int) -> int:
+    """Return a big-endian integer attribute, or 0 if it is absent."""
+    return int.from_bytes(attrs.get(kind, b""), "big")
+
+
+def parse_endpoints(ip_header: bytes, transport_header: bytes) -> tuple[str, str]:
+    """Return a packet's (source, destination), with ports for TCP and UDP, or ("", "") if it is truncated."""
+    family: Family = 6 if ip_header[:1] and ip_header[0] >> 4 == 6 else 4
+    address_size, source_offset, protocol_offset = (16, 8, 6) if family == 6 else (4, 12, 9)
+    if len(ip_header) < source_offset + 2 * address_size:
         return "", ""
-    numbers = (int.from_bytes(network[at : at + size], "big") for at in (start, start + size))
+    numbers = (
+        int.from_bytes(ip_header[offset : offset + address_size], "big")
+        for offset in (source_offset, source_offset + address_size)
+    )
     addresses = [format_address(family, number) for number in numbers]
-    if network[protocol] not in (6, 17) or len(transport) < 4:
+    if ip_header[protocol_offset] not in (TCP, UDP) or len(transport_header) < 4:
         return addresses[0], addresses[1]
-    ports = struct.unpack_from("!HH", transport)
+    ports = struct.unpack_from("!HH", transport_header)
     source, destination = (
         f"[{text}]:{port}" if family == 6 else f"{text}:{port}" for text, port in zip(addresses, ports, strict=True)
     )

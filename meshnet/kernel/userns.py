@@ -1,7 +1,8 @@
-"""User namespaces: whose root owns a network namespace, and work done as that root.
+"""Find and enter the user namespace that owns a network namespace.
 
-The owner match is refused from any other user namespace than the network namespace's own (net/netfilter/xt_owner.c,
-owner_check), and its ids are the inside's numbers. So a pod with a user namespace of its own is entered by both.
+The kernel only accepts the iptables owner match from the user namespace that owns the network namespace (owner_check in
+net/netfilter/xt_owner.c), and interprets its ids there. For a pod with its own user namespace, meshnet must therefore
+enter both.
 """
 
 from __future__ import annotations
@@ -18,49 +19,49 @@ if TYPE_CHECKING:
 
 CLONE_NEWUSER = 0x10000000
 NS_GET_USERNS = 0xB701
-"""ioctl_ns(2), linux/nsfs.h."""
+"""From linux/nsfs.h; see ioctl_ns(2)."""
 
-OWN = "/proc/self/ns/user"
+CURRENT_USERNS_PATH = "/proc/self/ns/user"
 
 
 def open_owner(namespace: Namespace) -> int | None:
-    """An open file of the user namespace that owns a network namespace; None when it is the caller's own.
+    """Return a descriptor for the user namespace that owns ``namespace``, or None if the caller is already in it.
 
-    PermissionMissing when that one lies outside of the caller's, which then has no say there anyway.
+    Raises PermissionMissing if the owner is outside the caller's user namespace.
     """
     try:
         fd = fcntl.ioctl(namespace.fd, NS_GET_USERNS)
     except PermissionError as error:
         raise PermissionMissing(
-            f"{namespace.ref} belongs to a user namespace outside of this one", hint="run it on the node itself"
+            f"{namespace.ref} belongs to a user namespace outside the current one", hint="run it on the node itself"
         ) from error
     except OSError as error:
-        raise NamespaceError(f"{namespace.ref}: whose it is can't be seen: {error.strerror}") from error
-    there, here = os.fstat(fd), os.stat(OWN)
-    if (there.st_dev, there.st_ino) == (here.st_dev, here.st_ino):
+        raise NamespaceError(f"cannot determine which user namespace owns {namespace.ref}: {error.strerror}") from error
+    owner, current = os.fstat(fd), os.stat(CURRENT_USERNS_PATH)
+    if (owner.st_dev, owner.st_ino) == (current.st_dev, current.st_ino):
         os.close(fd)
         return None
     os.set_inheritable(fd, False)
     return fd
 
 
-def enter_as_root(user: int, namespace: Namespace) -> None:
-    """Move this process into a user namespace and a network namespace of it, as the inner user 0.
+def enter_as_root(userns_fd: int, namespace: Namespace) -> None:
+    """Enter a user namespace and its network namespace, and become root there.
 
-    No process comes back from there, so this is for a child. NamespaceError, PermissionMissing.
+    This cannot be undone, so call it in a child process. Raises PermissionMissing or NamespaceError on failure.
     """
     try:
-        setns(user, CLONE_NEWUSER)
+        setns(userns_fd, CLONE_NEWUSER)
         setns(namespace.fd, CLONE_NEWNET)
         _become_root()
     except PermissionError as error:
         raise PermissionMissing(
-            f"can't enter the user namespace of {namespace.ref}: {error.strerror}", hint="run it as root of the node"
+            f"cannot enter the user namespace of {namespace.ref}: {error.strerror}", hint="run it as root on the node"
         ) from error
     except OSError as error:
-        raise NamespaceError(f"can't enter the user namespace of {namespace.ref}: {error.strerror}") from error
+        raise NamespaceError(f"cannot enter the user namespace of {namespace.ref}: {error.strerror}") from error
     if not namespace.is_current:
-        raise NamespaceError(f"entered another network namespace than {namespace.ref}")
+        raise NamespaceError(f"entered the wrong network namespace: expected {namespace.ref}")
 
 
 def _become_root() -> None:
@@ -70,10 +71,10 @@ def _become_root() -> None:
         os.setgid(0)
         os.setuid(0)
     except OSError as error:
-        raise OSError(error.errno, f"can't become its user 0 ({error.strerror}), which may not be mapped") from error
+        raise OSError(error.errno, f"cannot switch to uid 0 ({error.strerror}); check that it is mapped") from error
 
 
 def _may_set_groups() -> bool:
-    """A map that an ordinary user wrote forbids it (user_namespaces(7)); the node's groups mean nothing inside then."""
+    """Return whether setgroups(2) is allowed. It is denied if an unprivileged user wrote the gid map."""
     with open("/proc/self/setgroups", encoding="ascii") as file:
         return file.read().strip() == "allow"

@@ -1,7 +1,8 @@
-"""The iptables tools of one variant: read and write the rules of the namespace that the calling thread is in.
+"""Read and write the current namespace's rules with iptables-save and iptables-restore.
 
-Text in, text out. Both variants print the same text for the same rules (1.8.9: the vocabulary of this project comes
-back as fed, apart from ``--syn``, bare addresses and the order of conntrack states), in another order of tables.
+The nft and legacy variants print the same text for the same rules, apart from the order of tables. As of iptables
+1.8.9, meshnet's rules are printed exactly as written, except for ``--syn``, addresses without a prefix length, and the
+order of conntrack states.
 """
 
 from __future__ import annotations
@@ -27,76 +28,77 @@ if TYPE_CHECKING:
 
     Variant = Literal["nft", "legacy"]
 
-LOCK_WAIT = 5
-"""Seconds to wait for the xtables lock. The legacy tools wait for ever by default, and kubelet kills us meanwhile."""
+LOCK_TIMEOUT_SECONDS = 5
+"""How long to wait for the xtables lock. By default the legacy tools wait forever, until the kubelet kills meshnet."""
 
-LOCKED = 4
-"""Exit status of the tools for a resource problem: the lock, but with nft also a busy chain (iptables(8))."""
+EXIT_RESOURCE_PROBLEM = 4
+"""The exit status when the xtables lock is held or, with iptables-nft, a chain is busy (iptables(8))."""
 
-NAMES = {4: "ip_tables_names", 6: "ip6_tables_names"}
-"""In /proc/net: the legacy tables that exist. Reading it creates none; ``iptables-legacy -L`` and -save do."""
+TABLE_LIST_FILES = {4: "ip_tables_names", 6: "ip6_tables_names"}
+"""Files in /proc/net that list the legacy tables. Unlike ``iptables-legacy -L``, reading them creates no tables."""
 
 EXTENSIONS = {"owner": (1, 0), "REDIRECT": (0, 1)}
-"""Revision and kind (match or target) of two extensions that every mesh needs: xt_owner and xt_REDIRECT."""
+"""(revision, 0 for a match or 1 for a target) of the two extensions that every mesh needs."""
 
 GET_EXTENSION = 11 << 8
 EXTENSION_NAME, EXTENSION_REVISION, EXTENSION_KIND = 1, 2, 3
-"""NFNL_SUBSYS_NFT_COMPAT and the attributes of its one request (linux/netfilter/nf_tables_compat.h)."""
+"""The NFNL_SUBSYS_NFT_COMPAT request and its attributes (linux/netfilter/nf_tables_compat.h)."""
 
 HINTS = {
-    "missing kernel module": "this kernel lacks modules that iptables needs: choose the backend nftables",
-    "do you need to insmod": "this kernel has no tables of iptables-legacy: choose the backend nftables",
+    "missing kernel module": "this kernel lacks modules that iptables needs: use the nftables backend",
+    "do you need to insmod": "this kernel does not support iptables-legacy: use the nftables backend",
 }
 
 
 def tool_name(family: Family, variant: Variant, verb: str = "") -> str:
-    """The name of a tool, such as ``ip6tables-nft-save``; both Debian's and Red Hat's packages have these names."""
+    """Return a program name such as ``ip6tables-nft-save``. Debian and Red Hat both use these names."""
     return f"{'ip6tables' if family == 6 else 'iptables'}-{variant}{'-' + verb if verb else ''}"
 
 
 def legacy_tables(family: Family) -> tuple[str, ...]:
-    """The legacy tables that the current namespace has, newest first; none when the kernel has no such tables."""
+    """Return the names of the existing legacy tables, newest first, or () if the kernel does not support them."""
     try:
-        with open(f"/proc/thread-self/net/{NAMES[family]}", encoding="utf-8") as file:
+        with open(f"/proc/thread-self/net/{TABLE_LIST_FILES[family]}", encoding="utf-8") as file:
             return tuple(file.read().split())
     except FileNotFoundError:
         return ()
     except OSError as error:
-        raise ToolError(f"can't see which legacy tables there are: {error.strerror}") from error
+        raise ToolError(f"cannot list the iptables-legacy tables: {error.strerror}") from error
 
 
-def missing_extension(extensions: Mapping[str, tuple[int, int]] = EXTENSIONS) -> str:
-    """Return which module iptables-nft lacks on this kernel, or nothing. The kernel loads those that it has.
+def nft_module_problem(extensions: Mapping[str, tuple[int, int]] = EXTENSIONS) -> str:
+    """Return a message naming a kernel module that iptables-nft needs but cannot load, or "" if all are available.
 
-    On RHEL 10 the tools can be installed without the modules (package kernel-modules-extra).
+    On RHEL 10, the tools can be installed without their modules, which are in the kernel-modules-extra package.
     """
-    with Netlink(NETFILTER, "iptables' extensions") as netlink:
+    with Netlink(NETFILTER, "iptables extensions") as netlink:
         for name, (revision, kind) in extensions.items():
             numbers = ((EXTENSION_REVISION, revision), (EXTENSION_KIND, kind))
             body = b"".join(attribute(key, struct.pack("!I", number)) for key, number in numbers)
-            asked = nfgenmsg(PROTOCOL_FAMILY[4]) + text_attribute(EXTENSION_NAME, name) + body
-            if netlink.request(GET_EXTENSION, 0, asked)[0]:
-                return f"this kernel has no xt_{name} or no nft_compat"
+            request = nfgenmsg(PROTOCOL_FAMILY[4]) + text_attribute(EXTENSION_NAME, name) + body
+            code, _ = netlink.request(GET_EXTENSION, 0, request)
+            if code:
+                return f"kernel module xt_{name} or nft_compat is missing"
     return ""
 
 
-def missing_tables() -> str:
-    """Return what iptables-legacy lacks on this kernel, or nothing. Loads ip_tables, as the tool itself does."""
-    if posix.access(f"/proc/thread-self/net/{NAMES[4]}", posix.F_OK):
+def legacy_module_problem() -> str:
+    """Try to load the ip_tables module for iptables-legacy. Return an error message, or "" if it is available."""
+    if posix.access(f"/proc/thread-self/net/{TABLE_LIST_FILES[4]}", posix.F_OK):
         return ""
     try:
         loaded = run(["modprobe", "-q", "ip_tables"], timeout=10.0).ok
     except ToolError:  # no modprobe, as in most containers
         loaded = False
-    return "" if loaded else "this kernel has no ip_tables"
+    return "" if loaded else "kernel module ip_tables is missing"
 
 
 class Xtables:
-    """``iptables-nft`` or ``iptables-legacy`` with their IPv6 twins. Holds no state: enter a namespace, then call.
+    """Runs ``iptables-nft`` or ``iptables-legacy``, and their IPv6 equivalents, in the current namespace.
 
-    The legacy lock is one file for all pods that share a mount namespace, so in a namespace other than the one this
-    process came up in, the tools get a lock of their own; who wants to be alone in that namespace takes
-    ``locks.NamespaceLock``.
+    The legacy tools share one lock file across all network namespaces. So that pods do not wait for each other, the
+    tools get a private lock file in every namespace except the one this process started in. Use ``locks.NamespaceLock``
+    for exclusive access to a namespace.
     """
 
     __slots__ = ("name", "variant")
@@ -106,88 +108,98 @@ class Xtables:
         self.name = f"iptables-{variant}"
 
     def existing_tables(self, family: Family) -> tuple[str, ...]:
-        """The tables that a family has, asked of the kernel without a process; ToolError. Looking creates none."""
+        """Return the names of a family's existing tables, without running a tool or creating any."""
         if self.variant == "legacy":
             return legacy_tables(family)
-        # in a table of another name there may be anything, but the tools neither read nor write it
+        # iptables-nft ignores tables with other names.
         return tuple(table for table in nft_table.tables(family) if table in BUILT_IN_CHAINS)
 
     def save(self, family: Family, counters: bool = False) -> str:
-        """The rules of a family as iptables-save prints them, with packet and byte counts if wanted.
+        """Return the iptables-save output, optionally with counters, or "" if there are no tables.
 
-        MissingToolError, ToolError. Empty when there is no table, and then no process is needed for it.
+        Raises MissingToolError if the tool is not installed, and ToolError if it fails.
         """
         return run_task(lambda: self.begin_save(family, counters))
 
     def begin_save(self, family: Family, counters: bool = False) -> Task[str]:
-        """Start a ``save`` and return at once, so that both families run side by side; ``finish`` it."""
+        """Start ``save`` as a task, so that IPv4 and IPv6 can be read in parallel."""
         if not self.existing_tables(family):
-            return deferred_task(str)
-        return process_task(start([tool_name(family, self.variant, "save"), *(["-c"] if counters else [])]), _saved)
+            return deferred_task(lambda: "")
+        return process_task(
+            start([tool_name(family, self.variant, "save"), *(["-c"] if counters else [])]), _check_save
+        )
 
     def restore(self, family: Family, text: str, *, test: bool = False) -> None:
-        """Carry out a restore text on top of what there is, each table all or nothing; only check it with ``test``.
+        """Apply ``text`` with ``iptables-restore --noflush``. With ``test``, only validate it.
 
-        MissingToolError, ToolError with the tool's words and the line, BusyError when the lock wasn't to be had.
-        Tables in front of the one that fails stay changed.
+        Each table is updated atomically, but earlier tables stay changed if a later one fails. Raises MissingToolError
+        if the tool is not installed, BusyError if the xtables lock is held, and ToolError if a line is rejected.
         """
         run_task(lambda: self.begin_restore(family, text, test=test))
 
     def begin_restore(self, family: Family, text: str, *, test: bool = False) -> Task[object]:
-        """Start a restore and return at once, so that both families run side by side; ``finish`` it."""
+        """Start ``restore`` as a task, so that IPv4 and IPv6 can be written in parallel."""
         argv = [tool_name(family, self.variant, "restore"), "--noflush", *(["--test"] if test else [])]
-        return process_task(self._started(argv, text), lambda ran: _restored(ran, text))
+        return process_task(self._start_restore(argv, text), lambda result: _check_restore(result, text))
 
-    def _started(self, argv: list[str], text: str) -> ChildProcess:
+    def _start_restore(self, argv: list[str], text: str) -> ChildProcess:
+        """Start the restore command. For the legacy variant, also choose its lock file and lock timeout."""
         if self.variant == "nft":
             return start(argv, text=text)
-        argv += ["-w", str(LOCK_WAIT)]
-        limit = LOCK_WAIT + 30.0
+        argv += ["-w", str(LOCK_TIMEOUT_SECONDS)]
+        timeout = LOCK_TIMEOUT_SECONDS + 30.0
         if netns.in_initial_namespace():
-            return start(argv, text=text, timeout=limit)
+            return start(argv, text=text, timeout=timeout)
         lock = posix.memfd_create("meshnet-xtables-lock")
         try:
             env = {"XTABLES_LOCKFILE": f"/proc/self/fd/{lock}"}
-            return start(argv, text=text, timeout=limit, env=env, keep_fds=(lock,))
+            return start(argv, text=text, timeout=timeout, env=env, keep_fds=(lock,))
         finally:
             posix.close(lock)
 
     def delete_empty_table(self, family: Family, table: str) -> bool:
-        """Delete an nft table that holds nothing but empty chains with policy ACCEPT; whether it is gone now.
+        """Delete a table that has only empty built-in chains with policy ACCEPT, and return whether it was deleted.
 
-        Legacy tables can't be deleted while their module is loaded: False.
+        Always returns False for legacy tables, which cannot be deleted while their module is loaded.
         """
         return self.variant == "nft" and nft_table.delete_empty_table(family, table)
 
 
-def _saved(ran: CommandResult) -> str:
-    if not ran.ok:
-        raise ToolError(f"{ran.argv[0]} refused", detail=ran.err)
-    return ran.out
+def _check_save(result: CommandResult) -> str:
+    if not result.ok:
+        raise ToolError(f"{result.argv[0]} failed", detail=result.err)
+    return result.out
 
 
-def _restored(ran: CommandResult, text: str) -> None:
-    if not ran.ok:
-        raise _refusal(ran, text)
+def _check_restore(result: CommandResult, text: str) -> None:
+    if not result.ok:
+        raise _restore_error(result, text)
 
 
-def _refusal(ran: CommandResult, text: str) -> ToolError:
-    tool = ran.argv[0]
-    if ran.code == LOCKED and "xtables lock" in ran.err:
-        return BusyError(f"{tool}: somebody else holds the xtables lock", hint="try again; lslocks", detail=ran.err)
-    hint = next((hint for words, hint in HINTS.items() if words in ran.err), "")
-    number = _line_number(ran.err)
+def _restore_error(result: CommandResult, text: str) -> ToolError:
+    """Build the error for a failed iptables-restore, quoting the rejected line of ``text`` if it is known."""
+    tool = result.argv[0]
+    if result.code == EXIT_RESOURCE_PROBLEM and "xtables lock" in result.err:
+        return BusyError(
+            f"{tool}: another process holds the xtables lock",
+            hint="try again, or run `lslocks` to find the process",
+            detail=result.err,
+        )
+    hint = next((hint for fragment, hint in HINTS.items() if fragment in result.err), "")
+    number = _line_number(result.err)
     lines = text.splitlines()
-    if ran.code >= 0 and 0 < number <= len(lines):
-        return ToolError(f"{tool} refused line {number}: {lines[number - 1]}", hint=hint, detail=ran.err, line=number)
-    ended = f"was ended by signal {-ran.code}" if ran.code < 0 else f"failed with status {ran.code}"
-    return ToolError(f"{tool} {ended}", hint=hint, detail=ran.err)
+    if result.code >= 0 and 0 < number <= len(lines):
+        return ToolError(
+            f"{tool} rejected line {number}: {lines[number - 1]}", hint=hint, detail=result.err, line=number
+        )
+    failure = f"was killed by signal {-result.code}" if result.code < 0 else f"failed with status {result.code}"
+    return ToolError(f"{tool} {failure}", hint=hint, detail=result.err)
 
 
-def _line_number(words: str) -> int:
-    """The line that the tool names, as in ``at line: 7``, ``line 7 failed`` or ``line 7: CHAIN_DEL failed``; or 0."""
+def _line_number(stderr: str) -> int:
+    """Return the line number in an error such as ``at line: 7`` or ``line 7 failed``, or 0 if there is none."""
     for marker in ("at line: ", "line "):
-        number = words.partition(marker)[2].partition("\n")[0].split(" ")[0].rstrip(":")
+        number = stderr.partition(marker)[2].partition("\n")[0].split(" ")[0].rstrip(":")
         if number.isascii() and number.isdigit():
             return int(number)
     return 0

@@ -1,7 +1,7 @@
-"""Legacy tables through python-iptables (libiptc), with the text of iptables-restore and -save as its language.
+"""The libiptc backend: read and write legacy tables via python-iptables, in iptables-save format.
 
-Every call forks: after TPROXY or REDIRECT was used for one family, the other family can't use them in the same process
-(python-iptables 1.2.0; libxtables may end the process), and an ``exit`` in the library must not be ours.
+Every operation runs in a forked child, for two reasons. With python-iptables 1.2.0, one process cannot use TPROXY or
+REDIRECT for both IPv4 and IPv6. libxtables may also call ``exit`` on errors.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from meshnet.kernel import netns
 from meshnet.kernel.locks import acquire_lock
 from meshnet.kernel.run import DEFAULT_TIMEOUT, pip_install_hint, start_fork
 from meshnet.kernel.tasks import deferred_task, process_task
-from meshnet.kernel.xtables import LOCK_WAIT, Xtables
+from meshnet.kernel.xtables import LOCK_TIMEOUT_SECONDS, Xtables
 from meshnet.model.errors import BusyError, ToolError, UnsupportedError
 
 TYPE_CHECKING = False
@@ -25,28 +25,27 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
 LOCK_PATH = "/run/xtables.lock"
-"""What the tools lock when XTABLES_LOCKFILE says nothing else."""
+"""The lock file that the iptables tools use unless XTABLES_LOCKFILE is set."""
 
-REFUSED, BUSY, BROKEN = 101, 102, 103
-"""Exit statuses of the child: the library or the kernel said no, the lock was taken, anything else. Above those with
-which libxtables itself ends a process (enum xtables_exittype: 1 to 4), which would pass for an answer of ours."""
+EXIT_REJECTED, EXIT_BUSY, EXIT_CRASHED = 101, 102, 103
+"""Exit statuses of the child, chosen not to clash with those of libxtables (1 to 4, enum xtables_exittype)."""
 
 
 def unavailable_reason() -> str:
-    """Why this backend can't be used here; empty when it can. Loads the library: half a second, once."""
+    """Return why this backend cannot be used, or "" if it can. The first call takes about half a second."""
     try:
         import iptc  # noqa: F401
     except ImportError as error:
         return f"python-iptables is not installed ({error}): {pip_install_hint('python-iptables')}"
-    except Exception as error:  # its module level calls ldconfig and reads symbols of libraries that may be missing
-        return f"python-iptables can't use libxtables, libip4tc and libip6tc here: {error}"
+    except Exception as error:  # importing it runs ldconfig and loads shared libraries that may be missing
+        return f"python-iptables cannot load libxtables, libip4tc or libip6tc: {error}"
     return ""
 
 
 class LegacyLibrary(Xtables):
-    """``libiptc``: the same tables as iptables-legacy, without its programs.
+    """Manages the same tables as iptables-legacy, using libiptc instead of the programs.
 
-    A restore takes the tools' own lock in the namespace that this process came up in, and none elsewhere.
+    A restore only takes the xtables lock in the namespace that this process started in.
     """
 
     __slots__ = ()
@@ -56,72 +55,81 @@ class LegacyLibrary(Xtables):
         self.name = "libiptc"
 
     def begin_save(self, family: Family, counters: bool = False) -> Task[str]:
-        """Start a ``save``, without comment lines. Only the tables that exist are opened: opening one creates it."""
+        """Start ``save`` as a task. Only existing tables are read, because opening a table creates it."""
         tables = self.existing_tables(family)
         if not tables:
-            return deferred_task(str)
+            return deferred_task(lambda: "")
 
-        def work() -> str:
+        def operation() -> str:
             from meshnet.kernel import legacy_child
 
             return legacy_child.save(family, tables, counters)
 
-        return start_in_child(work)
+        return start_in_child(operation)
 
     def begin_restore(self, family: Family, text: str, *, test: bool = False) -> Task[str]:
-        path = os.environ.get("XTABLES_LOCKFILE", LOCK_PATH) if netns.in_initial_namespace() else ""
+        lock_path = os.environ.get("XTABLES_LOCKFILE", LOCK_PATH) if netns.in_initial_namespace() else ""
 
-        def work() -> str:
+        def operation() -> str:
             from meshnet.kernel import legacy_child
 
-            if path:
-                # never closed: the lock goes with the child
-                lock = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-                acquire_lock(lock, LOCK_WAIT, f"somebody else holds the xtables lock {path}")
+            if lock_path:
+                # The lock is released when the child exits.
+                lock = os.open(lock_path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+                acquire_lock(lock, LOCK_TIMEOUT_SECONDS, f"another process holds the xtables lock {lock_path}")
             legacy_child.restore(family, text, test=test)
             return ""
 
-        return start_in_child(work)
+        return start_in_child(operation)
 
 
-def start_in_child(work: Callable[[], str]) -> Task[str]:
-    """A child under way with ``work``; what that returns, or why it failed, comes back through memfds."""
+def start_in_child(operation: Callable[[], str]) -> Task[str]:
+    """Run ``operation`` in a forked child. The task returns its result or raises its error.
+
+    Raises UnsupportedError if python-iptables is unavailable.
+    """
     reason = unavailable_reason()
     if reason:
         raise UnsupportedError((reason,), hint="use --backend iptables-legacy")
-    limit = DEFAULT_TIMEOUT + LOCK_WAIT
-    child = start_fork("libiptc", lambda answer, chatter: _child(work, answer, chatter), timeout=limit)
-    return process_task(child, _answered)
+    timeout = DEFAULT_TIMEOUT + LOCK_TIMEOUT_SECONDS
+    child = start_fork(
+        "libiptc", lambda result_fd, stderr_fd: _child_main(operation, result_fd, stderr_fd), timeout=timeout
+    )
+    return process_task(child, _parse_child_result)
 
 
-def _answered(ran: CommandResult) -> str:
-    if ran.ok:
-        return ran.out
-    if ran.code == BUSY:
-        raise BusyError(ran.out, hint="try again; lslocks")
-    if ran.code == REFUSED:
-        line, message, detail = ran.out.split("\n", 2)
+def _parse_child_result(result: CommandResult) -> str:
+    """Return the child's output, or raise the error that its exit status and output encode."""
+    if result.ok:
+        return result.out
+    if result.code == EXIT_BUSY:
+        raise BusyError(result.out, hint="try again, or run `lslocks` to find the process")
+    if result.code == EXIT_REJECTED:
+        line, message, detail = result.out.split("\n", 2)
         raise ToolError(message, detail=detail, line=int(line))
-    how = f"by signal {-ran.code}" if ran.code < 0 else f"with status {ran.code}"
-    raise ToolError(f"the libiptc child ended {how}", detail=ran.out + ran.err)
+    failure = f"was killed by signal {-result.code}" if result.code < 0 else f"failed with status {result.code}"
+    raise ToolError(f"the libiptc child process {failure}", detail=result.out + result.err)
 
 
-def _child(work: Callable[[], str], answer: int, chatter: int) -> NoReturn:
-    """Never returns. libxtables prints rules to standard output and complaints to standard error: both are ours."""
-    code, said = BROKEN, ""
+def _child_main(operation: Callable[[], str], result_fd: int, stderr_fd: int) -> NoReturn:
+    """Run ``operation``, write its result or error to ``result_fd``, and exit.
+
+    Stdout and stderr are redirected, because libxtables prints rules and errors to them.
+    """
+    code, output = EXIT_CRASHED, ""
     try:
         os.dup2(os.memfd_create("meshnet-printed"), 1)
-        os.dup2(chatter, 2)
-        said = work()
+        os.dup2(stderr_fd, 2)
+        output = operation()
         code = 0
     except BusyError as error:
-        code, said = BUSY, error.message
+        code, output = EXIT_BUSY, error.message
     except ToolError as error:
-        code, said = REFUSED, f"{error.line}\n{error.message}\n{error.detail}"
+        code, output = EXIT_REJECTED, f"{error.line}\n{error.message}\n{error.detail}"
     except BaseException as error:
-        said = f"{type(error).__name__}: {error}\n"
+        output = f"{type(error).__name__}: {error}\n"
     finally:
-        rest = memoryview(said.encode())
-        while rest:
-            rest = rest[os.write(answer, rest) :]
+        unwritten = memoryview(output.encode())
+        while unwritten:
+            unwritten = unwritten[os.write(result_fd, unwritten) :]
         os._exit(code)

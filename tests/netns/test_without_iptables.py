@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel.xtables import missing_extension
+from meshnet.kernel.xtables import nft_module_problem
 from tests.netns.commands import WITHOUT_IPTABLES, meshnet, meshnet_init
 from tests.netns.snapshot import run, snapshot
 
@@ -50,5 +50,7 @@ def test_rules_that_only_iptables_can_read_are_not_captured_a_second_time(namesp
 
 
 def test_the_kernel_tells_which_extensions_it_has() -> None:
-    assert missing_extension() == ""
-    assert missing_extension({"owner": (1, 0), "nonsense": (0, 0)}) == "this kernel has no xt_nonsense or no nft_compat"
+    assert nft_module_problem() == ""
+    assert (
+        nft_module_problem({"owner": (1, 0), "nonsense": (0, 0)}) == "this kernel has no xt_nonsense or no nft_compat"
+    )

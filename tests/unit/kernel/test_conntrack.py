@@ -41,7 +41,7 @@ def test_forgetting_names_the_entry_and_its_zone(monkeypatch):
     assert conntrack.delete_entries([query]) == 1
     ((kind, body),) = script.asked
     assert kind == conntrack.DELETE
-    assert query.tuple in body and query.number in body and bytes((6, 0, 18, 0, 0, 2)) in body
+    assert query.raw_tuple in body and query.raw_id in body and bytes((6, 0, 18, 0, 0, 2)) in body
 
 
 def test_who_is_gone_already_needs_no_forgetting(monkeypatch):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.kernel.container_files import MOST_STEPS, read_file
+from meshnet.kernel.container_files import MAX_PATH_COMPONENTS, read_file
 
 SERVERS = b"nameserver 10.96.0.10\n"
 
@@ -95,7 +95,7 @@ def test_a_big_file_is_read_in_part(root: Path) -> None:
 
 
 def test_a_path_without_end_is_given_up(root: Path) -> None:
-    (root / "etc" / "resolv.conf").symlink_to("../etc/" * MOST_STEPS + "resolv.conf")
+    (root / "etc" / "resolv.conf").symlink_to("../etc/" * MAX_PATH_COMPONENTS + "resolv.conf")
     with pytest.raises(OSError, match="too many"):
         read(root)
 

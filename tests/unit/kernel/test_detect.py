@@ -111,16 +111,16 @@ def test_whose_rule_it_is(line, mine):
 
 def test_tables_without_a_rule_are_no_evidence():
     """Listing legacy tables makes them: going by that, a second run would change over to the other backend."""
-    empty = detect._found(4, "legacy", EMPTY)
+    empty = detect._variant_state(4, "legacy", EMPTY)
     assert (empty.usable, empty.managed_rules, empty.foreign_rules) == (True, 0, 0)
-    nothing = detect._found(4, "nft", "")
+    nothing = detect._variant_state(4, "nft", "")
     assert (
         detect.choose_backend([FamilyState(4, (nothing, empty), "nft", "xtables-nft-multi")]).backend == "iptables-nft"
     )
 
 
 def test_what_couldn_t_be_read_is_a_problem():
-    found = detect._found(4, "nft", ToolError("refused", detail="why"))
+    found = detect._variant_state(4, "nft", ToolError("refused", detail="why"))
     assert (found.installed, found.usable, found.problem) == (True, False, "refused; output: why")
 
 
@@ -150,8 +150,8 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 def test_the_plain_name_is_followed_without_a_process(installed, monkeypatch, names, said):
     monkeypatch.setattr(detect, "run", lambda *_, **__: pytest.fail("a process"))
     installed(*names)
-    assert detect._system(4) == said
-    assert detect._system(6) == ("", "")
+    assert detect._default_variant(4) == said
+    assert detect._default_variant(6) == ("", "")
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ def test_the_plain_name_is_followed_without_a_process(installed, monkeypatch, na
 def test_a_link_that_doesn_t_tell_is_asked(installed, monkeypatch, out, code, said):
     monkeypatch.setattr(detect, "run", lambda argv, **_: CommandResult(tuple(argv), code, out, ""))
     installed("iptables", "xtables-multi")
-    assert detect._system(4) == said
+    assert detect._default_variant(4) == said
 
 
 def test_a_table_of_ours_decides():
@@ -211,12 +211,12 @@ def kernel(monkeypatch):
             asked.append(variant)
             return lacking.get(variant, "")
 
-        monkeypatch.setattr(detect, "_missing", lambda family, variant: "" if variant in installed else "a tool")
+        monkeypatch.setattr(detect, "_missing_tool", lambda family, variant: "" if variant in installed else "a tool")
         monkeypatch.setattr(detect, "try_all", lambda begin, pairs, meanwhile: [""] * len(pairs))
         monkeypatch.setattr(
             detect, "_absent", lambda family, variant: VariantState(variant, False, problem=f"{variant} is missing")
         )
-        monkeypatch.setattr(detect, "_system", lambda family: ("nft", "xtables-nft-multi"))
+        monkeypatch.setattr(detect, "_default_variant", lambda family: ("nft", "xtables-nft-multi"))
         monkeypatch.setattr(detect, "missing_extension", lambda: missing("nft"))
         monkeypatch.setattr(detect, "missing_tables", lambda: missing("legacy"))
         return detect.choose_backend(detect.inspect_iptables(), nft=True).backend, asked

@@ -41,7 +41,7 @@ PORTS = (  # bitmap:port of 80-81
 
 @pytest.fixture(autouse=True)
 def _made_once(monkeypatch):
-    monkeypatch.setattr(ipsets, "MODULE", "/")
+    monkeypatch.setattr(ipsets, "MODULE_PATH", "/")
 
 
 def test_sets_of_ours(monkeypatch):
@@ -61,7 +61,7 @@ def test_a_name_that_meshnet_never_gives(monkeypatch, byte):
 
 
 def test_no_look_where_no_set_ever_was(monkeypatch):
-    monkeypatch.setattr(ipsets, "MODULE", "/sys/module/no-such-module")
+    monkeypatch.setattr(ipsets, "MODULE_PATH", "/sys/module/no-such-module")
     script = play(monkeypatch)
     assert ipsets.read_sets("MESHNET_") == () and script.asked == []
 
@@ -117,7 +117,7 @@ def test_a_set_that_a_rule_lets_go_of_late_is_tried_again_alone(monkeypatch):
 def test_a_set_that_somebody_still_looks_into_stays(monkeypatch):
     kernel = Kernel(monkeypatch, a=[errno.EBUSY] * 10_000)
     assert ipsets.destroy(("a",)) == ("a",)
-    assert kernel.clock >= ipsets.PATIENCE
+    assert kernel.clock >= ipsets.DESTROY_TIMEOUT_SECONDS
     assert len(kernel.asked) < 1000
 
 

@@ -3,19 +3,19 @@ from __future__ import annotations
 import pytest
 
 from meshnet.kernel import legacy_entry
-from meshnet.kernel.legacy_entry import Head
+from meshnet.kernel.legacy_entry import RuleHeader
 from meshnet.model.errors import ToolError
 
 
 def made(family, *options):
-    head = Head(family)
+    head = RuleHeader(family)
     for option, word, *negated in options:
         head.set(option, word, bool(negated))
     return head.pack(16, 40)
 
 
 def test_the_sizes_are_the_kernels():
-    assert legacy_entry.SIZE == {4: 112, 6: 168}
+    assert legacy_entry.HEADER_SIZE == {4: 112, 6: 168}
     assert len(made(4)) == 112
     assert len(made(6)) == 168
     assert legacy_entry.STANDARD.size == 40
@@ -40,12 +40,12 @@ def test_the_sizes_are_the_kernels():
     ],
 )
 def test_words_to_bytes_to_words(family, options, text):
-    assert legacy_entry.head_text(family, made(family, *options)) == text
+    assert legacy_entry.format_header(family, made(family, *options)) == text
 
 
 def test_ipv6_masks_whole_letters_and_looks_at_the_protocol():
     raw = made(6, ("-i", "eth0"), ("-p", "tcp", "!"))
-    fields = legacy_entry.HEAD[6].unpack_from(raw)
+    fields = legacy_entry.IP_FIELDS[6].unpack_from(raw)
     assert fields[6].startswith(b"\xff" * 5 + b"\0")
     assert fields[10] & legacy_entry.PROTOCOL_FLAG
 
@@ -53,8 +53,8 @@ def test_ipv6_masks_whole_letters_and_looks_at_the_protocol():
 def test_offsets_and_counters():
     raw = made(4)
     assert legacy_entry.target_offset(4, raw) == 112 + 16
-    assert legacy_entry.counters_of(4, raw) == (0, 0)
-    head = Head(6)
+    assert legacy_entry.parse_counters(4, raw) == (0, 0)
+    head = RuleHeader(6)
     head.goto = True
     assert legacy_entry.is_goto(6, head.pack())
     assert not legacy_entry.is_goto(4, raw)

@@ -6,7 +6,7 @@ import ctypes
 
 import pytest
 
-from meshnet.kernel.legacy_options import option_entries, read_all_options
+from meshnet.kernel.legacy_options import option_entries, patch_option_lookup
 
 
 class Entry(ctypes.Structure):
@@ -54,6 +54,6 @@ def test_an_extension_without_options_has_no_table():
 def test_the_library_finds_them_too(kind):
     library, table = Library(), table_of(kind, b"sports", b"dports")
     for _ in range(2):  # doing it again changes nothing
-        read_all_options(library)
+        patch_option_lookup(library)
         assert library._option_lookup(table, b"dports").name == b"dports"
         assert library._options_fcheck("multiport", 1, table) == ("multiport", 1, [b"sports", b"dports"])

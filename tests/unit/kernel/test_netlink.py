@@ -51,7 +51,7 @@ def test_a_list_that_changed_meanwhile_is_asked_for_anew(monkeypatch, where):
 
 
 def test_a_list_that_never_stands_still_is_an_error(monkeypatch):
-    script = play(monkeypatch, *[done(CHANGED)] * netlink.TRIES)
+    script = play(monkeypatch, *[done(CHANGED)] * netlink.MAX_DUMP_ATTEMPTS)
     with pytest.raises(ToolError, match="routes change faster"):
         dump()
     assert not script.answers
@@ -105,7 +105,7 @@ def test_an_answer_that_is_no_verdict_is_an_error(monkeypatch):
         channel.send_batch(message(1, 5, 0, b""))
 
 
-@given(st.dictionaries(st.integers(1, netlink.KIND), st.binary(max_size=40), max_size=6), st.binary(max_size=12))
+@given(st.dictionaries(st.integers(1, netlink.TYPE_MASK), st.binary(max_size=40), max_size=6), st.binary(max_size=12))
 def test_attributes_come_back(items, header):
     body = header + b"".join(attribute(kind, item) for kind, item in items.items())
     assert parse_attributes(body, len(header)) == items

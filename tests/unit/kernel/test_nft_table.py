@@ -122,4 +122,4 @@ def test_whole_tables_that_can_t_be_deleted(monkeypatch, code, error):
     ],
 )
 def test_a_comment_among_user_data_and_data_that_are_cut_off(data, found):
-    assert nft_table.comment(data) == found
+    assert nft_table.parse_comment(data) == found

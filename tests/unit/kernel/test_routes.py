@@ -84,7 +84,7 @@ def test_when_both_go_neither_comes_back(monkeypatch):
 
 def test_somebody_who_is_always_quicker_ends_the_work(monkeypatch):
     other = bytes.fromhex(LISTED) + struct.pack("=HHII", 12, 20, 5, 6)
-    monkeypatch.setattr(routes, "MOST_RESTORED", 2)
+    monkeypatch.setattr(routes, "MAX_RESTORED_ENTRIES", 2)
     play(monkeypatch, *[said(NEW_RULE, other), done(), done()] * 4)
     with pytest.raises(ToolError, match="faster"):
         routes.apply_changes([RoutingChange("del", RULE)])

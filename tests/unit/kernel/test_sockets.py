@@ -75,6 +75,6 @@ def test_the_process_of_a_connection(
                 assert process is not None and process.pid == client.pid
             assert processes.find_process(flow[0], (host, 1, 0)) is None
             # A sandboxed program can have so many files open that each search takes long.
-            monkeypatch.setattr(sockets, "SEARCH_SHARE", 1e-9)
+            monkeypatch.setattr(sockets, "SEARCH_TIME_FRACTION", 1e-9)
             assert [processes.find_process(*flow) is None for _ in range(2)] == [False, True]
             client.communicate()

@@ -28,7 +28,7 @@ def traced(sort=RULE, table="nat", chain="OUTPUT", handle=7, verdict=1, jump="",
 
 def made(family=4, numbers=None):
     found = Tracer(family, "in", "out")
-    found._numbers = numbers or {("nat", "OUTPUT", 7): 2}
+    found._rule_numbers = numbers or {("nat", "OUTPUT", 7): 2}
     return found
 
 
@@ -45,16 +45,18 @@ def made(family=4, numbers=None):
     ],
 )
 def test_a_rule_that_a_packet_met(verdict, jump, name):
-    found = made()._traced(TRACE, traced(verdict=verdict, jump=jump))
+    found = made()._parse_trace_event(TRACE, traced(verdict=verdict, jump=jump))
     assert found == Event(3, "nat", "OUTPUT", 2, name, 0x539, False)
 
 
 def test_a_rule_that_came_after_the_look_has_no_place():
-    assert made()._traced(TRACE, traced(handle=8)).number == -1
+    assert made()._parse_trace_event(TRACE, traced(handle=8)).number == -1
 
 
 def test_a_chain_s_policy():
-    assert made()._traced(TRACE, traced(POLICY, policy=0)) == Event(3, "nat", "OUTPUT", 0, "DROP", 0x539, False)
+    assert made()._parse_trace_event(TRACE, traced(POLICY, policy=0)) == Event(
+        3, "nat", "OUTPUT", 0, "DROP", 0x539, False
+    )
 
 
 @pytest.mark.parametrize(
@@ -62,7 +64,7 @@ def test_a_chain_s_policy():
     [(TRACE, traced(table=tracing.TABLE)), (TRACE, traced(RETURN)), (TRACE, bytes(4)), (LOG_PACKET, traced())],
 )
 def test_what_is_no_event(kind, body):
-    assert made()._traced(kind, body) is None
+    assert made()._parse_trace_event(kind, body) is None
 
 
 def logged(prefix, mark=7):
@@ -71,18 +73,18 @@ def logged(prefix, mark=7):
 
 def with_legacy_rules():
     found = made()
-    found._lengths = {("mangle", "PREROUTING"): 3}
+    found._legacy_rule_counts = {("mangle", "PREROUTING"): 3}
     return found
 
 
 def test_a_line_of_the_legacy_log_has_the_mark_as_it_was_before():
-    found = with_legacy_rules()._logged(LOG_PACKET, logged("TRACE: mangle:PREROUTING:rule:3 "))
+    found = with_legacy_rules()._parse_log_event(LOG_PACKET, logged("TRACE: mangle:PREROUTING:rule:3 "))
     assert found == Event(0, "mangle", "PREROUTING", 3, "", 7, True)
 
 
 @pytest.mark.parametrize(("chain", "number"), [("PREROUTING", 4), ("OUTPUT", 1)])
 def test_behind_a_legacy_chain_s_last_rule_is_its_policy(chain, number):
-    found = with_legacy_rules()._logged(LOG_PACKET, logged(f"TRACE: mangle:{chain}:policy:{number} "))
+    found = with_legacy_rules()._parse_log_event(LOG_PACKET, logged(f"TRACE: mangle:{chain}:policy:{number} "))
     assert found == Event(0, "mangle", chain, 0, "", 7, True)
 
 
@@ -90,13 +92,13 @@ def test_behind_a_legacy_chain_s_last_rule_is_its_policy(chain, number):
 def test_how_many_rules_a_legacy_chain_has(monkeypatch, table):
     rules = "*mangle\n-A PREROUTING -j A\n-A A -j ACCEPT\n-A PREROUTING -j A\nCOMMIT\n"
     monkeypatch.setattr(tracing.Xtables, "save", lambda *_: table + rules)
-    assert made()._legacy() == {("mangle", "PREROUTING"): 2, ("mangle", "A"): 1}
+    assert made()._count_legacy_rules() == {("mangle", "PREROUTING"): 2, ("mangle", "A"): 1}
 
 
 @pytest.mark.parametrize("prefix", ["", "somebody's log: ", "TRACE: mangle:PREROUTING", "mangle:PREROUTING:rule:3"])
 def test_others_lines_are_left_out(prefix):
-    assert made()._logged(LOG_PACKET, logged(prefix)) is None
-    assert made()._logged(TRACE, logged("TRACE: mangle:PREROUTING:rule:3 ")) is None
+    assert made()._parse_log_event(LOG_PACKET, logged(prefix)) is None
+    assert made()._parse_log_event(TRACE, logged("TRACE: mangle:PREROUTING:rule:3 ")) is None
 
 
 def rule(table, chain, handle):
@@ -105,12 +107,12 @@ def rule(table, chain, handle):
 
 def test_the_place_of_every_rule_by_its_handle(monkeypatch):
     play(monkeypatch, said(7, rule("a", "X", 9), rule("a", "Y", 4), rule("a", "X", 5), rule("b", "X", 1)), done())
-    assert made()._handles() == {("a", "X", 9): 1, ("a", "Y", 4): 1, ("a", "X", 5): 2, ("b", "X", 1): 1}
+    assert made()._read_rule_numbers() == {("a", "X", 9): 1, ("a", "Y", 4): 1, ("a", "X", 5): 2, ("b", "X", 1): 1}
 
 
 def test_a_kernel_without_rules_of_nft(monkeypatch):
     play(monkeypatch, refused(errno.EOPNOTSUPP))
-    assert made()._handles() == {}
+    assert made()._read_rule_numbers() == {}
 
 
 class Kernel:
@@ -154,7 +156,7 @@ def kernel(monkeypatch, tmp_path):
 
 def tracer(kernel, family=4, incoming="tcp dport 80", outgoing=None):
     found = Tracer(family, incoming, outgoing)
-    found._logger = str(kernel.logger)
+    found._logger_path = str(kernel.logger)
     return found
 
 

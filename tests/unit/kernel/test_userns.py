@@ -20,7 +20,7 @@ def own():
 
 def test_the_caller_s_own_user_namespace_is_nobody_s_besides(own, monkeypatch):
     """Whoever runs these may himself have been put into another one's network namespace: both cases are made here."""
-    monkeypatch.setattr(userns.fcntl, "ioctl", lambda *_: os.open(userns.OWN, os.O_RDONLY))
+    monkeypatch.setattr(userns.fcntl, "ioctl", lambda *_: os.open(userns.CURRENT_USERNS_PATH, os.O_RDONLY))
     before = len(os.listdir("/proc/self/fd"))
     assert userns.open_owner(own) is None
     assert len(os.listdir("/proc/self/fd")) == before

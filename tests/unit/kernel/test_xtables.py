@@ -137,15 +137,15 @@ def test_a_kernel_without_the_modules_leads_to_nftables(tools, err, hint):
 @pytest.mark.parametrize(("ended", "lacking"), [(0, ""), (1, "this kernel has no ip_tables")])
 def test_ip_tables_is_loaded_where_no_table_shows_it(monkeypatch, ended, lacking):
     monkeypatch.setattr(xtables, "run", lambda argv, **_: CommandResult(tuple(argv), ended, "", ""))
-    assert xtables.missing_tables() == ""  # this kernel has it
-    monkeypatch.setattr(xtables, "NAMES", {4: "no-such-file"})
-    assert xtables.missing_tables() == lacking
+    assert xtables.legacy_module_problem() == ""  # this kernel has it
+    monkeypatch.setattr(xtables, "TABLE_LIST_FILES", {4: "no-such-file"})
+    assert xtables.legacy_module_problem() == lacking
 
 
 def test_without_modprobe_ip_tables_is_missing(monkeypatch):
-    monkeypatch.setattr(xtables, "NAMES", {4: "no-such-file"})
+    monkeypatch.setattr(xtables, "TABLE_LIST_FILES", {4: "no-such-file"})
     monkeypatch.setattr("meshnet.kernel.run.find_program", lambda tool_name: None)
-    assert xtables.missing_tables() == "this kernel has no ip_tables"
+    assert xtables.legacy_module_problem() == "this kernel has no ip_tables"
 
 
 def test_a_restore_that_is_stopped(tools):
@@ -166,8 +166,8 @@ def test_legacy_tables_stay(tools):
 
 
 def test_a_kernel_without_legacy_tables_has_none(monkeypatch):
-    monkeypatch.setattr(xtables, "NAMES", {4: "no-such-file"})
+    monkeypatch.setattr(xtables, "TABLE_LIST_FILES", {4: "no-such-file"})
     assert legacy_tables(4) == ()
-    monkeypatch.setattr(xtables, "NAMES", {4: "stat"})  # a folder
+    monkeypatch.setattr(xtables, "TABLE_LIST_FILES", {4: "stat"})  # a folder
     with pytest.raises(ToolError):
         legacy_tables(4)
