@@ -1,7 +1,7 @@
-"""A packet filter in memory, for tests without a kernel: it holds state and refuses what the kernel refuses.
+"""An in-memory iptables for tests. It stores rules and rejects the same input as the real tools and kernel.
 
-Feed it the words that iptables-save prints: it doesn't rewrite ``--syn`` or bare addresses. What a rule would do to a
-packet is not its business.
+Pass rules in iptables-save form, because it does not normalise ``--syn`` or addresses without a prefix length. It does
+not evaluate packets.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 
     Rule = tuple[str, ...]
 
-LONGEST_CHAIN = 28
+MAX_CHAIN_NAME_BYTES = 28
 VERDICTS = ("ACCEPT", "DROP", "RETURN", "QUEUE")
-TABLES_OF = {
+ALLOWED_TABLES = {
     "MARK": ("mangle", "nat", "filter", "raw", "security"),
     "CONNMARK": ("mangle", "nat", "filter", "raw", "security"),
     "TPROXY": ("mangle",),
@@ -32,7 +32,7 @@ TABLES_OF = {
     "CT": ("raw",),
     "REJECT": ("filter",),
 }
-HOOKS_OF = {
+ALLOWED_HOOKS = {
     "TPROXY": ("PREROUTING",),
     "REDIRECT": ("PREROUTING", "OUTPUT"),
     "owner": ("OUTPUT", "POSTROUTING"),
@@ -42,9 +42,9 @@ HOOKS_OF = {
 
 NEED_PROTOCOL = ("tcp", "udp", "multiport", "TPROXY")
 INTERFACES = {"-i": ("OUTPUT", "POSTROUTING"), "-o": ("PREROUTING", "INPUT")}
-"""Chains in which the tools refuse an interface, since there is none yet or any more (iptables(8))."""
+"""Chains in which iptables rejects each option, because packets have no such interface there (iptables(8))."""
 
-SAFE = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-.")
+UNQUOTED_CHARACTERS = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-.")
 
 
 class FakeTable:
@@ -56,37 +56,39 @@ class FakeTable:
         self.rules: dict[str, list[Rule]] = {chain: [] for chain in self.policies}
 
     def copy(self) -> FakeTable:
-        made = FakeTable(self.name)
-        made.policies = dict(self.policies)
-        made.rules = {chain: list(rules) for chain, rules in self.rules.items()}
-        return made
+        clone = FakeTable(self.name)
+        clone.policies = dict(self.policies)
+        clone.rules = {chain: list(rules) for chain, rules in self.rules.items()}
+        return clone
 
     def text(self, counters: bool) -> str:
         order = [*self.policies, *sorted(chain for chain in self.rules if chain not in self.policies)]
         chains = "".join(f":{chain} {self.policies.get(chain, '-')} [0:0]\n" for chain in order)
-        seen = "[0:0] " if counters else ""
-        rules = "".join(f"{seen}-A {chain}{_text(rule)}\n" for chain in order for rule in self.rules[chain])
+        counter_text = "[0:0] " if counters else ""
+        rules = "".join(
+            f"{counter_text}-A {chain}{_format_rule(rule)}\n" for chain in order for rule in self.rules[chain]
+        )
         return f"*{self.name}\n{chains}{rules}COMMIT\n"
 
     def is_empty(self) -> bool:
         return not any(self.rules.values()) and all(self.policies.get(chain) == "ACCEPT" for chain in self.rules)
 
-    def command(self, line: str) -> None:
-        """Carry out one line of a restore text, checked as far as the tools check before the commit."""
+    def execute(self, line: str) -> None:
+        """Execute one line of iptables-restore input, with the checks that the tools make before committing."""
         if line.startswith(":"):
             self._declare(*line[1:].split()[:2])
             return
         verb, chain, *rest = split_tokens(line)
         if chain not in self.rules:
-            raise ToolError(f"there is no chain {chain}")
+            raise ToolError(f"unknown chain {chain}")
         match verb:
             case "-A":
-                self.rules[chain].append(self._checked(chain, tuple(rest)))
+                self.rules[chain].append(self._validate_rule(chain, tuple(rest)))
             case "-I":
-                place = int(rest.pop(0)) if rest and rest[0].isdigit() else 1
-                if not 1 <= place <= len(self.rules[chain]) + 1:
-                    raise ToolError(f"{chain} has no place {place}")
-                self.rules[chain].insert(place - 1, self._checked(chain, tuple(rest)))
+                position = int(rest.pop(0)) if rest and rest[0].isdigit() else 1
+                if not 1 <= position <= len(self.rules[chain]) + 1:
+                    raise ToolError(f"{chain} has no position {position}")
+                self.rules[chain].insert(position - 1, self._validate_rule(chain, tuple(rest)))
             case "-D":
                 if tuple(rest) not in self.rules[chain]:
                     raise ToolError(f"{chain} has no such rule")
@@ -96,21 +98,21 @@ class FakeTable:
             case "-X":
                 self._delete(chain)
             case _:
-                raise ToolError(f"{verb} is no command")
+                raise ToolError(f"unknown command {verb}")
 
     def check(self) -> None:
-        """What the kernel looks at when the table is put in: loops, and matches or targets on a hook not theirs."""
+        """Run the kernel's commit-time checks, for loops and for extensions used in the wrong hook."""
         for hook in self.policies:
             self._walk(hook, hook, ())
 
     def _declare(self, chain: str, policy: str) -> None:
-        if len(chain.encode()) > LONGEST_CHAIN:
-            raise ToolError(f"a chain name of more than {LONGEST_CHAIN} bytes ({chain})")
+        if len(chain.encode()) > MAX_CHAIN_NAME_BYTES:
+            raise ToolError(f"chain name {chain} is longer than {MAX_CHAIN_NAME_BYTES} bytes")
         if chain not in self.policies:
             self.rules[chain] = []
         elif policy != "-":
             if policy not in ("ACCEPT", "DROP"):
-                raise ToolError(f"{policy} is no policy")
+                raise ToolError(f"invalid policy {policy}")
             self.policies[chain] = policy
 
     def _delete(self, chain: str) -> None:
@@ -122,22 +124,22 @@ class FakeTable:
             raise ToolError(f"{chain} is jumped to")
         del self.rules[chain]
 
-    def _checked(self, chain: str, rule: Rule) -> Rule:
+    def _validate_rule(self, chain: str, rule: Rule) -> Rule:
         target = _target(rule)
-        known = (*VERDICTS, *TABLES_OF, "")
+        known = (*VERDICTS, *ALLOWED_TABLES, "")
         if target not in known and (target not in self.rules or target in self.policies):
-            raise ToolError(f"there is no chain or target {target}")
-        if self.name not in TABLES_OF.get(target, (self.name,)):
-            raise ToolError(f"{target} is not for table {self.name}")
+            raise ToolError(f"unknown chain or target {target}")
+        if self.name not in ALLOWED_TABLES.get(target, (self.name,)):
+            raise ToolError(f"{target} is not allowed in table {self.name}")
         protocol = rule[rule.index("-p") + 1] if "-p" in rule else ""
-        needy = [name for name in _extensions(rule) if name in NEED_PROTOCOL]
-        if needy and (
-            protocol not in ("tcp", "udp") or any(name in ("tcp", "udp") and name != protocol for name in needy)
+        need_protocol = [name for name in _extensions(rule) if name in NEED_PROTOCOL]
+        if need_protocol and (
+            protocol not in ("tcp", "udp") or any(name in ("tcp", "udp") and name != protocol for name in need_protocol)
         ):
-            raise ToolError(f"{needy[0]} needs a protocol that it knows in front of it")
+            raise ToolError(f"{need_protocol[0]} requires a matching -p option")
         for option, chains in INTERFACES.items():
             if option in rule and chain in chains:
-                raise ToolError(f"{option} is not for {chain}")
+                raise ToolError(f"{option} is not allowed in {chain}")
         return rule
 
     def _walk(self, hook: str, chain: str, path: tuple[str, ...]) -> None:
@@ -145,17 +147,17 @@ class FakeTable:
             raise ToolError(f"a loop through {chain}")
         for rule in self.rules[chain]:
             for name in _extensions(rule):
-                if hook not in HOOKS_OF.get(name, (hook,)):
-                    raise ToolError(f"{name} is not for {hook}, and {chain} is reached from there")
+                if hook not in ALLOWED_HOOKS.get(name, (hook,)):
+                    raise ToolError(f"{name} is not allowed in {hook}, and {chain} is reached from there")
             if _target(rule) in self.rules:
                 self._walk(hook, _target(rule), (*path, chain))
 
 
 class FakeXtables:
-    """Same shape as ``xtables.Xtables``; one object is one network namespace.
+    """A fake ``xtables.Xtables`` that holds the rules of one network namespace.
 
-    ``failures`` maps the number of a restore call, from 1, to the error it raises instead of doing anything;
-    ``texts`` has every text that was to be carried out. ``keeps_tables`` behaves as legacy tables do.
+    ``texts`` records the input of each restore. ``failures`` maps a restore's 1-based number to an error to raise
+    instead. With ``keeps_tables``, empty tables cannot be deleted, as with iptables-legacy.
     """
 
     def __init__(self, name: str = "fake", *, keeps_tables: bool = False) -> None:
@@ -189,10 +191,10 @@ class FakeXtables:
                         self.tables[family, table.name] = table
                     table = None
                 else:
-                    table.command(line)
+                    table.execute(line)
             except ToolError as error:
                 raise ToolError(
-                    f"{self.name} refused line {number}: {line}", detail=error.message, line=number
+                    f"{self.name} rejected line {number}: {line}", detail=error.message, line=number
                 ) from error
         if table is not None:
             raise ToolError("the text ends without COMMIT")
@@ -201,17 +203,17 @@ class FakeXtables:
         return deferred_task(lambda: self.restore(family, text, test=test))
 
     def delete_empty_table(self, family: Family, table: str) -> bool:
-        found = self.tables.get((family, table))
-        if self.keeps_tables or found is None or not found.is_empty():
+        existing = self.tables.get((family, table))
+        if self.keeps_tables or existing is None or not existing.is_empty():
             return False
         del self.tables[family, table]
         return True
 
     def _open(self, family: Family, name: str) -> FakeTable:
         if name not in BUILT_IN_CHAINS:
-            raise ToolError(f"there is no table {name}")
-        found = self.tables.get((family, name))
-        return found.copy() if found else FakeTable(name)
+            raise ToolError(f"unknown table {name}")
+        existing = self.tables.get((family, name))
+        return existing.copy() if existing else FakeTable(name)
 
 
 def _target(rule: Rule) -> str:
@@ -222,15 +224,17 @@ def _target(rule: Rule) -> str:
 
 
 def _extensions(rule: Rule) -> list[str]:
-    return [word for option, word in pairwise(rule) if option in ("-m", "-j")]
+    return [arg for option, arg in pairwise(rule) if option in ("-m", "-j")]
 
 
-def _text(rule: Rule) -> str:
-    """Words as iptables-save prints them: a comment in quotes unless it is a plain word."""
+def _format_rule(rule: Rule) -> str:
+    """Format a rule as iptables-save does, quoting comments that contain special characters."""
     text, quote = "", False
-    for word in rule:
+    for arg in rule:
         text += " " + (
-            '"' + word.replace("\\", "\\\\").replace('"', '\\"') + '"' if quote and set(word) - SAFE else word
+            '"' + arg.replace("\\", "\\\\").replace('"', '\\"') + '"'
+            if quote and set(arg) - UNQUOTED_CHARACTERS
+            else arg
         )
-        quote = word == "--comment"
+        quote = arg == "--comment"
     return text

@@ -18,7 +18,7 @@ from meshnet.kernel.xtables import Xtables, legacy_module_problem, nft_module_pr
 from meshnet.model import names
 from meshnet.model.errors import MeshnetError, ToolError, UnsupportedError
 from meshnet.model.text import printable, split_tokens
-from meshnet.model.value import value
+from meshnet.model.value import replace, value
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ def inspect_iptables(
     outputs = dict(zip(installed, try_all(_begin_save, installed, while_waiting), strict=True))
     states = {pair: _variant_state(*pair, outputs.get(pair)) for pair in pairs}
     _mark_unsupported_variants(states)
-    default = next(((variant, program) for variant, program in map(_default_variant, families) if variant), ("", ""))
+    default = next((result for result in map(_default_variant, families) if result != ("", "")), ("", ""))
     return tuple(
         FamilyState(family, tuple(states[family, variant] for variant in VARIANTS), *default) for family in families
     )
@@ -123,7 +123,7 @@ def _mark_unsupported_variants(states: dict[tuple[Family, Variant], VariantState
         problem = check_modules() if installed else ""
         if installed and not problem:
             return  # avoid checking legacy, which may run modprobe
-        states.update({key: VariantState(variant, False, problem=problem) for key in installed})
+        states.update({key: replace(states[key], installed=False, problem=problem) for key in installed})
 
 
 def managed_tables() -> tuple[str, ...]:

@@ -317,23 +317,23 @@ def _parse_rule(
     in_target = False
     remaining = list(reversed(tokens))
     while remaining:
-        token = remaining.pop()
-        negated = token == "!"
+        arg = remaining.pop()
+        negated = arg == "!"
         if negated:
-            token = remaining.pop() if remaining else ""
-        if token in legacy_entry.INVERT_FLAGS:
-            header.set(token, _pop_argument(remaining, token), negated)
-        elif token == "-m":
-            matches.append((_pop_argument(remaining, token), []))
+            arg = remaining.pop() if remaining else ""
+        if arg in legacy_entry.INVERT_FLAGS:
+            header.set(arg, _pop_argument(remaining, arg), negated)
+        elif arg == "-m":
+            matches.append((_pop_argument(remaining, arg), []))
             in_target = False
-        elif token in ("-j", "-g"):
-            target, in_target = (_pop_argument(remaining, token), []), True
-            header.goto = token == "-g"
-        elif token.startswith("--"):
+        elif arg in ("-j", "-g"):
+            target, in_target = (_pop_argument(remaining, arg), []), True
+            header.goto = arg == "-g"
+        elif arg.startswith("--"):
             owner = target if in_target else None
-            _parse_option(token[2:], negated, remaining, owner, matches, header, extensions)
+            _parse_option(arg[2:], negated, remaining, owner, matches, header, extensions)
         else:
-            raise ToolError(f"unexpected argument {token!r} in rule")
+            raise ToolError(f"unexpected argument {arg!r} in rule")
     return header, matches, target
 
 
@@ -369,8 +369,8 @@ def _parse_option(
     owner_options.append((option, negated, tuple(values)))
 
 
-def _is_argument(token: str) -> bool:
-    return token != "!" and not token.startswith("-")
+def _is_argument(arg: str) -> bool:
+    return arg != "!" and not arg.startswith("-")
 
 
 def _pop_argument(remaining: list[str], option: str) -> str:

@@ -89,7 +89,7 @@ def test_made_and_deleted_by_name():
     netns.create(name)
     try:
         assert name in run(["ip", "netns", "list"]).out
-        with pytest.raises(NamespaceError, match="exists already"):
+        with pytest.raises(NamespaceError, match="already exists"):
             netns.create(name)
     finally:
         netns.delete(name)
@@ -102,7 +102,7 @@ def test_a_name_left_behind_is_no_namespace():
     path = Path(f"/run/netns/mkk{os.getpid()}left")
     path.touch()
     try:
-        with pytest.raises(NamespaceError, match="is no namespace"):
+        with pytest.raises(NamespaceError, match="is not a namespace"):
             netns.open_namespace(netns.namespace_ref(path.name))
     finally:
         path.unlink()

@@ -136,7 +136,7 @@ def test_a_table_can_not_have_a_name_that_means_something_to_nft(namespace: Name
     before = snapshot(namespace)
     here = ("--netns", namespace.ref.text, "--backend", "nftables")
     answer = meshnet("apply", "-", *here, text=f"{HEAD}nftables: {{table: {word}}}\n")
-    assert (answer.code, "next: is that name a word of nft's own?" in answer.err) == (3, True), answer.err
+    assert (answer.code, "the table name may be an nft keyword" in answer.err) == (3, True), answer.err
     assert snapshot(namespace) == before
 
 
@@ -170,7 +170,7 @@ def test_auto_goes_where_our_table_is(namespace: Namespace) -> None:
     foreign.populate(namespace, "iptables-legacy")
     apply(namespace, TPROXY)
     with Session(namespace_ref(namespace.ref.text)) as session:
-        assert (session.backend, session.reason) == ("nftables", "table inet meshnet is ours")
+        assert (session.backend, session.reason) == ("nftables", "meshnet already manages table inet meshnet")
         assert session.changes(TPROXY).empty
 
 
@@ -221,7 +221,7 @@ def test_a_killed_move_leaves_whole_rules(namespace: Namespace, other: str, ther
             found_both = True
             answer = meshnet("diff", "-", "--netns", namespace.ref.text, "-o", "json", text=HEAD)
             assert (answer.code, answer.data["backend"]) == (1, "nftables")
-            assert "rules of ours are in" in answer.data["reason"]
+            assert "also has active rules in" in answer.data["reason"]
             assert any("tables-" in line for line in answer.data["differences"])
         apply(namespace, TPROXY, old)
         assert own_plan(namespace, new) == before

@@ -22,7 +22,7 @@ def test_every_command_uses_nftables(namespace: Namespace) -> None:
     before = snapshot(namespace)
     answer = meshnet("apply", SPEC, *here, "-o", "json", before=WITHOUT_IPTABLES)
     assert (answer.code, answer.data["backend"]) == (0, "nftables"), answer.err
-    assert "iptables-nft-save is missing" in answer.data["reason"]
+    assert "iptables-nft-save is not installed" in answer.data["reason"]
     assert "table inet meshnet" in run(namespace, "nft", "list", "tables")
     for command in ("diff", "verify"):
         answer = meshnet(command, SPEC, *here, before=WITHOUT_IPTABLES)
@@ -45,12 +45,13 @@ def test_rules_that_only_iptables_can_read_are_not_captured_a_second_time(namesp
     assert meshnet("apply", SPEC, *here, "--backend", "iptables-nft").code == 0
     before = snapshot(namespace)
     answer = meshnet("apply", SPEC, *here, before=WITHOUT_IPTABLES)
-    assert (answer.code, "choose the backend nftables" in answer.err) == (4, True), answer.err
+    assert (answer.code, "use the nftables backend" in answer.err) == (4, True), answer.err
     assert snapshot(namespace) == before
 
 
 def test_the_kernel_tells_which_extensions_it_has() -> None:
     assert nft_module_problem() == ""
     assert (
-        nft_module_problem({"owner": (1, 0), "nonsense": (0, 0)}) == "this kernel has no xt_nonsense or no nft_compat"
+        nft_module_problem({"owner": (1, 0), "nonsense": (0, 0)})
+        == "kernel module xt_nonsense or nft_compat is missing"
     )

@@ -23,7 +23,7 @@ from meshnet.probe import trace as tracing
 from meshnet.probe.trace import MatchedRule
 from tests.unit.cli.commands import HEAD
 from tests.unit.cli.places import FakePlace
-from tests.unit.kernel.held import hold
+from tests.unit.kernel.fake_nft import fake_tables
 from tests.unit.simulate.pods import CLIENT, POD, host, table
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from meshnet.kernel.xtables import Variant
     from meshnet.model.cidr import Family
     from meshnet.rules.ruleset import RuleSet
-    from tests.unit.kernel.held import Tables
+    from tests.unit.kernel.fake_nft import Tables
 
 
 VARIANTS: tuple[Variant, ...] = ("nft", "legacy")
@@ -74,7 +74,7 @@ def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
     monkeypatch.setattr(api, "require_capabilities", lambda *_: None)
     monkeypatch.setattr(api, "open_namespace", made.open)
     monkeypatch.setattr(detect, "inspect_iptables", made.evidence)
-    made.tables = hold(monkeypatch)
+    made.tables = fake_tables(monkeypatch)
     monkeypatch.setattr(probing, "read_host", lambda _: host())
     monkeypatch.setattr(tracing, "send_and_trace", lambda *_: made.real)
     monkeypatch.setattr(tracing, "matched_rules", lambda events, _: events)

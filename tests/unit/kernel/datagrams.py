@@ -1,4 +1,4 @@
-"""A socket in memory that answers as a script says, in place of a netlink socket."""
+"""A fake netlink socket that returns scripted replies."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ if TYPE_CHECKING:
 
     import pytest
 
-    Answer = Callable[[int], bytes]
+    Reply = Callable[[int], bytes]
 
 
-def said(kind: int, *bodies: bytes, flags: int = 2) -> Answer:
-    """A datagram with messages of one kind, under the number of the question."""
+def reply(kind: int, *bodies: bytes, flags: int = 2) -> Reply:
+    """Build a datagram of messages of one type, with the request's sequence number."""
     return lambda sequence: b"".join(
         netlink.message(kind, flags, sequence, body) + b"\0" * (-len(body) % 4) for body in bodies
     )
 
 
-def done(flags: int = 2, code: int = 0) -> Answer:
-    return said(netlink.DONE, struct.pack("=i", -code), flags=flags)
+def done(flags: int = 2, code: int = 0) -> Reply:
+    return reply(netlink.DONE, struct.pack("=i", -code), flags=flags)
 
 
-def refused(code: int) -> Answer:
-    return said(netlink.ERROR, struct.pack("=i", -code) + bytes(16))
+def error_reply(code: int) -> Reply:
+    return reply(netlink.ERROR, struct.pack("=i", -code) + bytes(16))
 
 
-class Script:
-    """Hands out its answers one by one; ``asked`` are the (kind, payload) of the questions."""
+class FakeSocket:
+    """Returns its replies in order, and records each request as (type, payload) in ``requests``."""
 
-    def __init__(self, *answers: Answer, flags: int = 0) -> None:
-        self.answers, self.flags = list(answers), flags
-        self.asked: list[tuple[int, bytes]] = []
+    def __init__(self, *replies: Reply, flags: int = 0) -> None:
+        self.replies, self.flags = list(replies), flags
+        self.requests: list[tuple[int, bytes]] = []
         self.closed = False
 
-    def __call__(self, *_: int) -> Script:
+    def __call__(self, *_: int) -> FakeSocket:
         return self
 
     def settimeout(self, seconds: float) -> None:
@@ -52,20 +52,21 @@ class Script:
 
     def send(self, data: bytes) -> None:
         _, kind, _, self.sequence, _ = struct.unpack_from("=IHHII", data)
-        self.asked.append((kind, data[16:]))
+        self.requests.append((kind, data[16:]))
 
     def recvmsg(self, _: int) -> tuple[bytes, list[object], int, None]:
-        if not self.answers:
+        if not self.replies:
             raise TimeoutError
-        return self.answers.pop(0)(self.sequence), [], self.flags, None
+        return self.replies.pop(0)(self.sequence), [], self.flags, None
 
 
-def play(monkeypatch: pytest.MonkeyPatch, *answers: Answer, flags: int = 0) -> Script:
-    script = Script(*answers, flags=flags)
-    monkeypatch.setattr(netlink, "Socket", script)
-    return script
+def fake_netlink(monkeypatch: pytest.MonkeyPatch, *replies: Reply, flags: int = 0) -> FakeSocket:
+    """Replace netlink sockets with a fake that returns these replies."""
+    sock = FakeSocket(*replies, flags=flags)
+    monkeypatch.setattr(netlink, "Socket", sock)
+    return sock
 
 
-def listed(*bodies: str) -> tuple[Answer, ...]:
-    """The answers to one question for a list: bodies as the kernel said them, in hexadecimal."""
-    return (*(said(7, bytes.fromhex(body)) for body in bodies), done())
+def dump_replies(*bodies: str) -> tuple[Reply, ...]:
+    """Build the replies to one dump from recorded payloads in hexadecimal."""
+    return (*(reply(7, bytes.fromhex(body)) for body in bodies), done())

@@ -1,7 +1,7 @@
-"""Ctrl-C at every step of a call: call it again and again, with SIGINT at another bytecode each time.
+"""Call a function repeatedly, raising SIGINT at a later bytecode instruction each time.
 
-``python interrupting.py CALL`` prints the steps after which a process or an open file was left, and at the end how many
-steps there were. In a process of its own, since the interrupted code is the test's own otherwise.
+``python interrupting.py CALL`` prints every step that leaked a process or descriptor, then the number of steps. It runs
+as a separate process so that the signal cannot interrupt pytest.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ def fork():
 
 CALLS = {
     "run": (run, lambda: run.run(["true"])),
-    "start_fork": (run, lambda: tasks.run_task(lambda: tasks.awaited(fork(), str))),
-    "outcomes": (tasks, lambda: tasks.outcomes(lambda _: tasks.awaited(run.start(["true"]), str), "ab")),
+    "start_fork": (run, lambda: tasks.run_task(lambda: tasks.process_task(fork(), str))),
+    "try_all": (tasks, lambda: tasks.try_all(lambda _: tasks.process_task(run.start(["true"]), str), "ab")),
 }
-"""By name: a call, and the module in whose code it is interrupted."""
+"""Maps a name to (the module whose code is interrupted, the call)."""
 
 
 def interrupted(module, call, step):
-    """Whether the call was still under way at that step."""
-    parent, left = os.getpid(), step
+    """Raise SIGINT at instruction ``step``. Return False if the call finished before reaching it."""
+    parent, remaining = os.getpid(), step
 
     def trace(frame, event, _):
-        nonlocal left
+        nonlocal remaining
         if frame.f_code.co_filename != module.__file__:
             return None
         frame.f_trace_opcodes = True
         if event == "opcode" and os.getpid() == parent:
-            left -= 1
-            if left == 0:
+            remaining -= 1
+            if remaining == 0:
                 signal.raise_signal(signal.SIGINT)
         return trace
 
@@ -48,20 +48,20 @@ def interrupted(module, call, step):
         pass
     finally:
         sys.settrace(None)
-    return left <= 0
+    return remaining <= 0
 
 
-def left_over():
+def open_resources():
     return len(os.listdir("/proc/self/fd")), Path("/proc/thread-self/children").read_text()
 
 
 def main(name):
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    step, before = 1, left_over()
+    step, before = 1, open_resources()
     while interrupted(*CALLS[name], step):
-        if left_over() != before:
-            print("left something at step", step)
-            before = left_over()
+        if open_resources() != before:
+            print("leak at step", step)
+            before = open_resources()
         step += 1
     print(step - 1, "steps")
 

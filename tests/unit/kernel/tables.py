@@ -1,4 +1,4 @@
-"""The head of a table of nftables, as the kernel (6.18) said it."""
+"""A netlink message for an nftables table, recorded on Linux 6.18."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ SERVERS = b"nameserver 10.96.0.10\n"
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    """The root of a container, beside a file of the node."""
+    """A container's root directory, next to a secret file on the host."""
     (tmp_path / "secret").write_text("of the node")
     (tmp_path / "root" / "etc").mkdir(parents=True)
     (tmp_path / "root" / "run").mkdir()
@@ -36,14 +36,14 @@ def test_links_are_followed_inside_the_container(root: Path, target: str) -> Non
     assert read(root) == SERVERS
 
 
-@pytest.mark.parametrize("form", ["absolute", "relative", "folder", "magic"])
-def test_no_link_leads_out_of_the_container(root: Path, form: str) -> None:
+@pytest.mark.parametrize("form", ["absolute", "relative", "directory", "magic"])
+def test_symlinks_cannot_escape_the_container(root: Path, form: str) -> None:
     secret = root.parent / "secret"
-    if form == "folder":
+    if form == "directory":
         (root / "etc").rmdir()
         (root / "etc").symlink_to(root.parent)
         secret.rename(root.parent / "resolv.conf")
-    elif form == "magic":  # a link of /proc that the kernel follows by itself, whatever its text says
+    elif form == "magic":  # a /proc symlink, which the kernel resolves regardless of its target text
         target = f"/proc/{os.getpid()}/cwd/secret"
         (root / "etc" / "resolv.conf").symlink_to(target)
     else:
@@ -52,11 +52,11 @@ def test_no_link_leads_out_of_the_container(root: Path, form: str) -> None:
         read(root)
 
 
-def test_a_link_of_proc_is_read_as_text_and_not_followed(tmp_path: Path) -> None:
+def test_magic_proc_links_are_treated_as_plain_symlinks(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(SERVERS)
     fd = os.open(tmp_path / "file", os.O_RDONLY)
     try:
-        (tmp_path / "file").unlink()  # by its text the link leads nowhere, by the kernel's magic to the file
+        (tmp_path / "file").unlink()  # the target path is gone, but the kernel can still follow the link
         assert Path(f"/proc/self/fd/{fd}").read_bytes() == SERVERS
         with pytest.raises(FileNotFoundError):
             read_file("/", f"/proc/{os.getpid()}/fd/{fd}")
@@ -64,7 +64,7 @@ def test_a_link_of_proc_is_read_as_text_and_not_followed(tmp_path: Path) -> None
         os.close(fd)
 
 
-@pytest.mark.parametrize("kind", ["fifo", "socket", "device", "folder", "loop"])
+@pytest.mark.parametrize("kind", ["fifo", "socket", "device", "directory", "loop"])
 def test_only_a_regular_file_is_read(root: Path, kind: str) -> None:
     path = root / "etc" / "resolv.conf"
     match kind:
@@ -75,7 +75,7 @@ def test_only_a_regular_file_is_read(root: Path, kind: str) -> None:
                 unix.bind(str(path))
         case "device":
             os.mknod(path, stat.S_IFCHR | 0o666, os.makedev(1, 5))
-        case "folder":
+        case "directory":
             path.mkdir()
         case "loop":
             path.symlink_to("resolv.conf")
@@ -83,24 +83,24 @@ def test_only_a_regular_file_is_read(root: Path, kind: str) -> None:
         read(root)
 
 
-def test_a_file_of_proc_that_would_block_is_empty() -> None:
+def test_blocking_proc_file_reads_as_empty() -> None:
     assert read_file("/", "/proc/kmsg") == b""
 
 
-def test_a_big_file_is_read_in_part(root: Path) -> None:
+def test_large_file_is_truncated(root: Path) -> None:
     with (root / "etc" / "resolv.conf").open("wb") as file:
         file.truncate(1 << 40)
     assert len(read(root)) == 64 * 1024
     assert len(read_file(str(root), "/etc/resolv.conf", 10)) == 10
 
 
-def test_a_path_without_end_is_given_up(root: Path) -> None:
+def test_too_many_path_components_are_rejected(root: Path) -> None:
     (root / "etc" / "resolv.conf").symlink_to("../etc/" * MAX_PATH_COMPONENTS + "resolv.conf")
     with pytest.raises(OSError, match="too many"):
         read(root)
 
 
-def test_nothing_stays_open(root: Path) -> None:
+def test_no_descriptors_leak(root: Path) -> None:
     before = os.listdir("/proc/self/fd")
     test_links_are_followed_inside_the_container(root, "/run/resolv.conf")
     for path in ("/etc/none", "/etc/resolv.conf/none", "/etc"):

@@ -1,4 +1,4 @@
-"""What the kernel (6.18) said of sets, recorded byte for byte, and what is asked of ``ipset``."""
+"""Reading, writing and deleting ipsets, using messages recorded on Linux 6.18."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from meshnet.kernel import ipsets
 from meshnet.kernel.run import CommandResult
 from meshnet.model.errors import PermissionMissing, ToolError
 from meshnet.model.plan import SetText
-from tests.unit.kernel.datagrams import listed, play, refused
+from tests.unit.kernel.datagrams import dump_replies, error_reply, fake_netlink
 
 NAME0 = (  # MESHNET_6_1
     "020000000500010006000000100002004d4553484e45545f365f31000d000300686173683a6e657400000000050005000a0000000500"
@@ -40,52 +40,52 @@ PORTS = (  # bitmap:port of 80-81
 
 
 @pytest.fixture(autouse=True)
-def _made_once(monkeypatch):
+def _module_loaded(monkeypatch):
     monkeypatch.setattr(ipsets, "MODULE_PATH", "/")
 
 
-def test_sets_of_ours(monkeypatch):
-    script = play(monkeypatch, *listed(NAME0, NAME1, NAME2), *listed(NET6), *listed(PORTS))
+def test_only_sets_with_the_prefix_are_read(monkeypatch):
+    sock = fake_netlink(monkeypatch, *dump_replies(NAME0, NAME1, NAME2), *dump_replies(NET6), *dump_replies(PORTS))
     assert ipsets.read_sets("MESHNET_") == (
         SetText("MESHNET_6_1", "hash:net", 6, ((1, 128), (0xFD << 120, 8))),
         SetText("MESHNET_P_1", "bitmap:port", 0, ((80, 81),)),
     )
-    assert len(script.asked) == 3, "nobody else's set is read"
+    assert len(sock.requests) == 3, "foreign sets must not be read"
 
 
 @pytest.mark.parametrize("byte", [b"\n", b" ", b"-", b"\xff"])
-def test_a_name_that_meshnet_never_gives(monkeypatch, byte):
+def test_unsafe_names_are_skipped(monkeypatch, byte):
     name = NAME0.replace(b"MESHNET_6_1".hex(), b"MESHNET_6".hex() + byte.hex() + b"1".hex())
-    script = play(monkeypatch, *listed(name))
-    assert ipsets.read_sets("MESHNET_") == () and len(script.asked) == 1
+    sock = fake_netlink(monkeypatch, *dump_replies(name))
+    assert ipsets.read_sets("MESHNET_") == () and len(sock.requests) == 1
 
 
-def test_no_look_where_no_set_ever_was(monkeypatch):
+def test_no_request_is_sent_unless_the_module_is_loaded(monkeypatch):
     monkeypatch.setattr(ipsets, "MODULE_PATH", "/sys/module/no-such-module")
-    script = play(monkeypatch)
-    assert ipsets.read_sets("MESHNET_") == () and script.asked == []
+    sock = fake_netlink(monkeypatch)
+    assert ipsets.read_sets("MESHNET_") == () and sock.requests == []
 
 
 @pytest.mark.parametrize("code", ipsets.UNSUPPORTED_ERRNOS)
 def test_a_kernel_without_sets(monkeypatch, code):
-    play(monkeypatch, refused(code))
+    fake_netlink(monkeypatch, error_reply(code))
     assert ipsets.read_sets("MESHNET_") == ()
 
 
 def test_without_capability(monkeypatch):
-    play(monkeypatch, refused(errno.EPERM))
+    fake_netlink(monkeypatch, error_reply(errno.EPERM))
     with pytest.raises(PermissionMissing):
         ipsets.read_sets("M")
-    play(monkeypatch, refused(errno.EIO))
+    fake_netlink(monkeypatch, error_reply(errno.EIO))
     with pytest.raises(ToolError):
         ipsets.read_sets("M")
 
 
-class Kernel:
-    """What answers a request to take a set away: with ``codes``, and then with 0."""
+class FakeKernel:
+    """A fake that replies to each set's destroy requests with its ``codes`` in order, and then with success."""
 
     def __init__(self, monkeypatch, **codes):
-        self.codes, self.asked, self.clock = codes, [], 0.0
+        self.codes, self.requests, self.clock = codes, [], 0.0
         monkeypatch.setattr(ipsets, "Netlink", lambda *_: self)
         monkeypatch.setattr(ipsets.time, "sleep", self.sleep)
         monkeypatch.setattr(ipsets.time, "monotonic", lambda: self.clock)
@@ -97,10 +97,9 @@ class Kernel:
         pass
 
     def send_batch(self, request):
-        name = ipsets.decode_string(
-            ipsets.parse_attributes(request, 20)[ipsets.NAME]
-        )  # behind the headers of netlink and netfilter
-        self.asked.append(name)
+        attrs = ipsets.parse_attributes(request, 20)  # skip the netlink and nfnetlink headers
+        name = ipsets.decode_string(attrs[ipsets.NAME])
+        self.requests.append(name)
         codes = self.codes.get(name, [])
         return codes.pop(0) if codes else 0
 
@@ -108,48 +107,48 @@ class Kernel:
         self.clock += seconds
 
 
-def test_a_set_that_a_rule_lets_go_of_late_is_tried_again_alone(monkeypatch):
-    kernel = Kernel(monkeypatch, b=[errno.EBUSY] * 2)
+def test_only_busy_sets_are_retried(monkeypatch):
+    kernel = FakeKernel(monkeypatch, b=[errno.EBUSY] * 2)
     assert ipsets.destroy(("a", "b", "c")) == ()
-    assert kernel.asked == ["a", "b", "c", "b", "b"]
+    assert kernel.requests == ["a", "b", "c", "b", "b"]
 
 
-def test_a_set_that_somebody_still_looks_into_stays(monkeypatch):
-    kernel = Kernel(monkeypatch, a=[errno.EBUSY] * 10_000)
+def test_set_still_in_use_is_returned(monkeypatch):
+    kernel = FakeKernel(monkeypatch, a=[errno.EBUSY] * 10_000)
     assert ipsets.destroy(("a",)) == ("a",)
     assert kernel.clock >= ipsets.DESTROY_TIMEOUT_SECONDS
-    assert len(kernel.asked) < 1000
+    assert len(kernel.requests) < 1000
 
 
-def test_a_set_that_is_gone_already_is_gone(monkeypatch):
-    kernel = Kernel(monkeypatch, a=[errno.ENOENT])
+def test_missing_set_is_not_retried(monkeypatch):
+    kernel = FakeKernel(monkeypatch, a=[errno.ENOENT])
     ipsets.destroy(("a",))
-    assert kernel.asked == ["a"]
+    assert kernel.requests == ["a"]
 
 
-def test_no_set_to_destroy_asks_nobody(monkeypatch):
-    kernel = Kernel(monkeypatch)
+def test_destroying_no_sets_sends_nothing(monkeypatch):
+    kernel = FakeKernel(monkeypatch)
     ipsets.destroy(())
-    assert kernel.asked == []
+    assert kernel.requests == []
 
 
-def test_taking_a_set_away_without_the_capability(monkeypatch):
-    Kernel(monkeypatch, a=[errno.EPERM])
+def test_destroy_without_the_capability(monkeypatch):
+    FakeKernel(monkeypatch, a=[errno.EPERM])
     with pytest.raises(PermissionMissing):
         ipsets.destroy(("a",))
 
 
 @pytest.mark.parametrize("code", [0, 1])
-def test_a_refusal_has_the_tool_s_words(monkeypatch, code):
-    class Started:
+def test_restore_error_includes_stderr(monkeypatch, code):
+    class FakeProcess:
         def wait(self):
             return CommandResult(("ipset",), code, "", "Error in line 3")
 
-    monkeypatch.setattr(ipsets, "start", lambda argv, text: Started() if text == "create x" else None)
-    work = ipsets.begin_restore("create x")
+    monkeypatch.setattr(ipsets, "start", lambda argv, text: FakeProcess() if text == "create x" else None)
+    task = ipsets.begin_restore("create x")
     if not code:
-        assert work.finish() is None
+        assert task.finish() is None
         return
-    with pytest.raises(ToolError) as refused_:
-        work.finish()
-    assert refused_.value.detail == "Error in line 3"
+    with pytest.raises(ToolError) as caught:
+        task.finish()
+    assert caught.value.detail == "Error in line 3"

@@ -7,18 +7,18 @@ from meshnet.kernel.legacy_entry import RuleHeader
 from meshnet.model.errors import ToolError
 
 
-def made(family, *options):
-    head = RuleHeader(family)
-    for option, word, *negated in options:
-        head.set(option, word, bool(negated))
-    return head.pack(16, 40)
+def pack_header(family, *options):
+    header = RuleHeader(family)
+    for option, value, *negated in options:
+        header.set(option, value, bool(negated))
+    return header.pack(16, 40)
 
 
-def test_the_sizes_are_the_kernels():
+def test_sizes_match_the_kernel_structs():
     assert legacy_entry.HEADER_SIZE == {4: 112, 6: 168}
-    assert len(made(4)) == 112
-    assert len(made(6)) == 168
-    assert legacy_entry.STANDARD.size == 40
+    assert len(pack_header(4)) == 112
+    assert len(pack_header(6)) == 168
+    assert legacy_entry.STANDARD_TARGET.size == 40
 
 
 @pytest.mark.parametrize(
@@ -39,36 +39,36 @@ def test_the_sizes_are_the_kernels():
         (4, [("-p", "all"), ("-i", "+")], ""),
     ],
 )
-def test_words_to_bytes_to_words(family, options, text):
-    assert legacy_entry.format_header(family, made(family, *options)) == text
+def test_header_round_trip(family, options, text):
+    assert legacy_entry.format_header(family, pack_header(family, *options)) == text
 
 
-def test_ipv6_masks_whole_letters_and_looks_at_the_protocol():
-    raw = made(6, ("-i", "eth0"), ("-p", "tcp", "!"))
+def test_ipv6_header_has_full_interface_mask_and_protocol_flag():
+    raw = pack_header(6, ("-i", "eth0"), ("-p", "tcp", "!"))
     fields = legacy_entry.IP_FIELDS[6].unpack_from(raw)
     assert fields[6].startswith(b"\xff" * 5 + b"\0")
     assert fields[10] & legacy_entry.PROTOCOL_FLAG
 
 
 def test_offsets_and_counters():
-    raw = made(4)
+    raw = pack_header(4)
     assert legacy_entry.target_offset(4, raw) == 112 + 16
     assert legacy_entry.parse_counters(4, raw) == (0, 0)
-    head = RuleHeader(6)
-    head.goto = True
-    assert legacy_entry.is_goto(6, head.pack())
+    header = RuleHeader(6)
+    header.goto = True
+    assert legacy_entry.is_goto(6, header.pack())
     assert not legacy_entry.is_goto(4, raw)
 
 
 @pytest.mark.parametrize(
-    ("option", "word"),
+    ("option", "value"),
     [("-p", "nosuch"), ("-p", "256"), ("-s", "::1"), ("-s", "10.0.0.0/33"), ("-d", "host"), ("-i", "x" * 16)],
 )
-def test_words_that_are_none(option, word):
+def test_invalid_values_are_rejected(option, value):
     with pytest.raises(ToolError):
-        made(4, (option, word))
+        pack_header(4, (option, value))
 
 
-def test_not_any_protocol_is_refused():
-    with pytest.raises(ToolError, match="matches nothing"):
-        made(4, ("-p", "all", "!"))
+def test_negated_protocol_all_is_rejected():
+    with pytest.raises(ToolError, match="can never match"):
+        pack_header(4, ("-p", "all", "!"))

@@ -10,7 +10,7 @@ from meshnet.kernel.legacy_options import option_entries, patch_option_lookup
 
 
 class Entry(ctypes.Structure):
-    """What python-iptables knows of struct xt_option_entry, shortened."""
+    """A shortened struct xt_option_entry, in the layout that python-iptables expects."""
 
     _fields_ = [("name", ctypes.c_char_p), ("size", ctypes.c_size_t), ("max", ctypes.c_size_t)]
 
@@ -27,20 +27,20 @@ class Library:
         return name, flags, [entry.name for entry in table]
 
 
-def table_of(kind, *names):
-    """A pointer to a table as libxtables ends it: with an empty entry."""
+def option_table(kind, *names):
+    """Return a pointer to an option table, terminated by an empty entry as in libxtables."""
     array = (kind * (len(names) + 1))(*((name, 1, 2) for name in names))
     if kind is EntryWithBase and names:
         array[0].base = 16
     pointer = ctypes.cast(array, ctypes.POINTER(Entry))
-    pointer.array = array  # keeps the memory
+    pointer.array = array  # keep the array alive
     return pointer
 
 
 @pytest.mark.parametrize("kind", [Entry, EntryWithBase])
 @pytest.mark.parametrize("names", [(), (b"uid-owner",), (b"sports", b"dports", b"ports")])
 def test_all_entries_are_found(kind, names):
-    assert [(entry.name, entry.max) for entry in option_entries(table_of(kind, *names))] == [
+    assert [(entry.name, entry.max) for entry in option_entries(option_table(kind, *names))] == [
         (name, 2) for name in names
     ]
 
@@ -51,8 +51,8 @@ def test_an_extension_without_options_has_no_table():
 
 
 @pytest.mark.parametrize("kind", [Entry, EntryWithBase])
-def test_the_library_finds_them_too(kind):
-    library, table = Library(), table_of(kind, b"sports", b"dports")
+def test_patched_library_finds_all_options(kind):
+    library, table = Library(), option_table(kind, b"sports", b"dports")
     for _ in range(2):  # doing it again changes nothing
         patch_option_lookup(library)
         assert library._option_lookup(table, b"dports").name == b"dports"

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def test_it_is_turned_on_and_off(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_enable_and_disable(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(localnet, "PATH", str(tmp_path / "route_localnet"))
     for on in (True, False):
         localnet.set_enabled(on=on)
@@ -20,7 +20,9 @@ def test_it_is_turned_on_and_off(monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 
 
 @pytest.mark.parametrize(("code", "hinted"), [(errno.EROFS, True), (errno.EACCES, True), (errno.EIO, False)])
-def test_only_a_protected_proc_is_the_pods_business(monkeypatch: pytest.MonkeyPatch, code: int, hinted: bool) -> None:
+def test_pod_setting_is_suggested_only_if_proc_is_protected(
+    monkeypatch: pytest.MonkeyPatch, code: int, hinted: bool
+) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise OSError(code, "no")
 
@@ -28,5 +30,5 @@ def test_only_a_protected_proc_is_the_pods_business(monkeypatch: pytest.MonkeyPa
     with pytest.raises(ToolError) as error:
         localnet.set_enabled(on=True)
     assert ("securityContext.sysctls" in error.value.hint) == hinted
-    with pytest.raises(ToolError, match="can't read"):
+    with pytest.raises(ToolError, match="cannot read"):
         localnet.is_enabled()

@@ -1,4 +1,4 @@
-"""Who excludes whom, what is left in the folder, and when there is no lock."""
+"""Mutual exclusion, clean-up of lock files, and running without a lock."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshnet.model.errors import BusyError, ToolError
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path, monkeypatch):
+def lock_dir(tmp_path, monkeypatch):
     path = tmp_path / "meshnet" / "locks"
     monkeypatch.setattr(locks, "LOCK_DIRECTORIES", (str(path.parent), str(path)))
     return path
@@ -27,7 +27,7 @@ def namespace():
         yield own
 
 
-def test_the_same_namespace_under_another_name_is_locked_too(namespace, folder):
+def test_the_same_namespace_under_another_name_is_locked_too(namespace, lock_dir):
     with open_namespace(namespace_ref("/proc/self/ns/net")) as same:
         with (
             NamespaceLock(namespace),
@@ -37,7 +37,7 @@ def test_the_same_namespace_under_another_name_is_locked_too(namespace, folder):
             pass
         with NamespaceLock(same, 0.05) as lock:
             assert lock.warning == ""
-    assert os.listdir(folder) == []
+    assert os.listdir(lock_dir) == []
 
 
 def test_threads_exclude_each_other(namespace):
@@ -65,15 +65,15 @@ def test_a_lock_on_the_namespace_itself_is_ignored(namespace):
             pass
 
 
-def test_many_threads_are_never_inside_at_once(namespace):
-    """Each of them removes the file that others are waiting for."""
-    inside, most = [], []
+def test_only_one_thread_holds_the_lock_at_a_time(namespace):
+    """Each thread deletes the lock file that the others are waiting on."""
+    inside, holder_counts = [], []
 
     def work():
         for _ in range(30):
             with NamespaceLock(namespace, 30):
                 inside.append(1)
-                most.append(len(inside))
+                holder_counts.append(len(inside))
                 inside.pop()
 
     threads = [threading.Thread(target=work) for _ in range(6)]
@@ -81,39 +81,39 @@ def test_many_threads_are_never_inside_at_once(namespace):
         thread.start()
     for thread in threads:
         thread.join()
-    assert (len(most), max(most)) == (180, 1)
+    assert (len(holder_counts), max(holder_counts)) == (180, 1)
 
 
-def test_files_of_killed_processes_are_removed_unless_a_tool_still_holds_them(namespace, folder):
-    folder.mkdir(parents=True, mode=0o700)
-    folder.parent.chmod(0o700)
-    (folder / "4.100").touch()
-    (folder / "4.200").touch()
-    with open(folder / "4.200") as tool:
+def test_files_of_killed_processes_are_removed_unless_a_tool_still_holds_them(namespace, lock_dir):
+    lock_dir.mkdir(parents=True, mode=0o700)
+    lock_dir.parent.chmod(0o700)
+    (lock_dir / "4.100").touch()
+    (lock_dir / "4.200").touch()
+    with open(lock_dir / "4.200") as tool:
         fcntl.flock(tool, fcntl.LOCK_EX)
         with NamespaceLock(namespace):
             pass
-    assert os.listdir(folder) == ["4.200"]
+    assert os.listdir(lock_dir) == ["4.200"]
 
 
-def test_a_folder_that_is_cleared_meanwhile(namespace, folder):
+def test_lock_file_may_be_deleted_while_locked(namespace, lock_dir):
     with NamespaceLock(namespace):
-        for name in os.listdir(folder):
-            (folder / name).unlink()
+        for name in os.listdir(lock_dir):
+            (lock_dir / name).unlink()
 
 
-@pytest.mark.parametrize("trouble", ["no /run", "writable by others", "a link"])
-def test_without_a_folder_of_root_s_own_there_is_no_lock(namespace, folder, monkeypatch, tmp_path, trouble):
-    if trouble == "no /run":
+@pytest.mark.parametrize("problem", ["no /run", "writable by others", "a link"])
+def test_no_lock_is_taken_without_a_private_directory(namespace, lock_dir, monkeypatch, tmp_path, problem):
+    if problem == "no /run":
         monkeypatch.setattr(locks, "LOCK_DIRECTORIES", (f"{tmp_path}/run/meshnet", f"{tmp_path}/run/meshnet/locks"))
-    elif trouble == "writable by others":
-        folder.parent.mkdir()
-        folder.parent.chmod(0o777)
+    elif problem == "writable by others":
+        lock_dir.parent.mkdir()
+        lock_dir.parent.chmod(0o777)
     else:
-        folder.parent.symlink_to("/")
+        lock_dir.parent.symlink_to("/")
     before = len(os.listdir("/proc/self/fd"))
-    with NamespaceLock(namespace, 0.05) as one, NamespaceLock(namespace, 0.05):
-        assert one.warning.startswith("no lock: ")
+    with NamespaceLock(namespace, 0.05) as lock, NamespaceLock(namespace, 0.05):
+        assert lock.warning.startswith("running without a lock: ")
     assert len(os.listdir("/proc/self/fd")) == before
 
 
@@ -121,6 +121,6 @@ def test_a_full_disk_is_an_error(namespace, monkeypatch):
     def refuse(*_, **__):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(locks, "_open_folder", refuse)
+    monkeypatch.setattr(locks, "_open_lock_directory", refuse)
     with pytest.raises(ToolError, match="No space left"), NamespaceLock(namespace):
         pass

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from meshnet.kernel import netlink
 from meshnet.kernel.netlink import Netlink, attribute, message, parse_attributes, parse_messages
 from meshnet.model.errors import ToolError
-from tests.unit.kernel.datagrams import done, play, refused, said
+from tests.unit.kernel.datagrams import done, error_reply, fake_netlink, reply
 
 CHANGED = 2 | netlink.INTERRUPTED
 
@@ -20,101 +20,103 @@ def dump() -> list[bytes]:
         return channel.dump(26, b"question")
 
 
-def test_a_list_may_come_in_many_pieces(monkeypatch):
-    pieces = (said(24, b"one1", b"two"), said(24, b"three333"), done())
-    script = play(monkeypatch, *pieces, *pieces)
+def test_dump_may_span_several_datagrams(monkeypatch):
+    datagrams = (reply(24, b"one1", b"two"), reply(24, b"three333"), done())
+    sock = fake_netlink(monkeypatch, *datagrams, *datagrams)
     assert dump() == [b"one1", b"two", b"three333"]
-    assert script.asked == [(26, b"question")] * 2
-    assert script.closed
+    assert sock.requests == [(26, b"question")] * 2
+    assert sock.closed
 
 
-def test_a_list_in_one_piece_is_asked_for_once(monkeypatch):
-    script = play(monkeypatch, said(24, b"one1", b"two"), done())
+def test_single_datagram_dump_is_requested_once(monkeypatch):
+    sock = fake_netlink(monkeypatch, reply(24, b"one1", b"two"), done())
     assert dump() == [b"one1", b"two"]
-    assert script.asked == [(26, b"question")]
+    assert sock.requests == [(26, b"question")]
 
 
-def test_a_list_in_pieces_counts_when_it_came_twice_alike(monkeypatch):
-    """Between two pieces an earlier rule went away, and the one at the seam was left out, unsaid."""
-    whole = (said(24, b"one1", b"two2"), said(24, b"thr3"), done())
-    script = play(monkeypatch, said(24, b"one1", b"two2"), said(24, b"four"), done(), *whole, *whole)
+def test_long_dump_is_repeated_until_two_results_agree(monkeypatch):
+    """If a rule is deleted between two datagrams, the kernel silently skips the rule at the boundary."""
+    whole = (reply(24, b"one1", b"two2"), reply(24, b"thr3"), done())
+    sock = fake_netlink(monkeypatch, reply(24, b"one1", b"two2"), reply(24, b"four"), done(), *whole, *whole)
     assert dump() == [b"one1", b"two2", b"thr3"]
-    assert len(script.asked) == 3
+    assert len(sock.requests) == 3
 
 
 @pytest.mark.parametrize("where", ["in a piece", "at the end"])
-def test_a_list_that_changed_meanwhile_is_asked_for_anew(monkeypatch, where):
-    first = (said(24, b"old1", flags=CHANGED), done()) if where == "in a piece" else (said(24, b"old1"), done(CHANGED))
-    script = play(monkeypatch, *first, said(24, b"new1"), done())
+def test_interrupted_dump_is_retried(monkeypatch, where):
+    first = (
+        (reply(24, b"old1", flags=CHANGED), done()) if where == "in a piece" else (reply(24, b"old1"), done(CHANGED))
+    )
+    sock = fake_netlink(monkeypatch, *first, reply(24, b"new1"), done())
     assert dump() == [b"new1"]
-    assert len(script.asked) == 2
+    assert len(sock.requests) == 2
 
 
-def test_a_list_that_never_stands_still_is_an_error(monkeypatch):
-    script = play(monkeypatch, *[done(CHANGED)] * netlink.MAX_DUMP_ATTEMPTS)
-    with pytest.raises(ToolError, match="routes change faster"):
+def test_dump_gives_up_if_always_interrupted(monkeypatch):
+    sock = fake_netlink(monkeypatch, *[done(CHANGED)] * netlink.MAX_DUMP_ATTEMPTS)
+    with pytest.raises(ToolError, match="cannot read routes: they keep changing"):
         dump()
-    assert not script.answers
+    assert not sock.replies
 
 
-def test_answers_to_somebody_else_s_question_are_passed_over(monkeypatch):
-    play(monkeypatch, lambda number: said(24, b"theirs00")(number + 7), said(24, b"ours"), done())
+def test_replies_with_other_sequence_numbers_are_ignored(monkeypatch):
+    fake_netlink(monkeypatch, lambda number: reply(24, b"theirs00")(number + 7), reply(24, b"ours"), done())
     assert dump() == [b"ours"]
 
 
-@pytest.mark.parametrize("answer", [refused(errno.EPERM), done(code=errno.EPERM)], ids=["at once", "at the end"])
-def test_a_refusal_bears_the_kernel_s_number(monkeypatch, answer):
-    play(monkeypatch, answer)
+@pytest.mark.parametrize("response", [error_reply(errno.EPERM), done(code=errno.EPERM)], ids=["at once", "at the end"])
+def test_dump_raises_the_kernel_errno(monkeypatch, response):
+    fake_netlink(monkeypatch, response)
     with pytest.raises(PermissionError):
         dump()
 
 
-def test_no_answer_is_an_error(monkeypatch):
-    play(monkeypatch)
-    with pytest.raises(ToolError, match="routes: no answer"):
+def test_timeout_is_an_error(monkeypatch):
+    fake_netlink(monkeypatch)
+    with pytest.raises(ToolError, match="routes: timed out"):
         dump()
 
 
-def test_an_answer_longer_than_the_buffer_is_an_error(monkeypatch):
-    play(monkeypatch, said(24, b"half"), flags=netlink.MSG_TRUNC)
+def test_oversized_reply_is_an_error(monkeypatch):
+    fake_netlink(monkeypatch, reply(24, b"half"), flags=netlink.MSG_TRUNC)
     with pytest.raises(ToolError, match="longer than"):
         dump()
 
 
 @pytest.mark.parametrize("length", [1, 15, 16, 19])
-def test_half_a_message_is_an_error(length):
-    with pytest.raises(ToolError, match="half an answer"):
+def test_truncated_message_is_an_error(length):
+    with pytest.raises(ToolError, match="truncated"):
         parse_messages(message(24, 2, 1, b"four")[:length], "routes")
 
 
 def test_a_message_shorter_than_its_own_header_is_an_error():
-    with pytest.raises(ToolError, match="half an answer"):
+    with pytest.raises(ToolError, match="truncated"):
         parse_messages(struct.pack("=IHHII", 8, 24, 2, 1, 0), "routes")
 
 
-@pytest.mark.parametrize(("answer", "code"), [(refused(0), 0), (refused(errno.EBUSY), errno.EBUSY)])
-def test_the_verdict_on_a_batch(monkeypatch, answer, code):
-    play(monkeypatch, answer)
+@pytest.mark.parametrize(("response", "code"), [(error_reply(0), 0), (error_reply(errno.EBUSY), errno.EBUSY)])
+def test_send_batch_returns_the_errno(monkeypatch, response, code):
+    fake_netlink(monkeypatch, response)
     with Netlink(netlink.NETFILTER, "table nat") as channel:
         assert channel.send_batch(message(1, 5, 0, b"")) == code
 
 
-def test_an_answer_that_is_no_verdict_is_an_error(monkeypatch):
-    play(monkeypatch, said(24, b"four"))
-    with Netlink(netlink.NETFILTER, "table nat") as channel, pytest.raises(ToolError, match="kind 24"):
+def test_unexpected_batch_reply_is_an_error(monkeypatch):
+    fake_netlink(monkeypatch, reply(24, b"four"))
+    with Netlink(netlink.NETFILTER, "table nat") as channel, pytest.raises(ToolError, match="type 24"):
         channel.send_batch(message(1, 5, 0, b""))
 
 
 @given(st.dictionaries(st.integers(1, netlink.TYPE_MASK), st.binary(max_size=40), max_size=6), st.binary(max_size=12))
-def test_attributes_come_back(items, header):
+def test_attributes_round_trip(items, header):
     body = header + b"".join(attribute(kind, item) for kind, item in items.items())
     assert parse_attributes(body, len(header)) == items
 
 
-def test_an_attribute_s_flags_are_no_part_of_its_type():
+def test_attribute_flags_are_masked():
     assert parse_attributes(attribute(0x8000 | 12, b"nest"), 0) == {12: b"nest"}
 
 
 @given(st.binary(max_size=60))
-def test_no_bytes_upset_the_reader_of_attributes(body):
+def test_parse_attributes_accepts_arbitrary_bytes(body):
     assert sum(map(len, parse_attributes(body, 0).values())) <= len(body)

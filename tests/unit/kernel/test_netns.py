@@ -10,19 +10,19 @@ from meshnet.kernel import netns
 from meshnet.model.errors import NamespaceError, PermissionMissing, UsageError
 
 
-@pytest.mark.parametrize("word", ["", ".", "..", "../x", "a/b", "a\0b", "a\x1b[2J", "x" * 256])
-def test_what_is_no_name(word):
+@pytest.mark.parametrize("text", ["", ".", "..", "../x", "a/b", "a\0b", "a\x1b[2J", "x" * 256])
+def test_invalid_names(text):
     with pytest.raises(NamespaceError):
-        netns.namespace_ref(word)
+        netns.namespace_ref(text)
 
 
-@pytest.mark.parametrize("word", ["0", "-1", "x", "", "1.5", str(1 << 31), "\u0663"])
-def test_what_is_no_process(word):
+@pytest.mark.parametrize("text", ["0", "-1", "x", "", "1.5", str(1 << 31), "\u0663"])
+def test_invalid_pids(text):
     with pytest.raises(NamespaceError):
-        netns.namespace_ref(pid=word)
+        netns.namespace_ref(pid=text)
 
 
-def test_words_become_places():
+def test_namespace_ref_from_options():
     assert netns.namespace_ref() == netns.CURRENT_NAMESPACE
     assert netns.namespace_ref("pod") == netns.NamespaceRef("name", "pod")
     assert netns.namespace_ref("/proc/1/ns/net") == netns.NamespaceRef("path", "/proc/1/ns/net")
@@ -31,7 +31,7 @@ def test_words_become_places():
         netns.namespace_ref("pod", 17)
 
 
-def test_ones_own_namespace():
+def test_current_namespace():
     with netns.open_namespace() as own:
         assert own.is_current
         assert own.is_initial
@@ -42,35 +42,35 @@ def test_ones_own_namespace():
 
 
 @pytest.mark.parametrize(
-    ("path", "words"),
+    ("path", "message"),
     [
-        ("/", "is no namespace"),
-        ("/dev/null", "is no namespace"),
+        ("/", "is not a namespace"),
+        ("/dev/null", "is not a namespace"),
         ("/proc/self/ns/mnt", "mount namespace"),
-        ("/no/such/file", "there is no"),
-        ("/etc/passwd/x", "there is no"),
-        ("/a\0b", "can't be opened"),
+        ("/no/such/file", "not found"),
+        ("/etc/passwd/x", "not found"),
+        ("/a\0b", "cannot open"),
     ],
 )
-def test_paths_that_are_no_network_namespace(path, words):
-    with pytest.raises(NamespaceError, match=words):
+def test_paths_that_are_not_network_namespaces(path, message):
+    with pytest.raises(NamespaceError, match=message):
         netns.open_namespace(netns.namespace_ref(path))
 
 
 def test_a_fifo_is_refused_without_waiting_for_a_writer(tmp_path):
     os.mkfifo(tmp_path / "fifo")
-    with pytest.raises(NamespaceError, match="is no namespace"):
+    with pytest.raises(NamespaceError, match="is not a namespace"):
         netns.open_namespace(netns.namespace_ref(str(tmp_path / "fifo")))
 
 
-def test_what_is_gone_is_named():
-    with pytest.raises(NamespaceError, match="no process 2147483646"):
+def test_not_found_error_names_the_namespace():
+    with pytest.raises(NamespaceError, match="process 2147483646 not found"):
         netns.open_namespace(netns.namespace_ref(pid=2147483646))
-    with pytest.raises(NamespaceError, match="no network namespace mkk_nosuch"):
+    with pytest.raises(NamespaceError, match="network namespace mkk_nosuch not found"):
         netns.open_namespace(netns.namespace_ref("mkk_nosuch"))
 
 
-def test_nothing_stays_open_after_a_refusal():
+def test_no_descriptors_leak_on_error():
     before = sorted(Path("/proc/self/fd").iterdir())
     for path in ("/etc/passwd", "/proc/self/ns/mnt", "/no"):
         with pytest.raises(NamespaceError):
@@ -86,7 +86,7 @@ def test_capabilities_are_read_from_the_effective_set(monkeypatch):
         netns.require_capabilities(("CAP_SYS_ADMIN", "CAP_NET_ADMIN", "CAP_NET_RAW"), "entering")
 
 
-def test_setns_says_which_capability_is_missing(monkeypatch):
+def test_setns_error_names_the_missing_capability(monkeypatch):
     def refuse(_fd, _kind):
         raise PermissionError(1, "Operation not permitted")
 

@@ -7,7 +7,7 @@ from meshnet.kernel.nft import parse_version
 
 
 @pytest.mark.parametrize(
-    ("said", "version"),
+    ("output", "version"),
     [
         ("nftables v1.0.6 (Lester Gooch #5)", (1, 0, 6)),
         ("nftables v1.1.3 (Commodore Bullmoose #4)\n", (1, 1, 3)),
@@ -17,11 +17,11 @@ from meshnet.kernel.nft import parse_version
         ("nft: very new", (0, 0, 0)),
     ],
 )
-def test_versions(said, version):
-    assert parse_version(said) == version
+def test_versions(output, version):
+    assert parse_version(output) == version
 
 
-def test_a_table_s_name_is_never_an_option(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsafe_table_names_are_not_passed_to_nft(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nft, "start", lambda *_, **__: pytest.fail("started"))
     for name in ("-fpod", "--file", "-", "", "a b", "pod;"):
         assert nft.begin_list(name).finish() == ""

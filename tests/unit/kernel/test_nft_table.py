@@ -7,7 +7,7 @@ import pytest
 from meshnet.kernel import nft_table
 from meshnet.kernel.netlink import ERROR, attribute, text_attribute
 from meshnet.model.errors import PermissionMissing, ToolError
-from tests.unit.kernel.datagrams import done, listed, play, refused, said
+from tests.unit.kernel.datagrams import done, dump_replies, error_reply, fake_netlink, reply
 from tests.unit.kernel.tables import TABLE
 
 ACCEPT, DROP = b"\0\0\0\1", bytes(4)
@@ -18,46 +18,46 @@ def chain(table: str, name: str, policy: bytes = b"") -> bytes:
     return bytes(4) + named + (attribute(nft_table.CHAIN_POLICY, policy) if policy else b"")
 
 
-def test_a_table_s_name_and_comment(monkeypatch):
-    script = play(monkeypatch, *listed(TABLE))
+def test_table_name_and_comment(monkeypatch):
+    sock = fake_netlink(monkeypatch, *dump_replies(TABLE))
     assert nft_table.inet_tables() == (("t", "meshnet:table"),)
-    assert script.asked == [(nft_table.GET_TABLE, bytes((nft_table.INET, 0, 0, 0)))]
+    assert sock.requests == [(nft_table.GET_TABLE, bytes((nft_table.INET, 0, 0, 0)))]
 
 
 @pytest.mark.parametrize(("family", "number"), [(4, 2), (6, 10)])
 def test_tables_of_a_family(monkeypatch, family, number):
-    script = play(monkeypatch, *listed(TABLE))
+    sock = fake_netlink(monkeypatch, *dump_replies(TABLE))
     assert nft_table.tables(family) == ("t",)
-    assert script.asked[0][1][0] == number
+    assert sock.requests[0][1][0] == number
 
 
 @pytest.mark.parametrize("code", nft_table.UNSUPPORTED_ERRNOS)
 def test_a_kernel_without_nf_tables(monkeypatch, code):
-    play(monkeypatch, refused(code))
+    fake_netlink(monkeypatch, error_reply(code))
     assert nft_table.tables(4) == ()
 
 
 @pytest.mark.parametrize(("code", "error"), [(errno.EPERM, PermissionMissing), (errno.EIO, ToolError)])
-def test_what_can_t_be_listed(monkeypatch, code, error):
-    play(monkeypatch, refused(code))
+def test_listing_errors(monkeypatch, code, error):
+    fake_netlink(monkeypatch, error_reply(code))
     with pytest.raises(error):
         nft_table.tables(4)
 
 
-OTHERS = chain("mangle", "theirs"), chain("mangle", "OUTPUT", ACCEPT)
+MANGLE_CHAINS = chain("mangle", "theirs"), chain("mangle", "OUTPUT", ACCEPT)
 
 
-def deleted(monkeypatch, answer, *chains):
-    there = said(7, chain("nat", "OUTPUT", ACCEPT), *OTHERS, *chains)
-    script = play(monkeypatch, there, done(), answer)
-    return nft_table.delete_empty_table(4, "nat"), script
+def delete_nat_table(monkeypatch, response, *chains):
+    chain_dump = reply(7, chain("nat", "OUTPUT", ACCEPT), *MANGLE_CHAINS, *chains)
+    sock = fake_netlink(monkeypatch, chain_dump, done(), response)
+    return nft_table.delete_empty_table(4, "nat"), sock
 
 
-def test_an_empty_table_goes_with_its_chains(monkeypatch):
-    found, script = deleted(monkeypatch, said(ERROR, bytes(20)))
-    (_, batch) = script.asked[1]
-    assert found
-    assert batch.count(b"OUTPUT\0") == 1, "that of mangle stays"
+def test_empty_table_is_deleted_with_its_chains(monkeypatch):
+    was_deleted, sock = delete_nat_table(monkeypatch, reply(ERROR, bytes(20)))
+    (_, batch) = sock.requests[1]
+    assert was_deleted
+    assert batch.count(b"OUTPUT\0") == 1, "the mangle table's chain must be kept"
     assert b"theirs" not in batch
 
 
@@ -69,47 +69,47 @@ def test_an_empty_table_goes_with_its_chains(monkeypatch):
         chain("nat", "INPUT", DROP),
         chain("nat", "FORWARD", ACCEPT),
     ],
-    ids=["a user's", "somebody's base chain", "a policy", "of another table"],
+    ids=["user-defined chain", "foreign base chain", "DROP policy", "not built into this table"],
 )
-def test_a_table_with_anything_of_somebody_s_stays(monkeypatch, chain):
-    found, script = deleted(monkeypatch, done(), chain)
-    assert not found and len(script.asked) == 1
+def test_table_with_foreign_content_is_kept(monkeypatch, chain):
+    was_deleted, sock = delete_nat_table(monkeypatch, done(), chain)
+    assert not was_deleted and len(sock.requests) == 1
 
 
 @pytest.mark.parametrize("code", [errno.EBUSY, errno.ENOENT])
-def test_a_table_that_somebody_uses_or_took_away_is_none_of_ours(monkeypatch, code):
-    assert not deleted(monkeypatch, refused(code))[0]
+def test_busy_or_missing_table_is_not_deleted(monkeypatch, code):
+    assert not delete_nat_table(monkeypatch, error_reply(code))[0]
 
 
 @pytest.mark.parametrize(("code", "error"), [(errno.EPERM, PermissionMissing), (errno.EOPNOTSUPP, ToolError)])
-def test_what_can_t_be_deleted(monkeypatch, code, error):
+def test_delete_empty_table_errors(monkeypatch, code, error):
     with pytest.raises(error):
-        deleted(monkeypatch, refused(code))
+        delete_nat_table(monkeypatch, error_reply(code))
 
 
-def whole(monkeypatch, answer, names=("t", "gone")):
-    script = play(monkeypatch, *listed(TABLE), answer)
+def delete_tables(monkeypatch, response, names=("t", "gone")):
+    sock = fake_netlink(monkeypatch, *dump_replies(TABLE), response)
     nft_table.delete_inet_tables(names)
-    return script.asked
+    return sock.requests
 
 
-def test_tables_go_with_all_that_is_in_them(monkeypatch):
-    (_, (_, batch)) = whole(monkeypatch, said(ERROR, bytes(20)))
+def test_delete_inet_tables_skips_missing_tables(monkeypatch):
+    (_, (_, batch)) = delete_tables(monkeypatch, reply(ERROR, bytes(20)))
     assert b"\x06\x00\x01\x00t\0" in batch and b"gone" not in batch
 
 
-def test_what_is_gone_needs_no_batch(monkeypatch):
-    assert len(whole(monkeypatch, done(), ("gone",))) == 1
+def test_no_batch_is_sent_if_all_tables_are_missing(monkeypatch):
+    assert len(delete_tables(monkeypatch, done(), ("gone",))) == 1
 
 
 @pytest.mark.parametrize(("code", "error"), [(errno.EPERM, PermissionMissing), (errno.EBUSY, ToolError)])
-def test_whole_tables_that_can_t_be_deleted(monkeypatch, code, error):
+def test_delete_inet_tables_errors(monkeypatch, code, error):
     with pytest.raises(error):
-        whole(monkeypatch, refused(code))
+        delete_tables(monkeypatch, error_reply(code))
 
 
 @pytest.mark.parametrize(
-    ("data", "found"),
+    ("data", "expected"),
     [
         (b"", ""),
         (b"\0\x03ab\0", "ab"),
@@ -121,5 +121,5 @@ def test_whole_tables_that_can_t_be_deleted(monkeypatch, code, error):
         (b"\0\xffab", "ab"),
     ],
 )
-def test_a_comment_among_user_data_and_data_that_are_cut_off(data, found):
-    assert nft_table.parse_comment(data) == found
+def test_comment_parsing_with_truncated_user_data(data, expected):
+    assert nft_table.parse_comment(data) == expected

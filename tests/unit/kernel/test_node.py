@@ -1,4 +1,4 @@
-"""The addresses from which a node calls its pod: from the node's routes, or as the variable says."""
+"""Finding a node's addresses from its routes or from the environment."""
 
 from __future__ import annotations
 
@@ -25,37 +25,40 @@ def _unset(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def node() -> Iterator[Namespace]:
-    """A node with a card, and a bridge's address towards the pod in which the test is."""
-    with netns.create_anonymous() as made, netns.create_anonymous() as pod:
-        for link, here, there in (("card", "192.0.2.7/24", "192.0.2.8/24"), ("bridge", "10.9.0.1/24", "10.9.0.5/24")):
-            links.add_veth(made, link, pod, link)
-            for namespace, address in ((made, here), (pod, there)):
+    """Yield a node that reaches a pod via a bridge address. The test runs in the pod's namespace."""
+    with netns.create_anonymous() as host, netns.create_anonymous() as pod:
+        for link, node_address, pod_address in (
+            ("uplink", "192.0.2.7/24", "192.0.2.8/24"),
+            ("bridge", "10.9.0.1/24", "10.9.0.5/24"),
+        ):
+            links.add_veth(host, link, pod, link)
+            for namespace, address in ((host, node_address), (pod, pod_address)):
                 links.add_address(namespace, link, address)
                 links.set_up(namespace, link)
-        links.delete_link(made, "card")
+        links.delete_link(host, "uplink")
         links.add_route(pod, "default", via="10.9.0.1")
         with pod.entered():
-            yield made
+            yield host
 
 
-def known(facts: Facts) -> list[str]:
-    return [block.address for block in facts.node]
+def node_addresses(facts: Facts) -> list[str]:
+    return [cidr.address for cidr in facts.node]
 
 
-def test_it_is_the_address_on_the_way_to_the_pod(node: Namespace) -> None:
+def test_node_address_is_the_source_of_the_route_to_the_pod(node: Namespace) -> None:
     with node.entered():
-        outside = Netlink(ROUTE, "routes")
-    with outside:
-        assert known(with_node_addresses(Facts(), outside)) == ["10.9.0.1"]
+        node_netlink = Netlink(ROUTE, "routes")
+    with node_netlink:
+        assert node_addresses(with_node_addresses(Facts(), node_netlink)) == ["10.9.0.1"]
 
 
 def test_a_process_in_the_pod_needs_the_variable_and_adds_the_gateway(
     node: Namespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert known(with_node_addresses(Facts(), None)) == []
+    assert node_addresses(with_node_addresses(Facts(), None)) == []
     monkeypatch.setenv(NODE_VARIABLE, "192.0.2.7,2001:db8::7")
     facts = with_node_addresses(Facts(), None)
-    assert known(facts) == ["192.0.2.7", "2001:db8::7", "10.9.0.1"]
+    assert node_addresses(facts) == ["192.0.2.7", "2001:db8::7", "10.9.0.1"]
     assert "default gateway" in facts.node_notice
 
 
@@ -63,7 +66,7 @@ def test_a_process_in_the_pod_needs_the_variable_and_adds_the_gateway(
     ("text", "problem"),
     [("10.0.0.1,node-1", "not an IPv4 address (node-1)"), (",".join(["10.0.0.1"] * 17), "too many addresses (17)")],
 )
-def test_a_wrong_variable_is_named(monkeypatch: pytest.MonkeyPatch, text: str, problem: str) -> None:
+def test_invalid_variable_is_reported(monkeypatch: pytest.MonkeyPatch, text: str, problem: str) -> None:
     monkeypatch.setenv(NODE_VARIABLE, text)
     with pytest.raises(SpecError) as raised:
         with_local_host_as_node(Facts())

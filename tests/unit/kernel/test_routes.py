@@ -10,22 +10,24 @@ from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.errors import ToolError
 from meshnet.model.marks import Mark
 from meshnet.model.routing import LocalAddress, PolicyRule, Route, RoutingChange
-from tests.unit.kernel.datagrams import play, refused, said
+from tests.unit.kernel.datagrams import error_reply, fake_netlink, reply
 
 RULE = PolicyRule(4, Mark(0x539, 0xFFF), 133)
-LISTED = "02000000000000010000000008000600" + "6d000000" + "08000f0085000000" + "08000a0039050000" + "08001000ff0f0000"
-LISTED += "050015006d000000"
+RULE_MESSAGE = (
+    "02000000000000010000000008000600" + "6d000000" + "08000f0085000000" + "08000a0039050000" + "08001000ff0f0000"
+)
+RULE_MESSAGE += "050015006d000000"
 NEW_ADDRESS, NEW_ROUTE, NEW_RULE, DELETE_RULE = 20, 24, 32, 33
 
 
-def done():
-    return refused(0)
+def ack():
+    return error_reply(0)
 
 
 @pytest.mark.parametrize(
     ("entry", "kind", "body"),
     [
-        (RULE, NEW_RULE, LISTED),
+        (RULE, NEW_RULE, RULE_MESSAGE),
         (PolicyRule(6, None, 0, message=b"as it was read"), NEW_RULE, b"as it was read".hex()),
         (Route(Cidr(4, 0, 0), 133), NEW_ROUTE, "02000000006dfe020000000008000f00850000000800040001000000"),
         (
@@ -36,14 +38,14 @@ def done():
     ],
     ids=["policy rule", "message", "route", "address"],
 )
-def test_what_the_kernel_is_told(monkeypatch, entry, kind, body):
-    script = play(monkeypatch, done())
+def test_entry_encoding(monkeypatch, entry, kind, body):
+    sock = fake_netlink(monkeypatch, ack())
     routes.apply_changes([RoutingChange("add", entry)])
-    assert [(asked, said.hex()) for asked, said in script.asked] == [(kind, body)]
+    assert [(sent_kind, sent_body.hex()) for sent_kind, sent_body in sock.requests] == [(kind, body)]
 
 
 @pytest.mark.parametrize(
-    ("code", "word"),
+    ("code", "hint"),
     [
         (errno.EEXIST, "routing.table"),
         (errno.ENETDOWN, "loopback"),
@@ -52,45 +54,45 @@ def test_what_the_kernel_is_told(monkeypatch, entry, kind, body):
         (errno.EINVAL, ""),
     ],
 )
-def test_a_refusal_names_the_entry_and_a_next_step(monkeypatch, code, word):
-    play(monkeypatch, refused(code))
-    with pytest.raises(ToolError, match="refused: ip -4 rule add fwmark 0x539/0xfff lookup 133") as caught:
+def test_error_names_the_entry_and_gives_a_hint(monkeypatch, code, hint):
+    fake_netlink(monkeypatch, error_reply(code))
+    with pytest.raises(ToolError, match="change failed: ip -4 rule add fwmark 0x539/0xfff lookup 133") as caught:
         routes.apply_changes([RoutingChange("add", RULE)])
-    assert word in caught.value.hint
+    assert hint in caught.value.hint
 
 
 @pytest.mark.parametrize("code", [errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL])
-def test_what_is_gone_needs_no_deletion(monkeypatch, code):
-    play(monkeypatch, refused(code))
+def test_deleting_a_missing_entry_succeeds(monkeypatch, code):
+    fake_netlink(monkeypatch, error_reply(code))
     routes.apply_changes([RoutingChange("del", RULE)])
 
 
-def test_an_entry_that_went_in_place_of_another_comes_back(monkeypatch):
-    """The kernel deletes the first rule that has the selectors of the message, and a rule may have more."""
-    users = struct.pack("=HHII", 12, 20, 5, 6)
-    meant, other = bytes.fromhex(LISTED), bytes.fromhex(LISTED) + users
-    script = play(monkeypatch, said(NEW_RULE, other), done(), done(), said(NEW_RULE, meant), done())
+def test_wrongly_deleted_entry_is_restored(monkeypatch):
+    """The kernel deletes the first rule that matches the request, even if it has additional selectors."""
+    uid_range = struct.pack("=HHII", 12, 20, 5, 6)
+    intended, other = bytes.fromhex(RULE_MESSAGE), bytes.fromhex(RULE_MESSAGE) + uid_range
+    sock = fake_netlink(monkeypatch, reply(NEW_RULE, other), ack(), ack(), reply(NEW_RULE, intended), ack())
     routes.apply_changes([RoutingChange("del", RULE)])
-    assert script.asked == [(DELETE_RULE, meant), (NEW_RULE, other), (DELETE_RULE, meant)]
+    assert sock.requests == [(DELETE_RULE, intended), (NEW_RULE, other), (DELETE_RULE, intended)]
 
 
-def test_when_both_go_neither_comes_back(monkeypatch):
-    users = struct.pack("=HHII", 12, 20, 5, 6)
-    meant, other = bytes.fromhex(LISTED), bytes.fromhex(LISTED) + users
-    play(monkeypatch, said(NEW_RULE, other), done(), said(NEW_RULE, meant), done())
-    going = PolicyRule(4, Mark(0x539, 0xFFF), 133, message=other)
-    routes.apply_changes([RoutingChange("del", RULE), RoutingChange("del", going)])
+def test_entry_is_not_restored_if_it_is_also_being_deleted(monkeypatch):
+    uid_range = struct.pack("=HHII", 12, 20, 5, 6)
+    intended, other = bytes.fromhex(RULE_MESSAGE), bytes.fromhex(RULE_MESSAGE) + uid_range
+    fake_netlink(monkeypatch, reply(NEW_RULE, other), ack(), reply(NEW_RULE, intended), ack())
+    other_rule = PolicyRule(4, Mark(0x539, 0xFFF), 133, message=other)
+    routes.apply_changes([RoutingChange("del", RULE), RoutingChange("del", other_rule)])
 
 
-def test_somebody_who_is_always_quicker_ends_the_work(monkeypatch):
-    other = bytes.fromhex(LISTED) + struct.pack("=HHII", 12, 20, 5, 6)
+def test_deletion_gives_up_after_too_many_restores(monkeypatch):
+    other = bytes.fromhex(RULE_MESSAGE) + struct.pack("=HHII", 12, 20, 5, 6)
     monkeypatch.setattr(routes, "MAX_RESTORED_ENTRIES", 2)
-    play(monkeypatch, *[said(NEW_RULE, other), done(), done()] * 4)
-    with pytest.raises(ToolError, match="faster"):
+    fake_netlink(monkeypatch, *[reply(NEW_RULE, other), ack(), ack()] * 4)
+    with pytest.raises(ToolError, match="keep changing"):
         routes.apply_changes([RoutingChange("del", RULE)])
 
 
 def test_the_socket_is_closed(monkeypatch):
-    script = play(monkeypatch, done())
+    sock = fake_netlink(monkeypatch, ack())
     routes.apply_changes([RoutingChange("add", RULE)])
-    assert script.closed and netlink.Socket is script
+    assert sock.closed and netlink.Socket is sock

@@ -1,4 +1,4 @@
-"""What the kernel (6.18) said in a namespace with these rules, routes and addresses, recorded byte for byte."""
+"""Parsing policy rules, routes and addresses, using messages recorded on Linux 6.18."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.errors import ToolError
 from meshnet.model.marks import Mark
 from meshnet.model.routing import PolicyRule, Route
-from tests.unit.kernel.datagrams import done, play, refused, said
+from tests.unit.kernel.datagrams import done, error_reply, fake_netlink, reply
 
 LOCAL4 = "02000000ff0000010000000008000f00ff00000008000e00ffffffff0500150002000000"
 EVERYTHING4 = (  # not from 10.0.0.0/8 to 10.1.2.3 fwmark 0x539/0xfff iif d0 oif lo lookup 7000 pref 109 protocol 109
@@ -67,92 +67,94 @@ def names(monkeypatch):
 
 
 def listing(*recorded: str):
-    return said(24, *map(bytes.fromhex, recorded))
+    return reply(24, *map(bytes.fromhex, recorded))
 
 
-def play_all(monkeypatch, rules=(), routes=(), addresses=()):
-    return play(monkeypatch, *(part for lists in (addresses, rules, routes) for part in (listing(*lists), done())))
+def fake_routing(monkeypatch, rules=(), routes=(), addresses=()):
+    return fake_netlink(
+        monkeypatch, *(part for lists in (addresses, rules, routes) for part in (listing(*lists), done()))
+    )
 
 
 def test_ipv4_as_it_was_recorded(monkeypatch):
-    play_all(monkeypatch, [LOCAL4, EVERYTHING4], [VIA4, DEFAULT4], [LO4, POD4])
-    seen = rtnetlink.read_routing(4)
-    assert list(map(str, seen.rules)) == [
+    fake_routing(monkeypatch, [LOCAL4, EVERYTHING4], [VIA4, DEFAULT4], [LO4, POD4])
+    routing = rtnetlink.read_routing(4)
+    assert list(map(str, routing.rules)) == [
         "lookup 255 pref 0 protocol 2",
         "not from 10.0.0.0/8 to 10.1.2.3/32 fwmark 0x539/0xfff iif d0 oif lo lookup 7000 pref 109 protocol 109",
     ]
-    via, default = seen.routes
+    via, default = routing.routes
     assert str(via) == "unicast 10.9.0.0/16 via 10.0.0.9 dev d0 table 7000 proto 109 metric 7"
     assert default == Route(Cidr(4, 0, 0), 133)
-    assert seen.loopback == ("127.0.0.1/8",)
+    assert routing.loopback == ("127.0.0.1/8",)
 
 
 def test_ipv6_as_it_was_recorded(monkeypatch):
-    play_all(monkeypatch, [MARKED6, FROM6], [PASSED6], [PASSTHROUGH6, LINK6])
-    seen = rtnetlink.read_routing(6)
-    assert seen.rules[0] == PolicyRule(6, Mark(0x539), 133)
-    assert str(seen.rules[1]) == "from 2001:db8::/32 lookup 133 pref 110 protocol 0"
-    assert seen.routes == (Route(parse_cidr("::6"), 133),)
-    assert seen.loopback == ("::6/128",)
+    fake_routing(monkeypatch, [MARKED6, FROM6], [PASSED6], [PASSTHROUGH6, LINK6])
+    routing = rtnetlink.read_routing(6)
+    assert routing.rules[0] == PolicyRule(6, Mark(0x539), 133)
+    assert str(routing.rules[1]) == "from 2001:db8::/32 lookup 133 pref 110 protocol 0"
+    assert routing.routes == (Route(parse_cidr("::6"), 133),)
+    assert routing.loopback == ("::6/128",)
 
 
-def test_what_has_no_field_is_kept_as_the_kernel_says_it(monkeypatch):
-    """A rule about two users looks like one about everybody but for its message."""
+def test_complex_entries_keep_their_raw_message(monkeypatch):
+    """A rule with a uid range differs from a plain rule only in its raw message."""
     marked = MARKED6.replace("0a", "02", 1)
     users = marked + "0c001400" + "0500000006000000"
-    play_all(monkeypatch, [marked, users, EVERYTHING4], [DEFAULT4, VIA4])
-    seen = rtnetlink.read_routing(4)
-    plain, selective, everything = seen.rules
+    fake_routing(monkeypatch, [marked, users, EVERYTHING4], [DEFAULT4, VIA4])
+    routing = rtnetlink.read_routing(4)
+    plain, selective, everything = routing.rules
     assert (plain.message, str(plain)) == (b"", str(selective))
     assert plain != selective and selective.message.hex() == users
     assert everything.message.hex() == EVERYTHING4
-    assert [bool(route.message) for route in seen.routes] == [False, True]
+    assert [bool(route.message) for route in routing.routes] == [False, True]
 
 
 def test_a_mark_with_bits_outside_its_mask(monkeypatch):
-    """The kernel takes it, and looks at the others alone."""
+    """The kernel accepts such a mark and ignores the extra bits."""
     odd = MARKED6.replace("1000ffffffff", "10000f000000")
-    play_all(monkeypatch, [odd])
+    fake_routing(monkeypatch, [odd])
     (rule,) = rtnetlink.read_routing(6).rules
     assert (rule.mark, rule.message.hex()) == (Mark(0x9, 0xF), odd)
 
 
 def test_rules_and_routes_of_one_protocol(monkeypatch):
     other = VIA4.replace("fc6d", "fc63")
-    script = play_all(monkeypatch, [LOCAL4, EVERYTHING4], [other, DEFAULT4])
-    seen = rtnetlink.read_routing(4, 109)
-    assert ([rule.priority for rule in seen.rules], [route.table for route in seen.routes]) == ([109], [133])
-    assert script.asked[2][1] == bytes([2, 0, 0, 0, 0, 109, 0, 0, 0, 0, 0, 0]), "the kernel is asked for no other"
+    sock = fake_routing(monkeypatch, [LOCAL4, EVERYTHING4], [other, DEFAULT4])
+    routing = rtnetlink.read_routing(4, 109)
+    assert ([rule.priority for rule in routing.rules], [route.table for route in routing.routes]) == ([109], [133])
+    assert sock.requests[2][1] == bytes([2, 0, 0, 0, 0, 109, 0, 0, 0, 0, 0, 0]), "the request has the filter"
 
 
-def test_addresses_and_who_can_reach_them(monkeypatch):
-    play(monkeypatch, listing(LO4, POD4, PEER4), done())
-    found = [(str(item), item.on_loopback, item.is_global) for item in rtnetlink.addresses(4)]
-    assert found == [("127.0.0.1/8", True, False), ("10.0.0.1/24", False, True), ("10.7.0.1/32", False, True)]
+def test_address_scopes(monkeypatch):
+    fake_netlink(monkeypatch, listing(LO4, POD4, PEER4), done())
+    addresses = [(str(item), item.on_loopback, item.is_global) for item in rtnetlink.addresses(4)]
+    assert addresses == [("127.0.0.1/8", True, False), ("10.0.0.1/24", False, True), ("10.7.0.1/32", False, True)]
 
 
-def test_an_interface_that_went_away_has_no_name(monkeypatch):
-    play_all(monkeypatch, routes=[VIA4.replace("0800040003", "0800040009")])
+def test_deleted_interface_has_an_empty_name(monkeypatch):
+    fake_routing(monkeypatch, routes=[VIA4.replace("0800040003", "0800040009")])
     assert rtnetlink.read_routing(4).routes[0].device == ""
 
 
-def test_a_kernel_without_ipv6_answers_with_ipv4_s(monkeypatch):
-    """rtnl_dump_all; about rules, it refuses."""
-    play(monkeypatch, listing(LO4), done(), refused(errno.EAFNOSUPPORT), listing(VIA4), done())
+def test_kernel_without_ipv6(monkeypatch):
+    """It dumps IPv4 addresses and routes instead (rtnl_dump_all), and rejects a dump of rules."""
+    fake_netlink(monkeypatch, listing(LO4), done(), error_reply(errno.EAFNOSUPPORT), listing(VIA4), done())
     assert rtnetlink.read_routing(6) == RoutingState()
 
 
-def test_any_other_refusal_is_an_error(monkeypatch):
-    play(monkeypatch, refused(errno.EPERM))
-    with pytest.raises(ToolError, match="can't read IPv6 rules and routes: Operation not permitted"):
+def test_other_kernel_errors_are_raised(monkeypatch):
+    fake_netlink(monkeypatch, error_reply(errno.EPERM))
+    with pytest.raises(ToolError, match="cannot read IPv6 rules and routes: Operation not permitted"):
         rtnetlink.read_routing(6)
 
 
-def test_a_kernel_that_gives_no_socket_is_an_error(monkeypatch):
+def test_failure_to_open_the_socket_is_an_error(monkeypatch):
     def refuse(*_):
         raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
 
     monkeypatch.setattr(netlink, "Socket", refuse)
-    for question in (rtnetlink.read_routing, rtnetlink.addresses):
-        with pytest.raises(ToolError, match=r"can't read IPv4 .*: Address family not supported"):
-            question(4)
+    for read in (rtnetlink.read_routing, rtnetlink.addresses):
+        with pytest.raises(ToolError, match=r"cannot read IPv4 .*: Address family not supported"):
+            read(4)

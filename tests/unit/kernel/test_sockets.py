@@ -1,4 +1,4 @@
-"""Sockets of a namespace that this process makes, as the kernel tells of them."""
+"""Listing real sockets and their owners in a scratch namespace."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 IP_TRANSPARENT = 19
 
 
-def test_sockets_that_wait(scratch: Callable[[], Namespace]) -> None:
+def test_listening_sockets(scratch: Callable[[], Namespace]) -> None:
     namespace = scratch()
     with namespace.entered():
         kinds = (
@@ -30,30 +30,30 @@ def test_sockets_that_wait(scratch: Callable[[], Namespace]) -> None:
             (socket.AF_INET6, socket.SOCK_STREAM),
             (socket.AF_INET, socket.SOCK_DGRAM),
         )
-        tcp, both, udp = (socket.socket(*kind) for kind in kinds)
-    with tcp, both, udp:
+        tcp, dual_stack, udp = (socket.socket(*kind) for kind in kinds)
+    with tcp, dual_stack, udp:
         tcp.setsockopt(socket.SOL_IP, IP_TRANSPARENT, 1)
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 0x539)
-        both.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        dual_stack.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         tcp.bind(("127.0.0.1", 15006))
-        both.bind(("::", 8080))
+        dual_stack.bind(("::", 8080))
         udp.bind(("127.0.0.1", 53))
         tcp.listen()
-        both.listen()
-        found = listening_sockets(namespace)
-        assert [(item.transport, item.families, item.port) for item in found] == [
+        dual_stack.listen()
+        listeners = listening_sockets(namespace)
+        assert [(item.transport, item.families, item.port) for item in listeners] == [
             ("udp", (4,), 53),
             ("tcp", (4, 6), 8080),
             ("tcp", (4,), 15006),
         ]
-        assert (found[2].address, found[2].mark, found[2].transparent) == (0x7F000001, 0x539, True)
-        assert (found[1].address, found[1].mark, found[1].transparent) == (None, 0, False)
-        assert {item.uid for item in found} == {os.geteuid()}
+        assert (listeners[2].address, listeners[2].mark, listeners[2].transparent) == (0x7F000001, 0x539, True)
+        assert (listeners[1].address, listeners[1].mark, listeners[1].transparent) == (None, 0, False)
+        assert {item.uid for item in listeners} == {os.geteuid()}
     assert listening_sockets(namespace) == ()
 
 
 @pytest.mark.parametrize(("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")])
-def test_the_process_of_a_connection(
+def test_find_process_for_a_connection(
     scratch: Callable[[], Namespace], monkeypatch: pytest.MonkeyPatch, family: int, host: str
 ) -> None:
     namespace = scratch()

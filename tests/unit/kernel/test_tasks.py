@@ -7,8 +7,8 @@ from meshnet.kernel.tasks import deferred_task, process_task, run_all, run_task,
 from meshnet.model.errors import ToolError
 
 
-class Job:
-    """Work that writes down what happens to it."""
+class FakeTask:
+    """A fake task that logs its calls."""
 
     def __init__(self, name, log, error=None):
         self.name, self.log, self.error = name, log, error
@@ -24,73 +24,73 @@ class Job:
         self.log.append(f"stop {self.name}")
 
 
-def beginner(log, **errors):
-    return lambda name: Job(name, log, errors.get(name))
+def task_factory(log, **errors):
+    return lambda name: FakeTask(name, log, errors.get(name))
 
 
 def test_all_begin_before_the_first_is_waited_for():
     log = []
-    assert try_all(beginner(log), "ab", lambda: log.append("meanwhile")) == ["A", "B"]
+    assert try_all(task_factory(log), "ab", lambda: log.append("meanwhile")) == ["A", "B"]
     assert log == ["begin a", "begin b", "meanwhile", "finish a", "finish b"]
 
 
-def test_one_that_fails_leaves_the_others_to_their_end():
+def test_failing_task_does_not_stop_the_others():
     log, error = [], ToolError("no")
-    assert try_all(beginner(log, a=error), "ab") == [error, "B"]
+    assert try_all(task_factory(log, a=error), "ab") == [error, "B"]
     with pytest.raises(ToolError, match="no"):
-        run_all(beginner(log, a=error), "ab")
+        run_all(task_factory(log, a=error), "ab")
     assert log[-1] == "finish b"
 
 
-def test_one_alone():
+def test_run_task():
     log, error = [], ToolError("no")
-    assert run_task(lambda: Job("a", log)) == "A"
+    assert run_task(lambda: FakeTask("a", log)) == "A"
     with pytest.raises(ToolError, match="no"):
-        run_task(lambda: Job("b", log, error))
+        run_task(lambda: FakeTask("b", log, error))
     assert log == ["begin a", "finish a", "begin b", "finish b"]
 
 
-def test_one_that_cannot_begin_counts_as_failed():
+def test_failure_to_start_is_returned_as_an_error():
     log, error = [], ToolError("not installed")
 
     def begin(name):
         if name == "a":
             raise error
-        return Job(name, log)
+        return FakeTask(name, log)
 
     assert try_all(begin, "ab") == [error, "B"]
 
 
-def test_ctrl_c_stops_what_is_under_way():
+def test_ctrl_c_stops_all_tasks():
     log = []
     with pytest.raises(KeyboardInterrupt):
-        try_all(beginner(log, a=KeyboardInterrupt()), "ab")
+        try_all(task_factory(log, a=KeyboardInterrupt()), "ab")
     assert log[-2:] == ["stop a", "stop b"]
     assert "finish b" not in log
 
 
-def test_whatever_fails_meanwhile_stops_what_is_under_way():
+def test_error_in_while_waiting_stops_all_tasks():
     log = []
 
     def fail():
         raise ToolError("meanwhile")
 
     with pytest.raises(ToolError, match="meanwhile"):
-        try_all(beginner(log), "ab", fail)
+        try_all(task_factory(log), "ab", fail)
     assert log[-2:] == ["stop a", "stop b"]
 
 
-def test_work_without_a_process_is_done_when_it_is_waited_for():
+def test_deferred_task_runs_on_finish():
     log = []
-    work = deferred_task(lambda: log.append("done"))
+    task = deferred_task(lambda: log.append("done"))
     assert log == []
-    work.finish()
-    work.stop()
+    task.finish()
+    task.stop()
     assert log == ["done"]
 
 
-class Process:
-    """One that has been started, and what is asked of it."""
+class FakeProcess:
+    """A fake child process that logs its calls."""
 
     def __init__(self):
         self.log = []
@@ -103,23 +103,23 @@ class Process:
         self.log.append("stop")
 
 
-def test_a_process_s_end_becomes_a_result():
-    process = Process()
-    work = process_task(process, lambda ran: (ran.out, ran.code))
+def test_process_task_converts_the_result():
+    process = FakeProcess()
+    task = process_task(process, lambda result: (result.out, result.code))
     assert process.log == []
-    assert work.finish() == ("said", 3)
+    assert task.finish() == ("said", 3)
     assert process.log == ["wait"]
 
 
-def test_a_process_s_end_may_be_a_refusal():
-    def refuse(ran):
-        raise ToolError(f"status {ran.code}")
+def test_process_task_propagates_errors():
+    def refuse(result):
+        raise ToolError(f"status {result.code}")
 
     with pytest.raises(ToolError, match="status 3"):
-        process_task(Process(), refuse).finish()
+        process_task(FakeProcess(), refuse).finish()
 
 
 def test_a_process_that_is_stopped_is_not_waited_for():
-    process = Process()
-    process_task(process, lambda ran: pytest.fail("asked")).stop()
+    process = FakeProcess()
+    process_task(process, lambda result: pytest.fail("asked")).stop()
     assert process.log == ["stop"]

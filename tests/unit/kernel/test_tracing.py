@@ -1,4 +1,4 @@
-"""Events as the kernel tells them, and what is changed and taken back; real packets are tests/netns/test_trace.py."""
+"""Parsing trace events, and the tracer's set-up and clean-up. tests/netns/test_trace.py uses real packets."""
 
 from __future__ import annotations
 
@@ -12,24 +12,26 @@ from meshnet.kernel.netlink import ERROR, attribute, message, text_attribute
 from meshnet.kernel.run import CommandResult
 from meshnet.kernel.tracing import LOG_PACKET, POLICY, RETURN, RULE, TRACE, Event, Tracer, parse_endpoints
 from meshnet.model.errors import ToolError
-from tests.unit.kernel.datagrams import done, play, refused, said
+from tests.unit.kernel.datagrams import done, error_reply, fake_netlink, reply
 
 
 def number(kind, value, size=4):
     return attribute(kind, value.to_bytes(size, "big"))
 
 
-def traced(sort=RULE, table="nat", chain="OUTPUT", handle=7, verdict=1, jump="", mark=0x539, packet=3, policy=1):
+def trace_message(
+    event_type=RULE, table="nat", chain="OUTPUT", handle=7, verdict=1, jump="", mark=0x539, packet=3, policy=1
+):
     inner = number(1, verdict) + (text_attribute(2, jump) if jump else b"")
-    parts = text_attribute(1, table) + text_attribute(2, chain) + number(3, handle, 8) + number(4, sort)
+    parts = text_attribute(1, table) + text_attribute(2, chain) + number(3, handle, 8) + number(4, event_type)
     parts += attribute(5, inner) + number(6, packet) + number(14, mark) + number(16, policy)
     return bytes(4) + parts
 
 
-def made(family=4, numbers=None):
-    found = Tracer(family, "in", "out")
-    found._rule_numbers = numbers or {("nat", "OUTPUT", 7): 2}
-    return found
+def new_tracer(family=4, numbers=None):
+    tracer = Tracer(family, "in", "out")
+    tracer._rule_numbers = numbers or {("nat", "OUTPUT", 7): 2}
+    return tracer
 
 
 @pytest.mark.parametrize(
@@ -44,79 +46,86 @@ def made(family=4, numbers=None):
         (9, "", "9"),
     ],
 )
-def test_a_rule_that_a_packet_met(verdict, jump, name):
-    found = made()._parse_trace_event(TRACE, traced(verdict=verdict, jump=jump))
-    assert found == Event(3, "nat", "OUTPUT", 2, name, 0x539, False)
+def test_rule_event(verdict, jump, name):
+    event = new_tracer()._parse_trace_event(TRACE, trace_message(verdict=verdict, jump=jump))
+    assert event == Event(3, "nat", "OUTPUT", 2, name, 0x539, False)
 
 
-def test_a_rule_that_came_after_the_look_has_no_place():
-    assert made()._parse_trace_event(TRACE, traced(handle=8)).number == -1
+def test_rule_added_during_the_trace_has_no_number():
+    assert new_tracer()._parse_trace_event(TRACE, trace_message(handle=8)).number == -1
 
 
-def test_a_chain_s_policy():
-    assert made()._parse_trace_event(TRACE, traced(POLICY, policy=0)) == Event(
+def test_policy_event():
+    assert new_tracer()._parse_trace_event(TRACE, trace_message(POLICY, policy=0)) == Event(
         3, "nat", "OUTPUT", 0, "DROP", 0x539, False
     )
 
 
 @pytest.mark.parametrize(
     ("kind", "body"),
-    [(TRACE, traced(table=tracing.TABLE)), (TRACE, traced(RETURN)), (TRACE, bytes(4)), (LOG_PACKET, traced())],
+    [
+        (TRACE, trace_message(table=tracing.TABLE)),
+        (TRACE, trace_message(RETURN)),
+        (TRACE, bytes(4)),
+        (LOG_PACKET, trace_message()),
+    ],
 )
-def test_what_is_no_event(kind, body):
-    assert made()._parse_trace_event(kind, body) is None
+def test_irrelevant_messages_are_ignored(kind, body):
+    assert new_tracer()._parse_trace_event(kind, body) is None
 
 
-def logged(prefix, mark=7):
+def log_message(prefix, mark=7):
     return bytes(4) + text_attribute(10, prefix) + number(2, mark)
 
 
 def with_legacy_rules():
-    found = made()
-    found._legacy_rule_counts = {("mangle", "PREROUTING"): 3}
-    return found
+    tracer = new_tracer()
+    tracer._legacy_rule_counts = {("mangle", "PREROUTING"): 3}
+    return tracer
 
 
-def test_a_line_of_the_legacy_log_has_the_mark_as_it_was_before():
-    found = with_legacy_rules()._parse_log_event(LOG_PACKET, logged("TRACE: mangle:PREROUTING:rule:3 "))
-    assert found == Event(0, "mangle", "PREROUTING", 3, "", 7, True)
+def test_legacy_event_has_the_mark_before_the_rule():
+    event = with_legacy_rules()._parse_log_event(LOG_PACKET, log_message("TRACE: mangle:PREROUTING:rule:3 "))
+    assert event == Event(0, "mangle", "PREROUTING", 3, "", 7, True)
 
 
 @pytest.mark.parametrize(("chain", "number"), [("PREROUTING", 4), ("OUTPUT", 1)])
-def test_behind_a_legacy_chain_s_last_rule_is_its_policy(chain, number):
-    found = with_legacy_rules()._parse_log_event(LOG_PACKET, logged(f"TRACE: mangle:{chain}:policy:{number} "))
-    assert found == Event(0, "mangle", chain, 0, "", 7, True)
+def test_legacy_event_after_the_last_rule_is_the_policy(chain, number):
+    event = with_legacy_rules()._parse_log_event(LOG_PACKET, log_message(f"TRACE: mangle:{chain}:policy:{number} "))
+    assert event == Event(0, "mangle", chain, 0, "", 7, True)
 
 
 @pytest.mark.parametrize("table", ["", "*nat\n:OUTPUT ACCEPT [0:0]\nCOMMIT\n"])
-def test_how_many_rules_a_legacy_chain_has(monkeypatch, table):
+def test_count_legacy_rules(monkeypatch, table):
     rules = "*mangle\n-A PREROUTING -j A\n-A A -j ACCEPT\n-A PREROUTING -j A\nCOMMIT\n"
     monkeypatch.setattr(tracing.Xtables, "save", lambda *_: table + rules)
-    assert made()._count_legacy_rules() == {("mangle", "PREROUTING"): 2, ("mangle", "A"): 1}
+    assert new_tracer()._count_legacy_rules() == {("mangle", "PREROUTING"): 2, ("mangle", "A"): 1}
 
 
 @pytest.mark.parametrize("prefix", ["", "somebody's log: ", "TRACE: mangle:PREROUTING", "mangle:PREROUTING:rule:3"])
-def test_others_lines_are_left_out(prefix):
-    assert made()._parse_log_event(LOG_PACKET, logged(prefix)) is None
-    assert made()._parse_log_event(TRACE, logged("TRACE: mangle:PREROUTING:rule:3 ")) is None
+def test_unrelated_log_messages_are_ignored(prefix):
+    assert new_tracer()._parse_log_event(LOG_PACKET, log_message(prefix)) is None
+    assert new_tracer()._parse_log_event(TRACE, log_message("TRACE: mangle:PREROUTING:rule:3 ")) is None
 
 
 def rule(table, chain, handle):
     return bytes(4) + text_attribute(1, table) + text_attribute(2, chain) + number(3, handle, 8)
 
 
-def test_the_place_of_every_rule_by_its_handle(monkeypatch):
-    play(monkeypatch, said(7, rule("a", "X", 9), rule("a", "Y", 4), rule("a", "X", 5), rule("b", "X", 1)), done())
-    assert made()._read_rule_numbers() == {("a", "X", 9): 1, ("a", "Y", 4): 1, ("a", "X", 5): 2, ("b", "X", 1): 1}
+def test_rule_numbers_by_handle(monkeypatch):
+    fake_netlink(
+        monkeypatch, reply(7, rule("a", "X", 9), rule("a", "Y", 4), rule("a", "X", 5), rule("b", "X", 1)), done()
+    )
+    assert new_tracer()._read_rule_numbers() == {("a", "X", 9): 1, ("a", "Y", 4): 1, ("a", "X", 5): 2, ("b", "X", 1): 1}
 
 
-def test_a_kernel_without_rules_of_nft(monkeypatch):
-    play(monkeypatch, refused(errno.EOPNOTSUPP))
-    assert made()._read_rule_numbers() == {}
+def test_kernel_without_nf_tables(monkeypatch):
+    fake_netlink(monkeypatch, error_reply(errno.EOPNOTSUPP))
+    assert new_tracer()._read_rule_numbers() == {}
 
 
-class Kernel:
-    """Sockets that answer with ``codes``, ``nft`` that ends with ``nft``, and a logger in a file."""
+class FakeKernel:
+    """Fakes the sockets, nft and the logger sysctl. ``codes`` are reply errnos, and ``nft`` is nft's exit status."""
 
     def __init__(self, monkeypatch, tmp_path):
         self.nft, self.codes, self.texts, self.closed, self.queue = 0, [0, 0], [], 0, []
@@ -125,8 +134,8 @@ class Kernel:
         monkeypatch.setattr(tracing, "Socket", lambda *_: self)
         monkeypatch.setattr(tracing, "run", self.run)
         monkeypatch.setattr(tracing, "find_program", lambda name: "/sbin/nft")
-        monkeypatch.setattr(Tracer, "_handles", lambda _: {("nat", "OUTPUT", 7): 1})
-        monkeypatch.setattr(Tracer, "_legacy", lambda _: {})
+        monkeypatch.setattr(Tracer, "_read_rule_numbers", lambda _: {("nat", "OUTPUT", 7): 1})
+        monkeypatch.setattr(Tracer, "_count_legacy_rules", lambda _: {})
 
     def run(self, argv, text):
         self.texts.append(text)
@@ -151,18 +160,18 @@ class Kernel:
 
 @pytest.fixture
 def kernel(monkeypatch, tmp_path):
-    return Kernel(monkeypatch, tmp_path)
+    return FakeKernel(monkeypatch, tmp_path)
 
 
-def tracer(kernel, family=4, incoming="tcp dport 80", outgoing=None):
-    found = Tracer(family, incoming, outgoing)
-    found._logger_path = str(kernel.logger)
-    return found
+def tracer_for(kernel, family=4, incoming="tcp dport 80", outgoing=None):
+    tracer = Tracer(family, incoming, outgoing)
+    tracer._logger_path = str(kernel.logger)
+    return tracer
 
 
 @pytest.mark.parametrize(("family", "name"), [(4, "ip"), (6, "ip6")])
-def test_what_is_changed_is_taken_back(kernel, family, name):
-    with tracer(kernel, family):
+def test_changes_are_undone_on_exit(kernel, family, name):
+    with tracer_for(kernel, family):
         assert kernel.logger.read_text() == "nfnetlink_log"
         assert "hook prerouting" in kernel.texts[0] and "tcp dport 80 meta nftrace set 1" in kernel.texts[0]
         assert "hook output" not in kernel.texts[0]
@@ -171,68 +180,68 @@ def test_what_is_changed_is_taken_back(kernel, family, name):
     assert kernel.closed == 2
 
 
-def test_another_s_logger_is_put_back(kernel):
+def test_original_logger_is_restored(kernel):
     kernel.logger.write_text("nf_log_ipv4\n")
-    with tracer(kernel):
+    with tracer_for(kernel):
         pass
     assert kernel.logger.read_text() == "nf_log_ipv4"
 
 
 def test_a_namespace_without_a_logger(kernel):
     kernel.logger.unlink()
-    with tracer(kernel):
+    with tracer_for(kernel):
         pass
     assert not kernel.logger.exists()
 
 
-def test_whatever_fails_is_taken_back_too(kernel):
+def test_failed_set_up_is_undone(kernel):
     kernel.nft = 1
-    with pytest.raises(ToolError, match="nft refused"), tracer(kernel):
+    with pytest.raises(ToolError, match="nft rejected"), tracer_for(kernel):
         pytest.fail("entered")
     assert kernel.logger.read_text().strip() == "NONE"
     assert kernel.closed == 1, "the log is opened last"
 
 
-def test_a_killed_trace_s_logger_is_not_taken_for_the_namespace_s_own(kernel, monkeypatch):
+def test_original_logger_is_recovered_after_a_killed_trace(kernel, monkeypatch):
     kernel.logger.write_text("nfnetlink_log\n")
-    left = "table ip meshnet_trace {\n\tchain logger_was_nf_log_ipv4 {\n\t}\n}\n"
+    leftover = "table ip meshnet_trace {\n\tchain logger_was_nf_log_ipv4 {\n\t}\n}\n"
     monkeypatch.setattr(
-        tracing, "run", lambda argv, text="": CommandResult(tuple(argv), 0, left if "list" in argv else "", "")
+        tracing, "run", lambda argv, text="": CommandResult(tuple(argv), 0, leftover if "list" in argv else "", "")
     )
-    with tracer(kernel):
+    with tracer_for(kernel):
         pass
     assert kernel.logger.read_text() == "nf_log_ipv4"
 
 
-def test_a_name_that_no_logger_has_is_not_written(kernel, monkeypatch):
+def test_forged_logger_name_is_not_passed_to_nft(kernel, monkeypatch):
     kernel.logger.write_text("nfnetlink_log\n")
-    left = 'table ip meshnet_trace {\n\tchain logger_was_x\ninclude\t"/etc/shadow"\n {\n\t}\n}\n'
+    leftover = 'table ip meshnet_trace {\n\tchain logger_was_x\ninclude\t"/etc/shadow"\n {\n\t}\n}\n'
     texts = []
     monkeypatch.setattr(
-        tracing, "run", lambda argv, text="": texts.append(text) or CommandResult(tuple(argv), 0, left, "")
+        tracing, "run", lambda argv, text="": texts.append(text) or CommandResult(tuple(argv), 0, leftover, "")
     )
-    with tracer(kernel):
+    with tracer_for(kernel):
         pass
     assert len(texts) == 3 and "include" not in "".join(texts)
 
 
-def test_another_tracer_has_the_log(kernel):
+def test_log_group_in_use_is_an_error(kernel):
     kernel.codes = [0, errno.EBUSY]
-    with pytest.raises(ToolError) as error, tracer(kernel):
+    with pytest.raises(ToolError) as error, tracer_for(kernel):
         pytest.fail("entered")
-    assert "another tracer" in error.value.hint
+    assert "other trace" in error.value.hint
     assert kernel.logger.read_text().strip() == "NONE"
 
 
-def test_events_come_from_both_accounts(kernel):
-    with tracer(kernel) as found:
-        kernel.queue = [message(TRACE, 0, 0, traced()) + message(TRACE, 0, 0, traced(handle=9))]
-        assert [event.number for event in found.events(0.1)] == [1, -1]
-        assert list(found.events(0.1)) == []
+def test_events_are_read_until_idle(kernel):
+    with tracer_for(kernel) as tracer:
+        kernel.queue = [message(TRACE, 0, 0, trace_message()) + message(TRACE, 0, 0, trace_message(handle=9))]
+        assert [event.number for event in tracer.events(0.1)] == [1, -1]
+        assert list(tracer.events(0.1)) == []
 
 
 @pytest.mark.parametrize(
-    ("network", "transport", "ends"),
+    ("network", "transport", "endpoints"),
     [
         ("45000028000040004006000001020304050607 08", "9c400050", ("1.2.3.4:40000", "5.6.7.8:80")),
         ("450000280000400001010000010203040506 0708", "0800", ("1.2.3.4", "5.6.7.8")),
@@ -241,5 +250,5 @@ def test_events_come_from_both_accounts(kernel):
         ("", "", ("", "")),
     ],
 )
-def test_a_packet_s_ends(network, transport, ends):
-    assert parse_endpoints(bytes.fromhex(network), bytes.fromhex(transport)) == ends
+def test_parse_endpoints(network, transport, endpoints):
+    assert parse_endpoints(bytes.fromhex(network), bytes.fromhex(transport)) == endpoints

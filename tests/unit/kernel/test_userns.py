@@ -1,4 +1,4 @@
-"""Whose a namespace is, and how work as its root fails; a pod's own root is tests/cni/test_user_namespace.py."""
+"""Finding a namespace's owner, and errors on entering it. tests/cni/test_user_namespace.py covers success."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ def own():
         yield namespace
 
 
-def test_the_caller_s_own_user_namespace_is_nobody_s_besides(own, monkeypatch):
-    """Whoever runs these may himself have been put into another one's network namespace: both cases are made here."""
+def test_owner_is_none_for_the_current_user_namespace(own, monkeypatch):
+    """The ioctl is faked, because the tests may run in a network namespace with a different owner."""
     monkeypatch.setattr(userns.fcntl, "ioctl", lambda *_: os.open(userns.CURRENT_USERNS_PATH, os.O_RDONLY))
     before = len(os.listdir("/proc/self/fd"))
     assert userns.open_owner(own) is None
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-def test_another_one_is_handed_over_and_no_child_inherits_it(own, monkeypatch):
+def test_owner_descriptor_is_not_inheritable(own, monkeypatch):
     monkeypatch.setattr(userns.fcntl, "ioctl", lambda *_: os.open("/proc/self/ns/uts", os.O_RDONLY))
-    found = userns.open_owner(own)
-    assert found is not None and not os.get_inheritable(found)
-    os.close(found)
+    fd = userns.open_owner(own)
+    assert fd is not None and not os.get_inheritable(fd)
+    os.close(fd)
 
 
 @pytest.mark.parametrize(("code", "kind"), [(errno.EPERM, PermissionMissing), (errno.ENOTTY, NamespaceError)])
-def test_whose_it_is_can_t_be_seen(own, monkeypatch, code, kind):
+def test_open_owner_errors(own, monkeypatch, code, kind):
     def refuse(*_):
         raise OSError(code, os.strerror(code))
 
@@ -46,26 +46,26 @@ def test_whose_it_is_can_t_be_seen(own, monkeypatch, code, kind):
 @pytest.mark.parametrize(
     ("code", "kind"), [(errno.EPERM, PermissionMissing), (errno.EINVAL, NamespaceError), (errno.ENOSPC, NamespaceError)]
 )
-def test_why_it_can_t_be_entered(own, monkeypatch, code, kind):
+def test_enter_as_root_errors(own, monkeypatch, code, kind):
     def refuse(*_):
         raise OSError(code, os.strerror(code))
 
     monkeypatch.setattr(userns, "setns", refuse)
-    with pytest.raises(kind, match="can't enter the user namespace of /proc/self/ns/net"):
+    with pytest.raises(kind, match="cannot enter the user namespace of /proc/self/ns/net"):
         userns.enter_as_root(-1, own)
 
 
-def test_a_map_without_user_0(own, monkeypatch):
+def test_unmapped_uid_0(own, monkeypatch):
     def refuse(_):
         raise OSError(errno.EINVAL, "Invalid argument")
 
     monkeypatch.setattr(userns, "setns", lambda *_: None)
     monkeypatch.setattr(userns, "_may_set_groups", lambda: False)
     monkeypatch.setattr(userns.os, "setgid", refuse)
-    with pytest.raises(NamespaceError, match="can't become its user 0"):
+    with pytest.raises(NamespaceError, match="cannot switch to uid 0"):
         userns.enter_as_root(-1, own)
 
 
-def test_what_is_no_user_namespace_is_refused(own):
-    with open(os.devnull) as file, pytest.raises(NamespaceError, match="can't enter the user namespace of"):
+def test_descriptor_that_is_not_a_user_namespace_is_rejected(own):
+    with open(os.devnull) as file, pytest.raises(NamespaceError, match="cannot enter the user namespace of"):
         userns.enter_as_root(file.fileno(), own)

@@ -1,4 +1,4 @@
-"""What the tools are started with, and what their ends mean; what they do is tests/netns/test_xtables_contract."""
+"""The iptables tools' arguments and errors. tests/netns/test_xtables_contract.py runs the real tools."""
 
 from __future__ import annotations
 
@@ -12,34 +12,34 @@ from meshnet.kernel.xtables import Xtables, legacy_tables, tool_name
 from meshnet.model.errors import BusyError, ToolError
 
 
-class Tools:
-    """In place of processes: what was started, and how it ends."""
+class FakeTools:
+    """Fakes child processes: records each command in ``started`` and returns ``result``."""
 
     def __init__(self, monkeypatch):
         self.started = []
-        self.ran = CommandResult(("tool",), 0, "", "")
+        self.result = CommandResult(("tool",), 0, "", "")
         self.lock = ""
         monkeypatch.setattr(xtables, "start", self.start)
         monkeypatch.setattr(xtables.nft_table, "tables", lambda family: ("nat", "filter", "theirs"))
         monkeypatch.setattr(xtables, "legacy_tables", lambda family: ("nat",))
         monkeypatch.setattr(xtables.netns, "in_initial_namespace", lambda: True)
 
-    def start(self, argv, text="", **more):
-        self.started.append((argv, text, more))
-        for fd in more.get("keep_fds", ()):
+    def start(self, argv, text="", **options):
+        self.started.append((argv, text, options))
+        for fd in options.get("keep_fds", ()):
             self.lock = os.readlink(f"/proc/self/fd/{fd}")
         return self
 
     def wait(self):
-        return self.ran
+        return self.result
 
     def stop(self):
-        self.ran = CommandResult(("tool",), -15, "", "")
+        self.result = CommandResult(("tool",), -15, "", "")
 
 
 @pytest.fixture
 def tools(monkeypatch):
-    return Tools(monkeypatch)
+    return FakeTools(monkeypatch)
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_names_of_the_tools(family, variant, name):
     assert tool_name(family, variant) == name.removesuffix("-save")
 
 
-def test_tables_of_other_names_are_nobody_s_of_the_tools(tools):
+def test_tables_with_non_standard_names_are_ignored(tools):
     assert Xtables("nft").existing_tables(4) == ("nat", "filter")
     assert Xtables("legacy").existing_tables(6) == ("nat",)
 
@@ -61,113 +61,113 @@ def test_without_a_table_no_tool_is_started(tools, monkeypatch):
     assert Xtables("nft").save(4) == "" and tools.started == []
 
 
-@pytest.mark.parametrize(("counters", "more"), [(False, []), (True, ["-c"])])
-def test_a_save(tools, counters, more):
-    tools.ran = CommandResult(("tool",), 0, "*nat\nCOMMIT\n", "")
+@pytest.mark.parametrize(("counters", "options"), [(False, []), (True, ["-c"])])
+def test_save(tools, counters, options):
+    tools.result = CommandResult(("tool",), 0, "*nat\nCOMMIT\n", "")
     assert Xtables("nft").save(6, counters) == "*nat\nCOMMIT\n"
-    assert tools.started[0][0] == ["ip6tables-nft-save", *more]
+    assert tools.started[0][0] == ["ip6tables-nft-save", *options]
 
 
-def test_a_save_that_is_refused(tools):
-    tools.ran = CommandResult(("iptables-nft-save",), 1, "", "no")
-    with pytest.raises(ToolError, match="iptables-nft-save refused"):
+def test_save_failure(tools):
+    tools.result = CommandResult(("iptables-nft-save",), 1, "", "no")
+    with pytest.raises(ToolError, match="iptables-nft-save failed"):
         Xtables("nft").save(4)
 
 
-def test_nft_s_tools_take_no_lock(tools):
+def test_nft_variant_takes_no_lock(tools):
     Xtables("nft").restore(4, "*nat\n", test=True)
     assert tools.started == [(["iptables-nft-restore", "--noflush", "--test"], "*nat\n", {})]
 
 
-def test_the_legacy_tools_wait_for_the_lock_a_bounded_time(tools):
+def test_legacy_variant_has_a_lock_timeout(tools):
     Xtables("legacy").restore(6, "*nat\n")
-    ((argv, _, more),) = tools.started
+    ((argv, _, options),) = tools.started
     assert argv == ["ip6tables-legacy-restore", "--noflush", "-w", "5"]
-    assert more["timeout"] > 5 and "env" not in more
+    assert options["timeout"] > 5 and "env" not in options
 
 
-def test_in_a_pod_s_namespace_they_have_a_lock_of_their_own(tools, monkeypatch):
+def test_legacy_variant_uses_a_private_lock_in_a_pod(tools, monkeypatch):
     monkeypatch.setattr(xtables.netns, "in_initial_namespace", lambda: False)
     before = len(os.listdir("/proc/self/fd"))
     Xtables("legacy").restore(4, "*nat\n")
-    ((_, _, more),) = tools.started
-    assert more["env"]["XTABLES_LOCKFILE"] == f"/proc/self/fd/{more['keep_fds'][0]}"
+    ((_, _, options),) = tools.started
+    assert options["env"]["XTABLES_LOCKFILE"] == f"/proc/self/fd/{options['keep_fds'][0]}"
     assert "meshnet-xtables-lock" in tools.lock
     assert len(os.listdir("/proc/self/fd")) == before
 
 
 @pytest.mark.parametrize(
-    ("code", "err", "kind", "said"),
+    ("code", "err", "kind", "message"),
     [
-        (4, "Another app is currently holding the xtables lock", BusyError, "somebody else holds the xtables lock"),
-        (4, "line 2 failed", ToolError, "refused line 2: -A B"),
-        (4, "line 2: CHAIN_DEL failed (Device or resource busy): chain B", ToolError, "refused line 2: -A B"),
-        (2, "Error occurred at line: 3", ToolError, "refused line 3: COMMIT"),
+        (4, "Another app is currently holding the xtables lock", BusyError, "another process holds the xtables lock"),
+        (4, "line 2 failed", ToolError, "rejected line 2: -A B"),
+        (4, "line 2: CHAIN_DEL failed (Device or resource busy): chain B", ToolError, "rejected line 2: -A B"),
+        (2, "Error occurred at line: 3", ToolError, "rejected line 3: COMMIT"),
         (1, "Error occurred at line: 4", ToolError, "failed with status 1"),
         (1, "Error occurred at line: 0", ToolError, "failed with status 1"),
         (1, "line x failed", ToolError, "failed with status 1"),
         (1, "", ToolError, "failed with status 1"),
-        (-9, "line 1 failed", ToolError, "was ended by signal 9"),
+        (-9, "line 1 failed", ToolError, "was killed by signal 9"),
     ],
 )
-def test_a_restore_that_is_refused(tools, code, err, kind, said):
-    tools.ran = CommandResult(("iptables-nft-restore",), code, "", err)
-    with pytest.raises(ToolError) as refused:
+def test_restore_failure(tools, code, err, kind, message):
+    tools.result = CommandResult(("iptables-nft-restore",), code, "", err)
+    with pytest.raises(ToolError) as caught:
         Xtables("nft").restore(4, "*nat\n-A B\nCOMMIT\n")
-    assert type(refused.value) is kind
-    assert said in refused.value.message and refused.value.detail == err
+    assert type(caught.value) is kind
+    assert message in caught.value.message and caught.value.detail == err
 
 
 @pytest.mark.parametrize(
     ("err", "hint"),
     [
         ("Warning: Extension owner revision 0 not supported, missing kernel module?\nline 2 failed", "lacks modules"),
-        ("can't initialize iptables table `nat': Table does not exist (do you need to insmod?)", "no tables"),
+        ("can't initialize iptables table `nat': Table does not exist (do you need to insmod?)", "not support"),
         ("line 2 failed", ""),
     ],
 )
-def test_a_kernel_without_the_modules_leads_to_nftables(tools, err, hint):
-    tools.ran = CommandResult(("iptables-nft-restore",), 4, "", err)
-    with pytest.raises(ToolError) as refused:
+def test_missing_modules_suggest_nftables(tools, err, hint):
+    tools.result = CommandResult(("iptables-nft-restore",), 4, "", err)
+    with pytest.raises(ToolError) as caught:
         Xtables("nft").restore(4, "*nat\n-A B\nCOMMIT\n")
-    assert hint in refused.value.hint
-    assert ("choose the backend nftables" in refused.value.hint) is bool(hint)
+    assert hint in caught.value.hint
+    assert ("use the nftables backend" in caught.value.hint) is bool(hint)
 
 
-@pytest.mark.parametrize(("ended", "lacking"), [(0, ""), (1, "this kernel has no ip_tables")])
-def test_ip_tables_is_loaded_where_no_table_shows_it(monkeypatch, ended, lacking):
-    monkeypatch.setattr(xtables, "run", lambda argv, **_: CommandResult(tuple(argv), ended, "", ""))
+@pytest.mark.parametrize(("status", "problem"), [(0, ""), (1, "kernel module ip_tables is missing")])
+def test_ip_tables_is_loaded_if_needed(monkeypatch, status, problem):
+    monkeypatch.setattr(xtables, "run", lambda argv, **_: CommandResult(tuple(argv), status, "", ""))
     assert xtables.legacy_module_problem() == ""  # this kernel has it
     monkeypatch.setattr(xtables, "TABLE_LIST_FILES", {4: "no-such-file"})
-    assert xtables.legacy_module_problem() == lacking
+    assert xtables.legacy_module_problem() == problem
 
 
 def test_without_modprobe_ip_tables_is_missing(monkeypatch):
     monkeypatch.setattr(xtables, "TABLE_LIST_FILES", {4: "no-such-file"})
-    monkeypatch.setattr("meshnet.kernel.run.find_program", lambda tool_name: None)
-    assert xtables.legacy_module_problem() == "this kernel has no ip_tables"
+    monkeypatch.setattr("meshnet.kernel.run.find_program", lambda program: None)
+    assert xtables.legacy_module_problem() == "kernel module ip_tables is missing"
 
 
 def test_a_restore_that_is_stopped(tools):
-    work = Xtables("nft").begin_restore(4, "*nat\n")
-    work.stop()
+    task = Xtables("nft").begin_restore(4, "*nat\n")
+    task.stop()
     with pytest.raises(ToolError, match="signal 15"):
-        work.finish()
+        task.finish()
 
 
 def test_an_empty_table_is_deleted_over_netlink(tools, monkeypatch):
-    monkeypatch.setattr(xtables.nft_table, "delete_empty_table", lambda *words: words)
+    monkeypatch.setattr(xtables.nft_table, "delete_empty_table", lambda *args: args)
     assert Xtables("nft").delete_empty_table(6, "nat") == (6, "nat")
     assert tools.started == []
 
 
-def test_legacy_tables_stay(tools):
+def test_legacy_tables_cannot_be_deleted(tools):
     assert not Xtables("legacy").delete_empty_table(4, "nat") and tools.started == []
 
 
 def test_a_kernel_without_legacy_tables_has_none(monkeypatch):
     monkeypatch.setattr(xtables, "TABLE_LIST_FILES", {4: "no-such-file"})
     assert legacy_tables(4) == ()
-    monkeypatch.setattr(xtables, "TABLE_LIST_FILES", {4: "stat"})  # a folder
+    monkeypatch.setattr(xtables, "TABLE_LIST_FILES", {4: "stat"})  # a directory
     with pytest.raises(ToolError):
         legacy_tables(4)

@@ -1,4 +1,4 @@
-"""The child that does the work of libiptc, with the library's part replaced; tests/netns has the library itself."""
+"""The libiptc child process, with the library faked. tests/netns uses the real library."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from meshnet.model.errors import BusyError, ToolError, UnsupportedError
 
 
 @pytest.fixture(autouse=True)
-def _there(monkeypatch):
+def _library_available(monkeypatch):
     monkeypatch.setattr(xtables_legacy, "unavailable_reason", lambda: "")
 
 
 def raising(error):
-    def work():
+    def operation():
         raise error
 
-    return work
+    return operation
 
 
-def test_what_the_child_returns():
+def test_child_result_is_returned():
     assert start_in_child(lambda: "*nat\nCOMMIT\nä\n").finish() == "*nat\nCOMMIT\nä\n"
 
 
-def test_what_the_library_prints_is_neither_answer_nor_seen(capfd):
+def test_library_output_is_discarded_on_success(capfd):
     assert (
         start_in_child(lambda: os.write(1, b"-m owner") and os.write(2, b"complaint") and "answer").finish() == "answer"
     )
@@ -41,33 +41,33 @@ def test_what_the_library_prints_is_neither_answer_nor_seen(capfd):
     [
         (BusyError("somebody else holds the lock"), BusyError, "somebody else holds the lock", ""),
         (ToolError("refused line 3", detail="a\nb"), ToolError, "refused line 3", "a\nb"),
-        (KeyError("x"), ToolError, "the libiptc child ended with status 103", "KeyError: 'x'\n"),
-        (SystemExit(0), ToolError, "the libiptc child ended with status 103", "SystemExit: 0\n"),
+        (KeyError("x"), ToolError, "the libiptc child process failed with status 103", "KeyError: 'x'\n"),
+        (SystemExit(0), ToolError, "the libiptc child process failed with status 103", "SystemExit: 0\n"),
     ],
 )
-def test_why_it_failed_comes_back(error, kind, message, detail):
-    with pytest.raises(ToolError) as refused:
+def test_child_errors_are_raised_in_the_parent(error, kind, message, detail):
+    with pytest.raises(ToolError) as caught:
         start_in_child(raising(error)).finish()
-    assert type(refused.value) is kind
-    assert (refused.value.message, refused.value.detail) == (message, detail)
+    assert type(caught.value) is kind
+    assert (caught.value.message, caught.value.detail) == (message, detail)
 
 
 @pytest.mark.parametrize("status", [1, 2, 3, 4])
-def test_a_library_that_ends_the_process_ends_the_child_alone(status):
-    """libxtables calls exit(2) with these for what it doesn't like (enum xtables_exittype)."""
+def test_library_exit_only_affects_the_child(status):
+    """libxtables exits with these statuses on invalid input (enum xtables_exittype)."""
 
-    def work():
+    def operation():
         os.write(2, b"bad argument")
         os._exit(status)
 
-    with pytest.raises(ToolError) as refused:
-        start_in_child(work).finish()
-    assert type(refused.value) is ToolError
-    assert refused.value.message == f"the libiptc child ended with status {status}"
-    assert refused.value.detail == "bad argument"
+    with pytest.raises(ToolError) as caught:
+        start_in_child(operation).finish()
+    assert type(caught.value) is ToolError
+    assert caught.value.message == f"the libiptc child process failed with status {status}"
+    assert caught.value.detail == "bad argument"
 
 
-def test_a_library_that_is_killed_ends_the_child_alone():
+def test_killed_child_is_reported():
     with pytest.raises(ToolError, match="by signal 9"):
         start_in_child(lambda: os.kill(os.getpid(), 9) or "").finish()
 
@@ -78,7 +78,7 @@ def test_without_the_library_no_child_is_started(monkeypatch):
         start_in_child(lambda: pytest.fail("started"))
 
 
-def test_why_the_library_can_t_be_had(monkeypatch):
+def test_unavailable_reason_suggests_pip(monkeypatch):
     monkeypatch.undo()
     monkeypatch.setitem(sys.modules, "iptc", None)
     assert "pip install" in xtables_legacy.unavailable_reason()
@@ -90,16 +90,16 @@ def test_without_tables_no_child_is_started(monkeypatch):
     assert LegacyLibrary().save(4) == ""
 
 
-def test_a_restore_waits_for_the_tools_lock_and_no_longer(monkeypatch, tmp_path):
+def test_restore_times_out_on_the_xtables_lock(monkeypatch, tmp_path):
     path = tmp_path / "lock"
     monkeypatch.setenv("XTABLES_LOCKFILE", str(path))
-    monkeypatch.setattr(xtables_legacy, "LOCK_WAIT", 0.01)
+    monkeypatch.setattr(xtables_legacy, "LOCK_TIMEOUT_SECONDS", 0.01)
     monkeypatch.setattr(xtables_legacy.netns, "in_initial_namespace", lambda: True)
-    with path.open("w") as held:
-        fcntl.flock(held, fcntl.LOCK_EX)
+    with path.open("w") as lock_file:
+        fcntl.flock(lock_file, fcntl.LOCK_EX)
         with pytest.raises(BusyError, match=str(path)):
             LegacyLibrary().restore(4, "*nat\nCOMMIT\n")
 
 
-def test_legacy_tables_stay():
+def test_legacy_tables_cannot_be_deleted():
     assert not LegacyLibrary().delete_empty_table(4, "nat")

@@ -12,11 +12,11 @@ from meshnet.kernel.netns import namespace_ref
 from meshnet.model.names import NFT_TABLE_COMMENT
 from meshnet.reconciler.active_rules import ActiveRules, read_active_rules
 from tests.unit.cli.places import FakePlace
-from tests.unit.kernel.held import hold
+from tests.unit.kernel.fake_nft import fake_tables
 from tests.unit.simulate.pods import table
 
 if TYPE_CHECKING:
-    from tests.unit.kernel.held import Tables
+    from tests.unit.kernel.fake_nft import Tables
 
 HELD = table("nat", "-A OUTPUT -j ACCEPT")
 OURS = """table inet meshnet { # handle 1
@@ -50,7 +50,7 @@ class Pod(FakePlace):
 def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
     made = Pod()
     monkeypatch.setattr(detect, "inspect_iptables", made.evidence)
-    made.tables = hold(monkeypatch)
+    made.tables = fake_tables(monkeypatch)
     return made
 
 

@@ -13,11 +13,11 @@ from meshnet.model.routing import LocalAddress, RoutingChange
 from meshnet.reconciler import host as module
 from meshnet.reconciler.host import Host, parallel_groups
 from tests.fake import FakeXtables
-from tests.unit.kernel.held import hold
+from tests.unit.kernel.fake_nft import fake_tables
 from tests.unit.reconciler.memory import MemoryHost
 
 if TYPE_CHECKING:
-    from tests.unit.kernel.held import Tables
+    from tests.unit.kernel.fake_nft import Tables
 
 NAT = "*nat\n:MESHNET_A - [0:0]\n-A OUTPUT -j MESHNET_A\nCOMMIT\n"
 
@@ -63,7 +63,7 @@ def test_what_is_gone_needs_no_deletion(host: MemoryHost) -> None:
 
 
 def test_any_other_refusal_is_an_error(host: MemoryHost) -> None:
-    with pytest.raises(ToolError, match="refused line 2: -A OUTPUT"):
+    with pytest.raises(ToolError, match="rejected line 2: -A OUTPUT"):
         host.run_steps([restore("*nat\n-D OUTPUT -j ACCEPT\n-A OUTPUT -j MESHNET_GONE\nCOMMIT\n")])
 
 
@@ -87,7 +87,7 @@ def test_steps_of_one_tool_for_different_families_go_side_by_side() -> None:
 
 @pytest.fixture
 def tables(monkeypatch: pytest.MonkeyPatch) -> Tables:
-    return hold(monkeypatch)
+    return fake_tables(monkeypatch)
 
 
 def test_our_tables_are_known_by_their_comment_and_not_by_their_name(tables: Tables) -> None:

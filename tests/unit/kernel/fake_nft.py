@@ -1,4 +1,4 @@
-"""A namespace's tables of nftables for tests: names and comments over netlink, and what ``nft`` prints."""
+"""Fake nftables tables: their names and comments over netlink, and their ``nft list`` output."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ if TYPE_CHECKING:
     import pytest
 
     Tables = dict[str, tuple[str, str]]
-    """Comment and text of each table by its name."""
+    """Maps each table's name to its (comment, listing)."""
 
 
-def hold(monkeypatch: pytest.MonkeyPatch) -> Tables:
-    """Have the namespace hold the tables that are put into this dictionary."""
+def fake_tables(monkeypatch: pytest.MonkeyPatch) -> Tables:
+    """Return a dictionary whose entries appear as the namespace's tables."""
     tables: Tables = {}
     monkeypatch.setattr(
         nft_table, "inet_tables", lambda: tuple((name, comment) for name, (comment, _) in tables.items())
