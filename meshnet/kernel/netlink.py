@@ -236,7 +236,7 @@ def decode_string(body: bytes) -> str:
 
 def _align(length: int) -> int:
     """Round up to a multiple of 4 bytes."""
-    return _align(length)
+    return (length + 3) & ~3
 
 
 def _parse_errno(body: bytes) -> int:
