@@ -1,4 +1,4 @@
-"""Whatever step fails, the namespace is as it was; whatever step a kill hits, the next run finishes or undoes it."""
+"""A failure at any step is rolled back. After a kill at any step, the next run finishes or undoes the change."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ LOCALHOST = pod_spec("tproxy", ports="[80], connectTo: loopback")
 CAPTURING_DNS = pod_spec("redirect", more="dns: {capture: all}\nrouting: {table: 200}\noutbound: {otherwise: reject}")
 
 
-def to(wanted: Spec) -> Work:
-    return lambda session: session.apply(wanted)
+def to(desired: Spec) -> Work:
+    return lambda session: session.apply(desired)
 
 
 WORKS: dict[str, tuple[Work | None, Work, Work]] = {
@@ -39,17 +39,17 @@ WORKS: dict[str, tuple[Work | None, Work, Work]] = {
     "tproxy to redirect": (to(LOCALHOST), to(CAPTURING_DNS), lambda session: session.changes(CAPTURING_DNS)),
     "remove": (to(CAPTURING_DNS), lambda session: session.remove(), lambda session: session.removal_changes()),
 }
-"""What is there first, what is done then, and what tells whether it is done."""
+"""Each case is (setup, action, check for pending changes)."""
 
 
-def settle(namespace: Namespace, backend: str, first: Work | None) -> None:
+def prepare(namespace: Namespace, backend: str, first: Work | None) -> None:
     if first is not None:
         with Session(namespace_ref(namespace.ref.text), backend) as session:
             first(session)
 
 
-def behind_others(namespace: Namespace, backend: str) -> None:
-    """Somebody puts rules ahead of our entries after we came: where ours stand is part of how it was."""
+def insert_foreign_rules(namespace: Namespace, backend: str) -> None:
+    """Insert foreign rules before meshnet's entries, so that a rollback has to restore their positions."""
     for family in (4, 6):
         text = "".join(
             f"*{table}\n" + "".join(f"-I {hook} 1 -p tcp --dport {port} -j ACCEPT\n" for port in (11, 12)) + "COMMIT\n"
@@ -64,11 +64,11 @@ def behind_others(namespace: Namespace, backend: str) -> None:
 @pytest.mark.parametrize("work", WORKS)
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 def test_any_step_fails(namespace: Namespace, backend: str, work: str, others: bool, after: bool) -> None:
-    """Refused ahead of each step in turn, and after it was done; in the end, with no step refused, it works."""
+    """Fail before and after each step in turn. The last run has no failure and must succeed."""
     first, second, _ = WORKS[work]
-    settle(namespace, backend, first)
+    prepare(namespace, backend, first)
     if others:
-        behind_others(namespace, backend)
+        insert_foreign_rules(namespace, backend)
     before = snapshot(namespace)
     for at in range(100):
         with stopped_session(namespace, backend, at, refuse, after) as session:
@@ -92,7 +92,7 @@ def test_killed_at_any_step(scratch: Callable[[], Namespace], backend: str, work
         namespace = scratch()
         foreign.restore(namespace, backend, 4, "*nat\n-A POSTROUTING -o eth9 -j MASQUERADE\nCOMMIT\n")
         before = snapshot(namespace)
-        settle(namespace, backend, first)
+        prepare(namespace, backend, first)
         if not killed_at(namespace, backend, at, second):
             break
         with Session(namespace_ref(namespace.ref.text), backend) as session:
@@ -106,8 +106,8 @@ def test_killed_at_any_step(scratch: Callable[[], Namespace], backend: str, work
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("family", [4, 6])
-def test_a_foreign_route_is_in_the_way(namespace: Namespace, backend: str, family: int) -> None:
-    """The kernel has one route of that destination in table 133, and it isn't ours: refused, and nothing stays."""
+def test_conflicting_foreign_route(namespace: Namespace, backend: str, family: int) -> None:
+    """Table 133 already has a foreign route to the same destination, so the apply fails and is rolled back."""
     run(namespace, "ip", f"-{family}", "route", "add", "local", "default", "dev", "lo", "table", "133", "proto", "99")
     before = snapshot(namespace)
     with (
@@ -122,7 +122,7 @@ def test_a_foreign_route_is_in_the_way(namespace: Namespace, backend: str, famil
 
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_ipv6_switched_off(namespace: Namespace, backend: str) -> None:
-    """With disable_ipv6 rules and policy rules go in, address and route don't: an explicit spec is refused whole."""
+    """With disable_ipv6, the address and route can't be added, so a spec that requires IPv6 fails entirely."""
     with namespace.entered(), open("/proc/sys/net/ipv6/conf/all/disable_ipv6", "w") as file:
         file.write("1")
     before = snapshot(namespace)
@@ -138,11 +138,10 @@ def test_ipv6_switched_off(namespace: Namespace, backend: str) -> None:
 @pytest.mark.parametrize("first", ["nothing", "redirect"])
 @pytest.mark.parametrize("families", [(4,), (6,), (4, 6)], ids=["IPv4", "IPv6", "both"])
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy"])
-def test_a_tool_refuses_one_family(namespace: Namespace, backend: str, families: tuple[int, ...], first: str) -> None:
-    """A rule that the tool refuses in the second table of one family, while the other family's restore goes in: the
-    first table, already changed, and all of the other family go back."""
-    settle(namespace, backend, to(CAPTURING_DNS) if first == "redirect" else None)
-    behind_others(namespace, backend)
+def test_tool_rejects_one_family(namespace: Namespace, backend: str, families: tuple[int, ...], first: str) -> None:
+    """If one family's second table is rejected, its first table and the whole other family are rolled back."""
+    prepare(namespace, backend, to(CAPTURING_DNS) if first == "redirect" else None)
+    insert_foreign_rules(namespace, backend)
     before = snapshot(namespace)
     with Session(namespace_ref(namespace.ref.text), backend) as session:
         real, spoiled = session.host.filters[backend, 4], set(families)

@@ -1,4 +1,4 @@
-"""Apply, re-apply, tamper, repair, replace and remove on the real kernel, beside what others have there."""
+"""Apply, reapply, repair, replace and remove on a real kernel, alongside foreign rules."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ FEATURES = (
     'outbound: {excludeCidrs: BLOCKS, excludePorts: [1, 3, 5, "7-9"], groups: [0, 5]}\n'
 )
 TWO_INTERFACES = "interfaces: {exclude: [eth5, eth7]}\n"
-"""For which nftables has a set."""
+"""A list that nftables stores in a set."""
 
 REFUSING = "outbound: {udpPort: 15001, otherwise: reject}\n"
-"""Which has rules in a fourth table."""
+"""Settings that add rules to a fourth table."""
 
 BLOCKS = {"4": "[10.1.0.0/16]", "6": '["fd01::/16"]', "both": '[10.1.0.0/16, "fd01::/16"]'}
 
 
 def features(families: str = "both") -> str:
-    """Something of everything that has rules."""
+    """Return spec text that uses every feature that generates rules."""
     return FEATURES.replace("BLOCKS", BLOCKS[families])
 
 
@@ -43,14 +43,14 @@ def backend(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
-def apply(namespace: Namespace, wanted: Spec, backend: str = "auto") -> Receipt:
+def apply(namespace: Namespace, desired: Spec, backend: str = "auto") -> Receipt:
     with Session(namespace_ref(namespace.ref.text), backend) as session:
-        return session.apply(wanted)
+        return session.apply(desired)
 
 
-def changes(namespace: Namespace, wanted: Spec, backend: str) -> ChangeSet:
+def changes(namespace: Namespace, desired: Spec, backend: str) -> ChangeSet:
     with Session(namespace_ref(namespace.ref.text), backend) as session:
-        return session.changes(wanted)
+        return session.changes(desired)
 
 
 def remove(namespace: Namespace, backend: str = "auto") -> Receipt:
@@ -58,8 +58,8 @@ def remove(namespace: Namespace, backend: str = "auto") -> Receipt:
         return session.remove()
 
 
-def at_routing(family: int) -> dict[str, list[list[str]]]:
-    """What somebody does to our policy rule and route, each as command lines."""
+def routing_tampering(family: int) -> dict[str, list[list[str]]]:
+    """Return commands that tamper with meshnet's policy rule and route, by description."""
     rule = ["pref", "109", "fwmark", "0x539/0xfff"]
     other = ["pref", "108", "fwmark", "0x539/0xfff", "lookup", "133", "protocol", "109"]
     route = ["local", "default", "dev", "lo", "table", "133"]
@@ -70,8 +70,8 @@ def at_routing(family: int) -> dict[str, list[list[str]]]:
     }
 
 
-def at_nft(mode: str) -> dict[str, list[list[str]]]:
-    """What somebody does to our table with nft, each as command lines."""
+def nft_tampering(mode: str) -> dict[str, list[list[str]]]:
+    """Return commands that tamper with meshnet's nftables table, by description."""
     table = "nat" if mode == "redirect" else "mangle"
     inbound, base = f"inet meshnet {table}_inbound", f"inet meshnet {table}_prerouting"
 
@@ -123,10 +123,10 @@ def at_nft(mode: str) -> dict[str, list[list[str]]]:
 
 
 def tampering(backend: str, family: int, mode: str) -> dict[str, list[list[str]]]:
-    """What somebody does to our rules by hand, each as command lines."""
+    """Return commands that tamper with meshnet's rules, by description."""
     if backend == "nftables":
-        at_table = {what: commands for what, commands in at_nft(mode).items() if commands}
-        return at_routing(family) if family == 6 else at_table | at_routing(family)
+        at_table = {label: commands for label, commands in nft_tampering(mode).items() if commands}
+        return routing_tampering(family) if family == 6 else at_table | routing_tampering(family)
     tables = foreign.tool(backend, family)
     table, hook, chain = (
         ("nat", "PREROUTING", "MESHNET_PRE")
@@ -150,7 +150,7 @@ def tampering(backend: str, family: int, mode: str) -> dict[str, list[list[str]]
         "nothing refused": [[*start, "filter", "-F", "MESHNET_OUT"]],
         "a chain of ours that nobody knows": [[*tool, "-N", "MESHNET_OLD"], [*tool, "-A", "MESHNET_OLD", "-j", chain]],
         "a foreign chain leads to ours": [[*tool, "-N", "STRANGER"], [*tool, "-A", "STRANGER", "-j", chain]],
-    } | at_routing(family)
+    } | routing_tampering(family)
 
 
 TAMPERINGS = [(backend, what) for backend in ("iptables-nft", "nftables") for what in tampering(backend, 4, "tproxy")]
@@ -194,8 +194,8 @@ def test_remove_leaves_an_untouched_namespace(namespace: Namespace, backend: str
 
 
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
-def test_remove_leaves_tables_that_others_have_in_part(namespace: Namespace, backend: str, mode: str) -> None:
-    """One rule of somebody else's in nat: no other table and no other base chain may be there afterwards."""
+def test_remove_keeps_shared_tables(namespace: Namespace, backend: str, mode: str) -> None:
+    """With one foreign rule in nat, no other table or base chain may remain."""
     foreign.restore(namespace, backend, 4, "*nat\n-A POSTROUTING -o eth9 -j MASQUERADE\nCOMMIT\n")
     before = snapshot(namespace)
     apply(namespace, pod_spec(mode), backend)
@@ -205,25 +205,25 @@ def test_remove_leaves_tables_that_others_have_in_part(namespace: Namespace, bac
 
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_repair(namespace: Namespace, backend: str, mode: str) -> None:
-    """Everything that somebody may do to our rules is seen by diff and put right by apply, and nothing else is."""
-    wanted = pod_spec(mode, more=TWO_INTERFACES + REFUSING)
-    apply(namespace, wanted, backend)
+    """diff detects every kind of tampering, and apply repairs it without changing anything else."""
+    desired = pod_spec(mode, more=TWO_INTERFACES + REFUSING)
+    apply(namespace, desired, backend)
     applied = snapshot(namespace)
     for family in (4, 6):
-        for what, commands in tampering(backend, family, mode).items():
+        for label, commands in tampering(backend, family, mode).items():
             for command in commands:
                 run(namespace, *command)
-            assert not changes(namespace, wanted, backend).empty, f"{what}, IPv{family}: not seen"
-            apply(namespace, wanted, backend)
-            if what == "a foreign chain leads to ours":  # its jump goes with ours, the chain is theirs
+            assert not changes(namespace, desired, backend).empty, f"{label}, IPv{family}: not seen"
+            apply(namespace, desired, backend)
+            if label == "a foreign chain leads to ours":  # the jump is removed, but the foreign chain stays
                 table = "nat" if mode == "redirect" else "mangle"
                 run(namespace, foreign.tool(backend, family), "-t", table, "-X", "STRANGER")
-            assert snapshot(namespace) == applied, f"{what}, IPv{family}: not repaired"
-            assert changes(namespace, wanted, backend).empty
+            assert snapshot(namespace) == applied, f"{label}, IPv{family}: not repaired"
+            assert changes(namespace, desired, backend).empty
 
 
 @pytest.mark.parametrize(("backend", "what"), TAMPERINGS)
-def test_remove_what_was_tampered_with(namespace: Namespace, backend: str, what: str) -> None:
+def test_remove_after_tampering(namespace: Namespace, backend: str, what: str) -> None:
     before = snapshot(namespace)
     apply(namespace, pod_spec("tproxy", more=TWO_INTERFACES + REFUSING), backend)
     for family in (4, 6):
@@ -237,8 +237,8 @@ def test_remove_what_was_tampered_with(namespace: Namespace, backend: str, what:
     assert snapshot(namespace) == before
 
 
-def test_another_table_number_takes_the_address_along(namespace: Namespace) -> None:
-    """The route that says that ::6 on lo is ours moves to the new table; without it remove would leave ::6 behind."""
+def test_marker_route_moves_to_a_new_routing_table(namespace: Namespace) -> None:
+    """Without the marker route in the new table, remove would leave ::6 on lo."""
     before = snapshot(namespace)
     apply(namespace, pod_spec("tproxy"), "iptables-nft")
     moved = pod_spec("tproxy", more="routing: {table: 200}")
@@ -249,35 +249,35 @@ def test_another_table_number_takes_the_address_along(namespace: Namespace) -> N
     assert snapshot(namespace) == before
 
 
-def test_an_address_that_was_there_stays(namespace: Namespace) -> None:
+def test_existing_address_is_kept(namespace: Namespace) -> None:
     run(namespace, "ip", "addr", "add", "::6/128", "dev", "lo", "nodad")
     before = snapshot(namespace)
-    wanted = pod_spec("tproxy")
-    apply(namespace, wanted, "iptables-nft")
-    assert changes(namespace, wanted, "iptables-nft").empty
+    desired = pod_spec("tproxy")
+    apply(namespace, desired, "iptables-nft")
+    assert changes(namespace, desired, "iptables-nft").empty
     remove(namespace)
     assert snapshot(namespace) == before
 
 
 def test_another_backend_takes_over(namespace: Namespace) -> None:
-    """Both variants in force at once would leave the word to the hook registered last."""
+    """If both variants stayed active, the hook registered last would win."""
     before = snapshot(namespace)
-    wanted = pod_spec("tproxy", more=REFUSING)
-    apply(namespace, wanted, "iptables-nft")
-    receipt = apply(namespace, wanted, "iptables-legacy")
+    desired = pod_spec("tproxy", more=REFUSING)
+    apply(namespace, desired, "iptables-nft")
+    receipt = apply(namespace, desired, "iptables-legacy")
     assert any("iptables-nft" in notice for notice in receipt.notices)
-    seen = snapshot(namespace)
-    assert "MESHNET" not in seen["iptables-nft"] and "MESHNET_PRE" in seen["iptables-legacy"]
-    assert "109" in seen["ip rule show"]
-    apply(namespace, wanted, "iptables-nft")
-    seen = snapshot(namespace)
-    assert "MESHNET" not in seen["iptables-legacy"] and "MESHNET_PRE" in seen["iptables-nft"]
-    apply(namespace, wanted, "iptables-legacy")
+    state = snapshot(namespace)
+    assert "MESHNET" not in state["iptables-nft"] and "MESHNET_PRE" in state["iptables-legacy"]
+    assert "109" in state["ip rule show"]
+    apply(namespace, desired, "iptables-nft")
+    state = snapshot(namespace)
+    assert "MESHNET" not in state["iptables-legacy"] and "MESHNET_PRE" in state["iptables-nft"]
+    apply(namespace, desired, "iptables-legacy")
     remove(namespace)
     assert snapshot(namespace) == before
 
 
-def test_auto_looks_without_making_tables(namespace: Namespace) -> None:
+def test_auto_detection_creates_no_tables(namespace: Namespace) -> None:
     changes(namespace, spec(), "auto")
     with namespace.entered():
         for names in ("ip_tables_names", "ip6_tables_names"):
@@ -286,29 +286,29 @@ def test_auto_looks_without_making_tables(namespace: Namespace) -> None:
     assert run(namespace, "nft", "list", "tables") == ""
 
 
-def test_auto_goes_where_rules_are(namespace: Namespace) -> None:
+def test_auto_picks_the_backend_that_has_rules(namespace: Namespace) -> None:
     foreign.restore(namespace, "iptables-legacy", 4, "*nat\n-A POSTROUTING -o eth9 -j MASQUERADE\nCOMMIT\n")
     with Session(namespace_ref(namespace.ref.text)) as session:
         assert session.backend == "iptables-legacy" and "foreign rules" in session.reason
 
 
-def test_two_at_once_leave_one_set(namespace: Namespace, backend: str) -> None:
-    """Two processes apply at the same moment: one after the other, and the second finds nothing to do."""
-    wanted = pod_spec("tproxy")
+def test_concurrent_applies_are_serialised(namespace: Namespace, backend: str) -> None:
+    """The second process waits for the first, and then finds nothing to do."""
+    desired = pod_spec("tproxy")
     spawn = multiprocessing.get_context("fork")
     start, answers = spawn.Barrier(2), spawn.Queue()
 
     def work() -> None:
         start.wait(30)
-        answers.put(apply(namespace, wanted, backend).changes.empty)
+        answers.put(apply(namespace, desired, backend).changes.empty)
 
     children = [spawn.Process(target=work) for _ in range(2)]
     for child in children:
         child.start()
-    found = sorted(answers.get(timeout=60) for _ in children)
+    results = sorted(answers.get(timeout=60) for _ in children)
     for child in children:
         child.join(60)
         assert child.exitcode == 0
-    assert found == [False, True]
-    assert changes(namespace, wanted, backend).empty
+    assert results == [False, True]
+    assert changes(namespace, desired, backend).empty
     assert snapshot(namespace)["ip rule show"].count("0x539/0xfff") == 1

@@ -1,4 +1,4 @@
-"""apply, diff, verify and remove as a user runs them, in a namespace made by hand; and every way to be refused."""
+"""The apply, diff, verify and remove commands in a real namespace, including their errors."""
 
 from __future__ import annotations
 
@@ -39,54 +39,58 @@ def name_of(namespace: Namespace) -> str:
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_the_whole_way_and_back(namespace: Namespace, pod_file: str, backend: str) -> None:
-    """Somebody else's rules are there first, and neither a table nor an address differs when we are gone again."""
+def test_full_round_trip(namespace: Namespace, pod_file: str, backend: str) -> None:
+    """A namespace with foreign rules is unchanged after apply and remove."""
     foreign.populate(namespace, "iptables-nft" if backend == "iptables-nft" else "iptables-legacy")
-    here = ("--netns", name_of(namespace), "--backend", backend, "-o", "json")
+    netns_args = ("--netns", name_of(namespace), "--backend", backend, "-o", "json")
     before = snapshot(namespace)
 
-    missing = meshnet("diff", pod_file, *here)
+    missing = meshnet("diff", pod_file, *netns_args)
     assert missing.code == 1 and missing.data["in_sync"] is False and missing.data["differences"]
     assert snapshot(namespace) == before
 
-    first = meshnet("apply", pod_file, *here)
+    first = meshnet("apply", pod_file, *netns_args)
     assert first.code == 0 and first.data["changed"] is True and first.data["backend"] == backend
     held = snapshot(namespace)
-    again = meshnet("apply", pod_file, *here)
+    again = meshnet("apply", pod_file, *netns_args)
     assert again.code == 0 and again.data["changed"] is False and again.data["steps"] == []
     assert snapshot(namespace) == held
 
-    same = meshnet("diff", pod_file, *here)
+    same = meshnet("diff", pod_file, *netns_args)
     assert same.code == 0 and same.data["in_sync"] is True and same.data["differences"] == []
 
-    proof = meshnet("verify", pod_file, *here)
+    proof = meshnet("verify", pod_file, *netns_args)
     assert proof.code == 0 and proof.data["ok"] is True and len(proof.data["probes"]) > 20
     assert all(probe["ok"] and probe["seen"] == probe["predicted"] for probe in proof.data["probes"])
     assert "rules_untouched" in proof.data
     assert snapshot(namespace) == held
 
-    gone = meshnet("remove", *here)
+    gone = meshnet("remove", *netns_args)
     assert gone.code == 0 and gone.data["changed"] is True
     assert snapshot(namespace) == before
-    nothing = meshnet("remove", *here)
+    nothing = meshnet("remove", *netns_args)
     assert nothing.code == 0 and nothing.data["changed"] is False
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_what_others_have_in_our_tables_stays(namespace: Namespace, pod_file: str, backend: str) -> None:
-    """Line by line in the save output of both families, under apply, another spec's apply, and remove."""
+def test_foreign_rules_in_shared_tables_are_kept(namespace: Namespace, pod_file: str, backend: str) -> None:
+    """Compares the save output of both families after apply, after a second spec, and after remove."""
     variant = "iptables-nft" if backend == "iptables-nft" else "iptables-legacy"
     foreign.populate(namespace, variant)
-    here = ("--netns", name_of(namespace), "--backend", backend)
+    netns_args = ("--netns", name_of(namespace), "--backend", backend)
 
     def others() -> dict[str, list[str]]:
-        return {place: foreign_lines(text) for place, text in snapshot(namespace).items() if place.startswith("ip")}
+        return {key: foreign_lines(text) for key, text in snapshot(namespace).items() if key.startswith("ip")}
 
     tables = [f"iptables-{variant[9:]}", f"ip6tables-{variant[9:]}"]
-    before = {place: lines for place, lines in others().items() if place in tables}
-    for call, text in ((("apply", "-", *here), TPROXY), (("apply", "-", *here), REDIRECT), (("remove", *here), "")):
+    before = {key: lines for key, lines in others().items() if key in tables}
+    for call, text in (
+        (("apply", "-", *netns_args), TPROXY),
+        (("apply", "-", *netns_args), REDIRECT),
+        (("remove", *netns_args), ""),
+    ):
         assert meshnet(*call, text=text).code == 0
-        assert {place: lines for place, lines in others().items() if place in tables} == before
+        assert {key: lines for key, lines in others().items() if key in tables} == before
 
 
 def test_a_dry_run_does_nothing(namespace: Namespace, pod_file: str) -> None:
@@ -112,7 +116,7 @@ def test_a_spec_from_standard_input(namespace: Namespace) -> None:
 
 @contextlib.contextmanager
 def sleeper(namespace: Namespace) -> Iterator[int]:
-    """A process that lives in the namespace: its id."""
+    """Yield the pid of a process in the namespace."""
     process = subprocess.Popen(("ip", "netns", "exec", name_of(namespace), "sleep", "300"))
     try:
         inode = Path(f"/run/netns/{name_of(namespace)}").stat().st_ino
@@ -127,23 +131,23 @@ def sleeper(namespace: Namespace) -> Iterator[int]:
 
 
 def test_a_namespace_by_process_and_by_path(namespace: Namespace, pod_file: str) -> None:
-    """Three ways to name one namespace: what was applied by one is in sync by the others."""
+    """A name, a pid and a path all select the same namespace."""
     with sleeper(namespace) as pid:
         assert meshnet("apply", pod_file, "--pid", str(pid)).code == 0
-        for place in (("--netns", name_of(namespace)), ("--netns", f"/run/netns/{name_of(namespace)}")):
-            assert meshnet("diff", pod_file, *place).code == 0
+        for key in (("--netns", name_of(namespace)), ("--netns", f"/run/netns/{name_of(namespace)}")):
+            assert meshnet("diff", pod_file, *key).code == 0
         assert meshnet("remove", "--netns", f"/proc/{pid}/ns/net").code == 0
         assert meshnet("diff", pod_file, "--pid", str(pid)).code == 1
 
 
-def test_name_and_process_at_once(namespace: Namespace) -> None:
+def test_name_and_pid_are_mutually_exclusive(namespace: Namespace) -> None:
     refused = meshnet("remove", "--netns", name_of(namespace), "--pid", "1")
     assert refused.code == 2 and "--pid" in refused.err
 
 
 @pytest.mark.parametrize("command", ["apply", "diff", "remove", "verify"])
 def test_without_root(command: str, namespace: Namespace) -> None:
-    """Root's id without root's powers: one line, and it says which of them is missing."""
+    """As uid 0 without capabilities, a one-line error names the missing one."""
     spec = () if command == "remove" else ("-",)
     powerless = as_user(0, "--bounding-set=-all", "--inh-caps=-all")
     refused = meshnet(command, *spec, "--netns", name_of(namespace), text=TPROXY, before=powerless)
@@ -174,7 +178,7 @@ def test_no_such_process() -> None:
 
 @pytest.mark.parametrize("command", ["apply", "diff", "remove", "verify"])
 def test_neither_iptables_nor_nft(command: str, namespace: Namespace) -> None:
-    """The programs are hidden, in a mount namespace of the process: what is missing is named."""
+    """With the programs hidden in a mount namespace, the error names the missing one."""
     spec = () if command == "remove" else ("-",)
     hide = (
         "for folder in /usr/sbin /sbin /usr/bin /bin /usr/local/sbin /usr/local/bin; do "
@@ -188,8 +192,8 @@ def test_neither_iptables_nor_nft(command: str, namespace: Namespace) -> None:
     assert "iptables" in refused.err and "missing" in refused.err
 
 
-def test_the_lock_is_held_by_another(namespace: Namespace, tmp_path: Path) -> None:
-    """In the namespace that it came up in, meshnet shares the lock of the legacy tools: it waits, but not for ever."""
+def test_xtables_lock_is_busy(namespace: Namespace, tmp_path: Path) -> None:
+    """In the namespace it started in, meshnet shares the legacy tools' lock, and waits for it with a timeout."""
     lock = tmp_path / "xtables.lock"
     inside = ("ip", "netns", "exec", name_of(namespace))
     before = snapshot(namespace)
@@ -200,7 +204,7 @@ def test_the_lock_is_held_by_another(namespace: Namespace, tmp_path: Path) -> No
         assert refused.code == 3, refused.err
         assert "lock" in refused.err
         assert snapshot(namespace) == before
-        # From outside the tools get a lock that belongs to the work in that namespace alone.
+        # When meshnet enters another namespace, the tools get a lock specific to that namespace.
         entering = meshnet(
             "apply", "-", "--backend", "iptables-legacy", "--netns", name_of(namespace), text=TPROXY, env=env
         )
@@ -220,8 +224,8 @@ interfaces: {exclude: ["a/b"]}
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_wrong_spec(command: str, namespace: Namespace, tmp_path: Path) -> None:
-    """All problems at once, each at its line, and the namespace isn't even looked at."""
+def test_invalid_spec(command: str, namespace: Namespace, tmp_path: Path) -> None:
+    """All problems are reported with line numbers, before the namespace is opened."""
     path = tmp_path / "wrong.yaml"
     path.write_text(WRONG)
     before = snapshot(namespace)
@@ -256,13 +260,13 @@ def test_wrong_usage(words: tuple[str, ...]) -> None:
     assert refused.code == 2 and refused.out == "" and refused.err
 
 
-def test_rules_of_ours_in_the_other_variant_go(namespace: Namespace, pod_file: str) -> None:
-    """Applied with legacy, then with nft: one set is in force, and the answer says that the other one went."""
-    here = ("--netns", name_of(namespace), "-o", "json")
+def test_rules_in_the_other_variant_are_removed(namespace: Namespace, pod_file: str) -> None:
+    """After applying with legacy and then with nft, only the nft rules remain, and a notice says so."""
+    netns_args = ("--netns", name_of(namespace), "-o", "json")
     before = snapshot(namespace)
-    assert meshnet("apply", pod_file, *here, "--backend", "iptables-legacy").code == 0
-    moved = meshnet("apply", pod_file, *here, "--backend", "iptables-nft")
+    assert meshnet("apply", pod_file, *netns_args, "--backend", "iptables-legacy").code == 0
+    moved = meshnet("apply", pod_file, *netns_args, "--backend", "iptables-nft")
     assert moved.code == 0 and any("iptables-legacy" in notice for notice in moved.data["notices"])
     assert "MESHNET" not in run(namespace, "iptables-legacy-save")
-    assert meshnet("remove", *here).code == 0
+    assert meshnet("remove", *netns_args).code == 0
     assert snapshot(namespace) == before

@@ -1,4 +1,4 @@
-"""Rules that somebody puts before ours in the built-in chains: seen by diff if they can keep packets from ours."""
+"""diff reports foreign rules in built-in chains that could stop packets before they reach meshnet's rules."""
 
 from __future__ import annotations
 
@@ -42,34 +42,34 @@ def insert(namespace: Namespace, backend: str, rule: str, verb: str = "-I") -> N
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy"])
 @pytest.mark.parametrize("profile", ["meshnet", "istio"])
-def test_a_rule_before_ours(namespace: Namespace, backend: str, profile: str) -> None:
-    """Profile istio appends its rules, and has them stand first only for who asks for it, as the CNI plugin does."""
+def test_foreign_rule_inserted_first(namespace: Namespace, backend: str, profile: str) -> None:
+    """The istio profile appends its rules unless the caller sets ``insert_first``, as the CNI plugin does."""
     foreign.restore(namespace, backend, 4, NEIGHBOURS)
     insert(namespace, backend, ENDING[0], "-A")
-    wanted = pod_spec("redirect", more=f"profile: {profile}\n", source=False)
+    desired = pod_spec("redirect", more=f"profile: {profile}\n", source=False)
     with Session(namespace_ref(namespace.ref.text), backend, insert_first=True) as session:  # type: ignore[arg-type]
-        session.apply(wanted)
+        session.apply(desired)
         applied = snapshot(namespace)
-        assert session.changes(wanted).differences == (), "ours went ahead of what was there"
+        assert session.changes(desired).differences == (), "ours went ahead of what was there"
         for rule in GOING_ON:
             insert(namespace, backend, rule)
-            assert session.changes(wanted).differences == (), rule
+            assert session.changes(desired).differences == (), rule
             insert(namespace, backend, rule, "-D")
         for rule in ENDING:
             insert(namespace, backend, rule)
-            (line,) = session.changes(wanted).differences
+            (line,) = session.changes(desired).differences
             assert line.startswith("+ iptables -t nat -I OUTPUT 1 ") and line.endswith(f" # now after: {rule}")
-            session.apply(wanted)
-            assert session.changes(wanted).differences == (), rule
+            session.apply(desired)
+            assert session.changes(desired).differences == (), rule
             insert(namespace, backend, rule, "-D")
             assert snapshot(namespace) == applied
 
 
-def test_profile_istio_is_appended_unless_asked(namespace: Namespace) -> None:
+def test_istio_profile_appends_by_default(namespace: Namespace) -> None:
     insert(namespace, "iptables-nft", ENDING[0], "-A")
-    wanted = pod_spec("redirect", more="profile: istio\n", source=False)
+    desired = pod_spec("redirect", more="profile: istio\n", source=False)
     with Session(namespace_ref(namespace.ref.text), "iptables-nft") as session:
-        session.apply(wanted)
-        assert session.changes(wanted).empty
+        session.apply(desired)
+        assert session.changes(desired).empty
     rules = [line for line in run(namespace, "iptables-nft-save").splitlines() if line.startswith("-A OUTPUT")]
     assert rules[0] == f"-A OUTPUT {ENDING[0]}" and len(rules) > 1

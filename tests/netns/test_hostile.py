@@ -1,4 +1,4 @@
-"""A pod can name things in its namespace as it likes, and nothing of that reaches the node."""
+"""Names crafted inside a pod can't run programs or read files on the node."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """The file that a payload makes in the working directory."""
+    """Yield the path of the file that a successful payload would create."""
     monkeypatch.chdir(tmp_path)
     yield tmp_path / "marker"
-    with contextlib.suppress(NamespaceError):  # the payload needs it on its way
+    with contextlib.suppress(NamespaceError):  # the payload creates this namespace
         netns.delete("a")
 
 
@@ -48,16 +48,16 @@ def test_the_name_of_an_interface_starts_no_program(
 
 @pytest.fixture
 def secret(tmp_path: Path) -> Path:
-    """A file of root's; a text that is included says its first line in an error."""
+    """Return a root-only file. If nft were tricked into including it, its first line would appear in an error."""
     path = tmp_path / "secret"
     path.write_text("hunter2\n")
     return path
 
 
-def told(namespace: Namespace, backend: str, wanted: Spec | None) -> str:
-    """Apply a spec, or remove everything; all that a caller is told."""
+def apply_output(namespace: Namespace, backend: str, desired: Spec | None) -> str:
+    """Apply a spec, or remove everything, and return all the text that the caller would see."""
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
-        receipt = session.remove() if wanted is None else session.apply(wanted)
+        receipt = session.remove() if desired is None else session.apply(desired)
         return repr((receipt, session.notices))
 
 
@@ -70,8 +70,8 @@ def test_the_name_of_a_table_reads_no_file(
     before = snapshot(namespace)
     hostile.nft_table(namespace, f'x\ninclude "{secret}"\n'.encode())
     hostile.nft_table(namespace, b"\xff\xfe \n;\x1b[2J")
-    assert "hunter2" not in told(namespace, backend, wanted)
-    told(namespace, "auto", None)
+    assert "hunter2" not in apply_output(namespace, backend, wanted)
+    apply_output(namespace, "auto", None)
     assert snapshot(namespace) == before
 
 
@@ -82,17 +82,17 @@ def test_a_name_in_our_table_reads_no_file(
     namespace: Namespace, secret: Path, make: Callable[[Namespace, bytes, bytes], None], name: str, wanted: Spec | None
 ) -> None:
     before = snapshot(namespace)
-    told(namespace, "nftables", pod_spec("tproxy"))
+    apply_output(namespace, "nftables", pod_spec("tproxy"))
     applied = snapshot(namespace)
     make(namespace, b"meshnet", name.format(secret=secret).encode("utf-8", "surrogateescape"))
-    assert "hunter2" not in told(namespace, "nftables", wanted)
+    assert "hunter2" not in apply_output(namespace, "nftables", wanted)
     assert snapshot(namespace) == (before if wanted is None else applied)
 
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy"])
 def test_a_namespace_full_of_garbage(namespace: Namespace, backend: str, family: int) -> None:
-    """Apply, diff and remove work, and what isn't ours stays as it is."""
+    """Apply, diff and remove still work, and foreign objects are unchanged."""
     tool = foreign.tool(backend, family)
     lock = ["-w", "5"] if backend == "iptables-legacy" else []
     run(namespace, tool, *lock, "-t", "nat", "-N", "STRANGER")
@@ -117,8 +117,8 @@ def test_a_namespace_full_of_garbage(namespace: Namespace, backend: str, family:
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_a_rule_that_is_printed_and_isn_t_there(namespace: Namespace, family: int) -> None:
-    """The name of a chain ends one line of iptables-save and begins others. We can't delete what they say."""
+def test_forged_rule_in_the_save_output(namespace: Namespace, family: int) -> None:
+    """A chain name injects lines into the iptables-save output. Those rules don't exist, so they can't be deleted."""
     run(namespace, foreign.tool("iptables-nft", family), "-t", "nat", "-N", "STRANGER")
     hostile.ip_chain(namespace, family, b"x\n[0:0] -A OUTPUT -j MESHNET_OUT\n:y")
     before = snapshot(namespace)
@@ -133,8 +133,8 @@ def test_a_rule_that_is_printed_and_isn_t_there(namespace: Namespace, family: in
 
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy"])
-def test_a_chain_of_ours_that_a_strange_rule_leads_to(namespace: Namespace, backend: str) -> None:
-    """The rule is somebody else's, so the chain stays, empty."""
+def test_managed_chain_referenced_by_a_foreign_rule(namespace: Namespace, backend: str) -> None:
+    """The foreign rule is kept, so the chain is emptied but not deleted."""
     tool = foreign.tool(backend, 4)
     lock = ["-w", "5"] if backend == "iptables-legacy" else []
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
@@ -156,8 +156,8 @@ def test_many_small_rules(namespace: Namespace, backend: str, rule: str) -> None
     lines = "".join(f"{rule} -p tcp -m tcp --dport {port} -j RETURN\n" for port in range(1, 20001))
     foreign.restore(namespace, backend, 4, f"*nat\n:MESHNET_X - [0:0]\n{lines}COMMIT\n")
     limited = ("prlimit", f"--data={128 << 20}")
-    answer = meshnet("remove", "--netns", namespace.ref.text, before=limited)
-    assert answer.code == 0, answer.err
+    result = meshnet("remove", "--netns", namespace.ref.text, before=limited)
+    assert result.code == 0, result.err
     saved = run(namespace, f"{foreign.tool(backend, 4)}-save")
     assert "MESHNET" not in saved and "meshnet" not in saved
     assert saved.count("--dport") == (20000 if rule == "-A OUTPUT" else 0)

@@ -1,4 +1,4 @@
-"""From one profile to another with others' rules ahead of, between and behind ours: who stands where is kept."""
+"""Switching profiles preserves the order of foreign rules before, between and after meshnet's rules."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ HOOKS = [(table, hook) for table in ("raw", "mangle", "nat") for hook in ("PRERO
 
 
 def spec(profile: Profile = "istio", **options: str) -> Spec:
-    given = {"istio-inbound-ports": "*", "istio-service-cidr": "*"} | {
+    values = {"istio-inbound-ports": "*", "istio-service-cidr": "*"} | {
         name.replace("_", "-"): text for name, text in options.items()
     }
-    words = {name: OptionValue(text, name) for name, text in given.items()}
+    words = {name: OptionValue(text, name) for name, text in values.items()}
     return spec_from_options(words, profile=profile, families=(4, 6))
 
 
@@ -44,8 +44,8 @@ MOVES = {
 }
 
 
-def between(namespace: Namespace, backend: str) -> None:
-    """Rules of others: behind all, behind the first of ours, and ahead of all."""
+def interleave_foreign_rules(namespace: Namespace, backend: str) -> None:
+    """Add foreign rules at the end, after meshnet's first rule, and at the top."""
     for family in (4, 6):
         for table, hook in HOOKS:
             listed = run(namespace, foreign.tool(backend, family), "-t", table, "-S", hook).splitlines()[1:]
@@ -62,13 +62,13 @@ def others(namespace: Namespace, backend: str) -> list[str]:
 
 @pytest.mark.parametrize("move", MOVES)
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy"])
-def test_a_refused_move_leaves_every_rule_in_its_place(namespace: Namespace, backend: str, move: str) -> None:
+def test_failed_switch_restores_every_position(namespace: Namespace, backend: str, move: str) -> None:
     first, second = MOVES[move]
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         session.apply(first)
-    between(namespace, backend)
-    before, theirs = snapshot(namespace), others(namespace, backend)
-    assert len(theirs) >= 2 * 2 * len(HOOKS)
+    interleave_foreign_rules(namespace, backend)
+    before, foreign_rules = snapshot(namespace), others(namespace, backend)
+    assert len(foreign_rules) >= 2 * 2 * len(HOOKS)
     for at in range(100):
         with stopped_session(namespace, backend, at, refuse, after=True) as session:
             try:
@@ -78,17 +78,17 @@ def test_a_refused_move_leaves_every_rule_in_its_place(namespace: Namespace, bac
             else:
                 break
     assert at > 1
-    assert others(namespace, backend) == theirs
+    assert others(namespace, backend) == foreign_rules
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         assert session.changes(second).empty
         session.remove()
-    assert others(namespace, backend) == theirs
+    assert others(namespace, backend) == foreign_rules
 
 
 @pytest.mark.parametrize("move", MOVES)
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 def test_after_a_kill_the_next_run_finishes(namespace: Namespace, backend: str, move: str) -> None:
-    """With what the first one left half-way, and others' rules in between, nothing is left over in the end."""
+    """Nothing remains of the interrupted run, even with foreign rules in between."""
     first, second = MOVES[move]
     before = snapshot(namespace)
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]

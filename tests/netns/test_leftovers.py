@@ -1,4 +1,4 @@
-"""What istio-iptables leaves with settings that no golden file has, cleaned up beside rules of others of like form."""
+"""Cleaning up after istio-iptables, with settings that no golden file covers and with similar foreign rules present."""
 
 from __future__ import annotations
 
@@ -70,10 +70,12 @@ def variant(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
-def leave(namespace: Namespace, variant: str, options: dict[str, str], *, runs: int = 1, traced: bool = False) -> None:
-    """What runs of the original leave: the rules of profile istio without a tag, a policy rule for each run."""
-    given = {name: OptionValue(text, name) for name, text in options.items()}
-    plan = render(compile_spec(spec_from_options(given, families=(4, 6)), FACTS), traced=traced)
+def add_istio_leftovers(
+    namespace: Namespace, variant: str, options: dict[str, str], *, runs: int = 1, traced: bool = False
+) -> None:
+    """Simulate runs of istio-iptables: the istio profile's rules without comments, and one policy rule per run."""
+    values = {name: OptionValue(text, name) for name, text in options.items()}
+    plan = render(compile_spec(spec_from_options(values, families=(4, 6)), FACTS), traced=traced)
     for step in fresh_steps(plan):
         text = re.sub(r' -m comment --comment "meshnet:[^"]*"', "", step.script)
         text = re.sub(r" pref \d+ protocol \d+", "", text).replace(" proto 109", "")
@@ -85,7 +87,7 @@ def leave(namespace: Namespace, variant: str, options: dict[str, str], *, runs: 
         run(namespace, "ip", f"-{step.family}", "-batch", "-", text="\n".join([*lines, *again, ""]))
 
 
-def others(namespace: Namespace, variant: str) -> None:
+def add_foreign_rules(namespace: Namespace, variant: str) -> None:
     foreign.populate(namespace, f"iptables-{variant}")
     foreign.restore(namespace, f"iptables-{variant}", 4, OTHERS)
     run(namespace, "ip", "rule", "add", "fwmark", "0x539/0xfff", "lookup", "77", "pref", "50")
@@ -94,24 +96,24 @@ def others(namespace: Namespace, variant: str) -> None:
 
 
 def clean(namespace: Namespace) -> None:
-    answer = meshnet_init("--network-namespace", namespace.ref.text, "--cleanup-only")
-    assert answer.code == 0, answer.err
+    result = meshnet_init("--network-namespace", namespace.ref.text, "--cleanup-only")
+    assert result.code == 0, result.err
 
 
 @pytest.mark.parametrize("name", SETTINGS)
-def test_clean_up_takes_it_all_and_nothing_else(namespace: Namespace, variant: str, name: str) -> None:
-    others(namespace, variant)
+def test_clean_up_removes_only_istio_state(namespace: Namespace, variant: str, name: str) -> None:
+    add_foreign_rules(namespace, variant)
     before = snapshot(namespace)
-    leave(namespace, variant, SETTINGS[name], runs=3)
+    add_istio_leftovers(namespace, variant, SETTINGS[name], runs=3)
     assert snapshot(namespace) != before
     clean(namespace)
     assert snapshot(namespace) == before
 
 
-def test_log_rules_of_the_original_go_too(namespace: Namespace, variant: str) -> None:
-    others(namespace, variant)
+def test_istio_log_rules_are_removed(namespace: Namespace, variant: str) -> None:
+    add_foreign_rules(namespace, variant)
     before = snapshot(namespace)
-    leave(namespace, variant, SETTINGS["guests under tproxy"], traced=True)
+    add_istio_leftovers(namespace, variant, SETTINGS["guests under tproxy"], traced=True)
     clean(namespace)
     assert snapshot(namespace) == before
 
@@ -140,8 +142,8 @@ COMMIT
 
 @pytest.mark.parametrize("listed", [True, False], ids=["resolvers", "all dns"])
 def test_dns_rules_of_earlier_releases(namespace: Namespace, variant: str, listed: bool) -> None:
-    """Left behind in built-in chains they would lead the pod's queries to a listener that is gone."""
-    others(namespace, variant)
+    """If left in the built-in chains, they would redirect queries to a listener that no longer exists."""
+    add_foreign_rules(namespace, variant)
     before = snapshot(namespace)
     for family, address in ((4, "10.96.0.10/32"), (6, "fd00:96::a/128")):
         to, of = (f" -d {address}", f" -s {address}") if listed else ("", "")
@@ -150,14 +152,14 @@ def test_dns_rules_of_earlier_releases(namespace: Namespace, variant: str, liste
     assert snapshot(namespace) == before
 
 
-def test_a_return_of_others_behind_the_guests_stays(namespace: Namespace, variant: str) -> None:
-    """The original puts its own at the head, right in front of whatever was there."""
+def test_foreign_return_after_the_guest_rules_is_kept(namespace: Namespace, variant: str) -> None:
+    """istio-iptables inserts its rules at the top, directly before any existing ones."""
     for family in (4, 6):
         text = "*nat\n-A PREROUTING -i docker0 -j RETURN\n-A PREROUTING -i docker1 -j RETURN\nCOMMIT\n"
         foreign.restore(namespace, f"iptables-{variant}", family, text)
     before = snapshot(namespace)
-    leave(namespace, variant, SETTINGS["guests"])
-    for family in (4, 6):  # and somebody came later, who inserts
+    add_istio_leftovers(namespace, variant, SETTINGS["guests"])
+    for family in (4, 6):  # another program inserts a rule later
         text = "*nat\n-I PREROUTING 1 -p tcp --dport 9 -j ACCEPT\nCOMMIT\n"
         foreign.restore(namespace, f"iptables-{variant}", family, text)
     clean(namespace)
@@ -168,9 +170,9 @@ def test_a_return_of_others_behind_the_guests_stays(namespace: Namespace, varian
 
 
 @pytest.mark.parametrize("words", [("0x539", "133"), ("0x539", "200"), ("2000", "133")], ids="-".join)
-def test_what_the_original_s_own_clean_up_leaves(namespace: Namespace, words: tuple[str, str]) -> None:
-    """Its chains are gone, and nothing tells of a mark but where it leads."""
-    others(namespace, "nft")
+def test_routing_left_by_istio_clean_up_is_removed(namespace: Namespace, words: tuple[str, str]) -> None:
+    """The chains are gone, so a mark can only be recognised by its routing table."""
+    add_foreign_rules(namespace, "nft")
     before = snapshot(namespace)
     mark, table = words
     for family in ("-4", "-6"):
@@ -181,27 +183,27 @@ def test_what_the_original_s_own_clean_up_leaves(namespace: Namespace, words: tu
     assert snapshot(namespace) == before
 
 
-def test_another_s_mark_to_a_table_of_another_s_stays(namespace: Namespace) -> None:
-    others(namespace, "nft")
+def test_foreign_mark_and_table_are_kept(namespace: Namespace) -> None:
+    add_foreign_rules(namespace, "nft")
     run(namespace, "ip", "rule", "add", "fwmark", "0x77", "lookup", "133", "pref", "52")
     before = snapshot(namespace)
     clean(namespace)
     assert snapshot(namespace) == before
 
 
-def test_rules_on_the_other_variant_tell_of_the_mark(namespace: Namespace, variant: str) -> None:
-    others(namespace, variant)
+def test_mark_is_found_in_the_other_variant(namespace: Namespace, variant: str) -> None:
+    add_foreign_rules(namespace, variant)
     before = snapshot(namespace)
     other = "legacy" if variant == "nft" else "nft"
-    leave(namespace, other, SETTINGS["another mark"])
+    add_istio_leftovers(namespace, other, SETTINGS["another mark"])
     clean(namespace)
     after = snapshot(namespace)
     del before["nft tables"], after["nft tables"]
     assert after == before
 
 
-def test_ambient_mode_is_left_alone(namespace: Namespace, variant: str) -> None:
-    """Its agent writes chains with some of the same names, and policy rules of its own."""
+def test_ambient_mode_is_not_touched(namespace: Namespace, variant: str) -> None:
+    """The ambient agent uses some of the same chain names, and adds its own policy rules."""
     text = """\
 *mangle
 :ISTIO_PRERT - [0:0]
@@ -233,13 +235,13 @@ COMMIT
 
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 @pytest.mark.parametrize("name", ["another mark and table", "guests", "resolvers"])
-def test_it_is_replaced_in_one_go(namespace: Namespace, variant: str, name: str, profile: str) -> None:
-    others(namespace, variant)
+def test_apply_replaces_istio_rules(namespace: Namespace, variant: str, name: str, profile: str) -> None:
+    add_foreign_rules(namespace, variant)
     before = snapshot(namespace)
-    leave(namespace, variant, SETTINGS[name], runs=2)
-    words = ("--network-namespace", namespace.ref.text, "-b", "*", "-i", "*", "--dual-stack", "--profile", profile)
-    assert meshnet_init(*words).code == 0
-    again = meshnet_init(*words, "--output", "json").data
+    add_istio_leftovers(namespace, variant, SETTINGS[name], runs=2)
+    args = ("--network-namespace", namespace.ref.text, "-b", "*", "-i", "*", "--dual-stack", "--profile", profile)
+    assert meshnet_init(*args).code == 0
+    again = meshnet_init(*args, "--output", "json").data
     assert again["differences"] == []
     clean(namespace)
     assert snapshot(namespace) == before
@@ -277,43 +279,43 @@ table ip istio-proxy-nat {
 
 
 def native(namespace: Namespace) -> None:
-    """What the original leaves where it writes tables of nftables: those, its policy rule and its route."""
+    """Add the tables, policy rule and route that Istio creates in nftables mode."""
     run(namespace, "nft", "-f", "-", text=NATIVE)
     run(namespace, "ip", "rule", "add", "fwmark", "1337", "lookup", "133")
     run(namespace, "ip", "route", "add", "local", "default", "dev", "lo", "table", "133")
 
 
 @pytest.mark.parametrize("words", [(), ("--native-nftables",), ("--force-iptables-binary", "legacy")], ids=str)
-def test_tables_of_nftables_that_the_original_wrote(namespace: Namespace, words: tuple[str, ...]) -> None:
-    """With them in force beside ours, the original's redirection would go on after its clean-up."""
-    here = ("--network-namespace", namespace.ref.text)
+def test_istio_nftables_tables_are_removed(namespace: Namespace, words: tuple[str, ...]) -> None:
+    """If they stayed active, Istio's redirects would continue after the clean-up."""
+    netns_args = ("--network-namespace", namespace.ref.text)
     run(namespace, "nft", "-f", "-", text=OTHERS_NATIVE)
     before = snapshot(namespace)
-    meshnet_init(*here, *words, "-b", "*", "-i", "*")
+    meshnet_init(*netns_args, *words, "-b", "*", "-i", "*")
     alone = snapshot(namespace)
     clean(namespace)
     native(namespace)
     assert meshnet("remove", "--netns", namespace.ref.text).code == 0
     assert "istio-proxy-nat" in run(namespace, "nft", "list", "tables", "inet"), "nobody asked for that"
-    answer = meshnet_init(*here, *words, "-b", "*", "-i", "*")
-    assert answer.code == 0, answer.err
+    result = meshnet_init(*netns_args, *words, "-b", "*", "-i", "*")
+    assert result.code == 0, result.err
     assert snapshot(namespace) == alone
     native(namespace)
-    answer = meshnet_init(*here, *words, "--cleanup-only")
-    assert answer.code == 0, answer.err
+    result = meshnet_init(*netns_args, *words, "--cleanup-only")
+    assert result.code == 0, result.err
     assert snapshot(namespace) == before
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["ahead", "after"])
-def test_tables_of_the_original_go_when_nothing_can_fail_any_more(namespace: Namespace, after: bool) -> None:
-    """They can't be written again. An error after their deletion says so."""
+def test_istio_tables_are_deleted_last(namespace: Namespace, after: bool) -> None:
+    """They can't be restored, and an error after their deletion must say so."""
     native(namespace)
     before = snapshot(namespace)
-    wanted = pod_spec("tproxy", more="profile: istio\n", source=False)
+    desired = pod_spec("tproxy", more="profile: istio\n", source=False)
     for at in range(20):
         with stopped_session(namespace, "nftables", at, refuse, after) as session:
             try:
-                session.apply(wanted)
+                session.apply(desired)
             except ToolError as error:
                 if "but other programs' rules in table inet istio-proxy-" in error.message:
                     assert after and at > 2

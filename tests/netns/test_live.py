@@ -1,4 +1,4 @@
-"""Rules that come and go under traffic: what is open goes on, and what conntrack remembers is forgotten."""
+"""Changing rules under live traffic: open connections survive, and stale conntrack entries are deleted."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ def listeners(pod: Pod) -> Iterator[Listeners]:
     made.stop()
 
 
-def apply(pod: Pod, wanted: Spec, backend: str) -> tuple[str, ...]:
-    """What was said about it."""
+def apply(pod: Pod, desired: Spec, backend: str) -> tuple[str, ...]:
+    """Apply a spec and return the notices."""
     with Session(namespace_ref(pod.name), backend) as session:  # type: ignore[arg-type]
-        return session.apply(wanted).notices
+        return session.apply(desired).notices
 
 
 def queries(pod: Pod) -> list[conntrack.Entry]:
@@ -63,8 +63,8 @@ def queries(pod: Pod) -> list[conntrack.Entry]:
         ]
 
 
-class Asking:
-    """One socket of the application's that asks a resolver again and again, from one port."""
+class DnsClient:
+    """An application socket that queries a resolver repeatedly from the same port."""
 
     def __init__(self, pod: Pod, family: int) -> None:
         with pod.pod.entered():
@@ -78,17 +78,15 @@ class Asking:
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_queries_that_conntrack_remembers_are_asked_anew(
-    pod: Pod, listeners: Listeners, backend: str, family: int
-) -> None:
-    """The socket goes on asking from one port: before the rules, under them, with another DNS port, and after them."""
+def test_repeated_queries_follow_the_new_rules(pod: Pod, listeners: Listeners, backend: str, family: int) -> None:
+    """One socket queries before the rules exist, under them, with another DNS port, and after their removal."""
     run(
         pod.pod,
         "nft",
         "add table inet busy; add chain inet busy in { type filter hook input priority 0; }; "
         "add rule inet busy in ct state established accept",
     )
-    asking = Asking(pod, family)
+    asking = DnsClient(pod, family)
     with asking.socket:
         assert asking.ask() == "remote"
         assert [entry.translated for entry in queries(pod)] == [False]
@@ -106,24 +104,24 @@ def test_queries_that_conntrack_remembers_are_asked_anew(
         assert asking.ask() == "remote"
 
 
-def test_an_apply_that_changes_nothing_forgets_nothing(pod: Pod, listeners: Listeners, backend: str) -> None:
-    wanted = spec("dns: {capture: all}\n")
-    apply(pod, wanted, backend)
+def test_unchanged_apply_keeps_conntrack_entries(pod: Pod, listeners: Listeners, backend: str) -> None:
+    desired = spec("dns: {capture: all}\n")
+    apply(pod, desired, backend)
     assert call(pod.pod, 4, RESOLVER[4], 53, transport="udp", uid=1337)[0] == "remote"
     before = len(queries(pod))
-    apply(pod, wanted, backend)
+    apply(pod, desired, backend)
     assert len(queries(pod)) == before > 0
 
 
-def to_and_fro(one: socket.socket, other: socket.socket) -> None:
-    for sender, reader in ((one, other), (other, one)):
+def exchange(first: socket.socket, other: socket.socket) -> None:
+    for sender, reader in ((first, other), (other, first)):
         sender.sendall(b"still there?")
         assert reader.recv(64) == b"still there?"
 
 
-class Captured:
-    """A client's connection that the sidecar took, and the sidecar's own to the application, with the client's
-    address: all three ends are here."""
+class ProxiedConnection:
+    """A client's connection to the sidecar, plus the sidecar's connection to the application from the client's
+    address."""
 
     def __init__(self, pod: Pod, family: int) -> None:
         with pod.pod.entered():
@@ -150,9 +148,9 @@ class Captured:
             made.settimeout(landing.TIMEOUT_SECONDS)
 
     def say(self) -> None:
-        """To and fro, on both connections."""
-        to_and_fro(self.client, self.proxy)
-        to_and_fro(self.onward, self.served)
+        """Exchange data in both directions on both connections."""
+        exchange(self.client, self.proxy)
+        exchange(self.onward, self.served)
 
     def stop_listening(self) -> None:
         self.listening.close()
@@ -166,28 +164,28 @@ class Captured:
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", MODES)
 def test_draining(pod: Pod, backend: str, mode: str, family: int) -> None:
-    """While it waits, the captured connection goes on, both halves, and a new one isn't captured; then all is gone."""
+    """During a drain, open connections keep working and new ones bypass the proxy. Afterwards no rules remain."""
     before = snapshot(pod.pod)
     apply(pod, pod_spec(mode), backend)
-    held = Captured(pod, family)
-    held.say()
-    words = ("remove", "--netns", pod.name, "--drain", "--patience", "20")
-    draining = subprocess.Popen((sys.executable, "-m", "meshnet", *words), cwd=ROOT, stderr=subprocess.PIPE, text=True)
+    intercepted = ProxiedConnection(pod, family)
+    intercepted.say()
+    args = ("remove", "--netns", pod.name, "--drain", "--patience", "20")
+    draining = subprocess.Popen((sys.executable, "-m", "meshnet", *args), cwd=ROOT, stderr=subprocess.PIPE, text=True)
     try:
         assert draining.stderr is not None
         assert "still open" in draining.stderr.readline()
         for _ in range(3):
-            held.say()
+            intercepted.say()
             time.sleep(0.2)
         with pod.client.entered():
             fresh = socket.create_connection((POD[family], 80), timeout=landing.TIMEOUT_SECONDS)
         with fresh:
-            direct, _ = held.application.accept()
+            direct, _ = intercepted.application.accept()
             direct.close()
-        held.say()
+        intercepted.say()
         assert draining.poll() is None
         assert snapshot(pod.pod) != before
-        held.close()
+        intercepted.close()
         assert draining.wait(20) == 0
     finally:
         draining.kill()
@@ -196,35 +194,35 @@ def test_draining(pod: Pod, backend: str, mode: str, family: int) -> None:
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_draining_without_patience(pod: Pod, backend: str, mode: str) -> None:
+def test_draining_with_a_zero_timeout(pod: Pod, backend: str, mode: str) -> None:
     before = snapshot(pod.pod)
     apply(pod, pod_spec(mode), backend)
-    held = Captured(pod, 4)
-    for _ in range(2):  # who drains again knows which connections were captured
+    intercepted = ProxiedConnection(pod, 4)
+    for _ in range(2):  # a second drain must still recognise the intercepted connections
         left = meshnet("remove", "--netns", pod.name, "--drain", "--patience", "0.3", "-o", "json")
         assert (left.code, left.data["left_open"]) == (1, 2 if mode == "redirect" else 1), left.err
-        held.say()
-    held.close()
+        intercepted.say()
+    intercepted.close()
     assert meshnet("remove", "--netns", pod.name, "--drain").code == 0
     assert snapshot(pod.pod) == before
 
 
-def test_draining_a_table_that_somebody_has_put_something_into(pod: Pod) -> None:
+def test_draining_a_table_with_foreign_content(pod: Pod) -> None:
     before = snapshot(pod.pod)
     apply(pod, pod_spec("redirect"), "nftables")
-    held = Captured(pod, 4)
+    intercepted = ProxiedConnection(pod, 4)
     strange = "add counter inet meshnet mine; add rule inet meshnet nat_out meta length 99 counter name mine"
     for _ in range(2):
         run(pod.pod, "nft", strange)
         left = meshnet("remove", "--netns", pod.name, "--drain", "--patience", "0", "-o", "json")
         assert (left.code, left.data["left_open"]) == (1, 2), left.err
-        held.say()
-    held.close()
+        intercepted.say()
+    intercepted.close()
     assert meshnet("remove", "--netns", pod.name, "--drain").code == 0
     assert snapshot(pod.pod) == before
 
 
-def test_draining_nothing(pod: Pod) -> None:
+def test_draining_an_empty_namespace(pod: Pod) -> None:
     before = snapshot(pod.pod)
     assert meshnet("remove", "--netns", pod.name, "--drain").code == 0
     assert snapshot(pod.pod) == before
@@ -232,13 +230,13 @@ def test_draining_nothing(pod: Pod) -> None:
 
 def test_a_spec_that_is_applied_while_draining_stays(pod: Pod, backend: str) -> None:
     apply(pod, pod_spec("redirect"), backend)
-    held = Captured(pod, 4)
-    words = ("remove", "--netns", pod.name, "--drain", "--patience", "20")
-    draining = subprocess.Popen((sys.executable, "-m", "meshnet", *words), cwd=ROOT, stderr=subprocess.PIPE, text=True)
+    intercepted = ProxiedConnection(pod, 4)
+    args = ("remove", "--netns", pod.name, "--drain", "--patience", "20")
+    draining = subprocess.Popen((sys.executable, "-m", "meshnet", *args), cwd=ROOT, stderr=subprocess.PIPE, text=True)
     assert draining.stderr is not None
     assert "still open" in draining.stderr.readline()
     apply(pod, pod_spec("tproxy"), backend)
-    held.close()
+    intercepted.close()
     assert draining.wait(20) == 1
     draining.stderr.close()
     with Session(namespace_ref(pod.name)) as session:
@@ -247,30 +245,31 @@ def test_a_spec_that_is_applied_while_draining_stays(pod: Pod, backend: str) -> 
 
 @pytest.mark.parametrize("other", ["iptables-nft", "iptables-legacy", "nftables"])
 def test_draining_where_two_backends_hold_rules(pod: Pod, backend: str, other: str) -> None:
-    """As a move leaves them that was killed: neither captures anything new. A backend that was asked for and holds
-    nothing is no reason to take the other one's rules away under what is open."""
+    """A killed backend switch leaves rules in both. Both are drained, even if the requested backend has no rules."""
     before = snapshot(pod.pod)
     apply(pod, pod_spec("redirect"), backend)
     if other != backend:
         with Session(namespace_ref(pod.name), other) as session:  # type: ignore[arg-type]
             both = (session.own_plan(), session.compile(pod_spec("redirect")))
             session.apply_plan(replace(both[1], tables=both[0].tables + both[1].tables, nft=both[0].nft + both[1].nft))
-    held = Captured(pod, 4)
-    for asked in (other, "auto"):
-        left = meshnet("remove", "--netns", pod.name, "--backend", asked, "--drain", "--patience", "0", "-o", "json")
+    intercepted = ProxiedConnection(pod, 4)
+    for requested in (other, "auto"):
+        left = meshnet(
+            "remove", "--netns", pod.name, "--backend", requested, "--drain", "--patience", "0", "-o", "json"
+        )
         assert (left.code, left.data["left_open"]) == (1, 2), left.err
-        held.say()
+        intercepted.say()
     with pod.client.entered():
         fresh = socket.create_connection((POD[4], 80), timeout=landing.TIMEOUT_SECONDS)
     with fresh:
-        held.application.accept()[0].close()
-    held.close()
+        intercepted.application.accept()[0].close()
+    intercepted.close()
     assert meshnet("remove", "--netns", pod.name, "--drain").code == 0
     assert snapshot(pod.pod) == before
 
 
-class Redirected:
-    """A connection that the sidecar took on ``port`` of its own, and that it keeps for itself."""
+class RedirectedConnection:
+    """A connection that was redirected to the sidecar's ``port`` and is not forwarded."""
 
     def __init__(self, pod: Pod, caller: Namespace, address: str, port: int) -> None:
         family = 6 if ":" in address else 4
@@ -298,23 +297,23 @@ WITHOUT_REDIRECTION = {
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("then", WITHOUT_REDIRECTION)
 def test_redirected_connections_outlive_the_last_redirection(pod: Pod, backend: str, then: str, family: int) -> None:
-    """Without any chain of nat the kernel would translate them no longer: the next segment met a reset."""
+    """Without any nat chain, the kernel would stop translating them and the next segment would cause a reset."""
     before = snapshot(pod.pod)
     apply(pod, pod_spec("redirect", source=False), backend)
-    held = (
-        Redirected(pod, pod.client, POD[family], 15006),
-        Redirected(pod, pod.pod, REMOTE[family], 15001),
+    intercepted = (
+        RedirectedConnection(pod, pod.client, POD[family], 15006),
+        RedirectedConnection(pod, pod.pod, REMOTE[family], 15001),
     )
-    wanted = spec(f"families: [ipv4, ipv6]\n{WITHOUT_REDIRECTION[then]}")
-    apply(pod, wanted, backend)
+    desired = spec(f"families: [ipv4, ipv6]\n{WITHOUT_REDIRECTION[then]}")
+    apply(pod, desired, backend)
     for _ in range(2):
-        for each in held:
-            to_and_fro(each.caller, each.proxy)
+        for connection in intercepted:
+            exchange(connection.caller, connection.proxy)
     with Session(namespace_ref(pod.name), backend) as session:  # type: ignore[arg-type]
-        assert session.changes(wanted).empty
+        assert session.changes(desired).empty
         session.remove()
-    for each in held:
-        each.close()
+    for connection in intercepted:
+        connection.close()
     assert snapshot(pod.pod) == before
 
 
@@ -326,44 +325,42 @@ LEADING_ELSEWHERE = {
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("then", LEADING_ELSEWHERE)
-def test_a_word_about_connections_that_the_new_rules_do_not_lead_back(
-    pod: Pod, backend: str, then: str, family: int
-) -> None:
-    """Ahead of it, in a dry run too, and about nothing else: what the rules still carry is no reason."""
+def test_notice_about_connections_that_the_new_rules_break(pod: Pod, backend: str, then: str, family: int) -> None:
+    """The notice also appears in a dry run, and doesn't count connections that keep working."""
     source = {name: f"families: [ipv4, ipv6]\n{text}" for name, text in LEADING_ELSEWHERE.items()}
     apply(pod, pod_spec("redirect"), backend)
-    held = Captured(pod, family)
-    held.say()
+    intercepted = ProxiedConnection(pod, family)
+    intercepted.say()
     assert apply(pod, pod_spec("tproxy"), backend) == ()
-    held.say()
+    intercepted.say()
     assert apply(pod, pod_spec("redirect"), backend) == ()
-    held.say()
+    intercepted.say()
     with Session(namespace_ref(pod.name), backend) as session:  # type: ignore[arg-type]
         session.changes(spec(source[then]))
         (would,) = session.notices
     assert would.startswith("1 open connection will break because the new rules don't route replies")
     assert apply(pod, spec(source[then]), backend) == (would,)
-    to_and_fro(held.client, held.proxy)
-    held.onward.settimeout(0.3)
+    exchange(intercepted.client, intercepted.proxy)
+    intercepted.onward.settimeout(0.3)
     with pytest.raises(TimeoutError):
-        to_and_fro(held.onward, held.served)
+        exchange(intercepted.onward, intercepted.served)
     assert apply(pod, spec(source[then]), backend) == (), "nothing to do"
-    held.close()
+    intercepted.close()
 
 
 @pytest.mark.parametrize("other", ["iptables-nft", "iptables-legacy", "nftables"])
-def test_a_word_about_connections_that_another_backends_rules_lead_back(pod: Pod, backend: str, other: str) -> None:
+def test_notice_about_broken_connections_when_switching_backends(pod: Pod, backend: str, other: str) -> None:
     apply(pod, pod_spec("redirect"), backend)
-    held = Captured(pod, 4)
+    intercepted = ProxiedConnection(pod, 4)
     lost = apply(pod, pod_spec("redirect", source=False), other)
     assert any(note.startswith("1 open connection loses") for note in lost)
-    held.close()
+    intercepted.close()
 
 
-def test_a_move_that_loses_nothing_says_nothing_of_it(pod: Pod) -> None:
+def test_no_notice_if_no_connection_breaks(pod: Pod) -> None:
     apply(pod, pod_spec("redirect"), "iptables-nft")
-    held = Captured(pod, 4)
+    intercepted = ProxiedConnection(pod, 4)
     moved = apply(pod, pod_spec("redirect"), "nftables")
     assert not any("open connection" in note for note in moved)
-    held.say()
-    held.close()
+    intercepted.say()
+    intercepted.close()

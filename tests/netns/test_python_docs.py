@@ -1,4 +1,4 @@
-"""docs/guides/python.md does what it says: its examples run one after the other, and print what stands below them."""
+"""Run the examples of docs/guides/python.md in order, and compare their output with the page."""
 
 from __future__ import annotations
 

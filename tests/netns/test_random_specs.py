@@ -26,7 +26,7 @@ FACTS = Facts(global_ipv6=True, resolvers=(parse_cidr("10.96.0.10/32"), parse_ci
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 @given(spec=specs())
 def test_any_spec(inside: Namespace, backend: str, spec: Spec) -> None:
-    """Each spec replaces the one before it, as new rules would in a pod; then nothing is left to do."""
+    """Each spec replaces the previous one, and a second apply then has nothing to do."""
     tables = Xtables("legacy" if backend == "iptables-legacy" else "nft")
     host = Host({(tables.name, family): tables for family in (4, 6)})
     plan = render(compile_spec(spec, FACTS), backend)

@@ -1,4 +1,4 @@
-"""While one spec takes the place of another, nothing that both capture slips by; not even when the work is killed."""
+"""While one spec replaces another, traffic that both intercept never escapes, even if the process is killed."""
 
 from __future__ import annotations
 
@@ -58,47 +58,47 @@ def backend(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
-def apply(pod: Pod, wanted: Spec, backend: str) -> None:
+def apply(pod: Pod, desired: Spec, backend: str) -> None:
     with Session(namespace_ref(pod.name), backend) as session:
-        session.apply(wanted)
+        session.apply(desired)
 
 
-def captured(pod: Pod, when: str) -> None:
-    """What the old spec and the new one both capture: a client's call, the sidecar's own, the application's."""
+def assert_intercepted(pod: Pod, when: str) -> None:
+    """Check the connections that both specs intercept: from a client, from the sidecar and from the application."""
     for family in (4, 6):
-        found = (
+        outcomes = (
             call(pod.client, family, POD[family], 80)[0],
             call(pod.pod, family, POD[family], 80, uid=1337, gid=1337)[0],
             call(pod.pod, family, REMOTE[family], 443)[0],
         )
-        assert found == ("inbound-proxy", "inbound-proxy", "outbound-proxy"), f"IPv{family}, {when}"
+        assert outcomes == ("inbound-proxy", "inbound-proxy", "outbound-proxy"), f"IPv{family}, {when}"
 
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_killed_between_two_steps(pod: Pod, listeners: Listeners, backend: str, change: str) -> None:
-    """After a kill ahead of each step: still captured; and then the next apply finishes."""
+    """After a kill before any step, traffic is still intercepted, and the next apply finishes the change."""
     old, new = CHANGES[change]
     for at in range(100):
         apply(pod, old, backend)
         killed = killed_at(pod.pod, backend, at, lambda session: session.apply(new))
-        captured(pod, f"killed ahead of step {at}")
+        assert_intercepted(pod, f"killed ahead of step {at}")
         apply(pod, new, backend)
         with Session(namespace_ref(pod.name), backend) as session:
             assert session.changes(new).empty
         if not killed:
             break
     assert at > (0 if backend == "nftables" else 1), "every step was tried"
-    captured(pod, "when it is done")
+    assert_intercepted(pod, "when it is done")
 
 
 def test_new_connections_during_replacements(pod: Pod, listeners: Listeners, backend: str) -> None:
-    """Twenty replacements to and fro, and all the while a client and the application open new connections."""
+    """Switch specs twenty times while a client and the application keep opening connections."""
     apply(pod, REDIRECT, backend)
     during(pod, listeners, lambda number: apply(pod, TPROXY if number % 2 == 0 else REDIRECT, backend))
 
 
 def during(pod: Pod, listeners: Listeners, work: Callable[[int], None]) -> None:
-    """Twenty pieces of work, and every connection meanwhile is captured."""
+    """Call ``work`` twenty times, and check that every connection made meanwhile is intercepted."""
     fork = multiprocessing.get_context("fork")
 
     def replace() -> None:
@@ -129,15 +129,15 @@ def during(pod: Pod, listeners: Listeners, work: Callable[[int], None]) -> None:
 def test_new_connections_while_moving_to_another_backend(
     pod: Pod, listeners: Listeners, other: str, wanted: Spec
 ) -> None:
-    """To nftables and back, and all the while new connections: new rules stand before the old ones go."""
+    """Switch to nftables and back under traffic. The new rules must be in place before the old ones are removed."""
     apply(pod, wanted, other)
     during(pod, listeners, lambda number: apply(pod, wanted, other if number % 2 else "nftables"))
 
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize(("old", "new"), [(REDIRECT, TPROXY), (TPROXY, REDIRECT)], ids=["to tproxy", "to redirect"])
-def test_a_captured_connection_goes_on(pod: Pod, backend: str, old: Spec, new: Spec, family: int) -> None:
-    """A client talks with the sidecar under the old spec, and goes on under the new one."""
+def test_intercepted_connection_survives(pod: Pod, backend: str, old: Spec, new: Spec, family: int) -> None:
+    """A connection opened under the old spec keeps working under the new one."""
     apply(pod, old, backend)
     with pod.pod.entered():
         listening = socket.socket(INET[family])
@@ -154,7 +154,7 @@ def test_a_captured_connection_goes_on(pod: Pod, backend: str, old: Spec, new: S
         with accepted:
             accepted.settimeout(landing.TIMEOUT_SECONDS)
             for _ in range(2):
-                for one, other in ((client, accepted), (accepted, client), (client, accepted)):
-                    one.sendall(b"still there?")
+                for sender, other in ((client, accepted), (accepted, client), (client, accepted)):
+                    sender.sendall(b"still there?")
                     assert other.recv(64) == b"still there?"
                 apply(pod, new, backend)

@@ -1,4 +1,4 @@
-"""Policy rules and routes of our protocol that meshnet didn't write, on the real kernel."""
+"""Policy rules and routes that have meshnet's protocol number but were created by another program."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
 
 SELECTORS = (
-    "",  # first, since ``ip`` takes it for a copy of any other one
+    "",  # first, because ``ip`` would treat it as a duplicate of any other rule
     "uidrange 5-10",
     "ipproto tcp sport 5-10",
     "tos 0x10",
@@ -48,12 +48,12 @@ ROUTES = {
 }
 
 
-def add_strangers(pod: Pod, family: int) -> None:
-    """Everything that has our protocol and no field in a plan."""
-    gateway, block = ("10.77.0.1", "10.0.0.0/8") if family == 4 else ("fd77::1", "2001:db8::/32")
+def add_lookalikes(pod: Pod, family: int) -> None:
+    """Add rules and routes with meshnet's protocol number and with attributes that a plan can't express."""
+    gateway, cidr = ("10.77.0.1", "10.0.0.0/8") if family == 4 else ("fd77::1", "2001:db8::/32")
     run(pod.pod, "ip", "nexthop", "add", "id", "5", "via", gateway, "dev", "eth0")
     lines = [
-        f"rule add {selector.format(block=block)} {action} pref 109 protocol 109"
+        f"rule add {selector.format(block=cidr)} {action} pref 109 protocol 109"
         for selector in SELECTORS
         for action in ACTIONS
     ]
@@ -66,12 +66,12 @@ def add_strangers(pod: Pod, family: int) -> None:
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_each_kind_goes_and_comes_back(pods: Callable[[], Pod], family: int) -> None:
+def test_each_kind_is_removed_and_restored(pods: Callable[[], Pod], family: int) -> None:
     pod = pods()
     clean = snapshot(pod.pod)
-    add_strangers(pod, family)
+    add_lookalikes(pod, family)
     before = snapshot(pod.pod)
-    place = namespace_ref(pod.name)
+    ref = namespace_ref(pod.name)
     for at in range(20):
         with stopped_session(pod.pod, "iptables-nft", at, refuse, after=True) as session:
             try:
@@ -81,7 +81,7 @@ def test_each_kind_goes_and_comes_back(pods: Callable[[], Pod], family: int) -> 
                 assert snapshot(pod.pod) == before, f"step {at}"
             else:
                 break
-    with Session(place, "iptables-nft") as session:
+    with Session(ref, "iptables-nft") as session:
         assert session.changes(pod_spec("tproxy")).empty
         session.remove()
     assert snapshot(pod.pod) == clean
@@ -89,17 +89,17 @@ def test_each_kind_goes_and_comes_back(pods: Callable[[], Pod], family: int) -> 
 
 @pytest.mark.parametrize("ahead", [True, False])
 @pytest.mark.parametrize("family", [4, 6])
-def test_a_rule_with_fewer_selectors_goes_without_ours(namespace: Namespace, family: int, ahead: bool) -> None:
-    """The kernel deletes by selectors, the first rule that has them: ours has one more."""
+def test_deleting_a_less_specific_rule_keeps_the_managed_one(namespace: Namespace, family: int, ahead: bool) -> None:
+    """The kernel deletes the first rule that has the given selectors, and meshnet's rule has them plus one more."""
     with Session(namespace_ref(namespace.ref.text), "iptables-nft") as session:
         session.apply(pod_spec("tproxy"))
         applied = snapshot(namespace)
         rule = ("ip", f"-{family}", "rule")
         run(namespace, *rule, "add", "lookup", "133", "pref", "109", "protocol", "109")
         if ahead:
-            ours = ("fwmark", "0x539/0xfff", "lookup", "133", "pref", "109", "protocol", "109")
-            run(namespace, *rule, "del", *ours)
-            run(namespace, *rule, "add", *ours)
+            managed = ("fwmark", "0x539/0xfff", "lookup", "133", "pref", "109", "protocol", "109")
+            run(namespace, *rule, "del", *managed)
+            run(namespace, *rule, "add", *managed)
         assert len(session.changes(pod_spec("tproxy")).differences) == 1
         session.apply(pod_spec("tproxy"))
     assert snapshot(namespace) == applied

@@ -1,4 +1,4 @@
-"""What a visit to a namespace costs in processes, and what it goes by when it chooses a backend."""
+"""How many processes a session starts, and how it chooses a backend."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_nftables_takes_one_process_for_both_families(namespace: Namespace, star
     assert started == ["nft -a -y list table inet meshnet"] * 2
     with Session(namespace_ref(namespace.ref.text)) as session:
         session.remove()
-    assert not [words for words in started if " list " not in words], "nothing is written to delete a table"
+    assert not [command for command in started if " list " not in command], "nothing is written to delete a table"
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
@@ -80,16 +80,16 @@ def test_a_second_run_takes_one_save_for_each_family(
     assert started == [f"iptables-{variant}-save -c", f"ip6tables-{variant}-save -c"]
 
 
-def test_tables_of_nft_s_own_cost_no_process(namespace: Namespace, started: list[str]) -> None:
-    """iptables-nft neither reads nor writes a table that isn't named as one of its own."""
+def test_native_nftables_tables_cost_no_process(namespace: Namespace, started: list[str]) -> None:
+    """iptables-nft only reads and writes tables with the standard iptables names."""
     run(namespace, "nft", "-f", "-", text="table ip theirs { chain a { accept; }; }\ntable inet nat { }\n")
     with Session(namespace_ref(namespace.ref.text)) as session:
         assert session.changes(WANTED).differences
     assert started == []
 
 
-def test_legacy_tables_that_somebody_merely_looked_at_are_no_evidence(namespace: Namespace) -> None:
-    """``iptables-legacy -L`` makes the table that it lists: the next run must not go over to legacy for that."""
+def test_empty_legacy_tables_do_not_select_the_backend(namespace: Namespace) -> None:
+    """``iptables-legacy -L`` creates the table it lists. That must not switch the next run to legacy."""
     system = apply(namespace)
     with Session(namespace_ref(namespace.ref.text)) as session:
         session.remove()
@@ -102,14 +102,14 @@ def test_legacy_tables_that_somebody_merely_looked_at_are_no_evidence(namespace:
     assert "MESHNET" not in snapshot(namespace)["iptables-legacy"]
 
 
-def test_empty_nft_tables_are_no_evidence_either(namespace: Namespace) -> None:
+def test_empty_nft_tables_do_not_select_the_backend(namespace: Namespace) -> None:
     for family in (4, 6):
         foreign.restore(namespace, "iptables-nft", family, "*nat\n-A OUTPUT -j ACCEPT\n-D OUTPUT -j ACCEPT\nCOMMIT\n")
     foreign.restore(namespace, "iptables-legacy", 4, "*nat\n-A POSTROUTING -o eth9 -j MASQUERADE\nCOMMIT\n")
     assert apply(namespace) == "iptables-legacy"
 
 
-def test_what_changed_after_the_look_is_seen_by_the_second_question(namespace: Namespace) -> None:
+def test_second_read_sees_later_changes(namespace: Namespace) -> None:
     apply(namespace)
     with Session(namespace_ref(namespace.ref.text)) as session:
         assert session.changes(WANTED).empty
@@ -119,8 +119,8 @@ def test_what_changed_after_the_look_is_seen_by_the_second_question(namespace: N
         assert session.apply(WANTED).changes.empty
 
 
-def test_nobody_looks_before_the_end_of_a_restore_whose_owner_was_killed(namespace: Namespace, tmp_path: Path) -> None:
-    """A tool outlives the process that started it: the namespace stays locked until it has ended as well."""
+def test_lock_is_held_until_an_orphaned_restore_exits(namespace: Namespace, tmp_path: Path) -> None:
+    """If a tool outlives the process that started it, the namespace stays locked until the tool exits."""
     read, write = os.pipe()
     os.mkfifo(tmp_path / "fifo")
     pid = os.fork()
@@ -147,7 +147,7 @@ def test_nobody_looks_before_the_end_of_a_restore_whose_owner_was_killed(namespa
         os.close(write)
 
 
-def test_a_child_that_stays_keeps_nothing_from_an_owner_that_left(namespace: Namespace) -> None:
+def test_running_child_does_not_keep_a_released_lock(namespace: Namespace) -> None:
     from meshnet.kernel.run import start
 
     with NamespaceLock(namespace, 1):

@@ -1,4 +1,4 @@
-"""What ``meshnet trace`` shows is what the kernel did, on both variants, and nothing of it is left behind."""
+"""``meshnet trace`` reports the kernel's real path with both iptables variants, and leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -57,42 +57,42 @@ def load(pod: Pod, variant: str) -> None:
         run(pod.pod, f"{tool}-{variant}-restore", text=RULES)
 
 
-def held(pod: Pod) -> dict[str, str]:
-    """All rules and tables of the pod, and its logger; routing isn't asked, where IPv6 settles by itself meanwhile."""
+def rule_snapshot(pod: Pod) -> dict[str, str]:
+    """Return the pod's rules, tables and logger. Routing is omitted because IPv6 routes change on their own."""
     rules = {key: text for key, text in snapshot(pod.pod).items() if "nft" in key or "legacy" in key}
     return rules | {"logger": run(pod.pod, "cat", LOGGER)}
 
 
-def answer(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, Any]:
-    code = call(["trace", *words, "-o", "json"])
+def run_trace(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, Any]:
+    code = call(["trace", *args, "-o", "json"])
     return code, json.loads(capsys.readouterr().out)
 
 
-def places(mets: list[dict[str, Any]]) -> list[str]:
-    return [f"{met['table']} {met['chain']} {met['number']}" for met in mets]
+def locations(matched: list[dict[str, Any]]) -> list[str]:
+    return [f"{met['table']} {met['chain']} {met['number']}" for met in matched]
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_out(pod: Pod, variant: str, family: int, capsys: pytest.CaptureFixture[str]) -> None:
+def test_outbound_packet(pod: Pod, variant: str, family: int, capsys: pytest.CaptureFixture[str]) -> None:
     load(pod, variant)
-    before = held(pod)
-    words = ("--netns", pod.name, "--out", "--uid", "1000", "--dst", REMOTE[family], "--dport", "443")
-    _, told = answer(capsys, *words)
-    assert (told["agree"], told["result"]) == (True, "outbound-proxy"), told
-    assert places(told["real"]) == [
+    before = rule_snapshot(pod)
+    args = ("--netns", pod.name, "--out", "--uid", "1000", "--dst", REMOTE[family], "--dport", "443")
+    _, report = run_trace(capsys, *args)
+    assert (report["agree"], report["result"]) == (True, "outbound-proxy"), report
+    assert locations(report["real"]) == [
         "mangle OUTPUT 1",
         "mangle INNER 2",
         "mangle OUTPUT 2",
         "nat OUTPUT 1",
     ]
-    assert [met["mark"] for met in told["real"]][1:3] == [5, 5]
-    assert held(pod) == before
+    assert [met["mark"] for met in report["real"]][1:3] == [5, 5]
+    assert rule_snapshot(pod) == before
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_in(pod: Pod, variant: str, family: int, capsys: pytest.CaptureFixture[str]) -> None:
+def test_inbound_packet(pod: Pod, variant: str, family: int, capsys: pytest.CaptureFixture[str]) -> None:
     load(pod, variant)
-    words = (
+    args = (
         "--netns",
         pod.name,
         "--in",
@@ -103,33 +103,33 @@ def test_in(pod: Pod, variant: str, family: int, capsys: pytest.CaptureFixture[s
         "--dst",
         POD[family],
     )
-    _, told = answer(capsys, *words, "--dport", "80")
-    assert (told["agree"], told["result"]) == (True, "inbound-proxy"), told
-    assert places(told["real"]) == ["mangle PREROUTING 1", "mangle PREROUTING 2", "nat PREROUTING 1"]
-    assert told["real"][1]["mark"] == 7
+    _, report = run_trace(capsys, *args, "--dport", "80")
+    assert (report["agree"], report["result"]) == (True, "inbound-proxy"), report
+    assert locations(report["real"]) == ["mangle PREROUTING 1", "mangle PREROUTING 2", "nat PREROUTING 1"]
+    assert report["real"][1]["mark"] == 7
 
 
-def test_the_same_again(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """The first packet had no answer, and its entry in conntrack is there for two minutes more."""
+def test_repeated_trace(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """The first packet is unanswered, so its conntrack entry remains for two minutes."""
     load(pod, variant)
-    words = ("--netns", pod.name, "--out", "--uid", "1000", "--dst", "198.51.100.7", "--dport", "443")
+    args = ("--netns", pod.name, "--out", "--uid", "1000", "--dst", "198.51.100.7", "--dport", "443")
     for _ in range(2):
-        _, told = answer(capsys, *words)
-        assert told["agree"], told
-        assert "nat OUTPUT 1" in places(told["real"])
+        _, report = run_trace(capsys, *args)
+        assert report["agree"], report
+        assert "nat OUTPUT 1" in locations(report["real"])
 
 
-def test_empty_tables_of_the_other_variant_say_nothing(pod: Pod, capsys: pytest.CaptureFixture[str]) -> None:
-    """Listing makes them; their log has "mangle:OUTPUT:policy:1" where nft has a first rule that wasn't met."""
+def test_empty_tables_of_the_other_variant_are_ignored(pod: Pod, capsys: pytest.CaptureFixture[str]) -> None:
+    """Listing creates them. Their "mangle:OUTPUT:policy:1" log line must not be mistaken for nft's first rule."""
     load(pod, "nft")
     for table in ("mangle", "nat"):
         run(pod.pod, "iptables-legacy", "-t", table, "-L")
-    _, told = answer(capsys, "--netns", pod.name, "--out", "--uid", "7", "--dst", REMOTE[4])
-    assert (told["agree"], told["real"]) == (True, []), told
+    _, report = run_trace(capsys, "--netns", pod.name, "--out", "--uid", "7", "--dst", REMOTE[4])
+    assert (report["agree"], report["real"]) == (True, []), report
 
 
-def test_a_match_that_nobody_can_answer(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """The prediction ends there, and what the kernel does next is no disagreement."""
+def test_undecidable_match(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """The prediction stops at that rule, so the rest of the real path is not a mismatch."""
     rules = (
         "-A OUTPUT -p tcp -j CONNMARK --set-mark 1",
         "-A OUTPUT -m statistic --mode nth --every 9 --packet 8 -j DROP",
@@ -137,12 +137,12 @@ def test_a_match_that_nobody_can_answer(pod: Pod, variant: str, capsys: pytest.C
     run(
         pod.pod, f"iptables-{variant}-restore", text="\n".join(("*mangle", *rules, "-A OUTPUT -j ACCEPT", "COMMIT", ""))
     )
-    _, told = answer(capsys, "--netns", pod.name, "--out", "--dst", REMOTE[4])
-    assert (told["agree"], told["result"]) == (True, "undecided"), told
-    assert "mangle OUTPUT 1" in places(told["real"])
+    _, report = run_trace(capsys, "--netns", pod.name, "--out", "--dst", REMOTE[4])
+    assert (report["agree"], report["result"]) == (True, "undecided"), report
+    assert "mangle OUTPUT 1" in locations(report["real"])
 
 
-def test_our_own_long_lists(pod: Pod, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_long_lists(pod: Pod, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     spec = tmp_path / "pod.yaml"
     ports = ", ".join(str(port) for port in range(1001, 1601, 2))
     spec.write_text(f"apiVersion: meshnet/v1\nkind: Interception\ninbound: {{excludePorts: [{ports}]}}\n")
@@ -150,8 +150,8 @@ def test_our_own_long_lists(pod: Pod, capsys: pytest.CaptureFixture[str], tmp_pa
     capsys.readouterr()
     ends = ("--in", "--peer", pod.client.ref.text, "--src", CLIENT[4], "--dst", POD[4])
     for port, end in ((1003, "direct"), (1004, "inbound-proxy")):
-        _, told = answer(capsys, "--netns", pod.name, *ends, "--dport", str(port))
-        assert (told["agree"], told["result"]) == (True, end), told
+        _, report = run_trace(capsys, "--netns", pod.name, *ends, "--dport", str(port))
+        assert (report["agree"], report["result"]) == (True, end), report
 
 
 @pytest.mark.parametrize(("groups", "met"), [("8,77", ["mangle OUTPUT 1"]), ("8", [])])
@@ -160,21 +160,21 @@ def test_supplementary_groups(
 ) -> None:
     rule = "-A OUTPUT -m owner --gid-owner 77 --suppl-groups -j ACCEPT"
     run(pod.pod, f"iptables-{variant}-restore", text=f"*mangle\n{rule}\nCOMMIT\n")
-    _, told = answer(capsys, "--netns", pod.name, "--out", "--groups", groups, "--dst", REMOTE[4])
-    assert (told["agree"], places(told["real"])) == (True, met), told
+    _, report = run_trace(capsys, "--netns", pod.name, "--out", "--groups", groups, "--dst", REMOTE[4])
+    assert (report["agree"], locations(report["real"])) == (True, met), report
 
 
 @pytest.mark.parametrize("to", ["127.0.0.1", "::1"])
-def test_a_call_to_loopback_comes_from_there(
+def test_connection_to_loopback_has_a_loopback_source(
     pod: Pod, variant: str, to: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tool = "ip6tables" if ":" in to else "iptables"
     run(pod.pod, f"{tool}-{variant}", *f"-t mangle -A OUTPUT ! -s {to} -d {to} -j DROP".split())
-    _, told = answer(capsys, "--netns", pod.name, "--out", "--dst", to)
-    assert (told["result"], told["real"]) == ("direct", []), told
+    _, report = run_trace(capsys, "--netns", pod.name, "--out", "--dst", to)
+    assert (report["result"], report["real"]) == ("direct", []), report
 
 
-def test_the_table_for_people(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_text_output(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
     load(pod, variant)
     assert call(["trace", "--netns", pod.name, "--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443"]) == 1
     out = capsys.readouterr().out
@@ -182,12 +182,14 @@ def test_the_table_for_people(pod: Pod, variant: str, capsys: pytest.CaptureFixt
     assert "nat OUTPUT:1" in out and "--to-ports 15001" in out
 
 
-def test_the_process_that_accepts(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_accepting_process_is_reported(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
     load(pod, variant)
     with Servers(pod.pod) as servers:
         servers.start("envoy", 1337, 15001)
-        code, told = answer(capsys, "--netns", pod.name, "--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443")
-    assert (code, told["refused"]) == (0, 0) and told["listener"].startswith("envoy (pid ")
+        code, report = run_trace(
+            capsys, "--netns", pod.name, "--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443"
+        )
+    assert (code, report["refused"]) == (0, 0) and report["listener"].startswith("envoy (pid ")
 
 
 @pytest.mark.parametrize("wanted", ["", "tcp dport 80 tcp flags syn"])
@@ -197,7 +199,7 @@ def test_live_packets(pod: Pod, variant: str, wanted: str) -> None:
     caller.start()
     watching = watch_packets(pod.pod, 4, wanted, parse_iptables(RULES, 4))
     try:
-        packet = next(one for one in watching if one.destination.endswith(":80"))
+        packet = next(live_packet for live_packet in watching if live_packet.destination.endswith(":80"))
     finally:
         watching.close()
         caller.join()
@@ -210,27 +212,27 @@ def test_live_packets(pod: Pod, variant: str, wanted: str) -> None:
 
 def test_ctrl_c_leaves_nothing(pod: Pod, variant: str) -> None:
     load(pod, variant)
-    before = held(pod)
+    before = rule_snapshot(pod)
     with pytest.raises(KeyboardInterrupt), pod.pod.entered(), Tracer(4, "tcp dport 80", "tcp dport 80"):
         assert "meshnet_trace" in run(pod.pod, "nft", "list", "tables")
         raise KeyboardInterrupt
-    assert held(pod) == before
+    assert rule_snapshot(pod) == before
     assert "meshnet_trace" not in run(pod.pod, "nft", "list", "tables")
 
 
-def test_what_a_killed_trace_left_goes_with_the_next(pod: Pod, variant: str) -> None:
+def test_next_trace_cleans_up_after_a_killed_one(pod: Pod, variant: str) -> None:
     load(pod, variant)
-    before = held(pod)
+    before = rule_snapshot(pod)
     with pod.pod.entered():
         killed = Tracer(4, "tcp dport 80", "tcp dport 80")
         killed.__enter__()
-        for made in (killed._events, killed._log):
-            assert made is not None
-            made.close()
-        assert held(pod) != before
+        for resource in (killed._events, killed._log):
+            assert resource is not None
+            resource.close()
+        assert rule_snapshot(pod) != before
         with Tracer(4, "tcp dport 81", "tcp dport 81"):
             pass
-    assert held(pod) == before
+    assert rule_snapshot(pod) == before
     assert "meshnet_trace" not in run(pod.pod, "nft", "list", "tables")
 
 
@@ -243,7 +245,7 @@ def test_what_a_killed_trace_left_goes_with_the_next(pod: Pod, variant: str) -> 
         (("--proto", "icmp"), "first packet of a TCP or UDP connection"),
     ],
 )
-def test_what_can_t_be_traced(pod: Pod, words: tuple[str, ...], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments(pod: Pod, words: tuple[str, ...], said: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert call(["trace", "--netns", pod.name, *words]) == 2
     assert said in capsys.readouterr().err
 
@@ -260,39 +262,39 @@ NFT = {
 
 @pytest.mark.parametrize("way", ["in", "out"])
 @pytest.mark.parametrize("family", [4, 6])
-def test_our_table_of_nftables(pod: Pod, family: int, way: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Its rules are numbered among those of the packet's family, in either account."""
+def test_nftables_backend(pod: Pod, family: int, way: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """Both paths number the rules within the packet's family."""
     with Session(namespace_ref(pod.pod.ref.text), "nftables") as session:
         session.apply(pod_spec("redirect"))
-    before = held(pod)
+    before = rule_snapshot(pod)
     ends = {
         "in": ("--in", "--peer", pod.client.ref.text, "--src", CLIENT[family], "--dst", POD[family], "--dport", "80"),
         "out": ("--out", "--uid", "1000", "--dst", REMOTE[family], "--dport", "443"),
     }
-    _, told = answer(capsys, "--netns", pod.name, *ends[way])
-    assert (told["agree"], told["result"]) == (True, f"{way}bound-proxy"), told
-    assert places(told["real"]) == NFT[way], told
-    assert held(pod) == before
+    _, report = run_trace(capsys, "--netns", pod.name, *ends[way])
+    assert (report["agree"], report["result"]) == (True, f"{way}bound-proxy"), report
+    assert locations(report["real"]) == NFT[way], report
+    assert rule_snapshot(pod) == before
 
 
-def test_our_table_beside_iptables(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Where both are entered at one place no text tells the order; elsewhere they are followed one behind the other."""
+def test_nftables_combined_with_iptables(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """At the same hook and priority the order is unknown. Otherwise both are traced in order."""
     with Session(namespace_ref(pod.pod.ref.text), "nftables") as session:
         session.apply(pod_spec("redirect"))
     if variant == "legacy":
         load(pod, variant)
         assert call(["trace", "--netns", pod.name, "--out", "--dst", REMOTE[4]]) == 4
-        said = capsys.readouterr().err
-        assert "no text tells which comes first" in said or "by a way of its own" in said
+        stderr = capsys.readouterr().err
+        assert "no text tells which comes first" in stderr or "by a way of its own" in stderr
         return
     raw = "*raw\n:OUTPUT ACCEPT [0:0]\n-A OUTPUT -m owner --uid-owner 1000 -j ACCEPT\nCOMMIT\n"
     run(pod.pod, f"iptables-{variant}-restore", text=raw)
-    words = ("--netns", pod.name, "--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443")
-    _, told = answer(capsys, *words)
-    assert places(told["predicted"])[0] == "raw OUTPUT 1", told
-    assert {*places(told["real"])} == {*places(told["predicted"])}
+    args = ("--netns", pod.name, "--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443")
+    _, report = run_trace(capsys, *args)
+    assert locations(report["predicted"])[0] == "raw OUTPUT 1", report
+    assert {*locations(report["real"])} == {*locations(report["predicted"])}
     load(pod, variant)
-    assert call(["trace", *words]) == 4
+    assert call(["trace", *args]) == 4
     assert "no text tells which comes first" in capsys.readouterr().err
 
 

@@ -1,4 +1,4 @@
-"""``--run-validation`` on the kernel: what is redirected is said to be, what isn't ends with 126 and a reason."""
+"""``--run-validation`` on a real kernel. It exits with 126 and a reason if connections are not redirected."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ PROFILES = ("istio", "meshnet")
 BACKENDS: tuple[tuple[str, ...], ...] = ((), ("--native-nftables",))
 
 
-def init(namespace: Namespace, *words: str, around: tuple[str, ...] = ()) -> CliResult:
-    return meshnet_init("--network-namespace", namespace.ref.text, *words, before=around)
+def init(namespace: Namespace, *args: str, around: tuple[str, ...] = ()) -> CliResult:
+    return meshnet_init("--network-namespace", namespace.ref.text, *args, before=around)
 
 
-def inside(pod: Pod, *words: str, uid: int = 1337) -> CliResult:
-    """As a container runs it: in the pod's namespace, as a user, and with no capability at all."""
+def inside(pod: Pod, *args: str, uid: int = 1337) -> CliResult:
+    """Run meshnet-init as a container does: inside the pod, as a normal user, without capabilities."""
     powerless = as_user(uid, "--bounding-set=-all", "--inh-caps=-all")
-    return meshnet_init(*words, before=("ip", "netns", "exec", pod.name, *powerless))
+    return meshnet_init(*args, before=("ip", "netns", "exec", pod.name, *powerless))
 
 
 def nothing_is_left(namespace: Namespace) -> bool:
@@ -48,11 +48,13 @@ def nothing_is_left(namespace: Namespace) -> bool:
 def test_a_redirected_connection_is_seen_in_both_families(
     pod: Pod, mode: str, profile: str, backend: tuple[str, ...]
 ) -> None:
-    answer = init(pod.pod, *ALL, *backend, "-m", mode, "--profile", profile, *VALIDATE, "--output", "json")
-    assert answer.code == 0, answer.err
-    found = answer.data["validation"]
-    assert [(item["family"], item["redirected"]) for item in found["families"]] == [(4, True), (6, True)], found
-    for item in found["families"]:
+    result = init(pod.pod, *ALL, *backend, "-m", mode, "--profile", profile, *VALIDATE, "--output", "json")
+    assert result.code == 0, result.err
+    validation = result.data["validation"]
+    assert [(item["family"], item["redirected"]) for item in validation["families"]] == [(4, True), (6, True)], (
+        validation
+    )
+    for item in validation["families"]:
         assert POD[item["family"]] in item["message"]
         assert "15006" in item["message"]
     assert nothing_is_left(pod.pod)
@@ -61,60 +63,58 @@ def test_a_redirected_connection_is_seen_in_both_families(
 @pytest.mark.parametrize("backend", BACKENDS, ids=["iptables", "nftables"])
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("mode", MODES)
-def test_as_the_sidecar_s_user_without_a_capability(
-    pod: Pod, mode: str, profile: str, backend: tuple[str, ...]
-) -> None:
-    """As Istio's validation container runs beside its CNI plugin. It has root's rules to look at, and none to write."""
-    words = (*ALL, *backend, "-m", mode, "--profile", profile)
-    assert init(pod.pod, *words).code == 0
-    answer = inside(pod, *words, *LOOK)
-    assert (answer.code, answer.out.count("validated")) == (0, 2), answer.err
+def test_as_the_sidecar_user_without_capabilities(pod: Pod, mode: str, profile: str, backend: tuple[str, ...]) -> None:
+    """This is how Istio's validation container runs with its CNI plugin, which has already installed the rules."""
+    args = (*ALL, *backend, "-m", mode, "--profile", profile)
+    assert init(pod.pod, *args).code == 0
+    result = inside(pod, *args, *LOOK)
+    assert (result.code, result.out.count("validated")) == (0, 2), result.err
     assert nothing_is_left(pod.pod)
 
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("profile", PROFILES)
-def test_without_a_capability_a_filter_isn_t_taken_for_the_rules(pod: Pod, mode: str, profile: str) -> None:
-    words = (*ALL, "-m", mode, "--profile", profile)
-    assert init(pod.pod, *words).code == 0
+def test_firewall_is_not_mistaken_for_tproxy_without_capabilities(pod: Pod, mode: str, profile: str) -> None:
+    args = (*ALL, "-m", mode, "--profile", profile)
+    assert init(pod.pod, *args).code == 0
     for tool in ("iptables-nft", "ip6tables-nft"):
         run(pod.pod, tool, "-I", "INPUT", "-p", "tcp", "-j", "DROP")
-    answer = inside(pod, *words, "--skip-rule-apply", "--run-validation", "--probe-timeout", "500ms")
-    assert (answer.code, answer.err.count("connection timed out")) == (126, 2), answer.err
+    result = inside(pod, *args, "--skip-rule-apply", "--run-validation", "--probe-timeout", "500ms")
+    assert (result.code, result.err.count("connection timed out")) == (126, 2), result.err
 
 
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("mode", MODES)
 def test_without_rules_it_fails_and_says_what_to_do(pod: Pod, mode: str, profile: str) -> None:
-    for answer in (
+    for result in (
         init(pod.pod, *ALL, "-m", mode, "--profile", profile, *LOOK),
         inside(pod, *ALL, "-m", mode, "--profile", profile, *LOOK),
     ):
-        assert answer.code == 126, answer.out
-        assert answer.err.count("was not redirected") == 2, answer.err
-        assert answer.words[-1].startswith("meshnet-init: next: ")
+        assert result.code == 126, result.out
+        assert result.err.count("was not redirected") == 2, result.err
+        assert result.words[-1].startswith("meshnet-init: next: ")
     assert nothing_is_left(pod.pod)
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_a_filter_in_the_way_is_waited_for_no_longer_than_asked(pod: Pod, mode: str) -> None:
+def test_dropped_connection_times_out(pod: Pod, mode: str) -> None:
     assert init(pod.pod, *ALL, "-m", mode).code == 0
     for tool in ("iptables-nft", "ip6tables-nft"):
         run(pod.pod, tool, "-I", "INPUT", "-p", "tcp", "-j", "DROP")
-    answer = init(pod.pod, *ALL, "-m", mode, "--skip-rule-apply", "--run-validation", "--probe-timeout", "300ms")
-    assert (answer.code, answer.err.count("connection timed out")) == (126, 2), answer.err
+    result = init(pod.pod, *ALL, "-m", mode, "--skip-rule-apply", "--run-validation", "--probe-timeout", "300ms")
+    assert (result.code, result.err.count("connection timed out")) == (126, 2), result.err
     assert nothing_is_left(pod.pod)
 
 
-def test_a_reject_in_the_way_is_told_at_once(pod: Pod) -> None:
+def test_rejected_connection_fails_at_once(pod: Pod) -> None:
     assert init(pod.pod, *ALL).code == 0
     run(pod.pod, "iptables-nft", "-I", "INPUT", "-p", "tcp", "--syn", "-j", "REJECT")
-    answer = init(pod.pod, "-b", "*", "--skip-rule-apply", "--run-validation", "--probe-timeout", "30s")
-    assert (answer.code, "Connection refused" in answer.err) == (126, True), answer.err
+    result = init(pod.pod, "-b", "*", "--skip-rule-apply", "--run-validation", "--probe-timeout", "30s")
+    assert (result.code, "Connection refused" in result.err) == (126, True), result.err
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-def test_the_proxy_runs_already(pod: Pod, profile: str) -> None:
+def test_proxy_is_already_running(pod: Pod, profile: str) -> None:
     assert init(pod.pod, *ALL, "--profile", profile).code == 0
     with pod.pod.entered(), socket.create_server(("", 15006)):
         pass_by = init(pod.pod, *ALL, "--profile", profile, *LOOK)
@@ -123,18 +123,18 @@ def test_the_proxy_runs_already(pod: Pod, profile: str) -> None:
     assert "Address already in use" in pass_by.err
 
 
-def test_another_user_is_told_whom_to_run_it_as(pod: Pod) -> None:
+def test_error_names_the_user_to_run_as(pod: Pod) -> None:
     assert init(pod.pod, *ALL).code == 0
-    answer = inside(pod, *ALL, *LOOK, uid=1000)
-    assert (answer.code, answer.err.count("run the validation as uid 1337")) == (126, 2), answer.err
+    result = inside(pod, *ALL, *LOOK, uid=1000)
+    assert (result.code, result.err.count("run the validation as uid 1337")) == (126, 2), result.err
 
 
-def test_a_busy_probe_port_is_no_matter(pod: Pod) -> None:
-    """Nothing has to listen there, and whoever does is to be passed by."""
+def test_busy_probe_port_is_tolerated(pod: Pod) -> None:
+    """The check doesn't need the port, because the connection should be redirected away from it."""
     assert init(pod.pod, *ALL).code == 0
     with pod.pod.entered(), socket.create_server(("", 15002)), socket.create_server(("::", 15002), family=10):
-        answer = init(pod.pod, *ALL, *LOOK)
-    assert answer.code == 0, answer.err
+        result = init(pod.pod, *ALL, *LOOK)
+    assert result.code == 0, result.err
 
 
 @pytest.mark.parametrize("profile", PROFILES)
@@ -150,69 +150,69 @@ def test_a_busy_probe_port_is_no_matter(pod: Pod) -> None:
     ],
     ids=" ".join,
 )
-def test_a_port_is_found_that_is_captured(pod: Pod, ports: tuple[str, ...], mode: str, profile: str) -> None:
-    words = (*ports, "-m", mode, "--profile", profile, "--dual-stack")
-    answer = init(pod.pod, *words, *VALIDATE)
-    assert (answer.code, answer.out.count("validated")) == (0, 2), answer.err
+def test_an_intercepted_port_is_chosen(pod: Pod, ports: tuple[str, ...], mode: str, profile: str) -> None:
+    args = (*ports, "-m", mode, "--profile", profile, "--dual-stack")
+    result = init(pod.pod, *args, *VALIDATE)
+    assert (result.code, result.out.count("validated")) == (0, 2), result.err
 
 
 def test_the_probe_port_can_be_chosen(pod: Pod) -> None:
-    answer = init(pod.pod, *ALL, *VALIDATE, "--iptables-probe-port", "4711")
-    assert (answer.code, answer.out.count(":4711 ")) == (0, 2), answer.err
+    result = init(pod.pod, *ALL, *VALIDATE, "--iptables-probe-port", "4711")
+    assert (result.code, result.out.count(":4711 ")) == (0, 2), result.err
 
 
-def test_nothing_captured_is_nothing_to_validate(pod: Pod) -> None:
-    answer = init(pod.pod, "-i", "*", "--profile", "meshnet", *VALIDATE)
-    assert (answer.code, "nothing to validate" in answer.err) == (0, True), answer.err
+def test_passes_if_nothing_is_intercepted(pod: Pod) -> None:
+    result = init(pod.pod, "-i", "*", "--profile", "meshnet", *VALIDATE)
+    assert (result.code, "nothing to validate" in result.err) == (0, True), result.err
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_an_excluded_address_of_the_pod_s_own(pod: Pod, mode: str) -> None:
-    """A cluster's block is excluded, and the pod lies in it: profile istio captures its own calls all the same."""
-    words = (*ALL, "-m", mode, "-x", "10.0.0.0/8,fd00::/8", *VALIDATE)
-    captured = init(pod.pod, *words)
+def test_pod_address_in_an_excluded_cidr(pod: Pod, mode: str) -> None:
+    """The istio profile intercepts connections to the pod's own address even if its CIDR is excluded."""
+    args = (*ALL, "-m", mode, "-x", "10.0.0.0/8,fd00::/8", *VALIDATE)
+    captured = init(pod.pod, *args)
     assert (captured.code, captured.out.count("validated")) == (0, 2), captured.err
-    left_alone = init(pod.pod, *words, "--profile", "meshnet")
+    left_alone = init(pod.pod, *args, "--profile", "meshnet")
     assert (left_alone.code, "nothing to validate" in left_alone.err) == (0, True), left_alone.err
     run(pod.pod, "ip", "addr", "add", "192.0.2.77/32", "dev", "eth0")
-    another = init(pod.pod, *words, "--profile", "meshnet")
+    another = init(pod.pod, *args, "--profile", "meshnet")
     assert (another.code, another.out.count("192.0.2.77:")) == (0, 1), another.err
 
 
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("mode", MODES)
 def test_excluded_groups_of_root_and_of_the_sidecar(pod: Pod, mode: str, profile: str) -> None:
-    words = (*ALL, "-m", mode, "--profile", profile, *VALIDATE, "--istio-outbound-owner-groups-exclude")
-    of_root = init(pod.pod, *words, "0")
+    args = (*ALL, "-m", mode, "--profile", profile, *VALIDATE, "--istio-outbound-owner-groups-exclude")
+    of_root = init(pod.pod, *args, "0")
     assert (of_root.code, of_root.out.count("validated")) == (0, 2), of_root.err
-    assert init(pod.pod, *words, "1337").code == 0
+    assert init(pod.pod, *args, "1337").code == 0
 
 
-def test_one_family_without_an_address_is_passed_over(pod: Pod) -> None:
+def test_family_without_an_address_is_skipped(pod: Pod) -> None:
     run(pod.pod, "ip", "-6", "addr", "flush", "dev", "eth0")
-    answer = init(pod.pod, *ALL, *VALIDATE, "--output", "json")
-    assert answer.code == 0, answer.err
-    assert [item["family"] for item in answer.data["validation"]["families"]] == [4]
+    result = init(pod.pod, *ALL, *VALIDATE, "--output", "json")
+    assert result.code == 0, result.err
+    assert [item["family"] for item in result.data["validation"]["families"]] == [4]
 
 
-def test_loopback_alone_gives_no_address_to_connect_to(namespace: Namespace) -> None:
-    answer = init(namespace, *ALL, *VALIDATE)
-    assert answer.code == 126
-    assert "no interface has an address" in answer.err
+def test_fails_with_only_a_loopback_address(namespace: Namespace) -> None:
+    result = init(namespace, *ALL, *VALIDATE)
+    assert result.code == 126
+    assert "no interface has an address" in result.err
     assert nothing_is_left(namespace)
 
 
-def test_ports_in_use_by_many_users(pods: Callable[[], Pod]) -> None:
-    """Two pods at once, as on a node that starts: neither looks into the other."""
+def test_two_pods_at_once(pods: Callable[[], Pod]) -> None:
+    """Validations in two pods, as on a starting node, don't interfere with each other."""
     two = [pods(), pods()]
     assert init(two[0].pod, *ALL, *VALIDATE).code == 0
-    answer: Any = init(two[1].pod, *ALL, *LOOK)
-    assert answer.code == 126
+    result: Any = init(two[1].pod, *ALL, *LOOK)
+    assert result.code == 126
     assert init(two[0].pod, *ALL, *LOOK).code == 0
 
 
 @pytest.mark.parametrize("words", [("-u", "0"), ("-u", "7", "-g", "8"), ("-u", "7,9")], ids=" ".join)
 @pytest.mark.parametrize("mode", MODES)
-def test_whoever_the_sidecar_is(pod: Pod, mode: str, words: tuple[str, ...]) -> None:
-    answer = init(pod.pod, *ALL, "-m", mode, *words, *VALIDATE)
-    assert (answer.code, answer.out.count("validated")) == (0, 2), answer.err
+def test_any_sidecar_identity(pod: Pod, mode: str, words: tuple[str, ...]) -> None:
+    result = init(pod.pod, *ALL, "-m", mode, *words, *VALIDATE)
+    assert (result.code, result.out.count("validated")) == (0, 2), result.err

@@ -1,4 +1,4 @@
-"""The proof itself: right where the rules are, wrong where somebody has taken one away, and gone without a trace."""
+"""verify passes with correct rules, fails when a rule is missing, and leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -50,22 +50,22 @@ dropInvalid: true
 """
 
 EXPLAINED = {
-    # For what is no first packet of a connection: the probes send nothing else.
+    # These match mid-stream packets, and probes only send first packets.
     "nat.in.guard.mid-stream",
     "nat.out.guard.mid-stream",
     "mangle.in.guard.invalid",
     "mangle.in.tproxy.mid-stream",
-    # For connections that a REDIRECT set translated before TPROXY took its place.
+    # This matches connections that were redirected before a switch to TPROXY.
     "mangle.in.tproxy.translated",
-    # For calls while nobody listens; the probes' listeners do.
+    # This matches when no proxy listens, but the test listeners always do.
     "mangle.in.tproxy.capture.no-listener",
-    # For what no process sent; the probes are all sent by one.
+    # These match packets without a socket owner, and every probe has one.
     "nat.out.groups.others.no-owner",
     "raw.out.groups.others.no-owner",
-    # For a sidecar's call to a pod address that lies in an excluded block; this pod has none there.
+    # This matches a pod address inside an excluded CIDR, and this pod has none.
     "mangle.self.exclude.cidrs",
 }
-"""Rules that may stay untouched, each for a reason."""
+"""Rules that the probes are not expected to match."""
 
 
 @pytest.fixture(params=BACKENDS)
@@ -78,28 +78,28 @@ def mode(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
-def apply(namespace: Namespace, wanted: Spec, backend: str) -> None:
+def apply(namespace: Namespace, desired: Spec, backend: str) -> None:
     with Session(namespace_ref(namespace.ref.text), backend) as session:
-        session.apply(wanted)
+        session.apply(desired)
 
 
-def proof(
-    namespace: Namespace, wanted: Spec, backend: str, peer: Namespace | None = None
+def run_verify(
+    namespace: Namespace, desired: Spec, backend: str, peer: Namespace | None = None
 ) -> tuple[Verification, tuple[dict[str, Any], ...]]:
-    """What the probes saw, and the rules that none of them touched."""
+    """Return the verification and the rules that no probe matched."""
     with Session(namespace_ref(namespace.ref.text), backend) as session:
-        settled, families = resolve(wanted, session.facts)
+        settled, families = resolve(desired, session.facts)
         before = session.counters()
-        found = verify(session.namespace, settled, families, peer=peer)
-        return found, session.untouched_rules(before)
+        result = verify(session.namespace, settled, families, peer=peer)
+        return result, session.untouched_rules(before)
 
 
-def wrong(found: Verification) -> list[str]:
-    return [f"{item.name}: {item.flow}: {item.seen}, not {item.predicted}" for item in found.probes if not item.ok]
+def failures(result: Verification) -> list[str]:
+    return [f"{item.name}: {item.flow}: {item.seen}, not {item.predicted}" for item in result.probes if not item.ok]
 
 
-def everything(namespace: Namespace) -> dict[str, str]:
-    """All that a probe might leave: rules and routes, and also links, their addresses and neighbours."""
+def full_snapshot(namespace: Namespace) -> dict[str, str]:
+    """Return everything that a probe could leave behind: rules, routes, interfaces, addresses and neighbours."""
     return snapshot(namespace) | {
         "links": run(namespace, "ip", "-o", "link", "show"),
         "addresses": run(namespace, "ip", "-o", "addr", "show"),
@@ -111,64 +111,64 @@ def ids(untouched: tuple[dict[str, Any], ...]) -> set[str]:
     return {rule["id"] for rule in untouched}
 
 
-def test_the_usual_spec_is_proven(namespace: Namespace, backend: str, mode: str) -> None:
-    wanted = pod_spec(mode)
-    apply(namespace, wanted, backend)
-    before = everything(namespace)
-    found, untouched = proof(namespace, wanted, backend)
-    assert found.ok, "\n".join(wrong(found))
-    assert {item.flow.family for item in found.probes} == {4, 6}
-    assert found.not_probed == ()
+def test_typical_spec_passes(namespace: Namespace, backend: str, mode: str) -> None:
+    desired = pod_spec(mode)
+    apply(namespace, desired, backend)
+    before = full_snapshot(namespace)
+    result, untouched = run_verify(namespace, desired, backend)
+    assert result.ok, "\n".join(failures(result))
+    assert {item.flow.family for item in result.probes} == {4, 6}
+    assert result.not_probed == ()
     assert EXPLAINED.issuperset(ids(untouched)), sorted(ids(untouched))
-    assert everything(namespace) == before
+    assert full_snapshot(namespace) == before
 
 
-def test_a_rich_spec_is_proven(namespace: Namespace, backend: str, mode: str) -> None:
-    """Exclusions of every kind, groups, resolvers, another's interface, a guest's, a sidecar known in three ways."""
-    wanted = spec(RICH.replace("MODE", mode))
-    apply(namespace, wanted, backend)
-    before = everything(namespace)
-    found, untouched = proof(namespace, wanted, backend)
-    assert found.ok, "\n".join(wrong(found))
-    names = " ".join(item.name for item in found.probes)
+def test_full_spec_passes(namespace: Namespace, backend: str, mode: str) -> None:
+    """Covers all kinds of exclusion, groups, resolvers, excluded and guest interfaces, and three sidecar identities."""
+    desired = spec(RICH.replace("MODE", mode))
+    apply(namespace, desired, backend)
+    before = full_snapshot(namespace)
+    result, untouched = run_verify(namespace, desired, backend)
+    assert result.ok, "\n".join(failures(result))
+    names = " ".join(item.name for item in result.probes)
     for word in ("guest tap0", "excluded interface net5", "uid 1338", "gid 1337", "mark 0x53b", "group 3000", "DNS"):
         assert word in names
     assert EXPLAINED.issuperset(ids(untouched)), sorted(ids(untouched))
-    assert everything(namespace) == before
+    assert full_snapshot(namespace) == before
 
 
 def test_a_packet_that_is_lost_once_is_sent_again(namespace: Namespace) -> None:
-    """A busy kernel loses some. One that is lost each time is dropped by a rule."""
-    wanted = pod_spec("redirect")
-    apply(namespace, wanted, "iptables-nft")
+    """A busy kernel may lose a packet once. Only repeated loss counts as a drop."""
+    desired = pod_spec("redirect")
+    apply(namespace, desired, "iptables-nft")
     first = ("-m", "statistic", "--mode", "nth", "--every", "100000", "--packet", "0")
     for program in ("iptables-nft", "ip6tables-nft"):
         run(namespace, program, "-t", "raw", "-A", "PREROUTING", "-p", "tcp", "--syn", *first, "-j", "DROP")
-    found, _ = proof(namespace, wanted, "iptables-nft")
-    assert found.ok, "\n".join(wrong(found))
+    result, _ = run_verify(namespace, desired, "iptables-nft")
+    assert result.ok, "\n".join(failures(result))
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_one_family_alone(namespace: Namespace, backend: str, mode: str, family: int) -> None:
-    wanted = pod_spec(mode, str(family))
-    apply(namespace, wanted, backend)
-    found, _ = proof(namespace, wanted, backend)
-    assert found.ok, "\n".join(wrong(found))
-    assert {item.flow.family for item in found.probes} == {family}
+def test_single_family(namespace: Namespace, backend: str, mode: str, family: int) -> None:
+    desired = pod_spec(mode, str(family))
+    apply(namespace, desired, backend)
+    result, _ = run_verify(namespace, desired, backend)
+    assert result.ok, "\n".join(failures(result))
+    assert {item.flow.family for item in result.probes} == {family}
 
 
 def test_nothing_applied(namespace: Namespace, mode: str) -> None:
-    """Without rules all is direct, and each flow that ought to be captured is found out."""
-    found, untouched = proof(namespace, pod_spec(mode), "iptables-nft")
-    assert not found.ok and untouched == ()
-    captured = [item for item in found.probes if item.predicted != "direct"]
+    """Without rules, every flow is direct, so each one that should be intercepted fails."""
+    result, untouched = run_verify(namespace, pod_spec(mode), "iptables-nft")
+    assert not result.ok and untouched == ()
+    captured = [item for item in result.probes if item.predicted != "direct"]
     assert captured and all(item.seen == "direct" and not item.ok for item in captured)
 
 
-def take_rule(namespace: Namespace, backend: str, family: int, rule_id: str) -> None:
-    """Take a rule of ours away for one family."""
+def delete_rule(namespace: Namespace, backend: str, family: int, rule_id: str) -> None:
+    """Delete a meshnet rule for one family."""
     if backend == "nftables":
-        take_nft_rule(namespace, family, rule_id)
+        delete_nft_rule(namespace, family, rule_id)
         return
     table = rule_id.partition(".")[0]
     save = run(namespace, foreign.tool(backend, family, "save"), "-t", table)
@@ -177,125 +177,124 @@ def take_rule(namespace: Namespace, backend: str, family: int, rule_id: str) -> 
     foreign.restore(namespace, backend, family, f"*{table}\n-D{line[2:]}\nCOMMIT\n")
 
 
-def take_nft_rule(namespace: Namespace, family: int, rule_id: str) -> None:
-    """A rule for both families stays for the other one; what drops behind TPROXY goes with it."""
+def delete_nft_rule(namespace: Namespace, family: int, rule_id: str) -> None:
+    """Delete a rule for one family, keeping it for the other. The drop rule after TPROXY is deleted too."""
     others_word, other = ("ip6", "ipv6") if family == 4 else ("ip", "ipv4")
     chain, commands = "", []
     for line in run(namespace, "nft", "-a", "-s", "list", "table", "inet", "meshnet").splitlines():
-        words = line.strip()
-        chain = words.split()[1] if words.startswith("chain ") else chain
-        rule, found, rest = words.partition(' comment "meshnet:')
-        if not found or rest.partition('"')[0].removesuffix(".no-listener") != rule_id:
+        text = line.strip()
+        chain = text.split()[1] if text.startswith("chain ") else chain
+        rule, result, rest = text.partition(' comment "meshnet:')
+        if not result or rest.partition('"')[0].removesuffix(".no-listener") != rule_id:
             continue
-        place = f"inet meshnet {chain} handle {rest.rpartition(' handle ')[2]}"
+        chain_ref = f"inet meshnet {chain} handle {rest.rpartition(' handle ')[2]}"
         if rule.split()[0] not in ("ip", "ip6"):
             rule = rule.replace("tproxy to", f"tproxy {others_word} to")
-            commands.append(f'replace rule {place} meta nfproto {other} {rule} comment "meshnet:{rule_id}"')
+            commands.append(f'replace rule {chain_ref} meta nfproto {other} {rule} comment "meshnet:{rule_id}"')
         elif rule.split()[0] != others_word:
-            commands.append(f"delete rule {place}")
+            commands.append(f"delete rule {chain_ref}")
     assert commands, rule_id
     run(namespace, "nft", "-f", "-", text="\n".join(commands) + "\n")
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_a_taken_capture_rule_shows(namespace: Namespace, backend: str, mode: str, family: int) -> None:
-    """The rule that hands inbound traffic to the proxy is gone in one family: what comes in lands at the application,
-    and the other family is as it was."""
-    wanted = pod_spec(mode)
-    apply(namespace, wanted, backend)
+def test_missing_inbound_rule_is_detected(namespace: Namespace, backend: str, mode: str, family: int) -> None:
+    """Inbound traffic of that family reaches the application directly. The other family is unaffected."""
+    desired = pod_spec(mode)
+    apply(namespace, desired, backend)
     rule = "nat.in.redirect.capture" if mode == "redirect" else "mangle.in.tproxy.capture"
-    take_rule(namespace, backend, family, rule)
-    found, _ = proof(namespace, wanted, backend)
-    lost = [item for item in found.probes if not item.ok]
+    delete_rule(namespace, backend, family, rule)
+    result, _ = run_verify(namespace, desired, backend)
+    lost = [item for item in result.probes if not item.ok]
     assert any(item.name == "inbound: unlisted port" and item.seen == "direct" for item in lost)
     assert {item.flow.family for item in lost} == {family}
-    assert all(item.predicted == "inbound-proxy" for item in lost), wrong(found)
+    assert all(item.predicted == "inbound-proxy" for item in lost), failures(result)
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_a_taken_outbound_capture_shows(namespace: Namespace, backend: str, family: int) -> None:
-    wanted = pod_spec("tproxy")
-    apply(namespace, wanted, backend)
-    take_rule(namespace, backend, family, "nat.out.capture.all")
-    found, _ = proof(namespace, wanted, backend)
-    lost = {(item.name, item.seen, item.flow.family) for item in found.probes if not item.ok}
+def test_missing_outbound_rule_is_detected(namespace: Namespace, backend: str, family: int) -> None:
+    desired = pod_spec("tproxy")
+    apply(namespace, desired, backend)
+    delete_rule(namespace, backend, family, "nat.out.capture.all")
+    result, _ = run_verify(namespace, desired, backend)
+    lost = {(item.name, item.seen, item.flow.family) for item in result.probes if not item.ok}
     assert lost == {("outbound: application to outside", "direct", family)}
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_a_taken_passthrough_shows(namespace: Namespace, backend: str, mode: str, family: int) -> None:
-    """Without its bypass the sidecar's call to the application from 127.0.0.6 or ::6 comes back to the sidecar."""
-    wanted = pod_spec(mode)
-    apply(namespace, wanted, backend)
+def test_missing_passthrough_rule_is_detected(namespace: Namespace, backend: str, mode: str, family: int) -> None:
+    """Without the bypass, the sidecar's connection from 127.0.0.6 or ::6 loops back to the sidecar."""
+    desired = pod_spec(mode)
+    apply(namespace, desired, backend)
     table = "nat" if mode == "redirect" else "mangle"
-    take_rule(namespace, backend, family, f"{table}.out.passthrough.bypass")
-    found, _ = proof(namespace, wanted, backend)
-    lost = [item for item in found.probes if not item.ok]
-    assert lost and all("passthrough" in item.name for item in lost), wrong(found)
+    delete_rule(namespace, backend, family, f"{table}.out.passthrough.bypass")
+    result, _ = run_verify(namespace, desired, backend)
+    lost = [item for item in result.probes if not item.ok]
+    assert lost and all("passthrough" in item.name for item in lost), failures(result)
     assert all(item.seen == "inbound-proxy" and item.flow.family == family for item in lost)
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_a_taken_own_pod_rule_shows(namespace: Namespace, backend: str, mode: str, family: int) -> None:
-    """The sidecar's call to its own pod no longer passes the inbound listener."""
-    wanted = pod_spec(mode)
-    apply(namespace, wanted, backend)
+def test_missing_own_pod_rule_is_detected(namespace: Namespace, backend: str, mode: str, family: int) -> None:
+    """The sidecar's connection to its own pod no longer reaches the inbound listener."""
+    desired = pod_spec(mode)
+    apply(namespace, desired, backend)
     chain = "nat.out" if mode == "redirect" else "mangle.self"
     for owner in ("uid", "gid"):
-        take_rule(namespace, backend, family, f"{chain}.own-pod.{owner}-1337")
-    found, _ = proof(namespace, wanted, backend)
-    lost = [item for item in found.probes if not item.ok]
+        delete_rule(namespace, backend, family, f"{chain}.own-pod.{owner}-1337")
+    result, _ = run_verify(namespace, desired, backend)
+    lost = [item for item in result.probes if not item.ok]
     assert {item.name for item in lost} == {f"sidecar {kind} 1337: to its own pod" for kind in ("uid", "gid")}
     assert all(item.seen == "direct" for item in lost)
     assert all(item.flow.family == family for item in lost)
 
 
-def test_a_neighbour_as_peer(pod: Pod, backend: str, mode: str) -> None:
-    """The probes come from a client that is there already, by its own cable; nothing of it differs afterwards."""
-    wanted = pod_spec(mode)
-    apply(pod.pod, wanted, backend)
-    before = everything(pod.pod), everything(pod.client)
-    found, _ = proof(pod.pod, wanted, backend, peer=pod.client)
-    assert found.ok, "\n".join(wrong(found))
-    assert {item.flow.interface for item in found.probes if item.flow.direction == "in"} == {"eth0"}
-    assert (everything(pod.pod), everything(pod.client)) == before
+def test_existing_peer(pod: Pod, backend: str, mode: str) -> None:
+    """Probes are sent from an existing client over its own link, which is unchanged afterwards."""
+    desired = pod_spec(mode)
+    apply(pod.pod, desired, backend)
+    before = full_snapshot(pod.pod), full_snapshot(pod.client)
+    result, _ = run_verify(pod.pod, desired, backend, peer=pod.client)
+    assert result.ok, "\n".join(failures(result))
+    assert {item.flow.interface for item in result.probes if item.flow.direction == "in"} == {"eth0"}
+    assert (full_snapshot(pod.pod), full_snapshot(pod.client)) == before
 
 
-def test_a_stranger_as_peer(namespace: Namespace, scratch: Scratch) -> None:
+def test_unconnected_peer_is_rejected(namespace: Namespace, scratch: Scratch) -> None:
     stranger = scratch()
-    before = everything(namespace)
+    before = full_snapshot(namespace)
     with pytest.raises(UsageError, match="not directly connected"):
-        proof(namespace, pod_spec("tproxy"), "iptables-nft", peer=stranger)
-    assert everything(namespace) == before
+        run_verify(namespace, pod_spec("tproxy"), "iptables-nft", peer=stranger)
+    assert full_snapshot(namespace) == before
 
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("port", [15006, 15001, 80])
 def test_a_port_in_use(namespace: Namespace, port: int, family: int) -> None:
-    """A proxy or an application runs already: its port is named, and what was made for the probes goes again."""
-    before = everything(namespace)
+    """The error names the busy port, and the temporary network is removed."""
+    before = full_snapshot(namespace)
     with namespace.entered():
         taken = socket.create_server(("", port), family=INET[family])
     with taken, pytest.raises(BusyError, match=f"port {port}/tcp"):
-        proof(namespace, pod_spec("redirect"), "iptables-nft")
-    assert everything(namespace) == before
+        run_verify(namespace, pod_spec("redirect"), "iptables-nft")
+    assert full_snapshot(namespace) == before
 
 
-def test_an_interface_that_leads_elsewhere(pod: Pod) -> None:
-    """The excluded interface is there and another's: it is left alone, and said to be unproven."""
-    wanted = pod_spec("tproxy", more="interfaces: {exclude: [eth0]}\n")
-    apply(pod.pod, wanted, "iptables-nft")
-    before = everything(pod.pod)
-    found, _ = proof(pod.pod, wanted, "iptables-nft")
-    assert found.ok, "\n".join(wrong(found))
-    assert [one.interface for one in found.not_probed] == ["eth0"]
-    assert everything(pod.pod) == before
+def test_existing_interface_is_skipped(pod: Pod) -> None:
+    """An excluded interface that already exists is not touched, and is reported as not probed."""
+    desired = pod_spec("tproxy", more="interfaces: {exclude: [eth0]}\n")
+    apply(pod.pod, desired, "iptables-nft")
+    before = full_snapshot(pod.pod)
+    result, _ = run_verify(pod.pod, desired, "iptables-nft")
+    assert result.ok, "\n".join(failures(result))
+    assert [skipped.interface for skipped in result.not_probed] == ["eth0"]
+    assert full_snapshot(pod.pod) == before
 
 
-def test_the_names_of_the_links_are_free_again(namespace: Namespace) -> None:
-    wanted = spec("families: [ipv4]\ninterfaces: {exclude: [net5], guest: [tap+]}\n")
-    apply(namespace, wanted, "iptables-nft")
+def test_interface_names_are_released(namespace: Namespace) -> None:
+    desired = spec("families: [ipv4]\ninterfaces: {exclude: [net5], guest: [tap+]}\n")
+    apply(namespace, desired, "iptables-nft")
     for _ in range(2):
-        found, _ = proof(namespace, wanted, "iptables-nft")
-        assert found.ok, "\n".join(wrong(found))
+        result, _ = run_verify(namespace, desired, "iptables-nft")
+        assert result.ok, "\n".join(failures(result))
         assert set(links.interface_names(namespace)) == {"lo"}

@@ -1,4 +1,4 @@
-"""IPv6 that can't be had: an error where others can reach the pod by it, a note where nobody can."""
+"""If IPv6 rules can't be loaded, that is an error for a pod with a global IPv6 address, and otherwise a notice."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def place(namespace: Namespace) -> NamespaceRef:
     return NamespaceRef("path", f"/proc/self/fd/{namespace.fd}")
 
 
-def reach_by_ipv6(namespace: Namespace) -> None:
+def add_global_ipv6(namespace: Namespace) -> None:
     links.add_veth(namespace, "eth0", namespace, "far0")
     links.add_address(namespace, "eth0", "2001:db8::10/64")
     links.set_up(namespace, "eth0", "far0")
@@ -34,7 +34,7 @@ def reach_by_ipv6(namespace: Namespace) -> None:
 
 @pytest.fixture
 def no_ip6tables(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An image that has the IPv4 tools alone."""
+    """Simulate an image that has only the IPv4 tools."""
     real = processes.find_program
     monkeypatch.setattr(
         detect, "find_program", lambda program: None if program.startswith("ip6tables") else real(program)
@@ -43,7 +43,7 @@ def no_ip6tables(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def refused_ip6tables(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A kernel that takes the IPv4 rules and not those of IPv6."""
+    """Simulate a kernel that accepts IPv4 rules but rejects IPv6 rules."""
     real = Host.begin
 
     def begin(self: Host, step: Step) -> Task[object]:
@@ -54,9 +54,7 @@ def refused_ip6tables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Host, "begin", begin)
 
 
-def test_without_the_tool_and_without_a_global_address_ipv6_is_left_out(
-    namespace: Namespace, no_ip6tables: None
-) -> None:
+def test_missing_tool_skips_ipv6_without_a_global_address(namespace: Namespace, no_ip6tables: None) -> None:
     with Session(place(namespace)) as session:
         receipt = session.apply(AUTO)
         assert {step.family for step in receipt.changes.steps} == {4}
@@ -64,18 +62,16 @@ def test_without_the_tool_and_without_a_global_address_ipv6_is_left_out(
         assert session.changes(AUTO).empty
 
 
-def test_without_the_tool_a_pod_that_is_reached_by_ipv6_is_an_error(namespace: Namespace, no_ip6tables: None) -> None:
-    reach_by_ipv6(namespace)
+def test_missing_tool_is_an_error_with_a_global_address(namespace: Namespace, no_ip6tables: None) -> None:
+    add_global_ipv6(namespace)
     before = snapshot(namespace)
     with Session(place(namespace)) as session, pytest.raises(UnsupportedError, match="ip6tables is missing"):
         session.apply(AUTO)
     assert snapshot(namespace) == before
 
 
-def test_without_the_tool_who_asks_for_ipv6_is_refused_and_who_asks_for_ipv4_is_served(
-    namespace: Namespace, no_ip6tables: None
-) -> None:
-    reach_by_ipv6(namespace)
+def test_missing_tool_is_an_error_only_if_the_spec_requires_ipv6(namespace: Namespace, no_ip6tables: None) -> None:
+    add_global_ipv6(namespace)
     with Session(place(namespace)) as session:
         with pytest.raises(UnsupportedError):
             session.apply(BOTH)
@@ -83,17 +79,15 @@ def test_without_the_tool_who_asks_for_ipv6_is_refused_and_who_asks_for_ipv4_is_
         assert session.changes(ONLY4).empty
 
 
-def test_refused_rules_and_no_global_address_leave_ipv6_out(namespace: Namespace, refused_ip6tables: None) -> None:
+def test_rejected_rules_skip_ipv6_without_a_global_address(namespace: Namespace, refused_ip6tables: None) -> None:
     with Session(place(namespace)) as session:
         receipt = session.apply(AUTO)
         assert any("skipped IPv6" in notice and "no such table" in notice for notice in receipt.notices)
         assert session.changes(ONLY4).empty
 
 
-def test_refused_rules_in_a_pod_that_is_reached_by_ipv6_are_an_error(
-    namespace: Namespace, refused_ip6tables: None
-) -> None:
-    reach_by_ipv6(namespace)
+def test_rejected_rules_are_an_error_with_a_global_address(namespace: Namespace, refused_ip6tables: None) -> None:
+    add_global_ipv6(namespace)
     before = snapshot(namespace)
     with Session(place(namespace)) as session, pytest.raises(ToolError, match="all changes were rolled back"):
         session.apply(AUTO)

@@ -1,4 +1,4 @@
-"""What ``import meshnet`` gives, with namespaces that are fakes; docs/guides/python.md is tested with a kernel."""
+"""The Python API, with fake namespaces. docs/guides/python.md is tested against a real kernel."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ PACKET = meshnet.Packet(src=CLIENT, dst=POD)
 
 
 class Pod(FakePlace):
-    """A namespace with these rules, and what the kernel is to tell of the packet."""
+    """A fake namespace with fixed rules and a fixed kernel trace."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -70,55 +70,55 @@ class Pod(FakePlace):
 
 @pytest.fixture
 def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
-    made = Pod()
+    fake = Pod()
     monkeypatch.setattr(api, "require_capabilities", lambda *_: None)
-    monkeypatch.setattr(api, "open_namespace", made.open)
-    monkeypatch.setattr(detect, "inspect_iptables", made.evidence)
-    made.tables = fake_tables(monkeypatch)
+    monkeypatch.setattr(api, "open_namespace", fake.open)
+    monkeypatch.setattr(detect, "inspect_iptables", fake.evidence)
+    fake.tables = fake_tables(monkeypatch)
     monkeypatch.setattr(probing, "read_host", lambda _: host())
-    monkeypatch.setattr(tracing, "send_and_trace", lambda *_: made.real)
+    monkeypatch.setattr(tracing, "send_and_trace", lambda *_: fake.real)
     monkeypatch.setattr(tracing, "matched_rules", lambda events, _: events)
-    monkeypatch.setattr(tracing, "watch_packets", made.live)
-    monkeypatch.setattr(sockets, "listening_sockets", lambda _: made.sockets)
-    return made
+    monkeypatch.setattr(tracing, "watch_packets", fake.live)
+    monkeypatch.setattr(sockets, "listening_sockets", lambda _: fake.sockets)
+    return fake
 
 
-def test_both_accounts_agree(pod: Pod) -> None:
-    found = meshnet.trace(PACKET, netns="pod")
-    (line,) = (line for line in str(found).splitlines() if "REDIRECT" in line)
-    assert found.agree and found.result == "inbound-proxy"
+def test_real_path_matches_the_prediction(pod: Pod) -> None:
+    result = meshnet.trace(PACKET, netns="pod")
+    (line,) = (line for line in str(result).splitlines() if "REDIRECT" in line)
+    assert result.agree and result.result == "inbound-proxy"
     assert line.split()[:6] == ["nat", "PREROUTING:1", "0x0", "nat", "PREROUTING:1", "0x0"]
-    assert str(found).splitlines()[-2:] == [
+    assert str(result).splitlines()[-2:] == [
         "the real path matches the prediction",
         "accepted by an unknown process on *:15006",
     ]
-    assert 32768 <= found.flow.source_port <= 60999
+    assert 32768 <= result.flow.source_port <= 60999
 
 
 def test_nothing_listens(pod: Pod) -> None:
     pod.sockets = (ListeningSocket("tcp", 4, None, 15016),)
-    found = meshnet.trace(PACKET, netns="pod")
-    assert (found.agree, found.refused, found.listener) == (True, 15006, "")
+    result = meshnet.trace(PACKET, netns="pod")
+    assert (result.agree, result.refused, result.listener) == (True, 15006, "")
 
 
 @pytest.mark.parametrize("real", [(), (OTHER,), (CAPTURED, OTHER)])
-def test_they_differ(pod: Pod, real: tuple[MatchedRule, ...]) -> None:
+def test_real_path_differs_from_the_prediction(pod: Pod, real: tuple[MatchedRule, ...]) -> None:
     pod.real = real
-    found = meshnet.trace(PACKET, netns="pod")
-    assert (found.agree, len(found.predicted), found.real) == (False, 1, real)
-    assert "THE REAL PATH DIFFERS FROM THE PREDICTION" in str(found)
+    result = meshnet.trace(PACKET, netns="pod")
+    assert (result.agree, len(result.predicted), result.real) == (False, 1, real)
+    assert "THE REAL PATH DIFFERS FROM THE PREDICTION" in str(result)
 
 
-def test_a_mark_that_isn_t_known_is_a_question(pod: Pod) -> None:
+def test_unknown_mark_is_shown_as_a_question_mark(pod: Pod) -> None:
     pod.real = (CAPTURED, OTHER)
     (line,) = (line for line in str(meshnet.trace(PACKET, netns="pod")).splitlines() if "INPUT:1" in line)
     assert line.split() == ["-", "filter", "INPUT:1", "?"]
 
 
-def test_no_rule_at_all(pod: Pod) -> None:
+def test_no_rule_matches(pod: Pod) -> None:
     pod.saved, pod.real = {"nft": {4: "", 6: ""}, "legacy": {4: "", 6: ""}}, ()
-    found = meshnet.trace(PACKET, netns="pod")
-    assert found.agree and "no rule matched" in str(found)
+    result = meshnet.trace(PACKET, netns="pod")
+    assert result.agree and "no rule matched" in str(result)
 
 
 def test_the_peer_is_opened_and_closed_again(pod: Pod) -> None:
@@ -128,7 +128,7 @@ def test_the_peer_is_opened_and_closed_again(pod: Pod) -> None:
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_rules_of_both_variants_have_an_order_that_no_text_tells(pod: Pod, family: int) -> None:
+def test_trace_rejects_rules_in_both_iptables_variants(pod: Pod, family: int) -> None:
     full = table("nat", "-A OUTPUT -j ACCEPT")
     pod.saved = {name: {4: "", 6: "", family: full} for name in ("nft", "legacy")}
     with pytest.raises(UnsupportedError, match=f"iptables-nft and iptables-legacy have active IPv{family}"):
@@ -137,7 +137,7 @@ def test_rules_of_both_variants_have_an_order_that_no_text_tells(pod: Pod, famil
     assert notes, "the others follow one of them, and say so"
 
 
-def test_a_table_of_ours_beside_the_legacy_log_has_an_order_that_nobody_tells(pod: Pod) -> None:
+def test_trace_rejects_nftables_combined_with_legacy_rules(pod: Pod) -> None:
     pod.tables["meshnet"] = (NFT_TABLE_COMMENT, "table inet meshnet {\n}\n")
     meshnet.trace(PACKET, netns="pod")
     pod.saved = {"nft": {4: "", 6: ""}, "legacy": RULES}
@@ -145,14 +145,14 @@ def test_a_table_of_ours_beside_the_legacy_log_has_an_order_that_nobody_tells(po
         meshnet.trace(PACKET, netns="pod")
 
 
-def test_somebody_else_s_table_is_named(pod: Pod) -> None:
+def test_foreign_table_is_reported(pod: Pod) -> None:
     pod.tables["theirs"] = ("", "")
     assert meshnet.trace(PACKET, netns="pod").notes == (
         "table inet theirs belongs to another program and was not analysed",
     )
 
 
-def test_what_can_t_be_traced(pod: Pod) -> None:
+def test_untraceable_packets_and_filters_are_rejected(pod: Pod) -> None:
     for packet in (meshnet.Packet(proto="icmp"), meshnet.Packet(state="ESTABLISHED")):
         with pytest.raises(meshnet.UsageError, match="first packet of a TCP or UDP connection"):
             meshnet.trace(packet, netns="pod")
@@ -168,8 +168,8 @@ def test_live_packets(pod: Pod) -> None:
 
 
 def test_a_namespace_is_explained_with_its_own_addresses(pod: Pod) -> None:
-    found = meshnet.explain(packet=meshnet.Packet(src=CLIENT), netns="pod")
-    assert (found.result, found.rules, str(found.flow.destination)) == (
+    result = meshnet.explain(packet=meshnet.Packet(src=CLIENT), netns="pod")
+    assert (result.result, result.rules, str(result.flow.destination)) == (
         "inbound-proxy",
         "pod",
         str(PACKET.flow(host()).destination),
@@ -182,7 +182,7 @@ def test_a_namespace_is_explained_with_its_own_addresses(pod: Pod) -> None:
         meshnet.explain(meshnet.Spec(), netns="pod")
 
 
-def test_the_difference_is_that_of_rules_and_not_of_their_form(tmp_path: Path) -> None:
+def test_compare_ignores_how_rules_are_written(tmp_path: Path) -> None:
     spec = meshnet.Spec(families=(4,))
     saved = tmp_path / "saved.txt"
     saved.write_text("".join(step.text for step in meshnet.compile(spec).steps if step.tool == "restore"))
@@ -204,7 +204,7 @@ def test_a_spec_from_standard_input(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("content", "words"), [(b"name: \xff\n", "not UTF-8"), (b"#" * 100, "larger than"), (b"\x7fELF\0", "is not text")]
 )
-def test_what_is_no_file_of_text(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, content: bytes, words: str) -> None:
+def test_non_text_file_is_rejected(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, content: bytes, words: str) -> None:
     monkeypatch.setattr(api, "MAX_FILE_BYTES", 99)
     (tmp_path / "pod.yaml").write_bytes(content)
     with pytest.raises(meshnet.UsageError, match=words):
@@ -213,15 +213,15 @@ def test_what_is_no_file_of_text(monkeypatch: pytest.MonkeyPatch, tmp_path: Path
         meshnet.load(tmp_path)
 
 
-def test_importing_the_package_loads_nothing_and_its_names_are_there() -> None:
+def test_exports_are_imported_lazily() -> None:
     script = (
         "import sys; before = set(sys.modules); import meshnet; assert set(sys.modules) - before == {'meshnet'}\n"
         "assert all(getattr(meshnet, name) for name in meshnet.__all__) and 'load' in dir(meshnet)\n"
         "try: meshnet.nothing\n"
         "except AttributeError as error: print(error)\n"
     )
-    done = subprocess.run((sys.executable, "-c", script), capture_output=True, text=True, check=True)
-    assert done.stdout == "module 'meshnet' has no attribute 'nothing'\n"
+    process = subprocess.run((sys.executable, "-c", script), capture_output=True, text=True, check=True)
+    assert process.stdout == "module 'meshnet' has no attribute 'nothing'\n"
 
 
 def test_type_checkers_see_the_signatures(tmp_path: Path) -> None:
@@ -235,7 +235,7 @@ def test_type_checkers_see_the_signatures(tmp_path: Path) -> None:
         "meshnet.nothing\n"
     )
     argv = (sys.executable, "-m", "mypy", "--strict", "--no-incremental", "--cache-dir", str(tmp_path), "use.py")
-    said = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
-    assert 'Revealed type is "str"' in said and "Difference" in said
-    assert 'Argument "pid" to "apply" has incompatible type "str"' in said
-    assert 'Module has no attribute "nothing"' in said and "Found 2 errors" in said, said
+    output = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
+    assert 'Revealed type is "str"' in output and "Difference" in output
+    assert 'Argument "pid" to "apply" has incompatible type "str"' in output
+    assert 'Module has no attribute "nothing"' in output and "Found 2 errors" in output, output

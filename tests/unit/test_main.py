@@ -29,5 +29,7 @@ run()
 
 
 def test_interrupted_while_the_command_line_loads() -> None:
-    done = subprocess.run((sys.executable, "-c", INTERRUPTED), capture_output=True, text=True, timeout=60, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (130, "", "meshnet: interrupted\n")
+    process = subprocess.run(
+        (sys.executable, "-c", INTERRUPTED), capture_output=True, text=True, timeout=60, check=False
+    )
+    assert (process.returncode, process.stdout, process.stderr) == (130, "", "meshnet: interrupted\n")

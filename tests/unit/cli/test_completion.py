@@ -11,6 +11,6 @@ def test_a_script_for_each_shell(called: Any, shell: str) -> None:
     assert code == 0 and "_MESHNET_COMPLETE" in out and f"{shell}_complete" in out
 
 
-def test_another_shell(called: Any) -> None:
+def test_unsupported_shell(called: Any) -> None:
     code, out, err = called("completion", "csh")
     assert code == 2 and out == "" and "csh" in err

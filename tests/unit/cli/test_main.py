@@ -35,18 +35,18 @@ def test_the_version(called: Any) -> None:
     assert code == 0 and __version__ in out
 
 
-def test_no_command_at_all_is_wrong_usage(called: Any) -> None:
+def test_missing_command_is_a_usage_error(called: Any) -> None:
     code, out, err = called()
     assert code == 2 and out == "" and "Commands" in err
 
 
 @pytest.mark.parametrize(("word", "near"), [("aply", "apply"), ("compil", "compile"), ("verfy", "verify")])
-def test_the_nearest_command(called: Any, word: str, near: str) -> None:
+def test_similar_command_is_suggested(called: Any, word: str, near: str) -> None:
     code, _, err = called(word)
     assert code == 2 and f"Did you mean {near}?" in err
 
 
-def test_a_word_near_to_nothing(called: Any) -> None:
+def test_no_suggestion_without_a_similar_command(called: Any) -> None:
     code, _, err = called("xyzzy")
     assert code == 2 and "xyzzy" in err and "mean" not in err
 
@@ -60,7 +60,7 @@ def test_a_word_near_to_nothing(called: Any) -> None:
         (click.exceptions.Abort(), 130, "interrupted"),
     ],
 )
-def test_every_way_to_fail_ends_in_a_line(
+def test_every_failure_prints_a_message(
     called: Any, monkeypatch: pytest.MonkeyPatch, error: BaseException, code: int, words: str
 ) -> None:
     def fails(*_: object, **__: object) -> None:
@@ -73,7 +73,7 @@ def test_every_way_to_fail_ends_in_a_line(
 
 
 @pytest.mark.parametrize("form", [("-o", "json"), ("-ojson",), ("--output", "json"), ("--output=json",)])
-def test_an_error_has_a_json_form(called: Any, form: tuple[str, ...]) -> None:
+def test_error_as_json(called: Any, form: tuple[str, ...]) -> None:
     from tests.unit.cli.commands import data
 
     code, out, err = called("compile", "/nowhere/pod.yaml", *form)
@@ -82,11 +82,11 @@ def test_an_error_has_a_json_form(called: Any, form: tuple[str, ...]) -> None:
     assert data(out)["error"]["lines"][0] in err
 
 
-def test_the_reader_goes_away(spec_file: str) -> None:
-    """``meshnet compile … | head -0``: nobody is left to tell, and that is no failure."""
+def test_closed_pipe(spec_file: str) -> None:
+    """A closed pipe, as in ``meshnet compile … | head -0``, is not a failure."""
     read, write = os.pipe()
     os.close(read)
-    done = subprocess.run(
+    process = subprocess.run(
         (sys.executable, "-m", "meshnet", "compile", spec_file),
         stdout=write,
         stderr=subprocess.PIPE,
@@ -96,4 +96,4 @@ def test_the_reader_goes_away(spec_file: str) -> None:
         env={**os.environ, "PYTHONPATH": str(ROOT)},
     )
     os.close(write)
-    assert done.returncode == 0 and done.stderr == ""
+    assert process.returncode == 0 and process.stderr == ""

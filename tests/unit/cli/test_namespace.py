@@ -1,4 +1,4 @@
-"""``apply``, ``diff`` and ``remove`` with a session that is a list: codes, forms, and what is said beside."""
+"""The exit codes and output of ``apply``, ``diff`` and ``remove``, with a fake session."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ONE = ChangeSet((Step("ip", 6, "rule add x\n"),), ("+ rule x",))
 
 
 class FakeSession:
-    """In place of a visit; ``differs`` is what it finds."""
+    """A Session that reports the changes in ``differs``."""
 
     differs = MISSING
     refusal: Exception | None = None
@@ -77,14 +77,14 @@ def session(monkeypatch: pytest.MonkeyPatch) -> type[FakeSession]:
     return FakeSession
 
 
-def test_apply_says_what_it_did(called: Any, session: type[FakeSession], spec_file: str) -> None:
+def test_apply_prints_a_summary(called: Any, session: type[FakeSession], spec_file: str) -> None:
     code, out, err = called("apply", spec_file, "--netns", "pod", "--backend", "iptables-legacy")
     assert (code, out) == (0, "applied web to pod: 2 changes\n")
     assert err == "backend iptables-nft: the namespace has its tables\n"
     assert (session.last.location, session.last.asked) == (namespace_ref("pod"), "iptables-legacy")
 
 
-def test_one_change_is_one(called: Any, session: type[FakeSession], spec_file: str) -> None:
+def test_one_change_is_singular(called: Any, session: type[FakeSession], spec_file: str) -> None:
     session.differs = ONE
     assert called("apply", spec_file)[1].endswith(": 1 change\n")
     assert called("remove")[1] == f"removed meshnet's rules from {CURRENT_NAMESPACE}: 1 change\n"
@@ -92,9 +92,9 @@ def test_one_change_is_one(called: Any, session: type[FakeSession], spec_file: s
 
 def test_nothing_to_do(called: Any, session: type[FakeSession], spec_file: str) -> None:
     session.differs = ChangeSet()
-    for words in (("apply", spec_file), ("remove",)):
-        assert called(*words)[:2] == (0, "nothing to do: already up to date\n")
-        assert data(called(*words, "-o", "json")[1])["changed"] is False
+    for args in (("apply", spec_file), ("remove",)):
+        assert called(*args)[:2] == (0, "nothing to do: already up to date\n")
+        assert data(called(*args, "-o", "json")[1])["changed"] is False
 
 
 @pytest.mark.parametrize(("words", "done"), [(("apply", "{}"), "changes web"), (("remove",), "removal")])
@@ -108,24 +108,24 @@ def test_a_dry_run_prints_the_difference_and_changes_nothing(
     code, out, _ = called(*words, "-n", "-v")
     assert (code, session.last.done) == (0, [done])
     assert out == "# iptables-nft-restore --noflush\n*nat\nCOMMIT\n\n# ip6tables-nft-restore --noflush\n*nat\nCOMMIT\n"
-    found = data(called(*words, "-n", "-o", "json")[1])
-    assert (found["dry_run"], [step["family"] for step in found["steps"]]) == (True, [4, 6])
+    result = data(called(*words, "-n", "-o", "json")[1])
+    assert (result["dry_run"], [step["family"] for step in result["steps"]]) == (True, [4, 6])
     session.differs = ChangeSet()
     assert called(*words, "-n")[:2] == (0, f"nothing to {words[0]}\n")
 
 
-def test_diff_is_negative_when_anything_differs(called: Any, session: type[FakeSession], spec_file: str) -> None:
+def test_diff_exits_with_1_if_anything_differs(called: Any, session: type[FakeSession], spec_file: str) -> None:
     code, out, err = called("diff", spec_file)
     assert (code, out) == (1, "+ -A OUTPUT -j A\n- -A OUTPUT -j B\n")
     assert "note: skipped IPv6" in err
     session.differs = ChangeSet()
     assert called("diff", spec_file)[:2] == (0, "in sync\n")
-    found = data(called("diff", spec_file, "-o", "json")[1])
-    assert (found["in_sync"], found["differences"], found["notices"]) == (True, [], ["skipped IPv6"])
+    result = data(called("diff", spec_file, "-o", "json")[1])
+    assert (result["in_sync"], result["differences"], result["notices"]) == (True, [], ["skipped IPv6"])
 
 
 @pytest.mark.parametrize("verb", ["apply", "diff"])
-def test_a_wrong_spec_is_said_before_the_namespace_is_looked_at(
+def test_invalid_spec_is_reported_before_opening_the_namespace(
     called: Any, session: type[FakeSession], tmp_path: Path, verb: str
 ) -> None:
     session.refusal = NamespaceError("there is none")
@@ -139,12 +139,12 @@ def test_a_wrong_spec_is_said_before_the_namespace_is_looked_at(
     [(BusyError("at work"), 3), (ToolError("refused", detail="line 3"), 3), (NamespaceError("no"), 3)],
 )
 @pytest.mark.parametrize("words", [("apply", "{}"), ("diff", "{}"), ("remove",)])
-def test_a_refusal_is_told_on_both_streams(
+def test_error_is_printed_on_both_streams(
     called: Any, session: type[FakeSession], spec_file: str, words: tuple[str, ...], error: ToolError, code: int
 ) -> None:
     session.refusal = error
-    found, out, err = called(*(word.format(spec_file) for word in words), "-o", "json")
-    assert found == code
+    result, out, err = called(*(word.format(spec_file) for word in words), "-o", "json")
+    assert result == code
     assert error.message in err
     assert data(out)["error"]["kind"] == error.kind
 
@@ -159,19 +159,19 @@ def test_a_refusal_is_told_on_both_streams(
         ("-o", "xml"),
     ],
 )
-def test_what_remove_does_not_take(called: Any, session: type[FakeSession], words: tuple[str, ...]) -> None:
+def test_remove_rejects_invalid_arguments(called: Any, session: type[FakeSession], words: tuple[str, ...]) -> None:
     assert called("remove", *words)[0] == 2
 
 
 @pytest.fixture
 def drained(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
-    """Has a draining end so; what it was asked for."""
+    """Return a function that fakes the result of a drain and records its arguments."""
 
     def ends(**more: Any) -> list[Any]:
-        asked: list[Any] = []
+        calls: list[Any] = []
 
         def drain(place: NamespaceRef, backend: str, patience: float, progress: Callable[[int], None]) -> Changes:
-            asked.extend((place, backend, patience))
+            calls.extend((place, backend, patience))
             progress(2)
             differences = (Difference(True, "a"), Difference(False, "b"))
             steps: Any = (1,)
@@ -180,16 +180,16 @@ def drained(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
             )
 
         monkeypatch.setattr(draining, "drain", drain)
-        return asked
+        return calls
 
     return ends
 
 
 def test_draining(called: Any, drained: Callable[..., list[Any]]) -> None:
-    asked = drained()
+    calls = drained()
     code, out, err = called("remove", "--netns", "pod", "--drain", "--patience", "7", "--backend", "iptables-nft")
     assert (code, out) == (0, "removed meshnet's rules from pod: 2 changes\n")
-    assert asked == [namespace_ref("pod"), "iptables-nft", 7.0]
+    assert calls == [namespace_ref("pod"), "iptables-nft", 7.0]
     assert err.splitlines() == [
         "draining: 2 intercepted connections are still open",
         "backend iptables-nft: requested explicitly",
@@ -205,21 +205,21 @@ def test_draining(called: Any, drained: Callable[..., list[Any]]) -> None:
         ({"left_open": 2, "superseded": True}, "another spec was applied during the drain", "superseded"),
     ],
 )
-def test_a_draining_that_did_not_come_to_its_end(
+def test_incomplete_drain(
     called: Any, drained: Callable[..., list[Any]], more: dict[str, Any], said: str, key: str
 ) -> None:
     drained(**more)
     code, out, _ = called("remove", "--drain")
     assert code == 1
     assert said in out
-    found = data(called("remove", "--drain", "-o", "json")[1])
-    assert found[key]
-    assert found["notices"] == ["a notice"]
+    result = data(called("remove", "--drain", "-o", "json")[1])
+    assert result[key]
+    assert result["notices"] == ["a notice"]
 
 
-def test_a_dry_run_of_draining_waits_for_nobody(
+def test_dry_run_of_a_drain_does_not_wait(
     called: Any, session: type[FakeSession], drained: Callable[..., list[Any]]
 ) -> None:
-    asked = drained()
+    calls = drained()
     assert called("remove", "--drain", "-n")[0] == 0
-    assert (asked, session.last.done) == ([], ["removal"])
+    assert (calls, session.last.done) == ([], ["removal"])

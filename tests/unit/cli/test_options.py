@@ -13,19 +13,19 @@ def test_process_ids(called: Any, pid: str) -> None:
     assert called("remove", "--pid", pid)[0] == 2
 
 
-def test_backends_are_those_of_the_help(called: Any) -> None:
+def test_backend_choices(called: Any) -> None:
     _, out, _ = called("apply", "--help")
     assert all(name in out for name in options.BACKENDS)
 
 
 @pytest.mark.parametrize("word", ["nan", "-nan", "inf", "-1", "1e9", "x", ""])
-def test_what_is_no_time(word: str) -> None:
+def test_invalid_seconds(word: str) -> None:
     with pytest.raises(click.BadParameter):
         options.SECONDS.convert(word, None, None)
 
 
 @pytest.mark.parametrize(("word", "found"), [("0", 0.0), ("0.5", 0.5), ("31536000", 31536000.0)])
-def test_times(word: str, found: float) -> None:
+def test_valid_seconds(word: str, found: float) -> None:
     assert options.SECONDS.convert(word, None, None) == found
 
 
@@ -37,7 +37,7 @@ def test_numbers(word: str, found: int) -> None:
 
 
 @pytest.mark.parametrize("word", ["", "007", "x", "-1", "+1", " 1", "1_000", "0x", "0xg", "1.0", "²", "4294967296"])
-def test_what_is_no_number(word: str) -> None:
+def test_invalid_numbers(word: str) -> None:
     with pytest.raises(click.BadParameter, match="is not a number"):
         options.Number().convert(word, None, None)
 
@@ -49,7 +49,7 @@ def test_groups() -> None:
 
 
 def test_options_become_a_packet_and_a_pod() -> None:
-    given = {"direction": None, "dport": 53, "no_policy_route": True, "sidecar_uid": 0, "netns": "pod"}
-    packet, pod = options.pop_packet(given), options.pop_pod_settings(given)
+    values = {"direction": None, "dport": 53, "no_policy_route": True, "sidecar_uid": 0, "netns": "pod"}
+    packet, pod = options.pop_packet(values), options.pop_pod_settings(values)
     assert (packet.direction, packet.dport, pod.policy_route, pod.sidecar_uid) == ("in", 53, False, 0)
-    assert given == {"netns": "pod"}
+    assert values == {"netns": "pod"}

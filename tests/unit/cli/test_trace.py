@@ -16,7 +16,7 @@ MET = MatchedRule("nat", "PREROUTING", 1, "redirect", 0, "-p tcp -j REDIRECT --t
 
 
 @pytest.mark.parametrize(("real", "code"), [((MET,), 0), ((), 1)])
-def test_another_path_is_a_negative_answer(
+def test_different_path_exits_with_1(
     called: Any, monkeypatch: pytest.MonkeyPatch, real: tuple[MatchedRule, ...], code: int
 ) -> None:
     def trace(packet: Any, **where: Any) -> TraceResult:
@@ -24,29 +24,29 @@ def test_another_path_is_a_negative_answer(
         return TraceResult(inward(), "inbound-proxy", "it gets there", (MET,), real, ("a note",))
 
     monkeypatch.setattr(api, "trace", trace)
-    words = ("trace", "--netns", "pod", "--peer", "client", "--dport", "81")
-    found, out, err = called(*words)
-    assert (found, err) == (code, "note: a note\n") and "predicted inbound-proxy: it gets there" in out
-    assert data(called(*words, "-o", "json")[1])["agree"] is (code == 0)
+    args = ("trace", "--netns", "pod", "--peer", "client", "--dport", "81")
+    exit_code, out, err = called(*args)
+    assert (exit_code, err) == (code, "note: a note\n") and "predicted inbound-proxy: it gets there" in out
+    assert data(called(*args, "-o", "json")[1])["agree"] is (code == 0)
 
 
-def test_following_shows_each_packet(called: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_follow_prints_each_packet(called: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def watch(matches: str, *, family: int, **_: Any) -> Iterator[LivePacket]:
         assert (matches, family) == ("tcp dport 80", 6)
         packets = (("redirected to port 15006", (MET,)), ("not redirected", ()))
         return iter(LivePacket(0.5, "10.0.0.7:40000", "10.0.0.9:80", *packet) for packet in packets)
 
     monkeypatch.setattr(api, "watch", watch)
-    words = ("trace", "--netns", "pod", "--follow", "--filter", "tcp dport 80", "--family", "6")
-    code, out, err = called(*words)
+    args = ("trace", "--netns", "pod", "--follow", "--filter", "tcp dport 80", "--family", "6")
+    code, out, err = called(*args)
     assert (code, err) == (0, "showing packets until Ctrl-C\n")
     assert (
         "nat PREROUTING:1  0x0   -p tcp -j REDIRECT --to-ports 15006" in out
         and "10.0.0.7:40000 > 10.0.0.9:80  not redirected" in out
     )
-    assert '"chain": "PREROUTING"' in called(*words, "-o", "json")[1]
+    assert '"chain": "PREROUTING"' in called(*args, "-o", "json")[1]
 
 
-def test_a_filter_is_for_following(called: Any) -> None:
+def test_filter_requires_follow(called: Any) -> None:
     code, _, err = called("trace", "--netns", "pod", "--filter", "tcp dport 80")
     assert code == 2 and "--filter requires --follow" in err

@@ -11,7 +11,7 @@ from tests.unit.simulate.pods import inward
 
 
 @pytest.mark.parametrize(("seen", "code"), [("direct", 0), ("dropped", 1)])
-def test_a_packet_that_lands_elsewhere_is_a_negative_answer(
+def test_failed_probe_exits_with_1(
     called: Any, monkeypatch: pytest.MonkeyPatch, spec_file: str, seen: str, code: int
 ) -> None:
     def verify(spec: Any, *, progress: Any, **where: Any) -> Verification:
@@ -21,8 +21,8 @@ def test_a_packet_that_lands_elsewhere_is_a_negative_answer(
         return Verification((probe,), backend="nftables", notices=("it differs",))
 
     monkeypatch.setattr(api, "verify", verify)
-    found, out, err = called("verify", spec_file, "--netns", "pod")
-    assert (found, err) == (code, "note: it differs\n")
+    exit_code, out, err = called("verify", spec_file, "--netns", "pod")
+    assert (exit_code, err) == (code, "note: it differs\n")
     assert out.splitlines()[-1] == f"{1 - code} of 1 probes behaved as the spec predicts"
-    answer = data(called("verify", spec_file, "--netns", "pod", "-o", "json")[1])
-    assert (answer["ok"], answer["probes"][0]["flow"]) == (not code, str(inward()))
+    report = data(called("verify", spec_file, "--netns", "pod", "-o", "json")[1])
+    assert (report["ok"], report["probes"][0]["flow"]) == (not code, str(inward()))

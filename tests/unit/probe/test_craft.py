@@ -19,7 +19,7 @@ def flow(family: int, transport: str) -> Flow:
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_a_syn_reads_back(family: int) -> None:
+def test_syn_round_trip(family: int) -> None:
     frame = craft.first_packet(flow(family, "tcp"), 61000, MACS)
     read = craft.parse_frame(frame)
     assert read is not None and (read.family, read.source_port, read.port) == (family, 61000, 53)
@@ -29,7 +29,7 @@ def test_a_syn_reads_back(family: int) -> None:
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_a_query_reads_back(family: int) -> None:
+def test_query_round_trip(family: int) -> None:
     read = craft.parse_frame(craft.first_packet(flow(family, "udp"), 61000, MACS))
     assert read is not None and read.flags == "" and read.payload == craft.DNS_QUERY
 
@@ -42,7 +42,7 @@ def test_a_reset_goes_back_to_the_sender(family: int) -> None:
     assert (back.source, back.destination) == (syn.destination, syn.source)
 
 
-def test_what_is_no_segment() -> None:
+def test_other_frames_are_ignored() -> None:
     assert craft.parse_frame(bytes(12) + b"\x08\x06" + bytes(28)) is None
 
 

@@ -1,4 +1,4 @@
-"""An admin port that answers, one that says no, and one that never ends."""
+"""Fetching from an admin port that succeeds, returns an error, or sends too much."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ENDLESS = b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 4096
 
 
 @pytest.mark.parametrize(("answer", "text"), [(FINE, "{}"), (REFUSING, ""), (ENDLESS, ""), (b"no HTTP", "")])
-def test_what_a_port_answers(
+def test_response_handling(
     monkeypatch: pytest.MonkeyPatch, scratch: Callable[[], Namespace], answer: bytes, text: str
 ) -> None:
     monkeypatch.setattr(envoy_admin, "MAX_RESPONSE_BYTES", 1000)
@@ -44,5 +44,5 @@ def test_what_a_port_answers(
         server.join(10)
 
 
-def test_nobody_listens(scratch: Callable[[], Namespace]) -> None:
+def test_closed_port(scratch: Callable[[], Namespace]) -> None:
     assert fetch_config_dump(scratch(), [15000, 9901]) == ""

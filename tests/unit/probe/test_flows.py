@@ -1,4 +1,4 @@
-"""Each entry of each list of a spec has a probe, and no two probes are one flow."""
+"""Every list entry in a spec has a probe, and no two probes have the same flow."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from tests.strategies import specs
 from tests.unit.probe.layouts import FULL_SPEC, make_layout, spec
 
 
-def named(found: tuple[flows.Probe, ...], family: int) -> dict[str, str]:
-    return {item.name: item.predicted.disposition for item in found if item.flow.family == family}
+def named(probes: tuple[flows.Probe, ...], family: int) -> dict[str, str]:
+    return {item.name: item.predicted.disposition for item in probes if item.flow.family == family}
 
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_every_entry_of_a_rich_spec_has_a_probe(family: int) -> None:
-    found = named(generate_probes(spec(FULL_SPEC), make_layout("net5", "tap0")), family)
+    probes = named(generate_probes(spec(FULL_SPEC), make_layout("net5", "tap0")), family)
     blocks = (
         ("198.51.100.0/24", "10.96.5.0/24", "10.96.0.0/12")
         if family == 4
@@ -71,7 +71,7 @@ def test_every_entry_of_a_rich_spec_has_a_probe(family: int) -> None:
         "DNS over udp: sidecar uid 1337": "direct",
         "DNS over udp: another resolver": "direct",
     }
-    assert {name: found.get(name) for name in expected} == expected
+    assert {name: probes.get(name) for name in expected} == expected
 
 
 def test_networks_and_users_have_probes() -> None:
@@ -79,7 +79,7 @@ def test_networks_and_users_have_probes() -> None:
         'families: [ipv4, ipv6]\ninterfaces: {networks: [{interface: br+, cidrs: [172.17.0.0/16, "fd17::/64"]}]}\n'
         "outbound: {excludeUsers: [{uids: [106-108], ports: [443]}, {uids: [500]}]}\ndns: {capture: all}\n"
     )
-    found = named(generate_probes(spec(text), make_layout("br0")), 4)
+    probes = named(generate_probes(spec(text), make_layout("br0")), 4)
     expected = {
         "guest br0: to outside": "outbound-proxy",
         "network br0: inside 172.17.0.0/16": "inbound-proxy",
@@ -91,11 +91,11 @@ def test_networks_and_users_have_probes() -> None:
         "DNS over udp: excluded users 0": "dns-proxy",
         "DNS over udp: excluded users 1": "direct",
     }
-    assert {name: found.get(name) for name in expected} == expected
+    assert {name: probes.get(name) for name in expected} == expected
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_udp_and_pings_have_probes_where_they_are_captured_or_refused(family: int) -> None:
+def test_udp_and_pings_have_probes_if_intercepted_or_rejected(family: int) -> None:
     text = "outbound: {udpPort: 15002, otherwise: reject, groups: [500], excludePorts: [443]}\n"
     expected = {
         "outbound: application to outside, over UDP": "outbound-proxy",
@@ -106,19 +106,19 @@ def test_udp_and_pings_have_probes_where_they_are_captured_or_refused(family: in
         "sidecar uid 1337: to outside, over UDP": "direct",
         "outbound: ping to outside": "rejected",
     }
-    found = named(generate_probes(spec(text), make_layout()), family)
-    assert {name: found.get(name) for name in expected} == expected
+    probes = named(generate_probes(spec(text), make_layout()), family)
+    assert {name: probes.get(name) for name in expected} == expected
     assert not [
         name for name in named(generate_probes(spec(), make_layout()), family) if "UDP" in name or "ping" in name
     ]
 
 
-def test_where_every_user_is_excluded_the_application_is_one_too() -> None:
-    found = named(generate_probes(spec("outbound: {excludeUsers: [{uids: [0-4294967294]}]}\n"), make_layout()), 4)
-    assert found["outbound: application to outside"] == "direct"
+def test_application_is_excluded_if_all_users_are() -> None:
+    probes = named(generate_probes(spec("outbound: {excludeUsers: [{uids: [0-4294967294]}]}\n"), make_layout()), 4)
+    assert probes["outbound: application to outside"] == "direct"
 
 
-def test_a_family_that_is_not_asked_for_has_no_probe() -> None:
+def test_disabled_family_has_no_probes() -> None:
     assert {
         item.flow.family for item in generate_probes(spec(FULL_SPEC), make_layout("net5", "tap0", families=(6,)))
     } == {6}
@@ -126,12 +126,12 @@ def test_a_family_that_is_not_asked_for_has_no_probe() -> None:
 
 @given(specs())
 def test_probes_of_any_spec(wanted) -> None:
-    """Each flow once, so each has a source port of its own; predicted by the spec's meaning; by a lane of the scene."""
+    """Flows are unique, match the spec's prediction, and use a link of the layout."""
     ground = make_layout("net5", "tap0")
     settled, _ = resolve(wanted, Facts(resolvers=(parse_cidr("192.0.2.53/32"), parse_cidr("2001:db8::53/128"))))
-    found = generate_probes(settled, ground)
-    assert len({item.flow for item in found}) == len(found) > 0
-    for item in found:
+    probes = generate_probes(settled, ground)
+    assert len({item.flow for item in probes}) == len(probes) > 0
+    for item in probes:
         assert item.predicted == predict(settled, item.flow)
         assert 0 <= item.link_index < len(ground.links)
         assert 1 <= item.flow.port <= 65535
@@ -145,11 +145,11 @@ def test_sampling_keeps_both_ends() -> None:
     assert list(taken) == sorted(set(taken))
 
 
-def test_ends_of_ranges_once_each() -> None:
+def test_boundary_ports_have_no_duplicates() -> None:
     assert boundary_ports((PortRange(80, 80), PortRange(79, 81), PortRange(81, 90))) == (80, 79, 81, 90)
 
 
-def test_the_plain_port_is_in_no_list() -> None:
+def test_unlisted_port_is_in_no_list() -> None:
     assert find_unlisted_port(spec()) == 80
     assert (
         find_unlisted_port(spec('inbound: {ports: ["1-100"]}\noutbound: {excludePorts: [8080], ports: [9080]}')) == 7070

@@ -9,15 +9,15 @@ from meshnet.probe.listen import LISTENER_BY_MSS, MSS_BY_LISTENER, ListenerConfi
 from tests.unit.probe.layouts import spec
 
 
-def places(text: str, application: tuple[tuple[str, int], ...] = ()) -> set[tuple[str, str, int, bool]]:
+def listeners_for(text: str, application: tuple[tuple[str, int], ...] = ()) -> set[tuple[str, str, int, bool]]:
     return {
         (post.name, post.transport, post.port, post.transparent)
         for post in listener_configs(spec(text), 4, application)
     }
 
 
-def test_posts_of_a_tproxy_spec() -> None:
-    assert places("dns: {capture: all}\ninbound: {mode: tproxy}\n", (("tcp", 80),)) == {
+def test_listeners_for_a_tproxy_spec() -> None:
+    assert listeners_for("dns: {capture: all}\ninbound: {mode: tproxy}\n", (("tcp", 80),)) == {
         ("inbound-proxy", "tcp", 15006, True),
         ("outbound-proxy", "tcp", 15001, False),
         ("dns-proxy", "tcp", 15053, False),
@@ -26,25 +26,27 @@ def test_posts_of_a_tproxy_spec() -> None:
     }
 
 
-def test_the_outbound_proxy_listens_for_udp_if_it_gets_any() -> None:
-    found = places("inbound: {mode: none}\noutbound: {udpPort: 15001}\n")
-    assert {(transport, port) for _, transport, port, _ in found} == {("tcp", 15001), ("udp", 15001)}
+def test_outbound_proxy_listens_on_udp_if_udp_is_intercepted() -> None:
+    configs = listeners_for("inbound: {mode: none}\noutbound: {udpPort: 15001}\n")
+    assert {(transport, port) for _, transport, port, _ in configs} == {("tcp", 15001), ("udp", 15001)}
 
 
 def test_a_range_of_redirect_ports() -> None:
-    found = places('inbound: {mode: redirect, port: "15006-15008", tunnelPort: 15020}\noutbound: {mode: none}\n')
-    assert {port for _, _, port, _ in found} == {15006, 15007, 15008}
+    configs = listeners_for(
+        'inbound: {mode: redirect, port: "15006-15008", tunnelPort: 15020}\noutbound: {mode: none}\n'
+    )
+    assert {port for _, _, port, _ in configs} == {15006, 15007, 15008}
 
 
-def test_the_application_does_not_take_the_proxy_s_port() -> None:
-    assert ("direct", "tcp", 15001, False) not in places("inbound: {mode: none}\n", (("tcp", 15001),))
+def test_application_does_not_take_a_proxy_port() -> None:
+    assert ("direct", "tcp", 15001, False) not in listeners_for("inbound: {mode: none}\n", (("tcp", 15001),))
 
 
-def test_each_listener_is_told_by_its_segment_size() -> None:
+def test_each_listener_has_a_unique_mss() -> None:
     assert len(set(MSS_BY_LISTENER.values())) == len(MSS_BY_LISTENER) == len(LISTENER_BY_MSS)
 
 
-def test_a_port_in_use_is_named_and_nothing_stays_open() -> None:
+def test_port_in_use_is_reported_and_sockets_are_closed() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         with pytest.raises(BusyError, match=f"port {port}/tcp is in use"):

@@ -7,10 +7,10 @@ from meshnet.probe.testbed import INTERFACE_NAMES, ProbeTestbed
 from tests.unit.probe.layouts import spec
 
 
-def test_the_cable_s_name_is_free_and_in_no_list(monkeypatch: Any) -> None:
-    """A name that the spec excludes would change what is proven; the kernel is not asked for more than the names."""
+def test_interface_name_is_unused_and_not_in_the_spec(monkeypatch: Any) -> None:
+    """An interface name that the spec excludes would change the results."""
     monkeypatch.setattr(links, "interface_names", lambda _: {"lo", INTERFACE_NAMES[1]})
-    given: Any = object()
-    wanted = spec('interfaces: {exclude: ["mn+"]}\n')
-    assert ProbeTestbed(given, wanted, (4,), given)._free_name() == INTERFACE_NAMES[2]
-    assert ProbeTestbed(given, spec(), (4,), given)._free_name() == INTERFACE_NAMES[0]
+    namespace: Any = object()
+    probe_spec = spec('interfaces: {exclude: ["mn+"]}\n')
+    assert ProbeTestbed(namespace, probe_spec, (4,), namespace)._free_name() == INTERFACE_NAMES[2]
+    assert ProbeTestbed(namespace, spec(), (4,), namespace)._free_name() == INTERFACE_NAMES[0]

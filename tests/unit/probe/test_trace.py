@@ -14,30 +14,33 @@ def event(number: int, mark: int, *, before: bool, chain: str = "PREROUTING") ->
     return Event(0, "mangle", chain, number, "", mark, before)
 
 
-def test_the_legacy_log_has_each_mark_one_line_late_and_chains_one_rule_more() -> None:
-    told = [
+def test_legacy_marks_are_shifted_and_chain_ends_skipped() -> None:
+    events = [
         event(1, 0, before=True),
         event(2, 7, before=True),
         event(3, 7, before=True),
         event(1, 7, before=True, chain="INPUT"),
     ]
-    assert [(met.number, met.mark) for met in matched_rules(told, parse_iptables(RULES, 4))] == [(1, 7), (2, 7)]
-    assert [(met.number, met.mark) for met in matched_rules(told[:2], parse_iptables(RULES, 4))] == [(1, 7), (2, None)]
+    assert [(met.number, met.mark) for met in matched_rules(events, parse_iptables(RULES, 4))] == [(1, 7), (2, 7)]
+    assert [(met.number, met.mark) for met in matched_rules(events[:2], parse_iptables(RULES, 4))] == [
+        (1, 7),
+        (2, None),
+    ]
 
 
-def test_nft_has_the_mark_from_after_the_rule_and_policies_without_a_number() -> None:
-    told = [event(1, 7, before=False), event(0, 7, before=False), event(-1, 7, before=False)]
-    assert [(met.number, met.mark) for met in matched_rules(told, parse_iptables(RULES, 4))] == [(1, 7)]
+def test_nft_marks_are_kept_and_policies_skipped() -> None:
+    events = [event(1, 7, before=False), event(0, 7, before=False), event(-1, 7, before=False)]
+    assert [(met.number, met.mark) for met in matched_rules(events, parse_iptables(RULES, 4))] == [(1, 7)]
 
 
-def test_a_prediction_has_the_same_form() -> None:
+def test_predicted_rules_have_the_same_format() -> None:
     assert [met.position for met in predicted_rules(walk(RULES, inward()))] == [
         ("mangle", "PREROUTING", 1),
         ("mangle", "PREROUTING", 2),
     ]
 
 
-def test_one_packet_in_nft_s_words() -> None:
+def test_first_packet_filter() -> None:
     ends = [parse_address(text)[1] for text in ("fd00::1", "fd00::2")]
     flow = Flow("in", 6, "udp", *ends, 53, "eth0", source_port=4000)
     assert first_packet_filter(flow) == "ip6 saddr fd00::1 ip6 daddr fd00::2 udp sport 4000 udp dport 53"

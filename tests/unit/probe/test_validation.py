@@ -16,8 +16,8 @@ PROBE = 15002
 
 
 def spec(profile: Any = "istio", **options: str) -> Spec:
-    given = {NAMES.get(name, name.replace("_", "-")): text for name, text in options.items()}
-    return spec_from_options({name: OptionValue(text, name) for name, text in given.items()}, profile=profile)
+    values = {NAMES.get(name, name.replace("_", "-")): text for name, text in options.items()}
+    return spec_from_options({name: OptionValue(text, name) for name, text in values.items()}, profile=profile)
 
 
 @pytest.mark.parametrize("mode", ["REDIRECT", "TPROXY"])
@@ -39,23 +39,25 @@ def spec(profile: Any = "istio", **options: str) -> Spec:
     ],
     ids=str,
 )
-def test_a_port_that_is_captured(options: dict[str, str], istio: int | None, meshnet: int | None, mode: str) -> None:
+def test_an_intercepted_port_is_chosen(
+    options: dict[str, str], istio: int | None, meshnet: int | None, mode: str
+) -> None:
     assert _choose_port(spec(m=mode, **options), PROBE) == istio
     assert _choose_port(spec("meshnet", m=mode, **options), PROBE) == meshnet
 
 
-def test_the_port_of_dns_is_another_listener_s() -> None:
+def test_dns_port_is_avoided() -> None:
     captured = spec(b="*", redirect_dns="true", capture_all_dns="true")
     assert _choose_port(captured, 53) == 15030
     assert _choose_port(spec(b="*"), 53) == 53
 
 
-def test_a_spec_that_leaves_own_pod_calls_alone() -> None:
+def test_no_port_if_own_pod_connections_bypass_the_proxy() -> None:
     alone = spec("meshnet", b="*")
     assert _choose_port(replace(alone, inbound=replace(alone.inbound, own_pod=False)), PROBE) is None
 
 
-def test_an_address_in_an_excluded_block() -> None:
+def test_address_in_an_excluded_cidr() -> None:
     blocks = {"x": "10.0.0.0/8,fd00::/8"}
     assert _is_excluded(spec("meshnet", **blocks), 4, parse_address("10.1.2.3")[1])
     assert _is_excluded(spec("meshnet", **blocks), 6, parse_address("fd01::1")[1])
@@ -63,7 +65,7 @@ def test_an_address_in_an_excluded_block() -> None:
     assert not _is_excluded(spec("istio", **blocks), 4, parse_address("10.1.2.3")[1])
 
 
-def test_redirected_is_what_every_family_says() -> None:
+def test_every_family_must_be_redirected() -> None:
     good, bad = Outcome(4, True, "yes"), Outcome(6, False, "no")
     assert Validation((good,)).redirected
     assert not Validation((good, bad)).redirected

@@ -1,4 +1,4 @@
-"""Where a packet went, by the rules that the kernel said it met."""
+"""Deriving the outcome of a probe from the kernel's trace events."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ PROBE = Probe("a call", inward(), Prediction("inbound-proxy", "inbound"))
 PROXY = ListeningSocket("tcp", 4, None, 15006)
 
 
-def met(number: int, verdict: str = "") -> Event:
+def rule_event(number: int, verdict: str = "") -> Event:
     return Event(1, "nat", "PREROUTING", number, verdict, 0, False)
 
 
 @pytest.mark.parametrize(
     ("events", "sockets", "seen"),
     [
-        ([met(1)], (PROXY,), "inbound-proxy"),
-        ([met(1)], (), "refused: nothing listens on port 15006"),
-        ([met(2)], (PROXY,), "refused: nothing listens on port 9"),
+        ([rule_event(1)], (PROXY,), "inbound-proxy"),
+        ([rule_event(1)], (), "refused: nothing listens on port 15006"),
+        ([rule_event(2)], (PROXY,), "refused: nothing listens on port 9"),
         ([], (PROXY,), "direct"),
-        ([met(0, "DROP")], (PROXY,), "dropped"),
+        ([rule_event(0, "DROP")], (PROXY,), "dropped"),
     ],
 )
-def test_where_a_packet_went(events: list[Event], sockets: tuple[ListeningSocket, ...], seen: str) -> None:
+def test_outcome_from_trace(events: list[Event], sockets: tuple[ListeningSocket, ...], seen: str) -> None:
     assert result_from_trace(SPEC, RULES, PROBE, events, sockets).seen == seen
 
 
-def test_a_refusal_is_no_drop() -> None:
+def test_reject_and_drop_are_distinguished() -> None:
     rules = parse_iptables(
         table("filter", "-A OUTPUT -p tcp -j REJECT --reject-with tcp-reset", "-A OUTPUT -j DROP"), 4
     )

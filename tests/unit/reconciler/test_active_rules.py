@@ -1,4 +1,4 @@
-"""What a namespace holds as one subject: rules of either variant, our tables, and what is only named."""
+"""Reading the active rules of a namespace from both iptables variants and from nftables."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tests.unit.kernel.fake_nft import Tables
 
 HELD = table("nat", "-A OUTPUT -j ACCEPT")
-OURS = """table inet meshnet { # handle 1
+MESHNET_TABLE = """table inet meshnet { # handle 1
 	chain out { # handle 2
 		type filter hook output priority -150; policy accept;
 		meta nfproto ipv6 drop # handle 7
@@ -28,7 +28,7 @@ OURS = """table inet meshnet { # handle 1
 	}
 }
 """
-"""Three rules, the first of IPv6 alone, the second of IPv4."""
+"""Three rules: the first is for IPv6 only, and the second for IPv4 only."""
 
 
 class Pod(FakePlace):
@@ -48,20 +48,20 @@ class Pod(FakePlace):
 
 @pytest.fixture
 def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
-    made = Pod()
-    monkeypatch.setattr(detect, "inspect_iptables", made.evidence)
-    made.tables = fake_tables(monkeypatch)
-    return made
+    fake = Pod()
+    monkeypatch.setattr(detect, "inspect_iptables", fake.evidence)
+    fake.tables = fake_tables(monkeypatch)
+    return fake
 
 
-def names(found: ActiveRules, family: int) -> list[str]:
-    return [held.name for rules in found.rules if rules.family == family for held in rules.tables]
+def names(active: ActiveRules, family: int) -> list[str]:
+    return [table.name for rules in active.rules if rules.family == family for table in rules.tables]
 
 
-def test_nothing_at_all(pod: Pod) -> None:
-    found = pod.read()
-    assert [rules.family for rules in found.rules] == [4, 6]
-    assert (found.intercepting[4], found.order_warnings, found.tables, found.has_legacy_rules) == (
+def test_empty_namespace(pod: Pod) -> None:
+    active = pod.read()
+    assert [rules.family for rules in active.rules] == [4, 6]
+    assert (active.intercepting[4], active.order_warnings, active.tables, active.has_legacy_rules) == (
         {"nftables": 0},
         (),
         (),
@@ -69,44 +69,44 @@ def test_nothing_at_all(pod: Pod) -> None:
     )
 
 
-def test_our_table_is_beside_iptables(pod: Pod) -> None:
+def test_nftables_table_is_merged_with_iptables_rules(pod: Pod) -> None:
     pod.variants[4] = (VariantState("nft", True, managed_rules=1, text=HELD),)
-    pod.tables["meshnet"] = (NFT_TABLE_COMMENT, OURS)
-    found = pod.read()
-    assert names(found, 4) == ["nat", "inet meshnet"]
-    assert names(found, 6) == ["inet meshnet"]
-    assert found.intercepting == {4: {"iptables-nft": 1, "nftables": 1}, 6: {"nftables": 1}}
+    pod.tables["meshnet"] = (NFT_TABLE_COMMENT, MESHNET_TABLE)
+    active = pod.read()
+    assert names(active, 4) == ["nat", "inet meshnet"]
+    assert names(active, 6) == ["inet meshnet"]
+    assert active.intercepting == {4: {"iptables-nft": 1, "nftables": 1}, 6: {"nftables": 1}}
 
 
-def test_a_rule_s_number_is_its_place_among_those_of_the_family(pod: Pod) -> None:
-    pod.tables["meshnet"] = (NFT_TABLE_COMMENT, OURS)
-    found = pod.read()
-    assert found.rule_numbers(4) == {("inet meshnet", "out", 8): 1, ("inet meshnet", "out", 9): 2}
-    assert found.rule_numbers(6) == {("inet meshnet", "out", 7): 1, ("inet meshnet", "out", 9): 2}
+def test_rules_are_numbered_per_family(pod: Pod) -> None:
+    pod.tables["meshnet"] = (NFT_TABLE_COMMENT, MESHNET_TABLE)
+    active = pod.read()
+    assert active.rule_numbers(4) == {("inet meshnet", "out", 8): 1, ("inet meshnet", "out", 9): 2}
+    assert active.rule_numbers(6) == {("inet meshnet", "out", 7): 1, ("inet meshnet", "out", 9): 2}
 
 
-def test_at_one_place_with_iptables_our_table_is_followed_alone(pod: Pod) -> None:
+def test_only_nftables_is_used_when_priorities_conflict(pod: Pod) -> None:
     pod.variants[4] = (VariantState("nft", True, foreign_rules=1, text=table("mangle", "-A OUTPUT -j ACCEPT")),)
-    pod.tables["meshnet"] = (NFT_TABLE_COMMENT, OURS)
-    found = pod.read()
-    assert names(found, 4) == ["inet meshnet"]
-    (told,) = found.order_warnings
-    assert told.startswith("IPv4: ") and told.endswith("only inet meshnet was analysed")
+    pod.tables["meshnet"] = (NFT_TABLE_COMMENT, MESHNET_TABLE)
+    active = pod.read()
+    assert names(active, 4) == ["inet meshnet"]
+    (warning,) = active.order_warnings
+    assert warning.startswith("IPv4: ") and warning.endswith("only inet meshnet was analysed")
 
 
-def test_of_two_variants_the_one_with_rules_of_ours(pod: Pod) -> None:
+def test_variant_with_meshnet_rules_is_preferred(pod: Pod) -> None:
     pod.variants[6] = (
         VariantState("nft", True, foreign_rules=9, text=HELD),
         VariantState("legacy", True, managed_rules=1, text=table("raw", "-A OUTPUT -j ACCEPT")),
     )
-    found = pod.read()
-    assert names(found, 6) == ["raw"]
-    assert found.has_legacy_rules
-    (told,) = found.order_warnings
-    assert "only those of iptables-legacy were analysed" in told
+    active = pod.read()
+    assert names(active, 6) == ["raw"]
+    assert active.has_legacy_rules
+    (warning,) = active.order_warnings
+    assert "only those of iptables-legacy were analysed" in warning
 
 
-def test_what_couldn_t_be_read_and_others_tables_are_named(pod: Pod) -> None:
+def test_unreadable_and_foreign_tables_are_reported(pod: Pod) -> None:
     pod.variants[4] = (
         VariantState(
             "legacy", False, problem="tables exist, but iptables-legacy-save is missing", has_unreadable_tables=True
@@ -120,6 +120,6 @@ def test_what_couldn_t_be_read_and_others_tables_are_named(pod: Pod) -> None:
     )
 
 
-def test_a_table_of_ours_that_nft_can_t_print(pod: Pod) -> None:
+def test_table_that_nft_cannot_list_is_reported(pod: Pod) -> None:
     pod.tables["meshnet"] = (NFT_TABLE_COMMENT, "")
     assert pod.read().notes == ("table inet meshnet: nft cannot list this table",)

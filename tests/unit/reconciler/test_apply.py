@@ -30,7 +30,7 @@ def test_a_second_apply_finds_nothing_to_do(backend, name):
     assert (again.empty, again.differences) == (True, ())
 
 
-def test_changes_are_what_apply_does():
+def test_pending_changes_match_what_apply_does():
     host = MemoryHost()
     before = host.state()
     expected = pending_changes(host, TPROXY)
@@ -41,7 +41,7 @@ def test_changes_are_what_apply_does():
 
 @pytest.mark.parametrize(("first", "then"), [("redirect", "tproxy"), ("tproxy", "redirect")])
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_what_is_replaced_leaves_nothing_behind(backend, first, then):
+def test_replaced_plan_leaves_nothing_behind(backend, first, then):
     host, fresh = MemoryHost(backend), MemoryHost(backend)
     apply(fresh, PLANS[backend, then])
     apply(host, PLANS[backend, first])
@@ -50,7 +50,7 @@ def test_what_is_replaced_leaves_nothing_behind(backend, first, then):
     assert host.state()[1] == fresh.state()[1]
 
 
-def test_remove_takes_all_that_is_ours_and_nothing_else():
+def test_remove_deletes_only_managed_state():
     host = MemoryHost()
     host.fakes["iptables-nft"].restore(4, FOREIGN)
     before = host.state()
@@ -62,7 +62,7 @@ def test_remove_takes_all_that_is_ours_and_nothing_else():
 @pytest.mark.parametrize("before", [Plan(), REDIRECT, LEGACY], ids=["nothing", "redirect", "another backend"])
 @pytest.mark.parametrize("after", [Plan(), TPROXY], ids=["remove", "apply"])
 def test_a_kill_between_any_two_steps(before, after):
-    """The old rules or the new ones are complete, with their routing, and the next run finishes the work."""
+    """Either the old or the new rules are complete, with their routing, and the next run finishes the change."""
     done = MemoryHost(*BACKENDS)
     apply(done, before)
     steps = pending_changes(done, after).steps
@@ -89,7 +89,7 @@ def parts(plan, family):
 
 @pytest.mark.parametrize("before", [Plan(), REDIRECT, LEGACY], ids=["nothing", "redirect", "another backend"])
 @pytest.mark.parametrize("error", [ToolError("no"), KeyboardInterrupt()], ids=["refused", "Ctrl-C"])
-def test_whichever_step_fails_the_namespace_is_as_it_was(before, error):
+def test_failure_at_any_step_is_rolled_back(before, error):
     trial = MemoryHost(*BACKENDS)
     apply(trial, before)
     steps = len(pending_changes(trial, TPROXY).steps)
@@ -104,14 +104,14 @@ def test_whichever_step_fails_the_namespace_is_as_it_was(before, error):
         assert host.state() == there, f"step {step}"
 
 
-def test_the_error_says_that_it_was_taken_back():
+def test_error_mentions_the_rollback():
     host = MemoryHost()
     host.fail_at = {2}
     with pytest.raises(ToolError, match="all changes were rolled back"):
         apply(host, TPROXY)
 
 
-def test_a_roll_back_that_fails_says_both():
+def test_failed_rollback_reports_both_errors():
     host = MemoryHost()
     host.fail_at, host.error = {3, 5}, ToolError("first of all", detail="the kernel's words")
     with pytest.raises(ToolError, match="could not be rolled back") as caught:
@@ -122,8 +122,8 @@ def test_a_roll_back_that_fails_says_both():
 
 @pytest.mark.parametrize("failing", [4, 6])
 @pytest.mark.parametrize("before", [Plan(), REDIRECT], ids=["nothing", "redirect"])
-def test_one_family_refused_while_the_other_goes_in(before, failing):
-    """Both are under way: the one that succeeds is taken back, whichever of them it is."""
+def test_failure_in_one_family_rolls_back_the_other(before, failing):
+    """Both families run in parallel, so either one may have succeeded already."""
     host = MemoryHost()
     apply(host, before)
     fake = host.fakes["iptables-nft"]
@@ -147,7 +147,7 @@ def entry(protocol, port, mark=0):
     return Entry(4, protocol, port, port, 0, mark, 0, 3, b"", b"")
 
 
-def test_a_notice_about_connections_that_lose_their_way_back():
+def test_notice_about_connections_that_will_break():
     host = MemoryHost()
     host.tracked = (entry(TCP, 80, mark=0x539),)
     assert apply(host, REDIRECT).notices == ()
@@ -157,14 +157,14 @@ def test_a_notice_about_connections_that_lose_their_way_back():
     assert pending_changes(host, REDIRECT).notices == pending_changes(host, Plan()).notices == ()
 
 
-def test_a_notice_about_another_backend():
+def test_notice_about_switching_backends():
     host = MemoryHost(*BACKENDS)
     apply(host, LEGACY)
     assert apply(host, TPROXY).notices == ("switching backends removes meshnet's rules from iptables-legacy",)
     assert host.observe().own.backends == ("iptables-nft",)
 
 
-def test_queries_that_went_elsewhere_are_forgotten():
+def test_stale_dns_conntrack_entries_are_deleted():
     host = MemoryHost()
     host.tracked = (entry(UDP, 53), entry(UDP, 123), entry(TCP, 53))
     apply(host, TPROXY)

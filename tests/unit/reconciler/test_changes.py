@@ -19,7 +19,7 @@ class Session:
     location, backend, reason, notices = "pod", "iptables-nft", "requested explicitly", ["a note"]
 
 
-def test_steps_are_shown_as_what_would_be_run() -> None:
+def test_steps_are_printed_with_their_commands() -> None:
     assert "\n".join(map(str, tool_inputs("iptables-nft", STEPS))).splitlines() == [
         "# ip -4 -batch -",
         "rule add fwmark 0x1/0xffffffff lookup 133 pref 109 protocol 109",
@@ -36,7 +36,7 @@ def test_steps_are_shown_as_what_would_be_run() -> None:
     ]
 
 
-def test_changes_are_their_differences() -> None:
+def test_changes_iterate_over_differences() -> None:
     session: Any = Session
     changes = describe_changes(session, ChangeSet(STEPS, ("+ -A OUTPUT -j A", "- ipset old")))
     assert list(changes) == [Difference(True, "-A OUTPUT -j A"), Difference(False, "ipset old")]

@@ -10,7 +10,7 @@ from tests.unit.cli.commands import HEAD
 
 
 @pytest.mark.parametrize("backend", ["auto", "nftables"])
-def test_a_plan_has_each_rule_s_origin(backend: str) -> None:
+def test_each_rule_has_its_spec_field(backend: str) -> None:
     spec = load_text(f"{HEAD}inbound:\n  excludePorts: [22]\n", "pod.yaml")
     plan = compile_for_backend(spec, Facts(), backend, (6,))
     (rule,) = (rule for rule in plan.rules if rule.origin == "inbound.excludePorts" and "22" in rule.rule)

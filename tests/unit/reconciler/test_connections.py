@@ -33,47 +33,47 @@ def plan(text, backend):
     return render(program(text), backend)
 
 
-def test_where_connections_were_led(backend):
-    found = connection_matcher(plan("inbound: {mode: redirect, port: 15006-15009}\ndns: {capture: all}\n", backend))
-    assert found.ports == {15001, 15006, 15007, 15008, 15009, 15053}
-    assert found.marks == {(0x539, 0xFFF)}
+def test_matcher_finds_redirect_ports_and_marks(backend):
+    matcher = connection_matcher(plan("inbound: {mode: redirect, port: 15006-15009}\ndns: {capture: all}\n", backend))
+    assert matcher.ports == {15001, 15006, 15007, 15008, 15009, 15053}
+    assert matcher.marks == {(0x539, 0xFFF)}
     assert connection_matcher(plan("inbound: {mode: tproxy, originalSource: false}\n", backend)).marks == frozenset()
 
 
-def test_which_connections_were(backend):
-    found = connection_matcher(plan("inbound: {mode: redirect}\n", backend))
-    assert found.matches(entry(TCP, 80, 15006, translated=True))
-    assert found.matches(entry(TCP, 80, 80, mark=0x7539))
-    assert not found.matches(entry(TCP, 80, 80))
-    assert not found.matches(entry(TCP, 80, 8080, translated=True)), "somebody else's translation"
-    assert not found.matches(entry(TCP, 80, 80, mark=0x53A))
+def test_matcher_identifies_intercepted_connections(backend):
+    matcher = connection_matcher(plan("inbound: {mode: redirect}\n", backend))
+    assert matcher.matches(entry(TCP, 80, 15006, translated=True))
+    assert matcher.matches(entry(TCP, 80, 80, mark=0x7539))
+    assert not matcher.matches(entry(TCP, 80, 80))
+    assert not matcher.matches(entry(TCP, 80, 8080, translated=True)), "somebody else's translation"
+    assert not matcher.matches(entry(TCP, 80, 80, mark=0x53A))
 
 
-def test_whose_answers_are_led_back(backend):
-    found = connection_matcher(plan("inbound: {mode: redirect}\n", backend))
-    assert found.matches_mark(entry(TCP, 80, 80, mark=0x7539))
-    assert not found.matches_mark(entry(TCP, 80, 15006, translated=True)), "its answers need no mark"
+def test_matcher_identifies_marked_connections(backend):
+    matcher = connection_matcher(plan("inbound: {mode: redirect}\n", backend))
+    assert matcher.matches_mark(entry(TCP, 80, 80, mark=0x7539))
+    assert not matcher.matches_mark(entry(TCP, 80, 15006, translated=True)), "its answers need no mark"
 
 
 SOURCE = "inbound: {mode: redirect}\n"
 
 
-def test_connections_that_other_rules_do_not_lead_back(backend):
-    """Those of the old mark that are open, and neither somebody else's nor what is merely translated."""
-    seen = (
+def test_broken_connections_are_counted(backend):
+    """Only open connections with the old mark count, not foreign or NAT-only ones."""
+    entries = (
         entry(TCP, 80, 80, mark=0x539),
         entry(TCP, 80, 80, mark=0x539, state=TIME_WAIT),
         entry(UDP, 80, 80, mark=0x539),
         entry(TCP, 80, 80),
         entry(TCP, 80, 15006, translated=True),
     )
-    held = plan(SOURCE, backend)
+    installed = plan(SOURCE, backend)
     for text in ("inbound: {originalSource: false}\n", "marks: {inbound: 0x53b}\n"):
-        assert count_broken_connections(held, plan(text, backend), lambda: seen) == 1
+        assert count_broken_connections(installed, plan(text, backend), lambda: entries) == 1
 
 
 @pytest.mark.parametrize("then", [SOURCE, "inbound: {mode: tproxy, port: 16006}\n"])
-def test_conntrack_is_not_asked_where_every_mark_stays(backend, then):
+def test_conntrack_is_not_read_if_no_mark_is_removed(backend, then):
     def never():
         raise AssertionError("asked")
 
@@ -83,14 +83,14 @@ def test_conntrack_is_not_asked_where_every_mark_stays(backend, then):
     )
 
 
-def test_only_dns_captures_udp(backend):
+def test_udp_ports_come_from_dns_capture(backend):
     assert udp_redirect_ports(plan("", backend)) == frozenset()
     assert udp_redirect_ports(plan("dns: {capture: all, port: 5300}\n", backend)) == {5300}
     assert udp_redirect_ports(plan('dns: {capture: resolvers, resolvers: [10.0.0.1, "fd00::1"]}\n', backend)) == {15053}
 
 
-def test_what_istio_left_captures_udp_too():
-    """Its rules bear no comment, and those of earlier releases stand in nat's own OUTPUT."""
+def test_udp_ports_include_adopted_istio_rules():
+    """Istio's rules have no comment, and older releases put them directly in nat OUTPUT."""
     entry = EntryText("OUTPUT", "-p udp -m udp --dport 53 -j REDIRECT --to-ports 15053", 1)
     chain = ChainText("ISTIO_OUTPUT_DNS", ("-p udp -m udp --dport 53 -j REDIRECT --to-ports 15054",))
     assert udp_redirect_ports(Plan((TableText(4, "nat", (chain,), (entry,)),))) == {15053, 15054}
@@ -115,13 +115,13 @@ OLD, NEW = frozenset({15053}), frozenset({15054})
         (entry(TCP), NONE, NEW, False),
     ],
 )
-def test_which_exchanges_are_stale(remembered, before, after, expected):
+def test_stale_udp_entries(remembered, before, after, expected):
     assert is_stale_udp_entry(remembered, before, after) is expected
 
 
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 @pytest.mark.parametrize("profile", ["meshnet", "istio"])
-def test_what_is_left_captures_nothing_and_carries_on(backend, mode, profile):
+def test_draining_plan_keeps_only_rules_for_open_connections(backend, mode, profile):
     source = "originalSource: false" if (profile, mode) == ("istio", "redirect") else "originalSource: true"
     full = plan(f"profile: {profile}\ninbound: {{mode: {mode}, {source}}}\nmarks: {{mask: 0xffffffff}}\n", backend)
     left = draining_plan(full)
@@ -155,5 +155,5 @@ def test_what_is_left_captures_nothing_and_carries_on(backend, mode, profile):
         ("-p tcp -j REDIRECT --to-ports 1", "-p tcp -j REDIRECT --to-ports 1"),
     ],
 )
-def test_what_is_left_of_a_rule(rule, left):
+def test_drained_rule_text(rule, left):
     assert _drained_rule(rule) == left

@@ -27,7 +27,7 @@ RETURNED = 'meta l4proto tcp return comment "meshnet:out.direct"'
 
 
 class Texts:
-    """A host as what iptables-save prints."""
+    """A fake host that returns fixed iptables-save output."""
 
     def __init__(self, **texts: str) -> None:
         self._texts = {("iptables-nft", int(family[1:])): text for family, text in texts.items()}
@@ -45,27 +45,27 @@ class Tables(Texts):
         self._packets = packets
 
     def read_nft(self) -> tuple[tuple[ObservedTable, ...], frozenset[str]]:
-        found = (
+        counts = (
             ObservedTable(NftTable(f"meshnet{number}", (), ()), packets) for number, packets in enumerate(self._packets)
         )
-        return tuple(found), frozenset()
+        return tuple(counts), frozenset()
 
 
 def counted(host: Any) -> Any:
     return read_counters(host)
 
 
-def test_rules_of_ours_alone_are_counted() -> None:
+def test_only_meshnet_rules_are_counted() -> None:
     assert counted(Texts(v4=SAVED)) == {
         (4, "nat", "OUTPUT", ENTER): 7,
         (4, "nat", "MESHNET_OUTBOUND", CAPTURE): 0,
     }
 
 
-def test_families_and_tables_are_told_apart() -> None:
+def test_families_and_tables_are_counted_separately() -> None:
     other = SAVED.replace("*nat", "*mangle").replace("[7:420]", "[1:60]")
-    found = counted(Texts(v4=SAVED, v6=SAVED + other))
-    assert {key[:2]: packets for key, packets in found.items() if key[2] == "OUTPUT"} == {
+    counts = counted(Texts(v4=SAVED, v6=SAVED + other))
+    assert {key[:2]: packets for key, packets in counts.items() if key[2] == "OUTPUT"} == {
         (4, "nat"): 7,
         (6, "nat"): 7,
         (6, "mangle"): 1,
@@ -73,11 +73,11 @@ def test_families_and_tables_are_told_apart() -> None:
 
 
 @pytest.mark.parametrize("texts", [{}, {"v4": ""}, {"v4": "*nat\n:OUTPUT ACCEPT [0:0]\nCOMMIT\n", "v6": ""}])
-def test_nothing_there(texts: dict[str, str]) -> None:
+def test_empty_namespace(texts: dict[str, str]) -> None:
     assert counted(Texts(**texts)) == {}
 
 
-def test_tables_of_nftables() -> None:
+def test_nftables_counters() -> None:
     host = Tables({("outbound", RETURNED): 5, ("outbound", "accept"): 9}, {("outbound", RETURNED): 6})
     assert counted(host) == {
         ("inet", "meshnet0", "outbound", RETURNED): 5,
@@ -85,27 +85,27 @@ def test_tables_of_nftables() -> None:
     }
 
 
-def test_what_has_seen_no_packet_since() -> None:
+def test_rules_with_unchanged_counts_are_untouched() -> None:
     before = counted(Texts(v4=SAVED))
     now = counted(Texts(v4=SAVED.replace("[0:0] -A", "[1:60] -A")))
     (quiet,) = untouched_rules(before, now)
     assert quiet == {"family": 4, "table": "nat", "id": "out.enter", "rule": f"-A OUTPUT {ENTER}"}
 
 
-def test_a_rule_that_is_new_is_untouched_until_it_saw_one() -> None:
+def test_new_rule_is_untouched_until_it_matches_a_packet() -> None:
     now = counted(Texts(v4=SAVED))
     assert [item["id"] for item in untouched_rules({}, now)] == ["out.capture"]
 
 
-def test_a_rule_whose_table_was_written_anew_has_seen_packets_all_the_same() -> None:
-    """A replacement sets counters back: three packets after seven are three that came since."""
+def test_rule_with_a_reset_counter_counts_as_touched() -> None:
+    """Replacing a table resets its counters, so a count of three after seven means three new packets."""
     before = counted(Texts(v4=SAVED))
     now = counted(Texts(v4=SAVED.replace("[7:420]", "[3:180]")))
     assert [item["id"] for item in untouched_rules(before, now)] == ["out.capture"]
 
 
-def test_an_nft_rule_s_words_name_no_chain_by_a_flag() -> None:
-    found = counted(Tables({("outbound", RETURNED): 0}))
-    assert untouched_rules(found, found) == (
+def test_nft_rule_is_printed_without_the_append_flag() -> None:
+    counts = counted(Tables({("outbound", RETURNED): 0}))
+    assert untouched_rules(counts, counts) == (
         {"family": "inet", "table": "meshnet0", "id": "out.direct", "rule": f"outbound {RETURNED}"},
     )

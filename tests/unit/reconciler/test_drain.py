@@ -1,4 +1,4 @@
-"""Who waits for what while a namespace is drained; connections and rules are lists, a pause brings the next ones."""
+"""Draining, with a fake namespace whose connections change on each sleep."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def connection(family: int = 4, port: int = 15006, protocol: int = TCP, state: i
 
 
 class Pod:
-    """``coming``: the connections at each look, the last ones for good. ``then``: what is applied at a pause."""
+    """``coming`` lists the connections for each poll, and its last item repeats. ``then`` is applied during a sleep."""
 
     def __init__(self) -> None:
         self.rules = CAPTURING
@@ -63,10 +63,10 @@ class Pod:
         return Receipt(self.backend, ChangeSet((), ("- all",)))
 
     def entries(self, family: int) -> list[Entry]:
-        found = [entry for entry in self.coming[0] if entry.family == family]
+        result = [entry for entry in self.coming[0] if entry.family == family]
         if family == 6 and len(self.coming) > 1:
             self.coming.pop(0)
-        return found
+        return result
 
     def sleep(self, seconds: float) -> None:
         self.pauses += 1
@@ -77,31 +77,31 @@ class Pod:
 
 @pytest.fixture
 def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
-    made = Pod()
-    monkeypatch.setattr(module, "Session", made)
-    monkeypatch.setattr(module.netns, "open_namespace", made)
-    monkeypatch.setattr(module.conntrack, "list_entries", made.entries)
-    monkeypatch.setattr(module.time, "sleep", made.sleep)
-    monkeypatch.setattr(module.time, "monotonic", lambda: made.clock)
-    return made
+    fake = Pod()
+    monkeypatch.setattr(module, "Session", fake)
+    monkeypatch.setattr(module.netns, "open_namespace", fake)
+    monkeypatch.setattr(module.conntrack, "list_entries", fake.entries)
+    monkeypatch.setattr(module.time, "sleep", fake.sleep)
+    monkeypatch.setattr(module.time, "monotonic", lambda: fake.clock)
+    return fake
 
 
 def drained(patience: float = 60.0, **more: Any) -> Changes:
     return drain(CURRENT_NAMESPACE, "auto", patience, **more)
 
 
-def test_without_connections_the_rules_go_at_once(pod: Pod) -> None:
-    found = drained()
-    assert (found.left_open, found.superseded, str(found)) == (0, False, "- all")
+def test_rules_are_removed_at_once_without_connections(pod: Pod) -> None:
+    result = drained()
+    assert (result.left_open, result.superseded, str(result)) == (0, False, "- all")
     assert (pod.rules, pod.pauses) == (Plan(), 0)
 
 
-def test_nothing_new_is_captured_while_it_waits(pod: Pod) -> None:
+def test_new_connections_are_not_intercepted_while_waiting(pod: Pod) -> None:
     pod.coming = [[connection()], []]
-    seen: list[Plan] = []
-    drained(progress=lambda _: seen.append(pod.rules))
-    assert "REDIRECT" not in str(seen)
-    assert "meshnet:drained.15006" in str(seen)
+    plans: list[Plan] = []
+    drained(progress=lambda _: plans.append(pod.rules))
+    assert "REDIRECT" not in str(plans)
+    assert "meshnet:drained.15006" in str(plans)
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -111,12 +111,12 @@ def test_a_connection_of_either_family_is_waited_for(pod: Pod, family: int) -> N
     assert (pod.rules, pod.pauses) == (Plan(), 2)
 
 
-def test_each_number_is_told_once(pod: Pod) -> None:
-    one, two = connection(4), connection(6)
-    pod.coming = [[one, two], [one, two], [one], [one], [one, two], []]
-    told: list[int] = []
-    drained(progress=told.append)
-    assert told == [2, 1, 2]
+def test_each_count_is_reported_once(pod: Pod) -> None:
+    first, second = connection(4), connection(6)
+    pod.coming = [[first, second], [first, second], [first], [first], [first, second], []]
+    counts: list[int] = []
+    drained(progress=counts.append)
+    assert counts == [2, 1, 2]
 
 
 @pytest.mark.parametrize(
@@ -124,45 +124,45 @@ def test_each_number_is_told_once(pod: Pod) -> None:
     [connection(port=8080), connection(protocol=UDP, state=0), connection(state=0), connection(state=7)],
     ids=["another port", "UDP, which has no end", "none", "TIME_WAIT"],
 )
-def test_who_is_not_waited_for(pod: Pod, other: Entry) -> None:
+def test_unrelated_connections_are_not_waited_for(pod: Pod, other: Entry) -> None:
     pod.coming = [[other]]
     assert drained().left_open == 0
     assert pod.pauses == 0
 
 
-def test_when_patience_is_over_what_carries_them_stays(pod: Pod) -> None:
+def test_remaining_rules_are_kept_after_a_timeout(pod: Pod) -> None:
     pod.coming = [[connection(), connection(6)]]
-    found = drained(1.0)
-    assert (found.left_open, found.superseded) == (2, False)
+    result = drained(1.0)
+    assert (result.left_open, result.superseded) == (2, False)
     assert "drained" in str(pod.rules)
     assert pod.pauses == 4
 
 
-def test_without_patience_there_is_one_look(pod: Pod) -> None:
+def test_zero_timeout_polls_once(pod: Pod) -> None:
     pod.coming = [[connection()]]
     assert (drained(0.0).left_open, pod.pauses) == (1, 0)
 
 
-def test_a_second_draining_still_knows_the_ports(pod: Pod) -> None:
+def test_second_drain_still_knows_the_ports(pod: Pod) -> None:
     pod.coming = [[connection()]]
     drained(0.0)
     assert drained(0.0).left_open == 1
 
 
-def test_a_spec_that_is_applied_meanwhile_stays(pod: Pod) -> None:
+def test_spec_applied_during_the_drain_is_kept(pod: Pod) -> None:
     pod.coming = [[connection()], []]
     pod.then = OTHER
-    found = drained()
-    assert (found.superseded, pod.rules) == (True, OTHER)
+    result = drained()
+    assert (result.superseded, pod.rules) == (True, OTHER)
 
 
-def test_a_remove_meanwhile_is_what_was_wanted_anyway(pod: Pod) -> None:
+def test_remove_during_the_drain_is_not_an_error(pod: Pod) -> None:
     pod.coming = [[connection()], []]
     pod.then = Plan()
     assert (drained().superseded, pod.rules) == (False, Plan())
 
 
-def test_nothing_of_ours_there(pod: Pod) -> None:
+def test_namespace_without_meshnet_rules(pod: Pod) -> None:
     pod.rules = Plan()
     pod.coming = [[connection()]]
     assert (drained().left_open, pod.pauses) == (0, 0)

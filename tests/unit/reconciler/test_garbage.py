@@ -1,4 +1,4 @@
-"""Whatever iptables-save prints: nothing fails, and no word that meshnet doesn't write is written again."""
+"""Arbitrary iptables-save output never causes a crash, and unrecognised text is never written back."""
 
 from __future__ import annotations
 
@@ -91,25 +91,25 @@ RULES = st.tuples(CHAINS, st.lists(st.sampled_from([*WORDS, "\n"]), max_size=12)
 @pytest.mark.parametrize("adopting", [False, True])
 @settings(max_examples=300, deadline=None)
 @given(rules=st.lists(RULES, max_size=8))
-def test_rules_of_any_words(adopting: bool, rules: list[tuple[str, str]]) -> None:
+def test_rules_with_arbitrary_tokens(adopting: bool, rules: list[tuple[str, str]]) -> None:
     text = with_counters(f"{HEAD}{''.join(f'-A {chain} {rule}{chr(10)}' for chain, rule in rules)}COMMIT\n")
-    seen = observe({KEY: text}, {}, adopting=adopting)
-    before, _ = rollback_plan(seen.own, Plan())
+    observed = observe({KEY: text}, {}, adopting=adopting)
+    before, _ = rollback_plan(observed.own, Plan())
     works = [
-        reconcile(Plan(), seen),
-        reconcile(REDIRECT, seen),
+        reconcile(Plan(), observed),
+        reconcile(REDIRECT, observed),
         reconcile(before, Observed()),
-        reconcile(draining_plan(seen.own), seen),
+        reconcile(draining_plan(observed.own), observed),
     ]
     texts = [step.text.replace('--comment "evil"', "") for work in works for step in work.steps]
     assert not any("evil" in text for text in texts), "other than as a comment in quotes"
     assert all(line.isprintable() for work in works for line in (*work.differences, *work.notices))
-    assert len(connection_matcher(seen.own).ports | udp_redirect_ports(seen.own)) <= 65536
+    assert len(connection_matcher(observed.own).ports | udp_redirect_ports(observed.own)) <= 65536
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.text(st.sampled_from('[]0:* -A#\n"\\aN'), max_size=200))
-def test_a_text_of_any_letters(text: str) -> None:
+def test_arbitrary_text(text: str) -> None:
     observe({KEY: text, (KEY[0], 6): HEAD + text}, {}, adopting=True)
 
 
@@ -123,7 +123,7 @@ RULE = st.builds('oifname "{}" counter packets 1 bytes 2 jump {} comment "{}"\n'
 
 @settings(max_examples=300, deadline=None)
 @given(parts=st.lists(st.one_of(CHAIN, SET, RULE, st.just("}\n")), max_size=12))
-def test_a_table_of_any_names(parts: list[str]) -> None:
+def test_table_with_arbitrary_names(parts: list[str]) -> None:
     table = normalise_table(parse_listing("meshnet", f"table inet meshnet {{\n{''.join(parts)}}}\n")).table
     before, _ = rollback_plan(Plan(nft=(table,)), Plan())
     works = [

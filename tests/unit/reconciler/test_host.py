@@ -46,15 +46,15 @@ def test_empty_tables_are_deleted(host: MemoryHost) -> None:
     assert "*raw" not in saved(host) and "-A OUTPUT -j ACCEPT" in saved(host)
 
 
-def test_what_was_read_already_stands_for_the_first_look_only() -> None:
+def test_cached_output_is_used_only_once() -> None:
     filters: Any = {("iptables-nft", family): FakeXtables() for family in (4, 6)}
     host = Host(filters, {("iptables-nft", 4): NAT})
     assert host.save() == {("iptables-nft", 4): NAT, ("iptables-nft", 6): ""}
     assert host.save() == {("iptables-nft", 4): "", ("iptables-nft", 6): ""}
 
 
-def test_what_is_gone_needs_no_deletion(host: MemoryHost) -> None:
-    """Somebody was quicker, or the rule was never there: a name may have iptables-save print what isn't."""
+def test_failed_deletion_is_skipped(host: MemoryHost) -> None:
+    """Another program deleted the rule first, or a crafted name made iptables-save print a rule that doesn't exist."""
     host.run_steps([restore(NAT)])
     lines = ["-D OUTPUT -j ACCEPT", "-D OUTPUT -j ACCEPT", "-X MESHNET_GONE", "-D OUTPUT -j MESHNET_A", "-X MESHNET_A"]
     host.run_steps([restore("\n".join(["*nat", *lines, "COMMIT", ""]))])
@@ -62,24 +62,24 @@ def test_what_is_gone_needs_no_deletion(host: MemoryHost) -> None:
     assert len(host.notices) == 3 and "-X MESHNET_GONE" in host.notices[-1]
 
 
-def test_any_other_refusal_is_an_error(host: MemoryHost) -> None:
+def test_any_other_failure_is_an_error(host: MemoryHost) -> None:
     with pytest.raises(ToolError, match="rejected line 2: -A OUTPUT"):
         host.run_steps([restore("*nat\n-D OUTPUT -j ACCEPT\n-A OUTPUT -j MESHNET_GONE\nCOMMIT\n")])
 
 
-def test_a_listing_full_of_lies_ends_the_work(host: MemoryHost) -> None:
+def test_too_many_failed_deletions_are_an_error(host: MemoryHost) -> None:
     text = "*nat\n" + "".join(f"-X MESHNET_{number}\n" for number in range(100)) + "COMMIT\n"
     with pytest.raises(ToolError, match="-X MESHNET_"):
         host.run_steps([restore(text)])
 
 
-def test_tables_before_the_refused_line_are_written_once(host: MemoryHost) -> None:
+def test_tables_before_the_failed_line_are_written_once(host: MemoryHost) -> None:
     mangle = "*mangle\n-I OUTPUT 1 -j ACCEPT\nCOMMIT\n"
     host.run_steps([restore(f"{mangle}*nat\n-X MESHNET_GONE\n-A OUTPUT -j ACCEPT\nCOMMIT\n{mangle}")])
     assert saved(host).count("-A OUTPUT -j ACCEPT") == 3
 
 
-def test_steps_of_one_tool_for_different_families_go_side_by_side() -> None:
+def test_steps_of_one_tool_for_different_families_run_in_parallel() -> None:
     steps = [Step(tool, family) for tool, family in (("ip", 4), ("ip", 6), ("restore", 6), ("ip", 4), ("drop", 4))]  # type: ignore[arg-type]
     one, two, three, four, five = steps
     assert parallel_groups((*steps, five)) == [[one, two], [three], [four], [five], [five]]
@@ -90,26 +90,26 @@ def tables(monkeypatch: pytest.MonkeyPatch) -> Tables:
     return fake_tables(monkeypatch)
 
 
-def test_our_tables_are_known_by_their_comment_and_not_by_their_name(tables: Tables) -> None:
+def test_managed_tables_are_recognised_by_comment_not_name(tables: Tables) -> None:
     tables |= dict.fromkeys(("filter", "meshnet2"), ("", ""))
     tables |= {name: (NFT_TABLE_COMMENT, f"table inet {name} {{\n}}\n") for name in ("meshnet", "pod")}
-    found, others = Host({}).read_nft()
-    assert [item.table.name for item in found] == ["meshnet", "pod"]
+    managed, others = Host({}).read_nft()
+    assert [item.table.name for item in managed] == ["meshnet", "pod"]
     assert others == {"filter", "meshnet2"}
-    assert not any(item.table.has_foreign_content for item in found)
+    assert not any(item.table.has_foreign_content for item in managed)
 
 
-def test_istio_s_tables_are_ours_when_adopting_and_never_written(tables: Tables) -> None:
+def test_istio_tables_are_adopted_but_never_written(tables: Tables) -> None:
     tables |= {"filter": ("", ""), "istio-proxy-nat": ("", "table inet istio-proxy-nat {\n}\n")}
     host = Host({})
     assert host.read_nft() == ((), {"filter", "istio-proxy-nat"})
     host.adopting = True
-    (found,), others = host.read_nft()
-    assert (found.table.name, found.table.has_foreign_content, others) == ("istio-proxy-nat", True, {"filter"})
+    (managed,), others = host.read_nft()
+    assert (managed.table.name, managed.table.has_foreign_content, others) == ("istio-proxy-nat", True, {"filter"})
 
 
 @pytest.mark.parametrize(("adopting", "protocol"), [(False, ROUTE_PROTOCOL), (True, 0)])
-def test_routing_of_others_is_read_only_when_adopting(
+def test_foreign_routing_is_read_only_when_adopting(
     monkeypatch: pytest.MonkeyPatch, adopting: bool, protocol: int
 ) -> None:
     monkeypatch.setattr(module.rtnetlink, "read_routing", lambda *asked: RoutingState(asked))  # type: ignore[arg-type]
@@ -121,24 +121,24 @@ def test_routing_of_others_is_read_only_when_adopting(
 def test_each_step_goes_to_its_tool(monkeypatch: pytest.MonkeyPatch) -> None:
     from meshnet.kernel import nft, routes
 
-    done: list[object] = []
+    calls: list[object] = []
 
     class Done:
         def finish(self) -> None:
             pass
 
     def begin(text: str) -> Done:
-        done.append(text)
+        calls.append(text)
         return Done()
 
-    for place, name in ((nft, "begin_apply"), (module.ipsets, "begin_restore")):
-        monkeypatch.setattr(place, name, begin)
-    for place, name in (
+    for target, name in ((nft, "begin_apply"), (module.ipsets, "begin_restore")):
+        monkeypatch.setattr(target, name, begin)
+    for target, name in (
         (routes, "apply_changes"),
         (module.ipsets, "destroy"),
         (module.nft_table, "delete_inet_tables"),
     ):
-        monkeypatch.setattr(place, name, lambda what: done.append(what) or what)
+        monkeypatch.setattr(target, name, lambda what: calls.append(what) or what)
     change = RoutingChange("add", LocalAddress(parse_cidr("::6")))
     host = Host({})
     host.run_steps(
@@ -150,5 +150,5 @@ def test_each_step_goes_to_its_tool(monkeypatch: pytest.MonkeyPatch) -> None:
             Step("drop", "inet", names=("old",)),
         ]
     )
-    assert done == [(change,), "table", "create", ("kept",), ("old",)]
+    assert calls == [(change,), "table", "create", ("kept",), ("old",)]
     assert host.notices == ["cannot delete ipset kept: another program's rule still uses it"]

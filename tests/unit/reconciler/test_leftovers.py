@@ -17,17 +17,17 @@ ROUTE = Route(parse_cidr("0.0.0.0/0"), 133, 3)
 
 
 def table(*rules: str, name: str = "mangle", mark: str = "0x539") -> SavedTable:
-    """A table with istio's chains, which use a mark, and these rules in built-in chains."""
+    """Return a table with Istio's chains, which use ``mark``, and with ``rules`` in its built-in chains."""
     lines = [f"*{name}", ":PREROUTING ACCEPT [0:0]", ":OUTPUT ACCEPT [0:0]", ":ISTIO_INBOUND - [0:0]"]
     lines += [f"-A {rule}" for rule in rules]
     lines += [f"-A ISTIO_INBOUND -p tcp -m mark --mark {mark} -j RETURN", "COMMIT", ""]
-    (found,) = parse(with_counters("\n".join(lines)))
-    return found
+    (result,) = parse(with_counters("\n".join(lines)))
+    return result
 
 
-def left(*rules: str, name: str = "mangle", mark: str = "0x539") -> list[str]:
-    found = find_istio_rules(table(*rules, name=name, mark=mark), 4)
-    return [f"{hook} {words}" for hook, words in sorted(found)]
+def recognised(*rules: str, name: str = "mangle", mark: str = "0x539") -> list[str]:
+    result = find_istio_rules(table(*rules, name=name, mark=mark), 4)
+    return [f"{hook} {text}" for hook, text in sorted(result)]
 
 
 @pytest.mark.parametrize(
@@ -42,8 +42,8 @@ def left(*rules: str, name: str = "mangle", mark: str = "0x539") -> list[str]:
         "PREROUTING -p tcp -j NFLOG --nflog-prefix JumpInbound --nflog-group 1337 --nflog-size 20",
     ],
 )
-def test_the_forms_of_the_original(rule: str) -> None:
-    assert left(rule) == [rule]
+def test_istio_rule_shapes_are_recognised(rule: str) -> None:
+    assert recognised(rule) == [rule]
 
 
 @pytest.mark.parametrize(
@@ -64,42 +64,44 @@ def test_the_forms_of_the_original(rule: str) -> None:
         "POSTROUTING -o eth7 -j MASQUERADE",
     ],
 )
-def test_what_others_have_of_like_form(rule: str) -> None:
-    assert left(rule, "PREROUTING -p tcp -j ISTIO_INBOUND") == []
+def test_similar_foreign_rules_are_ignored(rule: str) -> None:
+    assert recognised(rule, "PREROUTING -p tcp -j ISTIO_INBOUND") == []
 
 
-def test_the_mark_is_the_one_that_the_chains_use() -> None:
+def test_mark_must_be_used_by_istio_chains() -> None:
     rules = [f"PREROUTING -p tcp -m mark --mark {mark} -j CONNMARK --save-mark {MASK}" for mark in ("0x539", "0x7d0")]
-    assert left(*rules, mark="0x7d0") == rules[1:]
+    assert recognised(*rules, mark="0x7d0") == rules[1:]
     assert istio_marks(table(mark="0x7d0"), 4) == {0x7D0, 0x53A}
 
 
-def test_an_excluded_interface_is_known_by_both_directions() -> None:
+def test_excluded_interface_needs_a_return_in_both_directions() -> None:
     pair = ["OUTPUT -o eth8 -j RETURN", "PREROUTING -i eth8 -j RETURN"]
     others = ["OUTPUT -o eth9 -j RETURN", "PREROUTING -p tcp -j ACCEPT", "PREROUTING -i eth7 -j RETURN"]
-    assert left(*others, *pair) == pair
-    assert left(*others) == []
+    assert recognised(*others, *pair) == pair
+    assert recognised(*others) == []
 
 
-def test_guests_are_known_by_their_captures_wherever_they_stand() -> None:
+def test_guest_returns_are_recognised_by_their_redirects() -> None:
     guests = ["PREROUTING -i vm1 -j RETURN", "PREROUTING -i vm0 -j RETURN"]
     captures = ["PREROUTING -i vm1 -j ISTIO_REDIRECT", "PREROUTING -d 10.0.0.0/8 -i vm0 -j ISTIO_REDIRECT"]
-    found = left("PREROUTING -p tcp -j ACCEPT", *captures, *guests, "PREROUTING -i docker0 -j RETURN", name="nat")
-    assert found == sorted(guests)
+    result = recognised(
+        "PREROUTING -p tcp -j ACCEPT", *captures, *guests, "PREROUTING -i docker0 -j RETURN", name="nat"
+    )
+    assert result == sorted(guests)
 
 
-def test_guests_without_captures_are_those_at_the_head() -> None:
+def test_guest_returns_without_redirects_must_be_at_the_top() -> None:
     rules = ["PREROUTING -i vm1 -j RETURN", "PREROUTING -i vm0 -j RETURN", "PREROUTING -p tcp -j ISTIO_INBOUND"]
-    assert left(*rules, "PREROUTING -i docker0 -j RETURN", name="nat") == sorted(rules[:2])
-    assert left(*rules[:2], name="nat") == sorted(rules[:2])
-    assert left("PREROUTING -p udp -j ACCEPT", *rules, name="nat") == []
+    assert recognised(*rules, "PREROUTING -i docker0 -j RETURN", name="nat") == sorted(rules[:2])
+    assert recognised(*rules[:2], name="nat") == sorted(rules[:2])
+    assert recognised("PREROUTING -p udp -j ACCEPT", *rules, name="nat") == []
 
 
 def routing(*rules: PolicyRule, routes: tuple[Route, ...] = (), loopback: tuple[str, ...] = ()) -> RoutingState:
     return RoutingState(rules, routes, loopback)
 
 
-def test_dns_rules_of_earlier_releases_are_known_by_the_listener() -> None:
+def test_old_dns_rules_are_recognised_by_the_proxy_port() -> None:
     about = [
         "OUTPUT -p udp -m udp --dport 53 -m owner --uid-owner 7 -j RETURN",
         "OUTPUT -d 10.0.0.1/32 -p udp -m udp --dport 53 -j REDIRECT --to-ports 15053",
@@ -109,10 +111,10 @@ def test_dns_rules_of_earlier_releases_are_known_by_the_listener() -> None:
         "OUTPUT -p udp -m udp --sport 15053 -m owner --uid-owner 7 -j CT --zone 2",
         "PREROUTING -s 10.0.0.1/32 -p udp -m udp --sport 53 -j CT --zone 1",
     ]
-    assert left(*about, name="nat") == sorted(about)
-    assert left(*zones, name="raw") == sorted(zones)
-    assert left(about[0], "OUTPUT -p udp -m udp --dport 53 -j REDIRECT --to-ports 5353", name="nat") == []
-    assert left(zones[0], zones[2], name="raw") == []
+    assert recognised(*about, name="nat") == sorted(about)
+    assert recognised(*zones, name="raw") == sorted(zones)
+    assert recognised(about[0], "OUTPUT -p udp -m udp --dport 53 -j REDIRECT --to-ports 5353", name="nat") == []
+    assert recognised(zones[0], zones[2], name="raw") == []
     others = [
         "OUTPUT -p udp -m udp --dport 53 -j RETURN",
         "OUTPUT -p tcp -m tcp --dport 53 -j REDIRECT --to-ports 15053",
@@ -120,12 +122,12 @@ def test_dns_rules_of_earlier_releases_are_known_by_the_listener() -> None:
         "PREROUTING -p udp -m udp --dport 53 -j REDIRECT --to-ports 15053",
         "OUTPUT -p udp -m udp --dport 53 -j CT --zone 3",
     ]
-    assert left(*others, *about, name="nat") == sorted(about)
+    assert recognised(*others, *about, name="nat") == sorted(about)
 
 
-def test_every_run_s_policy_rule_and_the_route() -> None:
-    seen = routing(RULE, replace(RULE, priority=32764), routes=(ROUTE,))
-    assert find_istio_routing(4, seen, ()) == [ROUTE, *seen.rules]
+def test_route_and_duplicate_policy_rules_are_found() -> None:
+    state = routing(RULE, replace(RULE, priority=32764), routes=(ROUTE,))
+    assert find_istio_routing(4, state, ()) == [ROUTE, *state.rules]
 
 
 @pytest.mark.parametrize(
@@ -141,7 +143,7 @@ def test_every_run_s_policy_rule_and_the_route() -> None:
         replace(RULE, table=0),
     ],
 )
-def test_policy_rules_of_others(rule: PolicyRule) -> None:
+def test_foreign_policy_rules_are_ignored(rule: PolicyRule) -> None:
     assert find_istio_routing(4, routing(rule), ()) == []
 
 
@@ -156,17 +158,17 @@ def test_policy_rules_of_others(rule: PolicyRule) -> None:
         replace(ROUTE, destination=parse_cidr("10.0.0.0/8")),
     ],
 )
-def test_routes_of_others(route: Route) -> None:
+def test_foreign_routes_are_ignored(route: Route) -> None:
     assert find_istio_routing(4, routing(routes=(route,)), ()) == []
 
 
-def test_a_table_of_one_s_own_is_known_by_the_rule_that_leads_there() -> None:
+def test_custom_table_is_recognised_by_its_policy_rule() -> None:
     rule, route = replace(RULE, table=200), replace(ROUTE, table=200)
     assert find_istio_routing(4, routing(rule, routes=(route,)), ()) == [route, rule]
     assert find_istio_routing(4, routing(routes=(route,)), ()) == []
 
 
-def test_a_mark_of_one_s_own_is_known_by_the_chains_or_by_where_it_leads() -> None:
+def test_custom_mark_is_recognised_by_chains_or_routing_table() -> None:
     rule = replace(RULE, mark=Mark(0x7D0), table=200)
     assert find_istio_routing(4, routing(rule), (table(mark="0x7d0"),)) == [rule]
     assert find_istio_routing(4, routing(rule, routes=(ROUTE,)), ()) == [ROUTE]
@@ -175,11 +177,11 @@ def test_a_mark_of_one_s_own_is_known_by_the_chains_or_by_where_it_leads() -> No
     assert find_istio_routing(4, routing(usual), ()) == []
 
 
-def test_the_address_goes_with_the_chains_or_with_the_rules() -> None:
+def test_address_is_adopted_only_with_chains_or_policy_rules() -> None:
     loopback = ("::1/128", "::6/128")
-    address, ours = LocalAddress(parse_cidr("::6")), Route(parse_cidr("::6"), 133)
+    address, expected = LocalAddress(parse_cidr("::6")), Route(parse_cidr("::6"), 133)
     assert find_istio_routing(6, routing(loopback=loopback), (table(),)) == [address]
     assert find_istio_routing(6, routing(RULE, loopback=loopback), ()) == [address, RULE]
     assert find_istio_routing(6, routing(loopback=loopback), ()) == []
     assert find_istio_routing(4, routing(loopback=loopback), (table(),)) == []
-    assert find_istio_routing(6, routing(RULE, routes=(ours,), loopback=loopback), (table(),)) == [RULE]
+    assert find_istio_routing(6, routing(RULE, routes=(expected,), loopback=loopback), (table(),)) == [RULE]

@@ -23,24 +23,24 @@ TEXT = """table inet pod { # handle 3
 """
 
 
-def test_a_table_in_the_words_of_a_plan() -> None:
-    found = normalise_table(parse_listing("pod", TEXT))
+def test_rules_are_normalised() -> None:
+    observed = normalise_table(parse_listing("pod", TEXT))
     redirect = "meta l4proto udp udp dport 53 counter redirect to :15053"
-    assert [(item.name, item.ranges) for item in found.table.sets] == [("ports", ((80, 80), (90, 95)))]
-    assert [(chain.name, chain.head, chain.rules) for chain in found.table.chains] == [
+    assert [(item.name, item.ranges) for item in observed.table.sets] == [("ports", ((80, 80), (90, 95)))]
+    assert [(chain.name, chain.head, chain.rules) for chain in observed.table.chains] == [
         ("nat_a", "", ("meta l4proto tcp tcp dport @ports accept",)),
         ("nat_b", "type nat hook output priority -100; policy accept;", (redirect, redirect)),
     ]
-    assert found.packets["nat_b", redirect] == 5
-    assert found.table.extras == ()
+    assert observed.packets["nat_b", redirect] == 5
+    assert observed.table.extras == ()
 
 
 @pytest.mark.parametrize("text", ["", "table inet other {\n}\n", "table inet pod {", "Error: no such table"])
-def test_a_table_that_can_t_be_read_is_replaced_as_a_whole(text: str) -> None:
-    found = normalise_table(parse_listing("pod", text)).table
-    assert (found.name, found.extras, found.has_foreign_content) == ("pod", (UNREADABLE,), True)
+def test_unreadable_table_becomes_a_placeholder(text: str) -> None:
+    observed = normalise_table(parse_listing("pod", text)).table
+    assert (observed.name, observed.extras, observed.has_foreign_content) == ("pod", (UNREADABLE,), True)
 
 
 @pytest.mark.parametrize("thing", ["flags dormant", "counter c {\n packets 1 bytes 1\n}", "set s {\n type mark\n}"])
-def test_what_else_a_table_may_hold_makes_it_strange(thing: str) -> None:
+def test_unknown_objects_are_flagged(thing: str) -> None:
     assert normalise_table(parse_listing("pod", f"table inet pod {{\n{thing}\n}}\n")).table.has_foreign_content

@@ -17,23 +17,23 @@ ADDED = Route(Cidr(4, 0, 0), 133)
 GOING = Route(Cidr(6, 0, 0), 200)
 
 
-def changes(wanted, own=(), foreign_nft_tables=(), *, rewrite=False, routing=((), ())):
-    plan = Plan((), routing[0], tuple(wanted))
-    seen = Observed(own=Plan((), routing[1], tuple(own)), foreign_nft_tables=frozenset(foreign_nft_tables))
-    return reconcile(plan, seen, rewrite=rewrite)
+def changes(planned, own=(), foreign_nft_tables=(), *, rewrite=False, routing=((), ())):
+    plan = Plan((), routing[0], tuple(planned))
+    observed = Observed(own=Plan((), routing[1], tuple(own)), foreign_nft_tables=frozenset(foreign_nft_tables))
+    return reconcile(plan, observed, rewrite=rewrite)
 
 
-def test_the_same_is_in_sync():
+def test_identical_tables_are_in_sync():
     assert changes([TABLE], [TABLE]).empty
     assert changes([TABLE], [TABLE], rewrite=True).steps != ()
 
 
-def test_one_step_between_what_comes_and_what_goes():
-    found = changes([TABLE], routing=((ADDED,), (GOING,)))
-    assert [(step.tool, step.family) for step in found.steps] == [("ip", 4), ("nft", "inet"), ("ip", 6)]
+def test_table_is_written_between_adding_and_deleting_routes():
+    result = changes([TABLE], routing=((ADDED,), (GOING,)))
+    assert [(step.tool, step.family) for step in result.steps] == [("ip", 4), ("nft", "inet"), ("ip", 6)]
     with pytest.raises(ValueError, match="both families"):
-        _ = found.steps[1].one_family
-    assert fresh_steps(Plan(nft=(TABLE,)))[0].text == found.steps[1].text
+        _ = result.steps[1].one_family
+    assert fresh_steps(Plan(nft=(TABLE,)))[0].text == result.steps[1].text
 
 
 @pytest.mark.parametrize(
@@ -67,15 +67,15 @@ def test_one_step_between_what_comes_and_what_goes():
     ],
 )
 def test_differences(there, lines):
-    found = changes([TABLE], [there])
-    assert found.differences == lines
+    result = changes([TABLE], [there])
+    assert result.differences == lines
     anew = "add table inet meshnet\ndelete table inet meshnet\n"
-    assert found.steps[0].text.startswith(anew if there.has_foreign_content else "flush table inet meshnet\n")
-    assert len(found.steps) == 1 and found.steps[0].text.count("table inet meshnet {") == 1
+    assert result.steps[0].text.startswith(anew if there.has_foreign_content else "flush table inet meshnet\n")
+    assert len(result.steps) == 1 and result.steps[0].text.count("table inet meshnet {") == 1
 
 
-def test_base_chains_stay_with_other_rules():
-    """A hook that is taken away and put back leaves an instant between the two."""
+def test_base_chains_are_kept_when_rules_change():
+    """Deleting and recreating a base chain would leave the hook empty for a moment."""
     other = NftTable("meshnet", (SET,), (NftChain("nat_output", HEAD, ("drop",)), NftChain("nat_old", "", ("drop",))))
     text = changes([TABLE], [other]).steps[0].text
     assert text.splitlines()[:3] == [
@@ -86,15 +86,15 @@ def test_base_chains_stay_with_other_rules():
     assert "delete chain inet meshnet nat_output" not in text
 
 
-def test_a_new_set_is_filled_before_the_rules_look_into_it():
+def test_new_set_is_filled_before_rules_use_it():
     steps = changes([TABLE], [NftTable("meshnet", (), (CHAIN,))]).steps
     first, second = (step.text for step in steps)
     assert "set in_ports" in first and "chain" not in first
     assert "tcp dport @in_ports accept" in second
 
 
-def test_both_stand_while_mangle_takes_over_from_nat():
-    """In between both stand: a packet on its way from mangle's hook to nat's meets one of them."""
+def test_nat_rules_overlap_with_mangle_rules_during_a_switch():
+    """A packet between the mangle and nat hooks must hit one of the two rules."""
     pre = "type {} hook prerouting priority {}; policy accept;"
     old = NftTable(
         "meshnet", (SET,), (NftChain("nat_prerouting", pre.format("nat", -100), ("dport @in_ports redirect",)),)
@@ -112,30 +112,30 @@ def test_both_stand_while_mangle_takes_over_from_nat():
     assert len(changes([old], [new]).steps) == 1, "the other way round one is enough"
 
 
-def test_another_name_goes_when_the_new_table_stands():
-    found = changes([TABLE], [NftTable("old", (), (CHAIN,))], routing=((), (GOING,)))
-    assert [(step.tool, step.names) for step in found.steps[1:]] == [("drop", ("old",)), ("ip", ())]
-    assert "old" not in found.steps[0].text
-    assert "- nft inet old table" in found.differences and "+ nft inet meshnet table" in found.differences
+def test_old_table_is_deleted_after_the_renamed_one_exists():
+    result = changes([TABLE], [NftTable("old", (), (CHAIN,))], routing=((), (GOING,)))
+    assert [(step.tool, step.names) for step in result.steps[1:]] == [("drop", ("old",)), ("ip", ())]
+    assert "old" not in result.steps[0].text
+    assert "- nft inet old table" in result.differences and "+ nft inet meshnet table" in result.differences
 
 
 def test_removal():
     assert [(step.tool, step.names) for step in changes([], [TABLE]).steps] == [("drop", ("meshnet",))]
 
 
-def test_what_can_t_be_written_again_goes_last():
-    """Nothing can fail any more that a roll-back would follow."""
+def test_unrestorable_table_is_deleted_last():
+    """After that step, nothing can fail and require a rollback."""
     strange = NftTable("x\n", (), (CHAIN,), ("flags 0x1",))
-    found = changes([], [strange, TABLE], routing=((), (GOING,)))
-    assert [(step.tool, step.names) for step in found.steps] == [
+    result = changes([], [strange, TABLE], routing=((), (GOING,)))
+    assert [(step.tool, step.names) for step in result.steps] == [
         ("drop", ("meshnet",)),
         ("ip", ()),
         ("drop", ("x\n",)),
     ]
-    assert all(line.isprintable() for line in found.differences)
+    assert all(line.isprintable() for line in result.differences)
 
 
-def test_somebody_else_s_table():
+def test_name_of_a_foreign_table_is_rejected():
     with pytest.raises(ToolError, match="not created by meshnet"):
         changes([TABLE], foreign_nft_tables=["meshnet"])
     assert changes([], foreign_nft_tables=["meshnet"]).empty

@@ -35,17 +35,17 @@ def tables_in(steps):
 @pytest.mark.parametrize(
     ("old", "new", "order"), [(TPROXY, REDIRECT, "nat raw mangle"), (REDIRECT, TPROXY, "mangle raw nat")]
 )
-def test_the_table_that_captures_from_now_on_is_written_first(old, new, order):
+def test_intercepting_table_is_written_first(old, new, order):
     assert tables_in(reconcile(new, Observed(old)).steps) == order.split()
 
 
-def test_routing_is_added_first_and_goes_last():
+def test_routing_is_added_first_and_deleted_last():
     steps = reconcile(TPROXY, Observed(REDIRECT)).steps
     verbs = [step.routing[0].verb if step.tool == "ip" else step.tool for step in steps]
     assert verbs == ["add", "add", "restore", "restore", "del", "del"]
 
 
-def test_what_leads_there_goes_before_what_it_led_to():
+def test_policy_rule_is_deleted_before_its_route():
     gone = [step for step in reconcile(Plan(), Observed(TPROXY)).steps if step.tool == "ip"]
     assert [item.entry.noun for item in gone[-1].routing] == ["rule", "addr", "route", "route"]
 
@@ -58,27 +58,27 @@ def test_a_new_ipv6_address_can_be_bound_at_once():
     ]
 
 
-def test_an_address_that_was_there_stays_its_owner_s():
-    seen = Observed(on_loopback=frozenset({"::6/128"}))
-    assert reconcile(Plan(routing=(ROUTE, ADDRESS)), seen).empty
+def test_existing_address_is_not_claimed():
+    observed = Observed(on_loopback=frozenset({"::6/128"}))
+    assert reconcile(Plan(routing=(ROUTE, ADDRESS)), observed).empty
 
 
-def test_a_second_copy_of_a_rule_goes():
+def test_duplicate_policy_rule_is_deleted():
     rule = PolicyRule(4, Mark(1, 1), 5)
     (step,) = reconcile(Plan(routing=(rule,)), Observed(Plan(routing=(rule, rule)))).steps
     assert [(item.verb, item.entry) for item in step.routing] == [("del", rule)]
 
 
-def test_a_route_of_istio_s_is_replaced_as_the_kernel_has_room_for_one():
-    theirs = replace(ROUTE, protocol=3)
-    found = reconcile(Plan(routing=(ROUTE,)), Observed(Plan(routing=(theirs,))))
-    steps = [(item.verb, item.entry) for step in found.steps for item in step.routing]
-    assert steps == [("replace", ROUTE), ("del", theirs)]
-    assert [line[0] for line in found.differences] == ["+", "-"]
+def test_istio_route_with_the_same_key_is_replaced():
+    foreign = replace(ROUTE, protocol=3)
+    result = reconcile(Plan(routing=(ROUTE,)), Observed(Plan(routing=(foreign,))))
+    steps = [(item.verb, item.entry) for step in result.steps for item in step.routing]
+    assert steps == [("replace", ROUTE), ("del", foreign)]
+    assert [line[0] for line in result.differences] == ["+", "-"]
 
 
-def test_tables_in_which_nothing_is_left_are_deleted():
-    """Those of ours, and on removal all that are empty, as a killed removal leaves them."""
+def test_empty_tables_are_deleted():
+    """Apply deletes the tables it empties. Remove deletes all empty tables, which a killed run may have left."""
     unshared = frozenset({(4, "nat"), (4, "raw"), (4, "filter"), (6, "nat")})
     both = Observed(Plan((on_nft(table()),), routing=(ROUTE,)), unshared)
     assert dropped(Plan(routing=(ROUTE,)), both) == [(4, ("nat",))]
@@ -95,17 +95,17 @@ def dropped(plan, observed):
     return [(step.family, step.names) for step in reconcile(plan, observed).steps if step.tool == "drop"]
 
 
-def test_rules_move_to_another_backend_before_routing_goes():
+def test_rules_move_to_another_backend_before_routing_is_deleted():
     old = Plan((replace(table("-j B"), backend="iptables-legacy"),), routing=(ROUTE,))
     new = Plan((on_nft(table("-j B")),), routing=(replace(ROUTE, table=200),))
-    found = reconcile(new, Observed(old))
-    assert [(step.tool, step.backend) for step in found.steps] == [
+    result = reconcile(new, Observed(old))
+    assert [(step.tool, step.backend) for step in result.steps] == [
         ("ip", ""),
         ("restore", "iptables-nft"),
         ("restore", "iptables-legacy"),
         ("ip", ""),
     ]
-    assert found.differences[:4] == (
+    assert result.differences[:4] == (
         "+ iptables-nft -t nat -N A",
         "+ iptables-nft -t nat -A A -j B",
         "- iptables-legacy -t nat -N A",
@@ -122,29 +122,29 @@ def test_the_order_of_rules_matters():
     assert table_differences(table("-j B", "-j C"), table("-j C", "-j B"))
 
 
-def test_an_entry_that_stands_twice_loses_one():
+def test_duplicate_entry_is_deleted():
     entry = EntryText("OUTPUT", "-j A")
     assert table_differences(table(entries=(entry,)), table(entries=(entry, entry))) == ["- -A OUTPUT -j A"]
 
 
 def entries(*pairs, hook="OUTPUT"):
-    return tuple(EntryText(hook, rule, place) for place, rule in pairs)
+    return tuple(EntryText(hook, rule, position) for position, rule in pairs)
 
 
 def written(new, old):
-    """The lines about built-in chains, in their order."""
+    """Return the restore lines that affect built-in chains, in order."""
     before = Observed(Plan((old,)))
     steps = reconcile(Plan((new,)), before).steps
     return [line for step in steps for line in step.text.splitlines() if line[3:9] == "OUTPUT"]
 
 
-def test_a_lone_entry_stays_where_it_is_when_its_table_changes():
+def test_single_entry_is_kept_when_its_table_changes():
     old, new = table("-j RETURN", entries=entries((3, "-j A"))), table("-j ACCEPT", entries=entries((0, "-j A")))
     assert written(new, old) == []
 
 
-def test_a_lone_entry_that_has_a_place_goes_back_to_it():
-    """As in a roll-back from several entries, which were all written behind others' rules."""
+def test_single_entry_moves_back_to_its_position():
+    """This happens when rolling back from several entries that were appended after foreign rules."""
     old = table(entries=entries((4, "-o eth8 -j RETURN"), (5, "-j A")))
     assert written(table(entries=entries((1, "-j A"))), old) == [
         "-D OUTPUT -o eth8 -j RETURN",
@@ -153,50 +153,50 @@ def test_a_lone_entry_that_has_a_place_goes_back_to_it():
     ]
 
 
-def test_several_entries_are_written_anew_in_their_order():
+def test_several_entries_are_rewritten_in_order():
     old, new = table(entries=entries((1, "-j A"))), table(entries=entries((0, "-o eth8 -j RETURN"), (0, "-j A")))
     assert written(new, old) == ["-D OUTPUT -j A", "-A OUTPUT -o eth8 -j RETURN", "-A OUTPUT -j A"]
-    # unless they are there, whoever stands between them
-    there = table("-j RETURN", entries=entries((1, "-o eth8 -j RETURN"), (3, "-j A")))
+    # unless they all exist already, even with foreign rules between them
+    current = table("-j RETURN", entries=entries((1, "-o eth8 -j RETURN"), (3, "-j A")))
     again = table("-j ACCEPT", entries=entries((0, "-o eth8 -j RETURN"), (0, "-j A")))
-    assert written(again, there) == []
+    assert written(again, current) == []
 
 
-def test_a_roll_back_puts_several_where_they_stood():
-    """From the first place to the last: each place is counted with all that stands ahead of it there again."""
+def test_rollback_restores_entry_positions():
+    """Entries are inserted in ascending order, so that later insertions don't shift them."""
     old = table("-j RETURN", entries=entries((4, "-o eth8 -j RETURN"), (5, "-j A")))
     new = table("-j ACCEPT", entries=entries((3, "-j A"), (1, "-o eth8 -j RETURN")))
     assert written(new, old)[2:] == ["-I OUTPUT 1 -o eth8 -j RETURN", "-I OUTPUT 3 -j A"]
 
 
-def test_every_copy_of_an_entry_goes():
+def test_every_copy_of_an_entry_is_deleted():
     old = table(entries=entries((1, "-j A"), (2, "-j A"), (3, "-j A")))
     assert written(table(entries=entries((0, "-j A"))), old) == [*["-D OUTPUT -j A"] * 3, "-A OUTPUT -j A"]
     assert written(table("-j RETURN"), old) == ["-D OUTPUT -j A"] * 3
 
 
-def test_written_anew_is_written_even_if_nothing_differs():
-    there = table("-j RETURN", entries=entries((1, "-j A")))
-    wanted, before = table("-j RETURN", entries=entries((0, "-j A"))), Observed(Plan((there,)))
-    assert reconcile(Plan((wanted,)), before).empty
-    (step,) = reconcile(Plan((wanted,)), before, rewrite=True).steps
+def test_rewrite_writes_unchanged_tables():
+    current = table("-j RETURN", entries=entries((1, "-j A")))
+    planned, before = table("-j RETURN", entries=entries((0, "-j A"))), Observed(Plan((current,)))
+    assert reconcile(Plan((planned,)), before).empty
+    (step,) = reconcile(Plan((planned,)), before, rewrite=True).steps
     assert "-A A -j RETURN" in step.text
     assert "OUTPUT" not in step.text
 
 
-def test_a_long_chain_of_somebody_s_is_told_as_a_whole():
-    there = tuple(f"-p tcp -m tcp --dport {port} -j RETURN" for port in range(40000))
-    lines = table_differences(table("-j B", "-j C"), table("-j B", *there))
-    assert lines[0] == f"- -A A {there[0]}" and lines[-1] == "+ -A A -j C" and len(lines) == 40001
+def test_long_chain_is_diffed_as_a_whole():
+    current = tuple(f"-p tcp -m tcp --dport {port} -j RETURN" for port in range(40000))
+    lines = table_differences(table("-j B", "-j C"), table("-j B", *current))
+    assert lines[0] == f"- -A A {current[0]}" and lines[-1] == "+ -A A -j C" and len(lines) == 40001
 
 
 ONE = SetText("MESHNET_A", "hash:net", 4, ((0x0A000000, 8), (0xC0A80000, 16)))
 PORTS = SetText("MESHNET_C", "bitmap:port", 0, ((80, 80), (8000, 8100)))
 
 
-def sets(wanted, there):
-    found = reconcile(Plan(sets=wanted), Observed(Plan(sets=there)))
-    return [(step.tool, step.script) for step in found.steps], found.differences
+def sets(planned, current):
+    result = reconcile(Plan(sets=planned), Observed(Plan(sets=current)))
+    return [(step.tool, step.script) for step in result.steps], result.differences
 
 
 def test_sets_in_sync():
@@ -205,29 +205,29 @@ def test_sets_in_sync():
 
 def test_sets_are_filled_before_the_rules_and_destroyed_after_them():
     old, new = Plan((table("-j B"),), sets=(ONE,)), Plan((table("-j C"),), sets=(PORTS,))
-    found = reconcile(new, Observed(old))
-    assert [step.tool for step in found.steps] == ["ipset", "restore", "ipset destroy"]
-    assert found.steps[0].text.startswith("create -exist MESHNET_C ")
-    assert found.steps[-1].script == "destroy MESHNET_A\n"
-    assert found.differences[:2] == ("+ ipset MESHNET_C bitmap:port, 2 members", "- ipset MESHNET_A")
+    result = reconcile(new, Observed(old))
+    assert [step.tool for step in result.steps] == ["ipset", "restore", "ipset destroy"]
+    assert result.steps[0].text.startswith("create -exist MESHNET_C ")
+    assert result.steps[-1].script == "destroy MESHNET_A\n"
+    assert result.differences[:2] == ("+ ipset MESHNET_C bitmap:port, 2 members", "- ipset MESHNET_A")
 
 
 def test_a_changed_set_gets_its_members_back_one_by_one():
-    """Rules are looking into it."""
+    """The set can't be recreated while rules use it."""
     steps, differences = sets((ONE,), (replace(ONE, members=((0x0A000000, 8), (1, 32))),))
     assert steps == [("ipset", "del MESHNET_A 0.0.0.1/32\nadd MESHNET_A 192.168.0.0/16\n")]
     assert differences == ("+ ipset MESHNET_A: its members were changed",)
 
 
 @pytest.mark.parametrize("there", [{"type": "hash:ip"}, {"family": 6}, {"type": "bitmap:port", "family": 0}])
-def test_a_set_of_another_type_is_made_anew(there):
+def test_set_of_another_type_is_recreated(there):
     ((tool, text),), differences = sets((ONE,), (replace(ONE, **there),))
     assert tool == "ipset" and text.startswith("destroy MESHNET_A\ncreate -exist MESHNET_A hash:net family inet ")
     assert differences == ("+ ipset MESHNET_A hash:net, replacing a set of another type",)
 
 
 def test_localhost_is_protected_while_the_kernel_routes_it():
-    """route_localnet goes on after the rules that it needs, and off before they go."""
+    """route_localnet is enabled after the protective rules are added, and disabled before they are removed."""
     plan = render(
         compile_spec(Spec(inbound=Inbound(ports=(port(80),), connect_to="loopback")), Facts((4,))), "iptables-nft"
     )

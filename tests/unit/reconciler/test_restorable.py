@@ -7,9 +7,9 @@ from meshnet.reconciler.restorable import restorable_nft, rollback_plan
 
 PORTS = NftSet("in_ports", "inet_service", ((80, 80),))
 RULES = ("tcp dport @in_ports jump nat_in", 'accept comment "meshnet:jump nobody @here"')
-OURS = NftTable("meshnet", (PORTS,), (NftChain("nat_in", "", ()), NftChain("nat_out", "", RULES)))
+MESHNET_TABLE = NftTable("meshnet", (PORTS,), (NftChain("nat_in", "", ()), NftChain("nat_out", "", RULES)))
 STRANGE = replace(
-    OURS,
+    MESHNET_TABLE,
     sets=(PORTS, replace(PORTS, name='x"\n')),
     chains=(
         NftChain("counter", "", ("drop",)),
@@ -20,15 +20,18 @@ STRANGE = replace(
 )
 
 
-def test_a_table_of_ours_comes_back():
-    assert rollback_plan(Plan(nft=(OURS,)), Plan()) == (Plan(nft=(OURS,)), [])
+def test_managed_table_is_restored():
+    assert rollback_plan(Plan(nft=(MESHNET_TABLE,)), Plan()) == (Plan(nft=(MESHNET_TABLE,)), [])
 
 
-def test_what_others_put_there_is_lost_unless_it_is_still_there():
+def test_foreign_rules_are_lost_unless_the_table_is_unchanged():
     before = Plan(nft=(STRANGE,))
     assert rollback_plan(before, before) == (before, [])
-    assert rollback_plan(before, Plan()) == (Plan(nft=(OURS,)), ["other programs' rules in table inet meshnet"])
+    assert rollback_plan(before, Plan()) == (
+        Plan(nft=(MESHNET_TABLE,)),
+        ["other programs' rules in table inet meshnet"],
+    )
 
 
-def test_a_table_of_istio_s_is_never_written():
-    assert restorable_nft(replace(OURS, extras=(ADOPTED,))) is None
+def test_istio_table_is_never_written():
+    assert restorable_nft(replace(MESHNET_TABLE, extras=(ADOPTED,))) is None

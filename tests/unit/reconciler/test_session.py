@@ -9,7 +9,7 @@ import pytest
 from meshnet.reconciler.session import xtables_adapter
 
 
-def test_the_adapter_speaks_the_backend_that_was_asked_for():
+def test_adapter_matches_the_requested_backend():
     assert xtables_adapter("iptables-nft").name == "iptables-nft"
     assert xtables_adapter("iptables-legacy").name == "iptables-legacy"
 
@@ -28,7 +28,7 @@ COSTLY = {
         "meshnet.compiler.pipeline, meshnet.render.plan",
     ],
 )
-def test_a_visit_loads_no_module_that_costs_as_much_as_the_interpreter(modules):
+def test_session_imports_no_slow_modules(modules):
     script = f"import sys; sys.path.append({str(Path(__file__).resolve().parents[3])!r}); import {modules}"
     argv = [sys.executable, "-I", "-S", "-c", f"{script}; print(*sys.modules)"]
     loaded = subprocess.run(argv, capture_output=True, text=True, check=True).stdout.split()
