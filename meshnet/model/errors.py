@@ -116,7 +116,7 @@ class RulesError(MeshnetError):
 
 
 class RuleSyntaxError(RulesError):
-    """A line of a rule set has a syntax error. The message describes what the parser expected."""
+    """A line of a rule set has a syntax error. The parser adds the file name and line number."""
 
 
 class UnknownSyntax(MeshnetError):

@@ -1,4 +1,4 @@
-"""Each row of tests/extensions.py through the real tools and the kernel: what they print is what was written."""
+"""Load each row of tests/extensions.py with the real tools, and check that their output parses back to it."""
 
 from __future__ import annotations
 
@@ -24,50 +24,50 @@ HOOKS |= {"nat": "nat hook prerouting priority -100", "filter": "filter hook out
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("variant", ["nft", "legacy"])
-def test_iptables_prints_what_was_written(namespace: Namespace, variant: str, family: int) -> None:
-    wanted: dict[str, list[tuple[object, object]]] = {"raw": [], "mangle": [], "nat": [], "filter": []}
-    texts = dict.fromkeys(wanted, "")
-    rows = [(match, Return(), "mangle") for of, match, words, _ in ROWS if words and of == family]
-    rows += [((), target, table) for target, table, words, _ in TARGETS if words and family == 4]
+def test_iptables_round_trip(namespace: Namespace, variant: str, family: int) -> None:
+    expected: dict[str, list[tuple[object, object]]] = {"raw": [], "mangle": [], "nat": [], "filter": []}
+    texts = dict.fromkeys(expected, "")
+    rows = [(match, Return(), "mangle") for row_family, match, syntax, _ in ROWS if syntax and row_family == family]
+    rows += [((), target, table) for target, table, syntax, _ in TARGETS if syntax and family == 4]
     for match, target, table in rows:
         item = match or target
         matches = (*in_front(item, family), *((match,) if match else ()))
         (text,) = format_rules(matches, target, "", family)  # type: ignore[arg-type]
         texts[table] += f"-A test_chain {text}\n"
-        wanted[table].append((set(matches), target))
+        expected[table].append((set(matches), target))
     run(namespace, "ipset", "create", "test_set", "hash:net")
     tool = f"{'ip6tables' if family == 6 else 'iptables'}-{variant}"
     chains = ":test_chain - [0:0]\n:other_chain - [0:0]\n"
     run(namespace, f"{tool}-restore", text="".join(f"*{name}\n{chains}{text}COMMIT\n" for name, text in texts.items()))
-    held = iptables.parse_iptables(run(namespace, f"{tool}-save"), family)  # type: ignore[arg-type]
-    for table in held.tables:
+    rule_set = iptables.parse_iptables(run(namespace, f"{tool}-save"), family)  # type: ignore[arg-type]
+    for table in rule_set.tables:
         chain = table.chain("test_chain")
         assert chain is not None
-        assert [(set(rule.matches), rule.target) for rule in chain.rules] == wanted[table.name]
+        assert [(set(rule.matches), rule.target) for rule in chain.rules] == expected[table.name]
         for option in ("-S", "-nvL"):
             (listed,) = iptables.parse_iptables(run(namespace, tool, "-t", table.name, option), family).tables  # type: ignore[arg-type]
-            inside = listed.chain("test_chain")
-            assert (listed.name, inside is not None) == (table.name, True)
-            found = [(set(rule.matches), rule.target) for rule in inside.rules]  # type: ignore[union-attr]
-            for one, other in zip(found, wanted[table.name], strict=True):
+            listed_chain = listed.chain("test_chain")
+            assert (listed.name, listed_chain is not None) == (table.name, True)
+            actual = [(set(rule.matches), rule.target) for rule in listed_chain.rules]  # type: ignore[union-attr]
+            for actual_rule, expected_rule in zip(actual, expected[table.name], strict=True):
                 # -L leaves out the name of a hashlimit.
-                assert one == other or (option == "-nvL" and any(isinstance(item, HashLimit) for item in other[0])), (
-                    option
-                )
+                assert actual_rule == expected_rule or (
+                    option == "-nvL" and any(isinstance(item, HashLimit) for item in expected_rule[0])
+                ), option
 
 
-def test_nft_prints_what_was_written(namespace: Namespace) -> None:
+def test_nft_round_trip(namespace: Namespace) -> None:
     for family in (4, 6):
-        rows = [(match, Return(), "mangle", nft) for of, match, _, nft in ROWS if nft and of == family]
+        rows = [(match, Return(), "mangle", nft) for row_family, match, _, nft in ROWS if nft and row_family == family]
         rows += [((), target, table, nft) for target, table, _, nft in TARGETS if nft and family == 4]
         text = ""
-        wanted = []
-        for number, (match, target, table, words) in enumerate(rows):
+        expected = []
+        for number, (match, target, table, syntax) in enumerate(rows):
             item = match or target
-            front = "meta l4proto tcp " if TCP in in_front(item, family) else ""
-            rule = f"{front}{words} counter return" if match else f"{front}counter {words}"
+            prefix = "meta l4proto tcp " if TCP in in_front(item, family) else ""
+            rule = f"{prefix}{syntax} counter return" if match else f"{prefix}counter {syntax}"
             text += f"chain c{number} {{\ntype {HOOKS[table]};\n{rule}\n}}\n"
-            wanted.append((match, target))
+            expected.append((match, target))
         run(
             namespace,
             "nft",
@@ -76,11 +76,11 @@ def test_nft_prints_what_was_written(namespace: Namespace) -> None:
             text=f"table inet t\ndelete table inet t\ntable inet t {{\nchain other_chain {{\n}}\n{text}}}\n",
         )
         printed = next(
-            held
-            for held in nft_ruleset.parse_nftables(run(namespace, "nft", "list table inet t"))
-            if held.family == family
+            rule_set
+            for rule_set in nft_ruleset.parse_nftables(run(namespace, "nft", "list table inet t"))
+            if rule_set.family == family
         )
-        for number, (match, target) in enumerate(wanted):
+        for number, (match, target) in enumerate(expected):
             chain = printed.tables[0].chain(f"c{number}")
             assert chain is not None
             (rule,) = chain.rules

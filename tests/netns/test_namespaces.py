@@ -232,14 +232,14 @@ def test_pods_do_not_wait_for_the_hosts_lock(kind, inside, taken, monkeypatch):
 def test_the_library_does_exactly_what_the_tool_does(family, scratch):
     with scratch().entered():
         Xtables("legacy").restore(family, vocabulary.text(family))
-        by_tool = vocabulary.plain(Xtables("legacy").save(family))
-        assert vocabulary.plain(LegacyLibrary().save(family)) == by_tool
+        by_tool = vocabulary.without_comments(Xtables("legacy").save(family))
+        assert vocabulary.without_comments(LegacyLibrary().save(family)) == by_tool
     with scratch().entered():
         LegacyLibrary().restore(family, vocabulary.text(family))
-        assert vocabulary.plain(Xtables("legacy").save(family)) == by_tool
-        assert vocabulary.plain(LegacyLibrary().save(family)) == by_tool
-        counted = vocabulary.plain(Xtables("legacy").save(family, counters=True))
-        assert vocabulary.plain(LegacyLibrary().save(family, counters=True)) == counted
+        assert vocabulary.without_comments(Xtables("legacy").save(family)) == by_tool
+        assert vocabulary.without_comments(LegacyLibrary().save(family)) == by_tool
+        counted = vocabulary.without_comments(Xtables("legacy").save(family, counters=True))
+        assert vocabulary.without_comments(LegacyLibrary().save(family, counters=True)) == counted
 
 
 @pytest.mark.parametrize("variant", ["nft", "legacy"])

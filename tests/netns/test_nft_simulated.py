@@ -1,4 +1,4 @@
-"""What the simulator walks is what the kernel has, and a table that was written is the one that is read again."""
+"""Check that the simulator sees the same nftables rules that the kernel has."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
 CASES = sorted((Path(__file__).resolve().parents[1] / "cases").iterdir())
 
 
-def held(namespace: Namespace, name: str) -> NftTable:
+def installed_table(namespace: Namespace, name: str) -> NftTable:
     with namespace.entered():
         (table,) = list_tables([name])
     return normalise_table(table).table
 
 
 def by_chain(rules: RuleSet) -> dict[str, object]:
-    """nft drops what another phrase says already, ``meta l4proto tcp`` ahead of a port of TCP; order and rest stay."""
+    """Return the rules per chain, with matches as sets because nft omits redundant ones such as l4proto."""
     (table,) = rules.tables
     return {
         chain.name: (chain.base, chain.policy, [(set(rule.matches), rule.target) for rule in chain.rules])
@@ -45,43 +45,45 @@ def by_chain(rules: RuleSet) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("profile", ["meshnet", "istio"])
-def test_every_case_as_nft_prints_it(scratch: Scratch, profile: str) -> None:
+def test_every_case_round_trips_through_nft(scratch: Scratch, profile: str) -> None:
     namespace = scratch()
     for path in CASES:
         spec = load_text((path / "spec.yaml").read_text(), "")
         table = nftables.render(compile_spec(replace(spec, profile=profile), Facts()), "pod")
         run(namespace, "nft", "-f", "-", text=render_transaction([table]))
-        wanted = table_rule_sets(table)
-        assert held(namespace, "pod") == table, path.name
+        expected = table_rule_sets(table)
+        assert installed_table(namespace, "pod") == table, path.name
         printed = parse_nftables(run(namespace, "nft", "list table inet pod"))
-        assert [by_chain(rules) for rules in printed] == [by_chain(rules) for rules in wanted], path.name
+        assert [by_chain(rules) for rules in printed] == [by_chain(rules) for rules in expected], path.name
 
 
-def test_explain_follows_the_table_in_force(pod: Pod, tmp_path: Path) -> None:
+def test_explain_uses_the_active_table(pod: Pod, tmp_path: Path) -> None:
     spec = tmp_path / "pod.yaml"
     spec.write_text("apiVersion: meshnet/v1\nkind: Interception\ninbound: {mode: tproxy}\n")
-    here = ("--netns", pod.name)
+    netns_args = ("--netns", pod.name)
     out = ("--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443", "-o", "json")
-    assert meshnet("explain", *here, *out).data["result"] == "direct"
-    meshnet("apply", str(spec), *here, "--backend", "nftables")
-    found = meshnet("explain", *here, *out)
-    last = [hop for hop in found.data["hops"] if hop["rule"]][2]
-    assert found.data["result"] == "outbound-proxy"
+    assert meshnet("explain", *netns_args, *out).data["result"] == "direct"
+    meshnet("apply", str(spec), *netns_args, "--backend", "nftables")
+    outbound = meshnet("explain", *netns_args, *out)
+    last = [hop for hop in outbound.data["hops"] if hop["rule"]][2]
+    assert outbound.data["result"] == "outbound-proxy"
     assert (last["table"], last["chain"], last["rule"]) == (
         "inet meshnet",
         "nat_out",
         "meta l4proto tcp redirect to :15001",
     )
     assert last["comment"] == "meshnet:nat.out.capture.all"
-    told = meshnet("explain", *here, "--conversation", "--in", "--dst", POD[6], "--dport", "80", "-o", "json")
-    assert told.data["result"] == "inbound-proxy", told.out
-    assert meshnet("explain", str(spec), *here, "--out").code == 2
-    assert meshnet("explain", *here, "--out", "--address", "10.0.0.1").code == 2
+    conversation = meshnet(
+        "explain", *netns_args, "--conversation", "--in", "--dst", POD[6], "--dport", "80", "-o", "json"
+    )
+    assert conversation.data["result"] == "inbound-proxy", conversation.out
+    assert meshnet("explain", str(spec), *netns_args, "--out").code == 2
+    assert meshnet("explain", *netns_args, "--out", "--address", "10.0.0.1").code == 2
     listed = tmp_path / "listed.nft"
     listed.write_text(run(pod.pod, "nft", "list table inet meshnet"))
     assert meshnet("compare", str(spec), str(listed)).code == 0
     run(pod.pod, "nft", "add rule inet meshnet nat_out limit rate 5/second drop")
     udp = ("--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443", "--proto", "udp")
-    unsure = meshnet("explain", *here, *udp, "-o", "json")
-    assert unsure.data["result"] == "undecided", json.dumps(unsure.data)
-    assert "limit" in unsure.data["hops"][-1]["rule"]
+    undecided = meshnet("explain", *netns_args, *udp, "-o", "json")
+    assert undecided.data["result"] == "undecided", json.dumps(undecided.data)
+    assert "limit" in undecided.data["hops"][-1]["rule"]

@@ -1,4 +1,4 @@
-"""What nft prints of a table is read as the table that it was given; and what nft takes though it never matches."""
+"""Round-trip tables through nft, and confirm which rules nft accepts although they never match."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 LENGTHS4, LENGTHS6 = range(33), range(129)
 
 
-def there_and_back(namespace: Namespace, table: NftTable) -> None:
+def assert_round_trip(namespace: Namespace, table: NftTable) -> None:
     with namespace.entered():
         nft.begin_apply(render_transaction((table,))).finish()
-    found = parse_nftables(run(namespace, "nft", "list table inet t"))
-    for printed, written in zip(found, table_rule_sets(table), strict=True):
+    rule_sets = parse_nftables(run(namespace, "nft", "list table inet t"))
+    for printed, written in zip(rule_sets, table_rule_sets(table), strict=True):
         for chain, expected in zip(printed.tables[0].chains, written.tables[0].chains, strict=True):
             assert chain.name == expected.name
             assert [(set(rule.matches), rule.target, rule.comment) for rule in chain.rules] == [
@@ -43,25 +43,28 @@ def there_and_back(namespace: Namespace, table: NftTable) -> None:
             ]
 
 
-def test_blocks_of_every_length(namespace: Namespace) -> None:
-    """A prefix of whole bytes and any other one are different expressions, and so is none at all."""
+def test_every_prefix_length(namespace: Namespace) -> None:
+    """nft compiles /0, byte-aligned prefixes and other prefixes to different expressions."""
     rules = []
-    for word, lengths in (("170.85.170.85", LENGTHS4), ("aaaa:5555:aaaa:5555:aaaa:5555:aaaa:5555", LENGTHS6)):
+    for address_text, lengths in (("170.85.170.85", LENGTHS4), ("aaaa:5555:aaaa:5555:aaaa:5555:aaaa:5555", LENGTHS6)):
         for length in lengths:
-            address = parse_cidr(word)
+            address = parse_cidr(address_text)
             bits = 32 if address.family == 4 else 128
             network = address.network >> (bits - length) << (bits - length)
-            block = type(address)(address.family, network, length)
+            cidr = type(address)(address.family, network, length)
             for negated in (False, True):
-                match = destination((block,), negated=negated)
+                match = destination((cidr,), negated=negated)
                 rules.append(SpecRule(f"mangle.b{address.family}-{length}", (match,), Accept(), "", address.family))
-    there_and_back(namespace, render(Program("p", (4, 6), (SpecChain("mangle", "MESHNET_X", tuple(rules)),)), "t"))
+    assert_round_trip(namespace, render(Program("p", (4, 6), (SpecChain("mangle", "MESHNET_X", tuple(rules)),)), "t"))
 
 
 def test_a_thousand_interfaces(namespace: Namespace) -> None:
     names = tuple(f"tap{number:x}" for number in range(1000))
-    rules = tuple(SpecRule(f"mangle.{way}", (Interface(way, names),), Accept(), "names") for way in ("in", "out"))
-    there_and_back(namespace, render(Program("p", (4, 6), (SpecChain("mangle", "MESHNET_X", rules),)), "t"))
+    rules = tuple(
+        SpecRule(f"mangle.{direction}", (Interface(direction, names),), Accept(), "names")
+        for direction in ("in", "out")
+    )
+    assert_round_trip(namespace, render(Program("p", (4, 6), (SpecChain("mangle", "MESHNET_X", rules),)), "t"))
 
 
 def test_ten_thousand_entries(namespace: Namespace) -> None:
@@ -71,10 +74,10 @@ def test_ten_thousand_entries(namespace: Namespace) -> None:
         SpecRule("nat.a", (destination(many),), Accept(), "a", 4),
         SpecRule("nat.b", (TCP, destination_ports(odd)), Accept(), "b"),
     )
-    there_and_back(namespace, render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", rules),)), "t"))
+    assert_round_trip(namespace, render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", rules),)), "t"))
 
 
-NEVER = {
+NEVER_MATCHING = {
     "an owner in prerouting": ("filter hook prerouting priority -150", "meta skuid 0-4294967294"),
     "an output interface in prerouting": ("filter hook prerouting priority -150", 'oifname "eth*"'),
     "an input interface in output": ("filter hook output priority -150", 'iifname "eth*"'),
@@ -83,23 +86,23 @@ NEVER = {
 }
 
 
-@pytest.mark.parametrize("why", NEVER)
-def test_what_is_refused_would_never_match(pod: Pod, listeners: Listeners, why: str) -> None:
-    """nft takes it; the rule beside it sees packets, and it sees none."""
-    hook, words = NEVER[why]
+@pytest.mark.parametrize("case", NEVER_MATCHING)
+def test_rules_that_never_match(pod: Pod, listeners: Listeners, case: str) -> None:
+    """nft accepts the rule, but it counts no packets while a control rule in the same chain does."""
+    hook, expression = NEVER_MATCHING[case]
     text = (
         "table inet t {\nchain track { type filter hook input priority 0; ct state new counter\n}\n"
-        f"chain c {{ type {hook};\nmeta l4proto tcp counter\nmeta l4proto tcp {words} counter\n}}\n}}\n"
+        f"chain c {{ type {hook};\nmeta l4proto tcp counter\nmeta l4proto tcp {expression} counter\n}}\n}}\n"
     )
     run(pod.pod, "nft", "-f", "-", text=text)
     assert call(pod.client, 4, POD[4], 80)[0] == "application"
     assert call(pod.pod, 4, REMOTE[4], 80)[0] == "remote"
     printed = run(pod.pod, "nft", "list chain inet t c").splitlines()
-    counted = [int(line.partition(" packets ")[2].partition(" ")[0]) for line in printed if " packets " in line]
-    assert counted[0] > 0 and counted[1] == 0
+    counts = [int(line.partition(" packets ")[2].partition(" ")[0]) for line in printed if " packets " in line]
+    assert counts[0] > 0 and counts[1] == 0
 
 
-def test_a_zone_at_mangle_s_priority_does_nothing(pod: Pod, listeners: Listeners) -> None:
+def test_zone_has_no_effect_at_mangle_priority(pod: Pod, listeners: Listeners) -> None:
     run(
         pod.pod,
         "nft",
@@ -112,11 +115,9 @@ def test_a_zone_at_mangle_s_priority_does_nothing(pod: Pod, listeners: Listeners
     assert "zone" not in run(pod.pod, "conntrack", "-L")
 
 
-@pytest.mark.parametrize(("kind", "arrives"), [("filter", False), ("route", True)])
-def test_a_mark_re_routes_in_a_chain_of_type_route_alone(
-    pod: Pod, listeners: Listeners, kind: str, arrives: bool
-) -> None:
-    """The marked call would be delivered on lo, and the application has the port too."""
+@pytest.mark.parametrize(("kind", "is_rerouted"), [("filter", False), ("route", True)])
+def test_mark_reroutes_only_in_a_route_chain(pod: Pod, listeners: Listeners, kind: str, is_rerouted: bool) -> None:
+    """If rerouted, the marked connection goes to lo, where the application listens on the same port."""
     run(pod.pod, "ip", "rule", "add", "fwmark", "5", "lookup", "55")
     run(pod.pod, "ip", "route", "add", "local", "default", "dev", "lo", "table", "55")
     run(
@@ -127,5 +128,5 @@ def test_a_mark_re_routes_in_a_chain_of_type_route_alone(
         text=f"table inet t {{ chain c {{ type {kind} hook output priority -150; "
         "ip daddr 203.0.113.9 meta mark set 5\n}\n}\n",
     )
-    landed = call(pod.pod, 4, REMOTE[4], 80)[0]
-    assert (landed != "remote") is arrives
+    receiver = call(pod.pod, 4, REMOTE[4], 80)[0]
+    assert (receiver != "remote") is is_rerouted

@@ -1,4 +1,4 @@
-"""What the backend for nftables alone has to answer for: whose table it is, which nft, moving there and back."""
+"""Behaviour specific to the nftables backend: table ownership, nft versions and switching backends."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ if TYPE_CHECKING:
     from meshnet.model.plan import Plan, Receipt
     from meshnet.model.spec import Spec
 
-HEAD = "apiVersion: meshnet/v1\nkind: Interception\n"
-OTHERS = "table inet meshnet {\n\tchain keep {\n\t\ttcp dport 7 counter drop\n\t}\n}\n"
+SPEC_HEADER = "apiVersion: meshnet/v1\nkind: Interception\n"
+FOREIGN_TABLE = "table inet meshnet {\n\tchain keep {\n\t\ttcp dport 7 counter drop\n\t}\n}\n"
 TPROXY = pod_spec("tproxy")
-FIRST = ("iptables-nft", "iptables-legacy", "libiptc")
+IPTABLES_BACKENDS = ("iptables-nft", "iptables-legacy", "libiptc")
 
 
-def apply(namespace: Namespace, wanted: Spec, backend: str = "nftables") -> Receipt:
+def apply(namespace: Namespace, spec: Spec, backend: str = "nftables") -> Receipt:
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
-        return session.apply(wanted)
+        return session.apply(spec)
 
 
 def remove(namespace: Namespace, backend: str = "auto") -> Receipt:
@@ -40,58 +40,60 @@ def remove(namespace: Namespace, backend: str = "auto") -> Receipt:
         return session.remove()
 
 
-def test_one_table_and_nothing_beside_it(namespace: Namespace) -> None:
+def test_apply_adds_only_one_table(namespace: Namespace) -> None:
     foreign.populate(namespace, "nftables")
     before = snapshot(namespace)
     apply(namespace, TPROXY)
     now = snapshot(namespace)
     added = set(now["nft tables"].splitlines()) - set(before["nft tables"].splitlines())
     assert added == {"table inet meshnet"}
-    for what in ("iptables-nft", "ip6tables-nft", "iptables-legacy", "ip6tables-legacy", "table inet stranger"):
-        assert now[what] == before[what]
+    for section in ("iptables-nft", "ip6tables-nft", "iptables-legacy", "ip6tables-legacy", "table inet stranger"):
+        assert now[section] == before[section]
 
 
 @pytest.mark.parametrize("command", ["apply", "diff", "verify"])
-def test_somebody_else_s_table_of_that_name_is_refused(namespace: Namespace, command: str) -> None:
-    run(namespace, "nft", "-f", "-", text=OTHERS)
+def test_foreign_table_with_the_same_name_is_an_error(namespace: Namespace, command: str) -> None:
+    run(namespace, "nft", "-f", "-", text=FOREIGN_TABLE)
     before = snapshot(namespace)
-    words = ("--netns", namespace.ref.text, "--backend", "nftables")
-    answer = meshnet(command, "-", *words, text=HEAD)
-    assert (answer.code, "table inet meshnet that isn't meshnet's" in answer.err) == (3, True), answer.err
-    assert "nftables.table" in answer.err
+    args = ("--netns", namespace.ref.text, "--backend", "nftables")
+    result = meshnet(command, "-", *args, text=SPEC_HEADER)
+    assert (result.code, "table inet meshnet that isn't meshnet's" in result.err) == (3, True), result.err
+    assert "nftables.table" in result.err
     assert snapshot(namespace) == before
 
 
-def test_removing_leaves_somebody_else_s_table_of_that_name(namespace: Namespace) -> None:
-    run(namespace, "nft", "-f", "-", text=OTHERS)
+def test_remove_keeps_a_foreign_table_with_the_same_name(namespace: Namespace) -> None:
+    run(namespace, "nft", "-f", "-", text=FOREIGN_TABLE)
     before = snapshot(namespace)
     assert remove(namespace, "nftables").changes.empty
     assert remove(namespace).changes.empty
     assert snapshot(namespace) == before
 
 
-def with_nft(folder: Path, script: str) -> dict[str, str]:
-    """An environment in which ``nft`` is a script, and everything else where it was."""
-    path = folder / "nft"
+def fake_nft_env(directory: Path, script: str) -> dict[str, str]:
+    """Return an environment in which this shell script replaces ``nft``."""
+    path = directory / "nft"
     path.write_text(f"#!/bin/sh\n{script}\n")
     path.chmod(0o755)
-    return {"PATH": f"{folder}:{os.environ['PATH']}"}
+    return {"PATH": f"{directory}:{os.environ['PATH']}"}
 
 
 @pytest.mark.parametrize(
-    ("version", "said"),
+    ("version", "message"),
     [
         ("nftables v0.9.0 (Fearless Fosdick)", "nft 0.9.0 has no tproxy: 0.9.1 or later"),
         ("nftables v0.9.6 (Capital Idea #2)", "nft 0.9.6 has no comments on tables: 0.9.7 or later"),
         ("what?", "nft 0.0.0"),
     ],
 )
-def test_an_nft_that_is_too_old_writes_nothing(namespace: Namespace, tmp_path: Path, version: str, said: str) -> None:
+def test_an_nft_that_is_too_old_writes_nothing(
+    namespace: Namespace, tmp_path: Path, version: str, message: str
+) -> None:
     before = snapshot(namespace)
-    env = with_nft(tmp_path, f'[ "$1" = --version ] && echo "{version}" || exit 9')
-    here = ("--netns", namespace.ref.text, "--backend", "nftables")
-    answer = meshnet("apply", "-", *here, text=HEAD, env=env)
-    assert (answer.code, said in answer.err) == (4, True), answer.err
+    env = fake_nft_env(tmp_path, f'[ "$1" = --version ] && echo "{version}" || exit 9')
+    options = ("--netns", namespace.ref.text, "--backend", "nftables")
+    result = meshnet("apply", "-", *options, text=SPEC_HEADER, env=env)
+    assert (result.code, message in result.err) == (4, True), result.err
     assert snapshot(namespace) == before
 
 
@@ -99,74 +101,74 @@ WITHOUT_NFT = (
     'for folder in /usr/sbin /sbin /usr/bin /bin /usr/local/sbin; do tool="$folder/nft"; '
     '[ -f "$tool" ] && mount --bind /dev/null "$(readlink -f "$tool")"; done; exec "$@"'
 )
-STRANGE = "add counter inet meshnet mine; add rule inet meshnet nat_out meta length 33 counter name mine"
+ADD_FOREIGN_CONTENT = "add counter inet meshnet mine; add rule inet meshnet nat_out meta length 33 counter name mine"
 
 
-def test_what_nft_can_not_print_is_replaced_as_a_whole(namespace: Namespace, tmp_path: Path) -> None:
-    """Versions before 1.1 die of sets that later ones wrote."""
-    env = with_nft(
+def test_unprintable_table_is_replaced(namespace: Namespace, tmp_path: Path) -> None:
+    """nft before 1.1 crashes on sets that later versions wrote."""
+    env = fake_nft_env(
         tmp_path,
         'case "$*" in *list*) /usr/sbin/nft "$@" | grep -q "counter mine" && kill -SEGV $$;; esac\n'
         'exec /usr/sbin/nft "$@"',
     )
-    here = ("--netns", namespace.ref.text, "--backend", "nftables")
+    options = ("--netns", namespace.ref.text, "--backend", "nftables")
     before = snapshot(namespace)
     apply(namespace, TPROXY)
-    run(namespace, "nft", STRANGE)
+    run(namespace, "nft", ADD_FOREIGN_CONTENT)
     for command, code in (("diff", 1), ("apply", 0), ("diff", 0)):
-        answer = meshnet(command, "-", *here, text=HEAD, env=env)
-        assert answer.code == code, answer.err
-    run(namespace, "nft", STRANGE)
-    assert meshnet("remove", *here, env=env).code == 0
+        result = meshnet(command, "-", *options, text=SPEC_HEADER, env=env)
+        assert result.code == code, result.err
+    run(namespace, "nft", ADD_FOREIGN_CONTENT)
+    assert meshnet("remove", *options, env=env).code == 0
     assert snapshot(namespace) == before
 
 
 def test_a_table_is_removed_without_nft(namespace: Namespace) -> None:
-    """By an image that lacks it, or after the package is gone."""
+    """The image may lack nft, or the package may have been uninstalled."""
     before = snapshot(namespace)
     apply(namespace, TPROXY)
-    here = ("--netns", namespace.ref.text)
-    answer = meshnet("remove", *here, before=("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh"))
-    assert answer.code == 0, answer.err
+    options = ("--netns", namespace.ref.text)
+    result = meshnet("remove", *options, before=("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh"))
+    assert result.code == 0, result.err
     assert snapshot(namespace) == before
 
 
-@pytest.mark.parametrize("word", ["counter", "set"])
-def test_a_table_can_not_have_a_name_that_means_something_to_nft(namespace: Namespace, word: str) -> None:
+@pytest.mark.parametrize("keyword", ["counter", "set"])
+def test_table_name_cannot_be_an_nft_keyword(namespace: Namespace, keyword: str) -> None:
     before = snapshot(namespace)
-    here = ("--netns", namespace.ref.text, "--backend", "nftables")
-    answer = meshnet("apply", "-", *here, text=f"{HEAD}nftables: {{table: {word}}}\n")
-    assert (answer.code, "the table name may be an nft keyword" in answer.err) == (3, True), answer.err
+    options = ("--netns", namespace.ref.text, "--backend", "nftables")
+    result = meshnet("apply", "-", *options, text=f"{SPEC_HEADER}nftables: {{table: {keyword}}}\n")
+    assert (result.code, "the table name may be an nft keyword" in result.err) == (3, True), result.err
     assert snapshot(namespace) == before
 
 
 def test_a_missing_nft_writes_nothing(namespace: Namespace) -> None:
     before = snapshot(namespace)
-    without = ("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh")
-    here = ("--netns", namespace.ref.text, "--backend", "nftables")
-    answer = meshnet("apply", "-", *here, text=HEAD, before=without)
-    assert (answer.code, "nft is not installed" in answer.err, "nftables" in answer.err) == (4, True, True), answer.err
+    wrapper = ("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh")
+    options = ("--netns", namespace.ref.text, "--backend", "nftables")
+    result = meshnet("apply", "-", *options, text=SPEC_HEADER, before=wrapper)
+    assert (result.code, "nft is not installed" in result.err, "nftables" in result.err) == (4, True, True), result.err
     assert snapshot(namespace) == before
 
 
-def test_no_iptables_at_all_is_no_matter(namespace: Namespace) -> None:
+def test_works_without_iptables(namespace: Namespace) -> None:
     hide = (
         "for folder in /usr/sbin /sbin /usr/bin /bin /usr/local/sbin /usr/local/bin; do "
         'for tool in "$folder"/ip*tables* "$folder"/xtables*; do '
         'real=$(readlink -f "$tool"); [ -f "$real" ] && mount --bind /dev/null "$real"; '
         'done; done 2>/dev/null; exec "$@"'
     )
-    without = ("unshare", "-m", "sh", "-c", hide, "sh")
+    wrapper = ("unshare", "-m", "sh", "-c", hide, "sh")
     before = snapshot(namespace)
-    here = ("--netns", namespace.ref.text)
-    applied = meshnet("apply", "-", *here, "--backend", "nftables", text=HEAD, before=without)
+    options = ("--netns", namespace.ref.text)
+    applied = meshnet("apply", "-", *options, "--backend", "nftables", text=SPEC_HEADER, before=wrapper)
     assert applied.code == 0, applied.err
-    assert meshnet("diff", "-", *here, text=HEAD, before=without).code == 0
-    assert meshnet("remove", *here, before=without).code == 0
+    assert meshnet("diff", "-", *options, text=SPEC_HEADER, before=wrapper).code == 0
+    assert meshnet("remove", *options, before=wrapper).code == 0
     assert snapshot(namespace) == before
 
 
-def test_auto_goes_where_our_table_is(namespace: Namespace) -> None:
+def test_auto_picks_nftables_if_meshnet_has_a_table(namespace: Namespace) -> None:
     foreign.populate(namespace, "iptables-legacy")
     apply(namespace, TPROXY)
     with Session(namespace_ref(namespace.ref.text)) as session:
@@ -174,38 +176,38 @@ def test_auto_goes_where_our_table_is(namespace: Namespace) -> None:
         assert session.changes(TPROXY).empty
 
 
-def test_auto_is_not_drawn_by_others_tables(namespace: Namespace) -> None:
+def test_auto_ignores_foreign_tables(namespace: Namespace) -> None:
     run(namespace, "nft", "-f", "-", text=foreign.TABLE)
     with Session(namespace_ref(namespace.ref.text)) as session:
         assert session.backend != "nftables"
 
 
-@pytest.mark.parametrize("other", FIRST)
+@pytest.mark.parametrize("iptables_backend", IPTABLES_BACKENDS)
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
-def test_moving_there_and_back(namespace: Namespace, other: str, mode: str) -> None:
-    """In one apply each: rules on one backend alone afterwards, routing untouched, and said."""
+def test_switching_backends_in_both_directions(namespace: Namespace, iptables_backend: str, mode: str) -> None:
+    """One apply switches the backend, removes the old rules, keeps the routing and prints a notice."""
     before = snapshot(namespace)
-    wanted = pod_spec(mode)
-    apply(namespace, wanted, other)
+    spec = pod_spec(mode)
+    apply(namespace, spec, iptables_backend)
     at_first = snapshot(namespace)
-    moved = apply(namespace, wanted)
-    name = "iptables-nft" if other == "iptables-nft" else "iptables-legacy"
+    moved = apply(namespace, spec)
+    name = "iptables-nft" if iptables_backend == "iptables-nft" else "iptables-legacy"
     assert any(f"switching backends removes meshnet's rules from {name}" in notice for notice in moved.notices)
     now = snapshot(namespace)
     assert "MESHNET" not in "".join(text for key, text in now.items() if "tables-" in key)
     assert "table inet meshnet" in now
-    back = apply(namespace, wanted, other)
+    back = apply(namespace, spec, iptables_backend)
     assert any("switching backends removes meshnet's rules from nftables" in notice for notice in back.notices)
     assert snapshot(namespace) == at_first
     remove(namespace)
     assert snapshot(namespace) == before
 
 
-@pytest.mark.parametrize("other", FIRST)
-@pytest.mark.parametrize("there", [True, False], ids=["to nftables", "from nftables"])
-def test_a_killed_move_leaves_whole_rules(namespace: Namespace, other: str, there: bool) -> None:
-    """Whatever step a kill hits, the old rules or the new ones are complete, and the next apply removes the others."""
-    old, new = (other, "nftables") if there else ("nftables", other)
+@pytest.mark.parametrize("iptables_backend", IPTABLES_BACKENDS)
+@pytest.mark.parametrize("to_nftables", [True, False], ids=["to nftables", "from nftables"])
+def test_killed_switch_leaves_complete_rules(namespace: Namespace, iptables_backend: str, to_nftables: bool) -> None:
+    """After a kill at any step, the old or the new rules are complete, and the next apply cleans up."""
+    old, new = (iptables_backend, "nftables") if to_nftables else ("nftables", iptables_backend)
     apply(namespace, TPROXY, new)
     after = own_plan(namespace, new)
     apply(namespace, TPROXY, old)
@@ -215,14 +217,16 @@ def test_a_killed_move_leaves_whole_rules(namespace: Namespace, other: str, ther
         if not killed_at(namespace, new, at, lambda session: session.apply(TPROXY)):
             break
         now = own_plan(namespace, new)
-        whole = [plan for plan in (before, after) if set(plan.tables) <= set(now.tables) and plan.nft in ((), now.nft)]
-        assert whole and set(now.routing) >= set(before.routing), f"killed ahead of step {at}"
+        complete = [
+            plan for plan in (before, after) if set(plan.tables) <= set(now.tables) and plan.nft in ((), now.nft)
+        ]
+        assert complete and set(now.routing) >= set(before.routing), f"killed before step {at}"
         if len(now.backends) > 1:
             found_both = True
-            answer = meshnet("diff", "-", "--netns", namespace.ref.text, "-o", "json", text=HEAD)
-            assert (answer.code, answer.data["backend"]) == (1, "nftables")
-            assert "also has active rules in" in answer.data["reason"]
-            assert any("tables-" in line for line in answer.data["differences"])
+            result = meshnet("diff", "-", "--netns", namespace.ref.text, "-o", "json", text=SPEC_HEADER)
+            assert (result.code, result.data["backend"]) == (1, "nftables")
+            assert "also has active rules in" in result.data["reason"]
+            assert any("tables-" in line for line in result.data["differences"])
         apply(namespace, TPROXY, old)
         assert own_plan(namespace, new) == before
     assert found_both and own_plan(namespace, new) == after
@@ -233,12 +237,12 @@ def own_plan(namespace: Namespace, backend: str) -> Plan:
         return session.own_plan()
 
 
-@pytest.mark.parametrize("what", ["limit rate 5/second accept", "ip saddr 10.0.0.1 meta priority set 3"])
-def test_a_roll_back_says_which_rules_it_can_t_write_again(namespace: Namespace, what: str) -> None:
-    """Somebody's rule in our table; the apply that would delete it fails after the table's step."""
+@pytest.mark.parametrize("foreign_rule", ["limit rate 5/second accept", "ip saddr 10.0.0.1 meta priority set 3"])
+def test_rollback_reports_lost_foreign_rules(namespace: Namespace, foreign_rule: str) -> None:
+    """meshnet's table contains a foreign rule, and the apply that deletes it fails at a later step."""
     apply(namespace, pod_spec("tproxy", more="routing: {table: 200}"))
     applied = snapshot(namespace)
-    run(namespace, "nft", "insert", "rule", "inet", "meshnet", "mangle_pre", *what.split())
+    run(namespace, "nft", "insert", "rule", "inet", "meshnet", "mangle_pre", *foreign_rule.split())
     before = snapshot(namespace)
     failed = 0
     for at in range(20):
@@ -256,9 +260,9 @@ def test_a_roll_back_says_which_rules_it_can_t_write_again(namespace: Namespace,
     assert failed > 1 and before == applied
 
 
-def test_a_table_of_another_name(namespace: Namespace) -> None:
-    """The spec names it; ours is known whatever it is called, and one apply moves from one name to another."""
-    run(namespace, "nft", "-f", "-", text=OTHERS)
+def test_custom_table_name(namespace: Namespace) -> None:
+    """meshnet recognises its table under any name, and one apply renames it."""
+    run(namespace, "nft", "-f", "-", text=FOREIGN_TABLE)
     before = snapshot(namespace)
     named = pod_spec("tproxy", more="nftables: {table: pod-1}\n")
     apply(namespace, named)
@@ -271,24 +275,24 @@ def test_a_table_of_another_name(namespace: Namespace) -> None:
     assert snapshot(namespace) == before
 
 
-def test_rules_are_led_back_to_the_spec(namespace: Namespace, tmp_path: Path) -> None:
+def test_compiled_rules_refer_to_their_spec_line(namespace: Namespace, tmp_path: Path) -> None:
     path = tmp_path / "spec.yaml"
-    path.write_text(f"{HEAD}outbound:\n  excludePorts: [1, 3]\n  groups: [5]\ndns: {{capture: all}}\n")
-    found = meshnet("compile", str(path), "--backend", "nftables", "-o", "json").data
-    rules = found["rules"]
+    path.write_text(f"{SPEC_HEADER}outbound:\n  excludePorts: [1, 3]\n  groups: [5]\ndns: {{capture: all}}\n")
+    compiled = meshnet("compile", str(path), "--backend", "nftables", "-o", "json").data
+    rules = compiled["rules"]
     assert {rule["line"] for rule in rules if rule["origin"] == "outbound.excludePorts"} == {4}
     assert all(rule["family"] == "inet" and rule["table"] == "meshnet" for rule in rules)
     text = meshnet("compile", str(path), "--backend", "nftables").out
     assert all(rule["rule"] in text for rule in rules)
-    nft = "\n".join(step["text"] for step in found["steps"] if step["tool"] == "nft")
+    nft = "\n".join(step["text"] for step in compiled["steps"] if step["tool"] == "nft")
     run(namespace, "nft", "-f", "-", text=nft)
 
 
 @pytest.mark.parametrize("family", ["4", "6"])
 def test_one_family_is_compiled_alone(family: str) -> None:
-    text = meshnet("compile", "-", "--backend", "nftables", "--family", family, text=HEAD).out
-    mine, other = ("ip ", "ip6 ") if family == "4" else ("ip6 ", "ip ")
-    assert f"\t\t{mine}saddr" in text and f"\t\t{other}saddr" not in text
+    text = meshnet("compile", "-", "--backend", "nftables", "--family", family, text=SPEC_HEADER).out
+    included, excluded = ("ip ", "ip6 ") if family == "4" else ("ip6 ", "ip ")
+    assert f"\t\t{included}saddr" in text and f"\t\t{excluded}saddr" not in text
     assert f"meta nfproto ipv{family} counter jump nat_out" in text
     assert f"# ip -{family} -batch" in text and text.count("# ip ") == 1
 
@@ -298,36 +302,36 @@ def test_one_family_is_compiled_alone(family: str) -> None:
 def test_meshnet_init(namespace: Namespace, profile: str, mode: str) -> None:
     before = snapshot(namespace)
     flags = ("-m", mode, "-i", "*", "-b", "*", "--dual-stack", "--profile", profile, "--native-nftables")
-    here = ("--network-namespace", namespace.ref.text, "--output", "json")
-    assert meshnet_init(*here, *flags).data["changed"]
+    options = ("--network-namespace", namespace.ref.text, "--output", "json")
+    assert meshnet_init(*options, *flags).data["changed"]
     assert "table inet meshnet" in snapshot(namespace)
-    again = meshnet_init(*here, *flags)
+    again = meshnet_init(*options, *flags)
     assert (again.data["changed"], again.data["backend"]) == (False, "nftables")
-    traced = meshnet_init(*here, *flags, "--iptables-trace-logging")
+    traced = meshnet_init(*options, *flags, "--iptables-trace-logging")
     assert traced.data["changed"]
     assert 'log prefix "nat.out' in run(namespace, "nft", "list", "table", "inet", "meshnet")
-    assert not meshnet_init(*here, *flags, "--iptables-trace-logging").data["changed"]
-    assert meshnet_init(*here, env={"NATIVE_NFTABLES": "true"}).data["backend"] == "nftables"
-    assert meshnet_init(*here, "--cleanup-only").data["changed"]
+    assert not meshnet_init(*options, *flags, "--iptables-trace-logging").data["changed"]
+    assert meshnet_init(*options, env={"NATIVE_NFTABLES": "true"}).data["backend"] == "nftables"
+    assert meshnet_init(*options, "--cleanup-only").data["changed"]
     assert snapshot(namespace) == before
 
 
-def test_meshnet_init_takes_the_variant_s_rules_along(namespace: Namespace) -> None:
-    here = ("--network-namespace", namespace.ref.text)
-    meshnet_init(*here, "-b", "*")
-    moved = meshnet_init(*here, "-b", "*", "--native-nftables", "--output", "json")
+def test_meshnet_init_removes_the_old_iptables_rules(namespace: Namespace) -> None:
+    options = ("--network-namespace", namespace.ref.text)
+    meshnet_init(*options, "-b", "*")
+    moved = meshnet_init(*options, "-b", "*", "--native-nftables", "--output", "json")
     assert json.loads(moved.out)["changed"]
     assert "ISTIO" not in run(namespace, "iptables-nft-save")
 
 
-def test_meshnet_init_prints_the_table_for_whoever_may_not_look(namespace: Namespace) -> None:
-    around = ("ip", "netns", "exec", namespace.ref.text, *as_user(1337))
-    dry = meshnet_init("-b", "*", "-n", "--native-nftables", before=around)
+def test_meshnet_init_dry_run_needs_no_privileges(namespace: Namespace) -> None:
+    wrapper = ("ip", "netns", "exec", namespace.ref.text, *as_user(1337))
+    dry = meshnet_init("-b", "*", "-n", "--native-nftables", before=wrapper)
     assert (dry.code, "chain nat_istio_output" in dry.out) == (0, True), dry.err
 
 
-def test_a_chain_that_somebody_put_in_goes_when_tproxy_takes_over(namespace: Namespace) -> None:
-    """For a moment nat's old rules stand beside mangle's new ones, with all that they lead to."""
+def test_foreign_chains_are_removed_when_switching_to_tproxy(namespace: Namespace) -> None:
+    """During the switch, the old nat rules and the chains they jump to coexist with the new mangle rules."""
     before = snapshot(namespace)
     apply(namespace, pod_spec("redirect"))
     lines = "add chain inet meshnet theirs; add chain inet meshnet more; add rule inet meshnet theirs goto more; "
@@ -339,37 +343,37 @@ def test_a_chain_that_somebody_put_in_goes_when_tproxy_takes_over(namespace: Nam
     assert snapshot(namespace) == before
 
 
-@pytest.mark.parametrize("other", ["iptables-nft", "iptables-legacy"])
+@pytest.mark.parametrize("iptables_backend", ["iptables-nft", "iptables-legacy"])
 @pytest.mark.parametrize("command", ["apply", "remove"])
-def test_our_table_is_deleted_without_nft(namespace: Namespace, command: str, other: str) -> None:
+def test_our_table_is_deleted_without_nft(namespace: Namespace, command: str, iptables_backend: str) -> None:
     apply(namespace, TPROXY)
-    words = ("-",) if command == "apply" else ()
-    without = ("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh")
-    here = ("--netns", namespace.ref.text, "--backend", other)
-    answer = meshnet(command, *words, *here, text=HEAD, before=without)
-    assert answer.code == 0, answer.err
+    args = ("-",) if command == "apply" else ()
+    wrapper = ("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh")
+    options = ("--netns", namespace.ref.text, "--backend", iptables_backend)
+    result = meshnet(command, *args, *options, text=SPEC_HEADER, before=wrapper)
+    assert result.code == 0, result.err
     assert "table inet meshnet" not in run(namespace, "nft", "list", "tables")
-    assert ("MESHNET_OUT" in run(namespace, f"{other}-save")) is (command == "apply")
+    assert ("MESHNET_OUT" in run(namespace, f"{iptables_backend}-save")) is (command == "apply")
 
 
-@pytest.mark.parametrize("other", ["iptables-nft", "iptables-legacy"])
-def test_a_dry_run_of_a_move_names_the_tool_of_each_step(namespace: Namespace, other: str) -> None:
-    apply(namespace, TPROXY, other)
-    for backend in {"nftables", "iptables-nft", "iptables-legacy"} - {other}:
-        here = ("--netns", namespace.ref.text, "--backend", backend)
-        said = meshnet("apply", "-", *here, "-n", "-v", text=HEAD)
-        assert f"# {other}-restore --noflush" in said.out.splitlines(), said.out
-        said = meshnet("diff", "-", *here, "-o", "json", text=HEAD)
-        lost = [line for line in said.data["differences"] if line.startswith("- ")]
-        assert lost and all(line.startswith(("- iptables-", "- ip6tables-")) for line in lost)
-        assert {step["backend"] for step in said.data["steps"]} == {backend, other}
+@pytest.mark.parametrize("iptables_backend", ["iptables-nft", "iptables-legacy"])
+def test_a_dry_run_of_a_move_names_the_tool_of_each_step(namespace: Namespace, iptables_backend: str) -> None:
+    apply(namespace, TPROXY, iptables_backend)
+    for backend in {"nftables", "iptables-nft", "iptables-legacy"} - {iptables_backend}:
+        options = ("--netns", namespace.ref.text, "--backend", backend)
+        result = meshnet("apply", "-", *options, "-n", "-v", text=SPEC_HEADER)
+        assert f"# {iptables_backend}-restore --noflush" in result.out.splitlines(), result.out
+        result = meshnet("diff", "-", *options, "-o", "json", text=SPEC_HEADER)
+        removed = [line for line in result.data["differences"] if line.startswith("- ")]
+        assert removed and all(line.startswith(("- iptables-", "- ip6tables-")) for line in removed)
+        assert {step["backend"] for step in result.data["steps"]} == {backend, iptables_backend}
 
 
-def test_tables_that_no_tool_can_read_are_told(namespace: Namespace) -> None:
-    """An image with nft alone, and a pod whose rules an earlier one wrote: both may be in force."""
+def test_unreadable_tables_are_reported(namespace: Namespace) -> None:
+    """The image has only nft, but the pod has iptables rules from an earlier image. Both may be active."""
     apply(namespace, TPROXY, "iptables-nft")
     hide = 'mount --bind /dev/null "$(readlink -f /usr/sbin/iptables-nft-save)"; exec "$@"'
-    here = ("--netns", namespace.ref.text, "--backend", "nftables")
+    options = ("--netns", namespace.ref.text, "--backend", "nftables")
     for command in (("apply", "-"), ("diff", "-"), ("remove",)):
-        answer = meshnet(*command, *here, text=HEAD, before=("unshare", "-m", "sh", "-c", hide, "sh"))
-        assert answer.code == 0 and "old meshnet rules may still be active there" in answer.err, answer.err
+        result = meshnet(*command, *options, text=SPEC_HEADER, before=("unshare", "-m", "sh", "-c", hide, "sh"))
+        assert result.code == 0 and "old meshnet rules may still be active there" in result.err, result.err

@@ -1,4 +1,4 @@
-"""What the tools print of a rule set that they loaded is read as the rule set that they were given."""
+"""Check that real rule sets parse to the same rules after a round trip through iptables-restore and -save."""
 
 from __future__ import annotations
 
@@ -20,32 +20,34 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.conformance
 
 
-def plain(held: RuleSet) -> dict[tuple[str, str], list[tuple[frozenset[object], object]]]:
-    """Chains by table and name, without empty built-in ones; the tools print matches in an order of their own."""
-    found = {}
-    for table in held.tables:
+def comparable(rule_set: RuleSet) -> dict[tuple[str, str], list[tuple[frozenset[object], object]]]:
+    """Return the rules by ``(table, chain)``, ignoring the order of matches and empty built-in chains."""
+    chains = {}
+    for table in rule_set.tables:
         for chain in table.chains:
             if chain.rules or chain.name not in BUILT_IN_CHAINS.get(table.name, ()):
-                found[table.name, chain.name] = [(frozenset(rule.matches), rule.target) for rule in chain.rules]
-    return found
+                chains[table.name, chain.name] = [(frozenset(rule.matches), rule.target) for rule in chain.rules]
+    return chains
 
 
-def loadable(held: RuleSet) -> bool:
-    return not any(isinstance(item, UnknownMatch) for rule in held.rules() for item in rule.matches)
+def is_loadable(rule_set: RuleSet) -> bool:
+    return not any(isinstance(item, UnknownMatch) for rule in rule_set.rules() for item in rule.matches)
 
 
 @pytest.mark.parametrize("variant", ["nft", "legacy"])
-def test_the_tools_print_what_was_read(namespace: Namespace, variant: str) -> None:
+def test_rule_sets_round_trip(namespace: Namespace, variant: str) -> None:
     tried = 0
     for name, family, text in conformance.saved():
-        held = parse_iptables(text, family, name)  # type: ignore[arg-type]
-        if not loadable(held):
+        rule_set = parse_iptables(text, family, name)  # type: ignore[arg-type]
+        if not is_loadable(rule_set):
             continue
         tried += 1
         tool = f"{'ip6tables' if family == 6 else 'iptables'}-{variant}"
-        here = {table.name for table in held.tables}
-        emptied = "".join(f"*{table}\nCOMMIT\n" for table in ("raw", "mangle", "nat", "filter") if table not in here)
-        run(namespace, f"{tool}-restore", text=emptied + format_rule_set(held))
-        again = parse_iptables(run(namespace, f"{tool}-save", "-c"), family, name)  # type: ignore[arg-type]
-        assert plain(again) == plain(held), name
+        table_names = {table.name for table in rule_set.tables}
+        flush_others = "".join(
+            f"*{table}\nCOMMIT\n" for table in ("raw", "mangle", "nat", "filter") if table not in table_names
+        )
+        run(namespace, f"{tool}-restore", text=flush_others + format_rule_set(rule_set))
+        reloaded = parse_iptables(run(namespace, f"{tool}-save", "-c"), family, name)  # type: ignore[arg-type]
+        assert comparable(reloaded) == comparable(rule_set), name
     assert tried > 80

@@ -1,4 +1,4 @@
-"""Addresses that the tools print otherwise than they were written: ``::7f00:35`` comes back as ``::127.0.0.53``."""
+"""Addresses that iptables prints in a different notation: ``::7f00:35`` comes back as ``::127.0.0.53``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from meshnet.reconciler.session import Session
 from meshnet.spec.load import load_text
 from tests.netns.snapshot import snapshot
 
-ODD = """\
+UNUSUAL_ADDRESSES_SPEC = """\
 apiVersion: meshnet/v1
 kind: Interception
 passthrough: {ipv6: "::1.2.3.4"}
@@ -21,11 +21,11 @@ outbound: {excludeCidrs: ["::ffff:10.0.0.0/104"]}
 
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "libiptc"])
-def test_what_is_printed_otherwise_is_neither_drift_nor_left_behind(namespace: Namespace, backend: str) -> None:
-    spec = load_text(ODD, "odd.yaml")
-    place = NamespaceRef("path", f"/proc/self/fd/{namespace.fd}")
+def test_different_notation_causes_no_drift_or_leftovers(namespace: Namespace, backend: str) -> None:
+    spec = load_text(UNUSUAL_ADDRESSES_SPEC, "odd.yaml")
+    ref = NamespaceRef("path", f"/proc/self/fd/{namespace.fd}")
     before = snapshot(namespace)
-    with Session(place, backend) as session:  # type: ignore[arg-type]
+    with Session(ref, backend) as session:  # type: ignore[arg-type]
         assert session.apply(spec).changes.steps
         assert session.changes(spec).differences == ()
         assert session.remove().changes.steps

@@ -55,7 +55,7 @@ def test_what_it_prints_can_be_fed_again(filter_, family):
     before = filter_.save(family)
     again = "".join(f"{line}\n" for line in before.splitlines() if not line.startswith(("-A PREROUTING", "-A OUTPUT")))
     filter_.restore(family, again)
-    assert vocabulary.plain(filter_.save(family)) == vocabulary.plain(before)
+    assert vocabulary.without_comments(filter_.save(family)) == vocabulary.without_comments(before)
 
 
 def test_every_rule_can_be_deleted_by_its_words(filter_, family):
@@ -164,9 +164,9 @@ def test_a_table_with_something_in_it_is_kept(filter_, family):
         "*nat\n-D OUTPUT -j ACCEPT\n:MESHNET_A - [0:0]\nCOMMIT\n",
     ):
         filter_.restore(family, text)
-        before = vocabulary.plain(filter_.save(family))
+        before = vocabulary.without_comments(filter_.save(family))
         assert not filter_.delete_empty_table(family, "nat")
-        assert vocabulary.plain(filter_.save(family)) == before
+        assert vocabulary.without_comments(filter_.save(family)) == before
 
 
 @pytest.mark.parametrize("maker", ["fake", "nft"])

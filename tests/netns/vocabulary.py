@@ -1,4 +1,4 @@
-"""Every rule word of meshnet, as the tools print it, for both families."""
+"""A rule set with every match and target that meshnet renders, as iptables-save prints it."""
 
 from __future__ import annotations
 
@@ -59,18 +59,18 @@ COMMIT
 
 
 def text(family: int) -> str:
-    four = {"net": "10.0.0.0/8", "host": "127.0.0.1/32", "any": "0.0.0.0", "lo": "127.0.0.1"}
-    six = {"net": "fd00::/8", "host": "::1/128", "any": "::", "lo": "::1"}
-    return TEXT.format(**(six if family == 6 else four))
+    ipv4 = {"net": "10.0.0.0/8", "host": "127.0.0.1/32", "any": "0.0.0.0", "lo": "127.0.0.1"}
+    ipv6 = {"net": "fd00::/8", "host": "::1/128", "any": "::", "lo": "::1"}
+    return TEXT.format(**(ipv6 if family == 6 else ipv4))
 
 
 def rules(saved: str) -> dict[str, list[str]]:
-    """Rule lines by table."""
+    """Return the rule lines of each table."""
     from tests.sections import sections
 
     return {section.table: section.lines for section in sections(saved)}
 
 
-def plain(saved: str) -> list[str]:
-    """All lines but the comments, which carry the time."""
+def without_comments(saved: str) -> list[str]:
+    """Return all lines except comments, which contain timestamps."""
     return [line for line in saved.splitlines() if not line.startswith("#")]
