@@ -79,7 +79,11 @@ class _Parser:
     def parse(self, text: str) -> RuleSet:
         """Parse the whole input. Raises RulesError with up to ``MAX_PROBLEMS`` invalid lines."""
         # Split only at "\n": splitlines() would also split at other line separators inside a comment.
-        lines = to_save_format(text) if is_listing(text) else enumerate(text.removesuffix("\n").split("\n"), 1)
+        lines = (
+            to_save_format(text, self._input_name)
+            if is_listing(text)
+            else enumerate(text.removesuffix("\n").split("\n"), 1)
+        )
         for number, line in lines:
             self._line_number = number
             stripped = line.strip()

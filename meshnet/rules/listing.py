@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 
+from meshnet.model.errors import RulesError
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.rules.extensions.tcp_flags import TCP_FLAGS
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     Record = tuple[int, str, str, str]  # line number, kind ("policy", "chain" or "rule"), chain, policy or rule text
 
 CHAIN_HEADER = re.compile(r"Chain (\S+) \((?:policy (\w+).*|\d+ references\s*)\)")
+OPT_VALUES = ("--", "-f", "!f")
 
 
 def is_listing(text: str) -> bool:
@@ -27,11 +29,11 @@ def is_listing(text: str) -> bool:
     return first.startswith(("-P ", "-N ")) or CHAIN_HEADER.match(first) is not None
 
 
-def to_save_format(text: str) -> list[Line]:
+def to_save_format(text: str, input_name: str = "rules") -> list[Line]:
     """Return the equivalent iptables-save lines as ``(line number in the input, text)`` pairs."""
     lines = [(number, line.rstrip()) for number, line in enumerate(text.split("\n"), 1)]
     is_columnar = any(CHAIN_HEADER.match(line) for _, line in lines)
-    records = _parse_columns(lines) if is_columnar else _parse_commands(lines)
+    records = _parse_columns(lines, input_name) if is_columnar else _parse_commands(lines)
     output: list[Line] = []
     policies: dict[str, str] = {}  # chain name -> policy, or "-" for a user-defined chain
     rule_lines: list[Line] = []
@@ -68,14 +70,14 @@ def _parse_commands(lines: list[Line]) -> Iterator[Record]:
     for number, line in lines:
         verb, chain, rest = [*line.split(None, 2), "", "", ""][:3]
         if verb == "-P":
-            yield number, "policy", chain, rest.split()[0]
+            yield number, "policy", chain, rest.split()[0] if rest else ""
         elif verb == "-N":
             yield number, "chain", chain, "-"
         elif verb == "-A":
             yield number, "rule", chain, rest
 
 
-def _parse_columns(lines: list[Line]) -> Iterator[Record]:
+def _parse_columns(lines: list[Line], input_name: str) -> Iterator[Record]:
     """Yield ``(line number, kind, chain, policy or rule text)`` for each chain and rule of ``iptables -L``."""
     chain, verbose = "", False
     for number, line in lines:
@@ -84,21 +86,30 @@ def _parse_columns(lines: list[Line]) -> Iterator[Record]:
             yield number, "policy" if policy else "chain", chain, policy or "-"
         elif line.split()[-2:] == ["source", "destination"]:  # the column headings
             verbose = " in " in line  # only -v prints the interface columns
-        elif line.strip():
-            yield number, "rule", chain, _convert_row(line, verbose)
+        elif line.strip() and not line.startswith("#"):
+            try:
+                rule_text = _convert_row(line, verbose)
+            except (IndexError, ValueError):
+                raise RulesError(
+                    f"{input_name}:{number}: missing or unexpected columns in the output of iptables -L",
+                    hint="use the output of iptables-save or ip6tables-save instead",
+                ) from None
+            yield number, "rule", chain, rule_text
 
 
 def _convert_row(line: str, verbose: bool) -> str:
     """Convert one row of ``iptables -L`` to iptables options.
 
     The columns are: target, prot, opt, source, destination and free text. ``verbose`` output (``-v``) also has two
-    counters at the start, and the in and out interfaces after opt.
+    counters at the start, and the in and out interfaces after opt. Raises IndexError or ValueError for other layouts.
     """
     fields = line.split()
     if verbose:
         del fields[:2]  # packets and bytes
-    target = "" if fields[1] in ("--", "-f", "!f") else fields.pop(0)  # the target column may be blank
+    target = "" if fields[1] in OPT_VALUES else fields.pop(0)  # the target column may be blank
     protocol, fragment = fields[0], fields[1]
+    if fragment not in OPT_VALUES:
+        raise ValueError(f"invalid value in the opt column: {fragment}")
     incoming, outgoing, source, destination = fields[2:6] if verbose else ("*", "*", *fields[2:4])
     details = " ".join(fields[6 if verbose else 4 :])
     columns = (("-p", protocol, ("0", "all")), ("-i", incoming, ("*", "any")), ("-o", outgoing, ("*", "any")))

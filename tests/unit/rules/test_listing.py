@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from meshnet.model.errors import RulesError
 from meshnet.rules.extensions.unknown import UnknownMatch
 from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.listing import is_listing, to_save_format
@@ -53,6 +56,22 @@ def test_columns_are_converted_to_options():
     assert first.display_text == "-p tcp -i lo -d 10.0.0.0/8 -m tcp --dport 80 -j ACCEPT"
     assert isinstance(second.matches[0], UnknownMatch)
     assert output.rules[0].text == "-g MINE"
+
+
+@pytest.mark.parametrize("row", ["ACCEPT", "ACCEPT all -- ::/0", "ACCEPT tcp ::/0 ::/0 tcp dpt:80"])
+def test_row_with_missing_columns_is_rejected(row):
+    with pytest.raises(RulesError, match="x:3: missing or unexpected columns"):
+        parse_iptables(f"Chain INPUT (policy ACCEPT)\ntarget prot opt source destination\n{row}\n", 6, "x")
+
+
+def test_missing_policy_is_rejected():
+    with pytest.raises(RulesError, match="invalid chain declaration"):
+        parse_iptables("-P INPUT\n", 4)
+
+
+def test_warning_lines_are_ignored():
+    warning = "# Warning: iptables-legacy tables present, use iptables-legacy to see them\n"
+    assert parse_iptables(warning + COLUMN_LISTING, 4) == parse_iptables(COLUMN_LISTING, 4)
 
 
 def test_is_listing():
