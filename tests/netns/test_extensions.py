@@ -13,7 +13,7 @@ from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.verdicts import Return
 from tests.extensions import TARGETS
 from tests.netns.snapshot import run
-from tests.unit.rules.test_extensions import ROWS, in_front
+from tests.unit.rules.test_extensions import ROWS, required_matches
 
 if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
@@ -31,7 +31,7 @@ def test_iptables_round_trip(namespace: Namespace, variant: str, family: int) ->
     rows += [((), target, table) for target, table, syntax, _ in TARGETS if syntax and family == 4]
     for match, target, table in rows:
         item = match or target
-        matches = (*in_front(item, family), *((match,) if match else ()))
+        matches = (*required_matches(item, family), *((match,) if match else ()))
         (text,) = format_rules(matches, target, "", family)  # type: ignore[arg-type]
         texts[table] += f"-A test_chain {text}\n"
         expected[table].append((set(matches), target))
@@ -64,7 +64,7 @@ def test_nft_round_trip(namespace: Namespace) -> None:
         expected = []
         for number, (match, target, table, syntax) in enumerate(rows):
             item = match or target
-            prefix = "meta l4proto tcp " if TCP in in_front(item, family) else ""
+            prefix = "meta l4proto tcp " if TCP in required_matches(item, family) else ""
             rule = f"{prefix}{syntax} counter return" if match else f"{prefix}counter {syntax}"
             text += f"chain c{number} {{\ntype {HOOKS[table]};\n{rule}\n}}\n"
             expected.append((match, target))
