@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from meshnet.rules.iptables import parse_iptables
 from meshnet.simulate.space import Dimension
 from meshnet.simulate.watch import FIRST, Watch
 from meshnet.simulate.watched import WatchedPod
-from tests.unit.simulate.pods import REMOTE, host, number, outward, pod, read, table
+from tests.unit.simulate.pods import REMOTE, host, number, outward, pod, table
 
 
 def watching(*ports):
@@ -20,7 +21,7 @@ def watching(*ports):
 def walked(rules, *ports):
     """What is left of a region of ports when its most ordinary packet has been walked."""
     watch = watching(*ports)
-    WatchedPod([read(rules, 4)], host(), watch).walk(outward(port=ports[0]))
+    WatchedPod([parse_iptables(rules, 4)], host(), watch).walk(outward(port=ports[0]))
     return [port for place, port in enumerate(ports) if watch.region["port"] >> place & 1]
 
 
@@ -43,7 +44,7 @@ def test_a_rule_that_is_never_reached_asks_nothing():
 
 def test_watched_or_not_a_packet_goes_the_same_way():
     rules = table("nat", "-A OUTPUT -p tcp --dport 80 -j REDIRECT --to-ports 15001")
-    seen = WatchedPod([read(rules, 4)], host(), watching(80, 443)).walk(outward())
+    seen = WatchedPod([parse_iptables(rules, 4)], host(), watching(80, 443)).walk(outward())
     plain = pod(rules).walk(outward())
     assert (seen.port, seen.to, seen.hops) == (plain.port, plain.to, plain.hops)
     assert number(REMOTE) != plain.to
