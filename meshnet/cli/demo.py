@@ -1,4 +1,4 @@
-"""``demo``: which client address an application sees, for four ways to set up its pod."""
+"""``meshnet demo``: show which client address an application sees in four pod setups."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def demo(backend: BackendOption, sidecar: ProxyKind | None, output_format: str) 
 
     Builds a client and a pod with an HTTP application and a proxy, and sets the pod up in four ways: without rules,
     with REDIRECT, with TPROXY, and with TPROXY and the original source. Each is checked with requests and probes over
-    IPv4 and IPv6. Needs root. Everything happens in two network namespaces that end with the command.
+    IPv4 and IPv6. Needs root. Everything happens in two temporary network namespaces.
     """
     from meshnet.kernel.run import pip_install_hint
     from meshnet.lab.demo import can_probe, run
 
     kind = choose_sidecar(sidecar)
     if not can_probe():
-        output.print_stderr(f"sending no probes: scapy is not installed ({pip_install_hint('scapy')})")
-    found = run(backend, kind, lambda name: output.print_stderr(f"… {name}"))
-    output.print_result(found, output_format)
-    return EXIT_OK if found.ok else EXIT_NEGATIVE
+        output.print_stderr(f"skipping the probes: scapy is not installed ({pip_install_hint('scapy')})")
+    result = run(backend, kind, lambda name: output.print_stderr(f"… {name}"))
+    output.print_result(result, output_format)
+    return EXIT_OK if result.ok else EXIT_NEGATIVE

@@ -1,4 +1,4 @@
-"""``lab``: scenarios with real servers, and a lab to look around in."""
+"""``meshnet lab``: run scenarios with real servers, or start an interactive lab."""
 
 from __future__ import annotations
 
@@ -21,43 +21,46 @@ if TYPE_CHECKING:
     from meshnet.lab.scenario import ApplicationKind, LabBackend
     from meshnet.lab.servers import ProxyKind
 
-NEEDED = ("CAP_NET_ADMIN", "CAP_SYS_ADMIN", "CAP_NET_RAW")
+REQUIRED_CAPABILITIES = ("CAP_NET_ADMIN", "CAP_SYS_ADMIN", "CAP_NET_RAW")
 PROGRESS_SECONDS = 10.0
 
 
 @click.group()
 def lab() -> None:
-    """Reproduce the bugs of transparent interception, and their cures, with real servers in namespaces of their own."""
+    """Reproduce interception bugs and their fixes with real servers in isolated namespaces."""
 
 
 @lab.command("list")
 @output_option
 def list_command(output_format: str) -> None:
-    """List the scenarios, and say which can't run here."""
+    """List the scenarios, and report any that cannot run on this machine."""
     from meshnet.lab.catalog import list_scenarios, missing_conformance_notice
     from meshnet.model.layout import table
 
     output.print_notes(filter(None, [missing_conformance_notice()]))
-    found = list_scenarios()
-    rows = [(item.name, item.rows, item.about) for item in found]
-    output.print_result({"scenarios": found}, output_format, table(("scenario", "rows", "about"), rows))
-    output.print_notes(f"{item.name} can't run here: {item.skip_reason}" for item in found if item.skip_reason)
+    scenarios = list_scenarios()
+    rows = [(item.name, item.rows, item.about) for item in scenarios]
+    output.print_result({"scenarios": scenarios}, output_format, table(("scenario", "rows", "about"), rows))
+    output.print_notes(f"{item.name} can't run here: {item.skip_reason}" for item in scenarios if item.skip_reason)
 
 
 @lab.command()
 @click.argument("names", nargs=-1, metavar="[NAME]...")
-@click.option("--all", "everything", is_flag=True, help="Every scenario.")
-@click.option("--report", metavar="DIR", help="Write the page, the data and the packets there.")
-@click.option("--at-once", type=click.IntRange(1, 64), default=3, show_default=True, help="Rows at one time.")
-@click.option("-v", "--verbose", is_flag=True, help="Every row with its evidence, and not only what differs.")
+@click.option("--all", "run_all", is_flag=True, help="Run every scenario.")
+@click.option("--report", metavar="DIR", help="Write HTML, JSON and text reports and pcap files to DIR.")
+@click.option(
+    "--at-once", type=click.IntRange(1, 64), default=3, show_default=True, help="Number of rows to run in parallel."
+)
+@click.option("-v", "--verbose", is_flag=True, help="Show packets and counters for every row, not only failed rows.")
 @output_option
 def run(
-    names: tuple[str, ...], everything: bool, report: str | None, at_once: int, verbose: bool, output_format: str
+    names: tuple[str, ...], run_all: bool, report: str | None, at_once: int, verbose: bool, output_format: str
 ) -> int:
-    """Run scenarios and compare what was measured with what should be.
+    """Run scenarios and compare the measured outcomes with the expected ones.
 
-    Each row has a client, a pod and a sidecar in namespaces without a name, which end with this command, however it
-    ends. Nothing outside them is touched.
+    A scenario runs once per variant, backend and address family. Each such run, called a row, gets a fresh client,
+    pod and sidecar in temporary namespaces. They disappear when the command exits, even if it is killed, and the
+    host is not changed.
 
     \b
     Examples:
@@ -68,48 +71,50 @@ def run(
     from meshnet.lab import catalog, runner
     from meshnet.lab import report as reports
 
-    if bool(names) == everything:
-        raise meshnet.UsageError("name scenarios, or say --all", hint="meshnet lab list shows what there is")
+    if bool(names) == run_all:
+        raise meshnet.UsageError(
+            "specify either scenario names or --all", hint="run meshnet lab list to see the scenarios"
+        )
     scenarios, skipped = catalog.select_scenarios(names)
-    output.print_notes(filter(None, [catalog.missing_conformance_notice() if everything else ""]))
-    output.print_notes(f"{name} is left out: {why}" for name, why in skipped.items())
-    require_capabilities(NEEDED, "a lab")
-    folder = _folder(report) if report is not None else None
-    with _Progress(sum(len(item.rows) for item in scenarios)) as progress:
-        ran = runner.run(scenarios, progress.hear, at_once=at_once, folder=folder)
-    if folder is not None:
-        reports.write_report(ran, folder)
-        output.print_stderr(f"written: {folder / 'index.html'}")
+    output.print_notes(filter(None, [catalog.missing_conformance_notice() if run_all else ""]))
+    output.print_notes(f"skipping {name}: {reason}" for name, reason in skipped.items())
+    require_capabilities(REQUIRED_CAPABILITIES, "the lab")
+    directory = _create_report_directory(report) if report is not None else None
+    with _Progress(sum(len(entry.rows) for entry in scenarios)) as progress:
+        results = runner.run(scenarios, progress.row_finished, at_once=at_once, directory=directory)
+    if directory is not None:
+        reports.write_report(results, directory)
+        output.print_stderr(f"report written to {directory / 'index.html'}")
     output.print_result(
-        reports.report_data(ran),
+        reports.report_data(results),
         output_format,
-        reports.format_details(ran) if verbose else reports.format_summary(ran),
+        reports.format_details(results) if verbose else reports.format_summary(results),
         skipped=skipped,
     )
-    return max((item.exit_code for item in ran), default=EXIT_OK) or (EXIT_UNAVAILABLE if skipped else EXIT_OK)
+    return max((entry.exit_code for entry in results), default=EXIT_OK) or (EXIT_UNAVAILABLE if skipped else EXIT_OK)
 
 
-def _folder(name: str) -> Path:
-    """Make the report's folder first: a run of minutes shouldn't end with the news that there is no place for it."""
-    folder = Path(name)
+def _create_report_directory(name: str) -> Path:
+    """Create the report directory up front, so that a long run cannot fail at the end. Raises UsageError on failure."""
+    directory = Path(name)
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        if not os.access(folder, os.W_OK):
-            raise PermissionError(0, "not permitted")
+        directory.mkdir(parents=True, exist_ok=True)
+        if not os.access(directory, os.W_OK):
+            raise PermissionError(0, "Permission denied")
     except OSError as error:
-        hint = "a directory's name for --report"
-        raise meshnet.UsageError(f"can't write into {name}: {error.strerror}", hint=hint) from error
-    return folder
+        hint = "pass a writable directory to --report"
+        raise meshnet.UsageError(f"cannot write the report to {name}: {error.strerror}", hint=hint) from error
+    return directory
 
 
 class _Progress:
-    """A bar on a terminal; elsewhere a line every ten seconds, and one for each row that isn't as expected."""
+    """Shows a progress bar on a terminal. Otherwise, prints a line every ten seconds and for each failed row."""
 
     def __init__(self, total: int) -> None:
         self._bar: Any = None
         self._total = total
         self._done = 0
-        self._shown = time.monotonic()
+        self._last_printed_at = time.monotonic()
 
     def __enter__(self) -> _Progress:
         if sys.stderr.isatty():
@@ -119,19 +124,20 @@ class _Progress:
             self._bar.__enter__()
         return self
 
-    def __exit__(self, *said: Any) -> None:
+    def __exit__(self, *exc_info: Any) -> None:
         if self._bar is not None:
-            self._bar.__exit__(*said)
+            self._bar.__exit__(*exc_info)
 
-    def hear(self, name: str, row: str, ok: bool) -> None:
+    def row_finished(self, name: str, row: str, ok: bool) -> None:
+        """Report that one row of the scenario ``name`` has finished."""
         if self._bar is not None:
             self._bar.update(1, name)
             return
         self._done += 1
         if not ok:
             output.print_stderr(f"{name}, {row}: not as expected")
-        if time.monotonic() - self._shown >= PROGRESS_SECONDS:
-            self._shown = time.monotonic()
+        if time.monotonic() - self._last_printed_at >= PROGRESS_SECONDS:
+            self._last_printed_at = time.monotonic()
             output.print_stderr(f"{self._done} of {self._total} rows done")
 
 
@@ -140,20 +146,26 @@ def prefix_option(command: Any) -> Any:
         "--prefix",
         default="mnlab-",
         show_default=True,
-        help="What the lab's namespaces are called by, ahead of the place.",
+        help="Prefix for the names of the lab's network namespaces.",
     )(command)
 
 
 @lab.command()
 @spec_argument
 @sidecar_option
-@click.option("--application", type=click.Choice(["echo", "nginx"]), default="echo", show_default=True)
+@click.option(
+    "--application",
+    type=click.Choice(["echo", "nginx"]),
+    default="echo",
+    show_default=True,
+    help="HTTP server to run in the pod.",
+)
 @click.option(
     "--backend",
     type=click.Choice(["iptables-nft", "iptables-legacy", "nftables"]),
     default="iptables-nft",
     show_default=True,
-    help="Who loads the rules.",
+    help="Backend to load the rules with.",
 )
 @prefix_option
 @output_option
@@ -165,14 +177,14 @@ def up(
     prefix: str,
     output_format: str,
 ) -> None:
-    """Build a client and a pod for SPEC, with an application and a sidecar, and leave them running.
+    """Start a client and a pod for SPEC, with an application and a sidecar, and leave them running.
 
-    One lab at a time: an earlier one of the same prefix goes. `lab shell` enters it, `lab down` ends it.
+    This replaces any running lab with the same prefix. Use `lab shell` to enter the lab and `lab down` to stop it.
     """
     from meshnet.kernel.netns import require_capabilities
     from meshnet.lab import keeper
 
-    require_capabilities(NEEDED, "a lab")
+    require_capabilities(REQUIRED_CAPABILITIES, "the lab")
     output.print_result(
         keeper.start_lab(meshnet.load(spec), choose_sidecar(sidecar), application, backend, prefix), output_format
     )
@@ -182,20 +194,20 @@ def up(
 @prefix_option
 @output_option
 def down(prefix: str, output_format: str) -> None:
-    """End what `up` started, also what is left of one that was killed."""
+    """Stop the lab that `lab up` started, or clean up after one that was killed."""
     from meshnet.lab.keeper import stop_lab
 
-    ended, left = stop_lab(prefix)
-    text = "there was no lab" if not ended and not left else "the lab is gone"
-    output.print_result({"keepers": ended, "leftovers": left}, output_format, text)
+    stopped, leftovers = stop_lab(prefix)
+    text = "no lab is running" if not stopped and not leftovers else "lab stopped"
+    output.print_result({"keepers": stopped, "leftovers": leftovers}, output_format, text)
 
 
 @lab.command(context_settings={"ignore_unknown_options": True})
-@click.argument("place", type=click.Choice(["client", "pod"]), default="pod")
+@click.argument("host", type=click.Choice(["client", "pod"]), default="pod")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @prefix_option
-def shell(place: str, command: tuple[str, ...], prefix: str) -> None:
-    """Run a shell, or a command, in a place of the lab that `up` built.
+def shell(host: str, command: tuple[str, ...], prefix: str) -> None:
+    """Run a shell or a command in the client or the pod that `lab up` started.
 
     \b
     Examples:
@@ -204,13 +216,13 @@ def shell(place: str, command: tuple[str, ...], prefix: str) -> None:
     """
     from meshnet.kernel.netns import namespace_ref, open_namespace
 
-    words = list(command) or [os.environ.get("SHELL") or "/bin/sh"]
+    argv = list(command) or [os.environ.get("SHELL") or "/bin/sh"]
     try:
-        opened = open_namespace(namespace_ref(f"{prefix}{place}"))
+        opened = open_namespace(namespace_ref(f"{prefix}{host}"))
     except meshnet.NamespaceError as error:
-        raise meshnet.NamespaceError(error.message, hint="meshnet lab up SPEC builds one") from error
+        raise meshnet.NamespaceError(error.message, hint="start a lab with: meshnet lab up SPEC") from error
     with opened as namespace, namespace.entered():
         try:
-            os.execvp(words[0], words)  # noqa: S606
+            os.execvp(argv[0], argv)  # noqa: S606
         except FileNotFoundError as error:
-            raise meshnet.UsageError(f"there is no program {words[0]}") from error
+            raise meshnet.UsageError(f"command not found: {argv[0]}") from error

@@ -1,1 +1,1 @@
-"""Namespaces, applications and a sidecar put together to try a spec."""
+"""The lab: test specs with real applications and sidecars in temporary network namespaces."""

@@ -1,8 +1,8 @@
-"""The application of the lab: an HTTP server that answers with the addresses it sees.
+"""The lab's echo application: an HTTP server that responds with the addresses that it sees.
 
-``python -m meshnet.lab.application '{"port": 80, "uid": 1000}'``. ``GET /peer`` gives the peer's address alone,
-``/port`` its port, any other path ``{"peer": …, "peer_port": …, "local": "address:port"}``. Writes ``ready`` on stdout
-when it listens.
+Run as ``python -m meshnet.lab.application '{"port": 80, "uid": 1000}'``. It prints ``ready`` once it is listening.
+``GET /peer`` returns the client's address and ``GET /port`` its port. Any other path returns
+``{"peer": …, "peer_port": …, "local": "address:port"}``.
 """
 
 from __future__ import annotations
@@ -18,29 +18,31 @@ from meshnet.sidecar.listener import create_listener
 from meshnet.sidecar.origin import endpoint_from_sockaddr
 from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE, die_with_parent, drop_privileges, limit_capabilities
 
-TOLD = {"port": 80, "uid": None, "gid": None, "families": (4, 6), "hosts": ("", "")}
-"""What the application is told. ``uid`` and ``gid`` None stay as they are. ``hosts`` has an address for each family."""
+DEFAULT_CONFIG = {"port": 80, "uid": None, "gid": None, "families": (4, 6), "hosts": ("", "")}
+"""A ``uid`` or ``gid`` of None is left unchanged. ``hosts`` has one bind address per family, where "" means all."""
 
 
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     timeout = 30
-    wbufsize = -1  # an answer in one piece, which no delayed acknowledgement holds up
+    wbufsize = -1  # send each response in one write, so that a delayed ACK cannot stall it
 
     def do_GET(self) -> None:
         peer, local = endpoint_from_sockaddr(self.client_address), endpoint_from_sockaddr(self.connection.getsockname())
-        said = {"peer": peer.host, "peer_port": peer.port, "local": str(local)}
-        body = {"/peer": peer.host, "/port": str(peer.port)}.get(self.path, json.dumps(said)).encode()
+        addresses = {"peer": peer.host, "peer_port": peer.port, "local": str(local)}
+        body = {"/peer": peer.host, "/port": str(peer.port)}.get(self.path, json.dumps(addresses)).encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
-        """Say nothing: what is written on stderr is kept as a reason for a failure."""
+        """Disable request logging, because the lab shows stderr as the reason for a failure."""
 
 
 class Server(ThreadingHTTPServer):
+    """An HTTP server that uses an existing listening socket."""
+
     daemon_threads = True
 
     def __init__(self, listener: socket.socket) -> None:
@@ -50,25 +52,25 @@ class Server(ThreadingHTTPServer):
         listener.setblocking(True)
 
     def handle_error(self, *_: object) -> None:
-        """A client that went away is nobody's fault."""
+        """Ignore errors, since clients are expected to disconnect abruptly."""
 
 
 def main(arguments: list[str]) -> int:
-    """Serve until killed; the exit code is one of those in ``model.errors``."""
-    told = TOLD | json.loads(arguments[0])
+    """Serve until killed, or return an exit code if start-up fails. ``arguments[0]`` is the JSON config."""
+    config = DEFAULT_CONFIG | json.loads(arguments[0])
     try:
-        drop_privileges(told["uid"], told["gid"], (CAP_NET_BIND_SERVICE,))
+        drop_privileges(config["uid"], config["gid"], (CAP_NET_BIND_SERVICE,))
         die_with_parent()
-        ends = zip(told["families"], told["hosts"] or ("", ""), strict=False)
-        servers = [Server(create_listener(family, told["port"], host)) for family, host in ends]
+        bind_addresses = zip(config["families"], config["hosts"] or ("", ""), strict=False)
+        servers = [Server(create_listener(family, config["port"], host)) for family, host in bind_addresses]
         limit_capabilities(())
     except OSError as error:
-        print(f"application: {error}", file=sys.stderr)
+        print(f"cannot start the application: {error}", file=sys.stderr)
         return EXIT_FAILED
     threads = [threading.Thread(target=server.serve_forever, daemon=True) for server in servers]
     for thread in threads:
         thread.start()
-    print("ready", flush=True)  # which ends this process if its parent has gone
+    print("ready", flush=True)  # if the parent has already exited, the broken pipe stops this process
     for thread in threads:
         thread.join()
     return 0

@@ -12,26 +12,29 @@ if TYPE_CHECKING:
     from meshnet.lab.scenario import Balancer
 
 PORT = 80
-USER = 1000
+HAPROXY_UID = 1000
 
 
 def start_balancer(namespace: Enterable, target: str, balancer: Balancer) -> Child:
-    """Start HAProxy on port 80 of both families; it connects to port 80 of ``target``. MissingToolError, ToolError."""
+    """Start HAProxy, forwarding port 80 (IPv4 and IPv6) to port 80 of ``target``.
+
+    Raises ToolError if HAProxy is missing or fails to start.
+    """
     return launch_server(
         "haproxy",
         [haproxy_binary(), "-db", "-f", "haproxy.cfg"],
         namespace,
         files={"haproxy.cfg": balancer_configuration(target, balancer)},
-        uid=USER,
-        gid=USER,
+        uid=HAPROXY_UID,
+        gid=HAPROXY_UID,
         capabilities=(CAP_NET_BIND_SERVICE,),
         ready=lambda child: is_listening(child.pid, PORT),
     )
 
 
 def balancer_configuration(target: str, balancer: Balancer) -> str:
-    """The text of haproxy.cfg."""
-    sends = " send-proxy-v2" if balancer == "proxy-protocol" else ""
+    """Return the text of haproxy.cfg. ``balancer`` selects how the client's address is passed on."""
+    proxy_option = " send-proxy-v2" if balancer == "proxy-protocol" else ""
     lines = (
         "global",
         "    maxconn 100",
@@ -43,10 +46,10 @@ def balancer_configuration(target: str, balancer: Balancer) -> str:
         *(["    option forwardfor"] if balancer == "x-forwarded-for" else []),
         "    http-reuse never",
         "listen pod",
-        # One socket of both families would name clients as ::ffff:192.0.2.1, which Envoy takes for IPv6.
+        # A dual-stack socket would report IPv4 clients as ::ffff:192.0.2.1, which Envoy treats as IPv6.
         f"    bind 0.0.0.0:{PORT}",
         f"    bind :::{PORT} v6only",
-        f"    server pod {f'[{target}]' if ':' in target else target}:{PORT}{sends}",
+        f"    server pod {f'[{target}]' if ':' in target else target}:{PORT}{proxy_option}",
         "",
     )
     return "\n".join(lines)

@@ -1,7 +1,7 @@
-"""Packets as they pass an interface: taken from AF_PACKET, kept as pcap.
+"""Capture packets with AF_PACKET sockets and write them as pcap files.
 
-The kernel queues them with their times until the end of a step, so that nobody has to read meanwhile: a reader would
-compete with the very servers that are watched.
+The kernel timestamps and queues the packets until they are drained. There is no reader thread, because it would compete
+for CPU time with the servers under test.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ SO_RCVBUFFORCE, SO_TIMESTAMPNS = 33, 35
 PACKET_OUTGOING = 4
 """linux/if_ether.h, asm-generic/socket.h, linux/if_packet.h."""
 
-BUFFER = 64 * 1024 * 1024
-"""Bytes of queue an interface. A loop that is stopped after 600 connections fills about a quarter of it."""
+BUFFER_BYTES = 64 * 1024 * 1024
+"""Queue size per interface. A loop that is stopped after 600 connections fills about a quarter of it."""
 
-SNAP = 65535
+SNAP_LENGTH = 65535
 PCAP_NANOSECONDS, LINKTYPE_ETHERNET = 0xA1B23C4D, 1
-"""The classic format with nanoseconds; its magic number as tcpdump and Wireshark know it. lo has Ethernet heads too."""
+"""The magic number of classic pcap with nanosecond timestamps, and the link type. lo also has Ethernet headers."""
 
 
 @value
 class Frame:
-    """One packet on one interface; ``at`` in nanoseconds, ``out`` when it left by there."""
+    """One captured packet. ``at`` is its timestamp in nanoseconds, and ``out`` is true for outgoing packets."""
 
     interface: str
     at: int
@@ -42,10 +42,10 @@ class Frame:
 
 
 class Capture:
-    """Watches interfaces of a namespace from the moment it is made. Errors: OSError (PermissionError).
+    """Captures packets on a namespace's interfaces, starting at construction. Raises OSError without CAP_NET_RAW.
 
-    To be made well ahead of the first packet that matters: the kernel begins to note times in a work queue
-    (net/core/dev.c, netstamp_work), and until then a packet has the time at which it is read.
+    Create it well before the first packet of interest. The kernel enables timestamps asynchronously (netstamp_work in
+    net/core/dev.c), and until then packets are stamped when they are read.
     """
 
     def __init__(self, namespace: Namespace, interfaces: tuple[str, ...]) -> None:
@@ -53,17 +53,17 @@ class Capture:
         self._sockets: list[tuple[str, socket.socket]] = []
         with namespace.entered():
             for interface in interfaces:
-                # opened for no protocol: nothing of another interface may be queued before the bind
-                made = self._stack.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0))
-                _roomy(made)
-                made.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
-                made.bind((interface, ETH_P_ALL))
-                made.setblocking(False)
-                self._sockets.append((interface, made))
+                # Protocol 0 receives nothing, so no packets from other interfaces are queued before the bind.
+                sock = self._stack.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0))
+                _enlarge_buffer(sock)
+                sock.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
+                sock.bind((interface, ETH_P_ALL))
+                sock.setblocking(False)
+                self._sockets.append((interface, sock))
 
     def drain(self) -> list[Frame]:
-        """What passed since the last time, in order of time. On lo a packet passes twice; it counts as arriving."""
-        frames = [frame for interface, made in self._sockets for frame in _drained(interface, made)]
+        """Return the frames captured since the last call, oldest first."""
+        frames = [frame for interface, sock in self._sockets for frame in _read_frames(interface, sock)]
         return sorted(frames, key=lambda frame: frame.at)
 
     def close(self) -> None:
@@ -76,38 +76,40 @@ class Capture:
         self.close()
 
 
-def _roomy(made: socket.socket) -> None:
-    """The whole buffer, or as much of it as somebody gets who is root in a user namespace alone (socket(7))."""
+def _enlarge_buffer(sock: socket.socket) -> None:
+    """Set the receive buffer to BUFFER_BYTES. In a user namespace, the kernel caps it at rmem_max (socket(7))."""
     try:
-        made.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, BUFFER)
+        sock.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, BUFFER_BYTES)
     except PermissionError:
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
 
 
-def _drained(interface: str, made: socket.socket) -> list[Frame]:
+def _read_frames(interface: str, sock: socket.socket) -> list[Frame]:
+    """Read all queued frames from a socket. On lo every packet appears twice, so the outgoing copy is skipped."""
     frames: list[Frame] = []
     while True:
         try:
-            data, said, _, place = made.recvmsg(SNAP, 256)
+            data, ancillary, _, (_, _, packet_type, *_) = sock.recvmsg(SNAP_LENGTH, 256)
         except BlockingIOError:
             return frames
-        out = place[2] == PACKET_OUTGOING
+        out = packet_type == PACKET_OUTGOING
         if interface == "lo" and out:
             continue
-        at = next((_time(content) for level, kind, content in said if kind == SO_TIMESTAMPNS), 0)
-        frames.append(Frame(interface, at, out, data))
+        timestamp = next((_parse_timespec(content) for level, kind, content in ancillary if kind == SO_TIMESTAMPNS), 0)
+        frames.append(Frame(interface, timestamp, out, data))
 
 
-def _time(content: bytes) -> int:
+def _parse_timespec(content: bytes) -> int:
+    """Convert a ``struct timespec`` to nanoseconds."""
     seconds, nanoseconds = struct.unpack("qq", content[:16])
     return int(seconds) * 1_000_000_000 + int(nanoseconds)
 
 
 def write_pcap(path: Path, frames: list[Frame]) -> None:
-    """Frames of one interface as a file that tcpdump and Wireshark read."""
+    """Write frames to a pcap file for tcpdump or Wireshark."""
     with path.open("wb") as file:
-        file.write(struct.pack("=IHHiIII", PCAP_NANOSECONDS, 2, 4, 0, 0, SNAP, LINKTYPE_ETHERNET))
+        file.write(struct.pack("=IHHiIII", PCAP_NANOSECONDS, 2, 4, 0, 0, SNAP_LENGTH, LINKTYPE_ETHERNET))
         for frame in frames:
-            seconds, rest = divmod(frame.at, 1_000_000_000)
-            file.write(struct.pack("=IIII", seconds, rest, len(frame.data), len(frame.data)))
+            seconds, nanoseconds = divmod(frame.at, 1_000_000_000)
+            file.write(struct.pack("=IIII", seconds, nanoseconds, len(frame.data), len(frame.data)))
             file.write(frame.data)

@@ -1,4 +1,4 @@
-"""Which scenarios there are, and which of them can't run here, with the reason."""
+"""List and select scenarios, and check whether they can run on this machine."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from meshnet.lab.scenario import Scenario
 
-NEEDS: dict[str, tuple[Callable[[], str], ...]] = {
+TOOL_FINDERS: dict[str, tuple[Callable[[], str], ...]] = {
     "envoy": (envoy_binary,),
     "nginx": (nginx_binary,),
     "haproxy": (haproxy_binary,),
@@ -36,7 +36,7 @@ NEEDS: dict[str, tuple[Callable[[], str], ...]] = {
 
 @value
 class ScenarioSummary:
-    """A scenario in a list. ``skip_reason`` is why it can't run here, or nothing."""
+    """One line of ``meshnet lab list``. ``skip_reason`` is "" if the scenario can run on this machine."""
 
     name: str
     about: str
@@ -49,46 +49,46 @@ def list_scenarios() -> tuple[ScenarioSummary, ...]:
 
 
 def all_scenarios() -> tuple[Scenario, ...]:
-    """All scenarios: those that come with meshnet, then the measured rule sets where their files are."""
+    """Return the bundled scenarios, followed by those from the conformance files if they are present."""
     return (*bundled_scenarios(), *measured.scenarios())
 
 
 def missing_conformance_notice() -> str:
-    """Why the measured rule sets are missing, in a line; empty when they aren't. UnsupportedError for that in CI."""
+    """Return a notice if the conformance files are missing, otherwise "". In CI, raises UnsupportedError instead."""
     if measured.scenarios():
         return ""
-    said = f"the measured rule sets are left out: no {measured.SUBDIRECTORY} in {measured.conformance_directory()}"
+    text = f"skipping the conformance scenarios: {measured.conformance_directory() / measured.SUBDIRECTORY} not found"
     if os.environ.get("CI") == "true":
-        raise UnsupportedError([said], hint="MESHNET_CONFORMANCE names the folder of the conformance files")
-    return f"{said} (MESHNET_CONFORMANCE names the folder)"
+        raise UnsupportedError([text], hint="set MESHNET_CONFORMANCE to the directory with the conformance files")
+    return f"{text} (set MESHNET_CONFORMANCE to use another directory)"
 
 
 def select_scenarios(names: Sequence[str]) -> tuple[tuple[Scenario, ...], dict[str, str]]:
-    """Return the scenarios of these names, or all that can run here, and why others can't.
+    """Return the scenarios to run, and the reason for each skipped one. An empty ``names`` selects all scenarios.
 
-    UsageError for an unknown name, UnsupportedError if a scenario can't run that was asked for by name.
+    Raises UsageError for an unknown name, and UnsupportedError if a named scenario cannot run on this machine.
     """
     known = {scenario.name: scenario for scenario in all_scenarios()}
     for name in names:
         if name not in known:
-            near = difflib.get_close_matches(name, known, 1)
-            hint = f"{near[0]}?" if near else "meshnet lab list shows what there is"
-            raise UsageError(f"there is no scenario {name}", hint=hint)
-    wanted = [known[name] for name in dict.fromkeys(names or known)]
-    reasons = {item.name: why for item in wanted if (why := skip_reason(item))}
+            suggestions = difflib.get_close_matches(name, known, 1)
+            hint = f"did you mean {suggestions[0]}?" if suggestions else "run meshnet lab list to see the scenarios"
+            raise UsageError(f"unknown scenario {name}", hint=hint)
+    selected = [known[name] for name in dict.fromkeys(names or known)]
+    reasons = {item.name: reason for item in selected if (reason := skip_reason(item))}
     if names and reasons:
-        raise UnsupportedError([f"{name}: {why}" for name, why in reasons.items()])
-    return tuple(item for item in wanted if item.name not in reasons), reasons
+        raise UnsupportedError([f"cannot run scenario {name}: {reason}" for name, reason in reasons.items()])
+    return tuple(item for item in selected if item.name not in reasons), reasons
 
 
 def skip_reason(scenario: Scenario) -> str:
-    """Why a scenario can't run here; empty when it can."""
-    for need in sorted(scenario.needs):
-        if need == "ids":
+    """Return why a scenario cannot run on this machine, or "" if it can."""
+    for requirement in sorted(scenario.requirements):
+        if requirement == "multiple-users":
             if is_single_user_namespace():
-                return "needs users other than one's own, and there is one in this user namespace"
+                return "it needs several users, but this user namespace maps only one (run it as real root)"
             continue
-        for find in NEEDS[need]:
+        for find in TOOL_FINDERS[requirement]:
             try:
                 find()
             except MissingToolError as error:
@@ -97,9 +97,9 @@ def skip_reason(scenario: Scenario) -> str:
 
 
 def is_single_user_namespace() -> bool:
-    """Whether this user namespace has one user alone, as ``unshare -r`` makes it (user_namespaces(7), uid_map)."""
+    """Return whether the current user namespace maps only one uid, as under ``unshare -r``."""
     try:
         lines = Path("/proc/self/uid_map").read_text(encoding="ascii").splitlines()
     except OSError:
         return False
-    return sum(int(line.split()[2]) for line in lines) == 1
+    return sum(int(line.split()[2]) for line in lines) == 1  # the third column is the size of a uid range

@@ -1,6 +1,6 @@
-"""A proxy that demands a certificate of its clients, as sidecars of a mesh with mutual TLS do.
+"""Mutual TLS for the lab's sidecar and clients.
 
-One certificate is enough here: it is its own authority, and the proxy and its clients all show it.
+One self-signed certificate serves as the CA, the server certificate and the client certificate.
 """
 
 from __future__ import annotations
@@ -17,27 +17,32 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-TLS = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.DownstreamTlsContext"
-KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", "/dev/stdout")
+TLS_CONTEXT_TYPE = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.DownstreamTlsContext"
+KEY_OPTIONS = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", "/dev/stdout")
 
 
 @cache
 def certificate() -> str:
-    """A key and its certificate in one text (PEM), new in each process. ToolError."""
-    made = run([openssl_binary(), "req", "-x509", *KEY, "-days", "2", "-subj", "/CN=lab", "-out", "/dev/stdout"])
-    if not made.ok:
-        raise ToolError("openssl made no certificate", detail=made.err)
-    return made.out
+    """Return a private key and its certificate as one PEM string, generated once per process.
+
+    Raises ToolError if openssl fails.
+    """
+    result = run(
+        [openssl_binary(), "req", "-x509", *KEY_OPTIONS, "-days", "2", "-subj", "/CN=lab", "-out", "/dev/stdout"]
+    )
+    if not result.ok:
+        raise ToolError("openssl failed to generate a test certificate", detail=result.err)
+    return result.out
 
 
 def require_mutual_tls(bootstrap: dict[str, Any]) -> None:
-    """Have the inbound listener of an Envoy take TLS alone, from clients that show the certificate."""
-    text = {"inline_string": certificate()}
+    """Modify an Envoy bootstrap configuration so that its inbound listener requires the lab's client certificate."""
+    pem = {"inline_string": certificate()}
     common = {
-        "tls_certificates": [{"certificate_chain": text, "private_key": text}],
-        "validation_context": {"trusted_ca": text},
+        "tls_certificates": [{"certificate_chain": pem, "private_key": pem}],
+        "validation_context": {"trusted_ca": pem},
     }
-    config = {"@type": TLS, "require_client_certificate": True, "common_tls_context": common}
+    config = {"@type": TLS_CONTEXT_TYPE, "require_client_certificate": True, "common_tls_context": common}
     for listener in bootstrap["static_resources"]["listeners"]:
         if listener["name"] == "virtualInbound":
             for chain in listener["filter_chains"]:
@@ -45,15 +50,15 @@ def require_mutual_tls(bootstrap: dict[str, Any]) -> None:
 
 
 def client_context(*, with_certificate: bool) -> ssl.SSLContext:
-    """TLS of a client that takes no other certificate from its server, and shows it itself or none."""
+    """Return a client TLS context that trusts only the lab's certificate, and optionally presents it too."""
     context = ssl.create_default_context(cadata=certificate())
     context.check_hostname = False
     if not with_certificate:
         return context
-    file = os.memfd_create("certificate")  # the ssl module reads a key from files alone
+    fd = os.memfd_create("certificate")  # the ssl module can load keys only from files
     try:
-        os.write(file, certificate().encode())
-        context.load_cert_chain(f"/proc/self/fd/{file}")
+        os.write(fd, certificate().encode())
+        context.load_cert_chain(f"/proc/self/fd/{fd}")
     finally:
-        os.close(file)
+        os.close(fd)
     return context

@@ -1,4 +1,8 @@
-"""The calls of a scenario: sockets made in a namespace under a user's identity, and one word for how each ended."""
+"""The lab's HTTP and DNS clients, which can connect from any namespace and as any user.
+
+Network failures are returned instead of raised, as a *failure outcome*: ``refused``, ``reset``, ``timeout`` or
+``unreachable``.
+"""
 
 from __future__ import annotations
 
@@ -23,19 +27,23 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
 TIMEOUT_SECONDS = 4.0
-"""Seconds until a call counts as never answered: the sidecar's own dial is bounded by one."""
+"""How long to wait for a reply. This is well above the sidecar's connect timeout of one second."""
 
 STALL_SECONDS = 0.4
-"""Seconds without an answer after which the lab looks at sockets and connection tracking: the moment of failure."""
+"""After this long without a reply, the lab takes a snapshot of the sockets and conntrack entries."""
 
 INET: dict[Family, socket.AddressFamily] = {4: socket.AF_INET, 6: socket.AF_INET6}
-DNS_ID, TXT, IN = 0x6D6E, 16, 1
+DNS_ID, TYPE_TXT, CLASS_IN, RECURSION_DESIRED = 0x6D6E, 16, 1, 0x0100
+RECORD_HEADER_BYTES = 12
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 @value
 class Endpoints:
-    """From whom to whom. ``source_port`` 0 is any; ``uid`` None is as this process."""
+    """A connection's source (namespace, user, port) and destination (host, port).
+
+    A ``source_port`` of 0 lets the kernel choose. A ``uid`` of None means the current user.
+    """
 
     namespace: Namespace
     family: Family
@@ -46,48 +54,53 @@ class Endpoints:
 
 
 class HttpConnection:
-    """One connection that asks who its peer sees. A context manager; ``ask`` can be called again while it is open.
+    """An HTTP connection to the lab's application, which responds with the client address that it sees.
 
-    With ``tls`` it is made by TLS.
+    Use it as a context manager. ``on_stall`` is called when a reply is overdue. Pass ``tls`` to connect over TLS.
     """
 
     def __init__(
-        self, where: Endpoints, waiting: Callable[[], None] = lambda: None, tls: SSLContext | None = None
+        self, endpoints: Endpoints, on_stall: Callable[[], None] = lambda: None, tls: SSLContext | None = None
     ) -> None:
-        self.endpoints = where
+        self.endpoints = endpoints
         self._tls = tls
-        self._waiting = waiting
-        self._socket = open_socket(where)
-        self.connected = ""
+        self._on_stall = on_stall
+        self._socket = open_socket(endpoints)
 
     def connect(self) -> str:
-        """Empty when the connection stands, else the word for why not."""
+        """Connect to the server. Return "" on success, otherwise a failure outcome such as ``refused``."""
         self._socket.setblocking(False)
         code = self._socket.connect_ex((self.endpoints.host, self.endpoints.port))
         if code not in (0, errno.EINPROGRESS):
-            return _word(code)
+            return _failure_outcome(code)
         if not self._wait_for(write=True):
             return "timeout"
         code = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-        return _word(code) if code else self._shake_hands()
+        return _failure_outcome(code) if code else self._tls_handshake()
 
     def request(self, path: str = "/peer", *, last: bool = False) -> str:
-        """The address (or ``/port``) that the application names as its peer's, or the word for how it ended."""
-        ending = "close" if last else "keep-alive"
+        """Send a GET request and return the response body, or a failure outcome.
+
+        ``/peer`` returns the client address that the application sees, and ``/port`` the client port. With ``last``,
+        the server closes the connection afterwards.
+        """
+        connection_header = "close" if last else "keep-alive"
         try:
-            self._socket.sendall(f"GET {path} HTTP/1.1\r\nHost: lab\r\nConnection: {ending}\r\n\r\n".encode())
-            return self._answer()
+            self._socket.sendall(
+                f"GET {path} HTTP/1.1\r\nHost: lab\r\nConnection: {connection_header}\r\n\r\n".encode()
+            )
+            return self._read_response()
         except TimeoutError:
             return "timeout"
-        except SSLError:  # with TLS 1.3 a client learns only now that its certificate is missed
+        except SSLError:  # with TLS 1.3, a missing client certificate is reported only after the handshake
             return "reset"
         except OSError as error:
-            return _word(error.errno or 0)
+            return _failure_outcome(error.errno or 0)
 
     def local_address(self) -> tuple[str, int]:
-        """This side's address and port."""
-        found = self._socket.getsockname()
-        return found[0], found[1]
+        """Return the socket's local address and port."""
+        host, port, *_ = self._socket.getsockname()
+        return host, port
 
     def close(self) -> None:
         self._socket.close()
@@ -98,7 +111,8 @@ class HttpConnection:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _shake_hands(self) -> str:
+    def _tls_handshake(self) -> str:
+        """Perform the TLS handshake if TLS is enabled. Return "" on success, otherwise a failure outcome."""
         if self._tls is None:
             return ""
         self._socket.settimeout(TIMEOUT_SECONDS)
@@ -110,7 +124,8 @@ class HttpConnection:
             return "reset"
         return ""
 
-    def _answer(self) -> str:
+    def _read_response(self) -> str:
+        """Return the response body, ``status N`` for a status other than 200, or a failure outcome."""
         if not self._wait_for(write=False):
             return "timeout"
         self._socket.settimeout(TIMEOUT_SECONDS)
@@ -125,6 +140,7 @@ class HttpConnection:
         return (body or "reset") if response.status == 200 else f"status {response.status}"
 
     def _wait_for(self, *, write: bool) -> bool:
+        """Wait until the socket is readable or, with ``write``, writable. Return False on timeout."""
         import select
 
         watched: tuple[list[socket.socket], list[socket.socket]] = (
@@ -133,23 +149,26 @@ class HttpConnection:
         for seconds in (STALL_SECONDS, TIMEOUT_SECONDS - STALL_SECONDS):
             if any(select.select(*watched, [], seconds)[:2]):
                 return True
-            self._waiting()
+            self._on_stall()
         return False
 
 
-def open_socket(where: Endpoints, kind: socket.SocketKind = socket.SOCK_STREAM) -> socket.socket:
-    """A socket in the place and of the user of a call; its source port may be shared by several."""
-    with where.namespace.entered(), socket_owner(where.uid):
-        made = socket.socket(INET[where.family], kind)
-    if where.source_port:
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        made.bind(("", where.source_port))
-    return made
+def open_socket(endpoints: Endpoints, kind: socket.SocketKind = socket.SOCK_STREAM) -> socket.socket:
+    """Create a socket in the source namespace, owned by the source user. Several sockets may share a source port."""
+    with endpoints.namespace.entered(), socket_owner(endpoints.uid):
+        sock = socket.socket(INET[endpoints.family], kind)
+    if endpoints.source_port:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.bind(("", endpoints.source_port))
+    return sock
 
 
 @contextlib.contextmanager
 def socket_owner(uid: int | None) -> Iterator[None]:
-    """Sockets made inside belong to this user and group, for this thread alone: xt_owner looks at their creator's."""
+    """Within the block, give new sockets ``uid`` as their user and group. Only the calling thread is affected.
+
+    This sets the filesystem uid and gid, which are the ids that netfilter's owner match compares.
+    """
     if uid is None:
         yield
         return
@@ -162,54 +181,57 @@ def socket_owner(uid: int | None) -> Iterator[None]:
         _libc.setfsgid(os.getegid())
 
 
-def query_server_name(where: Endpoints, transport: str, patience: float = TIMEOUT_SECONDS) -> str:
-    """A DNS query, and the name of the server that answered it (``lab.resolver``); the word for how it ended."""
+def query_server_name(endpoints: Endpoints, transport: str, timeout: float = TIMEOUT_SECONDS) -> str:
+    """Send a DNS query and return the name of the lab resolver that replied, or a failure outcome."""
     kind = socket.SOCK_DGRAM if transport == "udp" else socket.SOCK_STREAM
-    with open_socket(where, kind) as made:
-        made.settimeout(patience)
-        # a reset instead of TIME_WAIT, so that another user can ask from the same port at once
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    with open_socket(endpoints, kind) as sock:
+        sock.settimeout(timeout)
+        # Close with a reset to skip TIME_WAIT, so that another user can reuse the source port immediately.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         try:
-            made.connect((where.host, where.port))
+            sock.connect((endpoints.host, endpoints.port))
             if transport == "udp":
-                made.send(build_dns_query())
-                answer = made.recv(512)
+                sock.send(build_dns_query())
+                reply = sock.recv(512)
             else:
-                question = build_dns_query()
-                made.sendall(struct.pack("!H", len(question)) + question)
-                answer = made.recv(512)[2:]
+                query = build_dns_query()
+                sock.sendall(struct.pack("!H", len(query)) + query)
+                reply = sock.recv(512)[2:]  # skip the length prefix
         except TimeoutError:
             return "timeout"
         except OSError as error:
-            return _word(error.errno or 0)
-    return parse_txt_record(answer)
+            return _failure_outcome(error.errno or 0)
+    return parse_txt_record(reply)
 
 
 def build_dns_query() -> bytes:
-    """The question ``who.lab. TXT`` (RFC 1035 section 4)."""
-    return struct.pack("!6H", DNS_ID, 0x0100, 1, 0, 0, 0) + b"\x03who\x03lab\x00" + struct.pack("!2H", TXT, IN)
+    """Return a DNS query for the TXT record of ``who.lab.`` (RFC 1035 section 4)."""
+    header = struct.pack("!6H", DNS_ID, RECURSION_DESIRED, 1, 0, 0, 0)
+    return header + b"\x03who\x03lab\x00" + struct.pack("!2H", TYPE_TXT, CLASS_IN)
 
 
-def parse_txt_record(answer: bytes) -> str:
-    """The first string of the only answer; ``garbage`` for anything else."""
-    start = len(build_dns_query()) + 12
-    if len(answer) <= start:
+def parse_txt_record(reply: bytes) -> str:
+    """Return the TXT string in a reply to the lab's DNS query, or ``garbage`` if the reply is too short."""
+    start = len(build_dns_query()) + RECORD_HEADER_BYTES  # the reply repeats the query
+    if len(reply) <= start:
         return "garbage"
-    return answer[start + 1 : start + 1 + answer[start]].decode("ascii", "replace")
+    length = reply[start]
+    return reply[start + 1 : start + 1 + length].decode("ascii", "replace")
 
 
-def wait_until(look: Callable[[], bool], seconds: float) -> bool:
-    """Whether something becomes true within a time."""
-    end = time.monotonic() + seconds
-    while not look():
-        if time.monotonic() > end:
+def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
+    """Poll ``condition`` until it is true. Return False if that takes longer than ``seconds``."""
+    deadline = time.monotonic() + seconds
+    while not condition():
+        if time.monotonic() > deadline:
             return False
         time.sleep(0.01)
     return True
 
 
-def _word(code: int) -> str:
-    words = {
+def _failure_outcome(code: int) -> str:
+    """Convert an errno to a failure outcome."""
+    outcomes = {
         errno.ECONNREFUSED: "refused",
         errno.ECONNRESET: "reset",
         errno.EPIPE: "reset",
@@ -217,4 +239,4 @@ def _word(code: int) -> str:
         errno.EHOSTUNREACH: "unreachable",
         errno.ENETUNREACH: "unreachable",
     }
-    return words.get(code, os.strerror(code))
+    return outcomes.get(code, os.strerror(code))

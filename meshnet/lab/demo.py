@@ -29,9 +29,10 @@ if TYPE_CHECKING:
 
 CLIENT = {f"ipv{family}": ADDRESSES["client"][family] for family in FAMILIES}
 PASSTHROUGH = {f"ipv{family}": ADDRESSES["passthrough"][family] for family in FAMILIES}
-HEAD = ("rules in the pod", "application sees (IPv4)", "(IPv6)", "through the proxy", "probes", "as expected")
+TABLE_HEADER = ("rules in the pod", "application sees (IPv4)", "(IPv6)", "through the proxy", "probes", "as expected")
+WITHOUT_RULES = "without rules"
 SETUPS: tuple[tuple[str, Inbound | None], ...] = (
-    ("without rules", None),
+    (WITHOUT_RULES, None),
     ("redirect", Inbound(mode="redirect", original_source=False)),
     ("tproxy", Inbound(mode="tproxy", original_source=False)),
     ("tproxy, original source", Inbound(mode="tproxy", original_source=True)),
@@ -40,7 +41,11 @@ SETUPS: tuple[tuple[str, Inbound | None], ...] = (
 
 @value
 class Row:
-    """One way to set the pod up. ``seen`` is by family, and ``through_sidecar`` how many requests the proxy got."""
+    """The result for one pod setup.
+
+    ``expected`` and ``seen`` map each family to the client address that the application should see and did see.
+    ``through_sidecar`` is the number of requests that the proxy received.
+    """
 
     name: str
     expected: dict[str, str]
@@ -51,8 +56,8 @@ class Row:
 
     @property
     def ok(self) -> bool:
-        captured = 0 if self.name == SETUPS[0][0] else len(FAMILIES)
-        return (self.seen, self.through_sidecar, self.probes_ok) == (self.expected, captured, self.probes)
+        expected_requests = 0 if self.name == WITHOUT_RULES else len(FAMILIES)
+        return (self.seen, self.through_sidecar, self.probes_ok) == (self.expected, expected_requests, self.probes)
 
 
 @value
@@ -69,61 +74,66 @@ class DemoResult:
     def __str__(self) -> str:
         lines = [
             (
-                *(row.name, *row.seen.values(), f"{row.through_sidecar} of 2" if row is not self.rows[0] else ""),
-                *(f"{row.probes_ok} of {row.probes}" if row.probes else "", "yes" if row.ok else "NO"),
+                row.name,
+                *row.seen.values(),
+                f"{row.through_sidecar} of 2" if row is not self.rows[0] else "",
+                f"{row.probes_ok} of {row.probes}" if row.probes else "",
+                "yes" if row.ok else "NO",
             )
             for row in self.rows
         ]
         proxy = "Envoy" if self.sidecar == "envoy" else "meshnet's own"
-        about = f"The client is {' and '.join(CLIENT.values())}. The proxy is {proxy}."
-        return f"{about}\n\n{table(HEAD, lines)}\n\nFor more, see: meshnet lab list"
+        intro = f"The client is {' and '.join(CLIENT.values())}. The proxy is {proxy}."
+        return f"{intro}\n\n{table(TABLE_HEADER, lines)}\n\nFor more, see: meshnet lab list"
 
 
 def can_probe() -> bool:
-    """Whether scapy, which the probes need, is installed."""
+    """Return whether scapy, which the probes need, is installed."""
     return find_spec("scapy") is not None
 
 
 def run(backend: BackendOption, kind: ProxyKind, progress: Callable[[str], None] = lambda _: None) -> DemoResult:
-    """Build client and pod, and set the pod up in each way; ``progress`` is called with a way's name as it begins.
+    """Create a client and a pod, and measure each setup. ``progress`` is called with each setup's name as it starts.
 
-    Without scapy there are no probes. PermissionMissing, UnsupportedError without iptables, ToolError.
+    Needs root. Probes are skipped without scapy. Raises UnsupportedError if the backend is unavailable, and ToolError
+    if a server fails to start.
     """
     rows = []
     with Topology(Layout()) as topology:
         for name, inbound in SETUPS:
             progress(name)
             spec = None if inbound is None else Spec(name="demo", families=FAMILIES, inbound=inbound)
-            rows.append(_show(name, spec, topology, backend, kind))
+            rows.append(_measure_setup(name, spec, topology, backend, kind))
     return DemoResult(kind, tuple(rows))
 
 
-def _show(name: str, spec: Spec | None, topology: Topology, backend: BackendOption, kind: ProxyKind) -> Row:
+def _measure_setup(name: str, spec: Spec | None, topology: Topology, backend: BackendOption, kind: ProxyKind) -> Row:
+    """Apply ``spec`` (None means no rules), probe it, send requests through the proxy, and remove the rules again."""
     pod = topology.pod
     probes: tuple[ProbeResult, ...] = ()
     if spec is not None:
         with Session(pod.fd_ref, backend) as session:
             session.apply(spec)
-            settled, families = resolve(spec, session.facts)
+            resolved_spec, families = resolve(spec, session.facts)
             if can_probe():
-                probes = verify(session.namespace, settled, families, peer=topology.client).probes
+                probes = verify(session.namespace, resolved_spec, families, peer=topology.client).probes
     with contextlib.ExitStack() as stack:
         stack.enter_context(start_application(pod, uid=APPLICATION_UID, gid=APPLICATION_UID))
         if spec is None:
-            return Row(name, CLIENT, _ask(topology))
-        told = EnvoyOptions(settings_from_spec(spec), admin=servers.ADMIN_SOCKET)
-        sidecar = stack.enter_context(servers.start_proxy(kind, told, pod))
-        seen, through = _ask(topology), sidecar.counts().inbound
+            return Row(name, CLIENT, _request_client_addresses(topology))
+        config = EnvoyOptions(settings_from_spec(spec), admin=servers.ADMIN_SOCKET)
+        sidecar = stack.enter_context(servers.start_proxy(kind, config, pod))
+        addresses, proxied = _request_client_addresses(topology), sidecar.counts().inbound
     with Session(pod.fd_ref, backend) as session:
         session.remove()
     expected = CLIENT if spec.inbound.original_source else PASSTHROUGH
-    return Row(name, expected, seen, through, len(probes), sum(probe.ok for probe in probes))
+    return Row(name, expected, addresses, proxied, len(probes), sum(probe.ok for probe in probes))
 
 
-def _ask(topology: Topology) -> dict[str, str]:
-    """The address that the application names as its peer, or how the request ended."""
-    seen = {}
+def _request_client_addresses(topology: Topology) -> dict[str, str]:
+    """Return, per family, the client address that the application sees or a failure such as ``reset``."""
+    addresses = {}
     for family in FAMILIES:
-        with HttpConnection(Endpoints(topology.client, family, ADDRESSES["pod"][family], 80)) as call:
-            seen[f"ipv{family}"] = call.connect() or call.request(last=True)
-    return seen
+        with HttpConnection(Endpoints(topology.client, family, ADDRESSES["pod"][family], 80)) as connection:
+            addresses[f"ipv{family}"] = connection.connect() or connection.request(last=True)
+    return addresses

@@ -1,4 +1,4 @@
-"""What a pod's kernel holds at a moment: sockets, connection tracking, and the counters of matched rules."""
+"""Collect evidence from a pod's namespace: sockets, conntrack entries and rule counters."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
 MAX_LINES = 24
-"""A loop has hundreds of sockets, and the first ones tell it."""
+"""A loop creates hundreds of sockets, and the first few are enough to show it."""
 
 
 @value
 class Snapshot:
-    """Sockets that are no listeners, and connection tracking's entries, as ``ss`` and ``conntrack`` print them."""
+    """The non-listening TCP sockets and the conntrack entries, as lines of ``ss`` and ``conntrack`` output."""
 
     sockets: tuple[str, ...] = ()
     conntrack: tuple[str, ...] = ()
@@ -30,36 +30,37 @@ class Snapshot:
 
 
 def take_snapshot(namespace: Namespace) -> Snapshot:
-    """Now. A tool that is missing leaves its part empty: evidence is no condition of a measurement."""
+    """Return the namespace's current sockets and conntrack entries. If a tool is missing, its part is empty."""
     with namespace.entered():
-        sockets = _lines(["ss", "-H", "-t", "-a", "-n"])
-        tracked = _lines(["conntrack", "-L", "-p", "tcp"])
-    return Snapshot(tuple(line for line in sockets if not line.startswith("LISTEN")), tracked)
+        sockets = _output_lines(["ss", "-H", "-t", "-a", "-n"])
+        conntrack = _output_lines(["conntrack", "-L", "-p", "tcp"])
+    return Snapshot(tuple(line for line in sockets if not line.startswith("LISTEN")), conntrack)
 
 
 def matched_rules(namespace: Namespace, backend: LabBackend, family: Family) -> tuple[str, ...]:
-    """The rules that met a packet, with their counts, as iptables-save or nft print them."""
+    """Return the rules that matched at least one packet, with their counters, in iptables-save or nft syntax."""
     if backend == "nftables":
         with namespace.entered():
-            lines = _lines(["nft", "list", "ruleset"], 10_000)
+            lines = _output_lines(["nft", "list", "ruleset"], 10_000)
         return tuple(line for line in lines if "counter packets" in line and "counter packets 0 " not in line)
     with namespace.entered():
         text = Xtables("legacy" if backend == "iptables-legacy" else "nft").save(family, counters=True)
-    met = []
+    matched = []
     table = ""
     for line in text.splitlines():
         if line.startswith("*"):
             table = line[1:]
         elif line.startswith("[") and not line.startswith("[0:"):
-            met.append(f"{table}: {line}")
-    return tuple(met)
+            matched.append(f"{table}: {line}")
+    return tuple(matched)
 
 
-def _lines(argv: list[str], most: int = MAX_LINES) -> tuple[str, ...]:
+def _output_lines(argv: list[str], limit: int = MAX_LINES) -> tuple[str, ...]:
+    """Run a command and return up to ``limit`` lines of output, or no lines if it is not installed."""
     try:
-        ran = run(argv, timeout=10.0)
+        result = run(argv, timeout=10.0)
     except MissingToolError:
         return ()
-    lines = [" ".join(line.split()) for line in ran.out.splitlines() if line.strip()]
-    rest = len(lines) - most
-    return (*lines[:most], *([f"… and {rest} more"] if rest > 0 else []))
+    lines = [" ".join(line.split()) for line in result.out.splitlines() if line.strip()]
+    omitted = len(lines) - limit
+    return (*lines[:limit], *([f"… and {omitted} more"] if omitted > 0 else []))

@@ -1,8 +1,8 @@
-"""A lab that outlives the command which built it: a process in the background that holds places and servers.
+"""The *keeper*: the background process that keeps the namespaces and servers of ``meshnet lab up`` running.
 
-``python -m meshnet.lab.keeper <prefix> '<told as JSON>'``. It writes ``ready`` on stdout when everything runs, and
-takes everything down at SIGTERM. Killed, its servers end with it, and only names are left; ``stop_lab`` finds both, by
-the prefix, and needs no file that says what there is.
+Run as ``python -m meshnet.lab.keeper <prefix> '<JSON config>'``. It prints ``ready`` once everything is running, and
+tears the lab down on SIGTERM. If it is killed, its servers exit and only the named namespaces remain. ``stop_lab``
+finds keepers and namespaces by their prefix, so no state file is needed.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 PREFIX = "mnlab-"
 MODULE = "meshnet.lab.keeper"
-ENDING_SECONDS = 15.0
+STOP_TIMEOUT_SECONDS = 15.0
 
 
 @value
@@ -50,73 +50,75 @@ class LabHost:
 
 @value
 class RunningLab:
-    """A lab that is running. ``keeper`` is the id of the process that holds it."""
+    """A running interactive lab. ``keeper`` is the pid of its background process."""
 
     keeper: int
     sidecar: str
-    places: dict[str, LabHost]
+    hosts: dict[str, LabHost]
 
     def __str__(self) -> str:
-        rows = [(name, place.namespace, place.ipv4, place.ipv6) for name, place in self.places.items()]
-        hint = f"try: meshnet lab shell client -- curl -s http://{self.places['pod'].ipv4}/peer"
-        return f"{table(('place', 'namespace', 'IPv4', 'IPv6'), rows)}\n\n{hint}"
+        rows = [(name, host.namespace, host.ipv4, host.ipv6) for name, host in self.hosts.items()]
+        hint = f"try: meshnet lab shell client -- curl -s http://{self.hosts['pod'].ipv4}/peer"
+        return f"{table(('host', 'namespace', 'IPv4', 'IPv6'), rows)}\n\n{hint}"
 
 
 def start_lab(
     spec: Spec, sidecar: SidecarKind, application: ApplicationKind, backend: LabBackend, prefix: str
 ) -> RunningLab:
-    """Build a lab for a spec and leave it running; an earlier one of this prefix is cleared first.
+    """Start a lab for a spec in the background, replacing any lab with the same prefix.
 
-    The process stays when the caller ends. Errors: ToolError with the keeper's words.
+    The lab keeps running after the caller exits. Raises ToolError if it fails to start.
     """
     stop_lab(prefix)
-    told = {"spec": to_document(spec), "sidecar": sidecar, "application": application, "backend": backend}
-    child = start("the lab", module_command(MODULE, prefix, json.dumps(told)), ready_within=60.0)
-    places = {name: LabHost(f"{prefix}{name}", ADDRESSES[name][4], ADDRESSES[name][6]) for name in ("client", "pod")}
-    return RunningLab(child.pid, sidecar, places)
+    config = {"spec": to_document(spec), "sidecar": sidecar, "application": application, "backend": backend}
+    child = start("the lab", module_command(MODULE, prefix, json.dumps(config)), ready_within=60.0)
+    hosts = {name: LabHost(f"{prefix}{name}", ADDRESSES[name][4], ADDRESSES[name][6]) for name in ("client", "pod")}
+    return RunningLab(child.pid, sidecar, hosts)
 
 
 def stop_lab(prefix: str = PREFIX) -> tuple[int, list[str]]:
-    """End the keepers of a prefix and take its names away; how many and which. Nothing else is touched."""
+    """Stop the lab with this prefix. Return the number of keepers stopped and the leftover namespaces deleted."""
     pids = find_keepers(prefix)
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
-    end = time.monotonic() + ENDING_SECONDS
-    while any(_alive(pid) for pid in pids) and time.monotonic() < end:
+    deadline = time.monotonic() + STOP_TIMEOUT_SECONDS
+    while any(_is_alive(pid) for pid in pids) and time.monotonic() < deadline:
         time.sleep(0.02)
     for pid in pids:
-        if pid in find_keepers(prefix):  # asked again: the number may be somebody else's by now
+        if pid in find_keepers(prefix):  # check again, because the pid may have been reused
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-    left = find_namespaces(prefix)
-    for name in left:
+    leftovers = find_namespaces(prefix)
+    for name in leftovers:
         with contextlib.suppress(NamespaceError):
             netns.delete(name)
-    return len(pids), left
+    return len(pids), leftovers
 
 
 def find_namespaces(prefix: str = PREFIX) -> list[str]:
-    """The namespaces of a prefix."""
-    folder = Path(netns.NETNS_DIRECTORIES[0])
-    return sorted(path.name for path in folder.iterdir() if path.name.startswith(prefix)) if folder.is_dir() else []
+    """Return the names of the network namespaces that start with ``prefix``."""
+    directory = Path(netns.NETNS_DIRECTORIES[0])
+    return (
+        sorted(path.name for path in directory.iterdir() if path.name.startswith(prefix)) if directory.is_dir() else []
+    )
 
 
 def find_keepers(prefix: str) -> list[int]:
-    """The processes that keep a lab of this prefix, known by their command line."""
-    found = []
+    """Return the pids of the keepers for ``prefix``, identified by their command line."""
+    pids = []
     for path in Path("/proc").iterdir():
         if not path.name.isdigit():
             continue
         with contextlib.suppress(OSError):
-            words = path.joinpath("cmdline").read_bytes().split(b"\0")
-            if words[2:5] == [b"-m", MODULE.encode(), prefix.encode()]:
-                found.append(int(path.name))
-    return found
+            argv = path.joinpath("cmdline").read_bytes().split(b"\0")
+            if argv[2:5] == [b"-m", MODULE.encode(), prefix.encode()]:
+                pids.append(int(path.name))
+    return pids
 
 
-def _alive(pid: int) -> bool:
-    """Whether a process runs; one that ended and was not waited for yet does not."""
+def _is_alive(pid: int) -> bool:
+    """Return whether a process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()[0] != "Z"
     except OSError:
@@ -124,15 +126,15 @@ def _alive(pid: int) -> bool:
 
 
 def main(arguments: list[str]) -> int:
-    """Keep a lab until SIGTERM; the exit code is one of those in ``model.errors``."""
-    prefix, told = arguments[0], json.loads(arguments[1])
-    os.setsid()  # the terminal's Ctrl-C is for the command that was typed, not for the lab
+    """Run the lab until SIGTERM and return the exit code. ``arguments`` is [prefix, JSON config]."""
+    prefix, config = arguments[0], json.loads(arguments[1])
+    os.setsid()  # detach from the terminal, so that Ctrl-C does not stop the lab
     try:
-        with Testbed(_row(told), prefix=prefix, watched=False):
-            ended: list[int] = []
-            signal.signal(signal.SIGTERM, lambda number, _frame: ended.append(number))
+        with Testbed(_build_row(config), prefix=prefix, capture=False):
+            signals: list[int] = []
+            signal.signal(signal.SIGTERM, lambda number, _frame: signals.append(number))
             print("ready", flush=True)
-            while not ended:
+            while not signals:
                 signal.pause()
     except MeshnetError as error:
         print("\n".join(error.lines()), file=sys.stderr)
@@ -140,24 +142,25 @@ def main(arguments: list[str]) -> int:
     return 0
 
 
-def _row(told: dict[str, Any]) -> Row:
-    spec = load_body(told["spec"], "spec")
+def _build_row(config: dict[str, Any]) -> Row:
+    """Wrap the keeper's configuration in a scenario row without steps, which is the input that Testbed takes."""
+    spec = load_body(config["spec"], "spec")
     # Envoy reads X-Forwarded-For only if it knows that the port speaks HTTP.
     declared = (DeclaredPort(80),) if spec.inbound.client_address == "x-forwarded-for" else ()
     variant = Variant(
         spec=spec,
-        sidecar=Sidecar(told["sidecar"], declared),
-        application=Application(told["application"]),
+        sidecar=Sidecar(config["sidecar"], declared),
+        application=Application(config["application"]),
     )
-    return Row(Scenario("up", "", "", "", (variant,)), variant, 4, told["backend"])
+    return Row(Scenario("up", "", "", "", (variant,)), variant, 4, config["backend"])
 
 
-def _stopped(_number: int, _frame: FrameType | None) -> None:
+def _raise_interrupt(_number: int, _frame: FrameType | None) -> None:
     raise KeyboardInterrupt
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, _stopped)  # also while it is being built: what there is goes again
+    signal.signal(signal.SIGTERM, _raise_interrupt)  # also clean up if SIGTERM arrives during setup
     try:
         sys.exit(main(sys.argv[1:]))
     except KeyboardInterrupt:

@@ -1,7 +1,7 @@
-"""The last step before a real server: its files, its identity, its bounds, and that it ends with the lab.
+"""Prepare a server's files, user and limits, make it exit with the lab, and exec it.
 
-``python -I -S launch.py <folder of the package> '<told as JSON>'`` turns into the server by exec. A program of its
-own, since the lab may have threads, and what runs between fork and exec must then be next to nothing.
+Run as ``python -I -S launch.py <directory containing meshnet> '<JSON config>'``. This is a separate program because the
+lab may have threads, which makes it unsafe to do this work between fork and exec.
 """
 
 import json
@@ -21,39 +21,39 @@ from meshnet.sidecar.privilege import (
     set_ambient_capabilities,
 )
 
-CANNOT = 3
+EXIT_FAILED = 3
 
 
-def main(told: dict) -> None:  # type: ignore[type-arg]
-    """Become what is told; comes back only by an exception."""
+def main(config: dict) -> None:  # type: ignore[type-arg]
+    """Set up this process as ``config`` describes and exec the server. Never returns, but may raise OSError."""
     mount_private_shared_memory()
     os.umask(0o022)  # the server reads its files as another user
-    for name, text in told["files"].items():
+    for name, text in config["files"].items():
         path = os.path.join(SHARED_MEMORY, name)
         os.makedirs(os.path.dirname(path), exist_ok=True)
         with open(path, "w", encoding="utf-8") as file:
             file.write(text)
-    os.chdir(told["folder"])
+    os.chdir(config["cwd"])
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = told["files_open"] if hard == resource.RLIM_INFINITY else min(told["files_open"], hard)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-    for folder in told["folders"]:
-        os.makedirs(os.path.join(SHARED_MEMORY, folder), exist_ok=True)
-        os.chown(os.path.join(SHARED_MEMORY, folder), -1 if told["uid"] is None else told["uid"], -1)
-    if (os.getuid() if told["uid"] is None else told["uid"]) == 0:
-        # Root gets all capabilities back at the exec. If it lacked any before, that would undo die_with_parent.
-        change_ids(told["uid"], told["gid"])
+    soft = config["max_open_files"] if hard == resource.RLIM_INFINITY else min(config["max_open_files"], hard)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    for directory in config["directories"]:
+        os.makedirs(os.path.join(SHARED_MEMORY, directory), exist_ok=True)
+        os.chown(os.path.join(SHARED_MEMORY, directory), -1 if config["uid"] is None else config["uid"], -1)
+    if (os.getuid() if config["uid"] is None else config["uid"]) == 0:
+        # Keep root's capabilities. It would regain dropped ones on exec, which cancels die_with_parent.
+        change_ids(config["uid"], config["gid"])
     else:
-        # The program may lie below a folder that only root can enter, such as /root. This one ends with the exec.
-        search = () if missing_capabilities(("CAP_DAC_OVERRIDE",)) else (CAP_DAC_OVERRIDE,)
-        drop_privileges(told["uid"], told["gid"], (*told["capabilities"], *search))
-        set_ambient_capabilities(told["capabilities"], until_exec=search)
+        # Keep CAP_DAC_OVERRIDE until the exec, in case the program is in a root-only directory such as /root.
+        exec_capabilities = () if missing_capabilities(("CAP_DAC_OVERRIDE",)) else (CAP_DAC_OVERRIDE,)
+        drop_privileges(config["uid"], config["gid"], (*config["capabilities"], *exec_capabilities))
+        set_ambient_capabilities(config["capabilities"], until_exec=exec_capabilities)
     die_with_parent()
-    if os.getppid() != told["parent"]:
-        sys.exit("the lab is gone")  # it ended before the line above: nobody would end this server
-    program = told["argv"][0]
+    if os.getppid() != config["parent"]:
+        sys.exit("not starting the server: the lab has already exited")  # too early for die_with_parent to notice
+    program = config["argv"][0]
     try:
-        os.execv(program, told["argv"])  # noqa: S606
+        os.execv(program, config["argv"])  # noqa: S606
     except OSError as error:
         raise OSError(error.errno, f"cannot run as uid {os.getuid()}: {error.strerror}", program) from None
 
@@ -63,4 +63,4 @@ if __name__ == "__main__":
         main(json.loads(sys.argv[2]))
     except OSError as error:
         print(f"{error.filename}: {error.strerror}" if error.filename else error, file=sys.stderr)
-        sys.exit(CANNOT)
+        sys.exit(EXIT_FAILED)

@@ -1,11 +1,11 @@
-"""Scenario files. A variant has everything that the file says for all, except what it says itself."""
+"""Load scenario files. Each variant inherits the file's top-level settings and can override them."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Any, get_args
 
-from meshnet.lab import scenario as words
+from meshnet.lab import scenario
 from meshnet.lab.scenario import Application, Scenario, Sidecar, Step, Variant
 from meshnet.lab.topology import ADDRESSES, Layout, Shape
 from meshnet.model.errors import InvalidValue, SpecError
@@ -32,60 +32,62 @@ from meshnet.spec.readers import choice
 SCENARIO_DIRECTORY = Path(__file__).with_name("scenarios")
 
 
-def _sysctl(word: str) -> tuple[str, int]:
-    name, _, found = word.partition("=")
-    value = parse_decimal(found)
+def _parse_sysctl(text: str) -> tuple[str, int]:
+    name, _, digits = text.partition("=")
+    value = parse_decimal(digits)
     if value is None:
-        raise InvalidValue(f"not a sysctl with a number ({word})", "such as net/ipv4/ip_forward=1")
+        raise InvalidValue(f"invalid sysctl {text}", "use NAME=NUMBER, such as net/ipv4/ip_forward=1")
     return name, value
 
 
 def _fields(**shapes: Single | ScalarList | Section | SectionList) -> tuple[Field, ...]:
+    """Return one schema field per keyword argument, using the keyword as the YAML key."""
     return tuple(Field(key, shape) for key, shape in shapes.items())
 
 
-def _kind(literal: Any) -> ScalarType:
-    """One of the words of a ``Literal``."""
-    return ScalarType("", "a word", get_args(literal)[0], choice(*get_args(literal)))
+def _literal_type(literal: Any) -> ScalarType:
+    """Return a schema type that accepts only the values of a ``Literal``."""
+    return ScalarType("", "a keyword", get_args(literal)[0], choice(*get_args(literal)))
 
 
-def _changes(**fields: object) -> tuple[tuple[str, object], ...]:
+def _as_overrides(**fields: object) -> tuple[tuple[str, object], ...]:
+    """Return the keys that a variant sets, as hashable (name, value) pairs."""
     return tuple(fields.items())
 
 
-TEXT = Single(ScalarType("", "a text", "client", str, max_length=400))
-PLACE = Single(ScalarType("", "a place", "client", choice(*ADDRESSES)))
+TEXT = Single(ScalarType("", "a string", "client", str, max_length=400))
+ADDRESS_NAME = Single(ScalarType("", "an address name", "client", choice(*ADDRESSES)))
 STEP = _fields(
     name=TEXT,
-    do=Single(_kind(words.Action)),
+    do=Single(_literal_type(scenario.Action)),
     expect=TEXT,
-    through=Single(_kind(words.Through)),
-    origin=PLACE,
-    target=PLACE,
+    through=Single(_literal_type(scenario.Through)),
+    origin=ADDRESS_NAME,
+    target=ADDRESS_NAME,
     port=Single(PORT),
     ports=ScalarList(PORT, 9),
     uid=Single(ID),
     connection=TEXT,
-    transport=Single(_kind(words.Transport)),
+    transport=Single(_literal_type(scenario.Transport)),
     sourcePort=Single(PORT),
-    tls=Single(_kind(words.ClientTls)),
+    tls=Single(_literal_type(scenario.ClientTls)),
 )
 STEPS = SectionList(Section(Step, STEP), 20, ("name",), Step("client"))
-DECLARED = _fields(port=Single(PORT), protocol=Single(_kind(Protocol)))
+DECLARED = _fields(port=Single(PORT), protocol=Single(_literal_type(Protocol)))
 SIDECAR = _fields(
-    kind=Single(_kind(words.SidecarKind)),
+    kind=Single(_literal_type(scenario.SidecarKind)),
     declared=SectionList(Section(DeclaredPort, DECLARED), 9, ("port",), DeclaredPort(80)),
     connectTo=Single(CONNECT_TO),
-    addressHeader=Single(_kind(ClientHeader)),
+    addressHeader=Single(_literal_type(ClientHeader)),
     uid=Single(ID),
     gid=Single(ID),
     requireClientCertificate=Single(BOOL),
 )
 APPLICATION = _fields(
-    kind=Single(_kind(words.ApplicationKind)),
+    kind=Single(_literal_type(scenario.ApplicationKind)),
     ports=ScalarList(PORT, 9),
-    listens=Single(_kind(words.Listens)),
-    trustedHeader=Single(_kind(ClientHeader)),
+    listens=Single(_literal_type(scenario.Listens)),
+    trustedHeader=Single(_literal_type(ClientHeader)),
     uid=Single(ID, optional=True),
 )
 POD = _fields(
@@ -93,14 +95,16 @@ POD = _fields(
     applied=Single(BOOL),
     sidecar=Section(Sidecar, SIDECAR),
     application=Section(Application, APPLICATION),
-    balancer=Single(_kind(words.Balancer)),
-    sysctls=ScalarList(ScalarType("", "a sysctl", "net/ipv4/ip_forward=1", _sysctl), 9),
+    balancer=Single(_literal_type(scenario.Balancer)),
+    sysctls=ScalarList(ScalarType("", "a sysctl", "net/ipv4/ip_forward=1", _parse_sysctl), 9),
     families=ScalarList(FAMILY, 2),
-    backends=ScalarList(_kind(words.LabBackend), 3),
+    backends=ScalarList(_literal_type(scenario.LabBackend), 3),
     steps=STEPS,
 )
-VARIANT = Section(_changes, (*_fields(name=TEXT, outcomes=STEPS), *POD))
-TOPOLOGY = _fields(shape=Single(_kind(Shape)), secondInterface=Single(BOOL), guest=Single(BOOL), thirdPod=Single(BOOL))
+VARIANT = Section(_as_overrides, (*_fields(name=TEXT, outcomes=STEPS), *POD))
+TOPOLOGY = _fields(
+    shape=Single(_literal_type(Shape)), secondInterface=Single(BOOL), guest=Single(BOOL), thirdPod=Single(BOOL)
+)
 SCENARIO = _fields(
     about=TEXT,
     symptom=TEXT,
@@ -111,7 +115,7 @@ SCENARIO = _fields(
 
 
 def bundled_scenarios() -> tuple[Scenario, ...]:
-    """Return every scenario that comes with meshnet, by name. SpecError."""
+    """Return the scenarios that ship with meshnet, sorted by file name. Raises SpecError if one is invalid."""
     return tuple(
         parse_scenario(path.read_text(encoding="utf-8"), path.stem)
         for path in sorted(SCENARIO_DIRECTORY.glob("*.yaml"))
@@ -119,27 +123,32 @@ def bundled_scenarios() -> tuple[Scenario, ...]:
 
 
 def parse_scenario(text: str, name: str) -> Scenario:
-    """Return the scenario in a text. SpecError."""
+    """Parse the YAML text of a scenario. Raises SpecError if it is invalid."""
     try:
-        found = load_section(Section(dict, (*SCENARIO, *POD)), text, name)
-        about, symptom, fix = (found.pop(key, "") for key in ("about", "symptom", "fix"))
-        plan, variants = found.pop("topology", Layout()), found.pop("variants", ())
-        base = Variant(**found)
-        made = tuple(_variant(base, dict(item)) for item in variants) or (base,)
-        return Scenario(name, about, symptom, fix, made, plan)
+        fields = load_section(Section(dict, (*SCENARIO, *POD)), text, name)
+        about, symptom, fix = (fields.pop(key, "") for key in ("about", "symptom", "fix"))
+        layout, overrides = fields.pop("topology", Layout()), fields.pop("variants", ())
+        base = Variant(**fields)
+        variants = tuple(_build_variant(base, dict(item)) for item in overrides) or (base,)
+        return Scenario(name, about, symptom, fix, variants, layout)
     except InvalidValue as error:
         raise SpecError([f"{name}: {error}"]) from None
 
 
-def _variant(base: Variant, changes: dict[str, Any]) -> Variant:
-    """``outcomes`` are steps by their names, which end otherwise than the file says for all variants."""
-    outcomes = {step.name: step for step in changes.pop("outcomes", ())}
-    made = replace(base, **changes)
-    steps = tuple(_ending(step, outcomes.pop(step.name, step)) for step in made.steps)
+def _build_variant(base: Variant, overrides: dict[str, Any]) -> Variant:
+    """Return ``base`` with a variant's overrides applied.
+
+    The ``outcomes`` key changes the expected outcome of the steps that it names. Raises InvalidValue for an unknown
+    step name.
+    """
+    outcomes = {step.name: step for step in overrides.pop("outcomes", ())}
+    variant = replace(base, **overrides)
+    steps = tuple(_with_expected_outcome(step, outcomes.pop(step.name, step)) for step in variant.steps)
     if outcomes:
-        raise InvalidValue(f"{made.name}: no steps have these names ({', '.join(outcomes)})", "the name of a step")
-    return replace(made, steps=steps)
+        message = f"variant {variant.name}: unknown step in outcomes: {', '.join(outcomes)}"
+        raise InvalidValue(message, "use a name that is listed under steps")
+    return replace(variant, steps=steps)
 
 
-def _ending(step: Step, other: Step) -> Step:
-    return replace(step, expect=other.expect, through=other.through)
+def _with_expected_outcome(step: Step, override: Step) -> Step:
+    return replace(step, expect=override.expect, through=override.through)

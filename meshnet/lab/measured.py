@@ -1,8 +1,8 @@
-"""The measurements that the conformance files keep, as scenarios: 20 rule variants from the problem's history.
+"""Build scenarios from the 20 historical rule sets in the conformance files, whose outcomes were measured earlier.
 
-A measurement says ``loop`` when either of two calls loops: the client's, or that of a process in the pod to the
-pod's own address, as a readiness check makes it. In twelve of the 74 only the second does: the answer to the sidecar's
-own call with a foreign client's address has no mark, leaves by eth0, and the client resets it before it can loop.
+A measurement is ``loop`` if either of two connections loops: the client's, or one from the pod to its own address (like
+a readiness check). In 12 of the 74 measurements only the second loops. For the client's connection, the unmarked reply
+leaves via eth0, and the client resets the connection before it can loop.
 """
 
 from __future__ import annotations
@@ -25,42 +25,47 @@ CLIENT_STEP, OWN_POD_STEP = "measured", "own pod"
 
 
 def conformance_directory() -> Path:
-    """Where the conformance files are: MESHNET_CONFORMANCE, or ``../shared/conformance`` from the project's root."""
-    named = os.environ.get("MESHNET_CONFORMANCE")
-    return Path(named) if named else Path(__file__).resolve().parents[3] / "shared" / "conformance"
+    """Return $MESHNET_CONFORMANCE, or by default ``../shared/conformance`` relative to the project root."""
+    override = os.environ.get("MESHNET_CONFORMANCE")
+    return Path(override) if override else Path(__file__).resolve().parents[3] / "shared" / "conformance"
 
 
 def scenarios() -> tuple[Scenario, ...]:
-    """The 20 cases; none where the files are absent. UsageError for files that aren't of their form."""
+    """Return one scenario per measured rule set, or none if the files are missing.
+
+    Raises UsageError if the files are malformed.
+    """
     file = conformance_directory() / SUBDIRECTORY / "cases.json"
     return (
-        tuple(_scenario(case, file.parent) for case in parse_cases(file.read_text(), str(file)))
+        tuple(_build_scenario(case, file.parent) for case in parse_cases(file.read_text(), str(file)))
         if file.exists()
         else ()
     )
 
 
-def _scenario(case: Case, place: Path) -> Scenario:
-    text = (place / case.rules).read_text()
-    variants = tuple(_variant(case, measurement, text) for measurement in case.measured)
+def _build_scenario(case: Case, directory: Path) -> Scenario:
+    """Build the scenario for one rule set, with one variant per measurement."""
+    rules_text = (directory / case.rules).read_text()
+    variants = tuple(_build_variant(case, measurement, rules_text) for measurement in case.measured)
     outcomes = sorted({measurement.outcome for measurement in case.measured})
-    return Scenario(case.name, case.about, f"measured before: {', '.join(outcomes)}", "", variants)
+    return Scenario(case.name, case.about, f"Previously measured outcomes: {', '.join(outcomes)}", "", variants)
 
 
-def _variant(case: Case, measurement: Measurement, text: str) -> Variant:
-    conduct, localnet = case.behaviour, measurement.route_localnet
-    loopback = conduct.connect_to is not None
+def _build_variant(case: Case, measurement: Measurement, rules_text: str) -> Variant:
+    """Build a variant that repeats one measurement with the same rules, sidecar and sysctls."""
+    behaviour, localnet = case.behaviour, measurement.route_localnet
+    loopback = behaviour.connect_to is not None
     sidecar = Sidecar(
         declared=(DeclaredPort(80, "tcp"),) if loopback else (),
         connect_to="loopback" if loopback else "original",
         uid=measurement.proxy_uid,
-        gid=conduct.gid,
-        original_source=conduct.uses_client_address,
+        gid=behaviour.gid,
+        original_source=behaviour.uses_client_address,
     )
-    mode: Literal["redirect", "tproxy"] = "tproxy" if conduct.transparent else "redirect"
+    mode: Literal["redirect", "tproxy"] = "tproxy" if behaviour.transparent else "redirect"
     return Variant(
         f"uid {measurement.proxy_uid}, route_localnet {localnet}",
-        rules=ForeignRules(text, bool(case.host.lookups), bool(localnet), mode, conduct.mark),
+        rules=ForeignRules(rules_text, bool(case.host.lookups), bool(localnet), mode, behaviour.mark),
         sidecar=sidecar,
         families=(4,),
         backends=("iptables-legacy",),

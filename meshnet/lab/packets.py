@@ -1,4 +1,4 @@
-"""What a captured frame says: addresses, ports, flags, sizes. Only what a picture of a conversation needs."""
+"""Parse the TCP and UDP headers of captured Ethernet frames, and build raw TCP packets."""
 
 from __future__ import annotations
 
@@ -12,15 +12,18 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
-ETHERNET, IPV4, IPV6, TCP, UDP = 14, 0x0800, 0x86DD, 6, 17
+IP_OFFSET, IPV4, IPV6, TCP, UDP = 14, 0x0800, 0x86DD, 6, 17
 SYN, RST, PSH, ACK, FIN = 0x02, 0x04, 0x08, 0x10, 0x01
-OPTION_END, OPTION_NOTHING, OPTION_SEGMENT = 0, 1, 2
+OPTION_END, OPTION_NOP, OPTION_MSS = 0, 1, 2
 """RFC 9293 section 3.2; linux/if_ether.h."""
 
 
 @value
 class Segment:
-    """A TCP segment or UDP datagram on an interface. ``segment_size`` is the one announced with a SYN, else 0."""
+    """A captured TCP segment or UDP datagram.
+
+    ``length`` is the payload size. ``segment_size`` is the MSS that a SYN or SYN-ACK announces, otherwise 0.
+    """
 
     frame: Frame
     family: Family
@@ -45,7 +48,7 @@ class Segment:
 
     @property
     def kind(self) -> str:
-        """In a word: ``SYN``, ``SYN-ACK``, ``RST``, ``FIN``, ``data``, ``ACK`` or ``datagram``."""
+        """One of ``SYN``, ``SYN-ACK``, ``RST``, ``FIN``, ``data``, ``ACK`` or ``datagram``."""
         if self.transport == UDP:
             return "datagram"
         if self.flags & RST:
@@ -58,70 +61,92 @@ class Segment:
 
 
 def parse_frame(frame: Frame) -> Segment | None:
-    """The segment in a frame; None for anything else (ARP, neighbour discovery, ICMP)."""
+    """Parse a TCP or UDP frame. Return None for anything else, such as ARP or ICMP."""
     data = frame.data
-    if len(data) < ETHERNET + 20:
+    if len(data) < IP_OFFSET + 20:
         return None
-    kind = int.from_bytes(data[12:14])
-    if kind == IPV4:
-        head = (data[ETHERNET] & 0x0F) * 4
-        total = struct.unpack_from("!H", data, ETHERNET + 2)[0]
-        ends = [socket.inet_ntop(socket.AF_INET, data[ETHERNET + at : ETHERNET + at + 4]) for at in (12, 16)]
-        return _transport(frame, 4, data[ETHERNET + 9], ends, ETHERNET + head, total - head)
-    if kind == IPV6 and len(data) >= ETHERNET + 40:
-        total = struct.unpack_from("!H", data, ETHERNET + 4)[0]
-        ends = [socket.inet_ntop(socket.AF_INET6, data[ETHERNET + at : ETHERNET + at + 16]) for at in (8, 24)]
-        return _transport(frame, 6, data[ETHERNET + 6], ends, ETHERNET + 40, total)
+    ethertype = int.from_bytes(data[12:14])
+    if ethertype == IPV4:
+        header_length = (data[IP_OFFSET] & 0x0F) * 4
+        length = struct.unpack_from("!H", data, IP_OFFSET + 2)[0]
+        addresses = [
+            socket.inet_ntop(socket.AF_INET, data[IP_OFFSET + offset : IP_OFFSET + offset + 4]) for offset in (12, 16)
+        ]
+        return _parse_transport(
+            frame, 4, data[IP_OFFSET + 9], addresses, IP_OFFSET + header_length, length - header_length
+        )
+    if ethertype == IPV6 and len(data) >= IP_OFFSET + 40:
+        length = struct.unpack_from("!H", data, IP_OFFSET + 4)[0]
+        addresses = [
+            socket.inet_ntop(socket.AF_INET6, data[IP_OFFSET + offset : IP_OFFSET + offset + 16]) for offset in (8, 24)
+        ]
+        return _parse_transport(frame, 6, data[IP_OFFSET + 6], addresses, IP_OFFSET + 40, length)
     return None
 
 
-def _transport(frame: Frame, family: Family, kind: int, ends: list[str], at: int, length: int) -> Segment | None:
+def _parse_transport(
+    frame: Frame, family: Family, protocol: int, addresses: list[str], offset: int, length: int
+) -> Segment | None:
+    """Parse the TCP or UDP header at ``offset``. Return None for other protocols or a truncated header.
+
+    ``addresses`` is [source, destination], and ``length`` is the size of the IP payload.
+    """
     data = frame.data
-    if kind == UDP and len(data) >= at + 8:
-        source, destination = struct.unpack_from("!2H", data, at)
-        return Segment(frame, family, kind, ends[0], source, ends[1], destination, length=length - 8)
-    if kind != TCP or len(data) < at + 20:
+    if protocol == UDP and len(data) >= offset + 8:
+        source_port, destination_port = struct.unpack_from("!2H", data, offset)
+        return Segment(
+            frame, family, protocol, addresses[0], source_port, addresses[1], destination_port, length=length - 8
+        )
+    if protocol != TCP or len(data) < offset + 20:
         return None
-    source, destination, sequence, acknowledged, offset, flags = struct.unpack_from("!2H2I2B", data, at)
-    head = (offset >> 4) * 4
-    size = _segment_size(data[at + 20 : at + head]) if flags & SYN else 0
-    places = (ends[0], source, ends[1], destination)
-    return Segment(frame, family, kind, *places, flags, sequence, acknowledged, length - head, size)
+    source_port, destination_port, sequence, acknowledged, data_offset, flags = struct.unpack_from(
+        "!2H2I2B", data, offset
+    )
+    header_length = (data_offset >> 4) * 4
+    mss = _parse_mss(data[offset + 20 : offset + header_length]) if flags & SYN else 0
+    endpoints = (addresses[0], source_port, addresses[1], destination_port)
+    return Segment(frame, family, protocol, *endpoints, flags, sequence, acknowledged, length - header_length, mss)
 
 
-def _segment_size(options: bytes) -> int:
-    at = 0
-    while at < len(options) and options[at] != OPTION_END:
-        if options[at] == OPTION_NOTHING:
-            at += 1
+def _parse_mss(options: bytes) -> int:
+    """Return the MSS in a TCP header's options, or 0 if it is missing or the options are malformed."""
+    offset = 0
+    while offset < len(options) and options[offset] != OPTION_END:
+        if options[offset] == OPTION_NOP:
+            offset += 1
             continue
-        if at + 1 >= len(options) or options[at + 1] < 2:
+        if offset + 1 >= len(options) or options[offset + 1] < 2:
             return 0
-        if options[at] == OPTION_SEGMENT and at + 4 <= len(options):
-            return int.from_bytes(options[at + 2 : at + 4])
-        at += options[at + 1]
+        if options[offset] == OPTION_MSS and offset + 4 <= len(options):
+            return int.from_bytes(options[offset + 2 : offset + 4])
+        offset += options[offset + 1]
     return 0
 
 
-def tcp_packet(source: str, destination: str, ports: tuple[int, int], numbers: tuple[int, int], data: bytes) -> bytes:
-    """A whole IP packet with an ACK segment, ready for a raw socket; ``numbers`` are sequence and acknowledgement."""
-    six = ":" in source
-    ends = b"".join(
-        socket.inet_pton(socket.AF_INET6 if six else socket.AF_INET, host) for host in (source, destination)
+def tcp_packet(source: str, destination: str, ports: tuple[int, int], seq_ack: tuple[int, int], data: bytes) -> bytes:
+    """Build an IP packet with a TCP data segment, for sending on a raw socket.
+
+    ``ports`` is (source, destination), and ``seq_ack`` is (sequence number, acknowledgement number).
+    """
+    is_ipv6 = ":" in source
+    addresses = b"".join(
+        socket.inet_pton(socket.AF_INET6 if is_ipv6 else socket.AF_INET, host) for host in (source, destination)
     )
-    head = struct.pack("!2H2I2B3H", *ports, *(number & 0xFFFFFFFF for number in numbers), 5 << 4, ACK | PSH, 512, 0, 0)
-    length = len(head) + len(data)
-    pseudo = ends + (struct.pack("!I3xB", length, TCP) if six else struct.pack("!xBH", TCP, length))
-    total = _sum(pseudo + head + data)
-    segment = head[:16] + struct.pack("!H", total) + head[18:] + data
-    if six:
-        return struct.pack("!IHBB", 6 << 28, length, TCP, 64) + ends + segment
+    header = struct.pack(
+        "!2H2I2B3H", *ports, *(number & 0xFFFFFFFF for number in seq_ack), 5 << 4, ACK | PSH, 512, 0, 0
+    )
+    length = len(header) + len(data)
+    pseudo_header = addresses + (struct.pack("!I3xB", length, TCP) if is_ipv6 else struct.pack("!xBH", TCP, length))
+    checksum = _checksum(pseudo_header + header + data)
+    segment = header[:16] + struct.pack("!H", checksum) + header[18:] + data
+    if is_ipv6:
+        return struct.pack("!IHBB", 6 << 28, length, TCP, 64) + addresses + segment
     # the kernel fills in the identification and the checksum of a raw packet (raw(7), IP_HDRINCL)
-    return struct.pack("!2B3H2BH", 0x45, 0, 20 + length, 0, 0, 64, TCP, 0) + ends + segment
+    return struct.pack("!2B3H2BH", 0x45, 0, 20 + length, 0, 0, 64, TCP, 0) + addresses + segment
 
 
-def _sum(data: bytes) -> int:
-    """RFC 1071."""
+def _checksum(data: bytes) -> int:
+    """Return the Internet checksum (RFC 1071)."""
     padded = data + bytes(len(data) % 2)
     total: int = sum(struct.unpack(f"!{len(padded) // 2}H", padded))
     while total >> 16:

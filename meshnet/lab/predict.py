@@ -1,7 +1,6 @@
-"""What the simulator says of a row ahead of it: from the rules' text and the sidecar's conduct, without a packet.
+"""Predict the outcomes of a row (one run of a scenario variant) with the simulator, without sending packets.
 
-Calls between the client, the pod and itself are predicted; what needs time, several connections or another place's
-rules (a held connection, DNS, a service) is not, and has no word.
+Only single requests to the pod are predicted. Steps that involve open connections, DNS or a service are not.
 """
 
 from __future__ import annotations
@@ -29,132 +28,152 @@ if TYPE_CHECKING:
     from meshnet.rules.conversation import ConversationTrace
     from meshnet.rules.trace import Trace
 
-OUTSIDE = ("client", "node", "second-pod")
+NEIGHBOURS = ("client", "node", "second-pod")
 FOREIGN_TABLE, FOREIGN_MARK, FOREIGN_PRIORITY = 133, 1337, 32765
-"""The policy routing of the measurements, and what ``ip rule add`` takes as a priority by itself."""
+"""The policy rule used with the measured rule sets. 32765 is the default priority of ``ip rule add``."""
+
+MESHNET_PRIORITY = 109
 
 
 def predict_outcomes(row: Row) -> dict[str, str]:
-    """The words that the simulator has for the steps of a row, by label."""
+    """Return the predicted outcomes by step name. Steps that the simulator cannot predict are left out."""
     variant = row.variant
     if variant.application.kind == "zookeeper" or not (variant.applied and (variant.spec or variant.rules)):
         return {}
-    if (
-        variant.sidecar.address_header != "nothing"
-    ):  # the application is told by a header, which no packet's address shows
+    if variant.sidecar.address_header != "nothing":  # the simulator does not model headers
         return {}
     if variant.spec is not None and variant.spec.inbound.client_address != "connection":
         return {}
     if variant.sidecar.kind == "none" or any(key.endswith("src_valid_mark") for key, _ in variant.sysctls):
         return {}
-    pod = _pod(row)
-    conduct = _conduct(row)
-    made = {}
+    pod = _simulated_pod(row)
+    behaviour = _sidecar_behaviour(row)
+    outcomes = {}
     for step in variant.steps:
-        flow = _flow(row, step) if step.do == "request" and step.target == "pod" else None
+        flow = _step_flow(row, step) if step.do == "request" and step.target == "pod" else None
         if flow is not None and step.port in variant.application.ports:
-            refuses = variant.sidecar.require_client_certificate and step.tls != "certificate"
-            made[step.name] = _word(pod, flow, conduct, row.family, refuses=refuses)
-    if variant.rules is not None and made.get(OWN_POD_STEP) == LOOP:
-        made[CLIENT_STEP] = LOOP
-    return {label: word for label, word in made.items() if label in row.expected}
+            rejects_client = variant.sidecar.require_client_certificate and step.tls != "certificate"
+            outcomes[step.name] = _predict_outcome(pod, flow, behaviour, row.family, rejects_client=rejects_client)
+    if variant.rules is not None and outcomes.get(OWN_POD_STEP) == LOOP:
+        outcomes[CLIENT_STEP] = LOOP
+    return {name: outcome for name, outcome in outcomes.items() if name in row.expected}
 
 
 def trace_first_packet(row: Row, step: Step) -> Trace | None:
-    """The path that the first packet of a step should take; None for a step that has no single one."""
-    flow = _flow(row, step)
-    return _pod(row).walk(flow) if flow is not None else None
+    """Simulate the first packet of a step. Return None if its origin or target is not supported."""
+    flow = _step_flow(row, step)
+    return _simulated_pod(row).walk(flow) if flow is not None else None
 
 
 def simulate_step(row: Row, step: Step) -> ConversationTrace | None:
-    """The whole conversation of a step; None for a step that isn't a call of the pod."""
-    flow = _flow(row, step) if step.target == "pod" else None
-    return simulate_connection(_pod(row), flow, _conduct(row)) if flow is not None else None
+    """Simulate a step's whole connection. Return None unless it is a supported connection to the pod."""
+    flow = _step_flow(row, step) if step.target == "pod" else None
+    return simulate_connection(_simulated_pod(row), flow, _sidecar_behaviour(row)) if flow is not None else None
 
 
-def _word(pod: Pod, flow: Flow, conduct: SidecarBehaviour, family: Family, *, refuses: bool) -> str:
-    """``refuses``: the sidecar's inbound listener doesn't take this caller."""
-    story = simulate_connection(pod, flow, conduct)
-    if refuses and story.disposition == "inbound-proxy":
+def _predict_outcome(pod: Pod, flow: Flow, behaviour: SidecarBehaviour, family: Family, *, rejects_client: bool) -> str:
+    """Return the client address that the application would see, or ``reset`` or ``loop``.
+
+    ``rejects_client`` means that the sidecar would reject this client for lack of a certificate.
+    """
+    conversation = simulate_connection(pod, flow, behaviour)
+    if rejects_client and conversation.disposition == "inbound-proxy":
         return "reset"
-    if story.disposition == LOOP:
+    if conversation.disposition == LOOP:
         return LOOP
-    return "reset" if story.app_sees is None else format_address(family, story.app_sees)
+    return "reset" if conversation.app_sees is None else format_address(family, conversation.app_sees)
 
 
-def _flow(row: Row, step: Step) -> Flow | None:
+def _step_flow(row: Row, step: Step) -> Flow | None:
+    """Return the flow for a step's connection, or None if its origin or target is not supported."""
     family = row.family
-    target, pod = _number(ADDRESSES[step.target][family]), _number(ADDRESSES["pod"][family])
-    if step.origin in OUTSIDE and step.target == "pod":
-        source = _number(ADDRESSES[step.origin][family])
+    target, pod = _address_as_int(ADDRESSES[step.target][family]), _address_as_int(ADDRESSES["pod"][family])
+    if step.origin in NEIGHBOURS and step.target == "pod":
+        source = _address_as_int(ADDRESSES[step.origin][family])
         return Flow("in", family, "tcp", source, target, step.port, "eth0")
-    if step.origin != "pod" or step.target not in (*OUTSIDE, "pod", "remote"):
+    if step.origin != "pod" or step.target not in (*NEIGHBOURS, "pod", "remote"):
         return None
     uid = step.uid if step.uid is not None else row.variant.application.uid or 0
     link = "lo" if step.target == "pod" else "eth0"
     return Flow("out", family, "tcp", pod, target, step.port, link, uid, uid)
 
 
-def _pod(row: Row) -> Pod:
+def _simulated_pod(row: Row) -> Pod:
+    """Return a simulated pod with the row's rules, routes and listeners."""
     variant, family = row.variant, row.family
     if variant.rules is not None:
         rules = parse_iptables(variant.rules.text, 4, "rules")
-        wanted = variant.rules.policy_routing
+        has_policy_rule = variant.rules.policy_routing
         mark, table, priority = Mark(FOREIGN_MARK), FOREIGN_TABLE, FOREIGN_PRIORITY
-        return Pod([rules], _host(row, [(mark, table, priority)] if wanted else [], variant.rules.route_localnet))
+        return Pod(
+            [rules],
+            _simulated_host(row, [(mark, table, priority)] if has_policy_rule else [], variant.rules.route_localnet),
+        )
     spec = variant.spec
     if spec is None:
-        return Pod([], _host(row, [], localnet=False))
-    node = tuple(parse_cidr(ADDRESSES["node"][each]) for each in FAMILIES)
+        return Pod([], _simulated_host(row, [], localnet=False))
+    node = tuple(parse_cidr(ADDRESSES["node"][node_family]) for node_family in FAMILIES)
     subject = rules_from_spec(spec, (family,), facts=Facts(node=node))
-    way = (spec.marks.inbound_mark, spec.routing.table, 109)
+    mark_route = (spec.marks.inbound_mark, spec.routing.table, MESHNET_PRIORITY)
     localnet = subject.route_localnet or bool(dict(variant.sysctls).get("net/ipv4/conf/all/route_localnet", 0))
-    return Pod(subject.rules, _host(row, [way], localnet), subject.proxies)
+    return Pod(subject.rules, _simulated_host(row, [mark_route], localnet), subject.proxies)
 
 
-def _host(row: Row, ways: list[tuple[Mark, int, int]], localnet: bool) -> Host:
-    addresses = tuple(Address(each, _number(ADDRESSES["pod"][each]), PREFIX_LENGTH[each]) for each in FAMILIES)
-    routes = [Route(Cidr(each, 0, 0), "eth0") for each in FAMILIES]
-    lookups = []
-    for mark, table, priority in ways:
-        for each in FAMILIES:
-            routes.append(Route(Cidr(each, 0, 0), "lo", table, "local"))
-            lookups.append(RoutingRule(each, priority, table, mark))
-    loopback = replace(LOOPBACK_LINK, addresses=(*LOOPBACK_LINK.addresses, Address(6, 6, 128)))
+def _simulated_host(row: Row, mark_routes: list[tuple[Mark, int, int]], localnet: bool) -> Host:
+    """Return the pod's interfaces, routes and listeners for the simulator.
+
+    Each (mark, table, priority) in ``mark_routes`` adds a policy rule that routes marked packets to lo.
+    """
+    addresses = tuple(
+        Address(family, _address_as_int(ADDRESSES["pod"][family]), PREFIX_LENGTH[family]) for family in FAMILIES
+    )
+    routes = [Route(Cidr(family, 0, 0), "eth0") for family in FAMILIES]
+    policy_rules = []
+    for mark, table, priority in mark_routes:
+        for family in FAMILIES:
+            routes.append(Route(Cidr(family, 0, 0), "lo", table, "local"))
+            policy_rules.append(RoutingRule(family, priority, table, mark))
+    passthrough = Address(6, _address_as_int(ADDRESSES["passthrough"][6]), 128)
+    loopback = replace(LOOPBACK_LINK, addresses=(*LOOPBACK_LINK.addresses, passthrough))
     links = (loopback, Link("eth0", addresses, route_localnet=localnet))
-    return Host(links, tuple(routes), tuple(lookups), _listeners(row), assume_listeners=False)
+    return Host(links, tuple(routes), tuple(policy_rules), _listeners(row), assume_listeners=False)
 
 
 def _listeners(row: Row) -> tuple[Listener, ...]:
-    conduct, application = _conduct(row), row.variant.application
+    """Return the listening sockets of the sidecar and the application."""
+    behaviour, application = _sidecar_behaviour(row), row.variant.application
     settings = sidecar_settings(row)
     inbound = range(settings.inbound_ports.first, settings.inbound_ports.last + 1)
-    made = [
-        Listener("sidecar", "tcp", port, row.family, None, conduct.transparent, conduct.uid, conduct.gid)
-        for port in (*inbound, conduct.outbound_port)
+    sidecar_listeners = [
+        Listener("sidecar", "tcp", port, row.family, None, behaviour.transparent, behaviour.uid, behaviour.gid)
+        for port in (*inbound, behaviour.outbound_port)
     ]
-    place = {"any": None, "pod": ADDRESSES["pod"][row.family], "loopback": ADDRESSES["loopback"][row.family]}
-    host = place[application.listens]
-    number = None if host is None else _number(host)
-    return (*made, *(Listener("application", "tcp", port, row.family, number) for port in application.ports))
+    bind_hosts = {"any": None, "pod": ADDRESSES["pod"][row.family], "loopback": ADDRESSES["loopback"][row.family]}
+    host = bind_hosts[application.listens]
+    bind_address = None if host is None else _address_as_int(host)
+    return (
+        *sidecar_listeners,
+        *(Listener("application", "tcp", port, row.family, bind_address) for port in application.ports),
+    )
 
 
-def _conduct(row: Row) -> SidecarBehaviour:
+def _sidecar_behaviour(row: Row) -> SidecarBehaviour:
+    """Convert the row's sidecar settings to the simulator's model of a sidecar."""
     settings, family = sidecar_settings(row), row.family
     loopback = settings.connect_to == "loopback"
-    kept = settings.original_source
+    keeps_source = settings.original_source
     return SidecarBehaviour(
         uid=settings.uid or 0,
         gid=settings.gid or 0,
         inbound_port=settings.inbound_ports.first,
         outbound_port=settings.outbound_port,
         transparent=settings.transparent,
-        connect_to=(_number(ADDRESSES["loopback"][family]), 80) if loopback else None,
-        bind=None if kept or loopback else _number(settings.passthrough(family)),
-        uses_client_address=kept,
-        mark=settings.inbound_mark if kept else 0,
+        connect_to=(_address_as_int(ADDRESSES["loopback"][family]), 80) if loopback else None,
+        bind=None if keeps_source or loopback else _address_as_int(settings.passthrough(family)),
+        uses_client_address=keeps_source,
+        mark=settings.inbound_mark if keeps_source else 0,
     )
 
 
-def _number(host: str) -> int:
+def _address_as_int(host: str) -> int:
     return parse_address(host)[1]

@@ -1,4 +1,4 @@
-"""Servers of the lab: child processes in a namespace, awaited until they are ready, ended by their pid."""
+"""Start the lab's servers as child processes in a namespace, wait until they are ready, and stop them."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ from meshnet.sidecar.process import module_command, module_environment
 READY_SECONDS = 15.0
 STOP_SECONDS = 5.0
 STDERR_BYTES = 65536
-LOOK_SECONDS = 0.01
-"""Between two looks at a server that can't say by itself that it is ready."""
+POLL_SECONDS = 0.01
+"""How often to check a server that does not print ``ready``."""
 
 
 class Enterable(Protocol):
-    """Anything that can be entered for a while by the calling thread, such as a network namespace."""
+    """Something that the calling thread can enter temporarily, such as a network namespace."""
 
     def entered(self) -> contextlib.AbstractContextManager[Any]: ...
 
 
 class Child:
-    """A running server. A context manager: leaving it stops the process."""
+    """A running server process. As a context manager, it stops the process on exit."""
 
-    def __init__(self, name: str, process: subprocess.Popen[bytes], errors: IO[bytes]) -> None:
+    def __init__(self, name: str, process: subprocess.Popen[bytes], stderr_file: IO[bytes]) -> None:
         self.name = name
         self._process = process
-        self._errors = errors
-        self._kept: str | None = None
+        self._stderr_file = stderr_file
+        self._final_stderr: str | None = None
 
     @property
     def pid(self) -> int:
@@ -49,46 +49,49 @@ class Child:
 
     @property
     def stderr(self) -> str:
-        """The end of what the process wrote on stderr so far, at most ``STDERR_BYTES``."""
-        if self._kept is not None:
-            return self._kept
-        size = os.fstat(self._errors.fileno()).st_size
+        """The last ``STDERR_BYTES`` of the process's stderr output."""
+        if self._final_stderr is not None:
+            return self._final_stderr
+        size = os.fstat(self._stderr_file.fileno()).st_size
         start = max(0, size - STDERR_BYTES)
-        return os.pread(self._errors.fileno(), STDERR_BYTES, start).decode(errors="replace")
+        return os.pread(self._stderr_file.fileno(), STDERR_BYTES, start).decode(errors="replace")
 
     def terminate(self) -> None:
-        """SIGTERM, without waiting: several that are to stop do so side by side."""
+        """Send SIGTERM without waiting, so that several servers can shut down in parallel."""
         if self.running:
             self._process.terminate()
 
     def stop(self, *, within: float = STOP_SECONDS) -> int:
-        """End the process: SIGTERM, and SIGKILL after ``within`` seconds. Gives its exit code; again is harmless."""
+        """Send SIGTERM, then SIGKILL after ``within`` seconds, and return the exit code. Safe to call twice."""
         self.terminate()
         try:
             self._process.wait(within)
         except subprocess.TimeoutExpired:
             self._process.kill()
         code = self._process.wait()
-        if self._kept is None:
-            self._kept = self.stderr
-            self._errors.close()
+        if self._final_stderr is None:
+            self._final_stderr = self.stderr
+            self._stderr_file.close()
             if self._process.stdout is not None:
                 self._process.stdout.close()
         return code
 
     def stats(self, *, within: float = STOP_SECONDS) -> dict[str, Any]:
-        """A sidecar's counters: asked for by SIGUSR1 while it runs, the last ones after its end. Errors: ToolError."""
-        before = self.stderr.count('{"stats"')
+        """Return the embedded proxy's counters, which it prints to stderr on SIGUSR1 and when it exits.
+
+        Raises ToolError if they do not appear ``within`` that many seconds.
+        """
+        earlier_reports = self.stderr.count('{"stats"')
         if self.running:
             self._process.send_signal(signal.SIGUSR1)
-        end = time.monotonic() + within
+        deadline = time.monotonic() + within
         while True:
             lines = [line for line in self.stderr.splitlines() if line.startswith('{"stats"') and line.endswith("}")]
-            if lines and (len(lines) > before or not self.running):
-                found: dict[str, Any] = json.loads(lines[-1])["stats"]
-                return found
-            if time.monotonic() > end:
-                raise ToolError(f"{self.name} gives no counters", detail=self.stderr)
+            if lines and (len(lines) > earlier_reports or not self.running):
+                counters: dict[str, Any] = json.loads(lines[-1])["stats"]
+                return counters
+            if time.monotonic() > deadline:
+                raise ToolError(f"timed out waiting for {self.name} to report its counters", detail=self.stderr)
             time.sleep(0.01)
 
     def __enter__(self) -> Child:
@@ -106,30 +109,30 @@ def start(
     ready_within: float = READY_SECONDS,
     ready: Callable[[Child], bool] | None = None,
 ) -> Child:
-    """Start a server and wait for its line ``ready``, or until ``ready`` says so of one that prints no such line.
+    """Start a server and wait until it prints ``ready``, or until the ``ready`` callback returns true if there is one.
 
-    The calling thread enters the namespace, and a child begins where the thread that forks it is; nothing has to
-    run between fork and exec. The servers of the lab die with that thread (``die_with_parent``). stderr goes to a
-    file without a name, since a pipe that nobody reads would stop a server that has much to say. Errors: ToolError
-    when it ends early or isn't ready in time, with its own words; the process is gone then.
+    The server inherits the namespace from the calling thread, and lab servers exit when that thread does. stderr goes
+    to a temporary file, because an unread pipe would block a verbose server.
+
+    Raises ToolError, after stopping the process, if it exits early or is not ready in time.
     """
-    errors = tempfile.TemporaryFile()  # noqa: SIM115  closed by Child.stop
+    stderr_file = tempfile.TemporaryFile()  # noqa: SIM115  closed by Child.stop
     try:
         with namespace.entered() if namespace else contextlib.nullcontext():
             process = subprocess.Popen(
                 list(command),
                 stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE if ready is None else errors,
-                stderr=errors,
+                stdout=subprocess.PIPE if ready is None else stderr_file,
+                stderr=stderr_file,
                 env=module_environment(),
             )
     except BaseException:
-        errors.close()
+        stderr_file.close()
         raise
-    child = Child(name, process, errors)
+    child = Child(name, process, stderr_file)
     try:
         if ready is None:
-            _await_ready(child, process, ready_within)
+            _wait_for_ready_line(child, process, ready_within)
         else:
             wait_until_ready(child, ready, ready_within)
     except BaseException:
@@ -139,48 +142,54 @@ def start(
 
 
 def start_sidecar(settings: Settings, namespace: Enterable | None = None) -> Child:
-    """The embedded sidecar, listening. Errors: as ``start``."""
+    """Start the embedded proxy and wait until it listens. Raises ToolError on failure."""
     return start("sidecar", module_command("meshnet.sidecar", settings.to_json()), namespace)
 
 
 def start_application(
-    namespace: Enterable | None = None, *, port: int = 80, uid: int | None = None, gid: int | None = None, **more: Any
+    namespace: Enterable | None = None,
+    *,
+    port: int = 80,
+    uid: int | None = None,
+    gid: int | None = None,
+    **options: Any,
 ) -> Child:
-    """The HTTP echo application of ``lab.application``, listening. Errors: as ``start``."""
-    told = json.dumps({"port": port, "uid": uid, "gid": gid, **more})
-    return start("application", module_command("meshnet.lab.application", told), namespace)
+    """Start the HTTP echo application and wait until it listens. Raises ToolError on failure."""
+    config = json.dumps({"port": port, "uid": uid, "gid": gid, **options})
+    return start("application", module_command("meshnet.lab.application", config), namespace)
 
 
 def wait_until_ready(child: Child, ready: Callable[[Child], bool], seconds: float) -> None:
-    """Look at a server until it is ready. ToolError when it ends before, or isn't ready in time."""
-    end = time.monotonic() + seconds
+    """Poll ``ready`` until it returns true. Raises ToolError if the server exits or ``seconds`` pass first."""
+    deadline = time.monotonic() + seconds
     while not ready(child):
         if not child.running:
-            words = child.stderr
-            raise ToolError(f"{child.name} {_ending(child.stop())} before it was ready", detail=words)
-        if time.monotonic() > end:
+            stderr = child.stderr
+            raise ToolError(f"{child.name} {_describe_exit(child.stop())} before it was ready", detail=stderr)
+        if time.monotonic() > deadline:
             raise ToolError(f"{child.name} was not ready within {seconds:g} s", detail=child.stderr)
-        time.sleep(LOOK_SECONDS)
+        time.sleep(POLL_SECONDS)
 
 
-def _ending(code: int) -> str:
-    """How a process ended, for a message: by itself with an exit code, or by a signal."""
+def _describe_exit(code: int) -> str:
+    """Describe a subprocess return code. A negative code means that a signal killed the process."""
     return f"exited with code {code}" if code >= 0 else f"was killed by {signal.Signals(-code).name}"
 
 
-def _await_ready(child: Child, process: subprocess.Popen[bytes], seconds: float) -> None:
+def _wait_for_ready_line(child: Child, process: subprocess.Popen[bytes], seconds: float) -> None:
+    """Wait for the line ``ready`` on stdout. Raises ToolError on a timeout, an early exit or any other output."""
     assert process.stdout is not None
     stream = process.stdout.fileno()
-    end = time.monotonic() + seconds
-    said = b""
-    while b"\n" not in said:
-        readable, _, _ = select.select([stream], [], [], max(0.0, end - time.monotonic()))
+    deadline = time.monotonic() + seconds
+    output = b""
+    while b"\n" not in output:
+        readable, _, _ = select.select([stream], [], [], max(0.0, deadline - time.monotonic()))
         if not readable:
             raise ToolError(f"{child.name} was not ready within {seconds:g} s", detail=child.stderr)
-        piece = os.read(stream, 4096)
-        if not piece:
+        chunk = os.read(stream, 4096)
+        if not chunk:
             code = child.stop()
-            raise ToolError(f"{child.name} {_ending(code)} before it was ready", detail=child.stderr)
-        said += piece
-    if said.split(b"\n")[0] != b"ready":
-        raise ToolError(f"{child.name} said {said[:100]!r} instead of ready", detail=child.stderr)
+            raise ToolError(f"{child.name} {_describe_exit(code)} before it was ready", detail=child.stderr)
+        output += chunk
+    if output.split(b"\n")[0] != b"ready":
+        raise ToolError(f"{child.name} printed {output[:100]!r} instead of 'ready' at start-up", detail=child.stderr)

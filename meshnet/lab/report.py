@@ -1,4 +1,7 @@
-"""What a run showed, as data, as text, and as files: one page, the data, and the packets."""
+"""Format the results of a lab run as JSON, text and report files.
+
+A *record* is the result of one row, that is, of one scenario variant on one backend and address family.
+"""
 
 from __future__ import annotations
 
@@ -15,111 +18,116 @@ if TYPE_CHECKING:
     from meshnet.lab.runner import ScenarioResult
 
 NO_PREDICTION = "-"
+MAX_LOG_LINES = 20
 
 
-def report_data(ran: Sequence[ScenarioResult]) -> dict[str, Any]:
-    """Everything, ready for JSON: ``expected``, ``predicted`` and ``measured`` are by row and step."""
-    return {"ok": all(item.ok for item in ran), "scenarios": [_scenario(item) for item in ran]}
+def report_data(results: Sequence[ScenarioResult]) -> dict[str, Any]:
+    """Return the results as JSON-serialisable data."""
+    return {"ok": all(result.ok for result in results), "scenarios": [_scenario_data(result) for result in results]}
 
 
-def _scenario(item: ScenarioResult) -> dict[str, Any]:
-    scenario = item.scenario
+def _scenario_data(result: ScenarioResult) -> dict[str, Any]:
+    """Return one scenario's JSON data. ``expected``, ``predicted`` and ``measured`` are keyed by row, then step."""
+    scenario = result.scenario
     return {
         "name": scenario.name,
         "about": scenario.about,
         "symptom": scenario.symptom,
         "fix": scenario.fix,
-        "ok": item.ok,
-        "expected": item.outcomes("expected"),
-        "predicted": item.outcomes("predicted"),
-        "measured": item.outcomes("measured"),
-        "rows": list(item.records),
+        "ok": result.ok,
+        "expected": result.outcomes("expected"),
+        "predicted": result.outcomes("predicted"),
+        "measured": result.outcomes("measured"),
+        "rows": list(result.records),
     }
 
 
-def differences(item: ScenarioResult) -> list[tuple[str, ...]]:
-    """A row of a table for each step that came out otherwise than expected."""
-    made: list[tuple[str, ...]] = []
-    for record in item.records:
+def differences(result: ScenarioResult) -> list[tuple[str, ...]]:
+    """Return (scenario, row, step, expected, predicted, measured) for each step with an unexpected outcome."""
+    mismatches: list[tuple[str, ...]] = []
+    for record in result.records:
         for name, expected in record["expected"].items():
             measured = record["measured"].get(name, record["error"].split("\n")[0] or "not measured")
             if measured != expected:
-                said = record["predicted"].get(name, NO_PREDICTION)
-                made.append((item.scenario.name, record["name"], name, expected, said, measured))
-    return made
+                predicted = record["predicted"].get(name, NO_PREDICTION)
+                mismatches.append((result.scenario.name, record["name"], name, expected, predicted, measured))
+    return mismatches
 
 
-def format_summary(ran: Sequence[ScenarioResult]) -> str:
-    """How each scenario came out, and the evidence of the rows that are otherwise than expected."""
+def format_summary(results: Sequence[ScenarioResult]) -> str:
+    """Return a table of results per scenario, followed by the evidence for each failed row."""
     counts = [
         (
-            *(item.scenario.name, f"{sum(record['ok'] for record in item.records)} of {len(item.records)}"),
-            f"{sum(record['seconds'] for record in item.records):.1f}",
+            result.scenario.name,
+            f"{sum(record['ok'] for record in result.records)} of {len(result.records)}",
+            f"{sum(record['seconds'] for record in result.records):.1f}",
         )
-        for item in ran
+        for result in results
     ]
     parts = [table(("scenario", "rows as expected", "seconds"), counts)]
-    wrong = [line for item in ran for line in differences(item)]
-    if wrong:
-        parts.append(table(("scenario", "row", "step", "expected", "predicted", "measured"), wrong))
-        for item in ran:
-            for record in item.records:
+    mismatches = [line for result in results for line in differences(result)]
+    if mismatches:
+        parts.append(table(("scenario", "row", "step", "expected", "predicted", "measured"), mismatches))
+        for result in results:
+            for record in result.records:
                 if not record["ok"]:
-                    told = [*record["error"].splitlines(), *format_evidence(record)]
-                    parts.append("\n".join([f"{item.scenario.name}, {record['name']}:", *(f"  {x}" for x in told)]))
-    return "\n\n".join([*parts, f"{sum(item.ok for item in ran)} of {len(ran)} scenarios as expected"])
+                    lines = [*record["error"].splitlines(), *format_evidence(record)]
+                    parts.append(
+                        "\n".join([f"{result.scenario.name}, {record['name']}:", *(f"  {text}" for text in lines)])
+                    )
+    return "\n\n".join([*parts, f"{sum(result.ok for result in results)} of {len(results)} scenarios as expected"])
 
 
 def format_evidence(record: dict[str, Any]) -> list[str]:
-    """What tells why, of one row, as lines of text."""
-    told: list[str] = []
+    """Return one row's packets, counters, sockets, conntrack entries and logs as lines of text."""
+    lines: list[str] = []
     if record["arrows"]:
-        told.append(f"packets ({record['packets']} captured):")
+        lines.append(f"packets ({record['packets']} captured):")
         for arrow in record["arrows"]:
             if arrow["kind"] == STEP:
-                told.append(f"  {arrow['text']}:")
+                lines.append(f"  {arrow['text']}:")
                 continue
-            wrong = f"   <-- {arrow['problem']}" if arrow["problem"] else ""
-            ends = f"{arrow['from']} > {arrow['to']}"
-            told.append(f"  {arrow['at']:9.3f} ms  {arrow['interface']:<5} {ends:<24} {arrow['text']}{wrong}")
+            problem = f"   <-- {arrow['problem']}" if arrow["problem"] else ""
+            lanes = f"{arrow['from']} > {arrow['to']}"
+            lines.append(f"  {arrow['at']:9.3f} ms  {arrow['interface']:<5} {lanes:<24} {arrow['text']}{problem}")
         if record["omitted"]:
-            told.append(f"  and {record['omitted']} more in between")
+            lines.append(f"  ({record['omitted']} packets omitted from the middle)")
     sidecar = record["sidecar"]
     if sidecar["kind"] != "none":
         counts = ", ".join(f"{key} {sidecar[key]}" for key in ("inbound", "outbound", "refused", "failed"))
-        told.append(f"the sidecar counted: {counts}")
+        lines.append(f"sidecar connections: {counts}")
     for key, title in (("sockets", "sockets"), ("conntrack", "connection tracking"), ("counters", "matched rules")):
         if record[key]:
-            told += [f"{title}:", *(f"  {line}" for line in record[key])]
+            lines += [f"{title}:", *(f"  {line}" for line in record[key])]
     for name, text in record["logs"].items():
-        told += [f"{name} said:", *(f"  {line}" for line in text.splitlines()[-20:])]
-    return told
+        lines += [f"{name} log:", *(f"  {line}" for line in text.splitlines()[-MAX_LOG_LINES:])]
+    return lines
 
 
-def write_report(ran: Sequence[ScenarioResult], folder: Path) -> None:
-    """``index.html``, ``report.json`` and ``report.txt`` in a folder, beside the packets that are there already."""
+def write_report(results: Sequence[ScenarioResult], directory: Path) -> None:
+    """Write ``index.html``, ``report.json`` and ``report.txt`` to ``directory``."""
     from meshnet.lab.page import page
 
-    found = report_data(ran)
-    folder.mkdir(parents=True, exist_ok=True)
-    folder.joinpath("index.html").write_text(page(found), encoding="utf-8")
-    folder.joinpath("report.json").write_text(json.dumps(found, indent=1), encoding="utf-8")
-    folder.joinpath("report.txt").write_text(format_details(ran), encoding="utf-8")
+    data = report_data(results)
+    directory.mkdir(parents=True, exist_ok=True)
+    directory.joinpath("index.html").write_text(page(data), encoding="utf-8")
+    directory.joinpath("report.json").write_text(json.dumps(data, indent=1), encoding="utf-8")
+    directory.joinpath("report.txt").write_text(format_details(results), encoding="utf-8")
 
 
-def format_details(ran: Sequence[ScenarioResult]) -> str:
-    """Every scenario with its rows and the evidence of each."""
-    told: list[str] = []
-    for item in ran:
-        scenario = item.scenario
-        told += [f"== {scenario.name}: {scenario.about}", f"   symptom: {scenario.symptom}"]
-        told += [f"   fix: {scenario.fix}"] if scenario.fix else []
-        for record in item.records:
-            told += ["", f"-- {record['name'] or 'one way'}: {'as expected' if record['ok'] else 'NOT as expected'}"]
+def format_details(results: Sequence[ScenarioResult]) -> str:
+    """Return the full text report, with the outcomes and evidence of every row."""
+    lines: list[str] = []
+    for result in results:
+        scenario = result.scenario
+        lines += [f"== {scenario.name}: {scenario.about}", f"   symptom: {scenario.symptom}"]
+        lines += [f"   fix: {scenario.fix}"] if scenario.fix else []
+        for record in result.records:
+            lines += ["", f"-- {record['name'] or 'default'}: {'as expected' if record['ok'] else 'NOT as expected'}"]
             for label, expected in record["expected"].items():
                 measured = record["measured"].get(label, "not measured")
-                said = record["predicted"].get(label, NO_PREDICTION)
-                told.append(f"   {label}: expected {expected}, predicted {said}, measured {measured}")
-            told += [f"   {line}" for line in (*record["error"].splitlines(), *format_evidence(record))]
-        told.append("")
-    return "\n".join(told)
+                predicted = record["predicted"].get(label, NO_PREDICTION)
+                lines.append(f"   {label}: expected {expected}, predicted {predicted}, measured {measured}")
+            lines += [f"   {line}" for line in (*record["error"].splitlines(), *format_evidence(record))]
+        lines.append("")
+    return "\n".join(lines)

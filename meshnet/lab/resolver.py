@@ -1,7 +1,7 @@
-"""A DNS server of the lab: whatever it is asked, it answers with its own name, so that one sees who was reached.
+"""A DNS server that answers every query with its own name, which shows the client which server it reached.
 
-``python -m meshnet.lab.resolver '{"name": "resolver", "port": 53, "hosts": ["203.0.113.53"]}'``; UDP and TCP. Writes
-``ready`` on stdout when it listens.
+Run as ``python -m meshnet.lab.resolver '{"name": "resolver", "port": 53, "hosts": ["203.0.113.53"]}'``. It serves UDP
+and TCP, and prints ``ready`` once it is listening.
 """
 
 from __future__ import annotations
@@ -15,69 +15,71 @@ import sys
 from meshnet.model.errors import EXIT_FAILED
 from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE, die_with_parent, drop_privileges
 
-PEER_SECONDS = 2.0
+CLIENT_TIMEOUT_SECONDS = 2.0
+HEADER_BYTES = 12
+REPLY_FLAGS, QUESTION_NAME_POINTER, TYPE_TXT, CLASS_IN = 0x8180, 0xC00C, 16, 1
 
 
 def main(arguments: list[str]) -> int:
-    """Answer until killed; the exit code is one of those in ``model.errors``."""
-    told = json.loads(arguments[0])
+    """Serve until killed, or return an exit code if start-up fails. ``arguments[0]`` is the JSON config."""
+    config = json.loads(arguments[0])
     kinds = (socket.SOCK_DGRAM, socket.SOCK_STREAM)
     try:
-        drop_privileges(told.get("uid"), told.get("uid"), (CAP_NET_BIND_SERVICE,))
+        drop_privileges(config.get("uid"), config.get("uid"), (CAP_NET_BIND_SERVICE,))
         die_with_parent()
-        made = [_opened(host, told["port"], kind) for host in told["hosts"] for kind in kinds]
+        sockets = [_bind_socket(host, config["port"], kind) for host in config["hosts"] for kind in kinds]
     except OSError as error:
-        print(f"resolver: {error}", file=sys.stderr)
+        print(f"cannot start the resolver: {error}", file=sys.stderr)
         return EXIT_FAILED
     print("ready", flush=True)
-    _serve(made, told["name"])
+    _serve(sockets, config["name"])
     return 0
 
 
-def build_reply(question: bytes, name: str) -> bytes:
-    """The answer to a query of one question: a TXT record that holds the name (RFC 1035 sections 4.1 and 3.3.14)."""
+def build_reply(query: bytes, name: str) -> bytes:
+    """Return a reply to a single-question query, with ``name`` as its TXT record (RFC 1035 sections 4.1, 3.3.14)."""
     text = name.encode()
-    head = question[:2] + struct.pack("!5H", 0x8180, 1, 1, 0, 0)
-    record = struct.pack("!3HIH", 0xC00C, 16, 1, 0, len(text) + 1) + bytes((len(text),)) + text
-    return head + question[12:] + record
+    header = query[:2] + struct.pack("!5H", REPLY_FLAGS, 1, 1, 0, 0)
+    record_header = struct.pack("!3HIH", QUESTION_NAME_POINTER, TYPE_TXT, CLASS_IN, 0, len(text) + 1)
+    return header + query[HEADER_BYTES:] + record_header + bytes((len(text),)) + text
 
 
-def _opened(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
-    made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind)
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    made.bind((host, port))
+def _bind_socket(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
+    sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    sock.bind((host, port))
     if kind == socket.SOCK_STREAM:
-        made.listen(16)
-    return made
+        sock.listen(16)
+    return sock
 
 
 def _serve(sockets: list[socket.socket], name: str) -> None:
     selector = selectors.DefaultSelector()
-    for made in sockets:
-        selector.register(made, selectors.EVENT_READ)
+    for sock in sockets:
+        selector.register(sock, selectors.EVENT_READ)
     while True:
         for key, _ in selector.select():
             ready = key.fileobj
             assert isinstance(ready, socket.socket)
             try:
-                (_datagram if ready.type == socket.SOCK_DGRAM else _stream)(ready, name)
+                (_reply_over_udp if ready.type == socket.SOCK_DGRAM else _reply_over_tcp)(ready, name)
             except OSError:
-                continue  # the caller went away: its trouble ends there
+                continue  # this client disconnected, so keep serving the others
 
 
-def _datagram(made: socket.socket, name: str) -> None:
-    question, caller = made.recvfrom(512)
-    made.sendto(build_reply(question, name), caller)
+def _reply_over_udp(sock: socket.socket, name: str) -> None:
+    query, client = sock.recvfrom(512)
+    sock.sendto(build_reply(query, name), client)
 
 
-def _stream(made: socket.socket, name: str) -> None:
-    accepted, _ = made.accept()
+def _reply_over_tcp(sock: socket.socket, name: str) -> None:
+    accepted, _ = sock.accept()
     with accepted:
-        accepted.settimeout(PEER_SECONDS)
-        question = accepted.recv(514)[2:]
-        if len(question) > 12:
-            whole = build_reply(question, name)
-            accepted.sendall(struct.pack("!H", len(whole)) + whole)
+        accepted.settimeout(CLIENT_TIMEOUT_SECONDS)
+        query = accepted.recv(514)[2:]  # skip the length prefix
+        if len(query) > HEADER_BYTES:
+            reply = build_reply(query, name)
+            accepted.sendall(struct.pack("!H", len(reply)) + reply)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""One row from beginning to end, as data for a report: what was expected, what was measured, and what tells why."""
+"""Run one row (a scenario variant on one backend and address family) and record its outcomes and evidence."""
 
 from __future__ import annotations
 
@@ -23,23 +23,24 @@ if TYPE_CHECKING:
 
     from meshnet.lab.scenario import Row
 
-ROW_SECONDS = 150
-"""The longest row starts three Java machines on a busy machine and waits for a quorum: a minute and a half at most."""
+ROW_TIMEOUT_SECONDS = 150
+"""The slowest row starts three JVMs and waits for a quorum, which takes up to 90 seconds on a busy machine."""
 
-LONGEST_LOG = 4000
+MAX_LOG_CHARS = 4000
 
 
-def measure(row: Row, folder: Path | None = None) -> dict[str, Any]:
-    """Build a row, take its steps, and take it down. What fails is part of the record, so that other rows go on.
+def measure(row: Row, directory: Path | None = None) -> dict[str, Any]:
+    """Set up a row, run its steps, tear it down, and return a JSON-serialisable record of the results.
 
-    Packets are kept in ``folder`` if it is given.
+    Errors are stored in the record instead of raised, so that other rows can continue. If ``directory`` is given, the
+    captured packets are saved there.
     """
-    began, testbed = time.monotonic(), Testbed(row)
+    started_at, testbed = time.monotonic(), Testbed(row)
     measured: dict[str, str] = {}
     counters: tuple[str, ...] = ()
-    counts, trouble, exit_code = Counts(), "", 0
-    signal.signal(signal.SIGALRM, _give_up)
-    signal.alarm(ROW_SECONDS)
+    counts, error_text, exit_code = Counts(), "", 0
+    signal.signal(signal.SIGALRM, _raise_timeout)
+    signal.alarm(ROW_TIMEOUT_SECONDS)
     try:
         with testbed:
             for step in row.variant.steps:
@@ -48,30 +49,31 @@ def measure(row: Row, folder: Path | None = None) -> dict[str, Any]:
             testbed.collect_frames()
             counts, counters = testbed.counts(), testbed.counters()
     except MeshnetError as error:
-        trouble, exit_code = "\n".join(error.lines()), error.exit_code
-    except Exception:  # a defect of the lab's own
-        trouble, exit_code = traceback.format_exc(limit=6), EXIT_FAILED
+        error_text, exit_code = "\n".join(error.lines()), error.exit_code
+    except Exception:  # a bug in the lab itself
+        error_text, exit_code = traceback.format_exc(limit=6), EXIT_FAILED
     finally:
         signal.alarm(0)
-    if folder is not None:
-        _keep_packets(testbed, folder / row.scenario.name)
-    if row.variant.rules is not None and measured.get(OWN_POD_STEP) == LOOP:  # as the measurements say it
+    if directory is not None:
+        _write_pcaps(testbed, directory / row.scenario.name)
+    # The conformance files record "loop" if either the client's connection or the pod's own one loops.
+    if row.variant.rules is not None and measured.get(OWN_POD_STEP) == LOOP:
         measured[CLIENT_STEP] = LOOP
-    measured = {name: word for name, word in measured.items() if name in row.expected}
-    good = not trouble and measured == row.expected
+    measured = {name: outcome for name, outcome in measured.items() if name in row.expected}
+    ok = not error_text and measured == row.expected
     sidecar = row.variant.sidecar
-    told = SidecarTraits(SEGMENT_SIZES, sidecar_settings(row).connect_to == "loopback", sidecar.kind != "none")
-    arrows, omitted = build_arrows(testbed.frames, told, testbed.step_starts)
-    moment = testbed.snapshots[0] if testbed.snapshots else None
+    traits = SidecarTraits(SEGMENT_SIZES, sidecar_settings(row).connect_to == "loopback", sidecar.kind != "none")
+    arrows, omitted = build_arrows(testbed.frames, traits, testbed.step_starts)
+    snapshot = testbed.snapshots[0] if testbed.snapshots else None
     return {
         "name": row.name,
         "expected": row.expected,
         "predicted": predict_outcomes(row),
         "measured": measured,
-        "ok": good,
-        "error": trouble,
+        "ok": ok,
+        "error": error_text,
         "exit_code": exit_code,
-        "seconds": round(time.monotonic() - began, 2),
+        "seconds": round(time.monotonic() - started_at, 2),
         "sidecar": {
             "kind": sidecar.kind,
             "inbound": counts.inbound,
@@ -82,19 +84,20 @@ def measure(row: Row, folder: Path | None = None) -> dict[str, Any]:
         "packets": len(testbed.frames),
         "arrows": [arrow.data for arrow in arrows],
         "omitted": omitted,
-        "sockets": moment.sockets if moment else (),
-        "conntrack": moment.conntrack if moment else (),
+        "sockets": snapshot.sockets if snapshot else (),
+        "conntrack": snapshot.conntrack if snapshot else (),
         "counters": counters,
-        "logs": {} if good else {name: text[-LONGEST_LOG:] for name, text in testbed.logs().items() if text.strip()},
+        "logs": {} if ok else {name: text[-MAX_LOG_CHARS:] for name, text in testbed.logs().items() if text.strip()},
     }
 
 
-def _give_up(*_: object) -> None:
-    raise TimeoutError(f"this row took longer than {ROW_SECONDS} s")
+def _raise_timeout(*_: object) -> None:
+    raise TimeoutError(f"scenario run timed out after {ROW_TIMEOUT_SECONDS} s")
 
 
-def _keep_packets(testbed: Testbed, folder: Path) -> None:
-    folder.mkdir(parents=True, exist_ok=True)
+def _write_pcaps(testbed: Testbed, directory: Path) -> None:
+    """Write one pcap file per interface."""
+    directory.mkdir(parents=True, exist_ok=True)
     for interface in sorted({frame.interface for frame in testbed.frames}):
         name = f"{testbed.row.name.replace(' ', '-').replace(',', '')}-{interface}.pcap".lstrip("-")
-        write_pcap(folder / name, [frame for frame in testbed.frames if frame.interface == interface])
+        write_pcap(directory / name, [frame for frame in testbed.frames if frame.interface == interface])

@@ -1,4 +1,7 @@
-"""Scenarios, several rows at a time, in processes whose places and servers end with them, however they end."""
+"""Run scenarios in parallel worker processes, one row (a variant on one backend and family) per task.
+
+A worker's namespaces and servers disappear when it exits, even if it is killed.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ DEFAULT_WORKERS = 3
 
 @value
 class ScenarioResult:
-    """A scenario and the records of its rows, in the order of its rows; each is data, ready for JSON."""
+    """A scenario and one JSON-serialisable record for each of its rows, in order."""
 
     scenario: Scenario
     records: tuple[dict[str, Any], ...]
@@ -33,39 +36,43 @@ class ScenarioResult:
 
     @property
     def exit_code(self) -> int:
-        """0, 1 for a difference, or what the worst trouble says."""
+        """The highest exit code of any row's error. Without errors, 1 if an outcome was unexpected, otherwise 0."""
         worst = max((int(record["exit_code"]) for record in self.records), default=0)
         return worst or (0 if self.ok else 1)
 
     def outcomes(self, key: str) -> dict[str, dict[str, str]]:
-        """``expected``, ``predicted`` or ``measured``: by row and step."""
+        """Return outcomes by row name and step name. ``key`` is ``expected``, ``predicted`` or ``measured``."""
         return {record["name"]: record[key] for record in self.records}
 
 
 def run(
     scenarios: Sequence[Scenario],
-    hear: Callable[[str, str, bool], None] = lambda _name, _row, _ok: None,
+    on_row_done: Callable[[str, str, bool], None] = lambda _name, _row, _ok: None,
     *,
     at_once: int = DEFAULT_WORKERS,
-    folder: Path | None = None,
+    directory: Path | None = None,
 ) -> tuple[ScenarioResult, ...]:
-    """Run scenarios; ``hear`` is told of each row that ended. Packets are kept in ``folder`` if it is given.
+    """Run the scenarios, ``at_once`` rows at a time, and return their results.
 
-    Interrupted, it ends its children, and with them everything that they built.
+    ``on_row_done`` is called with the scenario name, the row name and whether the row passed. If ``directory`` is
+    given, captured packets are saved there. An interrupt kills the workers.
     """
-    longest_first = sorted(scenarios, key=lambda item: "zookeeper" not in item.needs)
+    longest_first = sorted(scenarios, key=lambda scenario: "zookeeper" not in scenario.requirements)
     records: dict[tuple[str, str], dict[str, Any]] = {}
-    # Each worker has one thread, so that the namespace that it enters is nobody else's.
+    # Use single-threaded processes, so that entering a namespace cannot affect another row.
     with ProcessPoolExecutor(at_once, get_context("fork"), die_with_parent) as pool:
-        rows = {pool.submit(measure, row, folder): row for item in longest_first for row in item.rows}
+        rows = {pool.submit(measure, row, directory): row for scenario in longest_first for row in scenario.rows}
         try:
             for future in as_completed(rows):
                 row = rows[future]
                 record = records[row.scenario.name, row.name] = future.result()
-                hear(row.scenario.name, row.name, record["ok"])
+                on_row_done(row.scenario.name, row.name, record["ok"])
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
             for child in active_children():
                 child.kill()
             raise
-    return tuple(ScenarioResult(item, tuple(records[item.name, row.name] for row in item.rows)) for item in scenarios)
+    return tuple(
+        ScenarioResult(scenario, tuple(records[scenario.name, row.name] for row in scenario.rows))
+        for scenario in scenarios
+    )

@@ -1,8 +1,7 @@
-"""What a scenario is: the pod as it is set up, the steps that are taken in it, and what each of them should show.
+"""The data model of a lab scenario: a pod setup, the steps to run in it, and their expected outcomes.
 
-A scenario has variants (one difference each, such as the mode), and each is run on its backends and families: a row
-is one such run, in places of its own. Whatever a step shows is one word: the address that the application saw, or
-how the call ended; with ``through`` also which listeners of the sidecar it passed.
+A scenario has variants, such as one per inbound mode. A *row* is one variant run on one backend and address family. A
+step's *outcome* is a short string: the client address that the application saw, or a failure such as ``reset``.
 """
 
 from __future__ import annotations
@@ -45,15 +44,15 @@ LabBackend = Literal["iptables-legacy", "iptables-nft", "nftables"]
 APPLICATION_UID = 1000
 LOOP = "loop"
 LOOP_THRESHOLD = 500
-"""More connections than this, taken by the sidecar for one call, are a loop; its bound of open ones lies above."""
+"""A step counts as a loop if the sidecar accepts more connections than this. Must be below its connection limit."""
 
 
 @value
 class Sidecar:
-    """``uid`` and ``gid`` of None are those of the spec. ``dials`` and ``keeps`` of None are what the spec says
-    in ``inbound.connectTo`` and ``inbound.originalSource``.
+    """The sidecar that a scenario runs. Fields that are None take their value from the spec.
 
-    ``require_client_certificate``: who calls the pod has to speak TLS and show one.
+    ``declared`` lists the application ports in Envoy's configuration. ``address_header`` is the header in which the
+    sidecar passes on the client's address. ``require_client_certificate`` enables mutual TLS for inbound connections.
     """
 
     kind: SidecarKind = "envoy"
@@ -67,12 +66,16 @@ class Sidecar:
 
     def __post_init__(self) -> None:
         if self.require_client_certificate and self.kind != "envoy":
-            raise InvalidValue(f"requireClientCertificate of a sidecar that speaks no TLS ({self.kind})", "kind: envoy")
+            raise InvalidValue(f"sidecar kind {self.kind} does not support requireClientCertificate", "use kind: envoy")
 
 
 @value
 class Application:
-    """``ports`` are TCP. ``uid`` of None is as started, which is all that there is without root."""
+    """The application that a scenario runs, and the TCP ports and addresses that it listens on.
+
+    nginx takes the client's address from ``trusted_header``. If ``uid`` is None, the application runs as the current
+    user, which is the only option without root.
+    """
 
     kind: ApplicationKind = "echo"
     ports: tuple[int, ...] = (80,)
@@ -83,9 +86,11 @@ class Application:
 
 @value
 class Step:
-    """One thing that is done. ``sees`` is a place's name, whose address the row's family decides, or another word.
+    """One action in a scenario, and its expected outcome.
 
-    ``tls``: the call is made by TLS, with a certificate of the client or without.
+    ``origin`` and ``target`` are names from ADDRESSES. ``expect`` is such a name or a literal outcome like ``reset``.
+    ``through`` is which sidecar listeners the connection should use. ``connection`` names a connection that stays open
+    across steps. ``tls`` selects plain TCP, or TLS with or without a client certificate.
     """
 
     name: str
@@ -103,14 +108,14 @@ class Step:
     tls: ClientTls = "none"
 
     def expected(self, family: Family) -> str:
-        """The word that this step should show."""
-        seen = ADDRESSES[self.expect][family] if self.expect in ADDRESSES else self.expect
-        return f"{seen}, {self.through}" if self.through else seen
+        """Return the expected outcome for one family, such as ``10.244.9.20, inbound``."""
+        outcome = ADDRESSES[self.expect][family] if self.expect in ADDRESSES else self.expect
+        return f"{outcome}, {self.through}" if self.through else outcome
 
 
 @value
 class ForeignRules:
-    """Somebody else's rule set, as saved, with the policy routing it has, and what its sidecar does beside it."""
+    """A rule set in iptables-save format that meshnet did not compile, with the routing and sidecar settings for it."""
 
     text: str
     policy_routing: bool = True
@@ -121,9 +126,10 @@ class ForeignRules:
 
 @value
 class Variant:
-    """One way to set the pod up: by a spec, by somebody's rules, or by neither.
+    """One setup of the pod: with a spec, with foreign rules, or without rules.
 
-    ``balancer`` is how a load balancer in the second pod names its clients to the pod.
+    If ``applied`` is false, a step applies the rules later. ``balancer`` adds a load balancer in the second pod and
+    selects how it passes on the client's address.
     """
 
     name: str = ""
@@ -140,13 +146,15 @@ class Variant:
 
     def __post_init__(self) -> None:
         if self.spec and self.rules is not None:
-            raise InvalidValue("a spec and a rule set at once", "one of them")
+            raise InvalidValue("a variant cannot have both a spec and a rule set", "remove one of them")
         if len({step.name for step in self.steps}) != len(self.steps):
-            raise InvalidValue("two steps of one name", "a name of its own for each")
+            raise InvalidValue("duplicate step name", "give each step a unique name")
 
 
 @value
 class Scenario:
+    """A problem to reproduce: its description, its variants and the network that they run in."""
+
     name: str
     about: str
     symptom: str
@@ -164,18 +172,18 @@ class Scenario:
         )
 
     @property
-    def needs(self) -> frozenset[str]:
-        """What has to be installed, or be granted, by the names in ``available``; ``ids`` are those of other users."""
-        found: set[str] = set()
+    def requirements(self) -> frozenset[str]:
+        """The programs that the scenario requires, plus ``multiple-users`` if it runs processes as other users."""
+        requirements: set[str] = set()
         for variant in self.variants:
-            found |= {variant.sidecar.kind, variant.application.kind} & {"envoy", "nginx", "zookeeper"}
+            requirements |= {variant.sidecar.kind, variant.application.kind} & {"envoy", "nginx", "zookeeper"}
             if variant.balancer != "none":
-                found.add("haproxy")
+                requirements.add("haproxy")
             if variant.application.uid is not None or variant.sidecar.uid is not None:
-                found.add("ids")
+                requirements.add("multiple-users")
             if variant.sidecar.require_client_certificate:
-                found.add("openssl")
-        return frozenset(found)
+                requirements.add("openssl")
+        return frozenset(requirements)
 
 
 @value
@@ -189,13 +197,15 @@ class Row:
 
     @property
     def name(self) -> str:
-        """Unique in its scenario. Somebody else's rule set has one backend and family, and no words for them."""
+        """A name that is unique within the scenario, such as ``tproxy nft ipv4``."""
         variant = self.variant
-        where = [] if variant.rules is not None else [self.backend.removeprefix("iptables-"), f"ipv{self.family}"]
-        if not variant.spec and not variant.rules:
-            where = where[1:]
-        return " ".join(filter(None, (variant.name, *where)))
+        backend, family = self.backend.removeprefix("iptables-"), f"ipv{self.family}"
+        if variant.rules is not None:  # foreign rules run on only one backend and family
+            return variant.name
+        parts = (variant.name, backend, family) if variant.spec else (variant.name, family)
+        return " ".join(filter(None, parts))
 
     @property
     def expected(self) -> dict[str, str]:
+        """The expected outcomes by step name."""
         return {step.name: step.expected(self.family) for step in self.variant.steps if step.expect}

@@ -1,7 +1,7 @@
-"""Real servers in a namespace: Envoy as the sidecar, nginx as the application. Started, awaited, counted, ended.
+"""Start Envoy, nginx and other real servers in a namespace, and read their counters and files.
 
-Each has an empty /dev/shm of its own (``launch``), where its files lie: nothing of it reaches the host, and nothing
-is left when it is killed. The lab reads them through /proc.
+Each server keeps its files in a private /dev/shm (see ``launch``), so it leaves nothing on the host even if it is
+killed. The lab reads those files through /proc.
 """
 
 from __future__ import annotations
@@ -38,23 +38,27 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
     ProxyKind = Literal["envoy", "embedded"]
-    Behind = Literal["nothing", "proxy-protocol", "x-forwarded-for"]
+    TrustedHeader = Literal["nothing", "proxy-protocol", "x-forwarded-for"]
 
 ADMIN_SOCKET = f"{SHARED_MEMORY}/admin.sock"
 ANY_HOST: Mapping[Family, str] = {4: "*", 6: "::"}
 ACCESS_LOG = f"{SHARED_MEMORY}/access.log"
-LARGEST_FILE = 16 * 1024 * 1024
-OPEN_FILES = 8192
-ANSWER_SECONDS = 5.0
+MAX_FILE_BYTES = 16 * 1024 * 1024
+MAX_OPEN_FILES = 8192
+ADMIN_TIMEOUT_SECONDS = 5.0
 LISTEN = "0A"
 """TCP_LISTEN of net/tcp_states.h, as /proc/net/tcp prints it."""
 
-_numbers = itertools.count()
+_envoy_sequence = itertools.count()
 
 
 @value
 class Counts:
-    """What a sidecar counted since its start: connections taken, and those that it refused or could not pass on."""
+    """A sidecar's connection counters.
+
+    ``inbound`` and ``outbound`` count accepted connections, ``loops`` those refused to stop a loop, and ``failures``
+    those that could not be forwarded.
+    """
 
     inbound: int = 0
     outbound: int = 0
@@ -62,6 +66,7 @@ class Counts:
     failures: int = 0
 
     def since(self, before: Counts) -> Counts:
+        """Return how much each counter has grown since ``before``."""
         return Counts(
             self.inbound - before.inbound,
             self.outbound - before.outbound,
@@ -71,15 +76,15 @@ class Counts:
 
 
 class Sidecar:
-    """A running sidecar of either kind. A context manager: leaving it stops the process."""
+    """A running sidecar. As a context manager, it stops the process on exit."""
 
-    def __init__(self, kind: str, child: Child, count: Callable[[Child], Counts]) -> None:
+    def __init__(self, kind: str, child: Child, read_counts: Callable[[Child], Counts]) -> None:
         self.kind = kind
         self.child = child
-        self._count = count
+        self._read_counts = read_counts
 
     def counts(self) -> Counts:
-        return self._count(self.child)
+        return self._read_counts(self.child)
 
     def stop(self) -> None:
         self.child.stop()
@@ -92,27 +97,28 @@ class Sidecar:
 
 
 def start_proxy(
-    kind: ProxyKind, told: EnvoyOptions, namespace: Enterable, *, require_client_certificate: bool = False
+    kind: ProxyKind, config: EnvoyOptions, namespace: Enterable, *, require_client_certificate: bool = False
 ) -> Sidecar:
-    """Start a sidecar as the settings' uid and gid, with CAP_NET_ADMIN. MissingToolError, ToolError.
+    """Start Envoy or the embedded proxy with the configured uid and gid and with CAP_NET_ADMIN.
 
-    The embedded proxy takes the settings alone.
+    The embedded proxy uses only ``config.settings``. Raises ToolError if the proxy is missing or fails to start.
     """
     if kind == "embedded":
-        return Sidecar(kind, start_sidecar(told.settings, namespace), _embedded_counts)
-    configuration = build_bootstrap(told)
+        return Sidecar(kind, start_sidecar(config.settings, namespace), _embedded_counts)
+    bootstrap_config = build_bootstrap(config)
     if require_client_certificate:
-        require_mutual_tls(configuration)
-    text = json.dumps(configuration)
-    return Sidecar(kind, _envoy(text, ".json", told.settings, namespace, _admin_says_ready), _envoy_counts)
+        require_mutual_tls(bootstrap_config)
+    text = json.dumps(bootstrap_config)
+    return Sidecar(kind, _start_envoy(text, ".json", config.settings, namespace, _is_envoy_ready), _envoy_counts)
 
 
 def start_custom_proxy(
-    command: Path | Sequence[str], settings: Settings, namespace: Enterable, count: Callable[[Child], Counts]
+    command: Path | Sequence[str], settings: Settings, namespace: Enterable, read_counts: Callable[[Child], Counts]
 ) -> Sidecar:
-    """Start somebody's own Envoy configuration or program, as ``start_proxy`` does with its own.
+    """Start a user-supplied proxy and wait until it listens on the ports in ``settings``.
 
-    It is ready when it listens on the ports in the settings. MissingToolError, ToolError, OSError.
+    ``command`` is the path of an Envoy configuration, or a command line. Raises ToolError if the proxy is missing or
+    fails to start, and OSError if the configuration cannot be read.
     """
 
     def ready(child: Child) -> bool:
@@ -120,29 +126,32 @@ def start_custom_proxy(
 
     if isinstance(command, Path):
         text = command.read_text(encoding="utf-8")
-        return Sidecar("envoy", _envoy(text, command.suffix, settings, namespace, ready), count)
+        return Sidecar("envoy", _start_envoy(text, command.suffix, settings, namespace, ready), read_counts)
     program = find_program(command[0])
     if program is None:
-        raise MissingToolError(f"there is no program {command[0]}")
+        raise MissingToolError(f"command not found: {command[0]}")
     argv = [str(Path(program).absolute()), *command[1:]]
     child = launch_server(
         Path(program).name,
         argv,
         namespace,
-        folder=str(Path.cwd()),
+        cwd=str(Path.cwd()),
         uid=settings.uid,
         gid=settings.gid,
         capabilities=(CAP_NET_ADMIN, CAP_NET_BIND_SERVICE),
         ready=ready,
     )
-    return Sidecar("other", child, count)
+    return Sidecar("other", child, read_counts)
 
 
-def _envoy(text: str, suffix: str, settings: Settings, namespace: Enterable, ready: Callable[[Child], bool]) -> Child:
-    # Two in one namespace would meet at the abstract sockets of a base id; memory is each one's own.
-    number = os.getpid() % 100_000 * 1000 + next(_numbers) % 1000
+def _start_envoy(
+    text: str, suffix: str, settings: Settings, namespace: Enterable, ready: Callable[[Child], bool]
+) -> Child:
+    """Start Envoy with the bootstrap configuration ``text``. ``suffix`` is its file extension, such as ``.json``."""
+    # Envoys in the same network namespace need different base ids, or their abstract sockets collide.
+    base_id = os.getpid() % 100_000 * 1000 + next(_envoy_sequence) % 1000
     file = f"bootstrap{suffix}"
-    argv = [envoy_binary(), "-c", file, "--base-id", str(number), "--concurrency", "1", "-l", "warning"]
+    argv = [envoy_binary(), "-c", file, "--base-id", str(base_id), "--concurrency", "1", "-l", "warning"]
     return launch_server(
         "envoy",
         argv,
@@ -156,7 +165,10 @@ def _envoy(text: str, suffix: str, settings: Settings, namespace: Enterable, rea
 
 
 def detect_sidecar() -> tuple[ProxyKind, str]:
-    """Envoy if it starts here; else the embedded proxy, and why Envoy can't be used. PermissionMissing."""
+    """Return ("envoy", "") if Envoy starts on this machine, otherwise ("embedded", the reason).
+
+    This needs permission to create a network namespace.
+    """
     try:
         with (
             netns.create_anonymous() as namespace,
@@ -174,15 +186,14 @@ def start_nginx(
     uid: int | None = None,
     gid: int | None = None,
     families: Sequence[Family] = (4, 6),
-    trusted_header: Behind = "nothing",
+    trusted_header: TrustedHeader = "nothing",
     trusted: Sequence[str] = (),
     hosts: Mapping[Family, str] = ANY_HOST,
 ) -> Child:
-    """nginx that answers with the client's address and logs it. ``behind`` is what it believes, of ``trusted``.
+    """Start an nginx that listens on ``hosts``, responds with the client's address and logs it.
 
-    ``hosts`` are the addresses that it listens on, by default all.
-
-    One process: a worker would outlive a master that was killed. MissingToolError, ToolError.
+    For peers listed in ``trusted``, it takes that address from ``trusted_header``. It runs as a single process, because
+    a worker would outlive a killed master. Raises ToolError if nginx is missing or fails to start.
     """
     argv = [nginx_binary(), "-p", f"{SHARED_MEMORY}/", "-e", "stderr", "-c", "nginx.conf"]
     return launch_server(
@@ -190,7 +201,7 @@ def start_nginx(
         argv,
         namespace,
         files={"nginx.conf": nginx_configuration(port, families, trusted_header, trusted, hosts)},
-        folders=("temporary",),
+        directories=("temporary",),
         uid=uid,
         gid=gid,
         capabilities=(CAP_NET_BIND_SERVICE,),
@@ -201,17 +212,17 @@ def start_nginx(
 def nginx_configuration(
     port: int,
     families: Sequence[Family],
-    trusted_header: Behind,
+    trusted_header: TrustedHeader,
     trusted: Sequence[str],
     hosts: Mapping[Family, str] = ANY_HOST,
 ) -> str:
-    """The text of nginx.conf."""
-    proxied = " proxy_protocol" if trusted_header == "proxy-protocol" else ""
-    places = {4: f"{hosts[4]}:{port}", 6: f"[{hosts[6]}]:{port} ipv6only=on"}
-    believed = [f"set_real_ip_from {block};" for block in trusted]
+    """Return an nginx.conf that responds with the client's address, or with its port for ``/port``."""
+    listen_option = " proxy_protocol" if trusted_header == "proxy-protocol" else ""
+    listen_addresses = {4: f"{hosts[4]}:{port}", 6: f"[{hosts[6]}]:{port} ipv6only=on"}
+    real_ip_lines = [f"set_real_ip_from {cidr};" for cidr in trusted]
     if trusted_header != "nothing":
         header = "proxy_protocol" if trusted_header == "proxy-protocol" else "X-Forwarded-For"
-        believed.append(f"real_ip_header {header};")
+        real_ip_lines.append(f"real_ip_header {header};")
     return "\n".join(
         (
             "daemon off; master_process off; pid nginx.pid; error_log stderr warn;",
@@ -222,8 +233,8 @@ def nginx_configuration(
             "log_format lab '$remote_addr \"$request\" $status';",
             "access_log access.log lab;",
             "server {",
-            *(f"listen {places[family]}{proxied};" for family in families),
-            *believed,
+            *(f"listen {listen_addresses[family]}{listen_option};" for family in families),
+            *real_ip_lines,
             "default_type text/plain;",
             'location / { return 200 "$remote_addr"; }',
             'location /port { return 200 "$remote_port"; }',
@@ -241,20 +252,24 @@ def launch_server(
     *,
     ready: Callable[[Child], bool],
     files: Mapping[str, str] = {},
-    folders: Sequence[str] = (),
-    folder: str = SHARED_MEMORY,
+    directories: Sequence[str] = (),
+    cwd: str = SHARED_MEMORY,
     uid: int | None = None,
     gid: int | None = None,
     capabilities: Sequence[int] = (),
-    within: float = 30.0,
+    timeout: float = 30.0,
 ) -> Child:
-    """Start a program by ``launch``, with files in its own /dev/shm, and wait until it is ``ready``. ToolError."""
-    told = {
+    """Start a program via ``launch.py`` and wait until ``ready`` returns true.
+
+    ``files`` (name to content) and ``directories`` are created in its private /dev/shm. Raises ToolError if it exits
+    early or is not ready within ``timeout`` seconds.
+    """
+    config = {
         "argv": list(argv),
         "files": dict(files),
-        "folders": list(folders),
-        "folder": folder,
-        "files_open": OPEN_FILES,
+        "directories": list(directories),
+        "cwd": cwd,
+        "max_open_files": MAX_OPEN_FILES,
         "uid": uid,
         "gid": gid,
         "capabilities": list(capabilities),
@@ -262,68 +277,70 @@ def launch_server(
     }
     package = str(Path(meshnet.__file__).resolve().parent.parent)
     script = str(Path(__file__).with_name("launch.py"))
-    command = [sys.executable, "-I", "-S", script, package, json.dumps(told)]
-    return start(name, command, namespace, ready=ready, ready_within=within)
+    command = [sys.executable, "-I", "-S", script, package, json.dumps(config)]
+    return start(name, command, namespace, ready=ready, ready_within=timeout)
 
 
 def read_server_file(child: Child, path: str) -> str:
-    """The text of a file in a running server's own /dev/shm; empty when it has none."""
+    """Return the text of a file in a running server's private /dev/shm, or "" if it cannot be read."""
     try:
-        return read_file(f"/proc/{child.pid}/root", path, LARGEST_FILE).decode("utf-8", "replace")
+        return read_file(f"/proc/{child.pid}/root", path, MAX_FILE_BYTES).decode("utf-8", "replace")
     except OSError:
         return ""
 
 
 def is_listening(pid: int, port: int) -> bool:
-    """Whether anything in the network namespace of a process listens on a TCP port. Asked of /proc, not by a call."""
+    """Return whether any socket in the network namespace of ``pid`` listens on a TCP port, without connecting to it."""
     for name in ("tcp", "tcp6"):
         try:
             lines = Path(f"/proc/{pid}/net/{name}").read_text(encoding="ascii").splitlines()[1:]
         except OSError:
             continue
         for line in lines:
-            words = line.split()
-            if words[3] == LISTEN and int(words[1].rpartition(":")[2], 16) == port:
+            _slot, local, _remote, state, *_ = line.split()
+            if state == LISTEN and int(local.rpartition(":")[2], 16) == port:
                 return True
     return False
 
 
 def _embedded_counts(child: Child) -> Counts:
-    found = child.stats()
-    loops = found["loops_refused"] + found["direct_refused"]
-    return Counts(found["accepted_inbound"], found["accepted_outbound"], loops, found["upstream_failures"])
+    """Read the embedded proxy's connection counters."""
+    stats = child.stats()
+    loops = stats["loops_refused"] + stats["direct_refused"]
+    return Counts(stats["accepted_inbound"], stats["accepted_outbound"], loops, stats["upstream_failures"])
 
 
 def _envoy_counts(child: Child) -> Counts:
-    found = json.loads(_admin(child, "/stats?format=json&type=Counters&usedonly"))["stats"]
-    numbers = {item["name"]: int(item["value"]) for item in found if "value" in item}
-    failed = ("upstream_cx_connect_fail", "upstream_cx_connect_timeout")
+    """Read Envoy's connection counters from its admin interface."""
+    stats = json.loads(_admin_get(child, "/stats?format=json&type=Counters&usedonly"))["stats"]
+    counters = {item["name"]: int(item["value"]) for item in stats if "value" in item}
+    failure_counters = ("upstream_cx_connect_fail", "upstream_cx_connect_timeout")
     return Counts(
-        numbers.get("listener.inbound.downstream_cx_total", 0),
-        numbers.get("listener.outbound.downstream_cx_total", 0),
-        sum(number for name, number in numbers.items() if name.endswith("downstream_global_cx_overflow")),
-        sum(number for name, number in numbers.items() if name.rpartition(".")[2] in failed),
+        counters.get("listener.inbound.downstream_cx_total", 0),
+        counters.get("listener.outbound.downstream_cx_total", 0),
+        sum(number for name, number in counters.items() if name.endswith("downstream_global_cx_overflow")),
+        sum(number for name, number in counters.items() if name.rpartition(".")[2] in failure_counters),
     )
 
 
-def _admin_says_ready(child: Child) -> bool:
+def _is_envoy_ready(child: Child) -> bool:
     with contextlib.suppress(OSError, ToolError):
-        return _admin(child, "/ready").strip() == "LIVE"
+        return _admin_get(child, "/ready").strip() == "LIVE"
     return False
 
 
-def _admin(child: Child, path: str) -> str:
-    """An answer of Envoy's admin interface, by its socket in its own /dev/shm."""
-    with socket.socket(socket.AF_UNIX) as made:
-        made.settimeout(ANSWER_SECONDS)
-        made.connect(f"/proc/{child.pid}/root{ADMIN_SOCKET}")
-        made.sendall(f"GET {path} HTTP/1.1\r\nHost: admin\r\nConnection: close\r\n\r\n".encode())
-        response = HTTPResponse(made)
+def _admin_get(child: Child, path: str) -> str:
+    """GET ``path`` from Envoy's admin socket and return the response body. Raises ToolError on a bad response."""
+    with socket.socket(socket.AF_UNIX) as sock:
+        sock.settimeout(ADMIN_TIMEOUT_SECONDS)
+        sock.connect(f"/proc/{child.pid}/root{ADMIN_SOCKET}")
+        sock.sendall(f"GET {path} HTTP/1.1\r\nHost: admin\r\nConnection: close\r\n\r\n".encode())
+        response = HTTPResponse(sock)
         try:
             response.begin()
             text = response.read().decode(errors="replace")
         except HTTPException as error:
-            raise ToolError(f"envoy's admin interface gave no answer ({type(error).__name__})") from error
+            raise ToolError(f"no valid HTTP response from Envoy's admin interface ({type(error).__name__})") from error
     if response.status != 200 and path != "/ready":
-        raise ToolError("envoy's admin interface gave no good answer", detail=text[:400])
+        raise ToolError(f"Envoy's admin interface returned status {response.status} for {path}", detail=text[:400])
     return text

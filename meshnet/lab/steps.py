@@ -1,4 +1,8 @@
-"""What is done in a row, one function a verb; each gives the word that it saw."""
+"""The actions that a scenario step can perform, one function each.
+
+Each returns the step's *outcome*: usually the client address that the application saw, or a failure such as ``reset``.
+Actions that measure nothing return "".
+"""
 
 from __future__ import annotations
 
@@ -22,147 +26,163 @@ if TYPE_CHECKING:
     from meshnet.lab.servers import Counts
     from meshnet.lab.testbed import Testbed
 
-MANY = 20
-REST_SECONDS = 15.0
-ADVANCE = 0x20000000
-"""Beyond any window: the largest one is a gigabyte (RFC 7323), and this is half of it more than the sender's place."""
+SUSPECTED_LOOP_CONNECTIONS = 20
+SETTLE_TIMEOUT_SECONDS = 15.0
+SEQUENCE_JUMP = 0x20000000
+"""Added to a sequence number to put it 512 MiB ahead, far outside the receive window."""
 
 
 def run_step(testbed: Testbed, step: Step) -> str:
-    """Do one step; the word of what it showed, as ``Step.expected`` writes it. UsageError for a step that can't be."""
+    """Run one step and return its outcome, such as ``10.244.9.20, inbound``. Raises UsageError if it is invalid."""
     before = testbed.counts()
-    seen = DOING[step.do](testbed, step)
-    passed = _come_to_rest(testbed).since(before)
-    if passed.inbound + passed.outbound > LOOP_THRESHOLD or (
-        testbed.variant.sidecar.kind == "embedded" and passed.loops
+    outcome = ACTIONS[step.do](testbed, step)
+    counts = _settled_counts(testbed).since(before)
+    if counts.inbound + counts.outbound > LOOP_THRESHOLD or (
+        testbed.variant.sidecar.kind == "embedded" and counts.loops
     ):
         return LOOP
-    return f"{seen}, {listeners_used(passed)}" if step.through else seen
+    return f"{outcome}, {listeners_used(counts)}" if step.through else outcome
 
 
-def _come_to_rest(testbed: Testbed) -> Counts:
-    """The sidecar's counts once they don't grow any more: on a busy machine a loop outlasts the call that began it."""
-    now = testbed.counts()
-    end = time.monotonic() + REST_SECONDS
-    while now.inbound + now.outbound > MANY and time.monotonic() < end:
+def _settled_counts(testbed: Testbed) -> Counts:
+    """Return the sidecar's counters, first waiting for them to stop growing if a loop is suspected.
+
+    On a busy machine, a loop can keep running after the request that started it has failed.
+    """
+    counts = testbed.counts()
+    deadline = time.monotonic() + SETTLE_TIMEOUT_SECONDS
+    while counts.inbound + counts.outbound > SUSPECTED_LOOP_CONNECTIONS and time.monotonic() < deadline:
         time.sleep(0.1)
-        before, now = now, testbed.counts()
-        if now == before:
+        previous, counts = counts, testbed.counts()
+        if counts == previous:
             break
-    return now
+    return counts
 
 
-def listeners_used(passed: Counts) -> str:
-    """Which listeners a step passed."""
-    if passed.inbound and passed.outbound:
+def listeners_used(counts: Counts) -> str:
+    """Return which sidecar listeners accepted connections, or ``direct`` if none did."""
+    if counts.inbound and counts.outbound:
         return "both"
-    return "inbound" if passed.inbound else "outbound" if passed.outbound else "direct"
+    return "inbound" if counts.inbound else "outbound" if counts.outbound else "direct"
 
 
-def _where(testbed: Testbed, step: Step) -> Endpoints:
+def _step_endpoints(testbed: Testbed, step: Step) -> Endpoints:
+    """Return the source and destination of a step. Connections from the pod default to the application's uid."""
     uid = step.uid if step.uid is not None else (testbed.variant.application.uid if step.origin == "pod" else None)
     host = address(step.target, testbed.family)
     return Endpoints(testbed.namespace(step.origin), testbed.family, host, step.port, uid, step.source_port)
 
 
-def _call(testbed: Testbed, step: Step) -> str:
-    known = len(testbed.access_log())
+def _send_request(testbed: Testbed, step: Step) -> str:
+    """Send one request and return the client address that the application saw. For nginx, use its access log."""
+    log_length = len(testbed.access_log())
     tls = None if step.tls == "none" else client_context(with_certificate=step.tls == "certificate")
-    with HttpConnection(_where(testbed, step), testbed.take_snapshot, tls) as call:
-        seen = call.connect() or call.request(last=True)
-    if testbed.variant.application.kind == "nginx" and _an_address(seen):
-        wait_until(lambda: len(testbed.access_log()) > known, 2.0)
-        logged = testbed.access_log()[known:]
-        seen = logged[0].split()[0] if logged else "nothing in the access log"
-    if not _an_address(seen):
+    with HttpConnection(_step_endpoints(testbed, step), testbed.take_snapshot, tls) as connection:
+        outcome = connection.connect() or connection.request(last=True)
+    if testbed.variant.application.kind == "nginx" and _is_address(outcome):
+        wait_until(lambda: len(testbed.access_log()) > log_length, 2.0)
+        logged = testbed.access_log()[log_length:]
+        outcome = logged[0].split()[0] if logged else "nothing in the access log"
+    if not _is_address(outcome):
         testbed.take_snapshot()
-    return seen
+    return outcome
 
 
-def _port(testbed: Testbed, step: Step) -> str:
-    """Whether the application sees the client's own port."""
-    with HttpConnection(_where(testbed, step), testbed.take_snapshot) as call:
-        seen = call.connect() or call.request("/port", last=True)
-        if not seen.isdecimal():
-            return seen
-        return "the client's port" if int(seen) == call.local_address()[1] else "a different port"
+def _check_client_port(testbed: Testbed, step: Step) -> str:
+    """Send one request and report whether the application saw the client's source port."""
+    with HttpConnection(_step_endpoints(testbed, step), testbed.take_snapshot) as connection:
+        outcome = connection.connect() or connection.request("/port", last=True)
+        if not outcome.isdecimal():
+            return outcome
+        return "the client's port" if int(outcome) == connection.local_address()[1] else "a different port"
 
 
-def _hold(testbed: Testbed, step: Step) -> str:
-    call = testbed.open_connections[step.connection] = HttpConnection(_where(testbed, step), testbed.take_snapshot)
-    return call.connect() or call.request()
+def _open_connection(testbed: Testbed, step: Step) -> str:
+    """Send a request on a new connection, and keep the connection open for later steps."""
+    connection = testbed.open_connections[step.connection] = HttpConnection(
+        _step_endpoints(testbed, step), testbed.take_snapshot
+    )
+    return connection.connect() or connection.request()
 
 
-def _ask(testbed: Testbed, step: Step) -> str:
-    return _held(testbed, step).request()
+def _reuse_connection(testbed: Testbed, step: Step) -> str:
+    """Send another request on a connection that an earlier step opened."""
+    return _find_connection(testbed, step).request()
 
 
-def _stray(testbed: Testbed, step: Step) -> str:
-    """A segment of a held connection from far outside its window, as a middlebox or a late duplicate sends one.
+def _send_out_of_window(testbed: Testbed, step: Step) -> str:
+    """Inject an out-of-window segment into an open connection, as a middlebox or a late duplicate would.
 
-    Its acknowledgement is the right one, so that the reset which it provokes is one that the client believes.
+    The acknowledgement number is correct, so that the client accepts any reset that the pod sends in response.
     """
-    call = _held(testbed, step)
-    host, port = call.local_address()
+    connection = _find_connection(testbed, step)
+    host, port = connection.local_address()
     flow = (host, port, address(step.target, testbed.family), step.port)
-    found = [segment for frame in testbed.collect_frames() if (segment := packets.parse_frame(frame)) is not None]
-    mine = [item for item in found if item.flow == flow and item.frame.interface == "eth0" and not item.frame.out]
-    theirs = [item for item in found if item.reverse_flow == flow and item.frame.interface == "eth0"]
-    if not mine or not theirs:
-        raise UsageError(f"{step.name}: the held connection was not captured", hint="hold it ahead of this step")
-    last = theirs[-1]
-    seen = last.sequence + last.length + (1 if last.kind in ("SYN-ACK", "FIN") else 0)
-    numbers = (mine[-1].sequence + ADVANCE, seen)
-    packet = packets.tcp_packet(flow[0], flow[2], (port, step.port), numbers, b"stray")
+    segments = [segment for frame in testbed.collect_frames() if (segment := packets.parse_frame(frame)) is not None]
+    from_client = [
+        item for item in segments if item.flow == flow and item.frame.interface == "eth0" and not item.frame.out
+    ]
+    from_pod = [item for item in segments if item.reverse_flow == flow and item.frame.interface == "eth0"]
+    if not from_client or not from_pod:
+        raise UsageError(
+            f"step {step.name}: no packets of connection {step.connection} were captured on eth0",
+            hint="open the connection from the client in an earlier step",
+        )
+    last = from_pod[-1]
+    ack = last.sequence + last.length + (1 if last.kind in ("SYN-ACK", "FIN") else 0)
+    seq_ack = (from_client[-1].sequence + SEQUENCE_JUMP, ack)
+    packet = packets.tcp_packet(flow[0], flow[2], (port, step.port), seq_ack, b"stray")
     family = socket.AF_INET6 if testbed.family == 6 else socket.AF_INET
-    with testbed.namespace("client").entered(), socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as made:
-        made.sendto(packet, (flow[2], 0))
-    arrived = len(mine)
-    wait_until(lambda: _count(testbed, flow) > arrived, 1.0)
+    with testbed.namespace("client").entered(), socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock:
+        sock.sendto(packet, (flow[2], 0))
+    count_before = len(from_client)
+    wait_until(lambda: _count_received(testbed, flow) > count_before, 1.0)
     return ""
 
 
-def _count(testbed: Testbed, flow: tuple[str, int, str, int]) -> int:
-    found = (
+def _count_received(testbed: Testbed, flow: tuple[str, int, str, int]) -> int:
+    """Return how many packets of ``flow`` have arrived on the pod's eth0."""
+    segments = (
         packets.parse_frame(frame) for frame in testbed.collect_frames() if frame.interface == "eth0" and not frame.out
     )
-    return sum(1 for segment in found if segment is not None and segment.flow == flow)
+    return sum(1 for segment in segments if segment is not None and segment.flow == flow)
 
 
-def _dns(testbed: Testbed, step: Step) -> str:
-    return query_server_name(_where(testbed, step), step.transport)
+def _query_dns(testbed: Testbed, step: Step) -> str:
+    """Send a DNS query and return the name of the server that replied."""
+    return query_server_name(_step_endpoints(testbed, step), step.transport)
 
 
-def _ports(testbed: Testbed, step: Step) -> str:
-    """Several destination ports from one source port, open at once; how many reach the sidecar with that port."""
+def _share_source_port(testbed: Testbed, step: Step) -> str:
+    """Connect to several ports from one source port at once, and report how many connections keep that source port."""
     listening = testbed.settings().inbound_ports
-    near = {*range(listening.first, listening.last + 1), *step.ports}
+    local_ports = {*range(listening.first, listening.last + 1), *step.ports}
     client = address(step.origin, testbed.family)
     with contextlib.ExitStack() as stack:
         for port in step.ports:
-            where = _where(testbed, step)
-            made = stack.enter_context(open_socket(where))
-            made.settimeout(4.0)
+            endpoints = _step_endpoints(testbed, step)
+            sock = stack.enter_context(open_socket(endpoints))
+            sock.settimeout(4.0)
             try:
-                made.connect((where.host, port))
+                sock.connect((endpoints.host, port))
             except OSError as error:
                 return f"port {port}: {error}"
-        wait_until(lambda: len(_peers(testbed, near, client)) >= len(step.ports), 2.0)
-        kept = sum(1 for peer in _peers(testbed, near, client) if peer == step.source_port)
-    return f"{kept} of {len(step.ports)} keep the source port"
+        wait_until(lambda: len(_peer_ports(testbed, local_ports, client)) >= len(step.ports), 2.0)
+        unchanged = sum(1 for peer in _peer_ports(testbed, local_ports, client) if peer == step.source_port)
+    return f"{unchanged} of {len(step.ports)} keep the source port"
 
 
-def _peers(testbed: Testbed, near: set[int], client: str) -> list[int]:
-    """The client's ports, as the pod's accepted sockets have them."""
+def _peer_ports(testbed: Testbed, local_ports: set[int], client: str) -> list[int]:
+    """Return the remote port of each established connection from ``client`` to one of the pod's ``local_ports``."""
     with testbed.topology.pod.entered():
         lines = run(["ss", "-H", "-t", "-n", "state", "established"]).out.splitlines()
-    found = []
+    ports = []
     for line in lines:
-        words = line.split()
-        host, _, port = words[3].rpartition(":")
-        if int(words[2].rpartition(":")[2]) in near and host.strip("[]").removeprefix("::ffff:") == client:
-            found.append(int(port))
-    return found
+        _recv_queue, _send_queue, local, peer, *_ = line.split()
+        host, _, port = peer.rpartition(":")
+        if int(local.rpartition(":")[2]) in local_ports and host.strip("[]").removeprefix("::ffff:") == client:
+            ports.append(int(port))
+    return ports
 
 
 def _apply(testbed: Testbed, _: Step) -> str:
@@ -175,37 +195,41 @@ def _remove(testbed: Testbed, _: Step) -> str:
     return ""
 
 
-def _pin(testbed: Testbed, _: Step) -> str:
+def _keep_conntrack(testbed: Testbed, _: Step) -> str:
     testbed.keep_conntrack_active()
     return ""
 
 
-def _members(testbed: Testbed, _: Step) -> str:
+def _start_ensemble(testbed: Testbed, _: Step) -> str:
+    """Start ZooKeeper in three pods and report which addresses its members see."""
     from meshnet.lab.zookeeper import run_ensemble
 
     return run_ensemble(testbed)
 
 
-def _held(testbed: Testbed, step: Step) -> HttpConnection:
+def _find_connection(testbed: Testbed, step: Step) -> HttpConnection:
+    """Return the open connection that the step names. Raises UsageError if there is none."""
     if step.connection not in testbed.open_connections:
-        raise UsageError(f"{step.name}: nothing is held as {step.connection}", hint="a step with hold ahead of it")
+        raise UsageError(
+            f"step {step.name}: unknown connection {step.connection}", hint="open it in an earlier step with 'do: open'"
+        )
     return testbed.open_connections[step.connection]
 
 
-def _an_address(word: str) -> bool:
-    return "." in word or ":" in word
+def _is_address(outcome: str) -> bool:
+    return "." in outcome or ":" in outcome
 
 
-DOING: dict[str, Callable[[Testbed, Step], str]] = {
-    "request": _call,
-    "open": _hold,
-    "reuse": _ask,
-    "out-of-window": _stray,
-    "dns": _dns,
-    "share-source-port": _ports,
-    "client-port": _port,
+ACTIONS: dict[str, Callable[[Testbed, Step], str]] = {
+    "request": _send_request,
+    "open": _open_connection,
+    "reuse": _reuse_connection,
+    "out-of-window": _send_out_of_window,
+    "dns": _query_dns,
+    "share-source-port": _share_source_port,
+    "client-port": _check_client_port,
     "apply": _apply,
     "remove": _remove,
-    "keep-conntrack": _pin,
-    "start-ensemble": _members,
+    "keep-conntrack": _keep_conntrack,
+    "start-ensemble": _start_ensemble,
 }

@@ -1,4 +1,4 @@
-"""One row's pod, alive: its places, rules, application and sidecar, and what is watched meanwhile."""
+"""The live environment for one row, that is, for one scenario variant on one backend and address family."""
 
 from __future__ import annotations
 
@@ -32,26 +32,27 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
 SEGMENT_SIZES = (1386, 1387)
-"""Announced by the sidecar's inbound and outbound listeners: a SYN-ACK in a capture says who answered."""
+"""The MSS of the sidecar's inbound and outbound listeners, which identifies them in a captured SYN-ACK."""
 
 MAX_CONNECTIONS = 600
-"""Open connections of a sidecar: above what counts as a loop, and far below what would trouble the machine."""
+"""The sidecar's limit on open connections: above LOOP_THRESHOLD, but low enough to keep a loop harmless."""
 
 SIDECAR_OVERRIDES: dict[str, Any] = {
     "connections": MAX_CONNECTIONS,
     "connect_seconds": 1.0,
     "segment_sizes": SEGMENT_SIZES,
 }
-"""Settings of every sidecar of the lab."""
+"""Settings that apply to every sidecar in the lab."""
 
 
 class Testbed:
-    """A context manager: inside, everything of the row runs. Errors: ToolError and others of the servers.
+    """A context manager that sets up a row's namespaces, rules and servers, and tears them down on exit.
 
-    ``prefix`` gives the places names; unwatched, no packets are kept.
+    With a ``prefix``, the namespaces are named. With ``capture``, the pod's packets are recorded. Entering raises
+    ToolError if a server fails to start.
     """
 
-    def __init__(self, row: Row, *, prefix: str = "", watched: bool = True) -> None:
+    def __init__(self, row: Row, *, prefix: str = "", capture: bool = True) -> None:
         self.row = row
         self.variant = row.variant
         self.topology = Topology(row.scenario.layout, prefix)
@@ -62,7 +63,7 @@ class Testbed:
         self.frames: list[Frame] = []
         self._capture: Capture | None = None
         self.step_starts: list[tuple[int, str]] = []
-        self._watched = watched
+        self._capture_enabled = capture
         self._stack = contextlib.ExitStack()
 
     @property
@@ -71,7 +72,7 @@ class Testbed:
 
     @property
     def pods(self) -> tuple[str, ...]:
-        """Where the rules go and a sidecar runs: all pods of an ensemble, else the pod alone."""
+        """The names of the pods that get rules and a sidecar: three for ZooKeeper, otherwise one."""
         if self.variant.application.kind == "zookeeper":
             return ("pod", "second-pod", "third-pod")
         return ("pod",)
@@ -79,47 +80,47 @@ class Testbed:
     def __enter__(self) -> Testbed:
         try:
             self._stack.enter_context(self.topology)
-            self._stack.callback(self._let_go)
+            self._stack.callback(self._close_connections)
             interfaces = ("eth0", "lo", *(("eth1",) if self.row.scenario.layout.second_interface else ()))
-            if self._watched:
+            if self._capture_enabled:
                 self._capture = self._stack.enter_context(Capture(self.topology.pod, interfaces))
-            self._prepare()
+            self._configure_network()
             for pod in self.pods:
                 if self.variant.applied:
                     self.apply(pod)
             if self.variant.application.kind in ("echo", "nginx"):
-                self._applications()
+                self._start_applications()
             for pod in self.pods:
-                self._sidecar(pod)
+                self._start_sidecar(pod)
             if {step.target for step in self.variant.steps} & {"remote", "client", "client-second"}:
-                outside = start_application(self.topology.client, port=80)
-                self.applications["application outside"] = self._stack.enter_context(outside)
+                external_server = start_application(self.topology.client, port=80)
+                self.applications["application outside"] = self._stack.enter_context(external_server)
             if self.variant.balancer != "none":
                 target = ADDRESSES["pod"][self.family]
                 balancer = start_balancer(self.topology["second-pod"], target, self.variant.balancer)
                 self.applications["balancer"] = self._stack.enter_context(balancer)
             if any(step.do == "dns" for step in self.variant.steps):
-                self._resolvers()
+                self._start_resolvers()
             if self._capture is not None:
-                self._capture.drain()  # what the servers said to each other while they started
+                self._capture.drain()  # discard the packets sent during start-up
         except BaseException:
             self.__exit__()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        for child in self.applications.values():  # a Java machine takes 0.4 s to end
+        for child in self.applications.values():  # signal all first, because each JVM takes 0.4 s to exit
             child.terminate()
         self._stack.close()
 
     def namespace(self, name: str) -> Namespace:
-        """The namespace of a place, or of the place whose second card it is."""
-        return self.topology[name.removesuffix("-second") if name.endswith("-second") else name]
+        """Return the namespace that owns an address name. For example, ``pod-second`` is the pod's eth1 address."""
+        return self.topology[name.removesuffix("-second")]
 
     def apply(self, pod: str = "pod") -> None:
-        """Put the variant's rules into a pod: a spec's through a session, somebody's as they are."""
+        """Install the variant's spec or foreign rule set in a pod."""
         if self.variant.spec is not None:
-            node = self.topology.namespaces.get("node")  # from where meshnet looks for the node's addresses
+            node = self.topology.namespaces.get("node")  # meshnet reads node addresses in the current namespace
             with node.entered() if node else contextlib.nullcontext(), self._session(pod) as session:
                 session.apply(self.variant.spec)
         elif self.variant.rules is not None:
@@ -127,57 +128,60 @@ class Testbed:
                 Xtables("legacy").restore(4, self.variant.rules.text)
 
     def remove(self, pod: str = "pod") -> None:
+        """Remove meshnet's rules from a pod."""
         with self._session(pod) as session:
             session.remove()
 
     def stop_on_exit(self, child: Child) -> None:
-        """Have a server that a step started ended with the rest."""
+        """Stop ``child`` when the testbed is torn down."""
         self._stack.enter_context(child)
 
     def keep_conntrack_active(self) -> None:
-        """Somebody else's rule that needs connection tracking and a nat table, and does nothing."""
+        """Add a no-op rule that keeps conntrack and NAT active after meshnet's rules are removed."""
         text = "*nat\n-A POSTROUTING -m conntrack --ctstate RELATED\nCOMMIT\n"
         with self.topology.pod.entered():
             Xtables("legacy" if self.row.backend == "iptables-legacy" else "nft").restore(self.family, text)
 
     def counts(self) -> Counts:
-        """What the pod's sidecar counted so far."""
+        """Return the connection counters of the main pod's sidecar, or zeros if it has none."""
         sidecar = self.sidecars.get("pod")
         return sidecar.counts() if sidecar is not None else Counts()
 
     def take_snapshot(self) -> None:
-        """Keep what the pod's kernel holds now."""
+        """Record the pod's current sockets and conntrack entries."""
         self.snapshots.append(take_snapshot(self.topology.pod))
 
     def collect_frames(self) -> list[Frame]:
-        """Everything that was captured in the pod so far."""
+        """Return all frames captured in the pod so far."""
         if self._capture is not None:
             self.frames += self._capture.drain()
         return self.frames
 
     def counters(self) -> tuple[str, ...]:
+        """Return the pod's rules that have matched a packet, with their counters."""
         return matched_rules(self.topology.pod, self.row.backend, self.family)
 
     def access_log(self) -> list[str]:
-        """The lines of nginx' access log; none of another application's."""
+        """Return the lines of the nginx access log, or [] if the application is not nginx."""
         if self.variant.application.kind != "nginx":
             return []
         text = "".join(servers.read_server_file(child, servers.ACCESS_LOG) for child in self.applications.values())
         return text.splitlines()
 
     def logs(self) -> dict[str, str]:
-        """What the servers said so far."""
-        sidecars = {f"sidecar in {place}": sidecar.child.stderr for place, sidecar in self.sidecars.items()}
-        return {**sidecars, **{place: child.stderr for place, child in self.applications.items()}}
+        """Return each server's stderr output by server name."""
+        sidecars = {f"sidecar in {name}": sidecar.child.stderr for name, sidecar in self.sidecars.items()}
+        return {**sidecars, **{name: child.stderr for name, child in self.applications.items()}}
 
     def settings(self) -> Settings:
-        """What the row's sidecar is told."""
+        """Return the settings of the row's sidecar."""
         return sidecar_settings(self.row)
 
     def _session(self, pod: str) -> Session:
         return Session(self.topology[pod].fd_ref, self.row.backend)
 
-    def _prepare(self) -> None:
+    def _configure_network(self) -> None:
+        """Set up the sysctls, policy routing and service address that the variant needs."""
         rules = self.variant.rules
         pod = self.topology.pod
         if rules is not None:
@@ -188,10 +192,10 @@ class Testbed:
         for key, number in self.variant.sysctls:
             links.write_sysctl(pod, key, number)
         if any(step.target == "service" for step in self.variant.steps):
-            self._service()
+            self._add_service()
 
-    def _service(self) -> None:
-        """A service's address on the node, as kube-proxy makes it: to the pod, and masqueraded for the pod itself."""
+    def _add_service(self) -> None:
+        """Imitate kube-proxy on the node: DNAT the service address to the pod, and masquerade hairpin traffic."""
         for family in FAMILIES:
             pod, service = address("pod", family), address("service", family)
             target = f"{pod}:80" if family == 4 else f"[{pod}]:80"
@@ -202,73 +206,79 @@ class Testbed:
             with self.topology["node"].entered():
                 Xtables("legacy").restore(family, text)
 
-    def _applications(self) -> None:
-        wanted = self.variant.application
-        hosts = {"any": servers.ANY_HOST, "pod": ADDRESSES["pod"], "loopback": ADDRESSES["loopback"]}[wanted.listens]
-        for port in wanted.ports:
-            if wanted.kind == "nginx":
+    def _start_applications(self) -> None:
+        """Start one nginx or echo server in the pod for each application port."""
+        application = self.variant.application
+        hosts = {"any": servers.ANY_HOST, "pod": ADDRESSES["pod"], "loopback": ADDRESSES["loopback"]}[
+            application.listens
+        ]
+        for port in application.ports:
+            if application.kind == "nginx":
                 trusted = ("127.0.0.6", "::6", "127.0.0.1", "::1")
                 child = servers.start_nginx(
                     self.topology.pod,
                     port=port,
-                    uid=wanted.uid,
-                    gid=wanted.uid,
-                    trusted_header=wanted.trusted_header,
+                    uid=application.uid,
+                    gid=application.uid,
+                    trusted_header=application.trusted_header,
                     trusted=trusted,
                     hosts=hosts,
                 )
             else:
-                listed = [] if wanted.listens == "any" else list(hosts.values())
-                child = start_application(self.topology.pod, port=port, uid=wanted.uid, gid=wanted.uid, hosts=listed)
+                bind_hosts = [] if application.listens == "any" else list(hosts.values())
+                child = start_application(
+                    self.topology.pod, port=port, uid=application.uid, gid=application.uid, hosts=bind_hosts
+                )
             self.applications[f"application on {port}"] = self._stack.enter_context(child)
 
-    def _sidecar(self, pod: str) -> None:
-        wanted = self.variant.sidecar
-        if wanted.kind == "none":
+    def _start_sidecar(self, pod: str) -> None:
+        sidecar = self.variant.sidecar
+        if sidecar.kind == "none":
             return
-        told = EnvoyOptions(
+        config = EnvoyOptions(
             self.settings(),
-            wanted.declared,
-            wanted.address_header,
+            sidecar.declared,
+            sidecar.address_header,
             servers.ADMIN_SOCKET,
             servers.ACCESS_LOG,
             MAX_CONNECTIONS,
         )
-        made = servers.start_proxy(
-            wanted.kind, told, self.topology[pod], require_client_certificate=wanted.require_client_certificate
+        proxy = servers.start_proxy(
+            sidecar.kind, config, self.topology[pod], require_client_certificate=sidecar.require_client_certificate
         )
-        self.sidecars[pod] = self._stack.enter_context(made)
+        self.sidecars[pod] = self._stack.enter_context(proxy)
 
-    def _resolvers(self) -> None:
+    def _start_resolvers(self) -> None:
+        """Start two DNS servers: a stand-in for the sidecar's DNS proxy, and an upstream resolver outside the pod."""
         uid = self.settings().uid
-        outside = list(ADDRESSES["resolver"].values())
-        for name, place, port, hosts, owner in (
+        upstream_hosts = list(ADDRESSES["resolver"].values())
+        for name, namespace, port, hosts, owner in (
             ("dns-proxy", "pod", 15053, list(ADDRESSES["loopback"].values()), uid),
-            ("upstream", "client", 53, outside, None),
+            ("upstream", "client", 53, upstream_hosts, None),
         ):
-            told = json.dumps({"name": name, "port": port, "hosts": hosts, "uid": owner})
-            command = module_command("meshnet.lab.resolver", told)
-            self.applications[name] = self._stack.enter_context(start(name, command, self.topology[place]))
+            config = json.dumps({"name": name, "port": port, "hosts": hosts, "uid": owner})
+            command = module_command("meshnet.lab.resolver", config)
+            self.applications[name] = self._stack.enter_context(start(name, command, self.topology[namespace]))
 
-    def _let_go(self) -> None:
-        for call in self.open_connections.values():
-            call.close()
+    def _close_connections(self) -> None:
+        for connection in self.open_connections.values():
+            connection.close()
 
 
 def sidecar_settings(row: Row) -> Settings:
-    """What a row's sidecar is told: as its spec says, or as a rule set's sidecar behaved, in the lab's bounds."""
-    variant, wanted = row.variant, row.variant.sidecar
+    """Return the settings for a row's sidecar: those that its rules imply, plus the scenario's and lab's overrides."""
+    variant, sidecar = row.variant, row.variant.sidecar
     if variant.spec is not None:
-        made = settings_from_spec(variant.spec)
+        settings = settings_from_spec(variant.spec)
     elif variant.rules is not None:
-        made = Settings(inbound_mode=variant.rules.mode, inbound_mark=variant.rules.mark, families=(4,))
+        settings = Settings(inbound_mode=variant.rules.mode, inbound_mark=variant.rules.mark, families=(4,))
     else:
-        made = Settings()
-    identity = {key: given for key, given in (("uid", wanted.uid), ("gid", wanted.gid)) if given is not None}
-    kept = made.original_source if wanted.original_source is None else wanted.original_source
-    if wanted.connect_to is not None:
-        ports = tuple(PortRange(item.port, item.port) for item in wanted.declared)
-        made = replace(
-            made, connect_to=wanted.connect_to, loopback_ports=ports if wanted.connect_to == "loopback" else ()
+        settings = Settings()
+    identity = {key: number for key, number in (("uid", sidecar.uid), ("gid", sidecar.gid)) if number is not None}
+    keeps_source = settings.original_source if sidecar.original_source is None else sidecar.original_source
+    if sidecar.connect_to is not None:
+        ports = tuple(PortRange(item.port, item.port) for item in sidecar.declared)
+        settings = replace(
+            settings, connect_to=sidecar.connect_to, loopback_ports=ports if sidecar.connect_to == "loopback" else ()
         )
-    return replace(made, original_source=kept, **identity, **SIDECAR_OVERRIDES)
+    return replace(settings, original_source=keeps_source, **identity, **SIDECAR_OVERRIDES)

@@ -1,8 +1,7 @@
-"""The places of a lab: a client and a pod on one cable, or on a node's bridge beside a second and a third pod.
+"""Build the lab's network: a client and a pod joined by a veth pair, or several pods on a node's bridge.
 
-Every place is a network namespace without a name, which ends with this process, however that ends; ``up`` gives them
-names, since its lab outlives the command. Sysctls that a new namespace takes over from the host are set, so that a
-scenario means the same on every machine.
+Each host is a network namespace. By default it is unnamed and disappears when this process exits. Sysctls that new
+namespaces inherit are reset, so that scenarios behave the same on every machine.
 """
 
 from __future__ import annotations
@@ -42,13 +41,13 @@ ADDRESSES: dict[str, dict[Family, str]] = {
     "loopback": {4: "127.0.0.1", 6: "::1"},
     "passthrough": {4: "127.0.0.6", 6: "::6"},
 }
-"""Who has which address. The client and the pod are those of the measurements that the conformance files keep."""
+"""The lab's addresses by name. The client and the pod have the same addresses as in the conformance files."""
 
-GUEST_BLOCK: dict[Family, str] = {4: "172.30.9.0/24", 6: "fd00:30:9::/64"}
-OUTSIDE: tuple[str, ...] = ("remote", "resolver")
-"""On the client's lo: it is all the rest of the world as well."""
+GUEST_CIDR: dict[Family, str] = {4: "172.30.9.0/24", 6: "fd00:30:9::/64"}
+EXTERNAL_NAMES: tuple[str, ...] = ("remote", "resolver")
+"""These addresses are on the client's lo, so that the client also plays the rest of the internet."""
 
-QUIET = (
+ZEROED_SYSCTLS = (
     *(f"net/ipv4/conf/{scope}/rp_filter" for scope in ("all", "default", "lo")),
     *(f"net/ipv4/conf/{scope}/route_localnet" for scope in ("all", "default", "lo")),
     *(f"net/ipv4/conf/{scope}/src_valid_mark" for scope in ("all", "default", "lo")),
@@ -57,10 +56,13 @@ QUIET = (
     "net/bridge/bridge-nf-call-iptables",
     "net/bridge/bridge-nf-call-ip6tables",
 )
-"""Set to 0: what a new namespace copies from the host (devconf_inherit_init_net), and bridged packets in iptables,
-which the node of the lab routes, where the host has loaded br_netfilter."""
+"""Set to 0 in every namespace. The IPv4 sysctls would be inherited from the host (devconf_inherit_init_net). The
+bridge sysctls would send bridged packets through the node's iptables if the host has loaded br_netfilter."""
 
-PLACES: dict[Shape, tuple[str, ...]] = {"veth": ("client", "pod"), "node": ("client", "pod", "node", "second-pod")}
+HOSTS_BY_SHAPE: dict[Shape, tuple[str, ...]] = {
+    "veth": ("client", "pod"),
+    "node": ("client", "pod", "node", "second-pod"),
+}
 
 
 @value
@@ -77,25 +79,30 @@ class Layout:
 
     def __post_init__(self) -> None:
         if self.third_pod and self.shape != "node":
-            raise InvalidValue("a third pod without a node", "topology: node")
+            raise InvalidValue("thirdPod requires a node", "set topology.shape to node")
 
     @property
     def namespaces(self) -> tuple[str, ...]:
+        """The names of the namespaces to create."""
         third = ("third-pod",) if self.third_pod else ()
-        return (*PLACES[self.shape], *third, *(("guest",) if self.guest else ()))
+        return (*HOSTS_BY_SHAPE[self.shape], *third, *(("guest",) if self.guest else ()))
 
 
 class Topology:
-    """The places of a plan, built and wired on entering; gone on leaving. ToolError, PermissionMissing."""
+    """A context manager that creates and connects a layout's namespaces, and deletes them on exit.
 
-    def __init__(self, plan: Layout, prefix: str = "") -> None:
-        self.layout = plan
+    With a ``prefix``, they are named namespaces, visible to ``ip netns``. Entering needs root or a user namespace, and
+    raises ToolError if ``ip`` fails.
+    """
+
+    def __init__(self, layout: Layout, prefix: str = "") -> None:
+        self.layout = layout
         self._prefix = prefix
         self._stack = contextlib.ExitStack()
         self.namespaces: dict[str, Namespace] = {}
 
-    def __getitem__(self, place: str) -> Namespace:
-        return self.namespaces[place]
+    def __getitem__(self, host_name: str) -> Namespace:
+        return self.namespaces[host_name]
 
     @property
     def pod(self) -> Namespace:
@@ -107,15 +114,15 @@ class Topology:
 
     def __enter__(self) -> Topology:
         try:
-            for place in self.layout.namespaces:
-                self.namespaces[place] = self._stack.enter_context(self._made(place))
+            for host_name in self.layout.namespaces:
+                self.namespaces[host_name] = self._stack.enter_context(self._create_namespace(host_name))
             for namespace in self.namespaces.values():
-                _quiet(namespace)
-            (self._bridge if self.layout.shape == "node" else self._cable)()
+                _initialise_namespace(namespace)
+            (self._connect_via_bridge if self.layout.shape == "node" else self._connect_directly)()
             if self.layout.second_interface:
-                self._second_interface()
+                self._add_second_interface()
             if self.layout.guest:
-                self._guest()
+                self._add_guest()
         except BaseException:
             self.__exit__(None, None, None)
             raise
@@ -125,106 +132,123 @@ class Topology:
         self._stack.close()
         self.namespaces = {}
 
-    def _made(self, place: str) -> Namespace:
+    def _create_namespace(self, host_name: str) -> Namespace:
+        """Create the namespace for one host. It is unnamed unless the topology has a prefix."""
         if not self._prefix:
             return netns.create_anonymous()
-        name = f"{self._prefix}{place}"
+        name = f"{self._prefix}{host_name}"
         netns.create(name)
-        self._stack.callback(_deleted, name)
+        self._stack.callback(_try_delete_namespace, name)
         return netns.open_namespace(netns.namespace_ref(name))
 
-    def _cable(self) -> None:
+    def _connect_directly(self) -> None:
+        """Connect the client and the pod with a veth pair, and make the client the pod's default gateway."""
         links.add_veth(self.client, "eth0", self.pod, "eth0")
-        for place in ("client", "pod"):
-            run_ip_batch(self[place], [*_interface("eth0", ADDRESSES[place]), *_outside(place)])
-        run_ip_batch(self.pod, _default(ADDRESSES["client"]))
+        for host_name in ("client", "pod"):
+            run_ip_batch(
+                self[host_name],
+                [*_interface_commands("eth0", ADDRESSES[host_name]), *_external_address_commands(host_name)],
+            )
+        run_ip_batch(self.pod, _default_route_commands(ADDRESSES["client"]))
 
-    def _bridge(self) -> None:
+    def _connect_via_bridge(self) -> None:
+        """Connect the client and the pods to a bridge on the node, and make the node their default gateway."""
         node = self["node"]
-        tenants = [place for place in self.layout.namespaces if place not in ("node", "guest")]
+        bridged_hosts = [host_name for host_name in self.layout.namespaces if host_name not in ("node", "guest")]
         run_ip_batch(node, ["link add br0 type bridge forward_delay 0 mcast_snooping 0"])
-        for place in tenants:
-            links.add_veth(node, f"to-{place}"[:15], self[place], "eth0")
-            run_ip_batch(node, [f"link set {f'to-{place}'[:15]} master br0 up"])
-            run_ip_batch(self[place], [*_interface("eth0", ADDRESSES[place]), *_outside(place)])
-        run_ip_batch(node, _interface("br0", ADDRESSES["node"]))
-        outside = [f"route add {ADDRESSES[place][family]} via {ADDRESSES['client'][family]}"
-                   for place in OUTSIDE for family in FAMILIES]  # fmt: skip
-        run_ip_batch(node, outside)
+        for host_name in bridged_hosts:
+            links.add_veth(node, f"to-{host_name}"[:15], self[host_name], "eth0")
+            run_ip_batch(node, [f"link set {f'to-{host_name}'[:15]} master br0 up"])
+            run_ip_batch(
+                self[host_name],
+                [*_interface_commands("eth0", ADDRESSES[host_name]), *_external_address_commands(host_name)],
+            )
+        run_ip_batch(node, _interface_commands("br0", ADDRESSES["node"]))
+        external_routes = [f"route add {ADDRESSES[host_name][family]} via {ADDRESSES['client'][family]}"
+                   for host_name in EXTERNAL_NAMES for family in FAMILIES]  # fmt: skip
+        run_ip_batch(node, external_routes)
         for key in ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"):
             links.write_sysctl(node, key, 1)
-        for place in tenants:
-            run_ip_batch(self[place], _default(ADDRESSES["node"]))
+        for host_name in bridged_hosts:
+            run_ip_batch(self[host_name], _default_route_commands(ADDRESSES["node"]))
 
-    def _second_interface(self) -> None:
+    def _add_second_interface(self) -> None:
+        """Connect the client and the pod with a second veth pair, eth1."""
         links.add_veth(self.client, "eth1", self.pod, "eth1")
-        run_ip_batch(self.client, _interface("eth1", ADDRESSES["client-second"]))
-        run_ip_batch(self.pod, _interface("eth1", ADDRESSES["pod-second"]))
+        run_ip_batch(self.client, _interface_commands("eth1", ADDRESSES["client-second"]))
+        run_ip_batch(self.pod, _interface_commands("eth1", ADDRESSES["pod-second"]))
 
-    def _guest(self) -> None:
-        """A virtual machine as KubeVirt keeps one: behind a bridge of the pod, which forwards and masquerades not."""
+    def _add_guest(self) -> None:
+        """Attach a simulated VM to a bridge in the pod, as KubeVirt does. The pod routes its traffic without NAT."""
         links.add_veth(self.pod, "tap0", self["guest"], "eth0")
         bridge = ["link add k6t-eth0 type bridge forward_delay 0 mcast_snooping 0", "link set tap0 master k6t-eth0 up"]
-        run_ip_batch(self.pod, [*bridge, *_interface("k6t-eth0", ADDRESSES["pod-guests"])])
-        run_ip_batch(self["guest"], _interface("eth0", ADDRESSES["guest"]))
-        run_ip_batch(self["guest"], _default(ADDRESSES["pod-guests"]))
+        run_ip_batch(self.pod, [*bridge, *_interface_commands("k6t-eth0", ADDRESSES["pod-guests"])])
+        run_ip_batch(self["guest"], _interface_commands("eth0", ADDRESSES["guest"]))
+        run_ip_batch(self["guest"], _default_route_commands(ADDRESSES["pod-guests"]))
         for key in ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"):
             links.write_sysctl(self.pod, key, 1)
         gateway = self["node"] if self.layout.shape == "node" else self.client
-        run_ip_batch(
-            gateway, [f"route add {GUEST_BLOCK[family]} via {ADDRESSES['pod'][family]}" for family in FAMILIES]
-        )
+        run_ip_batch(gateway, [f"route add {GUEST_CIDR[family]} via {ADDRESSES['pod'][family]}" for family in FAMILIES])
 
 
 def run_ip_batch(namespace: Namespace, lines: Iterable[str]) -> None:
-    """Carry out lines of ``ip`` in a namespace: one process a family, links with the IPv4 ones. ToolError."""
-    given = list(lines)
+    """Run ``ip`` commands in a namespace, with one process per address family. Raises ToolError on failure.
+
+    Lines that contain a colon run as IPv6. All others, including link commands, run first as IPv4.
+    """
+    commands = list(lines)
     for family in FAMILIES:
-        mine = [line for line in given if (":" in line) == (family == 6)]
-        if mine:
+        batch = [line for line in commands if (":" in line) == (family == 6)]
+        if batch:
             with namespace.entered():
-                done = run(["ip", f"-{family}", "-batch", "-"], text="\n".join(mine) + "\n")
-            if not done.ok:
-                raise ToolError(f"building the lab: ip refused {mine}", detail=done.err)
+                result = run(["ip", f"-{family}", "-batch", "-"], text="\n".join(batch) + "\n")
+            if not result.ok:
+                raise ToolError(
+                    f"cannot set up the lab's network: one of these ip commands failed: {'; '.join(batch)}",
+                    detail=result.err,
+                )
 
 
-def address(place: str, family: Family) -> str:
-    """The address of a place's name."""
-    return ADDRESSES[place][family]
+def address(name: str, family: Family) -> str:
+    """Return the lab address with the given name, such as ``pod`` or ``client``."""
+    return ADDRESSES[name][family]
 
 
 def address_name(host: str) -> str:
-    """Whose address this is; the address itself when it is nobody's."""
-    for place, hosts in ADDRESSES.items():
-        if host in hosts.values():
-            return place
+    """Return the name of a lab address, such as ``client``. An unknown address is returned unchanged."""
+    for name, addresses in ADDRESSES.items():
+        if host in addresses.values():
+            return name
     return host
 
 
-def _interface(link: str, hosts: dict[Family, str]) -> list[str]:
+def _interface_commands(link: str, addresses: dict[Family, str]) -> list[str]:
+    """Return the ``ip`` commands that bring an interface up and assign its addresses."""
     lines = [
-        f"addr add {hosts[4]}/{PREFIX_LENGTH[4]} dev {link}",
-        f"addr add {hosts[6]}/{PREFIX_LENGTH[6]} dev {link} nodad",
+        f"addr add {addresses[4]}/{PREFIX_LENGTH[4]} dev {link}",
+        f"addr add {addresses[6]}/{PREFIX_LENGTH[6]} dev {link} nodad",
     ]
     return [f"link set {link} up", *lines]
 
 
-def _outside(place: str) -> list[str]:
-    if place != "client":
+def _external_address_commands(host_name: str) -> list[str]:
+    """Return the ``ip`` commands that add the simulated internet addresses to lo. Only the client gets them."""
+    if host_name != "client":
         return []
-    return [f"addr add {ADDRESSES[name][4]}/32 dev lo" for name in OUTSIDE] + [
-        f"addr add {ADDRESSES[name][6]}/128 dev lo nodad" for name in OUTSIDE
+    return [f"addr add {ADDRESSES[name][4]}/32 dev lo" for name in EXTERNAL_NAMES] + [
+        f"addr add {ADDRESSES[name][6]}/128 dev lo nodad" for name in EXTERNAL_NAMES
     ]
 
 
-def _default(gateway: dict[Family, str]) -> list[str]:
+def _default_route_commands(gateway: dict[Family, str]) -> list[str]:
     return [f"route add default via {gateway[4]}", f"route add default via {gateway[6]}"]
 
 
-def _quiet(namespace: Namespace) -> None:
+def _initialise_namespace(namespace: Namespace) -> None:
+    """Reset a new namespace's sysctls to known values and bring lo up."""
     links.disable_ipv6_autoconf(namespace)
     with namespace.entered():
-        for key in QUIET:
+        for key in ZEROED_SYSCTLS:
             with contextlib.suppress(FileNotFoundError):
                 fd = os.open(f"/proc/sys/{key}", os.O_WRONLY)
                 with contextlib.closing(os.fdopen(fd, "w")) as file:
@@ -232,6 +256,6 @@ def _quiet(namespace: Namespace) -> None:
     run_ip_batch(namespace, ["link set lo up"])
 
 
-def _deleted(name: str) -> None:
+def _try_delete_namespace(name: str) -> None:
     with contextlib.suppress(Exception):
         netns.delete(name)

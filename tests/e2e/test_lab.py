@@ -1,4 +1,4 @@
-"""The lab as a command: what it prints, how it ends, and a page that a browser shows."""
+"""Run ``meshnet lab`` for real, and check its output, exit codes and report."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ CHROMIUM = (
 )  # fmt: skip
 
 
-def told(capsys: pytest.CaptureFixture[str]) -> dict:
+def json_output(capsys: pytest.CaptureFixture[str]) -> dict:
     return json.loads(capsys.readouterr().out)
 
 
-def test_expected_predicted_and_measured_are_of_one_form(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_has_expected_predicted_and_measured(capsys: pytest.CaptureFixture[str]) -> None:
     assert call(["lab", "run", "without-rules", "source-kept-embedded", "-o", "json"]) == 0
-    found = {item["name"]: item for item in told(capsys)["scenarios"]}
-    assert {name: len(item["expected"]) for name, item in found.items()} == {
+    by_name = {item["name"]: item for item in json_output(capsys)["scenarios"]}
+    assert {name: len(item["expected"]) for name, item in by_name.items()} == {
         "without-rules": 2,
         "source-kept-embedded": 12,
     }
-    assert all(item["measured"] == item["expected"] for item in found.values())
-    assert found["source-kept-embedded"]["predicted"]["tproxy nft ipv6"] == {"client": "fd00:244:9::20"}
+    assert all(item["measured"] == item["expected"] for item in by_name.values())
+    assert by_name["source-kept-embedded"]["predicted"]["tproxy nft ipv6"] == {"client": "fd00:244:9::20"}
 
 
-def test_a_row_that_differs_is_told_with_its_evidence(monkeypatch, capsys: pytest.CaptureFixture[str]) -> None:
-    """An expectation that can't come true, so that a run which judges nothing would be noticed."""
+def test_failed_row_is_shown_with_evidence(monkeypatch, capsys: pytest.CaptureFixture[str]) -> None:
+    """Use an impossible expectation, to prove that the lab really compares outcomes."""
     text = (
         (loader.SCENARIO_DIRECTORY / "source-hidden.yaml").read_text().replace("expect: passthrough", "expect: client")
     )
@@ -47,10 +47,10 @@ def test_a_row_that_differs_is_told_with_its_evidence(monkeypatch, capsys: pytes
     out = capsys.readouterr().out
     assert "0 of 1 scenarios as expected" in out
     assert "10.244.9.20, inbound" in out and "127.0.0.6, inbound" in out
-    assert "SYN 127.0.0.6" in out and "the sidecar counted: inbound 1" in out and "MESHNET_" in out
+    assert "SYN 127.0.0.6" in out and "sidecar connections: inbound 1" in out and "MESHNET_" in out
 
 
-def test_a_server_that_does_not_start_is_told_with_its_words(monkeypatch, capsys, tmp_path: Path) -> None:
+def test_server_failure_shows_its_stderr(monkeypatch, capsys, tmp_path: Path) -> None:
     broken = tmp_path / "envoy"
     broken.write_text("#!/bin/sh\necho out of order >&2\nexit 7\n")
     broken.chmod(0o755)
@@ -65,22 +65,22 @@ def test_usage(capsys: pytest.CaptureFixture[str]) -> None:
     assert call(["lab", "run", "own-pot"]) == 2
     assert "own-pod?" in capsys.readouterr().err
     assert call(["lab", "list", "-o", "json"]) == 0
-    assert {"own-pod", "zookeeper"} <= {item["name"] for item in told(capsys)["scenarios"]}
+    assert {"own-pod", "zookeeper"} <= {item["name"] for item in json_output(capsys)["scenarios"]}
 
 
 @pytest.fixture(scope="module")
 def report(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("report") / "out"
-    assert call(["lab", "run", *REPORTED, "--report", str(folder)]) == 0
-    return folder
+    directory = tmp_path_factory.mktemp("report") / "out"
+    assert call(["lab", "run", *REPORTED, "--report", str(directory)]) == 0
+    return directory
 
 
-def test_packets_are_kept_as_files_that_tcpdump_reads(report: Path) -> None:
+def test_tcpdump_reads_pcap_files(report: Path) -> None:
     files = sorted(report.rglob("*.pcap"))
     assert {file.parent.name for file in files} >= set(REPORTED)
     assert all(struct.unpack("=I", file.read_bytes()[:4])[0] == 0xA1B23C4D for file in files)
-    kept = report / "source-kept-by-root" / "nft-ipv4-lo.pcap"
-    shown = subprocess.run(["tcpdump", "-nr", str(kept)], capture_output=True, text=True, check=True).stdout
+    pcap = report / "source-kept-by-root" / "nft-ipv4-lo.pcap"
+    shown = subprocess.run(["tcpdump", "-nr", str(pcap)], capture_output=True, text=True, check=True).stdout
     assert "10.244.9.20" in shown and "Flags [S.]" in shown
 
 
@@ -98,7 +98,7 @@ def test_a_loop_is_bounded_and_seen_in_the_picture(report: Path) -> None:
     assert all(any("UNREPLIED" in line for line in record["conntrack"]) for record in resets)
 
 
-def test_text_and_data_are_beside_the_page(report: Path) -> None:
+def test_report_includes_text_and_json(report: Path) -> None:
     text = report.joinpath("report.txt").read_text()
     assert "the sidecar connects to itself" in text and "matched rules:" in text
     assert len(json.loads(report.joinpath("report.json").read_text())["scenarios"]) == len(REPORTED)

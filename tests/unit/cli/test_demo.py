@@ -14,37 +14,37 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def outcomes(**wrong: Any) -> DemoResult:
-    """All as expected, but for the second row."""
+def outcomes(**overrides: Any) -> DemoResult:
+    """Return a successful demo result, with ``overrides`` applied to the second row."""
     hidden = (Row(name, PASSTHROUGH, PASSTHROUGH, 2, 2, 2) for name in ("redirect", "tproxy"))
     first, second, third = Row("without rules", CLIENT, CLIENT), *hidden
-    return DemoResult("embedded", (first, replace(second, **wrong), third, Row("kept", CLIENT, CLIENT, 2, 2, 2)))
+    return DemoResult("embedded", (first, replace(second, **overrides), third, Row("kept", CLIENT, CLIENT, 2, 2, 2)))
 
 
 @pytest.fixture
-def asked(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
-    """Has the demo show some outcomes; what it was asked for."""
+def fake_demo(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
+    """Return a function that fakes the demo's result and returns a list that collects the demo's arguments."""
 
-    def shows(found: DemoResult) -> list[Any]:
-        asked: list[Any] = []
+    def set_result(result: DemoResult) -> list[Any]:
+        arguments: list[Any] = []
 
         def run(backend: str, kind: Any, progress: Callable[[str], None]) -> DemoResult:
-            asked.extend((backend, kind))
-            for row in found.rows:
+            arguments.extend((backend, kind))
+            for row in result.rows:
                 progress(row.name)
-            return replace(found, sidecar=kind)
+            return replace(result, sidecar=kind)
 
         monkeypatch.setattr(demo, "run", run)
         monkeypatch.setattr(servers, "detect_sidecar", lambda: ("embedded", "envoy was killed by SIGILL"))
-        return asked
+        return arguments
 
-    return shows
+    return set_result
 
 
-def test_four_rows_as_expected(called: Any, asked: Callable[..., list[Any]]) -> None:
-    words = asked(outcomes())
+def test_four_rows_as_expected(called: Any, fake_demo: Callable[..., list[Any]]) -> None:
+    received = fake_demo(outcomes())
     code, out, err = called("demo")
-    assert (code, words) == (0, ["auto", "embedded"])
+    assert (code, received) == (0, ["auto", "embedded"])
     assert err.splitlines() == [
         "using meshnet's own proxy instead of Envoy: envoy was killed by SIGILL",
         *(f"… {row.name}" for row in outcomes().rows),
@@ -56,45 +56,45 @@ def test_four_rows_as_expected(called: Any, asked: Callable[..., list[Any]]) -> 
     assert "2 of 2" not in lines[0]
 
 
-def test_what_was_asked_for_is_handed_on(called: Any, asked: Callable[..., list[Any]]) -> None:
-    words = asked(outcomes())
+def test_options_are_passed_on(called: Any, fake_demo: Callable[..., list[Any]]) -> None:
+    received = fake_demo(outcomes())
     assert data(called("demo", "--backend", "nftables", "--sidecar", "envoy", "-o", "json")[1])["sidecar"] == "envoy"
-    assert words == ["nftables", "envoy"]
+    assert received == ["nftables", "envoy"]
 
 
 def test_missing_probes_are_explained(
-    called: Any, asked: Callable[..., list[Any]], monkeypatch: pytest.MonkeyPatch
+    called: Any, fake_demo: Callable[..., list[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked(outcomes())
+    fake_demo(outcomes())
     monkeypatch.setattr(demo, "can_probe", lambda: False)
     code, _, err = called("demo", "--sidecar", "envoy")
     assert code == 0
-    assert f"sending no probes: scapy is not installed ({sys.executable} -m pip install scapy)" in err.splitlines()
+    assert f"skipping the probes: scapy is not installed ({sys.executable} -m pip install scapy)" in err.splitlines()
 
 
 @pytest.mark.parametrize(
-    ("wrong", "shown"),
+    ("overrides", "shown"),
     [
         ({"seen": {"ipv4": "127.0.0.6", "ipv6": "timeout"}}, "timeout"),
         ({"through_sidecar": 1}, "1 of 2"),
         ({"probes": 3}, "2 of 3"),
     ],
 )
-def test_one_row_that_is_not_makes_a_negative_answer(
-    called: Any, asked: Callable[..., list[Any]], wrong: dict[str, Any], shown: str
+def test_failed_row_exits_1(
+    called: Any, fake_demo: Callable[..., list[Any]], overrides: dict[str, Any], shown: str
 ) -> None:
-    asked(outcomes(**wrong))
+    fake_demo(outcomes(**overrides))
     code, out, _ = called("demo")
     (line,) = (line for line in out.splitlines() if line.endswith("NO"))
     assert code == 1
     assert shown in line
 
 
-def test_data_of_each_row(called: Any, asked: Callable[..., list[Any]]) -> None:
-    asked(outcomes(probes_ok=1))
+def test_json_output(called: Any, fake_demo: Callable[..., list[Any]]) -> None:
+    fake_demo(outcomes(probes_ok=1))
     code, out, _ = called("demo", "-o", "json")
-    found = data(out)
-    assert (code, found["ok"], [row["ok"] for row in found["rows"]]) == (1, False, [True, False, True, True])
-    first, second, *_ = found["rows"]
+    result = data(out)
+    assert (code, result["ok"], [row["ok"] for row in result["rows"]]) == (1, False, [True, False, True, True])
+    first, second, *_ = result["rows"]
     assert (first["probes"], first["seen"]) == (0, CLIENT)
     assert (second["probes"], second["probes_ok"], second["through_sidecar"]) == (2, 1, 2)

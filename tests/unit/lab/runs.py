@@ -1,4 +1,4 @@
-"""Records of rows as a run tells them, and scenarios of one step."""
+"""Build one-step scenarios and fake results for the lab's tests."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from meshnet.model.spec import Spec
 STEP = Step("a call", "request", "client")
 
 
-def scenario(name: str = "seen", **more: Any) -> Scenario:
-    variant = Variant(spec=Spec(), families=(4, 6), backends=("iptables-nft",), steps=(STEP,), **more)
+def scenario(name: str = "seen", **overrides: Any) -> Scenario:
+    variant = Variant(spec=Spec(), families=(4, 6), backends=("iptables-nft",), steps=(STEP,), **overrides)
     return Scenario(name, f"about {name}", "a symptom", "a fix", (variant,))
 
 
-def record(name: str, measured: str = "10.0.0.1", **more: Any) -> dict[str, Any]:
-    """A row that should show 10.0.0.1."""
-    plain = {
+def record(name: str, measured: str = "10.0.0.1", **overrides: Any) -> dict[str, Any]:
+    """Return the record of a row whose expected outcome is 10.0.0.1."""
+    defaults = {
         "name": name,
         "ok": measured == "10.0.0.1",
         "exit_code": 0,
@@ -36,7 +36,7 @@ def record(name: str, measured: str = "10.0.0.1", **more: Any) -> dict[str, Any]
         "counters": [],
         "logs": {},
     }
-    return plain | more
+    return defaults | overrides
 
 
 def ran(name: str, *records: dict[str, Any]) -> ScenarioResult:

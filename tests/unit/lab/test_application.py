@@ -18,17 +18,17 @@ if TYPE_CHECKING:
 def connection() -> Iterator[HTTPConnection]:
     server = Server(create_listener(4, 0, "127.0.0.1"))
     threading.Thread(target=server.serve_forever, args=(0.01,)).start()
-    made = HTTPConnection("127.0.0.1", server.socket.getsockname()[1], timeout=5)
-    yield made
-    made.close()
+    client = HTTPConnection("127.0.0.1", server.socket.getsockname()[1], timeout=5)
+    yield client
+    client.close()
     server.shutdown()
     server.server_close()
 
 
-def test_the_addresses_are_the_answer_to_each_request_of_a_connection(connection: HTTPConnection) -> None:
+def test_reports_addresses_for_each_request_on_a_connection(connection: HTTPConnection) -> None:
     connection.request("GET", "/peer")
     assert connection.getresponse().read() == b"127.0.0.1"
     port = connection.sock.getsockname()[1]
     connection.request("GET", "/")
-    found = json.loads(connection.getresponse().read())
-    assert found == {"peer": "127.0.0.1", "peer_port": port, "local": f"127.0.0.1:{connection.port}"}
+    addresses = json.loads(connection.getresponse().read())
+    assert addresses == {"peer": "127.0.0.1", "peer_port": port, "local": f"127.0.0.1:{connection.port}"}

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
 @pytest.mark.parametrize("balancer", get_args(Balancer)[1:])
 @pytest.mark.parametrize("target", ["192.0.2.1", "2001:db8::1"])
-def test_haproxy_takes_the_configuration(balancer: Balancer, target: str, tmp_path: Path) -> None:
+def test_haproxy_accepts_configuration(balancer: Balancer, target: str, tmp_path: Path) -> None:
     file = tmp_path / "haproxy.cfg"
     file.write_text(balancer_configuration(target, balancer))
-    done = subprocess.run([haproxy_binary(), "-c", "-f", str(file)], capture_output=True, text=True, timeout=30)
-    assert (done.returncode, "WARNING" in done.stderr) == (0, False), done.stderr
+    result = subprocess.run([haproxy_binary(), "-c", "-f", str(file)], capture_output=True, text=True, timeout=30)
+    assert (result.returncode, "WARNING" in result.stderr) == (0, False), result.stderr

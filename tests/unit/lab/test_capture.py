@@ -5,19 +5,19 @@ import struct
 import pytest
 
 from meshnet.lab.capture import (
-    BUFFER,
+    BUFFER_BYTES,
     PACKET_OUTGOING,
     SO_RCVBUFFORCE,
     SO_TIMESTAMPNS,
     Frame,
-    _drained,
-    _roomy,
+    _enlarge_buffer,
+    _read_frames,
     write_pcap,
 )
 
 
-class Socket:
-    """Packets that wait; ``forced``: whether the whole buffer may be had."""
+class FakeSocket:
+    """A socket with queued packets. ``forced`` is whether SO_RCVBUFFORCE is permitted."""
 
     def __init__(self, *packets, forced=True):
         self.packets, self.forced, self.options = list(packets), forced, []
@@ -39,8 +39,8 @@ class Socket:
         self.options.append((option, size))
 
 
-def test_packets_have_their_time_and_their_way():
-    frames = _drained("eth0", Socket((b"a", False, (1, 5)), (b"b", True, (2, 0)), (b"c", False)))
+def test_frames_have_timestamp_and_direction():
+    frames = _read_frames("eth0", FakeSocket((b"a", False, (1, 5)), (b"b", True, (2, 0)), (b"c", False)))
     assert frames == [
         Frame("eth0", 1_000_000_005, False, b"a"),
         Frame("eth0", 2_000_000_000, True, b"b"),
@@ -49,18 +49,18 @@ def test_packets_have_their_time_and_their_way():
 
 
 def test_on_lo_a_packet_counts_once():
-    assert [frame.data for frame in _drained("lo", Socket((b"a", True), (b"a", False)))] == [b"a"]
+    assert [frame.data for frame in _read_frames("lo", FakeSocket((b"a", True), (b"a", False)))] == [b"a"]
 
 
 @pytest.mark.parametrize("forced", [True, False])
-def test_as_much_room_as_may_be_had(forced):
-    made = Socket(forced=forced)
-    _roomy(made)
-    ((option, size),) = made.options
-    assert (option == SO_RCVBUFFORCE, size) == (forced, BUFFER)
+def test_buffer_size_falls_back_without_permission(forced):
+    sock = FakeSocket(forced=forced)
+    _enlarge_buffer(sock)
+    ((option, size),) = sock.options
+    assert (option == SO_RCVBUFFORCE, size) == (forced, BUFFER_BYTES)
 
 
-def test_a_file_that_others_read(tmp_path):
+def test_write_pcap(tmp_path):
     write_pcap(tmp_path / "x.pcap", [Frame("eth0", 3_000_000_007, True, b"abc")])
     data = (tmp_path / "x.pcap").read_bytes()
     assert struct.unpack_from("=IHHiIII", data) == (0xA1B23C4D, 2, 4, 0, 0, 65535, 1)

@@ -22,48 +22,49 @@ def lab(monkeypatch):
     return monkeypatch
 
 
-def test_measured_rule_sets_come_behind_the_shipped_ones(lab):
+def test_conformance_scenarios_follow_bundled_ones(lab):
     lab.setattr(catalog.measured, "scenarios", lambda: (scenario("current"),))
     assert [item.name for item in catalog.all_scenarios()] == ["source-hidden", "source-kept", "current"]
     assert catalog.missing_conformance_notice() == ""
 
 
-def test_that_they_are_absent_is_said_and_in_ci_refused(lab):
+def test_missing_conformance_files_fail_only_in_ci(lab):
     assert "MESHNET_CONFORMANCE" in catalog.missing_conformance_notice()
     lab.setenv("CI", "true")
     with pytest.raises(UnsupportedError):
         catalog.missing_conformance_notice()
 
 
-def test_scenarios_by_name_in_their_order_and_once(lab):
-    lab.setattr(catalog, "NEEDS", {"envoy": (lambda: "/envoy",)})
-    found, _ = catalog.select_scenarios(["source-kept", "source-hidden", "source-kept"])
-    assert [item.name for item in found] == ["source-kept", "source-hidden"]
+def test_selection_keeps_order_and_drops_duplicates(lab):
+    lab.setattr(catalog, "TOOL_FINDERS", {"envoy": (lambda: "/envoy",)})
+    selected, _ = catalog.select_scenarios(["source-kept", "source-hidden", "source-kept"])
+    assert [item.name for item in selected] == ["source-kept", "source-hidden"]
 
 
 @pytest.mark.parametrize(
-    ("name", "hint"), [("source-keptt", "source-kept?"), ("zzz", "meshnet lab list shows what there is")]
+    ("name", "hint"),
+    [("source-keptt", "did you mean source-kept?"), ("zzz", "run meshnet lab list to see the scenarios")],
 )
-def test_a_name_that_nobody_has(lab, name, hint):
-    with pytest.raises(UsageError) as refused:
+def test_unknown_scenario(lab, name, hint):
+    with pytest.raises(UsageError) as caught:
         catalog.select_scenarios(["source-kept", name])
-    assert (name in refused.value.message, refused.value.hint) == (True, hint)
+    assert (name in caught.value.message, caught.value.hint) == (True, hint)
 
 
-def test_what_a_scenario_needs_is_looked_for(lab):
-    lab.setattr(catalog, "NEEDS", {"envoy": (lambda: "/envoy",)})
+def test_skip_reason_names_missing_requirement(lab):
+    lab.setattr(catalog, "TOOL_FINDERS", {"envoy": (lambda: "/envoy",)})
     assert catalog.skip_reason(ALL[0]) == ""
-    lab.setattr(catalog, "NEEDS", {"envoy": (lambda: "/envoy", missing)})
+    lab.setattr(catalog, "TOOL_FINDERS", {"envoy": (lambda: "/envoy", missing)})
     assert catalog.skip_reason(ALL[0]) == "nginx is not installed: apt-get install nginx-light"
     lab.setattr(catalog, "is_single_user_namespace", lambda: True)
-    lab.setattr(catalog, "NEEDS", {"envoy": (lambda: "/envoy",)})
-    assert "users other than one's own" in catalog.skip_reason(ALL[0])
+    lab.setattr(catalog, "TOOL_FINDERS", {"envoy": (lambda: "/envoy",)})
+    assert "needs several users" in catalog.skip_reason(ALL[0])
 
 
 @pytest.mark.parametrize(
-    ("text", "alone"),
+    ("text", "expected"),
     [("0 1000 1\n", True), ("0 0 4294967295\n", False), ("0 1000 1\n1 100000 65536\n", False), ("", False)],
 )
-def test_a_namespace_with_one_user(monkeypatch, text, alone):
+def test_a_namespace_with_one_user(monkeypatch, text, expected):
     monkeypatch.setattr(catalog.Path, "read_text", lambda *_, **__: text)
-    assert catalog.is_single_user_namespace() is alone
+    assert catalog.is_single_user_namespace() is expected

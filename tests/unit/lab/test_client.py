@@ -11,7 +11,7 @@ from meshnet.lab import client
 from meshnet.lab.client import (
     Endpoints,
     HttpConnection,
-    _word,
+    _failure_outcome,
     build_dns_query,
     parse_txt_record,
     query_server_name,
@@ -20,7 +20,7 @@ from meshnet.lab.client import (
 from meshnet.lab.resolver import build_reply
 
 
-class Here:
+class CurrentNamespace:
     """The namespace that the test is in."""
 
     @contextmanager
@@ -28,29 +28,29 @@ class Here:
         yield
 
 
-def server(*pieces, family=socket.AF_INET):
-    """Answers one connection with these pieces, and closes it."""
-    made = socket.create_server(("127.0.0.1" if family == socket.AF_INET else "::1", 0), family=family)
+def start_server(*pieces, family=socket.AF_INET):
+    """Start a server that sends ``pieces`` on one connection and closes it. Return its port."""
+    sock = socket.create_server(("127.0.0.1" if family == socket.AF_INET else "::1", 0), family=family)
 
     def serve():
-        accepted, _ = made.accept()
-        with accepted, made:
+        accepted, _ = sock.accept()
+        with accepted, sock:
             accepted.recv(4096)
             for piece in pieces:
                 accepted.sendall(piece)
 
     threading.Thread(target=serve, daemon=True).start()
-    return made.getsockname()[1]
+    return sock.getsockname()[1]
 
 
-def asked(*pieces):
-    with HttpConnection(Endpoints(Here(), 4, "127.0.0.1", server(*pieces))) as call:
-        assert call.connect() == ""
-        return call.request(last=True)
+def request_outcome(*pieces):
+    with HttpConnection(Endpoints(CurrentNamespace(), 4, "127.0.0.1", start_server(*pieces))) as connection:
+        assert connection.connect() == ""
+        return connection.request(last=True)
 
 
 @pytest.mark.parametrize(
-    ("pieces", "word"),
+    ("pieces", "outcome"),
     [
         ((b"HTTP/1.1 200 OK\r\nContent-Length: 8\r\n\r\n10.0.0.1",), "10.0.0.1"),
         ((b"HTTP/1.1 200 OK\r\ncontent-length: 8\r\n\r\n10.", b"0.0.1"), "10.0.0.1"),
@@ -62,55 +62,58 @@ def asked(*pieces):
         ((), "reset"),
     ],
 )
-def test_whom_the_application_names_or_how_it_ended(pieces, word):
-    assert asked(*pieces) == word
+def test_request_returns_body_or_failure(pieces, outcome):
+    assert request_outcome(*pieces) == outcome
 
 
-def test_nobody_listens():
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        with HttpConnection(Endpoints(Here(), 4, "127.0.0.1", taken.getsockname()[1])) as call:
-            assert call.connect() == "refused"
+def test_connection_refused():
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        with HttpConnection(Endpoints(CurrentNamespace(), 4, "127.0.0.1", bound.getsockname()[1])) as connection:
+            assert connection.connect() == "refused"
 
 
-def test_who_never_answers_is_looked_at_meanwhile(monkeypatch):
+def test_stall_callback_runs_before_timeout(monkeypatch):
     monkeypatch.setattr(client, "STALL_SECONDS", 0.01)
     monkeypatch.setattr(client, "TIMEOUT_SECONDS", 0.02)
-    looks = []
+    stalls = []
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        where = Endpoints(Here(), 4, "127.0.0.1", silent.getsockname()[1])
-        with HttpConnection(where, lambda: looks.append(1)) as call:
-            assert (call.connect(), call.request()) == ("", "timeout")
-    assert len(looks) == 2
+        endpoints = Endpoints(CurrentNamespace(), 4, "127.0.0.1", silent.getsockname()[1])
+        with HttpConnection(endpoints, lambda: stalls.append(1)) as connection:
+            assert (connection.connect(), connection.request()) == ("", "timeout")
+    assert len(stalls) == 2
 
 
 @pytest.mark.parametrize(
-    ("code", "word"), [(errno.ECONNRESET, "reset"), (errno.EPIPE, "reset"), (errno.ENETUNREACH, "unreachable")]
+    ("code", "outcome"), [(errno.ECONNRESET, "reset"), (errno.EPIPE, "reset"), (errno.ENETUNREACH, "unreachable")]
 )
-def test_words_for_ends(code, word):
-    assert _word(code) == word
-    assert _word(errno.EACCES) == "Permission denied"
+def test_errno_maps_to_outcome(code, outcome):
+    assert _failure_outcome(code) == outcome
+    assert _failure_outcome(errno.EACCES) == "Permission denied"
 
 
-def test_a_name_server_is_asked_who_it_is():
-    made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    made.bind(("127.0.0.1", 0))
+def test_dns_query_returns_server_name():
+    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    sock.bind(("127.0.0.1", 0))
 
     def serve():
-        with made:
-            question, caller = made.recvfrom(512)
-            made.sendto(build_reply(question, "resolver"), caller)
+        with sock:
+            question, caller = sock.recvfrom(512)
+            sock.sendto(build_reply(question, "resolver"), caller)
 
     threading.Thread(target=serve, daemon=True).start()
-    assert query_server_name(Endpoints(Here(), 4, "127.0.0.1", made.getsockname()[1]), "udp", 5.0) == "resolver"
+    assert (
+        query_server_name(Endpoints(CurrentNamespace(), 4, "127.0.0.1", sock.getsockname()[1]), "udp", 5.0)
+        == "resolver"
+    )
 
 
 @pytest.mark.parametrize("text", [b"", build_dns_query(), bytes(12)])
-def test_an_answer_without_a_record_is_garbage(text):
+def test_reply_without_record_is_garbage(text):
     assert parse_txt_record(text) == "garbage"
 
 
-def test_something_becomes_true_or_it_does_not():
-    turns = iter([False, False, True])
-    assert wait_until(lambda: next(turns), 5.0)
+def test_wait_until():
+    results = iter([False, False, True])
+    assert wait_until(lambda: next(results), 5.0)
     assert not wait_until(lambda: False, 0.0)

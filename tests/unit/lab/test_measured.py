@@ -32,19 +32,19 @@ CASE = {
 
 
 @pytest.fixture
-def place(monkeypatch, tmp_path):
+def cases_directory(monkeypatch, tmp_path):
     monkeypatch.setenv("MESHNET_CONFORMANCE", str(tmp_path))
-    made = tmp_path / measured.SUBDIRECTORY
-    made.mkdir()
-    (made / "a.v4").write_text("*nat\nCOMMIT\n")
-    return made
+    directory = tmp_path / measured.SUBDIRECTORY
+    directory.mkdir()
+    (directory / "a.v4").write_text("*nat\nCOMMIT\n")
+    return directory
 
 
-def test_a_variant_for_each_measurement(place):
-    (place / "cases.json").write_text(json.dumps({"topology": TOPOLOGY, "cases": [CASE]}))
-    (found,) = measured.scenarios()
-    first, second = found.variants
-    assert (found.name, found.symptom) == ("a", "measured before: 10.0.0.2, loop")
+def test_a_variant_for_each_measurement(cases_directory):
+    (cases_directory / "cases.json").write_text(json.dumps({"topology": TOPOLOGY, "cases": [CASE]}))
+    (scenario,) = measured.scenarios()
+    first, second = scenario.variants
+    assert (scenario.name, scenario.symptom) == ("a", "Previously measured outcomes: 10.0.0.2, loop")
     assert (first.name, first.rules.route_localnet, second.rules.route_localnet) == (
         "uid 0, route_localnet 0",
         False,
@@ -60,26 +60,26 @@ def test_a_variant_for_each_measurement(place):
     assert first.rules.text == "*nat\nCOMMIT\n"
 
 
-def test_a_proxy_that_dials_loopback_without_a_mark_under_redirect(place):
+def test_unmarked_redirect_proxy_connecting_to_loopback(cases_directory):
     proxy = PROXY | {"dials": "127.0.0.1:80", "original_src_mark": None, "transparent": False}
-    (place / "cases.json").write_text(json.dumps({"topology": TOPOLOGY, "cases": [CASE | {"proxy": proxy}]}))
+    (cases_directory / "cases.json").write_text(json.dumps({"topology": TOPOLOGY, "cases": [CASE | {"proxy": proxy}]}))
     variant = measured.scenarios()[0].variants[0]
     assert (variant.sidecar.connect_to, variant.rules.mark, variant.rules.mode) == ("loopback", 0, "redirect")
     assert [item.port for item in variant.sidecar.declared] == [80]
 
 
-def test_without_the_files_there_are_none(place):
+def test_no_scenarios_without_files(cases_directory):
     assert measured.scenarios() == ()
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"cases": [{}]}', '{"cases": 7}'])
-def test_files_of_another_form(place, text):
-    (place / "cases.json").write_text(text)
+def test_malformed_cases_file(cases_directory, text):
+    (cases_directory / "cases.json").write_text(text)
     with pytest.raises(UsageError, match=r"cases\.json"):
         measured.scenarios()
 
 
 @pytest.mark.conformance
 def test_the_measured_rule_sets_are_twenty_with_74_rows() -> None:
-    found = measured.scenarios()
-    assert (len(found), sum(len(item.rows) for item in found)) == (20, 74)
+    scenarios = measured.scenarios()
+    assert (len(scenarios), sum(len(item.rows) for item in scenarios)) == (20, 74)

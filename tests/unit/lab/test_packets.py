@@ -9,22 +9,22 @@ from meshnet.lab.client import build_dns_query, parse_txt_record
 from meshnet.lab.packets import ACK, RST, SYN, Segment, parse_frame, tcp_packet
 from meshnet.lab.resolver import build_reply
 
-HEAD = {4: bytes(12) + b"\x08\x00", 6: bytes(12) + b"\x86\xdd"}
+ETHERNET_HEADER = {4: bytes(12) + b"\x08\x00", 6: bytes(12) + b"\x86\xdd"}
 
 
 def frame(packet: bytes, interface: str = "lo", at: int = 0, *, out: bool = False) -> Frame:
-    return Frame(interface, at, out, HEAD[6 if packet[0] >> 4 == 6 else 4] + packet)
+    return Frame(interface, at, out, ETHERNET_HEADER[6 if packet[0] >> 4 == 6 else 4] + packet)
 
 
 @pytest.mark.parametrize(("source", "destination"), [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")])
-def test_a_packet_is_read_back_as_it_was_made(source: str, destination: str) -> None:
-    found = parse_frame(frame(tcp_packet(source, destination, (4711, 80), (7, 9), b"hello")))
-    assert isinstance(found, Segment)
-    assert found.flow == (source, 4711, destination, 80)
-    assert (found.sequence, found.acknowledged, found.length, found.kind) == (7, 9, 5, "data")
+def test_tcp_packet_round_trip(source: str, destination: str) -> None:
+    segment = parse_frame(frame(tcp_packet(source, destination, (4711, 80), (7, 9), b"hello")))
+    assert isinstance(segment, Segment)
+    assert segment.flow == (source, 4711, destination, 80)
+    assert (segment.sequence, segment.acknowledged, segment.length, segment.kind) == (7, 9, 5, "data")
 
 
-def test_the_checksum_is_the_one_of_the_rfc() -> None:
+def test_checksum_follows_rfc_1071() -> None:
     packet = tcp_packet("10.0.0.1", "10.0.0.2", (1, 2), (3, 4), b"odd")
     pseudo = bytes((10, 0, 0, 1, 10, 0, 0, 2, 0, 6)) + struct.pack("!H", len(packet) - 20)
     whole = pseudo + packet[20:]
@@ -42,8 +42,14 @@ def test_kinds(flags: int, kind: str) -> None:
     assert Segment(Frame("lo", 0, False, b""), 4, 6, "a", 1, "b", 2, flags).kind == kind
 
 
-def test_what_is_no_segment_is_nothing() -> None:
-    for data in (b"", bytes(60), HEAD[4] + bytes(20), HEAD[6] + bytes(39), bytes(12) + b"\x08\x06" + bytes(40)):
+def test_other_frames_parse_to_none() -> None:
+    for data in (
+        b"",
+        bytes(60),
+        ETHERNET_HEADER[4] + bytes(20),
+        ETHERNET_HEADER[6] + bytes(39),
+        bytes(12) + b"\x08\x06" + bytes(40),
+    ):
         assert parse_frame(Frame("eth0", 0, False, data)) is None
 
 

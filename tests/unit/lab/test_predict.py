@@ -1,4 +1,4 @@
-"""The simulator's word on every row, without a packet: the lab's runs then hold it against the kernel."""
+"""The simulator's predictions match the expected outcome of every row."""
 
 from __future__ import annotations
 
@@ -12,42 +12,42 @@ from meshnet.lab.scenario import Scenario
 
 def disagreements(scenario: Scenario) -> list[tuple[str, str, str, str]]:
     return [
-        (row.name, label, word, row.expected[label])
+        (row.name, label, outcome, row.expected[label])
         for row in scenario.rows
-        for label, word in predict_outcomes(row).items()
-        if word != row.expected[label].partition(", ")[0]
+        for label, outcome in predict_outcomes(row).items()
+        if outcome != row.expected[label].partition(", ")[0]
     ]
 
 
 @pytest.mark.parametrize("scenario", bundled_scenarios(), ids=lambda item: item.name)
-def test_what_is_predicted_is_what_is_expected(scenario: Scenario) -> None:
+def test_predictions_match_expectations(scenario: Scenario) -> None:
     assert disagreements(scenario) == []
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("number", range(20))
-def test_what_was_measured_is_predicted(number: int) -> None:
+def test_predictions_match_measurements(number: int) -> None:
     scenario = measured.scenarios()[number]
     assert disagreements(scenario) == []
     assert all(predict_outcomes(row) for row in scenario.rows)
 
 
-def test_calls_of_and_to_the_pod_have_a_word_and_others_none() -> None:
-    found = {item.name: item for item in bundled_scenarios()}
-    assert set(predict_outcomes(found["own-pod"].rows[0])) == {"via the pod address"}
+def test_only_requests_to_pod_are_predicted() -> None:
+    scenarios = {item.name: item for item in bundled_scenarios()}
+    assert set(predict_outcomes(scenarios["own-pod"].rows[0])) == {"via the pod address"}
     for name in ("dns-one-source-port", "out-of-window", "zookeeper", "without-rules", "proxy-protocol"):
-        assert predict_outcomes(found[name].rows[0]) == {}
+        assert predict_outcomes(scenarios[name].rows[0]) == {}
 
 
 def test_a_trace_names_the_rules() -> None:
     (row,) = (
         row for row in {s.name: s for s in bundled_scenarios()}["source-kept"].rows if row.name == "tproxy nft ipv6"
     )
-    client, outwards = row.variant.steps
-    path, story = trace_first_packet(row, client), simulate_step(row, client)
+    client, outbound = row.variant.steps
+    path, conversation = trace_first_packet(row, client), simulate_step(row, client)
     assert path is not None and path.disposition == "inbound-proxy"
     assert any(hop.rule is not None and "in.tproxy.capture" in hop.rule.comment for hop in path.hops)
-    assert story is not None and story.app_sees is not None
-    assert simulate_step(row, outwards) is None
-    path = trace_first_packet(row, outwards)
+    assert conversation is not None and conversation.app_sees is not None
+    assert simulate_step(row, outbound) is None
+    path = trace_first_packet(row, outbound)
     assert path is not None and path.disposition == "outbound-proxy"

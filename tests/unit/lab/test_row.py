@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 ROW = scenario().rows[0]
-SEEN = ROW.expected["a call"]
+EXPECTED = ROW.expected["a call"]
 
 
 class FakeTestbed:
-    """In place of a row's pod. ``error`` is raised when it is built."""
+    """A Testbed that starts nothing. Entering it raises ``error``, if set."""
 
     error: Exception | None = None
 
@@ -49,36 +49,38 @@ class FakeTestbed:
 
 
 @pytest.fixture
-def words(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Say which word each step shows."""
+def set_outcomes(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Return a function that sets the outcome of each step."""
     monkeypatch.setattr(module, "Testbed", FakeTestbed)
-    return lambda **seen: monkeypatch.setattr(module, "run_step", lambda _, step: seen[step.name.replace(" ", "_")])
+    return lambda **outcomes: monkeypatch.setattr(
+        module, "run_step", lambda _, step: outcomes[step.name.replace(" ", "_")]
+    )
 
 
-@pytest.mark.parametrize(("word", "good"), [(SEEN, True), ("x", False)])
-def test_a_row_is_as_expected_when_each_step_is(words: Callable[..., None], word: str, good: bool) -> None:
-    words(a_call=word)
-    found = measure(ROW)
-    assert (found["ok"], found["measured"], found["sidecar"]["inbound"]) == (good, {"a call": word}, 1)
-    assert found["logs"] == ({} if good else {"envoy": "said"})
+@pytest.mark.parametrize(("outcome", "ok"), [(EXPECTED, True), ("x", False)])
+def test_row_passes_if_every_step_does(set_outcomes: Callable[..., None], outcome: str, ok: bool) -> None:
+    set_outcomes(a_call=outcome)
+    record = measure(ROW)
+    assert (record["ok"], record["measured"], record["sidecar"]["inbound"]) == (ok, {"a call": outcome}, 1)
+    assert record["logs"] == ({} if ok else {"envoy": "said"})
 
 
-@pytest.mark.parametrize(("own", "said"), [("loop", "loop"), ("x", "reset")])
-def test_a_loop_of_the_pod_s_own_call_is_the_rule_set_s(words: Callable[..., None], own: str, said: str) -> None:
-    words(measured="reset", own_pod=own)
+@pytest.mark.parametrize(("own_pod", "expected"), [("loop", "loop"), ("x", "reset")])
+def test_own_pod_loop_counts_for_foreign_rules(set_outcomes: Callable[..., None], own_pod: str, expected: str) -> None:
+    set_outcomes(measured="reset", own_pod=own_pod)
     steps = (Step(CLIENT_STEP, expect="loop"), Step(OWN_POD_STEP))
     variant = Variant(rules=ForeignRules("*nat\nCOMMIT\n"), families=(4,), steps=steps)
-    assert measure(replace(ROW, variant=variant))["measured"] == {CLIENT_STEP: said}
+    assert measure(replace(ROW, variant=variant))["measured"] == {CLIENT_STEP: expected}
 
 
 @pytest.mark.parametrize(
     ("error", "code"), [(ToolError("no server", detail="x"), 3), (UnsupportedError("no nft"), 4), (KeyError("x"), 3)]
 )
-def test_what_fails_is_told_in_the_record(
-    words: Callable[..., None], monkeypatch: pytest.MonkeyPatch, error: Exception, code: int
+def test_errors_are_stored_in_record(
+    set_outcomes: Callable[..., None], monkeypatch: pytest.MonkeyPatch, error: Exception, code: int
 ) -> None:
     monkeypatch.setattr(FakeTestbed, "error", error)
-    words()
-    found = measure(ROW)
-    assert (found["ok"], found["exit_code"], found["logs"]) == (False, code, {"envoy": "said"})
-    assert str(error) in found["error"]
+    set_outcomes()
+    record = measure(ROW)
+    assert (record["ok"], record["exit_code"], record["logs"]) == (False, code, {"envoy": "said"})
+    assert str(error) in record["error"]

@@ -9,11 +9,11 @@ from meshnet.lab.servers import Counts, nginx_configuration
 from meshnet.model.errors import MissingToolError
 
 
-def test_counts_are_differences() -> None:
+def test_counts_since() -> None:
     assert Counts(5, 4, 3, 2).since(Counts(1, 1, 1, 1)) == Counts(4, 3, 2, 1)
 
 
-def test_nginx_believes_only_what_it_is_told_to() -> None:
+def test_nginx_trusts_only_configured_header() -> None:
     plain = nginx_configuration(80, (4, 6), "nothing", ("127.0.0.6",))
     assert "real_ip_header" not in plain and "listen [::]:80 ipv6only=on;" in plain
     proxied = nginx_configuration(80, (4,), "proxy-protocol", ("127.0.0.6",))
@@ -21,7 +21,7 @@ def test_nginx_believes_only_what_it_is_told_to() -> None:
     assert "real_ip_header X-Forwarded-For;" in nginx_configuration(80, (4,), "x-forwarded-for", ())
 
 
-def test_a_named_envoy_must_be_one(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_envoy_override_must_exist(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("MESHNET_ENVOY", str(tmp_path / "none"))
     with pytest.raises(MissingToolError, match="MESHNET_ENVOY"):
         envoy_binary()

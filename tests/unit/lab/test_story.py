@@ -1,4 +1,4 @@
-"""From packets to pictures, with conversations that were written by hand."""
+"""Build sequence diagrams from hand-written packet captures."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ def packet(
     mss: int = 0,
 ) -> Frame:
     data = b"x" if flags & PSH else b""
-    made = bytearray(tcp_packet(source[0], target[0], (source[1], target[1]), (at, 0), data))
-    made[33] = flags
+    raw = bytearray(tcp_packet(source[0], target[0], (source[1], target[1]), (at, 0), data))
+    raw[33] = flags
     if mss:
-        made[32] = 6 << 4
-        made += struct.pack("!2BH", 2, 4, mss)
-        made[2:4] = struct.pack("!H", len(made))
-    return Frame(interface, at * 1_000_000, out, bytes(12) + b"\x08\x00" + bytes(made))
+        raw[32] = 6 << 4
+        raw += struct.pack("!2BH", 2, 4, mss)
+        raw[2:4] = struct.pack("!H", len(raw))
+    return Frame(interface, at * 1_000_000, out, bytes(12) + b"\x08\x00" + bytes(raw))
 
 
-def ends(arrows: list[Arrow]) -> list[tuple[str, str, str, str]]:
+def summarise(arrows: list[Arrow]) -> list[tuple[str, str, str, str]]:
     return [(arrow.kind, arrow.source, arrow.target, arrow.interface) for arrow in arrows]
 
 
@@ -46,7 +46,7 @@ CALL = [
 ]
 
 
-def test_a_captured_call_with_the_source_kept() -> None:
+def test_intercepted_connection_with_original_source() -> None:
     frames = [
         *CALL,
         packet(3, "lo", (CLIENT, 4002), (POD, 80), SYN),
@@ -56,7 +56,7 @@ def test_a_captured_call_with_the_source_kept() -> None:
     ]
     arrows, omitted = build_arrows(frames, TOLD)
     assert omitted == 0
-    assert ends(arrows) == [
+    assert summarise(arrows) == [
         ("SYN", "client", "sidecar", "eth0"),
         ("SYN-ACK", "sidecar", "client", "eth0"),
         ("SYN", "sidecar", "application", "lo"),
@@ -67,7 +67,7 @@ def test_a_captured_call_with_the_source_kept() -> None:
     assert not any(arrow.problem for arrow in arrows)
 
 
-def test_an_answer_that_leaves_by_eth0_is_seen() -> None:
+def test_reply_leaving_via_eth0_is_flagged() -> None:
     frames = [
         *CALL,
         packet(3, "lo", (CLIENT, 4002), (POD, 80), SYN),
@@ -80,7 +80,7 @@ def test_an_answer_that_leaves_by_eth0_is_seen() -> None:
     assert "never opened" in arrows[4].problem
 
 
-def test_a_loop_is_seen_and_told_short() -> None:
+def test_loop_is_flagged_and_truncated() -> None:
     frames = list(CALL)
     for number in range(200):
         frames.append(packet(10 + 2 * number, "lo", (CLIENT, 5000 + number), (POD, 80), SYN))
@@ -91,23 +91,23 @@ def test_a_loop_is_seen_and_told_short() -> None:
     assert (arrows[2].source, arrows[2].target) == ("sidecar", "sidecar")
 
 
-def test_a_call_that_nobody_answers_is_said() -> None:
+def test_unanswered_syn_is_flagged() -> None:
     arrows, _ = build_arrows([*CALL, packet(3, "lo", (CLIENT, 4002), ("127.0.0.1", 15006), SYN)], TOLD)
     assert arrows[2].problem == "the sidecar connects to itself, and there is no reply"
 
 
-def test_the_pods_own_call_is_the_applications() -> None:
+def test_connection_to_own_pod_comes_from_application() -> None:
     frames = [
         packet(1, "lo", (POD, 4000), (POD, 80), SYN),
         packet(2, "lo", (POD, 80), (POD, 4000), SYN | ACK, mss=1460),
     ]
-    assert ends(build_arrows(frames, TOLD)[0]) == [
+    assert summarise(build_arrows(frames, TOLD)[0]) == [
         ("SYN", "application", "application", "lo"),
         ("SYN-ACK", "application", "application", "lo"),
     ]
 
 
-def test_without_packets_there_is_no_story() -> None:
+def test_no_packets_no_arrows() -> None:
     assert build_arrows([], TOLD) == ([], 0)
 
 
