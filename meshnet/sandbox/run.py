@@ -155,6 +155,8 @@ def _split_command(command: str) -> tuple[str, ...]:
     """Split the ``--with`` command line like a shell, and expand ``~`` in the program. Raises UsageError if invalid."""
     if not command:
         return ()
+    if command.isspace():
+        raise UsageError("the --with command is empty", hint="pass a proxy, such as 'mitmdump --mode transparent'")
     from shlex import split
 
     try:
