@@ -79,7 +79,7 @@ def namespace_error(error: OSError | MeshnetError) -> UnsupportedError:
     is_root_blocked = name.startswith("user.")
     return UnsupportedError(
         f"cannot create the sandbox: namespaces are restricted ({name} = {current_value})",
-        hint=f"{allow_hint} (the limit also applies to root)" if is_root_blocked else f"{hint}\nor {allow_hint}",
+        hint=allow_hint if is_root_blocked else f"{hint}\nor {allow_hint}",
     )
 
 

@@ -63,7 +63,7 @@ def parse_proxy_url(text: str) -> ProxyAddress:
         raise InvalidValue("missing or invalid host in the --proxy URL", f"use a URL {EXAMPLES}") from None
     port = parse_decimal(port_text) if port_text else DEFAULT_PORTS[scheme]
     if port is None or not 1 <= port <= MAX_PORT:
-        raise InvalidValue("invalid port in the --proxy URL", f"use a port from 1 to {MAX_PORT}, {EXAMPLES}")
+        raise InvalidValue("invalid port in the --proxy URL", f"use a port from 1 to {MAX_PORT}, in a URL {EXAMPLES}")
     user, password = _parse_credentials(credentials)
     if max(len(user.encode()), len(password.encode())) > MAX_CREDENTIAL_BYTES:
         raise InvalidValue(

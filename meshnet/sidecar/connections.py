@@ -134,9 +134,8 @@ class ConnectionPool:
             eviction_candidates = NO_CONNECTIONS
         if eviction_candidates:
             oldest = next(iter(eviction_candidates))
-            is_fair_to_evict = (
-                len(eviction_candidates) > len(client_connections) + 1
-            )  # its owner has more connections than the new client will
+            # Evict an active connection only from a client that has more connections than the new client will have.
+            is_fair_to_evict = len(eviction_candidates) > len(client_connections) + 1
             if not is_fair_to_evict and time.monotonic() - oldest.last_used < EVICTION_IDLE_SECONDS:
                 self._ledger.full_refused += 1
                 return False

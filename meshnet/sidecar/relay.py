@@ -161,9 +161,8 @@ class Relay:
         except BlockingIOError:
             return
         except OSError as error:
-            if (
-                current_side.at_eof
-            ):  # not an error: it finished sending and left without reading the rest, e.g. a TLS close_notify
+            if current_side.at_eof:
+                # Not an error: the peer finished sending and closed without reading the rest, e.g. a TLS close_notify.
                 self._on_finished(connection, None)
                 return
             name = "client" if current_side.socket is connection.accepted else "server"
