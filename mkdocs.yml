@@ -31,6 +31,7 @@ nav:
       - Run a command behind a proxy: guides/run.md
       - Find out why a pod isn't reachable: guides/doctor.md
       - Follow a packet through rules: guides/explain.md
+      - Apply a spec to a namespace: guides/apply.md
       - Set up the pods of a cluster: guides/cni.md
       - Replace istio-iptables: guides/meshnet-init.md
       - Run the embedded proxy: guides/sidecar.md

@@ -533,7 +533,7 @@ def _read_namespace(namespace: Namespace, *, traceable: bool = False) -> tuple[S
     active = read_active_rules(namespace)
     if traceable and active.order_warnings:
         hint = "keep all rules in one backend; `meshnet doctor` shows which backends are in use"
-        raise UnsupportedError(active.order_warnings, hint=hint)
+        raise UnsupportedError([f"cannot trace: {warning}" for warning in active.order_warnings], hint=hint)
     if traceable and active.tables and active.has_legacy_rules:
         raise UnsupportedError(
             "cannot trace: the namespace has rules in both iptables-legacy and nftables",

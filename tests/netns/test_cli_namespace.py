@@ -189,7 +189,7 @@ def test_neither_iptables_nor_nft(command: str, namespace: Namespace) -> None:
     without = ("unshare", "-m", "sh", "-c", hide, "sh")
     refused = meshnet(command, *spec, "--netns", name_of(namespace), text=TPROXY, before=without)
     assert refused.code == 4, refused.err
-    assert "iptables" in refused.err and "missing" in refused.err
+    assert "iptables" in refused.err and "not installed" in refused.err
 
 
 def test_xtables_lock_is_busy(namespace: Namespace, tmp_path: Path) -> None:

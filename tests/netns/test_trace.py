@@ -239,7 +239,7 @@ def test_next_trace_cleans_up_after_a_killed_one(pod: Pod, variant: str) -> None
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("--in", "--dst", POD[4]), "--peer names the namespace"),
+        (("--in", "--dst", POD[4]), "requires --peer"),
         (("--filter", "tcp dport 80"), "--filter requires --follow"),
         (("--follow", "--filter", "tcp dport 80; drop"), "invalid filter"),
         (("--proto", "icmp"), "first packet of a TCP or UDP connection"),
@@ -302,4 +302,4 @@ def test_both_variants_at_once_are_refused(pod: Pod, capsys: pytest.CaptureFixtu
     load(pod, "nft")
     load(pod, "legacy")
     assert call(["trace", "--netns", pod.name, "--out", "--dst", REMOTE[4]]) == 4
-    assert "both are in force" in capsys.readouterr().err
+    assert "both iptables-nft and iptables-legacy have active" in capsys.readouterr().err

@@ -97,11 +97,11 @@ def test_failure_at_any_step_is_rolled_back(before, error):
     for step in range(1, steps + 1):
         host = MemoryHost(*BACKENDS)
         apply(host, before)
-        there = host.state()
+        initial_state = host.state()
         host.fail_at, host.error = {len(host.done) + step}, error
         with pytest.raises(type(error)):
             apply(host, TPROXY)
-        assert host.state() == there, f"step {step}"
+        assert host.state() == initial_state, f"step {step}"
 
 
 def test_error_mentions_the_rollback():
@@ -127,7 +127,7 @@ def test_failure_in_one_family_rolls_back_the_other(before, failing):
     host = MemoryHost()
     apply(host, before)
     fake = host.fakes["iptables-nft"]
-    there, real, asked, done = host.state(), fake.restore, [], []
+    initial_state, real, asked, done = host.state(), fake.restore, [], []
 
     def restore(family, text, *, test=False):
         asked.append(family)
@@ -140,7 +140,7 @@ def test_failure_in_one_family_rolls_back_the_other(before, failing):
     with pytest.raises(ToolError, match=f"IPv{failing} refused; all changes were rolled back"):
         apply(host, TPROXY)
     assert asked[:2] == [4, 6] and done[0] == 10 - failing
-    assert host.state() == there
+    assert host.state() == initial_state
 
 
 def entry(protocol, port, mark=0):
