@@ -1,4 +1,4 @@
-"""Random valid specs, and the values that they are made of."""
+"""Hypothesis strategies for valid specs and their parts."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ from meshnet.model.spec import (
 )
 from meshnet.model.value import replace
 from meshnet.spec.check import find_problems
-from meshnet.spec.readers import KERNEL_TABLES
+from meshnet.spec.scalars import KERNEL_TABLES
 
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
 SLOW = settings(max_examples=settings().max_examples // 10)
-"""For properties of which one example takes a tenth of a second or more."""
+"""Settings for tests that take 0.1 seconds or more per example."""
 
-MOST = 6
+MAX_LIST_SIZE = 6
 LETTERS = "abcdefghijklmnopqrstuvwxyz0123456789"
 
 ports = st.integers(1, 65535)
@@ -58,7 +58,7 @@ def port_ranges(draw: st.DrawFn) -> PortRange:
 
 @st.composite
 def cidrs(draw: st.DrawFn, families: tuple[Family, ...] = (4, 6)) -> Cidr:
-    """A block of one of the families, from everything down to one address."""
+    """Generate a CIDR with any prefix length."""
     family = draw(st.sampled_from(families))
     bits = ADDRESS_BITS[family]
     prefix = draw(st.one_of(st.sampled_from((0, 8, bits - 1, bits)), st.integers(0, bits)))
@@ -69,7 +69,7 @@ def cidrs(draw: st.DrawFn, families: tuple[Family, ...] = (4, 6)) -> Cidr:
 
 @st.composite
 def addresses(draw: st.DrawFn, families: tuple[Family, ...] = (4, 6)) -> Cidr:
-    """The block of one address that a host can have."""
+    """Generate a unicast host address, as a /32 or /128."""
     family = draw(st.sampled_from(families))
     low, high = ("1.0.0.0", "126.255.255.255") if family == 4 else ("2001:db8::", "2001:db8:ffff::")
     number = draw(st.integers(int(ipaddress.ip_address(low)), int(ipaddress.ip_address(high))))
@@ -78,15 +78,15 @@ def addresses(draw: st.DrawFn, families: tuple[Family, ...] = (4, 6)) -> Cidr:
 
 @st.composite
 def interfaces(draw: st.DrawFn) -> str:
-    """``eth0`` and the like, names of full length, and beginnings with ``+``."""
+    """Generate an interface name of up to 15 characters, possibly ending in the wildcard ``+``."""
     first = draw(st.sampled_from(("eth", "net", "tap", "vnet", "k6t-", "br_", "wg.", "e@")))
     name = first + draw(st.text(LETTERS, max_size=14 - len(first)))
     return name + draw(st.sampled_from(("", "+", "x")))
 
 
 def some(entries: st.SearchStrategy[Any]) -> st.SearchStrategy[tuple[Any, ...]]:
-    """No entry, one, or up to six different ones."""
-    return st.lists(entries, max_size=MOST, unique=True).map(tuple)
+    """Generate a tuple of zero to six distinct entries."""
+    return st.lists(entries, max_size=MAX_LIST_SIZE, unique=True).map(tuple)
 
 
 def some_or_all(entries: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
@@ -95,24 +95,26 @@ def some_or_all(entries: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 
 @st.composite
 def marks(draw: st.DrawFn) -> tuple[Marks, int]:
-    """Two marks, their mask, and a third mark under it for a sidecar of its own."""
+    """Generate (Marks, sidecar mark). All three marks are distinct and fit in the mask."""
     mask = draw(st.sampled_from((0xFFF, 0xFFF, FULL_MASK, 0xFF0000, 0x80000003)))
     numbers = draw(st.lists(st.integers(1, FULL_MASK).map(lambda number: number & mask), min_size=3, max_size=3))
-    bits = [1 << place for place in range(32) if mask >> place & 1]
-    found: list[int] = []
+    bits = [1 << shift for shift in range(32) if mask >> shift & 1]
+    distinct: list[int] = []
     for number, bit in zip(numbers, bits, strict=False):
-        found.append(number if number and number not in found else next(b for b in (bit, *bits) if b not in found))
-    return Marks(found[0], found[1], mask), found[2]
+        distinct.append(
+            number if number and number not in distinct else next(b for b in (bit, *bits) if b not in distinct)
+        )
+    return Marks(distinct[0], distinct[1], mask), distinct[2]
 
 
 @st.composite
 def sidecars(draw: st.DrawFn, mark: int) -> Sidecar:
-    """Known by a uid, a gid, a mark, or any of these together."""
-    by = draw(st.sets(st.sampled_from(("uids", "gids", "mark")), min_size=1))
+    """Generate a sidecar identified by any combination of uids, gids and ``mark``."""
+    identified_by = draw(st.sets(st.sampled_from(("uids", "gids", "mark")), min_size=1))
     identities = st.lists(ids, min_size=1, max_size=3, unique=True).map(tuple)
-    uids: tuple[int, ...] = draw(identities) if "uids" in by else ()
-    gids: tuple[int, ...] = draw(identities) if "gids" in by else ()
-    return Sidecar(uids, gids, mark if "mark" in by else None)
+    uids: tuple[int, ...] = draw(identities) if "uids" in identified_by else ()
+    gids: tuple[int, ...] = draw(identities) if "gids" in identified_by else ()
+    return Sidecar(uids, gids, mark if "mark" in identified_by else None)
 
 
 @st.composite
@@ -121,34 +123,34 @@ def inbounds(draw: st.DrawFn, families: tuple[Family, ...], listeners: list[int]
     listener = PortRange(listeners[0], listeners[0])
     if mode == "redirect" and draw(st.booleans()):
         listener = PortRange(listeners[0], listeners[0] + draw(st.integers(0, 9)))
-    captured = draw(some_or_all(port_ranges()))
+    intercepted_ports = draw(some_or_all(port_ranges()))
     inbound = Inbound(
         mode=mode,  # type: ignore[arg-type]
         port=listener,
-        ports=captured,
+        ports=intercepted_ports,
         exclude_ports=draw(some(port_ranges())),
         exclude_sources=draw(some(cidrs(families))),  # without "node", which only a namespace can resolve
         tunnel_port=draw(st.sampled_from((None, listeners[1]))),
         original_source=draw(st.booleans()),
-        connect_to="original" if captured == "*" else draw(st.sampled_from(("original", "loopback"))),
+        connect_to="original" if intercepted_ports == "*" else draw(st.sampled_from(("original", "loopback"))),
         own_pod=draw(st.sampled_from((True, True, False))),
     )
     if inbound.active and draw(st.booleans()):
-        peers = draw(st.lists(cidrs(families).filter(lambda block: not block.covers_all), min_size=1, max_size=3))
-        named = draw(st.sampled_from(("proxy-protocol", "x-forwarded-for")))
-        inbound = replace(inbound, client_address=named, trusted_peers=tuple(dict.fromkeys(peers)))
+        peers = draw(st.lists(cidrs(families).filter(lambda cidr: not cidr.covers_all), min_size=1, max_size=3))
+        client_address = draw(st.sampled_from(("proxy-protocol", "x-forwarded-for")))
+        inbound = replace(inbound, client_address=client_address, trusted_peers=tuple(dict.fromkeys(peers)))
     return inbound
 
 
 @st.composite
-def outbounds(draw: st.DrawFn, families: tuple[Family, ...], listeners: list[int], taken: list[int]) -> Outbound:
-    """``taken``: the ports of all listeners, none of which may be called at the loopback address."""
+def outbounds(draw: st.DrawFn, families: tuple[Family, ...], listeners: list[int], proxy_ports: list[int]) -> Outbound:
+    """Generate outbound settings. ``proxy_ports`` are kept out of ``loopback_ports``."""
     exclude = draw(some(cidrs(families)))
     loopback = enclosing_cidr(4, 127 << 24 | draw(st.integers(0, 0xFFFFFF)), draw(st.sampled_from((8, 16, 24, 32, 32))))
     included = draw(some_or_all(cidrs(families)))
-    if included != "*":  # an entry that can't matter is a problem, so random ones are left out here
-        dead = (*exclude, Cidr(6, 1, 128))
-        included = tuple(block for block in included if block not in dead and not loopback.covers(block))
+    if included != "*":  # excluded and loopback entries would fail validation
+        ineffective = (*exclude, Cidr(6, 1, 128))
+        included = tuple(cidr for cidr in included if cidr not in ineffective and not loopback.covers(cidr))
     return Outbound(
         mode=draw(st.sampled_from(("redirect", "redirect", "none"))),
         port=listeners[0],
@@ -161,7 +163,7 @@ def outbounds(draw: st.DrawFn, families: tuple[Family, ...], listeners: list[int
         exclude_groups=draw(some(ids)),
         exclude_users=draw(some(user_exclusions())),
         loopback_cidr=loopback,
-        loopback_ports=tuple(ports for ports in draw(some(port_ranges())) if _apart(ports, taken)),
+        loopback_ports=tuple(ports for ports in draw(some(port_ranges())) if _avoids_listeners(ports, proxy_ports)),
         otherwise=draw(st.sampled_from(("direct", "reject"))),
     )
 
@@ -181,38 +183,43 @@ def user_exclusions(draw: st.DrawFn) -> UserExclusion:
 
 
 @st.composite
-def networks(draw: st.DrawFn, families: tuple[Family, ...], taken: tuple[str, ...]) -> tuple[InterfaceNetwork, ...]:
-    """Interfaces that no other entry is about, with a block of some of the families."""
-    found: list[InterfaceNetwork] = []
+def networks(
+    draw: st.DrawFn, families: tuple[Family, ...], used_names: tuple[str, ...]
+) -> tuple[InterfaceNetwork, ...]:
+    """Generate interface networks whose names overlap neither each other nor ``used_names``."""
+    entries: list[InterfaceNetwork] = []
     for name in draw(st.lists(interfaces(), max_size=3)):
-        if any(_covers(one, name) or _covers(name, one) for one in (*taken, *(network.interface for network in found))):
+        if any(
+            _covers(other, name) or _covers(name, other)
+            for other in (*used_names, *(network.interface for network in entries))
+        ):
             continue
-        blocks = [draw(cidrs((family,)).filter(lambda block: not block.covers_all)) for family in families]
-        found.append(InterfaceNetwork(name, tuple(blocks[: draw(st.integers(1, len(blocks)))])))
-    return tuple(found)
+        subnets = [draw(cidrs((family,)).filter(lambda cidr: not cidr.covers_all)) for family in families]
+        entries.append(InterfaceNetwork(name, tuple(subnets[: draw(st.integers(1, len(subnets)))])))
+    return tuple(entries)
 
 
 @st.composite
 def specs(draw: st.DrawFn) -> Spec:
-    """A valid Spec, every field of which may be anything that a document may say."""
+    """Generate a valid Spec."""
     families = draw(st.sampled_from(("auto", (4,), (6,), (4, 6), (6, 4))))
     allowed: tuple[Family, ...] = (4, 6) if families == "auto" else families  # type: ignore[assignment]
-    # Listeners ten ports apart, so that a range of inbound ports meets no other one.
+    # Space the listeners ten ports apart, so that an inbound port range cannot overlap another listener.
     tens = draw(st.lists(st.integers(1, 6552), min_size=5, max_size=5, unique=True))
     listeners = [ten * 10 for ten in tens]
-    both, own = draw(marks())
+    spec_marks, sidecar_mark = draw(marks())
     exclude = draw(some(interfaces()))
-    guest = tuple(name for name in draw(some(interfaces())) if not any(_covers(wild, name) for wild in exclude))
+    guest = tuple(name for name in draw(some(interfaces())) if not any(_covers(pattern, name) for pattern in exclude))
     spec = Spec(
         name=draw(names),
         families=families,  # type: ignore[arg-type]
-        sidecar=draw(sidecars(own)),
+        sidecar=draw(sidecars(sidecar_mark)),
         inbound=draw(inbounds(allowed, listeners[:2])),
         outbound=draw(outbounds(allowed, listeners[2:4], listeners)),
         dns=Dns(draw(st.sampled_from(("off", "resolvers", "all"))), listeners[4], draw(some(addresses(allowed)))),
         interfaces=Interfaces(exclude, guest, draw(networks(allowed, (*exclude, *guest)))),
         passthrough=draw(passthroughs()),
-        marks=both,
+        marks=spec_marks,
         routing=Routing(draw(st.integers(1, 0xFFFFFFFF).filter(lambda table: table not in (0, *KERNEL_TABLES)))),
         drop_invalid=draw(st.booleans()),
         enrol=draw(st.sampled_from(("new-connections", "any-segment"))),  # type: ignore[arg-type]
@@ -229,15 +236,15 @@ def specs(draw: st.DrawFn) -> Spec:
 @st.composite
 def passthroughs(draw: st.DrawFn) -> Passthrough:
     low, high = int(ipaddress.ip_address("127.0.0.2")), int(ipaddress.ip_address("127.255.255.254"))
-    four = draw(st.one_of(st.just(low + 4), st.integers(low, high)))
-    six = draw(st.one_of(st.just(6), st.integers(2, 0xFFFF), st.integers(0xFD << 120, (0xFE << 120) - 1)))
-    return Passthrough(Cidr(4, four, 32), Cidr(6, six, 128))
+    ipv4 = draw(st.one_of(st.just(low + 4), st.integers(low, high)))
+    ipv6 = draw(st.one_of(st.just(6), st.integers(2, 0xFFFF), st.integers(0xFD << 120, (0xFE << 120) - 1)))
+    return Passthrough(Cidr(4, ipv4, 32), Cidr(6, ipv6, 128))
 
 
-def _apart(ports: PortRange, listeners: list[int]) -> bool:
-    """Whether no listener is among these ports, nor any of the nine behind it, which may be inbound ports too."""
+def _avoids_listeners(ports: PortRange, listeners: list[int]) -> bool:
+    """Return whether ``ports`` avoids every listener and the nine ports after it, which an inbound range may use."""
     return all(ports.last < listener or listener + 9 < ports.first for listener in listeners)
 
 
-def _covers(wild: str, name: str) -> bool:
-    return name == wild or (wild.endswith("+") and name.startswith(wild[:-1]))
+def _covers(pattern: str, name: str) -> bool:
+    return name == pattern or (pattern.endswith("+") and name.startswith(pattern[:-1]))

@@ -317,7 +317,7 @@ def init_container(image: str, flags: tuple[str, ...], output_format: str) -> in
     validate_choices(settings)
     profile: Any = settings.text("profile", "istio")
     spec = spec_from_options(
-        settings.options, profile=profile, families=(4, 6), directory=IdLookup(_placeholder_id, _placeholder_id)
+        settings.options, profile=profile, families=(4, 6), id_lookup=IdLookup(_placeholder_id, _placeholder_id)
     )
     fragment = build_fragment(image, list(flags), needs_node_ips=spec.inbound.excludes_node)
     output.print_result(fragment, output_format, output.yaml_text([fragment]))

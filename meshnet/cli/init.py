@@ -120,7 +120,7 @@ class _Asked:
             families = _families(facts, both=is_dual_stack(settings.options))
         directory = IdLookup(_user, _group)
         self.facts = facts
-        self.spec: Spec = spec_from_options(settings.options, profile=profile, families=families, directory=directory)
+        self.spec: Spec = spec_from_options(settings.options, profile=profile, families=families, id_lookup=directory)
         if settings.text("connect-to") == "loopback":
             self.spec = _connecting_to_loopback(self.spec)
 

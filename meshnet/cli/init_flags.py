@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from meshnet.reconciler.session import BackendOption
 
 MESHNET_OPTIONS: tuple[Option, ...] = (
-    Option("profile", "", "word", "istio (the original's rules, and the default) or meshnet (the corrected ones)."),
+    Option("profile", "", "value", "istio (the original's rules, and the default) or meshnet (the corrected ones)."),
     Option(
         "connect-to",
         "",
-        "word",
+        "value",
         "original (the default), or loopback: the proxy reaches the application at 127.0.0.1. For profile meshnet.",
     ),
     Option(
@@ -36,16 +36,16 @@ MESHNET_OPTIONS: tuple[Option, ...] = (
         "With --profile meshnet: clients' blocks whose connections are left alone; node for the pod's node.",
     ),
     Option("print-spec", "", "flag", "Print the same as a meshnet spec, for meshnet apply, and do nothing."),
-    Option("output", "", "word", "text or json."),
+    Option("output", "", "value", "text or json."),
     Option("help", "h", "flag", "Print this page."),
     Option("version", "V", "flag", "Print the version."),
 )
 OPTIONS: tuple[Option, ...] = (*ALL_OPTIONS, *MESHNET_OPTIONS)
 LOGGING_OPTIONS = (
     Option("log_as_json", "", "flag", ""),
-    *(Option(f"log_{name}", "", "word", "") for name in ("output_level", "target", "caller", "stacktrace_level")),
-    *(Option(f"log_rotate{name}", "", "word", "") for name in ("", "_max_age", "_max_backups", "_max_size")),
-    Option("vklog", "", "word", ""),
+    *(Option(f"log_{name}", "", "value", "") for name in ("output_level", "target", "caller", "stacktrace_level")),
+    *(Option(f"log_rotate{name}", "", "value", "") for name in ("", "_max_age", "_max_backups", "_max_size")),
+    Option("vklog", "", "value", ""),
 )
 """Flags of the original's logging library. They stand in every injected pod, and have no meaning here."""
 
@@ -162,7 +162,7 @@ def help_lines() -> Iterator[str]:
         yield f"{title}:"
         for option in options:
             short = f"-{option.short}, " if option.short else "    "
-            takes = {"flag": "", "list": " LIST", "word": " WORD", "seconds": " TIME"}[option.value_type]
+            takes = {"flag": "", "list": " LIST", "value": " WORD", "seconds": " TIME"}[option.value_type]
             yield f"  {short}--{option.name}{takes}"
             variables = (
                 "" if option in MESHNET_OPTIONS else f" [{', '.join((option.variable, *option.extra_variables))}]"

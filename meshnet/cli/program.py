@@ -1,4 +1,4 @@
-"""``compile`` and ``schema``: the pure commands."""
+"""The ``compile`` and ``schema`` commands, which print output without changing anything."""
 
 from __future__ import annotations
 
@@ -18,36 +18,40 @@ if TYPE_CHECKING:
 
 
 @click.command(name="compile")
-@click.argument("words", metavar="[SPEC]", nargs=-1)
-@click.option("--dialect", type=click.Choice(["linkerd", "kuma"]), help="SPEC is in another project's words.")
-@click.option("--pod", metavar="FILE", help="In place of SPEC: a Kubernetes Pod's manifest with Istio's annotations.")
-@click.option("--profile", type=click.Choice(["istio", "meshnet"]), help="With --pod: whose rules.  [default: istio]")
-@click.option("--print-spec", is_flag=True, help="Print the spec, defaults too, in place of the rules.")
+@click.argument("arguments", metavar="[SPEC]", nargs=-1)
+@click.option("--dialect", type=click.Choice(["linkerd", "kuma"]), help="Read another mesh's settings as SPEC.")
+@click.option("--pod", metavar="FILE", help="Read a Pod manifest with Istio annotations instead of SPEC.")
+@click.option(
+    "--profile", type=click.Choice(["istio", "meshnet"]), help="Rule profile to use with --pod.  [default: istio]"
+)
+@click.option("--print-spec", is_flag=True, help="Print the spec, including defaults, instead of the rules.")
 @backend_option
 @click.option(
-    "--family", type=click.Choice(["4", "6", "all"]), default="all", show_default=True, help="Print only one."
+    "--family", type=click.Choice(["4", "6", "all"]), default="all", show_default=True, help="Address family to print."
 )
 @netns_options
 @output_option
 def compile_command(
-    words: tuple[str, ...],
+    arguments: tuple[str, ...],
     dialect: str | None,
     pod: str | None,
     profile: Profile | None,
     print_spec: bool,
     family: str,
     output_format: str,
-    **where: Any,
+    **target_options: Any,
 ) -> int:
-    """Print exactly what would be applied to a namespace that holds nothing of meshnet yet.
+    """Print the rules and routes for a spec without applying them.
 
-    SPEC is a YAML or JSON file, or - for standard input. Without --netns or --pid nothing of this host is looked at
-    but, for `dns.capture: resolvers` without a list, its resolv.conf, and for `inbound.excludeSources: [node]` its
-    address; and `families: auto` means both.
+    SPEC is a YAML or JSON file, or - for standard input. With --dialect kuma, it is a Kuma transparent-proxy
+    configuration file. With --dialect linkerd, pass the linkerd2-proxy-init flags after `--`. See
+    docs/reference/dialects.md for how each setting is translated.
 
-    A pod that is not intercepted ends with the reason on standard error, nothing on standard output, and exit code 1.
-    With --dialect kuma, SPEC is the file of a transparent-proxy configuration; with --dialect linkerd, the flags of
-    linkerd2-proxy-init stand behind two hyphens. docs/reference/dialects.md says what becomes of each word.
+    The output assumes a namespace with no meshnet rules yet. Without --netns or --pid, `families: auto` means both IPv4
+    and IPv6, and this host is only inspected if the spec needs its resolv.conf (`dns.capture: resolvers` without a
+    list) or its address (`inbound.excludeSources: [node]`).
+
+    If the pod given with --pod is not intercepted, the command prints the reason to standard error and exits with 1.
 
     \b
     Examples:
@@ -58,10 +62,10 @@ def compile_command(
     """
     from meshnet.spec.dialects.istio_annotations import NotIntercepted
 
-    spec, more = _spec_of(words, dialect, pod, profile)
+    spec, extra_keys = _load_spec(arguments, dialect, pod, profile)
     if isinstance(spec, NotIntercepted):
         output.print_stderr(f"meshnet: not intercepted: {spec.reason}")
-        output.print_result(more, output_format, "")
+        output.print_result(extra_keys, output_format, "")
         return EXIT_NEGATIVE
     if print_spec:
         from meshnet.spec.dump import to_document, to_yaml
@@ -69,44 +73,49 @@ def compile_command(
         output.print_result(to_document(spec), output_format, to_yaml(spec))
         return EXIT_OK
     families = {"4": (4,), "6": (6,)}.get(family, (4, 6))
-    compiled = meshnet.compile(spec, families=families, **where)  # type: ignore[arg-type]
+    compiled = meshnet.compile(spec, families=families, **target_options)  # type: ignore[arg-type]
     output.print_notes(compiled.notices)
-    output.print_result(compiled, output_format, **more)
+    output.print_result(compiled, output_format, **extra_keys)
     return EXIT_OK
 
 
-def _spec_of(
-    words: tuple[str, ...], dialect: str | None, pod: str | None, profile: Profile | None
+def _load_spec(
+    arguments: tuple[str, ...], dialect: str | None, pod: str | None, profile: Profile | None
 ) -> tuple[Spec | NotIntercepted, dict[str, Any]]:
-    """Return what the arguments name, and what the JSON answer says about it besides."""
+    """Load the spec from a file, a Pod manifest or another mesh's settings.
+
+    Returns (spec, extra keys for the JSON output). Raises UsageError if the arguments conflict.
+    """
     from meshnet.api import read_text
     from meshnet.model.spec import Spec
-    from meshnet.spec.dialects import linkerd, texts
+    from meshnet.spec.dialects import linkerd
+    from meshnet.spec.dialects.load import load_kuma, load_pod
 
     if pod is not None:
-        if words or dialect:
-            other = f"--dialect {dialect}" if dialect else f"a spec ({words[0]})"
-            raise meshnet.UsageError(f"both {other} and --pod ({pod})", hint="one of the two")
-        found = texts.pod_spec(*read_text(pod, "Pod"), profile or "istio")
-        return found, {"intercepted": True} if isinstance(found, Spec) else {
-            "intercepted": False,
-            "reason": found.reason,
-        }
+        if arguments or dialect:
+            other_input = f"--dialect {dialect}" if dialect else f"a spec ({arguments[0]})"
+            raise meshnet.UsageError(f"cannot use both {other_input} and --pod ({pod})", hint="remove one of them")
+        result = load_pod(*read_text(pod, "Pod"), profile or "istio")
+        if isinstance(result, Spec):
+            return result, {"intercepted": True}
+        return result, {"intercepted": False, "reason": result.reason}
     if profile is not None:
-        raise meshnet.UsageError("--profile without --pod", hint="the spec's own field profile")
-    if dialect != "linkerd" and len(words) != 1:
-        what = "specs" if dialect is None else "files"
-        count = f"{len(words)} {what} ({' '.join(words)})" if words else f"no {what[:-1]}"
-        hint = "one file's name, - for stdin, or --pod FILE"
-        raise meshnet.UsageError(f"{count}{f' with --dialect {dialect}' if dialect else ''}", hint=hint)
+        raise meshnet.UsageError("--profile requires --pod", hint="set the profile field in the spec instead")
+    if dialect != "linkerd" and len(arguments) != 1:
+        expected = f"{dialect} configuration file" if dialect else "spec file"
+        actual = f"{len(arguments)} ({' '.join(arguments)})" if arguments else "none"
+        hint = "pass a file name, - for standard input, or --pod FILE"
+        raise meshnet.UsageError(f"expected one {expected}, got {actual}", hint=hint)
     if dialect is None:
-        return meshnet.load(words[0]), {}
-    read = linkerd.translate(words) if dialect == "linkerd" else texts.kuma_spec(*read_text(words[0], "configuration"))
-    if read.aside:
+        return meshnet.load(arguments[0]), {}
+    translation = (
+        linkerd.translate(arguments) if dialect == "linkerd" else load_kuma(*read_text(arguments[0], "configuration"))
+    )
+    if translation.ignored:
         output.print_stderr(
-            f"meshnet: left aside, since they don't say which traffic is meant: {', '.join(read.aside)}"
+            f"meshnet: ignored settings that do not affect interception: {', '.join(translation.ignored)}"
         )
-    return read.spec, {"aside": list(read.aside)}
+    return translation.spec, {"ignored": list(translation.ignored)}
 
 
 @click.command()
@@ -120,5 +129,5 @@ def schema(output_format: str) -> None:
     """
     from meshnet.spec.schema import schema as document_schema
 
-    del output_format  # a schema is JSON in either form
+    del output_format  # the schema is always printed as JSON
     output.print_result(document_schema(), "json")

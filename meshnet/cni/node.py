@@ -10,7 +10,7 @@ from meshnet.cni.node_files import BINARY_NAME, read_text
 from meshnet.cni.protocol import LATEST_VERSION
 from meshnet.kernel.run import run
 from meshnet.model.errors import CniError, MeshnetError, NotReady, SpecError, ToolError
-from meshnet.spec.dialects.texts import parse_yaml
+from meshnet.spec.dialects.load import parse_yaml
 from meshnet.spec.jsontext import encode
 from meshnet.spec.load import load_body
 

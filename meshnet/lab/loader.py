@@ -27,7 +27,7 @@ from meshnet.spec.fields import (
     Single,
 )
 from meshnet.spec.load import load_section
-from meshnet.spec.readers import choice
+from meshnet.spec.scalars import choice
 
 SCENARIO_DIRECTORY = Path(__file__).with_name("scenarios")
 

@@ -32,12 +32,12 @@ class Cidr:
     def __post_init__(self) -> None:
         bits = ADDRESS_BITS[self.family]
         if not 0 <= self.prefix <= bits:
-            raise InvalidValue(f"a prefix of {self.prefix} bits", f"0 to {bits}")
+            raise InvalidValue(f"invalid prefix length ({self.prefix})", f"use 0 to {bits}")
         if self.network & ((1 << (bits - self.prefix)) - 1):
             corrected = enclosing_cidr(self.family, self.network, self.prefix)
             raise InvalidValue(
                 f"host bits are set ({format_address(self.family, self.network)}/{self.prefix})",
-                f"the network, {corrected}",
+                f"use the network address {corrected}",
             )
 
     @property
@@ -86,15 +86,15 @@ def enclosing_cidr(family: Family, address: int, prefix: int) -> Cidr:
 def parse_address(text: object) -> tuple[Family, int]:
     """Parse an IPv4 or IPv6 address into (family, integer). Raises InvalidValue if it is malformed."""
     if not isinstance(text, str):
-        raise InvalidValue(f"not an address ({text})", "text, such as 10.0.0.1 or 2001:db8::1")
+        raise InvalidValue(f"invalid address ({text})", "use a string, such as 10.0.0.1 or 2001:db8::1")
     family: Family = 6 if ":" in text else 4
     address = _parse_ipv6(text) if family == 6 else _parse_ipv4(text)
     if address is None:
         raise InvalidValue(
-            f"not an IPv{family} address ({text})",
-            "16-bit hexadecimal groups, such as 2001:db8::1"
+            f"invalid IPv{family} address ({text})",
+            "use 16-bit hexadecimal groups, such as 2001:db8::1"
             if family == 6
-            else "four decimal numbers from 0 to 255 without leading zeros, such as 10.0.0.1",
+            else "use four decimal numbers from 0 to 255 without leading zeros, such as 10.0.0.1",
         )
     return family, address
 
@@ -105,12 +105,12 @@ def parse_cidr(text: object) -> Cidr:
     Raises InvalidValue if the text is malformed or has host bits set.
     """
     if not isinstance(text, str):
-        raise InvalidValue(f"not a CIDR ({text})", EXAMPLE)
+        raise InvalidValue(f"invalid CIDR ({text})", f"use a string, {EXAMPLE}")
     address_text, slash, prefix_text = text.partition("/")
     family, address = parse_address(address_text)
     prefix = parse_decimal(prefix_text) if slash else ADDRESS_BITS[family]
     if prefix is None or prefix > ADDRESS_BITS[family]:
-        raise InvalidValue(f"not a prefix length ({text})", f"0 to {ADDRESS_BITS[family]}, {EXAMPLE}")
+        raise InvalidValue(f"invalid prefix length ({text})", f"use 0 to {ADDRESS_BITS[family]}, {EXAMPLE}")
     return Cidr(family, address, prefix)
 
 

@@ -17,10 +17,10 @@ class Mark:
 
     def __post_init__(self) -> None:
         if not 0 <= self.mask <= FULL_MASK:
-            raise InvalidValue(f"a mask of more than 32 bits ({self.mask:#x})", "0 to 0xffffffff")
+            raise InvalidValue(f"mask out of range ({self.mask:#x})", "use 0 to 0xffffffff")
         if self.number & ~self.mask:
             raise InvalidValue(
-                f"mark {self.number:#x} has bits outside its mask {self.mask:#x}", "a mask that covers the mark"
+                f"mark {self.number:#x} has bits outside its mask {self.mask:#x}", "use a mask that covers the mark"
             )
 
     def matches(self, packet_mark: int) -> bool:

@@ -24,8 +24,8 @@ class PortRange:
     def __post_init__(self) -> None:
         if not 1 <= self.first <= self.last <= MAX_PORT:
             raise InvalidValue(
-                f"no port range ({self.first}-{self.last})",
-                "1 to 65535, the smaller number first, such as 80 or 9000-9100",
+                f"invalid port range ({self.first}-{self.last})",
+                "use 1 to 65535 with the smaller number first, such as 80 or 9000-9100",
             )
 
     @property
@@ -55,9 +55,9 @@ def parse_port(raw: object) -> int:
     if isinstance(raw, str):
         port = parse_decimal(raw)
     if port is None:
-        raise InvalidValue(f"not a port number ({raw})", "a decimal number from 1 to 65535, such as 80")
+        raise InvalidValue(f"invalid port ({raw})", "use a decimal number from 1 to 65535, such as 80")
     if not 1 <= port <= MAX_PORT:
-        raise InvalidValue(f"outside the ports ({port})", "1 to 65535")
+        raise InvalidValue(f"port out of range ({port})", "use 1 to 65535")
     return port
 
 
@@ -67,11 +67,11 @@ def parse_port_range(raw: object) -> PortRange:
         first, _, last = raw.partition("-")
         low, high = parse_decimal(first), parse_decimal(last)
         if low is None or high is None:
-            raise InvalidValue(f"not a port range ({raw})", "two decimal numbers, such as 9000-9100")
+            raise InvalidValue(f"invalid port range ({raw})", "use two decimal numbers, such as 9000-9100")
         if low > high:
-            raise InvalidValue(f"invalid range ({raw})", f"the smaller number first, {high}-{low}")
+            raise InvalidValue(f"invalid range ({raw})", f"put the smaller number first, as in {high}-{low}")
         if low < 1 or high > MAX_PORT:
-            raise InvalidValue(f"outside the ports ({raw})", "1 to 65535")
+            raise InvalidValue(f"port out of range ({raw})", "use 1 to 65535")
         return PortRange(low, high)
     port = parse_port(raw)
     return PortRange(port, port)

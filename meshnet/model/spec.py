@@ -59,7 +59,9 @@ class IdRange:
 
     def __post_init__(self) -> None:
         if not 0 <= self.first <= self.last <= MAX_ID:
-            raise InvalidValue(f"no range of ids ({self.first}-{self.last})", f"0 to {MAX_ID}, the lower end first")
+            raise InvalidValue(
+                f"invalid id range ({self.first}-{self.last})", f"use 0 to {MAX_ID} with the smaller number first"
+            )
 
     def covers(self, number: int) -> bool:
         return self.first <= number <= self.last

@@ -1,1 +1,1 @@
-"""Text to Spec: strict, with all problems at once and the place of each."""
+"""Strict parsing and validation of specs. All problems are reported together, each with its location."""

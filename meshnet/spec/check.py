@@ -1,4 +1,4 @@
-"""What fields must be to each other. Each rule is one function; all of them are asked, whatever the others found."""
+"""Cross-field validation of a Spec. Each check yields Conflicts, and all checks run even if one fails."""
 
 from __future__ import annotations
 
@@ -15,13 +15,16 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Clients, Spec
     from meshnet.spec.fields import Section
 
-ALWAYS_ALLOWED = 32
-"""Entries that every list may have. An interface's blocks, of which there may be two, have a rule of their own."""
+SHORT_LIST_LENGTH = 32
+"""Lists up to this length skip the length check. ``_check_networks`` enforces the lower limit on a network's CIDRs."""
 
 
 @value
 class Conflict:
-    """``involved`` are the fields that decide it, without list places; ``path`` is where a person looks first."""
+    """An invalid combination of fields.
+
+    ``path`` is the field to report. ``involved`` lists every field that contributes, without list indexes.
+    """
 
     path: str
     message: str
@@ -30,252 +33,284 @@ class Conflict:
 
 
 def find_conflicts(spec: Spec) -> list[Conflict]:
-    """Every rule that a Spec breaks, in the order of the document's fields."""
-    if _has_long_list(spec):  # first: some rules compare each entry of a list with every other one
+    """Return all conflicts between the fields of a spec. If any lists are too long, report only those."""
+    if _has_long_list(spec):  # checked first, because some checks take quadratic time
         from meshnet.spec.fields import SPEC
 
-        if too_long := list(_too_long(SPEC, spec, "")):
+        if too_long := list(_check_list_lengths(SPEC, spec, "")):
             return too_long
-    return [conflict for rule in RULES for conflict in rule(spec)]
+    return [conflict for check in CHECKS for conflict in check(spec)]
 
 
 def _has_long_list(item: object) -> bool:
-    """Whether a list in a value may be too long, so that the table of fields has to be loaded."""
+    """Return whether ``item`` contains a list, at any depth, that might exceed its length limit.
+
+    This quick test avoids importing the field definitions for most specs.
+    """
     if isinstance(item, tuple):
-        return len(item) > ALWAYS_ALLOWED or any(map(_has_long_list, item))
+        return len(item) > SHORT_LIST_LENGTH or any(map(_has_long_list, item))
     return any(_has_long_list(getattr(item, name)) for name in getattr(item, "__match_args__", ()))
 
 
-def _too_long(section: Section, item: object, path: str) -> Iterator[Conflict]:
+def _check_list_lengths(section: Section, instance: object, path: str) -> Iterator[Conflict]:
+    """Report each list in ``instance`` that exceeds the limit defined in ``section``. ``path`` prefixes the keys."""
     from meshnet.spec.fields import ScalarList, Section, SectionList
 
     for field in section.fields:
-        key, entries = f"{path}{field.key}", getattr(item, field.attribute)
+        key, entries = f"{path}{field.key}", getattr(instance, field.attribute)
         match field.shape:
             case Section():
-                yield from _too_long(field.shape, entries, f"{key}.")
+                yield from _check_list_lengths(field.shape, entries, f"{key}.")
             case ScalarList(max_items=limit) | SectionList(max_items=limit) if (
                 not isinstance(entries, str) and len(entries) > limit
             ):
-                yield Conflict(key, f"too many entries ({len(entries)})", f"at most {limit}", (_field(key),))
-            case SectionList(entry=entry):
-                for place, each in enumerate(entries):
-                    yield from _too_long(entry, each, f"{key}[{place}].")
+                yield Conflict(key, f"too many entries ({len(entries)})", f"the limit is {limit}", (_strip_index(key),))
+            case SectionList(entry=entry_section):
+                for index, entry in enumerate(entries):
+                    yield from _check_list_lengths(entry_section, entry, f"{key}[{index}].")
 
 
 def find_problems(spec: Spec) -> list[tuple[str, str, str]]:
-    """Everything that is wrong with a Spec built by hand, field by field and between them: (path, what, right)."""
+    """Fully validate a Spec that was built in Python. Return (path, message, hint) for each problem."""
     from meshnet.spec.decode import Decoder
     from meshnet.spec.dump import to_document
-    from meshnet.spec.nodes import Mapping, node_of
+    from meshnet.spec.nodes import Mapping, to_node
 
-    root = node_of(to_document(spec))
+    root = to_node(to_document(spec))
     assert isinstance(root, Mapping)
     decoder = Decoder()
-    decoder.document(root)
+    decoder.decode_spec(root)
     return [(problem.path, problem.message, problem.hint) for problem in decoder.problems]
 
 
-def _identity(spec: Spec) -> Iterator[Conflict]:
+def _check_sidecar_identity(spec: Spec) -> Iterator[Conflict]:
+    """Require a sidecar uid, gid or mark if outbound or DNS traffic is intercepted."""
     if spec.sidecar.has_identity:
         return
-    asked = {
-        path: word
-        for path, word, asks in (
-            ("outbound.mode", spec.outbound.mode, spec.outbound.mode != "none"),
-            ("dns.capture", spec.dns.capture, spec.dns.capture != "off"),
-        )
-        if asks
-    }
-    if asked:
-        reason = " and ".join(f"{path} is {word}" for path, word in asked.items())
+    enabled_fields: dict[str, str] = {}
+    if spec.outbound.mode != "none":
+        enabled_fields["outbound.mode"] = spec.outbound.mode
+    if spec.dns.capture != "off":
+        enabled_fields["dns.capture"] = spec.dns.capture
+    if enabled_fields:
+        reason = " and ".join(f"{path} is {setting}" for path, setting in enabled_fields.items())
         yield Conflict(
             "sidecar",
-            f"no uid, gid or mark, so the proxy's own traffic would be captured again ({reason})",
-            "at least one, such as uids: [1337]",
-            ("sidecar.uids", "sidecar.gids", "sidecar.mark", *asked),
+            f"no uid, gid or mark is set, so the proxy's own traffic would loop back to it ({reason})",
+            "set at least one, such as uids: [1337]",
+            ("sidecar.uids", "sidecar.gids", "sidecar.mark", *enabled_fields),
         )
 
 
-def _range(spec: Spec) -> Iterator[Conflict]:
+def _check_inbound_port_range(spec: Spec) -> Iterator[Conflict]:
+    """Allow a port range in ``inbound.port`` only in redirect mode."""
     if spec.inbound.port.single or spec.inbound.mode == "redirect":
         return
     yield Conflict(
         "inbound.port",
-        f"a range with mode {spec.inbound.mode} ({spec.inbound.port})",
-        f"one port, such as {spec.inbound.port.first}, or mode: redirect",
+        f"mode {spec.inbound.mode} does not support a port range ({spec.inbound.port})",
+        f"use a single port, such as {spec.inbound.port.first}, or set inbound.mode to redirect",
         ("inbound.port", "inbound.mode"),
     )
 
 
-def _connect_to(spec: Spec) -> Iterator[Conflict]:
+def _check_connect_to(spec: Spec) -> Iterator[Conflict]:
     if spec.inbound.connect_to == "loopback" and spec.inbound.active and spec.inbound.ports == "*":
         yield Conflict(
             "inbound.connectTo",
-            "loopback for all ports, so that clients reach every service that listens on localhost only",
-            "the application's ports in inbound.ports, such as [8080]",
+            "using loopback for all ports would expose every localhost-only service to clients",
+            "list the application's ports in inbound.ports, such as [8080]",
             ("inbound.connectTo", "inbound.mode", "inbound.ports"),
         )
 
 
-def _marks(spec: Spec) -> Iterator[Conflict]:
+def _check_marks(spec: Spec) -> Iterator[Conflict]:
+    """Require all marks to fit in ``marks.mask`` and to differ from each other."""
     marks, mask = spec.marks, spec.marks.mask
-    named = {"sidecar.mark": spec.sidecar.mark, "marks.inbound": marks.inbound, "marks.outbound": marks.outbound}
-    for path, mark in named.items():
+    marks_by_path = {
+        "sidecar.mark": spec.sidecar.mark,
+        "marks.inbound": marks.inbound,
+        "marks.outbound": marks.outbound,
+    }
+    for path, mark in marks_by_path.items():
         if mark is not None and mark & ~mask & FULL_MASK:
-            right = f"bits of {mask:#x}, or a mask that covers it, such as {(mask | mark) & FULL_MASK:#x}"
-            yield Conflict(path, f"bits outside marks.mask ({mark:#x})", right, (path, "marks.mask"))
-    for path, other in (
+            hint = f"use a mark within {mask:#x}, or widen the mask to {(mask | mark) & FULL_MASK:#x}"
+            yield Conflict(path, f"mark {mark:#x} has bits outside marks.mask", hint, (path, "marks.mask"))
+    for path, other_path in (
         ("sidecar.mark", "marks.inbound"),
         ("sidecar.mark", "marks.outbound"),
         ("marks.outbound", "marks.inbound"),
     ):
-        one, two = named[path], named[other]
-        if one is not None and two is not None and one & mask == two & mask:
-            what = f"the same as {other} under the mask ({one:#x})"
-            yield Conflict(path, what, "a mark of its own", (path, other, "marks.mask"))
+        first_mark, second_mark = marks_by_path[path], marks_by_path[other_path]
+        if first_mark is not None and second_mark is not None and first_mark & mask == second_mark & mask:
+            message = f"mark {first_mark:#x} equals {other_path} after masking"
+            yield Conflict(path, message, "use a different mark", (path, other_path, "marks.mask"))
 
 
-def _ports(spec: Spec) -> Iterator[Conflict]:
-    """Two listeners on one port: the second never starts, or takes what was meant for the first."""
-    taken: list[tuple[str, PortRange | int, tuple[str, ...]]] = []
+def _check_listener_ports(spec: Spec) -> Iterator[Conflict]:
+    """Report proxy listeners that share a port. One would fail to start or receive the other's traffic."""
+    listeners: list[tuple[str, PortRange | int, tuple[str, ...]]] = []  # (field path, port, involved fields)
     if spec.inbound.active:
-        taken.append(("inbound.port", spec.inbound.port, ("inbound.port", "inbound.mode", "inbound.ports")))
-        # A range is there to keep source ports apart, and 15006-15009 is the usual one: it holds the tunnel's default
-        # port, which is let through before the range is looked at.
+        listeners.append(("inbound.port", spec.inbound.port, ("inbound.port", "inbound.mode", "inbound.ports")))
+        # An inbound port range may include the tunnel port, as the usual 15006-15009 does. That is harmless, because
+        # tunnel traffic is excluded before the redirect.
         if spec.inbound.tunnel_port is not None and spec.inbound.port.single:
-            taken.append(("inbound.tunnelPort", spec.inbound.tunnel_port, ("inbound.tunnelPort", "inbound.mode")))
+            listeners.append(("inbound.tunnelPort", spec.inbound.tunnel_port, ("inbound.tunnelPort", "inbound.mode")))
     if spec.outbound.active:
-        deciding = "outbound.mode", "outbound.cidrs"
-        taken.append(("outbound.port", spec.outbound.port, ("outbound.port", *deciding)))
-        if spec.outbound.udp_port not in (None, spec.outbound.port):  # one number may stand for both transports
-            taken.append(("outbound.udpPort", spec.outbound.udp_port, ("outbound.udpPort", *deciding)))
+        enabling_fields = "outbound.mode", "outbound.cidrs"
+        listeners.append(("outbound.port", spec.outbound.port, ("outbound.port", *enabling_fields)))
+        if spec.outbound.udp_port not in (None, spec.outbound.port):  # TCP and UDP may share a port number
+            listeners.append(("outbound.udpPort", spec.outbound.udp_port, ("outbound.udpPort", *enabling_fields)))
     if spec.dns.capture != "off":
-        taken.append(("dns.port", spec.dns.port, ("dns.port", "dns.capture")))
-    for place, (path, port, involved) in enumerate(taken):
-        for other, before, others in taken[:place]:
-            if not isinstance(port, int) or (before != port if isinstance(before, int) else not before.covers(port)):
+        listeners.append(("dns.port", spec.dns.port, ("dns.port", "dns.capture")))
+    for index, (path, port, involved) in enumerate(listeners):
+        for other_path, other_port, other_involved in listeners[:index]:
+            if not isinstance(port, int) or (
+                other_port != port if isinstance(other_port, int) else not other_port.covers(port)
+            ):
                 continue
-            yield Conflict(path, f"the port of {other} too ({port})", "a port of its own", involved + others)
+            yield Conflict(
+                path, f"port {port} is already used by {other_path}", "use a different port", involved + other_involved
+            )
 
 
-def _client_address(spec: Spec) -> Iterator[Conflict]:
-    """A client's address counts only if somebody trusted names it."""
+def _check_client_address(spec: Spec) -> Iterator[Conflict]:
+    """Require ``clientAddress`` and ``trustedPeers`` to be set together, so that clients cannot spoof addresses."""
     inbound, fields = spec.inbound, ("inbound.clientAddress", "inbound.trustedPeers")
     if inbound.client_address == "connection":
         if inbound.trusted_peers:
-            what = "peers that name clients, and clientAddress is connection"
-            yield Conflict("inbound.trustedPeers", what, "clientAddress: proxy-protocol or x-forwarded-for", fields)
+            message = "has no effect when clientAddress is connection"
+            yield Conflict(
+                "inbound.trustedPeers", message, "set clientAddress to proxy-protocol or x-forwarded-for", fields
+            )
         return
     if not inbound.trusted_peers:
-        what = f"{inbound.client_address} without a peer that may name clients"
-        yield Conflict("inbound.clientAddress", what, "trustedPeers with the load balancer's addresses", fields)
+        message = f"{inbound.client_address} requires at least one trusted peer"
+        yield Conflict(
+            "inbound.clientAddress", message, "list the load balancer's addresses in inbound.trustedPeers", fields
+        )
     if not inbound.active:
-        what = f"{inbound.client_address}, and no inbound traffic is captured"
+        message = f"{inbound.client_address} requires inbound interception, which is off"
         involved = ("inbound.clientAddress", "inbound.mode", "inbound.ports")
-        yield Conflict("inbound.clientAddress", what, "connection, or mode: tproxy", involved)
-    for place, block in enumerate(inbound.trusted_peers):
-        if block.covers_all:
-            what = f"every address, so that any client could claim another one's ({block})"
-            yield Conflict(f"inbound.trustedPeers[{place}]", what, "the load balancer's addresses", fields[1:])
+        yield Conflict(
+            "inbound.clientAddress", message, "remove this field, or set inbound.mode and inbound.ports", involved
+        )
+    for index, cidr in enumerate(inbound.trusted_peers):
+        if cidr.covers_all:
+            message = f"trusting {cidr} would let any client spoof its address"
+            yield Conflict(
+                f"inbound.trustedPeers[{index}]",
+                message,
+                "list only the load balancer's addresses",
+                ("inbound.trustedPeers",),
+            )
 
 
-def _loopback_ports(spec: Spec) -> Iterator[Conflict]:
-    """The proxy would be asked to call itself, and would do so for ever."""
-    own = {
+def _check_loopback_ports(spec: Spec) -> Iterator[Conflict]:
+    """Report ``loopbackPorts`` entries that include a proxy port, where the proxy would connect to itself forever."""
+    proxy_ports = {
         "inbound.port": spec.inbound.port if spec.inbound.active else None,
         "inbound.tunnelPort": spec.inbound.tunnel_port if spec.inbound.active else None,
         "outbound.port": spec.outbound.port,
         "outbound.udpPort": spec.outbound.udp_port,
         "dns.port": spec.dns.port if spec.dns.capture != "off" else None,
     }
-    for place, ports in enumerate(spec.outbound.loopback_ports):
-        for path, listener in own.items():
-            taken = PortRange(listener, listener) if isinstance(listener, int) else listener
-            if taken is not None and ports.first <= taken.last and taken.first <= ports.last:
-                what = f"a port of the proxy itself, {path} ({ports})"
+    for index, ports in enumerate(spec.outbound.loopback_ports):
+        for path, listener in proxy_ports.items():
+            proxy_range = PortRange(listener, listener) if isinstance(listener, int) else listener
+            if proxy_range is not None and ports.first <= proxy_range.last and proxy_range.first <= ports.last:
+                message = f"{ports} overlaps {path}, so the proxy would connect to itself"
                 involved = ("outbound.loopbackPorts", path)
-                yield Conflict(f"outbound.loopbackPorts[{place}]", what, f"ports without {taken}", involved)
+                yield Conflict(f"outbound.loopbackPorts[{index}]", message, f"leave out {proxy_range}", involved)
 
 
-def _interfaces(spec: Spec) -> Iterator[Conflict]:
-    """Excluded is left alone; and what enters by one interface has one meaning."""
+def _check_interfaces(spec: Spec) -> Iterator[Conflict]:
+    """Report interfaces that appear in more than one of ``exclude``, ``guest`` and the ``networks`` entries."""
     interfaces = spec.interfaces
-    named = [(f"interfaces.guest[{place}]", name) for place, name in enumerate(interfaces.guest)]
+    guests = [(f"interfaces.guest[{index}]", name) for index, name in enumerate(interfaces.guest)]
     networks = [
         (f"interfaces.networks[{n}].interface", network.interface) for n, network in enumerate(interfaces.networks)
     ]
-    for path, name in (*named, *networks):
+    for path, name in (*guests, *networks):
         for excluded in interfaces.exclude:
-            if _covers(excluded, name):
+            if _pattern_covers(excluded, name):
                 yield Conflict(
                     path,
-                    f"excluded by interfaces.exclude too ({excluded})",
-                    "one of the two; an excluded interface is left alone",
-                    (_field(path), "interfaces.exclude"),
+                    f"interface also matches interfaces.exclude ({excluded})",
+                    "remove it from one of the two lists",
+                    (_strip_index(path), "interfaces.exclude"),
                 )
-    for place, (path, name) in enumerate(networks):
-        for other, before in (*named, *networks[:place]):
-            if _covers(before, name) or _covers(name, before):
-                what = f"an interface that {_field(other)} is about too ({before})"
-                yield Conflict(path, what, "one entry for it", (_field(path), _field(other)))
+    for index, (path, name) in enumerate(networks):
+        for other_path, other_name in (*guests, *networks[:index]):
+            if _pattern_covers(other_name, name) or _pattern_covers(name, other_name):
+                message = f"interface overlaps another entry in {_strip_index(other_path)} ({other_name})"
+                yield Conflict(
+                    path, message, "list each interface only once", (_strip_index(path), _strip_index(other_path))
+                )
 
 
-def _refusal(spec: Spec) -> Iterator[Conflict]:
-    """Only what the pod's own processes send is refused: what a guest sends is forwarded, which no rule looks at."""
+def _check_reject_with_guests(spec: Spec) -> Iterator[Conflict]:
+    """Disallow ``otherwise: reject`` together with guest interfaces (those of VMs or nested containers).
+
+    The reject rules only see locally generated packets, and guest traffic is forwarded.
+    """
     if spec.outbound.otherwise == "reject" and spec.interfaces.all_guests:
         field = "interfaces.guest" if spec.interfaces.guest else "interfaces.networks"
-        what = f"reject, which can't refuse what guests send (by {spec.interfaces.all_guests[0]})"
-        yield Conflict("outbound.otherwise", what, f"direct, or no {field}", ("outbound.otherwise", field))
+        message = f"cannot reject traffic forwarded from a guest interface ({spec.interfaces.all_guests[0]})"
+        yield Conflict("outbound.otherwise", message, f"use direct, or remove {field}", ("outbound.otherwise", field))
 
 
-def _networks(spec: Spec) -> Iterator[Conflict]:
-    for place, network in enumerate(spec.interfaces.networks):
-        seen: dict[int, Cidr] = {}
-        for number, block in enumerate(network.cidrs):
-            path = f"interfaces.networks[{place}].cidrs[{number}]"
-            if block.covers_all:
-                what = f"every address, so that nothing goes beyond it ({block})"
-                yield Conflict(path, what, "the block behind the interface", ("interfaces.networks",))
-            if block.family in seen:  # "none of these blocks" is nothing that one rule can ask
-                what = f"a second IPv{block.family} block, beside {seen[block.family]} ({block})"
-                yield Conflict(
-                    path, what, "one of each family, such as a block that holds both", ("interfaces.networks",)
-                )
-            seen.setdefault(block.family, block)
+def _check_networks(spec: Spec) -> Iterator[Conflict]:
+    """Require each interface network to have at most one CIDR per family, and no /0."""
+    for index, network in enumerate(spec.interfaces.networks):
+        first_by_family: dict[int, Cidr] = {}
+        for cidr_index, cidr in enumerate(network.cidrs):
+            path = f"interfaces.networks[{index}].cidrs[{cidr_index}]"
+            if cidr.covers_all:
+                message = f"{cidr} covers every address, so no traffic would count as outbound"
+                yield Conflict(path, message, "use the CIDR of the interface's subnet", ("interfaces.networks",))
+            if cidr.family in first_by_family:  # a single rule can negate only one CIDR
+                message = f"more than one IPv{cidr.family} CIDR ({first_by_family[cidr.family]} and {cidr})"
+                yield Conflict(path, message, "use a single CIDR that covers both", ("interfaces.networks",))
+            first_by_family.setdefault(cidr.family, cidr)
 
 
-def _covers(pattern: str, name: str) -> bool:
-    """Whether a pattern stands for a name, or for every name of another pattern."""
+def _pattern_covers(pattern: str, name: str) -> bool:
+    """Return whether an interface pattern such as ``eth+`` covers ``name``, which may itself be a pattern."""
     return name == pattern or (pattern.endswith("+") and name.startswith(pattern[:-1]))
 
 
-def _field(path: str) -> str:
+def _strip_index(path: str) -> str:
+    """Return the part of a field path before its first list index."""
     return path.partition("[")[0]
 
 
-def _dead_cidrs(spec: Spec) -> Iterator[Conflict]:
-    if spec.outbound.cidrs == "*" or spec.profile == "istio":  # whose lists are taken as they are
+def _check_ineffective_cidrs(spec: Spec) -> Iterator[Conflict]:
+    """Report ``outbound.cidrs`` entries that have no effect because they are excluded or loopback."""
+    if spec.outbound.cidrs == "*" or spec.profile == "istio":  # istio-iptables accepts such entries
         return
     excluded, loopback = frozenset(spec.outbound.exclude_cidrs), spec.outbound.loopback_cidr
-    for place, block in enumerate(spec.outbound.cidrs):
-        path = f"outbound.cidrs[{place}]"
-        if block in excluded:
-            what = f"in excludeCidrs too, where exclusion wins ({block})"
-            yield Conflict(path, what, "one of the two", ("outbound.cidrs", "outbound.excludeCidrs"))
-        if loopback.covers(block):
-            what = f"inside loopbackCidr {loopback}, which stays direct ({block})"
-            right = "a narrower loopbackCidr, or no such entry"
-            yield Conflict(path, what, right, ("outbound.cidrs", "outbound.loopbackCidr"))
-        elif LOOPBACK[6].covers(block):
-            what = f"the IPv6 loopback address, which stays direct ({block})"
-            yield Conflict(path, what, "no such entry", ("outbound.cidrs",))
+    for index, cidr in enumerate(spec.outbound.cidrs):
+        path = f"outbound.cidrs[{index}]"
+        if cidr in excluded:
+            message = f"{cidr} is also in excludeCidrs, which takes precedence"
+            yield Conflict(
+                path, message, "remove it from one of the two lists", ("outbound.cidrs", "outbound.excludeCidrs")
+            )
+        if loopback.covers(cidr):
+            message = f"{cidr} is inside loopbackCidr {loopback}, which is not intercepted"
+            hint = "remove the entry, or narrow loopbackCidr"
+            yield Conflict(path, message, hint, ("outbound.cidrs", "outbound.loopbackCidr"))
+        elif LOOPBACK[6].covers(cidr):
+            message = f"{cidr} is the IPv6 loopback address, which is not intercepted"
+            yield Conflict(path, message, "remove the entry", ("outbound.cidrs",))
 
 
-def _families(spec: Spec) -> Iterator[Conflict]:
-    if spec.families == "auto" or spec.profile == "istio":  # one list serves pods of every kind there
+def _check_families(spec: Spec) -> Iterator[Conflict]:
+    """Report addresses whose family is not enabled in ``families``."""
+    if spec.families == "auto" or spec.profile == "istio":  # Istio uses the same lists for IPv4 and IPv6 pods
         return
-    lists: dict[str, Clients] = {
+    cidrs_by_path: dict[str, Clients] = {
         "inbound.excludeSources": spec.inbound.exclude_sources,
         "inbound.trustedPeers": spec.inbound.trusted_peers,
         "outbound.cidrs": () if spec.outbound.cidrs == "*" else spec.outbound.cidrs,
@@ -283,53 +318,53 @@ def _families(spec: Spec) -> Iterator[Conflict]:
         "dns.resolvers": spec.dns.resolvers,
         **{f"interfaces.networks[{n}].cidrs": network.cidrs for n, network in enumerate(spec.interfaces.networks)},
     }
-    for path, blocks in lists.items():
-        for place, block in enumerate(blocks):
-            if not isinstance(block, str) and block.family not in spec.families:
-                said = block.address if path == "dns.resolvers" else block
-                what = f"an IPv{block.family} entry, and families leaves IPv{block.family} out ({said})"
-                right = f"no such entry, or ipv{block.family} in families"
-                yield Conflict(f"{path}[{place}]", what, right, (_field(path), "families"))
+    for path, cidrs in cidrs_by_path.items():
+        for index, cidr in enumerate(cidrs):
+            if not isinstance(cidr, str) and cidr.family not in spec.families:
+                entry = cidr.address if path == "dns.resolvers" else cidr
+                message = f"{entry} is IPv{cidr.family}, which is not enabled in families"
+                hint = f"remove the entry, or add ipv{cidr.family} to families"
+                yield Conflict(f"{path}[{index}]", message, hint, (_strip_index(path), "families"))
 
 
-def _istio(spec: Spec) -> Iterator[Conflict]:
-    """What istio-iptables has no rule for. Left out in silence, it would be a promise that nobody keeps."""
+def _check_istio_profile(spec: Spec) -> Iterator[Conflict]:
+    """Report settings that the istio profile cannot implement, so that they are not silently ignored."""
     if spec.profile != "istio":
         return
-    right = "no such entry, or profile: meshnet"
+    hint = "remove this field, or set profile to meshnet"
     to_loopback = spec.inbound.connect_to == "loopback" and spec.inbound.original_source
-    asked = (
-        ("sidecar.mark", spec.sidecar.mark is not None, "it knows the sidecar by uid and gid alone"),
-        ("inbound.excludeSources", bool(spec.inbound.exclude_sources), "it looks at no client's address"),
-        ("inbound.ownPod", not spec.inbound.own_pod, "it takes the sidecar's calls to its own pod to the listener"),
-        ("inbound.connectTo", to_loopback, "with the client's address, the kernel drops the answers from 127.0.0.1"),
-        ("outbound.udpPort", spec.outbound.udp_port is not None, "it leads UDP nowhere but to the DNS listener"),
-        ("outbound.otherwise", spec.outbound.otherwise != "direct", "it lets everything pass that it doesn't capture"),
-        ("outbound.excludeUsers", bool(spec.outbound.exclude_users), "it asks for no user but the sidecar's"),
-        ("outbound.loopbackPorts", bool(spec.outbound.loopback_ports), "it looks at no port of a call to loopback"),
-        ("interfaces.networks", bool(spec.interfaces.networks), "it knows interfaces without a network of their own"),
+    unsupported = (
+        ("sidecar.mark", spec.sidecar.mark is not None, "identifies the sidecar only by uid and gid"),
+        ("inbound.excludeSources", bool(spec.inbound.exclude_sources), "does not match on client addresses"),
+        ("inbound.ownPod", not spec.inbound.own_pod, "always intercepts the sidecar's connections to its own pod"),
+        ("inbound.connectTo", to_loopback, "cannot route replies from 127.0.0.1 when originalSource is true"),
+        ("outbound.udpPort", spec.outbound.udp_port is not None, "intercepts UDP only for DNS"),
+        ("outbound.otherwise", spec.outbound.otherwise != "direct", "never rejects traffic"),
+        ("outbound.excludeUsers", bool(spec.outbound.exclude_users), "excludes only the sidecar's user"),
+        ("outbound.loopbackPorts", bool(spec.outbound.loopback_ports), "does not match loopback traffic by port"),
+        ("interfaces.networks", bool(spec.interfaces.networks), "has no per-interface networks"),
     )
-    for path, there, why in asked:
-        if there:
-            yield Conflict(path, f"nothing that profile istio has rules for: {why}", right, (path, "profile"))
+    for path, is_set, reason in unsupported:
+        if is_set:
+            yield Conflict(path, f"not supported by the istio profile, which {reason}", hint, (path, "profile"))
     if spec.inbound.original_source and spec.inbound.mode == "redirect":
-        what = "true, and profile istio keeps the client's address under tproxy alone"
-        right = "false, mode: tproxy, or profile: meshnet"
-        yield Conflict("inbound.originalSource", what, right, ("inbound.originalSource", "inbound.mode", "profile"))
+        message = "the istio profile preserves the client's address only in tproxy mode"
+        hint = "set this field to false, inbound.mode to tproxy, or profile to meshnet"
+        yield Conflict("inbound.originalSource", message, hint, ("inbound.originalSource", "inbound.mode", "profile"))
 
 
-RULES = (
-    _identity,
-    _range,
-    _connect_to,
-    _marks,
-    _ports,
-    _loopback_ports,
-    _client_address,
-    _interfaces,
-    _refusal,
-    _networks,
-    _dead_cidrs,
-    _families,
-    _istio,
+CHECKS = (
+    _check_sidecar_identity,
+    _check_inbound_port_range,
+    _check_connect_to,
+    _check_marks,
+    _check_listener_ports,
+    _check_loopback_ports,
+    _check_client_address,
+    _check_interfaces,
+    _check_reject_with_guests,
+    _check_networks,
+    _check_ineffective_cidrs,
+    _check_families,
+    _check_istio_profile,
 )

@@ -1,4 +1,4 @@
-"""Nodes to a Spec. Every problem is collected; what is wrong takes its default, so that the rest can be judged too."""
+"""Decode a node tree into a Spec. An invalid field falls back to its default, so that validation can continue."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from meshnet.model.errors import MAX_PROBLEMS, InvalidValue, SpecError
 from meshnet.model.spec import Source
 from meshnet.model.value import replace
 from meshnet.spec.fields import FIELDS, HEADER, SPEC, ScalarList, Section, SectionList, Single
-from meshnet.spec.nodes import Listing, Mapping, Scalar, printable, shown
+from meshnet.spec.nodes import ListNode, Mapping, Scalar, describe_node, printable
 from meshnet.spec.problem import Problem
 
 TYPE_CHECKING = False
@@ -19,12 +19,16 @@ if TYPE_CHECKING:
     from meshnet.spec.nodes import Node
 
 
-MOST_KEYS = 100
-"""Of one mapping. No section has more than 20 fields, and an alias can repeat a mapping in every entry of a list."""
+MAX_KEYS = 100
+"""Limit on the keys in one mapping. No section has over 20 fields, and an alias can repeat a mapping many times."""
 
 
 class Decoder:
-    """One document's problems, and the line of everything that it mentions."""
+    """Decodes one document, collecting its problems and the line number of each field.
+
+    The private methods record a problem and then raise SpecError to skip the invalid field or list item. Their ``path``
+    argument is the node's location, such as ``inbound.ports[0]``.
+    """
 
     def __init__(self, file: str = "") -> None:
         self.problems: list[Problem] = []
@@ -32,200 +36,240 @@ class Decoder:
         self.items: dict[str, list[int]] = {}
         self.source = Source(file, self.lines, self.items)
 
-    def document(self, root: Mapping) -> Spec:
-        """The Spec; only good when ``problems`` is empty afterwards."""
+    def decode_spec(self, root: Mapping) -> Spec:
+        """Decode and validate a spec. The result is only valid if ``problems`` is empty afterwards."""
         from meshnet.spec.check import find_conflicts
 
         self.lines[""] = root.line
-        entries = self._entries(root, "", [*HEADER, *(field.key for field in FIELDS)])
-        for key, right in HEADER.items():
+        entries = self._nodes_by_key(root, "", [*HEADER, *(field.key for field in FIELDS)])
+        for key, expected in HEADER.items():
             node = entries.pop(key, None)
             if node is None:
-                self._wrong(root.line, key, "missing", right)
-            elif not isinstance(node, Scalar) or node.text != right:
-                self._wrong(node.line, key, f"unknown {key} ({shown(node)})", right)
-        spec: Spec = replace(self._fields(SPEC, entries, ""), source=self.source)
+                self._report(root.line, key, "missing required field", f"set it to {expected}")
+            elif not isinstance(node, Scalar) or node.text != expected:
+                self._report(node.line, key, f"unknown {key} ({describe_node(node)})", f"use {expected}")
+        spec: Spec = replace(self._build_section(SPEC, entries, ""), source=self.source)
         if len(self.problems) >= MAX_PROBLEMS:
             return spec
-        reported = {problem.path.partition("[")[0] for problem in self.problems}
+        # Skip conflicts that involve an invalid field, because they may be caused by its fallback value.
+        invalid_paths = {problem.path.partition("[")[0] for problem in self.problems}
         for conflict in find_conflicts(spec):
-            if not any(_touches(path, wrong) for path in conflict.involved for wrong in reported):
-                self._wrong(self.source.line_number(conflict.path), conflict.path, conflict.message, conflict.hint)
+            if not any(
+                _paths_overlap(path, invalid_path) for path in conflict.involved for invalid_path in invalid_paths
+            ):
+                self._report(self.source.line_number(conflict.path), conflict.path, conflict.message, conflict.hint)
         return spec
 
-    def section(self, section: Section, root: Mapping) -> Any:
-        """What a document describes whose fields are in another table; only good when ``problems`` is empty."""
-        return self._fields(section, self._entries(root, "", [field.key for field in section.fields]), "")
+    def decode_document(self, section: Section, root: Mapping) -> Any:
+        """Decode a document whose fields are defined by ``section``. Check ``problems`` before using the result."""
+        return self._build_section(section, self._nodes_by_key(root, "", [field.key for field in section.fields]), "")
 
-    def _fields(self, section: Section, entries: dict[str, Node], path: str) -> Any:
-        return section.factory(**self._read(section, entries, path))
+    def _build_section(self, section: Section, entries: dict[str, Node], path: str) -> Any:
+        return section.factory(**self._decode_fields(section, entries, path))
 
-    def _read(self, section: Section, entries: dict[str, Node], path: str) -> dict[str, object]:
-        """What could be read of a section's fields, by attribute."""
-        found: dict[str, object] = {}
+    def _decode_fields(self, section: Section, entries: dict[str, Node], path: str) -> dict[str, object]:
+        """Return the decoded values of a section's fields by attribute name, omitting absent and invalid fields."""
+        values: dict[str, object] = {}
         for field in section.fields:
             node = entries.get(field.key)
             if node is None:
                 continue
             try:
-                found[field.attribute] = self._field(field, node, f"{path}.{field.key}" if path else field.key)
+                values[field.attribute] = self._decode_field(field, node, f"{path}.{field.key}" if path else field.key)
             except SpecError:
                 continue
-        return found
+        return values
 
-    def _field(self, field: Field, node: Node, path: str) -> object:
+    def _decode_field(self, field: Field, node: Node, path: str) -> object:
         match field.shape:
             case Section():
-                return self._section(field.shape, node, path)
+                return self._decode_section(field.shape, node, path)
             case ScalarList():
-                return self._many(field.shape, node, path)
+                return self._decode_scalar_list(field.shape, node, path)
             case SectionList():
-                return self._each(field.shape, node, path)
+                return self._decode_section_list(field.shape, node, path)
             case Single():
                 if field.shape.optional and isinstance(node, Scalar) and node.null:
                     return None
-                return self._word(field.shape.kind, node, path)
+                return self._decode_scalar(field.shape.kind, node, path)
 
-    def _section(self, section: Section, node: Node, path: str) -> object:
+    def _decode_section(self, section: Section, node: Node, path: str) -> object:
         if isinstance(node, Scalar) and node.null:
             return section.factory()
         if not isinstance(node, Mapping):
-            right = f"keys and values, such as {section.fields[0].key}: …"
-            raise self._wrong(node.line, path, f"no keys and values ({shown(node)})", right)
-        return self._fields(section, self._entries(node, path, [field.key for field in section.fields]), path)
+            hint = f"use keys and values, such as {section.fields[0].key}: …"
+            raise self._report(node.line, path, f"expected a mapping, got {describe_node(node)}", hint)
+        return self._build_section(
+            section, self._nodes_by_key(node, path, [field.key for field in section.fields]), path
+        )
 
-    def _many(self, shape: ScalarList, node: Node, path: str) -> object:
+    def _decode_scalar_list(self, shape: ScalarList, node: Node, path: str) -> object:
+        """Decode a list of scalars into a tuple, or return the keyword (such as ``*``) given instead of a list."""
         example = f"[{shape.kind.example}]"
-        rights = f'"{shape.keyword}" or a list, such as {example}' if shape.keyword else f"a list, such as {example}"
+        hint = (
+            f'use "{shape.keyword}" or a list, such as {example}' if shape.keyword else f"use a list, such as {example}"
+        )
         if isinstance(node, Scalar):
             if shape.keyword and node.text == shape.keyword:
                 return shape.keyword
             if node.null or not node.text:
-                rights += "" if shape.min_items else "; [] for none"
-                raise self._wrong(node.line, path, f"nothing is given ({shown(node)})", rights)
-            raise self._wrong(node.line, path, f"one word in place of a list ({shown(node)})", rights)
-        if isinstance(node, Mapping):
-            raise self._wrong(node.line, path, f"keys and values in place of a list ({shown(node)})", rights)
+                hint += "" if shape.min_items else ", or [] for none"
+                raise self._report(node.line, path, f"missing value ({describe_node(node)})", hint)
+        if not isinstance(node, ListNode):
+            raise self._report(node.line, path, f"expected a list, got {describe_node(node)}", hint)
         if len(node.items) < shape.min_items:
-            raise self._wrong(node.line, path, "an empty list ([])", rights)
+            raise self._report(node.line, path, "list must not be empty", hint)
         self._check_length(node, path, shape.max_items)
-        return self._list(lambda item, place: self._word(shape.kind, item, place, empty="an empty item"), node, path)
+        return self._decode_items(
+            lambda item, item_path: self._decode_scalar(shape.kind, item, item_path, empty_message="empty list item"),
+            node,
+            path,
+        )
 
-    def _each(self, shape: SectionList, node: Node, path: str) -> object:
-        if not isinstance(node, Listing):
-            what = "nothing is given" if isinstance(node, Scalar) and (node.null or not node.text) else "no list"
-            right = f"a list, such as [{_example(shape)}]; [] for none"
-            raise self._wrong(node.line, path, f"{what} ({shown(node)})", right)
+    def _decode_section_list(self, shape: SectionList, node: Node, path: str) -> object:
+        if not isinstance(node, ListNode):
+            is_empty = isinstance(node, Scalar) and (node.null or not node.text)
+            message = (
+                f"missing value ({describe_node(node)})" if is_empty else f"expected a list, got {describe_node(node)}"
+            )
+            hint = f"use a list, such as [{_format_example(shape)}], or [] for none"
+            raise self._report(node.line, path, message, hint)
         self._check_length(node, path, shape.max_items)
-        return self._list(lambda item, place: self._entry(shape, item, place), node, path)
+        return self._decode_items(lambda item, item_path: self._decode_list_entry(shape, item, item_path), node, path)
 
-    def _entry(self, shape: SectionList, node: Node, path: str) -> object:
+    def _decode_list_entry(self, shape: SectionList, node: Node, path: str) -> object:
+        """Decode one mapping in a list of sections, checking that it has the required keys."""
         if not isinstance(node, Mapping):
-            raise self._wrong(node.line, path, f"no keys and values ({shown(node)})", _example(shape))
-        before = len(self.problems)
-        entries = self._entries(node, path, [field.key for field in shape.entry.fields])
+            raise self._report(
+                node.line,
+                path,
+                f"expected a mapping, got {describe_node(node)}",
+                f"use an entry such as {_format_example(shape)}",
+            )
+        initial_problem_count = len(self.problems)
+        entries = self._nodes_by_key(node, path, [field.key for field in shape.entry.fields])
         for key in shape.required_keys:
             if key not in entries:
-                self._wrong(node.line, f"{path}.{key}", "missing", f"such as in {_example(shape)}")
-        found = self._read(shape.entry, entries, path)
-        if len(self.problems) > before:
+                self._report(
+                    node.line, f"{path}.{key}", "missing required field", f"add it, as in {_format_example(shape)}"
+                )
+        values = self._decode_fields(shape.entry, entries, path)
+        if len(self.problems) > initial_problem_count:
             raise SpecError(path)
-        return shape.entry.factory(**found)
+        return shape.entry.factory(**values)
 
-    def _check_length(self, node: Listing, path: str, most: int) -> None:
-        if len(node.items) > most:
-            raise self._wrong(node.line, path, f"too many entries ({len(node.items)})", f"at most {most}")
+    def _check_length(self, node: ListNode, path: str, max_items: int) -> None:
+        if len(node.items) > max_items:
+            raise self._report(node.line, path, f"too many entries ({len(node.items)})", f"the limit is {max_items}")
 
-    def _list(self, read: Callable[[Node, str], object], node: Listing, path: str) -> tuple[object, ...]:
+    def _decode_items(
+        self, decode_item: Callable[[Node, str], object], node: ListNode, path: str
+    ) -> tuple[object, ...]:
+        """Decode every item with ``decode_item(node, path)``. Raises SpecError if any is invalid or a duplicate."""
         self.items[path] = [item.line for item in node.items]
-        first: dict[object, int] = {}
-        before = len(self.problems)
-        for place, item in enumerate(node.items):
+        index_by_value: dict[object, int] = {}
+        initial_problem_count = len(self.problems)
+        for index, item in enumerate(node.items):
             try:
-                found = read(item, f"{path}[{place}]")
+                decoded = decode_item(item, f"{path}[{index}]")
             except SpecError:
                 continue
-            if found in first:
-                there = first[found]
-                line = f" on line {node.items[there].line}" if node.items[there].line else ""
-                what = f"given twice ({shown(item)})"
-                self._wrong(item.line, f"{path}[{place}]", what, f"once; it is {path}[{there}]{line} already")
+            if decoded in index_by_value:
+                first_index = index_by_value[decoded]
+                line_suffix = f" on line {node.items[first_index].line}" if node.items[first_index].line else ""
+                message = f"duplicate entry ({describe_node(item)})"
+                self._report(
+                    item.line, f"{path}[{index}]", message, f"already listed as {path}[{first_index}]{line_suffix}"
+                )
             else:
-                first[found] = place
-        if len(self.problems) > before:
-            raise SpecError(path)  # a list of the good items alone has other places than the document's
-        return tuple(first)
+                index_by_value[decoded] = index
+        if len(self.problems) > initial_problem_count:
+            raise SpecError(path)  # dropping only the invalid items would shift the indexes in later messages
+        return tuple(index_by_value)
 
-    def _word(self, kind: ScalarType, node: Node, path: str, empty: str = "nothing is given") -> object:
-        right = f"{kind.description}, such as {kind.example}"
+    def _decode_scalar(self, kind: ScalarType, node: Node, path: str, empty_message: str = "missing value") -> object:
+        hint = f"use {kind.description}, such as {kind.example}"
         if not isinstance(node, Scalar):
-            raise self._wrong(node.line, path, f"{shown(node)} in place of {kind.description}", right)
+            raise self._report(node.line, path, f"expected a single value, got {describe_node(node)}", hint)
         if node.null or not node.text:
-            raise self._wrong(node.line, path, f"{empty} ({shown(node)})", right)
+            raise self._report(node.line, path, f"{empty_message} ({describe_node(node)})", hint)
         if len(node.text) > kind.max_length or not node.text.isprintable():
-            raise self._wrong(node.line, path, f"not {kind.description} ({shown(node)})", right)
+            raise self._report(
+                node.line, path, f"value is too long or has unprintable characters ({describe_node(node)})", hint
+            )
         if not node.plain and not kind.allow_quotes:
-            raise self._wrong(
-                node.line, path, f'text, not {kind.description} ("{shown(node)}")', "the same without quotes"
+            raise self._report(
+                node.line,
+                path,
+                f'expected {kind.description}, got a string ("{describe_node(node)}")',
+                "remove the quotes",
             )
         try:
             return kind.parse(node.text)
-        except InvalidValue as wrong:
-            raise self._wrong(node.line, path, wrong.message, wrong.hint) from None
+        except InvalidValue as error:
+            raise self._report(node.line, path, error.message, error.hint) from None
 
-    def _entries(self, node: Mapping, path: str, known: list[str]) -> dict[str, Node]:
-        """The values by key. Unknown keys, keys given twice and keys that are no words are reported and left out."""
-        if len(node.entries) > MOST_KEYS:
-            self._wrong(node.line, path, f"too many keys ({len(node.entries)})", f"only {', '.join(known)}")
+    def _nodes_by_key(self, node: Mapping, path: str, valid_keys: list[str]) -> dict[str, Node]:
+        """Return a mapping's value nodes by key. Unknown, duplicate and non-scalar keys are reported and skipped."""
+        if len(node.entries) > MAX_KEYS:
+            self._report(node.line, path, f"too many keys ({len(node.entries)})", f"use only {', '.join(valid_keys)}")
             return {}
-        found: dict[str, Node] = {}
-        inside = f"{path}." if path else ""
+        nodes: dict[str, Node] = {}
+        prefix = f"{path}." if path else ""
         for key, item in node.entries:
             if not isinstance(key, Scalar) or key.null or not key.text:
-                self._wrong(key.line, path, f"a key that is no word ({shown(key)})", f"one of {', '.join(known)}")
-            elif key.text not in known:
-                self._wrong(key.line, inside + printable(key.text), f"unknown key ({shown(key)})", _meant(key, known))
-            elif key.text in found:
-                what = f"a key given twice (first on line {self.lines[inside + key.text]})"
-                self._wrong(key.line, inside + key.text, what, "one of the two")
+                self._report(
+                    key.line, path, f"invalid key ({describe_node(key)})", f"use one of {', '.join(valid_keys)}"
+                )
+            elif key.text not in valid_keys:
+                self._report(
+                    key.line,
+                    prefix + printable(key.text),
+                    f"unknown key ({describe_node(key)})",
+                    _unknown_key_hint(key, valid_keys),
+                )
+            elif key.text in nodes:
+                message = f"duplicate key (first set on line {self.lines[prefix + key.text]})"
+                self._report(key.line, prefix + key.text, message, "remove one of them")
             else:
-                found[key.text] = item
-                self.lines[inside + key.text] = key.line
-        return found
+                nodes[key.text] = item
+                self.lines[prefix + key.text] = key.line
+        return nodes
 
-    def _wrong(self, line: int, path: str, what: str, right: str) -> SpecError:
-        """Note a problem, and return an error that leaves the field."""
-        self.problems.append(Problem(line, path, what, right))
-        return SpecError(what)
-
-
-def _example(shape: SectionList) -> str:
-    from meshnet.spec.dump import word_of
-
-    return word_of(shape.entry, shape.example, shape.required_keys)
+    def _report(self, line: int, path: str, message: str, hint: str) -> SpecError:
+        """Record a problem, and return an exception that the caller can raise to skip the field."""
+        self.problems.append(Problem(line, path, message, hint))
+        return SpecError(message)
 
 
-def _touches(path: str, wrong: str) -> bool:
-    return path == wrong or wrong == "" or path.startswith(f"{wrong}.") or wrong.startswith(f"{path}.")
+def _format_example(shape: SectionList) -> str:
+    from meshnet.spec.dump import format_section
+
+    return format_section(shape.entry, shape.example, shape.required_keys)
 
 
-def _meant(key: Scalar, known: list[str]) -> str:
-    """What an unknown key may have been: a neighbour in spelling, or the same key of another section."""
+def _paths_overlap(path: str, other: str) -> bool:
+    """Return whether two field paths are equal or one contains the other. An empty ``other`` is the root."""
+    return path == other or other == "" or path.startswith(f"{other}.") or other.startswith(f"{path}.")
+
+
+def _unknown_key_hint(key: Scalar, valid_keys: list[str]) -> str:
+    """Return a hint for an unknown key: a similar key, the same key in another section, or the valid keys."""
     from meshnet.spec.nearest import closest_match
 
     if key.text == "<<":
-        return "the keys themselves; mappings are not merged"
-    near = closest_match(key.text, known)
-    if near and near.lower() == key.text.lower():
-        return near
+        return "YAML merge keys are not supported, so write out the keys"
+    suggestion = closest_match(key.text, valid_keys)
+    if suggestion:
+        return f"did you mean {suggestion}?"
     sections = [field for field in FIELDS if isinstance(field.shape, Section)]
-    elsewhere = [
-        f"{field.key}.{inner.key}"
+    other_paths = [
+        f"{field.key}.{subfield.key}"
         for field in sections
         if isinstance(field.shape, Section)
-        for inner in field.shape.fields
-        if inner.key == key.text
+        for subfield in field.shape.fields
+        if subfield.key == key.text
     ]
-    if elsewhere and not near:
-        return " or ".join(elsewhere)
-    return near or f"one of {', '.join(known)}"
+    if other_paths:
+        return f"did you mean {' or '.join(other_paths)}?"
+    return f"use one of {', '.join(valid_keys)}"

@@ -1,6 +1,6 @@
-"""The table of a spec's fields: the one place that decoding, dumping, the JSON Schema and the reference read.
+"""Definitions of all spec fields. They drive decoding, serialisation, the JSON Schema and the reference page.
 
-A field's default is that of the value class in ``model/spec``; its attribute is its key in snake case.
+Defaults come from the classes in ``model/spec``, where each attribute is the field's key in snake case.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from meshnet.model.spec import (
     UserExclusion,
 )
 from meshnet.model.value import value
-from meshnet.spec import readers
+from meshnet.spec import scalars
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -33,26 +33,29 @@ if TYPE_CHECKING:
 
 API_VERSION, KIND = "meshnet/v1", "Interception"
 
-MOST_BLOCKS, MOST_PORTS = 20_000, 10_000
-"""A cloud provider's published list has some 10,000 blocks. Twice that is applied in a second."""
+MAX_CIDRS, MAX_PORTS = 20_000, 10_000
+"""A cloud provider's published address list has about 10,000 CIDRs. Twice as many can be applied in a second."""
 
-MOST_IDS, MOST_INTERFACES, MOST_USERS = 64, 64, 64
-MOST_PEERS = 1_000
-"""The proxy looks through them for each connection. A content delivery network has some 200 blocks."""
+MAX_IDS, MAX_INTERFACES, MAX_USERS = 64, 64, 64
+MAX_PEERS = 1_000
+"""The proxy scans the trusted peers for every connection. A typical CDN has about 200 CIDRs."""
 
-MOST_IN_USER = 32
-"""Each user id of an excluded user gets rules of its own for every 15 ports, so these two lists multiply."""
+MAX_USER_EXCLUSION_ITEMS = 32
+"""Limit on the uids and ports in one ``excludeUsers`` entry. Each uid needs a rule for every 15 ports."""
 
-MOST_GROUPS = 47
-"""All of them are matches of one rule, five words each, and iptables takes 255 words for a rule (MAX_ARGC,
-iptables/xshared.h). The comment and the longest target need 14."""
+MAX_GROUPS = 47
+"""All groups go into a single rule, at five arguments each. iptables allows 255 arguments per rule (MAX_ARGC in
+iptables/xshared.h), and the comment and the longest target need 14 of them."""
 
 
 @value
 class ScalarType:
-    """A kind of word. ``text`` is whether it may stand in quotes; ``says`` goes behind "not" in a message.
+    """The type of a scalar value, such as a port or a CIDR.
 
-    ``longest``: no value of a spec has more letters; an IPv6 block has 43, a name 63.
+    ``key``: the type's name under ``$defs`` in the JSON Schema.
+    ``description``: a noun phrase for messages, such as "a port".
+    ``parse``: converts text to a value, or raises InvalidValue.
+    ``max_length``: in characters. The longest valid values are IPv6 CIDRs (43) and names (63).
     """
 
     key: str
@@ -65,7 +68,7 @@ class ScalarType:
 
 @value
 class Single:
-    """One word; ``optional`` makes null a value (none)."""
+    """The shape of a field with one scalar value. If ``optional``, the value may be null."""
 
     kind: ScalarType
     optional: bool = False
@@ -73,7 +76,7 @@ class Single:
 
 @value
 class ScalarList:
-    """A list of ``least`` to ``most`` words, or the one word ``word`` in place of it."""
+    """The shape of a field with a list of scalars. ``keyword``, such as ``*``, may be given instead of a list."""
 
     kind: ScalarType
     max_items: int
@@ -83,13 +86,15 @@ class ScalarList:
 
 @value
 class Section:
+    """The shape of a mapping. ``factory`` builds an object from its decoded fields, passed as keyword arguments."""
+
     factory: Callable[..., Any]
     fields: tuple[Field, ...]
 
 
 @value
 class SectionList:
-    """A list of at most ``most`` sections. ``needs`` are their required keys, ``example`` has only these."""
+    """The shape of a field with a list of mappings. ``example`` is an entry with only the required keys set."""
 
     entry: Section
     max_items: int
@@ -105,49 +110,50 @@ class Field:
 
     @property
     def attribute(self) -> str:
-        return "".join("_" + letter.lower() if letter.isupper() else letter for letter in self.key)
+        """The Python attribute name, which is the key in snake case."""
+        return "".join("_" + char.lower() if char.isupper() else char for char in self.key)
 
 
-def family(word: str) -> int:
-    return 6 if readers.choice("ipv4", "ipv6")(word) == "ipv6" else 4
+def parse_family(text: str) -> int:
+    return 6 if scalars.choice("ipv4", "ipv6")(text) == "ipv6" else 4
 
 
 PORT = ScalarType("port", "a port", "80", parse_port)
 PORTS = ScalarType("ports", "a port or a range", "9000-9100", parse_port_range)
 CIDR = ScalarType("cidr", "a CIDR", "10.0.0.0/8", parse_cidr)
-CLIENT = ScalarType("client", "a CIDR or node", "10.0.0.0/8", readers.read_client)
-ADDRESS = ScalarType("address", "an address", "10.0.0.10", readers.read_single)
-LOOPBACK = ScalarType("loopbackCidr", "a loopback block", "127.0.0.1/32", readers.read_loopback)
-PASSTHROUGH4 = ScalarType("passthroughIpv4", "a loopback address", "127.0.0.6", readers.read_passthrough4)
-PASSTHROUGH6 = ScalarType("passthroughIpv6", "an IPv6 address", "::6", readers.read_passthrough6)
-ID = ScalarType("id", "a user or group id", "1337", readers.read_id, allow_quotes=False)
-IDS = ScalarType("ids", "an id or a range", "106-108", readers.read_ids)
-MARK = ScalarType("mark", "a mark", "0x539", readers.read_mark)
-TABLE = ScalarType("table", "a routing table", "133", readers.read_table, allow_quotes=False)
-BOOL = ScalarType("flag", "true or false", "true", readers.read_flag, allow_quotes=False)
-NAME = ScalarType("name", "a name", "nginx", readers.read_name)
-INTERFACE = ScalarType("interface", "an interface name", "eth0", readers.read_interface)
-FAMILY = ScalarType("family", "a family", "ipv4", family)
-INBOUND_MODE = ScalarType("inboundMode", "a mode", "tproxy", readers.choice("redirect", "tproxy", "none"))
-OUTBOUND_MODE = ScalarType("outboundMode", "a mode", "redirect", readers.choice("redirect", "none"))
-CONNECT_TO = ScalarType("connectTo", "a word", "loopback", readers.choice("original", "loopback"))
-OTHERWISE = ScalarType("otherwise", "a word", "reject", readers.choice("direct", "reject"))
-PROFILE = ScalarType("profile", "a profile", "istio", readers.choice("meshnet", "istio"))
-TRANSPORT = ScalarType("transport", "a transport", "tcp", readers.choice("tcp", "udp", "all"))
-ENROL = ScalarType("enrol", "a word", "new-connections", readers.choice("new-connections", "any-segment"))
-NFT_TABLE = ScalarType("nftTable", "a table's name", "meshnet", readers.read_nft_table)
+CLIENT = ScalarType("client", "a CIDR or node", "10.0.0.0/8", scalars.parse_source)
+ADDRESS = ScalarType("address", "an address", "10.0.0.10", scalars.parse_host_address)
+LOOPBACK = ScalarType("loopbackCidr", "a loopback CIDR", "127.0.0.1/32", scalars.parse_loopback_cidr)
+PASSTHROUGH4 = ScalarType("passthroughIpv4", "a loopback address", "127.0.0.6", scalars.parse_passthrough4)
+PASSTHROUGH6 = ScalarType("passthroughIpv6", "an IPv6 address", "::6", scalars.parse_passthrough6)
+ID = ScalarType("id", "a user or group id", "1337", scalars.parse_id, allow_quotes=False)
+IDS = ScalarType("ids", "an id or a range", "106-108", scalars.parse_id_range)
+MARK = ScalarType("mark", "a mark", "0x539", scalars.parse_mark)
+TABLE = ScalarType("table", "a routing table", "133", scalars.parse_route_table, allow_quotes=False)
+BOOL = ScalarType("flag", "true or false", "true", scalars.parse_bool, allow_quotes=False)
+NAME = ScalarType("name", "a name", "nginx", scalars.parse_name)
+INTERFACE = ScalarType("interface", "an interface name", "eth0", scalars.parse_interface)
+FAMILY = ScalarType("family", "a family", "ipv4", parse_family)
+INBOUND_MODE = ScalarType("inboundMode", "a mode", "tproxy", scalars.choice("redirect", "tproxy", "none"))
+OUTBOUND_MODE = ScalarType("outboundMode", "a mode", "redirect", scalars.choice("redirect", "none"))
+CONNECT_TO = ScalarType("connectTo", "a keyword", "loopback", scalars.choice("original", "loopback"))
+OTHERWISE = ScalarType("otherwise", "a keyword", "reject", scalars.choice("direct", "reject"))
+PROFILE = ScalarType("profile", "a profile", "istio", scalars.choice("meshnet", "istio"))
+TRANSPORT = ScalarType("transport", "a transport", "tcp", scalars.choice("tcp", "udp", "all"))
+ENROL = ScalarType("enrol", "a keyword", "new-connections", scalars.choice("new-connections", "any-segment"))
+NFT_TABLE = ScalarType("nftTable", "a table name", "meshnet", scalars.parse_nft_table)
 CLIENT_ADDRESS = ScalarType(
-    "clientAddress", "a word", "proxy-protocol", readers.choice("connection", "proxy-protocol", "x-forwarded-for")
+    "clientAddress", "a keyword", "proxy-protocol", scalars.choice("connection", "proxy-protocol", "x-forwarded-for")
 )
-CAPTURE = ScalarType("dnsCapture", "a kind of capture", "resolvers", readers.choice("off", "resolvers", "all"))
+CAPTURE = ScalarType("dnsCapture", "a capture mode", "resolvers", scalars.choice("off", "resolvers", "all"))
 
 SIDECAR = (
-    Field("uids", ScalarList(ID, MOST_IDS), "User ids of the proxy; what their processes send is never captured."),
-    Field("gids", ScalarList(ID, MOST_IDS), "Group ids of the proxy; what their processes send is never captured."),
+    Field("uids", ScalarList(ID, MAX_IDS), "User ids of the proxy. Their outbound traffic is never intercepted."),
+    Field("gids", ScalarList(ID, MAX_IDS), "Group ids of the proxy. Their outbound traffic is never intercepted."),
     Field(
         "mark",
         Single(MARK, optional=True),
-        "Packet mark that the proxy sets on its own sockets, a number within marks.mask; null when it sets none.",
+        "Packet mark that the proxy sets on its sockets, or null if it sets none. Must fit in marks.mask.",
     ),
 )
 
@@ -155,126 +161,139 @@ INBOUND = (
     Field(
         "mode",
         Single(INBOUND_MODE),
-        "How traffic to the pod reaches the proxy: redirect rewrites the destination, tproxy hands the connection "
-        "over as it is, none leaves inbound traffic alone.",
+        "How inbound traffic reaches the proxy: redirect rewrites the destination address, tproxy preserves it, and "
+        "none disables inbound interception.",
     ),
     Field(
         "port",
         Single(PORTS),
-        "Port on which the proxy takes inbound connections; with redirect also a range, such as 15006-15009.",
+        "The proxy's port for inbound connections. In redirect mode it can be a range, such as 15006-15009.",
     ),
     Field(
         "ports",
-        ScalarList(PORTS, MOST_PORTS, keyword="*"),
-        'Destination ports that are captured: "*" for all, an empty list for none.',
+        ScalarList(PORTS, MAX_PORTS, keyword="*"),
+        'Destination ports to intercept. Use "*" for all, or [] for none.',
     ),
-    Field("excludePorts", ScalarList(PORTS, MOST_PORTS), "Destination ports that are never captured; wins over ports."),
+    Field(
+        "excludePorts",
+        ScalarList(PORTS, MAX_PORTS),
+        "Destination ports to exclude from interception. Takes precedence over ports.",
+    ),
     Field(
         "excludeSources",
-        ScalarList(CLIENT, MOST_BLOCKS),
-        "Blocks of client addresses whose connections are never captured; node stands for the addresses from which the "
-        "pod's node calls it, as the kubelet does for probes.",
+        ScalarList(CLIENT, MAX_CIDRS),
+        "Client CIDRs to exclude from interception. The keyword node means the addresses that the node uses to connect "
+        "to the pod, for example for kubelet probes.",
     ),
     Field(
         "tunnelPort",
         Single(PORT, optional=True),
-        "Port of the proxy's own tunnel listener, which peers dial directly and which is not captured; null for none.",
+        "The proxy's tunnel port, or null for none. Peers connect to it directly, so it is not intercepted.",
     ),
     Field(
         "originalSource",
         Single(BOOL),
-        "Whether the application sees the client's address; false shows it the passthrough address.",
+        "Whether the application sees the client's address. If false, it sees the passthrough address.",
     ),
     Field(
         "connectTo",
         Single(CONNECT_TO),
-        "Where the proxy reaches the application: original is the address that the client called; loopback is "
-        "127.0.0.1 or ::1 at the same port, for an application that listens there only. Then ports has to be a list.",
+        "Where the proxy connects to the application: original is the client's destination address, and loopback is "
+        "127.0.0.1 or ::1 on the same port. Use loopback, with an explicit ports list, if the application listens only "
+        "on localhost.",
     ),
     Field(
         "ownPod",
         Single(BOOL),
-        "Whether the proxy's calls to the pod's own addresses are captured as if a client had called; false leaves "
-        "them alone, for a proxy that hands connections over to such an address without mark or passthrough address.",
+        "Whether connections from the proxy to the pod's own addresses are intercepted as inbound traffic. Set it to "
+        "false if the proxy connects to the application without a mark or the passthrough address.",
     ),
     Field(
         "clientAddress",
         Single(CLIENT_ADDRESS),
-        "Where the proxy finds the client's address: connection is the peer; behind a load balancer it is in the PROXY "
-        "protocol's header, or in X-Forwarded-For.",
+        "Where the proxy gets the client's address: connection uses the TCP peer address. Behind a load balancer, use "
+        "proxy-protocol or x-forwarded-for to read it from that header.",
     ),
     Field(
         "trustedPeers",
-        ScalarList(CIDR, MOST_PEERS),
-        "Blocks of the load balancers' addresses: only these peers may name a client with clientAddress.",
+        ScalarList(CIDR, MAX_PEERS),
+        "CIDRs of the load balancers. The header selected by clientAddress is only trusted from these peers.",
     ),
 )
 
 EXCLUDED_USER = (
-    Field("uids", ScalarList(IDS, MOST_IN_USER, min_items=1), "User ids whose processes' traffic is meant."),
+    Field("uids", ScalarList(IDS, MAX_USER_EXCLUSION_ITEMS, min_items=1), "User ids to exclude."),
     Field(
         "ports",
-        ScalarList(PORTS, MOST_IN_USER, keyword="*", min_items=1),
-        'Destination ports that are meant: "*" for all.',
+        ScalarList(PORTS, MAX_USER_EXCLUSION_ITEMS, keyword="*", min_items=1),
+        'Destination ports to exclude, or "*" for all.',
     ),
     Field(
         "transport",
         Single(TRANSPORT),
-        "Which packets are meant: tcp, udp, or all.",
+        "Transport protocol to exclude.",
     ),
 )
 
 OUTBOUND = (
-    Field("mode", Single(OUTBOUND_MODE), "How the pod's own traffic reaches the proxy; none leaves it alone."),
-    Field("port", Single(PORT), "Port on which the proxy takes outbound connections."),
+    Field(
+        "mode",
+        Single(OUTBOUND_MODE),
+        "How outbound traffic reaches the proxy. Use none to disable outbound interception.",
+    ),
+    Field("port", Single(PORT), "The proxy's port for outbound connections."),
     Field(
         "udpPort",
         Single(PORT, optional=True),
-        "Port on which the proxy takes UDP, for the same destinations as TCP; null captures no UDP but DNS queries.",
+        "The proxy's port for outbound UDP, which is intercepted for the same destinations as TCP. If null, UDP is not "
+        "intercepted, except by DNS capture.",
     ),
     Field(
         "cidrs",
-        ScalarList(CIDR, MOST_BLOCKS, keyword="*"),
-        'Destination blocks that are captured: "*" for all, an empty list for none.',
+        ScalarList(CIDR, MAX_CIDRS, keyword="*"),
+        'Destination CIDRs to intercept. Use "*" for all, or [] for none.',
     ),
     Field(
         "excludeCidrs",
-        ScalarList(CIDR, MOST_BLOCKS),
-        "Destination blocks that are never captured; wins over cidrs and ports.",
+        ScalarList(CIDR, MAX_CIDRS),
+        "Destination CIDRs to exclude from interception. Takes precedence over cidrs and ports.",
     ),
-    Field("ports", ScalarList(PORTS, MOST_PORTS), "Destination ports that are captured whatever cidrs says."),
+    Field("ports", ScalarList(PORTS, MAX_PORTS), "Destination ports to intercept even if the address is not in cidrs."),
     Field(
         "excludePorts",
-        ScalarList(PORTS, MOST_PORTS),
-        "Destination ports that are never captured; wins over cidrs and ports.",
+        ScalarList(PORTS, MAX_PORTS),
+        "Destination ports to exclude from interception. Takes precedence over cidrs and ports.",
     ),
     Field(
         "groups",
-        ScalarList(ID, MOST_GROUPS, keyword="*"),
-        'Group ids whose processes are captured: "*" for all; with a list, no other process is.',
+        ScalarList(ID, MAX_GROUPS, keyword="*"),
+        'Intercept only processes with one of these group ids. Use "*" for all.',
     ),
-    Field("excludeGroups", ScalarList(ID, MOST_IDS), "Group ids whose processes are never captured; wins over groups."),
+    Field(
+        "excludeGroups",
+        ScalarList(ID, MAX_IDS),
+        "Group ids to exclude from interception. Takes precedence over groups.",
+    ),
     Field(
         "excludeUsers",
-        SectionList(Section(UserExclusion, EXCLUDED_USER), MOST_USERS, ("uids",), UserExclusion((IdRange(106, 108),))),
-        "Users whose processes are never captured, altogether or on some ports and by one transport.",
+        SectionList(Section(UserExclusion, EXCLUDED_USER), MAX_USERS, ("uids",), UserExclusion((IdRange(106, 108),))),
+        "Users to exclude from interception, optionally only for certain ports or one transport protocol.",
     ),
     Field(
         "loopbackCidr",
         Single(LOOPBACK),
-        "IPv4 block in 127.0.0.0/8 that counts as the pod's own loopback and stays direct, but for loopbackPorts.",
+        "The part of 127.0.0.0/8 that is treated as loopback. Traffic to it is only intercepted on loopbackPorts.",
     ),
     Field(
         "loopbackPorts",
-        ScalarList(PORTS, MOST_PORTS),
-        "Ports of 127.0.0.1 and ::1 to which the calls of the pod's processes are captured; the rest of loopback stays "
-        "direct.",
+        ScalarList(PORTS, MAX_PORTS),
+        "Ports on 127.0.0.1 and ::1 to intercept. Other loopback traffic bypasses the proxy.",
     ),
     Field(
         "otherwise",
         Single(OTHERWISE),
-        "What happens to traffic that is neither captured nor excluded: direct lets it pass, reject refuses it at "
-        "once, with a reset for TCP and an ICMP error for all else.",
+        "What happens to traffic that is neither intercepted nor excluded: direct lets it through, and reject blocks "
+        "it immediately with a TCP reset or an ICMP error.",
     ),
 )
 
@@ -282,44 +301,45 @@ DNS = (
     Field(
         "capture",
         Single(CAPTURE),
-        'Which DNS queries (port 53, UDP and TCP) go to the proxy: "off" for none, resolvers for those to the '
-        "resolvers below, all for every one.",
+        'Which DNS queries (port 53, UDP and TCP) go to the proxy: none ("off"), queries to the servers in '
+        "dns.resolvers (resolvers), or every query (all).",
     ),
-    Field("port", Single(PORT), "Port on which the proxy answers DNS queries."),
+    Field("port", Single(PORT), "The proxy's port for DNS queries."),
     Field(
         "resolvers",
         ScalarList(ADDRESS, MAX_RESOLVERS),
-        "Addresses of the resolvers whose queries are captured; an empty list takes those of the namespace's "
-        "resolv.conf.",
+        "Queries to these DNS servers are captured. If empty, the servers in the namespace's resolv.conf are used.",
     ),
 )
 
 NETWORK = (
-    Field("interface", Single(INTERFACE), "The interface; a trailing + stands for any rest of the name."),
-    Field("cidrs", ScalarList(CIDR, 2, min_items=1), "The network behind it: one block of each family that it has."),
+    Field("interface", Single(INTERFACE), "Interface name. A trailing + matches any suffix."),
+    Field(
+        "cidrs", ScalarList(CIDR, 2, min_items=1), "The interface's subnet, with at most one CIDR per address family."
+    ),
 )
 
 INTERFACES = (
     Field(
         "exclude",
-        ScalarList(INTERFACE, MOST_INTERFACES),
-        "Interfaces whose traffic is left alone in both directions; a trailing + stands for any rest of the name.",
+        ScalarList(INTERFACE, MAX_INTERFACES),
+        "Interfaces to exclude from interception in both directions. A trailing + matches any suffix.",
     ),
     Field(
         "guest",
-        ScalarList(INTERFACE, MOST_INTERFACES),
-        "Interfaces behind which virtual machines live: what enters by them is captured as outbound traffic.",
+        ScalarList(INTERFACE, MAX_INTERFACES),
+        "Interfaces that lead to virtual machines. Traffic arriving on them is intercepted as outbound traffic.",
     ),
     Field(
         "networks",
         SectionList(
             Section(InterfaceNetwork, NETWORK),
-            MOST_INTERFACES,
+            MAX_INTERFACES,
             ("interface", "cidrs"),
             InterfaceNetwork("docker0", (parse_cidr("172.17.0.0/16"),)),
         ),
-        "Interfaces with a network of their own, such as a bridge of containers: what enters by them and goes beyond "
-        "that network is captured as outbound traffic, all else as inbound traffic.",
+        "Interfaces with an attached subnet, such as a container bridge. Traffic arriving on them is intercepted as "
+        "outbound if its destination is outside the subnet, and as inbound otherwise.",
     ),
 )
 
@@ -327,63 +347,65 @@ PASSTHROUGH = (
     Field(
         "ipv4",
         Single(PASSTHROUGH4),
-        "IPv4 address that the proxy binds when it hands a connection to the application without the client's address.",
+        "IPv4 source address that the proxy uses to reach the application when it does not preserve the client's.",
     ),
-    Field("ipv6", Single(PASSTHROUGH6), "The same for IPv6; it is put on the loopback interface."),
+    Field("ipv6", Single(PASSTHROUGH6), "The IPv6 equivalent. meshnet adds it to the loopback interface."),
 )
 
 MARKS = (
-    Field("inbound", Single(MARK), "Mark of inbound connections, 32 bits within mask."),
-    Field("outbound", Single(MARK), "Mark of outbound connections, 32 bits within mask."),
-    Field(
-        "mask", Single(MARK), "The bits of a packet's mark that meshnet reads and writes; all others stay as they are."
-    ),
+    Field("inbound", Single(MARK), "Mark for inbound connections. Must fit in mask."),
+    Field("outbound", Single(MARK), "Mark for outbound connections. Must fit in mask."),
+    Field("mask", Single(MARK), "The bits of a packet's mark that meshnet reads and writes. Other bits are preserved."),
 )
 
 ROUTING = (
     Field(
         "table",
         Single(TABLE),
-        "Number of the routing table that holds the local route for tproxy and the original source.",
+        "Routing table for the local route that tproxy mode and inbound.originalSource require.",
     ),
 )
 
-NFTABLES = (Field("table", Single(NFT_TABLE), "Name of the table of family inet that the backend nftables writes."),)
+NFTABLES = (Field("table", Single(NFT_TABLE), "Name of the inet table that the nftables backend creates."),)
 
 FIELDS = (
-    Field("name", Single(NAME), "Name of the interception, a DNS label."),
+    Field("name", Single(NAME), "Name of the spec."),
     Field(
         "profile",
         Single(PROFILE),
-        "Whose rules the namespace gets: meshnet's own, or exactly those that istio-iptables writes (profiles.md says "
-        "where the two differ).",
+        "Which rules to generate: meshnet's own, or exactly the rules of istio-iptables. See profiles.md for the "
+        "differences.",
     ),
     Field(
         "families",
         ScalarList(FAMILY, 2, keyword="auto", min_items=1),
-        "Address families that get rules: auto for those that the namespace has, or a list of ipv4 and ipv6.",
+        "Address families to generate rules for. Use auto to detect them from the namespace.",
     ),
-    Field("sidecar", Section(Sidecar, SIDECAR), "How the proxy's own traffic is known, so that it is not captured."),
+    Field("sidecar", Section(Sidecar, SIDECAR), "Identifies the proxy's own traffic, so that it is not intercepted."),
     Field("inbound", Section(Inbound, INBOUND), "Traffic that enters the pod."),
     Field("outbound", Section(Outbound, OUTBOUND), "Traffic that the pod's processes send."),
-    Field("dns", Section(Dns, DNS), "DNS queries of the pod's processes."),
-    Field("interfaces", Section(Interfaces, INTERFACES), "Network interfaces with a meaning of their own."),
-    Field("passthrough", Section(Passthrough, PASSTHROUGH), "Source addresses that say: this packet has been proxied."),
+    Field("dns", Section(Dns, DNS), "DNS queries from the pod's processes."),
+    Field("interfaces", Section(Interfaces, INTERFACES), "Network interfaces that need special handling."),
+    Field(
+        "passthrough",
+        Section(Passthrough, PASSTHROUGH),
+        "Source addresses that identify a connection as already proxied.",
+    ),
     Field("marks", Section(Marks, MARKS), "Packet and connection marks, hexadecimal or decimal."),
     Field("routing", Section(Routing, ROUTING), "Policy routing."),
-    Field("dropInvalid", Single(BOOL), "Whether packets that conntrack finds invalid are dropped."),
+    Field("dropInvalid", Single(BOOL), "Whether to drop packets whose conntrack state is INVALID."),
     Field(
         "enrol",
         Single(ENROL),
-        "Which connections are captured: new-connections leaves those alone that were open before the rules came; "
-        "any-segment looks at each segment, and such a connection breaks when it is taken up in mid-stream.",
+        "How to treat connections that were open before the rules were applied: new-connections lets them continue, "
+        "and any-segment intercepts them mid-stream, which breaks them.",
     ),
-    Field("nftables", Section(Nftables, NFTABLES), "What the backend nftables alone needs to know."),
+    Field("nftables", Section(Nftables, NFTABLES), "Settings for the nftables backend."),
 )
 
 SPEC = Section(Spec, FIELDS)
 HEADER = {"apiVersion": API_VERSION, "kind": KIND}
-HEAD_SAYS = {
-    "apiVersion": "Version of this document's form.",
-    "kind": "What the document describes.",
+HEADER_DESCRIPTIONS = {
+    "apiVersion": "Version of the spec format.",
+    "kind": "Type of the document.",
 }

@@ -1,9 +1,8 @@
-"""JSON text to plain data and back, by the interpreter's own C functions and without the package around them.
+"""Encode and decode JSON without importing the ``json`` package.
 
-A CNI plugin is started for every pod, and importing ``json`` costs as much as the bare interpreter, since it brings
-``re`` and ``enum``: 12 ms where P is 11. ``_json`` holds the same scanner and encoder and costs a quarter of one.
-Where an interpreter has no such module, or the text is no JSON and somebody wants to know where, ``json`` is loaded
-after all.
+The CNI plugin starts once for every pod, and importing ``json`` (with ``re`` and ``enum``) adds 12 ms to the
+interpreter's 11 ms. The C module ``_json`` has the same scanner and encoder and loads in a fraction of that time.
+``json`` is only imported if ``_json`` is unavailable, or to describe a syntax error.
 """
 
 from __future__ import annotations
@@ -13,34 +12,34 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-BLANKS = " \t\r\n"
-"""The white space of RFC 8259, section 2."""
+WHITESPACE = " \t\r\n"
+"""Whitespace as defined in RFC 8259, section 2."""
 
 
 def decode(text: str) -> Any:
-    """Return the value that a JSON text holds; of a repeated key the last one counts. ValueError says what is wrong.
+    """Parse JSON text. Raises ValueError if it is invalid.
 
-    Stricter than ``json.loads`` in one thing: NaN and Infinity are no JSON.
+    If a key is repeated, the last value wins. Unlike ``json.loads``, this rejects NaN and Infinity.
     """
     try:
-        start = len(text) - len(text.lstrip(BLANKS))
-        found, end = _scanner()(text, start)
-        if not text[end:].strip(BLANKS):
-            return found
+        start = len(text) - len(text.lstrip(WHITESPACE))
+        data, end = _make_scanner()(text, start)
+        if not text[end:].strip(WHITESPACE):
+            return data
     except (StopIteration, SystemError):
-        pass  # the scanner's way to say no; SystemError where it wanted the class of the package that isn't loaded
+        pass  # a syntax error; the scanner raises SystemError if JSONDecodeError has not been imported
     except RecursionError:
         raise ValueError("nested too deeply") from None
-    raise ValueError(_what_is_wrong(text))
+    raise ValueError(_describe_syntax_error(text))
 
 
 def encode(data: Any) -> str:
-    """Plain data (dict, list, text, numbers, bool, None) as JSON on one line, in ASCII."""
-    return "".join(_encoder()(data, 0))
+    """Return ``data`` as single-line, ASCII-only JSON."""
+    return "".join(_make_encoder()(data, 0))
 
 
 class _Settings:
-    """What the scanner asks of whoever makes it."""
+    """The ``json.JSONDecoder`` attributes that ``_json.make_scanner`` requires."""
 
     strict = True
     object_hook = None
@@ -50,37 +49,40 @@ class _Settings:
     memo: dict[str, str] = {}
 
     @staticmethod
-    def parse_constant(word: str) -> None:
-        raise ValueError(f"{word} is no JSON")
+    def parse_constant(name: str) -> None:
+        raise ValueError(f"{name} is not valid JSON")
 
 
-def _scanner() -> Callable[[str, int], tuple[Any, int]]:
-    made: Any
+def _make_scanner() -> Callable[[str, int], tuple[Any, int]]:
+    """Return a function that takes (text, start index) and returns (parsed value, end index)."""
     try:
         import _json
     except ImportError:
         import json
 
-        made = json.JSONDecoder(parse_constant=_Settings.parse_constant)
-        return made.scan_once  # type: ignore[no-any-return]
-    made = _json.make_scanner
-    return made(_Settings)  # type: ignore[no-any-return]
+        decoder: Any = json.JSONDecoder(parse_constant=_Settings.parse_constant)
+        return decoder.scan_once  # type: ignore[no-any-return]
+    make_scanner: Any = _json.make_scanner
+    return make_scanner(_Settings)  # type: ignore[no-any-return]
 
 
-def _encoder() -> Callable[[Any, int], tuple[str, ...]]:
+def _make_encoder() -> Callable[[Any, int], tuple[str, ...]]:
+    """Return a function that takes (data, indent level) and returns chunks of JSON text."""
     try:
         import _json
     except ImportError:
         import json
 
         return lambda data, _: (json.dumps(data),)
-    made: Any = _json.make_encoder
-    return made(  # type: ignore[no-any-return]
+    make_encoder: Any = _json.make_encoder
+    # Arguments: markers, default, encoder, indent, key_separator, item_separator, sort_keys, skipkeys, allow_nan.
+    return make_encoder(  # type: ignore[no-any-return]
         None, None, _json.encode_basestring_ascii, None, ": ", ", ", False, False, False
     )
 
 
-def _what_is_wrong(text: str) -> str:
+def _describe_syntax_error(text: str) -> str:
+    """Parse invalid JSON again with the ``json`` package to get its error message."""
     import json
 
     try:
@@ -89,4 +91,4 @@ def _what_is_wrong(text: str) -> str:
         return "nested too deeply"
     except ValueError as error:
         return str(error)
-    return "no JSON"
+    return "invalid JSON"

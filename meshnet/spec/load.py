@@ -1,11 +1,11 @@
-"""Text, or plain data, to a Spec that knows the line of everything in it."""
+"""Load a Spec from YAML, JSON or already parsed data."""
 
 from __future__ import annotations
 
 from meshnet.model.errors import SpecError
 from meshnet.spec.decode import Decoder
-from meshnet.spec.nodes import Mapping, Scalar, node_of, shown
-from meshnet.spec.problem import refusal
+from meshnet.spec.nodes import Mapping, Scalar, describe_node, to_node
+from meshnet.spec.problem import to_spec_error
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -16,45 +16,53 @@ if TYPE_CHECKING:
 
 
 def load_body(body: object, name: str) -> Spec:
-    """Return the spec whose fields are plain data, as from JSON, without ``apiVersion`` and ``kind``.
+    """Load a spec from parsed JSON data, in which ``apiVersion`` and ``kind`` are optional.
 
-    ``name`` stands in front of each field in messages. SpecError with all problems at once.
+    Raises SpecError listing every problem. ``name`` prefixes the field paths in its messages.
     """
     from meshnet.spec.fields import HEADER
 
     try:
-        tree = node_of(body)
+        tree = to_node(body)
     except RecursionError:
-        raise SpecError([f"{name}: nested too deeply: a spec has six levels"]) from None
+        raise SpecError([f"{name}: nested too deeply: a spec has at most six levels"]) from None
     if not isinstance(tree, Mapping):
-        raise SpecError([f"{name}: no keys and values ({shown(tree)}): the fields of a spec"])
-    # Whoever writes the two all the same has them judged like any document's.
-    given = {key.text for key, _ in tree.entries if isinstance(key, Scalar)}
-    head = [(Scalar(0, key), Scalar(0, word)) for key, word in HEADER.items() if key not in given]
+        raise SpecError([f"{name}: expected a mapping of spec fields, got {describe_node(tree)}"])
+    # Add apiVersion and kind if they are missing. If present, they are validated as usual.
+    present_keys = {key.text for key, _ in tree.entries if isinstance(key, Scalar)}
+    header = [(Scalar(0, key), Scalar(0, text)) for key, text in HEADER.items() if key not in present_keys]
     decoder = Decoder(name)
-    spec = decoder.document(Mapping(0, [*head, *tree.entries]))
+    spec = decoder.decode_spec(Mapping(0, [*header, *tree.entries]))
     if decoder.problems:
-        raise SpecError([": ".join((f"{name}.{item.path}", item.message, item.hint)) for item in decoder.problems])
+        raise SpecError(
+            [": ".join((f"{name}.{problem.path}", problem.message, problem.hint)) for problem in decoder.problems]
+        )
     return spec
 
 
 def load_text(text: str, file: str) -> Spec:
-    """Return the spec in YAML or JSON text; ``file`` is its name in messages. SpecError with all problems at once."""
-    from meshnet.spec.tree import read_tree  # for text alone: the plugin, whose specs are plain data, reads none
+    """Load a spec from YAML or JSON text.
+
+    Raises SpecError listing every problem. ``file`` is the file name to use in messages.
+    """
+    from meshnet.spec.tree import parse_tree  # imported lazily because the CNI plugin never needs it
 
     decoder = Decoder(file)
-    spec = decoder.document(read_tree(text, file))
+    spec = decoder.decode_spec(parse_tree(text, file))
     if decoder.problems:
-        raise refusal(file, decoder.problems)
+        raise to_spec_error(file, decoder.problems)
     return spec
 
 
 def load_section(section: Section, text: str, file: str) -> Any:
-    """Return what another table of fields makes of a text. SpecError with all problems at once."""
-    from meshnet.spec.tree import read_tree
+    """Load YAML or JSON text that is not a spec, such as a lab scenario, using the fields in ``section``.
+
+    Returns the object built by ``section.factory``. Raises SpecError listing every problem.
+    """
+    from meshnet.spec.tree import parse_tree
 
     decoder = Decoder(file)
-    made = decoder.section(section, read_tree(text, file))
+    instance = decoder.decode_document(section, parse_tree(text, file))
     if decoder.problems:
-        raise refusal(file, decoder.problems)
-    return made
+        raise to_spec_error(file, decoder.problems)
+    return instance

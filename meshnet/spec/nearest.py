@@ -1,4 +1,4 @@
-"""Which right word a wrong one was meant to be. Loaded only when there is something to say."""
+"""Spelling suggestions for "did you mean" hints."""
 
 from __future__ import annotations
 
@@ -7,38 +7,38 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 
-LONGEST = 64
-"""Letters that are compared. The time for a word grows with their square, and no known word has more."""
+MAX_COMPARED_LENGTH = 64
+"""Longer input is truncated, because comparison takes quadratic time. No valid name is longer."""
 
 
-def closest_match(word: str, words: Iterable[str]) -> str:
-    """The right word that differs least, or nothing when all of them differ in more than a third of the letters."""
-    plain = _letters(word[: 2 * LONGEST])[:LONGEST]
-    best, least = "", 1 + max(1, len(plain) // 3)
-    for candidate in words:
-        letters = _letters(candidate)
-        if abs(len(letters) - len(plain)) >= least:
+def closest_match(text: str, candidates: Iterable[str]) -> str:
+    """Return the candidate most similar to ``text``, or "" if all differ in over a third of the characters."""
+    normalised = _normalise(text[: 2 * MAX_COMPARED_LENGTH])[:MAX_COMPARED_LENGTH]
+    best, best_distance = "", 1 + max(1, len(normalised) // 3)
+    for candidate in candidates:
+        normalised_candidate = _normalise(candidate)
+        if abs(len(normalised_candidate) - len(normalised)) >= best_distance:
             continue
-        steps = distance(plain, letters)
-        if steps < least:
-            best, least = candidate, steps
+        edits = edit_distance(normalised, normalised_candidate)
+        if edits < best_distance:
+            best, best_distance = candidate, edits
     return best
 
 
-def distance(one: str, other: str) -> int:
-    """How many letters are put in, left out, changed or swapped with their neighbour to come from one to the other."""
-    before: list[int] = []
-    row = list(range(len(other) + 1))
-    for i, letter in enumerate(one, 1):
-        above, before, row = before, row, [i]
-        for j, target in enumerate(other, 1):
-            steps = min(before[j] + 1, row[j - 1] + 1, before[j - 1] + (letter != target))
-            if i > 1 and j > 1 and letter == other[j - 2] and one[i - 2] == target:
-                steps = min(steps, above[j - 2] + 1)
-            row.append(steps)
+def edit_distance(source: str, target: str) -> int:
+    """Return the number of insertions, deletions, substitutions and adjacent swaps from ``source`` to ``target``."""
+    previous_row: list[int] = []
+    row = list(range(len(target) + 1))
+    for i, source_char in enumerate(source, 1):
+        two_rows_back, previous_row, row = previous_row, row, [i]
+        for j, target_char in enumerate(target, 1):
+            edits = min(previous_row[j] + 1, row[j - 1] + 1, previous_row[j - 1] + (source_char != target_char))
+            if i > 1 and j > 1 and source_char == target[j - 2] and source[i - 2] == target_char:
+                edits = min(edits, two_rows_back[j - 2] + 1)
+            row.append(edits)
     return row[-1]
 
 
-def _letters(word: str) -> str:
-    """``exclude_ports`` and ``ExcludePorts`` are spelled like ``excludePorts``."""
-    return word.replace("_", "").replace("-", "").lower()
+def _normalise(name: str) -> str:
+    """Drop case and separators, so that ``exclude_ports`` and ``ExcludePorts`` both match ``excludePorts``."""
+    return name.replace("_", "").replace("-", "").lower()

@@ -1,26 +1,26 @@
-"""A document as a tree of places: what is written, on which line, and whether it stood in quotes.
+"""The syntax tree of a YAML or JSON document. Nodes record their raw text, line number and quoting.
 
-Nothing is interpreted here. A YAML reader that interprets turns ``010`` into eight, ``22:30`` into 1350 and ``off``
-into false before anybody can say that it was not meant so.
+Scalars stay uninterpreted. A normal YAML loader would silently turn ``010`` into 8, ``22:30`` into 1350 and ``off``
+into false before they could be validated.
 """
 
 from __future__ import annotations
 
-from meshnet.model.text import printable as printable  # the readers of dialects take it from here
+from meshnet.model.text import printable as printable  # re-exported for the dialect parsers
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Union
 
-    Node = Union["Scalar", "Listing", "Mapping"]  # noqa: UP007  (the names come later in this file)
+    Node = Union["Scalar", "ListNode", "Mapping"]  # noqa: UP007  (forward references)
 
 NULLS = ("", "~", "null", "Null", "NULL")
 
 
 @value
 class Scalar:
-    """One word. ``plain`` is without quotes, where ``true``, ``null`` and numbers are more than text."""
+    """A single value. ``plain`` means unquoted, so the text may denote a boolean, a number or null."""
 
     line: int
     text: str
@@ -32,49 +32,49 @@ class Scalar:
 
 
 @value
-class Listing:
+class ListNode:
     line: int
     items: list[Node]
 
 
 @value
 class Mapping:
-    """Entries in the order of the document; a key may be there twice, and may be no word at all."""
+    """Key-value pairs in document order. Keys may be duplicated, and need not be scalars."""
 
     line: int
     entries: list[tuple[Node, Node]]
 
 
-def shown(node: Node) -> str:
-    """A node in a few printable characters, for a message of one line."""
+def describe_node(node: Node) -> str:
+    """Return a short, printable description of a node for an error message."""
     match node:
         case Scalar():
             return "null" if node.null else '""' if not node.text else printable(node.text)
-        case Listing():
-            return f"a list of {len(node.items)}"
+        case ListNode():
+            return "a list"
         case Mapping():
-            return f"a mapping of {len(node.entries)}"
+            return "a mapping"
 
 
-def node_of(plain: object, known: dict[int, Node] | None = None) -> Node:
-    """Plain data (dict, list, text, numbers, None) as a tree without lines.
+def to_node(data: object, cache: dict[int, Node] | None = None) -> Node:
+    """Convert JSON-compatible data to a node tree. All line numbers are 0.
 
-    A dict or list that occurs more than once is one node. By aliases of YAML a short text can hold a list billions of
-    times, or in itself.
+    ``cache`` ensures that each dict or list is converted once. With YAML aliases, a short document can contain the same
+    list billions of times, or a list that contains itself.
     """
-    known = {} if known is None else known
-    if id(plain) in known:
-        return known[id(plain)]
-    if isinstance(plain, dict):
-        mapping = known[id(plain)] = Mapping(0, [])
-        mapping.entries.extend((node_of(key, known), node_of(item, known)) for key, item in plain.items())
+    cache = {} if cache is None else cache
+    if id(data) in cache:
+        return cache[id(data)]
+    if isinstance(data, dict):
+        mapping = cache[id(data)] = Mapping(0, [])
+        mapping.entries.extend((to_node(key, cache), to_node(item, cache)) for key, item in data.items())
         return mapping
-    if isinstance(plain, list | tuple):
-        listing = known[id(plain)] = Listing(0, [])
-        listing.items.extend(node_of(item, known) for item in plain)
-        return listing
-    if isinstance(plain, str):
-        return Scalar(0, plain, plain=False)
-    if plain is None or isinstance(plain, bool):
-        return Scalar(0, "null" if plain is None else "true" if plain else "false")
-    return Scalar(0, str(plain))
+    if isinstance(data, list | tuple):
+        list_node = cache[id(data)] = ListNode(0, [])
+        list_node.items.extend(to_node(item, cache) for item in data)
+        return list_node
+    if isinstance(data, str):
+        return Scalar(0, data, plain=False)
+    if data is None or isinstance(data, bool):
+        return Scalar(0, "null" if data is None else "true" if data else "false")
+    return Scalar(0, str(data))

@@ -1,4 +1,4 @@
-"""One thing that is wrong with a document, and how it is said."""
+"""Validation problems and their formatting."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 @value
 class Problem:
-    """``path`` is empty when the document as a whole is meant."""
+    """A validation error with a hint on how to fix it. ``path`` is the field, or "" for the whole document."""
 
     line: int
     path: str
@@ -20,9 +20,10 @@ class Problem:
     hint: str
 
     def text(self, file: str) -> str:
+        """Format the problem as ``file:line: path: message: hint``, omitting empty parts."""
         return ": ".join(part for part in (f"{file}:{self.line}", self.path, self.message, self.hint) if part)
 
 
-def refusal(file: str, problems: Iterable[Problem]) -> SpecError:
-    """All problems as one error, in the order of the lines."""
+def to_spec_error(file: str, problems: Iterable[Problem]) -> SpecError:
+    """Combine problems into one SpecError, sorted by line."""
     return SpecError([problem.text(file) for problem in sorted(problems, key=lambda problem: problem.line)])

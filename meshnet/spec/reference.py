@@ -1,4 +1,4 @@
-"""The reference of the spec for people, from its JSON Schema."""
+"""Generate the spec's Markdown reference page from the JSON Schema."""
 
 from __future__ import annotations
 
@@ -17,94 +17,135 @@ INTRODUCTION = """\
 
 <!-- Generated from the JSON Schema by scripts/gen_spec_docs.py; edit meshnet/spec/fields.py instead. -->
 
-A spec is a YAML or JSON document that says which traffic of a pod a proxy must see. `apiVersion` and `kind` are
-required; every other field has a default, and a section may be left out, empty or null. A list is one of three
-things: `"*"` for all (where a field allows it), `[]` for none, or its entries. `meshnet schema` prints the JSON
-Schema for editors and CI.
+A spec is a YAML or JSON document that describes which of a pod's traffic is sent through its proxy.
 
-Words are read strictly. Ports are decimal numbers and never service names, addresses have four decimal numbers
-without leading zeros, a block has no host bits, and nothing is silently changed or left out. Every problem of a
-document is reported in one go (the first 100 of them), each as
+Only `apiVersion` and `kind` are required. Every other field has a default, and a section can be omitted, empty or
+null. In a list field, `[]` means none, and some fields accept `"*"` for all. To validate specs in an editor or in CI,
+use the JSON Schema that `meshnet schema` prints.
+
+Values are parsed strictly, and are never silently corrected or ignored:
+
+- Ports are decimal numbers, not service names.
+- IPv4 addresses are four decimal numbers without leading zeros.
+- A CIDR must not have host bits set.
+- Each list has a maximum length, shown in the tables below. The whole file is limited to 4 MiB.
+
+If a spec is invalid, meshnet exits with code 2 and reports up to 100 problems in this format:
 
 ```
-file:line: path: what is wrong (value): what would be right
+file:line: field: problem: how to fix it
 ```
-
-and the command ends with exit code 2. Each list has a maximum length, given in the tables below, and a document has at
-most 4 MiB.
 """
 
-BETWEEN = """\
-## Between the fields
+INVALID_COMBINATIONS = """\
+## Invalid combinations
 
-Some problems lie between two fields. These are refused too:
+meshnet also rejects a spec whose fields conflict. It checks these rules:
 
-- `outbound.mode: redirect`, or DNS capture, without any `sidecar` uid, gid or mark: the proxy would capture itself.
-- A range as `inbound.port` with any mode but `redirect`.
-- `inbound.connectTo: loopback` with `inbound.ports: "*"`: clients would reach every service on localhost.
-- Two listeners in use on one port: `inbound.port`, `inbound.tunnelPort`, `outbound.port` and `dns.port` differ, and
-  `outbound.udpPort` may only be the same as `outbound.port`.
-- `inbound.clientAddress` other than `connection` without `inbound.trustedPeers` or without captured inbound traffic,
-  `inbound.trustedPeers` without such a `clientAddress`, and a block of all addresses in `inbound.trustedPeers`.
-- A port in `outbound.loopbackPorts` on which the proxy itself listens: it would call itself.
-- Marks that are equal, or that have bits outside `marks.mask`.
-- An interface in `interfaces.guest` or `interfaces.networks` that `interfaces.exclude` covers, or that two of these
-  entries are about; two blocks of one family in one network, or a block of all addresses.
-- A block in `outbound.cidrs` that is in `outbound.excludeCidrs` too, or that lies inside `outbound.loopbackCidr` or
-  is `::1`: it would never be captured. (Profile istio takes such lists as they are.)
-- `outbound.otherwise: reject` with `interfaces.guest` or `interfaces.networks`: what guests send can't be refused.
-- `profile: istio` with `sidecar.mark`, `inbound.excludeSources`, `inbound.ownPod: false`, `outbound.udpPort`,
-  `outbound.excludeUsers`, `outbound.loopbackPorts`, `outbound.otherwise: reject`, `interfaces.networks`,
-  `inbound.originalSource` under `redirect`, or `inbound.connectTo: loopback` with `inbound.originalSource`: there are
-  no such rules of istio-iptables.
-- A list entry of a family that `families` leaves out.
+- `outbound.mode: redirect` and DNS capture require a `sidecar` uid, gid or mark. Otherwise the proxy's own traffic
+  would loop back to it.
+- `inbound.port` can be a range only in `redirect` mode.
+- `inbound.connectTo: loopback` requires an explicit `inbound.ports` list. With `"*"`, clients could reach every
+  service on localhost.
+- The proxy ports in use must all differ: `inbound.port`, `inbound.tunnelPort`, `outbound.port`, `outbound.udpPort`
+  and `dns.port`. As an exception, `outbound.udpPort` can equal `outbound.port`.
+- An `inbound.clientAddress` other than `connection` requires `inbound.trustedPeers` and inbound interception.
+- `inbound.trustedPeers` must be empty if `inbound.clientAddress` is `connection`, and must never contain a /0.
+- `outbound.loopbackPorts` must not include a port that the proxy listens on, or the proxy would connect to itself.
+- Marks must differ from each other and fit in `marks.mask`.
+- An interface can appear in only one of `interfaces.exclude`, `interfaces.guest` and `interfaces.networks`.
+- Each `interfaces.networks` entry needs a different interface. It can have one CIDR per family, which must not be a /0.
+- `outbound.otherwise: reject` cannot be combined with `interfaces.guest` or `interfaces.networks`, because forwarded
+  traffic cannot be rejected.
+
+Two more rules apply only to the meshnet profile:
+
+- An `outbound.cidrs` entry must not be in `outbound.excludeCidrs`, lie inside `outbound.loopbackCidr`, or be `::1`.
+  Such an entry would have no effect.
+- Every address in a list must belong to a family that is enabled in `families`.
+
+The istio profile rejects these settings, because istio-iptables has no equivalent:
+
+- `sidecar.mark`
+- `inbound.excludeSources` and `inbound.ownPod: false`
+- `inbound.originalSource: true`, in `redirect` mode or with `inbound.connectTo: loopback`
+- `outbound.udpPort`, `outbound.excludeUsers`, `outbound.loopbackPorts` and `outbound.otherwise: reject`
+- `interfaces.networks`
 """
 
 
-def reference() -> str:
-    """The text of ``docs/reference/spec.md``."""
+def render_reference() -> str:
+    """Return the contents of ``docs/reference/spec.md``."""
     document = schema()
-    parts = [INTRODUCTION, "## All fields with their defaults\n", f"```yaml\n{to_yaml(Spec())}```\n", "## Document\n"]
-    sections = {key: part for key, part in document["properties"].items() if "properties" in part}
-    parts.append(_table(document["properties"], document["$defs"]))
+    parts = [
+        INTRODUCTION,
+        "## All fields with their defaults\n",
+        f"```yaml\n{to_yaml(Spec())}```\n",
+        "## Top-level fields\n",
+    ]
+    sections = {
+        key: field_schema for key, field_schema in document["properties"].items() if "properties" in field_schema
+    }
+    parts.append(_format_field_table(document["properties"], document["$defs"]))
     for key, section in sections.items():
-        parts += [f"## {key}\n", f"{section['description']}\n", _table(section["properties"], document["$defs"], key)]
-        for inner, part in section["properties"].items():
-            if "properties" in part.get("items", {}):
-                parts += [f"### {key}.{inner}\n", "Each entry has these fields.\n"]
-                parts.append(_table(part["items"]["properties"], document["$defs"]))
-    kinds = [f"| {kind['title']} | {kind['description']} |" for kind in _described(document["$defs"]).values()]
-    parts += ["## Kinds of values\n", "\n".join(["| Kind | Form |", "|---|---|", *kinds]) + "\n", BETWEEN]
+        parts += [
+            f"## {key}\n",
+            f"{section['description']}\n",
+            _format_field_table(section["properties"], document["$defs"], key),
+        ]
+        for field_key, field_schema in section["properties"].items():
+            if "properties" in field_schema.get("items", {}):
+                parts += [f"### {key}.{field_key}\n", "Each entry has these fields.\n"]
+                parts.append(_format_field_table(field_schema["items"]["properties"], document["$defs"]))
+    type_rows = [
+        f"| {definition['title']} | {definition['description']} |"
+        for definition in _documented_types(document["$defs"]).values()
+    ]
+    parts += [
+        "## Value types\n",
+        "\n".join(["| Type | Format |", "|---|---|", *type_rows]) + "\n",
+        INVALID_COMBINATIONS,
+    ]
     return "\n".join(parts)
 
 
-def _described(kinds: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    return {kind["title"]: kind for kind in kinds.values() if "description" in kind}
+def _documented_types(definitions: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the type definitions that have a description, keyed by title."""
+    return {definition["title"]: definition for definition in definitions.values() if "description" in definition}
 
 
-def _table(properties: dict[str, Any], kinds: dict[str, dict[str, Any]], section: str = "") -> str:
+def _format_field_table(properties: dict[str, Any], definitions: dict[str, dict[str, Any]], section: str = "") -> str:
+    """Return a Markdown table with one row per field. ``section`` is the parent key, used in link anchors."""
     rows = ["| Field | Value | Default | Meaning |", "|---|---|---|---|"]
-    for key, part in properties.items():
-        if "properties" in part:
-            rows.append(f"| [`{key}`](#{key}) | section | | {part['description']} |")
+    for key, field_schema in properties.items():
+        if "properties" in field_schema:
+            rows.append(f"| [`{key}`](#{key}) | section | | {field_schema['description']} |")
         else:
-            default = f"`{json.dumps(part['default'])}`" if "default" in part else "required"
-            entries = "properties" in part.get("items", {})
+            default = f"`{json.dumps(field_schema['default'])}`" if "default" in field_schema else "required"
+            is_section_list = "properties" in field_schema.get("items", {})
             link = f"[entries](#{section}{key.lower()})"
-            value = f"list of up to {part['maxItems']}: {link}" if entries else _value(part, kinds)
-            rows.append(f"| `{key}` | {value} | {default} | {part['description']} |")
+            value = (
+                f"list of up to {field_schema['maxItems']}: {link}"
+                if is_section_list
+                else _describe_type(field_schema, definitions)
+            )
+            rows.append(f"| `{key}` | {value} | {default} | {field_schema['description']} |")
     return "\n".join(rows) + "\n"
 
 
-def _value(part: dict[str, Any], kinds: dict[str, dict[str, Any]]) -> str:
-    """What may stand there, in words."""
-    if "const" in part:
-        return f"`{json.dumps(part['const'])}`"
-    if part.get("type") == "null":
+def _describe_type(field_schema: dict[str, Any], definitions: dict[str, dict[str, Any]]) -> str:
+    """Describe the values that a field accepts, for the Value column. ``definitions`` is the schema's ``$defs``."""
+    if "const" in field_schema:
+        return f"`{json.dumps(field_schema['const'])}`"
+    if field_schema.get("type") == "null":
         return "`null`"
-    if part.get("type") == "array":
-        return f"list of up to {part['maxItems']}: {_value(part['items'], kinds)}"
-    if "$ref" in part:
-        kind = kinds[part["$ref"].rpartition("/")[2]]
-        return ", ".join(f"`{word}`" for word in kind["enum"]) if "enum" in kind else str(kind["title"])
-    return " or ".join(_value(choice, kinds) for choice in part["anyOf"])
+    if field_schema.get("type") == "array":
+        return f"list of up to {field_schema['maxItems']}: {_describe_type(field_schema['items'], definitions)}"
+    if "$ref" in field_schema:
+        definition = definitions[field_schema["$ref"].rpartition("/")[2]]
+        return (
+            ", ".join(f"`{keyword}`" for keyword in definition["enum"])
+            if "enum" in definition
+            else str(definition["title"])
+        )
+    return " or ".join(_describe_type(choice, definitions) for choice in field_schema["anyOf"])

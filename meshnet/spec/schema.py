@@ -1,14 +1,23 @@
-"""The JSON Schema of a document, from the table of fields.
+"""Generate the spec's JSON Schema from the field definitions.
 
-A schema can't say everything: host bits, ports on which two listeners meet, and families that don't fit are judged
-by decoding alone. What decodes is valid here; what is valid here may still have a problem that only words can say.
+The schema is more lenient than the decoder: it cannot detect host bits, port conflicts or mismatched families. Every
+valid spec passes the schema, but passing the schema does not guarantee that a spec is valid.
 """
 
 from __future__ import annotations
 
 from meshnet.model.spec import MAX_ID, Spec
-from meshnet.spec.dump import section_of, to_document
-from meshnet.spec.fields import API_VERSION, FIELDS, HEAD_SAYS, HEADER, ScalarList, Section, SectionList, Single
+from meshnet.spec.dump import dump_section, to_document
+from meshnet.spec.fields import (
+    API_VERSION,
+    FIELDS,
+    HEADER,
+    HEADER_DESCRIPTIONS,
+    ScalarList,
+    Section,
+    SectionList,
+    Single,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,43 +33,44 @@ PREFIX4, PREFIX6 = "/(3[0-2]|[12]?[0-9])", "/(12[0-8]|1[01][0-9]|[1-9]?[0-9])"
 NUMBER = "[1-9][0-9]{0,4}"
 
 
-def _text(pattern: str, **more: object) -> dict[str, Any]:
-    return {"type": "string", "pattern": f"^{pattern}$", **more}
+def _string_schema(pattern: str, **extra_keys: object) -> dict[str, Any]:
+    return {"type": "string", "pattern": f"^{pattern}$", **extra_keys}
 
 
-def _either(low: int, high: int, pattern: str) -> list[dict[str, Any]]:
-    return [{"type": "integer", "minimum": low, "maximum": high}, _text(pattern)]
+def _integer_or_string(low: int, high: int, pattern: str) -> list[dict[str, Any]]:
+    """Return ``anyOf`` alternatives: an integer from ``low`` to ``high``, or a string matching ``pattern``."""
+    return [{"type": "integer", "minimum": low, "maximum": high}, _string_schema(pattern)]
 
 
-KINDS: dict[str, dict[str, Any]] = {
-    "port": {"title": "port", "description": "A port, 1 to 65535.", "anyOf": _either(1, 65535, NUMBER)},
+SCALAR_SCHEMAS: dict[str, dict[str, Any]] = {
+    "port": {"title": "port", "description": "A port from 1 to 65535.", "anyOf": _integer_or_string(1, 65535, NUMBER)},
     "ports": {
         "title": "port or range",
-        "description": "A port, 1 to 65535, or a range of ports with both ends, lower end first, such as 9000-9100.",
-        "anyOf": _either(1, 65535, f"{NUMBER}(-{NUMBER})?"),
+        "description": "A port from 1 to 65535, or an inclusive range such as 9000-9100.",
+        "anyOf": _integer_or_string(1, 65535, f"{NUMBER}(-{NUMBER})?"),
     },
-    "cidr": _text(
+    "cidr": _string_schema(
         f"({IPV4}({PREFIX4})?|{IPV6}({PREFIX6})?)",
         title="CIDR",
-        description="A block of IPv4 or IPv6 addresses without host bits, or one address.",
+        description="An IPv4 or IPv6 CIDR without host bits, or a single address.",
     ),
     "client": {
         "title": "CIDR or node",
-        "description": "A CIDR, or the word node for the addresses of the pod's node.",
+        "description": "A CIDR, or the keyword node for the addresses of the pod's node.",
         "anyOf": [{"$ref": "#/$defs/cidr"}, {"const": "node"}],
     },
-    "address": _text(f"({IPV4}|{IPV6})", title="address", description="One IPv4 or IPv6 address."),
-    "loopbackCidr": _text(
+    "address": _string_schema(f"({IPV4}|{IPV6})", title="address", description="One IPv4 or IPv6 address."),
+    "loopbackCidr": _string_schema(
         rf"127(\.{OCTET}){{3}}({PREFIX4})?",
         title="loopback CIDR",
-        description="An IPv4 block inside 127.0.0.0/8 without host bits, or one address.",
+        description="An IPv4 CIDR inside 127.0.0.0/8 without host bits, or a single address.",
     ),
-    "passthroughIpv4": _text(
+    "passthroughIpv4": _string_schema(
         rf"(?!127\.0\.0\.[01]$)127(\.{OCTET}){{3}}",
         title="loopback address",
         description="An address in 127.0.0.0/8, but not 127.0.0.1.",
     ),
-    "passthroughIpv6": _text(IPV6, title="IPv6 address", description="An IPv6 address, but not ::1."),
+    "passthroughIpv6": _string_schema(IPV6, title="IPv6 address", description="An IPv6 address, but not ::1."),
     "id": {
         "title": "user or group id",
         "description": f"A number from 0 to {MAX_ID}.",
@@ -70,13 +80,13 @@ KINDS: dict[str, dict[str, Any]] = {
     },
     "ids": {
         "title": "id or range",
-        "description": f"A number from 0 to {MAX_ID}, or a range with both ends, lower end first, such as 106-108.",
-        "anyOf": _either(0, MAX_ID, "(0|[1-9][0-9]{0,9})(-(0|[1-9][0-9]{0,9}))?"),
+        "description": f"A number from 0 to {MAX_ID}, or an inclusive range such as 106-108.",
+        "anyOf": _integer_or_string(0, MAX_ID, "(0|[1-9][0-9]{0,9})(-(0|[1-9][0-9]{0,9}))?"),
     },
     "mark": {
         "title": "mark",
-        "description": "A number of 32 bits, not 0; hexadecimal (0x539) or decimal.",
-        "anyOf": _either(1, 0xFFFFFFFF, "(0x0*[1-9a-fA-F][0-9a-fA-F]{0,7}|[1-9][0-9]{0,9})"),
+        "description": "A non-zero 32-bit number, in hexadecimal (0x539) or decimal.",
+        "anyOf": _integer_or_string(1, 0xFFFFFFFF, "(0x0*[1-9a-fA-F][0-9a-fA-F]{0,7}|[1-9][0-9]{0,9})"),
     },
     "table": {
         "title": "routing table",
@@ -87,15 +97,15 @@ KINDS: dict[str, dict[str, Any]] = {
         "not": {"enum": [253, 254, 255]},
     },
     "flag": {"title": "true or false", "type": "boolean"},
-    "name": _text(
+    "name": _string_schema(
         "[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?",
         title="DNS label",
-        description="1 to 63 lower-case letters, digits and -, with a letter or digit at both ends.",
+        description="1 to 63 lower-case letters, digits or hyphens, starting and ending with a letter or digit.",
     ),
-    "interface": _text(
+    "interface": _string_schema(
         r"(?!(\.|\.\.|all|default|\+|lo|l\+|lo\+)$)(?!-)[!-~]{1,15}",
         title="interface",
-        description="An interface name of at most 15 bytes; a trailing + stands for any rest. Never lo.",
+        description="An interface name of at most 15 bytes, other than lo. A trailing + matches any suffix.",
         allOf=[{"not": {"pattern": r"[/:\\'\"`!*,;#{}$]"}}],
     ),
     "family": {"title": "family", "enum": ["ipv4", "ipv6"]},
@@ -111,43 +121,43 @@ KINDS: dict[str, dict[str, Any]] = {
         "type": "string",
         "pattern": "^[a-z][-_a-z0-9]{0,62}$",
         "title": "table name",
-        "description": "A lower-case letter and up to 62 more of them, digits, - or _.",
+        "description": "Up to 63 lower-case letters, digits, - or _, starting with a letter.",
     },
     "dnsCapture": {
         "title": "capture",
-        "description": "Write off in quotes: YAML 1.1 readers take the bare word for false.",
+        "description": "Write off in quotes, because YAML 1.1 parsers treat an unquoted off as false.",
         "enum": ["off", "resolvers", "all"],
     },
 }
-"""How the words of each kind look, by the kind's key in ``fields``."""
+"""The schema of each scalar type, by ``ScalarType.key``."""
 
 
 def schema() -> dict[str, Any]:
-    """The JSON Schema (draft 2020-12) of an Interception, as plain data."""
-    head = {key: {"description": HEAD_SAYS[key], "const": word} for key, word in HEADER.items()}
+    """Return the spec's JSON Schema (draft 2020-12)."""
+    header = {key: {"description": HEADER_DESCRIPTIONS[key], "const": constant} for key, constant in HEADER.items()}
     return {
         "$schema": DRAFT,
         "title": f"meshnet Interception ({API_VERSION})",
-        "description": "Which traffic of a pod a proxy must see. Every field has a default.",
+        "description": "Describes which of a pod's traffic goes through its proxy. Omitted fields use their defaults.",
         "type": "object",
         "required": list(HEADER),
-        "properties": {**head, **_properties(FIELDS, to_document(Spec()))},
+        "properties": {**header, **_field_schemas(FIELDS, to_document(Spec()))},
         "additionalProperties": False,
-        "$defs": KINDS,
+        "$defs": SCALAR_SCHEMAS,
     }
 
 
-def _properties(fields: tuple[Field, ...], defaults: dict[str, Any]) -> dict[str, Any]:
-    return {field.key: _property(field, defaults[field.key]) for field in fields}
+def _field_schemas(fields: tuple[Field, ...], defaults: dict[str, Any]) -> dict[str, Any]:
+    return {field.key: _field_schema(field, defaults[field.key]) for field in fields}
 
 
-def _property(field: Field, default: Any) -> dict[str, Any]:
-    form: dict[str, Any]
+def _field_schema(field: Field, default: Any) -> dict[str, Any]:
+    value_schema: dict[str, Any]
     match field.shape:
         case SectionList():
-            form = {
+            value_schema = {
                 "type": "array",
-                "items": _entry(field.shape),
+                "items": _list_entry_schema(field.shape),
                 "maxItems": field.shape.max_items,
                 "uniqueItems": True,
             }
@@ -155,20 +165,21 @@ def _property(field: Field, default: Any) -> dict[str, Any]:
             return {
                 "description": field.description,
                 "type": ["object", "null"],
-                "properties": _properties(field.shape.fields, default),
+                "properties": _field_schemas(field.shape.fields, default),
                 "additionalProperties": False,
                 "default": {},
             }
         case Single():
-            kind = {"$ref": f"#/$defs/{field.shape.kind.key}"}
-            form = {"anyOf": [kind, {"type": "null"}]} if field.shape.optional else kind
+            type_ref = {"$ref": f"#/$defs/{field.shape.kind.key}"}
+            value_schema = {"anyOf": [type_ref, {"type": "null"}]} if field.shape.optional else type_ref
         case ScalarList():
-            form = _many(field.shape)
-    return {"description": field.description, **form, "default": default}
+            value_schema = _scalar_list_schema(field.shape)
+    return {"description": field.description, **value_schema, "default": default}
 
 
-def _entry(shape: SectionList) -> dict[str, Any]:
-    properties = _properties(shape.entry.fields, section_of(shape.entry, shape.example))
+def _list_entry_schema(shape: SectionList) -> dict[str, Any]:
+    """Return the schema for one entry in a list of sections."""
+    properties = _field_schemas(shape.entry.fields, dump_section(shape.entry, shape.example))
     for key in shape.required_keys:
         del properties[key]["default"]
     return {
@@ -179,9 +190,9 @@ def _entry(shape: SectionList) -> dict[str, Any]:
     }
 
 
-def _many(shape: ScalarList) -> dict[str, Any]:
+def _scalar_list_schema(shape: ScalarList) -> dict[str, Any]:
     items = {"$ref": f"#/$defs/{shape.kind.key}"}
-    form: dict[str, Any] = {"type": "array", "items": items, "maxItems": shape.max_items, "uniqueItems": True}
+    value_schema: dict[str, Any] = {"type": "array", "items": items, "maxItems": shape.max_items, "uniqueItems": True}
     if shape.min_items:
-        form["minItems"] = shape.min_items
-    return {"anyOf": [{"const": shape.keyword}, form]} if shape.keyword else form
+        value_schema["minItems"] = shape.min_items
+    return {"anyOf": [{"const": shape.keyword}, value_schema]} if shape.keyword else value_schema

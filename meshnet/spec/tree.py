@@ -1,13 +1,13 @@
-"""YAML or JSON text to a tree of nodes.
+"""Parse YAML or JSON text into a node tree.
 
-Built from the parser's events and not from its composer: events show tags, anchors and further documents, a loop
-over them takes no stack (a thousand open brackets do), and it costs a third of the composer's time.
+The tree is built from PyYAML's parser events instead of with its composer. Events expose tags, anchors and extra
+documents, need no recursion for deeply nested input, and take a third of the time.
 """
 
 from __future__ import annotations
 
-from meshnet.spec.nodes import Listing, Mapping, Scalar, printable
-from meshnet.spec.problem import Problem, refusal
+from meshnet.spec.nodes import ListNode, Mapping, Scalar, printable
+from meshnet.spec.problem import Problem, to_spec_error
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,155 +19,183 @@ if TYPE_CHECKING:
     from meshnet.model.errors import SpecError
     from meshnet.spec.nodes import Node
 
-    Stop = Callable[[int, str, str], SpecError]
+    ErrorFactory = Callable[[int, str, str], SpecError]
 
-DEEPEST = 16
-"""A spec is six levels deep. A document of brackets is stopped here, before it takes the parser's time."""
+MAX_DEPTH = 16
+"""A spec is at most six levels deep. This limit stops deeply nested input before it slows down the parser."""
 
-MOST_NODES = 250_000
-LARGEST_MIB = 4
-"""A spec with all of its lists at their maximum length has 110,000 entries and takes 2 MiB."""
+MAX_NODES = 250_000
+MAX_SIZE_MIB = 4
+"""A spec with every list at its maximum length has 110,000 entries and is 2 MiB in size."""
 
-TOO_DEEP = f"nested more than {DEEPEST} levels deep", "a spec has six levels"
-EXAMPLE = "apiVersion: meshnet/v1, kind: Interception, and what to intercept"
+TOO_DEEP = f"nested more than {MAX_DEPTH} levels deep", "a spec has at most six levels"
+HEADER_HINT = "a spec starts with apiVersion: meshnet/v1 and kind: Interception"
 
 
-def read_tree(text: str, file: str) -> Mapping:
-    """The mapping that a document is. SpecError for text that is no YAML, no mapping or more than one document."""
-    if len(text) > LARGEST_MIB << 20:
-        raise refusal(file, [Problem(1, "", "too large for a spec", f"at most {LARGEST_MIB} MiB")])
-    builder = _Builder(file)
-    for event in _events(text, builder.stop):
-        builder.take(event)
+def parse_tree(text: str, file: str) -> Mapping:
+    """Parse a document and return its root mapping.
+
+    Raises SpecError if the text is too large, is not valid YAML, or does not contain exactly one mapping.
+    """
+    if len(text) > MAX_SIZE_MIB << 20:
+        raise to_spec_error(file, [Problem(1, "", "file is too large", f"the limit is {MAX_SIZE_MIB} MiB")])
+    builder = _TreeBuilder(file)
+    for event in _parse_events(text, builder.fatal_error):
+        builder.handle_event(event)
     root = builder.root
     if root is None or (isinstance(root, Scalar) and root.null):
-        builder.problems.append(Problem(1, "", "nothing is written here", EXAMPLE))
+        builder.problems.append(Problem(1, "", "file is empty", HEADER_HINT))
     elif not isinstance(root, Mapping):
-        kind = "a list" if isinstance(root, Listing) else f"one word ({printable(root.text)})"
-        builder.problems.append(Problem(root.line, "", f"{kind} in place of keys and values", EXAMPLE))
+        actual = "a list" if isinstance(root, ListNode) else f"a single value ({printable(root.text)})"
+        builder.problems.append(Problem(root.line, "", f"expected a mapping, got {actual}", HEADER_HINT))
     if builder.problems or not isinstance(root, Mapping):
-        raise refusal(file, builder.problems)
+        raise to_spec_error(file, builder.problems)
     return root
 
 
-class _Builder:
-    """Puts events together. ``open`` holds the collections that are not closed yet, each with its waiting key."""
+class _TreeBuilder:
+    """Builds a node tree from YAML parser events.
+
+    ``_stack`` contains the lists and mappings that are still open. For each of them, ``_pending_keys`` contains the key
+    that is waiting for its value, or None.
+    """
 
     def __init__(self, file: str) -> None:
         self._file = file
         self.root: Node | None = None
         self.problems: list[Problem] = []
-        self._documents = 0
-        self._open: list[Listing | Mapping] = []
-        self._keys: list[Node | None] = []
+        self._document_count = 0
+        self._stack: list[ListNode | Mapping] = []
+        self._pending_keys: list[Node | None] = []
         self._anchors: dict[str, Node] = {}
-        self._nodes = 0
+        self._node_count = 0
 
-    def stop(self, line: int, what: str, right: str) -> SpecError:
-        """Return all problems so far as an error, with one that ends the reading."""
-        return refusal(self._file, [*self.problems, Problem(line, "", what, right)])
+    def fatal_error(self, line: int, message: str, hint: str) -> SpecError:
+        """Return a SpecError containing the problems so far and a final one that aborts parsing."""
+        return to_spec_error(self._file, [*self.problems, Problem(line, "", message, hint)])
 
-    def take(self, event: Any) -> None:
+    def handle_event(self, event: Any) -> None:
         name = type(event).__name__
         if name == "ScalarEvent":
-            self._put(event, Scalar(event.start_mark.line + 1, event.value, not event.style))
+            self._add_node(event, Scalar(event.start_mark.line + 1, event.value, not event.style))
         elif name == "SequenceStartEvent":
-            self._begin(event, Listing(event.start_mark.line + 1, []))
+            self._open_collection(event, ListNode(event.start_mark.line + 1, []))
         elif name == "MappingStartEvent":
-            self._begin(event, Mapping(event.start_mark.line + 1, []))
+            self._open_collection(event, Mapping(event.start_mark.line + 1, []))
         elif name in ("SequenceEndEvent", "MappingEndEvent"):
-            self._open.pop()
-            self._keys.pop()
+            self._stack.pop()
+            self._pending_keys.pop()
         elif name == "AliasEvent":
-            self._alias(event)
+            self._add_alias(event)
         elif name == "DocumentStartEvent":
-            self._documents += 1
-            if self._documents > 1:
-                raise self.stop(event.start_mark.line + 1, "a second document", "one Interception in a file")
+            self._document_count += 1
+            if self._document_count > 1:
+                raise self.fatal_error(
+                    event.start_mark.line + 1, "more than one YAML document", "put each spec in a separate file"
+                )
 
-    def _begin(self, event: Any, node: Listing | Mapping) -> None:
-        self._put(event, node)
-        self._open.append(node)
-        self._keys.append(None)
-        if len(self._open) > DEEPEST:
-            raise self.stop(node.line, *TOO_DEEP)
+    def _open_collection(self, event: Any, node: ListNode | Mapping) -> None:
+        self._add_node(event, node)
+        self._stack.append(node)
+        self._pending_keys.append(None)
+        if len(self._stack) > MAX_DEPTH:
+            raise self.fatal_error(node.line, *TOO_DEEP)
 
-    def _alias(self, event: Any) -> None:
-        """The node that was anchored. Decoding goes by the spec's own shape, so a node in itself is no endless way."""
+    def _add_alias(self, event: Any) -> None:
+        """Add the node that an alias refers to.
+
+        Cycles are harmless, because the decoder only descends as deep as the spec's field definitions.
+        """
         line = event.start_mark.line + 1
         node = self._anchors.get(event.anchor)
         if node is None:
-            raise self.stop(
-                line, f"an alias of nothing (*{printable(event.anchor)})", "an anchor above it, or the value"
+            raise self.fatal_error(
+                line,
+                f"undefined YAML alias (*{printable(event.anchor)})",
+                "define the anchor first, or write out the value",
             )
-        match node:  # what the alias stands for, on the line of the alias
+        match node:  # copy the node so that it has the alias's line number
             case Scalar():
-                self._place(Scalar(line, node.text, node.plain))
-            case Listing():
-                self._place(Listing(line, node.items))
+                self._attach(Scalar(line, node.text, node.plain))
+            case ListNode():
+                self._attach(ListNode(line, node.items))
             case Mapping():
-                self._place(Mapping(line, node.entries))
+                self._attach(Mapping(line, node.entries))
 
-    def _put(self, event: Any, node: Node) -> None:
+    def _add_node(self, event: Any, node: Node) -> None:
+        """Add a new node to the tree, recording its anchor and reporting any YAML tag as a problem."""
         if event.tag is not None:
             tag = printable(event.tag.replace("tag:yaml.org,2002:", "!!"))
-            self.problems.append(Problem(node.line, "", f"a YAML tag ({tag})", "the value alone"))
+            self.problems.append(Problem(node.line, "", f"unsupported YAML tag ({tag})", "remove the tag"))
         if event.anchor is not None:
             self._anchors[event.anchor] = node
-        self._place(node)
+        self._attach(node)
 
-    def _place(self, node: Node) -> None:
-        self._nodes += 1
-        if self._nodes > MOST_NODES:
-            raise self.stop(node.line, f"more than {MOST_NODES} values", "shorter lists, or blocks and ranges in them")
-        if not self._open:
+    def _attach(self, node: Node) -> None:
+        """Attach a node to the innermost open collection, or make it the root."""
+        self._node_count += 1
+        if self._node_count > MAX_NODES:
+            raise self.fatal_error(
+                node.line, f"more than {MAX_NODES} values", "shorten the lists by using CIDRs and ranges"
+            )
+        if not self._stack:
             self.root = node
             return
-        parent = self._open[-1]
-        if isinstance(parent, Listing):
+        parent = self._stack[-1]
+        if isinstance(parent, ListNode):
             parent.items.append(node)
             return
-        key = self._keys[-1]
+        key = self._pending_keys[-1]
         if key is None:
-            self._keys[-1] = node
+            self._pending_keys[-1] = node
         else:
             parent.entries.append((key, node))
-            self._keys[-1] = None
+            self._pending_keys[-1] = None
 
 
-def _events(text: str, stop: Stop) -> Iterator[Any]:
-    import yaml  # a third of a spec's loading time; the library's callers who build a Spec by hand never pay it
+def _parse_events(text: str, make_error: ErrorFactory) -> Iterator[Any]:
+    """Yield YAML parser events. On invalid input, raise the error built by ``make_error(line, message, hint)``."""
+    import yaml  # imported lazily: it accounts for a third of the load time, and specs built in Python don't need it
 
     loader = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
     if text.lstrip("\ufeff \t\r\n")[:1] == "{":
-        # JSON indented with tabs is good JSON; YAML takes tabs in brackets or refuses them, depending on the parser.
+        # JSON may be indented with tabs, but some YAML parsers reject them.
         text = text.replace("\t", " ")
     try:
         yield from yaml.parse(text, Loader=loader)
     except yaml.reader.ReaderError as error:
-        place = error.position if isinstance(error.position, int) else 0
-        before = text.encode("utf-8", "replace")[:place] if error.encoding != "unicode" else text[:place].encode()
-        raise stop(before.count(b"\n") + 1, f"not text ({printable(error.reason)})", "UTF-8 text") from None
+        offset = error.position if isinstance(error.position, int) else 0
+        preceding_bytes = (
+            text.encode("utf-8", "replace")[:offset] if error.encoding != "unicode" else text[:offset].encode()
+        )
+        raise make_error(
+            preceding_bytes.count(b"\n") + 1,
+            f"invalid character ({printable(error.reason)})",
+            "save the file as UTF-8 text",
+        ) from None
     except yaml.MarkedYAMLError as error:
-        raise stop(*_syntax(error, text)) from None
+        raise make_error(*_describe_syntax_error(error, text)) from None
     except UnicodeError as error:
         line = text.count("\n", 0, getattr(error, "start", 0)) + 1
-        raise stop(line, "not text (half of a character)", "UTF-8 text") from None
+        raise make_error(line, "invalid character (unpaired surrogate)", "save the file as UTF-8 text") from None
 
 
-def _syntax(error: yaml.MarkedYAMLError, text: str) -> tuple[int, str, str]:
+def _describe_syntax_error(error: yaml.MarkedYAMLError, text: str) -> tuple[int, str, str]:
+    """Return (line, message, hint) for a YAML syntax error."""
     mark = error.problem_mark or error.context_mark
     line = mark.line + 1 if mark else 1
     lines = text.splitlines()
-    said = ", ".join(part for part in (error.context, error.problem) if part)
-    if line <= len(lines) and lines[line - 1][: len(lines[line - 1]) - len(lines[line - 1].lstrip())].count("\t"):
-        return (line, "a tab in the indentation", "blanks; YAML takes no tabs there")
-    if "nesting depth" in said:  # libyaml looks ahead, and may count the brackets of one line before we do
+    reason = ", ".join(part for part in (error.context, error.problem) if part)
+    source_line = lines[line - 1] if line <= len(lines) else ""
+    indentation = source_line.removesuffix(source_line.lstrip())
+    if "\t" in indentation:
+        return (line, "tab in indentation", "YAML must be indented with spaces")
+    if "nesting depth" in reason:  # libyaml looks ahead, so it may hit its depth limit before the builder does
         return line, *TOO_DEEP
-    if "node content" in said:
+    if "node content" in reason:
         return (
             line,
-            "nothing between two commas, or a bracket too many",
-            "a value for each comma; in brackets, ::6 needs quotes",
+            "missing value or unbalanced bracket",
+            "remove any extra comma or bracket, and quote IPv6 addresses such as ::6 in lists",
         )
-    return (line, f"not YAML ({printable(said, 160)})", "key: value, two blanks for each level")
+    return (line, f"invalid YAML ({printable(reason, 160)})", "check the indentation, quotes and brackets")

@@ -59,7 +59,7 @@ def inputs(config: dict[str, Any]) -> tuple[Spec, Facts]:
     given = {OPTIONS[key]: OptionValue(_text(item), key) for key, item in config.items() if key in OPTIONS}
     families = (4, 6) if config["EnableIPv6"] else (4,)
     resolvers = [*config.get("DNSServersV4", ()), *config.get("DNSServersV6", ())]
-    spec = spec_from_options(given, families=families, directory=IdLookup(group=golden.GROUPS.get))
+    spec = spec_from_options(given, families=families, id_lookup=IdLookup(group=golden.GROUPS.get))
     return spec, Facts(families, resolvers=tuple(parse_cidr(address) for address in resolvers))
 
 

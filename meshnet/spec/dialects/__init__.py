@@ -1,1 +1,1 @@
-"""Other projects' words for an interception, read as a Spec or refused by name. Pure: who calls looks names up."""
+"""Translate dialects (the interception settings of Istio, Linkerd and Kuma) to a Spec. No I/O."""

@@ -1,4 +1,4 @@
-"""Command lines as programs written in Go read them (spf13/pflag): -p 1, -p1, -p=1, --name 1, --name=1."""
+"""Parse command lines like Go's spf13/pflag: -p 1, -p1, -p=1, --name 1 and --name=1."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from typing import Protocol, TypeVar
 
     class Flag(Protocol):
-        """``takes`` is "flag" for one that needs no value, and ``label`` its name in messages."""
+        """A flag definition. ``value_type`` is "flag" for a boolean, and ``label`` is the name used in messages."""
 
         @property
         def name(self) -> str: ...
@@ -23,50 +23,51 @@ if TYPE_CHECKING:
 
     F = TypeVar("F", bound=Flag)
 
-HELP = "--help lists them"
+HELP_HINT = "see --help for the supported flags"
 
 
 def parse_flags(
-    arguments: Iterable[str], flags: Sequence[F], wrong: Callable[[str, str, str], None]
+    arguments: Iterable[str], flags: Sequence[F], report: Callable[[str, str, str], None]
 ) -> list[tuple[F, str]]:
-    """Return each flag with its value. ``wrong`` is told where a problem is, what it is, and what would be right."""
-    rest = list(arguments)
-    found: list[tuple[F, str]] = []
+    """Return (flag, value) pairs in command-line order. Calls ``report(location, message, hint)`` for each error."""
+    remaining = list(arguments)
+    parsed: list[tuple[F, str]] = []
 
-    def take(flag: F, text: str | None) -> None:
+    def add_flag(flag: F, text: str | None) -> None:
+        """Record a flag's value. If ``text`` is None, use "true" for a boolean flag, or else the next argument."""
         if text is None and flag.value_type == "flag":
             text = "true"
-        elif text is None and not rest:
-            wrong(flag.label, "no value", f"--{flag.name}=…")
+        elif text is None and not remaining:
+            report(flag.label, "missing value", f"use --{flag.name}=VALUE")
             return
-        found.append((flag, rest.pop(0) if text is None else text))
+        parsed.append((flag, remaining.pop(0) if text is None else text))
 
-    while rest:
-        word = rest.pop(0)
-        if word[:1] != "-" or word == "-":
-            wrong(printable(word) or '""', "unexpected argument", "--name word, or --name=word")
-        elif word[:2] == "--" and len(word) > 2:
-            name, equals, text = word[2:].partition("=")
+    while remaining:
+        argument = remaining.pop(0)
+        if argument[:1] != "-" or argument == "-":
+            report(printable(argument) or '""', "unexpected argument", "use --name VALUE or --name=VALUE")
+        elif argument[:2] == "--" and len(argument) > 2:
+            name, equals, text = argument[2:].partition("=")
             flag = next((flag for flag in flags if flag.name == name), None)
             if flag is not None:
-                take(flag, text if equals else None)
+                add_flag(flag, text if equals else None)
                 continue
             from meshnet.spec.nearest import closest_match
 
-            near = closest_match(name, (flag.name for flag in flags))
-            wrong(f"--{printable(name)}", "no such flag", f"--{near}" if near else HELP)
-            if not equals and rest and rest[0][:1] != "-":
-                rest.pop(0)  # most likely its value
+            suggestion = closest_match(name, (flag.name for flag in flags))
+            report(f"--{printable(name)}", "unknown flag", f"did you mean --{suggestion}?" if suggestion else HELP_HINT)
+            if not equals and remaining and remaining[0][:1] != "-":
+                remaining.pop(0)  # skip what is probably the unknown flag's value
         else:
-            letters = word[1:]
-            while letters:
-                flag = next((flag for flag in flags if flag.short == letters[0]), None)
+            short_flags = argument[1:]
+            while short_flags:
+                flag = next((flag for flag in flags if flag.short == short_flags[0]), None)
                 if flag is None:
-                    wrong(f"-{printable(letters[0])}", "no such flag", HELP)
+                    report(f"-{printable(short_flags[0])}", "unknown flag", HELP_HINT)
                     break
-                letters = letters[1:]
-                if flag.value_type != "flag" or letters[:1] == "=":
-                    take(flag, letters.removeprefix("=") if letters else None)
+                short_flags = short_flags[1:]
+                if flag.value_type != "flag" or short_flags[:1] == "=":
+                    add_flag(flag, short_flags.removeprefix("=") if short_flags else None)
                     break
-                take(flag, None)  # flags without a value may stand together
-    return found
+                add_flag(flag, None)  # boolean flags can be combined, as in -nf
+    return parsed

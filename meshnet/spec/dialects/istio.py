@@ -1,7 +1,7 @@
-"""istio-iptables' settings to a Spec, whether they were given as flags, variables or annotations.
+"""Translate istio-iptables options, from flags, environment variables or annotations, to a Spec.
 
-As strict as the rest of the spec's readers, but for what is usual there: empty items of a list, blanks around the
-others, port ranges with a colon, and blocks with host bits, which the tools cut off without a word (127.0.0.1/8).
+Parsing is as strict as for a spec, with exceptions for common Istio usage: empty list items, spaces around items, port
+ranges with a colon, and CIDRs with host bits set (127.0.0.1/8), which iptables silently clears.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from meshnet.model.marks import FULL_MASK
 from meshnet.model.ports import parse_decimal, parse_port, parse_port_range
 from meshnet.model.spec import NODE, Dns, Inbound, Interfaces, Marks, Outbound, Routing, Sidecar, Spec
 from meshnet.model.value import replace, value
-from meshnet.spec import readers
+from meshnet.spec import scalars
 from meshnet.spec.check import find_conflicts
 from meshnet.spec.dialects.istio_options import RULE_OPTIONS, parse_go_bool
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     Lookup = Callable[[str], int | None]
 
 MODES: dict[str, InboundMode] = {"REDIRECT": "redirect", "TPROXY": "tproxy", "NONE": "none", "": "redirect"}
-WHERE = {
+OPTION_BY_FIELD = {
     "inbound.port": "inbound-capture-port",
     "inbound.tunnelPort": "inbound-tunnel-port",
     "inbound.ports": "istio-inbound-ports",
@@ -45,208 +45,221 @@ WHERE = {
     "marks.inbound": "istio-inbound-tproxy-mark",
     "marks.outbound": "istio-inbound-tproxy-mark",
 }
-"""Which option a conflict between fields of the spec is about."""
+"""Maps spec fields to options, so that a conflict is reported under the name that the user wrote."""
 
 
-def nobody(name: str) -> int | None:
-    """A lookup that knows no name."""
+def no_lookup(name: str) -> int | None:
+    """Return None for every name. This is the default user and group lookup."""
     del name
     return None
 
 
 @value
 class IdLookup:
-    """Numbers of users and groups by name, as the pod's own files have them."""
+    """Functions that resolve the pod's user and group names to ids. They return None for an unknown name."""
 
-    user: Lookup = nobody
-    group: Lookup = nobody
+    user: Lookup = no_lookup
+    group: Lookup = no_lookup
 
 
-NO_NAMES = IdLookup()
+EMPTY_LOOKUP = IdLookup()
 
 
 def spec_from_options(
-    given: Mapping[str, OptionValue],
+    values: Mapping[str, OptionValue],
     *,
     profile: Profile = "istio",
     families: Families = "auto",
-    directory: IdLookup = NO_NAMES,
+    id_lookup: IdLookup = EMPTY_LOOKUP,
 ) -> Spec:
-    """The Spec for options by long name; SpecError names every wrong one at once, each with its value."""
-    reader = _Reader(given, directory)
-    spec = _spec(reader, profile, families)
+    """Build a Spec from option values keyed by long flag name. Raises SpecError listing every invalid option."""
+    reader = _OptionReader(values, id_lookup)
+    spec = _build_spec(reader, profile, families)
     if not reader.problems:
         for conflict in find_conflicts(spec):
-            option = WHERE.get(conflict.path.partition("[")[0], "")
-            where = reader.label(option) if option else conflict.path
-            reader.problems.append(f"{where}: {conflict.message}: {conflict.hint}")
+            option = OPTION_BY_FIELD.get(conflict.path.partition("[")[0], "")
+            location = reader.label(option) if option else conflict.path
+            reader.problems.append(f"{location}: {conflict.message}: {conflict.hint}")
     if reader.problems:
         raise SpecError(reader.problems)
     return spec
 
 
-def is_dual_stack(given: Mapping[str, OptionValue]) -> bool:
-    return _Reader(given, NO_NAMES).flag("dual-stack")
+def is_dual_stack(values: Mapping[str, OptionValue]) -> bool:
+    return _OptionReader(values, EMPTY_LOOKUP).get_bool("dual-stack")
 
 
-def _spec(read: _Reader, profile: Profile, families: Families) -> Spec:
-    uids, gids = read.identities()
-    mode: InboundMode = read.one("istio-inbound-interception-mode", _mode, "redirect")
-    mark = read.one("istio-inbound-tproxy-mark", readers.read_mark, names.INBOUND_MARK)
-    exact = profile == "istio"
-    fits = not (mark | names.OUTBOUND_MARK) & ~names.MARK_MASK
+def _build_spec(reader: _OptionReader, profile: Profile, families: Families) -> Spec:
+    uids, gids = reader.proxy_ids()
+    mode: InboundMode = reader.get("istio-inbound-interception-mode", _parse_mode, "redirect")
+    mark = reader.get("istio-inbound-tproxy-mark", scalars.parse_mark, names.INBOUND_MARK)
+    is_istio_profile = profile == "istio"
+    fits_default_mask = not (mark | names.OUTBOUND_MARK) & ~names.MARK_MASK
     dns: Literal["off", "all", "resolvers"] = "off"
-    if read.flag("redirect-dns"):
-        dns = "all" if read.flag("capture-all-dns") else "resolvers"
+    if reader.get_bool("redirect-dns"):
+        dns = "all" if reader.get_bool("capture-all-dns") else "resolvers"
     spec = Spec(
         name="istio",
         profile=profile,
-        families=(4, 6) if exact and families == "auto" and read.flag("dual-stack") else families,
+        families=(4, 6) if is_istio_profile and families == "auto" and reader.get_bool("dual-stack") else families,
         sidecar=Sidecar(uids, gids),
-        inbound=_inbound(read, mode),
-        outbound=_outbound(read),
+        inbound=_build_inbound(reader, mode),
+        outbound=_build_outbound(reader),
         dns=Dns(dns),
         interfaces=Interfaces(
-            read.many("istio-exclude-interfaces", readers.read_interface),
-            read.many("kube-virt-interfaces", readers.read_interface),
+            reader.get_list("istio-exclude-interfaces", scalars.parse_interface),
+            reader.get_list("kube-virt-interfaces", scalars.parse_interface),
         ),
-        # The original reads and writes whole marks; whoever wants others' bits left alone takes the other profile.
-        marks=Marks(mark, names.OUTBOUND_MARK, names.MARK_MASK if fits and not exact else FULL_MASK),
-        routing=Routing(read.one("istio-inbound-tproxy-route-table", readers.read_table, names.ROUTE_TABLE)),
-        drop_invalid=read.flag("drop-invalid"),
+        # istio-iptables uses all 32 bits of the mark. Only the meshnet profile preserves the unused bits.
+        marks=Marks(
+            mark, names.OUTBOUND_MARK, names.MARK_MASK if fits_default_mask and not is_istio_profile else FULL_MASK
+        ),
+        routing=Routing(reader.get("istio-inbound-tproxy-route-table", scalars.parse_route_table, names.ROUTE_TABLE)),
+        drop_invalid=reader.get_bool("drop-invalid"),
     )
-    return spec if exact else replace(spec, outbound=without_dead_blocks(spec.outbound))
+    return spec if is_istio_profile else replace(spec, outbound=drop_ineffective_cidrs(spec.outbound))
 
 
-def _inbound(read: _Reader, mode: InboundMode) -> Inbound:
-    port = read.one("inbound-capture-port", parse_port, names.INBOUND_PORT)
+def _build_inbound(reader: _OptionReader, mode: InboundMode) -> Inbound:
+    port = reader.get("inbound-capture-port", parse_port, names.INBOUND_PORT)
     return Inbound(
         mode=mode,
         port=parse_port_range(port),
-        ports=read.some_or_all("istio-inbound-ports", _ports, ()),
-        exclude_ports=read.many("istio-local-exclude-ports", _ports),
-        exclude_sources=read.many("exclude-sources", _client),
-        tunnel_port=read.one("inbound-tunnel-port", parse_port, names.TUNNEL_PORT),
+        ports=reader.get_list_or_all("istio-inbound-ports", _parse_ports, ()),
+        exclude_ports=reader.get_list("istio-local-exclude-ports", _parse_ports),
+        exclude_sources=reader.get_list("exclude-sources", _parse_source),
+        tunnel_port=reader.get("inbound-tunnel-port", parse_port, names.TUNNEL_PORT),
         original_source=mode == "tproxy",
     )
 
 
-def _outbound(read: _Reader) -> Outbound:
+def _build_outbound(reader: _OptionReader) -> Outbound:
     return Outbound(
-        port=read.one("envoy-port", parse_port, names.OUTBOUND_PORT),
-        cidrs=read.some_or_all("istio-service-cidr", read_block, ()),
-        exclude_cidrs=read.many("istio-service-exclude-cidr", read_block),
-        ports=read.many("istio-outbound-ports", _ports),
-        exclude_ports=read.many("istio-local-outbound-ports-exclude", _ports),
-        groups=read.some_or_all("istio-outbound-owner-groups", read.group, "*"),
-        exclude_groups=read.many("istio-outbound-owner-groups-exclude", read.group),
-        loopback_cidr=read.one("istio-outbound-ipv4-loopback-cidr", _loopback, Outbound().loopback_cidr),
+        port=reader.get("envoy-port", parse_port, names.OUTBOUND_PORT),
+        cidrs=reader.get_list_or_all("istio-service-cidr", parse_lenient_cidr, ()),
+        exclude_cidrs=reader.get_list("istio-service-exclude-cidr", parse_lenient_cidr),
+        ports=reader.get_list("istio-outbound-ports", _parse_ports),
+        exclude_ports=reader.get_list("istio-local-outbound-ports-exclude", _parse_ports),
+        groups=reader.get_list_or_all("istio-outbound-owner-groups", reader.resolve_group, "*"),
+        exclude_groups=reader.get_list("istio-outbound-owner-groups-exclude", reader.resolve_group),
+        loopback_cidr=reader.get("istio-outbound-ipv4-loopback-cidr", _parse_loopback_cidr, Outbound().loopback_cidr),
     )
 
 
-def without_dead_blocks(outbound: Outbound) -> Outbound:
-    """The same without blocks that exclusion or loopback takes away again: a spec's own document refuses those."""
+def drop_ineffective_cidrs(outbound: Outbound) -> Outbound:
+    """Return ``outbound`` without the ``cidrs`` entries that are excluded or loopback.
+
+    Istio tolerates such entries, but they fail validation in the meshnet profile.
+    """
     if outbound.cidrs == "*":
         return outbound
-    dead = frozenset(outbound.exclude_cidrs)
-    kept = (block for block in outbound.cidrs if block not in dead and not outbound.loopback_cidr.covers(block))
-    return replace(outbound, cidrs=tuple(block for block in kept if not LOOPBACK[6].covers(block)))
+    excluded = frozenset(outbound.exclude_cidrs)
+    remaining = (cidr for cidr in outbound.cidrs if cidr not in excluded and not outbound.loopback_cidr.covers(cidr))
+    return replace(outbound, cidrs=tuple(cidr for cidr in remaining if not LOOPBACK[6].covers(cidr)))
 
 
-class _Reader:
-    """Reads options one by one and keeps every problem, so that all are told at once."""
+class _OptionReader:
+    """Parses option values by long flag name. Errors are collected in ``problems`` instead of being raised."""
 
-    def __init__(self, given: Mapping[str, OptionValue], directory: IdLookup) -> None:
-        self.given = given
-        self.directory = directory
+    def __init__(self, values: Mapping[str, OptionValue], id_lookup: IdLookup) -> None:
+        self.values = values
+        self.id_lookup = id_lookup
         self.problems: list[str] = []
         self._options = {option.name: option for option in RULE_OPTIONS}
 
     def label(self, name: str) -> str:
-        word = self.given.get(name)
-        return word.label if word else self._options[name].label
+        """Return the name to use for an option in error messages."""
+        option_value = self.values.get(name)
+        return option_value.label if option_value else self._options[name].label
 
-    def one(self, name: str, read: Callable[[str], Any], default: Any) -> Any:
-        text = self._text(name)
+    def get(self, name: str, parse: Callable[[str], Any], default: Any) -> Any:
+        """Return an option's parsed value, or ``default`` if it is unset, empty or invalid."""
+        text = self._raw_text(name)
         if not text:
             return default
-        return self._try(name, read, text, default)
+        return self._parse_or_default(name, parse, text, default)
 
-    def many(self, name: str, read: Callable[[str], Any]) -> tuple[Any, ...]:
-        # Templates that put lists together leave items empty: 15090,,15021 when there is no status port.
-        items = [item.strip() for item in self._text(name).split(",")]
-        found = [self._try(name, read, item, None) for item in items if item]
-        return tuple(dict.fromkeys(item for item in found if item is not None))
+    def get_list(self, name: str, parse: Callable[[str], Any]) -> tuple[Any, ...]:
+        """Parse a comma-separated option, dropping empty, invalid and duplicate items."""
+        # Istio's templates can produce empty items, such as 15090,,15021 when there is no status port.
+        items = [item.strip() for item in self._raw_text(name).split(",")]
+        parsed = [self._parse_or_default(name, parse, item, None) for item in items if item]
+        return tuple(dict.fromkeys(item for item in parsed if item is not None))
 
-    def some_or_all(self, name: str, read: Callable[[str], Any], default: Any) -> Any:
-        if name not in self.given:
+    def get_list_or_all(self, name: str, parse: Callable[[str], Any], default: Any) -> Any:
+        """Parse an option that is either ``*`` or a comma-separated list. Return ``default`` if it is unset."""
+        if name not in self.values:
             return default
-        return "*" if self._text(name) == "*" else self.many(name, read)
+        return "*" if self._raw_text(name) == "*" else self.get_list(name, parse)
 
-    def flag(self, name: str) -> bool:
-        return bool(self.one(name, parse_go_bool, False))
+    def get_bool(self, name: str) -> bool:
+        return bool(self.get(name, parse_go_bool, False))
 
-    def identities(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
-        """uids and gids; gids are the uids' numbers where none are given, as in the original."""
-        uids = self.many("proxy-uid", self._user)
+    def proxy_ids(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
+        """Return the proxy's (uids, gids). As in istio-iptables, the gids default to the uids."""
+        uids = self.get_list("proxy-uid", self._resolve_user)
         if not uids:
-            known = self.directory.user(self._text("envoy-user") or "istio-proxy")
-            uids = (names.SIDECAR_ID if known is None else known,)
-        return uids, self.many("proxy-gid", self.group) or uids
+            envoy_uid = self.id_lookup.user(self._raw_text("envoy-user") or "istio-proxy")
+            uids = (names.SIDECAR_ID if envoy_uid is None else envoy_uid,)
+        return uids, self.get_list("proxy-gid", self.resolve_group) or uids
 
-    def group(self, word: str) -> int:
-        return _id(word, self.directory.group, "group")
+    def resolve_group(self, text: str) -> int:
+        return _resolve_id(text, self.id_lookup.group, "group")
 
-    def _user(self, word: str) -> int:
-        return _id(word, self.directory.user, "user")
+    def _resolve_user(self, text: str) -> int:
+        return _resolve_id(text, self.id_lookup.user, "user")
 
-    def _text(self, name: str) -> str:
-        return self.given[name].text.strip() if name in self.given else ""
+    def _raw_text(self, name: str) -> str:
+        return self.values[name].text.strip() if name in self.values else ""
 
-    def _try(self, name: str, read: Callable[[str], Any], text: str, default: Any) -> Any:
+    def _parse_or_default(self, name: str, parse: Callable[[str], Any], text: str, default: Any) -> Any:
+        """Return ``parse(text)``. If that fails, record a problem for the option and return ``default``."""
         try:
-            return read(text)
-        except InvalidValue as wrong:
+            return parse(text)
+        except InvalidValue as error:
             from meshnet.spec.nodes import printable
 
-            self.problems.append(f"{self.label(name)}: {printable(wrong.message, 160)}: {wrong.hint}")
+            self.problems.append(f"{self.label(name)}: {printable(error.message, 160)}: {error.hint}")
             return default
 
 
-def _id(word: str, lookup: Lookup, what: str) -> int:
-    if word and not word[0].isdigit():
-        found = lookup(word)
-        if found is None:
-            raise InvalidValue(f"an unknown {what} ({word})", f"a number, or a {what} that exists here")
-        return found
-    return readers.read_id(word)
+def _resolve_id(text: str, lookup: Lookup, kind: str) -> int:
+    """Parse a numeric id, or resolve a name with ``lookup``. ``kind`` is "user" or "group", for the error."""
+    if text and not text[0].isdigit():
+        resolved_id = lookup(text)
+        if resolved_id is None:
+            raise InvalidValue(f"unknown {kind} ({text})", f"use a numeric id or the name of an existing {kind}")
+        return resolved_id
+    return scalars.parse_id(text)
 
 
-def _mode(word: str) -> InboundMode:
-    if word.upper() not in MODES:
-        raise InvalidValue(f"not a mode ({word})", "REDIRECT, TPROXY or NONE")
-    return MODES[word.upper()]
+def _parse_mode(text: str) -> InboundMode:
+    if text.upper() not in MODES:
+        raise InvalidValue(f"invalid mode ({text})", "use REDIRECT, TPROXY or NONE")
+    return MODES[text.upper()]
 
 
-def _ports(word: str) -> PortRange:
-    return parse_port_range(word.replace(":", "-"))
+def _parse_ports(text: str) -> PortRange:
+    return parse_port_range(text.replace(":", "-"))
 
 
-def _client(word: str) -> Cidr | Literal["node"]:
-    return NODE if word == NODE else read_block(word)
+def _parse_source(text: str) -> Cidr | Literal["node"]:
+    return NODE if text == NODE else parse_lenient_cidr(text)
 
 
-def read_block(word: str) -> Cidr:
-    """A block or one address; host bits are cut off, as the tools do it."""
-    text, slash, length = word.partition("/")
-    if word == "*":
-        raise InvalidValue("* beside other entries (*)", "* alone, or a list without it")
-    family, address = parse_address(text)
-    prefix = parse_decimal(length) if slash else ADDRESS_BITS[family]
+def parse_lenient_cidr(text: str) -> Cidr:
+    """Parse a CIDR or a single address, clearing any host bits as iptables does."""
+    address_text, slash, prefix_text = text.partition("/")
+    if text == "*":
+        raise InvalidValue(
+            "wildcard is not allowed here (*)", "list CIDRs, or use * by itself if the option supports it"
+        )
+    family, address = parse_address(address_text)
+    prefix = parse_decimal(prefix_text) if slash else ADDRESS_BITS[family]
     if prefix is None or prefix > ADDRESS_BITS[family]:
-        raise InvalidValue(f"not a prefix length ({word})", f"0 to {ADDRESS_BITS[family]}, such as 10.0.0.0/8")
+        raise InvalidValue(f"invalid prefix length ({text})", f"use 0 to {ADDRESS_BITS[family]}, such as 10.0.0.0/8")
     return enclosing_cidr(family, address, prefix)
 
 
-def _loopback(word: str) -> Cidr:
-    return readers.read_loopback(str(read_block(word)))
+def _parse_loopback_cidr(text: str) -> Cidr:
+    return scalars.parse_loopback_cidr(str(parse_lenient_cidr(text)))

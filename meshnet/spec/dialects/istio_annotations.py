@@ -1,7 +1,7 @@
-"""A Kubernetes Pod with Istio's annotations to a Spec, or to the reason why its traffic isn't intercepted.
+"""Translate a Kubernetes Pod with Istio annotations to a Spec, or explain why the pod is not intercepted.
 
-Who is selected, what stands for an absent annotation and which of the proxy's facts count is what Istio's CNI plugin
-does (istio/istio, cni/pkg/plugin); what the words mean is said once, by the options in ``dialects/istio``.
+Pod selection and defaults follow Istio's CNI plugin (istio/istio, cni/pkg/plugin). Annotations are converted to
+istio-iptables options, which ``dialects/istio`` then turns into a Spec.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.names import SIDECAR_AGENT_PORTS, SIDECAR_ID
 from meshnet.model.ports import parse_port
 from meshnet.model.value import replace, value
-from meshnet.spec import readers
+from meshnet.spec import scalars
 from meshnet.spec.dialects.istio import spec_from_options
 from meshnet.spec.dialects.istio_options import OptionValue, parse_go_bool
-from meshnet.spec.dialects.plain import Places, shown
-from meshnet.spec.fields import MOST_BLOCKS, MOST_INTERFACES, MOST_PORTS
+from meshnet.spec.dialects.settings import SettingsReader, describe_value
+from meshnet.spec.fields import MAX_CIDRS, MAX_INTERFACES, MAX_PORTS
 from meshnet.spec.nearest import closest_match
 from meshnet.spec.nodes import printable
 
@@ -26,298 +26,328 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Families, Profile, Spec
 
 PROXY_CONTAINER = "istio-proxy"
-INITS = ("istio-init", "meshnet-init")
-"""Init containers that write the rules themselves: the original's, and that of ``meshnet init-container``."""
+INIT_CONTAINERS = ("istio-init", "meshnet-init")
+"""Init containers that write the rules themselves, added by Istio or by ``meshnet init-container``."""
 
-TRAFFIC = "traffic.sidecar.istio.io/"
-INJECT, STATUS_ANNOTATION, MODE = (
-    "sidecar.istio.io/inject",
-    "sidecar.istio.io/status",
-    "sidecar.istio.io/interceptionMode",
-)
-STATUS_PORTS = ("status.sidecar.istio.io/port", "sidecar.istio.io/statusPort")
-GUESTS = ("istio.io/reroute-virtual-interfaces", f"{TRAFFIC}kubevirtInterfaces")
-"""Two names of one list; the first one counts where both are given, since the second is the older one."""
+TRAFFIC_PREFIX = "traffic.sidecar.istio.io/"
+INJECT_KEY = "sidecar.istio.io/inject"
+STATUS_ANNOTATION = "sidecar.istio.io/status"
+MODE_ANNOTATION = "sidecar.istio.io/interceptionMode"
+STATUS_PORT_ANNOTATIONS = ("status.sidecar.istio.io/port", "sidecar.istio.io/statusPort")
+GUEST_ANNOTATIONS = ("istio.io/reroute-virtual-interfaces", f"{TRAFFIC_PREFIX}kubevirtInterfaces")
+"""The current and the older name of the same annotation. The first takes precedence."""
 
-ANNOTATIONS = {
-    f"{TRAFFIC}includeInboundPorts": "istio-inbound-ports",
-    f"{TRAFFIC}excludeInboundPorts": "istio-local-exclude-ports",
-    f"{TRAFFIC}includeOutboundPorts": "istio-outbound-ports",
-    f"{TRAFFIC}excludeOutboundPorts": "istio-local-outbound-ports-exclude",
-    f"{TRAFFIC}includeOutboundIPRanges": "istio-service-cidr",
-    f"{TRAFFIC}excludeOutboundIPRanges": "istio-service-exclude-cidr",
-    f"{TRAFFIC}excludeInterfaces": "istio-exclude-interfaces",
+OPTION_BY_ANNOTATION = {
+    f"{TRAFFIC_PREFIX}includeInboundPorts": "istio-inbound-ports",
+    f"{TRAFFIC_PREFIX}excludeInboundPorts": "istio-local-exclude-ports",
+    f"{TRAFFIC_PREFIX}includeOutboundPorts": "istio-outbound-ports",
+    f"{TRAFFIC_PREFIX}excludeOutboundPorts": "istio-local-outbound-ports-exclude",
+    f"{TRAFFIC_PREFIX}includeOutboundIPRanges": "istio-service-cidr",
+    f"{TRAFFIC_PREFIX}excludeOutboundIPRanges": "istio-service-exclude-cidr",
+    f"{TRAFFIC_PREFIX}excludeInterfaces": "istio-exclude-interfaces",
 }
-"""Which option an annotation is; ``kubevirtInterfaces`` and those outside this prefix are read by name."""
+"""Annotations that map directly to an istio-iptables option. The others are handled individually."""
 
-LONGEST = 256 * 1024
-"""Letters of all annotations that are read, together. Kubernetes allows a pod as much for all that it has."""
+MAX_TOTAL_LENGTH = 256 * 1024
+"""Limit on the combined length of the traffic annotations. It equals the Kubernetes limit for all annotations."""
 
-MOST_COMPARED = 10
-"""Unknown annotations that are compared with the known ones. A pod may have thousands of them."""
+MAX_SUGGESTIONS = 10
+"""Limit on the unknown annotations that get a spelling suggestion. A pod may have thousands."""
 
 DEFAULTS = {"istio-inbound-ports": "*", "istio-service-cidr": "*", "istio-local-outbound-ports-exclude": "15020"}
-"""What stands for an absent annotation. One that is given takes its default's place, an empty one too."""
+"""Option values used when an annotation is absent. Even an empty annotation overrides its default."""
 
-DNS, DUAL_STACK, INVALID, DISABLED = "ISTIO_META_DNS_CAPTURE", "ISTIO_DUAL_STACK", "INVALID_DROP", "DISABLE_ENVOY"
-VARIABLES = {DNS: ("redirect-dns", "capture-all-dns"), DUAL_STACK: ("dual-stack",), INVALID: ("drop-invalid",)}
-"""Which options a variable of the proxy's container sets. Unlike ``istio-iptables``, the plugin captures all DNS."""
-
-PATHS = {
-    MODE: "inbound.mode",
-    f"{TRAFFIC}includeInboundPorts": "inbound.ports",
-    f"{TRAFFIC}excludeInboundPorts": "inbound.excludePorts",
-    f"{TRAFFIC}includeOutboundPorts": "outbound.ports",
-    f"{TRAFFIC}excludeOutboundPorts": "outbound.excludePorts",
-    f"{TRAFFIC}includeOutboundIPRanges": "outbound.cidrs",
-    f"{TRAFFIC}excludeOutboundIPRanges": "outbound.excludeCidrs",
-    f"{TRAFFIC}excludeInterfaces": "interfaces.exclude",
-    **dict.fromkeys(GUESTS, "interfaces.guest"),
+DNS, DUAL_STACK, INVALID_DROP, DISABLE_ENVOY = (
+    "ISTIO_META_DNS_CAPTURE",
+    "ISTIO_DUAL_STACK",
+    "INVALID_DROP",
+    "DISABLE_ENVOY",
+)
+OPTIONS_BY_VARIABLE = {
+    DNS: ("redirect-dns", "capture-all-dns"),
+    DUAL_STACK: ("dual-stack",),
+    INVALID_DROP: ("drop-invalid",),
 }
-"""The spec's field that an annotation is about."""
+"""Options set by the proxy's environment variables. Unlike istio-iptables, Istio's CNI plugin captures all DNS."""
 
-VARIABLE_PATHS = {DNS: "dns.capture", DUAL_STACK: "families", INVALID: "dropInvalid"}
+FIELD_BY_ANNOTATION = {
+    MODE_ANNOTATION: "inbound.mode",
+    f"{TRAFFIC_PREFIX}includeInboundPorts": "inbound.ports",
+    f"{TRAFFIC_PREFIX}excludeInboundPorts": "inbound.excludePorts",
+    f"{TRAFFIC_PREFIX}includeOutboundPorts": "outbound.ports",
+    f"{TRAFFIC_PREFIX}excludeOutboundPorts": "outbound.excludePorts",
+    f"{TRAFFIC_PREFIX}includeOutboundIPRanges": "outbound.cidrs",
+    f"{TRAFFIC_PREFIX}excludeOutboundIPRanges": "outbound.excludeCidrs",
+    f"{TRAFFIC_PREFIX}excludeInterfaces": "interfaces.exclude",
+    **dict.fromkeys(GUEST_ANNOTATIONS, "interfaces.guest"),
+}
 
-YES, NO = ("y", "yes", "on"), ("n", "no", "off")
-"""Further words of ``inject``, which the injector takes beside those of Go's ParseBool."""
+FIELD_BY_VARIABLE = {DNS: "dns.capture", DUAL_STACK: "families", INVALID_DROP: "dropInvalid"}
+
+INJECT_TRUE, INJECT_FALSE = ("y", "yes", "on"), ("n", "no", "off")
+"""Extra spellings that Istio's injector accepts for ``inject``, besides those of Go's ParseBool."""
 
 
 @value
 class NotIntercepted:
-    """A pod that gets no rules; ``reason`` is part of a sentence, such as "it has no container istio-proxy"."""
+    """The result for a pod that gets no rules. ``reason`` is a clause such as "it has no istio-proxy container"."""
 
     reason: str
 
 
-def most_entries(key: str) -> int:
-    """Return how many entries the list in an annotation may have."""
+def max_entries(key: str) -> int:
+    """Return the maximum number of list entries for the annotation ``key``."""
     if key.endswith("Ports"):
-        return MOST_PORTS
-    return MOST_BLOCKS if key.endswith("IPRanges") else MOST_INTERFACES
+        return MAX_PORTS
+    return MAX_CIDRS if key.endswith("IPRanges") else MAX_INTERFACES
 
 
 def spec_from_pod(pod: object, *, profile: Profile = "istio", families: Families = "auto") -> Spec | NotIntercepted:
-    """What a Pod's manifest (plain data, as from JSON) asks for. SpecError names everything that is wrong at once.
+    """Return the spec for a parsed Pod manifest, or the reason why the pod is not intercepted.
 
-    ``kind`` and ``apiVersion`` may be absent, as in the lists that the API server answers with.
+    ``kind`` and ``apiVersion`` are optional, because the API server omits them in lists. Raises SpecError listing every
+    problem.
     """
     manifest = _Manifest(pod)
-    reason = "" if manifest.problems else _reason(manifest)
+    reason = "" if manifest.problems else _skip_reason(manifest)
     if manifest.problems:
         raise SpecError(manifest.problems)
     if reason:
         return NotIntercepted(reason)
-    manifest.require_short_lists()
-    given = dict(_given(manifest))
+    manifest.check_size_limits()
+    options = dict(_collect_options(manifest))
     problems = list(manifest.problems)
     try:
-        spec = spec_from_options(given, profile=profile, families=families)
+        spec = spec_from_options(options, profile=profile, families=families)
     except SpecError as error:
         problems += error.problems
     if problems:
-        raise SpecError(list(dict.fromkeys(problems)))  # one variable may set two options
+        raise SpecError(list(dict.fromkeys(problems)))  # a variable that sets two options is reported twice
     return replace(spec, name=manifest.name or spec.name)
 
 
 def explicit_fields(pod: object) -> frozenset[str]:
-    """The spec's fields that this manifest itself decides; for all others ``spec_from_pod`` took a default."""
+    """Return the paths of the spec fields that a Pod manifest sets explicitly."""
     manifest = _Manifest(pod)
-    found = {path for key, path in PATHS.items() if manifest.annotated(key)}
-    found |= {path for name, path in VARIABLE_PATHS.items() if manifest.variable(name)}
-    return frozenset(found | manifest.identities_given())
+    paths = {path for key, path in FIELD_BY_ANNOTATION.items() if manifest.has_annotation(key)}
+    paths |= {path for name, path in FIELD_BY_VARIABLE.items() if manifest.variable(name)}
+    return frozenset(paths | manifest.explicit_id_fields())
 
 
-def _reason(pod: _Manifest) -> str:
-    """Why a pod isn't intercepted, in the plugin's order; empty when it is."""
+def _skip_reason(pod: _Manifest) -> str:
+    """Return why a pod is not intercepted, or "" if it is. The checks run in the same order as in Istio's plugin."""
     if pod.host_network:
-        return "it has the node's network (hostNetwork), which is no pod's to change"
-    if init := next((name for name in INITS if name in pod.containers), ""):
-        return f"its own container {init} writes the rules"
+        return "it uses hostNetwork, so its rules would affect the whole node"
+    if init := next((name for name in INIT_CONTAINERS if name in pod.containers), ""):
+        return f"its {init} container writes the rules"
     if not pod.proxy:
-        return (
-            f"it has no container {PROXY_CONTAINER}, neither beside the application nor as a sidecar in initContainers"
-        )
-    if pod.truth(pod.variable(DISABLED)):
-        return f"{DISABLED} of {PROXY_CONTAINER} is true"
+        return f"it has no {PROXY_CONTAINER} container, either in containers or as a sidecar in initContainers"
+    if pod.is_true(pod.variable(DISABLE_ENVOY)):
+        return f"{DISABLE_ENVOY} is true in its {PROXY_CONTAINER} container"
     if pod.role not in ("", "sidecar"):
         return f"its {PROXY_CONTAINER} is a {printable(pod.role)}, not a sidecar"
-    inject = pod.label(INJECT) or pod.annotation(INJECT)
-    if inject and inject.text and not pod.truth(inject, YES, NO):
-        return f"{INJECT} is {printable(inject.text)}"
-    if not pod.annotated(STATUS_ANNOTATION):
-        return f"it has no annotation {STATUS_ANNOTATION}, so no sidecar was injected"
-    mode = pod.annotation(MODE)
-    return f"{MODE} is NONE" if mode and mode.text == "NONE" else ""
+    inject = pod.label(INJECT_KEY) or pod.annotation(INJECT_KEY)
+    if inject and inject.text and not pod.is_true(inject, INJECT_TRUE, INJECT_FALSE):
+        return f"{INJECT_KEY} is {printable(inject.text)}"
+    if not pod.has_annotation(STATUS_ANNOTATION):
+        return f"it has no {STATUS_ANNOTATION} annotation, so no sidecar was injected"
+    mode = pod.annotation(MODE_ANNOTATION)
+    return f"{MODE_ANNOTATION} is NONE" if mode and mode.text == "NONE" else ""
 
 
-def _given(pod: _Manifest) -> Iterator[tuple[str, OptionValue]]:
+def _collect_options(pod: _Manifest) -> Iterator[tuple[str, OptionValue]]:
+    """Yield (istio-iptables option name, value) pairs for a pod. Later pairs override earlier ones."""
     for option, text in DEFAULTS.items():
         yield option, OptionValue(text, option)
-    for key, option in ANNOTATIONS.items():
-        if word := pod.annotation(key):
-            yield option, word
-    mode = pod.annotation(MODE)
-    if mode and pod.read(mode.label, mode.text, readers.choice("REDIRECT", "TPROXY", "NONE")):
+    for key, option in OPTION_BY_ANNOTATION.items():
+        if setting := pod.annotation(key):
+            yield option, setting
+    mode = pod.annotation(MODE_ANNOTATION)
+    if mode and pod.try_parse(mode.label, mode.text, scalars.choice("REDIRECT", "TPROXY", "NONE")):
         yield "istio-inbound-interception-mode", mode
-    yield "istio-local-exclude-ports", _uncaptured(pod)
-    if guests := next((word for key in GUESTS if (word := pod.annotation(key))), None):
+    yield "istio-local-exclude-ports", _excluded_inbound_ports(pod)
+    if guests := next((setting for key in GUEST_ANNOTATIONS if (setting := pod.annotation(key))), None):
         yield "kube-virt-interfaces", guests
     for option, field in (("proxy-uid", "runAsUser"), ("proxy-gid", "runAsGroup")):
-        yield option, pod.identity(field)
-    for name, options in VARIABLES.items():
-        if word := pod.variable(name):
-            yield from ((option, word) for option in options)
-    pod.look_for_unknown()
+        yield option, pod.proxy_id(field)
+    for name, options in OPTIONS_BY_VARIABLE.items():
+        if setting := pod.variable(name):
+            yield from ((option, setting) for option in options)
+    pod.report_unknown_annotations()
 
 
-def _uncaptured(pod: _Manifest) -> OptionValue:
-    """Excluded inbound ports: those of the annotation, the status port, and always the sidecar's own three."""
-    listed = pod.annotation(f"{TRAFFIC}excludeInboundPorts")
-    texts = [item for item in listed.text.split(",") if item.strip()] if listed else []
-    for key in STATUS_PORTS:
+def _excluded_inbound_ports(pod: _Manifest) -> OptionValue:
+    """Return the inbound ports to exclude: the annotated ports, the status port and the sidecar agent's ports."""
+    annotation = pod.annotation(f"{TRAFFIC_PREFIX}excludeInboundPorts")
+    ports = [item for item in annotation.text.split(",") if item.strip()] if annotation else []
+    for key in STATUS_PORT_ANNOTATIONS:
         port = pod.annotation(key)
-        if port and port.text != "0" and pod.read(port.label, port.text, parse_port):  # 0 switches the status port off
-            texts.append(port.text)
-    own = [str(number) for number in SIDECAR_AGENT_PORTS if str(number) not in texts]
-    return OptionValue(",".join([*texts, *own]), listed.label if listed else "istio-local-exclude-ports")
+        if port and port.text != "0" and pod.try_parse(port.label, port.text, parse_port):  # 0 means no status port
+            ports.append(port.text)
+    agent_ports = [str(number) for number in SIDECAR_AGENT_PORTS if str(number) not in ports]
+    return OptionValue(
+        ",".join([*ports, *agent_ports]), annotation.label if annotation else "istio-local-exclude-ports"
+    )
 
 
-class _Manifest(Places):
-    """A Pod's manifest, read as far as it matters here."""
+class _Manifest(SettingsReader):
+    """The parts of a Pod manifest that affect interception. Errors are collected in ``problems``.
+
+    ``proxy`` is the istio-proxy container, or {} if there is none, and ``proxy_path`` is its location in the manifest.
+    ``role`` is the proxy type from its arguments, such as "sidecar" or "router".
+    """
 
     def __init__(self, pod: object) -> None:
         super().__init__()
         if not isinstance(pod, dict):
-            self.wrong("", f"{shown(pod)} in place of a Pod", "a manifest with kind: Pod")
+            self.report("", f"expected a Pod, got {describe_value(pod)}", "use a manifest with kind: Pod")
             pod = {}
-        self._kind(pod)
-        metadata = self.mapping(pod, "metadata")
-        self._annotations = self.mapping(metadata, "annotations", "metadata.")
-        self._labels = self.mapping(metadata, "labels", "metadata.")
+        self._check_kind(pod)
+        metadata = self.get_mapping(pod, "metadata")
+        self._annotations = self.get_mapping(metadata, "annotations", "metadata.")
+        self._labels = self.get_mapping(metadata, "labels", "metadata.")
         name = metadata.get("name")
-        self.name = name if isinstance(name, str) and _is_name(name) else ""
-        spec = self.mapping(pod, "spec")
+        self.name = name if isinstance(name, str) and _is_valid_spec_name(name) else ""
+        spec = self.get_mapping(pod, "spec")
         self.host_network = spec.get("hostNetwork") is True
-        self._security = self.mapping(spec, "securityContext", "spec.")
+        self._pod_context = self.get_mapping(spec, "securityContext", "spec.")
         self.containers: list[str] = []
         self.proxy: dict[Any, Any] = {}
-        self.place = ""
-        self._look_at_containers(spec)
-        self._environment = self._variables()
-        words = self.proxy.get("args")
-        role = str(words[1]) if isinstance(words, list) and words[:1] == ["proxy"] and len(words) > 1 else ""
+        self.proxy_path = ""
+        self._scan_containers(spec)
+        self._environment = self._read_environment()
+        args = self.proxy.get("args")
+        role = str(args[1]) if isinstance(args, list) and args[:1] == ["proxy"] and len(args) > 1 else ""
         self.role = "" if role.startswith("-") else role
 
-    def annotated(self, key: str) -> bool:
+    def has_annotation(self, key: str) -> bool:
         return key in self._annotations
 
     def annotation(self, key: str) -> OptionValue | None:
-        return self._word(self._annotations, key, f"metadata.annotations[{key}]")
+        return self._get_string(self._annotations, key, f"metadata.annotations[{key}]")
 
     def label(self, key: str) -> OptionValue | None:
-        return self._word(self._labels, key, f"metadata.labels[{key}]")
+        return self._get_string(self._labels, key, f"metadata.labels[{key}]")
 
     def variable(self, name: str) -> OptionValue | None:
+        """Return an environment variable of the proxy container, or None if it is unset."""
         return self._environment.get(name)
 
-    def identity(self, field: str) -> OptionValue:
-        """The proxy's user or group id: its container's, or else the pod's. 0 and none at all stand for 1337."""
-        own = self.mapping(self.proxy, "securityContext", f"{self.place}.")
-        where, there = (f"{self.place}.", own) if own.get(field) is not None else ("spec.", self._security)
-        place, number = f"{where}securityContext.{field}", there.get(field)
+    def proxy_id(self, field: str) -> OptionValue:
+        """Return the proxy's ``runAsUser`` or ``runAsGroup``, as selected by ``field``.
+
+        The container's security context overrides the pod's. If the id is 0 or unset, the result is 1337.
+        """
+        container_context = self.get_mapping(self.proxy, "securityContext", f"{self.proxy_path}.")
+        prefix, context = (
+            (f"{self.proxy_path}.", container_context)
+            if container_context.get(field) is not None
+            else ("spec.", self._pod_context)
+        )
+        location, number = f"{prefix}securityContext.{field}", context.get(field)
         if number is not None and (not isinstance(number, int) or isinstance(number, bool)):
-            self.wrong(place, f"not a number ({shown(number)})", "a number such as 1337, without quotes")
+            self.report(location, f"invalid id ({describe_value(number)})", "use a number such as 1337, without quotes")
             number = None
-        return OptionValue(str(number or SIDECAR_ID), place)
+        return OptionValue(str(number or SIDECAR_ID), location)
 
-    def identities_given(self) -> set[str]:
-        """Which identities of the proxy the manifest names by number."""
-        own = self.mapping(self.proxy, "securityContext")
-        named = {"runAsUser": "sidecar.uids", "runAsGroup": "sidecar.gids"}
-        return {path for field, path in named.items() if own.get(field) or self._security.get(field)}
+    def explicit_id_fields(self) -> set[str]:
+        """Return which of the spec fields ``sidecar.uids`` and ``sidecar.gids`` a security context sets."""
+        container_context = self.get_mapping(self.proxy, "securityContext")
+        spec_paths = {"runAsUser": "sidecar.uids", "runAsGroup": "sidecar.gids"}
+        return {
+            path for field, path in spec_paths.items() if container_context.get(field) or self._pod_context.get(field)
+        }
 
-    def truth(self, word: OptionValue | None, yes: tuple[str, ...] = (), no: tuple[str, ...] = ()) -> bool:
-        if word is None or not word.text:
+    def is_true(
+        self, setting: OptionValue | None, extra_true: tuple[str, ...] = (), extra_false: tuple[str, ...] = ()
+    ) -> bool:
+        """Parse a Go-style boolean, also accepting the extra spellings given. Unset and invalid values are false."""
+        if setting is None or not setting.text:
             return False
-        if word.text.lower() in (*yes, *no):
-            return word.text.lower() in yes
-        return bool(self.read(word.label, word.text, parse_go_bool))
+        if setting.text.lower() in (*extra_true, *extra_false):
+            return setting.text.lower() in extra_true
+        return bool(self.try_parse(setting.label, setting.text, parse_go_bool))
 
-    def require_short_lists(self) -> None:
-        """Raise SpecError if an annotation has too many entries, or all of them together too many letters."""
-        words = {key: word for key in PATHS if (word := self.annotation(key))}
-        for key, word in words.items():
-            entries, most = word.text.count(",") + 1, most_entries(key)
-            if entries > most:
-                self.wrong(word.label, f"too many entries ({entries})", f"at most {most}")
-        letters = sum(len(word.text) for word in words.values())
-        if letters > LONGEST:
-            longest = max(words.values(), key=lambda word: len(word.text))
-            what = f"{len(longest.text)} characters, {letters} together with the other annotations about traffic"
-            self.wrong(longest.label, what, f"at most {LONGEST} together")
+    def check_size_limits(self) -> None:
+        """Raise SpecError if an annotation has too many entries, or the annotations are too long in total."""
+        settings = {key: setting for key in FIELD_BY_ANNOTATION if (setting := self.annotation(key))}
+        for key, setting in settings.items():
+            entry_count, limit = setting.text.count(",") + 1, max_entries(key)
+            if entry_count > limit:
+                self.report(setting.label, f"too many entries ({entry_count})", f"the limit is {limit}")
+        total_length = sum(len(setting.text) for setting in settings.values())
+        if total_length > MAX_TOTAL_LENGTH:
+            longest = max(settings.values(), key=lambda setting: len(setting.text))
+            message = f"traffic annotations are too long ({total_length} characters, {len(longest.text)} in this one)"
+            self.report(longest.label, message, f"the limit is {MAX_TOTAL_LENGTH} in total")
         if self.problems:
             raise SpecError(self.problems)
 
-    def look_for_unknown(self) -> None:
-        """Refuse unknown annotations about traffic. A misspelled one would otherwise have no effect."""
-        known = (*ANNOTATIONS, *GUESTS)
-        unknown = [key for key in self._annotations if str(key).startswith(TRAFFIC) and key not in known]
-        for key in unknown[:MOST_COMPARED]:
-            right = closest_match(key, known) or ", ".join(known)
-            self.wrong(f"metadata.annotations[{printable(key, 80)}]", "an unknown annotation about traffic", right)
-        if len(unknown) > MOST_COMPARED:
-            more = len(unknown) - MOST_COMPARED
-            self.wrong("metadata.annotations", f"{more} more unknown annotations about traffic", ", ".join(known))
+    def report_unknown_annotations(self) -> None:
+        """Report unknown ``traffic.sidecar.istio.io/`` annotations, so that a typo is not silently ignored."""
+        known = (*OPTION_BY_ANNOTATION, *GUEST_ANNOTATIONS)
+        unknown = [key for key in self._annotations if str(key).startswith(TRAFFIC_PREFIX) and key not in known]
+        default_hint = f"use one of {', '.join(known)}"
+        for key in unknown[:MAX_SUGGESTIONS]:
+            suggestion = closest_match(key, known)
+            hint = f"did you mean {suggestion}?" if suggestion else default_hint
+            self.report(f"metadata.annotations[{printable(key, 80)}]", "unknown traffic annotation", hint)
+        if len(unknown) > MAX_SUGGESTIONS:
+            remaining = len(unknown) - MAX_SUGGESTIONS
+            self.report("metadata.annotations", f"{remaining} more unknown traffic annotations", default_hint)
 
-    def _kind(self, pod: dict[Any, Any]) -> None:
+    def _check_kind(self, pod: dict[Any, Any]) -> None:
         kind = pod.get("kind", "Pod")
         if kind == "Pod" and pod.get("apiVersion", "v1") != "v1":
-            self.wrong("apiVersion", f"unknown apiVersion ({shown(pod['apiVersion'])})", "v1")
+            self.report("apiVersion", f"unknown apiVersion ({describe_value(pod['apiVersion'])})", "use v1")
         if kind == "Pod":
             return
         spec = pod.get("spec")
-        maker = isinstance(spec, dict) and ("template" in spec or "jobTemplate" in spec)
-        right = "the manifest of one Pod that is made from it (kubectl get pod -o yaml)" if maker else "kind: Pod"
-        self.wrong("kind", f"not a Pod ({shown(kind)})", right)
+        has_pod_template = isinstance(spec, dict) and ("template" in spec or "jobTemplate" in spec)
+        hint = "use the manifest of one of its pods (kubectl get pod -o yaml)" if has_pod_template else "use kind: Pod"
+        self.report("kind", f"expected a Pod, got {describe_value(kind)}", hint)
 
-    def _look_at_containers(self, spec: dict[Any, Any]) -> None:
+    def _scan_containers(self, spec: dict[Any, Any]) -> None:
+        """Record all container names and find the proxy, which may be a regular container or a native sidecar."""
         for key in ("containers", "initContainers"):
-            for place, container in enumerate(self.listing(spec, key, "spec.", "containers")):
-                where = f"spec.{key}[{place}]"
+            for index, container in enumerate(self.get_list(spec, key, "spec.", "containers")):
+                path = f"spec.{key}[{index}]"
                 if not isinstance(container, dict):
-                    self.wrong(where, f"no container ({shown(container)})", "a mapping with a name")
+                    self.report(path, f"invalid container ({describe_value(container)})", "use a mapping with a name")
                     continue
                 self.containers.append(str(container.get("name")))
-                lasting = key == "containers" or container.get("restartPolicy") == "Always"
-                if container.get("name") == PROXY_CONTAINER and lasting and not self.proxy:
-                    self.proxy, self.place = container, where
+                keeps_running = key == "containers" or container.get("restartPolicy") == "Always"
+                if container.get("name") == PROXY_CONTAINER and keeps_running and not self.proxy:
+                    self.proxy, self.proxy_path = container, path
 
-    def _variables(self) -> dict[str, OptionValue]:
-        found: dict[str, OptionValue] = {}
-        for entry in self.listing(self.proxy, "env", f"{self.place}.", "names with values"):
+    def _read_environment(self) -> dict[str, OptionValue]:
+        """Return the proxy container's environment variables that affect interception."""
+        variables: dict[str, OptionValue] = {}
+        for entry in self.get_list(self.proxy, "env", f"{self.proxy_path}.", "environment variables"):
             name = entry.get("name") if isinstance(entry, dict) else None
-            if name not in (*VARIABLES, DISABLED):
+            if name not in (*OPTIONS_BY_VARIABLE, DISABLE_ENVOY):
                 continue
-            place = f"{self.place}.env[{name}]"
+            location = f"{self.proxy_path}.env[{name}]"
             if entry.get("valueFrom") is not None:
-                self.wrong(place, "a value from elsewhere (valueFrom)", "the value itself, true or false")
-            elif word := self._word(entry, "value", place):
-                found[name] = word  # the last one counts, as in the container
-        return found
+                self.report(location, "valueFrom is not supported", 'set value to "true" or "false"')
+            elif setting := self._get_string(entry, "value", location):
+                variables[name] = setting  # the last definition wins, as in Kubernetes
+        return variables
 
-    def _word(self, inside: dict[Any, Any], key: str, place: str) -> OptionValue | None:
-        item = inside.get(key)
+    def _get_string(self, parent: dict[Any, Any], key: str, location: str) -> OptionValue | None:
+        """Return the string at ``parent[key]``, or None if there is none. Reports a value of any other type."""
+        item = parent.get(key)
         if item is None:
             return None
         if not isinstance(item, str):
-            self.wrong(place, f"not text ({shown(item)})", "the same in quotes")
+            self.report(location, f"expected a string, got {describe_value(item)}", "put the value in quotes")
             return None
-        return OptionValue(item.strip(), place)
+        return OptionValue(item.strip(), location)
 
 
-def _is_name(text: str) -> bool:
+def _is_valid_spec_name(text: str) -> bool:
     try:
-        readers.read_name(text)
+        scalars.parse_name(text)
     except InvalidValue:
         return False
     return True

@@ -1,4 +1,4 @@
-"""The table of istio-iptables' options: flags, variables, and what each says. Flags, help and annotations go by it."""
+"""Definitions of the istio-iptables options, shared by flag parsing, help output and pod annotations."""
 
 from __future__ import annotations
 
@@ -9,105 +9,106 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Literal
 
-    Takes = Literal["word", "list", "flag", "seconds"]
+    ValueType = Literal["value", "list", "flag", "seconds"]
 
 
 @value
 class Option:
-    """``name`` is the long flag's; ``also`` are variables besides the one that the name gives."""
+    """An istio-iptables option. ``name`` is the long flag, and ``extra_variables`` are environment variable aliases."""
 
     name: str
     short: str
-    value_type: Takes
+    value_type: ValueType
     description: str
     extra_variables: tuple[str, ...] = ()
 
     @property
     def variable(self) -> str:
+        """The environment variable that sets this option."""
         return self.name.upper().replace("-", "_")
 
     @property
     def label(self) -> str:
-        """The option in a message: every name by which somebody may have given it."""
+        """The option's name for messages, including its short flag and environment variables."""
         names = (*([f"-{self.short}"] if self.short else []), self.variable, *self.extra_variables)
         return f"--{self.name} ({', '.join(names)})"
 
 
 RULE_OPTIONS: tuple[Option, ...] = (
-    Option("envoy-port", "p", "word", "Port on which the proxy takes outbound connections."),
-    Option("inbound-capture-port", "z", "word", "Port on which the proxy takes inbound connections."),
-    Option("inbound-tunnel-port", "e", "word", "Port of the proxy's tunnel listener, which peers dial directly."),
-    Option("proxy-uid", "u", "list", "User ids of the proxy; without them that of ENVOY_USER, or else 1337."),
-    Option("proxy-gid", "g", "list", "Group ids of the proxy; without them the same numbers as the user ids."),
-    Option("istio-inbound-interception-mode", "m", "word", "REDIRECT, TPROXY or NONE, for inbound connections."),
-    Option("istio-inbound-ports", "b", "list", "Inbound ports that are captured; * for all, empty for none."),
-    Option("istio-local-exclude-ports", "d", "list", "Inbound ports that are left alone; counts beside -b '*' alone."),
-    Option("istio-service-cidr", "i", "list", "Destination blocks that are captured; * for all, empty for none."),
-    Option("istio-service-exclude-cidr", "x", "list", "Destination blocks that are left alone."),
-    Option("istio-outbound-ports", "q", "list", "Destination ports that are captured whatever -i says."),
-    Option("istio-local-outbound-ports-exclude", "o", "list", "Destination ports that are left alone."),
-    Option("kube-virt-interfaces", "k", "list", "Interfaces of virtual machines, whose traffic is outbound."),
-    Option("istio-exclude-interfaces", "c", "list", "Interfaces that are left alone both ways."),
-    Option("istio-inbound-tproxy-mark", "t", "word", "Mark of connections under TPROXY."),
-    Option("istio-inbound-tproxy-route-table", "r", "word", "Routing table that delivers marked packets here."),
-    Option("redirect-dns", "", "flag", "Capture queries to the resolvers of resolv.conf.", ("ISTIO_META_DNS_CAPTURE",)),
-    Option("capture-all-dns", "", "flag", "With --redirect-dns: capture queries to every resolver."),
-    Option("drop-invalid", "", "flag", "Drop packets that conntrack finds invalid.", ("INVALID_DROP",)),
+    Option("envoy-port", "p", "value", "The proxy's port for outbound connections."),
+    Option("inbound-capture-port", "z", "value", "The proxy's port for inbound connections."),
+    Option("inbound-tunnel-port", "e", "value", "The proxy's tunnel port, which peers connect to directly."),
+    Option("proxy-uid", "u", "list", "User ids of the proxy. Default: the uid of ENVOY_USER, or 1337."),
+    Option("proxy-gid", "g", "list", "Group ids of the proxy. Default: the same as the user ids."),
+    Option("istio-inbound-interception-mode", "m", "value", "Inbound interception mode: REDIRECT, TPROXY or NONE."),
+    Option("istio-inbound-ports", "b", "list", "Inbound ports to intercept: * for all, empty for none."),
+    Option("istio-local-exclude-ports", "d", "list", "Inbound ports to exclude. Only applies with -b '*'."),
+    Option("istio-service-cidr", "i", "list", "Destination CIDRs to intercept: * for all, empty for none."),
+    Option("istio-service-exclude-cidr", "x", "list", "Destination CIDRs to exclude."),
+    Option("istio-outbound-ports", "q", "list", "Destination ports to intercept regardless of -i."),
+    Option("istio-local-outbound-ports-exclude", "o", "list", "Destination ports to exclude."),
+    Option("kube-virt-interfaces", "k", "list", "VM interfaces, whose incoming traffic is treated as outbound."),
+    Option("istio-exclude-interfaces", "c", "list", "Interfaces to exclude in both directions."),
+    Option("istio-inbound-tproxy-mark", "t", "value", "Mark for inbound connections in TPROXY mode."),
+    Option("istio-inbound-tproxy-route-table", "r", "value", "Routing table that delivers marked packets locally."),
+    Option(
+        "redirect-dns", "", "flag", "Capture DNS queries to the servers in resolv.conf.", ("ISTIO_META_DNS_CAPTURE",)
+    ),
+    Option("capture-all-dns", "", "flag", "With --redirect-dns: capture queries to any DNS server."),
+    Option("drop-invalid", "", "flag", "Drop packets whose conntrack state is INVALID.", ("INVALID_DROP",)),
     Option(
         "dual-stack",
         "",
         "flag",
-        "Rules for IPv6 too in a pod that has addresses of both families.",
+        "Also write IPv6 rules if the pod has both IPv4 and IPv6 addresses.",
         ("ISTIO_AGENT_DUAL_STACK", "ISTIO_DUAL_STACK"),
     ),
-    Option("istio-outbound-owner-groups", "", "list", "Groups whose processes are captured; * for all."),
-    Option("istio-outbound-owner-groups-exclude", "", "list", "Groups whose processes are left alone."),
-    Option("istio-outbound-ipv4-loopback-cidr", "", "word", "IPv4 block that counts as the pod's own loopback."),
-    Option("envoy-user", "", "word", "User whose ids the proxy has when --proxy-uid says nothing."),
+    Option("istio-outbound-owner-groups", "", "list", "Groups whose outbound traffic is intercepted: * for all."),
+    Option("istio-outbound-owner-groups-exclude", "", "list", "Groups whose outbound traffic is excluded."),
+    Option("istio-outbound-ipv4-loopback-cidr", "", "value", "IPv4 CIDR to treat as loopback."),
+    Option("envoy-user", "", "value", "User name of the proxy, used if --proxy-uid is not set."),
 )
-"""What decides the rules."""
+"""Options that determine the rules."""
 
 BEHAVIOUR_OPTIONS: tuple[Option, ...] = (
-    Option("dry-run", "n", "flag", "Print what would be done, and do nothing."),
-    Option("run-validation", "", "flag", "Connect through the rules afterwards; exit 126 when that isn't redirected."),
-    Option("iptables-probe-port", "", "word", "Port to which the validation connects."),
-    Option("probe-timeout", "", "seconds", "How long the validation may take, such as 5s."),
-    Option("skip-rule-apply", "", "flag", "Write no rules; with --run-validation, only look at those that are there."),
-    Option("network-namespace", "", "word", "Work in this network namespace: a path or a name."),
-    Option("cni-mode", "", "flag", "As called by a CNI plugin: work in --network-namespace, which must be given."),
-    Option("reconcile", "", "flag", "Replace rules that differ. They always are; taken for its name's sake."),
-    Option("cleanup-only", "", "flag", "Take every rule and route away: meshnet's, and what istio-iptables left."),
-    Option("force-apply", "", "flag", "Write the rules anew, even if all of them are there already."),
+    Option("dry-run", "n", "flag", "Print the changes without applying them."),
+    Option("run-validation", "", "flag", "Make a test connection afterwards, and exit 126 if it is not redirected."),
+    Option("iptables-probe-port", "", "value", "Destination port of the test connection."),
+    Option("probe-timeout", "", "seconds", "Timeout for the validation, such as 5s."),
+    Option("skip-rule-apply", "", "flag", "Do not write rules. Use with --run-validation to test existing rules."),
+    Option("network-namespace", "", "value", "Path or name of the network namespace to configure."),
+    Option("cni-mode", "", "flag", "Run on behalf of a CNI plugin. Requires --network-namespace."),
+    Option("reconcile", "", "flag", "Accepted for compatibility. Outdated rules are always replaced."),
+    Option("cleanup-only", "", "flag", "Remove all rules and routes added by meshnet or istio-iptables."),
+    Option("force-apply", "", "flag", "Rewrite the rules even if they are up to date."),
     Option(
         "native-nftables",
         "",
         "flag",
-        "Rules in nftables' own language, in the table inet meshnet; no variant of iptables is asked.",
+        "Write native nftables rules to the table inet meshnet instead of using iptables.",
     ),
-    Option("force-iptables-binary", "", "word", "legacy or nft: this variant, whatever the namespace holds."),
-    Option("restore-format", "f", "flag", "Of earlier releases of istio-iptables; taken, and means nothing here."),
-    Option("host-nsenter-exec", "", "flag", "Of earlier releases of istio-iptables; taken, and means nothing here."),
-    Option(
-        "iptables-trace-logging", "", "flag", "In front of each rule one that logs its packets, to NFLOG group 1337."
-    ),
+    Option("force-iptables-binary", "", "value", "Use this iptables variant (legacy or nft) instead of detecting it."),
+    Option("restore-format", "f", "flag", "Ignored. Accepted for compatibility with older istio-iptables."),
+    Option("host-nsenter-exec", "", "flag", "Ignored. Accepted for compatibility with older istio-iptables."),
+    Option("iptables-trace-logging", "", "flag", "Log the packets that match each rule to NFLOG group 1337."),
 )
-"""What decides how the work is done."""
+"""Options that control how the rules are applied."""
 
 ALL_OPTIONS: tuple[Option, ...] = (*RULE_OPTIONS, *BEHAVIOUR_OPTIONS)
 
 
 @value
 class OptionValue:
-    """What was given for an option, and how a message calls the place where it was given."""
+    """An option's raw value. ``label`` names the flag, variable or annotation it came from, for messages."""
 
     text: str
     label: str
 
 
-def parse_go_bool(word: str) -> bool:
-    """A flag's value, in the spellings that Go's ParseBool takes."""
-    if word in ("1", "t", "T", "true", "TRUE", "True"):
+def parse_go_bool(text: str) -> bool:
+    """Parse a boolean like Go's strconv.ParseBool. Raises InvalidValue for any other spelling."""
+    if text in ("1", "t", "T", "true", "TRUE", "True"):
         return True
-    if word in ("0", "f", "F", "false", "FALSE", "False"):
+    if text in ("0", "f", "F", "false", "FALSE", "False"):
         return False
-    raise InvalidValue(f"not true or false ({word})", "true or false")
+    raise InvalidValue(f"invalid boolean ({text})", "use true or false")

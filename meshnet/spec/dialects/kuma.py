@@ -1,7 +1,7 @@
-"""Kuma's transparent-proxy configuration to a Spec (kumahq/kuma, pkg/transparentproxy/config).
+"""Translate Kuma's transparent-proxy configuration to a Spec (kumahq/kuma, pkg/transparentproxy/config).
 
-What Kuma does in silence is said here: included ports put the excluded ones of the same direction out of force. What
-has no counterpart in a spec is refused by name, and what only says how Kuma works is left aside.
+As in Kuma, ``includePorts`` overrides ``excludePorts`` for the same direction. Settings with no equivalent in a spec
+are rejected, and settings that do not affect interception are ignored.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from meshnet.model.spec import (
     Spec,
     UserExclusion,
 )
-from meshnet.spec import readers
-from meshnet.spec.dialects.istio import read_block
-from meshnet.spec.dialects.plain import Places, Translated, shown
+from meshnet.spec import scalars
+from meshnet.spec.dialects.istio import parse_lenient_cidr
+from meshnet.spec.dialects.settings import SettingsReader, Translation, describe_value
 from meshnet.spec.nearest import closest_match
 from meshnet.spec.nodes import printable
 
@@ -33,28 +33,28 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Cidr
     from meshnet.model.spec import DnsCapture, Families, Transports
 
-USER = 5678
-"""Kuma's own default for the proxy's user."""
+DEFAULT_UID = 5678
+"""Kuma's default uid for the proxy."""
 
 RESOLV_CONF = "/etc/resolv.conf"
-FLOW = ("enabled", "port", "includePorts", "excludePorts", "excludePortsForUIDs", "excludePortsForIPs")
-MEANT = (
+DIRECTION_KEYS = ("enabled", "port", "includePorts", "excludePorts", "excludePortsForUIDs", "excludePortsForIPs")
+TRANSLATED_SETTINGS = (
     "kumaDPUser",
     "ipFamilyMode",
     "dropInvalidPackets",
-    *(f"redirect.{way}.{key}" for way in ("inbound", "outbound") for key in FLOW),
+    *(f"redirect.{direction}.{key}" for direction in ("inbound", "outbound") for key in DIRECTION_KEYS),
     *(f"redirect.dns.{key}" for key in ("enabled", "port", "captureAll", "resolvConfigPath")),
     "redirect.vnet.networks",
 )
-REFUSED = {
-    "ebpf.enabled": "rules in eBPF, and a spec becomes rules of netfilter",
-    "log.enabled": "rules that log every packet, of which a spec has none",
-    "storeFirewalld": "rules kept by firewalld, and meshnet writes its own",
-    "redirect.dns.skipConntrackZoneSplit": "DNS without a conntrack zone of its own, which the proxy's queries need",
+UNSUPPORTED_SETTINGS = {
+    "ebpf.enabled": "meshnet uses netfilter, not eBPF",
+    "log.enabled": "a spec cannot enable packet logging",
+    "storeFirewalld": "meshnet does not store rules in firewalld",
+    "redirect.dns.skipConntrackZoneSplit": "DNS capture requires a separate conntrack zone",
 }
-"""Switches without a counterpart; false is what a spec means anyway."""
+"""Boolean settings that must be false, with the reason."""
 
-ASIDE = (
+IGNORED_SETTINGS = (
     "verbose",
     "dryRun",
     "cniMode",
@@ -64,15 +64,15 @@ ASIDE = (
     "log.level",
     "retry.maxRetries",
     "retry.sleepBetweenRetries",
-    *(f"redirect.{way}.insertRedirectInsteadOfAppend" for way in ("inbound", "outbound")),
+    *(f"redirect.{direction}.insertRedirectInsteadOfAppend" for direction in ("inbound", "outbound")),
     *(f"ebpf.{key}" for key in ("instanceIP", "instanceIPEnvVarName", "bpffsPath", "cgroupPath", "programsSourcePath")),
     "ebpf.tcAttachIface",
-    *(f"iptablesExecutables.{six}tables{tool}" for six in ("ip", "ip6") for tool in ("", "-save", "-restore")),
+    *(f"iptablesExecutables.{family}tables{tool}" for family in ("ip", "ip6") for tool in ("", "-save", "-restore")),
 )
-"""How Kuma works. Meshnet's rules are always the first of a built-in chain, so the order is no question here."""
+"""Settings that only affect how Kuma runs. Insert or append is irrelevant, as meshnet's rules always come first."""
 
-KNOWN = (*MEANT, *REFUSED, *ASIDE)
-WHERE = {
+ALL_SETTINGS = (*TRANSLATED_SETTINGS, *UNSUPPORTED_SETTINGS, *IGNORED_SETTINGS)
+SETTING_BY_FIELD = {
     "sidecar": "kumaDPUser",
     "inbound.port": "redirect.inbound.port",
     "inbound.excludeSources": "redirect.inbound.excludePortsForIPs",
@@ -83,220 +83,246 @@ WHERE = {
 }
 
 
-def translate(document: object) -> Translated:
-    """The Spec for a configuration as plain data, in which every word may be text. SpecError has all problems."""
+def translate(document: object) -> Translation:
+    """Translate a parsed Kuma configuration, whose scalars may be strings. Raises SpecError listing every problem."""
     config = _Config(document)
-    dns = _dns(config)
-    outbound = _outbound(config)
-    networks = _networks(config)
+    dns = _build_dns(config)
+    outbound = _build_outbound(config)
+    networks = _build_networks(config)
     if networks and outbound.mode == "none":
-        what = "a network's traffic is captured though outbound traffic isn't"
-        config.wrong("redirect.vnet.networks", what, "redirect.outbound.enabled: true, or no networks")
+        message = "virtual networks require outbound interception"
+        config.report(
+            "redirect.vnet.networks", message, "set redirect.outbound.enabled to true, or remove the networks"
+        )
     if networks and dns.capture == "resolvers":
-        what = "every query of a network is captured, though others' only to the resolvers"
-        config.wrong("redirect.vnet.networks", what, "redirect.dns.captureAll: true, or no networks")
+        message = "virtual networks cannot be combined with DNS capture for specific resolvers"
+        config.report("redirect.vnet.networks", message, "set redirect.dns.captureAll to true, or remove the networks")
     if dns.capture != "off" and any(ports.covers(53) for ports in outbound.exclude_ports):
-        right = "excludePortsForUIDs for the users that are meant, such as tcp:53:1000"
-        config.wrong("redirect.outbound.excludePorts", "port 53 over TCP alone, while DNS is captured (53)", right)
+        hint = "exclude it for specific users with excludePortsForUIDs, such as tcp:53:1000"
+        config.report("redirect.outbound.excludePorts", "cannot exclude TCP port 53 while DNS capture is on", hint)
     spec = Spec(
         name="kuma",
-        families=config.read("ipFamilyMode", config.word("ipFamilyMode"), _families) or "auto",
-        sidecar=Sidecar((_user(config),), ()),
-        inbound=_inbound(config),
+        families=config.try_parse("ipFamilyMode", config.get_text("ipFamilyMode"), _parse_family_mode) or "auto",
+        sidecar=Sidecar((_proxy_uid(config),), ()),
+        inbound=_build_inbound(config),
         outbound=outbound,
         dns=dns,
         interfaces=Interfaces(networks=networks),
-        drop_invalid=config.truth("dropInvalidPackets", False),
+        drop_invalid=config.get_bool("dropInvalidPackets", False),
     )
-    for path, why in REFUSED.items():
+    for path, reason in UNSUPPORTED_SETTINGS.items():
         if path.startswith("redirect.dns") and dns.capture == "off":
             continue
-        if config.truth(path, False):
-            config.wrong(path, f"nothing that a spec can say ({why})", "false")
-    aside = tuple(path for path in ASIDE if config.word(path) not in ("", "false"))
-    return Translated(config.judged(spec, WHERE), aside)
+        if config.get_bool(path, False):
+            config.report(path, f"unsupported setting ({reason})", "set it to false")
+    ignored = tuple(path for path in IGNORED_SETTINGS if config.get_text(path) not in ("", "false"))
+    return Translation(config.validate(spec, SETTING_BY_FIELD), ignored)
 
 
-def _user(config: _Config) -> int:
-    word = config.word("kumaDPUser")
-    if not word:
-        return USER
-    if not word[0].isdigit():
-        config.wrong("kumaDPUser", f"a name, and names are not looked up ({printable(word)})", "the user's number")
-        return USER
-    found = config.read("kumaDPUser", word, readers.read_id)
-    return USER if found is None else int(found)
+def _proxy_uid(config: _Config) -> int:
+    text = config.get_text("kumaDPUser")
+    if not text:
+        return DEFAULT_UID
+    if not text[0].isdigit():
+        config.report("kumaDPUser", f"user names are not supported ({printable(text)})", "use the numeric uid")
+        return DEFAULT_UID
+    uid = config.try_parse("kumaDPUser", text, scalars.parse_id)
+    return DEFAULT_UID if uid is None else int(uid)
 
 
-def _families(word: str) -> Families:
-    """``dualstack`` takes IPv6 only where the namespace has it, as ``auto`` does."""
+def _parse_family_mode(text: str) -> Families:
+    """Parse ``ipFamilyMode``. ``dualstack`` maps to ``auto``, since Kuma only uses IPv6 if it is available."""
     modes: dict[str, Families] = {"": "auto", "dualstack": "auto", "ipv4": (4,)}
-    if word.lower() not in modes:
-        raise InvalidValue(f"unknown mode ({printable(word)})", "dualstack or ipv4")
-    return modes[word.lower()]
+    if text.lower() not in modes:
+        raise InvalidValue(f"unknown mode ({printable(text)})", "use dualstack or ipv4")
+    return modes[text.lower()]
 
 
-def _inbound(config: _Config) -> Inbound:
-    here = "redirect.inbound"
-    included = config.ports(f"{here}.includePorts")
-    excluded = config.ports(f"{here}.excludePorts")
-    if config.items(f"{here}.excludePortsForUIDs"):
-        what = "what enters the pod has no user there"
-        config.wrong(f"{here}.excludePortsForUIDs", what, "redirect.outbound.excludePortsForUIDs, or nothing")
+def _build_inbound(config: _Config) -> Inbound:
+    section = "redirect.inbound"
+    included = config.get_ports(f"{section}.includePorts")
+    excluded = config.get_ports(f"{section}.excludePorts")
+    if config.get_entries(f"{section}.excludePortsForUIDs"):
+        message = "inbound traffic cannot be excluded by uid"
+        config.report(f"{section}.excludePortsForUIDs", message, "remove the setting, or move it to redirect.outbound")
     return Inbound(
-        mode="redirect" if config.truth(f"{here}.enabled", True) else "none",
-        port=parse_port_range(config.port(f"{here}.port", Inbound().port.first)),
+        mode="redirect" if config.get_bool(f"{section}.enabled", True) else "none",
+        port=parse_port_range(config.get_port(f"{section}.port", Inbound().port.first)),
         ports=included or ALL,
         exclude_ports=() if included else excluded,
-        exclude_sources=config.blocks(f"{here}.excludePortsForIPs"),
+        exclude_sources=config.get_cidrs(f"{section}.excludePortsForIPs"),
         tunnel_port=None,
         original_source=False,
     )
 
 
-def _outbound(config: _Config) -> Outbound:
-    here = "redirect.outbound"
-    included = config.ports(f"{here}.includePorts")
-    excluded = config.ports(f"{here}.excludePorts")
-    users = config.each(f"{here}.excludePortsForUIDs", _user_exclusion)
+def _build_outbound(config: _Config) -> Outbound:
+    section = "redirect.outbound"
+    included = config.get_ports(f"{section}.includePorts")
+    excluded = config.get_ports(f"{section}.excludePorts")
+    users = config.parse_entries(f"{section}.excludePortsForUIDs", _parse_user_exclusion)
     return Outbound(
-        mode="redirect" if config.truth(f"{here}.enabled", True) else "none",
-        port=config.port(f"{here}.port", Outbound().port),
+        mode="redirect" if config.get_bool(f"{section}.enabled", True) else "none",
+        port=config.get_port(f"{section}.port", Outbound().port),
         cidrs=() if included else ALL,
         ports=included,
         exclude_ports=() if included else excluded,
-        exclude_cidrs=config.blocks(f"{here}.excludePortsForIPs"),
+        exclude_cidrs=config.get_cidrs(f"{section}.excludePortsForIPs"),
         exclude_users=tuple(dict.fromkeys(users)),
     )
 
 
-def _dns(config: _Config) -> Dns:
-    here = "redirect.dns"
-    everything = config.truth(f"{here}.captureAll", False)
-    capture: DnsCapture = "all" if everything else "resolvers"
-    if not config.truth(f"{here}.enabled", False):
+def _build_dns(config: _Config) -> Dns:
+    section = "redirect.dns"
+    capture_all = config.get_bool(f"{section}.captureAll", False)
+    capture: DnsCapture = "all" if capture_all else "resolvers"
+    if not config.get_bool(f"{section}.enabled", False):
         capture = "off"
-    path = config.word(f"{here}.resolvConfigPath") or RESOLV_CONF
+    path = config.get_text(f"{section}.resolvConfigPath") or RESOLV_CONF
     if capture == "resolvers" and path != RESOLV_CONF:
-        right = f"{RESOLV_CONF}, captureAll: true, or a spec with the resolvers' addresses"
-        config.wrong(f"{here}.resolvConfigPath", f"another file with resolvers ({printable(path)})", right)
-    return Dns(capture, config.port(f"{here}.port", Dns().port))
-
-
-def _networks(config: _Config) -> tuple[InterfaceNetwork, ...]:
-    found: dict[str, list[Cidr]] = {}
-    for name, block in config.each("redirect.vnet.networks", _network):
-        found.setdefault(name, []).append(block)
-    return tuple(InterfaceNetwork(name, tuple(dict.fromkeys(blocks))) for name, blocks in found.items())
-
-
-def _network(word: str) -> tuple[str, Cidr]:
-    name, colon, block = word.partition(":")
-    if not colon:
-        raise InvalidValue(
-            f"no network ({printable(word)})", "an interface and its block, such as docker0:172.17.0.0/16"
+        hint = f"use {RESOLV_CONF}, set captureAll to true, or write a spec with dns.resolvers"
+        config.report(
+            f"{section}.resolvConfigPath", f"custom resolv.conf path is not supported ({printable(path)})", hint
         )
-    return readers.read_interface(name), read_block(block)
+    return Dns(capture, config.get_port(f"{section}.port", Dns().port))
 
 
-def _user_exclusion(word: str) -> UserExclusion:
-    """``protocols:ports:users``, of which the first one or two may be absent, and ``*`` or nothing means all."""
-    parts = word.split(":")
+def _build_networks(config: _Config) -> tuple[InterfaceNetwork, ...]:
+    cidrs_by_interface: dict[str, list[Cidr]] = {}
+    for name, cidr in config.parse_entries("redirect.vnet.networks", _parse_network):
+        cidrs_by_interface.setdefault(name, []).append(cidr)
+    return tuple(InterfaceNetwork(name, tuple(dict.fromkeys(cidrs))) for name, cidrs in cidrs_by_interface.items())
+
+
+def _parse_network(text: str) -> tuple[str, Cidr]:
+    name, colon, cidr = text.partition(":")
+    if not colon:
+        raise InvalidValue(f"invalid network ({printable(text)})", "use INTERFACE:CIDR, such as docker0:172.17.0.0/16")
+    return scalars.parse_interface(name), parse_lenient_cidr(cidr)
+
+
+def _parse_user_exclusion(text: str) -> UserExclusion:
+    """Parse ``[[protocols:]ports:]uids``. For protocols and ports, ``*`` or an empty value means all."""
+    parts = text.split(":")
     if len(parts) > 3:
         raise InvalidValue(
-            f"more than protocols, ports and users ({printable(word)})", "such as tcp:53,3000-5000:106-108"
+            f"too many colons ({printable(text)})", "use PROTOCOLS:PORTS:UIDS, such as tcp:53,3000-5000:106-108"
         )
     protocols, ports, users = ("", "", *parts)[-3:]
     if not users or users == "*" or "," in users:
-        raise InvalidValue(f"no user and no range of users ({printable(word)})", "such as tcp:53,3000-5000:106-108")
-    some = (
+        raise InvalidValue(
+            f"entry must end with one uid or uid range ({printable(text)})",
+            "use PROTOCOLS:PORTS:UIDS, such as tcp:53,3000-5000:106-108",
+        )
+    port_ranges = (
         ALL if ports in ("", "*") else tuple(dict.fromkeys(parse_port_range(item.strip()) for item in ports.split(",")))
     )
-    return UserExclusion((readers.read_ids(users),), some, _transports(protocols))
+    return UserExclusion((scalars.parse_id_range(users),), port_ranges, _parse_transports(protocols))
 
 
-def _transports(word: str) -> Transports:
-    asked = {item.strip().lower() for item in word.split(",")} if word not in ("", "*") else {"tcp", "udp"}
-    if not asked <= {"tcp", "udp"}:
-        raise InvalidValue(f"unknown protocol ({printable(word)})", "tcp, udp, both with a comma between, or *")
-    return "all" if len(asked) == 2 else "tcp" if "tcp" in asked else "udp"
+def _parse_transports(text: str) -> Transports:
+    protocols = {item.strip().lower() for item in text.split(",")} if text not in ("", "*") else {"tcp", "udp"}
+    if not protocols <= {"tcp", "udp"}:
+        raise InvalidValue(f"unknown protocol ({printable(text)})", "use tcp, udp, or * for both")
+    return "all" if len(protocols) == 2 else "tcp" if "tcp" in protocols else "udp"
 
 
-class _Config(Places):
-    """The words of a configuration by path. Unknown ones are problems."""
+class _Config(SettingsReader):
+    """Gives access to Kuma settings by dotted path. Unknown and invalid settings are recorded in ``problems``."""
 
     def __init__(self, document: object) -> None:
         super().__init__()
-        self._words: dict[str, object] = {}
+        self._settings: dict[str, object] = {}
         if not isinstance(document, dict):
-            self.wrong("", f"{shown(document)} in place of a configuration", "kumaDPUser: …, redirect: …")
+            self.report(
+                "",
+                f"expected a Kuma configuration, got {describe_value(document)}",
+                "use a mapping with keys such as redirect",
+            )
         elif "kind" in document:
-            self.wrong("kind", f"a Kubernetes object ({shown(document['kind'])})", "its text under data, config.yaml")
+            self.report(
+                "kind",
+                f"expected a Kuma configuration, got a Kubernetes object ({describe_value(document['kind'])})",
+                "pass only the config.yaml entry of the ConfigMap",
+            )
         else:
             self._flatten(document, "")
 
-    def word(self, path: str) -> str:
-        item = self._words.get(path)
+    def get_text(self, path: str) -> str:
+        """Return a scalar setting as text, or "" if it is unset or not a scalar."""
+        item = self._settings.get(path)
         if isinstance(item, dict | list):
-            self.wrong(path, f"{shown(item)} in place of a word", "one word")
+            self.report(path, f"expected a single value, got {describe_value(item)}")
             return ""
         return "" if item is None else str(item).lower() if isinstance(item, bool) else str(item).strip()
 
-    def truth(self, path: str, default: bool) -> bool:
-        word = self.word(path)
-        found = self.read(path, word, readers.read_flag) if word else default
-        return default if found is None else bool(found)
+    def get_bool(self, path: str, default: bool) -> bool:
+        text = self.get_text(path)
+        parsed = self.try_parse(path, text, scalars.parse_bool) if text else default
+        return default if parsed is None else bool(parsed)
 
-    def port(self, path: str, default: int) -> int:
-        word = self.word(path)
-        return (self.read(path, word, parse_port) if word else default) or default
+    def get_port(self, path: str, default: int) -> int:
+        text = self.get_text(path)
+        return (self.try_parse(path, text, parse_port) if text else default) or default
 
-    def ports(self, path: str) -> tuple[PortRange, ...]:
-        """A list, or one text with commas; Kuma takes no ranges here."""
-        item = self._words.get(path)
-        words = self.items(path) if isinstance(item, list) else [("", part) for part in self.word(path).split(",")]
-        if words == [("", "")]:
+    def get_ports(self, path: str) -> tuple[PortRange, ...]:
+        """Parse a list or a comma-separated string of ports. Kuma does not allow ranges here."""
+        item = self._settings.get(path)
+        entries = (
+            self.get_entries(path)
+            if isinstance(item, list)
+            else [("", part) for part in self.get_text(path).split(",")]
+        )
+        if entries == [("", "")]:  # unset or empty
             return ()
-        found = [self.read(f"{path}{place}", word.strip(), parse_port) for place, word in words]
-        return tuple(dict.fromkeys(PortRange(number, number) for number in found if number is not None))
+        parsed = [self.try_parse(f"{path}{subscript}", text.strip(), parse_port) for subscript, text in entries]
+        return tuple(dict.fromkeys(PortRange(number, number) for number in parsed if number is not None))
 
-    def blocks(self, path: str) -> tuple[Cidr, ...]:
-        def read(word: str) -> tuple[Cidr, ...]:
-            return tuple(read_block(item.strip()) for item in word.split(","))
+    def get_cidrs(self, path: str) -> tuple[Cidr, ...]:
+        """Parse a list whose entries each contain one or more comma-separated CIDRs, dropping duplicates."""
 
-        return tuple(dict.fromkeys(block for found in self.each(path, read) for block in found))
+        def parse_entry(text: str) -> tuple[Cidr, ...]:
+            return tuple(parse_lenient_cidr(item.strip()) for item in text.split(","))
 
-    def each(self, path: str, read: Callable[[str], Any]) -> list[Any]:
-        found = [self.read(f"{path}{place}", word, read) for place, word in self.items(path)]
-        return [item for item in found if item is not None]
+        return tuple(dict.fromkeys(cidr for cidrs in self.parse_entries(path, parse_entry) for cidr in cidrs))
 
-    def items(self, path: str) -> list[tuple[str, str]]:
-        """The entries of a list of words, each with its place."""
-        item = self._words.get(path)
+    def parse_entries(self, path: str, parse: Callable[[str], Any]) -> list[Any]:
+        """Parse each entry of a list setting. Invalid entries are reported and skipped."""
+        parsed = [self.try_parse(f"{path}{subscript}", text, parse) for subscript, text in self.get_entries(path)]
+        return [item for item in parsed if item is not None]
+
+    def get_entries(self, path: str) -> list[tuple[str, str]]:
+        """Return a (subscript, text) pair, such as ``("[0]", "80")``, for each entry of a list setting."""
+        item = self._settings.get(path)
         if item is None or item == "":
             return []
         if not isinstance(item, list):
-            self.wrong(path, f"no list ({shown(item)})", "a list of words")
+            self.report(path, f"expected a list, got {describe_value(item)}")
             return []
-        return list(self._entries(path, item))
+        return list(self._scalar_entries(path, item))
 
-    def _entries(self, path: str, entries: list[Any]) -> Iterator[tuple[str, str]]:
-        for place, entry in enumerate(entries):
+    def _scalar_entries(self, path: str, entries: list[Any]) -> Iterator[tuple[str, str]]:
+        """Yield (subscript, text) for each scalar entry, and report all other entries."""
+        for index, entry in enumerate(entries):
             if isinstance(entry, dict | list) or entry is None:
-                self.wrong(f"{path}[{place}]", f"no word ({shown(entry)})", "a word")
+                self.report(f"{path}[{index}]", f"expected a single value, got {describe_value(entry)}")
             else:
-                yield f"[{place}]", str(entry).strip()
+                yield f"[{index}]", str(entry).strip()
 
-    def _flatten(self, inside: dict[Any, Any], where: str) -> None:
-        for key, item in inside.items():
-            path = f"{where}{key}"
-            if path in KNOWN:
-                self._words[path] = item
-            elif any(known.startswith(f"{path}.") for known in KNOWN):
-                self._flatten(self.mapping(inside, key, where), f"{path}.")
+    def _flatten(self, mapping: dict[Any, Any], prefix: str) -> None:
+        """Store the settings of a nested mapping by dotted path, and report unknown keys."""
+        for key, item in mapping.items():
+            path = f"{prefix}{key}"
+            if path in ALL_SETTINGS:
+                self._settings[path] = item
+            elif any(setting.startswith(f"{path}.") for setting in ALL_SETTINGS):
+                self._flatten(self.get_mapping(mapping, key, prefix), f"{path}.")
             else:
-                within = {known.removeprefix(where).partition(".")[0] for known in KNOWN if known.startswith(where)}
-                near = closest_match(str(key), sorted(within))
-                self.wrong(
-                    printable(path, 80), "nothing that Kuma knows", near or f"one of {', '.join(sorted(within))}"
-                )
+                valid_keys = {
+                    setting.removeprefix(prefix).partition(".")[0]
+                    for setting in ALL_SETTINGS
+                    if setting.startswith(prefix)
+                }
+                suggestion = closest_match(str(key), sorted(valid_keys))
+                hint = f"did you mean {suggestion}?" if suggestion else f"use one of {', '.join(sorted(valid_keys))}"
+                self.report(printable(path, 80), "unknown Kuma setting", hint)

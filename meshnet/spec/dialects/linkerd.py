@@ -1,7 +1,7 @@
-"""linkerd2-proxy-init's flags to a Spec (linkerd/linkerd2-proxy-init, proxy-init/cmd/root.go and pkg/iptables).
+"""Translate linkerd2-proxy-init flags to a Spec (linkerd/linkerd2-proxy-init, proxy-init/cmd/root.go, pkg/iptables).
 
-Its rules leave everything alone that the proxy sends, calls to the own pod too: the proxy hands connections over to
-the address that the client called. Ignored subnets are those of clients.
+Linkerd excludes all traffic from the proxy, even to its own pod, because the proxy forwards inbound connections to
+their original destination. ``--subnets-to-ignore`` matches client addresses.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from __future__ import annotations
 from meshnet.model.ports import parse_port, parse_port_range
 from meshnet.model.spec import ALL, Inbound, Outbound, Sidecar, Spec
 from meshnet.model.value import value
-from meshnet.spec import readers
+from meshnet.spec import scalars
 from meshnet.spec.dialects.flags import parse_flags
-from meshnet.spec.dialects.istio import read_block
+from meshnet.spec.dialects.istio import parse_lenient_cidr
 from meshnet.spec.dialects.istio_options import parse_go_bool
-from meshnet.spec.dialects.plain import Places, Translated
+from meshnet.spec.dialects.settings import SettingsReader, Translation
 from meshnet.spec.nodes import printable
 
 TYPE_CHECKING = False
@@ -23,16 +23,17 @@ if TYPE_CHECKING:
 
     from meshnet.model.spec import Families
 
-    Takes = Literal["word", "list", "flag"]
-    Says = Literal["traffic", "work"]
+    ValueType = Literal["value", "list", "flag"]
 
 
 @value
 class Flag:
+    """A linkerd2-proxy-init flag. ``ignored`` flags are accepted but do not affect interception."""
+
     name: str
     short: str = ""
-    value_type: Takes = "word"
-    says: Says = "traffic"
+    value_type: ValueType = "value"
+    ignored: bool = False
 
     @property
     def label(self) -> str:
@@ -51,91 +52,99 @@ FLAGS: tuple[Flag, ...] = (
     Flag("ipv6", "", "flag"),
     Flag("netns"),
     Flag("timeout-close-wait-secs"),
-    Flag("simulate", "", "flag", "work"),
-    Flag("use-wait-flag", "w", "flag", "work"),
-    Flag("iptables-mode", "", "word", "work"),
-    Flag("firewall-bin-path", "", "word", "work"),
-    Flag("firewall-save-bin-path", "", "word", "work"),
-    Flag("log-format", "", "word", "work"),
-    Flag("log-level", "", "word", "work"),
+    Flag("simulate", "", "flag", ignored=True),
+    Flag("use-wait-flag", "w", "flag", ignored=True),
+    Flag("iptables-mode", ignored=True),
+    Flag("firewall-bin-path", ignored=True),
+    Flag("firewall-save-bin-path", ignored=True),
+    Flag("log-format", ignored=True),
+    Flag("log-level", ignored=True),
 )
-BY_NAME = {flag.name: flag for flag in FLAGS}
+FLAGS_BY_NAME = {flag.name: flag for flag in FLAGS}
 
-WHERE = {
+FLAG_BY_FIELD = {
     "sidecar": "--proxy-uid (-u), --proxy-gid (-g)",
-    "inbound.port": BY_NAME["incoming-proxy-port"].label,
-    "outbound.port": BY_NAME["outgoing-proxy-port"].label,
-    "inbound.excludeSources": BY_NAME["subnets-to-ignore"].label,
+    "inbound.port": FLAGS_BY_NAME["incoming-proxy-port"].label,
+    "outbound.port": FLAGS_BY_NAME["outgoing-proxy-port"].label,
+    "inbound.excludeSources": FLAGS_BY_NAME["subnets-to-ignore"].label,
 }
 
 
-def translate(arguments: Sequence[str]) -> Translated:
-    """The Spec for a command line without the program's name. SpecError names everything wrong at once."""
-    read = _Reader(arguments)
-    redirected = read.many("ports-to-redirect", lambda word: parse_port_range(parse_port(word)))
+def translate(arguments: Sequence[str]) -> Translation:
+    """Translate command-line arguments, excluding the program name. Raises SpecError listing every problem."""
+    reader = _FlagReader(arguments)
+    inbound_ports = reader.parse_list("ports-to-redirect", lambda text: parse_port_range(parse_port(text)))
     spec = Spec(
         name="linkerd",
-        families=_families(read),
-        sidecar=Sidecar(read.identity("proxy-uid"), read.identity("proxy-gid")),
+        families=_select_families(reader),
+        sidecar=Sidecar(reader.get_ids("proxy-uid"), reader.get_ids("proxy-gid")),
         inbound=Inbound(
             mode="redirect",
-            port=parse_port_range(read.port("incoming-proxy-port", Inbound().port.first)),
-            ports=redirected or ALL,
-            exclude_ports=read.many("inbound-ports-to-ignore", parse_port_range),
-            exclude_sources=read.many("subnets-to-ignore", read_block),
+            port=parse_port_range(reader.require_port("incoming-proxy-port", Inbound().port.first)),
+            ports=inbound_ports or ALL,
+            exclude_ports=reader.parse_list("inbound-ports-to-ignore", parse_port_range),
+            exclude_sources=reader.parse_list("subnets-to-ignore", parse_lenient_cidr),
             tunnel_port=None,
             original_source=False,
             own_pod=False,
         ),
         outbound=Outbound(
-            port=read.port("outgoing-proxy-port", Outbound().port),
-            exclude_ports=read.many("outbound-ports-to-ignore", parse_port_range),
+            port=reader.require_port("outgoing-proxy-port", Outbound().port),
+            exclude_ports=reader.parse_list("outbound-ports-to-ignore", parse_port_range),
         ),
     )
-    if netns := read.words.get("netns"):
-        read.wrong("--netns", f"where to work, not what for ({printable(netns[-1])})", "meshnet's own --netns")
-    if read.words.get("timeout-close-wait-secs", ["0"])[-1] != "0":
-        seconds = printable(read.words["timeout-close-wait-secs"][-1])
-        right = "leave it out, and set net.netfilter.nf_conntrack_tcp_timeout_close_wait in the pod"
-        read.wrong("--timeout-close-wait-secs", f"a setting of the kernel and not of rules ({seconds})", right)
-    aside = tuple(f"--{name}" for name in read.words if BY_NAME[name].says == "work")
-    return Translated(read.judged(spec, WHERE), aside)
+    if netns := reader.values.get("netns"):
+        reader.report(
+            "--netns",
+            f"not supported as a Linkerd flag ({printable(netns[-1])})",
+            "pass --netns to meshnet, before the --",
+        )
+    if reader.values.get("timeout-close-wait-secs", ["0"])[-1] != "0":
+        seconds = printable(reader.values["timeout-close-wait-secs"][-1])
+        hint = "remove the flag and set net.netfilter.nf_conntrack_tcp_timeout_close_wait in the pod"
+        reader.report(
+            "--timeout-close-wait-secs", f"unsupported value ({seconds}), because a spec cannot set sysctls", hint
+        )
+    ignored = tuple(f"--{name}" for name in reader.values if FLAGS_BY_NAME[name].ignored)
+    return Translation(reader.validate(spec, FLAG_BY_FIELD), ignored)
 
 
-def _families(read: _Reader) -> Families:
-    """Not given, its default depends on its version; so the families are then those that the namespace has."""
-    if "ipv6" not in read.words:
+def _select_families(reader: _FlagReader) -> Families:
+    """Return the families selected by ``--ipv6``, or "auto" if it is absent, since Linkerd's default varies."""
+    if "ipv6" not in reader.values:
         return "auto"
-    return (4, 6) if read.truth("ipv6") else (4,)
+    return (4, 6) if reader.get_bool("ipv6") else (4,)
 
 
-class _Reader(Places):
-    """The words of each flag."""
+class _FlagReader(SettingsReader):
+    """Parses flag values, collecting errors in ``problems``. ``values`` has every occurrence of each flag."""
 
     def __init__(self, arguments: Sequence[str]) -> None:
         super().__init__()
-        self.words: dict[str, list[str]] = {}
-        for flag, text in parse_flags(arguments, FLAGS, self.wrong):
-            self.words.setdefault(flag.name, []).append(text)
+        self.values: dict[str, list[str]] = {}
+        for flag, text in parse_flags(arguments, FLAGS, self.report):
+            self.values.setdefault(flag.name, []).append(text)
 
-    def port(self, name: str, default: int) -> int:
-        flag = BY_NAME[name]
-        if name not in self.words:
-            self.wrong(flag.label, "missing", "the port on which the proxy takes these connections")
+    def require_port(self, name: str, default: int) -> int:
+        """Return the value of a required port flag. If it is missing or invalid, report that and return ``default``."""
+        flag = FLAGS_BY_NAME[name]
+        if name not in self.values:
+            self.report(flag.label, "missing required flag", "set it to the port that the proxy listens on")
             return default
-        return self.read(flag.label, self.words[name][-1], parse_port) or default
+        return self.try_parse(flag.label, self.values[name][-1], parse_port) or default
 
-    def identity(self, name: str) -> tuple[int, ...]:
-        """One id, or none: the original takes 0 and -1 for "none given"."""
-        word = self.words.get(name, ["-1"])[-1].strip()
-        found = None if word in ("-1", "0") else self.read(BY_NAME[name].label, word, readers.read_id)
-        return () if found is None else (found,)
+    def get_ids(self, name: str) -> tuple[int, ...]:
+        """Return a uid or gid flag as a 1-tuple, or () if it is unset. Linkerd treats 0 and -1 as unset."""
+        text = self.values.get(name, ["-1"])[-1].strip()
+        parsed = None if text in ("-1", "0") else self.try_parse(FLAGS_BY_NAME[name].label, text, scalars.parse_id)
+        return () if parsed is None else (parsed,)
 
-    def many(self, name: str, read: Callable[[str], Any]) -> tuple[Any, ...]:
-        given = [text for text in self.words.get(name, ()) if text]
-        items = [item.strip() for text in given for item in text.split(",")]
-        found = [self.read(BY_NAME[name].label, item, read) for item in items]
-        return tuple(dict.fromkeys(item for item in found if item is not None))
+    def parse_list(self, name: str, parse: Callable[[str], Any]) -> tuple[Any, ...]:
+        """Parse the comma-separated items from all occurrences of a flag, dropping invalid and duplicate items."""
+        occurrences = [text for text in self.values.get(name, ()) if text]
+        items = [item.strip() for text in occurrences for item in text.split(",")]
+        parsed = [self.try_parse(FLAGS_BY_NAME[name].label, item, parse) for item in items]
+        return tuple(dict.fromkeys(item for item in parsed if item is not None))
 
-    def truth(self, name: str) -> bool:
-        return bool(self.read(BY_NAME[name].label, self.words[name][-1], parse_go_bool))
+    def get_bool(self, name: str) -> bool:
+        return bool(self.try_parse(FLAGS_BY_NAME[name].label, self.values[name][-1], parse_go_bool))

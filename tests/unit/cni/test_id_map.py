@@ -9,7 +9,7 @@ import pytest
 from meshnet.cni import id_map
 from meshnet.cni.id_map import require_mapped_ids
 from meshnet.model.errors import UnsupportedError
-from tests.unit.spec.writing import spec_of
+from tests.unit.spec.helpers import load_spec
 
 if TYPE_CHECKING:
     from meshnet.model.spec import Spec
@@ -33,7 +33,7 @@ def mapping_problems(spec: Spec, monkeypatch: pytest.MonkeyPatch, uid: object, g
 
 
 def test_ids_that_are_mapped(monkeypatch: pytest.MonkeyPatch) -> None:
-    spec = spec_of(
+    spec = load_spec(
         "sidecar: {uids: [0, 65535], gids: [65535]}\noutbound: {groups: [0], excludeUsers: [{uids: [1-65535]}]}"
     )
     assert mapping_problems(spec, monkeypatch, POD) == ()
@@ -51,17 +51,17 @@ def test_ids_that_are_mapped(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_every_id_field_is_checked(text: str, field: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    (reason,) = mapping_problems(spec_of(text), monkeypatch, POD)
+    (reason,) = mapping_problems(load_spec(text), monkeypatch, POD)
     assert reason.startswith(field)
 
 
 def test_all_unmapped_ids_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    spec = spec_of("sidecar: {uids: [70000], gids: [70001, 70002]}")
+    spec = load_spec("sidecar: {uids: [70000], gids: [70001, 70002]}")
     assert len(mapping_problems(spec, monkeypatch, POD)) == 3
 
 
 def test_uids_and_gids_use_separate_maps(monkeypatch: pytest.MonkeyPatch) -> None:
-    spec = spec_of("sidecar: {uids: [5], gids: [5]}")
+    spec = load_spec("sidecar: {uids: [5], gids: [5]}")
     (reason,) = mapping_problems(spec, monkeypatch, [(0, 1000, 10)], [(0, 1000, 1)])
     assert reason.startswith("sidecar.gids")
 
@@ -81,7 +81,7 @@ def test_uids_and_gids_use_separate_maps(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_a_range_over_several_parts_of_the_map(
     mapped: list[tuple[int, int, int]], fine: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    spec = spec_of("sidecar: {uids: [4000]}\noutbound: {excludeUsers: [{uids: [0-50]}]}")
+    spec = load_spec("sidecar: {uids: [4000]}\noutbound: {excludeUsers: [{uids: [0-50]}]}")
     wide = [*mapped, (4000, 500000, 1)]
     problems = mapping_problems(spec, monkeypatch, wide)
     assert ("outbound.excludeUsers" in " ".join(problems)) is not fine

@@ -36,7 +36,7 @@ rules.extensions rules.extensions.addresses rules.extensions.connmark rules.exte
 rules.extensions.interfaces rules.extensions.mark rules.extensions.nat rules.extensions.owner
 rules.extensions.ports rules.extensions.protocol rules.extensions.sockets rules.extensions.tcp_flags
 rules.extensions.tproxy rules.extensions.track rules.extensions.verdicts
-spec.check spec.decode spec.dump spec.fields spec.load spec.nodes spec.problem spec.readers
+spec.check spec.decode spec.dump spec.fields spec.load spec.nodes spec.problem spec.scalars
 """
 FOR_ADD = set(_ADD.split())
 """meshnet modules besides ``FOR_VERSION`` and the passes. Each addition slows down the start of every pod."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from meshnet.compiler.pipeline import compile_spec
 from meshnet.model.facts import Facts
-from tests.unit.spec.writing import spec_of
+from tests.unit.spec.helpers import load_spec
 
 if TYPE_CHECKING:
     from meshnet.rules.program import Program
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def program(body: str = "", facts: Facts | None = None) -> Program:
-    return compile_spec(spec_of(dedent(body)), facts or Facts())
+    return compile_spec(load_spec(dedent(body)), facts or Facts())
 
 
 def rules(made: Program, table: str, chain: str) -> list[Rule]:

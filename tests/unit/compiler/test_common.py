@@ -6,11 +6,11 @@ from meshnet.compiler import common
 from meshnet.model.marks import Mark
 from meshnet.rules.extensions.mark import has_mark
 from meshnet.rules.extensions.owner import group, user
-from tests.unit.spec.writing import spec_of
+from tests.unit.spec.helpers import load_spec
 
 
 def test_the_mark_comes_first_and_bears_the_mask():
-    found = common.identities(spec_of("sidecar: {uids: [5], gids: [6, 7], mark: 0x77}\n"))
+    found = common.identities(load_spec("sidecar: {uids: [5], gids: [6, 7], mark: 0x77}\n"))
     assert found == (
         ("mark", "sidecar.mark", has_mark(Mark(0x77, 0xFFF))),
         ("uid-5", "sidecar.uids[0]", user(5)),
@@ -35,7 +35,7 @@ def test_off_loopback_is_everything_but_the_family_s_loopback():
     ],
 )
 def test_loopback_inclusions(outbound, found):
-    spec = spec_of(f"outbound: {{{outbound}}}\n")
+    spec = load_spec(f"outbound: {{{outbound}}}\n")
     assert [str(block) for block in common.loopback_inclusions(spec)] == found
 
 
@@ -49,10 +49,10 @@ def test_loopback_inclusions(outbound, found):
     ],
 )
 def test_an_excluded_port_53_undoes_dns_capture(body, on):
-    assert common.dns_captured(spec_of(f"{body}\n")) is on
+    assert common.dns_captured(load_spec(f"{body}\n")) is on
 
 
 def test_the_source_is_kept_only_where_inbound_is_captured():
-    assert common.keeps_source(spec_of("inbound: {originalSource: true}\n"))
-    assert not common.keeps_source(spec_of("inbound: {originalSource: false}\n"))
-    assert not common.keeps_source(spec_of("inbound: {mode: none}\n"))
+    assert common.keeps_source(load_spec("inbound: {originalSource: true}\n"))
+    assert not common.keeps_source(load_spec("inbound: {originalSource: false}\n"))
+    assert not common.keeps_source(load_spec("inbound: {mode: none}\n"))

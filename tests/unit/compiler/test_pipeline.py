@@ -11,7 +11,7 @@ from meshnet.rules.extensions.verdicts import Jump
 from meshnet.spec import fields
 from tests.strategies import specs
 from tests.unit.compiler.compiling import having, ids, program
-from tests.unit.spec.writing import spec_of
+from tests.unit.spec.helpers import load_spec
 
 SERVER = parse_cidr("10.96.0.10")
 FACTS = Facts(resolvers=(SERVER,))
@@ -43,29 +43,29 @@ def known_paths(of: tuple[fields.Field, ...] = fields.FIELDS, above: str = "") -
 
 
 def test_auto_is_what_the_namespace_speaks_and_a_list_is_what_it_says():
-    assert resolve(spec_of(""), Facts(families=(4,)))[1] == (4,)
-    assert resolve(spec_of("families: [ipv6]\n"), Facts(families=(4,)))[1] == (6,)
+    assert resolve(load_spec(""), Facts(families=(4,)))[1] == (4,)
+    assert resolve(load_spec("families: [ipv6]\n"), Facts(families=(4,)))[1] == (6,)
 
 
 def test_resolvers_of_the_namespace_fill_an_empty_list():
-    assert resolve(spec_of(ASKS), FACTS)[0].dns.resolvers == (SERVER,)
+    assert resolve(load_spec(ASKS), FACTS)[0].dns.resolvers == (SERVER,)
 
 
 def test_listed_resolvers_win():
-    spec = spec_of("dns: {capture: resolvers, resolvers: [10.0.0.2]}\n")
+    spec = load_spec("dns: {capture: resolvers, resolvers: [10.0.0.2]}\n")
     assert resolve(spec, FACTS)[0] is spec
 
 
 def test_no_resolver_anywhere_is_refused_with_the_place():
     with pytest.raises(SpecError) as caught:
-        resolve(spec_of(ASKS), Facts(resolvers_from="/etc/other"))
+        resolve(load_spec(ASKS), Facts(resolvers_from="/etc/other"))
     (line,) = caught.value.lines()
     assert line.startswith("dns.resolvers: ")
     assert "/etc/other" in line
 
 
 def test_the_node_is_one_more_excluded_source():
-    spec = spec_of("inbound: {excludeSources: [node, 10.0.0.0/8]}\n")
+    spec = load_spec("inbound: {excludeSources: [node, 10.0.0.0/8]}\n")
     found, _ = resolve(spec, Facts(node=(SERVER,)))
     assert found.inbound.exclude_sources == (parse_cidr("10.0.0.0/8"), SERVER)
     with pytest.raises(SpecError, match="MESHNET_NODE_IPS"):
@@ -73,7 +73,7 @@ def test_the_node_is_one_more_excluded_source():
 
 
 def test_without_capture_of_resolvers_nobody_is_asked():
-    assert resolve(spec_of("dns: {capture: all}\n"), Facts())[0].dns.resolvers == ()
+    assert resolve(load_spec("dns: {capture: all}\n"), Facts())[0].dns.resolvers == ()
 
 
 def test_order_of_meaning_in_nat_output_with_redirect():

@@ -4,19 +4,19 @@ import pytest
 
 from meshnet.model.errors import UsageError
 from meshnet.sidecar.envoyfilter import envoyfilter, pod_patch
-from tests.unit.spec.writing import spec_of
+from tests.unit.spec.helpers import load_spec
 
 NO_ORIGINAL_SOURCE = "inbound: {originalSource: false}"
 
 
 def security_context(body):
-    (container,) = pod_patch(spec_of(body))["spec"]["containers"]
+    (container,) = pod_patch(load_spec(body))["spec"]["containers"]
     assert container["name"] == "istio-proxy"
     return container["securityContext"]
 
 
 def test_filter_uses_the_inbound_mark():
-    resource = envoyfilter(spec_of("name: web\nmarks: {inbound: 0x10, outbound: 0x11, mask: 0xff}"))
+    resource = envoyfilter(load_spec("name: web\nmarks: {inbound: 0x10, outbound: 0x11, mask: 0xff}"))
     assert resource["metadata"]["name"] == "web-original-source"
     (patch,) = resource["spec"]["configPatches"]
     (added,) = patch["patch"]["value"]["listener_filters"]
@@ -26,7 +26,7 @@ def test_filter_uses_the_inbound_mark():
 
 @pytest.mark.parametrize(("mode", "annotation"), [("tproxy", "TPROXY"), ("redirect", "REDIRECT")])
 def test_interception_mode_matches_the_spec(mode, annotation):
-    patch = pod_patch(spec_of(f"inbound: {{mode: {mode}, originalSource: true}}"))
+    patch = pod_patch(load_spec(f"inbound: {{mode: {mode}, originalSource: true}}"))
     assert patch["metadata"]["annotations"] == {"sidecar.istio.io/interceptionMode": annotation}
 
 
@@ -49,4 +49,4 @@ def test_non_root_uid_alone_is_rejected():
 @pytest.mark.parametrize("make", [envoyfilter, pod_patch])
 def test_spec_without_original_source_is_rejected(make, body):
     with pytest.raises(UsageError, match="does not preserve client addresses"):
-        make(spec_of(body))
+        make(load_spec(body))

@@ -10,41 +10,41 @@ from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import IdRange, Inbound, InterfaceNetwork, Interfaces, Outbound, Spec, UserExclusion
 from meshnet.model.value import replace
-from meshnet.spec.dump import plain, to_document, to_yaml
+from meshnet.spec.dump import dump_scalar, to_document, to_yaml
 from meshnet.spec.fields import PORT
 from meshnet.spec.load import load_text
 from tests.strategies import specs
 
 
 @given(specs())
-def test_a_spec_comes_back_from_its_text(spec: Spec) -> None:
+def test_round_trip(spec: Spec) -> None:
     text = to_yaml(spec)
     assert load_text(text, "s.yaml") == spec
     assert load_text(json.dumps(to_document(spec)), "s.json") == spec
 
 
 @given(specs())
-def test_a_reader_of_yaml_1_1_takes_the_text_for_the_same_document(spec: Spec) -> None:
+def test_yaml_1_1_parser_gets_the_same_data(spec: Spec) -> None:
     assert yaml.safe_load(to_yaml(spec)) == to_document(spec)
 
 
 @given(specs())
-def test_a_document_that_a_tool_wrote_anew_is_the_same_spec(spec: Spec) -> None:
+def test_spec_survives_reformatting_by_pyyaml(spec: Spec) -> None:
     assert load_text(yaml.safe_dump(to_document(spec)), "s.yaml") == spec
 
 
-def test_words_that_yaml_takes_for_something_else_are_quoted() -> None:
+def test_ambiguous_strings_are_quoted() -> None:
     text = to_yaml(replace(Spec(name="on"), inbound=Inbound(mode="redirect", port=PortRange(1, 9))))
     for line in ('name: "on"', '  capture: "off"', '  ports: "*"', '  port: "1-9"', '  ipv6: "::6"', "  mask: 0xfff"):
         assert line in text.splitlines()
 
 
 def test_long_lists_take_a_line_for_each_item() -> None:
-    blocks = tuple(Cidr(4, number << 8, 24) for number in range(1, 50))
-    text = to_yaml(Spec(outbound=Outbound(cidrs=blocks)))
+    cidrs = tuple(Cidr(4, number << 8, 24) for number in range(1, 50))
+    text = to_yaml(Spec(outbound=Outbound(cidrs=cidrs)))
     assert '  cidrs:\n    - "0.0.1.0/24"\n' in text
     assert max(len(line) for line in text.splitlines()) <= 100
-    assert load_text(text, "s.yaml").outbound.cidrs == blocks
+    assert load_text(text, "s.yaml").outbound.cidrs == cidrs
 
 
 def test_lists_of_sections_take_a_line_for_each() -> None:
@@ -63,7 +63,7 @@ def test_a_document_has_every_field() -> None:
     assert to_document(Spec(families=(6, 4)))["families"] == ["ipv6", "ipv4"]
 
 
-def test_what_no_spec_holds_has_no_form() -> None:
-    with pytest.raises(TypeError, match="no port of a spec"):
-        plain(PORT, 1.5)
-    assert plain(PORT, parse_cidr("10.0.0.1")) == "10.0.0.1"
+def test_unsupported_type_raises() -> None:
+    with pytest.raises(TypeError, match="cannot serialise .* of type port"):
+        dump_scalar(PORT, 1.5)
+    assert dump_scalar(PORT, parse_cidr("10.0.0.1")) == "10.0.0.1"

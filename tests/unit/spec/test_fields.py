@@ -4,13 +4,13 @@ from meshnet.model.spec import Spec
 from meshnet.spec import fields
 
 
-def test_the_table_has_every_field_of_the_values_in_their_order() -> None:
+def test_definitions_match_the_model_classes() -> None:
     assert tuple(field.attribute for field in fields.FIELDS) == Spec.__match_args__[:-1]  # type: ignore[attr-defined]
     for field in fields.FIELDS:
         if isinstance(field.shape, fields.Section):
-            made = field.shape.factory
-            assert tuple(inner.attribute for inner in field.shape.fields) == made.__match_args__  # type: ignore[attr-defined]
-            assert getattr(Spec(), field.attribute) == made()
+            section_class = field.shape.factory
+            assert tuple(inner.attribute for inner in field.shape.fields) == section_class.__match_args__  # type: ignore[attr-defined]
+            assert getattr(Spec(), field.attribute) == section_class()
             for inner in field.shape.fields:
                 if isinstance(inner.shape, fields.SectionList):
                     entry = inner.shape.entry

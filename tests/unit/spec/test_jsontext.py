@@ -11,20 +11,20 @@ from hypothesis import strategies as st
 
 from meshnet.spec.jsontext import decode, encode
 
-plain = st.recursive(
+json_values = st.recursive(
     st.one_of(st.none(), st.booleans(), st.integers(), st.floats(allow_nan=False, allow_infinity=False), st.text()),
     lambda inner: st.one_of(st.lists(inner, max_size=3), st.dictionaries(st.text(), inner, max_size=3)),
 )
 
 
-@given(plain)
-def test_what_is_written_is_read_again(data: object) -> None:
+@given(json_values)
+def test_round_trip(data: object) -> None:
     assert decode(encode(data)) == data
     assert json.loads(encode(data)) == data
     assert decode(f" \n{json.dumps(data, indent=2)}\t\r\n") == data
 
 
-WORDS = (
+INVALID_JSON = (
     "",
     " ",
     "nul",
@@ -43,25 +43,25 @@ WORDS = (
 )
 
 
-@pytest.mark.parametrize("text", [*WORDS, "[" * 200_000, "9" * 5000])
-def test_what_is_no_json(text: str) -> None:
-    with pytest.raises(ValueError) as refused:
+@pytest.mark.parametrize("text", [*INVALID_JSON, "[" * 200_000, "9" * 5000])
+def test_invalid_json(text: str) -> None:
+    with pytest.raises(ValueError) as caught:
         decode(text)
-    assert str(refused.value)
+    assert str(caught.value)
 
 
 @given(st.text(alphabet='{}[]",:0123eE.-+ntfa\\u "', max_size=20))
-def test_it_agrees_with_the_package(text: str) -> None:
+def test_matches_the_json_package(text: str) -> None:
     try:
-        wanted = json.loads(text, parse_constant=lambda _: math.nan)
+        expected = json.loads(text, parse_constant=lambda _: math.nan)
     except ValueError:
         with pytest.raises(ValueError):
             decode(text)
     else:
-        assert decode(text) == wanted
+        assert decode(text) == expected
 
 
-def test_the_package_is_loaded_for_an_error_alone() -> None:
+def test_json_package_is_only_imported_on_error() -> None:
     script = (
         "import sys; from meshnet.spec.jsontext import decode, encode\n"
         "assert decode(encode({'a': [1]})) == {'a': [1]}\n"

@@ -8,7 +8,7 @@ from meshnet.spec.load import load_body, load_text
 from tests.cni.api import injected
 
 
-def test_a_body_is_a_document_without_its_head() -> None:
+def test_header_is_optional() -> None:
     body = {"inbound": {"mode": "redirect", "excludePorts": [22]}, "dns": {"capture": "all"}, "sidecar": {"mark": None}}
     text = (
         "{apiVersion: meshnet/v1, kind: Interception, inbound: {mode: redirect, excludePorts: [22]},"
@@ -19,20 +19,20 @@ def test_a_body_is_a_document_without_its_head() -> None:
     assert {"inbound.mode", "dns.capture"} <= set(spec.source.lines)
 
 
-def test_problems_carry_the_name() -> None:
-    with pytest.raises(SpecError) as refused:
+def test_problems_are_prefixed_with_the_name() -> None:
+    with pytest.raises(SpecError) as caught:
         load_body({"inbound": {"mode": "x", "port": 0}, "typo": 1, "kind": "Pod"}, "interception")
-    assert len(refused.value.problems) == 4
-    assert all(problem.startswith("interception.") for problem in refused.value.problems)
+    assert len(caught.value.problems) == 4
+    assert all(problem.startswith("interception.") for problem in caught.value.problems)
 
 
 @pytest.mark.parametrize("body", [None, [], "x", 1])
-def test_what_is_no_mapping(body: object) -> None:
+def test_body_must_be_a_mapping(body: object) -> None:
     with pytest.raises(SpecError):
         load_body(body, "interception")
 
 
-def test_a_body_nested_without_end() -> None:
+def test_deeply_nested_body_is_rejected() -> None:
     deep: dict[str, object] = {}
     inner = deep
     for _ in range(5000):
@@ -41,18 +41,18 @@ def test_a_body_nested_without_end() -> None:
         load_body(deep, "interception")
 
 
-def test_aliases_of_aliases_take_no_time() -> None:
-    """As a YAML reader makes them: few lists, each of them many times in the next one."""
+def test_nested_aliases_are_not_expanded() -> None:
+    """The "billion laughs" attack: each list contains the previous one many times."""
     laughs: list[object] = ["x"]
     for _ in range(30):
         laughs = [laughs] * 9
     laughs.append(laughs)
-    with pytest.raises(SpecError) as refused:
+    with pytest.raises(SpecError) as caught:
         load_body({"inbound": {"ports": laughs}}, "interception")
-    assert refused.value.problems[0].startswith("interception.inbound.ports[0]: a list of 9 in place of a port")
+    assert caught.value.problems[0].startswith("interception.inbound.ports[0]: expected a single value, got a list")
 
 
-def test_which_fields_a_pod_decides() -> None:
+def test_explicit_fields_of_a_pod() -> None:
     pod = injected(
         **{"traffic.sidecar.istio.io/excludeOutboundPorts": "1", "sidecar.istio.io/interceptionMode": "TPROXY"}
     )

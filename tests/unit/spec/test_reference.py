@@ -4,17 +4,17 @@ from pathlib import Path
 
 from meshnet.spec import fields
 from meshnet.spec.load import load_text
-from meshnet.spec.reference import reference
+from meshnet.spec.reference import render_reference
 
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "spec.md"
 
 
 def test_the_page_is_current() -> None:
-    assert PAGE.read_text(encoding="utf-8") == reference(), "run scripts/gen_spec_docs.py"
+    assert PAGE.read_text(encoding="utf-8") == render_reference(), "run scripts/gen_spec_docs.py"
 
 
 def test_every_field_is_on_the_page() -> None:
-    text = reference()
+    text = render_reference()
     for field in fields.FIELDS:
         for item in (field, *(field.shape.fields if isinstance(field.shape, fields.Section) else ())):
             assert item.description in text
@@ -23,4 +23,4 @@ def test_every_field_is_on_the_page() -> None:
 
 
 def test_the_document_on_the_page_is_a_spec() -> None:
-    load_text(reference().partition("```yaml\n")[2].partition("```")[0], "spec.md")
+    load_text(render_reference().partition("```yaml\n")[2].partition("```")[0], "spec.md")

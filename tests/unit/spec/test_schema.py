@@ -15,18 +15,18 @@ from meshnet.model.spec import Spec
 from meshnet.spec import fields
 from meshnet.spec.dump import to_document
 from meshnet.spec.load import load_text
-from meshnet.spec.schema import KINDS, schema
+from meshnet.spec.schema import SCALAR_SCHEMAS, schema
 from tests.strategies import specs
-from tests.unit.spec.writing import HEAD
+from tests.unit.spec.helpers import HEADER
 
 EXAMPLES = sorted((Path(__file__).parents[3] / "docs" / "examples").iterdir())
 VALIDATOR = jsonschema.Draft202012Validator(schema())
-BARE = {"apiVersion": "meshnet/v1", "kind": "Interception"}
+MINIMAL_SPEC = {"apiVersion": "meshnet/v1", "kind": "Interception"}
 
 
 def _document(path: str, item: object) -> dict[str, Any]:
     section, _, key = path.rpartition(".")
-    return {**BARE, **({section: {key: item}} if section else {key: item})}
+    return {**MINIMAL_SPEC, **({section: {key: item}} if section else {key: item})}
 
 
 def _decodes(document: object) -> bool:
@@ -37,7 +37,7 @@ def _decodes(document: object) -> bool:
     return True
 
 
-def test_the_schema_is_one() -> None:
+def test_schema_is_valid() -> None:
     jsonschema.Draft202012Validator.check_schema(schema())
     json.dumps(schema())
 
@@ -46,7 +46,7 @@ def test_every_field_is_described_and_has_the_default_of_the_model() -> None:
     defaults = to_document(Spec())
     for key, part in schema()["properties"].items():
         assert part["description"].endswith(".")
-        if key in BARE:
+        if key in MINIMAL_SPEC:
             continue
         for inner, described in part.get("properties", {}).items():
             assert described["description"].endswith(".")
@@ -54,22 +54,22 @@ def test_every_field_is_described_and_has_the_default_of_the_model() -> None:
         assert part["default"] == ({} if "properties" in part else defaults[key])
 
 
-def test_every_kind_of_word_has_a_form() -> None:
+def test_every_scalar_type_has_a_schema() -> None:
     kinds = {item.key for item in vars(fields).values() if isinstance(item, fields.ScalarType)}
-    assert kinds == set(KINDS)
+    assert kinds == set(SCALAR_SCHEMAS)
 
 
-def test_every_kinds_example_is_one() -> None:
+def test_every_scalar_example_parses() -> None:
     for kind in vars(fields).values():
         if isinstance(kind, fields.ScalarType):
             kind.parse(kind.example)
 
 
-def test_enumerations_are_what_decoding_takes() -> None:
+def test_decoder_accepts_the_enum_values() -> None:
     paths = {"inboundMode": "inbound.mode", "outboundMode": "outbound.mode", "dnsCapture": "dns.capture"}
     for key, path in paths.items():
-        assert all(_decodes(_document(path, word)) for word in KINDS[key]["enum"])
-    assert _decodes(_document("families", KINDS["family"]["enum"]))
+        assert all(_decodes(_document(path, value)) for value in SCALAR_SCHEMAS[key]["enum"])
+    assert _decodes(_document("families", SCALAR_SCHEMAS["family"]["enum"]))
 
 
 LISTS = {
@@ -85,15 +85,15 @@ LISTS = {
 
 @pytest.mark.parametrize("path", LISTS)
 def test_a_list_has_a_maximum_length(path: str) -> None:
-    """Of entries that are all wrong: the length is looked at before anything else."""
-    most = LISTS[path].max_items
-    with pytest.raises(SpecError) as refused:
-        load_text(json.dumps(_document(path, [{"no": n} for n in range(most + 1)])), "s.json")
-    assert refused.value.problems == (f"s.json:1: {path}: too many entries ({most + 1}): at most {most}",)
+    """The entries are all invalid, which shows that the length is checked first."""
+    limit = LISTS[path].max_items
+    with pytest.raises(SpecError) as caught:
+        load_text(json.dumps(_document(path, [{"no": n} for n in range(limit + 1)])), "s.json")
+    assert caught.value.problems == (f"s.json:1: {path}: too many entries ({limit + 1}): the limit is {limit}",)
     part = schema()["properties"]
     for key in path.split("."):
         part = part.get("properties", part)[key]
-    assert most in (part.get("maxItems"), *(choice.get("maxItems") for choice in part.get("anyOf", ())))
+    assert limit in (part.get("maxItems"), *(choice.get("maxItems") for choice in part.get("anyOf", ())))
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda path: path.name)
@@ -108,7 +108,7 @@ def test_every_spec_is_valid(spec: Spec) -> None:
     VALIDATOR.validate(to_document(spec))
 
 
-WRONG = [
+INVALID_VALUES = [
     ("nftables.table", "1a"), ("nftables.table", "A"), ("nftables.table", "a b"), ("enrol", "all"),
     ("name", "Nginx"), ("name", "-a"), ("name", "a" * 64), ("name", ""),
     ("families", []), ("families", "both"), ("families", ["ipv5"]), ("families", ["ipv4", "ipv4"]),
@@ -140,8 +140,8 @@ WRONG = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("path", "item"), WRONG)
-def test_schema_and_decoding_refuse_the_same(path: str, item: object) -> None:
+@pytest.mark.parametrize(("path", "item"), INVALID_VALUES)
+def test_schema_and_decoder_both_reject(path: str, item: object) -> None:
     document = _document(path, item)
     assert not VALIDATOR.is_valid(document)
     assert not _decodes(document)
@@ -163,14 +163,14 @@ SCALARS = st.one_of(
 
 
 @given(st.sampled_from(PATHS), st.one_of(SCALARS, st.lists(SCALARS, max_size=3)))
-def test_what_decodes_is_valid(path: str, item: object) -> None:
+def test_schema_accepts_everything_the_decoder_accepts(path: str, item: object) -> None:
     document = _document(path, item)
-    words = item if isinstance(item, list) else [item]
-    if path.startswith(("name", "interfaces", "nftables")) and not all(isinstance(word, str) for word in words):
-        return  # where text is asked for, a bare 123 or false is the text of these letters
+    values = item if isinstance(item, list) else [item]
+    if path.startswith(("name", "interfaces", "nftables")) and not all(isinstance(value, str) for value in values):
+        return  # in string fields, only the decoder accepts an unquoted 123 or false
     if _decodes(document):
         VALIDATOR.validate(document)
 
 
 def test_a_name_of_digits_needs_no_quotes_in_yaml() -> None:
-    assert load_text(HEAD + "name: 123\n", "s.yaml").name == "123"
+    assert load_text(HEADER + "name: 123\n", "s.yaml").name == "123"

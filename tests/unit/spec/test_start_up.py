@@ -1,4 +1,4 @@
-"""What a process loads for a spec: an init container pays for it on every pod."""
+"""Loading a spec must import few modules, because the init container does it for every pod."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 
-def test_a_good_spec_loads_no_more_than_it_needs() -> None:
+def test_valid_spec_needs_no_slow_imports() -> None:
     script = (
         "import sys; from meshnet.spec.load import load_text\n"
         "assert 'yaml' not in sys.modules\n"

@@ -23,18 +23,18 @@ SHORT = {option.short: option.name for option in RULE_OPTIONS if option.short}
 NAMES = IdLookup({"istio-proxy": 1500, "envoy": 1600}.get, {"java": 203, "istio-proxy": 1501}.get)
 
 
-def words(options: dict[str, str]) -> dict[str, OptionValue]:
-    given = {SHORT.get(name, name.replace("_", "-")): text for name, text in options.items()}
-    return {name: OptionValue(text, LABELS[name]) for name, text in given.items()}
+def option_values(options: dict[str, str]) -> dict[str, OptionValue]:
+    by_long_name = {SHORT.get(name, name.replace("_", "-")): text for name, text in options.items()}
+    return {name: OptionValue(text, LABELS[name]) for name, text in by_long_name.items()}
 
 
-def read(directory: IdLookup = NAMES, profile: Any = "istio", families: Any = "auto", **options: str) -> Spec:
-    return spec_from_options(words(options), profile=profile, families=families, directory=directory)
+def build_spec(id_lookup: IdLookup = NAMES, profile: Any = "istio", families: Any = "auto", **options: str) -> Spec:
+    return spec_from_options(option_values(options), profile=profile, families=families, id_lookup=id_lookup)
 
 
-def said(profile: Any = "istio", **options: str) -> list[str]:
+def error_lines(profile: Any = "istio", **options: str) -> list[str]:
     with pytest.raises(SpecError) as caught:
-        read(profile=profile, **options)
+        build_spec(profile=profile, **options)
     return caught.value.lines()
 
 
@@ -42,12 +42,12 @@ def ports(*numbers: int) -> tuple[PortRange, ...]:
     return tuple(PortRange(number, number) for number in numbers)
 
 
-def blocks(*texts: str) -> tuple[Any, ...]:
+def cidrs(*texts: str) -> tuple[Any, ...]:
     return tuple(map(parse_cidr, texts))
 
 
-def test_nothing_given_captures_nothing() -> None:
-    spec = read(IdLookup())
+def test_defaults_intercept_nothing() -> None:
+    spec = build_spec(IdLookup())
     assert (spec.inbound.ports, spec.outbound.cidrs, spec.dns.capture) == ((), (), "off")
     assert (spec.inbound.mode, spec.inbound.port, spec.inbound.tunnel_port) == (
         "redirect",
@@ -67,7 +67,7 @@ def test_nothing_given_captures_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "section", "found"),
+    ("options", "section", "expected"),
     [
         ({"p": "1"}, "outbound", {"port": 1}),
         ({"p": ""}, "outbound", {"port": 15001}),
@@ -88,9 +88,9 @@ def test_nothing_given_captures_nothing() -> None:
         ({"m": "NONE"}, "inbound", {"mode": "none"}),
         ({"m": ""}, "inbound", {"mode": "redirect"}),
         ({"i": "*"}, "outbound", {"cidrs": "*"}),
-        ({"i": "10.0.0.0/8,2001:db8::/32"}, "outbound", {"cidrs": blocks("10.0.0.0/8", "2001:db8::/32")}),
-        ({"i": "10.1.2.3/8,10.9.9.9"}, "outbound", {"cidrs": blocks("10.0.0.0/8", "10.9.9.9/32")}),
-        ({"x": "10.0.0.0/8"}, "outbound", {"exclude_cidrs": blocks("10.0.0.0/8")}),
+        ({"i": "10.0.0.0/8,2001:db8::/32"}, "outbound", {"cidrs": cidrs("10.0.0.0/8", "2001:db8::/32")}),
+        ({"i": "10.1.2.3/8,10.9.9.9"}, "outbound", {"cidrs": cidrs("10.0.0.0/8", "10.9.9.9/32")}),
+        ({"x": "10.0.0.0/8"}, "outbound", {"exclude_cidrs": cidrs("10.0.0.0/8")}),
         ({"q": "3306"}, "outbound", {"ports": ports(3306)}),
         ({"o": "3306,27017"}, "outbound", {"exclude_ports": ports(3306, 27017)}),
         ({"k": "vm0,vm+"}, "interfaces", {"guest": ("vm0", "vm+")}),
@@ -121,93 +121,102 @@ def test_nothing_given_captures_nothing() -> None:
     ],
     ids=str,
 )
-def test_what_an_option_says(options: dict[str, str], section: str, found: dict[str, Any]) -> None:
-    read_in = getattr(read(**options), section)
-    assert {name: getattr(read_in, name) for name in found} == found
+def test_option_sets_spec_field(options: dict[str, str], section: str, expected: dict[str, Any]) -> None:
+    actual = getattr(build_spec(**options), section)
+    assert {name: getattr(actual, name) for name in expected} == expected
 
 
-def test_flags_of_the_whole_spec() -> None:
-    assert read(drop_invalid="true").drop_invalid
-    assert not read().drop_invalid
+def test_drop_invalid() -> None:
+    assert build_spec(drop_invalid="true").drop_invalid
+    assert not build_spec().drop_invalid
 
 
-def test_both_families_are_for_who_knows_nothing_better() -> None:
-    """Whoever has looked at the namespace knows whether IPv6 is spoken there at all."""
-    assert read(dual_stack="true").families == (4, 6)
-    assert read(dual_stack="true", families=(4,)).families == (4,)
-    assert read(dual_stack="true", profile="meshnet").families == "auto"
-    assert read(families=(4, 6)).families == (4, 6)
-    assert is_dual_stack(words({"dual_stack": "1"}))
-    assert not is_dual_stack(words({"dual_stack": "false"}))
+def test_dual_stack_only_applies_if_families_is_auto() -> None:
+    """Explicit families take precedence, because they were detected in the namespace."""
+    assert build_spec(dual_stack="true").families == (4, 6)
+    assert build_spec(dual_stack="true", families=(4,)).families == (4,)
+    assert build_spec(dual_stack="true", profile="meshnet").families == "auto"
+    assert build_spec(families=(4, 6)).families == (4, 6)
+    assert is_dual_stack(option_values({"dual_stack": "1"}))
+    assert not is_dual_stack(option_values({"dual_stack": "false"}))
     assert not is_dual_stack({})
 
 
-def test_one_list_serves_pods_of_both_families() -> None:
-    """Meshes exclude a block of each family for all of their pods; an IPv4 pod leaves the other one alone."""
-    spec = read(i="10.0.0.0/8,fd00::/8", x="10.9.0.0/16,fd09::/16", families=(4,))
+def test_lists_may_mix_families() -> None:
+    """Mesh-wide lists contain CIDRs of both families, and an IPv4-only pod must accept them."""
+    spec = build_spec(i="10.0.0.0/8,fd00::/8", x="10.9.0.0/16,fd09::/16", families=(4,))
     assert len(spec.outbound.cidrs) == len(spec.outbound.exclude_cidrs) == 2
 
 
-def test_the_other_profile() -> None:
-    spec = read(profile="meshnet", b="*", t="0x111")
+def test_meshnet_profile() -> None:
+    spec = build_spec(profile="meshnet", b="*", t="0x111")
     assert (spec.profile, spec.marks.inbound, spec.marks.mask) == ("meshnet", 0x111, MARK_MASK)
-    assert read(profile="meshnet", t="0x10000").marks.mask == FULL_MASK
-    dead = read(profile="meshnet", i="10.0.0.0/8,127.0.0.1/32,::1,10.1.0.0/16", x="10.1.0.0/16")
-    assert dead.outbound.cidrs == blocks("10.0.0.0/8")
-    assert len(read(i="10.0.0.0/8,127.0.0.1/32,::1", x="10.0.0.0/8").outbound.cidrs) == 3
+    assert build_spec(profile="meshnet", t="0x10000").marks.mask == FULL_MASK
+    dead = build_spec(profile="meshnet", i="10.0.0.0/8,127.0.0.1/32,::1,10.1.0.0/16", x="10.1.0.0/16")
+    assert dead.outbound.cidrs == cidrs("10.0.0.0/8")
+    assert len(build_spec(i="10.0.0.0/8,127.0.0.1/32,::1", x="10.0.0.0/8").outbound.cidrs) == 3
 
 
 @pytest.mark.parametrize(
     ("options", "line"),
     [
-        ({"b": "http"}, "--istio-inbound-ports (-b, ISTIO_INBOUND_PORTS): not a port number (http): "),
-        ({"b": "80,*"}, "--istio-inbound-ports (-b, ISTIO_INBOUND_PORTS): not a port number (*): "),
-        ({"b": "0"}, "--istio-inbound-ports (-b, ISTIO_INBOUND_PORTS): outside the ports (0): "),
-        ({"d": "*"}, "--istio-local-exclude-ports (-d, ISTIO_LOCAL_EXCLUDE_PORTS): not a port number (*): "),
-        ({"p": "65536"}, "--envoy-port (-p, ENVOY_PORT): outside the ports (65536): "),
+        ({"b": "http"}, "--istio-inbound-ports (-b, ISTIO_INBOUND_PORTS): invalid port (http): "),
+        ({"b": "80,*"}, "--istio-inbound-ports (-b, ISTIO_INBOUND_PORTS): invalid port (*): "),
+        ({"b": "0"}, "--istio-inbound-ports (-b, ISTIO_INBOUND_PORTS): port out of range (0): "),
+        ({"d": "*"}, "--istio-local-exclude-ports (-d, ISTIO_LOCAL_EXCLUDE_PORTS): invalid port (*): "),
+        ({"p": "65536"}, "--envoy-port (-p, ENVOY_PORT): port out of range (65536): "),
         (
             {"m": "BRIDGE"},
-            "--istio-inbound-interception-mode (-m, ISTIO_INBOUND_INTERCEPTION_MODE): not a mode (BRIDGE)",
+            "--istio-inbound-interception-mode (-m, ISTIO_INBOUND_INTERCEPTION_MODE): invalid mode (BRIDGE)",
         ),
-        ({"i": "10.0.0.0/33"}, "--istio-service-cidr (-i, ISTIO_SERVICE_CIDR): not a prefix length (10.0.0.0/33): "),
-        ({"i": "*,10.0.0.0/8"}, "--istio-service-cidr (-i, ISTIO_SERVICE_CIDR): * beside other entries (*): "),
-        ({"x": "*"}, "--istio-service-exclude-cidr (-x, ISTIO_SERVICE_EXCLUDE_CIDR): * beside other entries (*): "),
-        ({"x": "example.org"}, "--istio-service-exclude-cidr (-x, ISTIO_SERVICE_EXCLUDE_CIDR): not an IPv4 address"),
-        ({"u": "nobody-such"}, "--proxy-uid (-u, PROXY_UID): an unknown user (nobody-such): "),
-        ({"u": "4294967295"}, "--proxy-uid (-u, PROXY_UID): beyond the ids (4294967295): "),
-        ({"g": "-1"}, "--proxy-gid (-g, PROXY_GID): an unknown group (-1): "),
-        ({"t": "0"}, "--istio-inbound-tproxy-mark (-t, ISTIO_INBOUND_TPROXY_MARK): outside the marks (0): "),
-        ({"t": "1338"}, "--istio-inbound-tproxy-mark (-t, ISTIO_INBOUND_TPROXY_MARK): the same as marks.inbound"),
-        ({"r": "254"}, "--istio-inbound-tproxy-route-table (-r, ISTIO_INBOUND_TPROXY_ROUTE_TABLE): the kernel's own"),
-        ({"k": "lo"}, "--kube-virt-interfaces (-k, KUBE_VIRT_INTERFACES): the loopback interface (lo): "),
+        ({"i": "10.0.0.0/33"}, "--istio-service-cidr (-i, ISTIO_SERVICE_CIDR): invalid prefix length (10.0.0.0/33): "),
+        ({"i": "*,10.0.0.0/8"}, "--istio-service-cidr (-i, ISTIO_SERVICE_CIDR): wildcard is not allowed here (*): "),
+        (
+            {"x": "*"},
+            "--istio-service-exclude-cidr (-x, ISTIO_SERVICE_EXCLUDE_CIDR): wildcard is not allowed here (*): ",
+        ),
+        ({"x": "example.org"}, "--istio-service-exclude-cidr (-x, ISTIO_SERVICE_EXCLUDE_CIDR): invalid IPv4 address"),
+        ({"u": "nobody-such"}, "--proxy-uid (-u, PROXY_UID): unknown user (nobody-such): "),
+        ({"u": "4294967295"}, "--proxy-uid (-u, PROXY_UID): id out of range (4294967295): "),
+        ({"g": "-1"}, "--proxy-gid (-g, PROXY_GID): unknown group (-1): "),
+        ({"t": "0"}, "--istio-inbound-tproxy-mark (-t, ISTIO_INBOUND_TPROXY_MARK): mark out of range (0): "),
+        ({"t": "1338"}, "--istio-inbound-tproxy-mark (-t, ISTIO_INBOUND_TPROXY_MARK): mark 0x53a equals marks.inbound"),
+        (
+            {"r": "254"},
+            "--istio-inbound-tproxy-route-table (-r, ISTIO_INBOUND_TPROXY_ROUTE_TABLE): table 254 is the kernel's",
+        ),
+        ({"k": "lo"}, "--kube-virt-interfaces (-k, KUBE_VIRT_INTERFACES): name matches the loopback interface (lo): "),
         (
             {"c": "eth0", "k": "eth0"},
-            "--kube-virt-interfaces (-k, KUBE_VIRT_INTERFACES): excluded by interfaces.exclude",
+            "--kube-virt-interfaces (-k, KUBE_VIRT_INTERFACES): interface also matches interfaces.exclude",
         ),
-        ({"p": "15006", "b": "*", "i": "*"}, "--envoy-port (-p, ENVOY_PORT): the port of inbound.port too (15006): "),
-        ({"redirect_dns": "yes"}, "--redirect-dns (REDIRECT_DNS, ISTIO_META_DNS_CAPTURE): not true or false (yes): "),
+        (
+            {"p": "15006", "b": "*", "i": "*"},
+            "--envoy-port (-p, ENVOY_PORT): port 15006 is already used by inbound.port: ",
+        ),
+        ({"redirect_dns": "yes"}, "--redirect-dns (REDIRECT_DNS, ISTIO_META_DNS_CAPTURE): invalid boolean (yes): "),
         (
             {"istio_outbound_owner_groups": "x"},
-            "--istio-outbound-owner-groups (ISTIO_OUTBOUND_OWNER_GROUPS): an unknown",
+            "--istio-outbound-owner-groups (ISTIO_OUTBOUND_OWNER_GROUPS): unknown",
         ),
         (
             {"istio_outbound_owner_groups": ",".join(map(str, range(48)))},
-            "--istio-outbound-owner-groups (ISTIO_OUTBOUND_OWNER_GROUPS): too many entries (48): at most 47",
+            "--istio-outbound-owner-groups (ISTIO_OUTBOUND_OWNER_GROUPS): too many entries (48): the limit is 47",
         ),
         (
             {"istio_outbound_ipv4_loopback_cidr": "10.0.0.0/8"},
-            "--istio-outbound-ipv4-loopback-cidr (ISTIO_OUTBOUND_IPV4_LOOPBACK_CIDR): not inside the loopback block",
+            "--istio-outbound-ipv4-loopback-cidr (ISTIO_OUTBOUND_IPV4_LOOPBACK_CIDR): not a loopback CIDR",
         ),
     ],
     ids=str,
 )
-def test_what_is_refused_names_flag_variable_and_value(options: dict[str, str], line: str) -> None:
-    (found,) = said(**options)
-    assert found.startswith(line)
+def test_errors_name_the_flag_variable_and_value(options: dict[str, str], line: str) -> None:
+    (error,) = error_lines(**options)
+    assert error.startswith(line)
 
 
-def test_everything_wrong_is_named_at_once() -> None:
-    assert len(said(b="http,https", p="x", i="1.2.3", u="who")) == 5
+def test_all_problems_are_reported() -> None:
+    assert len(error_lines(b="http,https", p="x", i="1.2.3", u="who")) == 5
 
 
 numbers = st.sampled_from(("0", "1", "53", "80", "15001", "15006", "15008", "65535", "65536", "1337", "1338", "x"))
@@ -217,7 +226,7 @@ items = st.one_of(
     st.sampled_from(("::1", "::/0", "0.0.0.0/0", "fd00::/8", "fd00::1/8", "java", "true", "false", "TPROXY", "NONE")),
 )
 texts = st.one_of(items, st.lists(items, max_size=5).map(",".join), st.text(max_size=12))
-good = st.fixed_dictionaries(
+valid_options = st.fixed_dictionaries(
     {},
     optional={
         "p": st.sampled_from(("15001", "1", "")),
@@ -250,35 +259,37 @@ profiles = st.sampled_from(("istio", "meshnet"))
 families = st.sampled_from(("auto", (4,), (4, 6)))
 
 
-def consistent(spec: Spec) -> None:
+def assert_valid(spec: Spec) -> None:
     assert find_conflicts(spec) == []
     assert load_text(to_yaml(spec), "s.yaml") == spec
 
 
-@given(good, profiles, families)
-def test_settings_that_the_original_takes(options: dict[str, str], profile: Any, wanted: Any) -> None:
-    """All of these are right each for itself. Together some are refused, such as one port for two listeners."""
+@given(valid_options, profiles, families)
+def test_combinations_of_valid_options(options: dict[str, str], profile: Any, spec_families: Any) -> None:
+    """Each option is valid by itself, but some combinations conflict, such as two listeners on one port."""
     try:
-        spec = read(profile=profile, families=wanted, **options)
+        spec = build_spec(profile=profile, families=spec_families, **options)
     except SpecError as error:
         assert all(line.startswith("--") for line in error.lines()), error.lines()
     else:
-        consistent(spec)
+        assert_valid(spec)
 
 
 @given(
     st.dictionaries(st.sampled_from([option.name for option in RULE_OPTIONS]), texts, max_size=6), profiles, families
 )
-def test_whatever_is_given(options: dict[str, str], profile: Any, wanted: Any) -> None:
+def test_random_options_never_crash(options: dict[str, str], profile: Any, spec_families: Any) -> None:
     try:
-        spec = read(profile=profile, families=wanted, **{name.replace("-", "_"): it for name, it in options.items()})
+        spec = build_spec(
+            profile=profile, families=spec_families, **{name.replace("-", "_"): it for name, it in options.items()}
+        )
     except SpecError as error:
         assert error.lines()
     else:
-        consistent(spec)
+        assert_valid(spec)
 
 
-def test_a_spec_in_the_profile_s_own_words_is_the_usual_one() -> None:
-    spec = read(IdLookup(), m="TPROXY", b="*", i="*", d="15090,15021,15020")
+def test_typical_options_match_the_spec_defaults() -> None:
+    spec = build_spec(IdLookup(), m="TPROXY", b="*", i="*", d="15090,15021,15020")
     assert spec.inbound == Inbound(mode="tproxy", ports="*", exclude_ports=ports(15090, 15021, 15020))
     assert (spec.outbound, spec.dns, spec.interfaces) == (Outbound(), Dns(), Interfaces())

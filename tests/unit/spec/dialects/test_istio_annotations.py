@@ -14,35 +14,37 @@ TRAFFIC = "traffic.sidecar.istio.io/"
 STATUS = {"sidecar.istio.io/status": "injected"}
 
 
-def pod(annotations: dict[str, Any] | None = None, proxy: dict[str, Any] | None = None, **more: Any) -> dict[str, Any]:
-    """A pod with a sidecar; ``more`` are fields of its spec."""
+def pod(
+    annotations: dict[str, Any] | None = None, proxy: dict[str, Any] | None = None, **spec_fields: Any
+) -> dict[str, Any]:
+    """Return the manifest of a pod with an injected sidecar."""
     containers = [{"name": "nginx"}, {"name": "istio-proxy", **(proxy or {})}]
     return {
         "apiVersion": "v1",
         "kind": "Pod",
         "metadata": {"name": "web-1", "annotations": {**STATUS, **(annotations or {})}},
-        "spec": {"containers": containers, **more},
+        "spec": {"containers": containers, **spec_fields},
     }
 
 
-def read(given: object, **how: Any) -> Spec:
-    found = spec_from_pod(given, **how)
-    assert isinstance(found, Spec), found
-    assert find_problems(found) == []
-    return found
+def build_spec(manifest: object, **options: Any) -> Spec:
+    spec = spec_from_pod(manifest, **options)
+    assert isinstance(spec, Spec), spec
+    assert find_problems(spec) == []
+    return spec
 
 
 def traffic(key: str, text: str) -> Spec:
-    return read(pod({TRAFFIC + key: text}))
+    return build_spec(pod({TRAFFIC + key: text}))
 
 
 def env(name: str, text: str) -> dict[str, Any]:
     return {"env": [{"name": name, "value": text}]}
 
 
-def said(given: object) -> list[str]:
+def error_lines(manifest: object) -> list[str]:
     with pytest.raises(SpecError) as caught:
-        spec_from_pod(given)
+        spec_from_pod(manifest)
     return caught.value.lines()
 
 
@@ -50,8 +52,8 @@ def ports(*numbers: int) -> tuple[PortRange, ...]:
     return tuple(PortRange(number, number) for number in numbers)
 
 
-def test_a_pod_without_annotations_about_traffic() -> None:
-    spec = read(pod())
+def test_defaults() -> None:
+    spec = build_spec(pod())
     assert (spec.name, spec.profile, spec.families) == ("web-1", "istio", "auto")
     assert (spec.inbound.mode, spec.inbound.ports, spec.inbound.exclude_ports) == (
         "redirect",
@@ -68,7 +70,7 @@ def test_a_pod_without_annotations_about_traffic() -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "text", "section", "field", "found"),
+    ("key", "text", "section", "field", "expected"),
     [
         ("includeInboundPorts", "80,443", "inbound", "ports", ports(80, 443)),
         ("includeInboundPorts", "", "inbound", "ports", ()),
@@ -84,28 +86,30 @@ def test_a_pod_without_annotations_about_traffic() -> None:
         ("kubevirtInterfaces", "k6t-eth0", "interfaces", "guest", ("k6t-eth0",)),
     ],
 )
-def test_an_annotation_takes_its_default_s_place(key: str, text: str, section: str, field: str, found: object) -> None:
-    assert getattr(getattr(traffic(key, text), section), field) == found
+def test_annotation_overrides_the_default(key: str, text: str, section: str, field: str, expected: object) -> None:
+    assert getattr(getattr(traffic(key, text), section), field) == expected
 
 
-def test_blocks() -> None:
-    spec = read(pod({f"{TRAFFIC}includeOutboundIPRanges": "10.0.0.0/8", f"{TRAFFIC}excludeOutboundIPRanges": "::1/64"}))
-    assert [str(block) for block in (*spec.outbound.cidrs, *spec.outbound.exclude_cidrs)] == ["10.0.0.0/8", "::/64"]
+def test_ip_ranges() -> None:
+    spec = build_spec(
+        pod({f"{TRAFFIC}includeOutboundIPRanges": "10.0.0.0/8", f"{TRAFFIC}excludeOutboundIPRanges": "::1/64"})
+    )
+    assert [str(cidr) for cidr in (*spec.outbound.cidrs, *spec.outbound.exclude_cidrs)] == ["10.0.0.0/8", "::/64"]
 
 
 @pytest.mark.parametrize("key", ["status.sidecar.istio.io/port", "sidecar.istio.io/statusPort"])
-def test_the_status_port_is_left_alone(key: str) -> None:
-    assert read(pod({key: "15099"})).inbound.exclude_ports == ports(15099, 15020, 15021, 15090)
-    assert read(pod({key: "0"})).inbound.exclude_ports == ports(15020, 15021, 15090)
+def test_status_port_is_excluded(key: str) -> None:
+    assert build_spec(pod({key: "15099"})).inbound.exclude_ports == ports(15099, 15020, 15021, 15090)
+    assert build_spec(pod({key: "0"})).inbound.exclude_ports == ports(15020, 15021, 15090)
 
 
-def test_the_newer_name_of_the_guests_counts() -> None:
+def test_newer_guest_annotation_takes_precedence() -> None:
     both = {"istio.io/reroute-virtual-interfaces": "net1", f"{TRAFFIC}kubevirtInterfaces": "net2"}
-    assert read(pod(both)).interfaces.guest == ("net1",)
+    assert build_spec(pod(both)).interfaces.guest == ("net1",)
 
 
 @pytest.mark.parametrize(
-    ("own", "of_the_pod", "found"),
+    ("container_context", "pod_context", "expected"),
     [
         ({"runAsUser": 1000670000, "runAsGroup": 1000670001}, {}, (1000670000, 1000670001)),
         ({"runAsUser": 5}, {"runAsUser": 6, "runAsGroup": 7}, (5, 7)),
@@ -114,91 +118,91 @@ def test_the_newer_name_of_the_guests_counts() -> None:
         (None, {}, (1337, 1337)),
     ],
 )
-def test_whom_the_proxy_runs_as(own: Any, of_the_pod: dict[str, int], found: tuple[int, int]) -> None:
-    spec = read(pod(proxy={"securityContext": own}, securityContext=of_the_pod))
-    assert (spec.sidecar.uids, spec.sidecar.gids) == ((found[0],), (found[1],))
+def test_proxy_uid_and_gid(container_context: Any, pod_context: dict[str, int], expected: tuple[int, int]) -> None:
+    spec = build_spec(pod(proxy={"securityContext": container_context}, securityContext=pod_context))
+    assert (spec.sidecar.uids, spec.sidecar.gids) == ((expected[0],), (expected[1],))
 
 
 def test_a_native_sidecar() -> None:
-    given = pod()
-    proxy = given["spec"]["containers"].pop()
-    given["spec"]["initContainers"] = [{**proxy, "restartPolicy": "Always", "securityContext": {"runAsUser": 8}}]
-    assert read(given).sidecar.uids == (8,)
-    given["spec"]["initContainers"][0].pop("restartPolicy")
-    assert isinstance(spec_from_pod(given), NotIntercepted)
+    manifest = pod()
+    proxy = manifest["spec"]["containers"].pop()
+    manifest["spec"]["initContainers"] = [{**proxy, "restartPolicy": "Always", "securityContext": {"runAsUser": 8}}]
+    assert build_spec(manifest).sidecar.uids == (8,)
+    manifest["spec"]["initContainers"][0].pop("restartPolicy")
+    assert isinstance(spec_from_pod(manifest), NotIntercepted)
 
 
-def test_what_the_proxy_s_environment_says() -> None:
-    assert read(pod(proxy=env("ISTIO_META_DNS_CAPTURE", "true"))).dns.capture == "all"
-    assert read(pod(proxy=env("ISTIO_META_DNS_CAPTURE", ""))).dns.capture == "off"
-    assert read(pod(proxy=env("ISTIO_DUAL_STACK", "1"))).families == (4, 6)
-    assert read(pod(proxy=env("INVALID_DROP", "true"))).drop_invalid is True
+def test_proxy_environment_variables() -> None:
+    assert build_spec(pod(proxy=env("ISTIO_META_DNS_CAPTURE", "true"))).dns.capture == "all"
+    assert build_spec(pod(proxy=env("ISTIO_META_DNS_CAPTURE", ""))).dns.capture == "off"
+    assert build_spec(pod(proxy=env("ISTIO_DUAL_STACK", "1"))).families == (4, 6)
+    assert build_spec(pod(proxy=env("INVALID_DROP", "true"))).drop_invalid is True
 
 
-def test_the_other_profile_and_families() -> None:
-    spec = read(pod({"sidecar.istio.io/interceptionMode": "TPROXY"}), profile="meshnet", families=(4,))
+def test_profile_and_families_arguments() -> None:
+    spec = build_spec(pod({"sidecar.istio.io/interceptionMode": "TPROXY"}), profile="meshnet", families=(4,))
     assert (spec.profile, spec.families, spec.inbound.mode) == ("meshnet", (4,), "tproxy")
 
 
-def test_a_name_that_is_no_label_is_left_out() -> None:
-    given = pod()
-    given["metadata"]["name"] = "web.1"
-    assert read(given).name == "istio"
+def test_pod_name_is_ignored_unless_it_is_a_dns_label() -> None:
+    manifest = pod()
+    manifest["metadata"]["name"] = "web.1"
+    assert build_spec(manifest).name == "istio"
 
 
-def test_a_pod_as_the_api_server_lists_it() -> None:
-    given = pod()
-    del given["kind"], given["apiVersion"]
-    read(given)
+def test_kind_and_api_version_are_optional() -> None:
+    manifest = pod()
+    del manifest["kind"], manifest["apiVersion"]
+    build_spec(manifest)
 
 
 def without(key: str) -> dict[str, Any]:
-    given = pod()
-    del given["metadata"]["annotations"][key]
-    return given
+    manifest = pod()
+    del manifest["metadata"]["annotations"][key]
+    return manifest
 
 
 def labelled(text: str, annotation: str) -> dict[str, Any]:
-    given = pod({"sidecar.istio.io/inject": annotation})
-    given["metadata"]["labels"] = {"sidecar.istio.io/inject": text}
-    return given
+    manifest = pod({"sidecar.istio.io/inject": annotation})
+    manifest["metadata"]["labels"] = {"sidecar.istio.io/inject": text}
+    return manifest
 
 
 @pytest.mark.parametrize(
-    ("given", "words"),
+    ("manifest", "reason"),
     [
         (pod(hostNetwork=True), "hostNetwork"),
         (pod(initContainers=[{"name": "istio-init"}]), "istio-init"),
-        (pod(containers=[{"name": "nginx"}]), "no container istio-proxy"),
+        (pod(containers=[{"name": "nginx"}]), "no istio-proxy container"),
         (pod(proxy=env("DISABLE_ENVOY", "true")), "DISABLE_ENVOY"),
         (pod(proxy={"args": ["proxy", "router"]}), "router"),
         (pod({"sidecar.istio.io/inject": "false"}), "inject is false"),
         (labelled("false", "true"), "inject is false"),
-        (without("sidecar.istio.io/status"), "no annotation sidecar.istio.io/status"),
+        (without("sidecar.istio.io/status"), "no sidecar.istio.io/status annotation"),
         (pod({"sidecar.istio.io/interceptionMode": "NONE"}), "NONE"),
         (pod({"sidecar.istio.io/inject": "false", f"{TRAFFIC}includeInboundPorts": "x"}), "inject is false"),
     ],
 )
-def test_why_a_pod_is_not_intercepted(given: dict[str, Any], words: str) -> None:
-    found = spec_from_pod(given)
-    assert isinstance(found, NotIntercepted) and words in found.reason
+def test_why_a_pod_is_not_intercepted(manifest: dict[str, Any], reason: str) -> None:
+    result = spec_from_pod(manifest)
+    assert isinstance(result, NotIntercepted) and reason in result.reason
 
 
 @pytest.mark.parametrize(
-    "given",
+    "manifest",
     [labelled("true", "false"), pod({"sidecar.istio.io/inject": "yes"}), pod(proxy={"args": ["proxy", "sidecar"]})],
 )
-def test_who_is_intercepted_all_the_same(given: dict[str, Any]) -> None:
-    read(given)
+def test_intercepted_pods(manifest: dict[str, Any]) -> None:
+    build_spec(manifest)
 
 
-def test_an_empty_item_is_left_out_as_in_the_options() -> None:
-    """Templates leave them, as the original's do."""
+def test_empty_list_items_are_skipped() -> None:
+    """Istio's templates can produce empty items."""
     assert traffic("includeInboundPorts", "80,,443").inbound.ports == ports(80, 443)
     assert traffic("excludeInboundPorts", "80,,443").inbound.exclude_ports[:2] == ports(80, 443)
 
 
-def test_every_wrong_word_at_once() -> None:
+def test_all_problems_are_reported() -> None:
     annotations = {
         "sidecar.istio.io/interceptionMode": "tproxy",
         f"{TRAFFIC}includeInboundPorts": "80,http",
@@ -207,43 +211,49 @@ def test_every_wrong_word_at_once() -> None:
         f"{TRAFFIC}excludeInterfaces": "lo",
         "status.sidecar.istio.io/port": "x",
     }
-    lines = said(pod(annotations, {"securityContext": {"runAsUser": "root"}, **env("ISTIO_META_DNS_CAPTURE", "on")}))
-    places = (
-        "metadata.annotations[sidecar.istio.io/interceptionMode]: unknown word (tproxy): TPROXY",
-        "metadata.annotations[traffic.sidecar.istio.io/includeInboundPorts]: not a port number (http)",
-        "metadata.annotations[traffic.sidecar.istio.io/excludeInboundPort]: an unknown annotation about traffic: "
-        "traffic.sidecar.istio.io/excludeInboundPorts",
-        "metadata.annotations[traffic.sidecar.istio.io/includeOutboundIPRanges]: * beside other entries (*)",
-        "metadata.annotations[traffic.sidecar.istio.io/excludeInterfaces]: the loopback interface (lo)",
-        "metadata.annotations[status.sidecar.istio.io/port]: not a port number (x)",
-        "spec.containers[1].securityContext.runAsUser: not a number (root)",
-        "spec.containers[1].env[ISTIO_META_DNS_CAPTURE]: not true or false (on)",
+    lines = error_lines(
+        pod(annotations, {"securityContext": {"runAsUser": "root"}, **env("ISTIO_META_DNS_CAPTURE", "on")})
     )
-    assert len(lines) == len(places)
-    for place in places:
-        assert any(line.startswith(place) for line in lines), (place, lines)
+    prefixes = (
+        "metadata.annotations[sidecar.istio.io/interceptionMode]: invalid value (tproxy): use REDIRECT, TPROXY or NONE "
+        "(did you mean TPROXY?)",
+        "metadata.annotations[traffic.sidecar.istio.io/includeInboundPorts]: invalid port (http)",
+        "metadata.annotations[traffic.sidecar.istio.io/excludeInboundPort]: unknown traffic annotation: did you mean "
+        "traffic.sidecar.istio.io/excludeInboundPorts",
+        "metadata.annotations[traffic.sidecar.istio.io/includeOutboundIPRanges]: wildcard is not allowed here (*)",
+        "metadata.annotations[traffic.sidecar.istio.io/excludeInterfaces]: name matches the loopback interface (lo)",
+        "metadata.annotations[status.sidecar.istio.io/port]: invalid port (x)",
+        "spec.containers[1].securityContext.runAsUser: invalid id (root)",
+        "spec.containers[1].env[ISTIO_META_DNS_CAPTURE]: invalid boolean (on)",
+    )
+    assert len(lines) == len(prefixes)
+    for prefix in prefixes:
+        assert any(line.startswith(prefix) for line in lines), (prefix, lines)
 
 
 @pytest.mark.parametrize(
-    ("given", "line"),
+    ("manifest", "line"),
     [
-        ([], "a list of 0 in place of a Pod: a manifest with kind: Pod"),
-        ({"kind": "Service"}, "kind: not a Pod (Service): kind: Pod"),
+        ([], "expected a Pod, got a list: use a manifest with kind: Pod"),
+        ({"kind": "Service"}, "kind: expected a Pod, got Service: use kind: Pod"),
         (
             {"kind": "Deployment", "spec": {"template": {}}},
-            "kind: not a Pod (Deployment): the manifest of one Pod that is made from it (kubectl get pod -o yaml)",
+            "kind: expected a Pod, got Deployment: use the manifest of one of its pods (kubectl get pod -o yaml)",
         ),
-        ({"kind": "Pod", "apiVersion": "v2"}, "apiVersion: unknown apiVersion (v2): v1"),
-        (pod(containers={}), "spec.containers: no list (a mapping of 0): a list of containers"),
-        (pod(containers=["x"]), "spec.containers[0]: no container (x): a mapping with a name"),
-        (pod({"sidecar.istio.io/inject": True}), "metadata.annotations[sidecar.istio.io/inject]: not text (true): "),
-        (pod({"sidecar.istio.io/inject": "perhaps"}), "metadata.annotations[sidecar.istio.io/inject]: not true or"),
+        ({"kind": "Pod", "apiVersion": "v2"}, "apiVersion: unknown apiVersion (v2): use v1"),
+        (pod(containers={}), "spec.containers: expected a list of containers, got a mapping"),
+        (pod(containers=["x"]), "spec.containers[0]: invalid container (x): use a mapping with a name"),
+        (
+            pod({"sidecar.istio.io/inject": True}),
+            "metadata.annotations[sidecar.istio.io/inject]: expected a string, got true: ",
+        ),
+        (pod({"sidecar.istio.io/inject": "perhaps"}), "metadata.annotations[sidecar.istio.io/inject]: invalid boolean"),
         (
             pod(proxy={"env": [{"name": "INVALID_DROP", "valueFrom": {}}]}),
-            "spec.containers[1].env[INVALID_DROP]: a value",
+            "spec.containers[1].env[INVALID_DROP]: valueFrom is not supported",
         ),
-        ({"kind": "Pod", "metadata": {"annotations": []}}, "metadata.annotations: no keys and values (a list of 0)"),
+        ({"kind": "Pod", "metadata": {"annotations": []}}, "metadata.annotations: expected a mapping, got a list"),
     ],
 )
-def test_what_is_no_pod(given: object, line: str) -> None:
-    assert any(text.startswith(line) for text in said(given)), said(given)
+def test_invalid_manifests(manifest: object, line: str) -> None:
+    assert any(text.startswith(line) for text in error_lines(manifest)), error_lines(manifest)

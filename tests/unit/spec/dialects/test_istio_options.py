@@ -22,7 +22,7 @@ def test_variables(name: str, variables: tuple[str, ...]) -> None:
     assert (option.variable, *option.extra_variables) == variables
 
 
-def test_every_short_flag_of_the_original() -> None:
+def test_short_flags_match_istio_iptables() -> None:
     assert {option.short: option.name for option in ALL_OPTIONS if option.short} == {
         "p": "envoy-port",
         "z": "inbound-capture-port",
@@ -45,27 +45,27 @@ def test_every_short_flag_of_the_original() -> None:
     }
 
 
-def test_what_decides_rules_decides_nothing_else() -> None:
+def test_option_groups_are_disjoint() -> None:
     assert not {option.name for option in RULE_OPTIONS} & {option.name for option in BEHAVIOUR_OPTIONS}
     assert set(ALL_OPTIONS) == {*RULE_OPTIONS, *BEHAVIOUR_OPTIONS}
 
 
-def test_a_message_has_every_name_that_somebody_may_have_used() -> None:
+def test_label_lists_all_names() -> None:
     assert Option("drop-it", "i", "flag", "", ("OLD_NAME",)).label == "--drop-it (-i, DROP_IT, OLD_NAME)"
     assert Option("drop-it", "", "flag", "").label == "--drop-it (DROP_IT)"
 
 
-@pytest.mark.parametrize("word", ["1", "t", "T", "true", "TRUE", "True"])
-def test_true(word: str) -> None:
-    assert parse_go_bool(word) is True
+@pytest.mark.parametrize("text", ["1", "t", "T", "true", "TRUE", "True"])
+def test_true(text: str) -> None:
+    assert parse_go_bool(text) is True
 
 
-@pytest.mark.parametrize("word", ["0", "f", "F", "false", "FALSE", "False"])
-def test_false(word: str) -> None:
-    assert parse_go_bool(word) is False
+@pytest.mark.parametrize("text", ["0", "f", "F", "false", "FALSE", "False"])
+def test_false(text: str) -> None:
+    assert parse_go_bool(text) is False
 
 
-@pytest.mark.parametrize("word", ["", "yes", "on", "tRUE", " true", "2"])
-def test_neither(word: str) -> None:
+@pytest.mark.parametrize("text", ["", "yes", "on", "tRUE", " true", "2"])
+def test_invalid_boolean(text: str) -> None:
     with pytest.raises(InvalidValue):
-        parse_go_bool(word)
+        parse_go_bool(text)

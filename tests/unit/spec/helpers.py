@@ -1,4 +1,4 @@
-"""Short documents for tests, and what is said about wrong ones."""
+"""Helpers for loading short specs in tests."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from meshnet.model.errors import MAX_PROBLEMS, SpecError
 from meshnet.model.spec import Spec
 from meshnet.spec.load import load_text
 
-HEAD = "apiVersion: meshnet/v1\nkind: Interception\n"
+HEADER = "apiVersion: meshnet/v1\nkind: Interception\n"
 
 
-def spec_of(body: str) -> Spec:
-    """The Spec of a document of which only the body (from line 3 on) is given."""
-    return load_text(HEAD + body, "s.yaml")
+def load_spec(body: str) -> Spec:
+    """Load ``body`` as a spec. The two header lines are prepended, so it starts on line 3."""
+    return load_text(HEADER + body, "s.yaml")
 
 
-def said(body: str, head: str = HEAD) -> list[str]:
-    """Every problem of a document, without the file's name."""
+def load_errors(body: str, head: str = HEADER) -> list[str]:
+    """Load an invalid spec and return its error lines without the file name."""
     with pytest.raises(SpecError) as caught:
         load_text(head + body, "s.yaml")
     assert caught.value.exit_code == 2

@@ -1,0 +1,93 @@
+"""Shared helpers for validating other meshes' settings after they were parsed into dicts, lists and scalars."""
+
+from __future__ import annotations
+
+from meshnet.model.errors import MAX_PROBLEMS, InvalidValue, SpecError
+from meshnet.model.spec import Spec
+from meshnet.model.value import value
+from meshnet.spec.check import find_conflicts
+from meshnet.spec.nodes import printable
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from typing import Any
+
+
+@value
+class Translation:
+    """A translated Spec, and the names of the settings that were ignored because they do not affect interception."""
+
+    spec: Spec
+    ignored: tuple[str, ...] = ()
+
+
+class SettingsReader:
+    """Base class for readers that collect errors in ``problems``, so that all can be reported together.
+
+    A ``prefix`` argument is the path of the parent mapping with a trailing dot, such as ``metadata.``.
+    """
+
+    def __init__(self) -> None:
+        self.problems: list[str] = []
+
+    def report(self, location: str, message: str, hint: str = "") -> None:
+        """Record a problem, unless it is a duplicate or ``MAX_PROBLEMS`` has been reached."""
+        if len(self.problems) >= MAX_PROBLEMS:
+            return
+        parts = (printable(location, 160), printable(message, 160), hint)  # the hint is trusted text
+        problem = ": ".join(part for part in parts if part)
+        if problem not in self.problems:
+            self.problems.append(problem)
+
+    def get_mapping(self, parent: dict[Any, Any], key: str, prefix: str = "") -> dict[Any, Any]:
+        """Return the mapping at ``parent[key]``, or {} if there is none. Reports a value of any other type."""
+        item = parent.get(key)
+        if item is not None and item != "" and not isinstance(item, dict):
+            self.report(f"{prefix}{key}", f"expected a mapping, got {describe_value(item)}")
+        return item if isinstance(item, dict) else {}
+
+    def get_list(self, parent: dict[Any, Any], key: str, prefix: str, item_description: str) -> list[Any]:
+        """Return the list at ``parent[key]``, or [] if there is none. Reports a value of any other type."""
+        item = parent.get(key)
+        if item is not None and item != "" and not isinstance(item, list):
+            self.report(f"{prefix}{key}", f"expected a list of {item_description}, got {describe_value(item)}")
+        return item if isinstance(item, list) else []
+
+    def try_parse(self, location: str, text: str, parse: Callable[[str], Any]) -> Any:
+        """Return ``parse(text)``. If that fails, record the problem and return None."""
+        try:
+            return parse(text)
+        except InvalidValue as error:
+            self.report(location, error.message, error.hint)
+            return None
+
+    def validate(self, spec: Spec, setting_by_field: Mapping[str, str]) -> Spec:
+        """Check ``spec`` for conflicts and return it. Raises SpecError if any problem has been recorded.
+
+        ``setting_by_field`` maps spec fields to the dialect's setting names, for use in messages.
+        """
+        if not self.problems:
+            for conflict in find_conflicts(spec):
+                self.report(
+                    setting_by_field.get(conflict.path.partition("[")[0], conflict.path),
+                    conflict.message,
+                    conflict.hint,
+                )
+        if self.problems:
+            raise SpecError(self.problems)
+        return spec
+
+
+def describe_value(item: object) -> str:
+    """Return a short, printable description of a value for an error message.
+
+    Collections are not expanded, because YAML aliases can make them recursive.
+    """
+    if isinstance(item, dict):
+        return "a mapping"
+    if isinstance(item, list | tuple):
+        return "a list"
+    if item is None or isinstance(item, bool):
+        return {None: "null", True: "true", False: "false"}[item]
+    return printable(str(item)) or '""'

@@ -1,0 +1,194 @@
+"""Parsers for scalar spec values such as ids, marks and interface names. All raise InvalidValue on bad input."""
+
+from __future__ import annotations
+
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address, parse_cidr
+from meshnet.model.errors import InvalidValue
+from meshnet.model.marks import FULL_MASK
+from meshnet.model.ports import parse_decimal
+from meshnet.model.spec import MAX_ID, NODE, IdRange
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Literal
+
+KERNEL_TABLES = {253: "default", 254: "main", 255: "local"}
+MAX_INTERFACE_LENGTH = 15
+MAX_TABLE_NAME_LENGTH = 63
+FORBIDDEN_INTERFACE_CHARS = "/:\\'\"`!*,;#{}$"
+"""The kernel forbids ``/`` and ``:`` (dev_valid_name). The other characters have a special meaning in rule syntax."""
+
+
+def parse_id(text: str) -> int:
+    """Parse a numeric user or group id."""
+    number = parse_decimal(text)
+    if number is None:
+        raise InvalidValue(f"invalid id ({text})", "use a decimal number such as 1337; names are not looked up")
+    if number > MAX_ID:
+        raise InvalidValue(f"id out of range ({text})", f"use 0 to {MAX_ID}")
+    return number
+
+
+def parse_id_range(text: str) -> IdRange:
+    """Parse a single user id or a ``first-last`` range."""
+    first, dash, last = text.partition("-")
+    if not dash:
+        return IdRange(parse_id(text), parse_id(text))
+    low, high = parse_decimal(first), parse_decimal(last)
+    if low is None or high is None:
+        raise InvalidValue(f"invalid id range ({text})", "use two decimal numbers, such as 106-108")
+    if low > high:
+        raise InvalidValue(f"invalid range ({text})", f"put the smaller number first, as in {high}-{low}")
+    if high > MAX_ID:
+        raise InvalidValue(f"id out of range ({text})", f"use 0 to {MAX_ID}")
+    return IdRange(low, high)
+
+
+def parse_mark(text: str) -> int:
+    """Parse a hexadecimal or decimal mark or mask. Zero is rejected because it would match unmarked packets."""
+    digits = text[2:] if text.startswith("0x") else ""
+    if digits and len(digits) <= 16 and all(char in "0123456789abcdefABCDEF" for char in digits):
+        mark: int | None = int(digits, 16)
+    else:
+        mark = parse_decimal(text)
+    if mark is None:
+        raise InvalidValue(f"invalid mark ({text})", "use a hexadecimal or decimal number, such as 0x539 or 1337")
+    if not 1 <= mark <= FULL_MASK:
+        raise InvalidValue(f"mark out of range ({text})", "use 0x1 to 0xffffffff; 0 means unmarked")
+    return mark
+
+
+def parse_route_table(text: str) -> int:
+    """Parse a routing table number, rejecting the kernel's built-in tables."""
+    table = parse_decimal(text)
+    if table is None:
+        raise InvalidValue(
+            f"invalid routing table ({text})", "use a decimal number such as 133; names are not looked up"
+        )
+    if table in KERNEL_TABLES:
+        raise InvalidValue(
+            f"table {text} is the kernel's {KERNEL_TABLES[table]} table", "use a dedicated table, such as 133"
+        )
+    if not 1 <= table <= FULL_MASK:
+        raise InvalidValue(f"routing table out of range ({text})", f"use 1 to {FULL_MASK}, except 253, 254 and 255")
+    return table
+
+
+def parse_bool(text: str) -> bool:
+    if text in ("true", "True", "TRUE"):
+        return True
+    if text in ("false", "False", "FALSE"):
+        return False
+    suggestion = {"yes": "true", "on": "true", "y": "true", "no": "false", "off": "false", "n": "false"}.get(
+        text.lower()
+    )
+    raise InvalidValue(f"invalid boolean ({text})", f"use {suggestion or 'true or false'}")
+
+
+def choice(*choices: str) -> Callable[[str], str]:
+    """Return a parser that accepts only ``choices``, and suggests the closest one for any other value."""
+
+    def parse(text: str) -> str:
+        if text in choices:
+            return text
+        from meshnet.spec.nearest import closest_match
+
+        suggestion = closest_match(text, choices)
+        if not suggestion and text.lower() in ("false", "no") and "off" in choices:
+            suggestion = '"off" in quotes'  # YAML 1.1 tools rewrite an unquoted off as false
+        choices_text = ", ".join(choices[:-1]) + " or " + choices[-1] if len(choices) > 1 else choices[0]
+        suffix = f" (did you mean {suggestion}?)" if suggestion and len(choices) > 1 else ""
+        raise InvalidValue(f"invalid value ({text})", f"use {choices_text}{suffix}")
+
+    return parse
+
+
+def parse_name(text: str) -> str:
+    """Validate and return a spec name. It must be an RFC 1123 label, because Kubernetes object names include it."""
+    hint = "use 1 to 63 lower-case letters, digits or hyphens, starting and ending with a letter or digit"
+    has_valid_chars = text.isascii() and all(c.isdigit() or c.islower() or c == "-" for c in text)
+    if not has_valid_chars or not 1 <= len(text) <= 63 or text[0] == "-" or text[-1] == "-":
+        raise InvalidValue(f"invalid name ({text})", hint)
+    return text
+
+
+def parse_nft_table(text: str) -> str:
+    """Validate and return an nftables table name. It must be safe unquoted, because nft cannot quote table names."""
+    hint = f"use up to {MAX_TABLE_NAME_LENGTH} lower-case letters, digits, - or _, starting with a letter"
+    has_valid_chars = text.isascii() and all(c.isdigit() or c.islower() or c in "-_" for c in text)
+    if not has_valid_chars or not text[:1].islower() or len(text) > MAX_TABLE_NAME_LENGTH:
+        raise InvalidValue(f"invalid table name ({text})", hint)
+    return text
+
+
+def parse_interface(text: str) -> str:
+    """Validate and return an interface name, or a prefix followed by the wildcard ``+``. It must not match ``lo``."""
+    if not text.isascii() or not text.isprintable() or " " in text:
+        raise InvalidValue(f"invalid interface name ({text})", "use ASCII without spaces, such as eth0")
+    if len(text) > MAX_INTERFACE_LENGTH:
+        raise InvalidValue(f"interface name is too long ({text})", f"use at most {MAX_INTERFACE_LENGTH} bytes")
+    forbidden_chars = [char for char in text if char in FORBIDDEN_INTERFACE_CHARS]
+    if text.endswith("*") and forbidden_chars == ["*"] and text != "*":
+        raise InvalidValue(
+            f"invalid wildcard in interface name ({text})",
+            f"use {text[:-1]}+ to match names that start with {text[:-1]}",
+        )
+    if forbidden_chars or not text or text[0] == "-":
+        bad_char = forbidden_chars[0] if forbidden_chars else text[:1]
+        raise InvalidValue(
+            f"invalid character {bad_char} in interface name ({text})" if bad_char else "empty interface name",
+            "use a name such as eth0 or net+",
+        )
+    if text in (".", "..", "all", "default"):
+        raise InvalidValue(f"interface name is reserved by the kernel ({text})", "use a name such as eth0")
+    if text == "+":
+        raise InvalidValue("pattern matches every interface (+)", "add a prefix, as in net+")
+    if text == "lo" or (text.endswith("+") and "lo".startswith(text[:-1])):
+        raise InvalidValue(
+            f"name matches the loopback interface ({text})",
+            "use another interface; the sidecar needs lo to forward intercepted traffic",
+        )
+    return text
+
+
+def parse_host_address(text: str) -> Cidr:
+    """Parse an address without a prefix length into a /32 or /128."""
+    family, address = parse_address(text)
+    return Cidr(family, address, ADDRESS_BITS[family])
+
+
+def parse_passthrough4(text: str) -> Cidr:
+    """Parse ``passthrough.ipv4``, which must be a host address in 127.0.0.0/8 other than 127.0.0.1."""
+    address = parse_host_address(text)
+    if not LOOPBACK[4].covers(address) or address.network in (LOOPBACK[4].network, LOOPBACK[4].last):
+        raise InvalidValue(f"not a loopback address ({text})", "use an address in 127.0.0.0/8, such as 127.0.0.6")
+    if address.network == LOOPBACK[4].network + 1:
+        raise InvalidValue(
+            f"address is already used by applications ({text})", "use a dedicated address, such as 127.0.0.6"
+        )
+    return address
+
+
+def parse_passthrough6(text: str) -> Cidr:
+    """Parse ``passthrough.ipv6``, which must be a unicast IPv6 address other than :: and ::1."""
+    address = parse_host_address(text)
+    if address.family != 6:
+        raise InvalidValue(f"not an IPv6 address ({text})", "use an address such as ::6")
+    if address.network <= 1:
+        raise InvalidValue(f"address is already used by applications ({text})", "use a dedicated address, such as ::6")
+    if address.network >> 120 == 0xFF:  # ff00::/8
+        raise InvalidValue(f"multicast address is not allowed ({text})", "use a unicast address, such as ::6")
+    return address
+
+
+def parse_source(text: str) -> Cidr | Literal["node"]:
+    """Parse an ``inbound.excludeSources`` entry, which is a CIDR or the keyword ``node``."""
+    return NODE if text == NODE else parse_cidr(text)
+
+
+def parse_loopback_cidr(text: str) -> Cidr:
+    cidr = parse_cidr(text)
+    if not LOOPBACK[4].covers(cidr):
+        raise InvalidValue(f"not a loopback CIDR ({text})", "use a CIDR within 127.0.0.0/8, such as 127.0.0.1/32")
+    return cidr
