@@ -1,4 +1,4 @@
-# A web server whose sidecar sees all traffic; the application sees its clients' own addresses.
+# A web server behind a sidecar. The application still sees the real client addresses.
 apiVersion: meshnet/v1
 kind: Interception
 name: nginx

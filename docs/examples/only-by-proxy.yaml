@@ -1,4 +1,4 @@
-# Nothing leaves the pod but by the proxy. QUIC is refused at once, so that clients go on with TCP.
+# Traffic can leave the pod only through the proxy. QUIC is rejected immediately, so clients fall back to TCP.
 apiVersion: meshnet/v1
 kind: Interception
 name: only-by-proxy

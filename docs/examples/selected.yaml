@@ -1,4 +1,4 @@
-# Only some ports and networks, both families, a range of inbound listeners, and a proxy that marks its own packets.
+# Intercept selected IPv4 and IPv6 ports and networks. The proxy listens on a port range and marks its own packets.
 apiVersion: meshnet/v1
 kind: Interception
 name: selected

@@ -8,14 +8,14 @@ import pytest
 from meshnet.model import errors
 
 
-def test_several_problems_are_lines_and_the_message_has_the_first() -> None:
+def test_message_summarises_multiple_problems() -> None:
     error = errors.SpecError(["a:1: x", "a:2: y"])
     assert error.lines() == ["a:1: x", "a:2: y"]
     assert str(error) == "a:1: x (and 1 more)"
     assert str(errors.SpecError(["a"])) == "a"
 
 
-def test_a_hundred_problems_are_kept() -> None:
+def test_problems_are_limited_to_100() -> None:
     error = errors.SpecError([f"a:{n}: x" for n in range(102)])
     assert len(error.lines()) == 101
     assert error.lines()[-2:] == ["a:99: x", "2 more problems not shown"]
@@ -26,14 +26,14 @@ def test_the_next_steps_come_last() -> None:
     assert errors.MeshnetError("no").lines() == ["no"]
 
 
-def test_a_tools_output_stands_between() -> None:
+def test_tool_output_precedes_the_hint() -> None:
     error = errors.ToolError("it refused", hint="look", detail="a\nb\n", line=3)
     assert error.lines() == ["it refused", "  output: a", "  output: b", "  next: look"]
     assert error.lines(with_detail=False) == ["it refused", "  next: look"]
     assert error.line == 3
 
 
-def test_a_tools_flood_of_words_is_cut() -> None:
+def test_long_tool_output_is_truncated() -> None:
     assert len(errors.ToolError("no", detail="x\n" * 100).lines()) == 21
 
 
@@ -42,14 +42,14 @@ def test_control_characters_of_a_tools_output_are_escaped() -> None:
     assert error.lines() == ["refused", "  output: chain \\x1b[2Jx", "  output:         by the kernel"]
 
 
-def test_an_outcome_ends_the_message() -> None:
+def test_outcome_is_appended_to_the_message() -> None:
     error = errors.ToolError("refused", hint="look")
     error.outcome = "; nothing has changed"
     assert str(error) == "refused; nothing has changed"
     assert error.lines() == ["refused; nothing has changed", "  next: look"]
 
 
-def test_an_invalid_value_says_what_a_valid_one_is() -> None:
+def test_invalid_value_includes_the_hint() -> None:
     error = errors.InvalidValue("bad (x)", "good")
     assert isinstance(error, ValueError)
     assert (error.message, error.hint, str(error)) == ("bad (x)", "good", "bad (x): good")
@@ -68,7 +68,7 @@ def test_kinds_and_exit_codes(error: type[errors.MeshnetError], kind: str, code:
     assert (error("x").kind, error.exit_code) == (kind, code)
 
 
-def test_the_tree_in_the_docstring_is_the_classes() -> None:
+def test_docstring_matches_the_class_hierarchy() -> None:
     classes = [item for item in vars(errors).values() if isinstance(item, type) and issubclass(item, BaseException)]
     depths = {item.__name__: len([base for base in item.__mro__ if base in classes]) - 1 for item in classes}
     assert errors.__doc__ is not None

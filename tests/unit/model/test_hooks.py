@@ -21,7 +21,7 @@ RAW_OUT = BaseChain("filter", "OUTPUT", -300)
         (BaseChain("filter", "FORWARD", 1000), "tracked"),
     ],
 )
-def test_how_far_conntrack_and_translation_are(base: BaseChain, stage: str) -> None:
+def test_stage(base: BaseChain, stage: str) -> None:
     assert base.stage == stage
 
 
@@ -36,11 +36,11 @@ def test_how_far_conntrack_and_translation_are(base: BaseChain, stage: str) -> N
         (BaseChain("filter", "FORWARD", -100), ""),
     ],
 )
-def test_what_may_come_first_as_well(base: BaseChain, tied: str) -> None:
+def test_priority_ties(base: BaseChain, tied: str) -> None:
     assert base.tied_with == tied
 
 
-def test_only_mangle_s_output_routes_anew_and_a_chain_of_one_s_own_is_never_entered() -> None:
+def test_built_in_chain_kinds() -> None:
     places = {(table, hook): built_in_chain(table, hook) for table, hooks in BUILT_IN_CHAINS.items() for hook in hooks}
     assert [place for place, base in places.items() if base and base.kind == "route"] == [("mangle", "OUTPUT")]
     assert built_in_chain("raw", "OUTPUT") == RAW_OUT
@@ -53,6 +53,6 @@ def test_only_mangle_s_output_routes_anew_and_a_chain_of_one_s_own_is_never_ente
     )
 
 
-def test_in_iptables_order_raw_mangle_nat_filter() -> None:
-    made = [built_in_chain(table, "OUTPUT") for table in ("raw", "mangle", "nat", "filter", "security")]
-    assert [base.stage for base in made if base] == ["untracked", "tracked", "nat", "translated", "translated"]
+def test_stages_of_the_output_chains() -> None:
+    chains = [built_in_chain(table, "OUTPUT") for table in ("raw", "mangle", "nat", "filter", "security")]
+    assert [base.stage for base in chains if base] == ["untracked", "tracked", "nat", "translated", "translated"]

@@ -10,11 +10,11 @@ def test_the_first_address_of_a_family_is_the_primary_one():
     assert (LOOPBACK_LINK.primary_address(4), LOOPBACK_LINK.primary_address(6)) == (0x7F000001, 1)
 
 
-def test_an_address_of_zero_is_an_address():
+def test_zero_is_a_valid_address():
     assert Link("x", (Address(4, 0, 0),)).primary_address(4) == 0
 
 
-def test_a_link_by_its_name():
+def test_link_lookup_by_name():
     host = Host((LOOPBACK_LINK, ETH0))
     assert (host.link("eth0"), host.link("lo"), host.link("eth")) == (ETH0, LOOPBACK_LINK, None)
     assert Host().link("lo") == LOOPBACK_LINK

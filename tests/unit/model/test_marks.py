@@ -11,7 +11,7 @@ BITS = st.integers(0, FULL_MASK)
 
 
 @given(BITS, BITS, BITS)
-def test_a_mark_that_was_put_matches_and_leaves_other_bits(number: int, mask: int, packet: int) -> None:
+def test_apply_to_changes_only_masked_bits(number: int, mask: int, packet: int) -> None:
     mark = Mark(number & mask, mask)
     put = mark.apply_to(packet)
     assert mark.matches(put)
@@ -20,12 +20,12 @@ def test_a_mark_that_was_put_matches_and_leaves_other_bits(number: int, mask: in
     assert mark.matches(packet) == (packet & mask == number & mask)
 
 
-def test_without_a_mask_all_bits_count() -> None:
+def test_default_mask_is_full() -> None:
     assert Mark(1).matches(1) and not Mark(1).matches(3)
     assert str(Mark(0x539, 0xFFF)) == "0x539/0xfff"
 
 
 @pytest.mark.parametrize(("number", "mask"), [(2, 1), (1 << 32, FULL_MASK), (0, 1 << 32), (-1, FULL_MASK), (0, -1)])
-def test_a_wrong_mark_can_not_exist(number: int, mask: int) -> None:
+def test_invalid_marks(number: int, mask: int) -> None:
     with pytest.raises(InvalidValue):
         Mark(number, mask)

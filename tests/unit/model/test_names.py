@@ -4,17 +4,17 @@ from meshnet.model import names
 from meshnet.model.cidr import LOOPBACK, parse_cidr
 
 
-def test_a_comment_leads_back_to_its_rule() -> None:
+def test_rule_id_round_trip() -> None:
     comment = names.rule_comment("in.tproxy.divert")
     assert comment == "meshnet:in.tproxy.divert"
     assert names.parse_rule_id(comment) == "in.tproxy.divert"
 
 
-def test_anybody_elses_comment_is_nobodys_rule() -> None:
+def test_foreign_comment_has_no_rule_id() -> None:
     assert names.parse_rule_id("cali:abc") == names.parse_rule_id("") == names.parse_rule_id(" meshnet:x") == ""
 
 
-def test_numbers_that_must_not_meet() -> None:
+def test_constants_do_not_collide() -> None:
     assert names.INBOUND_MARK != names.OUTBOUND_MARK
     assert (names.INBOUND_MARK | names.OUTBOUND_MARK) & ~names.MARK_MASK == 0
     ports = (names.INBOUND_PORT, names.OUTBOUND_PORT, names.TUNNEL_PORT, names.DNS_PORT, *names.SIDECAR_AGENT_PORTS)
@@ -24,7 +24,7 @@ def test_numbers_that_must_not_meet() -> None:
     assert names.ROUTE_PROTOCOL not in (*range(21), 42, *range(186, 193))
 
 
-def test_passthrough_addresses_are_not_those_of_applications() -> None:
+def test_passthrough_addresses_differ_from_localhost() -> None:
     four, six = parse_cidr(names.PASSTHROUGH4), parse_cidr(names.PASSTHROUGH6)
     assert LOOPBACK[4].covers(four) and four != parse_cidr("127.0.0.1")
     assert six != LOOPBACK[6]

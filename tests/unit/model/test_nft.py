@@ -7,14 +7,14 @@ def table(*rules, extras=()):
     return NftTable("t", (), (NftChain("nat_a", "", ("accept",)), NftChain("nat_b", "", rules)), extras)
 
 
-def test_a_table_of_our_words_can_be_written_again():
+def test_managed_table_has_no_foreign_content():
     assert not table("drop", 'return comment "meshnet:x"').has_foreign_content
     assert not NftTable("t", (), ()).has_foreign_content
 
 
-def test_one_rule_that_isn_t_makes_it_strange_wherever_it_stands():
+def test_unknown_rule_is_foreign_content():
     assert table("drop", f"meta l4proto tcp {UNKNOWN} quota) drop").has_foreign_content
 
 
-def test_what_stands_beside_sets_and_chains_does_too():
+def test_extras_are_foreign_content():
     assert table(extras=("flags 0x1",)).has_foreign_content

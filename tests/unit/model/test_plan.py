@@ -6,7 +6,7 @@ from meshnet.model.nft import NftChain, NftTable
 from meshnet.model.plan import ChainText, ChangeSet, Plan, Step, TableText
 
 
-def test_rules_are_those_of_all_chains_in_either_language():
+def test_rules_include_iptables_and_nftables():
     tables = (
         TableText(4, "nat", (ChainText("A", ("a", "b")), ChainText("B", ("c",))), ()),
         TableText(6, "raw", (ChainText("A", ("d",)),), ()),
@@ -17,16 +17,16 @@ def test_rules_are_those_of_all_chains_in_either_language():
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_a_step_of_one_family(family):
+def test_one_family(family):
     assert Step("ip", family, "").one_family == family
 
 
-def test_a_step_of_both_has_none():
+def test_one_family_raises_for_inet():
     with pytest.raises(ValueError, match="nft"):
         _ = Step("nft", "inet", "").one_family
 
 
-def test_in_sync_is_no_step():
+def test_change_set_without_steps_is_empty():
     assert ChangeSet().empty
     assert ChangeSet((), ("+ a",)).empty
     assert not ChangeSet((Step("ip", 4, "x"),)).empty

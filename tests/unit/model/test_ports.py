@@ -16,7 +16,7 @@ def test_a_port_is_a_number_or_its_decimal_text(port: int) -> None:
 
 
 @given(port_ranges())
-def test_a_range_comes_back_from_its_text(ports: PortRange) -> None:
+def test_range_round_trip(ports: PortRange) -> None:
     assert parse_port_range(str(ports)) == ports
     assert ports.single == (ports.first == ports.last)
     assert ports.covers(ports.first) and ports.covers(ports.last)
@@ -24,38 +24,38 @@ def test_a_range_comes_back_from_its_text(ports: PortRange) -> None:
 
 
 @pytest.mark.parametrize(
-    "word",
+    "raw",
     [
         *("http", "0", "65536", "1000:", ":1000", "", " 80", "80 ", "+80", "-80", "080", "0x50", "1e3", "8_0", "80.0"),
         *(0, 65536, -1, True, False, None, 80.0, [80], "9" * 5000, "\u0668\u0660", "\u00b2"),
     ],
 )
-def test_what_is_no_port(word: object) -> None:
+def test_invalid_ports(raw: object) -> None:
     with pytest.raises(InvalidValue):
-        parse_port(word)
+        parse_port(raw)
     with pytest.raises(InvalidValue):
-        parse_port_range(word)
+        parse_port_range(raw)
 
 
-@pytest.mark.parametrize("word", ["80-70", "0-5", "1-65536", "1-", "-", "1-2-3", "1 - 2", "01-2", "a-b", "1:2", "1,2"])
-def test_what_is_no_range(word: str) -> None:
+@pytest.mark.parametrize("raw", ["80-70", "0-5", "1-65536", "1-", "-", "1-2-3", "1 - 2", "01-2", "a-b", "1:2", "1,2"])
+def test_invalid_ranges(raw: str) -> None:
     with pytest.raises(InvalidValue):
-        parse_port_range(word)
+        parse_port_range(raw)
 
 
-def test_a_range_turned_round_says_the_right_one() -> None:
+def test_reversed_range_suggests_the_fix() -> None:
     with pytest.raises(InvalidValue) as caught:
         parse_port_range("80-70")
-    assert caught.value.hint == "the smaller number first, 70-80"
+    assert caught.value.hint == "put the smaller number first, as in 70-80"
 
 
 @pytest.mark.parametrize(("first", "last"), [(0, 1), (2, 1), (1, 65536), (-1, 5)])
-def test_a_wrong_range_can_not_exist(first: int, last: int) -> None:
+def test_constructor_rejects_invalid_ranges(first: int, last: int) -> None:
     with pytest.raises(InvalidValue):
         PortRange(first, last)
 
 
 @given(st.text(max_size=8))
 def test_a_number_is_plain_decimal_or_none(text: str) -> None:
-    found = parse_decimal(text)
-    assert found is None or str(found) == text
+    parsed = parse_decimal(text)
+    assert parsed is None or str(parsed) == text

@@ -27,11 +27,11 @@ BLOCK, ADDRESS = parse_cidr("10.0.0.0/8"), parse_cidr("10.1.2.3")
         (LocalAddress(ADDRESS), "addr add 10.1.2.3/32 dev lo"),
     ],
 )
-def test_a_change_as_ip_takes_it(entry: PolicyRule | Route | LocalAddress, text: str) -> None:
+def test_change_is_formatted_for_ip(entry: PolicyRule | Route | LocalAddress, text: str) -> None:
     change = RoutingChange("add", entry)
     assert change.line == text
     assert str(change) == f"ip -{entry.family} {text}"
 
 
-def test_an_address_goes_without_the_words_for_adding_it() -> None:
+def test_deleting_an_address_omits_nodad() -> None:
     assert str(RoutingChange("del", LocalAddress(parse_cidr("::6")))) == "ip -6 addr del ::6/128 dev lo"

@@ -9,7 +9,7 @@ from meshnet.model.spec import IdRange, Inbound, Marks, Outbound, Passthrough, S
 from meshnet.spec.check import find_problems
 
 
-def test_the_default_is_a_good_spec() -> None:
+def test_default_spec_is_valid() -> None:
     assert find_problems(Spec()) == []
     assert Spec().inbound.active and Spec().outbound.active and Spec().sidecar.has_identity
 
@@ -17,14 +17,14 @@ def test_the_default_is_a_good_spec() -> None:
 @pytest.mark.parametrize(
     "nothing", [Inbound(mode="none"), Inbound(ports=()), Outbound(mode="none"), Outbound(cidrs=())]
 )
-def test_what_captures_nothing_is_not_active(nothing: Inbound | Outbound) -> None:
+def test_inactive_sections(nothing: Inbound | Outbound) -> None:
     assert not nothing.active
 
 
 @pytest.mark.parametrize(
     "something", [Inbound(mode="redirect"), Inbound(ports=(port(80),)), Outbound(cidrs=(), ports=(PortRange(1, 2),))]
 )
-def test_what_captures_something_is_active(something: Inbound | Outbound) -> None:
+def test_active_sections(something: Inbound | Outbound) -> None:
     assert something.active
 
 
@@ -34,7 +34,7 @@ def test_what_captures_something_is_active(something: Inbound | Outbound) -> Non
         (Sidecar((), ()), False), (Sidecar((0,), ()), True), (Sidecar((), (0,)), True), (Sidecar((), (), 1), True),
     ],
 )  # fmt: skip
-def test_who_the_sidecar_is(sidecar: Sidecar, known: bool) -> None:
+def test_sidecar_has_identity(sidecar: Sidecar, known: bool) -> None:
     assert sidecar.has_identity is known
 
 
@@ -49,8 +49,8 @@ def test_passthrough_by_family() -> None:
 
 
 @pytest.mark.parametrize("ends", [(2, 1), (-1, 1), (0, 4294967295)])
-def test_no_range_of_ids(ends: tuple[int, int]) -> None:
-    with pytest.raises(InvalidValue, match="no range of ids"):
+def test_invalid_id_ranges(ends: tuple[int, int]) -> None:
+    with pytest.raises(InvalidValue, match="invalid id range"):
         IdRange(*ends)
 
 

@@ -17,12 +17,12 @@ from meshnet.model.text import printable, split_tokens
         ("a" * 61, "a" * 59 + "…"),
     ],
 )
-def test_nothing_acts_upon_a_terminal(text: str, shown: str) -> None:
+def test_printable_escapes_control_characters(text: str, shown: str) -> None:
     assert printable(text) == shown
 
 
 @pytest.mark.parametrize(
-    ("line", "found"),
+    ("line", "expected"),
     [
         ("-A X -j DROP", ["-A", "X", "-j", "DROP"]),
         ('-m comment --comment "a b" -j X', ["-m", "comment", "--comment", "a b", "-j", "X"]),
@@ -32,18 +32,17 @@ def test_nothing_acts_upon_a_terminal(text: str, shown: str) -> None:
         ("", []),
     ],
 )
-def test_words_are_cut_as_the_tools_cut_them(line, found):
-    assert split_tokens(line) == found
+def test_split_tokens(line, expected):
+    assert split_tokens(line) == expected
 
 
 @given(st.lists(st.tuples(st.booleans(), st.text('ab-\\"', min_size=1, max_size=4)), max_size=5))
-def test_words_come_back_however_they_were_quoted(items):
-    """A plain word may stay bare; whichever stand in quotes, one or many, the same words are found."""
+def test_quoted_tokens_round_trip(items):
     quoted = [
-        '"' + word.replace("\\", "\\\\").replace('"', '\\"') + '"' if in_quotes or set(word) & set('\\"') else word
-        for in_quotes, word in items
+        '"' + token.replace("\\", "\\\\").replace('"', '\\"') + '"' if in_quotes or set(token) & set('\\"') else token
+        for in_quotes, token in items
     ]
-    assert split_tokens(" ".join(quoted)) == [word for _, word in items]
+    assert split_tokens(" ".join(quoted)) == [token for _, token in items]
 
 
 def test_an_open_quote_ends_with_the_line():

@@ -37,7 +37,7 @@ class One:
     only: int
 
 
-def test_construction_by_place_by_name_and_by_default() -> None:
+def test_positional_keyword_and_default_arguments() -> None:
     assert Pair(1) == Pair(1, 2) == Pair(left=1, right=2) == Pair(right=2, left=1)
     with pytest.raises(TypeError, match="Pair is missing required fields: left"):
         Pair()  # type: ignore[call-arg]
@@ -49,12 +49,12 @@ def test_construction_by_place_by_name_and_by_default() -> None:
         Pair(1, left=1)  # type: ignore[misc]
 
 
-def test_a_value_checks_itself() -> None:
+def test_post_init_runs() -> None:
     with pytest.raises(ValueError, match="left of right"):
         Pair(3)
 
 
-def test_a_value_does_not_change() -> None:
+def test_instances_are_frozen() -> None:
     pair = Pair(1)
     with pytest.raises(AttributeError, match="Pair is frozen: cannot modify left"):
         pair.left = 2  # type: ignore[misc]
@@ -78,12 +78,12 @@ def test_equal_values_have_equal_hashes() -> None:
     assert hash(Spec()) == hash(Spec())
 
 
-def test_the_text_of_a_value() -> None:
+def test_repr() -> None:
     assert repr(Pair(1)) == "Pair(left=1, right=2)"
     assert repr(Nothing()) == "Nothing()"
 
 
-def test_values_match_by_place() -> None:
+def test_positional_match_patterns() -> None:
     match PortRange(1, 2):
         case PortRange(first, last):
             assert (first, last) == (1, 2)
@@ -91,7 +91,7 @@ def test_values_match_by_place() -> None:
             pytest.fail("no match")
 
 
-def test_a_copy_with_changes_checks_itself_again() -> None:
+def test_replace_validates_the_copy() -> None:
     assert replace(Pair(1), right=5) == Pair(1, 5)
     with pytest.raises(ValueError, match="left of right"):
         replace(Pair(1), right=0)

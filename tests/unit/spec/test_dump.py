@@ -64,6 +64,6 @@ def test_a_document_has_every_field() -> None:
 
 
 def test_unsupported_type_raises() -> None:
-    with pytest.raises(TypeError, match="cannot serialise .* of type port"):
+    with pytest.raises(TypeError, match=r"cannot serialise .* of type port"):
         dump_scalar(PORT, 1.5)
     assert dump_scalar(PORT, parse_cidr("10.0.0.1")) == "10.0.0.1"

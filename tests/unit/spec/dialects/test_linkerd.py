@@ -29,9 +29,12 @@ def ports(*entries: int | tuple[int, int]) -> tuple[PortRange, ...]:
 
 def test_the_flags_of_an_injected_pod() -> None:
     result = translate(
-        [*f"--ipv6=false {REQUIRED_FLAGS} --inbound-ports-to-ignore 4190,4191,4567,4568".split(), "--outbound-ports-to-ignore",
-         "4567-4568, 25"]
-    )  # fmt: skip
+        [
+            *f"--ipv6=false {REQUIRED_FLAGS} --inbound-ports-to-ignore 4190,4191,4567,4568".split(),
+            "--outbound-ports-to-ignore",
+            "4567-4568, 25",
+        ]
+    )
     spec = result.spec
     assert result.ignored == ()
     assert (spec.name, spec.profile, spec.families) == ("linkerd", "meshnet", (4,))
