@@ -62,7 +62,7 @@ def test_rules_that_nobody_can_read(config: Made, pod: Namespace, removing: bool
         ),
         (
             {f"{TRAFFIC}excludeOutboundPorts": "1," * 10_001},
-            "excludeOutboundPorts]: too many entries (10002): at most 10000",
+            "excludeOutboundPorts]: too many entries (10002): the limit is 10000",
         ),
         ({f"{TRAFFIC}excludeInboundPort{n}": "" for n in range(7_000)}, "6990 more unknown annotations"),
     ],

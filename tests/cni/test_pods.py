@@ -101,7 +101,7 @@ def test_the_configuration_s_words_stand_where_the_pod_has_none(
     ("change", "said"),
     [
         (lambda pod: pod["spec"].update(hostNetwork=True), "hostNetwork"),
-        (lambda pod: pod["spec"]["containers"].pop(), "no container istio-proxy"),
+        (lambda pod: pod["spec"]["containers"].pop(), "no istio-proxy container"),
         (lambda pod: pod["metadata"].update(annotations={}), "no sidecar was injected"),
         (lambda pod: pod["metadata"]["labels"].update({"sidecar.istio.io/inject": "false"}), "inject is false"),
         (lambda pod: pod["spec"].update(initContainers=[{"name": "istio-init"}]), "istio-init"),

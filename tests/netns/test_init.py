@@ -358,12 +358,12 @@ def test_one_process_for_a_family(scratch: Scratch, tmp_path: Path, profile: str
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (("-b", "http"), 2, "--istio-inbound-ports (-b, ISTIO_INBOUND_PORTS): not a port number (http)"),
-        (("-u", "nobody-such"), 2, "--proxy-uid (-u, PROXY_UID): an unknown user (nobody-such)"),
-        (("--istio-outbound-owner-groups", "no-such"), 2, "an unknown group (no-such)"),
-        (("--redirect-dsn",), 2, "--redirect-dsn: no such flag: --redirect-dns"),
+        (("-b", "http"), 2, "--istio-inbound-ports (-b, ISTIO_INBOUND_PORTS): invalid port (http)"),
+        (("-u", "nobody-such"), 2, "--proxy-uid (-u, PROXY_UID): unknown user (nobody-such)"),
+        (("--istio-outbound-owner-groups", "no-such"), 2, "unknown group (no-such)"),
+        (("--redirect-dsn",), 2, "--redirect-dsn: unknown flag: did you mean --redirect-dns?"),
         (("--cni-mode",), 2, "--network-namespace"),
-        (("-m", "BRIDGE"), 2, "not a mode (BRIDGE): REDIRECT, TPROXY or NONE"),
+        (("-m", "BRIDGE"), 2, "invalid mode (BRIDGE): use REDIRECT, TPROXY or NONE"),
         (("--force-iptables-binary", "bpf"), 2, "no variant of iptables (bpf)"),
         (("--network-namespace", "no-such-namespace"), 3, "no-such-namespace"),
         (("extra",), 2, "extra: unexpected argument"),
@@ -377,7 +377,7 @@ def test_bad_input_is_named(words: tuple[str, ...], code: int, said: str) -> Non
 
 def test_a_wrong_variable_is_named_too() -> None:
     answer = meshnet_init(env={"ISTIO_SERVICE_CIDR": "10.0.0.0/33"})
-    assert (answer.code, "ISTIO_SERVICE_CIDR): not a prefix length (10.0.0.0/33)" in answer.err) == (2, True)
+    assert (answer.code, "ISTIO_SERVICE_CIDR): invalid prefix length (10.0.0.0/33)" in answer.err) == (2, True)
 
 
 def test_errors_have_a_json_form() -> None:
@@ -440,7 +440,7 @@ def test_odd_settings_are_read_back_as_they_were_written(
 def test_a_group_too_many_is_refused_ahead_of_everything(namespace: Namespace) -> None:
     groups = ",".join(map(str, range(1, 49)))
     answer = init(namespace, "-i", "*", code=2, env={"ISTIO_OUTBOUND_OWNER_GROUPS": groups})
-    assert "(ISTIO_OUTBOUND_OWNER_GROUPS): too many entries (48): at most 47" in answer.err
+    assert "(ISTIO_OUTBOUND_OWNER_GROUPS): too many entries (48): the limit is 47" in answer.err
     assert "at most 47" in answer.err
 
 

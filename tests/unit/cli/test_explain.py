@@ -200,7 +200,7 @@ def test_scenarios_beside_what_was_measured(called: Any, tmp_path: Path) -> None
         ((), "no rules to explain"),
         (("{spec}", "--rules", "{saved}"), "SPEC cannot be combined"),
         (("{spec}", "{spec}"), "explain takes one SPEC"),
-        (("{spec}", "--dst", "10.0.0"), "dst: not an IPv4 address"),
+        (("{spec}", "--dst", "10.0.0"), "dst: invalid IPv4 address"),
         (("{spec}", "--dst", "10.0.0.1", "--src", "fd00::1"), "different address families"),
         (("{spec}", "--mark", "x"), "x is not a number"),
         (("{spec}", "--dport", "70000"), "70000 is not in the range"),
@@ -224,7 +224,7 @@ def test_what_can_t_be_asked(called: Any, spec_file: str, saved: str, words: tup
     ("text", "said"),
     [
         ("{}", "topology: missing field"),
-        ('{"topology": {"client": "x", "pod": "10.0.0.1/24"}}', "not an IPv4 address"),
+        ('{"topology": {"client": "x", "pod": "10.0.0.1/24"}}', "invalid IPv4 address"),
         ('{"topology": {"client": "10.0.0.2", "pod": "10.0.0.1/24"}, "cases": [{}]}', "cases[0]: missing field proxy"),
         ("[]", "wrong type"),
     ],

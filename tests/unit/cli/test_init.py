@@ -133,8 +133,8 @@ def test_whose_rules(
         (("--output", "yaml"), 2, "--output: not a form (yaml): text or json"),
         (("--force-iptables-binary", "iptables"), 2, "no variant of iptables (iptables): nft or legacy"),
         (("--cni-mode",), 2, "--cni-mode (CNI_MODE) without --network-namespace (NETWORK_NAMESPACE)"),
-        (("--skip-rule-apply", "-b", "x"), 2, "not a port number (x)"),
-        (("--print-spec", "-b", "x"), 2, "not a port number (x)"),
+        (("--skip-rule-apply", "-b", "x"), 2, "invalid port (x)"),
+        (("--print-spec", "-b", "x"), 2, "invalid port (x)"),
         (("--network-namespace", "/no/such/path", "--print-spec"), 3, "/no/such/path"),
     ],
 )

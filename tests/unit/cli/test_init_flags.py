@@ -69,15 +69,15 @@ def test_flags(words: tuple[str, ...], found: dict[str, str]) -> None:
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        (("--istio-inbound-port", "80"), "--istio-inbound-port: no such flag: --istio-inbound-ports"),
-        (("-y",), "-y: no such flag: --help lists them"),
-        (("-ny",), "-y: no such flag: --help lists them"),
-        (("--",), "--: no such flag: --help lists them"),
-        (("-",), "-: unexpected argument: --name word, or --name=word"),
-        (("",), '"": unexpected argument: --name word, or --name=word'),
-        (("--dry-run", "true"), "true: unexpected argument: --name word, or --name=word"),
-        (("-n=maybe",), "--dry-run (-n, DRY_RUN): not true or false (maybe): true or false"),
-        (("--dry-run=",), "--dry-run (-n, DRY_RUN): not true or false (): true or false"),
+        (("--istio-inbound-port", "80"), "--istio-inbound-port: unknown flag: did you mean --istio-inbound-ports?"),
+        (("-y",), "-y: unknown flag: see --help for the supported flags"),
+        (("-ny",), "-y: unknown flag: see --help for the supported flags"),
+        (("--",), "--: unknown flag: see --help for the supported flags"),
+        (("-",), "-: unexpected argument: use --name VALUE or --name=VALUE"),
+        (("",), '"": unexpected argument: use --name VALUE or --name=VALUE'),
+        (("--dry-run", "true"), "true: unexpected argument: use --name VALUE or --name=VALUE"),
+        (("-n=maybe",), "--dry-run (-n, DRY_RUN): invalid boolean (maybe): use true or false"),
+        (("--dry-run=",), "--dry-run (-n, DRY_RUN): invalid boolean (): use true or false"),
     ],
 )
 def test_what_is_no_flag(words: tuple[str, ...], line: str) -> None:
@@ -86,7 +86,7 @@ def test_what_is_no_flag(words: tuple[str, ...], line: str) -> None:
 
 def test_a_flag_without_its_value_is_told_what_it_is_about() -> None:
     (line,) = said("-b")
-    assert line.startswith("--istio-inbound-ports (-b, ISTIO_INBOUND_PORTS): no value: ")
+    assert line.startswith("--istio-inbound-ports (-b, ISTIO_INBOUND_PORTS): missing value: ")
 
 
 def test_all_wrong_flags_are_named_at_once() -> None:

@@ -23,7 +23,7 @@ def flow(**given: Any) -> Flow:
 
 
 def test_an_address_is_refused_with_its_field() -> None:
-    with pytest.raises(InvalidValue, match="src: not an IPv4 address") as refused:
+    with pytest.raises(InvalidValue, match="src: invalid IPv4 address") as refused:
         Packet(src="10.0.0.256")
     assert refused.value.hint
 

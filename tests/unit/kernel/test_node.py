@@ -64,7 +64,7 @@ def test_a_process_in_the_pod_needs_the_variable_and_adds_the_gateway(
 
 @pytest.mark.parametrize(
     ("text", "problem"),
-    [("10.0.0.1,node-1", "not an IPv4 address (node-1)"), (",".join(["10.0.0.1"] * 17), "too many addresses (17)")],
+    [("10.0.0.1,node-1", "invalid IPv4 address (node-1)"), (",".join(["10.0.0.1"] * 17), "too many addresses (17)")],
 )
 def test_invalid_variable_is_reported(monkeypatch: pytest.MonkeyPatch, text: str, problem: str) -> None:
     monkeypatch.setenv(NODE_VARIABLE, text)

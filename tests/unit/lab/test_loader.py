@@ -50,8 +50,8 @@ def test_a_variant_takes_over_what_is_message_for_all_and_changes_outcomes() -> 
     ("text", "message"),
     [
         ("colour: red\n", "colour: unknown key"),
-        ("sidecar: {kind: haproxy}\n", "sidecar.kind: unknown word (haproxy)"),
-        ("spec: {inbound: {mode: sideways}}\n", "spec.inbound.mode: unknown word (sideways)"),
+        ("sidecar: {kind: haproxy}\n", "sidecar.kind: invalid value (haproxy)"),
+        ("spec: {inbound: {mode: sideways}}\n", "spec.inbound.mode: invalid value (sideways)"),
         ("topology: {thirdPod: true}\n", "thirdPod requires a node"),
         ("sysctls: [a=high]\n", "invalid sysctl"),
         ("variants: [{name: a, outcomes: [{name: nobody, expect: reset}]}]\n", "unknown step in outcomes: nobody"),

@@ -15,7 +15,7 @@ def test_a_wrong_spec_is_told_in_full() -> None:
     with pytest.raises(SpecError) as caught:
         Pod.apply(object.__new__(Pod), "inbound: {mode: tproxi}")
     told = "".join(traceback.format_exception_only(caught.value))
-    assert "unknown word (tproxi)" in told
+    assert "invalid value (tproxi)" in told
 
 
 def test_a_side_of_the_sidecar_that_there_isn_t() -> None:
