@@ -30,7 +30,7 @@ def test_specs_run_on_every_backend() -> None:
             assert not variant.spec or set(variant.backends) == set(all_backends), (item.name, variant.name)
 
 
-def test_a_variant_takes_over_what_is_message_for_all_and_changes_outcomes() -> None:
+def test_variant_inherits_and_overrides() -> None:
     text = STEPS + (
         "families: [ipv4]\nbackends: [iptables-nft]\nvariants:\n"
         "  - {name: a, spec: {inbound: {mode: redirect}}, outcomes: [{name: client, expect: reset, through: direct}]}\n"
@@ -57,7 +57,7 @@ def test_a_variant_takes_over_what_is_message_for_all_and_changes_outcomes() -> 
         ("variants: [{name: a, outcomes: [{name: nobody, expect: reset}]}]\n", "unknown step in outcomes: nobody"),
     ],
 )
-def test_what_is_wrong_is_message(text: str, message: str) -> None:
+def test_invalid_scenario(text: str, message: str) -> None:
     with pytest.raises(SpecError) as caught:
         parse_scenario(STEPS + text, "x")
     assert message in caught.value.problems[0]

@@ -89,7 +89,8 @@ def test_the_namespace_is_entered_around_the_start_only() -> None:
 def test_sidecar_exits_on_invalid_settings() -> None:
     with pytest.raises(ToolError) as caught:
         start("sidecar", [sys.executable, "-m", "meshnet.sidecar", '{"colour": 1}'])
-    assert "exited with code 2" in caught.value.message and caught.value.detail.startswith("sidecar: not settings")
+    assert "exited with code 2" in caught.value.message
+    assert caught.value.detail.startswith("sidecar: invalid sidecar settings")
 
 
 def test_application_responds_and_stops() -> None:
