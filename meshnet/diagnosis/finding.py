@@ -86,7 +86,11 @@ def _format_rule(location: RuleLocation) -> str:
 
 
 MAX_LINE_LENGTH = 2000
-COMMAND_PATTERN = re.compile(r"(?<![\w-])(ip6?tables -t|sysctl -w|ip (?:-[46] )?(?:rule|route) (?:add|del|replace))")
+COMMAND_PATTERN = re.compile(
+    r"(?<![\w-])(ip6?tables -t|sysctl -w(?! net\.netfilter\.nf_conntrack_max)"
+    r"|ip (?:-[46] )?(?:rule|route) (?:add|del|replace))"
+)
+"""The commands to run in the pod. nf_conntrack_max is excluded, because it can be set only on the node."""
 
 
 def with_command_prefix(finding: Finding, prefix: str) -> Finding:

@@ -46,3 +46,8 @@ def test_commands_get_namespace_prefix() -> None:
 
 def test_control_characters_are_escaped() -> None:
     assert "\x1b" not in str(replace(SHADOWED, summary="\x1b[2J", fix="\x1b]0;x"))
+
+
+def test_conntrack_limit_is_set_on_the_node() -> None:
+    finding = replace(SHADOWED, fix="sysctl -w net.netfilter.nf_conntrack_max=2000 on the node")
+    assert with_command_prefix(finding, "nsenter -t 5 -n ") == finding
