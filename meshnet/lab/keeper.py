@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
 
 PREFIX = "mnlab-"
+HOSTS = ("client", "pod")
 MODULE = "meshnet.lab.keeper"
 STOP_TIMEOUT_SECONDS = 15.0
 
@@ -72,7 +73,7 @@ def start_lab(
     stop_lab(prefix)
     config = {"spec": to_document(spec), "sidecar": sidecar, "application": application, "backend": backend}
     child = start("the lab", module_command(MODULE, prefix, json.dumps(config)), ready_within=60.0)
-    hosts = {name: LabHost(f"{prefix}{name}", ADDRESSES[name][4], ADDRESSES[name][6]) for name in ("client", "pod")}
+    hosts = {name: LabHost(f"{prefix}{name}", ADDRESSES[name][4], ADDRESSES[name][6]) for name in HOSTS}
     return RunningLab(child.pid, sidecar, hosts)
 
 
@@ -97,11 +98,9 @@ def stop_lab(prefix: str = PREFIX) -> tuple[int, list[str]]:
 
 
 def find_namespaces(prefix: str = PREFIX) -> list[str]:
-    """Return the names of the network namespaces that start with ``prefix``."""
+    """Return the names of the existing namespaces of the lab with this prefix."""
     directory = Path(netns.NETNS_DIRECTORIES[0])
-    return (
-        sorted(path.name for path in directory.iterdir() if path.name.startswith(prefix)) if directory.is_dir() else []
-    )
+    return [prefix + host for host in HOSTS if (directory / (prefix + host)).exists()]
 
 
 def find_keepers(prefix: str) -> list[int]:

@@ -14,7 +14,6 @@ ELSEWHERE = {
     "rules/extensions/unknown.py": "unit/rules/test_match.py",
     "kernel/links.py": "netns/test_namespaces.py",
     "kernel/mounts.py": "e2e/test_alone.py",
-    "lab/keeper.py": "e2e/test_lab.py",
     "lab/launch.py": "netns/test_launch.py",
     "lab/runner.py": "e2e/test_lab.py",
     "lab/steps.py": "e2e/test_lab.py",
