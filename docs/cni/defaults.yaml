@@ -1,4 +1,4 @@
-# Defaults of all pods: a pod's own annotations win over them.
+# Defaults for all pods. A pod's annotations override them.
 profile: meshnet
 inbound: {mode: tproxy}
 dropInvalid: true

@@ -1,4 +1,4 @@
-"""A Kubernetes API server as far as the plugin asks one: pods, labels, evictions, nodes; with roles and faults."""
+"""A fake Kubernetes API server with pods, labels, evictions, nodes, RBAC and fault injection."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ TOKEN = "first-token"
 
 
 class FakeApi:
-    """``pods`` by ``namespace/name``. ``failing``: statuses that the next requests get instead of their answer.
-    ``events`` are those of each watch.
+    """A server on loopback. Tests control it through its attributes.
 
-    ``token`` is the only valid one. ``role`` are the rules of what it may do; None for everything. Pods in ``budgets``
-    can't be evicted. ``evictions`` is the version of that API.
+    ``pods`` is keyed by ``namespace/name``. ``failing`` lists HTTP statuses for the next requests. Every watch receives
+    ``events``. ``token`` is the only valid token, and ``role`` holds its RBAC rules (None allows everything). Pods
+    named in ``budgets`` cannot be evicted. ``evictions`` is the version of the eviction API.
     """
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class FakeApi:
         return f"http://127.0.0.1:{self._server.server_address[1]}"
 
     def over_tls(self, key: Path, certificate: Path, *, asks_client: bool = False) -> str:
-        """From now on by TLS; the new address."""
+        """Switch the server to TLS and return its new URL."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(certificate, key)
         if asks_client:
@@ -64,10 +64,10 @@ class FakeApi:
         metadata = pod["metadata"]
         self.pods[f"{metadata['namespace']}/{metadata['name']}"] = pod
 
-    def kubeconfig(self, folder: Path) -> str:
-        """A kubeconfig with a token's file beside it, as the installer leaves one."""
-        (folder / "token").write_text(TOKEN)
-        path = folder / "kubeconfig"
+    def kubeconfig(self, directory: Path) -> str:
+        """Write a kubeconfig and a token file for this server, and return the kubeconfig's path."""
+        (directory / "token").write_text(TOKEN)
+        path = directory / "kubeconfig"
         cluster = {"server": self.url}
         path.write_text(
             json.dumps(
@@ -75,7 +75,7 @@ class FakeApi:
                     "apiVersion": "v1",
                     "kind": "Config",
                     "clusters": [{"name": "local", "cluster": cluster}],
-                    "users": [{"name": "agent", "user": {"tokenFile": str(folder / "token")}}],
+                    "users": [{"name": "agent", "user": {"tokenFile": str(directory / "token")}}],
                     "contexts": [{"name": "agent@local", "context": {"cluster": "local", "user": "agent"}}],
                     "current-context": "agent@local",
                 }
@@ -83,22 +83,25 @@ class FakeApi:
         )
         return str(path)
 
-    def answer(self, method: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+    def respond(self, method: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+        """Return (HTTP status, body) for a request about pods, nodes or tokens."""
         parts = urlsplit(path)
-        words = parts.path.strip("/").split("/")
+        segments = parts.path.strip("/").split("/")
         if parts.path == "/api/v1/pods":
             node = parse_qs(parts.query)["fieldSelector"][0].removeprefix("spec.nodeName=")
             return 200, {"items": [pod for pod in self.pods.values() if pod["spec"].get("nodeName") == node]}
-        if words[-1] == "token":
-            return 201, {"spec": body["spec"], "status": {"token": f"{words[-2]}-{len(self.requests)}"}}
-        found = self.nodes.get(words[-1]) if words[-2] == "nodes" else self.pods.get(f"{words[-3]}/{words[-1]}")
-        if found is None:
-            return 404, {"kind": "Status", "message": f"{words[-1]} not found"}
+        if segments[-1] == "token":
+            return 201, {"spec": body["spec"], "status": {"token": f"{segments[-2]}-{len(self.requests)}"}}
+        resource = (
+            self.nodes.get(segments[-1]) if segments[-2] == "nodes" else self.pods.get(f"{segments[-3]}/{segments[-1]}")
+        )
+        if resource is None:
+            return 404, {"kind": "Status", "message": f"{segments[-1]} not found"}
         if method == "PATCH":
-            labels = found["metadata"].get("labels", {}) | body.get("metadata", {}).get("labels", {})
-            found["metadata"]["labels"] = {key: word for key, word in labels.items() if word is not None}
-            found["spec"].update(body.get("spec", {}))
-        return 200, found
+            labels = resource["metadata"].get("labels", {}) | body.get("metadata", {}).get("labels", {})
+            resource["metadata"]["labels"] = {key: label for key, label in labels.items() if label is not None}
+            resource["spec"].update(body.get("spec", {}))
+        return 200, resource
 
     def evict(self, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
         *_, namespace, _, name, _ = path.split("/")
@@ -116,14 +119,14 @@ class FakeApi:
         return 201, {"kind": "Status"}
 
     def allows(self, method: str, path: str) -> bool:
-        """Whether the role has this verb for this resource, as Kubernetes derives them from a request."""
+        """Return whether the RBAC rules in ``role`` permit a request."""
         if self.role is None:
             return True
         parts = urlsplit(path)
-        words = parts.path.strip("/").split("/")
-        group, words = ("", words[2:]) if words[0] == "api" else (words[1], words[3:])
-        words = words[2:] if words[0] == "namespaces" and len(words) > 2 else words
-        resource, name = "/".join((words[0], *words[2:])), words[1] if len(words) > 1 else ""
+        segments = parts.path.strip("/").split("/")
+        group, segments = ("", segments[2:]) if segments[0] == "api" else (segments[1], segments[3:])
+        segments = segments[2:] if segments[0] == "namespaces" and len(segments) > 2 else segments
+        resource, name = "/".join((segments[0], *segments[2:])), segments[1] if len(segments) > 1 else ""
         verb = {"GET": "get" if name else "list", "POST": "create"}.get(method, method.lower())
         return any(
             group in rule["apiGroups"]
@@ -140,16 +143,16 @@ def _handler(api: FakeApi) -> type[BaseHTTPRequestHandler]:
             api.requests.append(f"{self.command} {self.path}")
             body = json.loads(self.rfile.read(int(self.headers.get("Content-Length") or 0)) or b"{}")
             if self.headers.get("Authorization") != f"Bearer {api.token}":
-                status, said = 401, {"kind": "Status", "message": "Unauthorized"}
+                status, reply = 401, {"kind": "Status", "message": "Unauthorized"}
             elif not api.allows(self.command, self.path):
-                status, said = 403, {"kind": "Status", "message": f"forbidden: {self.command} {self.path}"}
+                status, reply = 403, {"kind": "Status", "message": f"forbidden: {self.command} {self.path}"}
             elif api.failing:
-                status, said = api.failing.pop(0), {"kind": "Status", "message": "not now"}
+                status, reply = api.failing.pop(0), {"kind": "Status", "message": "not now"}
             elif self.path.endswith("/eviction"):
-                status, said = api.evict(self.path, body)
+                status, reply = api.evict(self.path, body)
             else:
-                status, said = api.answer(self.command, self.path, body)
-            text = json.dumps(said).encode()
+                status, reply = api.respond(self.command, self.path, body)
+            text = json.dumps(reply).encode()
             if status == 200 and "&watch=1" in self.path:
                 text = b"".join(json.dumps(event).encode() + b"\n" for event in api.events)
             self.send_response(status)
@@ -165,17 +168,17 @@ def _handler(api: FakeApi) -> type[BaseHTTPRequestHandler]:
     return Handler
 
 
-def certified(folder: Path) -> tuple[Path, Path]:
-    """A key and a certificate for 127.0.0.1 that certifies itself."""
-    key, certificate = folder / "key", folder / "certificate"
+def self_signed_certificate(directory: Path) -> tuple[Path, Path]:
+    """Create a self-signed certificate for 127.0.0.1 and return (key path, certificate path)."""
+    key, certificate = directory / "key", directory / "certificate"
     subject = ("-subj", "/CN=api", "-addext", "subjectAltName=IP:127.0.0.1")
     argv = ("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", *subject)
     subprocess.run((*argv, "-keyout", key, "-out", certificate, "-days", "1"), check=True, capture_output=True)
     return key, certificate
 
 
-def injected(name: str = "web", namespace: str = "shop", **annotations: str) -> dict[str, Any]:
-    """A pod that Istio's injector has been at, and that a ReplicaSet has created."""
+def injected_pod(name: str = "web", namespace: str = "shop", **annotations: str) -> dict[str, Any]:
+    """Return the manifest of a running pod with an Istio sidecar, owned by a ReplicaSet."""
     return {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -203,8 +206,8 @@ def injected(name: str = "web", namespace: str = "shop", **annotations: str) -> 
     }
 
 
-def role_of(account: str, **options: str) -> list[dict[str, Any]]:
-    """The rules that the manifests give to a service account."""
+def rbac_rules(account: str, **options: str) -> list[dict[str, Any]]:
+    """Return the RBAC rules that the manifests grant to a service account."""
     objects = install_manifests(ClusterOptions("meshnet:1", **options))  # type: ignore[arg-type]
     roles = {(item["kind"], item["metadata"]["name"]): item for item in objects if "rules" in item}
     bindings = [item for item in objects if account in [subject["name"] for subject in item.get("subjects", [])]]

@@ -1,4 +1,4 @@
-"""A node and pods as namespaces, with names of the tests' own; what the plugin keeps goes to the test's folder."""
+"""Fixtures: scratch namespaces as node and pod, with the plugin's state and log in a temporary directory."""
 
 from __future__ import annotations
 
@@ -34,17 +34,17 @@ TOOLS = (
 NEIGHBOURS = ("bridge", "ptp", "portmap", "tuning", "firewall", "host-local")
 
 
-def podman_speaks_cni() -> bool:
-    """podman 5 has no CNI any more (Debian 13's); there containerd is the real client, in ``test_containerd``."""
+def podman_supports_cni() -> bool:
+    """Return whether podman supports CNI. Version 5 (Debian 13) does not, which leaves ``test_containerd``."""
     done = subprocess.run(("podman", "--version"), capture_output=True, text=True, check=False)
     return done.returncode == 0 and int(done.stdout.split()[-1].partition(".")[0]) < 5
 
 
-collect_ignore = [] if shutil.which("podman") is None or podman_speaks_cni() else ["test_podman.py"]
+collect_ignore = [] if shutil.which("podman") is None or podman_supports_cni() else ["test_podman.py"]
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _host_can_do_it() -> None:
+def _require_tools() -> None:
     require(TOOLS, *(name for name in NEIGHBOURS if not Path("/usr/lib/cni", name).exists()))
 
 
@@ -59,27 +59,27 @@ def pod(scratch: Scratch) -> Namespace:
 
 
 @pytest.fixture
-def kept(tmp_path: Path) -> dict[str, str]:
+def state_settings(tmp_path: Path) -> dict[str, str]:
     return {"stateDir": str(tmp_path / "state"), "logFile": str(tmp_path / "log"), "logLevel": "debug"}
 
 
 @pytest.fixture
-def config(kept: dict[str, str]) -> Callable[..., dict[str, Any]]:
-    """A configuration of the plugin alone, with a result as if a plugin had been before it."""
+def config(state_settings: dict[str, str]) -> Callable[..., dict[str, Any]]:
+    """Return a factory for plugin configurations that include a ``prevResult``."""
 
-    def made(version: str = "1.1.0", **more: Any) -> dict[str, Any]:
+    def make_config(version: str = "1.1.0", **extra: Any) -> dict[str, Any]:
         previous = {"cniVersion": version, "ips": [{"address": "10.77.0.2/24"}], "interfaces": []}
-        plain = {
+        defaults = {
             "cniVersion": version,
             "name": "net",
             "type": "meshnet-cni",
             "interception": {},
             "prevResult": previous,
         }
-        return plain | kept | more
+        return defaults | state_settings | extra
 
-    return made
+    return make_config
 
 
-def path_of(namespace: Namespace) -> str:
+def netns_path(namespace: Namespace) -> str:
     return f"{netns.NETNS_DIRECTORIES[0]}/{namespace.ref.text}"

@@ -1,4 +1,4 @@
-"""containerd as kubelet uses it: pods by the Container Runtime Interface, with curl in place of a gRPC library."""
+"""Drives containerd through the Container Runtime Interface as kubelet does, using curl as the gRPC client."""
 
 from __future__ import annotations
 
@@ -15,62 +15,62 @@ if TYPE_CHECKING:
 
 CONFIGURATION = """\
 version = 2
-root = "{folder}/root-of-containerd"
+root = "{directory}/root-of-containerd"
 state = "/run/containerd"
 [grpc]
   address = "/run/containerd.sock"
 [plugins."io.containerd.internal.v1.opt"]
-  path = "{folder}/opt"
+  path = "{directory}/opt"
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = "localhost/pause:1"
   disable_apparmor = true
   restrict_oom_score_adj = true
   [plugins."io.containerd.grpc.v1.cri".cni]
-    bin_dir = "{folder}/bin"
-    conf_dir = "{folder}/net.d"
+    bin_dir = "{directory}/bin"
+    conf_dir = "{directory}/net.d"
 """
 CTR = ("ctr", "--address", "/run/containerd.sock")
 
 
 class Containerd:
-    """containerd on a machine that runs already."""
+    """Starts containerd on a running Machine."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
-        folder = machine.folder
-        (folder / "config.toml").write_text(CONFIGURATION.format(folder=folder))
-        _write_image(folder / "root", folder / "pause.tar")
+        directory = machine.directory
+        (directory / "config.toml").write_text(CONFIGURATION.format(directory=directory))
+        _write_image(directory / "root", directory / "pause.tar")
         machine.run("mkdir", "-p", "/var/lib/cni")
         machine.run("mount", "-t", "tmpfs", "none", "/var/lib/cni")
-        machine.start("containerd", "--config", f"{folder}/config.toml", log=folder / "daemon.log")
+        machine.start("containerd", "--config", f"{directory}/config.toml", log=directory / "daemon.log")
         machine.run("timeout", "30", "sh", "-c", f"until {' '.join(CTR)} version >/dev/null 2>&1; do sleep 0.1; done")
-        machine.run(*CTR, "--namespace", "k8s.io", "images", "import", f"{folder}/pause.tar")
+        machine.run(*CTR, "--namespace", "k8s.io", "images", "import", f"{directory}/pause.tar")
 
     def run_pod(self, namespace: str, name: str, uid: str) -> str:
         """Start a pod without containers and return its id."""
         metadata = _field(1, name.encode()) + _field(2, uid.encode()) + _field(3, namespace.encode())
         config = _field(1, metadata) + _field(2, name.encode()) + _field(8, b"")
-        answer = self._call("RunPodSandbox", _field(1, config))
-        return answer[2:].decode()  # one field, a text of less than 128 bytes
+        reply = self._call("RunPodSandbox", _field(1, config))
+        return reply[2:].decode()  # one field, a text of less than 128 bytes
 
     def remove_pod(self, container: str) -> None:
         for method in ("StopPodSandbox", "RemovePodSandbox"):
             self._call(method, _field(1, container.encode()))
 
     def _call(self, method: str, message: bytes) -> bytes:
-        request, answer = self._machine.folder / "request", self._machine.folder / "answer"
+        request, reply = self._machine.directory / "request", self._machine.directory / "answer"
         request.write_bytes(b"\0" + len(message).to_bytes(4, "big") + message)
         headers = ("--header", "Content-Type: application/grpc", "--header", "TE: trailers", "--dump-header", "-")
         socket = ("--silent", "--http2-prior-knowledge", "--unix-socket", "/run/containerd.sock")
         url = f"http://localhost/runtime.v1.RuntimeService/{method}"
-        data = ("--data-binary", f"@{request}", "--output", str(answer))
-        said = self._machine.run("curl", *socket, *headers, *data, url)
-        assert "grpc-status: 0" in said, said
-        return answer.read_bytes()[5:]
+        data = ("--data-binary", f"@{request}", "--output", str(reply))
+        response_headers = self._machine.run("curl", *socket, *headers, *data, url)
+        assert "grpc-status: 0" in response_headers, response_headers
+        return reply.read_bytes()[5:]
 
 
 def _field(number: int, content: bytes) -> bytes:
-    """A field of Protocol Buffers with a length in front."""
+    """Encode a length-delimited Protocol Buffers field."""
     length, size = bytearray(), len(content)
     while size > 127:
         length.append(size & 127 | 128)

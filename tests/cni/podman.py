@@ -1,4 +1,4 @@
-"""podman on a node of its own, with its CNI backend."""
+"""Runs podman with its CNI backend on a throwaway node."""
 
 from __future__ import annotations
 
@@ -18,41 +18,41 @@ runtime = "runc"
 cgroup_manager = "cgroupfs"
 events_logger = "none"
 lock_type = "file"
-static_dir = "{folder}/static"
-tmp_dir = "{folder}/tmp"
-volume_path = "{folder}/volumes"
+static_dir = "{directory}/static"
+tmp_dir = "{directory}/tmp"
+volume_path = "{directory}/volumes"
 [network]
 network_backend = "cni"
-network_config_dir = "{folder}/net.d"
-cni_plugin_dirs = ["{folder}/bin"]
+network_config_dir = "{directory}/net.d"
+cni_plugin_dirs = ["{directory}/bin"]
 """
 STORAGE = """\
 [storage]
 driver = "vfs"
-runroot = "{folder}/runroot"
-graphroot = "{folder}/graph"
+runroot = "{directory}/runroot"
+graphroot = "{directory}/graph"
 """
 
 
 class Podman(Machine):
-    """Call it with podman's words. The image is named busybox."""
+    """Call an instance with podman's arguments to run podman on the node. An image named busybox is available."""
 
-    def __init__(self, folder: Path, plugin: Path | None = None) -> None:
+    def __init__(self, directory: Path, plugin: Path | None = None) -> None:
         files = {"CONTAINERS_CONF": "containers.conf", "CONTAINERS_STORAGE_CONF": "storage.conf"}
-        super().__init__(folder, plugin, {key: f"{folder}/{name}" for key, name in files.items()})
-        (folder / "containers.conf").write_text(CONTAINERS.format(folder=folder))
-        (folder / "storage.conf").write_text(STORAGE.format(folder=folder))
+        super().__init__(directory, plugin, {key: f"{directory}/{name}" for key, name in files.items()})
+        (directory / "containers.conf").write_text(CONTAINERS.format(directory=directory))
+        (directory / "storage.conf").write_text(STORAGE.format(directory=directory))
 
     def __enter__(self) -> Podman:
         super().__enter__()
-        archive = self.folder / "root.tar"
-        subprocess.run(("tar", "-C", self.folder / "root", "-cf", archive, "."), check=True)
+        archive = self.directory / "root.tar"
+        subprocess.run(("tar", "-C", self.directory / "root", "-cf", archive, "."), check=True)
         self("import", str(archive), "busybox")
         return self
 
-    def __exit__(self, *about: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self("rm", "--force", "--all", "--time", "0")
-        super().__exit__(*about)
+        super().__exit__(*exc_info)
 
-    def __call__(self, *words: str) -> str:
-        return self.run("podman", *words)
+    def __call__(self, *args: str) -> str:
+        return self.run("podman", *args)

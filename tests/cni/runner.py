@@ -1,5 +1,8 @@
-"""A small container runtime's side of CNI, as libcni does it: a list's plugins in order for ADD and CHECK, in reverse
-for DEL, each one's result handed to the next, runtimeConfig by capability, results kept for CHECK, DEL and GC."""
+"""A minimal CNI runtime that behaves like libcni.
+
+It runs a list's plugins in order for ADD and CHECK and in reverse for DEL, passes each result to the next plugin, fills
+runtimeConfig from the capabilities, and caches results.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
 
 ROOT = Path(__file__).resolve().parents[2]
-NEIGHBOURS = Path("/usr/lib/cni")
+SYSTEM_PLUGIN_DIR = Path("/usr/lib/cni")
 MESHNET_CNI = (
     sys.executable,
     "-I",
@@ -24,24 +27,24 @@ MESHNET_CNI = (
     "from meshnet.cni.entry import run; run()",
     str(ROOT),
 )
-NEIGHBOURS_NEWEST = "1.0.0"
-"""Of Debian 12's plugins. libcni would refuse a list that is newer than one of its plugins; for 1.1.0 they are spoken
-to in their own newest version here, so that the last plugin can be in the chain at all."""
+SYSTEM_PLUGIN_VERSION = "1.0.0"
+"""The newest CNI version of Debian 12's plugins. They are called with it even in a 1.1.0 list, which libcni would
+reject, so that meshnet-cni can be tested with 1.1.0 in a chain."""
 
 BROKEN_CHECK = ("portmap",)
 """Debian's 1.1.1 looks for its IPv4 rules among IPv6's and fails with any port mapped."""
 
-LIMIT = 60
+TIMEOUT_SECONDS = 60
 
 
-class Refused(Exception):
+class PluginError(Exception):
     """A plugin's error object."""
 
-    def __init__(self, plugin: str, answer: dict[str, Any]) -> None:
-        super().__init__(f"{plugin}: {answer}")
+    def __init__(self, plugin: str, reply: dict[str, Any]) -> None:
+        super().__init__(f"{plugin}: {reply}")
         self.plugin = plugin
-        self.answer = answer
-        self.code = answer["code"]
+        self.reply = reply
+        self.code = reply["code"]
 
 
 class Runtime:
@@ -73,7 +76,7 @@ class Runtime:
         self.cached.pop(container, None)
 
     def collect(self, valid: list[str]) -> None:
-        """GC goes to the plugins that know it; the neighbours of Debian 12 are older."""
+        """Send GC to meshnet-cni only, since Debian 12's plugins do not support it."""
         listed = [{"containerID": container, "ifname": "eth0"} for container in valid]
         plugin = self.network["plugins"][-1]
         self._call("GC", plugin | {"cni.dev/valid-attachments": listed, "cni.dev/attachments": listed}, "", "", None)
@@ -87,20 +90,24 @@ class Runtime:
     ) -> dict[str, Any]:
         version = self.network["cniVersion"]
         if plugin["type"] != "meshnet-cni" and version == "1.1.0":
-            version = NEIGHBOURS_NEWEST
+            version = SYSTEM_PLUGIN_VERSION
         config = {**plugin, "name": self.network["name"], "cniVersion": version}
-        wanted = {key: self.capabilities[key] for key in plugin.get("capabilities", {}) if key in self.capabilities}
-        if wanted:
-            config["runtimeConfig"] = wanted
+        runtime_config = {
+            key: self.capabilities[key] for key in plugin.get("capabilities", {}) if key in self.capabilities
+        }
+        if runtime_config:
+            config["runtimeConfig"] = runtime_config
         if previous is not None:
             config["prevResult"] = {**previous, "cniVersion": version}
-        said = call(verb, plugin["type"], config, container, netns, node=self.node, arguments=self.arguments)
-        return said | {"cniVersion": self.network["cniVersion"]} if said else said
+        reply = call(verb, plugin["type"], config, container, netns, node=self.node, arguments=self.arguments)
+        return reply | {"cniVersion": self.network["cniVersion"]} if reply else reply
 
 
-def call(verb: str, plugin: str, config: object, container: str = "one", netns: str = "", **how: Any) -> dict[str, Any]:
-    """One call of one plugin, as ``start`` makes it; what it answered. Refused with its error object."""
-    return outcome(plugin, start(verb, plugin, json.dumps(config).encode(), container, netns, **how))
+def call(
+    verb: str, plugin: str, config: object, container: str = "one", netns: str = "", **options: Any
+) -> dict[str, Any]:
+    """Run a plugin and return its parsed reply. Raises PluginError if it returns an error."""
+    return parse_reply(plugin, start(verb, plugin, json.dumps(config).encode(), container, netns, **options))
 
 
 def start(
@@ -112,19 +119,19 @@ def start(
     *,
     node: Namespace | None = None,
     arguments: str = "",
-    more: dict[str, str] | None = None,
+    extra: dict[str, str] | None = None,
     before: tuple[str, ...] = (),
 ) -> subprocess.CompletedProcess[bytes]:
-    argv = (*before, *(MESHNET_CNI if plugin == "meshnet-cni" else (str(NEIGHBOURS / plugin),)))
+    argv = (*before, *(MESHNET_CNI if plugin == "meshnet-cni" else (str(SYSTEM_PLUGIN_DIR / plugin),)))
     environment = {
         "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin",
         "CNI_COMMAND": verb,
         "CNI_CONTAINERID": container,
         "CNI_IFNAME": "eth0",
         "CNI_NETNS": netns,
-        "CNI_PATH": str(NEIGHBOURS),
+        "CNI_PATH": str(SYSTEM_PLUGIN_DIR),
         "CNI_ARGS": arguments,
-        **(more or {}),
+        **(extra or {}),
     }
     if node is None:
         return _run(argv, text, environment)
@@ -133,15 +140,16 @@ def start(
 
 
 def _run(argv: tuple[str, ...], text: bytes, environment: dict[str, str]) -> subprocess.CompletedProcess[bytes]:
-    return subprocess.run(argv, input=text, capture_output=True, env=environment, timeout=LIMIT, check=False)
+    return subprocess.run(argv, input=text, capture_output=True, env=environment, timeout=TIMEOUT_SECONDS, check=False)
 
 
-def outcome(plugin: str, done: subprocess.CompletedProcess[bytes]) -> dict[str, Any]:
+def parse_reply(plugin: str, done: subprocess.CompletedProcess[bytes]) -> dict[str, Any]:
+    """Validate and return a plugin's reply. Raises PluginError if it is an error."""
     assert b"Traceback" not in done.stderr + done.stdout, done.stderr.decode()
-    said = json.loads(done.stdout) if done.stdout.strip() else {}
+    reply = json.loads(done.stdout) if done.stdout.strip() else {}
     if done.returncode == 0:
-        assert "code" not in said, said
-        return said
-    assert isinstance(said.get("code"), int) and said.get("msg"), (done, said)
-    assert said.get("cniVersion") or plugin != "meshnet-cni", said
-    raise Refused(plugin, said)
+        assert "code" not in reply, reply
+        return reply
+    assert isinstance(reply.get("code"), int) and reply.get("msg"), (done, reply)
+    assert reply.get("cniVersion") or plugin != "meshnet-cni", reply
+    raise PluginError(plugin, reply)

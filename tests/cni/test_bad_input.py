@@ -1,4 +1,4 @@
-"""Whatever comes in, the answer is the protocol's, and no namespace but the named one is touched."""
+"""Any input gets a valid CNI reply, and only the requested namespace is changed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from meshnet.cni import config as config_module
 from meshnet.cni import entry
 from meshnet.cni.protocol import MIN_VERSION_BY_VERB, SUPPORTED_VERSIONS
-from tests.cni.conftest import path_of
+from tests.cni.conftest import netns_path
 from tests.cni.runner import MESHNET_CNI, start
 from tests.netns.snapshot import snapshot
 
@@ -26,17 +26,17 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from tests.netns.pods import Scratch
 
-    Made = Callable[..., dict[str, Any]]
+    ConfigFactory = Callable[..., dict[str, Any]]
 
 CODES = {*range(1, 9), 11, 50, 51, 100, 101, 102}
 
 HOSTILE = ("/", "../x", "..", "a/../../b", "x" * 300, "\n", "-j ACCEPT", "$(reboot)", "é", "\ud800", "a;b=c", "", "*")
 USUAL = ("eth0", "pod", "1.1.0", "null", "/etc/passwd", "/run/netns/", "0", "-1", "80,443", "15006-15009")
-words = st.one_of(st.sampled_from((*HOSTILE, *USUAL)), st.text(max_size=12))
-scalars = st.one_of(st.none(), st.booleans(), st.integers(-(2**40), 2**40), st.floats(), words)
+strings = st.one_of(st.sampled_from((*HOSTILE, *USUAL)), st.text(max_size=12))
+scalars = st.one_of(st.none(), st.booleans(), st.integers(-(2**40), 2**40), st.floats(), strings)
 anything = st.recursive(
     scalars,
-    lambda inner: st.one_of(st.lists(inner, max_size=3), st.dictionaries(words, inner, max_size=3)),
+    lambda inner: st.one_of(st.lists(inner, max_size=3), st.dictionaries(strings, inner, max_size=3)),
     max_leaves=6,
 )
 SECTIONS = ("name", "profile", "families", "sidecar", "inbound", "outbound", "dns", "interfaces", "marks", "typo")
@@ -46,10 +46,10 @@ bodies = st.dictionaries(spec_keys, st.one_of(anything, st.dictionaries(spec_key
 annotations = st.fixed_dictionaries(
     {"sidecar.istio.io/status": st.just("{}")},
     optional={
-        "sidecar.istio.io/interceptionMode": words,
-        "sidecar.istio.io/inject": words,
-        "traffic.sidecar.istio.io/excludeInboundPorts": st.one_of(words, anything),
-        "traffic.sidecar.istio.io/typo": words,
+        "sidecar.istio.io/interceptionMode": strings,
+        "sidecar.istio.io/inject": strings,
+        "traffic.sidecar.istio.io/excludeInboundPorts": st.one_of(strings, anything),
+        "traffic.sidecar.istio.io/typo": strings,
         "other": anything,
     },
 )
@@ -61,13 +61,13 @@ KEYS = (
 
 @st.composite
 def mostly(draw: st.DrawFn, good: st.SearchStrategy[Any], bad: st.SearchStrategy[Any]) -> Any:
-    """Nine of ten are good: with one thing wrong an input comes further than with all of them."""
+    """Draw from ``good`` nine times out of ten. Inputs with a single fault reach deeper into the code."""
     return draw(good if draw(st.integers(0, 9)) else bad)
 
 
 @st.composite
 def documents(draw: st.DrawFn) -> Any:
-    """A good configuration of which some keys are gone, and others hold anything."""
+    """Draw a valid configuration with some keys removed or set to arbitrary values."""
     found: dict[str, Any] = {
         "cniVersion": draw(st.sampled_from(SUPPORTED_VERSIONS)),
         "name": "net",
@@ -100,58 +100,58 @@ texts = mostly(
 )
 
 
-def environments(places: list[str]) -> st.SearchStrategy[dict[str, str]]:
+def environments(paths: list[str]) -> st.SearchStrategy[dict[str, str]]:
     verbs = mostly(st.sampled_from(("ADD", "CHECK", "DEL")), st.sampled_from((*MIN_VERSION_BY_VERB, "add", "")))
     return st.fixed_dictionaries(
         {
             "CNI_COMMAND": verbs,
-            "CNI_CONTAINERID": mostly(st.just("one"), words),
-            "CNI_NETNS": mostly(st.sampled_from(places), words),
-            "CNI_IFNAME": mostly(st.just("eth0"), words),
+            "CNI_CONTAINERID": mostly(st.just("one"), strings),
+            "CNI_NETNS": mostly(st.sampled_from(paths), strings),
+            "CNI_IFNAME": mostly(st.just("eth0"), strings),
         },
-        optional={"CNI_ARGS": mostly(st.just("K8S_POD_NAMESPACE=a;K8S_POD_NAME=b"), words)},
+        optional={"CNI_ARGS": mostly(st.just("K8S_POD_NAMESPACE=a;K8S_POD_NAME=b"), strings)},
     )
 
 
 @pytest.fixture
-def elsewhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """A configuration that names no file writes to the test's folder and not to the host's."""
+def temp_defaults(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Redirect the default state directory and log file to the test's directory."""
     monkeypatch.setattr(config_module, "STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr(config_module, "LOG_FILE", str(tmp_path / "log"))
 
 
-def judge(verb: str, code: int, answer: str, tally: Counter[tuple[str, int]]) -> None:
+def check_reply(verb: str, code: int, reply: str, tally: Counter[tuple[str, int]]) -> None:
     if code == 0:
-        assert not answer or "code" not in json.loads(answer)
+        assert not reply or "code" not in json.loads(reply)
         tally[verb, 0] += 1
         return
-    said = json.loads(answer)
-    assert said["code"] in CODES, said
-    assert said["msg"] and said["cniVersion"] in SUPPORTED_VERSIONS
-    assert "Traceback" not in answer
-    tally[verb, said["code"]] += 1
+    error = json.loads(reply)
+    assert error["code"] in CODES, error
+    assert error["msg"] and error["cniVersion"] in SUPPORTED_VERSIONS
+    assert "Traceback" not in reply
+    tally[verb, error["code"]] += 1
 
 
-def no_places(folder: Path) -> list[str]:
-    """Paths that are no pod's namespace."""
-    (folder / "plain").touch()
-    os.mkfifo(folder / "fifo")
+def invalid_netns_paths(directory: Path) -> list[str]:
+    """Return paths that are not pod network namespaces."""
+    (directory / "plain").touch()
+    os.mkfifo(directory / "fifo")
     names = ("plain", "fifo", "none", ".")
-    return [*(str(folder / name) for name in names), "/proc/self/ns/net", "/proc/self/ns/mnt", "/dev/zero", ""]
+    return [*(str(directory / name) for name in names), "/proc/self/ns/net", "/proc/self/ns/mnt", "/dev/zero", ""]
 
 
 @pytest.mark.long
-def test_no_input_gets_past_the_protocol(
-    elsewhere: None, tmp_path: Path, capfd: pytest.CaptureFixture[str], scratch: Scratch
+def test_any_input_gets_a_valid_cni_reply(
+    temp_defaults: None, tmp_path: Path, capfd: pytest.CaptureFixture[str], scratch: Scratch
 ) -> None:
-    """Most of the inputs: none of them names a pod, so that none may be touched, the tests' own least of all."""
+    """None of these inputs names a pod, so no namespace may change."""
     bystander = scratch()
     before = snapshot(bystander)
 
     @settings(max_examples=18_000, phases=PHASES)
-    @given(environments(no_places(tmp_path)), texts)
+    @given(environments(invalid_netns_paths(tmp_path)), texts)
     def examine(environment: dict[str, str], text: bytes) -> None:
-        judge(environment["CNI_COMMAND"], *entry.handle_request(environment, lambda: text), tally)
+        check_reply(environment["CNI_COMMAND"], *entry.handle_request(environment, lambda: text), tally)
 
     tally: Counter[tuple[str, int]] = Counter()
     own = os.stat("/proc/thread-self/ns/net").st_ino
@@ -163,27 +163,27 @@ def test_no_input_gets_past_the_protocol(
 
 @pytest.mark.hypothesis
 def test_no_input_touches_another_pod(
-    elsewhere: None, tmp_path: Path, capfd: pytest.CaptureFixture[str], scratch: Scratch
+    temp_defaults: None, tmp_path: Path, capfd: pytest.CaptureFixture[str], scratch: Scratch
 ) -> None:
     named, bystander = scratch(), scratch()
     before = snapshot(bystander)
 
     @settings(max_examples=20 * settings().max_examples, phases=PHASES)
-    @given(environments([path_of(named)]), texts)
+    @given(environments([netns_path(named)]), texts)
     def examine(environment: dict[str, str], text: bytes) -> None:
-        judge(environment["CNI_COMMAND"], *entry.handle_request(environment, lambda: text), tally)
+        check_reply(environment["CNI_COMMAND"], *entry.handle_request(environment, lambda: text), tally)
 
     tally: Counter[tuple[str, int]] = Counter()
     examine()
     assert "Traceback" not in capfd.readouterr().err
     assert snapshot(bystander) == before
-    # Bad input that never comes near a good one would try nothing.
+    # Make sure that the inputs are close enough to valid to exercise the code.
     assert all(tally[verb, 0] > 10 for verb in ("ADD", "CHECK", "DEL")), tally
     assert {2, 4, 6, 7, 102} <= {code for _, code in tally}, tally
 
 
 PHASES = (Phase.generate,)
-"""A failure is shown as it was found: to shrink one of twenty thousand takes longer than all of them."""
+"""No shrinking: it would take longer than running all the examples."""
 
 
 @pytest.mark.parametrize(
@@ -212,17 +212,17 @@ PHASES = (Phase.generate,)
         (b'{"cniVersion": "1.1.0", "name": "net", "interception": {}, "logFile": "/dev/null"}', 7),
     ],
 )
-def test_a_wrong_configuration_has_its_code(text: bytes, code: int, kept: dict[str, str]) -> None:
+def test_error_code_of_each_invalid_configuration(text: bytes, code: int, state_settings: dict[str, str]) -> None:
     done = start("ADD", "meshnet-cni", text, "one", "/run/netns/none")
     assert (done.returncode, json.loads(done.stdout)["code"]) == (1, code), done.stdout
 
 
 def test_ten_megabytes_are_too_many(pod: Namespace) -> None:
-    done = start("ADD", "meshnet-cni", b'{"a": "' + b"x" * 10_000_000 + b'"}', "one", path_of(pod))
+    done = start("ADD", "meshnet-cni", b'{"a": "' + b"x" * 10_000_000 + b'"}', "one", netns_path(pod))
     assert json.loads(done.stdout)["code"] == 6
 
 
-def test_an_input_that_never_ends_is_given_up() -> None:
+def test_stdin_that_never_closes_times_out() -> None:
     environment = {"PATH": "/usr/sbin:/usr/bin", "CNI_COMMAND": "STATUS"}
     read, write = os.pipe()
     try:
@@ -234,13 +234,13 @@ def test_an_input_that_never_ends_is_given_up() -> None:
 
 
 @pytest.mark.parametrize("word", ["../x", "", "a/b", "-a", ".a", "x" * 201, "a\nb", "é"])
-def test_what_is_no_container(config: Made, word: str) -> None:
+def test_invalid_container_id(config: ConfigFactory, word: str) -> None:
     done = start("ADD", "meshnet-cni", json.dumps(config()).encode(), word, "/run/netns/none")
     assert (done.returncode, json.loads(done.stdout)["code"]) == (1, 4)
 
 
 @pytest.mark.parametrize("word", ["..", ".", "", "a/b", "x" * 16, "a b", "a:b", "\N{SNOWMAN}" * 6])
-def test_what_is_no_interface(config: Made, word: str) -> None:
+def test_invalid_interface_name(config: ConfigFactory, word: str) -> None:
     text = json.dumps(config()).encode()
-    done = start("ADD", "meshnet-cni", text, "one", "/run/netns/none", more={"CNI_IFNAME": word})
+    done = start("ADD", "meshnet-cni", text, "one", "/run/netns/none", extra={"CNI_IFNAME": word})
     assert (done.returncode, json.loads(done.stdout)["code"]) == (1, 4)

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.kernel.netns import namespace_ref, open_namespace
-from tests.cni.api import TOKEN, FakeApi, certified, injected
-from tests.cni.conftest import path_of
-from tests.cni.runner import Refused, outcome
-from tests.cni.test_user_namespace import pod_of
+from tests.cni.api import TOKEN, FakeApi, injected_pod, self_signed_certificate
+from tests.cni.conftest import netns_path
+from tests.cni.runner import PluginError, parse_reply
+from tests.cni.test_user_namespace import start_userns_pod
 from tests.netns.snapshot import run, snapshot
 
 if TYPE_CHECKING:
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 
     from meshnet.kernel.netns import Namespace
 
-    Made = Callable[..., dict[str, Any]]
+    ConfigFactory = Callable[..., dict[str, Any]]
 
 ROOT = Path(__file__).resolve().parents[2]
 TOOLS = ("/usr/sbin/xtables-nft-multi", "/usr/sbin/xtables-legacy-multi", "/usr/bin/ip")
 NAMES = ("iptables", "ip6tables")
 ENTER_ROOT = """
-for folder in /proc /run/netns; do /bin/mount --rbind "$folder" "$0$folder"; done
+for directory in /proc /run/netns; do /bin/mount --rbind "$directory" "$0$directory"; done
 exec /usr/sbin/chroot "$0" "$@"
 """
 LIBRARY = re.compile(r"(/\S+) \(0x")
@@ -42,12 +42,12 @@ LIBRARY = re.compile(r"(/\S+) \(0x")
 
 @pytest.fixture(scope="session")
 def packed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What ``make cni-binary`` builds, once for all workers and in another folder, which it must not depend on."""
-    folder = tmp_path_factory.getbasetemp()
+    """Build the packed plugin once for all workers, in a non-default directory to show that it is relocatable."""
+    directory = tmp_path_factory.getbasetemp()
     if "PYTEST_XDIST_WORKER" in os.environ:
-        folder = folder.parent
-    target = folder / "packed" / "meshnet-cni"
-    with open(folder / "packed.lock", "w") as lock:
+        directory = directory.parent
+    target = directory / "packed" / "meshnet-cni"
+    with open(directory / "packed.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not target.exists():
             command = (sys.executable, ROOT / "scripts/pack/cni_binary.py", str(target))
@@ -57,7 +57,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def bare_node(tmp_path: Path, packed: Path) -> Path:
-    """A root with the tools and what ``ldd`` says of them, /proc and /sys, and the packed folder at /opt/cni."""
+    """Return a root file system with the tools, their libraries, and the packed plugin in /opt/cni."""
     root = tmp_path / "root"
     for tool in TOOLS:
         put_tool(root, tool)
@@ -92,31 +92,31 @@ def call(root: Path, verb: str, config: object, netns: str = "", arguments: str 
     environment = {"CNI_COMMAND": verb, "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": netns}
     environment |= {"CNI_ARGS": arguments, "PATH": "/usr/sbin:/usr/bin"}
     done = in_root(root, ("/opt/cni/meshnet-cni/meshnet-cni",), environment, json.dumps(config).encode())
-    return outcome("meshnet-cni", done)
+    return parse_reply("meshnet-cni", done)
 
 
 def in_root(
     root: Path, argv: tuple[str, ...], environment: dict[str, str], text: bytes = b""
 ) -> subprocess.CompletedProcess[bytes]:
     """Run a program in a root with /proc and /run/netns, which are mounted for this program only."""
-    around = ("/usr/bin/unshare", "--mount", "/bin/sh", "-ec", ENTER_ROOT, str(root), *argv)
-    return subprocess.run(around, input=text, capture_output=True, env=environment, timeout=60, check=False)
+    command = ("/usr/bin/unshare", "--mount", "/bin/sh", "-ec", ENTER_ROOT, str(root), *argv)
+    return subprocess.run(command, input=text, capture_output=True, env=environment, timeout=60, check=False)
 
 
-def here(config: Made, **more: Any) -> dict[str, Any]:
-    return config(stateDir="/run/meshnet-cni", logFile="/run/log", removeRulesOnDelete=True, **more)
+def node_config(config: ConfigFactory, **extra: Any) -> dict[str, Any]:
+    return config(stateDir="/run/meshnet-cni", logFile="/run/log", removeRulesOnDelete=True, **extra)
 
 
 def test_a_running_plugin_keeps_its_folder_locked(packed: Path) -> None:
     """Otherwise an update could remove modules that it hasn't loaded yet."""
-    folder = os.open(packed, os.O_RDONLY)
+    directory = os.open(packed, os.O_RDONLY)
 
     def is_locked() -> bool:
         try:
-            fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return True
-        fcntl.flock(folder, fcntl.LOCK_UN)
+        fcntl.flock(directory, fcntl.LOCK_UN)
         return False
 
     environment = {"CNI_COMMAND": "STATUS", "CNI_PATH": "/none"}
@@ -128,60 +128,60 @@ def test_a_running_plugin_keeps_its_folder_locked(packed: Path) -> None:
             time.sleep(0.01)
         plugin.stdin.close()
     assert not is_locked()
-    os.close(folder)
+    os.close(directory)
 
 
-def test_every_verb_on_a_bare_node(bare_node: Path, config: Made, pod: Namespace) -> None:
+def test_every_verb_on_a_bare_node(bare_node: Path, config: ConfigFactory, pod: Namespace) -> None:
     before = snapshot(pod)
-    settings, where_ = here(config), path_of(pod)
+    settings, netns = node_config(config), netns_path(pod)
     assert call(bare_node, "VERSION", {})["supportedVersions"]
     assert call(bare_node, "STATUS", settings) == {}
-    assert call(bare_node, "ADD", settings, where_)["ips"]
+    assert call(bare_node, "ADD", settings, netns)["ips"]
     assert "MESHNET_INBOUND" in run(pod, "iptables-nft-save")
-    assert call(bare_node, "CHECK", settings, where_) == {}
+    assert call(bare_node, "CHECK", settings, netns) == {}
     assert call(bare_node, "GC", settings | {"cni.dev/valid-attachments": []}) == {}
     assert snapshot(pod) == before
-    call(bare_node, "ADD", settings, where_)
-    assert call(bare_node, "DEL", settings, where_) == {}
+    call(bare_node, "ADD", settings, netns)
+    assert call(bare_node, "DEL", settings, netns) == {}
     assert snapshot(pod) == before
 
 
-def test_every_verb_on_a_node_with_nftables_only(bare_node: Path, config: Made, pod: Namespace) -> None:
+def test_every_verb_on_a_node_with_nftables_only(bare_node: Path, config: ConfigFactory, pod: Namespace) -> None:
     for tool in (bare_node / "usr/sbin").iterdir():
         tool.unlink()
-    settings, before = here(config), snapshot(pod)
-    with pytest.raises(Refused) as refused:
+    settings, before = node_config(config), snapshot(pod)
+    with pytest.raises(PluginError) as caught:
         call(bare_node, "STATUS", settings)
-    assert (refused.value.code, "next: install nft" in refused.value.answer["details"]) == (50, True)
+    assert (caught.value.code, "next: install nft" in caught.value.reply["details"]) == (50, True)
     put_tool(bare_node, "/usr/sbin/nft")
     assert call(bare_node, "STATUS", settings) == {}
-    assert call(bare_node, "ADD", settings, path_of(pod))["ips"]
+    assert call(bare_node, "ADD", settings, netns_path(pod))["ips"]
     assert run(pod, "nft", "list", "tables") == "table inet meshnet\n"
-    assert call(bare_node, "CHECK", settings, path_of(pod)) == {}
-    assert call(bare_node, "DEL", settings, path_of(pod)) == {}
+    assert call(bare_node, "CHECK", settings, netns_path(pod)) == {}
+    assert call(bare_node, "DEL", settings, netns_path(pod)) == {}
     assert snapshot(pod) == before
 
 
-def test_it_asks_the_api_and_reads_yaml(bare_node: Path, config: Made, pod: Namespace) -> None:
+def test_api_access_with_a_yaml_kubeconfig(bare_node: Path, config: ConfigFactory, pod: Namespace) -> None:
     api = FakeApi()
     try:
-        api.put(injected())
+        api.put(injected_pod())
         api.kubeconfig(bare_node / "etc")
         text = json.loads((bare_node / "etc/kubeconfig").read_text())
         text["users"][0]["user"]["tokenFile"] = "/etc/token"
         (bare_node / "etc/kubeconfig").write_text("# YAML\n" + json.dumps(text))
-        settings = here(config, kubernetes={"kubeconfig": "/etc/kubeconfig"})
-        call(bare_node, "ADD", settings, path_of(pod), "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web")
+        settings = node_config(config, kubernetes={"kubeconfig": "/etc/kubeconfig"})
+        call(bare_node, "ADD", settings, netns_path(pod), "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web")
     finally:
         api.close()
     assert "ISTIO_OUTPUT" in run(pod, "iptables-nft-save")
 
 
-def test_it_speaks_tls(bare_node: Path, config: Made, pod: Namespace, tmp_path: Path) -> None:
+def test_api_access_over_tls(bare_node: Path, config: ConfigFactory, pod: Namespace, tmp_path: Path) -> None:
     api = FakeApi()
     try:
-        api.put(injected())
-        key, certificate = certified(tmp_path)
+        api.put(injected_pod())
+        key, certificate = self_signed_certificate(tmp_path)
         api.kubeconfig(bare_node / "etc")
         data = json.loads((bare_node / "etc/kubeconfig").read_text())
         authority = base64.b64encode(certificate.read_bytes()).decode()
@@ -191,43 +191,43 @@ def test_it_speaks_tls(bare_node: Path, config: Made, pod: Namespace, tmp_path: 
         }
         data["users"][0]["user"] = {"token": TOKEN}
         (bare_node / "etc/kubeconfig").write_text(json.dumps(data))
-        settings = here(config, kubernetes={"kubeconfig": "/etc/kubeconfig"})
-        call(bare_node, "ADD", settings, path_of(pod), "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web")
+        settings = node_config(config, kubernetes={"kubeconfig": "/etc/kubeconfig"})
+        call(bare_node, "ADD", settings, netns_path(pod), "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web")
     finally:
         api.close()
     assert "ISTIO_OUTPUT" in run(pod, "iptables-nft-save")
 
 
-def test_a_user_namespace_of_the_pod_s_own(bare_node: Path, config: Made) -> None:
-    for path in pod_of("0 200000 65536"):
+def test_pod_with_a_user_namespace(bare_node: Path, config: ConfigFactory) -> None:
+    for path in start_userns_pod("0 200000 65536"):
         with open_namespace(namespace_ref(path)) as namespace:
             before = snapshot(namespace)
-            call(bare_node, "ADD", here(config), path)
+            call(bare_node, "ADD", node_config(config), path)
             assert snapshot(namespace) != before
-            call(bare_node, "CHECK", here(config), path)
-            call(bare_node, "DEL", here(config), path)
+            call(bare_node, "CHECK", node_config(config), path)
+            call(bare_node, "DEL", node_config(config), path)
             assert snapshot(namespace) == before
 
 
-def test_meshnet_init_is_in_it_too(bare_node: Path, pod: Namespace) -> None:
+def test_meshnet_init_is_included(bare_node: Path, pod: Namespace) -> None:
     program = "/opt/cni/meshnet-cni/meshnet-init"
-    words = ("--network-namespace", pod.ref.text, "-p", "15001", "-z", "15006", "-m", "REDIRECT", "-b", "*")
-    done = in_root(bare_node, (program, *words), {"PATH": "/usr/sbin:/usr/bin"})
+    args = ("--network-namespace", pod.ref.text, "-p", "15001", "-z", "15006", "-m", "REDIRECT", "-b", "*")
+    done = in_root(bare_node, (program, *args), {"PATH": "/usr/sbin:/usr/bin"})
     assert (done.returncode, b"applied" in done.stdout) == (0, True), done.stderr
     assert "ISTIO_INBOUND" in run(pod, "iptables-nft-save")
-    spec = in_root(bare_node, (program, *words, "--print-spec"), {})
+    spec = in_root(bare_node, (program, *args, "--print-spec"), {})
     assert b"kind: Interception" in spec.stdout, spec.stderr
 
 
-def test_errors_have_their_form_there_too(bare_node: Path) -> None:
+def test_errors_are_cni_error_objects(bare_node: Path) -> None:
     done = in_root(bare_node, ("/opt/cni/meshnet-cni/meshnet-cni",), {"CNI_COMMAND": "ADD"}, b"{")
     assert json.loads(done.stdout)["code"] == 4
     environment = {"CNI_COMMAND": "STATUS"}
     done = in_root(bare_node, ("/opt/cni/meshnet-cni/meshnet-cni",), environment, b"{")
-    said = json.loads(done.stdout)
-    assert (said["code"], "line 1" in said["msg"]) == (6, True), said
+    reply = json.loads(done.stdout)
+    assert (reply["code"], "line 1" in reply["msg"]) == (6, True), reply
 
 
-def test_nothing_in_it_names_the_folder_it_was_made_in(packed: Path) -> None:
+def test_build_path_is_not_embedded(packed: Path) -> None:
     for path in packed.rglob("*.pyc"):
         assert str(ROOT).encode() not in path.read_bytes(), path

@@ -1,4 +1,4 @@
-"""The verbs in each version of the specification, behind Debian's plugins."""
+"""Every verb in every CNI version, chained after Debian's plugins."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni.protocol import MIN_VERSION_BY_VERB, SUPPORTED_VERSIONS
-from tests.cni.conftest import path_of
-from tests.cni.runner import Refused, Runtime, call
+from tests.cni.conftest import netns_path
+from tests.cni.runner import PluginError, Runtime, call
 from tests.netns.commands import meshnet
 from tests.netns.snapshot import run, snapshot
 
@@ -23,89 +23,87 @@ if TYPE_CHECKING:
 BODY = {"inbound": {"mode": "tproxy", "excludePorts": [15021]}, "dns": {"capture": "all"}}
 
 
-def chain(first: str, version: str, folder: Path, kept: dict[str, str]) -> dict[str, Any]:
+def chain(first: str, version: str, directory: Path, state_settings: dict[str, str]) -> dict[str, Any]:
     ipam = {"type": "host-local", "ranges": [[{"subnet": "10.88.0.0/24"}], [{"subnet": "fd88::/64"}]]}
-    ipam |= {"dataDir": str(folder / "ipam"), "routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}]}
-    makers = {"bridge": {"type": "bridge", "bridge": "cni0", "isGateway": True}, "ptp": {"type": "ptp"}}
+    ipam |= {"dataDir": str(directory / "ipam"), "routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}]}
+    interface_plugins = {"bridge": {"type": "bridge", "bridge": "cni0", "isGateway": True}, "ptp": {"type": "ptp"}}
     return {
         "cniVersion": version,
         "name": "chain",
         "plugins": [
-            {**makers[first], "ipMasq": True, "ipam": ipam},
+            {**interface_plugins[first], "ipMasq": True, "ipam": ipam},
             {"type": "portmap", "capabilities": {"portMappings": True}, "snat": True},
-            {"type": "tuning", "sysctl": {"net.core.somaxconn": "500"}, "dataDir": str(folder / "tuning")},
+            {"type": "tuning", "sysctl": {"net.core.somaxconn": "500"}, "dataDir": str(directory / "tuning")},
             {"type": "firewall", "backend": "iptables"},
-            {"type": "meshnet-cni", "interception": BODY, "removeRulesOnDelete": True, **kept},
+            {"type": "meshnet-cni", "interception": BODY, "removeRulesOnDelete": True, **state_settings},
         ],
     }
 
 
-def knows(version: str, verb: str) -> bool:
+def supports(version: str, verb: str) -> bool:
     return SUPPORTED_VERSIONS.index(version) >= SUPPORTED_VERSIONS.index(MIN_VERSION_BY_VERB[verb])
 
 
 @pytest.fixture(params=["bridge", "ptp"])
-def runtime(request: pytest.FixtureRequest, node: Namespace, tmp_path: Path, kept: dict[str, str]) -> Runtime:
+def runtime(request: pytest.FixtureRequest, node: Namespace, tmp_path: Path, state_settings: dict[str, str]) -> Runtime:
     portmap = {"portMappings": [{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}]}
-    return Runtime(node, chain(request.param, "0.3.1", tmp_path, kept), portmap)
+    return Runtime(node, chain(request.param, "0.3.1", tmp_path, state_settings), portmap)
 
 
 @pytest.mark.parametrize("version", SUPPORTED_VERSIONS)
-def test_every_verb_that_a_version_has(runtime: Runtime, pod: Namespace, version: str, tmp_path: Path) -> None:
+def test_every_supported_verb(runtime: Runtime, pod: Namespace, version: str, tmp_path: Path) -> None:
     runtime.network["cniVersion"] = version
     if version == "0.3.1":
         runtime.network["plugins"] = [
             item for item in runtime.network["plugins"] if item["type"] != "firewall"
         ]  # begins with 0.4.0
-    where = path_of(pod)
+    netns = netns_path(pod)
     lo = run(pod, "ip", "-o", "addr", "show", "lo")
-    if knows(version, "STATUS"):
+    if supports(version, "STATUS"):
         runtime.status()
-    result = runtime.add("one", where)
+    result = runtime.add("one", netns)
     assert result["cniVersion"] == version
     assert {address["address"].partition("/")[2] for address in result["ips"]} == {"24", "64"}
     assert all(("version" in address) == (version in ("0.3.1", "0.4.0")) for address in result["ips"])
     assert [link["name"] for link in result["interfaces"] if link.get("sandbox")] == ["eth0"]
-    assert in_sync(where, tmp_path)
-    if knows(version, "CHECK"):
-        runtime.check("one", where)
-    if knows(version, "GC"):
+    assert in_sync(netns, tmp_path)
+    if supports(version, "CHECK"):
+        runtime.check("one", netns)
+    if supports(version, "GC"):
         runtime.collect(["one"])
-        assert in_sync(where, tmp_path)
-    runtime.delete("one", where)
+        assert in_sync(netns, tmp_path)
+    runtime.delete("one", netns)
     assert "MESHNET" not in "".join(snapshot(pod).values())
     assert run(pod, "ip", "-o", "addr", "show", "lo") == lo
     assert "MESHNET" not in "".join(snapshot(runtime.node).values())
     assert not list((tmp_path / "state" / "chain").iterdir())
-    runtime.delete("one", where)
+    runtime.delete("one", netns)
 
 
 @pytest.mark.parametrize("version", SUPPORTED_VERSIONS)
 @pytest.mark.parametrize("verb", MIN_VERSION_BY_VERB)
-def test_a_verb_that_a_version_lacks_is_refused(config: Callable[..., Any], verb: str, version: str) -> None:
-    if knows(version, verb):
+def test_verb_is_rejected_in_older_versions(config: Callable[..., Any], verb: str, version: str) -> None:
+    if supports(version, verb):
         return
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(PluginError) as caught:
         call(verb, "meshnet-cni", config(version), netns="/run/netns/none")
-    assert (refused.value.code, refused.value.answer["cniVersion"]) == (1, version)
+    assert (caught.value.code, caught.value.reply["cniVersion"]) == (1, version)
 
 
 @pytest.mark.parametrize("version", SUPPORTED_VERSIONS)
 def test_version(version: str) -> None:
-    said = call("VERSION", "meshnet-cni", {"cniVersion": version})
-    assert said == {"cniVersion": version, "supportedVersions": list(SUPPORTED_VERSIONS)}
+    reply = call("VERSION", "meshnet-cni", {"cniVersion": version})
+    assert reply == {"cniVersion": version, "supportedVersions": list(SUPPORTED_VERSIONS)}
 
 
-def test_gc_takes_what_is_not_listed_and_nothing_else(
-    config: Callable[..., Any], scratch: Scratch, tmp_path: Path
-) -> None:
+def test_gc_removes_only_unlisted_attachments(config: Callable[..., Any], scratch: Scratch, tmp_path: Path) -> None:
     live, dead, gone, other = scratch(), scratch(), scratch(), scratch()
     settings = config(removeRulesOnDelete=True)
     for name, namespace in (("live", live), ("dead", dead), ("gone", gone)):
-        call("ADD", "meshnet-cni", settings, name, path_of(namespace))
-    call("ADD", "meshnet-cni", config(name="other-network"), "elsewhere", path_of(other))
-    where = path_of(gone)
-    run(gone, "umount", "--lazy", where)
+        call("ADD", "meshnet-cni", settings, name, netns_path(namespace))
+    call("ADD", "meshnet-cni", config(name="other-network"), "elsewhere", netns_path(other))
+    netns = netns_path(gone)
+    run(gone, "umount", "--lazy", netns)
     before = snapshot(live), snapshot(other)
     listed = [{"containerID": "live", "ifname": "eth0"}]
     call("GC", "meshnet-cni", settings | {"cni.dev/valid-attachments": listed})
@@ -116,20 +114,20 @@ def test_gc_takes_what_is_not_listed_and_nothing_else(
     assert left == ["elsewhere", "live"]
 
 
-def test_gc_without_a_list_is_refused_and_with_null_takes_all(config: Callable[..., Any], pod: Namespace) -> None:
+def test_gc_requires_a_list_and_treats_null_as_empty(config: Callable[..., Any], pod: Namespace) -> None:
     settings = config(removeRulesOnDelete=True)
-    call("ADD", "meshnet-cni", settings, "one", path_of(pod))
-    with pytest.raises(Refused) as refused:
+    call("ADD", "meshnet-cni", settings, "one", netns_path(pod))
+    with pytest.raises(PluginError) as caught:
         call("GC", "meshnet-cni", settings)
-    assert refused.value.code == 7
+    assert caught.value.code == 7
     assert "MESHNET" in "".join(snapshot(pod).values())
     call("GC", "meshnet-cni", settings | {"cni.dev/valid-attachments": None})
     assert "MESHNET" not in "".join(snapshot(pod).values())
 
 
-def in_sync(where: str, folder: Path) -> bool:
-    spec = folder / "spec.json"
+def in_sync(netns: str, directory: Path) -> bool:
+    spec = directory / "spec.json"
     spec.write_text(json.dumps({"apiVersion": "meshnet/v1", "kind": "Interception", **BODY}))
-    answer = meshnet("diff", str(spec), "--netns", where)
-    assert answer.code in (0, 1), answer.err
-    return answer.code == 0
+    result = meshnet("diff", str(spec), "--netns", netns)
+    assert result.code in (0, 1), result.err
+    return result.code == 0

@@ -1,4 +1,4 @@
-"""CHECK says what differs, object by object; ADD and CHECK say in the protocol's words what is wrong with a call."""
+"""Differences reported by CHECK, and the errors of ADD, CHECK and STATUS."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 
 from meshnet.kernel.locks import NamespaceLock
 from meshnet.model.names import ROUTE_LOCALNET
-from tests.cni.conftest import path_of
-from tests.cni.runner import Refused, call, start
+from tests.cni.conftest import netns_path
+from tests.cni.runner import PluginError, call, start
 from tests.netns.snapshot import run, snapshot
 
 if TYPE_CHECKING:
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from tests.netns.pods import Scratch
 
-    Made = Callable[..., dict[str, Any]]
+    ConfigFactory = Callable[..., dict[str, Any]]
 
 
-def test_drift_is_named_object_by_object(config: Made, pod: Namespace) -> None:
-    where = path_of(pod)
-    call("ADD", "meshnet-cni", config(), "one", where)
-    call("CHECK", "meshnet-cni", config(), "one", where)
+def test_check_lists_each_difference(config: ConfigFactory, pod: Namespace) -> None:
+    netns = netns_path(pod)
+    call("ADD", "meshnet-cni", config(), "one", netns)
+    call("CHECK", "meshnet-cni", config(), "one", netns)
     drifts = {
         "- iptables -t nat -A MESHNET_OUT -p tcp -m tcp --dport 22 ": "iptables-nft -t nat -A MESHNET_OUT -p tcp"
         " --dport 22 -j RETURN",
@@ -38,69 +38,69 @@ def test_drift_is_named_object_by_object(config: Made, pod: Namespace) -> None:
     }
     for command in drifts.values():
         run(pod, *command.split())
-    with pytest.raises(Refused) as refused:
-        call("CHECK", "meshnet-cni", config(), "one", where)
-    assert refused.value.code == 101
-    details = refused.value.answer["details"]
+    with pytest.raises(PluginError) as caught:
+        call("CHECK", "meshnet-cni", config(), "one", netns)
+    assert caught.value.code == 101
+    details = caught.value.reply["details"]
     for named in drifts:
         assert any(line.startswith(named) for line in details.splitlines()), (named, details)
-    call("ADD", "meshnet-cni", config(), "one", where)
-    call("CHECK", "meshnet-cni", config(), "one", where)
+    call("ADD", "meshnet-cni", config(), "one", netns)
+    call("CHECK", "meshnet-cni", config(), "one", netns)
 
 
 @pytest.mark.parametrize("profile", ["meshnet", "istio"])
-def test_a_rule_that_a_pod_puts_before_ours(config: Made, pod: Namespace, profile: str) -> None:
-    """Profile istio, the usual one for pods, appends its rules elsewhere."""
+def test_check_detects_a_rule_inserted_first(config: ConfigFactory, pod: Namespace, profile: str) -> None:
+    """Includes the istio profile, which appends its rules when it is used outside the plugin."""
     settings = config(interception={"profile": profile, "inbound": {"mode": "redirect", "originalSource": False}})
-    call("ADD", "meshnet-cni", settings, "one", path_of(pod))
+    call("ADD", "meshnet-cni", settings, "one", netns_path(pod))
     for tool in ("iptables-nft", "ip6tables-nft"):
         run(pod, tool, "-t", "nat", "-I", "OUTPUT", "-m", "owner", "--uid-owner", "1000", "-j", "ACCEPT")
-    with pytest.raises(Refused) as refused:
-        call("CHECK", "meshnet-cni", settings, "one", path_of(pod))
-    lines = refused.value.answer["details"].splitlines()
+    with pytest.raises(PluginError) as caught:
+        call("CHECK", "meshnet-cni", settings, "one", netns_path(pod))
+    lines = caught.value.reply["details"].splitlines()
     assert [line.partition(" # ")[2] for line in lines] == ["now after: -m owner --uid-owner 1000 -j ACCEPT"] * 2
-    call("ADD", "meshnet-cni", settings, "one", path_of(pod))
-    call("CHECK", "meshnet-cni", settings, "one", path_of(pod))
+    call("ADD", "meshnet-cni", settings, "one", netns_path(pod))
+    call("CHECK", "meshnet-cni", settings, "one", netns_path(pod))
 
 
-def test_an_application_on_localhost(config: Made, pod: Namespace) -> None:
+def test_an_application_on_localhost(config: ConfigFactory, pod: Namespace) -> None:
     settings = config(interception={"inbound": {"ports": [80], "connectTo": "loopback"}})
-    call("ADD", "meshnet-cni", settings, "one", path_of(pod))
+    call("ADD", "meshnet-cni", settings, "one", netns_path(pod))
     assert run(pod, "sysctl", "-n", ROUTE_LOCALNET) == "1\n"
-    call("CHECK", "meshnet-cni", settings, "one", path_of(pod))
+    call("CHECK", "meshnet-cni", settings, "one", netns_path(pod))
     run(pod, "sysctl", "-w", f"{ROUTE_LOCALNET}=0")
-    with pytest.raises(Refused) as refused:
-        call("CHECK", "meshnet-cni", settings, "one", path_of(pod))
-    assert refused.value.answer["details"].strip() == f"+ sysctl {ROUTE_LOCALNET}=1"
+    with pytest.raises(PluginError) as caught:
+        call("CHECK", "meshnet-cni", settings, "one", netns_path(pod))
+    assert caught.value.reply["details"].strip() == f"+ sysctl {ROUTE_LOCALNET}=1"
 
 
-def test_check_compares_with_what_add_was_asked_for(config: Made, pod: Namespace) -> None:
-    call("ADD", "meshnet-cni", config(), "one", path_of(pod))
-    call("CHECK", "meshnet-cni", config(interception={"dns": {"capture": "all"}}), "one", path_of(pod))
+def test_check_uses_the_recorded_spec(config: ConfigFactory, pod: Namespace) -> None:
+    call("ADD", "meshnet-cni", config(), "one", netns_path(pod))
+    call("CHECK", "meshnet-cni", config(interception={"dns": {"capture": "all"}}), "one", netns_path(pod))
 
 
-def test_check_of_a_pod_that_nobody_added_finds_everything_missing(config: Made, pod: Namespace) -> None:
-    with pytest.raises(Refused) as refused:
-        call("CHECK", "meshnet-cni", config(), "one", path_of(pod))
-    assert refused.value.code == 101
-    assert "MESHNET_OUT" in refused.value.answer["details"]
+def test_check_without_add_reports_everything_missing(config: ConfigFactory, pod: Namespace) -> None:
+    with pytest.raises(PluginError) as caught:
+        call("CHECK", "meshnet-cni", config(), "one", netns_path(pod))
+    assert caught.value.code == 101
+    assert "MESHNET_OUT" in caught.value.reply["details"]
 
 
 @pytest.mark.parametrize("verb", ["ADD", "CHECK"])
-def test_without_a_result_before_it_is_code_7(config: Made, pod: Namespace, verb: str) -> None:
+def test_prev_result_is_required(config: ConfigFactory, pod: Namespace, verb: str) -> None:
     settings = config()
     del settings["prevResult"]
-    with pytest.raises(Refused) as refused:
-        call(verb, "meshnet-cni", settings, "one", path_of(pod))
-    assert refused.value.code == 7
+    with pytest.raises(PluginError) as caught:
+        call(verb, "meshnet-cni", settings, "one", netns_path(pod))
+    assert caught.value.code == 7
 
 
 @pytest.mark.parametrize("verb", ["ADD", "CHECK"])
-def test_what_is_no_namespace(config: Made, tmp_path: Path, verb: str) -> None:
+def test_invalid_namespace_paths(config: ConfigFactory, tmp_path: Path, verb: str) -> None:
     plain, fifo = tmp_path / "plain", tmp_path / "fifo"
     plain.touch()
     os.mkfifo(fifo)
-    for where, code in (
+    for netns, code in (
         (str(plain), 8),
         (str(fifo), 8),
         (str(tmp_path), 8),
@@ -111,68 +111,70 @@ def test_what_is_no_namespace(config: Made, tmp_path: Path, verb: str) -> None:
         ("relative", 4),
         ("", 4),
     ):
-        with pytest.raises(Refused) as refused:
-            call(verb, "meshnet-cni", config(), "one", where)
-        assert refused.value.code == code, (where, refused.value.answer)
+        with pytest.raises(PluginError) as caught:
+            call(verb, "meshnet-cni", config(), "one", netns)
+        assert caught.value.code == code, (netns, caught.value.reply)
 
 
 @pytest.mark.parametrize("verb", ["ADD", "CHECK", "DEL"])
-def test_another_pod_s_namespace(config: Made, pod: Namespace, verb: str) -> None:
-    where = path_of(pod)
-    call("ADD", "meshnet-cni", config(), "one", where)
+def test_namespace_of_another_pod_is_not_changed(config: ConfigFactory, pod: Namespace, verb: str) -> None:
+    netns = netns_path(pod)
+    call("ADD", "meshnet-cni", config(), "one", netns)
     before = snapshot(pod)
     if verb == "DEL":
-        call(verb, "meshnet-cni", config(removeRulesOnDelete=True), "two", where)
+        call(verb, "meshnet-cni", config(removeRulesOnDelete=True), "two", netns)
     else:
-        with pytest.raises(Refused) as refused:
-            call(verb, "meshnet-cni", config(), "two", where)
-        assert (refused.value.code, "container one" in refused.value.answer["msg"]) == (8, True)
+        with pytest.raises(PluginError) as caught:
+            call(verb, "meshnet-cni", config(), "two", netns)
+        assert (caught.value.code, "container one" in caught.value.reply["msg"]) == (8, True)
     assert snapshot(pod) == before
-    call("CHECK", "meshnet-cni", config(), "one", where)
+    call("CHECK", "meshnet-cni", config(), "one", netns)
 
 
-def test_the_last_of_a_pod_s_networks_takes_the_rules_away(config: Made, pod: Namespace) -> None:
-    where = path_of(pod)
+def test_last_del_removes_the_rules(config: ConfigFactory, pod: Namespace) -> None:
+    netns = netns_path(pod)
     for network in ("first", "second"):
-        call("ADD", "meshnet-cni", config(name=network), "one", where)
-    call("DEL", "meshnet-cni", config(name="first", removeRulesOnDelete=True), "one", where)
+        call("ADD", "meshnet-cni", config(name=network), "one", netns)
+    call("DEL", "meshnet-cni", config(name="first", removeRulesOnDelete=True), "one", netns)
     assert "MESHNET" in snapshot(pod)["iptables-nft"]
-    call("DEL", "meshnet-cni", config(name="second", removeRulesOnDelete=True), "one", where)
+    call("DEL", "meshnet-cni", config(name="second", removeRulesOnDelete=True), "one", netns)
     assert "MESHNET" not in "".join(snapshot(pod).values())
 
 
-def test_add_fails_closed_and_leaves_the_namespace_as_it_was(config: Made, pod: Namespace, tmp_path: Path) -> None:
-    """One table's restore is refused: nothing of the others stays, and the pod doesn't start."""
+def test_add_fails_closed_and_leaves_the_namespace_as_it_was(
+    config: ConfigFactory, pod: Namespace, tmp_path: Path
+) -> None:
+    """If one restore fails, all other changes are rolled back and the pod does not start."""
     tool = tmp_path / "iptables-nft-restore"
     tool.write_text("#!/bin/sh\necho 'iptables-nft-restore: line 3 failed' >&2; exit 1\n")
     tool.chmod(0o755)
     before = snapshot(pod)
-    more = {"PATH": f"{tmp_path}:{os.environ['PATH']}:/usr/sbin"}
-    done = start("ADD", "meshnet-cni", json.dumps(config()).encode(), "one", path_of(pod), more=more)
+    extra = {"PATH": f"{tmp_path}:{os.environ['PATH']}:/usr/sbin"}
+    done = start("ADD", "meshnet-cni", json.dumps(config()).encode(), "one", netns_path(pod), extra=extra)
     assert (done.returncode, json.loads(done.stdout)["code"]) == (1, 100)
     assert "all changes were rolled back" in json.loads(done.stdout)["msg"]
     assert snapshot(pod) == before
 
 
-def test_status_says_which_tool_is_missing(config: Made, tmp_path: Path, scratch: Scratch) -> None:
+def test_status_says_which_tool_is_missing(config: ConfigFactory, tmp_path: Path, scratch: Scratch) -> None:
     call("STATUS", "meshnet-cni", config())
     settings = config(kubernetes={"kubeconfig": str(tmp_path / "none")})
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(PluginError) as caught:
         call("STATUS", "meshnet-cni", settings)
-    assert (refused.value.code, "kubeconfig" in refused.value.answer["details"]) == (50, True)
+    assert (caught.value.code, "kubeconfig" in caught.value.reply["details"]) == (50, True)
     tool = tmp_path / "ip6tables-nft-restore"
     tool.write_text('#!/bin/sh\necho "Extension TPROXY revision 0 not supported, missing kernel module?" >&2; exit 2\n')
     tool.chmod(0o755)
-    more = {"PATH": f"{tmp_path}:{os.environ['PATH']}:/usr/sbin"}
-    done = start("STATUS", "meshnet-cni", json.dumps(config()).encode(), more=more)
-    said = json.loads(done.stdout)
-    assert said["code"] == 50
-    assert "ip6tables-nft-restore" in said["details"]
-    assert "missing kernel module" not in str(said)
+    extra = {"PATH": f"{tmp_path}:{os.environ['PATH']}:/usr/sbin"}
+    done = start("STATUS", "meshnet-cni", json.dumps(config()).encode(), extra=extra)
+    reply = json.loads(done.stdout)
+    assert reply["code"] == 50
+    assert "ip6tables-nft-restore" in reply["details"]
+    assert "missing kernel module" not in str(reply)
     assert "missing kernel module" in (tmp_path / "log").read_text()
 
 
-def test_somebody_at_work_in_the_namespace_is_waited_for_and_then_told(config: Made, pod: Namespace) -> None:
-    with NamespaceLock(pod), pytest.raises(Refused) as refused:
-        call("ADD", "meshnet-cni", config(), "one", path_of(pod))
-    assert (refused.value.code, path_of(pod) in refused.value.answer["msg"]) == (11, True), refused.value.answer
+def test_locked_namespace_returns_try_later(config: ConfigFactory, pod: Namespace) -> None:
+    with NamespaceLock(pod), pytest.raises(PluginError) as caught:
+        call("ADD", "meshnet-cni", config(), "one", netns_path(pod))
+    assert (caught.value.code, netns_path(pod) in caught.value.reply["msg"]) == (11, True), caught.value.reply

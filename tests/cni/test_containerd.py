@@ -12,35 +12,35 @@ if TYPE_CHECKING:
 
 CONFIGURATION = """\
 version = 2
-root = "{folder}/root-of-containerd"
-state = "{folder}/state-of-containerd"
+root = "{directory}/root-of-containerd"
+state = "{directory}/state-of-containerd"
 disabled_plugins = ["io.containerd.grpc.v1.cri"]
 [grpc]
-  address = "{folder}/socket"
+  address = "{directory}/socket"
 [plugins."io.containerd.internal.v1.opt"]
-  path = "{folder}/opt"
+  path = "{directory}/opt"
 """
 CNI_FOLDERS = {"net.d": "/etc/cni/net.d", "bin": "/opt/cni/bin"}
 """``ctr`` reads these two and has no option for others."""
 
 
-def test_a_container_s_traffic_is_captured(tmp_path: Path, kept: dict[str, str]) -> None:
-    folder = tmp_path / "containerd"
-    machine = Machine(folder)
-    machine.network("mesh", chain("bridge", tmp_path, kept))
-    (folder / "config.toml").write_text(CONFIGURATION.format(folder=folder))
+def test_container_traffic_is_intercepted(tmp_path: Path, state_settings: dict[str, str]) -> None:
+    directory = tmp_path / "containerd"
+    machine = Machine(directory)
+    machine.network("mesh", chain("bridge", tmp_path, state_settings))
+    (directory / "config.toml").write_text(CONFIGURATION.format(directory=directory))
     container = f"one-{time.time_ns()}"
     with machine:
         for source, target in CNI_FOLDERS.items():
             # Not over /opt or /etc/cni: the checkout and its virtual environment may lie there.
             machine.run("mkdir", "-p", target)
-            machine.run("mount", "--bind", f"{folder}/{source}", target)
-        machine.start("containerd", "--config", f"{folder}/config.toml", log=folder / "daemon.log")
-        ctr = ("ctr", "-a", f"{folder}/socket")
+            machine.run("mount", "--bind", f"{directory}/{source}", target)
+        machine.start("containerd", "--config", f"{directory}/config.toml", log=directory / "daemon.log")
+        ctr = ("ctr", "-a", f"{directory}/socket")
         machine.run("timeout", "30", "sh", "-c", f"until {' '.join(ctr)} version >/dev/null 2>&1; do sleep 0.1; done")
         listening = "((echo captured; sleep 2) | nc -l -p 15001 > /tmp/said) & sleep 1"
         calling = f"echo from-inside | nc -w 3 {OUTSIDE} 80; wait; cat /tmp/said"
-        options = ("--rm", "--cni", "--runc-binary", "runc", "--env", "PATH=/bin", "--rootfs", f"{folder}/root")
+        options = ("--rm", "--cni", "--runc-binary", "runc", "--env", "PATH=/bin", "--rootfs", f"{directory}/root")
         command = ("/bin/sh", "-c", f"{listening}; {calling}")
         assert machine.run(*ctr, "run", *options, container, *command) == "captured\nfrom-inside\n"
     assert f"ADD mesh: default-{container}: intercepted" in (tmp_path / "log").read_text()

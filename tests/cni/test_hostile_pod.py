@@ -14,9 +14,9 @@ import pytest
 
 from meshnet.cni import entry
 from meshnet.cni.limits import MAX_MEMORY_BYTES
-from tests.cni.api import injected
-from tests.cni.conftest import path_of
-from tests.cni.runner import MESHNET_CNI, Refused, call, start
+from tests.cni.api import injected_pod
+from tests.cni.conftest import netns_path
+from tests.cni.runner import MESHNET_CNI, PluginError, call, start
 from tests.netns.commands import ROOT
 from tests.netns.snapshot import run, snapshot
 
@@ -25,32 +25,32 @@ if TYPE_CHECKING:
 
     from meshnet.kernel.netns import Namespace
 
-    Made = Callable[..., dict[str, Any]]
+    ConfigFactory = Callable[..., dict[str, Any]]
 
 TRAFFIC = "traffic.sidecar.istio.io/"
 SECRET = "root:$6$secret:19000:0:99999:7:::"
 
 
-def fake_tool(folder: Path, name: str, script: str) -> dict[str, str]:
-    """Variables with which the plugin finds this script in place of a tool."""
-    path = folder / name
+def fake_tool(directory: Path, name: str, script: str) -> dict[str, str]:
+    """Install a script as a fake tool, and return the environment that puts it first on PATH."""
+    path = directory / name
     path.write_text(f"#!/bin/sh\n{script}\n")
     path.chmod(0o755)
-    return {"PATH": f"{folder}:{os.environ['PATH']}:/usr/sbin:/sbin"}
+    return {"PATH": f"{directory}:{os.environ['PATH']}:/usr/sbin:/sbin"}
 
 
-def test_a_lock_on_the_pod_s_own_namespace(config: Made, pod: Namespace) -> None:
-    call("ADD", "meshnet-cni", config(), "one", path_of(pod))
-    with open(path_of(pod)) as file:
+def test_pod_cannot_block_check_by_locking_its_namespace(config: ConfigFactory, pod: Namespace) -> None:
+    call("ADD", "meshnet-cni", config(), "one", netns_path(pod))
+    with open(netns_path(pod)) as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        call("CHECK", "meshnet-cni", config(), "one", path_of(pod))
+        call("CHECK", "meshnet-cni", config(), "one", netns_path(pod))
 
 
 @pytest.mark.parametrize("removing", [False, True])
-def test_rules_that_nobody_can_read(config: Made, pod: Namespace, removing: bool) -> None:
-    call("ADD", "meshnet-cni", config(), "one", path_of(pod))
+def test_del_succeeds_with_unparsable_rules(config: ConfigFactory, pod: Namespace, removing: bool) -> None:
+    call("ADD", "meshnet-cni", config(), "one", netns_path(pod))
     run(pod, "iptables-nft", "-A", "OUTPUT", "-m", "comment", "--comment", 'a\nCOMMIT\n"b', "-j", "ACCEPT")
-    call("DEL", "meshnet-cni", config(removeRulesOnDelete=removing), "one", path_of(pod))
+    call("DEL", "meshnet-cni", config(removeRulesOnDelete=removing), "one", netns_path(pod))
 
 
 @pytest.mark.parametrize(
@@ -67,44 +67,53 @@ def test_rules_that_nobody_can_read(config: Made, pod: Namespace, removing: bool
         ({f"{TRAFFIC}excludeInboundPort{n}": "" for n in range(7_000)}, "6990 more unknown annotations"),
     ],
 )
-def test_annotations_that_would_take_minutes(
-    config: Made, pod: Namespace, annotations: dict[str, str], named: str
+def test_oversized_annotations_are_rejected(
+    config: ConfigFactory, pod: Namespace, annotations: dict[str, str], named: str
 ) -> None:
-    annotations |= injected()["metadata"]["annotations"]
+    annotations |= injected_pod()["metadata"]["annotations"]
     before = snapshot(pod)
-    with pytest.raises(Refused) as refused:
-        call("ADD", "meshnet-cni", config(args={"io.kubernetes.cri.pod-annotations": annotations}), "one", path_of(pod))
-    assert refused.value.code == 102
-    assert named in refused.value.answer["details"]
+    with pytest.raises(PluginError) as caught:
+        call(
+            "ADD",
+            "meshnet-cni",
+            config(args={"io.kubernetes.cri.pod-annotations": annotations}),
+            "one",
+            netns_path(pod),
+        )
+    assert caught.value.code == 102
+    assert named in caught.value.reply["details"]
     assert snapshot(pod) == before
 
 
 @pytest.fixture
-def quick(config: Made, pod: Namespace, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, Any]]:
+def quick(config: ConfigFactory, pod: Namespace, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, Any]]:
     """Call the plugin in this process, with a deadline of a second."""
     monkeypatch.setattr(entry, "TIMEOUT_SECONDS", 1.0)
 
-    def made(verb: str, variables: dict[str, str]) -> dict[str, Any]:
-        for name, word in variables.items():
-            monkeypatch.setenv(name, word)
-        about = {"CNI_COMMAND": verb, "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": path_of(pod)}
-        answer: dict[str, Any] = json.loads(entry.handle_request(about, json.dumps(config()).encode)[1])
-        return answer
+    def invoke(verb: str, variables: dict[str, str]) -> dict[str, Any]:
+        for name, setting in variables.items():
+            monkeypatch.setenv(name, setting)
+        environment = {
+            "CNI_COMMAND": verb,
+            "CNI_CONTAINERID": "one",
+            "CNI_IFNAME": "eth0",
+            "CNI_NETNS": netns_path(pod),
+        }
+        reply: dict[str, Any] = json.loads(entry.handle_request(environment, json.dumps(config()).encode)[1])
+        return reply
 
-    return made
+    return invoke
 
 
 def test_a_tool_that_never_ends_is_killed(quick: Callable[..., Any], pod: Namespace, tmp_path: Path) -> None:
-    """iptables-nft-save starts anew whenever a pod changes its rules meanwhile."""
+    """iptables-nft-save restarts whenever the rules change, so a pod can keep it running forever."""
     run(pod, "iptables-nft", "-A", "OUTPUT", "-j", "ACCEPT")
-    answer = quick("ADD", fake_tool(tmp_path, "iptables-nft-save", f"echo $$ > {tmp_path}/pid; exec sleep 300"))
-    assert (answer["code"], answer["details"]) == (11, "while waiting for iptables-nft-save")
+    reply = quick("ADD", fake_tool(tmp_path, "iptables-nft-save", f"echo $$ > {tmp_path}/pid; exec sleep 300"))
+    assert (reply["code"], reply["details"]) == (11, "while waiting for iptables-nft-save")
     assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()
 
 
-def test_what_was_written_before_the_deadline_is_undone(
-    quick: Callable[..., Any], pod: Namespace, tmp_path: Path
-) -> None:
+def test_timeout_rolls_back_partial_changes(quick: Callable[..., Any], pod: Namespace, tmp_path: Path) -> None:
     """The first restore for IPv6 never ends. By then the routes and IPv4's rules are there."""
     before = snapshot(pod)
     script = (
@@ -114,26 +123,26 @@ def test_what_was_written_before_the_deadline_is_undone(
     assert snapshot(pod) == before
 
 
-def test_a_tool_that_wants_all_memory(config: Made, pod: Namespace, tmp_path: Path) -> None:
+def test_tool_memory_is_limited(config: ConfigFactory, pod: Namespace, tmp_path: Path) -> None:
     """As iptables-nft-save does for a pod with a million rules."""
     run(pod, "iptables-nft", "-A", "OUTPUT", "-j", "ACCEPT")
     hog = f"exec {sys.executable} -I -S -c 'bytearray(2 << 30)'"
     variables = fake_tool(tmp_path, "iptables-nft-save", hog)
-    variables |= {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": path_of(pod)}
-    # A process counts the memory of the one that started it, too. That of the tests can be larger than the limit.
+    variables |= {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": netns_path(pod)}
+    # A process's peak memory includes its parent's, and pytest may exceed the limit. So use a small launcher.
     measured = "import resource, subprocess, sys; subprocess.run(sys.argv[1:])\n"
     measured += "print('', resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss, sep='\\n')"
-    words = [sys.executable, "-c", measured, *MESHNET_CNI]
-    done = subprocess.run(words, input=json.dumps(config()), capture_output=True, text=True, env=variables, check=True)
-    answer, _, largest = done.stdout.strip().rpartition("\n")
-    assert json.loads(answer)["code"] == 100
+    args = [sys.executable, "-c", measured, *MESHNET_CNI]
+    done = subprocess.run(args, input=json.dumps(config()), capture_output=True, text=True, env=variables, check=True)
+    reply, _, largest = done.stdout.strip().rpartition("\n")
+    assert json.loads(reply)["code"] == 100
     assert int(largest) * 1024 < MAX_MEMORY_BYTES + (32 << 20)  # of the largest process, with its libraries
 
 
-def test_what_a_tool_prints_is_only_in_the_log(config: Made, pod: Namespace, tmp_path: Path) -> None:
-    """`nft` quotes the file that a name with a line break had it include."""
+def test_tool_output_is_only_logged(config: ConfigFactory, pod: Namespace, tmp_path: Path) -> None:
+    """A name with a line break can make `nft` include a file and quote it in an error."""
     variables = fake_tool(tmp_path, "iptables-nft-restore", f"echo '{SECRET}' >&2; exit 1")
-    done = start("ADD", "meshnet-cni", json.dumps(config()).encode(), "one", path_of(pod), more=variables)
+    done = start("ADD", "meshnet-cni", json.dumps(config()).encode(), "one", netns_path(pod), extra=variables)
     assert json.loads(done.stdout)["code"] == 100
     assert SECRET not in done.stdout.decode()
     assert SECRET in (tmp_path / "log").read_text()
@@ -168,4 +177,4 @@ def test_a_name_server_that_never_answers(tmp_path: Path) -> None:
     )
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run(argv, capture_output=True, text=True, timeout=30, check=True, env=environment)
-    assert done.stdout.startswith("11 while waiting for the name server for api.example\n")
+    assert done.stdout.startswith("11 while waiting for DNS lookup of api.example\n")

@@ -26,7 +26,7 @@ PLAIN = '{"cniVersion": "0.4.0", "name": "n", "type": "bridge"}\n'
 
 
 class Node:
-    """A bare node. ``with_proc`` are words before a command that needs its /proc, mounted for that command only."""
+    """A bare node. ``with_proc`` is a command prefix that mounts the node's /proc for that command only."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -39,10 +39,10 @@ class Node:
         self.entry.write_text(json.dumps({"interception": {}, "stateDir": "/run/meshnet-cni", "logFile": "/run/log"}))
 
     def put(self, name: str, text: str) -> None:
-        """As its owner writes it: in one go."""
-        half = self.root.parent / "half"
-        half.write_text(text)
-        half.replace(self.networks / name)
+        """Write a network configuration atomically."""
+        temp_path = self.root.parent / "half"
+        temp_path.write_text(text)
+        temp_path.replace(self.networks / name)
 
     def types(self, name: str) -> list[str]:
         return [plugin["type"] for plugin in json.loads((self.networks / name).read_text())["plugins"]]
@@ -53,19 +53,19 @@ def node(bare_node: Path) -> Node:
     return Node(bare_node)
 
 
-def cni(node: Node, *words: str, code: int = 0, entry: bool = False) -> str:
-    more = ("--entry", str(node.entry)) if entry else ()
-    answer = meshnet("cni", *words, "--root", str(node.root), *more, before=node.with_proc)
-    assert answer.code == code, answer.err
-    return answer.out + answer.err
+def cni(node: Node, *args: str, code: int = 0, entry: bool = False) -> str:
+    extra = ("--entry", str(node.entry)) if entry else ()
+    result = meshnet("cni", *args, "--root", str(node.root), *extra, before=node.with_proc)
+    assert result.code == code, result.err
+    return result.out + result.err
 
 
-def test_from_nothing_to_ready_and_back(node: Node, packed: Path) -> None:
+def test_install_ready_uninstall(node: Node, packed: Path) -> None:
     node.put("10-n.conf", PLAIN)
     before = {path: path.read_bytes() for path in node.networks.iterdir()}
     assert "no network uses meshnet-cni" in cni(node, "ready", code=1)
-    for said in ("installed", "nothing to do", "nothing to do"):
-        assert said in cni(node, "install", "--packed", str(packed), entry=True)
+    for output in ("installed", "nothing to do", "nothing to do"):
+        assert output in cni(node, "install", "--packed", str(packed), entry=True)
     assert node.types("10-n.conflist") == ["bridge", "meshnet-cni"]
     assert (node.root / "opt/cni/bin/meshnet-cni").is_symlink()
     assert "ready" in cni(node, "ready")
@@ -79,8 +79,8 @@ def test_from_nothing_to_ready_and_back(node: Node, packed: Path) -> None:
 
 def test_a_half_written_network_is_waited_for(node: Node) -> None:
     node.put("10-n.conflist", LIST[:40])
-    said = cni(node, "install", "--wait", "0.6", entry=True, code=1)
-    assert "waiting: " in said and "10-n.conflist" in said
+    output = cni(node, "install", "--wait", "0.6", entry=True, code=1)
+    assert "waiting: " in output and "10-n.conflist" in output
     assert (node.networks / "10-n.conflist").read_text() == LIST[:40]
 
 
@@ -96,8 +96,8 @@ def test_a_wrong_entry_is_refused_before_anything_is_written(node: Node) -> None
 def watching(node: Node) -> Iterator[Callable[..., subprocess.Popen[str]]]:
     started: list[subprocess.Popen[str]] = []
 
-    def start(*more: str) -> subprocess.Popen[str]:
-        argv = (*node.with_proc, *MESHNET, "cni", "watch", "--root", str(node.root), "--entry", str(node.entry), *more)
+    def start(*extra: str) -> subprocess.Popen[str]:
+        argv = (*node.with_proc, *MESHNET, "cni", "watch", "--root", str(node.root), "--entry", str(node.entry), *extra)
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}
         child = subprocess.Popen(argv, stderr=subprocess.PIPE, text=True, env=environment, cwd=ROOT)
         started.append(child)
@@ -109,16 +109,14 @@ def watching(node: Node) -> Iterator[Callable[..., subprocess.Popen[str]]]:
         child.communicate()
 
 
-def eventually(found: Callable[[], Any], wanted: object, seconds: float = 20) -> None:
+def eventually(read_value: Callable[[], Any], expected: object, seconds: float = 20) -> None:
     deadline = time.monotonic() + seconds
-    while found() != wanted:
-        assert time.monotonic() < deadline, found()
+    while read_value() != expected:
+        assert time.monotonic() < deadline, read_value()
         time.sleep(0.05)
 
 
-def test_the_watch_puts_back_what_an_update_takes_out(
-    node: Node, watching: Callable[..., subprocess.Popen[str]]
-) -> None:
+def test_watch_restores_an_overwritten_entry(node: Node, watching: Callable[..., subprocess.Popen[str]]) -> None:
     child = watching()
     assert child.stderr is not None
     assert "waiting" in child.stderr.readline()
@@ -130,12 +128,12 @@ def test_the_watch_puts_back_what_an_update_takes_out(
     node.put("05-earlier.conflist", LIST)
     eventually(lambda: node.types("05-earlier.conflist"), ["bridge", "meshnet-cni"])
     child.send_signal(signal.SIGTERM)
-    _, said = child.communicate(timeout=30)
-    assert (child.returncode, "Traceback" in said) == (0, False), said
-    assert node.types("05-earlier.conflist") == ["bridge", "meshnet-cni"], "only who uninstalls it removes it"
+    _, output = child.communicate(timeout=30)
+    assert (child.returncode, "Traceback" in output) == (0, False), output
+    assert node.types("05-earlier.conflist") == ["bridge", "meshnet-cni"], "stopping must not uninstall"
 
 
-def test_a_taint_is_taken_off_a_node_that_is_ready(
+def test_taint_is_removed_once_the_node_is_ready(
     node: Node, packed: Path, watching: Callable[..., subprocess.Popen[str]]
 ) -> None:
     api = FakeApi()
@@ -158,7 +156,7 @@ def test_a_taint_is_taken_off_a_node_that_is_ready(
         api.close()
 
 
-def test_the_plugin_s_folder_may_be_killed_at_any_moment(node: Node, packed: Path) -> None:
+def test_install_survives_a_kill_at_any_point(node: Node, packed: Path) -> None:
     """A killed installation leaves nothing that a runtime would take for a network, and the next one completes it."""
     node.put("10-n.conflist", LIST)
     argv = (*MESHNET, "cni", "install", "--root", str(node.root), "--entry", str(node.entry), "--packed", str(packed))

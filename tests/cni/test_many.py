@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.kernel.netns import create_anonymous
-from tests.cni.conftest import path_of
-from tests.cni.runner import MESHNET_CNI, Refused, call
+from tests.cni.conftest import netns_path
+from tests.cni.runner import MESHNET_CNI, PluginError, call
 from tests.netns.snapshot import snapshot
 
 if TYPE_CHECKING:
@@ -24,56 +24,59 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from tests.netns.pods import Scratch
 
-    Made = Callable[..., dict[str, Any]]
+    ConfigFactory = Callable[..., dict[str, Any]]
 
 AT_ONCE = 8
 
 
 @pytest.mark.parametrize("count", [16, pytest.param(100, marks=pytest.mark.long)])
-def test_many_pods_eight_at_a_time(config: Made, scratch: Scratch, tmp_path: Path, count: int) -> None:
+def test_many_pods_eight_at_a_time(config: ConfigFactory, scratch: Scratch, tmp_path: Path, count: int) -> None:
     pods = [scratch() for _ in range(count)]
     settings = config()
 
     def add(number: int) -> dict[str, Any]:
-        return call("ADD", "meshnet-cni", settings, f"pod-{number}", path_of(pods[number]))
+        return call("ADD", "meshnet-cni", settings, f"pod-{number}", netns_path(pods[number]))
 
     with ThreadPoolExecutor(AT_ONCE) as pool:
         assert len(list(pool.map(add, range(count)))) == count
         checks = pool.map(
-            lambda number: call("CHECK", "meshnet-cni", settings, f"pod-{number}", path_of(pods[number])), range(count)
+            lambda number: call("CHECK", "meshnet-cni", settings, f"pod-{number}", netns_path(pods[number])),
+            range(count),
         )
         assert list(checks) == [{}] * count
         dels = pool.map(
-            lambda number: call("DEL", "meshnet-cni", settings, f"pod-{number}", path_of(pods[number])), range(count)
+            lambda number: call("DEL", "meshnet-cni", settings, f"pod-{number}", netns_path(pods[number])), range(count)
         )
         assert list(dels) == [{}] * count
     assert not list((tmp_path / "state" / "net").iterdir())
 
 
 @pytest.mark.parametrize("count", [20, pytest.param(200, marks=pytest.mark.long)])
-def test_pods_in_random_order_with_kills_then_gc(config: Made, scratch: Scratch, tmp_path: Path, count: int) -> None:
+def test_pods_in_random_order_with_kills_then_gc(
+    config: ConfigFactory, scratch: Scratch, tmp_path: Path, count: int
+) -> None:
     """A runtime that is killed with its plugins, comes back, asks for GC, and goes on."""
-    chance = random.Random(6)
+    rng = random.Random(6)
     settings = config(removeRulesOnDelete=True)
     pods = {f"pod-{number}": scratch() for number in range(count)}
     empty = snapshot(next(iter(pods.values())))
-    works = [("ADD", name) for name in pods] + [("DEL", name) for name in pods if chance.random() < 0.5]
-    chance.shuffle(works)
+    requests = [("ADD", name) for name in pods] + [("DEL", name) for name in pods if rng.random() < 0.5]
+    rng.shuffle(requests)
     alive: set[str] = set()
 
     def work(item: tuple[str, str, float]) -> tuple[str, str, bool]:
         verb, name, until_kill = item
-        return verb, name, one(verb, settings, name, pods[name], until_kill)
+        return verb, name, run_and_kill(verb, settings, name, pods[name], until_kill)
 
     with ThreadPoolExecutor(AT_ONCE) as pool:
-        for start in range(0, len(works), AT_ONCE):
-            batch = works[start : start + AT_ONCE]
+        for start in range(0, len(requests), AT_ONCE):
+            batch = requests[start : start + AT_ONCE]
             names = [name for _, name in batch]
-            batch = [item for place, item in enumerate(batch) if item[1] not in names[:place]]
-            kills = [chance.uniform(0.005, 0.12) if chance.random() < 0.3 else 0.0 for _ in batch]
-            asked = [(verb, name, kill) for (verb, name), kill in zip(batch, kills, strict=True)]
-            for verb, name, whole in pool.map(work, asked):
-                if verb == "ADD" and whole:
+            batch = [item for index, item in enumerate(batch) if item[1] not in names[:index]]
+            kills = [rng.uniform(0.005, 0.12) if rng.random() < 0.3 else 0.0 for _ in batch]
+            jobs = [(verb, name, kill) for (verb, name), kill in zip(batch, kills, strict=True)]
+            for verb, name, completed in pool.map(work, jobs):
+                if verb == "ADD" and completed:
                     alive.add(name)
                 elif verb == "DEL":
                     alive.discard(name)  # the runtime has dropped it, whether its plugin came to an end or not
@@ -84,27 +87,27 @@ def test_pods_in_random_order_with_kills_then_gc(config: Made, scratch: Scratch,
         try:
             call("GC", "meshnet-cni", settings | {"cni.dev/valid-attachments": listed})
             break
-        except Refused as refused:
-            assert time.monotonic() < deadline, refused
+        except PluginError as caught:
+            assert time.monotonic() < deadline, caught
     for name, namespace in pods.items():
         if name in alive:
-            call("CHECK", "meshnet-cni", settings, name, path_of(namespace))
+            call("CHECK", "meshnet-cni", settings, name, netns_path(namespace))
         else:
             assert snapshot(namespace) == empty, name
-    kept = {path.name.partition("@")[0].rpartition(".")[2] for path in (tmp_path / "state").rglob("*@*")}
-    assert kept == alive
+    recorded = {path.name.partition("@")[0].rpartition(".")[2] for path in (tmp_path / "state").rglob("*@*")}
+    assert recorded == alive
 
 
-def one(verb: str, settings: dict[str, Any], name: str, pod: Namespace, until_kill: float) -> bool:
-    """Whether the plugin came to its end; ``until_kill`` in seconds, 0 for never."""
+def run_and_kill(verb: str, settings: dict[str, Any], name: str, pod: Namespace, until_kill: float) -> bool:
+    """Run the plugin and kill it after ``until_kill`` seconds (0: never). Return whether it completed."""
     if not until_kill:
-        call(verb, "meshnet-cni", settings, name, path_of(pod))
+        call(verb, "meshnet-cni", settings, name, netns_path(pod))
         return True
     environment = {
         "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
         "CNI_COMMAND": verb,
         "CNI_CONTAINERID": name,
-        "CNI_NETNS": path_of(pod),
+        "CNI_NETNS": netns_path(pod),
         "CNI_IFNAME": "eth0",
     }
     streams = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
@@ -117,7 +120,7 @@ def one(verb: str, settings: dict[str, Any], name: str, pod: Namespace, until_ki
         return bool(child.wait(timeout=30) == 0)
 
 
-def test_a_namespace_that_ends_meanwhile_is_no_failure_of_del(config: Made) -> None:
+def test_del_succeeds_if_the_namespace_is_gone(config: ConfigFactory) -> None:
     with create_anonymous() as namespace:
         path = f"/proc/self/fd/{namespace.fd}"
         assert call("DEL", "meshnet-cni", config(), "one", path.replace("self", "999999998")) == {}

@@ -1,4 +1,4 @@
-"""A real client: podman makes a container over a chain that ends with our plugin, and its traffic is captured."""
+"""End-to-end tests with podman as the container runtime."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ LEASES = Path("/var/lib/cni/networks")
 
 
 @pytest.mark.parametrize("first", ["bridge", "ptp"])
-def test_a_container_s_traffic_is_captured(tmp_path: Path, kept: dict[str, str], first: str) -> None:
+def test_container_traffic_is_intercepted(tmp_path: Path, state_settings: dict[str, str], first: str) -> None:
     podman = Podman(tmp_path / "podman")
-    podman.network("mesh", chain(first, tmp_path, kept))
+    podman.network("mesh", chain(first, tmp_path, state_settings))
     with podman:
         assert podman("info", "--format", "{{.Host.NetworkBackend}}").strip() == "cni"
         podman(
@@ -35,9 +35,9 @@ def test_a_container_s_traffic_is_captured(tmp_path: Path, kept: dict[str, str],
         address = podman("inspect", "one", "--format", "{{.NetworkSettings.Networks.mesh.IPAddress}}").strip()
         assert address.startswith("10.99.0.")
 
-        def listen(port: int, says: str) -> None:
-            # The sleep keeps the answer's end back: a caller that sees it may leave before it has said anything.
-            script = f"(echo {says}; sleep 2) | nc -l -p {port} > /tmp/{says}"
+        def listen(port: int, reply: str) -> None:
+            # The sleep delays EOF. Otherwise the client might exit before it has sent anything.
+            script = f"(echo {reply}; sleep 2) | nc -l -p {port} > /tmp/{reply}"
             podman("exec", "--detach", "--user", "1337:1337", "one", "sh", "-c", script)
             waiting = f"until grep -qi :{port:04x} /proc/net/tcp /proc/net/tcp6; do sleep 0.1; done"
             podman("exec", "one", "sh", "-c", waiting)
@@ -47,18 +47,18 @@ def test_a_container_s_traffic_is_captured(tmp_path: Path, kept: dict[str, str],
         assert podman("exec", "one", "sh", "-c", f"echo from-inside | nc -w 3 {OUTSIDE} 80") == "outbound\n"
         assert podman("exec", "one", "cat", "/tmp/outbound") == "from-inside\n"
         listen(15006, "inbound")
-        assert podman.say(address, 4711, "from-outside\n") == "inbound\n"
+        assert podman.exchange(address, 4711, "from-outside\n") == "inbound\n"
         assert podman("exec", "one", "cat", "/tmp/inbound") == "from-outside\n"
         podman("rm", "--force", "--time", "0", "one")
-    said = (tmp_path / "log").read_text()
-    assert "ADD mesh" in said and "intercepted: every pod" in said
-    assert "DEL mesh" in said and "forgotten" in said
+    log = (tmp_path / "log").read_text()
+    assert "ADD mesh" in log and "intercepted: every pod" in log
+    assert "DEL mesh" in log and "record deleted" in log
     assert not list((tmp_path / "state" / "mesh").iterdir())
 
 
-def test_it_runs_the_packed_plugin(packed: Path, tmp_path: Path, kept: dict[str, str]) -> None:
+def test_it_runs_the_packed_plugin(packed: Path, tmp_path: Path, state_settings: dict[str, str]) -> None:
     podman = Podman(tmp_path / "podman", packed / "meshnet-cni")
-    podman.network("mesh", chain("bridge", tmp_path, kept))
+    podman.network("mesh", chain("bridge", tmp_path, state_settings))
     with podman:
         podman("run", "--detach", "--name", "one", "--network", "mesh", "busybox", "sleep", "99")
         pid = podman("inspect", "one", "--format", "{{.State.Pid}}").strip()
@@ -68,32 +68,34 @@ def test_it_runs_the_packed_plugin(packed: Path, tmp_path: Path, kept: dict[str,
 
 
 @pytest.fixture
-def own() -> Iterator[str]:
-    """A name for a network of podman's; the addresses of its containers are noted on the host, whoever runs podman."""
+def network_name() -> Iterator[str]:
+    """Yield a unique network name, and afterwards delete the address leases that podman stores on the host."""
     name = f"own{os.getpid()}"
     yield name
     shutil.rmtree(LEASES / name, ignore_errors=True)
 
 
-def test_podman_s_own_network_is_changed_by_name_alone(tmp_path: Path, kept: dict[str, str], own: str) -> None:
+def test_podman_network_is_changed_only_if_named(
+    tmp_path: Path, state_settings: dict[str, str], network_name: str
+) -> None:
     podman = Podman(tmp_path / "podman")
     entry = tmp_path / "entry.json"
-    entry.write_text(json.dumps({"interception": {}, **kept}))
-    program = podman.folder / "bin" / "meshnet-cni"
+    entry.write_text(json.dumps({"interception": {}, **state_settings}))
+    program = podman.directory / "bin" / "meshnet-cni"
 
-    def cni(verb: str, *words: str, **more: bool) -> str:
-        folders = ("--networks", str(podman.folder / "net.d"), "--binaries", str(program.parent))
-        return podman.run(*MESHNET, "cni", verb, *folders, *words, **more)
+    def cni(verb: str, *args: str, **extra: bool) -> str:
+        folders = ("--networks", str(podman.directory / "net.d"), "--binaries", str(program.parent))
+        return podman.run(*MESHNET, "cni", verb, *folders, *args, **extra)
 
     with podman:
-        podman("network", "create", own)
-        file = podman.folder / "net.d" / f"{own}.conflist"
+        podman("network", "create", network_name)
+        file = podman.directory / "net.d" / f"{network_name}.conflist"
         before = file.read_bytes()
-        refused = cni("install", "--entry", str(entry), fails=True)
-        assert f"{file} is podman's own network" in refused and f"--network {own}" in refused
+        output = cni("install", "--entry", str(entry), fails=True)
+        assert f"{file} is a podman network" in output and f"--network {network_name}" in output
         assert file.read_bytes() == before
-        cni("install", "--entry", str(entry), "--network", own)
-        podman("run", "--detach", "--name", "one", "--network", own, "busybox", "sleep", "99")
+        cni("install", "--entry", str(entry), "--network", network_name)
+        podman("run", "--detach", "--name", "one", "--network", network_name, "busybox", "sleep", "99")
         pid = podman("inspect", "one", "--format", "{{.State.Pid}}").strip()
         assert "MESHNET_OUT" in podman.run("nsenter", f"--net=/proc/{pid}/ns/net", "iptables-nft-save")
 
@@ -102,8 +104,8 @@ def test_podman_s_own_network_is_changed_by_name_alone(tmp_path: Path, kept: dic
         (notice,) = json.loads(cni("uninstall", "-o", "json"))["notices"]
         assert "1 running container needs it" in notice
         assert (file.read_bytes(), program.exists()) == (before, True)
-        assert list((LEASES / own).glob("10.*"))
+        assert list((LEASES / network_name).glob("10.*"))
         podman("rm", "--force", "--time", "0", "one")
-        assert not list((LEASES / own).glob("10.*"))
+        assert not list((LEASES / network_name).glob("10.*"))
         cni("uninstall")
         assert not program.exists()

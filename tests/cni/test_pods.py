@@ -1,4 +1,4 @@
-"""Which pod gets which rules, through the whole plugin: the API, annotations, defaults, and who is let be."""
+"""End-to-end tests of pod selection: the API, annotations, defaults and exclusions."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni.manifests import NAME as PLUGIN
-from tests.cni.api import TOKEN, FakeApi, injected, role_of
-from tests.cni.conftest import path_of
-from tests.cni.runner import Refused, call, outcome, start
+from tests.cni.api import TOKEN, FakeApi, injected_pod, rbac_rules
+from tests.cni.conftest import netns_path
+from tests.cni.runner import PluginError, call, parse_reply, start
 from tests.netns.commands import meshnet
 from tests.netns.snapshot import run, snapshot
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from tests.netns.pods import Scratch
 
-    Made = Callable[..., dict[str, Any]]
+    ConfigFactory = Callable[..., dict[str, Any]]
 
 ARGUMENTS = "IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web;K8S_POD_UID=uid-web"
 TRAFFIC = "traffic.sidecar.istio.io/"
@@ -31,59 +31,65 @@ TRAFFIC = "traffic.sidecar.istio.io/"
 
 @pytest.fixture
 def api() -> Iterator[FakeApi]:
-    made = FakeApi()
-    made.role = role_of(PLUGIN)
-    yield made
-    made.close()
+    server = FakeApi()
+    server.role = rbac_rules(PLUGIN)
+    yield server
+    server.close()
 
 
 @pytest.fixture
-def by_pod(config: Made, api: FakeApi, tmp_path: Path) -> Made:
-    """The configuration of a network whose pods decide."""
+def by_pod(config: ConfigFactory, api: FakeApi, tmp_path: Path) -> ConfigFactory:
+    """Return a factory for configurations that take each pod's settings from the API."""
     kubeconfig = api.kubeconfig(tmp_path)
 
-    def made(**more: Any) -> dict[str, Any]:
-        plain = config(kubernetes={"kubeconfig": kubeconfig})
-        del plain["interception"]
-        return plain | more
+    def make_config(**extra: Any) -> dict[str, Any]:
+        defaults = config(kubernetes={"kubeconfig": kubeconfig})
+        del defaults["interception"]
+        return defaults | extra
 
-    return made
+    return make_config
 
 
 def add(config: dict[str, Any], pod: Namespace, arguments: str = ARGUMENTS) -> None:
-    call("ADD", "meshnet-cni", config, "one", path_of(pod), arguments=arguments)
+    call("ADD", "meshnet-cni", config, "one", netns_path(pod), arguments=arguments)
 
 
-def log(folder: Path) -> str:
-    return (folder / "log").read_text()
+def log(directory: Path) -> str:
+    return (directory / "log").read_text()
 
 
-def test_the_same_pod_gets_what_compile_prints(by_pod: Made, api: FakeApi, scratch: Scratch, tmp_path: Path) -> None:
-    ours, theirs = scratch(), scratch()
-    pod = injected("web", **{"sidecar.istio.io/interceptionMode": "TPROXY", f"{TRAFFIC}excludeInboundPorts": "7,9000"})
+def test_the_same_pod_gets_what_compile_prints(
+    by_pod: ConfigFactory, api: FakeApi, scratch: Scratch, tmp_path: Path
+) -> None:
+    via_plugin, via_compile = scratch(), scratch()
+    pod = injected_pod(
+        "web", **{"sidecar.istio.io/interceptionMode": "TPROXY", f"{TRAFFIC}excludeInboundPorts": "7,9000"}
+    )
     api.put(pod)
-    add(by_pod(), ours)
+    add(by_pod(), via_plugin)
     (tmp_path / "pod.json").write_text(json.dumps(pod))
     steps = meshnet("compile", "--pod", str(tmp_path / "pod.json"), "-o", "json").data["steps"]
     for step in steps:
         tool = "ip6tables" if step["family"] == 6 else "iptables"
         restore, batch = (f"{tool}-nft-restore", "--noflush"), ("ip", f"-{step['family']}", "-batch", "-")
-        run(theirs, *(restore if step["tool"] == "restore" else batch), text=step["text"])
-    assert snapshot(ours) == snapshot(theirs)
-    assert "ISTIO_TPROXY" in snapshot(ours)["iptables-nft"]
-    assert meshnet("compile", "--pod", str(tmp_path / "pod.json"), "--print-spec", "-o", "json").data == kept(tmp_path)
+        run(via_compile, *(restore if step["tool"] == "restore" else batch), text=step["text"])
+    assert snapshot(via_plugin) == snapshot(via_compile)
+    assert "ISTIO_TPROXY" in snapshot(via_plugin)["iptables-nft"]
+    assert meshnet("compile", "--pod", str(tmp_path / "pod.json"), "--print-spec", "-o", "json").data == recorded_spec(
+        tmp_path
+    )
 
 
-def kept(folder: Path) -> dict[str, Any]:
-    (path,) = (folder / "state").rglob("*@eth0.json")
-    found: dict[str, Any] = json.loads(path.read_text())["spec"]
-    return found
+def recorded_spec(directory: Path) -> dict[str, Any]:
+    (path,) = (directory / "state").rglob("*@eth0.json")
+    spec: dict[str, Any] = json.loads(path.read_text())["spec"]
+    return spec
 
 
-def test_the_configuration_s_words_stand_where_the_pod_has_none(
-    by_pod: Made, api: FakeApi, pod: Namespace, tmp_path: Path
+def test_pod_settings_override_the_defaults(
+    by_pod: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path
 ) -> None:
-    api.put(injected(**{f"{TRAFFIC}excludeOutboundPorts": "3306"}))
+    api.put(injected_pod(**{f"{TRAFFIC}excludeOutboundPorts": "3306"}))
     body = {
         "profile": "meshnet",
         "inbound": {"mode": "tproxy", "excludePorts": [8]},
@@ -91,14 +97,14 @@ def test_the_configuration_s_words_stand_where_the_pod_has_none(
         "sidecar": {"uids": [7]},
     }
     add(by_pod(interception=body), pod)
-    spec = kept(tmp_path)
+    spec = recorded_spec(tmp_path)
     assert (spec["profile"], spec["inbound"]["mode"], spec["inbound"]["excludePorts"]) == ("meshnet", "tproxy", [8])
     assert (spec["outbound"]["excludePorts"], spec["outbound"]["excludeCidrs"]) == ([3306], ["10.9.0.0/16"])
     assert spec["sidecar"]["uids"] == [1337]
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "reason"),
     [
         (lambda pod: pod["spec"].update(hostNetwork=True), "hostNetwork"),
         (lambda pod: pod["spec"]["containers"].pop(), "no istio-proxy container"),
@@ -109,28 +115,28 @@ def test_the_configuration_s_words_stand_where_the_pod_has_none(
     ],
 )
 def test_a_pod_that_is_not_selected_starts_without_rules(
-    by_pod: Made, api: FakeApi, pod: Namespace, tmp_path: Path, change: Callable[[Any], Any], said: str
+    by_pod: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path, change: Callable[[Any], Any], reason: str
 ) -> None:
-    manifest = injected()
+    manifest = injected_pod()
     change(manifest)
     api.put(manifest)
     before = snapshot(pod)
     add(by_pod(), pod)
     assert snapshot(pod) == before
-    assert "not intercepted" in log(tmp_path) and said in log(tmp_path)
-    call("CHECK", "meshnet-cni", by_pod(), "one", path_of(pod), arguments=ARGUMENTS)
+    assert "not intercepted" in log(tmp_path) and reason in log(tmp_path)
+    call("CHECK", "meshnet-cni", by_pod(), "one", netns_path(pod), arguments=ARGUMENTS)
 
 
-def test_a_native_sidecar_is_one_too(by_pod: Made, api: FakeApi, pod: Namespace) -> None:
-    manifest = injected()
+def test_native_sidecar_is_intercepted(by_pod: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
+    manifest = injected_pod()
     manifest["spec"]["initContainers"] = [manifest["spec"]["containers"].pop() | {"restartPolicy": "Always"}]
     api.put(manifest)
     add(by_pod(), pod)
     assert "ISTIO_OUTPUT" in snapshot(pod)["iptables-nft"]
 
 
-def test_a_pod_on_the_node_s_network_gets_success_and_no_rules(by_pod: Made, api: FakeApi) -> None:
-    manifest = injected()
+def test_host_network_pod_gets_no_rules(by_pod: ConfigFactory, api: FakeApi) -> None:
+    manifest = injected_pod()
     manifest["spec"]["hostNetwork"] = True
     api.put(manifest)
     call("ADD", "meshnet-cni", by_pod(), "one", "/proc/self/ns/net", arguments=ARGUMENTS)
@@ -138,36 +144,36 @@ def test_a_pod_on_the_node_s_network_gets_success_and_no_rules(by_pod: Made, api
 
 @pytest.mark.parametrize("path", ["/proc/self/ns/net", "/proc/thread-self/ns/net"])
 @pytest.mark.parametrize("verb", ["ADD", "CHECK"])
-def test_the_node_s_own_namespace_is_refused(config: Made, verb: str, path: str) -> None:
-    with pytest.raises(Refused) as refused:
+def test_node_namespace_is_rejected(config: ConfigFactory, verb: str, path: str) -> None:
+    with pytest.raises(PluginError) as caught:
         call(verb, "meshnet-cni", config(), "one", path)
-    assert (refused.value.code, "own namespace" in refused.value.answer["msg"]) == (8, True)
+    assert (caught.value.code, "own namespace" in caught.value.reply["msg"]) == (8, True)
 
 
-def test_del_never_changes_the_node_s_own_namespace(config: Made, tmp_path: Path) -> None:
+def test_del_never_changes_the_node_namespace(config: ConfigFactory, tmp_path: Path) -> None:
     call("DEL", "meshnet-cni", config(removeRulesOnDelete=True), "one", "/proc/self/ns/net")
     assert "own namespace" in log(tmp_path)
 
 
-def test_an_excluded_namespace_and_the_agent_wait_for_nobody(by_pod: Made, api: FakeApi, pod: Namespace) -> None:
+def test_excluded_namespace_and_agent_need_no_api(by_pod: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
     before = snapshot(pod)
     add(by_pod(excludeNamespaces=["shop"]), pod)
     add(by_pod(), pod, "K8S_POD_NAMESPACE=kube-system;K8S_POD_NAME=meshnet-cni-x7k2p")
     assert (snapshot(pod), api.requests) == (before, [])
 
 
-def test_an_api_that_is_away_fails_the_pod_and_is_asked_again(
-    by_pod: Made, api: FakeApi, pod: Namespace, tmp_path: Path
-) -> None:
-    api.put(injected())
+def test_temporary_api_errors_are_retried(by_pod: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path) -> None:
+    api.put(injected_pod())
     api.failing = [503, 429, 500]
     add(by_pod(), pod)
     assert len(api.requests) == 4
     assert "ISTIO" in snapshot(pod)["iptables-nft"]
 
 
-def test_a_token_that_was_replaced_is_read_again(by_pod: Made, api: FakeApi, pod: Namespace, tmp_path: Path) -> None:
-    api.put(injected())
+def test_a_token_that_was_replaced_is_read_again(
+    by_pod: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path
+) -> None:
+    api.put(injected_pod())
     settings = by_pod()
     api.token = "second-token"
     (tmp_path / "token").write_text("second-token\n")
@@ -176,10 +182,10 @@ def test_a_token_that_was_replaced_is_read_again(by_pod: Made, api: FakeApi, pod
 
 
 def test_a_kubeconfig_that_is_renewed_during_a_call_is_read_again(
-    by_pod: Made, api: FakeApi, pod: Namespace, tmp_path: Path
+    by_pod: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path
 ) -> None:
-    """As the agent does it, whose kubeconfig has the token itself."""
-    api.put(injected())
+    """The agent embeds the token in the kubeconfig, so it renews it by replacing the file."""
+    api.put(injected_pod())
     path = tmp_path / "kubeconfig"
     data = json.loads(path.read_text())
 
@@ -202,84 +208,95 @@ def test_a_kubeconfig_that_is_renewed_during_a_call_is_read_again(
     assert len(api.requests) > 1
 
 
-def test_wrong_annotations_fail_the_pod_and_are_named(by_pod: Made, api: FakeApi, pod: Namespace) -> None:
-    api.put(injected(**{f"{TRAFFIC}excludeInboundPorts": "80;reboot", f"{TRAFFIC}includeInboundPorts": "\n-j DROP"}))
+def test_wrong_annotations_fail_the_pod_and_are_named(by_pod: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
+    api.put(
+        injected_pod(**{f"{TRAFFIC}excludeInboundPorts": "80;reboot", f"{TRAFFIC}includeInboundPorts": "\n-j DROP"})
+    )
     before = snapshot(pod)
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(PluginError) as caught:
         add(by_pod(), pod)
-    assert refused.value.code == 102
-    assert "excludeInboundPorts" in refused.value.answer["details"]
-    assert "includeInboundPorts" in refused.value.answer["details"]
+    assert caught.value.code == 102
+    assert "excludeInboundPorts" in caught.value.reply["details"]
+    assert "includeInboundPorts" in caught.value.reply["details"]
     assert snapshot(pod) == before
 
 
-def test_a_container_that_is_no_pod_starts_without_rules(by_pod: Made, api: FakeApi, pod: Namespace) -> None:
-    """podman on a node takes its networks from the same folder as kubelet's runtime."""
+def test_non_kubernetes_container_gets_no_rules(by_pod: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
+    """podman on a node takes its networks from the same directory as kubelet's runtime."""
     before = snapshot(pod)
     for arguments in ("", "IgnoreUnknown=1", "IgnoreUnknown=1;K8S_POD_NAME=one", "K8S_POD_NAMESPACE=shop"):
         add(by_pod(), pod, arguments)
     assert (snapshot(pod), api.requests) == (before, [])
 
 
-def test_a_name_that_would_be_another_path_of_the_api_is_refused(by_pod: Made, pod: Namespace) -> None:
+def test_api_path_injection_is_rejected(by_pod: ConfigFactory, pod: Namespace) -> None:
     for arguments in ("K8S_POD_NAMESPACE=a;K8S_POD_NAME=x?y", "K8S_POD_NAMESPACE=../../nodes;K8S_POD_NAME=x"):
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(PluginError) as caught:
             add(by_pod(), pod, arguments)
-        assert refused.value.code == 4
+        assert caught.value.code == 4
 
 
 CAPABILITY = "io.kubernetes.cri.pod-annotations"
 
 
 @pytest.mark.parametrize("key", ["runtimeConfig", "args"])
-def test_annotations_from_the_runtime_are_enough(config: Made, pod: Namespace, key: str, tmp_path: Path) -> None:
-    annotations = injected(**{f"{TRAFFIC}excludeInboundPorts": "81"})["metadata"]["annotations"]
+def test_annotations_from_the_runtime_are_enough(
+    config: ConfigFactory, pod: Namespace, key: str, tmp_path: Path
+) -> None:
+    annotations = injected_pod(**{f"{TRAFFIC}excludeInboundPorts": "81"})["metadata"]["annotations"]
     add(config(**{key: {CAPABILITY: annotations}}), pod, "")
-    assert 81 in kept(tmp_path)["inbound"]["excludePorts"]
+    assert 81 in recorded_spec(tmp_path)["inbound"]["excludePorts"]
 
 
-def test_a_pod_without_annotations_is_none_of_the_mesh_s(config: Made, pod: Namespace) -> None:
+def test_pod_without_annotations_gets_no_rules(config: ConfigFactory, pod: Namespace) -> None:
     before = snapshot(pod)
     add(config(capabilities={CAPABILITY: True}), pod, "")
     add(config(runtimeConfig={CAPABILITY: {"a": "b"}}), pod, "")
     assert snapshot(pod) == before
 
 
-def test_annotations_spare_the_api_a_question(by_pod: Made, api: FakeApi, pod: Namespace) -> None:
+def test_pod_without_a_sidecar_needs_no_api_request(by_pod: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
     add(by_pod(runtimeConfig={CAPABILITY: {"a": "b"}}), pod)
     assert api.requests == []
 
 
-def test_del_leaves_the_namespace_to_the_runtime(config: Made, pod: Namespace, tmp_path: Path) -> None:
-    call("ADD", "meshnet-cni", config(), "one", path_of(pod))
+def test_del_leaves_the_namespace_to_the_runtime(config: ConfigFactory, pod: Namespace, tmp_path: Path) -> None:
+    call("ADD", "meshnet-cni", config(), "one", netns_path(pod))
     before = snapshot(pod)
-    call("DEL", "meshnet-cni", config(), "one", path_of(pod))
+    call("DEL", "meshnet-cni", config(), "one", netns_path(pod))
     assert snapshot(pod) == before
     assert not list((tmp_path / "state" / "net").iterdir())
 
 
-def test_del_needs_no_api_no_namespace_and_half_a_configuration(
-    by_pod: Made, api: FakeApi, pod: Namespace, kept: dict[str, str]
+def test_del_succeeds_without_api_namespace_or_valid_configuration(
+    by_pod: ConfigFactory, api: FakeApi, pod: Namespace, state_settings: dict[str, str]
 ) -> None:
-    api.put(injected())
+    api.put(injected_pod())
     add(by_pod(), pod)
     api.close()
-    kept = kept | {"removeRulesOnDelete": True}  # type: ignore[dict-item]
-    for settings in (by_pod(), {"cniVersion": "1.1.0", "name": "net", **kept}, {"interception": 7, **kept}, kept):
-        done = start("DEL", "meshnet-cni", json.dumps(settings).encode(), "one", path_of(pod))
+    state_settings = state_settings | {"removeRulesOnDelete": True}  # type: ignore[dict-item]
+    for settings in (
+        by_pod(),
+        {"cniVersion": "1.1.0", "name": "net", **state_settings},
+        {"interception": 7, **state_settings},
+        state_settings,
+    ):
+        done = start("DEL", "meshnet-cni", json.dumps(settings).encode(), "one", netns_path(pod))
         assert (done.returncode, done.stdout) == (0, b"")
-    for where in ("", "/run/netns/cni-never-there", "/etc/hostname"):
-        assert outcome("meshnet-cni", start("DEL", "meshnet-cni", json.dumps(by_pod()).encode(), "one", where)) == {}
+    for netns in ("", "/run/netns/cni-never-there", "/etc/hostname"):
+        assert (
+            parse_reply("meshnet-cni", start("DEL", "meshnet-cni", json.dumps(by_pod()).encode(), "one", netns)) == {}
+        )
     assert "ISTIO" not in "".join(snapshot(pod).values())
 
 
-def test_del_with_half_a_configuration_takes_the_rules_and_what_was_kept(
-    config: Made, pod: Namespace, kept: dict[str, str], tmp_path: Path
+def test_del_with_incomplete_configuration_removes_rules_and_record(
+    config: ConfigFactory, pod: Namespace, state_settings: dict[str, str], tmp_path: Path
 ) -> None:
     before = snapshot(pod)
-    call("ADD", "meshnet-cni", config(), "one", path_of(pod))
-    settings = kept | {"removeRulesOnDelete": True}
-    done = start("DEL", "meshnet-cni", json.dumps(settings).encode(), "one", path_of(pod))
+    call("ADD", "meshnet-cni", config(), "one", netns_path(pod))
+    settings = state_settings | {"removeRulesOnDelete": True}
+    done = start("DEL", "meshnet-cni", json.dumps(settings).encode(), "one", netns_path(pod))
     assert (done.returncode, done.stdout) == (0, b"")
     assert snapshot(pod) == before
     assert not list((tmp_path / "state" / "net").iterdir())

@@ -1,4 +1,4 @@
-"""An installation whose machine loses power right after it: the disk's content, without what was still in memory."""
+"""Simulates a power cut right after an install, by copying the disk image without flushing it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Running pods that the plugin missed: found by what the runtime recorded, and what each policy does about them."""
+"""``meshnet cni repair`` with real namespaces."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from meshnet.cni.manifests import AGENT_ACCOUNT
 from meshnet.cni.repair import UNCAPTURED_LABEL
 from meshnet.cni.sandboxes import RESULT_CACHE_DIR
 from meshnet.kernel.netns import namespace_ref, open_namespace
-from tests.cni.api import TOKEN, FakeApi, injected, role_of
-from tests.cni.conftest import path_of
+from tests.cni.api import TOKEN, FakeApi, injected_pod, rbac_rules
+from tests.cni.conftest import netns_path
 from tests.cni.cri import Containerd
 from tests.cni.machine import Machine
 from tests.cni.runner import call
@@ -36,27 +36,27 @@ LINE = re.compile(r'^[a-z_]+(\{[a-z]+="[^"\n]*"(,[a-z]+="[^"\n]*")*\})? [0-9]+$'
 
 @pytest.fixture
 def api() -> Iterator[FakeApi]:
-    made = FakeApi()
-    yield made
-    made.close()
+    server = FakeApi()
+    yield server
+    server.close()
 
 
 class Node:
-    """A node's file system in a folder, with our entry in its primary network, and its pods."""
+    """A node's file system in a directory, with our entry in its primary network, and its pods."""
 
-    def __init__(self, folder: Path, api: FakeApi, scratch: Scratch) -> None:
-        self.folder, self._scratch, self._api = folder, scratch, api
-        (folder / "run").mkdir()
-        (folder / "run" / "netns").symlink_to("/run/netns")
-        (folder / "net.d").mkdir()
-        self.results = folder / RESULT_CACHE_DIR.lstrip("/")
+    def __init__(self, directory: Path, api: FakeApi, scratch: Scratch) -> None:
+        self.directory, self._scratch, self._api = directory, scratch, api
+        (directory / "run").mkdir()
+        (directory / "run" / "netns").symlink_to("/run/netns")
+        (directory / "net.d").mkdir()
+        self.results = directory / RESULT_CACHE_DIR.lstrip("/")
         self.results.mkdir(parents=True)
-        kubeconfig = json.loads(Path(api.kubeconfig(folder)).read_text())
+        kubeconfig = json.loads(Path(api.kubeconfig(directory)).read_text())
         kubeconfig["users"][0]["user"]["tokenFile"] = "token"
-        (folder / "kubeconfig").write_text(json.dumps(kubeconfig))
+        (directory / "kubeconfig").write_text(json.dumps(kubeconfig))
         self.entry = {"type": "meshnet-cni", "kubernetes": {"kubeconfig": "/kubeconfig"}, "stateDir": "/state"}
         network = {"cniVersion": "1.0.0", "name": "net", "plugins": [{"type": "bridge"}, self.entry]}
-        (folder / "net.d" / "10-net.conflist").write_text(json.dumps(network))
+        (directory / "net.d" / "10-net.conflist").write_text(json.dumps(network))
 
     def run(self, name: str) -> Namespace:
         """A pod that started without the plugin, as libcni records it."""
@@ -67,13 +67,13 @@ class Node:
         (self.results / f"net-{name}-eth0").write_text(json.dumps(cached))
         return namespace
 
-    def repair(self, policy: str, code: int, *more: str) -> dict[str, str]:
+    def repair(self, policy: str, code: int, *extra: str) -> dict[str, str]:
         """Return the state of each pod, from the metrics. The agent may do what its policy needs."""
-        self._api.role = role_of(AGENT_ACCOUNT, repair=policy)
-        words = ("cni", "repair", "--node", "here", "--policy", policy, "--networks", "/net.d", *more)
-        answer = meshnet(*words, "--root", str(self.folder))
-        assert answer.code == code, answer.err
-        return states(answer.out)
+        self._api.role = rbac_rules(AGENT_ACCOUNT, repair=policy)
+        args = ("cni", "repair", "--node", "here", "--policy", policy, "--networks", "/net.d", *extra)
+        result = meshnet(*args, "--root", str(self.directory))
+        assert result.code == code, result.err
+        return states(result.out)
 
 
 def states(text: str) -> dict[str, str]:
@@ -87,19 +87,19 @@ def pods(tmp_path: Path, api: FakeApi, scratch: Scratch) -> Node:
     return Node(tmp_path, api, scratch)
 
 
-def test_each_policy_does_what_it_says(api: FakeApi, pods: Node, config: Callable[..., Any]) -> None:
+def test_effect_of_each_policy(api: FakeApi, pods: Node, config: Callable[..., Any]) -> None:
     for name in ("missed", "fine", "foreign", "gone"):
-        api.put(injected(name))
+        api.put(injected_pod(name))
     api.pods["shop/foreign"]["metadata"]["annotations"] = {}
-    done = injected("done")
+    done = injected_pod("done")
     done["status"]["phase"] = "Succeeded"
     api.put(done)
     missed, fine = pods.run("missed"), pods.run("fine")
-    here = {"kubeconfig": f"{pods.folder}/kubeconfig"}
-    settings = config(kubernetes=here, stateDir=f"{pods.folder}/state")
+    here = {"kubeconfig": f"{pods.directory}/kubeconfig"}
+    settings = config(kubernetes=here, stateDir=f"{pods.directory}/state")
     del settings["interception"]
     arguments = "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=fine;K8S_POD_UID=uid-fine"
-    call("ADD", "meshnet-cni", settings, "fine", path_of(fine), arguments=arguments)
+    call("ADD", "meshnet-cni", settings, "fine", netns_path(fine), arguments=arguments)
     before = snapshot(missed), snapshot(fine)
     assert pods.repair("report", 1) == {"fine": "captured", "gone": "unknown", "missed": "drifted"}
     assert (snapshot(missed), snapshot(fine)) == before
@@ -112,9 +112,9 @@ def test_each_policy_does_what_it_says(api: FakeApi, pods: Node, config: Callabl
     assert api.pods["shop/missed"]["metadata"]["labels"] == {}
 
 
-def test_only_pods_that_come_again_are_deleted(api: FakeApi, pods: Node) -> None:
+def test_only_pods_with_a_controller_are_evicted(api: FakeApi, pods: Node) -> None:
     for name in ("bare", "budget", "first", "second", "static"):
-        api.put(injected(name))
+        api.put(injected_pod(name))
         pods.run(name)
     api.pods["shop/bare"]["metadata"]["ownerReferences"] = []
     api.pods["shop/static"]["metadata"]["ownerReferences"] = [{"kind": "Node", "uid": "n", "controller": True}]
@@ -126,16 +126,16 @@ def test_only_pods_that_come_again_are_deleted(api: FakeApi, pods: Node) -> None
     assert api.deleted == ["first", "second"]
 
 
-def test_an_agent_outlives_an_api_and_a_network_that_are_not_there_yet(api: FakeApi, pods: Node) -> None:
-    api.put(injected("missed"))
+def test_agent_retries_until_api_and_network_are_available(api: FakeApi, pods: Node) -> None:
+    api.put(injected_pod("missed"))
     pods.run("missed")
-    network, later = pods.folder / "net.d" / "10-net.conflist", pods.folder / "later"
+    network, later = pods.directory / "net.d" / "10-net.conflist", pods.directory / "later"
     network.rename(later)
     api.token = "not-yet"
-    target = pods.folder / "meshnet.prom"
-    words = ("--node", "here", "--networks", "/net.d", "--root", str(pods.folder), "--policy", "apply")
+    target = pods.directory / "meshnet.prom"
+    args = ("--node", "here", "--networks", "/net.d", "--root", str(pods.directory), "--policy", "apply")
     agent = subprocess.Popen(
-        (*MESHNET, "cni", "repair", *words, "--every", "0.2", "--metrics-file", str(target)),
+        (*MESHNET, "cni", "repair", *args, "--every", "0.2", "--metrics-file", str(target)),
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         stderr=subprocess.PIPE,
         text=True,
@@ -148,12 +148,12 @@ def test_an_agent_outlives_an_api_and_a_network_that_are_not_there_yet(api: Fake
         wait_for(target, 'pod="missed",state="captured"')
     finally:
         agent.terminate()
-        _, said = agent.communicate(timeout=60)
+        _, stderr = agent.communicate(timeout=60)
     assert agent.returncode == 0
-    assert "Traceback" not in said
-    assert [line.partition(": ")[2].partition(":")[0] for line in said.splitlines()] == [
-        "can't look at the node's pods",
-        "the node's pods can be looked at again",
+    assert "Traceback" not in stderr
+    assert [line.partition(": ")[2].partition(":")[0] for line in stderr.splitlines()] == [
+        "cannot check the node's pods",
+        "recovered",
         "shop/missed",
     ]
 
@@ -170,15 +170,15 @@ def wait_until(done: Callable[[], bool]) -> None:
         time.sleep(0.05)
 
 
-def test_metrics_go_to_a_file_in_one_go(pods: Node) -> None:
-    target = pods.folder / "meshnet.prom"
+def test_metrics_file_is_written(pods: Node) -> None:
+    target = pods.directory / "meshnet.prom"
     assert pods.repair("report", 0, "--metrics-file", str(target)) == {}
     assert 'meshnet_cni_repair_up{node="here"} 1' in target.read_text()
 
 
-def test_a_process_in_another_namespace_misleads_nobody(api: FakeApi, pods: Node, scratch: Scratch) -> None:
+def test_decoy_namespace_is_ignored(api: FakeApi, pods: Node, scratch: Scratch) -> None:
     """A pod with SYS_ADMIN can have network namespaces of its own, and a process with the lowest id in one of them."""
-    api.put(injected("missed"))
+    api.put(injected_pod("missed"))
     pod, decoy = pods.run("missed"), scratch()
     empty = snapshot(decoy)
     root = next(path for path in (Path("/sys/fs/cgroup/pids"), Path("/sys/fs/cgroup")) if path.is_dir())
@@ -197,7 +197,7 @@ def test_a_process_in_another_namespace_misleads_nobody(api: FakeApi, pods: Node
     assert "ISTIO_OUTPUT" in run(pod, "iptables-nft-save")
 
 
-def test_a_pod_that_containerd_started_without_the_plugin(tmp_path: Path, kept: dict[str, str]) -> None:
+def test_a_pod_that_containerd_started_without_the_plugin(tmp_path: Path, state_settings: dict[str, str]) -> None:
     machine = Machine(tmp_path / "node")
     ipam = {"type": "host-local", "ranges": [[{"subnet": "10.99.0.0/24"}]], "dataDir": "/run/ipam"}
     machine.network("net", {"cniVersion": "1.0.0", "name": "net", "plugins": [{"type": "ptp", "ipam": ipam}]})
@@ -209,8 +209,8 @@ def test_a_pod_that_containerd_started_without_the_plugin(tmp_path: Path, kept: 
         with open_namespace(namespace_ref(f"{machine.proc}/ns/net")) as node, node.entered():
             api = FakeApi()
         try:
-            api.put(injected())
-            entry = {"type": "meshnet-cni", "kubernetes": {"kubeconfig": api.kubeconfig(tmp_path)}, **kept}
+            api.put(injected_pod())
+            entry = {"type": "meshnet-cni", "kubernetes": {"kubeconfig": api.kubeconfig(tmp_path)}, **state_settings}
             network = {"cniVersion": "1.0.0", "name": "net", "plugins": [{"type": "ptp"}, entry]}
             (tmp_path / "network").write_text(json.dumps(network))
             machine.run("mkdir", "/run/net.d")

@@ -1,4 +1,4 @@
-"""What a whole ADD loads and which processes it starts, with a kernel."""
+"""The modules that a complete ADD imports, tested against the kernel."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import subprocess
 import sys
 from typing import TYPE_CHECKING, Any
 
-from tests.cni.conftest import path_of
+from tests.cni.conftest import netns_path
 from tests.unit.cni.test_start_up import FOR_ADD, FOR_VERSION, ROOT, SCRIPT, STANDARD, foreign, of_meshnet
 
 if TYPE_CHECKING:
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 
 def test_a_whole_add_loads_what_it_needs(config: Callable[..., dict[str, Any]], pod: Namespace) -> None:
-    environment = {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": path_of(pod)}
+    environment = {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": netns_path(pod)}
     argv = (sys.executable, "-I", "-S", "-c", SCRIPT, str(ROOT), json.dumps(config()))
-    said = subprocess.run(argv, env=environment, capture_output=True, text=True, check=True).stdout
-    answer, _, modules = said.strip().rpartition("\n")
-    assert answer.startswith("0 ")
+    stdout = subprocess.run(argv, env=environment, capture_output=True, text=True, check=True).stdout
+    reply, _, modules = stdout.strip().rpartition("\n")
+    assert reply.startswith("0 ")
     loaded = set(modules.split())
     passes = {name for name in of_meshnet(loaded) if name.startswith("compiler.passes.")}
     assert of_meshnet(loaded) - passes == FOR_VERSION | FOR_ADD

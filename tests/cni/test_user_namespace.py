@@ -1,4 +1,4 @@
-"""A pod with a user namespace of its own (hostUsers: false): its rules' owner matches count in its own numbers."""
+"""Pods with a user namespace (hostUsers: false), whose owner matches use the ids inside the pod."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from meshnet.kernel import links
 from meshnet.kernel.netns import namespace_ref, open_namespace
-from tests.cni.runner import Refused, call
+from tests.cni.runner import PluginError, call
 from tests.netns.snapshot import run, snapshot
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from meshnet.kernel.netns import Namespace
 
-    Made = Callable[..., dict[str, Any]]
+    ConfigFactory = Callable[..., dict[str, Any]]
 
 LEGACY = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
 
@@ -38,15 +38,15 @@ os.execvp("sleep", ["sleep", "300"])
 """
 
 
-def pod_of(mapped: str) -> Iterator[str]:
-    """A process in a user and a network namespace of its own, with this map of ids."""
+def start_userns_pod(id_map: str) -> Iterator[str]:
+    """Start a process in new user and network namespaces with this id map, and yield its netns path."""
     argv = (sys.executable, "-I", "-S", "-c", SCRIPT)
     child = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
     assert child.stdin is not None and child.stdout is not None
     try:
         assert child.stdout.readline() == b"made\n"
         for kind in ("uid", "gid"):
-            Path(f"/proc/{child.pid}/{kind}_map").write_text(mapped)
+            Path(f"/proc/{child.pid}/{kind}_map").write_text(id_map)
         child.stdin.write(b"mapped\n")
         assert child.stdout.readline() == b"up\n"
         path = f"/proc/{child.pid}/ns/net"
@@ -62,23 +62,23 @@ def pod_of(mapped: str) -> Iterator[str]:
 
 @pytest.fixture
 def pod_path() -> Iterator[str]:
-    yield from pod_of("0 200000 65536")
+    yield from start_userns_pod("0 200000 65536")
 
 
 @pytest.fixture
 def narrow_pod_path() -> Iterator[str]:
-    yield from pod_of("0 200000 1000")
+    yield from start_userns_pod("0 200000 1000")
 
 
 @pytest.fixture
 def rootless_pod_path() -> Iterator[str]:
     """As podman maps for an ordinary user: its own id is the inner root."""
-    yield from pod_of("0 200000 1\n1 300000 65536")
+    yield from start_userns_pod("0 200000 1\n1 300000 65536")
 
 
 @pytest.mark.parametrize("variant", ["nft", "legacy"])
-def test_its_rules_are_written_checked_and_taken_away(config: Made, pod_path: str, variant: str) -> None:
-    """The legacy tools want a lock file besides, which the inner root could not open where the node has its own."""
+def test_add_check_and_del(config: ConfigFactory, pod_path: str, variant: str) -> None:
+    """The legacy tools also need a lock file, and the pod's root user cannot open the node's."""
     settings = config(interception={"dns": {"capture": "all"}}, removeRulesOnDelete=True)
     with open_namespace(namespace_ref(pod_path)) as namespace:
         if variant == "legacy":
@@ -89,15 +89,15 @@ def test_its_rules_are_written_checked_and_taken_away(config: Made, pod_path: st
         call("ADD", "meshnet-cni", settings, "one", pod_path)
         call("CHECK", "meshnet-cni", settings, "one", pod_path)
         call("ADD", "meshnet-cni", settings, "one", pod_path)
-        seen = seen_inside(pod_path, variant)
-        assert "--uid-owner 1337" in seen
-        assert "MESHNET_INBOUND" in seen
+        rules = rules_inside(pod_path, variant)
+        assert "--uid-owner 1337" in rules
+        assert "MESHNET_INBOUND" in rules
         call("DEL", "meshnet-cni", settings, "one", pod_path)
         assert snapshot(namespace) == before
 
 
-def test_the_node_that_its_probes_come_from(config: Made, pod_path: str, node: Namespace) -> None:
-    """The inner root can't go back to the node's namespace to look there."""
+def test_node_addresses_are_resolved(config: ConfigFactory, pod_path: str, node: Namespace) -> None:
+    """The pod's root user cannot return to the node's namespace to read its routes."""
     settings = config(interception={"inbound": {"excludeSources": ["node"]}})
     with open_namespace(namespace_ref(pod_path)) as pod:
         links.add_veth(node, "eth0", pod, "eth0")
@@ -105,31 +105,31 @@ def test_the_node_that_its_probes_come_from(config: Made, pod_path: str, node: N
             links.add_address(namespace, "eth0", address)
             links.set_up(namespace, "eth0")
     call("ADD", "meshnet-cni", settings, "one", pod_path, node=node)
-    assert "-s 10.77.0.1/32" in seen_inside(pod_path, "nft")
+    assert "-s 10.77.0.1/32" in rules_inside(pod_path, "nft")
     links.add_address(node, "lo", "10.99.0.1/32")  # such as another service's
     call("CHECK", "meshnet-cni", settings, "one", pod_path, node=node)
 
 
-def test_an_id_that_its_map_has_not_is_refused_in_words(config: Made, narrow_pod_path: str) -> None:
+def test_unmapped_id_is_reported(config: ConfigFactory, narrow_pod_path: str) -> None:
     with open_namespace(namespace_ref(narrow_pod_path)) as namespace:
         before = snapshot(namespace)
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(PluginError) as caught:
             call("ADD", "meshnet-cni", config(), "one", narrow_pod_path)
-        assert refused.value.code == 100
-        assert "user namespace" in refused.value.answer["msg"]
-        assert "1337" in refused.value.answer["details"]
+        assert caught.value.code == 100
+        assert "user namespace" in caught.value.reply["msg"]
+        assert "1337" in caught.value.reply["details"]
         assert snapshot(namespace) == before
 
 
-def test_a_range_of_ids_over_two_parts_of_the_map(config: Made, rootless_pod_path: str) -> None:
+def test_a_range_of_ids_over_two_parts_of_the_map(config: ConfigFactory, rootless_pod_path: str) -> None:
     settings = config(interception={"outbound": {"excludeUsers": [{"uids": ["0-50", 60]}]}})
     call("ADD", "meshnet-cni", settings, "one", rootless_pod_path)
     call("CHECK", "meshnet-cni", settings, "one", rootless_pod_path)
-    assert "--uid-owner 0-50" in seen_inside(rootless_pod_path, "nft")
+    assert "--uid-owner 0-50" in rules_inside(rootless_pod_path, "nft")
     call("DEL", "meshnet-cni", settings, "one", rootless_pod_path)
 
 
-def seen_inside(path: str, variant: str) -> str:
+def rules_inside(path: str, variant: str) -> str:
     pid = path.split("/")[2]
     argv = ("nsenter", "--user", "--net", "--setuid=0", "--setgid=0", f"--target={pid}", f"iptables-{variant}-save")
     done = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=30, env=LEGACY)

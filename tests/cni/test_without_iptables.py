@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
-from tests.cni.conftest import path_of
-from tests.cni.runner import call, outcome, start
+from tests.cni.conftest import netns_path
+from tests.cni.runner import call, parse_reply, start
 from tests.netns.commands import WITHOUT_IPTABLES
 from tests.netns.snapshot import run
 
@@ -15,19 +15,19 @@ if TYPE_CHECKING:
 
     from meshnet.kernel.netns import Namespace
 
-    Made = Callable[..., dict[str, Any]]
+    ConfigFactory = Callable[..., dict[str, Any]]
 
 
-def test_each_verb_on_a_node_with_nftables_only(config: Made, pod: Namespace) -> None:
+def test_each_verb_on_a_node_with_nftables_only(config: ConfigFactory, pod: Namespace) -> None:
     text = json.dumps(config(removeRulesOnDelete=True)).encode()
     for verb, has_rules in (("STATUS", False), ("ADD", True), ("CHECK", True), ("DEL", False)):
-        done = start(verb, "meshnet-cni", text, "one", path_of(pod), before=WITHOUT_IPTABLES)
-        outcome("meshnet-cni", done)
+        done = start(verb, "meshnet-cni", text, "one", netns_path(pod), before=WITHOUT_IPTABLES)
+        parse_reply("meshnet-cni", done)
         assert run(pod, "nft", "list", "tables") == ("table inet meshnet\n" if has_rules else ""), verb
 
 
-def test_the_configuration_names_the_backend(config: Made, pod: Namespace) -> None:
+def test_the_configuration_names_the_backend(config: ConfigFactory, pod: Namespace) -> None:
     call("STATUS", "meshnet-cni", config(backend="nftables"))
-    call("ADD", "meshnet-cni", config(backend="nftables"), "one", path_of(pod))
+    call("ADD", "meshnet-cni", config(backend="nftables"), "one", netns_path(pod))
     assert run(pod, "nft", "list", "tables") == "table inet meshnet\n"
-    call("CHECK", "meshnet-cni", config(backend="iptables-nft"), "one", path_of(pod))
+    call("CHECK", "meshnet-cni", config(backend="iptables-nft"), "one", netns_path(pod))

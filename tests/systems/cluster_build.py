@@ -1,7 +1,6 @@
-"""Build what a node of Kubernetes 1.20 needs, from Debian 12's packages and sources.
+"""Builds a Kubernetes 1.20 node from Debian 12's packages and sources.
 
-Everything lies below CACHE, and each part is built once. Downloads use this machine's settings for apt and pip, so no
-other host is needed than the ones that Debian's packages come from.
+Each part is built once and stored in CACHE. Downloads use the host's apt and pip settings.
 """
 
 from __future__ import annotations
@@ -41,15 +40,15 @@ USERS = {
     "proxy": ("system:kube-proxy", ""),
     "node": ("system:node:node1", "system:nodes"),
 }
-"""By the name of each kubeconfig: the user's name and group."""
+"""Maps each kubeconfig name to (user, group)."""
 
 ADDRESSES = "subjectAltName=DNS:kubernetes.default.svc,IP:127.0.0.1,IP:10.77.0.2,IP:10.96.0.1"
 
 
 def build() -> None:
-    """Build the node's file system unless it is there."""
+    """Build the node's file system, unless it is cached."""
     if not Path("/sys/fs/cgroup/cpuset").is_dir():
-        print("cluster: Kubernetes 1.20 needs control groups of version 1 in /sys/fs/cgroup", file=sys.stderr)
+        print("cluster: Kubernetes 1.20 needs cgroup v1 in /sys/fs/cgroup", file=sys.stderr)
         raise SystemExit(4)
     missing = [package for tool, package in TOOLS.items() if not shutil.which(tool)]
     if missing:
@@ -75,22 +74,22 @@ def build() -> None:
     shutil.copy(FILES / "containerd.toml", NODE / "etc/containerd/config.toml")
 
 
-def run(*argv: str | Path, **more: object) -> None:
+def run(*argv: str | Path, **options: object) -> None:
     """Run a command, with its output in a log; show the log's end and exit if it fails."""
     log = CACHE / "build.log"
     with log.open("a") as output:
-        done = subprocess.run(argv, stdout=output, stderr=output, stdin=subprocess.DEVNULL, check=False, **more)
-    if done.returncode:
+        result = subprocess.run(argv, stdout=output, stderr=output, stdin=subprocess.DEVNULL, check=False, **options)
+    if result.returncode:
         print("\n".join(log.read_text(errors="replace").splitlines()[-20:]), file=sys.stderr)
         sys.exit(f"cluster: {Path(argv[0]).name} failed, see {log}")
 
 
-def say(text: str) -> None:
+def print_progress(text: str) -> None:
     print(f"cluster: {text}", file=sys.stderr, flush=True)
 
 
 def debootstrap(root: Path, packages: str) -> None:
-    say(f"debootstrap {root.name}")
+    print_progress(f"debootstrap {root.name}")
     shutil.rmtree(root, ignore_errors=True)
     mirror = [source.split()[1] for source in apt_sources("bookworm")[:1]]
     run("debootstrap", "--variant=minbase", f"--include={packages}", "bookworm", root, *mirror)
@@ -98,7 +97,7 @@ def debootstrap(root: Path, packages: str) -> None:
 
 def compile_kubernetes(program: Path) -> None:
     """Compile all parts of Kubernetes into one program, with the Go of Debian 12."""
-    say("compile Kubernetes: 5 minutes on an idle machine with two cores")
+    print_progress("compile Kubernetes: 5 minutes on an idle machine with two cores")
     apt, go = CACHE / "apt", CACHE / "go"
     download_sources(apt)
     source = go / "src/k8s.io/kubernetes"
@@ -157,12 +156,12 @@ def generate_descriptions(source: Path, compiler: tuple[str | Path, ...], enviro
     generator = CACHE / "bin/openapi-gen"
     generator.parent.mkdir(exist_ok=True)
     run(*compiler, "-o", generator, "./vendor/k8s.io/kube-openapi/cmd/openapi-gen", cwd=source, env=environment)
-    left_out = re.compile(r"_test\.go|/testdata/|sample-|/code-generator/|zz_gen")
+    excluded = re.compile(r"_test\.go|/testdata/|sample-|/code-generator/|zz_gen")
     packages = set()
     for folder in ("staging/src/k8s.io", "pkg", "cmd"):
         for path in (source / folder).rglob("*.go"):
             name = str(path.relative_to(source))
-            if not left_out.search(name) and b"+k8s:openapi-gen=" in path.read_bytes():
+            if not excluded.search(name) and b"+k8s:openapi-gen=" in path.read_bytes():
                 package = str(Path(name).parent)
                 staged = package.removeprefix("staging/src/")
                 packages.add(f"k8s.io/kubernetes/{f'vendor/{staged}' if staged != package else package}")
@@ -179,7 +178,7 @@ def generate_descriptions(source: Path, compiler: tuple[str | Path, ...], enviro
 
 
 def write_credentials(folder: Path) -> None:
-    """Write a certificate authority, what it signs, and a kubeconfig with a token for each of USERS."""
+    """Write a CA, the certificates signed by it, and a kubeconfig for each entry in USERS."""
     authority = ("-x509", "-subj", "/CN=ca", "-addext", "keyUsage=critical,keyCertSign,cRLSign")
     key = ("openssl", "req", "-newkey", "rsa:2048", "-nodes", "-days", "3650")
     run(*key, *authority, "-keyout", "ca.key", "-out", "ca.crt", cwd=folder)
@@ -236,7 +235,7 @@ def build_images(*names: str) -> None:
     CONTEXT.mkdir(exist_ok=True)
     run("gcc", "-static", "-Os", "-o", CONTEXT / "pause", FILES / "pause.c")
     build_image("localhost/pause:1", 'FROM scratch\nCOPY pause /pause\nENTRYPOINT ["/pause"]\n')
-    say("build the image of this checkout")
+    print_progress("build the image of this checkout")
     recipe = ("-f", CHECKOUT / "scripts/Containerfile", "--build-arg", "BASE=localhost/debian:12")
     run(*BUILD, *recipe, "-t", "localhost/checkout", CHECKOUT)
     for name in names:
@@ -246,12 +245,12 @@ def build_images(*names: str) -> None:
 def build_image(name: str, recipe: str) -> None:
     (CONTEXT / "Containerfile").write_text(recipe)
     run(*BUILD, "-t", name, "-f", CONTEXT / "Containerfile", CONTEXT)
-    archive = archive_of(name)
+    archive = archive_path(name)
     archive.parent.mkdir(exist_ok=True)
     archive.unlink(missing_ok=True)
     run(*PODMAN, "save", "--format", "docker-archive", "-o", archive, name)
 
 
-def archive_of(image: str) -> Path:
+def archive_path(image: str) -> Path:
     """Return the file that `ctr images import` reads."""
     return CACHE / "images" / f"{re.sub('[/:]', '_', image)}.tar"

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Run a real Kubernetes node in namespaces of its own, to try the CNI plugin by hand.
+"""Run a real Kubernetes node in isolated namespaces, to try the CNI plugin by hand.
 
     cluster_node.py run              build the node if needed, start it, and end it with Ctrl-C
     cluster_node.py load NAME...     build this checkout's image, and load it into the running node under these names
@@ -25,12 +25,12 @@ from typing import Any
 from cluster_build import CACHE, FILES, NODE, archive_of, build, build_images, say
 
 STATE = ("var/lib/etcd", "var/lib/containerd", "var/lib/kubelet", "var/lib/cni", "var/log")
-PROCESS = CACHE / "node.pid"
+PID_FILE = CACHE / "node.pid"
 START_SECONDS = 180
 
 
-class Refused(Exception):
-    """The API server's refusal. ``status`` is HTTP's."""
+class ApiRequestError(Exception):
+    """An error response from the API server, with its HTTP status."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(f"{status} {message}")
@@ -66,7 +66,7 @@ class Node:
     def close(self) -> None:
         self._process.kill()
         self._process.wait()
-        PROCESS.unlink(missing_ok=True)
+        PID_FILE.unlink(missing_ok=True)
         deadline = time.monotonic() + 20
         for group in Path("/sys/fs/cgroup").glob("*/k8snode"):
             remove = ("find", group, "-type", "d", "-delete")
@@ -81,18 +81,18 @@ class Node:
                 break
             children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split()
             if children:
-                PROCESS.write_text(children[0])
+                PID_FILE.write_text(children[0])
                 if " Ready" in run_inside("kubectl", "get", "nodes", check=False):
                     return
             time.sleep(0.5)
         sys.exit(f"cluster: the node didn't start: see {CACHE}/node.log and {NODE}/var/log/services")
 
     def file(self, path: str) -> Path:
-        """Return where a file of the node is for programs outside."""
-        return Path(f"/proc/{PROCESS.read_text()}/root{path}")
+        """Return the host path of a file on the node."""
+        return Path(f"/proc/{PID_FILE.read_text()}/root{path}")
 
     def api(self, method: str, path: str, body: object = None) -> dict[str, Any]:
-        """Ask the API server as an administrator. Refused."""
+        """Send an API request as an administrator. Raises ApiRequestError on an error status."""
         connection = http.client.HTTPConnection("localhost", timeout=60)
         connection.sock = socket.socket(socket.AF_UNIX)
         connection.sock.settimeout(60)
@@ -100,37 +100,37 @@ class Node:
         try:
             headers = {"Content-Type": "application/json"}
             connection.request(method, path, json.dumps(body) if body is not None else None, headers)
-            answer = connection.getresponse()
-            found: dict[str, Any] = json.loads(answer.read())
+            response = connection.getresponse()
+            reply: dict[str, Any] = json.loads(response.read())
         finally:
             connection.close()
-        if answer.status >= 300:
-            raise Refused(answer.status, str(found.get("message")))
-        return found
+        if response.status >= 300:
+            raise ApiRequestError(response.status, str(reply.get("message")))
+        return reply
 
 
 def load(image: str) -> None:
     """Give the running node an image that ``build_images`` has built."""
     with archive_of(image).open("rb") as archive:
-        importing = inside("ctr", "-n", "k8s.io", "images", "import", "-")
+        importing = node_command("ctr", "-n", "k8s.io", "images", "import", "-")
         subprocess.run(importing, stdin=archive, stdout=subprocess.DEVNULL, check=True)
 
 
-def inside(*argv: str) -> tuple[str, ...]:
-    """Return what runs a command in the running node."""
-    if not PROCESS.exists():
+def node_command(*argv: str) -> tuple[str, ...]:
+    """Return a command line that runs ``argv`` on the node."""
+    if not PID_FILE.exists():
         sys.exit("cluster: no node is running; start one with: tests/systems/cluster_node.py run")
-    enter = ("nsenter", "-t", PROCESS.read_text(), "-m", "-n", "-p", "-u", "-i", "-r", "-w")
+    enter = ("nsenter", "-t", PID_FILE.read_text(), "-m", "-n", "-p", "-u", "-i", "-r", "-w")
     path = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
     return (*enter, "env", "-i", path, "HOME=/root", *argv)
 
 
 def run_inside(*argv: str, text: str = "", check: bool = True) -> str:
-    """Run a command in the running node and return its output. CalledProcessError."""
-    done = subprocess.run(inside(*argv), input=text, capture_output=True, text=True, check=False)
-    if check and done.returncode:
-        raise subprocess.CalledProcessError(done.returncode, argv, done.stdout, done.stderr)
-    return done.stdout
+    """Run a command on the node and return its output. With ``check``, raises CalledProcessError on failure."""
+    result = subprocess.run(node_command(*argv), input=text, capture_output=True, text=True, check=False)
+    if check and result.returncode:
+        raise subprocess.CalledProcessError(result.returncode, argv, result.stdout, result.stderr)
+    return result.stdout
 
 
 def main() -> None:
@@ -145,7 +145,7 @@ def main() -> None:
             for image in ("localhost/pause:1", *images):
                 load(image)
         case ["exec", *argv] if argv:
-            command = inside(*argv)
+            command = node_command(*argv)
             os.execvp(command[0], command)
         case _:
             sys.exit(str(__doc__))

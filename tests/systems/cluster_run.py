@@ -27,11 +27,10 @@ NETWORKS, PROGRAMS = "/etc/cni/net.d", "/opt/cni/bin"
 OUTSIDE, MESH = "outside", "mesh"
 """Namespaces of the pods that are started all the time, and of those with a sidecar."""
 
-MOST_WAITING = 10
-"""Pods that are starting at the same time. On a slow machine the next one waits for them."""
+MAX_PENDING_PODS = 10
+"""Limit on pods starting concurrently, for slow machines."""
 
-PATIENCE = 300
-"""Seconds for anything that has to happen."""
+TIMEOUT_SECONDS = 300
 
 PROXY = """
 import socket, threading
@@ -43,7 +42,7 @@ def serve(port):
         client.close()
 for port in (15001, 15006, 15011): threading.Thread(target=serve, args=(port,)).start()
 """
-"""In place of Envoy: answer every connection with the number of the port that it was redirected to."""
+"""A fake sidecar that replies to each connection with the port it arrived on."""
 
 APPLICATION = """
 import socket, time
@@ -64,7 +63,7 @@ open("/dev/termination-log", "w").write(answer)
 
 
 class Failure(Exception):
-    """Something that the test is there to find."""
+    """A test step found a problem."""
 
 
 @dataclass
@@ -82,16 +81,16 @@ class Pods:
         numbers = itertools.count(1)
         while not self.ended.wait(1) or self.started:
             try:
-                if not self.ended.is_set() and len(self.started) < MOST_WAITING:
+                if not self.ended.is_set() and len(self.started) < MAX_PENDING_PODS:
                     name = f"pod-{next(numbers)}"
                     self.node.api("POST", f"/api/v1/namespaces/{OUTSIDE}/pods", pod(name, [container("pause")]))
                     self.started[name] = time.monotonic()
-                self.look()
+                self.poll()
             except (Refused, OSError, ValueError) as error:
                 self.problems["the API server"] = str(error)
 
-    def look(self) -> None:
-        """Remove the pods that run, and note those that didn't start at the first try."""
+    def poll(self) -> None:
+        """Delete pods that have started, and record any that failed to start on the first attempt."""
         path = f"/api/v1/namespaces/{OUTSIDE}/pods"
         for item in self.node.api("GET", path)["items"]:
             name = item["metadata"]["name"]
@@ -103,14 +102,14 @@ class Pods:
             if subject.get("namespace") in (OUTSIDE, MESH):
                 name = f"{subject['namespace']}/{subject['name']}"
                 self.problems.setdefault(name, f"{event['reason']}: {event['message']}")
-        for name in [name for name, start in self.started.items() if time.monotonic() - start > PATIENCE]:
-            self.problems[f"{OUTSIDE}/{name}"] = f"it didn't start within {PATIENCE} s"
+        for name in [name for name, start in self.started.items() if time.monotonic() - start > TIMEOUT_SECONDS]:
+            self.problems[f"{OUTSIDE}/{name}"] = f"it didn't start within {TIMEOUT_SECONDS} s"
             del self.started[name]
 
 
 def container(name: str, *command: str, user: int = 1000) -> dict[str, Any]:
-    found: dict[str, Any] = {"name": name, "imagePullPolicy": "Never", "image": OLD if command else "localhost/pause:1"}
-    return found | ({"command": list(command), "securityContext": {"runAsUser": user}} if command else {})
+    base: dict[str, Any] = {"name": name, "imagePullPolicy": "Never", "image": OLD if command else "localhost/pause:1"}
+    return base | ({"command": list(command), "securityContext": {"runAsUser": user}} if command else {})
 
 
 def pod(name: str, containers: list[dict[str, Any]], **annotations: str) -> dict[str, Any]:
@@ -119,8 +118,8 @@ def pod(name: str, containers: list[dict[str, Any]], **annotations: str) -> dict
     return {"metadata": {"name": name, "annotations": annotations}, "spec": spec}
 
 
-def until(check: Callable[[], object], problem: str, seconds: float = PATIENCE) -> None:
-    """Wait for something. Failure."""
+def wait_until(check: Callable[[], object], problem: str, seconds: float = TIMEOUT_SECONDS) -> None:
+    """Wait until ``check`` returns true. Raises Failure with ``problem`` on timeout."""
     deadline = time.monotonic() + seconds
     while not check():
         if time.monotonic() > deadline:
@@ -147,14 +146,14 @@ class Step:
 
 
 class Scenario:
-    """What is done with the plugin on a node, step by step. Failure if a step shows a problem."""
+    """The steps of the test. Each raises Failure if it finds a problem."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self.numbers = itertools.count(1)
 
     def steps(self) -> dict[str, Callable[[], int]]:
-        """Return what is done, by its name in the table. Each step returns the number of pods that were intercepted."""
+        """Return the steps by display name. Each returns the number of pods that were intercepted."""
         return {
             "install": self.install,
             "kill the agent": self.restart_agent,
@@ -187,12 +186,12 @@ class Scenario:
         template["spec"]["nodeName"] = "node1"
         load(NEW)
         self.node.api("POST", "/api/v1/namespaces/kube-system/pods", template)
-        until(lambda: self.version() == NEW, "the second agent didn't install its plugin")
+        wait_until(lambda: self.version() == NEW, "the second agent didn't install its plugin")
         count = self.intercepted()
         if self.version() != NEW:
             raise Failure("the first agent has replaced the plugin of the second one")
         self.node.api("DELETE", "/api/v1/namespaces/kube-system/pods/second-agent")
-        until(lambda: self.version() == OLD, "the first agent didn't take over again")
+        wait_until(lambda: self.version() == OLD, "the first agent didn't take over again")
         run_inside("ctr", "-n", "k8s.io", "images", "rm", NEW)
         return count + self.intercepted()
 
@@ -205,13 +204,13 @@ class Scenario:
     def wrong_token(self) -> int:
         self.spoil_token()
         count = self.intercepted(port="15011")
-        until(lambda: "spoilt" not in self.kubeconfig().read_text(), "the agent didn't write the right token")
+        wait_until(lambda: "spoilt" not in self.kubeconfig().read_text(), "the agent didn't write the right token")
         return count
 
     def upgrade(self) -> int:
         self.apply("--image", NEW)
         start = time.monotonic()
-        until(lambda: not self.agents("Running"), "the old agent is still running")
+        wait_until(lambda: not self.agents("Running"), "the old agent is still running")
         self.spoil_token()
         count = 0
         while time.monotonic() - start < 60:
@@ -224,8 +223,8 @@ class Scenario:
 
     def delete(self) -> int:
         run_inside("kubectl", "delete", "-f", "-", text=self.manifests("--image", NEW))
-        until(lambda: not self.leftovers(), "files of the plugin are still on the node")
-        until(lambda: not self.agents(), "the agent is still there")
+        wait_until(lambda: not self.leftovers(), "files of the plugin are still on the node")
+        wait_until(lambda: not self.agents(), "the agent is still there")
         return 0
 
     def delete_without_agent(self) -> int:
@@ -235,7 +234,7 @@ class Scenario:
         for _ in range(2):  # kubelet waits before it starts it for the third time
             self.kill_agent()
         run_inside("kubectl", "delete", "-f", "-", text=self.manifests("--image", NEW))
-        until(lambda: not self.agents(), "the agent is still there")
+        wait_until(lambda: not self.agents(), "the agent is still there")
         if not self.leftovers():
             raise Failure("the agent has uninstalled the plugin, so this step shows nothing")
         time.sleep(10)  # for pods outside the mesh
@@ -257,7 +256,9 @@ class Scenario:
         run_inside("kubectl", "apply", "-f", "-", text=self.manifests(*options))
 
     def rolled_out(self, name: str) -> None:
-        run_inside("kubectl", "-n", "kube-system", "rollout", "status", f"daemonset/{name}", f"--timeout={PATIENCE}s")
+        run_inside(
+            "kubectl", "-n", "kube-system", "rollout", "status", f"daemonset/{name}", f"--timeout={TIMEOUT_SECONDS}s"
+        )
 
     def agent_template(self) -> dict[str, Any]:
         path = "/apis/apps/v1/namespaces/kube-system/daemonsets/meshnet-cni"
@@ -274,13 +275,13 @@ class Scenario:
 
         def status() -> dict[str, Any]:
             (agent,) = self.agents()
-            found: dict[str, Any] = agent["status"]["containerStatuses"][0]
-            return found
+            container_status: dict[str, Any] = agent["status"]["containerStatuses"][0]
+            return container_status
 
-        until(lambda: "running" in status()["state"], "the agent doesn't run")
+        wait_until(lambda: "running" in status()["state"], "the agent doesn't run")
         killed = status()["containerID"]
         run_inside("ctr", "-n", "k8s.io", "tasks", "kill", "--signal", "SIGKILL", killed.removeprefix("containerd://"))
-        until(
+        wait_until(
             lambda: status()["containerID"] != killed or "running" not in status()["state"], "the agent wasn't killed"
         )
 
@@ -294,9 +295,9 @@ class Scenario:
 
     def version(self) -> str:
         """Return the name of the image that the installed plugin comes from."""
-        found = self.node.file(PROGRAMS)
-        link = found / "meshnet-cni"
-        return (found / link.readlink()).with_name("name").read_text().strip() if link.is_symlink() else ""
+        bin_dir = self.node.file(PROGRAMS)
+        link = bin_dir / "meshnet-cni"
+        return (bin_dir / link.readlink()).with_name("name").read_text().strip() if link.is_symlink() else ""
 
     def leftovers(self) -> list[str]:
         """Return the plugin's files on the node, and the networks that name it."""
@@ -317,22 +318,22 @@ class Scenario:
             annotations = {"sidecar.istio.io/status": '{"containers": ["istio-proxy"]}'}
             self.node.api("POST", path, pod(name, containers, **annotations))
         for name in names:
-            until(lambda name=name: self.answer(f"{path}/{name}"), f"{MESH}/{name} didn't start")
-            answer = self.answer(f"{path}/{name}")
+            wait_until(lambda name=name: self.termination_message(f"{path}/{name}"), f"{MESH}/{name} didn't start")
+            answer = self.termination_message(f"{path}/{name}")
             if answer != port:
                 raise Failure(f"{MESH}/{name} had an answer from {answer}, not from port {port} of its sidecar")
             self.node.api("DELETE", f"{path}/{name}")
         return count
 
-    def answer(self, path: str) -> str:
-        """Return what the application reports, empty if it hasn't ended yet."""
+    def termination_message(self, path: str) -> str:
+        """Return the application's termination message, or "" if it has not exited yet."""
         for status in self.node.api("GET", path)["status"].get("containerStatuses", []):
             if status["name"] == "application" and "terminated" in status["state"]:
                 return str(status["state"]["terminated"].get("message") or "nobody")
         return ""
 
 
-def carry_out(name: str, step: Callable[[], int], pods: Pods) -> Step:
+def run_step(name: str, step: Callable[[], int], pods: Pods) -> Step:
     start, before = time.monotonic(), len(pods.seconds)
     count, problems = 0, []
     try:
@@ -364,7 +365,7 @@ def prepare(node: Node) -> None:
     for name in (OUTSIDE, MESH):
         node.api("POST", "/api/v1/namespaces", {"metadata": {"name": name}})
         path = f"/api/v1/namespaces/{name}/serviceaccounts"
-        until(lambda path=path: node.api("GET", path)["items"], "no service account")
+        wait_until(lambda path=path: node.api("GET", path)["items"], "no service account")
 
 
 def main() -> int:
@@ -379,7 +380,7 @@ def main() -> int:
         print(f"{'step':52}{'time':>9} {'new pods':>8} {'slowest':>10} {'intercepted':>12}")
         steps = []
         for name, step in [*Scenario(node).steps().items(), ("the last pods", lambda: finish(pods, thread))]:
-            steps.append(carry_out(name, step, pods))
+            steps.append(run_step(name, step, pods))
             print(steps[-1].row(), flush=True)
             if steps[-1].problems:
                 break

@@ -1,6 +1,6 @@
 #!/bin/bash
-# Boots the node: called with its root folder, in new namespaces of every kind, it enters that folder and starts all parts
-# of Kubernetes. It ends with whoever started it.
+# Boots the node. Run it in fresh namespaces with the node's root directory as its argument. It pivots into that
+# directory, starts the Kubernetes components, and exits with its parent.
 set -euo pipefail
 
 enter() {
@@ -8,9 +8,9 @@ enter() {
     hostname node1
     mount --bind "$root" "$root"
     mount -t proc proc "$root/proc"
-    # Containers may only mount a /proc of their own if there is one whose files aren't hidden, as some are below.
+    # The kernel lets containers mount /proc only if an unobscured one exists, and the mounts below obscure the first.
     mount -t proc proc "$root/proc2"
-    # kubelet wants these switches set. They belong to the whole machine, so it gets files that say so.
+    # kubelet requires these sysctls. They are global, so fake them with bind mounts.
     for name in vm/overcommit_memory=1 kernel/panic=10 kernel/panic_on_oops=1; do
         echo "${name#*=}" >"$root/switches/$(basename "${name%=*}")"
         mount --bind "$root/switches/$(basename "${name%=*}")" "$root/proc/sys/${name%=*}"
@@ -39,7 +39,7 @@ network() {
 }
 
 control_groups() {
-    find /sys/fs/cgroup/*/k8snode -depth -type d -exec rmdir {} + 2>/dev/null || true # of a run before
+    find /sys/fs/cgroup/*/k8snode -depth -type d -exec rmdir {} + 2>/dev/null || true # left by a previous run
     local group
     for group in /sys/fs/cgroup/*/; do mkdir -p "$group/k8snode"; done
     cat /sys/fs/cgroup/cpuset/cpuset.cpus >/sys/fs/cgroup/cpuset/k8snode/cpuset.cpus
@@ -83,4 +83,4 @@ mkdir -p /var/log/services
 network
 control_groups
 kubernetes
-while true; do wait -n || sleep 1; done # as the first process, it collects those that others leave behind
+while true; do wait -n || sleep 1; done # process 1 has to reap orphans

@@ -1,4 +1,4 @@
-// One program for all of the node's parts of Kubernetes, chosen by its name: linking them together takes a fifth of the time.
+// A multi-call binary for all Kubernetes components. Linking them together is five times faster.
 package main
 
 import (

@@ -1,4 +1,4 @@
-/* The first process of every pod: it waits, and collects the processes that others leave behind. */
+/* Process 1 of every pod: sleeps and reaps orphans. */
 #include <signal.h>
 #include <sys/wait.h>
 #include <unistd.h>

@@ -13,7 +13,7 @@ from meshnet.cni import node as on_this_node
 from meshnet.cni import watcher
 from meshnet.cni.kubernetes import Credentials
 from meshnet.cni.manifests import AGENT_ACCOUNT
-from tests.cni.api import TOKEN, FakeApi, role_of
+from tests.cni.api import TOKEN, FakeApi, rbac_rules
 from tests.unit.cli.commands import data
 from tests.unit.cni.nodes import LIST, Node
 
@@ -183,7 +183,7 @@ def test_plugin_uses_a_separate_service_account(
     node.put("10-a.conflist", LIST)
     (tmp_path / "ca.crt").write_text("authority")
     api = FakeApi()
-    api.role = role_of(AGENT_ACCOUNT)
+    api.role = rbac_rules(AGENT_ACCOUNT)
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.96.0.1")
     monkeypatch.setattr(watcher, "in_cluster_account_dir", lambda: Credentials(api.url, token=TOKEN))
     monkeypatch.setattr(watcher.DaemonSetWatch, "start", lambda _: None)

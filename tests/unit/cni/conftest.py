@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.cni import installer
-from tests.cni.api import FakeApi, injected
+from tests.cni.api import FakeApi, injected_pod
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 def api() -> Iterator[FakeApi]:
     """An API that has one pod, shop/web."""
     server = FakeApi()
-    server.put(injected())
+    server.put(injected_pod())
     yield server
     server.close()
 

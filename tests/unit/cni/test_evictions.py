@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from meshnet.cni.evictions import COOLDOWN_SECONDS, Evictor
-from tests.cni.api import injected
+from tests.cni.api import injected_pod
 
 
 class Api:
@@ -47,7 +47,7 @@ def evict(evictor: Evictor, api: Api, *pods: dict[str, Any]) -> list[str]:
     ],
 )
 def test_only_pods_with_a_controller_are_evicted(api: Api, owners: Any, annotations: Any, reason: str) -> None:
-    pod = injected(**annotations)
+    pod = injected_pod(**annotations)
     if owners is not ...:
         pod["metadata"]["ownerReferences"] = owners
     assert evict(Evictor(), api, pod) == [reason]
@@ -55,20 +55,20 @@ def test_only_pods_with_a_controller_are_evicted(api: Api, owners: Any, annotati
 
 
 def test_evictions_are_limited_per_round(api: Api) -> None:
-    pods = [injected(name) for name in "abcde"]
+    pods = [injected_pod(name) for name in "abcde"]
     evictor = Evictor(2)
     assert evict(evictor, api, *pods) == ["", "", *["--delete-limit reached for this round"] * 3]
     assert evict(evictor, api, *pods[2:]) == ["", "", "--delete-limit reached for this round"]
 
 
 def test_blocked_eviction_does_not_count_towards_the_limit(api: Api) -> None:
-    refusal, evicted = evict(Evictor(), api, injected("budget"), injected("web"))
+    refusal, evicted = evict(Evictor(), api, injected_pod("budget"), injected_pod("web"))
     assert (refusal, evicted) == ("it would violate the pod's disruption budget", "")
 
 
 def test_replacement_pod_is_exempt_for_an_hour(api: Api) -> None:
     evictor = Evictor(clock=lambda: api.now)
-    first, second, successor = injected("a"), injected("b"), injected("c")
+    first, second, successor = injected_pod("a"), injected_pod("b"), injected_pod("c")
     assert evict(evictor, api, first, second) == ["", "--delete-limit reached for this round"]
     assert evict(evictor, api, second, successor)[0] == ""
     assert evict(evictor, api, successor) == ["it replaces a recently evicted pod that had the same problem"]

@@ -17,7 +17,7 @@ import yaml
 from meshnet.cni.kubernetes import Api, Credentials, _split_host_port, read_kubeconfig
 from meshnet.cni.limits import Deadline
 from meshnet.model.errors import ApiError, CniError
-from tests.cni.api import TOKEN, FakeApi, certified, injected
+from tests.cni.api import TOKEN, FakeApi, injected_pod, self_signed_certificate
 
 
 def credentials(api: FakeApi, **extra: Any) -> Credentials:
@@ -65,7 +65,7 @@ def test_older_pod_with_the_same_name_is_rejected(api: FakeApi) -> None:
 
 
 def test_a_static_pod_has_two_uids(api: FakeApi) -> None:
-    api.put(injected(**{"kubernetes.io/config.mirror": "uid-of-kubelet"}))
+    api.put(injected_pod(**{"kubernetes.io/config.mirror": "uid-of-kubelet"}))
     assert Api(credentials(api)).pod("shop", "web", "uid-of-kubelet")["metadata"]["uid"] == "uid-web"
 
 
@@ -81,7 +81,7 @@ def test_a_token_is_read_at_each_request(api: FakeApi, tmp_path: Path) -> None:
 
 def test_pods_labels_and_taints(api: FakeApi) -> None:
     client = Api(credentials(api))
-    api.put(injected("other"))
+    api.put(injected_pod("other"))
     api.pods["shop/other"]["spec"]["nodeName"] = "elsewhere"
     assert [pod["metadata"]["name"] for pod in client.list_pods("here")] == ["web"]
     client.label("shop", "web", {"a": "b"})
@@ -187,7 +187,7 @@ def test_invalid_kubeconfig(tmp_path: Path, text: str) -> None:
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    return certified(tmp_path_factory.mktemp("tls"))
+    return self_signed_certificate(tmp_path_factory.mktemp("tls"))
 
 
 def test_server_certificate_is_verified(api: FakeApi, authority: tuple[Path, Path], tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from meshnet.cni.manifests import (
 )
 from meshnet.cni.paths import PROFILES
 from meshnet.cni.repair import POLICIES
-from tests.cni.api import role_of
+from tests.cni.api import rbac_rules
 
 RELEASE = "1.31"
 
@@ -50,7 +50,7 @@ def test_validator_rejects_a_misspelled_field() -> None:
 
 
 def permissions(account: str, **options: str) -> set[str]:
-    return {f"{verb} {rule['resources'][0]}" for rule in role_of(account, **options) for verb in rule["verbs"]}
+    return {f"{verb} {rule['resources'][0]}" for rule in rbac_rules(account, **options) for verb in rule["verbs"]}
 
 
 OWN = {"create serviceaccounts/token", "list daemonsets", "watch daemonsets"}

@@ -9,14 +9,14 @@ import pytest
 from meshnet.cni.kubernetes import Api, Credentials
 from meshnet.cni.manifests import AGENT_ACCOUNT
 from meshnet.cni.plugin_account import RENEWAL_SECONDS, RETRY_SECONDS, TOKEN_LIFETIME_SECONDS, PluginAccount
-from tests.cni.api import TOKEN, FakeApi, role_of
+from tests.cni.api import TOKEN, FakeApi, rbac_rules
 
 
 class Agent:
     """An agent with the role that the manifests give it, and a clock."""
 
     def __init__(self, api: FakeApi, name: str = "meshnet-cni") -> None:
-        api.role = role_of(AGENT_ACCOUNT)
+        api.role = rbac_rules(AGENT_ACCOUNT)
         self.now = 0.0
         self.logged: list[str] = []
         client = Api(Credentials(api.url, token=TOKEN))

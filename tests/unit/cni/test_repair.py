@@ -11,7 +11,7 @@ from meshnet.cni.config import parse_config
 from meshnet.cni.repair import POLICIES, UNCAPTURED_LABEL, repair
 from meshnet.cni.sandboxes import Sandbox
 from meshnet.model.errors import CniError
-from tests.cni.api import injected
+from tests.cni.api import injected_pod
 from tests.unit.cni.pods import FakePod, Pods
 
 CONFIG = parse_config("ADD", {"cniVersion": "1.1.0", "name": "net", "kubernetes": {"kubeconfig": "/k"}})
@@ -29,7 +29,7 @@ class Node:
     def run(self, name: str, **extra: Any) -> FakePod:
         path = f"/run/netns/{name}"
         self.recorded[f"uid-{name}"] = [Sandbox(path)]
-        self.listed.append(injected(name) | extra)
+        self.listed.append(injected_pod(name) | extra)
         return self._pods.add(path)
 
     def repair(self, policy: Any = "report", config: Any = CONFIG) -> dict[str, str]:
@@ -152,9 +152,9 @@ def test_new_rules_are_written_with_the_configured_backend(node: Node, policy: s
         {"status": {"phase": "Pending"}},
         {"status": {"phase": "Succeeded"}},
         {"status": None},
-        {"metadata": {**injected("web")["metadata"], "deletionTimestamp": "2026-01-01T00:00:00Z"}},
-        {"metadata": {**injected("web")["metadata"], "annotations": {}}},
-        {"spec": {**injected("web")["spec"], "hostNetwork": True}},
+        {"metadata": {**injected_pod("web")["metadata"], "deletionTimestamp": "2026-01-01T00:00:00Z"}},
+        {"metadata": {**injected_pod("web")["metadata"], "annotations": {}}},
+        {"spec": {**injected_pod("web")["spec"], "hostNetwork": True}},
     ],
 )
 def test_stopped_and_unselected_pods_are_skipped(node: Node, extra: dict[str, Any]) -> None:
@@ -170,7 +170,7 @@ def test_excluded_namespace_is_skipped(node: Node) -> None:
 
 
 def test_error_in_one_pod_does_not_affect_others(node: Node) -> None:
-    wrong = injected("a-wrong", **{"traffic.sidecar.istio.io/includeInboundPorts": "x"})
+    wrong = injected_pod("a-wrong", **{"traffic.sidecar.istio.io/includeInboundPorts": "x"})
     node.run("a-wrong", **wrong)
     node.run("refused")
     node.run("b-gone")

@@ -12,7 +12,7 @@ from meshnet.cni.config import ANNOTATIONS_CAPABILITY, parse_config
 from meshnet.cni.protocol import Request
 from meshnet.cni.selection import decide, decide_from_manifest, load_configured_spec
 from meshnet.model.errors import CniError
-from tests.cni.api import FakeApi, injected
+from tests.cni.api import FakeApi, injected_pod
 
 if TYPE_CHECKING:
     from meshnet.cni.config import Config
@@ -84,7 +84,7 @@ def test_spec_comes_from_the_pod_manifest(kubernetes: dict[str, Any], api: FakeA
 def test_agent_pod_is_skipped_without_an_api_request(
     kubernetes: dict[str, Any], api: FakeApi, namespace: str, name: str, skipped: bool
 ) -> None:
-    api.put(injected(name, namespace))
+    api.put(injected_pod(name, namespace))
     decision = decide_for(config(**kubernetes), K8S_POD_NAMESPACE=namespace, K8S_POD_NAME=name)
     assert (decision.spec is None, "agent" in decision.reason) == (skipped, skipped)
     assert len(api.requests) == (0 if skipped else 1)
@@ -160,7 +160,7 @@ def test_missing_kubeconfig(tmp_path: Path) -> None:
 
 
 def test_all_invalid_annotations_are_reported() -> None:
-    wrong = injected(
+    wrong = injected_pod(
         **{"traffic.sidecar.istio.io/includeInboundPorts": "x", "traffic.sidecar.istio.io/excludeOutboundPorts": "y"}
     )
     with pytest.raises(CniError) as error:
@@ -177,32 +177,32 @@ def test_invalid_interception_is_a_configuration_error() -> None:
 
 
 def test_pod_settings_override_the_defaults() -> None:
-    spec = spec_for(injected(), interception={"inbound": {"excludePorts": [9]}, "dns": {"capture": "all"}})
+    spec = spec_for(injected_pod(), interception={"inbound": {"excludePorts": [9]}, "dns": {"capture": "all"}})
     assert [item.first for item in spec.inbound.exclude_ports] == [9]
     assert spec.dns.capture == "all"
-    pod = injected(**{"traffic.sidecar.istio.io/excludeInboundPorts": "7"})
+    pod = injected_pod(**{"traffic.sidecar.istio.io/excludeInboundPorts": "7"})
     spec = spec_for(pod, interception={"inbound": {"excludePorts": [9]}})
     assert 7 in [item.first for item in spec.inbound.exclude_ports]
     assert 9 not in [item.first for item in spec.inbound.exclude_ports]
 
 
 def test_defaults_are_merged_per_field() -> None:
-    pod = injected(**{"sidecar.istio.io/interceptionMode": "TPROXY"})
+    pod = injected_pod(**{"sidecar.istio.io/interceptionMode": "TPROXY"})
     spec = spec_for(pod, interception={"inbound": {"mode": "redirect", "port": 16006}})
     assert (spec.inbound.mode, spec.inbound.port.first) == ("tproxy", 16006)
 
 
 def test_spec_keeps_the_pod_name() -> None:
-    assert spec_for(injected(), interception={"name": "network"}).name == "web"
+    assert spec_for(injected_pod(), interception={"name": "network"}).name == "web"
 
 
 def test_profile_defaults_to_istio() -> None:
-    assert spec_for(injected()).profile == "istio"
-    assert spec_for(injected(), interception={"profile": "meshnet"}).profile == "meshnet"
+    assert spec_for(injected_pod()).profile == "istio"
+    assert spec_for(injected_pod(), interception={"profile": "meshnet"}).profile == "meshnet"
 
 
 def test_conflict_with_the_defaults_rejects_the_pod() -> None:
-    pod = injected(**{"sidecar.istio.io/interceptionMode": "REDIRECT"})
+    pod = injected_pod(**{"sidecar.istio.io/interceptionMode": "REDIRECT"})
     with pytest.raises(CniError) as error:
         spec_for(pod, interception={"inbound": {"originalSource": True}})
     assert error.value.code == 102

@@ -5,7 +5,7 @@ import pytest
 from meshnet.model.errors import SpecError
 from meshnet.spec.dialects.istio_annotations import explicit_fields
 from meshnet.spec.load import load_body, load_text
-from tests.cni.api import injected
+from tests.cni.api import injected_pod
 
 
 def test_header_is_optional() -> None:
@@ -53,7 +53,7 @@ def test_nested_aliases_are_not_expanded() -> None:
 
 
 def test_explicit_fields_of_a_pod() -> None:
-    pod = injected(
+    pod = injected_pod(
         **{"traffic.sidecar.istio.io/excludeOutboundPorts": "1", "sidecar.istio.io/interceptionMode": "TPROXY"}
     )
     assert explicit_fields(pod) == {"outbound.excludePorts", "inbound.mode", "sidecar.uids", "sidecar.gids"}
