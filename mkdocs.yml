@@ -42,6 +42,7 @@ nav:
       - The spec: reference/spec.md
       - What the spec means for packets: reference/traffic.md
       - Commands: reference/commands.md
+      - The CNI plugin: reference/cni.md
       - The backend nftables: background/nftables.md
       - Profiles: background/profiles.md
       - Settings of other meshes: reference/dialects.md

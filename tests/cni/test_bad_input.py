@@ -68,7 +68,7 @@ def mostly(draw: st.DrawFn, good: st.SearchStrategy[Any], bad: st.SearchStrategy
 @st.composite
 def documents(draw: st.DrawFn) -> Any:
     """Draw a valid configuration with some keys removed or set to arbitrary values."""
-    found: dict[str, Any] = {
+    config: dict[str, Any] = {
         "cniVersion": draw(st.sampled_from(SUPPORTED_VERSIONS)),
         "name": "net",
         "interception": {},
@@ -81,13 +81,13 @@ def documents(draw: st.DrawFn) -> Any:
         "kubernetes": st.fixed_dictionaries({"kubeconfig": st.sampled_from(["/nonexistent", "/etc/hostname", "/dev"])}),
     }
     if draw(st.integers(0, 3)) == 0:
-        found["runtimeConfig"] = draw(kinds["runtimeConfig"])
+        config["runtimeConfig"] = draw(kinds["runtimeConfig"])
     for key in draw(st.lists(st.sampled_from(KEYS), max_size=3, unique=True)):
         if draw(st.booleans()):
-            found[key] = draw(mostly(kinds.get(key, anything), anything))
+            config[key] = draw(mostly(kinds.get(key, anything), anything))
         else:
-            found.pop(key, None)
-    return found
+            config.pop(key, None)
+    return config
 
 
 texts = mostly(
