@@ -93,7 +93,7 @@ class DesiredState:
 
 @value
 class StepPreview:
-    """A step as displayed to the user. ``note`` describes it, and ``format_diff`` is its unified diff, if any."""
+    """A step as displayed to the user. ``note`` describes it, and ``difference`` is its unified diff, if any."""
 
     path: str
     note: str

@@ -74,15 +74,15 @@ def _run_session(
     action: Action,
     backend: BackendOption,
     *,
-    alone: bool = True,
-    outside: Netlink | None = None,
+    lock: bool = True,
+    node_netlink: Netlink | None = None,
 ) -> list[str]:
     """Open a session on ``target``, verify that it entered ``namespace``, and run ``action`` in it.
 
     The keyword arguments are passed to ``Session``.
     """
     # Put meshnet's rules first in their chains: an earlier rule could let traffic bypass the proxy.
-    with Session(target, backend, lock=alone, insert_first=True, node_netlink=outside) as session:
+    with Session(target, backend, lock=lock, insert_first=True, node_netlink=node_netlink) as session:
         inside = session.namespace
         if not inside.is_current or (inside.device, inside.inode) != (namespace.device, namespace.inode):
             raise CniError(BAD_NAMESPACE, f"{namespace.ref}: the namespace changed between opening and entering it")
@@ -95,11 +95,11 @@ def _run_as_pod_root(userns_fd: int, namespace: Namespace, action: Action, backe
 
     def enter() -> list[str]:
         userns.enter_as_root(userns_fd, namespace)
-        return _run_session(namespace, CURRENT_NAMESPACE, action, backend, alone=False, outside=outside)
+        return _run_session(namespace, CURRENT_NAMESPACE, action, backend, lock=False, node_netlink=node_netlink)
 
     _preload_modules()
     # Take the lock and open the socket now: the child cannot write to the node's /run or return to its namespace.
-    with NamespaceLock(namespace, LOCK_TIMEOUT_SECONDS), Netlink(ROUTE, "the node's routes") as outside:
+    with NamespaceLock(namespace, LOCK_TIMEOUT_SECONDS), Netlink(ROUTE, "the node's routes") as node_netlink:
         return run_in_child("running in the pod's user namespace", enter)
 
 

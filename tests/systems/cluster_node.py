@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from cluster_build import CACHE, FILES, NODE, archive_of, build, build_images, say
+from cluster_build import CACHE, FILES, NODE, archive_path, build, build_images, print_progress
 
 STATE = ("var/lib/etcd", "var/lib/containerd", "var/lib/kubelet", "var/lib/cni", "var/log")
 PID_FILE = CACHE / "node.pid"
@@ -111,7 +111,7 @@ class Node:
 
 def load(image: str) -> None:
     """Give the running node an image that ``build_images`` has built."""
-    with archive_of(image).open("rb") as archive:
+    with archive_path(image).open("rb") as archive:
         importing = node_command("ctr", "-n", "k8s.io", "images", "import", "-")
         subprocess.run(importing, stdin=archive, stdout=subprocess.DEVNULL, check=True)
 
@@ -138,7 +138,7 @@ def main() -> None:
         case ["run"]:
             build()
             with Node():
-                say("running; in another terminal: tests/systems/cluster_node.py exec kubectl get pods -A")
+                print_progress("running; in another terminal: tests/systems/cluster_node.py exec kubectl get pods -A")
                 signal.pause()
         case ["load", *images] if images:
             build_images(*images)

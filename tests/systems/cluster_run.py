@@ -16,8 +16,8 @@ import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from cluster_build import CACHE, CHECKOUT, NODE, build, build_images, say
-from cluster_node import Node, Refused, load, run_inside
+from cluster_build import CACHE, CHECKOUT, NODE, build, build_images, print_progress
+from cluster_node import ApiRequestError, Node, load, run_inside
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -86,7 +86,7 @@ class Pods:
                     self.node.api("POST", f"/api/v1/namespaces/{OUTSIDE}/pods", pod(name, [container("pause")]))
                     self.started[name] = time.monotonic()
                 self.poll()
-            except (Refused, OSError, ValueError) as error:
+            except (ApiRequestError, OSError, ValueError) as error:
                 self.problems["the API server"] = str(error)
 
     def poll(self) -> None:
@@ -340,7 +340,7 @@ def run_step(name: str, step: Callable[[], int], pods: Pods) -> Step:
         count = step()
     except Failure as error:
         problems = [str(error)]
-    except Refused as error:
+    except ApiRequestError as error:
         problems = [f"the API server refused a request: {error}"]
     except subprocess.CalledProcessError as error:
         problems = [f"{' '.join(map(str, error.cmd))}: {error.stderr.strip()}"]
@@ -371,7 +371,7 @@ def prepare(node: Node) -> None:
 def main() -> int:
     build()
     build_images(OLD, NEW)
-    say("start the node")
+    print_progress("start the node")
     with Node() as node:
         prepare(node)
         pods = Pods(node)
