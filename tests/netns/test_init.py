@@ -57,7 +57,7 @@ def test_the_shell_script_s_words_work_as_they_stand(namespace: Namespace) -> No
 
 def test_an_application_on_localhost(namespace: Namespace) -> None:
     words = ("-m", "TPROXY", "-i", "*", "--connect-to", "loopback")
-    assert "profile istio" in init(namespace, *words, "-b", "80", code=2).err
+    assert "the istio profile" in init(namespace, *words, "-b", "80", code=2).err
     assert (
         "every service that listens on localhost"
         in init(namespace, *words, "-b", "*", "--profile", "meshnet", code=2).err
@@ -441,7 +441,7 @@ def test_a_group_too_many_is_refused_ahead_of_everything(namespace: Namespace) -
     groups = ",".join(map(str, range(1, 49)))
     answer = init(namespace, "-i", "*", code=2, env={"ISTIO_OUTBOUND_OWNER_GROUPS": groups})
     assert "(ISTIO_OUTBOUND_OWNER_GROUPS): too many entries (48): the limit is 47" in answer.err
-    assert "at most 47" in answer.err
+    assert "the limit is 47" in answer.err
 
 
 def test_a_pod_of_an_ipv6_cluster_with_a_way_out_to_ipv4(pod: Pod) -> None:
