@@ -58,10 +58,7 @@ def test_the_shell_script_s_words_work_as_they_stand(namespace: Namespace) -> No
 def test_an_application_on_localhost(namespace: Namespace) -> None:
     words = ("-m", "TPROXY", "-i", "*", "--connect-to", "loopback")
     assert "the istio profile" in init(namespace, *words, "-b", "80", code=2).err
-    assert (
-        "every service that listens on localhost"
-        in init(namespace, *words, "-b", "*", "--profile", "meshnet", code=2).err
-    )
+    assert "every localhost-only service" in init(namespace, *words, "-b", "*", "--profile", "meshnet", code=2).err
     assert "not an address (pod)" in init(namespace, "--connect-to", "pod", code=2).err
     init(namespace, *words, "-b", "80", "--profile", "meshnet")
     assert run(namespace, "sysctl", "-n", ROUTE_LOCALNET) == "1\n"
