@@ -1,4 +1,7 @@
-"""``meshnet-init``: istio-iptables' command line, for an init container. No click here: its start is a pod's start."""
+"""``meshnet-init``, a drop-in replacement for istio-iptables in a pod's init container.
+
+It runs every time a pod starts, so it avoids click and imports modules only when they are needed.
+"""
 
 from __future__ import annotations
 
@@ -20,54 +23,59 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Families, Profile, Spec
     from meshnet.reconciler.session import BackendOption, Session
 
-NOT_VALIDATED = 126
-"""The original's exit code for it: whoever waits for a pod's start looks at this number."""
+EXIT_VALIDATION_FAILED = 126
+"""The same exit code as istio-iptables, which tools that monitor pod start-up check for."""
 
-PROBE_PORT = 15002
-"""The original's default; nothing listens there."""
+EXIT_INTERRUPTED = 130
 
-NEXT = (
-    "meshnet-init --dry-run shows which rules are missing; if a CNI plugin was to write them, the pod started before "
-    "the plugin was ready: delete the pod, so that it starts anew"
+DEFAULT_PROBE_PORT = 15002
+"""The same default as istio-iptables. Nothing listens on this port."""
+
+DEFAULT_PROBE_TIMEOUT_SECONDS = 5
+
+VALIDATION_HINT = (
+    "run meshnet-init --dry-run to see which rules are missing. If a CNI plugin installs the rules, the pod probably "
+    "started before the plugin was ready: delete the pod so that it is recreated"
 )
 
 
 def run() -> None:
-    """The console script: every way to fail ends in a line and an exit code, none in a traceback."""
+    """Run ``meshnet-init`` and exit the process. This is the console script's entry point."""
     code = main(sys.argv[1:], environment())
     try:
-        if sys.stdout is not None:  # it was closed before we came
+        if sys.stdout is not None:  # None if the process started with stdout closed
             sys.stdout.flush()
     except BrokenPipeError:
-        pass  # the reader of our output went away: nobody is left to tell
+        pass  # the reader closed the pipe, which is not an error
     except OSError as error:
-        _say(f"the output couldn't be written: {error.strerror}")
+        _log(f"cannot write to standard output: {error.strerror}")
         code = code or EXIT_FAILED
-    posix._exit(code)  # without taking every module apart first, which costs a tenth of a start
+    posix._exit(code)  # skip interpreter shutdown, which takes a tenth of the run time
 
 
 def main(arguments: Sequence[str], environment: Mapping[str, str]) -> int:
-    """Run a command line and return its exit code."""
+    """Run a command line and return its exit code. Errors are printed as messages rather than tracebacks."""
     try:
         settings = parse_settings(arguments, environment)
-        return _main(settings)
+        return _dispatch(settings)
     except MeshnetError as error:
         for line in error.lines():
-            _say(line)
+            _log(line)
         if "json" in arguments or "--output=json" in arguments:
-            _json({"error": {"kind": error.kind, "lines": error.lines()}})
+            _print_json({"error": {"kind": error.kind, "lines": error.lines()}})
         return error.exit_code
     except KeyboardInterrupt:
-        _say("interrupted")
-        return 130
+        _log("interrupted")
+        return EXIT_INTERRUPTED
     except BrokenPipeError:
-        return EXIT_OK  # the reader of our output went away: nobody is left to tell
+        return EXIT_OK  # the reader closed the pipe, which is not an error
     except OSError as error:
-        _say(str(error))
+        _log(str(error))
         return EXIT_FAILED
 
 
-def _main(settings: Settings) -> int:
+def _dispatch(settings: Settings) -> int:
+    """Perform the action that the settings select and return the exit code."""
     if settings.flag("help"):
         from meshnet.cli.init_flags import help_lines
 
@@ -79,67 +87,70 @@ def _main(settings: Settings) -> int:
         print(f"meshnet-init, version {__version__}")
         return EXIT_OK
     validate_choices(settings)
-    form = settings.text("output", "text")
-    place = _place(settings)
-    printing = settings.flag("print-spec")  # and doing nothing, whatever else is said
-    if settings.flag("cleanup-only") and not (printing or settings.flag("skip-rule-apply")):
-        return _clean(settings, place, form)
-    asked = _Asked(settings)
-    if printing:
+    output_format = settings.text("output", "text")
+    namespace_ref = _target_namespace(settings)
+    print_spec = settings.flag("print-spec")  # overrides every other action
+    if settings.flag("cleanup-only") and not (print_spec or settings.flag("skip-rule-apply")):
+        return _clean_up(settings, namespace_ref, output_format)
+    request = _Request(settings)
+    if print_spec:
         from meshnet.spec.dump import to_yaml
 
-        asked.understand(_facts(place))
-        print(to_yaml(asked.spec), end="")
+        request.build_spec(_read_facts(namespace_ref))
+        print(to_yaml(request.spec), end="")
         return EXIT_OK
-    data = _apply(asked, place, form)
+    report = _apply(request, namespace_ref, output_format)
     code = EXIT_OK
     if settings.flag("run-validation") and not settings.flag("dry-run"):
-        data["validation"] = found = _validate(asked, place, form)
-        code = EXIT_OK if found["redirected"] else NOT_VALIDATED
-    if form == "json":
-        _json(data)
+        report["validation"] = validation = _validate(request, namespace_ref, output_format)
+        code = EXIT_OK if validation["redirected"] else EXIT_VALIDATION_FAILED
+    if output_format == "json":
+        _print_json(report)
     return code
 
 
-class _Asked:
-    """What is asked for, understood once the namespace's facts are known: while its rules are being read, if they are.
+class _Request:
+    """The user's settings, plus the ``spec`` and namespace ``facts`` once ``build_spec`` has run.
 
-    The lists of ports are read and the compiler is loaded on one core, the tools read on another.
+    The spec is built in a separate step so that this work can overlap with the subprocesses that read the current
+    rules.
     """
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
 
-    def understand(self, facts: Facts) -> None:
+    def build_spec(self, facts: Facts) -> None:
+        """Convert the settings to a spec for a namespace with these facts, and store both."""
         from meshnet.spec.dialects.istio import IdLookup, is_dual_stack, spec_from_options
 
         settings = self.settings
         profile: Profile = "meshnet" if settings.text("profile") == "meshnet" else "istio"
         families: Families = "auto"
         if profile == "istio":
-            families = _families(facts, both=is_dual_stack(settings.options))
-        directory = IdLookup(_user, _group)
+            families = _istio_families(facts, dual_stack=is_dual_stack(settings.options))
+        directory = IdLookup(_look_up_uid, _look_up_gid)
         self.facts = facts
         self.spec: Spec = spec_from_options(settings.options, profile=profile, families=families, id_lookup=directory)
         if settings.text("connect-to") == "loopback":
-            self.spec = _connecting_to_loopback(self.spec)
+            self.spec = _with_connect_to_loopback(self.spec)
 
-    def warn(self) -> None:
-        """One line for each fault that the profile's rules are known to have for this."""
+    def print_warnings(self) -> None:
+        """Print a warning for each known problem of the istio profile that affects this spec."""
         if self.spec.profile != "istio":
             return
         from meshnet.compiler.istio.known_bugs import known_bug_warnings
 
         for line in known_bug_warnings(self.spec):
-            _say(f"warning: {line}")
+            _log(f"warning: {line}")
         if self.spec.dns.capture == "resolvers" and not (self.spec.dns.resolvers or self.facts.resolvers):
-            _say(
-                f"warning: {self.facts.resolvers_from} names no resolver, so no DNS is captured; --capture-all-dns does"
+            _log(
+                f"warning: DNS capture is disabled because {self.facts.resolvers_from} lists no name servers; "
+                "use --capture-all-dns to capture queries to any server"
             )
 
 
-def _connecting_to_loopback(spec: Spec) -> Spec:
-    """Return the spec of an application that listens on localhost only. SpecError."""
+def _with_connect_to_loopback(spec: Spec) -> Spec:
+    """Return the spec with ``inbound.connectTo: loopback``. Raises SpecError if that conflicts with other settings."""
     from meshnet.model.errors import SpecError
     from meshnet.model.value import replace
     from meshnet.spec.check import find_conflicts
@@ -150,157 +161,172 @@ def _connecting_to_loopback(spec: Spec) -> Spec:
     return changed
 
 
-def _apply(asked: _Asked, place: NamespaceRef, form: str) -> dict[str, Any]:
-    settings = asked.settings
-    dry, traced = settings.flag("dry-run"), settings.flag("iptables-trace-logging")
-    blind = dry and bool(missing_capabilities(("CAP_NET_ADMIN",)))
-    if settings.flag("skip-rule-apply") or blind:
-        asked.understand(_facts(place))
+def _apply(request: _Request, namespace_ref: NamespaceRef, output_format: str) -> dict[str, Any]:
+    """Install the rules, honouring --dry-run and --skip-rule-apply, and return the report for JSON output."""
+    settings = request.settings
+    dry_run, traced = settings.flag("dry-run"), settings.flag("iptables-trace-logging")
+    unprivileged_dry_run = dry_run and bool(missing_capabilities(("CAP_NET_ADMIN",)))
+    if settings.flag("skip-rule-apply") or unprivileged_dry_run:
+        request.build_spec(_read_facts(namespace_ref))
         if settings.flag("skip-rule-apply"):
-            return {"profile": asked.spec.profile}
-        asked.warn()
-        _say("note: not permitted to look at what is there; this is what an empty namespace would get")
-        return {"profile": asked.spec.profile} | _shown("iptables", _for_nothing(asked, traced), form)
-    with _session(settings, place, asked) as session:
-        asked.warn()
-        if dry:
-            changes = session.changes(asked.spec)
-            _talk(session)
-            said = _shown(session.backend, changes, form) | _about(session)
+            return {"profile": request.spec.profile}
+        request.print_warnings()
+        _log("note: cannot read the current rules without CAP_NET_ADMIN; showing the changes for an empty namespace")
+        return {"profile": request.spec.profile} | _report_dry_run(
+            "iptables", _changes_for_empty_namespace(request, traced), output_format
+        )
+    with _open_session(settings, namespace_ref, request) as session:
+        request.print_warnings()
+        if dry_run:
+            changes = session.changes(request.spec)
+            _log_session_info(session)
+            report = _report_dry_run(session.backend, changes, output_format) | _session_info(session)
         else:
-            receipt = session.apply(asked.spec, rewrite=settings.flag("force-apply"))
-            said = _done(session, receipt.changes, form, f"applied, profile {asked.spec.profile}")
-    return {"profile": asked.spec.profile} | said
+            receipt = session.apply(request.spec, rewrite=settings.flag("force-apply"))
+            report = _report_changes(
+                session, receipt.changes, output_format, f"applied, profile {request.spec.profile}"
+            )
+    return {"profile": request.spec.profile} | report
 
 
-def _for_nothing(asked: _Asked, traced: bool) -> ChangeSet:
-    """The change set for a namespace that holds nothing."""
+def _changes_for_empty_namespace(request: _Request, traced: bool) -> ChangeSet:
+    """Return the changes that the request would make to an empty namespace. ``traced`` adds logging rules."""
     from meshnet.compiler.pipeline import compile_spec
     from meshnet.model.plan import Observed
     from meshnet.reconciler.reconcile import reconcile
     from meshnet.render.plan import render
 
-    facts = asked.facts
-    if asked.spec.inbound.excludes_node:
+    facts = request.facts
+    if request.spec.inbound.excludes_node:
         from meshnet.kernel.node import with_node_addresses
 
         facts = with_node_addresses(facts, None)
-    plan = render(compile_spec(asked.spec, facts), _backend(asked.settings), traced=traced)
+    plan = render(compile_spec(request.spec, facts), _backend(request.settings), traced=traced)
     return reconcile(plan, Observed())
 
 
-def _clean(settings: Settings, place: NamespaceRef, form: str) -> int:
-    with _session(settings, place) as session:
+def _clean_up(settings: Settings, namespace_ref: NamespaceRef, output_format: str) -> int:
+    """Remove the rules for --cleanup-only, or preview the removal with --dry-run. Return the exit code."""
+    with _open_session(settings, namespace_ref) as session:
         if settings.flag("dry-run"):
             changes = session.removal_changes()
-            _talk(session)
-            data = _shown(session.backend, changes, form) | _about(session)
+            _log_session_info(session)
+            report = _report_dry_run(session.backend, changes, output_format) | _session_info(session)
         else:
-            data = _done(session, session.remove().changes, form, "removed")
-    if form == "json":
-        _json(data)
+            report = _report_changes(session, session.remove().changes, output_format, "removed")
+    if output_format == "json":
+        _print_json(report)
     return EXIT_OK
 
 
-def _session(settings: Settings, place: NamespaceRef, asked: _Asked | None = None) -> Session:
+def _open_session(settings: Settings, namespace_ref: NamespaceRef, request: _Request | None = None) -> Session:
+    """Return a session for the namespace that also takes over any rules left by istio-iptables."""
     from meshnet.reconciler.session import Session
 
     backend = _backend(settings)
     traced = settings.flag("iptables-trace-logging")
-    return Session(place, backend, adopting=True, traced=traced, on_facts=asked.understand if asked else None)
+    return Session(
+        namespace_ref, backend, adopting=True, traced=traced, on_facts=request.build_spec if request else None
+    )
 
 
 def _backend(settings: Settings) -> BackendOption:
-    """As in the original, --native-nftables leaves nothing to choose between the variants of iptables."""
+    """Return the requested backend. As in istio-iptables, --native-nftables overrides --force-iptables-binary."""
     return "nftables" if settings.flag("native-nftables") else BACKEND_BY_BINARY[settings.text("force-iptables-binary")]
 
 
-def _shown(backend: str, changes: ChangeSet, form: str) -> dict[str, Any]:
+def _report_dry_run(backend: str, changes: ChangeSet, output_format: str) -> dict[str, Any]:
+    """Return the JSON report for a dry run. In text mode, also print the planned changes."""
     from meshnet.reconciler.changes import ToolInput, tool_inputs
 
     inputs = tool_inputs(backend, changes.steps)
-    if form == "text":
+    if output_format == "text":
         print("\n".join(map(str, inputs)).rstrip("\n") or "nothing to do")
     steps = [{name: getattr(item, name) for name in ToolInput.__match_args__} for item in inputs]
     return {"dry_run": True, "steps": steps, "differences": list(changes.differences)}
 
 
-def _done(session: Session, changes: ChangeSet, form: str, verb: str) -> dict[str, Any]:
-    _talk(session)
+def _report_changes(session: Session, changes: ChangeSet, output_format: str, action: str) -> dict[str, Any]:
+    """Return the JSON report for completed changes. In text mode, also print a summary that starts with ``action``."""
+    _log_session_info(session)
     count = len(changes.differences)
-    if form == "text":
-        said = f"{verb}: {count} change{'s' if count != 1 else ''}"
-        print("nothing to do: already as it should be" if changes.empty else said)
-    return {"changed": not changes.empty, "differences": list(changes.differences)} | _about(session)
+    if output_format == "text":
+        summary = f"{action}: {count} change{'s' if count != 1 else ''}"
+        print("nothing to do: already up to date" if changes.empty else summary)
+    return {"changed": not changes.empty, "differences": list(changes.differences)} | _session_info(session)
 
 
-def _about(session: Session) -> dict[str, Any]:
+def _session_info(session: Session) -> dict[str, Any]:
+    """Return the JSON fields for the chosen backend, the reason for choosing it, and any notices."""
     return {"backend": session.backend, "reason": session.reason, "notices": session.notices}
 
 
-def _talk(session: Session) -> None:
-    _say(f"backend {session.backend}: {session.reason}")
+def _log_session_info(session: Session) -> None:
+    """Print the chosen backend and any notices to standard error."""
+    _log(f"backend {session.backend}: {session.reason}")
     for notice in session.notices:
-        _say(f"note: {notice}")
+        _log(f"note: {notice}")
 
 
-def _validate(asked: _Asked, place: NamespaceRef, form: str) -> dict[str, Any]:
+def _validate(request: _Request, namespace_ref: NamespaceRef, output_format: str) -> dict[str, Any]:
+    """Check that connections are redirected (--run-validation), print the results and return the JSON report."""
     from meshnet.model.ports import parse_port
     from meshnet.probe.validation import validate
 
-    settings, spec = asked.settings, asked.spec
-    families = asked.facts.families if spec.families == "auto" else spec.families
-    port, wait = (
-        settings.read("iptables-probe-port", parse_port, PROBE_PORT),
-        settings.read("probe-timeout", parse_duration, 5),
-    )
-    found = validate(place, spec, families, probe_port=port, wait=wait)
-    for item in found.families:
-        if not item.redirected:
-            _say(f"validation failed, IPv{item.family}: {item.message}")
-        elif form == "text":
-            print(f"validated, IPv{item.family}: {item.message}")
-    if not found.families:
-        _say("note: nothing to validate: no call of the sidecar to its own pod is captured")
-    if not found.redirected:
-        _say(f"next: {NEXT}")
+    settings, spec = request.settings, request.spec
+    families = request.facts.families if spec.families == "auto" else spec.families
+    port = settings.parse("iptables-probe-port", parse_port, DEFAULT_PROBE_PORT)
+    timeout = settings.parse("probe-timeout", parse_duration, DEFAULT_PROBE_TIMEOUT_SECONDS)
+    validation = validate(namespace_ref, spec, families, probe_port=port, wait=timeout)
+    for result in validation.families:
+        if not result.redirected:
+            _log(f"validation failed, IPv{result.family}: {result.message}")
+        elif output_format == "text":
+            print(f"validated, IPv{result.family}: {result.message}")
+    if not validation.families:
+        _log("note: nothing to validate: these settings don't intercept connections from the sidecar to its own pod")
+    if not validation.redirected:
+        _log(f"next: {VALIDATION_HINT}")
     outcomes = [
-        {"family": item.family, "redirected": item.redirected, "message": item.message} for item in found.families
+        {"family": result.family, "redirected": result.redirected, "message": result.message}
+        for result in validation.families
     ]
-    return {"redirected": found.redirected, "families": outcomes}
+    return {"redirected": validation.redirected, "families": outcomes}
 
 
-def _place(settings: Settings) -> NamespaceRef:
+def _target_namespace(settings: Settings) -> NamespaceRef:
+    """Return the namespace to configure: the one in --network-namespace, or else the current one."""
     path = settings.text("network-namespace")
     if settings.flag("cni-mode") and not path:
-        raise UsageError("--cni-mode (CNI_MODE) without --network-namespace (NETWORK_NAMESPACE): whose rules?")
+        raise UsageError("--cni-mode (CNI_MODE) requires --network-namespace (NETWORK_NAMESPACE)")
     if not path:
         return CURRENT_NAMESPACE
     return NamespaceRef("path" if path.startswith("/") else "name", path)
 
 
-def _facts(place: NamespaceRef) -> Facts:
+def _read_facts(namespace_ref: NamespaceRef) -> Facts:
+    """Enter the namespace and return its facts, such as its address families and DNS resolvers."""
     from meshnet.kernel.facts import gather_facts
     from meshnet.kernel.netns import open_namespace
 
-    with open_namespace(place) as namespace, namespace.entered():
-        return gather_facts(place)
+    with open_namespace(namespace_ref) as namespace, namespace.entered():
+        return gather_facts(namespace_ref)
 
 
-def _families(facts: Facts, *, both: bool) -> Families:
-    """The original's choice: IPv6 in a pod that has nothing else, or an address of each and the wish for both.
+def _istio_families(facts: Facts, *, dual_stack: bool) -> Families:
+    """Return the address families to intercept, chosen the same way as in istio-iptables.
 
-    A mesh has the wish for all of its pods. A proxy that wasn't told of IPv6 doesn't listen there, and whatever is led
-    to it would be refused.
+    A pod with both IPv4 and IPv6 addresses gets IPv6 rules only with ``dual_stack``. Without that mesh-wide setting,
+    the proxy doesn't listen on IPv6, so redirected connections would be refused.
     """
-    if facts.global_ipv6 and (both or not facts.global_ipv4):
+    if facts.global_ipv6 and (dual_stack or not facts.global_ipv4):
         return (4, 6)
     if facts.global_ipv6:
-        _say("note: IPv6 is left alone as there is an IPv4 address; --dual-stack (ISTIO_DUAL_STACK) captures both")
-    return facts.families if both and not facts.global_ipv4 else (4,)
+        _log("note: only IPv4 is intercepted; use --dual-stack (ISTIO_DUAL_STACK) to intercept IPv6 too")
+    return facts.families if dual_stack and not facts.global_ipv4 else (4,)
 
 
-def _user(name: str) -> int | None:
+def _look_up_uid(name: str) -> int | None:
     import pwd
 
     try:
@@ -309,7 +335,7 @@ def _user(name: str) -> int | None:
         return None
 
 
-def _group(name: str) -> int | None:
+def _look_up_gid(name: str) -> int | None:
     import grp
 
     try:
@@ -318,17 +344,17 @@ def _group(name: str) -> int | None:
         return None
 
 
-def _say(line: str) -> None:
-    """A line on standard error, at once; nothing when nobody can be told."""
+def _log(line: str) -> None:
+    """Print a line to standard error immediately, ignoring write errors."""
     if sys.stderr is None:
-        return  # closed before we came; print would take standard output instead
+        return  # stderr was closed at start-up, and print would fall back to stdout
     try:
         print(f"meshnet-init: {line}", file=sys.stderr, flush=True)
     except OSError:
-        return  # nor can this be told
+        return  # there is nowhere left to report the error
 
 
-def _json(data: Any) -> None:
+def _print_json(report: Any) -> None:
     import json
 
-    print(json.dumps(data, indent=2))
+    print(json.dumps(report, indent=2))

@@ -1,4 +1,4 @@
-"""The command line and the environment of ``meshnet-init``, read without click: its start is a pod's start."""
+"""Parse the flags and environment variables of ``meshnet-init``. Avoids click, which would slow pod start-up."""
 
 from __future__ import annotations
 
@@ -22,23 +22,28 @@ if TYPE_CHECKING:
     from meshnet.reconciler.session import BackendOption
 
 MESHNET_OPTIONS: tuple[Option, ...] = (
-    Option("profile", "", "value", "istio (the original's rules, and the default) or meshnet (the corrected ones)."),
+    Option(
+        "profile",
+        "",
+        "value",
+        "Rules to generate: istio (default, same as istio-iptables) or meshnet (fixes known bugs in Istio's rules).",
+    ),
     Option(
         "connect-to",
         "",
         "value",
-        "original (the default), or loopback: the proxy reaches the application at 127.0.0.1. For profile meshnet.",
+        "Where the proxy connects to the application: original (default) or loopback. Needs --profile meshnet.",
     ),
     Option(
         "exclude-sources",
         "",
         "list",
-        "With --profile meshnet: clients' blocks whose connections are left alone; node for the pod's node.",
+        "Client CIDRs that bypass the proxy. Use 'node' for the node's addresses. Needs --profile meshnet.",
     ),
-    Option("print-spec", "", "flag", "Print the same as a meshnet spec, for meshnet apply, and do nothing."),
-    Option("output", "", "value", "text or json."),
-    Option("help", "h", "flag", "Print this page."),
-    Option("version", "V", "flag", "Print the version."),
+    Option("print-spec", "", "flag", "Print the equivalent spec for 'meshnet apply' and exit."),
+    Option("output", "", "value", "Output format: text (default) or json."),
+    Option("help", "h", "flag", "Show this help and exit."),
+    Option("version", "V", "flag", "Show the version and exit."),
 )
 OPTIONS: tuple[Option, ...] = (*ALL_OPTIONS, *MESHNET_OPTIONS)
 LOGGING_OPTIONS = (
@@ -47,7 +52,7 @@ LOGGING_OPTIONS = (
     *(Option(f"log_rotate{name}", "", "value", "") for name in ("", "_max_age", "_max_backups", "_max_size")),
     Option("vklog", "", "value", ""),
 )
-"""Flags of the original's logging library. They stand in every injected pod, and have no meaning here."""
+"""Istio's logging flags. Every injected pod passes some of them, so they are accepted and ignored."""
 
 BACKEND_BY_BINARY: dict[str, BackendOption] = {
     "": "auto",
@@ -56,83 +61,97 @@ BACKEND_BY_BINARY: dict[str, BackendOption] = {
     "iptables-nft": "iptables-nft",
     "iptables-legacy": "iptables-legacy",
 }
-"""Which backend a word of ``--force-iptables-binary`` is."""
+"""The backend that each value of ``--force-iptables-binary`` selects."""
 
 SECONDS_PER_UNIT = {"ms": 0.001, "h": 3600.0, "m": 60.0, "s": 1.0}
 
 
 @value
 class Settings:
-    """What was asked for, by option name; flags of the command line win over variables, as in the original."""
+    """The options that were set, by name. As in istio-iptables, flags override environment variables."""
 
     options: Mapping[str, OptionValue]
 
     def flag(self, name: str) -> bool:
+        """Return whether a boolean option is set to true."""
         return name in self.options and parse_go_bool(self.options[name].text.strip())
 
-    def read(self, name: str, reader: Callable[[str], Any], default: Any) -> Any:
-        """The value of an option; SpecError names the flag, the variable and the value."""
+    def parse(self, name: str, parser: Callable[[str], Any], default: Any) -> Any:
+        """Return an option's parsed value, or ``default`` if it is unset. Raises SpecError if the value is invalid."""
         if not (text := self.text(name)):
             return default
         try:
-            return reader(text)
-        except InvalidValue as wrong:
-            raise SpecError([f"{self.options[name].label}: {wrong}"]) from None
+            return parser(text)
+        except InvalidValue as error:
+            raise SpecError([f"{self.options[name].label}: {error}"]) from None
 
     def text(self, name: str, default: str = "") -> str:
-        return self.options[name].text.strip() or default if name in self.options else default
+        """Return an option's value without surrounding whitespace, or ``default`` if it is unset or empty."""
+        return (self.options[name].text.strip() or default) if name in self.options else default
 
 
 def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> Settings:
-    """The settings; SpecError names every flag that isn't one, or lacks its value, at once."""
+    """Parse the command line and environment. Raises one SpecError that lists all unknown or malformed flags."""
     problems: list[str] = []
     arguments = list(arguments)
-    given = {name: word for option in ALL_OPTIONS if (name := option.name) and (word := _variable(option, environment))}
-    words = arguments[1:] if arguments[:1] == ["istio-iptables"] else arguments  # what an injected container is told
-    found = parse_flags(words, (*OPTIONS, *LOGGING_OPTIONS), lambda *problem: problems.append(": ".join(problem)))
-    given |= {option.name: OptionValue(text, option.label) for option, text in found if option.description}
+    options = {
+        name: setting
+        for option in ALL_OPTIONS
+        if (name := option.name) and (setting := _value_from_environment(option, environment))
+    }
+    # Istio's injected init container passes the subcommand name as its first argument.
+    flags = arguments[1:] if arguments[:1] == ["istio-iptables"] else arguments
+    parsed = parse_flags(flags, (*OPTIONS, *LOGGING_OPTIONS), lambda *problem: problems.append(": ".join(problem)))
+    # Options without a description are accepted only for compatibility, and are dropped here.
+    options |= {option.name: OptionValue(text, option.label) for option, text in parsed if option.description}
     for option in OPTIONS:
-        if option.value_type == "flag" and option.name in given:
-            word = given[option.name]
+        if option.value_type == "flag" and option.name in options:
+            setting = options[option.name]
             try:
-                parse_go_bool(word.text.strip())
-            except InvalidValue as wrong:
-                problems.append(f"{word.label}: {wrong}")
+                parse_go_bool(setting.text.strip())
+            except InvalidValue as error:
+                problems.append(f"{setting.label}: {error}")
     if problems:
         raise SpecError(problems)
-    return Settings(given)
+    return Settings(options)
 
 
 def validate_choices(settings: Settings) -> None:
-    """SpecError names every option whose word is none of its few."""
-    form, profile = settings.text("output", "text"), settings.text("profile", "istio")
-    wrong = []
-    if form not in ("text", "json"):
-        wrong.append(f"--output: not a form ({form}): text or json")
+    """Raise SpecError if any option with a fixed set of choices has an invalid value."""
+    output_format, profile = settings.text("output", "text"), settings.text("profile", "istio")
+    problems = []
+    if output_format not in ("text", "json"):
+        problems.append(f"--output: invalid format '{output_format}': use text or json")
     if profile not in ("istio", "meshnet"):
-        wrong.append(f"--profile: not a profile ({profile}): istio or meshnet")
-    if (address := settings.text("connect-to", "original")) not in ("original", "loopback"):
-        wrong.append(f"--connect-to: not an address ({address}): original or loopback")
+        problems.append(f"--profile: unknown profile '{profile}': use istio or meshnet")
+    if (connect_to := settings.text("connect-to", "original")) not in ("original", "loopback"):
+        problems.append(f"--connect-to: invalid value '{connect_to}': use original or loopback")
     if settings.text("force-iptables-binary") not in BACKEND_BY_BINARY:
-        word = settings.options["force-iptables-binary"]
-        wrong.append(f"{word.label}: no variant of iptables ({word.text}): nft or legacy")
-    if wrong:
-        raise SpecError(wrong)
+        binary = settings.options["force-iptables-binary"]
+        problems.append(f"{binary.label}: unknown iptables variant '{binary.text}': use nft or legacy")
+    if problems:
+        raise SpecError(problems)
 
 
-def _variable(option: Option, environment: Mapping[str, str]) -> OptionValue | None:
-    """The last of the option's variables, as in the original: ISTIO_META_DNS_CAPTURE wins over REDIRECT_DNS.
+def _value_from_environment(option: Option, environment: Mapping[str, str]) -> OptionValue | None:
+    """Return an option's value from the environment, or None if it is unset.
 
-    An empty one counts as none, but for a list: with ISTIO_OUTBOUND_OWNER_GROUPS="" no group is captured.
+    As in istio-iptables, the option's last variable wins: ISTIO_META_DNS_CAPTURE overrides REDIRECT_DNS. Empty
+    variables are ignored, except for list options, where they mean an empty list.
     """
     texts = [environment[name] for name in (option.variable, *option.extra_variables) if name in environment]
-    counting = [text for text in texts if text or option.value_type == "list"]
-    return OptionValue(counting[-1], option.label) if counting else None
+    candidates = [text for text in texts if text or option.value_type == "list"]
+    return OptionValue(candidates[-1], option.label) if candidates else None
 
 
-def parse_duration(word: str) -> float:
-    """A time in Go's form (5s, 500ms, 1m30s) or a bare number of seconds; not more than an hour."""
-    total, rest = 0.0, word if word.strip("0123456789.") else f"{word}s"
+def parse_duration(text: str) -> float:
+    """Parse a Go-style duration (5s, 500ms, 1m30s) or a plain number of seconds, and return seconds.
+
+    Raises InvalidValue unless the duration is positive and at most one hour.
+    """
+    has_unit = bool(text.strip("0123456789."))
+    rest = text if has_unit else f"{text}s"
+    total = 0.0
     while rest:
         digits = rest[: len(rest) - len(rest.lstrip("0123456789."))]
         unit = next((unit for unit in SECONDS_PER_UNIT if rest.startswith(unit, len(digits))), "")
@@ -141,29 +160,29 @@ def parse_duration(word: str) -> float:
         total += float(digits) * SECONDS_PER_UNIT[unit]
         rest = rest[len(digits) + len(unit) :]
     if rest or not 0 < total <= SECONDS_PER_UNIT["h"]:
-        raise InvalidValue(f"not a time ({word})", "such as 5s or 500ms, at most 1h")
+        raise InvalidValue(f"invalid duration '{text}'", "use a value such as 5s or 500ms, up to 1h")
     return total
 
 
 def help_lines() -> Iterator[str]:
-    """The help page, like a page of a manual."""
+    """Yield the lines of the ``--help`` output."""
     yield from (
         "Usage: meshnet-init [FLAGS]",
         "",
-        "Write the rules that lead a pod's traffic through its sidecar, with istio-iptables' flags and variables.",
-        "Run it again: nothing changes. Run it with other flags: the old rules are replaced in one go.",
+        "Install the rules that redirect a pod's traffic to its sidecar. Accepts the same flags and environment",
+        "variables as istio-iptables. It is safe to run again: the rules are replaced only if they need to change.",
         "",
     )
     for title, options in (
         ("Rules", RULE_OPTIONS),
         ("Behaviour", BEHAVIOUR_OPTIONS),
-        ("meshnet's own", MESHNET_OPTIONS),
+        ("Additional flags", MESHNET_OPTIONS),
     ):
         yield f"{title}:"
         for option in options:
             short = f"-{option.short}, " if option.short else "    "
-            takes = {"flag": "", "list": " LIST", "value": " WORD", "seconds": " TIME"}[option.value_type]
-            yield f"  {short}--{option.name}{takes}"
+            placeholder = {"flag": "", "list": " LIST", "value": " VALUE", "seconds": " DURATION"}[option.value_type]
+            yield f"  {short}--{option.name}{placeholder}"
             variables = (
                 "" if option in MESHNET_OPTIONS else f" [{', '.join((option.variable, *option.extra_variables))}]"
             )
@@ -171,11 +190,11 @@ def help_lines() -> Iterator[str]:
         yield ""
     yield from (
         "Exit codes:",
-        "  0    fine",
-        "  2    a wrong flag or value",
-        "  3    the kernel or a tool refused",
-        "  4    not permitted, or not supported here",
-        "  126  the validation found that connections aren't redirected",
+        "  0    success",
+        "  2    invalid flag or value",
+        "  3    the kernel, iptables or nft reported an error",
+        "  4    permission denied, or not supported on this system",
+        "  126  validation failed: connections aren't redirected",
         "",
         "Examples:",
         "  meshnet-init -p 15001 -z 15006 -u 1337 -m REDIRECT -i '*' -b '*' -d 15090,15021,15020",

@@ -1,1 +1,1 @@
-"""Spec to Program: pure, backend-neutral, one pass for one feature that a user can name."""
+"""Compile a Spec into a backend-neutral Program. Each feature has its own pass, and no pass touches the host."""

@@ -1,4 +1,4 @@
-"""Phrases that several passes say: who the sidecar is, what loopback is, which transports carry DNS."""
+"""Matches and spec checks that several compiler passes share."""
 
 from __future__ import annotations
 
@@ -24,47 +24,51 @@ DNS_TRANSPORTS: tuple[Transport, ...] = ("udp", "tcp")
 TO_DNS = destination_ports((PortRange(53, 53),))
 
 
-def identities(spec: Spec) -> tuple[tuple[str, str, Match], ...]:
-    """Everything by which the sidecar is known, as (step, origin, match); the marks first, uids and gids after."""
+def sidecar_identities(spec: Spec) -> tuple[tuple[str, str, Match], ...]:
+    """Return (rule id suffix, spec field, match) for each way to identify the sidecar: its mark, uids and gids."""
     marks = () if spec.sidecar.mark is None else (spec.sidecar.mark,)
     return (
         *(("mark", "sidecar.mark", has_mark(Mark(mark, spec.marks.mask))) for mark in marks),
-        *((f"uid-{uid}", f"sidecar.uids[{place}]", user(uid)) for place, uid in enumerate(spec.sidecar.uids)),
-        *((f"gid-{gid}", f"sidecar.gids[{place}]", group(gid)) for place, gid in enumerate(spec.sidecar.gids)),
+        *((f"uid-{uid}", f"sidecar.uids[{index}]", user(uid)) for index, uid in enumerate(spec.sidecar.uids)),
+        *((f"gid-{gid}", f"sidecar.gids[{index}]", group(gid)) for index, gid in enumerate(spec.sidecar.gids)),
     )
 
 
-def listed(names: tuple[str, ...], field: str) -> tuple[str, str]:
-    """The step and the origin of a rule about the interfaces that a field lists: a lone one is called by its name."""
+def interface_rule_labels(names: tuple[str, ...], field: str) -> tuple[str, str]:
+    """Return (rule id suffix, spec field) for a rule that matches the interfaces listed in ``field``."""
     return (names[0], f"{field}[0]") if len(names) == 1 else ("interfaces", field)
 
 
-def off_loopback(family: Family) -> Address:
-    """A destination on ``lo`` that is no loopback address: one of the pod's own addresses."""
+def not_to_loopback(family: Family) -> Address:
+    """Return a match for destinations outside the loopback range. On ``lo``, these are the pod's own addresses."""
     return destination((LOOPBACK[family],), negated=True)
 
 
 def loopback_inclusions(spec: Spec) -> tuple[Cidr, ...]:
-    """The entries of ``outbound.cidrs`` that lie inside loopback: only these capture calls to loopback."""
+    """Return the entries of ``outbound.cidrs`` inside the loopback range. Wider CIDRs never intercept loopback."""
     if spec.outbound.cidrs == "*" or not spec.outbound.active:
         return ()
     return tuple(cidr for cidr in spec.outbound.cidrs if LOOPBACK[cidr.family].covers(cidr))
 
 
-def dns_captured(spec: Spec) -> bool:
-    """DNS capture is on and not undone by an excluded port 53: exclusion wins over DNS capture too."""
+def captures_dns(spec: Spec) -> bool:
+    """Return whether DNS capture is in effect. Excluding port 53 disables it."""
     return spec.dns.capture != "off" and not any(ports.covers(53) for ports in spec.outbound.exclude_ports)
 
 
-def keeps_source(spec: Spec) -> bool:
+def preserves_source(spec: Spec) -> bool:
+    """Return whether the sidecar connects to the application from the client's address."""
     return spec.inbound.active and spec.inbound.original_source
 
 
 def needs_localnet(spec: Spec) -> bool:
-    """Whether answers go from 127.0.0.1 to a client's address, which the kernel drops unless route_localnet is on."""
-    return keeps_source(spec) and spec.inbound.connect_to == "loopback"
+    """Return whether the spec needs route_localnet, because the application replies to clients from 127.0.0.1."""
+    return preserves_source(spec) and spec.inbound.connect_to == "loopback"
 
 
-def captures_nobody(spec: Spec) -> bool:
-    """An empty list of groups lets everybody go, by a rule that nothing gets past: rules behind it would be dead."""
+def excludes_all_groups(spec: Spec) -> bool:
+    """Return whether ``outbound.groups`` is empty, which exempts every process from interception.
+
+    The group rule then matches all packets, so any rule added after it would be unreachable.
+    """
     return spec.outbound.groups == ()

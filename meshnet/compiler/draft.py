@@ -1,4 +1,4 @@
-"""The program while it is being written: passes append, in the order of the pipeline, and never look back."""
+"""A Program under construction. The compiler passes append rules to it in order and never modify earlier rules."""
 
 from __future__ import annotations
 
@@ -21,13 +21,18 @@ if TYPE_CHECKING:
 
     Chains = dict[tuple[TableName, str], list[SpecRule]]
 
-PRE, OUT = "MESHNET_PRE", "MESHNET_OUT"
-INBOUND, DIVERT, SELF, GUEST = "MESHNET_INBOUND", "MESHNET_DIVERT", "MESHNET_SELF", "MESHNET_GUEST"
-REFUSED = "MESHNET_REFUSED"
+PREROUTING_CHAIN, OUTPUT_CHAIN = "MESHNET_PRE", "MESHNET_OUT"
+INBOUND_CHAIN, DIVERT_CHAIN, OWN_POD_CHAIN, GUEST_CHAIN = (
+    "MESHNET_INBOUND",
+    "MESHNET_DIVERT",
+    "MESHNET_SELF",
+    "MESHNET_GUEST",
+)
+REJECT_CHAIN = "MESHNET_REFUSED"
 
 
 class Draft:
-    """Chains by table and name, filled by the passes; ``finish`` drops what stayed empty."""
+    """Collects the rules and routes that the compiler passes generate. Chains are keyed by (table, name)."""
 
     def __init__(self, spec: Spec, families: tuple[Family, ...]) -> None:
         self.spec = spec
@@ -48,12 +53,15 @@ class Draft:
         origin: str,
         family: Family | None = None,
     ) -> None:
-        """Append a rule; its id is ``table.rule_id``."""
+        """Append a rule to a chain, with the id ``table.rule_id``.
+
+        ``origin`` is the spec field that the rule implements. If ``family`` is None, the rule applies to all families.
+        """
         table, _ = chain
         rule = SpecRule(f"{table}.{rule_id}", tuple(matches), target, origin, family)
         self._chains.setdefault(chain, []).append(rule)
 
-    def enter(
+    def add_to_hook(
         self,
         table: TableName,
         hook: Hook,
@@ -65,35 +73,38 @@ class Draft:
         *,
         first: bool = False,
     ) -> None:
-        """A rule in a built-in chain, for a profile that writes there itself."""
+        """Add a rule directly to the built-in chain of a hook. With ``first``, it goes before any existing rules."""
         rule = SpecRule(f"{table}.{rule_id}", tuple(matches), target, origin, family)
         self._entries.append(Entry(table, hook, rule, first))
 
-    def blocks(self, cidrs: Iterable[Cidr]) -> list[tuple[Family, tuple[Cidr, ...]]]:
-        """The blocks by family, for the families of this program that have any."""
-        found: dict[Family, list[Cidr]] = {family: [] for family in self.families}
+    def group_by_family(self, cidrs: Iterable[Cidr]) -> list[tuple[Family, tuple[Cidr, ...]]]:
+        """Group CIDRs by address family, omitting empty groups and families that the program doesn't cover."""
+        by_family: dict[Family, list[Cidr]] = {family: [] for family in self.families}
         for cidr in cidrs:
-            if cidr.family in found:
-                found[cidr.family].append(cidr)
-        return [(family, tuple(blocks)) for family, blocks in found.items() if blocks]
+            if cidr.family in by_family:
+                by_family[cidr.family].append(cidr)
+        return [(family, tuple(group)) for family, group in by_family.items() if group]
 
     def finish(self) -> Program:
-        """The program of profile meshnet: what does nothing is left out, and an entry leads to each first chain."""
-        kept = _in_order(self._translating(self._reachable()))
-        hooks: tuple[tuple[Hook, str, str], ...] = (("PREROUTING", PRE, "in"), ("OUTPUT", OUT, "out"))
-        entries = tuple(
-            Entry(table, hook, SpecRule(f"{table}.{way}.entry", (), Jump(chain), ""))
-            for table in TABLES
-            for hook, chain, way in hooks
-            if (table, chain) in kept
+        """Return the meshnet profile's Program, without unused chains and with jumps from the built-in chains."""
+        chains = _sort_chains(self._keep_nat_enabled(self._prune_chains()))
+        hooks: tuple[tuple[Hook, str, str], ...] = (
+            ("PREROUTING", PREROUTING_CHAIN, "in"),
+            ("OUTPUT", OUTPUT_CHAIN, "out"),
         )
-        return self._program(kept, entries)
+        entries = tuple(
+            Entry(table, hook, SpecRule(f"{table}.{direction}.entry", (), Jump(chain), ""))
+            for table in TABLES
+            for hook, chain, direction in hooks
+            if (table, chain) in chains
+        )
+        return self._build_program(chains, entries)
 
     def finish_as_written(self) -> Program:
-        """The program of a profile that is another project's: every chain and rule, reachable or not."""
-        return self._program(_in_order(self._chains), tuple(self._entries))
+        """Return the Program with every chain and rule, even unreachable ones, as the istio profile requires."""
+        return self._build_program(_sort_chains(self._chains), tuple(self._entries))
 
-    def _program(self, chains: Chains, entries: tuple[Entry, ...]) -> Program:
+    def _build_program(self, chains: Chains, entries: tuple[Entry, ...]) -> Program:
         return Program(
             self.spec.name,
             self.families,
@@ -106,60 +117,63 @@ class Draft:
             self.route_localnet,
         )
 
-    def _translating(self, chains: Chains) -> Chains:
-        """With a rule in nat that asks conntrack, in each family that has no redirection.
+    def _keep_nat_enabled(self, chains: Chains) -> Chains:
+        """Return the chains with a no-op conntrack rule in the nat table for each family that has no redirect.
 
-        Where this replaces a spec that redirected, the last chain of nat would take the kernel's translating along, and
-        the last rule that needs conntrack its tracking: the next segment of an open connection then met a reset.
+        The kernel turns off NAT and conntrack when the last rule that needs them is removed. That would reset
+        connections that an earlier spec redirected and that are still open.
         """
-        redirecting = [
+        redirects = [
             rule
             for (table, _), rules in chains.items()
             for rule in rules
             if table == "nat" and isinstance(rule.target, Translate)
         ]
-        lacking = [family for family in self.families if not any(rule.applies_to(family) for rule in redirecting)]
-        if not lacking:
+        without_redirect = [
+            family for family in self.families if not any(rule.applies_to(family) for rule in redirects)
+        ]
+        if not without_redirect:
             return chains
         from meshnet.rules.extensions.conntrack import in_state
 
-        family = None if len(lacking) == len(self.families) else lacking[0]
+        family = None if len(without_redirect) == len(self.families) else without_redirect[0]
         rule = SpecRule("nat.out.translation.keep", (in_state("NEW"),), Return(), "families", family)
-        return {**chains, ("nat", OUT): [*chains.get(("nat", OUT), ()), rule]}
+        return {**chains, ("nat", OUTPUT_CHAIN): [*chains.get(("nat", OUTPUT_CHAIN), ()), rule]}
 
-    def _reachable(self) -> Chains:
-        """The chains that a packet can come to and that do something: more than returns, and jumps to nowhere.
+    def _prune_chains(self) -> Chains:
+        """Return the chains, leaving out any that are unreachable or contain only RETURN rules, and the jumps to them.
 
-        A pass writes its jump before it is known whether a later pass has anything for the chain behind it.
+        Such chains arise because a pass adds its jump before later passes decide whether to fill the target chain.
         """
-        kept = dict(self._chains)
+        chains = dict(self._chains)
         while True:
             trimmed = {
                 (table, name): [
-                    rule for rule in rules if not isinstance(rule.target, Jump) or (table, rule.target.chain) in kept
+                    rule for rule in rules if not isinstance(rule.target, Jump) or (table, rule.target.chain) in chains
                 ]
-                for (table, name), rules in kept.items()
+                for (table, name), rules in chains.items()
             }
-            called = {
+            jump_targets = {
                 (table, rule.target.chain)
                 for (table, _), rules in trimmed.items()
                 for rule in rules
                 if isinstance(rule.target, Jump)
             }
             trimmed = {
-                key: rules
-                for key, rules in trimmed.items()
-                if (key[1] in (PRE, OUT) or key in called) and _does_something(rules)
+                (table, name): rules
+                for (table, name), rules in trimmed.items()
+                if (name in (PREROUTING_CHAIN, OUTPUT_CHAIN) or (table, name) in jump_targets) and _has_effect(rules)
             }
-            if trimmed == kept:
-                return _in_order(kept)
-            kept = trimmed
+            if trimmed == chains:
+                return _sort_chains(chains)
+            chains = trimmed
 
 
-def _does_something(rules: list[SpecRule]) -> bool:
+def _has_effect(rules: list[SpecRule]) -> bool:
     return any(not isinstance(rule.target, Return) for rule in rules)
 
 
-def _in_order(chains: Chains) -> Chains:
-    """By table in the packet's order, then by chain name: the text of a program doesn't depend on who jumped first."""
-    return dict(sorted(chains.items(), key=lambda item: (TABLES.index(item[0][0]), item[0][1])))
+def _sort_chains(chains: Chains) -> Chains:
+    """Sort chains by table, in packet traversal order, and then by name, so that the output is stable."""
+    keys = sorted((TABLES.index(table), table, name) for table, name in chains)
+    return {(table, name): chains[table, name] for _, table, name in keys}

@@ -1,6 +1,6 @@
-"""Spec to Program: what the facts decide, then the passes of the spec's profile, in their order.
+"""The compiler's entry point: complete a spec with facts about the namespace, then run its profile's passes.
 
-Each profile's list of passes is loaded when it is asked for: a pod's start needs one of them.
+Each profile's passes are imported on demand to keep pod start-up fast.
 """
 
 from __future__ import annotations
@@ -19,30 +19,34 @@ if TYPE_CHECKING:
 
 
 def resolve_families(spec: Spec, facts: Facts) -> tuple[Family, ...]:
-    """The families to write rules for."""
+    """Return the address families to generate rules for."""
     return facts.families if spec.families == "auto" else spec.families
 
 
 def resolve(spec: Spec, facts: Facts) -> tuple[Spec, tuple[Family, ...]]:
-    """The spec with what the facts say in place of an empty list of resolvers and of ``node``, and the families."""
+    """Fill in the parts of a spec that depend on the namespace, and return (spec, address families).
+
+    This replaces ``node`` in ``inbound.excludeSources`` and an empty ``dns.resolvers`` with actual addresses. Raises
+    SpecError if those addresses are unknown.
+    """
     families = resolve_families(spec, facts)
     if spec.inbound.excludes_node:
         if not facts.node:
             raise SpecError(
                 [
-                    "inbound.excludeSources: node: it is not known here from which address the node calls the pod: "
-                    f"set {NODE_VARIABLE} to the node's addresses, in a container from status.hostIPs"
+                    "inbound.excludeSources: cannot determine the addresses for 'node': "
+                    f"set {NODE_VARIABLE} to the node's IP addresses (in Kubernetes, use status.hostIPs)"
                 ]
             )
         sources = dict.fromkeys((*spec.inbound.excluded_cidrs, *facts.node))
         spec = replace(spec, inbound=replace(spec.inbound, exclude_sources=tuple(sources)))
     if spec.dns.capture == "resolvers" and not spec.dns.resolvers:
         if not facts.resolvers and spec.profile == "istio":
-            return spec, families  # and captures none, as the original does
+            return spec, families  # like istio-iptables, capture no DNS
         if not facts.resolvers:
             raise SpecError(
                 [
-                    f"dns.resolvers: empty, and {facts.resolvers_from} names no server to capture: "
+                    f"dns.resolvers: the list is empty and {facts.resolvers_from} has no name servers: "
                     "list the resolvers' addresses, or use dns.capture: all"
                 ]
             )
@@ -51,17 +55,17 @@ def resolve(spec: Spec, facts: Facts) -> tuple[Spec, tuple[Family, ...]]:
 
 
 def compile_spec(spec: Spec, facts: Facts) -> Program:
-    """The program of a spec in a namespace with these facts; raises SpecError where the facts leave it undecided."""
+    """Compile a spec for a namespace. Raises SpecError if it needs node or resolver addresses that ``facts`` lacks."""
     resolved, families = resolve(spec, facts)
     draft = Draft(resolved, families)
     if spec.profile == "istio":
         from meshnet.compiler.istio.order import passes
 
-        for step in passes(resolved):
-            step(draft)
+        for run_pass in passes(resolved):
+            run_pass(draft)
         return draft.finish_as_written()
     from meshnet.compiler.passes.order import PASSES
 
-    for step in PASSES:
-        step(draft)
+    for run_pass in PASSES:
+        run_pass(draft)
     return draft.finish()

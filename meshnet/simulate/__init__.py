@@ -1,1 +1,1 @@
-"""What the kernel does with a packet, without a kernel: rules and a namespace's facts to a trace."""
+"""Simulate how the kernel handles a packet, given a rule set and a description of the namespace."""

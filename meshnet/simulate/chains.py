@@ -1,4 +1,8 @@
-"""A rule set made ready to be walked: chains of functions, entered by table and hook (ip_tables.c, ipt_do_table)."""
+"""Compile a rule set into Python functions and run packets through its chains (like the kernel's ipt_do_table).
+
+Each rule becomes a (test, action) pair. The action receives the packet and the test's result, appends a hop (a trace
+entry) to the packet, and returns a verdict, or None to continue with the next rule.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.verdicts import Jump
 from meshnet.rules.match import RETURNED, UNDECIDED
-from meshnet.simulate.world import UNSURE, test_of
+from meshnet.simulate.world import UNSURE, compile_matches
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -23,205 +27,242 @@ if TYPE_CHECKING:
     from meshnet.rules.ruleset import Rule, RuleSet, Table
     from meshnet.simulate.world import World
 
-    Act = Callable[[Packet, Any], str | None]
+    RuleAction = Callable[[Packet, Any], str | None]
 
 MIN_RULES_TO_INDEX = 16
-"""Rules of a chain from which looking a destination up is faster than asking each rule."""
+"""Chain length at which a lookup by destination becomes faster than testing every rule."""
 
 MAX_JUMP_DEPTH = 200
-"""Of chains that call each other. nft allows 16 (NFT_JUMP_STACK_SIZE), and no rule set in use comes near that."""
+"""Limit on nested jumps. nftables allows only 16 (NFT_JUMP_STACK_SIZE), and real rule sets use far fewer."""
 
 
 class Chain:
-    """``policy`` is the verdict at the end of a base chain, empty for any other. ``reroutes``: behind it a packet that
-    is sent has a new route if it has a new mark."""
+    """A compiled chain.
 
-    __slots__ = ("by_destination", "may_skip", "name", "others", "policy", "reroutes", "rules", "table")
+    ``policy`` is the default verdict of a base chain, and "" for other chains. If ``reroutes`` is set, an outgoing
+    packet is routed again when this chain changes its mark.
+    """
+
+    __slots__ = ("by_destination", "can_use_index", "name", "policy", "reroutes", "rules", "table", "unindexed")
 
     def __init__(self, table: str, name: str, policy: str) -> None:
         self.table = table
         self.name = name
         self.policy = policy
         self.reroutes = False
-        self.rules: list[tuple[PacketTest | None, Act]] = []
+        self.rules: list[tuple[PacketTest | None, RuleAction]] = []
         self.by_destination: dict[int, list[int]] = {}
-        self.others: list[int] = []
-        self.may_skip: Callable[[Packet], bool] = bool
+        self.unindexed: list[int] = []
+        self.can_use_index: Callable[[Packet], bool] = bool
 
-    def index(self, rules: Sequence[Rule], may_skip: Callable[[Packet], bool]) -> None:
-        """Prepare to skip rules for other destinations than a packet's. A node has thousands, one for each service."""
+    def build_index(self, rules: Sequence[Rule], can_use_index: Callable[[Packet], bool]) -> None:
+        """Index the rules by destination address, so that a packet can skip rules for other destinations.
+
+        A Kubernetes node can have thousands of such rules, one per service.
+        """
         if len(rules) < MIN_RULES_TO_INDEX:
             return
-        found: dict[int, list[int]] = {}
-        for place, rule in enumerate(rules):
-            addresses = [item.spans[0][0] for item in rule.matches if _is_one_destination(item)]
-            (found.setdefault(addresses[0], []) if addresses else self.others).append(place)
-        if 4 * len(self.others) < len(rules):
-            self.by_destination, self.may_skip = found, may_skip
+        by_destination: dict[int, list[int]] = {}
+        for position, rule in enumerate(rules):
+            match = next(filter(_is_single_destination, rule.matches), None)
+            if match is None:
+                self.unindexed.append(position)
+            else:
+                address, _ = match.spans[0]
+                by_destination.setdefault(address, []).append(position)
+        if len(self.unindexed) < len(rules) / 4:  # the index only pays off if it covers most rules
+            self.by_destination, self.can_use_index = by_destination, can_use_index
 
-    def _rules_for(self, p: Packet) -> list[tuple[PacketTest | None, Act]]:
-        if not self.may_skip(p):
+    def _candidate_rules(self, packet: Packet) -> list[tuple[PacketTest | None, RuleAction]]:
+        """Return the rules that could match the packet's destination, in chain order."""
+        if not self.can_use_index(packet):
             return self.rules
-        return [self.rules[place] for place in sorted([*self.others, *self.by_destination.get(p.destination, ())])]
+        return [
+            self.rules[position]
+            for position in sorted([*self.unindexed, *self.by_destination.get(packet.destination, ())])
+        ]
 
-    def run(self, p: Packet) -> str | None:
-        """A verdict, or None when the chain is through or has returned."""
-        for test, act in self._rules_for(p) if self.by_destination else self.rules:
-            fits = True if test is None else test(p)
-            if not fits:
+    def run(self, packet: Packet) -> str | None:
+        """Run the packet through the rules. Return the verdict, or None on RETURN or at the end of the chain."""
+        for test, action in self._candidate_rules(packet) if self.by_destination else self.rules:
+            matched = True if test is None else test(packet)
+            if not matched:
                 continue
-            verdict = act(p, fits)
+            verdict = action(packet, matched)
             if verdict is not None:
                 return None if verdict == RETURNED else verdict
         return None
 
-    def enter(self, p: Packet) -> str | None:
-        """Of a built-in chain: its verdict, or its policy's. None is ACCEPT by policy."""
-        verdict = self.run(p)
+    def run_with_policy(self, packet: Packet) -> str | None:
+        """Run a base chain and return the verdict, falling back to the chain's policy. None means an ACCEPT policy."""
+        verdict = self.run(packet)
         if verdict is None and self.policy != "ACCEPT":
-            p.hops.append((p.hook, self.table, self.name, 0, None, f"policy {self.policy}", p.mark))
+            packet.hops.append((packet.hook, self.table, self.name, 0, None, f"policy {self.policy}", packet.mark))
             return "drop" if self.policy == "DROP" else "undecided"
         return verdict
 
 
 class CompiledRules:
-    """One family's rules: the base chains that can do anything, in the order in which the kernel enters them."""
+    """The compiled base chains of one address family, in priority order. Chains with no effect are omitted."""
 
-    def __init__(self, held: RuleSet, world: World) -> None:
-        validate_rules(held)
-        entered: list[tuple[BaseChain, Chain]] = []
-        for table in held.tables:
+    def __init__(self, rule_set: RuleSet, world: World) -> None:
+        validate_rules(rule_set)
+        base_chains: list[tuple[BaseChain, Chain]] = []
+        for table in rule_set.tables:
             chains = {chain.name: Chain(table.name, chain.name, chain.policy) for chain in table.chains}
             for chain in table.chains:
-                made = chains[chain.name]
-                made.rules = [_rule(made, number, rule, chains, world) for number, rule in enumerate(chain.rules, 1)]
-                made.index(chain.rules, world.may_skip)
+                compiled = chains[chain.name]
+                compiled.rules = [
+                    _compile_rule(compiled, number, rule, chains, world) for number, rule in enumerate(chain.rules, 1)
+                ]
+                compiled.build_index(chain.rules, world.can_use_index)
                 base = table.base(chain)
-                if base is not None and _does_anything(chain):
-                    made.reroutes = base.kind == "route"
-                    entered.append((base, made))
-        self._at: dict[tuple[Stage, str], tuple[Chain, ...]] = {}
-        for base, made in sorted(entered, key=lambda item: item[0].priority):
-            self._at[base.stage, base.hook] = (*self._at.get((base.stage, base.hook), ()), made)
-        self.translates = any(
+                if base is not None and _has_effect(chain):
+                    compiled.reroutes = base.kind == "route"
+                    base_chains.append((base, compiled))
+        self._base_chains: dict[tuple[Stage, str], tuple[Chain, ...]] = {}
+        for base, compiled in sorted(base_chains, key=lambda item: item[0].priority):
+            self._base_chains[base.stage, base.hook] = (*self._base_chains.get((base.stage, base.hook), ()), compiled)
+        self.has_nat = any(
             table.name == "nat" or (chain.base is not None and chain.base.kind == "nat")
-            for table in held.tables
+            for table in rule_set.tables
             for chain in table.chains
         )
 
-    def at(self, stage: Stage, hook: str) -> tuple[Chain, ...]:
-        return self._at.get((stage, hook), ())
+    def chains_at(self, stage: Stage, hook: str) -> tuple[Chain, ...]:
+        """Return the base chains that run at one stage of a hook."""
+        return self._base_chains.get((stage, hook), ())
 
 
-def _is_one_destination(match: Match) -> TypeGuard[Address]:
+def _is_single_destination(match: Match) -> TypeGuard[Address]:
+    """Return whether the match selects exactly one destination address."""
     if not isinstance(match, Address) or match.side != "destination" or match.negated or len(match.spans) != 1:
         return False
-    return match.spans[0][0] == match.spans[0][1]
+    first, last = match.spans[0]
+    return first == last
 
 
-def _does_anything(chain: ruleset.Chain) -> bool:
+def _has_effect(chain: ruleset.Chain) -> bool:
     return bool(chain.rules) or chain.policy != "ACCEPT"
 
 
-def _rule(
-    made: Chain, number: int, rule: Rule, chains: dict[str, Chain], world: World
-) -> tuple[PacketTest | None, Act]:
-    """The rule's test, and a function that does what it does, notes it as a hop and returns a verdict."""
-    where = (made.table, made.name, number, rule)
+def _compile_rule(
+    chain: Chain, number: int, rule: Rule, chains: dict[str, Chain], world: World
+) -> tuple[PacketTest | None, RuleAction]:
+    """Compile rule ``number`` of ``chain`` into a (test, action) pair. ``chains`` holds the possible jump targets."""
+    location = (chain.table, chain.name, number, rule)
     target = rule.target
     if isinstance(target, Jump):
-        act = _jump(where, chains[target.chain], target.goto)
+        action = _jump_action(location, chains[target.chain], target.goto)
     else:
-        change = target.build_action(world)
+        apply_target = target.build_action(world)
 
-        def act(p: Packet, _: Any) -> str | None:
-            done = change(p)
-            if done is None:
+        def action(packet: Packet, _: Any) -> str | None:
+            result = apply_target(packet)
+            if result is None:
                 return None
-            verdict, word = done
-            p.hops.append((p.hook, *where, word, p.mark))
+            verdict, description = result
+            packet.hops.append((packet.hook, *location, description, packet.mark))
             return verdict
 
     if any(match.may_be_undecided for match in rule.matches):
-        act = _doubted(where, act, target.is_passive)
-    return test_of(rule.matches, world), act
+        action = _guard_undecided(location, action, target.is_passive)
+    return compile_matches(rule.matches, world), action
 
 
-def _jump(where: tuple[str, str, int, Rule], chain: Chain, goto: bool) -> Act:
-    """A packet that was sent by ``goto`` doesn't come back: the chain before goes on."""
-    word = f"{'goto' if goto else 'to'} {chain.name}"
-    run, ended = chain.run, RETURNED if goto else None
+def _jump_action(location: tuple[str, str, int, Rule], chain: Chain, goto: bool) -> RuleAction:
+    """Return the action for a jump or goto to ``chain``. After a goto, the rest of the calling chain is skipped.
 
-    def act(p: Packet, _: Any) -> str | None:
-        p.hops.append((p.hook, *where, word, p.mark))
-        return run(p) or ended
+    ``location`` is the (table, chain, rule number, rule) to record in the trace.
+    """
+    description = f"{'goto' if goto else 'to'} {chain.name}"
+    run = chain.run
+    default_verdict = RETURNED if goto else None
 
-    return act
+    def action(packet: Packet, _: Any) -> str | None:
+        packet.hops.append((packet.hook, *location, description, packet.mark))
+        return run(packet) or default_verdict
+
+    return action
 
 
-def _doubted(where: tuple[str, str, int, Rule], act: Act, harmless: bool) -> Act:
-    """The action of a rule with a doubtful match: if the packet goes on either way, it goes on."""
+def _guard_undecided(location: tuple[str, str, int, Rule], action: RuleAction, is_passive: bool) -> RuleAction:
+    """Wrap an action so that the verdict is UNDECIDED when the simulator cannot evaluate the rule's matches.
 
-    def acted(p: Packet, fits: Any) -> str | None:
-        if fits is not UNSURE:
-            return act(p, fits)
-        if harmless:
+    A passive target, such as LOG, doesn't affect the packet, so in that case the rule is simply skipped.
+    """
+
+    def wrapper(packet: Packet, matched: Any) -> str | None:
+        if matched is not UNSURE:
+            return action(packet, matched)
+        if is_passive:
             return None
-        p.hops.append((p.hook, *where, "undecided: a match that nobody can answer here", p.mark))
+        packet.hops.append(
+            (packet.hook, *location, "undecided: the rule has a match that meshnet cannot simulate", packet.mark)
+        )
         return UNDECIDED
 
-    return acted
+    return wrapper
 
 
-def validate_rules(held: RuleSet, file: str = "") -> None:
-    """RulesError for what the kernel wouldn't have taken: a jump to a chain that isn't there, or in a circle; and for
-    base chains of which no text tells which one comes first."""
-    problems = [problem for table in held.tables for problem in _problems(table, file)]
+def validate_rules(rule_set: RuleSet, file: str = "") -> None:
+    """Raise RulesError for an invalid jump, a jump loop, or base chains whose order is ambiguous."""
+    problems = [problem for table in rule_set.tables for problem in _jump_errors(table, file)]
     if problems:
-        raise RulesError(problems, hint="the kernel refuses such rules, so this text is not what a namespace holds")
-    tied = [f"{file}: {problem}" if file else problem for problem in find_priority_ties(held)]
+        raise RulesError(
+            problems, hint="the kernel would reject these rules; fix the jumps, or save the complete rule set again"
+        )
+    tied = [f"{file}: {problem}" if file else problem for problem in find_priority_ties(rule_set)]
     if tied:
-        raise RulesError(tied, hint="look at one of the tables alone; nft list hooks shows the order in a namespace")
+        raise RulesError(
+            tied, hint="inspect one table at a time, or run 'nft list hooks' in the namespace to see the actual order"
+        )
 
 
-def find_priority_ties(held: RuleSet) -> Iterator[str]:
-    """At one hook and priority, the chain that was registered last is entered first."""
-    taken: dict[tuple[str, str, int], str] = {}
-    for table in held.tables:
+def find_priority_ties(rule_set: RuleSet) -> Iterator[str]:
+    """Yield an error message for each base chain that has the same hook and priority as another.
+
+    The kernel runs the most recently registered chain first, but saved rules don't record the registration order.
+    """
+    chain_by_slot: dict[tuple[str, str, int], str] = {}
+    for table in rule_set.tables:
         for chain in table.chains:
             base = table.base(chain)
-            if base is None or not _does_anything(chain):
+            if base is None or not _has_effect(chain):
                 continue
             name = f"{chain.name} of {table.name}"
-            place = ("nat" if base.kind == "nat" else "", base.hook, base.priority)
-            other = base.tied_with or taken.get(place, "")
+            slot = ("nat" if base.kind == "nat" else "", base.hook, base.priority)
+            other = base.tied_with or chain_by_slot.get(slot, "")
             if other:
-                where = f"{base.hook}, priority {base.priority}"
-                yield f"chain {name} and {other} are both entered at {where}: no text tells which comes first"
-            taken[place] = name
+                yield (
+                    f"ambiguous chain order: {name} and {other} "
+                    f"have the same hook and priority ({base.hook}, priority {base.priority})"
+                )
+            chain_by_slot[slot] = name
 
 
-def _problems(table: Table, file: str) -> Iterator[str]:
-    start = f"{file}: " if file else ""
+def _jump_errors(table: Table, file: str) -> Iterator[str]:
+    """Yield an error message for each invalid jump target, and for jump loops or excessive nesting."""
+    file_prefix = f"{file}: " if file else ""
     names = {chain.name for chain in table.chains}
-    calls: dict[str, list[str]] = {}
+    jump_targets: dict[str, list[str]] = {}
     for chain in table.chains:
         for rule in chain.rules:
             if not isinstance(rule.target, Jump):
                 continue
-            to = rule.target.chain
-            where = f"{f'{file}:' if file else 'line '}{rule.line}: " if rule.line else start
-            if to not in names:
-                yield f"{where}table {table.name}: a rule of {chain.name} leads to {to}, and there is no such chain"
-            elif to in BUILT_IN_CHAINS.get(table.name, ()):
-                yield f"{where}table {table.name}: a rule of {chain.name} leads to the built-in chain {to}"
+            target = rule.target.chain
+            location = f"{f'{file}:' if file else 'line '}{rule.line}: " if rule.line else file_prefix
+            if target not in names:
+                yield f"{location}table {table.name}: {chain.name} jumps to unknown chain {target}"
+            elif target in BUILT_IN_CHAINS.get(table.name, ()):
+                yield f"{location}table {table.name}: {chain.name} cannot jump to built-in chain {target}"
             else:
-                calls.setdefault(chain.name, []).append(to)
+                jump_targets.setdefault(chain.name, []).append(target)
     depth: dict[str, int] = {}
     try:
-        for name in TopologicalSorter(calls).static_order():
-            depth[name] = 1 + max((depth[to] for to in calls.get(name, ())), default=0)
+        for name in TopologicalSorter(jump_targets).static_order():
+            depth[name] = 1 + max((depth[target] for target in jump_targets.get(name, ())), default=0)
     except CycleError as error:
-        yield f"{start}table {table.name}: its chains lead in a circle: {' -> '.join(reversed(error.args[1]))}"
+        yield f"{file_prefix}table {table.name}: jump loop between chains: {' -> '.join(reversed(error.args[1]))}"
     if max(depth.values(), default=0) > MAX_JUMP_DEPTH:
-        yield f"{start}table {table.name}: its chains call each other more than {MAX_JUMP_DEPTH} deep"
+        yield f"{file_prefix}table {table.name}: jumps are nested more than {MAX_JUMP_DEPTH} deep"

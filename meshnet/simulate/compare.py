@@ -1,9 +1,13 @@
-"""Are two rule sets the same for every packet? If not, the most ordinary packet that they treat differently.
+"""Check whether two rule sets treat every packet the same, and find the simplest counterexample if they don't.
 
-Not by sampling. Each field's values are put into classes that no rule of either set tells apart, and then a packet
-is walked through both sets while everything that is asked of it is noted. All packets that answer those questions
-alike are treated alike, so they are done; each question's other answer is a region that is walked later. When no
-region is left, every packet has been covered.
+The check is exhaustive:
+
+1. The values of each packet field are grouped into classes that no rule distinguishes (see ``space``).
+2. A region is a set of packets, initially all of them. One sample packet from it runs through both rule sets.
+3. Whenever a rule tests the sample, the packets that would give a different result are split off as a new region.
+4. The remaining packets behave like the sample. Steps 2 and 3 repeat until no region is left.
+
+A sample is a dict from field name to value.
 """
 
 from __future__ import annotations
@@ -14,13 +18,14 @@ from meshnet.model.host import Address, Link, Route
 from meshnet.model.value import replace, value
 from meshnet.rules.extensions.connmark import RestoreMark
 from meshnet.rules.fields import Bits
-from meshnet.rules.packet import ACK, SYN, TCP, Packet, Sock
+from meshnet.rules.packet import ACK, ICMP, PROTOCOLS_WITH_PORTS, SYN, TCP, UDP, Packet, Sock
 from meshnet.rules.ruleset import RuleSet
+from meshnet.rules.trace import Hop
 from meshnet.simulate import space
 from meshnet.simulate.merge import merge_similar_rules
 from meshnet.simulate.space import Dimension, MatchedValues
 from meshnet.simulate.walk import Pod
-from meshnet.simulate.watch import FIRST, Watch
+from meshnet.simulate.watch import FIRST_PACKET_STATE, RegionTracker
 from meshnet.simulate.watched import WatchedPod
 
 TYPE_CHECKING = False
@@ -32,17 +37,24 @@ if TYPE_CHECKING:
     from meshnet.model.flow import Direction
     from meshnet.model.host import Host
     from meshnet.rules.trace import Trace
-    from meshnet.simulate.walk import Arrival
+    from meshnet.simulate.walk import PacketResult
     from meshnet.simulate.watch import Region
 
 REMOTE_ADDRESS: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
 CLIENT_ADDRESS: dict[Family, str] = {4: "192.0.2.1", 6: "2001:db8::1"}
 OTHER_INTERFACE = "other0"
+"""Represents all interfaces that no rule mentions."""
+
+SPARE_PROTOCOLS = (253, 254, 99)
+"""Experimental and private protocol numbers. One of them represents all protocols that no rule mentions."""
+
+TYPICAL_SOURCE_PORTS = (40000,)
+TYPICAL_PORTS = (80, 443, 53)
 
 
 @value
 class Side:
-    """Rules of one family, and the namespace that they are in."""
+    """One side of a comparison: the rules of one address family and the namespace they run in."""
 
     rules: RuleSet
     host: Host
@@ -50,7 +62,11 @@ class Side:
 
 @value
 class Difference:
-    """One packet, and what becomes of it on either side; ``more`` is what no flow can say, as a connection's mark."""
+    """A packet that the two sides treat differently, with its trace on each side.
+
+    ``conditions`` lists properties of the packet that a Flow cannot express, such as the connection mark. ``summary``
+    names the parts of the outcome that differ.
+    """
 
     flow: Flow
     conditions: tuple[str, ...]
@@ -61,7 +77,7 @@ class Difference:
 
 @value
 class ComparisonResult:
-    """``regions`` is how many kinds of packets there are that rules of either side tell apart."""
+    """The difference found, if any, and the number of regions that were checked."""
 
     difference: Difference | None
     regions: int
@@ -71,251 +87,292 @@ class ComparisonResult:
         return self.difference is None
 
 
-def compare(one: Side, other: Side) -> ComparisonResult:
-    """Walk every kind of packet through both sides."""
+def compare(left: Side, right: Side) -> ComparisonResult:
+    """Compare two sides for all inbound and outbound packets."""
     regions = 0
-    ways: tuple[Direction, ...] = ("in", "out")
-    for way in ways:
-        for link in egress_interfaces(one, other):
-            explored = Exploration(one, other, way, link)
-            found = explored.run()
-            regions += explored.regions
-            if found is not None:
-                return ComparisonResult(found, regions)
+    directions: tuple[Direction, ...] = ("in", "out")
+    for direction in directions:
+        for interface in egress_interfaces(left, right):
+            exploration = Exploration(left, right, direction, interface)
+            difference = exploration.run()
+            regions += exploration.regions
+            if difference is not None:
+                return ComparisonResult(difference, regions)
     return ComparisonResult(None, regions)
 
 
-def egress_interfaces(one: Side, other: Side) -> list[str]:
-    """The interfaces by which a packet may leave: the pod's own, and each that a rule names."""
-    questions = MatchedValues((one.rules, other.rules), one.host, one.rules.family)
-    named = [name for name in questions.links("out_link") if name != "lo"]
+def egress_interfaces(left: Side, right: Side) -> list[str]:
+    """Return the outgoing interfaces to test: eth0 and every other one that a rule matches on, except lo."""
+    matched = MatchedValues((left.rules, right.rules), left.host, left.rules.family)
+    named = [name for name in matched.interfaces("out_link") if name != "lo"]
     return list(dict.fromkeys(("eth0", *named)))
 
 
 class Exploration:
-    """One way, in or out, with one link that the default route leads to."""
+    """An exhaustive comparison for one direction, with the default route pointing to one interface."""
 
-    def __init__(self, one: Side, other: Side, way: Direction, link: str) -> None:
-        self.way = way
-        self.family = one.rules.family
+    def __init__(self, left: Side, right: Side, direction: Direction, egress_interface: str) -> None:
+        self.direction = direction
+        self.family = left.rules.family
         self.regions = 0
-        small = [self.small(side.rules) for side in (one, other)]
-        self._hosts = [_with_links(side.host, one, other, link) for side in (one, other)]
-        self._full = [Pod([side.rules], host) for side, host in zip((one, other), self._hosts, strict=True)]
-        known = tuple(dict.fromkeys(item for host in self._hosts for item in host.sets))
-        questions = MatchedValues(small, replace(self._hosts[0], sets=known), self.family)
+        simplified = [self.simplify(side.rules) for side in (left, right)]
+        self._hosts = [_with_interfaces(side.host, left, right, egress_interface) for side in (left, right)]
+        self._original_pods = [Pod([side.rules], host) for side, host in zip((left, right), self._hosts, strict=True)]
+        ipsets = tuple(dict.fromkeys(ipset for host in self._hosts for ipset in host.sets))
+        matched = MatchedValues(simplified, replace(self._hosts[0], sets=ipsets), self.family)
         for values in MatchedValues((), self._hosts[1], self.family).spans("source"):
-            questions.field_test("source", values)
-        for lookup in (*one.host.lookups, *other.host.lookups):
+            matched.field_test("source", values)
+        for lookup in (*left.host.lookups, *right.host.lookups):
             if lookup.mark is not None:
-                questions.field_test("mark", Bits((lookup.mark.number,), lookup.mark.mask))
-        self._dimensions = self._classes(questions)
-        self._watch = Watch(self._dimensions, _restores(one.rules) or _restores(other.rules))
-        self._pods = [WatchedPod([rules], host, self._watch) for rules, host in zip(small, self._hosts, strict=True)]
+                matched.field_test("mark", Bits((lookup.mark.number,), lookup.mark.mask))
+        self._opaque_matches = matched.opaque_matches
+        self._dimensions = self._build_dimensions(matched)
+        self._tracker = RegionTracker(self._dimensions, _restores_mark(left.rules) or _restores_mark(right.rules))
+        self._watched_pods = [
+            WatchedPod([rules], host, self._tracker) for rules, host in zip(simplified, self._hosts, strict=True)
+        ]
 
-    def small(self, rules: RuleSet) -> RuleSet:
-        """The rules that are walked."""
+    def simplify(self, rules: RuleSet) -> RuleSet:
+        """Return an equivalent rule set that is faster to explore."""
         return merge_similar_rules(rules)
 
-    def states(self, named: set[str]) -> list[tuple[str, bool, str]]:
-        """(state, in reply, translated end). NEW is first, as the most ordinary one."""
-        return _states(named)
+    def states(self, matched_states: set[str]) -> list[tuple[str, bool, str]]:
+        """Return the conntrack states to test, as (state, is reply, NAT type) tuples."""
+        return _conntrack_states(matched_states)
 
-    def _classes(self, questions: MatchedValues) -> dict[str, Dimension]:
+    def _build_dimensions(self, matched: MatchedValues) -> dict[str, Dimension]:
+        """Return the values to test for each packet field, with the most typical value first."""
         family = self.family
-        mine = self._hosts[0].link("eth0")
-        own = (mine.primary_address(family) if mine is not None else None) or 0
+        eth0 = self._hosts[0].link("eth0")
+        pod_address = (eth0.primary_address(family) if eth0 is not None else None) or 0
         remote, client = parse_address(REMOTE_ADDRESS[family])[1], parse_address(CLIENT_ADDRESS[family])[1]
-        inward = self.way == "in"
-        icmp = 1 if family == 4 else 58
-        named = sorted(questions.protocols() - {TCP, 17, icmp})
-        marks = questions.marks()
-        found: dict[str, list[Any]] = {
-            "protocol": [TCP, 17, icmp, *named, next(number for number in (253, 254, 99) if number not in named)],
+        is_inbound = self.direction == "in"
+        common_protocols = [TCP, UDP, ICMP[family]]
+        other_protocols = sorted(matched.protocols().difference(common_protocols))
+        unmatched_protocol = next(number for number in SPARE_PROTOCOLS if number not in other_protocols)
+        marks = matched.marks()
+        fields: dict[str, list[Any]] = {
+            "protocol": [*common_protocols, *other_protocols, unmatched_protocol],
             "mark": marks,
             "connmark": marks,
-            "state": self.states(questions.states()),
+            "state": self.states(matched.states()),
             "socket": [space.NO_SOCKET, space.PLAIN_SOCKET, space.TRANSPARENT_SOCKET],
         }
-        if inward:
-            links = [name for name in questions.links("in_link") if name != "lo"]
-            found["in_link"] = list(dict.fromkeys(("eth0", *links, OTHER_INTERFACE)))
+        if is_inbound:
+            links = [name for name in matched.interfaces("in_link") if name != "lo"]
+            fields["in_link"] = list(dict.fromkeys(("eth0", *links, OTHER_INTERFACE)))
         else:
-            found["uid"], found["gid"] = questions.ids("uid"), questions.ids("gid")
-            found["groups"] = [(), *((gid,) for gid in found["gid"])] if "groups" in questions.asked else [()]
-        if questions.listeners:
-            found["listener"] = [True, False]
-        found |= {name: [False, True] for name in questions.unknowns}
+            fields["uid"], fields["gid"] = matched.ids("uid"), matched.ids("gid")
+            fields["groups"] = [(), *((gid,) for gid in fields["gid"])] if "groups" in matched.by_field else [()]
+        if matched.uses_tproxy:
+            fields["listener"] = [True, False]
+        fields |= {name: [False, True] for name in matched.opaque_matches}
         return {
-            "source": questions.addresses("source", (client,) if inward else (own, client)),
-            "destination": questions.addresses("destination", (own, remote) if inward else (remote, own)),
-            "source_port": questions.ports("source_port", (40000,)),
-            "port": questions.ports("port", (80, 443, 53)),
-            **{name: Dimension(name, values) for name, values in found.items()},
+            "source": matched.addresses("source", (client,) if is_inbound else (pod_address, client)),
+            "destination": matched.addresses(
+                "destination", (pod_address, remote) if is_inbound else (remote, pod_address)
+            ),
+            "source_port": matched.ports("source_port", TYPICAL_SOURCE_PORTS),
+            "port": matched.ports("port", TYPICAL_PORTS),
+            **{name: Dimension(name, values) for name, values in fields.items()},
         }
 
-    def regions_of(self) -> Iterator[dict[str, Any]]:
-        """One packet of each kind. Whoever asks for the next one has walked this one: a walk is what tells which kinds
-        are left."""
-        watch = self._watch
-        stack: list[Region] = [{name: item.everything for name, item in self._dimensions.items()}]
-        while stack:
-            yield watch.begin(stack.pop())
-            self.regions += 1
-            stack += watch.later
-            watch.later = []
+    def samples(self) -> Iterator[dict[str, Any]]:
+        """Yield one sample packet per region.
 
-    def walk(self, chosen: dict[str, Any]) -> Arrival:
-        """A packet's way through the one side."""
-        return self._walk(self._pods[0], chosen)
+        The caller must simulate each sample before requesting the next, because simulating it discovers new regions.
+        """
+        tracker = self._tracker
+        stack: list[Region] = [{name: dimension.all_classes for name, dimension in self._dimensions.items()}]
+        while stack:
+            yield tracker.start_region(stack.pop())
+            self.regions += 1
+            stack += tracker.pending
+            tracker.pending = []
+
+    def walk(self, sample: dict[str, Any]) -> PacketResult:
+        """Simulate a sample packet on the left side only."""
+        return self._walk(self._watched_pods[0], sample)
 
     def run(self) -> Difference | None:
-        plainest: dict[str, Any] = {}
-        least = (len(self._dimensions) + 1, 0)
-        for chosen in self.regions_of():
-            ends = [_outcome(self._walk(pod, chosen)) for pod in self._pods]
-            if ends[0] != ends[1] and (oddness := self._oddness(chosen)) < least:
-                plainest, least = dict(chosen), oddness
-        return self._difference(plainest) if plainest else None
+        """Return the simplest packet that the two sides treat differently, or None if there is none."""
+        simplest: dict[str, Any] = {}
+        lowest_score = (len(self._dimensions) + 1, 0)  # higher than any sample can score
+        for sample in self.samples():
+            outcomes = [_outcome(self._walk(pod, sample)) for pod in self._watched_pods]
+            if outcomes[0] != outcomes[1] and (score := self._complexity(sample)) < lowest_score:
+                simplest, lowest_score = dict(sample), score
+        return self._build_difference(simplest) if simplest else None
 
-    def _walk(self, pod: Pod, chosen: dict[str, Any]) -> Arrival:
+    def _walk(self, pod: Pod, sample: dict[str, Any]) -> PacketResult:
+        """Build the packet that ``sample`` describes and run it through the pod, starting with no connections."""
         pod.reset()
-        state, reply, translated = chosen["state"]
-        protocol = chosen["protocol"]
-        flags = 0 if protocol != TCP else SYN if chosen["state"] == FIRST else ACK
-        ported = protocol in (TCP, 17, 33, 132, 136)
+        state, reply, nat_type = sample["state"]
+        protocol = sample["protocol"]
+        flags = 0 if protocol != TCP else SYN if sample["state"] == FIRST_PACKET_STATE else ACK
+        has_ports = protocol in PROTOCOLS_WITH_PORTS
         packet = Packet(
             self.family,
             protocol,
-            chosen["source"],
-            chosen["source_port"] if ported else 0,
-            chosen["destination"],
-            chosen["port"],
+            sample["source"],
+            sample["source_port"] if has_ports else 0,
+            sample["destination"],
+            sample["port"],
             flags,
-            chosen["mark"],
+            sample["mark"],
         )
         packet.forced_state, packet.reply = state, reply
-        pod.connections.given = (chosen["connmark"], translated)
-        if self.way == "in":
-            return pod.receive(packet, chosen["in_link"])
-        return pod.send(packet, self._sender(chosen))
+        pod.connections.forced_mark_and_nat = (sample["connmark"], nat_type)
+        if self.direction == "in":
+            return pod.receive(packet, sample["in_link"])
+        return pod.send(packet, self._sending_socket(sample))
 
-    def _sender(self, chosen: dict[str, Any]) -> Sock:
+    def _sending_socket(self, sample: dict[str, Any]) -> Sock:
+        """Return the socket that sends an outbound sample. It is transparent, so it can use any source address."""
         return Sock(
             "",
             self.family,
-            chosen["protocol"],
-            chosen["source"],
-            chosen["source_port"],
+            sample["protocol"],
+            sample["source"],
+            sample["source_port"],
             transparent=True,
-            uid=chosen["uid"],
-            gid=chosen["gid"],
-            groups=chosen["groups"],
-            mark=chosen["mark"],
+            uid=sample["uid"],
+            gid=sample["gid"],
+            groups=sample["groups"],
+            mark=sample["mark"],
         )
 
-    def _oddness(self, chosen: dict[str, Any]) -> tuple[int, int]:
-        """How much about a packet is out of the ordinary."""
-        places = [item.values.index(chosen[name]) for name, item in self._dimensions.items()]
-        return sum(place > 0 for place in places), sum(places)
+    def _complexity(self, sample: dict[str, Any]) -> tuple[int, int]:
+        """Score how unusual a sample is, as (number of atypical fields, sum of ranks). Lower is simpler.
 
-    def _difference(self, chosen: dict[str, Any]) -> Difference:
-        """The packet made as plain as it can be while it still shows the difference, and its two paths."""
-        for name, item in self._dimensions.items():
-            plainer = {**chosen, name: item.values[0]}
-            if plainer != chosen and self._differs(plainer):
-                chosen = plainer
-        self._watch.chosen = chosen
-        arrivals = [self._walk(pod, chosen) for pod in self._full_or_opaque(chosen)]
-        self._watch.later = []
-        traces = [pod.trace(arrival) for pod, arrival in zip(self._full, arrivals, strict=True)]
-        return Difference(self._flow(chosen), self._more(chosen), traces[0], traces[1], _what(*map(_outcome, arrivals)))
+        A value's rank is its index in the field's dimension, where 0 is the most typical value.
+        """
+        ranks = [dimension.values.index(sample[name]) for name, dimension in self._dimensions.items()]
+        return sum(rank > 0 for rank in ranks), sum(ranks)
 
-    def _full_or_opaque(self, chosen: dict[str, Any]) -> list[Pod]:
-        """The rules as they are, unless the packet depends on an answer that only the watched pods can be given."""
-        opaque = any(chosen[name] for name in self._dimensions if " " in name or name == "socket")
-        return list(self._pods) if opaque or not chosen.get("listener", True) else self._full
+    def _build_difference(self, sample: dict[str, Any]) -> Difference:
+        """Build the Difference for a sample, after resetting every irrelevant field to its most typical value."""
+        for name, dimension in self._dimensions.items():
+            simpler = {**sample, name: dimension.values[0]}
+            if simpler != sample and self._differs(simpler):
+                sample = simpler
+        self._tracker.sample = sample
+        results = [self._walk(pod, sample) for pod in self._pods_for_tracing(sample)]
+        self._tracker.pending = []
+        traces = [pod.trace(result) for pod, result in zip(self._original_pods, results, strict=True)]
+        return Difference(
+            self._to_flow(sample),
+            self._extra_conditions(sample),
+            traces[0],
+            traces[1],
+            _summarise_difference(*map(_outcome, results)),
+        )
 
-    def _differs(self, chosen: dict[str, Any]) -> bool:
-        self._watch.begin({name: 1 << item.values.index(chosen[name]) for name, item in self._dimensions.items()})
-        ends = [_outcome(self._walk(pod, chosen)) for pod in self._pods]
-        self._watch.later = []
-        return ends[0] != ends[1]
+    def _pods_for_tracing(self, sample: dict[str, Any]) -> list[Pod]:
+        """Return the two pods to use for the traces shown to the user.
 
-    def _flow(self, chosen: dict[str, Any]) -> Flow:
-        names = {TCP: "tcp", 17: "udp"}
-        protocol = names.get(chosen["protocol"], "icmp")
-        out = self.way == "out"
-        link = chosen.get("in_link", "")
-        if out:
-            found = self._full[0].routing(self.family).find(chosen["destination"], 0, chosen["mark"], "lo")
-            link = "lo" if found is None or found.kind == "local" else found.link
+        The pods with the original rules are preferred, because their rule numbers are accurate. But only the watched
+        pods let a sample dictate the result of a socket lookup or of a match that cannot be simulated.
+        """
+        needs_forced_results = (
+            sample["socket"] != space.NO_SOCKET
+            or not sample.get("listener", True)
+            or any(sample[name] for name in self._opaque_matches)
+        )
+        return list(self._watched_pods) if needs_forced_results else self._original_pods
+
+    def _differs(self, sample: dict[str, Any]) -> bool:
+        """Return whether the two sides treat this one packet differently."""
+        region = {name: 1 << dimension.values.index(sample[name]) for name, dimension in self._dimensions.items()}
+        self._tracker.start_region(region)
+        outcomes = [_outcome(self._walk(pod, sample)) for pod in self._watched_pods]
+        self._tracker.pending = []
+        return outcomes[0] != outcomes[1]
+
+    def _to_flow(self, sample: dict[str, Any]) -> Flow:
+        """Convert a sample to a Flow."""
+        names = {TCP: "tcp", UDP: "udp"}
+        protocol = names.get(sample["protocol"], "icmp")
+        state, _, _ = sample["state"]
+        is_outbound = self.direction == "out"
+        interface = sample.get("in_link", "")
+        if is_outbound:
+            route = self._original_pods[0].routing(self.family).find(sample["destination"], 0, sample["mark"], "lo")
+            interface = "lo" if route is None or route.kind == "local" else route.link
         return Flow(
-            self.way,
+            self.direction,
             self.family,
             protocol,  # type: ignore[arg-type]
-            chosen["source"],
-            chosen["destination"],
-            chosen["port"],
-            link,
-            chosen["uid"] if out else None,
-            chosen["gid"] if out else None,
-            chosen["mark"],
-            chosen["source_port"],
-            chosen["groups"] if out else (),
-            chosen["state"][0],
-            transparent=out,
+            sample["source"],
+            sample["destination"],
+            sample["port"],
+            interface,
+            sample["uid"] if is_outbound else None,
+            sample["gid"] if is_outbound else None,
+            sample["mark"],
+            sample["source_port"],
+            sample["groups"] if is_outbound else (),
+            state,
+            transparent=is_outbound,
         )
 
-    def _more(self, chosen: dict[str, Any]) -> tuple[str, ...]:
-        state, reply, translated = chosen["state"]
-        words = []
-        if chosen["protocol"] not in (TCP, 17, 1, 58):
-            words.append(f"IP protocol {chosen['protocol']}")
-        if state not in ("NEW", "INVALID", "UNTRACKED") and chosen["connmark"]:
-            words.append(f"connection mark {chosen['connmark']:#x}")
+    def _extra_conditions(self, sample: dict[str, Any]) -> tuple[str, ...]:
+        """Describe the properties of a sample that a Flow cannot express, one phrase each."""
+        state, reply, nat_type = sample["state"]
+        conditions = []
+        if sample["protocol"] not in (TCP, UDP, *ICMP.values()):
+            conditions.append(f"IP protocol {sample['protocol']}")
+        if state not in ("NEW", "INVALID", "UNTRACKED") and sample["connmark"]:
+            conditions.append(f"connection mark {sample['connmark']:#x}")
         if reply:
-            words.append("in reply direction")
-        if translated:
-            words.append(f"of a connection with {translated}")
-        if chosen["socket"]:
-            kind = "a transparent" if chosen["socket"] == space.TRANSPARENT_SOCKET else "an ordinary"
-            words.append(f"{kind} socket has this connection")
-        if not chosen.get("listener", True):
-            words.append("and nobody listens where TPROXY leads")
-        words += [f"and {name} is true" for name in self._dimensions if " " in name and chosen[name]]
-        return tuple(words)
+            conditions.append("in reply direction")
+        if nat_type:
+            conditions.append(f"connection translated by {nat_type}")
+        if sample["socket"]:
+            kind = "a transparent" if sample["socket"] == space.TRANSPARENT_SOCKET else "an ordinary"
+            conditions.append(f"belongs to {kind} socket")
+        if not sample.get("listener", True):
+            conditions.append("no listener on the TPROXY port")
+        conditions += [f"assuming {name} matches" for name in self._opaque_matches if sample[name]]
+        return tuple(conditions)
 
 
-def _states(named: set[str]) -> list[tuple[str, bool, str]]:
-    found = [FIRST, ("ESTABLISHED", False, ""), ("ESTABLISHED", True, "")]
-    found += [(state, False, "") for state in ("RELATED", "INVALID", "UNTRACKED")]
+def _conntrack_states(matched_states: set[str]) -> list[tuple[str, bool, str]]:
+    """Return the (state, is reply, NAT type) tuples to test. DNAT and SNAT are included only if a rule matches them."""
+    states = [FIRST_PACKET_STATE, ("ESTABLISHED", False, ""), ("ESTABLISHED", True, "")]
+    states += [(state, False, "") for state in ("RELATED", "INVALID", "UNTRACKED")]
     return [
-        *found,
-        *(("ESTABLISHED", reply, end) for end in ("DNAT", "SNAT") if end in named for reply in (False, True)),
+        *states,
+        *(
+            ("ESTABLISHED", reply, nat_type)
+            for nat_type in ("DNAT", "SNAT")
+            if nat_type in matched_states
+            for reply in (False, True)
+        ),
     ]
 
 
-def _restores(rules: RuleSet) -> bool:
+def _restores_mark(rules: RuleSet) -> bool:
+    """Return whether any rule copies the connection mark to the packet mark."""
     return any(isinstance(rule.target, RestoreMark) for rule in rules.rules())
 
 
-def _with_links(host: Host, one: Side, other: Side, way_out: str) -> Host:
-    """The namespace with every interface that a rule names, and the default route by one of them."""
-    questions = MatchedValues((one.rules, other.rules), one.host, one.rules.family)
-    names = dict.fromkeys((*questions.links("in_link"), *questions.links("out_link"), OTHER_INTERFACE))
+def _with_interfaces(host: Host, left: Side, right: Side, egress_interface: str) -> Host:
+    """Return a copy of the host that has every interface the rules mention and routes via ``egress_interface``."""
+    matched = MatchedValues((left.rules, right.rules), left.host, left.rules.family)
+    names = dict.fromkeys((*matched.interfaces("in_link"), *matched.interfaces("out_link"), OTHER_INTERFACE))
     missing = [name for name in names if name != "lo" and host.link(name) is None]
     localnet = any(link.route_localnet for link in host.links)
     links = tuple(
         Link(
             name,
-            (Address(4, 0xC6120001 + (place << 8), 24), Address(6, (0x20010DB800020000 + place << 64) + 1, 64)),
+            (Address(4, 0xC6120001 + (index << 8), 24), Address(6, (0x20010DB800020000 + index << 64) + 1, 64)),
             localnet,
         )
-        for place, name in enumerate(missing)
+        for index, name in enumerate(missing)
     )
     routes = tuple(
-        Route(route.cidr, way_out, route.table, route.kind, route.source)
+        Route(route.cidr, egress_interface, route.table, route.kind, route.source)
         if route.cidr.covers_all and route.kind == "unicast"
         else route
         for route in host.routes
@@ -323,26 +380,42 @@ def _with_links(host: Host, one: Side, other: Side, way_out: str) -> Host:
     return replace(host, links=(*host.links, *links), routes=routes)
 
 
-def _outcome(arrival: Arrival) -> tuple[Any, ...]:
-    """All that a packet's end, and what it leaves behind, can show to anybody."""
-    packet, connection = arrival.packet, arrival.packet.connection
-    stopped = arrival.end in ("dropped", "rejected", "unsent")
-    if stopped:
-        return (arrival.end,)
+def _outcome(result: PacketResult) -> tuple[Any, ...]:
+    """Return the observable effects of a simulated packet, as a tuple in the order of ``OUTCOME_LABELS``.
+
+    For a packet that was blocked, the tuple contains only the result.
+    """
+    packet, connection = result.packet, result.packet.connection
+    is_blocked = result.end in ("dropped", "rejected", "unsent")
+    if is_blocked:
+        return (result.end,)
     sock = packet.tproxy_socket
-    taken = None if sock is None else (sock.port, sock.peer is not None)
-    kept = None if connection is None else (connection.mark, connection.zones, connection.reply)
-    last = packet.hops[-1][5] if arrival.end == "undecided" else ""
-    end = (packet.source, packet.source_port, packet.destination, packet.port)
-    link = packet.out_link if arrival.end in ("left", "forwarded") else ""
-    return arrival.end, end, link, packet.mark, taken, kept, packet.state, last
+    socket_state = None if sock is None else (sock.port, sock.peer is not None)
+    conntrack_entry = None if connection is None else (connection.mark, connection.zones, connection.reply)
+    undecided_reason = Hop(*packet.hops[-1]).verdict if result.end == "undecided" else ""
+    endpoints = (packet.source, packet.source_port, packet.destination, packet.port)
+    interface = packet.out_link if result.end in ("left", "forwarded") else ""
+    return result.end, endpoints, interface, packet.mark, socket_state, conntrack_entry, packet.state, undecided_reason
 
 
-WORDS = ("end", "addresses and ports", "interface", "mark", "socket", "connection", "tracking", "last rule")
+OUTCOME_LABELS = (
+    "result",
+    "addresses and ports",
+    "interface",
+    "mark",
+    "socket",
+    "conntrack entry",
+    "conntrack state",
+    "last rule",
+)
 
 
-def _what(one: tuple[Any, ...], other: tuple[Any, ...]) -> str:
-    """Which parts of the outcome differ, in words."""
-    if one[0] != other[0]:
-        return "how it ends"
-    return ", ".join(word for word, mine, yours in zip(WORDS, one, other, strict=False) if mine != yours)
+def _summarise_difference(left: tuple[Any, ...], right: tuple[Any, ...]) -> str:
+    """Name the parts of two outcomes that differ. If the overall result (the first part) differs, name only that."""
+    if left[0] != right[0]:
+        return "result"
+    return ", ".join(
+        label
+        for label, left_part, right_part in zip(OUTCOME_LABELS, left, right, strict=False)
+        if left_part != right_part
+    )

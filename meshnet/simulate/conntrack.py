@@ -1,50 +1,69 @@
-"""Conntrack: which connection a packet belongs to, and what its state is (nf_conntrack_core.c).
+"""Simulated connection tracking (the kernel's nf_conntrack_core.c).
 
-Kept: zones, directions, marks, what is new, answered, invalid or untracked. Left out: timeouts and windows, so a
-packet is INVALID here only where it could never begin a connection, or where a flow says so.
+Zones, directions, marks and states are modelled, but timeouts and TCP windows are not. A packet is therefore INVALID
+only if it cannot start a connection, or if the caller forces that state. Zones are (original, reply) pairs.
 """
 
 from __future__ import annotations
 
-from meshnet.rules.packet import ACK, ESTABLISHED, ICMP, INVALID, NEW, RELATED, RST, SYN, TCP, UNTRACKED, Connection
+from meshnet.rules.packet import (
+    ACK,
+    ESTABLISHED,
+    FIN,
+    ICMP,
+    INVALID,
+    NEW,
+    RELATED,
+    RST,
+    SYN,
+    TCP,
+    UNTRACKED,
+    Connection,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.rules.packet import FiveTuple, Packet
 
-NO_ZONE = (0, 0)
-BEGINNING = {1: (8, 13, 15, 17), 58: (128, 139)}
-"""The types of ICMP that ask for an answer. Any other is an answer that nobody waits for or an error about nothing,
-and INVALID (nf_conntrack_proto_icmp.c, nf_conntrack_proto_icmpv6.c, valid_new)."""
+DEFAULT_ZONES = (0, 0)
+ICMP_REQUEST_TYPES = {ICMP[4]: (8, 13, 15, 17), ICMP[6]: (128, 139)}
+"""ICMP types that can start a connection (valid_new in nf_conntrack_proto_icmp.c and nf_conntrack_proto_icmpv6.c).
+
+Other types are replies or errors, which are INVALID without a matching connection.
+"""
 
 UNTRACKED_TYPES = (*range(130, 137), 143)
-"""Of ICMPv6: neighbour discovery and multicast listeners (noct_valid_new)."""
+"""ICMPv6 neighbour discovery and multicast listener messages (noct_valid_new in the kernel)."""
 
 
 class Connections:
-    """The table, by zone and ends; the zone of the direction counts, original or reply."""
+    """The conntrack table. Maps (zone, tuple) to (connection, is reply), with one entry for each direction."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[int, FiveTuple], tuple[Connection, bool]] = {}
-        self.given: tuple[int, str] = (0, "")
-        """Of a connection that a packet is said to belong to: its mark, and which end was translated, if any."""
+        self._entries: dict[tuple[int, FiveTuple], tuple[Connection, bool]] = {}
+        self.forced_mark_and_nat: tuple[int, str] = (0, "")
+        """The connection mark and NAT type ("DNAT", "SNAT" or "") for connections created by ``force_state``."""
 
-    def enter(self, packet: Packet) -> None:
-        """nf_conntrack_in. What has come round by ``lo`` keeps what it has, and so does what isn't tracked."""
+    def track(self, packet: Packet) -> None:
+        """Look up or create the packet's connection and set its state (nf_conntrack_in).
+
+        Does nothing if the packet already has a state, because it looped back through ``lo`` or is untracked.
+        """
         if packet.state:
             return
         if packet.forced_state not in ("", NEW):
-            self.begin(packet, packet.forced_state)
+            self.force_state(packet, packet.forced_state)
             return
-        zones = packet.zones or NO_ZONE
-        ends = packet.five_tuple()
-        found = self._known.get((zones[0], ends)) if self._known else None
-        if found is None and self._known and zones[0] != zones[1]:
-            found = self._known.get((zones[1], ends))
-        if found is None:
-            self._first(packet, ends, zones)
+        zones = packet.zones or DEFAULT_ZONES
+        original_zone, reply_zone = zones
+        five_tuple = packet.five_tuple()
+        entry = self._entries.get((original_zone, five_tuple)) if self._entries else None
+        if entry is None and self._entries and reply_zone != original_zone:
+            entry = self._entries.get((reply_zone, five_tuple))
+        if entry is None:
+            self._start_connection(packet, five_tuple, zones)
             return
-        connection, reply = found
+        connection, reply = entry
         packet.connection, packet.reply = connection, reply
         if reply:
             connection.seen_reply = True
@@ -52,56 +71,63 @@ class Connections:
         else:
             packet.state = ESTABLISHED if connection.seen_reply else RELATED if connection.related else NEW
 
-    def _first(self, packet: Packet, ends: FiveTuple, zones: tuple[int, int]) -> None:
-        """A connection begins with a SYN, or is picked up by a segment with ACK (nf_conntrack_tcp_loose is 1), or with
-        a question of ICMP's; a packet that is to be NEW (``compare``) is, whatever its type."""
+    def _start_connection(self, packet: Packet, five_tuple: FiveTuple, zones: tuple[int, int]) -> None:
+        """Create a connection for the packet, or mark the packet INVALID or UNTRACKED if it cannot start one.
+
+        TCP needs a SYN or a plain ACK (the kernel picks up connections mid-stream with nf_conntrack_tcp_loose=1). ICMP
+        needs a request type, unless the packet's state is forced to NEW.
+        """
         if packet.protocol == TCP:
-            flags = packet.flags & (SYN | ACK | RST | 1)
-            if flags != SYN and not (flags & ACK and not flags & (SYN | RST | 1)):
+            if packet.flags & (SYN | ACK | RST | FIN) not in (SYN, ACK):
                 packet.state = INVALID
                 return
         elif (
-            packet.forced_state != NEW and packet.protocol == ICMP[packet.family] and (state := _begins_nothing(packet))
+            packet.forced_state != NEW
+            and packet.protocol == ICMP[packet.family]
+            and (state := _stray_icmp_state(packet))
         ):
             packet.state = state
             return
-        packet.connection = Connection(ends, zones)
+        packet.connection = Connection(five_tuple, zones)
         packet.state = NEW
 
     def confirm(self, packet: Packet) -> None:
-        """The first packet has got through: from now on the connection is known (nf_conntrack_confirm)."""
+        """Add the connection to the table once its first packet has passed all hooks (nf_conntrack_confirm)."""
         connection = packet.connection
         if connection is None or connection.confirmed:
             return
         connection.confirmed = True
-        self._known[connection.zones[0], connection.original] = (connection, False)
-        self._known[connection.zones[1], connection.reply] = (connection, True)
+        original_zone, reply_zone = connection.zones
+        self._entries[original_zone, connection.original] = (connection, False)
+        self._entries[reply_zone, connection.reply] = (connection, True)
 
-    def taken(self, reply: FiveTuple, connection: Connection) -> bool:
-        """Whether another connection already expects these ends as its answer (nf_nat_used_tuple)."""
-        found = self._known.get((connection.zones[1], reply))
-        return found is not None and found[0] is not connection
+    def is_tuple_in_use(self, reply: FiveTuple, connection: Connection) -> bool:
+        """Return whether a different connection already uses this reply tuple (nf_nat_used_tuple)."""
+        _, reply_zone = connection.zones
+        existing, _ = self._entries.get((reply_zone, reply), (None, False))
+        return existing is not None and existing is not connection
 
-    def begin(self, packet: Packet, state: str) -> None:
-        """Give a packet the state that its flow says it has."""
+    def force_state(self, packet: Packet, state: str) -> None:
+        """Put the packet in a conntrack state, creating the connection that the state implies."""
         if state in (INVALID, UNTRACKED):
             packet.state = state
             return
-        ends = packet.five_tuple()
+        five_tuple = packet.five_tuple()
         if packet.reply:
-            ends = (ends[0], ends[3], ends[4], ends[1], ends[2])
-        connection = Connection(ends, packet.zones or NO_ZONE)
+            five_tuple = (packet.protocol, packet.destination, packet.port, packet.source, packet.source_port)
+        connection = Connection(five_tuple, packet.zones or DEFAULT_ZONES)
         connection.confirmed = connection.source_done = connection.destination_done = True
         connection.seen_reply = state == ESTABLISHED
         connection.related = state == RELATED
-        connection.mark, translated = self.given
-        connection.destination_translated = translated == "DNAT"
-        connection.source_translated = translated == "SNAT"
+        connection.mark, nat_type = self.forced_mark_and_nat
+        connection.destination_translated = nat_type == "DNAT"
+        connection.source_translated = nat_type == "SNAT"
         packet.connection, packet.state = connection, state
 
 
-def _begins_nothing(packet: Packet) -> str:
-    """The state of an ICMP packet that asks nothing, whose type is its port."""
-    if packet.port in BEGINNING[packet.protocol]:
+def _stray_icmp_state(packet: Packet) -> str:
+    """Return INVALID or UNTRACKED for an ICMP packet that cannot start a connection, or "" for an ICMP request."""
+    icmp_type = packet.port  # ICMP packets store their type in the port field
+    if icmp_type in ICMP_REQUEST_TYPES[packet.protocol]:
         return ""
-    return UNTRACKED if packet.family == 6 and packet.port in UNTRACKED_TYPES else INVALID
+    return UNTRACKED if packet.family == 6 and icmp_type in UNTRACKED_TYPES else INVALID

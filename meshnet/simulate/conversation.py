@@ -1,7 +1,8 @@
-"""Client, sidecar and application together: every packet until the application's answer is with the client, or not.
+"""Simulate a conversation: a connection from a client, through the sidecar, to its destination and back.
 
-A connection is followed by its handshake and one segment each way. A sidecar that gets a connection makes one of its
-own, and so on, until the application is reached, an answer is lost, or the sidecar does what it has done before.
+A conversation consists of legs, such as client to sidecar and sidecar to application. Each leg's handshake and reply
+are simulated packet by packet. Whenever the sidecar accepts a leg, it opens the next one. The simulation stops by
+raising ConversationEnded when the destination is reached, a packet is lost or a redirect loop is detected.
 """
 
 from __future__ import annotations
@@ -18,95 +19,106 @@ if TYPE_CHECKING:
     from meshnet.rules.conversation import SidecarBehaviour
     from meshnet.rules.packet import FiveTuple
     from meshnet.rules.trace import Trace
-    from meshnet.simulate.walk import Arrival, Pod
+    from meshnet.simulate.walk import PacketResult, Pod
 
-FIRST_PORT = 50000
-"""The sidecar's own connections count up from here; it never gets its client's port, since it doesn't ask for one."""
+FIRST_SOURCE_PORT = 50000
+"""First source port for the sidecar's connections. The sidecar uses ephemeral ports, never the client's port."""
 
-INBOUND, OUTBOUND = "the sidecar's inbound listener", "the sidecar's outbound listener"
+INBOUND_LISTENER, OUTBOUND_LISTENER = "the sidecar's inbound listener", "the sidecar's outbound listener"
 APPLICATION = "the application"
 
 
-class _Caller:
-    """Who began a connection: a socket of the pod, or somebody outside behind a link. ``ends`` are as it knows them."""
+class _Client:
+    """The side that opens a leg: a socket in the pod or, if ``sock`` is None, a remote host reached via ``interface``.
 
-    def __init__(self, name: str, ends: FiveTuple, sock: Sock | None, link: str) -> None:
+    ``five_tuple`` is the connection as the client sees it, before any NAT.
+    """
+
+    def __init__(self, name: str, five_tuple: FiveTuple, sock: Sock | None, interface: str) -> None:
         self.name = name
-        self.ends = ends
+        self.five_tuple = five_tuple
         self.sock = sock
-        self.link = link
+        self.interface = interface
 
 
-class _Connected:
-    """A connection whose handshake is through: who called, and the socket that took the call (None: outside)."""
+class _Leg:
+    """An established connection. ``server_sock`` is None if the server is outside the pod."""
 
-    def __init__(self, caller: _Caller, sock: Sock | None, name: str, dialled: tuple[int, int]) -> None:
-        self.caller = caller
-        self.sock = sock
-        self.name = name
-        self.dialled = dialled
+    def __init__(
+        self, client: _Client, server_sock: Sock | None, server_name: str, original_destination: tuple[int, int]
+    ) -> None:
+        self.client = client
+        self.server_sock = server_sock
+        self.server_name = server_name
+        self.original_destination = original_destination
 
 
-def simulate_connection(pod: Pod, flow: Flow, conduct: SidecarBehaviour) -> ConversationTrace:
-    """The story of a connection that ``flow`` begins, with a sidecar that behaves as ``conduct`` says."""
-    return _Conversation(pod, flow, conduct).tell()
+def simulate_connection(pod: Pod, flow: Flow, sidecar: SidecarBehaviour) -> ConversationTrace:
+    """Simulate the connection that ``flow`` opens, including the sidecar's onward connections, and return the trace."""
+    return _Conversation(pod, flow, sidecar).run()
 
 
 class _Conversation:
-    def __init__(self, pod: Pod, flow: Flow, conduct: SidecarBehaviour) -> None:
+    """The state of one simulated conversation."""
+
+    def __init__(self, pod: Pod, flow: Flow, sidecar: SidecarBehaviour) -> None:
         self._pod = pod
         self._flow = flow
         self._family: Family = flow.family
-        self._conduct = conduct
+        self._sidecar = sidecar
         self._steps: list[Step] = []
-        self._port = FIRST_PORT
-        self._done: list[tuple[str, tuple[int, int], int]] = []
-        self._open: list[_Connected] = []
+        self._next_port = FIRST_SOURCE_PORT
+        self._attempts: list[tuple[str, tuple[int, int], int]] = []
+        self._legs: list[_Leg] = []
 
-    def tell(self) -> ConversationTrace:
+    def run(self) -> ConversationTrace:
+        """Simulate the conversation from its first packet and return the trace."""
         pod, flow = self._pod, self._flow
         pod.reset()
-        packet, sock = pod.first(flow)
+        packet, sock = pod.build_packet(flow)
         if sock is not None:
             pod.sockets.connect(sock)
-        who = "the client" if flow.direction == "in" else APPLICATION
-        caller = _Caller(who, packet.five_tuple(), sock, flow.interface)
-        arrival = pod.receive(packet, flow.interface) if sock is None else pod.send(packet, sock)
-        first = self._note(f"{who} calls {self._at(flow.destination, flow.port)}", arrival)
+        client_name = "the client" if flow.direction == "in" else APPLICATION
+        client = _Client(client_name, packet.five_tuple(), sock, flow.interface)
+        result = pod.receive(packet, flow.interface) if sock is None else pod.send(packet, sock)
+        first_trace = self._record_step(
+            f"{client_name} connects to {self._format_endpoint(flow.destination, flow.port)}", result
+        )
         try:
-            self._follow(arrival, caller)
-        except ConversationEnded as over:
-            disposition = over.disposition or first.disposition
-            return ConversationTrace(tuple(self._steps), disposition, over.summary, over.client_address, first.port)
-        raise AssertionError("a conversation without an end")
+            self._follow_legs(result, client)
+        except ConversationEnded as outcome:
+            disposition = outcome.disposition or first_trace.disposition
+            return ConversationTrace(tuple(self._steps), disposition, outcome.summary, outcome.client_address, first_trace.port)
+        raise AssertionError("unreachable: _follow_legs always raises ConversationEnded")
 
-    def _follow(self, arrival: Arrival, caller: _Caller) -> None:
-        """From a connection's first packet on, call by call."""
+    def _follow_legs(self, result: PacketResult, client: _Client) -> None:
+        """Simulate one leg after another until ConversationEnded is raised. ``result`` is for the first SYN."""
         while True:
-            made = self._handshake(arrival, caller)
-            self._open.append(made)
-            if made.name not in (INBOUND, OUTBOUND):
-                self._finish(made)
-            arrival, caller = self._dial(made)
+            leg = self._handshake(result, client)
+            self._legs.append(leg)
+            if leg.server_name not in (INBOUND_LISTENER, OUTBOUND_LISTENER):
+                self._finish(leg)
+            result, client = self._connect_upstream(leg)
 
-    def _handshake(self, arrival: Arrival, caller: _Caller) -> _Connected:
+    def _handshake(self, result: PacketResult, client: _Client) -> _Leg:
+        """Complete a handshake, given the result of its SYN. Raises ConversationEnded if the handshake fails."""
         trace = self._steps[-1].trace
-        match arrival.end:
-            case "delivered" if arrival.sock is not None:
-                return self._inside(arrival, caller)
+        match result.end:
+            case "delivered" if result.sock is not None:
+                return self._accept_locally(result, client)
             case "delivered":
-                raise ConversationEnded(f"{caller.name} {arrival.reason}, and is refused", "rejected")
-            case "left" | "forwarded" if caller.sock is not None:
-                return self._outside(arrival, caller)
+                raise ConversationEnded(f"connection refused: {client.name} {result.reason}", "rejected")
+            case "left" | "forwarded" if client.sock is not None:
+                return self._accept_remotely(result, client)
             case _:
-                raise ConversationEnded(f"the call of {caller.name} {arrival.reason}", trace.disposition)
+                raise ConversationEnded(f"the connection from {client.name} {result.reason}", trace.disposition)
 
-    def _inside(self, arrival: Arrival, caller: _Caller) -> _Connected:
-        """Somebody in the pod takes the call: the answer goes back, the caller confirms it."""
-        packet, listener = arrival.packet, arrival.sock
+    def _accept_locally(self, result: PacketResult, client: _Client) -> _Leg:
+        """Accept a connection on a listener in the pod, and simulate the SYN-ACK and the final ACK."""
+        packet, listener = result.packet, result.sock
         assert listener is not None
-        name = self._who(arrival)
-        taken = Sock(
+        name = self._listener_name(result)
+        accepted = Sock(
             listener.name,
             self._family,
             packet.protocol,
@@ -119,156 +131,180 @@ class _Conversation:
             gid=listener.gid,
             mark=listener.mark,
         )
-        dialled = self._dialled(arrival, taken)
-        self._pod.sockets.connect(taken)
-        made = _Connected(caller, taken, name, dialled)
-        self._back(made, SYN | ACK, f"{name} answers {self._at(packet.source, packet.source_port)}")
-        self._forth(made, f"{caller.name} confirms")
-        return made
+        original_destination = self._original_destination(result, accepted)
+        self._pod.sockets.connect(accepted)
+        leg = _Leg(client, accepted, name, original_destination)
+        self._send_to_client(
+            leg, SYN | ACK, f"{name} replies to {self._format_endpoint(packet.source, packet.source_port)}"
+        )
+        self._send_to_server(leg, f"{client.name} completes the handshake")
+        return leg
 
-    def _dialled(self, arrival: Arrival, taken: Sock) -> tuple[int, int]:
-        """Where the caller wanted to go: SO_ORIGINAL_DST, which looks in the default zone, or the socket's own address
-        (getorigdst in nf_conntrack_proto.c)."""
-        connection = arrival.packet.connection
-        if connection is None or connection.zones[0] or arrival.packet.tproxy_socket is not None:
-            assert taken.address is not None
-            return taken.address, taken.port
-        return connection.original[3], connection.original[4]
+    def _original_destination(self, result: PacketResult, accepted: Sock) -> tuple[int, int]:
+        """Return the original destination (address, port) as the accepting process would determine it.
 
-    def _outside(self, arrival: Arrival, caller: _Caller) -> _Connected:
-        """The call leaves the pod; whoever is there answers."""
-        packet = arrival.packet
-        link = packet.out_link
-        made = _Connected(caller, None, "the server", (packet.destination, packet.port))
+        SO_ORIGINAL_DST only finds connections in the default conntrack zone (getorigdst in nf_conntrack_proto.c). In
+        other zones, and with TPROXY, the socket's local address is used.
+        """
+        connection = result.packet.connection
+        if connection is None or connection.zones[0] or result.packet.tproxy_socket is not None:
+            assert accepted.address is not None
+            return accepted.address, accepted.port
+        *_, address, port = connection.original
+        return address, port
+
+    def _accept_remotely(self, result: PacketResult, client: _Client) -> _Leg:
+        """Simulate a remote server's SYN-ACK. Raises ConversationEnded if it doesn't reach the client's socket."""
+        packet = result.packet
+        interface = packet.out_link
+        leg = _Leg(client, None, "the server", (packet.destination, packet.port))
         protocol, source, source_port, destination, port = packet.five_tuple()
-        answer = Packet(self._family, protocol, destination, port, source, source_port, SYN | ACK)
-        back = self._pod.receive(answer, link)
-        self._note(f"the server at {self._at(destination, port)} answers", back)
-        if back.sock is not caller.sock:
-            raise ConversationEnded(f"the server's answer never reaches {caller.name}: it {back.reason}", "lost-reply")
-        return made
+        reply = Packet(self._family, protocol, destination, port, source, source_port, SYN | ACK)
+        reply_result = self._pod.receive(reply, interface)
+        self._record_step(f"the server at {self._format_endpoint(destination, port)} replies", reply_result)
+        if reply_result.sock is not client.sock:
+            raise ConversationEnded(
+                f"the reply from the server never reaches {client.name}: it {reply_result.reason}", "lost-reply"
+            )
+        return leg
 
-    def _back(self, made: _Connected, flags: int, title: str) -> None:
-        """A segment to the caller; if it doesn't get there, nobody waits for it where it goes."""
-        sock, caller = made.sock, made.caller
+    def _send_to_client(self, leg: _Leg, flags: int, title: str) -> None:
+        """Send a segment from the leg's server to its client. Raises ConversationEnded if the client doesn't get it."""
+        sock, client = leg.server_sock, leg.client
         assert sock is not None and sock.address is not None and sock.peer is not None
-        ends = (self._family, sock.protocol, sock.address, sock.port, sock.peer, sock.peer_port)
-        arrival = self._pod.send(Packet(*ends, flags, sock.mark), sock)
-        self._note(title, arrival)
-        packet = arrival.packet
-        if caller.sock is not None:
-            if arrival.sock is caller.sock:
+        header = (self._family, sock.protocol, sock.address, sock.port, sock.peer, sock.peer_port)
+        result = self._pod.send(Packet(*header, flags, sock.mark), sock)
+        self._record_step(title, result)
+        packet = result.packet
+        if client.sock is not None:
+            if result.sock is client.sock:
                 return
-            way = f"leaves by {packet.out_link}" if arrival.end == "left" else arrival.reason
-            raise ConversationEnded(f"the answer of {made.name} never reaches {caller.name}: it {way}", "lost-reply")
-        if arrival.end not in ("left", "forwarded"):
+            reason = f"leaves via {packet.out_link}" if result.end == "left" else result.reason
             raise ConversationEnded(
-                f"the answer of {made.name} never reaches {caller.name}: it {arrival.reason}", "lost-reply"
+                f"the reply from {leg.server_name} never reaches {client.name}: it {reason}", "lost-reply"
             )
-        _, source, source_port, destination, port = caller.ends
-        if (packet.source, packet.source_port, packet.destination, packet.port) != (
-            destination,
-            port,
-            source,
-            source_port,
-        ):
-            seen = self._at(packet.source, packet.source_port)
+        if result.end not in ("left", "forwarded"):
             raise ConversationEnded(
-                f"the answer of {made.name} reaches {caller.name} as from {seen}, whom it never called", "lost-reply"
+                f"the reply from {leg.server_name} never reaches {client.name}: it {result.reason}", "lost-reply"
+            )
+        _, source, source_port, destination, port = client.five_tuple
+        expected = (destination, port, source, source_port)
+        if (packet.source, packet.source_port, packet.destination, packet.port) != expected:
+            sender = self._format_endpoint(packet.source, packet.source_port)
+            raise ConversationEnded(
+                f"the reply from {leg.server_name} reaches {client.name} with the wrong source address ({sender})",
+                "lost-reply",
             )
 
-    def _forth(self, made: _Connected, title: str) -> None:
-        """A segment from the caller to who took the call."""
-        caller = made.caller
-        protocol, source, source_port, destination, port = caller.ends
+    def _send_to_server(self, leg: _Leg, title: str) -> None:
+        """Send an ACK from the leg's client to its server. Raises ConversationEnded if the server doesn't get it."""
+        client = leg.client
+        protocol, source, source_port, destination, port = client.five_tuple
         packet = Packet(self._family, protocol, source, source_port, destination, port, ACK)
-        if caller.sock is None:
-            arrival = self._pod.receive(packet, caller.link)
+        if client.sock is None:
+            result = self._pod.receive(packet, client.interface)
         else:
-            packet.mark = caller.sock.mark
-            arrival = self._pod.send(packet, caller.sock)
-        self._note(title, arrival)
-        if arrival.sock is not made.sock:
-            raise ConversationEnded(f"{caller.name} is answered, but what it sends next {arrival.reason}", "dropped")
+            packet.mark = client.sock.mark
+            result = self._pod.send(packet, client.sock)
+        self._record_step(title, result)
+        if result.sock is not leg.server_sock:
+            raise ConversationEnded(f"{client.name} receives the SYN-ACK, but its ACK {result.reason}", "dropped")
 
-    def _finish(self, made: _Connected) -> None:
-        """The application, or a server outside, has the connection: its answer goes back through all of them."""
-        for one in reversed(self._open):
-            if one.sock is not None:
-                self._back(one, ACK, f"{one.name} sends data to {one.caller.name}")
-        if made.sock is None:
-            raise ConversationEnded(f"{made.caller.name} reaches the server at {self._at(*made.dialled)}")
-        seen = made.sock.peer
-        assert seen is not None
-        by = "" if len(self._open) == 1 else ", by way of the sidecar"
+    def _finish(self, last_leg: _Leg) -> None:
+        """Send the response back along every leg, then raise ConversationEnded with the final result."""
+        for leg in reversed(self._legs):
+            if leg.server_sock is not None:
+                self._send_to_client(leg, ACK, f"{leg.server_name} sends data to {leg.client.name}")
+        if last_leg.server_sock is None:
+            raise ConversationEnded(
+                f"{last_leg.client.name} reaches the server at {self._format_endpoint(*last_leg.original_destination)}"
+            )
+        peer = last_leg.server_sock.peer
+        assert peer is not None
+        via = "" if len(self._legs) == 1 else " via the sidecar"
         raise ConversationEnded(
-            f"{made.name} gets the connection{by}, and sees {format_address(self._family, seen)}", client_address=seen
+            f"{last_leg.server_name} receives the connection{via} "
+            f"and sees client address {format_address(self._family, peer)}",
+            client_address=peer,
         )
 
-    def _dial(self, made: _Connected) -> tuple[Arrival, _Caller]:
-        """The sidecar's own connection for one that it got."""
-        conduct, inbound = self._conduct, made.name == INBOUND
-        to = conduct.connect_to if inbound and conduct.connect_to is not None else made.dialled
-        spoofs = inbound and conduct.uses_client_address
-        bind = conduct.bind if inbound else None
-        mark = conduct.mark if spoofs else conduct.default_mark
-        assert made.sock is not None and made.sock.peer is not None
-        protocol = made.sock.protocol
-        source = made.sock.peer if spoofs else bind if bind is not None else self._own_source(to[0], mark)
-        done = (made.name, to, source)
-        if done in self._done:
-            count = len(self._done)
-            again = f"{made.name} gets its own connection again" if self._own_call(made) else "it comes round again"
+    def _connect_upstream(self, leg: _Leg) -> tuple[PacketResult, _Client]:
+        """Open the sidecar's onward connection for a leg that it accepted.
+
+        Returns the result of the SYN and the client side of the new leg. Raises ConversationEnded if the sidecar has
+        already made the same connection, which indicates a redirect loop.
+        """
+        sidecar, is_inbound = self._sidecar, leg.server_name == INBOUND_LISTENER
+        upstream = sidecar.connect_to if is_inbound and sidecar.connect_to is not None else leg.original_destination
+        uses_client_address = is_inbound and sidecar.uses_client_address
+        bind = sidecar.bind if is_inbound else None
+        mark = sidecar.mark if uses_client_address else sidecar.default_mark
+        assert leg.server_sock is not None and leg.server_sock.peer is not None
+        protocol = leg.server_sock.protocol
+        address, port = upstream
+        if uses_client_address:
+            source = leg.server_sock.peer
+        else:
+            source = bind if bind is not None else self._default_source(address, mark)
+        attempt = (leg.server_name, upstream, source)
+        if attempt in self._attempts:
+            count = len(self._attempts)
+            origin = "the sidecar's own" if self._is_from_sidecar(leg) else "the same"
             raise ConversationEnded(
-                f"{again}, after {count} call{'s' if count > 1 else ''} of its own: a loop without end", "loop"
+                f"{origin} connection is redirected back to {leg.server_name} "
+                f"(redirect loop detected after {count} connection{'s' if count > 1 else ''})",
+                "loop",
             )
-        self._done.append(done)
+        self._attempts.append(attempt)
         sock = Sock(
             "the sidecar",
             self._family,
             protocol,
             source,
-            self._port,
-            peer=to[0],
-            peer_port=to[1],
-            transparent=spoofs,
-            uid=conduct.uid,
-            gid=conduct.gid,
-            groups=conduct.groups,
+            self._next_port,
+            peer=address,
+            peer_port=port,
+            transparent=uses_client_address,
+            uid=sidecar.uid,
+            gid=sidecar.gid,
+            groups=sidecar.groups,
             mark=mark,
         )
-        self._port += 1
+        self._next_port += 1
         self._pod.sockets.connect(sock)
-        packet = Packet(self._family, protocol, source, sock.port, to[0], to[1], SYN, mark)
-        arrival = self._pod.send(packet, sock)
-        caller = _Caller("the sidecar", (protocol, source, sock.port, *to), sock, "")
-        who = f"uid {conduct.uid}, gid {conduct.gid}{f', mark {mark:#x}' if mark else ''}"
-        title = f"the sidecar ({who}) calls {self._at(*to)} from {format_address(self._family, source)}"
-        self._note(title, arrival, by_sidecar=True)
-        return arrival, caller
+        packet = Packet(self._family, protocol, source, sock.port, address, port, SYN, mark)
+        result = self._pod.send(packet, sock)
+        client = _Client("the sidecar", (protocol, source, sock.port, *upstream), sock, "")
+        identity = f"uid {sidecar.uid}, gid {sidecar.gid}{f', mark {mark:#x}' if mark else ''}"
+        source_text = format_address(self._family, source)
+        title = f"the sidecar ({identity}) connects to {self._format_endpoint(*upstream)} from {source_text}"
+        self._record_step(title, result, by_sidecar=True)
+        return result, client
 
-    def _own_call(self, made: _Connected) -> bool:
-        return made.caller.name == "the sidecar"
+    def _is_from_sidecar(self, leg: _Leg) -> bool:
+        return leg.client.name == "the sidecar"
 
-    def _own_source(self, destination: int, mark: int) -> int:
-        source = self._pod.routing(self._family).default_source(destination, mark, self._conduct.uid)
+    def _default_source(self, destination: int, mark: int) -> int:
+        """Return the source address that the kernel picks for the sidecar, or ``destination`` if there is no route."""
+        source = self._pod.routing(self._family).default_source(destination, mark, self._sidecar.uid)
         return destination if source is None else source
 
-    def _who(self, arrival: Arrival) -> str:
-        """Who takes a call, by the port that it comes in at."""
-        sock = arrival.sock
+    def _listener_name(self, result: PacketResult) -> str:
+        """Return the display name of the listener that received the packet."""
+        sock = result.sock
         assert sock is not None
-        if sock.port == self._conduct.inbound_port:
-            return INBOUND
-        if sock.port in (self._conduct.outbound_port, self._conduct.udp_port):
-            return OUTBOUND
+        if sock.port == self._sidecar.inbound_port:
+            return INBOUND_LISTENER
+        if sock.port in (self._sidecar.outbound_port, self._sidecar.udp_port):
+            return OUTBOUND_LISTENER
         return sock.name if sock.name and sock.name != "application" else APPLICATION
 
-    def _note(self, title: str, arrival: Arrival, *, by_sidecar: bool = False) -> Trace:
-        trace = self._pod.trace(arrival)
+    def _record_step(self, title: str, result: PacketResult, *, by_sidecar: bool = False) -> Trace:
+        """Add a packet to the conversation's steps and return its trace."""
+        trace = self._pod.trace(result)
         self._steps.append(Step(title, trace, by_sidecar))
         return trace
 
-    def _at(self, address: int, port: int) -> str:
+    def _format_endpoint(self, address: int, port: int) -> str:
         text = format_address(self._family, address)
         return f"[{text}]:{port}" if self._family == 6 else f"{text}:{port}"

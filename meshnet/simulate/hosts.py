@@ -1,4 +1,4 @@
-"""The namespaces that rules are judged in where one alone wouldn't do: more open, or with more addresses."""
+"""Variants of a simulated host, for checking rules independently of one pod's addresses and sysctls."""
 
 from __future__ import annotations
 
@@ -17,37 +17,41 @@ if TYPE_CHECKING:
     from meshnet.rules.ruleset import RuleSet
 
 MAX_EXTRA_ADDRESSES = 16
-"""That a pod is given besides its own; of a longer list, the rest is like these."""
+"""Limit on added addresses. The rest of a long CIDR list is assumed to behave like its first entries."""
 
 
-def with_matching_addresses(held: RuleSet, host: Host) -> Host:
-    """The same pod with an address in each block that a rule names: where nobody says which addresses a pod has, a rule
-    about a block isn't useless because this pod's own address lies outside."""
-    everything = (0, (1 << ADDRESS_BITS[held.family]) - 1)
-    asked = (item for rule in held.rules() for item in rule.matches)
-    spans = (span for item in asked for span in _first_span(item, host) if span != everything)
-    numbers = dict.fromkeys(first + (first != last) for first, last in spans)
-    link = next((link for link in host.links if link.name != "lo"), host.links[0])
-    known = {address.number for each in host.links for address in each.addresses}
-    more = tuple(
-        Address(held.family, number, ADDRESS_BITS[held.family])
-        for number in numbers
-        if number not in known and not LOOPBACK[held.family].contains(held.family, number)
+def with_matching_addresses(rule_set: RuleSet, host: Host) -> Host:
+    """Return a copy of the host with an extra address in each CIDR that the rules match on.
+
+    Use this if the pod's real addresses are unknown. Otherwise a rule could look unreachable just because the assumed
+    pod address is outside its CIDR.
+    """
+    family = rule_set.family
+    all_addresses = (0, (1 << ADDRESS_BITS[family]) - 1)
+    matches = (match for rule in rule_set.rules() for match in rule.matches)
+    spans = (span for match in matches for span in _first_address_range(match, host) if span != all_addresses)
+    candidates = dict.fromkeys(first if first == last else first + 1 for first, last in spans)
+    primary = next((link for link in host.links if link.name != "lo"), host.links[0])
+    existing = {address.number for link in host.links for address in link.addresses}
+    extra = tuple(
+        Address(family, number, ADDRESS_BITS[family])
+        for number in candidates
+        if number not in existing and not LOOPBACK[family].contains(family, number)
     )
-    changed = replace(link, addresses=(*link.addresses, *more[:MAX_EXTRA_ADDRESSES]))
-    return replace(host, links=tuple(changed if each is link else each for each in host.links))
+    extended = replace(primary, addresses=(*primary.addresses, *extra[:MAX_EXTRA_ADDRESSES]))
+    return replace(host, links=tuple(extended if link is primary else link for link in host.links))
 
 
-def _first_span(item: Match, host: Host) -> Iterator[tuple[int, int]]:
-    """A block that a match is about; the first of a list."""
-    match item:
+def _first_address_range(rule_match: Match, host: Host) -> Iterator[tuple[int, int]]:
+    """Yield the first address range of an address or ipset match. Yield nothing for other matches."""
+    match rule_match:
         case AddressMatch(spans=spans):
             yield from spans[:1]
         case InSet(name=name):
-            yield from next((known.address_spans[:1] for known in host.sets if known.name == name), ())
+            yield from next((ipset.address_spans[:1] for ipset in host.sets if ipset.name == name), ())
 
 
 def permissive_host(host: Host) -> Host:
-    """Which packets pass is the rules' doing here, and not a sysctl's that may be another one tomorrow."""
+    """Return a copy of the host with the most permissive sysctls, so that only the rules can block a packet."""
     links = tuple(replace(link, route_localnet=True, rp_filter=0, accept_local=True) for link in host.links)
     return replace(host, links=links, forwards=(4, 6), listeners=(), assume_listeners=True)

@@ -1,7 +1,7 @@
-"""Rules that differ only in one block of addresses or range of ports, as one rule about all of them.
+"""Merge runs of consecutive rules that differ only in one address or port match.
 
-A thousand exclusions are a thousand rules that all ask one question. Asked one by one they split the header space into
-a thousand and one classes; asked as one they split it in two.
+This speeds up exhaustive checks. A thousand separate exclusions split the address space into 1,001 classes, whereas one
+merged rule splits it into two.
 """
 
 from __future__ import annotations
@@ -20,55 +20,68 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
 
 MIN_RUN_LENGTH = 3
-"""Below this many, merging saves nothing."""
+"""Shorter runs are not worth merging."""
 
 
-def merge_similar_rules(held: RuleSet, fewest: int = MIN_RUN_LENGTH) -> RuleSet:
-    """The rule set with runs of at least ``fewest`` like rules as one each, which has the line of the first one."""
+def merge_similar_rules(rule_set: RuleSet, min_length: int = MIN_RUN_LENGTH) -> RuleSet:
+    """Return the rule set with each run of at least ``min_length`` similar rules merged into one rule.
+
+    A merged rule keeps the line number of the first rule in its run.
+    """
     return replace(
-        held,
+        rule_set,
         tables=tuple(
             replace(
                 table,
-                chains=tuple(replace(chain, rules=tuple(_rules(chain.rules, fewest))) for chain in table.chains),
+                chains=tuple(
+                    replace(chain, rules=tuple(_merge_chain(chain.rules, min_length))) for chain in table.chains
+                ),
             )
-            for table in held.tables
+            for table in rule_set.tables
         ),
     )
 
 
 def split_mergeable_match(rule: Rule) -> tuple[tuple[Match, ...], Address | Port | None]:
-    """A rule's other matches, and the last one about addresses or ports if no later rule is asked after this one, so
-    that it makes no difference which of two like rules fits."""
+    """Split a rule's matches into (all other matches, the last non-negated address or port match).
+
+    The second item is None if the rule cannot be merged. Only rules that end the chain can be merged, because a packet
+    never hits more than one of them.
+    """
     if isinstance(rule.target, (Accept, Drop, Reject, Return)):
-        for place in range(len(rule.matches) - 1, -1, -1):
-            item = rule.matches[place]
-            if isinstance(item, (Address, Port)) and not item.negated:
-                return (*rule.matches[:place], *rule.matches[place + 1 :]), item
+        for index in range(len(rule.matches) - 1, -1, -1):
+            match = rule.matches[index]
+            if isinstance(match, (Address, Port)) and not match.negated:
+                return (*rule.matches[:index], *rule.matches[index + 1 :]), match
     return rule.matches, None
 
 
-def _rules(rules: tuple[Rule, ...], fewest: int) -> Iterator[Rule]:
+def _merge_chain(rules: tuple[Rule, ...], min_length: int) -> Iterator[Rule]:
+    """Yield the rules of one chain with each run merged."""
     run: list[tuple[Rule, Address | Port]] = []
-    key: object = None
+    run_key: object = None
     for rule in rules:
-        rest, varying = split_mergeable_match(rule)
-        mine = None if varying is None else (rest, type(varying), varying.side, rule.target)
-        if mine is None or mine != key:
-            yield from _one(run, fewest)
-            run, key = [], mine
+        other_matches, varying = split_mergeable_match(rule)
+        rule_key = None if varying is None else (other_matches, type(varying), varying.side, rule.target)
+        if rule_key is None or rule_key != run_key:
+            yield from _merge_run(run, min_length)
+            run, run_key = [], rule_key
         if varying is None:
             yield rule
         else:
             run.append((rule, varying))
-    yield from _one(run, fewest)
+    yield from _merge_run(run, min_length)
 
 
-def _one(run: list[tuple[Rule, Address | Port]], fewest: int) -> Iterator[Rule]:
-    if len(run) < fewest or len(run) < 2:
+def _merge_run(run: list[tuple[Rule, Address | Port]], min_length: int) -> Iterator[Rule]:
+    """Yield one rule that covers the whole run, or the original rules if the run is too short.
+
+    Each item of ``run`` is a rule and the match that varies between the rules.
+    """
+    if len(run) < min_length or len(run) < 2:
         yield from (rule for rule, _ in run)
         return
     first, varying = run[0]
-    rest, _ = split_mergeable_match(first)
-    spans = tuple(span for _, item in run for span in item.spans)
-    yield replace(first, matches=(*rest, replace(varying, spans=spans)))
+    other_matches, _ = split_mergeable_match(first)
+    spans = tuple(span for _, match in run for span in match.spans)
+    yield replace(first, matches=(*other_matches, replace(varying, spans=spans)))

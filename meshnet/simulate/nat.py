@@ -1,9 +1,13 @@
-"""Translation of addresses: set up once by a connection's first packet, done to every later one (nf_nat_core.c)."""
+"""Simulated NAT (the kernel's nf_nat_core.c).
+
+A connection's first packet sets up the translation, which is stored in the connection's reply tuple. Every packet of
+the connection is then rewritten to match it.
+"""
 
 from __future__ import annotations
 
 from meshnet.rules.packet import NEW, RELATED
-from meshnet.simulate.routing import is_loopback
+from meshnet.simulate.routing import LINK_LOCAL6, is_loopback
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -13,165 +17,196 @@ if TYPE_CHECKING:
     from meshnet.simulate.routing import Routing
 
 SOURCE_HOOKS = frozenset(("INPUT", "POSTROUTING"))
-LOOPBACK = {4: 0x7F000001, 6: 1}
-UNPRIVILEGED = 1024
+LOCALHOST = {4: 0x7F000001, 6: 1}
+FIRST_UNPRIVILEGED_PORT = 1024
 
 
-def inverted(ends: FiveTuple) -> FiveTuple:
-    protocol, source, source_port, destination, port = ends
+def invert_tuple(five_tuple: FiveTuple) -> FiveTuple:
+    """Return the tuple with its source and destination swapped."""
+    protocol, source, source_port, destination, port = five_tuple
     return protocol, destination, port, source, source_port
 
 
-def wants_rules(packet: Packet) -> bool:
-    """Whether nat's chain is asked: for the first packet only, and once for each of the two ends."""
+def needs_rule_lookup(packet: Packet) -> bool:
+    """Return whether the packet must go through the nat chains at its current hook.
+
+    Only a connection's first packet does, once for destination NAT and once for source NAT.
+    """
     connection = packet.connection
     if connection is None or packet.state not in (NEW, RELATED):
         return False
     return not (connection.source_done if packet.hook in SOURCE_HOOKS else connection.destination_done)
 
 
-def apply(packet: Packet, connections: Connections) -> bool:
-    """What follows nat's chain: bind the end as it is if no rule did, and rewrite the packet; whether it changed."""
+def rewrite_packet(packet: Packet, connections: Connections) -> bool:
+    """Rewrite the packet according to its connection's translation, and return whether it changed.
+
+    Call this after the nat chains of a hook.
+    """
     connection = packet.connection
     if connection is None:
         return False
-    source = packet.hook in SOURCE_HOOKS
-    if wants_rules(packet):
-        _bind(packet, connection, connections)
-    changes = connection.source_translated if source != packet.reply else connection.destination_translated
-    if not changes:
+    rewrites_source = packet.hook in SOURCE_HOOKS
+    if needs_rule_lookup(packet):  # no NAT rule matched
+        _set_up_null_binding(packet, connection, connections)
+    # Replies are translated in reverse: DNAT changes their source, and SNAT their destination.
+    is_snat = rewrites_source != packet.reply
+    if not (connection.source_translated if is_snat else connection.destination_translated):
         return False
-    target = inverted(connection.original if packet.reply else connection.reply)
+    _, source, source_port, destination, port = invert_tuple(connection.original if packet.reply else connection.reply)
     before = packet.five_tuple()
-    if source:
-        packet.source, packet.source_port = target[1], target[2]
+    if rewrites_source:
+        packet.source, packet.source_port = source, source_port
     else:
-        packet.destination, packet.port = target[3], target[4]
+        packet.destination, packet.port = destination, port
     return packet.five_tuple() != before
 
 
-def _bind(packet: Packet, connection: Connection, connections: Connections) -> None:
-    """nf_nat_alloc_null_binding; of two connections with the same ends the second gets another source port."""
+def _set_up_null_binding(packet: Packet, connection: Connection, connections: Connections) -> None:
+    """Record that no NAT rule applies to the connection at this hook (nf_nat_alloc_null_binding).
+
+    The source port is still changed if the tuple collides with another connection's.
+    """
     if packet.hook not in SOURCE_HOOKS:
         connection.destination_done = True
         return
     connection.source_done = True
-    if connections.taken(connection.reply, connection):
-        _other_source_port(connection, connections)
+    if connections.is_tuple_in_use(connection.reply, connection):
+        _reassign_source_port(connection, connections)
 
 
-def _other_source_port(connection: Connection, connections: Connections) -> None:
+def _reassign_source_port(connection: Connection, connections: Connections) -> None:
+    """Translate the connection's source port (the destination port of its replies) to the first free port."""
     protocol, source, source_port, destination, port = connection.reply
-    for candidate in range(UNPRIVILEGED, 65536):
+    for candidate in range(FIRST_UNPRIVILEGED_PORT, 65536):
         reply = (protocol, source, source_port, destination, candidate)
-        if candidate != port and not connections.taken(reply, connection):
+        if candidate != port and not connections.is_tuple_in_use(reply, connection):
             connection.reply = reply
             connection.source_translated = True
             return
 
 
-def translate(packet: Packet, action: Translate, routing: Routing, connections: Connections) -> str:
-    """A target of nat. Says how it went: nothing if it was set up, ``drop``, or why nobody can tell."""
+def translate(packet: Packet, target: Translate, routing: Routing, connections: Connections) -> str:
+    """Set up the translation for a NAT target (DNAT, REDIRECT, SNAT or MASQUERADE).
+
+    Returns "" on success, "drop" if the interface has no usable address, or else the reason why the result cannot be
+    predicted.
+    """
     connection = packet.connection
     if connection is None:
         return ""
-    if action.changes_source:
-        return _source(packet, connection, action, routing, connections)
-    address = action.addresses[0] if action.addresses else None
-    if action.kind == "REDIRECT":
+    if target.changes_source:
+        return _set_up_snat(packet, connection, target, routing, connections)
+    address = target.addresses[0] if target.addresses else None
+    if target.kind == "REDIRECT":
         address = _redirect_address(packet, routing)
         if address is None:
             return "drop"
-    elif action.addresses and action.addresses[0] != action.addresses[1]:
+    elif target.addresses and target.addresses[0] != target.addresses[1]:
         return "the kernel chooses one of several addresses"
-    _destination(packet, connection, action, address, connections)
-    return "the kernel chooses a port at random" if _random(action) else ""
+    _set_up_dnat(packet, connection, target, address, connections)
+    return "the kernel chooses a port at random" if _uses_random_port(target) else ""
 
 
-def _random(action: Translate) -> bool:
-    spread = action.ports is not None and action.ports[0] != action.ports[1]
-    return spread and any(flag.startswith("--random") for flag in action.flags)
+def _uses_random_port(target: Translate) -> bool:
+    """Return whether the target picks a random port from a range."""
+    has_port_range = target.ports is not None and target.ports[0] != target.ports[1]
+    return has_port_range and any(flag.startswith("--random") for flag in target.flags)
 
 
 def _redirect_address(packet: Packet, routing: Routing) -> int | None:
-    """nf_nat_redirect.c: for what is made here loopback, else the first address of the link that it came by."""
+    """Return the destination address that REDIRECT uses, or None if there is none (nf_nat_redirect.c).
+
+    Locally generated packets go to localhost. Others go to the first suitable address of the incoming interface.
+    """
     if packet.hook == "OUTPUT":
-        return LOOPBACK[packet.family]
+        return LOCALHOST[packet.family]
     link = routing.links.get(packet.in_link)
     if link is None:
         return None
     if packet.family == 4:
         return link.primary_address(4)
-    addresses = [item.number for item in link.addresses if item.family == 6]
-    same = [item for item in addresses if _scope(item) == _scope(packet.destination)]
-    return same[0] if same else None
+    addresses = [address.number for address in link.addresses if address.family == 6]
+    same_scope = [address for address in addresses if _scope(address) == _scope(packet.destination)]
+    return same_scope[0] if same_scope else None
 
 
 def _scope(address: int) -> str:
-    """ipv6_addr_scope of a unicast address: of the node, of the link, of everybody."""
+    """Return the scope of an IPv6 unicast address: "node", "link" or "global" (ipv6_addr_scope)."""
     if is_loopback(6, address):
         return "node"
-    return "link" if address >> 118 == 0x3FA else "global"
+    return "link" if LINK_LOCAL6.contains(6, address) else "global"
 
 
-def _destination(
-    packet: Packet, connection: Connection, action: Translate, address: int | None, connections: Connections
+def _set_up_dnat(
+    packet: Packet, connection: Connection, target: Translate, address: int | None, connections: Connections
 ) -> None:
-    protocol, source, source_port, destination, port = inverted(connection.reply)
+    """Set up destination NAT for the connection. If ``address`` is None, only the port changes."""
+    protocol, source, source_port, destination, port = invert_tuple(connection.reply)
     if address is not None:
         destination = address
-    if action.ports is not None:
-        port = _port(connection, (protocol, source, source_port, destination, port), action, connections)
-    wanted = (protocol, source, source_port, destination, port)
-    if wanted != inverted(connection.reply):
-        connection.reply = inverted(wanted)
+    if target.ports is not None:
+        port = _choose_port(connection, (protocol, source, source_port, destination, port), target, connections)
+    translated = (protocol, source, source_port, destination, port)
+    if translated != invert_tuple(connection.reply):
+        connection.reply = invert_tuple(translated)
         connection.destination_translated = True
     connection.destination_done = True
     packet.captured = True
 
 
-def _port(connection: Connection, ends: FiveTuple, action: Translate, connections: Connections) -> int:
-    """A port of the range is kept if it is free, else the first free one is taken (nf_nat_l4proto_unique_tuple)."""
-    assert action.ports is not None
-    first, last = action.ports
+def _choose_port(connection: Connection, five_tuple: FiveTuple, target: Translate, connections: Connections) -> int:
+    """Choose a destination port from the target's range (nf_nat_l4proto_unique_tuple).
+
+    Keep the current port if it is in range and free. Otherwise take the first free port.
+    """
+    assert target.ports is not None
+    protocol, source, source_port, destination, current_port = five_tuple
+    first, last = target.ports
     if first == last:
         return first
 
-    def free(port: int) -> bool:
-        return not connections.taken(inverted((*ends[:4], port)), connection)
+    def is_free(port: int) -> bool:
+        return not connections.is_tuple_in_use(
+            invert_tuple((protocol, source, source_port, destination, port)), connection
+        )
 
-    if first <= ends[4] <= last and free(ends[4]):
-        return ends[4]
+    if first <= current_port <= last and is_free(current_port):
+        return current_port
     size = last - first + 1
-    begin = (ends[4] - action.shift) % size if action.shift is not None else 0
+    offset = (current_port - target.shift) % size if target.shift is not None else 0
     for step in range(size):
-        port = first + (begin + step) % size
-        if free(port):
+        port = first + (offset + step) % size
+        if is_free(port):
             return port
-    return first + begin
+    return first + offset
 
 
-def _source(
-    packet: Packet, connection: Connection, action: Translate, routing: Routing, connections: Connections
+def _set_up_snat(
+    packet: Packet, connection: Connection, target: Translate, routing: Routing, connections: Connections
 ) -> str:
-    """The new source; of a range of ports the kernel takes one at random, and here it is the first."""
-    address = action.addresses[0] if action.addresses else None
-    if action.kind == "MASQUERADE":
-        address = routing.source_for(packet.out_link, packet.destination)
+    """Set up source NAT for the connection.
+
+    Returns "" on success, "drop" if the interface has no address, or else the reason why the result cannot be
+    predicted. Where the kernel would pick a random port from a range, the simulator uses the first.
+    """
+    address = target.addresses[0] if target.addresses else None
+    if target.kind == "MASQUERADE":
+        address = routing.select_source(packet.out_link, packet.destination)
         if address is None:
             return "drop"
-    elif action.addresses and action.addresses[0] != action.addresses[1]:
+    elif target.addresses and target.addresses[0] != target.addresses[1]:
         return "the kernel chooses one of several addresses"
-    protocol, source, source_port, destination, port = inverted(connection.reply)
+    protocol, source, source_port, destination, port = invert_tuple(connection.reply)
     if address is not None:
         source = address
-    if action.ports is not None and not action.ports[0] <= source_port <= action.ports[1]:
-        source_port = action.ports[0]
-    wanted = (protocol, source, source_port, destination, port)
-    if wanted != inverted(connection.reply):
-        connection.reply = inverted(wanted)
+    if target.ports is not None and not target.ports[0] <= source_port <= target.ports[1]:
+        source_port = target.ports[0]
+    translated = (protocol, source, source_port, destination, port)
+    if translated != invert_tuple(connection.reply):
+        connection.reply = invert_tuple(translated)
         connection.source_translated = True
     connection.source_done = True
-    if connections.taken(connection.reply, connection):
-        _other_source_port(connection, connections)
+    if connections.is_tuple_in_use(connection.reply, connection):
+        _reassign_source_port(connection, connections)
     return ""

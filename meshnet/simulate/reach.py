@@ -1,11 +1,17 @@
-"""Which rules no packet can reach, and which rules take all of theirs.
+"""Find unreachable rules, and the earlier rules that shadow them.
 
-Every kind of packet is walked, as ``compare`` does it, and the rules that fitted are struck off. What is left over is
-asked a second time in rules that are the same but for the ends ahead of it: where an ACCEPT, a RETURN or a REDIRECT
-is made to go on, packets come through, and the first such rule on the way of each is the one that takes it.
+The search has two phases:
+
+1. Simulate one packet of every kind, as ``compare`` does. A rule that never matches is unreachable.
+2. Disable the terminal rules (ACCEPT, RETURN, REDIRECT and so on) that might be responsible, and simulate again.
+
+A disabled rule still matches but lets the packet continue. If a packet now gets to the unreachable rule, the first
+disabled rule on its path is a blocker: it shadows that rule.
 """
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 from meshnet.model.value import replace, value
 from meshnet.rules.extensions.log import PassiveTarget
@@ -27,28 +33,32 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Target
     from meshnet.rules.ruleset import Chain, Rule
 
-    RuleKey = tuple[str, str, int]
     Hops = list[tuple[str, str, str, int, Rule | None, str, int]]
+    """A packet's path. Each hop is (hook, table, chain, rule number, rule, verdict, mark)."""
 
 MIN_MERGED_RUN = 24
-"""A run of this many rules that differ in a block or a port alone is walked as one rule about a set."""
+"""Runs of at least this many rules that differ only in a CIDR or port are simulated as a single rule."""
 
 
-@value
-class RulePosition:
-    """A rule's place; ``number`` is from 1."""
+class RulePosition(NamedTuple):
+    """The position of a rule in a rule set. ``number`` starts at 1 in each chain."""
 
     table: str
     chain: str
     number: int
 
+    @property
+    def chain_key(self) -> tuple[str, str]:
+        return self.table, self.chain
+
 
 @value
 class UnreachableRule:
-    """A rule that no packet reaches. ``takers`` take all its packets, in the order in which they stand; ``doubt`` is
-    why that isn't certain, and empty where it is.
+    """A rule that never matches a packet.
 
-    Without takers: nothing leads to its chain (``loose``), or nothing that comes there fits its words.
+    ``shadowed_by`` lists the rules that catch its packets first, in rule order. If it is empty, either nothing jumps to
+    the rule's chain (``in_unused_chain``) or no packet in that chain satisfies its matches. ``undecided_reason``
+    explains why the result is uncertain, and is "" if it is certain.
     """
 
     position: RulePosition
@@ -57,292 +67,349 @@ class UnreachableRule:
     undecided_reason: str = ""
 
 
-def find_unreachable_rules(held: RuleSet, hosts: Iterable[Host]) -> tuple[UnreachableRule, ...]:
-    """Every rule that no packet reaches in any of the namespaces, but for those that only a rule in this list leads to.
+def find_unreachable_rules(rule_set: RuleSet, hosts: Iterable[Host]) -> tuple[UnreachableRule, ...]:
+    """Return the rules that are unreachable on all of the hosts, in rule order.
 
-    A namespace is taken as open as its sysctls could make it, so that what is said holds for the rules. RulesError for
-    rules that no kernel takes.
+    If every jump to a chain is unreachable, only the jumps are reported. The hosts' sysctls are ignored, so that the
+    result depends only on the rules. Raises RulesError if the rules are invalid.
     """
-    search = _Search(held, [permissive_host(host) for host in hosts])
-    return tuple(sorted(search.run(), key=search.order))
+    search = _Search(rule_set, [permissive_host(host) for host in hosts])
+    return tuple(sorted(search.run(), key=search.sort_key))
 
 
 class _Search:
-    def __init__(self, held: RuleSet, hosts: list[Host]) -> None:
-        numbered, self._lines = _numbered(held)
-        self._small = small = merge_similar_rules(numbered, MIN_MERGED_RUN)
+    """A search for unreachable rules.
+
+    For speed, it works on a copy of the rule set in which long runs of similar rules are merged. Positions refer to
+    that copy until they are converted for the result.
+    """
+
+    def __init__(self, rule_set: RuleSet, hosts: list[Host]) -> None:
+        numbered, self._original_positions = _number_rules(rule_set)
+        self._merged = merge_similar_rules(numbered, MIN_MERGED_RUN)
         self._hosts = hosts
-        self._held = held
-        self._bases = _bases(held)
-        self._rules: dict[RuleKey, Rule] = {
-            (table.name, chain.name, number): rule
-            for table in small.tables
+        self._original = rule_set
+        self._base_chains = _find_base_chains(rule_set)
+        self._rules = {
+            RulePosition(table.name, chain.name, number): rule
+            for table in self._merged.tables
             for chain in table.chains
             for number, rule in enumerate(chain.rules, 1)
         }
 
-    def order(self, item: UnreachableRule) -> int:
-        return self._lines.index((item.position.table, item.position.chain, item.position.number))
+    def sort_key(self, rule: UnreachableRule) -> int:
+        return self._original_positions.index(rule.position)
 
     def run(self) -> Iterator[UnreachableRule]:
-        yield from self._within_runs()
-        left = set(self._rules)
-        for hops in self._walks(self._small):
-            left -= {(hop[1], hop[2], hop[3]) for hop in hops}
-            if not left:
+        """Yield the unreachable rules, in no particular order."""
+        yield from self._find_shadowed_in_runs()
+        unmatched = set(self._rules)
+        for hops in self._all_paths(self._merged):
+            unmatched.difference_update((table, chain, number) for _, table, chain, number, *_ in hops)
+            if not unmatched:
                 return
-        led_to = self._led_to()
-        asked: list[RuleKey] = []
-        for spot in self._rules:
-            if spot not in left:
+        jumps_by_chain = self._jumps_by_chain()
+        unexplained: list[RulePosition] = []
+        for position, rule in self._rules.items():
+            if position not in unmatched:
                 continue
-            callers = led_to.get(spot[:2])
-            if callers is not None and callers <= left:
-                continue  # told of the rules that lead there, of which it is the consequence
-            if callers is None and spot[1] not in self._bases[spot[:2]]:
-                if spot[2] == 1:
-                    named = any(_names(rule.target, spot[1]) for rule in self._rules.values())
-                    doubt = "a rule that nobody knows names its chain" if named else ""
-                    yield UnreachableRule(self._place(spot), in_unused_chain=not named, undecided_reason=doubt)
-            elif doubt := _beyond(self._rules[spot]):
-                yield UnreachableRule(self._place(spot), undecided_reason=doubt)
+            jumps = jumps_by_chain.get(position.chain_key)
+            if jumps is not None and jumps <= unmatched:
+                continue  # the unreachable jumps to this chain are reported instead
+            is_base_chain = position.chain in self._base_chains[position.chain_key]
+            if jumps is None and not is_base_chain:
+                if position.number == 1:  # report an unused chain only once
+                    yield self._unused_chain_result(position)
+            elif reason := _simulation_limit(rule):
+                yield UnreachableRule(self._original_position(position), undecided_reason=reason)
             else:
-                asked.append(spot)
-        yield from self._judged(asked)
+                unexplained.append(position)
+        yield from self._explain(unexplained)
 
-    def _led_to(self) -> dict[tuple[str, str], set[RuleKey]]:
-        """The rules that lead to each chain."""
-        found: dict[tuple[str, str], set[RuleKey]] = {}
-        for spot, rule in self._rules.items():
+    def _unused_chain_result(self, position: RulePosition) -> UnreachableRule:
+        """Return the result for the first rule of a chain that has no known jumps to it."""
+        original = self._original_position(position)
+        if any(_may_jump_to(rule.target, position.chain) for rule in self._rules.values()):
+            return UnreachableRule(original, undecided_reason="a rule with an unknown target may jump to its chain")
+        return UnreachableRule(original, in_unused_chain=True)
+
+    def _jumps_by_chain(self) -> dict[tuple[str, str], set[RulePosition]]:
+        """Map each (table, chain) to the rules that jump to it."""
+        jumps: dict[tuple[str, str], set[RulePosition]] = {}
+        for position, rule in self._rules.items():
             if isinstance(rule.target, Jump):
-                found.setdefault((spot[0], rule.target.chain), set()).add(spot)
-        return found
+                jumps.setdefault((position.table, rule.target.chain), set()).add(position)
+        return jumps
 
-    def _judged(self, asked: list[RuleKey]) -> Iterator[UnreachableRule]:
-        """Chain by chain, as one look at a chain with its ends opened answers for all of its rules."""
-        found: dict[RuleKey, set[RuleKey]] = {}
-        for chain in dict.fromkeys(spot[:2] for spot in asked):
-            here = [spot for spot in asked if spot[:2] == chain]
-            found |= self._takers(here, self._ends_in_chain(*chain))
-        for spot in asked:
-            if spot not in found:
-                found |= self._takers([spot], self._ends_anywhere(spot))
-            yield self._told(spot, found.get(spot, set()))
+    def _explain(self, unreachable: list[RulePosition]) -> Iterator[UnreachableRule]:
+        """Find the blockers of each unreachable rule and yield the results.
 
-    def _told(self, spot: RuleKey, takers: set[RuleKey]) -> UnreachableRule:
-        place, doubt = self._place(spot), ""
-        if any(isinstance(self._rules[taker].target, UnknownTarget) for taker in takers):
-            doubt = "nobody knows what becomes of a packet at a rule ahead of it"
-        elif not takers and any(isinstance(rule.target, UnknownTarget) for rule in self._rules.values()):
-            doubt = "a target that nobody knows may change what comes to it"
-        order = list(self._rules)
-        return UnreachableRule(
-            place, tuple(self._place(taker) for taker in sorted(takers, key=order.index)), undecided_reason=doubt
-        )
+        Each rule's own chain is searched first, because that takes only one simulation pass per chain.
+        """
+        blockers: dict[RulePosition, set[RulePosition]] = {}
+        for chain_key in dict.fromkeys(position.chain_key for position in unreachable):
+            in_chain = [position for position in unreachable if position.chain_key == chain_key]
+            blockers |= self._find_blockers(in_chain, self._terminal_rules(*chain_key))
+        for position in unreachable:
+            if position not in blockers:
+                blockers |= self._find_blockers([position], self._possible_blockers(position))
+            yield self._build_result(position, blockers.get(position, set()))
 
-    def _ends_in_chain(self, table: str, chain: str) -> set[RuleKey]:
-        """The ends of a chain, and the verdicts in the chains that are called from there."""
-        found: set[RuleKey] = set()
-        for spot, rule in self._rules.items():
-            if spot[:2] == (table, chain):
-                if _ends(rule.target):
-                    found.add(spot)
+    def _build_result(self, position: RulePosition, blockers: set[RulePosition]) -> UnreachableRule:
+        """Return the result for an unreachable rule. It is undecided if an unknown target could be the cause."""
+        reason = ""
+        if any(isinstance(self._rules[blocker].target, UnknownTarget) for blocker in blockers):
+            reason = "an earlier rule has an unknown target"
+        elif not blockers and any(isinstance(rule.target, UnknownTarget) for rule in self._rules.values()):
+            reason = "another rule has an unknown target that may modify packets"
+        shadowed_by = tuple(self._original_position(other) for other in self._rules if other in blockers)
+        return UnreachableRule(self._original_position(position), shadowed_by, undecided_reason=reason)
+
+    def _terminal_rules(self, table: str, chain: str) -> set[RulePosition]:
+        """Return the rules that can end this chain early, including final verdicts in the chains it jumps to."""
+        terminal: set[RulePosition] = set()
+        for position, rule in self._rules.items():
+            if position.chain_key == (table, chain):
+                if _is_terminal(rule.target):
+                    terminal.add(position)
                 if isinstance(rule.target, Jump):
-                    found |= self._verdicts(table, rule.target.chain, set())
-        return found
+                    terminal |= self._final_verdict_rules(table, rule.target.chain, set())
+        return terminal
 
-    def _verdicts(self, table: str, chain: str, seen: set[str]) -> set[RuleKey]:
-        if chain in seen:
+    def _final_verdict_rules(self, table: str, chain: str, visited: set[str]) -> set[RulePosition]:
+        """Return the terminal rules other than RETURN in a chain and, recursively, in the chains it jumps to."""
+        if chain in visited:
             return set()
-        seen.add(chain)
-        found: set[RuleKey] = set()
-        for spot, rule in self._rules.items():
-            if spot[:2] == (table, chain):
+        visited.add(chain)
+        positions: set[RulePosition] = set()
+        for position, rule in self._rules.items():
+            if position.chain_key == (table, chain):
                 if isinstance(rule.target, Jump):
-                    found |= self._verdicts(table, rule.target.chain, seen)
-                elif _ends(rule.target) and not isinstance(rule.target, Return):
-                    found.add(spot)
-        return found
+                    positions |= self._final_verdict_rules(table, rule.target.chain, visited)
+                elif _is_terminal(rule.target) and not isinstance(rule.target, Return):
+                    positions.add(position)
+        return positions
 
-    def _ends_anywhere(self, spot: RuleKey) -> set[RuleKey]:
-        """All that may keep packets from a rule: ends in its chain and those that lead to it, verdicts behind the same
-        base chain, and what stops or changes packets elsewhere."""
-        led_to = self._led_to()
-        above, todo = {spot[1]}, [spot[1]]
-        while todo:
-            for caller in led_to.get((spot[0], todo.pop()), ()):
-                if caller[1] not in above:
-                    above.add(caller[1])
-                    todo.append(caller[1])
-        found: set[RuleKey] = set()
+    def _possible_blockers(self, position: RulePosition) -> set[RulePosition]:
+        """Return every rule that could keep packets from reaching ``position``. These are:
+
+        - terminal rules in its chain, or in a chain that leads to it
+        - final verdicts anywhere under the same base chain
+        - rules under other base chains that drop or rewrite packets
+        """
+        jumps_by_chain = self._jumps_by_chain()
+        ancestors, pending = {position.chain}, [position.chain]
+        while pending:
+            for jump in jumps_by_chain.get((position.table, pending.pop()), ()):
+                if jump.chain not in ancestors:
+                    ancestors.add(jump.chain)
+                    pending.append(jump.chain)
+        candidates: set[RulePosition] = set()
         for other, rule in self._rules.items():
-            if other == spot or not _ends(rule.target):
+            if other == position or not _is_terminal(rule.target):
                 continue
-            if not self._bases[other[:2]] & self._bases[spot[:2]]:
+            if not self._share_base_chain(other, position):
                 if rule.target.affects_later_tables:
-                    found.add(other)
-            elif other[1] in above or not isinstance(rule.target, Return | Jump):
-                found.add(other)
-        return found
+                    candidates.add(other)
+            elif other.chain in ancestors or not isinstance(rule.target, Return | Jump):
+                candidates.add(other)
+        return candidates
 
-    def _takers(self, asked: list[RuleKey], opens: set[RuleKey]) -> dict[RuleKey, set[RuleKey]]:
-        """With some ends opened: the first one on the way of each packet that gets to a rule now."""
-        found: dict[RuleKey, set[RuleKey]] = {}
-        for hops in self._walks(_opened(self._small, opens)) if opens else ():
-            for at, hop in enumerate(hops):
-                spot: RuleKey = (hop[1], hop[2], hop[3])
-                if spot in asked and (taker := self._taker(hops[:at], hop[0], spot, opens)) is not None:
-                    found.setdefault(spot, set()).add(taker)
-        return found
+    def _share_base_chain(self, first: RulePosition, second: RulePosition) -> bool:
+        return bool(self._base_chains[first.chain_key] & self._base_chains[second.chain_key])
 
-    def _walks(self, rules: RuleSet) -> Iterator[Hops]:
-        """The hops of one packet of each kind, in each namespace."""
-        ways: tuple[Direction, ...] = ("in", "out")
+    def _find_blockers(
+        self, unreachable: list[RulePosition], candidates: set[RulePosition]
+    ) -> dict[RulePosition, set[RulePosition]]:
+        """Disable the candidate rules, and map each unreachable rule that now matches to its blockers."""
+        if not candidates:
+            return {}
+        blockers: dict[RulePosition, set[RulePosition]] = {}
+        for hops in self._all_paths(_disable_rules(self._merged, candidates)):
+            for index, (hook, table, chain, number, *_) in enumerate(hops):
+                position = RulePosition(table, chain, number)
+                if position in unreachable and (
+                    blocker := self._first_blocker(hops[:index], hook, position, candidates)
+                ):
+                    blockers.setdefault(position, set()).add(blocker)
+        return blockers
+
+    def _all_paths(self, rules: RuleSet) -> Iterator[Hops]:
+        """Yield the path of one packet of every kind, for each host, direction and outgoing interface."""
+        directions: tuple[Direction, ...] = ("in", "out")
         for host in self._hosts:
             side = Side(rules, host)
-            for way in ways:
-                for link in egress_interfaces(side, side):
-                    yield from _Walks(side, way, link).all()
+            for direction in directions:
+                for interface in egress_interfaces(side, side):
+                    yield from _PathExploration(side, direction, interface).paths()
 
-    def _taker(self, ahead: Hops, hook: str, spot: RuleKey, opens: set[RuleKey]) -> RuleKey | None:
-        for place, hop in enumerate(ahead):
-            taker: RuleKey = (hop[1], hop[2], hop[3])
-            if taker in opens and taker != spot and self._takes(taker, hop[0], hook, spot):
-                return self._in_own_chain(ahead[: place + 1], spot, hook)
+    def _first_blocker(
+        self, earlier_hops: Hops, hook: str, position: RulePosition, disabled: set[RulePosition]
+    ) -> RulePosition | None:
+        """Return the rule that would normally have stopped this packet before it reached ``position`` at ``hook``."""
+        for index, (earlier_hook, table, chain, number, *_) in enumerate(earlier_hops):
+            candidate = RulePosition(table, chain, number)
+            if candidate not in disabled or candidate == position:
+                continue
+            if self._can_block(candidate, position, same_hook=earlier_hook == hook):
+                # If the packet jumped out of the shadowed rule's chain, report the jump: that is the rule to move.
+                return _last_match_in_chain(earlier_hops[: index + 1], hook, position.chain_key) or candidate
         return None
 
-    def _takes(self, taker: RuleKey, hook: str, here: str, spot: RuleKey) -> bool:
-        """An ACCEPT or RETURN ends the base chain that it is in, and keeps no packet from a later one."""
-        if self._rules[taker].target.affects_later_tables:
+    def _can_block(self, candidate: RulePosition, position: RulePosition, *, same_hook: bool) -> bool:
+        """Return whether the terminal rule ``candidate`` can keep a packet from reaching ``position``.
+
+        ACCEPT and RETURN only end the current base chain, so they cannot block rules under a later one.
+        """
+        if self._rules[candidate].target.affects_later_tables:
             return True
-        return hook == here and taker[0] == spot[0] and bool(self._bases[taker[:2]] & self._bases[spot[:2]])
+        return same_hook and candidate.table == position.table and self._share_base_chain(candidate, position)
 
-    def _in_own_chain(self, hops: Hops, spot: RuleKey, hook: str) -> RuleKey:
-        """The taker, or the rule of the same chain that led to it: that is the one to move."""
-        taker = hops[-1]
-        for hop in reversed(hops):
-            if hop[0] == hook and hop[1:3] == spot[:2]:
-                return hop[1], hop[2], hop[3]
-        return taker[1], taker[2], taker[3]
+    def _original_position(self, position: RulePosition) -> RulePosition:
+        """Convert a position in the merged rule set to a position in the original."""
+        return self._original_positions[self._rules[position].line - 1]
 
-    def _place(self, spot: RuleKey) -> RulePosition:
-        """Where a rule of the walked set stands in the one that was asked about."""
-        return RulePosition(*self._lines[self._rules[spot].line - 1])
+    def _find_shadowed_in_runs(self) -> Iterator[UnreachableRule]:
+        """Yield each rule whose CIDR or port range is covered by an earlier rule in the same merged run.
 
-    def _within_runs(self) -> Iterator[UnreachableRule]:
-        """Of a long run that was walked as one rule: whose block or port lies in that of one ahead in the run."""
-        first = {rule.line for rule in self._rules.values()}
-        run: list[tuple[RuleKey, tuple[int, int], object]] = []
-        for line, spot in enumerate(self._lines, 1):
-            table = self._held.table(spot[0])
-            chain = table.chain(spot[1]) if table is not None else None
+        Simulation cannot find these, because it sees the whole run as one rule.
+        """
+        run_starts = {rule.line for rule in self._rules.values()}
+        run: list[tuple[RulePosition, tuple[int, int], object]] = []
+        for line, position in enumerate(self._original_positions, 1):
+            table = self._original.table(position.table)
+            chain = table.chain(position.chain) if table is not None else None
             assert chain is not None
-            if line in first:
+            if line in run_starts:
                 run = []
-            span, rest = _span(chain.rules[spot[2] - 1])
-            covering = [
-                other for other, (low, high), same in run if same == rest and low <= span[0] and span[1] <= high
-            ]
-            if covering:
-                yield UnreachableRule(RulePosition(*spot), (RulePosition(*covering[0]),))
-            run.append((spot, span, rest))
+            (first, last), key = _range_and_key(chain.rules[position.number - 1])
+            for earlier, (low, high), earlier_key in run:
+                if earlier_key == key and low <= first and last <= high:
+                    yield UnreachableRule(position, (earlier,))
+                    break
+            run.append((position, (first, last), key))
 
 
-def _bases(held: RuleSet) -> dict[tuple[str, str], set[str]]:
-    """For each chain the base chains that a packet comes to it from, itself included."""
-    found: dict[tuple[str, str], set[str]] = {}
-    for table in held.tables:
+def _last_match_in_chain(hops: Hops, hook: str, chain_key: tuple[str, str]) -> RulePosition | None:
+    """Return the last rule that a packet matched in the given (table, chain) at ``hook``, or None."""
+    for hop_hook, table, chain, number, *_ in reversed(hops):
+        if hop_hook == hook and (table, chain) == chain_key:
+            return RulePosition(table, chain, number)
+    return None
+
+
+def _find_base_chains(rule_set: RuleSet) -> dict[tuple[str, str], set[str]]:
+    """Map each (table, chain) to the names of the base chains that lead to it. A base chain maps to itself."""
+    base_chains: dict[tuple[str, str], set[str]] = {}
+    for table in rule_set.tables:
         for chain in table.chains:
-            found.setdefault((table.name, chain.name), set())
+            base_chains.setdefault((table.name, chain.name), set())
         for base in (chain for chain in table.chains if table.base(chain) is not None):
-            todo = [base.name]
-            while todo:
-                name = todo.pop()
-                inside = table.chain(name)
-                if inside is not None and base.name not in found[table.name, name]:
-                    found[table.name, name].add(base.name)
-                    todo += [rule.target.chain for rule in inside.rules if isinstance(rule.target, Jump)]
-    return found
+            pending = [base.name]
+            while pending:
+                name = pending.pop()
+                current = table.chain(name)
+                if current is not None and base.name not in base_chains[table.name, name]:
+                    base_chains[table.name, name].add(base.name)
+                    pending += [rule.target.chain for rule in current.rules if isinstance(rule.target, Jump)]
+    return base_chains
 
 
-def _span(rule: Rule) -> tuple[tuple[int, int], object]:
-    """A rule's last block or port as a span, and what is left of the rule without it."""
-    rest, varying = split_mergeable_match(rule)
+def _range_and_key(rule: Rule) -> tuple[tuple[int, int], object]:
+    """Return a rule's address or port range, and a key that is equal for rules that differ only in that range.
+
+    If the rule doesn't have exactly one range, return a dummy range and use the whole rule as the key.
+    """
+    other_matches, varying = split_mergeable_match(rule)
     if varying is None or len(varying.spans) != 1:
         return (0, 0), rule
-    return varying.spans[0], (rest, type(varying), varying.side)
+    return varying.spans[0], (other_matches, type(varying), varying.side)
 
 
-def _numbered(held: RuleSet) -> tuple[RuleSet, list[RuleKey]]:
-    """The rules with their number in the whole set as their line, which outlives a merger."""
-    lines: list[RuleKey] = []
+def _number_rules(rule_set: RuleSet) -> tuple[RuleSet, list[RulePosition]]:
+    """Return a copy of the rule set with ``line`` numbered consecutively from 1, and the position of each line.
+
+    Line numbers survive merging, so they can be used to find a merged rule's original position.
+    """
+    positions: list[RulePosition] = []
     tables = []
-    for table in held.tables:
+    for table in rule_set.tables:
         chains = []
         for chain in table.chains:
             rules = []
             for number, rule in enumerate(chain.rules, 1):
-                lines.append((table.name, chain.name, number))
-                rules.append(replace(rule, line=len(lines)))
+                positions.append(RulePosition(table.name, chain.name, number))
+                rules.append(replace(rule, line=len(positions)))
             chains.append(replace(chain, rules=tuple(rules)))
         tables.append(replace(table, chains=tuple(chains)))
-    return replace(held, tables=tuple(tables)), lines
+    return replace(rule_set, tables=tuple(tables)), positions
 
 
-def _names(target: Target, chain: str) -> bool:
-    """Whether a target that nobody knows, such as a verdict map of nftables, may lead to a chain."""
+def _may_jump_to(target: Target, chain: str) -> bool:
+    """Return whether the target is unknown to meshnet (an nftables verdict map, for example) and mentions the chain."""
     return isinstance(target, UnknownTarget) and chain in target.tokens
 
 
-def _ends(target: Target) -> bool:
-    """Whether what fits goes no further in the chain."""
+def _is_terminal(target: Target) -> bool:
+    """Return whether a packet that hits this target skips the rest of the chain."""
     return target.goto if isinstance(target, Jump) else target.ends_chain
 
 
-def _opened(held: RuleSet, opens: set[RuleKey]) -> RuleSet:
-    """The rules with some ends made to go on; a ``goto`` comes back, and no policy drops."""
+def _disable_rules(rule_set: RuleSet, positions: set[RulePosition]) -> RuleSet:
+    """Return a copy of the rule set in which the rules at ``positions`` still match but let packets continue.
 
-    def rule_at(spot: RuleKey, rule: Rule) -> Rule:
-        if spot not in opens:
+    A goto becomes a jump, and any other target becomes a no-op. All chain policies become ACCEPT.
+    """
+
+    def convert_rule(position: RulePosition, rule: Rule) -> Rule:
+        if position not in positions:
             return rule
-        target = Jump(rule.target.chain) if isinstance(rule.target, Jump) else PassiveTarget("opened")
+        target = Jump(rule.target.chain) if isinstance(rule.target, Jump) else PassiveTarget("disabled")
         return replace(rule, target=target)
 
-    def opened(table: str, chain: Chain) -> Chain:
-        rules = tuple(rule_at((table, chain.name, number), rule) for number, rule in enumerate(chain.rules, 1))
+    def convert_chain(table: str, chain: Chain) -> Chain:
+        rules = tuple(
+            convert_rule(RulePosition(table, chain.name, number), rule) for number, rule in enumerate(chain.rules, 1)
+        )
         return replace(chain, policy="ACCEPT" if chain.policy else "", rules=rules)
 
     tables = (
-        replace(table, chains=tuple(opened(table.name, chain) for chain in table.chains)) for table in held.tables
+        replace(table, chains=tuple(convert_chain(table.name, chain) for chain in table.chains))
+        for table in rule_set.tables
     )
-    return replace(held, tables=tuple(tables))
+    return replace(rule_set, tables=tuple(tables))
 
 
-class _Walks(Exploration):
-    """``compare``'s exploration of one rule set alone, with more states: a segment in the middle of a connection that
-    nobody has met is NEW as well, and what is related may go either way."""
+class _PathExploration(Exploration):
+    """Explores all packets for a single rule set, instead of comparing two."""
 
-    def __init__(self, side: Side, way: Direction, link: str) -> None:
-        super().__init__(side, side, way, link)
+    def __init__(self, side: Side, direction: Direction, egress_interface: str) -> None:
+        super().__init__(side, side, direction, egress_interface)
 
-    def small(self, rules: RuleSet) -> RuleSet:
+    def simplify(self, rules: RuleSet) -> RuleSet:
+        """Return the rules unchanged, because the caller has already merged them."""
         return rules
 
-    def states(self, named: set[str]) -> list[tuple[str, bool, str]]:
-        return [*super().states(named), ("NEW", False, "midway"), ("RELATED", True, "")]
+    def states(self, matched_states: set[str]) -> list[tuple[str, bool, str]]:
+        """Return the usual (state, is reply, NAT type) tuples, plus a mid-stream NEW segment and a RELATED reply.
 
-    def all(self) -> Iterator[Hops]:
-        for chosen in self.regions_of():
-            yield self.walk(chosen).packet.hops
+        "mid-stream" is not a NAT type. It only sets the tuple apart from that of a SYN, so that an ACK is sent.
+        """
+        return [*super().states(matched_states), ("NEW", False, "mid-stream"), ("RELATED", True, "")]
+
+    def paths(self) -> Iterator[Hops]:
+        """Yield the path of one packet of every kind."""
+        for sample in self.samples():
+            yield self.walk(sample).packet.hops
 
 
-def _beyond(rule: Rule) -> str:
-    """What a rule asks that no walked packet answers; empty if there is nothing."""
-    for item in rule.matches:
-        if what := item.unsimulated_feature():
-            return f"meshnet doesn't follow {what}"
-        if isinstance(item, TcpFlags) and not any(
-            (flags & item.mask == item.set) != item.negated for flags in (SYN, ACK)
+def _simulation_limit(rule: Rule) -> str:
+    """Return why the simulator can never generate a packet that matches the rule, or "" if it can."""
+    for match in rule.matches:
+        if feature := match.unsimulated_feature():
+            return f"meshnet doesn't simulate {feature}"
+        if isinstance(match, TcpFlags) and not any(
+            (flags & match.mask == match.set) != match.negated for flags in (SYN, ACK)
         ):
-            return "of TCP's flags only SYN and ACK are followed"
+            return "meshnet only simulates the TCP flags SYN and ACK"
     return ""

@@ -1,4 +1,4 @@
-"""Who gets a packet: connected sockets by all four numbers, listening ones by the best fit (inet_hashtables.c)."""
+"""Simulated socket lookup (the kernel's inet_hashtables.c)."""
 
 from __future__ import annotations
 
@@ -11,34 +11,43 @@ if TYPE_CHECKING:
 
 
 class Sockets:
+    """The listening and connected sockets of a namespace.
+
+    In lookups, ``address`` and ``port`` are the local endpoint, and ``peer`` and ``peer_port`` the remote one. If the
+    host's real listeners are unknown (``assume_listeners``), every port is assumed to have one.
+    """
+
     def __init__(self, host: Host) -> None:
         self._listening: dict[tuple[int, int], list[Sock]] = {}
         self._connected: dict[tuple[int, int, int, int, int], Sock] = {}
-        self._assume = host.assume_listeners
-        for item in host.listeners:
+        self._assume_listeners = host.assume_listeners
+        for listener in host.listeners:
             sock = Sock(
-                item.name,
-                item.family,
-                PROTOCOL_NUMBERS[item.transport],
-                item.address,
-                item.port,
-                transparent=item.transparent,
-                uid=item.uid,
-                gid=item.gid,
+                listener.name,
+                listener.family,
+                PROTOCOL_NUMBERS[listener.transport],
+                listener.address,
+                listener.port,
+                transparent=listener.transparent,
+                uid=listener.uid,
+                gid=listener.gid,
             )
             self._listening.setdefault((sock.protocol, sock.port), []).append(sock)
 
     def connect(self, sock: Sock) -> None:
-        """From now on packets between these ends are this socket's."""
+        """Register a connected socket, so that it receives the packets of its connection."""
         assert sock.address is not None and sock.peer is not None
         self._connected[sock.protocol, sock.address, sock.port, sock.peer, sock.peer_port] = sock
 
     def reset(self) -> None:
-        """All connections are gone; who listens stays."""
+        """Remove all connected sockets, keeping the listeners."""
         self._connected.clear()
 
-    def listening(self, family: Family, protocol: int, address: int, port: int) -> Sock | None:
-        """A socket on the very address goes before the wildcard, and one of the family alone before one of both."""
+    def find_listener(self, family: Family, protocol: int, address: int, port: int) -> Sock | None:
+        """Return the best listener for an address and port, or None.
+
+        A specific address beats the wildcard address. After that, a single-family socket beats a dual-stack one.
+        """
         best, best_score = None, -1
         for sock in self._listening.get((protocol, port), ()):
             if sock.family not in (family, None) or sock.address not in (address, None):
@@ -48,33 +57,37 @@ class Sockets:
                 best, best_score = sock, score
         return best
 
-    def owner(self, family: Family, protocol: int, peer: int, peer_port: int, address: int, port: int) -> Sock | None:
-        """Whose packet it is."""
-        found = self._connected.get((protocol, address, port, peer, peer_port)) if self._connected else None
-        if found is not None:
-            return found
-        return self.listening(family, protocol, address, port) if self._listening else None
+    def find(self, family: Family, protocol: int, peer: int, peer_port: int, address: int, port: int) -> Sock | None:
+        """Return the connected socket for a packet, falling back to a listener. Return None if there is neither."""
+        sock = self._connected.get((protocol, address, port, peer, peer_port)) if self._connected else None
+        if sock is not None:
+            return sock
+        return self.find_listener(family, protocol, address, port) if self._listening else None
 
-    def receiver(
+    def find_receiver(
         self, family: Family, protocol: int, peer: int, peer_port: int, address: int, port: int
     ) -> Sock | None:
-        """Who gets a packet that has come to its end."""
-        found = self.owner(family, protocol, peer, peer_port, address, port)
-        return found or self.assumed(family, protocol, port)
+        """Return the socket that a packet is delivered to, which may be an assumed listener, or None."""
+        sock = self.find(family, protocol, peer, peer_port, address, port)
+        return sock or self.assumed_listener(family, protocol, port)
 
-    def for_tproxy(
-        self, family: Family, protocol: int, peer: int, peer_port: int, address: int, port: int, on: tuple[int, int]
+    def find_for_tproxy(
+        self, family: Family, protocol: int, peer: int, peer_port: int, address: int, port: int, proxy: tuple[int, int]
     ) -> Sock | None:
-        """What TPROXY finds: a connection between the packet's own ends, else who listens ``on`` address and port."""
-        found = self._connected.get((protocol, address, port, peer, peer_port))
-        if found is None:
-            found = self.listening(family, protocol, *on)
-        if found is None and self._assume:
-            found = Sock("", family, protocol, None, on[1], transparent=True)
-        return found
+        """Return the socket that TPROXY selects, or None.
 
-    def assumed(self, family: Family, protocol: int, port: int) -> Sock | None:
-        """Somebody on a port that nobody is known for, where the host's facts are only assumptions."""
-        if not self._assume:
+        An existing connection wins. Otherwise TPROXY uses the listener at ``proxy``, an (address, port) pair.
+        """
+        proxy_address, proxy_port = proxy
+        sock = self._connected.get((protocol, address, port, peer, peer_port))
+        if sock is None:
+            sock = self.find_listener(family, protocol, proxy_address, proxy_port)
+        if sock is None and self._assume_listeners:
+            sock = Sock("", family, protocol, None, proxy_port, transparent=True)
+        return sock
+
+    def assumed_listener(self, family: Family, protocol: int, port: int) -> Sock | None:
+        """Return a placeholder listener for the port, or None if the host's real listeners are known."""
+        if not self._assume_listeners:
             return None
         return Sock("application" if protocol == TCP else "", family, protocol, None, port)

@@ -1,7 +1,8 @@
-"""The header space in classes: values of one field that no rule of either set tells apart are one value.
+"""Divide the values of each packet field into equivalence classes.
 
-A dimension is a field and its classes, each with a value that stands for it; the first class is the most ordinary
-one. A region is a set of classes for each dimension, as bits.
+Two values are in the same class if no rule distinguishes them, so only one representative per class needs to be
+simulated. A dimension is the list of representatives for one field, with the most typical first. A set of classes is
+stored as a bit mask over that list.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from meshnet.model.marks import FULL_MASK
 from meshnet.model.ranges import merge_ranges
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.fields import Bits, Names, Spans
+from meshnet.rules.packet import ICMP
 from meshnet.rules.parsing import MAX_OWNER_ID
 
 TYPE_CHECKING = False
@@ -30,73 +32,86 @@ if TYPE_CHECKING:
 
 NO_SOCKET, PLAIN_SOCKET, TRANSPARENT_SOCKET = 0, 1, 2
 
+ARBITRARY_MARKS = (0x40, 0x5A5A5A5A)
+"""Candidates to represent the non-zero marks that no rule mentions."""
+
 
 class Dimension:
-    """A field's classes. ``masks`` are the classes that questions are known to be true of."""
+    """The equivalence classes of one field. ``masks`` optionally pre-fills the cache of ``matching_classes``."""
 
     def __init__(self, name: str, values: list[Any], masks: dict[object, int] | None = None) -> None:
         self.name = name
         self.values = values
-        self.everything = (1 << len(values)) - 1
+        self.all_classes = (1 << len(values)) - 1
         self._masks: dict[object, int] = masks if masks is not None else {}
 
-    def mask_of(self, key: object, fits: Callable[[Any], bool]) -> int:
-        """The classes that a question is true of."""
-        found = self._masks.get(key)
-        if found is None:
-            found = sum(1 << place for place, item in enumerate(self.values) if fits(item))
-            self._masks[key] = found
-        return found
+    def matching_classes(self, key: object, predicate: Callable[[Any], bool]) -> int:
+        """Return the bit mask of the classes that satisfy ``predicate``. The result is cached under ``key``."""
+        mask = self._masks.get(key)
+        if mask is None:
+            mask = sum(1 << index for index, value in enumerate(self.values) if predicate(value))
+            self._masks[key] = mask
+        return mask
 
 
 STATEFUL_MATCHES = frozenset(("connbytes", "connlimit", "hashlimit", "limit", "quota", "recent", "statistic"))
-"""Matches whose answer depends on packets before. Two rules with the same words may get different answers."""
+"""Matches that depend on earlier packets, so that two identical rules can give different results."""
 
 
-def opaque_match_name(words: Sequence[str], counts: dict[str, int]) -> str:
-    """Return the name of a question that only the kernel can answer. ``counts`` numbers those that are asked anew."""
-    name = " ".join(words)
-    if STATEFUL_MATCHES.isdisjoint(words[:2]):
+def opaque_match_name(tokens: Sequence[str], counts: dict[str, int]) -> str:
+    """Return the dimension name for a match that the simulator cannot evaluate.
+
+    Identical matches share a name, except for stateful ones such as ``limit``, which get a sequence number. ``counts``
+    tracks those numbers and is updated in place.
+    """
+    name = " ".join(tokens)
+    if STATEFUL_MATCHES.isdisjoint(tokens[:2]):
         return name
     counts[name] = counts.get(name, 0) + 1
     return f"{name} ({counts[name]})"
 
 
 class MatchedValues:
-    """What the rules of both sets and the namespace ask of each field. Of the shape of ``rules.match.World``, so that
-    each match tells by itself what it asks."""
+    """Collects, for each packet field, the values that the rules or the host's routing test for.
 
-    def __init__(self, sets: Iterable[RuleSet], host: Host, family: Family) -> None:
+    It implements the ``rules.match.World`` protocol, so each match reports its values when it builds its test. The
+    tests themselves are never run.
+    """
+
+    def __init__(self, rule_sets: Iterable[RuleSet], host: Host, family: Family) -> None:
         self.family = family
-        self.sets = {item.name: item for item in host.sets}
-        self.asked: dict[str, dict[Values, None]] = {}
-        self.unknowns: list[str] = []
-        self.listeners = False
+        self.sets = {ipset.name: ipset for ipset in host.sets}
+        self.by_field: dict[str, dict[Values, None]] = {}
+        self.opaque_matches: list[str] = []
+        self.uses_tproxy = False
         self._counts: dict[str, int] = {}
-        for rules in sets:
+        for rules in rule_sets:
             self._counts.clear()
             for rule in rules.rules():
                 for match in rule.matches:
                     match.build_test(self)
                 for field, values in rule.target.relevant_values():
                     self.field_test(field, values)
-                self.listeners |= isinstance(rule.target, Tproxy)
-        for block in _blocks_of(host, family):
-            self.field_test("source", Spans((block,)))
-            self.field_test("destination", Spans((block,)))
+                self.uses_tproxy |= isinstance(rule.target, Tproxy)
+        for span in _special_ranges(host, family):
+            self.field_test("source", Spans((span,)))
+            self.field_test("destination", Spans((span,)))
 
     def field_test(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> PacketTest:
+        """Record that a rule tests ``field`` for ``values``. ICMP types are stored under the port field."""
         del negated, absent
-        self.asked.setdefault("port" if field == "icmp" else field, {})[values] = None
+        self.by_field.setdefault("port" if field == "icmp" else field, {})[values] = None
         if field == "icmp":
-            self.field_test("protocol", Spans(((1, 1) if self.family == 4 else (58, 58),)))
-        return _no_test
+            protocol = ICMP[self.family]
+            self.field_test("protocol", Spans(((protocol, protocol),)))
+        return _placeholder_test
 
-    def opaque_test(self, words: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
+    def opaque_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
+        """Record a match that the simulator cannot evaluate."""
         del negated, test
-        if (name := opaque_match_name(words, self._counts)) not in self.unknowns:
-            self.unknowns.append(name)
-        return _no_test
+        if (name := opaque_match_name(tokens, self._counts)) not in self.opaque_matches:
+            self.opaque_matches.append(name)
+        return _placeholder_test
 
     def find_socket(self, packet: Packet) -> Sock | None:
         raise NotImplementedError
@@ -111,117 +126,134 @@ class MatchedValues:
         raise NotImplementedError
 
     def spans(self, field: str) -> list[Spans]:
-        return [values for values in self.asked.get(field, ()) if isinstance(values, Spans)]
+        """Return the numeric ranges that ``field`` is tested for."""
+        return [values for values in self.by_field.get(field, ()) if isinstance(values, Spans)]
 
-    def links(self, field: str) -> list[str]:
-        """Names of interfaces that rules tell apart."""
-        names = [name for values in self.asked.get(field, ()) if isinstance(values, Names) for name in values.names]
-        listed = ([f"{name[:-1]}0", f"{name[:-1]}9"] if name.endswith("+") else [name] for name in names)
-        return list(dict.fromkeys(name for several in listed for name in several))
+    def interfaces(self, field: str) -> list[str]:
+        """Return the interface names that ``field`` is tested for. A wildcard such as eth+ gives two examples."""
+        names = [name for values in self.by_field.get(field, ()) if isinstance(values, Names) for name in values.names]
+        expanded = ([f"{name[:-1]}0", f"{name[:-1]}9"] if name.endswith("+") else [name] for name in names)
+        return list(dict.fromkeys(name for examples in expanded for name in examples))
 
     def protocols(self) -> set[int]:
+        """Return the IP protocol numbers that the rules test for."""
         return {first for values in self.spans("protocol") for first, _ in values.spans}
 
     def states(self) -> set[str]:
-        """The states that rules name."""
-        return {name for values in self.asked.get("state", ()) for name in getattr(values, "states", ())}
+        """Return the conntrack states that the rules test for."""
+        return {name for values in self.by_field.get("state", ()) for name in getattr(values, "states", ())}
 
-    def dimension(self, field: str, first: Iterable[int], most: int) -> Dimension:
-        """The classes of a field with numbers up to ``most``; the numbers in ``first`` stand for theirs."""
-        asked = self.spans(field)
-        values, masks = equivalence_classes([item.spans for item in asked], first, most)
-        return Dimension(field, values, dict(zip(asked, masks, strict=True)))
+    def dimension(self, field: str, preferred: Iterable[int], maximum: int) -> Dimension:
+        """Return the dimension of a numeric field, using the ``preferred`` values as representatives where possible."""
+        matched_spans = self.spans(field)
+        values, masks = equivalence_classes([item.spans for item in matched_spans], preferred, maximum)
+        return Dimension(field, values, dict(zip(matched_spans, masks, strict=True)))
 
-    def addresses(self, end: str, first: Iterable[int]) -> Dimension:
-        return self.dimension(end, first, (1 << ADDRESS_BITS[self.family]) - 1)
+    def addresses(self, field: str, preferred: Iterable[int]) -> Dimension:
+        return self.dimension(field, preferred, (1 << ADDRESS_BITS[self.family]) - 1)
 
-    def ports(self, field: str, first: Iterable[int]) -> Dimension:
-        return self.dimension(field, first, 65535)
+    def ports(self, field: str, preferred: Iterable[int]) -> Dimension:
+        return self.dimension(field, preferred, 65535)
 
     def ids(self, field: str) -> list[int]:
-        """Every id that is a bound of a span, after one that is none."""
+        """Return the uids or gids to test: an ordinary id first, then the boundary values of each matched range."""
         spans = [span for values in self.spans(field) for span in values.spans if span != (0, MAX_OWNER_ID)]
-        named = sorted({item for span in spans for item in _bounds(*span) if 0 <= item <= MAX_OWNER_ID})
-        unnamed = next(number for number in range(1000, 100_000) if number not in named)
-        return [unnamed, *named]
+        boundaries = sorted(
+            {boundary for span in spans for boundary in _boundary_values(*span) if 0 <= boundary <= MAX_OWNER_ID}
+        )
+        ordinary_id = next(number for number in range(1000, 100_000) if number not in boundaries)
+        return [ordinary_id, *boundaries]
 
     def marks(self) -> list[int]:
-        """Marks that rules tell apart. A question may come after some of the bits were written or copied, so it is
-        asked of each part of the bits that a mask leaves; and after others were turned over (``--xor-mark``)."""
-        bits = [item for field in ("mark", "connmark") for item in self.asked.get(field, ()) if isinstance(item, Bits)]
-        named = {(number, item.mask) for item in bits for number in item.numbers}
-        turned = {0, *(number & ~mask & FULL_MASK for number, mask in named)}
-        masks = {FULL_MASK, *(item.mask for item in bits)}
-        halves = {half for mask in masks for half in (mask, ~mask & FULL_MASK)} | {FULL_MASK}
-        parts = {part & other for part in halves for other in halves}
-        asked = {
-            (mask & part, (number ^ flip) & mask & part) for number, mask in named for flip in turned for part in parts
+        """Return one representative for each class of marks, starting with 0.
+
+        Earlier rules may overwrite, copy or flip (``--xor-mark``) some bits before a mark is tested. Each comparison is
+        therefore also applied to each group of bits that the masks select, with and without the flips.
+        """
+        mark_values = [
+            item for field in ("mark", "connmark") for item in self.by_field.get(field, ()) if isinstance(item, Bits)
+        ]
+        value_mask_pairs = {(number, item.mask) for item in mark_values for number in item.numbers}
+        flips = {0, *(number & ~mask & FULL_MASK for number, mask in value_mask_pairs)}
+        masks = {FULL_MASK, *(item.mask for item in mark_values)}
+        masks_and_inverses = {selected for mask in masks for selected in (mask, ~mask & FULL_MASK)} | {FULL_MASK}
+        bit_groups = {group & other for group in masks_and_inverses for other in masks_and_inverses}
+        comparisons = {
+            (mask & group, (number ^ flip) & mask & group)
+            for number, mask in value_mask_pairs
+            for flip in flips
+            for group in bit_groups
         }
-        numbers = sorted({number for _, number in asked} | {number for number, _ in named})
-        beside = [number | ~mask & FULL_MASK for mask in sorted(masks) for number in numbers]
-        found: dict[tuple[bool, ...], int] = {}
-        for mark in (0, *numbers, *beside, 0x40, 0x5A5A5A5A):
-            found.setdefault(tuple(mark & mask == number for mask, number in asked), mark)
-        return list(found.values())
+        numbers = sorted({number for _, number in comparisons} | {number for number, _ in value_mask_pairs})
+        with_other_bits_set = [number | ~mask & FULL_MASK for mask in sorted(masks) for number in numbers]
+        mark_by_results: dict[tuple[bool, ...], int] = {}
+        for mark in (0, *numbers, *with_other_bits_set, *ARBITRARY_MARKS):
+            mark_by_results.setdefault(tuple(mark & mask == number for mask, number in comparisons), mark)
+        return list(mark_by_results.values())
 
 
-def _no_test(_: Packet) -> bool:
+def _placeholder_test(_: Packet) -> bool:
+    """Placeholder for the packet tests that ``MatchedValues`` must return but never runs."""
     raise NotImplementedError
 
 
-def _blocks_of(host: Host, family: Family) -> Iterator[tuple[int, int]]:
-    """Addresses that the kernel itself treats apart: its own, their networks, loopback, multicast, routes."""
+def _special_ranges(host: Host, family: Family) -> Iterator[tuple[int, int]]:
+    """Yield the (first, last) address ranges that the host's routing treats specially."""
     loopback = LOOPBACK[family]
     yield loopback.network, loopback.last
-    every = (1 << ADDRESS_BITS[family]) - 1
+    all_ones = (1 << ADDRESS_BITS[family]) - 1
     for link in host.links:
         for address in link.addresses:
             if address.family == family:
-                low = address.number & ~(every >> address.prefix)
+                network = address.number & ~(all_ones >> address.prefix)
                 yield address.number, address.number
-                yield low, low | (every >> address.prefix)
+                yield network, network | (all_ones >> address.prefix)
     for route in host.routes:
         if route.cidr.family == family:
             yield route.cidr.network, route.cidr.last
     if family == 4:
-        yield 0xE0000000, 0xEFFFFFFF
-        yield 0xE0000000, 0xE00000FF
-        yield every, every
+        yield 0xE0000000, 0xEFFFFFFF  # multicast, 224.0.0.0/4
+        yield 0xE0000000, 0xE00000FF  # link-local multicast, 224.0.0.0/24
+        yield all_ones, all_ones  # broadcast
     else:
-        yield 0xFF << 120, every
-    yield 0, 0
+        yield 0xFF << 120, all_ones  # multicast, ff00::/8
+    yield 0, 0  # the unspecified address
 
 
-def _bounds(first: int, last: int) -> tuple[int, int, int, int]:
+def _boundary_values(first: int, last: int) -> tuple[int, int, int, int]:
+    """Return the values just outside and just inside each end of a range."""
     return first - 1, first, last, last + 1
 
 
-def equivalence_classes(asked: Sequence[Ranges], first: Iterable[int], most: int) -> tuple[list[int], list[int]]:
-    """One number for each way of lying in the asked ranges, and for each of these the classes that lie in them, as
-    bits.
+def equivalence_classes(
+    range_sets: Sequence[Ranges], preferred: Iterable[int], maximum: int
+) -> tuple[list[int], list[int]]:
+    """Group the numbers from 0 to ``maximum`` by which of the ``range_sets`` contain them.
 
-    The numbers in ``first`` are preferred. Each range changes the way at two points, so one look along these points is
-    enough, however many ranges there are.
+    Returns (representatives, masks). There is one representative per class, taken from ``preferred`` where possible.
+    ``masks[i]`` is the bit mask of the classes inside ``range_sets[i]``.
     """
-    changes: dict[int, int] = {0: 0}
+    # A number's membership has bit i set if range_sets[i] contains it. It changes only at range boundaries,
+    # so one sweep over the boundaries finds every class.
+    toggles: dict[int, int] = {0: 0}
     candidates: set[int] = set()
-    for place, ranges in enumerate(asked):
+    for index, ranges in enumerate(range_sets):
         for low, high in merge_ranges(ranges):
-            changes[low] = changes.get(low, 0) ^ 1 << place
-            changes[high + 1] = changes.get(high + 1, 0) ^ 1 << place
-            candidates |= set(_bounds(low, high))
-    points = sorted(changes)
-    ways, way = [], 0
+            toggles[low] = toggles.get(low, 0) ^ (1 << index)
+            toggles[high + 1] = toggles.get(high + 1, 0) ^ (1 << index)
+            candidates |= set(_boundary_values(low, high))
+    points = sorted(toggles)
+    memberships, membership = [], 0
     for point in points:
-        way ^= changes[point]
-        ways.append(way)
-    found: dict[int, int] = {}
-    for number in (*first, *sorted(number for number in candidates if 0 <= number <= most)):
-        found.setdefault(ways[bisect_right(points, number) - 1], number)
-    masks = [0] * len(asked)
-    for place, way in enumerate(found):
-        while way:
-            lowest = way & -way
-            masks[lowest.bit_length() - 1] |= 1 << place
-            way ^= lowest
-    return list(found.values()), masks
+        membership ^= toggles[point]
+        memberships.append(membership)
+    representatives: dict[int, int] = {}
+    for number in (*preferred, *sorted(number for number in candidates if 0 <= number <= maximum)):
+        representatives.setdefault(memberships[bisect_right(points, number) - 1], number)
+    masks = [0] * len(range_sets)
+    for index, membership in enumerate(representatives):
+        while membership:
+            lowest_bit = membership & -membership
+            masks[lowest_bit.bit_length() - 1] |= 1 << index
+            membership ^= lowest_bit
+    return list(representatives.values()), masks

@@ -1,12 +1,12 @@
-"""One packet through the kernel: hooks, conntrack, translation, routing, the loop through ``lo``, and a socket.
+"""Simulate one packet's path through the kernel: netfilter hooks, conntrack, NAT, routing and socket delivery.
 
-Follows the kernel's order and not a summary of it (ip_input.c, ip_output.c, route.c, netfilter/nf_nat_proto.c):
+The steps follow the kernel's order exactly (ip_input.c, ip_output.c, route.c, nf_nat_proto.c). In particular:
 
-- what the pod sends has a route before OUTPUT, and every OUTPUT rule sees that route's interface, also after mangle
-  has changed the mark and another route was looked up, and after nat has changed the destination;
-- what is sent to ``lo`` comes in again with its mark, its connection and its route: no new look-up, no check of its
-  source, and nat has been asked already;
-- a source in 127.0.0.0/8 leaves by another link only with ``route_localnet``, which is decided at every look-up.
+- An outgoing packet is routed before OUTPUT. All OUTPUT rules see that route's interface, even if a new mark or
+  destination causes the packet to be rerouted.
+- A packet sent to ``lo`` comes back in with its mark, connection and route intact. It skips the route lookup, source
+  validation and the nat chains.
+- A packet from 127.0.0.0/8 can leave via another interface only with ``route_localnet``. Every lookup checks this.
 """
 
 from __future__ import annotations
@@ -33,11 +33,15 @@ if TYPE_CHECKING:
     from meshnet.rules.trace import End
     from meshnet.simulate.routing import RouteResult
 
-REFUSING = frozenset(("blackhole", "unreachable", "prohibit"))
+BLOCKING_ROUTE_TYPES = frozenset(("blackhole", "unreachable", "prohibit"))
 
 
-class Arrival:
-    """How a packet ended, and the packet as it was then. ``sock`` is who got it, if anybody."""
+class PacketResult:
+    """The outcome of simulating a packet.
+
+    ``packet`` is in its final state, ``reason`` completes the sentence "the packet ...", and ``sock`` is the socket
+    that received it, if any.
+    """
 
     __slots__ = ("end", "packet", "reason", "sock")
 
@@ -49,7 +53,10 @@ class Arrival:
 
 
 class Pod:
-    """A pod: its rules of both families, its routing and its sockets. Connections are remembered until ``forget``."""
+    """A simulated network namespace with its rules, routing and sockets. Connections persist until ``reset``.
+
+    Methods that return ``PacketResult | None`` return a result if the packet was stopped, and None if it continues.
+    """
 
     def __init__(self, rules: Iterable[RuleSet], host: Host, proxies: ProxyPorts | None = None) -> None:
         self.host = host
@@ -59,10 +66,10 @@ class Pod:
         self._rules: dict[Family, CompiledRules] = {}
         self._routing: dict[Family, Routing] = {4: self.make_routing(host, 4), 6: self.make_routing(host, 6)}
         self._worlds: list[World] = []
-        for held in rules:
-            world = self.make_world(host, held.family, self._routing[held.family])
+        for rule_set in rules:
+            world = self.make_world(host, rule_set.family, self._routing[rule_set.family])
             self._worlds.append(world)
-            self._rules[held.family] = CompiledRules(held, world)
+            self._rules[rule_set.family] = CompiledRules(rule_set, world)
 
     def make_routing(self, host: Host, family: Family) -> Routing:
         return Routing(host, family)
@@ -74,7 +81,7 @@ class Pod:
         return World(host, family, routing, self.sockets, self.connections)
 
     def reset(self) -> None:
-        """As if no packet had been seen yet."""
+        """Clear all conntrack entries and connected sockets."""
         self.sockets.reset()
         self.connections = Connections()
         for world in self._worlds:
@@ -84,28 +91,28 @@ class Pod:
         return self._routing[family]
 
     def walk(self, flow: Flow) -> Trace:
-        """The trace of one packet that nothing preceded."""
+        """Reset the pod, simulate the flow's packet and return its trace."""
         self.reset()
-        arrival = self.arrive(flow)
-        return self.trace(arrival)
+        result = self.inject(flow)
+        return self.trace(result)
 
-    def arrive(self, flow: Flow) -> Arrival:
-        """Send or receive a flow's packet, in the state that the namespace is in."""
-        packet, sock = self.first(flow)
+    def inject(self, flow: Flow) -> PacketResult:
+        """Simulate the flow's packet without resetting the pod's connections."""
+        packet, sock = self.build_packet(flow)
         return self.receive(packet, flow.interface) if sock is None else self.send(packet, sock)
 
-    def first(self, flow: Flow) -> tuple[Packet, Sock | None]:
-        """A flow's packet, and the socket that sends it if it is one of the pod's."""
+    def build_packet(self, flow: Flow) -> tuple[Packet, Sock | None]:
+        """Return the flow's packet and its sending socket. The socket is None for an inbound flow."""
         protocol = PROTOCOL_NUMBERS.get(flow.transport) or ICMP[flow.family]
-        ported = flow.transport != "icmp"
+        has_ports = flow.transport != "icmp"
         flags = 0 if protocol != TCP else SYN if flow.state == NEW else ACK
-        source_port = flow.source_port if ported else 0
+        source_port = flow.source_port if has_ports else 0
         packet = Packet(flow.family, protocol, flow.source, source_port, flow.destination, flow.port, flags, flow.mark)
         if flow.state != NEW:
             packet.forced_state = flow.state
         if flow.direction == "in":
-            if flow.state == "ESTABLISHED" and ported:
-                self._open(flow, protocol)
+            if flow.state == "ESTABLISHED" and has_ports:
+                self._add_established_socket(flow, protocol)
             return packet, None
         return packet, Sock(
             "",
@@ -122,223 +129,240 @@ class Pod:
             mark=flow.mark,
         )
 
-    def _open(self, flow: Flow, protocol: int) -> None:
-        """A connection that is established has a socket, and it is the application's."""
+    def _add_established_socket(self, flow: Flow, protocol: int) -> None:
+        """Register the application's socket for an inbound flow that is already established."""
         sock = Sock("application", flow.family, protocol, flow.destination, flow.port)
         sock.peer, sock.peer_port = flow.source, flow.source_port
         self.sockets.connect(sock)
 
-    def send(self, packet: Packet, sock: Sock) -> Arrival:
-        """What a socket of the pod sends."""
+    def send(self, packet: Packet, sock: Sock) -> PacketResult:
+        """Simulate sending a packet from a local socket."""
         packet.hook, packet.sender = "OUTPUT", sock
         routing = self._routing[packet.family]
         if not sock.transparent and packet.source and not routing.is_local(packet.source):
-            return _unsent(packet, "the source is no address of the pod's, and the socket isn't transparent")
-        refused = self._route_out(packet, sock, routing)
-        if refused:
-            return _unsent(packet, refused)
+            return _unsent(packet, "the source address isn't local and the socket isn't transparent")
+        error = self._route_out(packet, sock, routing)
+        if error:
+            return _unsent(packet, error)
         rules = self._rules.get(packet.family)
-        ended = self._pass(packet, rules)
-        if ended is None:
-            ended = self._postrouting(packet, rules)
-        if ended is not None:
-            return ended
-        found = packet.route
-        assert found is not None
+        stopped = self._run_hook(packet, rules)
+        if stopped is None:
+            stopped = self._postrouting(packet, rules)
+        if stopped is not None:
+            return stopped
+        assert packet.route is not None
         if packet.out_link != "lo":
-            return Arrival(packet, "left", f"leaves by {packet.out_link}")
+            return PacketResult(packet, "left", f"leaves via {packet.out_link}")
         return self.receive(packet, "lo")
 
     def _route_out(self, packet: Packet, sock: Sock, routing: Routing) -> str:
-        """Look up a route for what is sent, by its mark; why there is none, or nothing (ip_route_output_key)."""
-        found = routing.find(packet.destination, packet.source, packet.mark, "lo", uid=sock.uid)
-        if found is None or found.kind in REFUSING:
+        """Route an outgoing packet (ip_route_output_key). Return "" on success, or the reason why routing failed."""
+        route = routing.find(packet.destination, packet.source, packet.mark, "lo", uid=sock.uid)
+        if route is None or route.kind in BLOCKING_ROUTE_TYPES:
             packet.note(f"no route (mark {packet.mark:#x})")
-            return "there is no route to the destination" if found is None else f"the route there is {found.kind}"
-        link = "lo" if found.kind == "local" else found.link
+            return (
+                "there is no route to the destination"
+                if route is None
+                else f"the route to the destination has type {route.kind}"
+            )
+        link = "lo" if route.kind == "local" else route.link
         if packet.family == 4 and link != "lo" and routing.is_loopback(packet.source):
             settings = routing.links.get(link)
             if settings is None or not settings.route_localnet:
-                packet.note(f"{found}: refused, the source is loopback and {link} has route_localnet=0")
-                return f"a source in 127.0.0.0/8 may not leave by {link} while its route_localnet is 0"
-        packet.route = found
+                packet.note(f"{route}: loopback source not allowed, {link} has route_localnet=0")
+                return f"packets from 127.0.0.0/8 cannot leave via {link} because route_localnet is 0"
+        packet.route = route
         packet.out_link = packet.out_link or link
-        packet.note(str(found))
+        packet.note(str(route))
         return ""
 
-    def _pass(self, packet: Packet, rules: CompiledRules | None) -> Arrival | None:
-        """All chains of a hook, with what conntrack and nat do between them. Only the first two hooks track a packet,
-        and only there nat changes its destination."""
-        tracks = packet.hook in ("OUTPUT", "PREROUTING")
-        if tracks:
-            if rules is not None and (ended := self._enter(packet, rules, "untracked")):
-                return ended
-            self.connections.enter(packet)
+    def _run_hook(self, packet: Packet, rules: CompiledRules | None) -> PacketResult | None:
+        """Run the packet's current hook: its chains, with conntrack and NAT in between.
+
+        Conntrack lookup and destination NAT happen only in PREROUTING and OUTPUT.
+        """
+        runs_conntrack = packet.hook in ("OUTPUT", "PREROUTING")
+        if runs_conntrack:
+            if rules is not None and (stopped := self._run_stage(packet, rules, "untracked")):
+                return stopped
+            self.connections.track(packet)
         if rules is None:
             return None
-        if ended := self._enter(packet, rules, "tracked"):
-            return ended
-        if rules.translates:
+        if stopped := self._run_stage(packet, rules, "tracked"):
+            return stopped
+        if rules.has_nat:
             destination = packet.destination
-            if ended := self.translate(packet, rules):
-                return ended
+            if stopped := self.translate(packet, rules):
+                return stopped
             if packet.destination != destination:
                 if packet.sender is None:
                     packet.route = None
-                elif refused := self._route_again(packet, packet.sender, self._routing[packet.family]):
-                    return _dropped(packet, f"after its destination was changed: {refused}")
-        return self._enter(packet, rules, "translated")
+                elif error := self._reroute(packet, packet.sender, self._routing[packet.family]):
+                    return _dropped(packet, f"rerouting failed after its destination changed: {error}")
+        return self._run_stage(packet, rules, "translated")
 
-    def _enter(self, packet: Packet, rules: CompiledRules, stage: Stage) -> Arrival | None:
-        """The base chains of one stage of a hook, each of which has to let the packet go on to the next."""
-        for chain in rules.at(stage, packet.hook):
+    def _run_stage(self, packet: Packet, rules: CompiledRules, stage: Stage) -> PacketResult | None:
+        """Run the base chains of one stage of the current hook, until one of them stops the packet."""
+        for chain in rules.chains_at(stage, packet.hook):
             mark = packet.mark
-            verdict = chain.enter(packet)
+            verdict = chain.run_with_policy(packet)
             if verdict not in (None, ACCEPTED):
-                return _stopped(packet, verdict)
+                return _stopped_by_rule(packet, verdict)
             if chain.reroutes and packet.mark != mark and packet.sender is not None:
-                refused = self._route_again(packet, packet.sender, self._routing[packet.family])
-                if refused:
-                    return _dropped(packet, f"after its mark was changed: {refused}")
+                error = self._reroute(packet, packet.sender, self._routing[packet.family])
+                if error:
+                    return _dropped(packet, f"rerouting failed after its mark changed: {error}")
         return None
 
-    def _route_again(self, packet: Packet, sock: Sock, routing: Routing) -> str:
-        """ip_route_me_harder. The rules of OUTPUT go on seeing the first route's interface."""
+    def _reroute(self, packet: Packet, sock: Sock, routing: Routing) -> str:
+        """Reroute a packet whose mark or destination changed (ip_route_me_harder). Return an error message, or "".
+
+        The remaining OUTPUT rules still see the original route's interface.
+        """
         return self._route_out(packet, sock, routing)
 
-    def translate(self, packet: Packet, rules: CompiledRules) -> Arrival | None:
-        for chain in rules.at("nat", packet.hook):
-            if not nat.wants_rules(packet):
+    def translate(self, packet: Packet, rules: CompiledRules) -> PacketResult | None:
+        """Run the current hook's nat chains if the connection is new, then apply its translation to the packet."""
+        for chain in rules.chains_at("nat", packet.hook):
+            if not nat.needs_rule_lookup(packet):
                 break
-            verdict = chain.enter(packet)
+            verdict = chain.run_with_policy(packet)
             if verdict not in (None, ACCEPTED):
-                return _stopped(packet, verdict)
-        nat.apply(packet, self.connections)
+                return _stopped_by_rule(packet, verdict)
+        nat.rewrite_packet(packet, self.connections)
         return None
 
-    def _postrouting(self, packet: Packet, rules: CompiledRules | None) -> Arrival | None:
-        """POSTROUTING sees the interface by which the packet really leaves."""
+    def _postrouting(self, packet: Packet, rules: CompiledRules | None) -> PacketResult | None:
+        """Run the POSTROUTING hook, which sees the final outgoing interface, and confirm the connection."""
         assert packet.route is not None
         packet.hook = "POSTROUTING"
         packet.out_link = "lo" if packet.route.kind == "local" else packet.route.link
-        if ended := self._pass(packet, rules):
-            return ended
+        if stopped := self._run_hook(packet, rules):
+            return stopped
         self.connections.confirm(packet)
         return None
 
-    def receive(self, packet: Packet, link: str) -> Arrival:
-        """What comes in by a link, ``lo`` included."""
+    def receive(self, packet: Packet, link: str) -> PacketResult:
+        """Simulate receiving a packet on the interface ``link``, which may be ``lo``."""
         packet.hook, packet.in_link, packet.out_link, packet.sender = "PREROUTING", link, "", None
         routing = self._routing[packet.family]
-        loops = routing.is_loopback
-        if packet.family == 6 and link != "lo" and (loops(packet.source) or loops(packet.destination)):
-            return _dropped(packet, "::1 has no business on a link (ip6_input.c)")
-        if packet.family == 6 and routing.is_group(packet.source):
-            return _dropped(packet, "no packet comes from a group (ip6_input.c)")
+        is_loopback = routing.is_loopback
+        # IPv6 makes these two checks before PREROUTING (ip6_input.c).
+        if packet.family == 6 and link != "lo" and (is_loopback(packet.source) or is_loopback(packet.destination)):
+            return _dropped(packet, "the address ::1 is only valid on lo")
+        if packet.family == 6 and routing.is_multicast(packet.source):
+            return _dropped(packet, "a multicast address is not a valid source")
         rules = self._rules.get(packet.family)
-        if ended := self._pass(packet, rules):
-            return ended
+        if stopped := self._run_hook(packet, rules):
+            return stopped
         if packet.route is None:
-            refused = self._route_in(packet, link, routing)
-            if refused:
-                return _dropped(packet, refused)
+            error = self._route_in(packet, link, routing)
+            if error:
+                return _dropped(packet, error)
         assert packet.route is not None
         if packet.route.kind in ("local", "broadcast", "multicast"):
             return self._input(packet, rules)
         return self._forward(packet, rules, routing)
 
     def _route_in(self, packet: Packet, link: str, routing: Routing) -> str:
-        """ip_route_input_slow: why the packet is dropped, or nothing. IPv6 asks nothing about the source."""
+        """Route an incoming packet (ip_route_input_slow). Return "" on success, or the reason why it is dropped.
+
+        Only IPv4 validates the source address.
+        """
         settings = routing.links.get(link)
         if settings is None:
             return f"the namespace has no interface {link}"
         if packet.family == 4:
             localnet = settings.route_localnet or link == "lo"
-            if martian := routing.martian(packet.source, packet.destination):
+            if martian := routing.martian_reason(packet.source, packet.destination):
                 return martian
             if not localnet and routing.is_loopback(packet.destination):
-                return f"martian destination: 127.0.0.0/8 by {link} while its route_localnet is 0"
+                return f"martian destination: 127.0.0.0/8 is not allowed on {link} because route_localnet is 0"
             if not localnet and routing.is_loopback(packet.source):
-                return f"martian source: 127.0.0.0/8 by {link} while its route_localnet is 0"
+                return f"martian source: 127.0.0.0/8 is not allowed on {link} because route_localnet is 0"
         if packet.family == 6 and link != "lo" and routing.is_loopback(packet.destination):
-            packet.note("no route")  # only by lo itself is there one (route.c, rt6_need_strict)
-            return "there is no route to ::1 from a link"
-        found = routing.to_many(packet.destination, link, self.host.assume_listeners)
-        if found is not None and found.kind == "unreachable":
-            return "nobody here has joined the group"
-        found = found or routing.find(packet.destination, packet.source, packet.mark, link)
-        if found is None or found.kind in REFUSING:
+            packet.note("no route")  # the route to ::1 applies only on lo (route.c, rt6_need_strict)
+            return f"there is no route to ::1 from {link}"
+        route = routing.multicast_route(packet.destination, link, self.host.assume_listeners)
+        if route is not None and route.kind == "unreachable":
+            return "the pod hasn't joined this multicast group"
+        route = route or routing.find(packet.destination, packet.source, packet.mark, link)
+        if route is None or route.kind in BLOCKING_ROUTE_TYPES:
             packet.note(f"no route (mark {packet.mark:#x})")
             return "there is no route to the destination"
-        packet.note(str(found))
-        if found.kind == "unicast" and not routing.forwards:
-            return "it isn't for the pod, and the pod doesn't forward"
+        packet.note(str(route))
+        if route.kind == "unicast" and not routing.forwards:
+            return "the destination isn't local and IP forwarding is disabled"
         if packet.family == 4 and packet.source:
-            refused = routing.refuses_source(packet.source, packet.destination, packet.mark, settings)
-            if refused:
-                return refused
-        packet.route = found
+            error = routing.reverse_path_error(packet.source, packet.destination, packet.mark, settings)
+            if error:
+                return error
+        packet.route = route
         return ""
 
-    def _input(self, packet: Packet, rules: CompiledRules | None) -> Arrival:
+    def _input(self, packet: Packet, rules: CompiledRules | None) -> PacketResult:
+        """Run the INPUT hook and deliver the packet locally."""
         packet.hook = "INPUT"
-        if ended := self._pass(packet, rules):
-            return ended
+        if stopped := self._run_hook(packet, rules):
+            return stopped
         self.connections.confirm(packet)
         return self._deliver(packet)
 
-    def _deliver(self, packet: Packet) -> Arrival:
+    def _deliver(self, packet: Packet) -> PacketResult:
+        """Deliver the packet to the socket that TPROXY assigned, or else to the socket for its destination."""
         sock = packet.tproxy_socket
         port = packet.port
         if sock is not None:
             port = port if sock.peer is not None else sock.port
         else:
-            ends = (packet.family, packet.protocol, packet.source, packet.source_port, packet.destination, port)
-            sock = self.sockets.receiver(*ends)
+            lookup_key = (packet.family, packet.protocol, packet.source, packet.source_port, packet.destination, port)
+            sock = self.sockets.find_receiver(*lookup_key)
         if packet.protocol == ICMP[packet.family]:
-            return Arrival(packet, "delivered", "reaches the pod", sock)
+            return PacketResult(packet, "delivered", "reaches the pod", sock)
         if sock is None:
-            return Arrival(packet, "delivered", f"reaches port {port}, where nobody listens")
-        return Arrival(packet, "delivered", f"reaches port {port}{f' of {sock.name}' if sock.name else ''}", sock)
+            return PacketResult(packet, "delivered", f"reaches port {port}, where nothing is listening")
+        return PacketResult(packet, "delivered", f"reaches port {port}{f' of {sock.name}' if sock.name else ''}", sock)
 
-    def _forward(self, packet: Packet, rules: CompiledRules | None, routing: Routing) -> Arrival:
-        found: RouteResult | None = packet.route
-        assert found is not None
+    def _forward(self, packet: Packet, rules: CompiledRules | None, routing: Routing) -> PacketResult:
+        """Forward a packet through the FORWARD and POSTROUTING hooks."""
+        route: RouteResult | None = packet.route
+        assert route is not None
         if not routing.forwards:
-            return _dropped(packet, "it isn't for the pod, and the pod doesn't forward")
-        if packet.tproxy_socket is not None:
-            return _dropped(packet, "TPROXY gave it to a socket, and its mark leads to no local route (ip_forward.c)")
-        packet.hook, packet.out_link = "FORWARD", found.link
-        if rules is not None and (ended := self._enter(packet, rules, "tracked")):
-            return ended
-        ended = self._postrouting(packet, rules)
-        return ended or Arrival(packet, "forwarded", f"is forwarded by {found.link}")
+            return _dropped(packet, "the destination isn't local and IP forwarding is disabled")
+        if packet.tproxy_socket is not None:  # ip_forward.c drops packets that have a socket
+            return _dropped(packet, "TPROXY assigned it to a socket, but there is no local route for its mark")
+        packet.hook, packet.out_link = "FORWARD", route.link
+        if rules is not None and (stopped := self._run_stage(packet, rules, "tracked")):
+            return stopped
+        stopped = self._postrouting(packet, rules)
+        return stopped or PacketResult(packet, "forwarded", f"is forwarded via {route.link}")
 
-    def trace(self, arrival: Arrival) -> Trace:
-        """The value that is left of an arrival."""
-        packet, sock = arrival.packet, arrival.sock
+    def trace(self, result: PacketResult) -> Trace:
+        """Convert a simulation result to an immutable Trace."""
+        packet, sock = result.packet, result.sock
         port = packet.port
-        if arrival.end == "delivered" and packet.tproxy_socket is not None and packet.tproxy_socket.peer is None:
+        if result.end == "delivered" and packet.tproxy_socket is not None and packet.tproxy_socket.peer is None:
             port = packet.tproxy_socket.port
-        disposition = self._disposition(arrival, port)
+        disposition = self._disposition(result, port)
         return Trace(
             packet.family,
             tuple(Hop(*hop) for hop in packet.hops),
-            arrival.end,
-            arrival.reason,
+            result.end,
+            result.reason,
             disposition,
             packet.source,
             packet.source_port,
             packet.destination,
             port,
             packet.mark,
-            packet.out_link if arrival.end in ("left", "forwarded") else "",
+            packet.out_link if result.end in ("left", "forwarded") else "",
             sock.name if sock is not None else "",
             packet.captured,
         )
 
-    def _disposition(self, arrival: Arrival, port: int) -> Disposition:
-        match arrival.end:
+    def _disposition(self, result: PacketResult, port: int) -> Disposition:
+        """Classify a result as direct, intercepted, dropped and so on. ``port`` is the port that the packet reached."""
+        match result.end:
             case "undecided":
                 return "undecided"
             case "rejected":
@@ -346,25 +370,25 @@ class Pod:
             case "dropped" | "unsent":
                 return "dropped"
             case "delivered":
-                return self.proxies.classify(port) if arrival.packet.captured else "direct"
+                return self.proxies.classify(port) if result.packet.captured else "direct"
             case _:
-                return "captured" if arrival.packet.captured else "direct"
+                return "captured" if result.packet.captured else "direct"
 
 
-def _dropped(packet: Packet, why: str) -> Arrival:
-    return Arrival(packet, "dropped", f"is dropped: {why}")
+def _dropped(packet: Packet, reason: str) -> PacketResult:
+    return PacketResult(packet, "dropped", f"is dropped: {reason}")
 
 
-def _unsent(packet: Packet, why: str) -> Arrival:
-    return Arrival(packet, "unsent", f"can't be sent: {why}")
+def _unsent(packet: Packet, reason: str) -> PacketResult:
+    return PacketResult(packet, "unsent", f"can't be sent: {reason}")
 
 
-def _stopped(packet: Packet, verdict: str | None) -> Arrival:
-    """The end by a rule or a policy, which is the last hop."""
-    _, table, chain, number, _, said, _ = packet.hops[-1]
-    where = f"rule {number} of {table} {chain}" if number else f"the policy of {table} {chain}"
+def _stopped_by_rule(packet: Packet, verdict: str | None) -> PacketResult:
+    """Return the result for a packet that was stopped by its last hop, which is a rule or a chain policy."""
+    _, table, chain, number, _, description, _ = packet.hops[-1]
+    location = f"rule {number} of {table} {chain}" if number else f"the policy of {table} {chain}"
     if verdict == DROPPED:
-        return Arrival(packet, "dropped", f"is dropped by {where}")
+        return PacketResult(packet, "dropped", f"is dropped by {location}")
     if verdict == REJECTED:
-        return Arrival(packet, "rejected", f"is rejected by {where}")
-    return Arrival(packet, "undecided", f"is undecided at {where}: {said.removeprefix('undecided: ')}")
+        return PacketResult(packet, "rejected", f"is rejected by {location}")
+    return PacketResult(packet, "undecided", f"is undecided at {location}: {description.removeprefix('undecided: ')}")

@@ -1,4 +1,10 @@
-"""What has been asked of the packet under way, and which packets would have answered alike."""
+"""Track which packets behave like the sample packet that is being simulated.
+
+A region is a set of packets. For each field, it has a bit mask of value classes (see ``space``). The sample is one
+packet from the region. Each test on the sample splits off the packets that would give a different result.
+
+Values of the "state" field are (conntrack state, is reply, NAT type) tuples.
+"""
 
 from __future__ import annotations
 
@@ -13,77 +19,89 @@ if TYPE_CHECKING:
 
     Region = dict[str, int]
 
-FIRST = (NEW, False, "")
-"""The state of an ordinary first packet, which for TCP is a SYN."""
+FIRST_PACKET_STATE = (NEW, False, "")
+"""The state of a connection's first packet, which for TCP is a SYN."""
 
 
-class Watch:
-    """The region that the packet under way stands for, and the parts of it that had to be left for later."""
+class RegionTracker:
+    """The current region and its sample, plus the ``pending`` regions that were split off for later.
 
-    def __init__(self, dimensions: dict[str, Dimension], restores: bool) -> None:
+    ``restores_mark`` is true if any rule copies the connection mark to the packet mark.
+    """
+
+    def __init__(self, dimensions: dict[str, Dimension], restores_mark: bool) -> None:
         self.dimensions = dimensions
-        self.restores = restores
+        self.restores_mark = restores_mark
         self.region: Region = {}
-        self.chosen: dict[str, Any] = {}
-        self.later: list[Region] = []
+        self.sample: dict[str, Any] = {}
+        self.pending: list[Region] = []
 
-    def begin(self, region: Region) -> dict[str, Any]:
-        """Choose the most ordinary packet of a region."""
+    def start_region(self, region: Region) -> dict[str, Any]:
+        """Make ``region`` the current region and return its sample, which uses each field's most typical value."""
         self.region = dict(region)
-        self.chosen = {
-            name: self.dimensions[name].values[(mask & -mask).bit_length() - 1] for name, mask in region.items()
-        }
-        return self.chosen
+        self.sample = {field: self.dimensions[field].values[_lowest_set_bit(mask)] for field, mask in region.items()}
+        return self.sample
 
-    def asked(self, name: str, key: object, question: Callable[[Any], bool]) -> None:
-        """A question about a field was answered: keep the classes that answer alike, leave the others for later."""
-        dimension = self.dimensions.get(name)
+    def split(self, field: str, key: object, predicate: Callable[[Any], bool]) -> None:
+        """Narrow the region to the values of ``field`` for which ``predicate`` gives the same result as for the sample.
+
+        The other values become a pending region. ``key`` identifies the predicate for caching.
+        """
+        dimension = self.dimensions.get(field)
         if dimension is None:
             return
-        now = self.region[name]
-        if not now & (now - 1):
+        classes = self.region[field]
+        if classes.bit_count() <= 1:
             return
-        true = dimension.mask_of(key, question)
-        kept = now & true if question(self.chosen[name]) else now & ~true
-        if kept != now:
-            self.later.append({**self.region, name: now & ~kept})
-            self.region[name] = kept
+        matching = dimension.matching_classes(key, predicate)
+        same_result = classes & matching if predicate(self.sample[field]) else classes & ~matching
+        if same_result != classes:
+            self.pending.append({**self.region, field: classes & ~same_result})
+            self.region[field] = same_result
 
-    def mark_asked(self, mark: int, key: object, question: Callable[[int], bool]) -> None:
-        """The packet's mark was asked about, and the connection's as well if a rule may have copied it."""
-        if mark == self.chosen["mark"]:
-            self.asked("mark", key, question)
-        else:  # changed on the way, and some of its bits may still be those it came with
-            self.seen("mark")
-        if self.restores:
-            self._connection_seen()
+    def split_on_mark(self, mark: int, key: object, predicate: Callable[[int], bool]) -> None:
+        """Split the region for a test of the packet's current mark, which a rule may have changed or restored."""
+        if mark == self.sample["mark"]:
+            self.split("mark", key, predicate)
+        else:  # a rule changed the mark, but some of the original bits may remain
+            self.pin("mark")
+        if self.restores_mark:
+            self._pin_connection_mark()
 
-    def connection_mark_seen(self) -> None:
-        self.seen("mark")  # which a rule may have saved
-        self._connection_seen()
+    def split_on_connection_mark(self) -> None:
+        """Split the region for a test of the connection mark."""
+        self.pin("mark")  # a rule may have saved the packet mark to the connection
+        self._pin_connection_mark()
 
-    def _connection_seen(self) -> None:
-        """A connection that begins has no mark, and what isn't tracked has no connection."""
-        self.asked("state", "begun", is_begun)
-        self.asked("state", "tracked", is_tracked)
-        if is_begun(self.chosen["state"]):
-            self.seen("connmark")
+    def _pin_connection_mark(self) -> None:
+        """Narrow the region to the sample's connection mark. Only existing connections can have one."""
+        self.split("state", "existing", is_existing_connection)
+        self.split("state", "tracked", is_tracked)
+        if is_existing_connection(self.sample["state"]):
+            self.pin("connmark")
 
-    def seen(self, name: str) -> None:
-        """A field was looked at as it is: only its own class answers alike."""
-        value = self.chosen.get(name)
-        self.asked(name, ("is", repr(value)), lambda other: bool(other == value))
-
-
-def is_begun(state: Any) -> bool:
-    """Of a connection that has been there before, so that it may have a mark."""
-    return state[0] in (ESTABLISHED, RELATED)
+    def pin(self, field: str) -> None:
+        """Narrow the region to exactly the sample's value of ``field``. The other values become a pending region."""
+        value = self.sample.get(field)
+        self.split(field, ("is", repr(value)), lambda other: bool(other == value))
 
 
-def is_tracked(state: Any) -> bool:
-    return state[0] not in (INVALID, UNTRACKED)
+def _lowest_set_bit(mask: int) -> int:
+    """Return the index of the lowest bit that is set."""
+    return (mask & -mask).bit_length() - 1
 
 
-def is_new(state: Any) -> bool:
-    """Of the packets that nat's rules are asked about; what is related has a connection that nat is done with."""
-    return bool(state[0] == NEW)
+def is_existing_connection(state: tuple[str, bool, str]) -> bool:
+    conntrack_state, _, _ = state
+    return conntrack_state in (ESTABLISHED, RELATED)
+
+
+def is_tracked(state: tuple[str, bool, str]) -> bool:
+    conntrack_state, _, _ = state
+    return conntrack_state not in (INVALID, UNTRACKED)
+
+
+def is_new(state: tuple[str, bool, str]) -> bool:
+    """Return whether the state is NEW. Only such samples go through the nat chains."""
+    conntrack_state, _, _ = state
+    return conntrack_state == NEW

@@ -1,4 +1,4 @@
-"""What rules are told of a packet and of the namespace around it (``rules.match.World``)."""
+"""Give matches and targets access to packet fields and to the simulated namespace (``rules.match.World``)."""
 
 from __future__ import annotations
 
@@ -25,44 +25,45 @@ if TYPE_CHECKING:
 
 
 class Unsure:
-    """An answer that only the kernel knows. It is true, so that the rule is looked at."""
+    """The result of a match that cannot be simulated. It is truthy, so the rule's action runs and can handle it."""
 
 
 UNSURE = Unsure()
 
-ALWAYS_THERE = frozenset(("protocol", "source", "destination", "in_link", "out_link", "mark"))
-"""Fields that every packet has. A hook without an interface compares with an empty name (ip_packet_match)."""
+REQUIRED_FIELDS = frozenset(("protocol", "source", "destination", "in_link", "out_link", "mark"))
+"""Fields that every packet has. A missing interface is compared as an empty name (ip_packet_match)."""
 
 
-def state_of(p: Packet) -> tuple[str, bool, str]:
-    connection, translated = p.connection, ""
+def conntrack_state(packet: Packet) -> tuple[str, bool, str]:
+    """Return the packet's (conntrack state, is reply, NAT type). The NAT type is "", "DNAT", "SNAT" or "DNATSNAT"."""
+    connection, nat_type = packet.connection, ""
     if connection is not None:
-        translated = "DNAT" if connection.destination_translated else ""
-        translated += "SNAT" if connection.source_translated else ""
-    return p.state or INVALID, p.reply, translated
+        nat_type = "DNAT" if connection.destination_translated else ""
+        nat_type += "SNAT" if connection.source_translated else ""
+    return packet.state or INVALID, packet.reply, nat_type
 
 
-def _owner(p: Packet) -> Sock | None:
-    """What TPROXY gave to a socket has that one's owner."""
-    return p.sender or p.tproxy_socket
+def _owner_socket(packet: Packet) -> Sock | None:
+    """Return the socket that ``-m owner`` checks: the sending socket, or the one that TPROXY assigned."""
+    return packet.sender or packet.tproxy_socket
 
 
-READERS: dict[str, Callable[[Packet], Any]] = {
-    "source_port": lambda p: p.source_port if p.protocol in PROTOCOLS_WITH_PORTS else None,
-    "port": lambda p: p.port if p.protocol in PROTOCOLS_WITH_PORTS else None,
-    "connmark": lambda p: None if p.connection is None else p.connection.mark,
-    "state": state_of,
-    "uid": lambda p: None if (sock := _owner(p)) is None else sock.uid,
-    "gid": lambda p: None if (sock := _owner(p)) is None else sock.gid,
-    "groups": lambda p: None if (sock := _owner(p)) is None else sock.groups,
-    "flags": lambda p: p.flags if p.protocol == TCP else None,
-    "icmp": lambda p: p.port if p.protocol == ICMP[p.family] else None,
+OPTIONAL_FIELD_GETTERS: dict[str, Callable[[Packet], Any]] = {
+    "source_port": lambda packet: packet.source_port if packet.protocol in PROTOCOLS_WITH_PORTS else None,
+    "port": lambda packet: packet.port if packet.protocol in PROTOCOLS_WITH_PORTS else None,
+    "connmark": lambda packet: None if packet.connection is None else packet.connection.mark,
+    "state": conntrack_state,
+    "uid": lambda packet: None if (sock := _owner_socket(packet)) is None else sock.uid,
+    "gid": lambda packet: None if (sock := _owner_socket(packet)) is None else sock.gid,
+    "groups": lambda packet: None if (sock := _owner_socket(packet)) is None else sock.groups,
+    "flags": lambda packet: packet.flags if packet.protocol == TCP else None,
+    "icmp": lambda packet: packet.port if packet.protocol == ICMP[packet.family] else None,
 }
-"""The other fields; None for a packet that lacks one. A flow's ICMP type is its port."""
+"""Each getter returns None if the packet lacks the field. ICMP packets store their type in the port field."""
 
 
 class World:
-    """One family of one namespace. ``connections`` changes from walk to walk."""
+    """The namespace state that the rules of one address family can query: routing, sockets, conntrack and ipsets."""
 
     def __init__(
         self, host: Host, family: Family, routing: Routing, sockets: Sockets, connections: Connections
@@ -71,48 +72,59 @@ class World:
         self.routing = routing
         self.sockets = sockets
         self.connections = connections
-        self.sets = {item.name: item for item in host.sets}
+        self.sets = {match.name: match for match in host.sets}
 
-    def may_skip(self, p: Packet) -> bool:
-        """Whether rules for other destinations than the packet's needn't be asked."""
-        del p
+    def can_use_index(self, packet: Packet) -> bool:
+        """Return whether a chain may use its destination index to skip rules. Subclasses can restrict this."""
+        del packet
         return True
 
     def field_test(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> PacketTest:
-        fits = values.build_test()
-        if field in ALWAYS_THERE:
-            get = attrgetter(field)
-            return (lambda p: not fits(get(p))) if negated else (lambda p: fits(get(p)))
-        read = READERS[field]
-        if field == "groups":
-            return lambda p: any(map(fits, read(p) or ())) != negated
+        """Return a function that tests whether a packet's ``field`` is in ``values``.
 
-        def test(p: Packet) -> bool:
-            found = read(p)
-            return absent if found is None else fits(found) != negated
+        ``absent`` is the result for packets that don't have the field.
+        """
+        matches = values.build_test()
+        if field in REQUIRED_FIELDS:
+            get_field = attrgetter(field)
+            return (
+                (lambda packet: not matches(get_field(packet)))
+                if negated
+                else (lambda packet: matches(get_field(packet)))
+            )
+        get_optional_field = OPTIONAL_FIELD_GETTERS[field]
+        if field == "groups":
+            return lambda packet: any(map(matches, get_optional_field(packet) or ())) != negated
+
+        def test(packet: Packet) -> bool:
+            field_value = get_optional_field(packet)
+            return absent if field_value is None else matches(field_value) != negated
 
         return test
 
-    def opaque_test(self, words: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
-        del words, negated
+    def opaque_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
+        """Return the test for a match that isn't a field comparison. Without ``test``, the result is always UNSURE."""
+        del tokens, negated
         return test or (lambda _: UNSURE)
 
     def find_socket(self, packet: Packet) -> Sock | None:
-        """The socket of a reply to a connection with a translated source is known under the original one."""
+        """Return the local socket that an incoming packet belongs to, or None, as ``-m socket`` does."""
         if packet.tproxy_socket is not None:
             return packet.tproxy_socket
         address, port = packet.destination, packet.port
-        known = packet.connection
-        if known is not None and packet.state == ESTABLISHED and packet.reply and known.source_done:
-            address, port = known.original[1], known.original[2]
-        return self.sockets.owner(self.family, packet.protocol, packet.source, packet.source_port, address, port)
+        connection = packet.connection
+        if connection is not None and packet.state == ESTABLISHED and packet.reply and connection.source_done:
+            # With SNAT, the socket is bound to the original source, not to the reply's destination.
+            _, address, port, _, _ = connection.original
+        return self.sockets.find(self.family, packet.protocol, packet.source, packet.source_port, address, port)
 
     def has_address_type(self, address: int, types: tuple[str, ...], link: str) -> bool:
         if self.family == 6:
-            return self.routing.is_of_types6(address, types, link)
+            return self.routing.has_address_type6(address, types, link)
         return self.routing.has_address_type(address, types, link)
 
     def translate(self, packet: Packet, target: Translate) -> tuple[str, str]:
+        """Apply a NAT target and return (verdict, description for the trace)."""
         problem = nat.translate(packet, target, self.routing, self.connections)
         if problem == "drop":
             return DROPPED, "DROP: the interface has no address"
@@ -120,39 +132,47 @@ class World:
             return UNDECIDED, f"undecided: {problem}"
         if target.kind != "REDIRECT":
             return ACCEPTED, target.kind
-        *_, port = nat.inverted(packet.connection.reply) if packet.connection else packet.five_tuple()
+        *_, port = nat.invert_tuple(packet.connection.reply) if packet.connection else packet.five_tuple()
         return ACCEPTED, f"REDIRECT to port {port}"
 
     def socket_for_tproxy(self, packet: Packet, address: int, port: int) -> Sock | None:
+        """Return the socket that TPROXY selects, or None. Address 0 means the incoming interface's primary address."""
         if not address:
             link = self.routing.links.get(packet.in_link)
-            first = link.primary_address(packet.family) if link is not None else None
-            address = packet.destination if first is None else first
-        ends = (packet.source, packet.source_port, packet.destination, packet.port)
-        return self.sockets.for_tproxy(packet.family, packet.protocol, *ends, (address, port))
+            primary = link.primary_address(packet.family) if link is not None else None
+            address = packet.destination if primary is None else primary
+        endpoints = (packet.source, packet.source_port, packet.destination, packet.port)
+        return self.sockets.find_for_tproxy(packet.family, packet.protocol, *endpoints, (address, port))
 
 
-def test_of(matches: Iterable[Match], world: World) -> PacketTest | None:
-    """One function for a whole rule; None if it fits every packet. A doubtful match is asked after all others."""
+def compile_matches(matches: Iterable[Match], world: World) -> PacketTest | None:
+    """Combine a rule's matches into one test, or return None if the rule matches every packet.
+
+    Matches that may be undecided run last, so they only matter if all the others succeed.
+    """
     tests = [
         test
-        for item in sorted(matches, key=lambda item: item.may_be_undecided)
-        if (test := item.build_test(world)) is not None
+        for match in sorted(matches, key=lambda match: match.may_be_undecided)
+        if (test := match.build_test(world)) is not None
     ]
     return _all_of(tests)
 
 
 def _all_of(tests: list[PacketTest]) -> PacketTest | None:
+    """Combine tests with ``and``, or return None if there are none.
+
+    Unlike ``all()``, this passes on an UNSURE result from the last test. Short lists are unrolled for speed.
+    """
     match tests:
         case []:
             return None
-        case [one]:
-            return one
-        case [one, two]:
-            return lambda p: one(p) and two(p)
-        case [one, two, three]:
-            return lambda p: one(p) and two(p) and three(p)
-        case [one, two, three, *rest]:
-            other = _all_of(rest)
-            return lambda p: one(p) and two(p) and three(p) and other(p)  # type: ignore[misc]
+        case [first]:
+            return first
+        case [first, second]:
+            return lambda packet: first(packet) and second(packet)
+        case [first, second, third]:
+            return lambda packet: first(packet) and second(packet) and third(packet)
+        case [first, second, third, *rest]:
+            remaining = _all_of(rest)
+            return lambda packet: first(packet) and second(packet) and third(packet) and remaining(packet)  # type: ignore[misc]
     return None

@@ -1,5 +1,5 @@
-"""Profile istio: the chains, names, rules and order of istio-iptables, which its golden files hold.
+"""The istio profile, which reproduces the chains, rules and rule order of istio-iptables exactly.
 
-What these rules do to packets is theirs; docs/background/profiles.md says where profile meshnet differs. Nothing
-here is better than the original on purpose: who asks for this profile moves over without a change on the wire.
+Istio's bugs are kept on purpose, so that switching to meshnet doesn't affect traffic. See docs/background/profiles.md
+for how the meshnet profile differs.
 """

@@ -1,4 +1,4 @@
-"""istio-iptables' chains, and the phrases that its rules share."""
+"""The chain names of istio-iptables, and helpers that the istio profile's passes share."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ REDIRECT, IN_REDIRECT = "ISTIO_REDIRECT", "ISTIO_IN_REDIRECT"
 DIVERT, TPROXY, DROP = "ISTIO_DIVERT", "ISTIO_TPROXY", "ISTIO_DROP"
 
 
-def one(number: int) -> PortRange:
+def single_port(number: int) -> PortRange:
     return PortRange(number, number)
 
 
-def own_loopback(spec: Spec, family: Family, *, negated: bool = False) -> Address:
-    """The block that counts as the pod's own loopback: for IPv6 always the one address."""
+def to_loopback(spec: Spec, family: Family, *, negated: bool = False) -> Address:
+    """Return a destination match for the application's loopback range: ``outbound.loopbackCidr``, or ::1 for IPv6."""
     return destination((spec.outbound.loopback_cidr if family == 4 else LOOPBACK[6],), negated=negated)
 
 
-def owners(spec: Spec) -> tuple[tuple[str, str, Owner], ...]:
-    """Whom the sidecar runs as, as (step, origin, match): every uid, then every gid."""
+def sidecar_owners(spec: Spec) -> tuple[tuple[str, str, Owner], ...]:
+    """Return (rule id suffix, spec field, owner match) for each of the sidecar's uids and then its gids."""
     return (
-        *((f"uid-{uid}", f"sidecar.uids[{n}]", user(uid)) for n, uid in enumerate(spec.sidecar.uids)),
-        *((f"gid-{gid}", f"sidecar.gids[{n}]", group(gid)) for n, gid in enumerate(spec.sidecar.gids)),
+        *((f"uid-{uid}", f"sidecar.uids[{index}]", user(uid)) for index, uid in enumerate(spec.sidecar.uids)),
+        *((f"gid-{gid}", f"sidecar.gids[{index}]", group(gid)) for index, gid in enumerate(spec.sidecar.gids)),
     )
 
 
@@ -41,11 +41,11 @@ def inbound_table(spec: Spec) -> TableName:
 
 
 def redirects_dns(spec: Spec) -> bool:
-    """Asked for a list of resolvers and given none, istio-iptables captures no DNS."""
+    """Return whether DNS is captured. Like istio-iptables, "resolvers" mode captures nothing if the list is empty."""
     return spec.dns.capture == "all" or (spec.dns.capture == "resolvers" and bool(spec.dns.resolvers))
 
 
-def captures_loopback(spec: Spec) -> bool:
-    """Whether a listed block begins inside loopback, of either family: calls on ``lo`` are then looked at."""
+def intercepts_loopback(spec: Spec) -> bool:
+    """Return whether any entry of ``outbound.cidrs`` starts in the IPv4 or IPv6 loopback range."""
     cidrs = spec.outbound.cidrs
     return cidrs != "*" and any(LOOPBACK[cidr.family].contains(cidr.family, cidr.network) for cidr in cidrs)

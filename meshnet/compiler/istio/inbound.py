@@ -1,8 +1,8 @@
-"""Traffic to the pod: the listeners' chains, and which ports lead there. Excluded ports count beside ``*`` alone."""
+"""Inbound interception for the istio profile."""
 
 from __future__ import annotations
 
-from meshnet.compiler.istio.chains import DROP, IN_REDIRECT, INBOUND, REDIRECT, inbound_table, one
+from meshnet.compiler.istio.chains import DROP, IN_REDIRECT, INBOUND, REDIRECT, inbound_table, single_port
 from meshnet.rules.extensions.nat import redirect_to
 from meshnet.rules.extensions.ports import destination_ports
 from meshnet.rules.extensions.protocol import TCP
@@ -14,44 +14,48 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
 
 
-def invalid(draft: Draft) -> None:
+def drop_invalid(draft: Draft) -> None:
+    """Drop packets with the conntrack state INVALID, if ``dropInvalid`` is set."""
     if draft.spec.drop_invalid:
         from meshnet.rules.extensions.conntrack import in_state
 
         matches: list[Match] = [in_state("INVALID")]
-        draft.enter("mangle", "PREROUTING", "in.invalid", matches, Jump(DROP), "dropInvalid")
+        draft.add_to_hook("mangle", "PREROUTING", "in.invalid", matches, Jump(DROP), "dropInvalid")
         draft.add(("mangle", DROP), "in.invalid.drop", (), Drop(), "dropInvalid")
 
 
-def listeners(draft: Draft) -> None:
+def add_redirect_chains(draft: Draft) -> None:
+    """Add the chains that redirect to the sidecar's listeners, and exclude the tunnel port."""
     spec = draft.spec
     if spec.inbound.tunnel_port is not None:
-        tunnel: list[Match] = [TCP, destination_ports((one(spec.inbound.tunnel_port),))]
+        tunnel: list[Match] = [TCP, destination_ports((single_port(spec.inbound.tunnel_port),))]
         draft.add(("nat", INBOUND), "in.tunnel", tunnel, Return(), "inbound.tunnelPort")
-    draft.add(("nat", REDIRECT), "out.redirect", [TCP], redirect_to(one(spec.outbound.port)), "outbound.port")
+    draft.add(("nat", REDIRECT), "out.redirect", [TCP], redirect_to(single_port(spec.outbound.port)), "outbound.port")
     draft.add(("nat", IN_REDIRECT), "in.redirect", [TCP], redirect_to(spec.inbound.port), "inbound.port")
 
 
-def capture(draft: Draft) -> None:
+def intercept(draft: Draft) -> None:
+    """Intercept the inbound ports. As in istio-iptables, excluded ports apply only if ``inbound.ports`` is "*"."""
     spec = draft.spec
     if not spec.inbound.active:
         return
     table = inbound_table(spec)
-    draft.enter(table, "PREROUTING", "in.enter", [TCP], Jump(INBOUND), "inbound.mode")
+    draft.add_to_hook(table, "PREROUTING", "in.enter", [TCP], Jump(INBOUND), "inbound.mode")
     if spec.inbound.ports != "*":
-        for place, ports in enumerate(spec.inbound.ports):
-            _listen(draft, [TCP, destination_ports((ports,))], f"inbound.ports[{place}]")
+        for index, ports in enumerate(spec.inbound.ports):
+            _send_to_listener(draft, [TCP, destination_ports((ports,))], f"inbound.ports[{index}]")
         return
-    for place, ports in enumerate(spec.inbound.exclude_ports):
+    for index, ports in enumerate(spec.inbound.exclude_ports):
         matches: list[Match] = [TCP, destination_ports((ports,))]
-        draft.add((table, INBOUND), f"in.exclude.{ports}", matches, Return(), f"inbound.excludePorts[{place}]")
-    _listen(draft, [TCP], "inbound.ports")
+        draft.add((table, INBOUND), f"in.exclude.{ports}", matches, Return(), f"inbound.excludePorts[{index}]")
+    _send_to_listener(draft, [TCP], "inbound.ports")
 
 
-def _listen(draft: Draft, matches: list[Match], origin: str) -> None:
+def _send_to_listener(draft: Draft, matches: list[Match], origin: str) -> None:
+    """Send matching packets to the inbound listener, using REDIRECT or TPROXY."""
     if inbound_table(draft.spec) == "nat":
         draft.add(("nat", INBOUND), "in.capture", matches, Jump(IN_REDIRECT), origin)
         return
     from meshnet.compiler.istio import tproxy
 
-    tproxy.capture(draft, matches, origin)
+    tproxy.intercept(draft, matches, origin)

@@ -1,8 +1,8 @@
-"""Interfaces that are left alone, and those behind which virtual machines live."""
+"""The istio profile's rules for excluded interfaces and for guest (virtual machine) interfaces."""
 
 from __future__ import annotations
 
-from meshnet.compiler.common import listed
+from meshnet.compiler.common import interface_rule_labels
 from meshnet.compiler.istio.chains import REDIRECT
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.interfaces import Interface
@@ -17,33 +17,40 @@ if TYPE_CHECKING:
 
 
 def exclude(draft: Draft) -> None:
+    """Let traffic on excluded interfaces bypass the sidecar."""
     names = draft.spec.interfaces.exclude
     if not names:
         return
     tables: tuple[TableName, ...] = ("nat", "mangle") if draft.spec.inbound.mode == "tproxy" else ("nat",)
-    step, origin = listed(names, "interfaces.exclude")
+    suffix, origin = interface_rule_labels(names, "interfaces.exclude")
     for table in tables:
-        draft.enter(table, "PREROUTING", f"in.interface.{step}", [Interface("in", names)], Return(), origin)
-        draft.enter(table, "OUTPUT", f"out.interface.{step}", [Interface("out", names)], Return(), origin)
+        draft.add_to_hook(table, "PREROUTING", f"in.interface.{suffix}", [Interface("in", names)], Return(), origin)
+        draft.add_to_hook(table, "OUTPUT", f"out.interface.{suffix}", [Interface("out", names)], Return(), origin)
 
 
-def guests(draft: Draft) -> None:
-    """The original puts each of these first, so the last one stands first: redirections ahead of returns."""
+def intercept_guests(draft: Draft) -> None:
+    """Treat traffic from guest interfaces as outbound traffic.
+
+    istio-iptables inserts each of these rules at the top of the chain. They are added in reverse here to give the same
+    order, with the redirects before the RETURN rules.
+    """
     names = draft.spec.interfaces.guest
     if not names:
         return
-    step, origin = listed(names, "interfaces.guest")
-    came = Interface("in", names[::-1])
+    suffix, origin = interface_rule_labels(names, "interfaces.guest")
+    from_guest = Interface("in", names[::-1])
     outbound = draft.spec.outbound
-    captured: list[tuple[Family | None, list[Match]]] = []
+    destinations: list[tuple[Family | None, list[Match]]] = []
     if outbound.mode == "none":
         pass
     elif outbound.cidrs == "*":
-        captured = [(None, [])]
+        destinations = [(None, [])]
     else:
-        blocks = [block for block in outbound.cidrs if block.family in draft.families]
-        captured = [(block.family, [destination((block,))]) for block in blocks]
-    for family, to in reversed(captured):
-        matches: list[Match] = [came, *to]
-        draft.enter("nat", "PREROUTING", f"in.guest.{step}", matches, Jump(REDIRECT), origin, family, first=True)
-    draft.enter("nat", "PREROUTING", f"in.guest.{step}-done", [came], Return(), origin, first=True)
+        cidrs = [cidr for cidr in outbound.cidrs if cidr.family in draft.families]
+        destinations = [(cidr.family, [destination((cidr,))]) for cidr in cidrs]
+    for family, destination_matches in reversed(destinations):
+        matches: list[Match] = [from_guest, *destination_matches]
+        draft.add_to_hook(
+            "nat", "PREROUTING", f"in.guest.{suffix}", matches, Jump(REDIRECT), origin, family, first=True
+        )
+    draft.add_to_hook("nat", "PREROUTING", f"in.guest.{suffix}-done", [from_guest], Return(), origin, first=True)

@@ -1,4 +1,4 @@
-"""Where profile istio is known to fail for what a spec asks: one line each, and the profile that doesn't."""
+"""Warnings about the bugs that the istio profile inherits from istio-iptables."""
 
 from __future__ import annotations
 
@@ -8,19 +8,20 @@ if TYPE_CHECKING:
 
 
 def known_bug_warnings(spec: Spec) -> tuple[str, ...]:
-    """What to tell who is about to get these rules; docs/background/profiles.md has the packets that show each."""
+    """Return a warning for each known bug that affects the spec. See docs/background/profiles.md for examples."""
     if spec.profile != "istio" or not spec.inbound.active:
         return ()
-    found = []
-    mortal = [uid for uid in spec.sidecar.uids if uid != 0]
-    if spec.inbound.mode == "tproxy" and mortal:
-        found.append(
-            f"a sidecar that runs as uid {mortal[0]} under TPROXY is sent back to itself without end when it keeps a "
-            "client's address; --profile meshnet lets it through"
+    warnings = []
+    non_root_uids = [uid for uid in spec.sidecar.uids if uid != 0]
+    if spec.inbound.mode == "tproxy" and non_root_uids:
+        warnings.append(
+            f"in TPROXY mode, Istio's rules cause a redirect loop if the sidecar runs as uid {non_root_uids[0]} "
+            "and preserves the client's address; use --profile meshnet to avoid this"
         )
     if spec.inbound.mode == "redirect" and len(spec.sidecar.uids) > 1:
-        found.append(
-            f"with several proxy uids under REDIRECT, calls of uid {spec.sidecar.uids[1]} to its own pod pass the "
-            "inbound listener by; --profile meshnet takes them all there"
+        warnings.append(
+            "in REDIRECT mode, Istio's rules only fully support one proxy uid: connections from "
+            f"uid {spec.sidecar.uids[1]} to its own pod bypass the inbound listener; "
+            "use --profile meshnet to intercept them"
         )
-    return tuple(found)
+    return tuple(warnings)

@@ -1,4 +1,4 @@
-"""The passes of profile istio, in the order in which the original appends its rules."""
+"""The passes of the istio profile, in the order in which istio-iptables appends its rules."""
 
 from __future__ import annotations
 
@@ -14,23 +14,29 @@ if TYPE_CHECKING:
 
 
 def passes(spec: Spec) -> Iterator[Callable[[Draft], None]]:
-    """Yield the passes in order. Those about interfaces, TPROXY and DNS are imported if the spec needs them."""
+    """Yield the passes in order. The interface, TPROXY and DNS passes are imported only if the spec needs them."""
     uses_tproxy, uses_dns = spec.inbound.mode == "tproxy", redirects_dns(spec)
     if spec.interfaces.guest or spec.interfaces.exclude:
         from meshnet.compiler.istio import interfaces
 
-        yield from (interfaces.guests, interfaces.exclude)
-    yield from (inbound.invalid, inbound.listeners)
+        yield from (interfaces.intercept_guests, interfaces.exclude)
+    yield from (inbound.drop_invalid, inbound.add_redirect_chains)
     if uses_tproxy:
         from meshnet.compiler.istio import tproxy
 
-        yield from (tproxy.guard, tproxy.listener)
-    yield from (inbound.capture, outbound.enter, outbound.exclude_ports, outbound.passthrough, outbound.sidecar)
-    yield outbound.groups
+        yield from (tproxy.exclude_local_traffic, tproxy.add_chains)
+    yield from (
+        inbound.intercept,
+        outbound.add_output_jump,
+        outbound.exclude_ports,
+        outbound.exclude_passthrough,
+        outbound.add_sidecar_rules,
+    )
+    yield outbound.exclude_groups
     if uses_dns:
         from meshnet.compiler.istio import dns
 
-        yield from (dns.capture, dns.zones)
-    yield from (outbound.loopback, outbound.exclude_cidrs, outbound.capture)
+        yield from (dns.capture, dns.assign_zones)
+    yield from (outbound.exclude_loopback, outbound.exclude_cidrs, outbound.intercept)
     if uses_tproxy:
-        yield from (tproxy.marks, tproxy.routes)
+        yield from (tproxy.add_mark_rules, tproxy.add_routes)

@@ -1,4 +1,4 @@
-"""Traffic of the pod's processes, in the original's order: excluded ports, 127.0.0.6, the sidecar, groups, the rest."""
+"""Outbound interception for the istio profile. The functions appear in the same order as their rules."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from meshnet.compiler.istio.chains import (
     IN_REDIRECT,
     OUTPUT,
     REDIRECT,
-    captures_loopback,
-    one,
-    own_loopback,
-    owners,
+    intercepts_loopback,
     redirects_dns,
+    sidecar_owners,
+    single_port,
+    to_loopback,
 )
 from meshnet.rules.extensions.addresses import destination, source
 from meshnet.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE
@@ -30,19 +30,21 @@ if TYPE_CHECKING:
 CHAIN: tuple[TableName, str] = ("nat", OUTPUT)
 
 
-def enter(draft: Draft) -> None:
-    draft.enter("nat", "OUTPUT", "out.enter", (), Jump(OUTPUT), "outbound.mode")
+def add_output_jump(draft: Draft) -> None:
+    """Jump from the nat table's OUTPUT chain to ISTIO_OUTPUT."""
+    draft.add_to_hook("nat", "OUTPUT", "out.enter", (), Jump(OUTPUT), "outbound.mode")
 
 
 def exclude_ports(draft: Draft) -> None:
-    for place, ports in enumerate(draft.spec.outbound.exclude_ports):
+    for index, ports in enumerate(draft.spec.outbound.exclude_ports):
         for transport, protocol in TRANSPORTS.items():
             matches: list[Match] = [protocol, destination_ports((ports,))]
-            rule = f"out.exclude.{transport}-{ports}"
-            draft.add(CHAIN, rule, matches, Return(), f"outbound.excludePorts[{place}]")
+            rule_id = f"out.exclude.{transport}-{ports}"
+            draft.add(CHAIN, rule_id, matches, Return(), f"outbound.excludePorts[{index}]")
 
 
-def passthrough(draft: Draft) -> None:
+def exclude_passthrough(draft: Draft) -> None:
+    """Exclude the sidecar's connections to the application, which come from 127.0.0.6 or ::6."""
     spec = draft.spec
     for family in draft.families:
         address = spec.passthrough.for_family(family)
@@ -52,61 +54,77 @@ def passthrough(draft: Draft) -> None:
             draft.loopback_addresses.append(LoopbackAddress(address, spec.routing.table))
 
 
-def sidecar(draft: Draft) -> None:
-    """Three rules for each uid and each gid. The second one's own-pod rule stands behind the first one's return."""
+def add_sidecar_rules(draft: Draft) -> None:
+    """Add up to three rules for each of the sidecar's uids and gids.
+
+    1. Redirect this owner's connections to the pod's address to the inbound listener.
+    2. Exclude all other owners' traffic on ``lo``.
+    3. Exclude the rest of this owner's traffic.
+
+    As in istio-iptables, rule 2 for the first owner shadows rule 1 for later owners.
+    """
     spec = draft.spec
     with_dns = redirects_dns(spec)
-    for step, origin, who in owners(spec):
-        # TCP to port 53 is the DNS proxy's business, also when the sidecar's user sends it; gids lack the exception.
-        around: list[PortRange] = [one(53)] if with_dns and who.field == "uid" else []
+    for suffix, origin, owner in sidecar_owners(spec):
+        # With DNS capture, istio-iptables exempts TCP port 53 from rule 1 for uids, but not for gids.
+        exempt_ports: list[PortRange] = [single_port(53)] if with_dns and owner.field == "uid" else []
         if spec.inbound.tunnel_port is not None:
-            around.append(one(spec.inbound.tunnel_port))
-        other_ports = (destination_ports(tuple(around), negated=True),) if around else ()
+            exempt_ports.append(single_port(spec.inbound.tunnel_port))
+        other_ports = (destination_ports(tuple(exempt_ports), negated=True),) if exempt_ports else ()
         for family in draft.families:
-            own: list[Match] = [TO_LOOPBACK_INTERFACE, own_loopback(spec, family, negated=True), TCP, *other_ports, who]
-            draft.add(CHAIN, f"out.own-pod.{step}", own, Jump(IN_REDIRECT), origin, family)
-        if not captures_loopback(spec):
-            but_dns = (TCP, destination_ports((one(53),), negated=True)) if with_dns else ()
-            application: list[Match] = [TO_LOOPBACK_INTERFACE, *but_dns, not_owned_by(who)]
-            draft.add(CHAIN, f"out.itself.{step}", application, Return(), origin)
-        draft.add(CHAIN, f"out.sidecar.{step}", [who], Return(), origin)
+            to_own_pod: list[Match] = [
+                TO_LOOPBACK_INTERFACE,
+                to_loopback(spec, family, negated=True),
+                TCP,
+                *other_ports,
+                owner,
+            ]
+            draft.add(CHAIN, f"out.own-pod.{suffix}", to_own_pod, Jump(IN_REDIRECT), origin, family)
+        if not intercepts_loopback(spec):
+            not_dns = (TCP, destination_ports((single_port(53),), negated=True)) if with_dns else ()
+            application: list[Match] = [TO_LOOPBACK_INTERFACE, *not_dns, not_owned_by(owner)]
+            draft.add(CHAIN, f"out.itself.{suffix}", application, Return(), origin)
+        draft.add(CHAIN, f"out.sidecar.{suffix}", [owner], Return(), origin)
 
 
-def groups(draft: Draft) -> None:
+def exclude_groups(draft: Draft) -> None:
+    """Exclude the groups in ``excludeGroups`` or, if ``groups`` is a list, all unlisted groups."""
     outbound = draft.spec.outbound
     if outbound.groups == "*":
-        for place, gid in enumerate(outbound.exclude_groups):
-            origin = f"outbound.excludeGroups[{place}]"
+        for index, gid in enumerate(outbound.exclude_groups):
+            origin = f"outbound.excludeGroups[{index}]"
             draft.add(CHAIN, f"out.group.{gid}", [group(gid)], Return(), origin)
         return
-    others: list[Match] = [not_owned_by(group(*outbound.groups))] if outbound.groups else []
-    draft.add(CHAIN, "out.groups.others", others, Return(), "outbound.groups")
+    other_groups: list[Match] = [not_owned_by(group(*outbound.groups))] if outbound.groups else []
+    draft.add(CHAIN, "out.groups.others", other_groups, Return(), "outbound.groups")
 
 
-def loopback(draft: Draft) -> None:
+def exclude_loopback(draft: Draft) -> None:
+    """Exclude traffic to the application's loopback range."""
     for family in draft.families:
-        matches: list[Match] = [own_loopback(draft.spec, family)]
+        matches: list[Match] = [to_loopback(draft.spec, family)]
         draft.add(CHAIN, "out.loopback", matches, Return(), "outbound.loopbackCidr", family)
 
 
 def exclude_cidrs(draft: Draft) -> None:
-    for place, block in enumerate(draft.spec.outbound.exclude_cidrs):
-        if block.family in draft.families:
-            origin = f"outbound.excludeCidrs[{place}]"
-            draft.add(CHAIN, "out.exclude.cidr", [destination((block,))], Return(), origin, block.family)
+    for index, cidr in enumerate(draft.spec.outbound.exclude_cidrs):
+        if cidr.family in draft.families:
+            origin = f"outbound.excludeCidrs[{index}]"
+            draft.add(CHAIN, "out.exclude.cidr", [destination((cidr,))], Return(), origin, cidr.family)
 
 
-def capture(draft: Draft) -> None:
+def intercept(draft: Draft) -> None:
+    """Redirect traffic for ``outbound.ports`` and ``outbound.cidrs`` to the outbound listener."""
     outbound = draft.spec.outbound
     if outbound.mode == "none":
         return
-    for place, ports in enumerate(outbound.ports):
+    for index, ports in enumerate(outbound.ports):
         matches: list[Match] = [TCP, destination_ports((ports,))]
-        draft.add(CHAIN, f"out.capture.{ports}", matches, Jump(REDIRECT), f"outbound.ports[{place}]")
+        draft.add(CHAIN, f"out.capture.{ports}", matches, Jump(REDIRECT), f"outbound.ports[{index}]")
     if outbound.cidrs == "*":
         draft.add(CHAIN, "out.capture.all", (), Jump(REDIRECT), "outbound.cidrs")
         return
-    for place, block in enumerate(outbound.cidrs):
-        if block.family in draft.families:
-            origin = f"outbound.cidrs[{place}]"
-            draft.add(CHAIN, "out.capture.cidr", [destination((block,))], Jump(REDIRECT), origin, block.family)
+    for index, cidr in enumerate(outbound.cidrs):
+        if cidr.family in draft.families:
+            origin = f"outbound.cidrs[{index}]"
+            draft.add(CHAIN, "out.capture.cidr", [destination((cidr,))], Jump(REDIRECT), origin, cidr.family)

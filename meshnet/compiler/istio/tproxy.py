@@ -1,8 +1,11 @@
-"""Inbound traffic under TPROXY: its chains, the mark kept on the connection, and the sidecar's way to its own pod."""
+"""Inbound interception in TPROXY mode for the istio profile.
+
+The inbound mark means "deliver locally". The outbound mark identifies the sidecar's connections to its own pod.
+"""
 
 from __future__ import annotations
 
-from meshnet.compiler.istio.chains import DIVERT, INBOUND, TPROXY, own_loopback, owners
+from meshnet.compiler.istio.chains import DIVERT, INBOUND, TPROXY, sidecar_owners, to_loopback
 from meshnet.model.cidr import Cidr
 from meshnet.model.routing import PolicyRule, Route
 from meshnet.rules.extensions.addresses import source
@@ -20,19 +23,22 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
 
 
-def guard(draft: Draft) -> None:
-    """At the head of the inbound chain: what has the mark, what comes from 127.0.0.6, what calls itself."""
+def exclude_local_traffic(draft: Draft) -> None:
+    """Exclude the sidecar's connections to the application, and the application's connections to itself."""
     spec = draft.spec
     marked: list[Match] = [TCP, has_mark(spec.marks.inbound_mark)]
     draft.add(("mangle", INBOUND), "in.guard.marked", marked, Return(), "marks.inbound")
     for family in draft.families:
-        passed: list[Match] = [TCP, source((spec.passthrough.for_family(family),)), Interface("in", ("lo",))]
-        draft.add(("mangle", INBOUND), "in.guard.passthrough", passed, Return(), f"passthrough.ipv{family}", family)
-    itself: list[Match] = [TCP, Interface("in", ("lo",)), has_mark(spec.marks.outbound_mark, negated=True)]
-    draft.add(("mangle", INBOUND), "in.guard.itself", itself, Return(), "marks.outbound")
+        from_passthrough: list[Match] = [TCP, source((spec.passthrough.for_family(family),)), Interface("in", ("lo",))]
+        draft.add(
+            ("mangle", INBOUND), "in.guard.passthrough", from_passthrough, Return(), f"passthrough.ipv{family}", family
+        )
+    within_pod: list[Match] = [TCP, Interface("in", ("lo",)), has_mark(spec.marks.outbound_mark, negated=True)]
+    draft.add(("mangle", INBOUND), "in.guard.itself", within_pod, Return(), "marks.outbound")
 
 
-def listener(draft: Draft) -> None:
+def add_chains(draft: Draft) -> None:
+    """Add ISTIO_DIVERT, which marks and accepts packets, and ISTIO_TPROXY, which sends them to the inbound listener."""
     spec = draft.spec
     if not spec.inbound.active:
         return
@@ -40,37 +46,38 @@ def listener(draft: Draft) -> None:
     draft.add(("mangle", DIVERT), "in.divert.mark", (), set_mark(mark), "marks.inbound")
     draft.add(("mangle", DIVERT), "in.divert.accept", (), Accept(), "inbound.mode")
     for family in draft.families:
-        matches: list[Match] = [own_loopback(spec, family, negated=True), TCP]
+        matches: list[Match] = [to_loopback(spec, family, negated=True), TCP]
         target = tproxy_to(spec.inbound.port.first, mark)
         draft.add(("mangle", TPROXY), "in.tproxy", matches, target, "inbound.port", family)
 
 
-def capture(draft: Draft, matches: list[Match], origin: str) -> None:
-    """Lead packets to the listener, or to the socket of their connection."""
-    known = in_state("RELATED", "ESTABLISHED")
-    draft.add(("mangle", INBOUND), "in.established", [*matches, known], Jump(DIVERT), origin)
+def intercept(draft: Draft, matches: list[Match], origin: str) -> None:
+    """Send matching packets to their connection's socket or, for a new connection, to the inbound listener."""
+    established = in_state("RELATED", "ESTABLISHED")
+    draft.add(("mangle", INBOUND), "in.established", [*matches, established], Jump(DIVERT), origin)
     draft.add(("mangle", INBOUND), "in.capture", matches, Jump(TPROXY), origin)
 
 
-def marks(draft: Draft) -> None:
+def add_mark_rules(draft: Draft) -> None:
+    """Mark the sidecar's connections to its own pod, and copy the inbound mark to the application's replies."""
     spec = draft.spec
     mark = spec.marks.inbound_mark
-    spoofed: list[Match] = [TCP, has_mark(mark)]
+    marked: list[Match] = [TCP, has_mark(mark)]
     origin = "inbound.originalSource"
-    draft.enter("mangle", "PREROUTING", "in.source.save", spoofed, SaveMark(mark.mask, mark.mask), origin)
+    draft.add_to_hook("mangle", "PREROUTING", "in.source.save", marked, SaveMark(mark.mask, mark.mask), origin)
     on_lo: list[Match] = [TCP, TO_LOOPBACK_INTERFACE, has_mark(mark)]
-    draft.enter("mangle", "OUTPUT", "out.source.done", on_lo, Return(), origin)
-    for step, place, who in owners(spec):
+    draft.add_to_hook("mangle", "OUTPUT", "out.source.done", on_lo, Return(), origin)
+    for suffix, owner_origin, owner in sidecar_owners(spec):
         for family in draft.families:
-            matches: list[Match] = [own_loopback(spec, family, negated=True), TCP, TO_LOOPBACK_INTERFACE, who]
+            matches: list[Match] = [to_loopback(spec, family, negated=True), TCP, TO_LOOPBACK_INTERFACE, owner]
             target = set_mark(spec.marks.outbound_mark)
-            draft.enter("mangle", "OUTPUT", f"out.own-pod.{step}", matches, target, place, family)
+            draft.add_to_hook("mangle", "OUTPUT", f"out.own-pod.{suffix}", matches, target, owner_origin, family)
     reply: list[Match] = [TCP, has_connection_mark(mark)]
-    draft.enter("mangle", "OUTPUT", "out.source.restore", reply, RestoreMark(mark.mask, mark.mask), origin)
+    draft.add_to_hook("mangle", "OUTPUT", "out.source.restore", reply, RestoreMark(mark.mask, mark.mask), origin)
 
 
-def routes(draft: Draft) -> None:
-    """None without a captured port, though the marks' rules are written all the same."""
+def add_routes(draft: Draft) -> None:
+    """Deliver packets with the inbound mark locally. No routes are needed if no inbound port is intercepted."""
     spec = draft.spec
     if not spec.inbound.active:
         return

@@ -1,1 +1,1 @@
-"""The passes, in the order in which ``pipeline`` lists them. A pass knows no backend."""
+"""The passes of the meshnet profile. Each adds backend-neutral rules to a Draft, in the order listed in ``order``."""

@@ -1,9 +1,8 @@
-"""DNS capture, in a conntrack zone of its own so that application and sidecar can share a source port.
+"""DNS capture: redirect the application's queries to the sidecar's DNS proxy.
 
-The application's query is translated to the DNS proxy. If the sidecar then asks the same resolver from the same
-port, its packet is, to conntrack, one more packet of the application's connection, and would be translated to the
-sidecar itself. So captured queries and their answers live in a zone of their own, and nothing else does: the
-sidecar's queries and the resolvers' answers meet in the default zone, where no rule has to know them.
+Captured queries and their replies use a separate conntrack zone, the capture zone. Without it, a query from the sidecar
+with the same resolver and source port would match the application's conntrack entry and be redirected back to the
+sidecar. The sidecar's queries stay in the default zone, so the resolvers' replies need no rules.
 """
 
 from __future__ import annotations
@@ -11,11 +10,11 @@ from __future__ import annotations
 from meshnet.compiler.common import (
     DNS_TRANSPORTS,
     TO_DNS,
-    captures_nobody,
-    dns_captured,
-    identities,
+    captures_dns,
+    excludes_all_groups,
+    sidecar_identities,
 )
-from meshnet.compiler.draft import GUEST, OUT
+from meshnet.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN
 from meshnet.model.cidr import LOOPBACK
 from meshnet.model.names import ZONE_CAPTURED
 from meshnet.model.ports import PortRange
@@ -37,77 +36,80 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
 
 
-def answer_zones(draft: Draft) -> None:
-    """raw OUTPUT, first part: the DNS proxy's answers belong to the captured queries."""
-    if not dns_captured(draft.spec):
+def assign_reply_zone(draft: Draft) -> None:
+    """Put the DNS proxy's replies in the capture zone. This must run before the other DNS passes."""
+    if not captures_dns(draft.spec):
         return
-    answers = source_ports((PortRange(draft.spec.dns.port, draft.spec.dns.port),))
+    from_proxy = source_ports((PortRange(draft.spec.dns.port, draft.spec.dns.port),))
     for transport in DNS_TRANSPORTS:
-        matches: list[Match] = [TRANSPORTS[transport], answers]
-        draft.add(("raw", OUT), f"out.dns.answer-{transport}", matches, zone(ZONE_CAPTURED), "dns.port")
+        matches: list[Match] = [TRANSPORTS[transport], from_proxy]
+        draft.add(("raw", OUTPUT_CHAIN), f"out.dns.answer-{transport}", matches, zone(ZONE_CAPTURED), "dns.port")
 
 
-def sidecar(draft: Draft) -> None:
-    """raw OUTPUT, next: the sidecar's own queries are no captured ones."""
-    if not dns_captured(draft.spec):
+def exclude_sidecar(draft: Draft) -> None:
+    """Keep the sidecar's own queries out of the capture zone."""
+    if not captures_dns(draft.spec):
         return
-    for step, origin, who in identities(draft.spec):
-        draft.add(("raw", OUT), f"out.dns.{step}", [who], Return(), origin)
+    for suffix, origin, identity in sidecar_identities(draft.spec):
+        draft.add(("raw", OUTPUT_CHAIN), f"out.dns.{suffix}", [identity], Return(), origin)
 
 
-def query_zones(draft: Draft) -> None:
-    """raw OUTPUT, last part, behind the exclusions: what the application asks."""
-    if not dns_captured(draft.spec) or captures_nobody(draft.spec):
+def assign_query_zone(draft: Draft) -> None:
+    """Put the application's queries in the capture zone. This must run after the exclusion passes."""
+    if not captures_dns(draft.spec) or excludes_all_groups(draft.spec):
         return
     for transport in DNS_TRANSPORTS:
-        _direct_zone(draft, transport)
-    _zone(draft, OUT, "out")
+        _add_direct_query_rule(draft, transport)
+    _add_zone_rules(draft, OUTPUT_CHAIN, "out")
 
 
 def capture(draft: Draft) -> None:
-    if not captures_nobody(draft.spec):
-        _redirect(draft, ("nat", OUT), "out")
+    """Redirect the application's queries to the DNS proxy."""
+    if not excludes_all_groups(draft.spec):
+        _add_redirects(draft, ("nat", OUTPUT_CHAIN), "out")
 
 
 def capture_guests(draft: Draft) -> None:
-    """A guest's queries; their answers leave from the DNS port and find their zone by the rule for answers."""
-    if not dns_captured(draft.spec):
+    """Capture queries from guests (VMs or nested containers). ``assign_reply_zone`` already covers the replies."""
+    if not captures_dns(draft.spec):
         return
-    _redirect(draft, ("nat", GUEST), "guest")
-    _zone(draft, GUEST, "guest")
+    _add_redirects(draft, ("nat", GUEST_CHAIN), "guest")
+    _add_zone_rules(draft, GUEST_CHAIN, "guest")
 
 
-def _zone(draft: Draft, chain: str, where: str) -> None:
+def _add_zone_rules(draft: Draft, chain: str, id_prefix: str) -> None:
+    """Add rules to a chain of the raw table that put captured queries in the capture zone."""
     for transport in DNS_TRANSPORTS:
         for family, resolvers in captured_resolvers(draft):
             query: list[Match] = [*resolvers, TRANSPORTS[transport], TO_DNS]
-            rule = f"{where}.dns.query-{transport}"
-            draft.add(("raw", chain), rule, query, zone(ZONE_CAPTURED), "dns.capture", family)
+            rule_id = f"{id_prefix}.dns.query-{transport}"
+            draft.add(("raw", chain), rule_id, query, zone(ZONE_CAPTURED), "dns.capture", family)
 
 
-def _direct_zone(draft: Draft, transport: Transport) -> None:
-    """Somebody in the pod who asks the DNS port directly is answered from it, so the query is in that zone too."""
+def _add_direct_query_rule(draft: Draft, transport: Transport) -> None:
+    """Put queries sent directly to the DNS proxy's port in the capture zone, because the replies will be in it."""
     port = destination_ports((PortRange(draft.spec.dns.port, draft.spec.dns.port),))
     matches: list[Match] = [TO_LOOPBACK_INTERFACE, TRANSPORTS[transport], port]
-    draft.add(("raw", OUT), f"out.dns.direct-{transport}", matches, zone(ZONE_CAPTURED), "dns.port")
+    draft.add(("raw", OUTPUT_CHAIN), f"out.dns.direct-{transport}", matches, zone(ZONE_CAPTURED), "dns.port")
 
 
-def _redirect(draft: Draft, chain: tuple[TableName, str], where: str) -> None:
-    if not dns_captured(draft.spec):
+def _add_redirects(draft: Draft, chain: tuple[TableName, str], id_prefix: str) -> None:
+    """Add rules to ``chain`` that redirect queries to the DNS proxy, if DNS capture is on."""
+    if not captures_dns(draft.spec):
         return
     target = redirect_to(PortRange(draft.spec.dns.port, draft.spec.dns.port))
     for transport in DNS_TRANSPORTS:
-        for family, resolvers in captured_resolvers(draft, guest=chain == ("nat", GUEST)):
+        for family, resolvers in captured_resolvers(draft, guest=chain == ("nat", GUEST_CHAIN)):
             matches: list[Match] = [*resolvers, TRANSPORTS[transport], TO_DNS]
-            draft.add(chain, f"{where}.dns.{transport}", matches, target, "dns.capture", family)
+            draft.add(chain, f"{id_prefix}.dns.{transport}", matches, target, "dns.capture", family)
 
 
 def captured_resolvers(draft: Draft, *, guest: bool = False) -> list[tuple[Family | None, tuple[Address, ...]]]:
-    """One entry without a destination when all DNS is captured, otherwise one for each family that has resolvers.
+    """Return (family, destination matches) for the captured resolvers, or [(None, ())] if all queries are captured.
 
-    A resolver on the pod's loopback is nothing that a guest's packet can be addressed to.
+    With ``guest``, resolvers on loopback are omitted, because a VM or nested container cannot reach them.
     """
     if draft.spec.dns.capture == "all":
         return [(None, ())]
-    reachable = [block for block in draft.spec.dns.resolvers if not (guest and LOOPBACK[block.family].covers(block))]
-    return [(family, (destination(blocks),)) for family, blocks in draft.blocks(reachable)]
+    reachable = [cidr for cidr in draft.spec.dns.resolvers if not (guest and LOOPBACK[cidr.family].covers(cidr))]
+    return [(family, (destination(cidrs),)) for family, cidrs in draft.group_by_family(reachable)]

@@ -1,14 +1,17 @@
-"""What is never captured on its way out: ports, CIDRs, groups and users. Exclusion wins over every inclusion.
+"""Outbound exclusions by port, CIDR, group and user. Exclusions take precedence over all inclusions.
 
-The same list stands wherever an outbound decision is made: nat OUTPUT for everybody, mangle OUTPUT for the sidecar's
-calls to its own pod under TPROXY, raw OUTPUT so that an excluded query stays in the default conntrack zone, and the
-chain for what guests send (which has no socket here, so no owner).
+They are repeated in every chain that handles outbound traffic:
+
+- nat OUTPUT, for all processes in the pod
+- mangle OUTPUT, for the sidecar's connections to its own pod in TPROXY mode
+- raw OUTPUT, so that excluded DNS queries stay in the default conntrack zone
+- the guest chains, for traffic from VMs and nested containers
 """
 
 from __future__ import annotations
 
-from meshnet.compiler.common import DNS_TRANSPORTS, dns_captured
-from meshnet.compiler.draft import GUEST, OUT, SELF
+from meshnet.compiler.common import DNS_TRANSPORTS, captures_dns
+from meshnet.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN, OWN_POD_CHAIN
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.owner import Owner, group
 from meshnet.rules.extensions.ports import destination_ports
@@ -26,83 +29,93 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
 
 
-def outbound(draft: Draft) -> None:
-    _ports(draft, ("nat", OUT))
-    _destinations(draft, ("nat", OUT))
-    _groups(draft, ("nat", OUT))
-    _users(draft, ("nat", OUT), enumerate(draft.spec.outbound.exclude_users))
+def add_outbound_exclusions(draft: Draft) -> None:
+    """Add the exclusions for traffic from the pod's processes."""
+    _exclude_ports(draft, ("nat", OUTPUT_CHAIN))
+    _exclude_cidrs(draft, ("nat", OUTPUT_CHAIN))
+    _exclude_groups(draft, ("nat", OUTPUT_CHAIN))
+    _exclude_users(draft, ("nat", OUTPUT_CHAIN), enumerate(draft.spec.outbound.exclude_users))
     if draft.spec.inbound.mode == "tproxy":
-        _ports(draft, ("mangle", SELF))
-        _destinations(draft, ("mangle", SELF))
-        _groups(draft, ("mangle", SELF))
-        _users(draft, ("mangle", SELF), enumerate(draft.spec.outbound.exclude_users), ("tcp",))
+        _exclude_ports(draft, ("mangle", OWN_POD_CHAIN))
+        _exclude_cidrs(draft, ("mangle", OWN_POD_CHAIN))
+        _exclude_groups(draft, ("mangle", OWN_POD_CHAIN))
+        _exclude_users(draft, ("mangle", OWN_POD_CHAIN), enumerate(draft.spec.outbound.exclude_users), ("tcp",))
 
 
-def queries(draft: Draft) -> None:
-    """For raw OUTPUT, behind the rules for the sidecar's own packets; only while there is DNS capture."""
-    if dns_captured(draft.spec):
-        _destinations(draft, ("raw", OUT))
-        _groups(draft, ("raw", OUT))
-        about_dns = [(n, entry) for n, entry in enumerate(draft.spec.outbound.exclude_users) if _covers(entry, 53)]
-        _users(draft, ("raw", OUT), about_dns)
+def add_dns_exclusions(draft: Draft) -> None:
+    """Keep excluded DNS queries in the default conntrack zone, if DNS capture is on."""
+    if captures_dns(draft.spec):
+        _exclude_cidrs(draft, ("raw", OUTPUT_CHAIN))
+        _exclude_groups(draft, ("raw", OUTPUT_CHAIN))
+        dns_entries = [
+            (index, entry) for index, entry in enumerate(draft.spec.outbound.exclude_users) if _covers_port(entry, 53)
+        ]
+        _exclude_users(draft, ("raw", OUTPUT_CHAIN), dns_entries)
 
 
-def guests(draft: Draft) -> None:
-    _ports(draft, ("nat", GUEST))
-    _destinations(draft, ("nat", GUEST))
-    if dns_captured(draft.spec):
-        _destinations(draft, ("raw", GUEST))
+def add_guest_exclusions(draft: Draft) -> None:
+    """Add the port and CIDR exclusions for guest traffic. It has no socket owner, so users and groups don't apply."""
+    _exclude_ports(draft, ("nat", GUEST_CHAIN))
+    _exclude_cidrs(draft, ("nat", GUEST_CHAIN))
+    if captures_dns(draft.spec):
+        _exclude_cidrs(draft, ("raw", GUEST_CHAIN))
 
 
-def _ports(draft: Draft, chain: tuple[TableName, str]) -> None:
+def _exclude_ports(draft: Draft, chain: tuple[TableName, str]) -> None:
     outbound = draft.spec.outbound
     if not outbound.exclude_ports:
         return
     ports = destination_ports(outbound.exclude_ports)
-    draft.add(chain, f"{_where(chain)}.exclude.ports", [TCP, ports], Return(), "outbound.excludePorts")
-    # Of UDP nothing but DNS is captured otherwise, and an excluded port 53 means that it isn't.
-    if chain[0] == "nat" and (outbound.udp_port is not None or outbound.otherwise == "reject"):
-        draft.add(chain, f"{_where(chain)}.exclude.ports-udp", [UDP, ports], Return(), "outbound.excludePorts")
+    draft.add(chain, f"{_id_prefix(chain)}.exclude.ports", [TCP, ports], Return(), "outbound.excludePorts")
+    # UDP needs a rule only if it can be intercepted or rejected. DNS needs none: excluding port 53 disables capture.
+    table, _ = chain
+    if table == "nat" and (outbound.udp_port is not None or outbound.otherwise == "reject"):
+        draft.add(chain, f"{_id_prefix(chain)}.exclude.ports-udp", [UDP, ports], Return(), "outbound.excludePorts")
 
 
-def _destinations(draft: Draft, chain: tuple[TableName, str]) -> None:
-    for family, blocks in draft.blocks(draft.spec.outbound.exclude_cidrs):
-        matches: list[Match] = [destination(blocks)]
-        draft.add(chain, f"{_where(chain)}.exclude.cidrs", matches, Return(), "outbound.excludeCidrs", family)
+def _exclude_cidrs(draft: Draft, chain: tuple[TableName, str]) -> None:
+    for family, cidrs in draft.group_by_family(draft.spec.outbound.exclude_cidrs):
+        matches: list[Match] = [destination(cidrs)]
+        draft.add(chain, f"{_id_prefix(chain)}.exclude.cidrs", matches, Return(), "outbound.excludeCidrs", family)
 
 
-def _groups(draft: Draft, chain: tuple[TableName, str]) -> None:
+def _exclude_groups(draft: Draft, chain: tuple[TableName, str]) -> None:
     if groups := draft.spec.outbound.exclude_groups:
         matches: list[Match] = [group(*groups)]
-        draft.add(chain, f"{_where(chain)}.exclude.groups", matches, Return(), "outbound.excludeGroups")
+        draft.add(chain, f"{_id_prefix(chain)}.exclude.groups", matches, Return(), "outbound.excludeGroups")
 
 
-def _users(
+def _exclude_users(
     draft: Draft,
     chain: tuple[TableName, str],
     entries: Iterable[tuple[int, UserExclusion]],
     transports: tuple[Transport, ...] = DNS_TRANSPORTS,
 ) -> None:
-    """``transports`` are those that come to the chain: a rule about another one would never be reached."""
-    for place, entry in entries:
-        who = Owner("uid", tuple((ids.first, ids.last) for ids in entry.uids))
-        origin = f"outbound.excludeUsers[{place}]"
-        for step, packets in _packets(entry, transports):
-            draft.add(chain, f"{_where(chain)}.exclude.users-{place}{step}", [*packets, who], Return(), origin)
+    """Add RETURN rules for (index, entry) pairs from ``outbound.excludeUsers``.
+
+    ``transports`` lists the protocols that can reach the chain. Rules for other protocols are omitted.
+    """
+    for index, entry in entries:
+        owner = Owner("uid", tuple((ids.first, ids.last) for ids in entry.uids))
+        origin = f"outbound.excludeUsers[{index}]"
+        for suffix, matches in _traffic_matches(entry, transports):
+            draft.add(chain, f"{_id_prefix(chain)}.exclude.users-{index}{suffix}", [*matches, owner], Return(), origin)
 
 
-def _packets(entry: UserExclusion, come: tuple[Transport, ...]) -> list[tuple[str, list[Match]]]:
-    """The packets that an entry is about, as (step, matches)."""
+def _traffic_matches(entry: UserExclusion, chain_transports: tuple[Transport, ...]) -> list[tuple[str, list[Match]]]:
+    """Return (rule id suffix, protocol and port matches) for each rule that a user exclusion needs."""
     if entry.ports == "*" and entry.transport == "all":
         return [("", [])]
     ports: list[Match] = [] if entry.ports == "*" else [destination_ports(entry.ports)]
-    transports = [one for one in come if entry.transport in (one, "all")]
+    transports = [candidate for candidate in chain_transports if entry.transport in (candidate, "all")]
     return [(f"-{transport}", [TRANSPORTS[transport], *ports]) for transport in transports]
 
 
-def _covers(entry: UserExclusion, port: int) -> bool:
+def _covers_port(entry: UserExclusion, port: int) -> bool:
     return entry.ports == "*" or any(ports.covers(port) for ports in entry.ports)
 
 
-def _where(chain: tuple[TableName, str]) -> str:
-    return {OUT: "out", SELF: "self", GUEST: "guest"}[chain[1]]
+def _id_prefix(chain: tuple[TableName, str]) -> str:
+    """Return the prefix for the ids of rules in a chain."""
+    _, name = chain
+    return {OUTPUT_CHAIN: "out", OWN_POD_CHAIN: "self", GUEST_CHAIN: "guest"}[name]

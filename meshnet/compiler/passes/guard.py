@@ -1,14 +1,9 @@
-"""What nothing else may touch: localhost, excluded interfaces in every table, and invalid segments where they are
-dropped.
-
-Scenario behind ``dropInvalid``: a client retransmits a segment outside the window; conntrack calls it INVALID and
-takes no NAT back, so under REDIRECT the pod's own stack answers a connection it never had with a reset.
-"""
+"""Rules that come before all others, to drop or exclude packets that must never be intercepted."""
 
 from __future__ import annotations
 
-from meshnet.compiler.common import listed, needs_localnet
-from meshnet.compiler.draft import OUT, PRE
+from meshnet.compiler.common import interface_rule_labels, needs_localnet
+from meshnet.compiler.draft import OUTPUT_CHAIN, PREROUTING_CHAIN
 from meshnet.model.cidr import LOOPBACK
 from meshnet.model.hooks import STEERING_TABLES
 from meshnet.model.routing import Route
@@ -25,44 +20,50 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
 
 
-def localhost(draft: Draft) -> None:
-    """Drop packets to and from 127.0.0.0/8 that come in from outside: with route_localnet the kernel takes them.
+def protect_localhost(draft: Draft) -> None:
+    """Enable route_localnet if the spec needs it, and drop external packets to or from 127.0.0.0/8.
 
-    Without the second rule a neighbour could send as 127.0.0.2, which services on localhost trust. IPv6 needs neither:
-    the kernel drops packets to ::1 from outside, and lets answers from ::1 go.
+    With route_localnet, the kernel accepts such packets, so a neighbouring host could reach services on localhost or
+    pose as a local client. IPv6 needs none of this: the kernel always drops external packets to ::1 and allows replies
+    from it.
     """
     if not needs_localnet(draft.spec) or 4 not in draft.families:
         return
-    for step, end in (("to", destination), ("from", source)):
-        matches: list[Match] = [Interface("in", ("lo",), negated=True), end((LOOPBACK[4],))]
-        draft.add(("mangle", PRE), f"in.guard.{step}-localhost", matches, Drop(), "inbound.connectTo", 4)
+    for suffix, address_match in (("to", destination), ("from", source)):
+        matches: list[Match] = [Interface("in", ("lo",), negated=True), address_match((LOOPBACK[4],))]
+        draft.add(("mangle", PREROUTING_CHAIN), f"in.guard.{suffix}-localhost", matches, Drop(), "inbound.connectTo", 4)
     draft.route_localnet = True
     draft.local_routes.append(Route(LOOPBACK[4], draft.spec.routing.table))
 
 
-def interfaces(draft: Draft) -> None:
-    """An excluded interface is left alone in every table that steers packets, both directions."""
+def exclude_interfaces(draft: Draft) -> None:
+    """Let traffic on excluded interfaces bypass the sidecar, in both directions."""
     names = draft.spec.interfaces.exclude
     if not names:
         return
-    step, origin = listed(names, "interfaces.exclude")
+    suffix, origin = interface_rule_labels(names, "interfaces.exclude")
     for table in STEERING_TABLES:
-        draft.add((table, PRE), f"in.guard.{step}", [Interface("in", names)], Return(), origin)
-        draft.add((table, OUT), f"out.guard.{step}", [Interface("out", names)], Return(), origin)
+        draft.add((table, PREROUTING_CHAIN), f"in.guard.{suffix}", [Interface("in", names)], Return(), origin)
+        draft.add((table, OUTPUT_CHAIN), f"out.guard.{suffix}", [Interface("out", names)], Return(), origin)
 
 
-def mid_stream(draft: Draft) -> None:
-    """A connection that was open before us: nat is shown its next segment as if it were the first.
+def exclude_open_connections(draft: Draft) -> None:
+    """Exclude connections that were opened before the rules were installed.
 
-    Redirected then, it would reach a listener that knows nothing of it, and both ends would wait for ever.
+    The nat table treats their next segment as a new connection. Redirecting it mid-stream would make both peers hang.
     """
     if draft.spec.enrol != "new-connections":
         return
     matches: list[Match] = [TCP, NOT_INITIAL_SYN]
-    draft.add(("nat", PRE), "in.guard.mid-stream", matches, Return(), "enrol")
-    draft.add(("nat", OUT), "out.guard.mid-stream", matches, Return(), "enrol")
+    draft.add(("nat", PREROUTING_CHAIN), "in.guard.mid-stream", matches, Return(), "enrol")
+    draft.add(("nat", OUTPUT_CHAIN), "out.guard.mid-stream", matches, Return(), "enrol")
 
 
-def invalid(draft: Draft) -> None:
+def drop_invalid(draft: Draft) -> None:
+    """Drop packets with the conntrack state INVALID, if ``dropInvalid`` is set.
+
+    Such packets, for example retransmissions outside the TCP window, skip NAT. In REDIRECT mode they would match no
+    socket, so the pod would reset the connection.
+    """
     if draft.spec.drop_invalid:
-        draft.add(("mangle", PRE), "in.guard.invalid", [in_state("INVALID")], Drop(), "dropInvalid")
+        draft.add(("mangle", PREROUTING_CHAIN), "in.guard.invalid", [in_state("INVALID")], Drop(), "dropInvalid")

@@ -1,13 +1,13 @@
-"""What enters by the interface of a guest (a virtual machine in the pod) is outbound traffic, never inbound.
+"""Treat traffic from guests (VMs or nested containers attached to an interface) as outbound traffic.
 
-An interface with a network of its own is a guest's for what goes beyond that network; what is addressed to it, to the
-pod's own address there above all, is inbound traffic as by any other interface.
+For an interface in ``interfaces.networks``, this applies only to traffic that leaves its network. Traffic to an address
+inside the network, such as the pod's, is ordinary inbound traffic.
 """
 
 from __future__ import annotations
 
-from meshnet.compiler.common import TO_DNS, dns_captured, listed
-from meshnet.compiler.draft import GUEST, PRE
+from meshnet.compiler.common import TO_DNS, captures_dns, interface_rule_labels
+from meshnet.compiler.draft import GUEST_CHAIN, PREROUTING_CHAIN
 from meshnet.compiler.passes.dns import captured_resolvers
 from meshnet.model.hooks import STEERING_TABLES
 from meshnet.rules.extensions.addresses import destination
@@ -22,31 +22,36 @@ if TYPE_CHECKING:
     from meshnet.model.hooks import TableName
     from meshnet.rules.match import Match
 
-DECIDING: tuple[TableName, ...] = ("raw", "nat")
+GUEST_CHAIN_TABLES: tuple[TableName, ...] = ("raw", "nat")
 
 
-def enter(draft: Draft) -> None:
-    """First its own chain decides; what that doesn't capture leaves the pod's tables untouched."""
+def add_jumps(draft: Draft) -> None:
+    """Send guest traffic to the guest chains, and keep it away from the inbound rules."""
     if guests := draft.spec.interfaces.guest:
-        step, origin = listed(guests, "interfaces.guest")
-        _outbound(draft, f"in.guest.{step}", [Interface("in", guests)], origin)
-    for place, network in enumerate(draft.spec.interfaces.networks):
-        origin = f"interfaces.networks[{place}]"
-        came = Interface("in", (network.interface,))
-        for family, blocks in draft.blocks(network.cidrs):
-            rule = f"in.network.{network.interface}"
-            # A resolver in the network itself is a usual one. Only what that chain captures as a query goes there, and
-            # only UDP: a TCP connection to port 53 may be a call to the pod.
-            queries = captured_resolvers(draft, guest=True) if dns_captured(draft.spec) else []
-            for resolvers in (resolvers for of, resolvers in queries if of in (None, family)):
-                query: list[Match] = [came, *resolvers, UDP, TO_DNS]
-                for table in DECIDING:
-                    draft.add((table, PRE), f"{rule}-dns", query, Jump(GUEST), origin, family)
-            _outbound(draft, rule, [destination(blocks, negated=True), came], origin, family)
+        suffix, origin = interface_rule_labels(guests, "interfaces.guest")
+        _treat_as_outbound(draft, f"in.guest.{suffix}", [Interface("in", guests)], origin)
+    for index, network in enumerate(draft.spec.interfaces.networks):
+        origin = f"interfaces.networks[{index}]"
+        from_interface = Interface("in", (network.interface,))
+        for family, cidrs in draft.group_by_family(network.cidrs):
+            rule_id = f"in.network.{network.interface}"
+            # The resolver is often inside the network, so DNS capture applies there too. It covers only UDP, because
+            # a TCP connection to port 53 may be meant for a server in the pod.
+            resolvers_by_family = captured_resolvers(draft, guest=True) if captures_dns(draft.spec) else []
+            for resolvers in (
+                resolvers for resolver_family, resolvers in resolvers_by_family if resolver_family in (None, family)
+            ):
+                query: list[Match] = [from_interface, *resolvers, UDP, TO_DNS]
+                for table in GUEST_CHAIN_TABLES:
+                    draft.add((table, PREROUTING_CHAIN), f"{rule_id}-dns", query, Jump(GUEST_CHAIN), origin, family)
+            _treat_as_outbound(draft, rule_id, [destination(cidrs, negated=True), from_interface], origin, family)
 
 
-def _outbound(draft: Draft, rule: str, matches: list[Match], origin: str, family: Family | None = None) -> None:
-    for table in DECIDING:
-        draft.add((table, PRE), rule, matches, Jump(GUEST), origin, family)
+def _treat_as_outbound(
+    draft: Draft, rule_id: str, matches: list[Match], origin: str, family: Family | None = None
+) -> None:
+    """Send matching packets to the guest chains, and skip the inbound rules for any that come back."""
+    for table in GUEST_CHAIN_TABLES:
+        draft.add((table, PREROUTING_CHAIN), rule_id, matches, Jump(GUEST_CHAIN), origin, family)
     for table in STEERING_TABLES:
-        draft.add((table, PRE), f"{rule}-done", matches, Return(), origin, family)
+        draft.add((table, PREROUTING_CHAIN), f"{rule_id}-done", matches, Return(), origin, family)

@@ -1,9 +1,9 @@
-"""Who is never captured on the way out: the sidecar itself, and who isn't in the groups that are."""
+"""Exempt outbound traffic based on its sender: the sidecar itself, and processes outside ``outbound.groups``."""
 
 from __future__ import annotations
 
-from meshnet.compiler.common import dns_captured, identities
-from meshnet.compiler.draft import OUT, REFUSED
+from meshnet.compiler.common import captures_dns, sidecar_identities
+from meshnet.compiler.draft import OUTPUT_CHAIN, REJECT_CHAIN
 from meshnet.rules.extensions.mark import has_mark
 from meshnet.rules.extensions.owner import group, not_owned_by
 from meshnet.rules.extensions.verdicts import Jump, Return
@@ -14,24 +14,28 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
 
 
-def sidecar(draft: Draft) -> None:
+def exclude_sidecar(draft: Draft) -> None:
+    """Exclude the sidecar's outbound traffic, which would otherwise loop back to it."""
     spec = draft.spec
-    for step, origin, who in identities(spec):
-        draft.add(("nat", OUT), f"out.sidecar.{step}", [who], Return(), origin)
+    for suffix, origin, identity in sidecar_identities(spec):
+        draft.add(("nat", OUTPUT_CHAIN), f"out.sidecar.{suffix}", [identity], Return(), origin)
     marks_own_pod = spec.inbound.mode == "tproxy" and spec.inbound.active and spec.inbound.own_pod
     if marks_own_pod and spec.sidecar.mark is not None:
-        # Marking the call to the own pod took the bits by which this sidecar is known.
-        own: list[Match] = [has_mark(spec.marks.outbound_mark)]
-        draft.add(("nat", OUT), "out.sidecar.own-pod", own, Return(), "sidecar.mark")
+        # On connections to its own pod, the sidecar's mark has already been overwritten with the outbound mark.
+        to_own_pod: list[Match] = [has_mark(spec.marks.outbound_mark)]
+        draft.add(("nat", OUTPUT_CHAIN), "out.sidecar.own-pod", to_own_pod, Return(), "sidecar.mark")
 
 
-def groups(draft: Draft) -> None:
-    """With a list of groups, everybody else isn't captured, DNS included."""
+def skip_unlisted_groups(draft: Draft) -> None:
+    """Skip interception and DNS capture for processes outside ``outbound.groups``.
+
+    With ``otherwise: reject``, their traffic is rejected.
+    """
     included = draft.spec.outbound.groups
     if included == "*":
         return
     matches: list[Match] = [not_owned_by(group(*included))] if included else []
-    uncaptured = Jump(REFUSED, goto=True) if draft.spec.outbound.otherwise == "reject" else Return()
-    draft.add(("nat", OUT), "out.groups.others", matches, uncaptured, "outbound.groups")
-    if dns_captured(draft.spec):
-        draft.add(("raw", OUT), "out.groups.others", matches, Return(), "outbound.groups")
+    target = Jump(REJECT_CHAIN, goto=True) if draft.spec.outbound.otherwise == "reject" else Return()
+    draft.add(("nat", OUTPUT_CHAIN), "out.groups.others", matches, target, "outbound.groups")
+    if captures_dns(draft.spec):
+        draft.add(("raw", OUTPUT_CHAIN), "out.groups.others", matches, Return(), "outbound.groups")

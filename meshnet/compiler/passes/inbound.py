@@ -1,14 +1,14 @@
-"""Who calls the pod: the inbound listener's ports, under REDIRECT in nat and under TPROXY in mangle.
+"""Inbound interception, using REDIRECT in the nat table or TPROXY in the mangle table.
 
-One chain decides about ports and sources; what arrives from outside is shown to it, and what the sidecar calls on
-its own pod. All the "sidecar to own pod" rules, for every uid and gid, stand before the first identity's RETURN:
-with two uids, a RETURN for the first between them would let the second one's calls slip past the listener.
+The inbound chain selects traffic by port and source. It handles external connections and own-pod connections, which go
+from the sidecar to its pod's address. All own-pod rules come before the sidecar's RETURN rules, so that a RETURN for
+one uid or gid cannot shadow the own-pod rule for another.
 """
 
 from __future__ import annotations
 
-from meshnet.compiler.common import identities, off_loopback
-from meshnet.compiler.draft import DIVERT, INBOUND, OUT, PRE, SELF
+from meshnet.compiler.common import not_to_loopback, sidecar_identities
+from meshnet.compiler.draft import DIVERT_CHAIN, INBOUND_CHAIN, OUTPUT_CHAIN, OWN_POD_CHAIN, PREROUTING_CHAIN
 from meshnet.model.ports import PortRange
 from meshnet.rules.extensions.addresses import source
 from meshnet.rules.extensions.conntrack import in_direction, in_state
@@ -29,92 +29,95 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
 
 
-def redirect(draft: Draft) -> None:
+def intercept_with_redirect(draft: Draft) -> None:
+    """Intercept inbound connections in REDIRECT mode."""
     spec = draft.spec
     if spec.inbound.mode != "redirect" or not spec.inbound.active:
         return
-    draft.add(("nat", PRE), "in.redirect.enter", [TCP], Jump(INBOUND), "inbound.mode")
-    _exclusions(draft, "nat")
+    draft.add(("nat", PREROUTING_CHAIN), "in.redirect.enter", [TCP], Jump(INBOUND_CHAIN), "inbound.mode")
+    _add_exclusions(draft, "nat")
     target = redirect_to(spec.inbound.port)
-    draft.add(("nat", INBOUND), "in.redirect.capture", [TCP, *_ports(draft)], target, "inbound.ports")
+    draft.add(("nat", INBOUND_CHAIN), "in.redirect.capture", [TCP, *_port_matches(draft)], target, "inbound.ports")
 
 
 def redirect_own_pod(draft: Draft) -> None:
-    """The sidecar calls its own pod: through the inbound listener, like any other client."""
-    if draft.spec.inbound.mode != "redirect" or not _takes_own_pod(draft):
+    """In REDIRECT mode, send own-pod connections through the inbound chain like any other client's."""
+    if draft.spec.inbound.mode != "redirect" or not _intercepts_own_pod(draft):
         return
-    for step, origin, who in identities(draft.spec):
+    for suffix, origin, identity in sidecar_identities(draft.spec):
         for family in draft.families:
-            matches: list[Match] = [off_loopback(family), TO_LOOPBACK_INTERFACE, TCP, who]
-            draft.add(("nat", OUT), f"out.own-pod.{step}", matches, Jump(INBOUND), origin, family)
+            matches: list[Match] = [not_to_loopback(family), TO_LOOPBACK_INTERFACE, TCP, identity]
+            draft.add(("nat", OUTPUT_CHAIN), f"out.own-pod.{suffix}", matches, Jump(INBOUND_CHAIN), origin, family)
 
 
-def tproxy(draft: Draft) -> None:
+def intercept_with_tproxy(draft: Draft) -> None:
+    """Intercept inbound connections in TPROXY mode."""
     spec = draft.spec
     if spec.inbound.mode != "tproxy" or not spec.inbound.active:
         return
     mark = spec.marks.inbound_mark
-    # On lo only the sidecar's calls to its own pod are the listener's business: an application's call to itself, a
-    # reply, a packet with the client's address that the sidecar sent on, all lack the outbound mark.
-    own: list[Match] = [Interface("in", ("lo",)), has_mark(spec.marks.outbound_mark, negated=True)]
-    draft.add(("mangle", PRE), "in.tproxy.loopback", own, Return(), "inbound.mode")
-    # What answers a call is nobody's call to the pod: without this the answers to a guest that the pod forwards for,
-    # which find no socket here, go to the listener.
-    answer: list[Match] = [TCP, in_direction("REPLY")]
-    draft.add(("mangle", PRE), "in.tproxy.reply", answer, Return(), "inbound.mode")
-    # What nat has translated comes to a socket of the new destination, and none is found under the one that it still
-    # bears here. So a connection taken by REDIRECT goes on when TPROXY takes REDIRECT's place, and one whose first
-    # packet met both, in the moment between two tables.
+    # On lo, intercept only own-pod connections, which carry the outbound mark. This skips replies, the application's
+    # connections to itself, and connections that the sidecar forwards from the client's address.
+    unmarked_on_lo: list[Match] = [Interface("in", ("lo",)), has_mark(spec.marks.outbound_mark, negated=True)]
+    draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.loopback", unmarked_on_lo, Return(), "inbound.mode")
+    # Skip replies. Replies to a VM or nested container have no local socket, so they would go to the listener.
+    reply: list[Match] = [TCP, in_direction("REPLY")]
+    draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.reply", reply, Return(), "inbound.mode")
+    # Skip connections that REDIRECT has already translated, so that they survive a switch to TPROXY mode. The socket
+    # lookup below would miss them, because the mangle table sees the destination before it is translated.
     translated: list[Match] = [TCP, in_state("DNAT")]
-    draft.add(("mangle", PRE), "in.tproxy.translated", translated, Return(), "inbound.mode")
-    draft.add(("mangle", PRE), "in.tproxy.enter", [TCP], Jump(INBOUND), "inbound.mode")
-    _exclusions(draft, "mangle")
-    chain: tuple[TableName, str] = ("mangle", INBOUND)
-    # A SYN never belongs to an open connection. One from a port whose last connection the sidecar has just closed finds
-    # that one's socket in TIME-WAIT, which is transparent; let through for it, TCP hands it to the application.
+    draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.translated", translated, Return(), "inbound.mode")
+    draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.enter", [TCP], Jump(INBOUND_CHAIN), "inbound.mode")
+    _add_exclusions(draft, "mangle")
+    chain: tuple[TableName, str] = ("mangle", INBOUND_CHAIN)
+    # Divert packets of established connections, but never a SYN. A SYN from a reused port can match the sidecar's
+    # old TIME-WAIT socket, and TCP would then pass it straight to the application.
     established: list[Match] = [TCP, NOT_INITIAL_SYN, HasSocket(transparent=True)]
-    draft.add(chain, "in.tproxy.established", established, Jump(DIVERT), "inbound.mode")
-    # A connection that was open before the rules came has a socket that is not transparent, and TPROXY drops packets
-    # that find one (nf_tproxy_get_sock_v4). Only what is no SYN is let go, so that an application which listens on
-    # the pod's address itself, and not on the wildcard, is captured all the same.
+    draft.add(chain, "in.tproxy.established", established, Jump(DIVERT_CHAIN), "inbound.mode")
+    # Skip connections that predate the rules. Their sockets aren't transparent, so TPROXY would drop their packets
+    # (nf_tproxy_get_sock_v4). SYNs are not skipped, because they also match a listener bound to the pod's address.
     if spec.enrol == "new-connections":
         mid_stream: list[Match] = [TCP, NOT_INITIAL_SYN, HasSocket()]
         draft.add(chain, "in.tproxy.mid-stream", mid_stream, Return(), "enrol")
-    capture = tproxy_to(spec.inbound.port.first, mark)
-    draft.add(chain, "in.tproxy.capture", [TCP, *_ports(draft)], capture, "inbound.ports")
-    draft.add(("mangle", DIVERT), "in.tproxy.mark", (), set_mark(mark), "marks.inbound")
-    draft.add(("mangle", DIVERT), "in.tproxy.accept", (), Accept(), "inbound.mode")
+    target = tproxy_to(spec.inbound.port.first, mark)
+    draft.add(chain, "in.tproxy.capture", [TCP, *_port_matches(draft)], target, "inbound.ports")
+    draft.add(("mangle", DIVERT_CHAIN), "in.tproxy.mark", (), set_mark(mark), "marks.inbound")
+    draft.add(("mangle", DIVERT_CHAIN), "in.tproxy.accept", (), Accept(), "inbound.mode")
 
 
-def tproxy_own_pod_enter(draft: Draft) -> None:
-    """Only packets of the direction in which the sidecar called: marking its replies would divert them to itself."""
-    if draft.spec.inbound.mode != "tproxy" or not _takes_own_pod(draft):
+def add_own_pod_jump(draft: Draft) -> None:
+    """In TPROXY mode, send TCP packets on ``lo`` to the chain that marks own-pod connections.
+
+    Replies are skipped, because marking the sidecar's replies would divert them back to the sidecar.
+    """
+    if draft.spec.inbound.mode != "tproxy" or not _intercepts_own_pod(draft):
         return
     matches: list[Match] = [TO_LOOPBACK_INTERFACE, TCP, in_direction("ORIGINAL")]
-    draft.add(("mangle", OUT), "out.own-pod.enter", matches, Jump(SELF), "inbound.mode")
+    draft.add(("mangle", OUTPUT_CHAIN), "out.own-pod.enter", matches, Jump(OWN_POD_CHAIN), "inbound.mode")
 
 
-def tproxy_own_pod(draft: Draft) -> None:
-    """The sidecar calls its own pod: a mark leads the packet to TPROXY when it comes back in by ``lo``."""
-    if draft.spec.inbound.mode != "tproxy" or not _takes_own_pod(draft):
+def mark_own_pod(draft: Draft) -> None:
+    """In TPROXY mode, mark own-pod connections so that they are intercepted when they come back in on ``lo``."""
+    if draft.spec.inbound.mode != "tproxy" or not _intercepts_own_pod(draft):
         return
     mark = draft.spec.marks.outbound_mark
-    for step, origin, who in identities(draft.spec):
+    for suffix, origin, identity in sidecar_identities(draft.spec):
         for family in draft.families:
-            matches: list[Match] = [off_loopback(family), who]
-            draft.add(("mangle", SELF), f"self.own-pod.{step}", matches, set_mark(mark), origin, family)
+            matches: list[Match] = [not_to_loopback(family), identity]
+            draft.add(("mangle", OWN_POD_CHAIN), f"self.own-pod.{suffix}", matches, set_mark(mark), origin, family)
 
 
-def _takes_own_pod(draft: Draft) -> bool:
-    """Not of a sidecar whose last step is a plain connection to the pod's address: it would come back to itself."""
+def _intercepts_own_pod(draft: Draft) -> bool:
+    """Return whether own-pod connections go through the inbound listener."""
     return draft.spec.inbound.active and draft.spec.inbound.own_pod
 
 
-def _exclusions(draft: Draft, table: TableName) -> None:
+def _add_exclusions(draft: Draft, table: TableName) -> None:
+    """Add RETURN rules for the excluded sources, the tunnel port and the excluded ports."""
     inbound = draft.spec.inbound
-    chain: tuple[TableName, str] = (table, INBOUND)
-    for family, blocks in draft.blocks(inbound.excluded_cidrs):
-        draft.add(chain, "in.exclude.sources", [source(blocks)], Return(), "inbound.excludeSources", family)
+    chain: tuple[TableName, str] = (table, INBOUND_CHAIN)
+    for family, cidrs in draft.group_by_family(inbound.excluded_cidrs):
+        draft.add(chain, "in.exclude.sources", [source(cidrs)], Return(), "inbound.excludeSources", family)
     if inbound.tunnel_port is not None:
         tunnel = destination_ports((PortRange(inbound.tunnel_port, inbound.tunnel_port),))
         draft.add(chain, "in.exclude.tunnel", [TCP, tunnel], Return(), "inbound.tunnelPort")
@@ -123,6 +126,7 @@ def _exclusions(draft: Draft, table: TableName) -> None:
         draft.add(chain, "in.exclude.ports", matches, Return(), "inbound.excludePorts")
 
 
-def _ports(draft: Draft) -> tuple[Match, ...]:
+def _port_matches(draft: Draft) -> tuple[Match, ...]:
+    """Return the matches for ``inbound.ports``, which are empty if all ports are intercepted."""
     ports = draft.spec.inbound.ports
     return () if ports == "*" else (destination_ports(ports),)

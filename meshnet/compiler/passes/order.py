@@ -1,8 +1,6 @@
-"""The passes of profile meshnet. Read this first: their order is the order of meaning in every chain.
+"""The passes of the meshnet profile. Their order determines the rule order, and so the precedence, in every chain.
 
-In OUTPUT: passthrough bypass, the sidecar's mark, exclusions, the sidecar to its own pod, the sidecar itself, groups
-that aren't included, DNS capture, loopback, inclusions, the rest. Exclusion always wins over inclusion, DNS capture
-included.
+Exclusions come before all inclusions and before DNS capture. See docs/reference/traffic.md for the resulting order.
 """
 
 from __future__ import annotations
@@ -27,32 +25,32 @@ if TYPE_CHECKING:
     from meshnet.compiler.draft import Draft
 
 PASSES: tuple[Callable[[Draft], None], ...] = (
-    guard.localhost,
-    guard.interfaces,
-    guard.mid_stream,
-    guard.invalid,
-    guest_interfaces.enter,
+    guard.protect_localhost,
+    guard.exclude_interfaces,
+    guard.exclude_open_connections,
+    guard.drop_invalid,
+    guest_interfaces.add_jumps,
     passthrough.bypass,
-    original_source.keep,
-    inbound.tproxy_own_pod_enter,
-    dns.answer_zones,
-    outbound.sidecar_zone,
-    dns.sidecar,
-    exclude.outbound,
-    exclude.queries,
-    exclude.guests,
-    inbound.tproxy,
-    inbound.redirect,
+    original_source.preserve_source,
+    inbound.add_own_pod_jump,
+    dns.assign_reply_zone,
+    outbound.assign_sidecar_zone,
+    dns.exclude_sidecar,
+    exclude.add_outbound_exclusions,
+    exclude.add_dns_exclusions,
+    exclude.add_guest_exclusions,
+    inbound.intercept_with_tproxy,
+    inbound.intercept_with_redirect,
     inbound.redirect_own_pod,
-    inbound.tproxy_own_pod,
-    identity.sidecar,
-    identity.groups,
-    dns.query_zones,
+    inbound.mark_own_pod,
+    identity.exclude_sidecar,
+    identity.skip_unlisted_groups,
+    dns.assign_query_zone,
     dns.capture,
     dns.capture_guests,
-    outbound.loopback,
-    outbound.capture,
-    outbound.capture_guests,
-    outbound.otherwise,
-    routes.policy,
+    outbound.add_loopback_rules,
+    outbound.intercept,
+    outbound.intercept_guests,
+    outbound.reject_remaining,
+    routes.add_policy_routing,
 )

@@ -1,9 +1,9 @@
-"""What is captured on its way out, after everything that isn't: loopback, then ports, then CIDRs."""
+"""Outbound interception. These rules follow the exclusions, and handle loopback first, then ports, then CIDRs."""
 
 from __future__ import annotations
 
-from meshnet.compiler.common import captures_nobody, identities, loopback_inclusions
-from meshnet.compiler.draft import GUEST, OUT
+from meshnet.compiler.common import excludes_all_groups, loopback_inclusions, sidecar_identities
+from meshnet.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN
 from meshnet.model.cidr import LOCALHOST
 from meshnet.model.names import ZONE_SIDECAR
 from meshnet.model.ports import PortRange
@@ -26,78 +26,85 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
 
 
-def sidecar_zone(draft: Draft) -> None:
-    """raw OUTPUT: the UDP that the sidecar passes on isn't taken for the application's.
+def assign_sidecar_zone(draft: Draft) -> None:
+    """Put the UDP traffic that the sidecar forwards in a separate conntrack zone.
 
-    Conntrack remembers the application's exchange after its end. If the sidecar then sends to the same server from the
-    same port, that would be one more packet of it, and translated to the sidecar itself.
+    Conntrack entries outlive the application's UDP flows. If the sidecar reused the same server and source port, its
+    packets would match such an entry and be redirected back to the sidecar.
     """
     listeners = dict(draft.spec.outbound.listeners)
     if "udp" not in listeners:
         return
-    answers = source_ports((PortRange(listeners["udp"], listeners["udp"]),))
-    draft.add(("raw", OUT), "out.udp.answer", [UDP, answers], Return(), "outbound.udpPort")
-    for step, origin, who in identities(draft.spec):
-        draft.add(("raw", OUT), f"out.udp.{step}", [UDP, who], Track(original_zone=ZONE_SIDECAR), origin)
+    from_proxy = source_ports((PortRange(listeners["udp"], listeners["udp"]),))
+    draft.add(("raw", OUTPUT_CHAIN), "out.udp.answer", [UDP, from_proxy], Return(), "outbound.udpPort")
+    for suffix, origin, identity in sidecar_identities(draft.spec):
+        draft.add(
+            ("raw", OUTPUT_CHAIN), f"out.udp.{suffix}", [UDP, identity], Track(original_zone=ZONE_SIDECAR), origin
+        )
 
 
-def loopback(draft: Draft) -> None:
-    """Calls to loopback and to the own pod stay direct, but for the ports and loopback blocks that a user lists."""
+def add_loopback_rules(draft: Draft) -> None:
+    """Exclude traffic on ``lo``, except for the loopback ports and CIDRs that the spec lists."""
     outbound = draft.spec.outbound
-    if not outbound.active or captures_nobody(draft.spec):
+    if not outbound.active or excludes_all_groups(draft.spec):
         return
-    chain: tuple[TableName, str] = ("nat", OUT)
+    chain: tuple[TableName, str] = ("nat", OUTPUT_CHAIN)
     if outbound.loopback_ports:
-        for family, hosts in draft.blocks(LOCALHOST.values()):
-            for step, transport, listener in _listeners(draft):
+        for family, localhost in draft.group_by_family(LOCALHOST.values()):
+            for suffix, transport, redirect in _redirect_targets(draft):
                 ports = destination_ports(outbound.loopback_ports)
-                call: list[Match] = [destination(hosts), TO_LOOPBACK_INTERFACE, transport, ports]
-                draft.add(chain, f"out.loopback.ports{step}", call, listener, "outbound.loopbackPorts", family)
-    inclusions = draft.blocks(loopback_inclusions(draft.spec))
+                to_listed_port: list[Match] = [destination(localhost), TO_LOOPBACK_INTERFACE, transport, ports]
+                draft.add(
+                    chain, f"out.loopback.ports{suffix}", to_listed_port, redirect, "outbound.loopbackPorts", family
+                )
+    inclusions = draft.group_by_family(loopback_inclusions(draft.spec))
     if any(family == 4 for family, _ in inclusions):
         application: list[Match] = [destination((outbound.loopback_cidr,))]
         draft.add(chain, "out.loopback.application", application, Return(), "outbound.loopbackCidr", 4)
-    for family, blocks in inclusions:
-        for step, transport, listener in _listeners(draft):
-            matches: list[Match] = [destination(blocks), TO_LOOPBACK_INTERFACE, transport]
-            draft.add(chain, f"out.loopback.capture{step}", matches, listener, "outbound.cidrs", family)
+    for family, cidrs in inclusions:
+        for suffix, transport, redirect in _redirect_targets(draft):
+            matches: list[Match] = [destination(cidrs), TO_LOOPBACK_INTERFACE, transport]
+            draft.add(chain, f"out.loopback.capture{suffix}", matches, redirect, "outbound.cidrs", family)
     draft.add(chain, "out.loopback.direct", [TO_LOOPBACK_INTERFACE], Return(), "outbound.loopbackCidr")
 
 
-def capture(draft: Draft) -> None:
-    if not captures_nobody(draft.spec):
-        _capture(draft, ("nat", OUT), "out")
+def intercept(draft: Draft) -> None:
+    """Intercept outbound traffic from the pod's processes."""
+    if not excludes_all_groups(draft.spec):
+        _add_redirects(draft, ("nat", OUTPUT_CHAIN), "out")
 
 
-def capture_guests(draft: Draft) -> None:
-    _capture(draft, ("nat", GUEST), "guest")
+def intercept_guests(draft: Draft) -> None:
+    """Intercept outbound traffic from guests (VMs or nested containers)."""
+    _add_redirects(draft, ("nat", GUEST_CHAIN), "guest")
 
 
-def otherwise(draft: Draft) -> None:
-    """Last: what nobody has captured or excluded."""
+def reject_remaining(draft: Draft) -> None:
+    """Reject traffic that was neither intercepted nor excluded, if ``outbound.otherwise`` is "reject"."""
     if draft.spec.outbound.otherwise == "reject":
-        from meshnet.compiler.passes import reject  # few pods need it
+        from meshnet.compiler.passes import reject  # imported on demand, because few pods need it
 
-        reject.rest(draft)
+        reject.add_reject_rules(draft)
 
 
-def _capture(draft: Draft, chain: tuple[TableName, str], where: str) -> None:
+def _add_redirects(draft: Draft, chain: tuple[TableName, str], id_prefix: str) -> None:
+    """Add rules to ``chain`` that redirect ``outbound.ports`` and ``outbound.cidrs`` to the outbound listener."""
     outbound = draft.spec.outbound
     loopbacks = set(loopback_inclusions(draft.spec))
-    for step, transport, listener in _listeners(draft):
+    for suffix, transport, redirect in _redirect_targets(draft):
         if outbound.ports:
             matches: list[Match] = [transport, destination_ports(outbound.ports)]
-            draft.add(chain, f"{where}.capture.ports{step}", matches, listener, "outbound.ports")
+            draft.add(chain, f"{id_prefix}.capture.ports{suffix}", matches, redirect, "outbound.ports")
         if outbound.cidrs == "*":
-            draft.add(chain, f"{where}.capture.all{step}", [transport], listener, "outbound.cidrs")
+            draft.add(chain, f"{id_prefix}.capture.all{suffix}", [transport], redirect, "outbound.cidrs")
             continue
-        for family, blocks in draft.blocks(cidr for cidr in outbound.cidrs if cidr not in loopbacks):
-            matches = [destination(blocks), transport]
-            draft.add(chain, f"{where}.capture.cidrs{step}", matches, listener, "outbound.cidrs", family)
+        for family, cidrs in draft.group_by_family(cidr for cidr in outbound.cidrs if cidr not in loopbacks):
+            matches = [destination(cidrs), transport]
+            draft.add(chain, f"{id_prefix}.capture.cidrs{suffix}", matches, redirect, "outbound.cidrs", family)
 
 
-def _listeners(draft: Draft) -> Iterator[tuple[str, Protocol, Translate]]:
-    """The captured transports, each with the step of its rules and the way to the proxy's port."""
+def _redirect_targets(draft: Draft) -> Iterator[tuple[str, Protocol, Translate]]:
+    """Yield (rule id suffix, protocol match, REDIRECT target) for each intercepted transport protocol."""
     for transport, port in draft.spec.outbound.listeners:
-        step = "" if transport == "tcp" else f"-{transport}"
-        yield step, TRANSPORTS[transport], redirect_to(PortRange(port, port))
+        suffix = "" if transport == "tcp" else f"-{transport}"
+        yield suffix, TRANSPORTS[transport], redirect_to(PortRange(port, port))

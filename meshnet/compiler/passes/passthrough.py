@@ -1,8 +1,8 @@
-"""The bypass: what the sidecar sends from 127.0.0.6 or ::6 is an inbound connection on its last step."""
+"""Rules for the passthrough address (127.0.0.6 or ::6), from which the sidecar connects to the application."""
 
 from __future__ import annotations
 
-from meshnet.compiler.draft import OUT
+from meshnet.compiler.draft import OUTPUT_CHAIN
 from meshnet.rules.extensions.addresses import source
 from meshnet.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE
 from meshnet.rules.extensions.verdicts import Return
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 
 def bypass(draft: Draft) -> None:
+    """Let traffic from the passthrough address bypass interception. For IPv6, also add that address to ``lo``."""
     spec = draft.spec
     if not spec.inbound.active:
         return
@@ -25,6 +26,6 @@ def bypass(draft: Draft) -> None:
         origin = f"passthrough.ipv{family}"
         for table in tables:
             matches: list[Match] = [source((address,)), TO_LOOPBACK_INTERFACE]
-            draft.add((table, OUT), "out.passthrough.bypass", matches, Return(), origin, family)
+            draft.add((table, OUTPUT_CHAIN), "out.passthrough.bypass", matches, Return(), origin, family)
         if family == 6:
             draft.loopback_addresses.append(LoopbackAddress(address, spec.routing.table))

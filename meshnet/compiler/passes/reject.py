@@ -1,14 +1,14 @@
-"""What is neither captured nor excluded is refused at once, if the spec says so.
+"""Reject outbound traffic that is neither intercepted nor excluded (``outbound.otherwise: reject``).
 
-nat decides, as about all other traffic: it sees the first packet of a connection, so that replies and open connections
-are never refused. But only the table filter may answer with an error. So the decision goes there as the connection's
-mark, which no process can set.
+The decision is made in the nat table, which sees only a connection's first packet, so replies and open connections are
+never rejected. But REJECT only works in the filter table. The decision is passed to it in the connection mark, which
+processes cannot set.
 """
 
 from __future__ import annotations
 
-from meshnet.compiler.common import captures_nobody
-from meshnet.compiler.draft import OUT, REFUSED
+from meshnet.compiler.common import excludes_all_groups
+from meshnet.compiler.draft import OUTPUT_CHAIN, REJECT_CHAIN
 from meshnet.rules.extensions.connmark import SetConnectionMark, has_connection_mark
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.protocol import TCP
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 ORIGIN = "outbound.otherwise"
 
 
-def rest(draft: Draft) -> None:
-    """Refuse what comes to the end of nat's OUTPUT, and what processes send whose group isn't captured."""
-    if not captures_nobody(draft.spec):
-        draft.add(("nat", OUT), "out.otherwise.enter", (), Jump(REFUSED), ORIGIN)
-    # By lo goes what stays in the pod, and the reset itself, which belongs to the connection that it ends.
+def add_reject_rules(draft: Draft) -> None:
+    """Mark the connections that no earlier nat rule handled, and reject them in the filter table."""
+    if not excludes_all_groups(draft.spec):
+        draft.add(("nat", OUTPUT_CHAIN), "out.otherwise.enter", (), Jump(REJECT_CHAIN), ORIGIN)
+    # Skip lo. It carries traffic within the pod and also the TCP reset, which belongs to the marked connection.
     leaving, mark = Interface("out", ("lo",), negated=True), draft.spec.marks.outbound_mark
-    draft.add(("nat", REFUSED), "out.otherwise.mark", [leaving], SetConnectionMark(mark.number, mark.mask), ORIGIN)
-    refused: list[Match] = [leaving, has_connection_mark(mark)]
-    draft.add(("filter", OUT), "out.otherwise.reset", [TCP, *refused], Reject(RESET), ORIGIN)
-    draft.add(("filter", OUT), "out.otherwise.reject", refused, Reject(PROHIBITED), ORIGIN)
+    draft.add(("nat", REJECT_CHAIN), "out.otherwise.mark", [leaving], SetConnectionMark(mark.number, mark.mask), ORIGIN)
+    rejected: list[Match] = [leaving, has_connection_mark(mark)]
+    draft.add(("filter", OUTPUT_CHAIN), "out.otherwise.reset", [TCP, *rejected], Reject(RESET), ORIGIN)
+    draft.add(("filter", OUTPUT_CHAIN), "out.otherwise.reject", rejected, Reject(PROHIBITED), ORIGIN)

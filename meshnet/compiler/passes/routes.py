@@ -1,8 +1,8 @@
-"""The way back to ``lo``: packets with the inbound mark are local, whatever their destination."""
+"""Policy routing that delivers packets with the inbound mark locally, whatever their destination."""
 
 from __future__ import annotations
 
-from meshnet.compiler.common import keeps_source
+from meshnet.compiler.common import preserves_source
 from meshnet.model.cidr import Cidr
 from meshnet.model.routing import PolicyRule, Route
 
@@ -11,9 +11,10 @@ if TYPE_CHECKING:
     from meshnet.compiler.draft import Draft
 
 
-def policy(draft: Draft) -> None:
+def add_policy_routing(draft: Draft) -> None:
+    """Add the policy rule and local route for each family, if TPROXY or ``inbound.originalSource`` needs them."""
     spec = draft.spec
-    if not (keeps_source(spec) or (spec.inbound.mode == "tproxy" and spec.inbound.active)):
+    if not (preserves_source(spec) or (spec.inbound.mode == "tproxy" and spec.inbound.active)):
         return
     for family in draft.families:
         draft.local_routes.append(Route(Cidr(family, 0, 0), spec.routing.table))

@@ -154,11 +154,11 @@ def test_blanks_around_a_flag_s_value(word: str) -> None:
 
 def test_an_option_is_read_by_whoever_needs_it() -> None:
     settings = parse_settings(("--probe-timeout", " 2s ", "--iptables-probe-port", ""), {})
-    assert settings.read("probe-timeout", parse_duration, 5) == 2
-    assert settings.read("iptables-probe-port", int, 15002) == 15002
+    assert settings.parse("probe-timeout", parse_duration, 5) == 2
+    assert settings.parse("iptables-probe-port", int, 15002) == 15002
     wrong = parse_settings((), {"PROBE_TIMEOUT": "long"})
     with pytest.raises(SpecError) as caught:
-        wrong.read("probe-timeout", parse_duration, 5)
+        wrong.parse("probe-timeout", parse_duration, 5)
     assert caught.value.lines()[0].startswith("--probe-timeout (PROBE_TIMEOUT): not a time (long): ")
 
 

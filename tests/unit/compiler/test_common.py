@@ -10,7 +10,7 @@ from tests.unit.spec.helpers import load_spec
 
 
 def test_the_mark_comes_first_and_bears_the_mask():
-    found = common.identities(load_spec("sidecar: {uids: [5], gids: [6, 7], mark: 0x77}\n"))
+    found = common.sidecar_identities(load_spec("sidecar: {uids: [5], gids: [6, 7], mark: 0x77}\n"))
     assert found == (
         ("mark", "sidecar.mark", has_mark(Mark(0x77, 0xFFF))),
         ("uid-5", "sidecar.uids[0]", user(5)),
@@ -20,9 +20,9 @@ def test_the_mark_comes_first_and_bears_the_mask():
 
 
 def test_off_loopback_is_everything_but_the_family_s_loopback():
-    assert common.off_loopback(4).negated
-    assert common.off_loopback(4).spans == ((127 << 24, (128 << 24) - 1),)
-    assert common.off_loopback(6).spans == ((1, 1),)
+    assert common.not_to_loopback(4).negated
+    assert common.not_to_loopback(4).spans == ((127 << 24, (128 << 24) - 1),)
+    assert common.not_to_loopback(6).spans == ((1, 1),)
 
 
 @pytest.mark.parametrize(
@@ -49,10 +49,10 @@ def test_loopback_inclusions(outbound, found):
     ],
 )
 def test_an_excluded_port_53_undoes_dns_capture(body, on):
-    assert common.dns_captured(load_spec(f"{body}\n")) is on
+    assert common.captures_dns(load_spec(f"{body}\n")) is on
 
 
 def test_the_source_is_kept_only_where_inbound_is_captured():
-    assert common.keeps_source(load_spec("inbound: {originalSource: true}\n"))
-    assert not common.keeps_source(load_spec("inbound: {originalSource: false}\n"))
-    assert not common.keeps_source(load_spec("inbound: {mode: none}\n"))
+    assert common.preserves_source(load_spec("inbound: {originalSource: true}\n"))
+    assert not common.preserves_source(load_spec("inbound: {originalSource: false}\n"))
+    assert not common.preserves_source(load_spec("inbound: {mode: none}\n"))

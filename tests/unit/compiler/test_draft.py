@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.compiler.draft import OUT, PRE, Draft
+from meshnet.compiler.draft import OUTPUT_CHAIN, PREROUTING_CHAIN, Draft
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Spec
@@ -25,19 +25,19 @@ def chains(of):
 
 def test_the_table_is_part_of_the_id():
     made = draft()
-    made.add(("nat", OUT), "out.x", (), Accept(), "outbound.mode")
+    made.add(("nat", OUTPUT_CHAIN), "out.x", (), Accept(), "outbound.mode")
     assert [rule.id for rule in made.finish().rules()] == ["nat.out.x", KEPT]
 
 
 def test_a_chain_of_nothing_but_returns_is_dropped():
     made = draft()
-    made.add(("nat", PRE), "a", (), Return(), "x")
+    made.add(("nat", PREROUTING_CHAIN), "a", (), Return(), "x")
     assert chains(made) == []
 
 
 def test_a_jump_to_nowhere_takes_its_chain_along():
     made = draft()
-    made.add(("nat", PRE), "a", (), Jump("MESHNET_A"), "x")
+    made.add(("nat", PREROUTING_CHAIN), "a", (), Jump("MESHNET_A"), "x")
     made.add(("nat", "MESHNET_A"), "b", (), Jump("MESHNET_B"), "x")
     made.add(("nat", "MESHNET_B"), "c", (), Return(), "x")
     assert chains(made) == []
@@ -46,14 +46,14 @@ def test_a_jump_to_nowhere_takes_its_chain_along():
 
 def test_a_chain_that_nobody_jumps_to_is_dropped():
     made = draft()
-    made.add(("nat", OUT), "a", (), Accept(), "x")
+    made.add(("nat", OUTPUT_CHAIN), "a", (), Accept(), "x")
     made.add(("nat", "MESHNET_A"), "b", (), Accept(), "x")
-    assert chains(made) == [("nat", OUT)]
+    assert chains(made) == [("nat", OUTPUT_CHAIN)]
 
 
 def test_a_jump_stays_inside_its_table():
     made = draft()
-    made.add(("nat", OUT), "a", (), Jump("MESHNET_A"), "x")
+    made.add(("nat", OUTPUT_CHAIN), "a", (), Jump("MESHNET_A"), "x")
     made.add(("mangle", "MESHNET_A"), "b", (), Accept(), "x")
     assert chains(made) == []
 
@@ -61,10 +61,10 @@ def test_a_jump_stays_inside_its_table():
 def test_a_family_without_a_redirection_has_a_rule_that_asks_conntrack():
     """What another spec has redirected goes on only as long as nat has a chain, and conntrack a user."""
     made = draft()
-    made.add(("nat", OUT), "a", (), redirect_to(PortRange(15001, 15001)), "x", 4)
+    made.add(("nat", OUTPUT_CHAIN), "a", (), redirect_to(PortRange(15001, 15001)), "x", 4)
     kept = made.finish().rules()[-1]
     assert (kept.id, kept.family, kept.matches) == (KEPT, 6, (in_state("NEW"),))
-    made.add(("nat", OUT), "b", (), redirect_to(PortRange(15001, 15001)), "x")
+    made.add(("nat", OUTPUT_CHAIN), "b", (), redirect_to(PortRange(15001, 15001)), "x")
     assert KEPT not in [rule.id for rule in made.finish().rules()]
 
 
@@ -77,7 +77,7 @@ def test_without_any_redirection_one_rule_is_for_all_families(families):
 def test_chains_and_entries_in_the_order_of_the_packet():
     made = draft()
     for table in ("nat", "mangle", "raw"):
-        for chain in (PRE, OUT):
+        for chain in (PREROUTING_CHAIN, OUTPUT_CHAIN):
             made.add((table, chain), "a", (), Accept(), "x")
     program = made.finish()
     assert [chain.table for chain in program.chains] == ["raw", "raw", "mangle", "mangle", "nat", "nat"]
@@ -86,5 +86,5 @@ def test_chains_and_entries_in_the_order_of_the_packet():
 
 def test_blocks_by_family_and_only_of_our_families():
     four, six = parse_cidr("10.0.0.0/8"), parse_cidr("2001:db8::/32")
-    assert draft().blocks([six, four]) == [(4, (four,)), (6, (six,))]
-    assert draft(4).blocks([six]) == []
+    assert draft().group_by_family([six, four]) == [(4, (four,)), (6, (six,))]
+    assert draft(4).group_by_family([six]) == []

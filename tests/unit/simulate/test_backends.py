@@ -28,7 +28,7 @@ from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.packet import Packet
 from meshnet.simulate.compare import Side, compare
 from meshnet.simulate.world import World
-from meshnet.simulate.world import test_of as one_test
+from meshnet.simulate.world import compile_matches as one_test
 from meshnet.spec.check import find_problems
 from meshnet.spec.load import load_text
 from tests import conformance

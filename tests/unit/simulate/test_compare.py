@@ -30,7 +30,7 @@ def pair(one: str, other: str, family: int = 4):
 
 def outcome(pod: Pod, flow: Flow):
     pod.reset()
-    return module._outcome(pod.arrive(flow))
+    return module._outcome(pod.inject(flow))
 
 
 def random_flows(held: RuleSet, seed: random.Random, count: int) -> list[Flow]:

@@ -13,7 +13,7 @@ def packet(source=1, source_port=1000, destination=2, port=80, *, protocol=TCP, 
 
 
 def entered(table, made):
-    table.enter(made)
+    table.track(made)
     return made
 
 
@@ -73,7 +73,7 @@ def test_what_came_round_by_lo_keeps_what_it_has():
     table = Connections()
     made = entered(table, packet())
     connection = made.connection
-    table.enter(made)
+    table.track(made)
     assert made.connection is connection
 
 
@@ -81,9 +81,9 @@ def test_ends_that_another_connection_expects_are_taken():
     table = Connections()
     first = begun(table).connection
     other = entered(table, packet(5)).connection
-    assert table.taken(first.reply, other)
-    assert not table.taken(first.reply, first)
-    assert not table.taken(other.reply, first)
+    assert table.is_tuple_in_use(first.reply, other)
+    assert not table.is_tuple_in_use(first.reply, first)
+    assert not table.is_tuple_in_use(other.reply, first)
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_ends_that_another_connection_expects_are_taken():
 )
 def test_a_state_that_a_flow_says(wanted, tracked):
     table = Connections()
-    table.given = (7, "DNAT")
+    table.forced_mark_and_nat = (7, "DNAT")
     made = entered(table, packet(forced_state=wanted))
     assert (made.state, made.connection is not None) == (wanted, tracked)
     if tracked:

@@ -119,7 +119,7 @@ def test_an_address_is_local_on_its_own_link():
 
 
 def source(family, destination, *links, via="eth0"):
-    return routing(family, *links).source_for(via, number(destination))
+    return routing(family, *links).select_source(via, number(destination))
 
 
 def test_whose_address_masquerading_takes():
@@ -146,14 +146,14 @@ def test_whose_address_masquerading_takes():
 def test_whose_source_is_believed(address, settings, said):
     eth0 = link("eth0", f"{POD}/24", **settings)
     where = routing(4, eth0, link("net1", "10.9.0.2/24"))
-    assert where.refuses_source(number(address), number(POD), 0, eth0).startswith(said)
-    assert bool(where.refuses_source(number(address), number(POD), 0, eth0)) is bool(said)
+    assert where.reverse_path_error(number(address), number(POD), 0, eth0).startswith(said)
+    assert bool(where.reverse_path_error(number(address), number(POD), 0, eth0)) is bool(said)
 
 
 def test_without_a_way_back_the_filter_decides():
     for strict in (0, 1):
         eth0 = link("eth0", f"{POD}/24", rp_filter=strict)
-        assert bool(routing(4, eth0, routes=()).refuses_source(OUT, number(POD), 0, eth0)) is bool(strict)
+        assert bool(routing(4, eth0, routes=()).reverse_path_error(OUT, number(POD), 0, eth0)) is bool(strict)
 
 
 def test_a_mark_counts_for_the_way_back_where_it_was_asked_to():
@@ -162,4 +162,4 @@ def test_a_mark_counts_for_the_way_back_where_it_was_asked_to():
     for asked, said in ((False, ""), (True, "martian source")):
         eth0 = link("eth0", f"{POD}/24", src_valid_mark=asked)
         where = routing(4, eth0, routes=routes, lookups=(RoutingRule(4, 109, 133, Mark(0x539)),))
-        assert where.refuses_source(OUT, number(POD), 0x539, eth0)[: len(said) or None] == said
+        assert where.reverse_path_error(OUT, number(POD), 0x539, eth0)[: len(said) or None] == said

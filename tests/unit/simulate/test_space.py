@@ -46,9 +46,9 @@ def test_classes_are_those_that_asking_each_number_gives(asked):
 
 def test_a_mask_answers_which_classes_a_question_is_true_of():
     dimension = Dimension("port", [80, 443, 22])
-    assert dimension.everything == 0b111
-    assert dimension.mask_of("web", lambda port: port in (80, 443)) == 0b011
-    assert dimension.mask_of("web", lambda port: False) == 0b011, "asked once"
+    assert dimension.all_classes == 0b111
+    assert dimension.matching_classes("web", lambda port: port in (80, 443)) == 0b011
+    assert dimension.matching_classes("web", lambda port: False) == 0b011, "asked once"
 
 
 def test_ports_on_both_sides_of_each_span():

@@ -460,17 +460,17 @@ def test_what_no_kernel_would_have_taken_is_said(lines, said) -> None:
 def test_a_later_packet_finds_what_an_earlier_one_left() -> None:
     """Without ``walk``, which forgets."""
     made = pod(REDIRECT)
-    first = made.arrive(inward())
+    first = made.inject(inward())
     assert first.sock is not None
-    again = made.arrive(inward())
+    again = made.inject(inward())
     assert again.packet.port == 15006
     assert [hop for hop in again.packet.hops if hop[1] == "nat"] == [], "its rules aren't asked a second time"
 
 
 def test_two_connections_of_the_same_ends_get_different_ports() -> None:
     made = pod(REDIRECT)
-    made.arrive(inward(port=80))
-    second = made.arrive(inward(port=81))
+    made.inject(inward(port=80))
+    second = made.inject(inward(port=81))
     assert second.packet.source_port != 40000, "one socket can't tell them apart otherwise (nf_nat_core.c)"
 
 

@@ -6,15 +6,15 @@ import pytest
 
 from meshnet.rules.iptables import parse_iptables
 from meshnet.simulate.space import Dimension
-from meshnet.simulate.watch import FIRST, Watch
+from meshnet.simulate.watch import FIRST_PACKET_STATE, RegionTracker
 from meshnet.simulate.watched import WatchedPod
 from tests.unit.simulate.pods import REMOTE, host, number, outward, pod, table
 
 
 def watching(*ports):
-    fields = {"port": ports, "mark": (0,), "state": (FIRST,), "protocol": (6,), "uid": (0,)}
-    watch = Watch({name: Dimension(name, list(values)) for name, values in fields.items()}, False)
-    watch.begin({name: (1 << len(values)) - 1 for name, values in fields.items()})
+    fields = {"port": ports, "mark": (0,), "state": (FIRST_PACKET_STATE,), "protocol": (6,), "uid": (0,)}
+    watch = RegionTracker({name: Dimension(name, list(values)) for name, values in fields.items()}, False)
+    watch.start_region({name: (1 << len(values)) - 1 for name, values in fields.items()})
     return watch
 
 

@@ -2,14 +2,14 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.compiler.istio.chains import captures_loopback, inbound_table, owners, redirects_dns
+from meshnet.compiler.istio.chains import inbound_table, intercepts_loopback, redirects_dns, sidecar_owners
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.value import replace
 from tests.unit.compiler.istio.written import spec
 
 
 def test_every_uid_comes_ahead_of_every_gid() -> None:
-    assert [step for step, _, _ in owners(spec(u="3,4", g="1,2"))] == ["uid-3", "uid-4", "gid-1", "gid-2"]
+    assert [step for step, _, _ in sidecar_owners(spec(u="3,4", g="1,2"))] == ["uid-3", "uid-4", "gid-1", "gid-2"]
 
 
 @pytest.mark.parametrize(("mode", "table"), [("REDIRECT", "nat"), ("TPROXY", "mangle"), ("NONE", "nat")])
@@ -30,7 +30,7 @@ def test_the_table_of_inbound_traffic(mode: str, table: str) -> None:
     ],
 )
 def test_a_block_that_begins_in_loopback(blocks: str, found: bool) -> None:
-    assert captures_loopback(spec(i=blocks)) is found
+    assert intercepts_loopback(spec(i=blocks)) is found
 
 
 def test_without_a_resolver_no_dns_is_captured() -> None:
