@@ -88,7 +88,9 @@ class _Conversation:
             self._follow_legs(result, client)
         except ConversationEnded as outcome:
             disposition = outcome.disposition or first_trace.disposition
-            return ConversationTrace(tuple(self._steps), disposition, outcome.summary, outcome.client_address, first_trace.port)
+            return ConversationTrace(
+                tuple(self._steps), disposition, outcome.summary, outcome.client_address, first_trace.port
+            )
         raise AssertionError("unreachable: _follow_legs always raises ConversationEnded")
 
     def _follow_legs(self, result: PacketResult, client: _Client) -> None:

@@ -484,7 +484,7 @@ def _without_source_port(landed: Landed) -> Landed:
 def _walk(pod: Pod, flow: Flow) -> Trace:
     """A segment with ACK that nobody knows is picked up by conntrack as new; the walk is told nothing else."""
     pod.reset()
-    packet, sock = pod.first(flow)
+    packet, sock = pod.build_packet(flow)
     packet.wanted = ""
     if flow.state == "INVALID":
         packet.flags = RST

@@ -67,4 +67,4 @@ def test_a_hostile_resolv_conf_names_no_server(root: Path, pid: int, kind: str) 
         case "link out":
             path.symlink_to(root.parent / "resolv.conf")
     code, text = diff(pid)
-    assert (code, "names no server" in text) == (2, True)
+    assert (code, "has no name servers" in text) == (2, True)

@@ -59,7 +59,7 @@ def test_an_application_on_localhost(namespace: Namespace) -> None:
     words = ("-m", "TPROXY", "-i", "*", "--connect-to", "loopback")
     assert "the istio profile" in init(namespace, *words, "-b", "80", code=2).err
     assert "every localhost-only service" in init(namespace, *words, "-b", "*", "--profile", "meshnet", code=2).err
-    assert "not an address (pod)" in init(namespace, "--connect-to", "pod", code=2).err
+    assert "invalid value 'pod'" in init(namespace, "--connect-to", "pod", code=2).err
     init(namespace, *words, "-b", "80", "--profile", "meshnet")
     assert run(namespace, "sysctl", "-n", ROUTE_LOCALNET) == "1\n"
     init(namespace, "--cleanup-only")
@@ -281,7 +281,7 @@ def test_variables_do_what_flags_do(scratch: Scratch) -> None:
 
 def test_ipv6_as_the_original_chooses(pod: Pod, scratch: Scratch) -> None:
     dual = init(pod.pod, *SHELL_SCRIPT)
-    assert "IPv6 is left alone" in dual.err
+    assert "only IPv4 is intercepted" in dual.err
     assert "ISTIO" not in run(pod.pod, "ip6tables-nft-save")
     init(pod.pod, *SHELL_SCRIPT, env={"ISTIO_DUAL_STACK": "true"})
     assert "ISTIO" in run(pod.pod, "ip6tables-nft-save")
@@ -361,10 +361,10 @@ def test_one_process_for_a_family(scratch: Scratch, tmp_path: Path, profile: str
         (("--redirect-dsn",), 2, "--redirect-dsn: unknown flag: did you mean --redirect-dns?"),
         (("--cni-mode",), 2, "--network-namespace"),
         (("-m", "BRIDGE"), 2, "invalid mode (BRIDGE): use REDIRECT, TPROXY or NONE"),
-        (("--force-iptables-binary", "bpf"), 2, "no variant of iptables (bpf)"),
+        (("--force-iptables-binary", "bpf"), 2, "unknown iptables variant 'bpf'"),
         (("--network-namespace", "no-such-namespace"), 3, "no-such-namespace"),
         (("extra",), 2, "extra: unexpected argument"),
-        (("--run-validation", "--probe-timeout", "long", "--skip-rule-apply"), 2, "not a time (long)"),
+        (("--run-validation", "--probe-timeout", "long", "--skip-rule-apply"), 2, "invalid duration 'long'"),
     ],
 )
 def test_bad_input_is_named(words: tuple[str, ...], code: int, said: str) -> None:
@@ -446,7 +446,7 @@ def test_a_pod_of_an_ipv6_cluster_with_a_way_out_to_ipv4(pod: Pod) -> None:
     run(pod.pod, "ip", "-4", "addr", "flush", "dev", "eth0")
     run(pod.pod, "ip", "addr", "add", "169.254.172.5/22", "dev", "eth0")
     answer = init(pod.pod, "-b", "*", "-i", "*")
-    assert "IPv6 is left alone" not in answer.err
+    assert "only IPv4 is intercepted" not in answer.err
     assert "ISTIO" in run(pod.pod, "ip6tables-nft-save")
 
 

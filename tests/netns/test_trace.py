@@ -285,7 +285,7 @@ def test_nftables_combined_with_iptables(pod: Pod, variant: str, capsys: pytest.
         load(pod, variant)
         assert call(["trace", "--netns", pod.name, "--out", "--dst", REMOTE[4]]) == 4
         stderr = capsys.readouterr().err
-        assert "no text tells which comes first" in stderr or "by a way of its own" in stderr
+        assert "ambiguous chain order" in stderr or "by a way of its own" in stderr
         return
     raw = "*raw\n:OUTPUT ACCEPT [0:0]\n-A OUTPUT -m owner --uid-owner 1000 -j ACCEPT\nCOMMIT\n"
     run(pod.pod, f"iptables-{variant}-restore", text=raw)
@@ -295,7 +295,7 @@ def test_nftables_combined_with_iptables(pod: Pod, variant: str, capsys: pytest.
     assert {*locations(report["real"])} == {*locations(report["predicted"])}
     load(pod, variant)
     assert call(["trace", *args]) == 4
-    assert "no text tells which comes first" in capsys.readouterr().err
+    assert "ambiguous chain order" in capsys.readouterr().err
 
 
 def test_both_variants_at_once_are_refused(pod: Pod, capsys: pytest.CaptureFixture[str]) -> None:

@@ -99,7 +99,7 @@ def test_a_listing_of_one_table(called: Any, tmp_path: Path) -> None:
 def test_undecided_rules_are_noted(called: Any, tmp_path: Path) -> None:
     saved = write_file(tmp_path, "*mangle\n-A INPUT -m geoip --cc XX -j DROP\n-A INPUT -f -j DROP\nCOMMIT\n")
     code, _, err = called("doctor", "--rules", saved, "--thorough")
-    assert code == 0 and "meshnet doesn't follow fragments" in err
+    assert code == 0 and "meshnet doesn't simulate fragments" in err
     assert len(data(called("doctor", "--rules", saved, "--thorough", "-o", "json")[1])["notes"]) == 1
 
 
@@ -122,7 +122,7 @@ def test_invalid_arguments(called: Any, arguments: tuple[str, ...], message: str
 def test_invalid_rules(called: Any, tmp_path: Path) -> None:
     saved = write_file(tmp_path, "*mangle\n-A INPUT -j NOWHERE\nCOMMIT\n")
     code, _, err = called("doctor", "--rules", saved)
-    assert code == 2 and "there is no such chain" in err
+    assert code == 2 and "jumps to unknown chain" in err
 
 
 def test_nftables_rules(called: Any, tmp_path: Path, spec_file: str) -> None:

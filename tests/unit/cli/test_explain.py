@@ -78,7 +78,7 @@ def test_a_match_that_nobody_knows_is_undecided(called: Any, saved: str) -> None
 def test_a_conversation_says_what_the_application_sees(called: Any, spec_file: str) -> None:
     code, out, err = called("explain", spec_file, "--conversation", "--src", "10.0.0.7", "--dst", "10.0.0.9")
     assert code == 0 and "uid 1337" in err
-    assert out.splitlines()[0].endswith("gets the connection, by way of the sidecar, and sees 10.0.0.7")
+    assert out.splitlines()[0].endswith("receives the connection via the sidecar and sees client address 10.0.0.7")
     answer = data(called("explain", spec_file, "--conversation", "--sidecar", "passthrough", "-o", "json")[1])
     assert answer["app_sees"] == "127.0.0.6" and len(answer["steps"]) == 8
     assert all(set(hop) >= HOPS for hop in answer["hops"])

@@ -50,7 +50,7 @@ def spec(printed: Printed, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Spe
     """The printed spec in a namespace with these facts."""
 
     def run(facts: Facts, *words: str, **variables: str) -> Spec:
-        monkeypatch.setattr(init, "_facts", lambda place: facts)
+        monkeypatch.setattr(init, "_read_facts", lambda place: facts)
         code, out, err = printed("--print-spec", *words, **variables)
         assert code == 0, err
         return load_text(out, "s.yaml")
@@ -88,7 +88,7 @@ def test_blocks_of_a_family_that_the_pod_lacks(spec: Callable[..., Spec]) -> Non
 
 
 def test_ipv6_left_alone_is_said(printed: Printed, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(init, "_facts", lambda place: DUAL)
+    monkeypatch.setattr(init, "_read_facts", lambda place: DUAL)
     assert "--dual-stack (ISTIO_DUAL_STACK) captures both" in printed("--print-spec")[2]
     assert printed("--print-spec", "--dual-stack")[2] == ""
 
@@ -121,7 +121,7 @@ def test_whose_rules(
         seen.append(where)
         return IPV4
 
-    monkeypatch.setattr(init, "_facts", facts)
+    monkeypatch.setattr(init, "_read_facts", facts)
     assert printed("--print-spec", *words)[0] == 0
     assert seen == [place]
 
@@ -129,10 +129,10 @@ def test_whose_rules(
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (("--profile", "linkerd"), 2, "--profile: not a profile (linkerd): istio or meshnet"),
-        (("--output", "yaml"), 2, "--output: not a form (yaml): text or json"),
-        (("--force-iptables-binary", "iptables"), 2, "no variant of iptables (iptables): nft or legacy"),
-        (("--cni-mode",), 2, "--cni-mode (CNI_MODE) without --network-namespace (NETWORK_NAMESPACE)"),
+        (("--profile", "linkerd"), 2, "--profile: unknown profile 'linkerd': use istio or meshnet"),
+        (("--output", "yaml"), 2, "--output: invalid format 'yaml': use text or json"),
+        (("--force-iptables-binary", "iptables"), 2, "unknown iptables variant 'iptables': use nft or legacy"),
+        (("--cni-mode",), 2, "--cni-mode (CNI_MODE) requires --network-namespace (NETWORK_NAMESPACE)"),
         (("--skip-rule-apply", "-b", "x"), 2, "invalid port (x)"),
         (("--print-spec", "-b", "x"), 2, "invalid port (x)"),
         (("--network-namespace", "/no/such/path", "--print-spec"), 3, "/no/such/path"),
@@ -166,7 +166,7 @@ def test_help_and_version(printed: Printed) -> None:
 
 
 def test_nothing_asked_of_the_namespace_is_nothing_done(printed: Printed, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(init, "_facts", lambda place: IPV4)
+    monkeypatch.setattr(init, "_read_facts", lambda place: IPV4)
     monkeypatch.setattr(init, "_session", lambda *_: pytest.fail("no session is to be opened"))
     assert printed("--skip-rule-apply", "-b", "*") == (0, "", "")
     monkeypatch.setattr(init, "missing_capabilities", lambda names: names)
@@ -175,7 +175,7 @@ def test_nothing_asked_of_the_namespace_is_nothing_done(printed: Printed, monkey
 
 
 def test_printing_and_leaving_alone_win_over_cleaning_up(printed: Printed, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(init, "_facts", lambda place: IPV4)
+    monkeypatch.setattr(init, "_read_facts", lambda place: IPV4)
     monkeypatch.setattr(init, "_session", lambda *_: pytest.fail("no session is to be opened"))
     assert printed("--cleanup-only", "--print-spec")[1].startswith("apiVersion: meshnet/")
     assert printed("--cleanup-only", "--skip-rule-apply") == (0, "", "")
@@ -185,7 +185,7 @@ def test_a_list_of_resolvers_that_is_empty_is_said(printed: Printed, monkeypatch
     """The original captures no DNS then, and who asked for it would look for the reason elsewhere."""
     monkeypatch.setattr(init, "missing_capabilities", lambda names: names)
     for facts, warned in ((IPV4, True), (DUAL, False)):
-        monkeypatch.setattr(init, "_facts", lambda place, facts=facts: facts)
+        monkeypatch.setattr(init, "_read_facts", lambda place, facts=facts: facts)
         code, out, err = printed("-n", "-i", "*", "--redirect-dns", "--dual-stack")
         assert (code, "names no resolver" in err, "15053" in out) == (0, warned, not warned)
         assert "names no resolver" not in printed("-n", "-i", "*", "--redirect-dns", "--capture-all-dns")[2]
@@ -196,7 +196,7 @@ def test_how_it_ends(error: BaseException, capsys: pytest.CaptureFixture[str], m
     def fail(settings: object) -> int:
         raise error
 
-    monkeypatch.setattr(init, "_main", fail)
+    monkeypatch.setattr(init, "_dispatch", fail)
     codes = {KeyboardInterrupt: 130, BrokenPipeError: 0, PermissionError: 3}
     assert init.main((), {}) == codes[type(error)]
     assert "Traceback" not in capsys.readouterr().err

@@ -159,7 +159,7 @@ def test_an_option_is_read_by_whoever_needs_it() -> None:
     wrong = parse_settings((), {"PROBE_TIMEOUT": "long"})
     with pytest.raises(SpecError) as caught:
         wrong.parse("probe-timeout", parse_duration, 5)
-    assert caught.value.lines()[0].startswith("--probe-timeout (PROBE_TIMEOUT): not a time (long): ")
+    assert caught.value.lines()[0].startswith("--probe-timeout (PROBE_TIMEOUT): invalid duration 'long': ")
 
 
 def test_the_help_page_has_every_flag_and_variable() -> None:

@@ -154,7 +154,7 @@ def test_without_a_listener_nothing_slips_by() -> None:
     behind = (*place[:2], place[2] + 1)
     assert _rule(whole, behind).comment.endswith(".no-listener")
     found = compare(Side(on_iptables(program, 4), there), Side(without(whole, *behind), there)).difference
-    assert found is not None and found.conditions == ("and nobody listens where TPROXY leads",)
+    assert found is not None and found.conditions == ("no listener on the TPROXY port",)
     assert (found.left.disposition, found.right.disposition) == ("dropped", "direct")
 
 

@@ -25,7 +25,7 @@ BINDS = SidecarBehaviour(bind=number("127.0.0.6"))
 def test_without_a_sidecar_the_application_sees_its_client() -> None:
     story = simulate_connection(pod("", on=WORLD), inward(), BINDS)
     assert (story.disposition, story.app_sees) == ("direct", number(CLIENT))
-    assert story.sentence == f"the application gets the connection, and sees {CLIENT}"
+    assert story.sentence == f"the application receives the connection and sees client address {CLIENT}"
     assert [step.trace.end for step in story.steps] == ["delivered", "left", "delivered", "left"]
 
 
@@ -37,7 +37,7 @@ def test_a_sidecar_that_binds_an_address_of_its_own() -> None:
 def test_an_answer_that_leaves_is_lost_and_the_interface_is_named() -> None:
     story = simulate_connection(pod(table("nat", IN), on=WORLD), inward(), KEEPS)
     assert (story.disposition, story.app_sees) == ("lost-reply", None)
-    assert story.sentence == "the answer of the application never reaches the sidecar: it leaves by eth0"
+    assert story.sentence == "the reply from the application never reaches the sidecar: it leaves via eth0"
 
 
 def test_marks_saved_and_given_back_bring_it_home() -> None:
@@ -54,7 +54,7 @@ def test_a_sidecar_that_nobody_lets_go_meets_itself() -> None:
     everything = OUT.replace(" -m owner ! --uid-owner 1337", "")
     story = simulate_connection(pod(table("nat", everything), on=WORLD), outward(uid=1000), BINDS)
     assert (story.disposition, story.app_sees) == ("loop", None)
-    assert "its own connection again" in story.sentence
+    assert "own connection is redirected back" in story.sentence
 
 
 def test_out_by_way_of_the_sidecar() -> None:
@@ -73,7 +73,7 @@ def test_what_is_sent_after_the_handshake_may_be_dropped() -> None:
     rules = table("mangle", "-A PREROUTING -p tcp -m conntrack --ctstate ESTABLISHED -j DROP")
     story = simulate_connection(pod(rules, on=WORLD), inward(), BINDS)
     assert story.disposition == "dropped"
-    assert story.sentence.startswith("the client is answered, but what it sends next is dropped by rule 1 of mangle")
+    assert story.sentence.startswith("the client receives the SYN-ACK, but its ACK is dropped by rule 1 of mangle")
 
 
 @pytest.mark.parametrize(

@@ -99,7 +99,7 @@ def test_beside_iptables_tables() -> None:
     assert [held.family for held in both] == [4, 6]
     assert path(Pod(both, host()).walk(outward())) == ["raw OUTPUT 1", "inet t a 1"]
     tied = merge_by_family((iptables.parse_iptables(table("mangle", "-A OUTPUT -j ACCEPT"), 4), *ours))
-    with pytest.raises(RulesError, match="no text tells which comes first"):
+    with pytest.raises(RulesError, match="ambiguous chain order"):
         Pod(tied, host())
     with pytest.raises(RulesError, match="conntrack"):
         pod(chain("a", "filter hook output priority -200", "drop"))

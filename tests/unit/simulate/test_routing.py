@@ -51,7 +51,7 @@ def test_a_policy_rule_asks_for_the_mark(family):
     far = OUT if family == 4 else OUT6
     assert found(where, far, 0x1539) == ("local", "lo")
     assert found(where, far, 0x538) == ("unicast", "eth0")
-    assert "by mark" in str(where.find(far, 0, 0x539, "lo"))
+    assert "fwmark" in str(where.find(far, 0, 0x539, "lo"))
 
 
 def test_rules_by_priority_and_one_that_is_ahead_of_local():
@@ -136,7 +136,7 @@ def test_whose_address_masquerading_takes():
     [
         ("203.0.113.9", {}, ""),
         ("203.0.113.9", {"rp_filter": 1}, ""),
-        ("10.9.0.9", {"rp_filter": 1}, "rp_filter=1: the way back"),
+        ("10.9.0.9", {"rp_filter": 1}, "rp_filter=1: the route back"),
         ("10.9.0.9", {"rp_filter": 2}, ""),
         (POD, {}, "martian source"),
         (POD, {"accept_local": True}, ""),

@@ -78,7 +78,10 @@ def test_tproxy_of_what_is_for_others_needs_the_policy_route() -> None:
     flow = inward(REMOTE)
     assert walk(TPROXY, flow).disposition == "inbound-proxy"
     trace = walk(TPROXY, flow, host(policy=False))
-    assert (trace.end, trace.reason) == ("dropped", "is dropped: it isn't for the pod, and the pod doesn't forward")
+    assert (trace.end, trace.reason) == (
+        "dropped",
+        "is dropped: the destination isn't local and IP forwarding is disabled",
+    )
 
 
 def test_tproxy_without_a_way_to_the_socket_is_never_forwarded() -> None:
@@ -139,7 +142,7 @@ def test_loopback_comes_in_only_with_route_localnet() -> None:
 
 def test_ipv6_loopback_can_t_be_reached_from_a_link_by_translation_either() -> None:
     rules = table("nat", "-A PREROUTING -p tcp -j DNAT --to-destination [::1]:8080")
-    assert walk(rules, inward(POD6, source=CLIENT6)).reason == "is dropped: there is no route to ::1 from a link"
+    assert walk(rules, inward(POD6, source=CLIENT6)).reason == "is dropped: there is no route to ::1 from eth0"
 
 
 def test_reverse_path_filter() -> None:
@@ -434,21 +437,21 @@ def test_broadcasts_and_names_of_links() -> None:
     [
         (
             ("-A INPUT -j NOWHERE",),
-            "line 2: table filter: a rule of INPUT leads to NOWHERE, and there is no such chain",
+            "line 2: table filter: INPUT jumps to unknown chain NOWHERE",
         ),
         (
             (":A - [0:0]", ":B - [0:0]", "-A A -j B", "-A B -j A"),
-            "table filter: its chains lead in a circle: A -> B -> A",
+            "table filter: jump loop between chains: A -> B -> A",
         ),
-        ((":A - [0:0]", "-A A -j A"), "table filter: its chains lead in a circle: A -> A"),
+        ((":A - [0:0]", "-A A -j A"), "table filter: jump loop between chains: A -> A"),
         (
             (
                 *(f":D{number} - [0:0]" for number in range(300)),
                 *(f"-A D{number} -j D{number + 1}" for number in range(299)),
             ),
-            "table filter: its chains call each other more than 200 deep",
+            "table filter: jumps are nested more than 200 deep",
         ),
-        ((":A - [0:0]", ":INPUT ACCEPT", "-A A -j INPUT"), "leads to the built-in chain INPUT"),
+        ((":A - [0:0]", ":INPUT ACCEPT", "-A A -j INPUT"), "cannot jump to built-in chain INPUT"),
     ],
 )
 def test_what_no_kernel_would_have_taken_is_said(lines, said) -> None:

@@ -27,7 +27,7 @@ def test_correct_rules_lose_no_replies() -> None:
 )
 def test_mark_not_saved_or_restored(fragment: str, hint: str) -> None:
     (finding,) = run_check(without_lines(TPROXY_RULES, fragment))
-    assert finding.kind == "lost-reply" and "leaves by eth0" in finding.why[0]
+    assert finding.kind == "lost-reply" and "leaves via eth0" in finding.why[0]
     assert hint in finding.fix
     assert finding.steps[-1].interface == "eth0"
 

@@ -27,7 +27,7 @@ def test_sidecar_that_is_not_exempt_loops() -> None:
         assert finding.kind == "loop" and finding.where is not None and finding.steps
         assert (finding.where.table, finding.where.chain, finding.where.number) == ("nat", "OUT", 4)
         assert "--uid-owner 7" in finding.fix and "before rule 4 of nat OUT" in finding.fix
-    assert "own connection again" in forwarded.why[0]
+    assert "own connection is redirected back" in forwarded.why[0]
     assert "redirected back to the sidecar" in originated.why[0]
 
 

@@ -29,7 +29,7 @@ def test_undecided_reachability_is_noted() -> None:
     assert not findings
     assert notes == [
         "IPv4: cannot tell whether rule 1 of mangle INPUT is reachable: "
-        "meshnet doesn't follow fragments, which conntrack reassembles first (-f -j DROP)",
+        "meshnet doesn't simulate fragments, which conntrack reassembles first (-f -j DROP)",
     ]
 
 
