@@ -1,7 +1,7 @@
-"""The simulator against the kernel: random rules, random packets, and for each the same end and the same rules hit.
+"""Fuzz the simulator against the kernel: for random rules and packets, both must agree on outcome and rule hits.
 
-One packet at a time and no answer to it: the pod's sockets take what reaches them without a word (a filter on each
-listening socket drops the SYN and counts it), and the client's end of the cables drops everything after a look.
+Packets are sent one at a time and never get a reply. A filter on each of the pod's listeners drops and counts them, and
+the client drops everything after capturing it.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from meshnet.model.host import LOOPBACK_LINK, Address, AddressSet, Host, Link, L
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
 from meshnet.rules.iptables import parse_iptables
-from meshnet.rules.packet import RST
+from meshnet.rules.packet import ACK, RST, SYN
 from meshnet.simulate.walk import Pod
 from tests.netns import frames, landing, randomrules
 from tests.netns.frames import Headers
 from tests.netns.pods import Scratch
-from tests.netns.randomrules import CLIENT, FAR, GIDS, GROUPS, LOOP, ODD, POD, PORTS, UIDS
+from tests.netns.randomrules import CLIENT, GIDS, GROUPS, LOOPBACK, POD, PORTS, REMOTE, SPECIAL_ADDRESSES, UIDS
 from tests.netns.snapshot import run
 
 if TYPE_CHECKING:
@@ -39,24 +39,23 @@ if TYPE_CHECKING:
 
 INET = {4: socket.AF_INET, 6: socket.AF_INET6}
 PROTOCOL = {"tcp": 6, "udp": 17}
-SO_MEMINFO, DROPS = 55, 8
+SO_MEMINFO, SK_MEMINFO_DROPS, SO_ATTACH_FILTER = 55, 8, 26
 ETH_P_ALL, OUTGOING = 3, 4
 FLOWS_PER_RULES = 20
-PATIENCE = 0.02
-"""Seconds to wait for a packet that is expected; a veth hands over at once, and a shared machine may not."""
+PACKET_TIMEOUT_SECONDS = 0.02
+"""A veth delivers packets immediately, but a busy machine may add a delay."""
 
-TRIES = 3
-"""A packet that the kernel sends by itself meanwhile (a redirect, IPv6's reports of groups) hits rules too, but not
-each time; what is really different is different again."""
+MAX_ATTEMPTS = 3
+"""The kernel's own packets (ICMP redirects, MLD reports) sometimes hit rules too. Only real mismatches repeat."""
 
-QUIET = 3.0
-"""Seconds until the kernel has told the multicast groups of its new addresses, which is IPv6 traffic of its own."""
+IPV6_SETTLE_SECONDS = 3.0
+"""How long the kernel keeps sending multicast listener reports after an IPv6 change."""
 
-DROP_ALL = struct.pack("HBBI", 6, 0, 0, 0)
+DROP_ALL = struct.pack("HBBI", 6, 0, 0, 0)  # the BPF instruction "ret #0"
 
 
 class Settings(NamedTuple):
-    """What is drawn for a namespace besides its rules."""
+    """The randomised namespace settings. ``policy`` adds the policy rule for the inbound mark."""
 
     route_localnet: bool
     src_valid_mark: bool
@@ -66,7 +65,11 @@ class Settings(NamedTuple):
 
 
 class Landed(NamedTuple):
-    """What was seen of a packet: how it ended, where, and from whom; and the rules whose counters moved."""
+    """The outcome of a packet.
+
+    ``where`` is (listener name,) if it was delivered, or (interface, source, source port, destination, port) if it left
+    the pod. ``hits`` has (table, chain, rule number, count) for each rule that matched.
+    """
 
     end: str
     where: tuple[Any, ...]
@@ -74,7 +77,7 @@ class Landed(NamedTuple):
 
 
 class World:
-    """A pod with sockets on every port that anything leads to, and a client that looks and says nothing."""
+    """Two real namespaces: a pod that listens on every port the rules use, and a client that only captures packets."""
 
     def __init__(self, family: int, backend: str) -> None:
         self.family = family
@@ -82,39 +85,41 @@ class World:
         self.scratch = Scratch()
         self.client, self.pod = self.scratch(), self.scratch()
         self.listeners: list[tuple[Listener, socket.socket]] = []
-        self.watching: dict[str, socket.socket] = {}
+        self.capture_sockets: dict[str, socket.socket] = {}
         self.macs: dict[str, tuple[bytes, bytes]] = {}
         self.port = 20000
-        for place, link in enumerate(("eth0", "eth1")):
-            self._cable(link, place)
-        self._route()
+        for index, link in enumerate(("eth0", "eth1")):
+            self._add_veth(link, index)
+        self._configure_network()
         self._listen()
         if family == 6:
-            time.sleep(QUIET)
+            time.sleep(IPV6_SETTLE_SECONDS)
 
     def close(self) -> None:
-        for _, made in self.listeners:
-            made.close()
-        for made in self.watching.values():
-            made.close()
+        for _, sock in self.listeners:
+            sock.close()
+        for sock in self.capture_sockets.values():
+            sock.close()
         self.scratch.clean()
 
-    def _cable(self, link: str, place: int) -> None:
+    def _add_veth(self, link: str, index: int) -> None:
+        """Connect the client and the pod with a veth pair, and capture packets on the client's end."""
         family, length = self.family, 24 if self.family == 4 else 64
         links.add_veth(self.client, link, self.pod, link)
-        for namespace, ends in ((self.client, CLIENT), (self.pod, POD)):
+        for namespace, addresses in ((self.client, CLIENT), (self.pod, POD)):
             links.set_up(namespace, link)
-            links.add_address(namespace, link, f"{ends[family][place]}/{length}")
-        here, there = links.mac_address(self.client, link), links.mac_address(self.pod, link)
-        links.add_neighbour(self.pod, link, CLIENT[family][place], here)
-        self.macs[link] = (bytes.fromhex(here.replace(":", "")), bytes.fromhex(there.replace(":", "")))
+            links.add_address(namespace, link, f"{addresses[family][index]}/{length}")
+        client_mac, pod_mac = links.mac_address(self.client, link), links.mac_address(self.pod, link)
+        links.add_neighbour(self.pod, link, CLIENT[family][index], client_mac)
+        self.macs[link] = (bytes.fromhex(client_mac.replace(":", "")), bytes.fromhex(pod_mac.replace(":", "")))
         with self.client.entered():
-            made = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
-            made.bind((link, 0))
-            made.setblocking(False)
-        self.watching[link] = made
+            sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
+            sock.bind((link, 0))
+            sock.setblocking(False)
+        self.capture_sockets[link] = sock
 
-    def _route(self) -> None:
+    def _configure_network(self) -> None:
+        """Set up routes and ipsets, and stop both namespaces from replying to packets."""
         links.add_route(self.pod, "default" if self.family == 4 else "default6", via=CLIENT[self.family][0])
         everything = "0.0.0.0/0" if self.family == 4 else "::/0"
         run(self.pod, "ip", f"-{self.family}", "route", "add", "local", everything, "dev", "lo", "table", "133")
@@ -129,7 +134,7 @@ class World:
         self._fill_sets()
 
     def _fill_sets(self) -> None:
-        """In the pod, named for their family as a set has one."""
+        """Create the ipsets in the pod. Their names end in the address family."""
         lines = []
         for name, (kind, entries) in randomrules.SETS.items():
             inet = "" if kind.startswith("bitmap") else f" family inet{'6' if self.family == 6 else ''}"
@@ -138,33 +143,33 @@ class World:
         run(self.pod, "ipset", "restore", text="\n".join(lines) + "\n")
 
     def _listen(self) -> None:
-        """On each port, for TCP and UDP: mostly transparent wildcards, some on an address, some ordinary."""
+        """Open TCP and UDP listeners on each port, mixing transparent with ordinary and wildcard with specific."""
         family = self.family
-        for place, port in enumerate((*PORTS, 8081, 8082)):
+        for index, port in enumerate((*PORTS, 8081, 8082)):
             for transport in ("tcp", "udp"):
-                self._add(transport, port, "", transparent=place % 4 != 3)
-                if place % 3 == 0:
-                    self._add(transport, port, POD[family][0], transparent=place % 2 == 0)
+                self.add_listener(transport, port, "", transparent=index % 4 != 3)
+                if index % 3 == 0:
+                    self.add_listener(transport, port, POD[family][0], transparent=index % 2 == 0)
 
-    def _add(self, transport: str, port: int, address: str, *, transparent: bool) -> None:
+    def add_listener(self, transport: str, port: int, address: str, *, transparent: bool) -> None:
         with self.pod.entered():
-            made = socket.socket(INET[self.family], socket.SOCK_STREAM if transport == "tcp" else socket.SOCK_DGRAM)
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            sock = socket.socket(INET[self.family], socket.SOCK_STREAM if transport == "tcp" else socket.SOCK_DGRAM)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         if self.family == 6:
-            made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         if transparent:
-            landing.transparent(made)
-        made.bind((address, port))
+            landing.transparent(sock)
+        sock.bind((address, port))
         number = parse_address(address)[1] if address else None
         if transport == "tcp":
-            made.listen(8)
-        _silence(made)
+            sock.listen(8)
+        _attach_drop_filter(sock)
         name = f"{transport} {port} {address or '*'}"
         listener = Listener(name, transport, port, self.family, number, transparent)  # type: ignore[arg-type]
-        self.listeners.append((listener, made))
+        self.listeners.append((listener, sock))
 
     def setup(self, settings: Settings, text: str) -> None:
-        """Take settings and rules; what was there before is gone. The tools' refusal is for the caller to pass over."""
+        """Replace the pod's settings and rules. Raises AssertionError if the tool rejects the rules."""
         for link in ("eth0", "eth1"):
             links.write_sysctl(self.pod, f"net.ipv4.conf.{link}.route_localnet", int(settings.route_localnet))
             links.write_sysctl(self.pod, f"net.ipv4.conf.{link}.src_valid_mark", int(settings.src_valid_mark))
@@ -174,55 +179,55 @@ class World:
             links.write_sysctl(self.pod, "net.ipv6.conf.all.forwarding", int(settings.forwards))
             self._forwards = settings.forwards
             if self.family == 6:
-                time.sleep(QUIET)
+                time.sleep(IPV6_SETTLE_SECONDS)
         if settings.policy != self._policy:
             verb = "add" if settings.policy else "del"
             rule = ("fwmark", "0x539/0xfff", "lookup", "133", "priority", "109")
             run(self.pod, "ip", f"-{self.family}", "rule", verb, *rule)
             self._policy = settings.policy
-        self._known: dict[tuple[str, str, int], int] = {}
+        self._last_counters: dict[tuple[str, str, int], int] = {}
         self.load(text)
 
     def load(self, text: str) -> None:
         run(self.pod, f"{self.tool}-restore", *(["-w", "5"] if "legacy" in self.tool else []), text=text)
 
-    def understood(self, text: str) -> RuleSet:
+    def parse_rules(self, text: str) -> RuleSet:
         return parse_iptables(text, self.family)  # type: ignore[arg-type]
 
     def host(self, settings: Settings) -> Host:
-        """The same as facts for the simulator."""
+        """Describe the pod for the simulator."""
         family = self.family
-        made = tuple(
+        interfaces = tuple(
             Link(
                 link,
-                (Address(family, parse_address(POD[family][place])[1], 24 if family == 4 else 64),),  # type: ignore[arg-type]
+                (Address(family, parse_address(POD[family][index])[1], 24 if family == 4 else 64),),  # type: ignore[arg-type]
                 settings.route_localnet,
                 settings.rp_filter,  # type: ignore[arg-type]
                 settings.src_valid_mark,
             )
-            for place, link in enumerate(("eth0", "eth1"))
+            for index, link in enumerate(("eth0", "eth1"))
         )
         everything = parse_cidr("0.0.0.0/0" if family == 4 else "::/0")
         return Host(
-            (LOOPBACK_LINK, *made),
+            (LOOPBACK_LINK, *interfaces),
             (Route(everything, "eth0"), Route(everything, "lo", 133, "local")),
             (RoutingRule(family, 109, 133, Mark(0x539, 0xFFF)),) if settings.policy else (),  # type: ignore[arg-type]
             tuple(listener for listener, _ in self.listeners),
-            tuple(_set(name, family) for name in randomrules.SETS),
+            tuple(_address_set(name, family) for name in randomrules.SETS),
             forwards=(family,) if settings.forwards else (),  # type: ignore[arg-type]
             assume_listeners=False,
         )
 
     def send(self, flow: Flow) -> Landed:
-        """Send one packet and see what becomes of it."""
-        before = self._known or self.counters()
+        """Send one packet and return its outcome."""
+        before = self._last_counters or self.counters()
         drops = self._drops()
         self._drain()
-        refused = self._inject(flow) if flow.direction == "in" else self._call(flow)
-        end, where = self._landing(drops, flow)
-        if end == "gone" and refused == "unsent":
+        error = self._inject(flow) if flow.direction == "in" else self._send_from_pod(flow)
+        end, where = self._wait_for_packet(drops, flow)
+        if end == "gone" and error == "unsent":
             end = "unsent"
-        after = self._known = self.counters()
+        after = self._last_counters = self.counters()
         hits = tuple(
             (table, chain, number, count - before[table, chain, number])
             for (table, chain, number), count in after.items()
@@ -231,65 +236,68 @@ class World:
         return Landed(end, where, hits)
 
     def counters(self) -> dict[tuple[str, str, int], int]:
+        """Return the packet count of each (table, chain, rule number)."""
         text = run(self.pod, f"{self.tool}-save", "-c")
-        found: dict[tuple[str, str, int], int] = {}
-        table, places = "", {}
+        counts: dict[tuple[str, str, int], int] = {}
+        table, rules_per_chain = "", {}
         for line in text.splitlines():
             if line.startswith("*"):
-                table, places = line[1:], {}
+                table, rules_per_chain = line[1:], {}
             elif line.startswith("["):
                 packets, _, rest = line[1:].partition(":")
                 chain = rest.split()[2]
-                places[chain] = places.get(chain, 0) + 1
-                found[table, chain, places[chain]] = int(packets)
-        return found
+                rules_per_chain[chain] = rules_per_chain.get(chain, 0) + 1
+                counts[table, chain, rules_per_chain[chain]] = int(packets)
+        return counts
 
     def _drops(self) -> list[int]:
+        """Return the number of packets that each listener's filter has dropped."""
         return [
-            struct.unpack_from("=I", made.getsockopt(socket.SOL_SOCKET, SO_MEMINFO, 36), DROPS * 4)[0]
-            for _, made in self.listeners
+            struct.unpack_from("=I", sock.getsockopt(socket.SOL_SOCKET, SO_MEMINFO, 36), SK_MEMINFO_DROPS * 4)[0]
+            for _, sock in self.listeners
         ]
 
     def _drain(self) -> None:
-        for made in self.watching.values():
+        for sock in self.capture_sockets.values():
             with contextlib.suppress(BlockingIOError):
                 while True:
-                    made.recv(2048)
+                    sock.recv(2048)
 
     def _inject(self, flow: Flow) -> str:
-        flags = 2 if flow.state == "NEW" else 16 if flow.state == "ESTABLISHED" else 4
+        """Send an inbound packet from the client as a raw frame. Always returns "" (no error)."""
+        flags = SYN if flow.state == "NEW" else ACK if flow.state == "ESTABLISHED" else RST
         packet = Headers(
             flow.family, _protocol(flow), flow.source, flow.source_port, flow.destination, flow.port, flags
         )
-        self.watching[flow.interface].send(frames.frame(self.macs[flow.interface], packet))
+        self.capture_sockets[flow.interface].send(frames.frame(self.macs[flow.interface], packet))
         return ""
 
-    def _call(self, flow: Flow) -> str:
-        """Under the flow's ids, mark and source; ``unsent`` if the kernel has no way for it."""
+    def _send_from_pod(self, flow: Flow) -> str:
+        """Send a packet from the pod with the flow's ids, mark and source. Return "dropped", "unsent" or ""."""
         groups = os.getgroups()
         os.setgroups(flow.groups)
         try:
             with self.pod.entered(), landing.identity(flow.uid or 0, flow.gid or 0):
-                made = _socket(flow)
+                sock = _socket(flow)
         finally:
             os.setgroups(groups)
-        with made:
+        with sock:
             if flow.mark:
-                made.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("I", flow.mark))
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("I", flow.mark))
             if flow.transparent:
-                landing.transparent(made)
-            made.setblocking(False)
+                landing.transparent(sock)
+            sock.setblocking(False)
             target = (format_address(flow.family, flow.destination), flow.port if flow.transport != "icmp" else 0)
             try:
-                made.bind(
+                sock.bind(
                     (format_address(flow.family, flow.source), flow.source_port if flow.transport != "icmp" else 0)
                 )
                 if flow.transport == "tcp":
-                    made.connect(target)
+                    sock.connect(target)
                 elif flow.transport == "udp":
-                    made.sendto(b"fuzz", target)
+                    sock.sendto(b"fuzz", target)
                 else:
-                    made.sendto(_echo(flow), target)
+                    sock.sendto(_echo(flow), target)
             except BlockingIOError:
                 return ""
             except PermissionError:
@@ -298,51 +306,52 @@ class World:
                 return "unsent"
         return ""
 
-    def _landing(self, drops: list[int], flow: Flow) -> tuple[str, tuple[Any, ...]]:
-        """Where it is by now; the packet has gone its way before the call that sent it returned, nearly always."""
-        deadline = time.monotonic() + PATIENCE
+    def _wait_for_packet(self, drops: list[int], flow: Flow) -> tuple[str, tuple[Any, ...]]:
+        """Wait for the packet to reach a listener or the client, and return (end, where) as in ``Landed``."""
+        deadline = time.monotonic() + PACKET_TIMEOUT_SECONDS
         while True:
-            for place, (now, then) in enumerate(zip(self._drops(), drops, strict=True)):
-                if now != then:
-                    return "delivered", (self.listeners[place][0].name,)
-            for link, made in self.watching.items():
-                if found := self._left(made, flow):
-                    return "left", (link, *found)
+            for index, (count, previous_count) in enumerate(zip(self._drops(), drops, strict=True)):
+                if count != previous_count:
+                    return "delivered", (self.listeners[index][0].name,)
+            for link, sock in self.capture_sockets.items():
+                if endpoints := self._read_captured(sock, flow):
+                    return "left", (link, *endpoints)
             if time.monotonic() > deadline:
                 return "gone", ()
             time.sleep(0.002)
 
-    def _left(self, made: socket.socket, flow: Flow) -> tuple[int, ...] | None:
+    def _read_captured(self, sock: socket.socket, flow: Flow) -> tuple[int, ...] | None:
+        """Return the addresses and ports of the flow's packet if this socket captured it, or None."""
         with contextlib.suppress(BlockingIOError):
             while True:
-                data, (_, _, kind, _, _) = made.recvfrom(2048)
-                seen = frames.read(data)
-                if kind == OUTGOING or seen is None or seen.protocol != _protocol(flow):
+                data, (_, _, kind, _, _) = sock.recvfrom(2048)
+                headers = frames.read(data)
+                if kind == OUTGOING or headers is None or headers.protocol != _protocol(flow):
                     continue
-                if flow.transport == "icmp" and not _is_own(seen, flow):
+                if flow.transport == "icmp" and not _is_flow_icmp(headers, flow):
                     continue
-                if seen.protocol == 6 and seen.flags & 4 and flow.state != "INVALID":
-                    continue  # a reset, which is REJECT's
-                return seen.source, seen.source_port, seen.destination, seen.port
+                if headers.protocol == frames.TCP and headers.flags & RST and flow.state != "INVALID":
+                    continue  # a reset sent by REJECT
+                return headers.source, headers.source_port, headers.destination, headers.port
         return None
 
 
-def _is_own(seen: Headers, flow: Flow) -> bool:
-    """Not the kernel's neighbour discovery or errors; nat may change the number of what asks for an answer."""
-    return seen.port == flow.port and (flow.port in (8, 13, 128) or seen.source_port == flow.source_port)
+def _is_flow_icmp(headers: Headers, flow: Flow) -> bool:
+    """Return whether an ICMP packet is the flow's rather than the kernel's. NAT may change the id of a request."""
+    return headers.port == flow.port and (flow.port in (8, 13, 128) or headers.source_port == flow.source_port)
 
 
-def _set(name: str, family: int) -> AddressSet:
-    """A set of ``randomrules`` as the simulator has it."""
+def _address_set(name: str, family: int) -> AddressSet:
+    """Convert an ipset from ``randomrules`` to the simulator's format."""
     kind, entries = randomrules.SETS[name]
     dimensions = tuple(kind.split()[0].partition(":")[2].split(","))
 
     def member(entry: str) -> SetMember:
-        block, _, port = entry.rpartition(",") if "port" in dimensions else (entry, "", "")
+        cidr, _, port = entry.rpartition(",") if "port" in dimensions else (entry, "", "")
         protocol, _, span = port.rpartition(":")
         first, _, last = span.partition("-")
         return SetMember(
-            parse_cidr(block) if block else None,
+            parse_cidr(cidr) if cidr else None,
             (int(first), int(last or first)) if span else None,
             PROTOCOL[protocol] if protocol else None,
         )
@@ -350,13 +359,13 @@ def _set(name: str, family: int) -> AddressSet:
     return AddressSet(f"{name}-{family}", dimensions, tuple(member(entry) for entry in entries[family]))
 
 
-def _silence(made: socket.socket) -> None:
-    """Everything that reaches the socket is dropped at its door, and counted."""
+def _attach_drop_filter(sock: socket.socket) -> None:
+    """Attach a filter that drops, and thereby counts, every packet that reaches the socket."""
     import ctypes
 
-    held = ctypes.create_string_buffer(DROP_ALL)
-    program = struct.pack("HxxxxxxP", 1, ctypes.addressof(held))
-    made.setsockopt(socket.SOL_SOCKET, 26, program)
+    instructions = ctypes.create_string_buffer(DROP_ALL)
+    program = struct.pack("HxxxxxxP", 1, ctypes.addressof(instructions))
+    sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
 
 
 def _protocol(flow: Flow) -> int:
@@ -376,44 +385,58 @@ def _echo(flow: Flow) -> bytes:
     return body[:2] + struct.pack("!H", frames.checksum(body)) + body[4:]
 
 
-def random_settings(seed: random.Random) -> Settings:
+def random_settings(rng: random.Random) -> Settings:
     return Settings(
-        seed.random() < 0.3, seed.random() < 0.2, seed.choice((0, 0, 0, 1, 2)), seed.random() < 0.5, seed.random() < 0.8
+        rng.random() < 0.3, rng.random() < 0.2, rng.choice((0, 0, 0, 1, 2)), rng.random() < 0.5, rng.random() < 0.8
     )
 
 
-def random_flow(seed: random.Random, family: int, port: int) -> Flow:
-    """``port`` is a source port of its own, so that no flow meets another's connection."""
+def random_flow(rng: random.Random, family: int, port: int) -> Flow:
+    """Return a random flow. ``port`` is its source port, which must be unique to avoid old conntrack entries."""
 
     def number(text: str) -> int:
         return parse_address(text)[1]
 
-    transport = seed.choice(("tcp", "tcp", "tcp", "udp", "udp", "icmp"))
-    to_port = seed.choice(PORTS) if transport != "icmp" else seed.choice(randomrules.ICMP_TYPES[family])
-    if seed.random() < 0.5:
-        place = seed.choice((0, 0, 0, 1))
-        source = seed.choice(
-            (CLIENT[family][place], CLIENT[family][0], FAR[family][0], LOOP[family][1], POD[family][0])
+    transport = rng.choice(("tcp", "tcp", "tcp", "udp", "udp", "icmp"))
+    to_port = rng.choice(PORTS) if transport != "icmp" else rng.choice(randomrules.ICMP_TYPES[family])
+    if rng.random() < 0.5:
+        index = rng.choice((0, 0, 0, 1))
+        source = rng.choice(
+            (CLIENT[family][index], CLIENT[family][0], REMOTE[family][0], LOOPBACK[family][1], POD[family][0])
         )
-        if seed.random() < 0.6:
-            source = CLIENT[family][place]
-        to = seed.choice(
-            (POD[family][place], POD[family][place], POD[family][0], FAR[family][0], FAR[family][1], LOOP[family][0])
+        if rng.random() < 0.6:
+            source = CLIENT[family][index]
+        to = rng.choice(
+            (
+                POD[family][index],
+                POD[family][index],
+                POD[family][0],
+                REMOTE[family][0],
+                REMOTE[family][1],
+                LOOPBACK[family][0],
+            )
         )
-        if seed.random() < 0.1:
-            source = seed.choice(ODD[family])
-        if seed.random() < 0.1 and transport != "tcp":
-            to = seed.choice(ODD[family])
-        state = seed.choice(("NEW", "NEW", "NEW", "NEW", "ESTABLISHED", "INVALID")) if transport == "tcp" else "NEW"
+        if rng.random() < 0.1:
+            source = rng.choice(SPECIAL_ADDRESSES[family])
+        if rng.random() < 0.1 and transport != "tcp":
+            to = rng.choice(SPECIAL_ADDRESSES[family])
+        state = rng.choice(("NEW", "NEW", "NEW", "NEW", "ESTABLISHED", "INVALID")) if transport == "tcp" else "NEW"
         return Flow(
-            "in", family, transport, number(source), number(to), to_port, f"eth{place}", source_port=port, state=state
+            "in", family, transport, number(source), number(to), to_port, f"eth{index}", source_port=port, state=state
         )  # type: ignore[arg-type]
-    to = seed.choice(
-        (FAR[family][0], FAR[family][1], CLIENT[family][0], CLIENT[family][1], POD[family][0], LOOP[family][0])
+    to = rng.choice(
+        (
+            REMOTE[family][0],
+            REMOTE[family][1],
+            CLIENT[family][0],
+            CLIENT[family][1],
+            POD[family][0],
+            LOOPBACK[family][0],
+        )
     )
-    near = LOOP[family][0] if to == LOOP[family][0] else POD[family][0]
-    source = seed.choice((near, near, POD[family][0], POD[family][1], LOOP[family][1], CLIENT[family][0]))
-    mark = seed.choice((0, 0, 0, 0x539, 0x53A, 1, 0x1539))
+    near = LOOPBACK[family][0] if to == LOOPBACK[family][0] else POD[family][0]
+    source = rng.choice((near, near, POD[family][0], POD[family][1], LOOPBACK[family][1], CLIENT[family][0]))
+    mark = rng.choice((0, 0, 0, 0x539, 0x53A, 1, 0x1539))
     return Flow(
         "out",
         family,  # type: ignore[arg-type]
@@ -422,17 +445,17 @@ def random_flow(seed: random.Random, family: int, port: int) -> Flow:
         number(to),
         to_port,
         "",
-        seed.choice(UIDS),
-        seed.choice(GIDS),
+        rng.choice(UIDS),
+        rng.choice(GIDS),
         mark,
         port,
-        tuple(seed.sample(GROUPS, seed.choice((0, 1)))),
+        tuple(rng.sample(GROUPS, rng.choice((0, 1)))),
         transparent=transport != "icmp",
     )
 
 
-def predicted(trace: Trace, family: int) -> Landed:
-    """A trace in the words of what can be seen."""
+def predicted_outcome(trace: Trace, family: int) -> Landed:
+    """Convert a simulator trace to the outcome that should be observed."""
     hits: dict[tuple[str, str, int], int] = {}
     for hop in trace.hops:
         if hop.rule is not None:
@@ -447,32 +470,31 @@ def predicted(trace: Trace, family: int) -> Landed:
 
 
 def disagreement(world: World, pod: Pod, flow: Flow) -> str:
-    """What the kernel did otherwise, in words; nothing if it agrees."""
-    sent = flow
-    if flow.state == "ESTABLISHED":
-        sent = flow
+    """Send and simulate a flow. Describe how the outcomes differ, or return "" if they agree."""
     trace = _walk(pod, flow)
     if trace.disposition == "undecided":
         return f"undecided: {trace.reason}"
-    expected = predicted(trace, world.family)
-    seen = world.send(sent)
-    seen = Landed(seen.end, seen.where, tuple(sorted(seen.hits)))
+    expected = predicted_outcome(trace, world.family)
+    observed = world.send(flow)
+    observed = Landed(observed.end, observed.where, tuple(sorted(observed.hits)))
     if trace.end == "rejected" or "no route" in trace.reason:
-        # the kernel says so to the sender, and what it sends passes OUTPUT, where it may hit rules too
+        # The kernel's error reply passes through OUTPUT, where it may hit more rules.
         missing = [
-            hit for hit in expected.hits if not any(hit[:3] == other[:3] and other[3] >= hit[3] for other in seen.hits)
+            hit
+            for hit in expected.hits
+            if not any(hit[:3] == other[:3] and other[3] >= hit[3] for other in observed.hits)
         ]
-        return f"not hit: {missing}; {seen}" if missing or seen.end not in ("gone", "unsent", "left") else ""
-    if expected.end == "unsent" and seen.end == "gone":
+        return f"not hit: {missing}; {observed}" if missing or observed.end not in ("gone", "unsent", "left") else ""
+    if expected.end == "unsent" and observed.end == "gone":
         expected = Landed("gone", (), expected.hits)
-    if trace.end == "dropped" and seen.end == "unsent" and flow.direction == "out":
-        seen = Landed("gone", (), seen.hits)
-    if _port_unsure(trace) or flow.transport == "icmp":
-        expected, seen = _without_source_port(expected), _without_source_port(seen)
-    return "" if expected == seen else f"predicted {expected}\n     seen {seen}\n     {trace.reason}"
+    if trace.end == "dropped" and observed.end == "unsent" and flow.direction == "out":
+        observed = Landed("gone", (), observed.hits)
+    if _has_random_source_port(trace) or flow.transport == "icmp":
+        expected, observed = _without_source_port(expected), _without_source_port(observed)
+    return "" if expected == observed else f"predicted {expected}\n     seen {observed}\n     {trace.reason}"
 
 
-def _port_unsure(trace: Trace) -> bool:
+def _has_random_source_port(trace: Trace) -> bool:
     return any(hop.verdict in ("MASQUERADE", "SNAT") for hop in trace.hops)
 
 
@@ -482,86 +504,86 @@ def _without_source_port(landed: Landed) -> Landed:
 
 
 def _walk(pod: Pod, flow: Flow) -> Trace:
-    """A segment with ACK that nobody knows is picked up by conntrack as new; the walk is told nothing else."""
+    """Simulate a flow without forcing its state, so that conntrack treats a stray ACK as NEW, as the kernel does."""
     pod.reset()
     packet, sock = pod.build_packet(flow)
-    packet.wanted = ""
+    packet.forced_state = ""
     if flow.state == "INVALID":
         packet.flags = RST
     pod.sockets.reset()
-    arrival = pod.receive(packet, flow.interface) if sock is None else pod.send(packet, sock)
-    return pod.trace(arrival)
+    result = pod.receive(packet, flow.interface) if sock is None else pod.send(packet, sock)
+    return pod.trace(result)
 
 
-def rounds(seed: int, family: int, backend: str, flows: int) -> Iterator[tuple[str, Flow, str]]:
-    """Every disagreement of a seeded run, as (rules, flow, words)."""
-    world, author = _of(family, backend)
-    source = random.Random(f"{seed} {family} {backend}")
+def find_disagreements(seed: int, family: int, backend: str, flows: int) -> Iterator[tuple[str, Flow, str]]:
+    """Run the fuzzer with a seed and yield (rules, flow, description) for each disagreement."""
+    world, generator = _create_backend(family, backend)
+    rng = random.Random(f"{seed} {family} {backend}")
     try:
-        done = 0
-        while done < flows:
-            settings = random_settings(source)
-            if family == 6:  # each change makes the kernel tell its groups anew, for seconds: so there is only one
-                settings = settings._replace(forwards=done * 2 >= flows)
-            text = author(source, family).rules()
+        sent = 0
+        while sent < flows:
+            settings = random_settings(rng)
+            if family == 6:  # toggle forwarding only once, because each change causes seconds of MLD reports
+                settings = settings._replace(forwards=sent * 2 >= flows)
+            text = generator(rng, family).rules()
             try:
                 world.setup(settings, text)
             except AssertionError as error:
                 print(f"not loaded: {str(error)[:300]}", file=sys.stderr)
                 continue
-            pod = Pod([world.understood(text)], world.host(settings))
+            pod = Pod([world.parse_rules(text)], world.host(settings))
             for _ in range(FLOWS_PER_RULES):
-                flow = random_flow(source, family, 0)
-                done += 1
-                for _ in range(TRIES):
+                flow = random_flow(rng, family, 0)
+                sent += 1
+                for _ in range(MAX_ATTEMPTS):
                     world.port = world.port + 1 if world.port < 60000 else 20000
                     flow = replace(flow, source_port=world.port)
-                    said = disagreement(world, pod, flow)
-                    if not said:
+                    description = disagreement(world, pod, flow)
+                    if not description:
                         break
                     time.sleep(0.2)
                 else:
-                    yield f"{settings}\n{_used(text)}", flow, said
+                    yield f"{settings}\n{_without_chain_declarations(text)}", flow, description
     finally:
         world.close()
 
 
-def _of(family: int, backend: str) -> tuple[World, Callable[[random.Random, int], Any]]:
-    """Where rules of a backend are in force, and who writes them."""
+def _create_backend(family: int, backend: str) -> tuple[World, Callable[[random.Random, int], Any]]:
+    """Return the test namespaces and the rule generator class for a backend."""
     from tests.netns import randomtables
     from tests.netns.fuzztables import TableWorld
 
     if backend == "nftables":
-        return TableWorld(family, backend), randomtables.Author
-    return World(family, backend), randomrules.Author
+        return TableWorld(family, backend), randomtables.TableGenerator
+    return World(family, backend), randomrules.RuleGenerator
 
 
-def _used(text: str) -> str:
+def _without_chain_declarations(text: str) -> str:
     return re.sub(r"^:.*\n", "", text, flags=re.MULTILINE)
 
 
-def variant(backend: str, family: int, seed: int, flows: int) -> int:
-    """One backend and family; the number of disagreements, the first few of them printed."""
-    wrong = 0
-    for rules, flow, said in rounds(seed, family, backend, flows):
-        wrong += 1
-        if wrong <= 5:
-            print(f"--- {backend} IPv{family}\n{rules}\n{flow!r}\n     {said}\n", flush=True)
-    return wrong
+def fuzz_backend(backend: str, family: int, seed: int, flows: int) -> int:
+    """Fuzz one backend and family. Print the first few disagreements and return their total number."""
+    mismatches = 0
+    for rules, flow, description in find_disagreements(seed, family, backend, flows):
+        mismatches += 1
+        if mismatches <= 5:
+            print(f"--- {backend} IPv{family}\n{rules}\n{flow!r}\n     {description}\n", flush=True)
+    return mismatches
 
 
 def main() -> int:
-    """``python -m tests.netns.fuzz SEED FLOWS``: both families, three backends, two of the six at a time."""
+    """Run ``python -m tests.netns.fuzz SEED FLOWS`` for all backends and families, two at a time."""
     from concurrent.futures import ProcessPoolExecutor
 
     seed, flows = int(sys.argv[1]), int(sys.argv[2])
-    begin = time.monotonic()
+    start = time.monotonic()
     with ProcessPoolExecutor(2) as pool:
         kinds = [(backend, family) for backend in ("nft", "legacy", "nftables") for family in (4, 6)]
-        waiting = [pool.submit(variant, *kind, seed, flows // 6) for kind in kinds]
-        wrong = sum(done.result() for done in waiting)
-    print(f"{flows} flows, {wrong} disagreements, {time.monotonic() - begin:.0f} s")
-    return 1 if wrong else 0
+        futures = [pool.submit(fuzz_backend, *kind, seed, flows // 6) for kind in kinds]
+        mismatches = sum(future.result() for future in futures)
+    print(f"{flows} flows, {mismatches} disagreements, {time.monotonic() - start:.0f} s")
+    return 1 if mismatches else 0
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The world of ``fuzz`` with a table of nftables in place of iptables' rules."""
+"""The fuzzer's test namespaces for the nftables backend."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ NAME = "fuzz"
 
 
 class TableWorld(World):
-    """Counters are found by the rules' comments."""
+    """A World that loads an nftables table, and identifies each rule's counter by the rule's comment."""
 
     def __init__(self, family: int, backend: str) -> None:
         super().__init__(family, backend)
-        if family == 4:  # a table is of both families, and IPv6 has something to say of itself for seconds
+        if family == 4:  # an inet table would also count the kernel's own IPv6 traffic
             for namespace in (self.client, self.pod):
                 links.write_sysctl(namespace, "net.ipv6.conf.all.disable_ipv6", 1)
-        self._places: dict[str, tuple[str, str, int]] = {}
+        self._position_by_comment: dict[str, tuple[str, str, int]] = {}
 
     def load(self, text: str) -> None:
-        self._places = {
+        self._position_by_comment = {
             rule.comment: (table.name, chain.name, number)
-            for table in self.understood(text).tables
+            for table in self.parse_rules(text).tables
             for chain in table.chains
             for number, rule in enumerate(chain.rules, 1)
         }
         run(self.pod, "nft", "-f", "-", text=f"add table inet {NAME}\ndelete table inet {NAME}\n{text}")
 
-    def understood(self, text: str) -> RuleSet:
-        return next(held for held in parse_nftables(text) if held.family == self.family)
+    def parse_rules(self, text: str) -> RuleSet:
+        return next(rule_set for rule_set in parse_nftables(text) if rule_set.family == self.family)
 
     def counters(self) -> dict[tuple[str, str, int], int]:
         with self.pod.entered():
             (table,) = list_tables([NAME])
         texts = [text for chain in table.table.chains for text in chain.rules]
-        counted = {text.rpartition('"')[0].rpartition('"')[2]: parse_packet_count(text) for text in texts}
-        return {place: counted[comment] for comment, place in self._places.items()}
+        counts = {text.rpartition('"')[0].rpartition('"')[2]: parse_packet_count(text) for text in texts}
+        return {position: counts[comment] for comment, position in self._position_by_comment.items()}

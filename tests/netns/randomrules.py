@@ -1,4 +1,4 @@
-"""Random rule sets and flows, of the vocabulary that the simulator knows, from constants that often meet."""
+"""Generate random iptables rules that the simulator supports. Values come from small pools, so rules often match."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import random
 
 POD = {4: ("10.77.0.2", "10.78.0.2"), 6: ("fd77::2", "fd78::2")}
 CLIENT = {4: ("10.77.0.1", "10.78.0.1"), 6: ("fd77::1", "fd78::1")}
-FAR = {4: ("203.0.113.9", "198.51.100.9"), 6: ("2001:db8:1::9", "2001:db8:2::9")}
-ODD = {
+REMOTE = {4: ("203.0.113.9", "198.51.100.9"), 6: ("2001:db8:1::9", "2001:db8:2::9")}
+SPECIAL_ADDRESSES = {
     4: ("0.0.0.0", "10.77.0.255", "255.255.255.255", "224.0.0.5", "224.0.0.1", "127.0.0.1"),
     6: ("ff02::1", "ff0e::9", "::1"),
 }
-"""Broadcast, multicast and nobody: addresses that no packet should come from, or that are many's."""
+"""Broadcast, multicast, loopback and unspecified addresses."""
 
-LOOP = {4: ("127.0.0.1", "127.0.0.6"), 6: ("::1", "::1")}
-BLOCKS = {
+LOOPBACK = {4: ("127.0.0.1", "127.0.0.6"), 6: ("::1", "::1")}
+CIDRS = {
     4: ("10.77.0.0/24", "10.0.0.0/8", "203.0.113.0/24", "127.0.0.0/8", "198.51.100.9", "10.77.0.1", "127.0.0.6",
         "127.0.0.1", "10.77.0.2"),
     6: ("fd77::/64", "fd00::/8", "2001:db8:1::/48", "::1", "2001:db8:2::9", "fd77::1", "fd77::2"),
@@ -28,7 +28,7 @@ SETS = {
     "meshnet-port": ("bitmap:port range 0-65535", {4: ("0-80", "15000-15053"), 6: ("0-130", "15000-15053")}),
     "meshnet-both": ("hash:net,port", {4: ("10.0.0.0/8,tcp:80", "203.0.113.9,udp:53"), 6: ("fd00::/8,tcp:80",)}),
 }
-"""Sets that rules ask about, by name: the type, and the entries of each family."""
+"""The ipsets that rules can match on, as name: (type, entries per family)."""
 
 SIDES = {"meshnet-net": ("src", "dst"), "meshnet-port": ("src", "dst"), "meshnet-both": ("dst,dst", "src,dst")}
 ICMP_TYPES = {4: (0, 3, 8, 13), 6: (1, 128, 129, 143)}
@@ -41,57 +41,57 @@ TABLES = {
 }
 
 
-class Author:
-    """Writes what iptables-restore takes. User chains are called from below only, so that none leads in a circle."""
+class RuleGenerator:
+    """Generates iptables-restore input. A user chain jumps only to later chains, so there are no loops."""
 
-    def __init__(self, seed: random.Random, family: int) -> None:
-        self.seed = seed
+    def __init__(self, rng: random.Random, family: int) -> None:
+        self.rng = rng
         self.family = family
 
     def rules(self) -> str:
         return "".join(self._table(name) for name in TABLES)
 
     def _table(self, name: str) -> str:
-        seed = self.seed
-        chains = [f"C{number}" for number in range(seed.choice((0, 1, 2, 3)))]
-        heads = [f":{hook} ACCEPT [0:0]" for hook in TABLES[name]]
-        if name == "filter" and seed.random() < 0.15:
-            heads[0] = ":INPUT DROP [0:0]"
-        if name in ("mangle", "filter") and seed.random() < 0.05:
-            heads[-1] = heads[-1].replace("ACCEPT", "DROP")
-        heads += [f":{chain} - [0:0]" for chain in chains]
+        rng = self.rng
+        chains = [f"C{number}" for number in range(rng.choice((0, 1, 2, 3)))]
+        declarations = [f":{hook} ACCEPT [0:0]" for hook in TABLES[name]]
+        if name == "filter" and rng.random() < 0.15:
+            declarations[0] = ":INPUT DROP [0:0]"
+        if name in ("mangle", "filter") and rng.random() < 0.05:
+            declarations[-1] = declarations[-1].replace("ACCEPT", "DROP")
+        declarations += [f":{chain} - [0:0]" for chain in chains]
         lines = []
         for hook in TABLES[name]:
-            for _ in range(seed.choice((0, 1, 2, 3, 4))):
+            for _ in range(rng.choice((0, 1, 2, 3, 4))):
                 lines.append(f"-A {hook} {self._rule(name, (hook,), chains)}")
-        for place, chain in enumerate(chains):
-            for _ in range(seed.choice((1, 2, 3))):
-                lines.append(f"-A {chain} {self._rule(name, (), chains[place + 1 :])}")
-        return "\n".join((f"*{name}", *heads, *lines, "COMMIT", ""))
+        for index, chain in enumerate(chains):
+            for _ in range(rng.choice((1, 2, 3))):
+                lines.append(f"-A {chain} {self._rule(name, (), chains[index + 1 :])}")
+        return "\n".join((f"*{name}", *declarations, *lines, "COMMIT", ""))
 
     def _rule(self, table: str, hooks: tuple[str, ...], chains: list[str]) -> str:
-        seed = self.seed
-        target, needs = self._target(table, hooks, chains)
-        protocol = needs or seed.choice(("", "", "tcp", "tcp", "udp", "icmp", "!tcp"))
-        words = []
+        rng = self.rng
+        target, required_protocol = self._target(table, hooks, chains)
+        protocol = required_protocol or rng.choice(("", "", "tcp", "tcp", "udp", "icmp", "!tcp"))
+        parts = []
         if protocol.startswith("!"):
-            words.append(f"! -p {protocol[1:]}")
+            parts.append(f"! -p {protocol[1:]}")
         elif protocol:
-            words.append(f"-p {'ipv6-icmp' if protocol == 'icmp' and self.family == 6 else protocol}")
-        for _ in range(seed.choice((0, 0, 1, 1, 2))):
+            parts.append(f"-p {'ipv6-icmp' if protocol == 'icmp' and self.family == 6 else protocol}")
+        for _ in range(rng.choice((0, 0, 1, 1, 2))):
             match = self._match(table, hooks, protocol)
-            if match and match.split()[0:2] not in [word.split()[0:2] for word in words]:
-                words.append(match)
+            if match and match.split()[0:2] not in [part.split()[0:2] for part in parts]:
+                parts.append(match)
         return " ".join(
-            (*words, *([f"-j {target}"] if target and not target.startswith("-g") else [target] if target else []))
+            (*parts, *([f"-j {target}"] if target and not target.startswith("-g") else [target] if target else []))
         )
 
-    def _not(self) -> str:
-        return "! " if self.seed.random() < 0.25 else ""
+    def _random_negation(self) -> str:
+        return "! " if self.rng.random() < 0.25 else ""
 
     def _match(self, table: str, hooks: tuple[str, ...], protocol: str) -> str:
-        """A user chain may be reached from any hook, so only what every hook takes goes into one."""
-        seed = self.seed
+        """Return a random match that is valid at the hook. User chains get only matches that are valid everywhere."""
+        rng = self.rng
         hook = hooks[0] if hooks else ""
         kinds = ["s", "d", "mark", "mark", "comment", "iprange", "set"]
         if table != "raw":
@@ -110,77 +110,77 @@ class Author:
             kinds += ["syn"]
         if protocol == "icmp":
             kinds += ["icmp", "icmp"]
-        return self._words(seed.choice(kinds), protocol)
+        return self._format_match(rng.choice(kinds), protocol)
 
-    def _words(self, kind: str, protocol: str) -> str:  # noqa: C901 (one case for one match)
-        seed, no = self.seed, self._not()
+    def _format_match(self, kind: str, protocol: str) -> str:  # noqa: C901 (one case per match)
+        rng, negation = self.rng, self._random_negation()
         match kind:
             case "s" | "d":
-                return f"{no}-{kind} {seed.choice(BLOCKS[self.family])}"
+                return f"{negation}-{kind} {rng.choice(CIDRS[self.family])}"
             case "i" | "o":
-                return f"{no}-{kind} {seed.choice(('lo', 'eth0', 'eth1', 'eth+', 'l+'))}"
+                return f"{negation}-{kind} {rng.choice(('lo', 'eth0', 'eth1', 'eth+', 'l+'))}"
             case "mark":
-                return f"-m mark {no}--mark {seed.choice(MARKS)}"
+                return f"-m mark {negation}--mark {rng.choice(MARKS)}"
             case "connmark":
-                return f"-m connmark {no}--mark {seed.choice(MARKS)}"
+                return f"-m connmark {negation}--mark {rng.choice(MARKS)}"
             case "ctstate":
-                return f"-m conntrack {no}--ctstate {seed.choice(STATES)}"
+                return f"-m conntrack {negation}--ctstate {rng.choice(STATES)}"
             case "ctdir":
-                return f"-m conntrack --ctdir {seed.choice(('ORIGINAL', 'REPLY'))}"
+                return f"-m conntrack --ctdir {rng.choice(('ORIGINAL', 'REPLY'))}"
             case "addrtype":
-                types = seed.choice(("LOCAL", "UNICAST", "LOCAL,MULTICAST", "BROADCAST", "MULTICAST", "UNSPEC"))
+                types = rng.choice(("LOCAL", "UNICAST", "LOCAL,MULTICAST", "BROADCAST", "MULTICAST", "UNSPEC"))
                 types = "LOCAL" if self.family == 6 and types == "BROADCAST" else types
-                return f"-m addrtype {no}--{seed.choice(('src', 'dst'))}-type {types}"
+                return f"-m addrtype {negation}--{rng.choice(('src', 'dst'))}-type {types}"
             case "limited":
-                return f"-m addrtype {no}--dst-type {seed.choice(('LOCAL', 'UNICAST'))} --limit-iface-in"
+                return f"-m addrtype {negation}--dst-type {rng.choice(('LOCAL', 'UNICAST'))} --limit-iface-in"
             case "iprange":
-                return f"-m iprange {no}--{seed.choice(('src', 'dst'))}-range {seed.choice(SPANS[self.family])}"
+                return f"-m iprange {negation}--{rng.choice(('src', 'dst'))}-range {rng.choice(SPANS[self.family])}"
             case "set":
-                name = seed.choice(tuple(SETS))
-                return f"-m set {no}--match-set {name}-{self.family} {seed.choice(SIDES[name])}"
+                name = rng.choice(tuple(SETS))
+                return f"-m set {negation}--match-set {name}-{self.family} {rng.choice(SIDES[name])}"
             case "icmp":
                 option = "icmp --icmp-type" if self.family == 4 else "icmp6 --icmpv6-type"
-                word, _, rest = option.partition(" ")
-                return f"-m {word} {no}{rest} {seed.choice(ICMP_TYPES[self.family])}"
+                part, _, rest = option.partition(" ")
+                return f"-m {part} {negation}{rest} {rng.choice(ICMP_TYPES[self.family])}"
             case "owner":
                 return f"-m owner {self._owner()}"
             case "socket":
-                return f"-m socket{seed.choice(('', ' --transparent', ' --nowildcard'))}"
+                return f"-m socket{rng.choice(('', ' --transparent', ' --nowildcard'))}"
             case "dport" | "sport":
-                port = seed.choice(PORTS)
-                return f"-m {protocol} {no}--{kind} {seed.choice((str(port), f'{port}:{port + 400}', f':{port}'))}"
+                port = rng.choice(PORTS)
+                return f"-m {protocol} {negation}--{kind} {rng.choice((str(port), f'{port}:{port + 400}', f':{port}'))}"
             case "multiport":
-                ports = ",".join(map(str, seed.sample(PORTS, 2)))
-                return f"-m multiport {no}--{seed.choice(('dports', 'sports', 'ports'))} {ports},9000:9500"
+                ports = ",".join(map(str, rng.sample(PORTS, 2)))
+                return f"-m multiport {negation}--{rng.choice(('dports', 'sports', 'ports'))} {ports},9000:9500"
             case "syn":
-                return f"-m tcp {no}--tcp-flags FIN,SYN,RST,ACK SYN"
+                return f"-m tcp {negation}--tcp-flags FIN,SYN,RST,ACK SYN"
             case _:
-                return f'-m comment --comment "of \\"{seed.randrange(100)}\\""'
+                return f'-m comment --comment "of \\"{rng.randrange(100)}\\""'
 
     def _owner(self) -> str:
-        seed = self.seed
-        uid, gid = seed.choice(UIDS), seed.choice((*GIDS, *GROUPS))
-        return seed.choice(
+        rng = self.rng
+        uid, gid = rng.choice(UIDS), rng.choice((*GIDS, *GROUPS))
+        return rng.choice(
             (
-                f"{self._not()}--uid-owner {uid}",
-                f"{self._not()}--uid-owner {uid}-{uid + 500}",
-                f"{self._not()}--gid-owner {gid}",
-                f"{self._not()}--gid-owner {gid} --suppl-groups",
-                f"{self._not()}--uid-owner {uid} {self._not()}--gid-owner {gid}",
-                f"{self._not()}--socket-exists",
+                f"{self._random_negation()}--uid-owner {uid}",
+                f"{self._random_negation()}--uid-owner {uid}-{uid + 500}",
+                f"{self._random_negation()}--gid-owner {gid}",
+                f"{self._random_negation()}--gid-owner {gid} --suppl-groups",
+                f"{self._random_negation()}--uid-owner {uid} {self._random_negation()}--gid-owner {gid}",
+                f"{self._random_negation()}--socket-exists",
             )
         )
 
     def _target(self, table: str, hooks: tuple[str, ...], chains: list[str]) -> tuple[str, str]:
-        """The target, and the protocol that it needs."""
-        seed = self.seed
+        """Return a random (target, required protocol). The protocol is "" if any will do."""
+        rng = self.rng
         hook = hooks[0] if hooks else ""
         kinds = ["RETURN", "ACCEPT", "", "LOG", "NFLOG"]
         if chains:
             kinds += ["chain", "chain", "goto"]
         if table == "raw":
             kinds += ["CT", "CT"]
-        if table in ("mangle", "filter", "raw") and seed.random() < 0.5:
+        if table in ("mangle", "filter", "raw") and rng.random() < 0.5:
             kinds += ["DROP"]
         if table == "mangle":
             kinds += ["MARK", "MARK", "CONNMARK", "CONNMARK", *(["TPROXY", "TPROXY"] if hook == "PREROUTING" else [])]
@@ -192,22 +192,22 @@ class Author:
             kinds += ["MASQUERADE", "SNAT"]
         if table == "nat" and hook == "INPUT":
             kinds += ["SNAT"]
-        return self._words_of(seed.choice(kinds), chains)
+        return self._format_target(rng.choice(kinds), chains)
 
-    def _words_of(self, kind: str, chains: list[str]) -> tuple[str, str]:  # noqa: C901 (one case for one target)
-        seed, six = self.seed, self.family == 6
-        port, protocol = seed.choice(PORTS), seed.choice(("tcp", "tcp", "udp"))
+    def _format_target(self, kind: str, chains: list[str]) -> tuple[str, str]:  # noqa: C901 (one case per target)
+        rng, is_ipv6 = self.rng, self.family == 6
+        port, protocol = rng.choice(PORTS), rng.choice(("tcp", "tcp", "udp"))
         match kind:
             case "chain":
-                return seed.choice(chains), ""
+                return rng.choice(chains), ""
             case "goto":
-                return f"-g {seed.choice(chains)}", ""
+                return f"-g {rng.choice(chains)}", ""
             case "CT":
-                return seed.choice(
+                return rng.choice(
                     ("CT --zone 1", "CT --zone 2", "CT --notrack", "CT --zone-orig 3", "CT --zone-reply 4")
                 ), ""
             case "MARK":
-                what = seed.choice(
+                operation = rng.choice(
                     (
                         "set-mark 0x539",
                         "set-mark 0x1/0x1",
@@ -217,9 +217,9 @@ class Author:
                         "xor-mark 0x539",
                     )
                 )
-                return f"MARK --{what}", ""
+                return f"MARK --{operation}", ""
             case "CONNMARK":
-                words = (
+                operations = (
                     "save-mark",
                     "restore-mark",
                     "set-mark 0x539",
@@ -231,36 +231,36 @@ class Author:
                     "save-mark --nfmask 0xff0 --ctmask 0xff",
                     "restore-mark --nfmask 0xf --ctmask 0xff",
                 )
-                return f"CONNMARK --{seed.choice(words)}", ""
+                return f"CONNMARK --{rng.choice(operations)}", ""
             case "TPROXY":
                 on = (
-                    f" --on-ip {seed.choice((LOOP[self.family][0], POD[self.family][0]))}"
-                    if seed.random() < 0.2
+                    f" --on-ip {rng.choice((LOOPBACK[self.family][0], POD[self.family][0]))}"
+                    if rng.random() < 0.2
                     else ""
                 )
                 return (
-                    f"TPROXY --on-port {port}{on} --tproxy-mark {seed.choice(('0x539', '0x539/0xfff', '0x1'))}",
+                    f"TPROXY --on-port {port}{on} --tproxy-mark {rng.choice(('0x539', '0x539/0xfff', '0x1'))}",
                     protocol,
                 )
             case "REDIRECT":
-                return f"REDIRECT --to-ports {seed.choice((str(port), '8080-8082'))}", protocol
+                return f"REDIRECT --to-ports {rng.choice((str(port), '8080-8082'))}", protocol
             case "DNAT":
-                to = seed.choice((POD[self.family][0], FAR[self.family][0], LOOP[self.family][0]))
-                if seed.random() < 0.2:
+                to = rng.choice((POD[self.family][0], REMOTE[self.family][0], LOOPBACK[self.family][0]))
+                if rng.random() < 0.2:
                     return f"DNAT --to-destination {to}", ""
                 return (
-                    f"DNAT --to-destination {f'[{to}]' if six else to}:{seed.choice((str(port), '8080-8082'))}",
+                    f"DNAT --to-destination {f'[{to}]' if is_ipv6 else to}:{rng.choice((str(port), '8080-8082'))}",
                     protocol,
                 )
             case "SNAT":
-                return seed.choice(
+                return rng.choice(
                     (
                         (f"SNAT --to-source {POD[self.family][0]}", ""),
-                        (f"SNAT --to-source {f'[{POD[6][1]}]' if six else POD[4][1]}:1024-2048", protocol),
+                        (f"SNAT --to-source {f'[{POD[6][1]}]' if is_ipv6 else POD[4][1]}:1024-2048", protocol),
                     )
                 )
             case "MASQUERADE":
-                return seed.choice((("MASQUERADE", ""), ("MASQUERADE --to-ports 3000-3100", protocol)))
+                return rng.choice((("MASQUERADE", ""), ("MASQUERADE --to-ports 3000-3100", protocol)))
             case "REJECT":
                 return "REJECT", ""
             case "NFLOG":

@@ -12,7 +12,7 @@ from meshnet.simulate.walk import Pod
 from tests.combinations import sample
 from tests.netns import fuzz, randomrules
 from tests.saved import format_rule_set
-from tests.unit.simulate.mutations import goldens, places, without
+from tests.unit.simulate.mutations import goldens, rule_indexes, without
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -51,7 +51,7 @@ def confirmed(world: World, flow: Flow, rules: RuleSet) -> str:
     """Nothing if the kernel does with the packet what the trace says, else what it did."""
     for transport in ("tcp", "udp"):
         if flow.port not in {listener.port for listener, _ in world.listeners if listener.transport == transport}:
-            world._add(transport, flow.port, "", transparent=True)
+            world.add_listener(transport, flow.port, "", transparent=True)
     here = {table.name for table in rules.tables}
     emptied = "".join(f"*{table}\nCOMMIT\n" for table in randomrules.TABLES if table not in here)
     world.setup(SETTINGS, emptied + format_rule_set(rules))
@@ -64,7 +64,7 @@ def test_the_kernel_confirms_the_example(world: World, golden: tuple[str, RuleSe
     name, held = golden
     host = world.host(SETTINGS)
     tried = 0
-    for place in places(held):
+    for place in rule_indexes(held):
         other = without(held, *place)
         found = compare(Side(held, host), Side(other, host)).difference
         if found is None or not sendable(found.flow, found.conditions) or not known(held):

@@ -1,4 +1,4 @@
-"""2,000 random packets through random rules: the simulator and the kernel agree. ``make fuzz`` sends more."""
+"""The simulator agrees with the kernel on 2,000 random packets and rules. ``make fuzz`` sends more."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ SEED, FLOWS = 1, 340
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("backend", ["nft", "legacy", "nftables"])
 def test_simulator_and_kernel_agree(backend: str, family: int) -> None:
-    wrong = [f"{rules}\n{flow!r}\n{said}" for rules, flow, said in fuzz.rounds(SEED, family, backend, FLOWS)]
-    assert not wrong, "\n\n".join(wrong[:3])
+    mismatches = [
+        f"{rules}\n{flow!r}\n{description}"
+        for rules, flow, description in fuzz.find_disagreements(SEED, family, backend, FLOWS)
+    ]
+    assert not mismatches, "\n\n".join(mismatches[:3])
 
 
 def test_a_wrong_prediction_would_be_noticed() -> None:
-    """With another set of rules than the kernel has, nearly every packet is a disagreement."""
+    """The fuzzer reports a disagreement if the simulator and the kernel have different rules."""
     world = fuzz.World(4, "legacy")
     settings = fuzz.Settings(False, False, 0, False, True)
     try:
@@ -30,12 +33,12 @@ def test_a_wrong_prediction_would_be_noticed() -> None:
             world.host(settings),
         )
         flow = fuzz.Flow("in", 4, "tcp", _number(randomrules.CLIENT[4][0]), _number(randomrules.POD[4][0]), 80, "eth0")
-        said = fuzz.disagreement(world, pod, flow)
-        assert "tcp 15001 *" in said and "tcp 15006" in said
+        description = fuzz.disagreement(world, pod, flow)
+        assert "tcp 15001 *" in description and "tcp 15006" in description
     finally:
         world.close()
     assert isinstance(world.host(settings).listeners[0], Listener)
 
 
 def _number(text: str) -> int:
-    return fuzz.read_address(text)[1]
+    return fuzz.parse_address(text)[1]

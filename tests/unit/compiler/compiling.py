@@ -1,4 +1,4 @@
-"""Programs of short documents, and what tests ask about their chains."""
+"""Helpers that compile short specs and inspect the resulting chains."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ def program(body: str = "", facts: Facts | None = None) -> Program:
     return compile_spec(load_spec(dedent(body)), facts or Facts())
 
 
-def rules(made: Program, table: str, chain: str) -> list[Rule]:
-    """The rules of a chain in order; none where it doesn't exist."""
-    return [rule for item in made.chains if (item.table, item.name) == (table, chain) for rule in item.rules]
+def rules(compiled: Program, table: str, chain: str) -> list[Rule]:
+    """Return the rules of a chain, or an empty list if it doesn't exist."""
+    return [rule for item in compiled.chains if (item.table, item.name) == (table, chain) for rule in item.rules]
 
 
-def ids(made: Program, table: str, chain: str, family: int = 4) -> list[str]:
-    """Ids of a chain's rules for one family, without the table's name."""
-    found = [rule.id for rule in rules(made, table, chain) if rule.family in (None, family)]
-    return [name.removeprefix(f"{table}.") for name in found]
+def ids(compiled: Program, table: str, chain: str, family: int = 4) -> list[str]:
+    """Return the ids of a chain's rules for one family, without the table prefix."""
+    rule_ids = [rule.id for rule in rules(compiled, table, chain) if rule.family in (None, family)]
+    return [name.removeprefix(f"{table}.") for name in rule_ids]
 
 
-def having(made: Program, word: str) -> list[str]:
-    """Every id that has a word in it."""
-    return [rule.id for rule in made.rules() if word in rule.id]
+def ids_containing(compiled: Program, text: str) -> list[str]:
+    """Return the rule ids that contain ``text``."""
+    return [rule.id for rule in compiled.rules() if text in rule.id]

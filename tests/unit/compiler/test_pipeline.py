@@ -10,7 +10,7 @@ from meshnet.model.facts import Facts
 from meshnet.rules.extensions.verdicts import Jump
 from meshnet.spec import fields
 from tests.strategies import specs
-from tests.unit.compiler.compiling import having, ids, program
+from tests.unit.compiler.compiling import ids, ids_containing, program
 from tests.unit.spec.helpers import load_spec
 
 SERVER = parse_cidr("10.96.0.10")
@@ -173,7 +173,7 @@ def test_without_ipv6_no_rule_is_for_it():
     made = program("outbound: {excludeCidrs: ['2001:db8::/32']}\n", Facts(families=(4,)))
     assert made.families == (4,)
     assert not [rule for rule in made.rules() if rule.family == 6]
-    assert not having(made, "exclude.cidrs")
+    assert not ids_containing(made, "exclude.cidrs")
     assert not made.loopback_addresses
 
 
@@ -189,7 +189,7 @@ def test_nothing_inbound(inbound):
     assert not made.policy_rules
     assert not made.local_routes
     assert not made.loopback_addresses
-    assert not having(made, "own-pod.uid")
+    assert not ids_containing(made, "own-pod.uid")
 
 
 def test_nothing_wanted_is_nothing_captured():

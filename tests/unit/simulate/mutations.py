@@ -1,4 +1,4 @@
-"""Rule sets and small changes to them: neighbours swapped that don't depend on each other, a rule dropped."""
+"""Sample rule sets and small mutations of them: swapping independent rules and deleting a rule."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
 
 MARK = 1337
-END = (Accept, Drop, Return, Translate, Tproxy)
+TERMINAL_TARGETS = (Accept, Drop, Return, Translate, Tproxy)
 
 
 def goldens() -> list[tuple[str, RuleSet]]:
-    found = []
+    rule_sets = []
     for path in conformance.files("istio-iptables", "*.golden"):
         if path.exists():
-            found.append((path.name, parse_iptables(conformance.golden(path)[4], 4, path.name)))
-    return found
+            rule_sets.append((path.name, parse_iptables(conformance.golden(path)[4], 4, path.name)))
+    return rule_sets
 
 
 def host(**settings: bool) -> Host:
     pod = tuple(Address(family, parse_address(text)[1], 24) for family, text in ((4, "192.0.2.2"), (6, "2001:db8::2")))
-    routes = [Route(parse_cidr(block), "eth0") for block in ("0.0.0.0/0", "::/0")]
-    routes += [Route(parse_cidr(block), "lo", 133, "local") for block in ("0.0.0.0/0", "::/0")]
+    routes = [Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0")]
+    routes += [Route(parse_cidr(cidr), "lo", 133, "local") for cidr in ("0.0.0.0/0", "::/0")]
     lookups = tuple(RoutingRule(family, 109, 133, Mark(MARK)) for family in (4, 6))
     return Host((LOOPBACK_LINK, Link("eth0", pod, **settings)), tuple(routes), lookups, forwards=(4, 6))
 
@@ -50,66 +50,69 @@ def side(rules: RuleSet) -> Side:
     return Side(rules, host())
 
 
-def changed(held: RuleSet, table: int, chain: int, rules: tuple[Rule, ...]) -> RuleSet:
-    old = held.tables[table]
+def with_chain_rules(rule_set: RuleSet, table: int, chain: int, rules: tuple[Rule, ...]) -> RuleSet:
+    """Return the rule set with the rules of one chain replaced. ``table`` and ``chain`` are indexes."""
+    old = rule_set.tables[table]
     chains = list(old.chains)
     chains[chain] = replace(chains[chain], rules=rules)
-    tables = list(held.tables)
+    tables = list(rule_set.tables)
     tables[table] = replace(old, chains=tuple(chains))
-    return replace(held, tables=tuple(tables))
+    return replace(rule_set, tables=tuple(tables))
 
 
-def places(held: RuleSet) -> Iterator[tuple[int, int, int]]:
-    for table, found in enumerate(held.tables):
-        for chain, inside in enumerate(found.chains):
-            for number in range(len(inside.rules)):
-                yield table, chain, number
+def rule_indexes(rule_set: RuleSet) -> Iterator[tuple[int, int, int]]:
+    """Yield the (table, chain, rule) indexes of every rule."""
+    for table_index, table in enumerate(rule_set.tables):
+        for chain_index, chain in enumerate(table.chains):
+            for number in range(len(chain.rules)):
+                yield table_index, chain_index, number
 
 
-def without(held: RuleSet, table: int, chain: int, number: int) -> RuleSet:
-    rules = held.tables[table].chains[chain].rules
-    return changed(held, table, chain, rules[:number] + rules[number + 1 :])
+def without(rule_set: RuleSet, table: int, chain: int, number: int) -> RuleSet:
+    """Return the rule set without the rule at these indexes."""
+    rules = rule_set.tables[table].chains[chain].rules
+    return with_chain_rules(rule_set, table, chain, rules[:number] + rules[number + 1 :])
 
 
-def swaps(held: RuleSet) -> Iterator[RuleSet]:
-    """Every pair of neighbours that either do the same, or that no packet fits both of."""
-    for table, chain, number in places(held):
-        rules = held.tables[table].chains[chain].rules
+def swaps(rule_set: RuleSet) -> Iterator[RuleSet]:
+    """Yield a copy of the rule set for each pair of adjacent rules that can be swapped without any effect."""
+    for table, chain, number in rule_indexes(rule_set):
+        rules = rule_set.tables[table].chains[chain].rules
         if number + 1 == len(rules):
             continue
-        one, other = rules[number], rules[number + 1]
-        if _independent(one, other):
-            yield changed(held, table, chain, (*rules[:number], other, one, *rules[number + 2 :]))
+        first, second = rules[number], rules[number + 1]
+        if _independent(first, second):
+            yield with_chain_rules(rule_set, table, chain, (*rules[:number], second, first, *rules[number + 2 :]))
 
 
-def _independent(one: Rule, other: Rule) -> bool:
-    if one.target == other.target and isinstance(one.target, END):
+def _independent(first: Rule, second: Rule) -> bool:
+    if first.target == second.target and isinstance(first.target, TERMINAL_TARGETS):
         return True
-    return any(_disjoint(mine, yours) for mine in one.matches for yours in other.matches)
+    return any(_disjoint(left, right) for left in first.matches for right in second.matches)
 
 
-def _disjoint(mine: Match, yours: Match) -> bool:
-    """Whether no packet fits both: two protocols, or ranges of the same port that don't touch."""
-    if isinstance(mine, Protocol) and isinstance(yours, Protocol):
-        return not (mine.negated or yours.negated) and mine.numbers != yours.numbers
-    if isinstance(mine, Port) and isinstance(yours, Port) and mine.end == yours.end != "either":
-        apart = all(a[1] < b[0] or b[1] < a[0] for a in mine.spans for b in yours.spans)
-        return apart and not (mine.negated or yours.negated)
+def _disjoint(left: Match, right: Match) -> bool:
+    """Return whether no packet can satisfy both matches, because their protocols or port ranges don't overlap."""
+    if isinstance(left, Protocol) and isinstance(right, Protocol):
+        return not (left.negated or right.negated) and left.numbers != right.numbers
+    if isinstance(left, Port) and isinstance(right, Port) and left.side == right.side != "either":
+        disjoint = all(a[1] < b[0] or b[1] < a[0] for a in left.spans for b in right.spans)
+        return disjoint and not (left.negated or right.negated)
     return False
 
 
-def constants(held: RuleSet, seed: random.Random) -> dict[str, list[int]]:
-    """Values that occur in a rule set, their neighbours, and some of no meaning."""
-    found: dict[str, list[int]] = {"address": [], "port": [80, 443, 53], "id": [0, 1000], "mark": [0, MARK, 1338, 7]}
-    for table, chain, number in places(held):
-        rule = held.tables[table].chains[chain].rules[number]
+def constants(rule_set: RuleSet, rng: random.Random) -> dict[str, list[int]]:
+    """Return test values for each field: those in the rules, their neighbours, and a few arbitrary ones."""
+    values: dict[str, list[int]] = {"address": [], "port": [80, 443, 53], "id": [0, 1000], "mark": [0, MARK, 1338, 7]}
+    for table, chain, number in rule_indexes(rule_set):
+        rule = rule_set.tables[table].chains[chain].rules[number]
         for item in rule.matches:
             if isinstance(item, AddressMatch):
-                found["address"] += [number for first, last in item.spans for number in (first, first + 1, last)]
+                values["address"] += [number for first, last in item.spans for number in (first, first + 1, last)]
             elif isinstance(item, Port):
-                found["port"] += [number for first, last in item.spans for number in (first, last + 1)]
+                values["port"] += [number for first, last in item.spans for number in (first, last + 1)]
             elif isinstance(item, Owner):
-                found["id"] += [number for span in item.spans for number in span]
-    found["address"] += [seed.getrandbits(32) for _ in range(3)]
-    found["address"] += [parse_address(text)[1] for text in ("192.0.2.2", "192.0.2.1", "127.0.0.1", "203.0.113.9")]
-    return found
+                values["id"] += [number for span in item.spans for number in span]
+    values["address"] += [rng.getrandbits(32) for _ in range(3)]
+    values["address"] += [parse_address(text)[1] for text in ("192.0.2.2", "192.0.2.1", "127.0.0.1", "203.0.113.9")]
+    return values

@@ -1,4 +1,4 @@
-"""A pod without a kernel: one link, a default route, the usual policy route, and rules as text."""
+"""Builders for simulated pods and flows. The default pod has eth0, a default route and the TPROXY policy route."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ def number(text: str) -> int:
 
 
 def link(name: str = "eth0", *addresses: str, **settings: Any) -> Link:
-    made = []
+    parsed = []
     for text in addresses or (f"{POD}/24", f"{POD6}/64"):
         address, _, prefix = text.partition("/")
-        family, found = parse_address(address)
-        made.append(Address(family, found, int(prefix)))
-    return Link(name, tuple(made), **settings)
+        family, value = parse_address(address)
+        parsed.append(Address(family, value, int(prefix)))
+    return Link(name, tuple(parsed), **settings)
 
 
-def host(*links: Link, policy: bool = True, **more: Any) -> Host:
-    used = links or (link(),)
-    routes = [Route(parse_cidr(block), "eth0") for block in ("0.0.0.0/0", "::/0")]
+def host(*links: Link, policy: bool = True, **overrides: Any) -> Host:
+    interfaces = links or (link(),)
+    routes = [Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0")]
     lookups = []
     if policy:
-        routes += [Route(parse_cidr(block), "lo", 133, "local") for block in ("0.0.0.0/0", "::/0")]
+        routes += [Route(parse_cidr(cidr), "lo", 133, "local") for cidr in ("0.0.0.0/0", "::/0")]
         lookups = [RoutingRule(family, 109, 133, Mark(0x539)) for family in (4, 6)]
-    return Host((LOOPBACK_LINK, *used), tuple(routes), tuple(lookups), **more)
+    return Host((LOOPBACK_LINK, *interfaces), tuple(routes), tuple(lookups), **overrides)
 
 
 def pod(rules: str = "", family: int = 4, on: Host | None = None) -> Pod:
@@ -50,17 +50,17 @@ def table(name: str, *lines: str) -> str:
     return "\n".join((f"*{name}", *lines, "COMMIT", ""))
 
 
-def inward(to: str = POD, port: int = 80, source: str = CLIENT, **more: Any) -> Flow:
+def inward(to: str = POD, port: int = 80, source: str = CLIENT, **overrides: Any) -> Flow:
     family, destination = parse_address(to)
-    flow = Flow("in", family, more.pop("transport", "tcp"), number(source), destination, port, "eth0")
-    return replace(flow, **more)
+    flow = Flow("in", family, overrides.pop("transport", "tcp"), number(source), destination, port, "eth0")
+    return replace(flow, **overrides)
 
 
-def outward(to: str = REMOTE, port: int = 80, source: str = "", **more: Any) -> Flow:
+def outward(to: str = REMOTE, port: int = 80, source: str = "", **overrides: Any) -> Flow:
     family, destination = parse_address(to)
-    mine = number(source or (POD if family == 4 else POD6))
-    flow = Flow("out", family, more.pop("transport", "tcp"), mine, destination, port, "", 0, 0)
-    return replace(flow, **more)
+    source_address = number(source or (POD if family == 4 else POD6))
+    flow = Flow("out", family, overrides.pop("transport", "tcp"), source_address, destination, port, "", 0, 0)
+    return replace(flow, **overrides)
 
 
 def walk(rules: str, flow: Flow, on: Host | None = None) -> Trace:
@@ -68,5 +68,5 @@ def walk(rules: str, flow: Flow, on: Host | None = None) -> Trace:
 
 
 def path(trace: Trace) -> list[str]:
-    """The rules that fitted, as ``table chain number``."""
+    """Return the rules that matched, each as "table chain number"."""
     return [f"{hop.table} {hop.chain} {hop.number}" for hop in trace.hops if hop.rule is not None]

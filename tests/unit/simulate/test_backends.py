@@ -36,7 +36,7 @@ from tests.combinations import sample
 from tests.netns.test_istio_iptables import cases as istio_cases
 from tests.netns.test_istio_iptables import inputs
 from tests.strategies import SLOW, specs
-from tests.unit.simulate.mutations import host, places, without
+from tests.unit.simulate.mutations import host, rule_indexes, without
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -141,7 +141,7 @@ def test_a_rule_that_is_missing_is_found(name: str, least: int) -> None:
     program = compile_spec(document(name), RESOLVERS)
     there = around(program)
     whole, theirs = on_nftables(program, 4), on_iptables(program, 4)
-    found = [told(compare(Side(theirs, there), Side(without(whole, *place), there))) for place in places(whole)]
+    found = [told(compare(Side(theirs, there), Side(without(whole, *place), there))) for place in rule_indexes(whole)]
     assert sum(bool(text) for text in found) >= least, found
 
 
@@ -150,7 +150,7 @@ def test_without_a_listener_nothing_slips_by() -> None:
     program = compile_spec(document("tproxy-inbound-ports"), RESOLVERS)
     there = around(program)
     whole = on_nftables(program, 4)
-    (place,) = (at for at in places(whole) if isinstance(_rule(whole, at).target, Tproxy))
+    (place,) = (at for at in rule_indexes(whole) if isinstance(_rule(whole, at).target, Tproxy))
     behind = (*place[:2], place[2] + 1)
     assert _rule(whole, behind).comment.endswith(".no-listener")
     found = compare(Side(on_iptables(program, 4), there), Side(without(whole, *behind), there)).difference

@@ -16,7 +16,7 @@ from meshnet.simulate.compare import Side, compare
 from meshnet.simulate.walk import Pod
 from tests.combinations import sample
 from tests.unit.simulate import mutations
-from tests.unit.simulate.mutations import goldens, host, places, side, swaps, without
+from tests.unit.simulate.mutations import goldens, host, rule_indexes, side, swaps, without
 from tests.unit.simulate.pods import table
 
 
@@ -76,17 +76,17 @@ def test_without_one_rule_random_packets_find_no_difference_that_it_denies(golde
     name, held = golden
     seed = random.Random(name)
     flows = random_flows(held, seed, 300)
-    whole = Pod([held], module._with_links(host(), side(held), side(held), "eth0"))
+    whole = Pod([held], module._with_interfaces(host(), side(held), side(held), "eth0"))
     ends = [outcome(whole, flow) for flow in flows]
     different = 0
-    for table_, chain, number in seed.sample(list(places(held)), 12):
+    for table_, chain, number in seed.sample(list(rule_indexes(held)), 12):
         other = without(held, table_, chain, number)
         found = compare(side(held), side(other))
         if found.difference is not None:
             different += 1
             assert found.difference.summary
             continue
-        rest = Pod([other], module._with_links(host(), side(held), side(other), "eth0"))
+        rest = Pod([other], module._with_interfaces(host(), side(held), side(other), "eth0"))
         for flow, end in zip(flows, ends, strict=True):
             now = outcome(rest, flow)
             if "undecided" in (end[0], now[0]):

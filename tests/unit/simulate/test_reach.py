@@ -178,7 +178,7 @@ def test_without_such_a_rule_nothing_is_different_and_no_packet_meets_it(golden:
     """``compare`` says so for every packet, and 300 random ones don't meet it."""
     name, held = golden
     told = find_unreachable_rules(held, (host(), with_matching_addresses(held, host())))
-    pod = Pod([held], module._with_links(host(), side(held), side(held), "eth0"))
+    pod = Pod([held], module._with_interfaces(host(), side(held), side(held), "eth0"))
     met = set()
     for flow in random_flows(held, random.Random(name), 300):
         met |= {(hop.table, hop.chain, hop.number) for hop in pod.walk(flow).hops if hop.rule is not None}

@@ -5,7 +5,7 @@ import pytest
 from meshnet.compiler.istio.chains import inbound_table, intercepts_loopback, redirects_dns, sidecar_owners
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.value import replace
-from tests.unit.compiler.istio.written import spec
+from tests.unit.compiler.istio.helpers import spec
 
 
 def test_every_uid_comes_ahead_of_every_gid() -> None:

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from tests.unit.compiler.istio.written import chains, plan, rules
+from tests.unit.compiler.istio.helpers import chains, plan, rules
 
 RESOLVERS = ("10.96.0.10/32", "fd00::a/128", "10.96.0.11/32")
 TO = "-j REDIRECT --to-ports 15053"

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.compiler.istio.written import chains, plan, rules
+from tests.unit.compiler.istio.helpers import chains, plan, rules
 
 
 def test_all_ports_but_those_that_are_excluded() -> None:

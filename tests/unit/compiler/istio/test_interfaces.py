@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from tests.unit.compiler.istio.written import plan, rules
+from tests.unit.compiler.istio.helpers import plan, rules
 
 
 def test_excluded_interfaces_stand_at_the_head_in_their_order() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from meshnet.compiler.istio.known_bugs import known_bug_warnings
 from meshnet.model.value import replace
-from tests.unit.compiler.istio.written import spec
+from tests.unit.compiler.istio.helpers import spec
 
 
 @pytest.mark.parametrize(

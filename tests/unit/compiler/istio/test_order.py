@@ -4,7 +4,7 @@ from pathlib import Path
 
 import meshnet.compiler.istio
 from meshnet.compiler.istio.order import passes
-from tests.unit.compiler.istio.written import program, spec
+from tests.unit.compiler.istio.helpers import program, spec
 
 
 def test_every_pass_is_written_once() -> None:

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.compiler.istio.written import plan, rules
+from tests.unit.compiler.istio.helpers import plan, rules
 
 
 def output(family: int = 4, **options: str) -> list[str]:

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.compiler.istio.written import plan, rules
+from tests.unit.compiler.istio.helpers import plan, rules
 
 TPROXY = {"m": "TPROXY", "b": "*"}
 

@@ -1,4 +1,4 @@
-"""A feature alone: what it adds to a spec without it."""
+"""Helpers that isolate the rules that one feature adds to a spec."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ if TYPE_CHECKING:
     from meshnet.rules.ruleset import Rule
 
 
-def added(without: str, having: str, facts: Facts | None = None) -> list[str]:
-    """Ids of the rules that only the second spec has; and none of the first may be lost."""
-    before = [rule.id for rule in program(without, facts).rules()]
-    after = [rule.id for rule in program(having, facts).rules()]
+def added(base: str, extended: str, facts: Facts | None = None) -> list[str]:
+    """Return the ids of the rules that only the second spec has. Asserts that it has all rules of the first."""
+    before = [rule.id for rule in program(base, facts).rules()]
+    after = [rule.id for rule in program(extended, facts).rules()]
     assert not set(before) - set(after)
     return [name for name in dict.fromkeys(after) if name not in before]
 
 
 def rule(body: str, name: str, facts: Facts | None = None) -> Rule:
-    (found,) = (item for item in program(body, facts).rules() if item.id == name)
-    return found
+    (matching,) = (item for item in program(body, facts).rules() if item.id == name)
+    return matching

@@ -6,7 +6,7 @@ from meshnet.model.ports import PortRange
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.nat import redirect_to
 from meshnet.rules.extensions.track import zone
-from tests.unit.compiler.compiling import having, program
+from tests.unit.compiler.compiling import ids_containing, program
 from tests.unit.compiler.passes.compare import rule
 
 ALL = "dns: {capture: all}\n"
@@ -15,12 +15,12 @@ LISTED = "dns: {capture: resolvers, resolvers: [10.96.0.10, 127.0.0.53]}\n"
 
 def test_without_capture_there_is_no_zone():
     made = program("")
-    assert not having(made, "dns")
+    assert not ids_containing(made, "dns")
     assert "raw" not in {chain.table for chain in made.chains}
 
 
 def test_an_excluded_port_53_wins():
-    assert not having(program(ALL + "outbound: {excludePorts: [53]}\n"), "dns")
+    assert not ids_containing(program(ALL + "outbound: {excludePorts: [53]}\n"), "dns")
 
 
 def test_both_transports_are_captured_and_live_in_a_zone_of_their_own():

@@ -6,7 +6,7 @@ from meshnet.model.ports import PortRange
 from meshnet.rules.extensions.owner import Owner, group, user
 from meshnet.rules.extensions.ports import destination_ports
 from meshnet.rules.extensions.protocol import TCP
-from tests.unit.compiler.compiling import having, ids, program
+from tests.unit.compiler.compiling import ids, ids_containing, program
 from tests.unit.compiler.passes.compare import added, rule
 
 REDIRECT = "inbound: {mode: redirect}\n"
@@ -37,7 +37,7 @@ def test_ports_are_of_udp_too_where_it_is_captured_or_refused(field):
 def test_what_a_guest_sends_has_no_owner():
     made = program(ALL + "interfaces: {guest: [tap0]}\n")
     assert ids(made, "nat", "MESHNET_GUEST")[:2] == ["guest.exclude.ports", "guest.exclude.cidrs"]
-    assert not having(made, "guest.exclude.groups")
+    assert not ids_containing(made, "guest.exclude.groups")
 
 
 def test_all_groups_are_one_rule():

@@ -3,7 +3,7 @@ from __future__ import annotations
 from meshnet.rules.extensions.conntrack import in_state
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.verdicts import Drop
-from tests.unit.compiler.compiling import having, ids, program
+from tests.unit.compiler.compiling import ids, ids_containing, program
 from tests.unit.compiler.passes.compare import added, rule
 
 DNS = "dns: {capture: all}\n"
@@ -27,7 +27,7 @@ def test_a_lone_excluded_interface_is_called_by_its_name():
 
 
 def test_no_interface_excluded():
-    assert not having(program(DNS), "guard.eth")
+    assert not ids_containing(program(DNS), "guard.eth")
 
 
 def test_invalid_segments_are_dropped_only_where_asked_for():

@@ -4,7 +4,7 @@ from meshnet.model.cidr import parse_cidr
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.verdicts import Jump
-from tests.unit.compiler.compiling import having, ids, program
+from tests.unit.compiler.compiling import ids, ids_containing, program
 from tests.unit.compiler.passes.compare import added, rule
 
 GUEST = "interfaces: {guest: [tap0]}\n"
@@ -36,8 +36,8 @@ def test_several_guests_are_one_match():
 
 
 def test_raw_is_only_asked_about_queries():
-    assert not having(program(GUEST), "raw.")
-    assert "raw.in.guest.tap0" in having(program(GUEST + "dns: {capture: all}\n"), "raw.")
+    assert not ids_containing(program(GUEST), "raw.")
+    assert "raw.in.guest.tap0" in ids_containing(program(GUEST + "dns: {capture: all}\n"), "raw.")
 
 
 NETWORK = "interfaces: {networks: [{interface: br0, cidrs: [172.17.0.0/16]}]}\n"

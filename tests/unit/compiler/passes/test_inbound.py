@@ -8,7 +8,7 @@ from meshnet.rules.extensions.ports import destination_ports
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.tproxy import tproxy_to
 from meshnet.rules.extensions.verdicts import Jump
-from tests.unit.compiler.compiling import having, ids, program, rules
+from tests.unit.compiler.compiling import ids, ids_containing, program, rules
 from tests.unit.compiler.passes.compare import rule
 
 REDIRECT = "inbound: {mode: redirect}\n"
@@ -19,7 +19,7 @@ def test_redirect_decides_in_nat():
     names = ["in.exclude.tunnel", "in.exclude.ports", "in.redirect.capture"]
     assert ids(made, "nat", "MESHNET_INBOUND") == names
     assert rules(made, "nat", "MESHNET_INBOUND")[-1].target == redirect_to(PortRange(15006, 15006))
-    assert not having(made, "tproxy")
+    assert not ids_containing(made, "tproxy")
     assert not rules(made, "mangle", "MESHNET_PRE")
 
 
@@ -50,7 +50,7 @@ def test_a_range_of_listeners():
 
 def test_nothing_excluded_is_no_rule():
     made = program("inbound: {tunnelPort: null, excludePorts: []}\n")
-    assert not having(made, "in.exclude")
+    assert not ids_containing(made, "in.exclude")
 
 
 def test_every_own_pod_rule_comes_before_any_identity_s_return():
@@ -74,5 +74,5 @@ def test_only_the_sidecar_s_own_direction_is_marked():
 def test_a_sidecar_that_dials_its_own_pod_is_left_alone():
     for mode in ("redirect", "tproxy"):
         made = program(f"inbound: {{mode: {mode}, ownPod: false}}\nsidecar: {{mark: 0x53b}}\n")
-        assert not having(made, "own-pod")
-        assert having(made, "sidecar")
+        assert not ids_containing(made, "own-pod")
+        assert ids_containing(made, "sidecar")

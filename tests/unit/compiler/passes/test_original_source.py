@@ -7,7 +7,7 @@ from meshnet.rules.extensions.connmark import SaveMark
 from meshnet.rules.extensions.conntrack import in_direction
 from meshnet.rules.extensions.mark import has_mark
 from meshnet.rules.extensions.protocol import TCP
-from tests.unit.compiler.compiling import having, program
+from tests.unit.compiler.compiling import ids_containing, program
 from tests.unit.compiler.passes.compare import added, rule
 
 
@@ -35,4 +35,4 @@ def test_the_user_s_mark_is_saved_under_its_mask():
 
 
 def test_without_inbound_no_source_is_kept():
-    assert not having(program("inbound: {mode: none}\n"), "original-source")
+    assert not ids_containing(program("inbound: {mode: none}\n"), "original-source")

@@ -8,7 +8,7 @@ from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.nat import redirect_to
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.track import Track
-from tests.unit.compiler.compiling import having, ids, program
+from tests.unit.compiler.compiling import ids, ids_containing, program
 from tests.unit.compiler.passes.compare import rule
 
 
@@ -61,9 +61,9 @@ def test_the_sidecar_s_udp_has_a_zone_and_its_answers_have_none():
         "out.dns.uid-1337",
     ]
     assert rule(spec, "raw.out.udp.uid-1337").target == Track(original_zone=3)
-    assert not having(program("outbound: {udpPort: 4000, mode: none}\n"), "udp")
+    assert not ids_containing(program("outbound: {udpPort: 4000, mode: none}\n"), "udp")
 
 
 def test_guests_have_no_loopback():
     made = program("outbound: {cidrs: [127.1.0.0/16, 10.0.0.0/8], ports: [80]}\ninterfaces: {guest: [tap0]}\n")
-    assert having(made, "nat.guest") == ["nat.guest.capture.ports", "nat.guest.capture.cidrs"]
+    assert ids_containing(made, "nat.guest") == ["nat.guest.capture.ports", "nat.guest.capture.cidrs"]

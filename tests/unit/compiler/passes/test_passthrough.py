@@ -6,7 +6,7 @@ from meshnet.model.cidr import parse_cidr
 from meshnet.rules.extensions.addresses import source
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.program import LoopbackAddress
-from tests.unit.compiler.compiling import having, program
+from tests.unit.compiler.compiling import ids_containing, program
 
 
 @pytest.mark.parametrize(("mode", "tables"), [("redirect", {"nat"}), ("tproxy", {"mangle", "nat"})])
@@ -26,4 +26,4 @@ def test_the_address_is_the_user_s_and_only_ipv6_has_to_be_added():
 
 
 def test_without_inbound_nobody_needs_it():
-    assert not having(program("inbound: {mode: none}\n"), "passthrough")
+    assert not ids_containing(program("inbound: {mode: none}\n"), "passthrough")

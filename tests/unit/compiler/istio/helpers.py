@@ -1,4 +1,4 @@
-"""Rules of profile istio as the words of iptables, without our comments: what its own source says can be read off."""
+"""Helpers that render the istio profile as iptables rules without comments, for comparison with Istio's source."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ BOTH: tuple[Family, ...] = (4, 6)
 
 
 def spec(families: tuple[Family, ...] = BOTH, **options: str) -> Spec:
-    given = {NAMES.get(name, name.replace("_", "-")): text for name, text in options.items()}
-    return spec_from_options({name: OptionValue(text, name) for name, text in given.items()}, families=families)
+    by_name = {NAMES.get(name, name.replace("_", "-")): text for name, text in options.items()}
+    return spec_from_options({name: OptionValue(text, name) for name, text in by_name.items()}, families=families)
 
 
 def program(families: tuple[Family, ...] = BOTH, resolvers: tuple[str, ...] = (), **options: str) -> Program:
@@ -35,17 +35,19 @@ def plan(families: tuple[Family, ...] = BOTH, resolvers: tuple[str, ...] = (), *
     return render(program(families, resolvers, **options))
 
 
-def rules(made: Plan, table: str, chain: str, family: int = 4) -> list[str]:
-    """A chain's rules in order, built-in ones included: those that go first, then the others."""
-    (found,) = [it for it in made.tables if (it.table, it.family) == (table, family)] or [None]
-    if found is None:
+def rules(rendered: Plan, table: str, chain: str, family: int = 4) -> list[str]:
+    """Return the rules of a chain in order. In a built-in chain, inserted rules come before appended ones."""
+    (table_plan,) = [item for item in rendered.tables if (item.table, item.family) == (table, family)] or [None]
+    if table_plan is None:
         return []
-    own = [rule for it in found.chains if it.name == chain for rule in it.rules]
-    entries = [entry for entry in found.entries if entry.hook == chain]
+    lines = [rule for item in table_plan.chains if item.name == chain for rule in item.rules]
+    entries = [entry for entry in table_plan.entries if entry.hook == chain]
     first = sorted((entry for entry in entries if entry.position), key=lambda entry: entry.position)
-    own += [entry.rule for entry in (*first, *(entry for entry in entries if not entry.position))]
-    return [re.sub(r'-m comment --comment "[^"]*" ?', "", rule) for rule in own]
+    lines += [entry.rule for entry in (*first, *(entry for entry in entries if not entry.position))]
+    return [re.sub(r'-m comment --comment "[^"]*" ?', "", rule) for rule in lines]
 
 
-def chains(made: Plan, table: str, family: int = 4) -> set[str]:
-    return {chain.name for it in made.tables if (it.table, it.family) == (table, family) for chain in it.chains}
+def chains(rendered: Plan, table: str, family: int = 4) -> set[str]:
+    return {
+        chain.name for item in rendered.tables if (item.table, item.family) == (table, family) for chain in item.chains
+    }
