@@ -12,7 +12,9 @@ A sample is a dict from field name to value.
 
 from __future__ import annotations
 
-from meshnet.model.cidr import parse_address
+from itertools import count
+
+from meshnet.model.cidr import ADDRESS_BITS, parse_address, parse_cidr
 from meshnet.model.flow import Flow
 from meshnet.model.host import Address, Link, Route
 from meshnet.model.value import replace, value
@@ -44,6 +46,9 @@ REMOTE_ADDRESS: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
 CLIENT_ADDRESS: dict[Family, str] = {4: "192.0.2.1", 6: "2001:db8::1"}
 OTHER_INTERFACE = "other0"
 """Represents all interfaces that no rule mentions."""
+
+FIRST_SPARE_SUBNET = {4: parse_cidr("198.18.0.0/24"), 6: parse_cidr("2001:db8:2::/64")}
+"""Interfaces that the simulator adds to a host get their subnets from here upwards."""
 
 SPARE_PROTOCOLS = (253, 254, 99)
 """Experimental and private protocol numbers. One of them represents all protocols that no rule mentions."""
@@ -363,14 +368,8 @@ def _with_interfaces(host: Host, left: Side, right: Side, egress_interface: str)
     names = dict.fromkeys((*matched.interfaces("in_link"), *matched.interfaces("out_link"), OTHER_INTERFACE))
     missing = [name for name in names if name != "lo" and host.link(name) is None]
     localnet = any(link.route_localnet for link in host.links)
-    links = tuple(
-        Link(
-            name,
-            (Address(4, 0xC6120001 + (index << 8), 24), Address(6, (0x20010DB800020000 + index << 64) + 1, 64)),
-            localnet,
-        )
-        for index, name in enumerate(missing)
-    )
+    ipv4, ipv6 = _spare_addresses(4, matched), _spare_addresses(6, matched)
+    links = tuple(Link(name, (next(ipv4), next(ipv6)), localnet) for name in missing)
     routes = tuple(
         Route(route.cidr, egress_interface, route.table, route.kind, route.source)
         if route.cidr.covers_all and route.kind == "unicast"
@@ -378,6 +377,22 @@ def _with_interfaces(host: Host, left: Side, right: Side, egress_interface: str)
         for route in host.routes
     )
     return replace(host, links=(*host.links, *links), routes=routes)
+
+
+def _spare_addresses(family: Family, matched: MatchedValues) -> Iterator[Address]:
+    """Yield interface addresses, each in a new subnet in which no matched address range starts or ends.
+
+    Packets to an interface's subnet always leave via that interface. If a rule's CIDR were inside the subnet, the rule
+    would never be tested with any other interface.
+    """
+    start = FIRST_SPARE_SUBNET[family]
+    size = 1 << (ADDRESS_BITS[family] - start.prefix)
+    spans = [span for field in ("source", "destination") for values in matched.spans(field) for span in values.spans]
+    boundaries = (address for first, last in spans for address in (first - 1, first, last, last + 1))
+    used_networks = {address - address % size for address in boundaries}
+    for network in count(start.network, size):
+        if network not in used_networks:
+            yield Address(family, network + 1, start.prefix)
 
 
 def _outcome(result: PacketResult) -> tuple[Any, ...]:

@@ -193,3 +193,10 @@ def test_without_such_a_rule_nothing_is_different_and_no_packet_meets_it(golden:
         assert compare(side(held), side(without(held, *where))).equal, f"{name}: {place}"
         for taker in item.shadowed_by:
             assert taker != place
+
+
+@pytest.mark.parametrize(("family", "cidr"), [(4, "198.18.0.0/24"), (4, "198.18.0.8/30"), (6, "2001:db8:2::/64")])
+def test_the_subnet_of_a_simulated_interface_does_not_hide_a_rule(family: int, cidr: str) -> None:
+    """The host has no eth1, so the simulator adds it. If eth1 got this subnet, the first rule would always match."""
+    text = table("nat", "-A OUTPUT -o eth1 -j RETURN", "-A OUTPUT -o lo -j RETURN", f"-A OUTPUT -d {cidr} -j ACCEPT")
+    assert found(text, family) == ()
