@@ -252,7 +252,7 @@ def test_a_set_that_a_stranger_s_rule_looks_into_is_told(namespace: Namespace, b
     foreign.restore(namespace, backend, 4, f"*nat\n-A OUTPUT -m set --match-set {name} dst -j ACCEPT\nCOMMIT\n")
     for _ in range(2):
         answer = meshnet("remove", "--netns", namespace.ref.text)
-        assert (answer.code, f"the set {name} stays" in answer.err) == (0, True), answer.err
+        assert (answer.code, f"cannot delete ipset {name}" in answer.err) == (0, True), answer.err
     assert names(namespace) == [name]
 
 

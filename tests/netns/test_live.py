@@ -353,7 +353,7 @@ def test_notice_about_broken_connections_when_switching_backends(pod: Pod, backe
     apply(pod, pod_spec("redirect"), backend)
     intercepted = ProxiedConnection(pod, 4)
     lost = apply(pod, pod_spec("redirect", source=False), other)
-    assert any(note.startswith("1 open connection loses") for note in lost)
+    assert any(note.startswith("1 open connection will break") for note in lost)
     intercepted.close()
 
 

@@ -57,7 +57,7 @@ def test_foreign_table_with_the_same_name_is_an_error(namespace: Namespace, comm
     before = snapshot(namespace)
     args = ("--netns", namespace.ref.text, "--backend", "nftables")
     result = meshnet(command, "-", *args, text=SPEC_HEADER)
-    assert (result.code, "table inet meshnet that isn't meshnet's" in result.err) == (3, True), result.err
+    assert (result.code, "table inet meshnet already exists" in result.err) == (3, True), result.err
     assert "nftables.table" in result.err
     assert snapshot(namespace) == before
 

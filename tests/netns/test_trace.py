@@ -226,7 +226,7 @@ def test_next_trace_cleans_up_after_a_killed_one(pod: Pod, variant: str) -> None
     with pod.pod.entered():
         killed = Tracer(4, "tcp dport 80", "tcp dport 80")
         killed.__enter__()
-        for resource in (killed._events, killed._log):
+        for resource in (killed._trace_socket, killed._log_socket):
             assert resource is not None
             resource.close()
         assert rule_snapshot(pod) != before
