@@ -81,8 +81,8 @@ def fake_nft_env(directory: Path, script: str) -> dict[str, str]:
 @pytest.mark.parametrize(
     ("version", "message"),
     [
-        ("nftables v0.9.0 (Fearless Fosdick)", "nft 0.9.0 has no tproxy: 0.9.1 or later"),
-        ("nftables v0.9.6 (Capital Idea #2)", "nft 0.9.6 has no comments on tables: 0.9.7 or later"),
+        ("nftables v0.9.0 (Fearless Fosdick)", "nft 0.9.0 does not support tproxy (needs 0.9.1 or later)"),
+        ("nftables v0.9.6 (Capital Idea #2)", "nft 0.9.6 does not support comments on tables (needs 0.9.7 or later)"),
         ("what?", "nft 0.0.0"),
     ],
 )

@@ -6,9 +6,9 @@ from meshnet.rules.packet import ACK, FIN, RST, SYN, TCP, UDP, Packet
 from meshnet.simulate.conntrack import Connections
 
 
-def packet(source=1, source_port=1000, destination=2, port=80, *, protocol=TCP, flags=SYN, zones=None, wanted=""):
+def packet(source=1, source_port=1000, destination=2, port=80, *, protocol=TCP, flags=SYN, zones=None, forced_state=""):
     made = Packet(4, protocol, source, source_port, destination, port, flags)
-    made.zones, made.forced_state = zones, wanted
+    made.zones, made.forced_state = zones, forced_state
     return made
 
 
@@ -87,15 +87,15 @@ def test_ends_that_another_connection_expects_are_taken():
 
 
 @pytest.mark.parametrize(
-    ("wanted", "tracked"),
+    ("forced_state", "tracked"),
     [("NEW", True), ("ESTABLISHED", True), ("RELATED", True), ("INVALID", False), ("UNTRACKED", False)],
 )
-def test_a_state_that_a_flow_says(wanted, tracked):
+def test_a_state_that_a_flow_says(forced_state, tracked):
     table = Connections()
     table.forced_mark_and_nat = (7, "DNAT")
-    made = entered(table, packet(forced_state=wanted))
-    assert (made.state, made.connection is not None) == (wanted, tracked)
+    made = entered(table, packet(forced_state=forced_state))
+    assert (made.state, made.connection is not None) == (forced_state, tracked)
     if tracked:
-        had = (7, True) if wanted != "NEW" else (0, False)  # what begins now has nothing yet
+        had = (7, True) if forced_state != "NEW" else (0, False)  # what begins now has nothing yet
         assert (made.connection.mark, made.connection.destination_translated) == had
-        assert made.connection.seen_reply is (wanted == "ESTABLISHED")
+        assert made.connection.seen_reply is (forced_state == "ESTABLISHED")

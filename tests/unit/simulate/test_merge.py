@@ -18,7 +18,7 @@ def test_a_run_of_blocks_is_one_rule_about_all_of_them():
     rules = chain(*(f"-d 10.{n}.0.0/16 -p tcp -j RETURN" for n in range(3)), "-j DROP")
     assert len(rules) == 2
     (asked,) = (item for item in rules[0].matches if isinstance(item, Address))
-    assert (asked.end, rules[0].line) == ("destination", 2)
+    assert (asked.side, rules[0].line) == ("destination", 2)
     assert asked.spans == tuple((10 << 24 | n << 16, 10 << 24 | n << 16 | 0xFFFF) for n in range(3))
 
 
