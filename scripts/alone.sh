@@ -1,8 +1,11 @@
 #!/usr/bin/env bash
-# Run a command where it is alone: with its own processes, network, /run and /dev/shm. So whatever it leaves behind
-# shows, and nobody else's does. Prints what differs afterwards and ends with 9 then; else as the command did.
-#   alone.sh [--signal NAME --when PATTERN] COMMAND...   the signal goes to the command once
-# a process of PATTERN runs; write one letter as [x], since this command line has the pattern in it
+# Run a command in isolation and check that it cleans up after itself. It gets its own PID and network namespaces, /run
+# and /dev/shm. If it leaves anything behind, print the difference and exit with 9. Otherwise exit with its status.
+#
+#   alone.sh [--signal NAME --when PATTERN] COMMAND...
+#
+# With --signal, signal the command as soon as a process matches PATTERN. Put one character of the pattern in brackets,
+# as in "[e]nvoy", so that it does not match this script's own command line.
 set -uo pipefail
 
 if [ "${MESHNET_ALONE:-}" != yes ]; then
@@ -15,10 +18,10 @@ while [ "${1:-}" = --signal ] || [ "${1:-}" = --when ]; do
 done
 mount --make-rprivate /
 mount -t tmpfs none /run
-mkdir -p /run/netns /run/meshnet/locks # stay on every host that ever had a named namespace or a lock
+mkdir -p /run/netns /run/meshnet/locks # these are expected to remain, so they do not count as leaks
 mount -t tmpfs none /dev/shm
 ip link set lo up
-# looked at once ahead of the comparison: what looking itself creates is then there already
+# Print the files and network state that the command must leave unchanged.
 state() {
     find /run /dev/shm | sort
     ip netns list
@@ -32,17 +35,17 @@ state() {
     nft list ruleset
     iptables-legacy-save | grep -v '^#'
 }
-state >/dev/null
-# What runs, apart from this script, which is process 1 here, and its tools. Orphans become its children.
+state >/dev/null # the first run may itself create state, such as lock files
+# List all processes except this script (PID 1 here, so it adopts orphans) and its helpers.
 running() {
     ps -eo stat=,pid=,args= | awk '$1 !~ /^Z/ && $2 != 1' | grep -vE ' (ps -eo|awk |grep -v|bash [^ ]*alone\.sh)' || true
 }
 before=$(state)
-note=$(mktemp)
+pid_file=$(mktemp)
 (
     set -m
     "$@" &
-    echo $! >"$note"
+    echo $! >"$pid_file"
     wait $!
 ) &
 shell=$!
@@ -51,17 +54,17 @@ if [ -n "$signal" ]; then
         pgrep -f -- "$pattern" >/dev/null && break
         sleep 0.05
     done
-    pgrep -f -- "$pattern" >/dev/null || echo "alone: nothing of $pattern ever ran" >&2
+    pgrep -f -- "$pattern" >/dev/null || echo "alone: timed out waiting for a process that matches $pattern" >&2
     case $signal in
-    KILL) kill -KILL "$(cat "$note")" ;;          # as the kernel's memory killer does: this process alone
-    *) kill "-$signal" -- "-$(cat "$note")" ;;    # as a terminal does: the whole group
+    KILL) kill -KILL "$(cat "$pid_file")" ;;          # only this process, like the OOM killer
+    *) kill "-$signal" -- "-$(cat "$pid_file")" ;;    # the whole process group, like a terminal
     esac
 fi
 wait "$shell"
 code=$?
-rm -f "$note"
+rm -f "$pid_file"
 end=$((SECONDS + ${MESHNET_ALONE_PATIENCE:-10}))
-while [ "$SECONDS" -lt "$end" ]; do # a killed server is gone a moment after its parent
+while [ "$SECONDS" -lt "$end" ]; do # servers take a moment to exit after their parent
     after=$(state)
     left=$(running)
     [ "$before" = "$after" ] && [ -z "$left" ] && exit "$code"

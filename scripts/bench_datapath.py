@@ -1,9 +1,8 @@
-"""What rules cost the packets: two namespaces and a cable, and rates with lists of growing length.
+"""Benchmark connection rate and throughput between two namespaces as the exclusion lists grow.
 
-Everything is measured in one run and each round in another order, so that a noisy machine is as noisy to all. Client
-and server run ahead of everything else on it (SCHED_FIFO), a rate is that of the median connection, and the median of
-the rounds counts. The call that is measured matches the last entry of a list: a walk through all of it, and no proxy in
-the path.
+The measured traffic matches the last entry of a list, so it traverses the whole list and never reaches a proxy. To
+reduce noise, each round runs the cases in a different order, and the client and server have real-time priority.
+Connection rates come from the median connection time, and each result is the median of all rounds.
 """
 
 from __future__ import annotations
@@ -37,70 +36,71 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
 
 LENGTHS = (0, 10, 100, 1_000, 10_000)
-RULES = ("no rules", "istio's rules", "meshnet, iptables", "meshnet, nftables")
-MEASURES = ("in", "out", "stream")
+RULE_SETS = ("no rules", "istio's rules", "meshnet, iptables", "meshnet, nftables")
+METRICS = ("in", "out", "stream")
 TITLES = {
     "in": "inbound, to the last excluded port: connections/s",
-    "out": "outbound, to the last excluded block: connections/s",
+    "out": "outbound, to the last excluded CIDR: connections/s",
     "stream": "one inbound stream to that port: Mbit/s",
 }
 CLIENT, POD, REMOTE = "10.111.0.1", "10.111.0.2", "203.0.113.9"
-ACCEPT, SINK = 45001, 45003
+ECHO_PORT, SINK_PORT = 45001, 45003
 ROUNDS, SECONDS = 5, 0.3
-"""How often each rate is measured, and for how long."""
+"""The number of measurements per case, and the duration of each."""
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        print(table(measured(built(Path(folder)))))
+    with tempfile.TemporaryDirectory() as directory:
+        print(format_tables(run_benchmark(build_load_generator(Path(directory)))))
 
 
-def built(folder: Path) -> str:
-    """The load program, compiled for this machine."""
-    made = folder / "load"
+def build_load_generator(directory: Path) -> str:
+    """Compile the load generator into ``directory`` and return its path."""
+    binary = directory / "load"
     source = ROOT / "scripts" / "datapath" / "load.c"
-    subprocess.run(("gcc", "-O2", "-Wall", "-Werror", "-o", str(made), str(source)), check=True)
-    return str(made)
+    subprocess.run(("gcc", "-O2", "-Wall", "-Werror", "-o", str(binary), str(source)), check=True)
+    return str(binary)
 
 
-Found = dict[tuple[str, str, int], float]
+Results = dict[tuple[str, str, int], float]
 
 
-def measured(load: str) -> Found:
-    """The median of each measure's rounds, by measure, rules and length."""
-    taken: dict[tuple[str, str, int], list[float]] = {}
+def run_benchmark(load_binary: str) -> Results:
+    """Run all rounds and return the median rates, keyed by (metric, rule set, list length)."""
+    samples: dict[tuple[str, str, int], list[float]] = {}
     with netns.create_anonymous() as client, netns.create_anonymous() as pod:
-        cable(client, pod)
-        with served(load, client), served(load, pod):
+        connect_namespaces(client, pod)
+        with running_server(load_binary, client), running_server(load_binary, pod):
             for number in range(ROUNDS):
-                pairs = list(product(LENGTHS, RULES))
+                pairs = list(product(LENGTHS, RULE_SETS))
                 Random(number).shuffle(pairs)
-                for length, rules in pairs:
-                    print(f"round {number + 1} of {ROUNDS}: {length} entries, {rules}", file=sys.stderr)
-                    put(pod, rules, length)
-                    for measure, rate in rates(load, client, pod).items():
-                        taken.setdefault((measure, rules, length), []).append(rate)
-    return {key: statistics.median(values) for key, values in taken.items()}
+                for length, rule_set in pairs:
+                    print(f"round {number + 1} of {ROUNDS}: {length} entries, {rule_set}", file=sys.stderr)
+                    install_rules(pod, rule_set, length)
+                    for metric, rate in measure_rates(load_binary, client, pod).items():
+                        samples.setdefault((metric, rule_set, length), []).append(rate)
+    return {key: statistics.median(values) for key, values in samples.items()}
 
 
-def first() -> None:
-    """In a child: a client, on the first processor."""
-    ahead(min(os.sched_getaffinity(0)))
+def pin_client() -> None:
+    """Pin the calling process to the first CPU."""
+    pin_to_cpu(min(os.sched_getaffinity(0)))
 
 
-def second() -> None:
-    """In a child: a server, on the last processor. Left to the scheduler, both are on one now and on two then."""
-    ahead(max(os.sched_getaffinity(0)))
+def pin_server() -> None:
+    """Pin the calling process to the last CPU, so that it does not share one with the client in some rounds only."""
+    pin_to_cpu(max(os.sched_getaffinity(0)))
 
 
-def ahead(processor: int) -> None:
-    """On one processor, ahead of every other process where that is allowed."""
-    os.sched_setaffinity(0, {processor})
+def pin_to_cpu(cpu: int) -> None:
+    """Pin the calling process to one CPU, with real-time priority if permitted."""
+    os.sched_setaffinity(0, {cpu})
     with contextlib.suppress(PermissionError):
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(10))
 
 
-def cable(client: Namespace, pod: Namespace) -> None:
+def connect_namespaces(client: Namespace, pod: Namespace) -> None:
+    """Connect the client and the pod with a veth pair. The client also hosts the REMOTE address."""
     for namespace in (client, pod):
         links.disable_ipv6_autoconf(namespace)
     links.add_veth(client, "eth0", pod, "eth0")
@@ -112,10 +112,14 @@ def cable(client: Namespace, pod: Namespace) -> None:
 
 
 @contextlib.contextmanager
-def served(load: str, namespace: Namespace) -> Iterator[None]:
+def running_server(load_binary: str, namespace: Namespace) -> Iterator[None]:
+    """Run the load generator's server in a namespace for the duration of the block."""
     with namespace.entered():
         server = subprocess.Popen(
-            (load, "serve", str(ACCEPT), str(SINK)), stdout=subprocess.PIPE, text=True, preexec_fn=second
+            (load_binary, "serve", str(ECHO_PORT), str(SINK_PORT)),
+            stdout=subprocess.PIPE,
+            text=True,
+            preexec_fn=pin_server,
         )
     try:
         assert server.stdout is not None
@@ -126,56 +130,67 @@ def served(load: str, namespace: Namespace) -> Iterator[None]:
         server.wait()
 
 
-def put(pod: Namespace, rules: str, length: int) -> None:
-    """Have the pod hold these rules and no others."""
-    place = NamespaceRef("path", f"/proc/self/fd/{pod.fd}")
-    with Session(place) as session:
+def install_rules(pod: Namespace, rule_set: str, length: int) -> None:
+    """Replace the pod's rules with the named rule set, using exclusion lists of the given length."""
+    ref = NamespaceRef("path", f"/proc/self/fd/{pod.fd}")
+    with Session(ref) as session:
         session.remove()
-    if rules == "no rules":
+    if rule_set == "no rules":
         return
-    backend = "nftables" if rules.endswith("nftables") else "iptables-nft"
-    with Session(place, backend) as session:  # type: ignore[arg-type]
-        session.apply(spec(length, istio=rules.startswith("istio")))
+    backend = "nftables" if rule_set.endswith("nftables") else "iptables-nft"
+    with Session(ref, backend) as session:  # type: ignore[arg-type]
+        session.apply(build_spec(length, istio=rule_set.startswith("istio")))
 
 
-def spec(length: int, *, istio: bool) -> Spec:
-    """Lists of so many entries that no neighbours join, and the measured ones behind them."""
+def build_spec(length: int, *, istio: bool) -> Spec:
+    """Return a spec that excludes ``length`` filler ports and CIDRs, followed by the measured ones.
+
+    The filler entries are not adjacent, so they cannot be merged into ranges.
+    """
     ports = [PortRange(2 * n + 20001, 2 * n + 20001) for n in range(length)]
-    ports += [PortRange(number, number) for number in (ACCEPT, SINK)]
-    blocks = [Cidr(4, (10 << 24) + (n << 8), 25) for n in range(512, 512 + length)]
-    blocks.append(parse_cidr("203.0.113.0/24"))
-    made = Spec(
+    ports += [PortRange(number, number) for number in (ECHO_PORT, SINK_PORT)]
+    cidrs = [Cidr(4, (10 << 24) + (n << 8), 25) for n in range(512, 512 + length)]
+    cidrs.append(parse_cidr("203.0.113.0/24"))
+    spec = Spec(
         families=(4,),
         inbound=Inbound(mode="tproxy", exclude_ports=tuple(ports)),
-        outbound=Outbound(exclude_cidrs=tuple(blocks)),
+        outbound=Outbound(exclude_cidrs=tuple(cidrs)),
     )
-    return replace(made, profile="istio", marks=Marks(mask=0xFFFFFFFF)) if istio else made
+    return replace(spec, profile="istio", marks=Marks(mask=0xFFFFFFFF)) if istio else spec
 
 
-def rates(load: str, client: Namespace, pod: Namespace) -> dict[str, float]:
-    found = {}
-    for measure, namespace, what, to, port in (
-        ("in", client, "connect", POD, ACCEPT),
-        ("out", pod, "connect", REMOTE, ACCEPT),
-        ("stream", client, "stream", POD, SINK),
+def measure_rates(load_binary: str, client: Namespace, pod: Namespace) -> dict[str, float]:
+    """Measure each metric once, in connections per second or Mbit/s."""
+    results = {}
+    for metric, namespace, mode, address, port in (
+        ("in", client, "connect", POD, ECHO_PORT),
+        ("out", pod, "connect", REMOTE, ECHO_PORT),
+        ("stream", client, "stream", POD, SINK_PORT),
     ):
         with namespace.entered():
-            argv = (load, what, to, str(port), str(SECONDS))
-            ran = subprocess.run(argv, capture_output=True, text=True, check=True, timeout=60, preexec_fn=first)
-        said = [float(word) for word in ran.stdout.split()]
-        found[measure] = said[0] if what == "stream" else 1e6 / said[1]
+            argv = (load_binary, mode, address, str(port), str(SECONDS))
+            process = subprocess.run(
+                argv, capture_output=True, text=True, check=True, timeout=60, preexec_fn=pin_client
+            )
+        if mode == "stream":
+            results[metric] = float(process.stdout)
+        else:
+            _, median_microseconds, _ = process.stdout.split()
+            results[metric] = 1e6 / float(median_microseconds)
         time.sleep(0.05)
-    return found
+    return results
 
 
-def table(found: Found) -> str:
-    """Rates by list length, one part for each measure, as Markdown."""
+def format_tables(results: Results) -> str:
+    """Format the results as one Markdown table per metric."""
     parts = []
-    for measure in MEASURES:
-        head = f"| {TITLES[measure]} | " + " | ".join(f"{length:,}" for length in LENGTHS) + " |"
-        lines = [head, "|---|" + "---:|" * len(LENGTHS)]
-        for rules in RULES:
-            lines.append(f"| {rules} | " + " | ".join(f"{found[measure, rules, n]:,.0f}" for n in LENGTHS) + " |")
+    for metric in METRICS:
+        header = f"| {TITLES[metric]} | " + " | ".join(f"{length:,}" for length in LENGTHS) + " |"
+        lines = [header, "|---|" + "---:|" * len(LENGTHS)]
+        for rule_set in RULE_SETS:
+            lines.append(
+                f"| {rule_set} | " + " | ".join(f"{results[metric, rule_set, n]:,.0f}" for n in LENGTHS) + " |"
+            )
         parts.append("\n".join(lines))
     return "\n\n".join(parts)
 

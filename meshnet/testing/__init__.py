@@ -1,8 +1,7 @@
-"""A pytest plugin for tests of one's own: ``pytest -p meshnet.testing``.
+"""A pytest plugin for testing specs and proxies with real traffic. Enable it with ``pytest -p meshnet.testing``.
 
-Fixtures: ``make_namespace``, ``pod`` (with its client), ``client``, ``make_pod``, ``sidecar``. A pod takes a spec,
-starts servers, tells who answers a call, and has assertions that fail with both traces: the one that the simulator
-expects and the one that was seen. ``docs/guides/testing.md`` shows them.
+It provides the fixtures ``pod``, ``client``, ``sidecar``, ``make_pod`` and ``make_namespace``. See
+``docs/guides/testing.md``.
 """
 
 from __future__ import annotations
@@ -16,10 +15,10 @@ from meshnet.testing.fixtures import (
     pytest_addoption,
     sidecar,
 )
-from meshnet.testing.pod import Answered, Pod, from_client, from_pod
+from meshnet.testing.pod import CallResult, Pod, from_client, from_pod
 
 __all__ = [
-    "Answered",
+    "CallResult",
     "Pod",
     "client",
     "from_client",

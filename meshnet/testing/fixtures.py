@@ -1,4 +1,4 @@
-"""The fixtures of the plugin."""
+"""The pytest plugin's fixtures and command-line options."""
 
 from __future__ import annotations
 
@@ -19,23 +19,33 @@ if TYPE_CHECKING:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """``--meshnet-backend`` and ``--meshnet-sidecar``."""
+    """Add the ``--meshnet-backend`` and ``--meshnet-sidecar`` options."""
     group = parser.getgroup("meshnet")
     backends, sidecars = ("iptables-nft", "iptables-legacy", "nftables"), ("auto", "envoy", "embedded")
-    group.addoption("--meshnet-backend", choices=backends, default=backends[0], help="Who loads the rules of pods.")
-    group.addoption("--meshnet-sidecar", choices=sidecars, default=sidecars[0], help="Which sidecar pods get.")
+    group.addoption(
+        "--meshnet-backend",
+        choices=backends,
+        default=backends[0],
+        help="Backend for test pods' rules (default: iptables-nft).",
+    )
+    group.addoption(
+        "--meshnet-sidecar",
+        choices=sidecars,
+        default=sidecars[0],
+        help="Proxy that the sidecar fixture starts (default: auto, which is Envoy if installed).",
+    )
 
 
 @pytest.fixture(scope="session")
 def meshnet_backend(request: pytest.FixtureRequest) -> LabBackend:
-    """The backend of this run."""
-    found: LabBackend = request.config.getoption("--meshnet-backend")
-    return found
+    """Return the backend selected with ``--meshnet-backend``."""
+    backend: LabBackend = request.config.getoption("--meshnet-backend")
+    return backend
 
 
 @pytest.fixture
 def make_namespace() -> Iterator[Callable[[], Namespace]]:
-    """Makes network namespaces without a name, with ``lo`` up; they end with the test."""
+    """Provide a function that creates a network namespace with ``lo`` up. It is deleted after the test."""
     with contextlib.ExitStack() as stack:
 
         def make() -> Namespace:
@@ -49,24 +59,24 @@ def make_namespace() -> Iterator[Callable[[], Namespace]]:
 
 @pytest.fixture
 def make_pod(meshnet_backend: LabBackend) -> Iterator[Callable[[], Pod]]:
-    """Makes pods, each with a client of its own."""
+    """Provide a function that creates a pod and its client. They are deleted after the test."""
     with contextlib.ExitStack() as stack:
         yield lambda: stack.enter_context(Pod(meshnet_backend))
 
 
 @pytest.fixture
 def pod(make_pod: Callable[[], Pod]) -> Pod:
-    """A pod without rules or servers."""
+    """Return a pod with no rules or servers."""
     return make_pod()
 
 
 @pytest.fixture
 def client(pod: Pod) -> Namespace:
-    """The namespace of the pod's client."""
+    """Return the network namespace of the pod's client."""
     return pod.client
 
 
 @pytest.fixture
 def sidecar(pod: Pod, request: pytest.FixtureRequest) -> Callable[[], Sidecar]:
-    """Starts the sidecar of the spec that was applied to ``pod``: Envoy or the embedded one (``--meshnet-sidecar``)."""
+    """Return a function that starts the proxy selected with ``--meshnet-sidecar``. Call it after ``pod.apply``."""
     return lambda: pod.start_sidecar(request.config.getoption("--meshnet-sidecar"))

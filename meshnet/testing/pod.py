@@ -1,6 +1,7 @@
-"""A pod under test: its client, its rules, its servers, and what becomes of a call.
+"""A test pod with real rules and servers, and assertions about where its connections go.
 
-Everything is in network namespaces without a name, so that nothing is left of a test, however it ended.
+A "flow" describes a connection to make. Create one with ``from_client`` or ``from_pod``. All namespaces are anonymous,
+so nothing is left behind even if a test crashes.
 """
 
 from __future__ import annotations
@@ -12,8 +13,7 @@ from typing import TYPE_CHECKING, Literal
 from meshnet.compiler.pipeline import compile_spec
 from meshnet.lab import predict, servers
 from meshnet.lab.capture import Capture
-from meshnet.lab.client import Endpoints as From
-from meshnet.lab.client import HttpConnection
+from meshnet.lab.client import Endpoints, HttpConnection
 from meshnet.lab.installed import has_envoy
 from meshnet.lab.process import start_application
 from meshnet.lab.scenario import APPLICATION_UID, Application, Row, Scenario, Sidecar, Step, Variant
@@ -44,37 +44,51 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
     from meshnet.rules.trace import Trace
 
-Who = Literal["inbound-proxy", "outbound-proxy", "direct", "loop", "nobody"]
-CAPTURING: tuple[Who, ...] = ("inbound-proxy", "outbound-proxy")
-UNANSWERED = ("reset", "refused", "timeout", "unreachable")
+Responder = Literal["inbound-proxy", "outbound-proxy", "direct", "loop", "nobody"]
+PROXY_RESPONDERS: tuple[Responder, ...] = ("inbound-proxy", "outbound-proxy")
+CONNECTION_FAILURES = ("reset", "refused", "timeout", "unreachable")
+OUTCOMES: dict[Responder, str] = {
+    "inbound-proxy": "inbound-proxy intercepted it",
+    "outbound-proxy": "outbound-proxy intercepted it",
+    "direct": "it bypassed the sidecar",
+    "loop": "it caused a redirect loop",
+    "nobody": "it failed",
+}
 
 
 @value
-class Answered:
-    """What became of a call: who answered, whom the application saw, what the sidecar counted, which packets passed."""
+class CallResult:
+    """The result of one test request.
 
-    who: Who
-    saw: str
+    ``app_sees`` is the source address that the application saw, or a failure such as "timeout". ``counts`` is the
+    increase in the sidecar's connection counters, and ``packets`` are the packets captured in the pod.
+    """
+
+    answered_by: Responder
+    app_sees: str
     counts: Counts
-    arrows: tuple[Arrow, ...]
+    packets: tuple[Arrow, ...]
 
 
 def from_client(port: int = 80, *, family: Family = 4) -> tuple[Family, Step]:
-    """A flow from the client to a port of the pod."""
+    """Return a flow from the client to a port of the pod."""
     return family, Step("call", port=port)
 
 
 def from_pod(
     to: str = "remote", port: int = 80, *, uid: int = APPLICATION_UID, family: Family = 4
 ) -> tuple[Family, Step]:
-    """A flow from a process of a user in the pod; ``to`` is ``remote``, ``client``, ``pod`` or ``loopback``."""
+    """Return a flow from user ``uid`` in the pod to ``remote``, ``client``, ``pod`` or ``loopback``."""
     if to not in ("remote", "client", "pod", "loopback"):
-        raise UsageError(f"a pod calls nobody of this name ({to})", hint="remote, client, pod or loopback")
+        raise UsageError(f"unknown destination {to!r}", hint="use remote, client, pod or loopback")
     return family, Step("call", origin="pod", target=to, port=port, uid=uid)
 
 
 class Pod:
-    """A client and a pod on one cable, both families. A context manager; ``addresses`` says who has which."""
+    """A context manager for a pod and a client, connected by a veth pair with IPv4 and IPv6.
+
+    ``addresses`` maps names such as "client" and "pod" to their address in each family.
+    """
 
     addresses = ADDRESSES
 
@@ -83,7 +97,7 @@ class Pod:
         self.spec: Spec | None = None
         self.sidecar: servers.Sidecar | None = None
         self._ports: list[int] = []
-        self._outside = False
+        self._remote_server_started = False
         self._stack = contextlib.ExitStack()
         self._topology = Topology(Layout())
 
@@ -105,126 +119,167 @@ class Pod:
 
     @property
     def client(self) -> Namespace:
-        """The namespace of the client, which holds the rest of the world's addresses too."""
+        """The client's namespace, which also hosts the ``remote`` address."""
         return self._topology.client
 
     def apply(self, spec: str | Spec) -> None:
-        """Make the pod do what a spec says: the text of a document, or of its fields alone, or a Spec. SpecError."""
+        """Apply a spec, given as a Spec or as YAML. The YAML may omit ``apiVersion`` and ``kind``.
+
+        Raises SpecError if the spec is invalid.
+        """
         try:
-            self.spec = _read(spec) if isinstance(spec, str) else spec
+            self.spec = _parse_spec(spec) if isinstance(spec, str) else spec
             with self._session() as session:
                 session.apply(self.spec)
         except MeshnetError as error:
-            error.add_note("\n".join(error.lines()))  # pytest shows it; the message alone says how many problems
+            error.add_note("\n".join(error.lines()))  # make pytest show every problem, not just the first
             raise
 
     def remove(self) -> None:
-        """Take the rules away again."""
+        """Remove meshnet's rules from the pod."""
         with self._session() as session:
             session.remove()
         self.spec = None
 
     def start_application(self, port: int = 80, *, uid: int | None = APPLICATION_UID) -> None:
-        """The HTTP application that names its peer, on a port of the pod."""
+        """Start an HTTP server in the pod that responds with its client's address."""
         self._stack.enter_context(start_application(self.namespace, port=port, uid=uid, gid=uid))
         self._ports.append(port)
 
     def start_sidecar(self, kind: str | Path | Sequence[str] = "auto") -> servers.Sidecar:
-        """Start a sidecar for the applied spec, under the spec's first uid and gid, and wait until it listens.
+        """Start a proxy as the applied spec's first sidecar uid and gid, and wait until it is listening.
 
-        ``envoy`` and ``embedded`` get a configuration that fits the spec; ``auto`` is Envoy if it is installed. A file
-        is an Envoy configuration of your own, and a list a command that runs your own proxy. UsageError, ToolError.
+        ``kind`` is ``envoy``, ``embedded`` or ``auto`` (Envoy if installed) for a proxy configured from the spec. It
+        can also be the path of an Envoy configuration file, or a command as a list.
+
+        Raises UsageError if no spec has been applied, and ToolError if the proxy fails to start.
         """
-        own = Path(kind) if isinstance(kind, str | Path) and Path(kind).is_file() else kind
-        if isinstance(own, str) and own not in ("auto", "envoy", "embedded"):
-            hint = "auto, envoy, embedded, the path of an Envoy configuration, or a command as a list"
+        proxy = Path(kind) if isinstance(kind, str | Path) and Path(kind).is_file() else kind
+        if isinstance(proxy, str) and proxy not in ("auto", "envoy", "embedded"):
+            hint = "use auto, envoy, embedded, the path of an Envoy configuration, or a command as a list"
             raise UsageError(f"unknown sidecar {kind!r}", hint=hint)
         if self.spec is None:
-            raise UsageError("a sidecar ahead of its spec", hint="pod.apply(spec) first")
+            raise UsageError("cannot start a sidecar before a spec is applied", hint="call pod.apply(spec) first")
         settings = replace(settings_from_spec(self.spec), **SIDECAR_OVERRIDES)
-        if isinstance(own, str):
-            chosen: ProxyKind = "envoy" if own == "envoy" or (own == "auto" and has_envoy()) else "embedded"
-            told = EnvoyOptions(settings, admin=servers.ADMIN_SOCKET, connections=MAX_CONNECTIONS)
-            made = servers.start_proxy(chosen, told, self.namespace)
+        if isinstance(proxy, str):
+            proxy_kind: ProxyKind = "envoy" if proxy == "envoy" or (proxy == "auto" and has_envoy()) else "embedded"
+            options = EnvoyOptions(settings, admin=servers.ADMIN_SOCKET, connections=MAX_CONNECTIONS)
+            sidecar = servers.start_proxy(proxy_kind, options, self.namespace)
         else:
-            made = servers.start_custom_proxy(own, settings, self.namespace, lambda _: self._captured())
-        self.sidecar = self._stack.enter_context(made)
+            sidecar = servers.start_custom_proxy(proxy, settings, self.namespace, lambda _: self._count_redirected())
+        self.sidecar = self._stack.enter_context(sidecar)
         return self.sidecar
 
-    def _captured(self) -> servers.Counts:
-        """For a sidecar that doesn't count: the packets that rules have led to it, by direction."""
+    def _count_redirected(self) -> servers.Counts:
+        """Count the packets redirected to the sidecar, using rule counters. Custom proxies report no statistics."""
         assert self.spec is not None
         with self._session() as session:
             rules = compile_spec(session.resolve(self.spec)[0], session.facts).rules()
             packets = sum_by_rule_id(session.counters())
-        leading = {rule.id for rule in rules if isinstance(rule.target, Translate | Tproxy)}
+        redirect_ids = {rule.id for rule in rules if isinstance(rule.target, Translate | Tproxy)}
+        # Rule ids have the form TABLE.DIRECTION.NAME, such as "nat.out.entry".
         inbound, outbound = (
-            sum(packets.get(name, 0) for name in leading if name.split(".")[1] == way) for way in ("in", "out")
+            sum(packets.get(rule_id, 0) for rule_id in redirect_ids if rule_id.split(".")[1] == direction)
+            for direction in ("in", "out")
         )
         return servers.Counts(inbound, outbound)
 
-    def who_answers(self, flow: tuple[Family, Step]) -> Who:
-        """Who answers a call: the sidecar's inbound or outbound side, nobody's (``direct``), or ``nobody``."""
-        return self.call(flow).who
+    def who_answers(self, flow: tuple[Family, Step]) -> Responder:
+        """Send a request and return how it was handled.
 
-    def call(self, flow: tuple[Family, Step]) -> Answered:
-        """Make a call and tell everything of it."""
+        The result is ``inbound-proxy``, ``outbound-proxy``, ``direct`` (bypassed the sidecar), ``loop`` (the sidecar
+        connected to itself) or ``nobody`` (the connection failed).
+        """
+        return self.call(flow).answered_by
+
+    def call(self, flow: tuple[Family, Step]) -> CallResult:
+        """Send one HTTP request over a flow and return the result."""
         family, step = flow
-        if step.target in ("remote", "client") and not self._outside:
+        if step.target in ("remote", "client") and not self._remote_server_started:
             self._stack.enter_context(start_application(self.client, port=80))
-            self._outside = True
-        before = self.sidecar.counts() if self.sidecar is not None else servers.Counts()
+            self._remote_server_started = True
+        counts_before = self.sidecar.counts() if self.sidecar is not None else servers.Counts()
         origin = self.namespace if step.origin == "pod" else self.client
-        where = From(origin, family, ADDRESSES[step.target][family], step.port, step.uid)
+        endpoints = Endpoints(origin, family, ADDRESSES[step.target][family], step.port, step.uid)
         self._capture.drain()
-        with HttpConnection(where) as made:
-            saw = made.connect() or made.request(last=True)
-        told = SidecarTraits(SEGMENT_SIZES, has_sidecar=self.sidecar is not None)
-        arrows, _ = build_arrows(self._capture.drain(), told)
-        counts = (self.sidecar.counts() if self.sidecar is not None else servers.Counts()).since(before)
-        return Answered(_who(saw, counts), saw, counts, tuple(arrows))
+        with HttpConnection(endpoints) as connection:
+            connect_error = connection.connect()
+            response = connect_error or connection.request(last=True)
+        traits = SidecarTraits(SEGMENT_SIZES, has_sidecar=self.sidecar is not None)
+        packets, _ = build_arrows(self._capture.drain(), traits)
+        counts = (self.sidecar.counts() if self.sidecar is not None else servers.Counts()).since(counts_before)
+        return CallResult(_classify(response, counts), response, counts, tuple(packets))
 
     def assert_app_sees(self, address: str, flow: tuple[Family, Step] | None = None) -> None:
-        """The application sees this address, or that of a place by its name (``client``, ``passthrough``, …)."""
-        given = flow or from_client()
-        expected = ADDRESSES[address][given[0]] if address in ADDRESSES else address
-        answered = self.call(given)
-        if answered.saw != expected:
-            self._fail(f"the application sees {answered.saw}, not {expected}", given, answered)
+        """Assert that the application sees ``address`` as the source of a flow, by default ``from_client()``.
 
-    def assert_captured(self, flow: tuple[Family, Step], by: Who | None = None) -> None:
-        """The sidecar gets this call; ``by`` says which side of it."""
-        if by not in (None, *CAPTURING):
-            raise UsageError(f"nothing of this name captures ({by})", hint=" or ".join(CAPTURING))
-        answered = self.call(flow)
-        wanted = (by,) if by is not None else CAPTURING
-        if answered.who not in wanted:
-            self._fail(f"answered by {answered.who}, not by {' or '.join(wanted)}", flow, answered)
+        ``address`` is an IP address, or a name in ``addresses`` such as ``client``.
+        """
+        flow = flow or from_client()
+        family, _ = flow
+        expected = ADDRESSES[address][family] if address in ADDRESSES else address
+        result = self.call(flow)
+        if result.app_sees != expected:
+            self._fail(
+                f"expected the application to see source address {expected}, got {result.app_sees}", flow, result
+            )
+
+    def assert_captured(self, flow: tuple[Family, Step], by: Responder | None = None) -> None:
+        """Assert that the sidecar intercepts a flow. ``by`` can require ``inbound-proxy`` or ``outbound-proxy``."""
+        if by not in (None, *PROXY_RESPONDERS):
+            raise UsageError(f"invalid value {by!r} for `by`", hint=f"use {' or '.join(PROXY_RESPONDERS)}")
+        result = self.call(flow)
+        expected = (by,) if by is not None else PROXY_RESPONDERS
+        if result.answered_by not in expected:
+            self._fail(
+                f"expected {' or '.join(expected)} to intercept the connection, but {OUTCOMES[result.answered_by]}",
+                flow,
+                result,
+            )
 
     def assert_direct(self, flow: tuple[Family, Step]) -> None:
-        """Nobody takes this call on its way."""
-        answered = self.call(flow)
-        if answered.who != "direct":
-            self._fail(f"answered by {answered.who}, not directly", flow, answered)
+        """Assert that a flow bypasses the sidecar and reaches its destination."""
+        result = self.call(flow)
+        if result.answered_by != "direct":
+            self._fail(f"expected a direct connection, but {OUTCOMES[result.answered_by]}", flow, result)
 
-    def _fail(self, what: str, flow: tuple[Family, Step], answered: Answered) -> None:
-        lines = [what, "", "expected by the simulator:", *self._expected(flow), "", "seen:", *_seen(answered)]
+    def _fail(self, message: str, flow: tuple[Family, Step], result: CallResult) -> None:
+        """Raise AssertionError with the simulator's prediction and the captured packets."""
+        lines = [
+            message,
+            "",
+            "predicted by the simulator:",
+            *self._format_prediction(flow),
+            "",
+            "captured packets:",
+            *_format_observed(result),
+        ]
         raise AssertionError("\n".join(lines))
 
-    def _expected(self, flow: tuple[Family, Step]) -> list[str]:
+    def _format_prediction(self, flow: tuple[Family, Step]) -> list[str]:
+        """Return lines that describe the path the simulator predicts for a flow."""
         family, step = flow
-        row = self._row(family, step)
-        story_told = predict.simulate_step(row, step)
-        if story_told is not None:
-            saw = "" if story_told.app_sees is None else f"; it sees {format_address(family, story_told.app_sees)}"
-            made = [f"  {story_told.sentence}{saw}"]
-            for item in story_told.steps:
-                made += [f"  {item.title}", *_hops(item.trace)]
-            return made
+        row = self._as_scenario_row(family, step)
+        prediction = predict.simulate_step(row, step)
+        if prediction is not None:
+            source_note = (
+                ""
+                if prediction.app_sees is None
+                else f"; the application sees {format_address(family, prediction.app_sees)}"
+            )
+            lines = [f"  {prediction.sentence}{source_note}"]
+            for item in prediction.steps:
+                lines += [f"  {item.title}", *_format_hops(item.trace)]
+            return lines
         trace = predict.trace_first_packet(row, step)
-        return ["  the simulator has no word on this call"] if trace is None else [*_hops(trace), f"  {trace.reason}"]
+        return (
+            ["  the simulator cannot predict this connection"]
+            if trace is None
+            else [*_format_hops(trace), f"  {trace.reason}"]
+        )
 
-    def _row(self, family: Family, step: Step) -> Row:
+    def _as_scenario_row(self, family: Family, step: Step) -> Row:
+        """Describe this pod and one connection as a lab scenario run, which is the input that ``predict`` takes."""
         variant = Variant(
             spec=self.spec,
             sidecar=Sidecar("none" if self.sidecar is None else "envoy"),
@@ -237,31 +292,35 @@ class Pod:
         return Session(self.namespace.fd_ref, self.backend)
 
 
-def _read(text: str) -> Spec:
-    head = "" if "apiVersion" in text else "".join(f"{key}: {word}\n" for key, word in HEADER.items())
-    return load_text(head + text, "spec")
+def _parse_spec(text: str) -> Spec:
+    """Parse a YAML spec, adding ``apiVersion`` and ``kind`` if they are missing."""
+    header = "" if "apiVersion" in text else "".join(f"{key}: {default}\n" for key, default in HEADER.items())
+    return load_text(header + text, "spec")
 
 
-def _who(saw: str, counts: Counts) -> Who:
+def _classify(response: str, counts: Counts) -> Responder:
+    """Work out how a request was handled from its response and the sidecar's counters."""
     if counts.loops:
         return "loop"
-    way = listeners_used(counts)
-    if way != "direct":
-        return "inbound-proxy" if way == "inbound" else "outbound-proxy"
-    return "nobody" if saw in UNANSWERED else "direct"
+    listener = listeners_used(counts)
+    if listener != "direct":
+        return "inbound-proxy" if listener == "inbound" else "outbound-proxy"
+    return "nobody" if response in CONNECTION_FAILURES else "direct"
 
 
-def _hops(trace: Trace) -> list[str]:
-    made = []
+def _format_hops(trace: Trace) -> list[str]:
+    """Format each hop of a simulated trace as a line."""
+    lines = []
     for hop in trace.hops:
-        where = f"{hop.table} {hop.chain}:{hop.number}" if hop.number else hop.chain
+        location = f"{hop.table} {hop.chain}:{hop.number}" if hop.number else hop.chain
         comment = f" ({hop.rule.comment})" if hop.rule is not None and hop.rule.comment else ""
-        made.append(f"    {hop.hook:<12} {where:<32} {hop.verdict}{comment}")
-    return made
+        lines.append(f"    {hop.hook:<12} {location:<32} {hop.verdict}{comment}")
+    return lines
 
 
-def _seen(answered: Answered) -> Sequence[str]:
-    counts = answered.counts
-    lines = [f"  {item.at:9.3f} ms  {item.interface:<5} {item.source} > {item.target}  {item.text}" +
-             (f"   <-- {item.problem}" if item.problem else "") for item in answered.arrows]  # fmt: skip
+def _format_observed(result: CallResult) -> Sequence[str]:
+    """Format the captured packets and the sidecar's counters as lines."""
+    counts = result.counts
+    lines = [f"  {packet.at:9.3f} ms  {packet.interface:<5} {packet.source} > {packet.target}  {packet.text}" +
+             (f"   <-- {packet.problem}" if packet.problem else "") for packet in result.packets]  # fmt: skip
     return [*lines, f"  the sidecar counted {counts.inbound} inbound and {counts.outbound} outbound connections"]

@@ -1,13 +1,12 @@
-/* Load for bench_datapath.py and bench_proxy.py, and the servers for it.
+/* Load generator and server for bench_datapath.py and bench_proxy.py.
  *
- *   load serve ECHO-PORT SINK-PORT       greets each connection to the first with a byte, then echoes; reads the second
- *   load connect ADDRESS PORT SECONDS    one connection after the other; prints: connections a second, and p50 and p99
- *                                        of one in microseconds
- *   load stream ADDRESS PORT SECONDS     prints: megabits a second
+ *   load serve ECHO-PORT SINK-PORT       the echo port sends one byte and then echoes; the sink port discards all data
+ *   load connect ADDRESS PORT SECONDS    connects repeatedly; prints connections/s, and p50 and p99 in microseconds
+ *   load stream ADDRESS PORT SECONDS     sends on one connection; prints Mbit/s
  *   load requests ADDRESS PORT SECONDS CONNECTIONS
- *                                        prints: requests of 100 bytes a second, one at a time on each connection
+ *                                        keeps one 100-byte request in flight per connection; prints requests/s
  *
- * In C, since an interpreter spends more on a connection than 10,000 rules do.
+ * Written in C because Python's overhead per connection would exceed the cost of 10,000 rules.
  */
 #include <arpa/inet.h>
 #include <errno.h>
@@ -22,15 +21,15 @@
 #include <time.h>
 #include <unistd.h>
 
-#define MOST 4000000
-#define PIECE (1 << 18)
+#define MAX_SAMPLES 4000000
+#define BUFFER_SIZE (1 << 18)
 #define EVENTS 64
 #define REQUEST 100
 
-static char piece[PIECE];
+static char buffer[BUFFER_SIZE];
 
-static void fail(const char *what) {
-    perror(what);
+static void fail(const char *action) {
+    perror(action);
     exit(1);
 }
 
@@ -40,7 +39,7 @@ static double now(void) {
     return time.tv_sec + time.tv_nsec / 1e9;
 }
 
-static int listening(int port) {
+static int listen_on(int port) {
     struct sockaddr_in any = {.sin_family = AF_INET, .sin_port = htons(port)};
     int fd = socket(AF_INET, SOCK_STREAM, 0), one = 1;
     setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &one, sizeof one);
@@ -48,6 +47,7 @@ static int listening(int port) {
     return fd;
 }
 
+/* Add fd to the epoll set. The event data holds fd in its low 32 bits, and the sink flag above them. */
 static void watch(int poll, int fd, int sink) {
     struct epoll_event event = {.events = EPOLLIN, .data.u64 = (uint64_t)sink << 32 | fd};
     if (epoll_ctl(poll, EPOLL_CTL_ADD, fd, &event)) fail("epoll_ctl");
@@ -55,7 +55,7 @@ static void watch(int poll, int fd, int sink) {
 
 static void serve(int echo_port, int sink_port) {
     struct epoll_event ready[EVENTS];
-    int poll = epoll_create1(0), echo = listening(echo_port), sink = listening(sink_port);
+    int poll = epoll_create1(0), echo = listen_on(echo_port), sink = listen_on(sink_port);
     watch(poll, echo, 0);
     watch(poll, sink, 1);
     puts("ready");
@@ -65,67 +65,67 @@ static void serve(int echo_port, int sink_port) {
         for (int i = 0; i < count; i++) {
             int fd = (int)ready[i].data.u64, is_sink = ready[i].data.u64 >> 32;
             if (fd == echo || fd == sink) {
-                int made = accept(fd, NULL, NULL);
-                if (made < 0) continue;
-                if (!is_sink) send(made, "!", 1, MSG_NOSIGNAL);
-                watch(poll, made, is_sink);
+                int client = accept(fd, NULL, NULL);
+                if (client < 0) continue;
+                if (!is_sink) send(client, "!", 1, MSG_NOSIGNAL);
+                watch(poll, client, is_sink);
                 continue;
             }
-            ssize_t size = recv(fd, piece, sizeof piece, 0);
+            ssize_t size = recv(fd, buffer, sizeof buffer, 0);
             if (size <= 0) close(fd);
-            else if (!is_sink) send(fd, piece, size, MSG_NOSIGNAL);
+            else if (!is_sink) send(fd, buffer, size, MSG_NOSIGNAL);
         }
     }
 }
 
-static int order(const void *one, const void *other) {
+static int compare_floats(const void *one, const void *other) {
     float difference = *(const float *)one - *(const float *)other;
     return difference < 0 ? -1 : difference > 0;
 }
 
-static int called(const struct sockaddr_in *to) {
+static int connect_to(const struct sockaddr_in *to) {
     int fd = socket(AF_INET, SOCK_STREAM, 0);
     if (fd < 0) fail("socket");
     if (connect(fd, (const struct sockaddr *)to, sizeof *to)) fail("connect");
     return fd;
 }
 
-static void connections(const struct sockaddr_in *to, double seconds) {
+static void bench_connect(const struct sockaddr_in *to, double seconds) {
     struct linger reset = {1, 0};
-    float *took = malloc(MOST * sizeof *took);
+    float *times = malloc(MAX_SAMPLES * sizeof *times);
     double start = now(), end = start + seconds, begin = start;
     long count = 0;
-    while (begin < end && count < MOST) {
+    while (begin < end && count < MAX_SAMPLES) {
         char byte;
-        int fd = called(to);
-        if (recv(fd, &byte, 1, 0) != 1) fail("answer");
+        int fd = connect_to(to);
+        if (recv(fd, &byte, 1, 0) != 1) fail("recv");
         setsockopt(fd, SOL_SOCKET, SO_LINGER, &reset, sizeof reset);
         close(fd);
         double done = now();
-        took[count++] = (done - begin) * 1e6;
+        times[count++] = (done - begin) * 1e6;
         begin = done;
     }
-    qsort(took, count, sizeof *took, order);
-    printf("%.1f %.1f %.1f\n", count / (begin - start), took[count / 2], took[count * 99 / 100]);
+    qsort(times, count, sizeof *times, compare_floats);
+    printf("%.1f %.1f %.1f\n", count / (begin - start), times[count / 2], times[count * 99 / 100]);
 }
 
-static void stream(const struct sockaddr_in *to, double seconds) {
-    int fd = called(to);
+static void bench_stream(const struct sockaddr_in *to, double seconds) {
+    int fd = connect_to(to);
     double start = now(), end = start + seconds, sent = 0;
     while (now() < end) {
-        ssize_t more = send(fd, piece, sizeof piece, MSG_NOSIGNAL);
-        if (more < 0) fail("send");
-        sent += more;
+        ssize_t written = send(fd, buffer, sizeof buffer, MSG_NOSIGNAL);
+        if (written < 0) fail("send");
+        sent += written;
     }
     printf("%.1f\n", sent * 8 / 1e6 / (now() - start));
 }
 
-static void requests(const struct sockaddr_in *to, double seconds, int connections) {
+static void bench_requests(const struct sockaddr_in *to, double seconds, int connections) {
     struct epoll_event ready[EVENTS];
     int poll = epoll_create1(0);
     for (int i = 0; i < connections; i++) {
-        int fd = called(to);
-        if (recv(fd, piece, 1, 0) != 1 || send(fd, piece, REQUEST, MSG_NOSIGNAL) != REQUEST) fail("first request");
+        int fd = connect_to(to);
+        if (recv(fd, buffer, 1, 0) != 1 || send(fd, buffer, REQUEST, MSG_NOSIGNAL) != REQUEST) fail("first request");
         watch(poll, fd, 0);
     }
     double start = now(), end = start + seconds;
@@ -134,24 +134,24 @@ static void requests(const struct sockaddr_in *to, double seconds, int connectio
         int count = epoll_wait(poll, ready, EVENTS, 1000);
         for (int i = 0; i < count; i++) {
             int fd = (int)ready[i].data.u64;
-            if (recv(fd, piece, REQUEST, MSG_WAITALL) != REQUEST) fail("answer");
-            if (send(fd, piece, REQUEST, MSG_NOSIGNAL) != REQUEST) fail("request");
+            if (recv(fd, buffer, REQUEST, MSG_WAITALL) != REQUEST) fail("recv");
+            if (send(fd, buffer, REQUEST, MSG_NOSIGNAL) != REQUEST) fail("request");
             done++;
         }
     }
     printf("%.1f\n", done / (now() - start));
 }
 
-int main(int count, char **words) {
+int main(int argc, char **argv) {
     struct sockaddr_in to = {.sin_family = AF_INET};
-    if (count == 4 && !strcmp(words[1], "serve")) serve(atoi(words[2]), atoi(words[3]));
-    if (count < 5 || inet_pton(AF_INET, words[2], &to.sin_addr) != 1) {
+    if (argc == 4 && !strcmp(argv[1], "serve")) serve(atoi(argv[2]), atoi(argv[3]));
+    if (argc < 5 || inet_pton(AF_INET, argv[2], &to.sin_addr) != 1) {
         fprintf(stderr, "usage: load serve PORT PORT | load connect|stream|requests ADDRESS PORT SECONDS [CONNECTIONS]\n");
         return 2;
     }
-    to.sin_port = htons(atoi(words[3]));
-    if (!strcmp(words[1], "connect")) connections(&to, atof(words[4]));
-    else if (!strcmp(words[1], "requests")) requests(&to, atof(words[4]), count > 5 ? atoi(words[5]) : 1);
-    else stream(&to, atof(words[4]));
+    to.sin_port = htons(atoi(argv[3]));
+    if (!strcmp(argv[1], "connect")) bench_connect(&to, atof(argv[4]));
+    else if (!strcmp(argv[1], "requests")) bench_requests(&to, atof(argv[4]), argc > 5 ? atoi(argv[5]) : 1);
+    else bench_stream(&to, atof(argv[4]));
     return 0;
 }

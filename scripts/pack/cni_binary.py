@@ -1,8 +1,8 @@
-"""Pack meshnet-cni and meshnet-init for a node without Python: dist/meshnet-cni, a folder that runs where it is put.
+"""Build dist/meshnet-cni, a relocatable directory that runs meshnet-cni and meshnet-init on nodes without Python.
 
-A copy of the interpreter, the modules that the two programs can reach as compiled files, the libraries that these need,
-the loader and libc among them, and a launcher in C. Compared with what packers make of the same sources it starts
-fastest and is the smallest; ``make bench-cni`` measures the first two again.
+It contains the interpreter, the bytecode of every module that the two programs can import, the shared libraries
+(including libc and the dynamic loader), and a launcher written in C. The result is smaller and starts faster than the
+output of general-purpose packers. ``make bench`` measures its start-up time.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(sys.argv[1]).absolute() if len(sys.argv) > 1 else ROOT / "dist" / "meshnet-cni"
 PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
-ENTRIES = {"meshnet-cni": "meshnet.cni.entry", "meshnet-init": "meshnet.cli.init"}
-ELSEWHERE = [
+ENTRY_POINTS = {"meshnet-cni": "meshnet.cni.entry", "meshnet-init": "meshnet.cli.init"}
+EXCLUDED_MODULES = [
     "pyroute2",
     "scapy",
     "click",
@@ -34,45 +34,55 @@ ELSEWHERE = [
     "doctest",
     "pdb",
 ]
-ELSEWHERE += ["unittest", "pydoc", "multiprocessing", "xmlrpc", "asyncio", "sqlite3", "curses", "ftplib", "netrc"]
-"""Modules that something reachable names and that neither program ever loads: mostly what makes namespaces by name."""
+EXCLUDED_MODULES += [
+    "unittest",
+    "pydoc",
+    "multiprocessing",
+    "xmlrpc",
+    "asyncio",
+    "sqlite3",
+    "curses",
+    "ftplib",
+    "netrc",
+]
+"""Modules that appear in reachable import statements, but that neither program ever loads."""
 
-ALSO = ["encodings.ascii", "encodings.idna", "encodings.latin_1", "encodings.utf_8", "zipimport", "traceback"]
-"""Loaded by name, which no reading of the sources shows."""
+HIDDEN_IMPORTS = ["encodings.ascii", "encodings.idna", "encodings.latin_1", "encodings.utf_8", "zipimport", "traceback"]
+"""Modules that are imported dynamically, which ModuleFinder cannot detect."""
 
 
 def main() -> None:
     if TARGET.exists():
         shutil.rmtree(TARGET)
-    modules, extensions = reachable()
-    library = TARGET / "lib"
-    place_modules(modules, library / PYTHON)
+    modules, extensions = find_modules()
+    lib_dir = TARGET / "lib"
+    compile_modules(modules, lib_dir / PYTHON)
     binary = Path(sys.executable).resolve()
     (TARGET / "bin").mkdir(parents=True)
     shutil.copy(binary, TARGET / "bin" / PYTHON)
     for path in extensions:
-        (library / PYTHON / "lib-dynload").mkdir(parents=True, exist_ok=True)
-        shutil.copy(path, library / PYTHON / "lib-dynload" / path.name)
-    loader = place_libraries([binary, *extensions], library)
+        (lib_dir / PYTHON / "lib-dynload").mkdir(parents=True, exist_ok=True)
+        shutil.copy(path, lib_dir / PYTHON / "lib-dynload" / path.name)
+    loader = copy_libraries([binary, *extensions], lib_dir)
     build_launcher(loader)
-    strip()
+    strip_and_set_permissions()
     size = sum(path.stat().st_size for path in TARGET.rglob("*") if path.is_file() and not path.is_symlink())
     print(f"{TARGET}: {size / 1e6:.1f} MB, {len(modules)} modules", file=sys.stderr)
 
 
-def reachable() -> tuple[dict[str, Path], list[Path]]:
-    """The modules that the entry points can import, by name: sources, and those in C that are files of their own."""
+def find_modules() -> tuple[dict[str, Path], list[Path]]:
+    """Return the modules that the entry points can import, as (source files by module name, C extension files)."""
     standard = [path for path in sys.path if path and "site-packages" not in path and "dist-packages" not in path]
     packages = [path for path in sys.path if "packages" in path]
-    finder = ModuleFinder([str(ROOT), *standard, *packages], excludes=ELSEWHERE)
-    script = "\n".join(f"import {name}" for name in [*ENTRIES.values(), *ALSO])
-    starter = TARGET.parent / "reach.py"
-    starter.parent.mkdir(parents=True, exist_ok=True)
-    starter.write_text(script)
+    finder = ModuleFinder([str(ROOT), *standard, *packages], excludes=EXCLUDED_MODULES)
+    script = "\n".join(f"import {name}" for name in [*ENTRY_POINTS.values(), *HIDDEN_IMPORTS])
+    import_script = TARGET.parent / "reach.py"
+    import_script.parent.mkdir(parents=True, exist_ok=True)
+    import_script.write_text(script)
     try:
-        finder.run_script(str(starter))
+        finder.run_script(str(import_script))
     finally:
-        starter.unlink()
+        import_script.unlink()
     sources: dict[str, Path] = {}
     extensions: list[Path] = []
     for name, module in finder.modules.items():
@@ -86,33 +96,33 @@ def reachable() -> tuple[dict[str, Path], list[Path]]:
     return sources, extensions
 
 
-def place_modules(modules: dict[str, Path], target: Path) -> None:
-    """Compiled, and never looked at for their sources: a node's clock or a copy may have changed every time stamp."""
+def compile_modules(modules: dict[str, Path], target: Path) -> None:
+    """Compile modules into ``target`` as unchecked .pyc files, which stay valid even if their timestamps change."""
     for name, path in modules.items():
         parts = name.split(".")
-        place = target.joinpath(*parts, "__init__") if path.name == "__init__.py" else target.joinpath(*parts)
-        place.parent.mkdir(parents=True, exist_ok=True)
-        shown = f"{name.replace('.', '/')}.py"  # what a message names, and nothing of the folder it was built in
+        destination = target.joinpath(*parts, "__init__") if path.name == "__init__.py" else target.joinpath(*parts)
+        destination.parent.mkdir(parents=True, exist_ok=True)
+        display_path = f"{name.replace('.', '/')}.py"  # keep the build directory out of tracebacks
         py_compile.compile(
             str(path),
-            f"{place}.pyc",
-            dfile=shown,
+            f"{destination}.pyc",
+            dfile=display_path,
             doraise=True,
             optimize=2,
             invalidation_mode=py_compile.PycInvalidationMode.UNCHECKED_HASH,
         )
-        with open(f"{place}.pyc", "rb") as file:
+        with open(f"{destination}.pyc", "rb") as file:
             assert file.read(4) == importlib.util.MAGIC_NUMBER
-            file.read(12)
+            file.read(12)  # skip the rest of the header, then check that the code loads
             marshal.load(file)
 
 
-def place_libraries(binaries: list[Path], target: Path) -> str:
-    """Every library that is needed, and the loader: its name is returned."""
+def copy_libraries(binaries: list[Path], target: Path) -> str:
+    """Copy the shared libraries that the binaries need into ``target``, and return the dynamic loader's name."""
     loader = ""
     for binary in binaries:
-        listed = subprocess.run(("ldd", binary), capture_output=True, text=True, check=True).stdout
-        for path in re.findall(r"(/\S+) \(0x", listed):
+        ldd_output = subprocess.run(("ldd", binary), capture_output=True, text=True, check=True).stdout
+        for path in re.findall(r"(/\S+) \(0x", ldd_output):
             name = Path(path).name
             if name.startswith("ld-linux"):
                 loader = name
@@ -123,20 +133,33 @@ def place_libraries(binaries: list[Path], target: Path) -> str:
 
 
 def build_launcher(loader: str) -> None:
-    names = (f'-DLOADER="{loader}"', f'-DPYTHON="{PYTHON}"')
+    defines = (f'-DLOADER="{loader}"', f'-DPYTHON="{PYTHON}"')
     source = Path(__file__).with_name("launcher.c")
-    argv = ("gcc", "-static", "-Os", "-Wall", "-Wextra", "-Werror", "-s", *names, "-o", TARGET / "meshnet-cni", source)
+    argv = (
+        "gcc",
+        "-static",
+        "-Os",
+        "-Wall",
+        "-Wextra",
+        "-Werror",
+        "-s",
+        *defines,
+        "-o",
+        TARGET / "meshnet-cni",
+        source,
+    )
     subprocess.run(argv, check=True)
     (TARGET / "meshnet-init").hardlink_to(TARGET / "meshnet-cni")
 
 
-def strip() -> None:
+def strip_and_set_permissions() -> None:
+    """Strip the binaries and make all files world-readable."""
     for path in [*(TARGET / "bin").iterdir(), *(TARGET / "lib").rglob("*.so*")]:
         path.chmod(0o755)
         if not path.name.startswith("ld-linux"):
             subprocess.run(("strip", "--strip-unneeded", path), check=False, capture_output=True)
     for path in [TARGET, *TARGET.rglob("*")]:
-        # Also for the root of a pod's user namespace, who is nobody on the node.
+        # Root in a pod's user namespace is an unprivileged user on the node, and must be able to read them.
         path.chmod(
             0o755 if path.is_dir() or path.parent.name == "bin" or ".so" in path.name else path.stat().st_mode | 0o444
         )

@@ -1,7 +1,7 @@
-/* Starts the interpreter that lies beside this program, under the packed loader and libraries: a node may have another
- * libc, or one that is older than ours, and need not have a shell. Linked statically, so that it needs none of them.
+/* Runs the bundled Python interpreter with the bundled dynamic loader and libraries. A node may have a different or
+ * older libc, and no shell, so this launcher is statically linked.
  *
- * Which of the two programs is meant is the name of the file, behind every link. */
+ * The executable's name, after resolving symlinks, selects meshnet-init or meshnet-cni. */
 
 #include <fcntl.h>
 #include <limits.h>
@@ -12,7 +12,7 @@
 #include <unistd.h>
 
 #ifndef LOADER
-#error "LOADER and PYTHON come from the build"
+#error "define LOADER and PYTHON, or build with cni_binary.py"
 #endif
 
 #define START                                                                                                        \
@@ -20,7 +20,7 @@
 
 static char root[PATH_MAX];
 
-static char *inside(const char *name)
+static char *bundle_path(const char *name)
 {
     size_t size = strlen(root) + strlen(name) + 2;
     char *path = malloc(size);
@@ -34,42 +34,42 @@ int main(int argc, char **argv)
 {
     ssize_t length = readlink("/proc/self/exe", root, sizeof root - 1);
     if (length <= 0) {
-        fputs("meshnet: /proc is not mounted: where is this program?\n", stderr);
+        fputs("meshnet: cannot read /proc/self/exe: check that /proc is mounted\n", stderr);
         return 127;
     }
     root[length] = '\0';
     char *slash = strrchr(root, '/');
     const char *module = strcmp(slash + 1, "meshnet-init") == 0 ? "cli.init" : "cni.entry";
     *slash = '\0';
-    /* Held until the program ends: an installer removes no folder that is in use. */
-    int folder = open(root, O_RDONLY | O_DIRECTORY);
-    if (folder >= 0)
-        flock(folder, LOCK_SH | LOCK_NB);
+    /* Hold a lock until exit, so that the installer does not delete this directory while it is in use. */
+    int root_fd = open(root, O_RDONLY | O_DIRECTORY);
+    if (root_fd >= 0)
+        flock(root_fd, LOCK_SH | LOCK_NB);
 
-    char *python = inside("bin/" PYTHON), *library = inside("lib");
+    char *python = bundle_path("bin/" PYTHON), *library = bundle_path("lib");
     char *start = malloc(sizeof START + 32), *path = malloc(3 * PATH_MAX);
-    const char **words = malloc((size_t)(argc + 12) * sizeof *words);
-    if (start == NULL || path == NULL || words == NULL)
+    const char **args = malloc((size_t)(argc + 12) * sizeof *args);
+    if (start == NULL || path == NULL || args == NULL)
         return 127;
     snprintf(start, sizeof START + 32, START, module);
     snprintf(path, 3 * PATH_MAX, "%s/" PYTHON ":%s/" PYTHON "/lib-dynload", library, library);
 
     int count = 0;
-    words[count++] = LOADER;
-    words[count++] = "--library-path";
-    words[count++] = library;
-    words[count++] = "--argv0";
-    words[count++] = python; /* by this name the interpreter finds its own files */
-    words[count++] = python;
-    words[count++] = "-I";
-    words[count++] = "-S";
-    words[count++] = "-c";
-    words[count++] = start;
-    words[count++] = path;
-    for (int place = 1; place < argc; place++)
-        words[count++] = argv[place];
-    words[count] = NULL;
-    execv(inside("lib/" LOADER), (char *const *)words);
-    perror("meshnet: the packed interpreter can't be started");
+    args[count++] = LOADER;
+    args[count++] = "--library-path";
+    args[count++] = library;
+    args[count++] = "--argv0";
+    args[count++] = python; /* the interpreter locates its files relative to argv[0] */
+    args[count++] = python;
+    args[count++] = "-I";
+    args[count++] = "-S";
+    args[count++] = "-c";
+    args[count++] = start;
+    args[count++] = path;
+    for (int i = 1; i < argc; i++)
+        args[count++] = argv[i];
+    args[count] = NULL;
+    execv(bundle_path("lib/" LOADER), (char *const *)args);
+    perror("meshnet: cannot start the bundled Python interpreter");
     return 127;
 }

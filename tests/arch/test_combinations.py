@@ -1,4 +1,4 @@
-"""``make test`` leaves out combinations, and never a value."""
+"""``make test`` skips some parameter combinations, but still covers every value."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_every_value_is_used_about_equally_often() -> None:
     assert {used["nft"], used["legacy"], used["nftables"]} == {2}
 
 
-def test_a_sample_holds_all_cases_and_marks_most() -> None:
+def test_sample_keeps_all_cases_and_marks_most() -> None:
     cases = sample("abcde", every=3, name=str.upper)
     assert [(case.id, bool(case.marks)) for case in cases] == [
         ("A", False), ("B", True), ("C", True), ("D", False), ("E", True),

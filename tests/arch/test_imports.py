@@ -1,4 +1,4 @@
-"""Who may import whom."""
+"""Import rules between packages."""
 
 from __future__ import annotations
 
@@ -11,31 +11,33 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "meshnet"
-PURE = ("spec", "compiler", "render", "rules", "simulate", "model")
-HOST = {"os", "socket", "subprocess"}
+PURE_PACKAGES = ("spec", "compiler", "render", "rules", "simulate", "model")
+HOST_MODULES = {"os", "socket", "subprocess"}
 
 
-def imported(path: Path) -> set[str]:
-    """The first words of all modules that a file imports, wherever in it."""
-    found = set()
+def imported_packages(path: Path) -> set[str]:
+    """Return the top-level packages that a file imports, including inside functions."""
+    packages = set()
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
-            found |= {alias.name.partition(".")[0] for alias in node.names}
+            packages |= {alias.name.partition(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
-            found.add((node.module or "").partition(".")[0])
-    return found
+            packages.add((node.module or "").partition(".")[0])
+    return packages
 
 
-def test_the_contracts_hold() -> None:
+def test_import_contracts() -> None:
     tool = Path(sys.executable).with_name("lint-imports")
-    done = subprocess.run((tool,), capture_output=True, text=True, cwd=ROOT, timeout=120, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run((tool,), capture_output=True, text=True, cwd=ROOT, timeout=120, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("path", [path for room in PURE for path in (PACKAGE / room).rglob("*.py")], ids=str)
-def test_a_pure_module_touches_no_host(path: Path) -> None:
-    assert not imported(path) & HOST
+@pytest.mark.parametrize(
+    "path", [path for package in PURE_PACKAGES for path in (PACKAGE / package).rglob("*.py")], ids=str
+)
+def test_pure_modules_do_not_import_host_modules(path: Path) -> None:
+    assert not imported_packages(path) & HOST_MODULES
 
 
-def test_scapy_has_one_door() -> None:
-    assert [path.name for path in PACKAGE.rglob("*.py") if "scapy" in imported(path)] == ["craft.py"]
+def test_scapy_is_imported_by_one_module() -> None:
+    assert [path.name for path in PACKAGE.rglob("*.py") if "scapy" in imported_packages(path)] == ["craft.py"]

@@ -1,4 +1,4 @@
-"""Each module has its unit test where the module's own name leads: tests/unit/<room>/test_<module>.py."""
+"""Every module has a unit test at tests/unit/<package>/test_<module>.py."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE, TESTS = ROOT / "meshnet", ROOT / "tests"
 
-ELSEWHERE = {
+TESTED_ELSEWHERE = {
     "rules/extensions/unknown.py": "unit/rules/test_match.py",
     "kernel/links.py": "netns/test_namespaces.py",
     "kernel/mounts.py": "e2e/test_alone.py",
@@ -33,16 +33,15 @@ ELSEWHERE = {
     "testing/fixtures.py": "e2e/test_wheel.py",
     "sandbox/allowed_hosts.py": "netns/test_allowed_hosts.py",
 }
-"""What does nothing but ask the kernel or start processes: replaced, nothing of it would be left. By the test that runs
-it with both."""
+"""Modules that only call the kernel or start processes, mapped to the test that covers them without mocks."""
 
 MODULES = [str(path.relative_to(PACKAGE)) for path in sorted(PACKAGE.rglob("*.py")) if path.name != "__init__.py"]
 
 
-def decides(path: Path) -> bool:
-    """Whether a module has a function of its own; values, names and the shapes of others decide nothing."""
+def has_functions(path: Path) -> bool:
+    """Return whether a module defines any function, other than the methods of a Protocol."""
     tree = ast.parse(path.read_text())
-    shapes = {
+    protocol_nodes = {
         part
         for node in ast.walk(tree)
         if isinstance(node, ast.ClassDef)
@@ -50,33 +49,33 @@ def decides(path: Path) -> bool:
         for part in ast.walk(node)
     }
     functions = (ast.FunctionDef, ast.AsyncFunctionDef)
-    return any(isinstance(node, functions) and node not in shapes for node in ast.walk(tree))
+    return any(isinstance(node, functions) and node not in protocol_nodes for node in ast.walk(tree))
 
 
-def mirror(module: str) -> Path:
-    """Of __main__ it is test_main."""
+def unit_test_path(module: str) -> Path:
+    """Return the path of a module's unit test. ``__main__.py`` maps to ``test_main.py``."""
     path = Path(module)
     return TESTS / "unit" / path.parent / f"test_{path.stem.strip('_')}.py"
 
 
 @pytest.mark.parametrize("module", MODULES)
 def test_a_module_has_its_unit_test(module: str) -> None:
-    if module.startswith("rules/extensions/") and module not in ELSEWHERE:
+    if module.startswith("rules/extensions/") and module not in TESTED_ELSEWHERE:
         name = module.removeprefix("rules/extensions/").removesuffix(".py")
-        assert f"meshnet.rules.extensions.{name} " in (TESTS / "extensions.py").read_text(), "it needs a row there"
-    elif module in ELSEWHERE:
-        assert not mirror(module).exists(), "it has one by now: take it out of the list"
-        assert (TESTS / ELSEWHERE[module]).exists()
-    elif decides(PACKAGE / module):
-        assert mirror(module).exists(), f"{module} lacks {mirror(module).relative_to(ROOT)}"
+        assert f"meshnet.rules.extensions.{name} " in (TESTS / "extensions.py").read_text(), "add it to extensions.py"
+    elif module in TESTED_ELSEWHERE:
+        assert not unit_test_path(module).exists(), "it now has a unit test: remove it from TESTED_ELSEWHERE"
+        assert (TESTS / TESTED_ELSEWHERE[module]).exists()
+    elif has_functions(PACKAGE / module):
+        assert unit_test_path(module).exists(), f"{module} lacks {unit_test_path(module).relative_to(ROOT)}"
 
 
-def test_the_list_names_modules_that_are_there() -> None:
-    assert set(ELSEWHERE) <= set(MODULES)
+def test_listed_modules_exist() -> None:
+    assert set(TESTED_ELSEWHERE) <= set(MODULES)
 
 
 @pytest.mark.parametrize(
-    ("text", "found"),
+    ("text", "expected"),
     [
         ("A = 1", False),
         ("class A:\n    b: int", False),
@@ -87,6 +86,6 @@ def test_the_list_names_modules_that_are_there() -> None:
         ("if x:\n    async def a(): pass", True),
     ],
 )
-def test_what_decides(tmp_path: Path, text: str, found: bool) -> None:
+def test_has_functions(tmp_path: Path, text: str, expected: bool) -> None:
     (tmp_path / "a.py").write_text(text)
-    assert decides(tmp_path / "a.py") is found
+    assert has_functions(tmp_path / "a.py") is expected

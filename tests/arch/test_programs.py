@@ -1,4 +1,4 @@
-"""Which modules start programs, and that nothing read from a namespace is given to one."""
+"""Only known modules start programs, and text read from a namespace is never passed to a program."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
 
 PACKAGE = Path(__file__).resolve().parents[2] / "meshnet"
-STARTING = {
+MODULES_THAT_START_PROGRAMS = {
     "apply and remove": {"kernel/detect.py", "kernel/ipsets.py", "kernel/nft.py", "kernel/xtables.py"},
     "other commands": {"cni/node.py", "cli/lab.py", "sidecar/process.py", "kernel/tracing.py"},
-    "meshnet run, and what its user has it run": {
-        f"sandbox/{name}.py" for name in ("call", "supervisor", "transparent")
+    "meshnet run, which starts the user's command": {
+        f"sandbox/{name}.py" for name in ("python_api", "supervisor", "transparent")
     },
     "the lab": {f"lab/{name}.py" for name in ("certificate", "evidence", "launch", "process", "steps", "topology")}
     | {"kernel/netns.py"},
-    "what all others use": {"kernel/run.py"},
+    "the shared process runner": {"kernel/run.py"},
 }
-"""The modules that start programs. Whoever adds one says in a test that no text from a namespace reaches it."""
+"""If you add a module here, also add a test that no text from a namespace reaches the programs it starts."""
 
-WORD = "zqx"
+CANARY = "zqx"
 
 
 def starts_programs(path: Path) -> bool:
@@ -53,19 +53,19 @@ def starts_programs(path: Path) -> bool:
 
 
 def test_few_modules_start_programs() -> None:
-    found = {str(path.relative_to(PACKAGE)) for path in PACKAGE.rglob("*.py") if starts_programs(path)}
-    assert found == set().union(*STARTING.values())
+    modules = {str(path.relative_to(PACKAGE)) for path in PACKAGE.rglob("*.py") if starts_programs(path)}
+    assert modules == set().union(*MODULES_THAT_START_PROGRAMS.values())
 
 
 @pytest.fixture
-def given(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The arguments and the standard input of every program."""
+def program_inputs(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Record the arguments and standard input of every program that is started."""
     texts: list[str] = []
     launch = ChildProcess.launch
 
-    def record(started: ChildProcess, create: Callable[..., int], text: str = "") -> ChildProcess:
-        texts.append(f"{' '.join(started.argv)}\n{text}")
-        return launch(started, create, text)
+    def record(process: ChildProcess, spawn: Callable[..., int], text: str = "") -> ChildProcess:
+        texts.append(f"{' '.join(process.argv)}\n{text}")
+        return launch(process, spawn, text)
 
     monkeypatch.setattr(ChildProcess, "launch", record)
     return texts
@@ -73,21 +73,21 @@ def given(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 def test_no_text_from_a_namespace_is_given_to_a_program(
-    scratch: Callable[[], Namespace], given: list[str], backend: str
+    scratch: Callable[[], Namespace], program_inputs: list[str], backend: str
 ) -> None:
-    """Whoever may change a namespace can name things in it as he likes, with line breaks too."""
+    """A process with CAP_NET_ADMIN in a namespace can put anything into names, including line breaks."""
     namespace = scratch()
-    links.add_veth(namespace, f"{WORD}0", namespace, "far0")
-    links.set_up(namespace, f"{WORD}0", "far0")
-    hostile.name_everything(namespace, WORD)
-    place = namespace_ref(namespace.ref.text)
-    for wanted in (pod_spec("redirect", more="dns: {capture: all}\n"), pod_spec("tproxy")):
-        with Session(place, backend, adopting=True) as session:  # type: ignore[arg-type]
-            session.changes(wanted)
+    links.add_veth(namespace, f"{CANARY}0", namespace, "far0")
+    links.set_up(namespace, f"{CANARY}0", "far0")
+    hostile.name_everything(namespace, CANARY)
+    ref = namespace_ref(namespace.ref.text)
+    for spec in (pod_spec("redirect", more="dns: {capture: all}\n"), pod_spec("tproxy")):
+        with Session(ref, backend, adopting=True) as session:  # type: ignore[arg-type]
+            session.changes(spec)
             session.removal_changes()
-            session.apply(wanted)
-    drain(place, backend, 0.0)  # type: ignore[arg-type]
-    with Session(place, backend) as session:  # type: ignore[arg-type]
+            session.apply(spec)
+    drain(ref, backend, 0.0)  # type: ignore[arg-type]
+    with Session(ref, backend) as session:  # type: ignore[arg-type]
         session.remove()
-    assert len(given) > 5
-    assert [text for text in given if WORD in text] == []
+    assert len(program_inputs) > 5
+    assert [text for text in program_inputs if CANARY in text] == []

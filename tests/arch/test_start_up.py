@@ -1,4 +1,4 @@
-"""What ``meshnet-init`` loads from outside meshnet, on a real run: every module is paid for at every pod's start."""
+"""Pin the external modules that ``meshnet-init`` imports, because each one slows down every pod's start-up."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).resolve().parents[2]
 
-LOADED = {
+EXPECTED_MODULES = {
     *("__future__", "gc"),
     *("errno", "fcntl", "pwd", "select"),
     *("_struct", "_socket", "_operator"),
 }
-"""The whole list: nothing but parts of the interpreter. A new one is a decision."""
+"""The complete list. Measure the cost before adding a module."""
 
-TOO_DEAR = {
+SLOW_MODULES = {
     *("os", "struct"),
     *("click", "yaml", "pyroute2", "scapy", "pydantic"),
     *("json", "re", "enum", "typing", "dataclasses", "subprocess", "socket", "ctypes", "argparse", "logging"),
@@ -32,16 +32,16 @@ TOO_DEAR = {
 
 SCRIPT = f"""\
 import posix, sys
-before, leave = set(sys.modules), posix._exit
-def tell(code):
+before, real_exit = set(sys.modules), posix._exit
+def report(code):
     print("loaded:", *(set(sys.modules) - before), file=sys.stderr, flush=True)
-    leave(code)
-posix._exit = tell
+    real_exit(code)
+posix._exit = report
 import gc; gc.disable()
 sys.path += [{str(ROOT)!r}]
 from meshnet.cli.init import run; run()
 """
-"""The launcher's words, and in front of them what tells the list at the end."""
+"""The launcher's code, preceded by a hook that prints the imported modules on exit."""
 
 
 @pytest.fixture
@@ -54,25 +54,25 @@ def name() -> Iterator[str]:
     netns.delete(name)
 
 
-def loaded(name: str, *words: str) -> set[str]:
-    argv = ("ip", "netns", "exec", name, sys.executable, "-I", "-S", "-c", SCRIPT, *words)
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stderr
-    (line,) = [line for line in done.stderr.splitlines() if line.startswith("loaded: ")]
+def imported_modules(name: str, *args: str) -> set[str]:
+    argv = ("ip", "netns", "exec", name, sys.executable, "-I", "-S", "-c", SCRIPT, *args)
+    result = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stderr
+    (line,) = [line for line in result.stderr.splitlines() if line.startswith("loaded: ")]
     return {module for module in line.split()[1:] if module.partition(".")[0] != "meshnet"}
 
 
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 @pytest.mark.parametrize("mode", ["REDIRECT", "TPROXY"])
-def test_a_pod_s_start_loads_exactly_this(name: str, profile: str, mode: str) -> None:
-    words = ("-m", mode, "-i", "*", "-b", "*", "-d", "15090,15021,15020", "--dual-stack", "--profile", profile)
-    fresh, again = loaded(name, *words), loaded(name, *words)
-    assert not (fresh | again) & TOO_DEAR
-    assert fresh == LOADED
-    assert again == LOADED
+def test_init_imports_exactly_the_expected_modules(name: str, profile: str, mode: str) -> None:
+    args = ("-m", mode, "-i", "*", "-b", "*", "-d", "15090,15021,15020", "--dual-stack", "--profile", profile)
+    fresh, again = imported_modules(name, *args), imported_modules(name, *args)
+    assert not (fresh | again) & SLOW_MODULES
+    assert fresh == EXPECTED_MODULES
+    assert again == EXPECTED_MODULES
 
 
-def test_the_launcher_s_words_are_those_that_are_run_here() -> None:
+def test_script_matches_the_real_launcher() -> None:
     text = (ROOT / "scripts" / "bin" / "meshnet-init").read_text()
     assert "-I -S -c" in text
     assert "import gc, sys; gc.disable()" in text

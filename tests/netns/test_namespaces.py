@@ -94,7 +94,7 @@ def test_made_and_deleted_by_name():
     finally:
         netns.delete(name)
     assert name not in run(["ip", "netns", "list"]).out
-    with pytest.raises(NamespaceError, match="no network namespace"):
+    with pytest.raises(NamespaceError, match=r"network namespace .* not found"):
         netns.delete(name)
 
 
@@ -183,7 +183,7 @@ def test_a_cable_with_addresses_is_usable_at_once(scratch):
 def test_the_kernels_refusals_are_told(namespace):
     before = here()
     for refused, words in (
-        (lambda: links.set_up(namespace, "nosuch"), "no link nosuch"),
+        (lambda: links.set_up(namespace, "nosuch"), "interface nosuch not found"),
         (lambda: links.add_address(namespace, "lo", "10.0.0.1/99"), "adding 10.0.0.1/99"),
         (lambda: links.add_route(namespace, "10.0.0.0/8", via="10.1.1.1"), "unreachable"),
         (lambda: links.write_sysctl(namespace, "net.ipv4.nosuch", 1), "net.ipv4.nosuch"),
@@ -216,7 +216,7 @@ def test_a_lock_that_another_holds_is_waited_for_a_bounded_time(kind, inside, ta
     monkeypatch.setenv("XTABLES_LOCKFILE", taken)
     monkeypatch.setattr(netns, "in_initial_namespace", lambda: True)
     for module in (xtables, xtables_legacy):
-        monkeypatch.setattr(module, "LOCK_WAIT", 1)
+        monkeypatch.setattr(module, "LOCK_TIMEOUT_SECONDS", 1)
     with pytest.raises(BusyError, match="xtables lock"):
         (Xtables("legacy") if kind == "legacy" else LegacyLibrary()).restore(4, "*nat\n-A OUTPUT -j ACCEPT\nCOMMIT\n")
     assert legacy_tables(4) == ()
@@ -304,7 +304,7 @@ def test_a_table_with_chains_that_the_tool_cannot_print_is_left_alone(inside):
 def test_a_library_that_dies_is_told_in_words(inside):
     from meshnet.kernel.xtables_legacy import start_in_child
 
-    with pytest.raises(ToolError, match="ended by signal 9"):
+    with pytest.raises(ToolError, match="killed by signal 9"):
         start_in_child(lambda: str(os.kill(os.getpid(), 9))).finish()
     with pytest.raises(ToolError, match="ended with status 42"):
         start_in_child(lambda: os._exit(42)).finish()

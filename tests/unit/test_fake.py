@@ -8,7 +8,7 @@ from tests.fake import FakeXtables
 NAT = "*nat\n:MESHNET_A - [0:0]\nCOMMIT\n"
 
 
-def test_a_failure_can_be_ordered_for_the_nth_restore():
+def test_failure_injection_for_the_nth_restore():
     fake = FakeXtables()
     fake.failures[2] = BusyError("taken")
     fake.restore(4, NAT)
@@ -19,16 +19,16 @@ def test_a_failure_can_be_ordered_for_the_nth_restore():
     assert "MESHNET_A" in fake.save(6)
 
 
-def test_legacy_tables_stay():
+def test_legacy_tables_cannot_be_deleted():
     fake = FakeXtables("iptables-legacy", keeps_tables=True)
     fake.restore(4, "*nat\nCOMMIT\n")
     assert not fake.delete_empty_table(4, "nat")
     assert fake.save(4).startswith("*nat\n")
 
 
-def test_it_is_a_packet_filter():
+def test_fake_has_the_same_methods_as_the_real_backends():
     from meshnet.kernel.xtables import Xtables
     from meshnet.kernel.xtables_legacy import LegacyLibrary
 
     for kind in (FakeXtables, Xtables, LegacyLibrary):
-        assert all(hasattr(kind, word) for word in ("save", "restore", "begin_restore", "delete_empty_table"))
+        assert all(hasattr(kind, method) for method in ("save", "restore", "begin_restore", "delete_empty_table"))

@@ -10,22 +10,22 @@ from meshnet.testing import from_client
 from meshnet.testing.pod import Pod
 
 
-def test_a_wrong_spec_is_told_in_full() -> None:
-    """As pytest shows it: the problems, and not only their number."""
+def test_spec_errors_are_shown_in_full() -> None:
+    """The traceback that pytest prints must list the problems, not just count them."""
     with pytest.raises(SpecError) as caught:
         Pod.apply(object.__new__(Pod), "inbound: {mode: tproxi}")
-    told = "".join(traceback.format_exception_only(caught.value))
-    assert "invalid value (tproxi)" in told
+    output = "".join(traceback.format_exception_only(caught.value))
+    assert "invalid value (tproxi)" in output
 
 
-def test_a_side_of_the_sidecar_that_there_isn_t() -> None:
+def test_assert_captured_rejects_an_invalid_by() -> None:
     by: Any = "inbound"
-    with pytest.raises(UsageError, match=r"nothing of this name captures \(inbound\)"):
+    with pytest.raises(UsageError, match=r"invalid value 'inbound' for `by`"):
         Pod.assert_captured(object.__new__(Pod), from_client(), by=by)
 
 
-def test_an_unknown_sidecar_is_refused() -> None:
-    """It used to start the embedded proxy, so that a test of one's own configuration passed without loading it."""
+def test_unknown_sidecar_is_rejected() -> None:
+    """Falling back to the embedded proxy would let a test pass without ever loading its Envoy configuration."""
     kind: Any = "envoy.yaml"
     with pytest.raises(UsageError, match=r"unknown sidecar 'envoy\.yaml'"):
         Pod.start_sidecar(object.__new__(Pod), kind)
