@@ -54,7 +54,7 @@ if [ -n "$signal" ]; then
         pgrep -f -- "$pattern" >/dev/null && break
         sleep 0.05
     done
-    pgrep -f -- "$pattern" >/dev/null || echo "alone: timed out waiting for a process that matches $pattern" >&2
+    pgrep -f -- "$pattern" >/dev/null || echo "alone: no process matching $pattern ever ran" >&2
     case $signal in
     KILL) kill -KILL "$(cat "$pid_file")" ;;          # only this process, like the OOM killer
     *) kill "-$signal" -- "-$(cat "$pid_file")" ;;    # the whole process group, like a terminal

@@ -86,7 +86,8 @@ def report(ms: dict[str, float]) -> None:
     for mode, variant in CASES:
         fresh, baseline, again, saves = (ms[f"{mode} {variant} {metric}"] for metric in ("fresh", "F", "again", "S"))
         print(
-            f"meshnet-init {mode} on {variant}: fresh {fresh:.1f} ms = F + {(fresh - baseline) / python_ms:.2f} P (budget: 2), "
+            f"meshnet-init {mode} on {variant}: "
+            f"fresh {fresh:.1f} ms = F + {(fresh - baseline) / python_ms:.2f} P (budget: 2), "
             f"again {again:.1f} ms = S + {(again - saves) / python_ms:.2f} P (budget: 2)"
         )
     for name in PLUGINS:

@@ -149,9 +149,8 @@ def measure_rate(client: Namespace, *command: str) -> float:
 def format_table(rates: dict[str, dict[str, float]]) -> str:
     lines = ["| | embedded | Envoy | ratio |", "|---|---:|---:|---:|"]
     for name, by_proxy in rates.items():
-        lines.append(
-            f"| {name} | {by_proxy['embedded']:,.0f} | {by_proxy['envoy']:,.0f} | {by_proxy['embedded'] / by_proxy['envoy']:.2f} |"
-        )
+        embedded, envoy = by_proxy["embedded"], by_proxy["envoy"]
+        lines.append(f"| {name} | {embedded:,.0f} | {envoy:,.0f} | {embedded / envoy:.2f} |")
     return "\n".join(lines)
 
 
