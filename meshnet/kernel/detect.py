@@ -223,7 +223,9 @@ def _count_managed_rules(text: str) -> int:
     while offsets := [offset for offset in next_match.values() if offset >= 0]:
         start, end = text.rfind("\n", 0, min(offsets)) + 1, text.find("\n", min(offsets))
         end = len(text) if end < 0 else end
-        count += text.startswith("[", start) and is_managed_rule(text[start:end].partition(RULE_MARKER)[2])
+        counters, _, rule = text[start:end].partition(RULE_MARKER)
+        if counters.startswith("[") and is_managed_rule(rule):
+            count += 1
         next_match = {
             prefix: text.find(prefix, end) if 0 <= offset < end else offset for prefix, offset in next_match.items()
         }
@@ -247,7 +249,7 @@ def _choose_variant(states: Sequence[FamilyState], usable: tuple[Variant, ...]) 
     if default and default in usable:
         program = next(state.default_program for state in states if state.default_variant)
         return BackendChoice(BACKEND[default], f"no rules yet, and iptables is {program}")
-    note = "" if default else " (the iptables command is not)"
+    note = "" if default else " (there is no plain iptables command)"
     tool = tool_name(states[0].family, usable[0])
     return BackendChoice(BACKEND[usable[0]], f"no rules yet, and {tool} is installed{note}")
 
@@ -265,7 +267,7 @@ def _choose_by_rule_count(candidates: list[Variant], counts: dict[Variant, int],
 def _describe_unusable(states: Sequence[FamilyState], *, only_unreadable: bool = False) -> tuple[str, ...]:
     """Return one message for each family and variant that cannot be used, with the reason."""
     return tuple(
-        f"IPv{state.family} with {variant_state.variant}: {variant_state.problem}"
+        f"IPv{state.family} with iptables-{variant_state.variant}: {variant_state.problem}"
         for state in states
         for variant_state in state.variants
         if not variant_state.usable and (variant_state.has_unreadable_tables or not only_unreadable)

@@ -184,7 +184,7 @@ def test_the_kernels_refusals_are_told(namespace):
     before = here()
     for refused, words in (
         (lambda: links.set_up(namespace, "nosuch"), "interface nosuch not found"),
-        (lambda: links.add_address(namespace, "lo", "10.0.0.1/99"), "adding 10.0.0.1/99"),
+        (lambda: links.add_address(namespace, "lo", "10.0.0.1/99"), "add address 10.0.0.1/99"),
         (lambda: links.add_route(namespace, "10.0.0.0/8", via="10.1.1.1"), "unreachable"),
         (lambda: links.write_sysctl(namespace, "net.ipv4.nosuch", 1), "net.ipv4.nosuch"),
         (lambda: links.read_sysctl(namespace, "net.ipv4.nosuch"), "net.ipv4.nosuch"),
@@ -306,5 +306,5 @@ def test_a_library_that_dies_is_told_in_words(inside):
 
     with pytest.raises(ToolError, match="killed by signal 9"):
         start_in_child(lambda: str(os.kill(os.getpid(), 9))).finish()
-    with pytest.raises(ToolError, match="ended with status 42"):
+    with pytest.raises(ToolError, match="failed with status 42"):
         start_in_child(lambda: os._exit(42)).finish()
