@@ -63,5 +63,5 @@ def test_what_can_t_be_started(tmp_path: Path) -> None:
         pod.apply(Spec())
         with pytest.raises(ToolError, match="envoy exited"):
             pod.start_sidecar(broken)
-        with pytest.raises(MissingToolError, match="no program no-such-proxy"):
+        with pytest.raises(MissingToolError, match="command not found: no-such-proxy"):
             pod.start_sidecar(["no-such-proxy"])
