@@ -121,14 +121,14 @@ def validate_choices(settings: Settings) -> None:
     output_format, profile = settings.text("output", "text"), settings.text("profile", "istio")
     problems = []
     if output_format not in ("text", "json"):
-        problems.append(f"--output: invalid format '{output_format}': use text or json")
+        problems.append(f"--output: invalid format ({output_format}): use text or json")
     if profile not in ("istio", "meshnet"):
-        problems.append(f"--profile: unknown profile '{profile}': use istio or meshnet")
+        problems.append(f"--profile: unknown profile ({profile}): use istio or meshnet")
     if (connect_to := settings.text("connect-to", "original")) not in ("original", "loopback"):
-        problems.append(f"--connect-to: invalid value '{connect_to}': use original or loopback")
+        problems.append(f"--connect-to: invalid value ({connect_to}): use original or loopback")
     if settings.text("force-iptables-binary") not in BACKEND_BY_BINARY:
         binary = settings.options["force-iptables-binary"]
-        problems.append(f"{binary.label}: unknown iptables variant '{binary.text}': use nft or legacy")
+        problems.append(f"{binary.label}: unknown iptables variant ({binary.text}): use nft or legacy")
     if problems:
         raise SpecError(problems)
 
@@ -160,7 +160,7 @@ def parse_duration(text: str) -> float:
         total += float(digits) * SECONDS_PER_UNIT[unit]
         rest = rest[len(digits) + len(unit) :]
     if rest or not 0 < total <= SECONDS_PER_UNIT["h"]:
-        raise InvalidValue(f"invalid duration '{text}'", "use a value such as 5s or 500ms, up to 1h")
+        raise InvalidValue(f"invalid duration ({text})", "use a value such as 5s or 500ms, up to 1h")
     return total
 
 

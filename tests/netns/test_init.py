@@ -59,7 +59,7 @@ def test_an_application_on_localhost(namespace: Namespace) -> None:
     words = ("-m", "TPROXY", "-i", "*", "--connect-to", "loopback")
     assert "the istio profile" in init(namespace, *words, "-b", "80", code=2).err
     assert "every localhost-only service" in init(namespace, *words, "-b", "*", "--profile", "meshnet", code=2).err
-    assert "invalid value 'pod'" in init(namespace, "--connect-to", "pod", code=2).err
+    assert "invalid value (pod)" in init(namespace, "--connect-to", "pod", code=2).err
     init(namespace, *words, "-b", "80", "--profile", "meshnet")
     assert run(namespace, "sysctl", "-n", ROUTE_LOCALNET) == "1\n"
     init(namespace, "--cleanup-only")
@@ -361,10 +361,10 @@ def test_one_process_for_a_family(scratch: Scratch, tmp_path: Path, profile: str
         (("--redirect-dsn",), 2, "--redirect-dsn: unknown flag: did you mean --redirect-dns?"),
         (("--cni-mode",), 2, "--network-namespace"),
         (("-m", "BRIDGE"), 2, "invalid mode (BRIDGE): use REDIRECT, TPROXY or NONE"),
-        (("--force-iptables-binary", "bpf"), 2, "unknown iptables variant 'bpf'"),
+        (("--force-iptables-binary", "bpf"), 2, "unknown iptables variant (bpf)"),
         (("--network-namespace", "no-such-namespace"), 3, "no-such-namespace"),
         (("extra",), 2, "extra: unexpected argument"),
-        (("--run-validation", "--probe-timeout", "long", "--skip-rule-apply"), 2, "invalid duration 'long'"),
+        (("--run-validation", "--probe-timeout", "long", "--skip-rule-apply"), 2, "invalid duration (long)"),
     ],
 )
 def test_bad_input_is_named(words: tuple[str, ...], code: int, said: str) -> None:

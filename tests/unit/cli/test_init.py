@@ -1,4 +1,4 @@
-"""``meshnet-init`` in this process, as far as it needs no namespace; the rest is in tests/netns/test_init.py."""
+"""In-process tests of ``meshnet-init``. Tests that need a namespace are in tests/netns/test_init.py."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from meshnet.model.spec import Spec
 
-    Printed = Callable[..., tuple[int, str, str]]
+    RunInit = Callable[..., tuple[int, str, str]]
 
 ROOT = Path(__file__).resolve().parents[3]
 IPV4 = Facts((4,), global_ipv4=True)
@@ -36,9 +36,9 @@ NEITHER = Facts((4, 6))
 
 
 @pytest.fixture
-def printed(capsys: pytest.CaptureFixture[str]) -> Printed:
-    def run(*words: str, **variables: str) -> tuple[int, str, str]:
-        code = init.main(words, variables)
+def run_init(capsys: pytest.CaptureFixture[str]) -> RunInit:
+    def run(*args: str, **variables: str) -> tuple[int, str, str]:
+        code = init.main(args, variables)
         out, err = capsys.readouterr()
         return code, out, err
 
@@ -46,12 +46,12 @@ def printed(capsys: pytest.CaptureFixture[str]) -> Printed:
 
 
 @pytest.fixture
-def spec(printed: Printed, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Spec]:
-    """The printed spec in a namespace with these facts."""
+def spec(run_init: RunInit, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Spec]:
+    """Return a function that runs --print-spec with the given namespace facts and parses the output."""
 
-    def run(facts: Facts, *words: str, **variables: str) -> Spec:
-        monkeypatch.setattr(init, "_read_facts", lambda place: facts)
-        code, out, err = printed("--print-spec", *words, **variables)
+    def run(facts: Facts, *args: str, **variables: str) -> Spec:
+        monkeypatch.setattr(init, "_read_facts", lambda namespace: facts)
+        code, out, err = run_init("--print-spec", *args, **variables)
         assert code == 0, err
         return load_text(out, "s.yaml")
 
@@ -59,7 +59,7 @@ def spec(printed: Printed, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Spe
 
 
 @pytest.mark.parametrize(
-    ("facts", "words", "istio", "meshnet"),
+    ("facts", "args", "istio", "meshnet"),
     [
         (IPV4, (), (4,), "auto"),
         (DUAL, (), (4,), "auto"),
@@ -74,125 +74,129 @@ def spec(printed: Printed, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Spe
     ],
 )
 def test_families(
-    spec: Callable[..., Spec], facts: Facts, words: tuple[str, ...], istio: object, meshnet: object
+    spec: Callable[..., Spec], facts: Facts, args: tuple[str, ...], istio: object, meshnet: object
 ) -> None:
-    assert spec(facts, *words).families == istio
-    assert spec(facts, *words, "--profile", "meshnet").families == meshnet
+    assert spec(facts, *args).families == istio
+    assert spec(facts, *args, "--profile", "meshnet").families == meshnet
 
 
-def test_blocks_of_a_family_that_the_pod_lacks(spec: Callable[..., Spec]) -> None:
-    """One list for all pods of a mesh, with a wish for both families on top."""
+def test_cidrs_of_a_missing_family_are_accepted(spec: Callable[..., Spec]) -> None:
+    """A mesh uses the same CIDR list and --dual-stack setting for all its pods."""
     for profile in ("istio", "meshnet"):
-        words = ("-i", "*", "-x", "10.0.0.0/8,fd00::/8", "--dual-stack", "--profile", profile)
-        assert len(spec(IPV4, *words).outbound.exclude_cidrs) == 2
+        args = ("-i", "*", "-x", "10.0.0.0/8,fd00::/8", "--dual-stack", "--profile", profile)
+        assert len(spec(IPV4, *args).outbound.exclude_cidrs) == 2
 
 
-def test_ipv6_left_alone_is_said(printed: Printed, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(init, "_read_facts", lambda place: DUAL)
-    assert "--dual-stack (ISTIO_DUAL_STACK) captures both" in printed("--print-spec")[2]
-    assert printed("--print-spec", "--dual-stack")[2] == ""
+def test_note_about_unintercepted_ipv6(run_init: RunInit, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(init, "_read_facts", lambda namespace: DUAL)
+    assert "--dual-stack (ISTIO_DUAL_STACK) to intercept IPv6" in run_init("--print-spec")[2]
+    assert run_init("--print-spec", "--dual-stack")[2] == ""
 
 
 def test_variables_and_flags_together(spec: Callable[..., Spec]) -> None:
-    found = spec(DUAL, "-b", "80", ISTIO_INBOUND_PORTS="9999", REDIRECT_DNS="true", ISTIO_META_DNS_CAPTURE="false")
-    assert [str(ports) for ports in found.inbound.ports] == ["80"]
-    assert found.dns.capture == "off"
+    result = spec(DUAL, "-b", "80", ISTIO_INBOUND_PORTS="9999", REDIRECT_DNS="true", ISTIO_META_DNS_CAPTURE="false")
+    assert [str(ports) for ports in result.inbound.ports] == ["80"]
+    assert result.dns.capture == "off"
 
 
-def test_names_are_those_of_the_process_s_own_files(spec: Callable[..., Spec]) -> None:
-    found = spec(DUAL, "-u", "root", "-g", "root", ENVOY_USER="nobody-such")
-    assert (found.sidecar.uids, found.sidecar.gids) == ((0,), (0,))
+def test_user_and_group_names_are_resolved_locally(spec: Callable[..., Spec]) -> None:
+    result = spec(DUAL, "-u", "root", "-g", "root", ENVOY_USER="nobody-such")
+    assert (result.sidecar.uids, result.sidecar.gids) == ((0,), (0,))
 
 
 @pytest.mark.parametrize(
-    ("words", "place"),
+    ("args", "namespace"),
     [
         ((), NamespaceRef("own")),
         (("--network-namespace", "/proc/1/ns/net"), NamespaceRef("path", "/proc/1/ns/net")),
         (("--network-namespace", "pod-1", "--cni-mode"), NamespaceRef("name", "pod-1")),
     ],
 )
-def test_whose_rules(
-    words: tuple[str, ...], place: NamespaceRef, printed: Printed, monkeypatch: pytest.MonkeyPatch
+def test_namespace_selection(
+    args: tuple[str, ...], namespace: NamespaceRef, run_init: RunInit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    seen: list[NamespaceRef] = []
+    requested: list[NamespaceRef] = []
 
-    def facts(where: NamespaceRef) -> Facts:
-        seen.append(where)
+    def facts(reference: NamespaceRef) -> Facts:
+        requested.append(reference)
         return IPV4
 
     monkeypatch.setattr(init, "_read_facts", facts)
-    assert printed("--print-spec", *words)[0] == 0
-    assert seen == [place]
+    assert run_init("--print-spec", *args)[0] == 0
+    assert requested == [namespace]
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "said"),
+    ("args", "code", "message"),
     [
-        (("--profile", "linkerd"), 2, "--profile: unknown profile 'linkerd': use istio or meshnet"),
-        (("--output", "yaml"), 2, "--output: invalid format 'yaml': use text or json"),
-        (("--force-iptables-binary", "iptables"), 2, "unknown iptables variant 'iptables': use nft or legacy"),
+        (("--profile", "linkerd"), 2, "--profile: unknown profile (linkerd): use istio or meshnet"),
+        (("--output", "yaml"), 2, "--output: invalid format (yaml): use text or json"),
+        (("--force-iptables-binary", "iptables"), 2, "unknown iptables variant (iptables): use nft or legacy"),
         (("--cni-mode",), 2, "--cni-mode (CNI_MODE) requires --network-namespace (NETWORK_NAMESPACE)"),
         (("--skip-rule-apply", "-b", "x"), 2, "invalid port (x)"),
         (("--print-spec", "-b", "x"), 2, "invalid port (x)"),
         (("--network-namespace", "/no/such/path", "--print-spec"), 3, "/no/such/path"),
     ],
 )
-def test_what_is_refused(printed: Printed, words: tuple[str, ...], code: int, said: str) -> None:
-    found, out, err = printed(*words)
-    assert (found, out) == (code, "")
-    assert said in err
+def test_invalid_arguments(run_init: RunInit, args: tuple[str, ...], code: int, message: str) -> None:
+    result, out, err = run_init(*args)
+    assert (result, out) == (code, "")
+    assert message in err
     assert all(line.startswith("meshnet-init: ") for line in err.splitlines())
 
 
-def test_a_variable_that_is_wrong_is_refused_too(printed: Printed) -> None:
-    code, _, err = printed("--help", FORCE_IPTABLES_BINARY="bpf")
+def test_invalid_environment_variable(run_init: RunInit) -> None:
+    code, _, err = run_init("--help", FORCE_IPTABLES_BINARY="bpf")
     assert code == 0, err
-    code, _, err = printed("--print-spec", FORCE_IPTABLES_BINARY="bpf")
-    assert (code, "(FORCE_IPTABLES_BINARY): no variant" in err) == (2, True)
+    code, _, err = run_init("--print-spec", FORCE_IPTABLES_BINARY="bpf")
+    assert (code, "(FORCE_IPTABLES_BINARY): unknown iptables variant" in err) == (2, True)
 
 
-@pytest.mark.parametrize("words", [("--output", "json"), ("--output=json",)])
-def test_an_error_as_json(printed: Printed, words: tuple[str, ...]) -> None:
-    code, out, _ = printed("-b", "x", "--output", *words[1:], *words) if len(words) == 2 else printed("-b", "x", *words)
+@pytest.mark.parametrize("args", [("--output", "json"), ("--output=json",)])
+def test_an_error_as_json(run_init: RunInit, args: tuple[str, ...]) -> None:
+    code, out, _ = run_init("-b", "x", "--output", *args[1:], *args) if len(args) == 2 else run_init("-b", "x", *args)
     assert code == 2
     assert json.loads(out)["error"]["lines"]
 
 
-def test_help_and_version(printed: Printed) -> None:
-    assert printed("-h")[1].startswith("Usage: meshnet-init ")
-    assert printed("--version")[1].startswith("meshnet-init, version ")
-    assert printed("--help=false", "-V")[1].startswith("meshnet-init, version ")
+def test_help_and_version(run_init: RunInit) -> None:
+    assert run_init("-h")[1].startswith("Usage: meshnet-init ")
+    assert run_init("--version")[1].startswith("meshnet-init, version ")
+    assert run_init("--help=false", "-V")[1].startswith("meshnet-init, version ")
 
 
-def test_nothing_asked_of_the_namespace_is_nothing_done(printed: Printed, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(init, "_read_facts", lambda place: IPV4)
-    monkeypatch.setattr(init, "_session", lambda *_: pytest.fail("no session is to be opened"))
-    assert printed("--skip-rule-apply", "-b", "*") == (0, "", "")
+def test_skip_rule_apply_and_unprivileged_dry_run_open_no_session(
+    run_init: RunInit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(init, "_read_facts", lambda namespace: IPV4)
+    monkeypatch.setattr(init, "_open_session", lambda *_: pytest.fail("unexpected session"))
+    assert run_init("--skip-rule-apply", "-b", "*") == (0, "", "")
     monkeypatch.setattr(init, "missing_capabilities", lambda names: names)
-    code, out, err = printed("-n", "-b", "*", "-f")
+    code, out, err = run_init("-n", "-b", "*", "-f")
     assert (code, "-A ISTIO_INBOUND" in out, "an empty namespace" in err) == (0, True, True)
 
 
-def test_printing_and_leaving_alone_win_over_cleaning_up(printed: Printed, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(init, "_read_facts", lambda place: IPV4)
-    monkeypatch.setattr(init, "_session", lambda *_: pytest.fail("no session is to be opened"))
-    assert printed("--cleanup-only", "--print-spec")[1].startswith("apiVersion: meshnet/")
-    assert printed("--cleanup-only", "--skip-rule-apply") == (0, "", "")
+def test_print_spec_and_skip_rule_apply_override_cleanup(run_init: RunInit, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(init, "_read_facts", lambda namespace: IPV4)
+    monkeypatch.setattr(init, "_open_session", lambda *_: pytest.fail("unexpected session"))
+    assert run_init("--cleanup-only", "--print-spec")[1].startswith("apiVersion: meshnet/")
+    assert run_init("--cleanup-only", "--skip-rule-apply") == (0, "", "")
 
 
-def test_a_list_of_resolvers_that_is_empty_is_said(printed: Printed, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The original captures no DNS then, and who asked for it would look for the reason elsewhere."""
+def test_warning_about_missing_resolvers(run_init: RunInit, monkeypatch: pytest.MonkeyPatch) -> None:
+    """istio-iptables silently captures no DNS in this case, which is hard to diagnose."""
     monkeypatch.setattr(init, "missing_capabilities", lambda names: names)
     for facts, warned in ((IPV4, True), (DUAL, False)):
-        monkeypatch.setattr(init, "_read_facts", lambda place, facts=facts: facts)
-        code, out, err = printed("-n", "-i", "*", "--redirect-dns", "--dual-stack")
-        assert (code, "names no resolver" in err, "15053" in out) == (0, warned, not warned)
-        assert "names no resolver" not in printed("-n", "-i", "*", "--redirect-dns", "--capture-all-dns")[2]
+        monkeypatch.setattr(init, "_read_facts", lambda namespace, facts=facts: facts)
+        code, out, err = run_init("-n", "-i", "*", "--redirect-dns", "--dual-stack")
+        assert (code, "lists no name servers" in err, "15053" in out) == (0, warned, not warned)
+        assert "lists no name servers" not in run_init("-n", "-i", "*", "--redirect-dns", "--capture-all-dns")[2]
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), BrokenPipeError(), PermissionError(13, "Permission denied")])
-def test_how_it_ends(error: BaseException, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exit_code_for_exceptions(
+    error: BaseException, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fail(settings: object) -> int:
         raise error
 
@@ -203,7 +207,7 @@ def test_how_it_ends(error: BaseException, capsys: pytest.CaptureFixture[str], m
 
 
 @pytest.mark.parametrize(
-    ("words", "redirected", "code"),
+    ("args", "redirected", "code"),
     [
         ("--version", ">&-", 0),
         ("--version", "2>&-", 0),
@@ -217,17 +221,19 @@ def test_how_it_ends(error: BaseException, capsys: pytest.CaptureFixture[str], m
         ("--help", "| true; exit ${PIPESTATUS[0]}", 0),
     ],
 )
-def test_streams_that_take_nothing(words: str, redirected: str, code: int) -> None:
-    """A spec that is cut off must not look like one; where nobody listens there is nobody to tell."""
+def test_closed_or_full_output_streams(args: str, redirected: str, code: int) -> None:
+    """Truncated output is an error, but a closed stream is not."""
     program = f"import sys; sys.path.insert(0, {str(ROOT)!r}); from meshnet.cli.init import run; run()"
-    script = f'"$0" -I -S -c "$1" {words} {redirected}'
-    done = subprocess.run(("bash", "-c", script, sys.executable, program), capture_output=True, text=True, check=False)
-    assert done.returncode == code, done.stderr
-    assert "Traceback" not in done.stderr
-    assert "meshnet-init: -" not in done.stdout
+    script = f'"$0" -I -S -c "$1" {args} {redirected}'
+    process = subprocess.run(
+        ("bash", "-c", script, sys.executable, program), capture_output=True, text=True, check=False
+    )
+    assert process.returncode == code, process.stderr
+    assert "Traceback" not in process.stderr
+    assert "meshnet-init: -" not in process.stdout
 
 
-words = st.one_of(
+args = st.one_of(
     st.sampled_from([f"--{option.name}" for option in OPTIONS]),
     st.sampled_from([f"-{option.short}" for option in OPTIONS if option.short]),
     st.sampled_from(("*", "", "80", "TPROXY", "10.0.0.0/8", "::/0", "true", "nft", "json", "meshnet", "1337", "root")),
@@ -239,14 +245,14 @@ variables = st.dictionaries(
     st.sampled_from(
         [name for option in (*RULE_OPTIONS, *BEHAVIOUR_OPTIONS) for name in (option.variable, *option.extra_variables)]
     ),
-    st.one_of(words, st.sampled_from((" true ", "false\n", " ", ",", "*,80"))),
+    st.one_of(args, st.sampled_from((" true ", "false\n", " ", ",", "*,80"))),
     max_size=5,
 )
 
 
-@given(st.lists(words, max_size=8), variables)
+@given(st.lists(args, max_size=8), variables)
 def test_no_command_line_ends_in_a_traceback(arguments: list[str], variables: dict[str, str]) -> None:
-    """With rules never written: whatever is said comes behind a flag that prints and one that stops the rest."""
-    given: Any = ["--print-spec", "--native-nftables=false", "--cleanup-only=false", *arguments]
-    given += ["--print-spec", "--cleanup-only=false", "--network-namespace", "/proc/self/ns/net"]
-    assert init.main(given, variables) in (0, 2, 3, 4)
+    """The random arguments are surrounded by flags that prevent any rules from being written."""
+    command_line: Any = ["--print-spec", "--native-nftables=false", "--cleanup-only=false", *arguments]
+    command_line += ["--print-spec", "--cleanup-only=false", "--network-namespace", "/proc/self/ns/net"]
+    assert init.main(command_line, variables) in (0, 2, 3, 4)

@@ -16,18 +16,18 @@ if TYPE_CHECKING:
 SHORT = {option.short: option for option in OPTIONS if option.short}
 
 
-def given_by(*words: str, **variables: str) -> dict[str, str]:
-    return {name: word.text for name, word in parse_settings(words, variables).options.items()}
+def parsed_options(*args: str, **variables: str) -> dict[str, str]:
+    return {name: value.text for name, value in parse_settings(args, variables).options.items()}
 
 
-def said(*words: str, **variables: str) -> list[str]:
+def error_lines(*args: str, **variables: str) -> list[str]:
     with pytest.raises(SpecError) as caught:
-        parse_settings(words, variables)
+        parse_settings(args, variables)
     return caught.value.lines()
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ("-b", "80"),
         ("-b80",),
@@ -42,12 +42,12 @@ def said(*words: str, **variables: str) -> list[str]:
     ],
     ids=" ".join,
 )
-def test_ways_to_say_the_same(words: tuple[str, ...]) -> None:
-    assert given_by(*words) == {"istio-inbound-ports": "80"}
+def test_equivalent_spellings(args: tuple[str, ...]) -> None:
+    assert parsed_options(*args) == {"istio-inbound-ports": "80"}
 
 
 @pytest.mark.parametrize(
-    ("words", "found"),
+    ("args", "expected"),
     [
         (("-n",), {"dry-run": "true"}),
         (("-n=false",), {"dry-run": "false"}),
@@ -62,12 +62,12 @@ def test_ways_to_say_the_same(words: tuple[str, ...]) -> None:
         ((), {}),
     ],
 )
-def test_flags(words: tuple[str, ...], found: dict[str, str]) -> None:
-    assert given_by(*words) == found
+def test_flags(args: tuple[str, ...], expected: dict[str, str]) -> None:
+    assert parsed_options(*args) == expected
 
 
 @pytest.mark.parametrize(
-    ("words", "line"),
+    ("args", "line"),
     [
         (("--istio-inbound-port", "80"), "--istio-inbound-port: unknown flag: did you mean --istio-inbound-ports?"),
         (("-y",), "-y: unknown flag: see --help for the supported flags"),
@@ -80,22 +80,22 @@ def test_flags(words: tuple[str, ...], found: dict[str, str]) -> None:
         (("--dry-run=",), "--dry-run (-n, DRY_RUN): invalid boolean (): use true or false"),
     ],
 )
-def test_what_is_no_flag(words: tuple[str, ...], line: str) -> None:
-    assert said(*words)[0] == line
+def test_invalid_flags(args: tuple[str, ...], line: str) -> None:
+    assert error_lines(*args)[0] == line
 
 
-def test_a_flag_without_its_value_is_told_what_it_is_about() -> None:
-    (line,) = said("-b")
+def test_missing_value() -> None:
+    (line,) = error_lines("-b")
     assert line.startswith("--istio-inbound-ports (-b, ISTIO_INBOUND_PORTS): missing value: ")
 
 
 def test_all_wrong_flags_are_named_at_once() -> None:
-    assert len(said("--one", "-y", "loose", "-n=maybe", DROP_INVALID="perhaps")) == 5
+    assert len(error_lines("--one", "-y", "loose", "-n=maybe", DROP_INVALID="perhaps")) == 5
 
 
 def test_a_flag_wins_over_a_variable() -> None:
-    assert given_by("-b", "", ISTIO_INBOUND_PORTS="80") == {"istio-inbound-ports": ""}
-    assert given_by("--redirect-dns=false", ISTIO_META_DNS_CAPTURE="true") == {"redirect-dns": "false"}
+    assert parsed_options("-b", "", ISTIO_INBOUND_PORTS="80") == {"istio-inbound-ports": ""}
+    assert parsed_options("--redirect-dns=false", ISTIO_META_DNS_CAPTURE="true") == {"redirect-dns": "false"}
 
 
 @pytest.mark.parametrize(
@@ -107,59 +107,59 @@ def test_a_flag_wins_over_a_variable() -> None:
         ("ISTIO_AGENT_DUAL_STACK", "ISTIO_DUAL_STACK"),
     ],
 )
-def test_of_two_variables_the_later_one_wins(name: str, later: str) -> None:
-    """The original reads both into one setting, one after the other."""
+def test_later_variable_wins(name: str, later: str) -> None:
+    """istio-iptables reads both into the same setting, in this order."""
     option = next(option.name for option in RULE_OPTIONS if later in (option.variable, *option.extra_variables))
-    assert given_by(**{name: "true"}) == {option: "true"}
-    assert given_by(**{later: "true"}) == {option: "true"}
-    assert given_by(**{name: "true", later: "false"}) == {option: "false"}
-    assert given_by(**{name: "false", later: "true"}) == {option: "true"}
-    assert given_by(**{name: "true", later: ""}) == {option: "true"}
+    assert parsed_options(**{name: "true"}) == {option: "true"}
+    assert parsed_options(**{later: "true"}) == {option: "true"}
+    assert parsed_options(**{name: "true", later: "false"}) == {option: "false"}
+    assert parsed_options(**{name: "false", later: "true"}) == {option: "true"}
+    assert parsed_options(**{name: "true", later: ""}) == {option: "true"}
 
 
-def test_an_empty_variable_is_one_for_a_list_alone() -> None:
-    """Manifests set variables to nothing; for groups that is no group, where an absent variable is all of them."""
-    assert given_by(ISTIO_OUTBOUND_OWNER_GROUPS="") == {"istio-outbound-owner-groups": ""}
-    assert given_by(INBOUND_CAPTURE_PORT="", REDIRECT_DNS="", PROBE_TIMEOUT="") == {}
+def test_empty_variable_counts_only_for_lists() -> None:
+    """Manifests often set empty variables. For groups, empty means none, whereas unset means all."""
+    assert parsed_options(ISTIO_OUTBOUND_OWNER_GROUPS="") == {"istio-outbound-owner-groups": ""}
+    assert parsed_options(INBOUND_CAPTURE_PORT="", REDIRECT_DNS="", PROBE_TIMEOUT="") == {}
 
 
-def test_meshnet_s_own_flags_have_no_variable() -> None:
-    """A pod has HELP, OUTPUT and VERSION for other purposes."""
-    assert given_by(**{option.variable: "x" for option in MESHNET_OPTIONS}) == {}
+def test_meshnet_flags_have_no_variables() -> None:
+    """A pod may use HELP, OUTPUT and VERSION for other purposes."""
+    assert parsed_options(**{option.variable: "x" for option in MESHNET_OPTIONS}) == {}
 
 
 @pytest.mark.parametrize(
-    ("word", "found"),
+    ("value", "expected"),
     [("5s", 5), ("500ms", 0.5), ("1m", 60), ("1.5s", 1.5), ("2", 2), ("60m", 3600), ("1h", 3600), ("1m30s", 90)],
 )
-def test_times(word: str, found: float) -> None:
-    assert parse_duration(word) == found
+def test_valid_durations(value: str, expected: float) -> None:
+    assert parse_duration(value) == expected
 
 
 @pytest.mark.parametrize(
-    "word",
+    "value",
     ["", "0", "0s", "-1s", "2h", "1h1ms", "61m", "s", ".", "1.2.3s", "1m30", "5d", "nan", "inf", "1e3", "\u0663"],
 )
-def test_what_is_no_time(word: str) -> None:
+def test_invalid_durations(value: str) -> None:
     with pytest.raises(InvalidValue):
-        parse_duration(word)
+        parse_duration(value)
 
 
-@pytest.mark.parametrize("word", ["true", " true", "1\n"])
-def test_blanks_around_a_flag_s_value(word: str) -> None:
-    """As a variable has them that was filled from a file."""
-    assert parse_settings((), {"DRY_RUN": word}).flag("dry-run")
-    assert not parse_settings((), {"DRY_RUN": word.replace("true", "false").replace("1", "0")}).flag("dry-run")
+@pytest.mark.parametrize("value", ["true", " true", "1\n"])
+def test_whitespace_around_a_boolean_is_ignored(value: str) -> None:
+    """Variables that are filled from a file often end in a newline."""
+    assert parse_settings((), {"DRY_RUN": value}).flag("dry-run")
+    assert not parse_settings((), {"DRY_RUN": value.replace("true", "false").replace("1", "0")}).flag("dry-run")
 
 
-def test_an_option_is_read_by_whoever_needs_it() -> None:
+def test_values_are_parsed_on_demand() -> None:
     settings = parse_settings(("--probe-timeout", " 2s ", "--iptables-probe-port", ""), {})
     assert settings.parse("probe-timeout", parse_duration, 5) == 2
     assert settings.parse("iptables-probe-port", int, 15002) == 15002
     wrong = parse_settings((), {"PROBE_TIMEOUT": "long"})
     with pytest.raises(SpecError) as caught:
         wrong.parse("probe-timeout", parse_duration, 5)
-    assert caught.value.lines()[0].startswith("--probe-timeout (PROBE_TIMEOUT): invalid duration 'long': ")
+    assert caught.value.lines()[0].startswith("--probe-timeout (PROBE_TIMEOUT): invalid duration (long): ")
 
 
 def test_the_help_page_has_every_flag_and_variable() -> None:
@@ -170,52 +170,52 @@ def test_the_help_page_has_every_flag_and_variable() -> None:
     assert all(f"  {code}" in page for code in (0, 2, 3, 4, 126))
 
 
-def test_no_flag_stands_for_two_things() -> None:
+def test_flag_and_variable_names_are_unique() -> None:
     names = [option.name for option in OPTIONS]
     letters = [option.short for option in OPTIONS if option.short]
     variables = [
         name for option in (*RULE_OPTIONS, *BEHAVIOUR_OPTIONS) for name in (option.variable, *option.extra_variables)
     ]
-    for found in (names, letters, variables):
-        assert len(found) == len(set(found))
+    for values in (names, letters, variables):
+        assert len(values) == len(set(values))
 
 
 texts = st.one_of(
     st.sampled_from(("", "*", "80", " true ", "f\n", "-n", "--", "=", "a=b", " 80 ", "10.0.0.0/8,::1")), st.text()
 )
-truths = st.sampled_from(("true", "false", "1", "0", "T", "F"))
+booleans = st.sampled_from(("true", "false", "1", "0", "T", "F"))
 
 
 @st.composite
 def command_lines(draw: st.DrawFn) -> tuple[list[str], dict[str, str]]:
-    """A command line, and the settings that it says; an option given twice has its last value."""
-    words: list[str] = []
-    wanted: dict[str, str] = {}
+    """Generate (arguments, expected settings). If an option is repeated, its last value wins."""
+    args: list[str] = []
+    expected: dict[str, str] = {}
     for option in draw(st.lists(st.sampled_from(OPTIONS), max_size=8)):
-        text = draw(truths if option.value_type == "flag" else texts)
-        words += draw(st.sampled_from(_spellings(option, text)))
-        wanted[option.name] = text
-    return words, wanted
+        text = draw(booleans if option.value_type == "flag" else texts)
+        args += draw(st.sampled_from(_spellings(option, text)))
+        expected[option.name] = text
+    return args, expected
 
 
 def _spellings(option: Option, text: str) -> list[list[str]]:
-    found = [[f"--{option.name}={text}"]]
+    spellings = [[f"--{option.name}={text}"]]
     if option.short:
-        found.append([f"-{option.short}={text}"])
+        spellings.append([f"-{option.short}={text}"])
     if option.value_type == "flag":
-        return [*found, [f"--{option.name}"]] if text == "true" else found
-    found.append([f"--{option.name}", text])
+        return [*spellings, [f"--{option.name}"]] if text == "true" else spellings
+    spellings.append([f"--{option.name}", text])
     if option.short:
-        found.append([f"-{option.short}", text])
+        spellings.append([f"-{option.short}", text])
         if text and not text.startswith("="):
-            found.append([f"-{option.short}{text}"])
-    return found
+            spellings.append([f"-{option.short}{text}"])
+    return spellings
 
 
 @given(command_lines())
-def test_whatever_is_said_is_what_is_read(said: tuple[list[str], dict[str, str]]) -> None:
-    words, wanted = said
-    assert given_by(*words) == wanted
+def test_generated_command_lines_round_trip(case: tuple[list[str], dict[str, str]]) -> None:
+    args, expected = case
+    assert parsed_options(*args) == expected
 
 
 flags = [f"--{option.name}" for option in OPTIONS] + [f"-{letter}" for letter in SHORT]
@@ -226,9 +226,9 @@ names = st.sampled_from(
 
 
 @given(st.lists(anything, max_size=9), st.dictionaries(names, texts, max_size=5))
-def test_no_command_line_fails_in_another_way(words: list[str], variables: dict[str, str]) -> None:
+def test_parsing_raises_only_spec_errors(args: list[str], variables: dict[str, str]) -> None:
     try:
-        settings = parse_settings(words, variables)
+        settings = parse_settings(args, variables)
     except SpecError as error:
         assert error.lines()
     else:

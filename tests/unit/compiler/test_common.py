@@ -9,9 +9,9 @@ from meshnet.rules.extensions.owner import group, user
 from tests.unit.spec.helpers import load_spec
 
 
-def test_the_mark_comes_first_and_bears_the_mask():
-    found = common.sidecar_identities(load_spec("sidecar: {uids: [5], gids: [6, 7], mark: 0x77}\n"))
-    assert found == (
+def test_mark_identity_comes_first_and_is_masked():
+    identities = common.sidecar_identities(load_spec("sidecar: {uids: [5], gids: [6, 7], mark: 0x77}\n"))
+    assert identities == (
         ("mark", "sidecar.mark", has_mark(Mark(0x77, 0xFFF))),
         ("uid-5", "sidecar.uids[0]", user(5)),
         ("gid-6", "sidecar.gids[0]", group(6)),
@@ -19,28 +19,28 @@ def test_the_mark_comes_first_and_bears_the_mask():
     )
 
 
-def test_off_loopback_is_everything_but_the_family_s_loopback():
+def test_not_to_loopback_negates_the_loopback_range():
     assert common.not_to_loopback(4).negated
     assert common.not_to_loopback(4).spans == ((127 << 24, (128 << 24) - 1),)
     assert common.not_to_loopback(6).spans == ((1, 1),)
 
 
 @pytest.mark.parametrize(
-    ("outbound", "found"),
+    ("outbound", "expected"),
     [
         ("cidrs: '*'", []),
         ("cidrs: [127.1.0.0/16, 10.0.0.0/8]", ["127.1.0.0/16"]),
-        ("cidrs: [0.0.0.0/0]", []),  # more than loopback: a user who lists it doesn't speak of loopback
+        ("cidrs: [0.0.0.0/0]", []),  # a wider CIDR is not a request to intercept loopback
         ("cidrs: [127.1.0.0/16], mode: none", []),
     ],
 )
-def test_loopback_inclusions(outbound, found):
+def test_loopback_inclusions(outbound, expected):
     spec = load_spec(f"outbound: {{{outbound}}}\n")
-    assert [str(block) for block in common.loopback_inclusions(spec)] == found
+    assert [str(cidr) for cidr in common.loopback_inclusions(spec)] == expected
 
 
 @pytest.mark.parametrize(
-    ("body", "on"),
+    ("body", "enabled"),
     [
         ("dns: {capture: off}", False),
         ("dns: {capture: all}", True),
@@ -48,11 +48,11 @@ def test_loopback_inclusions(outbound, found):
         ("dns: {capture: all}\noutbound: {excludePorts: [54]}", True),
     ],
 )
-def test_an_excluded_port_53_undoes_dns_capture(body, on):
-    assert common.captures_dns(load_spec(f"{body}\n")) is on
+def test_excluding_port_53_disables_dns_capture(body, enabled):
+    assert common.captures_dns(load_spec(f"{body}\n")) is enabled
 
 
-def test_the_source_is_kept_only_where_inbound_is_captured():
+def test_preserving_the_source_needs_inbound_interception():
     assert common.preserves_source(load_spec("inbound: {originalSource: true}\n"))
     assert not common.preserves_source(load_spec("inbound: {originalSource: false}\n"))
     assert not common.preserves_source(load_spec("inbound: {mode: none}\n"))

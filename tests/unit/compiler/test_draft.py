@@ -11,80 +11,84 @@ from meshnet.rules.extensions.nat import redirect_to
 from meshnet.rules.extensions.verdicts import Accept, Jump, Return
 
 
-def draft(*families):
+def new_draft(*families):
     return Draft(Spec(), families or (4, 6))
 
 
-KEPT = "nat.out.translation.keep"
+KEEP_NAT_ID = "nat.out.translation.keep"
 
 
-def chains(of):
-    """Those that hold more than what is in every program without a redirection."""
-    return [(chain.table, chain.name) for chain in of.finish().chains if [rule.id for rule in chain.rules] != [KEPT]]
+def chains(draft):
+    """Return each (table, chain), except a chain that holds only the rule that keeps NAT enabled."""
+    return [
+        (chain.table, chain.name)
+        for chain in draft.finish().chains
+        if [rule.id for rule in chain.rules] != [KEEP_NAT_ID]
+    ]
 
 
 def test_the_table_is_part_of_the_id():
-    made = draft()
-    made.add(("nat", OUTPUT_CHAIN), "out.x", (), Accept(), "outbound.mode")
-    assert [rule.id for rule in made.finish().rules()] == ["nat.out.x", KEPT]
+    draft = new_draft()
+    draft.add(("nat", OUTPUT_CHAIN), "out.x", (), Accept(), "outbound.mode")
+    assert [rule.id for rule in draft.finish().rules()] == ["nat.out.x", KEEP_NAT_ID]
 
 
 def test_a_chain_of_nothing_but_returns_is_dropped():
-    made = draft()
-    made.add(("nat", PREROUTING_CHAIN), "a", (), Return(), "x")
-    assert chains(made) == []
+    draft = new_draft()
+    draft.add(("nat", PREROUTING_CHAIN), "a", (), Return(), "x")
+    assert chains(draft) == []
 
 
-def test_a_jump_to_nowhere_takes_its_chain_along():
-    made = draft()
-    made.add(("nat", PREROUTING_CHAIN), "a", (), Jump("MESHNET_A"), "x")
-    made.add(("nat", "MESHNET_A"), "b", (), Jump("MESHNET_B"), "x")
-    made.add(("nat", "MESHNET_B"), "c", (), Return(), "x")
-    assert chains(made) == []
-    assert [entry.rule.id for entry in made.finish().entries] == ["nat.out.entry"]
+def test_pruning_an_empty_chain_cascades():
+    draft = new_draft()
+    draft.add(("nat", PREROUTING_CHAIN), "a", (), Jump("MESHNET_A"), "x")
+    draft.add(("nat", "MESHNET_A"), "b", (), Jump("MESHNET_B"), "x")
+    draft.add(("nat", "MESHNET_B"), "c", (), Return(), "x")
+    assert chains(draft) == []
+    assert [entry.rule.id for entry in draft.finish().entries] == ["nat.out.entry"]
 
 
-def test_a_chain_that_nobody_jumps_to_is_dropped():
-    made = draft()
-    made.add(("nat", OUTPUT_CHAIN), "a", (), Accept(), "x")
-    made.add(("nat", "MESHNET_A"), "b", (), Accept(), "x")
-    assert chains(made) == [("nat", OUTPUT_CHAIN)]
+def test_unreferenced_chain_is_dropped():
+    draft = new_draft()
+    draft.add(("nat", OUTPUT_CHAIN), "a", (), Accept(), "x")
+    draft.add(("nat", "MESHNET_A"), "b", (), Accept(), "x")
+    assert chains(draft) == [("nat", OUTPUT_CHAIN)]
 
 
 def test_a_jump_stays_inside_its_table():
-    made = draft()
-    made.add(("nat", OUTPUT_CHAIN), "a", (), Jump("MESHNET_A"), "x")
-    made.add(("mangle", "MESHNET_A"), "b", (), Accept(), "x")
-    assert chains(made) == []
+    draft = new_draft()
+    draft.add(("nat", OUTPUT_CHAIN), "a", (), Jump("MESHNET_A"), "x")
+    draft.add(("mangle", "MESHNET_A"), "b", (), Accept(), "x")
+    assert chains(draft) == []
 
 
-def test_a_family_without_a_redirection_has_a_rule_that_asks_conntrack():
-    """What another spec has redirected goes on only as long as nat has a chain, and conntrack a user."""
-    made = draft()
-    made.add(("nat", OUTPUT_CHAIN), "a", (), redirect_to(PortRange(15001, 15001)), "x", 4)
-    kept = made.finish().rules()[-1]
-    assert (kept.id, kept.family, kept.matches) == (KEPT, 6, (in_state("NEW"),))
-    made.add(("nat", OUTPUT_CHAIN), "b", (), redirect_to(PortRange(15001, 15001)), "x")
-    assert KEPT not in [rule.id for rule in made.finish().rules()]
+def test_family_without_a_redirect_gets_a_conntrack_rule():
+    """Connections that an earlier spec redirected survive only while NAT and conntrack stay enabled."""
+    draft = new_draft()
+    draft.add(("nat", OUTPUT_CHAIN), "a", (), redirect_to(PortRange(15001, 15001)), "x", 4)
+    last_rule = draft.finish().rules()[-1]
+    assert (last_rule.id, last_rule.family, last_rule.matches) == (KEEP_NAT_ID, 6, (in_state("NEW"),))
+    draft.add(("nat", OUTPUT_CHAIN), "b", (), redirect_to(PortRange(15001, 15001)), "x")
+    assert KEEP_NAT_ID not in [rule.id for rule in draft.finish().rules()]
 
 
 @pytest.mark.parametrize("families", [(4,), (6,), (4, 6)])
 def test_without_any_redirection_one_rule_is_for_all_families(families):
-    (rule,) = draft(*families).finish().rules()
-    assert (rule.id, rule.family) == (KEPT, None)
+    (rule,) = new_draft(*families).finish().rules()
+    assert (rule.id, rule.family) == (KEEP_NAT_ID, None)
 
 
-def test_chains_and_entries_in_the_order_of_the_packet():
-    made = draft()
+def test_chains_and_entries_are_in_traversal_order():
+    draft = new_draft()
     for table in ("nat", "mangle", "raw"):
         for chain in (PREROUTING_CHAIN, OUTPUT_CHAIN):
-            made.add((table, chain), "a", (), Accept(), "x")
-    program = made.finish()
+            draft.add((table, chain), "a", (), Accept(), "x")
+    program = draft.finish()
     assert [chain.table for chain in program.chains] == ["raw", "raw", "mangle", "mangle", "nat", "nat"]
     assert [entry.rule.id for entry in program.entries][:2] == ["raw.in.entry", "raw.out.entry"]
 
 
-def test_blocks_by_family_and_only_of_our_families():
+def test_group_by_family_omits_unused_families():
     four, six = parse_cidr("10.0.0.0/8"), parse_cidr("2001:db8::/32")
-    assert draft().group_by_family([six, four]) == [(4, (four,)), (6, (six,))]
-    assert draft(4).group_by_family([six]) == []
+    assert new_draft().group_by_family([six, four]) == [(4, (four,)), (6, (six,))]
+    assert new_draft(4).group_by_family([six]) == []

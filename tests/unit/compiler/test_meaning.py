@@ -1,4 +1,4 @@
-"""The spec's meaning in sentences, flow by flow; and which field decided."""
+"""The predicted result for individual flows, and the spec field responsible."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ LISTED = "outbound: {cidrs: [127.0.0.9/32]}"
 USERS = "outbound: {excludeUsers: [{uids: [5-7], ports: [53], transport: tcp}]}"
 NETWORK = "interfaces: {networks: [{interface: br0, cidrs: [172.17.0.0/16]}]}"
 INSIDE = "interfaces: {networks: [{interface: br0, cidrs: [192.0.2.0/24]}]}\ndns: {capture: all}"
-REFUSING = "outbound: {otherwise: reject, excludePorts: [443]}"
+REJECTING = "outbound: {otherwise: reject, excludePorts: [443]}"
 APP = {"uid": 0, "gid": 0}
 
 
-def landed(text: str, flow: Flow) -> tuple[str, str]:
-    wanted = load_text(f"apiVersion: meshnet/v1\nkind: Interception\n{text}", "test.yaml")
-    found = predict(wanted, flow)
-    return found.disposition, found.reason
+def predict_for(text: str, flow: Flow) -> tuple[str, str]:
+    spec = load_text(f"apiVersion: meshnet/v1\nkind: Interception\n{text}", "test.yaml")
+    prediction = predict(spec, flow)
+    return prediction.disposition, prediction.reason
 
 
 def arriving(port: int = 80, source: str = "192.0.2.1", interface: str = "eth0", transport: str = "tcp") -> Flow:
@@ -31,10 +31,10 @@ def arriving(port: int = 80, source: str = "192.0.2.1", interface: str = "eth0",
     return Flow("in", family, transport, number, pod, port, interface)
 
 
-def leaving(to: str = "203.0.113.1", port: int = 80, source: str = "192.0.2.2", **more: Any) -> Flow:
+def leaving(to: str = "203.0.113.1", port: int = 80, source: str = "192.0.2.2", **overrides: Any) -> Flow:
     family, number = parse_address(to)
-    given = {"interface": "eth0", "transport": "tcp", **APP, **more}
-    return Flow("out", family, given.pop("transport"), parse_address(source)[1], number, port, **given)
+    fields = {"interface": "eth0", "transport": "tcp", **APP, **overrides}
+    return Flow("out", family, fields.pop("transport"), parse_address(source)[1], number, port, **fields)
 
 
 LOOPBACK_PORT = "outbound: {loopbackPorts: [80]}"
@@ -78,13 +78,13 @@ LOOPBACK_PORT = "outbound: {loopbackPorts: [80]}"
         (INSIDE, arriving(53, interface="br0"), ("inbound-proxy", "inbound.ports")),
         (INSIDE, arriving(53, interface="br0", transport="udp"), ("dns-proxy", "dns.capture")),
         (LISTED, leaving("127.0.0.9", interface="lo"), ("outbound-proxy", "outbound.cidrs")),
-        (REFUSING, leaving(), ("outbound-proxy", "outbound.cidrs")),
-        (REFUSING, leaving(transport="udp"), ("rejected", "outbound.otherwise")),
-        (REFUSING, leaving(port=8, transport="icmp"), ("rejected", "outbound.otherwise")),
-        (REFUSING, leaving(transport="udp", port=443), ("direct", "outbound.excludePorts")),
-        (REFUSING, leaving(transport="udp", uid=1337), ("direct", "sidecar.uids[0]")),
-        (REFUSING, leaving(transport="udp", interface="lo", to="192.0.2.2"), ("direct", "outbound.loopbackCidr")),
-        (REFUSING, arriving(transport="udp"), ("direct", "inbound.mode")),
+        (REJECTING, leaving(), ("outbound-proxy", "outbound.cidrs")),
+        (REJECTING, leaving(transport="udp"), ("rejected", "outbound.otherwise")),
+        (REJECTING, leaving(port=8, transport="icmp"), ("rejected", "outbound.otherwise")),
+        (REJECTING, leaving(transport="udp", port=443), ("direct", "outbound.excludePorts")),
+        (REJECTING, leaving(transport="udp", uid=1337), ("direct", "sidecar.uids[0]")),
+        (REJECTING, leaving(transport="udp", interface="lo", to="192.0.2.2"), ("direct", "outbound.loopbackCidr")),
+        (REJECTING, arriving(transport="udp"), ("direct", "inbound.mode")),
         ("outbound: {groups: [5], otherwise: reject}", leaving(), ("rejected", "outbound.otherwise")),
         ("outbound: {udpPort: 15001}", leaving(transport="udp"), ("outbound-proxy", "outbound.cidrs")),
         (LISTED, leaving("127.0.0.1", interface="lo"), ("direct", "outbound.loopbackCidr")),
@@ -95,4 +95,4 @@ LOOPBACK_PORT = "outbound: {loopbackPorts: [80]}"
     ],
 )  # fmt: skip
 def test_a_flow(text: str, flow: Flow, expected: tuple[str, str]) -> None:
-    assert landed(text, flow) == expected
+    assert predict_for(text, flow) == expected

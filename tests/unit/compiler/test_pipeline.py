@@ -15,7 +15,7 @@ from tests.unit.spec.helpers import load_spec
 
 SERVER = parse_cidr("10.96.0.10")
 FACTS = Facts(resolvers=(SERVER,))
-ASKS = "dns: {capture: resolvers}\n"
+CAPTURE_RESOLVERS = "dns: {capture: resolvers}\n"
 RICH = """
   sidecar: {uids: [1337, 1338], gids: [1337], mark: 0x77}
   inbound: {mode: MODE}
@@ -33,22 +33,22 @@ RICH = """
 SIDECAR = ["mark", "uid-1337", "uid-1338", "gid-1337"]
 
 
-def known_paths(of: tuple[fields.Field, ...] = fields.FIELDS, above: str = "") -> set[str]:
-    found = set()
-    for field in of:
-        found.add(above + field.key)
+def known_paths(section_fields: tuple[fields.Field, ...] = fields.FIELDS, prefix: str = "") -> set[str]:
+    paths = set()
+    for field in section_fields:
+        paths.add(prefix + field.key)
         if isinstance(field.shape, fields.Section):
-            found |= known_paths(field.shape.fields, f"{above}{field.key}.")
-    return found
+            paths |= known_paths(field.shape.fields, f"{prefix}{field.key}.")
+    return paths
 
 
-def test_auto_is_what_the_namespace_speaks_and_a_list_is_what_it_says():
+def test_auto_families_come_from_the_namespace():
     assert resolve(load_spec(""), Facts(families=(4,)))[1] == (4,)
     assert resolve(load_spec("families: [ipv6]\n"), Facts(families=(4,)))[1] == (6,)
 
 
 def test_resolvers_of_the_namespace_fill_an_empty_list():
-    assert resolve(load_spec(ASKS), FACTS)[0].dns.resolvers == (SERVER,)
+    assert resolve(load_spec(CAPTURE_RESOLVERS), FACTS)[0].dns.resolvers == (SERVER,)
 
 
 def test_listed_resolvers_win():
@@ -56,29 +56,29 @@ def test_listed_resolvers_win():
     assert resolve(spec, FACTS)[0] is spec
 
 
-def test_no_resolver_anywhere_is_refused_with_the_place():
+def test_missing_resolvers_error_names_the_file():
     with pytest.raises(SpecError) as caught:
-        resolve(load_spec(ASKS), Facts(resolvers_from="/etc/other"))
+        resolve(load_spec(CAPTURE_RESOLVERS), Facts(resolvers_from="/etc/other"))
     (line,) = caught.value.lines()
     assert line.startswith("dns.resolvers: ")
     assert "/etc/other" in line
 
 
-def test_the_node_is_one_more_excluded_source():
+def test_node_resolves_to_excluded_sources():
     spec = load_spec("inbound: {excludeSources: [node, 10.0.0.0/8]}\n")
-    found, _ = resolve(spec, Facts(node=(SERVER,)))
-    assert found.inbound.exclude_sources == (parse_cidr("10.0.0.0/8"), SERVER)
+    resolved, _ = resolve(spec, Facts(node=(SERVER,)))
+    assert resolved.inbound.exclude_sources == (parse_cidr("10.0.0.0/8"), SERVER)
     with pytest.raises(SpecError, match="MESHNET_NODE_IPS"):
         resolve(spec, FACTS)
 
 
-def test_without_capture_of_resolvers_nobody_is_asked():
+def test_capturing_all_dns_needs_no_resolvers():
     assert resolve(load_spec("dns: {capture: all}\n"), Facts())[0].dns.resolvers == ()
 
 
-def test_order_of_meaning_in_nat_output_with_redirect():
-    made = program(RICH.replace("MODE", "redirect"))
-    assert ids(made, "nat", "MESHNET_OUT") == [
+def test_rule_order_in_nat_output_with_redirect():
+    compiled = program(RICH.replace("MODE", "redirect"))
+    assert ids(compiled, "nat", "MESHNET_OUT") == [
         "out.guard.eth9",
         "out.guard.mid-stream",
         "out.passthrough.bypass",
@@ -87,8 +87,8 @@ def test_order_of_meaning_in_nat_output_with_redirect():
         "out.exclude.cidrs",
         "out.exclude.groups",
         # for each identity, before the first identity's return
-        *(f"out.own-pod.{who}" for who in SIDECAR),
-        *(f"out.sidecar.{who}" for who in SIDECAR),
+        *(f"out.own-pod.{identity}" for identity in SIDECAR),
+        *(f"out.sidecar.{identity}" for identity in SIDECAR),
         "out.groups.others",
         "out.dns.udp",
         "out.dns.tcp",
@@ -100,9 +100,9 @@ def test_order_of_meaning_in_nat_output_with_redirect():
     ]
 
 
-def test_order_of_meaning_in_mangle_with_tproxy():
-    made = program(RICH.replace("MODE", "tproxy"))
-    assert ids(made, "mangle", "MESHNET_OUT") == [
+def test_rule_order_in_mangle_with_tproxy():
+    compiled = program(RICH.replace("MODE", "tproxy"))
+    assert ids(compiled, "mangle", "MESHNET_OUT") == [
         "out.guard.eth9",
         "out.passthrough.bypass",
         "out.original-source.save",
@@ -111,8 +111,8 @@ def test_order_of_meaning_in_mangle_with_tproxy():
         "out.own-pod.enter",
     ]
     excluded = ["self.exclude.ports", "self.exclude.cidrs", "self.exclude.groups"]
-    assert ids(made, "mangle", "MESHNET_SELF") == [*excluded, *(f"self.own-pod.{who}" for who in SIDECAR)]
-    assert ids(made, "mangle", "MESHNET_PRE") == [
+    assert ids(compiled, "mangle", "MESHNET_SELF") == [*excluded, *(f"self.own-pod.{identity}" for identity in SIDECAR)]
+    assert ids(compiled, "mangle", "MESHNET_PRE") == [
         "in.guard.eth9",
         "in.guard.invalid",
         "in.guest.tap0-done",
@@ -123,14 +123,14 @@ def test_order_of_meaning_in_mangle_with_tproxy():
     ]
 
 
-def test_order_of_meaning_in_raw():
-    made = program(RICH.replace("MODE", "redirect"))
-    assert ids(made, "raw", "MESHNET_OUT") == [
+def test_rule_order_in_raw():
+    compiled = program(RICH.replace("MODE", "redirect"))
+    assert ids(compiled, "raw", "MESHNET_OUT") == [
         "out.guard.eth9",
-        # the proxy's answers are captured queries' business before its identity takes it out
+        # the proxy's replies must get their zone before the sidecar's RETURN rules
         "out.dns.answer-udp",
         "out.dns.answer-tcp",
-        *(f"out.dns.{who}" for who in SIDECAR),
+        *(f"out.dns.{identity}" for identity in SIDECAR),
         "out.exclude.cidrs",
         "out.exclude.groups",
         "out.groups.others",
@@ -142,19 +142,19 @@ def test_order_of_meaning_in_raw():
 
 
 @given(specs())
-def test_every_rule_can_be_led_back(spec):
-    made = compile_spec(spec, FACTS)
+def test_every_rule_has_a_valid_origin_and_target(spec):
+    compiled = compile_spec(spec, FACTS)
     known = known_paths()
-    chains = {(chain.table, chain.name) for chain in made.chains}
-    for chain in made.chains:
+    chains = {(chain.table, chain.name) for chain in compiled.chains}
+    for chain in compiled.chains:
         assert chain.rules
         for rule in chain.rules:
             assert rule.id.startswith(f"{chain.table}.")
             assert rule.origin.partition("[")[0] in known
-            assert rule.family is None or rule.family in made.families
+            assert rule.family is None or rule.family in compiled.families
             if isinstance(rule.target, Jump):
                 assert (chain.table, rule.target.chain) in chains
-    assert {(entry.table, entry.rule.target.chain) for entry in made.entries} <= chains
+    assert {(entry.table, entry.rule.target.chain) for entry in compiled.entries} <= chains
 
 
 @given(specs())
@@ -163,18 +163,18 @@ def test_the_same_spec_gives_the_same_program(spec):
 
 
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
-def test_a_block_of_each_family_gives_a_rule_of_each_family(mode):
-    made = program(f"  inbound: {{mode: {mode}}}\n  outbound: {{excludeCidrs: [10.0.0.0/8, '2001:db8::/32']}}\n")
-    excluded = [rule for rule in made.rules() if rule.id == "nat.out.exclude.cidrs"]
+def test_cidrs_get_one_rule_per_family(mode):
+    compiled = program(f"  inbound: {{mode: {mode}}}\n  outbound: {{excludeCidrs: [10.0.0.0/8, '2001:db8::/32']}}\n")
+    excluded = [rule for rule in compiled.rules() if rule.id == "nat.out.exclude.cidrs"]
     assert [rule.family for rule in excluded] == [4, 6]
 
 
-def test_without_ipv6_no_rule_is_for_it():
-    made = program("outbound: {excludeCidrs: ['2001:db8::/32']}\n", Facts(families=(4,)))
-    assert made.families == (4,)
-    assert not [rule for rule in made.rules() if rule.family == 6]
-    assert not ids_containing(made, "exclude.cidrs")
-    assert not made.loopback_addresses
+def test_no_ipv6_rules_without_ipv6():
+    compiled = program("outbound: {excludeCidrs: ['2001:db8::/32']}\n", Facts(families=(4,)))
+    assert compiled.families == (4,)
+    assert not [rule for rule in compiled.rules() if rule.family == 6]
+    assert not ids_containing(compiled, "exclude.cidrs")
+    assert not compiled.loopback_addresses
 
 
 @pytest.mark.parametrize(
@@ -182,19 +182,19 @@ def test_without_ipv6_no_rule_is_for_it():
     ["mode: none", "mode: redirect, ports: []", "mode: tproxy, ports: []"],
     ids=["none", "redirect", "tproxy"],
 )
-def test_nothing_inbound(inbound):
-    made = program(f"  inbound: {{{inbound}}}\n")
-    assert {entry.hook for entry in made.entries} == {"OUTPUT"}
-    assert {chain.table for chain in made.chains} == {"nat"}
-    assert not made.policy_rules
-    assert not made.local_routes
-    assert not made.loopback_addresses
-    assert not ids_containing(made, "own-pod.uid")
+def test_inbound_disabled(inbound):
+    compiled = program(f"  inbound: {{{inbound}}}\n")
+    assert {entry.hook for entry in compiled.entries} == {"OUTPUT"}
+    assert {chain.table for chain in compiled.chains} == {"nat"}
+    assert not compiled.policy_rules
+    assert not compiled.local_routes
+    assert not compiled.loopback_addresses
+    assert not ids_containing(compiled, "own-pod.uid")
 
 
-def test_nothing_wanted_is_nothing_captured():
-    made = program(
+def test_all_interception_disabled():
+    compiled = program(
         "  inbound: {mode: none}\n  outbound: {mode: none}\n  interfaces: {exclude: [eth9], guest: [tap0]}\n"
     )
-    assert [rule.id for rule in made.rules()] == ["nat.out.translation.keep"]
-    assert [entry.rule.id for entry in made.entries] == ["nat.out.entry"]
+    assert [rule.id for rule in compiled.rules()] == ["nat.out.translation.keep"]
+    assert [entry.rule.id for entry in compiled.entries] == ["nat.out.entry"]

@@ -1,7 +1,7 @@
-"""A spec means the same on nftables as on iptables: its two renderings, compared for every packet.
+"""The nftables and iptables renderings of a spec treat every packet the same.
 
-What no process sent is no packet that ``compare`` sends: there the two differ, as docs/background/nftables.md says, and
-``test_what_no_process_sent`` holds by how much.
+The exception is packets without a socket owner, which ``compare`` doesn't generate. See docs/background/nftables.md and
+``test_packets_without_an_owner``.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from meshnet.rules.ruleset import RuleSet
     from meshnet.simulate.compare import ComparisonResult
 
-FOLDER = conformance.ROOT / "tests" / "cases"
+CASES_DIRECTORY = conformance.ROOT / "tests" / "cases"
 RESOLVERS = Facts(resolvers=(parse_cidr("10.96.0.10/32"), parse_cidr("fd00:96::a/128")))
 PROFILES: tuple[Profile, ...] = ("meshnet", "istio")
 
@@ -60,48 +60,51 @@ def on_iptables(program: Program, family: Family) -> RuleSet:
 
 
 def on_nftables(program: Program, family: Family) -> RuleSet:
-    (found,) = (
-        held
-        for held in nft_ruleset.parse_nftables(format_table(nftables.render(program, "pod")))
-        if held.family == family
+    (result,) = (
+        rule_set
+        for rule_set in nft_ruleset.parse_nftables(format_table(nftables.render(program, "pod")))
+        if rule_set.family == family
     )
-    return found
+    return result
 
 
-def around(program: Program) -> Host:
-    """A pod with the policy routes that the program wants."""
+def host_for(program: Program) -> Host:
+    """Return a host with the policy routes that the program needs."""
     base = host()
     routes = tuple(Route(route.destination, "lo", route.table, "local") for route in program.local_routes)
     lookups = tuple(RoutingRule(rule.family, 109, rule.table, rule.mark) for rule in program.policy_rules)
     return replace(base, routes=(*base.routes[:2], *routes), lookups=lookups)
 
 
-def compared(program: Program, family: Family) -> ComparisonResult:
-    there = around(program)
-    return compare(Side(on_iptables(program, family), there), Side(on_nftables(program, family), there))
+def compare_backends(program: Program, family: Family) -> ComparisonResult:
+    pod_host = host_for(program)
+    return compare(Side(on_iptables(program, family), pod_host), Side(on_nftables(program, family), pod_host))
 
 
-def told(found: ComparisonResult) -> str:
-    """The plainest packet that the two treat differently, and the way that it takes through each."""
-    one = found.difference
-    if one is None:
+def describe_difference(result: ComparisonResult) -> str:
+    """Describe the difference and the packet's path on each side, or return "" if there is no difference."""
+    difference = result.difference
+    if difference is None:
         return ""
-    paths = [[f"{h.table} {h.chain}:{h.number} {h.verdict}" for h in trace.hops] for trace in (one.left, one.right)]
-    return f"{one.summary}: {one.flow} {one.flow.state} {one.conditions} {paths}"
+    paths = [
+        [f"{h.table} {h.chain}:{h.number} {h.verdict}" for h in trace.hops]
+        for trace in (difference.left, difference.right)
+    ]
+    return f"{difference.summary}: {difference.flow} {difference.flow.state} {difference.conditions} {paths}"
 
 
-def document(name: str) -> Spec:
-    path = FOLDER / name / "spec.yaml"
+def load_case(name: str) -> Spec:
+    path = CASES_DIRECTORY / name / "spec.yaml"
     return load_text(path.read_text(), name)
 
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("profile", PROFILES)
-@pytest.mark.parametrize("name", sample(sorted(path.name for path in FOLDER.iterdir()), every=4))
+@pytest.mark.parametrize("name", sample(sorted(path.name for path in CASES_DIRECTORY.iterdir()), every=4))
 def test_each_case(name: str, profile: Profile, family: Family) -> None:
-    program = compile_spec(replace(document(name), profile=profile), RESOLVERS)
+    program = compile_spec(replace(load_case(name), profile=profile), RESOLVERS)
     assert family in program.families
-    assert told(compared(program, family)) == ""
+    assert describe_difference(compare_backends(program, family)) == ""
 
 
 @pytest.mark.conformance
@@ -112,87 +115,93 @@ def test_each_configuration_of_istio(case: dict[str, object], profile: Profile) 
     try:
         program = compile_spec(replace(spec, profile=profile), facts)
     except SpecError:
-        assert profile == "meshnet" and spec.dns.capture != "off" and not facts.resolvers, "what it asks for is refused"
+        assert profile == "meshnet" and spec.dns.capture != "off" and not facts.resolvers, "unexpected SpecError"
         return
     families = program.families if case["name"] != "tproxy" else program.families[1:]
-    assert [told(compared(program, family)) for family in families] == [""] * len(families)
+    assert [describe_difference(compare_backends(program, family)) for family in families] == [""] * len(families)
 
 
-MOST_RULES = 60
+MAX_RULES = 60
 
 
 @SLOW
 @given(specs(), st.sampled_from((4, 6)), st.sampled_from(PROFILES))
 def test_any_spec(spec: Spec, family: Family, profile: Profile) -> None:
-    wanted = replace(spec, profile=profile)
-    if find_problems(wanted):
+    with_profile = replace(spec, profile=profile)
+    if find_problems(with_profile):
         return
     try:
-        program = compile_spec(wanted, RESOLVERS)
+        program = compile_spec(with_profile, RESOLVERS)
     except SpecError:
         return
-    if family in program.families and sum(1 for _ in program.rules()) <= MOST_RULES:
-        assert told(compared(program, family)) == ""
+    if family in program.families and sum(1 for _ in program.rules()) <= MAX_RULES:
+        assert describe_difference(compare_backends(program, family)) == ""
 
 
-@pytest.mark.parametrize(("name", "least"), [("redirect-inbound-ports", 8), ("redirect-own-pod-direct", 8)])
-def test_a_rule_that_is_missing_is_found(name: str, least: int) -> None:
-    """Against a comparison that finds everything equal."""
-    program = compile_spec(document(name), RESOLVERS)
-    there = around(program)
-    whole, theirs = on_nftables(program, 4), on_iptables(program, 4)
-    found = [told(compare(Side(theirs, there), Side(without(whole, *place), there))) for place in rule_indexes(whole)]
-    assert sum(bool(text) for text in found) >= least, found
+@pytest.mark.parametrize(("name", "minimum"), [("redirect-inbound-ports", 8), ("redirect-own-pod-direct", 8)])
+def test_a_missing_rule_is_detected(name: str, minimum: int) -> None:
+    """Guards against a comparison that always reports equality."""
+    program = compile_spec(load_case(name), RESOLVERS)
+    pod_host = host_for(program)
+    nft_rules, iptables_rules = on_nftables(program, 4), on_iptables(program, 4)
+    result = [
+        describe_difference(compare(Side(iptables_rules, pod_host), Side(without(nft_rules, *position), pod_host)))
+        for position in rule_indexes(nft_rules)
+    ]
+    assert sum(bool(text) for text in result) >= minimum, result
 
 
-def test_without_a_listener_nothing_slips_by() -> None:
-    """iptables' TPROXY drops what finds nobody; nftables' goes on, to a rule that does."""
-    program = compile_spec(document("tproxy-inbound-ports"), RESOLVERS)
-    there = around(program)
-    whole = on_nftables(program, 4)
-    (place,) = (at for at in rule_indexes(whole) if isinstance(_rule(whole, at).target, Tproxy))
-    behind = (*place[:2], place[2] + 1)
-    assert _rule(whole, behind).comment.endswith(".no-listener")
-    found = compare(Side(on_iptables(program, 4), there), Side(without(whole, *behind), there)).difference
-    assert found is not None and found.conditions == ("no listener on the TPROXY port",)
-    assert (found.left.disposition, found.right.disposition) == ("dropped", "direct")
+def test_packets_are_dropped_without_a_tproxy_listener() -> None:
+    """iptables' TPROXY drops the packet itself. nftables' tproxy continues, so it needs an extra drop rule."""
+    program = compile_spec(load_case("tproxy-inbound-ports"), RESOLVERS)
+    pod_host = host_for(program)
+    nft_rules = on_nftables(program, 4)
+    (position,) = (at for at in rule_indexes(nft_rules) if isinstance(_rule(nft_rules, at).target, Tproxy))
+    next_position = (*position[:2], position[2] + 1)
+    assert _rule(nft_rules, next_position).comment.endswith(".no-listener")
+    result = compare(
+        Side(on_iptables(program, 4), pod_host), Side(without(nft_rules, *next_position), pod_host)
+    ).difference
+    assert result is not None and result.conditions == ("no listener on the TPROXY port",)
+    assert (result.left.disposition, result.right.disposition) == ("dropped", "direct")
 
 
-def _rule(held: RuleSet, at: tuple[int, ...]):
-    return held.tables[at[0]].chains[at[1]].rules[at[2]]
+def _rule(rule_set: RuleSet, at: tuple[int, ...]):
+    return rule_set.tables[at[0]].chains[at[1]].rules[at[2]]
 
 
-def test_what_no_process_sent() -> None:
-    """``! --uid-owner`` holds for it and ``skuid !=`` doesn't: in profile istio, where such a rule asks for an
-    interface as well, and nowhere else."""
-    seen = []
-    for path in sorted(FOLDER.iterdir()):
+def test_packets_without_an_owner() -> None:
+    """They match ``! --uid-owner`` but not ``skuid !=``. This affects only istio rules that also match an interface."""
+    all_differing = []
+    for path in sorted(CASES_DIRECTORY.iterdir()):
         for profile in PROFILES:
-            program = compile_spec(replace(document(path.name), profile=profile), RESOLVERS)
+            program = compile_spec(replace(load_case(path.name), profile=profile), RESOLVERS)
             rules = {rule.id: rule for rule in (*program.rules(), *(entry.rule for entry in program.entries))}
             differing = set(_orphan_differences(program))
             for rule_id in differing:
                 owners = [match for match in rules[rule_id].matches if isinstance(match, Owner)]
                 assert profile == "istio" and len(rules[rule_id].matches) > 1, rule_id
                 assert owners and all(match.negated for match in owners), rule_id
-            seen += differing
-    assert seen
+            all_differing += differing
+    assert all_differing
 
 
 def _orphan_differences(program: Program) -> Iterator[str]:
-    """The rules that a packet without a sender fits on one backend alone, as far as their owners decide it."""
-    held = {side.family: side for side in nft_ruleset.table_rule_sets(nftables.render(program, "pod"))}
+    """Yield the ids of rules whose owner match accepts an ownerless packet on only one backend."""
+    by_family = {side.family: side for side in nft_ruleset.table_rule_sets(nftables.render(program, "pod"))}
     orphan = Packet(4, 6, 0, 0, 0, 0)
-    fits: list[dict[str, bool]] = []
-    for rules in (on_iptables(program, 4), held[4]):
-        found: dict[str, bool] = {}
+    per_backend: list[dict[str, bool]] = []
+    for rules in (on_iptables(program, 4), by_family[4]):
+        matches_by_id: dict[str, bool] = {}
         for table in rules.tables:
             for chain in table.chains:
                 for rule in chain.rules:
                     owners = [match for match in rule.matches if isinstance(match, Owner)]
                     name = nftables.base_rule_id(rule.comment.removeprefix("meshnet:"))
-                    if owners or name in found or rule.comment.endswith(nftables.NO_OWNER_SUFFIX):
+                    if owners or name in matches_by_id or rule.comment.endswith(nftables.NO_OWNER_SUFFIX):
                         test = one_test(owners, World(host(), 4, None, None, None))  # type: ignore[arg-type]
-                        found[name] = found.get(name, False) or test is None or bool(test(orphan))
-        fits.append(found)
-    yield from (name for name in fits[0] if fits[0][name] != fits[1].get(name, fits[0][name]))
+                        matches_by_id[name] = matches_by_id.get(name, False) or test is None or bool(test(orphan))
+        per_backend.append(matches_by_id)
+    yield from (
+        name for name in per_backend[0] if per_backend[0][name] != per_backend[1].get(name, per_backend[0][name])
+    )

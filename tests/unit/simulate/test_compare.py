@@ -1,4 +1,4 @@
-"""Equal means equal for every packet; what isn't equal is shown by a packet that really makes the difference."""
+"""``compare`` reports equality only if it holds for every packet, and otherwise gives a real counterexample."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def rules(text: str, family: int = 4) -> RuleSet:
     return parse_iptables(text, family)
 
 
-def pair(one: str, other: str, family: int = 4):
-    return compare(side(rules(one, family)), side(rules(other, family)))
+def compare_texts(first: str, other: str, family: int = 4):
+    return compare(side(rules(first, family)), side(rules(other, family)))
 
 
 def outcome(pod: Pod, flow: Flow):
@@ -33,74 +33,74 @@ def outcome(pod: Pod, flow: Flow):
     return module._outcome(pod.inject(flow))
 
 
-def random_flows(held: RuleSet, seed: random.Random, count: int) -> list[Flow]:
-    known = mutations.constants(held, seed)
-    made = []
+def random_flows(rule_set: RuleSet, rng: random.Random, count: int) -> list[Flow]:
+    values = mutations.constants(rule_set, rng)
+    flows = []
     for _ in range(count):
-        way = seed.choice(("in", "out"))
-        made.append(
+        direction = rng.choice(("in", "out"))
+        flows.append(
             Flow(
-                way,
+                direction,
                 4,
-                seed.choice(("tcp", "tcp", "udp", "icmp")),
-                seed.choice(known["address"]),
-                seed.choice(known["address"]),
-                seed.choice(known["port"]) & 0xFFFF,
-                seed.choice(("eth0", "eth0", "eth1", "not-istio-nic")) if way == "in" else "",
-                seed.choice(known["id"]) if way == "out" else None,
-                seed.choice(known["id"]) if way == "out" else None,
-                seed.choice(known["mark"]),
-                seed.choice((40000, 53, 15053)),
-                state=seed.choice(("NEW", "NEW", "ESTABLISHED", "INVALID", "RELATED")),
+                rng.choice(("tcp", "tcp", "udp", "icmp")),
+                rng.choice(values["address"]),
+                rng.choice(values["address"]),
+                rng.choice(values["port"]) & 0xFFFF,
+                rng.choice(("eth0", "eth0", "eth1", "not-istio-nic")) if direction == "in" else "",
+                rng.choice(values["id"]) if direction == "out" else None,
+                rng.choice(values["id"]) if direction == "out" else None,
+                rng.choice(values["mark"]),
+                rng.choice((40000, 53, 15053)),
+                state=rng.choice(("NEW", "NEW", "ESTABLISHED", "INVALID", "RELATED")),
                 transparent=True,
             )
         )
-    return made
+    return flows
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("golden", sample(goldens(), every=9, name=lambda golden: golden[0]))
-def test_a_rule_set_is_what_it_is_also_with_independent_neighbours_swapped(golden: tuple[str, RuleSet]) -> None:
-    _, held = golden
-    assert compare(side(held), side(held)).equal
-    others = list(swaps(held))
+def test_swapping_independent_rules_makes_no_difference(golden: tuple[str, RuleSet]) -> None:
+    _, rule_set = golden
+    assert compare(side(rule_set), side(rule_set)).equal
+    others = list(swaps(rule_set))
     assert others, "there is always something to swap"
     for other in others:
-        assert compare(side(held), side(other)).equal
+        assert compare(side(rule_set), side(other)).equal
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("golden", sample(goldens(), every=9, name=lambda golden: golden[0]))
-def test_without_one_rule_random_packets_find_no_difference_that_it_denies(golden: tuple[str, RuleSet]) -> None:
-    """Of 12 rules each: the claim "equal" against 300 packets made of the constants."""
-    name, held = golden
-    seed = random.Random(name)
-    flows = random_flows(held, seed, 300)
-    whole = Pod([held], module._with_interfaces(host(), side(held), side(held), "eth0"))
-    ends = [outcome(whole, flow) for flow in flows]
+def test_random_packets_confirm_reported_equality(golden: tuple[str, RuleSet]) -> None:
+    """Delete 12 rules, one at a time. Whenever ``compare`` reports no difference, check it with 300 packets."""
+    name, rule_set = golden
+    rng = random.Random(name)
+    flows = random_flows(rule_set, rng, 300)
+    original = Pod([rule_set], module._with_interfaces(host(), side(rule_set), side(rule_set), "eth0"))
+    outcomes = [outcome(original, flow) for flow in flows]
     different = 0
-    for table_, chain, number in seed.sample(list(rule_indexes(held)), 12):
-        other = without(held, table_, chain, number)
-        found = compare(side(held), side(other))
-        if found.difference is not None:
+    for table_, chain, number in rng.sample(list(rule_indexes(rule_set)), 12):
+        other = without(rule_set, table_, chain, number)
+        result = compare(side(rule_set), side(other))
+        if result.difference is not None:
             different += 1
-            assert found.difference.summary
+            assert result.difference.summary
             continue
-        rest = Pod([other], module._with_interfaces(host(), side(held), side(other), "eth0"))
-        for flow, end in zip(flows, ends, strict=True):
-            now = outcome(rest, flow)
-            if "undecided" in (end[0], now[0]):
-                continue  # two walks can't be compared where neither knows; compare asks for both answers
-            assert now == end, f"{name}: rule {number + 1} of chain {chain}: {flow}"
+        rest = Pod([other], module._with_interfaces(host(), side(rule_set), side(other), "eth0"))
+        for flow, expected in zip(flows, outcomes, strict=True):
+            actual = outcome(rest, flow)
+            if "undecided" in (expected[0], actual[0]):
+                continue  # undecided outcomes cannot be compared; compare explores both results instead
+            assert actual == expected, f"{name}: rule {number + 1} of chain {chain}: {flow}"
     assert different
 
 
-def test_the_plainest_packet_is_shown_with_both_paths() -> None:
-    one = table(
+def test_simplest_counterexample_is_reported_with_both_paths() -> None:
+    first = table(
         "nat", "-A PREROUTING -p tcp -m tcp --dport 8080 -j RETURN", "-A PREROUTING -p tcp -j REDIRECT --to-ports 1"
     )
     other = table("nat", "-A PREROUTING -p tcp -j REDIRECT --to-ports 1")
-    difference = pair(one, other).difference
+    difference = compare_texts(first, other).difference
     assert difference is not None
     assert (difference.flow.port, difference.flow.direction, difference.flow.mark, difference.conditions) == (
         8080,
@@ -153,11 +153,11 @@ DIFFERENT = [
 ]
 
 
-@pytest.mark.parametrize(("name", "one", "other"), DIFFERENT)
-def test_small_differences_are_found(name: str, one: str, other: str) -> None:
-    assert not pair(table(name, one), table(name, other)).equal
-    assert not pair(table(name, other), table(name, one)).equal
-    assert pair(table(name, one), table(name, one)).equal
+@pytest.mark.parametrize(("name", "first", "other"), DIFFERENT)
+def test_small_differences_are_found(name: str, first: str, other: str) -> None:
+    assert not compare_texts(table(name, first), table(name, other)).equal
+    assert not compare_texts(table(name, other), table(name, first)).equal
+    assert compare_texts(table(name, first), table(name, first)).equal
 
 
 EIGHT = "-A INPUT -s 8.0.0.0/8 -j DROP"
@@ -178,32 +178,32 @@ SAME = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("name", "one", "other"), SAME)
-def test_two_ways_to_say_one_thing(name: str, one: tuple[str, ...], other: tuple[str, ...]) -> None:
-    found = pair(table(name, *one), table(name, *other))
-    assert found.equal, found.difference
+@pytest.mark.parametrize(("name", "first", "other"), SAME)
+def test_equivalent_rules_are_equal(name: str, first: tuple[str, ...], other: tuple[str, ...]) -> None:
+    result = compare_texts(table(name, *first), table(name, *other))
+    assert result.equal, result.difference
 
 
 def test_ipv6() -> None:
-    one = table("nat", "-A OUTPUT -d fd00::/8 -p tcp -j REDIRECT --to-ports 1")
+    first = table("nat", "-A OUTPUT -d fd00::/8 -p tcp -j REDIRECT --to-ports 1")
     other = table("nat", "-A OUTPUT -d fd00::/9 -p tcp -j REDIRECT --to-ports 1")
-    assert pair(one, one, 6).equal
-    difference = pair(one, other, 6).difference
+    assert compare_texts(first, first, 6).equal
+    difference = compare_texts(first, other, 6).difference
     assert difference is not None and difference.flow.destination >> 119 == 0xFD << 1 | 1
 
 
 def test_known_sets() -> None:
     text = table("filter", "-A INPUT -m set --match-set s src -j DROP")
-    blocks = [SetMember(block) for block in (module_block("10.0.0.0/8"), module_block("192.168.0.0/16"))]
-    with_sets = [replace(host(), sets=(AddressSet("s", ("net",), tuple(blocks[:count])),)) for count in (1, 2)]
-    sides = [Side(rules(text), each) for each in with_sets]
+    cidr_members = [SetMember(cidr) for cidr in (make_cidr("10.0.0.0/8"), make_cidr("192.168.0.0/16"))]
+    with_sets = [replace(host(), sets=(AddressSet("s", ("net",), tuple(cidr_members[:count])),)) for count in (1, 2)]
+    sides = [Side(rules(text), set_host) for set_host in with_sets]
     assert compare(sides[0], sides[0]).equal
     spelled = rules(table("filter", "-A INPUT -s 10.0.0.0/8 -j DROP"))
     assert compare(sides[0], Side(spelled, with_sets[0])).equal
 
 
 def test_known_sets_of_ports() -> None:
-    """Each side has its own, as two specs have; a port that is missing in the middle of one is found."""
+    """Each side has its own ipset, and a single missing port is detected."""
     text = table("filter", "-A INPUT -p tcp -m set --match-set {} dst -j DROP")
     sides = []
     for name, left_out in (("one", 0), ("two", 0), ("three", 1003)):
@@ -214,13 +214,13 @@ def test_known_sets_of_ports() -> None:
     assert difference is not None and difference.flow.port == 1003
 
 
-def module_block(text: str):
+def make_cidr(text: str):
     from meshnet.model.cidr import parse_cidr
 
     return parse_cidr(text)
 
 
-def many(count: int, kind: str, left_out: int = -1, seed: random.Random | None = None) -> RuleSet:
+def many_exclusions(count: int, kind: str, left_out: int = -1, rng: random.Random | None = None) -> RuleSet:
     lines = [
         f"-A OUT -d 10.{number // 250}.{number % 250}.0/24 -j RETURN"
         if kind == "block"
@@ -228,16 +228,16 @@ def many(count: int, kind: str, left_out: int = -1, seed: random.Random | None =
         for number in range(count)
         if number != left_out
     ]
-    if seed is not None:
-        seed.shuffle(lines)
+    if rng is not None:
+        rng.shuffle(lines)
     return rules(table("nat", ":OUT - [0:0]", "-A OUTPUT -p tcp -j OUT", *lines, OUT.replace("OUTPUT", "OUT")))
 
 
 @pytest.mark.parametrize("kind", ["block", "port"])
 def test_a_thousand_exclusions(kind: str) -> None:
-    whole = many(1000, kind)
-    assert compare(side(whole), side(many(1000, kind, seed=random.Random(1)))).equal
-    difference = compare(side(whole), side(many(1000, kind, left_out=777))).difference
+    original = many_exclusions(1000, kind)
+    assert compare(side(original), side(many_exclusions(1000, kind, seed=random.Random(1)))).equal
+    difference = compare(side(original), side(many_exclusions(1000, kind, left_out=777))).difference
     assert difference is not None
     if kind == "block":
         assert difference.flow.destination >> 8 == (10 << 16 | 3 << 8 | 27)
@@ -246,13 +246,13 @@ def test_a_thousand_exclusions(kind: str) -> None:
 
 
 @pytest.mark.conformance
-def test_a_real_rule_set_is_itself() -> None:
-    held = dict(goldens())["tproxy.golden"]
-    assert compare(side(held), side(held)).equal
+def test_a_real_rule_set_equals_itself() -> None:
+    rule_set = dict(goldens())["tproxy.golden"]
+    assert compare(side(rule_set), side(rule_set)).equal
 
 
-def test_another_route_is_a_difference_too() -> None:
-    held = rules(table("mangle", "-A OUTPUT -m mark --mark 1337 -j ACCEPT"))
+def test_routing_differences_are_detected() -> None:
+    rule_set = rules(table("mangle", "-A OUTPUT -m mark --mark 1337 -j ACCEPT"))
     lost = replace(host(), lookups=())
-    difference = compare(side(held), Side(held, lost)).difference
+    difference = compare(side(rule_set), Side(rule_set, lost)).difference
     assert difference is not None and difference.flow.mark == 1337

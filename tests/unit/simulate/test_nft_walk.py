@@ -1,4 +1,4 @@
-"""What nftables does and iptables doesn't: base chains at any place, and words that differ where nobody expects it."""
+"""Behaviour specific to nftables: arbitrary base chain priorities, and subtle differences from iptables."""
 
 from __future__ import annotations
 
@@ -29,24 +29,24 @@ def pod(*chains: str, on=None) -> Pod:
     return Pod(nft_ruleset.parse_nftables(tables(*chains)), on or host())
 
 
-def test_the_order_is_that_of_priorities_and_accept_ends_a_base_chain_alone() -> None:
-    made = pod(
+def test_chains_run_by_priority_and_accept_ends_only_one() -> None:
+    simulated = pod(
         chain("late", "filter hook output priority 0", "meta mark 0x7 drop"),
         chain("early", "filter hook output priority -300", "meta mark set 0x7 "),
         chain("middle", "route hook output priority -150", "accept", "drop"),
     )
-    trace = made.walk(outward())
+    trace = simulated.walk(outward())
     assert path(trace) == ["inet t early 1", "inet t middle 1", "inet t late 1"]
     assert trace.reason == "is dropped by rule 1 of inet t late"
 
 
 @pytest.mark.parametrize(("kind", "end"), [("route", "delivered"), ("filter", "left")])
-def test_a_mark_leads_elsewhere_behind_a_chain_of_type_route_alone(kind: str, end: str) -> None:
+def test_only_route_chains_reroute_on_a_new_mark(kind: str, end: str) -> None:
     trace = pod(chain("a", f"{kind} hook output priority -150", "meta mark set 0x539")).walk(outward())
     assert trace.end == end
 
 
-def test_the_second_chain_of_nat_is_asked_until_one_translates() -> None:
+def test_nat_chains_run_until_one_translates() -> None:
     first = chain("a", "nat hook output priority -100", "udp dport 53 redirect to :1", "accept")
     second = chain("b", "nat hook output priority -90", "meta l4proto tcp redirect to :2", "")
     third = chain("c", "nat hook output priority -80", "redirect to :3")
@@ -55,50 +55,50 @@ def test_the_second_chain_of_nat_is_asked_until_one_translates() -> None:
 
 
 @pytest.mark.parametrize(("priority", "end"), [(0, "dropped"), (-150, "delivered")])
-def test_a_chain_behind_translation_sees_the_new_port(priority: int, end: str) -> None:
+def test_chain_after_nat_sees_the_new_port(priority: int, end: str) -> None:
     captured = chain("a", "nat hook prerouting priority -100", "tcp dport 80 redirect to :15006")
-    asking = chain("b", f"filter hook prerouting priority {priority}", "tcp dport 15006 drop")
-    assert pod(captured, asking).walk(inward()).end == end
+    filtering = chain("b", f"filter hook prerouting priority {priority}", "tcp dport 15006 drop")
+    assert pod(captured, filtering).walk(inward()).end == end
 
 
-def test_tproxy_without_a_listener_goes_on() -> None:
+def test_tproxy_without_a_listener_continues() -> None:
     rules = chain("a", "filter hook prerouting priority -150", "meta l4proto tcp tproxy to :15006 accept", "drop")
-    alone = replace(host(), assume_listeners=False)
-    assert pod(rules, on=alone).walk(inward()).reason == "is dropped by rule 2 of inet t a"
-    listening = replace(alone, listeners=(Listener("sidecar", "tcp", 15006, transparent=True),))
+    no_listeners = replace(host(), assume_listeners=False)
+    assert pod(rules, on=no_listeners).walk(inward()).reason == "is dropped by rule 2 of inet t a"
+    listening = replace(no_listeners, listeners=(Listener("sidecar", "tcp", 15006, transparent=True),))
     assert pod(rules, on=listening).walk(inward()).captured
 
 
-def test_what_no_process_sends_has_no_owner() -> None:
+def test_owner_matches_fail_without_a_socket() -> None:
     rules = chain("a", "filter hook prerouting priority -150", "meta skuid != 5 drop", "meta skgid 0 drop")
     assert pod(rules).walk(inward()).end == "delivered"
     out = chain("a", "filter hook output priority 0", "meta skuid != 5 drop")
     assert pod(out).walk(outward(uid=5)).end == "left" and pod(out).walk(outward(uid=6)).end == "dropped"
 
 
-def test_a_zone_has_what_was_let_go_tracked() -> None:
-    let_go = chain("a", "filter hook prerouting priority -300", "notrack", "ct zone set 1")
+def test_setting_a_zone_overrides_notrack() -> None:
+    untracked = chain("a", "filter hook prerouting priority -300", "notrack", "ct zone set 1")
     state = chain("b", "filter hook input priority 0", "ct state new drop")
-    assert pod(let_go, state).walk(inward()).end == "dropped"
-    theirs = table("raw", "-A PREROUTING -j NOTRACK", "-A PREROUTING -j CT --zone 1")
-    theirs += table("filter", "-A INPUT -m conntrack --ctstate NEW -j DROP")
-    assert Pod([iptables.parse_iptables(theirs, 4)], host()).walk(inward()).end == "delivered"
+    assert pod(untracked, state).walk(inward()).end == "dropped"
+    iptables_rules = table("raw", "-A PREROUTING -j NOTRACK", "-A PREROUTING -j CT --zone 1")
+    iptables_rules += table("filter", "-A INPUT -m conntrack --ctstate NEW -j DROP")
+    assert Pod([iptables.parse_iptables(iptables_rules, 4)], host()).walk(inward()).end == "delivered"
 
 
-def test_what_isn_t_known_is_undecided() -> None:
+def test_unknown_expressions_are_undecided() -> None:
     rules = chain("a", "filter hook output priority 0", "tcp dport 80 limit rate 5/second drop", "accept")
     assert pod(rules).walk(outward(port=81)).end == "left"
     assert pod(rules).walk(outward()).disposition == "undecided"
     assert pod(chain("a", "filter hook output priority 0", "ct helper set x")).walk(outward()).end == "undecided"
 
 
-def test_beside_iptables_tables() -> None:
-    """In order where there is one; refused where no text tells."""
-    ours = nft_ruleset.parse_nftables(tables(chain("a", "route hook output priority -150", "drop")))
-    both = merge_by_family((iptables.parse_iptables(OWNER, 4), *ours))
-    assert [held.family for held in both] == [4, 6]
+def test_mixed_with_iptables_tables() -> None:
+    """Chains run in priority order, and a tie is an error."""
+    nft_rules = nft_ruleset.parse_nftables(tables(chain("a", "route hook output priority -150", "drop")))
+    both = merge_by_family((iptables.parse_iptables(OWNER, 4), *nft_rules))
+    assert [rule_set.family for rule_set in both] == [4, 6]
     assert path(Pod(both, host()).walk(outward())) == ["raw OUTPUT 1", "inet t a 1"]
-    tied = merge_by_family((iptables.parse_iptables(table("mangle", "-A OUTPUT -j ACCEPT"), 4), *ours))
+    tied = merge_by_family((iptables.parse_iptables(table("mangle", "-A OUTPUT -j ACCEPT"), 4), *nft_rules))
     with pytest.raises(RulesError, match="ambiguous chain order"):
         Pod(tied, host())
     with pytest.raises(RulesError, match="conntrack"):
@@ -106,7 +106,7 @@ def test_beside_iptables_tables() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs"),
+    ("nft_rules", "iptables_rules"),
     [
         ("ip saddr { 10.0.0.0/8, 192.168.0.0/16 } drop", ["-s 10.0.0.0/8 -j DROP", "-s 192.168.0.0/16 -j DROP"]),
         ("iifname { eth0, lo } drop", ["-i eth0 -j DROP", "-i lo -j DROP"]),
@@ -116,18 +116,18 @@ def test_beside_iptables_tables() -> None:
         ("fib daddr type local drop", ["-m addrtype --dst-type LOCAL -j DROP"]),
     ],
 )
-def test_sets_are_what_several_rules_are(ours: str, theirs: list[str]) -> None:
-    held = nft_ruleset.parse_nftables(tables(chain("a", "filter hook prerouting priority -150", ours)))[0]
-    rules = [f"-A PREROUTING {rule}" for rule in theirs]
-    found = compare(Side(iptables.parse_iptables(table("mangle", *rules), 4), host()), Side(held, host()))
-    assert found.difference is None
-    fewer = compare(Side(iptables.parse_iptables(table("mangle", *rules[:-1]), 4), host()), Side(held, host()))
+def test_a_set_equals_several_rules(nft_rules: str, iptables_rules: list[str]) -> None:
+    rule_set = nft_ruleset.parse_nftables(tables(chain("a", "filter hook prerouting priority -150", nft_rules)))[0]
+    rules = [f"-A PREROUTING {rule}" for rule in iptables_rules]
+    result = compare(Side(iptables.parse_iptables(table("mangle", *rules), 4), host()), Side(rule_set, host()))
+    assert result.difference is None
+    fewer = compare(Side(iptables.parse_iptables(table("mangle", *rules[:-1]), 4), host()), Side(rule_set, host()))
     assert fewer.difference is not None
 
 
-def test_out_of_reach_in_a_table_with_several_base_chains() -> None:
-    """An end in one base chain keeps nothing from another; a chain that a verdict map names may be reached."""
-    held = nft_ruleset.parse_nftables(
+def test_unreachable_rules_with_several_base_chains() -> None:
+    """An accept doesn't shadow other base chains, and a chain in a verdict map may be reachable."""
+    rule_set = nft_ruleset.parse_nftables(
         tables(
             chain("a", "filter hook output priority -150", "accept"),
             chain("b", "nat hook output priority -100", "meta l4proto tcp accept", "tcp dport 80 drop", "jump c"),
@@ -137,15 +137,17 @@ def test_out_of_reach_in_a_table_with_several_base_chains() -> None:
             chain("f", "", "drop"),
         )
     )[0]
-    found = {f"{item.position.chain} {item.position.number}": item for item in find_unreachable_rules(held, [host()])}
-    assert set(found) == {"b 2", "e 1", "f 1"}
-    assert [taker.number for taker in found["b 2"].shadowed_by] == [1]
-    assert found["e 1"].undecided_reason and found["f 1"].in_unused_chain
+    result = {
+        f"{item.position.chain} {item.position.number}": item for item in find_unreachable_rules(rule_set, [host()])
+    }
+    assert set(result) == {"b 2", "e 1", "f 1"}
+    assert [blocker.number for blocker in result["b 2"].shadowed_by] == [1]
+    assert result["e 1"].undecided_reason and result["f 1"].in_unused_chain
 
 
-def test_what_finds_no_listener_is_reached() -> None:
+def test_fallback_after_tproxy_is_reachable() -> None:
     rules = chain(
         "a", "filter hook prerouting priority -150", "meta l4proto tcp tproxy to :1 accept", "meta l4proto tcp drop"
     )
-    held = nft_ruleset.parse_nftables(tables(rules))[0]
-    assert find_unreachable_rules(held, [host()]) == ()
+    rule_set = nft_ruleset.parse_nftables(tables(rules))[0]
+    assert find_unreachable_rules(rule_set, [host()]) == ()

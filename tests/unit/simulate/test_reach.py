@@ -1,4 +1,4 @@
-"""A rule that is said to be out of reach is hit by nothing, and the rules without it do the same."""
+"""A rule reported as unreachable never matches, and deleting it changes nothing."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ from tests.unit.simulate.pods import table
 from tests.unit.simulate.test_compare import random_flows
 
 
-def found(text: str, family: int = 4):
-    held = parse_iptables(text, family)
-    return find_unreachable_rules(held, (host(), with_matching_addresses(held, host())))
+def unreachable(text: str, family: int = 4):
+    rule_set = parse_iptables(text, family)
+    return find_unreachable_rules(rule_set, (host(), with_matching_addresses(rule_set, host())))
 
 
-def told(text: str, family: int = 4) -> list[tuple[RulePosition, tuple[RulePosition, ...]]]:
-    return [(item.position, item.shadowed_by) for item in found(text, family) if not item.undecided_reason]
+def shadowed(text: str, family: int = 4) -> list[tuple[RulePosition, tuple[RulePosition, ...]]]:
+    return [(item.position, item.shadowed_by) for item in unreachable(text, family) if not item.undecided_reason]
 
 
 def at(chain: str, number: int, name: str = "mangle") -> RulePosition:
     return RulePosition(name, chain, number)
 
 
-def test_a_rule_behind_one_that_takes_everything() -> None:
+def test_shadowed_by_one_rule() -> None:
     text = table("mangle", "-A PREROUTING -p tcp -j ACCEPT", "-A PREROUTING -p tcp -m tcp --dport 80 -j DROP")
-    assert told(text) == [(at("PREROUTING", 2), (at("PREROUTING", 1),))]
+    assert shadowed(text) == [(at("PREROUTING", 2), (at("PREROUTING", 1),))]
 
 
-def test_two_rules_that_take_everything_together() -> None:
+def test_shadowed_by_two_rules_together() -> None:
     text = table(
         "mangle",
         "-A OUTPUT -p tcp -m tcp --dport 0:99 -j ACCEPT",
@@ -45,10 +45,10 @@ def test_two_rules_that_take_everything_together() -> None:
         "-A OUTPUT -p tcp -m owner --uid-owner 7 -j DROP",
         "-A OUTPUT -p udp -j DROP",
     )
-    assert told(text) == [(at("OUTPUT", 3), (at("OUTPUT", 1), at("OUTPUT", 2)))]
+    assert shadowed(text) == [(at("OUTPUT", 3), (at("OUTPUT", 1), at("OUTPUT", 2)))]
 
 
-def test_what_takes_in_a_chain_below_is_told_by_the_rule_that_leads_there() -> None:
+def test_blocker_in_a_subchain_is_reported_as_the_jump() -> None:
     text = table(
         "nat",
         ":IN - [0:0]",
@@ -56,10 +56,10 @@ def test_what_takes_in_a_chain_below_is_told_by_the_rule_that_leads_there() -> N
         "-A OUTPUT -p tcp -m owner --uid-owner 7 -j REDIRECT --to-ports 1",
         "-A IN -p tcp -j REDIRECT --to-ports 2",
     )
-    assert told(text) == [(at("OUTPUT", 2, "nat"), (at("OUTPUT", 1, "nat"),))]
+    assert shadowed(text) == [(at("OUTPUT", 2, "nat"), (at("OUTPUT", 1, "nat"),))]
 
 
-def test_what_the_rules_that_lead_there_keep_out() -> None:
+def test_blocked_in_the_calling_chain() -> None:
     text = table(
         "mangle",
         ":T - [0:0]",
@@ -69,41 +69,41 @@ def test_what_the_rules_that_lead_there_keep_out() -> None:
         "-A T -p udp -j DROP",
         "-A T -j DROP",
     )
-    assert told(text) == [(at("T", 1), (at("PREROUTING", 1),)), (at("T", 2), ())]
+    assert shadowed(text) == [(at("T", 1), (at("PREROUTING", 1),)), (at("T", 2), ())]
 
 
-def test_what_another_table_took() -> None:
+def test_shadowed_from_another_table() -> None:
     text = table("raw", "-A PREROUTING -p udp -j DROP") + table("mangle", "-A INPUT -p udp -i eth0 -j ACCEPT")
-    assert told(text) == [(at("INPUT", 1), (at("PREROUTING", 1, "raw"),))]
+    assert shadowed(text) == [(at("INPUT", 1), (at("PREROUTING", 1, "raw"),))]
 
 
-def test_an_end_in_an_earlier_hook_of_the_table_takes_nothing_from_a_later_one() -> None:
+def test_accept_does_not_shadow_a_later_hook() -> None:
     text = table("mangle", "-A PREROUTING -j ACCEPT", "-A INPUT -p tcp -j ACCEPT", "-A INPUT -p tcp -j DROP")
-    assert told(text) == [(at("INPUT", 2), (at("INPUT", 1),))]
+    assert shadowed(text) == [(at("INPUT", 2), (at("INPUT", 1),))]
 
 
-def test_a_port_that_was_translated_on_the_way() -> None:
+def test_shadowed_by_port_translation() -> None:
     text = table("nat", "-A PREROUTING -p tcp -m tcp --dport 80 -j REDIRECT --to-ports 15006") + table(
         "filter", "-A INPUT -i eth0 -p tcp -m tcp --dport 80 -m conntrack --ctstate NEW -j DROP"
     )
-    assert told(text) == [(at("INPUT", 1, "filter"), (at("PREROUTING", 1, "nat"),))]
-    assert told(text.replace("NEW", "RELATED")) == []
+    assert shadowed(text) == [(at("INPUT", 1, "filter"), (at("PREROUTING", 1, "nat"),))]
+    assert shadowed(text.replace("NEW", "RELATED")) == []
 
 
-def test_a_chain_that_nothing_leads_to_is_told_once() -> None:
+def test_unused_chain_is_reported_once() -> None:
     text = table("mangle", ":LOST - [0:0]", "-A LOST -p tcp -j DROP", "-A LOST -p udp -j DROP", "-A INPUT -j ACCEPT")
-    (only,) = found(text)
+    (only,) = unreachable(text)
     assert (only.position, only.in_unused_chain, only.shadowed_by) == (at("LOST", 1), True, ())
 
 
-def test_of_a_chain_behind_a_rule_out_of_reach_only_that_rule_is_told() -> None:
+def test_only_the_unreachable_jump_is_reported() -> None:
     text = table("mangle", ":T - [0:0]", "-A INPUT -j ACCEPT", "-A INPUT -p tcp -j T", "-A T -p tcp -j DROP")
-    assert told(text) == [(at("INPUT", 2), (at("INPUT", 1),))]
+    assert shadowed(text) == [(at("INPUT", 2), (at("INPUT", 1),))]
 
 
-def test_a_goto_doesn_t_come_back() -> None:
+def test_goto_shadows_later_rules() -> None:
     text = table("mangle", ":T - [0:0]", "-A INPUT -p tcp -g T", "-A INPUT -p tcp -j DROP", "-A T -p udp -j DROP")
-    assert (at("INPUT", 2), (at("INPUT", 1),)) in told(text)
+    assert (at("INPUT", 2), (at("INPUT", 1),)) in shadowed(text)
 
 
 def test_marks_that_a_rule_has_set() -> None:
@@ -113,7 +113,7 @@ def test_marks_that_a_rule_has_set() -> None:
         "-A PREROUTING -p tcp -m mark --mark 7 -j ACCEPT",
         "-A PREROUTING -p tcp -m mark --mark 8 -j DROP",
     )
-    assert told(text) == [(at("PREROUTING", 3), ())]
+    assert shadowed(text) == [(at("PREROUTING", 3), ())]
 
 
 UNKNOWN = [
@@ -124,11 +124,11 @@ UNKNOWN = [
 
 
 @pytest.mark.parametrize("lines", UNKNOWN)
-def test_a_match_that_nobody_knows_hides_nothing(lines: tuple[str, ...]) -> None:
-    assert found(table("mangle", *lines)) == ()
+def test_unknown_match_shadows_nothing(lines: tuple[str, ...]) -> None:
+    assert unreachable(table("mangle", *lines)) == ()
 
 
-DOUBTFUL = [
+UNDECIDED_CASES = [
     ("-A INPUT -p tcp -j SYNPROXY --mss 1460", "-A INPUT -p tcp -m tcp --dport 80 -j DROP"),
     ("-A INPUT -p tcp -m tcp --tcp-flags FIN FIN -j DROP",),
     ("-A INPUT -p icmp -m icmp --icmp-type 3/4 -j DROP",),
@@ -138,65 +138,65 @@ DOUBTFUL = [
 ]
 
 
-@pytest.mark.parametrize("lines", DOUBTFUL)
-def test_what_can_t_be_told_isn_t_told(lines: tuple[str, ...]) -> None:
-    (only,) = found(table("mangle", *lines))
+@pytest.mark.parametrize("lines", UNDECIDED_CASES)
+def test_unsimulated_features_are_undecided(lines: tuple[str, ...]) -> None:
+    (only,) = unreachable(table("mangle", *lines))
     assert only.undecided_reason and only.position.number == len(lines)
 
 
 def test_a_segment_in_the_middle_of_a_connection_reaches_nat() -> None:
     syn = "--tcp-flags FIN,SYN,RST,ACK SYN"
-    assert found(table("nat", f"-A OUTPUT -p tcp -m tcp ! {syn} -j RETURN", "-A OUTPUT -p tcp -j RETURN")) == ()
+    assert unreachable(table("nat", f"-A OUTPUT -p tcp -m tcp ! {syn} -j RETURN", "-A OUTPUT -p tcp -j RETURN")) == ()
 
 
-def test_sysctls_and_the_pod_s_address_don_t_matter() -> None:
-    assert found(table("mangle", "-A INPUT -d 198.51.100.0/24 -j DROP", "-A FORWARD -p tcp -j DROP")) == ()
-    assert found(table("mangle", "-A INPUT -i eth0 -s 127.0.0.0/8 -j DROP")) == ()
-    assert found(table("nat", "-A OUTPUT -s 127.0.0.6/32 -o net1 -j RETURN")) == ()
-    assert found(table("nat", "-A OUTPUT -d 10.96.0.10/32 -o eth0 -p udp -j REDIRECT --to-ports 53")) == ()
+def test_sysctls_and_pod_address_are_ignored() -> None:
+    assert unreachable(table("mangle", "-A INPUT -d 198.51.100.0/24 -j DROP", "-A FORWARD -p tcp -j DROP")) == ()
+    assert unreachable(table("mangle", "-A INPUT -i eth0 -s 127.0.0.0/8 -j DROP")) == ()
+    assert unreachable(table("nat", "-A OUTPUT -s 127.0.0.6/32 -o net1 -j RETURN")) == ()
+    assert unreachable(table("nat", "-A OUTPUT -d 10.96.0.10/32 -o eth0 -p udp -j REDIRECT --to-ports 53")) == ()
 
 
 def test_ipv6() -> None:
     text = table("mangle", "-A INPUT -s 2001:db8::/32 -j ACCEPT", "-A INPUT -s 2001:db8:1::/48 -j DROP")
-    assert told(text, 6) == [(at("INPUT", 2), (at("INPUT", 1),))]
+    assert shadowed(text, 6) == [(at("INPUT", 2), (at("INPUT", 1),))]
 
 
-def test_of_a_long_list_the_entries_inside_others() -> None:
+def test_covered_entry_in_a_merged_run() -> None:
     lines = [f"-A OUTPUT -d 10.{n}.0.0/16 -j RETURN" for n in range(MIN_MERGED_RUN)]
-    more = ["-A OUTPUT -d 10.3.4.0/24 -j RETURN", "-A OUTPUT -d 10.200.0.0/16 -j RETURN", "-A OUTPUT -p tcp -j ACCEPT"]
-    assert told(table("mangle", *lines, *more)) == [(at("OUTPUT", MIN_MERGED_RUN + 1), (at("OUTPUT", 4),))]
+    extra = ["-A OUTPUT -d 10.3.4.0/24 -j RETURN", "-A OUTPUT -d 10.200.0.0/16 -j RETURN", "-A OUTPUT -p tcp -j ACCEPT"]
+    assert shadowed(table("mangle", *lines, *extra)) == [(at("OUTPUT", MIN_MERGED_RUN + 1), (at("OUTPUT", 4),))]
 
 
-def test_a_long_list_that_is_out_of_reach() -> None:
+def test_unreachable_merged_run() -> None:
     lines = [f"-A OUTPUT -d 10.{n}.0.0/16 -j RETURN" for n in range(MIN_MERGED_RUN)]
-    assert told(table("mangle", "-A OUTPUT -j ACCEPT", *lines)) == [(at("OUTPUT", 2), (at("OUTPUT", 1),))]
+    assert shadowed(table("mangle", "-A OUTPUT -j ACCEPT", *lines)) == [(at("OUTPUT", 2), (at("OUTPUT", 1),))]
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("golden", sample(goldens(), every=9, name=lambda golden: golden[0]))
-def test_without_such_a_rule_nothing_is_different_and_no_packet_meets_it(golden: tuple[str, RuleSet]) -> None:
-    """``compare`` says so for every packet, and 300 random ones don't meet it."""
-    name, held = golden
-    told = find_unreachable_rules(held, (host(), with_matching_addresses(held, host())))
-    pod = Pod([held], module._with_interfaces(host(), side(held), side(held), "eth0"))
-    met = set()
-    for flow in random_flows(held, random.Random(name), 300):
-        met |= {(hop.table, hop.chain, hop.number) for hop in pod.walk(flow).hops if hop.rule is not None}
-    for item in told:
-        place = item.position
-        assert (place.table, place.chain, place.number) not in met
+def test_unreachable_rules_never_match_and_can_be_deleted(golden: tuple[str, RuleSet]) -> None:
+    """Checked with 300 random packets, and exhaustively with ``compare``."""
+    name, rule_set = golden
+    results = find_unreachable_rules(rule_set, (host(), with_matching_addresses(rule_set, host())))
+    pod = Pod([rule_set], module._with_interfaces(host(), side(rule_set), side(rule_set), "eth0"))
+    matched = set()
+    for flow in random_flows(rule_set, random.Random(name), 300):
+        matched |= {(hop.table, hop.chain, hop.number) for hop in pod.walk(flow).hops if hop.rule is not None}
+    for item in results:
+        position = item.position
+        assert (position.table, position.chain, position.number) not in matched
         if item.undecided_reason:
             continue
-        tables = [one.name for one in held.tables]
-        chains = [one.name for one in held.tables[tables.index(place.table)].chains]
-        where = tables.index(place.table), chains.index(place.chain), place.number - 1
-        assert compare(side(held), side(without(held, *where))).equal, f"{name}: {place}"
-        for taker in item.shadowed_by:
-            assert taker != place
+        tables = [entry.name for entry in rule_set.tables]
+        chains = [entry.name for entry in rule_set.tables[tables.index(position.table)].chains]
+        indexes = tables.index(position.table), chains.index(position.chain), position.number - 1
+        assert compare(side(rule_set), side(without(rule_set, *indexes))).equal, f"{name}: {position}"
+        for blocker in item.shadowed_by:
+            assert blocker != position
 
 
 @pytest.mark.parametrize(("family", "cidr"), [(4, "198.18.0.0/24"), (4, "198.18.0.8/30"), (6, "2001:db8:2::/64")])
 def test_the_subnet_of_a_simulated_interface_does_not_hide_a_rule(family: int, cidr: str) -> None:
     """The host has no eth1, so the simulator adds it. If eth1 got this subnet, the first rule would always match."""
     text = table("nat", "-A OUTPUT -o eth1 -j RETURN", "-A OUTPUT -o lo -j RETURN", f"-A OUTPUT -d {cidr} -j ACCEPT")
-    assert found(text, family) == ()
+    assert unreachable(text, family) == ()

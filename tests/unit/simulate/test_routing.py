@@ -9,61 +9,61 @@ from meshnet.simulate.routing import Routing
 from tests.unit.simulate.pods import POD, POD6, link, number
 
 OUT, OUT6 = number("203.0.113.9"), number("2001:db8::9")
-DEFAULT = tuple(Route(parse_cidr(block), "eth0") for block in ("0.0.0.0/0", "::/0"))
+DEFAULT = tuple(Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0"))
 
 
-def routing(family=4, *links, routes=DEFAULT, lookups=(), **more):
-    return Routing(Host((LOOPBACK_LINK, *(links or (link(),))), tuple(routes), tuple(lookups), **more), family)
+def routing(family=4, *links, routes=DEFAULT, lookups=(), **overrides):
+    return Routing(Host((LOOPBACK_LINK, *(links or (link(),))), tuple(routes), tuple(lookups), **overrides), family)
 
 
-def found(where, destination, mark=0, **more):
-    answer = where.find(destination, 0, mark, more.pop("in_link", "lo"), **more)
-    return None if answer is None else (answer.kind, answer.link)
+def look_up(router, destination, mark=0, **overrides):
+    route = router.find(destination, 0, mark, overrides.pop("in_link", "lo"), **overrides)
+    return None if route is None else (route.kind, route.link)
 
 
-@pytest.mark.parametrize(("family", "mine", "beside"), [(4, POD, "10.1.0.9"), (6, POD6, "fd01::9")])
-def test_what_the_links_own_addresses_bring(family, mine, beside):
-    where = routing(family)
-    assert found(where, number(mine)) == ("local", "eth0")
-    assert found(where, number(beside)) == ("unicast", "eth0")
-    assert found(where, number("127.0.0.9" if family == 4 else "::1")) == ("local", "lo")
-    assert found(routing(family, routes=()), OUT if family == 4 else OUT6) is None
+@pytest.mark.parametrize(("family", "local", "neighbour"), [(4, POD, "10.1.0.9"), (6, POD6, "fd01::9")])
+def test_implicit_routes(family, local, neighbour):
+    router = routing(family)
+    assert look_up(router, number(local)) == ("local", "eth0")
+    assert look_up(router, number(neighbour)) == ("unicast", "eth0")
+    assert look_up(router, number("127.0.0.9" if family == 4 else "::1")) == ("local", "lo")
+    assert look_up(routing(family, routes=()), OUT if family == 4 else OUT6) is None
 
 
-def test_a_broadcast_is_ipv4_s_alone():
-    assert found(routing(), number("10.1.0.255")) == ("broadcast", "eth0")
-    assert found(routing(4, link("eth0", "10.1.0.2/31")), number("10.1.0.3")) == ("unicast", "eth0")
+def test_broadcast_route_needs_a_large_enough_subnet():
+    assert look_up(routing(), number("10.1.0.255")) == ("broadcast", "eth0")
+    assert look_up(routing(4, link("eth0", "10.1.0.2/31")), number("10.1.0.3")) == ("unicast", "eth0")
 
 
-def test_the_longest_prefix_wins_and_of_two_alike_the_first():
+def test_longest_prefix_wins_then_first_added():
     routes = (*DEFAULT, Route(parse_cidr("203.0.113.0/24"), "net1"), Route(parse_cidr("203.0.113.0/24"), "net2"))
-    assert found(routing(routes=routes), OUT) == ("unicast", "net1")
+    assert look_up(routing(routes=routes), OUT) == ("unicast", "net1")
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_a_policy_rule_asks_for_the_mark(family):
+def test_policy_rule_matches_the_mark(family):
     everything = parse_cidr("0.0.0.0/0" if family == 4 else "::/0")
-    where = routing(
+    router = routing(
         family,
         routes=(*DEFAULT, Route(everything, "lo", 133, "local")),
         lookups=(RoutingRule(family, 109, 133, Mark(0x539, 0xFFF)),),
     )
-    far = OUT if family == 4 else OUT6
-    assert found(where, far, 0x1539) == ("local", "lo")
-    assert found(where, far, 0x538) == ("unicast", "eth0")
-    assert "fwmark" in str(where.find(far, 0, 0x539, "lo"))
+    remote = OUT if family == 4 else OUT6
+    assert look_up(router, remote, 0x1539) == ("local", "lo")
+    assert look_up(router, remote, 0x538) == ("unicast", "eth0")
+    assert "fwmark" in str(router.find(remote, 0, 0x539, "lo"))
 
 
-def test_rules_by_priority_and_one_that_is_ahead_of_local():
+def test_policy_rules_run_in_priority_order():
     first = (RoutingRule(4, 0, 77), RoutingRule(4, 5, 133))
     routes = (Route(parse_cidr(f"{POD}/32"), "x", 133), Route(parse_cidr("203.0.113.9/32"), "x", 133))
-    where = routing(routes=routes, lookups=first)
-    assert found(where, number(POD)) == ("local", "eth0")
-    assert found(where, OUT) == ("unicast", "x")
+    router = routing(routes=routes, lookups=first)
+    assert look_up(router, number(POD)) == ("local", "eth0")
+    assert look_up(router, OUT) == ("unicast", "x")
 
 
 @pytest.mark.parametrize(
-    ("lookup", "fits"),
+    ("lookup", "matches"),
     [
         (RoutingRule(4, 5, 133), True),
         (RoutingRule(6, 5, 133), False),
@@ -76,18 +76,18 @@ def test_rules_by_priority_and_one_that_is_ahead_of_local():
         (RoutingRule(4, 5, 133, source=parse_cidr("10.0.0.0/8")), False),
     ],
 )
-def test_what_a_policy_rule_asks(lookup, fits):
-    where = routing(routes=(*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "x", 133)), lookups=(lookup,))
-    assert (found(where, OUT) == ("unicast", "x")) is fits
+def test_policy_rule_selectors(lookup, matches):
+    router = routing(routes=(*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "x", 133)), lookups=(lookup,))
+    assert (look_up(router, OUT) == ("unicast", "x")) is matches
 
 
-def test_a_rule_that_forbids_and_a_route_that_throws():
-    where = routing(lookups=(RoutingRule(4, 5, 0, Mark(1), kind="prohibit"),))
-    assert (found(where, OUT, 1), found(where, OUT)) == (("prohibit", ""), ("unicast", "eth0"))
+def test_prohibit_rule_and_throw_route():
+    router = routing(lookups=(RoutingRule(4, 5, 0, Mark(1), kind="prohibit"),))
+    assert (look_up(router, OUT, 1), look_up(router, OUT)) == (("prohibit", ""), ("unicast", "eth0"))
     thrown = routing(
         routes=(*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "", 133, "throw")), lookups=(RoutingRule(4, 5, 133),)
     )
-    assert found(thrown, OUT) == ("unicast", "eth0")
+    assert look_up(thrown, OUT) == ("unicast", "eth0")
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_a_rule_that_forbids_and_a_route_that_throws():
         (6, "2001:db8::9", "UNICAST"),
     ],
 )
-def test_kinds_of_addresses(family, address, kind):
+def test_address_types(family, address, kind):
     assert routing(family).address_type(number(address)) == kind
 
 
@@ -122,17 +122,17 @@ def source(family, destination, *links, via="eth0"):
     return routing(family, *links).select_source(via, number(destination))
 
 
-def test_whose_address_masquerading_takes():
+def test_source_address_selection():
     two = link("eth0", "10.1.0.2/24", "10.2.0.2/24", "fd01::2/64", "fd02::2/64")
-    assert source(4, "10.2.0.9", two) == number("10.2.0.2"), "the one whose network has it"
+    assert source(4, "10.2.0.9", two) == number("10.2.0.2"), "same subnet"
     assert source(4, "8.8.8.8", two) == number("10.1.0.2")
-    assert source(6, "fd02::9", two) == number("fd02::2"), "the one with most bits alike"
-    assert source(4, "8.8.8.8", two, via="lo") == number("10.1.0.2"), "lo's own stays here"
+    assert source(6, "fd02::9", two) == number("fd02::2"), "longest common prefix"
+    assert source(4, "8.8.8.8", two, via="lo") == number("10.1.0.2"), "addresses on lo are never used"
     assert source(4, "8.8.8.8", Link("eth0", (Address(6, 1, 64),))) is None
 
 
 @pytest.mark.parametrize(
-    ("address", "settings", "said"),
+    ("address", "settings", "error"),
     [
         ("203.0.113.9", {}, ""),
         ("203.0.113.9", {"rp_filter": 1}, ""),
@@ -143,23 +143,23 @@ def test_whose_address_masquerading_takes():
         ("10.1.0.255", {}, "martian source"),
     ],
 )
-def test_whose_source_is_believed(address, settings, said):
+def test_reverse_path_check(address, settings, error):
     eth0 = link("eth0", f"{POD}/24", **settings)
-    where = routing(4, eth0, link("net1", "10.9.0.2/24"))
-    assert where.reverse_path_error(number(address), number(POD), 0, eth0).startswith(said)
-    assert bool(where.reverse_path_error(number(address), number(POD), 0, eth0)) is bool(said)
+    router = routing(4, eth0, link("net1", "10.9.0.2/24"))
+    assert router.reverse_path_error(number(address), number(POD), 0, eth0).startswith(error)
+    assert bool(router.reverse_path_error(number(address), number(POD), 0, eth0)) is bool(error)
 
 
-def test_without_a_way_back_the_filter_decides():
+def test_missing_reverse_route_matters_only_with_rp_filter():
     for strict in (0, 1):
         eth0 = link("eth0", f"{POD}/24", rp_filter=strict)
         assert bool(routing(4, eth0, routes=()).reverse_path_error(OUT, number(POD), 0, eth0)) is bool(strict)
 
 
-def test_a_mark_counts_for_the_way_back_where_it_was_asked_to():
+def test_src_valid_mark_uses_the_mark_for_the_reverse_path():
     """src_valid_mark with TPROXY's mark makes every client a martian."""
     routes = (*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "lo", 133, "local"))
-    for asked, said in ((False, ""), (True, "martian source")):
-        eth0 = link("eth0", f"{POD}/24", src_valid_mark=asked)
-        where = routing(4, eth0, routes=routes, lookups=(RoutingRule(4, 109, 133, Mark(0x539)),))
-        assert where.reverse_path_error(OUT, number(POD), 0x539, eth0)[: len(said) or None] == said
+    for enabled, error in ((False, ""), (True, "martian source")):
+        eth0 = link("eth0", f"{POD}/24", src_valid_mark=enabled)
+        router = routing(4, eth0, routes=routes, lookups=(RoutingRule(4, 109, 133, Mark(0x539)),))
+        assert router.reverse_path_error(OUT, number(POD), 0x539, eth0)[: len(error) or None] == error

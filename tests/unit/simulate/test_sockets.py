@@ -14,51 +14,51 @@ def name(sock):
 
 
 ANY = Listener("any", "tcp", 80)
-FOUR = Listener("four", "tcp", 80, 4)
-MINE = Listener("mine", "tcp", 80, None, 7)
-VERY = Listener("very", "tcp", 80, 4, 7)
+IPV4_ONLY = Listener("four", "tcp", 80, 4)
+BOUND = Listener("bound", "tcp", 80, None, 7)
+EXACT = Listener("exact", "tcp", 80, 4, 7)
 
 
-def test_the_best_fit_listens_in_any_order():
-    for listeners in ((ANY, FOUR, MINE, VERY), (VERY, MINE, FOUR, ANY)):
-        held = sockets(*listeners)
-        assert name(held.find_listener(4, TCP, 7, 80)) == "very"
-        assert name(held.find_listener(4, TCP, 8, 80)) == "four"
-        assert name(held.find_listener(6, TCP, 7, 80)) == "mine"
-        assert name(held.find_listener(6, TCP, 8, 80)) == "any"
+def test_most_specific_listener_wins():
+    for listeners in ((ANY, IPV4_ONLY, BOUND, EXACT), (EXACT, BOUND, IPV4_ONLY, ANY)):
+        table = sockets(*listeners)
+        assert name(table.find_listener(4, TCP, 7, 80)) == "exact"
+        assert name(table.find_listener(4, TCP, 8, 80)) == "four"
+        assert name(table.find_listener(6, TCP, 7, 80)) == "bound"
+        assert name(table.find_listener(6, TCP, 8, 80)) == "any"
 
 
-def test_another_port_protocol_or_family_is_nobody_s():
-    held = sockets(FOUR)
+def test_port_protocol_and_family_must_match():
+    table = sockets(IPV4_ONLY)
     assert (
-        held.find_listener(4, TCP, 7, 81),
-        held.find_listener(4, UDP, 7, 80),
-        held.find_listener(6, TCP, 7, 80),
+        table.find_listener(4, TCP, 7, 81),
+        table.find_listener(4, UDP, 7, 80),
+        table.find_listener(6, TCP, 7, 80),
     ) == (None,) * 3
 
 
-def test_a_connection_goes_before_who_listens_and_only_between_its_own_ends():
-    held = sockets(ANY)
-    held.connect(Sock("one", 4, TCP, 7, 80, peer=9, peer_port=1000))
-    assert name(held.find(4, TCP, 9, 1000, 7, 80)) == "one"
-    assert name(held.find(4, TCP, 9, 1001, 7, 80)) == "any"
-    assert name(held.find(4, TCP, 7, 80, 9, 1000)) is None
-    held.reset()
-    assert name(held.find(4, TCP, 9, 1000, 7, 80)) == "any"
+def test_connected_socket_wins_for_its_own_tuple():
+    table = sockets(ANY)
+    table.connect(Sock("one", 4, TCP, 7, 80, peer=9, peer_port=1000))
+    assert name(table.find(4, TCP, 9, 1000, 7, 80)) == "one"
+    assert name(table.find(4, TCP, 9, 1001, 7, 80)) == "any"
+    assert name(table.find(4, TCP, 7, 80, 9, 1000)) is None
+    table.reset()
+    assert name(table.find(4, TCP, 9, 1000, 7, 80)) == "any"
 
 
-def test_tproxy_finds_the_connection_first_then_who_listens_where_it_says():
-    held = sockets(Listener("proxy", "tcp", 15006, transparent=True), ANY)
-    assert name(held.find_for_tproxy(4, TCP, 9, 1000, 7, 80, (7, 15006))) == "proxy"
-    held.connect(Sock("one", 4, TCP, 7, 80, peer=9, peer_port=1000))
-    assert name(held.find_for_tproxy(4, TCP, 9, 1000, 7, 80, (7, 15006))) == "one"
-    assert held.find_for_tproxy(4, TCP, 9, 1, 7, 80, (7, 15007)) is None
+def test_tproxy_prefers_a_connection_to_the_listener():
+    table = sockets(Listener("proxy", "tcp", 15006, transparent=True), ANY)
+    assert name(table.find_for_tproxy(4, TCP, 9, 1000, 7, 80, (7, 15006))) == "proxy"
+    table.connect(Sock("one", 4, TCP, 7, 80, peer=9, peer_port=1000))
+    assert name(table.find_for_tproxy(4, TCP, 9, 1000, 7, 80, (7, 15006))) == "one"
+    assert table.find_for_tproxy(4, TCP, 9, 1, 7, 80, (7, 15007)) is None
 
 
-def test_whoever_is_not_known_is_assumed_where_facts_are_assumptions():
-    held = sockets(assume_listeners=True)
-    assert name(held.find_receiver(4, TCP, 9, 1, 7, 80)) == "application"
-    assert name(held.find_receiver(4, UDP, 9, 1, 7, 53)) == ""
-    assert held.find(4, TCP, 9, 1, 7, 80) is None
-    assert held.find_for_tproxy(6, TCP, 9, 1, 7, 80, (0, 15006)).transparent
+def test_assumed_listeners():
+    table = sockets(assume_listeners=True)
+    assert name(table.find_receiver(4, TCP, 9, 1, 7, 80)) == "application"
+    assert name(table.find_receiver(4, UDP, 9, 1, 7, 53)) == ""
+    assert table.find(4, TCP, 9, 1, 7, 80) is None
+    assert table.find_for_tproxy(6, TCP, 9, 1, 7, 80, (0, 15006)).transparent
     assert sockets().find_receiver(4, TCP, 9, 1, 7, 80) is None

@@ -1,4 +1,4 @@
-"""What the kernel does with one packet."""
+"""Simulating the path of a single packet."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_without_rules_everything_is_direct() -> None:
 
 
 @pytest.mark.parametrize(("to", "source", "family"), [(POD, CLIENT, 4), (POD6, CLIENT6, 6)])
-def test_redirect_inbound_takes_the_link_s_address(to, source, family) -> None:
+def test_inbound_redirect_uses_the_interface_address(to, source, family) -> None:
     trace = walk(REDIRECT, inward(to, source=source))
     assert (trace.disposition, trace.port, format_address(family, trace.to)) == ("inbound-proxy", 15006, to)
     assert path(trace) == ["nat PREROUTING 1"]
@@ -50,10 +50,10 @@ def test_redirect_inbound_takes_the_link_s_address(to, source, family) -> None:
 def test_redirect_outbound_goes_to_loopback(to, family, expected) -> None:
     trace = walk(REDIRECT, outward(to))
     assert (trace.disposition, trace.port, format_address(family, trace.to)) == ("outbound-proxy", 15001, expected)
-    assert [hop.hook for hop in trace.hops if hop.table == "nat"] == ["OUTPUT"], "nat isn't asked again on lo"
+    assert [hop.hook for hop in trace.hops if hop.table == "nat"] == ["OUTPUT"], "nat doesn't run again on lo"
 
 
-def test_redirect_by_a_link_without_an_address_drops() -> None:
+def test_redirect_on_an_interface_without_an_address_drops() -> None:
     assert walk(REDIRECT, inward(to=POD, interface="tap0"), host(link(), link("tap0", "fd02::1/64"))).end == "dropped"
 
 
@@ -62,19 +62,19 @@ def test_tproxy_keeps_the_destination_and_marks() -> None:
     assert (trace.disposition, trace.port, trace.mark, trace.to) == ("inbound-proxy", 15006, 0x539, number(POD))
 
 
-def test_tproxy_to_nobody_and_to_an_ordinary_socket_drops() -> None:
+def test_tproxy_drops_without_a_transparent_listener() -> None:
     for listeners in ((), (Listener("sidecar", "tcp", 15006),)):
         assert walk(TPROXY, inward(), host(listeners=listeners, assume_listeners=False)).end == "dropped"
     transparent = host(listeners=(Listener("sidecar", "tcp", 15006, transparent=True),), assume_listeners=False)
     assert walk(TPROXY, inward(), transparent).socket == "sidecar"
 
 
-def test_tproxy_drops_what_belongs_to_an_open_connection() -> None:
+def test_tproxy_drops_packets_of_an_ordinary_connection() -> None:
     trace = walk(TPROXY, inward(state="ESTABLISHED"))
     assert (trace.end, "not transparent" in trace.hops[-1].verdict) == ("dropped", True)
 
 
-def test_tproxy_of_what_is_for_others_needs_the_policy_route() -> None:
+def test_tproxy_to_a_remote_address_needs_the_policy_route() -> None:
     flow = inward(REMOTE)
     assert walk(TPROXY, flow).disposition == "inbound-proxy"
     trace = walk(TPROXY, flow, host(policy=False))
@@ -84,13 +84,13 @@ def test_tproxy_of_what_is_for_others_needs_the_policy_route() -> None:
     )
 
 
-def test_tproxy_without_a_way_to_the_socket_is_never_forwarded() -> None:
+def test_tproxy_packet_is_never_forwarded() -> None:
     trace = walk(TPROXY.replace("0x539", "0x1"), inward(REMOTE), host(forwards=(4,)))
     assert trace.end == "dropped" and "no local route" in trace.reason
 
 
-def test_types_of_ipv6_addresses_are_asked_for_all_at_once() -> None:
-    """xt_addrtype.c: of what is listed each has to hold, and an own address is a unicast address as well."""
+def test_ipv6_address_types_must_all_match() -> None:
+    """As in xt_addrtype.c, every listed type must hold, and a local address is also a unicast address."""
     for types, expected in (("LOCAL,MULTICAST", False), ("LOCAL", True), ("UNICAST", True), ("UNSPEC", False)):
         rules = table("filter", f"-A INPUT -m addrtype --dst-type {types} -j DROP")
         trace = walk(rules, inward(POD6, source=CLIENT6))
@@ -102,26 +102,26 @@ def test_src_valid_mark_makes_a_marked_packet_a_martian() -> None:
     assert trace.end == "dropped" and "martian source" in trace.reason
 
 
-def test_the_mark_leads_back_to_lo_and_is_kept() -> None:
+def test_marked_packet_loops_back_with_its_mark() -> None:
     rules = table("mangle", "-A OUTPUT -j MARK --set-mark 0x539", "-A PREROUTING -i lo -m mark --mark 0x539 -j ACCEPT")
     trace = walk(rules, outward())
     assert (trace.end, trace.mark) == ("delivered", 0x539)
     assert path(trace) == ["mangle OUTPUT 1", "mangle PREROUTING 1"]
 
 
-def test_output_rules_see_the_first_route_s_interface() -> None:
+def test_output_rules_see_the_original_interface() -> None:
     rules = table("mangle", "-A OUTPUT -j MARK --set-mark 0x539") + table(
         "nat", "-A OUTPUT -o lo -p tcp -j REDIRECT --to-ports 1", "-A OUTPUT -o eth0 -p tcp -j REDIRECT --to-ports 2"
     )
     assert path(walk(rules, outward())) == ["mangle OUTPUT 1", "nat OUTPUT 2"]
 
 
-def test_postrouting_sees_the_last_one() -> None:
+def test_postrouting_sees_the_final_interface() -> None:
     rules = table("mangle", "-A OUTPUT -j MARK --set-mark 0x539", "-A POSTROUTING -o lo", "-A POSTROUTING -o eth0")
     assert path(walk(rules, outward())) == ["mangle OUTPUT 1", "mangle POSTROUTING 1"]
 
 
-def test_the_first_look_up_is_made_with_the_sender_s_mark() -> None:
+def test_first_route_lookup_uses_the_socket_mark() -> None:
     assert walk("", outward(mark=0x539)).end == "delivered"
 
 
@@ -140,7 +140,7 @@ def test_loopback_comes_in_only_with_route_localnet() -> None:
     assert walk("", inward("::1", source=CLIENT6)).end == "dropped"
 
 
-def test_ipv6_loopback_can_t_be_reached_from_a_link_by_translation_either() -> None:
+def test_dnat_cannot_reach_ipv6_loopback_from_outside() -> None:
     rules = table("nat", "-A PREROUTING -p tcp -j DNAT --to-destination [::1]:8080")
     assert walk(rules, inward(POD6, source=CLIENT6)).reason == "is dropped: there is no route to ::1 from eth0"
 
@@ -155,7 +155,7 @@ def test_reverse_path_filter() -> None:
     assert walk("", flow, host(*loose)).end == "delivered"
 
 
-def test_an_own_address_from_outside_is_a_martian() -> None:
+def test_local_source_from_outside_is_a_martian() -> None:
     assert walk("", inward(source=POD)).reason.startswith("is dropped: martian source")
 
 
@@ -185,21 +185,21 @@ OWNERS = [
 ]
 
 
-@pytest.mark.parametrize(("words", "uid", "gid", "fits"), OWNERS)
-def test_owners(words, uid, gid, fits) -> None:
-    trace = walk(table("filter", f"-A OUTPUT -m owner {words} -j DROP"), outward(uid=uid, gid=gid, groups=(8, 9)))
-    assert (trace.end == "dropped") is fits
+@pytest.mark.parametrize(("options", "uid", "gid", "matches"), OWNERS)
+def test_owners(options, uid, gid, matches) -> None:
+    trace = walk(table("filter", f"-A OUTPUT -m owner {options} -j DROP"), outward(uid=uid, gid=gid, groups=(8, 9)))
+    assert (trace.end == "dropped") is matches
 
 
 @pytest.mark.parametrize(
-    ("words", "fits"),
+    ("options", "matches"),
     [("! --uid-owner 1337", True), ("--uid-owner 0", False), ("! --uid-owner 1 --gid-owner 0", False)],
 )
-def test_what_has_no_socket_fits_only_what_is_negated(words, fits) -> None:
-    rules = table("mangle", f"-A POSTROUTING -m owner {words} -j DROP")
+def test_packet_without_a_socket_matches_only_negated_owners(options, matches) -> None:
+    rules = table("mangle", f"-A POSTROUTING -m owner {options} -j DROP")
     links = (link(), link("vm0", "10.3.0.1/24"))
     flow = inward(REMOTE, source="10.3.0.2", interface="vm0")
-    assert (walk(rules, flow, host(*links, forwards=(4,))).end == "dropped") is fits
+    assert (walk(rules, flow, host(*links, forwards=(4,))).end == "dropped") is matches
 
 
 STATES = [
@@ -216,10 +216,10 @@ STATES = [
 ]
 
 
-@pytest.mark.parametrize(("words", "state", "fits"), STATES)
-def test_states(words, state, fits) -> None:
-    trace = walk(table("filter", f"-A INPUT -m conntrack {words} -j DROP"), inward(state=state))
-    assert (trace.end == "dropped") is fits
+@pytest.mark.parametrize(("options", "state", "matches"), STATES)
+def test_states(options, state, matches) -> None:
+    trace = walk(table("filter", f"-A INPUT -m conntrack {options} -j DROP"), inward(state=state))
+    assert (trace.end == "dropped") is matches
 
 
 def test_nat_is_for_new_connections_only() -> None:
@@ -228,7 +228,7 @@ def test_nat_is_for_new_connections_only() -> None:
         assert (trace.disposition, path(trace)) == ("direct", [])
 
 
-def test_notrack_keeps_nat_away_and_the_first_ct_target_holds() -> None:
+def test_notrack_skips_nat_and_the_first_ct_target_wins() -> None:
     raw = table("raw", "-A PREROUTING -j CT --notrack", "-A PREROUTING -j CT --zone 3")
     trace = walk(raw + REDIRECT, inward())
     assert (trace.disposition, trace.hops[1].verdict) == ("direct", "already tracked")
@@ -266,7 +266,7 @@ def test_marks_and_connection_marks() -> None:
     assert [hop.mark for hop in walk(rules, inward()).hops if hop.rule] == [0xF0, 0xF1, 0xF1, 0xE, 0xE, 0, 0xE]
 
 
-def test_dnat_elsewhere_is_a_capture() -> None:
+def test_dnat_to_a_remote_address_counts_as_intercepted() -> None:
     trace = walk(table("nat", "-A OUTPUT -p tcp -j DNAT --to-destination 198.51.100.1:8080"), outward())
     assert (trace.disposition, trace.end, trace.port, trace.link) == ("captured", "left", 8080, "eth0")
     assert format_address(4, trace.to) == "198.51.100.1"
@@ -279,7 +279,7 @@ def test_masquerade_and_snat() -> None:
 
 
 def test_masquerade_on_lo_takes_the_address_of_another_link() -> None:
-    """IPv4 the first one, IPv6 the one that is most like the destination; both were seen in random packets."""
+    """IPv4 uses the first address and IPv6 the longest common prefix. The fuzzer found both cases."""
     links = (link(), link("eth1", "10.2.0.2/24", "fd02::2/64"))
     rules = table("mangle", "-A OUTPUT -j MARK --set-mark 0x539") + table("nat", "-A POSTROUTING -j MASQUERADE")
     assert format_address(4, walk(rules, outward("10.2.0.1"), host(*links)).source) == POD
@@ -319,13 +319,13 @@ def test_sockets_and_address_types() -> None:
         (6, {128: "NEW", 129: "INVALID", 1: "INVALID", 135: "UNTRACKED", 143: "UNTRACKED"}),
     ],
 )
-def test_icmp_begins_with_a_question(family: int, kinds: dict[int, str]) -> None:
+def test_only_icmp_requests_start_a_connection(family: int, kinds: dict[int, str]) -> None:
     to, source = (POD, CLIENT) if family == 4 else (POD6, CLIENT6)
     for kind, state in kinds.items():
         flow = inward(to, kind, source, transport="icmp")
-        for asked in ("NEW", "INVALID", "UNTRACKED"):
-            rules = table("filter", f"-A INPUT -m conntrack --ctstate {asked} -j DROP")
-            assert (walk(rules, flow).end == "dropped") == (asked == state), (kind, asked)
+        for rule_state in ("NEW", "INVALID", "UNTRACKED"):
+            rules = table("filter", f"-A INPUT -m conntrack --ctstate {rule_state} -j DROP")
+            assert (walk(rules, flow).end == "dropped") == (rule_state == state), (kind, rule_state)
 
 
 @pytest.mark.parametrize(
@@ -346,14 +346,14 @@ def test_icmp_begins_with_a_question(family: int, kinds: dict[int, str]) -> None
         ("ff02::1", POD6, "dropped"),
     ],
 )
-def test_groups_and_everybody(source: str, to: str, end: str) -> None:
-    """Nothing of it is forwarded, as the default route would have it."""
+def test_multicast_and_broadcast(source: str, to: str, end: str) -> None:
+    """These packets are never forwarded, despite the default route."""
     listens = Listener("udp", "udp", 53)
     on = host(forwards=(4, 6), assume_listeners=False, listeners=(listens,))
     assert walk("", inward(to, 53, source, transport="udp"), on).end == end
 
 
-def test_a_group_is_taken_to_be_joined_where_nothing_is_known() -> None:
+def test_multicast_membership_is_assumed_with_listeners() -> None:
     assert walk("", inward("224.0.0.251", 5353, transport="udp"), host(forwards=(4,))).end == "delivered"
 
 
@@ -385,19 +385,19 @@ def test_sets() -> None:
     assert walk(rules, outward(to="198.51.100.1"), known).end == "left"
 
 
-def test_what_has_no_ports_is_in_no_set_of_them() -> None:
+def test_icmp_is_never_in_a_port_set() -> None:
     known = host(sets=(AddressSet("few", ("port",), (SetMember(ports=(0, 90)),)),))
-    for no, ends in (("", ("dropped", "delivered")), ("! ", ("delivered", "dropped"))):
-        rules = table("filter", f"-A INPUT -m set {no}--match-set few dst -j DROP")
-        assert (walk(rules, inward(), known).end, walk(rules, inward(port=8, transport="icmp"), known).end) == ends
+    for negation, outcomes in (("", ("dropped", "delivered")), ("! ", ("delivered", "dropped"))):
+        rules = table("filter", f"-A INPUT -m set {negation}--match-set few dst -j DROP")
+        assert (walk(rules, inward(), known).end, walk(rules, inward(port=8, transport="icmp"), known).end) == outcomes
 
 
-def test_what_isn_t_known_is_never_guessed() -> None:
+def test_unknown_matches_and_targets_are_undecided() -> None:
     limited = table("filter", "-A INPUT -p udp -m limit --limit 1/s -j DROP", "-A INPUT -m limit --limit 1/s -j {}")
     trace = walk(limited.format("DROP"), inward())
     assert (trace.disposition, path(trace)) == ("undecided", ["filter INPUT 2"])
     assert "rule 2 of filter INPUT" in trace.reason
-    assert walk(limited.format("LOG"), inward()).disposition == "direct", "either way it goes on"
+    assert walk(limited.format("LOG"), inward()).disposition == "direct", "LOG doesn't affect the packet"
     assert walk(table("filter", "-A INPUT -j NFQUEUE"), inward()).disposition == "undecided"
     assert walk(table("filter", "-A INPUT -m owner --gid-owner java -j DROP"), inward()).disposition == "undecided"
 
@@ -408,7 +408,7 @@ def test_rejected() -> None:
     )
 
 
-def test_policy_rules_ask_for_uids_blocks_and_nothing() -> None:
+def test_policy_rule_selectors() -> None:
     extra = Route(parse_cidr("0.0.0.0/0"), "eth1", 7)
     links = (link(), link("eth1", "10.2.0.2/24"))
     for lookup, leaves in (
@@ -427,13 +427,13 @@ def test_a_foreign_source_needs_a_transparent_socket() -> None:
     assert walk("", outward(POD, source=CLIENT, transparent=True)).end == "delivered"
 
 
-def test_broadcasts_and_names_of_links() -> None:
+def test_broadcast_type_and_interface_wildcard() -> None:
     rules = table("filter", "-A INPUT -i eth+ -m addrtype --dst-type BROADCAST -j DROP")
     assert walk(rules, inward("10.1.0.255", transport="udp")).end == "dropped"
 
 
 @pytest.mark.parametrize(
-    ("lines", "said"),
+    ("lines", "message"),
     [
         (
             ("-A INPUT -j NOWHERE",),
@@ -454,29 +454,29 @@ def test_broadcasts_and_names_of_links() -> None:
         ((":A - [0:0]", ":INPUT ACCEPT", "-A A -j INPUT"), "cannot jump to built-in chain INPUT"),
     ],
 )
-def test_what_no_kernel_would_have_taken_is_said(lines, said) -> None:
+def test_invalid_rules_are_reported(lines, message) -> None:
     with pytest.raises(RulesError) as caught:
         pod(table("filter", *lines))
-    assert said in caught.value.problems[0]
+    assert message in caught.value.problems[0]
 
 
-def test_a_later_packet_finds_what_an_earlier_one_left() -> None:
-    """Without ``walk``, which forgets."""
-    made = pod(REDIRECT)
-    first = made.inject(inward())
+def test_later_packet_reuses_the_conntrack_entry() -> None:
+    """Uses ``inject``, because ``walk`` resets the conntrack table."""
+    simulated = pod(REDIRECT)
+    first = simulated.inject(inward())
     assert first.sock is not None
-    again = made.inject(inward())
+    again = simulated.inject(inward())
     assert again.packet.port == 15006
-    assert [hop for hop in again.packet.hops if hop[1] == "nat"] == [], "its rules aren't asked a second time"
+    assert [hop for hop in again.packet.hops if hop[1] == "nat"] == [], "the nat rules run only once"
 
 
-def test_two_connections_of_the_same_ends_get_different_ports() -> None:
-    made = pod(REDIRECT)
-    made.inject(inward(port=80))
-    second = made.inject(inward(port=81))
+def test_colliding_connections_get_different_source_ports() -> None:
+    simulated = pod(REDIRECT)
+    simulated.inject(inward(port=80))
+    second = simulated.inject(inward(port=81))
     assert second.packet.source_port != 40000, "one socket can't tell them apart otherwise (nf_nat_core.c)"
 
 
-def test_a_mask_with_holes_is_undecided() -> None:
+def test_non_contiguous_mask_is_undecided() -> None:
     assert walk(table("filter", "-A INPUT -s 10.0.0.1/255.0.0.255 -j DROP"), inward()).end == "undecided"
     assert Cidr(4, 0, 0).covers_all

@@ -1,4 +1,4 @@
-"""A pod whose questions are noted: what answers alike is done with a packet, and nothing else."""
+"""A WatchedPod narrows the region to the packets that its rules treat like the sample."""
 
 from __future__ import annotations
 
@@ -11,40 +11,40 @@ from meshnet.simulate.watched import WatchedPod
 from tests.unit.simulate.pods import REMOTE, host, number, outward, pod, table
 
 
-def watching(*ports):
+def make_tracker(*ports):
     fields = {"port": ports, "mark": (0,), "state": (FIRST_PACKET_STATE,), "protocol": (6,), "uid": (0,)}
-    watch = RegionTracker({name: Dimension(name, list(values)) for name, values in fields.items()}, False)
-    watch.start_region({name: (1 << len(values)) - 1 for name, values in fields.items()})
-    return watch
+    tracker = RegionTracker({name: Dimension(name, list(values)) for name, values in fields.items()}, False)
+    tracker.start_region({name: (1 << len(values)) - 1 for name, values in fields.items()})
+    return tracker
 
 
-def walked(rules, *ports):
-    """What is left of a region of ports when its most ordinary packet has been walked."""
-    watch = watching(*ports)
-    WatchedPod([parse_iptables(rules, 4)], host(), watch).walk(outward(port=ports[0]))
-    return [port for place, port in enumerate(ports) if watch.region["port"] >> place & 1]
+def remaining_ports(rules, *ports):
+    """Simulate a packet to the first port and return the ports that remain in its region."""
+    tracker = make_tracker(*ports)
+    WatchedPod([parse_iptables(rules, 4)], host(), tracker).walk(outward(port=ports[0]))
+    return [port for index, port in enumerate(ports) if tracker.region["port"] >> index & 1]
 
 
 @pytest.mark.parametrize(
-    ("rule", "kept"),
+    ("rule", "expected"),
     [
         ("-p tcp --dport 80 -j ACCEPT", [80]),
         ("-p udp --dport 80 -j ACCEPT", [80, 443, 22]),
         ("-p tcp -m multiport --dports 80,22 -j ACCEPT", [80, 22]),
     ],
 )
-def test_a_walk_keeps_what_its_rules_tell_not_apart(rule, kept):
-    assert walked(table("mangle", f"-A OUTPUT {rule}"), 80, 443, 22) == kept
+def test_region_keeps_ports_that_rules_do_not_distinguish(rule, expected):
+    assert remaining_ports(table("mangle", f"-A OUTPUT {rule}"), 80, 443, 22) == expected
 
 
-def test_a_rule_that_is_never_reached_asks_nothing():
+def test_unreached_rule_does_not_split_the_region():
     rules = table("mangle", "-A OUTPUT -j ACCEPT", "-A OUTPUT -p tcp --dport 80 -j DROP")
-    assert walked(rules, 80, 443) == [80, 443]
+    assert remaining_ports(rules, 80, 443) == [80, 443]
 
 
-def test_watched_or_not_a_packet_goes_the_same_way():
+def test_watching_does_not_change_the_path():
     rules = table("nat", "-A OUTPUT -p tcp --dport 80 -j REDIRECT --to-ports 15001")
-    seen = WatchedPod([parse_iptables(rules, 4)], host(), watching(80, 443)).walk(outward())
+    watched = WatchedPod([parse_iptables(rules, 4)], host(), make_tracker(80, 443)).walk(outward())
     plain = pod(rules).walk(outward())
-    assert (seen.port, seen.to, seen.hops) == (plain.port, plain.to, plain.hops)
+    assert (watched.port, watched.to, watched.hops) == (plain.port, plain.to, plain.hops)
     assert number(REMOTE) != plain.to

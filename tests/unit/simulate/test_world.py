@@ -1,4 +1,4 @@
-"""What matches ask of a packet and what targets do to it; that a kernel does the same is tests/netns/test_fuzz.py."""
+"""Simulated matches and targets. tests/netns/test_fuzz.py checks them against the kernel."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from meshnet.simulate.world import UNSURE
 from tests.unit.simulate.pods import CLIENT, CLIENT6, POD, POD6, host, inward, number, outward, path, table, walk
 
 
-def mangled(*rules, flow=None, on=None):
+def walk_mangle(*rules, flow=None, on=None):
     return walk(table("mangle", *(f"-A PREROUTING {rule}" for rule in rules)), flow or inward(), on)
 
 
@@ -24,16 +24,18 @@ def mangled(*rules, flow=None, on=None):
         ("LOG", "delivered"),
     ],
 )
-def test_how_it_ends(target, end):
-    assert mangled(f"-j {target}").end == end
+def test_result_of_each_target(target, end):
+    assert walk_mangle(f"-j {target}").end == end
 
 
-def test_a_reject_is_told_apart_from_a_drop():
+def test_reject_differs_from_drop():
     assert walk(table("filter", "-A INPUT -p tcp -j REJECT --reject-with tcp-reset"), inward()).end == "rejected"
 
 
-def test_what_goes_on_is_a_hop_all_the_same():
-    assert path(mangled("-j LOG", "-p tcp", "-j ACCEPT", "-j DROP")) == [f"mangle PREROUTING {n}" for n in (1, 2, 3)]
+def test_non_terminal_rules_appear_in_the_trace():
+    assert path(walk_mangle("-j LOG", "-p tcp", "-j ACCEPT", "-j DROP")) == [
+        f"mangle PREROUTING {n}" for n in (1, 2, 3)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -48,26 +50,26 @@ def test_what_goes_on_is_a_hop_all_the_same():
     ],
 )
 def test_marks(target, before, after):
-    assert mangled(f"-j MARK {target}", flow=inward(mark=before)).hops[0].mark == after
+    assert walk_mangle(f"-j MARK {target}", flow=inward(mark=before)).hops[0].mark == after
 
 
-def test_a_mark_goes_to_the_connection_and_back_under_both_masks():
-    found = mangled(
+def test_connmark_save_and_restore_use_both_masks():
+    trace = walk_mangle(
         "-j CONNMARK --save-mark --nfmask 0xff --ctmask 0xff",
         "-j MARK --set-mark 0",
         "-j CONNMARK --restore-mark --nfmask 0xf --ctmask 0xf",
         "-m connmark --mark 0x39 -j DROP",
         flow=inward(mark=0x539),
     )
-    assert (found.end, found.hops[-1].mark) == ("dropped", 9)
+    assert (trace.end, trace.hops[-1].mark) == ("dropped", 9)
 
 
-def test_a_connection_s_mark_is_put_without_touching_the_packet_s():
-    found = mangled("-j CONNMARK --set-xmark 0x5/0xf", "-m connmark --mark 5 -j DROP", flow=inward(mark=1))
-    assert (found.end, found.hops[-1].mark) == ("dropped", 1)
+def test_setting_the_connection_mark_keeps_the_packet_mark():
+    trace = walk_mangle("-j CONNMARK --set-xmark 0x5/0xf", "-m connmark --mark 5 -j DROP", flow=inward(mark=1))
+    assert (trace.end, trace.hops[-1].mark) == ("dropped", 1)
 
 
-def test_what_isn_t_tracked_has_no_connection():
+def test_untracked_packet_has_no_connection():
     rules = table("raw", "-A PREROUTING -j CT --notrack") + table(
         "mangle", "-A PREROUTING -m conntrack --ctstate UNTRACKED -j DROP"
     )
@@ -80,116 +82,120 @@ TPROXY = "-p tcp -j TPROXY --on-port 15006 --on-ip {} --tproxy-mark 0x539"
 
 
 @pytest.mark.parametrize(("to", "any_address"), [(POD, "0.0.0.0"), (POD6, "::")])
-def test_tproxy_gives_the_packet_to_a_socket_and_leaves_its_ends(to, any_address):
-    found = mangled(TPROXY.format(any_address), flow=inward(to, source="10.1.0.1" if to == POD else "fd01::1"))
-    assert (found.end, found.captured, found.to, found.mark) == ("delivered", True, number(to), 0x539)
+def test_tproxy_assigns_a_socket_and_keeps_the_destination(to, any_address):
+    trace = walk_mangle(TPROXY.format(any_address), flow=inward(to, source="10.1.0.1" if to == POD else "fd01::1"))
+    assert (trace.end, trace.captured, trace.to, trace.mark) == ("delivered", True, number(to), 0x539)
 
 
 def test_tproxy_without_a_listener_drops():
-    deaf = host(assume_listeners=False, listeners=(Listener("app", "tcp", 80),))
-    assert mangled(TPROXY.format("0.0.0.0"), on=deaf).end == "dropped"
+    no_proxy = host(assume_listeners=False, listeners=(Listener("app", "tcp", 80),))
+    assert walk_mangle(TPROXY.format("0.0.0.0"), on=no_proxy).end == "dropped"
     plain = host(assume_listeners=False, listeners=(Listener("proxy", "tcp", 15006),))
-    assert mangled(TPROXY.format("0.0.0.0"), on=plain).end in ("dropped", "rejected", "delivered")
+    assert walk_mangle(TPROXY.format("0.0.0.0"), on=plain).end in ("dropped", "rejected", "delivered")
 
 
-def test_an_action_behind_a_doubtful_condition_is_undecided_but_for_what_changes_nothing():
-    assert mangled("-m limit --limit 1/min -j DROP").end == "undecided"
-    assert mangled("-m limit --limit 1/min -j LOG").end == "delivered"
-    assert mangled("-m limit --limit 1/min -p udp -j DROP").end == "delivered"
+def test_unknown_match_is_undecided_unless_the_target_is_passive():
+    assert walk_mangle("-m limit --limit 1/min -j DROP").end == "undecided"
+    assert walk_mangle("-m limit --limit 1/min -j LOG").end == "delivered"
+    assert walk_mangle("-m limit --limit 1/min -p udp -j DROP").end == "delivered"
 
 
-def test_a_target_of_nat_is_done_once_for_a_connection():
+def test_only_the_first_nat_target_applies():
     rules = table("nat", "-A OUTPUT -p tcp -j REDIRECT --to-ports 1", "-A OUTPUT -p tcp -j REDIRECT --to-ports 2")
     assert (walk(rules, outward()).port, path(walk(rules, outward()))) == (1, ["nat OUTPUT 1"])
 
 
-def fits(words, flow, on=None):
-    """Whether a rule fitted, or None where nobody knows."""
+def rule_matches(match, flow, on=None):
+    """Return whether the rule matches the flow, or None if that is undecided."""
     chain = "OUTPUT" if flow.direction == "out" else "PREROUTING"
-    found = walk(table("mangle", f"-A {chain} {words} -j DROP"), flow, on)
-    return None if found.end == "undecided" else found.end == "dropped"
+    trace = walk(table("mangle", f"-A {chain} {match} -j DROP"), flow, on)
+    return None if trace.end == "undecided" else trace.end == "dropped"
 
 
-ENTERS, SIX, LEAVES = inward(port=8080), inward(POD6, source=CLIENT6), outward(uid=7, gid=8, groups=(9, 10))
-
-
-@pytest.mark.parametrize(
-    ("words", "flow"),
-    [
-        ("-p tcp", ENTERS),
-        (f"-s {CLIENT}", ENTERS),
-        (f"-d {POD}/24", ENTERS),
-        (f"-s {CLIENT6}/64", SIX),
-        ("-i eth0", ENTERS),
-        ("-i eth+", ENTERS),
-        ("-p tcp --dport 8000:9000", ENTERS),
-        ("-p tcp --sport 40000", ENTERS),
-        ("-p tcp -m multiport --dports 1,2,8080", ENTERS),
-        ("-p tcp -m multiport --ports 40000", ENTERS),
-        ("-p tcp --syn", ENTERS),
-        ("-m conntrack --ctstate INVALID,NEW", ENTERS),
-        ("-m conntrack --ctdir ORIGINAL", ENTERS),
-        ("-m state --state NEW", SIX),
-        ("-m mark --mark 0x0/0xff", ENTERS),
-        ("-m connmark --mark 0", ENTERS),
-        ("-m addrtype --dst-type LOCAL", ENTERS),
-        ("-m addrtype --dst-type UNICAST,LOCAL --limit-iface-in", ENTERS),
-        ("-m iprange --src-range 10.1.0.0-10.1.0.9", ENTERS),
-        ("-m owner --uid-owner 7", LEAVES),
-        ("-m owner --uid-owner 5-9", LEAVES),
-        ("-m owner --gid-owner 8", LEAVES),
-        ("-m owner --gid-owner 10 --suppl-groups", LEAVES),
-        ("-m owner --socket-exists", LEAVES),
-        ("-m owner --uid-owner 7 --gid-owner 8", LEAVES),
-    ],
-)
-def test_a_condition_fits_and_its_opposite_does_not(words, flow):
-    assert fits(words, flow) is True
-    said = words.split(" ")
-    if "--ctdir" in said or "--suppl-groups" in said or said.count("--gid-owner") + said.count("--uid-owner") > 1:
-        return  # what has no opposite of its own
-    options = [place for place, word in enumerate(said) if word.startswith("-") and word != "--limit-iface-in"]
-    assert fits(" ".join([*said[: options[-1]], "!", *said[options[-1] :]]), flow) is False
+INBOUND, INBOUND6, OUTBOUND = inward(port=8080), inward(POD6, source=CLIENT6), outward(uid=7, gid=8, groups=(9, 10))
 
 
 @pytest.mark.parametrize(
-    ("words", "flow"),
+    ("match", "flow"),
     [
-        ("-p udp", ENTERS),
-        ("-i eth1", ENTERS),
-        ("-i veth+", ENTERS),
-        ("-p tcp --dport 8081:", ENTERS),
-        ("-m conntrack --ctstate ESTABLISHED", ENTERS),
-        ("-m conntrack --ctdir REPLY", ENTERS),
-        ("-m mark --mark 0x1", ENTERS),
-        ("-m owner --uid-owner 8", LEAVES),
-        ("-m owner --gid-owner 9", LEAVES),
-        ("-m owner --uid-owner 7 --gid-owner 7", LEAVES),
-        ("-m addrtype --dst-type MULTICAST", ENTERS),
-        ("-m socket --transparent", ENTERS),
-        ("-f", ENTERS),
+        ("-p tcp", INBOUND),
+        (f"-s {CLIENT}", INBOUND),
+        (f"-d {POD}/24", INBOUND),
+        (f"-s {CLIENT6}/64", INBOUND6),
+        ("-i eth0", INBOUND),
+        ("-i eth+", INBOUND),
+        ("-p tcp --dport 8000:9000", INBOUND),
+        ("-p tcp --sport 40000", INBOUND),
+        ("-p tcp -m multiport --dports 1,2,8080", INBOUND),
+        ("-p tcp -m multiport --ports 40000", INBOUND),
+        ("-p tcp --syn", INBOUND),
+        ("-m conntrack --ctstate INVALID,NEW", INBOUND),
+        ("-m conntrack --ctdir ORIGINAL", INBOUND),
+        ("-m state --state NEW", INBOUND6),
+        ("-m mark --mark 0x0/0xff", INBOUND),
+        ("-m connmark --mark 0", INBOUND),
+        ("-m addrtype --dst-type LOCAL", INBOUND),
+        ("-m addrtype --dst-type UNICAST,LOCAL --limit-iface-in", INBOUND),
+        ("-m iprange --src-range 10.1.0.0-10.1.0.9", INBOUND),
+        ("-m owner --uid-owner 7", OUTBOUND),
+        ("-m owner --uid-owner 5-9", OUTBOUND),
+        ("-m owner --gid-owner 8", OUTBOUND),
+        ("-m owner --gid-owner 10 --suppl-groups", OUTBOUND),
+        ("-m owner --socket-exists", OUTBOUND),
+        ("-m owner --uid-owner 7 --gid-owner 8", OUTBOUND),
     ],
 )
-def test_a_condition_that_does_not_fit(words, flow):
-    assert fits(words, flow) is False
+def test_match_succeeds_and_its_negation_fails(match, flow):
+    assert rule_matches(match, flow) is True
+    tokens = match.split(" ")
+    if (
+        "--ctdir" in tokens
+        or "--suppl-groups" in tokens
+        or tokens.count("--gid-owner") + tokens.count("--uid-owner") > 1
+    ):
+        return  # these cannot be negated with a single "!"
+    options = [index for index, token in enumerate(tokens) if token.startswith("-") and token != "--limit-iface-in"]
+    assert rule_matches(" ".join([*tokens[: options[-1]], "!", *tokens[options[-1] :]]), flow) is False
 
 
-@pytest.mark.parametrize("words", ["-m limit --limit 5/min", "-m set --match-set nobody dst", "-d example.org"])
-def test_what_nobody_knows_is_undecided(words):
-    assert fits(words, ENTERS) is None
+@pytest.mark.parametrize(
+    ("match", "flow"),
+    [
+        ("-p udp", INBOUND),
+        ("-i eth1", INBOUND),
+        ("-i veth+", INBOUND),
+        ("-p tcp --dport 8081:", INBOUND),
+        ("-m conntrack --ctstate ESTABLISHED", INBOUND),
+        ("-m conntrack --ctdir REPLY", INBOUND),
+        ("-m mark --mark 0x1", INBOUND),
+        ("-m owner --uid-owner 8", OUTBOUND),
+        ("-m owner --gid-owner 9", OUTBOUND),
+        ("-m owner --uid-owner 7 --gid-owner 7", OUTBOUND),
+        ("-m addrtype --dst-type MULTICAST", INBOUND),
+        ("-m socket --transparent", INBOUND),
+        ("-f", INBOUND),
+    ],
+)
+def test_match_fails(match, flow):
+    assert rule_matches(match, flow) is False
 
 
-def test_what_is_known_decides_before_what_is_not():
-    assert fits("-m limit --limit 5/min -p udp", ENTERS) is False
+@pytest.mark.parametrize("match", ["-m limit --limit 5/min", "-m set --match-set nobody dst", "-d example.org"])
+def test_unknown_match_is_undecided(match):
+    assert rule_matches(match, INBOUND) is None
 
 
-def test_a_set_that_is_known():
-    blocks = AddressSet("s", ("net",), (SetMember(parse_cidr(f"{POD}/32")), SetMember(parse_cidr("192.0.2.0/24"))))
-    on = host(sets=(blocks,))
-    assert fits("-m set --match-set s dst", ENTERS, on) is True
-    assert fits("-m set --match-set s src", ENTERS, on) is False
-    assert fits("-m set ! --match-set s src", ENTERS, on) is True
+def test_failed_match_wins_over_an_unknown_match():
+    assert rule_matches("-m limit --limit 5/min -p udp", INBOUND) is False
 
 
-def test_unsure_is_true_enough_to_be_looked_at():
+def test_known_ipset():
+    ipset = AddressSet("s", ("net",), (SetMember(parse_cidr(f"{POD}/32")), SetMember(parse_cidr("192.0.2.0/24"))))
+    on = host(sets=(ipset,))
+    assert rule_matches("-m set --match-set s dst", INBOUND, on) is True
+    assert rule_matches("-m set --match-set s src", INBOUND, on) is False
+    assert rule_matches("-m set ! --match-set s src", INBOUND, on) is True
+
+
+def test_unsure_is_truthy():
     assert UNSURE

@@ -8,17 +8,17 @@ from meshnet.model.value import replace
 from tests.unit.compiler.istio.helpers import spec
 
 
-def test_every_uid_comes_ahead_of_every_gid() -> None:
-    assert [step for step, _, _ in sidecar_owners(spec(u="3,4", g="1,2"))] == ["uid-3", "uid-4", "gid-1", "gid-2"]
+def test_uids_come_before_gids() -> None:
+    assert [suffix for suffix, _, _ in sidecar_owners(spec(u="3,4", g="1,2"))] == ["uid-3", "uid-4", "gid-1", "gid-2"]
 
 
 @pytest.mark.parametrize(("mode", "table"), [("REDIRECT", "nat"), ("TPROXY", "mangle"), ("NONE", "nat")])
-def test_the_table_of_inbound_traffic(mode: str, table: str) -> None:
+def test_inbound_table(mode: str, table: str) -> None:
     assert inbound_table(spec(m=mode)) == table
 
 
 @pytest.mark.parametrize(
-    ("blocks", "found"),
+    ("cidrs", "expected"),
     [
         ("*", False),
         ("", False),
@@ -29,8 +29,8 @@ def test_the_table_of_inbound_traffic(mode: str, table: str) -> None:
         ("::/0,0.0.0.0/0", False),
     ],
 )
-def test_a_block_that_begins_in_loopback(blocks: str, found: bool) -> None:
-    assert intercepts_loopback(spec(i=blocks)) is found
+def test_intercepts_loopback(cidrs: str, expected: bool) -> None:
+    assert intercepts_loopback(spec(i=cidrs)) is expected
 
 
 def test_without_a_resolver_no_dns_is_captured() -> None:

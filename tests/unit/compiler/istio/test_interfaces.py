@@ -3,29 +3,29 @@ from __future__ import annotations
 from tests.unit.compiler.istio.helpers import plan, rules
 
 
-def test_excluded_interfaces_stand_at_the_head_in_their_order() -> None:
-    made = plan(b="*", c="eth8,eth9")
-    assert rules(made, "nat", "PREROUTING") == ["-i eth8 -j RETURN", "-i eth9 -j RETURN", "-p tcp -j ISTIO_INBOUND"]
-    assert rules(made, "nat", "OUTPUT") == ["-o eth8 -j RETURN", "-o eth9 -j RETURN", "-j ISTIO_OUTPUT"]
-    assert rules(made, "mangle", "PREROUTING") == []
+def test_excluded_interfaces_come_first() -> None:
+    rendered = plan(b="*", c="eth8,eth9")
+    assert rules(rendered, "nat", "PREROUTING") == ["-i eth8 -j RETURN", "-i eth9 -j RETURN", "-p tcp -j ISTIO_INBOUND"]
+    assert rules(rendered, "nat", "OUTPUT") == ["-o eth8 -j RETURN", "-o eth9 -j RETURN", "-j ISTIO_OUTPUT"]
+    assert rules(rendered, "mangle", "PREROUTING") == []
 
 
-def test_under_tproxy_they_are_in_both_tables() -> None:
-    made = plan(b="*", c="eth8", m="TPROXY", drop_invalid="true")
-    assert rules(made, "nat", "PREROUTING") == ["-i eth8 -j RETURN"]
-    assert rules(made, "nat", "OUTPUT") == ["-o eth8 -j RETURN", "-j ISTIO_OUTPUT"]
-    assert rules(made, "mangle", "PREROUTING")[:3] == [
+def test_tproxy_excludes_interfaces_in_nat_and_mangle() -> None:
+    rendered = plan(b="*", c="eth8", m="TPROXY", drop_invalid="true")
+    assert rules(rendered, "nat", "PREROUTING") == ["-i eth8 -j RETURN"]
+    assert rules(rendered, "nat", "OUTPUT") == ["-o eth8 -j RETURN", "-j ISTIO_OUTPUT"]
+    assert rules(rendered, "mangle", "PREROUTING")[:3] == [
         "-i eth8 -j RETURN",
         "-m conntrack --ctstate INVALID -j ISTIO_DROP",
         "-p tcp -j ISTIO_INBOUND",
     ]
-    assert rules(made, "mangle", "OUTPUT")[0] == "-o eth8 -j RETURN"
+    assert rules(rendered, "mangle", "OUTPUT")[0] == "-o eth8 -j RETURN"
 
 
-def test_guests_stand_ahead_of_all_the_last_one_first() -> None:
-    """Each was put into the first place, one after the other."""
-    made = plan(b="*", i="*", k="vm0,vm1", c="eth8")
-    assert rules(made, "nat", "PREROUTING") == [
+def test_guest_rules_come_first_in_reverse_order() -> None:
+    """istio-iptables inserts each rule at position 1."""
+    rendered = plan(b="*", i="*", k="vm0,vm1", c="eth8")
+    assert rules(rendered, "nat", "PREROUTING") == [
         "-i vm1 -j ISTIO_REDIRECT",
         "-i vm0 -j ISTIO_REDIRECT",
         "-i vm1 -j RETURN",
@@ -35,9 +35,9 @@ def test_guests_stand_ahead_of_all_the_last_one_first() -> None:
     ]
 
 
-def test_guests_and_blocks_of_both_families() -> None:
-    made = plan(i="10.0.0.0/8,fd00::/8,192.168.0.0/16", k="vm0,vm1")
-    assert rules(made, "nat", "PREROUTING") == [
+def test_guests_with_cidrs_of_both_families() -> None:
+    rendered = plan(i="10.0.0.0/8,fd00::/8,192.168.0.0/16", k="vm0,vm1")
+    assert rules(rendered, "nat", "PREROUTING") == [
         "-d 192.168.0.0/16 -i vm1 -j ISTIO_REDIRECT",
         "-d 192.168.0.0/16 -i vm0 -j ISTIO_REDIRECT",
         "-d 10.0.0.0/8 -i vm1 -j ISTIO_REDIRECT",
@@ -45,7 +45,7 @@ def test_guests_and_blocks_of_both_families() -> None:
         "-i vm1 -j RETURN",
         "-i vm0 -j RETURN",
     ]
-    assert rules(made, "nat", "PREROUTING", 6) == [
+    assert rules(rendered, "nat", "PREROUTING", 6) == [
         "-d fd00::/8 -i vm1 -j ISTIO_REDIRECT",
         "-d fd00::/8 -i vm0 -j ISTIO_REDIRECT",
         "-i vm1 -j RETURN",
@@ -53,5 +53,5 @@ def test_guests_and_blocks_of_both_families() -> None:
     ]
 
 
-def test_where_nothing_is_captured_guests_are_let_through() -> None:
+def test_guests_bypass_without_outbound_cidrs() -> None:
     assert rules(plan(k="vm0"), "nat", "PREROUTING") == ["-i vm0 -j RETURN"]

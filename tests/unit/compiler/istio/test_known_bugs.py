@@ -8,7 +8,7 @@ from tests.unit.compiler.istio.helpers import spec
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "fragments"),
     [
         ({"m": "TPROXY", "b": "*"}, ["uid 1337"]),
         ({"m": "TPROXY", "b": "80", "u": "0,7"}, ["uid 7"]),
@@ -21,14 +21,14 @@ from tests.unit.compiler.istio.helpers import spec
     ],
     ids=str,
 )
-def test_one_line_for_each(options: dict[str, str], words: list[str]) -> None:
-    found = known_bug_warnings(spec(**options))
-    assert len(found) == len(words)
-    for line, word in zip(found, words, strict=True):
-        assert word in line
+def test_one_warning_per_bug(options: dict[str, str], fragments: list[str]) -> None:
+    warnings = known_bug_warnings(spec(**options))
+    assert len(warnings) == len(fragments)
+    for line, fragment in zip(warnings, fragments, strict=True):
+        assert fragment in line
         assert "--profile meshnet" in line
         assert "\n" not in line
 
 
-def test_the_other_profile_has_none() -> None:
+def test_meshnet_profile_has_no_warnings() -> None:
     assert known_bug_warnings(replace(spec(m="TPROXY", b="*", u="1,2"), profile="meshnet")) == ()

@@ -14,26 +14,26 @@ LISTED = "dns: {capture: resolvers, resolvers: [10.96.0.10, 127.0.0.53]}\n"
 
 
 def test_without_capture_there_is_no_zone():
-    made = program("")
-    assert not ids_containing(made, "dns")
-    assert "raw" not in {chain.table for chain in made.chains}
+    compiled = program("")
+    assert not ids_containing(compiled, "dns")
+    assert "raw" not in {chain.table for chain in compiled.chains}
 
 
 def test_an_excluded_port_53_wins():
     assert not ids_containing(program(ALL + "outbound: {excludePorts: [53]}\n"), "dns")
 
 
-def test_both_transports_are_captured_and_live_in_a_zone_of_their_own():
+def test_udp_and_tcp_are_captured_in_a_separate_zone():
     for transport in ("udp", "tcp"):
         assert rule(ALL, f"nat.out.dns.{transport}").target == redirect_to(PortRange(15053, 15053))
         assert rule(ALL, f"raw.out.dns.query-{transport}").target == zone(2)
         assert rule(ALL, f"raw.out.dns.answer-{transport}").target == zone(2)
 
 
-def test_only_the_resolvers_and_only_their_family():
-    found = rule(LISTED, "nat.out.dns.udp")
-    assert found.family == 4
-    assert found.matches[0] == destination((parse_cidr("10.96.0.10"), parse_cidr("127.0.0.53")))
+def test_only_listed_resolvers_are_captured():
+    actual = rule(LISTED, "nat.out.dns.udp")
+    assert actual.family == 4
+    assert actual.matches[0] == destination((parse_cidr("10.96.0.10"), parse_cidr("127.0.0.53")))
 
 
 def test_resolvers_of_the_namespace():
@@ -41,6 +41,6 @@ def test_resolvers_of_the_namespace():
     assert rule("dns: {capture: resolvers}\n", "nat.out.dns.udp", facts).family == 6
 
 
-def test_no_guest_reaches_a_resolver_on_the_pod_s_loopback():
-    found = rule(LISTED + "interfaces: {guest: [tap0]}\n", "nat.guest.dns.udp")
-    assert found.matches[0] == destination((parse_cidr("10.96.0.10"),))
+def test_guest_rules_omit_loopback_resolvers():
+    actual = rule(LISTED + "interfaces: {guest: [tap0]}\n", "nat.guest.dns.udp")
+    assert actual.matches[0] == destination((parse_cidr("10.96.0.10"),))

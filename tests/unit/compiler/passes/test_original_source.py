@@ -23,16 +23,16 @@ def test_rules_in_both_modes(mode):
 
 
 def test_only_replies_get_the_mark_back():
-    found = rule("", "mangle.out.original-source.restore")
-    assert in_direction("REPLY") in found.matches
+    actual = rule("", "mangle.out.original-source.restore")
+    assert in_direction("REPLY") in actual.matches
 
 
-def test_the_user_s_mark_is_saved_under_its_mask():
+def test_custom_mark_is_saved_with_its_mask():
     body = "marks: {inbound: 0x10, outbound: 0x20, mask: 0xff}\n"
-    found = rule(body, "mangle.out.original-source.save")
-    assert found.matches == (TCP, has_mark(Mark(0x10, 0xFF)))
-    assert found.target == SaveMark(0xFF, 0xFF)
+    actual = rule(body, "mangle.out.original-source.save")
+    assert actual.matches == (TCP, has_mark(Mark(0x10, 0xFF)))
+    assert actual.target == SaveMark(0xFF, 0xFF)
 
 
-def test_without_inbound_no_source_is_kept():
+def test_no_rules_without_inbound_interception():
     assert not ids_containing(program("inbound: {mode: none}\n"), "original-source")

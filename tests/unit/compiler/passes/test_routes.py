@@ -18,12 +18,12 @@ from tests.unit.compiler.compiling import program
         ("mode: tproxy, ports: []", False),
     ],
 )
-def test_who_needs_a_way_back(inbound, needed):
-    made = program(f"inbound: {{{inbound}}}\n")
-    assert bool(made.policy_rules) is bool(made.local_routes) is needed
+def test_when_policy_routing_is_needed(inbound, needed):
+    compiled = program(f"inbound: {{{inbound}}}\n")
+    assert bool(compiled.policy_rules) is bool(compiled.local_routes) is needed
 
 
-def test_each_family_has_its_way_with_the_user_s_table():
-    made = program("routing: {table: 77}\n")
-    assert made.local_routes == (Route(Cidr(4, 0, 0), 77), Route(Cidr(6, 0, 0), 77))
-    assert made.policy_rules == tuple(PolicyRule(family, Mark(0x539, 0xFFF), 77) for family in (4, 6))
+def test_each_family_uses_the_configured_table():
+    compiled = program("routing: {table: 77}\n")
+    assert compiled.local_routes == (Route(Cidr(4, 0, 0), 77), Route(Cidr(6, 0, 0), 77))
+    assert compiled.policy_rules == tuple(PolicyRule(family, Mark(0x539, 0xFFF), 77) for family in (4, 6))
