@@ -141,7 +141,7 @@ def test_managed_chain_referenced_by_a_foreign_rule(namespace: Namespace, backen
         session.apply(pod_spec("redirect"))
         run(namespace, tool, *lock, "-t", "nat", "-A", "OUTPUT", "-m", "length", "--length", "7", "-j", "MESHNET_OUT")
         receipt = session.remove()
-        assert any("refused" in notice and "-X MESHNET_OUT" in notice for notice in receipt.notices)
+        assert any("rejected" in notice and "-X MESHNET_OUT" in notice for notice in receipt.notices)
     saved = run(namespace, f"{tool}-save")
     assert "-A MESHNET" not in saved and "meshnet:" not in saved
     run(namespace, tool, *lock, "-t", "nat", "-F", "OUTPUT")
