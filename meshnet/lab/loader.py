@@ -109,6 +109,8 @@ SCENARIO = _fields(
     about=TEXT,
     symptom=TEXT,
     fix=TEXT,
+    problemVariant=TEXT,
+    fixVariant=TEXT,
     topology=Section(Layout, TOPOLOGY),
     variants=SectionList(VARIANT, 20, ("name",), Variant("redirect")),
 )
@@ -128,9 +130,10 @@ def parse_scenario(text: str, name: str) -> Scenario:
         fields = load_section(Section(dict, (*SCENARIO, *POD)), text, name)
         about, symptom, fix = (fields.pop(key, "") for key in ("about", "symptom", "fix"))
         layout, overrides = fields.pop("topology", Layout()), fields.pop("variants", ())
+        problem_variant, fix_variant = fields.pop("problem_variant", ""), fields.pop("fix_variant", "")
         base = Variant(**fields)
         variants = tuple(_build_variant(base, dict(item)) for item in overrides) or (base,)
-        return Scenario(name, about, symptom, fix, variants, layout)
+        return Scenario(name, about, symptom, fix, variants, layout, problem_variant, fix_variant)
     except InvalidValue as error:
         raise SpecError([f"{name}: {error}"]) from None
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from meshnet.diagnosis.scenario import parse_cases
 from meshnet.lab.scenario import ForeignRules, Scenario, Sidecar, Step, Variant
+from meshnet.model.cidr import format_address
 from meshnet.sidecar.envoy import DeclaredPort
 
 TYPE_CHECKING = False
@@ -48,7 +49,14 @@ def _build_scenario(case: Case, directory: Path) -> Scenario:
     rules_text = (directory / case.rules).read_text()
     variants = tuple(_build_variant(case, measurement, rules_text) for measurement in case.measured)
     outcomes = sorted({measurement.outcome for measurement in case.measured})
-    return Scenario(case.name, case.about, f"Previously measured outcomes: {', '.join(outcomes)}", "", variants)
+    symptom = f"Previously measured outcomes: {', '.join(outcomes)}"
+    broken = [variant.name for variant in variants if variant.steps[0].expect != format_address(4, case.client)]
+    if not broken:
+        return Scenario(case.name, case.about, symptom, "", variants)
+    fix = "Use meshnet's rules with inbound.originalSource."
+    return Scenario(
+        case.name, case.about, symptom, fix, variants, problem_variant=broken[0], fix_variant="source-kept/tproxy"
+    )
 
 
 def _build_variant(case: Case, measurement: Measurement, rules_text: str) -> Variant:

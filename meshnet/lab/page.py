@@ -1,129 +1,192 @@
-"""A whole run as one HTML page that needs nothing else: no script, no font and no picture from anywhere."""
+"""Render a lab run as one self-contained HTML page: an overview table, then each problem next to its fix."""
 
 from __future__ import annotations
 
 from html import escape
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
-from meshnet.lab.picture import picture
-from meshnet.lab.report import NO_PREDICTION
-from meshnet.lab.topology import address_name
+from meshnet.lab.outcomes import NOT_MEASURED, find_problem_and_fix, group_by_variant, rate, split_outcome
+from meshnet.lab.picture import draw_sequence
+from meshnet.lab.report import NO_PREDICTION, format_evidence
+from meshnet.lab.story import APPLICATION, STEP
+from meshnet.lab.topology import ADDRESSES
 
-MOST_PICTURES = 4
-STYLE = """
-:root { color-scheme: light dark; --back: #fbfaf7; --front: #1d2129; --soft: #6a6f7a; --line: #d8d5cc; --card: #fff;
-  --good: #1f7a45; --bad: #c22d2d; --mark: #2b5fb3; }
-@media (prefers-color-scheme: dark) { :root { --back: #14171c; --front: #e4e6ea; --soft: #9aa1ad; --line: #343a44;
-  --card: #1b1f26; --good: #6fce97; --bad: #ff8080; --mark: #8db8ff; } }
-* { box-sizing: border-box; }
-body { margin: 0 auto; padding: 1rem; max-width: 60rem; background: var(--back); color: var(--front);
-  font: 1rem/1.5 system-ui, sans-serif; }
-h1 { font-size: 1.5rem; line-height: 1.2; } h2 { font-size: 1.15rem; margin: 0; } h3 { font-size: 1rem; }
-a { color: var(--mark); }
-section { background: var(--card); border: 1px solid var(--line); border-radius: .6rem; padding: 1rem; margin: 1rem 0; }
-dl { display: grid; grid-template-columns: max-content 1fr; gap: .1rem .8rem; margin: .6rem 0; }
-dt { color: var(--soft); } dd { margin: 0; }
-.wide { overflow-x: auto; }
-table { border-collapse: collapse; font-size: .85rem; width: 100%; }
-.wide table { min-width: 36rem; }
-th, td { text-align: left; padding: .25rem .6rem .25rem 0; border-bottom: 1px solid var(--line); vertical-align: top; }
-th { color: var(--soft); font-weight: 600; }
-.good { color: var(--good); font-weight: 600; } .bad { color: var(--bad); font-weight: 600; }
-ul.index { columns: 16rem; padding-left: 1.2rem; }
-figure { margin: 1rem 0; } figcaption { font-size: .9rem; margin-bottom: .3rem; }
-svg { width: 100%; max-width: 44rem; height: auto; display: block; }
-svg text { fill: var(--front); font: 9px ui-monospace, monospace; }
-svg .head { font: 600 11px system-ui, sans-serif; } svg .reason { fill: var(--bad); font-weight: 600; }
-svg .more { fill: var(--soft); } svg .step { font: italic 600 9.5px system-ui, sans-serif; fill: var(--soft); }
-svg .lane { stroke: var(--line); stroke-width: 1; }
-svg .arrow { stroke: var(--mark); stroke-width: 1.4; fill: none; } svg .tip, svg circle.arrow { fill: var(--mark); }
-svg .wrong { stroke: var(--bad); stroke-dasharray: 4 3; }
-svg .wrong.tip, svg circle.wrong { fill: var(--bad); stroke-dasharray: none; }
-svg .tip { stroke: none; }
-pre { overflow-x: auto; font-size: .75rem; line-height: 1.35; background: var(--back); padding: .6rem;
-  border-radius: .4rem; }
-summary { cursor: pointer; color: var(--mark); }
-"""
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from meshnet.lab.outcomes import VariantResult
+    from meshnet.lab.runner import ScenarioResult
+    from meshnet.lab.scenario import Step
+
+SYMBOLS = {"good": "✓\N{NO-BREAK SPACE}", "bad": "✗\N{NO-BREAK SPACE}", "neutral": ""}
+UNEXPECTED = ' <span class="bad">✗ not as expected</span>'
+PATH_DESCRIPTIONS = {
+    "direct": "not intercepted",
+    "inbound": "via the inbound proxy",
+    "outbound": "via the outbound proxy",
+    "both": "via both proxies",
+}
 
 
-def page(data: dict[str, Any]) -> str:
-    """The page of a report's data (``report.data``)."""
-    scenarios = data["scenarios"]
-    good = sum(1 for item in scenarios if item["ok"])
-    index = "".join(
-        f'<li><a href="#{escape(item["name"])}">{escape(item["name"])}</a>{"" if item["ok"] else _mark(False)}</li>'
-        for item in scenarios
-    )
+def render_page(results: Sequence[ScenarioResult]) -> str:
+    """Return the HTML report of a lab run."""
+    style = Path(__file__).with_suffix(".css").read_text(encoding="utf-8")
+    all_variants = [variant for result in results for variant in group_by_variant(result)]
+    overview_rows = "".join(_overview_row(result, all_variants) for result in results)
+    sections = "".join(_scenario_section(result, all_variants) for result in results)
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
-        '<meta name="viewport" content="width=device-width, initial-scale=1">'
-        '<link rel="icon" href="data:,">'
-        f"<title>meshnet lab</title><style>{STYLE}</style></head><body>"
-        "<h1>Whom does the application see?</h1>"
-        f"<p>{good} of {len(scenarios)} scenarios came out as expected. Each was measured with real packets through a "
-        "real sidecar, in network namespaces of its own.</p>"
-        f'<ul class="index">{index}</ul>{"".join(_section(item) for item in scenarios)}</body></html>\n'
+        '<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">'
+        f"<title>meshnet lab</title><style>{style}</style></head><body>"
+        "<h1>Which client address does the application see?</h1>"
+        f"<p>{sum(result.ok for result in results)} of {len(results)} scenarios ran as expected. Many of them "
+        f"reproduce a bug on purpose. The client is {' or '.join(ADDRESSES['client'].values())}.</p>"
+        '<p><span class="good">✓ Green</span>: the application saw its real client. '
+        '<span class="bad">✗ Red</span>: the client\'s address was lost, or the connection failed.</p>'
+        f'<section><table class="overview">{_table_row(("Scenario", "REDIRECT mode", "TPROXY mode"), "th")}'
+        f"{overview_rows}</table></section>{sections}</body></html>\n"
     )
 
 
-def _mark(ok: bool) -> str:
-    return '<span class="good"> ✓ as expected</span>' if ok else '<span class="bad"> ✗ not as expected</span>'
+def _table_row(cells: Iterable[str], tag: str = "td") -> str:
+    """Return a table row. The cells must already be HTML."""
+    return "<tr>" + "".join(f"<{tag}>{cell}</{tag}>" for cell in cells) + "</tr>"
 
 
-def _section(item: dict[str, Any]) -> str:
-    told = (("symptom", item["symptom"]), ("fix", item["fix"]))
-    words = "".join(f"<dt>{name}</dt><dd>{escape(text)}</dd>" for name, text in told if text)
-    rows = "".join(_rows(record) for record in item["rows"])
-    head = "".join(f"<th>{word}</th>" for word in ("way", "step", "expected", "predicted", "measured", ""))
+def _colour_outcomes(step: Step, outcomes: Iterable[str]) -> str:
+    """Return a step's outcomes as HTML, each with the colour and symbol of its rating."""
+    ratings = {outcome: rate(step, outcome) for outcome in outcomes}
+    return " ".join(
+        f'<span class="{rating}">{SYMBOLS[rating]}{escape(outcome)}</span>' for outcome, rating in ratings.items()
+    )
+
+
+def _overview_row(result: ScenarioResult, all_variants: list[VariantResult]) -> str:
+    """Return a scenario's row in the overview table, with one cell for each interception mode."""
+    name, variants = escape(result.scenario.name), group_by_variant(result)
+    warning = "" if result.ok else UNEXPECTED
+    title = f'<a href="#{name}">{name}</a>{warning}<small>{escape(result.scenario.about)}</small>'
+    key_step = _step_changed_by_fix(*find_problem_and_fix(result, all_variants))
+    # A pod without rules has no mode, so it appears in both columns as the baseline.
+    cells = [
+        _overview_cell([variant for variant in variants if variant.mode in (mode, "none")], key_step)
+        for mode in ("redirect", "tproxy")
+    ]
+    return _table_row([title, *cells])
+
+
+def _step_changed_by_fix(problem: VariantResult | None, fix: VariantResult | None) -> str | None:
+    """Return the name of the first step that the two variants expect to end differently, or None."""
+    if problem is None or fix is None:
+        return None
+    return next((step.name for step in problem.checked_steps if step not in fix.checked_steps), None)
+
+
+def _overview_cell(variants: list[VariantResult], key_step: str | None) -> str:
+    """Return each distinct outcome, followed by the names of the variants that had it.
+
+    One step represents each variant: ``key_step`` if possible, otherwise its first bad step, otherwise its first step.
+    """
+    names_by_outcome: dict[str, list[str]] = {}
+    for result in variants:
+        candidates = [step for step in result.checked_steps if step.name == key_step]
+        candidates += result.bad_steps() + result.checked_steps
+        if candidates:
+            step = candidates[0]
+            names = names_by_outcome.setdefault(_colour_outcomes(step, result.outcomes(step)), [])
+            if result.variant.name != result.mode:
+                names.append(result.variant.name)
+    entries = [f"{outcome}<small>{escape(' · '.join(names))}</small>" for outcome, names in names_by_outcome.items()]
+    return "".join(entries) or "<small>not tested</small>"
+
+
+def _scenario_section(result: ScenarioResult, all_variants: list[VariantResult]) -> str:
+    """Return a scenario's section: the problem next to the fix, any unexpected results, and all measurements."""
+    scenario, variants = result.scenario, group_by_variant(result)
+    if scenario.problem_variant:
+        problem, fix = find_problem_and_fix(result, all_variants)
+        panels = _panel("Problem", scenario.symptom, problem or scenario.problem_variant)
+        panels += _panel("Fix", scenario.fix, fix or scenario.fix_variant)
+        shown_variants = [problem, fix]
+    else:
+        panels = _panel("Result", f"{scenario.symptom} {scenario.fix}", variants[0])
+        shown_variants = [variants[0]]
+    for variant in variants:
+        if variant not in shown_variants and not all(record["ok"] for _, record in variant.runs):
+            panels += _panel("Unexpected result", "", variant)
+    header = _table_row(("Variant", "Step", "Family", "Backends", "Expected", "Predicted", "Measured"), "th")
+    rows = "".join(_measurement_rows(variant) for variant in variants)
     return (
-        f'<section id="{escape(item["name"])}"><h2>{escape(item["name"])}{_mark(item["ok"])}</h2>'
-        f"<p>{escape(item['about'])}</p><dl>{words}</dl>"
-        f"{''.join(_figure(record) for record in telling(item['rows']))}"
-        f'<div class="wide"><table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table></div>'
-        f"{''.join(_evidence(record) for record in telling(item['rows']))}</section>"
+        f'<section id="{escape(scenario.name)}"><h2>{escape(scenario.name)}{"" if result.ok else UNEXPECTED}</h2>'
+        f'<p>{escape(scenario.about)}</p><div class="panels">{panels}</div>'
+        f"<details{'' if result.ok else ' open'}><summary>All measurements</summary>"
+        f'<div class="scroll"><table>{header}{rows}</table></div></details></section>'
     )
 
 
-def telling(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The rows whose pictures say something new: one of each outcome, those that differ from what is expected first."""
-    chosen: dict[str, dict[str, Any]] = {}
-    for record in sorted(records, key=lambda item: bool(item["ok"])):
-        way = record["name"].rpartition(" ipv")[0].rpartition(" ")[0]  # the variant, where there are backends
-        chosen.setdefault(f"{way} {_words(record)}", record)
-    return list(chosen.values())[:MOST_PICTURES]
+def _panel(heading: str, description: str, result: VariantResult | str) -> str:
+    """Return a panel with the outcomes and packets of one variant.
+
+    If the variant was not part of this run, ``result`` is its name in the format "scenario/variant".
+    """
+    if isinstance(result, str):
+        scenario_name = escape(result.partition("/")[0])
+        body = f"<small>To see the packets, also run the {scenario_name} scenario.</small>"
+    else:
+        body = _run_details(result)
+    return f'<div class="panel"><h3>{heading}</h3><p>{escape(description)}</p>{body}</div>'
 
 
-def _words(record: dict[str, Any]) -> str:
-    """The outcome with places for addresses: a picture of IPv4 tells that of IPv6 as well."""
-    parts = (word.partition(", ") for word in record["measured"].values())
-    return "|".join(f"{address_name(seen)} {way}" for seen, _, way in parts)
+def _run_details(result: VariantResult) -> str:
+    """Return the outcomes, diagram and logs of one run of a variant, preferring a run with an unexpected result."""
+    records = [record for _, record in result.runs]
+    record = next((record for record in records if not record["ok"]), records[0])
+    title = f"{result.scenario_name}: {record['name']}"
+    items = [f"<li><small>{escape(title)}</small></li>"]
+    for step in result.checked_steps:
+        outcome, through = split_outcome(record, step)
+        path = f" ({escape(PATH_DESCRIPTIONS.get(through, through))})" if through else ""
+        items.append(f"<li>{escape(step.name)}: {_colour_outcomes(step, [outcome])}{path}</li>")
+    arrows = _mark_bad_steps(record, result.variant.steps)
+    diagram = draw_sequence(arrows, record["omitted"], title) if arrows else ""
+    evidence = "\n".join([*record["error"].splitlines(), *format_evidence(record)])
+    details = f"<details><summary>Packets, sockets and counters</summary><pre>{escape(evidence)}</pre></details>"
+    return f"<ul>{''.join(items)}</ul><div>{diagram}{details if evidence else ''}</div>"
 
 
-def _rows(record: dict[str, Any]) -> str:
-    made = []
-    for label, expected in record["expected"].items():
-        measured = record["measured"].get(label, record["error"] or "not measured")
-        good = measured == expected
-        cells = (record["name"], label, expected, record["predicted"].get(label, NO_PREDICTION), measured)
-        marked = f'<td class="{"good" if good else "bad"}">{"✓" if good else "✗"}</td>'
-        made.append(f"<tr>{''.join(f'<td>{escape(cell)}</td>' for cell in cells)}{marked}</tr>")
-    return "".join(made)
+def _mark_bad_steps(record: dict[str, Any], steps: Sequence[Step]) -> list[dict[str, Any]]:
+    """Return a record's arrows, with a problem added to each SYN that timed out or hid the client's address."""
+    steps_by_name = {step.name: step for step in steps}
+    step = steps[0]
+    arrows = [dict(arrow) for arrow in record["arrows"]]
+    for arrow in arrows:
+        if arrow["kind"] == STEP:
+            step = steps_by_name[arrow["text"]]
+        outcome, _ = split_outcome(record, step)
+        if arrow["kind"] != "SYN" or arrow["problem"] or rate(step, outcome) != "bad":
+            continue
+        if outcome == "timeout":
+            arrow["problem"] = "the connection times out"
+        elif arrow["to"] == APPLICATION and arrow["text"].startswith((f"SYN {outcome}:", f"SYN [{outcome}]:")):
+            arrow["problem"] = "client address lost"
+    return arrows
 
 
-def _figure(record: dict[str, Any]) -> str:
-    if not record["arrows"]:
-        return ""
-    title = ", ".join(f"{label}: {word}" for label, word in record["measured"].items())
-    name = record["name"]
-    shown = picture(record["arrows"], record["omitted"], f"{name}: {title}")
-    return f"<figure><figcaption><b>{escape(name)}</b> {escape(title)}</figcaption>{shown}</figure>"
-
-
-def _evidence(record: dict[str, Any]) -> str:
-    from meshnet.lab.report import format_evidence
-
-    lines = format_evidence({**record, "arrows": []})
-    if not lines:
-        return ""
-    title = f"what the kernel and the sidecar say: {record['name']}"
-    return f"<details><summary>{escape(title)}</summary><pre>{escape(chr(10).join(lines))}</pre></details>"
+def _measurement_rows(result: VariantResult) -> str:
+    """Return a table row for each step and address family. Backends with the same outcome share a row."""
+    rows = []
+    for step in result.checked_steps:
+        backends_by_outcome: dict[tuple[int, str, str, str], list[str]] = {}
+        for row, record in result.runs:
+            expected = record["expected"][step.name]
+            predicted = record["predicted"].get(step.name, NO_PREDICTION)
+            measured = record["measured"].get(step.name, NOT_MEASURED)
+            backends_by_outcome.setdefault((row.family, expected, predicted, measured), []).append(row.backend)
+        for (family, expected, predicted, measured), backends in backends_by_outcome.items():
+            all_agree = len(backends) > 1 and tuple(backends) == result.variant.backends
+            backend_text = f"all {len(backends)}" if all_agree else ", ".join(backends)
+            cells = (result.variant.name, step.name, f"IPv{family}", backend_text, expected, predicted)
+            warning = "" if measured == expected else UNEXPECTED
+            rows.append(_table_row([*map(escape, cells), escape(measured) + warning]))
+    return "".join(rows)

@@ -1,7 +1,7 @@
-"""A conversation as a sequence picture (SVG): five lanes, an arrow a packet, and in red what went wrong.
+"""Draw captured packets as an SVG sequence diagram, with one arrow per packet.
 
-Each arrow has its words above it, from the left edge: so a picture stays readable at the width of a phone. What is
-wrong differs by more than its colour: a dashed line, a cross, and the reason in words.
+Each label sits directly above its arrow and between two lanes, so text never crosses a line. A packet that shows a
+problem is red. It is also dashed and marked with a cross, for readers who can't see the colour.
 """
 
 from __future__ import annotations
@@ -9,62 +9,69 @@ from __future__ import annotations
 from html import escape
 from typing import TYPE_CHECKING, Any
 
-from meshnet.lab.story import LANES, STEP
+from meshnet.lab.story import APPLICATION, CLIENT, HEAD_ARROWS, SIDECAR, STEP
+from meshnet.model.layout import wrap
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-WIDTH, LEFT, HEAD, ROW, REASON, STEP_ROW = 400, 34, 34, 30, 13, 20
-GAP = (WIDTH - 2 * LEFT) / (len(LANES) - 1)
-PLACES = {lane: LEFT + GAP * number for number, lane in enumerate(LANES)}
+# Sizes in pixels.
+MARGIN, LANE_GAP, HEADER_HEIGHT, LINE_HEIGHT, ROW_GAP = 6, 190, 24, 13, 10
+WIDTH = 2 * (MARGIN + LANE_GAP)
+LANE_X = {CLIENT: MARGIN, SIDECAR: MARGIN + LANE_GAP, APPLICATION: MARGIN + 2 * LANE_GAP}
+MAX_LABEL_CHARACTERS = 27
 
 
-def picture(arrows: Sequence[dict[str, Any]], omitted: int, title: str) -> str:
-    """The SVG of a row; ``omitted`` packets are told as a line ahead of the last ones."""
-    from meshnet.lab.story import HEAD_ARROWS
-
-    rows: list[str] = []
-    y = HEAD
-    for number, arrow in enumerate(arrows):
-        if omitted and number == HEAD_ARROWS:
-            rows.append(f'<text class="more" x="8" y="{y + 16}">… {omitted} more packets …</text>')
-            y += ROW
-        if arrow["kind"] == STEP:
-            rows.append(f'<text class="step" x="8" y="{y + 16}">{escape(arrow["text"])}</text>')
-            y += STEP_ROW
-            continue
-        rows.append(_arrow(arrow, y))
-        y += ROW + (REASON if arrow["problem"] else 0)
-    height = y + 10
-    heads = "".join(
-        f'<line class="lane" x1="{x:g}" y1="{HEAD - 8}" x2="{x:g}" y2="{height - 4}"/>'
-        f'<text class="head" x="{x:g}" y="16" text-anchor="middle">{lane}</text>'
-        for lane, x in PLACES.items()
+def draw_sequence(arrows: Sequence[dict[str, Any]], omitted: int, title: str) -> str:
+    """Return an SVG element for the report page. ``omitted`` counts the packets cut from the middle of ``arrows``."""
+    elements = []
+    y = HEADER_HEIGHT + ROW_GAP
+    for index, arrow in enumerate(arrows):
+        if omitted and index == HEAD_ARROWS:
+            markup, y = _draw_banner(f"… {omitted} more packets …", y)
+            elements.append(markup)
+        markup, y = _draw_banner(arrow["text"], y) if arrow["kind"] == STEP else _draw_arrow(arrow, y)
+        elements.append(markup)
+    headings = ((CLIENT, "outside the pod", "start"), (SIDECAR, SIDECAR, "middle"), (APPLICATION, APPLICATION, "end"))
+    lanes = "".join(
+        f'<path class="lane" d="M{LANE_X[lane]} {HEADER_HEIGHT} V{y}"/>'
+        f'<text class="heading" x="{LANE_X[lane]}" y="16" text-anchor="{anchor}">{heading}</text>'
+        for lane, heading, anchor in headings
     )
-    return (
-        f'<svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{escape(title)}">'
-        f"<title>{escape(title)}</title>{heads}{''.join(rows)}</svg>"
+    return f'<svg viewBox="0 0 {WIDTH} {y}" role="img"><title>{escape(title)}</title>{lanes}{"".join(elements)}</svg>'
+
+
+def _draw_banner(text: str, top: int) -> tuple[str, int]:
+    """Return the markup of a caption that spans all lanes, and the y position of the next row."""
+    height = LINE_HEIGHT + 6
+    markup = (
+        f'<rect class="banner" y="{top}" width="{WIDTH}" height="{height}" rx="3"/>'
+        f'<text x="{WIDTH // 2}" y="{top + LINE_HEIGHT}" text-anchor="middle">{escape(text)}</text>'
     )
+    return markup, top + height + ROW_GAP
 
 
-def _arrow(arrow: dict[str, Any], y: int) -> str:
-    wrong = bool(arrow["problem"])
-    start, end = PLACES[arrow["from"]], PLACES[arrow["to"]]
-    line = y + 18 + (REASON if wrong else 0)
-    words = f'<text class="words" x="8" y="{y + 10}">{arrow["at"]:.1f} ms  {escape(arrow["text"])}</text>'
-    reason = f'<text class="reason" x="8" y="{y + 10 + REASON}">✗ {escape(arrow["problem"])}</text>' if wrong else ""
-    kind = "arrow wrong" if wrong else "arrow"
-    if start == end:  # by lo and back: the line goes over to lo and returns
-        over = PLACES["lo"]
-        path = f"M{start:g} {line - 3} H{over:g} V{line + 3} H{start + 4:g}"
-        tip = _tip(start, line + 3, -1)
+def _draw_arrow(arrow: dict[str, Any], top: int) -> tuple[str, int]:
+    """Return the markup of one packet's label and arrow, and the y position of the next row."""
+    start_x, end_x = LANE_X[arrow["from"]], LANE_X[arrow["to"]]
+    direction = -1 if end_x < start_x or arrow["from"] == APPLICATION else 1  # 1 is to the right
+    label_x = start_x + direction * LANE_GAP // 2
+    lines = wrap(f"{arrow['text']} ({arrow['interface']})", MAX_LABEL_CHARACTERS)
+    if arrow["problem"]:
+        lines = wrap(f"✗ {arrow['problem']}", MAX_LABEL_CHARACTERS) + lines
+    label = "".join(
+        f'<text x="{label_x}" y="{top + number * LINE_HEIGHT}" text-anchor="middle">{escape(line)}</text>'
+        for number, line in enumerate(lines, 1)
+    )
+    y = top + len(lines) * LINE_HEIGHT + 6
+    if start_x == end_x:  # the process connects to itself, so the arrow makes a U-turn
+        shaft = f"M{start_x} {y} h{direction * (LANE_GAP - 12)} v{ROW_GAP} H{end_x}"
+        y += ROW_GAP
+        direction = -direction
     else:
-        way = 1 if end > start else -1
-        path = f"M{start:g} {line} H{end - 4 * way:g}"
-        tip = _tip(end, line, way)
-    dot = f'<circle class="{kind}" cx="{PLACES.get(arrow["interface"], PLACES["eth0"]):g}" cy="{line}" r="2.6"/>'
-    return f'{words}{reason}<path class="{kind}" d="{path}"/><path class="{kind} tip" d="{tip}"/>{dot}'
-
-
-def _tip(x: float, y: float, way: int) -> str:
-    return f"M{x:g} {y:g} l{-6 * way} -3.5 v7 z"
+        shaft = f"M{start_x} {y} H{end_x}"
+    markup = (
+        f'<g class="{"bad" if arrow["problem"] else "packet"}"><title>{arrow["at"]:.1f} ms</title>{label}'
+        f'<path class="shaft" d="{shaft}"/><path class="tip" d="M{end_x} {y} l{-7 * direction} -3.5 v7 z"/></g>'
+    )
+    return markup, y + ROW_GAP

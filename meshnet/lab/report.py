@@ -106,11 +106,11 @@ def format_evidence(record: dict[str, Any]) -> list[str]:
 
 def write_report(results: Sequence[ScenarioResult], directory: Path) -> None:
     """Write ``index.html``, ``report.json`` and ``report.txt`` to ``directory``."""
-    from meshnet.lab.page import page
+    from meshnet.lab.page import render_page
 
     data = report_data(results)
     directory.mkdir(parents=True, exist_ok=True)
-    directory.joinpath("index.html").write_text(page(data), encoding="utf-8")
+    directory.joinpath("index.html").write_text(render_page(results), encoding="utf-8")
     directory.joinpath("report.json").write_text(json.dumps(data, indent=1), encoding="utf-8")
     directory.joinpath("report.txt").write_text(format_details(results), encoding="utf-8")
 

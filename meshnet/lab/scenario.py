@@ -161,6 +161,9 @@ class Scenario:
     fix: str
     variants: tuple[Variant, ...]
     layout: Layout = Layout()
+    # The report shows these two variants side by side. "scenario/variant" refers to a variant of another scenario.
+    problem_variant: str = ""
+    fix_variant: str = ""
 
     @property
     def rows(self) -> tuple[Row, ...]:

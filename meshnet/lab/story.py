@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from meshnet.lab.capture import Frame
     from meshnet.lab.packets import Segment
 
-CLIENT, ETH0, SIDECAR, LO, APPLICATION = LANES = ("client", "eth0", "sidecar", "lo", "application")
+CLIENT, SIDECAR, APPLICATION = "client", "sidecar", "application"
 SHOWN_KINDS = ("SYN", "SYN-ACK", "RST", "data", "datagram")
 """The packet kinds to draw. Plain ACKs and FINs are left out."""
 

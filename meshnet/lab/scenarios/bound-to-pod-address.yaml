@@ -1,6 +1,8 @@
 about: The application listens only on the pod's address
 symptom: The sidecar connects to 127.0.0.1, where nothing listens, so the client gets a reset.
 fix: Make the sidecar connect to the original destination.
+problemVariant: connect to loopback
+fixVariant: connect to the original destination
 application: {listens: pod}
 variants:
   - name: connect to loopback

@@ -1,8 +1,12 @@
 about: The sidecar passes the client's address to nginx in X-Forwarded-For
-symptom: None, as long as the application speaks HTTP and trusts the header.
-fix: None needed. This is an alternative to inbound.originalSource that needs no marks or capabilities.
+symptom: The application sees 127.0.0.6 or ::6 instead of the client's address.
+fix: Send X-Forwarded-For. This needs no marks or capabilities, but the application must speak HTTP and trust the header.
+problemVariant: source-hidden/redirect
+fixVariant: with the header
 spec: {inbound: {mode: redirect, originalSource: false}}
 sidecar: {addressHeader: x-forwarded-for, declared: [{port: 80}]}
 application: {kind: nginx, trustedHeader: x-forwarded-for}
+variants:
+  - name: with the header
 steps:
   - {name: client, do: request, expect: client, through: inbound}

@@ -1,12 +1,17 @@
 about: A virtual machine runs behind a bridge in the pod
 symptom: Its packets have no socket in the pod, so the usual outbound rules do not intercept them.
 fix: List the bridge in interfaces.guest.
+problemVariant: bridge not listed
+fixVariant: intercepted
 topology: {guest: true}
 variants:
   - name: intercepted
     spec: {interfaces: {guest: [k6t-eth0]}}
   - name: port excluded
     spec: {outbound: {excludePorts: [80]}, interfaces: {guest: [k6t-eth0]}}
+    outcomes: [{name: guest connects out, expect: guest, through: direct}]
+  - name: bridge not listed
+    spec: {inbound: {mode: none}}
     outcomes: [{name: guest connects out, expect: guest, through: direct}]
 steps:
   - {name: guest connects out, do: request, origin: guest, target: remote, expect: pod, through: outbound}

@@ -1,6 +1,8 @@
 about: Istio's rules with the original source, for a root and a non-root sidecar
 symptom: When a non-root sidecar connects to the application, it matches the "sidecar to own pod" rule and is redirected back to itself. This loops with IPv6 or route_localnet. Otherwise the reply is lost.
 fix: Use meshnet's default profile, as in source-kept.
+problemVariant: non-root, IPv4
+fixVariant: source-kept/tproxy
 spec: {profile: istio, inbound: {mode: tproxy, originalSource: true}}
 variants:
   - name: root

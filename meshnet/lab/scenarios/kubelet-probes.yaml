@@ -1,5 +1,5 @@
 about: The kubelet probes the application and the sidecar's health port
-symptom: None, but the sidecar's policies apply to probes as to any other client (see probes-without-certificate).
+symptom: The probes succeed, but the sidecar's policies apply to them as to any other client (see probes-without-certificate).
 fix: To let probes bypass the sidecar, set inbound.excludePorts or inbound.excludeSources.
 topology: {shape: node}
 application: {ports: [80, 15021]}

@@ -1,6 +1,8 @@
 about: A load balancer (HAProxy) is in front of the pod
 symptom: The application sees the load balancer's address instead of the client's.
 fix: Set inbound.clientAddress and inbound.trustedPeers.
+problemVariant: no header
+fixVariant: PROXY protocol
 topology: {shape: node}
 application: {kind: nginx}
 variants:

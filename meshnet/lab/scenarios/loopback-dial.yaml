@@ -1,6 +1,8 @@
 about: The sidecar connects to the application on 127.0.0.1
 symptom: The application sees 127.0.0.1 or ::1 instead of the client's address.
 fix: Connect to the original destination from the client's address, as in source-kept.
+problemVariant: tproxy
+fixVariant: source-kept/tproxy
 sidecar: {connectTo: loopback, declared: [{port: 80}]}
 variants:
   - name: redirect

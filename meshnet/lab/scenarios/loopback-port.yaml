@@ -1,6 +1,8 @@
 about: A process in the pod connects to a server on 127.0.0.1
 symptom: The connection bypasses the proxy, so the proxy neither counts nor checks it.
 fix: List the port in outbound.loopbackPorts.
+problemVariant: default
+fixVariant: intercepted
 application: {kind: nginx, ports: [8080], listens: loopback}
 variants:
   - name: default

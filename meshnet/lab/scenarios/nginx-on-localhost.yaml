@@ -1,6 +1,8 @@
 about: nginx listens only on loopback and should log the client's address
 symptom: If the sidecar connects to the pod's address, it is refused. If it connects to 127.0.0.1 from the client's address, it gets no reply.
 fix: Set inbound.connectTo to loopback. This enables route_localnet and blocks other hosts from reaching 127.0.0.1.
+problemVariant: original
+fixVariant: loopback, tproxy
 application: {kind: nginx, listens: loopback}
 variants:
   - name: original

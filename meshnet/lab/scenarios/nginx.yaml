@@ -1,6 +1,8 @@
 about: nginx runs behind the sidecar and logs client addresses
 symptom: The access log shows 127.0.0.6 for every client.
 fix: Set inbound.originalSource, or pass the address in a header (see forwarded-for and proxy-protocol).
+problemVariant: source hidden
+fixVariant: source kept
 application: {kind: nginx}
 variants:
   - name: source hidden

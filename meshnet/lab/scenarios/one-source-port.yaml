@@ -1,6 +1,8 @@
 about: A client connects to four ports from the same source port
 symptom: REDIRECT sends all four connections to one port, so the kernel has to change the source port of three.
 fix: Redirect to a range of ports, or use TPROXY, which does not change the destination port.
+problemVariant: redirect to one port
+fixVariant: redirect to four ports
 application: {ports: [80, 81, 82, 83]}
 variants:
   - name: redirect to one port

@@ -1,6 +1,8 @@
 about: Rules are applied and removed while connections are open
 symptom: Intercepting an established connection would break it. Removing the last rule that needs conntrack stops NAT, which breaks redirected connections.
 fix: meshnet intercepts only new connections. Redirected connections survive removal if another rule keeps conntrack active.
+problemVariant: redirect
+fixVariant: redirect, conntrack stays active
 applied: false
 variants:
   - name: redirect

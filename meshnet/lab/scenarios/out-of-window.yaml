@@ -1,6 +1,8 @@
 about: An out-of-window TCP segment, such as a late duplicate, arrives on an open connection
 symptom: Conntrack marks the segment invalid and skips NAT for it. With REDIRECT, the pod then resets the connection.
 fix: Set dropInvalid, or use TPROXY, which needs no NAT.
+problemVariant: redirect
+fixVariant: redirect, dropInvalid
 variants:
   - name: redirect
     spec: {inbound: {mode: redirect, originalSource: false}}

@@ -1,6 +1,6 @@
 about: The application connects to its own pod, directly and via a service
 symptom: A connection via the service passes through the sidecar twice, and the application sees the node's address.
-fix: None needed for direct connections. Via a service, the source address depends on the node's masquerading.
+fix: Direct connections need no fix. Via a service, the source address depends on the node's masquerading.
 topology: {shape: node}
 variants:
   - name: redirect

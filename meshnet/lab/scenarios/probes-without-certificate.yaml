@@ -1,6 +1,8 @@
 about: The kubelet probes a pod whose proxy requires client certificates
 symptom: Every probe fails, and Kubernetes restarts a healthy pod.
 fix: Add node to inbound.excludeSources.
+problemVariant: no exclusion
+fixVariant: node excluded
 topology: {shape: node}
 sidecar: {requireClientCertificate: true}
 variants:

@@ -1,8 +1,12 @@
 about: The sidecar passes the client's address to nginx in a PROXY protocol header
-symptom: None, as long as the application supports the PROXY protocol.
-fix: None needed. This is an alternative to inbound.originalSource that needs no marks or capabilities.
+symptom: The application sees 127.0.0.6 or ::6 instead of the client's address.
+fix: Send a PROXY header. This needs no marks or capabilities, but the application must support the PROXY protocol.
+problemVariant: source-hidden/redirect
+fixVariant: with the header
 spec: {inbound: {mode: redirect, originalSource: false}}
 sidecar: {addressHeader: proxy-protocol, declared: [{port: 80}]}
 application: {kind: nginx, trustedHeader: proxy-protocol}
+variants:
+  - name: with the header
 steps:
   - {name: client, do: request, expect: client, through: inbound}

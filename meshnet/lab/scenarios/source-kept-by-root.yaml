@@ -1,5 +1,5 @@
 about: A root sidecar, identified by its gid, keeps the client's address
-symptom: None. Some older rule sets worked only for root, which hid the redirect loop that non-root sidecars run into.
+symptom: The application sees its client. Some older rule sets worked only for root, which hid the redirect loop that non-root sidecars run into.
 fix: In the nat table, marked packets return before the "sidecar to own pod" rule, regardless of their owner.
 spec: {sidecar: {uids: [], gids: [1337]}, inbound: {mode: tproxy, originalSource: true}}
 sidecar: {uid: 0, gid: 1337}

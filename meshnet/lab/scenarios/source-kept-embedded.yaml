@@ -1,6 +1,8 @@
 about: The embedded proxy keeps the client's address (Envoy is not needed)
-symptom: None. The application sees the client's address.
-fix: The same as in source-kept.
+symptom: The application sees 127.0.0.6 or ::6 instead of the client's address.
+problemVariant: source-hidden/tproxy
+fixVariant: tproxy
+fix: Set inbound.originalSource.
 sidecar: {kind: embedded}
 variants:
   - name: redirect

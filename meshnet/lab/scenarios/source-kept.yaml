@@ -1,6 +1,8 @@
 about: A non-root sidecar keeps the client's address
-symptom: None. This is the fix for source-hidden.
+symptom: The application sees 127.0.0.6 or ::6 instead of the client's address.
 fix: The sidecar marks its connection to the application. The rules copy that mark to the replies, and a policy rule routes them to lo.
+problemVariant: source-hidden/tproxy
+fixVariant: tproxy
 variants:
   - name: redirect
     spec: {inbound: {mode: redirect, originalSource: true}}

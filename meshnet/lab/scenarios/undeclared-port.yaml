@@ -1,6 +1,8 @@
 about: A client connects to a port that is not in the sidecar's configuration
-symptom: None. Envoy forwards the connection through its passthrough cluster.
-fix: None needed.
+symptom: Envoy forwards the connection through its passthrough cluster, and the application sees 127.0.0.6 or ::6.
+fix: Set inbound.originalSource. It applies to undeclared ports too.
+problemVariant: source hidden
+fixVariant: source kept
 sidecar: {declared: [{port: 80}]}
 application: {ports: [80, 8080]}
 variants:

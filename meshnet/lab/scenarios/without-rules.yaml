@@ -1,6 +1,6 @@
 about: A pod without rules or a sidecar, as a baseline
-symptom: None. The application sees the client's address.
-fix: None needed.
+symptom: The application sees the client's address.
+fix: Nothing needs fixing.
 sidecar: {kind: none}
 backends: [iptables-legacy]
 steps:

@@ -1,6 +1,8 @@
 about: Three ZooKeeper members identify each other by address
 symptom: If the sidecars connect to loopback, there is no quorum. If they hide the source, every member appears as 127.0.0.6 or ::6.
 fix: Set inbound.originalSource.
+problemVariant: source hidden
+fixVariant: source kept
 topology: {shape: node, thirdPod: true}
 application: {kind: zookeeper}
 variants:

@@ -2,9 +2,9 @@ from __future__ import annotations
 
 from html.parser import HTMLParser
 
-from meshnet.lab.page import MOST_PICTURES, page, telling
-from meshnet.lab.report import report_data
-from tests.unit.lab.runs import ran, record
+from meshnet.lab.page import render_page
+from meshnet.model.value import replace
+from tests.unit.lab.test_outcomes import SCENARIOS, expected_result
 
 
 class Tags(HTMLParser):
@@ -30,33 +30,71 @@ class Tags(HTMLParser):
         self.texts.append(text)
 
 
-def read(*items):
+def parse(*results):
     tags = Tags()
-    tags.feed(page(report_data(items)))
+    tags.feed(render_page(results))
     assert tags.open == []
     return tags
 
 
-def test_a_page_is_whole_and_loads_nothing():
-    tags = read(ran("one", record("nft ipv4")), ran("two", record("nft ipv6", "127.0.0.6")))
-    assert (tags.ids, tags.loads) == (["one", "two"], [])
-    assert any(text.startswith("1 of 2 scenarios") for text in tags.texts)
-    assert " ✗ not as expected" in tags.texts
+def with_last_record(result, **changes):
+    return replace(result, records=(*result.records[:-1], result.records[-1] | changes))
 
 
-def test_no_scenario_is_a_page_too():
-    assert any(text.startswith("0 of 0") for text in read().texts)
+def test_the_page_is_well_formed_and_self_contained():
+    tags = parse(*map(expected_result, SCENARIOS))
+    assert (tags.ids, tags.loads) == (list(SCENARIOS), [])
+    assert "✗ not as expected" not in tags.texts
 
 
-def test_what_was_measured_can_t_end_the_page():
-    evil = "</table><script>alert(1)</script>"
-    tags = read(ran("one", record(evil, evil, error=evil, logs={evil: evil})))
-    assert evil in tags.texts
+def test_an_empty_run_has_a_page():
+    assert any(text.startswith("0 of 0") for text in parse().texts)
 
 
-def test_pictures_are_one_of_each_outcome_those_that_differ_first():
-    good, again = record("way nft ipv4"), record("way nft ipv6")
-    bad = record("way nft ipv4", "127.0.0.6")
-    assert telling([good, again, bad]) == [bad, good]
-    many = [record(f"way{n} nft ipv4") for n in range(9)]
-    assert len(telling(many)) == MOST_PICTURES
+def test_the_overview_shows_lost_addresses_in_red_under_their_mode():
+    overview = render_page([expected_result("nginx")]).partition("</table>")[0].replace("\xa0", " ")
+    redirect, tproxy = overview.split("<td>")[-2:]
+    assert "not tested" in redirect
+    assert all(f'"bad">✗ {address}<' in tproxy for address in ("127.0.0.6", "::6"))
+    assert '"good">✓ 10.244.9.20<' in tproxy
+
+
+def test_the_overview_shows_the_step_that_the_fix_changes():
+    overview = render_page([expected_result("out-of-window")]).partition("</table>")[0]
+    assert "reset" in overview
+
+
+def test_the_problem_comes_before_the_fix():
+    _, problem, fix = render_page([expected_result("nginx")]).partition("All measurements")[0].split("<h3>")
+    assert problem.startswith("Problem") and "127.0.0.6<" in problem
+    assert fix.startswith("Fix") and "10.244.9.20<" in fix
+
+
+def test_a_fix_from_a_scenario_that_was_not_run_is_named():
+    hint = "To see the packets, also run the source-kept scenario."
+    assert hint in parse(expected_result("source-hidden")).texts
+    assert hint not in parse(expected_result("source-hidden"), expected_result("source-kept")).texts
+
+
+def test_backends_share_a_row_unless_they_disagree():
+    result = expected_result("nginx")
+    assert parse(result).texts.count("all 3") == 4
+    texts = parse(with_last_record(result, ok=False, measured={"client": "reset"})).texts
+    assert texts.count("all 3") == 3
+    assert {"iptables-legacy, iptables-nft", "nftables", "✗ not as expected"} <= set(texts)
+
+
+def test_the_packet_that_hides_the_client_is_marked():
+    syn = {"kind": "SYN", "at": 0, "interface": "lo", "from": "sidecar", "to": "application", "problem": ""}
+    for source, is_lost in (("::6", True), ("fd00:244:9::20", False)):
+        arrows = [syn | {"text": f"SYN [{source}]:4000 → [fd00:244:9::10]:80"}]
+        result = with_last_record(expected_result("nginx"), ok=False, measured={"client": source}, arrows=arrows)
+        assert ("✗ client address lost" in parse(result).texts) is is_lost
+
+
+def test_measured_text_is_escaped():
+    markup = "</table><script>alert(1)</script>"
+    changes = {"name": markup, "measured": {"client": markup}, "error": markup, "logs": {markup: markup}}
+    result = with_last_record(expected_result("nginx"), ok=False, **changes)
+    assert markup in parse(result).texts
+    assert "<script>" not in render_page([result])

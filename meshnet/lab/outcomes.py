@@ -1,0 +1,96 @@
+"""Group a scenario's measurements by variant, and rate each outcome for the report page.
+
+A rating is independent of what the scenario expected: a bug that was reproduced as expected is still rated "bad".
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Literal
+
+from meshnet.lab.scenario import LOOP
+from meshnet.lab.topology import ADDRESSES, address_name
+from meshnet.model.value import value
+
+if TYPE_CHECKING:
+    from meshnet.lab.runner import ScenarioResult
+    from meshnet.lab.scenario import Row, Step, Variant
+
+Rating = Literal["good", "bad", "neutral"]
+NOT_MEASURED = "not measured"
+FAILURES = (LOOP, "reset", "refused", "timeout", "garbage", "no quorum", NOT_MEASURED)
+
+
+@value
+class VariantResult:
+    """The measurements of one variant. ``runs`` has a row and its record for each backend and address family."""
+
+    scenario_name: str
+    variant: Variant
+    runs: tuple[tuple[Row, dict[str, Any]], ...]
+
+    @property
+    def mode(self) -> str:
+        """The inbound interception mode: "redirect", "tproxy" or "none"."""
+        if self.variant.rules is not None:
+            return self.variant.rules.mode
+        return self.variant.spec.inbound.mode if self.variant.spec else "none"
+
+    @property
+    def checked_steps(self) -> list[Step]:
+        """The steps that have an expected outcome. The other steps only prepare the pod."""
+        return [step for step in self.variant.steps if step.expect]
+
+    def outcomes(self, step: Step) -> tuple[str, ...]:
+        """Return the distinct outcomes of a step across all backends and address families."""
+        return tuple(dict.fromkeys(split_outcome(record, step)[0] for _, record in self.runs))
+
+    def bad_steps(self) -> list[Step]:
+        """Return the steps that failed or lost the client's address in any run."""
+        return [
+            step for step in self.checked_steps if any(rate(step, outcome) == "bad" for outcome in self.outcomes(step))
+        ]
+
+
+def group_by_variant(result: ScenarioResult) -> list[VariantResult]:
+    """Return the measurements of each variant, in the order of the scenario file."""
+    runs = list(zip(result.scenario.rows, result.records, strict=True))
+    return [
+        VariantResult(
+            result.scenario.name, variant, tuple((row, record) for row, record in runs if row.variant is variant)
+        )
+        for variant in result.scenario.variants
+    ]
+
+
+def split_outcome(record: dict[str, Any], step: Step) -> tuple[str, str]:
+    """Return a step's measured outcome and the sidecar listener it went through, such as ("127.0.0.6", "inbound")."""
+    outcome, _, through = record["measured"].get(step.name, NOT_MEASURED).partition(", ")
+    return outcome, through
+
+
+def rate(step: Step, outcome: str) -> Rating:
+    """Rate an outcome "good" if the application saw its real client, and "bad" if it didn't or the step failed.
+
+    Outcomes that say nothing about the client's address, such as those of outbound connections, are "neutral".
+    """
+    if outcome in FAILURES:
+        return "bad"
+    if outcome == "each other":  # ZooKeeper's members see their real peers
+        return "good"
+    apparent_client = address_name(outcome)
+    if apparent_client not in ADDRESSES or step.target in ("remote", "client-second", "loopback"):
+        return "neutral"
+    # "client-second" is the client's address on its second interface.
+    return "good" if apparent_client.removesuffix("-second") == step.origin else "bad"
+
+
+def find_problem_and_fix(
+    result: ScenarioResult, all_variants: list[VariantResult]
+) -> tuple[VariantResult | None, VariantResult | None]:
+    """Return the variant that shows a scenario's problem and the variant that shows its fix.
+
+    Either can belong to another scenario. It is None if the scenario names no such variant, or if it was not run.
+    """
+    by_name = {f"{entry.scenario_name}/{entry.variant.name}": entry for entry in all_variants}
+    by_name |= {entry.variant.name: entry for entry in group_by_variant(result) if entry.variant.name}
+    return by_name.get(result.scenario.problem_variant), by_name.get(result.scenario.fix_variant)

@@ -1,0 +1,48 @@
+from __future__ import annotations
+
+import pytest
+
+from meshnet.lab.loader import bundled_scenarios
+from meshnet.lab.outcomes import find_problem_and_fix, group_by_variant, rate
+from meshnet.lab.runner import ScenarioResult
+from meshnet.lab.scenario import Step
+from tests.unit.lab.runs import record
+
+SCENARIOS = {scenario.name: scenario for scenario in bundled_scenarios()}
+
+
+def expected_result(name):
+    """Return the result of a bundled scenario in which every row ran as expected."""
+    scenario = SCENARIOS[name]
+    records = (record(row.name) | {"expected": row.expected, "measured": row.expected} for row in scenario.rows)
+    return ScenarioResult(scenario, tuple(records))
+
+
+@pytest.mark.parametrize(
+    ("origin", "target", "outcome", "rating"),
+    [
+        ("client", "pod", "10.244.9.20", "good"),
+        ("client", "pod-second", "fd00:245:9::20", "good"),
+        ("node", "pod", "10.244.9.1", "good"),
+        ("client", "pod", "::6", "bad"),
+        ("client", "second-pod", "10.244.9.11", "bad"),
+        ("pod", "service", "10.244.9.1", "bad"),
+        ("pod", "remote", "timeout", "bad"),
+        ("guest", "remote", "10.244.9.10", "neutral"),
+        ("pod", "loopback", "127.0.0.1", "neutral"),
+        ("pod", "resolver", "dns-proxy", "neutral"),
+    ],
+)
+def test_an_outcome_is_rated_by_who_really_connected(origin, target, outcome, rating):
+    assert rate(Step("step", origin=origin, target=target), outcome) == rating
+
+
+def test_every_named_problem_and_fix_exist_and_differ():
+    results = [expected_result(name) for name in SCENARIOS]
+    all_variants = [variant for result in results for variant in group_by_variant(result)]
+    compared = [result for result in results if result.scenario.problem_variant]
+    assert len(compared) > 20
+    for result in compared:
+        problem, fix = find_problem_and_fix(result, all_variants)
+        assert problem and fix, result.scenario.name
+        assert problem.checked_steps != fix.checked_steps, result.scenario.name
