@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import socket
 import subprocess
 import tempfile
 import threading
@@ -16,7 +17,6 @@ import click
 from meshnet.kernel import links
 
 if TYPE_CHECKING:
-    import socket
     from collections.abc import Callable, Iterator
 
     from meshnet.kernel.netns import Namespace
@@ -89,7 +89,7 @@ class Outside:
 
     @contextlib.contextmanager
     def serving(self, listener: socket.socket, serve: Callable[[socket.socket], None]) -> Iterator[None]:
-        """Serve each connection with a function, in threads that end with the test process."""
+        """Call ``serve`` in a new thread for each connection, until the ``with`` block exits."""
 
         def accept() -> None:
             with contextlib.suppress(OSError):
@@ -101,4 +101,5 @@ class Outside:
         try:
             yield
         finally:
+            listener.shutdown(socket.SHUT_RDWR)  # close() alone would leave the thread blocked in accept()
             listener.close()
