@@ -163,9 +163,7 @@ def sidecar_behaviour(
     source = "the client's" if behaviour.uses_client_address else "the passthrough" if behaviour.bind else "the default"
     mark = behaviour.mark or behaviour.default_mark
     mark_text = f" with mark {mark:#x}" if mark else ""
-    basis = (
-        "based on the spec" if spec is not None else "inferred from the rules; override with --sidecar, --uid and --gid"
-    )
+    basis = "based on the spec" if spec is not None else "inferred from the rules; override with the --sidecar options"
     identity = f"uid {behaviour.uid}, gid {behaviour.gid}"
     return behaviour, f"the sidecar runs as {identity} and connects from {source} address{mark_text} ({basis})"
 

@@ -59,7 +59,8 @@ class RunningLab:
 
     def __str__(self) -> str:
         rows = [(name, host.namespace, host.ipv4, host.ipv6) for name, host in self.hosts.items()]
-        hint = f"try: meshnet lab shell client -- curl -s http://{self.hosts['pod'].ipv4}/peer"
+        prefix = self.hosts["pod"].namespace.removesuffix("pod")
+        hint = f"try: meshnet lab shell --prefix={prefix} client -- curl -s http://{self.hosts['pod'].ipv4}/peer"
         return f"{table(('host', 'namespace', 'IPv4', 'IPv6'), rows)}\n\n{hint}"
 
 

@@ -42,7 +42,7 @@ def render_page(results: Sequence[ScenarioResult]) -> str:
         "<h1>Which client address does the application see?</h1>"
         f"<p>{sum(result.ok for result in results)} of {len(results)} scenarios ran as expected. Many of them "
         f"reproduce a bug on purpose. The client is {' or '.join(ADDRESSES['client'].values())}.</p>"
-        '<p><span class="good">✓ Green</span>: the application saw its real client. '
+        '<p><span class="good">✓ Green</span>: the application saw its real client.<br>'
         '<span class="bad">✗ Red</span>: the client\'s address was lost, or the connection failed.</p>'
         f'<section><table class="overview">{_table_row(("Scenario", "REDIRECT mode", "TPROXY mode"), "th")}'
         f"{overview_rows}</table></section>{sections}</body></html>\n"
@@ -84,7 +84,7 @@ def _step_changed_by_fix(problem: VariantResult | None, fix: VariantResult | Non
 
 
 def _overview_cell(variants: list[VariantResult], key_step: str | None) -> str:
-    """Return each distinct outcome, followed by the names of the variants that had it.
+    """Return each distinct outcome, below the names of the variants that had it.
 
     One step represents each variant: ``key_step`` if possible, otherwise its first bad step, otherwise its first step.
     """
@@ -97,7 +97,9 @@ def _overview_cell(variants: list[VariantResult], key_step: str | None) -> str:
             names = names_by_outcome.setdefault(_colour_outcomes(step, result.outcomes(step)), [])
             if result.variant.name != result.mode:
                 names.append(result.variant.name)
-    entries = [f"{outcome}<small>{escape(' · '.join(names))}</small>" for outcome, names in names_by_outcome.items()]
+    entries = [
+        f"<p><small>{escape(' · '.join(names))}</small>{outcome}</p>" for outcome, names in names_by_outcome.items()
+    ]
     return "".join(entries) or "<small>not tested</small>"
 
 
@@ -140,9 +142,9 @@ def _panel(heading: str, description: str, result: VariantResult | str) -> str:
 
 def _run_details(result: VariantResult) -> str:
     """Return the outcomes, diagram and logs of one run of a variant, preferring a run with an unexpected result."""
-    records = [record for _, record in result.runs]
-    record = next((record for record in records if not record["ok"]), records[0])
-    title = f"{result.scenario_name}: {record['name']}"
+    unexpected_runs = [(row, record) for row, record in result.runs if not record["ok"]]
+    row, record = (unexpected_runs or result.runs)[0]
+    title = " · ".join(filter(None, (result.scenario_name, result.variant.name, row.backend, f"IPv{row.family}")))
     items = [f"<li><small>{escape(title)}</small></li>"]
     for step in result.checked_steps:
         outcome, through = split_outcome(record, step)

@@ -1,5 +1,5 @@
 about: A virtual machine runs behind a bridge in the pod
-symptom: Its packets have no socket in the pod, so the usual outbound rules do not intercept them.
+symptom: Its outbound connections enter the pod via the bridge, so the rules mistake them for inbound traffic.
 fix: List the bridge in interfaces.guest.
 problemVariant: bridge not listed
 fixVariant: intercepted
@@ -11,7 +11,8 @@ variants:
     spec: {outbound: {excludePorts: [80]}, interfaces: {guest: [k6t-eth0]}}
     outcomes: [{name: guest connects out, expect: guest, through: direct}]
   - name: bridge not listed
-    spec: {inbound: {mode: none}}
-    outcomes: [{name: guest connects out, expect: guest, through: direct}]
+    spec: {inbound: {mode: tproxy}}
+    families: [ipv4]
+    outcomes: [{name: guest connects out, expect: reset, through: inbound}]
 steps:
   - {name: guest connects out, do: request, origin: guest, target: remote, expect: pod, through: outbound}

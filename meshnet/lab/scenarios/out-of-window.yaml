@@ -5,13 +5,13 @@ problemVariant: redirect
 fixVariant: redirect, dropInvalid
 variants:
   - name: redirect
-    spec: {inbound: {mode: redirect, originalSource: false}}
+    spec: {inbound: {mode: redirect, originalSource: true}}
     outcomes: [{name: second request, expect: reset}]
   - name: "redirect, dropInvalid"
-    spec: {inbound: {mode: redirect, originalSource: false}, dropInvalid: true}
+    spec: {inbound: {mode: redirect, originalSource: true}, dropInvalid: true}
   - name: tproxy
-    spec: {inbound: {mode: tproxy, originalSource: false}}
+    spec: {inbound: {mode: tproxy, originalSource: true}}
 steps:
-  - {name: first request, do: open, connection: first, expect: passthrough}
+  - {name: first request, do: open, connection: first, expect: client}
   - {name: stray segment, do: out-of-window, connection: first}
-  - {name: second request, do: reuse, connection: first, expect: passthrough}
+  - {name: second request, do: reuse, connection: first, expect: client}

@@ -7,6 +7,7 @@ from typing import Any
 from meshnet.lab.runner import ScenarioResult
 from meshnet.lab.scenario import Scenario, Step, Variant
 from meshnet.model.spec import Spec
+from meshnet.model.value import replace
 
 STEP = Step("a call", "request", "client")
 
@@ -40,4 +41,7 @@ def record(name: str, measured: str = "10.0.0.1", **overrides: Any) -> dict[str,
 
 
 def ran(name: str, *records: dict[str, Any]) -> ScenarioResult:
-    return ScenarioResult(scenario(name), records)
+    """Return the result of a scenario that has one row for each record."""
+    base = scenario(name)
+    variants = tuple(replace(base.variants[0], name=record["name"], families=(4,)) for record in records)
+    return ScenarioResult(replace(base, variants=variants), records)

@@ -7,13 +7,12 @@ from xml.etree import ElementTree
 
 from meshnet.lab.capture import Frame
 from meshnet.lab.packets import ACK, PSH, RST, SYN, tcp_packet
-from meshnet.lab.page import page
-from meshnet.lab.picture import picture
+from meshnet.lab.picture import draw_sequence
 from meshnet.lab.story import Arrow, SidecarTraits, build_arrows
 from meshnet.lab.topology import ADDRESSES
 
 CLIENT, POD = ADDRESSES["client"][4], ADDRESSES["pod"][4]
-TOLD = SidecarTraits((1386, 1387))
+TRAITS = SidecarTraits((1386, 1387))
 
 
 def packet(
@@ -54,7 +53,7 @@ def test_intercepted_connection_with_original_source() -> None:
         packet(5, "lo", (CLIENT, 4002), (POD, 80), ACK | PSH),
         packet(6, "eth0", (POD, 80), (CLIENT, 4000), ACK | PSH, out=True),
     ]
-    arrows, omitted = build_arrows(frames, TOLD)
+    arrows, omitted = build_arrows(frames, TRAITS)
     assert omitted == 0
     assert summarise(arrows) == [
         ("SYN", "client", "sidecar", "eth0"),
@@ -74,7 +73,7 @@ def test_reply_leaving_via_eth0_is_flagged() -> None:
         packet(4, "eth0", (POD, 80), (CLIENT, 4002), SYN | ACK, out=True, mss=1460),
         packet(5, "eth0", (CLIENT, 4002), (POD, 80), RST),
     ]
-    arrows, _ = build_arrows(frames, TOLD)
+    arrows, _ = build_arrows(frames, TRAITS)
     assert [arrow.problem for arrow in arrows[:3]] == ["", "", ""]
     assert "leaves via eth0" in arrows[3].problem and arrows[3].source == "application"
     assert "never opened" in arrows[4].problem
@@ -85,14 +84,14 @@ def test_loop_is_flagged_and_truncated() -> None:
     for number in range(200):
         frames.append(packet(10 + 2 * number, "lo", (CLIENT, 5000 + number), (POD, 80), SYN))
         frames.append(packet(11 + 2 * number, "lo", (POD, 80), (CLIENT, 5000 + number), SYN | ACK, mss=1386))
-    arrows, omitted = build_arrows(frames, TOLD)
+    arrows, omitted = build_arrows(frames, TRAITS)
     assert omitted == 402 - len(arrows) > 300
     assert arrows[2].problem == "the sidecar connects to itself"
     assert (arrows[2].source, arrows[2].target) == ("sidecar", "sidecar")
 
 
 def test_unanswered_syn_is_flagged() -> None:
-    arrows, _ = build_arrows([*CALL, packet(3, "lo", (CLIENT, 4002), ("127.0.0.1", 15006), SYN)], TOLD)
+    arrows, _ = build_arrows([*CALL, packet(3, "lo", (CLIENT, 4002), ("127.0.0.1", 15006), SYN)], TRAITS)
     assert arrows[2].problem == "the sidecar connects to itself, and there is no reply"
 
 
@@ -101,51 +100,19 @@ def test_connection_to_own_pod_comes_from_application() -> None:
         packet(1, "lo", (POD, 4000), (POD, 80), SYN),
         packet(2, "lo", (POD, 80), (POD, 4000), SYN | ACK, mss=1460),
     ]
-    assert summarise(build_arrows(frames, TOLD)[0]) == [
+    assert summarise(build_arrows(frames, TRAITS)[0]) == [
         ("SYN", "application", "application", "lo"),
         ("SYN-ACK", "application", "application", "lo"),
     ]
 
 
 def test_no_packets_no_arrows() -> None:
-    assert build_arrows([], TOLD) == ([], 0)
+    assert build_arrows([], TRAITS) == ([], 0)
 
 
-def data(arrows: list[Arrow]) -> list[dict[str, object]]:
-    return [
-        {
-            "at": a.at,
-            "from": a.source,
-            "to": a.target,
-            "interface": a.interface,
-            "kind": a.kind,
-            "text": a.text,
-            "problem": a.problem,
-        }
-        for a in arrows
-    ]
-
-
-def test_a_picture_is_well_formed_and_has_each_packet() -> None:
-    arrows, _ = build_arrows([*CALL, packet(3, "lo", (CLIENT, 4002), ("127.0.0.1", 15006), SYN)], TOLD)
-    drawn = ElementTree.fromstring(picture(data(arrows), 7, "a <title> & more"))
-    words = ["".join(item.itertext()) for item in drawn.iter("text")]
-    assert sum("SYN" in word for word in words) == 3
-    assert any("the sidecar connects to itself" in word for word in words)
-
-
-def test_a_page_escapes_what_it_shows_and_asks_for_nothing() -> None:
-    arrows, _ = build_arrows(CALL, TOLD)
-    record = {
-        "name": "<way>", "expected": {"a": "x"}, "predicted": {}, "measured": {"a": "<y>"}, "ok": False, "error": "",
-        "exit_code": 0, "seconds": 1.0, "packets": 2, "arrows": data(arrows), "omitted": 0, "sockets": ["<s>"],
-        "conntrack": [], "counters": [], "logs": {}, "sidecar": {"kind": "none"},
-    }  # fmt: skip
-    item = {
-        "name": "n", "about": "<b>", "symptom": "s", "fix": "", "ok": False, "expected": {}, "predicted": {},
-        "measured": {}, "rows": [record],
-    }  # fmt: skip
-    text = page({"ok": False, "scenarios": [item]})
-    for word in ("<way>", "<y>", "<s>", "<b>bold", "http://", "https://", "<script"):
-        assert word not in text
-    assert "&lt;y&gt;" in text and "not as expected" in text
+def test_captured_packets_can_be_drawn() -> None:
+    arrows, _ = build_arrows([*CALL, packet(3, "lo", (CLIENT, 4002), ("127.0.0.1", 15006), SYN)], TRAITS)
+    diagram = ElementTree.fromstring(draw_sequence([arrow.data for arrow in arrows], 7, "a <title> & more"))
+    labels = " ".join("".join(text.itertext()) for text in diagram.iter("text"))
+    assert labels.count("SYN") == 3
+    assert "the sidecar connects to itself" in labels

@@ -101,8 +101,10 @@ def test_rules_with_arbitrary_tokens(adopting: bool, rules: list[tuple[str, str]
         reconcile(before, Observed()),
         reconcile(draining_plan(observed.own), observed),
     ]
-    texts = [step.text.replace('--comment "evil"', "") for work in works for step in work.steps]
-    assert not any("evil" in text for text in texts), "other than as a comment in quotes"
+    # A rollback has to restore comments and interface names. Both are validated before they are written.
+    harmless = r'--comment "evil"|-[io] evil(?=\s)'
+    texts = [re.sub(harmless, "", step.text) for work in works for step in work.steps]
+    assert not any("evil" in text for text in texts)
     assert all(line.isprintable() for work in works for line in (*work.differences, *work.notices))
     assert len(connection_matcher(observed.own).ports | udp_redirect_ports(observed.own)) <= 65536
 
