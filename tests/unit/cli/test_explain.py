@@ -173,7 +173,7 @@ def test_a_jump_that_the_kernel_refuses_is_named_with_its_file(called: Any, tmp_
     path = tmp_path / "rules.v4"
     path.write_text("*nat\n-A OUTPUT -j FOO\nCOMMIT\n")
     code, _, err = called("explain", "--rules", str(path))
-    assert code == 2 and f"{path}:2: table nat: a rule of OUTPUT leads to FOO" in err
+    assert code == 2 and f"{path}:2: table nat: OUTPUT jumps to unknown chain FOO" in err
 
 
 @pytest.mark.conformance
@@ -239,7 +239,7 @@ def test_rules_that_no_kernel_has(called: Any, tmp_path: Path) -> None:
     path = tmp_path / "rules"
     path.write_text("*nat\n:A - [0:0]\n-A A -j A\n-A OUTPUT -j GONE\nCOMMIT\n")
     code, _, err = called("explain", "--rules", str(path))
-    assert code == 2 and "GONE" in err and "circle: A -> A" in err
+    assert code == 2 and "GONE" in err and "jump loop between chains: A -> A" in err
 
 
 def test_a_spec_with_a_jump_into_the_dark_is_none(called: Any, tmp_path: Path) -> None:

@@ -236,7 +236,7 @@ def many_exclusions(count: int, kind: str, left_out: int = -1, rng: random.Rando
 @pytest.mark.parametrize("kind", ["block", "port"])
 def test_a_thousand_exclusions(kind: str) -> None:
     original = many_exclusions(1000, kind)
-    assert compare(side(original), side(many_exclusions(1000, kind, seed=random.Random(1)))).equal
+    assert compare(side(original), side(many_exclusions(1000, kind, rng=random.Random(1)))).equal
     difference = compare(side(original), side(many_exclusions(1000, kind, left_out=777))).difference
     assert difference is not None
     if kind == "block":
