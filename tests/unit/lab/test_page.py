@@ -8,7 +8,7 @@ from tests.unit.lab.test_outcomes import SCENARIOS, expected_result
 
 
 class Tags(HTMLParser):
-    VOID = ("meta", "link")
+    VOID = ("meta", "link", "br")
 
     def __init__(self):
         super().__init__()
