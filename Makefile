@@ -55,12 +55,12 @@ lint: setup
 	.venv/bin/lint-imports
 
 docs: setup-demo
-	$(PYTHON) scripts/gen_spec_docs.py
+	$(PYTHON) scripts/gen_docs.py
 
-# The documentation as a searchable site in build/site. A broken link ends it with an error.
+# Build a searchable site in build/site, and fail on broken links. (With --quiet, mkdocs would ignore them.)
 site: setup-demo
 	$(PYTHON) -m pip install --quiet --disable-pip-version-check --root-user-action ignore 'mkdocs-material>=9.5,<10'
-	NO_MKDOCS_2_WARNING=1 $(PYTHON) -m mkdocs build --quiet
+	NO_MKDOCS_2_WARNING=1 $(PYTHON) -m mkdocs build
 	@echo "build/site/index.html"
 
 bench: cni-binary

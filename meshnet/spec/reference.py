@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 INTRODUCTION = """\
 # The spec
 
-<!-- Generated from the JSON Schema by scripts/gen_spec_docs.py; edit meshnet/spec/fields.py instead. -->
+<!-- Generated from the JSON Schema by scripts/gen_docs.py; edit meshnet/spec/fields.py instead. -->
 
 A spec is a YAML or JSON document that describes which of a pod's traffic is sent through its proxy.
 

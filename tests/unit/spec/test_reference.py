@@ -10,7 +10,7 @@ PAGE = Path(__file__).parents[3] / "docs" / "reference" / "spec.md"
 
 
 def test_the_page_is_current() -> None:
-    assert PAGE.read_text(encoding="utf-8") == render_reference(), "run scripts/gen_spec_docs.py"
+    assert PAGE.read_text(encoding="utf-8") == render_reference(), "run scripts/gen_docs.py"
 
 
 def test_every_field_is_on_the_page() -> None:
