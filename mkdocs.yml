@@ -30,24 +30,27 @@ nav:
   - Guides:
       - Run a command behind a proxy: guides/run.md
       - Find out why a pod isn't reachable: guides/doctor.md
-      - Follow a packet through rules: guides/explain.md
+      - Follow a packet through the rules: guides/explain.md
       - Apply a spec to a namespace: guides/apply.md
-      - Set up the pods of a cluster: guides/cni.md
       - Replace istio-iptables: guides/meshnet-init.md
+      - Install the CNI plugin: guides/cni.md
       - Run the embedded proxy: guides/sidecar.md
-      - Show clients behind a load balancer: guides/load-balancer.md
-      - Write tests: guides/testing.md
+      - Keep client addresses behind a load balancer: guides/load-balancer.md
+      - Reproduce bugs in the lab: guides/lab.md
+      - Write tests with pytest: guides/testing.md
       - Use meshnet from Python: guides/python.md
   - Reference:
-      - The spec: reference/spec.md
-      - What the spec means for packets: reference/traffic.md
-      - Commands: reference/commands.md
-      - The CNI plugin: reference/cni.md
-      - The backend nftables: background/nftables.md
-      - Profiles: background/profiles.md
-      - Settings of other meshes: reference/dialects.md
+      - Spec fields: reference/spec.md
+      - Which traffic is intercepted: reference/traffic.md
+      - Commands and options: reference/options.md
+      - Exit codes, backends and permissions: reference/commands.md
+      - CNI plugin settings: reference/cni.md
+      - Istio, Linkerd and Kuma settings: reference/dialects.md
   - Background:
-      - The lab: guides/lab.md
-      - What the kernel really does: background/kernel.md
+      - How the kernel behaves: background/kernel.md
+      - The nftables backend: background/nftables.md
+      - Differences from Istio's rules: background/profiles.md
+      - How the simulator works: background/simulator.md
   - Development:
       - How the code is organised: development/architecture.md
+      - Writing names, messages and docs: development/writing.md

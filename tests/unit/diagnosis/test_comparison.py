@@ -30,5 +30,5 @@ def test_the_packet_that_shows_a_difference_can_be_explained() -> None:
 
 
 def test_rules_of_different_families() -> None:
-    with pytest.raises(UsageError, match="different families"):
+    with pytest.raises(UsageError, match="cannot compare IPv4"):
         compare(ONE, rules_from_text("*nat\nCOMMIT\n", "six", 6), PodSettings())

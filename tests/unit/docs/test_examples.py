@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import runpy
 import shlex
 from pathlib import Path
 from urllib.parse import unquote
@@ -159,3 +160,21 @@ def test_links_lead_somewhere(page: Path) -> None:
         if not there.exists() or (anchor and there.suffix == ".md" and anchor not in headings(there)):
             broken.append(target)
     assert not broken
+
+
+def test_the_options_reference_is_up_to_date() -> None:
+    render_options = runpy.run_path(str(ROOT / "scripts" / "gen_docs.py"))["render_options"]
+    assert (ROOT / "docs/reference/options.md").read_text(encoding="utf-8") == render_options(), "run make docs"
+
+
+def test_the_explain_guide_shows_real_output(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(ROOT)
+    guide = Path("docs/guides/explain.md").read_text(encoding="utf-8")
+    examples = [text for language, text in FENCE.findall(guide) if language == "console"]
+    assert examples
+    for example in examples:
+        command, _, documented = example.removeprefix("$ meshnet ").removesuffix("…\n").partition("\n")
+        output = CliRunner().invoke(meshnet, command).stdout
+        assert documented and " ".join(documented.split()) in " ".join(output.split()), command
+    CliRunner().invoke(meshnet, ["explain", "docs/examples/minimal.yaml", "--svg", str(tmp_path / "path.svg")])
+    assert (tmp_path / "path.svg").read_bytes() == Path("docs/images/explain.svg").read_bytes()
