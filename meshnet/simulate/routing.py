@@ -44,7 +44,9 @@ class RouteResult:
 
     def __str__(self) -> str:
         details = f"table {_table_name(self.table)}{f', {self.selected_by}' if self.selected_by else ''}"
-        return f"local ({details})" if self.kind == "local" else f"{self.kind} via {self.link} ({details})"
+        if self.kind == "local":
+            return f"routed to this host ({details})"
+        return f"{self.kind} route via {self.link} ({details})"
 
 
 def _table_name(table: int) -> str:

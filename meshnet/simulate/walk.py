@@ -321,7 +321,9 @@ class Pod:
             return PacketResult(packet, "delivered", "reaches the pod", sock)
         if sock is None:
             return PacketResult(packet, "delivered", f"reaches port {port}, where nothing is listening")
-        return PacketResult(packet, "delivered", f"reaches port {port}{f' of {sock.name}' if sock.name else ''}", sock)
+        # An application is assumed to listen on every port, even the proxy's, so naming it would be misleading.
+        receiver = "" if sock.name in ("", "application") else f" ({sock.name})"
+        return PacketResult(packet, "delivered", f"reaches port {port}{receiver}", sock)
 
     def _forward(self, packet: Packet, rules: CompiledRules | None, routing: Routing) -> PacketResult:
         """Forward a packet through the FORWARD and POSTROUTING hooks."""

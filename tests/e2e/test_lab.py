@@ -115,7 +115,7 @@ def test_a_browser_shows_every_scenario(report: Path, tmp_path: Path, width: int
     )
     for name in REPORTED:
         assert f'<section id="{name}">' in dom.stdout, dom.stderr
-    assert dom.stdout.count("<svg") >= 6
+    assert all("<svg" in section for section in dom.stdout.split("<section id=")[1:])
     assert "CONSOLE" not in dom.stderr and "ERR_" not in dom.stderr, dom.stderr
     assert "://" not in page.read_text().replace("http://www.w3.org", "")
     picture = tmp_path / "page.png"

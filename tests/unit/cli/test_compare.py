@@ -94,7 +94,7 @@ def test_what_can_t_be_read(called: Any, tmp_path: Path, spec_file: str) -> None
     assert code == 2 and "COMMIT" in err
     cut = written(tmp_path, "cut.nft", "table inet a {\n\tchain b {\n")
     code, _, err = called("compare", spec_file, cut)
-    assert code == 2 and f"{cut}:2: expected }}" in err
+    assert code == 2 and f"{cut}:2: missing '}}'" in err
 
 
 def test_long_lists_which_iptables_has_in_sets_of_ipset(called: Any, tmp_path: Path) -> None:
