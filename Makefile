@@ -1,16 +1,16 @@
-# Everything installs what it needs; as root, on Debian 12 or 13.
+# Each target installs its own dependencies. Run as root on Debian 12 or 13.
 PYTHON := .venv/bin/python
-# The tests wait for the kernel about half of their time.
+# Two workers per core, because the tests spend about half their time waiting for the kernel.
 WORKERS ?= $(shell expr 2 \* $$(nproc))
 SEED ?= 1
 FLOWS ?= 20000
 
-# Without compiled modules every start of meshnet takes longer, and the tests start it thousands of times.
+# The tests start meshnet thousands of times, so let Python cache its bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: setup setup-demo setup-lab demo lab fuzz test test-long test-fresh test-run test-cluster lint docs site bench bench-datapath bench-proxy cni-binary wheel clean
 
-# Everything that the tests need. The demo and the lab need less, and install only that.
+# Install the test dependencies. setup-demo and setup-lab install smaller subsets.
 setup:
 	@bash scripts/setup.sh test
 
@@ -20,7 +20,7 @@ setup-demo setup-lab:
 demo: setup-demo
 	$(PYTHON) -m meshnet demo
 
-# Every scenario of docs/guides/lab.md, and a page that shows them: REPORT/index.html.
+# Run every lab scenario and write a report to REPORT/index.html.
 REPORT ?= build/lab
 lab: setup-lab
 	$(PYTHON) -m meshnet lab run --all --report $(REPORT)
@@ -28,7 +28,7 @@ lab: setup-lab
 test: setup
 	$(PYTHON) -m pytest -n $(WORKERS) --dist loadgroup -m "not long" tests
 
-# What `make test` leaves out: further combinations of parameters, and more examples for the tests with random input.
+# Run the parameter combinations that `make test` leaves out, and use more random examples.
 test-long: setup
 	$(PYTHON) -m pytest -n $(WORKERS) --dist loadgroup -m "long or hypothesis" --hypothesis-profile long tests
 
@@ -61,7 +61,7 @@ docs: setup-demo
 site: setup-demo
 	$(PYTHON) -m pip install --quiet --disable-pip-version-check --root-user-action ignore 'mkdocs-material>=9.5,<10'
 	NO_MKDOCS_2_WARNING=1 $(PYTHON) -m mkdocs build
-	@echo "build/site/index.html"
+	@echo "To browse and search the site, run: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 
 bench: cni-binary
 	$(PYTHON) -I scripts/bench.py

@@ -1,4 +1,4 @@
-# What takes too long for each push: the README's commands on new machines, and all tests.
+# Checks that are too slow for every push: the README's commands on new machines, and all tests.
 name: weekly
 
 on:
