@@ -100,7 +100,11 @@ def simulated_host(subject: Subject, packet: Packet, settings: PodSettings, *, r
     )
     forwarding_families = FAMILIES if settings.forward else ()
     return Host(
-        (loopback, *links), (*default_routes, *routes), lookups, sets=subject.sets, forwards=forwarding_families
+        (loopback, *links),
+        (*default_routes, *routes),
+        lookups,
+        sets=subject.sets,
+        forwarding_families=forwarding_families,
     )
 
 

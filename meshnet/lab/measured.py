@@ -73,7 +73,7 @@ def _build_variant(case: Case, measurement: Measurement, rules_text: str) -> Var
     mode: Literal["redirect", "tproxy"] = "tproxy" if behaviour.transparent else "redirect"
     return Variant(
         f"uid {measurement.proxy_uid}, route_localnet {localnet}",
-        rules=ForeignRules(rules_text, bool(case.host.lookups), bool(localnet), mode, behaviour.mark),
+        rules=ForeignRules(rules_text, bool(case.host.policy_rules), bool(localnet), mode, behaviour.mark),
         sidecar=sidecar,
         families=(4,),
         backends=("iptables-legacy",),

@@ -41,7 +41,7 @@ class Cidr:
             )
 
     @property
-    def single(self) -> bool:
+    def is_single(self) -> bool:
         """Whether the CIDR is a single address (/32 or /128)."""
         return self.prefix == ADDRESS_BITS[self.family]
 

@@ -133,18 +133,16 @@ def to_address_set(ipset: SetText) -> AddressSet:
 class Host:
     """The state of a network namespace, apart from its netfilter rules.
 
-    ``lookups``: the policy rules.
-    ``forwards``: the families with IP forwarding enabled.
     ``assume_listeners``: in addition to ``listeners``, assume that an application listens on every destination port and
     a transparent socket on every TPROXY port.
     """
 
     links: tuple[Link, ...] = (LOOPBACK_LINK,)
     routes: tuple[Route, ...] = ()
-    lookups: tuple[RoutingRule, ...] = ()
+    policy_rules: tuple[RoutingRule, ...] = ()
     listeners: tuple[Listener, ...] = ()
     sets: tuple[AddressSet, ...] = ()
-    forwards: tuple[Family, ...] = ()
+    forwarding_families: tuple[Family, ...] = ()
     assume_listeners: bool = True
 
     def link(self, name: str) -> Link | None:

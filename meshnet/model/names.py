@@ -19,7 +19,7 @@ ISTIO_TABLES = ("istio-proxy-nat", "istio-proxy-mangle", "istio-proxy-raw")
 """The ``inet`` tables that Istio creates in native nftables mode (istio/istio, tools/istio-nftables). Ambient mode
 uses different names."""
 
-AMBIENT_POD, AMBIENT_NODE = "ISTIO_PRERT", "ISTIO_POSTRT"
+AMBIENT_POD_CHAIN, AMBIENT_NODE_CHAIN = "ISTIO_PRERT", "ISTIO_POSTRT"
 """Chains that identify Istio's ambient mode (istio/istio, cni/pkg/iptables). Its agent also creates an ISTIO_OUTPUT
 chain, but istio-iptables never creates these two. meshnet never manages them."""
 

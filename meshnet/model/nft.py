@@ -6,7 +6,7 @@ varies between versions, so rules read from the kernel are parsed and rendered a
 
 from __future__ import annotations
 
-from meshnet.model.text import UNKNOWN as UNKNOWN
+from meshnet.model.text import UNRECOGNISED_MARKER as UNRECOGNISED_MARKER
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
@@ -15,13 +15,13 @@ if TYPE_CHECKING:
 
     SetType = Literal["ipv4_addr", "ipv6_addr", "inet_service", "uid", "gid", "ifname"]
 
-ADOPTED = "no meshnet comment"
+ADOPTED_MARKER = "no meshnet comment"
 """Entry in ``NftTable.extras`` for a table created by istio-iptables. meshnet may delete it, but never writes it."""
 
 MAX_NAME_LENGTH = 100
 
 
-def is_own_name(name: str) -> bool:
+def is_safe_name(name: str) -> bool:
     """Return whether ``name`` has the format of a meshnet chain or set name, which never matches an nft keyword."""
     return "_" in name and name.isascii() and name.isidentifier() and len(name) <= MAX_NAME_LENGTH
 
@@ -48,7 +48,7 @@ class NftChain:
     """A chain. ``head`` is the base chain declaration (``type filter hook …``), or "" for a regular chain."""
 
     name: str
-    head: str
+    base_declaration: str
     rules: tuple[str, ...]
 
 
@@ -69,6 +69,6 @@ class NftTable:
         """
         return (
             bool(self.extras)
-            or any(UNKNOWN in rule for chain in self.chains for rule in chain.rules)
-            or not all(map(is_own_name, (*(chain.name for chain in self.chains), *(item.name for item in self.sets))))
+            or any(UNRECOGNISED_MARKER in rule for chain in self.chains for rule in chain.rules)
+            or not all(map(is_safe_name, (*(chain.name for chain in self.chains), *(item.name for item in self.sets))))
         )

@@ -120,18 +120,18 @@ class EarlierRule:
 class Observed:
     """The current state of a namespace.
 
-    ``own``: everything that meshnet manages, across all backends.
+    ``managed``: everything that meshnet manages, across all backends.
     ``unshared_tables``: iptables-nft tables without foreign content.
-    ``on_loopback``: the addresses on ``lo``, with prefix lengths.
+    ``loopback_addresses``: the addresses on ``lo``, with prefix lengths.
     ``foreign_nft_tables``: the names of nftables tables that meshnet does not manage.
     ``earlier_rules``: foreign rules that may stop packets from reaching meshnet's.
     ``notices``: messages about rules that resemble meshnet's but are not managed.
     ``route_localnet``: whether that sysctl is enabled, by meshnet or anything else.
     """
 
-    own: Plan = Plan()
+    managed: Plan = Plan()
     unshared_tables: frozenset[tuple[Family, str]] = frozenset()
-    on_loopback: frozenset[str] = frozenset()
+    loopback_addresses: frozenset[str] = frozenset()
     foreign_nft_tables: frozenset[str] = frozenset()
     earlier_rules: tuple[EarlierRule, ...] = ()
     notices: tuple[str, ...] = ()

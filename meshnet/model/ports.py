@@ -29,14 +29,14 @@ class PortRange:
             )
 
     @property
-    def single(self) -> bool:
+    def is_single(self) -> bool:
         return self.first == self.last
 
     def covers(self, port: int) -> bool:
         return self.first <= port <= self.last
 
     def __str__(self) -> str:
-        return str(self.first) if self.single else f"{self.first}-{self.last}"
+        return str(self.first) if self.is_single else f"{self.first}-{self.last}"
 
 
 def parse_decimal(text: str) -> int | None:

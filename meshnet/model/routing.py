@@ -51,7 +51,7 @@ class PolicyRule:
     inverted: bool = False
     message: bytes = b""
 
-    noun = "rule"
+    ip_object = "rule"
 
     def __str__(self) -> str:
         selectors = (
@@ -84,7 +84,7 @@ class Route:
     metric: int = 0
     message: bytes = b""
 
-    noun = "route"
+    ip_object = "route"
 
     @property
     def family(self) -> Family:
@@ -92,7 +92,7 @@ class Route:
 
     def __str__(self) -> str:
         cidr = self.destination
-        destination = "default" if cidr.covers_all else cidr.address if cidr.single else str(cidr)
+        destination = "default" if cidr.covers_all else cidr.address if cidr.is_single else str(cidr)
         selectors = (
             ("via", self.gateway),
             ("dev", printable(self.device)),
@@ -118,7 +118,7 @@ class LocalAddress:
 
     address: Cidr
 
-    noun = "addr"
+    ip_object = "addr"
 
     @property
     def family(self) -> Family:
@@ -140,7 +140,7 @@ class RoutingChange:
         """The equivalent ``ip -batch`` line."""
         entry = self.entry
         suffix = " nodad" if isinstance(entry, LocalAddress) and (self.verb, entry.family) == ("add", 6) else ""
-        return f"{entry.noun} {self.verb} {entry}{suffix}"
+        return f"{entry.ip_object} {self.verb} {entry}{suffix}"
 
     def __str__(self) -> str:
         return f"ip -{self.entry.family} {self.line}"

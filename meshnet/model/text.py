@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-UNKNOWN = "(not written by meshnet:"
+UNRECOGNISED_MARKER = "(not written by meshnet:"
 """Prefix of the placeholder that replaces unrecognised parts of a managed rule."""
 
 MAX_DISPLAY_LENGTH = 400

@@ -51,7 +51,9 @@ def read_host(namespace: Namespace) -> Host:
         tuple(route for family in families for route in _convert_routes(routing_state[family].routes)),
         tuple(lookup for family in families for lookup in _convert_policy_rules(family, routing_state[family].rules)),
         sets=tuple(to_address_set(ipset) for ipset in sets),
-        forwards=tuple(family for family in families if _is_sysctl_enabled(namespace, FORWARDING_SYSCTLS[family])),
+        forwarding_families=tuple(
+            family for family in families if _is_sysctl_enabled(namespace, FORWARDING_SYSCTLS[family])
+        ),
     )
 
 

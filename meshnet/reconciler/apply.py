@@ -35,7 +35,7 @@ def apply(host: Host, plan: Plan, *, rewrite: bool = False) -> ChangeSet:
             run_task(nft.begin_version)  # raises a clear error if nft is too old
         host.run_steps(changes.steps)
         if changes.steps:
-            _delete_stale_udp_entries(host, before.own, plan)
+            _delete_stale_udp_entries(host, before.managed, plan)
     except BaseException as error:
         _roll_back(host, before, error)
         raise
@@ -48,13 +48,13 @@ def _compute_changes(host: Host, plan: Plan, before: Observed, *, rewrite: bool 
     Adds a notice if they remove rules from another backend or break open connections.
     """
     changes = reconcile(plan, before, rewrite=rewrite)
-    if not changes.steps or not before.own.backends:
+    if not changes.steps or not before.managed.backends:
         return changes
     from meshnet.reconciler.connections import count_broken_connections
 
-    old_backends = [name for name in before.own.backends if plan.backends and name not in plan.backends]
+    old_backends = [name for name in before.managed.backends if plan.backends and name not in plan.backends]
     notices = [f"switching backends removes meshnet's rules from {name}" for name in old_backends]
-    if plan.backends and (count := count_broken_connections(before.own, plan, host.connections)):
+    if plan.backends and (count := count_broken_connections(before.managed, plan, host.connections)):
         notices.append(
             f"{count} open connection{'s' if count > 1 else ''} will break because the new rules don't route replies "
             "back to the sidecar. To let connections finish first, run `meshnet remove --drain` before applying"
@@ -84,7 +84,7 @@ def _roll_back(host: Host, before: Observed, cause: BaseException) -> None:
 
     try:
         current = host.observe()
-        plan, losses = rollback_plan(before.own, current.own)
+        plan, losses = rollback_plan(before.managed, current.managed)
         host.run_steps(reconcile(plan, current).steps)
     except MeshnetError as rollback_error:
         cause_lines = cause.lines() if isinstance(cause, MeshnetError) else [str(cause) or type(cause).__name__]

@@ -8,7 +8,7 @@ are removed in two stages: "draining" first removes only the rules that act on n
 from __future__ import annotations
 
 from meshnet.model.names import COMMENT_PREFIX
-from meshnet.model.nft import UNKNOWN
+from meshnet.model.nft import UNRECOGNISED_MARKER
 from meshnet.model.ports import parse_decimal
 from meshnet.model.value import replace, value
 from meshnet.reconciler.restorable import restorable_iptables, restorable_nft
@@ -116,7 +116,11 @@ def _drained_rule(rule: str) -> str:
     could not parse. All other rules are returned unchanged.
     """
     tokens = rule.split()
-    if UNKNOWN in rule or NO_LISTENER_COMMENT_SUFFIX in rule or {"tproxy", "TPROXY", "reject", "REJECT"} & {*tokens}:
+    if (
+        UNRECOGNISED_MARKER in rule
+        or NO_LISTENER_COMMENT_SUFFIX in rule
+        or {"tproxy", "TPROXY", "reject", "REJECT"} & {*tokens}
+    ):
         return ""
     ports = _redirect_ports(rule)
     if not ports or COMMENT_PREFIX not in rule or DRAINED_COMMENT_PREFIX in rule:

@@ -59,12 +59,12 @@ class Host:
         routing = {family: self.read_routing(family) for family in FAMILIES}
         observed = observe(self.save(), routing, planned, adopting=self.adopting)
         tables, foreign_tables = self.read_nft()
-        own = replace(observed.own, nft=tuple(nft.table for nft in tables), sets=self.read_sets())
+        own = replace(observed.managed, nft=tuple(nft.table for nft in tables), sets=self.read_sets())
         if (has_marker_route := any(map(is_localnet_marker, own.routing))) or plan.route_localnet:
             localnet_enabled = self.read_localnet()
             own = replace(own, route_localnet=has_marker_route and localnet_enabled)
             observed = replace(observed, route_localnet=localnet_enabled)
-        return replace(observed, own=own, foreign_nft_tables=foreign_tables)
+        return replace(observed, managed=own, foreign_nft_tables=foreign_tables)
 
     def save(self) -> dict[Key, str]:
         """Return the iptables-save output, with counters, for each (backend, family). The tools run in parallel."""
@@ -82,12 +82,12 @@ class Host:
         foreign = frozenset(name for name, _ in all_tables if name not in managed)
         if not managed:
             return (), foreign
-        from meshnet.model.nft import ADOPTED
+        from meshnet.model.nft import ADOPTED_MARKER
         from meshnet.reconciler.nft_observe import list_tables, normalise_table
 
         tables = [normalise_table(table) for table in list_tables(managed)]
         return tuple(
-            replace(observed, table=replace(observed.table, extras=(ADOPTED,)))
+            replace(observed, table=replace(observed.table, extras=(ADOPTED_MARKER,)))
             if observed.table.name not in tagged
             else observed
             for observed in tables

@@ -7,15 +7,15 @@ their comment or by the chain they jump to.
 from __future__ import annotations
 
 from meshnet.model.names import (
-    AMBIENT_NODE,
-    AMBIENT_POD,
+    AMBIENT_NODE_CHAIN,
+    AMBIENT_POD_CHAIN,
     CHAIN_PREFIX,
     COMMENT_PREFIX,
     DNS_PORT,
     ISTIO_PREFIX,
 )
 from meshnet.model.plan import ChainText, EarlierRule, EntryText, Observed, Plan, TableText
-from meshnet.model.text import MAX_DISPLAY_LENGTH, UNKNOWN, printable
+from meshnet.model.text import MAX_DISPLAY_LENGTH, UNRECOGNISED_MARKER, printable
 from meshnet.rules import saved
 
 TYPE_CHECKING = False
@@ -88,7 +88,7 @@ def _managed_part(
         if rule.chain in rules:
             is_malformed = rule.is_multiline or not rule.text.isprintable()
             rules[rule.chain].append(
-                f"{UNKNOWN} {printable(rule.text, MAX_DISPLAY_LENGTH)})" if is_malformed else rule.text
+                f"{UNRECOGNISED_MARKER} {printable(rule.text, MAX_DISPLAY_LENGTH)})" if is_malformed else rule.text
             )
             continue
         position = chain_lengths[rule.chain] = chain_lengths.get(rule.chain, 0) + 1
@@ -140,7 +140,7 @@ def _has_istio_iptables_rules(table: SavedTable) -> bool:
     # Older releases created no chains in the raw table, so look for a rule with the DNS proxy's port.
     if not istio_chains and table.name == "raw":
         return any(rule.chain == "OUTPUT" and DNS_PROXY_PORT_MATCH in rule.text for rule in table.rules)
-    return bool(istio_chains) and AMBIENT_POD not in istio_chains and AMBIENT_NODE not in istio_chains
+    return bool(istio_chains) and AMBIENT_POD_CHAIN not in istio_chains and AMBIENT_NODE_CHAIN not in istio_chains
 
 
 def _uses_istio_profile(table: SavedTable) -> bool:

@@ -32,7 +32,7 @@ def reconcile_tables(
                 f"table inet {table.name} already exists and was not created by meshnet (it has no meshnet comment)",
                 hint=f"set nftables.table in the spec to another name, or run `nft delete table inet {table.name}`",
             )
-    current = {table.name: table for table in observed.own.nft}
+    current = {table.name: table for table in observed.managed.nft}
     differences = {table.name: _diff_table(table.name, table, current.get(table.name)) for table in plan}
     stale = [table for name, table in current.items() if name not in differences]
     differences |= {table.name: _diff_table(table.name, None, table) for table in stale}
@@ -66,7 +66,7 @@ def _transitional_table(new: NftTable, old: NftTable | None) -> NftTable | None:
     old_chains = {chain.name: chain for chain in old.chains}
     chains = {chain.name: chain for chain in new.chains if not chain.name.startswith("nat_")}
     nat_prerouting = old_chains.get("nat_prerouting")
-    if nat_prerouting is None or not nat_prerouting.head or "mangle_prerouting" not in chains:
+    if nat_prerouting is None or not nat_prerouting.base_declaration or "mangle_prerouting" not in chains:
         return None
     renamed_sets = {f"@{nft_set.name}": f"@{nft_set.name}_before" for nft_set in old.sets}
     pending = [name for name in old_chains if name.startswith("nat_")]
@@ -95,9 +95,9 @@ def _diff_table(name: str, new: NftTable | None, old: NftTable | None) -> list[s
     chains, old_chains = ({chain.name: chain for chain in table.chains} for table in (new, old))
     for key in sorted({*chains, *old_chains}):
         chain, old_chain = chains.get(key), old_chains.get(key)
-        if chain is None or old_chain is None or chain.head != old_chain.head:
+        if chain is None or old_chain is None or chain.base_declaration != old_chain.base_declaration:
             pair = (("-", old_chain), ("+", chain))
-            lines += [f"{sign} chain {key} {version.head}".rstrip() for sign, version in pair if version]
+            lines += [f"{sign} chain {key} {version.base_declaration}".rstrip() for sign, version in pair if version]
         rules, old_rules = (version.rules if version else () for version in (chain, old_chain))
         rule_lines = chain_differences(key, rules, old_rules)
         lines += [line.replace("-A ", "rule ", 1) for line in rule_lines]

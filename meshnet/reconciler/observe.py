@@ -51,7 +51,7 @@ def observe(
             family_tables = tuple(table for key, parsed in tables.items() if key[1] == family for table in parsed)
             entries += find_istio_routing(family, family_routing, family_tables)
     on_loopback = frozenset(address for family_routing in routing.values() for address in family_routing.loopback)
-    return replace(observed, own=replace(observed.own, routing=tuple(entries)), on_loopback=on_loopback)
+    return replace(observed, managed=replace(observed.managed, routing=tuple(entries)), loopback_addresses=on_loopback)
 
 
 def _may_have_istio_routing(routing: RoutingState) -> bool:
@@ -69,6 +69,6 @@ def _managed_routing(routing: RoutingState) -> list[RoutingEntry]:
     """Return the routes, loopback addresses and policy rules that meshnet owns."""
     routes = [route for route in routing.routes if route.protocol == ROUTE_PROTOCOL]
     # Deduplicate: an address briefly has two marker routes while the routes move to another table.
-    tagged = dict.fromkeys(route.destination for route in routes if route.kind == LOCAL and route.destination.single)
+    tagged = dict.fromkeys(route.destination for route in routes if route.kind == LOCAL and route.destination.is_single)
     addresses = [LocalAddress(cidr) for cidr in tagged if str(cidr) in routing.loopback]
     return [*routes, *addresses, *(rule for rule in routing.rules if rule.protocol == ROUTE_PROTOCOL)]

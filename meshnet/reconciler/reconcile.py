@@ -38,7 +38,7 @@ def reconcile(plan: Plan, observed: Observed, *, rewrite: bool = False) -> Chang
     With ``rewrite``, write the plan's tables even if they are already up to date. Raises ToolError if a foreign
     nftables table has the name of a planned one.
     """
-    current = observed.own
+    current = observed.managed
     add_routing, delete_routing, routing_differences = _reconcile_routing(plan, observed)
     fill_sets, destroy_sets, differences = _reconcile_sets(plan, current) if plan.sets or current.sets else ([], [], [])
     rule_steps: list[Step] = []
@@ -83,8 +83,8 @@ def fresh_steps(plan: Plan) -> tuple[Step, ...]:
 
 def _reconcile_routing(plan: Plan, observed: Observed) -> tuple[list[Step], list[Step], list[str]]:
     """Compare planned and observed routing, and return (add steps, delete steps, diff lines)."""
-    copies = dict.fromkeys(observed.own.routing, 0)
-    for entry in observed.own.routing:
+    copies = dict.fromkeys(observed.managed.routing, 0)
+    for entry in observed.managed.routing:
         copies[entry] += 1
     missing = []
     for entry in sorted(plan.routing, key=_routing_order):
@@ -113,7 +113,7 @@ def _routing_order(entry: RoutingEntry) -> int:
 
     Entries are deleted in reverse order, so a policy rule never points to an empty table.
     """
-    return ("route", "addr", "rule").index(entry.noun)
+    return ("route", "addr", "rule").index(entry.ip_object)
 
 
 def _is_foreign(entry: RoutingEntry, observed: Observed, managed: Container[RoutingEntry]) -> bool:
@@ -125,9 +125,9 @@ def _is_foreign(entry: RoutingEntry, observed: Observed, managed: Container[Rout
     if isinstance(entry, PolicyRule) or entry in managed:
         return False
     if is_localnet_marker(entry):
-        return observed.route_localnet and not observed.own.route_localnet
+        return observed.route_localnet and not observed.managed.route_localnet
     address = entry.address if isinstance(entry, LocalAddress) else entry.destination
-    return str(address) in observed.on_loopback and LocalAddress(address) not in managed
+    return str(address) in observed.loopback_addresses and LocalAddress(address) not in managed
 
 
 def _route_key(entry: RoutingEntry) -> tuple[Cidr, int, int] | None:
@@ -172,7 +172,7 @@ def _reconcile_iptables(
     """
     planned, current = (
         {(table.family, table.table): table for table in state.tables if table.backend == backend}
-        for state in (plan, observed.own)
+        for state in (plan, observed.managed)
     )
     variant = ("-nft" if backend == "iptables-nft" else "-legacy") if show_variant else ""
     steps: list[Step] = []
@@ -216,7 +216,7 @@ def _table_cleanup_steps(plan: Plan, observed: Observed) -> list[Step]:
     """
     planned, current = (
         {(table.family, table.table) for table in state.tables if table.backend == "iptables-nft"}
-        for state in (plan, observed.own)
+        for state in (plan, observed.managed)
     )
     empty = observed.unshared_tables - planned if plan == Plan() else observed.unshared_tables & current - planned
     names = {family: tuple(name for name in _table_order() if (family, name) in empty) for family in IPTABLES_BY_FAMILY}

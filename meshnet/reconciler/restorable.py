@@ -5,7 +5,7 @@ Text from a pod is untrusted, so meshnet only restores rules that it could have 
 
 from __future__ import annotations
 
-from meshnet.model.nft import ADOPTED, UNKNOWN, is_own_name
+from meshnet.model.nft import ADOPTED_MARKER, UNRECOGNISED_MARKER, is_safe_name
 from meshnet.model.plan import ChainText
 from meshnet.model.text import printable
 from meshnet.model.value import replace
@@ -48,16 +48,20 @@ def restorable_nft(table: NftTable) -> NftTable | None:
 
     Returns None for a table adopted from Istio.
     """
-    if ADOPTED in table.extras:
+    if ADOPTED_MARKER in table.extras:
         return None
-    chains = {chain.name for chain in table.chains if is_own_name(chain.name)}
-    sets = {f"@{nft_set.name}" for nft_set in table.sets if is_own_name(nft_set.name)}
+    chains = {chain.name for chain in table.chains if is_safe_name(chain.name)}
+    sets = {f"@{nft_set.name}" for nft_set in table.sets if is_safe_name(nft_set.name)}
 
     def is_restorable(rule: str) -> bool:
         """Return whether a rule was fully parsed and refers only to meshnet's chains and sets."""
         tokens = rule.partition(' comment "')[0].split(" ")
         targets = {tokens[index + 1] for index, token in enumerate(tokens[:-1]) if token in ("jump", "goto")}
-        return UNKNOWN not in rule and targets <= chains and {token for token in tokens if token[:1] == "@"} <= sets
+        return (
+            UNRECOGNISED_MARKER not in rule
+            and targets <= chains
+            and {token for token in tokens if token[:1] == "@"} <= sets
+        )
 
     return replace(
         table,

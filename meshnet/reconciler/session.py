@@ -137,7 +137,7 @@ class Session:
 
     def own_plan(self) -> Plan:
         """Return meshnet's currently installed rules and routes, on all backends, as a plan."""
-        return self.host.observe().own
+        return self.host.observe().managed
 
     def apply_plan(self, plan: Plan) -> Receipt:
         """Apply an already compiled plan, using the backends that the plan specifies."""
@@ -180,7 +180,7 @@ class Session:
         """Inspect the namespace's existing rules, and set ``backend``, ``reason``, ``families`` and ``host``."""
         evidence = detect.inspect_iptables(while_waiting=self._prepare)
         self._in_ambient_mode = any(
-            f":{names.AMBIENT_POD} " in dump.text for per_family in evidence for dump in per_family.variants
+            f":{names.AMBIENT_POD_CHAIN} " in dump.text for per_family in evidence for dump in per_family.variants
         )
         usable = [
             per_family

@@ -50,9 +50,11 @@ def render_missing_sets(desired: Iterable[NftTable], current: Iterable[NftTable]
 def _flush_commands(old: NftTable, new: NftTable) -> list[str]:
     """Return the commands that empty a table, keeping only the base chains and sets that ``new`` also has."""
     new_types = {nft_set.name: nft_set.type for nft_set in new.sets}
-    new_headers = {chain.name: chain.head for chain in new.chains}
+    new_headers = {chain.name: chain.base_declaration for chain in new.chains}
     chains_to_delete = [
-        chain.name for chain in old.chains if not chain.head or new_headers.get(chain.name) != chain.head
+        chain.name
+        for chain in old.chains
+        if not chain.base_declaration or new_headers.get(chain.name) != chain.base_declaration
     ]
     return [
         f"flush table inet {new.name}",
@@ -114,6 +116,6 @@ def _table_lines(table: NftTable) -> Iterator[str]:
     # The order of chains does not matter for jumps: nft creates all chains before it adds any rule.
     for chain in table.chains:
         yield f"\tchain {chain.name} {{"
-        yield from (f"\t\t{line}" for line in (chain.head, *chain.rules) if line)
+        yield from (f"\t\t{line}" for line in (chain.base_declaration, *chain.rules) if line)
         yield "\t}"
     yield "}"

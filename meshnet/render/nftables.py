@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from meshnet.model.hooks import NAT_PRIORITIES, PRIORITIES, TABLES
 from meshnet.model.names import parse_rule_id, rule_comment
-from meshnet.model.nft import NftChain, NftSet, NftTable, is_own_name
+from meshnet.model.nft import NftChain, NftSet, NftTable, is_safe_name
 from meshnet.model.ranges import format_range, merge_ranges
 from meshnet.model.value import replace
 from meshnet.rules.extensions.addresses import Address
@@ -188,7 +188,7 @@ class _TableRenderer:
         nft_set = self.sets.get((kind, spans))
         if nft_set is None:
             base_name = "".join(char if char.isalnum() else "_" for char in origin).strip("_")
-            base_name = base_name if is_own_name(base_name) else f"{base_name}_values"
+            base_name = base_name if is_safe_name(base_name) else f"{base_name}_values"
             base_name += {"ipv4_addr": "_ipv4", "ipv6_addr": "_ipv6"}.get(kind, "")
             name, number = base_name, 1
             while name in self._set_names:

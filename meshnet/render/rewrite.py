@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.names import CHAIN_PREFIX, ISTIO_PREFIX
-from meshnet.model.nft import UNKNOWN, is_quotable
+from meshnet.model.nft import UNRECOGNISED_MARKER, is_quotable
 from meshnet.model.ranges import format_range, merge_ranges
 from meshnet.model.text import printable, split_tokens
 from meshnet.render.iptables import format_rules
@@ -76,13 +76,13 @@ def normalise_nft_rule(text: str, sets: Mapping[str, NftSet]) -> str:
         expressions = [match.to_nft(context) for match in sorted(rule.matches, key=lambda match: match.sort_order)]
         target = rule.target.to_nft(context)
     except UnsupportedError:
-        return f"{UNKNOWN} {printable(text)})"
+        return f"{UNRECOGNISED_MARKER} {printable(text)})"
     if context.family and not any(expression.startswith("ip") for expression in expressions):
         expressions = [f"meta nfproto ipv{context.family}", *expressions]
     counter = ["counter"] if " counter " in f" {text}" else []
     comment = [f'comment "{rule.comment}"'] if rule.comment else []
     if not families or not is_quotable(rule.comment):
-        return f"{UNKNOWN} {printable(text)})"
+        return f"{UNRECOGNISED_MARKER} {printable(text)})"
     return " ".join([*expressions, *counter, target, *comment])
 
 

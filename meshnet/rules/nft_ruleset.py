@@ -107,11 +107,11 @@ def _parse_header(chain: NftChain) -> tuple[BaseChain | None, str]:
 
     Raises UnknownSyntax if the chain type or hook cannot be simulated.
     """
-    if not chain.head:
+    if not chain.base_declaration:
         return None, ""
-    match = CHAIN_HEADER.fullmatch(chain.head)
+    match = CHAIN_HEADER.fullmatch(chain.base_declaration)
     if match is None or match[1] not in CHAIN_TYPES or match[2] not in HOOKS:
-        raise UnknownSyntax(f"cannot simulate chain {chain.name}: unsupported type or hook ({chain.head})")
+        raise UnknownSyntax(f"cannot simulate chain {chain.name}: unsupported type or hook ({chain.base_declaration})")
     chain_type, hook, priority_text, sign, offset, policy = match.groups()
     priority = (
         PRIORITIES[priority_text] if priority_text in PRIORITIES else _parse_numeric_priority(priority_text, chain)

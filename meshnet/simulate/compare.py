@@ -127,7 +127,7 @@ class Exploration:
         matched = MatchedValues(simplified, replace(self._hosts[0], sets=ipsets), self.family)
         for values in MatchedValues((), self._hosts[1], self.family).spans("source"):
             matched.field_test("source", values)
-        for lookup in (*left.host.lookups, *right.host.lookups):
+        for lookup in (*left.host.policy_rules, *right.host.policy_rules):
             if lookup.mark is not None:
                 matched.field_test("mark", Bits((lookup.mark.number,), lookup.mark.mask))
         self._opaque_matches = matched.opaque_matches

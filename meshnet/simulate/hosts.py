@@ -54,4 +54,4 @@ def _first_address_range(rule_match: Match, host: Host) -> Iterator[tuple[int, i
 def permissive_host(host: Host) -> Host:
     """Return a copy of the host with the most permissive sysctls, so that only the rules can block a packet."""
     links = tuple(replace(link, route_localnet=True, rp_filter=0, accept_local=True) for link in host.links)
-    return replace(host, links=links, forwards=(4, 6), listeners=(), assume_listeners=True)
+    return replace(host, links=links, forwarding_families=(4, 6), listeners=(), assume_listeners=True)

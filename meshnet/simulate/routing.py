@@ -82,7 +82,7 @@ class Routing:
     def __init__(self, host: Host, family: Family) -> None:
         self.family = family
         self.links = {link.name: link for link in host.links}
-        self.forwards = family in host.forwards
+        self.forwarding_families = family in host.forwarding_families
         self._tables: dict[int, _Table] = {}
         for link in host.links:
             for cidr, implicit_route in _implicit_routes(link, family):
@@ -96,7 +96,7 @@ class Routing:
             RoutingRule(family, 32766, MAIN_TABLE),
             RoutingRule(family, 32767, DEFAULT_TABLE),
         ]
-        custom_rules = [rule for rule in host.lookups if rule.family == family]
+        custom_rules = [rule for rule in host.policy_rules if rule.family == family]
         self._policy_rules = sorted([*default_rules, *custom_rules], key=lambda rule: rule.priority)
         self._cache: dict[tuple[int, int, int, str, str, int], RouteResult | None] = {}
 

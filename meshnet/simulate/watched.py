@@ -40,7 +40,7 @@ class WatchedRouting(Routing):
     def __init__(self, host: Host, family: Family, tracker: RegionTracker) -> None:
         super().__init__(host, family)
         self._tracker = tracker
-        marks = [lookup.mark for lookup in host.lookups if lookup.family == family]
+        marks = [lookup.mark for lookup in host.policy_rules if lookup.family == family]
         self._rule_marks = [mark for mark in marks if mark is not None]
         self._last_mark_results: tuple[bool, ...] = ()
 

@@ -104,7 +104,7 @@ def _check_sidecar_identity(spec: Spec) -> Iterator[Conflict]:
 
 def _check_inbound_port_range(spec: Spec) -> Iterator[Conflict]:
     """Allow a port range in ``inbound.port`` only in redirect mode."""
-    if spec.inbound.port.single or spec.inbound.mode == "redirect":
+    if spec.inbound.port.is_single or spec.inbound.mode == "redirect":
         return
     yield Conflict(
         "inbound.port",
@@ -154,7 +154,7 @@ def _check_listener_ports(spec: Spec) -> Iterator[Conflict]:
         listeners.append(("inbound.port", spec.inbound.port, ("inbound.port", "inbound.mode", "inbound.ports")))
         # An inbound port range may include the tunnel port, as the usual 15006-15009 does. That is harmless, because
         # tunnel traffic is excluded before the redirect.
-        if spec.inbound.tunnel_port is not None and spec.inbound.port.single:
+        if spec.inbound.tunnel_port is not None and spec.inbound.port.is_single:
             listeners.append(("inbound.tunnelPort", spec.inbound.tunnel_port, ("inbound.tunnelPort", "inbound.mode")))
     if spec.outbound.active:
         enabling_fields = "outbound.mode", "outbound.cidrs"

@@ -214,7 +214,7 @@ class World:
             (RoutingRule(family, 109, 133, Mark(0x539, 0xFFF)),) if settings.policy else (),  # type: ignore[arg-type]
             tuple(listener for listener, _ in self.listeners),
             tuple(_address_set(name, family) for name in randomrules.SETS),
-            forwards=(family,) if settings.forwards else (),  # type: ignore[arg-type]
+            forwarding_families=(family,) if settings.forwards else (),  # type: ignore[arg-type]
             assume_listeners=False,
         )
 

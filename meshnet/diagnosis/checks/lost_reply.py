@@ -92,7 +92,9 @@ def _suggest_fix(context: CheckContext, group: FailureGroup) -> str:
         return f"restore the connection's mark on the application's replies: {rule_text}"
     reply_mark = group.steps[-1].trace.mark
     family = context.rules.family
-    policy_rules = [item for _, host in context.hosts for item in host.lookups if item.family == family and item.mark]
+    policy_rules = [
+        item for _, host in context.hosts for item in host.policy_rules if item.family == family and item.mark
+    ]
     ip = f"ip -{family}"
     matching = [item for item in policy_rules if item.mark and item.mark.matches(sidecar.mark)]
     if not matching:

@@ -39,7 +39,7 @@ def _check_policy_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     """Yield a finding for each mark that is restored on replies but not matched by any policy rule."""
     matches = [match for rule in pod.subject.ruleset(family).rules() if restores_mark(rule) for match in rule.matches]
     mark_matches = [match for match in matches if isinstance(match, HasConnectionMark) and not match.negated]
-    policy_rules = [item for item in pod.host.lookups if item.family == family and item.mark]
+    policy_rules = [item for item in pod.host.policy_rules if item.family == family and item.mark]
     mesh = detect_mesh(pod)
     reapply_hint = (
         "run meshnet apply with the pod's spec, or run: " if mesh is not None and mesh.name == "meshnet" else ""
@@ -100,7 +100,7 @@ def _check_collisions(pod: ObservedPod, family: Family) -> Iterator[Finding]:
 
 def _check_duplicate_rules(pod: ObservedPod) -> Iterator[Finding]:
     """Yield a note for each fwmark policy rule that exists more than once, ignoring priorities."""
-    policy_rules = [replace(rule, priority=0) for rule in pod.host.lookups if rule.mark]
+    policy_rules = [replace(rule, priority=0) for rule in pod.host.policy_rules if rule.mark]
     for rule in dict.fromkeys(policy_rules):
         if (count := policy_rules.count(rule)) > 1 and rule.mark:
             command = f"ip{' -6' if rule.family == 6 else ''} rule del fwmark {rule.mark} lookup {rule.table}"

@@ -42,7 +42,7 @@ def test_ambient_mode_with_and_without_its_policy_rule() -> None:
     assert [finding.kind for finding in lost] == ["no-policy-rule"]
     subject = pod_with(AMBIENT).subject
     assert subject.host is not None
-    host = replace(subject.host, lookups=(RoutingRule(4, 32764, 100, Mark(0x111, 0xFFF)),))
+    host = replace(subject.host, policy_rules=(RoutingRule(4, 32764, 100, Mark(0x111, 0xFFF)),))
     assert not diagnose_pod(ObservedPod(replace(subject, host=host), sockets), PodSettings(), {}).findings
 
 

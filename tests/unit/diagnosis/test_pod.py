@@ -108,13 +108,13 @@ def test_another_interface_has_a_network_of_its_own() -> None:
 def test_sysctls_are_those_of_the_flags() -> None:
     found = host(route_localnet=True, src_valid_mark=True, forward=True)
     assert all(link.route_localnet and link.src_valid_mark for link in found.links if link.name != "lo")
-    assert (found.forwards, host().forwards) == ((4, 6), ())
+    assert (found.forwarding_families, host().forwarding_families) == ((4, 6), ())
 
 
 def test_a_spec_s_own_routing() -> None:
     found = host(spec("families: [ipv4, ipv6]\nrouting: {table: 77}\n"))
-    assert {(rule.family, rule.table) for rule in found.lookups} == {(4, 77), (6, 77)}
-    assert host(spec(), policy_route=False).lookups == ()
+    assert {(rule.family, rule.table) for rule in found.policy_rules} == {(4, 77), (6, 77)}
+    assert host(spec(), policy_route=False).policy_rules == ()
 
 
 def test_the_address_that_a_sidecar_binds_is_on_lo() -> None:
@@ -127,10 +127,10 @@ def test_saved_rules_get_the_routing_that_tproxy_s_marks_need() -> None:
     about = saved(TPROXY.format("0x539/0xfff"), TPROXY.format("0x1/0xff"), TPROXY.format("0x539/0xfff"))
     assert tproxy_marks(about.rules[0]) == [Mark(0x539, 0xFFF), Mark(1, 0xFF)]
     found = host(about)
-    assert [rule.mark for rule in found.lookups] == [Mark(0x539, 0xFFF), Mark(1, 0xFF)]
+    assert [rule.mark for rule in found.policy_rules] == [Mark(0x539, 0xFFF), Mark(1, 0xFF)]
     assert [route.kind for route in found.routes].count("local") == 1
-    assert host(about, policy_route=False).lookups == ()
-    assert host(saved("-A PREROUTING -j ACCEPT")).lookups == ()
+    assert host(about, policy_route=False).policy_rules == ()
+    assert host(saved("-A PREROUTING -j ACCEPT")).policy_rules == ()
 
 
 def test_a_mark_s_bits_outside_of_its_mask_are_none() -> None:

@@ -45,7 +45,7 @@ def refused(text):
 
 def test_a_whole_one():
     case = one(policy_routing="ip rule add fwmark 0x539/0xfff lookup 77; ip route add local default table 77")
-    (measured,), (lookup,) = case.measured, case.host.lookups
+    (measured,), (lookup,) = case.measured, case.host.policy_rules
     assert (case.client, case.host.links[1].addresses[0].prefix) == (parse_address("10.0.0.2")[1], 24)
     assert (lookup.mark, lookup.table) == (Mark(0x539, 0xFFF), 77)
     assert (case.behaviour.gid, case.behaviour.uses_client_address, case.behaviour.mark, case.behaviour.connect_to) == (
@@ -59,8 +59,8 @@ def test_a_whole_one():
 
 
 def test_what_is_usual_is_taken_where_nothing_is_said():
-    assert [(lookup.mark, lookup.table) for lookup in one().host.lookups] == [(Mark(1337, 0xFFFFFFFF), 133)]
-    assert one({"policy_routing": False}).host.lookups == ()
+    assert [(lookup.mark, lookup.table) for lookup in one().host.policy_rules] == [(Mark(1337, 0xFFFFFFFF), 133)]
+    assert one({"policy_routing": False}).host.policy_rules == ()
     plain = PROXY | {"bind": None, "original_src_mark": None, "dials": "127.0.0.1:8080"}
     conduct = one({"proxy": plain}).behaviour
     assert (conduct.bind, conduct.mark, conduct.connect_to) == (None, 0, (0x7F000001, 8080))

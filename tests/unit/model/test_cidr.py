@@ -69,7 +69,7 @@ def test_cidr_round_trip(cidr: Cidr) -> None:
     )  # fmt: skip
     assert int(network.broadcast_address) == cidr.last
     assert cidr.address == format_address(cidr.family, cidr.network)
-    assert cidr.single == (network.num_addresses == 1)
+    assert cidr.is_single == (network.num_addresses == 1)
     assert cidr.covers_all == (cidr.prefix == 0)
 
 

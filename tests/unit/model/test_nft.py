@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshnet.model.nft import UNKNOWN, NftChain, NftTable
+from meshnet.model.nft import UNRECOGNISED_MARKER, NftChain, NftTable
 
 
 def table(*rules, extras=()):
@@ -13,7 +13,7 @@ def test_managed_table_has_no_foreign_content():
 
 
 def test_unknown_rule_is_foreign_content():
-    assert table("drop", f"meta l4proto tcp {UNKNOWN} quota) drop").has_foreign_content
+    assert table("drop", f"meta l4proto tcp {UNRECOGNISED_MARKER} quota) drop").has_foreign_content
 
 
 def test_extras_are_foreign_content():

@@ -18,7 +18,7 @@ def test_a_port_is_a_number_or_its_decimal_text(port: int) -> None:
 @given(port_ranges())
 def test_range_round_trip(ports: PortRange) -> None:
     assert parse_port_range(str(ports)) == ports
-    assert ports.single == (ports.first == ports.last)
+    assert ports.is_single == (ports.first == ports.last)
     assert ports.covers(ports.first) and ports.covers(ports.last)
     assert not ports.covers(ports.first - 1) and not ports.covers(ports.last + 1)
 

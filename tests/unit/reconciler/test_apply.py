@@ -72,12 +72,12 @@ def test_a_kill_between_any_two_steps(before, after):
         apply(host, before)
         host.run_steps(steps[:count])
         for family in (4, 6):
-            own, old, new = (parts(plan, family) for plan in (host.observe().own, before, after))
+            own, old, new = (parts(plan, family) for plan in (host.observe().managed, before, after))
             assert old <= own or new <= own, f"IPv{family} after {count} steps"
         apply(host, after)
         assert host.state()[1] == done.state()[1]
         apply(host, Plan())
-        assert host.observe().own == Plan() and not host.fakes["iptables-nft"].tables
+        assert host.observe().managed == Plan() and not host.fakes["iptables-nft"].tables
 
 
 def parts(plan, family):
@@ -161,7 +161,7 @@ def test_notice_about_switching_backends():
     host = MemoryHost(*BACKENDS)
     apply(host, LEGACY)
     assert apply(host, TPROXY).notices == ("switching backends removes meshnet's rules from iptables-legacy",)
-    assert host.observe().own.backends == ("iptables-nft",)
+    assert host.observe().managed.backends == ("iptables-nft",)
 
 
 def test_stale_dns_conntrack_entries_are_deleted():

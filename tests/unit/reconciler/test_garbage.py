@@ -94,19 +94,19 @@ RULES = st.tuples(CHAINS, st.lists(st.sampled_from([*WORDS, "\n"]), max_size=12)
 def test_rules_with_arbitrary_tokens(adopting: bool, rules: list[tuple[str, str]]) -> None:
     text = with_counters(f"{HEAD}{''.join(f'-A {chain} {rule}{chr(10)}' for chain, rule in rules)}COMMIT\n")
     observed = observe({KEY: text}, {}, adopting=adopting)
-    before, _ = rollback_plan(observed.own, Plan())
+    before, _ = rollback_plan(observed.managed, Plan())
     works = [
         reconcile(Plan(), observed),
         reconcile(REDIRECT, observed),
         reconcile(before, Observed()),
-        reconcile(draining_plan(observed.own), observed),
+        reconcile(draining_plan(observed.managed), observed),
     ]
     # A rollback has to restore comments and interface names. Both are validated before they are written.
     harmless = r'--comment "evil"|-[io] evil(?=\s)'
     texts = [re.sub(harmless, "", step.text) for work in works for step in work.steps]
     assert not any("evil" in text for text in texts)
     assert all(line.isprintable() for work in works for line in (*work.differences, *work.notices))
-    assert len(connection_matcher(observed.own).ports | udp_redirect_ports(observed.own)) <= 65536
+    assert len(connection_matcher(observed.managed).ports | udp_redirect_ports(observed.managed)) <= 65536
 
 
 @settings(max_examples=300, deadline=None)

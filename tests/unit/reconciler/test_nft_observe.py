@@ -27,7 +27,7 @@ def test_rules_are_normalised() -> None:
     observed = normalise_table(parse_listing("pod", TEXT))
     redirect = "meta l4proto udp udp dport 53 counter redirect to :15053"
     assert [(item.name, item.ranges) for item in observed.table.sets] == [("ports", ((80, 80), (90, 95)))]
-    assert [(chain.name, chain.head, chain.rules) for chain in observed.table.chains] == [
+    assert [(chain.name, chain.base_declaration, chain.rules) for chain in observed.table.chains] == [
         ("nat_a", "", ("meta l4proto tcp tcp dport @ports accept",)),
         ("nat_b", "type nat hook output priority -100; policy accept;", (redirect, redirect)),
     ]

@@ -19,7 +19,7 @@ GOING = Route(Cidr(6, 0, 0), 200)
 
 def changes(planned, own=(), foreign_nft_tables=(), *, rewrite=False, routing=((), ())):
     plan = Plan((), routing[0], tuple(planned))
-    observed = Observed(own=Plan((), routing[1], tuple(own)), foreign_nft_tables=frozenset(foreign_nft_tables))
+    observed = Observed(managed=Plan((), routing[1], tuple(own)), foreign_nft_tables=frozenset(foreign_nft_tables))
     return reconcile(plan, observed, rewrite=rewrite)
 
 

@@ -47,7 +47,7 @@ def test_routing_is_added_first_and_deleted_last():
 
 def test_policy_rule_is_deleted_before_its_route():
     gone = [step for step in reconcile(Plan(), Observed(TPROXY)).steps if step.tool == "ip"]
-    assert [item.entry.noun for item in gone[-1].routing] == ["rule", "addr", "route", "route"]
+    assert [item.entry.ip_object for item in gone[-1].routing] == ["rule", "addr", "route", "route"]
 
 
 def test_a_new_ipv6_address_can_be_bound_at_once():
@@ -59,7 +59,7 @@ def test_a_new_ipv6_address_can_be_bound_at_once():
 
 
 def test_existing_address_is_not_claimed():
-    observed = Observed(on_loopback=frozenset({"::6/128"}))
+    observed = Observed(loopback_addresses=frozenset({"::6/128"}))
     assert reconcile(Plan(routing=(ROUTE, ADDRESS)), observed).empty
 
 
@@ -233,7 +233,7 @@ def test_localhost_is_protected_while_the_kernel_routes_it():
     )
     on = [step.tool for step in reconcile(plan, Observed()).steps]
     assert on == ["ip", "restore", "sysctl"]
-    off = [step.tool for step in reconcile(Plan(), Observed(own=plan, route_localnet=True)).steps]
+    off = [step.tool for step in reconcile(Plan(), Observed(managed=plan, route_localnet=True)).steps]
     assert off == ["sysctl", "restore", "ip"]
     others = reconcile(plan, Observed(route_localnet=True))
     assert [step.tool for step in others.steps] == ["ip", "restore"]

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshnet.model.nft import ADOPTED, UNKNOWN, NftChain, NftSet, NftTable
+from meshnet.model.nft import ADOPTED_MARKER, UNRECOGNISED_MARKER, NftChain, NftSet, NftTable
 from meshnet.model.plan import Plan
 from meshnet.model.value import replace
 from meshnet.reconciler.restorable import restorable_nft, rollback_plan
@@ -14,7 +14,7 @@ STRANGE = replace(
     chains=(
         NftChain("counter", "", ("drop",)),
         NftChain("nat_in", "", ()),
-        NftChain("nat_out", "", (*RULES, f"{UNKNOWN} quota) drop", "jump counter", "tcp dport @lost drop")),
+        NftChain("nat_out", "", (*RULES, f"{UNRECOGNISED_MARKER} quota) drop", "jump counter", "tcp dport @lost drop")),
     ),
     extras=("flags 0x1",),
 )
@@ -34,4 +34,4 @@ def test_foreign_rules_are_lost_unless_the_table_is_unchanged():
 
 
 def test_istio_table_is_never_written():
-    assert restorable_nft(replace(MESHNET_TABLE, extras=(ADOPTED,))) is None
+    assert restorable_nft(replace(MESHNET_TABLE, extras=(ADOPTED_MARKER,))) is None

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.nft import UNKNOWN, NftChain, NftSet, NftTable
+from meshnet.model.nft import UNRECOGNISED_MARKER, NftChain, NftSet, NftTable
 from meshnet.model.value import replace
 from meshnet.render.nft_text import format_table, render_missing_sets, render_transaction, set_differences
 
@@ -48,7 +48,7 @@ def test_missing_sets_are_created_without_rules():
 
 
 def test_changed_or_unused_base_chain_is_deleted():
-    other = replace(BASE, head=HEAD.replace("-100", "-90"))
+    other = replace(BASE, base_declaration=HEAD.replace("-100", "-90"))
     assert "delete chain inet meshnet nat_output" in lines(TABLE, current=(replace(TABLE, chains=(other, PLAIN)),))
     assert "delete chain inet meshnet nat_output" in lines(replace(TABLE, chains=(PLAIN,)), current=(TABLE,))
 
@@ -57,7 +57,7 @@ def test_changed_or_unused_base_chain_is_deleted():
     "old",
     [
         replace(TABLE, extras=("flags 0x1",)),
-        replace(TABLE, chains=(replace(PLAIN, rules=(f"{UNKNOWN} x)",)),)),
+        replace(TABLE, chains=(replace(PLAIN, rules=(f"{UNRECOGNISED_MARKER} x)",)),)),
         replace(TABLE, chains=(replace(PLAIN, name="nat_x\ninclude"),)),
         replace(TABLE, sets=(replace(PORTS, name="counter"),)),
     ],

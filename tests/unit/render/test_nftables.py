@@ -203,7 +203,7 @@ def test_nfproto_is_added_unless_an_address_implies_it():
 def test_single_family_is_checked_in_the_base_chain():
     entry = Entry("nat", "OUTPUT", rule(target=Jump("MESHNET_X")))
     rendered = render(Program("p", (6,), (SpecChain("nat", "MESHNET_X", (rule(TCP),)),), (entry,)), "meshnet")
-    base_chains = [chain for chain in rendered.chains if chain.head]
+    base_chains = [chain for chain in rendered.chains if chain.base_declaration]
     assert [chain.rules for chain in base_chains] == [('meta nfproto ipv6 counter jump nat_x comment "meshnet:nat.x"',)]
 
 
@@ -220,7 +220,7 @@ def test_single_family_is_checked_in_the_base_chain():
 )
 def test_base_chains(table, hook, name, head):
     rendered = render(Program("p", (4, 6), (), (Entry(table, hook, rule(target=Drop())),)), "meshnet")
-    assert [(chain.name, chain.head) for chain in rendered.chains] == [(name, head)]
+    assert [(chain.name, chain.base_declaration) for chain in rendered.chains] == [(name, head)]
 
 
 def test_rules_share_a_set_of_the_same_values():

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.model.nft import UNKNOWN, NftSet
+from meshnet.model.nft import UNRECOGNISED_MARKER, NftSet
 from meshnet.render.plan import render
 from meshnet.render.rewrite import normalise_iptables_rule, normalise_nft_rule
 from tests.unit.compiler.compiling import program
@@ -107,9 +107,9 @@ def test_normalise_nft_rule() -> None:
     assert normalise_nft_rule("tcp dport @in_ports counter packets 5 bytes 9 accept", ports) == (
         "meta l4proto tcp tcp dport @in_ports counter accept"
     )
-    assert normalise_nft_rule("limit rate 5/second drop", {}).startswith(UNKNOWN)
-    assert normalise_nft_rule("tcp dport { 80, 443 } accept", {}).startswith(UNKNOWN)
-    assert normalise_nft_rule('accept comment "\x1b"', {}).startswith(UNKNOWN)
+    assert normalise_nft_rule("limit rate 5/second drop", {}).startswith(UNRECOGNISED_MARKER)
+    assert normalise_nft_rule("tcp dport { 80, 443 } accept", {}).startswith(UNRECOGNISED_MARKER)
+    assert normalise_nft_rule('accept comment "\x1b"', {}).startswith(UNRECOGNISED_MARKER)
 
 
 @given(st.text(st.sampled_from('"{}@! -/0aipmetadrcpjump'), max_size=60))

@@ -54,13 +54,13 @@ def test_parses_sets_chains_and_line_numbers() -> None:
         ("blocks", ((10 << 24, (11 << 24) - 1), (0x7F000001, 0x7F000001)))
     ]
     input_chain, out = table.chains
-    assert input_chain.head == "type filter hook input priority filter; policy drop;"
+    assert input_chain.base_declaration == "type filter hook input priority filter; policy drop;"
     assert input_chain.rules == (
         "tcp dport { 80, 443 } accept",
         "counter drop",
         'ip saddr @blocks comment "x; } y" accept',
     )
-    assert (out.name, out.head, out.rules) == ("out", "", ())
+    assert (out.name, out.base_declaration, out.rules) == ("out", "", ())
     assert listing.locations.lines == {("in", 0): 16, ("in", 1): 16, ("in", 2): 17}
 
 

@@ -43,7 +43,7 @@ def host(**settings: bool) -> Host:
     routes = [Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0")]
     routes += [Route(parse_cidr(cidr), "lo", 133, "local") for cidr in ("0.0.0.0/0", "::/0")]
     lookups = tuple(RoutingRule(family, 109, 133, Mark(MARK)) for family in (4, 6))
-    return Host((LOOPBACK_LINK, Link("eth0", pod, **settings)), tuple(routes), lookups, forwards=(4, 6))
+    return Host((LOOPBACK_LINK, Link("eth0", pod, **settings)), tuple(routes), lookups, forwarding_families=(4, 6))
 
 
 def side(rules: RuleSet) -> Side:

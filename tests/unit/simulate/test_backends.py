@@ -73,7 +73,7 @@ def host_for(program: Program) -> Host:
     base = host()
     routes = tuple(Route(route.destination, "lo", route.table, "local") for route in program.local_routes)
     lookups = tuple(RoutingRule(rule.family, 109, rule.table, rule.mark) for rule in program.policy_rules)
-    return replace(base, routes=(*base.routes[:2], *routes), lookups=lookups)
+    return replace(base, routes=(*base.routes[:2], *routes), policy_rules=lookups)
 
 
 def compare_backends(program: Program, family: Family) -> ComparisonResult:

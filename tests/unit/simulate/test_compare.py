@@ -253,6 +253,6 @@ def test_a_real_rule_set_equals_itself() -> None:
 
 def test_routing_differences_are_detected() -> None:
     rule_set = rules(table("mangle", "-A OUTPUT -m mark --mark 1337 -j ACCEPT"))
-    lost = replace(host(), lookups=())
+    lost = replace(host(), policy_rules=())
     difference = compare(side(rule_set), Side(rule_set, lost)).difference
     assert difference is not None and difference.flow.mark == 1337

@@ -47,5 +47,5 @@ def test_number_of_added_addresses_is_limited() -> None:
 
 def test_permissive_host_blocks_nothing() -> None:
     permissive = permissive_host(host())
-    assert permissive.assume_listeners and permissive.forwards == (4, 6)
+    assert permissive.assume_listeners and permissive.forwarding_families == (4, 6)
     assert all(link.route_localnet and link.accept_local and link.rp_filter == 0 for link in permissive.links)

@@ -72,7 +72,7 @@ def build_pod(program: Program, spec: Spec, links: list[Link], **overrides: Any)
             *(Route(route.destination, "lo", route.table, "local") for route in program.local_routes),
         ),
         tuple(RoutingRule(rule.family, 109, rule.table, rule.mark) for rule in program.policy_rules),
-        forwards=(4, 6),
+        forwarding_families=(4, 6),
         **overrides,
     )
     proxies = ProxyPorts(spec.inbound.port, spec.outbound.port, spec.dns.port, spec.outbound.udp_port)

@@ -12,8 +12,10 @@ OUT, OUT6 = number("203.0.113.9"), number("2001:db8::9")
 DEFAULT = tuple(Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0"))
 
 
-def routing(family=4, *links, routes=DEFAULT, lookups=(), **overrides):
-    return Routing(Host((LOOPBACK_LINK, *(links or (link(),))), tuple(routes), tuple(lookups), **overrides), family)
+def routing(family=4, *links, routes=DEFAULT, policy_rules=(), **overrides):
+    return Routing(
+        Host((LOOPBACK_LINK, *(links or (link(),))), tuple(routes), tuple(policy_rules), **overrides), family
+    )
 
 
 def look_up(router, destination, mark=0, **overrides):
@@ -46,7 +48,7 @@ def test_policy_rule_matches_the_mark(family):
     router = routing(
         family,
         routes=(*DEFAULT, Route(everything, "lo", 133, "local")),
-        lookups=(RoutingRule(family, 109, 133, Mark(0x539, 0xFFF)),),
+        policy_rules=(RoutingRule(family, 109, 133, Mark(0x539, 0xFFF)),),
     )
     remote = OUT if family == 4 else OUT6
     assert look_up(router, remote, 0x1539) == ("local", "lo")
@@ -57,7 +59,7 @@ def test_policy_rule_matches_the_mark(family):
 def test_policy_rules_run_in_priority_order():
     first = (RoutingRule(4, 0, 77), RoutingRule(4, 5, 133))
     routes = (Route(parse_cidr(f"{POD}/32"), "x", 133), Route(parse_cidr("203.0.113.9/32"), "x", 133))
-    router = routing(routes=routes, lookups=first)
+    router = routing(routes=routes, policy_rules=first)
     assert look_up(router, number(POD)) == ("local", "eth0")
     assert look_up(router, OUT) == ("unicast", "x")
 
@@ -77,15 +79,15 @@ def test_policy_rules_run_in_priority_order():
     ],
 )
 def test_policy_rule_selectors(lookup, matches):
-    router = routing(routes=(*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "x", 133)), lookups=(lookup,))
+    router = routing(routes=(*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "x", 133)), policy_rules=(lookup,))
     assert (look_up(router, OUT) == ("unicast", "x")) is matches
 
 
 def test_prohibit_rule_and_throw_route():
-    router = routing(lookups=(RoutingRule(4, 5, 0, Mark(1), kind="prohibit"),))
+    router = routing(policy_rules=(RoutingRule(4, 5, 0, Mark(1), kind="prohibit"),))
     assert (look_up(router, OUT, 1), look_up(router, OUT)) == (("prohibit", ""), ("unicast", "eth0"))
     thrown = routing(
-        routes=(*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "", 133, "throw")), lookups=(RoutingRule(4, 5, 133),)
+        routes=(*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "", 133, "throw")), policy_rules=(RoutingRule(4, 5, 133),)
     )
     assert look_up(thrown, OUT) == ("unicast", "eth0")
 
@@ -161,5 +163,5 @@ def test_src_valid_mark_uses_the_mark_for_the_reverse_path():
     routes = (*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "lo", 133, "local"))
     for enabled, error in ((False, ""), (True, "martian source")):
         eth0 = link("eth0", f"{POD}/24", src_valid_mark=enabled)
-        router = routing(4, eth0, routes=routes, lookups=(RoutingRule(4, 109, 133, Mark(0x539)),))
+        router = routing(4, eth0, routes=routes, policy_rules=(RoutingRule(4, 109, 133, Mark(0x539)),))
         assert router.reverse_path_error(OUT, number(POD), 0x539, eth0)[: len(error) or None] == error

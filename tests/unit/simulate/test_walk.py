@@ -85,7 +85,7 @@ def test_tproxy_to_a_remote_address_needs_the_policy_route() -> None:
 
 
 def test_tproxy_packet_is_never_forwarded() -> None:
-    trace = walk(TPROXY.replace("0x539", "0x1"), inward(REMOTE), host(forwards=(4,)))
+    trace = walk(TPROXY.replace("0x539", "0x1"), inward(REMOTE), host(forwarding_families=(4,)))
     assert trace.end == "dropped" and "no local route" in trace.reason
 
 
@@ -164,9 +164,9 @@ def test_forwarding() -> None:
     flow = inward(REMOTE, source="10.3.0.2", interface="vm0")
     assert walk("", flow, host(*links)).end == "dropped"
     rules = table("filter", "-A FORWARD -i vm0 -o eth0 -j ACCEPT", ":FORWARD DROP [0:0]", "-A FORWARD -p udp -j ACCEPT")
-    trace = walk(table("filter", "-A FORWARD -i vm0 -o eth0"), flow, host(*links, forwards=(4,)))
+    trace = walk(table("filter", "-A FORWARD -i vm0 -o eth0"), flow, host(*links, forwarding_families=(4,)))
     assert (trace.end, trace.link, path(trace)) == ("forwarded", "eth0", ["filter FORWARD 1"])
-    trace = walk(rules, flow, host(*links, forwards=(4,)))
+    trace = walk(rules, flow, host(*links, forwarding_families=(4,)))
     assert (trace.end, trace.reason) == ("dropped", "is dropped by the policy of filter FORWARD")
 
 
@@ -199,7 +199,7 @@ def test_packet_without_a_socket_matches_only_negated_owners(options, matches) -
     rules = table("mangle", f"-A POSTROUTING -m owner {options} -j DROP")
     links = (link(), link("vm0", "10.3.0.1/24"))
     flow = inward(REMOTE, source="10.3.0.2", interface="vm0")
-    assert (walk(rules, flow, host(*links, forwards=(4,))).end == "dropped") is matches
+    assert (walk(rules, flow, host(*links, forwarding_families=(4,))).end == "dropped") is matches
 
 
 STATES = [
@@ -349,12 +349,12 @@ def test_only_icmp_requests_start_a_connection(family: int, kinds: dict[int, str
 def test_multicast_and_broadcast(source: str, to: str, end: str) -> None:
     """These packets are never forwarded, despite the default route."""
     listens = Listener("udp", "udp", 53)
-    on = host(forwards=(4, 6), assume_listeners=False, listeners=(listens,))
+    on = host(forwarding_families=(4, 6), assume_listeners=False, listeners=(listens,))
     assert walk("", inward(to, 53, source, transport="udp"), on).end == end
 
 
 def test_multicast_membership_is_assumed_with_listeners() -> None:
-    assert walk("", inward("224.0.0.251", 5353, transport="udp"), host(forwards=(4,))).end == "delivered"
+    assert walk("", inward("224.0.0.251", 5353, transport="udp"), host(forwarding_families=(4,))).end == "delivered"
 
 
 @pytest.mark.parametrize(
@@ -417,7 +417,7 @@ def test_policy_rule_selectors() -> None:
         (RoutingRule(4, 50, 7, destination=parse_cidr("198.51.100.0/24"), negated=True), {5: "eth1"}),
         (RoutingRule(4, 50, 0, kind="prohibit"), {5: ""}),
     ):
-        on = replace(host(*links), routes=(*host().routes, extra), lookups=(lookup,))
+        on = replace(host(*links), routes=(*host().routes, extra), policy_rules=(lookup,))
         for uid, expected in leaves.items():
             assert walk("", outward(uid=uid), on).link == expected
 

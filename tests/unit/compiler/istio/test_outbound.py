@@ -88,5 +88,5 @@ def test_included_groups_override_excluded_groups(include: str, exclude: str, li
 
 def test_passthrough_address_is_added_only_for_ipv6() -> None:
     rendered = plan()
-    assert [str(item) for item in rendered.routing if item.noun == "addr"] == ["::6/128 dev lo"]
-    assert not [item for item in plan((4,)).routing if item.noun == "addr"]
+    assert [str(item) for item in rendered.routing if item.ip_object == "addr"] == ["::6/128 dev lo"]
+    assert not [item for item in plan((4,)).routing if item.ip_object == "addr"]

@@ -38,7 +38,7 @@ def test_marks_in_built_in_chains() -> None:
 
 def test_routes_of_each_family() -> None:
     rendered = plan(**TPROXY, t="2000", r="200")
-    entries = {(item.family, item.noun): str(item) for item in rendered.routing if "::6" not in str(item)}
+    entries = {(item.family, item.ip_object): str(item) for item in rendered.routing if "::6" not in str(item)}
     for family in (4, 6):
         assert entries[(family, "rule")].startswith("fwmark 0x7d0/0xffffffff lookup 200 ")
         assert entries[(family, "route")].startswith("local default dev lo table 200 ")
@@ -52,11 +52,11 @@ def test_no_inbound_ports_gives_mark_rules_but_no_routes() -> None:
     assert rules(rendered, "mangle", "PREROUTING") == [
         "-p tcp -m mark --mark 0x539 -j CONNMARK --save-mark --nfmask 0xffffffff --ctmask 0xffffffff"
     ]
-    assert not [item for item in rendered.routing if item.noun == "rule" or "default" in str(item)]
+    assert not [item for item in rendered.routing if item.ip_object == "rule" or "default" in str(item)]
 
 
 @pytest.mark.parametrize("mode", ["REDIRECT", "NONE"])
 def test_other_modes_have_no_tproxy_rules(mode: str) -> None:
     rendered = plan(m=mode, b="*")
     assert {table.table for table in rendered.tables} == {"nat"}
-    assert not [item for item in rendered.routing if item.noun == "rule"]
+    assert not [item for item in rendered.routing if item.ip_object == "rule"]

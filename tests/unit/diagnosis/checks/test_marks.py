@@ -27,7 +27,7 @@ def test_healthy() -> None:
 
 def test_without_a_policy_rule() -> None:
     pod = pod_with(MANGLE + ISTIO)
-    host = replace(pod.host, lookups=())
+    host = replace(pod.host, policy_rules=())
     assert kinds(ObservedPod(replace(pod.subject, host=host))) == ["no-policy-rule"]
 
 
@@ -47,6 +47,6 @@ def test_collision_with_foreign_marks() -> None:
 
 def test_duplicate_policy_rule() -> None:
     pod = pod_with(MANGLE + ISTIO)
-    duplicates = tuple(replace(item, priority=item.priority - 1) for item in pod.host.lookups)
-    host = replace(pod.host, lookups=pod.host.lookups + duplicates)
+    duplicates = tuple(replace(item, priority=item.priority - 1) for item in pod.host.policy_rules)
+    host = replace(pod.host, policy_rules=pod.host.policy_rules + duplicates)
     assert kinds(ObservedPod(replace(pod.subject, host=host))) == ["duplicate-rule"]
