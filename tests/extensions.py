@@ -80,8 +80,8 @@ MATCHES = [
         "ct state & (invalid | new) == 0",
     ),
     (in_state("DNAT"), "-m conntrack --ctstate DNAT", ""),
-    (Conntrack(frozenset(("DNAT",)), tracked=True), "", "ct status dnat"),
-    (Conntrack(frozenset(("DNAT",)), negated=True, tracked=True), "", "ct status & dnat == 0"),
+    (Conntrack(frozenset(("DNAT",)), tracked_only=True), "", "ct status dnat"),
+    (Conntrack(frozenset(("DNAT",)), negated=True, tracked_only=True), "", "ct status & dnat == 0"),
     (in_direction("REPLY"), "-m conntrack --ctdir REPLY", "ct direction reply"),
     (
         Conntrack(frozenset(("DNAT",)), negated=True, direction="REPLY"),

@@ -37,10 +37,10 @@ class SetRegistry:
     def all(self) -> tuple[SetText, ...]:
         return tuple(self._sets.values())
 
-    def set_name(self, set_type: str, family: Family, spans: Ranges) -> str:
-        """Return the name of the ipset for these address or port ranges, registering it on first use.
+    def ensure_set(self, set_type: str, family: Family, spans: Ranges) -> str:
+        """Return the name of the ipset for these address or port ranges, registering the set on first use.
 
-        Returns "" if the addresses merge into only a few CIDRs, or into a /0, which hash:net cannot hold.
+        Returns "" if the addresses should be listed in ordinary rules instead.
         """
         key = (id(spans), family)
         if key not in self._name_cache:
@@ -50,12 +50,14 @@ class SetRegistry:
         return name
 
     def _register(self, set_type: str, family: Family, spans: Ranges) -> str:
-        """Register an ipset and return its name, or return "" if the addresses should not be a set."""
+        """Register an ipset and return its name. Returns "" if an ipset is unnecessary or cannot hold the addresses."""
         if set_type == "bitmap:port":
             members, set_family = merge_ranges(spans), 0  # port sets have no family and use "P" in their name
         else:
-            members, set_family = tuple(_ranges_to_cidrs(merge_ranges(spans), ADDRESS_BITS[family])), family
-            if len(members) < MIN_SET_ENTRIES or members[0][1] == 0:  # hash:net cannot hold a /0
+            members = tuple(_ranges_to_cidrs(merge_ranges(spans), ADDRESS_BITS[family]))
+            set_family = family
+            covers_everything = any(prefix == 0 for _, prefix in members)  # hash:net cannot hold a /0
+            if len(members) < MIN_SET_ENTRIES or covers_everything:
                 return ""
         name = f"{CHAIN_PREFIX}{set_family or 'P'}_{crc32(repr(members).encode()):08x}"
         self._sets.setdefault(name, SetText(name, set_type, set_family, members))
@@ -66,10 +68,12 @@ def _ranges_to_cidrs(ranges: Ranges, address_bits: int) -> Iterator[tuple[int, i
     """Yield the fewest CIDRs that cover the address ranges exactly, as ``(network, prefix length)``."""
     for first, last in ranges:
         while first <= last:
-            size = first & -first or 1 << address_bits  # the largest CIDR that can start at this address
+            # The lowest set bit of an address is the size of the largest CIDR that can start there.
+            size = first & -first if first else 1 << address_bits
             while first + size - 1 > last:
                 size >>= 1
-            yield first, address_bits - size.bit_length() + 1
+            host_bits = size.bit_length() - 1
+            yield first, address_bits - host_bits
             first += size
 
 
@@ -78,21 +82,21 @@ def render_create(ipset: SetText) -> str:
 
     The set is flushed first, in case an interrupted apply left it half filled.
     """
-    hash_size = MIN_HASH_SIZE
-    while hash_size < len(ipset.members):
-        hash_size *= 2
-    max_elements = max(DEFAULT_MAX_ELEMENTS, len(ipset.members))
-    definition = (
-        f"hash:net family {'inet6' if ipset.family == 6 else 'inet'} hashsize {hash_size} maxelem {max_elements}"
-    )
     if ipset.type == "bitmap:port":
         definition = "bitmap:port range 0-65535"
+    else:
+        hash_size = MIN_HASH_SIZE
+        while hash_size < len(ipset.members):
+            hash_size *= 2
+        max_elements = max(DEFAULT_MAX_ELEMENTS, len(ipset.members))
+        family = "inet6" if ipset.family == 6 else "inet"
+        definition = f"hash:net family {family} hashsize {hash_size} maxelem {max_elements}"
     lines = [f"create -exist {ipset.name} {definition}", f"flush {ipset.name}"]
     return "\n".join([*lines, *(f"add {ipset.name} {_format_member(ipset, member)}" for member in ipset.members), ""])
 
 
 def render_repair(old: SetText, new: SetText) -> str:
-    """Return ``ipset restore`` input that turns ``old`` into ``new`` without flushing it, as it is in use."""
+    """Return ``ipset restore`` input that turns ``old`` into ``new``. Rules are using the set, so it is not flushed."""
     extra, missing = _expand_members(old) - _expand_members(new), _expand_members(new) - _expand_members(old)
     changes = [("del", member) for member in sorted(extra)] + [("add", member) for member in sorted(missing)]
     return "".join(f"{verb} {new.name} {_format_member(new, member)}\n" for verb, member in changes)
@@ -106,8 +110,8 @@ def _expand_members(ipset: SetText) -> set[tuple[int, int]]:
 
 
 def _format_member(ipset: SetText, member: tuple[int, int]) -> str:
-    """Format a member, which is ``(first port, last port)`` or ``(network, prefix length)``."""
-    first, second = member
     if ipset.type == "bitmap:port":
-        return f"{first}-{second}" if first != second else str(first)
-    return f"{format_address(6 if ipset.family == 6 else 4, first)}/{second}"
+        first_port, last_port = member
+        return f"{first_port}-{last_port}" if first_port != last_port else str(first_port)
+    network, prefix = member
+    return f"{format_address(6 if ipset.family == 6 else 4, network)}/{prefix}"

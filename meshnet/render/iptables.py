@@ -1,7 +1,7 @@
-"""Render a Program as iptables rules, exactly as iptables-save would print them.
+"""Render a Program (a compiled spec) as iptables rules, exactly as iptables-save would print them.
 
-A match with several values becomes one rule per value, or a single rule that uses an ipset. If it is negated, it
-becomes several matches in one rule.
+A match with several values becomes one rule per value, or a single rule that uses an ipset. A negated match keeps all
+its values in one rule.
 """
 
 from __future__ import annotations
@@ -57,18 +57,18 @@ def has_long_lists(program: Program) -> bool:
 
 
 class RuleContext:
-    """The rule being rendered, as its matches see it. Implements ``rules.match.IptablesContext``."""
+    """Information about the current rule, passed to ``Match.to_iptables``."""
 
     def __init__(self, family: Family, matches: Sequence[Match], sets: SetRegistry | None = None) -> None:
         self.family = family
         self.protocol = next((match.name for match in matches if isinstance(match, Protocol)), "")
         self._sets = sets
 
-    def ipset_name(self, kind: str, spans: Ranges) -> str:
+    def ipset_name(self, set_type: str, spans: Ranges) -> str:
         """Return the name of an ipset for these ranges, or "" if ipsets are disabled or the list is short."""
         if self._sets is None or len(spans) < MIN_SET_ENTRIES:
             return ""
-        return self._sets.set_name(kind, self.family, spans)
+        return self._sets.ensure_set(set_type, self.family, spans)
 
 
 def format_rules(
@@ -76,7 +76,7 @@ def format_rules(
 ) -> Iterator[str]:
     """Yield the rule texts (without ``-A CHAIN``) for these matches and this target.
 
-    A match may render as several alternatives. There is one rule for each combination of them.
+    There is one rule per combination of values. For example, two interfaces and three CIDRs give six rules.
     """
     context = RuleContext(family, matches, sets)
     rendered_matches = [match.to_iptables(context) for match in sorted(matches, key=lambda match: match.sort_order)]
@@ -110,22 +110,21 @@ class _RuleRenderer:
         """Return the iptables rules for a program rule, from the cache if possible."""
         if rule.family is not None or rule.target.differs_by_family:
             return self._render_uncached(rule, family)
-        key = id(rule)  # hashing a rule costs more than rendering it, and the program keeps the rule alive
+        key = id(rule)  # faster than hashing, and safe because the rule outlives this cache
         if key not in self._cache:
             self._cache[key] = self._render_uncached(rule, family)
         return self._cache[key]
 
     def _render_uncached(self, rule: SpecRule, family: Family) -> tuple[str, ...]:
-        """Render a program rule. With tracing on, put a logging rule before each resulting rule."""
+        """Return the iptables rules for a program rule. If tracing is on, an NFLOG rule precedes each one."""
         texts = tuple(render_rule(rule, family, self._sets))
         if not self._traced:
             return texts
         from meshnet.rules.extensions.log import Log
 
         log_rule = replace(rule, target=Log(rule.id[:MAX_LOG_PREFIX_LENGTH], LOG_GROUP, LOG_SIZE))
-        return tuple(
-            text for pair in zip(render_rule(log_rule, family, self._sets), texts, strict=True) for text in pair
-        )
+        log_texts = render_rule(log_rule, family, self._sets)
+        return tuple(text for pair in zip(log_texts, texts, strict=True) for text in pair)
 
 
 def _render_table(program: Program, family: Family, table: TableName, renderer: _RuleRenderer) -> TableText | None:
@@ -159,6 +158,8 @@ def _render_entries(program: Program, family: Family, table: TableName, renderer
         if entry.table != table or not entry.rule.applies_to(family):
             continue
         for text in renderer.render(entry.rule, family):
-            if entry.first:
+            if entry.first:  # insert at the top of the chain
                 positions[entry.hook] = positions.get(entry.hook, 0) + 1
-            yield EntryText(entry.hook, text, positions[entry.hook] if entry.first else APPENDED)
+                yield EntryText(entry.hook, text, positions[entry.hook])
+            else:
+                yield EntryText(entry.hook, text, APPENDED)

@@ -16,13 +16,15 @@ ELEMENTS_PER_LINE = 8
 
 
 def render_transaction(desired: Iterable[NftTable], current: Iterable[NftTable] = ()) -> str:
-    """Return an nft script that atomically writes the ``desired`` tables, given the ``current`` ones.
+    """Return an nft script that atomically replaces the ``current`` tables with the ``desired`` ones.
 
-    An existing table is refilled, keeping its base chains and sets. Recreating a base chain registers a second hook,
-    and a packet between the two hooks can find both chains empty (about 1 in 10,000 connections in tests). A new set is
-    briefly empty after its rules take effect, so create new sets first with ``render_missing_sets``.
+    An existing table is flushed and refilled. Recreating its base chains would let a few packets bypass both the old
+    and the new rules (about 1 in 10,000 connections in tests).
 
-    A table with foreign content is deleted and recreated instead, so that untrusted names never appear in the script.
+    A table that another tool has added to is deleted and recreated instead. This keeps untrusted names out of the
+    script.
+
+    Apply ``render_missing_sets`` first, because the kernel activates new rules just before it fills new sets.
     """
     tables = tuple(desired)
     current_by_name = {table.name: table for table in current}
@@ -48,22 +50,18 @@ def render_missing_sets(desired: Iterable[NftTable], current: Iterable[NftTable]
 
 
 def _flush_commands(old: NftTable, new: NftTable) -> list[str]:
-    """Return the commands that empty a table, keeping only the base chains and sets that ``new`` also has."""
+    """Return the commands that empty a table. Base chains and sets that ``new`` still needs are not deleted."""
     new_types = {nft_set.name: nft_set.type for nft_set in new.sets}
-    new_headers = {chain.name: chain.base_declaration for chain in new.chains}
-    chains_to_delete = [
-        chain.name
-        for chain in old.chains
-        if not chain.base_declaration or new_headers.get(chain.name) != chain.base_declaration
-    ]
-    return [
-        f"flush table inet {new.name}",
-        *(f"delete chain inet {new.name} {name}" for name in chains_to_delete),
-        *(
-            f"{'flush' if new_types.get(nft_set.name) == nft_set.type else 'delete'} set inet {new.name} {nft_set.name}"
-            for nft_set in old.sets
-        ),
-    ]
+    new_declarations = {chain.name: chain.base_declaration for chain in new.chains}
+    commands = [f"flush table inet {new.name}"]
+    for chain in old.chains:
+        is_unchanged_base_chain = chain.base_declaration and new_declarations.get(chain.name) == chain.base_declaration
+        if not is_unchanged_base_chain:
+            commands.append(f"delete chain inet {new.name} {chain.name}")
+    for nft_set in old.sets:
+        verb = "flush" if new_types.get(nft_set.name) == nft_set.type else "delete"
+        commands.append(f"{verb} set inet {new.name} {nft_set.name}")
+    return commands
 
 
 def format_table(table: NftTable) -> str:
@@ -76,17 +74,15 @@ def set_differences(desired: NftSet | None, current: NftSet | None) -> list[str]
         sign, nft_set = ("+", desired) if desired else ("-", current)
         assert nft_set is not None
         return [f"{sign} set {nft_set.name} {{ {_summarise_elements(nft_set)} }}"]
-    new, old = ({format_range(nft_set.type, *pair) for pair in nft_set.ranges} for nft_set in (desired, current))
+    old_elements = {format_range(current.type, first, last) for first, last in current.ranges}
+    new_elements = {format_range(desired.type, first, last) for first, last in desired.ranges}
     name = desired.name
-    return [
-        *(
-            [f"- set {name} type {current.type}", f"+ set {name} type {desired.type}"]
-            if desired.type != current.type
-            else []
-        ),
-        *(f"- set {name} {{ {element} }}" for element in sorted(old - new)),
-        *(f"+ set {name} {{ {element} }}" for element in sorted(new - old)),
-    ]
+    lines = []
+    if desired.type != current.type:
+        lines += [f"- set {name} type {current.type}", f"+ set {name} type {desired.type}"]
+    lines += [f"- set {name} {{ {element} }}" for element in sorted(old_elements - new_elements)]
+    lines += [f"+ set {name} {{ {element} }}" for element in sorted(new_elements - old_elements)]
+    return lines
 
 
 def _summarise_elements(nft_set: NftSet) -> str:
@@ -97,7 +93,6 @@ def _summarise_elements(nft_set: NftSet) -> str:
 
 
 def _table_lines(table: NftTable) -> Iterator[str]:
-    """Yield the lines of a table definition."""
     yield f"table inet {table.name} {{"
     yield f'\tcomment "{NFT_TABLE_COMMENT}"'
     for nft_set in table.sets:

@@ -1,4 +1,4 @@
-"""Render a Program as a single ``inet`` table that covers both IPv4 and IPv6.
+"""Render a Program (a compiled spec) as a single ``inet`` table that covers both IPv4 and IPv6.
 
 Each program chain becomes a regular chain: ``MESHNET_OUT`` in the nat table becomes ``nat_out``. Each hook in use gets
 a base chain with the priority of the corresponding iptables table. A match with several values becomes a named set,
@@ -60,13 +60,13 @@ def render(program: Program, name: str, *, traced: bool = False) -> NftTable:
 
 
 def extract_rule_id(text: str) -> str:
-    """Return the id of the program rule that an nft rule was rendered from, taken from its comment."""
-    comment = text.rpartition(' comment "')[2].removesuffix('"')
-    return base_rule_id(parse_rule_id(comment))
+    """Return the program rule id that is stored in an nft rule's comment."""
+    _, _, comment = text.rpartition(' comment "')
+    return base_rule_id(parse_rule_id(comment.removesuffix('"')))
 
 
 def base_rule_id(rule_id: str) -> str:
-    """Return a rule id without the suffix that the renderer adds for auxiliary rules."""
+    """Return a rule id without its ``.no-listener`` or ``.no-owner`` suffix."""
     return rule_id.removesuffix(NO_LISTENER_SUFFIX).removesuffix(NO_OWNER_SUFFIX)
 
 
@@ -81,9 +81,9 @@ def base_chain_header(table: TableName, hook: Hook) -> str:
     mangle OUTPUT needs the ``route`` type, the only one that reroutes a packet when its mark changes. The priority is
     numeric because nft 1.0.6 accepts the name ``dstnat`` only for prerouting.
     """
-    kind = "nat" if table == "nat" else "route" if (table, hook) == ("mangle", "OUTPUT") else "filter"
+    chain_type = "nat" if table == "nat" else "route" if (table, hook) == ("mangle", "OUTPUT") else "filter"
     priority = NAT_PRIORITIES[hook] if table == "nat" else PRIORITIES[table]
-    return f"type {kind} hook {hook.lower()} priority {priority}; policy accept;"
+    return f"type {chain_type} hook {hook.lower()} priority {priority}; policy accept;"
 
 
 class _TableRenderer:
@@ -98,7 +98,8 @@ class _TableRenderer:
     def render_chain(self, chain: SpecChain) -> Iterator[NftChain]:
         """Yield the nftables chains for one program chain.
 
-        The chain is split after each negated owner rule, and continues in ``NAME_2``, ``NAME_3`` and so on.
+        A rule such as "return unless the uid is 1337" needs a ``goto`` in nftables. The rules after it move to
+        a new chain, called ``NAME_2``, ``NAME_3`` and so on.
         """
         name = chain_name(chain.table, chain.name)
         current_name, texts, part_number = name, [], 1
@@ -107,11 +108,11 @@ class _TableRenderer:
                 part_number += 1
                 next_chain = f"{name}_{part_number}"
                 texts += self._render_negated_owner(rule, next_chain)
-                yield NftChain(current_name, "", tuple(texts))
+                yield NftChain(current_name, base_declaration="", rules=tuple(texts))
                 current_name, texts = next_chain, []
             else:
                 texts += self._render_rule(rule)
-        yield NftChain(current_name, "", tuple(texts))
+        yield NftChain(current_name, base_declaration="", rules=tuple(texts))
 
     def render_base_chain(self, table: TableName, hook: Hook) -> NftChain | None:
         """Render the base chain for a table and hook, or return None if it would have no rules."""
@@ -122,85 +123,87 @@ class _TableRenderer:
         return NftChain(f"{table}_{hook.lower()}", base_chain_header(table, hook), tuple(texts)) if texts else None
 
     def _applicable_rules(self, rules: Iterable[SpecRule]) -> Iterator[SpecRule]:
-        """Yield the rules that apply to the program's IP families, with interface wildcards split off."""
+        """Yield the rules that apply to the program's IP families. Each interface wildcard gets a separate rule."""
         applicable = (rule for rule in rules if any(rule.applies_to(family) for family in self._program.families))
         return (part for rule in applicable for part in _split_interface_wildcards(rule))
 
     def _restrict_family(self, rules: Iterable[SpecRule]) -> Iterator[SpecRule]:
-        """Restrict the rules to the program's IP family if it has only one, as an inet table sees both."""
+        """Restrict the rules of a single-stack program to its IP family. An inet table would otherwise match both."""
         families = self._program.families
         return (replace(rule, family=families[0]) if len(families) == 1 else rule for rule in rules)
 
     def _render_negated_owner(self, rule: SpecRule, next_chain: str) -> list[str]:
-        """Render a negated owner match so that it also covers packets without a socket owner.
+        """Render a rule such as "return unless the uid is 1337". ``next_chain`` holds the rules that follow it.
 
-        nft's ``skuid !=`` never matches such packets, so the test is inverted. Packets of the listed owners go to
-        ``next_chain``, which holds the remaining rules, and all others get the rule's verdict. If the rule is for one
-        IP family, the other family also goes to ``next_chain``.
+        Packets without a socket owner must return too, but ``skuid != 1337`` never matches them. The rule therefore
+        becomes ``skuid 1337 goto NEXT_CHAIN``, followed by an unconditional ``return``.
         """
         (owner,) = [match for match in rule.matches if isinstance(match, Owner)]
         family_match = self._family_match(rule)
-        owner_match = replace(owner, negated=False, ownerless=False).to_nft(RuleContext(rule, self))
-        return [
-            *self._format_rule([*family_match, owner_match], f"goto {next_chain}", rule.id),
-            *self._format_rule(family_match, rule.target.to_nft(RuleContext(rule, self)), rule.id + NO_OWNER_SUFFIX),
-            *(self._format_rule([], f"goto {next_chain}", rule.id) if family_match else []),
-        ]
+        context = RuleContext(rule, self)
+        owner_match = replace(owner, negated=False, ownerless=False).to_nft(context)
+        texts = self._format_rule([*family_match, owner_match], f"goto {next_chain}", rule.id)
+        texts += self._format_rule(family_match, rule.target.to_nft(context), rule.id + NO_OWNER_SUFFIX)
+        if family_match:  # packets of the other IP family must still reach the following rules
+            texts += self._format_rule([], f"goto {next_chain}", rule.id)
+        return texts
 
     def _render_rule(self, rule: SpecRule) -> list[str]:
         """Return the nftables rules for one program rule, or an empty list if it can never match."""
-        any_address = [match for match in rule.matches if _covers_all_addresses(match, rule.family)]
-        if any(isinstance(match, Address) and match.negated for match in any_address):
-            return []
+        catch_all_matches = [match for match in rule.matches if _covers_all_addresses(match, rule.family)]
+        if any(isinstance(match, Address) and match.negated for match in catch_all_matches):
+            return []  # "not 0.0.0.0/0" matches nothing
         matches = sorted(
-            (match for match in rule.matches if match not in any_address), key=lambda match: match.sort_order
+            (match for match in rule.matches if match not in catch_all_matches), key=lambda match: match.sort_order
         )
         context = RuleContext(rule, self)
         expressions = [*self._family_match(rule), *filter(None, (match.to_nft(context) for match in matches))]
         texts = self._format_rule(expressions, rule.target.to_nft(context), rule.id)
-        if isinstance(rule.target, Tproxy):
+        if isinstance(rule.target, Tproxy):  # drop the packet if nothing is listening, as iptables does
             texts += self._format_rule(expressions, "drop", rule.id + NO_LISTENER_SUFFIX)
         return texts
 
     def _format_rule(self, expressions: list[str], target: str, rule_id: str) -> list[str]:
         """Return the text of a rule with its counter and comment, preceded by a logging rule if tracing is on."""
         comment = f'comment "{rule_comment(rule_id)}"'
-        log_rule = [
-            *expressions,
-            f'log prefix "{rule_id[:MAX_LOG_PREFIX_LENGTH]}" snaplen {SNAPLEN} group {LOG_GROUP}',
-            comment,
-        ]
-        rule = [*expressions, "counter", target, comment]
-        return [" ".join(text) for text in ([log_rule, rule] if self._traced else [rule])]
+        rule = " ".join([*expressions, "counter", target, comment])
+        if not self._traced:
+            return [rule]
+        log_statement = f'log prefix "{rule_id[:MAX_LOG_PREFIX_LENGTH]}" snaplen {SNAPLEN} group {LOG_GROUP}'
+        return [" ".join([*expressions, log_statement, comment]), rule]
 
     def _family_match(self, rule: SpecRule) -> list[str]:
-        """Return a ``meta nfproto`` match if the rule is for one IP family and no address match implies it."""
+        """Return the ``meta nfproto`` match that limits a rule to its IP family, or [] if none is needed.
+
+        An address match such as ``ip daddr`` already implies the family.
+        """
         is_implied = any(
             isinstance(match, Address) and not _covers_all_addresses(match, rule.family) for match in rule.matches
         )
         return [] if rule.family is None or is_implied else [f"meta nfproto ipv{rule.family}"]
 
-    def set_name(self, kind: SetType, spans: Ranges, origin: str) -> str:
+    def ensure_set(self, set_type: SetType, spans: Ranges, origin: str) -> str:
         """Return the name of the set that holds these ranges, creating the set on first use.
 
         A new set is named after ``origin``, the spec field that the values come from.
         """
-        nft_set = self.sets.get((kind, spans))
+        nft_set = self.sets.get((set_type, spans))
         if nft_set is None:
             base_name = "".join(char if char.isalnum() else "_" for char in origin).strip("_")
-            base_name = base_name if is_safe_name(base_name) else f"{base_name}_values"
-            base_name += {"ipv4_addr": "_ipv4", "ipv6_addr": "_ipv6"}.get(kind, "")
+            if not is_safe_name(base_name):  # it could be an nft keyword
+                base_name += "_values"
+            base_name += {"ipv4_addr": "_ipv4", "ipv6_addr": "_ipv6"}.get(set_type, "")
             name, number = base_name, 1
             while name in self._set_names:
                 number += 1
                 name = f"{base_name}_{number}"
             self._set_names.add(name)
-            nft_set = self.sets[kind, spans] = NftSet(name, kind, spans)
+            nft_set = self.sets[set_type, spans] = NftSet(name, set_type, spans)
         return nft_set.name
 
 
 class RuleContext:
-    """The rule being rendered, as its matches and target see it. Implements ``rules.match.NftContext``."""
+    """Information about the current rule, passed to ``Match.to_nft`` and ``Target.to_nft``."""
 
     def __init__(self, rule: SpecRule, renderer: _TableRenderer) -> None:
         self._rule = rule
@@ -209,16 +212,17 @@ class RuleContext:
         self.matches = rule.matches
         self.protocol = next((match.name for match in rule.matches if isinstance(match, Protocol)), "")
 
-    def format_comparison(self, field: str, kind: SetType, spans: Ranges, negated: bool) -> str:
-        """Return an expression that compares ``field`` with one range, or with a named set of several."""
-        ranges = merge_ranges(spans)
-        if len(ranges) == 1:
-            return f"{field} {nft_negation(negated)}{format_range(kind, *ranges[0])}"
-        return f"{field} {nft_negation(negated)}@{self._renderer.set_name(kind, ranges, self._rule.origin)}"
+    def format_comparison(self, field: str, set_type: SetType, spans: Ranges, negated: bool) -> str:
+        """Return a comparison such as ``tcp dport 80-90``. Several ranges use a named set: ``tcp dport @name``."""
+        spans = merge_ranges(spans)
+        if len(spans) == 1:
+            return f"{field} {nft_negation(negated)}{format_range(set_type, *spans[0])}"
+        set_name = self._renderer.ensure_set(set_type, spans, self._rule.origin)
+        return f"{field} {nft_negation(negated)}@{set_name}"
 
-    def chain(self, name: str) -> str:
+    def chain_name(self, name: str) -> str:
         """Return the nftables name of a program chain in the same table as this rule."""
-        table = self._rule.id.partition(".")[0]
+        table, _, _ = self._rule.id.partition(".")  # a rule id starts with its table
         return chain_name(table, name)
 
 
@@ -228,7 +232,7 @@ def _covers_all_addresses(match: Match, family: Family | None) -> bool:
 
 
 def _is_negated_owner_rule(rule: SpecRule) -> bool:
-    """Return whether a rule leaves its chain for all packets except those of certain users or groups."""
+    """Return whether a rule has the form ``! --uid-owner 1337 -j RETURN``. A gid or a goto also qualifies."""
     matches: tuple[Match, ...] = rule.matches
     target: Target = rule.target
     leaves_chain = isinstance(target, Return) or (isinstance(target, Jump) and target.goto)
@@ -243,9 +247,10 @@ def _split_interface_wildcards(rule: SpecRule) -> Iterator[SpecRule]:
     for index, match in enumerate(rule.matches):
         if isinstance(match, Interface) and not match.negated:
             exact_names, wildcards = match.split_wildcards()
-            parts = [part for part in (exact_names, *((name,) for name in wildcards)) if part]
-            if len(parts) > 1:
-                for names in parts:
+            name_groups = [exact_names] if exact_names else []
+            name_groups += [(wildcard,) for wildcard in wildcards]
+            if len(name_groups) > 1:
+                for names in name_groups:
                     matches = (*rule.matches[:index], replace(match, names=names), *rule.matches[index + 1 :])
                     yield from _split_interface_wildcards(replace(rule, matches=matches))
                 return

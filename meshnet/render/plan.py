@@ -1,4 +1,4 @@
-"""Render a Program as a Plan: the rules and routes to install with one backend."""
+"""Render a Program (a compiled spec) as a Plan: the rules and routes to install with one backend."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def render(program: Program, backend: str = "", *, traced: bool = False, sets: b
         from meshnet.render import nftables
 
         table = nftables.render(program, program.nft_table, traced=traced)
-        return Plan((), routing_entries(program), (table,), route_localnet=program.route_localnet)
+        return Plan(nft=(table,), routing=routing_entries(program), route_localnet=program.route_localnet)
     from meshnet.render import iptables
 
     ipsets = None
@@ -30,22 +30,18 @@ def render(program: Program, backend: str = "", *, traced: bool = False, sets: b
 
         ipsets = SetRegistry()
     tables = tuple(replace(table, backend=backend) for table in iptables.render(program, ipsets, traced=traced))
-    return Plan(tables, routing_entries(program), (), ipsets.all() if ipsets else (), program.route_localnet)
+    return Plan(
+        tables, routing_entries(program), sets=ipsets.all() if ipsets else (), route_localnet=program.route_localnet
+    )
 
 
 def routing_entries(program: Program) -> tuple[RoutingEntry, ...]:
     """Return the program's loopback addresses, routes and policy rules.
 
-    An address cannot record who added it. Each one is therefore paired with a route that carries meshnet's protocol
-    number, which marks the address as safe to delete later.
+    The kernel does not record who added an address. meshnet therefore adds a marker route for each of its addresses,
+    so that it can later tell which ones it may delete.
     """
-    addresses = program.loopback_addresses
-    return (
-        *(
-            entry
-            for loopback in addresses
-            for entry in (Route(loopback.address, loopback.table), LocalAddress(loopback.address))
-        ),
-        *program.local_routes,
-        *program.policy_rules,
-    )
+    entries: list[RoutingEntry] = []
+    for loopback in program.loopback_addresses:
+        entries += [Route(loopback.address, loopback.table), LocalAddress(loopback.address)]
+    return (*entries, *program.local_routes, *program.policy_rules)

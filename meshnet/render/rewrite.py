@@ -1,7 +1,7 @@
 """Normalise rules read from a namespace by parsing them and rendering them again.
 
-Rule text from a pod is untrusted, so it is never passed back to iptables or nft as it is. Tool versions also print the
-same rule differently. Two rules are considered equal if their normalised text is equal.
+Rule text from a pod is untrusted, so it is never passed back to iptables or nft verbatim. Normalising also makes rules
+comparable, because different versions of these tools print the same rule differently.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 def normalise_iptables_rule(text: str, family: Family) -> str:
     """Return the rule as meshnet would render it, or "" if it cannot be rendered safely.
 
-    That is the case if it has unrecognised syntax, or refers to foreign chains or ipsets, which may no longer exist
-    when the rule is written.
+    A rule is unsafe if it has unrecognised syntax. It is also unsafe if it refers to another tool's chain or ipset,
+    which could be deleted at any time.
     """
     if not text.isprintable():  # a line break would start a new command in iptables-restore
         return ""
@@ -43,13 +43,11 @@ def normalise_iptables_rule(text: str, family: Family) -> str:
         (normalised,) = format_rules(rule.matches, rule.target, rule.comment, family)
     except (RuleSyntaxError, UnsupportedError, ValueError):  # ValueError: not exactly one rule
         return ""
-    has_foreign_reference = isinstance(rule.target, Jump) and not rule.target.chain.startswith(
-        (CHAIN_PREFIX, ISTIO_PREFIX)
-    )
-    has_foreign_reference |= any(
-        isinstance(match, InSet) and not match.name.startswith(CHAIN_PREFIX) for match in rule.matches
-    )
-    return "" if has_foreign_reference or not is_quotable(rule.comment) else normalised
+    if isinstance(rule.target, Jump) and not rule.target.chain.startswith((CHAIN_PREFIX, ISTIO_PREFIX)):
+        return ""
+    if any(isinstance(match, InSet) and not match.name.startswith(CHAIN_PREFIX) for match in rule.matches):
+        return ""
+    return normalised if is_quotable(rule.comment) else ""
 
 
 def requote_iptables_rule(text: str, family: Family) -> str:
@@ -70,19 +68,21 @@ def normalise_nft_rule(text: str, sets: Mapping[str, NftSet]) -> str:
 
     A rule with unrecognised syntax becomes a placeholder that never equals a rendered rule.
     """
+    placeholder = f"{UNRECOGNISED_MARKER} {printable(text)})"  # "(not written by meshnet: TEXT)"
     families, rule = parse_nft_rule(text, sets)
     context = _NftContext(families[0] if len(families) == 1 else None, rule.matches, sets)
     try:
         expressions = [match.to_nft(context) for match in sorted(rule.matches, key=lambda match: match.sort_order)]
         target = rule.target.to_nft(context)
     except UnsupportedError:
-        return f"{UNRECOGNISED_MARKER} {printable(text)})"
-    if context.family and not any(expression.startswith("ip") for expression in expressions):
+        return placeholder
+    implies_family = any(expression.startswith("ip") for expression in expressions)  # such as "ip6 daddr"
+    if context.family and not implies_family:
         expressions = [f"meta nfproto ipv{context.family}", *expressions]
     counter = ["counter"] if " counter " in f" {text}" else []
     comment = [f'comment "{rule.comment}"'] if rule.comment else []
     if not families or not is_quotable(rule.comment):
-        return f"{UNRECOGNISED_MARKER} {printable(text)})"
+        return placeholder
     return " ".join([*expressions, *counter, target, *comment])
 
 
@@ -95,14 +95,14 @@ class _NftContext:
         self.protocol = next((match.name for match in matches if isinstance(match, Protocol)), "")
         self._set_names = {(nft_set.type, nft_set.ranges): nft_set.name for nft_set in sets.values()}
 
-    def format_comparison(self, field: str, kind: SetType, spans: Ranges, negated: bool) -> str:
-        """Return an expression that compares ``field`` with one range, or with an existing named set."""
+    def format_comparison(self, field: str, set_type: SetType, spans: Ranges, negated: bool) -> str:
+        """Return a comparison such as ``tcp dport 80-90``. Several ranges need an existing set: ``tcp dport @name``."""
         ranges = merge_ranges(spans)
         if len(ranges) == 1:
-            return f"{field} {nft_negation(negated)}{format_range(kind, *ranges[0])}"
-        if (kind, ranges) not in self._set_names:
-            raise UnsupportedError([f"cannot render the {field} match: no named set in the table has these values"])
-        return f"{field} {nft_negation(negated)}@{self._set_names[kind, ranges]}"
+            return f"{field} {nft_negation(negated)}{format_range(set_type, *ranges[0])}"
+        if (set_type, ranges) not in self._set_names:
+            raise UnsupportedError(f"the nftables table has no set with the values that '{field}' is compared with")
+        return f"{field} {nft_negation(negated)}@{self._set_names[set_type, ranges]}"
 
-    def chain(self, name: str) -> str:
+    def chain_name(self, name: str) -> str:
         return name

@@ -43,10 +43,10 @@ class Bits:
         """Return a predicate that tests whether a number is in this set."""
         mask = self.mask
         if len(self.numbers) == 1:
-            (number,) = self.numbers
-            return lambda mark: mark & mask == number
+            (expected,) = self.numbers
+            return lambda number: number & mask == expected
         numbers = frozenset(self.numbers)
-        return lambda mark: mark & mask in numbers
+        return lambda number: number & mask in numbers
 
 
 @value
@@ -69,14 +69,14 @@ def build_range_test(spans: Iterable[tuple[int, int]]) -> Callable[[int], bool]:
     # Imported lazily: only the simulator needs it, and this module is loaded whenever a pod starts.
     from meshnet.model.ranges import merge_ranges
 
-    ranges = merge_ranges(spans)
-    if len(ranges) == 1:
-        ((low, high),) = ranges
+    merged = merge_ranges(spans)
+    if len(merged) == 1:
+        ((low, high),) = merged
         return low.__eq__ if low == high else lambda number: low <= number <= high
     from bisect import bisect_right
 
-    starts = [first for first, _ in ranges]
-    ends = [last for _, last in ranges]
+    starts = [first for first, _ in merged]
+    ends = [last for _, last in merged]
 
     def test(number: int) -> bool:
         index = bisect_right(starts, number)

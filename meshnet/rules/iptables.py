@@ -16,6 +16,8 @@ from meshnet.rules.ruleset import Chain, Rule, RuleSet, Table
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from meshnet.model.cidr import Family
 
 UNKNOWN_LINE_MESSAGE = "expected a table (*nat), a chain (:NAME POLICY), a rule (-A CHAIN …) or COMMIT"
@@ -35,6 +37,7 @@ def hidden_tables(text: str) -> tuple[str, ...]:
     """Return the tables that iptables-nft-save omitted from its output as incompatible."""
     tables = []
     for line in text.split("\n"):
+        # Example: # Table `nat' is incompatible, use 'nft' tool.
         if line.startswith("#") and "incompatible, use 'nft'" in line:
             tables.append(line.partition("`")[2].partition("'")[0])
     return tuple(tables)
@@ -52,11 +55,10 @@ class _TableBuilder:
         self.policies[chain] = policy
         self.rules[chain] = []
 
-    def has_chain(self, chain: str) -> bool:
-        """Return whether the chain exists. A built-in chain is declared on first use."""
+    def declare_if_built_in(self, chain: str) -> None:
+        """Declare a built-in chain with the ACCEPT policy, unless the input has already declared it."""
         if chain not in self.rules and chain in BUILT_IN_CHAINS.get(self.name, ()):
             self.declare(chain, "ACCEPT")
-        return chain in self.rules
 
     def build(self) -> Table:
         return Table(
@@ -78,12 +80,10 @@ class _Parser:
 
     def parse(self, text: str) -> RuleSet:
         """Parse the whole input. Raises RulesError with up to ``MAX_PROBLEMS`` invalid lines."""
-        # Split only at "\n": splitlines() would also split at other line separators inside a comment.
-        lines = (
-            to_save_format(text, self._input_name)
-            if is_listing(text)
-            else enumerate(text.removesuffix("\n").split("\n"), 1)
-        )
+        # Not splitlines(), which would also split at a form feed or U+2028 in a rule's comment.
+        lines: Iterable[tuple[int, str]] = enumerate(text.removesuffix("\n").split("\n"), 1)
+        if is_listing(text):
+            lines = to_save_format(text, self._input_name)
         for number, line in lines:
             self._line_number = number
             stripped = line.strip()
@@ -147,9 +147,10 @@ class _Parser:
         if not chain:
             raise RuleSyntaxError(f"expected a chain name after {command}")
         if command == "-N":
-            table.declare(chain, "")
+            table.declare(chain, policy="")
             return
-        if not table.has_chain(chain):
+        table.declare_if_built_in(chain)
+        if chain not in table.rules:
             raise RuleSyntaxError(f"unknown chain {chain} in table {table.name} (declare it with ':{chain} - [0:0]')")
         rules = table.rules[chain]
         if command == "-P":

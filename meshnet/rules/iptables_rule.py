@@ -120,9 +120,10 @@ def without_comment(text: str) -> str:
     if "--comment" not in text:
         return text
     tokens = split_tokens(text)
-    position = tokens.index("--comment") if "--comment" in tokens else 0
-    if tokens[position - 1 : position] == ["comment"]:
-        del tokens[position - 2 : position + 2]
+    if "--comment" in tokens:
+        start = tokens.index("--comment") - 2  # the index of "-m"
+        if start >= 0 and tokens[start + 1] == "comment":
+            del tokens[start : start + 4]
     return " ".join(map(quote, tokens))
 
 
@@ -143,7 +144,7 @@ def group_options(tokens: Sequence[str]) -> tuple[list[Option], list[Clause]]:
         position += 1
         if token == "!":
             if negated:
-                raise RuleSyntaxError("'!' cannot be repeated")
+                raise RuleSyntaxError("'!' cannot appear twice in a row")
             negated = True
             continue
         if not token.startswith("-") or len(token) < 2:
@@ -193,16 +194,14 @@ def _is_option(token: str) -> bool:
 
 
 def _owning_clause(clauses: list[Clause], option: str) -> Clause:
-    """Return the clause that a long option belongs to.
+    """Return the clause that a long option belongs to, which is normally the last one.
 
-    That is the most recent clause that ``OPTION_OWNERS`` lists for the option, or otherwise the last clause.
+    Protocol options are the exception: in ``-p tcp -m mark --mark 1 --dport 80``, ``--dport`` belongs to ``-p tcp``.
     """
     if not clauses:
         raise RuleSyntaxError(f"expected a match (-m) or a protocol (-p) before {option}")
-    names = OPTION_OWNERS.get(option, ())
-    if clauses[-1].name in names or not names:
-        return clauses[-1]
-    return next((clause for clause in reversed(clauses) if clause.name in names), clauses[-1])
+    owner_names = OPTION_OWNERS.get(option, ())
+    return next((clause for clause in reversed(clauses) if clause.name in owner_names), clauses[-1])
 
 
 def _parse_matches(clause: Clause, family: Family) -> list[Match]:
@@ -250,13 +249,17 @@ def _options_by_name(options: list[Option]) -> dict[str, str]:
 
 
 def _expand_base_options(base_options: list[Option], family: Family) -> Iterator[tuple[Match, ...]]:
-    """Yield the matches for the base options, once per combination of comma-separated addresses."""
+    """Yield the base options as matches, one tuple for each rule that iptables would create.
+
+    For example, ``-s A,B -d C,D`` creates four rules.
+    """
     combinations: list[tuple[Match, ...]] = [()]
     for option in base_options:
-        addresses = option.values[0].split(",") if option.name in ("-s", "-d") else [""]
-        if len(addresses) > 1 and option.negated:
-            raise RuleSyntaxError(f"cannot negate {option.name} with more than one address")
-        variants = [Option(option.name, (address,)) for address in addresses] if len(addresses) > 1 else [option]
+        variants = [option]
+        if option.name in ("-s", "-d") and "," in option.value:
+            if option.negated:
+                raise RuleSyntaxError(f"cannot negate {option.name} with more than one address")
+            variants = [Option(option.name, (address,)) for address in option.value.split(",")]
         combinations = [
             (*matches, *_parse_base_option(variant, family)) for matches in combinations for variant in variants
         ]
@@ -274,6 +277,7 @@ def _parse_base_option(option: Option, family: Family) -> list[Match]:
         text = option.value
         looks_like_ipv6 = ":" in text
         looks_like_ipv4 = text[:1].isdigit() and not looks_like_ipv6
-        if option.name in ("-s", "-d") and (looks_like_ipv6 if family == 4 else looks_like_ipv4):
+        is_wrong_family = looks_like_ipv6 if family == 4 else looks_like_ipv4
+        if option.name in ("-s", "-d") and is_wrong_family:
             raise RuleSyntaxError(f"expected an IPv{family} address after {option.name}") from None
         return [UnknownMatch(option.tokens())]

@@ -16,11 +16,17 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    Conversion = tuple[str, Callable[[re.Match[str]], str]]  # regex, function that returns the iptables options
     Line = tuple[int, str]  # line number in the input, text
     Record = tuple[int, str, str, str]  # line number, kind ("policy", "chain" or "rule"), chain, policy or rule text
 
 CHAIN_HEADER = re.compile(r"Chain (\S+) \((?:policy (\w+).*|\d+ references\s*)\)")
-OPT_VALUES = ("--", "-f", "!f")
+OPT_COLUMN_OPTIONS = {"--": "", "-f": "-f", "!f": "! -f"}
+"""Maps each value of the opt column to the equivalent iptables option."""
+
+ANY_PROTOCOL = ("0", "all")
+ANY_INTERFACE = ("*", "any")
+ANY_ADDRESS = ("0.0.0.0/0", "::/0", "anywhere")
 
 
 def is_listing(text: str) -> bool:
@@ -37,43 +43,44 @@ def to_save_format(text: str, input_name: str = "rules") -> list[Line]:
     output: list[Line] = []
     policies: dict[str, str] = {}  # chain name -> policy, or "-" for a user-defined chain
     rule_lines: list[Line] = []
-    for number, kind, chain, rest in (*records, (len(lines), "end", "", "")):
-        # A table lists its built-in chains first, so a policy that comes after them starts the next table.
-        past_built_ins = chain in policies or "-" in policies.values() or (rule_lines and not is_columnar)
-        if kind == "end" or (kind == "policy" and past_built_ins):
-            if policies:
-                output += [
-                    (number, f"*{_infer_table(policies)}"),
-                    *((number, f":{name} {policy}") for name, policy in policies.items()),
-                ]
-                output += [*rule_lines, (number, "COMMIT")]
+    for number, kind, chain, rest in records:
+        # Each table starts with the policies of its built-in chains. A policy therefore starts a new table if it
+        # repeats a chain, follows a user-defined chain, or (with -S) follows a rule.
+        if kind == "policy" and (chain in policies or "-" in policies.values() or (rule_lines and not is_columnar)):
+            output += _format_table(policies, rule_lines, number)
             policies, rule_lines = {}, []
-        if kind in ("policy", "chain"):
-            policies[chain] = rest
-        elif kind == "rule":
+        if kind == "rule":
             rule_lines.append((number, f"-A {chain} {rest}"))
-    return output
+        else:
+            policies[chain] = rest
+    return output + _format_table(policies, rule_lines, len(lines))
 
 
-def _infer_table(chains: dict[str, str]) -> str:
-    """Infer the table name from a mapping of chain names to policies ("-" for user-defined chains).
+def _format_table(policies: dict[str, str], rule_lines: list[Line], line_number: int) -> list[Line]:
+    """Add a table header, chain declarations and COMMIT to the rules. The added lines all get ``line_number``."""
+    if not policies:
+        return []
+    declarations = [(line_number, f":{chain} {policy}") for chain, policy in policies.items()]
+    return [(line_number, f"*{_infer_table(policies)}"), *declarations, *rule_lines, (line_number, "COMMIT")]
 
-    Prefer the table with exactly these built-in chains, then the first one that includes them, then "filter".
-    """
-    built_in = {name for name, policy in chains.items() if policy != "-"}
-    exact = (table for table, hooks in BUILT_IN_CHAINS.items() if set(hooks) == built_in)
-    return next(exact, next((table for table, hooks in BUILT_IN_CHAINS.items() if built_in <= set(hooks)), "filter"))
+
+def _infer_table(policies: dict[str, str]) -> str:
+    """Infer a table's name from its built-in chains. ``policies`` maps each chain to its policy, or "-" if none."""
+    built_in = {chain for chain, policy in policies.items() if policy != "-"}
+    exact_matches = [table for table, chains in BUILT_IN_CHAINS.items() if built_in == set(chains)]
+    partial_matches = [table for table, chains in BUILT_IN_CHAINS.items() if built_in <= set(chains)]
+    return (exact_matches or partial_matches or ["filter"])[0]
 
 
 def _parse_commands(lines: list[Line]) -> Iterator[Record]:
     """Yield ``(line number, kind, chain, policy or rule text)`` for each line of ``iptables -S`` output."""
     for number, line in lines:
-        verb, chain, rest = [*line.split(None, 2), "", "", ""][:3]
-        if verb == "-P":
+        command, chain, rest = [*line.split(None, 2), "", "", ""][:3]
+        if command == "-P":
             yield number, "policy", chain, rest.split()[0] if rest else ""
-        elif verb == "-N":
+        elif command == "-N":
             yield number, "chain", chain, "-"
-        elif verb == "-A":
+        elif command == "-A":
             yield number, "rule", chain, rest
 
 
@@ -106,34 +113,37 @@ def _convert_row(line: str, verbose: bool) -> str:
     fields = line.split()
     if verbose:
         del fields[:2]  # packets and bytes
-    target = "" if fields[1] in OPT_VALUES else fields.pop(0)  # the target column may be blank
-    protocol, fragment = fields[0], fields[1]
-    if fragment not in OPT_VALUES:
-        raise ValueError(f"invalid value in the opt column: {fragment}")
-    incoming, outgoing, source, destination = fields[2:6] if verbose else ("*", "*", *fields[2:4])
-    details = " ".join(fields[6 if verbose else 4 :])
-    columns = (("-p", protocol, ("0", "all")), ("-i", incoming, ("*", "any")), ("-o", outgoing, ("*", "any")))
-    columns += (("-s", source, ANYWHERE), ("-d", destination, ANYWHERE))  # type: ignore[assignment]
-    options = [
-        f"{'! ' if text[0] == '!' else ''}{name} {text.lstrip('!')}"
-        for name, text, wildcards in columns
-        if text not in wildcards
-    ]
-    options += {"-f": ["-f"], "!f": ["! -f"]}.get(fragment, [])
-    matches, target_options, unrecognised = _convert_details(details, target)
+    target = "" if fields[1] in OPT_COLUMN_OPTIONS else fields.pop(0)  # the target column may be blank
+    if verbose:
+        protocol, opt, in_interface, out_interface, source, destination, *free_text = fields
+    else:
+        protocol, opt, source, destination, *free_text = fields
+        in_interface = out_interface = "*"
+    if opt not in OPT_COLUMN_OPTIONS:
+        raise ValueError(f"invalid value in the opt column: {opt}")
+    details = " ".join(free_text)
+    match_options, target_options, unrecognised = _convert_details(details, target)
     jump = "-g" if "[goto]" in details else "-j"
-    return " ".join(
-        [
-            *options,
-            *matches,
-            *([f"-m unknown --text {unrecognised}"] if unrecognised else []),
-            *([f"{jump} {target}"] if target else []),
-            *target_options,
-        ]
-    )
+    options = [
+        _convert_column("-p", protocol, ANY_PROTOCOL),
+        _convert_column("-i", in_interface, ANY_INTERFACE),
+        _convert_column("-o", out_interface, ANY_INTERFACE),
+        _convert_column("-s", source, ANY_ADDRESS),
+        _convert_column("-d", destination, ANY_ADDRESS),
+        OPT_COLUMN_OPTIONS[opt],
+        *match_options,
+        f"-m unknown --text {unrecognised}" if unrecognised else "",
+        f"{jump} {target}" if target else "",
+        *target_options,
+    ]
+    return " ".join(filter(None, options))
 
 
-ANYWHERE = ("0.0.0.0/0", "::/0", "anywhere")
+def _convert_column(option: str, text: str, wildcards: tuple[str, ...]) -> str:
+    """Convert a column such as ``!lo`` to an option such as ``! -i lo``. Returns "" for a wildcard."""
+    if text in wildcards:
+        return ""
+    return f"! {option} {text.lstrip('!')}" if text.startswith("!") else f"{option} {text}"
 
 
 def _negation(captured_text: str | None) -> str:
@@ -147,8 +157,8 @@ def _flag_names(text: str) -> str:
     return ",".join(name for name, bit in TCP_FLAGS.items() if bits & bit) or "NONE"
 
 
-MATCH_PATTERNS: list[tuple[str, Callable[[re.Match[str]], str]]] = [
-    (r"/\* (.*?) \*/", lambda m: f'-m comment --comment "{m[1]}"'),
+COMMENT_PATTERN: Conversion = (r"/\* (.*?) \*/", lambda m: f'-m comment --comment "{m[1]}"')
+MATCH_PATTERNS: list[Conversion] = [
     (r"\[goto\]", lambda _: ""),
     (r"(tcp|udp|sctp|dccp) ([sd])pts?:(!?)([\d:]+)", lambda m: f"-m {m[1]} {_negation(m[3])}--{m[2]}port {m[4]}"),
     (
@@ -189,7 +199,7 @@ MATCH_PATTERNS: list[tuple[str, Callable[[re.Match[str]], str]]] = [
 ]
 """Patterns for how ``-L`` describes a match, each with a function that returns the equivalent options."""
 
-TARGET_PATTERNS: list[tuple[str, Callable[[re.Match[str]], str]]] = [
+TARGET_PATTERNS: list[Conversion] = [
     (r"redir ports (\S+)", lambda m: f"--to-ports {m[1]}"),
     (r"masq ports: (\S+)", lambda m: f"--to-ports {m[1]}"),
     (r"(?:CONN)?MARK (xset|set) (0x\S+)", lambda m: f"--set-xmark {m[2]}"),
@@ -217,13 +227,13 @@ def _convert_details(text: str, target: str) -> tuple[list[str], list[str], str]
     """
     match_options: list[str] = []
     target_options: list[str] = []
-    nat_option = {"DNAT": "--to-destination", "SNAT": "--to-source"}.get(target)
-    target_patterns = [*TARGET_PATTERNS, *([(r"to:(\S+)", lambda m: f"{nat_option} {m[1]}")] if nat_option else [])]
-    # The first match pattern removes comments, so that no other pattern can match their text.
+    target_patterns = list(TARGET_PATTERNS)
+    if nat_option := {"DNAT": "--to-destination", "SNAT": "--to-source"}.get(target):
+        target_patterns.append((r"to:(\S+)", lambda m: f"{nat_option} {m[1]}"))
     for output, patterns in (
-        (match_options, MATCH_PATTERNS[:1]),
+        (match_options, [COMMENT_PATTERN]),  # first, so that no other pattern matches inside a comment
         (target_options, target_patterns),
-        (match_options, MATCH_PATTERNS[1:]),
+        (match_options, MATCH_PATTERNS),
     ):
         for pattern, convert in patterns:
             for match in re.finditer(pattern, text):

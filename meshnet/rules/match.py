@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     Action = Callable[[Packet], tuple[str | None, str] | None]
     """Applies a target to a packet and returns ``(verdict, description for the trace)``.
 
-    A verdict of None continues with the next rule. Returning None instead of a tuple means the rule did not match.
+    ``NO_VERDICT`` continues with the next rule. Returning None instead of a tuple means the rule did not match.
     """
 
     class IptablesContext(Protocol):
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
         family: Family
         protocol: str
 
-        def ipset_name(self, kind: str, spans: Ranges) -> str:
+        def ipset_name(self, set_type: str, spans: Ranges) -> str:
             """Return the name of an ipset holding these ranges, or "" to list them in rules instead."""
 
     class NftContext(Protocol):
@@ -39,10 +39,10 @@ if TYPE_CHECKING:
         protocol: str
         matches: tuple[Match, ...]
 
-        def format_comparison(self, field: str, kind: SetType, spans: Ranges, negated: bool) -> str:
-            """Return an expression that compares ``field`` with one range, or with a named set of several."""
+        def format_comparison(self, field: str, set_type: SetType, spans: Ranges, negated: bool) -> str:
+            """Return an expression that tests whether ``field`` is in the ranges."""
 
-        def chain(self, name: str) -> str:
+        def chain_name(self, name: str) -> str:
             """Return the nftables name of an iptables chain."""
 
     class Simulator(Protocol):
@@ -79,6 +79,7 @@ if TYPE_CHECKING:
 
 
 ACCEPTED, DROPPED, REJECTED, UNDECIDED, RETURNED = "accept", "drop", "reject", "undecided", "return"
+NO_VERDICT = None
 
 
 class SortOrder:
@@ -101,21 +102,24 @@ class Match:
         return SortOrder.OTHER
 
     def to_iptables(self, context: IptablesContext) -> Sequence[str]:
-        """Return the iptables options as a list of alternatives, each of which becomes a separate rule."""
+        """Return the iptables options, one string for each rule that the match needs.
+
+        For example, a match on two interfaces returns ``["-i eth0", "-i eth1"]``.
+        """
         del context
-        raise UnsupportedError([f"cannot render this match for iptables: {self}"])
+        raise UnsupportedError(f"the iptables backends do not support this match: {self}")
 
     def to_nft(self, context: NftContext) -> str:
         """Return the nft expression, or "" if every packet matches."""
         del context
-        raise UnsupportedError([f"cannot render this match for nftables: {self}"])
+        raise UnsupportedError(f"the nftables backend does not support this match: {self}")
 
     def build_test(self, simulator: Simulator) -> PacketTest | None:
         """Return a predicate that tests whether a packet matches, or None if every packet does."""
         raise NotImplementedError
 
     def unsimulated_feature(self) -> str:
-        """Name the feature this match needs that the simulator lacks, or return "" if there is none."""
+        """Return the name of a feature that prevents simulating this match, such as "ICMP codes", or ""."""
         return ""
 
 
@@ -146,12 +150,12 @@ class Target:
     def to_iptables(self, family: Family) -> str:
         """Return the text that follows ``-j``."""
         del family
-        raise UnsupportedError([f"cannot render this target for iptables: {self}"])
+        raise UnsupportedError(f"the iptables backends do not support this target: {self}")
 
     def to_nft(self, context: NftContext) -> str:
         """Return the nft statement."""
         del context
-        raise UnsupportedError([f"cannot render this target for nftables: {self}"])
+        raise UnsupportedError(f"the nftables backend does not support this target: {self}")
 
     def build_action(self, simulator: Simulator) -> Action:
         """Return a function that applies this target to a simulated packet."""
@@ -168,11 +172,11 @@ def nft_negation(negated: bool) -> str:
     return "!= " if negated else ""
 
 
-def check_safe_name(text: str) -> str:
+def check_safe_name(name: str) -> str:
     """Return the name unchanged. Raises UnsupportedError if iptables or nft could mistake it for syntax."""
-    if not text or not text.isascii() or not text.isprintable() or text[0] in "-!@" or set(text) & set(" \"'\\;{}#"):
-        raise UnsupportedError([f"invalid name {text!r} in a rule"], "use ASCII letters, digits and underscores")
-    return text
+    if not name or not name.isascii() or not name.isprintable() or name[0] in "-!@" or set(name) & set(" \"'\\;{}#"):
+        raise UnsupportedError([f"invalid name {name!r} in a rule"], "use ASCII letters, digits and underscores")
+    return name
 
 
 def format_number_range(first: int, last: int, separator: str = "-") -> str:

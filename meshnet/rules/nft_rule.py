@@ -73,7 +73,11 @@ def without_comment(text: str) -> str:
 
 
 class _Parser:
-    """A parser for one rule. An "effect" is a verdict or a statement that does more than log or trace."""
+    """A parser for one rule.
+
+    An "effect" is a verdict or a statement that affects the packet, such as ``accept`` or ``meta mark set``. Logging
+    and tracing are not effects.
+    """
 
     def __init__(self, tokens: NftTokens) -> None:
         self.tokens = tokens
@@ -116,13 +120,13 @@ class _Parser:
         if self._effects:
             raise UnknownSyntax  # a Rule cannot represent a match that comes after an effect
         tokens.consume("meta")
-        parser = self._find_parser(NFT_MATCHES, 2) or self._find_parser(NFT_MATCHES, 1)
+        parser = self._find_parser(NFT_MATCHES, keyword_count=2) or self._find_parser(NFT_MATCHES, keyword_count=1)
         if parser is None:
             raise UnknownSyntax
         self.matches += [match for match in parser(tokens) if match not in self.matches]
 
     def _find_parser(self, parsers: dict[str, R], keyword_count: int) -> R | None:
-        """Return the parser registered for the next ``keyword_count`` tokens and consume them, or return None."""
+        """Look up a parser by the next ``keyword_count`` tokens. The tokens are consumed only if one is found."""
         tokens = self.tokens
         keywords = tuple(tokens.items[tokens.position : tokens.position + keyword_count])
         parser = parsers.get(" ".join(keywords))
@@ -145,7 +149,8 @@ class _Parser:
 
     def _parse_statement(self) -> Target | None:
         """Parse a statement such as ``meta mark set`` or ``redirect``, or return None if none comes next."""
-        parser = self._find_parser(NFT_STATEMENTS, 3) or self._find_parser(NFT_STATEMENTS, 1)
+        parser = self._find_parser(NFT_STATEMENTS, keyword_count=3)
+        parser = parser or self._find_parser(NFT_STATEMENTS, keyword_count=1)
         return parser(self.tokens) if parser is not None else None
 
     def _combine_targets(self) -> Target:
@@ -166,10 +171,10 @@ class _Parser:
         return UnknownTarget(tuple(self.tokens.items[self._first_effect_index :]))
 
     def _parse_unknown_tail(self) -> Target:
-        """Return the target for a rule whose remaining tokens cannot be parsed.
+        """Return the target of a rule whose remaining tokens cannot be parsed.
 
-        If they end in a verdict, record the tokens before it as an UnknownMatch and return the verdict. Otherwise, or
-        if an effect came earlier, return an UnknownTarget.
+        A final verdict is still recognised: ``limit rate 1/second drop`` adds an UnknownMatch and returns Drop. In all
+        other cases, the result is an UnknownTarget.
         """
         tokens = self.tokens.items
         rest = tokens[self.tokens.position :]

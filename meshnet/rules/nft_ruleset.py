@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.hooks import Kind
     from meshnet.model.nft import NftChain, NftTable
-    from meshnet.rules.ruleset import Rule
 
 FAMILIES: dict[str, tuple[Family, ...]] = {"inet": (4, 6), "ip": (4,), "ip6": (6,), "arp": ()}
 HOOKS = ("prerouting", "input", "forward", "output", "postrouting")
@@ -30,7 +29,9 @@ CHAIN_TYPES: dict[str, Kind] = {"filter": "filter", "route": "route", "nat": "na
 PRIORITIES = {"raw": -300, "mangle": -150, "dstnat": -100, "filter": 0, "security": 50, "srcnat": 100}
 """The named priorities for the ip, ip6 and inet families (src/rule.c in nftables)."""
 
-CHAIN_HEADER = re.compile(r"type (\w+) hook (\w+) priority ([\w-]+)(?: ([+-]) (\d+))?;(?: policy (\w+);)?")
+CHAIN_HEADER = re.compile(
+    r"type (?P<type>\w+) hook (?P<hook>\w+) priority ([\w-]+)(?: ([+-]) (\d+))?;(?: policy (\w+);)?"
+)
 
 
 def parse_nftables(text: str, name: str = "rules") -> tuple[RuleSet, ...]:
@@ -43,22 +44,26 @@ def parse_nftables(text: str, name: str = "rules") -> tuple[RuleSet, ...]:
 
 def table_rule_sets(table: NftTable) -> tuple[RuleSet, ...]:
     """Return the IPv4 and IPv6 rule sets of an ``inet`` table."""
-    return to_rule_sets([ListedTable("inet", table, RuleLocations({}, {}))], f"table inet {table.name}")
+    listing = ListedTable("inet", table, RuleLocations(lines={}, handles={}))
+    return to_rule_sets([listing], f"table inet {table.name}")
 
 
 def rule_numbers(listing: ListedTable, family: Family) -> dict[tuple[str, str, int], int]:
-    """Map each ``(table, chain, kernel handle)`` to the rule's 1-based number in its chain for this family."""
+    """Return each rule's 1-based position in its chain, counting only the rules that apply to ``family``.
+
+    The keys are ``(table, chain, rule handle)``, such as ``("inet meshnet", "nat_out", 12)``.
+    """
     sets = {nft_set.name: nft_set for nft_set in listing.table.sets}
-    numbers: dict[tuple[str, str, int], int] = {}
+    positions: dict[tuple[str, str, int], int] = {}
     for chain in listing.table.chains:
-        number = 0
+        position = 0
         for index, text in enumerate(chain.rules):
             families, _ = parse_rule(text, sets)
             if family in families:
-                number += 1
+                position += 1
                 handle = listing.locations.handles.get((chain.name, index), 0)
-                numbers[f"inet {listing.table.name}", chain.name, handle] = number
-    return numbers
+                positions[f"inet {listing.table.name}", chain.name, handle] = position
+    return positions
 
 
 def to_rule_sets(tables: Iterable[ListedTable], name: str) -> tuple[RuleSet, ...]:
@@ -79,7 +84,9 @@ def to_rule_sets(tables: Iterable[ListedTable], name: str) -> tuple[RuleSet, ...
         except UnknownSyntax as error:
             problems.append(f"{location}: {error}")
     if problems:
-        raise RulesError(problems, hint="remove the table from the input if it does not affect the traffic in question")
+        raise RulesError(
+            problems, hint="remove the table from the input, unless it affects the traffic you are checking"
+        )
     return tuple(RuleSet(family, tuple(family_tables)) for family, family_tables in sorted(tables_by_family.items()))
 
 
@@ -89,34 +96,35 @@ def _split_by_family(listing: ListedTable) -> Iterator[tuple[Family, Table]]:
     if any("dormant" in extra for extra in table.extras):
         return  # the kernel ignores dormant tables
     sets = {nft_set.name: nft_set for nft_set in table.sets}
-    chains: list[tuple[str, BaseChain | None, str, list[tuple[tuple[Family, ...], Rule]]]] = []
+    chains_by_family: dict[Family, list[Chain]] = {family: [] for family in FAMILIES[listing.family]}
     for chain in table.chains:
-        lines = (listing.locations.lines.get((chain.name, index), 0) for index in range(len(chain.rules)))
-        rules = [parse_rule(text, sets, line) for text, line in zip(chain.rules, lines, strict=True)]
-        chains.append((chain.name, *_parse_header(chain), rules))
-    for family in FAMILIES[listing.family]:
-        family_chains = tuple(
-            Chain(name, policy, tuple(rule for families, rule in rules if family in families), base)
-            for name, base, policy, rules in chains
-        )
-        yield family, Table(f"{listing.family} {table.name}", family_chains)
+        base, policy = _parse_header(chain)
+        parsed_rules = [
+            parse_rule(text, sets, line=listing.locations.lines.get((chain.name, index), 0))
+            for index, text in enumerate(chain.rules)
+        ]
+        for family, chains in chains_by_family.items():
+            rules = tuple(rule for rule_families, rule in parsed_rules if family in rule_families)
+            chains.append(Chain(chain.name, policy, rules, base))
+    for family, chains in chains_by_family.items():
+        yield family, Table(f"{listing.family} {table.name}", tuple(chains))
 
 
 def _parse_header(chain: NftChain) -> tuple[BaseChain | None, str]:
-    """Parse a chain's header into ``(hook attachment, policy)``, or return ``(None, "")`` for a regular chain.
+    """Parse a base chain's ``type … hook …`` line into ``(BaseChain, policy)``. Other chains give ``(None, "")``.
 
     Raises UnknownSyntax if the chain type or hook cannot be simulated.
     """
     if not chain.base_declaration:
         return None, ""
     match = CHAIN_HEADER.fullmatch(chain.base_declaration)
-    if match is None or match[1] not in CHAIN_TYPES or match[2] not in HOOKS:
+    if match is None or match["type"] not in CHAIN_TYPES or match["hook"] not in HOOKS:
         raise UnknownSyntax(f"cannot simulate chain {chain.name}: unsupported type or hook ({chain.base_declaration})")
     chain_type, hook, priority_text, sign, offset, policy = match.groups()
     priority = (
         PRIORITIES[priority_text] if priority_text in PRIORITIES else _parse_numeric_priority(priority_text, chain)
     )
-    if sign:
+    if sign:  # as in "priority mangle + 1"
         priority += int(f"{sign}{offset}")
     return BaseChain(CHAIN_TYPES[chain_type], hook.upper(), priority), (policy or "accept").upper()
 

@@ -117,18 +117,18 @@ def parse_element(set_type: SetType, token: str) -> tuple[int, int]:
     if family is not None:
         return _parse_address_range(token, family)
     if set_type == "ifname":
-        name = ifname_to_int(parse_interface_name(token))
-        return name, name
+        encoded_name = ifname_to_int(parse_interface_name(token))
+        return encoded_name, encoded_name
     first, dash, last = token.strip('"').partition("-")
     low = _parse_port_or_id(set_type, first)
     return low, _parse_port_or_id(set_type, last) if dash else low
 
 
 def parse_interface_name(token: str) -> str:
-    """Return an exact interface name without its quotes.
+    """Return an interface name without its quotes.
 
-    Raises UnknownSyntax for an invalid name, a set reference, or a name that ends in a wildcard (``*`` in nft, ``+`` in
-    iptables).
+    Raises UnknownSyntax if the token is an invalid name, a set reference (``@name``) or a wildcard (``eth*``,
+    ``eth+``).
     """
     name = token.strip('"')
     if not name or not is_quotable(name) or len(name) >= NAME_BYTES or name[-1] in "+*" or token[0] == "@":
@@ -139,7 +139,7 @@ def parse_interface_name(token: str) -> str:
 def _parse_port_or_id(set_type: SetType, token: str) -> int:
     """Parse a port, uid or gid, given as a number or a well-known name."""
     if set_type == "inet_service":
-        return SERVICES[token] if token in SERVICES else parse_number(token, 0xFFFF)
+        return SERVICES[token] if token in SERVICES else parse_number(token, maximum=65535)
     return 0 if token == "root" else parse_number(token, MAX_OWNER_ID)
 
 

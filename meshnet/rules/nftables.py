@@ -1,7 +1,7 @@
 """Parse nftables tables, as printed by ``nft list`` or ``meshnet compile --backend nftables``.
 
-This module splits a table into sets and chains. The rules stay text, which ``nft_rule`` parses. Sets of unsupported
-types are left out, so rules that use them are treated as unknown.
+This module splits a table into sets and chains, and leaves the rules as text for ``nft_rule`` to parse. Sets of
+unsupported types are skipped, so rules that use them are treated as unknown.
 """
 
 from __future__ import annotations
@@ -65,9 +65,9 @@ def is_nft(text: str) -> bool:
 
 
 def extract_nft_section(text: str) -> str:
-    """Return the ``# nft -f`` section of ``meshnet compile`` output, or any other text unchanged.
+    """Return the ``# nft -f`` section of ``meshnet compile`` output. Other input is returned unchanged.
 
-    Lines of other sections are replaced with empty lines, so that line numbers stay correct.
+    Lines outside the section are replaced with empty lines, so that line numbers stay correct.
     """
     if "\n# nft -f" not in f"\n{text}":
         return text
@@ -93,9 +93,10 @@ class _Parser:
     def __init__(self, text: str, name: str) -> None:
         self._text = text
         self._input_name = name
-        self._tokens = [match for match in TOKEN.finditer(text) if not match[0].startswith("#")]
+        self._tokens = [match for match in TOKEN.finditer(text) if not match.group().startswith("#")]
         self._position = 0
-        self._line, self._counted_offset = 1, 0
+        self._line = 1
+        self._counted_offset = 0  # line breaks before this offset are already counted in _line
 
     def parse(self) -> tuple[ListedTable, ...]:
         tables: dict[tuple[str, str], ListedTable] = {}
@@ -110,7 +111,7 @@ class _Parser:
         return tuple(tables.values())
 
     def _current_line(self) -> int:
-        """Return the line number of the current token, counting on from the previous call."""
+        """Return the line number of the current token. Only the text since the previous call is scanned."""
         index = min(self._position, len(self._tokens) - 1)
         end = self._tokens[index].start() if index >= 0 else 0
         self._line += self._text.count("\n", self._counted_offset, end)
@@ -119,10 +120,10 @@ class _Parser:
 
     def _peek(self) -> str:
         """Return the next token without consuming it, or "" at the end."""
-        return self._tokens[self._position][0] if self._position < len(self._tokens) else ""
+        return self._tokens[self._position].group() if self._position < len(self._tokens) else ""
 
     def _next(self, expected: str) -> str:
-        """Consume and return a keyword or name. ``expected`` describes it for the error if there is none."""
+        """Consume and return a keyword or name. Raises RuleSyntaxError("expected …") if something else comes next."""
         token = self._peek()
         if not token or token in "{};\n":
             raise RuleSyntaxError(f"expected {expected}")
@@ -131,7 +132,7 @@ class _Parser:
 
     def _expect_open_brace(self) -> None:
         if self._peek() != "{":
-            raise RuleSyntaxError("expected '{'")
+            raise RuleSyntaxError("expected '{' after the name of a table, chain or set")
         self._position += 1
 
     def _skip_separators(self) -> bool:
@@ -141,7 +142,10 @@ class _Parser:
         return bool(self._peek())
 
     def _block_keywords(self) -> Iterator[str]:
-        """Yield the first token of each statement in a ``{ … }`` block. The caller consumes the rest of it."""
+        """Yield the first token of each statement in a ``{ … }`` block.
+
+        The caller must consume the rest of the statement before requesting the next token.
+        """
         self._expect_open_brace()
         while self._skip_separators():
             if self._peek() == "}":
@@ -166,9 +170,9 @@ class _Parser:
     def _rule_handle(self) -> int:
         """Return the number in the ``# handle N`` comment after the rule just parsed, or 0 if there is none."""
         end = self._tokens[self._position - 1].end()
-        rest = self._text[end : self._text.find("\n", end)]
-        text = rest.partition("# handle ")[2]
-        return int(text) if text.isdigit() else 0
+        rest_of_line = self._text[end : self._text.find("\n", end)]
+        _, _, handle = rest_of_line.partition("# handle ")
+        return int(handle) if handle.isdigit() else 0
 
     def _parse_statement(self, tables: dict[tuple[str, str], ListedTable]) -> None:
         """Parse one top-level statement, adding a table definition to ``tables`` under ``(family, name)``.
@@ -186,11 +190,11 @@ class _Parser:
             return
         if verb != "table":
             raise RuleSyntaxError(f"expected {EXPECTED_TABLE}")
-        family = self._next("a family or a table name")
-        if family not in FAMILIES:  # the family is optional, so this was the name
-            family, name = "ip", family
+        family_or_name = self._next("a family or a table name")
+        if family_or_name in FAMILIES:
+            family, name = family_or_name, self._next("a table name")
         else:
-            name = self._next("a table name")
+            family, name = "ip", family_or_name  # nft's default family
         if (family, name) in tables:
             raise RuleSyntaxError(f"duplicate table {family} {name}")
         tables[family, name] = self._parse_table(family, name)
@@ -199,7 +203,7 @@ class _Parser:
         """Parse a table's body. Flags and unsupported objects are recorded by name in the table's ``extras``."""
         sets: list[NftSet] = []
         chains: dict[str, NftChain] = {}
-        locations = RuleLocations({}, {})
+        locations = RuleLocations(lines={}, handles={})
         extras: list[str] = []
         for keyword in self._block_keywords():
             if keyword == "chain":
@@ -218,7 +222,8 @@ class _Parser:
             elif keyword == "flags":
                 extras.append(f"flags {self._rest_of_statement()}")
             else:  # an unsupported object, such as a map, counter or flowtable
-                extras.append(f"{keyword} {self._rest_of_statement().partition(' ')[0]}")
+                object_name, _, _ = self._rest_of_statement().partition(" ")
+                extras.append(f"{keyword} {object_name}")
         return ListedTable(family, NftTable(name, tuple(sets), tuple(chains.values()), tuple(extras)), locations)
 
     def _parse_chain(self, locations: RuleLocations) -> NftChain:
@@ -229,7 +234,8 @@ class _Parser:
         for keyword in self._block_keywords():
             if keyword in ("type", "policy", "comment", "flags"):
                 statement = f"{keyword} {self._rest_of_statement()};"
-                header += [statement] if keyword in ("type", "policy") else []
+                if keyword in ("type", "policy"):
+                    header.append(statement)
                 continue
             self._position -= 1  # the keyword is the first token of a rule
             locations.lines[name, len(rules)] = self._current_line()
@@ -240,21 +246,22 @@ class _Parser:
         return NftChain(name, " ".join(header), tuple(rules))
 
     def _parse_set(self) -> NftSet | str:
-        """Parse a set. Return only its name if it is dynamic, or if its type or elements are unsupported."""
+        """Parse a set definition. For a dynamic or otherwise unsupported set, return just the name."""
         name = self._next("a set name")
         type_name = ""
-        is_static, elements = True, ""
+        elements = ""
+        flags: list[str] = []
         for keyword in self._block_keywords():
             if keyword == "type":
                 type_name = self._rest_of_statement()
             elif keyword == "flags":
-                is_static &= not {"dynamic", "timeout"} & set(self._rest_of_statement().replace(",", " ").split())
+                flags += self._rest_of_statement().replace(",", " ").split()
             elif keyword == "elements":
                 elements = self._rest_of_statement().removeprefix("=").strip().removeprefix("{").removesuffix("}")
             else:
                 self._rest_of_statement()
         set_type = SET_TYPES.get(type_name)
-        if set_type is None or not is_static:
+        if set_type is None or "dynamic" in flags or "timeout" in flags:
             return name
         try:
             texts = (element.strip() for element in ELEMENT.findall(elements))

@@ -83,8 +83,9 @@ class Connection:
         self.confirmed = False
         self.seen_reply = False
         self.related = False
-        self.source_done = self.destination_done = False  # the SNAT or DNAT decision has been made
-        self.source_translated = self.destination_translated = False  # that decision changed the tuple
+        # "done": the nat table has been consulted for this side. "translated": it changed the address or port.
+        self.source_done = self.destination_done = False
+        self.source_translated = self.destination_translated = False
 
 
 class Packet:
@@ -137,5 +138,6 @@ class Packet:
         return self.protocol, self.source, self.source_port, self.destination, self.port
 
     def note(self, text: str) -> None:
-        """Add a hop without a table, chain or rule to the trace, for a kernel decision such as routing."""
-        self.hops.append((self.hook, "", "", 0, None, text, self.mark))
+        """Record a kernel decision, such as routing, in the packet's trace."""
+        table, chain, rule_number, rule = "", "", 0, None  # no rule is involved
+        self.hops.append((self.hook, table, chain, rule_number, rule, text, self.mark))

@@ -54,7 +54,7 @@ class Option:
         return self.values[0]
 
     def tokens(self) -> tuple[str, ...]:
-        return (*(("!",) if self.negated else ()), self.name, *self.values)
+        return ("!", self.name, *self.values) if self.negated else (self.name, *self.values)
 
 
 def _register(registry: dict[str, R], names: tuple[str, ...]) -> Callable[[R], R]:
@@ -77,20 +77,20 @@ def parses_iptables_target(*names: str) -> Callable[[IptablesTargetParser], Ipta
     return _register(IPTABLES_TARGETS, names)
 
 
-def parses_nft_match(*keywords: str) -> Callable[[NftMatchParser], NftMatchParser]:
-    """Register the decorated function as the parser for nft matches that start with these keywords.
+def parses_nft_match(*prefixes: str) -> Callable[[NftMatchParser], NftMatchParser]:
+    """Register the decorated function as the parser for nft matches that start with one of ``prefixes``.
 
-    Each entry has one or two keywords and omits a leading ``meta``, for example "ip daddr" or "mark".
+    A prefix has one or two words, such as "ip daddr". Omit a leading ``meta``: use "mark" for ``meta mark``.
     """
-    return _register(NFT_MATCHES, keywords)
+    return _register(NFT_MATCHES, prefixes)
 
 
-def parses_nft_statement(*keywords: str) -> Callable[[NftStatementParser], NftStatementParser]:
-    """Register the decorated function as the parser for nft statements that start with these keywords.
+def parses_nft_statement(*prefixes: str) -> Callable[[NftStatementParser], NftStatementParser]:
+    """Register the decorated function as the parser for nft statements that start with one of ``prefixes``.
 
-    Each entry has one or three keywords, for example "tproxy" or "meta mark set".
+    A prefix is either one word, such as "tproxy", or three words, such as "meta mark set".
     """
-    return _register(NFT_STATEMENTS, keywords)
+    return _register(NFT_STATEMENTS, prefixes)
 
 
 def check_options(options: dict[str, str], *allowed: str) -> dict[str, str]:
@@ -133,14 +133,16 @@ def parse_range(text: str, separator: str, maximum: int) -> tuple[int, int]:
     if not has_separator:
         low = parse_number(first, maximum)
         return low, low
-    return parse_number(first, maximum) if first else 0, parse_number(last, maximum) if last else maximum
+    low = parse_number(first, maximum) if first else 0
+    high = parse_number(last, maximum) if last else maximum
+    return low, high
 
 
 def parse_port_range(text: str) -> tuple[int, int]:
     """Parse a port, a ``first:last`` range or a well-known service name into ``(first, last)``."""
     if text in SERVICES:
         return SERVICES[text], SERVICES[text]
-    return parse_range(text, ":", 65535)
+    return parse_range(text, ":", maximum=65535)
 
 
 def parse_ip(text: str, family: Family) -> int:
@@ -165,7 +167,7 @@ def parse_network(text: str, family: Family) -> tuple[int, int]:
     host_mask = 0
     if slash and ("." in mask_text or ":" in mask_text):
         host_mask = all_ones ^ parse_ip(mask_text, family)
-        if host_mask & (host_mask + 1):
+        if host_mask & (host_mask + 1):  # not contiguous
             raise UnknownSyntax
     elif slash:
         host_mask = all_ones >> parse_number(mask_text, bits)

@@ -66,7 +66,7 @@ class Table:
         return next((chain for chain in self.chains if chain.name == name), None)
 
     def base(self, chain: Chain) -> BaseChain | None:
-        """Return the chain's type, hook and priority, or None if it is only reachable by a jump."""
+        """Return a base chain's type, hook and priority, or None if the chain is not attached to a hook."""
         return chain.base or built_in_chain(self.name, chain.name)
 
 

@@ -2,7 +2,7 @@
 
 The input is untrusted: comments and the names of chains, interfaces and sets can contain any bytes, including line
 breaks. A line therefore counts as a rule only if it starts with counters, and a comment runs to its closing quote.
-Stray lines are appended to the previous rule. Parsing never fails.
+Any other line inside a table is a stray line, and is appended to the previous rule. Parsing never fails.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def extract_target(rule_text: str) -> str:
 
 
 def _option_value(rule_text: str, *options: str) -> str:
-    """Return the value of the first of ``options`` that the rule has, or ""."""
+    """Return the value that follows one of ``options`` in the rule, or "" if the rule has none of them."""
     tokens = split_tokens(rule_text)
     return next((tokens[tokens.index(option) + 1] for option in options if option in tokens[:-1]), "")
 
@@ -77,9 +77,8 @@ def parse(text: str) -> tuple[SavedTable, ...]:
 
 
 def _parse_tables(text: str) -> Iterator[SavedTable]:
-    """Yield each table in the text."""
-    name = ""
-    chains: dict[str, str] = {}
+    table_name = ""
+    policies: dict[str, str] = {}
     rules: list[SavedRule] = []
     stray_lines: list[str] = []  # lines since the last chain or rule
     for line in _split_lines(text):
@@ -88,19 +87,20 @@ def _parse_tables(text: str) -> Iterator[SavedTable]:
             rules.append(rule)
         elif (chain := _parse_chain(line)) is not None:
             # A "*name" line counts as a table header only if a chain declaration follows it.
-            if stray_lines and stray_lines[-1][:1] == "*" and stray_lines[-1][1:].isalpha():
-                yield from _finish_table(name, chains, rules, stray_lines)
-                name, chains, rules = stray_lines[-1][1:], {}, []
-            chains[chain.name] = chain.policy
+            previous_line = stray_lines[-1] if stray_lines else ""
+            if previous_line.startswith("*") and previous_line[1:].isalpha():
+                yield from _finish_table(table_name, policies, rules, stray_lines)
+                table_name, policies, rules = previous_line[1:], {}, []
+            policies[chain.name] = chain.policy
         else:
             stray_lines.append(line)
             continue
         stray_lines = []
-    yield from _finish_table(name, chains, rules, stray_lines)
+    yield from _finish_table(table_name, policies, rules, stray_lines)
 
 
 def _finish_table(
-    name: str, chains: dict[str, str], rules: list[SavedRule], stray_lines: list[str]
+    name: str, policies: dict[str, str], rules: list[SavedRule], stray_lines: list[str]
 ) -> Iterator[SavedTable]:
     """Yield the completed table, or nothing if no table has started (``name`` is empty).
 
@@ -108,7 +108,7 @@ def _finish_table(
     """
     if name:
         _extend_last_rule(rules, stray_lines[: stray_lines.index("COMMIT")] if "COMMIT" in stray_lines else stray_lines)
-        yield SavedTable(name, tuple(SavedChain(*chain) for chain in chains.items()), tuple(rules))
+        yield SavedTable(name, tuple(SavedChain(*chain) for chain in policies.items()), tuple(rules))
 
 
 def _extend_last_rule(rules: list[SavedRule], lines: list[str]) -> None:
@@ -128,7 +128,7 @@ def _split_lines(text: str) -> Iterator[str]:
         line_end = text.find("\n", line_start)
         line_end = end if line_end < 0 else line_end
         line = text[line_start:line_end]
-        if '"' in line and line[0] == "[":
+        if line.startswith("[") and '"' in line:  # a rule that may have a quoted comment
             line_end = _find_line_end(text, line_start, line_end)
             line = text[line_start:line_end]
         yield line
@@ -143,10 +143,12 @@ def _find_line_end(text: str, line_start: int, line_end: int) -> int:
     """
     opening = text.find(' "', line_start, line_end)
     while opening >= 0:
-        closing = opening + 2
-        while (closing := text.find('"', closing, opening + MAX_QUOTED_LENGTH)) >= 0 and _is_escaped(text, closing):
-            closing += 1
-        if closing < 0 or text[closing + 1 : closing + 2] not in (" ", "\n", ""):
+        search_limit = opening + MAX_QUOTED_LENGTH
+        closing = text.find('"', opening + len(' "'), search_limit)
+        while closing >= 0 and _is_escaped(text, closing):
+            closing = text.find('"', closing + 1, search_limit)
+        ends_token = closing >= 0 and text[closing + 1 : closing + 2] in (" ", "\n", "")
+        if not ends_token:
             return line_end  # the quote is part of a name and does not open a string
         if closing > line_end:
             line_end = text.find("\n", closing)
@@ -167,23 +169,26 @@ def _parse_chain(line: str) -> SavedChain | None:
     """Parse a ``:NAME POLICY [packets:bytes]`` line, or return None if the line is something else."""
     if line[:1] != ":":
         return None
-    fields = line[1:].split(" ")
-    return SavedChain(fields[0], fields[1]) if len(fields) == 3 and _is_counter_pair(fields[2]) else None
+    match line[1:].split(" "):
+        case [name, policy, counters] if _is_counter_pair(counters):
+            return SavedChain(name, policy)
+    return None
 
 
 def _parse_rule(line: str) -> SavedRule | None:
-    """Parse a ``[packets:bytes] -A CHAIN …`` line, or return None if the line is something else.
-
-    A line that also ends in counters is not a rule. It is the tail of a chain declaration with a line break in its
-    name.
-    """
+    """Parse a ``[packets:bytes] -A CHAIN …`` line, or return None if the line is something else."""
     if line[:1] != "[":
         return None
     counters, _, rest = line.partition(" -A ")
-    if not _is_counter_pair(counters) or (line[-1] == "]" and _is_counter_pair(line.rpartition(" ")[2])):
+    if not _is_counter_pair(counters):
+        return None
+    # A chain name can contain a line break followed by a fake rule. Such a line is recognisable because it ends with
+    # the chain's counters.
+    if line.endswith("]") and _is_counter_pair(line.rsplit(" ", 1)[-1]):
         return None
     chain, _, rule_text = rest.partition(" ")
-    return SavedRule(chain, rule_text, int(counters[1:].partition(":")[0]), "\n" in line)
+    packets, _, _ = counters.removeprefix("[").partition(":")
+    return SavedRule(chain, rule_text, int(packets), is_multiline="\n" in line)
 
 
 def _is_counter_pair(token: str) -> bool:

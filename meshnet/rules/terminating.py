@@ -1,4 +1,4 @@
-"""Find terminating rules: those that can end a packet's traversal of a table, so that later rules never see it."""
+"""Find terminating rules, such as ACCEPT or REDIRECT, after which a packet skips the rest of the table."""
 
 from __future__ import annotations
 
@@ -43,9 +43,11 @@ def _classify_chains(table: SavedTable) -> dict[str, bool]:
             _, target = _parse_target(rule)
             callers.setdefault(target, []).append(rule.chain)
             chain_terminates[rule.chain] = rule.is_multiline or _may_terminate(target, chain_terminates)
+    # If a chain may terminate, so may every chain that jumps to it.
     pending = [chain for chain, terminates in chain_terminates.items() if terminates]
     while pending:
-        for caller in callers.pop(pending.pop(), ()):
+        callee = pending.pop()
+        for caller in callers.pop(callee, ()):
             if not chain_terminates[caller]:
                 chain_terminates[caller] = True
                 pending.append(caller)

@@ -63,7 +63,7 @@ class ProxyPorts:
     udp: int | None = None
 
     def classify(self, port: int) -> Disposition:
-        """Return which proxy receives traffic redirected to ``port``, or "captured" for any other port."""
+        """Return which proxy listens on ``port``. "captured" means a redirect to a port that no proxy uses."""
         if self.inbound.covers(port):
             return "inbound-proxy"
         if port in (self.outbound, self.udp):

@@ -409,7 +409,7 @@ def _simulation_limit(rule: Rule) -> str:
         if feature := match.unsimulated_feature():
             return f"meshnet doesn't simulate {feature}"
         if isinstance(match, TcpFlags) and not any(
-            (flags & match.mask == match.set) != match.negated for flags in (SYN, ACK)
+            (flags & match.mask == match.expected) != match.negated for flags in (SYN, ACK)
         ):
             return "meshnet only simulates the TCP flags SYN and ACK"
     return ""

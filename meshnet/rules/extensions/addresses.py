@@ -28,7 +28,7 @@ SET_TYPES: dict[Family, SetType] = {4: "ipv4_addr", 6: "ipv6_addr"}
 
 @value
 class Address(Match):
-    """Matches packets whose source or destination address is in one of the inclusive ranges in ``spans``."""
+    """Matches packets whose source or destination address is in one of the inclusive ``ranges``."""
 
     side: Side
     spans: Ranges
@@ -43,13 +43,13 @@ class Address(Match):
         return (0, (1 << ADDRESS_BITS[family]) - 1) in self.spans
 
     def to_iptables(self, context: IptablesContext) -> list[str]:
-        """Return an ipset lookup for a long list, or otherwise one alternative per range."""
+        """Return one ipset match for a long list. Otherwise return one option per range, each for its own rule."""
         option, side = ("-s", "src") if self.side == "source" else ("-d", "dst")
         if name := context.ipset_name("hash:net", self.spans):
             return [f"-m set {iptables_negation(self.negated)}--match-set {name} {side}"]
         if self.negated and len(self.spans) > 1:
             raise UnsupportedError(
-                [f"cannot negate {len(self.spans)} CIDRs in one iptables rule: {option} is allowed only once"]
+                f"one iptables rule cannot exclude {len(self.spans)} CIDRs: '! {option}' accepts only one"
             )
         return [self._format_range(option, first, last, context.family) for first, last in self.spans]
 
@@ -63,8 +63,9 @@ class Address(Match):
         if not is_cidr:
             option = f"-m iprange {iptables_negation(self.negated)}--{'src' if option == '-s' else 'dst'}-range"
             return f"{option} {format_address(family, first)}-{format_address(family, last)}"
-        prefix = ADDRESS_BITS[family] - size.bit_length() + 1
-        if not prefix and not self.negated:
+        host_bits = size.bit_length() - 1
+        prefix = ADDRESS_BITS[family] - host_bits
+        if prefix == 0 and not self.negated:
             return ""
         return f"{iptables_negation(self.negated)}{option} {format_address(family, first)}/{prefix}"
 
@@ -90,12 +91,9 @@ def destination(cidrs: Iterable[Cidr], *, negated: bool = False) -> Address:
 @parses_iptables_match("-s", "-d")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     """Parse ``-s`` or ``-d``. Raises UnknownSyntax for a host name, which iptables resolves at load time."""
-    return [
-        Address(
-            "source" if option.name == "-s" else "destination", (parse_network(option.value, family),), option.negated
-        )
-        for option in options
-    ]
+    for option in options:
+        side: Side = "source" if option.name == "-s" else "destination"
+        yield Address(side, (parse_network(option.value, family),), option.negated)
 
 
 @parses_iptables_match("iprange")
@@ -106,17 +104,16 @@ def range_from_iptables(options: list[Option], family: Family) -> Iterable[Match
             raise UnknownSyntax
         first, dash, last = option.value.partition("-")
         low = parse_ip(first, family)
-        yield Address(sides[option.name], ((low, parse_ip(last, family) if dash else low),), option.negated)
+        high = parse_ip(last, family) if dash else low
+        yield Address(sides[option.name], ((low, high),), option.negated)
 
 
 @parses_nft_match("ip saddr", "ip daddr", "ip6 saddr", "ip6 daddr")
 def from_nft(tokens: NftTokens) -> Iterable[Match]:
     """Parse an address match. Even when negated, it restricts the rule to the address's IP family."""
-    family: Family = 4 if tokens.keywords[0] == "ip" else 6
+    protocol, field = tokens.keywords
+    family: Family = 4 if protocol == "ip" else 6
     tokens.restrict_family(family)
     negated = tokens.parse_negation()
-    return [
-        Address(
-            "source" if tokens.keywords[1] == "saddr" else "destination", tokens.parse_spans(SET_TYPES[family]), negated
-        )
-    ]
+    side: Side = "source" if field == "saddr" else "destination"
+    return [Address(side, tokens.parse_spans(SET_TYPES[family]), negated)]

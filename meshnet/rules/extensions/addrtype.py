@@ -49,18 +49,14 @@ class AddressType(Match):
         """Return a ``fib`` expression. Only LOCAL is supported, as nft defines the other types differently."""
         del context
         if self.types != ("LOCAL",) or self.limit:
-            raise UnsupportedError(["the nftables backend supports addrtype only for LOCAL, without --limit-iface"])
+            raise UnsupportedError("the nftables backend can match only the LOCAL address type, and not per interface")
         return f"fib {'saddr' if self.side == 'source' else 'daddr'} type {nft_negation(self.negated)}local"
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        """Return a packet test that behaves like xt_addrtype.c.
-
-        An IPv4 address has exactly one type. An IPv6 address must have every listed type, except that one of the
-        route-based types is enough. A local IPv6 address also counts as unicast.
-        """
+        """Return a packet test that behaves like the kernel's xt_addrtype.c."""
 
         def test(packet: Packet) -> bool:
-            interface = packet.in_link if self.limit == "in" else packet.out_link if self.limit == "out" else ""
+            interface = {"in": packet.in_link, "out": packet.out_link}.get(self.limit, "")
             address = packet.source if self.side == "source" else packet.destination
             return simulator.has_address_type(address, self.types, interface) != self.negated
 
@@ -97,4 +93,4 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
     tokens.expect("type")
     negated = tokens.parse_negation()
     tokens.expect("local")
-    return [AddressType("source" if tokens.keywords[1] == "saddr" else "destination", ("LOCAL",), negated)]
+    return [AddressType("source" if "saddr" in tokens.keywords else "destination", ("LOCAL",), negated)]

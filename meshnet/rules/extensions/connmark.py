@@ -16,7 +16,7 @@ from meshnet.rules.extensions.mark import (
     parse_nft_mark_update,
 )
 from meshnet.rules.fields import Bits
-from meshnet.rules.match import Match, Target, iptables_negation
+from meshnet.rules.match import NO_VERDICT, Match, Target, iptables_negation
 from meshnet.rules.parsing import (
     UnknownSyntax,
     check_options,
@@ -96,14 +96,18 @@ class SaveMark(Target):
     connection_mask: int = FULL_MASK
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
-        """Return the masks of both marks. No particular mark value matters."""
-        return [("mark", Bits((), self.packet_mask)), ("connmark", Bits((), self.connection_mask))]
+        """Tell the simulator which bits of each mark this target uses."""
+        return [
+            ("mark", Bits(numbers=(), mask=self.packet_mask)),
+            ("connmark", Bits(numbers=(), mask=self.connection_mask)),
+        ]
 
     def to_iptables(self, family: Family) -> str:
         del family
         return f"CONNMARK --save-mark --nfmask {self.packet_mask:#x} --ctmask {self.connection_mask:#x}"
 
     def to_nft(self, context: NftContext) -> str:
+        """Set the connection mark to the packet mark that the rule matches on. Older nft cannot copy masked bits."""
         bits = _matched_mark(context, HasMark, self.packet_mask)
         return f"ct mark set {format_nft_mark_update('ct mark', bits, self.connection_mask)}"
 
@@ -124,14 +128,18 @@ class RestoreMark(Target):
     connection_mask: int = FULL_MASK
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
-        """Return the masks of both marks. No particular mark value matters."""
-        return [("mark", Bits((), self.packet_mask)), ("connmark", Bits((), self.connection_mask))]
+        """Tell the simulator which bits of each mark this target uses."""
+        return [
+            ("mark", Bits(numbers=(), mask=self.packet_mask)),
+            ("connmark", Bits(numbers=(), mask=self.connection_mask)),
+        ]
 
     def to_iptables(self, family: Family) -> str:
         del family
         return f"CONNMARK --restore-mark --nfmask {self.packet_mask:#x} --ctmask {self.connection_mask:#x}"
 
     def to_nft(self, context: NftContext) -> str:
+        """Set the packet mark to the connection mark that the rule matches on. Older nft cannot copy masked bits."""
         bits = _matched_mark(context, HasConnectionMark, self.connection_mask)
         return f"meta mark set {format_nft_mark_update('meta mark', bits, self.packet_mask)}"
 
@@ -146,10 +154,10 @@ class RestoreMark(Target):
 
 
 def _matched_mark(context: NftContext, match_type: type[HasMark] | type[HasConnectionMark], mask: int) -> int:
-    """Return the masked mark value that the rule matches on, so that a copy can be rendered as a constant.
+    """Return the mark value that the rule matches on, limited to the bits in ``mask``.
 
-    Combining the bits of two marks directly needs nft 1.1.2 and Linux 6.13. Raises UnsupportedError if the rule does
-    not match on exactly one value.
+    Copying bits from one mark to another needs nft 1.1.2 and Linux 6.13. To support older versions, the caller writes
+    this known value instead. Raises UnsupportedError unless the rule matches exactly one value.
     """
     for match in context.matches:
         if (
@@ -159,29 +167,27 @@ def _matched_mark(context: NftContext, match_type: type[HasMark] | type[HasConne
             and match.mask & mask == mask
         ):
             return match.numbers[0] & mask
-    raise UnsupportedError(["cannot save or restore a mark with nftables unless the rule matches on its exact value"])
+    raise UnsupportedError("the nftables backend can save or restore a mark only in a rule that matches one mark value")
 
 
 def saves_mark(rule: Rule) -> bool:
     """Return whether a rule copies the packet mark to the connection.
 
-    Matching on the packet mark and setting a constant connection mark also counts.
+    This includes the nftables form, such as ``meta mark 0x539 ct mark set 0x539``.
     """
-    as_constant = isinstance(rule.target, SetConnectionMark) and any(
-        isinstance(match, HasMark) for match in rule.matches
-    )
-    return as_constant or isinstance(rule.target, SaveMark)
+    if isinstance(rule.target, SetConnectionMark):
+        return any(isinstance(match, HasMark) for match in rule.matches)
+    return isinstance(rule.target, SaveMark)
 
 
 def restores_mark(rule: Rule) -> bool:
     """Return whether a rule copies the connection mark to the packet.
 
-    Matching on the connection mark and setting a constant packet mark also counts.
+    This includes the nftables form, such as ``ct mark 0x539 meta mark set 0x539``.
     """
-    as_constant = isinstance(rule.target, SetMark) and any(
-        isinstance(match, HasConnectionMark) for match in rule.matches
-    )
-    return as_constant or isinstance(rule.target, RestoreMark)
+    if isinstance(rule.target, SetMark):
+        return any(isinstance(match, HasConnectionMark) for match in rule.matches)
+    return isinstance(rule.target, RestoreMark)
 
 
 def _set_connection_mark(connection: Connection, xor_bits: int, mask: int) -> str:
@@ -193,11 +199,12 @@ def _set_connection_mark(connection: Connection, xor_bits: int, mask: int) -> st
 def _connection_action(update: Callable[[Packet, Connection], str]) -> Action:
     """Return an action that calls ``update`` for tracked packets and ignores others (xt_connmark.c).
 
-    ``update`` returns a description for the trace. The action has no verdict, so the next rule runs.
+    ``update`` returns a description for the trace.
     """
 
     def act(packet: Packet) -> tuple[None, str]:
-        return None, "no connection" if packet.connection is None else update(packet, packet.connection)
+        description = "no connection" if packet.connection is None else update(packet, packet.connection)
+        return NO_VERDICT, description
 
     return act
 
@@ -225,7 +232,7 @@ def target_from_iptables(options: dict[str, str], family: Family) -> Target:
     """Parse ``-j CONNMARK``, which sets, saves or restores a mark."""
     del family
     saves, restores = "--save-mark" in options, "--restore-mark" in options
-    if saves == restores:
+    if saves == restores:  # neither option, or both (which the next line rejects)
         return SetConnectionMark(*parse_iptables_mark_update(options))
     check_options(options, "--save-mark", "--restore-mark", "--mask", "--nfmask", "--ctmask")
     default_mask = options.get("--mask", hex(FULL_MASK))
@@ -237,8 +244,8 @@ def target_from_iptables(options: dict[str, str], family: Family) -> Target:
 def statement_from_nft(tokens: NftTokens) -> Target:
     """Parse ``ct mark set``, which either changes the connection mark or copies the packet mark to it."""
     source, keep_mask, xor_bits = parse_nft_mark_update(tokens)
-    if source != "meta":
-        return SetConnectionMark(xor_bits, ~keep_mask & FULL_MASK)
+    if source != "meta":  # the new value does not come from the packet mark
+        return SetConnectionMark(xor_bits, mask=~keep_mask & FULL_MASK)
     if xor_bits:
-        raise UnknownSyntax
-    return SaveMark(keep_mask, FULL_MASK)
+        raise UnknownSyntax  # SaveMark cannot change bits while copying them
+    return SaveMark(packet_mask=keep_mask, connection_mask=FULL_MASK)

@@ -29,14 +29,13 @@ NAT_STATES = ("SNAT", "DNAT")
 class Conntrack(Match):
     """Matches packets by conntrack state and direction. ``negated`` applies only to the states.
 
-    If ``tracked`` is true, packets without a conntrack entry never match, as with nft's ``ct status``. Otherwise they
-    are matched on their state alone and the direction is ignored (xt_conntrack.c).
+    If ``tracked_only`` is true, packets without a conntrack entry never match, as with nft's ``ct status``.
     """
 
     states: frozenset[str] = frozenset()
     negated: bool = False
     direction: Direction = ""
-    tracked: bool = False
+    tracked_only: bool = False
 
     def to_iptables(self, context: IptablesContext) -> list[str]:
         del context
@@ -77,24 +76,28 @@ class _MatchingStates:
         return self.match.states
 
     def build_test(self) -> Callable[[tuple[str, bool, str]], bool]:
-        """Return a predicate over ``(state, is reply, NAT applied)``. The last may contain "SNAT" and "DNAT"."""
+        """Return a predicate that takes a packet's conntrack state, such as ``("NEW", False, "DNAT")``.
+
+        The tuple holds the state name, whether the packet is a reply, and the kinds of NAT applied to its connection.
+        """
         match = self.match
         nat_states = [nat_state for nat_state in NAT_STATES if nat_state in match.states]
 
         def test(packet_state: tuple[str, bool, str]) -> bool:
             state, is_reply, applied_nat = packet_state
             tracked = state not in ("INVALID", "UNTRACKED")
-            if match.tracked and not tracked:
+            if match.tracked_only and not tracked:
                 return False
             if match.states:
-                has_state = state in match.states or (
-                    tracked and any(nat_state in applied_nat for nat_state in nat_states)
-                )
+                has_nat_state = tracked and any(nat_state in applied_nat for nat_state in nat_states)
+                has_state = state in match.states or has_nat_state
                 if has_state == match.negated:
                     return False
             if not match.direction:
                 return True
-            return is_reply == (match.direction == "REPLY") if tracked else bool(match.states)
+            if not tracked:  # the packet has no direction, so it can match only by state (xt_conntrack.c)
+                return bool(match.states)
+            return is_reply == (match.direction == "REPLY")
 
         return test
 
@@ -136,43 +139,42 @@ def direction_from_nft(tokens: NftTokens) -> Iterable[Match]:
     negated, direction = tokens.parse_negation(), tokens.next()
     if direction not in ("original", "reply"):
         raise UnknownSyntax
-    return [Conntrack(direction="REPLY" if (direction == "reply") != negated else "ORIGINAL")]
+    matches_replies = direction == ("original" if negated else "reply")
+    return [Conntrack(direction="REPLY" if matches_replies else "ORIGINAL")]
 
 
 @parses_nft_match("ct state")
 def state_from_nft(tokens: NftTokens) -> Iterable[Match]:
-    """Parse a ``ct state`` match in any of its forms.
-
-    The forms are ``& FLAGS == 0``, ``! FLAGS``, an anonymous set and a list of flags. With an explicit ``==`` or
-    ``!=``, nft compares the exact value. A packet has only one state, so it never equals several flags.
-    """
+    """Parse a ``ct state`` match. The comments show an example of each form."""
     state_bits = {name: 1 << index for index, name in enumerate(NFT_STATES)}
     is_exact = False
-    if tokens.consume("&"):
+    if tokens.consume("&"):  # ct state & (new | related) == 0
         bits = tokens.parse_bits(state_bits)
         negated = tokens.consume("==")
         if not negated:
             tokens.expect("!=")
         tokens.expect("0")
-    elif tokens.consume("!"):
+    elif tokens.consume("!"):  # ct state ! new,related
         bits, negated = tokens.parse_bits(state_bits), True
     else:
         has_operator = tokens.peek() in ("==", "!=")
         negated = tokens.parse_negation()
-        if tokens.peek() == "{":
+        if tokens.peek() == "{":  # ct state { new, related }
             states = tokens.parse_values()
             if not set(states) <= state_bits.keys():
                 raise UnknownSyntax
             bits = sum(state_bits[state] for state in set(states))
-        else:
+        else:  # ct state new,related
             start = tokens.position
             bits, is_exact = tokens.parse_bits(state_bits), has_operator
             if not has_operator and "|" in tokens.items[start : tokens.position]:
-                raise UnknownSyntax  # ambiguous: "a | b" means either state, but nft also prints it for "== a,b"
+                raise UnknownSyntax  # ambiguous: "a | b" can mean either state, or both at once
     if is_exact and bits.bit_count() > 1:
         from meshnet.rules.extensions.protocol import Protocol
 
-        return [] if negated else [Protocol(())]  # an empty protocol list never matches
+        # "== new,related" requires both states at once, which no packet has.
+        never_matches = Protocol(numbers=())
+        return [] if negated else [never_matches]
     return [Conntrack(frozenset(name.upper() for name in NFT_STATES if bits & state_bits[name]), negated)]
 
 
@@ -187,4 +189,4 @@ def status_from_nft(tokens: NftTokens) -> Iterable[Match]:
     if masked:
         tokens.expect("==")
         tokens.expect("0")
-    return [Conntrack(frozenset((nat_state,)), negated or masked, tracked=True)]
+    return [Conntrack(frozenset((nat_state,)), negated or masked, tracked_only=True)]

@@ -33,7 +33,7 @@ class Fragment(Match):
         return [f"{iptables_negation(self.negated)}-f"]
 
     def build_test(self, simulator: Simulator) -> PacketTest | None:
-        """Return a test that never matches or, if negated, None (every packet matches)."""
+        """Return a test that always fails. For ``! -f``, return None, which means that every packet matches."""
         del simulator
         return None if self.negated else lambda _: False
 

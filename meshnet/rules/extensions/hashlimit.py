@@ -45,7 +45,7 @@ class HashLimit(Match):
         return [f"-m hashlimit {rate_options}{mode} --hashlimit-name {check_safe_name(self.name)}"]
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        """Return an undecided test, because the result depends on earlier traffic."""
+        """Return a test whose result is "undecided", because the simulator does not know the traffic rate."""
         return simulator.opaque_test(("hashlimit", self.name))
 
 
@@ -56,9 +56,11 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     settings = {option.name.removeprefix("--hashlimit-"): option.value for option in options if not option.negated}
     above = "above" in settings
     amount, _, unit = settings.pop("above" if above else "upto", "").partition("/")
-    units = [short for name, short in UNITS.items() if unit and name.startswith(unit)]
+    matching_units = [short_name for name, short_name in UNITS.items() if unit and name.startswith(unit)]
     modes = tuple(settings.pop("mode", "").split(",")) if "mode" in settings else ()
     burst = parse_number(settings.pop("burst", "5"))
-    if len(options) < len(settings) or not units or not set(modes) <= set(MODES) or settings.keys() != {"name"}:
+    name = settings.pop("name", None)
+    has_unsupported_options = bool(settings)
+    if name is None or has_unsupported_options or not matching_units or not set(modes) <= set(MODES):
         raise UnknownSyntax
-    return [HashLimit(settings["name"], parse_number(amount), units[0], above, burst, modes)]
+    return [HashLimit(name, parse_number(amount), matching_units[0], above, burst, modes)]

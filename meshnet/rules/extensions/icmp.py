@@ -39,19 +39,17 @@ ANY_TYPE = 255
 
 @value
 class IcmpType(Match):
-    """Matches ICMP messages of one of ``types`` (any type if empty) whose code is in the range ``codes``."""
+    """Matches ICMP messages by type and code. Empty ``types`` means any type. ``codes`` is an inclusive range."""
 
     types: tuple[int, ...]
     codes: tuple[int, int] = ANY_CODE
     negated: bool = False
 
     def to_iptables(self, context: IptablesContext) -> list[str]:
-        option = "-m icmp {}--icmp-type " if context.family == 4 else "-m icmp6 {}--icmpv6-type "
+        module, option = ("icmp", "--icmp-type") if context.family == 4 else ("icmp6", "--icmpv6-type")
         code = "" if self.codes == ANY_CODE else f"/{self.codes[0]}"
-        return [
-            option.format(iptables_negation(self.negated)) + f"{icmp_type}{code}"
-            for icmp_type in self.types or ("any",)
-        ]
+        negation = iptables_negation(self.negated)
+        return [f"-m {module} {negation}{option} {icmp_type}{code}" for icmp_type in self.types or ("any",)]
 
     def to_nft(self, context: NftContext) -> str:
         operand = f"{{ {', '.join(map(str, self.types))} }}" if len(self.types) != 1 else str(self.types[0])
@@ -59,34 +57,40 @@ class IcmpType(Match):
 
     def build_test(self, simulator: Simulator) -> PacketTest:
         """Return a packet test. Simulated messages always have code 0, so other codes never match."""
-        spans = tuple((icmp_type, icmp_type) for icmp_type in self.types) or ((0, 255),)
-        return simulator.field_test("icmp", Spans(spans if self.codes[0] == 0 else ()), self.negated)
+        type_ranges = tuple((icmp_type, icmp_type) for icmp_type in self.types) or ((0, 255),)
+        lowest_code, _ = self.codes
+        return simulator.field_test("icmp", Spans(type_ranges if lowest_code == 0 else ()), self.negated)
 
     def unsimulated_feature(self) -> str:
         return "" if self.codes == ANY_CODE else "ICMP codes"
 
 
-@parses_iptables_match("icmp", "1", "icmp6", "icmpv6", "ipv6-icmp", "58")
+def _parse_type(text: str, family: Family) -> int:
+    types_by_name = TYPES_BY_NAME[family]
+    return types_by_name[text] if text in types_by_name else parse_number(text, maximum=255)
+
+
+@parses_iptables_match("icmp", "1", "icmp6", "icmpv6", "ipv6-icmp", "58")  # protocol names and numbers
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     for option in options:
         if option.name != ("--icmp-type" if family == 4 else "--icmpv6-type"):
             raise UnknownSyntax
-        type_text, slash, code = option.value.partition("/")
+        type_text, has_code, code_text = option.value.partition("/")
         if type_text == "any" or (type_text == str(ANY_TYPE) and family == 4):
-            yield IcmpType((), negated=option.negated)
+            yield IcmpType(types=(), negated=option.negated)
             continue
-        icmp_type = (
-            TYPES_BY_NAME[family][type_text] if type_text in TYPES_BY_NAME[family] else parse_number(type_text, 255)
-        )
-        yield IcmpType((icmp_type,), (parse_number(code, 255),) * 2 if slash else ANY_CODE, option.negated)
+        codes = ANY_CODE
+        if has_code:
+            code = parse_number(code_text, maximum=255)
+            codes = (code, code)
+        yield IcmpType((_parse_type(type_text, family),), codes, option.negated)
 
 
 @parses_nft_match("icmp type", "icmpv6 type")
 def from_nft(tokens: NftTokens) -> Iterable[Match]:
-    family: Family = 4 if tokens.keywords[0] == "icmp" else 6
+    protocol, _ = tokens.keywords
+    family: Family = 4 if protocol == "icmp" else 6
     tokens.restrict_family(family)
-    negated, types_by_name = tokens.parse_negation(), TYPES_BY_NAME[family]
-    types = tuple(
-        types_by_name[token] if token in types_by_name else parse_number(token, 255) for token in tokens.parse_values()
-    )
-    return [Protocol((PROTOCOLS["icmp" if family == 4 else "icmpv6"],)), IcmpType(types, negated=negated)]
+    negated = tokens.parse_negation()
+    types = tuple(_parse_type(token, family) for token in tokens.parse_values())
+    return [Protocol((PROTOCOLS[protocol],)), IcmpType(types, negated=negated)]

@@ -38,35 +38,38 @@ class Interface(Match):
         option = "-i" if self.direction == "in" else "-o"
         if self.negated and len(self.names) > 1:
             raise UnsupportedError(
-                [f"cannot negate {len(self.names)} interfaces in one iptables rule: {option} is allowed only once"]
+                f"one iptables rule cannot exclude {len(self.names)} interfaces: '! {option}' accepts only one"
             )
         return [f"{iptables_negation(self.negated)}{option} {check_safe_name(name)}" for name in self.names]
 
     def to_nft(self, context: NftContext) -> str:
         """Return one comparison for all exact names, plus one per wildcard.
 
-        nft requires all comparisons in a rule to hold. Unless the match is negated, the caller must therefore put each
-        wildcard in a separate rule first.
+        nft combines the comparisons with AND, which is correct for a negated match. Any other match needs OR, so the
+        caller must first split it into separate rules.
         """
         from meshnet.model.ranges import ifname_to_int
 
         field = "iifname" if self.direction == "in" else "oifname"
         exact_names, wildcards = self.split_wildcards()
-        spans = tuple((encoded, encoded) for encoded in map(ifname_to_int, map(check_safe_name, exact_names)))
+        encoded_names = [ifname_to_int(check_safe_name(name)) for name in exact_names]
+        spans = tuple((encoded, encoded) for encoded in encoded_names)
         expressions = [context.format_comparison(field, "ifname", spans, self.negated)] if spans else []
-        expressions += [f'{field} {nft_negation(self.negated)}"{check_safe_name(name)[:-1]}*"' for name in wildcards]
+        for wildcard in wildcards:
+            prefix = check_safe_name(wildcard).removesuffix("+")
+            expressions.append(f'{field} {nft_negation(self.negated)}"{prefix}*"')
         return " ".join(expressions)
 
     def split_wildcards(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Return ``(exact names, wildcards)``, without entries that another wildcard already covers."""
-        names = tuple(dict.fromkeys(self.names))
-        wildcards = [name for name in names if name.endswith("+")]
-        needed = [
-            name for name in names if not any(name != other and name.startswith(other[:-1]) for other in wildcards)
-        ]
-        return tuple(name for name in needed if name not in wildcards), tuple(
-            name for name in needed if name in wildcards
-        )
+        """Return ``(exact names, wildcards)`` without redundant entries: ``eth+`` makes ``eth0`` redundant."""
+        wildcards = [name for name in self.names if name.endswith("+")]
+
+        def is_redundant(name: str) -> bool:
+            return any(name != wildcard and name.startswith(wildcard.removesuffix("+")) for wildcard in wildcards)
+
+        names = [name for name in dict.fromkeys(self.names) if not is_redundant(name)]
+        exact_names = tuple(name for name in names if name not in wildcards)
+        return exact_names, tuple(name for name in names if name in wildcards)
 
     def build_test(self, simulator: Simulator) -> PacketTest:
         return simulator.field_test(
@@ -87,14 +90,15 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
 def from_nft(tokens: NftTokens) -> Iterable[Match]:
     from meshnet.model.ranges import int_to_ifname
 
+    (field,) = tokens.keywords
     negated = tokens.parse_negation()
     if tokens.peek().startswith("@"):
-        names = [int_to_ifname(first) for first, _ in tokens.parse_spans("ifname")]
+        names = [int_to_ifname(encoded) for encoded, _ in tokens.parse_spans("ifname")]
     else:
         names = [_parse_name(name) for name in tokens.parse_values()]
-    if tokens.keywords[0] in ("iif", "oif") and any(name[:1].isdigit() for name in names):
+    if field in ("iif", "oif") and any(name[:1].isdigit() for name in names):
         raise UnknownSyntax  # an interface index, which cannot be resolved outside its namespace
-    return [Interface("in" if tokens.keywords[0].startswith("iif") else "out", tuple(names), negated)]
+    return [Interface("in" if field.startswith("iif") else "out", tuple(names), negated)]
 
 
 def _parse_name(token: str) -> str:
@@ -102,6 +106,6 @@ def _parse_name(token: str) -> str:
     from meshnet.rules.nft_tokens import parse_interface_name
 
     name = token.strip('"')
-    return (
-        f"{parse_interface_name(name[:-1])}+" if len(name) > 1 and name.endswith("*") else parse_interface_name(token)
-    )
+    if len(name) > 1 and name.endswith("*"):
+        return parse_interface_name(name.removesuffix("*")) + "+"
+    return parse_interface_name(token)

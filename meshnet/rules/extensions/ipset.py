@@ -52,13 +52,14 @@ class InSet(Match):
             )
         if ipset.dimensions == ("port",):
             field: Field = "source_port" if is_source else "port"
+            # A packet without ports is never in the set, so it matches only if the match is negated.
             return simulator.field_test(field, Spans(ipset.port_spans), self.negated, absent=self.negated)
         return simulator.opaque_test(
-            tokens, self.negated, lambda packet: _has_entry(ipset, self.sides, packet) != self.negated
+            tokens, self.negated, lambda packet: _contains_packet(ipset, self.sides, packet) != self.negated
         )
 
 
-def _has_entry(ipset: AddressSet, sides: tuple[str, ...], packet: Packet) -> bool:
+def _contains_packet(ipset: AddressSet, sides: tuple[str, ...], packet: Packet) -> bool:
     """Return whether any member of a multi-dimensional ipset matches the packet in every dimension."""
     for member in ipset.members:
         for dimension, side in zip(ipset.dimensions, sides, strict=False):

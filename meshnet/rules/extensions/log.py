@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.match import Target, check_safe_name
+from meshnet.rules.match import NO_VERDICT, Target, check_safe_name
 from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_target, parses_nft_statement
 
 TYPE_CHECKING = False
@@ -41,7 +41,7 @@ class Log(Target):
 
     def build_action(self, simulator: Simulator) -> Action:
         del simulator
-        return lambda _: (None, "NFLOG")
+        return lambda _: (NO_VERDICT, "NFLOG")
 
 
 @value
@@ -54,12 +54,12 @@ class PassiveTarget(Target):
 
     def build_action(self, simulator: Simulator) -> Action:
         del simulator
-        return lambda _: (None, self.name)
+        return lambda _: (NO_VERDICT, self.name)
 
 
 @parses_iptables_target("NFLOG")
 def nflog_from_iptables(options: dict[str, str], family: Family) -> Target:
-    """Parse ``-j NFLOG``. Only the exact form that meshnet renders becomes a Log."""
+    """Parse ``-j NFLOG``. Returns a Log if it has the options that meshnet uses, otherwise a PassiveTarget."""
     del family
     if options.keys() != {"--nflog-prefix", "--nflog-group", "--nflog-size"}:
         return PassiveTarget("NFLOG")
@@ -68,7 +68,7 @@ def nflog_from_iptables(options: dict[str, str], family: Family) -> Target:
 
 @parses_nft_statement("log")
 def from_nft(tokens: NftTokens) -> Target:
-    """Parse a ``log`` statement. Only the exact form that meshnet renders becomes a Log."""
+    """Parse a ``log`` statement. Returns a Log if it has the options that meshnet uses, otherwise a PassiveTarget."""
     options: dict[str, str] = {}
     while tokens.peek() in LOG_OPTIONS:
         name = tokens.next()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.value import value
 from meshnet.rules.fields import Bits
-from meshnet.rules.match import Match, Target, iptables_negation, nft_negation
+from meshnet.rules.match import NO_VERDICT, Match, Target, iptables_negation, nft_negation
 from meshnet.rules.parsing import (
     UnknownSyntax,
     parse_masked,
@@ -76,7 +76,7 @@ class SetMark(Target):
 
         def act(packet: Packet) -> tuple[None, str]:
             packet.mark = (packet.mark & keep_mask) ^ xor_bits
-            return None, f"mark {packet.mark:#x}"
+            return NO_VERDICT, f"mark {packet.mark:#x}"
 
         return act
 
@@ -107,7 +107,7 @@ def format_nft_mark_update(field: str, number: int, mask: int) -> str:
     keep_mask = FULL_MASK & ~mask
     if not keep_mask:
         return f"{number:#x}"
-    operator = "^" if number & keep_mask else "|"
+    operator = "^" if number & keep_mask else "|"  # on cleared bits, OR is the same as XOR
     return f"{field} & {keep_mask:#x} {operator} {number:#x}" if number else f"{field} & {keep_mask:#x}"
 
 
@@ -126,7 +126,10 @@ def parse_nft_mark_match(tokens: NftTokens) -> tuple[tuple[int, ...], int, bool]
 
 
 def parse_iptables_mark_update(options: dict[str, str]) -> tuple[int, int]:
-    """Convert a MARK or CONNMARK option to the ``(number, mask)`` of ``--set-xmark`` (libxt_MARK.c)."""
+    """Convert an option such as ``--or-mark`` to the equivalent ``--set-xmark``, and return ``(number, mask)``.
+
+    The new mark is ``(mark & ~mask) ^ number`` (libxt_MARK.c).
+    """
     if len(options) != 1:
         raise UnknownSyntax
     ((name, text),) = options.items()
@@ -161,13 +164,13 @@ def parse_nft_mark_update(tokens: NftTokens) -> tuple[str, int, int]:
         keep_mask, source = FULL_MASK, first
     else:
         xor_bits = parse_number(first)
-    after_or_xor = False
+    has_weaker_operator = False
     while (operator := BIT_OPERATORS.get(tokens.peek())) is not None:
         tokens.position += 1
         bits = parse_number(tokens.next())
-        if operator == "&" and after_or_xor:
+        if operator == "&" and has_weaker_operator:
             raise UnknownSyntax  # & binds tighter than | and ^, so evaluating left to right would be wrong
-        after_or_xor |= operator != "&"
+        has_weaker_operator |= operator != "&"
         if operator == "&":
             keep_mask &= bits
             xor_bits &= bits
@@ -205,8 +208,8 @@ def statement_from_nft(tokens: NftTokens) -> Target:
     from meshnet.rules.extensions.connmark import RestoreMark
 
     source, keep_mask, xor_bits = parse_nft_mark_update(tokens)
-    if source != "ct":
-        return SetMark(xor_bits, ~keep_mask & FULL_MASK)
+    if source != "ct":  # the new value does not come from the connection mark
+        return SetMark(xor_bits, mask=~keep_mask & FULL_MASK)
     if xor_bits:
-        raise UnknownSyntax
-    return RestoreMark(FULL_MASK, keep_mask)
+        raise UnknownSyntax  # RestoreMark cannot change bits while copying them
+    return RestoreMark(packet_mask=FULL_MASK, connection_mask=keep_mask)

@@ -56,13 +56,16 @@ class Translate(Target):
         return self.kind in ("SNAT", "MASQUERADE")
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
-        """Yield the addresses and ports that this target may write, as both source and destination values."""
+        """Yield the addresses and ports that NAT may write, so that the simulator tries packets with these values."""
         for address in self.addresses or ():
-            yield from (("source", Spans(((address, address),))), ("destination", Spans(((address, address),))))
+            values = Spans(((address, address),))
+            yield "source", values
+            yield "destination", values
         if self.ports:
             first, last = self.ports
-            for ports in ((first, last), (first, first), (last, last)):
-                yield from (("source_port", Spans((ports,))), ("port", Spans((ports,))))
+            for port_range in ((first, last), (first, first), (last, last)):
+                yield "source_port", Spans((port_range,))
+                yield "port", Spans((port_range,))
 
     def to_iptables(self, family: Family) -> str:
         options: list[str] = [self.kind]
@@ -98,7 +101,7 @@ def redirect_to(ports: PortRange) -> Translate:
 
 def _parse_ports(text: str) -> tuple[int, int]:
     """Parse ``port``, ``first-last`` or ``first:last`` into ``(first, last)``."""
-    return parse_range(text.replace(":", "-"), "-", 65535)
+    return parse_range(text.replace(":", "-"), "-", maximum=65535)
 
 
 def _nat_flags(options: dict[str, str]) -> tuple[str, ...]:
@@ -151,9 +154,9 @@ def _parse_translation(text: str, kind: Kind, family: Family, flags: tuple[str, 
     if first:
         low = parse_ip(first.strip("[]"), family)
         address_range = low, parse_ip(last.strip("[]"), family) if dash else low
-    span_text, slash, base = port_text.partition("/")
-    shift = parse_number(base, 65535) if slash else None
-    return Translate(kind, address_range, _parse_ports(span_text) if span_text else None, shift, flags)
+    port_range_text, slash, base_port = port_text.partition("/")
+    shift = parse_number(base_port, maximum=65535) if slash else None
+    return Translate(kind, address_range, _parse_ports(port_range_text) if port_range_text else None, shift, flags)
 
 
 def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] | None]:
@@ -178,14 +181,14 @@ def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] |
         host, _, port = (text, "", "") if is_ipv6 else text.partition(":")
     low, high = parse_element("ipv6_addr" if is_ipv6 else "ipv4_addr", host)
     if low != high:
-        raise UnknownSyntax
+        raise UnknownSyntax  # address ranges are not supported
     tokens.restrict_family(6 if is_ipv6 else 4)
     return low, parse_element("inet_service", port) if port else None
 
 
 @parses_nft_statement("redirect", "masquerade", "dnat", "snat")
 def from_nft(tokens: NftTokens) -> Target:
-    """Parse a NAT statement. dnat and snat need an address or port, and the others cannot have an address."""
+    """Parse a NAT statement. dnat and snat need an address or port. redirect and masquerade take no address."""
     kinds: dict[str, Kind] = {"redirect": "REDIRECT", "masquerade": "MASQUERADE", "dnat": "DNAT", "snat": "SNAT"}
     kind = kinds[tokens.keywords[0]]
     address, ports = parse_nft_endpoint(tokens)

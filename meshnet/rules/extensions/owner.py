@@ -20,12 +20,15 @@ if TYPE_CHECKING:
     from meshnet.rules.parsing import Option
 
 
+ANY_ID = Spans(((0, MAX_OWNER_ID),))
+
+
 @value
 class Owner(Match):
-    """Matches packets whose socket is owned by a uid or gid in one of the ranges in ``spans``.
+    """Matches packets by the uid or gid that owns their socket.
 
-    If ``ownerless`` is true, packets without a socket owner also match. A negated match includes them in iptables, but
-    not in nft. If ``groups`` is true, supplementary groups count as well.
+    ``ownerless``: also match packets that have no socket owner, such as resets sent by the kernel.
+    ``groups``: also check the owner's supplementary groups.
     """
 
     field: Literal["uid", "gid"]
@@ -35,17 +38,18 @@ class Owner(Match):
     groups: bool = False
 
     def to_iptables(self, context: IptablesContext) -> list[str]:
-        """Return one alternative per id range or, if negated, a single alternative that excludes them all."""
+        """Return one string per rule. Each id range needs its own rule, but negated ranges share one."""
         del context
-        if self.ownerless != (self.negated and not self.groups):
-            raise UnsupportedError([f"cannot render {self}: iptables treats packets without an owner differently"])
+        iptables_matches_ownerless = self.negated and not self.groups
+        if self.ownerless != iptables_matches_ownerless:
+            raise UnsupportedError(f"the iptables backends do not support this owner match: {self}")
         option = f"-m owner {iptables_negation(self.negated)}--{self.field}-owner"
         groups = " --suppl-groups" if self.groups else ""
-        clauses = [f"{option} {format_number_range(*pair)}{groups}" for pair in self.spans]
+        clauses = [f"{option} {format_number_range(*id_range)}{groups}" for id_range in self.spans]
         return [" ".join(clauses)] if self.negated else clauses
 
     def to_nft(self, context: NftContext) -> str:
-        """Return the nft expression. ``ownerless`` is handled by the table renderer, which adds an extra rule."""
+        """Return the nft expression. It never matches ownerless packets, so the caller adds a rule for them."""
         if self.groups:
             raise UnsupportedError(["nftables cannot match supplementary groups"], "use an iptables backend")
         return context.format_comparison(f"meta sk{self.field}", self.field, self.spans, self.negated)
@@ -53,10 +57,11 @@ class Owner(Match):
     def build_test(self, simulator: Simulator) -> PacketTest:
         spans = Spans(self.spans)
         if not self.groups:
-            return simulator.field_test(self.field, spans, self.negated, self.ownerless)
-        in_primary, in_supplementary = simulator.field_test("gid", spans), simulator.field_test("groups", spans)
-        has_owner, negated = simulator.field_test("gid", Spans(((0, MAX_OWNER_ID),))), self.negated
-        return lambda packet: has_owner(packet) and (in_primary(packet) or in_supplementary(packet)) != negated
+            return simulator.field_test(self.field, spans, self.negated, absent=self.ownerless)
+        in_primary = simulator.field_test("gid", spans)
+        in_supplementary = simulator.field_test("groups", spans)
+        has_owner = simulator.field_test("gid", ANY_ID)
+        return lambda packet: has_owner(packet) and (in_primary(packet) or in_supplementary(packet)) != self.negated
 
 
 @value
@@ -70,7 +75,8 @@ class SocketExists(Match):
         return [f"-m owner {iptables_negation(self.negated)}--socket-exists"]
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        return simulator.field_test("uid", Spans(((0, MAX_OWNER_ID),)), self.negated, absent=self.negated)
+        """Return a test for whether the packet has a uid, which only packets from a local socket do."""
+        return simulator.field_test("uid", ANY_ID, self.negated, absent=self.negated)
 
     def unsimulated_feature(self) -> str:
         return "packets without a socket" if self.negated else ""
@@ -87,15 +93,18 @@ def group(*ids: int) -> Owner:
 
 
 def not_owned_by(owner: Owner) -> Owner:
-    """Return a match for all packets except those of ``owner``, including packets without a socket owner."""
+    """Return a match for packets that ``owner`` did not send. Packets without a socket owner match too."""
     return Owner(owner.field, owner.spans, negated=True, ownerless=True)
 
 
 @parses_iptables_match("owner")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
-    """Parse ``-m owner``, yielding a separate match for each of its conditions."""
+    """Parse ``-m owner``, yielding a separate match for each condition.
+
+    In iptables, a negated condition also matches packets that have no socket owner (``ownerless``).
+    """
     del family
-    groups = any(option.name == "--suppl-groups" for option in options)
+    suppl_groups = any(option.name == "--suppl-groups" for option in options)
     for option in options:
         match option.name:
             case "--uid-owner":
@@ -103,7 +112,9 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
                 yield Owner("uid", spans, option.negated, ownerless=option.negated)
             case "--gid-owner":
                 spans = (parse_range(option.value, "-", MAX_OWNER_ID),)
-                yield Owner("gid", spans, option.negated, ownerless=option.negated and not groups, groups=groups)
+                yield Owner(
+                    "gid", spans, option.negated, ownerless=option.negated and not suppl_groups, groups=suppl_groups
+                )
             case "--socket-exists":
                 yield SocketExists(option.negated)
             case "--suppl-groups":

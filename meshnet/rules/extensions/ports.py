@@ -31,7 +31,7 @@ OPTIONS = {"source": "--sport", "destination": "--dport", "either": "--port"}
 
 @value
 class Port(Match):
-    """Matches packets whose source port, destination port or either one is in the inclusive ranges in ``spans``."""
+    """Matches packets whose port is in one of the inclusive ``ranges``. ``side`` selects which port to check."""
 
     side: Side
     spans: Ranges
@@ -42,9 +42,10 @@ class Port(Match):
         return SortOrder.SOURCE_PORT if self.side == "source" else SortOrder.DESTINATION_PORT
 
     def to_iptables(self, context: IptablesContext) -> list[str]:
-        """Return an ipset lookup for a long list, a plain port match for one range, or otherwise multiport.
+        """Return the iptables options, one string per rule.
 
-        Several multiport clauses are alternatives, one per rule. If the match is negated, they all go in the same rule.
+        A long list uses an ipset, and a single range uses ``--sport`` or ``--dport``. Anything else uses multiport,
+        split into several clauses if necessary. Each clause needs its own rule, but negated clauses share one.
         """
         option, negation = OPTIONS[self.side], iptables_negation(self.negated)
         if name := context.ipset_name("bitmap:port", self.spans):
@@ -77,11 +78,14 @@ class Port(Match):
         spans = Spans(self.spans)
         if self.side != "either":
             return simulator.field_test("source_port" if self.side == "source" else "port", spans, self.negated)
-        source, destination = simulator.field_test("source_port", spans), simulator.field_test("port", spans)
+        source_matches, destination_matches = (
+            simulator.field_test("source_port", spans),
+            simulator.field_test("port", spans),
+        )
         if self.negated:
             has_ports = simulator.field_test("port", Spans(((0, 65535),)))
-            return lambda packet: has_ports(packet) and not source(packet) and not destination(packet)
-        return lambda packet: source(packet) or destination(packet)
+            return lambda packet: has_ports(packet) and not source_matches(packet) and not destination_matches(packet)
+        return lambda packet: source_matches(packet) or destination_matches(packet)
 
 
 def source_ports(ranges: Iterable[PortRange], *, negated: bool = False) -> Port:
@@ -92,7 +96,7 @@ def destination_ports(ranges: Iterable[PortRange], *, negated: bool = False) -> 
     return Port("destination", tuple((ports.first, ports.last) for ports in ranges), negated)
 
 
-@parses_iptables_match(*PROTOCOLS_WITH_PORTS, "6", "17")
+@parses_iptables_match(*PROTOCOLS_WITH_PORTS, "6", "17")  # TCP and UDP may be given by number
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     """Parse the port and TCP flag options of a protocol match such as ``-m tcp``."""
     from meshnet.rules.extensions.tcp_flags import flags_from_option
@@ -123,7 +127,7 @@ def multiport_from_iptables(options: list[Option], family: Family) -> Iterable[M
     *(f"{protocol} {field}" for protocol in (*PROTOCOLS_WITH_PORTS, "th") for field in ("sport", "dport"))
 )
 def from_nft(tokens: NftTokens) -> Iterable[Match]:
-    """Parse a port match. Except with ``th`` (any transport header), it also implies a protocol match."""
+    """Parse a port match. ``tcp dport 80`` also adds a match for TCP, whereas ``th dport 80`` allows any protocol."""
     protocol, field = tokens.keywords
     negated = tokens.parse_negation()
     port_match = Port("source" if field == "sport" else "destination", tokens.parse_spans("inet_service"), negated)

@@ -48,7 +48,7 @@ class Protocol(Match):
 
     @property
     def name(self) -> str:
-        """The protocol's name if exactly one protocol matches, otherwise ""."""
+        """The protocol's name, or "" if the match is negated or does not list exactly one protocol."""
         return protocol_name(self.numbers[0]) if len(self.numbers) == 1 and not self.negated else ""
 
     def to_iptables(self, context: IptablesContext) -> list[str]:
@@ -74,7 +74,7 @@ def protocol_name(number: int) -> str:
 
 
 def _parse_protocol(token: str) -> int:
-    return PROTOCOLS[token] if token in PROTOCOLS else parse_number(token, 255)
+    return PROTOCOLS[token] if token in PROTOCOLS else parse_number(token, maximum=255)
 
 
 @parses_iptables_match("-p")
@@ -111,5 +111,6 @@ def family_from_nft(tokens: NftTokens) -> Iterable[Match]:
     family = families.get(tokens.next())
     if family is None:
         raise UnknownSyntax
-    tokens.restrict_family((6 if family == 4 else 4) if negated else family)
+    other_family: Family = 6 if family == 4 else 4
+    tokens.restrict_family(other_family if negated else family)
     return []

@@ -32,7 +32,7 @@ NFT_REPLY_ALIASES = {"net-unreachable": "no-route", "addr-unreachable": "host-un
 class Reject(Target):
     """Drops the packet and sends an error reply.
 
-    ``reply`` is normally a key of ``IPTABLES_REPLIES``. A parsed rule may have another value, which cannot be rendered.
+    ``reply`` is the error to send, such as "tcp reset". Only the replies in ``IPTABLES_REPLIES`` can be rendered.
     """
 
     reply: str = PORT_UNREACHABLE
@@ -42,21 +42,18 @@ class Reject(Target):
     differs_by_family = True
 
     def to_iptables(self, family: Family) -> str:
-        return f"REJECT --reject-with {self._iptables_names()[family]}"
+        self._check_reply_supported()
+        return f"REJECT --reject-with {IPTABLES_REPLIES[self.reply][family]}"
 
     def to_nft(self, context: NftContext) -> str:
-        """Return the ``reject`` statement, including the ``type`` keyword that nft before 1.0 requires."""
+        """Return the ``reject`` statement. Versions of nft before 1.0 require the ``type`` keyword."""
         del context
-        self._iptables_names()  # raises if the reply is unsupported
-        return f"reject with {self.reply if self.reply == RESET else f'icmpx type {self.reply}'}"
+        self._check_reply_supported()
+        return f"reject with {RESET}" if self.reply == RESET else f"reject with icmpx type {self.reply}"
 
-    def _iptables_names(self) -> dict[Family, str]:
-        """Return the ``--reject-with`` value for each IP family. Raises UnsupportedError for other replies."""
+    def _check_reply_supported(self) -> None:
         if self.reply not in IPTABLES_REPLIES:
-            raise UnsupportedError(
-                [f"unsupported reject type {self.reply!r}: use one of {', '.join(IPTABLES_REPLIES)}"]
-            )
-        return IPTABLES_REPLIES[self.reply]
+            raise UnsupportedError(f"unsupported reject type {self.reply!r}: use one of {', '.join(IPTABLES_REPLIES)}")
 
     def build_action(self, simulator: Simulator) -> Action:
         del simulator
@@ -65,9 +62,11 @@ class Reject(Target):
 
 @parses_iptables_target("REJECT")
 def from_iptables(options: dict[str, str], family: Family) -> Target:
-    """Parse ``-j REJECT``, converting the reply to its nft name if it has one."""
-    text = check_options(options, "--reject-with").get("--reject-with", IPTABLES_REPLIES[PORT_UNREACHABLE][family])
-    return Reject(next((reply for reply, names in IPTABLES_REPLIES.items() if names[family] == text), text))
+    """Parse ``-j REJECT``. The ``--reject-with`` value is stored under its nft name, if there is one."""
+    check_options(options, "--reject-with")
+    iptables_name = options.get("--reject-with", IPTABLES_REPLIES[PORT_UNREACHABLE][family])
+    nft_names = {by_family[family]: nft_name for nft_name, by_family in IPTABLES_REPLIES.items()}
+    return Reject(nft_names.get(iptables_name, iptables_name))
 
 
 @parses_nft_statement("reject")

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 class HasSocket(Match):
     """Matches packets that belong to a local socket.
 
-    ``transparent`` requires a socket with IP_TRANSPARENT. ``wildcard`` also accepts listeners bound to all addresses,
-    which nft always does and iptables does with ``--nowildcard``. ``restore_mark`` copies the socket's mark to the
-    packet.
+    ``transparent``: require a socket with IP_TRANSPARENT.
+    ``wildcard``: also accept listeners bound to all addresses. Confusingly, iptables calls this ``--nowildcard``.
+    ``restore_mark``: copy the socket's mark to the packet.
     """
 
     transparent: bool = False

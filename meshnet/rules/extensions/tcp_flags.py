@@ -26,25 +26,25 @@ SYN_MASK = TCP_FLAGS["FIN"] | SYN | TCP_FLAGS["RST"] | TCP_FLAGS["ACK"]
 
 @value
 class TcpFlags(Match):
-    """Matches TCP segments for which ``flags & mask == set``."""
+    """Matches TCP segments for which ``flags & mask == expected``."""
 
     mask: int
-    set: int
+    expected: int
     negated: bool = False
 
     def to_iptables(self, context: IptablesContext) -> list[str]:
         del context
-        mask, flags = (",".join(_flag_names(bits)) or "NONE" for bits in (self.mask, self.set))
+        mask, flags = (",".join(_flag_names(bits)) or "NONE" for bits in (self.mask, self.expected))
         return [f"-m tcp {iptables_negation(self.negated)}--tcp-flags {mask} {flags}"]
 
     def to_nft(self, context: NftContext) -> str:
         del context
-        mask, flags = (" | ".join(_flag_names(bits)).lower() for bits in (self.mask, self.set))
+        mask, flags = (" | ".join(_flag_names(bits)).lower() for bits in (self.mask, self.expected))
         mask = f"({mask})" if "|" in mask else mask
         return f"tcp flags & {mask or '0x0'} {'!=' if self.negated else '=='} {flags or '0x0'}"
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        return simulator.field_test("flags", Bits((self.set,), self.mask), self.negated)
+        return simulator.field_test("flags", Bits((self.expected,), self.mask), self.negated)
 
 
 INITIAL_SYN = TcpFlags(SYN_MASK, SYN)
@@ -93,4 +93,5 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
     negated = tokens.parse_negation()
     flags = tokens.parse_bits(flag_bits)
     tokens.expect("/")
-    return [TCP, TcpFlags(tokens.parse_bits(flag_bits), flags, negated)]
+    mask = tokens.parse_bits(flag_bits)
+    return [TCP, TcpFlags(mask, flags, negated)]

@@ -58,7 +58,7 @@ class Tproxy(Target):
         return f"TPROXY --on-port {self.port} --on-ip {address} --tproxy-mark {self.mark:#x}/{self.mask:#x}"
 
     def to_nft(self, context: NftContext) -> str:
-        """Return the nft statements. If the rule is for one IP family, nft requires ``tproxy`` to name it too."""
+        """Return the nft statements. A rule for a single IP family must use ``tproxy ip`` or ``tproxy ip6``."""
         family = {4: " ip", 6: " ip6", None: ""}[context.family]
         mark = format_nft_mark_update("meta mark", self.mark, self.mask)
         return f"tproxy{family} to :{self.port} meta mark set {mark} accept"
@@ -66,7 +66,7 @@ class Tproxy(Target):
     def build_action(self, simulator: Simulator) -> Action:
         """Return an action that behaves like xt_TPROXY.c and nft_tproxy.c.
 
-        An established socket takes precedence over a listener. Either must be transparent.
+        An established socket takes precedence over a listener. The chosen socket must be transparent.
         """
 
         def act(packet: Packet) -> tuple[str | None, str] | None:
@@ -87,7 +87,7 @@ class Tproxy(Target):
 
 
 def tproxy_to(port: int, mark: Mark) -> Tproxy:
-    return Tproxy(port, 0, mark.number, mark.mask)
+    return Tproxy(port, mark=mark.number, mask=mark.mask)
 
 
 @parses_iptables_target("TPROXY")
@@ -95,7 +95,7 @@ def from_iptables(options: dict[str, str], family: Family) -> Target:
     check_options(options, "--on-port", "--on-ip", "--tproxy-mark")
     mark, mask = parse_masked(options["--tproxy-mark"]) if "--tproxy-mark" in options else (0, 0)
     address = parse_ip(options["--on-ip"], family) if "--on-ip" in options else 0
-    return Tproxy(parse_number(options.get("--on-port", "0"), 65535), address, mark, mask)
+    return Tproxy(parse_number(options.get("--on-port", "0"), maximum=65535), address, mark, mask)
 
 
 @parses_nft_statement("tproxy")
@@ -104,6 +104,9 @@ def from_nft(tokens: NftTokens) -> Target:
     from meshnet.rules.extensions.nat import parse_nft_endpoint
 
     address, ports = parse_nft_endpoint(tokens)
-    if (ports is None and address is None) or (ports is not None and ports[0] != ports[1]):
+    if address is None and ports is None:
         raise UnknownSyntax
-    return Tproxy(ports[0] if ports is not None else 0, address or 0, or_continue=True)
+    first_port, last_port = ports or (0, 0)  # 0 keeps the packet's destination port
+    if first_port != last_port:
+        raise UnknownSyntax
+    return Tproxy(first_port, address or 0, or_continue=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
-from meshnet.rules.match import Target
+from meshnet.rules.match import NO_VERDICT, Target
 from meshnet.rules.parsing import check_options, parse_number, parses_iptables_target, parses_nft_statement
 
 TYPE_CHECKING = False
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 
+MAX_ZONE = 65535
 HELPER_OPTIONS = ("--helper", "--ctevents", "--expevents", "--timeout")
 """CT options that do not affect later matches."""
 
@@ -57,21 +58,26 @@ class Track(Target):
         return f"ct reply zone set {self.reply_zone}"
 
     def build_action(self, simulator: Simulator) -> Action:
-        """Return an action that applies unless the packet already has a state or zone (xt_CT.c, nft_ct.c)."""
+        """Return an action that sets the zones or disables tracking (xt_CT.c, nft_ct.c).
+
+        The action does nothing if the packet already has a conntrack state or zone.
+        """
         del simulator
-        zones = (self.original_zone or 0, self.reply_zone or 0)
-        description = "notrack" if self.notrack else f"zone {zones[0]}" if zones[0] == zones[1] else f"zones {zones}"
+        original_zone, reply_zone = self.original_zone or 0, self.reply_zone or 0
+        zones = (original_zone, reply_zone)
+        zone_text = f"zone {original_zone}" if original_zone == reply_zone else f"zones {zones}"
+        description = "notrack" if self.notrack else zone_text
 
         def act(packet: Packet) -> tuple[None, str]:
             if self.overrides_notrack and packet.state == "UNTRACKED":
                 packet.state = ""
             if packet.state or packet.zones is not None:
-                return None, "already tracked"
+                return NO_VERDICT, "already tracked"
             if self.notrack:
                 packet.state = "UNTRACKED"
             else:
                 packet.zones = zones
-            return None, description
+            return NO_VERDICT, description
 
         return act
 
@@ -88,9 +94,9 @@ def from_iptables(options: dict[str, str], family: Family) -> Target:
     default_zone = options.get("--zone")
     original, reply = options.get("--zone-orig", default_zone), options.get("--zone-reply", default_zone)
     return Track(
-        "--notrack" in options,
-        parse_number(original, 65535) if original is not None else None,
-        parse_number(reply, 65535) if reply is not None else None,
+        notrack="--notrack" in options,
+        original_zone=parse_number(original, MAX_ZONE) if original is not None else None,
+        reply_zone=parse_number(reply, MAX_ZONE) if reply is not None else None,
         helpers=tuple((name, text) for name, text in options.items() if name in HELPER_OPTIONS),
     )
 
@@ -98,7 +104,7 @@ def from_iptables(options: dict[str, str], family: Family) -> Target:
 @parses_iptables_target("NOTRACK")
 def notrack_from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
-    check_options(options)
+    check_options(options)  # NOTRACK takes none
     return Track(notrack=True)
 
 
@@ -110,16 +116,14 @@ def notrack_from_nft(tokens: NftTokens) -> Target:
 
 @parses_nft_statement("ct zone set")
 def zone_from_nft(tokens: NftTokens) -> Target:
-    zone_id = parse_number(tokens.next(), 0xFFFF)
+    zone_id = parse_number(tokens.next(), MAX_ZONE)
     return Track(original_zone=zone_id, reply_zone=zone_id, overrides_notrack=True)
 
 
 @parses_nft_statement("ct original zone", "ct reply zone")
 def directional_zone_from_nft(tokens: NftTokens) -> Target:
     tokens.expect("set")
-    zone_id = parse_number(tokens.next(), 0xFFFF)
-    return (
-        Track(original_zone=zone_id, overrides_notrack=True)
-        if tokens.keywords[1] == "original"
-        else Track(reply_zone=zone_id, overrides_notrack=True)
-    )
+    zone_id = parse_number(tokens.next(), MAX_ZONE)
+    if "original" in tokens.keywords:
+        return Track(original_zone=zone_id, overrides_notrack=True)
+    return Track(reply_zone=zone_id, overrides_notrack=True)

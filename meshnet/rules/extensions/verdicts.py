@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.match import ACCEPTED, DROPPED, RETURNED, Target, check_safe_name
+from meshnet.rules.match import ACCEPTED, DROPPED, NO_VERDICT, RETURNED, Target, check_safe_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -78,12 +78,12 @@ class Jump(Target):
         return check_safe_name(self.chain)
 
     def to_nft(self, context: NftContext) -> str:
-        return f"{'goto' if self.goto else 'jump'} {context.chain(self.chain)}"
+        return f"{'goto' if self.goto else 'jump'} {context.chain_name(self.chain)}"
 
 
 @value
 class Continue(Target):
-    """The target of a rule that has none: the rule only counts packets."""
+    """A placeholder for a rule without ``-j``. Such a rule only counts packets."""
 
     is_passive = True
 
@@ -97,4 +97,4 @@ class Continue(Target):
 
     def build_action(self, simulator: Simulator) -> Action:
         del simulator
-        return lambda _: (None, "")
+        return lambda _: (NO_VERDICT, "")

@@ -156,7 +156,7 @@ def test_mark_copy_uses_the_matched_value():
     ids=lambda item: str(item),
 )
 def test_a_mark_that_is_unknown_cannot_be_copied(matches):
-    with pytest.raises(UnsupportedError, match="cannot save or restore a mark"):
+    with pytest.raises(UnsupportedError, match="can save or restore a mark only in a rule that matches"):
         texts(*matches, target=SaveMark(0xFFF, 0xFFF))
 
 

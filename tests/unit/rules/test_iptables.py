@@ -49,7 +49,7 @@ def test_hidden_tables_lists_incompatible_tables() -> None:
         ("*nat\n-A NOWHERE -j ACCEPT\nCOMMIT\n", "x:2: unknown chain NOWHERE in table nat"),
         ("*nat\n-A OUTPUT -p tcp --dport\nfoo\nCOMMIT\n", "x:3: expected a table"),
         ("*nat\n-A OUTPUT -j\nCOMMIT\n", "x:2: missing value for -j"),
-        ("*nat\n-A OUTPUT ! ! -p tcp\nCOMMIT\n", "x:2: '!' cannot be repeated"),
+        ("*nat\n-A OUTPUT ! ! -p tcp\nCOMMIT\n", "x:2: '!' cannot appear twice in a row"),
         ("*nat\n*raw\nCOMMIT\n", "x:2: expected COMMIT for table nat"),
         ("*nat\n:OUTPUT what\nCOMMIT\n", "x:2: invalid chain declaration"),
         ("*nat\n[x] -A OUTPUT\nCOMMIT\n", "x:2: invalid counters"),

@@ -75,7 +75,7 @@ def test_empty_rule():
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("! ! -s a", "'!' cannot be repeated"),
+        ("! ! -s a", "'!' cannot appear twice in a row"),
         ("tcp", "an option such as"),
         ("-", "an option such as"),
         ("-s", "missing value for -s"),

@@ -28,7 +28,7 @@ def test_formatting_helpers():
 
 def test_unknown_extensions_cannot_be_rendered():
     for part in (UnknownMatch(("-m", "x")), UnknownTarget(("X",))):
-        with pytest.raises(UnsupportedError, match="cannot render"):
+        with pytest.raises(UnsupportedError, match="not support this"):
             part.to_iptables(None)  # type: ignore[arg-type]
-        with pytest.raises(UnsupportedError, match="cannot render"):
+        with pytest.raises(UnsupportedError, match="not support this"):
             part.to_nft(None)  # type: ignore[arg-type]

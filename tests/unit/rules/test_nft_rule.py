@@ -59,7 +59,7 @@ def parse(text: str):
         ("ct state != established,related", ()),
         ("ct state == established,related", (Protocol(()),)),
         ("ct state ! invalid", (in_state("INVALID", negated=True),)),
-        ("ct status ! dnat", (Conntrack(frozenset(("DNAT",)), negated=True, tracked=True),)),
+        ("ct status ! dnat", (Conntrack(frozenset(("DNAT",)), negated=True, tracked_only=True),)),
         ("ct direction != original", (Conntrack(direction="REPLY"),)),
         ("tcp flags != syn / fin,syn,rst,ack", (TCP, NOT_INITIAL_SYN)),
     ],
