@@ -40,14 +40,14 @@ MESHNET_OPTIONS: tuple[Option, ...] = (
         "list",
         "Client CIDRs that bypass the proxy. Use 'node' for the node's addresses. Needs --profile meshnet.",
     ),
-    Option("print-spec", "", "flag", "Print the equivalent spec for 'meshnet apply' and exit."),
+    Option("print-spec", "", "bool", "Print the equivalent spec for 'meshnet apply' and exit."),
     Option("output", "", "value", "Output format: text (default) or json."),
-    Option("help", "h", "flag", "Show this help and exit."),
-    Option("version", "V", "flag", "Show the version and exit."),
+    Option("help", "h", "bool", "Show this help and exit."),
+    Option("version", "V", "bool", "Show the version and exit."),
 )
 OPTIONS: tuple[Option, ...] = (*ALL_OPTIONS, *MESHNET_OPTIONS)
 LOGGING_OPTIONS = (
-    Option("log_as_json", "", "flag", ""),
+    Option("log_as_json", "", "bool", ""),
     *(Option(f"log_{name}", "", "value", "") for name in ("output_level", "target", "caller", "stacktrace_level")),
     *(Option(f"log_rotate{name}", "", "value", "") for name in ("", "_max_age", "_max_backups", "_max_size")),
     Option("vklog", "", "value", ""),
@@ -105,7 +105,7 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
     # Options without a description are accepted only for compatibility, and are dropped here.
     options |= {option.name: OptionValue(text, option.label) for option, text in parsed if option.description}
     for option in OPTIONS:
-        if option.value_type == "flag" and option.name in options:
+        if option.value_type == "bool" and option.name in options:
             setting = options[option.name]
             try:
                 parse_go_bool(setting.text.strip())
@@ -181,7 +181,7 @@ def help_lines() -> Iterator[str]:
         yield f"{title}:"
         for option in options:
             short = f"-{option.short}, " if option.short else "    "
-            placeholder = {"flag": "", "list": " LIST", "value": " VALUE", "seconds": " DURATION"}[option.value_type]
+            placeholder = {"bool": "", "list": " LIST", "value": " VALUE", "seconds": " DURATION"}[option.value_type]
             yield f"  {short}--{option.name}{placeholder}"
             variables = (
                 "" if option in MESHNET_OPTIONS else f" [{', '.join((option.variable, *option.extra_variables))}]"

@@ -19,10 +19,14 @@ if TYPE_CHECKING:
 
 @click.command(name="compile")
 @click.argument("arguments", metavar="[SPEC]", nargs=-1)
-@click.option("--dialect", type=click.Choice(["linkerd", "kuma"]), help="Read another mesh's settings as SPEC.")
+@click.option(
+    "--dialect", type=click.Choice(["linkerd", "kuma"]), help="Read Linkerd or Kuma settings instead of a meshnet spec."
+)
 @click.option("--pod", metavar="FILE", help="Read a Pod manifest with Istio annotations instead of SPEC.")
 @click.option(
-    "--profile", type=click.Choice(["istio", "meshnet"]), help="Rule profile to use with --pod.  [default: istio]"
+    "--profile",
+    type=click.Choice(["istio", "meshnet"]),
+    help="With --pod: generate Istio's rules or meshnet's own.  [default: istio]",
 )
 @click.option("--print-spec", is_flag=True, help="Print the spec, including defaults, instead of the rules.")
 @backend_option
@@ -47,9 +51,10 @@ def compile_command(
     configuration file. With --dialect linkerd, pass the linkerd2-proxy-init flags after `--`. See
     docs/reference/dialects.md for how each setting is translated.
 
-    The output assumes a namespace with no meshnet rules yet. Without --netns or --pid, `families: auto` means both IPv4
-    and IPv6, and this host is only inspected if the spec needs its resolv.conf (`dns.capture: resolvers` without a
-    list) or its address (`inbound.excludeSources: [node]`).
+    The output assumes a namespace with no meshnet rules yet.
+
+    Without --netns or --pid, `families: auto` means both IPv4 and IPv6. If the spec needs the DNS servers in
+    resolv.conf or the node's address, meshnet takes them from this host.
 
     If the pod given with --pod is not intercepted, the command prints the reason to standard error and exits with 1.
 
@@ -62,10 +67,10 @@ def compile_command(
     """
     from meshnet.spec.dialects.istio_annotations import NotIntercepted
 
-    spec, extra_keys = _load_spec(arguments, dialect, pod, profile)
+    spec, extra_json_fields = _load_spec(arguments, dialect, pod, profile)
     if isinstance(spec, NotIntercepted):
         output.print_stderr(f"meshnet: not intercepted: {spec.reason}")
-        output.print_result(extra_keys, output_format, "")
+        output.print_result(extra_json_fields, output_format, text="")
         return EXIT_NEGATIVE
     if print_spec:
         from meshnet.spec.dump import to_document, to_yaml
@@ -75,27 +80,28 @@ def compile_command(
     families = {"4": (4,), "6": (6,)}.get(family, (4, 6))
     compiled = meshnet.compile(spec, families=families, **target_options)  # type: ignore[arg-type]
     output.print_notes(compiled.notices)
-    output.print_result(compiled, output_format, **extra_keys)
+    output.print_result(compiled, output_format, **extra_json_fields)
     return EXIT_OK
 
 
 def _load_spec(
-    arguments: tuple[str, ...], dialect: str | None, pod: str | None, profile: Profile | None
+    arguments: tuple[str, ...], dialect: str | None, pod_file: str | None, profile: Profile | None
 ) -> tuple[Spec | NotIntercepted, dict[str, Any]]:
     """Load the spec from a file, a Pod manifest or another mesh's settings.
 
-    Returns (spec, extra keys for the JSON output). Raises UsageError if the arguments conflict.
+    Returns (spec, extra fields for the JSON output). Raises UsageError if the arguments conflict.
     """
     from meshnet.api import read_text
     from meshnet.model.spec import Spec
     from meshnet.spec.dialects import linkerd
     from meshnet.spec.dialects.load import load_kuma, load_pod
 
-    if pod is not None:
+    if pod_file is not None:
         if arguments or dialect:
             other_input = f"--dialect {dialect}" if dialect else f"a spec ({arguments[0]})"
-            raise meshnet.UsageError(f"cannot use both {other_input} and --pod ({pod})", hint="remove one of them")
-        result = load_pod(*read_text(pod, "Pod"), profile or "istio")
+            raise meshnet.UsageError(f"cannot use both {other_input} and --pod ({pod_file})", hint="remove one of them")
+        text, file_name = read_text(pod_file, "Pod")
+        result = load_pod(text, file_name, profile or "istio")
         if isinstance(result, Spec):
             return result, {"intercepted": True}
         return result, {"intercepted": False, "reason": result.reason}
@@ -108,9 +114,11 @@ def _load_spec(
         raise meshnet.UsageError(f"expected one {expected}, got {actual}", hint=hint)
     if dialect is None:
         return meshnet.load(arguments[0]), {}
-    translation = (
-        linkerd.translate(arguments) if dialect == "linkerd" else load_kuma(*read_text(arguments[0], "configuration"))
-    )
+    if dialect == "linkerd":
+        translation = linkerd.translate(arguments)
+    else:
+        text, file_name = read_text(arguments[0], "configuration")
+        translation = load_kuma(text, file_name)
     if translation.ignored:
         output.print_stderr(
             f"meshnet: ignored settings that do not affect interception: {', '.join(translation.ignored)}"
@@ -127,7 +135,7 @@ def schema(output_format: str) -> None:
     Example:
       meshnet schema > interception.schema.json
     """
-    from meshnet.spec.schema import schema as document_schema
+    from meshnet.spec.schema import schema as spec_schema
 
     del output_format  # the schema is always printed as JSON
-    output.print_result(document_schema(), "json")
+    output.print_result(spec_schema(), "json")

@@ -12,7 +12,7 @@ from meshnet.kernel.run import run
 from meshnet.model.errors import CniError, MeshnetError, NotReady, SpecError, ToolError
 from meshnet.spec.dialects.load import parse_yaml
 from meshnet.spec.jsontext import encode
-from meshnet.spec.load import load_body
+from meshnet.spec.load import load_data
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -39,14 +39,14 @@ def parse_entry(text: str, source: str) -> dict[str, Any]:
         parse_config("ADD", full_config)
     except CniError as error:
         raise SpecError([f"{source}: {error}"]) from None
-    load_body(entry.get("interception") or {}, f"{source}: interception")
+    load_data(entry.get("interception") or {}, f"{source}: interception")
     return entry
 
 
 def parse_interception(text: str, source: str) -> dict[str, Any]:
     """Parse the fields of a spec from YAML or JSON. Raises SpecError, naming ``source``, if they are invalid."""
-    fields: dict[str, Any] = parse_yaml(text, source, "spec", typed=True)
-    load_body(fields, f"{source}: interception")
+    fields: dict[str, Any] = parse_yaml(text, source, "spec", convert_scalars=True)
+    load_data(fields, f"{source}: interception")
     return fields
 
 

@@ -115,13 +115,13 @@ def decide_from_manifest(config: Config, manifest: dict[str, Any], pod: str, sou
 
 def load_configured_spec(config: Config) -> tuple[Spec, frozenset[str]]:
     """Return the spec in the ``interception`` setting, and the paths of the fields that it sets explicitly."""
-    from meshnet.spec.load import load_body
+    from meshnet.spec.load import load_data
 
     try:
-        spec = load_body(config.interception or {}, "interception")
+        spec = load_data(config.interception or {}, "interception")
     except SpecError as error:
         raise CniError(BAD_CONFIG, f"interception: {error}", "\n".join(error.problems)) from None
-    return spec, frozenset(spec.source.lines)
+    return spec, frozenset(spec.source.key_lines)
 
 
 def _with_defaults(spec: Spec, defaults: Spec, paths: frozenset[str], pod: str) -> Spec:

@@ -126,9 +126,9 @@ def _expected_spec(request: Request, config: Config, record: Attachment | None) 
     Uses the spec that ADD recorded. Without a record, as for a pod that predates the plugin, decides as ADD would.
     """
     if record is not None and record.spec is not None:
-        from meshnet.spec.load import load_body
+        from meshnet.spec.load import load_data
 
-        return load_body(record.spec, "recorded spec"), ""
+        return load_data(record.spec, "recorded spec"), ""
     from meshnet.cni.selection import decide
 
     decision = decide(config, request)

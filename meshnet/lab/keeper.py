@@ -26,7 +26,7 @@ from meshnet.model.value import value
 from meshnet.sidecar.envoy import DeclaredPort
 from meshnet.sidecar.process import module_command
 from meshnet.spec.dump import to_document
-from meshnet.spec.load import load_body
+from meshnet.spec.load import load_data
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -144,7 +144,7 @@ def main(arguments: list[str]) -> int:
 
 def _build_row(config: dict[str, Any]) -> Row:
     """Wrap the keeper's configuration in a scenario row without steps, which is the input that Testbed takes."""
-    spec = load_body(config["spec"], "spec")
+    spec = load_data(config["spec"], "spec")
     # Envoy reads X-Forwarded-For only if it knows that the port speaks HTTP.
     declared = (DeclaredPort(80),) if spec.inbound.client_address == "x-forwarded-for" else ()
     variant = Variant(

@@ -24,9 +24,9 @@ from meshnet.spec.fields import (
     ScalarType,
     Section,
     SectionList,
-    Single,
+    SingleValue,
 )
-from meshnet.spec.load import load_section
+from meshnet.spec.load import load_document
 from meshnet.spec.scalars import choice
 
 SCENARIO_DIRECTORY = Path(__file__).with_name("scenarios")
@@ -40,7 +40,7 @@ def _parse_sysctl(text: str) -> tuple[str, int]:
     return name, value
 
 
-def _fields(**shapes: Single | ScalarList | Section | SectionList) -> tuple[Field, ...]:
+def _fields(**shapes: SingleValue | ScalarList | Section | SectionList) -> tuple[Field, ...]:
     """Return one schema field per keyword argument, using the keyword as the YAML key."""
     return tuple(Field(key, shape) for key, shape in shapes.items())
 
@@ -55,47 +55,47 @@ def _as_overrides(**fields: object) -> tuple[tuple[str, object], ...]:
     return tuple(fields.items())
 
 
-TEXT = Single(ScalarType("", "a string", "client", str, max_length=400))
-ADDRESS_NAME = Single(ScalarType("", "an address name", "client", choice(*ADDRESSES)))
+TEXT = SingleValue(ScalarType("", "a string", "client", str, max_length=400))
+ADDRESS_NAME = SingleValue(ScalarType("", "an address name", "client", choice(*ADDRESSES)))
 STEP = _fields(
     name=TEXT,
-    do=Single(_literal_type(scenario.Action)),
+    do=SingleValue(_literal_type(scenario.Action)),
     expect=TEXT,
-    through=Single(_literal_type(scenario.Through)),
+    through=SingleValue(_literal_type(scenario.Through)),
     origin=ADDRESS_NAME,
     target=ADDRESS_NAME,
-    port=Single(PORT),
+    port=SingleValue(PORT),
     ports=ScalarList(PORT, 9),
-    uid=Single(ID),
+    uid=SingleValue(ID),
     connection=TEXT,
-    transport=Single(_literal_type(scenario.Transport)),
-    sourcePort=Single(PORT),
-    tls=Single(_literal_type(scenario.ClientTls)),
+    transport=SingleValue(_literal_type(scenario.Transport)),
+    sourcePort=SingleValue(PORT),
+    tls=SingleValue(_literal_type(scenario.ClientTls)),
 )
 STEPS = SectionList(Section(Step, STEP), 20, ("name",), Step("client"))
-DECLARED = _fields(port=Single(PORT), protocol=Single(_literal_type(Protocol)))
+DECLARED = _fields(port=SingleValue(PORT), protocol=SingleValue(_literal_type(Protocol)))
 SIDECAR = _fields(
-    kind=Single(_literal_type(scenario.SidecarKind)),
+    kind=SingleValue(_literal_type(scenario.SidecarKind)),
     declared=SectionList(Section(DeclaredPort, DECLARED), 9, ("port",), DeclaredPort(80)),
-    connectTo=Single(CONNECT_TO),
-    addressHeader=Single(_literal_type(ClientHeader)),
-    uid=Single(ID),
-    gid=Single(ID),
-    requireClientCertificate=Single(BOOL),
+    connectTo=SingleValue(CONNECT_TO),
+    addressHeader=SingleValue(_literal_type(ClientHeader)),
+    uid=SingleValue(ID),
+    gid=SingleValue(ID),
+    requireClientCertificate=SingleValue(BOOL),
 )
 APPLICATION = _fields(
-    kind=Single(_literal_type(scenario.ApplicationKind)),
+    kind=SingleValue(_literal_type(scenario.ApplicationKind)),
     ports=ScalarList(PORT, 9),
-    listens=Single(_literal_type(scenario.Listens)),
-    trustedHeader=Single(_literal_type(ClientHeader)),
-    uid=Single(ID, optional=True),
+    listens=SingleValue(_literal_type(scenario.Listens)),
+    trustedHeader=SingleValue(_literal_type(ClientHeader)),
+    uid=SingleValue(ID, optional=True),
 )
 POD = _fields(
     spec=SPEC,
-    applied=Single(BOOL),
+    applied=SingleValue(BOOL),
     sidecar=Section(Sidecar, SIDECAR),
     application=Section(Application, APPLICATION),
-    balancer=Single(_literal_type(scenario.Balancer)),
+    balancer=SingleValue(_literal_type(scenario.Balancer)),
     sysctls=ScalarList(ScalarType("", "a sysctl", "net/ipv4/ip_forward=1", _parse_sysctl), 9),
     families=ScalarList(FAMILY, 2),
     backends=ScalarList(_literal_type(scenario.LabBackend), 3),
@@ -103,7 +103,10 @@ POD = _fields(
 )
 VARIANT = Section(_as_overrides, (*_fields(name=TEXT, outcomes=STEPS), *POD))
 TOPOLOGY = _fields(
-    shape=Single(_literal_type(Shape)), secondInterface=Single(BOOL), guest=Single(BOOL), thirdPod=Single(BOOL)
+    shape=SingleValue(_literal_type(Shape)),
+    secondInterface=SingleValue(BOOL),
+    guest=SingleValue(BOOL),
+    thirdPod=SingleValue(BOOL),
 )
 SCENARIO = _fields(
     about=TEXT,
@@ -127,7 +130,7 @@ def bundled_scenarios() -> tuple[Scenario, ...]:
 def parse_scenario(text: str, name: str) -> Scenario:
     """Parse the YAML text of a scenario. Raises SpecError if it is invalid."""
     try:
-        fields = load_section(Section(dict, (*SCENARIO, *POD)), text, name)
+        fields = load_document(Section(dict, (*SCENARIO, *POD)), text, name)
         about, symptom, fix = (fields.pop(key, "") for key in ("about", "symptom", "fix"))
         layout, overrides = fields.pop("topology", Layout()), fields.pop("variants", ())
         problem_variant, fix_variant = fields.pop("problem_variant", ""), fields.pop("fix_variant", "")

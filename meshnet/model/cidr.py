@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     Family = Literal[4, 6]
 
 ADDRESS_BITS = {4: 32, 6: 128}
-EXAMPLE = "such as 10.0.0.0/8 or 2001:db8::/32"
+CIDR_EXAMPLES = "such as 10.0.0.0/8 or 2001:db8::/32"
 
 
 @value
@@ -33,7 +33,8 @@ class Cidr:
         bits = ADDRESS_BITS[self.family]
         if not 0 <= self.prefix <= bits:
             raise InvalidValue(f"invalid prefix length ({self.prefix})", f"use 0 to {bits}")
-        if self.network & ((1 << (bits - self.prefix)) - 1):
+        host_mask = (1 << (bits - self.prefix)) - 1
+        if self.network & host_mask:
             corrected = enclosing_cidr(self.family, self.network, self.prefix)
             raise InvalidValue(
                 f"host bits are set ({format_address(self.family, self.network)}/{self.prefix})",
@@ -79,8 +80,8 @@ LOCALHOST: dict[Family, Cidr] = {4: Cidr(4, 127 << 24 | 1, 32), 6: Cidr(6, 1, 12
 
 def enclosing_cidr(family: Family, address: int, prefix: int) -> Cidr:
     """Return the CIDR with the given prefix length that contains ``address``."""
-    shift = ADDRESS_BITS[family] - prefix
-    return Cidr(family, address >> shift << shift, prefix)
+    host_bits = ADDRESS_BITS[family] - prefix
+    return Cidr(family, address >> host_bits << host_bits, prefix)
 
 
 def parse_address(text: object) -> tuple[Family, int]:
@@ -105,12 +106,12 @@ def parse_cidr(text: object) -> Cidr:
     Raises InvalidValue if the text is malformed or has host bits set.
     """
     if not isinstance(text, str):
-        raise InvalidValue(f"invalid CIDR ({text})", f"use a string, {EXAMPLE}")
+        raise InvalidValue(f"invalid CIDR ({text})", f"use a string, {CIDR_EXAMPLES}")
     address_text, slash, prefix_text = text.partition("/")
     family, address = parse_address(address_text)
     prefix = parse_decimal(prefix_text) if slash else ADDRESS_BITS[family]
     if prefix is None or prefix > ADDRESS_BITS[family]:
-        raise InvalidValue(f"invalid prefix length ({text})", f"use 0 to {ADDRESS_BITS[family]}, {EXAMPLE}")
+        raise InvalidValue(f"invalid prefix length ({text})", f"use 0 to {ADDRESS_BITS[family]}, {CIDR_EXAMPLES}")
     return Cidr(family, address, prefix)
 
 
@@ -149,18 +150,21 @@ def _parse_ipv6(text: str) -> int | None:
     right = _parse_groups(tail, allow_ipv4_suffix=True) if double_colon else []
     if left is None or right is None:
         return None
-    missing = 8 - len(left) - len(right)
-    has_valid_length = missing >= 1 if double_colon else missing == 0  # "::" replaces at least one group
+    omitted_groups = 8 - len(left) - len(right)
+    has_valid_length = omitted_groups >= 1 if double_colon else omitted_groups == 0  # "::" replaces at least one group
     if not has_valid_length:
         return None
     address = 0
-    for group in [*left, *([0] * missing), *right]:
+    for group in [*left, *([0] * omitted_groups), *right]:
         address = address << 16 | group
     return address
 
 
 def _parse_groups(text: str, *, allow_ipv4_suffix: bool) -> list[int] | None:
-    """Parse one side of ``::`` into 16-bit groups, or return None if it is malformed."""
+    """Parse colon-separated IPv6 groups such as ``2001:db8`` into integers, or return None if they are malformed.
+
+    With ``allow_ipv4_suffix``, the text may end in an IPv4 address, as in ``ffff:10.0.0.1``.
+    """
     if not text:
         return []
     groups: list[int] = []

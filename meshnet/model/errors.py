@@ -42,6 +42,7 @@ EXIT_UNAVAILABLE = 4  # this host lacks a program, permission or kernel feature
 
 MAX_PROBLEMS = 100
 """Limit on the problems in one error. Untrusted input can contain any number of them."""
+MAX_TOOL_OUTPUT_LINES = 20
 
 
 class MeshnetError(Exception):
@@ -50,7 +51,7 @@ class MeshnetError(Exception):
     ``problems``: one or more messages, truncated to ``MAX_PROBLEMS``.
     ``hint``: what to do next, one step per line.
     ``detail``: the output of the external tool that failed.
-    ``outcome``: text that a handler appends to the message, such as the result of a rollback.
+    ``outcome``: a suffix for the message, set later by the code that catches the error. It reports a rollback's result.
     """
 
     exit_code = EXIT_FAILED
@@ -59,17 +60,18 @@ class MeshnetError(Exception):
         super().__init__(message)
         problems = (message,) if isinstance(message, str) else tuple(message)
         omitted_count = len(problems) - MAX_PROBLEMS
-        truncation_note = (
-            (f"{omitted_count} more problem{'s' if omitted_count > 1 else ''} not shown",) if omitted_count > 0 else ()
-        )
-        self.problems = (*problems[:MAX_PROBLEMS], *truncation_note)
+        self.problems = problems[:MAX_PROBLEMS]
+        if omitted_count > 0:
+            noun = "problem" if omitted_count == 1 else "problems"
+            self.problems += (f"{omitted_count} more {noun} not shown",)
         self.hint, self.detail, self.outcome = hint, detail, ""
 
     @property
     def message(self) -> str:
         """A one-line summary with the first problem and the number of remaining ones."""
         remaining = len(self.problems) - 1
-        return f"{self.problems[0]}{f' (and {remaining} more)' if remaining else ''}{self.outcome}"
+        suffix = f" (and {remaining} more)" if remaining else ""
+        return f"{self.problems[0]}{suffix}{self.outcome}"
 
     @property
     def kind(self) -> str:
@@ -84,7 +86,7 @@ class MeshnetError(Exception):
         """Return the lines to print: the problems, the tool's output (if ``with_detail``) and the next steps."""
         from meshnet.model.text import MAX_DISPLAY_LENGTH, printable  # tool output can echo untrusted names
 
-        output = self.detail.strip().expandtabs().splitlines()[:20] if with_detail else []
+        output = self.detail.strip().expandtabs().splitlines()[:MAX_TOOL_OUTPUT_LINES] if with_detail else []
         output_lines = [f"  output: {printable(line, MAX_DISPLAY_LENGTH)}" for line in output]
         steps = [f"  next: {step}" for step in self.hint.splitlines()]
         return [*self.problems[:-1], self.problems[-1] + self.outcome, *output_lines, *steps]
@@ -154,7 +156,8 @@ class PermissionMissing(MeshnetError):
     exit_code = EXIT_UNAVAILABLE
 
     def lines(self, *, with_detail: bool = True) -> list[str]:
-        del with_detail
+        """Return the message and the hint as a single line."""
+        del with_detail  # a permission error has no tool output
         return [f"{self.message}: {self.hint}" if self.hint else self.message]
 
 
@@ -194,9 +197,9 @@ class ApiError(MeshnetError):
 
 
 class ConversationEnded(Exception):
-    """Stops a simulated conversation and carries its result.
+    """Raised to stop the simulation of a conversation (a connection's packets in both directions).
 
-    ``summary`` describes the result. ``client_address`` is the source address that the application saw, if any.
+    ``summary`` describes how it ended. ``client_address`` is the source address that the application saw, if any.
     """
 
     def __init__(self, summary: str, disposition: Disposition | None = None, client_address: int | None = None) -> None:
@@ -205,7 +208,7 @@ class ConversationEnded(Exception):
 
 
 class NotAllowed(Exception):
-    """The proxy denies a connection. The client gets a reset, and ``rule`` goes into the connection record."""
+    """The proxy denies a connection and resets it. ``rule`` is the policy rule or other reason to log."""
 
     def __init__(self, rule: str) -> None:
         super().__init__(rule)
@@ -225,7 +228,7 @@ class IncompleteHello(Exception):
 
 
 class AmbiguousHello(ValueError):
-    """The bytes are malformed, but a server might still accept them as a ClientHello for an arbitrary name."""
+    """A TLS ClientHello is malformed, so a lenient server might read a different server name from it than meshnet."""
 
 
 class ConnectRefused(ConnectionRefusedError):

@@ -25,7 +25,7 @@ class Facts:
     ``global_ipv4``, ``global_ipv6``: whether an interface other than ``lo`` has a global-scope address. Private
     addresses (RFC 1918, RFC 4193) count, but 169.254.0.0/16 does not.
     ``node``: the addresses that the node uses to connect to the pod. Only looked up if the spec needs them.
-    ``resolvers_from``, ``node_from``: where the addresses were found, for messages.
+    ``resolvers_from``, ``node_from``: the origin of ``resolvers`` and ``node``, such as "resolv.conf", for messages.
     """
 
     families: tuple[Family, ...] = (4, 6)
@@ -38,5 +38,6 @@ class Facts:
 
     @property
     def node_notice(self) -> str:
-        """A notice listing the addresses that the ``node`` keyword in ``inbound.excludeSources`` resolved to."""
-        return f"inbound.excludeSources: node is {', '.join(cidr.address for cidr in self.node)} ({self.node_from})"
+        """A message that shows which addresses ``inbound.excludeSources: [node]`` expands to."""
+        addresses = ", ".join(cidr.address for cidr in self.node)
+        return f"inbound.excludeSources: node is {addresses} ({self.node_from})"

@@ -52,7 +52,11 @@ class BaseChain:
 
     @property
     def stage(self) -> Stage:
-        """When the chain runs: before conntrack (untracked), after it (tracked), in NAT, or after NAT (translated)."""
+        """The chain's position relative to conntrack and NAT.
+
+        In packet order, the stages are "untracked" (before conntrack), "tracked" (after conntrack), "nat" (the nat
+        chains) and "translated" (after NAT).
+        """
         if self.kind == "nat":
             return "nat"
         if self.hook in ("PREROUTING", "OUTPUT") and self.priority < CONNTRACK_PRIORITY:
@@ -62,12 +66,9 @@ class BaseChain:
 
     @property
     def tied_with(self) -> str:
-        """The kernel step with the same priority as this chain: "translation" (NAT), "conntrack", or "" for none.
-
-        With equal priorities, either may run first.
-        """
+        """ "NAT" or "conntrack" if it has the same priority as this chain, so that their order is undefined."""
         if self.kind != "nat" and self.priority == NAT_PRIORITIES.get(self.hook):
-            return "translation"
+            return "NAT"
         if self.hook in ("PREROUTING", "OUTPUT") and self.priority == CONNTRACK_PRIORITY:
             return "conntrack"
         return ""

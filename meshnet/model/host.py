@@ -113,20 +113,24 @@ class AddressSet:
 
     @property
     def address_spans(self) -> Ranges:
+        """The (first, last) address of each member that has a CIDR."""
         return tuple((member.cidr.network, member.cidr.last) for member in self.members if member.cidr is not None)
 
     @property
     def port_spans(self) -> Ranges:
+        """The (first, last) port of each member that has ports."""
         return tuple(member.ports for member in self.members if member.ports is not None)
 
 
 def to_address_set(ipset: SetText) -> AddressSet:
     """Convert an ipset from a plan to the simulator's representation."""
     if ipset.type == "bitmap:port":
-        return AddressSet(ipset.name, ("port",), tuple(SetMember(ports=ports) for ports in ipset.members))
+        return AddressSet(
+            ipset.name, dimensions=("port",), members=tuple(SetMember(ports=ports) for ports in ipset.members)
+        )
     family: Family = 6 if ipset.family == 6 else 4
     cidrs = (Cidr(family, network, prefix) for network, prefix in ipset.members)
-    return AddressSet(ipset.name, ("net",), tuple(SetMember(cidr) for cidr in cidrs))
+    return AddressSet(ipset.name, dimensions=("net",), members=tuple(SetMember(cidr) for cidr in cidrs))
 
 
 @value

@@ -17,7 +17,7 @@ MIN_COLUMN_WIDTH = 6
 
 
 def wrap(text: str, width: int) -> list[str]:
-    """Split text into one or more lines of at most ``width`` characters, without breaking options at hyphens."""
+    """Split text into lines of at most ``width`` characters. Hyphenated words such as ``--dry-run`` stay whole."""
     return textwrap.wrap(text, max(width, 1), break_on_hyphens=False) or [""]
 
 
@@ -34,10 +34,11 @@ def table(header: Sequence[str], rows: Iterable[Sequence[object]], indent: str =
     widths = _column_widths(list(zip(*text_rows, strict=True)), len(indent))
     lines = []
     for row in text_rows:
-        cells = [wrap(cell, width) for cell, width in zip(row, widths, strict=True)]
-        while any(cells):
-            parts = [(cell.pop(0) if cell else "").ljust(width) for cell, width in zip(cells, widths, strict=True)]
-            lines.append((indent + COLUMN_GAP.join(parts)).rstrip())
+        wrapped_cells = [wrap(cell, width) for cell, width in zip(row, widths, strict=True)]
+        while any(wrapped_cells):  # each output line takes the next line of every cell
+            parts = [cell_lines.pop(0) if cell_lines else "" for cell_lines in wrapped_cells]
+            padded_parts = [part.ljust(width) for part, width in zip(parts, widths, strict=True)]
+            lines.append((indent + COLUMN_GAP.join(padded_parts)).rstrip())
     return "\n".join(lines)
 
 
@@ -48,11 +49,13 @@ def _column_widths(columns: Sequence[Sequence[str]], indent_width: int) -> list[
     if max_width is None:
         return widths
     available = max_width - indent_width - len(COLUMN_GAP) * (len(columns) - 1)
-    longest_words = [max(map(len, " ".join(column).split()), default=0) for column in columns]
-    # The first pass wraps only between words. The second also splits words, such as addresses.
-    for minimums in ([min(length, available // 2) for length in longest_words], [MIN_COLUMN_WIDTH] * len(columns)):
+    longest_word_lengths = [max(map(len, " ".join(column).split()), default=0) for column in columns]
+    whole_word_widths = [min(length, available // 2) for length in longest_word_lengths]
+    split_word_widths = [MIN_COLUMN_WIDTH] * len(columns)
+    # First try wrapping only between words. If the table is still too wide, split long words such as addresses.
+    for min_widths in (whole_word_widths, split_word_widths):
         while sum(widths) > available:
-            shrinkable = [index for index, width in enumerate(widths) if width > minimums[index]]
+            shrinkable = [index for index, width in enumerate(widths) if width > min_widths[index]]
             if not shrinkable:
                 break
             widths[max(shrinkable, key=lambda index: widths[index])] -= 1

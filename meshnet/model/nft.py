@@ -22,7 +22,10 @@ MAX_NAME_LENGTH = 100
 
 
 def is_safe_name(name: str) -> bool:
-    """Return whether ``name`` has the format of a meshnet chain or set name, which never matches an nft keyword."""
+    """Return whether a chain or set name is safe to write unquoted in an nft script.
+
+    The name must contain an underscore, which rules out keywords such as ``accept``.
+    """
     return "_" in name and name.isascii() and name.isidentifier() and len(name) <= MAX_NAME_LENGTH
 
 
@@ -45,7 +48,7 @@ class NftSet:
 
 @value
 class NftChain:
-    """A chain. ``head`` is the base chain declaration (``type filter hook …``), or "" for a regular chain."""
+    """A chain. ``base_declaration`` is ``type filter hook …`` for a base chain, or "" for a regular chain."""
 
     name: str
     base_declaration: str
@@ -65,10 +68,11 @@ class NftTable:
     def has_foreign_content(self) -> bool:
         """Whether the table contains objects, rules or names that meshnet never writes.
 
-        Such a table cannot be rendered again, so it is replaced or deleted as a whole.
+        meshnet cannot update such a table in place, so it replaces or deletes the whole table.
         """
+        names = [chain.name for chain in self.chains] + [nft_set.name for nft_set in self.sets]
         return (
             bool(self.extras)
             or any(UNRECOGNISED_MARKER in rule for chain in self.chains for rule in chain.rules)
-            or not all(map(is_safe_name, (*(chain.name for chain in self.chains), *(item.name for item in self.sets))))
+            or not all(is_safe_name(name) for name in names)
         )

@@ -91,7 +91,10 @@ class Plan:
     @property
     def backends(self) -> tuple[str, ...]:
         """The backends that have rules in this plan. There can be several during a migration."""
-        return tuple(dict.fromkeys((*(table.backend for table in self.tables), *(["nftables"] if self.nft else []))))
+        backends = [table.backend for table in self.tables]
+        if self.nft:
+            backends.append("nftables")
+        return tuple(dict.fromkeys(backends))
 
     def rules(self) -> Iterator[str]:
         """Yield the text of every iptables and nftables rule, including those in built-in chains."""
@@ -161,17 +164,19 @@ class Step:
 
     @property
     def script(self) -> str:
-        """The tool input that would perform this step manually."""
+        """The step as text that can be fed to its tool, such as iptables-restore or ``ip -batch``."""
+        if self.text:
+            return self.text
         lines = [change.line for change in self.routing]
-        verb = "destroy" if self.tool == "ipset destroy" else f"delete table {NFT_FAMILIES[self.family]}"
-        lines += [f"{verb} {printable(name)}" for name in self.names]
-        return self.text or "".join(f"{line}\n" for line in lines)
+        delete_command = "destroy" if self.tool == "ipset destroy" else f"delete table {NFT_FAMILIES[self.family]}"
+        lines += [f"{delete_command} {printable(name)}" for name in self.names]
+        return "".join(f"{line}\n" for line in lines)
 
     @property
     def one_family(self) -> Family:
         """The step's family, 4 or 6. Raises ValueError if the step covers both."""
         if self.family == "inet":
-            raise ValueError(f"the {self.tool} step covers both families, but a single family is required")
+            raise ValueError(f"the {self.tool} step applies to both IPv4 and IPv6, but a single family is required")
         return self.family
 
 

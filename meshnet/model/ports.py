@@ -41,7 +41,8 @@ class PortRange:
 
 def parse_decimal(text: str) -> int | None:
     """Parse up to 20 decimal digits. Return None for anything else, including signs, spaces and leading zeros."""
-    if not text.isascii() or not text.isdigit() or (len(text) > 1 and text[0] == "0") or len(text) > 20:
+    has_leading_zero = len(text) > 1 and text[0] == "0"
+    if not text.isascii() or not text.isdigit() or has_leading_zero or len(text) > 20:
         return None
     return int(text)
 

@@ -21,7 +21,8 @@ NAME_BYTES = 16
 def merge_ranges(ranges: Iterable[tuple[int, int]]) -> Ranges:
     """Sort ranges and merge those that overlap or are adjacent.
 
-    The kernel rejects overlaps, and does not treat two adjacent ranges as equal to the combined range.
+    For example, 1-5 and 6-9 become 1-9. The kernel rejects overlapping ranges, and merging adjacent ones gives equal
+    sets the same representation.
     """
     merged: list[tuple[int, int]] = []
     for first, last in sorted(ranges):
@@ -53,6 +54,8 @@ def format_range(set_type: SetType, first: int, last: int) -> str:
     if first == last:
         return format_address(family, first)
     size = last - first + 1
-    if size & (size - 1) == 0 and first % size == 0:  # an aligned power of two is a CIDR
-        return f"{format_address(family, first)}/{ADDRESS_BITS[family] - size.bit_length() + 1}"
+    is_power_of_two = size & (size - 1) == 0
+    if is_power_of_two and first % size == 0:  # the range is exactly one CIDR
+        host_bits = size.bit_length() - 1
+        return f"{format_address(family, first)}/{ADDRESS_BITS[family] - host_bits}"
     return f"{format_address(family, first)}-{format_address(family, last)}"

@@ -34,9 +34,9 @@ TYPES = {
 class PolicyRule:
     """A policy rule (``ip rule``) that routes matching packets using ``table``. Empty selectors are ignored.
 
-    ``message`` is the raw netlink message of a rule read from the kernel that matches on more than a mark. It is sent
-    back unchanged to delete or restore the rule. This preserves selectors that have no field here, and keeps untrusted
-    names out of command text.
+    ``message`` is the rule's raw netlink message. It is only set for rules that were read from the kernel and have
+    selectors other than fwmark. meshnet sends it back unchanged to delete or restore the rule, so that no selector is
+    lost and no untrusted name ends up in a command.
     """
 
     family: Family
@@ -60,7 +60,7 @@ class PolicyRule:
             ("fwmark", self.mark),
             ("iif", printable(self.incoming)),
             ("oif", printable(self.outgoing)),
-            ("lookup", self.table or None),  # a rule may also drop packets or skip other rules
+            ("lookup", self.table or None),  # the table is 0 for blackhole and goto rules
             ("pref", self.priority),
             ("protocol", self.protocol),
         )
@@ -92,7 +92,9 @@ class Route:
 
     def __str__(self) -> str:
         cidr = self.destination
-        destination = "default" if cidr.covers_all else cidr.address if cidr.is_single else str(cidr)
+        destination = cidr.address if cidr.is_single else str(cidr)
+        if cidr.covers_all:
+            destination = "default"
         selectors = (
             ("via", self.gateway),
             ("dev", printable(self.device)),
@@ -104,10 +106,10 @@ class Route:
 
 
 def is_localnet_marker(entry: PolicyRule | Route | LocalAddress) -> bool:
-    """Return whether ``entry`` is the marker route recording that meshnet enabled route_localnet.
+    """Return whether ``entry`` is the route that meshnet adds to remember that it enabled route_localnet.
 
-    A sysctl cannot be tagged with an owner. meshnet therefore adds this route when it turns the sysctl on, and turns
-    the sysctl off on removal only if the route exists.
+    The kernel does not record who set a sysctl. During cleanup, meshnet turns route_localnet off again only if this
+    route exists.
     """
     return isinstance(entry, Route) and entry.kind == LOCAL and entry.destination == LOOPBACK[4]
 
@@ -139,7 +141,8 @@ class RoutingChange:
     def line(self) -> str:
         """The equivalent ``ip -batch`` line."""
         entry = self.entry
-        suffix = " nodad" if isinstance(entry, LocalAddress) and (self.verb, entry.family) == ("add", 6) else ""
+        adds_ipv6_address = self.verb == "add" and isinstance(entry, LocalAddress) and entry.family == 6
+        suffix = " nodad" if adds_ipv6_address else ""  # skip duplicate address detection
         return f"{entry.ip_object} {self.verb} {entry}{suffix}"
 
     def __str__(self) -> str:

@@ -50,4 +50,4 @@ class ListeningSocket:
 
     def __str__(self) -> str:
         address = "*" if self.address is None else format_address(self.family, self.address)
-        return f"{f'[{address}]' if ':' in address else address}:{self.port}"
+        return f"[{address}]:{self.port}" if ":" in address else f"{address}:{self.port}"

@@ -106,13 +106,13 @@ class Inbound:
 
     @property
     def excluded_cidrs(self) -> tuple[Cidr, ...]:
-        """The CIDRs in ``exclude_sources``, skipping the ``node`` keyword if it has not been resolved yet."""
-        return tuple(client for client in self.exclude_sources if not isinstance(client, str))
+        """The CIDRs in ``exclude_sources``, which may also contain the keyword "node"."""
+        return tuple(source for source in self.exclude_sources if not isinstance(source, str))
 
     @property
     def excludes_node(self) -> bool:
-        """Whether ``exclude_sources`` contains the ``node`` keyword, which is its only possible string entry."""
-        return any(isinstance(client, str) for client in self.exclude_sources)
+        """Whether ``exclude_sources`` contains the keyword "node", meaning the addresses of the pod's node."""
+        return NODE in self.exclude_sources
 
 
 @value
@@ -149,7 +149,7 @@ class Outbound:
 
     @property
     def listeners(self) -> tuple[tuple[Transport, int], ...]:
-        """The (transport, proxy port) pair for each intercepted transport."""
+        """The (protocol, port) of each outbound listener of the proxy, such as ``("tcp", 15001)``."""
         if not self.active:
             return ()
         if self.udp_port is None:
@@ -188,7 +188,7 @@ class Interfaces:
 
 @value
 class Passthrough:
-    """Source addresses that the sidecar uses to reach the application when it does not preserve the client's."""
+    """The sidecar's source addresses for connections to the application, unless it uses the client's address."""
 
     ipv4: Cidr = parse_cidr(names.PASSTHROUGH4)
     ipv6: Cidr = parse_cidr(names.PASSTHROUGH6)
@@ -226,30 +226,30 @@ class Nftables:
 
 @value
 class Source:
-    """The file that a spec was loaded from, with the line numbers of its keys (``lines``) and list items (``items``).
+    """The file that a spec was loaded from, and the line number of each key and list item, by field path.
 
     All instances compare equal, so that source locations do not affect the equality of specs.
     """
 
     file: str = ""
-    lines: Mapping[str, int] = {}
-    items: Mapping[str, Sequence[int]] = {}
+    key_lines: Mapping[str, int] = {}
+    item_lines: Mapping[str, Sequence[int]] = {}
 
     def line_number(self, path: str) -> int:
         """Return the 1-based line of a path such as ``inbound.excludePorts[1]``.
 
         Falls back to the closest parent if the path does not appear in the file.
         """
-        while path and path not in self.lines:
+        while path and path not in self.key_lines:
             list_path, bracket, subscript = path.rpartition("[")
             index = subscript.removesuffix("]")
             if not bracket or not path.endswith("]"):
-                path = path.rpartition(".")[0]
-            elif index.isdecimal() and int(index) < len(self.items.get(list_path, ())):
-                return self.items[list_path][int(index)]
+                path, _, _ = path.rpartition(".")  # inbound.ports -> inbound
+            elif index.isdecimal() and int(index) < len(self.item_lines.get(list_path, ())):
+                return self.item_lines[list_path][int(index)]
             else:
-                path = list_path
-        return self.lines.get(path, 1)
+                path = list_path  # inbound.ports[1] -> inbound.ports
+        return self.key_lines.get(path, 1)
 
     def location(self, path: str) -> str:
         """Return ``file:line`` for a field path, or "" if the spec was not loaded from a file."""

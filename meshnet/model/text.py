@@ -1,4 +1,4 @@
-"""Text helpers: escape untrusted text, split rules into tokens, and format tables."""
+"""Escape untrusted text, and split iptables rules into tokens."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ MAX_DISPLAY_LENGTH = 400
 def printable(text: str, max_length: int = 60) -> str:
     """Truncate ``text`` to ``max_length`` characters and escape any that are unprintable."""
     truncated = text if len(text) <= max_length else text[: max_length - 1] + "…"
-    return (
-        truncated if truncated.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in truncated)
-    )
+    if truncated.isprintable():
+        return truncated
+    return "".join(char if char.isprintable() else ascii(char).strip("'") for char in truncated)
 
 
 def split_tokens(line: str) -> list[str]:
@@ -28,10 +28,12 @@ def split_tokens(line: str) -> list[str]:
     head, _, rest = line.partition('"')
     quoted_text, _, tail = rest.partition('"')
     # Fast path for the common case: one quoted comment and no escapes.
-    if rest.count('"') == 1 and "\\" not in line and head.endswith(" ") and quoted_text and tail[:1] in ("", " "):
+    is_separate_token = head.endswith(" ") and tail[:1] in ("", " ")
+    if rest.count('"') == 1 and "\\" not in line and quoted_text and is_separate_token:
         return [*head.split(), quoted_text, *tail.split()]
     tokens: list[str] = []
-    token, in_token, in_quotes, escaped = "", False, False, False
+    token = ""
+    in_token = in_quotes = escaped = False
     for char in line:
         if escaped:
             token, escaped = token + char, False
@@ -40,7 +42,8 @@ def split_tokens(line: str) -> list[str]:
         elif char == '"':
             in_quotes, in_token = not in_quotes, True
         elif char.isspace() and not in_quotes:
-            tokens += [token] if in_token else []
+            if in_token:
+                tokens.append(token)
             token, in_token = "", False
         else:
             token, in_token = token + char, True

@@ -23,59 +23,59 @@ if TYPE_CHECKING:
 
 else:
 
-    def assert_never(item):
+    def assert_never(unhandled):
         """Mark the unreachable branch of an exhaustive ``match``, like ``typing.assert_never``."""
-        raise AssertionError(f"unhandled value: {item!r}")
+        raise AssertionError(f"unhandled value: {unhandled!r}")
 
     def value(cls):
         """Make a class frozen and slotted, with one field per annotation. Inheritance is not supported."""
         namespace = {"__eq__": _eq, "__repr__": _repr} | cls.__dict__
-        names = tuple(namespace.get("__annotations__", ()))
-        defaults = {name: namespace.pop(name) for name in names if name in namespace}
+        field_names = tuple(namespace.get("__annotations__", ()))
+        defaults = {name: namespace.pop(name) for name in field_names if name in namespace}
         for key in ("__dict__", "__weakref__"):
             namespace.pop(key, None)
         if namespace.get("__hash__") is None:  # a class body that defines __eq__ alone sets __hash__ to None
             namespace["__hash__"] = _hash
         namespace |= {
-            "__slots__": names,
-            "__match_args__": names,
+            "__slots__": field_names,
+            "__match_args__": field_names,
             "__setattr__": _raise_frozen,
             "__delattr__": _raise_frozen,
             "__reduce__": _reduce,
-            "_key": attrgetter("__class__", *names),
+            "_comparison_key": attrgetter("__class__", *field_names),
         }
         value_class = type(cls)(cls.__name__, cls.__bases__, namespace)
-        value_class.__init__ = _make_init(value_class, names, defaults, "__post_init__" in namespace)
+        value_class.__init__ = _make_init(value_class, field_names, defaults, "__post_init__" in namespace)
         return value_class
 
 
-def replace(item: T, **changes: Any) -> T:
+def replace(instance: T, **changes: Any) -> T:
     """Return a copy of a ``@value`` instance with some fields changed. ``__post_init__`` validates the copy."""
-    names: tuple[str, ...] = type(item).__match_args__  # type: ignore[attr-defined]
-    fields = {name: getattr(item, name) for name in names}
-    unknown = sorted(set(changes) - set(names))
+    field_names: tuple[str, ...] = type(instance).__match_args__  # type: ignore[attr-defined]
+    fields = {name: getattr(instance, name) for name in field_names}
+    unknown = sorted(set(changes) - set(field_names))
     if unknown:
-        raise TypeError(f"{type(item).__name__} has no field {', '.join(unknown)}")
-    return type(item)(**{**fields, **changes})
+        raise TypeError(f"{type(instance).__name__} has no field {', '.join(unknown)}")
+    return type(instance)(**{**fields, **changes})
 
 
 def _make_init(
-    value_class: type, names: tuple[str, ...], defaults: dict[str, Any], has_post_init: bool
+    value_class: type, field_names: tuple[str, ...], defaults: dict[str, Any], has_post_init: bool
 ) -> Callable[..., None]:
     """Build the ``__init__`` method for a value class.
 
-    It is a closure because compiling generated source would take 60 us for each of the 66 classes loaded at start-up.
+    Unlike ``dataclasses``, this uses a closure instead of compiling source code, which saves about 4 ms at start-up.
     """
-    setters = [value_class.__dict__[name].__set__ for name in names]
-    field_count = len(names)
+    setters = [value_class.__dict__[name].__set__ for name in field_names]
+    field_count = len(field_names)
     required_count = field_count
-    while required_count and names[required_count - 1] in defaults:
+    while required_count and field_names[required_count - 1] in defaults:
         required_count -= 1
-    trailing_defaults = tuple(defaults[name] for name in names[required_count:])
+    trailing_defaults = tuple(defaults[name] for name in field_names[required_count:])
 
     def __init__(self: Any, *args: Any, **kwargs: Any) -> None:  # noqa: N807 (installed as a method)
         if kwargs or not required_count <= len(args) <= field_count:
-            args = _bind_arguments(value_class.__name__, names, defaults, args, kwargs)
+            args = _bind_arguments(value_class.__name__, field_names, defaults, args, kwargs)
         elif len(args) < field_count:
             args += trailing_defaults[len(args) - required_count :]
         for set_field, field_value in zip(setters, args):  # noqa: B905 (the lengths are equal here)
@@ -87,15 +87,19 @@ def _make_init(
 
 
 def _bind_arguments(
-    class_name: str, names: tuple[str, ...], defaults: dict[str, Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    class_name: str,
+    field_names: tuple[str, ...],
+    defaults: dict[str, Any],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
 ) -> tuple[Any, ...]:
     """Return all field values in order, combining positional arguments, keyword arguments and defaults.
 
     Raises TypeError if an argument is missing or unexpected.
     """
-    if len(args) > len(names):
-        raise TypeError(f"{class_name} takes {len(names)} fields, not {len(args)}")
-    remaining = names[len(args) :]
+    if len(args) > len(field_names):
+        raise TypeError(f"{class_name} takes {len(field_names)} fields, not {len(args)}")
+    remaining = field_names[len(args) :]
     if unexpected := [name for name in kwargs if name not in remaining]:
         raise TypeError(f"{class_name} got unexpected or duplicate fields: {', '.join(unexpected)}")
     if missing := [name for name in remaining if name not in kwargs and name not in defaults]:
@@ -110,11 +114,11 @@ def _raise_frozen(self: Any, name: str, *_: Any) -> None:
 def _eq(self: Any, other: Any) -> Any:
     if other.__class__ is not self.__class__:
         return NotImplemented
-    return self._key(self) == self._key(other)
+    return self._comparison_key(self) == self._comparison_key(other)
 
 
 def _hash(self: Any) -> int:
-    return hash(self._key(self))
+    return hash(self._comparison_key(self))
 
 
 def _repr(self: Any) -> str:

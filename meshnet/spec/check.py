@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from meshnet.model.cidr import LOOPBACK
 from meshnet.model.marks import FULL_MASK
-from meshnet.model.ports import PortRange
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from meshnet.model.cidr import Cidr
-    from meshnet.model.spec import Clients, Spec
+    from meshnet.model.ports import PortRange
+    from meshnet.model.spec import Spec
     from meshnet.spec.fields import Section
 
 SHORT_LIST_LENGTH = 32
@@ -37,37 +37,44 @@ def find_conflicts(spec: Spec) -> list[Conflict]:
     if _has_long_list(spec):  # checked first, because some checks take quadratic time
         from meshnet.spec.fields import SPEC
 
-        if too_long := list(_check_list_lengths(SPEC, spec, "")):
+        if too_long := list(_check_list_lengths(SPEC, spec, path_prefix="")):
             return too_long
     return [conflict for check in CHECKS for conflict in check(spec)]
 
 
-def _has_long_list(item: object) -> bool:
-    """Return whether ``item`` contains a list, at any depth, that might exceed its length limit.
+def _has_long_list(spec_part: object) -> bool:
+    """Return whether a spec, or any part of one, contains a list with more than SHORT_LIST_LENGTH entries.
 
-    This quick test avoids importing the field definitions for most specs.
+    Most specs don't, so they can skip the exact length check and the slow import that it needs.
     """
-    if isinstance(item, tuple):
-        return len(item) > SHORT_LIST_LENGTH or any(map(_has_long_list, item))
-    return any(_has_long_list(getattr(item, name)) for name in getattr(item, "__match_args__", ()))
+    if isinstance(spec_part, tuple):
+        return len(spec_part) > SHORT_LIST_LENGTH or any(map(_has_long_list, spec_part))
+    field_names = getattr(spec_part, "__match_args__", ())
+    return any(_has_long_list(getattr(spec_part, name)) for name in field_names)
 
 
-def _check_list_lengths(section: Section, instance: object, path: str) -> Iterator[Conflict]:
-    """Report each list in ``instance`` that exceeds the limit defined in ``section``. ``path`` prefixes the keys."""
+def _check_list_lengths(section: Section, instance: object, path_prefix: str) -> Iterator[Conflict]:
+    """Report every list that is too long in one section of a spec.
+
+    ``section`` defines the fields and their limits, and ``instance`` has their values. ``path_prefix`` is the section's
+    path, such as ``inbound.``.
+    """
     from meshnet.spec.fields import ScalarList, Section, SectionList
 
     for field in section.fields:
-        key, entries = f"{path}{field.key}", getattr(instance, field.attribute)
+        path, field_value = f"{path_prefix}{field.key}", getattr(instance, field.attribute)
         match field.shape:
             case Section():
-                yield from _check_list_lengths(field.shape, entries, f"{key}.")
+                yield from _check_list_lengths(field.shape, field_value, f"{path}.")
             case ScalarList(max_items=limit) | SectionList(max_items=limit) if (
-                not isinstance(entries, str) and len(entries) > limit
+                not isinstance(field_value, str) and len(field_value) > limit
             ):
-                yield Conflict(key, f"too many entries ({len(entries)})", f"the limit is {limit}", (_strip_index(key),))
-            case SectionList(entry=entry_section):
-                for index, entry in enumerate(entries):
-                    yield from _check_list_lengths(entry_section, entry, f"{key}[{index}].")
+                yield Conflict(
+                    path, f"too many entries ({len(field_value)})", f"the limit is {limit}", (_strip_index(path),)
+                )
+            case SectionList(entry_section=entry_section):
+                for index, entry in enumerate(field_value):
+                    yield from _check_list_lengths(entry_section, entry, f"{path}[{index}].")
 
 
 def find_problems(spec: Spec) -> list[tuple[str, str, str]]:
@@ -97,7 +104,7 @@ def _check_sidecar_identity(spec: Spec) -> Iterator[Conflict]:
         yield Conflict(
             "sidecar",
             f"no uid, gid or mark is set, so the proxy's own traffic would loop back to it ({reason})",
-            "set at least one, such as uids: [1337]",
+            "identify the proxy, for example with uids: [1337]",
             ("sidecar.uids", "sidecar.gids", "sidecar.mark", *enabled_fields),
         )
 
@@ -115,10 +122,11 @@ def _check_inbound_port_range(spec: Spec) -> Iterator[Conflict]:
 
 
 def _check_connect_to(spec: Spec) -> Iterator[Conflict]:
+    """Require an explicit port list if the proxy forwards inbound connections to localhost."""
     if spec.inbound.connect_to == "loopback" and spec.inbound.active and spec.inbound.ports == "*":
         yield Conflict(
             "inbound.connectTo",
-            "using loopback for all ports would expose every localhost-only service to clients",
+            '"loopback" requires a list of ports, or clients could reach every localhost-only service',
             "list the application's ports in inbound.ports, such as [8080]",
             ("inbound.connectTo", "inbound.mode", "inbound.ports"),
         )
@@ -141,45 +149,49 @@ def _check_marks(spec: Spec) -> Iterator[Conflict]:
         ("sidecar.mark", "marks.outbound"),
         ("marks.outbound", "marks.inbound"),
     ):
-        first_mark, second_mark = marks_by_path[path], marks_by_path[other_path]
-        if first_mark is not None and second_mark is not None and first_mark & mask == second_mark & mask:
-            message = f"mark {first_mark:#x} equals {other_path} after masking"
+        mark, other_mark = marks_by_path[path], marks_by_path[other_path]
+        if mark is not None and other_mark is not None and mark & mask == other_mark & mask:
+            message = f"mark {mark:#x} is the same as {other_path} once marks.mask is applied"
             yield Conflict(path, message, "use a different mark", (path, other_path, "marks.mask"))
 
 
 def _check_listener_ports(spec: Spec) -> Iterator[Conflict]:
     """Report proxy listeners that share a port. One would fail to start or receive the other's traffic."""
-    listeners: list[tuple[str, PortRange | int, tuple[str, ...]]] = []  # (field path, port, involved fields)
+    # Each listener is (field path, port, paths of the fields that enable the listener).
+    listeners: list[tuple[str, PortRange | int, tuple[str, ...]]] = []
     if spec.inbound.active:
-        listeners.append(("inbound.port", spec.inbound.port, ("inbound.port", "inbound.mode", "inbound.ports")))
+        listeners.append(("inbound.port", spec.inbound.port, ("inbound.mode", "inbound.ports")))
         # An inbound port range may include the tunnel port, as the usual 15006-15009 does. That is harmless, because
         # tunnel traffic is excluded before the redirect.
         if spec.inbound.tunnel_port is not None and spec.inbound.port.is_single:
-            listeners.append(("inbound.tunnelPort", spec.inbound.tunnel_port, ("inbound.tunnelPort", "inbound.mode")))
+            listeners.append(("inbound.tunnelPort", spec.inbound.tunnel_port, ("inbound.mode",)))
     if spec.outbound.active:
-        enabling_fields = "outbound.mode", "outbound.cidrs"
-        listeners.append(("outbound.port", spec.outbound.port, ("outbound.port", *enabling_fields)))
+        listeners.append(("outbound.port", spec.outbound.port, ("outbound.mode", "outbound.cidrs")))
         if spec.outbound.udp_port not in (None, spec.outbound.port):  # TCP and UDP may share a port number
-            listeners.append(("outbound.udpPort", spec.outbound.udp_port, ("outbound.udpPort", *enabling_fields)))
+            listeners.append(("outbound.udpPort", spec.outbound.udp_port, ("outbound.mode", "outbound.cidrs")))
     if spec.dns.capture != "off":
-        listeners.append(("dns.port", spec.dns.port, ("dns.port", "dns.capture")))
-    for index, (path, port, involved) in enumerate(listeners):
-        for other_path, other_port, other_involved in listeners[:index]:
-            if not isinstance(port, int) or (
-                other_port != port if isinstance(other_port, int) else not other_port.covers(port)
-            ):
-                continue
-            yield Conflict(
-                path, f"port {port} is already used by {other_path}", "use a different port", involved + other_involved
-            )
+        listeners.append(("dns.port", spec.dns.port, ("dns.capture",)))
+    for index, (path, port, enabled_by) in enumerate(listeners):
+        for other_path, other_port, other_enabled_by in listeners[:index]:
+            if _ports_overlap(port, other_port):
+                involved = (path, *enabled_by, other_path, *other_enabled_by)
+                yield Conflict(path, f"port {port} is already used by {other_path}", "use a different port", involved)
+
+
+def _ports_overlap(left: PortRange | int, right: PortRange | int) -> bool:
+    """Return whether two ports or port ranges have a port in common."""
+    left_first, left_last = (left, left) if isinstance(left, int) else (left.first, left.last)
+    right_first, right_last = (right, right) if isinstance(right, int) else (right.first, right.last)
+    return left_first <= right_last and right_first <= left_last
 
 
 def _check_client_address(spec: Spec) -> Iterator[Conflict]:
     """Require ``clientAddress`` and ``trustedPeers`` to be set together, so that clients cannot spoof addresses."""
-    inbound, fields = spec.inbound, ("inbound.clientAddress", "inbound.trustedPeers")
+    inbound = spec.inbound
+    fields = ("inbound.clientAddress", "inbound.trustedPeers")
     if inbound.client_address == "connection":
         if inbound.trusted_peers:
-            message = "has no effect when clientAddress is connection"
+            message = 'has no effect when inbound.clientAddress is "connection"'
             yield Conflict(
                 "inbound.trustedPeers", message, "set clientAddress to proxy-protocol or x-forwarded-for", fields
             )
@@ -207,7 +219,7 @@ def _check_client_address(spec: Spec) -> Iterator[Conflict]:
 
 
 def _check_loopback_ports(spec: Spec) -> Iterator[Conflict]:
-    """Report ``loopbackPorts`` entries that include a proxy port, where the proxy would connect to itself forever."""
+    """Reject the proxy's own ports in ``outbound.loopbackPorts``. Intercepting them would create a loop."""
     proxy_ports = {
         "inbound.port": spec.inbound.port if spec.inbound.active else None,
         "inbound.tunnelPort": spec.inbound.tunnel_port if spec.inbound.active else None,
@@ -215,21 +227,21 @@ def _check_loopback_ports(spec: Spec) -> Iterator[Conflict]:
         "outbound.udpPort": spec.outbound.udp_port,
         "dns.port": spec.dns.port if spec.dns.capture != "off" else None,
     }
-    for index, ports in enumerate(spec.outbound.loopback_ports):
-        for path, listener in proxy_ports.items():
-            proxy_range = PortRange(listener, listener) if isinstance(listener, int) else listener
-            if proxy_range is not None and ports.first <= proxy_range.last and proxy_range.first <= ports.last:
-                message = f"{ports} overlaps {path}, so the proxy would connect to itself"
+    for index, intercepted_range in enumerate(spec.outbound.loopback_ports):
+        for path, proxy_port in proxy_ports.items():
+            if proxy_port is not None and _ports_overlap(intercepted_range, proxy_port):
+                message = f"{intercepted_range} overlaps {path}, so the proxy would connect to itself"
                 involved = ("outbound.loopbackPorts", path)
-                yield Conflict(f"outbound.loopbackPorts[{index}]", message, f"leave out {proxy_range}", involved)
+                yield Conflict(f"outbound.loopbackPorts[{index}]", message, f"leave out {proxy_port}", involved)
 
 
 def _check_interfaces(spec: Spec) -> Iterator[Conflict]:
-    """Report interfaces that appear in more than one of ``exclude``, ``guest`` and the ``networks`` entries."""
+    """Report interfaces with conflicting settings, such as one that is in both ``exclude`` and ``guest``."""
     interfaces = spec.interfaces
     guests = [(f"interfaces.guest[{index}]", name) for index, name in enumerate(interfaces.guest)]
     networks = [
-        (f"interfaces.networks[{n}].interface", network.interface) for n, network in enumerate(interfaces.networks)
+        (f"interfaces.networks[{index}].interface", network.interface)
+        for index, network in enumerate(interfaces.networks)
     ]
     for path, name in (*guests, *networks):
         for excluded in interfaces.exclude:
@@ -252,16 +264,16 @@ def _check_interfaces(spec: Spec) -> Iterator[Conflict]:
 def _check_reject_with_guests(spec: Spec) -> Iterator[Conflict]:
     """Disallow ``otherwise: reject`` together with guest interfaces (those of VMs or nested containers).
 
-    The reject rules only see locally generated packets, and guest traffic is forwarded.
+    The reject rules are in OUTPUT, so they would miss guest traffic, which passes through FORWARD.
     """
     if spec.outbound.otherwise == "reject" and spec.interfaces.all_guests:
         field = "interfaces.guest" if spec.interfaces.guest else "interfaces.networks"
-        message = f"cannot reject traffic forwarded from a guest interface ({spec.interfaces.all_guests[0]})"
-        yield Conflict("outbound.otherwise", message, f"use direct, or remove {field}", ("outbound.otherwise", field))
+        message = f'"reject" cannot block traffic forwarded from interface {spec.interfaces.all_guests[0]}'
+        yield Conflict("outbound.otherwise", message, f'use "direct", or remove {field}', ("outbound.otherwise", field))
 
 
 def _check_networks(spec: Spec) -> Iterator[Conflict]:
-    """Require each interface network to have at most one CIDR per family, and no /0."""
+    """Require each ``interfaces.networks`` entry to have at most one CIDR per family, and no /0."""
     for index, network in enumerate(spec.interfaces.networks):
         first_by_family: dict[int, Cidr] = {}
         for cidr_index, cidr in enumerate(network.cidrs):
@@ -269,7 +281,7 @@ def _check_networks(spec: Spec) -> Iterator[Conflict]:
             if cidr.covers_all:
                 message = f"{cidr} covers every address, so no traffic would count as outbound"
                 yield Conflict(path, message, "use the CIDR of the interface's subnet", ("interfaces.networks",))
-            if cidr.family in first_by_family:  # a single rule can negate only one CIDR
+            if cidr.family in first_by_family:  # the generated rule uses "! -d CIDR", which takes only one CIDR
                 message = f"more than one IPv{cidr.family} CIDR ({first_by_family[cidr.family]} and {cidr})"
                 yield Conflict(path, message, "use a single CIDR that covers both", ("interfaces.networks",))
             first_by_family.setdefault(cidr.family, cidr)
@@ -281,12 +293,12 @@ def _pattern_covers(pattern: str, name: str) -> bool:
 
 
 def _strip_index(path: str) -> str:
-    """Return the part of a field path before its first list index."""
+    """Cut a field path at its first list index: ``inbound.ports[2]`` becomes ``inbound.ports``."""
     return path.partition("[")[0]
 
 
 def _check_ineffective_cidrs(spec: Spec) -> Iterator[Conflict]:
-    """Report ``outbound.cidrs`` entries that have no effect because they are excluded or loopback."""
+    """Report ``outbound.cidrs`` entries that are never intercepted: excluded CIDRs and loopback addresses."""
     if spec.outbound.cidrs == "*" or spec.profile == "istio":  # istio-iptables accepts such entries
         return
     excluded, loopback = frozenset(spec.outbound.exclude_cidrs), spec.outbound.loopback_cidr
@@ -310,20 +322,23 @@ def _check_families(spec: Spec) -> Iterator[Conflict]:
     """Report addresses whose family is not enabled in ``families``."""
     if spec.families == "auto" or spec.profile == "istio":  # Istio uses the same lists for IPv4 and IPv6 pods
         return
-    cidrs_by_path: dict[str, Clients] = {
+    cidrs_by_path: dict[str, Sequence[Cidr | str]] = {
         "inbound.excludeSources": spec.inbound.exclude_sources,
         "inbound.trustedPeers": spec.inbound.trusted_peers,
         "outbound.cidrs": () if spec.outbound.cidrs == "*" else spec.outbound.cidrs,
         "outbound.excludeCidrs": spec.outbound.exclude_cidrs,
         "dns.resolvers": spec.dns.resolvers,
-        **{f"interfaces.networks[{n}].cidrs": network.cidrs for n, network in enumerate(spec.interfaces.networks)},
+        **{
+            f"interfaces.networks[{index}].cidrs": network.cidrs
+            for index, network in enumerate(spec.interfaces.networks)
+        },
     }
     for path, cidrs in cidrs_by_path.items():
         for index, cidr in enumerate(cidrs):
             if not isinstance(cidr, str) and cidr.family not in spec.families:
                 entry = cidr.address if path == "dns.resolvers" else cidr
-                message = f"{entry} is IPv{cidr.family}, which is not enabled in families"
-                hint = f"remove the entry, or add ipv{cidr.family} to families"
+                message = f'{entry} is IPv{cidr.family}, but the "families" field does not include ipv{cidr.family}'
+                hint = f'remove the entry, or add ipv{cidr.family} to "families"'
                 yield Conflict(f"{path}[{index}]", message, hint, (_strip_index(path), "families"))
 
 
@@ -332,12 +347,12 @@ def _check_istio_profile(spec: Spec) -> Iterator[Conflict]:
     if spec.profile != "istio":
         return
     hint = "remove this field, or set profile to meshnet"
-    to_loopback = spec.inbound.connect_to == "loopback" and spec.inbound.original_source
+    needs_route_localnet = spec.inbound.connect_to == "loopback" and spec.inbound.original_source
     unsupported = (
         ("sidecar.mark", spec.sidecar.mark is not None, "identifies the sidecar only by uid and gid"),
         ("inbound.excludeSources", bool(spec.inbound.exclude_sources), "does not match on client addresses"),
         ("inbound.ownPod", not spec.inbound.own_pod, "always intercepts the sidecar's connections to its own pod"),
-        ("inbound.connectTo", to_loopback, "cannot route replies from 127.0.0.1 when originalSource is true"),
+        ("inbound.connectTo", needs_route_localnet, "cannot route replies from 127.0.0.1 when originalSource is true"),
         ("outbound.udpPort", spec.outbound.udp_port is not None, "intercepts UDP only for DNS"),
         ("outbound.otherwise", spec.outbound.otherwise != "direct", "never rejects traffic"),
         ("outbound.excludeUsers", bool(spec.outbound.exclude_users), "excludes only the sidecar's user"),
@@ -349,7 +364,7 @@ def _check_istio_profile(spec: Spec) -> Iterator[Conflict]:
             yield Conflict(path, f"not supported by the istio profile, which {reason}", hint, (path, "profile"))
     if spec.inbound.original_source and spec.inbound.mode == "redirect":
         message = "the istio profile preserves the client's address only in tproxy mode"
-        hint = "set this field to false, inbound.mode to tproxy, or profile to meshnet"
+        hint = "set inbound.mode to tproxy, or set this field to false, or use the meshnet profile"
         yield Conflict("inbound.originalSource", message, hint, ("inbound.originalSource", "inbound.mode", "profile"))
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from meshnet.model.errors import MAX_PROBLEMS, InvalidValue, SpecError
 from meshnet.model.spec import Source
 from meshnet.model.value import replace
-from meshnet.spec.fields import FIELDS, HEADER, SPEC, ScalarList, Section, SectionList, Single
+from meshnet.spec.fields import FIELDS, HEADER, SPEC, ScalarList, Section, SectionList, SingleValue
 from meshnet.spec.nodes import ListNode, Mapping, Scalar, describe_node, printable
-from meshnet.spec.problem import Problem
+from meshnet.spec.problem import ROOT_PATH, Problem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
     from meshnet.spec.fields import Field, ScalarType
     from meshnet.spec.nodes import Node
-
 
 MAX_KEYS = 100
 """Limit on the keys in one mapping. No section has over 20 fields, and an alias can repeat a mapping many times."""
@@ -32,26 +31,26 @@ class Decoder:
 
     def __init__(self, file: str = "") -> None:
         self.problems: list[Problem] = []
-        self.lines: dict[str, int] = {}
-        self.items: dict[str, list[int]] = {}
-        self.source = Source(file, self.lines, self.items)
+        self.key_lines: dict[str, int] = {}
+        self.item_lines: dict[str, list[int]] = {}
+        self.source = Source(file, self.key_lines, self.item_lines)
 
     def decode_spec(self, root: Mapping) -> Spec:
         """Decode and validate a spec. The result is only valid if ``problems`` is empty afterwards."""
         from meshnet.spec.check import find_conflicts
 
-        self.lines[""] = root.line
-        entries = self._nodes_by_key(root, "", [*HEADER, *(field.key for field in FIELDS)])
+        self.key_lines[ROOT_PATH] = root.line
+        entries = self._nodes_by_key(root, ROOT_PATH, valid_keys=[*HEADER, *(field.key for field in FIELDS)])
         for key, expected in HEADER.items():
             node = entries.pop(key, None)
             if node is None:
                 self._report(root.line, key, "missing required field", f"set it to {expected}")
             elif not isinstance(node, Scalar) or node.text != expected:
                 self._report(node.line, key, f"unknown {key} ({describe_node(node)})", f"use {expected}")
-        spec: Spec = replace(self._build_section(SPEC, entries, ""), source=self.source)
+        spec: Spec = replace(self._build_section(SPEC, entries, ROOT_PATH), source=self.source)
         if len(self.problems) >= MAX_PROBLEMS:
             return spec
-        # Skip conflicts that involve an invalid field, because they may be caused by its fallback value.
+        # An invalid field was replaced by its default, so a conflict that involves it may be a false alarm.
         invalid_paths = {problem.path.partition("[")[0] for problem in self.problems}
         for conflict in find_conflicts(spec):
             if not any(
@@ -62,9 +61,11 @@ class Decoder:
 
     def decode_document(self, section: Section, root: Mapping) -> Any:
         """Decode a document whose fields are defined by ``section``. Check ``problems`` before using the result."""
-        return self._build_section(section, self._nodes_by_key(root, "", [field.key for field in section.fields]), "")
+        entries = self._nodes_by_key(root, ROOT_PATH, valid_keys=[field.key for field in section.fields])
+        return self._build_section(section, entries, ROOT_PATH)
 
     def _build_section(self, section: Section, entries: dict[str, Node], path: str) -> Any:
+        """Decode a section's fields and return its object, such as an Inbound."""
         return section.factory(**self._decode_fields(section, entries, path))
 
     def _decode_fields(self, section: Section, entries: dict[str, Node], path: str) -> dict[str, object]:
@@ -77,7 +78,7 @@ class Decoder:
             try:
                 values[field.attribute] = self._decode_field(field, node, f"{path}.{field.key}" if path else field.key)
             except SpecError:
-                continue
+                continue  # the problem has already been recorded
         return values
 
     def _decode_field(self, field: Field, node: Node, path: str) -> object:
@@ -88,31 +89,30 @@ class Decoder:
                 return self._decode_scalar_list(field.shape, node, path)
             case SectionList():
                 return self._decode_section_list(field.shape, node, path)
-            case Single():
-                if field.shape.optional and isinstance(node, Scalar) and node.null:
+            case SingleValue():
+                if field.shape.optional and isinstance(node, Scalar) and node.is_null:
                     return None
-                return self._decode_scalar(field.shape.kind, node, path)
+                return self._decode_scalar(field.shape.scalar_type, node, path)
 
     def _decode_section(self, section: Section, node: Node, path: str) -> object:
-        if isinstance(node, Scalar) and node.null:
-            return section.factory()
+        if isinstance(node, Scalar) and node.is_null:
+            return section.factory()  # an empty section uses all defaults
         if not isinstance(node, Mapping):
             hint = f"use keys and values, such as {section.fields[0].key}: …"
             raise self._report(node.line, path, f"expected a mapping, got {describe_node(node)}", hint)
-        return self._build_section(
-            section, self._nodes_by_key(node, path, [field.key for field in section.fields]), path
-        )
+        entries = self._nodes_by_key(node, path, valid_keys=[field.key for field in section.fields])
+        return self._build_section(section, entries, path)
 
     def _decode_scalar_list(self, shape: ScalarList, node: Node, path: str) -> object:
-        """Decode a list of scalars into a tuple, or return the keyword (such as ``*``) given instead of a list."""
-        example = f"[{shape.kind.example}]"
+        """Decode a list of scalars into a tuple. Some fields also accept a keyword such as ``*``, returned as is."""
+        example = f"[{shape.scalar_type.example}]"
         hint = (
             f'use "{shape.keyword}" or a list, such as {example}' if shape.keyword else f"use a list, such as {example}"
         )
         if isinstance(node, Scalar):
             if shape.keyword and node.text == shape.keyword:
                 return shape.keyword
-            if node.null or not node.text:
+            if node.is_null or not node.text:
                 hint += "" if shape.min_items else ", or [] for none"
                 raise self._report(node.line, path, f"missing value ({describe_node(node)})", hint)
         if not isinstance(node, ListNode):
@@ -121,14 +121,17 @@ class Decoder:
             raise self._report(node.line, path, "list must not be empty", hint)
         self._check_length(node, path, shape.max_items)
         return self._decode_items(
-            lambda item, item_path: self._decode_scalar(shape.kind, item, item_path, empty_message="empty list item"),
+            lambda item, item_path: self._decode_scalar(
+                shape.scalar_type, item, item_path, empty_message="empty list item"
+            ),
             node,
             path,
         )
 
     def _decode_section_list(self, shape: SectionList, node: Node, path: str) -> object:
+        """Decode a list of mappings, such as ``outbound.excludeUsers``, into a tuple."""
         if not isinstance(node, ListNode):
-            is_empty = isinstance(node, Scalar) and (node.null or not node.text)
+            is_empty = isinstance(node, Scalar) and (node.is_null or not node.text)
             message = (
                 f"missing value ({describe_node(node)})" if is_empty else f"expected a list, got {describe_node(node)}"
             )
@@ -138,7 +141,7 @@ class Decoder:
         return self._decode_items(lambda item, item_path: self._decode_list_entry(shape, item, item_path), node, path)
 
     def _decode_list_entry(self, shape: SectionList, node: Node, path: str) -> object:
-        """Decode one mapping in a list of sections, checking that it has the required keys."""
+        """Decode one entry of a list of mappings, checking that it has the required keys."""
         if not isinstance(node, Mapping):
             raise self._report(
                 node.line,
@@ -147,16 +150,16 @@ class Decoder:
                 f"use an entry such as {_format_example(shape)}",
             )
         initial_problem_count = len(self.problems)
-        entries = self._nodes_by_key(node, path, [field.key for field in shape.entry.fields])
+        entries = self._nodes_by_key(node, path, [field.key for field in shape.entry_section.fields])
         for key in shape.required_keys:
             if key not in entries:
                 self._report(
                     node.line, f"{path}.{key}", "missing required field", f"add it, as in {_format_example(shape)}"
                 )
-        values = self._decode_fields(shape.entry, entries, path)
+        values = self._decode_fields(shape.entry_section, entries, path)
         if len(self.problems) > initial_problem_count:
             raise SpecError(path)
-        return shape.entry.factory(**values)
+        return shape.entry_section.factory(**values)
 
     def _check_length(self, node: ListNode, path: str, max_items: int) -> None:
         if len(node.items) > max_items:
@@ -166,7 +169,7 @@ class Decoder:
         self, decode_item: Callable[[Node, str], object], node: ListNode, path: str
     ) -> tuple[object, ...]:
         """Decode every item with ``decode_item(node, path)``. Raises SpecError if any is invalid or a duplicate."""
-        self.items[path] = [item.line for item in node.items]
+        self.item_lines[path] = [item.line for item in node.items]
         index_by_value: dict[object, int] = {}
         initial_problem_count = len(self.problems)
         for index, item in enumerate(node.items):
@@ -184,28 +187,31 @@ class Decoder:
             else:
                 index_by_value[decoded] = index
         if len(self.problems) > initial_problem_count:
-            raise SpecError(path)  # dropping only the invalid items would shift the indexes in later messages
+            # Skip the whole list. Removing items would make later error messages point at the wrong index.
+            raise SpecError(path)
         return tuple(index_by_value)
 
-    def _decode_scalar(self, kind: ScalarType, node: Node, path: str, empty_message: str = "missing value") -> object:
-        hint = f"use {kind.description}, such as {kind.example}"
+    def _decode_scalar(
+        self, scalar_type: ScalarType, node: Node, path: str, empty_message: str = "missing value"
+    ) -> object:
+        hint = f"use {scalar_type.description}, such as {scalar_type.example}"
         if not isinstance(node, Scalar):
             raise self._report(node.line, path, f"expected a single value, got {describe_node(node)}", hint)
-        if node.null or not node.text:
+        if node.is_null or not node.text:
             raise self._report(node.line, path, f"{empty_message} ({describe_node(node)})", hint)
-        if len(node.text) > kind.max_length or not node.text.isprintable():
-            raise self._report(
-                node.line, path, f"value is too long or has unprintable characters ({describe_node(node)})", hint
-            )
-        if not node.plain and not kind.allow_quotes:
+        if len(node.text) > scalar_type.max_length:
+            raise self._report(node.line, path, f"value is too long ({describe_node(node)})", hint)
+        if not node.text.isprintable():
+            raise self._report(node.line, path, f"value has unprintable characters ({describe_node(node)})", hint)
+        if not node.unquoted and not scalar_type.allow_quotes:
             raise self._report(
                 node.line,
                 path,
-                f'expected {kind.description}, got a string ("{describe_node(node)}")',
+                f'expected {scalar_type.description}, got a string ("{describe_node(node)}")',
                 "remove the quotes",
             )
         try:
-            return kind.parse(node.text)
+            return scalar_type.parse(node.text)
         except InvalidValue as error:
             raise self._report(node.line, path, error.message, error.hint) from None
 
@@ -216,8 +222,8 @@ class Decoder:
             return {}
         nodes: dict[str, Node] = {}
         prefix = f"{path}." if path else ""
-        for key, item in node.entries:
-            if not isinstance(key, Scalar) or key.null or not key.text:
+        for key, value_node in node.entries:
+            if not isinstance(key, Scalar) or key.is_null or not key.text:
                 self._report(
                     key.line, path, f"invalid key ({describe_node(key)})", f"use one of {', '.join(valid_keys)}"
                 )
@@ -229,11 +235,11 @@ class Decoder:
                     _unknown_key_hint(key, valid_keys),
                 )
             elif key.text in nodes:
-                message = f"duplicate key (first set on line {self.lines[prefix + key.text]})"
+                message = f"duplicate key (first set on line {self.key_lines[prefix + key.text]})"
                 self._report(key.line, prefix + key.text, message, "remove one of them")
             else:
-                nodes[key.text] = item
-                self.lines[prefix + key.text] = key.line
+                nodes[key.text] = value_node
+                self.key_lines[prefix + key.text] = key.line
         return nodes
 
     def _report(self, line: int, path: str, message: str, hint: str) -> SpecError:
@@ -243,14 +249,15 @@ class Decoder:
 
 
 def _format_example(shape: SectionList) -> str:
+    """Return a sample list entry as inline YAML, for use in a hint."""
     from meshnet.spec.dump import format_section
 
-    return format_section(shape.entry, shape.example, shape.required_keys)
+    return format_section(shape.entry_section, shape.example, shape.required_keys)
 
 
 def _paths_overlap(path: str, other: str) -> bool:
-    """Return whether two field paths are equal or one contains the other. An empty ``other`` is the root."""
-    return path == other or other == "" or path.startswith(f"{other}.") or other.startswith(f"{path}.")
+    """Return whether two field paths are equal or nested, like ``inbound`` and ``inbound.port``."""
+    return path == other or other == ROOT_PATH or path.startswith(f"{other}.") or other.startswith(f"{path}.")
 
 
 def _unknown_key_hint(key: Scalar, valid_keys: list[str]) -> str:
@@ -262,10 +269,9 @@ def _unknown_key_hint(key: Scalar, valid_keys: list[str]) -> str:
     suggestion = closest_match(key.text, valid_keys)
     if suggestion:
         return f"did you mean {suggestion}?"
-    sections = [field for field in FIELDS if isinstance(field.shape, Section)]
     other_paths = [
         f"{field.key}.{subfield.key}"
-        for field in sections
+        for field in FIELDS
         if isinstance(field.shape, Section)
         for subfield in field.shape.fields
         if subfield.key == key.text

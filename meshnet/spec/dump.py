@@ -33,33 +33,34 @@ def to_yaml(spec: Spec) -> str:
         if isinstance(field.shape, Section):
             lines.append(f"{field.key}:")
             for subfield in field.shape.fields:
-                lines += _format_field(f"  {subfield.key}", subfield, document[field.key][subfield.key])
+                lines += _format_field(subfield, document[field.key][subfield.key], indent="  ")
         else:
-            lines += _format_field(field.key, field, document[field.key])
+            lines += _format_field(field, document[field.key])
     return "\n".join(lines) + "\n"
 
 
-def format_section(section: Section, instance: object, keys: tuple[str, ...] = ()) -> str:
-    """Format ``instance`` as an inline YAML mapping. If ``keys`` is given, include only those fields."""
-    return _format_mapping(section, dump_section(section, instance), keys)
+def format_section(section: Section, instance: object, only_keys: tuple[str, ...] = ()) -> str:
+    """Format a section's values as inline YAML, such as ``{uids: [106]}``. ``only_keys`` selects the fields."""
+    return _format_mapping(section, dump_section(section, instance), only_keys)
 
 
-def dump_scalar(kind: ScalarType, item: object) -> str | int | bool | None:
+def dump_scalar(scalar_type: ScalarType, scalar: object) -> str | int | bool | None:
     """Convert a scalar spec value, such as a Cidr or PortRange, to JSON-compatible data."""
-    match item:
+    match scalar:
         case PortRange() | IdRange():
-            return item.first if item.first == item.last else str(item)
+            return scalar.first if scalar.first == scalar.last else str(scalar)
         case Cidr():
-            return str(item) if kind.key in ("cidr", "client", "loopbackCidr") else item.address
-        case int() if kind.key == FAMILY.key:
-            return f"ipv{item}"
+            shows_prefix = scalar_type.key in ("cidr", "client", "loopbackCidr")
+            return str(scalar) if shows_prefix else scalar.address
+        case int() if scalar_type.key == FAMILY.key:
+            return f"ipv{scalar}"
         case str() | int() | None:
-            return item
-    raise TypeError(f"cannot serialise {item!r} as a spec value of type {kind.key}")
+            return scalar
+    raise TypeError(f"cannot serialise {scalar!r} as a spec value of type {scalar_type.key}")
 
 
 def dump_section(section: Section, instance: object) -> dict[str, Any]:
-    """Convert ``instance``, whose fields are defined by ``section``, to JSON-compatible data."""
+    """Convert part of a spec, such as an Inbound, to a JSON-compatible dict. ``section`` defines its fields."""
     data: dict[str, Any] = {}
     for field in section.fields:
         field_value = getattr(instance, field.attribute)
@@ -67,28 +68,24 @@ def dump_section(section: Section, instance: object) -> dict[str, Any]:
             case Section():
                 data[field.key] = dump_section(field.shape, field_value)
             case SectionList():
-                data[field.key] = [dump_section(field.shape.entry, entry) for entry in field_value]
+                data[field.key] = [dump_section(field.shape.entry_section, entry) for entry in field_value]
             case ScalarList() if not isinstance(field_value, str):
-                data[field.key] = [dump_scalar(field.shape.kind, entry) for entry in field_value]
+                data[field.key] = [dump_scalar(field.shape.scalar_type, entry) for entry in field_value]
             case _:
-                data[field.key] = dump_scalar(field.shape.kind, field_value)
+                data[field.key] = dump_scalar(field.shape.scalar_type, field_value)
     return data
 
 
-def _format_field(key: str, field: Field, data: object) -> list[str]:
-    """Return the YAML lines for a field. ``key`` includes its indentation.
-
-    Long lists and lists of sections get one line per entry.
-    """
-    indent = " " * (len(key) - len(key.lstrip()) + 2)
-    line = f"{key}: {_format_value(field, data)}"
-    has_sections = isinstance(field.shape, SectionList) and data
-    if not isinstance(data, list) or (len(line) <= MAX_LINE_LENGTH and not has_sections):
+def _format_field(field: Field, data: object, indent: str = "") -> list[str]:
+    """Return the YAML lines for a field. Long lists and lists of mappings get one line per entry."""
+    line = f"{indent}{field.key}: {_format_value(field, data)}"
+    if isinstance(field.shape, SectionList) and isinstance(data, list) and data:
+        entries = [_format_mapping(field.shape.entry_section, entry) for entry in data]
+    elif isinstance(field.shape, ScalarList) and isinstance(data, list) and len(line) > MAX_LINE_LENGTH:
+        entries = [_format_scalar(field.shape.scalar_type, entry) for entry in data]
+    else:
         return [line]
-    return [
-        f"{key}:",
-        *(f"{indent}- {_format_value(field, [entry])[1:-1]}" for entry in data),
-    ]  # [1:-1] drops the brackets
+    return [f"{indent}{field.key}:", *(f"{indent}  - {entry}" for entry in entries)]
 
 
 def _format_value(field: Field, data: Any) -> str:
@@ -96,24 +93,25 @@ def _format_value(field: Field, data: Any) -> str:
     shape = field.shape
     assert not isinstance(shape, Section)
     if isinstance(shape, SectionList):
-        return f"[{', '.join(_format_mapping(shape.entry, entry) for entry in data)}]"
+        return f"[{', '.join(_format_mapping(shape.entry_section, entry) for entry in data)}]"
     if isinstance(data, list):
-        return f"[{', '.join(_format_scalar(shape.kind, entry) for entry in data)}]"
-    return _format_scalar(shape.kind, data)
+        return f"[{', '.join(_format_scalar(shape.scalar_type, entry) for entry in data)}]"
+    return _format_scalar(shape.scalar_type, data)
 
 
-def _format_mapping(section: Section, data: dict[str, Any], keys: tuple[str, ...] = ()) -> str:
-    fields = [field for field in section.fields if not keys or field.key in keys]
-    return f"{{{', '.join(f'{field.key}: {_format_value(field, data[field.key])}' for field in fields)}}}"
+def _format_mapping(section: Section, data: dict[str, Any], only_keys: tuple[str, ...] = ()) -> str:
+    fields = [field for field in section.fields if not only_keys or field.key in only_keys]
+    pairs = [f"{field.key}: {_format_value(field, data[field.key])}" for field in fields]
+    return "{" + ", ".join(pairs) + "}"
 
 
-def _format_scalar(kind: ScalarType, item: object) -> str:
+def _format_scalar(scalar_type: ScalarType, scalar: object) -> str:
     """Format a YAML scalar. Strings are quoted unless they are lower-case words with no special meaning in YAML."""
-    if item is None or isinstance(item, bool):
-        return {None: "null", True: "true", False: "false"}[item]
-    if isinstance(item, int):
-        return f"{item:#x}" if kind.key == MARK.key else str(item)
-    text = str(item)
+    if scalar is None or isinstance(scalar, bool):
+        return {None: "null", True: "true", False: "false"}[scalar]
+    if isinstance(scalar, int):
+        return f"{scalar:#x}" if scalar_type.key == MARK.key else str(scalar)
+    text = str(scalar)
     letters = text.replace("-", "")
     if letters.isalpha() and letters.islower() and text[0] != "-" and text not in YAML_KEYWORDS:
         return text

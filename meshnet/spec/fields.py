@@ -67,10 +67,10 @@ class ScalarType:
 
 
 @value
-class Single:
+class SingleValue:
     """The shape of a field with one scalar value. If ``optional``, the value may be null."""
 
-    kind: ScalarType
+    scalar_type: ScalarType
     optional: bool = False
 
 
@@ -78,7 +78,7 @@ class Single:
 class ScalarList:
     """The shape of a field with a list of scalars. ``keyword``, such as ``*``, may be given instead of a list."""
 
-    kind: ScalarType
+    scalar_type: ScalarType
     max_items: int
     keyword: str = ""
     min_items: int = 0
@@ -96,7 +96,7 @@ class Section:
 class SectionList:
     """The shape of a field with a list of mappings. ``example`` is an entry with only the required keys set."""
 
-    entry: Section
+    entry_section: Section
     max_items: int
     required_keys: tuple[str, ...]
     example: object
@@ -105,7 +105,7 @@ class SectionList:
 @value
 class Field:
     key: str
-    shape: Single | ScalarList | Section | SectionList
+    shape: SingleValue | ScalarList | Section | SectionList
     description: str = ""
 
     @property
@@ -115,13 +115,15 @@ class Field:
 
 
 def parse_family(text: str) -> int:
-    return 6 if scalars.choice("ipv4", "ipv6")(text) == "ipv6" else 4
+    """Return 4 for "ipv4" and 6 for "ipv6". Raises InvalidValue for any other text."""
+    parse_family_name = scalars.choice("ipv4", "ipv6")
+    return 6 if parse_family_name(text) == "ipv6" else 4
 
 
 PORT = ScalarType("port", "a port", "80", parse_port)
 PORTS = ScalarType("ports", "a port or a range", "9000-9100", parse_port_range)
 CIDR = ScalarType("cidr", "a CIDR", "10.0.0.0/8", parse_cidr)
-CLIENT = ScalarType("client", "a CIDR or node", "10.0.0.0/8", scalars.parse_source)
+CLIENT = ScalarType("client", 'a CIDR or "node"', "10.0.0.0/8", scalars.parse_source)
 ADDRESS = ScalarType("address", "an address", "10.0.0.10", scalars.parse_host_address)
 LOOPBACK = ScalarType("loopbackCidr", "a loopback CIDR", "127.0.0.1/32", scalars.parse_loopback_cidr)
 PASSTHROUGH4 = ScalarType("passthroughIpv4", "a loopback address", "127.0.0.6", scalars.parse_passthrough4)
@@ -152,7 +154,7 @@ SIDECAR = (
     Field("gids", ScalarList(ID, MAX_IDS), "Group ids of the proxy. Their outbound traffic is never intercepted."),
     Field(
         "mark",
-        Single(MARK, optional=True),
+        SingleValue(MARK, optional=True),
         "Packet mark that the proxy sets on its sockets, or null if it sets none. Must fit in marks.mask.",
     ),
 )
@@ -160,13 +162,13 @@ SIDECAR = (
 INBOUND = (
     Field(
         "mode",
-        Single(INBOUND_MODE),
-        "How inbound traffic reaches the proxy: redirect rewrites the destination address, tproxy preserves it, and "
-        "none disables inbound interception.",
+        SingleValue(INBOUND_MODE),
+        'How inbound traffic reaches the proxy. "redirect" rewrites the destination address, "tproxy" preserves it, '
+        'and "none" disables inbound interception.',
     ),
     Field(
         "port",
-        Single(PORTS),
+        SingleValue(PORTS),
         "The proxy's port for inbound connections. In redirect mode it can be a range, such as 15006-15009.",
     ),
     Field(
@@ -177,42 +179,42 @@ INBOUND = (
     Field(
         "excludePorts",
         ScalarList(PORTS, MAX_PORTS),
-        "Destination ports to exclude from interception. Takes precedence over ports.",
+        "Destination ports to exclude from interception. Takes precedence over inbound.ports.",
     ),
     Field(
         "excludeSources",
         ScalarList(CLIENT, MAX_CIDRS),
-        "Client CIDRs to exclude from interception. The keyword node means the addresses that the node uses to connect "
-        "to the pod, for example for kubelet probes.",
+        'Client CIDRs to exclude from interception. The keyword "node" means the addresses that the node uses to '
+        "connect to the pod, for example for kubelet probes.",
     ),
     Field(
         "tunnelPort",
-        Single(PORT, optional=True),
+        SingleValue(PORT, optional=True),
         "The proxy's tunnel port, or null for none. Peers connect to it directly, so it is not intercepted.",
     ),
     Field(
         "originalSource",
-        Single(BOOL),
-        "Whether the application sees the client's address. If false, it sees the passthrough address.",
+        SingleValue(BOOL),
+        "Whether the application sees the client's address. If false, it sees passthrough.ipv4 or passthrough.ipv6.",
     ),
     Field(
         "connectTo",
-        Single(CONNECT_TO),
-        "Where the proxy connects to the application: original is the client's destination address, and loopback is "
-        "127.0.0.1 or ::1 on the same port. Use loopback, with an explicit ports list, if the application listens only "
-        "on localhost.",
+        SingleValue(CONNECT_TO),
+        'The address at which the proxy reaches the application. "original" is the address that the client connected '
+        'to. "loopback" is 127.0.0.1 or ::1, for applications that listen only on localhost. It requires an explicit '
+        "inbound.ports list.",
     ),
     Field(
         "ownPod",
-        Single(BOOL),
+        SingleValue(BOOL),
         "Whether connections from the proxy to the pod's own addresses are intercepted as inbound traffic. Set it to "
-        "false if the proxy connects to the application without a mark or the passthrough address.",
+        "false if the proxy uses neither a mark nor a passthrough address to connect to the application.",
     ),
     Field(
         "clientAddress",
-        Single(CLIENT_ADDRESS),
-        "Where the proxy gets the client's address: connection uses the TCP peer address. Behind a load balancer, use "
-        "proxy-protocol or x-forwarded-for to read it from that header.",
+        SingleValue(CLIENT_ADDRESS),
+        'Where the proxy gets the client address from. "connection" uses the TCP peer address. Behind a load balancer, '
+        'use "proxy-protocol" or "x-forwarded-for" to read the address from that header.',
     ),
     Field(
         "trustedPeers",
@@ -230,7 +232,7 @@ EXCLUDED_USER = (
     ),
     Field(
         "transport",
-        Single(TRANSPORT),
+        SingleValue(TRANSPORT),
         "Transport protocol to exclude.",
     ),
 )
@@ -238,13 +240,13 @@ EXCLUDED_USER = (
 OUTBOUND = (
     Field(
         "mode",
-        Single(OUTBOUND_MODE),
-        "How outbound traffic reaches the proxy. Use none to disable outbound interception.",
+        SingleValue(OUTBOUND_MODE),
+        'How outbound traffic reaches the proxy. Use "none" to disable outbound interception.',
     ),
-    Field("port", Single(PORT), "The proxy's port for outbound connections."),
+    Field("port", SingleValue(PORT), "The proxy's port for outbound connections."),
     Field(
         "udpPort",
-        Single(PORT, optional=True),
+        SingleValue(PORT, optional=True),
         "The proxy's port for outbound UDP, which is intercepted for the same destinations as TCP. If null, UDP is not "
         "intercepted, except by DNS capture.",
     ),
@@ -256,13 +258,17 @@ OUTBOUND = (
     Field(
         "excludeCidrs",
         ScalarList(CIDR, MAX_CIDRS),
-        "Destination CIDRs to exclude from interception. Takes precedence over cidrs and ports.",
+        "Destination CIDRs to exclude from interception. Takes precedence over outbound.cidrs and outbound.ports.",
     ),
-    Field("ports", ScalarList(PORTS, MAX_PORTS), "Destination ports to intercept even if the address is not in cidrs."),
+    Field(
+        "ports",
+        ScalarList(PORTS, MAX_PORTS),
+        "Destination ports to intercept even if the address is not in outbound.cidrs.",
+    ),
     Field(
         "excludePorts",
         ScalarList(PORTS, MAX_PORTS),
-        "Destination ports to exclude from interception. Takes precedence over cidrs and ports.",
+        "Destination ports to exclude from interception. Takes precedence over outbound.cidrs and outbound.ports.",
     ),
     Field(
         "groups",
@@ -272,7 +278,7 @@ OUTBOUND = (
     Field(
         "excludeGroups",
         ScalarList(ID, MAX_IDS),
-        "Group ids to exclude from interception. Takes precedence over groups.",
+        "Group ids to exclude from interception. Takes precedence over outbound.groups.",
     ),
     Field(
         "excludeUsers",
@@ -281,7 +287,7 @@ OUTBOUND = (
     ),
     Field(
         "loopbackCidr",
-        Single(LOOPBACK),
+        SingleValue(LOOPBACK),
         "The part of 127.0.0.0/8 that is treated as loopback. Traffic to it is only intercepted on loopbackPorts.",
     ),
     Field(
@@ -291,20 +297,20 @@ OUTBOUND = (
     ),
     Field(
         "otherwise",
-        Single(OTHERWISE),
-        "What happens to traffic that is neither intercepted nor excluded: direct lets it through, and reject blocks "
-        "it immediately with a TCP reset or an ICMP error.",
+        SingleValue(OTHERWISE),
+        'What happens to traffic that is neither intercepted nor excluded. "direct" lets it through, and "reject" '
+        "blocks it immediately with a TCP reset or an ICMP error.",
     ),
 )
 
 DNS = (
     Field(
         "capture",
-        Single(CAPTURE),
-        'Which DNS queries (port 53, UDP and TCP) go to the proxy: none ("off"), queries to the servers in '
-        "dns.resolvers (resolvers), or every query (all).",
+        SingleValue(CAPTURE),
+        'Which DNS queries (port 53, UDP and TCP) go to the proxy. "all" captures every query, "resolvers" captures '
+        'only queries to the servers in dns.resolvers, and "off" disables DNS capture.',
     ),
-    Field("port", Single(PORT), "The proxy's port for DNS queries."),
+    Field("port", SingleValue(PORT), "The proxy's port for DNS queries."),
     Field(
         "resolvers",
         ScalarList(ADDRESS, MAX_RESOLVERS),
@@ -313,7 +319,7 @@ DNS = (
 )
 
 NETWORK = (
-    Field("interface", Single(INTERFACE), "Interface name. A trailing + matches any suffix."),
+    Field("interface", SingleValue(INTERFACE), "Interface name. A trailing + matches any suffix."),
     Field(
         "cidrs", ScalarList(CIDR, 2, min_items=1), "The interface's subnet, with at most one CIDR per address family."
     ),
@@ -346,40 +352,44 @@ INTERFACES = (
 PASSTHROUGH = (
     Field(
         "ipv4",
-        Single(PASSTHROUGH4),
-        "IPv4 source address that the proxy uses to reach the application when it does not preserve the client's.",
+        SingleValue(PASSTHROUGH4),
+        "The proxy's IPv4 source address for connections to the application, unless it uses the client's address.",
     ),
-    Field("ipv6", Single(PASSTHROUGH6), "The IPv6 equivalent. meshnet adds it to the loopback interface."),
+    Field("ipv6", SingleValue(PASSTHROUGH6), "The IPv6 equivalent. meshnet adds it to the loopback interface."),
 )
 
 MARKS = (
-    Field("inbound", Single(MARK), "Mark for inbound connections. Must fit in mask."),
-    Field("outbound", Single(MARK), "Mark for outbound connections. Must fit in mask."),
-    Field("mask", Single(MARK), "The bits of a packet's mark that meshnet reads and writes. Other bits are preserved."),
+    Field("inbound", SingleValue(MARK), "Mark for inbound connections. Must fit in marks.mask."),
+    Field("outbound", SingleValue(MARK), "Mark for outbound connections. Must fit in marks.mask."),
+    Field(
+        "mask",
+        SingleValue(MARK),
+        "The bits of a packet's mark that meshnet reads and writes. Other bits are preserved.",
+    ),
 )
 
 ROUTING = (
     Field(
         "table",
-        Single(TABLE),
+        SingleValue(TABLE),
         "Routing table for the local route that tproxy mode and inbound.originalSource require.",
     ),
 )
 
-NFTABLES = (Field("table", Single(NFT_TABLE), "Name of the inet table that the nftables backend creates."),)
+NFTABLES = (Field("table", SingleValue(NFT_TABLE), "Name of the inet table that the nftables backend creates."),)
 
 FIELDS = (
-    Field("name", Single(NAME), "Name of the spec."),
+    Field("name", SingleValue(NAME), "Name of the spec."),
     Field(
         "profile",
-        Single(PROFILE),
+        SingleValue(PROFILE),
         "Which rules to generate: meshnet's own, or exactly the rules of istio-iptables. See profiles.md for the "
         "differences.",
     ),
     Field(
         "families",
         ScalarList(FAMILY, 2, keyword="auto", min_items=1),
-        "Address families to generate rules for. Use auto to detect them from the namespace.",
+        'Address families to generate rules for. Use "auto" to detect them from the namespace.',
     ),
     Field("sidecar", Section(Sidecar, SIDECAR), "Identifies the proxy's own traffic, so that it is not intercepted."),
     Field("inbound", Section(Inbound, INBOUND), "Traffic that enters the pod."),
@@ -393,12 +403,12 @@ FIELDS = (
     ),
     Field("marks", Section(Marks, MARKS), "Packet and connection marks, hexadecimal or decimal."),
     Field("routing", Section(Routing, ROUTING), "Policy routing."),
-    Field("dropInvalid", Single(BOOL), "Whether to drop packets whose conntrack state is INVALID."),
+    Field("dropInvalid", SingleValue(BOOL), "Whether to drop packets whose conntrack state is INVALID."),
     Field(
         "enrol",
-        Single(ENROL),
-        "How to treat connections that were open before the rules were applied: new-connections lets them continue, "
-        "and any-segment intercepts them mid-stream, which breaks them.",
+        SingleValue(ENROL),
+        'How to treat connections that were open before the rules were applied. With "new-connections", they continue '
+        'without the proxy. With "any-segment", they are intercepted mid-stream, which breaks them.',
     ),
     Field("nftables", Section(Nftables, NFTABLES), "Settings for the nftables backend."),
 )

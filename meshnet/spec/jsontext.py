@@ -23,11 +23,12 @@ def decode(text: str) -> Any:
     """
     try:
         start = len(text) - len(text.lstrip(WHITESPACE))
-        data, end = _make_scanner()(text, start)
+        scan = _make_scanner()
+        data, end = scan(text, start)
         if not text[end:].strip(WHITESPACE):
             return data
     except (StopIteration, SystemError):
-        pass  # a syntax error; the scanner raises SystemError if JSONDecodeError has not been imported
+        pass  # the C scanner signals a syntax error with either of these while ``json`` is not imported
     except RecursionError:
         raise ValueError("nested too deeply") from None
     raise ValueError(_describe_syntax_error(text))
@@ -35,10 +36,12 @@ def decode(text: str) -> Any:
 
 def encode(data: Any) -> str:
     """Return ``data`` as single-line, ASCII-only JSON."""
-    return "".join(_make_encoder()(data, 0))
+    encode_chunks = _make_encoder()
+    indent_level = 0
+    return "".join(encode_chunks(data, indent_level))
 
 
-class _Settings:
+class _ScannerSettings:
     """The ``json.JSONDecoder`` attributes that ``_json.make_scanner`` requires."""
 
     strict = True
@@ -50,6 +53,7 @@ class _Settings:
 
     @staticmethod
     def parse_constant(name: str) -> None:
+        """Reject NaN, Infinity and -Infinity."""
         raise ValueError(f"{name} is not valid JSON")
 
 
@@ -60,10 +64,10 @@ def _make_scanner() -> Callable[[str, int], tuple[Any, int]]:
     except ImportError:
         import json
 
-        decoder: Any = json.JSONDecoder(parse_constant=_Settings.parse_constant)
+        decoder: Any = json.JSONDecoder(parse_constant=_ScannerSettings.parse_constant)
         return decoder.scan_once  # type: ignore[no-any-return]
     make_scanner: Any = _json.make_scanner
-    return make_scanner(_Settings)  # type: ignore[no-any-return]
+    return make_scanner(_ScannerSettings)  # type: ignore[no-any-return]
 
 
 def _make_encoder() -> Callable[[Any, int], tuple[str, ...]]:
@@ -75,9 +79,16 @@ def _make_encoder() -> Callable[[Any, int], tuple[str, ...]]:
 
         return lambda data, _: (json.dumps(data),)
     make_encoder: Any = _json.make_encoder
-    # Arguments: markers, default, encoder, indent, key_separator, item_separator, sort_keys, skipkeys, allow_nan.
     return make_encoder(  # type: ignore[no-any-return]
-        None, None, _json.encode_basestring_ascii, None, ": ", ", ", False, False, False
+        markers=None,
+        default=None,
+        encoder=_json.encode_basestring_ascii,
+        indent=None,
+        key_separator=": ",
+        item_separator=", ",
+        sort_keys=False,
+        skipkeys=False,
+        allow_nan=False,
     )
 
 

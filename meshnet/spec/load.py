@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.model.errors import SpecError
 from meshnet.spec.decode import Decoder
-from meshnet.spec.nodes import Mapping, Scalar, describe_node, to_node
+from meshnet.spec.nodes import NO_LINE, Mapping, Scalar, describe_node, to_node
 from meshnet.spec.problem import to_spec_error
 
 TYPE_CHECKING = False
@@ -15,28 +15,26 @@ if TYPE_CHECKING:
     from meshnet.spec.fields import Section
 
 
-def load_body(body: object, name: str) -> Spec:
+def load_data(data: object, name: str) -> Spec:
     """Load a spec from parsed JSON data, in which ``apiVersion`` and ``kind`` are optional.
 
-    Raises SpecError listing every problem. ``name`` prefixes the field paths in its messages.
+    Raises SpecError listing every problem. Each message starts with ``name``, as in ``NAME.inbound.port``.
     """
     from meshnet.spec.fields import HEADER
 
     try:
-        tree = to_node(body)
+        tree = to_node(data)
     except RecursionError:
         raise SpecError([f"{name}: nested too deeply: a spec has at most six levels"]) from None
     if not isinstance(tree, Mapping):
         raise SpecError([f"{name}: expected a mapping of spec fields, got {describe_node(tree)}"])
     # Add apiVersion and kind if they are missing. If present, they are validated as usual.
     present_keys = {key.text for key, _ in tree.entries if isinstance(key, Scalar)}
-    header = [(Scalar(0, key), Scalar(0, text)) for key, text in HEADER.items() if key not in present_keys]
+    header = [(Scalar(NO_LINE, key), Scalar(NO_LINE, text)) for key, text in HEADER.items() if key not in present_keys]
     decoder = Decoder(name)
-    spec = decoder.decode_spec(Mapping(0, [*header, *tree.entries]))
+    spec = decoder.decode_spec(Mapping(NO_LINE, [*header, *tree.entries]))
     if decoder.problems:
-        raise SpecError(
-            [": ".join((f"{name}.{problem.path}", problem.message, problem.hint)) for problem in decoder.problems]
-        )
+        raise SpecError([f"{name}.{problem.path}: {problem.message}: {problem.hint}" for problem in decoder.problems])
     return spec
 
 
@@ -54,8 +52,8 @@ def load_text(text: str, file: str) -> Spec:
     return spec
 
 
-def load_section(section: Section, text: str, file: str) -> Any:
-    """Load YAML or JSON text that is not a spec, such as a lab scenario, using the fields in ``section``.
+def load_document(section: Section, text: str, file: str) -> Any:
+    """Load another kind of YAML or JSON document, such as a lab scenario. ``section`` defines its fields.
 
     Returns the object built by ``section.factory``. Raises SpecError listing every problem.
     """

@@ -12,9 +12,11 @@ MAX_COMPARED_LENGTH = 64
 
 
 def closest_match(text: str, candidates: Iterable[str]) -> str:
-    """Return the candidate most similar to ``text``, or "" if all differ in over a third of the characters."""
-    normalised = _normalise(text[: 2 * MAX_COMPARED_LENGTH])[:MAX_COMPARED_LENGTH]
-    best, best_distance = "", 1 + max(1, len(normalised) // 3)
+    """Return the candidate most similar to ``text``, or "" if none is close enough to suggest."""
+    text = text[: 2 * MAX_COMPARED_LENGTH]  # leave room for the separators that _normalise removes
+    normalised = _normalise(text)[:MAX_COMPARED_LENGTH]
+    max_edits = max(1, len(normalised) // 3)
+    best, best_distance = "", max_edits + 1
     for candidate in candidates:
         normalised_candidate = _normalise(candidate)
         if abs(len(normalised_candidate) - len(normalised)) >= best_distance:
@@ -32,7 +34,9 @@ def edit_distance(source: str, target: str) -> int:
     for i, source_char in enumerate(source, 1):
         two_rows_back, previous_row, row = previous_row, row, [i]
         for j, target_char in enumerate(target, 1):
-            edits = min(previous_row[j] + 1, row[j - 1] + 1, previous_row[j - 1] + (source_char != target_char))
+            substitution = previous_row[j - 1] + (source_char != target_char)
+            deletion, insertion = previous_row[j] + 1, row[j - 1] + 1
+            edits = min(substitution, deletion, insertion)
             if i > 1 and j > 1 and source_char == target[j - 2] and source[i - 2] == target_char:
                 edits = min(edits, two_rows_back[j - 2] + 1)
             row.append(edits)

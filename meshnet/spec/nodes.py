@@ -15,20 +15,22 @@ if TYPE_CHECKING:
 
     Node = Union["Scalar", "ListNode", "Mapping"]  # noqa: UP007  (forward references)
 
-NULLS = ("", "~", "null", "Null", "NULL")
+NULL_SPELLINGS = ("", "~", "null", "Null", "NULL")
+NO_LINE = 0
+"""The line number of a node that does not come from a file."""
 
 
 @value
 class Scalar:
-    """A single value. ``plain`` means unquoted, so the text may denote a boolean, a number or null."""
+    """A single value. If it is ``unquoted``, the text may denote a boolean, a number or null."""
 
     line: int
     text: str
-    plain: bool = True
+    unquoted: bool = True
 
     @property
-    def null(self) -> bool:
-        return self.plain and self.text in NULLS
+    def is_null(self) -> bool:
+        return self.unquoted and self.text in NULL_SPELLINGS
 
 
 @value
@@ -49,7 +51,9 @@ def describe_node(node: Node) -> str:
     """Return a short, printable description of a node for an error message."""
     match node:
         case Scalar():
-            return "null" if node.null else '""' if not node.text else printable(node.text)
+            if node.is_null:
+                return "null"
+            return printable(node.text) if node.text else '""'
         case ListNode():
             return "a list"
         case Mapping():
@@ -57,7 +61,7 @@ def describe_node(node: Node) -> str:
 
 
 def to_node(data: object, cache: dict[int, Node] | None = None) -> Node:
-    """Convert JSON-compatible data to a node tree. All line numbers are 0.
+    """Convert JSON-compatible data to a node tree without line numbers.
 
     ``cache`` ensures that each dict or list is converted once. With YAML aliases, a short document can contain the same
     list billions of times, or a list that contains itself.
@@ -66,15 +70,15 @@ def to_node(data: object, cache: dict[int, Node] | None = None) -> Node:
     if id(data) in cache:
         return cache[id(data)]
     if isinstance(data, dict):
-        mapping = cache[id(data)] = Mapping(0, [])
+        mapping = cache[id(data)] = Mapping(NO_LINE, [])
         mapping.entries.extend((to_node(key, cache), to_node(item, cache)) for key, item in data.items())
         return mapping
     if isinstance(data, list | tuple):
-        list_node = cache[id(data)] = ListNode(0, [])
+        list_node = cache[id(data)] = ListNode(NO_LINE, [])
         list_node.items.extend(to_node(item, cache) for item in data)
         return list_node
     if isinstance(data, str):
-        return Scalar(0, data, plain=False)
+        return Scalar(NO_LINE, data, unquoted=False)
     if data is None or isinstance(data, bool):
-        return Scalar(0, "null" if data is None else "true" if data else "false")
-    return Scalar(0, str(data))
+        return Scalar(NO_LINE, "null" if data is None else str(data).lower())
+    return Scalar(NO_LINE, str(data))

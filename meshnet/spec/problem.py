@@ -9,10 +9,13 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+ROOT_PATH = ""
+"""The field path that refers to the whole document."""
+
 
 @value
 class Problem:
-    """A validation error with a hint on how to fix it. ``path`` is the field, or "" for the whole document."""
+    """A validation error with a hint on how to fix it. ``path`` is the field, such as ``inbound.port``."""
 
     line: int
     path: str

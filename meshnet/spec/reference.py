@@ -76,7 +76,7 @@ The istio profile rejects these settings, because istio-iptables has no equivale
 
 def render_reference() -> str:
     """Return the contents of ``docs/reference/spec.md``."""
-    document = schema()
+    spec_schema = schema()
     parts = [
         INTRODUCTION,
         "## All fields with their defaults\n",
@@ -84,22 +84,22 @@ def render_reference() -> str:
         "## Top-level fields\n",
     ]
     sections = {
-        key: field_schema for key, field_schema in document["properties"].items() if "properties" in field_schema
+        key: field_schema for key, field_schema in spec_schema["properties"].items() if _is_section(field_schema)
     }
-    parts.append(_format_field_table(document["properties"], document["$defs"]))
+    parts.append(_format_field_table(spec_schema["properties"], spec_schema["$defs"]))
     for key, section in sections.items():
         parts += [
             f"## {key}\n",
             f"{section['description']}\n",
-            _format_field_table(section["properties"], document["$defs"], key),
+            _format_field_table(section["properties"], spec_schema["$defs"], key),
         ]
         for field_key, field_schema in section["properties"].items():
-            if "properties" in field_schema.get("items", {}):
+            if _is_section(field_schema.get("items", {})):
                 parts += [f"### {key}.{field_key}\n", "Each entry has these fields.\n"]
-                parts.append(_format_field_table(field_schema["items"]["properties"], document["$defs"]))
+                parts.append(_format_field_table(field_schema["items"]["properties"], spec_schema["$defs"]))
     type_rows = [
         f"| {definition['title']} | {definition['description']} |"
-        for definition in _documented_types(document["$defs"]).values()
+        for definition in _documented_types(spec_schema["$defs"]).values()
     ]
     parts += [
         "## Value types\n",
@@ -107,6 +107,11 @@ def render_reference() -> str:
         INVALID_COMBINATIONS,
     ]
     return "\n".join(parts)
+
+
+def _is_section(field_schema: dict[str, Any]) -> bool:
+    """Return whether a schema describes a mapping with nested fields."""
+    return "properties" in field_schema
 
 
 def _documented_types(definitions: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
@@ -118,18 +123,18 @@ def _format_field_table(properties: dict[str, Any], definitions: dict[str, dict[
     """Return a Markdown table with one row per field. ``section`` is the parent key, used in link anchors."""
     rows = ["| Field | Value | Default | Meaning |", "|---|---|---|---|"]
     for key, field_schema in properties.items():
-        if "properties" in field_schema:
+        if _is_section(field_schema):
             rows.append(f"| [`{key}`](#{key}) | section | | {field_schema['description']} |")
         else:
             default = f"`{json.dumps(field_schema['default'])}`" if "default" in field_schema else "required"
-            is_section_list = "properties" in field_schema.get("items", {})
+            is_section_list = _is_section(field_schema.get("items", {}))
             link = f"[entries](#{section}{key.lower()})"
-            value = (
-                f"list of up to {field_schema['maxItems']}: {link}"
+            accepted_values = (
+                f"list of up to {field_schema['maxItems']} {link}"
                 if is_section_list
                 else _describe_type(field_schema, definitions)
             )
-            rows.append(f"| `{key}` | {value} | {default} | {field_schema['description']} |")
+            rows.append(f"| `{key}` | {accepted_values} | {default} | {field_schema['description']} |")
     return "\n".join(rows) + "\n"
 
 
@@ -140,9 +145,9 @@ def _describe_type(field_schema: dict[str, Any], definitions: dict[str, dict[str
     if field_schema.get("type") == "null":
         return "`null`"
     if field_schema.get("type") == "array":
-        return f"list of up to {field_schema['maxItems']}: {_describe_type(field_schema['items'], definitions)}"
+        return f"list of up to {field_schema['maxItems']} ({_describe_type(field_schema['items'], definitions)})"
     if "$ref" in field_schema:
-        definition = definitions[field_schema["$ref"].rpartition("/")[2]]
+        definition = definitions[field_schema["$ref"].removeprefix("#/$defs/")]
         return (
             ", ".join(f"`{keyword}`" for keyword in definition["enum"])
             if "enum" in definition

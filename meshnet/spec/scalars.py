@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address, parse_cidr
+from meshnet.model.cidr import ADDRESS_BITS, LOCALHOST, LOOPBACK, Cidr, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.ports import parse_decimal
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from typing import Literal
 
 KERNEL_TABLES = {253: "default", 254: "main", 255: "local"}
+MAX_ROUTE_TABLE = 0xFFFFFFFF
 MAX_INTERFACE_LENGTH = 15
 MAX_TABLE_NAME_LENGTH = 63
 FORBIDDEN_INTERFACE_CHARS = "/:\\'\"`!*,;#{}$"
@@ -70,8 +71,10 @@ def parse_route_table(text: str) -> int:
         raise InvalidValue(
             f"table {text} is the kernel's {KERNEL_TABLES[table]} table", "use a dedicated table, such as 133"
         )
-    if not 1 <= table <= FULL_MASK:
-        raise InvalidValue(f"routing table out of range ({text})", f"use 1 to {FULL_MASK}, except 253, 254 and 255")
+    if not 1 <= table <= MAX_ROUTE_TABLE:
+        raise InvalidValue(
+            f"routing table out of range ({text})", f"use 1 to {MAX_ROUTE_TABLE}, except 253, 254 and 255"
+        )
     return table
 
 
@@ -114,7 +117,7 @@ def parse_name(text: str) -> str:
 
 
 def parse_nft_table(text: str) -> str:
-    """Validate and return an nftables table name. It must be safe unquoted, because nft cannot quote table names."""
+    """Validate and return an nftables table name. Special characters are rejected because nft cannot quote them."""
     hint = f"use up to {MAX_TABLE_NAME_LENGTH} lower-case letters, digits, - or _, starting with a letter"
     has_valid_chars = text.isascii() and all(c.isdigit() or c.islower() or c in "-_" for c in text)
     if not has_valid_chars or not text[:1].islower() or len(text) > MAX_TABLE_NAME_LENGTH:
@@ -123,7 +126,7 @@ def parse_nft_table(text: str) -> str:
 
 
 def parse_interface(text: str) -> str:
-    """Validate and return an interface name, or a prefix followed by the wildcard ``+``. It must not match ``lo``."""
+    """Validate and return an interface name such as ``eth0``, or a pattern such as ``eth+``."""
     if not text.isascii() or not text.isprintable() or " " in text:
         raise InvalidValue(f"invalid interface name ({text})", "use ASCII without spaces, such as eth0")
     if len(text) > MAX_INTERFACE_LENGTH:
@@ -160,26 +163,29 @@ def parse_host_address(text: str) -> Cidr:
 
 def parse_passthrough4(text: str) -> Cidr:
     """Parse ``passthrough.ipv4``, which must be a host address in 127.0.0.0/8 other than 127.0.0.1."""
-    address = parse_host_address(text)
-    if not LOOPBACK[4].covers(address) or address.network in (LOOPBACK[4].network, LOOPBACK[4].last):
+    host = parse_host_address(text)
+    network_and_broadcast = (LOOPBACK[4].network, LOOPBACK[4].last)
+    if not LOOPBACK[4].covers(host) or host.network in network_and_broadcast:
         raise InvalidValue(f"not a loopback address ({text})", "use an address in 127.0.0.0/8, such as 127.0.0.6")
-    if address.network == LOOPBACK[4].network + 1:
+    if host == LOCALHOST[4]:
         raise InvalidValue(
-            f"address is already used by applications ({text})", "use a dedicated address, such as 127.0.0.6"
+            f"address is reserved for ordinary local traffic ({text})", "use a dedicated address, such as 127.0.0.6"
         )
-    return address
+    return host
 
 
 def parse_passthrough6(text: str) -> Cidr:
     """Parse ``passthrough.ipv6``, which must be a unicast IPv6 address other than :: and ::1."""
-    address = parse_host_address(text)
-    if address.family != 6:
+    host = parse_host_address(text)
+    if host.family != 6:
         raise InvalidValue(f"not an IPv6 address ({text})", "use an address such as ::6")
-    if address.network <= 1:
-        raise InvalidValue(f"address is already used by applications ({text})", "use a dedicated address, such as ::6")
-    if address.network >> 120 == 0xFF:  # ff00::/8
+    if host.address in ("::", "::1"):
+        raise InvalidValue(
+            f"address is reserved for ordinary local traffic ({text})", "use a dedicated address, such as ::6"
+        )
+    if host.network >> 120 == 0xFF:  # ff00::/8
         raise InvalidValue(f"multicast address is not allowed ({text})", "use a unicast address, such as ::6")
-    return address
+    return host
 
 
 def parse_source(text: str) -> Cidr | Literal["node"]:

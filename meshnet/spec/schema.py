@@ -16,7 +16,7 @@ from meshnet.spec.fields import (
     ScalarList,
     Section,
     SectionList,
-    Single,
+    SingleValue,
 )
 
 TYPE_CHECKING = False
@@ -56,7 +56,7 @@ SCALAR_SCHEMAS: dict[str, dict[str, Any]] = {
     ),
     "client": {
         "title": "CIDR or node",
-        "description": "A CIDR, or the keyword node for the addresses of the pod's node.",
+        "description": "A CIDR, or the keyword `node` for the addresses of the pod's node.",
         "anyOf": [{"$ref": "#/$defs/cidr"}, {"const": "node"}],
     },
     "address": _string_schema(f"({IPV4}|{IPV6})", title="address", description="One IPv4 or IPv6 address."),
@@ -125,7 +125,7 @@ SCALAR_SCHEMAS: dict[str, dict[str, Any]] = {
     },
     "dnsCapture": {
         "title": "capture",
-        "description": "Write off in quotes, because YAML 1.1 parsers treat an unquoted off as false.",
+        "description": 'Always quote "off". Without quotes, YAML 1.1 parsers read it as false.',
         "enum": ["off", "resolvers", "all"],
     },
 }
@@ -169,8 +169,8 @@ def _field_schema(field: Field, default: Any) -> dict[str, Any]:
                 "additionalProperties": False,
                 "default": {},
             }
-        case Single():
-            type_ref = {"$ref": f"#/$defs/{field.shape.kind.key}"}
+        case SingleValue():
+            type_ref = {"$ref": f"#/$defs/{field.shape.scalar_type.key}"}
             value_schema = {"anyOf": [type_ref, {"type": "null"}]} if field.shape.optional else type_ref
         case ScalarList():
             value_schema = _scalar_list_schema(field.shape)
@@ -178,8 +178,8 @@ def _field_schema(field: Field, default: Any) -> dict[str, Any]:
 
 
 def _list_entry_schema(shape: SectionList) -> dict[str, Any]:
-    """Return the schema for one entry in a list of sections."""
-    properties = _field_schemas(shape.entry.fields, dump_section(shape.entry, shape.example))
+    """Return the schema for one entry of a list of mappings, such as ``outbound.excludeUsers``."""
+    properties = _field_schemas(shape.entry_section.fields, dump_section(shape.entry_section, shape.example))
     for key in shape.required_keys:
         del properties[key]["default"]
     return {
@@ -191,7 +191,7 @@ def _list_entry_schema(shape: SectionList) -> dict[str, Any]:
 
 
 def _scalar_list_schema(shape: ScalarList) -> dict[str, Any]:
-    items = {"$ref": f"#/$defs/{shape.kind.key}"}
+    items = {"$ref": f"#/$defs/{shape.scalar_type.key}"}
     value_schema: dict[str, Any] = {"type": "array", "items": items, "maxItems": shape.max_items, "uniqueItems": True}
     if shape.min_items:
         value_schema["minItems"] = shape.min_items

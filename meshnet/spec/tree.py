@@ -7,7 +7,7 @@ documents, need no recursion for deeply nested input, and take a third of the ti
 from __future__ import annotations
 
 from meshnet.spec.nodes import ListNode, Mapping, Scalar, printable
-from meshnet.spec.problem import Problem, to_spec_error
+from meshnet.spec.problem import ROOT_PATH, Problem, to_spec_error
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -37,17 +37,17 @@ def parse_tree(text: str, file: str) -> Mapping:
 
     Raises SpecError if the text is too large, is not valid YAML, or does not contain exactly one mapping.
     """
-    if len(text) > MAX_SIZE_MIB << 20:
-        raise to_spec_error(file, [Problem(1, "", "file is too large", f"the limit is {MAX_SIZE_MIB} MiB")])
+    if len(text) > MAX_SIZE_MIB * 1024 * 1024:
+        raise to_spec_error(file, [Problem(1, ROOT_PATH, "file is too large", f"the limit is {MAX_SIZE_MIB} MiB")])
     builder = _TreeBuilder(file)
     for event in _parse_events(text, builder.fatal_error):
         builder.handle_event(event)
     root = builder.root
-    if root is None or (isinstance(root, Scalar) and root.null):
-        builder.problems.append(Problem(1, "", "file is empty", HEADER_HINT))
+    if root is None or (isinstance(root, Scalar) and root.is_null):
+        builder.problems.append(Problem(1, ROOT_PATH, "file is empty", HEADER_HINT))
     elif not isinstance(root, Mapping):
         actual = "a list" if isinstance(root, ListNode) else f"a single value ({printable(root.text)})"
-        builder.problems.append(Problem(root.line, "", f"expected a mapping, got {actual}", HEADER_HINT))
+        builder.problems.append(Problem(root.line, ROOT_PATH, f"expected a mapping, got {actual}", HEADER_HINT))
     if builder.problems or not isinstance(root, Mapping):
         raise to_spec_error(file, builder.problems)
     return root
@@ -71,13 +71,13 @@ class _TreeBuilder:
         self._node_count = 0
 
     def fatal_error(self, line: int, message: str, hint: str) -> SpecError:
-        """Return a SpecError containing the problems so far and a final one that aborts parsing."""
-        return to_spec_error(self._file, [*self.problems, Problem(line, "", message, hint)])
+        """Return the SpecError for a problem that stops parsing. It also lists the problems found earlier."""
+        return to_spec_error(self._file, [*self.problems, Problem(line, ROOT_PATH, message, hint)])
 
     def handle_event(self, event: Any) -> None:
         name = type(event).__name__
         if name == "ScalarEvent":
-            self._add_node(event, Scalar(event.start_mark.line + 1, event.value, not event.style))
+            self._add_node(event, Scalar(event.start_mark.line + 1, event.value, unquoted=not event.style))
         elif name == "SequenceStartEvent":
             self._open_collection(event, ListNode(event.start_mark.line + 1, []))
         elif name == "MappingStartEvent":
@@ -104,7 +104,7 @@ class _TreeBuilder:
     def _add_alias(self, event: Any) -> None:
         """Add the node that an alias refers to.
 
-        Cycles are harmless, because the decoder only descends as deep as the spec's field definitions.
+        An alias may create a cycle. That is harmless, because the decoder never recurses deeper than a valid spec.
         """
         line = event.start_mark.line + 1
         node = self._anchors.get(event.anchor)
@@ -116,7 +116,7 @@ class _TreeBuilder:
             )
         match node:  # copy the node so that it has the alias's line number
             case Scalar():
-                self._attach(Scalar(line, node.text, node.plain))
+                self._attach(Scalar(line, node.text, node.unquoted))
             case ListNode():
                 self._attach(ListNode(line, node.items))
             case Mapping():
@@ -126,7 +126,7 @@ class _TreeBuilder:
         """Add a new node to the tree, recording its anchor and reporting any YAML tag as a problem."""
         if event.tag is not None:
             tag = printable(event.tag.replace("tag:yaml.org,2002:", "!!"))
-            self.problems.append(Problem(node.line, "", f"unsupported YAML tag ({tag})", "remove the tag"))
+            self.problems.append(Problem(node.line, ROOT_PATH, f"unsupported YAML tag ({tag})", "remove the tag"))
         if event.anchor is not None:
             self._anchors[event.anchor] = node
         self._attach(node)
@@ -136,7 +136,7 @@ class _TreeBuilder:
         self._node_count += 1
         if self._node_count > MAX_NODES:
             raise self.fatal_error(
-                node.line, f"more than {MAX_NODES} values", "shorten the lists by using CIDRs and ranges"
+                node.line, f"file has more than {MAX_NODES} values", "shorten the lists by using CIDRs and ranges"
             )
         if not self._stack:
             self.root = node
@@ -182,20 +182,20 @@ def _parse_events(text: str, make_error: ErrorFactory) -> Iterator[Any]:
 
 def _describe_syntax_error(error: yaml.MarkedYAMLError, text: str) -> tuple[int, str, str]:
     """Return (line, message, hint) for a YAML syntax error."""
-    mark = error.problem_mark or error.context_mark
-    line = mark.line + 1 if mark else 1
+    position = error.problem_mark or error.context_mark
+    line = position.line + 1 if position else 1
     lines = text.splitlines()
     reason = ", ".join(part for part in (error.context, error.problem) if part)
     source_line = lines[line - 1] if line <= len(lines) else ""
     indentation = source_line.removesuffix(source_line.lstrip())
     if "\t" in indentation:
         return (line, "tab in indentation", "YAML must be indented with spaces")
-    if "nesting depth" in reason:  # libyaml looks ahead, so it may hit its depth limit before the builder does
+    if "nesting depth" in reason:  # libyaml's own depth limit can trigger before the MAX_DEPTH check
         return line, *TOO_DEEP
-    if "node content" in reason:
+    if "node content" in reason:  # PyYAML's wording for "expected a value"
         return (
             line,
             "missing value or unbalanced bracket",
-            "remove any extra comma or bracket, and quote IPv6 addresses such as ::6 in lists",
+            'check for an extra comma or bracket, or an IPv6 address that needs quotes, as in ["::6"]',
         )
     return (line, f"invalid YAML ({printable(reason, 160)})", "check the indentation, quotes and brackets")

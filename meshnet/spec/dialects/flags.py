@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from typing import Protocol, TypeVar
 
     class Flag(Protocol):
-        """A flag definition. ``value_type`` is "flag" for a boolean, and ``label`` is the name used in messages."""
+        """A flag definition. ``value_type`` is "bool" for a switch, and ``label`` is the name used in messages."""
 
         @property
         def name(self) -> str: ...
@@ -34,8 +34,8 @@ def parse_flags(
     parsed: list[tuple[F, str]] = []
 
     def add_flag(flag: F, text: str | None) -> None:
-        """Record a flag's value. If ``text`` is None, use "true" for a boolean flag, or else the next argument."""
-        if text is None and flag.value_type == "flag":
+        """Record a flag. ``text`` is the value attached to it, as in ``--port=80``, or None if there is none."""
+        if text is None and flag.value_type == "bool":
             text = "true"
         elif text is None and not remaining:
             report(flag.label, "missing value", f"use --{flag.name}=VALUE")
@@ -44,9 +44,11 @@ def parse_flags(
 
     while remaining:
         argument = remaining.pop(0)
-        if argument[:1] != "-" or argument == "-":
-            report(printable(argument) or '""', "unexpected argument", "use --name VALUE or --name=VALUE")
-        elif argument[:2] == "--" and len(argument) > 2:
+        if not argument.startswith("-") or argument == "-":
+            report(
+                printable(argument) or '""', "unexpected argument", "pass only flags, as --FLAG VALUE or --FLAG=VALUE"
+            )
+        elif argument.startswith("--") and len(argument) > 2:
             name, equals, text = argument[2:].partition("=")
             flag = next((flag for flag in flags if flag.name == name), None)
             if flag is not None:
@@ -56,18 +58,18 @@ def parse_flags(
 
             suggestion = closest_match(name, (flag.name for flag in flags))
             report(f"--{printable(name)}", "unknown flag", f"did you mean --{suggestion}?" if suggestion else HELP_HINT)
-            if not equals and remaining and remaining[0][:1] != "-":
+            if not equals and remaining and not remaining[0].startswith("-"):
                 remaining.pop(0)  # skip what is probably the unknown flag's value
         else:
-            short_flags = argument[1:]
-            while short_flags:
-                flag = next((flag for flag in flags if flag.short == short_flags[0]), None)
+            unparsed_chars = argument[1:]
+            while unparsed_chars:
+                flag = next((flag for flag in flags if flag.short == unparsed_chars[0]), None)
                 if flag is None:
-                    report(f"-{printable(short_flags[0])}", "unknown flag", HELP_HINT)
+                    report(f"-{printable(unparsed_chars[0])}", "unknown flag", HELP_HINT)
                     break
-                short_flags = short_flags[1:]
-                if flag.value_type != "flag" or short_flags[:1] == "=":
-                    add_flag(flag, short_flags.removeprefix("=") if short_flags else None)
+                unparsed_chars = unparsed_chars[1:]
+                if flag.value_type != "bool" or unparsed_chars.startswith("="):
+                    add_flag(flag, unparsed_chars.removeprefix("=") if unparsed_chars else None)
                     break
                 add_flag(flag, None)  # boolean flags can be combined, as in -nf
     return parsed

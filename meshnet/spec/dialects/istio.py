@@ -1,7 +1,7 @@
 """Translate istio-iptables options, from flags, environment variables or annotations, to a Spec.
 
-Parsing is as strict as for a spec, with exceptions for common Istio usage: empty list items, spaces around items, port
-ranges with a colon, and CIDRs with host bits set (127.0.0.1/8), which iptables silently clears.
+Parsing is strict, but tolerates what is common in Istio setups: empty list items, spaces around items, port ranges
+such as 80:90, and CIDRs with host bits set, such as 127.0.0.1/8.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ OPTION_BY_FIELD = {
 
 
 def no_lookup(name: str) -> int | None:
-    """Return None for every name. This is the default user and group lookup."""
+    """Treat every user or group name as unknown. This is the default when names cannot be looked up."""
     del name
     return None
 
@@ -91,29 +91,30 @@ def is_dual_stack(values: Mapping[str, OptionValue]) -> bool:
 
 def _build_spec(reader: _OptionReader, profile: Profile, families: Families) -> Spec:
     uids, gids = reader.proxy_ids()
-    mode: InboundMode = reader.get("istio-inbound-interception-mode", _parse_mode, "redirect")
+    mode: InboundMode = reader.get("istio-inbound-interception-mode", _parse_mode, default="redirect")
     mark = reader.get("istio-inbound-tproxy-mark", scalars.parse_mark, names.INBOUND_MARK)
     is_istio_profile = profile == "istio"
-    fits_default_mask = not (mark | names.OUTBOUND_MARK) & ~names.MARK_MASK
-    dns: Literal["off", "all", "resolvers"] = "off"
+    fits_default_mask = (mark | names.OUTBOUND_MARK) & ~names.MARK_MASK == 0
+    # istio-iptables uses all 32 bits of the mark. Only the meshnet profile preserves the unused bits.
+    mask = names.MARK_MASK if fits_default_mask and not is_istio_profile else FULL_MASK
+    dns_capture: Literal["off", "all", "resolvers"] = "off"
     if reader.get_bool("redirect-dns"):
-        dns = "all" if reader.get_bool("capture-all-dns") else "resolvers"
+        dns_capture = "all" if reader.get_bool("capture-all-dns") else "resolvers"
+    if is_istio_profile and families == "auto" and reader.get_bool("dual-stack"):
+        families = (4, 6)
     spec = Spec(
         name="istio",
         profile=profile,
-        families=(4, 6) if is_istio_profile and families == "auto" and reader.get_bool("dual-stack") else families,
+        families=families,
         sidecar=Sidecar(uids, gids),
         inbound=_build_inbound(reader, mode),
         outbound=_build_outbound(reader),
-        dns=Dns(dns),
+        dns=Dns(capture=dns_capture),
         interfaces=Interfaces(
-            reader.get_list("istio-exclude-interfaces", scalars.parse_interface),
-            reader.get_list("kube-virt-interfaces", scalars.parse_interface),
+            exclude=reader.get_list("istio-exclude-interfaces", scalars.parse_interface),
+            guest=reader.get_list("kube-virt-interfaces", scalars.parse_interface),
         ),
-        # istio-iptables uses all 32 bits of the mark. Only the meshnet profile preserves the unused bits.
-        marks=Marks(
-            mark, names.OUTBOUND_MARK, names.MARK_MASK if fits_default_mask and not is_istio_profile else FULL_MASK
-        ),
+        marks=Marks(inbound=mark, outbound=names.OUTBOUND_MARK, mask=mask),
         routing=Routing(reader.get("istio-inbound-tproxy-route-table", scalars.parse_route_table, names.ROUTE_TABLE)),
         drop_invalid=reader.get_bool("drop-invalid"),
     )
@@ -125,7 +126,7 @@ def _build_inbound(reader: _OptionReader, mode: InboundMode) -> Inbound:
     return Inbound(
         mode=mode,
         port=parse_port_range(port),
-        ports=reader.get_list_or_all("istio-inbound-ports", _parse_ports, ()),
+        ports=reader.get_list_or_all("istio-inbound-ports", _parse_ports, default=()),
         exclude_ports=reader.get_list("istio-local-exclude-ports", _parse_ports),
         exclude_sources=reader.get_list("exclude-sources", _parse_source),
         tunnel_port=reader.get("inbound-tunnel-port", parse_port, names.TUNNEL_PORT),
@@ -136,18 +137,18 @@ def _build_inbound(reader: _OptionReader, mode: InboundMode) -> Inbound:
 def _build_outbound(reader: _OptionReader) -> Outbound:
     return Outbound(
         port=reader.get("envoy-port", parse_port, names.OUTBOUND_PORT),
-        cidrs=reader.get_list_or_all("istio-service-cidr", parse_lenient_cidr, ()),
+        cidrs=reader.get_list_or_all("istio-service-cidr", parse_lenient_cidr, default=()),
         exclude_cidrs=reader.get_list("istio-service-exclude-cidr", parse_lenient_cidr),
         ports=reader.get_list("istio-outbound-ports", _parse_ports),
         exclude_ports=reader.get_list("istio-local-outbound-ports-exclude", _parse_ports),
-        groups=reader.get_list_or_all("istio-outbound-owner-groups", reader.resolve_group, "*"),
+        groups=reader.get_list_or_all("istio-outbound-owner-groups", reader.resolve_group, default="*"),
         exclude_groups=reader.get_list("istio-outbound-owner-groups-exclude", reader.resolve_group),
         loopback_cidr=reader.get("istio-outbound-ipv4-loopback-cidr", _parse_loopback_cidr, Outbound().loopback_cidr),
     )
 
 
 def drop_ineffective_cidrs(outbound: Outbound) -> Outbound:
-    """Return ``outbound`` without the ``cidrs`` entries that are excluded or loopback.
+    """Return ``outbound`` without the ``cidrs`` that are never intercepted: excluded CIDRs and loopback addresses.
 
     Istio tolerates such entries, but they fail validation in the meshnet profile.
     """
@@ -183,7 +184,7 @@ class _OptionReader:
         """Parse a comma-separated option, dropping empty, invalid and duplicate items."""
         # Istio's templates can produce empty items, such as 15090,,15021 when there is no status port.
         items = [item.strip() for item in self._raw_text(name).split(",")]
-        parsed = [self._parse_or_default(name, parse, item, None) for item in items if item]
+        parsed = [self._parse_or_default(name, parse, item, default=None) for item in items if item]
         return tuple(dict.fromkeys(item for item in parsed if item is not None))
 
     def get_list_or_all(self, name: str, parse: Callable[[str], Any], default: Any) -> Any:
@@ -193,7 +194,7 @@ class _OptionReader:
         return "*" if self._raw_text(name) == "*" else self.get_list(name, parse)
 
     def get_bool(self, name: str) -> bool:
-        return bool(self.get(name, parse_go_bool, False))
+        return bool(self.get(name, parse_go_bool, default=False))
 
     def proxy_ids(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
         """Return the proxy's (uids, gids). As in istio-iptables, the gids default to the uids."""
@@ -240,10 +241,12 @@ def _parse_mode(text: str) -> InboundMode:
 
 
 def _parse_ports(text: str) -> PortRange:
+    """Parse a port or a range, written as ``80-90`` or ``80:90``."""
     return parse_port_range(text.replace(":", "-"))
 
 
 def _parse_source(text: str) -> Cidr | Literal["node"]:
+    """Parse a client CIDR, or the keyword "node" for the addresses of the pod's node."""
     return NODE if text == NODE else parse_lenient_cidr(text)
 
 
@@ -251,9 +254,7 @@ def parse_lenient_cidr(text: str) -> Cidr:
     """Parse a CIDR or a single address, clearing any host bits as iptables does."""
     address_text, slash, prefix_text = text.partition("/")
     if text == "*":
-        raise InvalidValue(
-            "wildcard is not allowed here (*)", "list CIDRs, or use * by itself if the option supports it"
-        )
+        raise InvalidValue("wildcard is not allowed here (*)", "list only CIDRs, such as 10.0.0.0/8")
     family, address = parse_address(address_text)
     prefix = parse_decimal(prefix_text) if slash else ADDRESS_BITS[family]
     if prefix is None or prefix > ADDRESS_BITS[family]:

@@ -122,15 +122,15 @@ def spec_from_pod(pod: object, *, profile: Profile = "istio", families: Families
     except SpecError as error:
         problems += error.problems
     if problems:
-        raise SpecError(list(dict.fromkeys(problems)))  # a variable that sets two options is reported twice
+        raise SpecError(list(dict.fromkeys(problems)))  # deduplicate: one invalid variable can affect two options
     return replace(spec, name=manifest.name or spec.name)
 
 
 def explicit_fields(pod: object) -> frozenset[str]:
-    """Return the paths of the spec fields that a Pod manifest sets explicitly."""
+    """Return the spec fields, such as ``inbound.mode``, that the pod sets explicitly instead of using defaults."""
     manifest = _Manifest(pod)
     paths = {path for key, path in FIELD_BY_ANNOTATION.items() if manifest.has_annotation(key)}
-    paths |= {path for name, path in FIELD_BY_VARIABLE.items() if manifest.variable(name)}
+    paths |= {path for name, path in FIELD_BY_VARIABLE.items() if manifest.proxy_env(name)}
     return frozenset(paths | manifest.explicit_id_fields())
 
 
@@ -138,14 +138,14 @@ def _skip_reason(pod: _Manifest) -> str:
     """Return why a pod is not intercepted, or "" if it is. The checks run in the same order as in Istio's plugin."""
     if pod.host_network:
         return "it uses hostNetwork, so its rules would affect the whole node"
-    if init := next((name for name in INIT_CONTAINERS if name in pod.containers), ""):
-        return f"its {init} container writes the rules"
+    if init_container := next((name for name in INIT_CONTAINERS if name in pod.container_names), ""):
+        return f"its {init_container} container writes the rules"
     if not pod.proxy:
         return f"it has no {PROXY_CONTAINER} container, either in containers or as a sidecar in initContainers"
-    if pod.is_true(pod.variable(DISABLE_ENVOY)):
+    if pod.is_true(pod.proxy_env(DISABLE_ENVOY)):
         return f"{DISABLE_ENVOY} is true in its {PROXY_CONTAINER} container"
-    if pod.role not in ("", "sidecar"):
-        return f"its {PROXY_CONTAINER} is a {printable(pod.role)}, not a sidecar"
+    if pod.proxy_type not in ("", "sidecar"):
+        return f"its {PROXY_CONTAINER} is a {printable(pod.proxy_type)}, not a sidecar"
     inject = pod.label(INJECT_KEY) or pod.annotation(INJECT_KEY)
     if inject and inject.text and not pod.is_true(inject, INJECT_TRUE, INJECT_FALSE):
         return f"{INJECT_KEY} is {printable(inject.text)}"
@@ -158,7 +158,7 @@ def _skip_reason(pod: _Manifest) -> str:
 def _collect_options(pod: _Manifest) -> Iterator[tuple[str, OptionValue]]:
     """Yield (istio-iptables option name, value) pairs for a pod. Later pairs override earlier ones."""
     for option, text in DEFAULTS.items():
-        yield option, OptionValue(text, option)
+        yield option, OptionValue(text, label=option)
     for key, option in OPTION_BY_ANNOTATION.items():
         if setting := pod.annotation(key):
             yield option, setting
@@ -166,12 +166,14 @@ def _collect_options(pod: _Manifest) -> Iterator[tuple[str, OptionValue]]:
     if mode and pod.try_parse(mode.label, mode.text, scalars.choice("REDIRECT", "TPROXY", "NONE")):
         yield "istio-inbound-interception-mode", mode
     yield "istio-local-exclude-ports", _excluded_inbound_ports(pod)
-    if guests := next((setting for key in GUEST_ANNOTATIONS if (setting := pod.annotation(key))), None):
-        yield "kube-virt-interfaces", guests
+    for key in GUEST_ANNOTATIONS:
+        if interfaces := pod.annotation(key):
+            yield "kube-virt-interfaces", interfaces
+            break
     for option, field in (("proxy-uid", "runAsUser"), ("proxy-gid", "runAsGroup")):
         yield option, pod.proxy_id(field)
     for name, options in OPTIONS_BY_VARIABLE.items():
-        if setting := pod.variable(name):
+        if setting := pod.proxy_env(name):
             yield from ((option, setting) for option in options)
     pod.report_unknown_annotations()
 
@@ -185,16 +187,15 @@ def _excluded_inbound_ports(pod: _Manifest) -> OptionValue:
         if port and port.text != "0" and pod.try_parse(port.label, port.text, parse_port):  # 0 means no status port
             ports.append(port.text)
     agent_ports = [str(number) for number in SIDECAR_AGENT_PORTS if str(number) not in ports]
-    return OptionValue(
-        ",".join([*ports, *agent_ports]), annotation.label if annotation else "istio-local-exclude-ports"
-    )
+    label = annotation.label if annotation else "istio-local-exclude-ports"
+    return OptionValue(",".join([*ports, *agent_ports]), label)
 
 
 class _Manifest(SettingsReader):
     """The parts of a Pod manifest that affect interception. Errors are collected in ``problems``.
 
     ``proxy`` is the istio-proxy container, or {} if there is none, and ``proxy_path`` is its location in the manifest.
-    ``role`` is the proxy type from its arguments, such as "sidecar" or "router".
+    ``proxy_type`` is "sidecar" or "router", from container arguments such as ``proxy sidecar``.
     """
 
     def __init__(self, pod: object) -> None:
@@ -204,21 +205,22 @@ class _Manifest(SettingsReader):
             pod = {}
         self._check_kind(pod)
         metadata = self.get_mapping(pod, "metadata")
-        self._annotations = self.get_mapping(metadata, "annotations", "metadata.")
-        self._labels = self.get_mapping(metadata, "labels", "metadata.")
+        self._annotations = self.get_mapping(metadata, "annotations", prefix="metadata.")
+        self._labels = self.get_mapping(metadata, "labels", prefix="metadata.")
         name = metadata.get("name")
         self.name = name if isinstance(name, str) and _is_valid_spec_name(name) else ""
-        spec = self.get_mapping(pod, "spec")
-        self.host_network = spec.get("hostNetwork") is True
-        self._pod_context = self.get_mapping(spec, "securityContext", "spec.")
-        self.containers: list[str] = []
+        pod_spec = self.get_mapping(pod, "spec")
+        self.host_network = pod_spec.get("hostNetwork") is True
+        self._pod_security_context = self.get_mapping(pod_spec, "securityContext", prefix="spec.")
+        self.container_names: list[str] = []
         self.proxy: dict[Any, Any] = {}
         self.proxy_path = ""
-        self._scan_containers(spec)
+        self._scan_containers(pod_spec)
         self._environment = self._read_environment()
-        args = self.proxy.get("args")
-        role = str(args[1]) if isinstance(args, list) and args[:1] == ["proxy"] and len(args) > 1 else ""
-        self.role = "" if role.startswith("-") else role
+        self.proxy_type = ""
+        match self.proxy.get("args"):
+            case list(["proxy", proxy_type, *_]) if not str(proxy_type).startswith("-"):
+                self.proxy_type = str(proxy_type)
 
     def has_annotation(self, key: str) -> bool:
         return key in self._annotations
@@ -229,7 +231,7 @@ class _Manifest(SettingsReader):
     def label(self, key: str) -> OptionValue | None:
         return self._get_string(self._labels, key, f"metadata.labels[{key}]")
 
-    def variable(self, name: str) -> OptionValue | None:
+    def proxy_env(self, name: str) -> OptionValue | None:
         """Return an environment variable of the proxy container, or None if it is unset."""
         return self._environment.get(name)
 
@@ -238,24 +240,28 @@ class _Manifest(SettingsReader):
 
         The container's security context overrides the pod's. If the id is 0 or unset, the result is 1337.
         """
-        container_context = self.get_mapping(self.proxy, "securityContext", f"{self.proxy_path}.")
-        prefix, context = (
-            (f"{self.proxy_path}.", container_context)
-            if container_context.get(field) is not None
-            else ("spec.", self._pod_context)
-        )
-        location, number = f"{prefix}securityContext.{field}", context.get(field)
-        if number is not None and (not isinstance(number, int) or isinstance(number, bool)):
-            self.report(location, f"invalid id ({describe_value(number)})", "use a number such as 1337, without quotes")
-            number = None
-        return OptionValue(str(number or SIDECAR_ID), location)
+        container_context = self.get_mapping(self.proxy, "securityContext", prefix=f"{self.proxy_path}.")
+        if container_context.get(field) is not None:
+            configured_id = container_context[field]
+            location = f"{self.proxy_path}.securityContext.{field}"
+        else:
+            configured_id = self._pod_security_context.get(field)
+            location = f"spec.securityContext.{field}"
+        if configured_id is not None and (not isinstance(configured_id, int) or isinstance(configured_id, bool)):
+            self.report(
+                location, f"invalid id ({describe_value(configured_id)})", "use a number such as 1337, without quotes"
+            )
+            configured_id = None
+        return OptionValue(str(configured_id or SIDECAR_ID), location)
 
     def explicit_id_fields(self) -> set[str]:
-        """Return which of the spec fields ``sidecar.uids`` and ``sidecar.gids`` a security context sets."""
+        """Return a set with "sidecar.uids" if the manifest sets runAsUser, and "sidecar.gids" if it sets runAsGroup."""
         container_context = self.get_mapping(self.proxy, "securityContext")
         spec_paths = {"runAsUser": "sidecar.uids", "runAsGroup": "sidecar.gids"}
         return {
-            path for field, path in spec_paths.items() if container_context.get(field) or self._pod_context.get(field)
+            path
+            for field, path in spec_paths.items()
+            if container_context.get(field) or self._pod_security_context.get(field)
         }
 
     def is_true(
@@ -302,20 +308,24 @@ class _Manifest(SettingsReader):
             self.report("apiVersion", f"unknown apiVersion ({describe_value(pod['apiVersion'])})", "use v1")
         if kind == "Pod":
             return
-        spec = pod.get("spec")
-        has_pod_template = isinstance(spec, dict) and ("template" in spec or "jobTemplate" in spec)
+        workload_spec = pod.get("spec")
+        has_pod_template = isinstance(workload_spec, dict) and (
+            "template" in workload_spec or "jobTemplate" in workload_spec
+        )
         hint = "use the manifest of one of its pods (kubectl get pod -o yaml)" if has_pod_template else "use kind: Pod"
         self.report("kind", f"expected a Pod, got {describe_value(kind)}", hint)
 
-    def _scan_containers(self, spec: dict[Any, Any]) -> None:
+    def _scan_containers(self, pod_spec: dict[Any, Any]) -> None:
         """Record all container names and find the proxy, which may be a regular container or a native sidecar."""
         for key in ("containers", "initContainers"):
-            for index, container in enumerate(self.get_list(spec, key, "spec.", "containers")):
+            for index, container in enumerate(
+                self.get_list(pod_spec, key, prefix="spec.", item_description="containers")
+            ):
                 path = f"spec.{key}[{index}]"
                 if not isinstance(container, dict):
                     self.report(path, f"invalid container ({describe_value(container)})", "use a mapping with a name")
                     continue
-                self.containers.append(str(container.get("name")))
+                self.container_names.append(str(container.get("name")))
                 keeps_running = key == "containers" or container.get("restartPolicy") == "Always"
                 if container.get("name") == PROXY_CONTAINER and keeps_running and not self.proxy:
                     self.proxy, self.proxy_path = container, path
@@ -323,26 +333,28 @@ class _Manifest(SettingsReader):
     def _read_environment(self) -> dict[str, OptionValue]:
         """Return the proxy container's environment variables that affect interception."""
         variables: dict[str, OptionValue] = {}
-        for entry in self.get_list(self.proxy, "env", f"{self.proxy_path}.", "environment variables"):
+        for entry in self.get_list(
+            self.proxy, "env", prefix=f"{self.proxy_path}.", item_description="environment variables"
+        ):
             name = entry.get("name") if isinstance(entry, dict) else None
             if name not in (*OPTIONS_BY_VARIABLE, DISABLE_ENVOY):
                 continue
             location = f"{self.proxy_path}.env[{name}]"
             if entry.get("valueFrom") is not None:
-                self.report(location, "valueFrom is not supported", 'set value to "true" or "false"')
+                self.report(location, "valueFrom is not supported", 'use a literal value, "true" or "false"')
             elif setting := self._get_string(entry, "value", location):
                 variables[name] = setting  # the last definition wins, as in Kubernetes
         return variables
 
     def _get_string(self, parent: dict[Any, Any], key: str, location: str) -> OptionValue | None:
-        """Return the string at ``parent[key]``, or None if there is none. Reports a value of any other type."""
-        item = parent.get(key)
-        if item is None:
+        """Return the string at ``parent[key]``, or None if there is none. Any other type is recorded as a problem."""
+        raw_value = parent.get(key)
+        if raw_value is None:
             return None
-        if not isinstance(item, str):
-            self.report(location, f"expected a string, got {describe_value(item)}", "put the value in quotes")
+        if not isinstance(raw_value, str):
+            self.report(location, f"expected a string, got {describe_value(raw_value)}", "put the value in quotes")
             return None
-        return OptionValue(item.strip(), location)
+        return OptionValue(raw_value.strip(), location)
 
 
 def _is_valid_spec_name(text: str) -> bool:

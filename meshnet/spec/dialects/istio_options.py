@@ -9,7 +9,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Literal
 
-    ValueType = Literal["value", "list", "flag", "seconds"]
+    ValueType = Literal["value", "list", "bool", "seconds"]
 
 
 @value
@@ -30,8 +30,9 @@ class Option:
     @property
     def label(self) -> str:
         """The option's name for messages, including its short flag and environment variables."""
-        names = (*([f"-{self.short}"] if self.short else []), self.variable, *self.extra_variables)
-        return f"--{self.name} ({', '.join(names)})"
+        short_flags = [f"-{self.short}"] if self.short else []
+        aliases = ", ".join([*short_flags, self.variable, *self.extra_variables])
+        return f"--{self.name} ({aliases})"
 
 
 RULE_OPTIONS: tuple[Option, ...] = (
@@ -52,14 +53,14 @@ RULE_OPTIONS: tuple[Option, ...] = (
     Option("istio-inbound-tproxy-mark", "t", "value", "Mark for inbound connections in TPROXY mode."),
     Option("istio-inbound-tproxy-route-table", "r", "value", "Routing table that delivers marked packets locally."),
     Option(
-        "redirect-dns", "", "flag", "Capture DNS queries to the servers in resolv.conf.", ("ISTIO_META_DNS_CAPTURE",)
+        "redirect-dns", "", "bool", "Capture DNS queries to the servers in resolv.conf.", ("ISTIO_META_DNS_CAPTURE",)
     ),
-    Option("capture-all-dns", "", "flag", "With --redirect-dns: capture queries to any DNS server."),
-    Option("drop-invalid", "", "flag", "Drop packets whose conntrack state is INVALID.", ("INVALID_DROP",)),
+    Option("capture-all-dns", "", "bool", "With --redirect-dns: capture queries to any DNS server."),
+    Option("drop-invalid", "", "bool", "Drop packets whose conntrack state is INVALID.", ("INVALID_DROP",)),
     Option(
         "dual-stack",
         "",
-        "flag",
+        "bool",
         "Also write IPv6 rules if the pod has both IPv4 and IPv6 addresses.",
         ("ISTIO_AGENT_DUAL_STACK", "ISTIO_DUAL_STACK"),
     ),
@@ -71,26 +72,26 @@ RULE_OPTIONS: tuple[Option, ...] = (
 """Options that determine the rules."""
 
 BEHAVIOUR_OPTIONS: tuple[Option, ...] = (
-    Option("dry-run", "n", "flag", "Print the changes without applying them."),
-    Option("run-validation", "", "flag", "Make a test connection afterwards, and exit 126 if it is not redirected."),
+    Option("dry-run", "n", "bool", "Print the changes without applying them."),
+    Option("run-validation", "", "bool", "Make a test connection afterwards, and exit 126 if it is not redirected."),
     Option("iptables-probe-port", "", "value", "Destination port of the test connection."),
     Option("probe-timeout", "", "seconds", "Timeout for the validation, such as 5s."),
-    Option("skip-rule-apply", "", "flag", "Do not write rules. Use with --run-validation to test existing rules."),
+    Option("skip-rule-apply", "", "bool", "Do not write rules. Use with --run-validation to test existing rules."),
     Option("network-namespace", "", "value", "Path or name of the network namespace to configure."),
-    Option("cni-mode", "", "flag", "Run on behalf of a CNI plugin. Requires --network-namespace."),
-    Option("reconcile", "", "flag", "Accepted for compatibility. Outdated rules are always replaced."),
-    Option("cleanup-only", "", "flag", "Remove all rules and routes added by meshnet or istio-iptables."),
-    Option("force-apply", "", "flag", "Rewrite the rules even if they are up to date."),
+    Option("cni-mode", "", "bool", "Run on behalf of a CNI plugin. Requires --network-namespace."),
+    Option("reconcile", "", "bool", "Accepted for compatibility. Outdated rules are always replaced."),
+    Option("cleanup-only", "", "bool", "Remove all rules and routes added by meshnet or istio-iptables."),
+    Option("force-apply", "", "bool", "Rewrite the rules even if they are up to date."),
     Option(
         "native-nftables",
         "",
-        "flag",
-        "Write native nftables rules to the table inet meshnet instead of using iptables.",
+        "bool",
+        "Write native nftables rules (table `inet meshnet`) instead of using iptables.",
     ),
     Option("force-iptables-binary", "", "value", "Use this iptables variant (legacy or nft) instead of detecting it."),
-    Option("restore-format", "f", "flag", "Ignored. Accepted for compatibility with older istio-iptables."),
-    Option("host-nsenter-exec", "", "flag", "Ignored. Accepted for compatibility with older istio-iptables."),
-    Option("iptables-trace-logging", "", "flag", "Log the packets that match each rule to NFLOG group 1337."),
+    Option("restore-format", "f", "bool", "Ignored. Accepted for compatibility with older istio-iptables."),
+    Option("host-nsenter-exec", "", "bool", "Ignored. Accepted for compatibility with older istio-iptables."),
+    Option("iptables-trace-logging", "", "bool", "Log the packets that match each rule to NFLOG group 1337."),
 )
 """Options that control how the rules are applied."""
 

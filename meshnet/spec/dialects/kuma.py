@@ -7,6 +7,7 @@ are rejected, and settings that do not affect interception are ignored.
 from __future__ import annotations
 
 from meshnet.model.errors import InvalidValue
+from meshnet.model.names import DNS_PORT, INBOUND_PORT, OUTBOUND_PORT
 from meshnet.model.ports import PortRange, parse_port, parse_port_range
 from meshnet.model.spec import (
     ALL,
@@ -84,7 +85,7 @@ SETTING_BY_FIELD = {
 
 
 def translate(document: object) -> Translation:
-    """Translate a parsed Kuma configuration, whose scalars may be strings. Raises SpecError listing every problem."""
+    """Translate a parsed Kuma configuration to a spec. Raises SpecError listing every problem."""
     config = _Config(document)
     dns = _build_dns(config)
     outbound = _build_outbound(config)
@@ -103,17 +104,17 @@ def translate(document: object) -> Translation:
     spec = Spec(
         name="kuma",
         families=config.try_parse("ipFamilyMode", config.get_text("ipFamilyMode"), _parse_family_mode) or "auto",
-        sidecar=Sidecar((_proxy_uid(config),), ()),
+        sidecar=Sidecar(uids=(_proxy_uid(config),), gids=()),
         inbound=_build_inbound(config),
         outbound=outbound,
         dns=dns,
         interfaces=Interfaces(networks=networks),
-        drop_invalid=config.get_bool("dropInvalidPackets", False),
+        drop_invalid=config.get_bool("dropInvalidPackets", default=False),
     )
     for path, reason in UNSUPPORTED_SETTINGS.items():
         if path.startswith("redirect.dns") and dns.capture == "off":
             continue
-        if config.get_bool(path, False):
+        if config.get_bool(path, default=False):
             config.report(path, f"unsupported setting ({reason})", "set it to false")
     ignored = tuple(path for path in IGNORED_SETTINGS if config.get_text(path) not in ("", "false"))
     return Translation(config.validate(spec, SETTING_BY_FIELD), ignored)
@@ -146,8 +147,8 @@ def _build_inbound(config: _Config) -> Inbound:
         message = "inbound traffic cannot be excluded by uid"
         config.report(f"{section}.excludePortsForUIDs", message, "remove the setting, or move it to redirect.outbound")
     return Inbound(
-        mode="redirect" if config.get_bool(f"{section}.enabled", True) else "none",
-        port=parse_port_range(config.get_port(f"{section}.port", Inbound().port.first)),
+        mode="redirect" if config.get_bool(f"{section}.enabled", default=True) else "none",
+        port=parse_port_range(config.get_port(f"{section}.port", default=INBOUND_PORT)),
         ports=included or ALL,
         exclude_ports=() if included else excluded,
         exclude_sources=config.get_cidrs(f"{section}.excludePortsForIPs"),
@@ -162,8 +163,8 @@ def _build_outbound(config: _Config) -> Outbound:
     excluded = config.get_ports(f"{section}.excludePorts")
     users = config.parse_entries(f"{section}.excludePortsForUIDs", _parse_user_exclusion)
     return Outbound(
-        mode="redirect" if config.get_bool(f"{section}.enabled", True) else "none",
-        port=config.get_port(f"{section}.port", Outbound().port),
+        mode="redirect" if config.get_bool(f"{section}.enabled", default=True) else "none",
+        port=config.get_port(f"{section}.port", default=OUTBOUND_PORT),
         cidrs=() if included else ALL,
         ports=included,
         exclude_ports=() if included else excluded,
@@ -174,9 +175,9 @@ def _build_outbound(config: _Config) -> Outbound:
 
 def _build_dns(config: _Config) -> Dns:
     section = "redirect.dns"
-    capture_all = config.get_bool(f"{section}.captureAll", False)
+    capture_all = config.get_bool(f"{section}.captureAll", default=False)
     capture: DnsCapture = "all" if capture_all else "resolvers"
-    if not config.get_bool(f"{section}.enabled", False):
+    if not config.get_bool(f"{section}.enabled", default=False):
         capture = "off"
     path = config.get_text(f"{section}.resolvConfigPath") or RESOLV_CONF
     if capture == "resolvers" and path != RESOLV_CONF:
@@ -184,7 +185,7 @@ def _build_dns(config: _Config) -> Dns:
         config.report(
             f"{section}.resolvConfigPath", f"custom resolv.conf path is not supported ({printable(path)})", hint
         )
-    return Dns(capture, config.get_port(f"{section}.port", Dns().port))
+    return Dns(capture, config.get_port(f"{section}.port", default=DNS_PORT))
 
 
 def _build_networks(config: _Config) -> tuple[InterfaceNetwork, ...]:
@@ -208,7 +209,7 @@ def _parse_user_exclusion(text: str) -> UserExclusion:
         raise InvalidValue(
             f"too many colons ({printable(text)})", "use PROTOCOLS:PORTS:UIDS, such as tcp:53,3000-5000:106-108"
         )
-    protocols, ports, users = ("", "", *parts)[-3:]
+    protocols, ports, users = [""] * (3 - len(parts)) + parts  # omitted leading parts are empty
     if not users or users == "*" or "," in users:
         raise InvalidValue(
             f"entry must end with one uid or uid range ({printable(text)})",
@@ -221,10 +222,13 @@ def _parse_user_exclusion(text: str) -> UserExclusion:
 
 
 def _parse_transports(text: str) -> Transports:
+    """Parse a protocol list such as ``tcp,udp`` into "tcp", "udp" or "all". An empty list or ``*`` means all."""
     protocols = {item.strip().lower() for item in text.split(",")} if text not in ("", "*") else {"tcp", "udp"}
     if not protocols <= {"tcp", "udp"}:
         raise InvalidValue(f"unknown protocol ({printable(text)})", "use tcp, udp, or * for both")
-    return "all" if len(protocols) == 2 else "tcp" if "tcp" in protocols else "udp"
+    if protocols == {"tcp", "udp"}:
+        return "all"
+    return "tcp" if "tcp" in protocols else "udp"
 
 
 class _Config(SettingsReader):
@@ -235,9 +239,9 @@ class _Config(SettingsReader):
         self._settings: dict[str, object] = {}
         if not isinstance(document, dict):
             self.report(
-                "",
-                f"expected a Kuma configuration, got {describe_value(document)}",
-                "use a mapping with keys such as redirect",
+                location="",
+                message=f"expected a Kuma configuration, got {describe_value(document)}",
+                hint="use a mapping with keys such as kumaDPUser and redirect",
             )
         elif "kind" in document:
             self.report(
@@ -246,15 +250,17 @@ class _Config(SettingsReader):
                 "pass only the config.yaml entry of the ConfigMap",
             )
         else:
-            self._flatten(document, "")
+            self._flatten(document, prefix="")
 
     def get_text(self, path: str) -> str:
         """Return a scalar setting as text, or "" if it is unset or not a scalar."""
-        item = self._settings.get(path)
-        if isinstance(item, dict | list):
-            self.report(path, f"expected a single value, got {describe_value(item)}")
+        raw_value = self._settings.get(path)
+        if isinstance(raw_value, dict | list):
+            self.report(path, f"expected a single value, got {describe_value(raw_value)}")
             return ""
-        return "" if item is None else str(item).lower() if isinstance(item, bool) else str(item).strip()
+        if raw_value is None:
+            return ""
+        return str(raw_value).lower() if isinstance(raw_value, bool) else str(raw_value).strip()
 
     def get_bool(self, path: str, default: bool) -> bool:
         text = self.get_text(path)
@@ -263,20 +269,18 @@ class _Config(SettingsReader):
 
     def get_port(self, path: str, default: int) -> int:
         text = self.get_text(path)
-        return (self.try_parse(path, text, parse_port) if text else default) or default
+        port = self.try_parse(path, text, parse_port) if text else None
+        return port or default
 
     def get_ports(self, path: str) -> tuple[PortRange, ...]:
         """Parse a list or a comma-separated string of ports. Kuma does not allow ranges here."""
-        item = self._settings.get(path)
-        entries = (
-            self.get_entries(path)
-            if isinstance(item, list)
-            else [("", part) for part in self.get_text(path).split(",")]
-        )
-        if entries == [("", "")]:  # unset or empty
+        if isinstance(self._settings.get(path), list):
+            ports = self.parse_entries(path, parse_port)
+        elif text := self.get_text(path):
+            ports = [self.try_parse(path, part.strip(), parse_port) for part in text.split(",")]
+        else:
             return ()
-        parsed = [self.try_parse(f"{path}{subscript}", text.strip(), parse_port) for subscript, text in entries]
-        return tuple(dict.fromkeys(PortRange(number, number) for number in parsed if number is not None))
+        return tuple(dict.fromkeys(PortRange(port, port) for port in ports if port is not None))
 
     def get_cidrs(self, path: str) -> tuple[Cidr, ...]:
         """Parse a list whose entries each contain one or more comma-separated CIDRs, dropping duplicates."""
@@ -288,33 +292,33 @@ class _Config(SettingsReader):
 
     def parse_entries(self, path: str, parse: Callable[[str], Any]) -> list[Any]:
         """Parse each entry of a list setting. Invalid entries are reported and skipped."""
-        parsed = [self.try_parse(f"{path}{subscript}", text, parse) for subscript, text in self.get_entries(path)]
+        parsed = [self.try_parse(entry_path, text, parse) for entry_path, text in self.get_entries(path)]
         return [item for item in parsed if item is not None]
 
     def get_entries(self, path: str) -> list[tuple[str, str]]:
-        """Return a (subscript, text) pair, such as ``("[0]", "80")``, for each entry of a list setting."""
-        item = self._settings.get(path)
-        if item is None or item == "":
+        """Return (entry path, text) for each entry of a list setting. An entry path looks like ``PATH[0]``."""
+        raw_value = self._settings.get(path)
+        if raw_value is None or raw_value == "":
             return []
-        if not isinstance(item, list):
-            self.report(path, f"expected a list, got {describe_value(item)}")
+        if not isinstance(raw_value, list):
+            self.report(path, f"expected a list, got {describe_value(raw_value)}")
             return []
-        return list(self._scalar_entries(path, item))
+        return list(self._scalar_entries(path, raw_value))
 
     def _scalar_entries(self, path: str, entries: list[Any]) -> Iterator[tuple[str, str]]:
-        """Yield (subscript, text) for each scalar entry, and report all other entries."""
+        """Yield (entry path, text) for each scalar in a list. Any other entry is recorded as a problem."""
         for index, entry in enumerate(entries):
             if isinstance(entry, dict | list) or entry is None:
                 self.report(f"{path}[{index}]", f"expected a single value, got {describe_value(entry)}")
             else:
-                yield f"[{index}]", str(entry).strip()
+                yield f"{path}[{index}]", str(entry).strip()
 
     def _flatten(self, mapping: dict[Any, Any], prefix: str) -> None:
         """Store the settings of a nested mapping by dotted path, and report unknown keys."""
-        for key, item in mapping.items():
+        for key, raw_value in mapping.items():
             path = f"{prefix}{key}"
             if path in ALL_SETTINGS:
-                self._settings[path] = item
+                self._settings[path] = raw_value
             elif any(setting.startswith(f"{path}.") for setting in ALL_SETTINGS):
                 self._flatten(self.get_mapping(mapping, key, prefix), f"{path}.")
             else:

@@ -6,6 +6,7 @@ their original destination. ``--subnets-to-ignore`` matches client addresses.
 
 from __future__ import annotations
 
+from meshnet.model.names import INBOUND_PORT, OUTBOUND_PORT
 from meshnet.model.ports import parse_port, parse_port_range
 from meshnet.model.spec import ALL, Inbound, Outbound, Sidecar, Spec
 from meshnet.model.value import value
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 
     from meshnet.model.spec import Families
 
-    ValueType = Literal["value", "list", "flag"]
+    ValueType = Literal["value", "list", "bool"]
 
 
 @value
@@ -46,14 +47,14 @@ FLAGS: tuple[Flag, ...] = (
     Flag("proxy-uid", "u"),
     Flag("proxy-gid", "g"),
     Flag("ports-to-redirect", "r", "list"),
-    Flag("inbound-ports-to-ignore", "", "list"),
-    Flag("outbound-ports-to-ignore", "", "list"),
-    Flag("subnets-to-ignore", "", "list"),
-    Flag("ipv6", "", "flag"),
+    Flag("inbound-ports-to-ignore", value_type="list"),
+    Flag("outbound-ports-to-ignore", value_type="list"),
+    Flag("subnets-to-ignore", value_type="list"),
+    Flag("ipv6", value_type="bool"),
     Flag("netns"),
     Flag("timeout-close-wait-secs"),
-    Flag("simulate", "", "flag", ignored=True),
-    Flag("use-wait-flag", "w", "flag", ignored=True),
+    Flag("simulate", value_type="bool", ignored=True),
+    Flag("use-wait-flag", "w", "bool", ignored=True),
     Flag("iptables-mode", ignored=True),
     Flag("firewall-bin-path", ignored=True),
     Flag("firewall-save-bin-path", ignored=True),
@@ -71,7 +72,7 @@ FLAG_BY_FIELD = {
 
 
 def translate(arguments: Sequence[str]) -> Translation:
-    """Translate command-line arguments, excluding the program name. Raises SpecError listing every problem."""
+    """Translate linkerd2-proxy-init arguments (``argv[1:]``) to a spec. Raises SpecError listing every problem."""
     reader = _FlagReader(arguments)
     inbound_ports = reader.parse_list("ports-to-redirect", lambda text: parse_port_range(parse_port(text)))
     spec = Spec(
@@ -80,7 +81,7 @@ def translate(arguments: Sequence[str]) -> Translation:
         sidecar=Sidecar(reader.get_ids("proxy-uid"), reader.get_ids("proxy-gid")),
         inbound=Inbound(
             mode="redirect",
-            port=parse_port_range(reader.require_port("incoming-proxy-port", Inbound().port.first)),
+            port=parse_port_range(reader.require_port("incoming-proxy-port", default=INBOUND_PORT)),
             ports=inbound_ports or ALL,
             exclude_ports=reader.parse_list("inbound-ports-to-ignore", parse_port_range),
             exclude_sources=reader.parse_list("subnets-to-ignore", parse_lenient_cidr),
@@ -89,28 +90,24 @@ def translate(arguments: Sequence[str]) -> Translation:
             own_pod=False,
         ),
         outbound=Outbound(
-            port=reader.require_port("outgoing-proxy-port", Outbound().port),
+            port=reader.require_port("outgoing-proxy-port", default=OUTBOUND_PORT),
             exclude_ports=reader.parse_list("outbound-ports-to-ignore", parse_port_range),
         ),
     )
-    if netns := reader.values.get("netns"):
-        reader.report(
-            "--netns",
-            f"not supported as a Linkerd flag ({printable(netns[-1])})",
-            "pass --netns to meshnet, before the --",
-        )
-    if reader.values.get("timeout-close-wait-secs", ["0"])[-1] != "0":
-        seconds = printable(reader.values["timeout-close-wait-secs"][-1])
-        hint = "remove the flag and set net.netfilter.nf_conntrack_tcp_timeout_close_wait in the pod"
-        reader.report(
-            "--timeout-close-wait-secs", f"unsupported value ({seconds}), because a spec cannot set sysctls", hint
-        )
+    if "netns" in reader.values:
+        netns = printable(reader.last_value("netns"))
+        reader.report("--netns", f"not supported as a Linkerd flag ({netns})", 'move --netns before the "--" separator')
+    close_wait_seconds = reader.last_value("timeout-close-wait-secs", default="0")
+    if close_wait_seconds != "0":
+        message = f"only 0 is supported, got {printable(close_wait_seconds)}"
+        hint = "remove the flag and set the sysctl net.netfilter.nf_conntrack_tcp_timeout_close_wait in the pod"
+        reader.report("--timeout-close-wait-secs", message, hint)
     ignored = tuple(f"--{name}" for name in reader.values if FLAGS_BY_NAME[name].ignored)
     return Translation(reader.validate(spec, FLAG_BY_FIELD), ignored)
 
 
 def _select_families(reader: _FlagReader) -> Families:
-    """Return the families selected by ``--ipv6``, or "auto" if it is absent, since Linkerd's default varies."""
+    """Return the families selected by ``--ipv6``. Without the flag, return "auto" to detect them."""
     if "ipv6" not in reader.values:
         return "auto"
     return (4, 6) if reader.get_bool("ipv6") else (4,)
@@ -125,17 +122,21 @@ class _FlagReader(SettingsReader):
         for flag, text in parse_flags(arguments, FLAGS, self.report):
             self.values.setdefault(flag.name, []).append(text)
 
+    def last_value(self, name: str, default: str = "") -> str:
+        """Return a flag's value, or ``default`` if it is absent. If the flag is repeated, the last value wins."""
+        return self.values.get(name, [default])[-1]
+
     def require_port(self, name: str, default: int) -> int:
         """Return the value of a required port flag. If it is missing or invalid, report that and return ``default``."""
         flag = FLAGS_BY_NAME[name]
         if name not in self.values:
             self.report(flag.label, "missing required flag", "set it to the port that the proxy listens on")
             return default
-        return self.try_parse(flag.label, self.values[name][-1], parse_port) or default
+        return self.try_parse(flag.label, self.last_value(name), parse_port) or default
 
     def get_ids(self, name: str) -> tuple[int, ...]:
-        """Return a uid or gid flag as a 1-tuple, or () if it is unset. Linkerd treats 0 and -1 as unset."""
-        text = self.values.get(name, ["-1"])[-1].strip()
+        """Return ``(id,)`` for a uid or gid flag, or () if it is unset. Linkerd treats 0 and -1 as unset."""
+        text = self.last_value(name, default="-1").strip()
         parsed = None if text in ("-1", "0") else self.try_parse(FLAGS_BY_NAME[name].label, text, scalars.parse_id)
         return () if parsed is None else (parsed,)
 
@@ -147,4 +148,4 @@ class _FlagReader(SettingsReader):
         return tuple(dict.fromkeys(item for item in parsed if item is not None))
 
     def get_bool(self, name: str) -> bool:
-        return bool(self.try_parse(FLAGS_BY_NAME[name].label, self.values[name][-1], parse_go_bool))
+        return bool(self.try_parse(FLAGS_BY_NAME[name].label, self.last_value(name), parse_go_bool))

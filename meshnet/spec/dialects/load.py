@@ -23,7 +23,7 @@ def load_pod(text: str, file_name: str, profile: Profile) -> Spec | NotIntercept
     """
     from meshnet.spec.dialects.istio_annotations import spec_from_pod
 
-    pod = parse_yaml(text, file_name, "Pod", typed=True)
+    pod = parse_yaml(text, file_name, "Pod", convert_scalars=True)
     return _with_file_name(file_name, lambda: spec_from_pod(pod, profile=profile))
 
 
@@ -31,32 +31,34 @@ def load_kuma(text: str, file_name: str) -> Translation:
     """Translate a Kuma transparent-proxy configuration. Raises SpecError if it is invalid."""
     from meshnet.spec.dialects.kuma import translate
 
-    document = parse_yaml(text, file_name, "configuration", typed=False)
+    document = parse_yaml(text, file_name, "configuration", convert_scalars=False)
     return _with_file_name(file_name, lambda: translate(document))
 
 
-def parse_yaml(text: str, file_name: str, expected: str, *, typed: bool) -> Any:
+def parse_yaml(text: str, file_name: str, content_name: str, *, convert_scalars: bool) -> Any:
     """Parse text that contains exactly one YAML document, or raise SpecError.
 
-    ``expected`` names the content in messages, such as "Pod". If ``typed`` is false, all scalars stay strings.
+    ``content_name``, such as "Pod", is used in error messages. Without ``convert_scalars``, numbers and booleans stay
+    strings.
     """
     import yaml
 
-    loader = yaml.SafeLoader if typed else yaml.BaseLoader
+    loader = yaml.SafeLoader if convert_scalars else yaml.BaseLoader
     try:
         # The pure-Python loaders raise RecursionError on deeply nested input, whereas the C loaders may crash.
         documents = [document for document in yaml.load_all(text, Loader=loader) if document not in (None, "")]
     except yaml.MarkedYAMLError as error:
         line = f":{error.problem_mark.line + 1}" if error.problem_mark else ""
+        reason = error.problem or error.context
         raise SpecError(
-            f"{file_name}{line}: invalid YAML ({error.problem or error.context}): expected a {expected} in YAML or JSON"
+            f"{file_name}{line}: invalid YAML ({reason}): expected a {content_name} in YAML or JSON"
         ) from None
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         reason = "nested too deeply" if isinstance(error, RecursionError) else str(error).splitlines()[0]
-        raise SpecError(f"{file_name}: invalid YAML ({reason}): expected a {expected} in YAML or JSON") from None
+        raise SpecError(f"{file_name}: invalid YAML ({reason}): expected a {content_name} in YAML or JSON") from None
     if len(documents) != 1:
         message = f"file has {len(documents)} YAML documents" if documents else "file is empty"
-        raise SpecError(f"{file_name}: {message}: expected exactly one {expected}")
+        raise SpecError(f"{file_name}: {message}: expected exactly one {content_name}")
     return documents[0]
 
 

@@ -35,24 +35,24 @@ class SettingsReader:
         """Record a problem, unless it is a duplicate or ``MAX_PROBLEMS`` has been reached."""
         if len(self.problems) >= MAX_PROBLEMS:
             return
-        parts = (printable(location, 160), printable(message, 160), hint)  # the hint is trusted text
+        parts = (printable(location, 160), printable(message, 160), hint)  # hints never contain user input
         problem = ": ".join(part for part in parts if part)
         if problem not in self.problems:
             self.problems.append(problem)
 
     def get_mapping(self, parent: dict[Any, Any], key: str, prefix: str = "") -> dict[Any, Any]:
-        """Return the mapping at ``parent[key]``, or {} if there is none. Reports a value of any other type."""
-        item = parent.get(key)
-        if item is not None and item != "" and not isinstance(item, dict):
-            self.report(f"{prefix}{key}", f"expected a mapping, got {describe_value(item)}")
-        return item if isinstance(item, dict) else {}
+        """Return the mapping at ``parent[key]``, or {} if there is none. Any other type is recorded as a problem."""
+        raw_value = parent.get(key)
+        if raw_value is not None and raw_value != "" and not isinstance(raw_value, dict):
+            self.report(f"{prefix}{key}", f"expected a mapping, got {describe_value(raw_value)}")
+        return raw_value if isinstance(raw_value, dict) else {}
 
     def get_list(self, parent: dict[Any, Any], key: str, prefix: str, item_description: str) -> list[Any]:
-        """Return the list at ``parent[key]``, or [] if there is none. Reports a value of any other type."""
-        item = parent.get(key)
-        if item is not None and item != "" and not isinstance(item, list):
-            self.report(f"{prefix}{key}", f"expected a list of {item_description}, got {describe_value(item)}")
-        return item if isinstance(item, list) else []
+        """Return the list at ``parent[key]``, or [] if there is none. Any other type is recorded as a problem."""
+        raw_value = parent.get(key)
+        if raw_value is not None and raw_value != "" and not isinstance(raw_value, list):
+            self.report(f"{prefix}{key}", f"expected a list of {item_description}, got {describe_value(raw_value)}")
+        return raw_value if isinstance(raw_value, list) else []
 
     def try_parse(self, location: str, text: str, parse: Callable[[str], Any]) -> Any:
         """Return ``parse(text)``. If that fails, record the problem and return None."""
@@ -65,29 +65,26 @@ class SettingsReader:
     def validate(self, spec: Spec, setting_by_field: Mapping[str, str]) -> Spec:
         """Check ``spec`` for conflicts and return it. Raises SpecError if any problem has been recorded.
 
-        ``setting_by_field`` maps spec fields to the dialect's setting names, for use in messages.
+        ``setting_by_field`` lets messages name the user's setting (``kumaDPUser``), not the spec field (``sidecar``).
         """
         if not self.problems:
             for conflict in find_conflicts(spec):
-                self.report(
-                    setting_by_field.get(conflict.path.partition("[")[0], conflict.path),
-                    conflict.message,
-                    conflict.hint,
-                )
+                field, _, _ = conflict.path.partition("[")  # drop any list index
+                self.report(setting_by_field.get(field, conflict.path), conflict.message, conflict.hint)
         if self.problems:
             raise SpecError(self.problems)
         return spec
 
 
-def describe_value(item: object) -> str:
+def describe_value(raw_value: object) -> str:
     """Return a short, printable description of a value for an error message.
 
     Collections are not expanded, because YAML aliases can make them recursive.
     """
-    if isinstance(item, dict):
+    if isinstance(raw_value, dict):
         return "a mapping"
-    if isinstance(item, list | tuple):
+    if isinstance(raw_value, list | tuple):
         return "a list"
-    if item is None or isinstance(item, bool):
-        return {None: "null", True: "true", False: "false"}[item]
-    return printable(str(item)) or '""'
+    if raw_value is None or isinstance(raw_value, bool):
+        return {None: "null", True: "true", False: "false"}[raw_value]
+    return printable(str(raw_value)) or '""'

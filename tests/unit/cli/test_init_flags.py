@@ -73,9 +73,9 @@ def test_flags(args: tuple[str, ...], expected: dict[str, str]) -> None:
         (("-y",), "-y: unknown flag: see --help for the supported flags"),
         (("-ny",), "-y: unknown flag: see --help for the supported flags"),
         (("--",), "--: unknown flag: see --help for the supported flags"),
-        (("-",), "-: unexpected argument: use --name VALUE or --name=VALUE"),
-        (("",), '"": unexpected argument: use --name VALUE or --name=VALUE'),
-        (("--dry-run", "true"), "true: unexpected argument: use --name VALUE or --name=VALUE"),
+        (("-",), "-: unexpected argument: pass only flags, as --FLAG VALUE or --FLAG=VALUE"),
+        (("",), '"": unexpected argument: pass only flags, as --FLAG VALUE or --FLAG=VALUE'),
+        (("--dry-run", "true"), "true: unexpected argument: pass only flags, as --FLAG VALUE or --FLAG=VALUE"),
         (("-n=maybe",), "--dry-run (-n, DRY_RUN): invalid boolean (maybe): use true or false"),
         (("--dry-run=",), "--dry-run (-n, DRY_RUN): invalid boolean (): use true or false"),
     ],
@@ -192,7 +192,7 @@ def command_lines(draw: st.DrawFn) -> tuple[list[str], dict[str, str]]:
     args: list[str] = []
     expected: dict[str, str] = {}
     for option in draw(st.lists(st.sampled_from(OPTIONS), max_size=8)):
-        text = draw(booleans if option.value_type == "flag" else texts)
+        text = draw(booleans if option.value_type == "bool" else texts)
         args += draw(st.sampled_from(_spellings(option, text)))
         expected[option.name] = text
     return args, expected
@@ -202,7 +202,7 @@ def _spellings(option: Option, text: str) -> list[list[str]]:
     spellings = [[f"--{option.name}={text}"]]
     if option.short:
         spellings.append([f"-{option.short}={text}"])
-    if option.value_type == "flag":
+    if option.value_type == "bool":
         return [*spellings, [f"--{option.name}"]] if text == "true" else spellings
     spellings.append([f"--{option.name}", text])
     if option.short:
@@ -233,4 +233,4 @@ def test_parsing_raises_only_spec_errors(args: list[str], variables: dict[str, s
         assert error.lines()
     else:
         assert set(settings.options) <= {option.name for option in OPTIONS}
-        assert {settings.flag(option.name) for option in OPTIONS if option.value_type == "flag"} <= {True, False}
+        assert {settings.flag(option.name) for option in OPTIONS if option.value_type == "bool"} <= {True, False}

@@ -20,7 +20,7 @@ from meshnet.compiler.pipeline import compile_spec
 from meshnet.model.facts import Facts
 from meshnet.render.plan import render
 from meshnet.rules.program import Program
-from meshnet.spec.load import load_body, load_text
+from meshnet.spec.load import load_data, load_text
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
@@ -104,7 +104,7 @@ def test_a_network_on_the_page_is_one_that_the_plugin_takes() -> None:
     entry = conflist.find_entry(text)
     assert entry is not None
     config = parse_config("ADD", {"cniVersion": "1.0.0", "name": "mesh", **entry})
-    assert load_body(config.interception, "").inbound.mode == "redirect"
+    assert load_data(config.interception, "").inbound.mode == "redirect"
 
 
 def test_there_are_commands_of_meshnet_init() -> None:

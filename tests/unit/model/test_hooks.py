@@ -28,9 +28,9 @@ def test_stage(base: BaseChain, stage: str) -> None:
 @pytest.mark.parametrize(
     ("base", "tied"),
     [
-        (BaseChain("filter", "PREROUTING", -100), "translation"),
+        (BaseChain("filter", "PREROUTING", -100), "NAT"),
         (BaseChain("nat", "PREROUTING", -100), ""),
-        (BaseChain("filter", "POSTROUTING", 100), "translation"),
+        (BaseChain("filter", "POSTROUTING", 100), "NAT"),
         (BaseChain("filter", "PREROUTING", -200), "conntrack"),
         (BaseChain("filter", "INPUT", -200), ""),
         (BaseChain("filter", "FORWARD", -100), ""),

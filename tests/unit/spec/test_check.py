@@ -17,13 +17,13 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
     [
         (
             NO_IDENTITY,
-            "3: sidecar: no uid, gid or mark is set, so the proxy's own traffic would loop back to it (outbound.mode "
-            "is redirect): set at least one, such as uids: [1337]",
+            "3: sidecar: no uid, gid or mark is set, so the proxy's own traffic would loop back to it (outbound.mode"
+            " is redirect): identify the proxy, for example with uids: [1337]",
         ),
         (
             NO_IDENTITY + "outbound: {mode: none}\ndns: {capture: all}\n",
-            "3: sidecar: no uid, gid or mark is set, so the proxy's own traffic would loop back to it (dns.capture is"
-            " all): set at least one, such as uids: [1337]",
+            "3: sidecar: no uid, gid or mark is set, so the proxy's own traffic would loop back to it (dns.capture "
+            "is all): identify the proxy, for example with uids: [1337]",
         ),
         (
             "inbound: {port: 15006-15007}\n",
@@ -37,8 +37,8 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "inbound: {connectTo: loopback}\n",
-            "3: inbound.connectTo: using loopback for all ports would expose every localhost-only service to clients:"
-            " list the application's ports in inbound.ports, such as [8080]",
+            '3: inbound.connectTo: "loopback" requires a list of ports, or clients could reach every localhost-only '
+            "service: list the application's ports in inbound.ports, such as [8080]",
         ),
         (
             "profile: istio\ninbound: {connectTo: loopback, ports: [80]}\n",
@@ -57,15 +57,16 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "marks:\n  inbound: 1\n  outbound: 1\n",
-            "5: marks.outbound: mark 0x1 equals marks.inbound after masking: use a different mark",
+            "5: marks.outbound: mark 0x1 is the same as marks.inbound once marks.mask is applied: use a different mark",
         ),
         (
             "sidecar: {mark: 0x539}\n",
-            "3: sidecar.mark: mark 0x539 equals marks.inbound after masking: use a different mark",
+            "3: sidecar.mark: mark 0x539 is the same as marks.inbound once marks.mask is applied: use a different mark",
         ),
         (
             "sidecar: {mark: 0x53a}\n",
-            "3: sidecar.mark: mark 0x53a equals marks.outbound after masking: use a different mark",
+            "3: sidecar.mark: mark 0x53a is the same as marks.outbound once marks.mask is applied: use a different "
+            "mark",
         ),
         (
             "outbound: {port: 15006}\n",
@@ -98,12 +99,12 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "outbound: {otherwise: reject}\ninterfaces: {guest: [tap0]}\n",
-            "3: outbound.otherwise: cannot reject traffic forwarded from a guest interface (tap0): use direct, or "
+            '3: outbound.otherwise: "reject" cannot block traffic forwarded from interface tap0: use "direct", or '
             "remove interfaces.guest",
         ),
         (
             f"outbound: {{otherwise: reject}}\ninterfaces: {{networks: [{BRIDGE}]}}\n",
-            "3: outbound.otherwise: cannot reject traffic forwarded from a guest interface (br0): use direct, or "
+            '3: outbound.otherwise: "reject" cannot block traffic forwarded from interface br0: use "direct", or '
             "remove interfaces.networks",
         ),
         (
@@ -132,18 +133,18 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "families: [ipv4]\noutbound:\n  excludeCidrs:\n    - 10.0.0.0/8\n    - 2001:db8::/32\n",
-            "7: outbound.excludeCidrs[1]: 2001:db8::/32 is IPv6, which is not enabled in families: remove the entry, "
-            "or add ipv6 to families",
+            '7: outbound.excludeCidrs[1]: 2001:db8::/32 is IPv6, but the "families" field does not include ipv6: '
+            'remove the entry, or add ipv6 to "families"',
         ),
         (
             "families: [ipv6]\ndns: {resolvers: [10.0.0.10]}\n",
-            "4: dns.resolvers[0]: 10.0.0.10 is IPv4, which is not enabled in families: remove the entry, or add ipv4 "
-            "to families",
+            '4: dns.resolvers[0]: 10.0.0.10 is IPv4, but the "families" field does not include ipv4: remove the '
+            'entry, or add ipv4 to "families"',
         ),
         (
             f"families: [ipv6]\ninterfaces:\n  networks:\n    - {BRIDGE}\n",
-            "6: interfaces.networks[0].cidrs[0]: 172.17.0.0/16 is IPv4, which is not enabled in families: remove the "
-            "entry, or add ipv4 to families",
+            '6: interfaces.networks[0].cidrs[0]: 172.17.0.0/16 is IPv4, but the "families" field does not include '
+            'ipv4: remove the entry, or add ipv4 to "families"',
         ),
         (
             f"interfaces: {{exclude: [br+], networks: [{BRIDGE}]}}\n",
@@ -177,8 +178,8 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "inbound: {trustedPeers: [10.0.0.1]}\n",
-            "3: inbound.trustedPeers: has no effect when clientAddress is connection: set clientAddress to "
-            "proxy-protocol or x-forwarded-for",
+            '3: inbound.trustedPeers: has no effect when inbound.clientAddress is "connection": set clientAddress to'
+            " proxy-protocol or x-forwarded-for",
         ),
         (
             "inbound: {clientAddress: x-forwarded-for, trustedPeers: [10.0.0.1, 0.0.0.0/0]}\n",
@@ -192,8 +193,8 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "families: [ipv6]\ninbound: {clientAddress: x-forwarded-for, trustedPeers: [10.0.0.1]}\n",
-            "4: inbound.trustedPeers[0]: 10.0.0.1/32 is IPv4, which is not enabled in families: remove the entry, or "
-            "add ipv4 to families",
+            '4: inbound.trustedPeers[0]: 10.0.0.1/32 is IPv4, but the "families" field does not include ipv4: remove'
+            ' the entry, or add ipv4 to "families"',
         ),
         (
             "profile: istio\ninbound: {ownPod: false, mode: tproxy}\n",
@@ -310,4 +311,4 @@ def test_spec_built_in_python_has_list_limits() -> None:
 def test_spec_built_in_python_is_checked_for_conflicts() -> None:
     (problem,) = find_problems(Spec(sidecar=Sidecar((), ())))
     assert problem[0] == "sidecar"
-    assert problem[2] == "set at least one, such as uids: [1337]"
+    assert problem[2] == "identify the proxy, for example with uids: [1337]"

@@ -13,6 +13,6 @@ def test_definitions_match_the_model_classes() -> None:
             assert getattr(Spec(), field.attribute) == section_class()
             for inner in field.shape.fields:
                 if isinstance(inner.shape, fields.SectionList):
-                    entry = inner.shape.entry
+                    entry = inner.shape.entry_section
                     assert tuple(item.attribute for item in entry.fields) == entry.factory.__match_args__  # type: ignore[attr-defined]
                     assert isinstance(inner.shape.example, entry.factory)

@@ -202,16 +202,19 @@ def test_only_the_first_100_problems_are_listed() -> None:
         ("name: " + "a" * (4 << 20), "1: file is too large: the limit is 4 MiB"),
         (
             "name: " + "a" * (3 << 20),
-            f"3: name: value is too long or has unprintable characters ({'a' * 59}…): use a name, such as nginx",
+            f"3: name: value is too long ({'a' * 59}…): use a name, such as nginx",
         ),
-        ("name: [" + "a," * 300_000 + "]", "3: more than 250000 values: shorten the lists by using CIDRs and ranges"),
+        (
+            "name: [" + "a," * 300_000 + "]",
+            "3: file has more than 250000 values: shorten the lists by using CIDRs and ranges",
+        ),
         (
             "inbound:\n" + "".join(f"  port{n}: 1\n" for n in range(101)),
             "4: inbound: too many keys (101): use only mode, ",
         ),
         (
             "routing: {table: " + "9" * 100_000 + "}",
-            f"3: routing.table: value is too long or has unprintable characters ({'9' * 59}…): use a routing",
+            f"3: routing.table: value is too long ({'9' * 59}…): use a routing",
         ),
         (
             "marks: {mask: 0x" + "9" * 90 + "}",

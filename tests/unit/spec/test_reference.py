@@ -19,7 +19,7 @@ def test_every_field_is_on_the_page() -> None:
         for item in (field, *(field.shape.fields if isinstance(field.shape, fields.Section) else ())):
             assert item.description in text
             if isinstance(item.shape, fields.SectionList):
-                assert all(inner.description in text for inner in item.shape.entry.fields)
+                assert all(inner.description in text for inner in item.shape.entry_section.fields)
 
 
 def test_the_document_on_the_page_is_a_spec() -> None:

@@ -36,7 +36,7 @@ def test_line_numbers():
 
 def test_quoting_is_recorded():
     (_, bare), (_, quoted) = parse_tree("a: null\nb: 'null'\n", "x").entries
-    assert (bare.plain, bare.null, quoted.plain, quoted.null) == (True, True, False, False)
+    assert (bare.unquoted, bare.is_null, quoted.unquoted, quoted.is_null) == (True, True, False, False)
 
 
 def test_alias_has_its_own_line_number():

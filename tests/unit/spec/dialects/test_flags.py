@@ -5,7 +5,7 @@ import pytest
 from meshnet.spec.dialects.flags import parse_flags
 from meshnet.spec.dialects.istio_options import Option
 
-FLAGS = (Option("ports", "p", "list", ""), Option("quick", "q", "flag", ""), Option("dry", "n", "flag", ""))
+FLAGS = (Option("ports", "p", "list", ""), Option("quick", "q", "bool", ""), Option("dry", "n", "bool", ""))
 
 
 def parse(line: str) -> tuple[list[tuple[str, str]], list[str]]:
@@ -30,6 +30,6 @@ def test_value_of_an_unknown_flag_is_not_reported_separately() -> None:
     assert problems == [
         "--portz: unknown flag: did you mean --ports?",
         "-x: unknown flag: see --help for the supported flags",
-        "loose: unexpected argument: use --name VALUE or --name=VALUE",
+        "loose: unexpected argument: pass only flags, as --FLAG VALUE or --FLAG=VALUE",
         "--ports (-p, PORTS): missing value: use --ports=VALUE",
     ]

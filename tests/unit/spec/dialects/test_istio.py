@@ -180,7 +180,10 @@ def test_meshnet_profile() -> None:
         ({"u": "4294967295"}, "--proxy-uid (-u, PROXY_UID): id out of range (4294967295): "),
         ({"g": "-1"}, "--proxy-gid (-g, PROXY_GID): unknown group (-1): "),
         ({"t": "0"}, "--istio-inbound-tproxy-mark (-t, ISTIO_INBOUND_TPROXY_MARK): mark out of range (0): "),
-        ({"t": "1338"}, "--istio-inbound-tproxy-mark (-t, ISTIO_INBOUND_TPROXY_MARK): mark 0x53a equals marks.inbound"),
+        (
+            {"t": "1338"},
+            "--istio-inbound-tproxy-mark (-t, ISTIO_INBOUND_TPROXY_MARK): mark 0x53a is the same as marks.inbound",
+        ),
         (
             {"r": "254"},
             "--istio-inbound-tproxy-route-table (-r, ISTIO_INBOUND_TPROXY_ROUTE_TABLE): table 254 is the kernel's",

@@ -51,8 +51,8 @@ def test_option_groups_are_disjoint() -> None:
 
 
 def test_label_lists_all_names() -> None:
-    assert Option("drop-it", "i", "flag", "", ("OLD_NAME",)).label == "--drop-it (-i, DROP_IT, OLD_NAME)"
-    assert Option("drop-it", "", "flag", "").label == "--drop-it (DROP_IT)"
+    assert Option("drop-it", "i", "bool", "", ("OLD_NAME",)).label == "--drop-it (-i, DROP_IT, OLD_NAME)"
+    assert Option("drop-it", "", "bool", "").label == "--drop-it (DROP_IT)"
 
 
 @pytest.mark.parametrize("text", ["1", "t", "T", "true", "TRUE", "True"])

@@ -9,8 +9,8 @@ from meshnet.spec.dialects.load import load_kuma, load_pod, parse_yaml
 
 
 def test_typed_and_untyped_scalars() -> None:
-    assert parse_yaml("a: 010", "f", "spec", typed=True) == {"a": 8}
-    assert parse_yaml("a: 010", "f", "spec", typed=False) == {"a": "010"}
+    assert parse_yaml("a: 010", "f", "spec", convert_scalars=True) == {"a": 8}
+    assert parse_yaml("a: 010", "f", "spec", convert_scalars=False) == {"a": "010"}
 
 
 def test_problems_begin_with_the_file() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from meshnet.model.errors import SpecError
 from meshnet.spec.dialects.istio_annotations import explicit_fields
-from meshnet.spec.load import load_body, load_text
+from meshnet.spec.load import load_data, load_text
 from tests.cni.api import injected_pod
 
 
@@ -14,14 +14,14 @@ def test_header_is_optional() -> None:
         "{apiVersion: meshnet/v1, kind: Interception, inbound: {mode: redirect, excludePorts: [22]},"
         " dns: {capture: all}, sidecar: {mark: null}}"
     )
-    spec = load_body(body, "interception")
+    spec = load_data(body, "interception")
     assert spec == load_text(text, "s")
-    assert {"inbound.mode", "dns.capture"} <= set(spec.source.lines)
+    assert {"inbound.mode", "dns.capture"} <= set(spec.source.key_lines)
 
 
 def test_problems_are_prefixed_with_the_name() -> None:
     with pytest.raises(SpecError) as caught:
-        load_body({"inbound": {"mode": "x", "port": 0}, "typo": 1, "kind": "Pod"}, "interception")
+        load_data({"inbound": {"mode": "x", "port": 0}, "typo": 1, "kind": "Pod"}, "interception")
     assert len(caught.value.problems) == 4
     assert all(problem.startswith("interception.") for problem in caught.value.problems)
 
@@ -29,7 +29,7 @@ def test_problems_are_prefixed_with_the_name() -> None:
 @pytest.mark.parametrize("body", [None, [], "x", 1])
 def test_body_must_be_a_mapping(body: object) -> None:
     with pytest.raises(SpecError):
-        load_body(body, "interception")
+        load_data(body, "interception")
 
 
 def test_deeply_nested_body_is_rejected() -> None:
@@ -38,7 +38,7 @@ def test_deeply_nested_body_is_rejected() -> None:
     for _ in range(5000):
         inner["a"] = inner = {}
     with pytest.raises(SpecError):
-        load_body(deep, "interception")
+        load_data(deep, "interception")
 
 
 def test_nested_aliases_are_not_expanded() -> None:
@@ -48,7 +48,7 @@ def test_nested_aliases_are_not_expanded() -> None:
         laughs = [laughs] * 9
     laughs.append(laughs)
     with pytest.raises(SpecError) as caught:
-        load_body({"inbound": {"ports": laughs}}, "interception")
+        load_data({"inbound": {"ports": laughs}}, "interception")
     assert caught.value.problems[0].startswith("interception.inbound.ports[0]: expected a single value, got a list")
 
 
