@@ -516,7 +516,7 @@ def _open_for_inspection(command: str, netns: str | None, pid: int | None, pod: 
             hint="omit these settings; they only apply to a spec or a rules file",
         )
     location = namespace_ref(netns, pid)
-    needed = ("CAP_NET_ADMIN",) if location.kind == "own" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
+    needed = ("CAP_NET_ADMIN",) if location.kind == "current" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
     require_capabilities(needed, command)
     return open_namespace(location)
 

@@ -84,7 +84,7 @@ def list_entries(family: Family) -> tuple[Entry, ...]:
     """
     try:
         with Netlink(NETFILTER, "conntrack entries") as netlink:
-            bodies = netlink.dump(GET, nfgenmsg(PROTOCOL_FAMILY[family]), reports_interruption=True)
+            bodies = netlink.dump(GET, nfgenmsg(PROTOCOL_FAMILY[family]), read_twice=False)
     except OSError as error:
         if error.errno in UNSUPPORTED_ERRNOS:
             return ()
@@ -93,7 +93,10 @@ def list_entries(family: Family) -> tuple[Entry, ...]:
 
 
 def delete_entries(entries: Iterable[Entry]) -> int:
-    """Delete the entries and return how many of them still existed. Raises ToolError if a deletion fails."""
+    """Delete the entries and return the number deleted, ignoring any that have expired.
+
+    Raises ToolError if a deletion fails.
+    """
     deleted = 0
     with Netlink(NETFILTER, "conntrack entries") as netlink:
         for entry in entries:
@@ -101,10 +104,11 @@ def delete_entries(entries: Iterable[Entry]) -> int:
             body += attribute(TUPLE_ORIG | NESTED, entry.raw_tuple) + attribute(ID, entry.raw_id)
             if entry.zone:
                 body += attribute(ZONE, struct.pack("!H", entry.zone))
-            code = netlink.send_batch(message(DELETE, REQUEST | ACK, 0, body))
-            if code not in (0, errno.ENOENT):
+            code = netlink.send_batch(message(DELETE, flags=REQUEST | ACK, body=body))
+            if code == 0:
+                deleted += 1
+            elif code != errno.ENOENT:
                 raise kernel_error(code, "deleting a conntrack entry")
-            deleted += code == 0
     return deleted
 
 
@@ -118,22 +122,22 @@ def original_destination(
     """
     size = ADDRESS_BITS[family] // 8
     (server_address, server_port), (client_address, client_port) = server, client
+    # Look the flow up by its reply direction, from the server to the client.
     addresses = attribute(IP_SOURCE[family], server_address.to_bytes(size, "big"))
     addresses += attribute(IP_DESTINATION[family], client_address.to_bytes(size, "big"))
     ports = attribute(PROTO_NUMBER, bytes((UDP,)))
     ports += attribute(PROTO_SOURCE, struct.pack("!H", server_port))
     ports += attribute(PROTO_DESTINATION, struct.pack("!H", client_port))
     reply_tuple = attribute(TUPLE_IP | NESTED, addresses) + attribute(TUPLE_PROTO | NESTED, ports)
-    code, body = netlink.request(
-        GET, 0, nfgenmsg(PROTOCOL_FAMILY[family]) + attribute(TUPLE_REPLY | NESTED, reply_tuple)
-    )
+    query = nfgenmsg(PROTOCOL_FAMILY[family]) + attribute(TUPLE_REPLY | NESTED, reply_tuple)
+    code, body = netlink.request(GET, flags=0, body=query)
     if code == errno.ENOENT:
         return None
     if code:
         raise OSError(code, posix.strerror(code))
-    original_tuple = parse_attributes(parse_attributes(body, NFGENMSG_SIZE).get(TUPLE_ORIG, b""))
-    address = parse_attributes(original_tuple.get(TUPLE_IP, b"")).get(IP_DESTINATION[family])
-    port = parse_attributes(original_tuple.get(TUPLE_PROTO, b"")).get(PROTO_DESTINATION)
+    original_tuple = _parse_nested(parse_attributes(body, NFGENMSG_SIZE), TUPLE_ORIG)
+    address = _parse_nested(original_tuple, TUPLE_IP).get(IP_DESTINATION[family])
+    port = _parse_nested(original_tuple, TUPLE_PROTO).get(PROTO_DESTINATION)
     return (_decode_int(address), _decode_int(port)) if address and port else None
 
 
@@ -142,14 +146,12 @@ def _parse_entry(family: Family, body: bytes) -> Entry | None:
     attrs = parse_attributes(body, NFGENMSG_SIZE)
     if TUPLE_ORIG not in attrs or TUPLE_REPLY not in attrs:
         return None
-    original, reply = (
-        parse_attributes(parse_attributes(attrs[direction]).get(TUPLE_PROTO, b""))
-        for direction in (TUPLE_ORIG, TUPLE_REPLY)
-    )
+    original = _parse_nested(attrs, TUPLE_ORIG, TUPLE_PROTO)
+    reply = _parse_nested(attrs, TUPLE_REPLY, TUPLE_PROTO)
     protocol = _decode_int(original.get(PROTO_NUMBER))
     if protocol not in (TCP, UDP):
         return None
-    tcp_info = parse_attributes(parse_attributes(attrs.get(PROTOINFO, b"")).get(PROTOINFO_TCP, b""))
+    tcp_info = _parse_nested(attrs, PROTOINFO, PROTOINFO_TCP)
     return Entry(
         family,
         protocol,
@@ -162,6 +164,13 @@ def _parse_entry(family: Family, body: bytes) -> Entry | None:
         attrs[TUPLE_ORIG],
         attrs.get(ID, bytes(4)),
     )
+
+
+def _parse_nested(attrs: dict[int, bytes], *path: int) -> dict[int, bytes]:
+    """Follow a path of nested attribute types and return the innermost attributes, or {} if a level is missing."""
+    for attribute_type in path:
+        attrs = parse_attributes(attrs.get(attribute_type, b""))
+    return attrs
 
 
 def _decode_int(body: bytes | None) -> int:

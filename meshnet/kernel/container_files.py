@@ -29,7 +29,7 @@ def read_file(root: str, path: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
         status = posix.fstat(fd)
         if status.st_mode & FILE_TYPE_MASK != REGULAR:
             raise OSError(errno.EINVAL, "not a regular file", path)
-        if not status.st_size:  # /proc files also report size 0, and reading some of them blocks
+        if not status.st_size:  # it may be a /proc file: those report size 0, and reading them can block
             return b""
         reader = posix.open(f"/proc/self/fd/{fd}", posix.O_RDONLY | posix.O_NONBLOCK | posix.O_CLOEXEC)
     finally:
@@ -43,8 +43,8 @@ def read_file(root: str, path: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
 def _resolve_in_root(root: str, path: str) -> int:
     """Resolve ``path`` inside ``root`` and return an O_PATH descriptor for it.
 
-    ``..`` returns to the previously opened directory. It can never escape the root, even if the container renames
-    directories during the walk.
+    Opened directories are kept on a stack, and ``..`` pops the stack. The path therefore cannot escape the root, even
+    if the container moves directories meanwhile.
     """
     flags = posix.O_PATH | posix.O_CLOEXEC
     fd_stack = [posix.open(root, flags | posix.O_DIRECTORY)]

@@ -1,10 +1,9 @@
 """Detect which packet filter backend to use in the current network namespace.
 
-iptables has two variants, nft and legacy. Both can have active rules at the same time, in which case the one that
-registered its hook last wins. meshnet therefore prefers the variant that already has rules. "Managed" rules are those
-that meshnet created, and all others are "foreign".
+iptables has two variants, nft and legacy. If both have rules, one can override the other, so meshnet prefers the
+variant that is already in use. "Managed" rules were created by meshnet, and all other rules are "foreign".
 
-``inspect_iptables`` reads the namespace without changing it. ``choose_backend`` decides from the result.
+``inspect_iptables`` reads the namespace without changing it, and ``choose_backend`` picks a backend from the result.
 """
 
 from __future__ import annotations
@@ -66,8 +65,8 @@ class VariantState:
 class FamilyState:
     """The state of both iptables variants for one address family.
 
-    ``default_variant`` is the variant that the plain ``iptables`` command (or else ``ip6tables``) runs, or "" if
-    neither is installed. ``default_program`` is that command's symlink target or version string.
+    ``default_variant`` is the variant that the plain ``iptables`` command uses, or "" if that command is missing.
+    ``default_program`` identifies the program behind that command, such as "xtables-nft-multi".
     """
 
     family: Family
@@ -97,33 +96,38 @@ def inspect_iptables(
 ) -> tuple[FamilyState, ...]:
     """Return the iptables state of each family, without creating any tables.
 
-    iptables-save only runs where tables exist, and a missing tool is not an error. ``while_waiting`` is called while
-    the tools run, so that the caller can do other work in parallel.
+    A missing tool is not an error. iptables-save runs in the background, and ``while_waiting`` is called meanwhile so
+    that the caller can do other work.
     """
     pairs = [(family, variant) for family in families for variant in VARIANTS]
-    installed = [pair for pair in pairs if not _missing_tool(*pair)]
+    installed = [(family, variant) for family, variant in pairs if not _missing_tool(family, variant)]
     outputs = dict(zip(installed, try_all(_begin_save, installed, while_waiting), strict=True))
     states = {pair: _variant_state(*pair, outputs.get(pair)) for pair in pairs}
     _mark_unsupported_variants(states)
-    default = next((result for result in map(_default_variant, families) if result != ("", "")), ("", ""))
+    default_variant, default_program = _default_variant(families)
     return tuple(
-        FamilyState(family, tuple(states[family, variant] for variant in VARIANTS), *default) for family in families
+        FamilyState(family, tuple(states[family, variant] for variant in VARIANTS), default_variant, default_program)
+        for family in families
     )
 
 
 def _mark_unsupported_variants(states: dict[tuple[Family, Variant], VariantState]) -> None:
-    """Mark variants whose kernel modules are missing as not installed, updating ``states`` in place.
+    """Set ``installed=False`` in ``states`` for each variant whose kernel modules are missing.
 
-    Stops at the first variant that the kernel supports.
+    Legacy is only checked if nft is unavailable, because checking it can load a module.
     """
     for variant, check_modules in (("nft", nft_module_problem), ("legacy", legacy_module_problem)):
-        installed = [(family, name) for (family, name), state in states.items() if name == variant and state.installed]
-        if any(states[key].text or states[key].problem for key in installed):
-            return  # tables exist, so the modules must be loaded
-        problem = check_modules() if installed else ""
-        if installed and not problem:
-            return  # avoid checking legacy, which may run modprobe
-        states.update({key: replace(states[key], installed=False, problem=problem) for key in installed})
+        installed = {key: state for key, state in states.items() if state.variant == variant and state.installed}
+        if not installed:
+            continue
+        # iptables-save only runs if tables exist, so any output or error shows that the modules are loaded.
+        if any(state.text or state.problem for state in installed.values()):
+            return
+        problem = check_modules()
+        if not problem:
+            return
+        for key, state in installed.items():
+            states[key] = replace(state, installed=False, problem=problem)
 
 
 def managed_tables() -> tuple[str, ...]:
@@ -142,7 +146,7 @@ def choose_backend(states: Sequence[FamilyState], tables: Sequence[str] = (), *,
     preference is:
 
     1. nftables, if meshnet already has a table there.
-    2. The iptables variant with the most managed rules, then the one with the most foreign rules.
+    2. The iptables variant with the most managed rules or, if there are none, the most foreign rules.
     3. The variant that the ``iptables`` command runs, then iptables-nft, then iptables-legacy.
     4. nftables, if no iptables variant is usable.
 
@@ -150,37 +154,31 @@ def choose_backend(states: Sequence[FamilyState], tables: Sequence[str] = (), *,
     tool fails to read the rules.
     """
     _require_readable(states)
+    variants_in_use = [
+        variant for variant in VARIANTS if any(state.for_variant(variant).managed_rules for state in states)
+    ]
     if tables:
-        other_tools = [
-            tool_name(4, variant)
-            for variant in VARIANTS
-            if any(state.for_variant(variant).managed_rules for state in states)
-        ]
-        note = f" (it also has active rules in {' and '.join(other_tools)})" if other_tools else ""
+        other_backends = " and ".join(BACKEND[variant] for variant in variants_in_use)
+        note = f" (it also has active rules in {other_backends})" if other_backends else ""
         return BackendChoice("nftables", f"meshnet already manages table inet {printable(tables[0])}{note}")
     usable = tuple(variant for variant in VARIANTS if all(state.for_variant(variant).usable for state in states))
-    unusable_with_rules = [
-        variant
-        for variant in VARIANTS
-        if variant not in usable and any(state.for_variant(variant).managed_rules for state in states)
+    conflicts = [
+        f"iptables-{variant} has meshnet rules but cannot be used"
+        for variant in variants_in_use
+        if variant not in usable
     ]
-    if not usable or unusable_with_rules:
-        # Existing rules cannot be updated without their tool, and a second set in another backend would intercept
-        # traffic twice.
-        if unusable_with_rules or unreadable_variants(states):
-            conflicts = tuple(
-                f"iptables-{variant} has meshnet rules but cannot be used" for variant in unusable_with_rules
-            )
-            hint = f"{install_hint('iptables')}, or use the nftables backend if these rules do not intercept traffic"
-            raise UnsupportedError((*conflicts, *_describe_unusable(states)), hint=hint)
-        if nft:
-            problems = dict.fromkeys(
-                variant_state.problem for variant_state in states[0].variants if not variant_state.usable
-            )
-            return BackendChoice("nftables", f"no rules yet, and iptables cannot be used: {', '.join(problems)}")
+    unreadable_warnings = describe_unreadable(states)
+    if usable and not conflicts:
+        choice = _choose_variant(states, usable)
+        return BackendChoice(choice.backend, "; ".join((choice.reason, *unreadable_warnings)))
+    if conflicts or unreadable_warnings:
+        # Don't fall back to nftables: the iptables rules would stay active, so traffic could be intercepted twice.
+        hint = f"{install_hint('iptables')}, or use the nftables backend if the existing rules don't intercept traffic"
+        raise UnsupportedError((*conflicts, *_describe_unusable(states)), hint=hint)
+    if not nft:
         raise UnsupportedError((*_describe_unusable(states), "nft is not installed"), hint=install_hint("nft"))
-    choice = _choose_variant(states, usable)
-    return BackendChoice(choice.backend, "; ".join((choice.reason, *unreadable_variants(states))))
+    problems = dict.fromkeys(state.problem for state in states[0].variants if not state.usable)
+    return BackendChoice("nftables", f"chosen because iptables cannot be used: {', '.join(problems)}")
 
 
 def _require_readable(states: Sequence[FamilyState]) -> None:
@@ -195,7 +193,7 @@ def _require_readable(states: Sequence[FamilyState]) -> None:
                 raise ToolError(f"{tool} cannot read the active rules", detail=variant_state.problem)
 
 
-def unreadable_variants(states: Sequence[FamilyState]) -> tuple[str, ...]:
+def describe_unreadable(states: Sequence[FamilyState]) -> tuple[str, ...]:
     """Return a message for each variant that has tables but no installed tool to read them."""
     return _describe_unusable(states, only_unreadable=True)
 
@@ -218,18 +216,26 @@ def _count_managed_rules(text: str) -> int:
 
     For speed, only lines that contain meshnet's chain or comment prefix are parsed.
     """
+    candidate_lines = _lines_containing(text, names.CHAIN_PREFIX) | _lines_containing(text, names.COMMENT_PREFIX)
     count = 0
-    next_match = {prefix: text.find(prefix) for prefix in (names.CHAIN_PREFIX, names.COMMENT_PREFIX)}
-    while offsets := [offset for offset in next_match.values() if offset >= 0]:
-        start, end = text.rfind("\n", 0, min(offsets)) + 1, text.find("\n", min(offsets))
-        end = len(text) if end < 0 else end
-        counters, _, rule = text[start:end].partition(RULE_MARKER)
+    for line in candidate_lines.values():
+        counters, _, rule = line.partition(RULE_MARKER)
         if counters.startswith("[") and is_managed_rule(rule):
             count += 1
-        next_match = {
-            prefix: text.find(prefix, end) if 0 <= offset < end else offset for prefix, offset in next_match.items()
-        }
     return count
+
+
+def _lines_containing(text: str, substring: str) -> dict[int, str]:
+    """Return the lines that contain ``substring``, keyed by their offset in ``text``."""
+    lines = {}
+    line_end = 0
+    while (match_offset := text.find(substring, line_end)) >= 0:
+        line_start = text.rfind("\n", 0, match_offset) + 1
+        line_end = text.find("\n", match_offset)
+        if line_end < 0:
+            line_end = len(text)
+        lines[line_start] = text[line_start:line_end]
+    return lines
 
 
 def _option_value(option: str, tokens: list[str]) -> str:
@@ -238,7 +244,7 @@ def _option_value(option: str, tokens: list[str]) -> str:
 
 
 def _choose_variant(states: Sequence[FamilyState], usable: tuple[Variant, ...]) -> BackendChoice:
-    """Choose among usable variants: by managed rules, then by foreign rules, then by the system default."""
+    """Choose the usable variant that has meshnet's rules, or else foreign rules, or else the system default."""
     managed = {variant: sum(state.for_variant(variant).managed_rules for state in states) for variant in usable}
     foreign = {variant: sum(state.for_variant(variant).foreign_rules for state in states) for variant in usable}
     for counts, label in ((managed, "meshnet rules"), (foreign, "foreign rules")):
@@ -248,24 +254,27 @@ def _choose_variant(states: Sequence[FamilyState], usable: tuple[Variant, ...]) 
     default = next((state.default_variant for state in states if state.default_variant), "")
     if default and default in usable:
         program = next(state.default_program for state in states if state.default_variant)
-        return BackendChoice(BACKEND[default], f"no rules yet, and iptables is {program}")
+        return BackendChoice(BACKEND[default], f"chosen because it is the system's default iptables ({program})")
     note = "" if default else " (there is no plain iptables command)"
     tool = tool_name(states[0].family, usable[0])
-    return BackendChoice(BACKEND[usable[0]], f"no rules yet, and {tool} is installed{note}")
+    return BackendChoice(BACKEND[usable[0]], f"chosen because {tool} is installed{note}")
 
 
 def _choose_by_rule_count(candidates: list[Variant], counts: dict[Variant, int], label: str) -> BackendChoice:
-    """Choose the candidate with the most rules. ``label`` describes them in the reason, such as "foreign rules"."""
+    """Choose the variant with the most rules. ``label`` names what was counted, such as "foreign rules"."""
     best = max(candidates, key=lambda variant: counts[variant])
-    reason = f"{tool_name(4, best)} has {counts[best]} {label}"
-    others = [f"{tool_name(4, other)} has {counts[other]}" for other in candidates if other != best]
+    reason = f"{BACKEND[best]} has {counts[best]} {label}"
+    others = [f"{BACKEND[other]} has {counts[other]}" for other in candidates if other != best]
     if others:
         reason += f" ({', '.join(others)}; both are active, and the one loaded last takes precedence)"
     return BackendChoice(BACKEND[best], reason)
 
 
 def _describe_unusable(states: Sequence[FamilyState], *, only_unreadable: bool = False) -> tuple[str, ...]:
-    """Return one message for each family and variant that cannot be used, with the reason."""
+    """Return one message for each family and variant that cannot be used, with the reason.
+
+    With ``only_unreadable``, include only variants that have tables but no tool to read them.
+    """
     return tuple(
         f"IPv{state.family} with iptables-{variant_state.variant}: {variant_state.problem}"
         for state in states
@@ -276,9 +285,8 @@ def _describe_unusable(states: Sequence[FamilyState], *, only_unreadable: bool =
 
 def _missing_tool(family: Family, variant: Variant) -> str:
     """Return the name of the variant's first missing program, or "" if both save and restore are installed."""
-    return next(
-        (tool for verb in ("save", "restore") if not find_program(tool := tool_name(family, variant, verb))), ""
-    )
+    tools = (tool_name(family, variant, verb) for verb in ("save", "restore"))
+    return next((tool for tool in tools if not find_program(tool)), "")
 
 
 def _begin_save(family_and_variant: tuple[Family, Variant]) -> Task[str]:
@@ -287,56 +295,60 @@ def _begin_save(family_and_variant: tuple[Family, Variant]) -> Task[str]:
 
 
 def _variant_state(family: Family, variant: Variant, output: str | MeshnetError | None) -> VariantState:
-    """Build a variant's state from its iptables-save output, its error, or None if the tool is not installed."""
+    """Build a variant's state from the result of iptables-save.
+
+    ``output`` is the text it printed, the error it failed with, or None if it is not installed.
+    """
     if output is None:
         return _state_without_tools(family, variant)
     if isinstance(output, MeshnetError):
-        return VariantState(variant, True, problem="; ".join(line.strip() for line in output.lines()))
+        return VariantState(variant, installed=True, problem="; ".join(line.strip() for line in output.lines()))
     managed = _count_managed_rules(output)
     foreign = output.count(RULE_MARKER) - managed
-    if not managed:  # an interrupted remove can leave empty chains, and the next run must pick this variant to clean up
+    if not managed:
+        # An interrupted removal can leave empty meshnet chains. Count them, so this variant is chosen and cleaned up.
         managed = output.count(f"\n:{names.CHAIN_PREFIX}")
-    return VariantState(variant, True, managed, foreign, text=output)
+    return VariantState(variant, installed=True, managed_rules=managed, foreign_rules=foreign, text=output)
 
 
 def _state_without_tools(family: Family, variant: Variant) -> VariantState:
     """Build the state of a variant whose tools are not installed.
 
-    It may still have rules, loaded from the host, by a CNI plugin or from an init container.
+    The namespace may still have rules in this variant, for example from a CNI plugin or an init container.
     """
     try:
         has_tables = bool(Xtables(variant).existing_tables(family))
     except MeshnetError as error:
-        return VariantState(variant, False, problem="; ".join(line.strip() for line in error.lines()))
+        return VariantState(variant, installed=False, problem="; ".join(line.strip() for line in error.lines()))
     prefix = "tables exist, but " if has_tables else ""
     return VariantState(
         variant,
-        False,
+        installed=False,
         problem=f"{prefix}{_missing_tool(family, variant)} is not installed",
         has_unreadable_tables=has_tables,
     )
 
 
-def _default_variant(family: Family) -> tuple[Variant | Literal[""], str]:
-    """Return the variant that plain ``iptables`` runs, and the symlink target or version string that shows it.
+def _default_variant(families: Sequence[Family]) -> tuple[Variant | Literal[""], str]:
+    """Return (variant, program) for the plain ``iptables`` or ``ip6tables`` command, or ("", "") if neither works.
 
-    On Debian, Red Hat and Alpine the command is a symlink to the variant's binary. Otherwise this runs ``--version``,
-    which prints something like ``iptables v1.8.9 (nf_tables)``. Versions before 1.8 are always legacy. Returns ("", "")
-    if the command is missing or fails.
+    If the command is a symlink, its target gives the answer: ("nft", "xtables-nft-multi"). Otherwise ``--version``
+    does: ("nft", "iptables v1.8.9 (nf_tables)").
     """
-    name = "ip6tables" if family == 6 else "iptables"
-    path = find_program(name)
-    if path is None:
-        return "", ""
-    binary = _resolve_symlinks(path).rpartition("/")[2]
-    for variant in VARIANTS:
-        if binary in (f"xtables-{variant}-multi", tool_name(family, variant)):
-            return variant, binary
-    result = run([name, "--version"], timeout=10.0)
-    if not result.ok:
-        return "", ""
-    version = result.out.strip()
-    return ("nft" if "nf_tables" in version else "legacy"), version
+    for family in families:
+        command = "ip6tables" if family == 6 else "iptables"
+        path = find_program(command)
+        if path is None:
+            continue
+        _, _, binary = _resolve_symlinks(path).rpartition("/")
+        for variant in VARIANTS:
+            if binary in (f"xtables-{variant}-multi", tool_name(family, variant)):
+                return variant, binary
+        result = run([command, "--version"], timeout=10.0)
+        if result.ok:
+            version = result.out.strip()
+            return ("nft" if "nf_tables" in version else "legacy"), version
+    return "", ""
 
 
 def _resolve_symlinks(path: str) -> str:

@@ -22,11 +22,14 @@ def gather_facts(ref: NamespaceRef) -> Facts:
     """
     ipv4, ipv6 = addresses(4), addresses(6)
     families: tuple[Family, ...] = (4, 6) if ipv6 else (4,)
-    reachable4, reachable6 = (
-        any(address.is_reachable for address in family_addresses) for family_addresses in (ipv4, ipv6)
+    resolv_conf_path, resolv_conf = _read_resolv_conf(ref)
+    return Facts(
+        families,
+        global_ipv4=any(address.is_reachable for address in ipv4),
+        global_ipv6=any(address.is_reachable for address in ipv6),
+        resolvers=_parse_nameservers(resolv_conf),
+        resolvers_from=resolv_conf_path,
     )
-    path, text = _read_resolv_conf(ref)
-    return Facts(families, reachable4, reachable6, _parse_nameservers(text), path)
 
 
 def _read_resolv_conf(ref: NamespaceRef) -> tuple[str, str]:

@@ -34,11 +34,11 @@ if TYPE_CHECKING:
     from meshnet.kernel.tasks import Task
 
 MODULE_PATH = "/sys/module/ip_set"
-"""Exists if ip_set is built in or loaded. Check it first, because a netlink request would load the module."""
+"""Exists if ip_set is built in or loaded."""
 
 SUBSYSTEM = 6
 DESTROY, LIST = SUBSYSTEM << 8 | 3, SUBSYSTEM << 8 | 7
-PROTOCOL, NAME, TYPE, FAMILY, FLAGS, DATA, ADT = 1, 2, 3, 5, 6, 7, 8
+PROTOCOL, NAME, TYPE, FAMILY, FLAGS, DATA, MEMBERS = 1, 2, 3, 5, 6, 7, 8
 IP, CIDR, PORT, PORT_TO = 1, 3, 4, 5
 IPV4, IPV6 = 1, 2
 NAMES_ONLY = 1 << 2
@@ -62,14 +62,14 @@ def read_sets(prefix: str) -> tuple[SetText, ...]:
     Names that are not plain identifiers are skipped. meshnet never creates them, and they would be unsafe to pass to
     ``ipset restore``.
     """
+    # A netlink request would load ip_set. If sysfs shows that it is not loaded, there are no sets anyway.
     if posix.access("/sys/module", posix.F_OK) and not posix.access(MODULE_PATH, posix.F_OK):
         return ()
     try:
         with Netlink(NETFILTER, "ipsets") as netlink:
-            request = attribute(PROTOCOL, bytes((VERSION,))) + attribute(
-                FLAGS | NLA_F_NET_BYTEORDER, struct.pack("!I", NAMES_ONLY)
-            )
-            replies = netlink.dump(LIST, nfgenmsg(INET) + request, reports_interruption=True)
+            request = attribute(PROTOCOL, bytes((VERSION,)))
+            request += attribute(FLAGS | NLA_F_NET_BYTEORDER, struct.pack("!I", NAMES_ONLY))
+            replies = netlink.dump(LIST, nfgenmsg(INET) + request, read_twice=False)
             names = [decode_string(parse_attributes(body, NFGENMSG_SIZE)[NAME]) for body in replies]
             matching = [name for name in names if name.startswith(prefix) and name.isascii() and name.isidentifier()]
             return tuple(_read_set(netlink, name) for name in matching)
@@ -102,7 +102,7 @@ def destroy(names: tuple[str, ...]) -> tuple[str, ...]:
 def _try_destroy(netlink: Netlink, name: str) -> bool:
     """Try once to delete a set, and return whether it is now gone."""
     request = attribute(PROTOCOL, bytes((VERSION,))) + text_attribute(NAME, name)
-    code = netlink.send_batch(message(DESTROY, REQUEST | ACK, 0, nfgenmsg(INET) + request))
+    code = netlink.send_batch(message(DESTROY, flags=REQUEST | ACK, body=nfgenmsg(INET) + request))
     if code == errno.EPERM:
         raise kernel_error(code, "deleting ipsets")
     return code in (0, errno.ENOENT)
@@ -111,17 +111,19 @@ def _try_destroy(netlink: Netlink, name: str) -> bool:
 def _read_set(netlink: Netlink, name: str) -> SetText:
     """Read one set's type, family and members, which may span several messages."""
     request = attribute(PROTOCOL, bytes((VERSION,))) + text_attribute(NAME, name)
-    kind, family, members = "", 0, []
-    for body in netlink.dump(LIST, nfgenmsg(INET) + request, reports_interruption=True):
+    set_type, family, members = "", 0, []
+    for body in netlink.dump(LIST, nfgenmsg(INET) + request, read_twice=False):
         attrs = parse_attributes(body, NFGENMSG_SIZE)
-        kind = decode_string(attrs[TYPE]) if TYPE in attrs else kind
-        family = {INET: 4, INET6: 6}.get(attrs[FAMILY][0], 0) if FAMILY in attrs else family
-        members += [_parse_member(item) for item in parse_attribute_list(attrs.get(ADT, b""))]
-    if kind == "bitmap:port":
+        if TYPE in attrs:
+            set_type = decode_string(attrs[TYPE])
+        if FAMILY in attrs:
+            family = {INET: 4, INET6: 6}.get(attrs[FAMILY][0], 0)
+        members += [_parse_member(member) for member in parse_attribute_list(attrs.get(MEMBERS, b""))]
+    if set_type == "bitmap:port":
         from meshnet.model.ranges import merge_ranges
 
-        return SetText(name, kind, 0, merge_ranges(members))
-    return SetText(name, kind, family, tuple(sorted(members)))
+        return SetText(name, set_type, family=0, members=merge_ranges(members))
+    return SetText(name, set_type, family, tuple(sorted(members)))
 
 
 def _parse_member(body: bytes) -> tuple[int, int]:
@@ -129,10 +131,12 @@ def _parse_member(body: bytes) -> tuple[int, int]:
     attrs = parse_attributes(body)
     if PORT in attrs:
         first = int.from_bytes(attrs[PORT], "big")
-        return first, int.from_bytes(attrs[PORT_TO], "big") if PORT_TO in attrs else first
+        last = int.from_bytes(attrs[PORT_TO], "big") if PORT_TO in attrs else first
+        return first, last
     address = parse_attributes(attrs.get(IP, b""))
     packed = address.get(IPV4, address.get(IPV6, b""))
-    return int.from_bytes(packed, "big"), attrs[CIDR][0] if CIDR in attrs else 8 * len(packed)
+    prefix_length = attrs[CIDR][0] if CIDR in attrs else 8 * len(packed)
+    return int.from_bytes(packed, "big"), prefix_length
 
 
 def _check_restore(result: CommandResult) -> None:

@@ -1,8 +1,7 @@
 """Implement iptables-save and iptables-restore on top of libiptc. Runs in a child forked by ``xtables_legacy``.
 
-libxtables parses, validates and prints matches and targets ("extensions"), via python-iptables. That library's Rule
-objects are otherwise avoided: they search every table for chain names, which creates the tables, and they print and
-re-parse each match before use.
+Matches and targets ("extensions") are parsed and printed by libxtables, which is called through python-iptables. The
+Rule class of python-iptables is avoided, because it is slow and creates every table as a side effect.
 """
 
 from __future__ import annotations
@@ -56,36 +55,37 @@ class Extensions:
         self._xtables._xtables_set_nfproto(self._xtables.proto)
         patch_option_lookup(self._xtables)
         self._pack_cache: dict[tuple[Any, ...], PackedExtension] = {}
-        self._options: dict[tuple[str, str], dict[str, int]] = {}
+        self._argument_counts: dict[tuple[str, str], dict[str, int]] = {}
         self._text_cache: dict[tuple[Any, ...], str] = {}
         self._stdout_offset = 0
 
-    def options(self, kind: str, name: str) -> dict[str, int]:
+    def argument_counts(self, kind: str, name: str) -> dict[str, int]:
         """Map each option of an extension to the number of arguments it takes, or VARIADIC."""
         key = (kind, name)
-        if key not in self._options:
+        if key not in self._argument_counts:
             module = self._find_module(kind, name)
             counts: dict[str, int] = {}
-            for entry in option_entries(getattr(module, "x6_options", None)):
+            for entry in option_entries(getattr(module, "x6_options", None)):  # typed options; type 0 has no argument
                 counts.setdefault(entry.name.decode(), 1 if entry.type else 0)
-            for entry in module.extra_opts or ():
+            for entry in module.extra_opts or ():  # older getopt-style options, terminated by an unnamed entry
                 if not entry.name:
                     break
                 counts.setdefault(entry.name.decode(), VARIADIC if entry.has_arg else 0)
-            self._options[key] = counts
-        return self._options[key]
+            self._argument_counts[key] = counts
+        return self._argument_counts[key]
 
     def pack(self, kind: str, name: str, options: tuple[Option, ...], header: RuleHeader) -> PackedExtension:
         """Return the binary form of a match or target, from the cache if possible."""
-        # The protocol is part of the key because multiport parses differently depending on it.
-        key = (kind, name, options, header.protocol, header.inverted & legacy_entry.INVERT_FLAGS["-p"])
+        # Include the rule's protocol in the key, because the multiport match depends on it.
+        protocol_negated = header.inverted & legacy_entry.INVERT_FLAGS["-p"]
+        key = (kind, name, options, header.protocol, protocol_negated)
         packed = self._pack_cache.get(key)
         if packed is None:
-            packed = self._pack_cache[key] = self._pack(kind, name, options, header)
+            packed = self._pack_cache[key] = self._pack_uncached(kind, name, options, header)
         return packed
 
-    def _pack(self, kind: str, name: str, options: tuple[Option, ...], header: RuleHeader) -> PackedExtension:
-        """Build a match or target with libxtables. Raises ToolError if it rejects the options."""
+    def _pack_uncached(self, kind: str, name: str, options: tuple[Option, ...], header: RuleHeader) -> PackedExtension:
+        """Encode a match or target with libxtables. Raises ToolError if the options are invalid."""
         rule = self._stub_rule(header)
         try:
             if kind == "match":
@@ -108,26 +108,33 @@ class Extensions:
                 f"invalid options for the {name} {kind}: {option_text or 'none given'}", detail=str(error)
             ) from error
         raw = bytes(extension.match_buf) if kind == "match" else ctypes.string_at(extension._target_buf, extension.size)
-        return raw, b"\xff" * extension.usersize + b"\0" * (len(raw) - extension.usersize)
+        # When comparing rules, only the first ``usersize`` bytes count. The rest is private to the kernel.
+        compare_mask = b"\xff" * extension.usersize + b"\0" * (len(raw) - extension.usersize)
+        return raw, compare_mask
 
     def format(self, kind: str, raw: bytes, entry: bytes) -> str:
         """Format the binary match or target ``raw`` as iptables-save does. ``entry`` is the rule it belongs to."""
-        _, name, _ = legacy_entry.parse_extension_header(raw, 0)
+        _, name, _ = legacy_entry.parse_extension_header(raw)
         header = entry[: legacy_entry.IP_FIELDS[self.family].size]
-        # The output only depends on the protocol and flags: the header's last 4 bytes (8 for IPv6).
-        key = (kind, raw, header[-8 if self.family == 6 else -4 :])
+        # Addresses and interfaces do not affect the text, so leave them out of the cache key.
+        protocol_and_flags = header[-8:] if self.family == 6 else header[-4:]
+        key = (kind, raw, protocol_and_flags)
         text = self._text_cache.get(key)
         if text is None:
-            text = self._text_cache[key] = self._print(kind, name, raw, header)
+            text = self._text_cache[key] = self._format_uncached(kind, name, raw, header)
         return text
 
-    def _print(self, kind: str, name: str, raw: bytes, header: bytes) -> str:
-        """Call the extension's ``save`` function and return what it printed. Stdout must be redirected to a file."""
+    def _format_uncached(self, kind: str, name: str, raw: bytes, header: bytes) -> str:
+        """Format a match or target by calling its ``save`` function in libxtables.
+
+        That function prints to stdout, so stdout must be a file from which the text can be read back.
+        """
         module = self._find_module(kind, name)
-        _, _, revision = legacy_entry.parse_extension_header(raw, 0)
+        _, _, revision = legacy_entry.parse_extension_header(raw)
         if module.revision != revision:
             raise ToolError(
-                f"cannot read revision {revision} of the {name} {kind}: libxtables uses revision {module.revision}"
+                f"cannot read the {name} {kind}: the rule uses revision {revision}, "
+                f"but the installed libxtables supports revision {module.revision}"
             )
         buffer = ctypes.create_string_buffer(raw, len(raw))
         header_buffer = ctypes.create_string_buffer(header, len(header))
@@ -272,7 +279,7 @@ class Table:
             offset += size
         verdict = self._libiptc.iptc_get_target(pointer, self._handle)
         target = raw[end:]
-        _, target_name, _ = legacy_entry.parse_extension_header(target, 0)
+        _, target_name, _ = legacy_entry.parse_extension_header(target)
         if target_name:  # empty for verdicts and jumps
             return text + self._extensions.format("target", target, raw)
         if not verdict:
@@ -280,22 +287,23 @@ class Table:
         return f"{text} {'-g' if legacy_entry.is_goto(family, raw) else '-j'} {verdict.decode()}"
 
     def _pack_rule(self, tokens: list[str]) -> tuple[Any, Any]:
-        """Return the binary rule for libiptc, and the mask it uses to find an identical rule to delete."""
+        """Return (binary rule, mask) buffers for libiptc. The mask selects the bytes to compare when deleting."""
         header, matches, target = _parse_rule(tokens, self.family, self._extensions)
         packed = [self._extensions.pack("match", name, tuple(options), header) for name, options in matches]
+        matches_bytes = b"".join(raw for raw, _ in packed)
+        matches_mask = b"".join(mask for _, mask in packed)
         target_name, options = target
-        if self._is_verdict(target_name):
-            raw = legacy_entry.standard_target(target_name)
-            packed.append((raw, b"\xff" * len(raw)))
+        if self._is_standard_target(target_name):
+            target_bytes = legacy_entry.standard_target(target_name)
+            target_mask = b"\xff" * len(target_bytes)
         else:
-            packed.append(self._extensions.pack("target", target_name, tuple(options), header))
-        matches_size = sum(len(raw) for raw, _ in packed[:-1])
-        header_bytes = header.pack(matches_size, len(packed[-1][0]))
-        entry = header_bytes + b"".join(raw for raw, _ in packed)
-        mask = b"\xff" * len(header_bytes) + b"".join(mask for _, mask in packed)
+            target_bytes, target_mask = self._extensions.pack("target", target_name, tuple(options), header)
+        header_bytes = header.pack(len(matches_bytes), len(target_bytes))
+        entry = header_bytes + matches_bytes + target_bytes
+        mask = b"\xff" * len(header_bytes) + matches_mask + target_mask
         return ctypes.create_string_buffer(entry, len(entry)), ctypes.create_string_buffer(mask, len(mask))
 
-    def _is_verdict(self, name: str) -> bool:
+    def _is_standard_target(self, name: str) -> bool:
         """Return whether a target needs no extension: it is empty, a standard verdict or a chain name."""
         return not name or name in STANDARD_TARGETS or bool(self._libiptc.iptc_is_chain(name.encode(), self._handle))
 
@@ -321,7 +329,7 @@ def _parse_rule(
         negated = arg == "!"
         if negated:
             arg = remaining.pop() if remaining else ""
-        if arg in legacy_entry.INVERT_FLAGS:
+        if arg in ("-p", "-s", "-d", "-i", "-o"):
             header.set(arg, _pop_argument(remaining, arg), negated)
         elif arg == "-m":
             matches.append((_pop_argument(remaining, arg), []))
@@ -330,8 +338,8 @@ def _parse_rule(
             target, in_target = (_pop_argument(remaining, arg), []), True
             header.goto = arg == "-g"
         elif arg.startswith("--"):
-            owner = target if in_target else None
-            _parse_option(arg[2:], negated, remaining, owner, matches, header, extensions)
+            current_target = target if in_target else None
+            _parse_option(arg.removeprefix("--"), negated, remaining, current_target, matches, header, extensions)
         else:
             raise ToolError(f"unexpected argument {arg!r} in rule")
     return header, matches, target
@@ -346,27 +354,31 @@ def _parse_option(
     header: RuleHeader,
     extensions: Extensions,
 ) -> None:
-    """Pop an option's arguments off the ``remaining`` stack, and add the option to the extension it belongs to.
+    """Add an option to the match or target that it belongs to, taking its arguments from the ``remaining`` stack.
 
-    That is ``target`` if given, and otherwise the latest match that accepts the option. As in iptables, ``-p tcp
-    --dport`` implicitly adds the ``tcp`` match.
+    ``target`` is set if the option follows ``-j``. Otherwise the option belongs to the latest match that accepts it.
     """
     kind = "target" if target else "match"
-    candidates = [target] if target else list(reversed(matches))
-    owner = next(((name, options) for name, options in candidates if option in extensions.options(kind, name)), None)
-    if owner is None and not target and header.protocol in legacy_entry.PROTOCOL_NAMES:
-        owner = (legacy_entry.PROTOCOL_NAMES[header.protocol], [])
-        matches.append(owner)
-    argument_count = extensions.options(kind, owner[0]).get(option) if owner else None
-    if owner is None or argument_count is None:
-        raise ToolError(f"unknown option --{option}")
-    values: list[str] = []
-    while remaining and (
-        len(values) < argument_count or (argument_count == VARIADIC and (not values or _is_argument(remaining[-1])))
-    ):
-        values.append(remaining.pop())
-    _, owner_options = owner
-    owner_options.append((option, negated, tuple(values)))
+    if not target and header.protocol in legacy_entry.PROTOCOL_NAMES:
+        is_accepted = any(option in extensions.argument_counts(kind, name) for name, _ in reversed(matches))
+        if not is_accepted:  # as in iptables, "-p tcp --dport 80" implies "-m tcp"
+            matches.append((legacy_entry.PROTOCOL_NAMES[header.protocol], []))
+    candidates = [target] if target else reversed(matches)
+    for name, parsed_options in candidates:
+        argument_count = extensions.argument_counts(kind, name).get(option)
+        if argument_count is not None:
+            parsed_options.append((option, negated, _pop_arguments(remaining, argument_count)))
+            return
+    raise ToolError(f"unknown option --{option}")
+
+
+def _pop_arguments(remaining: list[str], count: int) -> tuple[str, ...]:
+    """Pop up to ``count`` tokens. If ``count`` is VARIADIC, pop one token and then continue until the next option."""
+    minimum = 1 if count == VARIADIC else count
+    arguments = [remaining.pop() for _ in range(min(minimum, len(remaining)))]
+    while count == VARIADIC and remaining and _is_argument(remaining[-1]):
+        arguments.append(remaining.pop())
+    return tuple(arguments)
 
 
 def _is_argument(arg: str) -> bool:

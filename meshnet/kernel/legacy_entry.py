@@ -79,23 +79,28 @@ class RuleHeader:
         flags = GOTO_FLAG[self.family] if self.goto else 0
         addresses = (source, destination, source_mask, destination_mask)
         protocol_fields: tuple[int, ...] = (self.protocol, flags, self.inverted)
-        if self.family == 6:
-            protocol_fields = (self.protocol, 0, flags | (PROTOCOL_FLAG if self.protocol else 0), self.inverted)
+        if self.family == 6:  # IPv6 has an extra TOS field, and a flag that enables the protocol check
+            tos = 0
+            flags |= PROTOCOL_FLAG if self.protocol else 0
+            protocol_fields = (self.protocol, tos, flags, self.inverted)
         header = IP_FIELDS[self.family].pack(*addresses, in_name, out_name, in_mask, out_mask, *protocol_fields)
-        offset = HEADER_SIZE[self.family] + matches_size
-        return header + OFFSETS_AND_COUNTERS[self.family].pack(0, offset, offset + target_size, 0, 0, 0)
+        target_start = HEADER_SIZE[self.family] + matches_size
+        rule_size = target_start + target_size
+        # The zeros are counters and other fields that the kernel fills in.
+        return header + OFFSETS_AND_COUNTERS[self.family].pack(0, target_start, rule_size, 0, 0, 0)
 
 
 def standard_target(name: str) -> bytes:
     """Return the binary target for a verdict or jump. An empty name gives a rule that only counts packets."""
-    return STANDARD_TARGET.pack(STANDARD_TARGET.size, name.encode(), 0, 0)
+    revision = verdict = 0  # libiptc derives the verdict from the name
+    return STANDARD_TARGET.pack(STANDARD_TARGET.size, name.encode(), revision, verdict)
 
 
 def format_header(family: Family, entry: bytes) -> str:
     """Format a rule's header options as iptables-save does, each preceded by a space."""
     fields = IP_FIELDS[family].unpack_from(entry)
-    source, destination, source_mask, destination_mask, in_name, out_name, in_mask, out_mask, protocol = fields[:9]
-    inverted = fields[-1]
+    source, destination, source_mask, destination_mask, in_name, out_name, in_mask, out_mask, protocol, *_ = fields
+    *_, flags, inverted = fields
     parts = [
         ("-s", _format_cidr(family, source, source_mask, bool(inverted & INVERT_FLAGS["-s"]))),
         ("-d", _format_cidr(family, destination, destination_mask, bool(inverted & INVERT_FLAGS["-d"]))),
@@ -108,7 +113,7 @@ def format_header(family: Family, entry: bytes) -> str:
         for option, argument in parts
         if argument
     )
-    is_fragment_rule = family == 4 and fields[-2] & FRAGMENT_FLAG
+    is_fragment_rule = family == 4 and flags & FRAGMENT_FLAG
     if is_fragment_rule:
         text += " ! -f" if inverted & INVERT_FRAGMENT else " -f"
     return text
@@ -130,7 +135,7 @@ def target_offset(family: Family, entry: bytes) -> int:
     return int(offset)
 
 
-def parse_extension_header(raw: bytes, offset: int) -> tuple[int, str, int]:
+def parse_extension_header(raw: bytes, offset: int = 0) -> tuple[int, str, int]:
     """Return (size, name, revision) of the match or target at ``offset``."""
     size, name, revision = EXTENSION_HEADER.unpack_from(raw, offset)
     return size, name.split(b"\0")[0].decode(), revision
@@ -140,7 +145,8 @@ def _parse_protocol(text: str) -> int:
     """Return the IP protocol number for a name or decimal string, or 0 for "all"."""
     if text == "all":
         return 0
-    protocol = {"icmpv6": 58}.get(text, PROTOCOLS.get(text, parse_decimal(text)))
+    name = "ipv6-icmp" if text == "icmpv6" else text
+    protocol = PROTOCOLS.get(name) or parse_decimal(text)
     if protocol is None or protocol > 255:
         raise ToolError(f"unknown protocol {text}")
     return protocol
@@ -154,10 +160,10 @@ def _pack_address(family: Family, text: str | None) -> tuple[bytes, bytes]:
         return b"\0" * length, b"\0" * length
     host, slash, suffix = text.partition("/")
     try:
-        address_family, base = parse_address(host)
+        address_family, address = parse_address(host)
         prefix = parse_decimal(suffix) if slash else bits
         if prefix is None:
-            mask = parse_address(suffix)[1]
+            _, mask = parse_address(suffix)
         elif prefix <= bits:
             mask = (1 << bits) - (1 << (bits - prefix))
         else:
@@ -166,14 +172,13 @@ def _pack_address(family: Family, text: str | None) -> tuple[bytes, bytes]:
         raise ToolError(str(error)) from error
     if address_family != family:
         raise ToolError(f"{host} is not an IPv{family} address")
-    return (base & mask).to_bytes(length, "big"), mask.to_bytes(length, "big")
+    return (address & mask).to_bytes(length, "big"), mask.to_bytes(length, "big")
 
 
 def _pack_interface(text: str | None) -> tuple[bytes, bytes]:
     """Return (name, mask) bytes for an interface. None matches any interface.
 
-    The mask covers an exact name including its terminating NUL, or only the part before a ``+`` wildcard. The ``+``
-    stays in the name, because iptables 1.8.11 and later print the name verbatim.
+    The mask selects the bytes to compare: "eth0" plus its terminating NUL for ``eth0``, but only "eth" for ``eth+``.
     """
     if not text:
         return b"", b""
@@ -181,11 +186,11 @@ def _pack_interface(text: str | None) -> tuple[bytes, bytes]:
     if len(name) > 15:
         raise ToolError(f"interface name {text} is longer than 15 bytes")
     if name.endswith(b"+"):
-        return name, b"\xff" * (len(name) - 1)
+        return name, b"\xff" * (len(name) - 1)  # keep the "+": iptables 1.8.11 and later print the name verbatim
     return name, b"\xff" * (len(name) + 1)
 
 
-def _format_cidr(family: Family, base: bytes, mask: bytes, inverted: bool) -> str:
+def _format_cidr(family: Family, address: bytes, mask: bytes, inverted: bool) -> str:
     """Format an address and mask as iptables-save does, or return "" if they match any address."""
     bits = ADDRESS_BITS[family]
     mask_value = int.from_bytes(mask, "big")
@@ -195,9 +200,8 @@ def _format_cidr(family: Family, base: bytes, mask: bytes, inverted: bool) -> st
     is_contiguous = mask_value == (1 << bits) - (1 << (bits - prefix))
     # Use inet_ntop(3) to get the same output as iptables, which prints ::ffff:0:0 as ::ffff:0.0.0.0.
     socket_family = socket.AF_INET6 if family == 6 else socket.AF_INET
-    return (
-        f"{socket.inet_ntop(socket_family, base)}/{prefix if is_contiguous else socket.inet_ntop(socket_family, mask)}"
-    )
+    suffix = prefix if is_contiguous else socket.inet_ntop(socket_family, mask)
+    return f"{socket.inet_ntop(socket_family, address)}/{suffix}"
 
 
 def _format_interface(name: bytes, mask: bytes) -> str:

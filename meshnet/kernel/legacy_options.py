@@ -24,7 +24,8 @@ def option_entries(table: Any) -> Iterator[Any]:
     entry_type = type(table.contents)
     address = ctypes.addressof(table.contents)
     size = ctypes.sizeof(entry_type)
-    # The old-size struct is followed either by ``base`` (a small number) or by the next entry's name pointer.
+    # Detect the layout from the value after the first entry. A small number is the new ``base`` field (a radix).
+    # In the old layout, the next entry starts there with a pointer.
     if ctypes.c_size_t.from_address(address + size).value <= MAX_RADIX:
         size += ctypes.sizeof(ctypes.c_size_t)
     while (entry := entry_type.from_address(address)).name:

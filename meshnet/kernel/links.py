@@ -55,7 +55,7 @@ class _Netlink:
             self._socket.close()
         finally:
             self._switch.__exit__(kind, error, trace)
-        code = getattr(error, "code", None)
+        code = getattr(error, "code", None)  # the errno of a pyroute2 NetlinkError
         if isinstance(error, Exception) and isinstance(code, int) and not isinstance(error, ToolError):
             raise ToolError(f"{self._error_prefix}: {os.strerror(code)}") from error
 
@@ -79,7 +79,7 @@ def set_up(namespace: Namespace, *interfaces: str) -> None:
 
 
 def add_address(namespace: Namespace, interface: str, cidr: str) -> None:
-    """Add an address such as ``10.0.0.1/24``. IPv6 skips duplicate address detection, so it is usable immediately."""
+    """Add an address such as ``10.0.0.1/24``. An IPv6 address is usable at once (no duplicate address detection)."""
     family, host, prefix = _split_cidr(cidr)
     with _Netlink(namespace, f"add address {cidr} to {interface}") as netlink:
         flags = {"flags": IFA_F_NODAD} if family == socket.AF_INET6 else {}
@@ -89,12 +89,10 @@ def add_address(namespace: Namespace, interface: str, cidr: str) -> None:
 def add_route(namespace: Namespace, destination: str, *, via: str = "", dev: str = "") -> None:
     """Add a route via a gateway, an interface or both. ``destination`` is a CIDR, ``default`` or ``default6``."""
     family = socket.AF_INET6 if ":" in destination + via or destination == "default6" else socket.AF_INET
-    target = {"default": "", "default6": ""}.get(destination, destination)
+    default_cidr = "::/0" if family == socket.AF_INET6 else "0.0.0.0/0"
+    cidr = default_cidr if destination in ("", "default", "default6") else destination
     with _Netlink(namespace, f"add a route to {destination}") as netlink:
-        options: dict[str, Any] = {
-            "family": family,
-            "dst": target or ("::/0" if family == socket.AF_INET6 else "0.0.0.0/0"),
-        }
+        options: dict[str, Any] = {"family": family, "dst": cidr}
         if via:
             options["gateway"] = via
         if dev:
@@ -109,22 +107,20 @@ def delete_route(namespace: Namespace, destination: str) -> None:
         netlink.route("del", dst=f"{host}/{prefix}", family=family)
 
 
-def add_neighbour(namespace: Namespace, interface: str, host: str, mac: str) -> None:
+def add_neighbour(namespace: Namespace, interface: str, address: str, mac: str) -> None:
     """Add a permanent neighbour entry, so that the first packet needs no ARP or neighbour discovery."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with _Netlink(namespace, f"add neighbour {host} on {interface}") as netlink:
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with _Netlink(namespace, f"add neighbour {address} on {interface}") as netlink:
         index = _interface_index(interface)
-        netlink.neigh("replace", dst=host, lladdr=mac, ifindex=index, family=family, state="permanent")
+        netlink.neigh("replace", dst=address, lladdr=mac, ifindex=index, family=family, state="permanent")
 
 
 def interface_names(namespace: Namespace) -> tuple[str, ...]:
-    """Return the names of all interfaces in a namespace."""
     with _Netlink(namespace, "list interfaces") as netlink:
         return tuple(interface.get("ifname") for interface in netlink.link("dump"))
 
 
 def mac_address(namespace: Namespace, interface: str) -> str:
-    """Return the MAC address of an interface."""
     with _Netlink(namespace, f"inspect interface {interface}") as netlink:
         replies = netlink.link("get", index=_interface_index(interface))
         return str(replies[0].get("address"))
@@ -170,7 +166,8 @@ def _split_cidr(cidr: str) -> tuple[int, str, int]:
     """Split ``ADDRESS[/PREFIX]`` into (socket family, address, prefix length)."""
     host, _, prefix = cidr.partition("/")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    return family, host, int(prefix) if prefix else (128 if family == socket.AF_INET6 else 32)
+    max_prefix = 128 if family == socket.AF_INET6 else 32
+    return family, host, int(prefix) if prefix else max_prefix
 
 
 def _interface_index(interface: str) -> int:

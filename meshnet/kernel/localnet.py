@@ -10,8 +10,8 @@ from meshnet.model.names import ROUTE_LOCALNET as NAME
 PATH = f"/proc/sys/{NAME.replace('.', '/')}"
 
 HINT = (
-    f"set it in the pod: spec.securityContext.sysctls: [{{name: {NAME}, value: '1'}}]\n"
-    f"allow it in the kubelet: --allowed-unsafe-sysctls={NAME}"
+    f"add the sysctl to the pod's spec.securityContext.sysctls: [{{name: {NAME}, value: '1'}}]\n"
+    f"start the kubelet with --allowed-unsafe-sysctls={NAME}"
 )
 
 

@@ -1,4 +1,4 @@
-"""File locks with a timeout, including the lock that stops two meshnet processes changing one namespace at once."""
+"""File locks with a timeout, used to stop two meshnet processes from changing one namespace at the same time."""
 
 from __future__ import annotations
 
@@ -22,12 +22,10 @@ UNWRITABLE_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOENT, errno
 class NamespaceLock:
     """A context manager that gives one meshnet process exclusive access to a network namespace.
 
-    The lock is keyed by the namespace's inode, so it does not matter how the namespace was named. Child processes
-    inherit it: if meshnet is killed, the namespace stays locked until a running iptables-restore has exited. Entering
-    raises BusyError after ``timeout`` seconds.
+    The lock file is named after the namespace's inode. Child processes inherit the lock, so if meshnet is killed, the
+    namespace stays locked until iptables-restore has exited. Entering raises BusyError after ``timeout`` seconds.
 
-    If /run is not writable, no lock is taken and ``warning`` explains why. This happens for non-root users and in init
-    containers, which run alone in their pod.
+    If /run is not writable, as for non-root users and in some init containers, no lock is taken and ``warning`` is set.
     """
 
     __slots__ = ("_dir_fd", "_fd", "_name", "_ref", "_timeout", "warning")
@@ -46,9 +44,10 @@ class NamespaceLock:
             _remove_stale(self._dir_fd, self._name)
         except OSError as error:
             self._close()
+            lock_directory = LOCK_DIRECTORIES[-1]
             if error.errno not in UNWRITABLE_ERRNOS:
-                raise ToolError(f"cannot create a lock file in {LOCK_DIRECTORIES[-1]}: {error.strerror}") from error
-            self.warning = f"running without a lock: cannot use {LOCK_DIRECTORIES[-1]}: {error.strerror}"
+                raise ToolError(f"cannot create a lock file in {lock_directory}: {error.strerror}") from error
+            self.warning = f"running without a lock: cannot use {lock_directory}: {error.strerror}"
         except BaseException:
             self._close()
             raise
@@ -57,7 +56,8 @@ class NamespaceLock:
     def __exit__(self, *_: object) -> None:
         if self._fd >= 0:
             _unlink_if_exists(self._dir_fd, self._name)
-            fcntl.flock(self._fd, fcntl.LOCK_UN)  # just closing would not unlock it while a child is running
+            # Unlock explicitly. Closing is not enough if a child process still has a copy of the descriptor.
+            fcntl.flock(self._fd, fcntl.LOCK_UN)
         self._close()
 
     def _lock(self) -> int:
@@ -109,7 +109,7 @@ def acquire_lock(fd: int, timeout: float, busy_message: str) -> None:
 
 def _open_lock_directory() -> int:
     """Open the lock directory, creating it if needed. Raises PermissionError if other users can write to it."""
-    for directory in LOCK_DIRECTORIES:
+    for directory in LOCK_DIRECTORIES:  # the parent first, then the lock directory itself
         if not posix.access(directory, posix.F_OK):
             _ensure_directory(directory)
         fd = posix.open(directory, posix.O_RDONLY | posix.O_DIRECTORY | posix.O_NOFOLLOW | posix.O_CLOEXEC)
@@ -145,10 +145,10 @@ def _is_same_file(fd: int, dir_fd: int, name: str) -> bool:
     return (status.st_dev, status.st_ino) == (posix.fstat(fd).st_dev, posix.fstat(fd).st_ino)
 
 
-def _remove_stale(dir_fd: int, own_name: str) -> None:
-    """Delete unlocked lock files, which are left behind by killed processes."""
+def _remove_stale(dir_fd: int, keep_name: str) -> None:
+    """Delete lock files that no process holds. Killed processes leave such files behind."""
     for name in posix.listdir(dir_fd):
-        if name == own_name:
+        if name == keep_name:
             continue
         try:
             fd = posix.open(name, posix.O_RDONLY | posix.O_NOFOLLOW | posix.O_CLOEXEC, dir_fd=dir_fd)

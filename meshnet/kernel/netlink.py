@@ -80,62 +80,65 @@ class Netlink:
     def __exit__(self, *_: object) -> None:
         self._socket.close()
 
-    def dump(self, kind: int, body: bytes, *, reports_interruption: bool = False) -> list[bytes]:
-        """Request a dump and return its message payloads, retrying if the data changed while it was being read.
+    def dump(self, message_type: int, body: bytes, *, read_twice: bool = True) -> list[bytes]:
+        """Request a dump and return its message payloads. Raises OSError if the kernel rejects the request.
 
-        The kernel flags most interrupted dumps, but a dump of policy rules can silently skip an entry. A dump that
-        spans several datagrams is therefore repeated until two results agree. Pass ``reports_interruption`` to skip
-        this for dumps that the kernel does flag. Raises OSError if the kernel rejects the request.
+        The dump is retried if the kernel reports that the data changed meanwhile. The kernel does not always report
+        this, so with ``read_twice``, a dump that spans several datagrams is repeated until two results agree.
         """
         previous: list[bytes] | None = None
         for _ in range(MAX_DUMP_ATTEMPTS):
             self._sequence += 1
-            self._socket.send(message(kind, REQUEST | DUMP, self._sequence, body))
-            payloads, datagrams, consistent = self._receive_dump()
-            if consistent and (datagrams < 2 or reports_interruption or payloads == previous):
+            self._socket.send(message(message_type, REQUEST | DUMP, self._sequence, body))
+            payloads, datagram_count, consistent = self._receive_dump()
+            needs_confirmation = read_twice and datagram_count > 1 and payloads != previous
+            if consistent and not needs_confirmation:
                 return payloads
             previous = payloads
-        raise ToolError(f"cannot read {self._subject}: they keep changing", hint="try again")
+        raise ToolError(f"cannot read {self._subject}: another process keeps changing them", hint="try again")
 
     def send_batch(self, batch: bytes) -> int:
-        """Send encoded messages and return the errno of the first failure, or 0. The last one must set ACK."""
+        """Send encoded messages and return the first errno, or 0 on success. The last message must request an ACK."""
         self._socket.send(batch)
-        _, kind, _, body = parse_messages(self._receive(), self._subject)[0]
-        if kind != ERROR:
-            raise ToolError(f"{self._subject}: unexpected netlink reply of type {kind}")
-        return _parse_errno(body)
+        _, message_type, _, body = parse_messages(self._receive(), self._subject)[0]
+        if message_type != ERROR:
+            raise ToolError(f"{self._subject}: unexpected netlink reply of type {message_type}")
+        return parse_errno(body)
 
-    def request(self, kind: int, flags: int, body: bytes) -> tuple[int, bytes]:
+    def request(self, message_type: int, flags: int, body: bytes) -> tuple[int, bytes]:
         """Send one request and return (errno or 0, reply payload).
 
         The payload is empty unless the request is a query or sets the ECHO flag.
         """
         self._sequence += 1
-        self._socket.send(message(kind, REQUEST | ACK | flags, self._sequence, body))
+        self._socket.send(message(message_type, REQUEST | ACK | flags, self._sequence, body))
         reply = b""
         while True:
             for sequence, reply_type, _, payload in parse_messages(self._receive(), self._subject):
                 if sequence == self._sequence:
-                    if reply_type == ERROR:
-                        return _parse_errno(payload), reply
+                    if reply_type == ERROR:  # also used for the ACK, with errno 0
+                        return parse_errno(payload), reply
                     reply = payload
 
     def _receive_dump(self) -> tuple[list[bytes], int, bool]:
         """Receive a dump and return (payloads, number of datagrams with data, whether it was uninterrupted)."""
         payloads: list[bytes] = []
-        datagrams, consistent = 0, True
+        datagram_count, consistent = 0, True
         while True:
-            previous_count = len(payloads)
-            for sequence, kind, flags, body in parse_messages(self._receive(), self._subject):
+            has_data = False
+            for sequence, message_type, flags, body in parse_messages(self._receive(), self._subject):
                 if sequence != self._sequence:
                     continue
-                consistent = consistent and not flags & INTERRUPTED
-                if kind in (DONE, ERROR):
-                    if code := _parse_errno(body):
+                if flags & INTERRUPTED:
+                    consistent = False
+                if message_type in (DONE, ERROR):
+                    if code := parse_errno(body):
                         raise OSError(code, posix.strerror(code))
-                    return payloads, datagrams + (len(payloads) > previous_count), consistent
+                    return payloads, datagram_count, consistent
+                if not has_data:
+                    has_data = True
+                    datagram_count += 1
                 payloads.append(body)
-            datagrams += len(payloads) > previous_count
 
     def _receive(self) -> bytes:
         try:
@@ -147,32 +150,34 @@ class Netlink:
         return data
 
 
-def message(kind: int, flags: int, sequence: int, body: bytes) -> bytes:
-    """Encode a netlink message of type ``kind``."""
-    return struct.pack("=IHHII", HEADER_SIZE + len(body), kind, flags, sequence, 0) + body
+def message(message_type: int, flags: int, sequence: int = 0, body: bytes = b"") -> bytes:
+    """Encode a netlink message: a struct nlmsghdr followed by ``body``."""
+    port_id = 0
+    return struct.pack("=IHHII", HEADER_SIZE + len(body), message_type, flags, sequence, port_id) + body
 
 
 def parse_messages(data: bytes, subject: str) -> list[tuple[int, int, int, bytes]]:
     """Split a datagram into (sequence, type, flags, payload) tuples.
 
-    Raises ToolError, prefixed with ``subject``, if a message is truncated.
+    Raises ToolError if a message is truncated. ``subject`` names the data in that error, such as "ipsets".
     """
     messages = []
     offset, end = 0, len(data)
     while offset < end:
         if end - offset < HEADER_SIZE:
             raise ToolError(f"{subject}: truncated netlink reply")
-        length, kind, flags, sequence, _ = struct.unpack_from("=IHHII", data, offset)
+        length, message_type, flags, sequence, _ = struct.unpack_from("=IHHII", data, offset)
         if not HEADER_SIZE <= length <= end - offset:
             raise ToolError(f"{subject}: truncated netlink reply")
-        messages.append((sequence, kind, flags, data[offset + HEADER_SIZE : offset + length]))
+        messages.append((sequence, message_type, flags, data[offset + HEADER_SIZE : offset + length]))
         offset += _align(length)
     return messages
 
 
 def nfgenmsg(family: int, resource: int = 0) -> bytes:
     """Encode the header that starts every nfnetlink message."""
-    return struct.pack("=BB", family, 0) + struct.pack("!H", resource)
+    version = 0
+    return struct.pack("!BBH", family, version, resource)
 
 
 def kernel_error(code: int, action: str) -> MeshnetError:
@@ -182,13 +187,14 @@ def kernel_error(code: int, action: str) -> MeshnetError:
     return ToolError(f"{action} failed: {posix.strerror(code)}")
 
 
-def attribute(kind: int, body: bytes) -> bytes:
-    """Encode an attribute of type ``kind``, padded to a multiple of 4 bytes."""
-    return struct.pack("=HH", ATTRIBUTE_HEADER_SIZE + len(body), kind) + body + b"\0" * (-len(body) % 4)
+def attribute(attribute_type: int, body: bytes) -> bytes:
+    """Encode an attribute, padded to a multiple of 4 bytes."""
+    padding = bytes(_align(len(body)) - len(body))
+    return struct.pack("=HH", ATTRIBUTE_HEADER_SIZE + len(body), attribute_type) + body + padding
 
 
-def text_attribute(kind: int, text: str) -> bytes:
-    return attribute(kind, text.encode("utf-8", "surrogateescape") + b"\0")
+def text_attribute(attribute_type: int, text: str) -> bytes:
+    return attribute(attribute_type, text.encode("utf-8", "surrogateescape") + b"\0")
 
 
 def parse_attributes(body: bytes, offset: int = 0) -> dict[int, bytes]:
@@ -196,21 +202,21 @@ def parse_attributes(body: bytes, offset: int = 0) -> dict[int, bytes]:
     attrs: dict[int, bytes] = {}
     end = len(body)
     while offset + ATTRIBUTE_HEADER_SIZE <= end:
-        length, kind = struct.unpack_from("=HH", body, offset)
+        length, attribute_type = struct.unpack_from("=HH", body, offset)
         if not ATTRIBUTE_HEADER_SIZE <= length <= end - offset:
             break
-        attrs[kind & TYPE_MASK] = body[offset + ATTRIBUTE_HEADER_SIZE : offset + length]
+        attrs[attribute_type & TYPE_MASK] = body[offset + ATTRIBUTE_HEADER_SIZE : offset + length]
         offset += _align(length)
     return attrs
 
 
-def strip_attributes(body: bytes, offset: int, kinds: Container[int]) -> bytes:
-    """Return ``body`` without the attributes whose type is in ``kinds``. The attributes start at ``offset``."""
+def strip_attributes(body: bytes, offset: int, types: Container[int]) -> bytes:
+    """Return ``body`` without the attributes whose type is in ``types``. Attributes start at ``offset``."""
     stripped = body[:offset]
     while offset + ATTRIBUTE_HEADER_SIZE <= len(body):
-        length, kind = struct.unpack_from("=HH", body, offset)
+        length, attribute_type = struct.unpack_from("=HH", body, offset)
         end = offset + _align(max(length, ATTRIBUTE_HEADER_SIZE))
-        if kind & TYPE_MASK not in kinds:
+        if attribute_type & TYPE_MASK not in types:
             stripped += body[offset:end]
         offset = end
     return stripped
@@ -239,6 +245,6 @@ def _align(length: int) -> int:
     return (length + 3) & ~3
 
 
-def _parse_errno(body: bytes) -> int:
+def parse_errno(body: bytes) -> int:
     """Return the errno in an ERROR or DONE message, or 0 for success."""
     return -int(struct.unpack_from("=i", body)[0]) if len(body) >= 4 else 0

@@ -1,8 +1,7 @@
 """Open, enter, create and delete network namespaces.
 
 Namespaces are entered with setns(2), which moves only the calling thread. Sockets and processes created by that thread
-belong to the namespace. /proc/sys/net follows the calling thread, but /proc/net follows the main thread, so use
-``/proc/thread-self/net`` instead.
+belong to the namespace. /proc/net always shows the main thread's namespace, so read /proc/thread-self/net instead.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Literal
 
-    Kind = Literal["own", "name", "path", "pid"]
+    Kind = Literal["current", "name", "path", "pid"]
 
 NETNS_DIRECTORIES = ("/run/netns", "/var/run/netns")
 """Where ip-netns(8) mounts named namespaces. /var/run is usually a symlink to /run, but not in every image."""
@@ -55,12 +54,12 @@ CAPABILITIES = {
 
 @value
 class NamespaceRef:
-    """A reference to a network namespace: the current one ("own"), or one given by name, path or pid.
+    """A reference to a network namespace: the current one, or one given by name, path or pid.
 
     ``text`` is the name, path or pid. If ``label`` is set, messages show it instead.
     """
 
-    kind: Kind = "own"
+    kind: Kind = "current"
     text: str = ""
     label: str = ""
 
@@ -74,13 +73,16 @@ class NamespaceRef:
             raise NamespaceError(f"invalid process id {self.text}", hint="use a positive integer, as shown by `ps`")
 
     def __str__(self) -> str:
-        label = {"own": "this network namespace", "pid": f"process {self.text}"}.get(self.kind, self.text)
-        return self.label or label
+        if self.label:
+            return self.label
+        if self.kind == "current":
+            return "this network namespace"
+        return f"process {self.text}" if self.kind == "pid" else self.text
 
     @property
     def command_prefix(self) -> str:
         """The shell prefix that runs a command in this namespace, or "" for the current namespace."""
-        if self.kind == "own":
+        if self.kind == "current":
             return ""
         if self.kind == "pid":
             return f"nsenter -t {self.text} -n "
@@ -118,7 +120,7 @@ class Namespace:
 
     @property
     def fd_ref(self) -> NamespaceRef:
-        """A reference via the open descriptor. It stays valid until ``close``, even if the name is reused."""
+        """A reference to this namespace as /proc/self/fd/N. Unlike a name or pid, it stays valid until ``close``."""
         return NamespaceRef("path", f"/proc/self/fd/{self.fd}", str(self.ref))
 
     @property
@@ -129,7 +131,7 @@ class Namespace:
 
     @property
     def is_initial(self) -> bool:
-        """Whether the process started in this namespace, as recorded when this module was imported."""
+        """Whether this process started in this namespace."""
         return (self.device, self.inode) == _INITIAL_IDENTITY
 
     def entered(self) -> NamespaceSwitch:
@@ -167,7 +169,7 @@ class NamespaceSwitch:
         if not self._namespace.is_current:
             previous_fd = posix.open(CURRENT_NAMESPACE_PATH, posix.O_RDONLY | posix.O_CLOEXEC)
             try:
-                _setns(self._namespace.fd, self._namespace.ref)
+                _enter_netns(self._namespace.fd, self._namespace.ref)
             except BaseException:
                 posix.close(previous_fd)
                 raise
@@ -178,7 +180,7 @@ class NamespaceSwitch:
         if self._previous_fd >= 0:
             previous_fd, self._previous_fd = self._previous_fd, -1
             try:
-                _setns(previous_fd, CURRENT_NAMESPACE)
+                _enter_netns(previous_fd, CURRENT_NAMESPACE)
             finally:
                 posix.close(previous_fd)
 
@@ -201,6 +203,7 @@ def open_namespace(ref: NamespaceRef = CURRENT_NAMESPACE) -> Namespace:
     except (OSError, ValueError) as error:
         raise NamespaceError(f"cannot open {ref}: {error}") from error
     try:
+        # All namespace files are on one file system (nsfs), so compare the device with a known namespace file.
         if posix.fstat(path_fd).st_dev != posix.stat(CURRENT_NAMESPACE_PATH).st_dev:
             raise NamespaceError(
                 f"{path} is not a namespace", hint="check the path; the file may be left over from a deleted namespace"
@@ -211,10 +214,10 @@ def open_namespace(ref: NamespaceRef = CURRENT_NAMESPACE) -> Namespace:
     finally:
         posix.close(path_fd)
     try:
-        kind = fcntl.ioctl(fd, NS_GET_NSTYPE)
-        if kind != CLONE_NEWNET:
+        namespace_type = fcntl.ioctl(fd, NS_GET_NSTYPE)
+        if namespace_type != CLONE_NEWNET:
             raise NamespaceError(
-                f"{path} is a {NAMESPACE_TYPES.get(kind, 'different')} namespace, not a network namespace"
+                f"{path} is a {NAMESPACE_TYPES.get(namespace_type, 'different')} namespace, not a network namespace"
             )
         return Namespace(ref, fd)
     except BaseException:
@@ -231,11 +234,11 @@ def missing_capabilities(required: tuple[str, ...]) -> tuple[str, ...]:
     """Return the required capabilities that are not in this thread's effective set."""
     with open("/proc/thread-self/status", encoding="utf-8", errors="replace") as file:
         effective = next((int(line.split()[1], 16) for line in file if line.startswith("CapEff:")), 0)
-    return tuple(name for name in required if not effective >> CAPABILITIES[name] & 1)
+    return tuple(name for name in required if not effective & (1 << CAPABILITIES[name]))
 
 
 def require_capabilities(required: tuple[str, ...], action: str) -> None:
-    """Raise PermissionMissing if a required capability is missing. ``action`` is the subject of the message."""
+    """Raise PermissionMissing, such as "<action> needs CAP_NET_ADMIN", if a required capability is missing."""
     missing = missing_capabilities(required)
     if missing:
         raise PermissionMissing(
@@ -289,18 +292,14 @@ def _is_valid_name(name: str) -> bool:
 
 
 def _namespace_path(ref: NamespaceRef) -> str:
-    if ref.kind == "own":
+    if ref.kind == "current":
         return CURRENT_NAMESPACE_PATH
     if ref.kind == "pid":
         return f"/proc/{ref.text}/ns/net"
     if ref.kind == "path":
         return ref.text
-    existing = [
-        f"{directory}/{ref.text}"
-        for directory in NETNS_DIRECTORIES
-        if posix.access(f"{directory}/{ref.text}", posix.F_OK)
-    ]
-    return existing[0] if existing else f"{NETNS_DIRECTORIES[0]}/{ref.text}"
+    paths = [f"{directory}/{ref.text}" for directory in NETNS_DIRECTORIES]
+    return next((path for path in paths if posix.access(path, posix.F_OK)), paths[0])
 
 
 def _not_found_message(ref: NamespaceRef, path: str) -> str:
@@ -327,14 +326,12 @@ def _identity(path: str) -> tuple[int, int]:
 _INITIAL_IDENTITY = _identity(CURRENT_NAMESPACE_PATH)
 
 
-def _setns(fd: int, ref: NamespaceRef) -> None:
+def _enter_netns(fd: int, ref: NamespaceRef) -> None:
     """Enter the network namespace ``fd``, converting OSError to a meshnet error that mentions ``ref``."""
     try:
         setns(fd, CLONE_NEWNET)
     except PermissionError as error:
-        raise PermissionMissing(
-            f"entering {ref} needs CAP_SYS_ADMIN", hint="run it as root, in the user namespace that owns the pod"
-        ) from error
+        raise PermissionMissing(f"entering {ref} needs CAP_SYS_ADMIN", hint="run it as root on the host") from error
     except OSError as error:
         raise NamespaceError(f"cannot enter {ref}: {error.strerror}") from error
 

@@ -19,10 +19,10 @@ REQUIRED_FEATURES: dict[tuple[int, int, int], str] = {
 """The features that meshnet needs, by the nft release that added them. The oldest release tested is 1.0.6."""
 
 HINTS = {
-    "Operation not permitted": "the process needs CAP_NET_ADMIN in the namespace",
+    "Operation not permitted": "run as root, or grant CAP_NET_ADMIN",
     "Could not process rule: No such file or directory": "check that the kernel has the nft_tproxy, nft_redir, "
     "nft_socket, nft_ct and nft_chain_nat modules (NAT in inet tables needs Linux 5.2 or later)",
-    "expecting string": "the table name may be an nft keyword: set nftables.table in the spec to another name",
+    "expecting string": "set nftables.table in the spec to a name that is not an nft keyword",
     "not supported": "check that the kernel supports nf_tables (NAT in inet tables needs Linux 5.2 or later)",
 }
 
@@ -43,15 +43,15 @@ def begin_apply(text: str) -> Task[None]:
 def begin_list(name: str) -> Task[str]:
     """Start listing an inet table with its rule handles.
 
-    The task returns the listing, or "" if nft is missing or cannot print the table, or if the name is unsafe.
+    The task returns the listing, or "" if the table cannot be listed.
     """
-    # The pod controls table names. A name such as "-f" would be parsed as an option and make nft read a file.
-    if not name[:1].isalpha() or not name.replace("-", "_").isidentifier() or not name.isascii():
+    # Table names come from the untrusted pod. nft would treat a name such as "-f" as an option.
+    is_safe_name = name.isascii() and name[:1].isalpha() and name.replace("-", "_").isidentifier()
+    if not is_safe_name:
         return deferred_task(lambda: "")
     try:
-        return process_task(
-            start(["nft", "-a", "-y", "list", "table", "inet", name]), lambda result: result.out if result.ok else ""
-        )
+        process = start(["nft", "-a", "-y", "list", "table", "inet", name])
+        return process_task(process, lambda result: result.out if result.ok else "")
     except MissingToolError:
         return deferred_task(lambda: "")
 
@@ -59,7 +59,8 @@ def begin_list(name: str) -> Task[str]:
 def parse_version(output: str) -> tuple[int, int, int]:
     """Parse output such as ``nftables v1.0.6 (Lester Gooch #5)``. Return (0, 0, 0) if it has no version."""
     version = next((token[1:] for token in output.split() if token.startswith("v") and token[1:2].isdigit()), "")
-    major, minor, patch = (int(part) if part.isdigit() else 0 for part in (*version.split("."), "0", "0")[:3])
+    parts = [int(part) if part.isdigit() else 0 for part in version.split(".")]
+    major, minor, patch, *_ = [*parts, 0, 0]  # missing parts are 0
     return major, minor, patch
 
 
@@ -94,6 +95,9 @@ def _check_apply(result: CommandResult, text: str) -> None:
 
 def _rejected_line(stderr: str, text: str) -> str:
     """Return the line of ``text`` that an error such as ``/dev/stdin:7:3-12: Error: ...`` points to, or ""."""
-    number = stderr.partition(":")[2].partition(":")[0]
+    _, _, after_file_name = stderr.partition(":")
+    line_number, _, _ = after_file_name.partition(":")
     lines = text.splitlines()
-    return lines[int(number) - 1].strip() if number.isdigit() and 0 < int(number) <= len(lines) else ""
+    if line_number.isdigit() and 0 < int(line_number) <= len(lines):
+        return lines[int(line_number) - 1].strip()
+    return ""

@@ -77,9 +77,9 @@ def delete_empty_table(family: Family, table: str) -> bool:
         bodies = [
             attribute(CHAIN_TABLE, chain[CHAIN_TABLE]) + attribute(CHAIN_NAME, chain[CHAIN_NAME]) for chain in chains
         ]
-        messages = [message(DELETE_CHAIN, REQUEST | NON_RECURSIVE, 0, nfgenmsg(nfproto) + body) for body in bodies]
+        messages = [message(DELETE_CHAIN, REQUEST | NON_RECURSIVE, body=nfgenmsg(nfproto) + body) for body in bodies]
         table_body = nfgenmsg(nfproto) + text_attribute(TABLE_NAME, table)
-        messages.append(message(DELETE_TABLE, REQUEST | ACK | NON_RECURSIVE, 0, table_body))
+        messages.append(message(DELETE_TABLE, REQUEST | ACK | NON_RECURSIVE, body=table_body))
         code = netlink.send_batch(_batch(*messages))
     if code == 0:
         return True
@@ -100,11 +100,11 @@ def delete_inet_tables(names: Sequence[str]) -> None:
     """
     existing = {name for name, _ in inet_tables()}
     bodies = [nfgenmsg(INET) + text_attribute(TABLE_NAME, name) for name in names if name in existing]
-    flags = [REQUEST] * (len(bodies) - 1) + [REQUEST | ACK]
     if not bodies:
         return
+    flags = [REQUEST] * (len(bodies) - 1) + [REQUEST | ACK]  # only the last message requests an ACK
     with Netlink(NETFILTER, "nft tables") as netlink:
-        messages = [message(DELETE_TABLE, flag, 0, body) for flag, body in zip(flags, bodies, strict=True)]
+        messages = [message(DELETE_TABLE, flag, body=body) for flag, body in zip(flags, bodies, strict=True)]
         code = netlink.send_batch(_batch(*messages))
     if code:
         raise kernel_error(code, f"deleting the tables {printable(', '.join(names))}")
@@ -112,7 +112,8 @@ def delete_inet_tables(names: Sequence[str]) -> None:
 
 def _batch(*messages: bytes) -> bytes:
     """Wrap messages in a batch, which the kernel applies as one transaction."""
-    begin, end = (message(kind, REQUEST, 0, nfgenmsg(0, SUBSYSTEM)) for kind in (BATCH_BEGIN, BATCH_END))
+    header = nfgenmsg(family=0, resource=SUBSYSTEM)
+    begin, end = message(BATCH_BEGIN, REQUEST, body=header), message(BATCH_END, REQUEST, body=header)
     return b"".join((begin, *messages, end))
 
 
@@ -130,11 +131,12 @@ def _list_tables(family: int) -> list[tuple[str, str]]:
 
 
 def parse_comment(data: bytes) -> str:
-    """Return the comment in nft user data, which is a sequence of type-length-value entries, or "" if it has none."""
+    """Return the comment in nft user data (a list of type-length-value entries), or "" if there is none."""
     offset = 0
     while offset + 2 <= len(data):
-        kind, length = data[offset], data[offset + 1]
-        if kind == COMMENT:
-            return decode_string(data[offset + 2 : offset + 2 + length])
-        offset += 2 + length
+        entry_type, length = data[offset], data[offset + 1]
+        value_start = offset + 2
+        if entry_type == COMMENT:
+            return decode_string(data[value_start : value_start + length])
+        offset = value_start + length
     return ""

@@ -1,8 +1,7 @@
 """Find the source addresses that a node uses to connect to a pod, for example for kubelet probes.
 
-They come from the node's routing table: the bridge's address on a bridged network, and otherwise usually the address of
-the node's main interface. Using all of the node's addresses would not work, because kube-proxy may assign every service
-IP to the node.
+They are looked up in the node's routing table. Simply taking all of the node's addresses would not work, because
+kube-proxy may assign every service IP to the node.
 """
 
 from __future__ import annotations
@@ -33,16 +32,17 @@ LINK_LOCAL = (parse_cidr("169.254.0.0/16"), parse_cidr("fe80::/10"))
 
 
 def with_node_addresses(facts: Facts, node_netlink: Netlink | None) -> Facts:
-    """Return ``facts`` with the node's addresses added, for the pod in the current namespace.
+    """Return ``facts`` plus the addresses from which the node connects to the pod in the current namespace.
 
-    The NODE_VARIABLE environment variable takes precedence, and raises SpecError if invalid. Otherwise routes are
-    looked up via ``node_netlink``, a socket in the node's namespace. It is None when running inside the pod.
+    Addresses set in the environment take precedence. Otherwise they are looked up through ``node_netlink``, a socket in
+    the node's namespace (None if meshnet runs inside the pod). Raises SpecError if the environment variable is invalid.
     """
     if configured := _addresses_from_environment():
+        # On a bridged network, the node connects from the bridge's address, which is the pod's default gateway.
+        # Kubernetes does not list that address as a node address, so add it.
         gateways = tuple(_default_gateways())
-        # On a bridge, the node connects from the bridge's address, which Kubernetes does not list as a node address.
-        source = f"{NODE_VARIABLE} and the default gateway" if gateways else NODE_VARIABLE
-        return _set_node_addresses(facts, (*configured, *gateways), source)
+        origin = f"{NODE_VARIABLE} and the default gateway" if gateways else NODE_VARIABLE
+        return _set_node_addresses(facts, (*configured, *gateways), origin)
     if node_netlink is None:
         return facts
     pod_addresses = [
@@ -54,9 +54,9 @@ def with_node_addresses(facts: Facts, node_netlink: Netlink | None) -> Facts:
 
 
 def with_local_host_as_node(facts: Facts) -> Facts:
-    """Return ``facts`` with this machine's addresses as the node's, for compiling without a pod.
+    """Return ``facts`` plus node addresses, assuming that this machine is the node. Used when there is no pod.
 
-    The NODE_VARIABLE environment variable takes precedence, and raises SpecError if invalid.
+    Addresses set in the environment take precedence. Raises SpecError if they are invalid.
     """
     if configured := _addresses_from_environment():
         return _set_node_addresses(facts, configured, NODE_VARIABLE)
@@ -66,9 +66,9 @@ def with_local_host_as_node(facts: Facts) -> Facts:
         )
 
 
-def _set_node_addresses(facts: Facts, cidrs: Iterable[Cidr], source: str) -> Facts:
-    """Return ``facts`` with these node addresses. ``source`` tells the user how they were determined."""
-    return replace(facts, node=tuple(dict.fromkeys(cidrs)), node_from=source)
+def _set_node_addresses(facts: Facts, cidrs: Iterable[Cidr], origin: str) -> Facts:
+    """Return ``facts`` with these node addresses. ``origin`` tells the user where they came from."""
+    return replace(facts, node=tuple(dict.fromkeys(cidrs)), node_from=origin)
 
 
 def _source_addresses(node_netlink: Netlink, destinations: Iterable[tuple[Family, int]]) -> list[Cidr]:
@@ -94,7 +94,7 @@ def _addresses_from_environment() -> list[Cidr]:
 
 
 def _default_gateways() -> Iterable[Cidr]:
-    """Yield the current namespace's default gateways, except link-local ones, which nodes never connect from."""
+    """Yield the current namespace's default gateways. Skip link-local ones, because nodes never connect from those."""
     for family in FAMILIES:
         for route in read_routing(family).routes:
             if route.gateway and route.destination.covers_all and (route.kind, route.table) == (UNICAST, MAIN):

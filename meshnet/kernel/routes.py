@@ -57,8 +57,8 @@ MAX_RESTORED_ENTRIES = 1000
 HINTS = {
     errno.EEXIST: "delete the conflicting route or rule, or choose another routing.table",
     errno.ENETDOWN: "bring the loopback interface up first: ip link set lo up",
-    errno.EACCES: "IPv6 may be disabled here (net.ipv6.conf.*.disable_ipv6): set `families: [ipv4]` in the spec",
-    errno.EPERM: "the process needs CAP_NET_ADMIN in the namespace",
+    errno.EACCES: "if IPv6 is disabled (net.ipv6.conf.*.disable_ipv6), set `families: [ipv4]` in the spec",
+    errno.EPERM: "run as root, or grant CAP_NET_ADMIN",
     errno.EOPNOTSUPP: "check that the kernel supports policy routing for this address family",
     errno.EAFNOSUPPORT: "check that the kernel supports policy routing for this address family",
 }
@@ -75,8 +75,8 @@ def apply_changes(changes: Iterable[RoutingChange]) -> None:
             if change.verb == "del":
                 deletions.append(change)
                 continue
-            kind, body = _encode_entry(change.entry)
-            code, _ = netlink.request(kind, _create_flags(change), body)
+            message_type, body = _encode_entry(change.entry)
+            code, _ = netlink.request(message_type, _create_flags(change), body)
             if code:
                 raise _change_error(change, code)
         _delete(netlink, deletions)
@@ -85,71 +85,80 @@ def apply_changes(changes: Iterable[RoutingChange]) -> None:
 def enable_loopback() -> None:
     """Bring up ``lo``, which is down in a new namespace. Raises ToolError on failure."""
     with Netlink(ROUTE, "lo") as netlink:
-        code, _ = netlink.request(SET_LINK, 0, struct.pack("=BxHiII", 0, 0, LOOPBACK_INDEX, IFF_UP, IFF_UP))
+        ifinfomsg = struct.pack("=4xiII", LOOPBACK_INDEX, IFF_UP, IFF_UP)  # index, flags, mask of flags to change
+        code, _ = netlink.request(SET_LINK, flags=0, body=ifinfomsg)
     if code:
         raise ToolError("cannot bring up the loopback interface", hint=HINTS.get(code, ""), detail=posix.strerror(code))
 
 
 def _create_flags(change: RoutingChange) -> int:
-    """Return the netlink flags for adding or replacing an entry.
-
-    EXCLUSIVE would wrongly reject two cases, so they use APPEND. The kernel treats a policy rule as a duplicate of any
-    rule with additional selectors. A route restored from its saved ``message`` may share its destination with another
-    route.
-    """
+    """Return the netlink flags for adding or replacing a policy rule, route or address."""
     if change.verb == "replace":
         return CREATE | REPLACE
-    entry = change.entry
-    allow_similar = isinstance(entry, PolicyRule) or (isinstance(entry, Route) and entry.message)
-    return CREATE | (APPEND if allow_similar else EXCLUSIVE)
+    if isinstance(change.entry, PolicyRule):
+        # With EXCLUSIVE, the kernel would reject "fwmark 1" as a duplicate of an existing "fwmark 1 iif eth0".
+        return CREATE | APPEND
+    if isinstance(change.entry, Route) and change.entry.message:
+        # This route was read from the kernel and is being restored. Other routes may have the same destination.
+        return CREATE | APPEND
+    return CREATE | EXCLUSIVE
 
 
 def _delete(netlink: Netlink, deletions: list[RoutingChange]) -> None:
     """Delete exactly these entries, and no others.
 
-    The kernel deletes the first entry that matches the request, even if that entry has additional selectors. When it
-    deletes the wrong one, add it back and retry. The restored entry then sorts after the intended one.
+    The kernel deletes the first entry that matches, so a request to delete "fwmark 1" can delete "fwmark 1 iif eth0"
+    instead. If that happens, add the wrongly deleted entry back, which moves it after the intended one, and try again.
     """
-    pending: dict[Entry, int] = {}
+    pending_counts: dict[Entry, int] = {}
     for change in deletions:
-        pending[change.entry] = pending.get(change.entry, 0) + 1
-    restored = 0
+        pending_counts[change.entry] = pending_counts.get(change.entry, 0) + 1
+    restored_count = 0
     for change in deletions:
-        kind, body = _encode_entry(change.entry)
-        while pending[change.entry]:
-            code, deleted = netlink.request(kind + 1, ECHO, body)  # RTM_DEL* is RTM_NEW* + 1
+        add_type, body = _encode_entry(change.entry)
+        delete_type = add_type + 1  # RTM_DEL* is RTM_NEW* + 1
+        while pending_counts[change.entry]:
+            code, echo = netlink.request(delete_type, ECHO, body)
             if code and code not in NOT_FOUND_ERRNOS:
                 raise _change_error(change, code)
-            entry = _parse_deleted(change.entry.family, kind, deleted) or change.entry
-            if pending.get(entry):
-                pending[entry] -= 1
+            deleted_entry = _parse_deleted(change.entry.family, add_type, echo) or change.entry
+            if pending_counts.get(deleted_entry):
+                pending_counts[deleted_entry] -= 1
                 continue
-            restored += 1
-            if restored > MAX_RESTORED_ENTRIES:
-                raise ToolError("cannot delete routes or policy rules: they keep changing", hint="try again")
-            code, _ = netlink.request(kind, CREATE | APPEND, deleted)
+            restored_count += 1
+            if restored_count > MAX_RESTORED_ENTRIES:
+                raise ToolError(
+                    "cannot delete routes or policy rules: another process keeps changing them", hint="try again"
+                )
+            code, _ = netlink.request(add_type, CREATE | APPEND, echo)
             if code:
-                raise _change_error(RoutingChange("add", entry), code)
+                raise _change_error(RoutingChange("add", deleted_entry), code)
 
 
 def _change_error(change: RoutingChange, code: int) -> ToolError:
     return ToolError(f"routing change failed: {change}", hint=HINTS.get(code, ""), detail=posix.strerror(code))
 
 
-def _parse_deleted(family: Family, kind: int, body: bytes) -> PolicyRule | Route | None:
-    """Parse the rule or route that the kernel echoed after deleting it. Return None for an address or no echo."""
-    if not body or kind == NEW_ADDRESS:
+def _parse_deleted(family: Family, entry_type: int, body: bytes) -> PolicyRule | Route | None:
+    """Parse the kernel's echo of a deleted policy rule or route.
+
+    ``entry_type`` is NEW_RULE, NEW_ROUTE or NEW_ADDRESS. Returns None for addresses, and if ``body`` is empty.
+    """
+    if not body or entry_type == NEW_ADDRESS:
         return None
-    return parse_rule(family, body) if kind == NEW_RULE else parse_route(family, body)
+    return parse_rule(family, body) if entry_type == NEW_RULE else parse_route(family, body)
 
 
 def _encode_entry(entry: Entry) -> tuple[int, bytes]:
-    """Return the (message type, body) that adds an entry, reusing its saved netlink message if it has one."""
+    """Return the (message type, body) of the netlink request that adds an entry.
+
+    An entry that was read from the kernel may carry its original ``message``, which is then reused.
+    """
     family = PROTOCOL_FAMILY[entry.family]
     if isinstance(entry, PolicyRule):
         if entry.message:
             return NEW_RULE, entry.message
-        header = struct.pack("=8BI", family, 0, 0, 0, 0, 0, 0, FR_ACT_TO_TBL, 0)
+        header = struct.pack("=B6xB4x", family, FR_ACT_TO_TBL)  # struct fib_rule_hdr
         mark = entry.mark
         attrs = [(FRA_PRIORITY, entry.priority), (FRA_TABLE, entry.table)]
         attrs += [(FRA_FWMARK, mark.number), (FRA_FWMASK, mark.mask)] if mark else []
@@ -158,21 +167,20 @@ def _encode_entry(entry: Entry) -> tuple[int, bytes]:
         if entry.message:
             return NEW_ROUTE, entry.message
         cidr = entry.destination
-        header = struct.pack("=8BI", family, cidr.prefix, 0, 0, 0, entry.protocol, SCOPE[entry.family], entry.kind, 0)
+        header = struct.pack("=BB3xBBB4x", family, cidr.prefix, entry.protocol, SCOPE[entry.family], entry.kind)
         destination = attribute(RTA_DST, _pack_address(cidr.family, cidr.network)) if cidr.prefix else b""
         attrs = [(RTA_TABLE, entry.table), (RTA_OIF, LOOPBACK_INDEX)]
         attrs += [(RTA_PRIORITY, entry.metric)] if entry.metric else []
         return NEW_ROUTE, header + destination + _u32_attributes(attrs)
     address = _pack_address(entry.family, entry.address.network)
-    header = struct.pack(
-        "=4BI", family, entry.address.prefix, IFA_F_NODAD if entry.family == 6 else 0, 0, LOOPBACK_INDEX
-    )
+    flags = IFA_F_NODAD if entry.family == 6 else 0
+    header = struct.pack("=BBBxI", family, entry.address.prefix, flags, LOOPBACK_INDEX)  # struct ifaddrmsg
     return NEW_ADDRESS, header + attribute(IFA_LOCAL, address) + attribute(IFA_ADDRESS, address)
 
 
 def _u32_attributes(pairs: Iterable[tuple[int, int]]) -> bytes:
     """Encode (type, value) pairs as 32-bit attributes."""
-    return b"".join(attribute(kind, struct.pack("=I", number)) for kind, number in pairs)
+    return b"".join(attribute(attribute_type, struct.pack("=I", value)) for attribute_type, value in pairs)
 
 
 def _pack_address(family: Family, address: int) -> bytes:

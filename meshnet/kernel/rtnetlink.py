@@ -1,6 +1,6 @@
 """Read the policy rules, routes and addresses of the current network namespace over netlink.
 
-Running ``ip -json`` and parsing its output would take longer than the whole rest of a no-op apply.
+This is much faster than running ``ip -json`` and parsing its output.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ FRA_DST, FRA_SRC, FRA_IIFNAME, FRA_PRIORITY, FRA_FWMARK, FRA_SUPPRESS_PREFIXLEN 
 FRA_TABLE, FRA_FWMASK, FRA_OIFNAME, FRA_PROTOCOL = 15, 16, 17, 21
 FR_ACT_TO_TBL = 1
 FIB_RULE_INVERT = 0x2
+UNSET = 0xFFFFFFFF
 """From linux/fib_rules.h."""
 
 SIMPLE_RULE_ATTRS = {FRA_PRIORITY, FRA_FWMARK, FRA_FWMASK, FRA_TABLE, FRA_PROTOCOL, FRA_SUPPRESS_PREFIXLEN}
@@ -110,23 +111,25 @@ class RoutingState:
 def read_routing(family: Family, protocol: int = 0) -> RoutingState:
     """Return the policy rules, the routes in all tables, and the addresses on ``lo``.
 
-    A non-zero ``protocol`` selects only rules and routes with that routing protocol number. Raises ToolError on
-    failure.
+    If ``protocol`` is not 0, return only the rules and routes with that protocol number, as in ``ip route show proto``.
+    Raises ToolError on failure.
     """
     try:
         with Netlink(ROUTE, f"IPv{family} rules and routes") as netlink:
-            # Read addresses first. A socket's first dump is split into small datagrams, which could skip a rule.
+            # Dump the addresses first. After a socket's first dump, the kernel sends larger datagrams, so the rules
+            # usually arrive in a single, consistent one.
             all_addresses = _dump_addresses(netlink, family)
-            rules = [
-                parse_rule(family, body) for body in _dump_family(netlink, GET_RULE, family, bytes(RTMSG_SIZE - 1))
-            ]
+            rules = [parse_rule(family, body) for body in _dump_family(netlink, GET_RULE, family, bytes(RTMSG_SIZE))]
             # Let the kernel filter by protocol, because a router may have a million routes.
-            routes = _dump_family(netlink, GET_ROUTE, family, struct.pack("=4xB6x", protocol))
+            route_messages = _dump_family(netlink, GET_ROUTE, family, header=struct.pack("=5xB6x", protocol))
     except OSError as error:
         raise ToolError(f"cannot read IPv{family} rules and routes: {error.strerror}") from error
+    if protocol:
+        rules = [rule for rule in rules if rule.protocol == protocol]
+        route_messages = [body for body in route_messages if body[RTM_PROTOCOL_OFFSET] == protocol]
     return RoutingState(
-        tuple(rule for rule in rules if protocol in (0, rule.protocol)),
-        tuple(parse_route(family, body) for body in routes if protocol in (0, body[RTM_PROTOCOL_OFFSET])),
+        tuple(rules),
+        tuple(parse_route(family, body) for body in route_messages),
         tuple(str(address) for address in all_addresses if address.on_loopback),
     )
 
@@ -141,11 +144,10 @@ def addresses(family: Family) -> tuple[InterfaceAddress, ...]:
 
 
 def source_address_for(netlink: Netlink, family: Family, address: int) -> int | None:
-    """Return the source address that the socket's namespace uses to reach ``address``, or None without a route."""
-    header = struct.pack("=8BI", PROTOCOL_FAMILY[family], ADDRESS_BITS[family], *bytes(6), 0)
-    code, route = netlink.request(
-        GET_ROUTE, 0, header + attribute(RTA_DST, address.to_bytes(ADDRESS_BITS[family] // 8, "big"))
-    )
+    """Return the source address for reaching ``address``, like ``ip route get``, or None if there is no route."""
+    header = struct.pack("=BB10x", PROTOCOL_FAMILY[family], ADDRESS_BITS[family])  # struct rtmsg
+    destination = attribute(RTA_DST, address.to_bytes(ADDRESS_BITS[family] // 8, "big"))
+    code, route = netlink.request(GET_ROUTE, flags=0, body=header + destination)
     source = parse_attributes(route, RTMSG_SIZE).get(RTA_PREFSRC)
     return None if code or source is None else int.from_bytes(source, "big")
 
@@ -153,69 +155,77 @@ def source_address_for(netlink: Netlink, family: Family, address: int) -> int | 
 def parse_rule(family: Family, body: bytes) -> PolicyRule:
     """Parse a policy rule message (see fib_nl_fill_rule in net/core/fib_rules.c).
 
-    Anything other than a simple fwmark rule keeps its raw message, so that it can be deleted or restored exactly.
+    Unless it is a simple "fwmark X lookup N" rule, the result includes the raw message for deleting or restoring it.
     """
     _, destination_prefix, source_prefix, tos, table, _, _, action, flags = struct.unpack_from("=8BI", body)
     attrs = parse_attributes(body, RTMSG_SIZE)
-    # Make the message reusable as a request. Drop the flags that only report interface state, and make priority 0
-    # explicit, because a request without a priority matches any rule.
-    message = body[:RTM_FLAGS_OFFSET] + struct.pack("=I", flags & FIB_RULE_INVERT) + body[RTMSG_SIZE:]
-    message += b"" if FRA_PRIORITY in attrs else attribute(FRA_PRIORITY, bytes(4))
-    mark, fwmark = None, _int_attribute(attrs, FRA_FWMARK)
+    inverted = bool(flags & FIB_RULE_INVERT)
+    fwmark = _int_attribute(attrs, FRA_FWMARK)
+    mark = None
     if FRA_FWMARK in attrs or FRA_FWMASK in attrs:
-        mask = _int_attribute(attrs, FRA_FWMASK, FULL_MASK)
+        mask = _int_attribute(attrs, FRA_FWMASK, default=FULL_MASK)
         mark = Mark(fwmark & mask, mask)
     is_simple = (
         attrs.keys() <= SIMPLE_RULE_ATTRS
-        and (tos, action, flags & FIB_RULE_INVERT) == (0, FR_ACT_TO_TBL, 0)
-        and _int_attribute(attrs, FRA_SUPPRESS_PREFIXLEN, FULL_MASK) == FULL_MASK
+        and action == FR_ACT_TO_TBL
+        and not (tos or inverted)
+        and _int_attribute(attrs, FRA_SUPPRESS_PREFIXLEN, default=UNSET) == UNSET
         and mark is not None
-        and mark.number == fwmark
+        and mark.number == fwmark  # no bits are set outside the mask
     )
     return PolicyRule(
         family,
         mark,
-        _int_attribute(attrs, FRA_TABLE, table),
+        _int_attribute(attrs, FRA_TABLE, default=table),
         _int_attribute(attrs, FRA_PRIORITY),
-        attrs.get(FRA_PROTOCOL, b"\0")[0],
+        _int_attribute(attrs, FRA_PROTOCOL),
         _decode_cidr(family, attrs[FRA_SRC], source_prefix) if FRA_SRC in attrs else None,
         _decode_cidr(family, attrs[FRA_DST], destination_prefix) if FRA_DST in attrs else None,
         decode_string(attrs.get(FRA_IIFNAME, b"")),
         decode_string(attrs.get(FRA_OIFNAME, b"")),
-        bool(flags & FIB_RULE_INVERT),
-        b"" if is_simple else message,
+        inverted,
+        message=b"" if is_simple else _rule_as_request(body, flags, has_priority=FRA_PRIORITY in attrs),
     )
+
+
+def _rule_as_request(body: bytes, flags: int, *, has_priority: bool) -> bytes:
+    """Convert a dumped policy rule into the body of a request to add or delete it."""
+    request_flags = flags & FIB_RULE_INVERT  # the other flags only report status
+    request = body[:RTM_FLAGS_OFFSET] + struct.pack("=I", request_flags) + body[RTMSG_SIZE:]
+    if not has_priority:  # a dump omits priority 0, but in a request, an omitted priority means "any"
+        request += attribute(FRA_PRIORITY, struct.pack("=I", 0))
+    return request
 
 
 def parse_route(family: Family, body: bytes) -> Route:
     """Parse a route message (see fib_dump_info and rt6_fill_node in the kernel).
 
-    Anything other than a simple local route keeps its raw message, so that it can be deleted or restored exactly.
+    Unless it is a simple "local CIDR dev lo" route, the result includes the raw message for deleting or restoring it.
     """
-    _, prefix, source_prefix, tos, table, protocol, scope, kind, flags = struct.unpack_from("=8BI", body)
+    _, prefix, source_prefix, tos, table, protocol, scope, route_type, flags = struct.unpack_from("=8BI", body)
     attrs = parse_attributes(body, RTMSG_SIZE)
-    device = _int_attribute(attrs, RTA_OIF)
-    is_local = (source_prefix, tos, kind, scope, device) == (0, 0, LOCAL, SCOPE[family], LOOPBACK_INDEX)
+    interface_index = _int_attribute(attrs, RTA_OIF)
+    is_local = route_type == LOCAL and scope == SCOPE[family] and interface_index == LOOPBACK_INDEX
+    is_simple = is_local and not (source_prefix or tos) and attrs.keys() <= SIMPLE_ROUTE_ATTRS
+    raw_message = b"" if is_simple else _route_as_request(body, flags, with_nexthop=RTA_NH_ID in attrs)
     metric = _int_attribute(attrs, RTA_PRIORITY)
     return Route(
         _decode_cidr(family, attrs.get(RTA_DST, bytes(ADDRESS_BITS[family] // 8)), prefix),
-        _int_attribute(attrs, RTA_TABLE, table),
+        _int_attribute(attrs, RTA_TABLE, default=table),
         protocol,
-        kind,
-        _interface_name(device),
+        route_type,
+        _interface_name(interface_index),
         _decode_address(family, attrs[RTA_GATEWAY]) if RTA_GATEWAY in attrs else "",
         0 if metric == DEFAULT_METRIC[family] else metric,
-        b""
-        if is_local and attrs.keys() <= SIMPLE_ROUTE_ATTRS
-        else _route_as_request(body, flags, with_nexthop=RTA_NH_ID in attrs),
+        raw_message,
     )
 
 
 def _route_as_request(body: bytes, flags: int, *, with_nexthop: bool) -> bytes:
-    """Convert a dumped route into a valid request by removing usage statistics and link state flags.
+    """Convert a dumped route into the body of a request to add or delete it, without statistics and status flags.
 
-    For a route that uses a nexthop object, the dump has both the object's id and its contents. A request may only have
-    the id.
+    ``with_nexthop`` means that the route uses a nexthop object (``ip nexthop``). The dump then also includes that
+    object's gateway and interface, which the kernel rejects in a request.
     """
     route_type = UNICAST if with_nexthop else body[RTM_TYPE_OFFSET]
     header = body[:RTM_TYPE_OFFSET] + bytes((route_type,)) + struct.pack("=I", flags & RTNH_F_ONLINK)
@@ -224,20 +234,17 @@ def _route_as_request(body: bytes, flags: int, *, with_nexthop: bool) -> bytes:
 
 
 def _dump_addresses(netlink: Netlink, family: Family) -> tuple[InterfaceAddress, ...]:
-    return tuple(
-        _parse_address(family, body) for body in _dump_family(netlink, GET_ADDRESS, family, bytes(IFADDRMSG_SIZE - 1))
-    )
+    messages = _dump_family(netlink, GET_ADDRESS, family, header=bytes(IFADDRMSG_SIZE))
+    return tuple(_parse_address(family, body) for body in messages)
 
 
-def _dump_family(netlink: Netlink, kind: int, family: Family, header_tail: bytes) -> list[bytes]:
-    """Dump the entries of one family, or return [] if the kernel does not support it.
-
-    ``header_tail`` is the request header after its first byte, the family. Replies are filtered on that byte, because a
-    kernel without IPv6 responds with IPv4 entries instead (rtnl_dump_all).
-    """
-    socket_family = PROTOCOL_FAMILY[family]
+def _dump_family(netlink: Netlink, message_type: int, family: Family, header: bytes) -> list[bytes]:
+    """Dump the rules, routes or addresses of one family. Return [] if the kernel does not support the family."""
+    family_byte = bytes((PROTOCOL_FAMILY[family],))  # the first byte of every request and reply
     try:
-        return [body for body in netlink.dump(kind, bytes((socket_family,)) + header_tail) if body[0] == socket_family]
+        replies = netlink.dump(message_type, family_byte + header[1:])
+        # A kernel without IPv6 answers an IPv6 request with IPv4 entries (rtnl_dump_all), so filter them out.
+        return [body for body in replies if body.startswith(family_byte)]
     except OSError as error:
         if error.errno in (errno.EAFNOSUPPORT, errno.EOPNOTSUPP):
             return []
@@ -249,9 +256,11 @@ def _parse_address(family: Family, body: bytes) -> InterfaceAddress:
     _, prefix, _, scope, index = struct.unpack_from("=4BI", body)
     attrs = parse_attributes(body, IFADDRMSG_SIZE)
     packed = attrs[IFA_LOCAL] if IFA_LOCAL in attrs else attrs[IFA_ADDRESS]
-    is_global = scope == GLOBAL and (family == 6 or packed[:2] != LINK_LOCAL4)
+    is_link_local4 = family == 4 and packed.startswith(LINK_LOCAL4)
+    is_global = scope == GLOBAL and not is_link_local4
+    on_loopback = index == LOOPBACK_INDEX
     return InterfaceAddress(
-        _interface_name(index), family, int.from_bytes(packed, "big"), prefix, is_global, index == LOOPBACK_INDEX
+        _interface_name(index), family, int.from_bytes(packed, "big"), prefix, is_global, on_loopback
     )
 
 

@@ -1,8 +1,8 @@
 """Run child processes with a timeout, without a shell or threads.
 
-To keep start-up fast, this uses ``posix.posix_spawn`` directly. Importing ``subprocess`` would double the interpreter's
-start-up time, and even ``os`` adds a tenth. A child's standard streams are memfds rather than pipes, so large output
-cannot cause a deadlock. A child runs in the network namespace of the thread that started it.
+This uses ``posix.posix_spawn`` directly, because importing ``subprocess`` or ``os`` would slow down start-up. A child's
+standard streams are memfds rather than pipes, so large output cannot cause a deadlock. A child runs in the network
+namespace of the thread that started it.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ _INITIAL_ENVIRONMENT: dict[str, str] = {}
 def environment() -> Mapping[str, str]:
     """Return the environment variables without importing ``os``.
 
-    If ``os`` is already imported, use ``os.environ``, because it has any changes made since start-up.
+    If ``os`` is already imported, return ``os.environ``, which reflects changes made since start-up.
     """
     if "os" in sys.modules:
         return sys.modules["os"].environ  # type: ignore[no-any-return]
@@ -89,7 +89,7 @@ class SignalsBlocked:
     __slots__ = ("_previous_mask",)
 
     def __enter__(self) -> None:
-        self._previous_mask = _signal.pthread_sigmask(_signal.SIG_BLOCK, ())
+        self._previous_mask = _signal.pthread_sigmask(_signal.SIG_BLOCK, ())  # only reads the mask
         try:
             _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
         except BaseException:  # raised by the handler of a signal that was already pending
@@ -110,8 +110,8 @@ def run(
 ) -> CommandResult:
     """Run a program and return its result. A non-zero exit status does not raise an exception.
 
-    ``text`` is its standard input, and ``timeout`` is in seconds. ``env`` extends the environment, which has LC_ALL=C.
-    The child inherits the descriptors in ``keep_fds``.
+    ``text`` is its standard input, and ``timeout`` is in seconds. The program gets the current environment plus
+    LC_ALL=C and ``env``, and inherits the descriptors in ``keep_fds``.
 
     Raises MissingToolError if the program is not installed, and ToolError if it cannot be started or times out.
     """
@@ -174,10 +174,11 @@ class ChildProcess:
             with SignalsBlocked():
                 for name in ("stdin", "stdout", "stderr"):
                     self._streams.append(_create_memfd(name))
-                _write_text(self._streams[0], text)
+                stdin_fd, _, _ = self._streams
+                _write_text(stdin_fd, text)
                 self._pid = spawn(self._streams)
                 self._pidfd = posix.pidfd_open(self._pid)
-        except ProcessLookupError as error:
+        except ProcessLookupError as error:  # the child has already exited and been reaped
             self._pid = 0
             self.stop()
             raise _lost_status_error(self.argv[0]) from error
@@ -185,7 +186,7 @@ class ChildProcess:
             self.stop()
             raise ToolError(
                 f"cannot monitor the child process {self.argv[0]}: {error.strerror}",
-                hint="meshnet needs Linux 5.3 or later",
+                hint="check that the kernel is Linux 5.3 or later",
             ) from error
         except BaseException:
             self.stop()
@@ -217,10 +218,11 @@ class ChildProcess:
             try:
                 if self._pid:
                     posix.kill(self._pid, _signal.SIGKILL)
-                    if self._pidfd < 0 or self._wait_for_exit(5.0):  # do not hang on a child in uninterruptible sleep
+                    # Wait with a timeout if possible, because a child in uninterruptible sleep may never exit.
+                    if self._pidfd < 0 or self._wait_for_exit(seconds=5.0):
                         self._reap()
             except (ProcessLookupError, ToolError):
-                pass  # SIGCHLD is ignored, and the kernel has reaped it
+                pass  # the kernel has already reaped the child, which happens if SIGCHLD is ignored
             finally:
                 _close_all([fd for fd in (self._pidfd, *self._streams) if fd >= 0])
                 self._pid, self._pidfd, self._streams = 0, -1, []
@@ -241,7 +243,8 @@ class ChildProcess:
         with SignalsBlocked():
             pid, self._pid = self._pid, 0  # forget the pid, since it can be reused once reaped
             try:
-                return posix.waitstatus_to_exitcode(posix.waitpid(pid, 0)[1])
+                _, wait_status = posix.waitpid(pid, 0)
+                return posix.waitstatus_to_exitcode(wait_status)
             except ChildProcessError as error:
                 raise _lost_status_error(self.argv[0]) from error
 
@@ -276,7 +279,7 @@ def _make_spawner(
         raise MissingToolError(f"{argv[0]} is not installed", hint=install_hint(argv[0]))
 
     def spawn(streams: Sequence[int]) -> int:
-        actions = [(posix.POSIX_SPAWN_DUP2, stream, number) for number, stream in enumerate(streams)]
+        actions = [(posix.POSIX_SPAWN_DUP2, stream, child_fd) for child_fd, stream in enumerate(streams)]
         # Duplicating a descriptor onto itself clears close-on-exec in the child (posix_spawn_file_actions_adddup2(3)).
         actions += [(posix.POSIX_SPAWN_DUP2, fd, fd) for fd in keep_fds]
         variables = {**environment(), "LC_ALL": "C", **(env or {})}
@@ -291,7 +294,7 @@ def _make_spawner(
 
 
 def _is_executable_file(path: str) -> bool:
-    # A path with a trailing slash only resolves if it is a directory.
+    # The second check excludes directories: "path/" only exists if the path is a directory.
     return posix.access(path, posix.X_OK) and not posix.access(f"{path}/", posix.F_OK)
 
 

@@ -26,12 +26,11 @@ if TYPE_CHECKING:
 SOCK_DIAG, BY_FAMILY = 4, 20
 """NETLINK_SOCK_DIAG and SOCK_DIAG_BY_FAMILY (linux/sock_diag.h)."""
 
-MESSAGE = struct.Struct("=BBBB 2s2s 16s16s I8s IIIII")
-"""inet_diag_msg: family, state, timer, retries; source and destination port and address, interface, cookie; expiry, two
-queues, uid, inode (linux/inet_diag.h)."""
+MESSAGE = struct.Struct("=4x 2s2x 16s16x 24x II")
+"""The local port, local address, uid and inode in an inet_diag_msg (linux/inet_diag.h)."""
 
-REQUEST = struct.Struct("=BBBBI 2s2s 16s16s I8s")
-"""inet_diag_req_v2: family, protocol, attributes, padding, states; then a socket as above."""
+REQUEST = struct.Struct("=BB2xI 2s2s 16s16s I8s")
+"""inet_diag_req_v2: family, protocol, states, both ports, both addresses, interface and cookie."""
 
 V6_ONLY, MARK, OPTIONS = 11, 15, 22
 """Reply attributes. The kernel only includes the mark for callers with CAP_NET_ADMIN."""
@@ -54,7 +53,9 @@ CLIENT_SEARCH_TIMEOUT_SECONDS = 0.05
 SEARCH_TIME_FRACTION = 0.1
 """The largest fraction of time to spend on finding the owners of connections."""
 
+SEARCH_BURST_SECONDS = 1.0
 MAX_RECENT_PIDS = 8
+MAX_STATUS_CHARS, MAX_GROUPS = 1 << 16, 100
 SIOCGSKNS = 0x894C
 """The ioctl that opens a socket's network namespace (linux/sockios.h)."""
 
@@ -69,13 +70,14 @@ def listening_sockets(namespace: Namespace) -> tuple[ListeningSocket, ...]:
         families: tuple[Family, ...] = (4, 6)
         for transport, (protocol, states) in TRANSPORTS.items():
             for family in families:
-                request = struct.pack("=BBBBI48x", PROTOCOL_FAMILY[family], protocol, 0, 0, states)
+                request = struct.pack("=BB2xI48x", PROTOCOL_FAMILY[family], protocol, states)  # inet_diag_req_v2
                 for body in netlink.dump(BY_FAMILY, request):
                     inode, listener = _parse_socket(transport, family, body)
                     by_inode[inode] = listener
-    owners = _find_owners(set(by_inode), os.fstat(namespace.fd), _all_pids(), time.monotonic() + SEARCH_TIMEOUT_SECONDS)
+    deadline = time.monotonic() + SEARCH_TIMEOUT_SECONDS
+    owners = _find_owners(set(by_inode), os.fstat(namespace.fd), _all_pids(), deadline)
     sockets = dict.fromkeys(replace(listener, process=owners.get(inode)) for inode, listener in by_inode.items())
-    return tuple(sorted(sockets, key=lambda item: (item.port, item.transport, item.family, item.address or 0)))
+    return tuple(sorted(sockets, key=lambda sock: (sock.port, sock.transport, sock.family, sock.address or 0)))
 
 
 class ClientProcesses:
@@ -93,11 +95,13 @@ class ClientProcesses:
     def find_process(self, source: tuple[str, int, int], destination: tuple[str, int, int]) -> Process | None:
         """Return the process that connected from ``source`` to ``destination``, each (address, port, scope id).
 
-        Returns None if the connection is closed, the process is inaccessible, or the time budget for searches is used
-        up.
+        Returns None if the process cannot be found. Searching /proc is slow, so searches are rate-limited, and a call
+        that exceeds the limit also returns None.
         """
         start = time.monotonic()
-        inode = self._find_inode(source, destination) if start >= self._next_search else 0
+        if start < self._next_search:
+            return None
+        inode = self._find_inode(source, destination)
         if not inode:
             return None
         for pids in (self._recent_pids, _all_pids()):
@@ -105,13 +109,13 @@ class ClientProcesses:
             if owners:
                 break
         end = time.monotonic()
-        # Rate limit: each search delays the next in proportion to its duration, with up to one second of credit.
-        self._next_search = max(self._next_search, end - 1) + (end - start) / SEARCH_TIME_FRACTION
+        # The longer this search took, the later the next one may start. Recent idle time shortens the delay.
+        delay = (end - start) / SEARCH_TIME_FRACTION
+        self._next_search = max(self._next_search, end - SEARCH_BURST_SECONDS) + delay
         process = owners.get(inode)
         if process is not None:
-            self._recent_pids = [process.pid, *(pid for pid in self._recent_pids if pid != process.pid)][
-                :MAX_RECENT_PIDS
-            ]
+            other_pids = [pid for pid in self._recent_pids if pid != process.pid]
+            self._recent_pids = [process.pid, *other_pids][:MAX_RECENT_PIDS]
         return process
 
     def _find_inode(self, source: tuple[str, int, int], destination: tuple[str, int, int]) -> int:
@@ -120,25 +124,31 @@ class ClientProcesses:
         family = socket.AF_INET6 if ":" in source_address else socket.AF_INET
         ports = (port.to_bytes(2, "big") for _, port, _ in (source, destination))
         addresses = (socket.inet_pton(family, address) for address, _, _ in (source, destination))
-        request = REQUEST.pack(family, socket.IPPROTO_TCP, 0, 0, ALL_STATES, *ports, *addresses, scope_id, NO_COOKIE)
-        code, body = self._netlink.request(BY_FAMILY, 0, request)
-        return 0 if code else int(MESSAGE.unpack_from(body)[-1])
+        request = REQUEST.pack(family, socket.IPPROTO_TCP, ALL_STATES, *ports, *addresses, scope_id, NO_COOKIE)
+        code, body = self._netlink.request(BY_FAMILY, flags=0, body=request)
+        if code:
+            return 0
+        *_, inode = MESSAGE.unpack_from(body)
+        return int(inode)
 
 
 def _parse_socket(transport: Transport, family: Family, body: bytes) -> tuple[int, ListeningSocket]:
     """Parse an inet_diag_msg into (inode, socket)."""
-    *_, port, _, source, _, _, _, _, _, _, uid, inode = MESSAGE.unpack_from(body)
+    port, padded_address, uid, inode = MESSAGE.unpack_from(body)
     attrs = parse_attributes(body, MESSAGE.size)
-    address = int.from_bytes(source[: 4 if family == 4 else 16], "big")
+    address = int.from_bytes(padded_address[:4] if family == 4 else padded_address, "big")
+    is_wildcard = address == 0
+    is_v6_only = attrs.get(V6_ONLY) != b"\0"
+    option_bits = attrs[OPTIONS][0] if OPTIONS in attrs else 0
     return inode, ListeningSocket(
         transport,
         family,
-        address or None,
-        int.from_bytes(port, "big"),
-        uid,
-        int.from_bytes(attrs.get(MARK, b""), sys.byteorder),
-        bool(attrs.get(OPTIONS, b"\0")[0] & TRANSPARENT),
-        family == 6 and not address and attrs.get(V6_ONLY, b"\1") == b"\0",  # also accepts IPv4
+        address=None if is_wildcard else address,
+        port=int.from_bytes(port, "big"),
+        uid=uid,
+        mark=int.from_bytes(attrs.get(MARK, b""), sys.byteorder),
+        transparent=bool(option_bits & TRANSPARENT),
+        dual_stack=family == 6 and is_wildcard and not is_v6_only,
     )
 
 
@@ -149,11 +159,11 @@ def _all_pids() -> Iterator[int]:
 
 def socket_namespace(sock: socket.socket) -> os.stat_result:
     """Return the stat result that identifies a socket's network namespace. Raises OSError without CAP_NET_ADMIN."""
-    namespace = fcntl.ioctl(sock, SIOCGSKNS)
+    namespace_fd = fcntl.ioctl(sock, SIOCGSKNS)
     try:
-        return os.fstat(namespace)
+        return os.fstat(namespace_fd)
     finally:
-        os.close(namespace)
+        os.close(namespace_fd)
 
 
 def processes_in(namespace: os.stat_result) -> list[Process]:
@@ -170,7 +180,7 @@ def processes_in(namespace: os.stat_result) -> list[Process]:
 def _find_owners(
     inodes: set[int], namespace: os.stat_result, pids: Iterable[int], deadline: float
 ) -> dict[int, Process]:
-    """Map socket inodes to their owning processes, searching those ``pids`` that are in the namespace.
+    """Map socket inodes to the processes that own them. Searches ``pids``, skipping processes in other namespaces.
 
     The result is incomplete if the deadline passes first.
     """
@@ -195,16 +205,17 @@ def _socket_inodes(pid: int, deadline: float) -> Iterator[int]:
             if time.monotonic() > deadline:
                 return
             with contextlib.suppress(OSError):
-                kind, _, number = os.readlink(file.path).partition(":[")
-                if kind == "socket":
-                    yield int(number[:-1])
+                target = os.readlink(file.path)  # such as "socket:[12345]"
+                if target.startswith("socket:["):
+                    yield int(target.removeprefix("socket:[").removesuffix("]"))
 
 
 def _read_process(pid: int) -> Process:
     """Read a process's name, effective ids, groups and CAP_NET_ADMIN status from /proc."""
     with open(f"/proc/{pid}/status", encoding="utf-8", errors="replace") as file:
-        fields = dict(line.partition(":")[::2] for line in file.read(1 << 16).split("\n"))
-    uid, gid = (int(fields[name].split()[1]) for name in ("Uid", "Gid"))
-    groups = tuple(int(group) for group in fields["Groups"].split()[:100])
+        lines = file.read(MAX_STATUS_CHARS).split("\n")
+    fields = {name: text for name, _, text in (line.partition(":") for line in lines)}
+    uid, gid = (int(fields[name].split()[1]) for name in ("Uid", "Gid"))  # the second column is the effective id
+    groups = tuple(int(group) for group in fields["Groups"].split()[:MAX_GROUPS])
     net_admin = bool(int(fields["CapEff"], 16) & NET_ADMIN)
     return Process(pid, printable(fields["Name"].strip()), uid, gid, groups, net_admin)

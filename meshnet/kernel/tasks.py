@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 
 
 def deferred_task(finish: Callable[[], T]) -> Task[T]:
-    """Return a task that needs no process and simply calls ``finish`` when it is waited for."""
+    """Return a task without a child process. Waiting for the task calls ``finish`` and returns its result."""
     return _Task(finish)
 
 
 def process_task(process: ChildProcess, finish: Callable[[CommandResult], T]) -> Task[T]:
-    """Wrap a running process in a task. ``finish`` converts its CommandResult to the task's result, or raises."""
+    """Wrap a running process in a task. When the process exits, ``finish`` turns its output into the task's result."""
     return _Task(finish, process)
 
 
@@ -75,7 +75,8 @@ def run_all(begin: Callable[[A], Task[T]], items: Iterable[A]) -> list[T]:
 
 def run_task(begin: Callable[[], Task[T]]) -> T:
     """Run one task and return its result. Unlike ``begin().finish()``, this cannot leak a process on Ctrl-C."""
-    return run_all(lambda _: begin(), (None,))[0]
+    (result,) = run_all(lambda _: begin(), items=[None])
+    return result
 
 
 class _Task:

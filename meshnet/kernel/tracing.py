@@ -1,8 +1,7 @@
-"""Trace selected packets through the kernel's rules, using nftables trace events and the legacy tables' log.
+"""Trace selected packets through the kernel's nftables and iptables-legacy rules.
 
-A temporary nftables table, which runs before all others, sets the ``nf_trace`` bit on the packets of interest. Existing
-rules are not modified. Legacy tables report traced packets through the namespace's netfilter logger, so that is
-switched to nfnetlink_log for the duration of the trace.
+A temporary nftables table, the "trace table", turns on tracing for the selected packets. nftables then reports each
+matching rule as a trace event. iptables-legacy writes to the netfilter log instead, which is read via nfnetlink_log.
 """
 
 from __future__ import annotations
@@ -25,6 +24,7 @@ from meshnet.kernel.netlink import (
     message,
     nfgenmsg,
     parse_attributes,
+    parse_errno,
     parse_messages,
 )
 from meshnet.kernel.run import find_program, run
@@ -40,9 +40,10 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
     RuleNumbers = dict[tuple[str, str, int], int]
+    """Maps (table, chain, rule handle) to the rule's position in its chain. An inet table is written "inet NAME"."""
 
-TABLE = "meshnet_trace"
-LOGGER = "nfnetlink_log"
+TABLE_NAME = "meshnet_trace"
+NETLINK_LOGGER = "nfnetlink_log"
 SAVED_LOGGER_PREFIX = "logger_was_"
 """The original logger is saved in the name of an empty chain, so that the next trace can restore it after a crash."""
 
@@ -73,8 +74,12 @@ CONFIG_COMMAND, CONFIG_MODE = 1, 2
 COMMAND_BIND, COPY_PACKET = b"\1", 2
 """NFULA_* attribute types and their values, from linux/netfilter/nfnetlink_log.h."""
 
+POLICY_NUMBER, UNKNOWN_NUMBER = 0, -1
+"""Special values of ``Event.number``."""
+
 TCP, UDP = 6, 17
-IPV6_HEADER_SIZE = 40
+IPV4_HEADER, IPV6_HEADER = struct.Struct("!9xB2x4s4s"), struct.Struct("!6xBx16s16s")
+"""The protocol, source address and destination address in an IP header."""
 
 VERDICTS = {
     0: "DROP",
@@ -114,22 +119,22 @@ class Tracer:
     """A context manager that traces packets in the current namespace and undoes its changes on exit.
 
     ``incoming`` and ``outgoing`` are nft expressions that select packets: "" selects all, and None selects none.
-    ``numbers`` maps ("inet NAME", chain, handle) to the position of each rule in the inet tables. The ``packets``
-    attribute maps each ``Event.packet`` id to the packet's (source, destination).
+    The kernel identifies rules by handle, and ``inet_rule_numbers`` translates the handles in inet tables to rule
+    numbers. The ``packets`` attribute maps the id of each traced packet to its (source, destination).
 
     Entering raises MissingToolError if nft is not installed, and ToolError if tracing cannot be set up.
     """
 
     def __init__(
-        self, family: Family, incoming: str | None, outgoing: str | None, numbers: RuleNumbers | None = None
+        self, family: Family, incoming: str | None, outgoing: str | None, inet_rule_numbers: RuleNumbers | None = None
     ) -> None:
         self._family = family
-        self._inet_rule_numbers = numbers or {}
+        self._inet_rule_numbers = inet_rule_numbers or {}
         self._selectors = {"prerouting": incoming, "output": outgoing}
         self._logger_path = f"/proc/sys/net/netfilter/nf_log/{PROTOCOL_FAMILY[family]}"
         self.packets: dict[int, tuple[str, str]] = {}
         self._original_logger = ""
-        self._rule_numbers: dict[tuple[str, str, int], int] = {}
+        self._rule_numbers: RuleNumbers = {}
         self._legacy_rule_counts: dict[tuple[str, str], int] = {}
         self._trace_socket: Socket | None = None
         self._log_socket: Socket | None = None
@@ -151,17 +156,17 @@ class Tracer:
         self._clean_up()
 
     def events(self, idle_seconds: float) -> Iterator[Event]:
-        """Yield nftables events, then legacy log events, until each source has been idle for ``idle_seconds``."""
+        """Yield nftables events, then iptables-legacy events. Each socket is read until idle for ``idle_seconds``."""
         assert self._trace_socket is not None and self._log_socket is not None
-        for source, parse in ((self._trace_socket, self._parse_trace_event), (self._log_socket, self._parse_log_event)):
-            source.settimeout(idle_seconds)
+        for sock, parse in ((self._trace_socket, self._parse_trace_event), (self._log_socket, self._parse_log_event)):
+            sock.settimeout(idle_seconds)
             while True:
                 try:
-                    data = source.recv(MAX_DATAGRAM_BYTES)
+                    data = sock.recv(MAX_DATAGRAM_BYTES)
                 except TimeoutError:
                     break
-                for _, kind, _, body in parse_messages(data, "trace events"):
-                    event = parse(kind, body)
+                for _, message_type, _, body in parse_messages(data, "trace events"):
+                    event = parse(message_type, body)
                     if event is not None:
                         yield event
 
@@ -170,12 +175,12 @@ class Tracer:
         sock = Socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETFILTER)
         sock.bind((0, 0))
         sock.setsockopt(SOL_NETLINK, ADD_MEMBERSHIP, TRACE_GROUP)
-        sock.setsockopt(SOL_SOCKET, SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)  # events are dropped if it fills up
+        sock.setsockopt(SOL_SOCKET, SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)  # a full buffer would drop events
         return sock
 
-    def _read_rule_numbers(self) -> dict[tuple[str, str, int], int]:
+    def _read_rule_numbers(self) -> RuleNumbers:
         """Map (table, chain, handle) to the 1-based position of each nftables rule in its chain."""
-        positions: dict[tuple[str, str, int], int] = {}
+        positions: RuleNumbers = {}
         counts: dict[tuple[str, str], int] = {}
         header = nfgenmsg(PROTOCOL_FAMILY[self._family])
         with Netlink(NETFILTER, "nft rules") as netlink:
@@ -193,8 +198,7 @@ class Tracer:
     def _count_legacy_rules(self) -> dict[tuple[str, str], int]:
         """Return the number of rules in each legacy chain, keyed by (table, chain).
 
-        The log reports the end of a chain as one extra rule, such as "mangle:OUTPUT:policy:1" for an empty chain. The
-        counts distinguish these entries from real rules.
+        The log numbers a chain's policy as if it were one more rule. The counts are needed to tell it from a real rule.
         """
         counts: dict[tuple[str, str], int] = {}
         table = ""
@@ -202,44 +206,47 @@ class Tracer:
             if line.startswith("*"):
                 table = line[1:]
             elif line.startswith("-A "):
-                chain = line.split(" ", 2)[1]
+                _, chain, *_ = line.split(" ", 2)
                 counts[table, chain] = counts.get((table, chain), 0) + 1
         return counts
 
     def _read_original_logger(self) -> str:
         """Return the netfilter logger to restore after tracing, or "" if the setting is unavailable.
 
-        If an earlier trace was killed, the original logger is recovered from the table it left behind.
+        An earlier trace may have been killed before restoring the logger. Each trace therefore saves the logger's name
+        as a chain name in the trace table, from where it can be recovered.
         """
         try:
             with open(self._logger_path, encoding="ascii") as file:
                 current = file.read().strip()
         except OSError:
             return ""
-        if current == LOGGER:
-            leftover = run(["nft", "list", "table", "ip6" if self._family == 6 else "ip", TABLE])
-            saved = leftover.out.partition(f"chain {SAVED_LOGGER_PREFIX}")[2].partition(" ")[0]
-            # The pod can forge this chain name, and it is passed back to nft, so validate it.
-            return saved if leftover.ok and saved.isascii() and saved.isidentifier() else current
+        if current == NETLINK_LOGGER:
+            leftover = run(["nft", "list", "table", "ip6" if self._family == 6 else "ip", TABLE_NAME])
+            _, _, after_prefix = leftover.out.partition(f"chain {SAVED_LOGGER_PREFIX}")
+            saved, _, _ = after_prefix.partition(" ")
+            # The name comes from the untrusted pod and ends up in an nft script, so validate it.
+            if leftover.ok and saved.isascii() and saved.isidentifier():
+                return saved
         return current
 
     def _open_log_socket(self) -> Socket:
         """Bind a socket to nfnetlink_log group 0, and direct the legacy tables' trace output to it."""
         sock = Socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETFILTER)
         sock.settimeout(2.0)
-        header = nfgenmsg(0)
+        header = nfgenmsg(family=0, resource=0)  # the resource is the log group
         bind = attribute(CONFIG_COMMAND, COMMAND_BIND)
         copy_mode = attribute(CONFIG_MODE, struct.pack("!IBx", COPY_BYTES, COPY_PACKET))
         for config in (bind, copy_mode):
-            sock.send(message(LOG_CONFIG, REQUEST | ACK, 1, header + config))
+            sock.send(message(LOG_CONFIG, REQUEST | ACK, sequence=1, body=header + config))
             _, _, _, body = parse_messages(sock.recv(MAX_DATAGRAM_BYTES), "nfnetlink_log")[0]
-            if (code := -struct.unpack_from("=i", body)[0]) != 0:
+            if code := parse_errno(body):
                 raise ToolError(
                     f"cannot read the kernel's packet log: {os.strerror(code)}",
                     hint="stop any other trace that is running in this namespace",
                 )
         if self._original_logger:
-            self._set_logger(LOGGER)
+            self._set_logger(NETLINK_LOGGER)
         return sock
 
     def _set_logger(self, logger: str) -> None:
@@ -254,9 +261,9 @@ class Tracer:
             for hook, selector in self._selectors.items()
             if selector is not None
         )
-        if self._original_logger:
+        if self._original_logger:  # save it as a chain name, so the next trace can restore it if this one is killed
             chains += f" chain {SAVED_LOGGER_PREFIX}{self._original_logger} {{ }}\n"
-        name = f"{family} {TABLE}"
+        name = f"{family} {TABLE_NAME}"
         result = run(["nft", "-f", "-"], text=f"add table {name}\ndelete table {name}\ntable {name} {{\n{chains}}}\n")
         if not result.ok:
             raise ToolError("cannot start tracing: nft rejected the trace rules", detail=result.err)
@@ -269,90 +276,96 @@ class Tracer:
         self._trace_socket = self._log_socket = None
         family = "ip6" if self._family == 6 else "ip"
         if find_program("nft") is not None:
-            run(["nft", "-f", "-"], text=f"add table {family} {TABLE}\ndelete table {family} {TABLE}\n")
+            # Adding the table first makes the deletion succeed even if it does not exist.
+            run(["nft", "-f", "-"], text=f"add table {family} {TABLE_NAME}\ndelete table {family} {TABLE_NAME}\n")
         if self._original_logger:
             self._set_logger(self._original_logger)
             self._original_logger = ""
 
-    def _parse_trace_event(self, kind: int, body: bytes) -> Event | None:
-        """Parse an nftables trace message. Return None unless it reports a rule or policy outside the trace table."""
-        if kind != TRACE:
+    def _parse_trace_event(self, message_type: int, body: bytes) -> Event | None:
+        """Parse an nftables trace event for a rule or policy. Return None for other events and for the trace table."""
+        if message_type != TRACE:
             return None
         attrs = parse_attributes(body, NFGENMSG_SIZE)
-        packet = _int_attribute(attrs, TRACE_ID)
+        packet_id = _int_attribute(attrs, TRACE_ID)
         if TRACE_NETWORK_HEADER in attrs:  # only the first event of each hook includes the headers
-            self._record_endpoints(packet, attrs[TRACE_NETWORK_HEADER], attrs.get(TRACE_TRANSPORT_HEADER, b""))
-        family = "inet " if body[0] == INET else ""
-        table = family + decode_string(attrs.get(TRACE_TABLE, b""))
+            self._record_endpoints(packet_id, attrs[TRACE_NETWORK_HEADER], attrs.get(TRACE_TRANSPORT_HEADER, b""))
+        table = decode_string(attrs.get(TRACE_TABLE, b""))
+        if body[0] == INET:  # the first byte is the table's family
+            table = f"inet {table}"
         chain = decode_string(attrs.get(TRACE_CHAIN, b""))
         event_type = _int_attribute(attrs, TRACE_TYPE)
-        if table == TABLE or event_type not in (RULE, POLICY):
+        if table == TABLE_NAME or event_type not in (RULE, POLICY):
             return None
         if event_type == POLICY:
-            number, verdict = 0, VERDICTS.get(_int_attribute(attrs, TRACE_POLICY), "")
+            rule_number, verdict = POLICY_NUMBER, VERDICTS.get(_int_attribute(attrs, TRACE_POLICY), "")
         else:
-            number = self._rule_numbers.get((table, chain, _int_attribute(attrs, TRACE_RULE_HANDLE)), -1)
+            handle = _int_attribute(attrs, TRACE_RULE_HANDLE)
+            rule_number = self._rule_numbers.get((table, chain, handle), UNKNOWN_NUMBER)
             verdict_attrs = parse_attributes(attrs.get(TRACE_VERDICT, b""))
             code = _int_attribute(verdict_attrs, VERDICT_CODE)
-            verdict = f"{VERDICTS.get(code, str(code))} {decode_string(verdict_attrs.get(VERDICT_CHAIN, b''))}".strip()
+            target_chain = decode_string(verdict_attrs.get(VERDICT_CHAIN, b""))
+            verdict = f"{VERDICTS.get(code, str(code))} {target_chain}".strip()
         mark = _int_attribute(attrs, TRACE_MARK)
-        return Event(packet, table, chain, number, verdict, mark, mark_is_before_rule=False)
+        return Event(packet_id, table, chain, rule_number, verdict, mark, mark_is_before_rule=False)
 
-    def _parse_log_event(self, kind: int, body: bytes) -> Event | None:
+    def _parse_log_event(self, message_type: int, body: bytes) -> Event | None:
         """Parse a legacy log message such as ``TRACE: mangle:PREROUTING:rule:3``. Return None for anything else."""
-        if kind != LOG_PACKET:
+        if message_type != LOG_PACKET:
             return None
         attrs = parse_attributes(body, NFGENMSG_SIZE)
-        packet = 0
+        packet_id = 0
         if data := attrs.get(LOG_PAYLOAD, b""):
             version, ihl = data[0] >> 4, data[0] & 0xF
-            header_size = IPV6_HEADER_SIZE if version == 6 else 4 * ihl
-            packet = self._assign_packet_id(data[:header_size], data[header_size:])
+            header_size = IPV6_HEADER.size if version == 6 else 4 * ihl
+            packet_id = self._assign_packet_id(data[:header_size], data[header_size:])
         prefix = decode_string(attrs.get(LOG_PREFIX, b""))
         parts = prefix.removeprefix("TRACE: ").strip().split(":")
         if not prefix.startswith("TRACE: ") or len(parts) != 4:
             return None
-        table, chain, number = parts[0], parts[1], int(parts[3])
-        if number > self._legacy_rule_counts.get((table, chain), 0):
-            number = 0  # past the last rule, so this is the chain's policy
-        return Event(packet, table, chain, number, "", _int_attribute(attrs, LOG_MARK), mark_is_before_rule=True)
+        table, chain, _, number_text = parts
+        rule_number = int(number_text)
+        if rule_number > self._legacy_rule_counts.get((table, chain), 0):
+            rule_number = POLICY_NUMBER  # the log numbers the policy as if it followed the last rule
+        mark = _int_attribute(attrs, LOG_MARK)
+        return Event(packet_id, table, chain, rule_number, verdict="", mark=mark, mark_is_before_rule=True)
 
     def _assign_packet_id(self, ip_header: bytes, transport_header: bytes) -> int:
-        """Return an id for a packet in the legacy log, which has no ids. Packets with the same source share one."""
+        """Return an id for a logged packet. Packets with the same source address and port get the same id.
+
+        Unlike nftables, iptables-legacy does not report packet ids.
+        """
         source, _ = parse_endpoints(ip_header, transport_header)
         existing_ids = (packet_id for packet_id, (known_source, _) in self.packets.items() if known_source == source)
         packet_id = next(existing_ids, len(self.packets) + 1)
         self._record_endpoints(packet_id, ip_header, transport_header)
         return packet_id
 
-    def _record_endpoints(self, packet: int, ip_header: bytes, transport_header: bytes) -> None:
-        """Record a packet's endpoints when it is first seen, before any NAT. Evict the oldest packet if full."""
-        if packet not in self.packets:
+    def _record_endpoints(self, packet_id: int, ip_header: bytes, transport_header: bytes) -> None:
+        """Record a packet's endpoints when it is first seen, before any NAT. Only the newest MAX_PACKETS are kept."""
+        if packet_id not in self.packets:
             if len(self.packets) >= MAX_PACKETS:
                 del self.packets[next(iter(self.packets))]
-            self.packets[packet] = parse_endpoints(ip_header, transport_header)
+            self.packets[packet_id] = parse_endpoints(ip_header, transport_header)
 
 
-def _int_attribute(attrs: dict[int, bytes], kind: int) -> int:
+def _int_attribute(attrs: dict[int, bytes], attribute_type: int) -> int:
     """Return a big-endian integer attribute, or 0 if it is absent."""
-    return int.from_bytes(attrs.get(kind, b""), "big")
+    return int.from_bytes(attrs.get(attribute_type, b""), "big")
 
 
 def parse_endpoints(ip_header: bytes, transport_header: bytes) -> tuple[str, str]:
     """Return a packet's (source, destination), with ports for TCP and UDP, or ("", "") if it is truncated."""
-    family: Family = 6 if ip_header[:1] and ip_header[0] >> 4 == 6 else 4
-    address_size, source_offset, protocol_offset = (16, 8, 6) if family == 6 else (4, 12, 9)
-    if len(ip_header) < source_offset + 2 * address_size:
+    is_ipv6 = bool(ip_header) and ip_header[0] >> 4 == 6
+    family: Family = 6 if is_ipv6 else 4
+    header_format = IPV6_HEADER if is_ipv6 else IPV4_HEADER
+    if len(ip_header) < header_format.size:
         return "", ""
-    numbers = (
-        int.from_bytes(ip_header[offset : offset + address_size], "big")
-        for offset in (source_offset, source_offset + address_size)
-    )
-    addresses = [format_address(family, number) for number in numbers]
-    if ip_header[protocol_offset] not in (TCP, UDP) or len(transport_header) < 4:
-        return addresses[0], addresses[1]
-    ports = struct.unpack_from("!HH", transport_header)
-    source, destination = (
-        f"[{text}]:{port}" if family == 6 else f"{text}:{port}" for text, port in zip(addresses, ports, strict=True)
-    )
-    return source, destination
+    protocol, *packed_addresses = header_format.unpack_from(ip_header)
+    source, destination = (format_address(family, int.from_bytes(packed, "big")) for packed in packed_addresses)
+    if protocol not in (TCP, UDP) or len(transport_header) < 4:
+        return source, destination
+    source_port, destination_port = struct.unpack_from("!HH", transport_header)
+    if is_ipv6:
+        source, destination = f"[{source}]", f"[{destination}]"
+    return f"{source}:{source_port}", f"{destination}:{destination_port}"

@@ -1,8 +1,7 @@
 """Find and enter the user namespace that owns a network namespace.
 
-The kernel only accepts the iptables owner match from the user namespace that owns the network namespace (owner_check in
-net/netfilter/xt_owner.c), and interprets its ids there. For a pod with its own user namespace, meshnet must therefore
-enter both.
+If a pod has its own user namespace, meshnet must enter that too. The kernel rejects ``-m owner`` rules that are added
+from any other user namespace (owner_check in net/netfilter/xt_owner.c).
 """
 
 from __future__ import annotations
@@ -25,15 +24,15 @@ CURRENT_USERNS_PATH = "/proc/self/ns/user"
 
 
 def open_owner(namespace: Namespace) -> int | None:
-    """Return a descriptor for the user namespace that owns ``namespace``, or None if the caller is already in it.
+    """Open the user namespace that owns a network namespace, and return its descriptor.
 
-    Raises PermissionMissing if the owner is outside the caller's user namespace.
+    Returns None if the caller is already in that user namespace. Raises PermissionMissing if it is inaccessible.
     """
     try:
         fd = fcntl.ioctl(namespace.fd, NS_GET_USERNS)
     except PermissionError as error:
         raise PermissionMissing(
-            f"{namespace.ref} belongs to a user namespace outside the current one", hint="run it on the node itself"
+            f"cannot access the user namespace that owns {namespace.ref}", hint="run meshnet directly on the node"
         ) from error
     except OSError as error:
         raise NamespaceError(f"cannot determine which user namespace owns {namespace.ref}: {error.strerror}") from error
@@ -71,7 +70,7 @@ def _become_root() -> None:
         os.setgid(0)
         os.setuid(0)
     except OSError as error:
-        raise OSError(error.errno, f"cannot switch to uid 0 ({error.strerror}); check that it is mapped") from error
+        raise OSError(error.errno, f"cannot switch to uid 0 ({error.strerror}); check the uid mapping") from error
 
 
 def _may_set_groups() -> bool:

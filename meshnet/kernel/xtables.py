@@ -1,8 +1,6 @@
 """Read and write the current namespace's rules with iptables-save and iptables-restore.
 
-The nft and legacy variants print the same text for the same rules, apart from the order of tables. As of iptables
-1.8.9, meshnet's rules are printed exactly as written, except for ``--syn``, addresses without a prefix length, and the
-order of conntrack states.
+The nft and legacy variants print the same text for the same rules, apart from the order of tables.
 """
 
 from __future__ import annotations
@@ -45,8 +43,8 @@ EXTENSION_NAME, EXTENSION_REVISION, EXTENSION_KIND = 1, 2, 3
 """The NFNL_SUBSYS_NFT_COMPAT request and its attributes (linux/netfilter/nf_tables_compat.h)."""
 
 HINTS = {
-    "missing kernel module": "this kernel lacks modules that iptables needs: use the nftables backend",
-    "do you need to insmod": "this kernel does not support iptables-legacy: use the nftables backend",
+    "missing kernel module": "use the nftables backend, because this kernel lacks modules that iptables needs",
+    "do you need to insmod": "use the nftables backend, because this kernel does not support iptables-legacy",
 }
 
 
@@ -67,23 +65,23 @@ def legacy_tables(family: Family) -> tuple[str, ...]:
 
 
 def nft_module_problem(extensions: Mapping[str, tuple[int, int]] = EXTENSIONS) -> str:
-    """Return a message naming a kernel module that iptables-nft needs but cannot load, or "" if all are available.
+    """Check that the kernel has the modules that iptables-nft needs. Return an error message, or "" on success.
 
-    On RHEL 10, the tools can be installed without their modules, which are in the kernel-modules-extra package.
+    On RHEL 10, for example, iptables can be installed without them.
     """
     with Netlink(NETFILTER, "iptables extensions") as netlink:
-        for name, (revision, kind) in extensions.items():
-            numbers = ((EXTENSION_REVISION, revision), (EXTENSION_KIND, kind))
-            body = b"".join(attribute(key, struct.pack("!I", number)) for key, number in numbers)
-            request = nfgenmsg(PROTOCOL_FAMILY[4]) + text_attribute(EXTENSION_NAME, name) + body
-            code, _ = netlink.request(GET_EXTENSION, 0, request)
+        for name, (revision, is_target) in extensions.items():
+            query = nfgenmsg(PROTOCOL_FAMILY[4]) + text_attribute(EXTENSION_NAME, name)
+            query += attribute(EXTENSION_REVISION, struct.pack("!I", revision))
+            query += attribute(EXTENSION_KIND, struct.pack("!I", is_target))
+            code, _ = netlink.request(GET_EXTENSION, flags=0, body=query)
             if code:
                 return f"kernel module xt_{name} or nft_compat is missing"
     return ""
 
 
 def legacy_module_problem() -> str:
-    """Try to load the ip_tables module for iptables-legacy. Return an error message, or "" if it is available."""
+    """Try to load the ip_tables module for iptables-legacy. Return an error message, or "" on success."""
     if posix.access(f"/proc/thread-self/net/{TABLE_LIST_FILES[4]}", posix.F_OK):
         return ""
     try:
@@ -96,9 +94,9 @@ def legacy_module_problem() -> str:
 class Xtables:
     """Runs ``iptables-nft`` or ``iptables-legacy``, and their IPv6 equivalents, in the current namespace.
 
-    The legacy tools share one lock file across all network namespaces. So that pods do not wait for each other, the
-    tools get a private lock file in every namespace except the one this process started in. Use ``locks.NamespaceLock``
-    for exclusive access to a namespace.
+    The legacy tools normally share one lock file across all namespaces, which would make pods wait for each other. They
+    therefore get a private lock file whenever meshnet has entered another namespace. Use ``locks.NamespaceLock`` for
+    exclusive access to a namespace.
     """
 
     __slots__ = ("name", "variant")
@@ -108,10 +106,10 @@ class Xtables:
         self.name = f"iptables-{variant}"
 
     def existing_tables(self, family: Family) -> tuple[str, ...]:
-        """Return the names of a family's existing tables, without running a tool or creating any."""
+        """Return the names of a family's existing tables. Unlike ``iptables -L``, this never creates a table."""
         if self.variant == "legacy":
             return legacy_tables(family)
-        # iptables-nft ignores tables with other names.
+        # Keep only the standard tables (nat, mangle and so on), as iptables-nft does.
         return tuple(table for table in nft_table.tables(family) if table in BUILT_IN_CHAINS)
 
     def save(self, family: Family, counters: bool = False) -> str:
@@ -125,9 +123,8 @@ class Xtables:
         """Start ``save`` as a task, so that IPv4 and IPv6 can be read in parallel."""
         if not self.existing_tables(family):
             return deferred_task(lambda: "")
-        return process_task(
-            start([tool_name(family, self.variant, "save"), *(["-c"] if counters else [])]), _check_save
-        )
+        argv = [tool_name(family, self.variant, "save"), *(["-c"] if counters else [])]
+        return process_task(start(argv), _check_save)
 
     def restore(self, family: Family, text: str, *, test: bool = False) -> None:
         """Apply ``text`` with ``iptables-restore --noflush``. With ``test``, only validate it.
@@ -186,11 +183,14 @@ def _restore_error(result: CommandResult, text: str) -> ToolError:
             detail=result.err,
         )
     hint = next((hint for fragment, hint in HINTS.items() if fragment in result.err), "")
-    number = _line_number(result.err)
+    line_number = _line_number(result.err)
     lines = text.splitlines()
-    if result.code >= 0 and 0 < number <= len(lines):
+    if result.code >= 0 and 0 < line_number <= len(lines):
         return ToolError(
-            f"{tool} rejected line {number}: {lines[number - 1]}", hint=hint, detail=result.err, line=number
+            f"{tool} rejected line {line_number}: {lines[line_number - 1]}",
+            hint=hint,
+            detail=result.err,
+            line=line_number,
         )
     failure = f"was killed by signal {-result.code}" if result.code < 0 else f"failed with status {result.code}"
     return ToolError(f"{tool} {failure}", hint=hint, detail=result.err)
@@ -199,7 +199,9 @@ def _restore_error(result: CommandResult, text: str) -> ToolError:
 def _line_number(stderr: str) -> int:
     """Return the line number in an error such as ``at line: 7`` or ``line 7 failed``, or 0 if there is none."""
     for marker in ("at line: ", "line "):
-        number = stderr.partition(marker)[2].partition("\n")[0].split(" ")[0].rstrip(":")
+        _, _, after_marker = stderr.partition(marker)
+        first_token, _, _ = after_marker.replace("\n", " ").partition(" ")
+        number = first_token.rstrip(":")
         if number.isascii() and number.isdigit():
             return int(number)
     return 0

@@ -45,7 +45,7 @@ def unavailable_reason() -> str:
 class LegacyLibrary(Xtables):
     """Manages the same tables as iptables-legacy, using libiptc instead of the programs.
 
-    A restore only takes the xtables lock in the namespace that this process started in.
+    Writes take the host's xtables lock only in the network namespace that this process started in.
     """
 
     __slots__ = ()
@@ -55,7 +55,7 @@ class LegacyLibrary(Xtables):
         self.name = "libiptc"
 
     def begin_save(self, family: Family, counters: bool = False) -> Task[str]:
-        """Start ``save`` as a task. Only existing tables are read, because opening a table creates it."""
+        """Start reading the rules in the background. Missing tables are skipped, because opening one creates it."""
         tables = self.existing_tables(family)
         if not tables:
             return deferred_task(lambda: "")
@@ -68,6 +68,7 @@ class LegacyLibrary(Xtables):
         return start_in_child(operation)
 
     def begin_restore(self, family: Family, text: str, *, test: bool = False) -> Task[str]:
+        """Start applying iptables-restore input in the background. With ``test``, only validate it."""
         lock_path = os.environ.get("XTABLES_LOCKFILE", LOCK_PATH) if netns.in_initial_namespace() else ""
 
         def operation() -> str:
@@ -99,7 +100,7 @@ def start_in_child(operation: Callable[[], str]) -> Task[str]:
 
 
 def _parse_child_result(result: CommandResult) -> str:
-    """Return the child's output, or raise the error that its exit status and output encode."""
+    """Return the child's output, or re-raise the error that it reported."""
     if result.ok:
         return result.out
     if result.code == EXIT_BUSY:

@@ -61,7 +61,7 @@ class Session:
         node_netlink: Netlink | None = None,
     ) -> None:
         # CAP_SYS_ADMIN is only needed to enter another namespace. An init container doesn't have it.
-        needed = ("CAP_NET_ADMIN",) if location.kind == "own" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
+        needed = ("CAP_NET_ADMIN",) if location.kind == "current" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
         netns.require_capabilities(needed, "changing the rules of a network namespace")
         self.location = location
         self.notices: list[str] = []
@@ -197,7 +197,7 @@ class Session:
         # When an iptables backend is auto-detected, ``reason`` already mentions unreadable tables.
         if self._requested_backend != "auto" or self.backend == "nftables":
             self.notices += [
-                f"{line}; old meshnet rules may still be active there" for line in detect.unreadable_variants(evidence)
+                f"{line}; old meshnet rules may still be active there" for line in detect.describe_unreadable(evidence)
             ]
         self.families: tuple[Family, ...] = (
             (4, 6) if self.backend == "nftables" else tuple(per_family.family for per_family in usable)

@@ -26,7 +26,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--meshnet-backend",
         choices=backends,
         default=backends[0],
-        help="Backend for test pods' rules (default: iptables-nft).",
+        help="Backend that installs the rules in test pods (default: iptables-nft).",
     )
     group.addoption(
         "--meshnet-sidecar",
@@ -45,7 +45,7 @@ def meshnet_backend(request: pytest.FixtureRequest) -> LabBackend:
 
 @pytest.fixture
 def make_namespace() -> Iterator[Callable[[], Namespace]]:
-    """Provide a function that creates a network namespace with ``lo`` up. It is deleted after the test."""
+    """Provide a function that creates network namespaces with ``lo`` up. They are deleted after the test."""
     with contextlib.ExitStack() as stack:
 
         def make() -> Namespace:

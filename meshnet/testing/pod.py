@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
     from meshnet.rules.trace import Trace
 
-Responder = Literal["inbound-proxy", "outbound-proxy", "direct", "loop", "nobody"]
+Responder = Literal["inbound-proxy", "outbound-proxy", "direct", "loop", "failed"]
 PROXY_RESPONDERS: tuple[Responder, ...] = ("inbound-proxy", "outbound-proxy")
 CONNECTION_FAILURES = ("reset", "refused", "timeout", "unreachable")
 OUTCOMES: dict[Responder, str] = {
@@ -52,7 +52,7 @@ OUTCOMES: dict[Responder, str] = {
     "outbound-proxy": "outbound-proxy intercepted it",
     "direct": "it bypassed the sidecar",
     "loop": "it caused a redirect loop",
-    "nobody": "it failed",
+    "failed": "it failed",
 }
 
 
@@ -71,16 +71,19 @@ class CallResult:
 
 
 def from_client(port: int = 80, *, family: Family = 4) -> tuple[Family, Step]:
-    """Return a flow from the client to a port of the pod."""
+    """Return a flow from the client to one of the pod's ports."""
     return family, Step("call", port=port)
 
 
 def from_pod(
     to: str = "remote", port: int = 80, *, uid: int = APPLICATION_UID, family: Family = 4
 ) -> tuple[Family, Step]:
-    """Return a flow from user ``uid`` in the pod to ``remote``, ``client``, ``pod`` or ``loopback``."""
+    """Return a flow that starts in the pod, as user ``uid``.
+
+    ``to`` is "remote" (a host on another network), "client", "pod" (the pod's own address) or "loopback".
+    """
     if to not in ("remote", "client", "pod", "loopback"):
-        raise UsageError(f"unknown destination {to!r}", hint="use remote, client, pod or loopback")
+        raise UsageError(f"unknown destination {to!r}", hint="use 'remote', 'client', 'pod' or 'loopback'")
     return family, Step("call", origin="pod", target=to, port=port, uid=uid)
 
 
@@ -119,7 +122,7 @@ class Pod:
 
     @property
     def client(self) -> Namespace:
-        """The client's namespace, which also hosts the ``remote`` address."""
+        """The client's namespace. It also plays the remote host for the pod's outbound connections."""
         return self._topology.client
 
     def apply(self, spec: str | Spec) -> None:
@@ -147,16 +150,16 @@ class Pod:
         self._ports.append(port)
 
     def start_sidecar(self, kind: str | Path | Sequence[str] = "auto") -> servers.Sidecar:
-        """Start a proxy as the applied spec's first sidecar uid and gid, and wait until it is listening.
+        """Start the sidecar proxy with the uid and gid from the applied spec, and wait until it is listening.
 
-        ``kind`` is ``envoy``, ``embedded`` or ``auto`` (Envoy if installed) for a proxy configured from the spec. It
-        can also be the path of an Envoy configuration file, or a command as a list.
+        ``kind`` is "envoy", "embedded" (meshnet's built-in proxy) or "auto" (Envoy if installed). To run your own
+        proxy, pass the path of an Envoy configuration file, or a command as a list.
 
         Raises UsageError if no spec has been applied, and ToolError if the proxy fails to start.
         """
         proxy = Path(kind) if isinstance(kind, str | Path) and Path(kind).is_file() else kind
         if isinstance(proxy, str) and proxy not in ("auto", "envoy", "embedded"):
-            hint = "use auto, envoy, embedded, the path of an Envoy configuration, or a command as a list"
+            hint = "pass 'auto', 'envoy', 'embedded', the path of an Envoy configuration file, or a command as a list"
             raise UsageError(f"unknown sidecar {kind!r}", hint=hint)
         if self.spec is None:
             raise UsageError("cannot start a sidecar before a spec is applied", hint="call pod.apply(spec) first")
@@ -171,10 +174,11 @@ class Pod:
         return self.sidecar
 
     def _count_redirected(self) -> servers.Counts:
-        """Count the packets redirected to the sidecar, using rule counters. Custom proxies report no statistics."""
+        """Count the packets that the rules redirected to the sidecar. Used for proxies that provide no statistics."""
         assert self.spec is not None
         with self._session() as session:
-            rules = compile_spec(session.resolve(self.spec)[0], session.facts).rules()
+            resolved_spec, *_ = session.resolve(self.spec)
+            rules = compile_spec(resolved_spec, session.facts).rules()
             packets = sum_by_rule_id(session.counters())
         redirect_ids = {rule.id for rule in rules if isinstance(rule.target, Translate | Tproxy)}
         # Rule ids have the form TABLE.DIRECTION.NAME, such as "nat.out.entry".
@@ -188,12 +192,12 @@ class Pod:
         """Send a request and return how it was handled.
 
         The result is ``inbound-proxy``, ``outbound-proxy``, ``direct`` (bypassed the sidecar), ``loop`` (the sidecar
-        connected to itself) or ``nobody`` (the connection failed).
+        connected to itself) or ``failed``.
         """
         return self.call(flow).answered_by
 
     def call(self, flow: tuple[Family, Step]) -> CallResult:
-        """Send one HTTP request over a flow and return the result."""
+        """Make the connection that ``flow`` describes, send one HTTP request, and return the result."""
         family, step = flow
         if step.target in ("remote", "client") and not self._remote_server_started:
             self._stack.enter_context(start_application(self.client, port=80))
@@ -207,13 +211,14 @@ class Pod:
             response = connect_error or connection.request(last=True)
         traits = SidecarTraits(SEGMENT_SIZES, has_sidecar=self.sidecar is not None)
         packets, _ = build_arrows(self._capture.drain(), traits)
-        counts = (self.sidecar.counts() if self.sidecar is not None else servers.Counts()).since(counts_before)
+        counts_after = self.sidecar.counts() if self.sidecar is not None else servers.Counts()
+        counts = counts_after.since(counts_before)
         return CallResult(_classify(response, counts), response, counts, tuple(packets))
 
     def assert_app_sees(self, address: str, flow: tuple[Family, Step] | None = None) -> None:
-        """Assert that the application sees ``address`` as the source of a flow, by default ``from_client()``.
+        """Assert that the application sees a connection as coming from ``address``.
 
-        ``address`` is an IP address, or a name in ``addresses`` such as ``client``.
+        ``address`` is an IP address or a name such as "client". ``flow`` defaults to ``from_client()``.
         """
         flow = flow or from_client()
         family, _ = flow
@@ -225,9 +230,12 @@ class Pod:
             )
 
     def assert_captured(self, flow: tuple[Family, Step], by: Responder | None = None) -> None:
-        """Assert that the sidecar intercepts a flow. ``by`` can require ``inbound-proxy`` or ``outbound-proxy``."""
+        """Assert that the sidecar intercepts a flow.
+
+        To require a particular listener, set ``by`` to "inbound-proxy" or "outbound-proxy".
+        """
         if by not in (None, *PROXY_RESPONDERS):
-            raise UsageError(f"invalid value {by!r} for `by`", hint=f"use {' or '.join(PROXY_RESPONDERS)}")
+            raise UsageError(f"invalid argument by={by!r}", hint=f"use {' or '.join(PROXY_RESPONDERS)}")
         result = self.call(flow)
         expected = (by,) if by is not None else PROXY_RESPONDERS
         if result.answered_by not in expected:
@@ -268,18 +276,16 @@ class Pod:
                 else f"; the application sees {format_address(family, prediction.app_sees)}"
             )
             lines = [f"  {prediction.sentence}{source_note}"]
-            for item in prediction.steps:
-                lines += [f"  {item.title}", *_format_hops(item.trace)]
+            for predicted_step in prediction.steps:
+                lines += [f"  {predicted_step.title}", *_format_hops(predicted_step.trace)]
             return lines
         trace = predict.trace_first_packet(row, step)
-        return (
-            ["  the simulator cannot predict this connection"]
-            if trace is None
-            else [*_format_hops(trace), f"  {trace.reason}"]
-        )
+        if trace is None:
+            return ["  the simulator cannot predict this connection"]
+        return [*_format_hops(trace), f"  {trace.reason}"]
 
     def _as_scenario_row(self, family: Family, step: Step) -> Row:
-        """Describe this pod and one connection as a lab scenario run, which is the input that ``predict`` takes."""
+        """Wrap this pod and one connection in a ``Row`` (one run of a lab scenario), as the simulator requires."""
         variant = Variant(
             spec=self.spec,
             sidecar=Sidecar("none" if self.sidecar is None else "envoy"),
@@ -305,7 +311,7 @@ def _classify(response: str, counts: Counts) -> Responder:
     listener = listeners_used(counts)
     if listener != "direct":
         return "inbound-proxy" if listener == "inbound" else "outbound-proxy"
-    return "nobody" if response in CONNECTION_FAILURES else "direct"
+    return "failed" if response in CONNECTION_FAILURES else "direct"
 
 
 def _format_hops(trace: Trace) -> list[str]:
@@ -321,6 +327,9 @@ def _format_hops(trace: Trace) -> list[str]:
 def _format_observed(result: CallResult) -> Sequence[str]:
     """Format the captured packets and the sidecar's counters as lines."""
     counts = result.counts
-    lines = [f"  {packet.at:9.3f} ms  {packet.interface:<5} {packet.source} > {packet.target}  {packet.text}" +
-             (f"   <-- {packet.problem}" if packet.problem else "") for packet in result.packets]  # fmt: skip
+    lines = []
+    for packet in result.packets:
+        note = f"   <-- {packet.problem}" if packet.problem else ""
+        direction = f"{packet.source} > {packet.target}"
+        lines.append(f"  {packet.at:9.3f} ms  {packet.interface:<5} {direction}  {packet.text}{note}")
     return [*lines, f"  the sidecar counted {counts.inbound} inbound and {counts.outbound} outbound connections"]

@@ -138,7 +138,7 @@ def test_table_name_cannot_be_an_nft_keyword(namespace: Namespace, keyword: str)
     before = snapshot(namespace)
     options = ("--netns", namespace.ref.text, "--backend", "nftables")
     result = meshnet("apply", "-", *options, text=f"{SPEC_HEADER}nftables: {{table: {keyword}}}\n")
-    assert (result.code, "the table name may be an nft keyword" in result.err) == (3, True), result.err
+    assert (result.code, "a name that is not an nft keyword" in result.err) == (3, True), result.err
     assert snapshot(namespace) == before
 
 

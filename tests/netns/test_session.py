@@ -163,7 +163,7 @@ def test_a_namespace_that_cannot_be_entered_is_not_left_locked(
         raise PermissionMissing("no")
 
     with monkeypatch.context() as patched:
-        patched.setattr(netns, "_setns", refuse)
+        patched.setattr(netns, "_enter_netns", refuse)
         with pytest.raises(PermissionMissing):
             Session(namespace_ref(namespace.ref.text)).__enter__()
     with NamespaceLock(namespace, 0.1):

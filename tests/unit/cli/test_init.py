@@ -107,7 +107,7 @@ def test_user_and_group_names_are_resolved_locally(spec: Callable[..., Spec]) ->
 @pytest.mark.parametrize(
     ("args", "namespace"),
     [
-        ((), NamespaceRef("own")),
+        ((), NamespaceRef("current")),
         (("--network-namespace", "/proc/1/ns/net"), NamespaceRef("path", "/proc/1/ns/net")),
         (("--network-namespace", "pod-1", "--cni-mode"), NamespaceRef("name", "pod-1")),
     ],

@@ -181,7 +181,7 @@ def test_user_namespace_is_entered_in_a_child(
 ) -> None:
     set_user_namespace(True)
     pid = str(os.getpid())
-    assert run_in_netns(own, lambda _: [str(os.getppid()), *(target.kind for target in entered)]) == [pid, "own"]
+    assert run_in_netns(own, lambda _: [str(os.getppid()), *(target.kind for target in entered)]) == [pid, "current"]
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ def family_state(nft=None, legacy=None, system="nft", family=4):
         (family_state((5, 0), (2, 0)), "iptables-nft", "iptables-legacy has 2; both are active"),
         (family_state((0, 2), (0, 7)), "iptables-legacy", "has 7 foreign rules (iptables-nft has 2; both are active"),
         (family_state((0, 2), (0, 0), "legacy"), "iptables-nft", "2 foreign rules"),
-        (family_state((0, 0), (0, 0)), "iptables-nft", "iptables is xtables-nft-multi"),
+        (family_state((0, 0), (0, 0)), "iptables-nft", "default iptables (xtables-nft-multi)"),
         (family_state((0, 0), (0, 0), "legacy"), "iptables-legacy", "xtables-legacy-multi"),
         (family_state((0, 0), (0, 0), ""), "iptables-nft", "iptables-nft is installed"),
         (family_state(None, (0, 0), ""), "iptables-legacy", "iptables-legacy is installed"),
@@ -157,7 +157,7 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 def test_default_variant_is_detected_from_symlinks(installed, monkeypatch, names, expected):
     monkeypatch.setattr(detect, "run", lambda *_, **__: pytest.fail("a process"))
     installed(*names)
-    assert detect._default_variant(4) == expected
+    assert detect._default_variant([4]) == expected
     assert detect._default_variant(6) == ("", "")
 
 
@@ -172,7 +172,7 @@ def test_default_variant_is_detected_from_symlinks(installed, monkeypatch, names
 def test_default_variant_falls_back_to_version_output(installed, monkeypatch, out, code, expected):
     monkeypatch.setattr(detect, "run", lambda argv, **_: CommandResult(tuple(argv), code, out, ""))
     installed("iptables", "xtables-multi")
-    assert detect._default_variant(4) == expected
+    assert detect._default_variant([4]) == expected
 
 
 def test_managed_table_selects_nftables():
@@ -188,7 +188,7 @@ def test_managed_table_selects_nftables():
 def test_nftables_if_no_variant_can_be_used():
     choice = detect.choose_backend([family_state(None, "no ip_tables", "")], nft=True)
     assert choice.backend == "nftables"
-    assert choice.reason == "no rules yet, and iptables cannot be used: nft is not installed, no ip_tables"
+    assert choice.reason == "chosen because iptables cannot be used: nft is not installed, no ip_tables"
     assert detect.choose_backend([family_state((0, 0), None)], nft=True).backend == "iptables-nft"
 
 

@@ -54,7 +54,7 @@ def test_interrupted_dump_is_retried(monkeypatch, where):
 
 def test_dump_gives_up_if_always_interrupted(monkeypatch):
     sock = fake_netlink(monkeypatch, *[done(CHANGED)] * netlink.MAX_DUMP_ATTEMPTS)
-    with pytest.raises(ToolError, match="cannot read routes: they keep changing"):
+    with pytest.raises(ToolError, match="cannot read routes: another process keeps changing them"):
         dump()
     assert not sock.replies
 

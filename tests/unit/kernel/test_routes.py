@@ -88,7 +88,7 @@ def test_deletion_gives_up_after_too_many_restores(monkeypatch):
     other = bytes.fromhex(RULE_MESSAGE) + struct.pack("=HHII", 12, 20, 5, 6)
     monkeypatch.setattr(routes, "MAX_RESTORED_ENTRIES", 2)
     fake_netlink(monkeypatch, *[reply(NEW_RULE, other), ack(), ack()] * 4)
-    with pytest.raises(ToolError, match="keep changing"):
+    with pytest.raises(ToolError, match="keeps changing them"):
         routes.apply_changes([RoutingChange("del", RULE)])
 
 

@@ -64,7 +64,7 @@ def test_policy_event():
 @pytest.mark.parametrize(
     ("kind", "body"),
     [
-        (TRACE, trace_message(table=tracing.TABLE)),
+        (TRACE, trace_message(table=tracing.TABLE_NAME)),
         (TRACE, trace_message(RETURN)),
         (TRACE, bytes(4)),
         (LOG_PACKET, trace_message()),

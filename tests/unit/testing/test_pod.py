@@ -20,7 +20,7 @@ def test_spec_errors_are_shown_in_full() -> None:
 
 def test_assert_captured_rejects_an_invalid_by() -> None:
     by: Any = "inbound"
-    with pytest.raises(UsageError, match=r"invalid value 'inbound' for `by`"):
+    with pytest.raises(UsageError, match=r"invalid argument by='inbound'"):
         Pod.assert_captured(object.__new__(Pod), from_client(), by=by)
 
 
