@@ -1,4 +1,4 @@
-"""What ``make test`` runs of a test that has many parameters. ``make test-long`` runs the rest."""
+"""Choose which cases of heavily parametrised tests ``make test`` runs. ``make test-long`` runs the rest."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ if TYPE_CHECKING:
 
 
 def sample(cases: Iterable[Any], *, every: int, name: Callable[[Any], str] | None = None) -> list[Any]:
-    """Return the cases for ``parametrize``, all but one in ``every`` marked as ``long``."""
+    """Return the cases for ``parametrize``. One in ``every`` runs by default, and the rest are marked ``long``."""
     return [
         pytest.param(case, marks=[pytest.mark.long] if number % every else [], id=name(case) if name else None)
         for number, case in enumerate(cases)
     ]
 
 
-def mark_further_combinations(items: Iterable[pytest.Item]) -> None:
-    """Where decorators and fixtures multiply, keep tests that use each value and mark the others as ``long``."""
+def mark_redundant_combinations(items: Iterable[pytest.Item]) -> None:
+    """Keep enough parameter combinations to use each value at least once, and mark the rest ``long``."""
     by_function: dict[str, list[pytest.Function]] = defaultdict(list)
     for item in items:
         if isinstance(item, pytest.Function) and hasattr(item, "callspec") and not item.get_closest_marker("long"):
             by_function[item.nodeid.partition("[")[0]].append(item)
     for tests in by_function.values():
-        chosen = covering([_values(test) for test in tests])
+        chosen = choose_covering_subset([_parameter_values(test) for test in tests])
         for position, test in enumerate(tests):
             if position not in chosen:
                 test.add_marker(pytest.mark.long)
 
 
-def _values(test: pytest.Function) -> frozenset[Hashable]:
-    """Return what each decorator and each fixture with parameters contributes to a test."""
+def _parameter_values(test: pytest.Function) -> frozenset[Hashable]:
+    """Return the parameter values of a test case: one entry per ``parametrize`` decorator or parametrised fixture."""
     identities = {name: id(value) for name, value in test.callspec.params.items()}
     rows = []
     for mark in test.iter_markers("parametrize"):
@@ -43,19 +43,19 @@ def _values(test: pytest.Function) -> frozenset[Hashable]:
     return frozenset([*rows, *identities.items()])
 
 
-def covering(combinations: Sequence[Collection[Hashable]]) -> set[int]:
-    """Return the positions of a few combinations that have every value, with none used much more than others."""
+def choose_covering_subset(combinations: Sequence[Collection[Hashable]]) -> set[int]:
+    """Return the indexes of a few combinations that together contain every value, preferring less-used values."""
     missing = set().union(*combinations)
-    used: Counter[Hashable] = Counter()
+    use_counts: Counter[Hashable] = Counter()
     chosen: set[int] = set()
 
-    def gain(position: int) -> tuple[int, int]:
+    def score(position: int) -> tuple[int, int]:
         combination = combinations[position]
-        return len(missing.intersection(combination)), -sum(used[value] for value in combination)
+        return len(missing.intersection(combination)), -sum(use_counts[value] for value in combination)
 
     while missing:
-        best = max(range(len(combinations)), key=gain)
+        best = max(range(len(combinations)), key=score)
         chosen.add(best)
-        used.update(combinations[best])
+        use_counts.update(combinations[best])
         missing.difference_update(combinations[best])
     return chosen

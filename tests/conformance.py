@@ -1,4 +1,4 @@
-"""The shared conformance files: next to the project, or where MESHNET_CONFORMANCE says."""
+"""Load the shared conformance files from ../shared/conformance, or from $MESHNET_CONFORMANCE if it is set."""
 
 from __future__ import annotations
 
@@ -13,34 +13,37 @@ def present() -> bool:
     return FOLDER.is_dir()
 
 
-def files(folder: str, pattern: str = "*") -> list[Path]:
-    """The files of a folder; where it is absent one that doesn't exist, so that a test of it fails and isn't lost."""
-    return sorted((FOLDER / folder).glob(pattern)) or [FOLDER / folder / "absent"]
+def files(directory: str, pattern: str = "*") -> list[Path]:
+    """Return the matching files in a directory.
+
+    If there are none, return a nonexistent path, so that a parametrised test fails instead of being skipped.
+    """
+    return sorted((FOLDER / directory).glob(pattern)) or [FOLDER / directory / "absent"]
 
 
 def golden(path: Path) -> dict[int, str]:
-    """A golden text by family: IPv4's tables come first, and IPv6's begin where a table appears again."""
+    """Split a golden file by IP family. The IPv4 tables come first, and the first repeated table starts IPv6."""
     lines: dict[int, list[str]] = {4: [], 6: []}
-    family, seen = 4, set()
+    family, table_headers = 4, set()
     for line in path.read_text(encoding="utf-8").splitlines():
         if line.startswith("*"):
-            family = 6 if line in seen else family
-            seen.add(line)
-        if line not in ("iptables-save", "ip6tables-save"):  # what the installer ran, not what it wrote
+            family = 6 if line in table_headers else family
+            table_headers.add(line)
+        if line not in ("iptables-save", "ip6tables-save"):  # commands that the installer ran, not rules
             lines[family].append(line)
     return {family: "\n".join(text) for family, text in lines.items() if text}
 
 
 def saved() -> list[tuple[str, int, str]]:
-    """Every rule set of the conformance files, as (name, family, text)."""
-    found = [
+    """Return every rule set in the conformance files as ``(name, family, text)``."""
+    dumps = [
         (path.name, 6 if "ip6tables" in path.name else 4, path)
-        for folder, pattern in (("iptables-save", "*.txt"), ("original-source", "*.v4"))
-        for path in files(folder, pattern)
+        for directory, pattern in (("iptables-save", "*.txt"), ("original-source", "*.v4"))
+        for path in files(directory, pattern)
     ]
-    texts = [(name, family, path.read_text(encoding="utf-8") if path.exists() else "") for name, family, path in found]
-    for folder in ("istio-iptables", "istio-cni"):
-        for path in files(folder, "*.golden"):
+    texts = [(name, family, path.read_text(encoding="utf-8") if path.exists() else "") for name, family, path in dumps]
+    for directory in ("istio-iptables", "istio-cni"):
+        for path in files(directory, "*.golden"):
             if path.exists():
-                texts += [(f"{folder}/{path.name}", family, text) for family, text in golden(path).items()]
+                texts += [(f"{directory}/{path.name}", family, text) for family, text in golden(path).items()]
     return texts

@@ -30,14 +30,14 @@ from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.track import Track, zone
 from meshnet.rules.extensions.verdicts import Accept, Drop, Jump, Return
 
-TEN, LOOPBACK = [parse_cidr("10.0.0.0/8")], [parse_cidr("127.0.0.1")]
+PRIVATE_NETWORK, LOOPBACK = [parse_cidr("10.0.0.0/8")], [parse_cidr("127.0.0.1")]
 
 MATCHES = [
     # match, iptables syntax, nft syntax ("" if the tool cannot express it)
     (TCP, "-p tcp", "meta l4proto tcp"),
     (Protocol((17,), negated=True), "! -p udp", "meta l4proto != udp"),
     (Protocol((6, 17)), "", "meta l4proto { tcp, udp }"),
-    (source(TEN), "-s 10.0.0.0/8", "ip saddr 10.0.0.0/8"),
+    (source(PRIVATE_NETWORK), "-s 10.0.0.0/8", "ip saddr 10.0.0.0/8"),
     (destination(LOOPBACK, negated=True), "! -d 127.0.0.1/32", "ip daddr != 127.0.0.1"),
     (
         Address("destination", ((10 << 24 | 1, 10 << 24 | 9),)),

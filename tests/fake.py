@@ -41,7 +41,7 @@ ALLOWED_HOOKS = {
 """The ``table`` and ``hooks`` of the kernel's xt_target and xt_match (net/netfilter/xt_TPROXY.c, xt_owner.c …)."""
 
 NEED_PROTOCOL = ("tcp", "udp", "multiport", "TPROXY")
-INTERFACES = {"-i": ("OUTPUT", "POSTROUTING"), "-o": ("PREROUTING", "INPUT")}
+FORBIDDEN_CHAINS = {"-i": ("OUTPUT", "POSTROUTING"), "-o": ("PREROUTING", "INPUT")}
 """Chains in which iptables rejects each option, because packets have no such interface there (iptables(8))."""
 
 UNQUOTED_CHARACTERS = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-.")
@@ -137,7 +137,7 @@ class FakeTable:
             protocol not in ("tcp", "udp") or any(name in ("tcp", "udp") and name != protocol for name in need_protocol)
         ):
             raise ToolError(f"{need_protocol[0]} requires a matching -p option")
-        for option, chains in INTERFACES.items():
+        for option, chains in FORBIDDEN_CHAINS.items():
             if option in rule and chain in chains:
                 raise ToolError(f"{option} is not allowed in {chain}")
         return rule
@@ -168,7 +168,9 @@ class FakeXtables:
         self.texts: list[tuple[Family, str]] = []
 
     def save(self, family: Family, counters: bool = False) -> str:
-        return "".join(table.text(counters) for (owner, _), table in self.tables.items() if owner == family)
+        return "".join(
+            table.text(counters) for (table_family, _), table in self.tables.items() if table_family == family
+        )
 
     def begin_save(self, family: Family, counters: bool = False) -> Task[str]:
         return deferred_task(lambda: self.save(family, counters))

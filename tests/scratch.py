@@ -1,4 +1,4 @@
-"""What all tests with a kernel need: a host that can do it, and namespaces that are gone afterwards."""
+"""Prerequisite checks and temporary namespaces for tests that use the real kernel."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ if TYPE_CHECKING:
 
 
 def require(tools: Iterable[str], *missing: str) -> None:
-    """These tests never skip: without root or a tool each of them fails and says what is missing."""
+    """Fail, rather than skip, without root or one of the tools. ``missing`` lists other unmet prerequisites."""
     path = f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"
-    absent = [*(tool for tool in tools if shutil.which(tool, path=path) is None), *missing]
+    unmet = [*(tool for tool in tools if shutil.which(tool, path=path) is None), *missing]
     assert os.geteuid() == 0, "kernel tests need root"
-    assert not absent, f"kernel tests need {', '.join(absent)}: make setup"
+    assert not unmet, f"kernel tests need {', '.join(unmet)}: run make setup"
 
 
 @pytest.fixture
 def scratch() -> Iterator[Scratch]:
-    made = Scratch()
-    yield made
-    made.clean()
+    namespaces = Scratch()
+    yield namespaces
+    namespaces.clean()

@@ -62,8 +62,8 @@ def cidrs(draw: st.DrawFn, families: tuple[Family, ...] = (4, 6)) -> Cidr:
     family = draw(st.sampled_from(families))
     bits = ADDRESS_BITS[family]
     prefix = draw(st.one_of(st.sampled_from((0, 8, bits - 1, bits)), st.integers(0, bits)))
-    usual = int(ipaddress.ip_address("10.0.0.0" if family == 4 else "2001:db8::"))
-    address = draw(st.one_of(st.integers(0, (1 << bits) - 1), st.integers(usual, usual + 0xFFFF)))
+    typical_address = int(ipaddress.ip_address("10.0.0.0" if family == 4 else "2001:db8::"))
+    address = draw(st.one_of(st.integers(0, (1 << bits) - 1), st.integers(typical_address, typical_address + 0xFFFF)))
     return enclosing_cidr(family, address, prefix)
 
 
@@ -84,13 +84,13 @@ def interfaces(draw: st.DrawFn) -> str:
     return name + draw(st.sampled_from(("", "+", "x")))
 
 
-def some(entries: st.SearchStrategy[Any]) -> st.SearchStrategy[tuple[Any, ...]]:
+def tuples_of(entries: st.SearchStrategy[Any]) -> st.SearchStrategy[tuple[Any, ...]]:
     """Generate a tuple of zero to six distinct entries."""
     return st.lists(entries, max_size=MAX_LIST_SIZE, unique=True).map(tuple)
 
 
-def some_or_all(entries: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
-    return st.one_of(st.just("*"), some(entries))
+def tuples_or_wildcard(entries: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
+    return st.one_of(st.just("*"), tuples_of(entries))
 
 
 @st.composite
@@ -123,13 +123,13 @@ def inbounds(draw: st.DrawFn, families: tuple[Family, ...], listeners: list[int]
     listener = PortRange(listeners[0], listeners[0])
     if mode == "redirect" and draw(st.booleans()):
         listener = PortRange(listeners[0], listeners[0] + draw(st.integers(0, 9)))
-    intercepted_ports = draw(some_or_all(port_ranges()))
+    intercepted_ports = draw(tuples_or_wildcard(port_ranges()))
     inbound = Inbound(
         mode=mode,  # type: ignore[arg-type]
         port=listener,
         ports=intercepted_ports,
-        exclude_ports=draw(some(port_ranges())),
-        exclude_sources=draw(some(cidrs(families))),  # without "node", which only a namespace can resolve
+        exclude_ports=draw(tuples_of(port_ranges())),
+        exclude_sources=draw(tuples_of(cidrs(families))),  # without "node", which only a namespace can resolve
         tunnel_port=draw(st.sampled_from((None, listeners[1]))),
         original_source=draw(st.booleans()),
         connect_to="original" if intercepted_ports == "*" else draw(st.sampled_from(("original", "loopback"))),
@@ -145,9 +145,9 @@ def inbounds(draw: st.DrawFn, families: tuple[Family, ...], listeners: list[int]
 @st.composite
 def outbounds(draw: st.DrawFn, families: tuple[Family, ...], listeners: list[int], proxy_ports: list[int]) -> Outbound:
     """Generate outbound settings. ``proxy_ports`` are kept out of ``loopback_ports``."""
-    exclude = draw(some(cidrs(families)))
+    exclude = draw(tuples_of(cidrs(families)))
     loopback = enclosing_cidr(4, 127 << 24 | draw(st.integers(0, 0xFFFFFF)), draw(st.sampled_from((8, 16, 24, 32, 32))))
-    included = draw(some_or_all(cidrs(families)))
+    included = draw(tuples_or_wildcard(cidrs(families)))
     if included != "*":  # excluded and loopback entries would fail validation
         ineffective = (*exclude, Cidr(6, 1, 128))
         included = tuple(cidr for cidr in included if cidr not in ineffective and not loopback.covers(cidr))
@@ -157,13 +157,15 @@ def outbounds(draw: st.DrawFn, families: tuple[Family, ...], listeners: list[int
         udp_port=draw(st.sampled_from((None, *listeners))),
         cidrs=included,
         exclude_cidrs=exclude,
-        ports=draw(some(port_ranges())),
-        exclude_ports=draw(some(port_ranges())),
-        groups=draw(some_or_all(ids)),
-        exclude_groups=draw(some(ids)),
-        exclude_users=draw(some(user_exclusions())),
+        ports=draw(tuples_of(port_ranges())),
+        exclude_ports=draw(tuples_of(port_ranges())),
+        groups=draw(tuples_or_wildcard(ids)),
+        exclude_groups=draw(tuples_of(ids)),
+        exclude_users=draw(tuples_of(user_exclusions())),
         loopback_cidr=loopback,
-        loopback_ports=tuple(ports for ports in draw(some(port_ranges())) if _avoids_listeners(ports, proxy_ports)),
+        loopback_ports=tuple(
+            ports for ports in draw(tuples_of(port_ranges())) if _avoids_listeners(ports, proxy_ports)
+        ),
         otherwise=draw(st.sampled_from(("direct", "reject"))),
     )
 
@@ -208,15 +210,17 @@ def specs(draw: st.DrawFn) -> Spec:
     tens = draw(st.lists(st.integers(1, 6552), min_size=5, max_size=5, unique=True))
     listeners = [ten * 10 for ten in tens]
     spec_marks, sidecar_mark = draw(marks())
-    exclude = draw(some(interfaces()))
-    guest = tuple(name for name in draw(some(interfaces())) if not any(_covers(pattern, name) for pattern in exclude))
+    exclude = draw(tuples_of(interfaces()))
+    guest = tuple(
+        name for name in draw(tuples_of(interfaces())) if not any(_covers(pattern, name) for pattern in exclude)
+    )
     spec = Spec(
         name=draw(names),
         families=families,  # type: ignore[arg-type]
         sidecar=draw(sidecars(sidecar_mark)),
         inbound=draw(inbounds(allowed, listeners[:2])),
         outbound=draw(outbounds(allowed, listeners[2:4], listeners)),
-        dns=Dns(draw(st.sampled_from(("off", "resolvers", "all"))), listeners[4], draw(some(addresses(allowed)))),
+        dns=Dns(draw(st.sampled_from(("off", "resolvers", "all"))), listeners[4], draw(tuples_of(addresses(allowed)))),
         interfaces=Interfaces(exclude, guest, draw(networks(allowed, (*exclude, *guest)))),
         passthrough=draw(passthroughs()),
         marks=spec_marks,

@@ -1,4 +1,4 @@
-"""Names of test namespaces, which say whose they are, and the end of those whose process is gone."""
+"""Name test namespaces after the process that creates them, and delete those that a dead process left behind."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ def fresh_name() -> str:
 
 
 def sweep() -> None:
-    """Delete the namespaces of our prefix whose process has ended; its own are those of the asking process."""
+    """Delete the test namespaces whose creating process has exited."""
     for path in Path("/run/netns").glob(f"{PREFIX}-*-*"):
         pid = path.name.split("-")[1]
         if pid.isdigit() and not Path(f"/proc/{pid}").exists():
-            with contextlib.suppress(NamespaceError):  # another worker of the same run was quicker
+            with contextlib.suppress(NamespaceError):  # another worker deleted it first
                 netns.delete(path.name)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from itertools import product
 
-from tests.combinations import covering, sample
+from tests.combinations import choose_covering_subset, sample
 
 
 def test_every_value_is_used_about_equally_often() -> None:
     combinations = list(product("abcdef", (4, 6), ("nft", "legacy", "nftables")))
-    chosen = [combinations[position] for position in covering(combinations)]
+    chosen = [combinations[position] for position in choose_covering_subset(combinations)]
     used = Counter(value for combination in chosen for value in combination)
     assert len(chosen) == 6
     assert [used[value] for value in "abcdef"] == [1] * 6

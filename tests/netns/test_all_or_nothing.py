@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from meshnet.model.spec import Spec
 
-    Work = Callable[[Session], Any]
+    Action = Callable[[Session], Any]
 
 BACKENDS = ("iptables-nft", "iptables-legacy", "libiptc", "nftables")
 REDIRECT, TPROXY = pod_spec("redirect"), pod_spec("tproxy")
@@ -29,23 +29,31 @@ LOCALHOST = pod_spec("tproxy", ports="[80], connectTo: loopback")
 CAPTURING_DNS = pod_spec("redirect", more="dns: {capture: all}\nrouting: {table: 200}\noutbound: {otherwise: reject}")
 
 
-def to(desired: Spec) -> Work:
+def apply_action(desired: Spec) -> Action:
     return lambda session: session.apply(desired)
 
 
-WORKS: dict[str, tuple[Work | None, Work, Work]] = {
-    "the first apply": (None, to(LOCALHOST), lambda session: session.changes(LOCALHOST)),
-    "redirect to tproxy": (to(CAPTURING_DNS), to(TPROXY), lambda session: session.changes(TPROXY)),
-    "tproxy to redirect": (to(LOCALHOST), to(CAPTURING_DNS), lambda session: session.changes(CAPTURING_DNS)),
-    "remove": (to(CAPTURING_DNS), lambda session: session.remove(), lambda session: session.removal_changes()),
+CASES: dict[str, tuple[Action | None, Action, Action]] = {
+    "the first apply": (None, apply_action(LOCALHOST), lambda session: session.changes(LOCALHOST)),
+    "redirect to tproxy": (apply_action(CAPTURING_DNS), apply_action(TPROXY), lambda session: session.changes(TPROXY)),
+    "tproxy to redirect": (
+        apply_action(LOCALHOST),
+        apply_action(CAPTURING_DNS),
+        lambda session: session.changes(CAPTURING_DNS),
+    ),
+    "remove": (
+        apply_action(CAPTURING_DNS),
+        lambda session: session.remove(),
+        lambda session: session.removal_changes(),
+    ),
 }
 """Each case is (setup, action, check for pending changes)."""
 
 
-def prepare(namespace: Namespace, backend: str, first: Work | None) -> None:
-    if first is not None:
+def prepare(namespace: Namespace, backend: str, setup: Action | None) -> None:
+    if setup is not None:
         with Session(namespace_ref(namespace.ref.text), backend) as session:
-            first(session)
+            setup(session)
 
 
 def insert_foreign_rules(namespace: Namespace, backend: str) -> None:
@@ -59,49 +67,49 @@ def insert_foreign_rules(namespace: Namespace, backend: str) -> None:
         foreign.restore(namespace, backend, family, text)
 
 
-@pytest.mark.parametrize("after", [False, True], ids=["ahead", "after"])
-@pytest.mark.parametrize("others", [False, True], ids=["alone", "beside others"])
-@pytest.mark.parametrize("work", WORKS)
+@pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
+@pytest.mark.parametrize("has_foreign_rules", [False, True], ids=["empty", "foreign rules"])
+@pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
-def test_any_step_fails(namespace: Namespace, backend: str, work: str, others: bool, after: bool) -> None:
+def test_any_step_fails(namespace: Namespace, backend: str, case: str, has_foreign_rules: bool, after: bool) -> None:
     """Fail before and after each step in turn. The last run has no failure and must succeed."""
-    first, second, _ = WORKS[work]
-    prepare(namespace, backend, first)
-    if others:
+    setup, action, _ = CASES[case]
+    prepare(namespace, backend, setup)
+    if has_foreign_rules:
         insert_foreign_rules(namespace, backend)
     before = snapshot(namespace)
-    for at in range(100):
-        with stopped_session(namespace, backend, at, refuse, after) as session:
+    for step in range(100):
+        with stopped_session(namespace, backend, step, refuse, after) as session:
             try:
-                second(session)
+                action(session)
             except ToolError as error:
                 assert "all changes were rolled back" in error.message
-                assert snapshot(namespace) == before, f"step {at} refused"
+                assert snapshot(namespace) == before, f"step {step} failed"
             else:
                 break
-    assert at > 2, "every step was tried"
+    assert step > 2, "every step was tried"
     assert snapshot(namespace) != before
 
 
 @pytest.mark.parametrize("finish", ["apply", "remove"])
-@pytest.mark.parametrize("work", WORKS)
+@pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
-def test_killed_at_any_step(scratch: Callable[[], Namespace], backend: str, work: str, finish: str) -> None:
-    first, second, changes = WORKS[work]
-    for at in range(100):
+def test_killed_at_any_step(scratch: Callable[[], Namespace], backend: str, case: str, finish: str) -> None:
+    setup, action, changes = CASES[case]
+    for step in range(100):
         namespace = scratch()
         foreign.restore(namespace, backend, 4, "*nat\n-A POSTROUTING -o eth9 -j MASQUERADE\nCOMMIT\n")
         before = snapshot(namespace)
-        prepare(namespace, backend, first)
-        if not killed_at(namespace, backend, at, second):
+        prepare(namespace, backend, setup)
+        if not killed_at(namespace, backend, step, action):
             break
         with Session(namespace_ref(namespace.ref.text), backend) as session:
             if finish == "apply":
-                second(session)
-                assert changes(session).empty, f"killed ahead of step {at}"
+                action(session)
+                assert changes(session).empty, f"killed before step {step}"
             session.remove()
-        assert snapshot(namespace) == before, f"killed ahead of step {at}"
-    assert at > 2
+        assert snapshot(namespace) == before, f"killed before step {step}"
+    assert step > 2
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -135,32 +143,34 @@ def test_ipv6_switched_off(namespace: Namespace, backend: str) -> None:
     assert snapshot(namespace) == before
 
 
-@pytest.mark.parametrize("first", ["nothing", "redirect"])
+@pytest.mark.parametrize("initial_rules", ["nothing", "redirect"])
 @pytest.mark.parametrize("families", [(4,), (6,), (4, 6)], ids=["IPv4", "IPv6", "both"])
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy"])
-def test_tool_rejects_one_family(namespace: Namespace, backend: str, families: tuple[int, ...], first: str) -> None:
+def test_tool_rejects_one_family(
+    namespace: Namespace, backend: str, families: tuple[int, ...], initial_rules: str
+) -> None:
     """If one family's second table is rejected, its first table and the whole other family are rolled back."""
-    prepare(namespace, backend, to(CAPTURING_DNS) if first == "redirect" else None)
+    prepare(namespace, backend, apply_action(CAPTURING_DNS) if initial_rules == "redirect" else None)
     insert_foreign_rules(namespace, backend)
     before = snapshot(namespace)
     with Session(namespace_ref(namespace.ref.text), backend) as session:
-        real, spoiled = session.host.filters[backend, 4], set(families)
+        real, families_to_fail = session.host.filters[backend, 4], set(families)
 
-        def spoil(family: int, text: str, **more: bool) -> ports.Work[object]:
-            if family in spoiled:
-                spoiled.discard(family)
+        def restore_with_invalid_rule(family: int, text: str, **options: bool) -> ports.Work[object]:
+            if family in families_to_fail:
+                families_to_fail.discard(family)
                 text = text.replace("*nat\n", "*nat\n-A NO_SUCH_CHAIN -j RETURN\n")
-            return real.begin_restore(family, text, **more)  # type: ignore[arg-type]
+            return real.begin_restore(family, text, **options)  # type: ignore[arg-type]
 
-        class Spoiled:
+        class FailingXtables:
             name = real.name
             begin_save = real.begin_save
-            begin_restore = staticmethod(spoil)
+            begin_restore = staticmethod(restore_with_invalid_rule)
             restore = real.restore
             delete_empty_table = real.delete_empty_table
 
-        session.host.filters = {(backend, 4): Spoiled(), (backend, 6): Spoiled()}  # type: ignore[dict-item]
+        session.host.filters = {(backend, 4): FailingXtables(), (backend, 6): FailingXtables()}  # type: ignore[dict-item]
         with pytest.raises(ToolError, match="NO_SUCH_CHAIN") as error:
             session.apply(TPROXY)
-        assert not spoiled and "all changes were rolled back" in error.value.message
+        assert not families_to_fail and "all changes were rolled back" in error.value.message
     assert snapshot(namespace) == before

@@ -56,7 +56,7 @@ def greet(accepted: socket.socket) -> None:
         accepted.sendall(b"outside")
 
 
-def test_a_test_that_talks_to_an_unexpected_host_fails(namespace: Namespace) -> None:
+def test_connecting_to_an_unlisted_host_fails_the_test(namespace: Namespace) -> None:
     with public_install() as directory:
         outside = Outside(namespace, directory)
         outside.program = (sys.executable, "-m", "pytest", "-p", "meshnet.testing", "-p", "no:cacheprovider", "-rA")

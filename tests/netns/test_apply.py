@@ -22,20 +22,20 @@ BACKENDS = ("iptables-nft", "iptables-legacy", "libiptc", "nftables")
 FEATURES = (
     "dns: {capture: all}\nsidecar: {uids: [1337, 1338], gids: [1337]}\n"
     "interfaces: {exclude: [eth5, eth7, tun+], guest: [vm0, vm1]}\ndropInvalid: true\n"
-    'outbound: {excludeCidrs: BLOCKS, excludePorts: [1, 3, 5, "7-9"], groups: [0, 5]}\n'
+    'outbound: {excludeCidrs: CIDRS, excludePorts: [1, 3, 5, "7-9"], groups: [0, 5]}\n'
 )
 TWO_INTERFACES = "interfaces: {exclude: [eth5, eth7]}\n"
 """A list that nftables stores in a set."""
 
-REFUSING = "outbound: {udpPort: 15001, otherwise: reject}\n"
-"""Settings that add rules to a fourth table."""
+REJECT_OTHER_TRAFFIC = "outbound: {udpPort: 15001, otherwise: reject}\n"
+"""Settings that add rules to the filter table."""
 
-BLOCKS = {"4": "[10.1.0.0/16]", "6": '["fd01::/16"]', "both": '[10.1.0.0/16, "fd01::/16"]'}
+CIDRS = {"4": "[10.1.0.0/16]", "6": '["fd01::/16"]', "both": '[10.1.0.0/16, "fd01::/16"]'}
 
 
 def features(families: str = "both") -> str:
     """Return spec text that uses every feature that generates rules."""
-    return FEATURES.replace("BLOCKS", BLOCKS[families])
+    return FEATURES.replace("CIDRS", CIDRS[families])
 
 
 @pytest.fixture(params=BACKENDS)
@@ -65,7 +65,7 @@ def routing_tampering(family: int) -> dict[str, list[list[str]]]:
     route = ["local", "default", "dev", "lo", "table", "133"]
     return {
         "the policy rule deleted": [["ip", f"-{family}", "rule", "del", *rule]],
-        "the policy rule doubled": [["ip", f"-{family}", "rule", "add", *other]],
+        "the policy rule duplicated": [["ip", f"-{family}", "rule", "add", *other]],
         "the route deleted": [["ip", f"-{family}", "route", "del", *route]],
     }
 
@@ -75,48 +75,48 @@ def nft_tampering(mode: str) -> dict[str, list[list[str]]]:
     table = "nat" if mode == "redirect" else "mangle"
     inbound, base = f"inet meshnet {table}_inbound", f"inet meshnet {table}_prerouting"
 
-    def first(chain: str) -> str:
+    def first_handle(chain: str) -> str:
         return f"$(nft -a list chain {chain} | sed -n 's/.*counter.* # handle //p' | head -1)"
 
     def shell(*lines: str) -> list[list[str]]:
         return [["sh", "-ec", line] for line in lines]
 
-    entry = f'comment \\"meshnet:{table}.in.exclude.tunnel\\"'
+    comment = f'comment \\"meshnet:{table}.in.exclude.tunnel\\"'
     return {
-        "a rule deleted": shell(f"nft delete rule {inbound} handle {first(inbound)}"),
-        "a rule changed, under its own comment": shell(
-            f'nft replace rule {inbound} handle {first(inbound)} "tcp dport 15007 counter return {entry}"'
+        "a rule deleted": shell(f"nft delete rule {inbound} handle {first_handle(inbound)}"),
+        "a rule changed but its comment kept": shell(
+            f'nft replace rule {inbound} handle {first_handle(inbound)} "tcp dport 15007 counter return {comment}"'
         ),
         "a rule added": shell(f"nft insert rule {inbound} meta l4proto tcp return"),
-        "a rule added of words that we never write": shell(f"nft insert rule {inbound} limit rate 5/second accept"),
+        "a rule with unknown syntax added": shell(f"nft insert rule {inbound} limit rate 5/second accept"),
         "a rule without its counter": shell(
-            f'nft replace rule {inbound} handle {first(inbound)} "tcp dport 15008 return {entry}"'
+            f'nft replace rule {inbound} handle {first_handle(inbound)} "tcp dport 15008 return {comment}"'
         ),
         "a rule's comment gone": shell(
-            f"nft replace rule {inbound} handle {first(inbound)} tcp dport 15008 counter return"
+            f"nft replace rule {inbound} handle {first_handle(inbound)} tcp dport 15008 counter return"
         ),
-        "two rules in the other order": shell(
-            f"n={first(inbound)}; nft delete rule {inbound} handle $n; "
-            f'nft "add rule {inbound} tcp dport 15008 counter return {entry}"'
+        "two rules swapped": shell(
+            f"n={first_handle(inbound)}; nft delete rule {inbound} handle $n; "
+            f'nft "add rule {inbound} tcp dport 15008 counter return {comment}"'
         ),
-        "a jump deleted": shell(f"nft delete rule {base} handle {first(base)}"),
-        "a jump doubled": shell(
+        "a jump deleted": shell(f"nft delete rule {base} handle {first_handle(base)}"),
+        "a jump duplicated": shell(
             f'nft "add rule {base} counter jump {table}_pre comment \\"meshnet:{table}.in.entry\\""'
         ),
         "a chain flushed": shell(f"nft flush chain {inbound}"),
-        "nothing refused": shell("nft flush chain inet meshnet filter_out"),
-        "a chain that nobody knows": shell("nft add chain inet meshnet old"),
-        "a chain of somebody's that is hooked": shell(
+        "the reject rules flushed": shell("nft flush chain inet meshnet filter_out"),
+        "an unknown chain added": shell("nft add chain inet meshnet old"),
+        "a foreign base chain added": shell(
             'nft "add chain inet meshnet other { type filter hook input priority 0; }"'
         ),
-        "a policy": shell(f'nft "chain {base} {{ policy drop; }}"') if mode == "tproxy" else [],
+        "a chain policy changed": shell(f'nft "chain {base} {{ policy drop; }}"') if mode == "tproxy" else [],
         "a port taken out of a set": shell('nft "delete element inet meshnet inbound_excludePorts { 15090 }"'),
         "a port put into a set": shell('nft "add element inet meshnet inbound_excludePorts { 81-90 }"'),
         "an interface taken out of a set": shell('nft "delete element inet meshnet interfaces_exclude { eth7 }"'),
         "an interface put into a set": shell('nft "add element inet meshnet interfaces_exclude { eth8 }"'),
         "a set added": shell('nft "add set inet meshnet more { type ipv4_addr; flags interval; }"'),
         "a counter added": shell("nft add counter inet meshnet seen"),
-        "the table asleep": shell('nft "add table inet meshnet { flags dormant; }"'),
+        "the table made dormant": shell('nft "add table inet meshnet { flags dormant; }"'),
         "all rules gone": shell("nft flush table inet meshnet"),
         "the table gone": shell("nft delete table inet meshnet"),
     }
@@ -125,35 +125,28 @@ def nft_tampering(mode: str) -> dict[str, list[list[str]]]:
 def tampering(backend: str, family: int, mode: str) -> dict[str, list[list[str]]]:
     """Return commands that tamper with meshnet's rules, by description."""
     if backend == "nftables":
-        at_table = {label: commands for label, commands in nft_tampering(mode).items() if commands}
-        return routing_tampering(family) if family == 6 else at_table | routing_tampering(family)
-    tables = foreign.tool(backend, family)
-    table, hook, chain = (
-        ("nat", "PREROUTING", "MESHNET_PRE")
-        if mode == "redirect"
-        else (
-            "mangle",
-            "PREROUTING",
-            "MESHNET_PRE",
-        )
-    )
-    start = [tables, *([] if backend == "iptables-nft" else ["-w", "5"]), "-t"]
-    tool = [*start, table]
+        table_commands = {label: commands for label, commands in nft_tampering(mode).items() if commands}
+        return routing_tampering(family) if family == 6 else table_commands | routing_tampering(family)
+    program = foreign.tool(backend, family)
+    table = "nat" if mode == "redirect" else "mangle"
+    hook, chain = "PREROUTING", "MESHNET_PRE"
+    prefix = [program, *([] if backend == "iptables-nft" else ["-w", "5"]), "-t"]
+    tool = [*prefix, table]
     entry = ["-m", "comment", "--comment", f"meshnet:{table}.in.entry", "-j", chain]
     return {
         "a rule deleted": [[*tool, "-D", "MESHNET_INBOUND", "1"]],
         "a jump deleted": [[*tool, "-D", hook, "1"]],
         "a rule added": [[*tool, "-I", "MESHNET_INBOUND", "1", "-p", "tcp", "-j", "RETURN"]],
-        "a jump doubled": [[*tool, "-A", hook, *entry]],
+        "a jump duplicated": [[*tool, "-A", hook, *entry]],
         "a jump without comment": [[*tool, "-A", hook, "-j", chain]],
         "a chain flushed": [[*tool, "-F", "MESHNET_INBOUND"]],
-        "nothing refused": [[*start, "filter", "-F", "MESHNET_OUT"]],
-        "a chain of ours that nobody knows": [[*tool, "-N", "MESHNET_OLD"], [*tool, "-A", "MESHNET_OLD", "-j", chain]],
-        "a foreign chain leads to ours": [[*tool, "-N", "STRANGER"], [*tool, "-A", "STRANGER", "-j", chain]],
+        "the reject rules flushed": [[*prefix, "filter", "-F", "MESHNET_OUT"]],
+        "an unknown MESHNET chain added": [[*tool, "-N", "MESHNET_OLD"], [*tool, "-A", "MESHNET_OLD", "-j", chain]],
+        "a jump from a foreign chain": [[*tool, "-N", "FOREIGN"], [*tool, "-A", "FOREIGN", "-j", chain]],
     } | routing_tampering(family)
 
 
-TAMPERINGS = [(backend, what) for backend in ("iptables-nft", "nftables") for what in tampering(backend, 4, "tproxy")]
+TAMPERINGS = [(backend, label) for backend in ("iptables-nft", "nftables") for label in tampering(backend, 4, "tproxy")]
 
 
 @pytest.mark.parametrize("families", ["4", "6", "both"])
@@ -161,7 +154,7 @@ TAMPERINGS = [(backend, what) for backend in ("iptables-nft", "nftables") for wh
 def test_apply_reapply_replace_remove(namespace: Namespace, backend: str, mode: str, families: str) -> None:
     foreign.populate(namespace, backend)
     before = snapshot(namespace)
-    first = pod_spec(mode, families, more=REFUSING)
+    first = pod_spec(mode, families, more=REJECT_OTHER_TRAFFIC)
     assert not apply(namespace, first, backend).changes.empty
     applied = snapshot(namespace)
     assert applied != before
@@ -206,33 +199,33 @@ def test_remove_keeps_shared_tables(namespace: Namespace, backend: str, mode: st
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_repair(namespace: Namespace, backend: str, mode: str) -> None:
     """diff detects every kind of tampering, and apply repairs it without changing anything else."""
-    desired = pod_spec(mode, more=TWO_INTERFACES + REFUSING)
+    desired = pod_spec(mode, more=TWO_INTERFACES + REJECT_OTHER_TRAFFIC)
     apply(namespace, desired, backend)
     applied = snapshot(namespace)
     for family in (4, 6):
         for label, commands in tampering(backend, family, mode).items():
             for command in commands:
                 run(namespace, *command)
-            assert not changes(namespace, desired, backend).empty, f"{label}, IPv{family}: not seen"
+            assert not changes(namespace, desired, backend).empty, f"{label}, IPv{family}: not detected"
             apply(namespace, desired, backend)
-            if label == "a foreign chain leads to ours":  # the jump is removed, but the foreign chain stays
+            if label == "a jump from a foreign chain":  # the jump is removed, but the foreign chain stays
                 table = "nat" if mode == "redirect" else "mangle"
-                run(namespace, foreign.tool(backend, family), "-t", table, "-X", "STRANGER")
+                run(namespace, foreign.tool(backend, family), "-t", table, "-X", "FOREIGN")
             assert snapshot(namespace) == applied, f"{label}, IPv{family}: not repaired"
             assert changes(namespace, desired, backend).empty
 
 
-@pytest.mark.parametrize(("backend", "what"), TAMPERINGS)
-def test_remove_after_tampering(namespace: Namespace, backend: str, what: str) -> None:
+@pytest.mark.parametrize(("backend", "label"), TAMPERINGS)
+def test_remove_after_tampering(namespace: Namespace, backend: str, label: str) -> None:
     before = snapshot(namespace)
-    apply(namespace, pod_spec("tproxy", more=TWO_INTERFACES + REFUSING), backend)
+    apply(namespace, pod_spec("tproxy", more=TWO_INTERFACES + REJECT_OTHER_TRAFFIC), backend)
     for family in (4, 6):
-        for command in tampering(backend, family, "tproxy").get(what, ()):
+        for command in tampering(backend, family, "tproxy").get(label, ()):
             run(namespace, *command)
     remove(namespace)
-    if what == "a foreign chain leads to ours":
+    if label == "a jump from a foreign chain":
         for tool in ("iptables-nft", "ip6tables-nft"):
-            run(namespace, tool, "-t", "mangle", "-X", "STRANGER")
+            run(namespace, tool, "-t", "mangle", "-X", "FOREIGN")
             run(namespace, "nft", "delete", "table", "ip6" if tool.startswith("ip6") else "ip", "mangle")
     assert snapshot(namespace) == before
 
@@ -262,7 +255,7 @@ def test_existing_address_is_kept(namespace: Namespace) -> None:
 def test_another_backend_takes_over(namespace: Namespace) -> None:
     """If both variants stayed active, the hook registered last would win."""
     before = snapshot(namespace)
-    desired = pod_spec("tproxy", more=REFUSING)
+    desired = pod_spec("tproxy", more=REJECT_OTHER_TRAFFIC)
     apply(namespace, desired, "iptables-nft")
     receipt = apply(namespace, desired, "iptables-legacy")
     assert any("iptables-nft" in notice for notice in receipt.notices)
@@ -295,17 +288,17 @@ def test_auto_picks_the_backend_that_has_rules(namespace: Namespace) -> None:
 def test_concurrent_applies_are_serialised(namespace: Namespace, backend: str) -> None:
     """The second process waits for the first, and then finds nothing to do."""
     desired = pod_spec("tproxy")
-    spawn = multiprocessing.get_context("fork")
-    start, answers = spawn.Barrier(2), spawn.Queue()
+    context = multiprocessing.get_context("fork")
+    start, outcomes = context.Barrier(2), context.Queue()
 
     def work() -> None:
         start.wait(30)
-        answers.put(apply(namespace, desired, backend).changes.empty)
+        outcomes.put(apply(namespace, desired, backend).changes.empty)
 
-    children = [spawn.Process(target=work) for _ in range(2)]
+    children = [context.Process(target=work) for _ in range(2)]
     for child in children:
         child.start()
-    results = sorted(answers.get(timeout=60) for _ in children)
+    results = sorted(outcomes.get(timeout=60) for _ in children)
     for child in children:
         child.join(60)
         assert child.exitcode == 0

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 
 BACKENDS = ("iptables-nft", "iptables-legacy", "libiptc", "nftables")
 COMMANDS = ("apply", "diff", "verify")
-HEAD = "apiVersion: meshnet/v1\nkind: Interception\n"
-TPROXY = HEAD + "name: web\nfamilies: [ipv4, ipv6]\ninbound: {mode: tproxy, excludePorts: [15020]}\n"
-REDIRECT = HEAD + "name: web\nfamilies: [ipv4, ipv6]\ninbound: {mode: redirect, ports: [80, 443]}\n"
+SPEC_HEADER = "apiVersion: meshnet/v1\nkind: Interception\n"
+TPROXY = SPEC_HEADER + "name: web\nfamilies: [ipv4, ipv6]\ninbound: {mode: tproxy, excludePorts: [15020]}\n"
+REDIRECT = SPEC_HEADER + "name: web\nfamilies: [ipv4, ipv6]\ninbound: {mode: redirect, ports: [80, 443]}\n"
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def pod_file(tmp_path: Path) -> str:
     return str(path)
 
 
-def name_of(namespace: Namespace) -> str:
+def netns_name(namespace: Namespace) -> str:
     return namespace.ref.text
 
 
@@ -42,34 +42,34 @@ def name_of(namespace: Namespace) -> str:
 def test_full_round_trip(namespace: Namespace, pod_file: str, backend: str) -> None:
     """A namespace with foreign rules is unchanged after apply and remove."""
     foreign.populate(namespace, "iptables-nft" if backend == "iptables-nft" else "iptables-legacy")
-    netns_args = ("--netns", name_of(namespace), "--backend", backend, "-o", "json")
+    netns_args = ("--netns", netns_name(namespace), "--backend", backend, "-o", "json")
     before = snapshot(namespace)
 
-    missing = meshnet("diff", pod_file, *netns_args)
-    assert missing.code == 1 and missing.data["in_sync"] is False and missing.data["differences"]
+    diff_before = meshnet("diff", pod_file, *netns_args)
+    assert diff_before.code == 1 and diff_before.data["in_sync"] is False and diff_before.data["differences"]
     assert snapshot(namespace) == before
 
     first = meshnet("apply", pod_file, *netns_args)
     assert first.code == 0 and first.data["changed"] is True and first.data["backend"] == backend
-    held = snapshot(namespace)
+    applied = snapshot(namespace)
     again = meshnet("apply", pod_file, *netns_args)
     assert again.code == 0 and again.data["changed"] is False and again.data["steps"] == []
-    assert snapshot(namespace) == held
+    assert snapshot(namespace) == applied
 
-    same = meshnet("diff", pod_file, *netns_args)
-    assert same.code == 0 and same.data["in_sync"] is True and same.data["differences"] == []
+    diff_after = meshnet("diff", pod_file, *netns_args)
+    assert diff_after.code == 0 and diff_after.data["in_sync"] is True and diff_after.data["differences"] == []
 
-    proof = meshnet("verify", pod_file, *netns_args)
-    assert proof.code == 0 and proof.data["ok"] is True and len(proof.data["probes"]) > 20
-    assert all(probe["ok"] and probe["seen"] == probe["predicted"] for probe in proof.data["probes"])
-    assert "rules_untouched" in proof.data
-    assert snapshot(namespace) == held
+    verification = meshnet("verify", pod_file, *netns_args)
+    assert verification.code == 0 and verification.data["ok"] is True and len(verification.data["probes"]) > 20
+    assert all(probe["ok"] and probe["seen"] == probe["predicted"] for probe in verification.data["probes"])
+    assert "rules_untouched" in verification.data
+    assert snapshot(namespace) == applied
 
-    gone = meshnet("remove", *netns_args)
-    assert gone.code == 0 and gone.data["changed"] is True
+    removal = meshnet("remove", *netns_args)
+    assert removal.code == 0 and removal.data["changed"] is True
     assert snapshot(namespace) == before
-    nothing = meshnet("remove", *netns_args)
-    assert nothing.code == 0 and nothing.data["changed"] is False
+    second_removal = meshnet("remove", *netns_args)
+    assert second_removal.code == 0 and second_removal.data["changed"] is False
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -77,49 +77,49 @@ def test_foreign_rules_in_shared_tables_are_kept(namespace: Namespace, pod_file:
     """Compares the save output of both families after apply, after a second spec, and after remove."""
     variant = "iptables-nft" if backend == "iptables-nft" else "iptables-legacy"
     foreign.populate(namespace, variant)
-    netns_args = ("--netns", name_of(namespace), "--backend", backend)
+    netns_args = ("--netns", netns_name(namespace), "--backend", backend)
 
-    def others() -> dict[str, list[str]]:
+    def foreign_rules() -> dict[str, list[str]]:
         return {key: foreign_lines(text) for key, text in snapshot(namespace).items() if key.startswith("ip")}
 
     tables = [f"iptables-{variant[9:]}", f"ip6tables-{variant[9:]}"]
-    before = {key: lines for key, lines in others().items() if key in tables}
+    before = {key: lines for key, lines in foreign_rules().items() if key in tables}
     for call, text in (
         (("apply", "-", *netns_args), TPROXY),
         (("apply", "-", *netns_args), REDIRECT),
         (("remove", *netns_args), ""),
     ):
         assert meshnet(*call, text=text).code == 0
-        assert {key: lines for key, lines in others().items() if key in tables} == before
+        assert {key: lines for key, lines in foreign_rules().items() if key in tables} == before
 
 
 def test_a_dry_run_does_nothing(namespace: Namespace, pod_file: str) -> None:
     before = snapshot(namespace)
-    shown = meshnet("apply", pod_file, "--netns", name_of(namespace), "--dry-run", "-o", "json")
-    assert shown.code == 0 and shown.data["dry_run"] is True and shown.data["steps"]
+    result = meshnet("apply", pod_file, "--netns", netns_name(namespace), "--dry-run", "-o", "json")
+    assert result.code == 0 and result.data["dry_run"] is True and result.data["steps"]
     assert snapshot(namespace) == before
-    meshnet("apply", pod_file, "--netns", name_of(namespace))
-    held = snapshot(namespace)
-    shown = meshnet("remove", "--netns", name_of(namespace), "-n", "-o", "json")
-    assert shown.code == 0 and shown.data["steps"]
-    assert snapshot(namespace) == held
+    meshnet("apply", pod_file, "--netns", netns_name(namespace))
+    applied = snapshot(namespace)
+    result = meshnet("remove", "--netns", netns_name(namespace), "-n", "-o", "json")
+    assert result.code == 0 and result.data["steps"]
+    assert snapshot(namespace) == applied
 
 
 def test_a_spec_from_standard_input(namespace: Namespace) -> None:
-    assert meshnet("apply", "-", "--netns", name_of(namespace), text=TPROXY).code == 0
-    assert meshnet("diff", "-", "--netns", name_of(namespace), text=TPROXY).code == 0
-    other = meshnet("diff", "-", "--netns", name_of(namespace), text=REDIRECT)
+    assert meshnet("apply", "-", "--netns", netns_name(namespace), text=TPROXY).code == 0
+    assert meshnet("diff", "-", "--netns", netns_name(namespace), text=TPROXY).code == 0
+    other = meshnet("diff", "-", "--netns", netns_name(namespace), text=REDIRECT)
     assert other.code == 1
     assert any(line.startswith("+") for line in other.out.splitlines())
     assert any(line.startswith("-") for line in other.out.splitlines())
 
 
 @contextlib.contextmanager
-def sleeper(namespace: Namespace) -> Iterator[int]:
+def process_in(namespace: Namespace) -> Iterator[int]:
     """Yield the pid of a process in the namespace."""
-    process = subprocess.Popen(("ip", "netns", "exec", name_of(namespace), "sleep", "300"))
+    process = subprocess.Popen(("ip", "netns", "exec", netns_name(namespace), "sleep", "300"))
     try:
-        inode = Path(f"/run/netns/{name_of(namespace)}").stat().st_ino
+        inode = Path(f"/run/netns/{netns_name(namespace)}").stat().st_ino
         limit = time.monotonic() + 20
         while Path(f"/proc/{process.pid}/ns/net").stat().st_ino != inode:
             assert time.monotonic() < limit, "the process has not entered the namespace"
@@ -132,44 +132,44 @@ def sleeper(namespace: Namespace) -> Iterator[int]:
 
 def test_a_namespace_by_process_and_by_path(namespace: Namespace, pod_file: str) -> None:
     """A name, a pid and a path all select the same namespace."""
-    with sleeper(namespace) as pid:
+    with process_in(namespace) as pid:
         assert meshnet("apply", pod_file, "--pid", str(pid)).code == 0
-        for key in (("--netns", name_of(namespace)), ("--netns", f"/run/netns/{name_of(namespace)}")):
+        for key in (("--netns", netns_name(namespace)), ("--netns", f"/run/netns/{netns_name(namespace)}")):
             assert meshnet("diff", pod_file, *key).code == 0
         assert meshnet("remove", "--netns", f"/proc/{pid}/ns/net").code == 0
         assert meshnet("diff", pod_file, "--pid", str(pid)).code == 1
 
 
 def test_name_and_pid_are_mutually_exclusive(namespace: Namespace) -> None:
-    refused = meshnet("remove", "--netns", name_of(namespace), "--pid", "1")
-    assert refused.code == 2 and "--pid" in refused.err
+    result = meshnet("remove", "--netns", netns_name(namespace), "--pid", "1")
+    assert result.code == 2 and "--pid" in result.err
 
 
 @pytest.mark.parametrize("command", ["apply", "diff", "remove", "verify"])
-def test_without_root(command: str, namespace: Namespace) -> None:
+def test_without_capabilities(command: str, namespace: Namespace) -> None:
     """As uid 0 without capabilities, a one-line error names the missing one."""
     spec = () if command == "remove" else ("-",)
-    powerless = as_user(0, "--bounding-set=-all", "--inh-caps=-all")
-    refused = meshnet(command, *spec, "--netns", name_of(namespace), text=TPROXY, before=powerless)
-    assert refused.code == 4
-    assert len(refused.words) == 1 and "CAP_NET_ADMIN" in refused.words[0], refused.err
-    assert refused.out == ""
+    without_capabilities = as_user(0, "--bounding-set=-all", "--inh-caps=-all")
+    result = meshnet(command, *spec, "--netns", netns_name(namespace), text=TPROXY, before=without_capabilities)
+    assert result.code == 4
+    assert len(result.words) == 1 and "CAP_NET_ADMIN" in result.words[0], result.err
+    assert result.out == ""
 
 
-def test_as_nobody() -> None:
-    refused = meshnet("apply", "-", "--netns", "any", text=TPROXY, before=as_user(65534))
-    assert refused.code == 4
-    assert len(refused.words) == 1 and "CAP_NET_ADMIN" in refused.words[0], refused.err
+def test_as_unprivileged_user() -> None:
+    result = meshnet("apply", "-", "--netns", "any", text=TPROXY, before=as_user(65534))
+    assert result.code == 4
+    assert len(result.words) == 1 and "CAP_NET_ADMIN" in result.words[0], result.err
 
 
-@pytest.mark.parametrize("place", ["mnt-nobody-made-this", "/run/netns/mnt-nobody-made-this", "/etc/hostname"])
+@pytest.mark.parametrize("name_or_path", ["mnt-nonexistent", "/run/netns/mnt-nonexistent", "/etc/hostname"])
 @pytest.mark.parametrize("command", ["apply", "diff", "remove", "verify"])
-def test_no_such_namespace(command: str, place: str) -> None:
+def test_no_such_namespace(command: str, name_or_path: str) -> None:
     spec = () if command == "remove" else ("-",)
-    refused = meshnet(command, *spec, "--netns", place, "-o", "json", text=TPROXY)
-    assert refused.code == 3
-    assert Path(place).name in refused.err
-    assert refused.data["error"]["lines"]
+    result = meshnet(command, *spec, "--netns", name_or_path, "-o", "json", text=TPROXY)
+    assert result.code == 3
+    assert Path(name_or_path).name in result.err
+    assert result.data["error"]["lines"]
 
 
 def test_no_such_process() -> None:
@@ -186,32 +186,32 @@ def test_neither_iptables_nor_nft(command: str, namespace: Namespace) -> None:
         'real=$(readlink -f "$tool"); [ -f "$real" ] && mount --bind /dev/null "$real"; '
         'done; done 2>/dev/null; exec "$@"'
     )
-    without = ("unshare", "-m", "sh", "-c", hide, "sh")
-    refused = meshnet(command, *spec, "--netns", name_of(namespace), text=TPROXY, before=without)
-    assert refused.code == 4, refused.err
-    assert "iptables" in refused.err and "not installed" in refused.err
+    without_tools = ("unshare", "-m", "sh", "-c", hide, "sh")
+    result = meshnet(command, *spec, "--netns", netns_name(namespace), text=TPROXY, before=without_tools)
+    assert result.code == 4, result.err
+    assert "iptables" in result.err and "not installed" in result.err
 
 
 def test_xtables_lock_is_busy(namespace: Namespace, tmp_path: Path) -> None:
     """In the namespace it started in, meshnet shares the legacy tools' lock, and waits for it with a timeout."""
     lock = tmp_path / "xtables.lock"
-    inside = ("ip", "netns", "exec", name_of(namespace))
+    inside = ("ip", "netns", "exec", netns_name(namespace))
     before = snapshot(namespace)
-    with lock.open("w") as held:
-        fcntl.flock(held, fcntl.LOCK_EX)
+    with lock.open("w") as lock_file:
+        fcntl.flock(lock_file, fcntl.LOCK_EX)
         env = {"XTABLES_LOCKFILE": str(lock)}
-        refused = meshnet("apply", "-", "--backend", "iptables-legacy", text=TPROXY, before=inside, env=env)
-        assert refused.code == 3, refused.err
-        assert "lock" in refused.err
+        result = meshnet("apply", "-", "--backend", "iptables-legacy", text=TPROXY, before=inside, env=env)
+        assert result.code == 3, result.err
+        assert "lock" in result.err
         assert snapshot(namespace) == before
         # When meshnet enters another namespace, the tools get a lock specific to that namespace.
         entering = meshnet(
-            "apply", "-", "--backend", "iptables-legacy", "--netns", name_of(namespace), text=TPROXY, env=env
+            "apply", "-", "--backend", "iptables-legacy", "--netns", netns_name(namespace), text=TPROXY, env=env
         )
         assert entering.code == 0, entering.err
 
 
-WRONG = """\
+INVALID_SPEC = """\
 apiVersion: meshnet/v1
 kind: Interception
 inbound:
@@ -227,22 +227,22 @@ interfaces: {exclude: ["a/b"]}
 def test_invalid_spec(command: str, namespace: Namespace, tmp_path: Path) -> None:
     """All problems are reported with line numbers, before the namespace is opened."""
     path = tmp_path / "wrong.yaml"
-    path.write_text(WRONG)
+    path.write_text(INVALID_SPEC)
     before = snapshot(namespace)
-    refused = meshnet(command, str(path), "--netns", name_of(namespace))
-    assert refused.code == 2 and refused.out == ""
-    lines = sorted(int(line.split(":")[1]) for line in refused.words if line.startswith(f"{path}:"))
-    assert lines == [4, 5, 5, 6, 6, 7, 8], refused.err
-    assert "outbound" in refused.err
+    result = meshnet(command, str(path), "--netns", netns_name(namespace))
+    assert result.code == 2 and result.out == ""
+    lines = sorted(int(line.split(":")[1]) for line in result.words if line.startswith(f"{path}:"))
+    assert lines == [4, 5, 5, 6, 6, 7, 8], result.err
+    assert "outbound" in result.err
     assert snapshot(namespace) == before
-    from_input = meshnet(command, "-", "--netns", name_of(namespace), "-o", "json", text=WRONG)
-    assert from_input.code == 2
-    assert from_input.data["error"]["kind"] == "spec"
-    assert all(line.startswith("<stdin>:") for line in from_input.words)
+    from_stdin = meshnet(command, "-", "--netns", netns_name(namespace), "-o", "json", text=INVALID_SPEC)
+    assert from_stdin.code == 2
+    assert from_stdin.data["error"]["kind"] == "spec"
+    assert all(line.startswith("<stdin>:") for line in from_stdin.words)
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ("aply", "-"),
         ("apply", "-", "--nets", "a"),
@@ -255,14 +255,14 @@ def test_invalid_spec(command: str, namespace: Namespace, tmp_path: Path) -> Non
         ("--what",),
     ],
 )
-def test_wrong_usage(words: tuple[str, ...]) -> None:
-    refused = meshnet(*words, text=TPROXY)
-    assert refused.code == 2 and refused.out == "" and refused.err
+def test_wrong_usage(args: tuple[str, ...]) -> None:
+    result = meshnet(*args, text=TPROXY)
+    assert result.code == 2 and result.out == "" and result.err
 
 
 def test_rules_in_the_other_variant_are_removed(namespace: Namespace, pod_file: str) -> None:
     """After applying with legacy and then with nft, only the nft rules remain, and a notice says so."""
-    netns_args = ("--netns", name_of(namespace), "-o", "json")
+    netns_args = ("--netns", netns_name(namespace), "-o", "json")
     before = snapshot(namespace)
     assert meshnet("apply", pod_file, *netns_args, "--backend", "iptables-legacy").code == 0
     moved = meshnet("apply", pod_file, *netns_args, "--backend", "iptables-nft")

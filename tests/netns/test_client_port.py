@@ -89,17 +89,19 @@ def test_client_port_can_be_kept_only_for_loopback(pod: Pod, mode: str, connect_
 
 
 def observed_port(
-    pod: Pod, family: int, host: str, stack: contextlib.ExitStack, port: int = PORT, *, last: bool = False
+    pod: Pod, family: int, host: str, stack: contextlib.ExitStack, port: int = PORT, *, close: bool = False
 ) -> int:
-    """Connect from ``port`` and return the port that the application sees. With ``last``, the application closes."""
+    """Connect from ``port`` and return the port that the application sees. ``close`` makes the server close first."""
     with pod.client.entered():
         sock = stack.enter_context(socket.socket(INET[family]))
     sock.settimeout(5)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.bind((CLIENT[family], port))
     sock.connect((host, 80))
-    sock.sendall(f"GET /port HTTP/1.1\r\nHost: pod\r\nConnection: {'close' if last else 'keep-alive'}\r\n\r\n".encode())
-    response = b"".join(iter(lambda: sock.recv(4096), b"")) if last else sock.recv(4096)
+    sock.sendall(
+        f"GET /port HTTP/1.1\r\nHost: pod\r\nConnection: {'close' if close else 'keep-alive'}\r\n\r\n".encode()
+    )
+    response = b"".join(iter(lambda: sock.recv(4096), b"")) if close else sock.recv(4096)
     return int(response.partition(b"\r\n\r\n")[2])
 
 
@@ -132,4 +134,4 @@ def test_port_in_time_wait_is_reused(pod: Pod, mode: str, family: int) -> None:
     with running_application(pod, mode):
         for _ in range(3):
             with contextlib.ExitStack() as stack:
-                assert observed_port(pod, family, POD[family], stack, last=True) == PORT
+                assert observed_port(pod, family, POD[family], stack, close=True) == PORT

@@ -1,4 +1,4 @@
-"""What ``compare`` says is different, the kernel treats differently: its example packet under either rule set."""
+"""Send the example packets that ``compare`` reports, and check that the kernel handles them as predicted."""
 
 from __future__ import annotations
 
@@ -23,56 +23,56 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.conformance
 SETTINGS = fuzz.Settings(False, False, 0, True, True)
-EACH = 3
+EXAMPLES_PER_RULE_SET = 3
 
 
 @pytest.fixture(scope="module", params=["nft", "legacy"])
 def world(request: pytest.FixtureRequest) -> Iterator[World]:
-    made = fuzz.World(4, request.param)
-    yield made
-    made.close()
+    fuzz_world = fuzz.World(4, request.param)
+    yield fuzz_world
+    fuzz_world.close()
 
 
-def sendable(flow: Flow, more: tuple[str, ...]) -> bool:
-    """Nobody can send a mark over a cable, nor enter by interfaces that aren't there."""
-    first = not more and flow.state == "NEW" and flow.transport != "icmp"
-    return first and flow.interface in ("eth0", "lo") and not (flow.direction == "in" and flow.mark)
+def can_send(flow: Flow, conditions: tuple[str, ...]) -> bool:
+    """Return whether the test can send this packet. Marks do not cross a veth pair, and only eth0 and lo exist."""
+    is_plain_first_packet = not conditions and flow.state == "NEW" and flow.transport != "icmp"
+    return is_plain_first_packet and flow.interface in ("eth0", "lo") and not (flow.direction == "in" and flow.mark)
 
 
-def known(held: RuleSet) -> bool:
-    """The tools here resolve no names of groups."""
-    conditions = (
-        item for table in held.tables for chain in table.chains for rule in chain.rules for item in rule.matches
+def is_fully_parsed(rule_set: RuleSet) -> bool:
+    """Return whether the rules have no unknown matches, such as group names that this host cannot resolve."""
+    matches = (
+        match for table in rule_set.tables for chain in table.chains for rule in chain.rules for match in rule.matches
     )
-    return not any(isinstance(item, UnknownMatch) for item in conditions)
+    return not any(isinstance(match, UnknownMatch) for match in matches)
 
 
-def confirmed(world: World, flow: Flow, rules: RuleSet) -> str:
-    """Nothing if the kernel does with the packet what the trace says, else what it did."""
+def find_mismatch(world: World, flow: Flow, rules: RuleSet) -> str:
+    """Describe how the kernel's result differs from the simulator's, or return "" if they agree."""
     for transport in ("tcp", "udp"):
         if flow.port not in {listener.port for listener, _ in world.listeners if listener.transport == transport}:
             world.add_listener(transport, flow.port, "", transparent=True)
-    here = {table.name for table in rules.tables}
-    emptied = "".join(f"*{table}\nCOMMIT\n" for table in randomrules.TABLES if table not in here)
-    world.setup(SETTINGS, emptied + format_rule_set(rules))
+    table_names = {table.name for table in rules.tables}
+    empty_tables = "".join(f"*{table}\nCOMMIT\n" for table in randomrules.TABLES if table not in table_names)
+    world.setup(SETTINGS, empty_tables + format_rule_set(rules))
     world.port += 1
     return fuzz.disagreement(world, Pod([rules], world.host(SETTINGS)), fuzz.replace(flow, source_port=world.port))
 
 
 @pytest.mark.parametrize("golden", sample(goldens(), every=9, name=lambda golden: golden[0]))
 def test_the_kernel_confirms_the_example(world: World, golden: tuple[str, RuleSet]) -> None:
-    name, held = golden
+    name, rule_set = golden
     host = world.host(SETTINGS)
     tried = 0
-    for place in rule_indexes(held):
-        other = without(held, *place)
-        found = compare(Side(held, host), Side(other, host)).difference
-        if found is None or not sendable(found.flow, found.conditions) or not known(held):
+    for rule_index in rule_indexes(rule_set):
+        modified = without(rule_set, *rule_index)
+        difference = compare(Side(rule_set, host), Side(modified, host)).difference
+        if difference is None or not can_send(difference.flow, difference.conditions) or not is_fully_parsed(rule_set):
             continue
-        assert found.left != found.right
-        assert not confirmed(world, found.flow, held), f"{name} without {place}"
-        assert not confirmed(world, found.flow, other), f"{name} without {place}"
+        assert difference.left != difference.right
+        assert not find_mismatch(world, difference.flow, rule_set), f"{name} without {rule_index}"
+        assert not find_mismatch(world, difference.flow, modified), f"{name} without {rule_index}"
         tried += 1
-        if tried == EACH:
+        if tried == EXAMPLES_PER_RULE_SET:
             break
-    assert tried or not known(held)
+    assert tried or not is_fully_parsed(rule_set)

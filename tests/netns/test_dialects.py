@@ -1,4 +1,4 @@
-"""Where flows land under linkerd's and Kuma's words, with real sockets: what their own rules do with these flows."""
+"""Check with real sockets that translated Linkerd and Kuma settings route traffic as those meshes' own rules do."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ KUMA: dict[str, Any] = {
         "vnet": {"networks": ["vm0:10.79.0.0/24", "vm0:fd79::/64"]},
     }
 }
-BOTH = (
+COMMON_FLOWS = (
     ("client", "pod", 80, {}, "inbound-proxy"),
     ("client", "pod", 443, {}, "application"),
     ("second-client", "second-pod", 80, {}, "application"),
@@ -43,7 +43,7 @@ BOTH = (
 )
 FLOWS = {
     "linkerd": (
-        *BOTH,
+        *COMMON_FLOWS,
         ("client", "pod", 9090, {}, "application"),
         ("client", "pod", 15008, {}, "inbound-proxy"),
         ("pod", "remote", 80, {"uid": 2102}, "remote"),
@@ -51,7 +51,7 @@ FLOWS = {
         ("pod", "resolver", 53, {"transport": "udp"}, "remote"),
     ),
     "kuma": (
-        *BOTH,
+        *COMMON_FLOWS,
         ("client", "pod", 9090, {}, "inbound-proxy"),
         ("pod", "remote", 80, {"uid": 5678}, "remote"),
         ("pod", "pod", 80, {"uid": 5678}, "inbound-proxy"),
@@ -69,7 +69,7 @@ FLOWS = {
 }
 
 
-def spec_of(dialect: str) -> Spec:
+def translated_spec(dialect: str) -> Spec:
     return linkerd.translate(LINKERD.split()).spec if dialect == "linkerd" else kuma.translate(KUMA).spec
 
 
@@ -77,14 +77,16 @@ def spec_of(dialect: str) -> Spec:
 @pytest.mark.parametrize("dialect", FLOWS)
 def test_flows(pod: Pod, listeners: Listeners, dialect: str, backend: str) -> None:
     pod.second()
-    places = {"client": pod.client, "second-client": pod.client, "pod": pod.pod, "guest": pod.guest()}
+    namespaces = {"client": pod.client, "second-client": pod.client, "pod": pod.pod, "guest": pod.guest()}
     with Session(namespace_ref(pod.name), backend) as session:
-        session.apply(spec_of(dialect))
-    wrong = []
+        session.apply(translated_spec(dialect))
+    mismatches = []
     for family in (4, 6):
-        for sender, to, port, how, lands in FLOWS[dialect]:
-            given = {key: ADDRESSES[item][family] if key == "source" else item for key, item in how.items()}
-            found, _ = call(places[sender], family, ADDRESSES[to][family], port, **given)
-            if found != lands:
-                wrong.append(f"IPv{family} {sender} > {to}:{port} {how}: {found}, not {lands}")
-    assert not wrong, "\n".join(wrong)
+        for sender, destination, port, options, expected in FLOWS[dialect]:
+            kwargs = {key: ADDRESSES[value][family] if key == "source" else value for key, value in options.items()}
+            actual, _ = call(namespaces[sender], family, ADDRESSES[destination][family], port, **kwargs)
+            if actual != expected:
+                mismatches.append(
+                    f"IPv{family} {sender} > {destination}:{port} {options}: got {actual}, expected {expected}"
+                )
+    assert not mismatches, "\n".join(mismatches)

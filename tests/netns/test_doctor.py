@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
 SETTINGS = fuzz.Settings(False, False, 0, True, True)
 SPEC = "apiVersion: meshnet/v1\nkind: Interception\nname: web\nfamilies: [ipv4, ipv6]\ninbound: {mode: tproxy}\n"
-FLOWS = 40
-NAMES = ("basic-exclude-nic.golden", "tproxy.golden", "ipnets.golden", "inbound-ports-tproxy.golden")
+FLOW_COUNT = 40
+GOLDEN_FILES = ("basic-exclude-nic.golden", "tproxy.golden", "ipnets.golden", "inbound-ports-tproxy.golden")
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_shadowed_rule_in_meshnet_table(pod: Pod, spec_file: str) -> None:
 
     def unreachable() -> list[dict[str, Any]]:
         findings = meshnet("doctor", *netns_option, "--thorough", "-o", "json").data["findings"]
-        return [one for one in findings if one["severity"] == "note"]
+        return [finding for finding in findings if finding["severity"] == "note"]
 
     meshnet("apply", spec_file, *netns_option, "--backend", "nftables")
     run(pod.pod, "nft", "add rule inet meshnet nat_out ip daddr 10.9.9.9 return")
@@ -84,22 +84,22 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
 
 def load(world: World, rules: RuleSet) -> None:
     present = {table.name for table in rules.tables}
-    emptied = "".join(f"*{table}\nCOMMIT\n" for table in randomrules.TABLES if table not in present)
-    world.setup(SETTINGS, emptied + format_rule_set(rules))
+    empty_tables = "".join(f"*{table}\nCOMMIT\n" for table in randomrules.TABLES if table not in present)
+    world.setup(SETTINGS, empty_tables + format_rule_set(rules))
 
 
 @pytest.mark.conformance
-@pytest.mark.parametrize("name", sample(NAMES, every=2))
+@pytest.mark.parametrize("name", sample(GOLDEN_FILES, every=2))
 def test_unreachable_rules_never_match_in_kernel(world: World, name: str) -> None:
     """Random packets never match the unreachable rules, and deleting those rules changes no packet's outcome."""
     rules = dict(goldens())[name]
     unreachable_rules = [
-        item for item in find_unreachable_rules(rules, [world.host(SETTINGS)]) if not item.undecided_reason
+        rule for rule in find_unreachable_rules(rules, [world.host(SETTINGS)]) if not rule.undecided_reason
     ]
-    assert any(item.shadowed_by for item in unreachable_rules)
-    positions = {(item.position.table, item.position.chain, item.position.number) for item in unreachable_rules}
-    seed = random.Random(name)
-    flows = [fuzz.random_flow(seed, 4, 0) for _ in range(FLOWS)]
+    assert any(rule.shadowed_by for rule in unreachable_rules)
+    positions = {(rule.position.table, rule.position.chain, rule.position.number) for rule in unreachable_rules}
+    rng = random.Random(name)
+    flows = [fuzz.random_flow(rng, 4, 0) for _ in range(FLOW_COUNT)]
     outcomes = []
     load(world, rules)
     for flow in flows:
@@ -107,15 +107,15 @@ def test_unreachable_rules_never_match_in_kernel(world: World, name: str) -> Non
         landed = world.send(replace(flow, source_port=world.port))
         assert not positions & {hit[:3] for hit in landed.hits}
         outcomes.append(packet_outcome(landed))
-    shorter = rules
+    pruned = rules
     for table, chain, number in sorted(positions, reverse=True):
-        tables = [one.name for one in shorter.tables]
-        chains = [one.name for one in shorter.tables[tables.index(table)].chains]
-        shorter = without(shorter, tables.index(table), chains.index(chain), number - 1)
-    load(world, shorter)
-    for flow, end in zip(flows, outcomes, strict=True):
+        tables = [candidate.name for candidate in pruned.tables]
+        chains = [candidate.name for candidate in pruned.tables[tables.index(table)].chains]
+        pruned = without(pruned, tables.index(table), chains.index(chain), number - 1)
+    load(world, pruned)
+    for flow, outcome in zip(flows, outcomes, strict=True):
         world.port += 1
-        assert packet_outcome(world.send(replace(flow, source_port=world.port))) == end, str(flow)
+        assert packet_outcome(world.send(replace(flow, source_port=world.port))) == outcome, str(flow)
 
 
 def packet_outcome(landed: fuzz.Landed) -> tuple[object, ...]:

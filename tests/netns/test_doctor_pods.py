@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from tests.netns.pods import Pod
 
-HEAD = "apiVersion: meshnet/v1\nkind: Interception\nfamilies: [ipv4, ipv6]\n"
-ISTIO = f"{HEAD}profile: istio\ninbound: {{mode: redirect, originalSource: false}}\n"
-REDIRECT = f"{HEAD}inbound: {{mode: redirect, originalSource: false}}\n"
-TPROXY = f"{HEAD}inbound: {{mode: tproxy}}\n"
+SPEC_HEADER = "apiVersion: meshnet/v1\nkind: Interception\nfamilies: [ipv4, ipv6]\n"
+ISTIO = f"{SPEC_HEADER}profile: istio\ninbound: {{mode: redirect, originalSource: false}}\n"
+REDIRECT = f"{SPEC_HEADER}inbound: {{mode: redirect, originalSource: false}}\n"
+TPROXY = f"{SPEC_HEADER}inbound: {{mode: tproxy}}\n"
 
 
 class Sidecar(Servers):
@@ -40,10 +40,10 @@ class Sidecar(Servers):
     def set_up(self, spec: str = ISTIO, *, backend: str = "auto") -> None:
         meshnet.apply(load_text(spec, ""), netns=self.pod.name, backend=backend)  # type: ignore[arg-type]
 
-    def application(self, uid: int = 1000) -> None:
+    def start_application(self, uid: int = 1000) -> None:
         self.start("webapp", uid, 8080)
 
-    def envoy(self, uid: int = 1337, *ports: int, **options: object) -> None:
+    def start_envoy(self, uid: int = 1337, *ports: int, **options: object) -> None:
         self.start("envoy", uid, *(ports or (15001, 15006)), **options)  # type: ignore[arg-type]
 
     def findings(self, *severities: str, **options: object) -> dict[str, str]:
@@ -65,10 +65,10 @@ def sidecar(pod: Pod) -> Iterator[Sidecar]:
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 @pytest.mark.parametrize("spec", [REDIRECT, TPROXY])
-def test_a_healthy_pod_of_meshnet(sidecar: Sidecar, spec: str, backend: str) -> None:
+def test_healthy_meshnet_pod(sidecar: Sidecar, spec: str, backend: str) -> None:
     sidecar.set_up(spec, backend=backend)
-    sidecar.application()
-    sidecar.envoy(transparent=True, net_admin=True)
+    sidecar.start_application()
+    sidecar.start_envoy(transparent=True, net_admin=True)
     before = snapshot(sidecar.pod.pod)
     diagnosis = meshnet.doctor(netns=sidecar.pod.name)
     assert diagnosis.healthy, str(diagnosis)
@@ -78,33 +78,33 @@ def test_a_healthy_pod_of_meshnet(sidecar: Sidecar, spec: str, backend: str) -> 
     assert snapshot(sidecar.pod.pod) == before
 
 
-def test_a_healthy_pod_of_istio(sidecar: Sidecar) -> None:
+def test_healthy_istio_pod(sidecar: Sidecar) -> None:
     sidecar.set_up()
-    sidecar.application()
-    sidecar.envoy()
+    sidecar.start_application()
+    sidecar.start_envoy()
     diagnosis = meshnet.doctor(netns=sidecar.pod.name)
     assert str(diagnosis).split("\n\n")[0] == f"{sidecar.pod.name}: Istio sidecar, REDIRECT, proxy envoy (uid 1337)"
     assert diagnosis.healthy, str(diagnosis)
 
 
 def test_a_pod_without_a_mesh(sidecar: Sidecar) -> None:
-    sidecar.application()
+    sidecar.start_application()
     diagnosis = meshnet.doctor(netns=sidecar.pod.name)
     assert (len(diagnosis), diagnosis.setup) == (0, "")
 
 
 def test_the_proxy_listens_on_another_port(sidecar: Sidecar) -> None:
     sidecar.set_up()
-    sidecar.application()
-    sidecar.envoy(1337, 15001, 15016)
+    sidecar.start_application()
+    sidecar.start_envoy(1337, 15001, 15016)
     text = sidecar.findings()["wrong-port"]
     assert "15006" in text and "15016" in text and "envoy" in text
 
 
 def test_the_proxy_is_stopped(sidecar: Sidecar) -> None:
     sidecar.set_up()
-    sidecar.application()
-    sidecar.envoy()
+    sidecar.start_application()
+    sidecar.start_envoy()
     assert not sidecar.findings()
     sidecar.stop(1)
     assert set(sidecar.findings()) == {"no-proxy"}
@@ -112,48 +112,48 @@ def test_the_proxy_is_stopped(sidecar: Sidecar) -> None:
 
 def test_the_proxy_listens_on_loopback_only(sidecar: Sidecar) -> None:
     sidecar.set_up()
-    sidecar.envoy(addresses=("127.0.0.1", "::1"))
+    sidecar.start_envoy(addresses=("127.0.0.1", "::1"))
     assert set(sidecar.findings()) == {"listener-address"}, "outbound traffic is redirected to 127.0.0.1, which is fine"
 
 
 def test_the_proxy_listens_for_one_family_only(sidecar: Sidecar) -> None:
     sidecar.set_up()
-    sidecar.envoy(addresses=("0.0.0.0",))
+    sidecar.start_envoy(addresses=("0.0.0.0",))
     assert set(sidecar.findings()) == {"listener-family"}
 
 
 def test_listener_is_not_transparent(sidecar: Sidecar) -> None:
     sidecar.set_up(TPROXY)
-    sidecar.envoy(net_admin=True)
+    sidecar.start_envoy(net_admin=True)
     assert set(sidecar.findings()) == {"not-transparent"}
 
 
 def test_the_proxy_lacks_a_capability(sidecar: Sidecar) -> None:
-    sidecar.set_up(f"{HEAD}inbound: {{mode: redirect}}\n")
-    sidecar.envoy()
+    sidecar.set_up(f"{SPEC_HEADER}inbound: {{mode: redirect}}\n")
+    sidecar.start_envoy()
     assert set(sidecar.findings()) == {"no-net-admin"}
 
 
 def test_the_proxy_runs_as_root(sidecar: Sidecar) -> None:
     sidecar.set_up()
-    sidecar.application()
-    sidecar.envoy(0)
+    sidecar.start_application()
+    sidecar.start_envoy(0)
     text = sidecar.findings()["loop"]
     assert "uid 0" in text and "uid 1337" in text
 
 
 def test_application_runs_as_proxy_user(sidecar: Sidecar) -> None:
     sidecar.set_up()
-    sidecar.application(1337)
-    sidecar.envoy()
+    sidecar.start_application(1337)
+    sidecar.start_envoy()
     findings = sidecar.findings()
     assert set(findings) == {"bypass"} and "webapp" in findings["bypass"]
 
 
 def test_exempt_group_is_only_supplementary(sidecar: Sidecar) -> None:
     sidecar.set_up()
-    sidecar.application()
-    sidecar.envoy(200, groups=(1337,))
+    sidecar.start_application()
+    sidecar.start_envoy(200, groups=(1337,))
     assert "supplementary" in sidecar.findings()["loop"]
 
 
@@ -170,14 +170,14 @@ def envoy_config(path: Path, mark: int) -> str:
 
 def test_envoy_sets_another_mark(sidecar: Sidecar, tmp_path: Path) -> None:
     sidecar.set_up(TPROXY)
-    sidecar.envoy(transparent=True, net_admin=True)
+    sidecar.start_envoy(transparent=True, net_admin=True)
     assert "0x53a" in sidecar.findings(envoy_config=envoy_config(tmp_path / "dump", 1338))["envoy-mark"]
     assert not sidecar.findings(envoy_config=envoy_config(tmp_path / "dump", 1337))
 
 
 def test_duplicate_policy_rules(sidecar: Sidecar) -> None:
     sidecar.set_up(TPROXY)
-    sidecar.envoy(transparent=True, net_admin=True)
+    sidecar.start_envoy(transparent=True, net_admin=True)
     for _ in range(3):
         run(sidecar.pod.pod, "ip", "rule", "add", "fwmark", "0x7", "lookup", "77")
     assert not sidecar.findings()
@@ -185,9 +185,9 @@ def test_duplicate_policy_rules(sidecar: Sidecar) -> None:
 
 
 def test_a_policy_rule_without_a_mask(sidecar: Sidecar) -> None:
-    """kube-proxy's rules and others set further bits."""
+    """An unmasked policy rule stops matching once another program, such as kube-proxy, sets more mark bits."""
     sidecar.set_up(TPROXY)
-    sidecar.envoy(transparent=True, net_admin=True)
+    sidecar.start_envoy(transparent=True, net_admin=True)
     pod = sidecar.pod.pod
     run(pod, "ip", "rule", "del", "priority", "109")
     run(pod, "ip", "rule", "add", "fwmark", "0x539", "lookup", "133")
@@ -196,16 +196,16 @@ def test_a_policy_rule_without_a_mask(sidecar: Sidecar) -> None:
     assert "the reply has mark 0x4539 but the policy rule matches 0x539" in sidecar.findings()["lost-reply"]
 
 
-def test_a_lost_policy_rule(sidecar: Sidecar) -> None:
+def test_missing_policy_rule(sidecar: Sidecar) -> None:
     sidecar.set_up(TPROXY)
-    sidecar.envoy(transparent=True, net_admin=True)
+    sidecar.start_envoy(transparent=True, net_admin=True)
     run(sidecar.pod.pod, "ip", "rule", "del", "priority", "109")
     assert "ip -4 rule add fwmark 0x539/0xfff lookup 133" in sidecar.findings()["no-policy-rule"]
 
 
 def test_a_sysctl_that_breaks_tproxy(sidecar: Sidecar) -> None:
     sidecar.set_up(TPROXY)
-    sidecar.envoy(transparent=True, net_admin=True)
+    sidecar.start_envoy(transparent=True, net_admin=True)
     links.write_sysctl(sidecar.pod.pod, "net.ipv4.conf.all.src_valid_mark", 1)
     text = sidecar.findings()["dropped"]
     assert "martian source" in text
@@ -214,7 +214,7 @@ def test_a_sysctl_that_breaks_tproxy(sidecar: Sidecar) -> None:
 
 def test_a_proxy_that_listens_for_outbound_traffic_only(sidecar: Sidecar) -> None:
     sidecar.set_up()
-    sidecar.envoy(1337, 15001)
+    sidecar.start_envoy(1337, 15001)
     assert set(sidecar.findings()) == {"no-listener"}
 
 
@@ -242,7 +242,7 @@ def test_healthy_pods_of_other_meshes(sidecar: Sidecar, name: str, variant: str)
             run(pod, "ip", family, "route", "add", "local", "default", "dev", "lo", "table", "100")
     else:
         sidecar.start("linkerd2-proxy", uid, *ports)
-    sidecar.application()
+    sidecar.start_application()
     if name == "Istio ambient":  # its proxy is in another pod, and only its sockets are here
         with ExternalListeners(pod, *ports):
             diagnosis = meshnet.doctor(netns=sidecar.pod.name)
@@ -254,27 +254,27 @@ def test_healthy_pods_of_other_meshes(sidecar: Sidecar, name: str, variant: str)
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("variant", ["nft", "legacy"])
-def test_a_healthy_pod_of_kuma(sidecar: Sidecar, variant: str) -> None:
-    folder = conformance.FOLDER / "iptables-save"
+def test_healthy_kuma_pod(sidecar: Sidecar, variant: str) -> None:
+    directory = conformance.FOLDER / "iptables-save"
     for tool in ("iptables", "ip6tables"):
-        text = (folder / f"kuma-ubuntu-24-04.{tool}.txt").read_text().replace("ifPlaceholder", "lo")
+        text = (directory / f"kuma-ubuntu-24-04.{tool}.txt").read_text().replace("ifPlaceholder", "lo")
         run(sidecar.pod.pod, f"{tool}-{variant}-restore", text=text)
-    sidecar.application()
+    sidecar.start_application()
     sidecar.start("kuma-dp", 5678, 15001, 15006)
     diagnosis = meshnet.doctor(netns=sidecar.pod.name)
     assert diagnosis.healthy, str(diagnosis)
     assert diagnosis.setup == "Kuma, REDIRECT, proxy kuma-dp (uid 5678)"
 
 
-def test_explain_says_that_nothing_listens(sidecar: Sidecar) -> None:
+def test_explain_reports_missing_listener(sidecar: Sidecar) -> None:
     sidecar.set_up()
     packet = meshnet.Packet(dport=8080)
     assert "nothing listens on port 15006" in meshnet.explain(packet=packet, netns=sidecar.pod.name).notes[-1]
-    sidecar.envoy()
+    sidecar.start_envoy()
     assert not meshnet.explain(packet=packet, netns=sidecar.pod.name).notes
 
 
-NATIVE = """
+ISTIO_NFT_RULES = """
 table inet istio-proxy-nat {
     chain prerouting { type nat hook prerouting priority -100; meta l4proto tcp counter jump istio-inbound; }
     chain output { type nat hook output priority -100; counter jump istio-output; }
@@ -288,10 +288,10 @@ table inet istio-proxy-nat {
 """
 
 
-def test_istio_with_tables_of_nftables(sidecar: Sidecar) -> None:
-    run(sidecar.pod.pod, "nft", "-f", "-", text=NATIVE)
-    sidecar.application()
-    sidecar.envoy()
+def test_istio_with_native_nftables(sidecar: Sidecar) -> None:
+    run(sidecar.pod.pod, "nft", "-f", "-", text=ISTIO_NFT_RULES)
+    sidecar.start_application()
+    sidecar.start_envoy()
     diagnosis = meshnet.doctor(netns=sidecar.pod.name)
     assert diagnosis.healthy, str(diagnosis)
     assert diagnosis.setup == "Istio sidecar with nftables, REDIRECT, proxy envoy (uid 1337)"
@@ -299,7 +299,7 @@ def test_istio_with_tables_of_nftables(sidecar: Sidecar) -> None:
 
 def test_unparsed_table_may_redirect(sidecar: Sidecar) -> None:
     run(sidecar.pod.pod, "nft", "add table inet mesh")
-    sidecar.envoy()
+    sidecar.start_envoy()
     assert "table inet mesh, which may still redirect it" in sidecar.findings("warning")["not-redirected"]
 
 
@@ -322,7 +322,7 @@ class ExternalListeners:
 
 def test_a_rule_before_the_jump(sidecar: Sidecar) -> None:
     sidecar.set_up()
-    sidecar.envoy()
+    sidecar.start_envoy()
     run(sidecar.pod.pod, "iptables", "-t", "nat", "-I", "OUTPUT", "-p", "tcp", "-j", "ACCEPT")
     text = sidecar.findings()["earlier-rule"]
     assert f"ip netns exec {sidecar.pod.name} iptables -t nat -D OUTPUT 1" in text
@@ -330,19 +330,19 @@ def test_a_rule_before_the_jump(sidecar: Sidecar) -> None:
 
 def test_one_family_is_redirected(sidecar: Sidecar) -> None:
     sidecar.set_up(ISTIO.replace(", ipv6", ""))
-    sidecar.envoy()
+    sidecar.start_envoy()
     assert set(sidecar.findings()) == {"one-family"}
 
 
 def test_no_rules_at_all(sidecar: Sidecar) -> None:
-    sidecar.application()
-    sidecar.envoy()
+    sidecar.start_application()
+    sidecar.start_envoy()
     assert set(sidecar.findings()) == {"not-redirected"}
 
 
-def test_half_a_rule_set(sidecar: Sidecar) -> None:
+def test_outbound_rules_are_missing(sidecar: Sidecar) -> None:
     sidecar.set_up()
-    sidecar.envoy()
+    sidecar.start_envoy()
     for tool in ("iptables", "ip6tables"):
         run(sidecar.pod.pod, tool, "-t", "nat", "-F", "OUTPUT")
     assert "outbound traffic" in sidecar.findings()["half-rules"]
@@ -350,7 +350,7 @@ def test_half_a_rule_set(sidecar: Sidecar) -> None:
 
 def test_rules_on_two_backends(sidecar: Sidecar) -> None:
     sidecar.set_up(backend="iptables-nft")
-    sidecar.envoy()
+    sidecar.start_envoy()
     run(sidecar.pod.pod, "iptables-legacy", "-t", "nat", "-A", "PREROUTING", "-p", "tcp", "-j", "REDIRECT")
     assert "two-backends" in sidecar.findings("warning")
 
@@ -358,24 +358,24 @@ def test_rules_on_two_backends(sidecar: Sidecar) -> None:
 def test_interface_excluded_in_one_table_only(sidecar: Sidecar) -> None:
     sidecar.pod.second()
     sidecar.set_up(TPROXY)
-    sidecar.envoy(transparent=True, net_admin=True)
+    sidecar.start_envoy(transparent=True, net_admin=True)
     run(sidecar.pod.pod, "iptables", "-t", "nat", "-I", "PREROUTING", "-i", "eth1", "-j", "RETURN")
     assert "eth1" in sidecar.findings()["half-excluded"]
 
 
 def test_foreign_marks_are_overwritten(sidecar: Sidecar) -> None:
     sidecar.set_up(f"{TPROXY}marks: {{mask: 0xffffffff}}\n")
-    sidecar.envoy(transparent=True, net_admin=True)
+    sidecar.start_envoy(transparent=True, net_admin=True)
     run(sidecar.pod.pod, "iptables", "-N", "KUBE-FIREWALL")
     assert "kube-proxy" in sidecar.findings("warning")["mark-collision"]
 
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 @pytest.mark.parametrize("spec", [REDIRECT, TPROXY])
-def test_verify_beside_a_running_proxy(sidecar: Sidecar, spec: str, backend: str) -> None:
+def test_verify_with_a_running_proxy(sidecar: Sidecar, spec: str, backend: str) -> None:
     sidecar.set_up(spec, backend=backend)
-    sidecar.application()
-    sidecar.envoy(transparent=True, net_admin=True)
+    sidecar.start_application()
+    sidecar.start_envoy(transparent=True, net_admin=True)
     before = snapshot(sidecar.pod.pod)
     result = meshnet.verify(load_text(spec, ""), netns=sidecar.pod.name)
     assert result.ok, str(result)
@@ -383,9 +383,9 @@ def test_verify_beside_a_running_proxy(sidecar: Sidecar, spec: str, backend: str
     assert snapshot(sidecar.pod.pod) == before
 
 
-def test_verify_sees_that_the_proxy_listens_elsewhere(sidecar: Sidecar) -> None:
+def test_verify_detects_wrong_proxy_port(sidecar: Sidecar) -> None:
     sidecar.set_up(REDIRECT)
-    sidecar.envoy(1337, 15001, 15016)
+    sidecar.start_envoy(1337, 15001, 15016)
     result = meshnet.verify(load_text(REDIRECT, ""), netns=sidecar.pod.name)
     assert not result.ok
     assert {probe.seen for probe in result.probes if not probe.ok} == {"refused: nothing listens on port 15006"}

@@ -15,7 +15,7 @@ from tests.netns.specs import pod_spec
 if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
 
-ENDING = (
+TERMINATING_RULES = (
     "-p tcp -j ACCEPT",
     "-j RETURN",
     "-p tcp -j REDIRECT --to-ports 9",
@@ -23,8 +23,8 @@ ENDING = (
     "-j KUBE-SERVICES",
     "-g EMPTY",
 )
-GOING_ON = ("-j LOG", "-p tcp -j MARK --set-xmark 0x4000/0x4000", "-j EMPTY", "-p tcp")
-NEIGHBOURS = """\
+NON_TERMINATING_RULES = ("-j LOG", "-p tcp -j MARK --set-xmark 0x4000/0x4000", "-j EMPTY", "-p tcp")
+FOREIGN_CHAINS = """\
 *nat
 :KUBE-SERVICES - [0:0]
 :KUBE-SVC-X - [0:0]
@@ -36,7 +36,7 @@ COMMIT
 """
 
 
-def insert(namespace: Namespace, backend: str, rule: str, verb: str = "-I") -> None:
+def edit_output_chain(namespace: Namespace, backend: str, rule: str, verb: str = "-I") -> None:
     foreign.restore(namespace, backend, 4, f"*nat\n{verb} OUTPUT {rule}\nCOMMIT\n")
 
 
@@ -44,32 +44,32 @@ def insert(namespace: Namespace, backend: str, rule: str, verb: str = "-I") -> N
 @pytest.mark.parametrize("profile", ["meshnet", "istio"])
 def test_foreign_rule_inserted_first(namespace: Namespace, backend: str, profile: str) -> None:
     """The istio profile appends its rules unless the caller sets ``insert_first``, as the CNI plugin does."""
-    foreign.restore(namespace, backend, 4, NEIGHBOURS)
-    insert(namespace, backend, ENDING[0], "-A")
+    foreign.restore(namespace, backend, 4, FOREIGN_CHAINS)
+    edit_output_chain(namespace, backend, TERMINATING_RULES[0], "-A")
     desired = pod_spec("redirect", more=f"profile: {profile}\n", source=False)
     with Session(namespace_ref(namespace.ref.text), backend, insert_first=True) as session:  # type: ignore[arg-type]
         session.apply(desired)
         applied = snapshot(namespace)
-        assert session.changes(desired).differences == (), "ours went ahead of what was there"
-        for rule in GOING_ON:
-            insert(namespace, backend, rule)
+        assert session.changes(desired).differences == (), "meshnet's rule comes before the existing one"
+        for rule in NON_TERMINATING_RULES:
+            edit_output_chain(namespace, backend, rule)
             assert session.changes(desired).differences == (), rule
-            insert(namespace, backend, rule, "-D")
-        for rule in ENDING:
-            insert(namespace, backend, rule)
+            edit_output_chain(namespace, backend, rule, "-D")
+        for rule in TERMINATING_RULES:
+            edit_output_chain(namespace, backend, rule)
             (line,) = session.changes(desired).differences
             assert line.startswith("+ iptables -t nat -I OUTPUT 1 ") and line.endswith(f" # now after: {rule}")
             session.apply(desired)
             assert session.changes(desired).differences == (), rule
-            insert(namespace, backend, rule, "-D")
+            edit_output_chain(namespace, backend, rule, "-D")
             assert snapshot(namespace) == applied
 
 
 def test_istio_profile_appends_by_default(namespace: Namespace) -> None:
-    insert(namespace, "iptables-nft", ENDING[0], "-A")
+    edit_output_chain(namespace, "iptables-nft", TERMINATING_RULES[0], "-A")
     desired = pod_spec("redirect", more="profile: istio\n", source=False)
     with Session(namespace_ref(namespace.ref.text), "iptables-nft") as session:
         session.apply(desired)
         assert session.changes(desired).empty
     rules = [line for line in run(namespace, "iptables-nft-save").splitlines() if line.startswith("-A OUTPUT")]
-    assert rules[0] == f"-A OUTPUT {ENDING[0]}" and len(rules) > 1
+    assert rules[0] == f"-A OUTPUT {TERMINATING_RULES[0]}" and len(rules) > 1

@@ -30,8 +30,8 @@ def test_iptables_round_trip(namespace: Namespace, variant: str, family: int) ->
     rows = [(match, Return(), "mangle") for row_family, match, syntax, _ in ROWS if syntax and row_family == family]
     rows += [((), target, table) for target, table, syntax, _ in TARGETS if syntax and family == 4]
     for match, target, table in rows:
-        item = match or target
-        matches = (*required_matches(item, family), *((match,) if match else ()))
+        extension = match or target
+        matches = (*required_matches(extension, family), *((match,) if match else ()))
         (text,) = format_rules(matches, target, "", family)  # type: ignore[arg-type]
         texts[table] += f"-A test_chain {text}\n"
         expected[table].append((set(matches), target))
@@ -52,7 +52,7 @@ def test_iptables_round_trip(namespace: Namespace, variant: str, family: int) ->
             for actual_rule, expected_rule in zip(actual, expected[table.name], strict=True):
                 # -L leaves out the name of a hashlimit.
                 assert actual_rule == expected_rule or (
-                    option == "-nvL" and any(isinstance(item, HashLimit) for item in expected_rule[0])
+                    option == "-nvL" and any(isinstance(extension, HashLimit) for extension in expected_rule[0])
                 ), option
 
 
@@ -63,8 +63,8 @@ def test_nft_round_trip(namespace: Namespace) -> None:
         text = ""
         expected = []
         for number, (match, target, table, syntax) in enumerate(rows):
-            item = match or target
-            prefix = "meta l4proto tcp " if TCP in required_matches(item, family) else ""
+            extension = match or target
+            prefix = "meta l4proto tcp " if TCP in required_matches(extension, family) else ""
             rule = f"{prefix}{syntax} counter return" if match else f"{prefix}counter {syntax}"
             text += f"chain c{number} {{\ntype {HOOKS[table]};\n{rule}\n}}\n"
             expected.append((match, target))

@@ -9,7 +9,7 @@ from meshnet.rules.iptables import parse_iptables
 from meshnet.simulate.walk import Pod
 from tests.netns import fuzz, randomrules
 
-SEED, FLOWS = 1, 340
+SEED, FLOW_COUNT = 1, 340
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -17,7 +17,7 @@ SEED, FLOWS = 1, 340
 def test_simulator_and_kernel_agree(backend: str, family: int) -> None:
     mismatches = [
         f"{rules}\n{flow!r}\n{description}"
-        for rules, flow, description in fuzz.find_disagreements(SEED, family, backend, FLOWS)
+        for rules, flow, description in fuzz.find_disagreements(SEED, family, backend, FLOW_COUNT)
     ]
     assert not mismatches, "\n\n".join(mismatches[:3])
 
@@ -32,7 +32,9 @@ def test_a_wrong_prediction_would_be_noticed() -> None:
             [parse_iptables("*nat\n-A PREROUTING -p tcp -j REDIRECT --to-ports 15001\nCOMMIT\n", 4)],
             world.host(settings),
         )
-        flow = fuzz.Flow("in", 4, "tcp", _number(randomrules.CLIENT[4][0]), _number(randomrules.POD[4][0]), 80, "eth0")
+        flow = fuzz.Flow(
+            "in", 4, "tcp", _parse_ip(randomrules.CLIENT[4][0]), _parse_ip(randomrules.POD[4][0]), 80, "eth0"
+        )
         description = fuzz.disagreement(world, pod, flow)
         assert "tcp 15001 *" in description and "tcp 15006" in description
     finally:
@@ -40,5 +42,5 @@ def test_a_wrong_prediction_would_be_noticed() -> None:
     assert isinstance(world.host(settings).listeners[0], Listener)
 
 
-def _number(text: str) -> int:
+def _parse_ip(text: str) -> int:
     return fuzz.parse_address(text)[1]

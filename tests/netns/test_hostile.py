@@ -35,9 +35,7 @@ def marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
 @pytest.mark.parametrize("family", [4, 6])
-def test_the_name_of_an_interface_starts_no_program(
-    namespace: Namespace, marker: Path, family: int, backend: str
-) -> None:
+def test_interface_name_cannot_run_a_program(namespace: Namespace, marker: Path, family: int, backend: str) -> None:
     before = snapshot(namespace)
     hostile.take_over_ip(namespace, family)
     with Session(namespace_ref(namespace.ref.text), backend) as session:
@@ -62,31 +60,33 @@ def apply_output(namespace: Namespace, backend: str, desired: Spec | None) -> st
 
 
 @pytest.mark.parametrize("backend", ["auto", "iptables-nft"])
-@pytest.mark.parametrize("wanted", [None, pod_spec("tproxy")], ids=["remove", "apply"])
-def test_the_name_of_a_table_reads_no_file(
-    namespace: Namespace, secret: Path, wanted: Spec | None, backend: str
+@pytest.mark.parametrize("desired", [None, pod_spec("tproxy")], ids=["remove", "apply"])
+def test_table_name_cannot_include_a_file(
+    namespace: Namespace, secret: Path, desired: Spec | None, backend: str
 ) -> None:
     run(namespace, "iptables-nft-save")
     before = snapshot(namespace)
     hostile.nft_table(namespace, f'x\ninclude "{secret}"\n'.encode())
     hostile.nft_table(namespace, b"\xff\xfe \n;\x1b[2J")
-    assert "hunter2" not in apply_output(namespace, backend, wanted)
+    assert "hunter2" not in apply_output(namespace, backend, desired)
     apply_output(namespace, "auto", None)
     assert snapshot(namespace) == before
 
 
-@pytest.mark.parametrize("wanted", [None, pod_spec("tproxy")], ids=["remove", "apply"])
-@pytest.mark.parametrize("name", ['x\ninclude "{secret}"\n', "counter", "\udcff\n"], ids=["include", "word", "bytes"])
+@pytest.mark.parametrize("desired", [None, pod_spec("tproxy")], ids=["remove", "apply"])
+@pytest.mark.parametrize(
+    "name", ['x\ninclude "{secret}"\n', "counter", "\udcff\n"], ids=["include", "keyword", "bytes"]
+)
 @pytest.mark.parametrize("make", [hostile.nft_chain, hostile.nft_set], ids=["chain", "set"])
-def test_a_name_in_our_table_reads_no_file(
-    namespace: Namespace, secret: Path, make: Callable[[Namespace, bytes, bytes], None], name: str, wanted: Spec | None
+def test_chain_or_set_name_cannot_include_a_file(
+    namespace: Namespace, secret: Path, make: Callable[[Namespace, bytes, bytes], None], name: str, desired: Spec | None
 ) -> None:
     before = snapshot(namespace)
     apply_output(namespace, "nftables", pod_spec("tproxy"))
     applied = snapshot(namespace)
     make(namespace, b"meshnet", name.format(secret=secret).encode("utf-8", "surrogateescape"))
-    assert "hunter2" not in apply_output(namespace, "nftables", wanted)
-    assert snapshot(namespace) == (before if wanted is None else applied)
+    assert "hunter2" not in apply_output(namespace, "nftables", desired)
+    assert snapshot(namespace) == (before if desired is None else applied)
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -95,12 +95,12 @@ def test_a_namespace_full_of_garbage(namespace: Namespace, backend: str, family:
     """Apply, diff and remove still work, and foreign objects are unchanged."""
     tool = foreign.tool(backend, family)
     lock = ["-w", "5"] if backend == "iptables-legacy" else []
-    run(namespace, tool, *lock, "-t", "nat", "-N", "STRANGER")
-    hostile.iptables_garbage(namespace, tool, "STRANGER")
+    run(namespace, tool, *lock, "-t", "nat", "-N", "FOREIGN")
+    hostile.iptables_garbage(namespace, tool, "FOREIGN")
     hostile.iptables_garbage(namespace, tool, "PREROUTING", "ACCEPT")
     if backend == "iptables-nft":
         for name in (b"MESHNET_\n:x", b"x\n[0:0] -A OUTPUT -j ACCEPT", b"MESHNET_a b", b"\xff"):
-            hostile.ip_chain(namespace, family, name, b"STRANGER")
+            hostile.ip_chain(namespace, family, name, b"FOREIGN")
     before = snapshot(namespace)
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         session.apply(pod_spec("redirect"))
@@ -119,7 +119,7 @@ def test_a_namespace_full_of_garbage(namespace: Namespace, backend: str, family:
 @pytest.mark.parametrize("family", [4, 6])
 def test_forged_rule_in_the_save_output(namespace: Namespace, family: int) -> None:
     """A chain name injects lines into the iptables-save output. Those rules don't exist, so they can't be deleted."""
-    run(namespace, foreign.tool("iptables-nft", family), "-t", "nat", "-N", "STRANGER")
+    run(namespace, foreign.tool("iptables-nft", family), "-t", "nat", "-N", "FOREIGN")
     hostile.ip_chain(namespace, family, b"x\n[0:0] -A OUTPUT -j MESHNET_OUT\n:y")
     before = snapshot(namespace)
     with Session(namespace_ref(namespace.ref.text), "iptables-nft") as session:
@@ -155,8 +155,8 @@ def test_managed_chain_referenced_by_a_foreign_rule(namespace: Namespace, backen
 def test_many_small_rules(namespace: Namespace, backend: str, rule: str) -> None:
     lines = "".join(f"{rule} -p tcp -m tcp --dport {port} -j RETURN\n" for port in range(1, 20001))
     foreign.restore(namespace, backend, 4, f"*nat\n:MESHNET_X - [0:0]\n{lines}COMMIT\n")
-    limited = ("prlimit", f"--data={128 << 20}")
-    result = meshnet("remove", "--netns", namespace.ref.text, before=limited)
+    memory_limit = ("prlimit", f"--data={128 << 20}")
+    result = meshnet("remove", "--netns", namespace.ref.text, before=memory_limit)
     assert result.code == 0, result.err
     saved = run(namespace, f"{foreign.tool(backend, 4)}-save")
     assert "MESHNET" not in saved and "meshnet" not in saved

@@ -1,4 +1,4 @@
-"""meshnet enters a container whose processes have prepared the files that are read there."""
+"""A malicious resolv.conf in a container cannot hang meshnet or make it read files on the node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 SPEC = "apiVersion: meshnet/v1\nkind: Interception\nfamilies: [ipv4]\ndns: {capture: resolvers}\n"
 CONTAINER = "import os, sys; os.chroot(sys.argv[1]); os.chdir('/'); print('ready', flush=True); sys.stdin.read()"
-MEMORY = 1 << 30
+MAX_MEMORY_BYTES = 1 << 30
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def root(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def pid(root: Path, namespace: Namespace) -> Iterator[int]:
-    """A process in a namespace of its own, with ``root`` as its root."""
+    """Yield the pid of a process that runs in the namespace, chrooted to ``root``."""
     argv = (sys.executable, "-I", "-S", "-c", CONTAINER, str(root))
     with namespace.entered():
         process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -43,9 +43,9 @@ def pid(root: Path, namespace: Namespace) -> Iterator[int]:
 
 
 def diff(pid: int) -> tuple[int, str]:
-    limited = ("prlimit", f"--as={MEMORY}", "timeout", "30")
-    answer = meshnet("diff", "-", "--pid", str(pid), text=SPEC, before=limited)
-    return answer.code, answer.out + answer.err
+    limits = ("prlimit", f"--as={MAX_MEMORY_BYTES}", "timeout", "30")
+    result = meshnet("diff", "-", "--pid", str(pid), text=SPEC, before=limits)
+    return result.code, result.out + result.err
 
 
 def test_the_resolvers_of_a_container_are_read(root: Path, pid: int) -> None:
@@ -54,8 +54,8 @@ def test_the_resolvers_of_a_container_are_read(root: Path, pid: int) -> None:
     assert (code, "10.96.0.10" in text) == (1, True)
 
 
-@pytest.mark.parametrize("kind", ["fifo", "device", "link out"])
-def test_a_hostile_resolv_conf_names_no_server(root: Path, pid: int, kind: str) -> None:
+@pytest.mark.parametrize("kind", ["fifo", "device", "symlink to the node"])
+def test_hostile_resolv_conf_is_treated_as_empty(root: Path, pid: int, kind: str) -> None:
     path = root / "etc" / "resolv.conf"
     match kind:
         case "fifo":
@@ -64,7 +64,7 @@ def test_a_hostile_resolv_conf_names_no_server(root: Path, pid: int, kind: str) 
             (root / "dev").mkdir()
             os.mknod(root / "dev" / "zero", stat.S_IFCHR | 0o666, os.makedev(1, 5))
             path.symlink_to("/dev/zero")
-        case "link out":
+        case "symlink to the node":
             path.symlink_to(root.parent / "resolv.conf")
     code, text = diff(pid)
     assert (code, "has no name servers" in text) == (2, True)

@@ -22,7 +22,9 @@ def test_rules_share_one_set_for_a_long_list():
     assert ipset.name.startswith("MESHNET_4_") and len(ipset.name) < 32
     rules = [rule for rule in rendered.rules() if "exclude.cidrs" in rule]
     comment = '-m comment --comment "meshnet:{}.exclude.cidrs" -j RETURN'
-    assert rules == [f"-m set --match-set {ipset.name} dst {comment.format(w)}" for w in ("mangle.self", "nat.out")]
+    assert rules == [
+        f"-m set --match-set {ipset.name} dst {comment.format(prefix)}" for prefix in ("mangle.self", "nat.out")
+    ]
 
 
 def test_adjacent_cidrs_are_merged_first():

@@ -21,7 +21,7 @@ TAIL = ' -m comment --comment "meshnet:t.x" -j '
 MARK = Mark(0x539, 0xFFF)
 
 
-def texts(*matches, target=None, family=4):
+def render_matches(*matches, target=None, family=4):
     rule = SpecRule("t.x", matches, target or Accept(), "inbound.mode", family)
     return [text.removesuffix("ACCEPT").removesuffix(TAIL) for text in render_rule(rule, family)]
 
@@ -34,65 +34,65 @@ def ports(*values):
 def test_zero_length_prefix_is_omitted(cidr):
     """iptables-save omits a /0. Any difference from its output would make every apply rewrite the rule."""
     family = 6 if ":" in cidr else 4
-    assert texts(destination((parse_cidr(cidr),)), family=family) == [TAIL.lstrip()]
-    assert texts(source((parse_cidr(cidr),), negated=True), family=family) == [f"! -s {cidr}"]
+    assert render_matches(destination((parse_cidr(cidr),)), family=family) == [TAIL.lstrip()]
+    assert render_matches(source((parse_cidr(cidr),), negated=True), family=family) == [f"! -s {cidr}"]
 
 
 def test_one_rule_per_uid_range():
     ranges = Owner("uid", ((5, 5), (106, 108)))
-    assert texts(ranges) == ["-m owner --uid-owner 5", "-m owner --uid-owner 106-108"]
+    assert render_matches(ranges) == ["-m owner --uid-owner 5", "-m owner --uid-owner 106-108"]
 
 
 def test_tproxy_uses_the_unspecified_address():
     target = tproxy_to(15006, MARK)
     for family, any_address in ((4, "0.0.0.0"), (6, "::")):
-        (text,) = texts(TCP, target=target, family=family)
+        (text,) = render_matches(TCP, target=target, family=family)
         assert text.endswith(f"TPROXY --on-port 15006 --on-ip {any_address} --tproxy-mark 0x539/0xfff")
 
 
 def test_one_port_needs_no_multiport():
-    assert texts(TCP, destination_ports(ports(80))) == ["-p tcp -m tcp --dport 80"]
-    assert texts(UDP, source_ports(ports((5, 9)), negated=True)) == ["-p udp -m udp ! --sport 5:9"]
+    assert render_matches(TCP, destination_ports(ports(80))) == ["-p tcp -m tcp --dport 80"]
+    assert render_matches(UDP, source_ports(ports((5, 9)), negated=True)) == ["-p udp -m udp ! --sport 5:9"]
 
 
 def test_fifteen_ports_are_one_rule_and_sixteen_are_two():
     full = ",".join(str(number) for number in range(1, 16))
-    assert texts(TCP, destination_ports(ports(*range(1, 16)))) == [f"-p tcp -m multiport --dports {full}"]
-    assert texts(TCP, destination_ports(ports(*range(1, 17))))[1] == "-p tcp -m multiport --dports 16"
+    assert render_matches(TCP, destination_ports(ports(*range(1, 16)))) == [f"-p tcp -m multiport --dports {full}"]
+    assert render_matches(TCP, destination_ports(ports(*range(1, 17))))[1] == "-p tcp -m multiport --dports 16"
 
 
 def test_a_range_takes_two_slots():
     seven = [(number, number + 1) for number in range(10, 80, 10)]
-    assert len(texts(TCP, destination_ports(ports(*seven, 100)))) == 1
-    split = texts(TCP, destination_ports(ports(*seven, (100, 101))))
+    assert len(render_matches(TCP, destination_ports(ports(*seven, 100)))) == 1
+    split = render_matches(TCP, destination_ports(ports(*seven, (100, 101))))
     assert [text.rpartition(" ")[2] for text in split] == [",".join(f"{a}:{b}" for a, b in seven), "100:101"]
 
 
 def test_negated_ports_share_one_rule():
-    """As two rules, each port would be outside of one of them, and every packet would match."""
-    (text,) = texts(TCP, destination_ports(ports(*range(1, 17)), negated=True))
+    """If the ports were split across two negated rules, every packet would match at least one of them."""
+    (text,) = render_matches(TCP, destination_ports(ports(*range(1, 17)), negated=True))
     assert text.count("-m multiport ! --dports") == 2
 
 
 def test_one_rule_per_owner_unless_negated():
-    assert texts(group(5, 6)) == ["-m owner --gid-owner 5", "-m owner --gid-owner 6"]
-    assert texts(not_owned_by(group(5, 6))) == ["-m owner ! --gid-owner 5 -m owner ! --gid-owner 6"]
+    assert render_matches(group(5, 6)) == ["-m owner --gid-owner 5", "-m owner --gid-owner 6"]
+    assert render_matches(not_owned_by(group(5, 6))) == ["-m owner ! --gid-owner 5 -m owner ! --gid-owner 6"]
 
 
 def test_one_rule_per_combination_of_values():
     cidrs = (parse_cidr("10.0.0.0/8"), parse_cidr("192.0.2.0/24"))
-    rules = texts(source(cidrs), user(1, 2))
+    rules = render_matches(source(cidrs), user(1, 2))
     assert len(set(rules)) == 4
 
 
 def test_cannot_negate_several_cidrs():
     cidrs = (parse_cidr("10.0.0.0/8"), parse_cidr("192.0.2.0/24"))
     with pytest.raises(UnsupportedError, match="-d"):
-        texts(destination(cidrs, negated=True))
+        render_matches(destination(cidrs, negated=True))
 
 
 def test_matches_are_in_iptables_save_order():
-    rules = texts(
+    rules = render_matches(
         has_mark(MARK),
         destination_ports(ports(80)),
         TCP,
@@ -107,14 +107,14 @@ CIDRS = ("10.0.0.0/8", "12.0.0.0/8")
 
 
 def test_one_rule_per_interface_in_order():
-    assert texts(destination(tuple(map(parse_cidr, CIDRS))), Interface("in", ("eth1", "eth0", "net+"))) == [
+    assert render_matches(destination(tuple(map(parse_cidr, CIDRS))), Interface("in", ("eth1", "eth0", "net+"))) == [
         f"-d {cidr} -i {name}" for cidr in CIDRS for name in ("eth1", "eth0", "net+")
     ]
 
 
 def test_cannot_negate_several_interfaces():
-    with pytest.raises(UnsupportedError, match="-o is allowed only once"):
-        texts(Interface("out", ("eth0", "eth1"), negated=True))
+    with pytest.raises(UnsupportedError, match="'! -o' accepts only one"):
+        render_matches(Interface("out", ("eth0", "eth1"), negated=True))
 
 
 def test_a_table_for_each_family_with_its_own_rules():

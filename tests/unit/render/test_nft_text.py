@@ -6,22 +6,22 @@ from meshnet.model.nft import UNRECOGNISED_MARKER, NftChain, NftSet, NftTable
 from meshnet.model.value import replace
 from meshnet.render.nft_text import format_table, render_missing_sets, render_transaction, set_differences
 
-HEAD = "type nat hook output priority -100; policy accept;"
-BASE, PLAIN = NftChain("nat_output", HEAD, ("jump nat_out",)), NftChain("nat_out", "", ("accept",))
+DECLARATION = "type nat hook output priority -100; policy accept;"
+BASE, REGULAR = NftChain("nat_output", DECLARATION, ("jump nat_out",)), NftChain("nat_out", "", ("accept",))
 PORTS = NftSet("in_ports", "inet_service", ((80, 80), (90, 95)))
-TABLE = NftTable("meshnet", (PORTS,), (BASE, PLAIN))
+TABLE = NftTable("meshnet", (PORTS,), (BASE, REGULAR))
 
 
-def lines(*tables, current=()):
+def script_lines(*tables, current=()):
     return [line.strip() for line in render_transaction(tables, current).splitlines()]
 
 
 def test_missing_table_is_created():
-    assert lines(TABLE)[:3] == ["add table inet meshnet", "delete table inet meshnet", "table inet meshnet {"]
+    assert script_lines(TABLE)[:3] == ["add table inet meshnet", "delete table inet meshnet", "table inet meshnet {"]
 
 
 def test_existing_table_keeps_base_chains_and_sets():
-    assert lines(TABLE, current=(TABLE,))[:4] == [
+    assert script_lines(TABLE, current=(TABLE,))[:4] == [
         "flush table inet meshnet",
         "delete chain inet meshnet nat_out",
         "flush set inet meshnet in_ports",
@@ -31,7 +31,7 @@ def test_existing_table_keeps_base_chains_and_sets():
 
 def test_set_with_a_different_type_is_deleted():
     other = replace(TABLE, sets=(replace(PORTS, type="uid"),))
-    assert "delete set inet meshnet in_ports" in lines(TABLE, current=(other,))
+    assert "delete set inet meshnet in_ports" in script_lines(TABLE, current=(other,))
 
 
 def test_missing_sets_are_created_without_rules():
@@ -48,22 +48,24 @@ def test_missing_sets_are_created_without_rules():
 
 
 def test_changed_or_unused_base_chain_is_deleted():
-    other = replace(BASE, base_declaration=HEAD.replace("-100", "-90"))
-    assert "delete chain inet meshnet nat_output" in lines(TABLE, current=(replace(TABLE, chains=(other, PLAIN)),))
-    assert "delete chain inet meshnet nat_output" in lines(replace(TABLE, chains=(PLAIN,)), current=(TABLE,))
+    other = replace(BASE, base_declaration=DECLARATION.replace("-100", "-90"))
+    assert "delete chain inet meshnet nat_output" in script_lines(
+        TABLE, current=(replace(TABLE, chains=(other, REGULAR)),)
+    )
+    assert "delete chain inet meshnet nat_output" in script_lines(replace(TABLE, chains=(REGULAR,)), current=(TABLE,))
 
 
 @pytest.mark.parametrize(
     "old",
     [
         replace(TABLE, extras=("flags 0x1",)),
-        replace(TABLE, chains=(replace(PLAIN, rules=(f"{UNRECOGNISED_MARKER} x)",)),)),
-        replace(TABLE, chains=(replace(PLAIN, name="nat_x\ninclude"),)),
+        replace(TABLE, chains=(replace(REGULAR, rules=(f"{UNRECOGNISED_MARKER} x)",)),)),
+        replace(TABLE, chains=(replace(REGULAR, name="nat_x\ninclude"),)),
         replace(TABLE, sets=(replace(PORTS, name="counter"),)),
     ],
 )
 def test_table_with_foreign_content_is_recreated(old):
-    assert lines(TABLE, current=(old,)) == lines(TABLE)
+    assert script_lines(TABLE, current=(old,)) == script_lines(TABLE)
 
 
 def test_format_long_and_empty_sets():
@@ -79,8 +81,8 @@ def test_set_differences():
     assert set_differences(PORTS, PORTS) == []
     assert set_differences(PORTS, None) == ["+ set in_ports { 80, 90-95 }"]
     assert set_differences(None, PORTS) == ["- set in_ports { 80, 90-95 }"]
-    kind = replace(PORTS, type="uid")
-    assert set_differences(kind, PORTS)[:2] == ["- set in_ports type inet_service", "+ set in_ports type uid"]
+    uid_set = replace(PORTS, type="uid")
+    assert set_differences(uid_set, PORTS)[:2] == ["- set in_ports type inet_service", "+ set in_ports type uid"]
 
 
 def test_long_set_is_abbreviated_in_a_diff():

@@ -26,7 +26,7 @@ from meshnet.rules.extensions.verdicts import Accept, Drop, Jump, Return
 from meshnet.rules.program import Entry, Program, SpecChain, SpecRule
 
 MARK = Mark(0x539, 0xFFF)
-FULL = Mark(0x539)
+UNMASKED_MARK = Mark(0x539)
 
 
 def ports(*values):
@@ -53,7 +53,7 @@ def chains(*rules, families=(4, 6)):
     return {chain.name: chain.rules for chain in rendered.chains}
 
 
-def texts(*matches, target=None, family=None, families=(4, 6)):
+def render_matches(*matches, target=None, family=None, families=(4, 6)):
     rule_texts = chains(rule(*matches, target=target, family=family), families=families)["nat_x"]
     return [text.removesuffix(' comment "meshnet:nat.x"') for text in rule_texts]
 
@@ -72,13 +72,13 @@ def texts(*matches, target=None, family=None, families=(4, 6)):
         (source(cidrs("10.0.0.0/8", "12.0.0.0/8"), negated=True), "ip saddr != @inbound_mode_ipv4"),
         (source(cidrs("fd00::/16", "fd02::/16")), "ip6 saddr @inbound_mode_ipv6"),
         (Interface("in", ("eth0",)), 'iifname "eth0"'),
-        (Interface("in", ("net+",), True), 'iifname != "net*"'),
+        (Interface("in", ("net+",), negated=True), 'iifname != "net*"'),
         (Interface("out", ("lo",)), 'oifname "lo"'),
         (Interface("in", ("eth0", "eth1")), "iifname @inbound_mode"),
-        (Interface("out", ("eth0", "eth1"), True), "oifname != @inbound_mode"),
+        (Interface("out", ("eth0", "eth1"), negated=True), "oifname != @inbound_mode"),
         (Interface("in", ("eth0", "eth0")), 'iifname "eth0"'),
         (Interface("in", ("net1", "net+", "net1+")), 'iifname "net*"'),
-        (Interface("in", ("eth0", "net+", "eth1"), True), 'iifname != @inbound_mode iifname != "net*"'),
+        (Interface("in", ("eth0", "net+", "eth1"), negated=True), 'iifname != @inbound_mode iifname != "net*"'),
         (user(1337), "meta skuid 1337"),
         (group(5, 7), "meta skgid @inbound_mode"),
         (group(5, 6), "meta skgid 5-6"),
@@ -86,8 +86,8 @@ def texts(*matches, target=None, family=None, families=(4, 6)):
         (Owner("uid", ((5, 9),)), "meta skuid 5-9"),
         (has_mark(MARK), "meta mark & 0xfff == 0x539"),
         (has_mark(MARK, negated=True), "meta mark & 0xfff != 0x539"),
-        (has_mark(FULL), "meta mark 0x539"),
-        (has_mark(FULL, negated=True), "meta mark != 0x539"),
+        (has_mark(UNMASKED_MARK), "meta mark 0x539"),
+        (has_mark(UNMASKED_MARK, negated=True), "meta mark != 0x539"),
         (has_connection_mark(MARK), "ct mark & 0xfff == 0x539"),
         (in_state("INVALID"), "ct state invalid"),
         (in_state("RELATED", "ESTABLISHED"), "ct state established,related"),
@@ -101,7 +101,7 @@ def texts(*matches, target=None, family=None, families=(4, 6)):
     ],
 )
 def test_matches(match, expected):
-    assert texts(match) == [f"{expected} counter accept"]
+    assert render_matches(match) == [f"{expected} counter accept"]
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_matches(match, expected):
     ],
 )
 def test_tcp_matches(match, expected):
-    assert texts(match, TCP) == [f"meta l4proto tcp {expected} counter accept"]
+    assert render_matches(match, TCP) == [f"meta l4proto tcp {expected} counter accept"]
 
 
 @pytest.mark.parametrize(
@@ -131,33 +131,33 @@ def test_tcp_matches(match, expected):
         (Jump("ISTIO_OUTPUT"), "jump nat_istio_output"),
         (set_mark(MARK), "meta mark set meta mark & 0xfffff000 | 0x539"),
         (set_mark(Mark(0, 0xFFF)), "meta mark set meta mark & 0xfffff000"),
-        (set_mark(FULL), "meta mark set 0x539"),
+        (set_mark(UNMASKED_MARK), "meta mark set 0x539"),
         (zone(2), "ct zone set 2"),
         (redirect_to(PortRange(15001, 15001)), "redirect to :15001"),
         (redirect_to(PortRange(15006, 15009)), "redirect to :15006-15009"),
     ],
 )
 def test_targets(target, expected):
-    assert texts(TCP, target=target) == [f"meta l4proto tcp counter {expected}"]
+    assert render_matches(TCP, target=target) == [f"meta l4proto tcp counter {expected}"]
 
 
 def test_mark_copy_uses_the_matched_value():
-    saved = texts(has_mark(MARK), target=SaveMark(0xFFF, 0xFFF))
+    saved = render_matches(has_mark(MARK), target=SaveMark(0xFFF, 0xFFF))
     assert saved == ["meta mark & 0xfff == 0x539 counter ct mark set ct mark & 0xfffff000 | 0x539"]
-    restored = texts(has_connection_mark(FULL), target=RestoreMark(0xFFFFFFFF, 0xFFFFFFFF))
+    restored = render_matches(has_connection_mark(UNMASKED_MARK), target=RestoreMark(0xFFFFFFFF, 0xFFFFFFFF))
     assert restored == ["ct mark 0x539 counter meta mark set 0x539"]
-    part = texts(has_connection_mark(FULL), target=RestoreMark(0xFF, 0xFF))
+    part = render_matches(has_connection_mark(UNMASKED_MARK), target=RestoreMark(0xFF, 0xFF))
     assert part == ["ct mark 0x539 counter meta mark set meta mark & 0xffffff00 | 0x39"]
 
 
 @pytest.mark.parametrize(
     "matches",
     [(), (has_mark(MARK, negated=True),), (has_mark(Mark(0x39, 0xFF)),), (has_connection_mark(MARK),)],
-    ids=lambda item: str(item),
+    ids=str,
 )
 def test_a_mark_that_is_unknown_cannot_be_copied(matches):
     with pytest.raises(UnsupportedError, match="can save or restore a mark only in a rule that matches"):
-        texts(*matches, target=SaveMark(0xFFF, 0xFFF))
+        render_matches(*matches, target=SaveMark(0xFFF, 0xFFF))
 
 
 def test_tproxy_without_a_listener_drops():
@@ -168,14 +168,14 @@ def test_tproxy_without_a_listener_drops():
         'comment "meshnet:nat.x"',
         'meta l4proto tcp counter drop comment "meshnet:nat.x.no-listener"',
     )
-    ipv6 = texts(TCP, destination(cidrs("::1/128"), negated=True), target=tproxy_to(1, FULL))
+    ipv6 = render_matches(TCP, destination(cidrs("::1/128"), negated=True), target=tproxy_to(1, UNMASKED_MARK))
     assert ipv6[0] == "ip6 daddr != ::1 meta l4proto tcp counter tproxy ip6 to :1 meta mark set 0x539 accept"
 
 
 def test_negated_owner_includes_ownerless_packets():
     """``! --gid-owner`` matches packets without a socket owner, but ``skgid !=`` does not."""
-    others = rule(not_owned_by(group(5)), target=Return(), rule_id="nat.others")
-    assert chains(others, rule(TCP, target=Drop())) == {
+    negated_rule = rule(not_owned_by(group(5)), target=Return(), rule_id="nat.others")
+    assert chains(negated_rule, rule(TCP, target=Drop())) == {
         "nat_x": (
             'meta skgid 5 counter goto nat_x_2 comment "meshnet:nat.others"',
             'counter return comment "meshnet:nat.others.no-owner"',
@@ -185,8 +185,8 @@ def test_negated_owner_includes_ownerless_packets():
 
 
 def test_negated_owner_skips_the_other_family():
-    others = rule(not_owned_by(group(5)), target=Return(), family=4)
-    assert [text.rpartition(" comment ")[0] for text in chains(others)["nat_x"]] == [
+    negated_rule = rule(not_owned_by(group(5)), target=Return(), family=4)
+    assert [text.rpartition(" comment ")[0] for text in chains(negated_rule)["nat_x"]] == [
         "meta nfproto ipv4 meta skgid 5 counter goto nat_x_2",
         "meta nfproto ipv4 counter return",
         "counter goto nat_x_2",
@@ -194,10 +194,10 @@ def test_negated_owner_skips_the_other_family():
 
 
 def test_nfproto_is_added_unless_an_address_implies_it():
-    assert texts(TCP, family=4) == ["meta nfproto ipv4 meta l4proto tcp counter accept"]
-    assert texts(destination(cidrs("0.0.0.0/0"))) == ["meta nfproto ipv4 counter accept"]
-    assert texts(destination(cidrs("::/0"), negated=True)) == [], "a negated /0 never matches"
-    assert texts(TCP, family=6, families=(4,)) == []
+    assert render_matches(TCP, family=4) == ["meta nfproto ipv4 meta l4proto tcp counter accept"]
+    assert render_matches(destination(cidrs("0.0.0.0/0"))) == ["meta nfproto ipv4 counter accept"]
+    assert render_matches(destination(cidrs("::/0"), negated=True)) == [], "a negated /0 never matches"
+    assert render_matches(TCP, family=6, families=(4,)) == []
 
 
 def test_single_family_is_checked_in_the_base_chain():
@@ -208,7 +208,7 @@ def test_single_family_is_checked_in_the_base_chain():
 
 
 @pytest.mark.parametrize(
-    ("table", "hook", "name", "head"),
+    ("table", "hook", "name", "declaration"),
     [
         ("raw", "PREROUTING", "raw_prerouting", "type filter hook prerouting priority -300; policy accept;"),
         ("raw", "OUTPUT", "raw_output", "type filter hook output priority -300; policy accept;"),
@@ -218,9 +218,9 @@ def test_single_family_is_checked_in_the_base_chain():
         ("nat", "OUTPUT", "nat_output", "type nat hook output priority -100; policy accept;"),
     ],
 )
-def test_base_chains(table, hook, name, head):
+def test_base_chains(table, hook, name, declaration):
     rendered = render(Program("p", (4, 6), (), (Entry(table, hook, rule(target=Drop())),)), "meshnet")
-    assert [(chain.name, chain.base_declaration) for chain in rendered.chains] == [(name, head)]
+    assert [(chain.name, chain.base_declaration) for chain in rendered.chains] == [(name, declaration)]
 
 
 def test_rules_share_a_set_of_the_same_values():
@@ -228,7 +228,7 @@ def test_rules_share_a_set_of_the_same_values():
     third = destination_ports(ports(1, 5))
     rules = (rule(TCP, first), rule(TCP, second), rule(TCP, third))
     rendered = render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", rules),)), "meshnet")
-    assert [(item.name, item.type, item.ranges) for item in rendered.sets] == [
+    assert [(nft_set.name, nft_set.type, nft_set.ranges) for nft_set in rendered.sets] == [
         ("inbound_mode", "inet_service", ((1, 1), (3, 3))),
         ("inbound_mode_2", "inet_service", ((1, 1), (5, 5))),
     ]
@@ -246,16 +246,16 @@ def test_both_directions_share_a_set_of_names():
 
 def test_each_interface_wildcard_gets_its_own_rule():
     """nft 0.9.7, the oldest supported version, does not allow ``net*`` in a set."""
-    assert texts(Interface("in", ("net+", "eth0", "tun+", "eth1")), TCP) == [
+    assert render_matches(Interface("in", ("net+", "eth0", "tun+", "eth1")), TCP) == [
         "iifname @inbound_mode meta l4proto tcp counter accept",
         'iifname "net*" meta l4proto tcp counter accept',
         'iifname "tun*" meta l4proto tcp counter accept',
     ]
-    assert texts(Interface("in", ("net+", "eth0"))) == [
+    assert render_matches(Interface("in", ("net+", "eth0"))) == [
         'iifname "eth0" counter accept',
         'iifname "net*" counter accept',
     ]
-    both = texts(Interface("in", ("a", "b+")), Interface("out", ("c+", "d")))
+    both = render_matches(Interface("in", ("a", "b+")), Interface("out", ("c+", "d")))
     assert both == [
         f"iifname {incoming} oifname {outgoing} counter accept"
         for incoming in ('"a"', '"b*"')

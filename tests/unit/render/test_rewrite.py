@@ -26,7 +26,7 @@ def test_rendered_rules_are_already_normalised(spec: str, traced: bool) -> None:
     rules += [(entry.rule, table.family) for table in tables for entry in table.entries]
     assert rules and [normalise_iptables_rule(*rule) for rule in rules] == [rule for rule, _ in rules]
     (table,) = render(program(spec), "nftables", traced=traced).nft
-    sets = {item.name: item for item in table.sets}
+    sets = {nft_set.name: nft_set for nft_set in table.sets}
     texts = [rule for chain in table.chains for rule in chain.rules]
     assert texts and [normalise_nft_rule(text, sets) for text in texts] == texts
 

@@ -18,22 +18,22 @@ ROWS = [(4, match, iptables, nft) for match, iptables, nft in MATCHES] + ICMP
 
 
 def row_ids(rows):
-    return [item[2] or item[-1] for item in rows]
+    return [iptables or nft for _, _, iptables, nft in rows]
 
 
-def required_matches(item, family=4):
+def required_matches(extension, family=4):
     """Return the protocol match that must accompany this match or target, if any."""
-    if type(item).__name__ == "IcmpType":
+    if type(extension).__name__ == "IcmpType":
         return (Protocol((1 if family == 4 else 58,)),)
-    return (TCP,) if isinstance(item, NEED_TCP) else ()
+    return (TCP,) if isinstance(extension, NEED_TCP) else ()
 
 
-def render_nft(item, matches, family):
+def render_nft(extension, matches, family):
     """Render a match or target for nft, leaving chain names unchanged."""
     rule = SpecRule("x.y", matches, Accept(), "", family)
-    context = RuleContext(rule, _TableRenderer(Program("p", (4, 6)), False))
-    context.chain = str
-    return item.to_nft(context)
+    context = RuleContext(rule, _TableRenderer(Program("p", (4, 6)), traced=False))
+    context.chain_name = str
+    return extension.to_nft(context)
 
 
 @pytest.mark.parametrize(("family", "match", "iptables", "nft"), ROWS, ids=row_ids(ROWS))

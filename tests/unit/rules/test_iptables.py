@@ -25,7 +25,7 @@ def test_implicit_built_in_chain_and_insert_order() -> None:
     rule_set = parse_iptables("*nat\n-A OUTPUT -j ACCEPT\n-I OUTPUT -j DROP\n-I OUTPUT 2 -j RETURN\nCOMMIT\n", 4)
     chain = rule_set.tables[0].chain("OUTPUT")
     assert chain is not None and chain.policy == "ACCEPT"
-    assert [type(item.target).__name__ for item in chain.rules] == ["Drop", "Return", "Accept"]
+    assert [type(rule.target).__name__ for rule in chain.rules] == ["Drop", "Return", "Accept"]
 
 
 def test_counters_unknown_tables_and_lines() -> None:

@@ -18,7 +18,7 @@ from meshnet.rules.parsing import Option, RuleSyntaxError
 
 def grouped(text):
     base_options, clauses = group_options(text.split())
-    return base_options, [(item.flag, item.name, item.options) for item in clauses]
+    return base_options, [(clause.flag, clause.name, clause.options) for clause in clauses]
 
 
 def test_groups_base_options_and_clauses():
@@ -28,7 +28,7 @@ def test_groups_base_options_and_clauses():
     assert base_options == [Option("-s", ("10.0.0.0/8",)), Option("-p", ("tcp",))]
     assert clauses == [
         ("-p", "tcp", []),
-        ("-m", "owner", [Option("--uid-owner", ("7",), True)]),
+        ("-m", "owner", [Option("--uid-owner", ("7",), negated=True)]),
         ("-m", "comment", [Option("--comment", ("x",))]),
         ("-j", "REDIRECT", [Option("--to-ports", ("1",))]),
     ]
@@ -40,7 +40,7 @@ def test_long_options_equal_short_ones():
 
 @pytest.mark.parametrize("text", ["! -s 10.0.0.1", "-s ! 10.0.0.1"])
 def test_negation_before_or_after_the_option(text):
-    assert grouped(text)[0] == [Option("-s", ("10.0.0.1",), True)]
+    assert grouped(text)[0] == [Option("-s", ("10.0.0.1",), negated=True)]
 
 
 def test_misplaced_option_joins_its_own_clause():
@@ -140,7 +140,7 @@ def test_dnat_writes_ipv6_in_brackets():
 
 def test_address_list_expands_to_several_rules():
     rules = parse_rules("-s 10.0.0.1,10.0.0.2 -j RETURN", 4)
-    assert [item.matches for item in rules] == [(Address("source", ((10 << 24 | n,) * 2,)),) for n in (1, 2)]
+    assert [rule.matches for rule in rules] == [(Address("source", ((10 << 24 | n,) * 2,)),) for n in (1, 2)]
 
 
 @pytest.mark.parametrize(
@@ -153,5 +153,6 @@ def test_address_list_expands_to_several_rules():
 )
 def test_comment_is_separate_from_the_matches(text, comment, display_text):
     rule = parse_rule(text, 4)
-    assert (rule.comment, rule.matches, rule.display_text) == (comment, rule.matches, display_text)
+    assert (rule.comment, rule.display_text) == (comment, display_text)
+    assert rule.matches == parse_rule(display_text, 4).matches
     assert without_comment(display_text) == display_text

@@ -26,10 +26,10 @@ from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Retu
 from meshnet.rules.nft_rule import parse_rule, tokenise, without_comment
 
 PORTS = ((80, 80), (9000, 9100))
-TEN = ((10 << 24, (11 << 24) - 1), (0x7F000001, 0x7F000001))
+ADDRESS_RANGES = ((10 << 24, (11 << 24) - 1), (0x7F000001, 0x7F000001))
 SETS = {
     "ports": NftSet("ports", "inet_service", PORTS),
-    "blocks": NftSet("blocks", "ipv4_addr", TEN),
+    "cidrs": NftSet("cidrs", "ipv4_addr", ADDRESS_RANGES),
     "links": NftSet("links", "ifname", ((ifname_to_int("a"),) * 2, (ifname_to_int("bc"),) * 2)),
     "users": NftSet("users", "uid", ((0, 0), (7, 9))),
 }
@@ -74,8 +74,8 @@ def test_other_spellings_of_matches(text, matches) -> None:
     ("text", "family", "matches"),
     [
         ("ip daddr 10.0.0.0-10.0.0.255", 4, (Address("destination", ((10 << 24, 10 << 24 | 255),)),)),
-        ("ip saddr @blocks", 4, (Address("source", TEN),)),
-        ("ip daddr != { 127.0.0.1, 10.0.0.0/8 }", 4, (Address("destination", TEN, negated=True),)),
+        ("ip saddr @cidrs", 4, (Address("source", ADDRESS_RANGES),)),
+        ("ip daddr != { 127.0.0.1, 10.0.0.0/8 }", 4, (Address("destination", ADDRESS_RANGES, negated=True),)),
         ("ip6 daddr ::1", 6, (Address("destination", ((1, 1),)),)),
         ("ip protocol udp", 4, (UDP,)),
         ("meta nfproto ipv6", 6, ()),
@@ -119,11 +119,11 @@ def test_other_spellings_of_targets(text, target) -> None:
 
 
 def test_targets_that_restrict_the_family() -> None:
-    ten, six = 10 << 24 | 1, 0xFD << 120 | 1
+    ipv4, ipv6 = 10 << 24 | 1, 0xFD << 120 | 1
     families, dnat = parse_rule("dnat ip to 10.0.0.1:80", {})
-    assert (families, dnat.target) == ((4,), Translate("DNAT", (ten, ten), (80, 80)))
+    assert (families, dnat.target) == ((4,), Translate("DNAT", (ipv4, ipv4), (80, 80)))
     families, snat = parse_rule("snat to [fd00::1]:80", {})
-    assert (families, snat.target) == ((6,), Translate("SNAT", (six, six), (80, 80)))
+    assert (families, snat.target) == ((6,), Translate("SNAT", (ipv6, ipv6), (80, 80)))
     assert parse_rule("tproxy ip6 to [::1]:5 accept", {})[0] == (6,)
 
 
@@ -160,7 +160,7 @@ UNKNOWN = [
     ('iifname vmap { "lo" : accept } drop', (), ("iifname", "vmap"), Drop()),
     ("iifname . oifname { lo . eth0 } accept", (), ("iifname", ".", "oifname"), Accept()),
     ("tcp dport @nothing return", (), ("tcp", "dport", "@nothing"), Return()),
-    ("tcp dport @blocks return", (), ("tcp", "dport", "@blocks"), Return()),
+    ("tcp dport @cidrs return", (), ("tcp", "dport", "@cidrs"), Return()),
     ('meta skuid "somebody" accept', (), ("meta", "skuid"), Accept()),
     ("fib daddr type broadcast drop", (), ("fib", "daddr"), Drop()),
     ("tcp dport 8080-80x accept", (), ("tcp", "dport"), Accept()),
@@ -215,7 +215,7 @@ TOKENS = (
         "skuid",
         "80",
     ),
-    *("80", "l4proto", "0x1", "10.0.0.1", "::1", "@ports", "@blocks", *"{}()|&,/.-", "==", "!=", "tproxy", "redirect"),
+    *("80", "l4proto", "0x1", "10.0.0.1", "::1", "@ports", "@cidrs", *"{}()|&,/.-", "==", "!=", "tproxy", "redirect"),
     *(
         "to",
         ":80",

@@ -26,7 +26,7 @@ CASES = sorted((Path(__file__).resolve().parents[2] / "cases").iterdir())
 LISTING = """\
 table inet pod { # handle 3
 	comment "somebody's"
-	set blocks {
+	set cidrs {
 		type ipv4_addr
 		flags interval
 		elements = { 10.0.0.0/8, 192.0.2.1,
@@ -43,7 +43,7 @@ table inet pod { # handle 3
 
 	chain pre {
 		type filter hook prerouting priority mangle + 5; policy drop;
-		ip saddr @blocks counter packets 1 bytes 60 accept # handle 7
+		ip saddr @cidrs counter packets 1 bytes 60 accept # handle 7
 		ip6 saddr { ::1,
 			fd00::/8 } jump rest
 		ip saddr @seen accept
@@ -75,7 +75,7 @@ def test_parses_nft_list_output() -> None:
     assert (rest.policy, rest.base, out.policy, out.base) == ("", None, "ACCEPT", BaseChain("route", "OUTPUT", -150))
     assert ipv6.tables[1].chains[0].base == BaseChain("nat", "POSTROUTING", 100)
     assert [(rule.line, rule.display_text) for rule in pre.rules] == [
-        (20, "ip saddr @blocks accept"),
+        (20, "ip saddr @cidrs accept"),
         (23, "ip saddr @seen accept"),
         (24, "ip saddr vmap @verdicts"),
         (25, "meta l4proto tcp accept"),
@@ -148,7 +148,7 @@ def test_rendered_tables_parse_completely(path: Path, traced: bool) -> None:
         for chain in rule_set.tables[0].chains:
             for rule in chain.rules:
                 assert not isinstance(rule.target, UnknownTarget), rule.text
-                assert not any(isinstance(item, UnknownMatch) for item in rule.matches), rule.text
+                assert not any(isinstance(match, UnknownMatch) for match in rule.matches), rule.text
                 assert rule.comment.startswith("meshnet:")
 
 

@@ -7,15 +7,15 @@ from meshnet.model.ranges import ifname_to_int
 from meshnet.rules.nft_tokens import NftTokens, flag_bit, parse_element, parse_interface_name
 from meshnet.rules.parsing import UnknownSyntax
 
-TEN = 10 << 24
+NETWORK = 10 << 24
 
 
 @pytest.mark.parametrize(
-    ("kind", "token", "span"),
+    ("set_type", "token", "expected"),
     [
-        ("ipv4_addr", "10.0.0.1", (TEN | 1, TEN | 1)),
-        ("ipv4_addr", "10.1.2.3/8", (TEN, TEN | 0xFFFFFF)),
-        ("ipv4_addr", "10.0.0.1-10.0.0.9", (TEN | 1, TEN | 9)),
+        ("ipv4_addr", "10.0.0.1", (NETWORK | 1, NETWORK | 1)),
+        ("ipv4_addr", "10.1.2.3/8", (NETWORK, NETWORK | 0xFFFFFF)),
+        ("ipv4_addr", "10.0.0.1-10.0.0.9", (NETWORK | 1, NETWORK | 9)),
         ("ipv6_addr", "fd00::/8", (0xFD << 120, (0xFE << 120) - 1)),
         ("inet_service", "80", (80, 80)),
         ("inet_service", "http", (80, 80)),
@@ -25,12 +25,12 @@ TEN = 10 << 24
         ("ifname", '"eth0"', (ifname_to_int("eth0"), ifname_to_int("eth0"))),
     ],
 )
-def test_parse_element(kind, token, span) -> None:
-    assert parse_element(kind, token) == span
+def test_parse_element(set_type, token, expected) -> None:
+    assert parse_element(set_type, token) == expected
 
 
 @pytest.mark.parametrize(
-    ("kind", "token"),
+    ("set_type", "token"),
     [
         ("ipv4_addr", "fd00::1"),
         ("ipv6_addr", "10.0.0.1"),
@@ -43,9 +43,9 @@ def test_parse_element(kind, token, span) -> None:
         ("ifname", '"eth*"'),
     ],
 )
-def test_invalid_elements_are_rejected(kind, token) -> None:
+def test_invalid_elements_are_rejected(set_type, token) -> None:
     with pytest.raises(UnknownSyntax):
-        parse_element(kind, token)
+        parse_element(set_type, token)
 
 
 @pytest.mark.parametrize("token", ['""', "eth+", "eth*", "@links", "a" * 16, "a\\b"])
@@ -82,9 +82,9 @@ def test_bits() -> None:
 
 def test_named_set_must_exist_with_the_right_type() -> None:
     assert tokens("@ports").parse_spans("inet_service") == tokens("{ 80 }").parse_spans("inet_service") == ((80, 80),)
-    for name, kind in (("@ports", "uid"), ("@others", "inet_service")):
+    for name, set_type in (("@ports", "uid"), ("@others", "inet_service")):
         with pytest.raises(UnknownSyntax):
-            tokens(name).parse_spans(kind)  # type: ignore[arg-type]
+            tokens(name).parse_spans(set_type)  # type: ignore[arg-type]
 
 
 def test_family_restrictions_accumulate() -> None:

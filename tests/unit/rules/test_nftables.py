@@ -8,7 +8,7 @@ from meshnet.rules.nftables import extract_nft_section, is_nft, parse_tables
 TABLE = """# written by hand
 table inet mine {
 	comment "a { b"
-	set blocks {
+	set cidrs {
 		type ipv4_addr
 		flags interval
 		elements = { 10.0.0.0/8,
@@ -21,7 +21,7 @@ table inet mine {
 	chain in {
 		type filter hook input priority filter; policy drop;
 		tcp dport { 80, 443 } accept; counter drop # all else
-		ip saddr @blocks comment "x; } y" accept
+		ip saddr @cidrs comment "x; } y" accept
 	}
 	chain out { }
 }
@@ -50,15 +50,15 @@ def test_parses_sets_chains_and_line_numbers() -> None:
     (listing,) = parse_tables(TABLE)
     table = listing.table
     assert (listing.family, table.name) == ("inet", "mine")
-    assert [(item.name, item.ranges) for item in table.sets] == [
-        ("blocks", ((10 << 24, (11 << 24) - 1), (0x7F000001, 0x7F000001)))
+    assert [(nft_set.name, nft_set.ranges) for nft_set in table.sets] == [
+        ("cidrs", ((10 << 24, (11 << 24) - 1), (0x7F000001, 0x7F000001)))
     ]
     input_chain, out = table.chains
     assert input_chain.base_declaration == "type filter hook input priority filter; policy drop;"
     assert input_chain.rules == (
         "tcp dport { 80, 443 } accept",
         "counter drop",
-        'ip saddr @blocks comment "x; } y" accept',
+        'ip saddr @cidrs comment "x; } y" accept',
     )
     assert (out.name, out.base_declaration, out.rules) == ("out", "", ())
     assert listing.locations.lines == {("in", 0): 16, ("in", 1): 16, ("in", 2): 17}

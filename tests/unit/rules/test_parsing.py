@@ -64,7 +64,7 @@ def test_marks_with_and_without_a_mask():
     ("text", "expected"),
     [("80", (80, 80)), ("80:90", (80, 90)), (":90", (0, 90)), ("80:", (80, 65535)), (":", (0, 65535))],
 )
-def test_spans(text, expected):
+def test_ranges(text, expected):
     assert parse_range(text, ":", 65535) == expected == parse_port_range(text)
 
 

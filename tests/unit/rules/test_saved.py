@@ -6,7 +6,7 @@ from meshnet.rules.saved import SavedChain, SavedRule, parse
 from tests import conformance
 from tests.sections import with_counters
 
-SMALL = "# a comment\n*nat\n:OUTPUT ACCEPT [0:0]\n:A - [0:0]\n[0:0] -A OUTPUT -j A\n[0:0] -A A\nCOMMIT\n"
+NAT_TABLE = "# a comment\n*nat\n:OUTPUT ACCEPT [0:0]\n:A - [0:0]\n[0:0] -A OUTPUT -j A\n[0:0] -A A\nCOMMIT\n"
 
 
 @pytest.mark.conformance
@@ -22,7 +22,7 @@ def test_real_rule_sets_are_parsed_completely(path):
 
 
 def test_chains_policies_and_rules():
-    (table,) = parse(SMALL)
+    (table,) = parse(NAT_TABLE)
     assert table.name == "nat"
     assert table.chains == (SavedChain("OUTPUT", "ACCEPT"), SavedChain("A", "-"))
     assert table.rules == (SavedRule("OUTPUT", "-j A"), SavedRule("A", ""))
@@ -32,7 +32,7 @@ def test_chains_policies_and_rules():
 def test_comment_may_contain_unicode_line_separators(separator):
     """Otherwise one such comment in a foreign rule would stop meshnet from managing the pod."""
     text = f'-m comment --comment "a{separator}b" -j A'
-    (table,) = parse(SMALL.replace("-j A", text))
+    (table,) = parse(NAT_TABLE.replace("-j A", text))
     assert table.rules[0] == SavedRule("OUTPUT", text)
 
 
@@ -42,12 +42,12 @@ def test_packet_counter_is_separate_from_the_text():
 
 
 def test_tables_do_not_share_chains():
-    first, second = parse(SMALL + SMALL.replace("*nat", "*raw"))
+    first, second = parse(NAT_TABLE + NAT_TABLE.replace("*nat", "*raw"))
     assert (first.name, second.name) == ("nat", "raw")
     assert first.rules == second.rules
 
 
-QUOTED = '-m comment --comment "{}" -j RETURN'
+COMMENT_RULE = '-m comment --comment "{}" -j RETURN'
 
 
 @pytest.mark.parametrize(
@@ -60,9 +60,9 @@ QUOTED = '-m comment --comment "{}" -j RETURN'
     ],
 )
 def test_comment_runs_to_its_closing_quote(comment):
-    text = QUOTED.format(comment)
-    (table,) = parse(SMALL.replace("-j A", text, 1))
-    assert table.rules == (SavedRule("OUTPUT", text, 0, True), SavedRule("A", ""))
+    text = COMMENT_RULE.format(comment)
+    (table,) = parse(NAT_TABLE.replace("-j A", text, 1))
+    assert table.rules == (SavedRule("OUTPUT", text, is_multiline=True), SavedRule("A", ""))
 
 
 @pytest.mark.parametrize(
@@ -80,19 +80,19 @@ def test_comment_runs_to_its_closing_quote(comment):
 )
 def test_interface_name_cannot_inject_a_rule(name):
     """An interface name is up to 15 arbitrary bytes, which iptables-save prints unescaped."""
-    text = f"-i {name} {QUOTED.format('meshnet:x')}"
-    (table,) = parse(SMALL.replace("-j A", text, 1))
-    assert table.rules == (SavedRule("OUTPUT", text, 0, "\n" in name), SavedRule("A", ""))
+    text = f"-i {name} {COMMENT_RULE.format('meshnet:x')}"
+    (table,) = parse(NAT_TABLE.replace("-j A", text, 1))
+    assert table.rules == (SavedRule("OUTPUT", text, is_multiline="\n" in name), SavedRule("A", ""))
 
 
 def test_hostile_chain_name_cannot_hide_other_chains():
-    (table,) = parse(SMALL.replace(":A -", ":x\n[0:0] -A OUTPUT -j ACCEPT - [0:0]\n:y\nz - [0:0]\n:A -"))
+    (table,) = parse(NAT_TABLE.replace(":A -", ":x\n[0:0] -A OUTPUT -j ACCEPT - [0:0]\n:y\nz - [0:0]\n:A -"))
     assert SavedChain("A", "-") in table.chains
     assert [rule.chain for rule in table.rules] == ["OUTPUT", "A"]
 
 
 def test_truncated_input():
-    (table,) = parse(SMALL.partition("\nCOMMIT")[0])
+    (table,) = parse(NAT_TABLE.partition("\nCOMMIT")[0])
     assert len(table.rules) == 2
 
 
