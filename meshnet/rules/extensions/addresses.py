@@ -59,7 +59,7 @@ class Address(Match):
         Returns "" for a /0 that is not negated, because iptables-save omits it.
         """
         size = last - first + 1
-        is_cidr = size.bit_count() == 1 and first % size == 0
+        is_cidr = size > 0 and size.bit_count() == 1 and first % size == 0
         if not is_cidr:
             option = f"-m iprange {iptables_negation(self.negated)}--{'src' if option == '-s' else 'dst'}-range"
             return f"{option} {format_address(family, first)}-{format_address(family, last)}"

@@ -116,3 +116,9 @@ def test_normalise_nft_rule() -> None:
 def test_result_is_always_printable(text: str) -> None:
     assert normalise_iptables_rule(text, 4).isprintable()
     assert normalise_nft_rule(text, {}).isprintable()
+
+
+@pytest.mark.parametrize("addresses", ["10.0.0.8-10.0.0.3", "10.0.0.8-10.0.0.7"])
+def test_reversed_address_range_is_not_turned_into_a_cidr(addresses: str) -> None:
+    text = f"-m iprange --dst-range {addresses} -j RETURN"
+    assert normalise_iptables_rule(text, 4) == text
