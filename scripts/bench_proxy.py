@@ -94,7 +94,7 @@ def measure(load_binary: str, client: Namespace, pod: Namespace, options: EnvoyO
 def report_memory(load_binary: str, client: Namespace, pod: Namespace, options: EnvoyOptions) -> None:
     """Print the embedded proxy's memory use over many short connections, then with many open at once."""
     count = raise_file_limit()
-    settings = replace(options.settings, connections=count, client_connections=count)
+    settings = replace(options.settings, max_connections=count, max_per_client=count)
     with start_proxy("embedded", replace(options, settings=settings), pod) as proxy:
         while (served := proxy.counts().inbound) < TOTAL_CONNECTIONS:
             print(f"{served:,} connections: {resident_kib(proxy.child.pid):,} KiB", flush=True)

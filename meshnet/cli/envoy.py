@@ -20,7 +20,9 @@ PATCH_INSTRUCTIONS = (
 
 @click.command()
 @spec_argument
-@click.option("--envoyfilter", "istio", is_flag=True, help="Print an EnvoyFilter and a pod patch for Istio instead.")
+@click.option(
+    "--envoyfilter", "print_envoyfilter", is_flag=True, help="Print an EnvoyFilter and a pod patch for Istio instead."
+)
 @click.option(
     "--http",
     "http",
@@ -36,11 +38,11 @@ PATCH_INSTRUCTIONS = (
     help="Declare an application port that serves plain TCP. Can be repeated.",
 )
 @click.option(
-    "--carries",
+    "--address-header",
     type=click.Choice(["nothing", "proxy-protocol", "x-forwarded-for"]),
     default="nothing",
     show_default=True,
-    help="Header that carries the client's address to the application on the --http and --tcp ports.",
+    help="Send the client's address to the application in this header. Applies only to --http and --tcp ports.",
 )
 @click.option(
     "--admin",
@@ -50,7 +52,10 @@ PATCH_INSTRUCTIONS = (
 )
 @click.option("--access-log", default="/dev/stdout", show_default=True, help="Path of the HTTP access log.")
 @click.option(
-    "--connections", type=click.IntRange(1, 1_000_000), help="Maximum number of open connections. Unlimited by default."
+    "--connections",
+    "max_connections",
+    type=click.IntRange(1, 1_000_000),
+    help="Maximum number of open connections. Unlimited by default.",
 )
 @click.option(
     "-o",
@@ -61,11 +66,11 @@ PATCH_INSTRUCTIONS = (
     show_default=True,
     help="Output format.",
 )
-def envoy(spec: str, istio: bool, output_format: str, **options: Any) -> None:
+def envoy(spec: str, print_envoyfilter: bool, output_format: str, **options: Any) -> None:
     """Print an Envoy bootstrap configuration with inbound and outbound listeners that match SPEC.
 
     Envoy listens on both IPv4 and IPv6 unless the spec sets `families`. Run it as the spec's sidecar user or group,
-    with a unique --base-id and with CAP_NET_ADMIN. A non-root user needs that as an ambient capability.
+    with a unique --base-id and with CAP_NET_ADMIN. For a non-root user, the capability must be ambient.
 
     \b
     Examples:
@@ -76,7 +81,7 @@ def envoy(spec: str, istio: bool, output_format: str, **options: Any) -> None:
     from meshnet.sidecar.envoyfilter import envoyfilter, pod_patch
 
     loaded_spec = meshnet.load(spec)
-    if istio:
+    if print_envoyfilter:
         resource, patch = envoyfilter(loaded_spec), pod_patch(loaded_spec)
         commented_patch = "".join(f"# {line}\n" for line in output.yaml_text([patch]).splitlines())
         output.print_result(

@@ -17,17 +17,15 @@ if TYPE_CHECKING:
 @netns_options
 @click.option(
     "--max-connections",
-    "connections",
     type=click.IntRange(1, 100_000),
     default=4096,
     show_default=True,
     metavar="N",
-    help="Maximum open connections per direction. At the limit, the client with the most connections loses its least "
-    "recently used one.",
+    help="Maximum open connections per direction. At the limit, the proxy closes the longest-idle connection of "
+    "the client that has the most.",
 )
 @click.option(
     "--max-per-client",
-    "client_connections",
     type=click.IntRange(1, 100_000),
     default=2048,
     show_default=True,

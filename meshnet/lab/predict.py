@@ -169,7 +169,7 @@ def _sidecar_behaviour(row: Row) -> SidecarBehaviour:
         outbound_port=settings.outbound_port,
         transparent=settings.transparent,
         connect_to=(_address_as_int(ADDRESSES["loopback"][family]), 80) if loopback else None,
-        bind=None if keeps_source or loopback else _address_as_int(settings.passthrough(family)),
+        bind=None if keeps_source or loopback else _address_as_int(settings.passthrough_address(family)),
         uses_client_address=keeps_source,
         mark=settings.inbound_mark if keeps_source else 0,
     )

@@ -38,7 +38,7 @@ MAX_CONNECTIONS = 600
 """The sidecar's limit on open connections: above LOOP_THRESHOLD, but low enough to keep a loop harmless."""
 
 SIDECAR_OVERRIDES: dict[str, Any] = {
-    "connections": MAX_CONNECTIONS,
+    "max_connections": MAX_CONNECTIONS,
     "connect_seconds": 1.0,
     "segment_sizes": SEGMENT_SIZES,
 }

@@ -102,7 +102,7 @@ def _supervise(function: pytest.Function, rules: AccessRules, outcome_fd: int, r
     refused: list[str] = []
 
     def report(record: ConnectionRecord) -> None:
-        if record.rule is not None:
+        if record.refusal_reason is not None:
             refused.append(f"{record.host or record.address}:{record.port}")
 
     def load_proxy() -> Serve:

@@ -51,7 +51,7 @@ class Flow:
         self.started = self.last_used = time.monotonic()
         self.sent = self.received = 0
         self.host: str | None = None
-        self.rule: str | None = None
+        self.refusal_reason: str | None = None
         self.error: str | None = None
 
     def has_room_for(self, data: bytes) -> bool:
@@ -163,12 +163,12 @@ class DatagramForwarder:
             upstream.setblocking(False)
             upstream.connect((address, port))
         except NotAllowed as refusal:
-            flow.rule = refusal.rule
+            flow.refusal_reason = refusal.rule
         except OSError as error:
             flow.error = error_text(error)
         pending, flow.pending = flow.pending or [], None
         has_ended = self._flows.get((listener.fileno(), client)) is not flow
-        if has_ended or flow.rule is not None or flow.error is not None or upstream is None:
+        if has_ended or flow.refusal_reason is not None or flow.error is not None or upstream is None:
             if upstream is not None:
                 upstream.close()
             return
@@ -221,8 +221,8 @@ class DatagramForwarder:
                 sent=flow.sent,
                 received=flow.received,
                 seconds=seconds,
-                allowed=flow.rule is None,
-                rule=flow.rule,
+                allowed=flow.refusal_reason is None,
+                refusal_reason=flow.refusal_reason,
                 error=flow.error,
             )
         )

@@ -116,7 +116,7 @@ class Gateway:
         try:
             if self._proxy is None:
                 connection.address = str(upstream.getpeername()[0])
-            first_bytes = await receive_first_bytes(connection.accepted, upstream)
+            first_bytes = await receive_first_bytes(connection.client_socket, upstream)
             self._check_server_name(connection, first_bytes)
             await asyncio.get_running_loop().sock_sendall(upstream, first_bytes)
         except BaseException:

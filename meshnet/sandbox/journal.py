@@ -56,10 +56,10 @@ class Journal:
             record = replace(record, error=None)
         host = printable(record.host or record.address or "")
         target = f"[{host}]:{record.port}" if ":" in host else f"{host}:{record.port}"
-        if record.rule is not None:
+        if record.refusal_reason is not None:
             if not self._refused:
                 process = f"from {record.process} (pid {record.pid}) " if record.process else ""
-                print_notice(f"refused connection {process}to {target}: {record.rule}")
+                print_notice(f"refused connection {process}to {target}: {record.refusal_reason}")
             self._refused[target if len(self._refused) < MAX_HOSTS else OTHER_HOSTS] = None
         elif record.error is not None and self._ignored_proxy_variable:
             print_notice(
@@ -67,7 +67,7 @@ class Journal:
                 f'If this host needs a proxy, pass --proxy "${self._ignored_proxy_variable}"'
             )
             self._ignored_proxy_variable = ""
-        result = f"refused: {record.rule}" if record.rule else record.error or "allowed"
+        result = f"refused: {record.refusal_reason}" if record.refusal_reason else record.error or "allowed"
         key = (target, result) if len(self._totals) < MAX_HOSTS else (OTHER_HOSTS, "")
         total = self._totals.setdefault(key, HostTotal())
         total.count += 1

@@ -35,5 +35,5 @@ class LateRefusalConnector:
         except Exception:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(MAX_DELAY_SECONDS):
-                    await wait_readable(connection.accepted)
+                    await wait_readable(connection.client_socket)
             raise

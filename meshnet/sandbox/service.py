@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from meshnet.sidecar.record import ConnectionRecord
 
 SETTINGS = Settings(
-    inbound_mode="none", outbound_port=TCP_PORT, connections=16384, client_connections=16384, connect_seconds=86400
+    inbound_mode="none", outbound_port=TCP_PORT, max_connections=16384, max_per_client=16384, connect_seconds=86400
 )
 """``connect_seconds`` equals the idle timeout, because ``Gateway.connect`` also waits for the client's first bytes.
 The gateway applies a shorter timeout to the connection attempt itself."""

@@ -73,21 +73,23 @@ def _fit_open_file_limit(settings: Settings) -> Settings:
 
     If the hard limit is too low, print a warning and return settings with lower connection limits.
     """
-    directions = settings.listens_inbound + settings.listens_outbound
-    needed = directions * settings.connections * FILES_PER_CONNECTION + SPARE_FILES
+    direction_count = settings.listens_inbound + settings.listens_outbound
+    files_needed = direction_count * settings.max_connections * FILES_PER_CONNECTION + SPARE_FILES
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= needed:
+    if soft == resource.RLIM_INFINITY or soft >= files_needed:
         return settings
-    new_limit = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
+    new_limit = files_needed if hard == resource.RLIM_INFINITY else min(files_needed, hard)
     resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
-    if new_limit == needed:
+    if new_limit == files_needed:
         return settings
-    connections = max(1, (new_limit - SPARE_FILES) // (directions * FILES_PER_CONNECTION))
+    max_connections = max(1, (new_limit - SPARE_FILES) // (direction_count * FILES_PER_CONNECTION))
     print(
-        f"sidecar: allowing only {connections} connections because the open file limit (ulimit -n) is {hard}",
+        f"sidecar: allowing only {max_connections} connections because the open file limit (ulimit -n) is {hard}",
         file=sys.stderr,
     )
-    return replace(settings, connections=connections, client_connections=min(settings.client_connections, connections))
+    return replace(
+        settings, max_connections=max_connections, max_per_client=min(settings.max_per_client, max_connections)
+    )
 
 
 async def _run(proxy: Proxy, listeners: list[Listener], writer: RecordWriter | None) -> None:

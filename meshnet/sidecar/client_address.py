@@ -1,8 +1,8 @@
 """Find the real client of a connection that arrives through a load balancer.
 
-The load balancer reports the client's address in a PROXY protocol header or in X-Forwarded-For. Only trusted peers may
-do so. Headers are inspected with MSG_PEEK, which leaves the data in the socket, so the application receives everything
-except the PROXY header.
+The load balancer reports the client's address in a PROXY protocol header or in X-Forwarded-For. The header is accepted
+only if the *peer*, the host that connects directly to the pod, is trusted. Headers are read with MSG_PEEK, which leaves
+the data in the socket for the application. Only the PROXY header is removed.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ class ClientAddressReader:
         self._ledger = ledger
 
     def needs_inspection(self, connection: Connection) -> bool:
-        """Return whether the connection's first bytes must be inspected before any data is relayed."""
+        """Return whether the connection's first bytes must be checked for a load balancer's header.
+
+        With the PROXY protocol, untrusted peers are checked too, so that they cannot send a header to the application.
+        """
         if self._mode == "connection" or connection.direction == "outbound":
             return False
         return self._mode == "proxy-protocol" or self._is_trusted(*parse_address(connection.client.host))
@@ -65,36 +68,35 @@ class ClientAddressReader:
             return None
         with self._count_rejections():
             read_client = self._read_proxy_header if self._mode == "proxy-protocol" else self._read_forwarded_for
-            client = await read_client(connection.accepted)
+            client = await read_client(connection.client_socket)
         if client is None:
-            self._ledger.clients_unnamed += 1
+            self._ledger.without_client_address += 1
         return client
 
     async def reject_forged_header(self, connection: Connection) -> None:
-        """Wait for the first data from either side, and raise NotAllowed if the client sends a PROXY header.
+        """Raise NotAllowed if the data to be relayed to the application starts with a PROXY header.
 
-        Any legitimate header has already been consumed, so this one would be forged, either by an untrusted peer or by
-        a client of the load balancer. The check stops if the application sends data first, because such an application
-        does not expect a header.
+        ``read_real_client`` has already removed the load balancer's header, so any remaining header is forged. If the
+        application sends data first, as an SMTP server does, it is not waiting for a header and the check passes.
         """
         if self._mode != "proxy-protocol" or connection.direction == "outbound":
             return
         assert connection.upstream is not None
-        sockets = connection.accepted, connection.upstream
-        # Keep TCP urgent data inline. Otherwise a byte could be hidden from this check but still be relayed later.
-        connection.accepted.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
-        data = await _peek_more(0, *sockets)  # only the usual idle timeout applies here
+        sockets = connection.client_socket, connection.upstream
+        # With SO_OOBINLINE, this check sees TCP urgent bytes too, so a client cannot use them to disguise a header.
+        connection.client_socket.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
+        data = await _peek_more(*sockets)  # the header timeout starts with the first byte
         with self._count_rejections():
             async with asyncio.timeout(HEADER_TIMEOUT_SECONDS):
                 while data and could_be_header(data):
                     if has_signature(data):
                         trusted = self._is_trusted(*parse_address(connection.client.host))
                         raise NotAllowed("duplicate PROXY header" if trusted else "PROXY header from an untrusted peer")
-                    peeked = await _peek_more(len(data), *sockets)
-                    if len(peeked) == len(data):
+                    peeked = await _peek_more(*sockets, previous_size=len(data))
+                    if len(peeked) == len(data):  # the application sent data, or one side closed
                         if _has_data(connection.upstream):
                             return
-                        raise NotAllowed("incomplete header")
+                        raise NotAllowed("connection closed in the middle of the header")
                     data = peeked
 
     async def _read_proxy_header(self, client: socket.socket) -> Endpoint | None:
@@ -110,7 +112,7 @@ class ClientAddressReader:
 
         The client is the last entry that is not a trusted proxy. Its port is unknown and is set to 0.
         """
-        data = await _peek_more(0, client)  # no timeout: load balancers open connections in advance
+        data = await _peek_more(client)  # no timeout: load balancers open connections in advance
         entries = await _peek_and_parse(client, parse_forwarded_for, data) if data else None
         if not entries:
             return None
@@ -118,14 +120,14 @@ class ClientAddressReader:
             family, address = _unmap_ipv4(*parse_entry(entry))
             if not self._is_trusted(family, address):
                 break
-        return _client_endpoint(family, address, 0)
+        return _client_endpoint(family, address, port=0)
 
     def _is_trusted(self, family: Family, address: int) -> bool:
         return any(cidr.contains(family, address) for cidr in self._trusted_peers)
 
     @contextlib.contextmanager
     def _count_rejections(self) -> Iterator[None]:
-        """Count headers rejected inside the ``with`` block, and convert a timeout to NotAllowed."""
+        """Increment ``headers_refused`` if the block raises NotAllowed or times out. A timeout becomes NotAllowed."""
         try:
             yield
         except (NotAllowed, TimeoutError) as error:
@@ -145,31 +147,31 @@ async def _peek_and_parse(
     """
     async with asyncio.timeout(HEADER_TIMEOUT_SECONDS):
         while (result := parse(data)) is None:
-            peeked = await _peek_more(len(data), client)
+            peeked = await _peek_more(client, previous_size=len(data))
             if len(peeked) == len(data):
                 if data:
-                    raise NotAllowed("incomplete header")
+                    raise NotAllowed("connection closed in the middle of the header")
                 return None
             data = peeked
     return result
 
 
-async def _peek_more(previous_size: int, client: socket.socket, *other_sockets: socket.socket) -> bytes:
+async def _peek_more(client: socket.socket, *other_sockets: socket.socket, previous_size: int = 0) -> bytes:
     """Wait until ``client`` has more than ``previous_size`` unread bytes, and return them without consuming them.
 
-    The wait also stops if the connection closes or one of ``other_sockets`` becomes readable. A result of exactly
-    ``previous_size`` bytes means that nothing new arrived, and its content must be ignored.
+    The wait also stops if the connection closes or one of ``other_sockets`` becomes readable. Callers detect this by
+    the length of the result, which is then still ``previous_size``.
     """
     with contextlib.suppress(BlockingIOError, ConnectionError):
         if len(peeked := client.recv(MAX_HEAD_BYTES, socket.MSG_PEEK)) > previous_size:
             return peeked
-    # Raise the low-water mark, or the bytes that were already peeked would end the wait immediately.
+    # The bytes already peeked keep the socket readable. SO_RCVLOWAT makes the wait last until there are more.
     client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, previous_size + 1)
     try:
         await _wait_readable(client, *other_sockets)
         return client.recv(MAX_HEAD_BYTES, socket.MSG_PEEK)
     except (BlockingIOError, ConnectionError):
-        return bytes(previous_size)
+        return bytes(previous_size)  # placeholder of unchanged length
     finally:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
 
@@ -200,8 +202,8 @@ def _unmap_ipv4(family: Family, address: int) -> tuple[Family, int]:
 
 
 def _client_endpoint(family: Family, address: int, port: int) -> Endpoint:
-    """Return the endpoint for a reported address. Raises NotAllowed if a remote client cannot have that address."""
+    """Return the endpoint for an address from a header. Raises NotAllowed if it is loopback, multicast or reserved."""
     family, address = _unmap_ipv4(family, address)
     if any(cidr.contains(family, address) for cidr in INVALID_CLIENT_CIDRS):
-        raise NotAllowed("invalid client address")
+        raise NotAllowed("header reports a loopback, multicast or reserved client address")
     return Endpoint(format_address(family, address), port)

@@ -31,18 +31,18 @@ class Settings:
         original_source: Connect to the application from the client's address.
         inbound_mark: Packet mark for upstream sockets that use the client's address.
         outbound_mark: Packet mark for outbound sockets, if the rules identify the sidecar by a mark.
-        passthrough4, passthrough6: Source addresses for connections to the application if the client's is not used.
+        passthrough4, passthrough6: Source addresses for connections to the application without ``original_source``.
         uid, gid: The ids to run as. None keeps the current id.
         connect_to: Where inbound connections go: their ``original`` destination, or the same port on ``loopback``.
         loopback_ports: The only ports that may be forwarded to loopback. Other localhost services must stay private.
         guests: Also accept outbound connections from guests (VMs or nested containers).
-        client_address: Where to read the client's address from.
+        client_address: Where the client's address comes from: the ``connection`` itself or a load balancer's header.
         trusted_peers: The load balancers that may report a client address.
-        connections: Maximum number of open connections per direction.
-        client_connections: Maximum number of open inbound connections per client.
+        max_connections: Limit on open connections per direction.
+        max_per_client: Limit on open inbound connections per client.
         connect_seconds: Timeout for opening an upstream connection.
         idle_seconds, half_closed_seconds: Idle timeouts for open and half-closed connections.
-        segment_sizes: The MSS of the (inbound, outbound) listeners, which identifies them in a packet capture.
+        segment_sizes: MSS values for the inbound and outbound listeners, to tell them apart in a packet capture.
         log: Path of the connection log, or ``-`` for standard error.
     """
 
@@ -63,8 +63,8 @@ class Settings:
     guests: bool = False
     client_address: ClientAddress = "connection"
     trusted_peers: tuple[Cidr, ...] = ()
-    connections: int = 4096
-    client_connections: int = 2048
+    max_connections: int = 4096
+    max_per_client: int = 2048
     connect_seconds: float = 5.0
     idle_seconds: float = 86400.0
     half_closed_seconds: float = 600.0
@@ -78,21 +78,23 @@ class Settings:
             if parse_address(address)[0] != family:
                 example = PASSTHROUGH4 if family == 4 else PASSTHROUGH6
                 raise InvalidValue(
-                    f"invalid passthrough address {address}", f"use an IPv{family} address, such as {example}"
+                    f"the proxy's IPv{family} source address {address} is not an IPv{family} address",
+                    f"set passthrough.ipv{family} to an address such as {example}",
                 )
         if self.listens_inbound and self.listens_outbound and self.inbound_ports.covers(self.outbound_port):
             raise InvalidValue(
-                f"port {self.outbound_port} is both the inbound and the outbound port", "use two different ports"
+                f"the proxy cannot listen on port {self.outbound_port} for both inbound and outbound traffic",
+                "set inbound.port and outbound.port to different ports",
             )
-        if min(self.connections, self.client_connections) < 1 or self.connections > MAX_CONNECTIONS:
+        if min(self.max_connections, self.max_per_client) < 1 or self.max_connections > MAX_CONNECTIONS:
             raise InvalidValue(
-                f"invalid connection limits ({self.connections} in total, {self.client_connections} per client)",
+                f"invalid connection limits ({self.max_connections} in total, {self.max_per_client} per client)",
                 f"use numbers from 1 to {MAX_CONNECTIONS}",
             )
         for seconds in (self.connect_seconds, self.idle_seconds, self.half_closed_seconds):
             if not 0 < seconds <= MAX_TIMEOUT_SECONDS:
                 raise InvalidValue(
-                    f"invalid timeout {seconds}", f"use more than 0 and at most {MAX_TIMEOUT_SECONDS} seconds"
+                    f"invalid timeout {seconds}", f"use a positive number of seconds, up to {MAX_TIMEOUT_SECONDS}"
                 )
         if self.segment_sizes and (len(self.segment_sizes) != 2 or min(self.segment_sizes) < TCP_MIN_MSS):
             raise InvalidValue(
@@ -117,14 +119,15 @@ class Settings:
     def listener_ports(self) -> frozenset[int]:
         """Every port that this sidecar listens on."""
         inbound = range(self.inbound_ports.first, self.inbound_ports.last + 1) if self.listens_inbound else ()
-        return frozenset((*inbound, *((self.outbound_port,) if self.listens_outbound else ())))
+        outbound = (self.outbound_port,) if self.listens_outbound else ()
+        return frozenset((*inbound, *outbound))
 
     def connects_to_loopback(self, port: int) -> bool:
         """Return whether inbound connections to ``port`` are forwarded to 127.0.0.1 or ::1."""
         return self.connect_to == "loopback" and any(ports.covers(port) for ports in self.loopback_ports)
 
-    def passthrough(self, family: Family) -> str:
-        """Return the source address for connections to the application that do not use the client's address."""
+    def passthrough_address(self, family: Family) -> str:
+        """Return the address to connect to the application from, if the client's address is not preserved."""
         return self.passthrough4 if family == 4 else self.passthrough6
 
     def to_json(self) -> str:
@@ -136,14 +139,12 @@ class Settings:
         """Parse the output of ``to_json``. Raises InvalidValue if it is malformed."""
         try:
             fields: dict[str, Any] = {
-                name: tuple(item) if isinstance(item, list) else item for name, item in json.loads(text).items()
+                name: tuple(setting) if isinstance(setting, list) else setting
+                for name, setting in json.loads(text).items()
             }
-            inbound, loopback = (
-                parse_port_range(fields["inbound_ports"]),
-                map(parse_port_range, fields["loopback_ports"]),
-            )
-            peers = tuple(map(parse_cidr, fields["trusted_peers"]))
-            fields |= {"inbound_ports": inbound, "loopback_ports": tuple(loopback), "trusted_peers": peers}
+            fields["inbound_ports"] = parse_port_range(fields["inbound_ports"])
+            fields["loopback_ports"] = tuple(map(parse_port_range, fields["loopback_ports"]))
+            fields["trusted_peers"] = tuple(map(parse_cidr, fields["trusted_peers"]))
             return Settings(**fields)
         except (ValueError, TypeError, AttributeError, KeyError) as error:
             raise InvalidValue(
@@ -166,7 +167,7 @@ def settings_from_spec(spec: Spec, families: tuple[Family, ...] = ()) -> Setting
         original_source=spec.inbound.original_source,
         connect_to=spec.inbound.connect_to,
         loopback_ports=loopback_ports(spec.inbound),
-        inbound_mark=spec.marks.inbound_mark.apply_to(0),
+        inbound_mark=spec.marks.inbound_mark.apply_to(0),  # a new socket starts with mark 0
         outbound_mark=sidecar.mark,
         passthrough4=spec.passthrough.ipv4.address,
         passthrough6=spec.passthrough.ipv6.address,
@@ -186,9 +187,12 @@ def loopback_ports(inbound: Inbound) -> tuple[PortRange, ...]:
     """
     if inbound.connect_to == "original" or inbound.ports == ALL:
         return ()
-    intercepted = bytearray(MAX_PORT + 2)  # one flag per port, plus a final 0 that ends the last range
-    for ports, flag in (*((item, 1) for item in inbound.ports), *((item, 0) for item in inbound.exclude_ports)):
-        intercepted[ports.first : ports.last + 1] = bytes([flag]) * (ports.last - ports.first + 1)
+    # One byte per port: 1 if it is intercepted. The extra 0 after MAX_PORT ends the last range.
+    intercepted = bytearray(MAX_PORT + 2)
+    for ports in inbound.ports:
+        intercepted[ports.first : ports.last + 1] = b"\1" * (ports.last - ports.first + 1)
+    for ports in inbound.exclude_ports:
+        intercepted[ports.first : ports.last + 1] = b"\0" * (ports.last - ports.first + 1)
     ranges: list[PortRange] = []
     first = intercepted.find(1)
     while first >= 0:

@@ -26,21 +26,23 @@ class Connection:
     """An intercepted connection, with its two sockets and the details for the connection log.
 
     Attributes:
-        accepted: The socket connected to the client.
+        client_socket: The socket that the proxy accepted.
         upstream: The socket that the proxy opened to the destination.
         upstream_flow: The source and destination of ``upstream``.
         destination: The original destination, before interception.
-        source: The real client. It differs from ``client`` if that is a load balancer.
-        address, host, server_name, process: Details for the log, which a connector may fill in.
-        sent, received: Byte counts, as the client sees them. A connector adds any bytes that it forwards to ``sent``.
-        rule: The reason why the connection was refused, or None if it is allowed.
+        client: The remote end of ``client_socket``, which may be a load balancer.
+        real_client: The client that the load balancer reported. Defaults to ``client``.
+        address, host, server_name: The destination's IP address, host name and TLS server name, for the log.
+        sent, received: The number of bytes that the client sent and received.
+        refusal_reason: Why the proxy refused the connection, or None if it is allowed.
     """
 
     __slots__ = (
         "_client_queue",
-        "accepted",
         "address",
         "client",
+        "client_socket",
+        "connect_task",
         "destination",
         "direction",
         "error",
@@ -48,25 +50,26 @@ class Connection:
         "host",
         "last_used",
         "process",
+        "real_client",
         "received",
-        "rule",
+        "refusal_reason",
         "sent",
         "server_name",
-        "source",
         "started",
-        "task",
         "upstream",
         "upstream_flow",
     )
 
-    def __init__(self, direction: Direction, client: Endpoint, destination: Endpoint, accepted: socket.socket) -> None:
+    def __init__(
+        self, direction: Direction, client: Endpoint, destination: Endpoint, client_socket: socket.socket
+    ) -> None:
         self.direction: Direction = direction
-        self.client = self.source = client
+        self.client = self.real_client = client
         self.destination = destination
-        self.accepted = accepted
+        self.client_socket = client_socket
         self.upstream: socket.socket | None = None
         self.upstream_flow: Flow | None = None
-        self.task: asyncio.Task[None] | None = None
+        self.connect_task: asyncio.Task[None] | None = None
 
         self.address: str | None = destination.host
         self.host: str | None = None
@@ -76,7 +79,7 @@ class Connection:
         self.started = self.last_used = time.monotonic()
         self.half_closed = False
         self.sent = self.received = 0
-        self.rule: str | None = None
+        self.refusal_reason: str | None = None
         self.error: str | None = None
         self._client_queue: OrderedDict[Connection, None] = NO_CONNECTIONS
 
@@ -85,7 +88,7 @@ class Connection:
         return (self.client, self.destination)
 
     def enqueue(self, client_queue: OrderedDict[Connection, None]) -> None:
-        """Append this connection to its client's queue of open connections, which is in least recently used order."""
+        """Append this connection to its client's open connections, which are ordered least recently used first."""
         client_queue[self] = None
         self._client_queue = client_queue
 
@@ -96,7 +99,7 @@ class Connection:
             self._client_queue.move_to_end(self)
 
     def close(self) -> None:
-        self.accepted.close()
+        self.client_socket.close()
         if self.upstream is not None:
             self.upstream.close()
 
@@ -124,7 +127,7 @@ class ConnectionPool:
         When the pool is full, the client with the most connections loses its least recently used one. This stops a
         single client from locking out the others.
         """
-        client = client_key(connection.source.host)
+        client = client_key(connection.real_client.host)
         client_connections = self._by_client.get(client, NO_CONNECTIONS)
         if len(client_connections) >= self.client_limit:
             eviction_candidates = client_connections
@@ -134,12 +137,13 @@ class ConnectionPool:
             eviction_candidates = NO_CONNECTIONS
         if eviction_candidates:
             oldest = next(iter(eviction_candidates))
-            # Evict an active connection only from a client that has more connections than the new client will have.
-            is_fair_to_evict = len(eviction_candidates) > len(client_connections) + 1
-            if not is_fair_to_evict and time.monotonic() - oldest.last_used < EVICTION_IDLE_SECONDS:
-                self._ledger.full_refused += 1
+            # Evict a connection only if it is idle, or if its owner has a larger share of the pool than this client.
+            has_larger_share = len(eviction_candidates) > len(client_connections) + 1
+            is_idle = time.monotonic() - oldest.last_used >= EVICTION_IDLE_SECONDS
+            if not (is_idle or has_larger_share):
+                self._ledger.limit_refused += 1
                 return False
-            self._ledger.replaced += 1
+            self._ledger.evicted += 1
             self.remove(oldest)
             self._abort(oldest, "replaced by a new connection")
         connection.enqueue(self._by_client.setdefault(client, OrderedDict()))
@@ -148,7 +152,7 @@ class ConnectionPool:
 
     def remove(self, connection: Connection) -> None:
         """Remove a connection from the pool, if it is present."""
-        client = client_key(connection.source.host)
+        client = client_key(connection.real_client.host)
         client_connections = self._by_client.get(client, NO_CONNECTIONS)
         if connection in client_connections:
             del client_connections[connection]
@@ -171,7 +175,10 @@ class ConnectionPool:
 
 
 def client_key(host: str) -> str:
-    """Return the key for per-client limits: the IPv4 address, or the IPv6 /64 prefix, since one host can own a /64."""
+    """Return the key that identifies a client for the per-client limit.
+
+    For IPv4 this is the address. For IPv6 it is the /64 prefix, because one host often owns a whole /64.
+    """
     return socket.inet_pton(socket.AF_INET6, host)[:8].hex() if ":" in host else host
 
 

@@ -18,7 +18,8 @@ class Connector(Protocol):
     async def connect(self, connection: Connection) -> socket.socket:
         """Return a TCP socket connected to the destination. The proxy makes it non-blocking and closes it later.
 
-        An implementation must forward any bytes that it reads from the client, and must not consume any from the
-        destination. It can refuse the client by raising NotAllowed, OSError or TimeoutError. The call is cancelled
-        after ``Settings.connect_seconds``, or if the connection is evicted.
+        If an implementation reads data from the client, it must forward that data and count it in ``connection.sent``.
+        It must leave the destination's data unread. To refuse the client, raise NotAllowed, OSError or TimeoutError.
+
+        The call is cancelled after ``Settings.connect_seconds``, or if the connection is evicted from the pool.
         """

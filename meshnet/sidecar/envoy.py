@@ -56,43 +56,48 @@ class DeclaredPort:
 class EnvoyOptions:
     """The inputs for an Envoy bootstrap configuration.
 
-    ``carries`` selects the header, if any, that carries the client address to the application on declared ports.
-    ``admin`` is the admin interface's ``address:port``, or the absolute path of a unix socket. ``connections`` limits
-    the total number of open connections. None keeps Envoy's default.
+    Attributes:
+        address_header: The header that passes the client's address to the application, on declared ports only.
+        admin: The admin interface's ``address:port``, or the absolute path of a unix socket.
+        max_connections: Limit on open connections. None keeps Envoy's default.
     """
 
     settings: Settings
     declared: tuple[DeclaredPort, ...] = ()
-    carries: ClientHeader = "nothing"
+    address_header: ClientHeader = "nothing"
     admin: str = "127.0.0.1:15000"
     access_log: str = "/dev/stdout"
-    connections: int | None = None
+    max_connections: int | None = None
 
     def __post_init__(self) -> None:
-        declared_ports = [item.port for item in self.declared]
+        declared_ports = [declared.port for declared in self.declared]
         if len(set(declared_ports)) != len(declared_ports):
             duplicate = next(port for port in declared_ports if declared_ports.count(port) > 1)
             raise InvalidValue(f"port {duplicate} is declared twice", "pass each port to --http or --tcp only once")
-        if self.carries == "x-forwarded-for" and any(item.protocol != "http" for item in self.declared):
+        if self.address_header == "x-forwarded-for" and any(declared.protocol != "http" for declared in self.declared):
             raise InvalidValue(
-                "--carries x-forwarded-for works only with HTTP ports", "remove --tcp, or use --carries proxy-protocol"
+                "--address-header x-forwarded-for works only with HTTP ports",
+                "remove --tcp, or use --address-header proxy-protocol",
             )
-        if self.carries != "nothing" and not self.declared:
+        if self.address_header != "nothing" and not self.declared:
             raise InvalidValue(
-                f"--carries {self.carries} requires an application port", "add --http PORT or --tcp PORT"
+                f"--address-header {self.address_header} applies only to ports listed with --http or --tcp",
+                "add --http PORT or --tcp PORT for each port that the application listens on",
             )
         if not self.admin.startswith("/"):
             host, _, port = self.admin.rpartition(":")
             if not host:
                 hint = "use ADDRESS:PORT, such as 127.0.0.1:15000, or the absolute path of a unix socket"
                 raise InvalidValue(f"invalid admin address {self.admin}", hint)
-            parse_address(host[1:-1] if host[0] + host[-1] == "[]" else host)  # Envoy does not resolve host names here
+            is_bracketed = host.startswith("[") and host.endswith("]")
+            parse_address(host[1:-1] if is_bracketed else host)  # Envoy requires an IP address, not a host name
             parse_port(port)
         for ports in self.settings.loopback_ports:
             missing = next((port for port in range(ports.first, ports.last + 1) if port not in declared_ports), None)
             if missing is not None:
                 raise InvalidValue(
-                    f"port {missing} must be declared because inbound.connectTo is loopback",
+                    f"port {missing} is missing from --http and --tcp, but the spec forwards it to localhost "
+                    "(inbound.connectTo: loopback)",
                     f"add --tcp {missing} or --http {missing}, and do the same for every port in inbound.ports",
                 )
 
@@ -109,15 +114,15 @@ def build_bootstrap(options: EnvoyOptions) -> Config:
     Raises InvalidValue if the options conflict with ``clientAddress: x-forwarded-for``.
     """
     if options.settings.client_address == "x-forwarded-for":
-        if not any(item.protocol == "http" for item in options.declared):
+        if not any(declared.protocol == "http" for declared in options.declared):
             raise InvalidValue(
-                "inbound.clientAddress is x-forwarded-for, which requires an HTTP port",
-                "declare one, such as --http 80",
+                "the spec reads client addresses from X-Forwarded-For, which requires an HTTP port",
+                "add the application's HTTP port, for example --http 80",
             )
-        if options.carries == "x-forwarded-for":
+        if options.address_header == "x-forwarded-for":
             raise InvalidValue(
-                "--carries x-forwarded-for cannot be used when inbound.clientAddress is x-forwarded-for",
-                "remove --carries: the application already receives the load balancer's header",
+                "--address-header x-forwarded-for conflicts with `inbound.clientAddress: x-forwarded-for` in the spec",
+                "remove --address-header, because the application already receives the load balancer's header",
             )
     settings = options.settings
     listeners = [_inbound_listener(options)] if settings.listens_inbound else []
@@ -128,11 +133,11 @@ def build_bootstrap(options: EnvoyOptions) -> Config:
         "admin": {"address": _admin_address(options.admin)},
         "static_resources": {"listeners": listeners, "clusters": _clusters(options)},
     }
-    if options.connections is not None:
+    if options.max_connections is not None:
         limit = {
             "@type": TYPE_URL_PREFIX
             + "extensions.resource_monitors.downstream_connections.v3.DownstreamConnectionsConfig",
-            "max_active_downstream_connections": options.connections,
+            "max_active_downstream_connections": options.max_connections,
         }
         name = "envoy.resource_monitors.global_downstream_max_connections"
         bootstrap["overload_manager"] = {"resource_monitors": [{"name": name, "typed_config": limit}]}
@@ -151,7 +156,8 @@ def _inbound_listener(options: EnvoyOptions) -> Config:
     settings = options.settings
     filters = [_original_dst_filter()]
     if settings.client_address == "proxy-protocol":
-        # This filter sets the destination to the load balancer's address, so original_dst must run after it.
+        # proxy_protocol overwrites the destination with the one in the header. Run it first, so that original_dst
+        # then restores the real destination.
         config = {"@type": TYPE_URL_PREFIX + "extensions.filters.listener.proxy_protocol.v3.ProxyProtocol"}
         filters.insert(0, {"name": "envoy.filters.listener.proxy_protocol", "typed_config": config})
     if settings.original_source:
@@ -164,7 +170,7 @@ def _inbound_listener(options: EnvoyOptions) -> Config:
         )
     ports = range(settings.inbound_ports.first, settings.inbound_ports.last + 1)
     families = [family for family in settings.families if _accepts_family(settings, family)]
-    chains = [_declared_chain(options, item, family) for item in options.declared for family in families]
+    chains = [_declared_chain(options, declared, family) for declared in options.declared for family in families]
     chains += [_passthrough_chain(settings, family) for family in families]
     listener = _base_listener(options, "virtualInbound", "inbound", list(ports))
     return {**listener, "listener_filters": filters, "filter_chains": chains}
@@ -172,7 +178,7 @@ def _inbound_listener(options: EnvoyOptions) -> Config:
 
 def _outbound_listener(options: EnvoyOptions) -> Config:
     listener = _base_listener(options, "virtualOutbound", "outbound", [options.settings.outbound_port])
-    chain = {"name": "outbound", "filters": [_tcp_proxy_filter("outbound", "PassthroughCluster")]}
+    chain = {"name": "outbound", "filters": [_tcp_proxy_filter(stat_prefix="outbound", cluster="PassthroughCluster")]}
     return {**listener, "listener_filters": [_original_dst_filter()], "filter_chains": [chain]}
 
 
@@ -205,7 +211,11 @@ def _declared_chain(options: EnvoyOptions, declared: DeclaredPort, family: Famil
     match = {"destination_port": declared.port, **_chain_match(options.settings, family)}
     name = _cluster_name(declared, family)
     if declared.protocol == "tcp":
-        return {"name": name, "filter_chain_match": match, "filters": [_tcp_proxy_filter(name, name)]}
+        return {
+            "name": name,
+            "filter_chain_match": match,
+            "filters": [_tcp_proxy_filter(stat_prefix=name, cluster=name)],
+        }
     return {"name": name, "filter_chain_match": match, "filters": [_http_filter(options, name)]}
 
 
@@ -214,26 +224,31 @@ def _passthrough_chain(settings: Settings, family: Family) -> Config:
     return {
         "name": f"passthrough-ipv{family}",
         "filter_chain_match": _chain_match(settings, family),
-        "filters": [_tcp_proxy_filter(cluster, cluster)],
+        "filters": [_tcp_proxy_filter(stat_prefix=cluster, cluster=cluster)],
     }
 
 
 def _accepts_family(settings: Settings, family: Family) -> bool:
-    """Return whether inbound connections of ``family`` are accepted. PROXY protocol needs a trusted peer in it."""
-    return settings.client_address != "proxy-protocol" or any(item.family == family for item in settings.trusted_peers)
+    """Return whether Envoy accepts inbound connections over IPv4 or IPv6 (``family``).
+
+    With the PROXY protocol, only trusted load balancers may connect, so one of them must have an address of this
+    family.
+    """
+    return settings.client_address != "proxy-protocol" or any(cidr.family == family for cidr in settings.trusted_peers)
 
 
 def _chain_match(settings: Settings, family: Family) -> Config:
     """Return the filter chain match for connections to any address of ``family``.
 
-    Envoy accepts a PROXY header from any peer, but closes connections that match no chain. With PROXY protocol the
-    match is therefore limited to trusted peers. They must be in the same family, because for a client of the other
-    family Envoy would use the load balancer's address as the destination.
+    With the PROXY protocol, only trusted load balancers match. Envoy's PROXY filter accepts a header from anyone, so
+    this match is what keeps untrusted hosts out.
     """
     match = {"prefix_ranges": [{"address_prefix": WILDCARD_ADDRESS[family], "prefix_len": 0}]}
     if settings.client_address == "proxy-protocol":
+        # Match only load balancers of this family. Otherwise an IPv6 client reported over IPv4 would match the IPv6
+        # chain, and Envoy would forward it to the load balancer's address instead of the pod's.
         match["direct_source_prefix_ranges"] = _cidr_ranges(
-            item for item in settings.trusted_peers if item.family == family
+            cidr for cidr in settings.trusted_peers if cidr.family == family
         )
     return match
 
@@ -242,29 +257,29 @@ def _cidr_ranges(cidrs: Iterable[Cidr]) -> list[Config]:
     return [{"address_prefix": cidr.address, "prefix_len": cidr.prefix} for cidr in cidrs]
 
 
-def _tcp_proxy_filter(prefix: str, cluster: str) -> Config:
+def _tcp_proxy_filter(stat_prefix: str, cluster: str) -> Config:
     config = {"@type": TYPE_URL_PREFIX + "extensions.filters.network.tcp_proxy.v3.TcpProxy"}
     return {
         "name": "envoy.filters.network.tcp_proxy",
-        "typed_config": {**config, "stat_prefix": prefix, "cluster": cluster},
+        "typed_config": {**config, "stat_prefix": stat_prefix, "cluster": cluster},
     }
 
 
-def _http_filter(options: EnvoyOptions, name: str) -> Config:
-    """Return an HTTP connection manager filter that routes every request to the cluster ``name``."""
+def _http_filter(options: EnvoyOptions, cluster: str) -> Config:
+    """Return an HTTP connection manager filter that routes every request to ``cluster``."""
     log = {"@type": TYPE_URL_PREFIX + "extensions.access_loggers.file.v3.FileAccessLog", "path": options.access_log}
-    route = {"match": {"prefix": "/"}, "route": {"cluster": name, "timeout": "0s"}}
+    route = {"match": {"prefix": "/"}, "route": {"cluster": cluster, "timeout": "0s"}}
     router = {"@type": TYPE_URL_PREFIX + "extensions.filters.http.router.v3.Router"}
-    append_xff = options.carries == "x-forwarded-for"
+    append_xff = options.address_header == "x-forwarded-for"
     config = {
         "@type": TYPE_URL_PREFIX + "extensions.filters.network.http_connection_manager.v3.HttpConnectionManager",
-        "stat_prefix": name,
+        "stat_prefix": cluster,
         # use_remote_address makes Envoy trust the peer's address rather than a header that the client could forge.
         "use_remote_address": append_xff,
         "skip_xff_append": not append_xff,
         "access_log": [{"name": "envoy.access_loggers.file", "typed_config": log}],
         "route_config": {
-            "name": name,
+            "name": cluster,
             "virtual_hosts": [{"name": "inbound", "domains": ["*"], "routes": [route]}],
         },
         "http_filters": [{"name": "envoy.filters.http.router", "typed_config": router}],
@@ -277,8 +292,7 @@ def _http_filter(options: EnvoyOptions, name: str) -> Config:
 def _use_forwarded_for(config: Config, settings: Settings) -> None:
     """Configure an HTTP connection manager to take each request's client address from X-Forwarded-For.
 
-    Envoy uses the last address added by a trusted peer. This needs the HTTP ``original_src`` filter, because the
-    listener filter sees only the load balancer's address.
+    The client is the last address in the header that is not a trusted load balancer.
     """
     trusted = {"xff_trusted_cidrs": {"cidrs": _cidr_ranges(settings.trusted_peers)}, "skip_xff_append": True}
     detection = {"@type": TYPE_URL_PREFIX + "extensions.http.original_ip_detection.xff.v3.XffConfig", **trusted}
@@ -286,11 +300,12 @@ def _use_forwarded_for(config: Config, settings: Settings) -> None:
         {"name": "envoy.http.original_ip_detection.xff", "typed_config": detection}
     ]
     if settings.original_source:
-        source = {
+        # The listener's original_src filter runs before any header is read, so the HTTP version is needed too.
+        original_src = {
             "@type": TYPE_URL_PREFIX + "extensions.filters.http.original_src.v3.OriginalSrc",
             "mark": settings.inbound_mark,
         }
-        config["http_filters"].insert(0, {"name": "envoy.filters.http.original_src", "typed_config": source})
+        config["http_filters"].insert(0, {"name": "envoy.filters.http.original_src", "typed_config": original_src})
 
 
 def _clusters(options: EnvoyOptions) -> list[Config]:
@@ -298,14 +313,13 @@ def _clusters(options: EnvoyOptions) -> list[Config]:
     clusters: list[Config] = []
     if settings.listens_inbound:
         clusters += [
-            _declared_cluster(options, item, family) for item in options.declared for family in settings.families
+            _declared_cluster(options, declared, family)
+            for declared in options.declared
+            for family in settings.families
         ]
         for family in settings.families:
-            clusters.append(
-                _with_passthrough_source(
-                    _original_dst_cluster(options, f"InboundPassthroughClusterIpv{family}"), options, family
-                )
-            )
+            cluster = _original_dst_cluster(options, f"InboundPassthroughClusterIpv{family}")
+            clusters.append(_with_passthrough_source(cluster, options, family))
     if settings.listens_outbound:
         clusters.append(_with_sidecar_mark(_original_dst_cluster(options, "PassthroughCluster"), options))
     return clusters
@@ -320,7 +334,7 @@ def _declared_cluster(options: EnvoyOptions, declared: DeclaredPort, family: Fam
             cluster = _with_sidecar_mark(cluster, options)
     else:
         cluster = _with_passthrough_source(_original_dst_cluster(options, name), options, family)
-    if options.carries == "proxy-protocol":
+    if options.address_header == "proxy-protocol":
         raw = {"@type": TYPE_URL_PREFIX + "extensions.transport_sockets.raw_buffer.v3.RawBuffer"}
         config = {
             "@type": TYPE_URL_PREFIX + "extensions.transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport",
@@ -342,8 +356,8 @@ def _original_dst_cluster(options: EnvoyOptions, name: str) -> Config:
 
 def _static_cluster(options: EnvoyOptions, name: str, host: str, port: int) -> Config:
     endpoint = {"endpoint": {"address": _socket_address(host, port)}}
-    load = {"cluster_name": name, "endpoints": [{"lb_endpoints": [endpoint]}]}
-    return {"name": name, "type": "STATIC", **_cluster_timeouts(options), "load_assignment": load}
+    load_assignment = {"cluster_name": name, "endpoints": [{"lb_endpoints": [endpoint]}]}
+    return {"name": name, "type": "STATIC", **_cluster_timeouts(options), "load_assignment": load_assignment}
 
 
 def _cluster_timeouts(options: EnvoyOptions) -> Config:
@@ -351,12 +365,12 @@ def _cluster_timeouts(options: EnvoyOptions) -> Config:
 
 
 def _with_passthrough_source(cluster: Config, options: EnvoyOptions, family: Family) -> Config:
-    """Make the cluster connect from the passthrough address, unless the client address is preserved.
+    """Make the cluster connect from 127.0.0.6 or ::6 (by default), unless the client's address is preserved.
 
-    The netfilter rules do not intercept connections from that address (127.0.0.6 or ::6 by default).
+    These are the spec's ``passthrough`` addresses. Connections from them are not intercepted.
     """
     if not options.settings.original_source:
-        host = options.settings.passthrough(family)
+        host = options.settings.passthrough_address(family)
         cluster["upstream_bind_config"] = {"source_address": {"address": host, "port_value": 0}}
     return cluster
 

@@ -25,7 +25,7 @@ def envoyfilter(spec: Spec) -> dict[str, Any]:
     config = {
         "@type": TYPE_URL_PREFIX + "extensions.filters.listener.original_src.v3.OriginalSrc",
         "bind_port": False,
-        "mark": spec.marks.inbound_mark.apply_to(0),
+        "mark": spec.marks.inbound_mark.apply_to(0),  # a new socket starts with mark 0
     }
     listener_filter = {"name": "envoy.filters.listener.original_src", "typed_config": config}
     patch = {
@@ -45,17 +45,16 @@ def envoyfilter(spec: Spec) -> dict[str, Any]:
 def pod_patch(spec: Spec) -> dict[str, Any]:
     """Return a strategic merge patch that sets a pod's interception mode and the proxy's security context.
 
-    Added capabilities are effective only for root. Other users get them only in the bounding set. The proxy therefore
-    runs as root, and the rules must identify it by its gid or mark.
-
-    Raises UsageError if the spec identifies the sidecar only by a non-root uid, or is unsuitable for an EnvoyFilter.
+    The patch runs the proxy as root, because Kubernetes makes added capabilities effective only for root. Raises
+    UsageError if the spec's rules would then no longer recognise the proxy's traffic, or if ``envoyfilter`` does not
+    support the spec.
     """
     _check_spec_supported(spec)
     sidecar = spec.sidecar
     if not sidecar.gids and sidecar.mark is None and 0 not in sidecar.uids:
         raise UsageError(
-            "the proxy must run as root to get CAP_NET_ADMIN, but the spec identifies it only by a non-root uid",
-            hint="set sidecar.gids, such as [1337], or sidecar.mark",
+            "the proxy must run as root to get CAP_NET_ADMIN, so its traffic would no longer match sidecar.uids",
+            hint="identify the proxy by its group instead: add `sidecar.gids: [1337]` to the spec",
         )
     context: dict[str, Any] = {"runAsUser": 0, "runAsNonRoot": False, "capabilities": {"add": ["NET_ADMIN"]}}
     if sidecar.gids:
@@ -68,7 +67,7 @@ def pod_patch(spec: Spec) -> dict[str, Any]:
 
 
 def _check_spec_supported(spec: Spec) -> None:
-    """Raise UsageError unless the spec preserves client addresses and takes them from the connection itself."""
+    """Raise UsageError if the spec does not preserve client addresses, or reads them from a load balancer's header."""
     if not (spec.inbound.active and spec.inbound.original_source):
         raise UsageError(
             "no EnvoyFilter is needed: this spec does not preserve client addresses",
@@ -76,7 +75,7 @@ def _check_spec_supported(spec: Spec) -> None:
         )
     if spec.inbound.client_address != "connection":
         raise UsageError(
-            f"--envoyfilter does not support inbound.clientAddress {spec.inbound.client_address}: "
+            f"--envoyfilter does not support `inbound.clientAddress: {spec.inbound.client_address}`, because "
             "Istio would accept the header from any peer, not only from inbound.trustedPeers",
-            hint="set inbound.clientAddress: connection, or run meshnet envoy without --envoyfilter",
+            hint="remove inbound.clientAddress from the spec, or run meshnet envoy without --envoyfilter",
         )

@@ -18,26 +18,28 @@ HTTP_VERSIONS = (b" HTTP/1.1", b" HTTP/1.0")
 def parse_forwarded_for(data: bytes) -> list[str] | None:
     """Return the entries of all X-Forwarded-For headers in order, or None if more data is needed.
 
-    Each proxy appends its client, sometimes as a separate header line. The list is empty if the data is not HTTP/1.
+    The list is empty if the data is not an HTTP/1 request.
     Raises NotAllowed if the headers are malformed or too large.
     """
-    request, line_end, _ = data.partition(b"\r\n")
-    if (data and not data[:1].isalpha()) or (line_end and not request.endswith(HTTP_VERSIONS)):
+    request_line, line_end, _ = data.partition(b"\r\n")
+    has_invalid_method = data and not data[:1].isalpha()
+    has_invalid_version = line_end and not request_line.endswith(HTTP_VERSIONS)
+    if has_invalid_method or has_invalid_version:
         return []
-    head, end, _ = data.partition(b"\r\n\r\n")
-    if not end:
+    head, head_end, _ = data.partition(b"\r\n\r\n")
+    if not head_end:
         if len(data) < MAX_HEAD_BYTES:
             return None
         raise NotAllowed("HTTP request headers too large")
     entries: list[bytes] = []
     for line in head.split(b"\r\n")[1:]:
         name, _, content = line.partition(b":")
-        if line[:1] in (b" ", b"\t"):  # a folded header line could hide the last entry
+        if line[:1] in (b" ", b"\t"):  # obsolete line folding, which could hide an entry from this parser
             raise NotAllowed("malformed HTTP request headers")
         if name.lower() == b"x-forwarded-for":
             entries += content.split(b",")
-    texts = (entry.strip(b" \t").decode("latin-1") for entry in entries)
-    return [text for text in texts if text]
+    decoded_entries = (entry.strip(b" \t").decode("latin-1") for entry in entries)
+    return [text for text in decoded_entries if text]
 
 
 def parse_entry(entry: str) -> tuple[Family, int]:

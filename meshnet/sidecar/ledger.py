@@ -20,11 +20,11 @@ class Ledger:
         self.accepted: dict[Direction, int] = {"inbound": 0, "outbound": 0}
         self.loops_refused = 0
         self.direct_refused = 0
-        self.full_refused = 0
+        self.limit_refused = 0
         self.headers_refused = 0
-        self.clients_unnamed = 0
+        self.without_client_address = 0
         self.expired = 0
-        self.replaced = 0
+        self.evicted = 0
         self.upstream_failures = 0
         self.broken = 0
         self.last_failure = ""
@@ -32,10 +32,9 @@ class Ledger:
     def is_loop(self, direction: Direction, flow: Flow) -> bool:
         """Return whether an accepted connection is the sidecar's own upstream connection, redirected back to it.
 
-        An outbound upstream connection that arrives at the inbound listener is not a loop. That happens when the
-        application connects to a service that is backed by its own pod.
+        There is one exception. When the application connects to its own pod, the sidecar handles the connection twice:
+        first as outbound, then as inbound. That is not a loop.
         """
-        # Compare both endpoints: a real client may use the same source address and port for another destination.
         upstream_direction = self._upstream_flows.get(flow)
         return upstream_direction == "inbound" or (upstream_direction == "outbound" and direction == "outbound")
 
@@ -44,7 +43,8 @@ class Ledger:
         return flow in self._accepted_flows or flow in self._upstream_flows
 
     def add(self, flow: Flow) -> None:
-        """Register an accepted connection. Flows are counted because a port may be reused while a connection closes."""
+        """Register an accepted connection."""
+        # Keep a count, because a new connection can reuse the flow of one that is still closing.
         self._accepted_flows[flow] = self._accepted_flows.get(flow, 0) + 1
 
     def add_upstream(self, direction: Direction, flow: Flow) -> None:
@@ -71,10 +71,10 @@ class Ledger:
             "accepted_outbound": self.accepted["outbound"],
             "loops_refused": self.loops_refused,
             "direct_refused": self.direct_refused,
-            "full_refused": self.full_refused,
+            "limit_refused": self.limit_refused,
             "headers_refused": self.headers_refused,
-            "clients_unnamed": self.clients_unnamed,
-            "replaced": self.replaced,
+            "without_client_address": self.without_client_address,
+            "evicted": self.evicted,
             "expired": self.expired,
             "upstream_failures": self.upstream_failures,
             "broken": self.broken,

@@ -33,8 +33,8 @@ class Listener:
 def open_listeners(settings: Settings) -> list[Listener]:
     """Open all of the sidecar's listeners. If one fails, close the others and raise OSError.
 
-    The outbound listener binds to loopback, where REDIRECT sends the application's connections, so other hosts cannot
-    reach it. It binds to all addresses only if guests (VMs or nested containers) need it.
+    The outbound listener binds only to loopback, so that other hosts cannot reach it. If the pod has guests (VMs or
+    nested containers), it binds to all addresses instead.
     """
     ports: list[tuple[Direction, int]] = []
     if settings.listens_inbound:
@@ -48,7 +48,7 @@ def open_listeners(settings: Settings) -> list[Listener]:
         for family in settings.families:
             for direction, port in ports:
                 host = LOOPBACK[family] if direction == "outbound" and not settings.guests else ""
-                # The outbound listener is transparent too, because guest traffic may reach it via TPROXY.
+                # In TPROXY mode the outbound listener is transparent too, because guest traffic arrives via TPROXY.
                 sock = create_listener(
                     family, port, host, transparent=settings.transparent, mss=mss_by_direction.get(direction)
                 )

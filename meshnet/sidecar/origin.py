@@ -46,7 +46,7 @@ class Endpoint(NamedTuple):
 def endpoint_from_sockaddr(sockaddr: tuple[str, int] | tuple[str, int, int, int]) -> Endpoint:
     """Convert an IPv4 or IPv6 address tuple from the socket module to an endpoint."""
     if len(sockaddr) == 2:
-        return Endpoint(sockaddr[0], sockaddr[1])
+        return Endpoint(*sockaddr)
     host, port, _flowinfo, scope = sockaddr
     return Endpoint(host, port, scope)
 
@@ -86,14 +86,14 @@ def choose_destination(
 ) -> Endpoint | None:
     """Return where to forward an accepted connection, or None if the destination is the sidecar itself.
 
-    With REDIRECT, the original destination comes from conntrack. With TPROXY, it is the socket's ``local`` address,
-    whose port differs from ``listener_port``.
-
-    Forwarding a connection to the sidecar's own port would loop until the ports run out. Inbound connections are always
-    for this pod, so checking the port is enough. Outbound connections may be for another pod's sidecar, so the address
-    must match too.
+    With REDIRECT, the original destination comes from conntrack. With TPROXY, it is the socket's ``local`` address.
     """
-    destination = conntrack_destination or (local if local.port != listener_port else None)
-    if destination is None or (destination.port in sidecar_ports and (inbound or destination.host == local.host)):
+    destination = conntrack_destination
+    if destination is None:
+        if local.port == listener_port:  # the client connected directly to the listener
+            return None
+        destination = local
+    is_for_this_pod = inbound or destination.host == local.host
+    if is_for_this_pod and destination.port in sidecar_ports:  # forwarding it would cause an endless loop
         return None
     return destination

@@ -28,9 +28,8 @@ class _CapData(ctypes.Structure):
 def drop_privileges(uid: int | None, gid: int | None, capabilities: Iterable[int]) -> None:
     """Permanently switch to ``uid`` and ``gid``, keeping only ``capabilities``. None leaves an id unchanged.
 
-    Call this before opening any socket. Netfilter's owner match uses the credentials that a socket was created with
-    (net/netfilter/xt_owner.c), so replies from a listener opened by root would count as root's traffic. Supplementary
-    groups are dropped because ``--suppl-groups`` matches them.
+    Call this before opening any socket. Netfilter's owner match uses the ids that a socket was created with, so replies
+    from a listener opened by root would count as root's traffic.
     """
     _prctl(PR_SET_KEEPCAPS, 1)
     change_ids(uid, gid)
@@ -40,7 +39,7 @@ def drop_privileges(uid: int | None, gid: int | None, capabilities: Iterable[int
 def change_ids(uid: int | None, gid: int | None) -> None:
     """Permanently switch to ``uid`` and ``gid`` and drop supplementary groups. None leaves an id unchanged."""
     if uid is not None or gid is not None:
-        os.setgroups([])
+        os.setgroups([])  # iptables rules with --suppl-groups could match them
     if gid is not None:
         os.setresgid(gid, gid, gid)
     if uid is not None:
@@ -48,27 +47,26 @@ def change_ids(uid: int | None, gid: int | None) -> None:
 
 
 def limit_capabilities(capabilities: Iterable[int]) -> None:
-    """Drop all capabilities except the listed ones, whose numbers must be below 32, and clear the inheritable set."""
+    """Drop all capabilities except the listed ones, and clear the inheritable set."""
     _capset(tuple(capabilities))
 
 
 def set_ambient_capabilities(capabilities: Iterable[int], *, until_exec: Iterable[int] = ()) -> None:
-    """Keep ``capabilities`` across exec, keep those in ``until_exec`` only until then, and drop all others.
+    """Make ``capabilities`` ambient, so that a non-root process keeps them across exec.
 
-    A program run by a non-root user inherits only the ambient set. See capabilities(7).
+    The process also keeps the capabilities in ``until_exec``, but loses them on exec. All others are dropped now.
     """
-    numbers = tuple(capabilities)
-    _capset((*numbers, *until_exec), inheritable=numbers)
-    for number in numbers:
-        _prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE, number)
+    ambient = tuple(capabilities)
+    _capset((*ambient, *until_exec), inheritable=ambient)
+    for capability in ambient:
+        _prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE, capability)
 
 
 def die_with_parent() -> None:
     """Make the kernel kill this process when the thread that started it exits.
 
-    Call this after ``drop_privileges``, because changing ids clears the setting, as does an exec that adds
-    capabilities. It has no effect if the parent has already exited. In that case the first write to the parent's pipe
-    fails instead.
+    Call this after ``drop_privileges``, because changing ids clears the setting. It has no effect if the parent has
+    already exited.
     """
     _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
@@ -80,9 +78,11 @@ def set_subreaper(*, enabled: bool = True) -> None:
 
 def _capset(capabilities: tuple[int, ...], *, inheritable: tuple[int, ...] = ()) -> None:
     """Set the effective and permitted sets to ``capabilities``, and the inheritable set to ``inheritable``."""
-    bits, inheritable_bits = (sum(1 << number for number in set(numbers)) for numbers in (capabilities, inheritable))
-    sets = (_CapData * 2)(_CapData(bits, bits, inheritable_bits), _CapData(0, 0, 0))
-    if _libc.capset(ctypes.byref(_CapHeader(CAPABILITY_VERSION_3, 0)), sets):
+    bits = sum(1 << capability for capability in set(capabilities))
+    inheritable_bits = sum(1 << capability for capability in set(inheritable))
+    # The kernel takes two structs: one for capabilities 0 to 31, and one for the higher ones, which are never needed.
+    sets = (_CapData * 2)(_CapData(effective=bits, permitted=bits, inheritable=inheritable_bits), _CapData())
+    if _libc.capset(ctypes.byref(_CapHeader(version=CAPABILITY_VERSION_3)), sets):
         code = ctypes.get_errno()
         raise OSError(code, f"capset: {os.strerror(code)}")
 

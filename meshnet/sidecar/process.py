@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
 
 
-def exec_sidecar(spec: Spec, location: NamespaceRef, **overrides: Any) -> None:
+def exec_sidecar(spec: Spec, namespace_ref: NamespaceRef, **overrides: Any) -> None:
     """Enter a network namespace and replace this process with the embedded sidecar for ``spec``.
 
     ``overrides`` sets fields of ``Settings``. Raises PermissionMissing or NamespaceError if the namespace cannot be
@@ -28,8 +28,8 @@ def exec_sidecar(spec: Spec, location: NamespaceRef, **overrides: Any) -> None:
     from meshnet.sidecar.config import settings_from_spec
 
     netns.require_capabilities(("CAP_NET_ADMIN", "CAP_SYS_ADMIN"), "running the sidecar in a network namespace")
-    with netns.open_namespace(location) as namespace, namespace.entered():
-        families = resolve_families(spec, facts.gather_facts(location))
+    with netns.open_namespace(namespace_ref) as namespace, namespace.entered():
+        families = resolve_families(spec, facts.gather_facts(namespace_ref))
         settings = replace(settings_from_spec(spec, families), **overrides)
         argv = module_command("meshnet.sidecar", settings.to_json())
         os.execve(argv[0], argv, module_environment())  # noqa: S606
@@ -46,5 +46,7 @@ def module_environment() -> dict[str, str]:
     Parent and child must run the same version, even if tests run from a checkout while another version is installed.
     """
     import_root = str(Path(meshnet.__file__).resolve().parent.parent)
-    paths = [import_root, *filter(None, [os.environ.get("PYTHONPATH")])]
+    paths = [import_root]
+    if inherited_path := os.environ.get("PYTHONPATH"):
+        paths.append(inherited_path)
     return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}

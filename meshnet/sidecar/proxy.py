@@ -35,6 +35,7 @@ ACCEPT_BATCH_SIZE = 16
 
 SHUTDOWN_TIMEOUT_SECONDS = 2.0
 MAX_IDLE_CHECK_SECONDS = 30.0
+CHECKS_PER_TIMEOUT = 4
 
 
 class Proxy:
@@ -56,11 +57,11 @@ class Proxy:
         self._report = report
         self._address_reader = ClientAddressReader(settings, self.ledger)
         self._listener_ports = settings.listener_ports
-        # Each direction has a separate pool, so that one cannot starve the other. Outbound has no lower per-client
-        # limit, because all of the application's connections come from one address.
+        # Each direction has a separate pool, so that one cannot starve the other. All outbound connections come from
+        # the application's address, so a single client may fill the outbound pool.
         self._pools: dict[Direction, ConnectionPool] = {
-            "inbound": ConnectionPool(self.ledger, settings.connections, settings.client_connections, self._abort),
-            "outbound": ConnectionPool(self.ledger, settings.connections, settings.connections, self._abort),
+            "inbound": ConnectionPool(self.ledger, settings.max_connections, settings.max_per_client, self._abort),
+            "outbound": ConnectionPool(self.ledger, settings.max_connections, settings.max_connections, self._abort),
         }
         self._relay: Relay
         self._accepting = False
@@ -85,15 +86,16 @@ class Proxy:
     async def _expire_idle_forever(self) -> None:
         """Close idle connections periodically, until cancelled."""
         idle_timeout, half_closed_timeout = self.settings.idle_seconds, self.settings.half_closed_seconds
+        interval = min(idle_timeout, half_closed_timeout) / CHECKS_PER_TIMEOUT
         while True:
-            await asyncio.sleep(min(idle_timeout / 4, half_closed_timeout / 4, MAX_IDLE_CHECK_SECONDS))
+            await asyncio.sleep(min(interval, MAX_IDLE_CHECK_SECONDS))
             for pool in self._pools.values():
                 pool.expire_idle(idle_timeout, half_closed_timeout)
 
     async def _close_all(self) -> None:
         """Close every connection, and wait briefly for the cancelled connect tasks to finish."""
         connections = [connection for pool in self._pools.values() for connection in pool.all()]
-        connect_tasks = [connection.task for connection in connections if connection.task is not None]
+        connect_tasks = [connection.connect_task for connection in connections if connection.connect_task is not None]
         for connection in connections:
             connection.error = "the proxy shut down"
             self._close(connection)
@@ -108,7 +110,7 @@ class Proxy:
         """Accept a batch of pending connections, and start or refuse each one."""
         for _ in range(ACCEPT_BATCH_SIZE):
             try:
-                accepted, sender = listener.socket.accept()
+                client_socket, client_sockaddr = listener.socket.accept()
             except BlockingIOError:
                 return
             except OSError as error:
@@ -121,67 +123,70 @@ class Proxy:
                 continue
             self.ledger.accepted[listener.direction] += 1
             try:
-                accepted.setblocking(False)
-                connection = self._admit(listener, accepted, endpoint_from_sockaddr(sender))
+                client_socket.setblocking(False)
+                connection = self._admit(listener, client_socket, endpoint_from_sockaddr(client_sockaddr))
             except OSError:  # the client has already disconnected
-                accepted.close()
+                client_socket.close()
                 continue
-            if connection.rule is None:
-                self._start(connection)
+            if connection.refusal_reason is None:
+                self._start_forwarding(connection)
             else:
-                close_with_reset(accepted)
+                close_with_reset(client_socket)
                 self._report_connection(connection)
 
-    def _admit(self, listener: Listener, accepted: socket.socket, client: Endpoint) -> Connection:
-        """Create the Connection for an accepted socket and add it to the pool.
+    def _admit(self, listener: Listener, client_socket: socket.socket, client: Endpoint) -> Connection:
+        """Create the Connection for an accepted socket, and either add it to the pool or set its ``refusal_reason``.
 
-        If the connection must be refused, it is not added and its ``rule`` is set to the reason. Raises OSError if the
-        client has disconnected.
+        Raises OSError if the client has disconnected.
         """
-        local = endpoint_from_sockaddr(accepted.getsockname())
+        local = endpoint_from_sockaddr(client_socket.getsockname())
         inbound = listener.direction == "inbound"
         destination = choose_destination(
-            original_destination(accepted), local, listener.port, self._listener_ports, inbound=inbound
+            original_destination(client_socket), local, listener.port, self._listener_ports, inbound=inbound
         )
-        connection = Connection(listener.direction, client, destination or local, accepted)
+        connection = Connection(listener.direction, client, destination or local, client_socket)
         if destination is None or (inbound and destination.is_loopback and not client.is_loopback):
             self.ledger.direct_refused += 1
-            connection.rule = "direct connection to the proxy" if destination is None else "loopback address"
+            connection.refusal_reason = "direct connection to the proxy" if destination is None else "loopback address"
         elif self.ledger.is_loop(listener.direction, connection.flow):
             self.ledger.loops_refused += 1
-            connection.rule = "redirect loop"
+            connection.refusal_reason = "redirect loop"
         elif not self._pools[listener.direction].add(connection):
-            connection.rule = "connection limit"
+            connection.refusal_reason = "connection limit reached"
         else:
             self.ledger.add(connection.flow)
         return connection
 
-    def _start(self, connection: Connection) -> None:
-        """Open the upstream connection and start relaying. A task is created only if this cannot finish immediately."""
+    def _start_forwarding(self, connection: Connection) -> None:
+        """Open the upstream connection and start relaying, in a background task if any step has to wait."""
         try:
-            connector = None if self._address_reader.needs_inspection(connection) else self._connector
-            if isinstance(connector, DirectConnector) and connector.start_connect(connection):
+            # Fast path: there is no header to wait for, and the connect completes immediately.
+            if (
+                not self._address_reader.needs_inspection(connection)
+                and isinstance(self._connector, DirectConnector)
+                and self._connector.start_connect(connection)
+            ):
                 self._relay.add(connection)
                 return
         except OSError as error:
             self._fail(connection, error)
         else:
-            connection.task = asyncio.create_task(self._connect(connection))
+            connection.connect_task = asyncio.create_task(self._connect(connection))
 
     async def _connect(self, connection: Connection) -> None:
         """Check any load balancer header, connect upstream and start relaying. On failure, reset the client."""
         try:
             try:
                 if client := await self._address_reader.read_real_client(connection):
-                    self._set_source(connection, client)
+                    self._set_real_client(connection, client)
                 async with asyncio.timeout(self.settings.connect_seconds):
                     connection.upstream = await self._connector.connect(connection)
                 await self._address_reader.reject_forged_header(connection)
             finally:
-                connection.task = None
+                connection.connect_task = None
             self._relay.add(connection)
         except NotAllowed as refusal:
-            connection.rule = refusal.rule
+            connection.refusal_reason = refusal.rule
             self._refuse(connection)
         except OSError as error:
             self._fail(connection, error)
@@ -190,13 +195,16 @@ class Proxy:
             self._refuse(connection)
             raise
 
-    def _set_source(self, connection: Connection, client: Endpoint) -> None:
-        """Count a load balancer's connection towards the real client's limit. Raises NotAllowed if it is exceeded."""
+    def _set_real_client(self, connection: Connection, client: Endpoint) -> None:
+        """Assign the connection to the client that the load balancer reported.
+
+        From now on it counts towards that client's connection limit. Raises NotAllowed if the limit is exceeded.
+        """
         pool = self._pools[connection.direction]
         pool.remove(connection)
-        connection.source = client
+        connection.real_client = client
         if not pool.add(connection):
-            raise NotAllowed("connection limit")
+            raise NotAllowed("connection limit reached")
 
     def _fail(self, connection: Connection, error: OSError) -> None:
         """Record that the destination is unreachable, and reset the client's connection."""
@@ -205,8 +213,8 @@ class Proxy:
         self._refuse(connection)
 
     def _refuse(self, connection: Connection) -> None:
-        """Close the connection with a TCP reset, which is how a refusal looks to a client without a proxy."""
-        reset_on_close(connection.accepted)
+        """Close the connection and send the client a TCP reset, as a closed port would."""
+        reset_on_close(connection.client_socket)
         self._close(connection)
 
     def _finish(self, connection: Connection, error: str | None) -> None:
@@ -229,11 +237,11 @@ class Proxy:
         self._relay.remove(connection)
         self._pools[connection.direction].remove(connection)
         self.ledger.remove(connection.flow, connection.upstream_flow)
-        if connection.task is None:
+        if connection.connect_task is None:
             connection.close()
         else:  # the event loop may still be watching the sockets, so close them after the task finishes
-            connection.task.cancel()
-            connection.task.add_done_callback(lambda _: connection.close())
+            connection.connect_task.cancel()
+            connection.connect_task.add_done_callback(lambda _: connection.close())
         self._report_connection(connection)
 
     def _report_connection(self, connection: Connection) -> None:

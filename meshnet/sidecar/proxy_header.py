@@ -64,12 +64,12 @@ def has_signature(data: bytes) -> bool:
 
 def _parse_v1(data: bytes) -> ProxyHeader | None:
     """Parse a version 1 header. Return None if it is incomplete, and raise NotAllowed if it is malformed."""
-    line, end, _ = data[:MAX_V1_BYTES].partition(b"\r\n")
-    if not end:
+    line, line_end, _ = data[:MAX_V1_BYTES].partition(b"\r\n")
+    if not line_end:
         if len(data) < MAX_V1_BYTES:
             return None
         raise _malformed_error()
-    length = len(line) + len(end)
+    length = len(line) + len(line_end)
     match line.decode("latin-1").split(" "):
         case ["PROXY", "UNKNOWN", *_]:
             return ProxyHeader(length)
@@ -78,35 +78,36 @@ def _parse_v1(data: bytes) -> ProxyHeader | None:
                 (family, client), (target_family, _) = map(parse_address, hosts)
             except InvalidValue as error:
                 raise _malformed_error() from error
-            port = parse_decimal(source_port)
-            if (
-                family == target_family == int(protocol[-1])
-                and port is not None
-                and max(port, parse_decimal(target_port) or 0) <= MAX_PORT
-            ):
-                return ProxyHeader(length, (family, client, port))
+            client_port = parse_decimal(source_port)
+            families_match = family == target_family == (4 if protocol == "TCP4" else 6)
+            highest_port = max(client_port or 0, parse_decimal(target_port) or 0)
+            if families_match and client_port is not None and highest_port <= MAX_PORT:
+                return ProxyHeader(length, (family, client, client_port))
     raise _malformed_error()
 
 
 def _parse_v2(data: bytes) -> ProxyHeader | None:
     """Parse a version 2 header. Return None if it is incomplete, and raise NotAllowed if it is malformed."""
-    start = len(V2_SIGNATURE) + V2_FIELDS.size
-    if len(data) < start:
+    payload_start = len(V2_SIGNATURE) + V2_FIELDS.size
+    if len(data) < payload_start:
         return None
-    command, protocol, size = V2_FIELDS.unpack_from(data, len(V2_SIGNATURE))
-    is_known_protocol = protocol >> 4 <= MAX_FAMILY_CODE and protocol & 0xF <= MAX_TRANSPORT_CODE
-    if command not in (COMMAND_LOCAL, COMMAND_PROXY) or not is_known_protocol or start + size > MAX_V2_BYTES:
+    command, protocol, payload_size = V2_FIELDS.unpack_from(data, len(V2_SIGNATURE))
+    family_code, transport_code = protocol >> 4, protocol & 0xF
+    is_known_protocol = family_code <= MAX_FAMILY_CODE and transport_code <= MAX_TRANSPORT_CODE
+    length = payload_start + payload_size
+    if command not in (COMMAND_LOCAL, COMMAND_PROXY) or not is_known_protocol or length > MAX_V2_BYTES:
         raise _malformed_error()
-    if len(data) < start + size:
+    if len(data) < length:
         return None
     if command == COMMAND_LOCAL or protocol not in TCP_PROTOCOLS:
-        return ProxyHeader(start + size)
+        return ProxyHeader(length)
     family, address_size = TCP_PROTOCOLS[protocol]
     # The payload starts with the source address, destination address, source port and destination port.
-    if size < 2 * (address_size + PORT_BYTES):
+    if payload_size < 2 * (address_size + PORT_BYTES):
         raise _malformed_error()
-    (port,) = struct.unpack_from("!H", data, start + 2 * address_size)
-    return ProxyHeader(start + size, (family, int.from_bytes(data[start : start + address_size], "big"), port))
+    source_address = int.from_bytes(data[payload_start : payload_start + address_size], "big")
+    (source_port,) = struct.unpack_from("!H", data, payload_start + 2 * address_size)
+    return ProxyHeader(length, client=(family, source_address, source_port))
 
 
 def _malformed_error() -> NotAllowed:

@@ -15,13 +15,15 @@ if TYPE_CHECKING:
     from meshnet.sidecar.connections import Connection
     from meshnet.sidecar.ledger import Direction
 
+STDERR_FD = 2
+
 
 @value
 class ConnectionRecord:
     """One entry in the connection log.
 
     ``time`` is the start as a Unix timestamp, and ``seconds`` is the duration. ``sent`` and ``received`` count bytes
-    from the client's point of view. ``rule`` is the reason for a refusal, and ``error`` the reason for a failure.
+    from the client's point of view. ``error`` describes why an allowed connection failed.
     """
 
     time: float
@@ -38,7 +40,7 @@ class ConnectionRecord:
     received: int
     seconds: float
     allowed: bool
-    rule: str | None = None
+    refusal_reason: str | None = None
     error: str | None = None
 
     def to_json(self) -> str:
@@ -54,7 +56,8 @@ class ConnectionRecord:
     def from_json(line: str) -> ConnectionRecord:
         """Parse the output of ``to_json``. Raises ValueError or TypeError if it is malformed."""
         fields = json.loads(line)
-        return ConnectionRecord(**fields | {"time": datetime.fromisoformat(fields["time"]).timestamp()})
+        fields["time"] = datetime.fromisoformat(fields["time"]).timestamp()
+        return ConnectionRecord(**fields)
 
 
 class RecordWriter:
@@ -66,22 +69,24 @@ class RecordWriter:
 
     def __init__(self, path: str) -> None:
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
-        self._fd = 2 if path == "-" else os.open(path, flags, 0o600)
+        self._fd = STDERR_FD if path == "-" else os.open(path, flags, 0o600)
         self._poll = select.poll()
         self._poll.register(self._fd, select.POLLOUT)
         self._unwritten = b""
         self.lost = 0
 
     def write(self, record: ConnectionRecord) -> None:
-        """Write a whole line, or count the record as lost."""
+        """Append the record without blocking. If that is not possible, count it as lost."""
         try:
-            if self._poll.poll(0):
-                if self._unwritten:
-                    self._unwritten = self._unwritten[os.write(self._fd, self._unwritten) :]
+            is_writable = self._poll.poll(0)
+            if is_writable:
+                if self._unwritten:  # finish the previous line, which a full disk may have cut short
+                    bytes_written = os.write(self._fd, self._unwritten)
+                    self._unwritten = self._unwritten[bytes_written:]
                 if not self._unwritten:
                     line = record.to_json().encode() + b"\n"
-                    # A full disk can cause a partial write. The remainder is written before the next record.
-                    self._unwritten = line[os.write(self._fd, line) :]
+                    bytes_written = os.write(self._fd, line)
+                    self._unwritten = line[bytes_written:]
                     return
         except OSError:
             pass
@@ -94,7 +99,7 @@ def build_record(connection: Connection) -> ConnectionRecord:
     return ConnectionRecord(
         time=time.time() - seconds,
         direction=connection.direction,
-        client=str(connection.source),
+        client=str(connection.real_client),
         process=connection.process.name if connection.process else None,
         pid=connection.process.pid if connection.process else None,
         host=connection.host,
@@ -105,8 +110,8 @@ def build_record(connection: Connection) -> ConnectionRecord:
         sent=connection.sent,
         received=connection.received,
         seconds=seconds,
-        allowed=connection.rule is None,
-        rule=connection.rule,
+        allowed=connection.refusal_reason is None,
+        refusal_reason=connection.refusal_reason,
         error=connection.error,
     )
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 CHUNK_BYTES = 256 * 1024
 """Size of one read. The next read waits until the other socket has accepted all of it."""
 
-CHUNKS_PER_TURN = 4
+MAX_CHUNKS_PER_CALL = 4
 """Maximum number of chunks to forward in one direction before serving other connections."""
 
 MAX_EVENTS = 256
@@ -62,7 +62,7 @@ class Side:
         self.unsent = b""
         self.at_eof = False
         self.must_drain = False
-        """Whether to keep reading after a short read, because EOF or data after a TCP urgent byte may follow."""
+        """Whether to keep reading after a short read. Set when epoll reports EOF, urgent data or an error."""
         self.watching_writable = False
 
 
@@ -78,7 +78,7 @@ class Relay:
         self._epoll = select.epoll()
         self._loop.add_reader(self._epoll.fileno(), self._handle_events)
         self._sides: dict[int, Side] = {}
-        self._backlog: dict[Side, None] = {}  # ordered set of sides that used up their turn and may have more data
+        self._backlog: dict[Side, None] = {}  # ordered set of sides that were paused and may have more data to read
         self._buffer = memoryview(bytearray(CHUNK_BYTES))
 
     def close(self) -> None:
@@ -89,7 +89,7 @@ class Relay:
         """Start relaying between the connection's two sockets. Raises OSError if they cannot be set up."""
         assert connection.upstream is not None
         configure_socket(connection.upstream)
-        client, upstream = Side(connection, connection.accepted), Side(connection, connection.upstream)
+        client, upstream = Side(connection, connection.client_socket), Side(connection, connection.upstream)
         client.other, upstream.other = upstream, client
         self._sides |= {client.fd: client, upstream.fd: upstream}
         for side in (client, upstream):
@@ -100,46 +100,52 @@ class Relay:
 
         Call this before closing the sockets. Closing them removes them from the epoll instance.
         """
-        client = self._sides.pop(connection.accepted.fileno(), None)
+        client = self._sides.pop(connection.client_socket.fileno(), None)
         if client is not None:
             upstream = client.other
-            del self._sides[upstream.fd], client.other, upstream.other
+            del self._sides[upstream.fd]
+            del client.other, upstream.other  # break the reference cycle
             connection.sent += client.bytes_read
             connection.received += upstream.bytes_read
 
     def _handle_events(self) -> None:
-        """Forward data for the sockets left over from the previous round, then for those with new events."""
+        """Forward data for the sockets that the previous call left unfinished, then for those with new epoll events."""
         if self._epoll.closed:
             return
         backlog, self._backlog = self._backlog, {}
         for side in backlog:
             self._forward(side)
-        for fd, events in self._epoll.poll(0, MAX_EVENTS):
+        for fd, events in self._epoll.poll(timeout=0, maxevents=MAX_EVENTS):
             if fd not in self._sides:
-                continue  # closed earlier in this round
+                continue  # closed while handling an earlier event
             side = self._sides[fd]
             if events & ~(select.EPOLLIN | select.EPOLLOUT):  # EOF, urgent data or an error
                 side.must_drain = True
-            if events & select.EPOLLOUT and side.other.unsent:
+            if events & select.EPOLLOUT and side.other.unsent:  # writable again: send the buffered data
                 self._forward(side.other)
-            if events != select.EPOLLOUT and side not in self._backlog:
+            is_readable = events != select.EPOLLOUT
+            if is_readable and side not in self._backlog:
                 self._forward(side)
         if self._backlog:
             self._loop.call_soon(self._handle_events)
 
     def _forward(self, source: Side) -> None:
-        """Forward data from ``source`` until it is drained, the other socket is full or the turn is used up."""
+        """Forward data from ``source`` until there is no more to read or the other socket is full.
+
+        After ``MAX_CHUNKS_PER_CALL`` chunks, put ``source`` in the backlog so that other connections are not starved.
+        """
         if self._sides.get(source.fd) is not source:
             return  # closed after the event was reported
         sink, connection = source.other, source.connection
         current_side = sink  # the side to blame if a socket call fails
         try:
             if source.unsent:
-                source.unsent = source.unsent[sink.socket.send(source.unsent) :]
+                sent = sink.socket.send(source.unsent)
+                source.unsent = source.unsent[sent:]
                 connection.mark_active()
                 if source.unsent:
                     return
-            for _ in range(CHUNKS_PER_TURN):
+            for _ in range(MAX_CHUNKS_PER_CALL):
                 current_side = source
                 size = source.socket.recv_into(self._buffer)
                 if not size:
@@ -162,11 +168,11 @@ class Relay:
             return
         except OSError as error:
             if current_side.at_eof:
-                # Not an error: the peer finished sending and closed without reading the rest, e.g. a TLS close_notify.
+                # Not an error: peers often close without reading the last bytes, such as a TLS close_notify.
                 self._on_finished(connection, None)
                 return
-            name = "client" if current_side.socket is connection.accepted else "server"
-            self._on_finished(connection, f"{name}: {error_text(error)}")
+            side_name = "client" if current_side.socket is connection.client_socket else "server"
+            self._on_finished(connection, f"{side_name}: {error_text(error)}")
 
     def _buffer_until_writable(self, source: Side, unsent: bytes) -> None:
         """Buffer data that the other socket could not accept, and watch for that socket to become writable."""

@@ -53,17 +53,20 @@ def upstream_params(
     """Return the upstream destination, source address and mark for a connection from ``client`` to ``destination``."""
     if direction == "outbound":
         return UpstreamParams(direction, destination, mark=settings.outbound_mark)
-    loopback = settings.connects_to_loopback(destination.port)
-    target = Endpoint("127.0.0.1" if destination.family == 4 else "::1", destination.port) if loopback else destination
+    to_loopback = settings.connects_to_loopback(destination.port)
+    target = (
+        Endpoint("127.0.0.1" if destination.family == 4 else "::1", destination.port) if to_loopback else destination
+    )
     if settings.original_source and client.family == destination.family:
-        # Keep the client's port only for loopback. Otherwise the 4-tuple would clash with the client's connection.
-        source = Endpoint(client.host, client.port if loopback else 0, client.scope)
+        # The client's port can be reused only if the destination changes to loopback. With the original destination,
+        # this connection would have the same 4-tuple as the client's.
+        source = Endpoint(client.host, client.port if to_loopback else 0, client.scope)
         return UpstreamParams(direction, target, source, settings.inbound_mark, transparent=True)
-    if loopback and not settings.original_source:  # the mark prevents this connection from being intercepted
+    if to_loopback and not settings.original_source:  # the mark prevents this connection from being intercepted
         return UpstreamParams(direction, target, mark=settings.outbound_mark)
-    # Connect from the passthrough address (127.0.0.6 or ::6). This also covers a load balancer's client of the other
-    # address family, which must not appear to come from localhost.
-    return UpstreamParams(direction, target, Endpoint(settings.passthrough(destination.family), 0))
+    # The client's address is either not wanted or not usable (an IPv6 client behind an IPv4 load balancer). Connect
+    # from the passthrough address instead, which is 127.0.0.6 or ::6 by default.
+    return UpstreamParams(direction, target, source=Endpoint(settings.passthrough_address(destination.family), port=0))
 
 
 class DirectConnector:
@@ -74,8 +77,10 @@ class DirectConnector:
         self._ledger = ledger
 
     async def connect(self, connection: Connection) -> socket.socket:
-        """Connect if necessary, and return ``connection.upstream`` once connected. Raises OSError on failure."""
-        connected = connection.upstream is None and self.start_connect(connection)
+        """Return the upstream socket once it is connected. Raises OSError on failure."""
+        connected = False
+        if connection.upstream is None:  # the proxy may already have called start_connect
+            connected = self.start_connect(connection)
         assert connection.upstream is not None and connection.upstream_flow is not None
         if not connected:
             _, destination = connection.upstream_flow
@@ -87,7 +92,7 @@ class DirectConnector:
 
         Returns True if the socket is already connected, which is usual for a server on this host.
         """
-        params = upstream_params(self._settings, connection.direction, connection.source, connection.destination)
+        params = upstream_params(self._settings, connection.direction, connection.real_client, connection.destination)
         connection.upstream = upstream = _create_socket(params, self._ledger)
         address = params.destination.sockaddr
         code = upstream.connect_ex(address)
@@ -132,15 +137,15 @@ def _create_socket(params: UpstreamParams, ledger: Ledger) -> socket.socket:
 def _bind_client_address(sock: socket.socket, source: Endpoint, destination: Endpoint, ledger: Ledger) -> None:
     """Bind to the client's address, on ``source.port`` if it is set and free, otherwise on a random port.
 
-    Random ports come from below the ephemeral range, so that the client is unlikely to use them. If it did, conntrack
-    would confuse its connection with this one. Raises OSError if no free port is found.
+    Random ports come from below the ephemeral range, so that they do not collide with the client's own connections in
+    conntrack. Raises OSError if no free port is found.
     """
     if source.port:
-        # The client may use one port for several destinations.
+        # A client can use one source port for several destinations, so the proxy may have to bind it more than once.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     for attempt in range(MAX_BIND_ATTEMPTS):
-        port = SOURCE_PORTS[int.from_bytes(os.urandom(2), "big") % len(SOURCE_PORTS)]
-        candidate = source if source.port and attempt == 0 else Endpoint(source.host, port, source.scope)
+        random_port = SOURCE_PORTS[int.from_bytes(os.urandom(2), "big") % len(SOURCE_PORTS)]
+        candidate = source if source.port and attempt == 0 else Endpoint(source.host, random_port, source.scope)
         if ledger.in_use((candidate, destination)):
             continue
         try:

@@ -166,7 +166,7 @@ class Pod:
         settings = replace(settings_from_spec(self.spec), **SIDECAR_OVERRIDES)
         if isinstance(proxy, str):
             proxy_kind: ProxyKind = "envoy" if proxy == "envoy" or (proxy == "auto" and has_envoy()) else "embedded"
-            options = EnvoyOptions(settings, admin=servers.ADMIN_SOCKET, connections=MAX_CONNECTIONS)
+            options = EnvoyOptions(settings, admin=servers.ADMIN_SOCKET, max_connections=MAX_CONNECTIONS)
             sidecar = servers.start_proxy(proxy_kind, options, self.namespace)
         else:
             sidecar = servers.start_custom_proxy(proxy, settings, self.namespace, lambda _: self._count_redirected())

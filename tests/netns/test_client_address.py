@@ -58,10 +58,14 @@ def test_proxy_header_is_accepted_only_from_trusted_peers(pod: Pod, family: int,
         assert observed_client(pod, family, BALANCER[family], b"") == "reset"
         assert observed_client(pod, family, CLIENT[family], header(family)) == "reset"
         stats = wait_for_stats(sidecar)
-    assert (stats["headers_refused"], stats["clients_unnamed"], stats["open"]) == (2, 1, 0)
+    assert (stats["headers_refused"], stats["without_client_address"], stats["open"]) == (2, 1, 0)
     records = [json.loads(line) for line in log.read_text().splitlines()]
     assert sum(REAL_CLIENT[family] in record["client"] for record in records) == 1
-    assert {record["rule"] for record in records} == {None, "no PROXY header", "PROXY header from an untrusted peer"}
+    assert {record["refusal_reason"] for record in records} == {
+        None,
+        "no PROXY header",
+        "PROXY header from an untrusted peer",
+    }
 
 
 @pytest.mark.parametrize("family", [4, 6])

@@ -214,7 +214,7 @@ def test_the_log_has_a_line_for_each_connection(pod: Pod, tmp_path: Path) -> Non
         assert wait_for_stats(sidecar)["records_lost"] == 0
     records = [json.loads(line) for line in log.read_text().splitlines()]
     assert {record["client"].partition(":")[0] for record in records} == {CLIENT[4]}
-    names = ("address", "port", "allowed", "rule", "error")
+    names = ("address", "port", "allowed", "refusal_reason", "error")
     assert [tuple(record[name] for name in names) for record in records] == [
         (POD[4], 80, True, None, None),
         (POD[4], 81, True, None, "connection refused"),
@@ -226,13 +226,13 @@ def test_the_log_has_a_line_for_each_connection(pod: Pod, tmp_path: Path) -> Non
 
 def test_connection_limit_is_enforced_and_slots_are_freed(pod: Pod) -> None:
     pod.load(4, rules(4, "redirect"))
-    settings = Settings(inbound_mode="redirect", inbound_ports=PortRange(15006, 15009), connections=3)
+    settings = Settings(inbound_mode="redirect", inbound_ports=PortRange(15006, 15009), max_connections=3)
     with start_application(pod.pod), start_sidecar(settings, pod.pod) as sidecar, contextlib.ExitStack() as stack:
         for _ in range(3):
             sock = stack.enter_context(pod.client.socket(4))
             sock.connect((POD[4], 80))
         assert pod.get(4) == "reset"
-        assert sidecar.stats()["full_refused"] == 1
+        assert sidecar.stats()["limit_refused"] == 1
         stack.close()
         assert wait_for_stats(sidecar)["open"] == 0
         assert pod.get(4) == CLIENT[4]

@@ -87,7 +87,7 @@ def idle_connections(pod: Pod, count: int, source: str = CLIENT[4]) -> Iterator[
 def test_idle_connections_do_not_lock_out_other_clients(pod: Pod) -> None:
     pod.load(4, rules(4, "redirect"))
     pod.client.run("ip", "addr", "add", "10.99.0.2", "dev", "lo")
-    settings = Settings(inbound_mode="redirect", connections=10, client_connections=8)
+    settings = Settings(inbound_mode="redirect", max_connections=10, max_per_client=8)
     with start_application(pod.pod), start_sidecar(settings, pod.pod) as sidecar, idle_connections(pod, 10):
         assert pod.get(4) == "reset"  # this client has its 8 already
         assert pod.get(4, source=OUTSIDE[4]) == OUTSIDE[4]
@@ -97,12 +97,12 @@ def test_idle_connections_do_not_lock_out_other_clients(pod: Pod) -> None:
             others[0].sendall(b"GET /peer HTTP/1.1\r\n\r\n")
             assert others[0].recv(1000).endswith(OUTSIDE[4].encode())
         stats = sidecar.stats()
-    assert (stats["full_refused"], stats["replaced"]) == (3, 1)
+    assert (stats["limit_refused"], stats["evicted"]) == (3, 1)
 
 
 def test_inbound_connections_do_not_use_up_the_outbound_limit(pod: Pod) -> None:
     pod.load(4, rules(4, "redirect"))
-    settings = Settings(inbound_mode="redirect", connections=3, client_connections=3)
+    settings = Settings(inbound_mode="redirect", max_connections=3, max_per_client=3)
     with (
         start_application(pod.pod),
         start_application(pod.client),

@@ -40,9 +40,9 @@ def test_families_default_to_both(called: Any, tmp_path: Path, families: str, bo
 
 
 def test_http_and_tcp_options_declare_ports(called: Any, spec_file: str) -> None:
-    out = called("envoy", spec_file, "--http", "80", "--http", "8080", "--tcp", "9000", "--carries", "proxy-protocol")[
-        1
-    ]
+    out = called(
+        "envoy", spec_file, "--http", "80", "--http", "8080", "--tcp", "9000", "--address-header", "proxy-protocol"
+    )[1]
     assert all(str(port) in out for port in (80, 8080, 9000))
     assert "proxy_protocol" in out
 
@@ -67,8 +67,8 @@ def test_envoyfilter_includes_the_pod_patch_as_a_comment(called: Any, spec_file:
     ("args", "message"),
     [
         (("--http", "80", "--tcp", "80"), "port 80 is declared twice"),
-        (("--carries", "proxy-protocol"), "requires an application port"),
-        (("--tcp", "80", "--carries", "x-forwarded-for"), "works only with HTTP ports"),
+        (("--address-header", "proxy-protocol"), "requires an application port"),
+        (("--tcp", "80", "--address-header", "x-forwarded-for"), "works only with HTTP ports"),
         (("--admin", "15000"), "invalid admin address 15000"),
         (("--admin", "127.0.0.1:0x1"), "0x1"),
         (("--admin", "localhost:15000"), "localhost"),

@@ -71,7 +71,7 @@ def test_limit_options(called: Any, pod: Pod, spec_file: str) -> None:
     limits = ("--max-connections", "9", "--max-per-client", "8", "--idle-timeout", "7", "--half-closed-timeout", "6")
     assert called("sidecar", spec_file, *limits, "--log", "-")[0] == 0
     assert pod.settings is not None
-    assert (pod.settings.connections, pod.settings.client_connections) == (9, 8)
+    assert (pod.settings.max_connections, pod.settings.max_per_client) == (9, 8)
     assert (pod.settings.idle_seconds, pod.settings.half_closed_seconds, pod.settings.log) == (7, 6, "-")
 
 

@@ -22,7 +22,7 @@ ALLOWED = ConnectionRecord(
     seconds=1.0,
     allowed=True,
 )
-REFUSED = replace(ALLOWED, host="spy.test", sent=0, received=0, allowed=False, rule="no rule allows it")
+REFUSED = replace(ALLOWED, host="spy.test", sent=0, received=0, allowed=False, refusal_reason="no rule allows it")
 
 
 def test_first_refusal_is_printed_immediately_and_all_at_exit(capsys: pytest.CaptureFixture[str]) -> None:

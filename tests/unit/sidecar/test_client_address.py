@@ -83,8 +83,8 @@ def test_header_can_arrive_byte_by_byte() -> None:
     [
         (BALANCER, REQUEST, "no PROXY header"),
         (BALANCER, HEADER * 2, "duplicate PROXY header"),
-        (BALANCER, b"PROXY TCP4 127.0.0.1 10.0.0.1 4000 80\r\n", "invalid client address"),
-        (BALANCER, b"PROXY TCP6 ::ffff:127.0.0.1 ::1 4000 80\r\n", "invalid client address"),
+        (BALANCER, b"PROXY TCP4 127.0.0.1 10.0.0.1 4000 80\r\n", "header reports a loopback, multicast or reserved client address"),
+        (BALANCER, b"PROXY TCP6 ::ffff:127.0.0.1 ::1 4000 80\r\n", "header reports a loopback, multicast or reserved client address"),
         (UNTRUSTED, HEADER, "PROXY header from an untrusted peer"),
     ],
 )
@@ -130,7 +130,7 @@ def test_incomplete_header_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_tcp_health_check_has_no_client_address() -> None:
     exchange = Exchange("proxy-protocol", BALANCER, [], closed=True)
     assert exchange.run() == (None, b"")
-    assert (exchange.ledger.headers_refused, exchange.ledger.clients_unnamed) == (0, 1)
+    assert (exchange.ledger.headers_refused, exchange.ledger.without_client_address) == (0, 1)
     with pytest.raises(NotAllowed, match="incomplete"):
         Exchange("proxy-protocol", BALANCER, [HEADER[:9]], closed=True).run()
 

@@ -26,7 +26,7 @@ def test_json_round_trip() -> None:
         guests=True,
         client_address="proxy-protocol",
         trusted_peers=(parse_cidr("10.0.0.0/24"), parse_cidr("2001:db8::1")),
-        client_connections=7,
+        max_per_client=7,
         connect_seconds=0.5,
         idle_seconds=5,
         half_closed_seconds=0.25,
@@ -47,8 +47,8 @@ def test_invalid_json_is_rejected(text: str) -> None:
         {"families": ()},
         {"families": (5,)},
         {"passthrough4": "::6"},
-        {"connections": 0},
-        {"client_connections": 0},
+        {"max_connections": 0},
+        {"max_per_client": 0},
         {"connect_seconds": 0},
         {"half_closed_seconds": 1e9},
         {"idle_seconds": math.nan},
@@ -66,7 +66,7 @@ def test_settings_from_spec() -> None:
         sidecar=Sidecar(uids=(5, 6), gids=(7,), mark=0x99),
         inbound=Inbound(mode="redirect", port=PortRange(15006, 15007), original_source=False),
         outbound=Outbound(port=15011),
-        passthrough=Passthrough(parse_cidr("127.0.0.9"), parse_cidr("::9")),
+        passthrough_address=Passthrough(parse_cidr("127.0.0.9"), parse_cidr("::9")),
         marks=Marks(inbound=0x11, outbound=0x12, mask=0xFF),
     )
     assert settings_from_spec(spec, (4,)) == Settings(

@@ -40,7 +40,7 @@ def test_per_client_limit() -> None:
     pool, ledger, _ = make_pool(10, 3)
     add(pool, *["10.0.0.1"] * 3)
     assert not pool.add(connection_from("10.0.0.1"))
-    assert ledger.full_refused == 1
+    assert ledger.limit_refused == 1
     add(pool, "10.0.0.2")
 
 
@@ -53,7 +53,7 @@ def test_full_pool_evicts_from_the_largest_client() -> None:
     assert aborted == [big[1]]
     add(pool, "10.0.0.3")
     assert not pool.add(connection_from("10.0.0.3"))  # the counts are 3, 2 and 1, so eviction would be unfair
-    assert (ledger.replaced, ledger.full_refused, len(pool)) == (2, 1, 6)
+    assert (ledger.evicted, ledger.limit_refused, len(pool)) == (2, 1, 6)
 
 
 def test_client_at_its_limit_evicts_its_idle_connection() -> None:
@@ -62,7 +62,7 @@ def test_client_at_its_limit_evicts_its_idle_connection() -> None:
     first.mark_active()
     second.last_used -= EVICTION_IDLE_SECONDS
     add(pool, "10.0.0.1")
-    assert (aborted, ledger.replaced, len(pool)) == ([second], 1, 2)
+    assert (aborted, ledger.evicted, len(pool)) == ([second], 1, 2)
     second.mark_active()  # data that arrived just before the eviction
     assert len(pool) == 2
 

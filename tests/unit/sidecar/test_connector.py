@@ -90,7 +90,7 @@ def test_client_is_reset_if_the_connector_fails(
     connect: Callable[[Connection], Awaitable[socket.socket]], rule: str | None, error: str | None
 ) -> None:
     received, record = connect_through_proxy(connect)
-    assert (received, record.allowed, record.rule, record.error) == (b"reset", rule is None, rule, error)
+    assert (received, record.allowed, record.refusal_reason, record.error) == (b"reset", rule is None, rule, error)
 
 
 def test_shutdown_cancels_the_connector() -> None:

@@ -97,11 +97,11 @@ def test_sidecar_mark_is_set_on_loopback_connections() -> None:
 def test_conflicting_options_are_rejected() -> None:
     for build in (
         lambda: EnvoyOptions(Settings(connect_to="loopback", loopback_ports=(PortRange(80, 81),)), (DeclaredPort(80),)),
-        lambda: EnvoyOptions(Settings(), carries="proxy-protocol"),
+        lambda: EnvoyOptions(Settings(), address_header="proxy-protocol"),
         lambda: EnvoyOptions(Settings(), (DeclaredPort(80), DeclaredPort(80, "tcp"))),
-        lambda: EnvoyOptions(Settings(), (DeclaredPort(80, "tcp"),), carries="x-forwarded-for"),
+        lambda: EnvoyOptions(Settings(), (DeclaredPort(80, "tcp"),), address_header="x-forwarded-for"),
         lambda: build_bootstrap(EnvoyOptions(FORWARDED, (DeclaredPort(80, "tcp"),))),
-        lambda: build_bootstrap(EnvoyOptions(FORWARDED, (DeclaredPort(80),), carries="x-forwarded-for")),
+        lambda: build_bootstrap(EnvoyOptions(FORWARDED, (DeclaredPort(80),), address_header="x-forwarded-for")),
     ):
         with pytest.raises(InvalidValue):
             build()
@@ -156,7 +156,7 @@ def test_envoy_accepts_every_client_header(carries: Any, connect_to: Any, tmp_pa
     )
     ports = tuple(PortRange(item.port, item.port) for item in declared)
     settings_ = Settings(connect_to=connect_to, loopback_ports=ports, segment_sizes=(1386, 1387))
-    options = EnvoyOptions(settings_, declared, carries, admin="/tmp/a.sock", connections=600)
+    options = EnvoyOptions(settings_, declared, carries, admin="/tmp/a.sock", max_connections=600)
     validate_with_envoy(build_bootstrap(options), tmp_path)
 
 

@@ -46,7 +46,7 @@ def test_a_record_is_one_line() -> None:
         "received": 2,
         "seconds": 0.123,
         "allowed": True,
-        "rule": None,
+        "refusal_reason": None,
         "error": None,
     }
 

@@ -133,7 +133,7 @@ def test_busy_connection_does_not_starve_other_tasks(
         client.close()
 
     run_relay(sockets, talk)
-    assert turns >= 100 // relay.CHUNKS_PER_TURN
+    assert turns >= 100 // relay.MAX_CHUNKS_PER_CALL
 
 
 def test_accepted_sockets_inherit_listener_options() -> None:
