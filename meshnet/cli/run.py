@@ -74,7 +74,9 @@ def validate_log_path(context: click.Context, option: click.Parameter, value: st
 )
 @click.option("--strict", is_flag=True, help="Exit with status 1 if the command succeeds but a connection was refused.")
 @click.option("--summary", is_flag=True, help="Print a table of all connections when the command exits.")
-@click.option("--print-spec", is_flag=True, help="Print the spec for the sandbox's netfilter rules and exit.")
+@click.option(
+    "--print-spec", is_flag=True, help="Print the meshnet spec that redirects the command's traffic, and exit."
+)
 @click.option("--user", metavar="NAME", help="Run the command as this user. Requires root.")
 def run(command: tuple[str, ...], print_spec: bool, **options: Any) -> int:
     """Run a command with all of its network traffic going through a proxy.
@@ -94,13 +96,13 @@ def run(command: tuple[str, ...], print_spec: bool, **options: Any) -> int:
         from meshnet.sandbox.rules import sandbox_spec
         from meshnet.spec.dump import to_yaml
 
-        output.print_result(to_yaml(sandbox_spec((4, 6), udp=options["udp"])), "text")
+        output.print_result(to_yaml(sandbox_spec(families=(4, 6), udp=options["udp"])), "text")
         return EXIT_OK
     if not command:
         raise click.UsageError("Missing command. For example: meshnet run -- curl -s https://example.com/")
     from meshnet.sandbox.run import RunOptions, propagate_exit
     from meshnet.sandbox.run import run as run_in_sandbox
 
-    options["allow"] = options["allow"] or None
+    options["allow"] = options["allow"] or None  # without --allow, every host is allowed
     options["host_ports"] = tuple(port for ports in options["host_ports"] for port in ports)
     return propagate_exit(run_in_sandbox(command, RunOptions(**options)))

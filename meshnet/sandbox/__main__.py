@@ -18,9 +18,9 @@ from meshnet.sandbox.run import RunOptions, propagate_exit, run
 def main(log_fd: str, error_fd: str, options_json: str, *command: str) -> int:
     """Run the command in a sandbox and return its exit code. If a signal kills it, raise the same signal here."""
     for fd in (log_fd, error_fd):
-        os.set_inheritable(int(fd), False)  # the command must not be able to forge records
+        os.set_inheritable(int(fd), False)  # the command must not be able to write to the connection log
     fields: dict[str, Any] = json.loads(options_json)
-    fields |= {name: tuple(item) for name, item in fields.items() if isinstance(item, list)}
+    fields |= {name: tuple(option) for name, option in fields.items() if isinstance(option, list)}
     try:
         return propagate_exit(run(command, RunOptions(**fields, log=f"/dev/fd/{log_fd}")))
     except MeshnetError as error:

@@ -23,7 +23,7 @@ MAX_RULES = 10_000
 EXAMPLES = "such as example.org, *.example.org:443, 10.0.0.0/8 or [2001:db8::/32]:443"
 
 NO_ALLOW_RULE = "no rule allows it"
-HOST_LOOPBACK = "loopback address of the host (use --host-port)"
+HOST_LOOPBACK = "the host's localhost is reachable only with --host-port"
 
 IPV4_MAPPED = Cidr(6, 0xFFFF << 32, 96)
 """IPv4-mapped IPv6 addresses, such as ``::ffff:10.0.0.1``. The kernel connects to them over IPv4."""
@@ -31,9 +31,9 @@ IPV4_MAPPED = Cidr(6, 0xFFFF << 32, 96)
 
 @value
 class Rule:
-    """An allow or deny rule. ``host`` is a name, ``*.domain``, ``*`` or a CIDR. ``text`` identifies it in messages."""
+    """An allow or deny rule. ``host`` is a name, ``*.domain``, ``*`` or a CIDR. Messages show the rule as ``label``."""
 
-    text: str
+    label: str
     host: str | Cidr
     ports: PortRange | None = None
 
@@ -44,13 +44,16 @@ class Rule:
 
 @value
 class Decision:
-    """The result of an access check, with the deciding rule or reason and the addresses that may be used.
+    """The result of an access check.
 
-    The verdict "needs lookup" means that the result depends on CIDR rules, so the name must be resolved first.
+    Attributes:
+        verdict: "needs lookup" means that the name must be resolved first, so that CIDR rules can be checked.
+        reason: The label of the rule that matched, or another reason for a refusal.
+        addresses: The IP addresses that the command may connect to.
     """
 
     verdict: Literal["allowed", "refused", "needs lookup"]
-    rule: str = ""
+    reason: str = ""
     addresses: tuple[str, ...] = ()
 
 
@@ -65,7 +68,8 @@ class AccessRules:
     def check_host(self, host: str, port: int) -> Decision:
         """Check a host name or IP address without doing a DNS lookup.
 
-        A lookup could leak data encoded in the name, so a name that no rule can allow is refused before it is resolved.
+        Call this before resolving a name. A lookup of SECRET.attacker.example would leak data even if the connection is
+        then refused.
         """
         if _parse_ip(host) is not None:
             return self.check_addresses((host,), port)
@@ -73,17 +77,17 @@ class AccessRules:
         if name is None:
             return Decision("refused", "invalid host name")
         if deny_rule := self.deny.match_name(name, port):
-            return Decision("refused", deny_rule.text)
+            return Decision("refused", deny_rule.label)
         allow_rule = self.allow.match_name(name, port)
         if self.default_deny and allow_rule is None and not self.allow.has_cidr_rule(port):
             return Decision("refused", NO_ALLOW_RULE)
         if self.deny.has_cidr_rule(port) or (self.default_deny and allow_rule is None):
             return Decision("needs lookup")
-        return Decision("allowed", allow_rule.text if allow_rule else "")
+        return Decision("allowed", allow_rule.label if allow_rule else "")
 
     def may_allow(self, name: str) -> bool:
-        """Return whether the rules could allow ``name`` on any port, and so whether it may be looked up."""
-        if self.deny.match_name(name, None):
+        """Return whether ``name`` might be allowed on at least one port. If not, it must not be looked up in DNS."""
+        if self.deny.match_name(name, port=None):  # denied on all ports
             return False
         return not self.default_deny or self.allow.has_name_rule(name) or self.allow.has_cidr_rule()
 
@@ -93,27 +97,30 @@ class AccessRules:
         Loopback addresses are always refused, because they would expose the host's local services.
         """
         name = normalise_host_name(host) or ""
-        deny_rule, name_allow_rule = self.deny.match_name(name, port), self.allow.match_name(name, port)
-        usable: dict[str, Rule | None] = {}
-        if deny_rule:
-            return Decision("refused", deny_rule.text)
-        for text in addresses:
-            address = _parse_ip(text)
-            if address is None:
+        if deny_rule := self.deny.match_name(name, port):
+            return Decision("refused", deny_rule.label)
+        name_allow_rule = self.allow.match_name(name, port)
+        usable: dict[str, Rule | None] = {}  # address -> the rule that allows it
+        for address in addresses:
+            parsed = _parse_ip(address)
+            if parsed is None:
                 continue
-            family, number = address
-            if number == 0 or LOOPBACK[family].contains(family, number):
+            family, numeric_address = parsed
+            if numeric_address == 0 or LOOPBACK[family].contains(family, numeric_address):
                 continue  # 0.0.0.0 and :: also reach the host
-            address_deny_rule = self.deny.match_address(family, number, port)
-            allow_rule = name_allow_rule or self.allow.match_address(family, number, port)
+            address_deny_rule = self.deny.match_address(family, numeric_address, port)
+            allow_rule = name_allow_rule or self.allow.match_address(family, numeric_address, port)
             if address_deny_rule is None and (allow_rule or not self.default_deny):
-                usable[text] = allow_rule
+                usable[address] = allow_rule
             deny_rule = deny_rule or address_deny_rule
         if usable:
             allow_rule = next(iter(usable.values()))
-            return Decision("allowed", allow_rule.text if allow_rule else "", tuple(usable))
-        default_reason = NO_ALLOW_RULE if self.default_deny and not name_allow_rule else HOST_LOOPBACK
-        return Decision("refused", deny_rule.text if deny_rule else default_reason)
+            return Decision("allowed", allow_rule.label if allow_rule else "", tuple(usable))
+        if deny_rule:
+            return Decision("refused", deny_rule.label)
+        if self.default_deny and not name_allow_rule:
+            return Decision("refused", NO_ALLOW_RULE)
+        return Decision("refused", HOST_LOOPBACK)  # the host is allowed, but it has only loopback addresses
 
 
 class RuleIndex:
@@ -123,7 +130,8 @@ class RuleIndex:
 
     def __init__(self, rules: Iterable[Rule]) -> None:
         self._names: dict[str, list[Rule]] = {}
-        self._cidrs: dict[tuple[Family, int], dict[int, list[Rule]]] = {}  # (family, prefix length) -> network
+        # {(family, prefix length): {network address: rules}}
+        self._cidrs: dict[tuple[Family, int], dict[int, list[Rule]]] = {}
         ports = []
         for rule in rules:
             if isinstance(rule.host, str):
@@ -136,7 +144,7 @@ class RuleIndex:
         self._cidr_ports = merge_ranges(ports)
 
     def has_cidr_rule(self, port: int | None = None) -> bool:
-        """Return whether any CIDR rule applies to ``port``, or to any port if it is None."""
+        """Return whether a CIDR rule applies to ``port``. Without a port, return whether there are any CIDR rules."""
         return any(port is None or first <= port <= last for first, last in self._cidr_ports)
 
     def is_empty(self) -> bool:
@@ -162,9 +170,8 @@ class RuleIndex:
         """Return a CIDR rule or ``*`` rule that matches the address and port, or None."""
         for (rule_family, prefix), by_network in self._cidrs.items():
             host_bits = ADDRESS_BITS[rule_family] - prefix
-            if rule_family == family and (
-                rule := _first_rule_for_port(by_network.get(address >> host_bits << host_bits), port)
-            ):
+            network = address >> host_bits << host_bits  # clear the host bits
+            if rule_family == family and (rule := _first_rule_for_port(by_network.get(network), port)):
                 return rule
         return _first_rule_for_port(self._names.get("*"), port)
 
@@ -172,7 +179,7 @@ class RuleIndex:
 def build_access_rules(
     allow: Sequence[Rule] = (), deny: Sequence[Rule] = (), *, default_deny: bool | None = None
 ) -> AccessRules:
-    """Index the allow and deny rules. If ``default_deny`` is None, it is enabled when there is an allow rule.
+    """Index the allow and deny rules. ``default_deny`` defaults to True if there are any allow rules.
 
     Raises UsageError if there are more than ``MAX_RULES`` rules.
     """
@@ -185,7 +192,7 @@ def build_access_rules(
 
 
 def parse_rules(text: str, origin: str) -> tuple[Rule, ...]:
-    """Parse a list of hosts separated by commas or spaces. ``origin`` is the option or line to quote in messages.
+    """Parse a list of hosts separated by commas or spaces. ``origin``, such as "--allow", is a prefix for messages.
 
     Raises UsageError listing every invalid entry. An empty list is also an error, because ``--allow ""`` would
     otherwise allow everything.
@@ -229,7 +236,8 @@ def _parse_host(text: str) -> str | Cidr:
         return f"*.{name}" if text.startswith("*.") else name
     if "*" in text:
         raise InvalidValue("invalid wildcard", "use * alone or as the first label, such as *.example.org")
-    if ":" not in text and text.strip("0123456789./"):  # does not look like an address either
+    looks_like_address = ":" in text or set(text) <= set("0123456789./")
+    if not looks_like_address:
         raise InvalidValue("invalid host name", f"use a name, IP address or CIDR, {EXAMPLES}")
     cidr = parse_cidr(text)
     if IPV4_MAPPED.covers(cidr):

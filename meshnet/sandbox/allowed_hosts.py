@@ -28,7 +28,12 @@ MAX_HOST_PORTS = 100
 def allowed_hosts(request: pytest.FixtureRequest) -> list[str]:
     """The hosts that the test may connect to, from its marker. Override this fixture to set them for many tests."""
     marker = request.node.get_closest_marker("allowed_hosts")
-    return [host for item in marker.args for host in ([item] if isinstance(item, str) else item)] if marker else []
+    if marker is None:
+        return []
+    hosts: list[str] = []
+    for argument in marker.args:
+        hosts += [argument] if isinstance(argument, str) else argument
+    return hosts
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -53,22 +58,22 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run a test that uses ``allowed_hosts`` in a forked, sandboxed process. Return None to let pytest run others."""
+    """Run the test in a sandboxed child process if it uses ``allowed_hosts``. Leave all other tests to pytest."""
     if "allowed_hosts" not in pyfuncitem.fixturenames:
         return None
     outcome, refused = _run_in_sandbox(pyfuncitem, _allow_only(pyfuncitem.funcargs["allowed_hosts"]))
     _add_coverage(outcome.get("coverage", ""))
-    text = outcome["text"]
+    message = outcome["message"]
     if refused:
         pytest.fail(
-            f"tried to connect to hosts that are not allowed: {', '.join(refused)}\n{text}".strip(), pytrace=False
+            f"tried to connect to hosts that are not allowed: {', '.join(refused)}\n{message}".strip(), pytrace=False
         )
-    if outcome["kind"] == "skipped":
-        pytest.skip(text)
-    if outcome["kind"] == "xfailed":
-        pytest.xfail(text)
-    if outcome["kind"] != "passed":
-        pytest.fail(text, pytrace=False)
+    if outcome["status"] == "skipped":
+        pytest.skip(message)
+    if outcome["status"] == "xfailed":
+        pytest.xfail(message)
+    if outcome["status"] != "passed":
+        pytest.fail(message, pytrace=False)
     return True
 
 
@@ -90,7 +95,7 @@ def _run_in_sandbox(function: pytest.Function, rules: AccessRules) -> tuple[dict
     if pid == 0:
         _supervise(function, rules, outcome_fd, refusals_fd)
     os.waitpid(pid, 0)
-    crash_outcome = {"kind": "failed", "text": "the test process exited or crashed before the test finished"}
+    crash_outcome = {"status": "failed", "message": "the test process exited or crashed before the test finished"}
     return _read_json(outcome_fd) or crash_outcome, sorted(set(_read_json(refusals_fd) or ()))
 
 
@@ -108,7 +113,7 @@ def _supervise(function: pytest.Function, rules: AccessRules, outcome_fd: int, r
     def load_proxy() -> Serve:
         from meshnet.sandbox.service import serve
 
-        return lambda sockets: serve(sockets, lambda: rules, None, report)
+        return lambda sockets: serve(sockets, get_rules=lambda: rules, proxy=None, report=report)
 
     def run_test_and_exit() -> NoReturn:
         _write_json(outcome_fd, _run_test(function))
@@ -122,7 +127,7 @@ def _supervise(function: pytest.Function, rules: AccessRules, outcome_fd: int, r
         supervise(_sandbox_settings(), run_test_and_exit, load_proxy)
         _write_json(refusals_fd, refused)
     except BaseException as error:  # the forked child must never return into pytest
-        _write_json(outcome_fd, {"kind": "failed", "text": f"cannot create the sandbox for this test: {error}"})
+        _write_json(outcome_fd, {"status": "failed", "message": f"cannot create the sandbox for this test: {error}"})
     finally:
         os._exit(0)
 
@@ -136,26 +141,27 @@ def _sandbox_settings() -> Sandbox:
     from meshnet.sandbox.rules import RESERVED_PORTS
 
     with open_namespace() as namespace:
-        ports = {item.port for item in listening_sockets(namespace) if item.transport == "tcp"} - RESERVED_PORTS
+        ports = {sock.port for sock in listening_sockets(namespace) if sock.transport == "tcp"} - RESERVED_PORTS
     return Sandbox(
         os.geteuid(), os.getegid(), privileged=can_map_all_ids(), host_ports=tuple(sorted(ports)[:MAX_HOST_PORTS])
     )
 
 
 def _run_test(function: pytest.Function) -> dict[str, str]:
-    """Call the test function. Return a dict with the ``kind`` of outcome, its message ``text`` and any ``coverage``."""
+    """Call the test function. Return a dict with its ``status``, a ``message`` and, if it passed, ``coverage`` data."""
     arguments = {name: function.funcargs[name] for name in function._fixtureinfo.argnames}
     try:
         if hasattr(function.obj(**arguments), "__await__"):
-            return {"kind": "failed", "text": "an async test needs a plugin such as pytest-asyncio"}
+            return {"status": "failed", "message": "an async test needs a plugin such as pytest-asyncio"}
     except pytest.skip.Exception as reason:
-        return {"kind": "skipped", "text": str(reason)}
+        return {"status": "skipped", "message": str(reason)}
     except pytest.xfail.Exception as reason:
-        return {"kind": "xfailed", "text": str(reason)}
+        return {"status": "xfailed", "message": str(reason)}
     except BaseException:
-        error = pytest.ExceptionInfo.from_current()  # put the exception first: pytest's summary shows one line
-        return {"kind": "failed", "text": f"{error.exconly(tryshort=True)}\n{function.repr_failure(error)}"}
-    return {"kind": "passed", "text": "", "coverage": _dump_coverage()}
+        error = pytest.ExceptionInfo.from_current()
+        # Put the exception before the traceback, because pytest's summary shows only the first line.
+        return {"status": "failed", "message": f"{error.exconly(tryshort=True)}\n{function.repr_failure(error)}"}
+    return {"status": "passed", "message": "", "coverage": _dump_coverage()}
 
 
 def _dump_coverage() -> str:

@@ -1,4 +1,4 @@
-"""Present a connection whose data must be transformed, for example encrypted, as a plain TCP socket."""
+"""Wrap a connection that needs extra processing, such as TLS, so that the proxy can use it like a plain TCP socket."""
 
 from __future__ import annotations
 
@@ -21,10 +21,11 @@ BACKGROUND_TASKS: set[asyncio.Task[None]] = set()
 
 
 def open_bridge(upstream: socket.socket, send: Copier, receive: Copier) -> socket.socket:
-    """Return one end of a TCP socket pair, and run ``send`` and ``receive`` on the other end in the background.
+    """Return a plain socket that is linked to ``upstream`` by two background tasks.
 
-    The two coroutines copy data to and from ``upstream``, which is closed when they finish. The pair uses TCP because
-    the relay sets TCP options, and because a failure must show up as a reset.
+    The socket is one end of a loopback TCP connection. ``send`` copies data from the other end to ``upstream``, and
+    ``receive`` copies data back. When both finish, ``upstream`` is closed. If either fails, the caller sees a TCP
+    reset.
     """
     caller_end, bridge_end = _tcp_pair()
 

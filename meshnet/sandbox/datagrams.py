@@ -57,7 +57,8 @@ class Flow:
     def has_room_for(self, data: bytes) -> bool:
         """Return whether ``data`` fits in the pending queue."""
         pending = self.pending or ()
-        return len(pending) < MAX_PENDING_DATAGRAMS and sum(map(len, pending), len(data)) <= MAX_DATAGRAM_BYTES
+        queued_bytes = sum(map(len, pending))
+        return len(pending) < MAX_PENDING_DATAGRAMS and queued_bytes + len(data) <= MAX_DATAGRAM_BYTES
 
 
 class DatagramForwarder:
@@ -85,10 +86,7 @@ class DatagramForwarder:
         try:
             while True:
                 await asyncio.sleep(IDLE_TIMEOUT_SECONDS / 4)
-                while (
-                    self._flows and next(iter(self._flows.values())).last_used < time.monotonic() - IDLE_TIMEOUT_SECONDS
-                ):
-                    self._close_flow(next(iter(self._flows)))
+                self._close_idle_flows()
         finally:
             for listener in sockets:
                 loop.remove_reader(listener)
@@ -96,6 +94,13 @@ class DatagramForwarder:
                 task.cancel()
             for key in list(self._flows):
                 self._close_flow(key)
+
+    def _close_idle_flows(self) -> None:
+        while self._flows:
+            key, oldest_flow = next(iter(self._flows.items()))
+            if time.monotonic() - oldest_flow.last_used <= IDLE_TIMEOUT_SECONDS:
+                break
+            self._close_flow(key)
 
     def _receive(self, listener: socket.socket) -> None:
         """Read a batch of datagrams from the sandbox, and forward, queue or drop each one."""
@@ -120,6 +125,7 @@ class DatagramForwarder:
         flow = self._flows.get(key)
         if flow is not None and time.monotonic() - flow.last_used < RECHECK_DESTINATION_SECONDS:
             return flow
+        # After a pause, the conntrack entry may have expired, and this datagram may be for another destination.
         destination = self._original_destination(
             endpoint_from_sockaddr(listener.getsockname()), endpoint_from_sockaddr(client)
         )
@@ -130,7 +136,7 @@ class DatagramForwarder:
         if destination is None:
             return None
         if len(self._flows) >= MAX_FLOWS:
-            self._close_flow(next(iter(self._flows)))
+            self._close_flow(next(iter(self._flows)))  # the least recently used flow
         flow = self._flows[key] = Flow(endpoint_from_sockaddr(client), destination)
         task = asyncio.create_task(self._open_upstream(flow, listener, client))
         self._tasks.add(task)
@@ -167,8 +173,8 @@ class DatagramForwarder:
         except OSError as error:
             flow.error = error_text(error)
         pending, flow.pending = flow.pending or [], None
-        has_ended = self._flows.get((listener.fileno(), client)) is not flow
-        if has_ended or flow.refusal_reason is not None or flow.error is not None or upstream is None:
+        closed_during_lookup = self._flows.get((listener.fileno(), client)) is not flow
+        if closed_during_lookup or flow.refusal_reason is not None or flow.error is not None or upstream is None:
             if upstream is not None:
                 upstream.close()
             return
@@ -229,4 +235,5 @@ class DatagramForwarder:
 
 
 def _numeric_endpoint(endpoint: Endpoint) -> tuple[int, int]:
-    return parse_address(endpoint.host)[1], endpoint.port
+    _family, address = parse_address(endpoint.host)
+    return address, endpoint.port

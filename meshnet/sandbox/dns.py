@@ -1,4 +1,8 @@
-"""The sandbox's DNS server. It replies with synthetic addresses (see ``names``) and never forwards a query."""
+"""The sandbox's DNS server.
+
+It never forwards a query. Instead it gives each name a synthetic IP address, which the proxy later maps back to the
+name.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +72,7 @@ class DnsServer:
         query = parse_query(message)
         if query is None:
             return None
-        if query.rcode:
+        if query.error_rcode:
             return build_reply(query)
         if query.record_type in (A, AAAA):
             try:
@@ -83,7 +87,7 @@ class DnsServer:
     def _ptr_records(self, query: Query) -> list[bytes]:
         """Return the record for a PTR query, or an empty list for an unknown address or another query type.
 
-        Other types are withheld on purpose: HTTPS and SVCB records would give clients real addresses.
+        Other query types get no records on purpose: HTTPS and SVCB records would reveal a host's real addresses.
         """
         address = parse_reverse_name(query.name) if query.name and query.record_type == PTR else None
         name = self._reverse_lookup(address) if address else None
@@ -132,7 +136,7 @@ class DnsServer:
         loop = asyncio.get_running_loop()
         while True:
             await self._connection_slots.acquire()
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # yield, so that a flood of connections cannot starve other tasks
             try:
                 client, _ = await loop.sock_accept(listener)
             except OSError:

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 A, PTR, AAAA, OPT = 1, 12, 28, 41
+UNSUPPORTED_TYPE = 0
 CLASS_IN = 1
 
 NO_ERROR, FORMAT_ERROR, SERVER_FAILURE, NO_SUCH_NAME, NOT_IMPLEMENTED = range(5)
@@ -40,14 +41,19 @@ MAX_ADDRESSES = 8
 OPT_RECORD = struct.pack("!BHHIH", 0, OPT, 1232, 0, 0)
 """The EDNS record that a reply must include if the query had one. 1232 bytes fit in the minimum IPv6 MTU."""
 
+OPT_RECORD_PREFIX = struct.pack("!BH", 0, OPT)
+"""Every EDNS record starts with an empty name and the type OPT."""
+
 
 @value
 class Query:
-    """A parsed query. ``rcode`` is the error to reply with, if any. ``name`` is None if it is not a valid host name."""
+    """A parsed query. ``error_rcode`` is set if it is malformed or unsupported. ``name`` is None if the name is
+    invalid.
+    """
 
     id: int
     flags: int
-    rcode: int = NO_ERROR
+    error_rcode: int = NO_ERROR
     question: bytes = b""
     name: str | None = None
     record_type: int = 0
@@ -61,7 +67,7 @@ def parse_query(message: bytes) -> Query | None:
     query_id, flags, question_count, *_ = HEADER.unpack_from(message)
     if flags & RESPONSE:
         return None
-    if flags & OPCODE_MASK:
+    if flags & OPCODE_MASK:  # not a standard query
         return Query(query_id, flags, NOT_IMPLEMENTED)
     labels, name_end = _parse_labels(message)
     question_end = name_end + QUESTION_FIELDS.size
@@ -69,22 +75,25 @@ def parse_query(message: bytes) -> Query | None:
         return Query(query_id, flags, FORMAT_ERROR)
     record_type, record_class = QUESTION_FIELDS.unpack_from(message, name_end)
     text = b".".join(labels).decode("ascii", "replace")
+    has_dot_in_label = any(b"." in label for label in labels)
     return Query(
         query_id,
         flags,
         question=message[HEADER.size : question_end],
-        name=normalise_host_name(text) if text.count(".") == len(labels) - 1 else None,  # no label may contain a dot
-        record_type=record_type if record_class == CLASS_IN else 0,
-        has_edns=message.startswith(OPT_RECORD[:3], question_end),  # the root name and the OPT type
+        name=None if has_dot_in_label else normalise_host_name(text),
+        record_type=record_type if record_class == CLASS_IN else UNSUPPORTED_TYPE,
+        has_edns=message.startswith(OPT_RECORD_PREFIX, question_end),
     )
 
 
 def build_reply(query: Query, records: Sequence[bytes] = (), rcode: int = NO_ERROR) -> bytes:
     """Return the reply to ``query``. ``records`` holds the RDATA of each answer, all of the queried type."""
-    flags = RESPONSE | RECURSION_AVAILABLE | query.flags & (OPCODE_MASK | RECURSION_DESIRED | CHECKING_DISABLED)
-    header = HEADER.pack(
-        query.id, flags | query.rcode | rcode, bool(query.question), len(records), 0, int(query.has_edns)
-    )
+    copied_flags = query.flags & (OPCODE_MASK | RECURSION_DESIRED | CHECKING_DISABLED)
+    flags = RESPONSE | RECURSION_AVAILABLE | copied_flags | query.error_rcode | rcode
+    question_count = 1 if query.question else 0
+    authority_count = 0
+    additional_count = 1 if query.has_edns else 0
+    header = HEADER.pack(query.id, flags, question_count, len(records), authority_count, additional_count)
     answers = [
         struct.pack("!3HIH", POINTER_TO_QUESTION_NAME, query.record_type, CLASS_IN, TTL_SECONDS, len(record)) + record
         for record in records
@@ -95,8 +104,10 @@ def build_reply(query: Query, records: Sequence[bytes] = (), rcode: int = NO_ERR
 def address_records(record_type: int, addresses: Iterable[str]) -> list[bytes]:
     """Return the RDATA for an A or AAAA reply, skipping addresses of the other family."""
     family = 4 if record_type == A else 6
-    numbers = [number for address_family, number in map(parse_address, addresses) if address_family == family]
-    return [number.to_bytes(ADDRESS_BITS[family] // 8, "big") for number in numbers[:MAX_ADDRESSES]]
+    matching_addresses = [
+        address for address_family, address in map(parse_address, addresses) if address_family == family
+    ]
+    return [address.to_bytes(ADDRESS_BITS[family] // 8, "big") for address in matching_addresses[:MAX_ADDRESSES]]
 
 
 def ptr_record(name: str) -> bytes:
@@ -106,10 +117,10 @@ def ptr_record(name: str) -> bytes:
 
 def parse_reverse_name(name: str) -> str | None:
     """Return the address in a reverse DNS name, such as 198.18.1.0 for ``0.1.18.198.in-addr.arpa``, or None."""
-    parts = name.split(".")[-3::-1]  # reversed, without the two suffix labels
+    parts = list(reversed(name.split(".")[:-2]))  # without "in-addr.arpa" or "ip6.arpa"
     if name.endswith(".in-addr.arpa") and len(parts) == 4:
         text = ".".join(parts)
-    elif name.endswith(".ip6.arpa") and [len(part) for part in parts] == [1] * 32:
+    elif name.endswith(".ip6.arpa") and len(parts) == 32 and all(len(hex_digit) == 1 for hex_digit in parts):
         text = ":".join("".join(parts[start : start + 4]) for start in range(0, 32, 4))
     else:
         return None
@@ -122,8 +133,8 @@ def parse_reverse_name(name: str) -> str | None:
 def _parse_labels(message: bytes) -> tuple[list[bytes], int]:
     """Return the labels of the first question's name, and the offset after the name.
 
-    If the name is malformed, the offset is at or beyond the end of the message. A compression pointer counts as
-    malformed, because there is no earlier name to point to.
+    For a malformed or compressed name, the offset is at or beyond the end of the message, so the caller rejects the
+    query as truncated.
     """
     labels = []
     position = HEADER.size

@@ -31,8 +31,8 @@ MAX_SOCKETS = 250
 
 UDP_BUFFER_BYTES = 1 << 20
 
-LOW_CAPABILITIES = range(32)
-"""All the capability numbers that ``sidecar.privilege`` can keep."""
+ALL_CAPABILITIES = range(32)
+"""Capabilities 0 to 31. ``sidecar.privilege`` always drops the higher ones."""
 
 
 @value
@@ -42,7 +42,7 @@ class Sandbox:
     Attributes:
         uid, gid: The ids that the command runs as.
         groups: The supplementary groups to set when switching user, or None to stay the current user.
-        privileged: Whether meshnet can map all ids into the user namespace, which normally requires root.
+        privileged: Whether meshnet runs as root, so that all of the host's users can be mapped into the sandbox.
         host_ports: Ports on the host's 127.0.0.1 that are reachable from the sandbox.
         transparent_proxy: The command line of a proxy to run between the command and meshnet's proxy.
         ca_file: A file of extra CA certificates to trust.
@@ -59,9 +59,10 @@ class Sandbox:
 
 
 class SandboxNetwork:
-    """Builds a sandbox's network: interface, rules, sockets and the optional transparent proxy (``--with``).
+    """Builds a sandbox's network: its interface, netfilter rules and sockets.
 
-    ``sockets`` collects the (purpose, socket) pairs to pass to the parent.
+    With ``--with``, a third-party transparent proxy runs in a second namespace, between the command and the outside.
+    ``sockets`` collects the sockets to pass to the parent, each with a label such as "tcp" or "dns".
     """
 
     def __init__(self, sandbox: Sandbox) -> None:
@@ -97,8 +98,8 @@ class SandboxNetwork:
     def redirect_to_proxy(self) -> None:
         """Wait until the transparent proxy, if any, is listening, then redirect the command's connections to it."""
         if self._proxy_namespace is not None:
-            name = self._sandbox.transparent_proxy[0]
-            port = transparent.wait_for_listener(self.proxy_pid, self._proxy_namespace, name)
+            program = self._sandbox.transparent_proxy[0]
+            port = transparent.wait_for_listener(self.proxy_pid, self._proxy_namespace, program)
             with self._proxy_namespace.entered():
                 apply_rules(transparent.proxy_spec(self._spec, port), self._backend)
 
@@ -121,11 +122,12 @@ class SandboxNetwork:
                 self.sockets.append(("udp", _udp_socket(family, UDP_PORT)))
 
     def _open_command_sockets(self) -> None:
-        """Open the listeners in the command's namespace. With a transparent proxy, open only DNS and host ports."""
+        """Open the listeners in the network namespace where the command runs."""
         if self._proxy_namespace is None:
             self._open_egress_sockets()
-        else:
-            self.sockets += [item for family in self._families for item in _dns_sockets(family)]
+        else:  # other traffic leaves through the transparent proxy's namespace
+            for family in self._families:
+                self.sockets += _dns_sockets(family)
         for family in self._families:
             self.sockets += [
                 ("tcp", create_listener(family, port, LOOPBACK[family])) for port in self._sandbox.host_ports
@@ -140,8 +142,8 @@ def enter_sandbox(sandbox: Sandbox, channel: socket.socket, parent_pid: int) -> 
     isolation.unshare_namespaces()
     try:
         _map_ids(sandbox, channel)
-        # nft needs CAP_NET_ADMIN. It may not run as root here, so it must inherit the capability.
-        set_ambient_capabilities((CAP_NET_ADMIN,), until_exec=LOW_CAPABILITIES)
+        # The nft subprocess needs CAP_NET_ADMIN. Unless it runs as root, it inherits only ambient capabilities.
+        set_ambient_capabilities((CAP_NET_ADMIN,), until_exec=ALL_CAPABILITIES)
         network = SandboxNetwork(sandbox)
         network.set_up()
         isolation.hide_resolvers()
@@ -150,7 +152,8 @@ def enter_sandbox(sandbox: Sandbox, channel: socket.socket, parent_pid: int) -> 
     except PermissionMissing as error:
         raise isolation.namespace_error(error) from error
     network.start_proxy(parent_pid)
-    payload = json.dumps([network.proxy_pid, *(purpose for purpose, _ in network.sockets)]).encode()
+    labels = [label for label, _ in network.sockets]
+    payload = json.dumps([network.proxy_pid, *labels]).encode()
     socket.send_fds(channel, [MSG_READY + payload], [sock.fileno() for _, sock in network.sockets])
     for _, sock in network.sockets:
         sock.close()
@@ -174,15 +177,15 @@ def finish_setup(sandbox: Sandbox, network: SandboxNetwork, parent_pid: int) -> 
 def _map_ids(sandbox: Sandbox, channel: socket.socket) -> None:
     """Map user and group ids into the new user namespace.
 
-    An unprivileged user can map only their own ids. For root, the parent maps all ids, because installers often create
-    files owned by other users.
+    An unprivileged user can map only their own ids. If meshnet runs as root, the parent maps all ids, so that commands
+    such as package installers can create files owned by other users.
     """
     if not sandbox.privileged:
         isolation.map_own_ids(sandbox.uid, sandbox.gid)
         return
     channel.send(MSG_MAP_IDS)
     if channel.recv(1) != MSG_CONTINUE:
-        raise MeshnetError("cannot create the sandbox: the parent process failed to map user ids into it")
+        raise MeshnetError("cannot create the sandbox: failed to set up the uid and gid maps of its user namespace")
 
 
 def _dns_sockets(family: Family) -> list[tuple[str, socket.socket]]:
@@ -202,11 +205,12 @@ def _drop_privileges(sandbox: Sandbox) -> None:
     isolation.close_host_sockets_on_exec()
     restrict_system_calls()
     isolation.drop_bounding_capabilities()
-    if sandbox.groups is not None:
+    if sandbox.groups is not None:  # --user was given
         os.setgroups(sandbox.groups)
         os.setresgid(sandbox.gid, sandbox.gid, sandbox.gid)
         os.setresuid(sandbox.uid, sandbox.uid, sandbox.uid)
     if sandbox.uid != 0:
         isolation.set_no_new_privs()
     is_root = os.geteuid() == 0 and sandbox.privileged
-    limit_capabilities(set(LOW_CAPABILITIES) - set(isolation.DROPPED_CAPABILITIES) if is_root else ())
+    root_capabilities = set(ALL_CAPABILITIES) - set(isolation.DROPPED_CAPABILITIES)
+    limit_capabilities(root_capabilities if is_root else ())

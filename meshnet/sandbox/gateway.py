@@ -1,6 +1,7 @@
 """The sandbox's gateway: resolve names, enforce the access rules, and connect directly or via an upstream proxy.
 
-Programs in the sandbox get a synthetic address for each name (see ``names``), which the gateway maps back to the name.
+DNS in the sandbox gives each name a synthetic IP address. When a program connects to that address, the gateway maps it
+back to the name.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
     from meshnet.sandbox.access import AccessRules
     from meshnet.sandbox.proxy_address import ProxyAddress
     from meshnet.sidecar.connections import Connection
-    from meshnet.sidecar.origin import Endpoint
 
 LOOPBACK_NAME, LOOPBACK_ADDRESSES = "localhost", ("127.0.0.1", "::1")
 CONNECT_TIMEOUT_SECONDS = 30.0
@@ -56,20 +56,20 @@ class CachingResolver:
 class Gateway:
     """Opens connections on behalf of a sandbox, if the access rules allow them.
 
-    ``rules`` returns the active rules, which can change at any time. ``processes`` finds the process that owns a
+    ``get_rules`` returns the active rules, which can change at any time. ``processes`` finds the process that owns a
     connection. ``host_ports`` are forwarded from the sandbox's 127.0.0.1 to the host's.
     """
 
     def __init__(
         self,
-        rules: Callable[[], AccessRules],
+        get_rules: Callable[[], AccessRules],
         proxy: ProxyAddress | None,
         processes: ClientProcesses,
         host_ports: Collection[int] = (),
     ) -> None:
         self.names = NameTable()
         self._resolver = CachingResolver()
-        self._rules = rules
+        self._get_rules = get_rules
         self._proxy = proxy
         self._processes = processes
         self._host_ports = host_ports
@@ -77,19 +77,16 @@ class Gateway:
     async def resolve(self, name: str) -> tuple[str, ...] | None:
         """Return the synthetic addresses for a name, or None if the name does not exist.
 
-        A name that resolves to loopback gets the sandbox's own loopback addresses. Otherwise any domain owner could
-        point a name at the host's local services.
-
-        The real lookup is skipped if no rule could allow the name, since a lookup can leak data. It is also skipped if
-        an upstream proxy resolves names. In both cases any error is reported later, when the program connects.
+        The name is first looked up on the host, unless an upstream proxy resolves names or the rules forbid the name.
+        A forbidden name still gets addresses, and is refused when the program connects.
         """
-        if self._proxy is None and self._rules().may_allow(name):
+        if self._proxy is None and self._get_rules().may_allow(name):
             try:
                 addresses = await self._resolver.resolve(name)
             except ConnectionError:
                 return None
             if all(LOOPBACK[family].contains(family, address) for family, address in map(parse_address, addresses)):
-                return LOOPBACK_ADDRESSES
+                return LOOPBACK_ADDRESSES  # the program then connects to the sandbox's localhost, not the host's
         return self.names.assign_addresses(name)
 
     async def connect(self, connection: Connection) -> socket.socket:
@@ -98,11 +95,17 @@ class Gateway:
         Raises NotAllowed if the rules refuse the host or its TLS server name, and OSError if connecting fails.
         """
         destination = connection.destination
-        connection.process = self._processes.find_process(_as_tuple(connection.client), _as_tuple(destination))
+        connection.process = self._processes.find_process(connection.client, destination)
         connection.host = self.names.find_name(destination.host)
-        # Check the port too: a program can trick conntrack into reporting any loopback port as the destination.
+        # Do not rely on is_loopback alone: a program can forge a loopback destination with any port.
         if destination.is_loopback and destination.port in self._host_ports:
-            return await connect(None, LOOPBACK_NAME, destination.port, LOOPBACK_ADDRESSES, CONNECT_TIMEOUT_SECONDS)
+            return await connect(
+                proxy=None,
+                host=LOOPBACK_NAME,
+                port=destination.port,
+                addresses=LOOPBACK_ADDRESSES,
+                timeout=CONNECT_TIMEOUT_SECONDS,
+            )
         if connection.host is None and is_synthetic(destination.host):
             raise ConnectionRefusedError(UNASSIGNED_ADDRESS)
         host = connection.host or destination.host
@@ -110,7 +113,8 @@ class Gateway:
             connection.address = None  # do not log the synthetic address
         async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
             addresses = await self.allowed_addresses(host, destination.port)
-        if self._proxy is not None and addresses:  # send the checked address, as the proxy might resolve differently
+        if self._proxy is not None and addresses:
+            # Give the proxy the address that passed the rules. Given the name, it might resolve it to a forbidden one.
             connection.address = host = addresses[0]
         upstream = await connect(self._proxy, host, destination.port, addresses, CONNECT_TIMEOUT_SECONDS)
         try:
@@ -130,20 +134,25 @@ class Gateway:
 
         Raises NotAllowed if the host is refused, and OSError if the lookup fails.
         """
-        rules = self._rules()
+        rules = self._get_rules()
         decision = rules.check_host(host, port)
         if decision.verdict == "refused":
-            raise NotAllowed(decision.rule)
-        if decision.addresses or (self._proxy is not None and decision.verdict == "allowed"):
+            raise NotAllowed(decision.reason)
+        if decision.addresses:  # the host is already an IP address
             return decision.addresses
+        if self._proxy is not None and decision.verdict == "allowed":
+            return ()
         decision = rules.check_addresses(await self._resolver.resolve(host), port, host)
         if decision.verdict == "refused":
-            raise NotAllowed(decision.rule)
+            raise NotAllowed(decision.reason)
         return decision.addresses
 
     def _check_server_name(self, connection: Connection, first_bytes: bytes) -> None:
-        """Raise NotAllowed if the TLS server name (SNI) is not allowed. Many hosts can share one allowed address."""
-        rules, port = self._rules(), connection.destination.port
+        """Raise NotAllowed if the rules refuse the TLS server name (SNI).
+
+        Without this check, a program could reach a forbidden site that shares an IP address with an allowed one.
+        """
+        rules, port = self._get_rules(), connection.destination.port
         try:
             connection.server_name = name = parse_server_name(first_bytes)
         except (IncompleteHello, AmbiguousHello):
@@ -156,8 +165,4 @@ class Gateway:
         if decision.verdict == "needs lookup":
             decision = rules.check_addresses((connection.address or "",), port, name)
         if decision.verdict == "refused":
-            raise NotAllowed(f"{decision.rule} (TLS server name {name})")
-
-
-def _as_tuple(endpoint: Endpoint) -> tuple[str, int, int]:
-    return endpoint.host, endpoint.port, endpoint.scope
+            raise NotAllowed(f"{decision.reason} (TLS server name {name})")

@@ -17,7 +17,7 @@ def normalise_host_name(text: str) -> str | None:
     A name whose last label is a number, such as ``127.1`` or ``0x7f000001``, is invalid because most resolvers treat it
     as an IP address.
     """
-    if len(text) > MAX_NAME_LENGTH + 1:
+    if len(text) > MAX_NAME_LENGTH + 1:  # allow for a trailing dot
         return None
     if not text.isascii():
         if not AMBIGUOUS_CHARS.isdisjoint(text):
@@ -30,9 +30,8 @@ def normalise_host_name(text: str) -> str | None:
     labels = name.split(".")
     if len(name) > MAX_NAME_LENGTH or _is_number(labels[-1]):
         return None
-    return (
-        name if all(0 < len(label) <= MAX_LABEL_LENGTH and LABEL_CHARS.issuperset(label) for label in labels) else None
-    )
+    has_valid_labels = all(0 < len(label) <= MAX_LABEL_LENGTH and LABEL_CHARS.issuperset(label) for label in labels)
+    return name if has_valid_labels else None
 
 
 def _is_number(label: str) -> bool:

@@ -62,7 +62,8 @@ async def receive_head(source: socket.socket) -> bytes:
         if not peeked:
             raise ConnectionError("connection closed before the end of the HTTP headers")
         end = (head + peeked).find(END_OF_HEADERS)
-        head += source.recv(len(peeked) if end < 0 else end + len(END_OF_HEADERS) - len(head))
         if end >= 0:
-            return head
+            head_size = end + len(END_OF_HEADERS)
+            return head + source.recv(head_size - len(head))
+        head += source.recv(len(peeked))
     raise ConnectionError(f"HTTP headers too large (more than {MAX_HEAD_BYTES} bytes)")

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 INTERFACE_NAME, UNUSED_PEER_NAME = "eth0", "unused"
 
-COMMAND_ADDRESSES: dict[Family, str] = {4: "198.18.0.1", 6: "2001:2::1"}
+SANDBOX_ADDRESSES: dict[Family, str] = {4: "198.18.0.1", 6: "2001:2::1"}
 PROXY_ADDRESSES: dict[Family, str] = {4: "198.18.0.2", 6: "2001:2::2"}
 """From the first 256 addresses of ``names.SYNTHETIC_CIDRS``, which are never assigned to names."""
 
@@ -38,14 +38,14 @@ NO_IPV6_ERRNOS = (errno.EAFNOSUPPORT, errno.EOPNOTSUPP, errno.EACCES)
 
 
 def create_isolated_interface() -> tuple[Family, ...]:
-    """Create an ``eth0`` that leads nowhere in the current namespace, and return its address families.
+    """Create an ``eth0`` that is not connected to any network, and return its address families.
 
-    Programs then see a normal address and default route, while the rules redirect or refuse their traffic. The
-    interface is one end of a veth pair, because every kernel that runs containers supports veth.
+    It gives programs a normal address and default route. It is one end of a veth pair, because every kernel that runs
+    containers supports veth.
     """
     _create_veth_pair(text_attribute(IFLA_IFNAME, UNUSED_PEER_NAME))
     _bring_up(UNUSED_PEER_NAME)
-    return _configure(COMMAND_ADDRESSES, {})
+    return _configure(SANDBOX_ADDRESSES, gateways={})
 
 
 def create_interface_to_proxy(proxy: Namespace) -> tuple[Family, ...]:
@@ -54,8 +54,8 @@ def create_interface_to_proxy(proxy: Namespace) -> tuple[Family, ...]:
         text_attribute(IFLA_IFNAME, INTERFACE_NAME) + attribute(IFLA_NET_NS_FD, struct.pack("=I", proxy.fd))
     )
     with proxy.entered():
-        _configure(PROXY_ADDRESSES, {})
-    return _configure(COMMAND_ADDRESSES, PROXY_ADDRESSES)
+        _configure(PROXY_ADDRESSES, gateways={})
+    return _configure(SANDBOX_ADDRESSES, gateways=PROXY_ADDRESSES)
 
 
 def _create_veth_pair(peer: bytes) -> None:
@@ -64,13 +64,14 @@ def _create_veth_pair(peer: bytes) -> None:
     info = text_attribute(INFO_KIND, "veth") + attribute(INFO_DATA | NESTED, attribute(VETH_PEER, header + peer))
     body = header + text_attribute(IFLA_IFNAME, INTERFACE_NAME) + attribute(IFLA_LINKINFO | NESTED, info)
     with Netlink(ROUTE, f"the interface {INTERFACE_NAME}") as netlink:
-        _request(netlink, NEW_LINK, body, "create")
+        _request(netlink, NEW_LINK, body, action="create")
 
 
 def _bring_up(name: str) -> None:
     with Netlink(ROUTE, f"the interface {name}") as netlink:
+        # struct ifinfomsg: family, device type, index, flags, mask of the flags to change
         ifinfomsg = struct.pack("=BxHiII", 0, 0, if_nametoindex(name), IFF_UP, IFF_UP)
-        _request(netlink, NEW_LINK, ifinfomsg, "bring up", flags=0)
+        _request(netlink, NEW_LINK, ifinfomsg, action="bring up", flags=0)
 
 
 def _configure(addresses: dict[Family, str], gateways: dict[Family, str]) -> tuple[Family, ...]:
@@ -79,30 +80,33 @@ def _configure(addresses: dict[Family, str], gateways: dict[Family, str]) -> tup
     _bring_up(INTERFACE_NAME)
     families: list[Family] = [4]
     with Netlink(ROUTE, f"the interface {INTERFACE_NAME}") as netlink:
-        _add_address(netlink, 4, addresses, gateways)
-        if _add_address(netlink, 6, addresses, gateways):
+        _add_address_and_route(netlink, 4, addresses, gateways)
+        if _add_address_and_route(netlink, 6, addresses, gateways):
             families.append(6)
     return tuple(families)
 
 
-def _add_address(netlink: Netlink, family: Family, addresses: dict[Family, str], gateways: dict[Family, str]) -> bool:
+def _add_address_and_route(
+    netlink: Netlink, family: Family, addresses: dict[Family, str], gateways: dict[Family, str]
+) -> bool:
     """Add the address and default route for one family. Return False if IPv6 is unavailable."""
     protocol_family, index = PROTOCOL_FAMILY[family], if_nametoindex(INTERFACE_NAME)
     address = _pack_address(addresses[family])
-    header = struct.pack(
-        "=4BI", protocol_family, PREFIX_LENGTHS[family], IFA_F_NODAD if family == 6 else 0, SCOPE_GLOBAL, index
-    )
-    body = header + attribute(IFA_LOCAL, address) + attribute(IFA_ADDRESS, address)
-    if family == 6 and netlink.request(NEW_ADDRESS, CREATE | EXCLUSIVE, body)[0] in NO_IPV6_ERRNOS:
-        return False
+    address_flags = IFA_F_NODAD if family == 6 else 0
+    ifaddrmsg = struct.pack("=4BI", protocol_family, PREFIX_LENGTHS[family], address_flags, SCOPE_GLOBAL, index)
+    body = ifaddrmsg + attribute(IFA_LOCAL, address) + attribute(IFA_ADDRESS, address)
     if family == 4:
-        _request(netlink, NEW_ADDRESS, body, "add an address to")
+        _request(netlink, NEW_ADDRESS, body, action="add an address to")
+    else:
+        error_number, _ = netlink.request(NEW_ADDRESS, CREATE | EXCLUSIVE, body)
+        if error_number in NO_IPV6_ERRNOS:
+            return False
     gateway = attribute(RTA_GATEWAY, _pack_address(gateways[family])) if gateways else b""
     scope = SCOPE_LINK if family == 4 and not gateways else SCOPE_GLOBAL
-    header = struct.pack("=8BI", protocol_family, 0, 0, 0, TABLE_MAIN, PROTOCOL_BOOT, scope, UNICAST, 0)
-    _request(
-        netlink, NEW_ROUTE, header + attribute(RTA_OIF, struct.pack("=I", index)) + gateway, "add a default route via"
-    )
+    # The padding (x) leaves the prefix lengths, TOS and flags at zero.
+    rtmsg = struct.pack("=B3x4B4x", protocol_family, TABLE_MAIN, PROTOCOL_BOOT, scope, UNICAST)
+    body = rtmsg + attribute(RTA_OIF, struct.pack("=I", index)) + gateway
+    _request(netlink, NEW_ROUTE, body, action="add a default route via")
     return True
 
 
@@ -113,5 +117,6 @@ def _pack_address(address: str) -> bytes:
 
 def _request(netlink: Netlink, message_type: int, body: bytes, action: str, flags: int = CREATE | EXCLUSIVE) -> None:
     """Send a netlink request. If it fails, raise ToolError with "cannot <action> the sandbox's interface"."""
-    if code := netlink.request(message_type, flags, body)[0]:
-        raise ToolError(f"cannot {action} the sandbox's interface {INTERFACE_NAME}: {posix.strerror(code)}")
+    error_number, _ = netlink.request(message_type, flags, body)
+    if error_number:
+        raise ToolError(f"cannot {action} the sandbox's interface {INTERFACE_NAME}: {posix.strerror(error_number)}")

@@ -67,19 +67,19 @@ def namespace_error(error: OSError | MeshnetError) -> UnsupportedError:
             if _read(f"/proc/sys/{name.replace('.', '/')}").strip() == blocking_value:
                 blocking_sysctls.append((name, blocking_value, suggested_value))
     user = os.environ.get("USER") or os.getuid()
-    hint = f"run it as root: sudo meshnet run --user {user} -- COMMAND"
+    sudo_hint = f"run it as root: sudo meshnet run --user {user} -- COMMAND"
     if not blocking_sysctls:
         reason = error.strerror if isinstance(error, OSError) else error.message
         return UnsupportedError(
             f"cannot create a user namespace: {reason}",
-            hint=f"{hint}\nin a container, allow user namespaces in its seccomp and AppArmor profiles",
+            hint=f"{sudo_hint}\nin a container, allow user namespaces in its seccomp and AppArmor profiles",
         )
     name, current_value, suggested_value = blocking_sysctls[0]
-    allow_hint = f"allow namespaces: sudo sysctl -w {name}={suggested_value}"
-    is_root_blocked = name.startswith("user.")
+    allow_hint = f"allow namespaces with `sudo sysctl -w {name}={suggested_value}`"
+    is_root_blocked = name.startswith("user.")  # the user.max_* limits apply to root too
     return UnsupportedError(
         f"cannot create the sandbox: namespaces are restricted ({name} = {current_value})",
-        hint=allow_hint if is_root_blocked else f"{hint}\nor {allow_hint}",
+        hint=allow_hint if is_root_blocked else f"{sudo_hint}\nor {allow_hint}",
     )
 
 
@@ -93,12 +93,15 @@ def map_own_ids(uid: int, gid: int) -> None:
 def map_all_ids(pid: int) -> None:
     """Map every uid and gid of the current user namespace, unchanged, into the namespace of child process ``pid``."""
     for name in ("uid_map", "gid_map"):
-        lines = [line.split() for line in _read(f"/proc/self/{name}").splitlines()]
-        _write(f"/proc/{pid}/{name}", "".join(f"{first} {first} {count}\n" for first, _, count in lines))
+        id_ranges = [line.split() for line in _read(f"/proc/self/{name}").splitlines()]
+        _write(f"/proc/{pid}/{name}", "".join(f"{first_id} {first_id} {count}\n" for first_id, _, count in id_ranges))
 
 
 def hide_resolvers() -> None:
-    """Force name lookups through the sandbox's DNS server: hide resolver sockets, and replace resolv.conf and hosts."""
+    """Force all name lookups through the sandbox's DNS server.
+
+    This hides the sockets of services such as systemd-resolved, and replaces /etc/resolv.conf and /etc/hosts.
+    """
     _mount("none", "/", flags=MS_REC | MS_PRIVATE)
     tmpfs_dirs = {os.path.realpath(directory) for directory in RESOLVER_DIRS if os.path.isdir(directory)}
     for directory in sorted(tmpfs_dirs):
@@ -112,8 +115,8 @@ def hide_resolvers() -> None:
 def fix_ssh_config_owner() -> None:
     """Replace the system's ssh include files, inside the sandbox only, with copies owned by the current user.
 
-    ssh refuses to start unless included files belong to root or to the user. Root is not mapped in an unprivileged user
-    namespace, so the originals fail that check.
+    ssh refuses to start unless these files belong to root or to the user. In an unprivileged user namespace, root's
+    files appear to belong to "nobody", so the originals fail that check.
     """
     include_dir = "/etc/ssh/ssh_config.d"
     names = sorted(os.listdir(include_dir)) if os.path.isdir(include_dir) else []
@@ -133,7 +136,7 @@ def replace_file(path: str, content: str | bytes, tmpfs_dirs: Iterable[str] = ()
         return
     if not os.path.isfile(target):
         return
-    # Use a named file on a temporary tmpfs. A nested sandbox could not mount over an anonymous file.
+    # Stage the content in a temporary tmpfs. A memfd would be simpler, but a nested sandbox could not mount over it.
     target_fd = os.open(target, os.O_PATH | os.O_CLOEXEC)
     try:
         _mount("tmpfs", SCRATCH_DIR, "tmpfs", MS_NOSUID | MS_NODEV | MS_NOEXEC, "mode=755,size=8m")
@@ -153,7 +156,7 @@ def drop_bounding_capabilities() -> None:
 
 
 def set_no_new_privs() -> None:
-    """Stop setuid programs such as sudo from becoming root, which could escape by editing the host's files."""
+    """Stop setuid programs such as sudo from gaining privileges. Root could escape by editing the host's files."""
     _check_result(_libc.prctl(PR_SET_NO_NEW_PRIVS, ctypes.c_ulong(1), 0, 0, 0), "prctl")
 
 
@@ -184,9 +187,10 @@ def _write(path: str, content: str | bytes) -> None:
 
 
 def _mount(source: str, target: str, fs_type: str = "", flags: int = 0, options: str = "") -> None:
-    texts = (os.fsencode(text) if text else None for text in (source, target, fs_type, options))
-    source_bytes, target_bytes, fs_type_bytes, option_bytes = texts
-    result = _libc.mount(source_bytes, target_bytes, fs_type_bytes, ctypes.c_ulong(flags), option_bytes)
+    source_arg, target_arg, type_arg, options_arg = (
+        os.fsencode(text) if text else None for text in (source, target, fs_type, options)
+    )
+    result = _libc.mount(source_arg, target_arg, type_arg, ctypes.c_ulong(flags), options_arg)
     _check_result(result, f"mount on {target}")
 
 
@@ -194,6 +198,6 @@ def _check_result(result: int, operation: str) -> None:
     """Raise an error based on errno if a libc call returned a non-zero ``result``."""
     if result:
         error_number = ctypes.get_errno()
-        if error_number in (errno.EPERM, errno.EACCES):  # a security module denies capabilities in the new namespace
+        if error_number in (errno.EPERM, errno.EACCES):  # typically AppArmor or SELinux
             raise PermissionMissing(f"{operation} failed: {os.strerror(error_number)}")
         raise OSError(error_number, f"{operation} failed: {os.strerror(error_number)}")

@@ -35,8 +35,8 @@ class HostTotal:
 class Journal:
     """Collects connection records, writes them to the log, and prints notices and the summary table.
 
-    ``ignored_proxy_variable`` is the name of a variable such as HTTPS_PROXY that is set but not used. The first failed
-    connection prints a hint about it.
+    ``ignored_proxy_variable`` names an environment variable, such as HTTPS_PROXY, that the user has set but meshnet
+    ignores. If a connection fails, the journal suggests passing it to ``--proxy``.
     """
 
     def __init__(self, writer: RecordWriter | None, *, show_summary: bool, ignored_proxy_variable: str = "") -> None:
@@ -44,7 +44,7 @@ class Journal:
         self._show_summary = show_summary
         self._ignored_proxy_variable = ignored_proxy_variable
         self._totals: dict[tuple[str, str], HostTotal] = {}
-        self._refused: dict[str, None] = {}
+        self._refused: dict[str, None] = {}  # ordered set of "host:port"
 
     @property
     def has_refusals(self) -> bool:
@@ -57,16 +57,17 @@ class Journal:
         host = printable(record.host or record.address or "")
         target = f"[{host}]:{record.port}" if ":" in host else f"{host}:{record.port}"
         if record.refusal_reason is not None:
-            if not self._refused:
+            if not self._refused:  # only the first refusal is printed immediately
                 process = f"from {record.process} (pid {record.pid}) " if record.process else ""
                 print_notice(f"refused connection {process}to {target}: {record.refusal_reason}")
-            self._refused[target if len(self._refused) < MAX_HOSTS else OTHER_HOSTS] = None
+            is_full = len(self._refused) >= MAX_HOSTS
+            self._refused[OTHER_HOSTS if is_full else target] = None
         elif record.error is not None and self._ignored_proxy_variable:
             print_notice(
                 f"connection to {target} failed: {record.error}. "
-                f'If this host needs a proxy, pass --proxy "${self._ignored_proxy_variable}"'
+                f'If your network requires a proxy, pass --proxy "${self._ignored_proxy_variable}"'
             )
-            self._ignored_proxy_variable = ""
+            self._ignored_proxy_variable = ""  # print the hint only once
         result = f"refused: {record.refusal_reason}" if record.refusal_reason else record.error or "allowed"
         key = (target, result) if len(self._totals) < MAX_HOSTS else (OTHER_HOSTS, "")
         total = self._totals.setdefault(key, HostTotal())
@@ -93,14 +94,14 @@ def format_summary(totals: dict[tuple[str, str], HostTotal]) -> Iterable[str]:
     if not totals:
         return ["meshnet: no connections"]
     rows = [("host", "connections", "sent", "received", "result")]
-    by_size = sorted(totals.items(), key=lambda item: (-item[1].sent - item[1].received, item[0]))
-    rows += [
-        (target, str(total.count), format_size(total.sent), format_size(total.received), result)
-        for (target, result), total in by_size
-    ]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for target, result in sorted(totals, key=lambda key: (-(totals[key].sent + totals[key].received), key)):
+        total = totals[target, result]
+        rows.append((target, str(total.count), format_size(total.sent), format_size(total.received), result))
+    host_width, count_width, sent_width, received_width, _ = (
+        max(map(len, column)) for column in zip(*rows, strict=True)
+    )
     return [
-        f"{target:{widths[0]}}  {count:>{widths[1]}}  {sent:>{widths[2]}}  {received:>{widths[3]}}  {result}"
+        f"{target:{host_width}}  {count:>{count_width}}  {sent:>{sent_width}}  {received:>{received_width}}  {result}"
         for target, count, sent, received, result in rows
     ]
 
@@ -109,12 +110,12 @@ def format_size(size: int) -> str:
     """Format a byte count with a decimal unit, such as ``1.4 MB``."""
     if size < 1000:
         return f"{size} B"
-    number = float(size)
+    scaled_size = float(size)
     for unit in ("kB", "MB", "GB", "TB"):
-        number /= 1000
-        if number < 1000 or unit == "TB":
+        scaled_size /= 1000
+        if scaled_size < 1000 or unit == "TB":
             break
-    return f"{number:.1f} {unit}"
+    return f"{scaled_size:.1f} {unit}"
 
 
 def print_notice(line: str) -> None:

@@ -1,7 +1,7 @@
-"""Delay refusing a transparent proxy's connection until it has sent some data.
+"""Work around a hang in mitmproxy by delaying refusals.
 
-mitmproxy connects to the server as soon as it accepts a client. If that connection closes before the client has sent
-anything, the client hangs forever. If it closes later, the client gets an error.
+mitmproxy connects to meshnet as soon as it accepts a client. If meshnet refuses that connection immediately, mitmproxy
+leaves its client hanging. If meshnet waits for the first data, mitmproxy reports the error to its client.
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ from concurrent.futures import Future
 
 from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue
+from meshnet.sidecar.origin import endpoint_from_sockaddr
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ async def look_up(host: str) -> tuple[str, ...]:
     except InvalidValue:
         pass
     else:
-        return (host,)
+        return (host,)  # already an IP address
     while threading.active_count() > MAX_THREADS:
         await asyncio.sleep(POLL_SECONDS)
     future: Future[AddrInfoList] = Future()
@@ -55,5 +56,5 @@ def _resolve_blocking(host: str, future: Future[AddrInfoList]) -> None:
 
 def _format_sockaddr(sockaddr: Any) -> str:
     """Return the IP address of a socket address, with a ``%scope`` suffix if it is link-local IPv6."""
-    scope = sockaddr[3] if len(sockaddr) == 4 else 0
-    return f"{sockaddr[0]}%{scope}" if scope else str(sockaddr[0])
+    address, _port, scope = endpoint_from_sockaddr(sockaddr)
+    return f"{address}%{scope}" if scope else address

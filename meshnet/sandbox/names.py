@@ -12,7 +12,7 @@ from meshnet.model.cidr import ADDRESS_BITS, Cidr, format_address, parse_address
 
 SYNTHETIC_CIDRS = (Cidr(4, 198 << 24 | 18 << 16, 15), Cidr(6, 0x20010002 << 96, 48))
 
-UNASSIGNED_ADDRESS = "this sandbox address is not assigned to a host name (resolve the name again)"
+UNASSIGNED_ADDRESS = "this IP address is reserved for the sandbox's DNS server (connect by host name instead)"
 
 FIRST_OFFSET = 256
 """198.18.0.0 to 198.18.0.255 are for the sandbox itself."""
@@ -41,15 +41,16 @@ class NameTable:
                 offset = FIRST_OFFSET + len(self._offsets)
             else:
                 _, offset = self._offsets.popitem(last=False)
-            self._offsets[name], self._names[offset] = offset, name
+            self._offsets[name] = offset
+            self._names[offset] = name
         ipv4, ipv6 = (format_address(cidr.family, cidr.network + offset) for cidr in SYNTHETIC_CIDRS)
         return ipv4, ipv6
 
     def find_name(self, address: str) -> str | None:
         """Return the name that ``address`` is assigned to, or None."""
-        family, value = parse_address(address)
+        family, numeric_address = parse_address(address)
         for cidr in SYNTHETIC_CIDRS:
-            if cidr.contains(family, value) and (name := self._names.get(value - cidr.network)):
+            if cidr.contains(family, numeric_address) and (name := self._names.get(numeric_address - cidr.network)):
                 self._offsets.move_to_end(name)
                 return name
         return None
@@ -57,5 +58,5 @@ class NameTable:
 
 def is_synthetic(address: str) -> bool:
     """Return whether ``address`` is in one of the synthetic ranges."""
-    family, value = parse_address(address)
-    return any(cidr.contains(family, value) for cidr in SYNTHETIC_CIDRS)
+    family, numeric_address = parse_address(address)
+    return any(cidr.contains(family, numeric_address) for cidr in SYNTHETIC_CIDRS)

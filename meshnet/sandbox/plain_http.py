@@ -34,16 +34,16 @@ def forward_request(proxy_socket: socket.socket, proxy: ProxyAddress, host: str,
     async def send(client: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         try:
-            head, length = rewrite_head(await receive_head(client), proxy, host, port)
+            head, body_bytes_left = rewrite_head(await receive_head(client), proxy, host, port)
         except ValueError as error:
             await loop.sock_sendall(client, BAD_REQUEST_HEAD + f"meshnet: {error}\n".encode())
             proxy_socket.shutdown(socket.SHUT_RDWR)
-            length = 0
+            body_bytes_left = 0
         else:
             await loop.sock_sendall(proxy_socket, head)
-        while length and (data := await loop.sock_recv(client, min(length, CHUNK_BYTES))):
+        while body_bytes_left and (data := await loop.sock_recv(client, min(body_bytes_left, CHUNK_BYTES))):
             await loop.sock_sendall(proxy_socket, data)
-            length -= len(data)
+            body_bytes_left -= len(data)
         while await loop.sock_recv(client, CHUNK_BYTES):
             pass  # discard further requests: after "Connection: close" the client retries them on a new connection
 
@@ -61,18 +61,19 @@ def rewrite_head(head: bytes, proxy: ProxyAddress, host: str, port: int) -> tupl
 
     Raises ValueError if the request is malformed or ambiguous.
     """
-    request, *fields = head.removesuffix(END_OF_HEADERS).split(b"\r\n")
-    method, _, rest = request.partition(b" ")
+    request_line, *headers = head.removesuffix(END_OF_HEADERS).split(b"\r\n")
+    method, _, rest = request_line.partition(b" ")
     path, _, version = rest.partition(b" ")
-    valid = method and TOKEN_CHARS.issuperset(method) and path.startswith(b"/") and PATH_CHARS.issuperset(path)
-    if not valid or method == b"CONNECT" or version not in (b"HTTP/1.0", b"HTTP/1.1"):
+    is_valid_method = method and TOKEN_CHARS.issuperset(method) and method != b"CONNECT"
+    is_valid_path = path.startswith(b"/") and PATH_CHARS.issuperset(path)
+    if not (is_valid_method and is_valid_path and version in (b"HTTP/1.0", b"HTTP/1.1")):
         raise ValueError("invalid request line: the proxy accepts only plain HTTP/1 requests on port 80")
     target = join_host_port(host, port).removesuffix(":80").encode()
     lines = [b"%s http://%s%s %s" % (method, target, path, version), b"Host: " + target, b"Connection: close"]
     lines += auth_headers(proxy)
-    length = None
-    for field in fields:
-        name, colon, content = field.partition(b":")
+    body_length = None
+    for header in headers:
+        name, colon, content = header.partition(b":")
         if not (colon and name and TOKEN_CHARS.issuperset(name) and HEADER_VALUE_CHARS.issuperset(content)):
             raise ValueError("the request has a malformed HTTP header")
         name = name.lower()
@@ -80,9 +81,9 @@ def rewrite_head(head: bytes, proxy: ProxyAddress, host: str, port: int) -> tupl
             raise ValueError("Transfer-Encoding is not supported through this proxy: send Content-Length instead")
         if name == b"content-length":
             digits = content.strip(b" \t")
-            if length is not None or not digits.isdigit() or len(digits) > MAX_LENGTH_DIGITS:
+            if body_length is not None or not digits.isdigit() or len(digits) > MAX_LENGTH_DIGITS:
                 raise ValueError("invalid or duplicate Content-Length header")
-            length = int(digits)
+            body_length = int(digits)
         if name not in DROPPED_HEADERS:
-            lines.append(field)
-    return b"\r\n".join(lines) + END_OF_HEADERS, length or 0
+            lines.append(header)
+    return b"\r\n".join(lines) + END_OF_HEADERS, body_length or 0

@@ -30,8 +30,8 @@ class PolicyFile:
 
     Hosts that match no rule are refused, so an empty file allows nothing.
 
-    The constructor raises UsageError if the file is unreadable or invalid. Errors during a reload are passed to
-    ``report`` instead, once each.
+    The constructor raises UsageError if the file is unreadable or invalid. If a later reload fails, the error is passed
+    to ``report`` instead. A *version* is the file's (mtime, size, inode), and is used to detect changes.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class PolicyFile:
         self.path = path
         self._report = report
         self._allow, self._deny = tuple(allow), tuple(deny)
-        self._last_problem = ""
+        self._last_error = ""
         self._version = self._current_version()
         self._rules = self._load()
 
@@ -49,19 +49,24 @@ class PolicyFile:
         version = self._current_version()
         mtime_ns = version[0] if version else 0
         may_be_half_written = 0 <= time.time_ns() - mtime_ns < RELOAD_DELAY_NS
-        if version not in (self._version, PIPE_VERSION) and not may_be_half_written:
-            problem = ""
-            try:
-                self._rules = self._load()
-            except MeshnetError as error:
-                error.outcome = "; keeping the previous rules"
-                problem = str(error)
-                if problem != self._last_problem:
-                    self._report(error)
-                if isinstance(error.__cause__, OSError):  # may be temporary (too many open files), so retry next time
-                    version = self._version
-            self._version, self._last_problem = version, problem
+        has_changed = version not in (self._version, PIPE_VERSION)  # a pipe cannot be read twice
+        if has_changed and not may_be_half_written:
+            self._reload(version)
         return self._rules
+
+    def _reload(self, version: tuple[int, int, int] | None) -> None:
+        """Load the file again. If that fails, keep the previous rules and report the error once."""
+        try:
+            self._rules = self._load()
+            self._last_error = ""
+        except MeshnetError as error:
+            error.outcome = "; keeping the previous rules"
+            if str(error) != self._last_error:
+                self._report(error)
+            self._last_error = str(error)
+            if isinstance(error.__cause__, OSError):
+                return  # read errors can be temporary, so leave the version unchanged to retry next time
+        self._version = version
 
     def _current_version(self) -> tuple[int, int, int] | None:
         """Return the file's (mtime, size, inode), ``PIPE_VERSION`` for a non-regular file, or None if stat fails."""
@@ -89,16 +94,20 @@ def parse_policy(content: bytes, file_name: str) -> tuple[tuple[Rule, ...], tupl
     """Parse a policy file into (allow rules, deny rules). Raises UsageError listing every invalid line."""
     rules: dict[str, list[Rule]] = {"allow": [], "deny": []}
     problems: list[str] = []
-    for number, line in enumerate(_decode(content).split("\n"), 1):
-        keyword, *hosts = line.partition("#")[0].split(maxsplit=1) or [""]
+    for line_number, line in enumerate(_decode(content).split("\n"), 1):
+        tokens = line.partition("#")[0].split()
+        if not tokens:
+            continue
+        keyword, *hosts = tokens
         if keyword in rules:
             try:
-                rules[keyword] += parse_rules(hosts[0] if hosts else "", f"{file_name} line {number}: {keyword}")
+                rules[keyword] += parse_rules(" ".join(hosts), origin=f"{file_name} line {line_number}: {keyword}")
             except UsageError as error:
                 problems += error.problems
-        elif keyword:
+        else:
             problems.append(
-                f"{file_name} line {number}: unknown keyword {printable(keyword)}: use allow HOST or deny HOST"
+                f"{file_name} line {line_number}: unknown keyword {printable(keyword)}: "
+                "start the line with `allow` or `deny`"
             )
     if problems:
         raise UsageError(problems)

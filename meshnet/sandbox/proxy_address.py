@@ -48,11 +48,12 @@ def parse_proxy_url(text: str) -> ProxyAddress:
 
     Raises InvalidValue if it is invalid. The message never quotes the URL, which may contain a password.
     """
-    prefix, separator, rest = text.strip().partition("://")
-    scheme = SCHEMES.get(prefix.lower()) if separator else "http"
+    url = text.strip()
+    scheme_text, _, rest = (url if "://" in url else f"http://{url}").partition("://")
+    scheme = SCHEMES.get(scheme_text.lower())
     if scheme is None:
-        raise InvalidValue("unsupported scheme in the --proxy URL", f"use http, https or socks5, {EXAMPLES}")
-    credentials, _, address = (rest if separator else prefix).rpartition("@")
+        raise InvalidValue("unsupported scheme in the --proxy URL", f"use an http, https or socks5 URL, {EXAMPLES}")
+    credentials, _, address = rest.rpartition("@")
     host, port_text = _split_host_port(address.partition("/")[0])
     try:
         valid_host = normalise_host_name(host)
@@ -63,7 +64,9 @@ def parse_proxy_url(text: str) -> ProxyAddress:
         raise InvalidValue("missing or invalid host in the --proxy URL", f"use a URL {EXAMPLES}") from None
     port = parse_decimal(port_text) if port_text else DEFAULT_PORTS[scheme]
     if port is None or not 1 <= port <= MAX_PORT:
-        raise InvalidValue("invalid port in the --proxy URL", f"use a port from 1 to {MAX_PORT}, in a URL {EXAMPLES}")
+        raise InvalidValue(
+            "invalid port in the --proxy URL", f"use a port from 1 to {MAX_PORT}, such as http://proxy.example:3128"
+        )
     user, password = _parse_credentials(credentials)
     if max(len(user.encode()), len(password.encode())) > MAX_CREDENTIAL_BYTES:
         raise InvalidValue(
@@ -78,10 +81,11 @@ def join_host_port(host: str, port: int) -> str:
 
 
 def _split_host_port(address: str) -> tuple[str, str]:
-    """Split ``host[:port]`` into (host, port). The port is "" if absent, and both are "" if brackets are misused."""
+    """Split ``host[:port]`` or ``[IPv6][:port]``. The port is "" if absent. Returns ("", "") for invalid brackets."""
     if address.startswith("["):
-        host, bracket, rest = address[1:].partition("]")
-        return (host, rest[1:]) if bracket and rest[:1] in ("", ":") and ":" in host else ("", "")
+        host, closing_bracket, suffix = address[1:].partition("]")
+        is_valid = closing_bracket and ":" in host and (not suffix or suffix.startswith(":"))
+        return (host, suffix.removeprefix(":")) if is_valid else ("", "")
     host, _, port = address.partition(":")
     return host, port
 

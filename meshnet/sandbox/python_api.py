@@ -73,8 +73,8 @@ def run(
     }
     log_fd, error_fd = os.memfd_create("connections"), os.memfd_create("failure")
     options = {
-        "allow": [allow] if isinstance(allow, str) else None if allow is None else list(allow),
-        "deny": [deny] if isinstance(deny, str) else list(deny),
+        "allow": None if allow is None else _as_list(allow),
+        "deny": _as_list(deny),
         "udp": udp,
         "host_ports": list(host_ports),
         **{name: os.fspath(text) for name, text in text_options.items() if text is not None},
@@ -101,6 +101,10 @@ def run(
         os.close(log_fd)
         os.close(error_fd)
     return RunResult(process.returncode, records, process.stdout or "", process.stderr or "")
+
+
+def _as_list(hosts: str | Iterable[str]) -> list[str]:
+    return [hosts] if isinstance(hosts, str) else list(hosts)
 
 
 def _read_from_start(fd: int) -> str:

@@ -30,7 +30,7 @@ def sandbox_spec(families: tuple[Family, ...], *, udp: bool = False) -> Spec:
     return Spec(
         name="sandbox",
         families=families,
-        sidecar=Sidecar(uids=(), gids=(), mark=UNUSED_MARK),
+        sidecar=Sidecar(uids=(), gids=(), mark=UNUSED_MARK),  # the proxy runs outside, so no traffic is exempt
         inbound=Inbound(mode="none"),
         outbound=outbound,
         dns=Dns(capture="all", port=DNS_PORT),

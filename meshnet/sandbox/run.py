@@ -59,13 +59,13 @@ def run(command: tuple[str, ...], options: RunOptions) -> int:
 
     Raises MeshnetError if an option is invalid or the sandbox cannot be created.
     """
-    proxy = parse_proxy_url(options.proxy) if options.proxy is not None else None
-    if proxy is not None and options.udp:
+    upstream_proxy = parse_proxy_url(options.proxy) if options.proxy is not None else None
+    if upstream_proxy is not None and options.udp:
         raise UsageError(
             "--udp cannot be used with --proxy, because UDP would bypass the proxy",
             hint="remove one of the two options",
         )
-    rules = _rules_provider(options)
+    get_rules = _rules_provider(options)
     sandbox = _sandbox_settings(options)
     environment = {name: text for name, text in os.environ.items() if name.lower() not in PROXY_VARIABLES}
     if options.ca_file is not None:
@@ -77,30 +77,37 @@ def run(command: tuple[str, ...], options: RunOptions) -> int:
     journal = Journal(
         writer,
         show_summary=options.summary,
-        ignored_proxy_variable=proxy_variables[0] if proxy_variables and not proxy else "",
+        ignored_proxy_variable=proxy_variables[0] if proxy_variables and not upstream_proxy else "",
     )
-    transparent = bool(sandbox.transparent_proxy)
+    has_transparent_proxy = bool(sandbox.transparent_proxy)
     try:
-        code = run_command(
-            sandbox, command, environment, lambda: _load_proxy(rules, proxy, journal, transparent=transparent)
+        exit_code = run_command(
+            sandbox,
+            command,
+            environment,
+            lambda: _load_proxy(get_rules, upstream_proxy, journal, behind_transparent_proxy=has_transparent_proxy),
         )
     finally:
         journal.finish()
-    return EXIT_NEGATIVE if options.strict and journal.has_refusals and code == 0 else code
+    if options.strict and journal.has_refusals and exit_code == 0:
+        return EXIT_NEGATIVE  # status 1: the command succeeded, but it tried to reach a forbidden host
+    return exit_code
 
 
 def propagate_exit(code: int) -> int:
     """Return ``code`` if it is an exit code. If it is -N, kill this process with signal N, without a core dump.
 
-    A calling shell script stops on Ctrl-C only if it sees that its child was killed by the signal.
+    This makes meshnet end the same way as the command did. A calling shell script relies on that to stop on Ctrl-C.
     """
     if code < 0:
         import resource
 
-        resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
-        if -code not in (signal.SIGKILL, signal.SIGSTOP):
-            signal.signal(-code, signal.SIG_DFL)
-        os.kill(os.getpid(), -code)
+        signum = -code
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_CORE)
+        resource.setrlimit(resource.RLIMIT_CORE, (0, hard_limit))
+        if signum not in (signal.SIGKILL, signal.SIGSTOP):
+            signal.signal(signum, signal.SIG_DFL)
+        os.kill(os.getpid(), signum)
     return code
 
 
@@ -118,7 +125,7 @@ def _sandbox_settings(options: RunOptions) -> Sandbox:
     """Return the sandbox settings for the options. Raises UsageError if an option is invalid."""
     if reserved := RESERVED_PORTS & set(options.host_ports):
         raise UsageError(
-            f"--host-port {min(reserved)}: this port is reserved by meshnet run",
+            f"--host-port {min(reserved)}: this port is reserved for the sandbox's own proxy",
             hint="move the service to another port",
         )
     sandbox = Sandbox(
@@ -152,24 +159,35 @@ def _open_log(path: str) -> RecordWriter:
 
 
 def _split_command(command: str) -> tuple[str, ...]:
-    """Split the ``--with`` command line like a shell, and expand ``~`` in the program. Raises UsageError if invalid."""
+    """Split a command line like a shell, and expand ``~`` in the program's path. Raises UsageError if it is invalid."""
     if not command:
         return ()
     if command.isspace():
-        raise UsageError("the --with command is empty", hint="pass a proxy, such as 'mitmdump --mode transparent'")
+        raise UsageError(
+            "option --with has an empty value",
+            hint="pass the command that starts the proxy, such as 'mitmdump --mode transparent'",
+        )
     from shlex import split
 
     try:
         program, *arguments = split(command)
         return os.path.expanduser(program), *arguments
     except ValueError as error:
-        raise UsageError(f"invalid --with command {printable(command)}: {str(error).lower()}") from error
+        raise UsageError(
+            f"option --with: cannot parse the command {printable(command)}: {str(error).lower()}"
+        ) from error
 
 
 def _load_proxy(
-    rules: Callable[[], AccessRules], proxy: ProxyAddress | None, journal: Journal, *, transparent: bool
+    get_rules: Callable[[], AccessRules],
+    upstream_proxy: ProxyAddress | None,
+    journal: Journal,
+    *,
+    behind_transparent_proxy: bool,
 ) -> Serve:
-    """Import the proxy, which is slow to load, and return a function that serves the sandbox's sockets."""
+    """Import meshnet's built-in proxy, which is slow to load, and return a function that runs it."""
     from meshnet.sandbox.service import serve
 
-    return lambda sockets: serve(sockets, rules, proxy, journal.add, behind_transparent_proxy=transparent)
+    return lambda sockets: serve(
+        sockets, get_rules, upstream_proxy, journal.add, behind_transparent_proxy=behind_transparent_proxy
+    )

@@ -17,6 +17,18 @@ class Syscalls(NamedTuple):
     blocked: tuple[int, ...]
 
 
+class Instruction(NamedTuple):
+    """A BPF instruction. A jump skips ``skip_if_true`` or ``skip_if_false`` of the instructions that follow it."""
+
+    opcode: int
+    operand: int
+    skip_if_true: int = 0
+    skip_if_false: int = 0
+
+    def pack(self) -> bytes:
+        return SOCK_FILTER.pack(self.opcode, self.skip_if_true, self.skip_if_false, self.operand)
+
+
 IO_URING_SETUP = 425
 """io_uring can create sockets without passing the filter. The number is the same on all supported architectures."""
 
@@ -50,7 +62,7 @@ linux/bpf_common.h."""
 SYSCALL_NUMBER, ARCHITECTURE, FIRST_ARGUMENT, SECOND_ARGUMENT = 0, 4, 16, 24
 """Offsets in struct seccomp_data (linux/seccomp.h). Argument offsets select the low 32 bits on little-endian CPUs."""
 
-INSTRUCTION = struct.Struct("=HBBI")
+SOCK_FILTER = struct.Struct("=HBBI")
 
 ALLOW, ERROR = 0x7FFF0000, 0x00050000
 EPERM, EAFNOSUPPORT = 1, 97
@@ -60,7 +72,7 @@ def restrict_system_calls() -> None:
     """Install the filter for this process and its children. Do nothing on an unsupported architecture."""
     program = build_filter(MACHINES.get(os.uname().machine, ()))
     buffer = ctypes.create_string_buffer(program, len(program))
-    sock_fprog = struct.pack("HP", len(program) // INSTRUCTION.size, ctypes.addressof(buffer))
+    sock_fprog = struct.pack("HP", len(program) // SOCK_FILTER.size, ctypes.addressof(buffer))
     libc = ctypes.CDLL(None, use_errno=True)
     if program and libc.prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, sock_fprog, 0, 0):
         error_number = ctypes.get_errno()
@@ -68,26 +80,46 @@ def restrict_system_calls() -> None:
 
 
 def build_filter(architectures: tuple[Syscalls, ...]) -> bytes:
-    """Return the BPF program for ``architectures``, or b"" if there are none.
-
-    Each instruction is a tuple of (opcode, instructions to skip if true, instructions to skip if false, operand).
-    """
+    """Return the BPF program for ``architectures``, or b"" if there are none."""
     if not architectures:
         return b""
-    program = [(LOAD, 0, 0, ARCHITECTURE)]
+    program = [Instruction(LOAD, ARCHITECTURE)]
     for syscalls in architectures:
-        checks = [(LOAD, 0, 0, SYSCALL_NUMBER), (JUMP_GE, 0, 1, X32_SYSCALL_BIT), (RETURN, 0, 0, ERROR | EPERM)]
-        checks += _return_if_equal(syscalls.blocked, ERROR | EPERM)
-        ioctl_checks = [(LOAD, 0, 0, SECOND_ARGUMENT), *_return_if_equal(BLOCKED_IOCTLS, ERROR | EPERM)]
-        ioctl_checks.append((RETURN, 0, 0, ALLOW))
-        checks += [(JUMP_EQ, 0, len(ioctl_checks), syscalls.ioctl), *ioctl_checks]
-        checks += [(JUMP_EQ, 1, 0, syscalls.socket), (RETURN, 0, 0, ALLOW), (LOAD, 0, 0, FIRST_ARGUMENT)]
-        checks += [*_return_if_equal(ALLOWED_FAMILIES, ALLOW), (RETURN, 0, 0, ERROR | EAFNOSUPPORT)]
-        program += [(JUMP_EQ, 0, len(checks), syscalls.architecture), *checks]
-    program.append((RETURN, 0, 0, ERROR | EPERM))
-    return b"".join(INSTRUCTION.pack(*instruction) for instruction in program)
+        checks = _syscall_checks(syscalls)
+        program += [Instruction(JUMP_EQ, syscalls.architecture, skip_if_false=len(checks)), *checks]
+    program.append(Instruction(RETURN, ERROR | EPERM))  # unknown architecture
+    return b"".join(instruction.pack() for instruction in program)
 
 
-def _return_if_equal(numbers: tuple[int, ...], result: int) -> list[tuple[int, int, int, int]]:
-    """Return BPF instructions that return ``result`` if the loaded value is one of ``numbers``."""
-    return [step for number in numbers for step in ((JUMP_EQ, 0, 1, number), (RETURN, 0, 0, result))]
+def _syscall_checks(syscalls: Syscalls) -> list[Instruction]:
+    """Return the instructions that allow or block the system calls of one architecture."""
+    ioctl_checks = [
+        Instruction(LOAD, SECOND_ARGUMENT),
+        *_return_if_equal(BLOCKED_IOCTLS, ERROR | EPERM),
+        Instruction(RETURN, ALLOW),
+    ]
+    return [
+        Instruction(LOAD, SYSCALL_NUMBER),
+        # Block the whole x32 ABI, and the listed calls.
+        Instruction(JUMP_GE, X32_SYSCALL_BIT, skip_if_false=1),
+        Instruction(RETURN, ERROR | EPERM),
+        *_return_if_equal(syscalls.blocked, ERROR | EPERM),
+        # For ioctl(), check the request.
+        Instruction(JUMP_EQ, syscalls.ioctl, skip_if_false=len(ioctl_checks)),
+        *ioctl_checks,
+        # Allow every other call except socket().
+        Instruction(JUMP_EQ, syscalls.socket, skip_if_true=1),
+        Instruction(RETURN, ALLOW),
+        # For socket(), check the address family.
+        Instruction(LOAD, FIRST_ARGUMENT),
+        *_return_if_equal(ALLOWED_FAMILIES, ALLOW),
+        Instruction(RETURN, ERROR | EAFNOSUPPORT),
+    ]
+
+
+def _return_if_equal(values: tuple[int, ...], verdict: int) -> list[Instruction]:
+    """Return instructions that end the filter with ``verdict`` if the last loaded value is in ``values``."""
+    instructions = []
+    for value in values:
+        instructions += [Instruction(JUMP_EQ, value, skip_if_false=1), Instruction(RETURN, verdict)]
+    return instructions

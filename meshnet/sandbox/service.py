@@ -32,16 +32,16 @@ The gateway applies a shorter timeout to the connection attempt itself."""
 
 async def serve(
     sockets: Sockets,
-    rules: Callable[[], AccessRules],
+    get_rules: Callable[[], AccessRules],
     proxy: ProxyAddress | None,
     report: Callable[[ConnectionRecord], None],
     *,
     behind_transparent_proxy: bool = False,
 ) -> None:
     """Serve a sandbox until cancelled, then close its sockets. ``report`` is called with each connection's record."""
-    listeners = [Listener("outbound", sock.getsockname()[1], sock) for sock in sockets["tcp"]]
-    host_ports = {listener.port for listener in listeners} - {TCP_PORT}
-    gateway = Gateway(rules, proxy, ClientProcesses(sockets["sock_diag"][0]), host_ports)
+    listeners = [Listener("outbound", port=sock.getsockname()[1], socket=sock) for sock in sockets["tcp"]]
+    host_ports = {listener.port for listener in listeners} - {TCP_PORT}  # the other listeners are for --host-port
+    gateway = Gateway(get_rules, proxy, ClientProcesses(sockets["sock_diag"][0]), host_ports)
     connector = LateRefusalConnector(gateway) if behind_transparent_proxy else gateway
     dns = DnsServer(gateway.resolve, gateway.names.find_name)
     try:

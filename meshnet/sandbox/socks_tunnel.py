@@ -15,7 +15,9 @@ if TYPE_CHECKING:
 
     from meshnet.sandbox.proxy_address import ProxyAddress
 
-VERSION, CONNECT = 5, 1
+VERSION, CONNECT, RESERVED, SUCCESS = 5, 1, 0, 0
+PASSWORD_AUTH_VERSION = b"\1"
+PORT_BYTES = 2
 AUTH_NONE, AUTH_PASSWORD = 0, 2
 IPV4, DOMAIN_NAME, IPV6 = 1, 3, 4
 
@@ -43,25 +45,27 @@ async def open_socks_tunnel(tunnel: socket.socket, proxy: ProxyAddress, host: st
     if version != VERSION:
         raise ConnectionError("the proxy's reply is not SOCKS5 (check the scheme and port in --proxy)")
     if method == AUTH_PASSWORD and proxy.user:
-        await loop.sock_sendall(tunnel, b"\1" + _length_prefixed(proxy.user) + _length_prefixed(proxy.password))
-        if (await receive_exactly(tunnel, 2))[1] != 0:
+        credentials = _length_prefixed(proxy.user) + _length_prefixed(proxy.password)
+        await loop.sock_sendall(tunnel, PASSWORD_AUTH_VERSION + credentials)
+        _, auth_status = await receive_exactly(tunnel, 2)
+        if auth_status != SUCCESS:
             raise ConnectionRefusedError("proxy authentication failed: wrong user name or password")
     elif method != AUTH_NONE:
         if proxy.user:
             raise ConnectionRefusedError("the proxy does not support password authentication")
         raise ConnectionRefusedError("the proxy requires authentication: add user:password@ to the --proxy URL")
-    await loop.sock_sendall(tunnel, bytes((VERSION, CONNECT, 0)) + _encode_address(host) + port.to_bytes(2, "big"))
+    request = bytes((VERSION, CONNECT, RESERVED)) + _encode_address(host) + port.to_bytes(PORT_BYTES, "big")
+    await loop.sock_sendall(tunnel, request)
     version, reply, _, address_type = await receive_exactly(tunnel, 4)
-    if version != VERSION or reply != 0:
+    if version != VERSION or reply != SUCCESS:
         reason = REPLY_ERRORS.get(reply, f"unknown error {reply}")
         raise ConnectionRefusedError(f"cannot connect to {join_host_port(host, port)}: {reason}")
-    # Skip the rest of the reply: the proxy's bound address and 2-byte port.
-    length = (
-        (await receive_exactly(tunnel, 1))[0]
-        if address_type == DOMAIN_NAME
-        else ADDRESS_BITS[6 if address_type == IPV6 else 4] // 8
-    )
-    await receive_exactly(tunnel, length + 2)
+    # Skip the rest of the reply: the proxy's bound address and port.
+    if address_type == DOMAIN_NAME:
+        (address_size,) = await receive_exactly(tunnel, 1)
+    else:
+        address_size = 16 if address_type == IPV6 else 4
+    await receive_exactly(tunnel, address_size + PORT_BYTES)
 
 
 def _encode_address(host: str) -> bytes:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
     Sockets = dict[str, list[socket.socket]]
-    """The sandbox's sockets, keyed by purpose: "tcp", "udp", "dns", "sock_diag" or "conntrack"."""
+    """The sandbox's sockets, keyed by label: "tcp", "udp", "dns", "sock_diag" or "conntrack"."""
 
     Serve = Callable[[Sockets], Coroutine[None, None, None]]
 
@@ -79,19 +79,19 @@ def run_command(
 def supervise(sandbox: Sandbox, child_main: Callable[[], NoReturn], load_proxy: Callable[[], Serve]) -> int:
     """Call ``child_main`` in a sandboxed child process. Return its exit code, or -N if signal N killed it.
 
-    ``load_proxy`` returns the coroutine function that serves the sandbox's sockets. To save time, it is called while
-    the child is setting up. Raises MeshnetError if the sandbox cannot be created.
+    While the child sets up the sandbox, this process calls ``load_proxy``, which imports the proxy and returns the
+    function that runs it. Raises MeshnetError if the sandbox cannot be created.
     """
     parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     parent_pid = os.getpid()
-    set_subreaper(enabled=bool(sandbox.transparent_proxy))
+    set_subreaper(enabled=bool(sandbox.transparent_proxy))  # adopt the transparent proxy, which the child starts
     with SignalsBlocked():
-        pid = os.fork()
-        if pid:
-            _forward_signals(pid)
+        child_pid = os.fork()
+        if child_pid:
+            _forward_signals(child_pid)
         elif signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            signal.signal(signal.SIGINT, signal.SIG_DFL)
-    if pid == 0:
+            signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C should kill the child without a traceback
+    if child_pid == 0:
         parent_end.close()
         _run_child(sandbox, child_main, child_end, parent_pid)
     child_end.close()
@@ -99,30 +99,31 @@ def supervise(sandbox: Sandbox, child_main: Callable[[], NoReturn], load_proxy: 
         with parent_end:
             if sandbox.privileged:
                 _receive(parent_end, MSG_MAP_IDS)
-                isolation.map_all_ids(pid)
+                isolation.map_all_ids(child_pid)
                 parent_end.send(MSG_CONTINUE)
             serve = load_proxy()
-            sockets, proxy_pid = _receive_sockets(parent_end)
+            sockets, transparent_proxy_pid = _receive_sockets(parent_end)
             set_subreaper(enabled=False)
             _lock_down_imports()
             if sandbox.groups is not None:  # --user was given, and root is no longer needed
                 drop_privileges(sandbox.uid, sandbox.gid, (CAP_KILL, CAP_NET_ADMIN, CAP_SYS_PTRACE))
             with contextlib.suppress(BrokenPipeError):  # the child was killed by a signal
                 parent_end.send(MSG_CONTINUE)
-        namespace = socket_namespace(sockets["dns"][-1])  # use a socket, since the child may have exited already
+        # The child may already have exited, so identify its network namespace by one of the sockets it opened there.
+        namespace = socket_namespace(sockets["dns"][-1])
         try:
-            code = _serve_until_exit(pid, sockets, serve)
+            exit_code = _serve_until_exit(child_pid, sockets, serve)
             _warn_about_background_processes(namespace)
-            return code
+            return exit_code
         finally:
-            if proxy_pid:
-                transparent.stop(proxy_pid)
+            if transparent_proxy_pid:
+                transparent.stop(transparent_proxy_pid)
     except SandboxInterrupted:
-        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        return _wait_for_exit_code(child_pid)
     except BaseException:
         with contextlib.suppress(ProcessLookupError, ChildProcessError):
-            os.kill(pid, signal.SIGKILL)
-            os.waitpid(pid, 0)
+            os.kill(child_pid, signal.SIGKILL)
+            os.waitpid(child_pid, 0)
         raise
 
 
@@ -141,25 +142,25 @@ def _run_child(
     sandbox: Sandbox, child_main: Callable[[], NoReturn], channel: socket.socket, parent_pid: int
 ) -> NoReturn:
     """Set up the sandbox in the forked child, then call ``child_main``. On failure, report the error and exit."""
-    code = errors.EXIT_FAILED
+    exit_code = errors.EXIT_FAILED
     try:
         try:
             network = enter_sandbox(sandbox, channel, parent_pid)
         except (MeshnetError, OSError) as error:
             channel.send(MSG_FAILED + error_to_json(error))
-            os._exit(code)
+            os._exit(exit_code)
         if channel.recv(1) != MSG_CONTINUE:
-            os._exit(code)  # the parent failed and reports the error
+            os._exit(exit_code)  # the parent failed and reports the error
         channel.close()
         finish_setup(sandbox, network, parent_pid)
         child_main()
     except MeshnetError as error:
-        code = error.exit_code
+        exit_code = error.exit_code
         _print_errors(error.lines())
     except OSError as error:
         _print_errors([f"cannot create the sandbox: {error}"])
     finally:
-        os._exit(code)
+        os._exit(exit_code)
 
 
 def _print_errors(lines: Sequence[str]) -> None:
@@ -171,25 +172,26 @@ def _receive_sockets(channel: socket.socket) -> tuple[Sockets, int]:
 
     Raises MeshnetError if the child reports a failure.
     """
-    text, descriptors = _receive(channel, MSG_READY)
-    proxy_pid, *purposes = json.loads(text)
+    payload, descriptors = _receive(channel, MSG_READY)
+    proxy_pid, *labels = json.loads(payload)
     sockets: Sockets = {}
-    for purpose, descriptor in zip(purposes, descriptors, strict=True):
-        sockets.setdefault(purpose, []).append(socket.socket(fileno=descriptor))
+    for label, descriptor in zip(labels, descriptors, strict=True):
+        sockets.setdefault(label, []).append(socket.socket(fileno=descriptor))
     return sockets, proxy_pid
 
 
 def _receive(channel: socket.socket, expected_type: bytes) -> tuple[bytes, list[int]]:
-    """Return the payload and file descriptors of the child's next message, whose first byte is its type.
+    """Return the payload and file descriptors of the child's next message.
 
     Raises the child's error if it reports one, and SandboxInterrupted if it exits without sending ``expected_type``.
     """
     message, descriptors, _, _ = socket.recv_fds(channel, MAX_MESSAGE_BYTES, MAX_SOCKETS)
-    if message[:1] == MSG_FAILED:
-        raise error_from_json(message[1:])
-    if message[:1] != expected_type:
+    message_type, payload = message[:1], message[1:]
+    if message_type == MSG_FAILED:
+        raise error_from_json(payload)
+    if message_type != expected_type:
         raise SandboxInterrupted
-    return message[1:], descriptors
+    return payload, descriptors
 
 
 def _lock_down_imports() -> None:
@@ -238,4 +240,9 @@ def _serve_until_exit(pid: int, sockets: Sockets, serve: Serve) -> int:
                 await serve_task
 
     asyncio.run(serve_and_wait())
-    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    return _wait_for_exit_code(pid)
+
+
+def _wait_for_exit_code(pid: int) -> int:
+    _, status = os.waitpid(pid, 0)
+    return os.waitstatus_to_exitcode(status)

@@ -60,8 +60,8 @@ async def receive_first_bytes(client: socket.socket, server: socket.socket) -> b
     Returns early, possibly with no data, if the client disconnects or the server sends data first.
     """
     data = b""
-    needed = 1
-    while len(data) < needed:
+    bytes_needed = 1  # grows once the data turns out to be an incomplete ClientHello
+    while len(data) < bytes_needed:
         ready = await wait_readable(client, server)
         try:
             part = client.recv(CHUNK_BYTES)
@@ -72,19 +72,26 @@ async def receive_first_bytes(client: socket.socket, server: socket.socket) -> b
         if not part:
             break
         data += part
-        if len(data) >= needed:
+        if len(data) >= bytes_needed:
             try:
                 parse_server_name(data)
             except IncompleteHello as error:
-                needed = error.needed
+                bytes_needed = error.needed
             except AmbiguousHello:
                 break
     return data
 
 
+def _could_be_tls(data: bytes) -> bool:
+    """Return False if the first byte (record type) or the second (major version) rules out TLS."""
+    if len(data) > 0 and data[0] not in RECORD_TYPES:
+        return False
+    return len(data) < 2 or data[1] <= MAX_MAJOR_VERSION
+
+
 def _reassemble_hello(data: bytes) -> bytes | None:
     """Return the body of the ClientHello, which may span several records, or None if the data is not TLS."""
-    if data and (data[0] not in RECORD_TYPES or data[1:2] > bytes((MAX_MAJOR_VERSION,))):
+    if not _could_be_tls(data):
         return None
     message = b""
     position = 0
@@ -92,21 +99,21 @@ def _reassemble_hello(data: bytes) -> bytes | None:
         start = position + RECORD_HEADER_BYTES
         if len(data) < start:
             raise IncompleteHello(start)
-        record_type, major_version, _minor_version, length = struct.unpack_from("!BBBH", data, position)
-        end = start + length
+        record_type, major_version, _minor_version, record_size = struct.unpack_from("!BBBH", data, position)
+        end = start + record_size
         message += data[start:end]
-        size = HANDSHAKE_HEADER_BYTES + int.from_bytes(message[1:HANDSHAKE_HEADER_BYTES], "big")
-        if (
-            record_type != HANDSHAKE
-            or not 0 < length <= MAX_RECORD_BYTES
-            or not CLIENT_HELLO.startswith(message[:1])
-            or size > MAX_HELLO_BYTES
-        ):
-            if position == 0 and major_version != TLS_MAJOR_VERSION and length != ALERT_SIZE:
+        # A handshake message starts with a 1-byte type and a 3-byte length. They may still be incomplete.
+        message_type, length_field = message[:1], message[1:HANDSHAKE_HEADER_BYTES]
+        message_size = HANDSHAKE_HEADER_BYTES + int.from_bytes(length_field, "big")
+        is_handshake_record = record_type == HANDSHAKE and 0 < record_size <= MAX_RECORD_BYTES
+        could_be_hello = message_type in (b"", CLIENT_HELLO) and message_size <= MAX_HELLO_BYTES
+        if not (is_handshake_record and could_be_hello):
+            could_be_alert = record_size == ALERT_SIZE
+            if position == 0 and major_version != TLS_MAJOR_VERSION and not could_be_alert:
                 return None  # another protocol whose first byte happens to be a TLS record type
             raise AmbiguousHello("unexpected TLS record before the end of the ClientHello")
-        if len(message) >= size:
-            return message[HANDSHAKE_HEADER_BYTES:size]
+        if len(message) >= message_size:
+            return message[HANDSHAKE_HEADER_BYTES:message_size]
         if len(data) < end:
             raise IncompleteHello(end)
         position = end
@@ -115,19 +122,19 @@ def _reassemble_hello(data: bytes) -> bytes | None:
 
 def _find_server_names(hello: bytes) -> list[bytes]:
     """Return all server names in a ClientHello body. Raises AmbiguousHello if its lengths are inconsistent."""
-    _session_id, position = _read_prefixed(hello, VERSION_BYTES + RANDOM_BYTES, 1)
-    _cipher_suites, position = _read_prefixed(hello, position, 2)
-    _compression_methods, position = _read_prefixed(hello, position, 1)
+    _session_id, position = _read_prefixed(hello, VERSION_BYTES + RANDOM_BYTES, prefix_size=1)
+    _cipher_suites, position = _read_prefixed(hello, position, prefix_size=2)
+    _compression_methods, position = _read_prefixed(hello, position, prefix_size=1)
     if position == len(hello):
         return []
     names = []
-    extensions, end = _read_prefixed(hello, position, 2)
+    extensions, end = _read_prefixed(hello, position, prefix_size=2)
     if end != len(hello):
         raise AmbiguousHello("unexpected data after the ClientHello extensions")
     position = 0
     while position < len(extensions):
         extension_type = extensions[position : position + 2]
-        content, position = _read_prefixed(extensions, position + 2, 2)
+        content, position = _read_prefixed(extensions, position + 2, prefix_size=2)
         if extension_type == SERVER_NAME:
             names += _parse_sni_extension(content)
     return names
@@ -135,12 +142,12 @@ def _find_server_names(hello: bytes) -> list[bytes]:
 
 def _parse_sni_extension(extension: bytes) -> list[bytes]:
     """Return the names in a server_name extension. Raises AmbiguousHello if it is empty or malformed."""
-    entries, end = _read_prefixed(extension, 0, 2)
+    entries, end = _read_prefixed(extension, position=0, prefix_size=2)
     names = []
     position = 0
     while position < len(entries):
         name_type = entries[position : position + 1]
-        name, position = _read_prefixed(entries, position + 1, 2)
+        name, position = _read_prefixed(entries, position + 1, prefix_size=2)
         if name_type != HOST_NAME:
             raise AmbiguousHello("unknown name type in the TLS server_name extension")
         names.append(name)

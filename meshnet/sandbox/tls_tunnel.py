@@ -59,12 +59,13 @@ class _TlsStream:
     async def handshake(self) -> None:
         await self._run_operation(self._tls.do_handshake)
 
-    async def send_from(self, plain: socket.socket) -> None:
-        """Encrypt and send data from ``plain`` until EOF, then send close_notify once the proxy goes quiet."""
+    async def send_from(self, plain_socket: socket.socket) -> None:
+        """Encrypt and send data from ``plain_socket`` until EOF, then send close_notify once the proxy goes quiet."""
         loop = asyncio.get_running_loop()
-        while data := await loop.sock_recv(plain, CHUNK_BYTES):
+        while data := await loop.sock_recv(plain_socket, CHUNK_BYTES):
             self._tls.write(data)
             await self._flush()
+        # Many proxies drop unsent data when they get close_notify, so wait until no more data arrives.
         previous_count = None
         while previous_count != self._bytes_received:
             previous_count = self._bytes_received
@@ -74,12 +75,12 @@ class _TlsStream:
                 self._tls.unwrap()
             await self._flush()
 
-    async def receive_into(self, plain: socket.socket) -> None:
-        """Decrypt data from the proxy and write it to ``plain`` until EOF, then half-close ``plain``."""
+    async def receive_into(self, plain_socket: socket.socket) -> None:
+        """Decrypt data from the proxy and write it to ``plain_socket`` until EOF, then half-close ``plain_socket``."""
         with contextlib.suppress(ssl.SSLEOFError, ssl.SSLZeroReturnError):
             while data := await self._run_operation(lambda: self._tls.read(CHUNK_BYTES)):
-                await asyncio.get_running_loop().sock_sendall(plain, data)
-        plain.shutdown(socket.SHUT_WR)
+                await asyncio.get_running_loop().sock_sendall(plain_socket, data)
+        plain_socket.shutdown(socket.SHUT_WR)
 
     async def _run_operation(self, operation: Callable[[], T]) -> T:
         """Run a TLS operation and return its result, reading from the socket and retrying while it needs more data."""

@@ -1,7 +1,7 @@
-"""Run the ``--with`` proxy, such as ``mitmdump --mode transparent``, between the command and meshnet's proxy.
+"""Run a third-party transparent proxy, such as mitmproxy, for ``meshnet run --with``.
 
-It runs in a separate network namespace, through which the command's traffic is routed. The rules therefore need no mark
-or uid to distinguish the proxy's connections from the command's.
+Traffic flows from the user's command to the transparent proxy, and from there to meshnet's built-in proxy. The
+transparent proxy has a separate network namespace, so the rules need no mark or uid to recognise its connections.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ NON_DNS_PORTS = (PortRange(1, DNS_PORT - 1), PortRange(DNS_PORT + 1, 65535))
 
 
 def command_spec(spec: Spec) -> Spec:
-    """Return the spec for the command's namespace: intercept only DNS, and let other TCP be routed to the proxy."""
+    """Return the spec for the command's namespace. Only DNS is intercepted: other TCP is routed to the proxy."""
     return replace(spec, outbound=replace(spec.outbound, exclude_ports=NON_DNS_PORTS, udp_port=None))
 
 
@@ -58,11 +58,11 @@ def proxy_spec(spec: Spec, listener_port: int) -> Spec:
     return replace(spec, inbound=inbound)
 
 
-def start(command: tuple[str, ...], namespace: Namespace, prepare: Callable[[], None]) -> int:
-    """Start ``command`` in ``namespace`` and return its pid. ``prepare`` is called in the new process before exec.
+def start(argv: tuple[str, ...], namespace: Namespace, prepare: Callable[[], None]) -> int:
+    """Start the proxy in ``namespace`` and return its pid. ``prepare`` is called in the new process before exec.
 
-    This process later becomes the user's command, which must not have unexpected children. A double fork therefore
-    reparents the new process to this process's parent, which must be a subreaper.
+    The caller later execs the user's command, which should not inherit the proxy as a child. The proxy is therefore
+    double-forked, and the main meshnet process adopts it as a subreaper.
     """
     read_fd, write_fd = os.pipe()
     pid = os.fork()
@@ -70,7 +70,7 @@ def start(command: tuple[str, ...], namespace: Namespace, prepare: Callable[[], 
         os.close(read_fd)
         grandchild_pid = os.fork()
         if grandchild_pid == 0:
-            _execute(command, namespace, prepare)
+            _execute(argv, namespace, prepare)
         os.write(write_fd, str(grandchild_pid).encode())
         os._exit(0)
     os.close(write_fd)
@@ -79,8 +79,8 @@ def start(command: tuple[str, ...], namespace: Namespace, prepare: Callable[[], 
         return int(pipe.read())
 
 
-def _execute(command: tuple[str, ...], namespace: Namespace, prepare: Callable[[], None]) -> NoReturn:
-    """Enter ``namespace``, call ``prepare`` and exec ``command``. Exit with status 127 on failure."""
+def _execute(argv: tuple[str, ...], namespace: Namespace, prepare: Callable[[], None]) -> NoReturn:
+    """Enter ``namespace``, call ``prepare`` and exec the proxy. Exit with status 127 on failure."""
     try:
         namespace.entered().__enter__()
         prepare()
@@ -89,20 +89,17 @@ def _execute(command: tuple[str, ...], namespace: Namespace, prepare: Callable[[
         os.dup2(2, 1)  # redirect stdout to stderr, to keep it out of the command's output
         for signum in (signal.SIGPIPE, signal.SIGXFSZ):
             signal.signal(signum, signal.SIG_DFL)
-        os.execvp(command[0], command)  # noqa: S606
+        os.execvp(argv[0], argv)  # noqa: S606
     except OSError as error:
-        os.write(2, f"meshnet: cannot run {command[0]}: {error.strerror}\n".encode(errors="backslashreplace"))
+        os.write(2, f"meshnet: cannot run {argv[0]}: {error.strerror}\n".encode(errors="backslashreplace"))
     finally:
         os._exit(127)
 
 
 def exit_with_parent(parent_pid: int) -> None:
-    """Wait until ``parent_pid`` is this process's parent, then arrange to be killed when it exits.
-
-    After a double fork, reparenting takes a moment. Raises MeshnetError if the parent has already exited.
-    """
+    """Make the kernel kill this process when ``parent_pid`` exits. Raises MeshnetError if it already has."""
     deadline = time.monotonic() + REPARENT_TIMEOUT_SECONDS
-    while os.getppid() != parent_pid:
+    while os.getppid() != parent_pid:  # after a double fork, it takes a moment to be adopted
         if time.monotonic() > deadline:
             raise MeshnetError("cannot start the command: the parent meshnet process exited unexpectedly")
         time.sleep(0.001)
@@ -128,7 +125,8 @@ def wait_for_listener(pid: int, namespace: Namespace, program: str) -> int:
                 return min(ports)
             if exit_poll.poll(POLL_SECONDS * 1000):
                 raise ToolError(
-                    f"{program} exited before it started listening", hint="check its output and the --with command"
+                    f"the proxy {program} exited before it started listening",
+                    hint="check its output above, and the command passed to --with",
                 )
             if not notice_printed and time.monotonic() > started + NOTICE_DELAY_SECONDS:
                 print_notice(f"waiting for {program} to start listening")
@@ -136,8 +134,8 @@ def wait_for_listener(pid: int, namespace: Namespace, program: str) -> int:
     finally:
         os.close(pidfd)
     raise ToolError(
-        f"timed out after {START_TIMEOUT_SECONDS:g} s waiting for {program} to listen on a TCP port",
-        hint="make the --with proxy listen on all addresses, as mitmdump --mode transparent does",
+        f"timed out after {START_TIMEOUT_SECONDS:g} s waiting for the proxy {program} to listen on 0.0.0.0 or [::]",
+        hint="configure it to open a TCP port on all addresses, not only on localhost",
     )
 
 

@@ -29,7 +29,9 @@ def system_bundle_path() -> str:
     for path in BUNDLE_PATHS:
         if os.path.isfile(path):
             return path
-    raise UsageError("--ca: system CA bundle not found", hint="install the ca-certificates package")
+    raise UsageError(
+        "cannot add the certificate from --ca: this system has no CA bundle", hint="install the ca-certificates package"
+    )
 
 
 def build_bundle(path: str, timeout: float = 0) -> str:

@@ -55,7 +55,7 @@ async def connect_to_any(addresses: Sequence[str], port: int) -> socket.socket:
     """
     untried = _alternate_families(addresses)
     attempts: set[asyncio.Task[socket.socket]] = set()
-    reasons: dict[str, None] = {}
+    reasons: dict[str, None] = {}  # ordered set
     try:
         while untried or attempts:
             if untried:
@@ -118,10 +118,11 @@ async def _connect_to_proxy(proxy: ProxyAddress) -> socket.socket:
 
 
 def _alternate_families(addresses: Sequence[str]) -> list[str]:
-    """Interleave IPv4 and IPv6 addresses, so that a broken family cannot delay the other one for long."""
+    """Interleave IPv4 and IPv6 addresses, so that the second attempt succeeds if only one family works."""
     ipv4 = [address for address in addresses if ":" not in address]
     ipv6 = [address for address in addresses if ":" in address]
-    preferred, fallback = (ipv6, ipv4) if addresses and ":" in addresses[0] else (ipv4, ipv6)
+    starts_with_ipv6 = addresses and ":" in addresses[0]
+    preferred, fallback = (ipv6, ipv4) if starts_with_ipv6 else (ipv4, ipv6)
     return [address for address in chain(*zip_longest(preferred, fallback)) if address]
 
 

@@ -188,8 +188,8 @@ def test_fails_if_the_transparent_proxy_exits(outside: Outside) -> None:
     result = outside.run("run", "--with", "false", "--", "echo", "not run")
     assert (result.returncode, result.stdout) == (3, "")
     assert (
-        result.stderr == "meshnet: false exited before it started listening\n"
-        "meshnet:   next: check its output and the --with command\n"
+        result.stderr == "meshnet: the proxy false exited before it started listening\n"
+        "meshnet:   next: check its output above, and the command passed to --with\n"
     )
 
 

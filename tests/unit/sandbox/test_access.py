@@ -57,7 +57,7 @@ def rules(allow: str = "", deny: str = "") -> AccessRules:
 )  # fmt: skip
 def test_decisions_before_lookup(allow: str, deny: str, host: str, port: int, verdict: str, rule: str) -> None:
     decision = rules(allow, deny).check_host(host, port)
-    assert (decision.verdict, decision.rule) == (verdict, rule)
+    assert (decision.verdict, decision.reason) == (verdict, rule)
 
 
 @pytest.mark.parametrize(
@@ -76,14 +76,14 @@ def test_decisions_before_lookup(allow: str, deny: str, host: str, port: int, ve
 )
 def test_decisions_after_lookup(allow: str, deny: str, usable: list[str], rule: str) -> None:
     decision = rules(allow, deny).check_addresses(("10.0.0.1", "192.0.2.1", "2001:db8::1", "0.0.0.0"), 443, "A.example")
-    assert (decision.verdict, decision.rule) == ("allowed" if usable else "refused", rule)
+    assert (decision.verdict, decision.reason) == ("allowed" if usable else "refused", rule)
     assert decision.addresses == tuple(usable)
 
 
 @pytest.mark.parametrize("allow", ["", "*", "a.example 127.0.0.1"])
 @pytest.mark.parametrize("address", ["127.0.0.1", "127.1.2.3", "::1", "::ffff:127.0.0.1", "0.0.0.0", "::"])
 def test_host_loopback_is_always_refused(allow: str, address: str) -> None:
-    assert rules(allow).check_addresses((address,), 80, "a.example").rule == HOST_LOOPBACK
+    assert rules(allow).check_addresses((address,), 80, "a.example").reason == HOST_LOOPBACK
     assert rules(allow).check_host(address, 80).verdict == "refused"
 
 

@@ -45,7 +45,7 @@ def query(
 def test_reply_wire_format() -> None:
     message = query(b"\1A\7eXample\0", flags=0x0110, additional=EDNS, additional_count=1)
     parsed = parse_query(message)
-    assert parsed and (parsed.name, parsed.record_type, parsed.rcode) == ("a.example", A, 0)
+    assert parsed and (parsed.name, parsed.record_type, parsed.error_rcode) == ("a.example", A, 0)
     reply = build_reply(parsed, address_records(A, ("198.18.1.0", "2001:2::100", "198.18.1.1")))
     assert reply == (
         bytes.fromhex("0007 8190 0001 0002 0000 0001") + b"\1A\7eXample\0" + bytes.fromhex("0001 0001")
@@ -81,7 +81,7 @@ def test_broken_queries(message: bytes, reply: str | None) -> None:
 )
 def test_invalid_host_names(name: bytes) -> None:
     parsed = parse_query(query(name))
-    assert parsed and (parsed.name, parsed.rcode) == (None, 0)
+    assert parsed and (parsed.name, parsed.error_rcode) == (None, 0)
     reply = build_reply(parsed, rcode=NO_SUCH_NAME)
     assert reply[3] & 15 == NO_SUCH_NAME
     assert reply.endswith(name + b"\0\1\0\1")

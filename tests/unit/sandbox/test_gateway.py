@@ -45,7 +45,7 @@ class Harness:
         return asyncio.run(self.gateway.allowed_addresses(host, port))
 
     def connect(self, host: str, port: int) -> socket.socket:
-        connection = Connection("outbound", Endpoint("198.18.0.1", 4000), Endpoint(host, port), accepted=None)
+        connection = Connection("outbound", Endpoint("198.18.0.1", 4000), Endpoint(host, port), client_socket=None)
         return asyncio.run(self.gateway.connect(connection))
 
 
@@ -96,5 +96,5 @@ def test_only_listed_host_ports_are_reachable(monkeypatch: pytest.MonkeyPatch) -
         port = server.getsockname()[1]
         Harness(monkeypatch, host_ports=(port,)).connect("127.0.0.1", port).close()
         for address in ("127.0.0.1", "127.0.0.2", "::1"):
-            with pytest.raises(NotAllowed, match="loopback address of the host"):
+            with pytest.raises(NotAllowed, match="localhost is reachable only with --host-port"):
                 Harness(monkeypatch, host_ports=(port - 1,)).connect(address, port)

@@ -23,7 +23,7 @@ def test_refusal_waits_for_data_or_eof(ending: str) -> None:
         accepted.setblocking(False)
         with client, accepted:
             connecting = asyncio.create_task(
-                LateRefusalConnector(RefusingConnector()).connect(SimpleNamespace(accepted=accepted))
+                LateRefusalConnector(RefusingConnector()).connect(SimpleNamespace(client_socket=accepted))
             )
             for _ in range(100):
                 await asyncio.sleep(0)

@@ -32,7 +32,7 @@ def test_file_and_command_line_rules_are_combined(tmp_path: Path) -> None:
         str(path), fail, parse_rules("c.example d.example", "--allow"), parse_rules("b.example", "--deny")
     )
     decisions = [policy.rules().check_host(f"{letter}.example", 80) for letter in "abcde"]
-    assert [decision.rule for decision in decisions] == [
+    assert [decision.reason for decision in decisions] == [
         "policy line 1: allow a.example", "--deny b.example", "policy line 2: deny c.example",
         "--allow d.example", "no rule allows it",
     ]  # fmt: skip
@@ -72,7 +72,7 @@ def test_invalid_change_is_reported_once_and_ignored(tmp_path: Path) -> None:
     assert policy.rules().check_host("a.example", 80).verdict == "refused"
     assert policy.rules().check_host("a.example", 80).verdict == "refused"
     assert [str(error) for error in errors] == [
-        "policy line 2: unknown keyword permit: use allow HOST or deny HOST; keeping the previous rules",
+        "policy line 2: unknown keyword permit: start the line with `allow` or `deny`; keeping the previous rules",
         f"cannot read the policy file {path}: No such file or directory; keeping the previous rules",
     ]
     write(path, "allow *\ndeny c.example")
@@ -151,7 +151,7 @@ def test_every_invalid_line_is_reported() -> None:
         parse_policy(b"allow\nAllow a\ndeny b\xfcc.example\nallow http://a", "policy")
     assert [problem.partition(",")[0] for problem in caught.value.problems] == [
         "policy line 1: allow: expected at least one host",
-        "policy line 2: unknown keyword Allow: use allow HOST or deny HOST",
+        "policy line 2: unknown keyword Allow: start the line with `allow` or `deny`",
         "policy line 3: deny b\ufffdc.example: invalid host name: use a name",
         "policy line 4: allow http://a: expected a host",
     ]

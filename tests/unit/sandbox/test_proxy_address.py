@@ -42,7 +42,7 @@ def test_valid_urls(text: str, proxy: tuple[object, ...]) -> None:
         ("http://a:0", "invalid port"),
         ("http://a:http", "invalid port"),
         ("http://a:99999", "invalid port"),
-        ("socks4://a", "unsupported scheme in the --proxy URL: use http, https or socks5"),
+        ("socks4://a", "unsupported scheme in the --proxy URL: use an http, https or socks5 URL"),
         (f"http://{'a' * 256}@a", "too long"),
         (f"http://a:{'%C3%A4' * 128}@a", "too long"),
     ],

@@ -83,8 +83,16 @@ def test_header_can_arrive_byte_by_byte() -> None:
     [
         (BALANCER, REQUEST, "no PROXY header"),
         (BALANCER, HEADER * 2, "duplicate PROXY header"),
-        (BALANCER, b"PROXY TCP4 127.0.0.1 10.0.0.1 4000 80\r\n", "header reports a loopback, multicast or reserved client address"),
-        (BALANCER, b"PROXY TCP6 ::ffff:127.0.0.1 ::1 4000 80\r\n", "header reports a loopback, multicast or reserved client address"),
+        (
+            BALANCER,
+            b"PROXY TCP4 127.0.0.1 10.0.0.1 4000 80\r\n",
+            "header reports a loopback, multicast or reserved client address",
+        ),
+        (
+            BALANCER,
+            b"PROXY TCP6 ::ffff:127.0.0.1 ::1 4000 80\r\n",
+            "header reports a loopback, multicast or reserved client address",
+        ),
         (UNTRUSTED, HEADER, "PROXY header from an untrusted peer"),
     ],
 )
@@ -131,7 +139,7 @@ def test_tcp_health_check_has_no_client_address() -> None:
     exchange = Exchange("proxy-protocol", BALANCER, [], closed=True)
     assert exchange.run() == (None, b"")
     assert (exchange.ledger.headers_refused, exchange.ledger.without_client_address) == (0, 1)
-    with pytest.raises(NotAllowed, match="incomplete"):
+    with pytest.raises(NotAllowed, match="closed in the middle of the header"):
         Exchange("proxy-protocol", BALANCER, [HEADER[:9]], closed=True).run()
 
 

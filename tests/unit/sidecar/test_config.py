@@ -66,7 +66,7 @@ def test_settings_from_spec() -> None:
         sidecar=Sidecar(uids=(5, 6), gids=(7,), mark=0x99),
         inbound=Inbound(mode="redirect", port=PortRange(15006, 15007), original_source=False),
         outbound=Outbound(port=15011),
-        passthrough_address=Passthrough(parse_cidr("127.0.0.9"), parse_cidr("::9")),
+        passthrough=Passthrough(parse_cidr("127.0.0.9"), parse_cidr("::9")),
         marks=Marks(inbound=0x11, outbound=0x12, mask=0xFF),
     )
     assert settings_from_spec(spec, (4,)) == Settings(
