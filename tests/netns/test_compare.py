@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from tests.netns.fuzz import World
 
 pytestmark = pytest.mark.conformance
-SETTINGS = fuzz.Settings(False, False, 0, True, True)
+SETTINGS = fuzz.Settings(route_localnet=False, src_valid_mark=False, rp_filter=0, forwards=True, policy=True)
 EXAMPLES_PER_RULE_SET = 3
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from tests.netns.fuzz import World
     from tests.netns.pods import Pod
 
-SETTINGS = fuzz.Settings(False, False, 0, True, True)
+SETTINGS = fuzz.Settings(route_localnet=False, src_valid_mark=False, rp_filter=0, forwards=True, policy=True)
 SPEC = "apiVersion: meshnet/v1\nkind: Interception\nname: web\nfamilies: [ipv4, ipv6]\ninbound: {mode: tproxy}\n"
 FLOW_COUNT = 40
 GOLDEN_FILES = ("basic-exclude-nic.golden", "tproxy.golden", "ipnets.golden", "inbound-ports-tproxy.golden")
@@ -120,5 +120,7 @@ def test_unreachable_rules_never_match_in_kernel(world: World, name: str) -> Non
 
 def packet_outcome(landed: fuzz.Landed) -> tuple[object, ...]:
     """Return where a packet ended up, ignoring its source port, which differs for every packet."""
-    where = landed.where
-    return landed.end, *(where if landed.end != "left" else (where[0], where[1], where[3], where[4]))
+    if landed.end != "left":
+        return landed.end, *landed.where
+    interface, source, _, destination, port = landed.where
+    return landed.end, interface, source, destination, port
