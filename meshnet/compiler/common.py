@@ -9,7 +9,6 @@ from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.mark import has_mark
 from meshnet.rules.extensions.owner import group, user
 from meshnet.rules.extensions.ports import destination_ports
-from meshnet.rules.extensions.protocol import TCP
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,33 +18,41 @@ if TYPE_CHECKING:
     from meshnet.rules.extensions.addresses import Address
     from meshnet.rules.match import Match
 
-TCP = TCP
 DNS_TRANSPORTS: tuple[Transport, ...] = ("udp", "tcp")
-TO_DNS = destination_ports((PortRange(53, 53),))
+TO_DNS_PORT = destination_ports((PortRange(53, 53),))
 
 
 def sidecar_identities(spec: Spec) -> tuple[tuple[str, str, Match], ...]:
     """Return (rule id suffix, spec field, match) for each way to identify the sidecar: its mark, uids and gids."""
-    marks = () if spec.sidecar.mark is None else (spec.sidecar.mark,)
-    return (
-        *(("mark", "sidecar.mark", has_mark(Mark(mark, spec.marks.mask))) for mark in marks),
-        *((f"uid-{uid}", f"sidecar.uids[{index}]", user(uid)) for index, uid in enumerate(spec.sidecar.uids)),
-        *((f"gid-{gid}", f"sidecar.gids[{index}]", group(gid)) for index, gid in enumerate(spec.sidecar.gids)),
-    )
+    identities: list[tuple[str, str, Match]] = []
+    if spec.sidecar.mark is not None:
+        identities.append(("mark", "sidecar.mark", has_mark(Mark(spec.sidecar.mark, spec.marks.mask))))
+    identities += [(f"uid-{uid}", f"sidecar.uids[{index}]", user(uid)) for index, uid in enumerate(spec.sidecar.uids)]
+    identities += [(f"gid-{gid}", f"sidecar.gids[{index}]", group(gid)) for index, gid in enumerate(spec.sidecar.gids)]
+    return tuple(identities)
 
 
 def interface_rule_labels(names: tuple[str, ...], field: str) -> tuple[str, str]:
-    """Return (rule id suffix, spec field) for a rule that matches the interfaces listed in ``field``."""
+    """Return (rule id suffix, spec field) for a rule that matches the interfaces in ``names``.
+
+    For example, ("eth1", "interfaces.exclude[0]") for one name, or ("interfaces", "interfaces.exclude") for several.
+    """
     return (names[0], f"{field}[0]") if len(names) == 1 else ("interfaces", field)
 
 
 def not_to_loopback(family: Family) -> Address:
-    """Return a match for destinations outside the loopback range. On ``lo``, these are the pod's own addresses."""
+    """Return a match for all destinations except 127.0.0.0/8 or ::1.
+
+    Together with ``-o lo``, it selects traffic to the pod's own addresses.
+    """
     return destination((LOOPBACK[family],), negated=True)
 
 
-def loopback_inclusions(spec: Spec) -> tuple[Cidr, ...]:
-    """Return the entries of ``outbound.cidrs`` inside the loopback range. Wider CIDRs never intercept loopback."""
+def intercepted_loopback_cidrs(spec: Spec) -> tuple[Cidr, ...]:
+    """Return the entries of ``outbound.cidrs`` that lie entirely inside 127.0.0.0/8 or ::1.
+
+    A wider entry, such as 0.0.0.0/0, doesn't turn on interception of loopback traffic.
+    """
     if spec.outbound.cidrs == "*" or not spec.outbound.active:
         return ()
     return tuple(cidr for cidr in spec.outbound.cidrs if LOOPBACK[cidr.family].covers(cidr))
@@ -62,13 +69,17 @@ def preserves_source(spec: Spec) -> bool:
 
 
 def needs_localnet(spec: Spec) -> bool:
-    """Return whether the spec needs route_localnet, because the application replies to clients from 127.0.0.1."""
+    """Return whether the spec needs the route_localnet sysctl.
+
+    It does if the sidecar connects to 127.0.0.1 from the client's address. The application's replies then go from
+    127.0.0.1 to an external address, which the kernel normally forbids.
+    """
     return preserves_source(spec) and spec.inbound.connect_to == "loopback"
 
 
 def excludes_all_groups(spec: Spec) -> bool:
     """Return whether ``outbound.groups`` is empty, which exempts every process from interception.
 
-    The group rule then matches all packets, so any rule added after it would be unreachable.
+    The rule for unlisted groups then matches all packets, so callers must not add rules after it.
     """
     return spec.outbound.groups == ()

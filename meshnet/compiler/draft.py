@@ -1,4 +1,4 @@
-"""A Program under construction. The compiler passes append rules to it in order and never modify earlier rules."""
+"""Build a Program, the backend-neutral rules and routes for a spec. Each compiler pass appends its rules to a Draft."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     Chains = dict[tuple[TableName, str], list[SpecRule]]
 
 PREROUTING_CHAIN, OUTPUT_CHAIN = "MESHNET_PRE", "MESHNET_OUT"
-INBOUND_CHAIN, DIVERT_CHAIN, OWN_POD_CHAIN, GUEST_CHAIN = (
-    "MESHNET_INBOUND",
-    "MESHNET_DIVERT",
-    "MESHNET_SELF",
-    "MESHNET_GUEST",
-)
+INBOUND_CHAIN = "MESHNET_INBOUND"
+DIVERT_CHAIN = "MESHNET_DIVERT"
+OWN_POD_CHAIN = "MESHNET_SELF"
+GUEST_CHAIN = "MESHNET_GUEST"
 REJECT_CHAIN = "MESHNET_REFUSED"
+
+MATCH_ALL: tuple[Match, ...] = ()
 
 
 class Draft:
@@ -50,15 +50,15 @@ class Draft:
         rule_id: str,
         matches: Iterable[Match],
         target: Target,
-        origin: str,
+        spec_field: str,
         family: Family | None = None,
     ) -> None:
-        """Append a rule to a chain, with the id ``table.rule_id``.
+        """Append a rule to a chain. The table name is prepended to ``rule_id``.
 
-        ``origin`` is the spec field that the rule implements. If ``family`` is None, the rule applies to all families.
+        ``spec_field`` is the setting that the rule implements. If ``family`` is None, the rule applies to all families.
         """
         table, _ = chain
-        rule = SpecRule(f"{table}.{rule_id}", tuple(matches), target, origin, family)
+        rule = SpecRule(f"{table}.{rule_id}", tuple(matches), target, spec_field, family)
         self._chains.setdefault(chain, []).append(rule)
 
     def add_to_hook(
@@ -68,13 +68,13 @@ class Draft:
         rule_id: str,
         matches: Iterable[Match],
         target: Target,
-        origin: str,
+        spec_field: str,
         family: Family | None = None,
         *,
         first: bool = False,
     ) -> None:
-        """Add a rule directly to the built-in chain of a hook. With ``first``, it goes before any existing rules."""
-        rule = SpecRule(f"{table}.{rule_id}", tuple(matches), target, origin, family)
+        """Append a rule to a built-in chain, such as OUTPUT. If ``first`` is true, insert it at the top instead."""
+        rule = SpecRule(f"{table}.{rule_id}", tuple(matches), target, spec_field, family)
         self._entries.append(Entry(table, hook, rule, first))
 
     def group_by_family(self, cidrs: Iterable[Cidr]) -> list[tuple[Family, tuple[Cidr, ...]]]:
@@ -86,14 +86,17 @@ class Draft:
         return [(family, tuple(group)) for family, group in by_family.items() if group]
 
     def finish(self) -> Program:
-        """Return the meshnet profile's Program, without unused chains and with jumps from the built-in chains."""
+        """Return the finished Program for the meshnet profile.
+
+        Unused chains are removed, and jumps from PREROUTING and OUTPUT to meshnet's chains are added.
+        """
         chains = _sort_chains(self._keep_nat_enabled(self._prune_chains()))
         hooks: tuple[tuple[Hook, str, str], ...] = (
             ("PREROUTING", PREROUTING_CHAIN, "in"),
             ("OUTPUT", OUTPUT_CHAIN, "out"),
         )
         entries = tuple(
-            Entry(table, hook, SpecRule(f"{table}.{direction}.entry", (), Jump(chain), ""))
+            Entry(table, hook, SpecRule(f"{table}.{direction}.entry", MATCH_ALL, Jump(chain), origin=""))
             for table in TABLES
             for hook, chain, direction in hooks
             if (table, chain) in chains
@@ -101,7 +104,7 @@ class Draft:
         return self._build_program(chains, entries)
 
     def finish_as_written(self) -> Program:
-        """Return the Program with every chain and rule, even unreachable ones, as the istio profile requires."""
+        """Return the finished Program for the istio profile. Like istio-iptables, it keeps unused chains and rules."""
         return self._build_program(_sort_chains(self._chains), tuple(self._entries))
 
     def _build_program(self, chains: Chains, entries: tuple[Entry, ...]) -> Program:
@@ -118,10 +121,10 @@ class Draft:
         )
 
     def _keep_nat_enabled(self, chains: Chains) -> Chains:
-        """Return the chains with a no-op conntrack rule in the nat table for each family that has no redirect.
+        """Return the chains, adding a no-op rule to keep NAT enabled for any family that has no REDIRECT rule.
 
-        The kernel turns off NAT and conntrack when the last rule that needs them is removed. That would reset
-        connections that an earlier spec redirected and that are still open.
+        The kernel turns off NAT and conntrack when the last rule that needs them is removed. That would reset open
+        connections that the previous spec redirected.
         """
         redirects = [
             rule
@@ -136,14 +139,15 @@ class Draft:
             return chains
         from meshnet.rules.extensions.conntrack import in_state
 
-        family = None if len(without_redirect) == len(self.families) else without_redirect[0]
-        rule = SpecRule("nat.out.translation.keep", (in_state("NEW"),), Return(), "families", family)
-        return {**chains, ("nat", OUTPUT_CHAIN): [*chains.get(("nat", OUTPUT_CHAIN), ()), rule]}
+        family = None if len(without_redirect) == len(self.families) else without_redirect[0]  # None means all
+        rule = SpecRule("nat.out.translation.keep", (in_state("NEW"),), Return(), origin="families", family=family)
+        output_rules = chains.get(("nat", OUTPUT_CHAIN), [])
+        return {**chains, ("nat", OUTPUT_CHAIN): [*output_rules, rule]}
 
     def _prune_chains(self) -> Chains:
-        """Return the chains, leaving out any that are unreachable or contain only RETURN rules, and the jumps to them.
+        """Return only the chains that are in use and have an effect. Jumps to the other chains are removed too.
 
-        Such chains arise because a pass adds its jump before later passes decide whether to fill the target chain.
+        Removing a jump can leave its own chain with only RETURN rules, so repeat until nothing changes.
         """
         chains = dict(self._chains)
         while True:
@@ -174,6 +178,6 @@ def _has_effect(rules: list[SpecRule]) -> bool:
 
 
 def _sort_chains(chains: Chains) -> Chains:
-    """Sort chains by table, in packet traversal order, and then by name, so that the output is stable."""
+    """Sort chains by table (raw, mangle, nat, filter) and then by name, so that the output is stable."""
     keys = sorted((TABLES.index(table), table, name) for table, name in chains)
     return {(table, name): chains[table, name] for _, table, name in keys}

@@ -1,8 +1,8 @@
-"""Predict what a spec does with a flow, without generating rules.
+"""Predict what a spec does with a flow (the first packet of a connection), without generating rules.
 
-A Prediction holds the expected result and the spec field responsible for it. ``verify`` and the tests compare
-predictions with what the kernel really does. This module deliberately shares no code with the compiler passes, so a bug
-would have to appear in both to go unnoticed.
+A Prediction holds the expected result and the spec field responsible for it. "direct" means not intercepted. ``meshnet
+verify`` compares predictions with what the kernel really does. This module deliberately shares no code with the
+compiler passes, so that it can catch their bugs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ def predict(spec: Spec, flow: Flow) -> Prediction:
     if flow.direction == "in" and any(
         LOOPBACK[flow.family].contains(flow.family, address) for address in (flow.source, flow.destination)
     ):
-        return Prediction("dropped", "inbound.connectTo")  # by the kernel, or by a rule if route_localnet is on
+        # External packets with a loopback address are dropped: by the kernel, or by a rule if route_localnet is on.
+        return Prediction("dropped", "inbound.connectTo")
     for index, name in enumerate(spec.interfaces.exclude):
         if _interface_matches(name, flow.interface):
             return Prediction("direct", f"interfaces.exclude[{index}]")
@@ -42,6 +43,7 @@ def _predict_incoming(spec: Spec, flow: Flow) -> Prediction:
             continue
         if not _contains_address(cidrs, flow.family, flow.destination):
             return _predict_exclusion(spec, flow) or _predict_dns(spec, flow) or _predict_outbound_proxy(spec, flow)
+        # Traffic that stays inside the guests' network is inbound, except for captured DNS queries.
         if (
             flow.transport == "udp"
             and not _predict_exclusion(spec, flow)
@@ -53,9 +55,9 @@ def _predict_incoming(spec: Spec, flow: Flow) -> Prediction:
 
 def _predict_outgoing(spec: Spec, flow: Flow) -> Prediction:
     """Predict the result for a flow that a process in the pod sends."""
-    passthrough = spec.passthrough.for_family(flow.family)
+    passthrough_source = spec.passthrough.for_family(flow.family)
     intercepts_inbound = spec.inbound.mode != "none" and spec.inbound.ports != ()
-    if intercepts_inbound and flow.interface == "lo" and passthrough.contains(flow.family, flow.source):
+    if intercepts_inbound and flow.interface == "lo" and passthrough_source.contains(flow.family, flow.source):
         return Prediction("direct", f"passthrough.ipv{flow.family}")
     if (
         intercepts_inbound
@@ -69,11 +71,9 @@ def _predict_outgoing(spec: Spec, flow: Flow) -> Prediction:
     sidecar_field = _matching_sidecar_field(spec, flow)
     if sidecar_field:
         is_to_own_pod = flow.interface == "lo" and not LOOPBACK[flow.family].contains(flow.family, flow.destination)
-        return (
-            _predict_inbound_proxy(spec, flow)
-            if is_to_own_pod and intercepts_inbound and spec.inbound.own_pod
-            else Prediction("direct", sidecar_field)
-        )
+        if is_to_own_pod and intercepts_inbound and spec.inbound.own_pod:
+            return _predict_inbound_proxy(spec, flow)
+        return Prediction("direct", sidecar_field)
     if spec.outbound.groups != "*" and flow.gid not in spec.outbound.groups:
         return _predict_rejection(spec, flow) or Prediction("direct", "outbound.groups")
     if dns_prediction := _predict_dns(spec, flow):
@@ -81,11 +81,16 @@ def _predict_outgoing(spec: Spec, flow: Flow) -> Prediction:
     if flow.interface == "lo":
         return _predict_loopback(spec, flow)
     prediction = _predict_outbound_proxy(spec, flow)
-    return prediction if prediction.disposition == "outbound-proxy" else _predict_rejection(spec, flow) or prediction
+    if prediction.disposition == "outbound-proxy":
+        return prediction
+    return _predict_rejection(spec, flow) or prediction
 
 
 def _predict_rejection(spec: Spec, flow: Flow) -> Prediction | None:
-    """Return a rejection if ``outbound.otherwise`` blocks this unintercepted flow, or None. ``lo`` is never blocked."""
+    """Return a "rejected" prediction if the spec rejects traffic that isn't intercepted, or else None.
+
+    Traffic on ``lo`` is never rejected.
+    """
     if spec.outbound.otherwise == "direct" or flow.interface == "lo":
         return None
     return Prediction("rejected", "outbound.otherwise")
@@ -134,7 +139,11 @@ def _predict_dns(spec: Spec, flow: Flow) -> Prediction | None:
 
 
 def _predict_loopback(spec: Spec, flow: Flow) -> Prediction:
-    """Predict the result for a flow on ``lo``: direct, unless the spec lists its loopback port or CIDR."""
+    """Predict the result for a flow on ``lo``.
+
+    It is intercepted only if ``loopbackPorts`` lists its port or ``cidrs`` lists its loopback address. ``loopbackCidr``
+    is reserved for the application, and overrides ``cidrs``.
+    """
     outbound = spec.outbound
     if outbound.mode == "none" or not _has_listener(spec, flow):
         return Prediction("direct", "outbound.loopbackCidr")
@@ -142,9 +151,9 @@ def _predict_loopback(spec: Spec, flow: Flow) -> Prediction:
         return Prediction("outbound-proxy", "outbound.loopbackPorts")
     if outbound.cidrs == "*":
         return Prediction("direct", "outbound.loopbackCidr")
-    listed = [cidr for cidr in outbound.cidrs if LOOPBACK[cidr.family].covers(cidr)]
-    for_application = outbound.loopback_cidr.contains(flow.family, flow.destination)
-    if not for_application and _contains_address(listed, flow.family, flow.destination):
+    intercepted_cidrs = [cidr for cidr in outbound.cidrs if LOOPBACK[cidr.family].covers(cidr)]
+    is_reserved = outbound.loopback_cidr.contains(flow.family, flow.destination)
+    if not is_reserved and _contains_address(intercepted_cidrs, flow.family, flow.destination):
         return Prediction("outbound-proxy", "outbound.cidrs")
     return Prediction("direct", "outbound.loopbackCidr")
 
@@ -158,8 +167,8 @@ def _predict_outbound_proxy(spec: Spec, flow: Flow) -> Prediction:
         return Prediction("outbound-proxy", "outbound.ports")
     if outbound.cidrs == "*":
         return Prediction("outbound-proxy", "outbound.cidrs")
-    listed = [cidr for cidr in outbound.cidrs if not LOOPBACK[cidr.family].covers(cidr)]
-    intercepted = _contains_address(listed, flow.family, flow.destination)
+    non_loopback_cidrs = [cidr for cidr in outbound.cidrs if not LOOPBACK[cidr.family].covers(cidr)]
+    intercepted = _contains_address(non_loopback_cidrs, flow.family, flow.destination)
     return Prediction("outbound-proxy" if intercepted else "direct", "outbound.cidrs")
 
 

@@ -26,16 +26,16 @@ def resolve_families(spec: Spec, facts: Facts) -> tuple[Family, ...]:
 def resolve(spec: Spec, facts: Facts) -> tuple[Spec, tuple[Family, ...]]:
     """Fill in the parts of a spec that depend on the namespace, and return (spec, address families).
 
-    This replaces ``node`` in ``inbound.excludeSources`` and an empty ``dns.resolvers`` with actual addresses. Raises
-    SpecError if those addresses are unknown.
+    The keyword ``node`` in ``inbound.excludeSources`` becomes the node's addresses. An empty ``dns.resolvers`` becomes
+    the name servers from resolv.conf. Raises SpecError if those addresses are unknown.
     """
     families = resolve_families(spec, facts)
     if spec.inbound.excludes_node:
         if not facts.node:
             raise SpecError(
                 [
-                    "inbound.excludeSources: cannot determine the addresses for 'node': "
-                    f"set {NODE_VARIABLE} to the node's IP addresses (in Kubernetes, use status.hostIPs)"
+                    "inbound.excludeSources: 'node' is listed, but the node's IP addresses are unknown; "
+                    f"set the environment variable {NODE_VARIABLE} to them (in Kubernetes, use status.hostIPs)"
                 ]
             )
         sources = dict.fromkeys((*spec.inbound.excluded_cidrs, *facts.node))
@@ -46,8 +46,8 @@ def resolve(spec: Spec, facts: Facts) -> tuple[Spec, tuple[Family, ...]]:
         if not facts.resolvers:
             raise SpecError(
                 [
-                    f"dns.resolvers: the list is empty and {facts.resolvers_from} has no name servers: "
-                    "list the resolvers' addresses, or use dns.capture: all"
+                    f"dns.resolvers: the list is empty and {facts.resolvers_from} has no name servers; "
+                    "add the resolvers' addresses, or set dns.capture to 'all'"
                 ]
             )
         spec = replace(spec, dns=replace(spec.dns, resolvers=facts.resolvers))
@@ -55,7 +55,7 @@ def resolve(spec: Spec, facts: Facts) -> tuple[Spec, tuple[Family, ...]]:
 
 
 def compile_spec(spec: Spec, facts: Facts) -> Program:
-    """Compile a spec for a namespace. Raises SpecError if it needs node or resolver addresses that ``facts`` lacks."""
+    """Compile a spec for a namespace. Raises SpecError if required node or resolver addresses are unknown."""
     resolved, families = resolve(spec, facts)
     draft = Draft(resolved, families)
     if spec.profile == "istio":

@@ -12,7 +12,7 @@ from meshnet.model.errors import RulesError
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.verdicts import Jump
-from meshnet.rules.match import RETURNED, UNDECIDED
+from meshnet.rules.match import DROPPED, RETURNED, UNDECIDED
 from meshnet.simulate.world import UNSURE, compile_matches
 
 TYPE_CHECKING = False
@@ -51,14 +51,14 @@ class Chain:
         self.policy = policy
         self.reroutes = False
         self.rules: list[tuple[PacketTest | None, RuleAction]] = []
-        self.by_destination: dict[int, list[int]] = {}
-        self.unindexed: list[int] = []
-        self.can_use_index: Callable[[Packet], bool] = bool
+        self.by_destination: dict[int, list[int]] = {}  # destination address -> positions in self.rules
+        self.unindexed: list[int] = []  # positions of all other rules
+        self.can_use_index: Callable[[Packet], bool] = lambda _: True
 
     def build_index(self, rules: Sequence[Rule], can_use_index: Callable[[Packet], bool]) -> None:
         """Index the rules by destination address, so that a packet can skip rules for other destinations.
 
-        A Kubernetes node can have thousands of such rules, one per service.
+        On a Kubernetes node, one chain can have thousands of rules, each for a different service address.
         """
         if len(rules) < MIN_RULES_TO_INDEX:
             return
@@ -77,14 +77,13 @@ class Chain:
         """Return the rules that could match the packet's destination, in chain order."""
         if not self.can_use_index(packet):
             return self.rules
-        return [
-            self.rules[position]
-            for position in sorted([*self.unindexed, *self.by_destination.get(packet.destination, ())])
-        ]
+        positions = [*self.unindexed, *self.by_destination.get(packet.destination, ())]
+        return [self.rules[position] for position in sorted(positions)]
 
     def run(self, packet: Packet) -> str | None:
         """Run the packet through the rules. Return the verdict, or None on RETURN or at the end of the chain."""
-        for test, action in self._candidate_rules(packet) if self.by_destination else self.rules:
+        rules = self._candidate_rules(packet) if self.by_destination else self.rules
+        for test, action in rules:
             matched = True if test is None else test(packet)
             if not matched:
                 continue
@@ -94,11 +93,16 @@ class Chain:
         return None
 
     def run_with_policy(self, packet: Packet) -> str | None:
-        """Run a base chain and return the verdict, falling back to the chain's policy. None means an ACCEPT policy."""
+        """Run a base chain and return the verdict.
+
+        If no rule gives a verdict, the chain's policy applies. An ACCEPT policy is returned as None.
+        """
         verdict = self.run(packet)
         if verdict is None and self.policy != "ACCEPT":
-            packet.hops.append((packet.hook, self.table, self.name, 0, None, f"policy {self.policy}", packet.mark))
-            return "drop" if self.policy == "DROP" else "undecided"
+            number, rule = 0, None  # a policy appears in the trace as rule 0
+            description = f"policy {self.policy}"
+            packet.hops.append((packet.hook, self.table, self.name, number, rule, description, packet.mark))
+            return DROPPED if self.policy == "DROP" else UNDECIDED
         return verdict
 
 
@@ -121,8 +125,8 @@ class CompiledRules:
                     compiled.reroutes = base.kind == "route"
                     base_chains.append((base, compiled))
         self._base_chains: dict[tuple[Stage, str], tuple[Chain, ...]] = {}
-        for base, compiled in sorted(base_chains, key=lambda item: item[0].priority):
-            self._base_chains[base.stage, base.hook] = (*self._base_chains.get((base.stage, base.hook), ()), compiled)
+        for base, compiled in sorted(base_chains, key=lambda pair: pair[0].priority):
+            self._base_chains[base.stage, base.hook] = (*self.chains_at(base.stage, base.hook), compiled)
         self.has_nat = any(
             table.name == "nat" or (chain.base is not None and chain.base.kind == "nat")
             for table in rule_set.tables
@@ -130,7 +134,7 @@ class CompiledRules:
         )
 
     def chains_at(self, stage: Stage, hook: str) -> tuple[Chain, ...]:
-        """Return the base chains that run at one stage of a hook."""
+        """Return a hook's base chains for one stage: before conntrack, before NAT, during NAT or after it."""
         return self._base_chains.get((stage, hook), ())
 
 
@@ -147,13 +151,16 @@ def _has_effect(chain: ruleset.Chain) -> bool:
 
 
 def _compile_rule(
-    chain: Chain, number: int, rule: Rule, chains: dict[str, Chain], world: World
+    chain: Chain, number: int, rule: Rule, chains_by_name: dict[str, Chain], world: World
 ) -> tuple[PacketTest | None, RuleAction]:
-    """Compile rule ``number`` of ``chain`` into a (test, action) pair. ``chains`` holds the possible jump targets."""
+    """Compile a rule into a (test, action) pair.
+
+    ``number`` is the rule's position in ``chain``, for the trace. ``chains_by_name`` is used to resolve jumps.
+    """
     location = (chain.table, chain.name, number, rule)
     target = rule.target
     if isinstance(target, Jump):
-        action = _jump_action(location, chains[target.chain], target.goto)
+        action = _jump_action(location, chains_by_name[target.chain], target.goto)
     else:
         apply_target = target.build_action(world)
 
@@ -189,7 +196,7 @@ def _jump_action(location: tuple[str, str, int, Rule], chain: Chain, goto: bool)
 def _guard_undecided(location: tuple[str, str, int, Rule], action: RuleAction, is_passive: bool) -> RuleAction:
     """Wrap an action so that the verdict is UNDECIDED when the simulator cannot evaluate the rule's matches.
 
-    A passive target, such as LOG, doesn't affect the packet, so in that case the rule is simply skipped.
+    If the target doesn't affect the packet (``is_passive``), as with LOG, the rule is skipped instead.
     """
 
     def wrapper(packet: Packet, matched: Any) -> str | None:
@@ -209,33 +216,33 @@ def validate_rules(rule_set: RuleSet, file: str = "") -> None:
     """Raise RulesError for an invalid jump, a jump loop, or base chains whose order is ambiguous."""
     problems = [problem for table in rule_set.tables for problem in _jump_errors(table, file)]
     if problems:
+        raise RulesError(problems, hint="fix these jumps; if the file is incomplete, save the rules again")
+    priority_ties = [f"{file}: {problem}" if file else problem for problem in find_priority_ties(rule_set)]
+    if priority_ties:
         raise RulesError(
-            problems, hint="the kernel would reject these rules; fix the jumps, or save the complete rule set again"
-        )
-    tied = [f"{file}: {problem}" if file else problem for problem in find_priority_ties(rule_set)]
-    if tied:
-        raise RulesError(
-            tied, hint="inspect one table at a time, or run 'nft list hooks' in the namespace to see the actual order"
+            priority_ties,
+            hint="inspect one table at a time, or run 'nft list hooks' in the namespace to see the actual order",
         )
 
 
 def find_priority_ties(rule_set: RuleSet) -> Iterator[str]:
     """Yield an error message for each base chain that has the same hook and priority as another.
 
-    The kernel runs the most recently registered chain first, but saved rules don't record the registration order.
+    The order of such chains depends on when they were created, which saved rules don't record.
     """
-    chain_by_slot: dict[tuple[str, str, int], str] = {}
+    chain_by_slot: dict[tuple[bool, str, int], str] = {}
     for table in rule_set.tables:
         for chain in table.chains:
             base = table.base(chain)
             if base is None or not _has_effect(chain):
                 continue
             name = f"{chain.name} of {table.name}"
-            slot = ("nat" if base.kind == "nat" else "", base.hook, base.priority)
-            other = base.tied_with or chain_by_slot.get(slot, "")
-            if other:
+            # The kernel orders nat chains separately, so they can only tie with other nat chains.
+            slot = (base.kind == "nat", base.hook, base.priority)
+            tied_chain = base.tied_with or chain_by_slot.get(slot, "")
+            if tied_chain:
                 yield (
-                    f"ambiguous chain order: {name} and {other} "
+                    f"ambiguous chain order: {name} and {tied_chain} "
                     f"have the same hook and priority ({base.hook}, priority {base.priority})"
                 )
             chain_by_slot[slot] = name
@@ -244,6 +251,7 @@ def find_priority_ties(rule_set: RuleSet) -> Iterator[str]:
 def _jump_errors(table: Table, file: str) -> Iterator[str]:
     """Yield an error message for each invalid jump target, and for jump loops or excessive nesting."""
     file_prefix = f"{file}: " if file else ""
+    line_prefix = f"{file}:" if file else "line "
     names = {chain.name for chain in table.chains}
     jump_targets: dict[str, list[str]] = {}
     for chain in table.chains:
@@ -251,7 +259,7 @@ def _jump_errors(table: Table, file: str) -> Iterator[str]:
             if not isinstance(rule.target, Jump):
                 continue
             target = rule.target.chain
-            location = f"{f'{file}:' if file else 'line '}{rule.line}: " if rule.line else file_prefix
+            location = f"{line_prefix}{rule.line}: " if rule.line else file_prefix
             if target not in names:
                 yield f"{location}table {table.name}: {chain.name} jumps to unknown chain {target}"
             elif target in BUILT_IN_CHAINS.get(table.name, ()):
@@ -263,6 +271,7 @@ def _jump_errors(table: Table, file: str) -> Iterator[str]:
         for name in TopologicalSorter(jump_targets).static_order():
             depth[name] = 1 + max((depth[target] for target in jump_targets.get(name, ())), default=0)
     except CycleError as error:
-        yield f"{file_prefix}table {table.name}: jump loop between chains: {' -> '.join(reversed(error.args[1]))}"
+        _, cycle = error.args
+        yield f"{file_prefix}table {table.name}: jump loop between chains: {' -> '.join(reversed(cycle))}"
     if max(depth.values(), default=0) > MAX_JUMP_DEPTH:
         yield f"{file_prefix}table {table.name}: jumps are nested more than {MAX_JUMP_DEPTH} deep"

@@ -2,12 +2,12 @@
 
 The check is exhaustive:
 
-1. The values of each packet field are grouped into classes that no rule distinguishes (see ``space``).
+1. Each packet field gets a list of values to try, called its dimension. The most typical value comes first.
 2. A region is a set of packets, initially all of them. One sample packet from it runs through both rule sets.
 3. Whenever a rule tests the sample, the packets that would give a different result are split off as a new region.
 4. The remaining packets behave like the sample. Steps 2 and 3 repeat until no region is left.
 
-A sample is a dict from field name to value.
+A sample is a dict from field name to value. The two rule sets are called the left side and the right side.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from meshnet.rules.ruleset import RuleSet
 from meshnet.rules.trace import Hop
 from meshnet.simulate import space
 from meshnet.simulate.merge import merge_similar_rules
+from meshnet.simulate.region import FIRST_PACKET_STATE, ConntrackState, RegionTracker
 from meshnet.simulate.space import Dimension, MatchedValues
 from meshnet.simulate.walk import Pod
-from meshnet.simulate.watch import FIRST_PACKET_STATE, RegionTracker
 from meshnet.simulate.watched import WatchedPod
 
 TYPE_CHECKING = False
@@ -39,9 +39,10 @@ if TYPE_CHECKING:
     from meshnet.model.flow import Direction
     from meshnet.model.host import Host
     from meshnet.rules.trace import Trace
+    from meshnet.simulate.region import Region
     from meshnet.simulate.walk import PacketResult
-    from meshnet.simulate.watch import Region
 
+LEFT, RIGHT = 0, 1
 REMOTE_ADDRESS: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
 CLIENT_ADDRESS: dict[Family, str] = {4: "192.0.2.1", 6: "2001:db8::1"}
 OTHER_INTERFACE = "other0"
@@ -94,44 +95,42 @@ class ComparisonResult:
 
 def compare(left: Side, right: Side) -> ComparisonResult:
     """Compare two sides for all inbound and outbound packets."""
-    regions = 0
+    region_count = 0
     directions: tuple[Direction, ...] = ("in", "out")
     for direction in directions:
         for interface in egress_interfaces(left, right):
             exploration = Exploration(left, right, direction, interface)
             difference = exploration.run()
-            regions += exploration.regions
+            region_count += exploration.region_count
             if difference is not None:
-                return ComparisonResult(difference, regions)
-    return ComparisonResult(None, regions)
+                return ComparisonResult(difference, region_count)
+    return ComparisonResult(difference=None, regions=region_count)
 
 
 def egress_interfaces(left: Side, right: Side) -> list[str]:
-    """Return the outgoing interfaces to test: eth0 and every other one that a rule matches on, except lo."""
-    matched = MatchedValues((left.rules, right.rules), left.host, left.rules.family)
-    named = [name for name in matched.interfaces("out_link") if name != "lo"]
-    return list(dict.fromkeys(("eth0", *named)))
+    """Return the outgoing interfaces to test: eth0, plus those that the rules mention. ``lo`` is left out."""
+    rule_values = MatchedValues((left.rules, right.rules), left.host, left.rules.family)
+    names = [name for name in rule_values.interfaces("out_link") if name != "lo"]
+    return list(dict.fromkeys(("eth0", *names)))
 
 
 class Exploration:
-    """An exhaustive comparison for one direction, with the default route pointing to one interface."""
+    """An exhaustive comparison for one direction, with the default route pointing to one interface.
+
+    Each side has two simulated pods. The watched pod runs simplified rules and splits the regions. The original pod
+    runs the unchanged rules, to produce traces for the user.
+    """
 
     def __init__(self, left: Side, right: Side, direction: Direction, egress_interface: str) -> None:
         self.direction = direction
         self.family = left.rules.family
-        self.regions = 0
+        self.region_count = 0
         simplified = [self.simplify(side.rules) for side in (left, right)]
         self._hosts = [_with_interfaces(side.host, left, right, egress_interface) for side in (left, right)]
         self._original_pods = [Pod([side.rules], host) for side, host in zip((left, right), self._hosts, strict=True)]
-        ipsets = tuple(dict.fromkeys(ipset for host in self._hosts for ipset in host.sets))
-        matched = MatchedValues(simplified, replace(self._hosts[0], sets=ipsets), self.family)
-        for values in MatchedValues((), self._hosts[1], self.family).spans("source"):
-            matched.field_test("source", values)
-        for lookup in (*left.host.policy_rules, *right.host.policy_rules):
-            if lookup.mark is not None:
-                matched.field_test("mark", Bits((lookup.mark.number,), lookup.mark.mask))
-        self._opaque_matches = matched.opaque_matches
-        self._dimensions = self._build_dimensions(matched)
+        rule_values = _collect_rule_values(simplified, self._hosts, self.family)
+        self._opaque_matches = rule_values.opaque_matches
+        self._dimensions = self._build_dimensions(rule_values)
         self._tracker = RegionTracker(self._dimensions, _restores_mark(left.rules) or _restores_mark(right.rules))
         self._watched_pods = [
             WatchedPod([rules], host, self._tracker) for rules, host in zip(simplified, self._hosts, strict=True)
@@ -141,44 +140,48 @@ class Exploration:
         """Return an equivalent rule set that is faster to explore."""
         return merge_similar_rules(rules)
 
-    def states(self, matched_states: set[str]) -> list[tuple[str, bool, str]]:
-        """Return the conntrack states to test, as (state, is reply, NAT type) tuples."""
-        return _conntrack_states(matched_states)
+    def states(self, states_in_rules: set[str]) -> list[ConntrackState]:
+        """Return the conntrack states to test."""
+        return _conntrack_states(states_in_rules)
 
-    def _build_dimensions(self, matched: MatchedValues) -> dict[str, Dimension]:
+    def _build_dimensions(self, rule_values: MatchedValues) -> dict[str, Dimension]:
         """Return the values to test for each packet field, with the most typical value first."""
         family = self.family
-        eth0 = self._hosts[0].link("eth0")
+        eth0 = self._hosts[LEFT].link("eth0")
         pod_address = (eth0.primary_address(family) if eth0 is not None else None) or 0
-        remote, client = parse_address(REMOTE_ADDRESS[family])[1], parse_address(CLIENT_ADDRESS[family])[1]
+        _, remote = parse_address(REMOTE_ADDRESS[family])
+        _, client = parse_address(CLIENT_ADDRESS[family])
         is_inbound = self.direction == "in"
         common_protocols = [TCP, UDP, ICMP[family]]
-        other_protocols = sorted(matched.protocols().difference(common_protocols))
-        unmatched_protocol = next(number for number in SPARE_PROTOCOLS if number not in other_protocols)
-        marks = matched.marks()
+        other_protocols = sorted(rule_values.protocols().difference(common_protocols))
+        unused_protocol = next(number for number in SPARE_PROTOCOLS if number not in other_protocols)
+        marks = rule_values.marks()
         fields: dict[str, list[Any]] = {
-            "protocol": [*common_protocols, *other_protocols, unmatched_protocol],
+            "protocol": [*common_protocols, *other_protocols, unused_protocol],
             "mark": marks,
             "connmark": marks,
-            "state": self.states(matched.states()),
+            "state": self.states(rule_values.states()),
             "socket": [space.NO_SOCKET, space.PLAIN_SOCKET, space.TRANSPARENT_SOCKET],
         }
         if is_inbound:
-            links = [name for name in matched.interfaces("in_link") if name != "lo"]
+            links = [name for name in rule_values.interfaces("in_link") if name != "lo"]
             fields["in_link"] = list(dict.fromkeys(("eth0", *links, OTHER_INTERFACE)))
         else:
-            fields["uid"], fields["gid"] = matched.ids("uid"), matched.ids("gid")
-            fields["groups"] = [(), *((gid,) for gid in fields["gid"])] if "groups" in matched.by_field else [()]
-        if matched.uses_tproxy:
+            fields["uid"], fields["gid"] = rule_values.ids("uid"), rule_values.ids("gid")
+            fields["groups"] = [()]  # no supplementary groups
+            if "groups" in rule_values.by_field:
+                fields["groups"] += [(gid,) for gid in fields["gid"]]
+        if rule_values.uses_tproxy:
             fields["listener"] = [True, False]
-        fields |= {name: [False, True] for name in matched.opaque_matches}
+        # Try both results of each match that cannot be simulated.
+        fields |= {name: [False, True] for name in rule_values.opaque_matches}
         return {
-            "source": matched.addresses("source", (client,) if is_inbound else (pod_address, client)),
-            "destination": matched.addresses(
+            "source": rule_values.addresses("source", (client,) if is_inbound else (pod_address, client)),
+            "destination": rule_values.addresses(
                 "destination", (pod_address, remote) if is_inbound else (remote, pod_address)
             ),
-            "source_port": matched.ports("source_port", TYPICAL_SOURCE_PORTS),
-            "port": matched.ports("port", TYPICAL_PORTS),
+            "source_port": rule_values.ports("source_port", TYPICAL_SOURCE_PORTS),
+            "port": rule_values.ports("port", TYPICAL_PORTS),
             **{name: Dimension(name, values) for name, values in fields.items()},
         }
 
@@ -188,33 +191,36 @@ class Exploration:
         The caller must simulate each sample before requesting the next, because simulating it discovers new regions.
         """
         tracker = self._tracker
-        stack: list[Region] = [{name: dimension.all_classes for name, dimension in self._dimensions.items()}]
+        all_packets: Region = {name: dimension.all_classes for name, dimension in self._dimensions.items()}
+        stack = [all_packets]
         while stack:
             yield tracker.start_region(stack.pop())
-            self.regions += 1
+            self.region_count += 1
             stack += tracker.pending
             tracker.pending = []
 
-    def walk(self, sample: dict[str, Any]) -> PacketResult:
+    def simulate_left(self, sample: dict[str, Any]) -> PacketResult:
         """Simulate a sample packet on the left side only."""
-        return self._walk(self._watched_pods[0], sample)
+        return self._simulate(self._watched_pods[LEFT], sample)
 
     def run(self) -> Difference | None:
         """Return the simplest packet that the two sides treat differently, or None if there is none."""
         simplest: dict[str, Any] = {}
         lowest_score = (len(self._dimensions) + 1, 0)  # higher than any sample can score
         for sample in self.samples():
-            outcomes = [_outcome(self._walk(pod, sample)) for pod in self._watched_pods]
-            if outcomes[0] != outcomes[1] and (score := self._complexity(sample)) < lowest_score:
+            outcomes = [_outcome(self._simulate(pod, sample)) for pod in self._watched_pods]
+            if outcomes[LEFT] != outcomes[RIGHT] and (score := self._complexity(sample)) < lowest_score:
                 simplest, lowest_score = dict(sample), score
         return self._build_difference(simplest) if simplest else None
 
-    def _walk(self, pod: Pod, sample: dict[str, Any]) -> PacketResult:
+    def _simulate(self, pod: Pod, sample: dict[str, Any]) -> PacketResult:
         """Build the packet that ``sample`` describes and run it through the pod, starting with no connections."""
         pod.reset()
         state, reply, nat_type = sample["state"]
         protocol = sample["protocol"]
-        flags = 0 if protocol != TCP else SYN if sample["state"] == FIRST_PACKET_STATE else ACK
+        flags = 0
+        if protocol == TCP:
+            flags = SYN if sample["state"] == FIRST_PACKET_STATE else ACK
         has_ports = protocol in PROTOCOLS_WITH_PORTS
         packet = Packet(
             self.family,
@@ -235,11 +241,11 @@ class Exploration:
     def _sending_socket(self, sample: dict[str, Any]) -> Sock:
         """Return the socket that sends an outbound sample. It is transparent, so it can use any source address."""
         return Sock(
-            "",
-            self.family,
-            sample["protocol"],
-            sample["source"],
-            sample["source_port"],
+            name="",
+            family=self.family,
+            protocol=sample["protocol"],
+            address=sample["source"],
+            port=sample["source_port"],
             transparent=True,
             uid=sample["uid"],
             gid=sample["gid"],
@@ -256,53 +262,56 @@ class Exploration:
         return sum(rank > 0 for rank in ranks), sum(ranks)
 
     def _build_difference(self, sample: dict[str, Any]) -> Difference:
-        """Build the Difference for a sample, after resetting every irrelevant field to its most typical value."""
+        """Return the Difference for a sample that the two sides treat differently.
+
+        To simplify the example, each field is first reset to its most typical value, as long as the sides still differ.
+        """
         for name, dimension in self._dimensions.items():
             simpler = {**sample, name: dimension.values[0]}
             if simpler != sample and self._differs(simpler):
                 sample = simpler
         self._tracker.sample = sample
-        results = [self._walk(pod, sample) for pod in self._pods_for_tracing(sample)]
+        results = [self._simulate(pod, sample) for pod in self._pods_for_tracing(sample)]
         self._tracker.pending = []
         traces = [pod.trace(result) for pod, result in zip(self._original_pods, results, strict=True)]
         return Difference(
             self._to_flow(sample),
             self._extra_conditions(sample),
-            traces[0],
-            traces[1],
+            traces[LEFT],
+            traces[RIGHT],
             _summarise_difference(*map(_outcome, results)),
         )
 
     def _pods_for_tracing(self, sample: dict[str, Any]) -> list[Pod]:
-        """Return the two pods to use for the traces shown to the user.
+        """Return the left and right pod to use for the traces shown to the user.
 
-        The pods with the original rules are preferred, because their rule numbers are accurate. But only the watched
-        pods let a sample dictate the result of a socket lookup or of a match that cannot be simulated.
+        The original pods are preferred, because their rule numbers match the user's rules. However, some samples make
+        an assumption, such as "the packet belongs to a socket", and only the watched pods can simulate that.
         """
-        needs_forced_results = (
+        has_assumption = (
             sample["socket"] != space.NO_SOCKET
             or not sample.get("listener", True)
             or any(sample[name] for name in self._opaque_matches)
         )
-        return list(self._watched_pods) if needs_forced_results else self._original_pods
+        return list(self._watched_pods) if has_assumption else self._original_pods
 
     def _differs(self, sample: dict[str, Any]) -> bool:
         """Return whether the two sides treat this one packet differently."""
+        # Build a region that contains only this packet. A region has one bit for each value of a field.
         region = {name: 1 << dimension.values.index(sample[name]) for name, dimension in self._dimensions.items()}
         self._tracker.start_region(region)
-        outcomes = [_outcome(self._walk(pod, sample)) for pod in self._watched_pods]
+        outcomes = [_outcome(self._simulate(pod, sample)) for pod in self._watched_pods]
         self._tracker.pending = []
-        return outcomes[0] != outcomes[1]
+        return outcomes[LEFT] != outcomes[RIGHT]
 
     def _to_flow(self, sample: dict[str, Any]) -> Flow:
-        """Convert a sample to a Flow."""
         names = {TCP: "tcp", UDP: "udp"}
         protocol = names.get(sample["protocol"], "icmp")
-        state, _, _ = sample["state"]
         is_outbound = self.direction == "out"
         interface = sample.get("in_link", "")
         if is_outbound:
-            route = self._original_pods[0].routing(self.family).find(sample["destination"], 0, sample["mark"], "lo")
+            routing = self._original_pods[LEFT].routing(self.family)
+            route = routing.find(sample["destination"], source=0, mark=sample["mark"], in_link="lo")
             interface = "lo" if route is None or route.kind == "local" else route.link
         return Flow(
             self.direction,
@@ -317,12 +326,14 @@ class Exploration:
             sample["mark"],
             sample["source_port"],
             sample["groups"] if is_outbound else (),
-            state,
+            sample["state"].name,
             transparent=is_outbound,
         )
 
     def _extra_conditions(self, sample: dict[str, Any]) -> tuple[str, ...]:
-        """Describe the properties of a sample that a Flow cannot express, one phrase each."""
+        """Return phrases such as "connection mark 0x1" for the sample's properties that the Flow class has no field
+        for.
+        """
         state, reply, nat_type = sample["state"]
         conditions = []
         if sample["protocol"] not in (TCP, UDP, *ICMP.values()):
@@ -342,19 +353,28 @@ class Exploration:
         return tuple(conditions)
 
 
-def _conntrack_states(matched_states: set[str]) -> list[tuple[str, bool, str]]:
-    """Return the (state, is reply, NAT type) tuples to test. DNAT and SNAT are included only if a rule matches them."""
-    states = [FIRST_PACKET_STATE, ("ESTABLISHED", False, ""), ("ESTABLISHED", True, "")]
-    states += [(state, False, "") for state in ("RELATED", "INVALID", "UNTRACKED")]
-    return [
-        *states,
-        *(
-            ("ESTABLISHED", reply, nat_type)
-            for nat_type in ("DNAT", "SNAT")
-            if nat_type in matched_states
-            for reply in (False, True)
-        ),
-    ]
+def _conntrack_states(states_in_rules: set[str]) -> list[ConntrackState]:
+    """Return the conntrack states to test. DNAT and SNAT are included only if a rule mentions them."""
+    states = [FIRST_PACKET_STATE, ConntrackState("ESTABLISHED"), ConntrackState("ESTABLISHED", is_reply=True)]
+    states += [ConntrackState(name) for name in ("RELATED", "INVALID", "UNTRACKED")]
+    for nat_type in ("DNAT", "SNAT"):
+        if nat_type in states_in_rules:
+            states += [ConntrackState("ESTABLISHED", is_reply, nat_type) for is_reply in (False, True)]
+    return states
+
+
+def _collect_rule_values(rule_sets: list[RuleSet], hosts: list[Host], family: Family) -> MatchedValues:
+    """Collect the values that appear in either side's rules, ipsets, routes and policy rules."""
+    left_host, right_host = hosts
+    ipsets = tuple(dict.fromkeys((*left_host.sets, *right_host.sets)))
+    rule_values = MatchedValues(rule_sets, replace(left_host, sets=ipsets), family)
+    # MatchedValues takes only one host, so add the address ranges of the other separately.
+    for ranges in MatchedValues(rule_sets=(), host=right_host, family=family).spans("source"):
+        rule_values.field_test("source", ranges)
+    for policy_rule in (*left_host.policy_rules, *right_host.policy_rules):
+        if policy_rule.mark is not None:
+            rule_values.field_test("mark", Bits((policy_rule.mark.number,), policy_rule.mark.mask))
+    return rule_values
 
 
 def _restores_mark(rules: RuleSet) -> bool:
@@ -363,12 +383,15 @@ def _restores_mark(rules: RuleSet) -> bool:
 
 
 def _with_interfaces(host: Host, left: Side, right: Side, egress_interface: str) -> Host:
-    """Return a copy of the host that has every interface the rules mention and routes via ``egress_interface``."""
-    matched = MatchedValues((left.rules, right.rules), left.host, left.rules.family)
-    names = dict.fromkeys((*matched.interfaces("in_link"), *matched.interfaces("out_link"), OTHER_INTERFACE))
+    """Return a copy of the host with every interface that the rules mention.
+
+    The copy's default routes point to ``egress_interface``.
+    """
+    rule_values = MatchedValues((left.rules, right.rules), left.host, left.rules.family)
+    names = dict.fromkeys((*rule_values.interfaces("in_link"), *rule_values.interfaces("out_link"), OTHER_INTERFACE))
     missing = [name for name in names if name != "lo" and host.link(name) is None]
     localnet = any(link.route_localnet for link in host.links)
-    ipv4, ipv6 = _spare_addresses(4, matched), _spare_addresses(6, matched)
+    ipv4, ipv6 = _spare_addresses(4, rule_values), _spare_addresses(6, rule_values)
     links = tuple(Link(name, (next(ipv4), next(ipv6)), localnet) for name in missing)
     routes = tuple(
         Route(route.cidr, egress_interface, route.table, route.kind, route.source)
@@ -379,26 +402,28 @@ def _with_interfaces(host: Host, left: Side, right: Side, egress_interface: str)
     return replace(host, links=(*host.links, *links), routes=routes)
 
 
-def _spare_addresses(family: Family, matched: MatchedValues) -> Iterator[Address]:
-    """Yield interface addresses, each in a new subnet in which no matched address range starts or ends.
+def _spare_addresses(family: Family, rule_values: MatchedValues) -> Iterator[Address]:
+    """Yield addresses for added interfaces, each in a separate subnet.
 
-    Packets to an interface's subnet always leave via that interface. If a rule's CIDR were inside the subnet, the rule
-    would never be tested with any other interface.
+    Skip any subnet that contains the start or end of a rule's CIDR. Packets to that CIDR would always leave via the
+    added interface, so the rule would never be tested with the others.
     """
-    start = FIRST_SPARE_SUBNET[family]
-    size = 1 << (ADDRESS_BITS[family] - start.prefix)
-    spans = [span for field in ("source", "destination") for values in matched.spans(field) for span in values.spans]
+    first_subnet = FIRST_SPARE_SUBNET[family]
+    subnet_size = 1 << (ADDRESS_BITS[family] - first_subnet.prefix)
+    spans = [
+        span for field in ("source", "destination") for values in rule_values.spans(field) for span in values.spans
+    ]
     boundaries = (address for first, last in spans for address in (first - 1, first, last, last + 1))
-    used_networks = {address - address % size for address in boundaries}
-    for network in count(start.network, size):
+    used_networks = {address - address % subnet_size for address in boundaries}
+    for network in count(first_subnet.network, subnet_size):
         if network not in used_networks:
-            yield Address(family, network + 1, start.prefix)
+            yield Address(family, network + 1, first_subnet.prefix)
 
 
 def _outcome(result: PacketResult) -> tuple[Any, ...]:
     """Return the observable effects of a simulated packet, as a tuple in the order of ``OUTCOME_LABELS``.
 
-    For a packet that was blocked, the tuple contains only the result.
+    If the packet was blocked, the tuple has a single item, such as ("dropped",).
     """
     packet, connection = result.packet, result.packet.connection
     is_blocked = result.end in ("dropped", "rejected", "unsent")

@@ -1,7 +1,7 @@
 """Simulated connection tracking (the kernel's nf_conntrack_core.c).
 
-Zones, directions, marks and states are modelled, but timeouts and TCP windows are not. A packet is therefore INVALID
-only if it cannot start a connection, or if the caller forces that state. Zones are (original, reply) pairs.
+Zones, directions, marks and states are modelled, but timeouts and TCP windows are not. A connection has one zone per
+direction. A caller can force a state, to simulate an ESTABLISHED packet without its handshake, for example.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ UNTRACKED_TYPES = (*range(130, 137), 143)
 
 
 class Connections:
-    """The conntrack table. Maps (zone, tuple) to (connection, is reply), with one entry for each direction."""
+    """The conntrack table. Maps (zone, tuple) to (connection, is_reply), with one entry for each direction."""
 
     def __init__(self) -> None:
         self._entries: dict[tuple[int, FiveTuple], tuple[Connection, bool]] = {}
@@ -47,7 +47,7 @@ class Connections:
     def track(self, packet: Packet) -> None:
         """Look up or create the packet's connection and set its state (nf_conntrack_in).
 
-        Does nothing if the packet already has a state, because it looped back through ``lo`` or is untracked.
+        Does nothing if the packet already has a state, as it does after NOTRACK or after looping back through ``lo``.
         """
         if packet.state:
             return
@@ -63,13 +63,14 @@ class Connections:
         if entry is None:
             self._start_connection(packet, five_tuple, zones)
             return
-        connection, reply = entry
-        packet.connection, packet.reply = connection, reply
-        if reply:
+        connection, is_reply = entry
+        packet.connection, packet.reply = connection, is_reply
+        if is_reply:
             connection.seen_reply = True
+        if connection.seen_reply:
             packet.state = ESTABLISHED
         else:
-            packet.state = ESTABLISHED if connection.seen_reply else RELATED if connection.related else NEW
+            packet.state = RELATED if connection.related else NEW
 
     def _start_connection(self, packet: Packet, five_tuple: FiveTuple, zones: tuple[int, int]) -> None:
         """Create a connection for the packet, or mark the packet INVALID or UNTRACKED if it cannot start one.
@@ -101,14 +102,17 @@ class Connections:
         self._entries[original_zone, connection.original] = (connection, False)
         self._entries[reply_zone, connection.reply] = (connection, True)
 
-    def is_tuple_in_use(self, reply: FiveTuple, connection: Connection) -> bool:
+    def is_tuple_in_use(self, reply_tuple: FiveTuple, connection: Connection) -> bool:
         """Return whether a different connection already uses this reply tuple (nf_nat_used_tuple)."""
         _, reply_zone = connection.zones
-        existing, _ = self._entries.get((reply_zone, reply), (None, False))
-        return existing is not None and existing is not connection
+        entry = self._entries.get((reply_zone, reply_tuple))
+        if entry is None:
+            return False
+        existing, _ = entry
+        return existing is not connection
 
     def force_state(self, packet: Packet, state: str) -> None:
-        """Put the packet in a conntrack state, creating the connection that the state implies."""
+        """Give the packet a conntrack state. For ESTABLISHED and RELATED, also create a connection for it."""
         if state in (INVALID, UNTRACKED):
             packet.state = state
             return

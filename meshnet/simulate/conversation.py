@@ -29,8 +29,9 @@ APPLICATION = "the application"
 
 
 class _Client:
-    """The side that opens a leg: a socket in the pod or, if ``sock`` is None, a remote host reached via ``interface``.
+    """The side that opens a leg.
 
+    A client in the pod has a ``sock``. A remote client has none, and its packets arrive on ``interface``.
     ``five_tuple`` is the connection as the client sees it, before any NAT.
     """
 
@@ -68,6 +69,7 @@ class _Conversation:
         self._sidecar = sidecar
         self._steps: list[Step] = []
         self._next_port = FIRST_SOURCE_PORT
+        # The sidecar's connections so far, as (listener name, destination, source address). A repeat means a loop.
         self._attempts: list[tuple[str, tuple[int, int], int]] = []
         self._legs: list[_Leg] = []
 
@@ -93,14 +95,14 @@ class _Conversation:
             )
         raise AssertionError("unreachable: _follow_legs always raises ConversationEnded")
 
-    def _follow_legs(self, result: PacketResult, client: _Client) -> None:
-        """Simulate one leg after another until ConversationEnded is raised. ``result`` is for the first SYN."""
+    def _follow_legs(self, syn_result: PacketResult, client: _Client) -> None:
+        """Simulate one leg after another until ConversationEnded is raised."""
         while True:
-            leg = self._handshake(result, client)
+            leg = self._handshake(syn_result, client)
             self._legs.append(leg)
             if leg.server_name not in (INBOUND_LISTENER, OUTBOUND_LISTENER):
                 self._finish(leg)
-            result, client = self._connect_upstream(leg)
+            syn_result, client = self._connect_upstream(leg)
 
     def _handshake(self, result: PacketResult, client: _Client) -> _Leg:
         """Complete a handshake, given the result of its SYN. Raises ConversationEnded if the handshake fails."""
@@ -109,7 +111,9 @@ class _Conversation:
             case "delivered" if result.sock is not None:
                 return self._accept_locally(result, client)
             case "delivered":
-                raise ConversationEnded(f"connection refused: {client.name} {result.reason}", "rejected")
+                raise ConversationEnded(
+                    f"connection refused: the packet from {client.name} {result.reason}", "rejected"
+                )
             case "left" | "forwarded" if client.sock is not None:
                 return self._accept_remotely(result, client)
             case _:
@@ -120,7 +124,7 @@ class _Conversation:
         packet, listener = result.packet, result.sock
         assert listener is not None
         name = self._listener_name(result)
-        accepted = Sock(
+        accepted_sock = Sock(
             listener.name,
             self._family,
             packet.protocol,
@@ -133,33 +137,37 @@ class _Conversation:
             gid=listener.gid,
             mark=listener.mark,
         )
-        original_destination = self._original_destination(result, accepted)
-        self._pod.sockets.connect(accepted)
-        leg = _Leg(client, accepted, name, original_destination)
+        original_destination = self._original_destination(result, accepted_sock)
+        self._pod.sockets.connect(accepted_sock)
+        leg = _Leg(client, accepted_sock, name, original_destination)
         self._send_to_client(
             leg, SYN | ACK, f"{name} replies to {self._format_endpoint(packet.source, packet.source_port)}"
         )
         self._send_to_server(leg, f"{client.name} completes the handshake")
         return leg
 
-    def _original_destination(self, result: PacketResult, accepted: Sock) -> tuple[int, int]:
+    def _original_destination(self, result: PacketResult, accepted_sock: Sock) -> tuple[int, int]:
         """Return the original destination (address, port) as the accepting process would determine it.
 
         SO_ORIGINAL_DST only finds connections in the default conntrack zone (getorigdst in nf_conntrack_proto.c). In
         other zones, and with TPROXY, the socket's local address is used.
         """
         connection = result.packet.connection
-        if connection is None or connection.zones[0] or result.packet.tproxy_socket is not None:
-            assert accepted.address is not None
-            return accepted.address, accepted.port
-        *_, address, port = connection.original
-        return address, port
+        if connection is not None and result.packet.tproxy_socket is None:
+            original_zone, _ = connection.zones
+            if original_zone == 0:
+                *_, address, port = connection.original
+                return address, port
+        assert accepted_sock.address is not None
+        return accepted_sock.address, accepted_sock.port
 
     def _accept_remotely(self, result: PacketResult, client: _Client) -> _Leg:
         """Simulate a remote server's SYN-ACK. Raises ConversationEnded if it doesn't reach the client's socket."""
         packet = result.packet
         interface = packet.out_link
-        leg = _Leg(client, None, "the server", (packet.destination, packet.port))
+        leg = _Leg(
+            client, server_sock=None, server_name="the server", original_destination=(packet.destination, packet.port)
+        )
         protocol, source, source_port, destination, port = packet.five_tuple()
         reply = Packet(self._family, protocol, destination, port, source, source_port, SYN | ACK)
         reply_result = self._pod.receive(reply, interface)
@@ -170,25 +178,23 @@ class _Conversation:
             )
         return leg
 
-    def _send_to_client(self, leg: _Leg, flags: int, title: str) -> None:
+    def _send_to_client(self, leg: _Leg, flags: int, step_title: str) -> None:
         """Send a segment from the leg's server to its client. Raises ConversationEnded if the client doesn't get it."""
         sock, client = leg.server_sock, leg.client
         assert sock is not None and sock.address is not None and sock.peer is not None
         header = (self._family, sock.protocol, sock.address, sock.port, sock.peer, sock.peer_port)
         result = self._pod.send(Packet(*header, flags, sock.mark), sock)
-        self._record_step(title, result)
+        self._record_step(step_title, result)
         packet = result.packet
-        if client.sock is not None:
-            if result.sock is client.sock:
-                return
-            reason = f"leaves via {packet.out_link}" if result.end == "left" else result.reason
-            raise ConversationEnded(
-                f"the reply from {leg.server_name} never reaches {client.name}: it {reason}", "lost-reply"
-            )
-        if result.end not in ("left", "forwarded"):
+        leaves_pod = result.end in ("left", "forwarded")
+        reaches_client = leaves_pod if client.sock is None else result.sock is client.sock
+        if not reaches_client:
             raise ConversationEnded(
                 f"the reply from {leg.server_name} never reaches {client.name}: it {result.reason}", "lost-reply"
             )
+        if client.sock is not None:
+            return
+        # A remote client only accepts a reply from the address and port that it connected to.
         _, source, source_port, destination, port = client.five_tuple
         expected = (destination, port, source, source_port)
         if (packet.source, packet.source_port, packet.destination, packet.port) != expected:
@@ -198,7 +204,7 @@ class _Conversation:
                 "lost-reply",
             )
 
-    def _send_to_server(self, leg: _Leg, title: str) -> None:
+    def _send_to_server(self, leg: _Leg, step_title: str) -> None:
         """Send an ACK from the leg's client to its server. Raises ConversationEnded if the server doesn't get it."""
         client = leg.client
         protocol, source, source_port, destination, port = client.five_tuple
@@ -208,9 +214,9 @@ class _Conversation:
         else:
             packet.mark = client.sock.mark
             result = self._pod.send(packet, client.sock)
-        self._record_step(title, result)
+        self._record_step(step_title, result)
         if result.sock is not leg.server_sock:
-            raise ConversationEnded(f"{client.name} receives the SYN-ACK, but its ACK {result.reason}", "dropped")
+            raise ConversationEnded(f"{client.name} cannot complete the handshake: its ACK {result.reason}", "dropped")
 
     def _finish(self, last_leg: _Leg) -> None:
         """Send the response back along every leg, then raise ConversationEnded with the final result."""
@@ -231,15 +237,16 @@ class _Conversation:
         )
 
     def _connect_upstream(self, leg: _Leg) -> tuple[PacketResult, _Client]:
-        """Open the sidecar's onward connection for a leg that it accepted.
+        """Open the next leg, from the sidecar to the destination, after the sidecar has accepted ``leg``.
 
         Returns the result of the SYN and the client side of the new leg. Raises ConversationEnded if the sidecar has
         already made the same connection, which indicates a redirect loop.
         """
-        sidecar, is_inbound = self._sidecar, leg.server_name == INBOUND_LISTENER
+        sidecar = self._sidecar
+        is_inbound = leg.server_name == INBOUND_LISTENER
         upstream = sidecar.connect_to if is_inbound and sidecar.connect_to is not None else leg.original_destination
         uses_client_address = is_inbound and sidecar.uses_client_address
-        bind = sidecar.bind if is_inbound else None
+        bind_address = sidecar.bind if is_inbound else None
         mark = sidecar.mark if uses_client_address else sidecar.default_mark
         assert leg.server_sock is not None and leg.server_sock.peer is not None
         protocol = leg.server_sock.protocol
@@ -247,13 +254,13 @@ class _Conversation:
         if uses_client_address:
             source = leg.server_sock.peer
         else:
-            source = bind if bind is not None else self._default_source(address, mark)
+            source = bind_address if bind_address is not None else self._default_source(address, mark)
         attempt = (leg.server_name, upstream, source)
         if attempt in self._attempts:
             count = len(self._attempts)
-            origin = "the sidecar's own" if self._is_from_sidecar(leg) else "the same"
+            connection = "the sidecar's own connection" if self._is_from_sidecar(leg) else "the same connection"
             raise ConversationEnded(
-                f"{origin} connection is redirected back to {leg.server_name} "
+                f"{connection} is redirected back to {leg.server_name} "
                 f"(redirect loop detected after {count} connection{'s' if count > 1 else ''})",
                 "loop",
             )
@@ -276,11 +283,13 @@ class _Conversation:
         self._pod.sockets.connect(sock)
         packet = Packet(self._family, protocol, source, sock.port, address, port, SYN, mark)
         result = self._pod.send(packet, sock)
-        client = _Client("the sidecar", (protocol, source, sock.port, *upstream), sock, "")
-        identity = f"uid {sidecar.uid}, gid {sidecar.gid}{f', mark {mark:#x}' if mark else ''}"
+        client = _Client("the sidecar", (protocol, source, sock.port, *upstream), sock, interface="")
+        identity = f"uid {sidecar.uid}, gid {sidecar.gid}"
+        if mark:
+            identity += f", mark {mark:#x}"
         source_text = format_address(self._family, source)
-        title = f"the sidecar ({identity}) connects to {self._format_endpoint(*upstream)} from {source_text}"
-        self._record_step(title, result, by_sidecar=True)
+        step_title = f"the sidecar ({identity}) connects to {self._format_endpoint(*upstream)} from {source_text}"
+        self._record_step(step_title, result, by_sidecar=True)
         return result, client
 
     def _is_from_sidecar(self, leg: _Leg) -> bool:
@@ -299,12 +308,12 @@ class _Conversation:
             return INBOUND_LISTENER
         if sock.port in (self._sidecar.outbound_port, self._sidecar.udp_port):
             return OUTBOUND_LISTENER
-        return sock.name if sock.name and sock.name != "application" else APPLICATION
+        return APPLICATION if sock.name in ("", "application") else sock.name
 
-    def _record_step(self, title: str, result: PacketResult, *, by_sidecar: bool = False) -> Trace:
+    def _record_step(self, step_title: str, result: PacketResult, *, by_sidecar: bool = False) -> Trace:
         """Add a packet to the conversation's steps and return its trace."""
         trace = self._pod.trace(result)
-        self._steps.append(Step(title, trace, by_sidecar))
+        self._steps.append(Step(step_title, trace, by_sidecar))
         return trace
 
     def _format_endpoint(self, address: int, port: int) -> str:

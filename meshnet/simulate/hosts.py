@@ -30,16 +30,17 @@ def with_matching_addresses(rule_set: RuleSet, host: Host) -> Host:
     all_addresses = (0, (1 << ADDRESS_BITS[family]) - 1)
     matches = (match for rule in rule_set.rules() for match in rule.matches)
     spans = (span for match in matches for span in _first_address_range(match, host) if span != all_addresses)
+    # Use the first host address of each CIDR, such as 10.0.0.1 for 10.0.0.0/8.
     candidates = dict.fromkeys(first if first == last else first + 1 for first, last in spans)
-    primary = next((link for link in host.links if link.name != "lo"), host.links[0])
+    primary_link = next((link for link in host.links if link.name != "lo"), host.links[0])
     existing = {address.number for link in host.links for address in link.addresses}
-    extra = tuple(
-        Address(family, number, ADDRESS_BITS[family])
-        for number in candidates
-        if number not in existing and not LOOPBACK[family].contains(family, number)
+    new_addresses = tuple(
+        Address(family, candidate, ADDRESS_BITS[family])
+        for candidate in candidates
+        if candidate not in existing and not LOOPBACK[family].contains(family, candidate)
     )
-    extended = replace(primary, addresses=(*primary.addresses, *extra[:MAX_EXTRA_ADDRESSES]))
-    return replace(host, links=tuple(extended if link is primary else link for link in host.links))
+    updated_link = replace(primary_link, addresses=(*primary_link.addresses, *new_addresses[:MAX_EXTRA_ADDRESSES]))
+    return replace(host, links=tuple(updated_link if link is primary_link else link for link in host.links))
 
 
 def _first_address_range(rule_match: Match, host: Host) -> Iterator[tuple[int, int]]:

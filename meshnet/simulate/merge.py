@@ -1,7 +1,7 @@
-"""Merge runs of consecutive rules that differ only in one address or port match.
+"""Merge similar rules to speed up the exhaustive checks.
 
-This speeds up exhaustive checks. A thousand separate exclusions split the address space into 1,001 classes, whereas one
-merged rule splits it into two.
+A run is a sequence of consecutive rules that differ only in one address or port match. For example, a thousand rules
+that each exclude one CIDR become one rule with a thousand CIDRs, which takes only two packets to test.
 """
 
 from __future__ import annotations
@@ -28,28 +28,21 @@ def merge_similar_rules(rule_set: RuleSet, min_length: int = MIN_RUN_LENGTH) -> 
 
     A merged rule keeps the line number of the first rule in its run.
     """
-    return replace(
-        rule_set,
-        tables=tuple(
-            replace(
-                table,
-                chains=tuple(
-                    replace(chain, rules=tuple(_merge_chain(chain.rules, min_length))) for chain in table.chains
-                ),
-            )
-            for table in rule_set.tables
-        ),
-    )
+    tables = []
+    for table in rule_set.tables:
+        chains = (replace(chain, rules=tuple(_merge_chain(chain.rules, min_length))) for chain in table.chains)
+        tables.append(replace(table, chains=tuple(chains)))
+    return replace(rule_set, tables=tuple(tables))
 
 
 def split_mergeable_match(rule: Rule) -> tuple[tuple[Match, ...], Address | Port | None]:
-    """Split a rule's matches into (all other matches, the last non-negated address or port match).
+    """Return (other matches, mergeable match), or (all matches, None) if the rule cannot be merged.
 
-    The second item is None if the rule cannot be merged. Only rules that end the chain can be merged, because a packet
-    never hits more than one of them.
+    The mergeable match is the rule's last address or port match that isn't negated. The target must end the chain.
+    Otherwise a packet could hit several rules of a run, but would hit the merged rule only once.
     """
     if isinstance(rule.target, (Accept, Drop, Reject, Return)):
-        for index in range(len(rule.matches) - 1, -1, -1):
+        for index in reversed(range(len(rule.matches))):
             match = rule.matches[index]
             if isinstance(match, (Address, Port)) and not match.negated:
                 return (*rule.matches[:index], *rule.matches[index + 1 :]), match
@@ -61,15 +54,17 @@ def _merge_chain(rules: tuple[Rule, ...], min_length: int) -> Iterator[Rule]:
     run: list[tuple[Rule, Address | Port]] = []
     run_key: object = None
     for rule in rules:
-        other_matches, varying = split_mergeable_match(rule)
-        rule_key = None if varying is None else (other_matches, type(varying), varying.side, rule.target)
+        other_matches, varying_match = split_mergeable_match(rule)
+        rule_key = (
+            None if varying_match is None else (other_matches, type(varying_match), varying_match.side, rule.target)
+        )
         if rule_key is None or rule_key != run_key:
             yield from _merge_run(run, min_length)
             run, run_key = [], rule_key
-        if varying is None:
+        if varying_match is None:
             yield rule
         else:
-            run.append((rule, varying))
+            run.append((rule, varying_match))
     yield from _merge_run(run, min_length)
 
 
@@ -81,7 +76,7 @@ def _merge_run(run: list[tuple[Rule, Address | Port]], min_length: int) -> Itera
     if len(run) < min_length or len(run) < 2:
         yield from (rule for rule, _ in run)
         return
-    first, varying = run[0]
-    other_matches, _ = split_mergeable_match(first)
+    first_rule, varying_match = run[0]
+    other_matches, _ = split_mergeable_match(first_rule)
     spans = tuple(span for _, match in run for span in match.spans)
-    yield replace(first, matches=(*other_matches, replace(varying, spans=spans)))
+    yield replace(first_rule, matches=(*other_matches, replace(varying_match, spans=spans)))

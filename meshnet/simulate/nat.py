@@ -16,9 +16,10 @@ if TYPE_CHECKING:
     from meshnet.simulate.conntrack import Connections
     from meshnet.simulate.routing import Routing
 
-SOURCE_HOOKS = frozenset(("INPUT", "POSTROUTING"))
+SNAT_HOOKS = frozenset(("INPUT", "POSTROUTING"))
 LOCALHOST = {4: 0x7F000001, 6: 1}
 FIRST_UNPRIVILEGED_PORT = 1024
+NO_INTERFACE_ADDRESS = "the interface has no address"
 
 
 def invert_tuple(five_tuple: FiveTuple) -> FiveTuple:
@@ -35,7 +36,7 @@ def needs_rule_lookup(packet: Packet) -> bool:
     connection = packet.connection
     if connection is None or packet.state not in (NEW, RELATED):
         return False
-    return not (connection.source_done if packet.hook in SOURCE_HOOKS else connection.destination_done)
+    return not (connection.source_done if packet.hook in SNAT_HOOKS else connection.destination_done)
 
 
 def rewrite_packet(packet: Packet, connections: Connections) -> bool:
@@ -46,14 +47,15 @@ def rewrite_packet(packet: Packet, connections: Connections) -> bool:
     connection = packet.connection
     if connection is None:
         return False
-    rewrites_source = packet.hook in SOURCE_HOOKS
+    rewrites_source = packet.hook in SNAT_HOOKS
     if needs_rule_lookup(packet):  # no NAT rule matched
         _set_up_null_binding(packet, connection, connections)
     # Replies are translated in reverse: DNAT changes their source, and SNAT their destination.
     is_snat = rewrites_source != packet.reply
     if not (connection.source_translated if is_snat else connection.destination_translated):
         return False
-    _, source, source_port, destination, port = invert_tuple(connection.original if packet.reply else connection.reply)
+    opposite_tuple = connection.original if packet.reply else connection.reply
+    _, source, source_port, destination, port = invert_tuple(opposite_tuple)
     before = packet.five_tuple()
     if rewrites_source:
         packet.source, packet.source_port = source, source_port
@@ -67,7 +69,7 @@ def _set_up_null_binding(packet: Packet, connection: Connection, connections: Co
 
     The source port is still changed if the tuple collides with another connection's.
     """
-    if packet.hook not in SOURCE_HOOKS:
+    if packet.hook not in SNAT_HOOKS:
         connection.destination_done = True
         return
     connection.source_done = True
@@ -76,11 +78,11 @@ def _set_up_null_binding(packet: Packet, connection: Connection, connections: Co
 
 
 def _reassign_source_port(connection: Connection, connections: Connections) -> None:
-    """Translate the connection's source port (the destination port of its replies) to the first free port."""
-    protocol, source, source_port, destination, port = connection.reply
+    """Translate the connection's source port to the first free port."""
+    protocol, source, source_port, destination, port = invert_tuple(connection.reply)
     for candidate in range(FIRST_UNPRIVILEGED_PORT, 65536):
-        reply = (protocol, source, source_port, destination, candidate)
-        if candidate != port and not connections.is_tuple_in_use(reply, connection):
+        reply = invert_tuple((protocol, source, candidate, destination, port))
+        if candidate != source_port and not connections.is_tuple_in_use(reply, connection):
             connection.reply = reply
             connection.source_translated = True
             return
@@ -89,8 +91,8 @@ def _reassign_source_port(connection: Connection, connections: Connections) -> N
 def translate(packet: Packet, target: Translate, routing: Routing, connections: Connections) -> str:
     """Set up the translation for a NAT target (DNAT, REDIRECT, SNAT or MASQUERADE).
 
-    Returns "" on success, "drop" if the interface has no usable address, or else the reason why the result cannot be
-    predicted.
+    Returns "" on success and NO_INTERFACE_ADDRESS if the kernel would drop the packet. Any other message explains why
+    the result cannot be predicted.
     """
     connection = packet.connection
     if connection is None:
@@ -101,17 +103,22 @@ def translate(packet: Packet, target: Translate, routing: Routing, connections: 
     if target.kind == "REDIRECT":
         address = _redirect_address(packet, routing)
         if address is None:
-            return "drop"
-    elif target.addresses and target.addresses[0] != target.addresses[1]:
+            return NO_INTERFACE_ADDRESS
+    elif _has_multiple_values(target.addresses):
         return "the kernel chooses one of several addresses"
     _set_up_dnat(packet, connection, target, address, connections)
     return "the kernel chooses a port at random" if _uses_random_port(target) else ""
 
 
+def _has_multiple_values(value_range: tuple[int, int] | None) -> bool:
+    if value_range is None:
+        return False
+    first, last = value_range
+    return first != last
+
+
 def _uses_random_port(target: Translate) -> bool:
-    """Return whether the target picks a random port from a range."""
-    has_port_range = target.ports is not None and target.ports[0] != target.ports[1]
-    return has_port_range and any(flag.startswith("--random") for flag in target.flags)
+    return _has_multiple_values(target.ports) and any(flag.startswith("--random") for flag in target.flags)
 
 
 def _redirect_address(packet: Packet, routing: Routing) -> int | None:
@@ -174,6 +181,7 @@ def _choose_port(connection: Connection, five_tuple: FiveTuple, target: Translat
     if first <= current_port <= last and is_free(current_port):
         return current_port
     size = last - first + 1
+    # A shifted range maps ports one to one: with 5000-5010/80, port 80 becomes 5000 and port 81 becomes 5001.
     offset = (current_port - target.shift) % size if target.shift is not None else 0
     for step in range(size):
         port = first + (offset + step) % size
@@ -185,23 +193,24 @@ def _choose_port(connection: Connection, five_tuple: FiveTuple, target: Translat
 def _set_up_snat(
     packet: Packet, connection: Connection, target: Translate, routing: Routing, connections: Connections
 ) -> str:
-    """Set up source NAT for the connection.
+    """Set up source NAT for the connection. Return an error message, or "" on success.
 
-    Returns "" on success, "drop" if the interface has no address, or else the reason why the result cannot be
-    predicted. Where the kernel would pick a random port from a range, the simulator uses the first.
+    The kernel picks a random port from a range, but the simulator always uses the lowest.
     """
     address = target.addresses[0] if target.addresses else None
     if target.kind == "MASQUERADE":
         address = routing.select_source(packet.out_link, packet.destination)
         if address is None:
-            return "drop"
-    elif target.addresses and target.addresses[0] != target.addresses[1]:
+            return NO_INTERFACE_ADDRESS
+    elif _has_multiple_values(target.addresses):
         return "the kernel chooses one of several addresses"
     protocol, source, source_port, destination, port = invert_tuple(connection.reply)
     if address is not None:
         source = address
-    if target.ports is not None and not target.ports[0] <= source_port <= target.ports[1]:
-        source_port = target.ports[0]
+    if target.ports is not None:
+        first_port, last_port = target.ports
+        if not first_port <= source_port <= last_port:
+            source_port = first_port
     translated = (protocol, source, source_port, destination, port)
     if translated != invert_tuple(connection.reply):
         connection.reply = invert_tuple(translated)

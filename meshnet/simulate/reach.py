@@ -1,12 +1,10 @@
-"""Find unreachable rules, and the earlier rules that shadow them.
+"""Find unreachable rules, and the earlier rules that shadow them (their blockers).
 
-The search has two phases:
-
-1. Simulate one packet of every kind, as ``compare`` does. A rule that never matches is unreachable.
-2. Disable the terminal rules (ACCEPT, RETURN, REDIRECT and so on) that might be responsible, and simulate again.
+1. Simulate enough packets to cover every possible path through the rules. A rule that never matches is unreachable.
+2. Disable the terminal rules (ACCEPT, RETURN, REDIRECT and so on) that might be blockers, and simulate again.
 
 A disabled rule still matches but lets the packet continue. If a packet now gets to the unreachable rule, the first
-disabled rule on its path is a blocker: it shadows that rule.
+disabled rule on its path is a blocker. A path is a list of hops, with one hop for each rule that matched.
 """
 
 from __future__ import annotations
@@ -23,6 +21,7 @@ from meshnet.rules.ruleset import RuleSet
 from meshnet.simulate.compare import Exploration, Side, egress_interfaces
 from meshnet.simulate.hosts import permissive_host
 from meshnet.simulate.merge import merge_similar_rules, split_mergeable_match
+from meshnet.simulate.region import ConntrackState
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -56,9 +55,9 @@ class RulePosition(NamedTuple):
 class UnreachableRule:
     """A rule that never matches a packet.
 
-    ``shadowed_by`` lists the rules that catch its packets first, in rule order. If it is empty, either nothing jumps to
-    the rule's chain (``in_unused_chain``) or no packet in that chain satisfies its matches. ``undecided_reason``
-    explains why the result is uncertain, and is "" if it is certain.
+    ``shadowed_by``: the earlier rules that catch its packets, if any, in rule order.
+    ``in_unused_chain``: true if nothing jumps to the rule's chain.
+    ``undecided_reason``: why the rule might be reachable after all, or "" if it certainly isn't.
     """
 
     position: RulePosition
@@ -70,8 +69,8 @@ class UnreachableRule:
 def find_unreachable_rules(rule_set: RuleSet, hosts: Iterable[Host]) -> tuple[UnreachableRule, ...]:
     """Return the rules that are unreachable on all of the hosts, in rule order.
 
-    If every jump to a chain is unreachable, only the jumps are reported. The hosts' sysctls are ignored, so that the
-    result depends only on the rules. Raises RulesError if the rules are invalid.
+    If every jump to a chain is unreachable, the jumps are reported but the chain's rules are not. The hosts' sysctls
+    are ignored. Raises RulesError if the rules are invalid.
     """
     search = _Search(rule_set, [permissive_host(host) for host in hosts])
     return tuple(sorted(search.run(), key=search.sort_key))
@@ -80,8 +79,8 @@ def find_unreachable_rules(rule_set: RuleSet, hosts: Iterable[Host]) -> tuple[Un
 class _Search:
     """A search for unreachable rules.
 
-    For speed, it works on a copy of the rule set in which long runs of similar rules are merged. Positions refer to
-    that copy until they are converted for the result.
+    For speed, it works on a copy of the rule set in which each long run (consecutive rules that differ only in a CIDR
+    or port) is merged into one rule. Positions refer to that copy until they are converted for the result.
     """
 
     def __init__(self, rule_set: RuleSet, hosts: list[Host]) -> None:
@@ -109,7 +108,7 @@ class _Search:
             if not unmatched:
                 return
         jumps_by_chain = self._jumps_by_chain()
-        unexplained: list[RulePosition] = []
+        possibly_shadowed: list[RulePosition] = []
         for position, rule in self._rules.items():
             if position not in unmatched:
                 continue
@@ -120,14 +119,14 @@ class _Search:
             if jumps is None and not is_base_chain:
                 if position.number == 1:  # report an unused chain only once
                     yield self._unused_chain_result(position)
-            elif reason := _simulation_limit(rule):
+            elif reason := _unsupported_reason(rule):
                 yield UnreachableRule(self._original_position(position), undecided_reason=reason)
             else:
-                unexplained.append(position)
-        yield from self._explain(unexplained)
+                possibly_shadowed.append(position)
+        yield from self._results_with_blockers(possibly_shadowed)
 
     def _unused_chain_result(self, position: RulePosition) -> UnreachableRule:
-        """Return the result for the first rule of a chain that has no known jumps to it."""
+        """Report a chain that nothing appears to jump to. ``position`` is the chain's first rule."""
         original = self._original_position(position)
         if any(_may_jump_to(rule.target, position.chain) for rule in self._rules.values()):
             return UnreachableRule(original, undecided_reason="a rule with an unknown target may jump to its chain")
@@ -141,10 +140,10 @@ class _Search:
                 jumps.setdefault((position.table, rule.target.chain), set()).add(position)
         return jumps
 
-    def _explain(self, unreachable: list[RulePosition]) -> Iterator[UnreachableRule]:
+    def _results_with_blockers(self, unreachable: list[RulePosition]) -> Iterator[UnreachableRule]:
         """Find the blockers of each unreachable rule and yield the results.
 
-        Each rule's own chain is searched first, because that takes only one simulation pass per chain.
+        Look in each rule's own chain first, because one simulation covers all the unreachable rules in a chain.
         """
         blockers: dict[RulePosition, set[RulePosition]] = {}
         for chain_key in dict.fromkeys(position.chain_key for position in unreachable):
@@ -156,7 +155,10 @@ class _Search:
             yield self._build_result(position, blockers.get(position, set()))
 
     def _build_result(self, position: RulePosition, blockers: set[RulePosition]) -> UnreachableRule:
-        """Return the result for an unreachable rule. It is undecided if an unknown target could be the cause."""
+        """Return the result for an unreachable rule.
+
+        The result is marked as undecided if it depends on a target that meshnet doesn't know.
+        """
         reason = ""
         if any(isinstance(self._rules[blocker].target, UnknownTarget) for blocker in blockers):
             reason = "an earlier rule has an unknown target"
@@ -166,18 +168,24 @@ class _Search:
         return UnreachableRule(self._original_position(position), shadowed_by, undecided_reason=reason)
 
     def _terminal_rules(self, table: str, chain: str) -> set[RulePosition]:
-        """Return the rules that can end this chain early, including final verdicts in the chains it jumps to."""
+        """Return the rules that can keep a packet from reaching the end of a chain.
+
+        These are the chain's own terminal rules, plus rules such as ACCEPT or DROP in the chains that it jumps to.
+        """
         terminal: set[RulePosition] = set()
         for position, rule in self._rules.items():
             if position.chain_key == (table, chain):
                 if _is_terminal(rule.target):
                     terminal.add(position)
                 if isinstance(rule.target, Jump):
-                    terminal |= self._final_verdict_rules(table, rule.target.chain, set())
+                    terminal |= self._final_verdict_rules(table, rule.target.chain, visited=set())
         return terminal
 
     def _final_verdict_rules(self, table: str, chain: str, visited: set[str]) -> set[RulePosition]:
-        """Return the terminal rules other than RETURN in a chain and, recursively, in the chains it jumps to."""
+        """Return the rules with a final verdict, such as ACCEPT or DROP but not RETURN.
+
+        Search ``chain`` and, recursively, the chains that it jumps to.
+        """
         if chain in visited:
             return set()
         visited.add(chain)
@@ -194,8 +202,8 @@ class _Search:
         """Return every rule that could keep packets from reaching ``position``. These are:
 
         - terminal rules in its chain, or in a chain that leads to it
-        - final verdicts anywhere under the same base chain
-        - rules under other base chains that drop or rewrite packets
+        - rules with a final verdict, such as ACCEPT, that are reached from the same base chain
+        - rules anywhere else that drop or rewrite packets
         """
         jumps_by_chain = self._jumps_by_chain()
         ancestors, pending = {position.chain}, [position.chain]
@@ -221,21 +229,21 @@ class _Search:
     def _find_blockers(
         self, unreachable: list[RulePosition], candidates: set[RulePosition]
     ) -> dict[RulePosition, set[RulePosition]]:
-        """Disable the candidate rules, and map each unreachable rule that now matches to its blockers."""
+        """Simulate with the ``candidates`` disabled, and return the blockers of each rule that becomes reachable."""
         if not candidates:
             return {}
         blockers: dict[RulePosition, set[RulePosition]] = {}
         for hops in self._all_paths(_disable_rules(self._merged, candidates)):
             for index, (hook, table, chain, number, *_) in enumerate(hops):
                 position = RulePosition(table, chain, number)
-                if position in unreachable and (
-                    blocker := self._first_blocker(hops[:index], hook, position, candidates)
-                ):
+                if position not in unreachable:
+                    continue
+                if blocker := self._first_blocker(hops[:index], hook, position, candidates):
                     blockers.setdefault(position, set()).add(blocker)
         return blockers
 
     def _all_paths(self, rules: RuleSet) -> Iterator[Hops]:
-        """Yield the path of one packet of every kind, for each host, direction and outgoing interface."""
+        """Yield every path that a packet can take through the rules, on any of the hosts."""
         directions: tuple[Direction, ...] = ("in", "out")
         for host in self._hosts:
             side = Side(rules, host)
@@ -246,20 +254,22 @@ class _Search:
     def _first_blocker(
         self, earlier_hops: Hops, hook: str, position: RulePosition, disabled: set[RulePosition]
     ) -> RulePosition | None:
-        """Return the rule that would normally have stopped this packet before it reached ``position`` at ``hook``."""
+        """Return the first disabled rule in ``earlier_hops`` that would have kept the packet from ``position``.
+
+        If that rule is in a subchain of the unreachable rule's chain, return the jump to the subchain instead.
+        """
         for index, (earlier_hook, table, chain, number, *_) in enumerate(earlier_hops):
             candidate = RulePosition(table, chain, number)
             if candidate not in disabled or candidate == position:
                 continue
             if self._can_block(candidate, position, same_hook=earlier_hook == hook):
-                # If the packet jumped out of the shadowed rule's chain, report the jump: that is the rule to move.
                 return _last_match_in_chain(earlier_hops[: index + 1], hook, position.chain_key) or candidate
         return None
 
     def _can_block(self, candidate: RulePosition, position: RulePosition, *, same_hook: bool) -> bool:
         """Return whether the terminal rule ``candidate`` can keep a packet from reaching ``position``.
 
-        ACCEPT and RETURN only end the current base chain, so they cannot block rules under a later one.
+        DROP, for example, blocks all later rules. ACCEPT and RETURN only block rules reached from the same base chain.
         """
         if self._rules[candidate].target.affects_later_tables:
             return True
@@ -267,7 +277,8 @@ class _Search:
 
     def _original_position(self, position: RulePosition) -> RulePosition:
         """Convert a position in the merged rule set to a position in the original."""
-        return self._original_positions[self._rules[position].line - 1]
+        sequence_number = self._rules[position].line  # set by _number_rules, starting at 1
+        return self._original_positions[sequence_number - 1]
 
     def _find_shadowed_in_runs(self) -> Iterator[UnreachableRule]:
         """Yield each rule whose CIDR or port range is covered by an earlier rule in the same merged run.
@@ -275,7 +286,7 @@ class _Search:
         Simulation cannot find these, because it sees the whole run as one rule.
         """
         run_starts = {rule.line for rule in self._rules.values()}
-        run: list[tuple[RulePosition, tuple[int, int], object]] = []
+        run: list[tuple[RulePosition, tuple[int, int], object]] = []  # (position, range, key) of the run's rules so far
         for line, position in enumerate(self._original_positions, 1):
             table = self._original.table(position.table)
             chain = table.chain(position.chain) if table is not None else None
@@ -283,9 +294,9 @@ class _Search:
             if line in run_starts:
                 run = []
             (first, last), key = _range_and_key(chain.rules[position.number - 1])
-            for earlier, (low, high), earlier_key in run:
-                if earlier_key == key and low <= first and last <= high:
-                    yield UnreachableRule(position, (earlier,))
+            for earlier, (earlier_first, earlier_last), earlier_key in run:
+                if earlier_key == key and earlier_first <= first and last <= earlier_last:
+                    yield UnreachableRule(position, shadowed_by=(earlier,))
                     break
             run.append((position, (first, last), key))
 
@@ -316,20 +327,20 @@ def _find_base_chains(rule_set: RuleSet) -> dict[tuple[str, str], set[str]]:
 
 
 def _range_and_key(rule: Rule) -> tuple[tuple[int, int], object]:
-    """Return a rule's address or port range, and a key that is equal for rules that differ only in that range.
+    """Return a rule's (first, last) address or port range, and a key made from its other matches.
 
     If the rule doesn't have exactly one range, return a dummy range and use the whole rule as the key.
     """
-    other_matches, varying = split_mergeable_match(rule)
-    if varying is None or len(varying.spans) != 1:
+    other_matches, range_match = split_mergeable_match(rule)
+    if range_match is None or len(range_match.spans) != 1:
         return (0, 0), rule
-    return varying.spans[0], (other_matches, type(varying), varying.side)
+    return range_match.spans[0], (other_matches, type(range_match), range_match.side)
 
 
 def _number_rules(rule_set: RuleSet) -> tuple[RuleSet, list[RulePosition]]:
-    """Return a copy of the rule set with ``line`` numbered consecutively from 1, and the position of each line.
+    """Return a copy of the rule set with the rules numbered 1, 2, 3 and so on, and their positions in that order.
 
-    Line numbers survive merging, so they can be used to find a merged rule's original position.
+    The number is stored in ``Rule.line``, which survives merging. It links a merged rule to its original position.
     """
     positions: list[RulePosition] = []
     tables = []
@@ -346,7 +357,7 @@ def _number_rules(rule_set: RuleSet) -> tuple[RuleSet, list[RulePosition]]:
 
 
 def _may_jump_to(target: Target, chain: str) -> bool:
-    """Return whether the target is unknown to meshnet (an nftables verdict map, for example) and mentions the chain."""
+    """Return whether a target that meshnet cannot parse, such as an nftables verdict map, mentions the chain."""
     return isinstance(target, UnknownTarget) and chain in target.tokens
 
 
@@ -381,7 +392,7 @@ def _disable_rules(rule_set: RuleSet, positions: set[RulePosition]) -> RuleSet:
 
 
 class _PathExploration(Exploration):
-    """Explores all packets for a single rule set, instead of comparing two."""
+    """Finds every path through one rule set, by reusing the search that normally compares two."""
 
     def __init__(self, side: Side, direction: Direction, egress_interface: str) -> None:
         super().__init__(side, side, direction, egress_interface)
@@ -390,26 +401,25 @@ class _PathExploration(Exploration):
         """Return the rules unchanged, because the caller has already merged them."""
         return rules
 
-    def states(self, matched_states: set[str]) -> list[tuple[str, bool, str]]:
-        """Return the usual (state, is reply, NAT type) tuples, plus a mid-stream NEW segment and a RELATED reply.
-
-        "mid-stream" is not a NAT type. It only sets the tuple apart from that of a SYN, so that an ACK is sent.
-        """
-        return [*super().states(matched_states), ("NEW", False, "mid-stream"), ("RELATED", True, "")]
+    def states(self, states_in_rules: set[str]) -> list[ConntrackState]:
+        """Return the conntrack states to test, with two rare ones added: NEW without a SYN, and a RELATED reply."""
+        # A plain NEW state is simulated as a SYN. With a dummy nat_type, it is simulated as an ACK.
+        new_without_syn = ConntrackState("NEW", nat_type="dummy")
+        return [*super().states(states_in_rules), new_without_syn, ConntrackState("RELATED", is_reply=True)]
 
     def paths(self) -> Iterator[Hops]:
-        """Yield the path of one packet of every kind."""
+        """Yield every path that a packet can take through the rules."""
         for sample in self.samples():
-            yield self.walk(sample).packet.hops
+            yield self.simulate_left(sample).packet.hops
 
 
-def _simulation_limit(rule: Rule) -> str:
+def _unsupported_reason(rule: Rule) -> str:
     """Return why the simulator can never generate a packet that matches the rule, or "" if it can."""
     for match in rule.matches:
         if feature := match.unsimulated_feature():
             return f"meshnet doesn't simulate {feature}"
-        if isinstance(match, TcpFlags) and not any(
-            (flags & match.mask == match.expected) != match.negated for flags in (SYN, ACK)
-        ):
-            return "meshnet only simulates the TCP flags SYN and ACK"
+        if isinstance(match, TcpFlags):
+            can_match = any((flags & match.mask == match.expected) != match.negated for flags in (SYN, ACK))
+            if not can_match:
+                return "meshnet only simulates the TCP flags SYN and ACK"
     return ""

@@ -18,9 +18,7 @@ if TYPE_CHECKING:
     from meshnet.model.host import Address, Host, Link
 
 MULTICAST = {4: Cidr(4, 0xE0000000, 4), 6: Cidr(6, 0xFF << 120, 8)}
-LOCAL_MULTICAST_PREFIX = 0xE00000
-"""The first three bytes of 224.0.0.0/24, the link-local multicast range (RFC 5771)."""
-
+LINK_LOCAL_MULTICAST = Cidr(4, 0xE0000000, 24)  # 224.0.0.0/24
 ALL_HOSTS = {4: 0xE0000001, 6: 0xFF02 << 112 | 1}
 LINK_LOCAL6 = Cidr(6, 0xFE80 << 112, 10)
 LIMITED_BROADCAST = 0xFFFFFFFF
@@ -33,7 +31,7 @@ class RouteResult:
     """The result of a route lookup.
 
     ``kind`` is the route type, such as local, unicast or blackhole. ``source`` is the preferred source address.
-    ``selected_by`` describes the policy rule that chose the route, if that is worth showing.
+    ``selected_by`` describes the policy rule that chose the route, such as "fwmark 0x539". It is often empty.
     """
 
     kind: str
@@ -43,7 +41,9 @@ class RouteResult:
     selected_by: str = ""
 
     def __str__(self) -> str:
-        details = f"table {_table_name(self.table)}{f', {self.selected_by}' if self.selected_by else ''}"
+        details = f"table {_table_name(self.table)}"
+        if self.selected_by:
+            details += f", {self.selected_by}"
         if self.kind == "local":
             return f"routed to this host ({details})"
         return f"{self.kind} route via {self.link} ({details})"
@@ -57,7 +57,9 @@ class _Table:
     """A routing table with longest prefix matching. If two routes have the same CIDR, the first one added wins."""
 
     def __init__(self) -> None:
+        # prefix length -> network address -> route
         self._by_prefix: dict[int, dict[int, RouteResult]] = {}
+        # (number of host bits, routes by network address), with the longest prefix first
         self._longest_first: list[tuple[int, dict[int, RouteResult]]] = []
 
     def add(self, cidr: Cidr, route: RouteResult) -> None:
@@ -70,7 +72,8 @@ class _Table:
     def find(self, address: int) -> RouteResult | None:
         """Return the most specific route to an address, or None."""
         for host_bits, networks in self._longest_first:
-            route = networks.get(address >> host_bits << host_bits)
+            network_address = address >> host_bits << host_bits
+            route = networks.get(network_address)
             if route is not None:
                 return route
         return None
@@ -89,12 +92,12 @@ class Routing:
                 self._table(implicit_route.table).add(cidr, implicit_route)
         for route in host.routes:
             if route.cidr.family == family:
-                result = RouteResult(route.kind, route.link, route.table, route.source, "")
+                result = RouteResult(route.kind, route.link, route.table, route.source)
                 self._table(route.table).add(route.cidr, result)
         default_rules = [
-            RoutingRule(family, 0, LOCAL_TABLE),
-            RoutingRule(family, 32766, MAIN_TABLE),
-            RoutingRule(family, 32767, DEFAULT_TABLE),
+            RoutingRule(family, priority=0, table=LOCAL_TABLE),
+            RoutingRule(family, priority=32766, table=MAIN_TABLE),
+            RoutingRule(family, priority=32767, table=DEFAULT_TABLE),
         ]
         custom_rules = [rule for rule in host.policy_rules if rule.family == family]
         self._policy_rules = sorted([*default_rules, *custom_rules], key=lambda rule: rule.priority)
@@ -125,7 +128,7 @@ class Routing:
             if not self._rule_matches(rule, destination, source, mark, in_link, out_link, uid):
                 continue
             if rule.kind:  # a rule such as "unreachable" or "blackhole", which has no table
-                return RouteResult(rule.kind, "", 0, None, f"rule {rule.priority}")
+                return RouteResult(rule.kind, link="", table=0, selected_by=f"rule {rule.priority}")
             table = self._tables.get(rule.table)
             route = table.find(destination) if table is not None else None
             if route is None or route.kind == "throw" or (out_link and route.link != out_link):
@@ -169,8 +172,8 @@ class Routing:
     def has_address_type6(self, address: int, types: tuple[str, ...], link: str) -> bool:
         """Evaluate ``-m addrtype`` for an IPv6 address (match_type6 in xt_addrtype.c).
 
-        Unlike in IPv4, each of MULTICAST, UNICAST and UNSPEC must hold if it is listed. The other types are decided by
-        a route lookup.
+        In IPv4, any one of ``types`` is enough. In IPv6, MULTICAST, UNICAST and UNSPEC are each a separate requirement.
+        LOCAL, ANYCAST and UNREACHABLE are checked with a route lookup.
         """
         multicast = MULTICAST[6].contains(6, address)
         if ("MULTICAST" in types and not multicast) or ("UNICAST" in types and (multicast or address == 0)):
@@ -181,7 +184,7 @@ class Routing:
             return True
         if link and "LOCAL" in types and self.address_type(address, link) == "LOCAL":
             return True
-        route = self.find(address, 0, 0, "lo", link)
+        route = self.find(address, source=0, mark=0, in_link="lo", out_link=link)
         if route is None or route.kind == "unreachable":
             return "UNREACHABLE" in types
         return not link and route.kind == "local" and "LOCAL" in types
@@ -201,7 +204,7 @@ class Routing:
         The route's preferred source wins, so a connection to 127.0.0.11 comes from 127.0.0.1. See
         ip_route_output_key_hash_rcu and ipv6_dev_get_saddr in the kernel.
         """
-        route = self.find(destination, 0, mark, "lo", uid=uid)
+        route = self.find(destination, source=0, mark=mark, in_link="lo", uid=uid)
         if route is None:
             return None
         if route.source is not None:
@@ -212,8 +215,8 @@ class Routing:
         """Return the best source address for reaching ``destination`` via an interface, or None if there is none.
 
         IPv4 prefers an address in the destination's subnet (inet_select_addr). IPv6 prefers the same scope, then the
-        longest common prefix (ipv6_dev_get_saddr). Scope must come first, or fe80:: would be chosen to reach fd00::.
-        For ``lo`` and interfaces without an address, another interface's address is used.
+        longest common prefix (ipv6_dev_get_saddr). If the interface is ``lo`` or has no address, the addresses of the
+        other interfaces are used.
         """
         if self.family == 6 and self.is_local(destination):
             return destination
@@ -221,13 +224,13 @@ class Routing:
         all_addresses = [address for name in self.links for address in self._source_candidates(name)]
         if self.family == 6:
             is_link_local = LINK_LOCAL6.contains(6, destination)
-            ranked = sorted(
-                on_interface or all_addresses,
-                key=lambda candidate: (
-                    LINK_LOCAL6.contains(6, candidate.number) != is_link_local,
-                    (candidate.number ^ destination).bit_length(),
-                ),
-            )
+
+            def distance(candidate: Address) -> tuple[bool, int]:
+                scope_differs = LINK_LOCAL6.contains(6, candidate.number) != is_link_local
+                bits_after_common_prefix = (candidate.number ^ destination).bit_length()
+                return scope_differs, bits_after_common_prefix
+
+            ranked = sorted(on_interface or all_addresses, key=distance)
         else:
             same_subnet = [
                 candidate
@@ -238,7 +241,7 @@ class Routing:
         return ranked[0].number if ranked else None
 
     def _source_candidates(self, link: str) -> list[Address]:
-        """Return the addresses of an interface in this family. Addresses on ``lo`` are never used as a source."""
+        """Return an interface's addresses in this family, or an empty list for ``lo``."""
         interface = self.links.get(link)
         if interface is None or link == "lo":
             return []
@@ -249,10 +252,10 @@ class Routing:
 
         A host without an address, such as a DHCP client, may send from 0.0.0.0 to broadcast or link-local multicast.
         """
-        is_bootstrap = source == 0 and (destination == LIMITED_BROADCAST or destination >> 8 == LOCAL_MULTICAST_PREFIX)
+        is_bootstrap = source == 0 and allows_zero_source(destination)
         if not is_bootstrap and self.address_type(source) in ("MULTICAST", "BROADCAST"):
             return "martian source: a multicast, broadcast or zero address"
-        return "" if destination else "martian destination: 0.0.0.0"
+        return "martian destination: 0.0.0.0" if destination == 0 else ""
 
     def multicast_route(self, destination: int, link: str, assume_joined: bool) -> RouteResult | None:
         """Return the route for an incoming multicast or broadcast packet, or None for any other destination.
@@ -269,7 +272,9 @@ class Routing:
 
     def reverse_path_error(self, source: int, destination: int, mark: int, link: Link) -> str:
         """Return why an incoming IPv4 packet fails the reverse path check (fib_validate_source), or ""."""
-        route = self.find(source, destination, mark if link.src_valid_mark else 0, "lo")
+        lookup_mark = mark if link.src_valid_mark else 0
+        # Look up the route that a reply would take.
+        route = self.find(destination=source, source=destination, mark=lookup_mark, in_link="lo")
         if route is None or route.kind == "unreachable":
             return f"no route back to the source, and rp_filter={link.rp_filter}" if link.rp_filter else ""
         if route.kind != "unicast" and not (route.kind == "local" and link.accept_local):
@@ -301,6 +306,11 @@ def _implicit_routes(link: Link, family: Family) -> Iterator[tuple[Cidr, RouteRe
             yield Cidr(4, network.last, 32), RouteResult("broadcast", link.name, LOCAL_TABLE, address.number)
     if family == 6 and link.name != "lo" and any(address.family == 6 for address in link.addresses):
         yield MULTICAST[6], RouteResult("multicast", link.name, LOCAL_TABLE)
+
+
+def allows_zero_source(destination: int) -> bool:
+    """Return whether IPv4 packets to this address may come from 0.0.0.0, as DHCP broadcasts do."""
+    return destination == LIMITED_BROADCAST or LINK_LOCAL_MULTICAST.contains(4, destination)
 
 
 def is_loopback(family: Family, address: int) -> bool:

@@ -9,6 +9,9 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.host import Host
 
+UNNAMED = ""
+"""The name of a socket whose process is unknown."""
+
 
 class Sockets:
     """The listening and connected sockets of a namespace.
@@ -18,7 +21,9 @@ class Sockets:
     """
 
     def __init__(self, host: Host) -> None:
+        # Keyed by (protocol, port).
         self._listening: dict[tuple[int, int], list[Sock]] = {}
+        # Keyed by (protocol, address, port, peer, peer_port).
         self._connected: dict[tuple[int, int, int, int, int], Sock] = {}
         self._assume_listeners = host.assume_listeners
         for listener in host.listeners:
@@ -67,7 +72,7 @@ class Sockets:
     def find_receiver(
         self, family: Family, protocol: int, peer: int, peer_port: int, address: int, port: int
     ) -> Sock | None:
-        """Return the socket that a packet is delivered to, which may be an assumed listener, or None."""
+        """Return the socket that a packet is delivered to, or None. Unlike ``find``, include assumed listeners."""
         sock = self.find(family, protocol, peer, peer_port, address, port)
         return sock or self.assumed_listener(family, protocol, port)
 
@@ -83,11 +88,12 @@ class Sockets:
         if sock is None:
             sock = self.find_listener(family, protocol, proxy_address, proxy_port)
         if sock is None and self._assume_listeners:
-            sock = Sock("", family, protocol, None, proxy_port, transparent=True)
+            sock = Sock(UNNAMED, family, protocol, address=None, port=proxy_port, transparent=True)
         return sock
 
     def assumed_listener(self, family: Family, protocol: int, port: int) -> Sock | None:
         """Return a placeholder listener for the port, or None if the host's real listeners are known."""
         if not self._assume_listeners:
             return None
-        return Sock("application" if protocol == TCP else "", family, protocol, None, port)
+        name = "application" if protocol == TCP else UNNAMED
+        return Sock(name, family, protocol, address=None, port=port)

@@ -1,8 +1,9 @@
 """Divide the values of each packet field into equivalence classes.
 
-Two values are in the same class if no rule distinguishes them, so only one representative per class needs to be
-simulated. A dimension is the list of representatives for one field, with the most typical first. A set of classes is
-stored as a bit mask over that list.
+Two values are in the same class if no rule distinguishes them. For example, if the rules only mention port 22, there
+are two classes of ports: 22 and all the others. Only one representative of each class needs to be simulated.
+
+A Dimension lists the representatives of one field. A set of classes is stored as a bit mask over that list.
 """
 
 from __future__ import annotations
@@ -37,20 +38,20 @@ ARBITRARY_MARKS = (0x40, 0x5A5A5A5A)
 
 
 class Dimension:
-    """The equivalence classes of one field. ``masks`` optionally pre-fills the cache of ``matching_classes``."""
+    """The equivalence classes of one field. ``values`` has one representative per class, most typical first."""
 
-    def __init__(self, name: str, values: list[Any], masks: dict[object, int] | None = None) -> None:
+    def __init__(self, name: str, values: list[Any], mask_cache: dict[object, int] | None = None) -> None:
         self.name = name
         self.values = values
         self.all_classes = (1 << len(values)) - 1
-        self._masks: dict[object, int] = masks if masks is not None else {}
+        self._mask_cache: dict[object, int] = mask_cache if mask_cache is not None else {}
 
-    def matching_classes(self, key: object, predicate: Callable[[Any], bool]) -> int:
-        """Return the bit mask of the classes that satisfy ``predicate``. The result is cached under ``key``."""
-        mask = self._masks.get(key)
+    def matching_classes(self, cache_key: object, predicate: Callable[[Any], bool]) -> int:
+        """Return the bit mask of the classes that satisfy ``predicate``."""
+        mask = self._mask_cache.get(cache_key)
         if mask is None:
             mask = sum(1 << index for index, value in enumerate(self.values) if predicate(value))
-            self._masks[key] = mask
+            self._mask_cache[cache_key] = mask
         return mask
 
 
@@ -59,34 +60,34 @@ STATEFUL_MATCHES = frozenset(("connbytes", "connlimit", "hashlimit", "limit", "q
 
 
 def opaque_match_name(tokens: Sequence[str], counts: dict[str, int]) -> str:
-    """Return the dimension name for a match that the simulator cannot evaluate.
+    """Return a name for a match that the simulator cannot evaluate, such as "-m limit --limit 5/sec (2)".
 
-    Identical matches share a name, except for stateful ones such as ``limit``, which get a sequence number. ``counts``
-    tracks those numbers and is updated in place.
+    Two copies of a stateful match can give different results, so each copy is numbered. ``counts`` holds the number of
+    copies so far, and is updated in place.
     """
     name = " ".join(tokens)
-    if STATEFUL_MATCHES.isdisjoint(tokens[:2]):
+    if STATEFUL_MATCHES.isdisjoint(tokens[:2]):  # "-m limit ..." in iptables, "limit ..." in nftables
         return name
     counts[name] = counts.get(name, 0) + 1
     return f"{name} ({counts[name]})"
 
 
 class MatchedValues:
-    """Collects, for each packet field, the values that the rules or the host's routing test for.
+    """Collects the addresses, ports, marks and other values that the rules and routes mention.
 
-    It implements the ``rules.match.World`` protocol, so each match reports its values when it builds its test. The
-    tests themselves are never run.
+    To collect them, it passes itself to each match's ``build_test`` in place of the simulated namespace. The match then
+    calls ``field_test`` with its values. No packets are simulated, so the methods for that are not implemented.
     """
 
     def __init__(self, rule_sets: Iterable[RuleSet], host: Host, family: Family) -> None:
         self.family = family
         self.sets = {ipset.name: ipset for ipset in host.sets}
-        self.by_field: dict[str, dict[Values, None]] = {}
+        self.by_field: dict[str, dict[Values, None]] = {}  # the inner dicts are ordered sets
         self.opaque_matches: list[str] = []
         self.uses_tproxy = False
-        self._counts: dict[str, int] = {}
+        self._stateful_match_counts: dict[str, int] = {}
         for rules in rule_sets:
-            self._counts.clear()
+            self._stateful_match_counts.clear()
             for rule in rules.rules():
                 for match in rule.matches:
                     match.build_test(self)
@@ -98,7 +99,7 @@ class MatchedValues:
             self.field_test("destination", Spans((span,)))
 
     def field_test(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> PacketTest:
-        """Record that a rule tests ``field`` for ``values``. ICMP types are stored under the port field."""
+        """Record that a rule compares ``field`` with ``values``. ICMP types are stored under the port field."""
         del negated, absent
         self.by_field.setdefault("port" if field == "icmp" else field, {})[values] = None
         if field == "icmp":
@@ -109,7 +110,7 @@ class MatchedValues:
     def opaque_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
         """Record a match that the simulator cannot evaluate."""
         del negated, test
-        if (name := opaque_match_name(tokens, self._counts)) not in self.opaque_matches:
+        if (name := opaque_match_name(tokens, self._stateful_match_counts)) not in self.opaque_matches:
             self.opaque_matches.append(name)
         return _placeholder_test
 
@@ -126,18 +127,21 @@ class MatchedValues:
         raise NotImplementedError
 
     def spans(self, field: str) -> list[Spans]:
-        """Return the numeric ranges that ``field`` is tested for."""
+        """Return the numeric ranges that the rules mention for ``field``."""
         return [values for values in self.by_field.get(field, ()) if isinstance(values, Spans)]
 
     def interfaces(self, field: str) -> list[str]:
-        """Return the interface names that ``field`` is tested for. A wildcard such as eth+ gives two examples."""
+        """Return the interface names that the rules mention for ``field``, which is "in_link" or "out_link".
+
+        A wildcard is replaced by two example names: eth+ becomes eth0 and eth9.
+        """
         names = [name for values in self.by_field.get(field, ()) if isinstance(values, Names) for name in values.names]
         expanded = ([f"{name[:-1]}0", f"{name[:-1]}9"] if name.endswith("+") else [name] for name in names)
         return list(dict.fromkeys(name for examples in expanded for name in examples))
 
     def protocols(self) -> set[int]:
         """Return the IP protocol numbers that the rules test for."""
-        return {first for values in self.spans("protocol") for first, _ in values.spans}
+        return {protocol for values in self.spans("protocol") for protocol, _ in values.spans}
 
     def states(self) -> set[str]:
         """Return the conntrack states that the rules test for."""
@@ -145,51 +149,57 @@ class MatchedValues:
 
     def dimension(self, field: str, preferred: Iterable[int], maximum: int) -> Dimension:
         """Return the dimension of a numeric field, using the ``preferred`` values as representatives where possible."""
-        matched_spans = self.spans(field)
-        values, masks = equivalence_classes([item.spans for item in matched_spans], preferred, maximum)
-        return Dimension(field, values, dict(zip(matched_spans, masks, strict=True)))
+        range_sets = self.spans(field)
+        representatives, masks = equivalence_classes([ranges.spans for ranges in range_sets], preferred, maximum)
+        return Dimension(field, representatives, mask_cache=dict(zip(range_sets, masks, strict=True)))
 
     def addresses(self, field: str, preferred: Iterable[int]) -> Dimension:
-        return self.dimension(field, preferred, (1 << ADDRESS_BITS[self.family]) - 1)
+        return self.dimension(field, preferred, maximum=(1 << ADDRESS_BITS[self.family]) - 1)
 
     def ports(self, field: str, preferred: Iterable[int]) -> Dimension:
-        return self.dimension(field, preferred, 65535)
+        return self.dimension(field, preferred, maximum=65535)
 
     def ids(self, field: str) -> list[int]:
-        """Return the uids or gids to test: an ordinary id first, then the boundary values of each matched range."""
+        """Return the uids or gids to simulate: a typical id such as 1000, then the boundaries of the rules' ranges."""
         spans = [span for values in self.spans(field) for span in values.spans if span != (0, MAX_OWNER_ID)]
         boundaries = sorted(
             {boundary for span in spans for boundary in _boundary_values(*span) if 0 <= boundary <= MAX_OWNER_ID}
         )
-        ordinary_id = next(number for number in range(1000, 100_000) if number not in boundaries)
-        return [ordinary_id, *boundaries]
+        typical_id = next(number for number in range(1000, 100_000) if number not in boundaries)
+        return [typical_id, *boundaries]
 
     def marks(self) -> list[int]:
-        """Return one representative for each class of marks, starting with 0.
+        """Return one representative for each class of marks, starting with 0."""
+        all_values = [*self.by_field.get("mark", ()), *self.by_field.get("connmark", ())]
+        mark_values = [values for values in all_values if isinstance(values, Bits)]
+        rule_marks = {(mark, values.mask) for values in mark_values for mark in values.numbers}
+        masks = {FULL_MASK, *(values.mask for values in mark_values)}
+        comparisons = _initial_mark_comparisons(rule_marks, masks)
+        candidates = sorted({mark for mark, _ in comparisons | rule_marks})
+        with_other_bits_set = [mark | (~mask & FULL_MASK) for mask in sorted(masks) for mark in candidates]
+        # Two marks are in the same class if every comparison gives the same result for both.
+        representatives: dict[tuple[bool, ...], int] = {}
+        for mark in (0, *candidates, *with_other_bits_set, *ARBITRARY_MARKS):
+            results = tuple(mark & mask == expected for expected, mask in comparisons)
+            representatives.setdefault(results, mark)
+        return list(representatives.values())
 
-        Earlier rules may overwrite, copy or flip (``--xor-mark``) some bits before a mark is tested. Each comparison is
-        therefore also applied to each group of bits that the masks select, with and without the flips.
-        """
-        mark_values = [
-            item for field in ("mark", "connmark") for item in self.by_field.get(field, ()) if isinstance(item, Bits)
-        ]
-        value_mask_pairs = {(number, item.mask) for item in mark_values for number in item.numbers}
-        flips = {0, *(number & ~mask & FULL_MASK for number, mask in value_mask_pairs)}
-        masks = {FULL_MASK, *(item.mask for item in mark_values)}
-        masks_and_inverses = {selected for mask in masks for selected in (mask, ~mask & FULL_MASK)} | {FULL_MASK}
-        bit_groups = {group & other for group in masks_and_inverses for other in masks_and_inverses}
-        comparisons = {
-            (mask & group, (number ^ flip) & mask & group)
-            for number, mask in value_mask_pairs
-            for flip in flips
-            for group in bit_groups
-        }
-        numbers = sorted({number for _, number in comparisons} | {number for number, _ in value_mask_pairs})
-        with_other_bits_set = [number | ~mask & FULL_MASK for mask in sorted(masks) for number in numbers]
-        mark_by_results: dict[tuple[bool, ...], int] = {}
-        for mark in (0, *numbers, *with_other_bits_set, *ARBITRARY_MARKS):
-            mark_by_results.setdefault(tuple(mark & mask == number for mask, number in comparisons), mark)
-        return list(mark_by_results.values())
+
+def _initial_mark_comparisons(rule_marks: set[tuple[int, int]], masks: set[int]) -> set[tuple[int, int]]:
+    """Convert the rules' (mark, mask) pairs into comparisons with the mark that a packet has before any rule runs.
+
+    Suppose one rule overwrites the low byte and a later rule tests for 0x1234. In effect, that tests the initial mark
+    for 0x1200/0xffffff00. Rules can also flip bits with ``--xor-mark``.
+    """
+    flipped_bits = {0, *(mark & ~mask & FULL_MASK for mark, mask in rule_marks)}
+    masks_and_inverses = masks | {~mask & FULL_MASK for mask in masks}
+    surviving_bits = {first & second for first in masks_and_inverses for second in masks_and_inverses}
+    return {
+        ((mark ^ flipped) & mask & surviving, mask & surviving)
+        for mark, mask in rule_marks
+        for flipped in flipped_bits
+        for surviving in surviving_bits
+    }
 
 
 def _placeholder_test(_: Packet) -> bool:
@@ -205,9 +215,9 @@ def _special_ranges(host: Host, family: Family) -> Iterator[tuple[int, int]]:
     for link in host.links:
         for address in link.addresses:
             if address.family == family:
-                network = address.number & ~(all_ones >> address.prefix)
+                host_mask = all_ones >> address.prefix
                 yield address.number, address.number
-                yield network, network | (all_ones >> address.prefix)
+                yield address.number & ~host_mask, address.number | host_mask  # its subnet
     for route in host.routes:
         if route.cidr.family == family:
             yield route.cidr.network, route.cidr.last
@@ -233,8 +243,8 @@ def equivalence_classes(
     Returns (representatives, masks). There is one representative per class, taken from ``preferred`` where possible.
     ``masks[i]`` is the bit mask of the classes inside ``range_sets[i]``.
     """
-    # A number's membership has bit i set if range_sets[i] contains it. It changes only at range boundaries,
-    # so one sweep over the boundaries finds every class.
+    # A number's "membership" is a bit mask in which bit i is set if range_sets[i] contains the number.
+    # toggles[n] holds the bits that change between n - 1 and n, which only happens at the boundary of a range.
     toggles: dict[int, int] = {0: 0}
     candidates: set[int] = set()
     for index, ranges in enumerate(range_sets):
@@ -247,9 +257,11 @@ def equivalence_classes(
     for point in points:
         membership ^= toggles[point]
         memberships.append(membership)
+    # Keep the first number found for each distinct membership.
     representatives: dict[int, int] = {}
     for number in (*preferred, *sorted(number for number in candidates if 0 <= number <= maximum)):
         representatives.setdefault(memberships[bisect_right(points, number) - 1], number)
+    # Transpose "the range sets of each class" into "the classes of each range set".
     masks = [0] * len(range_sets)
     for index, membership in enumerate(representatives):
         while membership:

@@ -6,7 +6,7 @@ The steps follow the kernel's order exactly (ip_input.c, ip_output.c, route.c, n
   destination causes the packet to be rerouted.
 - A packet sent to ``lo`` comes back in with its mark, connection and route intact. It skips the route lookup, source
   validation and the nat chains.
-- A packet from 127.0.0.0/8 can leave via another interface only with ``route_localnet``. Every lookup checks this.
+- A packet from 127.0.0.0/8 is confined to ``lo`` unless ``route_localnet`` is set.
 """
 
 from __future__ import annotations
@@ -39,8 +39,10 @@ BLOCKING_ROUTE_TYPES = frozenset(("blackhole", "unreachable", "prohibit"))
 class PacketResult:
     """The outcome of simulating a packet.
 
-    ``packet`` is in its final state, ``reason`` completes the sentence "the packet ...", and ``sock`` is the socket
-    that received it, if any.
+    ``packet``: the packet in its final state.
+    ``end``: how its path ended, such as "delivered" or "dropped".
+    ``reason``: a phrase for the user, such as "leaves via eth0".
+    ``sock``: the socket that received the packet, if any.
     """
 
     __slots__ = ("end", "packet", "reason", "sock")
@@ -105,7 +107,9 @@ class Pod:
         """Return the flow's packet and its sending socket. The socket is None for an inbound flow."""
         protocol = PROTOCOL_NUMBERS.get(flow.transport) or ICMP[flow.family]
         has_ports = flow.transport != "icmp"
-        flags = 0 if protocol != TCP else SYN if flow.state == NEW else ACK
+        flags = 0
+        if protocol == TCP:
+            flags = SYN if flow.state == NEW else ACK
         source_port = flow.source_port if has_ports else 0
         packet = Packet(flow.family, protocol, flow.source, source_port, flow.destination, flow.port, flags, flow.mark)
         if flow.state != NEW:
@@ -115,11 +119,11 @@ class Pod:
                 self._add_established_socket(flow, protocol)
             return packet, None
         return packet, Sock(
-            "",
-            flow.family,
-            protocol,
-            flow.source,
-            source_port,
+            name="",
+            family=flow.family,
+            protocol=protocol,
+            address=flow.source,
+            port=source_port,
             peer=flow.destination,
             peer_port=flow.port,
             transparent=flow.transparent,
@@ -157,7 +161,7 @@ class Pod:
 
     def _route_out(self, packet: Packet, sock: Sock, routing: Routing) -> str:
         """Route an outgoing packet (ip_route_output_key). Return "" on success, or the reason why routing failed."""
-        route = routing.find(packet.destination, packet.source, packet.mark, "lo", uid=sock.uid)
+        route = routing.find(packet.destination, packet.source, packet.mark, in_link="lo", uid=sock.uid)
         if route is None or route.kind in BLOCKING_ROUTE_TYPES:
             packet.note(f"no route (mark {packet.mark:#x})")
             return (
@@ -167,19 +171,19 @@ class Pod:
             )
         link = "lo" if route.kind == "local" else route.link
         if packet.family == 4 and link != "lo" and routing.is_loopback(packet.source):
-            settings = routing.links.get(link)
-            if settings is None or not settings.route_localnet:
+            interface = routing.links.get(link)
+            if interface is None or not interface.route_localnet:
                 packet.note(f"{route}: loopback source not allowed, {link} has route_localnet=0")
                 return f"packets from 127.0.0.0/8 cannot leave via {link} because route_localnet is 0"
         packet.route = route
-        packet.out_link = packet.out_link or link
+        packet.out_link = packet.out_link or link  # after rerouting, OUTPUT rules still see the first interface
         packet.note(str(route))
         return ""
 
     def _run_hook(self, packet: Packet, rules: CompiledRules | None) -> PacketResult | None:
-        """Run the packet's current hook: its chains, with conntrack and NAT in between.
+        """Run the chains of the packet's current hook, along with conntrack and NAT.
 
-        Conntrack lookup and destination NAT happen only in PREROUTING and OUTPUT.
+        The order is: "untracked" chains (raw), conntrack, "tracked" chains (mangle), NAT, "translated" chains.
         """
         runs_conntrack = packet.hook in ("OUTPUT", "PREROUTING")
         if runs_conntrack:
@@ -191,24 +195,24 @@ class Pod:
         if stopped := self._run_stage(packet, rules, "tracked"):
             return stopped
         if rules.has_nat:
-            destination = packet.destination
+            old_destination = packet.destination
             if stopped := self.translate(packet, rules):
                 return stopped
-            if packet.destination != destination:
+            if packet.destination != old_destination:
                 if packet.sender is None:
-                    packet.route = None
+                    packet.route = None  # an incoming packet is routed after this hook
                 elif error := self._reroute(packet, packet.sender, self._routing[packet.family]):
                     return _dropped(packet, f"rerouting failed after its destination changed: {error}")
         return self._run_stage(packet, rules, "translated")
 
     def _run_stage(self, packet: Packet, rules: CompiledRules, stage: Stage) -> PacketResult | None:
-        """Run the base chains of one stage of the current hook, until one of them stops the packet."""
+        """Run the current hook's base chains for one stage, such as before conntrack or after NAT."""
         for chain in rules.chains_at(stage, packet.hook):
-            mark = packet.mark
+            old_mark = packet.mark
             verdict = chain.run_with_policy(packet)
             if verdict not in (None, ACCEPTED):
                 return _stopped_by_rule(packet, verdict)
-            if chain.reroutes and packet.mark != mark and packet.sender is not None:
+            if chain.reroutes and packet.mark != old_mark and packet.sender is not None:
                 error = self._reroute(packet, packet.sender, self._routing[packet.family])
                 if error:
                     return _dropped(packet, f"rerouting failed after its mark changed: {error}")
@@ -244,7 +248,10 @@ class Pod:
 
     def receive(self, packet: Packet, link: str) -> PacketResult:
         """Simulate receiving a packet on the interface ``link``, which may be ``lo``."""
-        packet.hook, packet.in_link, packet.out_link, packet.sender = "PREROUTING", link, "", None
+        packet.hook = "PREROUTING"
+        packet.in_link = link
+        packet.out_link = ""
+        packet.sender = None
         routing = self._routing[packet.family]
         is_loopback = routing.is_loopback
         # IPv6 makes these two checks before PREROUTING (ip6_input.c).
@@ -269,21 +276,21 @@ class Pod:
 
         Only IPv4 validates the source address.
         """
-        settings = routing.links.get(link)
-        if settings is None:
+        interface = routing.links.get(link)
+        if interface is None:
             return f"the namespace has no interface {link}"
         if packet.family == 4:
-            localnet = settings.route_localnet or link == "lo"
+            allows_loopback = interface.route_localnet or link == "lo"
             if martian := routing.martian_reason(packet.source, packet.destination):
                 return martian
-            if not localnet and routing.is_loopback(packet.destination):
+            if not allows_loopback and routing.is_loopback(packet.destination):
                 return f"martian destination: 127.0.0.0/8 is not allowed on {link} because route_localnet is 0"
-            if not localnet and routing.is_loopback(packet.source):
+            if not allows_loopback and routing.is_loopback(packet.source):
                 return f"martian source: 127.0.0.0/8 is not allowed on {link} because route_localnet is 0"
         if packet.family == 6 and link != "lo" and routing.is_loopback(packet.destination):
             packet.note("no route")  # the route to ::1 applies only on lo (route.c, rt6_need_strict)
             return f"there is no route to ::1 from {link}"
-        route = routing.multicast_route(packet.destination, link, self.host.assume_listeners)
+        route = routing.multicast_route(packet.destination, link, assume_joined=self.host.assume_listeners)
         if route is not None and route.kind == "unreachable":
             return "the pod hasn't joined this multicast group"
         route = route or routing.find(packet.destination, packet.source, packet.mark, link)
@@ -294,7 +301,7 @@ class Pod:
         if route.kind == "unicast" and not routing.forwarding_families:
             return "the destination isn't local and IP forwarding is disabled"
         if packet.family == 4 and packet.source:
-            error = routing.reverse_path_error(packet.source, packet.destination, packet.mark, settings)
+            error = routing.reverse_path_error(packet.source, packet.destination, packet.mark, interface)
             if error:
                 return error
         packet.route = route
@@ -312,16 +319,16 @@ class Pod:
         """Deliver the packet to the socket that TPROXY assigned, or else to the socket for its destination."""
         sock = packet.tproxy_socket
         port = packet.port
-        if sock is not None:
-            port = port if sock.peer is not None else sock.port
-        else:
+        if sock is None:
             lookup_key = (packet.family, packet.protocol, packet.source, packet.source_port, packet.destination, port)
             sock = self.sockets.find_receiver(*lookup_key)
+        elif sock.peer is None:  # TPROXY chose a listener, which can be on any port
+            port = sock.port
         if packet.protocol == ICMP[packet.family]:
             return PacketResult(packet, "delivered", "reaches the pod", sock)
         if sock is None:
             return PacketResult(packet, "delivered", f"reaches port {port}, where nothing is listening")
-        # An application is assumed to listen on every port, even the proxy's, so naming it would be misleading.
+        # "application" is only the default name for an unknown listener, which could be the proxy, so don't show it.
         receiver = "" if sock.name in ("", "application") else f" ({sock.name})"
         return PacketResult(packet, "delivered", f"reaches port {port}{receiver}", sock)
 
@@ -344,7 +351,7 @@ class Pod:
         packet, sock = result.packet, result.sock
         port = packet.port
         if result.end == "delivered" and packet.tproxy_socket is not None and packet.tproxy_socket.peer is None:
-            port = packet.tproxy_socket.port
+            port = packet.tproxy_socket.port  # TPROXY doesn't rewrite the packet, so report the listener's port
         disposition = self._disposition(result, port)
         return Trace(
             packet.family,
@@ -363,7 +370,10 @@ class Pod:
         )
 
     def _disposition(self, result: PacketResult, port: int) -> Disposition:
-        """Classify a result as direct, intercepted, dropped and so on. ``port`` is the port that the packet reached."""
+        """Classify a result for the user, for example as "direct", "inbound-proxy" or "dropped".
+
+        ``port`` is the port that the packet reached. ``packet.captured`` means that a rule redirected it.
+        """
         match result.end:
             case "undecided":
                 return "undecided"
@@ -386,7 +396,7 @@ def _unsent(packet: Packet, reason: str) -> PacketResult:
 
 
 def _stopped_by_rule(packet: Packet, verdict: str | None) -> PacketResult:
-    """Return the result for a packet that was stopped by its last hop, which is a rule or a chain policy."""
+    """Return the result for a packet that a rule or chain policy has just stopped."""
     _, table, chain, number, _, description, _ = packet.hops[-1]
     location = f"rule {number} of {table} {chain}" if number else f"the policy of {table} {chain}"
     if verdict == DROPPED:

@@ -2,17 +2,17 @@
 
 The simulated packet is a sample that represents a region, which is a set of packets. ``tracker.split`` narrows the
 region to the packets that give the same test result as the sample. ``tracker.pin`` narrows one field to exactly the
-sample's value. This lets ``compare`` simulate only one packet for each group that behaves the same.
+sample's value. The packets that are split off get their own sample later.
 """
 
 from __future__ import annotations
 
 from meshnet.rules.packet import ICMP, PROTOCOLS_WITH_PORTS, TCP, Sock
-from meshnet.simulate.routing import LIMITED_BROADCAST, LOCAL_MULTICAST_PREFIX, Routing
-from meshnet.simulate.sockets import Sockets
+from meshnet.simulate.region import FIRST_PACKET_STATE, is_new
+from meshnet.simulate.routing import Routing, allows_zero_source
+from meshnet.simulate.sockets import UNNAMED, Sockets
 from meshnet.simulate.space import NO_SOCKET, TRANSPARENT_SOCKET, opaque_match_name
 from meshnet.simulate.walk import Pod
-from meshnet.simulate.watch import FIRST_PACKET_STATE, is_new
 from meshnet.simulate.world import World, conntrack_state
 
 TYPE_CHECKING = False
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from meshnet.rules.ruleset import RuleSet
     from meshnet.simulate.chains import CompiledRules
     from meshnet.simulate.conntrack import Connections
+    from meshnet.simulate.region import RegionTracker
     from meshnet.simulate.routing import RouteResult
     from meshnet.simulate.walk import PacketResult
-    from meshnet.simulate.watch import RegionTracker
 
 
 class WatchedRouting(Routing):
@@ -40,74 +40,80 @@ class WatchedRouting(Routing):
     def __init__(self, host: Host, family: Family, tracker: RegionTracker) -> None:
         super().__init__(host, family)
         self._tracker = tracker
-        marks = [lookup.mark for lookup in host.policy_rules if lookup.family == family]
-        self._rule_marks = [mark for mark in marks if mark is not None]
-        self._last_mark_results: tuple[bool, ...] = ()
+        policy_rules = [rule for rule in host.policy_rules if rule.family == family]
+        self._fwmarks = [rule.mark for rule in policy_rules if rule.mark is not None]
 
-    def _matches_same_rules(self, mark: int) -> bool:
-        """Return whether ``mark`` matches the same policy rules as the mark in the most recent lookup."""
-        return tuple(rule_mark.matches(mark) for rule_mark in self._rule_marks) == self._last_mark_results
+    def _fwmark_results(self, mark: int) -> tuple[bool, ...]:
+        """Return whether ``mark`` matches, for each policy rule that has an fwmark selector."""
+        return tuple(fwmark.matches(mark) for fwmark in self._fwmarks)
 
-    def _split_on_address(self, address: int, key: object, lookup: Callable[[int], Any]) -> None:
+    def _split_on_address(self, address: int, cache_key: object, lookup: Callable[[int], Any]) -> None:
         """Split the region by the result of ``lookup``, if ``address`` is the sample's source or destination.
 
-        Any other address was written by NAT and is the same for the whole region. ``key`` identifies the lookup for
-        caching.
+        Any other address was written by NAT, so it is the same for the whole region and needs no split.
         """
         for field in ("source", "destination"):
             if self._tracker.sample.get(field) == address:
                 result = lookup(address)
-                self._tracker.split(field, (key, result), _has_result(lookup, result))
+                self._tracker.split(field, (cache_key, result), _has_result(lookup, result))
 
     def find(
         self, destination: int, source: int, mark: int, in_link: str, out_link: str = "", uid: int = 0
     ) -> RouteResult | None:
-        find = super().find
-        if self._rule_marks:
-            self._last_mark_results = tuple(rule_mark.matches(mark) for rule_mark in self._rule_marks)
-            self._tracker.split_on_mark(mark, ("route", self._last_mark_results), self._matches_same_rules)
-        key = ("route", mark, in_link, out_link)
-        self._split_on_address(destination, key, lambda value: find(value, 0, mark, in_link, out_link))
-        return find(destination, source, mark, in_link, out_link, uid)
+        """Return the route for a packet, and split off the marks and destinations that would be routed differently."""
+        find_route = super().find
+        if self._fwmarks:
+            results = self._fwmark_results(mark)
+            self._tracker.split_on_mark(
+                mark, cache_key=("route", results), predicate=_has_result(self._fwmark_results, results)
+            )
+        self._split_on_address(
+            destination,
+            cache_key=("route", mark, in_link, out_link),
+            lookup=lambda address: find_route(address, source=0, mark=mark, in_link=in_link, out_link=out_link),
+        )
+        return find_route(destination, source, mark, in_link, out_link, uid)
 
     def address_type(self, address: int, link: str = "") -> str:
         address_type = super().address_type
-        self._split_on_address(address, ("kind", link), lambda value: address_type(value, link))
+        self._split_on_address(address, cache_key=("type", link), lookup=lambda other: address_type(other, link))
         return address_type(address, link)
 
     def martian_reason(self, source: int, destination: int) -> str:
+        """Return why the addresses are invalid, or "". Split the region on the source, then on the destination."""
         check = super().martian_reason
-        # The cache keys contain only the properties that affect the result, because a node has thousands of addresses.
-        allows_zero_source = destination == LIMITED_BROADCAST or destination >> 8 == LOCAL_MULTICAST_PREFIX
-        source_type = super().address_type(source)
-        self._split_on_address(
-            source, ("martian source", destination == 0, allows_zero_source), lambda value: check(value, destination)
-        )
-        self._split_on_address(
-            destination, ("martian destination", source == 0, source_type), lambda value: check(source, value)
-        )
+        # The result for one address depends on the other. To keep the cache small, each key holds only the relevant
+        # properties of that other address.
+        source_key = ("martian source", destination == 0, allows_zero_source(destination))
+        destination_key = ("martian destination", source == 0, super().address_type(source))
+        self._split_on_address(source, source_key, lambda address: check(address, destination))
+        self._split_on_address(destination, destination_key, lambda address: check(source, address))
         return check(source, destination)
 
     def multicast_route(self, destination: int, link: str, assume_joined: bool) -> RouteResult | None:
         multicast_route = super().multicast_route
         self._split_on_address(
-            destination, "multicast route", lambda value: multicast_route(value, link, assume_joined)
+            destination, cache_key="multicast route", lookup=lambda group: multicast_route(group, link, assume_joined)
         )
         return multicast_route(destination, link, assume_joined)
 
     def is_multicast(self, address: int) -> bool:
         is_multicast = super().is_multicast
-        self._split_on_address(address, "multicast", is_multicast)
+        self._split_on_address(address, cache_key="multicast", lookup=is_multicast)
         return is_multicast(address)
 
     def is_loopback(self, address: int) -> bool:
         is_loopback = super().is_loopback
-        self._split_on_address(address, "loopback", is_loopback)
+        self._split_on_address(address, cache_key="loopback", lookup=is_loopback)
         return is_loopback(address)
 
 
 class WatchedSockets(Sockets):
-    """Socket lookup whose results are dictated by the sample's "socket" and "listener" fields."""
+    """Socket lookup that takes its results from the sample.
+
+    The sample's "socket" field is the type of socket that the packet belongs to, if any. Its "listener" field is true
+    if a process listens on the TPROXY port.
+    """
 
     def __init__(self, host: Host, tracker: RegionTracker) -> None:
         super().__init__(host)
@@ -119,7 +125,7 @@ class WatchedSockets(Sockets):
         if kind == NO_SOCKET:
             return None
         transparent = kind == TRANSPARENT_SOCKET
-        return Sock("", family, protocol, address, port, peer=peer, peer_port=peer_port, transparent=transparent)
+        return Sock(UNNAMED, family, protocol, address, port, peer=peer, peer_port=peer_port, transparent=transparent)
 
     def find_receiver(
         self, family: Family, protocol: int, peer: int, peer_port: int, address: int, port: int
@@ -136,11 +142,13 @@ class WatchedSockets(Sockets):
         self._tracker.pin("listener")
         _, proxy_port = proxy
         has_listener = self._tracker.sample.get("listener", True)
-        return Sock("", family, protocol, None, proxy_port, transparent=True) if has_listener else None
+        return (
+            Sock(UNNAMED, family, protocol, address=None, port=proxy_port, transparent=True) if has_listener else None
+        )
 
 
 class WatchedWorld(World):
-    """A World that splits the region on every match that a rule evaluates."""
+    """The rules' view of the namespace, extended to split the region whenever a rule tests the packet."""
 
     def __init__(
         self,
@@ -151,22 +159,23 @@ class WatchedWorld(World):
         connections: Connections,
         tracker: RegionTracker,
     ) -> None:
-        self._counts: dict[str, int] = {}
+        self._stateful_match_counts: dict[str, int] = {}
         super().__init__(host, family, routing, sockets, connections)
         self._tracker = tracker
 
     def can_use_index(self, packet: Packet) -> bool:
-        """Return whether a chain may use its destination index to skip rules.
+        """Return whether a chain may skip the rules for other destination addresses.
 
-        Skipped rules cannot split the region. That is only safe if the region has a single destination class, or if NAT
-        has already replaced the destination.
+        A skipped rule gets no chance to split the region, so all packets in the region must have the same destination.
         """
-        classes = self._tracker.region.get("destination", 0)
-        return classes.bit_count() <= 1 or packet.destination != self._tracker.sample.get("destination")
+        has_one_destination = self._tracker.region.get("destination", 0).bit_count() <= 1
+        was_translated = packet.destination != self._tracker.sample.get("destination")
+        return has_one_destination or was_translated
 
     def field_test(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> PacketTest:
         """Return the usual field test, wrapped so that it also splits the region."""
-        test, split = super().field_test(field, values, negated, absent), self._field_splitter(field, values)
+        test = super().field_test(field, values, negated, absent)
+        split = self._field_splitter(field, values)
 
         def wrapper(packet: Packet) -> Any:
             split(packet)
@@ -176,35 +185,37 @@ class WatchedWorld(World):
 
     def _field_splitter(self, field: Field, values: Values) -> Callable[[Packet], object]:
         """Return a function that splits the region when a packet's ``field`` is tested for ``values``."""
-        tracker, matches = self._tracker, values.build_test()
+        tracker, predicate = self._tracker, values.build_test()
         match field:
             case "protocol":
-                return lambda _: tracker.split("protocol", values, matches)
+                return lambda _: tracker.split("protocol", values, predicate)
             case "mark":
-                return lambda packet: tracker.split_on_mark(packet.mark, values, matches)
+                return lambda packet: tracker.split_on_mark(packet.mark, values, predicate)
             case "connmark":
                 return lambda _: tracker.split_on_connection_mark()
             case "groups":
                 return lambda packet: tracker.pin("groups") if packet.sender is not None else None
             case "uid" | "gid":
-                return lambda packet: tracker.split(field, values, matches) if packet.sender is not None else None
+                return lambda packet: tracker.split(field, values, predicate) if packet.sender is not None else None
             case "state":
-                return self._state_splitter(values, matches)
-            case "flags":
+                return self._state_splitter(values, predicate)
+            case "flags":  # the TCP flags follow from the state: the first packet is a SYN, and all others are ACKs
                 return self._only_for_protocols(
-                    (TCP,), lambda _: tracker.split("state", "first", lambda state: state == FIRST_PACKET_STATE)
+                    (TCP,), lambda _: tracker.split("state", "first packet", lambda state: state == FIRST_PACKET_STATE)
                 )
-            case "icmp":
-                return self._only_for_protocols((ICMP[self.family],), lambda _: tracker.split("port", values, matches))
+            case "icmp":  # the ICMP type is stored in the port field
+                return self._only_for_protocols(
+                    (ICMP[self.family],), lambda _: tracker.split("port", values, predicate)
+                )
             case "port" | "source_port":
                 return self._only_for_protocols(
-                    PROTOCOLS_WITH_PORTS, self._unmodified_field_splitter(field, values, matches)
+                    PROTOCOLS_WITH_PORTS, self._unmodified_field_splitter(field, values, predicate)
                 )
             case _:
-                return self._unmodified_field_splitter(field, values, matches)
+                return self._unmodified_field_splitter(field, values, predicate)
 
     def _unmodified_field_splitter(
-        self, field: str, values: Values, matches: Callable[[Any], bool]
+        self, field: str, values: Values, predicate: Callable[[Any], bool]
     ) -> Callable[[Packet], object]:
         """Return a function that splits the region on ``field``, unless the field has been rewritten.
 
@@ -212,59 +223,64 @@ class WatchedWorld(World):
         """
         tracker = self._tracker
         return lambda packet: (
-            tracker.split(field, values, matches) if getattr(packet, field) == tracker.sample.get(field) else None
+            tracker.split(field, values, predicate) if getattr(packet, field) == tracker.sample.get(field) else None
         )
 
     def _only_for_protocols(
-        self, numbers: Iterable[int], split: Callable[[Packet], object]
+        self, protocol_numbers: Iterable[int], split_field: Callable[[Packet], object]
     ) -> Callable[[Packet], object]:
-        """Wrap ``split`` so that it splits on the protocol first, and runs only for the given protocol numbers."""
-        tracker, protocols = self._tracker, frozenset(numbers)
+        """Return a function that splits the region by protocol, then calls ``split_field`` for the listed protocols."""
+        tracker, protocols = self._tracker, frozenset(protocol_numbers)
 
         def wrapper(packet: Packet) -> None:
-            tracker.split("protocol", protocols, protocols.__contains__)
+            tracker.split("protocol", cache_key=protocols, predicate=protocols.__contains__)
             if packet.protocol in protocols:
-                split(packet)
+                split_field(packet)
 
         return wrapper
 
-    def _state_splitter(self, values: Values, matches: Callable[[Any], bool]) -> Callable[[Packet], object]:
+    def _state_splitter(self, values: Values, predicate: Callable[[Any], bool]) -> Callable[[Packet], object]:
         """Return a function that splits the region for a conntrack state match."""
         tracker = self._tracker
         nat_states = {"DNAT", "SNAT"} & getattr(values, "states", frozenset())
 
         def split(packet: Packet) -> None:
-            if nat_states:
+            if nat_states:  # a rule can change the NAT status, so try each state separately
                 tracker.pin("state")
                 return
             state, is_reply, _ = conntrack_state(packet)
-            sample_state, sample_is_reply, _ = tracker.sample["state"]
-            # The sample's state is irrelevant if conntrack hasn't run yet or a rule such as NOTRACK overrode it.
-            if (state, is_reply) == (sample_state, sample_is_reply):
-                tracker.split("state", values, matches)
+            sample_state = tracker.sample["state"]
+            # Before conntrack runs, or after NOTRACK, all packets have the same state and there is nothing to split.
+            if state == sample_state.name and is_reply == sample_state.is_reply:
+                tracker.split("state", values, predicate)
 
         return split
 
     def opaque_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
-        """Return a test for a match that cannot be simulated, taking its result from the sample.
+        """Return the packet test for a match that cannot be simulated, such as ``-m limit``.
 
-        Both results are explored, and both rule sets get the same result for the same packet.
+        The sample has a boolean field for each such match, so the match is tried once as true and once as false.
         """
         del test
-        tracker, name = self._tracker, opaque_match_name(tokens, self._counts)
+        tracker, field = self._tracker, opaque_match_name(tokens, self._stateful_match_counts)
 
         def test_from_sample(_: Packet) -> bool:
-            tracker.pin(name)
-            return bool(tracker.sample[name]) != negated
+            tracker.pin(field)
+            return bool(tracker.sample[field]) != negated
 
         return test_from_sample
 
     def translate(self, packet: Packet, target: Translate) -> tuple[str, str]:
-        """Apply a NAT target. For a port range, split the region first, because NAT keeps ports that are in range."""
-        ports = target.ports
-        if ports is not None and ports[0] != ports[1] and packet.port == self._tracker.sample["port"]:
-            first, last = ports
-            self._tracker.split("port", ("range", first, last), lambda port: first <= port <= last)
+        """Apply a NAT target.
+
+        If the target has a port range, ports inside it stay unchanged while others are rewritten. Split the region
+        between those two cases.
+        """
+        if target.ports is not None and packet.port == self._tracker.sample["port"]:
+            first, last = target.ports
+            if first != last:
+                cache_key = ("range", first, last)
+                self._tracker.split("port", cache_key, lambda port: first <= port <= last)
         return super().translate(packet, target)
 
 
@@ -285,10 +301,10 @@ class WatchedPod(Pod):
         return WatchedWorld(host, family, routing, self.sockets, self.connections, self._tracker)
 
     def translate(self, packet: Packet, rules: CompiledRules) -> PacketResult | None:
-        self._tracker.split("state", "nat", is_new)
+        self._tracker.split("state", cache_key="new", predicate=is_new)  # only NEW samples go through the nat chains
         return super().translate(packet, rules)
 
 
 def _has_result(lookup: Callable[[int], Any], expected: Any) -> Callable[[int], bool]:
-    """Return a predicate that tests whether ``lookup`` returns ``expected`` for an address."""
-    return lambda address: bool(lookup(address) == expected)
+    """Return a predicate that tests whether ``lookup`` returns ``expected`` for a value."""
+    return lambda value: bool(lookup(value) == expected)

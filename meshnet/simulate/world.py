@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 
 
 class Unsure:
-    """The result of a match that cannot be simulated. It is truthy, so the rule's action runs and can handle it."""
+    """The result of a match that cannot be simulated.
+
+    It is truthy, so the rule's action still runs and can report the packet as undecided.
+    """
 
 
 UNSURE = Unsure()
@@ -35,7 +38,10 @@ REQUIRED_FIELDS = frozenset(("protocol", "source", "destination", "in_link", "ou
 
 
 def conntrack_state(packet: Packet) -> tuple[str, bool, str]:
-    """Return the packet's (conntrack state, is reply, NAT type). The NAT type is "", "DNAT", "SNAT" or "DNATSNAT"."""
+    """Return the packet's (conntrack state, is_reply, NAT type).
+
+    The NAT type is "DNAT", "SNAT", "DNATSNAT" if both apply, or "" if neither does.
+    """
     connection, nat_type = packet.connection, ""
     if connection is not None:
         nat_type = "DNAT" if connection.destination_translated else ""
@@ -75,35 +81,36 @@ class World:
         self.sets = {match.name: match for match in host.sets}
 
     def can_use_index(self, packet: Packet) -> bool:
-        """Return whether a chain may use its destination index to skip rules. Subclasses can restrict this."""
+        """Return whether a chain may look up its rules by destination address instead of testing them all."""
         del packet
         return True
 
     def field_test(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> PacketTest:
         """Return a function that tests whether a packet's ``field`` is in ``values``.
 
-        ``absent`` is the result for packets that don't have the field.
+        If a packet has no such field (ICMP has no ports, for example), the function returns the value of ``absent``.
         """
-        matches = values.build_test()
+        in_values = values.build_test()
         if field in REQUIRED_FIELDS:
             get_field = attrgetter(field)
-            return (
-                (lambda packet: not matches(get_field(packet)))
-                if negated
-                else (lambda packet: matches(get_field(packet)))
-            )
+            if negated:
+                return lambda packet: not in_values(get_field(packet))
+            return lambda packet: in_values(get_field(packet))
         get_optional_field = OPTIONAL_FIELD_GETTERS[field]
-        if field == "groups":
-            return lambda packet: any(map(matches, get_optional_field(packet) or ())) != negated
+        if field == "groups":  # a process can have several supplementary groups, and one match is enough
+            return lambda packet: any(map(in_values, get_optional_field(packet) or ())) != negated
 
         def test(packet: Packet) -> bool:
             field_value = get_optional_field(packet)
-            return absent if field_value is None else matches(field_value) != negated
+            return absent if field_value is None else in_values(field_value) != negated
 
         return test
 
     def opaque_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
-        """Return the test for a match that isn't a field comparison. Without ``test``, the result is always UNSURE."""
+        """Return the packet test for a match that doesn't compare a packet field, such as ``-m limit``.
+
+        If the match supplies its own ``test``, use that. Otherwise every packet gets the result UNSURE.
+        """
         del tokens, negated
         return test or (lambda _: UNSURE)
 
@@ -125,18 +132,23 @@ class World:
 
     def translate(self, packet: Packet, target: Translate) -> tuple[str, str]:
         """Apply a NAT target and return (verdict, description for the trace)."""
-        problem = nat.translate(packet, target, self.routing, self.connections)
-        if problem == "drop":
-            return DROPPED, "DROP: the interface has no address"
-        if problem:
-            return UNDECIDED, f"undecided: {problem}"
+        error = nat.translate(packet, target, self.routing, self.connections)
+        if error == nat.NO_INTERFACE_ADDRESS:
+            return DROPPED, f"DROP: {error}"
+        if error:
+            return UNDECIDED, f"undecided: {error}"
         if target.kind != "REDIRECT":
             return ACCEPTED, target.kind
-        *_, port = nat.invert_tuple(packet.connection.reply) if packet.connection else packet.five_tuple()
-        return ACCEPTED, f"REDIRECT to port {port}"
+        translated_tuple = nat.invert_tuple(packet.connection.reply) if packet.connection else packet.five_tuple()
+        *_, destination_port = translated_tuple
+        return ACCEPTED, f"REDIRECT to port {destination_port}"
 
     def socket_for_tproxy(self, packet: Packet, address: int, port: int) -> Sock | None:
-        """Return the socket that TPROXY selects, or None. Address 0 means the incoming interface's primary address."""
+        """Return the socket that TPROXY selects, or None.
+
+        ``address`` and ``port`` are the target's ``--on-ip`` and ``--on-port``. Address 0 stands for the primary
+        address of the incoming interface.
+        """
         if not address:
             link = self.routing.links.get(packet.in_link)
             primary = link.primary_address(packet.family) if link is not None else None
@@ -148,7 +160,7 @@ class World:
 def compile_matches(matches: Iterable[Match], world: World) -> PacketTest | None:
     """Combine a rule's matches into one test, or return None if the rule matches every packet.
 
-    Matches that may be undecided run last, so they only matter if all the others succeed.
+    Matches that the simulator may be unable to evaluate run last, so they only matter if all the others succeed.
     """
     tests = [
         test
@@ -161,7 +173,7 @@ def compile_matches(matches: Iterable[Match], world: World) -> PacketTest | None
 def _all_of(tests: list[PacketTest]) -> PacketTest | None:
     """Combine tests with ``and``, or return None if there are none.
 
-    Unlike ``all()``, this passes on an UNSURE result from the last test. Short lists are unrolled for speed.
+    ``all()`` would be slower, and would turn the last test's result into True if it is the truthy value UNSURE.
     """
     match tests:
         case []:

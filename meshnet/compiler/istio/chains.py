@@ -41,11 +41,11 @@ def inbound_table(spec: Spec) -> TableName:
 
 
 def redirects_dns(spec: Spec) -> bool:
-    """Return whether DNS is captured. Like istio-iptables, "resolvers" mode captures nothing if the list is empty."""
+    """Return whether DNS queries are redirected. As in istio-iptables, an empty resolver list turns this off."""
     return spec.dns.capture == "all" or (spec.dns.capture == "resolvers" and bool(spec.dns.resolvers))
 
 
 def intercepts_loopback(spec: Spec) -> bool:
-    """Return whether any entry of ``outbound.cidrs`` starts in the IPv4 or IPv6 loopback range."""
+    """Return whether any entry of ``outbound.cidrs`` has a loopback network address, such as 127.1.0.0/16."""
     cidrs = spec.outbound.cidrs
     return cidrs != "*" and any(LOOPBACK[cidr.family].contains(cidr.family, cidr.network) for cidr in cidrs)

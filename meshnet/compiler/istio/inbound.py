@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from meshnet.compiler.draft import MATCH_ALL
 from meshnet.compiler.istio.chains import DROP, IN_REDIRECT, INBOUND, REDIRECT, inbound_table, single_port
 from meshnet.rules.extensions.nat import redirect_to
 from meshnet.rules.extensions.ports import destination_ports
@@ -21,7 +22,7 @@ def drop_invalid(draft: Draft) -> None:
 
         matches: list[Match] = [in_state("INVALID")]
         draft.add_to_hook("mangle", "PREROUTING", "in.invalid", matches, Jump(DROP), "dropInvalid")
-        draft.add(("mangle", DROP), "in.invalid.drop", (), Drop(), "dropInvalid")
+        draft.add(("mangle", DROP), "in.invalid.drop", MATCH_ALL, Drop(), "dropInvalid")
 
 
 def add_redirect_chains(draft: Draft) -> None:
@@ -51,11 +52,11 @@ def intercept(draft: Draft) -> None:
     _send_to_listener(draft, [TCP], "inbound.ports")
 
 
-def _send_to_listener(draft: Draft, matches: list[Match], origin: str) -> None:
+def _send_to_listener(draft: Draft, matches: list[Match], spec_field: str) -> None:
     """Send matching packets to the inbound listener, using REDIRECT or TPROXY."""
     if inbound_table(draft.spec) == "nat":
-        draft.add(("nat", INBOUND), "in.capture", matches, Jump(IN_REDIRECT), origin)
+        draft.add(("nat", INBOUND), "in.capture", matches, Jump(IN_REDIRECT), spec_field)
         return
     from meshnet.compiler.istio import tproxy
 
-    tproxy.intercept(draft, matches, origin)
+    tproxy.intercept(draft, matches, spec_field)

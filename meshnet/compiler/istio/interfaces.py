@@ -22,35 +22,35 @@ def exclude(draft: Draft) -> None:
     if not names:
         return
     tables: tuple[TableName, ...] = ("nat", "mangle") if draft.spec.inbound.mode == "tproxy" else ("nat",)
-    suffix, origin = interface_rule_labels(names, "interfaces.exclude")
+    suffix, spec_field = interface_rule_labels(names, "interfaces.exclude")
     for table in tables:
-        draft.add_to_hook(table, "PREROUTING", f"in.interface.{suffix}", [Interface("in", names)], Return(), origin)
-        draft.add_to_hook(table, "OUTPUT", f"out.interface.{suffix}", [Interface("out", names)], Return(), origin)
+        draft.add_to_hook(table, "PREROUTING", f"in.interface.{suffix}", [Interface("in", names)], Return(), spec_field)
+        draft.add_to_hook(table, "OUTPUT", f"out.interface.{suffix}", [Interface("out", names)], Return(), spec_field)
 
 
 def intercept_guests(draft: Draft) -> None:
     """Treat traffic from guest interfaces as outbound traffic.
 
-    istio-iptables inserts each of these rules at the top of the chain. They are added in reverse here to give the same
-    order, with the redirects before the RETURN rules.
+    istio-iptables inserts each of these rules at the top of the chain, which reverses their order. To match that, the
+    interfaces and CIDRs are reversed here.
     """
     names = draft.spec.interfaces.guest
     if not names:
         return
-    suffix, origin = interface_rule_labels(names, "interfaces.guest")
+    suffix, spec_field = interface_rule_labels(names, "interfaces.guest")
     from_guest = Interface("in", names[::-1])
     outbound = draft.spec.outbound
     destinations: list[tuple[Family | None, list[Match]]] = []
     if outbound.mode == "none":
         pass
     elif outbound.cidrs == "*":
-        destinations = [(None, [])]
+        destinations = [(None, [])]  # any family, any address
     else:
         cidrs = [cidr for cidr in outbound.cidrs if cidr.family in draft.families]
         destinations = [(cidr.family, [destination((cidr,))]) for cidr in cidrs]
     for family, destination_matches in reversed(destinations):
         matches: list[Match] = [from_guest, *destination_matches]
         draft.add_to_hook(
-            "nat", "PREROUTING", f"in.guest.{suffix}", matches, Jump(REDIRECT), origin, family, first=True
+            "nat", "PREROUTING", f"in.guest.{suffix}", matches, Jump(REDIRECT), spec_field, family, first=True
         )
-    draft.add_to_hook("nat", "PREROUTING", f"in.guest.{suffix}-done", [from_guest], Return(), origin, first=True)
+    draft.add_to_hook("nat", "PREROUTING", f"in.guest.{suffix}-done", [from_guest], Return(), spec_field, first=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from meshnet.compiler.draft import MATCH_ALL
 from meshnet.compiler.istio.chains import (
     IN_REDIRECT,
     OUTPUT,
@@ -32,7 +33,7 @@ CHAIN: tuple[TableName, str] = ("nat", OUTPUT)
 
 def add_output_jump(draft: Draft) -> None:
     """Jump from the nat table's OUTPUT chain to ISTIO_OUTPUT."""
-    draft.add_to_hook("nat", "OUTPUT", "out.enter", (), Jump(OUTPUT), "outbound.mode")
+    draft.add_to_hook("nat", "OUTPUT", "out.enter", MATCH_ALL, Jump(OUTPUT), "outbound.mode")
 
 
 def exclude_ports(draft: Draft) -> None:
@@ -50,22 +51,22 @@ def exclude_passthrough(draft: Draft) -> None:
         address = spec.passthrough.for_family(family)
         matches: list[Match] = [TO_LOOPBACK_INTERFACE, source((address,))]
         draft.add(CHAIN, "out.passthrough", matches, Return(), f"passthrough.ipv{family}", family)
-        if family == 6:
+        if family == 6:  # unlike 127.0.0.6, ::6 isn't on lo by default
             draft.loopback_addresses.append(LoopbackAddress(address, spec.routing.table))
 
 
 def add_sidecar_rules(draft: Draft) -> None:
-    """Add up to three rules for each of the sidecar's uids and gids.
+    """Add up to three rules for each of the sidecar's uids and gids. For uid 1337, they are:
 
-    1. Redirect this owner's connections to the pod's address to the inbound listener.
-    2. Exclude all other owners' traffic on ``lo``.
-    3. Exclude the rest of this owner's traffic.
+    1. If uid 1337 connects to the pod's own address, redirect to the inbound listener.
+    2. If any other uid sends on ``lo``, don't intercept.
+    3. If uid 1337 sends anything else, don't intercept.
 
-    As in istio-iptables, rule 2 for the first owner shadows rule 1 for later owners.
+    With two uids, the first uid's rule 2 shadows the second uid's rule 1. istio-iptables has the same bug.
     """
     spec = draft.spec
     with_dns = redirects_dns(spec)
-    for suffix, origin, owner in sidecar_owners(spec):
+    for suffix, spec_field, owner in sidecar_owners(spec):
         # With DNS capture, istio-iptables exempts TCP port 53 from rule 1 for uids, but not for gids.
         exempt_ports: list[PortRange] = [single_port(53)] if with_dns and owner.field == "uid" else []
         if spec.inbound.tunnel_port is not None:
@@ -79,28 +80,28 @@ def add_sidecar_rules(draft: Draft) -> None:
                 *other_ports,
                 owner,
             ]
-            draft.add(CHAIN, f"out.own-pod.{suffix}", to_own_pod, Jump(IN_REDIRECT), origin, family)
+            draft.add(CHAIN, f"out.own-pod.{suffix}", to_own_pod, Jump(IN_REDIRECT), spec_field, family)
         if not intercepts_loopback(spec):
             not_dns = (TCP, destination_ports((single_port(53),), negated=True)) if with_dns else ()
-            application: list[Match] = [TO_LOOPBACK_INTERFACE, *not_dns, not_owned_by(owner)]
-            draft.add(CHAIN, f"out.itself.{suffix}", application, Return(), origin)
-        draft.add(CHAIN, f"out.sidecar.{suffix}", [owner], Return(), origin)
+            others_on_lo: list[Match] = [TO_LOOPBACK_INTERFACE, *not_dns, not_owned_by(owner)]
+            draft.add(CHAIN, f"out.itself.{suffix}", others_on_lo, Return(), spec_field)
+        draft.add(CHAIN, f"out.sidecar.{suffix}", [owner], Return(), spec_field)
 
 
 def exclude_groups(draft: Draft) -> None:
-    """Exclude the groups in ``excludeGroups`` or, if ``groups`` is a list, all unlisted groups."""
+    """Exclude processes by gid: those in ``outbound.excludeGroups``, or those missing from ``outbound.groups``."""
     outbound = draft.spec.outbound
     if outbound.groups == "*":
         for index, gid in enumerate(outbound.exclude_groups):
-            origin = f"outbound.excludeGroups[{index}]"
-            draft.add(CHAIN, f"out.group.{gid}", [group(gid)], Return(), origin)
+            spec_field = f"outbound.excludeGroups[{index}]"
+            draft.add(CHAIN, f"out.group.{gid}", [group(gid)], Return(), spec_field)
         return
     other_groups: list[Match] = [not_owned_by(group(*outbound.groups))] if outbound.groups else []
     draft.add(CHAIN, "out.groups.others", other_groups, Return(), "outbound.groups")
 
 
 def exclude_loopback(draft: Draft) -> None:
-    """Exclude traffic to the application's loopback range."""
+    """Exclude traffic to ``outbound.loopbackCidr`` (127.0.0.1/32 by default) and to ::1."""
     for family in draft.families:
         matches: list[Match] = [to_loopback(draft.spec, family)]
         draft.add(CHAIN, "out.loopback", matches, Return(), "outbound.loopbackCidr", family)
@@ -109,8 +110,8 @@ def exclude_loopback(draft: Draft) -> None:
 def exclude_cidrs(draft: Draft) -> None:
     for index, cidr in enumerate(draft.spec.outbound.exclude_cidrs):
         if cidr.family in draft.families:
-            origin = f"outbound.excludeCidrs[{index}]"
-            draft.add(CHAIN, "out.exclude.cidr", [destination((cidr,))], Return(), origin, cidr.family)
+            spec_field = f"outbound.excludeCidrs[{index}]"
+            draft.add(CHAIN, "out.exclude.cidr", [destination((cidr,))], Return(), spec_field, cidr.family)
 
 
 def intercept(draft: Draft) -> None:
@@ -122,9 +123,9 @@ def intercept(draft: Draft) -> None:
         matches: list[Match] = [TCP, destination_ports((ports,))]
         draft.add(CHAIN, f"out.capture.{ports}", matches, Jump(REDIRECT), f"outbound.ports[{index}]")
     if outbound.cidrs == "*":
-        draft.add(CHAIN, "out.capture.all", (), Jump(REDIRECT), "outbound.cidrs")
+        draft.add(CHAIN, "out.capture.all", MATCH_ALL, Jump(REDIRECT), "outbound.cidrs")
         return
     for index, cidr in enumerate(outbound.cidrs):
         if cidr.family in draft.families:
-            origin = f"outbound.cidrs[{index}]"
-            draft.add(CHAIN, "out.capture.cidr", [destination((cidr,))], Jump(REDIRECT), origin, cidr.family)
+            spec_field = f"outbound.cidrs[{index}]"
+            draft.add(CHAIN, "out.capture.cidr", [destination((cidr,))], Jump(REDIRECT), spec_field, cidr.family)

@@ -5,6 +5,7 @@ The inbound mark means "deliver locally". The outbound mark identifies the sidec
 
 from __future__ import annotations
 
+from meshnet.compiler.draft import MATCH_ALL
 from meshnet.compiler.istio.chains import DIVERT, INBOUND, TPROXY, sidecar_owners, to_loopback
 from meshnet.model.cidr import Cidr
 from meshnet.model.routing import PolicyRule, Route
@@ -43,37 +44,41 @@ def add_chains(draft: Draft) -> None:
     if not spec.inbound.active:
         return
     mark = spec.marks.inbound_mark
-    draft.add(("mangle", DIVERT), "in.divert.mark", (), set_mark(mark), "marks.inbound")
-    draft.add(("mangle", DIVERT), "in.divert.accept", (), Accept(), "inbound.mode")
+    draft.add(("mangle", DIVERT), "in.divert.mark", MATCH_ALL, set_mark(mark), "marks.inbound")
+    draft.add(("mangle", DIVERT), "in.divert.accept", MATCH_ALL, Accept(), "inbound.mode")
     for family in draft.families:
         matches: list[Match] = [to_loopback(spec, family, negated=True), TCP]
         target = tproxy_to(spec.inbound.port.first, mark)
         draft.add(("mangle", TPROXY), "in.tproxy", matches, target, "inbound.port", family)
 
 
-def intercept(draft: Draft, matches: list[Match], origin: str) -> None:
+def intercept(draft: Draft, matches: list[Match], spec_field: str) -> None:
     """Send matching packets to their connection's socket or, for a new connection, to the inbound listener."""
     established = in_state("RELATED", "ESTABLISHED")
-    draft.add(("mangle", INBOUND), "in.established", [*matches, established], Jump(DIVERT), origin)
-    draft.add(("mangle", INBOUND), "in.capture", matches, Jump(TPROXY), origin)
+    draft.add(("mangle", INBOUND), "in.established", [*matches, established], Jump(DIVERT), spec_field)
+    draft.add(("mangle", INBOUND), "in.capture", matches, Jump(TPROXY), spec_field)
 
 
 def add_mark_rules(draft: Draft) -> None:
-    """Mark the sidecar's connections to its own pod, and copy the inbound mark to the application's replies."""
+    """Add the rules that set, save and restore marks.
+
+    The sidecar's connections to its own pod get the outbound mark. The inbound mark is saved on the connection and
+    restored on the application's replies, so that they are routed back to the sidecar.
+    """
     spec = draft.spec
     mark = spec.marks.inbound_mark
     marked: list[Match] = [TCP, has_mark(mark)]
-    origin = "inbound.originalSource"
-    draft.add_to_hook("mangle", "PREROUTING", "in.source.save", marked, SaveMark(mark.mask, mark.mask), origin)
+    spec_field = "inbound.originalSource"
+    draft.add_to_hook("mangle", "PREROUTING", "in.source.save", marked, SaveMark(mark.mask, mark.mask), spec_field)
     on_lo: list[Match] = [TCP, TO_LOOPBACK_INTERFACE, has_mark(mark)]
-    draft.add_to_hook("mangle", "OUTPUT", "out.source.done", on_lo, Return(), origin)
-    for suffix, owner_origin, owner in sidecar_owners(spec):
+    draft.add_to_hook("mangle", "OUTPUT", "out.source.done", on_lo, Return(), spec_field)
+    for suffix, owner_field, owner in sidecar_owners(spec):
         for family in draft.families:
             matches: list[Match] = [to_loopback(spec, family, negated=True), TCP, TO_LOOPBACK_INTERFACE, owner]
             target = set_mark(spec.marks.outbound_mark)
-            draft.add_to_hook("mangle", "OUTPUT", f"out.own-pod.{suffix}", matches, target, owner_origin, family)
+            draft.add_to_hook("mangle", "OUTPUT", f"out.own-pod.{suffix}", matches, target, owner_field, family)
     reply: list[Match] = [TCP, has_connection_mark(mark)]
-    draft.add_to_hook("mangle", "OUTPUT", "out.source.restore", reply, RestoreMark(mark.mask, mark.mask), origin)
+    draft.add_to_hook("mangle", "OUTPUT", "out.source.restore", reply, RestoreMark(mark.mask, mark.mask), spec_field)
 
 
 def add_routes(draft: Draft) -> None:
@@ -82,5 +87,5 @@ def add_routes(draft: Draft) -> None:
     if not spec.inbound.active:
         return
     for family in draft.families:
-        draft.local_routes.append(Route(Cidr(family, 0, 0), spec.routing.table))
+        draft.local_routes.append(Route(Cidr(family, network=0, prefix=0), spec.routing.table))
         draft.policy_rules.append(PolicyRule(family, spec.marks.inbound_mark, spec.routing.table))

@@ -1,15 +1,15 @@
 """DNS capture: redirect the application's queries to the sidecar's DNS proxy.
 
-Captured queries and their replies use a separate conntrack zone, the capture zone. Without it, a query from the sidecar
-with the same resolver and source port would match the application's conntrack entry and be redirected back to the
-sidecar. The sidecar's queries stay in the default zone, so the resolvers' replies need no rules.
+Captured queries and their replies use a separate conntrack zone, the capture zone. The sidecar's own queries stay in
+the default zone. If they shared a zone and the sidecar happened to reuse the application's source port, conntrack would
+confuse the two queries and redirect the sidecar to itself.
 """
 
 from __future__ import annotations
 
 from meshnet.compiler.common import (
     DNS_TRANSPORTS,
-    TO_DNS,
+    TO_DNS_PORT,
     captures_dns,
     excludes_all_groups,
     sidecar_identities,
@@ -50,8 +50,8 @@ def exclude_sidecar(draft: Draft) -> None:
     """Keep the sidecar's own queries out of the capture zone."""
     if not captures_dns(draft.spec):
         return
-    for suffix, origin, identity in sidecar_identities(draft.spec):
-        draft.add(("raw", OUTPUT_CHAIN), f"out.dns.{suffix}", [identity], Return(), origin)
+    for suffix, spec_field, from_sidecar in sidecar_identities(draft.spec):
+        draft.add(("raw", OUTPUT_CHAIN), f"out.dns.{suffix}", [from_sidecar], Return(), spec_field)
 
 
 def assign_query_zone(draft: Draft) -> None:
@@ -78,16 +78,19 @@ def capture_guests(draft: Draft) -> None:
 
 
 def _add_zone_rules(draft: Draft, chain: str, id_prefix: str) -> None:
-    """Add rules to a chain of the raw table that put captured queries in the capture zone."""
+    """Put queries to the captured resolvers in the capture zone. ``chain`` is a chain in the raw table."""
     for transport in DNS_TRANSPORTS:
-        for family, resolvers in captured_resolvers(draft):
-            query: list[Match] = [*resolvers, TRANSPORTS[transport], TO_DNS]
+        for family, to_resolvers in resolver_matches(draft):
+            query: list[Match] = [*to_resolvers, TRANSPORTS[transport], TO_DNS_PORT]
             rule_id = f"{id_prefix}.dns.query-{transport}"
             draft.add(("raw", chain), rule_id, query, zone(ZONE_CAPTURED), "dns.capture", family)
 
 
 def _add_direct_query_rule(draft: Draft, transport: Transport) -> None:
-    """Put queries sent directly to the DNS proxy's port in the capture zone, because the replies will be in it."""
+    """Add a capture zone rule for queries that are addressed to the DNS proxy's own port instead of port 53.
+
+    All of the proxy's replies are in the capture zone, and conntrack needs a query and its reply in the same zone.
+    """
     port = destination_ports((PortRange(draft.spec.dns.port, draft.spec.dns.port),))
     matches: list[Match] = [TO_LOOPBACK_INTERFACE, TRANSPORTS[transport], port]
     draft.add(("raw", OUTPUT_CHAIN), f"out.dns.direct-{transport}", matches, zone(ZONE_CAPTURED), "dns.port")
@@ -98,18 +101,19 @@ def _add_redirects(draft: Draft, chain: tuple[TableName, str], id_prefix: str) -
     if not captures_dns(draft.spec):
         return
     target = redirect_to(PortRange(draft.spec.dns.port, draft.spec.dns.port))
+    for_guests = chain == ("nat", GUEST_CHAIN)
     for transport in DNS_TRANSPORTS:
-        for family, resolvers in captured_resolvers(draft, guest=chain == ("nat", GUEST_CHAIN)):
-            matches: list[Match] = [*resolvers, TRANSPORTS[transport], TO_DNS]
+        for family, to_resolvers in resolver_matches(draft, for_guests=for_guests):
+            matches: list[Match] = [*to_resolvers, TRANSPORTS[transport], TO_DNS_PORT]
             draft.add(chain, f"{id_prefix}.dns.{transport}", matches, target, "dns.capture", family)
 
 
-def captured_resolvers(draft: Draft, *, guest: bool = False) -> list[tuple[Family | None, tuple[Address, ...]]]:
-    """Return (family, destination matches) for the captured resolvers, or [(None, ())] if all queries are captured.
+def resolver_matches(draft: Draft, *, for_guests: bool = False) -> list[tuple[Family | None, tuple[Address, ...]]]:
+    """Return (family, destination matches) for the resolvers whose queries are captured.
 
-    With ``guest``, resolvers on loopback are omitted, because a VM or nested container cannot reach them.
+    Guests (VMs or nested containers) cannot reach the pod's loopback addresses, so ``for_guests`` omits those.
     """
     if draft.spec.dns.capture == "all":
-        return [(None, ())]
-    reachable = [cidr for cidr in draft.spec.dns.resolvers if not (guest and LOOPBACK[cidr.family].covers(cidr))]
+        return [(None, ())]  # any family, any address
+    reachable = [cidr for cidr in draft.spec.dns.resolvers if not (for_guests and LOOPBACK[cidr.family].covers(cidr))]
     return [(family, (destination(cidrs),)) for family, cidrs in draft.group_by_family(reachable)]

@@ -1,4 +1,4 @@
-"""Outbound exclusions by port, CIDR, group and user. Exclusions take precedence over all inclusions.
+"""Outbound exclusions by port, CIDR, group and user. They take precedence over the rules that intercept.
 
 They are repeated in every chain that handles outbound traffic:
 
@@ -10,7 +10,7 @@ They are repeated in every chain that handles outbound traffic:
 
 from __future__ import annotations
 
-from meshnet.compiler.common import DNS_TRANSPORTS, captures_dns
+from meshnet.compiler.common import captures_dns
 from meshnet.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN, OWN_POD_CHAIN
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.owner import Owner, group
@@ -31,15 +31,16 @@ if TYPE_CHECKING:
 
 def add_outbound_exclusions(draft: Draft) -> None:
     """Add the exclusions for traffic from the pod's processes."""
+    user_exclusions = list(enumerate(draft.spec.outbound.exclude_users))
     _exclude_ports(draft, ("nat", OUTPUT_CHAIN))
     _exclude_cidrs(draft, ("nat", OUTPUT_CHAIN))
     _exclude_groups(draft, ("nat", OUTPUT_CHAIN))
-    _exclude_users(draft, ("nat", OUTPUT_CHAIN), enumerate(draft.spec.outbound.exclude_users))
+    _exclude_users(draft, ("nat", OUTPUT_CHAIN), user_exclusions)
     if draft.spec.inbound.mode == "tproxy":
         _exclude_ports(draft, ("mangle", OWN_POD_CHAIN))
         _exclude_cidrs(draft, ("mangle", OWN_POD_CHAIN))
         _exclude_groups(draft, ("mangle", OWN_POD_CHAIN))
-        _exclude_users(draft, ("mangle", OWN_POD_CHAIN), enumerate(draft.spec.outbound.exclude_users), ("tcp",))
+        _exclude_users(draft, ("mangle", OWN_POD_CHAIN), user_exclusions, transports=("tcp",))
 
 
 def add_dns_exclusions(draft: Draft) -> None:
@@ -67,7 +68,7 @@ def _exclude_ports(draft: Draft, chain: tuple[TableName, str]) -> None:
         return
     ports = destination_ports(outbound.exclude_ports)
     draft.add(chain, f"{_id_prefix(chain)}.exclude.ports", [TCP, ports], Return(), "outbound.excludePorts")
-    # UDP needs a rule only if it can be intercepted or rejected. DNS needs none: excluding port 53 disables capture.
+    # UDP needs an exclusion only if a later rule would intercept or reject it.
     table, _ = chain
     if table == "nat" and (outbound.udp_port is not None or outbound.otherwise == "reject"):
         draft.add(chain, f"{_id_prefix(chain)}.exclude.ports-udp", [UDP, ports], Return(), "outbound.excludePorts")
@@ -89,7 +90,7 @@ def _exclude_users(
     draft: Draft,
     chain: tuple[TableName, str],
     entries: Iterable[tuple[int, UserExclusion]],
-    transports: tuple[Transport, ...] = DNS_TRANSPORTS,
+    transports: tuple[Transport, ...] = ("udp", "tcp"),
 ) -> None:
     """Add RETURN rules for (index, entry) pairs from ``outbound.excludeUsers``.
 
@@ -97,15 +98,17 @@ def _exclude_users(
     """
     for index, entry in entries:
         owner = Owner("uid", tuple((ids.first, ids.last) for ids in entry.uids))
-        origin = f"outbound.excludeUsers[{index}]"
+        spec_field = f"outbound.excludeUsers[{index}]"
         for suffix, matches in _traffic_matches(entry, transports):
-            draft.add(chain, f"{_id_prefix(chain)}.exclude.users-{index}{suffix}", [*matches, owner], Return(), origin)
+            draft.add(
+                chain, f"{_id_prefix(chain)}.exclude.users-{index}{suffix}", [*matches, owner], Return(), spec_field
+            )
 
 
 def _traffic_matches(entry: UserExclusion, chain_transports: tuple[Transport, ...]) -> list[tuple[str, list[Match]]]:
     """Return (rule id suffix, protocol and port matches) for each rule that a user exclusion needs."""
     if entry.ports == "*" and entry.transport == "all":
-        return [("", [])]
+        return [("", [])]  # a single rule that covers all traffic
     ports: list[Match] = [] if entry.ports == "*" else [destination_ports(entry.ports)]
     transports = [candidate for candidate in chain_transports if entry.transport in (candidate, "all")]
     return [(f"-{transport}", [TRANSPORTS[transport], *ports]) for transport in transports]

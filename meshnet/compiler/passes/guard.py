@@ -24,14 +24,14 @@ def protect_localhost(draft: Draft) -> None:
     """Enable route_localnet if the spec needs it, and drop external packets to or from 127.0.0.0/8.
 
     With route_localnet, the kernel accepts such packets, so a neighbouring host could reach services on localhost or
-    pose as a local client. IPv6 needs none of this: the kernel always drops external packets to ::1 and allows replies
-    from it.
+    pose as a local client. IPv6 has no such sysctl, and always drops external packets to or from ::1.
     """
     if not needs_localnet(draft.spec) or 4 not in draft.families:
         return
-    for suffix, address_match in (("to", destination), ("from", source)):
+    for direction, address_match in (("to", destination), ("from", source)):
         matches: list[Match] = [Interface("in", ("lo",), negated=True), address_match((LOOPBACK[4],))]
-        draft.add(("mangle", PREROUTING_CHAIN), f"in.guard.{suffix}-localhost", matches, Drop(), "inbound.connectTo", 4)
+        rule_id = f"in.guard.{direction}-localhost"
+        draft.add(("mangle", PREROUTING_CHAIN), rule_id, matches, Drop(), "inbound.connectTo", family=4)
     draft.route_localnet = True
     draft.local_routes.append(Route(LOOPBACK[4], draft.spec.routing.table))
 
@@ -41,16 +41,17 @@ def exclude_interfaces(draft: Draft) -> None:
     names = draft.spec.interfaces.exclude
     if not names:
         return
-    suffix, origin = interface_rule_labels(names, "interfaces.exclude")
+    suffix, spec_field = interface_rule_labels(names, "interfaces.exclude")
     for table in STEERING_TABLES:
-        draft.add((table, PREROUTING_CHAIN), f"in.guard.{suffix}", [Interface("in", names)], Return(), origin)
-        draft.add((table, OUTPUT_CHAIN), f"out.guard.{suffix}", [Interface("out", names)], Return(), origin)
+        draft.add((table, PREROUTING_CHAIN), f"in.guard.{suffix}", [Interface("in", names)], Return(), spec_field)
+        draft.add((table, OUTPUT_CHAIN), f"out.guard.{suffix}", [Interface("out", names)], Return(), spec_field)
 
 
 def exclude_open_connections(draft: Draft) -> None:
     """Exclude connections that were opened before the rules were installed.
 
-    The nat table treats their next segment as a new connection. Redirecting it mid-stream would make both peers hang.
+    Conntrack hasn't seen these connections, so the nat table treats their next segment as the start of a new one.
+    Redirecting that segment would make both peers hang.
     """
     if draft.spec.enrol != "new-connections":
         return
@@ -62,8 +63,8 @@ def exclude_open_connections(draft: Draft) -> None:
 def drop_invalid(draft: Draft) -> None:
     """Drop packets with the conntrack state INVALID, if ``dropInvalid`` is set.
 
-    Such packets, for example retransmissions outside the TCP window, skip NAT. In REDIRECT mode they would match no
-    socket, so the pod would reset the connection.
+    Such packets, for example retransmissions outside the TCP window, skip NAT. In REDIRECT mode they would therefore
+    miss the sidecar's socket, and the kernel would reply with a reset that closes the connection.
     """
     if draft.spec.drop_invalid:
         draft.add(("mangle", PREROUTING_CHAIN), "in.guard.invalid", [in_state("INVALID")], Drop(), "dropInvalid")

@@ -17,11 +17,12 @@ if TYPE_CHECKING:
 def exclude_sidecar(draft: Draft) -> None:
     """Exclude the sidecar's outbound traffic, which would otherwise loop back to it."""
     spec = draft.spec
-    for suffix, origin, identity in sidecar_identities(spec):
-        draft.add(("nat", OUTPUT_CHAIN), f"out.sidecar.{suffix}", [identity], Return(), origin)
-    marks_own_pod = spec.inbound.mode == "tproxy" and spec.inbound.active and spec.inbound.own_pod
-    if marks_own_pod and spec.sidecar.mark is not None:
-        # On connections to its own pod, the sidecar's mark has already been overwritten with the outbound mark.
+    for suffix, spec_field, from_sidecar in sidecar_identities(spec):
+        draft.add(("nat", OUTPUT_CHAIN), f"out.sidecar.{suffix}", [from_sidecar], Return(), spec_field)
+    uses_outbound_mark = spec.inbound.mode == "tproxy" and spec.inbound.active and spec.inbound.own_pod
+    if uses_outbound_mark and spec.sidecar.mark is not None:
+        # When the sidecar connects to its own pod, a mangle rule replaces sidecar.mark with the outbound mark.
+        # The rule above for sidecar.mark then no longer matches, so exclude the outbound mark too.
         to_own_pod: list[Match] = [has_mark(spec.marks.outbound_mark)]
         draft.add(("nat", OUTPUT_CHAIN), "out.sidecar.own-pod", to_own_pod, Return(), "sidecar.mark")
 
@@ -29,7 +30,7 @@ def exclude_sidecar(draft: Draft) -> None:
 def skip_unlisted_groups(draft: Draft) -> None:
     """Skip interception and DNS capture for processes outside ``outbound.groups``.
 
-    With ``otherwise: reject``, their traffic is rejected.
+    If ``outbound.otherwise`` is "reject", their traffic is rejected instead of being let through.
     """
     included = draft.spec.outbound.groups
     if included == "*":

@@ -1,14 +1,13 @@
 """Inbound interception, using REDIRECT in the nat table or TPROXY in the mangle table.
 
-The inbound chain selects traffic by port and source. It handles external connections and own-pod connections, which go
-from the sidecar to its pod's address. All own-pod rules come before the sidecar's RETURN rules, so that a RETURN for
-one uid or gid cannot shadow the own-pod rule for another.
+The inbound chain selects traffic by port and source. It handles external connections and also own-pod connections,
+which the sidecar opens to the address of its own pod.
 """
 
 from __future__ import annotations
 
 from meshnet.compiler.common import not_to_loopback, sidecar_identities
-from meshnet.compiler.draft import DIVERT_CHAIN, INBOUND_CHAIN, OUTPUT_CHAIN, OWN_POD_CHAIN, PREROUTING_CHAIN
+from meshnet.compiler.draft import DIVERT_CHAIN, INBOUND_CHAIN, MATCH_ALL, OUTPUT_CHAIN, OWN_POD_CHAIN, PREROUTING_CHAIN
 from meshnet.model.ports import PortRange
 from meshnet.rules.extensions.addresses import source
 from meshnet.rules.extensions.conntrack import in_direction, in_state
@@ -41,13 +40,16 @@ def intercept_with_redirect(draft: Draft) -> None:
 
 
 def redirect_own_pod(draft: Draft) -> None:
-    """In REDIRECT mode, send own-pod connections through the inbound chain like any other client's."""
+    """In REDIRECT mode, send own-pod connections through the inbound chain, as if they came from outside.
+
+    This pass must run before the sidecar's traffic is excluded, or those RETURN rules would shadow these rules.
+    """
     if draft.spec.inbound.mode != "redirect" or not _intercepts_own_pod(draft):
         return
-    for suffix, origin, identity in sidecar_identities(draft.spec):
+    for suffix, spec_field, from_sidecar in sidecar_identities(draft.spec):
         for family in draft.families:
-            matches: list[Match] = [not_to_loopback(family), TO_LOOPBACK_INTERFACE, TCP, identity]
-            draft.add(("nat", OUTPUT_CHAIN), f"out.own-pod.{suffix}", matches, Jump(INBOUND_CHAIN), origin, family)
+            matches: list[Match] = [not_to_loopback(family), TO_LOOPBACK_INTERFACE, TCP, from_sidecar]
+            draft.add(("nat", OUTPUT_CHAIN), f"out.own-pod.{suffix}", matches, Jump(INBOUND_CHAIN), spec_field, family)
 
 
 def intercept_with_tproxy(draft: Draft) -> None:
@@ -55,34 +57,38 @@ def intercept_with_tproxy(draft: Draft) -> None:
     spec = draft.spec
     if spec.inbound.mode != "tproxy" or not spec.inbound.active:
         return
+    _add_tproxy_exemptions(draft)
     mark = spec.marks.inbound_mark
-    # On lo, intercept only own-pod connections, which carry the outbound mark. This skips replies, the application's
-    # connections to itself, and connections that the sidecar forwards from the client's address.
-    unmarked_on_lo: list[Match] = [Interface("in", ("lo",)), has_mark(spec.marks.outbound_mark, negated=True)]
-    draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.loopback", unmarked_on_lo, Return(), "inbound.mode")
-    # Skip replies. Replies to a VM or nested container have no local socket, so they would go to the listener.
-    reply: list[Match] = [TCP, in_direction("REPLY")]
-    draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.reply", reply, Return(), "inbound.mode")
-    # Skip connections that REDIRECT has already translated, so that they survive a switch to TPROXY mode. The socket
-    # lookup below would miss them, because the mangle table sees the destination before it is translated.
-    translated: list[Match] = [TCP, in_state("DNAT")]
-    draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.translated", translated, Return(), "inbound.mode")
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.enter", [TCP], Jump(INBOUND_CHAIN), "inbound.mode")
     _add_exclusions(draft, "mangle")
     chain: tuple[TableName, str] = ("mangle", INBOUND_CHAIN)
-    # Divert packets of established connections, but never a SYN. A SYN from a reused port can match the sidecar's
-    # old TIME-WAIT socket, and TCP would then pass it straight to the application.
+    # Deliver packets of established connections to the sidecar's socket. SYNs must go through TPROXY instead: one that
+    # matched an old TIME-WAIT socket here would end up at the application's listener.
     established: list[Match] = [TCP, NOT_INITIAL_SYN, HasSocket(transparent=True)]
     draft.add(chain, "in.tproxy.established", established, Jump(DIVERT_CHAIN), "inbound.mode")
-    # Skip connections that predate the rules. Their sockets aren't transparent, so TPROXY would drop their packets
-    # (nf_tproxy_get_sock_v4). SYNs are not skipped, because they also match a listener bound to the pod's address.
+    # Skip connections that predate the rules. Their sockets aren't transparent, so TPROXY would drop their packets.
+    # NOT_INITIAL_SYN keeps new connections out of this rule, since HasSocket can also match the application's listener.
     if spec.enrol == "new-connections":
         mid_stream: list[Match] = [TCP, NOT_INITIAL_SYN, HasSocket()]
         draft.add(chain, "in.tproxy.mid-stream", mid_stream, Return(), "enrol")
     target = tproxy_to(spec.inbound.port.first, mark)
     draft.add(chain, "in.tproxy.capture", [TCP, *_port_matches(draft)], target, "inbound.ports")
-    draft.add(("mangle", DIVERT_CHAIN), "in.tproxy.mark", (), set_mark(mark), "marks.inbound")
-    draft.add(("mangle", DIVERT_CHAIN), "in.tproxy.accept", (), Accept(), "inbound.mode")
+    draft.add(("mangle", DIVERT_CHAIN), "in.tproxy.mark", MATCH_ALL, set_mark(mark), "marks.inbound")
+    draft.add(("mangle", DIVERT_CHAIN), "in.tproxy.accept", MATCH_ALL, Accept(), "inbound.mode")
+
+
+def _add_tproxy_exemptions(draft: Draft) -> None:
+    """Add RETURN rules for incoming packets that TPROXY must not intercept."""
+    # On lo, skip everything except own-pod connections, which carry the outbound mark.
+    unmarked_on_lo: list[Match] = [Interface("in", ("lo",)), has_mark(draft.spec.marks.outbound_mark, negated=True)]
+    draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.loopback", unmarked_on_lo, Return(), "inbound.mode")
+    # Skip replies. A reply to a VM or nested container has no local socket, so TPROXY would treat it as new.
+    reply: list[Match] = [TCP, in_direction("REPLY")]
+    draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.reply", reply, Return(), "inbound.mode")
+    # Skip connections that were opened in REDIRECT mode, so that they survive a switch to TPROXY mode. A socket match
+    # cannot find them, because the mangle table sees their destination before NAT.
+    translated: list[Match] = [TCP, in_state("DNAT")]
+    draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.translated", translated, Return(), "inbound.mode")
 
 
 def add_own_pod_jump(draft: Draft) -> None:
@@ -101,10 +107,10 @@ def mark_own_pod(draft: Draft) -> None:
     if draft.spec.inbound.mode != "tproxy" or not _intercepts_own_pod(draft):
         return
     mark = draft.spec.marks.outbound_mark
-    for suffix, origin, identity in sidecar_identities(draft.spec):
+    for suffix, spec_field, from_sidecar in sidecar_identities(draft.spec):
         for family in draft.families:
-            matches: list[Match] = [not_to_loopback(family), identity]
-            draft.add(("mangle", OWN_POD_CHAIN), f"self.own-pod.{suffix}", matches, set_mark(mark), origin, family)
+            matches: list[Match] = [not_to_loopback(family), from_sidecar]
+            draft.add(("mangle", OWN_POD_CHAIN), f"self.own-pod.{suffix}", matches, set_mark(mark), spec_field, family)
 
 
 def _intercepts_own_pod(draft: Draft) -> bool:

@@ -1,6 +1,6 @@
 """The passes of the meshnet profile. Their order determines the rule order, and so the precedence, in every chain.
 
-Exclusions come before all inclusions and before DNS capture. See docs/reference/traffic.md for the resulting order.
+Exclusions come before interception and DNS capture. See docs/reference/traffic.md for the resulting order.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ PASSES: tuple[Callable[[Draft], None], ...] = (
     guard.drop_invalid,
     guest_interfaces.add_jumps,
     passthrough.bypass,
-    original_source.preserve_source,
+    original_source.add_mark_rules,
     inbound.add_own_pod_jump,
     dns.assign_reply_zone,
     outbound.assign_sidecar_zone,

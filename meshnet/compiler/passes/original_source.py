@@ -21,16 +21,18 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match
 
 
-def preserve_source(draft: Draft) -> None:
+def add_mark_rules(draft: Draft) -> None:
     """Exclude the sidecar's marked connections from interception, and copy their mark to the application's replies."""
     if not preserves_source(draft.spec):
         return
-    origin = "inbound.originalSource"
+    spec_field = "inbound.originalSource"
     mark = draft.spec.marks.inbound_mark
     marked: list[Match] = [TCP, has_mark(mark)]
-    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.save", marked, SaveMark(mark.mask, mark.mask), origin)
-    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), origin)
+    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.save", marked, SaveMark(mark.mask, mark.mask), spec_field)
+    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), spec_field)
     reply: list[Match] = [TCP, has_connection_mark(mark), in_direction("REPLY")]
-    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.restore", reply, RestoreMark(mark.mask, mark.mask), origin)
-    # istio-iptables lacks this rule, which is why it sends a non-root sidecar into a redirect loop.
-    draft.add(("nat", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), origin)
+    draft.add(
+        ("mangle", OUTPUT_CHAIN), "out.original-source.restore", reply, RestoreMark(mark.mask, mark.mask), spec_field
+    )
+    # Without this rule, a non-root sidecar would be redirected to itself, as happens with istio-iptables.
+    draft.add(("nat", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), spec_field)

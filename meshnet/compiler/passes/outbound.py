@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.compiler.common import excludes_all_groups, loopback_inclusions, sidecar_identities
+from meshnet.compiler.common import excludes_all_groups, intercepted_loopback_cidrs, sidecar_identities
 from meshnet.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN
 from meshnet.model.cidr import LOCALHOST
 from meshnet.model.names import ZONE_SIDECAR
@@ -29,22 +29,27 @@ if TYPE_CHECKING:
 def assign_sidecar_zone(draft: Draft) -> None:
     """Put the UDP traffic that the sidecar forwards in a separate conntrack zone.
 
-    Conntrack entries outlive the application's UDP flows. If the sidecar reused the same server and source port, its
-    packets would match such an entry and be redirected back to the sidecar.
+    The sidecar may happen to use the same source port and server as a flow that was redirected earlier. In a shared
+    zone, its packets would match that flow's conntrack entry and be redirected back to the sidecar.
     """
-    listeners = dict(draft.spec.outbound.listeners)
-    if "udp" not in listeners:
+    listener_ports = dict(draft.spec.outbound.listeners)
+    if "udp" not in listener_ports:
         return
-    from_proxy = source_ports((PortRange(listeners["udp"], listeners["udp"]),))
-    draft.add(("raw", OUTPUT_CHAIN), "out.udp.answer", [UDP, from_proxy], Return(), "outbound.udpPort")
-    for suffix, origin, identity in sidecar_identities(draft.spec):
+    # The sidecar's replies to the application must stay in the default zone.
+    from_listener = source_ports((PortRange(listener_ports["udp"], listener_ports["udp"]),))
+    draft.add(("raw", OUTPUT_CHAIN), "out.udp.answer", [UDP, from_listener], Return(), "outbound.udpPort")
+    for suffix, spec_field, from_sidecar in sidecar_identities(draft.spec):
         draft.add(
-            ("raw", OUTPUT_CHAIN), f"out.udp.{suffix}", [UDP, identity], Track(original_zone=ZONE_SIDECAR), origin
+            ("raw", OUTPUT_CHAIN),
+            f"out.udp.{suffix}",
+            [UDP, from_sidecar],
+            Track(original_zone=ZONE_SIDECAR),
+            spec_field,
         )
 
 
 def add_loopback_rules(draft: Draft) -> None:
-    """Exclude traffic on ``lo``, except for the loopback ports and CIDRs that the spec lists."""
+    """Intercept the loopback ports and CIDRs that the spec lists, and exclude all other traffic on ``lo``."""
     outbound = draft.spec.outbound
     if not outbound.active or excludes_all_groups(draft.spec):
         return
@@ -57,11 +62,12 @@ def add_loopback_rules(draft: Draft) -> None:
                 draft.add(
                     chain, f"out.loopback.ports{suffix}", to_listed_port, redirect, "outbound.loopbackPorts", family
                 )
-    inclusions = draft.group_by_family(loopback_inclusions(draft.spec))
-    if any(family == 4 for family, _ in inclusions):
-        application: list[Match] = [destination((outbound.loopback_cidr,))]
-        draft.add(chain, "out.loopback.application", application, Return(), "outbound.loopbackCidr", 4)
-    for family, cidrs in inclusions:
+    cidrs_by_family = draft.group_by_family(intercepted_loopback_cidrs(draft.spec))
+    if any(family == 4 for family, _ in cidrs_by_family):
+        # outbound.loopbackCidr is reserved for the application, even if outbound.cidrs covers it.
+        to_application: list[Match] = [destination((outbound.loopback_cidr,))]
+        draft.add(chain, "out.loopback.application", to_application, Return(), "outbound.loopbackCidr", family=4)
+    for family, cidrs in cidrs_by_family:
         for suffix, transport, redirect in _redirect_targets(draft):
             matches: list[Match] = [destination(cidrs), TO_LOOPBACK_INTERFACE, transport]
             draft.add(chain, f"out.loopback.capture{suffix}", matches, redirect, "outbound.cidrs", family)
@@ -90,7 +96,7 @@ def reject_remaining(draft: Draft) -> None:
 def _add_redirects(draft: Draft, chain: tuple[TableName, str], id_prefix: str) -> None:
     """Add rules to ``chain`` that redirect ``outbound.ports`` and ``outbound.cidrs`` to the outbound listener."""
     outbound = draft.spec.outbound
-    loopbacks = set(loopback_inclusions(draft.spec))
+    loopback_cidrs = set(intercepted_loopback_cidrs(draft.spec))
     for suffix, transport, redirect in _redirect_targets(draft):
         if outbound.ports:
             matches: list[Match] = [transport, destination_ports(outbound.ports)]
@@ -98,7 +104,7 @@ def _add_redirects(draft: Draft, chain: tuple[TableName, str], id_prefix: str) -
         if outbound.cidrs == "*":
             draft.add(chain, f"{id_prefix}.capture.all{suffix}", [transport], redirect, "outbound.cidrs")
             continue
-        for family, cidrs in draft.group_by_family(cidr for cidr in outbound.cidrs if cidr not in loopbacks):
+        for family, cidrs in draft.group_by_family(cidr for cidr in outbound.cidrs if cidr not in loopback_cidrs):
             matches = [destination(cidrs), transport]
             draft.add(chain, f"{id_prefix}.capture.cidrs{suffix}", matches, redirect, "outbound.cidrs", family)
 

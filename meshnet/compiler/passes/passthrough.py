@@ -23,9 +23,9 @@ def bypass(draft: Draft) -> None:
     tables: tuple[TableName, ...] = ("mangle", "nat") if spec.inbound.mode == "tproxy" else ("nat",)
     for family in draft.families:
         address = spec.passthrough.for_family(family)
-        origin = f"passthrough.ipv{family}"
+        spec_field = f"passthrough.ipv{family}"
         for table in tables:
             matches: list[Match] = [source((address,)), TO_LOOPBACK_INTERFACE]
-            draft.add((table, OUTPUT_CHAIN), "out.passthrough.bypass", matches, Return(), origin, family)
+            draft.add((table, OUTPUT_CHAIN), "out.passthrough.bypass", matches, Return(), spec_field, family)
         if family == 6:
             draft.loopback_addresses.append(LoopbackAddress(address, spec.routing.table))

@@ -1,14 +1,14 @@
 """Reject outbound traffic that is neither intercepted nor excluded (``outbound.otherwise: reject``).
 
-The decision is made in the nat table, which sees only a connection's first packet, so replies and open connections are
-never rejected. But REJECT only works in the filter table. The decision is passed to it in the connection mark, which
-processes cannot set.
+The nat table decides what to reject. It sees only a connection's first packet, so replies and open connections are
+safe. REJECT only works in the filter table, so the nat rule sets a connection mark for a filter rule to match.
+Unlike a packet mark, a connection mark cannot be set by a process.
 """
 
 from __future__ import annotations
 
 from meshnet.compiler.common import excludes_all_groups
-from meshnet.compiler.draft import OUTPUT_CHAIN, REJECT_CHAIN
+from meshnet.compiler.draft import MATCH_ALL, OUTPUT_CHAIN, REJECT_CHAIN
 from meshnet.rules.extensions.connmark import SetConnectionMark, has_connection_mark
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.protocol import TCP
@@ -20,16 +20,18 @@ if TYPE_CHECKING:
     from meshnet.compiler.draft import Draft
     from meshnet.rules.match import Match
 
-ORIGIN = "outbound.otherwise"
+SPEC_FIELD = "outbound.otherwise"
 
 
 def add_reject_rules(draft: Draft) -> None:
     """Mark the connections that no earlier nat rule handled, and reject them in the filter table."""
     if not excludes_all_groups(draft.spec):
-        draft.add(("nat", OUTPUT_CHAIN), "out.otherwise.enter", (), Jump(REJECT_CHAIN), ORIGIN)
-    # Skip lo. It carries traffic within the pod and also the TCP reset, which belongs to the marked connection.
-    leaving, mark = Interface("out", ("lo",), negated=True), draft.spec.marks.outbound_mark
-    draft.add(("nat", REJECT_CHAIN), "out.otherwise.mark", [leaving], SetConnectionMark(mark.number, mark.mask), ORIGIN)
-    rejected: list[Match] = [leaving, has_connection_mark(mark)]
-    draft.add(("filter", OUTPUT_CHAIN), "out.otherwise.reset", [TCP, *rejected], Reject(RESET), ORIGIN)
-    draft.add(("filter", OUTPUT_CHAIN), "out.otherwise.reject", rejected, Reject(PROHIBITED), ORIGIN)
+        draft.add(("nat", OUTPUT_CHAIN), "out.otherwise.enter", MATCH_ALL, Jump(REJECT_CHAIN), SPEC_FIELD)
+    # Never reject on lo. That would block traffic within the pod, and also the TCP reset that REJECT itself sends.
+    not_on_lo = Interface("out", ("lo",), negated=True)
+    mark = draft.spec.marks.outbound_mark
+    set_connection_mark = SetConnectionMark(mark.number, mark.mask)
+    draft.add(("nat", REJECT_CHAIN), "out.otherwise.mark", [not_on_lo], set_connection_mark, SPEC_FIELD)
+    marked: list[Match] = [not_on_lo, has_connection_mark(mark)]
+    draft.add(("filter", OUTPUT_CHAIN), "out.otherwise.reset", [TCP, *marked], Reject(RESET), SPEC_FIELD)
+    draft.add(("filter", OUTPUT_CHAIN), "out.otherwise.reject", marked, Reject(PROHIBITED), SPEC_FIELD)

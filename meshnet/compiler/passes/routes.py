@@ -14,8 +14,9 @@ if TYPE_CHECKING:
 def add_policy_routing(draft: Draft) -> None:
     """Add the policy rule and local route for each family, if TPROXY or ``inbound.originalSource`` needs them."""
     spec = draft.spec
-    if not (preserves_source(spec) or (spec.inbound.mode == "tproxy" and spec.inbound.active)):
+    uses_tproxy = spec.inbound.mode == "tproxy" and spec.inbound.active
+    if not (uses_tproxy or preserves_source(spec)):
         return
     for family in draft.families:
-        draft.local_routes.append(Route(Cidr(family, 0, 0), spec.routing.table))
+        draft.local_routes.append(Route(Cidr(family, network=0, prefix=0), spec.routing.table))
         draft.policy_rules.append(PolicyRule(family, spec.marks.inbound_mark, spec.routing.table))

@@ -36,7 +36,7 @@ def test_not_to_loopback_negates_the_loopback_range():
 )
 def test_loopback_inclusions(outbound, expected):
     spec = load_spec(f"outbound: {{{outbound}}}\n")
-    assert [str(cidr) for cidr in common.loopback_inclusions(spec)] == expected
+    assert [str(cidr) for cidr in common.intercepted_loopback_cidrs(spec)] == expected
 
 
 @pytest.mark.parametrize(

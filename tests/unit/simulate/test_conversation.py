@@ -78,7 +78,7 @@ def test_final_ack_can_be_dropped() -> None:
     conversation = simulate_connection(pod(rules, on=HOST), inward(), USES_PASSTHROUGH)
     assert conversation.disposition == "dropped"
     assert conversation.sentence.startswith(
-        "the client receives the SYN-ACK, but its ACK is dropped by rule 1 of mangle"
+        "the client cannot complete the handshake: its ACK is dropped by rule 1 of mangle"
     )
 
 

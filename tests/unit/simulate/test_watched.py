@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from meshnet.rules.iptables import parse_iptables
+from meshnet.simulate.region import FIRST_PACKET_STATE, RegionTracker
 from meshnet.simulate.space import Dimension
-from meshnet.simulate.watch import FIRST_PACKET_STATE, RegionTracker
 from meshnet.simulate.watched import WatchedPod
 from tests.unit.simulate.pods import REMOTE, host, number, outward, pod, table
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from meshnet.simulate.region import FIRST_PACKET_STATE, RegionTracker
 from meshnet.simulate.space import Dimension
-from meshnet.simulate.watch import FIRST_PACKET_STATE, RegionTracker
 
 PORTS = [80, 443, 22]
 STATES = [FIRST_PACKET_STATE, ("UNTRACKED", False, ""), ("ESTABLISHED", False, "")]
