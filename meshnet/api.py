@@ -1,7 +1,7 @@
 """The public functions of ``import meshnet``. The CLI commands call the same functions.
 
-Select a network namespace with ``netns`` (a name or path) or ``pid`` (a process in it). The default is the current
-namespace.
+A spec describes which traffic to intercept. Select a network namespace with ``netns`` (a name or path) or ``pid`` (a
+process in it). The default is the current namespace.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def compile(  # noqa: A001 (meshnet.compile)
 ) -> CompileResult:
     """Return the rules and routes that a spec would add to an empty namespace.
 
-    Without ``netns`` or ``pid``, no namespace is inspected, and ``families: auto`` means both IPv4 and IPv6.
+    Without ``netns`` or ``pid``, no namespace is inspected, and the pod is assumed to have both IPv4 and IPv6.
 
         plan = meshnet.compile(spec)
         print(plan)
@@ -133,13 +133,14 @@ def remove(
     from meshnet.reconciler.changes import describe_changes
     from meshnet.reconciler.session import Session
 
-    location = namespace_ref(netns, pid)
+    ref = namespace_ref(netns, pid)
     if drain is not None and not dry_run:
         from meshnet.reconciler.drain import drain as drain_namespace
 
-        return drain_namespace(location, backend, drain, progress)
-    with Session(location, backend) as session:
-        return describe_changes(session, session.removal_changes() if dry_run else session.remove().changes)
+        return drain_namespace(ref, backend, drain, progress)
+    with Session(ref, backend) as session:
+        change_set = session.removal_changes() if dry_run else session.remove().changes
+        return describe_changes(session, change_set)
 
 
 def verify(
@@ -166,22 +167,22 @@ def verify(
     from meshnet.reconciler.session import Session
 
     with Session(namespace_ref(netns, pid), backend) as session:
-        resolved, families = session.resolve(spec)
+        resolved_spec, families = session.resolve(spec)
         drift = session.changes(spec).differences
         notices = ["the namespace does not match the spec; run `meshnet diff` for details"] if drift else []
         counters_before = session.counters()
         with _open_peer(peer) as peer_namespace:
             try:
-                result = send_probes(session.namespace, resolved, families, peer=peer_namespace, progress=progress)
+                result = send_probes(session.namespace, resolved_spec, families, peer=peer_namespace, progress=progress)
             except BusyError:  # a port is in use, so the proxy is running
-                subject, active = _read_namespace(session.namespace, traceable=True)
+                subject, active_rules = _read_namespace(session.namespace, for_tracing=True)
                 rules = [rule_set for rule_set in subject.rules if rule_set.family in families]
                 sockets = listening_sockets(session.namespace)
                 result = verify_by_tracing(
                     session.namespace,
-                    resolved,
+                    resolved_spec,
                     rules,
-                    active.rule_numbers,
+                    active_rules.rule_numbers,
                     sockets,
                     peer=peer_namespace,
                     progress=progress,
@@ -224,9 +225,10 @@ def explain(
         sockets = listening_sockets(namespace)
     result = simulate(subject, packet, pod)
     first_step = result.steps[0]
-    if first_step.end != "delivered" or _find_listeners(
-        sockets, result.flow, first_step.port, parse_address(first_step.destination)[1]
-    ):
+    if first_step.end != "delivered":
+        return result
+    _, address = parse_address(first_step.destination)
+    if _find_listeners(sockets, result.flow, first_step.port, address):
         return result
     note = f"nothing listens on port {first_step.port} in this namespace, so the connection fails (see meshnet doctor)"
     return replace(result, notes=(*result.notes, note))
@@ -257,16 +259,18 @@ def doctor(
     pod = pod or PodSettings()
     if rules is not None:
         _require_no_namespace(netns, pid)
-        return diagnose(load_subject(rules, (4, 6), backend), pod, thorough=thorough)
+        return diagnose(load_subject(rules, backend=backend), pod, thorough=thorough)
     with _open_for_inspection("doctor", netns, pid, pod) as namespace:
-        subject, active = _read_namespace(namespace)
-        observed = _observe_pod(namespace, subject, active, envoy_config)
+        subject, active_rules = _read_namespace(namespace)
+        observed = _observe_pod(namespace, subject, active_rules, envoy_config)
     return diagnose_pod(
-        observed, pod, active.intercepting, thorough=thorough, prefix=namespace_ref(netns, pid).command_prefix
+        observed, pod, active_rules.intercepting, thorough=thorough, prefix=namespace_ref(netns, pid).command_prefix
     )
 
 
-def _observe_pod(namespace: Namespace, subject: Subject, active: ActiveRules, envoy_config: File | None) -> ObservedPod:
+def _observe_pod(
+    namespace: Namespace, subject: Subject, active_rules: ActiveRules, envoy_config: File | None
+) -> ObservedPod:
     """Collect the pod state that ``doctor`` checks: rules, listening sockets, Envoy's config and conntrack usage."""
     from meshnet.diagnosis.envoy import parse_envoy_listeners
     from meshnet.diagnosis.observed import ObservedPod
@@ -276,15 +280,15 @@ def _observe_pod(namespace: Namespace, subject: Subject, active: ActiveRules, en
 
     sockets = listening_sockets(namespace)
     if envoy_config is not None:
-        envoy = parse_envoy_listeners(*read_text(envoy_config, "config dump"))
+        envoy_listeners = parse_envoy_listeners(*read_text(envoy_config, "config dump"))
     else:
         ports = {listener.port for listener in sockets if listener.transport == "tcp"}
         text = fetch_config_dump(namespace, [port for port in ADMIN_PORTS if port in ports])
         try:
-            envoy = parse_envoy_listeners(text, "Envoy's admin port") if text else ()
+            envoy_listeners = parse_envoy_listeners(text, "Envoy's admin port") if text else ()
         except UsageError:
-            envoy = ()  # the program on this port is not Envoy
-    return ObservedPod(subject, sockets, envoy, conntrack_usage(namespace), active.foreign_tables)
+            envoy_listeners = ()  # the program on this port is not Envoy
+    return ObservedPod(subject, sockets, envoy_listeners, conntrack_usage(namespace), active_rules.foreign_tables)
 
 
 def compare(
@@ -307,12 +311,13 @@ def compare(
     from meshnet.diagnosis.pod import PodSettings
 
     _reject_double_stdin(first, second)
-    subjects = [load_subject(rules, (4, 6), backend, family) for rules in (first, second)]
-    return comparison.compare(subjects[0], subjects[1], pod or PodSettings())
+    first_subject = load_subject(first, backend=backend, file_family=family)
+    second_subject = load_subject(second, backend=backend, file_family=family)
+    return comparison.compare(first_subject, second_subject, pod or PodSettings())
 
 
 def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, peer: str | None = None) -> TraceResult:
-    """Send a packet, and return both the rules it really matched in the kernel and the predicted ones.
+    """Send a packet, and return the rules it matched in the kernel alongside those that the simulator predicted.
 
     An inbound packet is sent from the ``peer`` namespace.
 
@@ -326,19 +331,19 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
 
     if packet.proto == "icmp" or packet.state != "NEW":
         raise UsageError(
-            "trace only supports the first packet of a TCP or UDP connection",
-            hint="use `meshnet explain` for ICMP and for states other than NEW",
+            "`meshnet trace` can only send the first packet of a TCP or UDP connection",
+            hint="use `meshnet explain` to simulate ICMP, or a conntrack state other than NEW",
         )
-    # Default to a random source port. An unanswered packet stays in conntrack for two minutes, and a second packet from
-    # the same port would reuse that entry and skip the nat table.
+    # Default to a random source port. With a fixed port, a second trace would reuse the first one's conntrack entry
+    # and skip the nat table.
     random_port = EPHEMERAL_PORTS[int.from_bytes(os.urandom(4), "big") % len(EPHEMERAL_PORTS)]
     packet = replace(packet, sport=packet.sport or random_port)
     with _open_for_tracing(netns, pid) as namespace, _open_peer(peer) as peer_namespace:
-        subject, active = _read_namespace(namespace, traceable=True)
+        subject, active_rules = _read_namespace(namespace, for_tracing=True)
         assert subject.host is not None
         flow = packet.flow(subject.host)
         predicted = Pod(subject.rules, subject.host).walk(flow)
-        events = tracing.send_and_trace(namespace, flow, peer_namespace, active.rule_numbers(flow.family))
+        events = tracing.send_and_trace(namespace, flow, peer_namespace, active_rules.rule_numbers(flow.family))
         real = tracing.matched_rules(events, subject.ruleset(flow.family))
         sockets = listening_sockets(namespace) if predicted.end == "delivered" else ()
     path = describe_trace(predicted, subject)
@@ -349,41 +354,43 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
         return result
     listeners = _find_listeners(sockets, flow, predicted.port, predicted.to)
     if not listeners:
-        return replace(result, refused=predicted.port)
+        return replace(result, refused_port=predicted.port)
     return replace(result, listener=f"{listeners[0].process or 'an unknown process'} on {listeners[0]}")
 
 
 def watch(
-    matches: str = "", *, family: Family = 4, netns: str | None = None, pid: int | None = None
+    nft_filter: str = "", *, family: Family = 4, netns: str | None = None, pid: int | None = None
 ) -> Iterator[LivePacket]:
     """Return an iterator over live packets, each with its endpoints, the rules it matched and its outcome.
 
-    ``matches`` is an nft match expression that selects the packets. By default, all packets are reported.
+    ``nft_filter`` is an nft match expression that selects the packets. By default, all packets are reported.
 
         for packet in meshnet.watch("tcp dport 80", netns="pod"):
             print(packet.source, packet.result)
     """
-    if set("{};\n\"'\\#") & set(matches):
+    if set("{};\n\"'\\#") & set(nft_filter):
         raise UsageError(
-            f"invalid filter {matches!r}: braces, quotes, semicolons, backslashes, # and newlines are not allowed",
+            f"invalid filter {nft_filter!r}: braces, quotes, semicolons, backslashes, # and newlines are not allowed",
             hint="use a plain nft match such as 'tcp dport 80' (see PAYLOAD EXPRESSIONS in nft(8))",
         )
-    return _watch_packets(matches, family, netns, pid)
+    return _watch_packets(nft_filter, family, netns, pid)
 
 
-def _watch_packets(matches: str, family: Family, netns: str | None, pid: int | None) -> Iterator[LivePacket]:
+def _watch_packets(nft_filter: str, family: Family, netns: str | None, pid: int | None) -> Iterator[LivePacket]:
     """Yield live packets. This is separate from ``watch`` so that an invalid filter fails before iteration starts."""
     from meshnet.probe.trace import watch_packets
 
     with _open_for_tracing(netns, pid) as namespace:
-        subject, active = _read_namespace(namespace, traceable=True)
-        yield from watch_packets(namespace, family, matches, subject.ruleset(family), active.rule_numbers(family))
+        subject, active_rules = _read_namespace(namespace, for_tracing=True)
+        yield from watch_packets(
+            namespace, family, nft_filter, subject.ruleset(family), active_rules.rule_numbers(family)
+        )
 
 
-def read_text(file: File, kind: str, *, errors: str = "strict") -> tuple[str, str]:
+def read_text(file: File, file_type: str, *, errors: str = "strict") -> tuple[str, str]:
     """Read a UTF-8 file, or standard input for ``-``, and return (text, display name).
 
-    ``kind`` describes the expected content in error messages, such as "spec". ``errors`` is passed to ``bytes.decode``.
+    ``file_type`` is used in error messages, such as "spec". ``errors`` is passed to ``bytes.decode``.
     Raises UsageError if the file is unreadable, too large or not text.
     """
     name = "<stdin>" if file == "-" else str(file)
@@ -395,12 +402,12 @@ def read_text(file: File, kind: str, *, errors: str = "strict") -> tuple[str, st
                 data = stream.read(MAX_FILE_BYTES + 1)
         if len(data) > MAX_FILE_BYTES:
             raise UsageError(
-                f"{name} is larger than {MAX_FILE_BYTES >> 20} MiB", hint=f"check that it is the right {kind} file"
+                f"{name} is larger than {MAX_FILE_BYTES >> 20} MiB", hint=f"check that it is the right {file_type} file"
             )
         if b"\0" in data:
             raise UsageError(
                 f"{name} is not text: NUL byte at offset {data.index(0)}",
-                hint=f"check that it is the right {kind} file",
+                hint=f"check that it is the right {file_type} file",
             )
         return data.decode("utf-8", errors), name
     except OSError as error:
@@ -408,21 +415,21 @@ def read_text(file: File, kind: str, *, errors: str = "strict") -> tuple[str, st
         hint = (
             f"if you meant the network namespace, use --netns {name}"
             if is_namespace
-            else f"pass the path of the {kind} file, or - for stdin"
+            else f"pass the path of the {file_type} file, or - for stdin"
         )
         raise UsageError(f"cannot read {name}: {error.strerror}", hint) from error
     except UnicodeDecodeError as error:
         raise UsageError(
-            f"{name} is not UTF-8: invalid byte at offset {error.start}", f"save the {kind} as UTF-8"
+            f"{name} is not UTF-8: invalid byte at offset {error.start}", f"save the {file_type} as UTF-8"
         ) from error
 
 
 def load_subject(
-    rules: Rules, families: tuple[Family, ...] = (4, 6), backend: Backend = "auto", family: Family | None = None
+    rules: Rules, families: tuple[Family, ...] = (4, 6), backend: Backend = "auto", file_family: Family | None = None
 ) -> Subject:
-    """Return the rules to analyse (a Subject), given a spec, a spec file or a file of saved rules.
+    """Return the rules to analyse, given a spec, a spec file, or a file of iptables-save or ``nft list`` output.
 
-    A spec is compiled for ``families`` and ``backend``. ``family`` is the IP family of a file of saved rules.
+    ``families`` and ``backend`` are used to compile a spec. ``file_family`` tells whether saved rules are IPv4 or IPv6.
     """
     from meshnet.diagnosis.subject import Subject, is_saved_rules, rules_from_spec, rules_from_text
     from meshnet.spec.load import load_text
@@ -433,19 +440,23 @@ def load_subject(
         # Rule comments can contain invalid UTF-8, which iptables-save prints unchanged.
         text, name = read_text(rules, "spec or rule set", errors="replace")
         if is_saved_rules(text):
-            return rules_from_text(text, name, family)
+            return rules_from_text(text, name, file_family)
         rules = load_text(text, name)
     return rules_from_spec(rules, families, backend, _local_facts(rules))
 
 
-def saved_rules(rules: File | None, rules6: File | None) -> Subject:
+def load_saved_rules(ipv4_file: File | None, ipv6_file: File | None) -> Subject:
     """Load and combine an iptables-save file and an ip6tables-save file. Either may be None."""
     from meshnet.diagnosis.subject import merge_subjects, rules_from_text
 
-    _reject_double_stdin(rules, rules6)
-    files: tuple[tuple[Family, File | None], ...] = ((4, rules), (6, rules6))
-    texts = [(*read_text(file, "rule set", errors="replace"), family) for family, file in files if file is not None]
-    return merge_subjects([rules_from_text(*text) for text in texts])
+    _reject_double_stdin(ipv4_file, ipv6_file)
+    files: tuple[tuple[Family, File | None], ...] = ((4, ipv4_file), (6, ipv6_file))
+    subjects = []
+    for family, file in files:
+        if file is not None:
+            text, name = read_text(file, "rule set", errors="replace")
+            subjects.append(rules_from_text(text, name, family))
+    return merge_subjects(subjects)
 
 
 def _reject_double_stdin(first: object, second: object) -> None:
@@ -454,19 +465,22 @@ def _reject_double_stdin(first: object, second: object) -> None:
 
 
 def _gather_facts(spec: Spec, netns: str | None, pid: int | None) -> Facts:
-    """Return the facts that the compiler needs about the given namespace, or about this machine if none is given."""
+    """Return the namespace properties that affect the rules, such as IP families and DNS resolvers.
+
+    Without ``netns`` or ``pid``, use this machine's resolvers and addresses.
+    """
     if netns is None and pid is None:
         return _local_facts(spec)
     from meshnet.kernel.facts import gather_facts
     from meshnet.kernel.netlink import ROUTE, Netlink
 
-    location = namespace_ref(netns, pid)
+    ref = namespace_ref(netns, pid)
     with (
         Netlink(ROUTE, "the node's routes") as node_netlink,
-        open_namespace(location) as namespace,
+        open_namespace(ref) as namespace,
         namespace.entered(),
     ):
-        facts = gather_facts(location)
+        facts = gather_facts(ref)
         if spec.inbound.excludes_node:
             from meshnet.kernel.node import with_node_addresses
 
@@ -475,7 +489,7 @@ def _gather_facts(spec: Spec, netns: str | None, pid: int | None) -> Facts:
 
 
 def _local_facts(spec: Spec) -> Facts:
-    """Return this machine's DNS resolvers and addresses, if the spec needs them, for compiling without a pod."""
+    """Return the facts for compiling without a pod. Resolvers and node addresses are taken from this machine."""
     from meshnet.model.facts import Facts
 
     facts = Facts()
@@ -501,7 +515,7 @@ def _find_listeners(sockets: Iterable[ListeningSocket], flow: Flow, port: int, a
 def _open_for_inspection(command: str, netns: str | None, pid: int | None, pod: PodSettings) -> Namespace:
     """Open a namespace for ``command`` to inspect, after checking for the required capabilities.
 
-    Raises UsageError if ``pod`` overrides a setting that is read from the namespace itself.
+    Raises UsageError if ``pod`` sets addresses, sysctls or policy routing, since the namespace's real values are used.
     """
     overrides = {
         "addresses": pod.addresses,
@@ -513,34 +527,34 @@ def _open_for_inspection(command: str, netns: str | None, pid: int | None, pod: 
     if conflicts:
         raise UsageError(
             f"cannot override {' and '.join(conflicts)} when inspecting a live namespace",
-            hint="omit these settings; they only apply to a spec or a rules file",
+            hint="omit these settings, or pass a spec or a rules file instead of a namespace",
         )
-    location = namespace_ref(netns, pid)
-    needed = ("CAP_NET_ADMIN",) if location.kind == "current" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
-    require_capabilities(needed, command)
-    return open_namespace(location)
+    ref = namespace_ref(netns, pid)
+    capabilities = ("CAP_NET_ADMIN",) if ref.kind == "current" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
+    require_capabilities(capabilities, command)
+    return open_namespace(ref)
 
 
-def _read_namespace(namespace: Namespace, *, traceable: bool = False) -> tuple[Subject, ActiveRules]:
-    """Read a namespace, and return its model for the simulator together with its active rules.
+def _read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple[Subject, ActiveRules]:
+    """Read a namespace, and return (model for the simulator, active rules).
 
-    With ``traceable``, raises UnsupportedError if the rules span several backends whose order can't be determined.
+    With ``for_tracing``, raises UnsupportedError if several backends have rules and their evaluation order is unknown.
     """
     from meshnet.diagnosis.subject import Subject
     from meshnet.probe.host import read_host
     from meshnet.reconciler.active_rules import read_active_rules
 
-    active = read_active_rules(namespace)
-    if traceable and active.order_warnings:
+    active_rules = read_active_rules(namespace)
+    if for_tracing and active_rules.order_warnings:
         hint = "keep all rules in one backend; `meshnet doctor` shows which backends are in use"
-        raise UnsupportedError([f"cannot trace: {warning}" for warning in active.order_warnings], hint=hint)
-    if traceable and active.tables and active.has_legacy_rules:
+        raise UnsupportedError([f"cannot trace: {warning}" for warning in active_rules.order_warnings], hint=hint)
+    if for_tracing and active_rules.tables and active_rules.has_legacy_rules:
         raise UnsupportedError(
             "cannot trace: the namespace has rules in both iptables-legacy and nftables",
-            hint="use `meshnet explain` instead; the kernel traces these backends separately, so the order is unknown",
+            hint="use `meshnet explain` to simulate the packet instead",
         )
-    notes = (*active.notes, *active.order_warnings)
-    return Subject(str(namespace.ref), active.rules, notes=notes, host=read_host(namespace)), active
+    notes = (*active_rules.notes, *active_rules.order_warnings)
+    return Subject(str(namespace.ref), active_rules.rules, notes=notes, host=read_host(namespace)), active_rules
 
 
 def _open_for_tracing(netns: str | None, pid: int | None) -> Namespace:
@@ -556,5 +570,5 @@ def _open_peer(peer: str | None) -> AbstractContextManager[Namespace | None]:
 def _require_no_namespace(netns: str | None, pid: int | None) -> None:
     if netns is not None or pid is not None:
         raise UsageError(
-            "cannot use both a spec or rules file and a namespace", hint="pass either the file, or --netns or --pid"
+            "cannot read rules from both a file and a namespace", hint="omit the file, or omit --netns and --pid"
         )

@@ -6,7 +6,7 @@ import click
 
 import meshnet
 from meshnet.cli import output
-from meshnet.cli.options import namespace_options, output_option, pop_pod_settings, rules_backend_option
+from meshnet.cli.options import output_option, pod_routing_options, pop_pod_settings, rules_backend_option
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 
 TYPE_CHECKING = False
@@ -18,17 +18,17 @@ if TYPE_CHECKING:
 @click.argument("first", metavar="A")
 @click.argument("second", metavar="B")
 @click.option(
-    "--family", type=click.Choice(["4", "6"]), help="Address family of saved rules, if the file has no header."
+    "--family", type=click.Choice(["4", "6"]), help="IP family of saved rules, if it can't be detected from the file."
 )
 @rules_backend_option
-@namespace_options
+@pod_routing_options
 @output_option
 def compare(first: str, second: str, family: str | None, output_format: str, **options: Any) -> int:
     """Check whether A and B treat every packet the same. Each is a spec, or the output of iptables-save or nft list.
 
-    The check covers all possible packets. It compares the result, addresses, ports, interface, marks and conntrack
-    entry, and ignores logging. If there is a difference, it shows the simplest such packet with both paths, and exits
-    with code 1. It doesn't need root.
+    The check covers all possible packets. It compares each packet's outcome, addresses, ports, interface, marks and
+    conntrack entry, and ignores logging. If A and B differ, meshnet shows an example packet with its path through each,
+    and exits with code 1. This command doesn't need root.
 
     \b
     Examples:

@@ -21,4 +21,5 @@ def completion(shell: str) -> None:
     completion_class = get_completion_class(shell)
     if completion_class is None:
         raise click.UsageError(f"shell completion is not supported for {shell}")
-    click.echo(completion_class(meshnet, {}, "meshnet", "_MESHNET_COMPLETE").source())
+    completer = completion_class(meshnet, ctx_args={}, prog_name="meshnet", complete_var="_MESHNET_COMPLETE")
+    click.echo(completer.source())

@@ -29,7 +29,10 @@ if TYPE_CHECKING:
 @click.argument("arguments", metavar="[SPEC]", nargs=-1)
 @rules_options
 @click.option(
-    "--scenario", metavar="FILE", help="Compare predictions with the measurements in FILE. Arguments then select cases."
+    "--scenario",
+    metavar="FILE",
+    help="Check meshnet's predictions against the test cases in FILE. "
+    "To run only some cases, pass their names instead of SPEC.",
 )
 @netns_options
 @rules_backend_option
@@ -65,13 +68,13 @@ def explain(
         if rules or rules6:
             raise meshnet.UsageError(
                 "--scenario cannot be combined with --rules or --rules6",
-                hint="remove them; the scenario file lists its rules",
+                hint="omit --rules and --rules6; the scenario file specifies which rules to use",
             )
         return _explain_scenario(scenario, arguments, output_format)
     if len(arguments) > 1:
         raise meshnet.UsageError(
-            "too many arguments: explain takes one SPEC",
-            hint="pass one SPEC, or add --scenario FILE if the arguments are case names",
+            f"too many arguments: expected one spec file, got {len(arguments)}",
+            hint="pass a single spec, or use `meshnet compare` to compare two",
         )
     rule_source = select_rules(arguments[0] if arguments else None, rules, rules6)
     if rule_source is None and options["netns"] is None and options["pid"] is None:
@@ -83,31 +86,35 @@ def explain(
         from meshnet.diagnosis.picture import draw_explanation
 
         _write_svg(svg, draw_explanation(explanation))
-    path_fields = output.to_json_value(explanation.steps[0]) if len(explanation.steps) == 1 else {}
-    output.print_result(path_fields | output.to_json_value(explanation), output_format, explanation)
+    # If there is only one step, repeat its fields at the top level of the JSON output.
+    step_fields = output.to_json_value(explanation.steps[0]) if len(explanation.steps) == 1 else {}
+    output.print_result(step_fields | output.to_json_value(explanation), output_format, explanation)
     return EXIT_OK
 
 
-def _explain_scenario(file: str, names: tuple[str, ...], output_format: str) -> int:
-    """Print predictions for the named cases, or for all. Return exit code 1 if any differs from its measurement."""
+def _explain_scenario(file: str, case_names: tuple[str, ...], output_format: str) -> int:
+    """Simulate the test cases in a scenario file, and print the predicted and the measured outcomes.
+
+    Runs all cases if ``case_names`` is empty. Returns exit code 1 if any prediction is wrong.
+    """
     from meshnet.api import read_text
     from meshnet.diagnosis.scenario import predict_all
 
-    directory, slash, _ = file.rpartition("/")
-    predictions = predict_all(
-        *read_text(file, "scenario"),
-        names,
-        lambda rules: read_text(f"{directory}{slash}{rules}", "rule set", errors="replace")[0],
-    )
+    def read_rules(relative_path: str) -> str:
+        directory, slash, _ = file.rpartition("/")
+        text, _ = read_text(f"{directory}{slash}{relative_path}", "rule set", errors="replace")
+        return text
+
+    predictions = predict_all(*read_text(file, "scenario"), case_names, read_rules)
     output.print_result(
-        predictions, output_format, f"{predictions.reasons()}\n\n{predictions}" if names else predictions
+        predictions, output_format, f"{predictions.reasons()}\n\n{predictions}" if case_names else predictions
     )
     return EXIT_OK if predictions.correct == len(predictions.cases) else EXIT_NEGATIVE
 
 
 def select_rules(spec: str | None, rules: str | None, rules6: str | None) -> Rules | None:
-    """Return the spec's file name or the parsed --rules and --rules6 files, or None if none of them was passed."""
-    from meshnet.api import saved_rules
+    """Return the rules loaded from --rules and --rules6. Without those options, return ``spec`` unchanged."""
+    from meshnet.api import load_saved_rules
 
     if rules is None and rules6 is None:
         return spec
@@ -115,7 +122,7 @@ def select_rules(spec: str | None, rules: str | None, rules6: str | None) -> Rul
         raise meshnet.UsageError(
             "SPEC cannot be combined with --rules or --rules6", hint="pass either a spec or saved rules"
         )
-    return saved_rules(rules, rules6)
+    return load_saved_rules(rules, rules6)
 
 
 def _write_svg(path: str, text: str) -> None:

@@ -92,7 +92,7 @@ class LazyGroup(click.Group):
         if args and args[0] not in COMMANDS and not args[0].startswith("-"):
             from difflib import get_close_matches
 
-            similar = get_close_matches(args[0], COMMANDS, 1)
+            similar = get_close_matches(args[0], COMMANDS, n=1)
             suggestion = f" Did you mean {similar[0]}?" if similar else ""
             raise click.UsageError(f"No such command: {args[0]}.{suggestion}", ctx)
         return super().resolve_command(ctx, args)
@@ -151,9 +151,8 @@ def call(arguments: list[str] | None = None) -> int:
 
 
 def _detect_output_format(argv: list[str]) -> str:
-    """Return "json" or "text" by scanning the raw arguments, so that it works even if parsing them failed."""
-    is_json = any(
-        arg in ("-ojson", "--output=json") or (arg in ("-o", "--output") and argv[index + 1 : index + 2] == ["json"])
-        for index, arg in enumerate(argv)
-    )
-    return "json" if is_json else "text"
+    """Return "json" or "text". Scans the raw arguments, because click may have failed to parse them."""
+    for argument, next_argument in zip(argv, [*argv[1:], ""], strict=False):
+        if argument in ("-ojson", "--output=json") or (argument in ("-o", "--output") and next_argument == "json"):
+            return "json"
+    return "text"

@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 
 dry_run_options = with_options(
     click.option("-n", "--dry-run", is_flag=True, help="Print the changes without making them."),
-    click.option("-v", "--verbose", is_flag=True, help="With --dry-run, print the full input for each tool."),
+    click.option(
+        "-v", "--verbose", is_flag=True, help="With --dry-run, print the exact input for iptables-restore, nft and ip."
+    ),
 )
 
 
@@ -42,7 +44,8 @@ def apply(spec: str, dry_run: bool, verbose: bool, output_format: str, **options
     if dry_run:
         return _print_dry_run(meshnet.diff(loaded_spec, **options), output_format, "apply", verbose=verbose)
     changes = meshnet.apply(loaded_spec, **options)
-    return _print_outcome(changes, output_format, f"applied {loaded_spec.name} to {changes.namespace}")
+    source = "the spec" if spec == "-" else spec
+    return _print_outcome(changes, output_format, f"applied {source} to {changes.namespace}")
 
 
 @click.command()
@@ -87,9 +90,9 @@ def remove(dry_run: bool, verbose: bool, drain: bool, patience: float, output_fo
 
     No spec is needed, and other programs' rules are not touched.
 
-    Removing the rules can break intercepted connections. Use --drain to wait for them to close. If some are still open
-    after --patience seconds, the rules they need are kept, new connections are no longer intercepted, and the exit code
-    is 1.
+    Removing the rules can break intercepted connections. With --drain, meshnet first stops intercepting new connections
+    and waits for the open ones to close. If the wait exceeds --patience seconds, it keeps the remaining rules and exits
+    with code 1.
 
     \b
     Examples:
@@ -106,11 +109,11 @@ def remove(dry_run: bool, verbose: bool, drain: bool, patience: float, output_fo
     return _print_outcome(changes, output_format, f"removed meshnet's rules from {changes.namespace}")
 
 
-def _print_dry_run(changes: Changes, output_format: str, verb: str, *, verbose: bool) -> int:
+def _print_dry_run(changes: Changes, output_format: str, command: str, *, verbose: bool) -> int:
     """Print the changes that a dry run would make, and return the exit code."""
     _print_notices(changes)
     text = "\n".join(map(str, changes.steps)) if verbose else output.colour_diff(changes)
-    output.print_result(changes, output_format, text if changes else f"nothing to {verb}", dry_run=True)
+    output.print_result(changes, output_format, text if changes else f"nothing to {command}", dry_run=True)
     return EXIT_OK
 
 
@@ -118,7 +121,7 @@ def _print_outcome(changes: Changes, output_format: str, summary: str) -> int:
     """Print the result of an apply or remove, and return the exit code. ``summary`` is the message for success."""
     _print_notices(changes)
     if changes.superseded:
-        summary = "removal cancelled: another spec was applied during the drain, so its rules were kept"
+        summary = "removal cancelled: another spec was applied while meshnet waited for connections to close"
     elif changes.left_open:
         summary = (
             f"drain timed out: {_connections_phrase(changes.left_open)} still open, so some rules were kept. "
@@ -133,7 +136,7 @@ def _print_outcome(changes: Changes, output_format: str, summary: str) -> int:
 
 
 def _print_notices(changes: Changes) -> None:
-    output.print_stderr(f"backend {changes.backend}: {changes.reason}")
+    output.print_stderr(f"using backend {changes.backend} (reason: {changes.reason})")
     output.print_notes(changes.notices)
 
 

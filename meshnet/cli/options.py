@@ -89,7 +89,7 @@ backend_option = click.option(
     type=click.Choice(BACKENDS),
     default="auto",
     show_default=True,
-    help="Backend that loads the rules. auto prefers the one that the namespace already uses.",
+    help="Backend that loads the rules. 'auto' prefers the one that the namespace already uses.",
 )
 rules_backend_option = click.option(
     "--backend",
@@ -132,10 +132,10 @@ packet_options = with_options(
     click.option("--in", "direction", flag_value="in", help="The packet is inbound: it enters the pod (default)."),
     click.option("--out", "direction", flag_value="out", help="The packet is outbound: a process in the pod sends it."),
     click.option(
-        "--src", metavar="ADDRESS", help="Source address.  [default: a remote client; with --out, chosen by routing]"
+        "--src", metavar="ADDRESS", help="Source address.  [default: a remote client for --in, the pod for --out]"
     ),
     click.option(
-        "--dst", metavar="ADDRESS", help="Destination address.  [default: the pod; with --out, a remote server]"
+        "--dst", metavar="ADDRESS", help="Destination address.  [default: the pod for --in, a remote server for --out]"
     ),
     click.option(
         "--dport", type=click.IntRange(0, 65535), help="Destination port, or ICMP type.  [default: 80, or echo request]"
@@ -151,8 +151,8 @@ packet_options = with_options(
         show_default=True,
         help="Interface that an inbound packet arrives on.",
     ),
-    click.option("--uid", type=ID, help="User ID of the sending process. With --in, of the sidecar."),
-    click.option("--gid", type=ID, help="Group ID of the sending process. With --in, of the sidecar."),
+    click.option("--uid", type=ID, help="User ID of the sending process (for --out) or of the sidecar (for --in)."),
+    click.option("--gid", type=ID, help="Group ID of the sending process (for --out) or of the sidecar (for --in)."),
     click.option("--groups", type=Groups(), metavar="GID,…", help="Supplementary groups of the sending process."),
     click.option("--mark", type=Number(), metavar="N", help="Initial packet mark (fwmark)."),
     click.option(
@@ -163,7 +163,7 @@ packet_options = with_options(
         help="Conntrack state of the packet.",
     ),
 )
-namespace_options = with_options(
+pod_routing_options = with_options(
     click.option(
         "--address", "addresses", multiple=True, metavar="[IFACE=]CIDR", help="Address of the pod. Can be repeated."
     ),
@@ -173,11 +173,11 @@ namespace_options = with_options(
     click.option(
         "--no-policy-route",
         is_flag=True,
-        help="Assume that the policy rule for delivering marked packets locally is missing.",
+        help="Assume that no policy rule routes marked packets to the loopback interface.",
     ),
 )
 pod_options = with_options(
-    namespace_options,
+    pod_routing_options,
     click.option(
         "--src-valid-mark",
         is_flag=True,
@@ -236,6 +236,6 @@ def pop_pod_settings(options: dict[str, Any]) -> PodSettings:
 
 
 def _pop_options(options: dict[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
-    """Remove ``names`` from ``options``, and return those that are set."""
+    """Remove ``names`` from ``options``, and return the removed entries whose value is not None."""
     popped = {name: options.pop(name) for name in names if name in options}
     return {name: value for name, value in popped.items() if value is not None}

@@ -38,25 +38,26 @@ def print_result(result: Any, output_format: str, text: object = None, **extra_k
         click.echo(rendered)
 
 
-def to_json_value(item: Any) -> Any:
+def to_json_value(result: Any) -> Any:
     """Convert a result to data that ``json.dumps`` accepts.
 
-    A ``@value`` object becomes a dict of its fields and properties. Flows and differences become strings.
+    A ``@value`` object (meshnet's dataclass) becomes a dict of its fields and properties. ``Flow`` and ``Difference``
+    objects become strings.
     """
     from meshnet.model.flow import Flow
     from meshnet.reconciler.changes import Difference
 
-    item_type = type(item)
-    if isinstance(item, Flow | Difference):
-        return str(item)
-    if isinstance(item, list | tuple):
-        return [to_json_value(element) for element in item]
-    if isinstance(item, dict):
-        return {key: to_json_value(element) for key, element in item.items()}
-    if not hasattr(item_type, "__match_args__"):
-        return item
-    properties = [name for name, attribute in vars(item_type).items() if isinstance(attribute, property)]
-    return {name: to_json_value(getattr(item, name)) for name in (*item_type.__match_args__, *properties)}
+    result_type = type(result)
+    if isinstance(result, Flow | Difference):
+        return str(result)
+    if isinstance(result, list | tuple):
+        return [to_json_value(element) for element in result]
+    if isinstance(result, dict):
+        return {key: to_json_value(element) for key, element in result.items()}
+    if not hasattr(result_type, "__match_args__"):  # the field names of a @value class
+        return result
+    properties = [name for name, attribute in vars(result_type).items() if isinstance(attribute, property)]
+    return {name: to_json_value(getattr(result, name)) for name in (*result_type.__match_args__, *properties)}
 
 
 def yaml_text(objects: list[dict[str, Any]]) -> str:
@@ -77,7 +78,6 @@ def yaml_text(objects: list[dict[str, Any]]) -> str:
 
 
 def print_stderr(line: str) -> None:
-    """Print a line to stderr."""
     click.echo(line, err=True)
 
 

@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 @click.option("--peer", metavar="NAME|PATH", help="With --in, the namespace to send the packet from.")
 @click.option("--follow", is_flag=True, help="Show live packets until Ctrl-C, instead of sending one.")
 @click.option(
-    "--filter", "matches", metavar="EXPR", default="", help="With --follow, an nft expression that selects packets."
+    "--filter", "nft_filter", metavar="EXPR", default="", help="With --follow, an nft expression that selects packets."
 )
 @click.option("--family", type=click.Choice(["4", "6"]), default="4", help="With --follow, the IP family to show.")
 @output_option
-def trace(peer: str | None, follow: bool, matches: str, family: str, output_format: str, **options: Any) -> int:
-    """Send one packet, and show the rules it really matches next to the predicted ones.
+def trace(peer: str | None, follow: bool, nft_filter: str, family: str, output_format: str, **options: Any) -> int:
+    """Send one packet, and compare its real path through the rules with the predicted path.
 
     The output also names the process that receives the packet. The exit code is 1 if the two paths differ, or if
     nothing listens where the packet arrives.
@@ -43,16 +43,16 @@ def trace(peer: str | None, follow: bool, matches: str, family: str, output_form
     """
     packet = pop_packet(options)
     if follow:
-        packets = meshnet.watch(matches, family=6 if family == "6" else 4, **options)
+        packets = meshnet.watch(nft_filter, family=6 if family == "6" else 4, **options)
         output.print_stderr("showing packets until Ctrl-C")
         for live_packet in packets:
             output.print_result(live_packet, output_format)
             sys.stdout.flush()
         return EXIT_OK
-    if matches:
+    if nft_filter:
         hint = "add --follow, or describe a single packet with options such as --dst and --dport"
         raise meshnet.UsageError("--filter requires --follow", hint=hint)
     result = meshnet.trace(packet, peer=peer, **options)
     output.print_notes(result.notes)
     output.print_result(result, output_format)
-    return EXIT_OK if result.agree and not result.refused else EXIT_NEGATIVE
+    return EXIT_OK if result.agree and not result.refused_port else EXIT_NEGATIVE

@@ -116,7 +116,7 @@ def _apply_spec(session: Session, spec: Spec) -> list[str]:
     """Apply the spec and return lines for the debug log."""
     require_mapped_ids(spec)
     receipt = session.apply(spec)
-    log_lines = [f"backend {session.backend}: {session.reason}", session.missing_lock, *receipt.notices]
+    log_lines = [f"backend {session.backend}: {session.reason}", session.lock_warning, *receipt.notices]
     return [*filter(None, log_lines), f"{len(receipt.changes.differences)} changes"]
 
 

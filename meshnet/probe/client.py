@@ -1,4 +1,4 @@
-"""Send outbound probes from inside the pod, with a chosen uid, gid, source address and mark."""
+"""Send outbound probes (test packets) from inside the pod, with a chosen uid, gid, source address and mark."""
 
 from __future__ import annotations
 
@@ -54,8 +54,9 @@ class ProbeClient:
                 self.socket.send(_echo_request(flow, source_port) if is_ping else DNS_QUERY)
 
     def read_reply(self) -> str:
-        """Return the name of the listener that replied, "refused" if the connection failed, or "" if there is no reply
-        yet.
+        """Return the reply, which is the name of the test listener that sent it.
+
+        Returns "refused" if the connection failed, or "" if there is no reply yet.
         """
         try:
             reply = self.socket.recv(64)
@@ -72,49 +73,48 @@ class ProbeClient:
 
 
 def _echo_request(flow: Flow, identifier: int) -> bytes:
-    """Build an ICMP echo request (RFC 792, RFC 4443). ``flow.port`` holds the ICMP type.
-
-    The checksum is left at 0 for IPv6, where the kernel fills it in.
-    """
-    checksum = 0xFFFF - ((flow.port << 8) + identifier) % 0xFFFF if flow.family == 4 else 0
-    return struct.pack("!BBHHH", flow.port, 0, checksum, identifier, 0)
+    """Build an ICMP echo request (RFC 792, RFC 4443)."""
+    icmp_type = flow.port  # ICMP flows store their type in the port field
+    code = sequence = 0
+    word_sum = (icmp_type << 8) + identifier
+    checksum = 0xFFFF - word_sum % 0xFFFF if flow.family == 4 else 0  # the kernel computes it for IPv6
+    return struct.pack("!BBHHH", icmp_type, code, checksum, identifier, sequence)
 
 
 def _create_socket_as_owner(flow: Flow) -> socket.socket:
     """Create a socket owned by the flow's uid, gid and supplementary groups.
 
     The iptables owner match uses the credentials that a socket was created with, so the process switches credentials
-    only for this call. If a user namespace forbids setgroups and the flow has no groups, the current groups are kept.
-    They only affect rules with ``--suppl-groups``.
+    only for this call.
     """
-    uid, gid, groups = os.geteuid(), os.getegid(), os.getgroups()
+    original_uid, original_gid, original_groups = os.geteuid(), os.getegid(), os.getgroups()
     groups_changed = _set_groups(flow.groups)
     try:
         if flow.gid is not None:
             os.setegid(flow.gid)
         if flow.uid is not None:
             os.seteuid(flow.uid)
-        kind, protocol = SOCKET_TYPES[flow.transport], ICMP_PROTOCOLS[flow.family] if flow.transport == "icmp" else 0
-        return socket.socket(ADDRESS_FAMILY[flow.family], kind | socket.SOCK_NONBLOCK, protocol)
+        protocol = ICMP_PROTOCOLS[flow.family] if flow.transport == "icmp" else 0
+        return socket.socket(ADDRESS_FAMILY[flow.family], SOCKET_TYPES[flow.transport] | socket.SOCK_NONBLOCK, protocol)
     finally:
-        os.seteuid(uid)
-        os.setegid(gid)
+        os.seteuid(original_uid)
+        os.setegid(original_gid)
         if groups_changed:
-            _set_groups(groups)
+            _set_groups(original_groups)
 
 
 def _set_groups(groups: Sequence[int]) -> bool:
     """Set the supplementary groups of the process, and return whether that succeeded.
 
-    If it isn't permitted, as under ``unshare -r``, return False for an empty list and raise PermissionMissing
-    otherwise.
+    Raises PermissionMissing if ``groups`` is non-empty and cannot be set. Failing to clear the groups, as happens under
+    ``unshare -r``, is tolerated because it only affects rules that use ``--suppl-groups``.
     """
     try:
         os.setgroups(groups)
     except PermissionError as error:
         if groups:
             raise PermissionMissing(
-                "sending with supplementary groups needs CAP_SETGID", hint="run it as root"
+                "setting the sender's supplementary groups needs CAP_SETGID", hint="run meshnet as root"
             ) from error
         return False
     return True

@@ -48,7 +48,7 @@ def _import_scapy() -> Any:
     try:
         from scapy.layers import inet, inet6, l2
     except ImportError as error:
-        reason = "sending probes needs scapy, which is not installed"
+        reason = "sending test packets needs scapy, which is not installed"
         raise UnsupportedError([reason], hint=pip_install_hint("scapy")) from error
     return inet, inet6, l2
 
@@ -63,10 +63,10 @@ def first_packet(flow: Flow, source_port: int, macs: tuple[str, str]) -> bytes:
     inet, _, _ = _import_scapy()
     ports = {"sport": source_port, "dport": flow.port}
     if flow.transport == "tcp":
-        body = inet.TCP(**ports, flags="S", seq=INITIAL_SEQUENCE, options=[("MSS", 1400)])
+        transport_layer = inet.TCP(**ports, flags="S", seq=INITIAL_SEQUENCE, options=[("MSS", 1400)])
     else:
-        body = inet.UDP(**ports) / DNS_QUERY
-    return _build_frame(flow.family, flow.source, flow.destination, macs, body)
+        transport_layer = inet.UDP(**ports) / DNS_QUERY
+    return _build_frame(flow.family, flow.source, flow.destination, macs, transport_layer)
 
 
 def reset_packet(received: Segment, macs: tuple[str, str]) -> bytes:
@@ -74,32 +74,51 @@ def reset_packet(received: Segment, macs: tuple[str, str]) -> bytes:
     inet, _, _ = _import_scapy()
     ports = {"sport": received.port, "dport": received.source_port}
     sequence = 0 if received.flags == "S" else INITIAL_SEQUENCE + 1
-    body = inet.TCP(**ports, flags="RA", seq=sequence, ack=received.sequence + 1)
-    return _build_frame(received.family, received.destination, received.source, macs, body)
+    transport_layer = inet.TCP(**ports, flags="RA", seq=sequence, ack=received.sequence + 1)
+    return _build_frame(received.family, received.destination, received.source, macs, transport_layer)
 
 
-def _build_frame(family: Family, source: int, destination: int, macs: tuple[str, str], body: Any) -> bytes:
+def _build_frame(family: Family, source: int, destination: int, macs: tuple[str, str], transport_layer: Any) -> bytes:
     """Wrap a TCP or UDP layer in IP and Ethernet headers. ``macs`` is (source, destination)."""
     inet, inet6, l2 = _import_scapy()
     addresses = {"src": format_address(family, source), "dst": format_address(family, destination)}
-    network = inet.IP(**addresses) if family == 4 else inet6.IPv6(**addresses)
-    return bytes(l2.Ether(src=macs[0], dst=macs[1]) / network / body)
+    ip_layer = inet.IP(**addresses) if family == 4 else inet6.IPv6(**addresses)
+    source_mac, destination_mac = macs
+    return bytes(l2.Ether(src=source_mac, dst=destination_mac) / ip_layer / transport_layer)
 
 
 def parse_frame(frame: bytes) -> Segment | None:
     """Parse a frame that contains TCP, UDP or a ping. Return None for any other frame."""
     inet, inet6, l2 = _import_scapy()
     packet = l2.Ether(frame)
-    network = packet.getlayer(inet.IP) or packet.getlayer(inet6.IPv6)
-    body = packet.getlayer(inet.TCP) or packet.getlayer(inet.UDP)
+    ip_layer = packet.getlayer(inet.IP) or packet.getlayer(inet6.IPv6)
+    transport_layer = packet.getlayer(inet.TCP) or packet.getlayer(inet.UDP)
     ping = packet.getlayer(inet.ICMP) or packet.getlayer(inet6.ICMPv6EchoRequest)
-    if network is None or (body is None and ping is None):
+    if ip_layer is None or (transport_layer is None and ping is None):
         return None
-    family, source = parse_address(network.src)
-    _, destination = parse_address(network.dst)
-    if body is None:
-        return Segment("icmp", family, source, destination, ping.id or 0, ping.type)
-    if not isinstance(body, inet.TCP):
-        return Segment("udp", family, source, destination, body.sport, body.dport, payload=bytes(body.payload))
-    mss = next((option[1] for option in body.options if option[0] == "MSS"), 0)
-    return Segment("tcp", family, source, destination, body.sport, body.dport, str(body.flags), mss, body.seq)
+    family, source = parse_address(ip_layer.src)
+    _, destination = parse_address(ip_layer.dst)
+    if transport_layer is None:
+        return Segment("icmp", family, source, destination, source_port=ping.id or 0, port=ping.type)
+    if not isinstance(transport_layer, inet.TCP):
+        return Segment(
+            "udp",
+            family,
+            source,
+            destination,
+            transport_layer.sport,
+            transport_layer.dport,
+            payload=bytes(transport_layer.payload),
+        )
+    mss = next((option_value for name, option_value in transport_layer.options if name == "MSS"), 0)
+    return Segment(
+        "tcp",
+        family,
+        source,
+        destination,
+        transport_layer.sport,
+        transport_layer.dport,
+        str(transport_layer.flags),
+        mss,
+        transport_layer.seq,
+    )

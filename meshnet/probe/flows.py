@@ -17,12 +17,15 @@ if TYPE_CHECKING:
     from typing import TypeVar
 
     from meshnet.model.cidr import Family
-    from meshnet.model.flow import Direction, Prediction
+    from meshnet.model.flow import Prediction
     from meshnet.model.ports import PortRange, Transport
     from meshnet.model.spec import InterfaceNetwork, Spec
     from meshnet.probe.layout import NetworkLayout, PodLink
 
     T = TypeVar("T")
+
+MAIN_LINK = 0
+"""The link index of the pod's main interface. Flows that stay inside the pod use it too."""
 
 MAX_SAMPLES = 24
 """The maximum number of entries to probe from one list. Longer lists are sampled."""
@@ -54,12 +57,12 @@ class Probe:
     name: str
     flow: Flow
     predicted: Prediction
-    link_index: int = 0
-    """Index of the link that the flow enters or leaves on. It is 0 for flows that stay inside the pod."""
+    link_index: int = MAIN_LINK
+    """Index of the link that the flow enters or leaves on."""
 
 
 def generate_probes(spec: Spec, layout: NetworkLayout) -> tuple[Probe, ...]:
-    """Return the probes for a resolved spec, one per distinct flow."""
+    """Return one probe per distinct test flow. The spec's namespace-dependent defaults must already be filled in."""
     probes: dict[Flow, Probe] = {}
     for name, flow, link_index in _named_flows(spec, layout):
         probes.setdefault(flow, Probe(name, flow, predict(spec, flow), link_index))
@@ -70,12 +73,11 @@ def _named_flows(spec: Spec, layout: NetworkLayout) -> Iterator[tuple[str, Flow,
     """Yield (name, flow, link index) for every test flow, in every IP family."""
     for family in layout.families:
         generator = FlowGenerator(spec, layout, family)
-        yield from generator.inbound()
+        for name, flow in generator.inbound():
+            yield name, flow, MAIN_LINK
         yield from generator.other_interfaces()
-        yield from generator.outbound()
-        yield from generator.sidecar()
-        yield from generator.loopback()
-        yield from generator.dns()
+        for name, flow in (*generator.outbound(), *generator.sidecar(), *generator.loopback(), *generator.dns()):
+            yield name, flow, MAIN_LINK
         if spec.outbound.udp_port is not None or spec.outbound.otherwise == "reject":
             yield from generator.udp_and_icmp()
 
@@ -83,8 +85,11 @@ def _named_flows(spec: Spec, layout: NetworkLayout) -> Iterator[tuple[str, Flow,
 class FlowGenerator:
     """Generates the test flows for one IP family.
 
-    Each public method yields (name, flow, link index), where link 0 is the pod's main interface. A guest is a VM or
-    nested container behind another of the pod's interfaces.
+    Flows are yielded as (name, flow). If they can use another interface than the pod's main one, a third element gives
+    its index in ``layout.links``.
+
+    A port, CIDR or group is "listed" if the spec selects it for interception, and "unlisted" if the spec doesn't
+    mention it. A guest is a VM or nested container behind one of the pod's interfaces.
     """
 
     def __init__(self, spec: Spec, layout: NetworkLayout, family: Family) -> None:
@@ -93,67 +98,64 @@ class FlowGenerator:
         self.unlisted_port = find_unlisted_port(spec)
         reserved_ids = {*spec.sidecar.uids, *spec.sidecar.gids, *spec.outbound.exclude_groups}
         groups = () if spec.outbound.groups == "*" else spec.outbound.groups
-        self.unused_id = find_unused_id(spec, {*reserved_ids, *groups})
+        self.unlisted_id = find_unused_id(spec, {*reserved_ids, *groups})  # usable as a uid or a gid
         intercepted_groups = [group for group in groups if group not in reserved_ids]
-        self.app_gid = intercepted_groups[0] if intercepted_groups else self.unused_id
+        self.app_gid = intercepted_groups[0] if intercepted_groups else self.unlisted_id
 
-    def inbound(self) -> Iterator[tuple[str, Flow, int]]:
+    def inbound(self) -> Iterator[tuple[str, Flow]]:
         """Yield flows from a client to the pod."""
         inbound = self.spec.inbound
-        yield "inbound: unlisted port", self._inbound_flow(self.unlisted_port), 0
+        yield "inbound: unlisted port", self._inbound_flow(self.unlisted_port)
         if inbound.ports != "*":
             for port in boundary_ports(inbound.ports):
-                yield f"inbound: listed port {port}", self._inbound_flow(port), 0
+                yield f"inbound: listed port {port}", self._inbound_flow(port)
         for port in boundary_ports(inbound.exclude_ports):
-            yield f"inbound: excluded port {port}", self._inbound_flow(port), 0
+            yield f"inbound: excluded port {port}", self._inbound_flow(port)
         if inbound.tunnel_port is not None:
-            yield f"inbound: tunnel port {inbound.tunnel_port}", self._inbound_flow(inbound.tunnel_port), 0
+            yield f"inbound: tunnel port {inbound.tunnel_port}", self._inbound_flow(inbound.tunnel_port)
         if inbound.connect_to == "loopback":
             intercepted = self._inbound_flow(self._intercepted_port())
-            yield "inbound: to localhost", replace(intercepted, destination=self._loopback_address()), 0
-            yield "inbound: from localhost", replace(intercepted, source=self._loopback_address()), 0
+            yield "inbound: to localhost", replace(intercepted, destination=self._loopback_address())
+            yield "inbound: from localhost", replace(intercepted, source=self._loopback_address())
         for cidr, address in self._sample_addresses(inbound.excluded_cidrs):
             flow = replace(self._inbound_flow(self._intercepted_port()), source=address)
-            yield f"inbound: excluded source {cidr}", flow, 0
+            yield f"inbound: excluded source {cidr}", flow
 
     def other_interfaces(self) -> Iterator[tuple[str, Flow, int]]:
         """Yield flows over the interfaces that the spec lists: excluded interfaces and guest interfaces."""
         for link_index, link in enumerate(self.layout.links[1:], 1):
-            name = link.interface
-            flow = self._inbound_flow(self._intercepted_port(), link)
-            if matches_interface(self.spec.interfaces.exclude, name):
-                yield f"inbound: excluded interface {name}", flow, link_index
-                outbound = replace(self._app_flow(link.outside[self.family], self.unlisted_port), interface=name)
-                yield (
-                    f"outbound: excluded interface {name}",
-                    replace(outbound, source=link.pod[self.family]),
-                    link_index,
-                )
-                continue
-            network = next(
-                (entry for entry in self.spec.interfaces.networks if matches_interface([entry.interface], name)), None
-            )
-            if network is not None:
-                yield from (
-                    (label, network_flow, link_index)
-                    for label, network_flow in self._flows_within_network(network, flow)
-                )
-            yield f"guest {name}: to outside", replace(flow, destination=link.outside[self.family]), link_index
-            for port in (*boundary_ports(self.spec.outbound.exclude_ports), *boundary_ports(self.spec.outbound.ports)):
-                flow = replace(flow, destination=link.outside[self.family], port=port)
-                yield f"guest {name}: port {port}", flow, link_index
-            for cidr, address in self._outbound_addresses():
-                yield (
-                    f"guest {name}: CIDR {cidr}",
-                    replace(flow, destination=address, port=self.unlisted_port),
-                    link_index,
-                )
-            for transport in TRANSPORTS:
-                query = replace(flow, destination=self._guest_resolver(link), port=53, transport=transport)
-                yield f"guest {name}: DNS over {transport}", query, link_index
+            is_excluded = matches_interface(self.spec.interfaces.exclude, link.interface)
+            flows = self._excluded_interface_flows(link) if is_excluded else self._guest_flows(link)
+            for name, flow in flows:
+                yield name, flow, link_index
+
+    def _excluded_interface_flows(self, link: PodLink) -> Iterator[tuple[str, Flow]]:
+        """Yield one inbound and one outbound flow over an excluded interface."""
+        yield f"inbound: excluded interface {link.interface}", self._inbound_flow(self._intercepted_port(), link)
+        outbound = self._app_flow(link.outside[self.family], self.unlisted_port)
+        outbound = replace(outbound, interface=link.interface, source=link.pod[self.family])
+        yield f"outbound: excluded interface {link.interface}", outbound
+
+    def _guest_flows(self, link: PodLink) -> Iterator[tuple[str, Flow]]:
+        """Yield flows that a guest sends through the pod."""
+        name = link.interface
+        from_guest = self._inbound_flow(self._intercepted_port(), link)
+        for network in self.spec.interfaces.networks:
+            if matches_interface([network.interface], name):
+                yield from self._flows_within_network(network, from_guest)
+                break
+        to_outside = replace(from_guest, destination=link.outside[self.family])
+        yield f"guest {name}: to outside", to_outside
+        for port in (*boundary_ports(self.spec.outbound.exclude_ports), *boundary_ports(self.spec.outbound.ports)):
+            yield f"guest {name}: port {port}", replace(to_outside, port=port)
+        for cidr, address in self._outbound_addresses():
+            yield f"guest {name}: CIDR {cidr}", replace(from_guest, destination=address, port=self.unlisted_port)
+        for transport in TRANSPORTS:
+            query = replace(from_guest, destination=self._guest_resolver(link), port=53, transport=transport)
+            yield f"guest {name}: DNS over {transport}", query
 
     def _flows_within_network(self, network: InterfaceNetwork, flow: Flow) -> Iterator[tuple[str, Flow]]:
-        """Yield (name, flow) for traffic that stays within a guest network. Except for DNS, it counts as inbound."""
+        """Yield copies of a guest's ``flow`` that are addressed to hosts in the guest's own network."""
         for cidr, address in self._sample_addresses(network.cidrs):
             internal_flow = replace(flow, destination=address)
             yield f"network {flow.interface}: inside {cidr}", internal_flow
@@ -162,130 +164,105 @@ class FlowGenerator:
                     query = replace(internal_flow, port=53, transport=transport)
                     yield f"network {flow.interface}: DNS over {transport} inside {cidr}", query
 
-    def outbound(self) -> Iterator[tuple[str, Flow, int]]:
+    def outbound(self) -> Iterator[tuple[str, Flow]]:
         """Yield flows from the application to addresses outside the pod."""
         outbound, outside = self.spec.outbound, self.layout.main.outside[self.family]
-        yield "outbound: application to outside", self._app_flow(outside, self.unlisted_port), 0
+        to_outside = self._app_flow(outside, self.unlisted_port)
+        yield "outbound: application to outside", to_outside
         for port in boundary_ports(outbound.ports):
-            yield f"outbound: listed port {port}", self._app_flow(outside, port), 0
+            yield f"outbound: listed port {port}", self._app_flow(outside, port)
         for port in boundary_ports(outbound.exclude_ports):
-            yield f"outbound: excluded port {port}", self._app_flow(outside, port), 0
+            yield f"outbound: excluded port {port}", self._app_flow(outside, port)
         for cidr, address in self._sample_addresses(outbound.exclude_cidrs):
-            yield f"outbound: excluded CIDR {cidr}", self._app_flow(address, self.unlisted_port), 0
+            yield f"outbound: excluded CIDR {cidr}", self._app_flow(address, self.unlisted_port)
         if outbound.cidrs != "*":
             for cidr, address in self._sample_addresses(outbound.cidrs):
-                yield f"outbound: listed CIDR {cidr}", self._app_flow(address, self.unlisted_port), 0
+                yield f"outbound: listed CIDR {cidr}", self._app_flow(address, self.unlisted_port)
         for group in sample(outbound.exclude_groups):
-            yield (
-                f"outbound: excluded group {group}",
-                replace(self._app_flow(outside, self.unlisted_port), gid=group),
-                0,
-            )
-        for index, entry in enumerate(sample(outbound.exclude_users)):
-            owner = {"uid": entry.uids[-1].last, "gid": self.app_gid}
-            for port in (self.unlisted_port,) if entry.ports == "*" else boundary_ports(entry.ports):
-                yield (
-                    f"outbound: excluded users {index}, port {port}",
-                    replace(self._app_flow(outside, port), **owner),
-                    0,
-                )
-            unlisted = replace(self._app_flow(outside, self.unlisted_port), **owner)
-            yield f"outbound: excluded users {index}, unlisted port", unlisted, 0
+            yield f"outbound: excluded group {group}", replace(to_outside, gid=group)
+        for index, exclusion in enumerate(sample(outbound.exclude_users)):
+            from_excluded_user = replace(to_outside, uid=exclusion.uids[-1].last)
+            ports = (self.unlisted_port,) if exclusion.ports == "*" else boundary_ports(exclusion.ports)
+            for port in ports:
+                yield f"outbound: excluded users {index}, port {port}", replace(from_excluded_user, port=port)
+            yield f"outbound: excluded users {index}, unlisted port", from_excluded_user
         if outbound.groups != "*":
             for group in sample(outbound.groups):
-                yield (
-                    f"outbound: listed group {group}",
-                    replace(self._app_flow(outside, self.unlisted_port), gid=group),
-                    0,
-                )
-            yield (
-                "outbound: unlisted group",
-                replace(self._app_flow(outside, self.unlisted_port), gid=self.unused_id),
-                0,
-            )
+                yield f"outbound: listed group {group}", replace(to_outside, gid=group)
+            yield "outbound: unlisted group", replace(to_outside, gid=self.unlisted_id)
 
-    def sidecar(self) -> Iterator[tuple[str, Flow, int]]:
+    def sidecar(self) -> Iterator[tuple[str, Flow]]:
         """Yield flows sent by the sidecar, under each uid, gid and mark that identifies it."""
         outside, port = self.layout.main.outside[self.family], self._intercepted_port()
-        passthrough = self.spec.passthrough.for_family(self.family).network
-        for name, identity in self._identities():
-            yield (
-                f"sidecar {name}: to outside",
-                self._with_identity(identity, self._app_flow(outside, self.unlisted_port)),
-                0,
-            )
-            to_own_pod = self._with_identity(identity, self._local_flow(self.pod_address, port))
-            yield f"sidecar {name}: to its own pod", to_own_pod, 0
-            yield (
-                f"sidecar {name}: to loopback",
-                self._with_identity(identity, self._local_flow(self._loopback_address(), port)),
-                0,
-            )
+        passthrough = self.spec.passthrough.for_family(self.family).network  # 127.0.0.6 or ::6 by default
+        for name, identity in self._sidecar_identities():
+            to_outside = replace(self._app_flow(outside, self.unlisted_port), **identity)
+            to_own_pod = replace(self._local_flow(self.pod_address, port), **identity)
+            to_loopback = replace(self._local_flow(self._loopback_address(), port), **identity)
+            yield f"sidecar {name}: to outside", to_outside
+            yield f"sidecar {name}: to its own pod", to_own_pod
+            yield f"sidecar {name}: to loopback", to_loopback
             if self.spec.inbound.active:
-                yield f"sidecar {name}: passthrough to the application", replace(to_own_pod, source=passthrough), 0
+                yield f"sidecar {name}: passthrough to the application", replace(to_own_pod, source=passthrough)
             if self.spec.inbound.active and self.spec.inbound.original_source:
                 spoofed = replace(to_own_pod, source=self.layout.main.peer[self.family], mark=self.spec.marks.inbound)
                 if self.spec.inbound.connect_to == "loopback":
                     spoofed = replace(spoofed, destination=self._loopback_address())
-                yield f"sidecar {name}: to the application as the client", spoofed, 0
+                yield f"sidecar {name}: to the application as the client", spoofed
             for excluded in boundary_ports(self.spec.outbound.exclude_ports):
-                yield f"sidecar {name}: own pod, port {excluded} excluded", replace(to_own_pod, port=excluded), 0
+                yield f"sidecar {name}: own pod, port {excluded} excluded", replace(to_own_pod, port=excluded)
             for group in sample(self.spec.outbound.exclude_groups):
-                yield f"sidecar {name}: own pod, group {group} excluded", replace(to_own_pod, gid=group), 0
+                yield f"sidecar {name}: own pod, group {group} excluded", replace(to_own_pod, gid=group)
 
-    def loopback(self) -> Iterator[tuple[str, Flow, int]]:
+    def loopback(self) -> Iterator[tuple[str, Flow]]:
         """Yield flows to localhost and to the pod's own address."""
-        yield "application: to its own pod", self._local_flow(self.pod_address, self.unlisted_port), 0
-        yield "application: to loopback", self._local_flow(self._loopback_address(), self.unlisted_port), 0
+        yield "application: to its own pod", self._local_flow(self.pod_address, self.unlisted_port)
+        yield "application: to loopback", self._local_flow(self._loopback_address(), self.unlisted_port)
         for port in boundary_ports(self.spec.outbound.loopback_ports):
             flow = self._local_flow(self._loopback_address(), port)
-            yield f"application: listed loopback port {port}", flow, 0
-            yield f"application: its own pod, loopback port {port}", self._local_flow(self.pod_address, port), 0
-            for name, identity in self._identities():
-                yield f"sidecar {name}: listed loopback port {port}", self._with_identity(identity, flow), 0
+            yield f"application: listed loopback port {port}", flow
+            yield f"application: its own pod, loopback port {port}", self._local_flow(self.pod_address, port)
+            for name, identity in self._sidecar_identities():
+                yield f"sidecar {name}: listed loopback port {port}", replace(flow, **identity)
         if self.spec.outbound.cidrs == "*":
             return
         for cidr in sample(self.spec.outbound.cidrs):
             if cidr.family == self.family and LOOPBACK[self.family].covers(cidr):
-                yield f"application: listed loopback CIDR {cidr}", self._local_flow(cidr.last, self.unlisted_port), 0
+                yield f"application: listed loopback CIDR {cidr}", self._local_flow(cidr.last, self.unlisted_port)
 
-    def dns(self) -> Iterator[tuple[str, Flow, int]]:
+    def dns(self) -> Iterator[tuple[str, Flow]]:
         """Yield DNS queries over UDP and TCP, if DNS capture is enabled."""
         if self.spec.dns.capture == "off":
             return
         resolvers = self._resolvers()
         for transport in TRANSPORTS:
             direct = replace(self._local_flow(self._loopback_address(), self.spec.dns.port), transport=transport)
-            yield f"DNS over {transport}: application queries the proxy directly", direct, 0
+            yield f"DNS over {transport}: application queries the proxy directly", direct
             for address in resolvers:
                 query = self._dns_query(address, transport)
-                yield f"DNS over {transport}: application", query, 0
-                for name, identity in self._identities():
-                    yield f"DNS over {transport}: sidecar {name}", self._with_identity(identity, query), 0
+                yield f"DNS over {transport}: application", query
+                for name, identity in self._sidecar_identities():
+                    yield f"DNS over {transport}: sidecar {name}", replace(query, **identity)
                 for index, entry in enumerate(sample(self.spec.outbound.exclude_users)):
                     excluded_query = replace(query, uid=entry.uids[0].first)
-                    yield f"DNS over {transport}: excluded users {index}", excluded_query, 0
+                    yield f"DNS over {transport}: excluded users {index}", excluded_query
             unlisted_query = self._dns_query(self.layout.main.outside[self.family], transport)
-            yield f"DNS over {transport}: another resolver", unlisted_query, 0
+            yield f"DNS over {transport}: another resolver", unlisted_query
 
     def udp_and_icmp(self) -> Iterator[tuple[str, Flow, int]]:
         """Yield UDP versions of the outbound TCP flows, and one ping."""
-        for name, flow, link_index in (*self.other_interfaces(), *self.outbound(), *self.loopback()):
+        main_link_flows = [(name, flow, MAIN_LINK) for name, flow in (*self.outbound(), *self.loopback())]
+        for name, flow, link_index in (*self.other_interfaces(), *main_link_flows):
             if not name.startswith("inbound: "):
                 yield f"{name}, over UDP", replace(flow, transport="udp"), link_index
-        outside = self._app_flow(self.layout.main.outside[self.family], self.unlisted_port)
-        for name, identity in self._identities():
-            yield (
-                f"sidecar {name}: to outside, over UDP",
-                self._with_identity(identity, replace(outside, transport="udp")),
-                0,
-            )
-        ping = replace(
-            outside, transport="icmp", port=ECHO_REQUEST_TYPE[self.family], uid=0, gid=0
-        )  # raw sockets need root
-        yield "outbound: ping to outside", ping, 0
+        to_outside = self._app_flow(self.layout.main.outside[self.family], self.unlisted_port)
+        for name, identity in self._sidecar_identities():
+            yield f"sidecar {name}: to outside, over UDP", replace(to_outside, transport="udp", **identity), MAIN_LINK
+        # The ping is sent as root because it needs a raw socket. An ICMP flow stores its type in ``port``.
+        ping = replace(to_outside, transport="icmp", port=ECHO_REQUEST_TYPE[self.family], uid=0, gid=0)
+        yield "outbound: ping to outside", ping, MAIN_LINK
 
-    def _identities(self) -> Iterator[tuple[str, dict[str, int]]]:
+    def _sidecar_identities(self) -> Iterator[tuple[str, dict[str, int]]]:
         """Yield (label, Flow fields) for each uid, gid and mark that identifies the sidecar."""
         sidecar = self.spec.sidecar
         yield from ((f"uid {uid}", {"uid": uid}) for uid in sidecar.uids)
@@ -293,20 +270,16 @@ class FlowGenerator:
         if sidecar.mark is not None:
             yield f"mark {sidecar.mark:#x}", {"mark": sidecar.mark}
 
-    def _with_identity(self, identity: dict[str, int], flow: Flow) -> Flow:
-        """Return the flow with its uid, gid or mark replaced by the one in ``identity``."""
-        return replace(flow, **identity)
-
     def _inbound_flow(self, port: int, link: PodLink | None = None) -> Flow:
         """Return a TCP flow from the peer to a port of the pod, by default over the main interface."""
         link = link or self.layout.main
         addresses = link.peer[self.family], link.pod[self.family]
-        return self._flow("in", "tcp", *addresses, port, link.interface)
+        return Flow("in", self.family, "tcp", *addresses, port, link.interface)
 
     def _app_flow(self, destination: int, port: int) -> Flow:
         """Return an outbound TCP flow sent by the application."""
-        flow = self._flow("out", "tcp", self.pod_address, destination, port, self.layout.main.interface)
-        return replace(flow, uid=self.unused_id, gid=self.app_gid)
+        flow = Flow("out", self.family, "tcp", self.pod_address, destination, port, self.layout.main.interface)
+        return replace(flow, uid=self.unlisted_id, gid=self.app_gid)
 
     def _local_flow(self, destination: int, port: int) -> Flow:
         """Return a TCP flow that the application sends over ``lo``, to localhost or to the pod's own address."""
@@ -320,17 +293,12 @@ class FlowGenerator:
         flow = self._local_flow(resolver, 53) if is_loopback else self._app_flow(resolver, 53)
         return replace(flow, transport=transport)
 
-    def _flow(
-        self, direction: Direction, transport: Transport, source: int, destination: int, port: int, interface: str
-    ) -> Flow:
-        return Flow(direction, self.family, transport, source, destination, port, interface)
-
     def _loopback_address(self) -> int:
         """Return 127.0.0.1 or ::1 as an integer."""
         return 127 << 24 | 1 if self.family == 4 else 1
 
     def _resolvers(self) -> list[int]:
-        """Return resolver addresses whose queries the spec captures."""
+        """Return the addresses of DNS resolvers for which queries are intercepted."""
         if self.spec.dns.capture == "all":
             return [self.layout.main.outside[self.family]]
         return [
@@ -380,16 +348,16 @@ class FlowGenerator:
 
 
 def _candidate_addresses(cidr: Cidr) -> Iterable[int]:
-    """Return addresses to try from a CIDR: all of a small one, or a few arbitrary ones from a large one."""
+    """Return addresses to try: every address of a small CIDR, or a few arbitrary addresses of a large CIDR."""
     size: int = cidr.last - cidr.network + 1
     offsets = (7, 1, 0, 9, size // 2 + 3, 11, 13, size - 2) if size > 16 else range(size)
     return (cidr.network + offset for offset in offsets if 0 <= offset < size)
 
 
 def find_unused_id(spec: Spec, reserved_ids: set[int]) -> int:
-    """Return an ID for the application's uid and gid that is not in ``reserved_ids``.
+    """Return a number that the simulated application can use as its uid and gid.
 
-    Prefers an ID outside the spec's excluded uid ranges, unless those cover every candidate.
+    It is never in ``reserved_ids``. If possible, it is also outside the spec's excluded uid ranges.
     """
     excluded_ranges = [ids for entry in spec.outbound.exclude_users for ids in entry.uids]
     candidates = [number for number in range(FIRST_APP_ID, FIRST_APP_ID + 1000) if number not in reserved_ids]
@@ -400,10 +368,15 @@ def find_unused_id(spec: Spec, reserved_ids: set[int]) -> int:
 
 def find_unlisted_port(spec: Spec) -> int:
     """Return a port that the spec doesn't mention, to test the default behaviour. Falls back to port 80."""
-    lists = [spec.inbound.exclude_ports, spec.outbound.exclude_ports, spec.outbound.ports, spec.outbound.loopback_ports]
-    lists += [entry.ports for entry in spec.outbound.exclude_users if entry.ports != "*"]
+    port_lists = [
+        spec.inbound.exclude_ports,
+        spec.outbound.exclude_ports,
+        spec.outbound.ports,
+        spec.outbound.loopback_ports,
+    ]
+    port_lists += [entry.ports for entry in spec.outbound.exclude_users if entry.ports != "*"]
     if spec.inbound.ports != "*":
-        lists.append(spec.inbound.ports)
+        port_lists.append(spec.inbound.ports)
     reserved: set[int | None] = {
         spec.outbound.port,
         spec.outbound.udp_port,
@@ -412,8 +385,8 @@ def find_unlisted_port(spec: Spec) -> int:
         53,
     }
     for port in PREFERRED_PORTS + tuple(range(1, 65536)):
-        listed = any(entry.covers(port) for entries in lists for entry in entries)
-        if not listed and port not in reserved and not spec.inbound.port.covers(port):
+        is_mentioned = any(entry.covers(port) for port_list in port_lists for entry in port_list)
+        if not is_mentioned and port not in reserved and not spec.inbound.port.covers(port):
             return port
     return PREFERRED_PORTS[0]
 

@@ -6,7 +6,6 @@ from meshnet.kernel import ipsets, links, rtnetlink
 from meshnet.model.errors import ToolError
 from meshnet.model.host import LOCAL_TABLE, LOOPBACK_LINK, Address, Host, Link, Route, RoutingRule, to_address_set
 from meshnet.model.names import CHAIN_PREFIX
-from meshnet.model.value import replace
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -31,7 +30,7 @@ RESERVED_TABLES = (0, 253, 254, 255)  # unspec, default, main, local
 
 
 def read_host(namespace: Namespace) -> Host:
-    """Return the simulator's model of a namespace: everything that affects packets except rules and sockets.
+    """Return the simulator's model of a namespace, without its netfilter rules and sockets.
 
     Only meshnet's ipsets are included, because other sets may use types and options that aren't modelled. Raises
     ToolError, NamespaceError or PermissionMissing if the namespace can't be read.
@@ -49,7 +48,7 @@ def read_host(namespace: Namespace) -> Host:
     return Host(
         tuple(_read_interface(namespace, name, tuple(addresses)) for name, addresses in addresses_by_interface.items()),
         tuple(route for family in families for route in _convert_routes(routing_state[family].routes)),
-        tuple(lookup for family in families for lookup in _convert_policy_rules(family, routing_state[family].rules)),
+        tuple(rule for family in families for rule in _convert_policy_rules(family, routing_state[family].rules)),
         sets=tuple(to_address_set(ipset) for ipset in sets),
         forwarding_families=tuple(
             family for family in families if _is_sysctl_enabled(namespace, FORWARDING_SYSCTLS[family])
@@ -68,10 +67,14 @@ def _read_interface(namespace: Namespace, name: str, addresses: tuple[Address, .
         return any(_is_sysctl_enabled(namespace, f"net/ipv4/conf/{scope}/{key}") for scope in ("all", name))
 
     rp_filter = max(int(links.read_sysctl(namespace, f"net/ipv4/conf/{scope}/rp_filter")) for scope in ("all", name))
-    link = Link(
-        name, addresses, is_enabled("route_localnet"), 0, is_enabled("src_valid_mark"), is_enabled("accept_local")
+    return Link(
+        name,
+        addresses,
+        route_localnet=is_enabled("route_localnet"),
+        rp_filter=rp_filter,  # type: ignore[arg-type]
+        src_valid_mark=is_enabled("src_valid_mark"),
+        accept_local=is_enabled("accept_local"),
     )
-    return replace(link, rp_filter=rp_filter)
 
 
 def _is_sysctl_enabled(namespace: Namespace, key: str) -> bool:
@@ -80,7 +83,7 @@ def _is_sysctl_enabled(namespace: Namespace, key: str) -> bool:
 
 
 def _convert_routes(routes: tuple[routing.Route, ...]) -> Iterator[Route]:
-    """Convert kernel routes for the simulator, skipping the route types that it derives from addresses."""
+    """Convert kernel routes to the simulator's format, skipping broadcast, anycast and multicast routes."""
     for route in routes:
         kind = ROUTE_KINDS.get(route.kind)
         if kind is None or (route.table == LOCAL_TABLE and kind != "local"):
@@ -89,9 +92,10 @@ def _convert_routes(routes: tuple[routing.Route, ...]) -> Iterator[Route]:
 
 
 def _convert_policy_rules(family: Family, rules: tuple[routing.PolicyRule, ...]) -> Iterator[RoutingRule]:
-    """Convert policy rules for the simulator, skipping the three default rules, which it already includes."""
+    """Convert policy rules to the simulator's format. The kernel's three default rules are built into the simulator."""
     for rule in rules:
-        if rule.table in RESERVED_TABLES and not (rule.mark or rule.source or rule.destination or rule.incoming):
+        has_selector = rule.mark or rule.source or rule.destination or rule.incoming
+        if rule.table in RESERVED_TABLES and not has_selector:
             continue
         yield RoutingRule(
             family,

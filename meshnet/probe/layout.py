@@ -1,4 +1,4 @@
-"""Describe the network that probes run in: the pod's links to a peer namespace, and their addresses."""
+"""Describe the network for probes (test packets): the pod's links to a peer namespace, and their addresses."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ class PodLink:
 class NetworkLayout:
     """The links available for probing.
 
-    ``links[0]`` is the pod's main interface. The others represent interfaces that the spec lists by name.
-    ``skipped_interfaces`` holds (name, reason) for those that can't be probed. ``used_addresses`` holds every (family,
-    address) assigned in the pod or the peer.
+    ``links``: the pod's main interface first, then one link for each interface listed in the spec.
+    ``skipped_interfaces``: (name, reason) for each listed interface that can't be probed.
+    ``used_addresses``: every (family, address) assigned in the pod or the peer.
     """
 
     families: tuple[Family, ...]

@@ -1,7 +1,7 @@
 """Test listeners that take the place of the proxy and the application, and identify themselves in their replies.
 
-A listener sends its name to every client. Each kind of listener also announces a different maximum segment size (MSS)
-in its SYN-ACK. That identifies it without a full handshake, so a probe can use any source address.
+A listener sends its name to every client. A client with a spoofed source address never completes the handshake, so each
+listener can also be identified from its SYN-ACK alone, by a distinctive maximum segment size (MSS).
 """
 
 from __future__ import annotations
@@ -55,8 +55,9 @@ def listener_configs(
     def add(name: Disposition, transport: Transport, port: int, transparent: bool = False) -> None:
         configs.setdefault((transport, port), ListenerConfig(name, family, transport, port, transparent))
 
-    for port in range(spec.inbound.port.first, spec.inbound.port.last + 1) if spec.inbound.active else ():
-        add("inbound-proxy", "tcp", port, spec.inbound.mode == "tproxy")
+    if spec.inbound.active:
+        for port in range(spec.inbound.port.first, spec.inbound.port.last + 1):
+            add("inbound-proxy", "tcp", port, transparent=spec.inbound.mode == "tproxy")
     for transport, port in spec.outbound.listeners:
         add("outbound-proxy", transport, port)
     if spec.dns.capture != "off":
@@ -117,17 +118,22 @@ def _reply_to_datagram(server: socket.socket, config: ListenerConfig) -> None:
     reply, and would not reverse the NAT.
     """
     _, ancillary, _, sender = server.recvmsg(2048, socket.CMSG_SPACE(32))
-    level, kind = (socket.SOL_IP, IP_PKTINFO) if config.family == 4 else (socket.IPPROTO_IPV6, socket.IPV6_PKTINFO)
-    pktinfo = next((data for cmsg_level, cmsg_type, data in ancillary if (cmsg_level, cmsg_type) == (level, kind)), b"")
+    level, pktinfo_type = (
+        (socket.SOL_IP, IP_PKTINFO) if config.family == 4 else (socket.IPPROTO_IPV6, socket.IPV6_PKTINFO)
+    )
+    pktinfo = next(
+        (data for cmsg_level, cmsg_type, data in ancillary if (cmsg_level, cmsg_type) == (level, pktinfo_type)), b""
+    )
     if config.family == 4:  # struct in_pktinfo: interface index, source address, destination address (ip(7))
-        pktinfo = struct.pack("=I4s4s", 0, pktinfo[8:12], b"")
-    server.sendmsg([config.name.encode()], [(level, kind, pktinfo)], 0, sender)
+        local_address = pktinfo[8:12]
+        pktinfo = struct.pack("=I4s4s", 0, local_address, b"")
+    server.sendmsg([config.name.encode()], [(level, pktinfo_type, pktinfo)], 0, sender)
 
 
 def _open_listener(config: ListenerConfig) -> socket.socket:
     """Open a listening socket. Raises BusyError if the port is in use, and ToolError on other failures."""
-    kind = socket.SOCK_STREAM if config.transport == "tcp" else socket.SOCK_DGRAM
-    server = socket.socket(ADDRESS_FAMILY[config.family], kind | socket.SOCK_NONBLOCK)
+    socket_type = socket.SOCK_STREAM if config.transport == "tcp" else socket.SOCK_DGRAM
+    server = socket.socket(ADDRESS_FAMILY[config.family], socket_type | socket.SOCK_NONBLOCK)
     try:
         server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if config.family == 6:
@@ -148,7 +154,7 @@ def _open_listener(config: ListenerConfig) -> socket.socket:
         if error.errno == errno.EADDRINUSE:
             raise BusyError(
                 f"port {config.port}/{config.transport} is in use in the namespace",
-                hint="verify needs this port: run it before the proxy and application start, or in a copy of the pod",
+                hint="run `meshnet verify` before the proxy and the application start",
             ) from error
         raise ToolError(f"cannot listen on port {config.port}/{config.transport}: {error.strerror}") from error
     return server

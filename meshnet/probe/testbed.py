@@ -43,6 +43,12 @@ class VethPair:
     temporary: bool
 
 
+def _first_outside_address(family: Family) -> int:
+    """Return the first of the made-up addresses that represent hosts on the internet."""
+    _, address = parse_address(OUTSIDE4 if family == 4 else OUTSIDE6)
+    return address
+
+
 class ProbeTestbed:
     """A context manager that connects a pod to a peer namespace for probing, and undoes its changes on exit."""
 
@@ -51,14 +57,16 @@ class ProbeTestbed:
         self._existing_peer = peer
         self.peer = peer if peer is not None else netns.create_anonymous()
         self.veths: list[VethPair] = []
-        self._routes: list[str] = []
+        self._routes_to_delete: list[str] = []
 
     def __enter__(self) -> ProbeTestbed:
         try:
             if self._existing_peer is None and 6 in self.families:
                 links.disable_ipv6_autoconf(self.peer)
             self.veths.append(
-                self._create_veth(self._free_name(), 0) if self._existing_peer is None else self._find_existing_veth()
+                self._create_veth(self._unused_interface_name(), index=0)
+                if self._existing_peer is None
+                else self._find_existing_veth()
             )
             skipped = tuple(self._create_spec_interfaces())
             used_addresses = frozenset(
@@ -71,12 +79,12 @@ class ProbeTestbed:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for destination in self._routes:
+        for destination in self._routes_to_delete:
             links.delete_route(self.pod, destination)
         for veth in self.veths:
             if veth.temporary:
                 links.delete_link(self.pod, veth.link.interface)
-        self._routes, self.veths = [], []
+        self._routes_to_delete, self.veths = [], []
         if self._existing_peer is None:
             self.peer.close()
 
@@ -86,10 +94,10 @@ class ProbeTestbed:
             link = self.veths[index].link
             destination = f"{format_address(family, address)}/{ADDRESS_BITS[family]}"
             links.add_route(self.pod, destination, via=link.format_address(family, "peer"), dev=link.interface)
-            if not self.veths[index].temporary:
-                self._routes.append(destination)
+            if not self.veths[index].temporary:  # routes over a temporary link disappear with the link
+                self._routes_to_delete.append(destination)
 
-    def _free_name(self) -> str:
+    def _unused_interface_name(self) -> str:
         """Return an interface name that is unused in the pod and matches no interface pattern in the spec."""
         patterns = (*self.spec.interfaces.exclude, *self.spec.interfaces.all_guests)
         existing = links.interface_names(self.pod)
@@ -100,30 +108,36 @@ class ProbeTestbed:
         existing = links.interface_names(self.pod)
         for pattern in (*self.spec.interfaces.exclude, *self.spec.interfaces.all_guests):
             name = pattern[:-1] + "0" if pattern.endswith("+") else pattern
-            if name in existing or (
-                pattern.endswith("+") and matches_interface([pattern], self.veths[0].link.interface)
-            ):
-                yield pattern, "it already exists in the pod, so meshnet cannot send test packets from its other end"
+            matches_main = pattern.endswith("+") and matches_interface([pattern], self.veths[0].link.interface)
+            if name in existing or matches_main:
+                yield (
+                    pattern,
+                    "it already exists in the pod, and meshnet can only test interfaces that it creates itself",
+                )
                 continue
             self.veths.append(self._create_veth(name, len(self.veths)))
 
     def _create_veth(self, name: str, index: int) -> VethPair:
-        """Create and configure a veth pair whose pod end is called ``name``. ``index`` selects its 4-address subnet."""
+        """Create and configure a veth pair whose pod end is called ``name``.
+
+        Each ``index`` gets a separate /30 subnet (/126 for IPv6).
+        """
         peer_interface = f"probe{index}"
         links.add_veth(self.pod, name, self.peer, peer_interface)
         try:
-            pod, peer, outside = {}, {}, {}
+            pod_addresses, peer_addresses, outside_addresses = {}, {}, {}
             for family in self.families:
-                base = parse_address(VETH_BASE4 if family == 4 else VETH_BASE6)[1] + 4 * index
-                pod[family], peer[family] = base + 1, base + 2
-                outside[family] = parse_address(OUTSIDE4 if family == 4 else OUTSIDE6)[1] + index
+                _, veth_base = parse_address(VETH_BASE4 if family == 4 else VETH_BASE6)
+                subnet = veth_base + 4 * index
+                pod_addresses[family], peer_addresses[family] = subnet + 1, subnet + 2
+                outside_addresses[family] = _first_outside_address(family) + index
                 prefix_length = ADDRESS_BITS[family] - 2
-                links.add_address(self.pod, name, f"{format_address(family, base + 1)}/{prefix_length}")
-                links.add_address(self.peer, peer_interface, f"{format_address(family, base + 2)}/{prefix_length}")
+                links.add_address(self.pod, name, f"{format_address(family, subnet + 1)}/{prefix_length}")
+                links.add_address(self.peer, peer_interface, f"{format_address(family, subnet + 2)}/{prefix_length}")
             links.set_up(self.pod, name)
             links.set_up(self.peer, peer_interface)
             pod_mac, peer_mac = links.mac_address(self.pod, name), links.mac_address(self.peer, peer_interface)
-            link = PodLink(name, pod, peer, outside)
+            link = PodLink(name, pod_addresses, peer_addresses, outside_addresses)
             for family in self.families:
                 links.add_neighbour(self.pod, name, link.format_address(family, "peer"), peer_mac)
                 links.add_neighbour(self.peer, peer_interface, link.format_address(family, "pod"), pod_mac)
@@ -135,29 +149,30 @@ class ProbeTestbed:
     def _find_existing_veth(self) -> VethPair:
         """Find the existing link between the pod and the caller's peer namespace.
 
-        Raises UsageError unless a single link has a shared subnet for every IP family.
+        Raises UsageError if no link connects them in all IP families.
         """
-        pairs = {family: self._find_address_pair(family) for family in self.families}
-        missing_families = [family for family, pair in pairs.items() if pair is None]
-        shared = {family: pair for family, pair in pairs.items() if pair is not None}
-        if missing_families or len({(pod.link, peer.link) for pod, peer in shared.values()}) != 1:
-            families = " and ".join(f"IPv{family}" for family in missing_families or shared)
+        candidates = {family: self._find_address_pair(family) for family in self.families}
+        missing_families = [family for family, pair in candidates.items() if pair is None]
+        address_pairs = {family: pair for family, pair in candidates.items() if pair is not None}
+        interface_pairs = {(pod_end.link, peer_end.link) for pod_end, peer_end in address_pairs.values()}
+        if missing_families or len(interface_pairs) != 1:
+            families = " and ".join(f"IPv{family}" for family in missing_families or address_pairs)
             raise UsageError(
-                f"peer {self.peer.ref} is not directly connected to the pod: no link has a shared {families} subnet",
+                f"peer namespace {self.peer.ref} is not directly connected to the pod over {families}",
                 hint="pass a directly connected namespace as --peer, or omit --peer to use a temporary one",
             )
-        pod, peer = next(iter(shared.values()))
+        pod_end, peer_end = next(iter(address_pairs.values()))
         link = PodLink(
-            pod.link,
-            {family: pair[0].number for family, pair in shared.items()},
-            {family: pair[1].number for family, pair in shared.items()},
-            {family: parse_address(OUTSIDE4 if family == 4 else OUTSIDE6)[1] for family in shared},
+            pod_end.link,
+            pod={family: address.number for family, (address, _) in address_pairs.items()},
+            peer={family: address.number for family, (_, address) in address_pairs.items()},
+            outside={family: _first_outside_address(family) for family in address_pairs},
         )
         return VethPair(
             link,
-            peer.link,
-            links.mac_address(self.pod, pod.link),
-            links.mac_address(self.peer, peer.link),
+            peer_end.link,
+            links.mac_address(self.pod, pod_end.link),
+            links.mac_address(self.peer, peer_end.link),
             temporary=False,
         )
 

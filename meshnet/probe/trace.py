@@ -57,9 +57,10 @@ class MatchedRule:
 class TraceResult:
     """The rules that were ``predicted`` to match a packet, and the ``real`` ones that the kernel reported.
 
-    ``result`` is the predicted outcome, and ``prediction`` describes it in a sentence. ``listener`` is the process and
-    socket that receives the packet, or "" if there is none. ``refused`` is the port that the packet reached if nothing
-    listens on it, otherwise 0.
+    ``result``: the predicted outcome, such as "outbound-proxy".
+    ``prediction``: an explanation of that outcome.
+    ``listener``: the process and socket that receive the packet, or "" if there is none.
+    ``refused_port``: the closed port that the packet was delivered to, or 0 if there is none.
     """
 
     flow: Flow
@@ -69,7 +70,7 @@ class TraceResult:
     real: tuple[MatchedRule, ...]
     notes: tuple[str, ...] = ()
     listener: str = ""
-    refused: int = 0
+    refused_port: int = 0
 
     @property
     def agree(self) -> bool:
@@ -80,16 +81,17 @@ class TraceResult:
         predicted, real = ([rule.position for rule in path] for path in (self.predicted, self.real))
         if self.result != "undecided":
             return predicted == real
-        return predicted[:-1] == real[: len(predicted[:-1])]
+        decided = predicted[:-1]
+        return real[: len(decided)] == decided
 
     def __str__(self) -> str:
         rows = [
             (
-                *_format_cells(expected),
-                *_format_cells(actual),
-                expected.rule if expected else actual.rule if actual else "",
+                *_format_cells(predicted),
+                *_format_cells(real),
+                predicted.rule if predicted else real.rule if real else "",
             )
-            for expected, actual in self._rows()
+            for predicted, real in self._rows()
         ]
         rule_table = table(("predicted", "mark", "real", "mark", "rule"), rows) if rows else "no rule matched"
         caveat = " up to the undecided rule" if self.result == "undecided" else ""
@@ -99,18 +101,18 @@ class TraceResult:
             else "THE REAL PATH DIFFERS FROM THE PREDICTION"
         )
         listener_line = f"\naccepted by {self.listener}" if self.listener else ""
-        if self.refused:
-            listener_line = f"\nNOTHING LISTENS on port {self.refused}: the connection fails (see meshnet doctor)"
+        if self.refused_port:
+            listener_line = f"\nNOTHING LISTENS on port {self.refused_port}: the connection fails (see meshnet doctor)"
         return f"{self.flow}\n\n{rule_table}\n\npredicted {self.result}: {self.prediction}\n{verdict}{listener_line}"
 
     def _rows(self) -> Iterator[tuple[MatchedRule | None, MatchedRule | None]]:
         """Yield aligned (predicted, real) pairs. One side is None if a rule appears in only one of the paths."""
         from difflib import SequenceMatcher
 
-        expected, actual = ([rule.position for rule in path] for path in (self.predicted, self.real))
-        for tag, start, end, real_start, real_end in SequenceMatcher(
-            None, expected, actual, autojunk=False
-        ).get_opcodes():
+        predicted = [rule.position for rule in self.predicted]
+        real = [rule.position for rule in self.real]
+        matcher = SequenceMatcher(a=predicted, b=real, autojunk=False)
+        for tag, start, end, real_start, real_end in matcher.get_opcodes():
             if tag == "equal":
                 yield from zip(self.predicted[start:end], self.real[real_start:real_end], strict=True)
             else:
@@ -142,7 +144,7 @@ class LivePacket:
             (f"  {matched}", "?" if matched.mark is None else f"{matched.mark:#x}", matched.rule)
             for matched in self.rules
         ]
-        return "\n".join([heading, *([table(("  rule", "mark", "text"), rows)] if rows else [])])
+        return heading + "\n" + table(("  rule", "mark", "text"), rows) if rows else heading
 
 
 def describe_outcome(rules: RuleSet, matched: tuple[MatchedRule, ...], events: Iterable[Event]) -> str:
@@ -187,7 +189,7 @@ def predicted_rules(trace: Trace) -> tuple[MatchedRule, ...]:
             hop.number,
             hop.verdict,
             hop.mark,
-            hop.rule.display_text if hop.rule is not None else "",
+            hop.rule.display_text,
         )
         for hop in trace.hops
         if hop.rule is not None
@@ -197,7 +199,7 @@ def predicted_rules(trace: Trace) -> tuple[MatchedRule, ...]:
 def matched_rules(events: Iterable[Event], rules: RuleSet) -> tuple[MatchedRule, ...]:
     """Convert the kernel's trace events to the rules that matched, skipping end-of-chain events.
 
-    The iptables-legacy log reports the mark from before each rule, so the resulting mark is taken from the next event.
+    iptables-legacy logs the mark before a rule runs. In that case, the mark after the rule comes from the next event.
     """
     all_events = tuple(events)
     matched = []
@@ -234,16 +236,16 @@ def send_and_trace(
     """
     nft_filter = first_packet_filter(flow)
     is_inbound = flow.direction == "in"
-    incoming, outgoing = (nft_filter, None) if is_inbound else (None, nft_filter)
-    with namespace.entered(), Tracer(flow.family, incoming, outgoing, rule_numbers) as tracing:
+    inbound_filter, outbound_filter = (nft_filter, None) if is_inbound else (None, nft_filter)
+    with namespace.entered(), Tracer(flow.family, inbound_filter, outbound_filter, rule_numbers) as tracer:
         if is_inbound:
             if peer is None:
                 raise UsageError(
                     "tracing an inbound packet requires --peer",
-                    hint="pass the namespace to send from as --peer, or use --out for an outbound packet",
+                    hint="add --peer NAMESPACE to choose where the packet is sent from",
                 )
             _inject(namespace, flow, peer)
-            return tuple(tracing.events(IDLE_TIMEOUT_SECONDS))
+            return tuple(tracer.events(IDLE_TIMEOUT_SECONDS))
         from meshnet.probe.client import ProbeClient
 
         client = ProbeClient(flow, flow.source_port)
@@ -253,7 +255,7 @@ def send_and_trace(
                     f"cannot send the packet: {client.error}",
                     hint="run `meshnet explain` with the same options to see why",
                 )
-            return tuple(tracing.events(IDLE_TIMEOUT_SECONDS))
+            return tuple(tracer.events(IDLE_TIMEOUT_SECONDS))
         finally:
             client.close()
 
@@ -272,15 +274,16 @@ def _inject(namespace: Namespace, flow: Flow, peer: Namespace) -> None:
 
 
 def _find_peer_interface(namespace: Namespace, flow: Flow, peer: Namespace) -> str:
-    """Return the peer's interface on the same subnet as the pod's ``flow.interface``. Raises UsageError if there is
-    none.
+    """Return the peer's interface that is on the same subnet as the pod's ``flow.interface``.
+
+    Raises UsageError if there is none.
     """
     pod_subnets = [address.subnet for address in links.addresses(namespace) if address.link == flow.interface]
     for address in links.addresses(peer):
         if address.is_global and not address.on_loopback and address.subnet in pod_subnets:
             return address.link
     raise UsageError(
-        f"peer {peer.ref} has no interface on the same subnet as the pod's {flow.interface}",
+        f"peer namespace {peer.ref} has no interface on the same subnet as the pod's {flow.interface}",
         hint="set --iface to the pod interface that is connected to the peer",
     )
 
@@ -289,12 +292,12 @@ def watch_packets(
     namespace: Namespace, family: Family, nft_filter: str, rules: RuleSet, rule_numbers: RuleNumbers | None = None
 ) -> Iterator[LivePacket]:
     """Yield live packets that match an nft expression ("" matches all), until the caller stops iterating."""
-    with namespace.entered(), Tracer(family, nft_filter, nft_filter, rule_numbers) as tracing:
+    with namespace.entered(), Tracer(family, nft_filter, nft_filter, rule_numbers) as tracer:
         while True:
-            tracing.packets.clear()
-            events = tuple(tracing.events(IDLE_TIMEOUT_SECONDS))
+            tracer.packets.clear()
+            events = tuple(tracer.events(IDLE_TIMEOUT_SECONDS))
             for packet_id in dict.fromkeys(event.packet for event in events):
                 packet_events = [event for event in events if event.packet == packet_id]
                 matched = matched_rules(packet_events, rules)
-                endpoints = tracing.packets.get(packet_id, ("?", "?"))
+                endpoints = tracer.packets.get(packet_id, ("?", "?"))
                 yield LivePacket(time.time(), *endpoints, describe_outcome(rules, matched, packet_events), matched)

@@ -1,4 +1,4 @@
-"""Check that connections are redirected, from an init container, before the pod's proxy starts.
+"""Check that a pod's connections are redirected. This runs in an init container, before the proxy starts.
 
 The check listens on the proxy's inbound port and connects to the pod's own address as the sidecar's user. The rules
 should redirect that connection to the listener, which then checks its original destination. No raw socket is needed.
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 SO_ORIGINAL_DST = 80
 """linux/netfilter_ipv4.h; IP6T_SO_ORIGINAL_DST of linux/netfilter_ipv6/ip6_tables.h has the same number."""
 
-NO_ADDRESS_MESSAGE = "no interface has an address to connect to; bring the network up first"
+NO_ADDRESS_MESSAGE = "the pod has no IP address to test with; bring the network up first"
 TIMEOUT_MESSAGE = "connection timed out; the interception rules or another firewall may be dropping it"
 DROP_TIMEOUT_SECONDS = 0.3
 """A connection inside the pod counts as dropped after this long. The first SYN retransmission is after one second."""
@@ -62,8 +62,8 @@ def validate(
 ) -> Validation:
     """Make a test connection in each IP family, waiting up to ``wait`` seconds for each, and return the results.
 
-    The result is empty, which counts as success, if the spec doesn't redirect such connections. A family without an
-    address is skipped, but the check fails if no family has one.
+    Families without an address are skipped, but the check fails if the pod has no address at all. If the spec would not
+    redirect the test connection, nothing is tested and the check passes.
     """
     port = _choose_port(spec, probe_port)
     if port is None:
@@ -73,18 +73,15 @@ def validate(
             family: family_addresses for family in families if (family_addresses := _pod_addresses(family))
         }
         if not addresses_by_family:
-            return Validation(tuple(Outcome(family, False, NO_ADDRESS_MESSAGE) for family in families))
-        targets = [
-            (family, next((address for address in addresses if not _is_excluded(spec, family, address)), 0))
-            for family, addresses in addresses_by_family.items()
-        ]
-        return Validation(
-            tuple(
-                _check_address(spec, family, format_address(family, address), port, wait)
-                for family, address in targets
-                if address
+            return Validation(
+                tuple(Outcome(family, redirected=False, message=NO_ADDRESS_MESSAGE) for family in families)
             )
-        )
+        outcomes = []
+        for family, addresses in addresses_by_family.items():
+            intercepted = [address for address in addresses if not _is_excluded(spec, family, address)]
+            if intercepted:
+                outcomes.append(_check_address(spec, family, format_address(family, intercepted[0]), port, wait))
+        return Validation(tuple(outcomes))
 
 
 def _pod_addresses(family: Family) -> list[int]:
@@ -100,19 +97,23 @@ def _is_excluded(spec: Spec, family: Family, address: int) -> bool:
 
 
 def _choose_port(spec: Spec, preferred: int) -> int | None:
-    """Return a port on which the sidecar's connections to its own pod are redirected, or None if there is none."""
+    """Return a destination port for the test connection, or None if the spec would not redirect it on any port."""
     inbound = spec.inbound
     included: tuple[PortRange, ...] = ()
     excluded = list(spec.outbound.exclude_ports)
-    if spec.profile != "istio":  # Istio ignores the inbound port lists for these connections
-        is_sidecar_excluded = any(gid in spec.outbound.exclude_groups for gid in spec.sidecar.gids[:1])
+    if spec.profile != "istio":  # Istio ignores the inbound port lists when the sidecar connects to its own pod
+        is_sidecar_excluded = bool(spec.sidecar.gids) and spec.sidecar.gids[0] in spec.outbound.exclude_groups
         if not inbound.active or not inbound.own_pod or is_sidecar_excluded:
             return None
         included = () if inbound.ports == "*" else inbound.ports
         excluded += inbound.exclude_ports
-    candidates = (preferred, *(port for ports in included for port in (ports.first, ports.last)), *FALLBACK_PORTS)
-    listed = (port for port in candidates if not included or any(ports.covers(port) for ports in included))
-    intercepted = (port for port in listed if not any(ports.covers(port) for ports in excluded))
+    candidates = (
+        preferred,
+        *(port for port_range in included for port in (port_range.first, port_range.last)),
+        *FALLBACK_PORTS,
+    )
+    listed = (port for port in candidates if not included or any(port_range.covers(port) for port_range in included))
+    intercepted = (port for port in listed if not any(port_range.covers(port) for port_range in excluded))
     dns_port = 53 if spec.dns.capture != "off" else None
     return next((port for port in intercepted if port not in (inbound.tunnel_port, dns_port)), None)
 
@@ -122,11 +123,11 @@ def _check_address(spec: Spec, family: Family, address: str, port: int, timeout:
     with contextlib.ExitStack() as stack:
         try:
             check = _RedirectCheck(spec, family, address, stack)
-            return Outcome(family, True, check.run(port, time.monotonic() + timeout))
+            return Outcome(family, redirected=True, message=check.run(port, time.monotonic() + timeout))
         except ToolError as failure:
-            return Outcome(family, False, failure.message)
+            return Outcome(family, redirected=False, message=failure.message)
         except OSError as error:
-            return Outcome(family, False, error.strerror or str(error))
+            return Outcome(family, redirected=False, message=error.strerror or str(error))
 
 
 class _RedirectCheck:
@@ -134,13 +135,11 @@ class _RedirectCheck:
 
     def __init__(self, spec: Spec, family: Family, address: str, stack: contextlib.ExitStack) -> None:
         self._spec, self._family, self._address, self._stack = spec, family, address, stack
-        self._transparent = not missing_capabilities(("CAP_NET_ADMIN",))
+        self._has_net_admin = not missing_capabilities(("CAP_NET_ADMIN",))
 
     def run(self, port: int, deadline: float) -> str:
-        """Check that a connection to ``port`` is redirected, and return a success message. Raises ToolError if it
-        isn't.
-        """
-        if self._spec.profile != "istio" and self._spec.inbound.mode == "tproxy" and not self._transparent:
+        """Return a success message if a connection to ``port`` is redirected. Otherwise raise ToolError."""
+        if self._spec.profile != "istio" and self._spec.inbound.mode == "tproxy" and not self._has_net_admin:
             return self._check_tproxy_unprivileged(port, deadline)
         proxy_port = self._spec.inbound.port.first
         listener = self._listen(proxy_port)
@@ -161,8 +160,8 @@ class _RedirectCheck:
     def _check_tproxy_unprivileged(self, port: int, deadline: float) -> str:
         """Check TPROXY rules without CAP_NET_ADMIN, and return a success message. Raises ToolError on failure.
 
-        Without that capability there can be no transparent listener, so TPROXY drops the connections it intercepts. The
-        rules therefore work if a connection to an excluded port arrives and a connection to ``port`` does not.
+        Without that capability, the listener cannot be transparent, so TPROXY drops intercepted connections. The check
+        relies on this: a connection to ``port`` must time out, while a connection to an excluded port must succeed.
         """
         inbound = self._spec.inbound
         inbound_excluded = [inbound.tunnel_port, *(ports.first for ports in inbound.exclude_ports)]
@@ -174,13 +173,14 @@ class _RedirectCheck:
         )
         bypass_port = next(candidates, None)
         if bypass_port is None:
-            raise ToolError("cannot validate TPROXY rules: add CAP_NET_ADMIN, or exclude at least one inbound port")
+            raise ToolError(
+                "cannot validate TPROXY rules without CAP_NET_ADMIN; add that capability to the container, "
+                "or exclude an inbound port for the check to use"
+            )
         if self._connect(bypass_port, [self._listen(bypass_port)], deadline) is None:
             raise ToolError(f"{self._endpoint(bypass_port)}: {TIMEOUT_MESSAGE}")
-        if (
-            self._connect(port, self._listen_if_free(port), min(deadline, time.monotonic() + DROP_TIMEOUT_SECONDS))
-            is not None
-        ):
+        drop_deadline = min(deadline, time.monotonic() + DROP_TIMEOUT_SECONDS)
+        if self._connect(port, self._listen_if_free(port), drop_deadline) is not None:
             raise ToolError(
                 f"the connection to {self._endpoint(port)} was not redirected; check that the rules are installed"
             )
@@ -195,8 +195,8 @@ class _RedirectCheck:
     def _connect(self, port: int, listeners: list[socket.socket], deadline: float) -> socket.socket | None:
         """Connect to ``port`` as the sidecar, and return the listener that receives the connection.
 
-        Returns None on timeout, or the client socket if another process accepted the connection. Raises ToolError if
-        the connection is refused.
+        If another process accepted the connection, returns the client socket instead. Returns None on timeout, and
+        raises ToolError if the connection is refused.
         """
         client = self._sidecar_socket()
         client.setblocking(False)
@@ -237,9 +237,7 @@ class _RedirectCheck:
         return format_address(self._family, int.from_bytes(sockaddr[offset : offset + length], "big")), port
 
     def _listen_if_free(self, port: int) -> list[socket.socket]:
-        """Listen on ``port`` to catch connections that aren't redirected. Return [listener], or [] if the port is in
-        use.
-        """
+        """Return a list with one listener on ``port``, or an empty list if the port is in use."""
         try:
             return [self._listen(port)]
         except ToolError:
@@ -248,7 +246,7 @@ class _RedirectCheck:
     def _listen(self, port: int) -> socket.socket:
         sock = self._new_socket()
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if self._transparent:  # TPROXY only delivers to transparent sockets
+        if self._has_net_admin:  # TPROXY only delivers to transparent sockets
             make_transparent(sock, self._family)
         try:
             sock.bind((WILDCARD_ADDRESS[self._family], port))
@@ -269,7 +267,7 @@ class _RedirectCheck:
                 f"cannot switch to the proxy's user without CAP_SETUID and CAP_SETGID; run the validation as {identity}"
             )
         try:
-            # Switch the group too, because the spec may exclude the current one (usually root's).
+            # Switch the group too: the spec may exclude the current group from interception.
             os.setegid(gids[0] if gids else original_gid)
             os.seteuid(uids[0] if uids else original_uid)
             return self._new_socket()

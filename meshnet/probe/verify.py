@@ -38,8 +38,8 @@ RESEND_AFTER_SECONDS = 0.8
 """Unanswered inbound probes are resent once after this long without progress, since a busy kernel may lose packets."""
 
 POLL_SECONDS = 0.05
-"""The timeout of one poll, and the most that one poll adds to the idle time. Without that cap, a stall on an overloaded
-machine would make all pending probes count as dropped."""
+"""The timeout of one poll. A poll never counts as more idle time than this, even if it takes longer. Otherwise a stall
+on an overloaded machine would make all pending probes count as dropped."""
 
 SILENCE_TIMEOUT_SECONDS = 0.25
 """The shorter timeout that applies when none of the pending probes expects a reply."""
@@ -56,13 +56,13 @@ ETH_P_ALL = 3
 
 @value
 class ProbeResult:
-    """The ``predicted`` and the observed (``seen``) outcome of a probe. ``because`` names the spec field."""
+    """The predicted and observed outcome of a probe. ``spec_field`` is the field that the prediction is based on."""
 
     name: str
     flow: Flow
     predicted: Disposition
-    because: str
-    seen: str
+    spec_field: str
+    observed: str
 
     @property
     def family(self) -> Family:
@@ -70,7 +70,7 @@ class ProbeResult:
 
     @property
     def ok(self) -> bool:
-        return self.seen == self.predicted
+        return self.observed == self.predicted
 
 
 @value
@@ -107,14 +107,14 @@ class Verification:
 
     def __str__(self) -> str:
         rows = [
-            (probe.name, f"IPv{probe.family}", probe.predicted, probe.seen, "yes" if probe.ok else "NO")
+            (probe.name, f"IPv{probe.family}", probe.predicted, probe.observed, "yes" if probe.ok else "NO")
             for probe in self.probes
         ]
-        lines = [table(("flow", "", "predicted", "seen", "ok"), rows), ""]
+        lines = [table(("flow", "", "predicted", "observed", "ok"), rows), ""]
         failed = [probe for probe in self.probes if not probe.ok]
         for probe in failed:
-            lines.append(f"failed: {probe.flow}: expected {probe.predicted}, got {probe.seen}")
-            lines.append(f"        expected because of {probe.because}")
+            lines.append(f"failed: {probe.flow}: expected {probe.predicted}, got {probe.observed}")
+            lines.append(f"        expected because of {probe.spec_field}")
         lines += [f"not probed: interface {skipped.interface}: {skipped.reason}" for skipped in self.not_probed]
         for rule in self.rules_untouched:
             family = rule.family if rule.family == "inet" else f"IPv{rule.family}"
@@ -131,7 +131,7 @@ def verify(
     peer: Namespace | None = None,
     progress: Callable[[int, int], None] = lambda *_: None,
 ) -> Verification:
-    """Send the probes for a resolved spec through a pod, clean up, and return the results.
+    """Send the probes for a spec through a pod, clean up, and return the results.
 
     ``progress`` is called with (probes done, total). Raises UnsupportedError if scapy is missing, BusyError if a port
     needed for a test listener is in use, and UsageError if ``peer`` is not directly connected to the pod.
@@ -167,13 +167,11 @@ def required_routes(probes: tuple[Probe, ...], testbed: ProbeTestbed) -> Iterato
     for probe in probes:
         flow = probe.flow
         address = flow.source if flow.direction == "in" else flow.destination
-        if (flow.family, address) in pod_addresses | peer_addresses or (
-            flow.direction == "out" and flow.interface == "lo"
-        ):
-            continue
-        if LOOPBACK[flow.family].contains(flow.family, address):
-            continue
-        yield flow.family, address, probe.link_index
+        is_on_link = (flow.family, address) in pod_addresses | peer_addresses
+        stays_in_pod = flow.direction == "out" and flow.interface == "lo"
+        is_loopback = LOOPBACK[flow.family].contains(flow.family, address)
+        if not (is_on_link or stays_in_pod or is_loopback):
+            yield flow.family, address, probe.link_index
 
 
 def _application_ports(probes: tuple[Probe, ...]) -> tuple[tuple[Transport, int], ...]:
@@ -252,12 +250,7 @@ class ProbeRun:
         idle_seconds, resent = 0.0, False
         while len(self._outcomes) < len(self._probes):
             done_before, poll_start = len(self._outcomes), time.monotonic()
-            # Handle captured frames first. If the peer owns the destination address it refuses the connection, and
-            # the probe must be recorded as having left the pod before its client sees that refusal.
-            for key, _ in sorted(
-                self._selector.select(POLL_SECONDS), key=lambda ready: ready[0].fileobj not in self._veth_by_socket
-            ):
-                key.data(key.fileobj)
+            self._poll()
             idle_seconds += min(time.monotonic() - poll_start, POLL_SECONDS)
             if len(self._outcomes) > done_before:
                 idle_seconds = 0.0
@@ -272,6 +265,17 @@ class ProbeRun:
                 for raw_socket, frame in (self._frames[index] for index in self._pending() if index in self._frames):
                     raw_socket.send(frame)
 
+    def _poll(self) -> None:
+        """Wait briefly for readable sockets and call their handlers, starting with the peer's raw sockets.
+
+        The order matters when a probe reaches the peer and the peer resets it. The captured frame shows the correct
+        outcome, "direct", whereas the client socket would report "rejected".
+        """
+        ready = [key for key, _ in self._selector.select(POLL_SECONDS)]
+        for key in sorted(ready, key=lambda key: key.fileobj not in self._veth_by_socket):
+            handler = key.data
+            handler(key.fileobj)
+
     def _pending(self) -> Iterator[int]:
         """Return the indexes of the probes that have no outcome yet."""
         return (index for index in range(len(self._probes)) if index not in self._outcomes)
@@ -280,10 +284,10 @@ class ProbeRun:
         return self._probes[index].predicted.disposition == "dropped"
 
     def _may_be_silent(self, index: int) -> bool:
-        """Return whether a probe may succeed without a reply.
+        """Return whether getting no reply is a valid result for a probe.
 
-        This applies to traffic from a guest (a VM or nested container) that isn't intercepted: the pod just forwards or
-        drops it.
+        This is the case if the probe comes from a guest (a VM or nested container) and should bypass the proxy. Such a
+        probe is not addressed to the pod, so no listener replies.
         """
         probe = self._probes[index]
         is_from_guest = probe.flow.direction == "in" and matches_interface(
@@ -321,7 +325,7 @@ class ProbeRun:
             self._on_tcp_reply(segment, raw_socket, veth)
         elif segment.transport == "udp" and ("udp", segment.family, segment.port) in self._index_by_port:
             self._on_udp_reply(segment)
-        elif segment.flags in ("S", ""):
+        elif segment.flags in ("S", ""):  # UDP and ICMP have no flags
             self._on_departure(segment, raw_socket, veth)
 
     def _on_tcp_reply(self, segment: Segment, raw_socket: socket.socket, veth: VethPair) -> None:
@@ -352,7 +356,7 @@ class ProbeRun:
         self._outcomes.setdefault(
             index, "direct" if veth.link.interface == expected_interface else f"left via {veth.link.interface}"
         )
-        if segment.flags:
+        if segment.transport == "tcp":
             raw_socket.send(craft.reset_packet(segment, (veth.peer_mac, veth.pod_mac)))
 
     def results(self) -> tuple[ProbeResult, ...]:
@@ -365,12 +369,12 @@ class ProbeRun:
         """
         outcome = self._outcomes.get(index, "direct" if self._may_be_silent(index) else "dropped")
         transport, port = self._probes[index].flow.transport, self._probes[index].flow.port
-        addressed_to = {
+        is_addressed_to = {
             "inbound-proxy": self._spec.inbound.port.covers(port),
             "outbound-proxy": (transport, port) in self._spec.outbound.listeners,
             "dns-proxy": port == self._spec.dns.port,
         }
-        return "direct" if addressed_to.get(outcome) else outcome
+        return "direct" if is_addressed_to.get(outcome) else outcome
 
     def close(self) -> None:
         self._selector.close()

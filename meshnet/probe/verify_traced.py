@@ -48,8 +48,9 @@ def verify_by_tracing(
 ) -> Verification:
     """Send the probes for a spec, trace them, and return where each one went.
 
-    ``rules`` are the pod's active rules, and ``sockets`` its listening sockets. ``rule_numbers`` returns a family's map
-    from nftables rule handles to chain positions. ``progress`` is called with (probes done, total).
+    ``rules``, ``sockets``: the pod's active rules and listening sockets.
+    ``rule_numbers``: a function that returns the position of each nftables rule in its chain, for one IP family.
+    ``progress``: called with (probes done, total).
     """
     craft.require_scapy()
     listening = tuple(sockets)
@@ -73,7 +74,10 @@ def verify_by_tracing(
 
 
 def _batches(probes: list[Probe]) -> Iterator[list[Probe]]:
-    """Yield batches of probes to trace together. Probes are identified by source port, so each ping is sent alone."""
+    """Yield batches of probes to trace together.
+
+    Within a batch, probes are told apart by source port. Pings have no port, so each gets a separate batch.
+    """
     with_ports = [probe for probe in probes if probe.flow.transport != "icmp"]
     yield from (with_ports[start : start + BATCH_SIZE] for start in range(0, len(with_ports), BATCH_SIZE))
     yield from ([probe] for probe in probes if probe.flow.transport == "icmp")
@@ -88,14 +92,14 @@ def _send_and_trace(
     if is_ping:
         nft_filter = f"{'icmp' if family == 4 else 'icmpv6'} id {next(iter(probes_by_port))}"
     clients: list[ProbeClient] = []
-    with testbed.pod.entered(), Tracer(family, nft_filter, nft_filter, rule_numbers) as tracing:
+    with testbed.pod.entered(), Tracer(family, nft_filter, nft_filter, rule_numbers) as tracer:
         try:
             for port, probe in probes_by_port.items():
                 if probe.flow.direction == "out":
                     clients.append(ProbeClient(probe.flow, port))
                 else:
                     _inject(testbed, probe.flow, port)
-            events = list(tracing.events(IDLE_TIMEOUT_SECONDS))
+            events = list(tracer.events(IDLE_TIMEOUT_SECONDS))
         finally:
             for client in clients:
                 client.close()
@@ -103,7 +107,7 @@ def _send_and_trace(
         return dict.fromkeys(probes_by_port, events)
     events_by_port: dict[int, list[Event]] = {}
     for event in events:
-        source, _ = tracing.packets.get(event.packet, ("", ""))
+        source, _ = tracer.packets.get(event.packet, ("", ""))
         if source_port := source.rpartition(":")[2]:
             events_by_port.setdefault(int(source_port), []).append(event)
     return events_by_port

@@ -33,7 +33,7 @@ class ActiveRules:
     ``rules``: the rule sets to simulate, one per family.
     ``notes``: messages about rules that could not be read.
     ``order_warnings``: messages about rules left out of ``rules`` because their evaluation order is unknown.
-    ``intercepting``: the number of interception rules (for nftables, tables), by family and backend.
+    ``intercepting``: by family and backend, the number of interception rules. For nftables, tables are counted instead.
     ``tables``: the nftables tables of meshnet and Istio.
     ``has_legacy_rules``: whether iptables-legacy has any rules.
     ``foreign_tables``: the names of all other nftables tables.
@@ -58,36 +58,39 @@ def read_active_rules(namespace: Namespace) -> ActiveRules:
     Raises PermissionMissing without CAP_NET_ADMIN, and ToolError if a tool fails.
     """
     with namespace.entered():
-        all_evidence = detect.inspect_iptables()
-        all_tables = nft_table.inet_tables()
-        meshnet_tables = [name for name, comment in all_tables if comment.startswith(COMMENT_PREFIX)]
-        mesh_tables = [name for name, _ in all_tables if name in meshnet_tables or name in ISTIO_TABLES]
-        tables = tuple(list_tables(mesh_tables))
+        family_states = detect.inspect_iptables()
+        table_comments = dict(nft_table.inet_tables())
+        supported_tables = [
+            name
+            for name, comment in table_comments.items()
+            if comment.startswith(COMMENT_PREFIX) or name in ISTIO_TABLES
+        ]
+        tables = tuple(list_tables(supported_tables))
     rules: list[RuleSet] = []
     notes: list[str] = []
     order_warnings: list[str] = []
-    for evidence in all_evidence:
-        iptables_rules, variant_warnings, unreadable_notes = _parse_iptables(evidence)
+    for state in family_states:
+        iptables_rules, variant_warnings, unreadable_notes = _parse_iptables(state)
         merged, priority_warnings = _merge_with_nftables(iptables_rules, tables)
         rules.append(merged)
-        notes += [*unreadable_notes, *_describe_read_errors(evidence)]
+        notes += [*unreadable_notes, *_describe_read_errors(state)]
         order_warnings += [*variant_warnings, *priority_warnings]
     notes += [
         f"table inet {printable(listing.table.name)}: {UNREADABLE}"
         for listing in tables
         if UNREADABLE in listing.table.extras
     ]
-    foreign_tables = tuple(printable(name) for name, _ in all_tables if name not in mesh_tables)
+    foreign_tables = tuple(printable(name) for name in table_comments if name not in supported_tables)
     notes += [f"table inet {name} belongs to another program and was not analysed" for name in foreign_tables]
     intercepting: dict[Family, dict[str, int]] = {
-        evidence.family: {
-            f"iptables-{dump.variant}": dump.managed_rules or _count_redirects(dump.text) for dump in evidence.variants
+        state.family: {
+            f"iptables-{dump.variant}": dump.managed_rules or _count_redirects(dump.text) for dump in state.variants
         }
-        | {"nftables": len(mesh_tables)}
-        for evidence in all_evidence
+        | {"nftables": len(supported_tables)}
+        for state in family_states
     }
     has_legacy_rules = any(
-        dump.variant == "legacy" and "-A " in dump.text for evidence in all_evidence for dump in evidence.variants
+        dump.variant == "legacy" and "-A " in dump.text for state in family_states for dump in state.variants
     )
     return ActiveRules(
         tuple(rules), tuple(notes), tuple(order_warnings), intercepting, tables, has_legacy_rules, foreign_tables
@@ -115,35 +118,33 @@ def _merge_with_nftables(iptables: RuleSet, tables: Sequence[ListedTable]) -> tu
     return nft_only, [f"IPv{family}: {conflicts[0]}; both are active, but only {table_names} was analysed"]
 
 
-def _parse_iptables(evidence: FamilyState) -> tuple[RuleSet, list[str], list[str]]:
-    """Parse one family's iptables rules, and return (rule set, order warnings, notes about unreadable tables).
+def _parse_iptables(state: FamilyState) -> tuple[RuleSet, list[str], list[str]]:
+    """Parse one family's iptables rules, and return (rule set, warnings, notes about unreadable tables).
 
-    If both iptables-nft and iptables-legacy have rules, only one is parsed, with a warning. The variant with more
-    meshnet rules wins, and then the one with more foreign rules.
+    If both iptables-nft and iptables-legacy have rules, parse only the variant with more meshnet rules, and warn about
+    it. In a tie, choose the variant with more rules from other programs.
     """
-    with_rules = [dump for dump in evidence.variants if "-A " in dump.text]
-    with_rules.sort(key=lambda dump: (dump.managed_rules, dump.foreign_rules), reverse=True)
-    text, name = with_rules[0].text if with_rules else "", f"IPv{evidence.family} rules"
-    rule_set = parse_iptables(text, evidence.family, name)
-    validate_rules(rule_set, name)
+    dumps = [dump for dump in state.variants if "-A " in dump.text]
+    dumps.sort(key=lambda dump: (dump.managed_rules, dump.foreign_rules), reverse=True)
+    text = dumps[0].text if dumps else ""
+    label = f"IPv{state.family} rules"
+    rule_set = parse_iptables(text, state.family, label)
+    validate_rules(rule_set, label)
     unreadable_notes = [
-        f"{name}: iptables-save cannot list table {table}, so its rules were not analysed"
+        f"{label}: iptables-save cannot list table {table}, so its rules were not analysed"
         for table in hidden_tables(text)
     ]
-    if len(with_rules) < 2:
+    if len(dumps) < 2:
         return rule_set, [], unreadable_notes
-    return (
-        rule_set,
-        [
-            f"both iptables-nft and iptables-legacy have active IPv{evidence.family} rules, "
-            f"but only those of iptables-{with_rules[0].variant} were analysed"
-        ],
-        unreadable_notes,
+    warning = (
+        f"both iptables-nft and iptables-legacy have active IPv{state.family} rules, "
+        f"but only those of iptables-{dumps[0].variant} were analysed"
     )
+    return rule_set, [warning], unreadable_notes
 
 
-def _describe_read_errors(evidence: FamilyState) -> Iterator[str]:
+def _describe_read_errors(state: FamilyState) -> Iterator[str]:
     """Yield a message for each iptables variant that is installed or in use but could not be read."""
-    for dump in evidence.variants:
+    for dump in state.variants:
         if dump.problem and (dump.installed or dump.has_unreadable_tables):
-            yield f"cannot read the IPv{evidence.family} rules of iptables-{dump.variant}: {dump.problem}"
+            yield f"cannot read the IPv{state.family} rules of iptables-{dump.variant}: {dump.problem}"

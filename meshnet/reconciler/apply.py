@@ -42,19 +42,19 @@ def apply(host: Host, plan: Plan, *, rewrite: bool = False) -> ChangeSet:
     return changes
 
 
-def _compute_changes(host: Host, plan: Plan, before: Observed, *, rewrite: bool = False) -> ChangeSet:
+def _compute_changes(host: Host, plan: Plan, observed: Observed, *, rewrite: bool = False) -> ChangeSet:
     """Return the changes needed to reach ``plan``.
 
-    Adds a notice if they remove rules from another backend or break open connections.
+    The result includes a notice if the changes switch backends or break open connections.
     """
-    changes = reconcile(plan, before, rewrite=rewrite)
-    if not changes.steps or not before.managed.backends:
+    changes = reconcile(plan, observed, rewrite=rewrite)
+    if not changes.steps or not observed.managed.backends:
         return changes
     from meshnet.reconciler.connections import count_broken_connections
 
-    old_backends = [name for name in before.managed.backends if plan.backends and name not in plan.backends]
+    old_backends = [name for name in observed.managed.backends if plan.backends and name not in plan.backends]
     notices = [f"switching backends removes meshnet's rules from {name}" for name in old_backends]
-    if plan.backends and (count := count_broken_connections(before.managed, plan, host.connections)):
+    if plan.backends and (count := count_broken_connections(observed.managed, plan, host.connections)):
         notices.append(
             f"{count} open connection{'s' if count > 1 else ''} will break because the new rules don't route replies "
             "back to the sidecar. To let connections finish first, run `meshnet remove --drain` before applying"
@@ -75,16 +75,16 @@ def _delete_stale_udp_entries(host: Host, before: Plan, after: Plan) -> None:
         )
 
 
-def _roll_back(host: Host, before: Observed, cause: BaseException) -> None:
-    """Restore the state ``before`` after an error or Ctrl-C, and record the rollback in the message of ``cause``.
+def _roll_back(host: Host, previous_state: Observed, cause: BaseException) -> None:
+    """Restore the namespace to ``previous_state`` after ``cause``, which is an error or Ctrl-C.
 
-    Raises ToolError if the rollback itself fails.
+    Appends the result of the rollback to the error's message. Raises ToolError if the rollback itself fails.
     """
     from meshnet.reconciler.restorable import rollback_plan
 
     try:
         current = host.observe()
-        plan, losses = rollback_plan(before.managed, current.managed)
+        plan, losses = rollback_plan(previous_state.managed, current.managed)
         host.run_steps(reconcile(plan, current).steps)
     except MeshnetError as rollback_error:
         cause_lines = cause.lines() if isinstance(cause, MeshnetError) else [str(cause) or type(cause).__name__]

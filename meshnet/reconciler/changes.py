@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @value
 class Difference:
-    """A rule, route, address or set that is either ``missing`` from a namespace or present but unwanted."""
+    """One line of a diff. ``entry`` is a rule, route, address or set, to be added if ``missing`` and removed if not."""
 
     missing: bool
     entry: str
@@ -62,8 +62,8 @@ class Changes:
     Iterating yields the differences. The object is falsy if there is nothing to do. ``reason`` explains why ``backend``
     was chosen.
 
-    A drain can finish with rules still in place, for two reasons. ``left_open`` counts the intercepted connections that
-    were still open at the timeout. ``superseded`` is true if another spec was applied during the drain.
+    Two fields tell why ``remove --drain`` left rules in place. ``left_open`` counts the intercepted connections that
+    were still open at the timeout. ``superseded`` is true if another spec was applied during the wait.
     """
 
     namespace: str
@@ -89,12 +89,12 @@ class Changes:
 
 
 def describe_changes(session: Session, change_set: ChangeSet) -> Changes:
-    """Return the public result for a change set, adding the session's namespace, backend and notices."""
+    """Convert an internal ChangeSet to the ``Changes`` that the Python API returns."""
     return Changes(
         str(session.location),
         session.backend,
         session.reason,
-        tuple(Difference(line[0] == "+", line[2:]) for line in change_set.differences),
+        tuple(Difference(missing=line.startswith("+"), entry=line[2:]) for line in change_set.differences),
         tool_inputs(session.backend, change_set.steps),
         tuple(session.notices),
     )

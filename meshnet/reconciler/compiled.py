@@ -75,7 +75,7 @@ def _iptables_rules(spec: Spec, program: Program) -> Iterator[CompiledRule]:
 
 
 def _nft_rules(spec: Spec, program: Program, plan: Plan) -> Iterator[CompiledRule]:
-    """Yield the plan's nftables rules, each with its spec field, which is looked up by the rule ID in the comment."""
+    """Yield the plan's nftables rules, each with the spec field that produced it."""
     from meshnet.render.nftables import extract_rule_id
 
     origins = {rule.id: rule.origin for rule in program.rules()}

@@ -1,8 +1,12 @@
-"""Work out which connections a plan's rules have intercepted, from the rule text alone, on any backend.
+"""Work out how a change of rules affects existing connections.
 
-Conntrack records what the rules did with a connection's first packet. A UDP flow therefore keeps following the old
-rules until its conntrack entry is deleted. An intercepted connection needs some of the rules until it closes, so they
-are removed in two stages: "draining" first removes only the rules that act on new connections.
+The functions inspect the rule text in a plan (meshnet's rules and routes), in either iptables or nftables syntax.
+
+NAT is decided on a connection's first packet and stored in conntrack. A UDP flow therefore keeps following the old
+rules until its conntrack entry is deleted.
+
+A "drain" removes the rules in two stages. Rules that act on new connections go first. The rest stay until the
+intercepted connections have closed.
 """
 
 from __future__ import annotations
@@ -34,7 +38,10 @@ second drain can still identify the intercepted connections."""
 
 @value
 class ConnectionMatcher:
-    """Identifies intercepted connections by their redirect ``ports`` or their connection ``marks`` (mark, mask)."""
+    """Identifies intercepted connections in conntrack.
+
+    ``ports`` are the proxy ports that connections are redirected to. ``marks`` holds (connection mark, mask) pairs.
+    """
 
     ports: frozenset[int]
     marks: frozenset[tuple[int, int]]
@@ -59,42 +66,42 @@ def connection_matcher(plan: Plan) -> ConnectionMatcher:
     return ConnectionMatcher(frozenset(ports), frozenset(marks))
 
 
-def count_broken_connections(before: Plan, after: Plan, connections: Callable[[], tuple[Entry, ...]]) -> int:
-    """Count the open connections that break when the plan changes from ``before`` to ``after``.
+def count_broken_connections(old_plan: Plan, new_plan: Plan, list_connections: Callable[[], tuple[Entry, ...]]) -> int:
+    """Count the open connections that would break if ``new_plan`` replaced ``old_plan``.
 
     A connection breaks if its replies are routed by a mark that the new plan no longer handles. Connections redirected
-    with NAT keep working. ``connections`` dumps conntrack, and is only called if a mark is being removed.
+    with NAT keep working.
     """
-    old, new = connection_matcher(before), connection_matcher(after)
+    old, new = connection_matcher(old_plan), connection_matcher(new_plan)
     if old.marks <= new.marks:
         return 0
-    return sum(entry.open and old.matches_mark(entry) and not new.matches_mark(entry) for entry in connections())
+    return sum(entry.open and old.matches_mark(entry) and not new.matches_mark(entry) for entry in list_connections())
 
 
 def udp_redirect_ports(plan: Plan) -> frozenset[int]:
-    """Return the ports that a plan redirects UDP to, including in rules adopted from istio-iptables."""
-    ports = (set(_redirect_ports(rule)) for rule in plan.rules() if "-p udp" in rule or "l4proto udp" in rule)
-    return frozenset[int]().union(*ports)
+    """Return the ports that a plan's rules redirect UDP to."""
+    udp_rules = (rule for rule in plan.rules() if "-p udp" in rule or "l4proto udp" in rule)
+    return frozenset(port for rule in udp_rules for port in _redirect_ports(rule))
 
 
 def is_stale_udp_entry(entry: Entry, old_ports: frozenset[int], new_ports: frozenset[int]) -> bool:
     """Return whether a UDP conntrack entry must be deleted for the new rules to take effect.
 
-    ``old_ports`` and ``new_ports`` are the ports that the old and the new rules redirect UDP to. An entry is stale if
-    it is redirected to a port that is no longer used, or if it is a direct DNS query and UDP is now redirected. The
-    second case includes the sidecar's own queries, but deleting those entries is harmless.
+    ``old_ports`` and ``new_ports`` are the ports that the old and the new rules redirect UDP to.
     """
     if entry.protocol != IPPROTO_UDP:
         return False
     if not entry.translated:
+        # A direct DNS query may have to be redirected now. Deleting an entry unnecessarily is harmless.
         return entry.port == DNS_SERVER_PORT and bool(new_ports)
+    # A redirected flow is stale if the new rules no longer use its proxy port.
     return entry.reply_port in old_ports and entry.reply_port not in new_ports
 
 
 def draining_plan(plan: Plan) -> Plan:
     """Return a plan that keeps existing connections working, but no longer intercepts or rejects new ones.
 
-    Each redirect becomes a RETURN rule that records the ports in its comment. TPROXY and REJECT rules are dropped.
+    Each redirect becomes a RETURN rule that records the ports in its comment. TPROXY and REJECT rules are deleted.
     """
     return replace(
         plan,
@@ -105,7 +112,10 @@ def draining_plan(plan: Plan) -> Plan:
 
 def _drained_table(table: T) -> T:
     """Return the table without the rules that intercept or reject new connections."""
-    chains = (replace(chain, rules=tuple(filter(None, map(_drained_rule, chain.rules)))) for chain in table.chains)
+    chains = []
+    for chain in table.chains:
+        replacements = (_drained_rule(rule) for rule in chain.rules)
+        chains.append(replace(chain, rules=tuple(rule for rule in replacements if rule)))
     return replace(table, chains=tuple(chains))
 
 
@@ -115,51 +125,54 @@ def _drained_rule(rule: str) -> str:
     Redirects become RETURN rules. Rules that divert or reject new connections are deleted, as are rules that meshnet
     could not parse. All other rules are returned unchanged.
     """
-    tokens = rule.split()
-    if (
-        UNRECOGNISED_MARKER in rule
-        or NO_LISTENER_COMMENT_SUFFIX in rule
-        or {"tproxy", "TPROXY", "reject", "REJECT"} & {*tokens}
-    ):
+    diverts_or_rejects = not {"tproxy", "TPROXY", "reject", "REJECT"}.isdisjoint(rule.split())
+    if diverts_or_rejects or NO_LISTENER_COMMENT_SUFFIX in rule or UNRECOGNISED_MARKER in rule:
         return ""
     ports = _redirect_ports(rule)
     if not ports or COMMENT_PREFIX not in rule or DRAINED_COMMENT_PREFIX in rule:
         return rule
-    matches = rule.partition(f'"{COMMENT_PREFIX}')[0]
+    comment = f'"{DRAINED_COMMENT_PREFIX}{ports[0]}-{ports[-1]}"'
+    before_comment, _, _ = rule.partition(f'"{COMMENT_PREFIX}')
     if " -j REDIRECT " in rule:
-        return f'{matches}"{DRAINED_COMMENT_PREFIX}{ports[0]}-{ports[-1]}" -j RETURN'
-    matches = matches.partition("redirect to ")[0]
-    return f'{matches}return comment "{DRAINED_COMMENT_PREFIX}{ports[0]}-{ports[-1]}"'
+        return f"{before_comment}{comment} -j RETURN"
+    nft_matches, _, _ = before_comment.partition("redirect to ")
+    return f"{nft_matches}return comment {comment}"
 
 
 def _redirect_ports(rule: str) -> range:
-    """Return the ports that a rule redirects to, or did before it was drained. Empty for any other rule."""
+    """Return the ports that a rule redirects to, or an empty range if it isn't a redirect."""
+    if DRAINED_COMMENT_PREFIX in rule:  # a drain disabled this redirect and saved its ports in the comment
+        _, _, comment_tail = rule.partition(DRAINED_COMMENT_PREFIX)
+        return _parse_port_range(comment_tail.partition('"')[0])
     tokens = rule.split()
-    if DRAINED_COMMENT_PREFIX in rule:
-        tokens = ["--to-ports", rule.partition(DRAINED_COMMENT_PREFIX)[2].partition('"')[0], ""]
-    # The ports are the first token after `--to-ports` (iptables), or the second after `redirect` (nft).
-    for keyword, offset in (("--to-ports", 1), ("redirect", 2)):
-        if keyword in tokens[:-offset]:
-            first, _, last = tokens[tokens.index(keyword) + offset].removeprefix(":").partition("-")
-            start, end = parse_decimal(first), parse_decimal(last or first)
-            if start is not None and end is not None and end <= 65535:
-                return range(start, end + 1)
+    for keyword, offset in (("--to-ports", 1), ("redirect", 2)):  # "--to-ports 15001" or "redirect to :15001"
+        if keyword in tokens[:-offset] and (ports := _parse_port_range(tokens[tokens.index(keyword) + offset])):
+            return ports
     return range(0)
 
 
-def _restored_mark(rule: str) -> tuple[int, int] | None:
-    """Return the (mark, mask) that a rule matches before it copies the connection mark to the packet.
+def _parse_port_range(text: str) -> range:
+    """Parse "80", "80-90" or ":80". Return an empty range if the text is invalid."""
+    first, _, last = text.removeprefix(":").partition("-")
+    start, end = parse_decimal(first), parse_decimal(last or first)
+    if start is None or end is None or end > 65535:
+        return range(0)
+    return range(start, end + 1)
 
-    Returns None for any other kind of rule.
-    """
+
+def _restored_mark(rule: str) -> tuple[int, int] | None:
+    """If a rule copies the connection mark to the packet, return the (mark, mask) it matches on. Otherwise None."""
     tokens = rule.split()
     try:
         if "--restore-mark" in tokens and "connmark" in tokens:
-            mark, _, mask = tokens[tokens.index("connmark") + 2].partition("/")
+            mark, _, mask = tokens[tokens.index("connmark") + 2].partition("/")  # "connmark --mark MARK[/MASK]"
             return int(mark, 0), int(mask or "0xffffffff", 0)
         if "ct mark " in rule and " meta mark set " in rule:
-            parts = rule.partition("ct mark ")[2].split()  # either "& MASK == MARK ..." or "MARK ..."
-            return (int(parts[3], 0), int(parts[1], 0)) if parts[0] == "&" else (int(parts[0], 0), 0xFFFFFFFF)
-    except (ValueError, IndexError):  # a foreign rule in one of meshnet's chains
+            match rule.partition("ct mark ")[2].split():
+                case ["&", mask, _operator, mark, *_]:
+                    return int(mark, 0), int(mask, 0)
+                case [mark, *_]:
+                    return int(mark, 0), 0xFFFFFFFF
+    except (ValueError, IndexError):  # another program's rule, in an unexpected format
         return None
     return None

@@ -20,7 +20,7 @@ def read_counters(host: Host) -> Counters:
     """Return the packet count of each meshnet rule, keyed by (family, table, chain, rule text)."""
     counts: list[tuple[RuleKey, int]] = [
         ((family, table.name, rule.chain, rule.text), rule.packets)
-        for (_, family), text in host.save().items()
+        for (_, family), text in host.dump_iptables().items()
         for table in saved.parse(text)
         for rule in table.rules
     ]
@@ -30,7 +30,7 @@ def read_counters(host: Host) -> Counters:
         for observed in nft_tables
         for (chain, rule_text), packets in observed.packets.items()
     ]
-    return {key: packets for key, packets in counts if _rule_id(key[-1])}
+    return {(family, table, chain, text): packets for (family, table, chain, text), packets in counts if _rule_id(text)}
 
 
 def sum_by_rule_id(counts: Counters) -> dict[str, int]:

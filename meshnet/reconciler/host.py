@@ -37,61 +37,67 @@ MAX_RESTORE_ATTEMPTS = 50
 class Host:
     """Access to the rules, routes and sets of the current namespace.
 
-    ``filters`` holds the usable iptables adapters by (backend, family). ``texts`` is iptables-save output that the
-    caller already has, which saves the first ``save`` from running the tools again.
-
-    If ``adopting`` is set, rules left by istio-iptables are treated as meshnet's own. ``notices`` collects messages
-    about anything that could not be deleted.
+    ``adapters``: the wrappers around iptables-save and iptables-restore, by (backend, family).
+    ``dumps``: iptables-save output that the caller already has. The first ``dump_iptables`` call reuses it.
+    ``adopting``: treat rules left by istio-iptables as meshnet's own.
+    ``notices``: messages about anything that could not be deleted.
     """
 
-    def __init__(self, filters: Mapping[Key, Xtables], texts: Mapping[Key, str] | None = None) -> None:
-        self.filters = filters
+    def __init__(self, adapters: Mapping[Key, Xtables], dumps: Mapping[Key, str] | None = None) -> None:
+        self.adapters = adapters
         self.adopting = False
         self.notices: list[str] = []
-        self._cached_texts = dict(texts or {})
+        self._cached_dumps = dict(dumps or {})
 
     def observe(self, plan: Plan = EMPTY_PLAN) -> Observed:
-        """Return meshnet's rules and routes on all backends, plus the foreign state that affects them.
+        """Return the current state of the namespace, including meshnet's rules and routes on all backends.
 
-        ``plan`` is the plan about to be applied. Rules that match it exactly don't need to be parsed.
+        Pass the ``plan`` that is about to be applied, if any. Installed rules that appear in it are not parsed again.
         """
-        planned = frozenset(entry.rule for table in plan.tables for entry in table.entries)
+        planned_rules = frozenset(entry.rule for table in plan.tables for entry in table.entries)
         routing = {family: self.read_routing(family) for family in FAMILIES}
-        observed = observe(self.save(), routing, planned, adopting=self.adopting)
-        tables, foreign_tables = self.read_nft()
-        own = replace(observed.managed, nft=tuple(nft.table for nft in tables), sets=self.read_sets())
-        if (has_marker_route := any(map(is_localnet_marker, own.routing))) or plan.route_localnet:
+        observed = observe(self.dump_iptables(), routing, planned_rules, adopting=self.adopting)
+        nft_tables, foreign_tables = self.read_nft()
+        installed = replace(observed.managed, nft=tuple(nft.table for nft in nft_tables), sets=self.read_sets())
+        has_marker_route = any(
+            map(is_localnet_marker, installed.routing)
+        )  # records that meshnet enabled route_localnet
+        if has_marker_route or plan.route_localnet:
             localnet_enabled = self.read_localnet()
-            own = replace(own, route_localnet=has_marker_route and localnet_enabled)
+            installed = replace(installed, route_localnet=has_marker_route and localnet_enabled)
             observed = replace(observed, route_localnet=localnet_enabled)
-        return replace(observed, managed=own, foreign_nft_tables=foreign_tables)
+        return replace(observed, managed=installed, foreign_nft_tables=foreign_tables)
 
-    def save(self) -> dict[Key, str]:
+    def dump_iptables(self) -> dict[Key, str]:
         """Return the iptables-save output, with counters, for each (backend, family). The tools run in parallel."""
-        texts, self._cached_texts = self._cached_texts, {}
-        missing = [key for key in self.filters if key not in texts]
-        saved = run_all(lambda key: self.filters[key].begin_save(key[1], counters=True), missing)
-        return texts | dict(zip(missing, saved, strict=True))
+
+        def begin_save(key: Key) -> Task[str]:
+            _, family = key
+            return self.adapters[key].begin_save(family, counters=True)
+
+        cached, self._cached_dumps = self._cached_dumps, {}  # the cache is only valid once
+        missing = [key for key in self.adapters if key not in cached]
+        return cached | dict(zip(missing, run_all(begin_save, missing), strict=True))
 
     def read_nft(self) -> tuple[tuple[ObservedTable, ...], frozenset[str]]:
-        """Return meshnet's nftables tables with their packet counts, and the names of all foreign inet tables."""
+        """Return meshnet's nftables tables with their packet counts, and the names of all other inet tables."""
         all_tables = nft_table.inet_tables()
-        adopted = ISTIO_TABLES if self.adopting else ()
-        tagged = {name for name, comment in all_tables if comment.startswith(COMMENT_PREFIX)}
-        managed = [name for name, _ in all_tables if name in tagged or name in adopted]
+        adopted_from_istio = ISTIO_TABLES if self.adopting else ()
+        created_by_meshnet = {name for name, comment in all_tables if comment.startswith(COMMENT_PREFIX)}
+        managed = [name for name, _ in all_tables if name in created_by_meshnet or name in adopted_from_istio]
         foreign = frozenset(name for name, _ in all_tables if name not in managed)
         if not managed:
             return (), foreign
         from meshnet.model.nft import ADOPTED_MARKER
         from meshnet.reconciler.nft_observe import list_tables, normalise_table
 
-        tables = [normalise_table(table) for table in list_tables(managed)]
-        return tuple(
-            replace(observed, table=replace(observed.table, extras=(ADOPTED_MARKER,)))
-            if observed.table.name not in tagged
-            else observed
-            for observed in tables
-        ), foreign
+        tables = []
+        for listing in list_tables(managed):
+            observed = normalise_table(listing)
+            if observed.table.name not in created_by_meshnet:
+                observed = replace(observed, table=replace(observed.table, extras=(ADOPTED_MARKER,)))
+            tables.append(observed)
+        return tuple(tables), foreign
 
     def read_sets(self) -> tuple[SetText, ...]:
         """Return the ipsets that meshnet created."""
@@ -106,7 +112,7 @@ class Host:
     def read_routing(self, family: Family) -> RoutingState:
         """Return meshnet's policy rules and routes, and all addresses on ``lo``.
 
-        When adopting, foreign policy rules and routes are included too.
+        If ``adopting`` is set, other programs' policy rules and routes are included too.
         """
         return rtnetlink.read_routing(family, ANY_PROTOCOL if self.adopting else ROUTE_PROTOCOL)
 
@@ -117,7 +123,6 @@ class Host:
         return tuple(entry for family in FAMILIES for entry in conntrack.list_entries(family))
 
     def delete_connections(self, entries: Iterable[Entry]) -> None:
-        """Delete the given conntrack entries."""
         from meshnet.kernel import conntrack
 
         conntrack.delete_entries(entries)
@@ -131,7 +136,7 @@ class Host:
         """Start a step. Call ``finish()`` on the result to wait for it and raise any error."""
         match step.tool:
             case "restore":
-                return RestoreJob(self.filters[step.backend, step.one_family], step, self.notices)
+                return RestoreJob(self.adapters[step.backend, step.one_family], step, self.notices)
             case "nft":
                 from meshnet.kernel import nft
 
@@ -158,19 +163,19 @@ class Host:
         self.notices += [f"cannot delete ipset {name}: another program's rule still uses it" for name in in_use]
 
     def _delete_tables(self, step: Step) -> None:
-        """Delete the tables that a step names. An iptables table is only deleted if it is empty."""
+        """Delete the tables in ``step.names``. An iptables table is only deleted if it is empty."""
         if step.family == "inet":
             nft_table.delete_inet_tables(step.names)
             return
         for name in step.names:
-            self.filters[step.backend, step.family].delete_empty_table(step.family, name)
+            self.adapters[step.backend, step.family].delete_empty_table(step.family, name)
 
 
 class RestoreJob:
-    """A running iptables-restore that skips any deletion the tool rejects.
+    """A running iptables-restore that is retried if it fails to delete a rule or chain.
 
-    A deletion can fail because another program has since deleted the same rule, or added a jump to a meshnet chain. A
-    crafted interface or set name can also make iptables-save print rules that don't exist.
+    A deletion can fail because another program has already deleted the rule, or still jumps to the chain. The rule may
+    also never have existed: a malicious interface or set name can inject fake lines into iptables-save output.
     """
 
     def __init__(self, tool: Xtables, step: Step, notices: list[str]) -> None:
@@ -178,13 +183,13 @@ class RestoreJob:
         self._job = tool.begin_restore(self._family, self._text)
 
     def finish(self) -> None:
-        """Wait for the restore, retrying without each deletion that fails. Raises ToolError on any other failure."""
+        """Wait for the restore. If a deletion fails, skip that line and retry. Raises ToolError on other failures."""
         for retries_left in reversed(range(MAX_RESTORE_ATTEMPTS)):
             try:
                 self._job.finish()
                 return
             except ToolError as error:
-                remaining_text = _without_deletion(self._text, error.line)
+                remaining_text = _retry_input(self._text, error.line)
                 if not retries_left or not remaining_text:
                     raise
                 self._notices.append(f"IPv{self._family}: {error.message}")
@@ -195,16 +200,16 @@ class RestoreJob:
         self._job.stop()
 
 
-def _without_deletion(text: str, failed_line: int) -> str:
+def _retry_input(text: str, failed_line: int) -> str:
     """Return the iptables-restore input to retry after ``failed_line`` (1-based) was rejected.
 
     The result omits that line and the earlier tables, which are already committed. Returns "" if the line is not a
     deletion, because only deletions may be skipped.
     """
     lines, failed_index = text.split("\n"), failed_line - 1
-    if not lines[failed_index : failed_index + 1] or not lines[failed_index].startswith(("-D ", "-X ")):
+    if failed_index not in range(len(lines)) or not lines[failed_index].startswith(("-D ", "-X ")):
         return ""
-    table_start = max(index for index, line in enumerate(lines[:failed_index]) if line[:1] == "*")
+    table_start = max(index for index, line in enumerate(lines[:failed_index]) if line.startswith("*"))
     return "\n".join([*lines[table_start:failed_index], *lines[failed_index + 1 :]])
 
 

@@ -1,8 +1,7 @@
 """Recognise the rules and routes that istio-iptables leaves outside its own ``ISTIO_`` chains.
 
-These have no comment or tag, so they are matched by their exact shape, and only in tables that istio-iptables has
-written to. A mark must be one that Istio's chains use. A RETURN rule for an interface must have a counterpart in the
-other direction, or be at the top of the chain.
+They carry no comment or tag, so they are recognised by their exact matches and targets. To avoid false positives, only
+tables that istio-iptables has written to are searched.
 """
 
 from __future__ import annotations
@@ -65,23 +64,20 @@ def find_istio_rules(table: SavedTable, family: Family) -> frozenset[tuple[str, 
         for rule in table.rules
         if rule.chain in DIRECTION_BY_HOOK
     ]
-    guest_returns = _guest_return_rules([(text, rule) for hook, text, rule in rules if hook == "PREROUTING"])
+    vm_return_rules = _guest_return_rules([(text, rule) for hook, text, rule in rules if hook == "PREROUTING"])
     has_dns_capture = any(_is_dns_rule(hook, rule) and _uses_dns_proxy_port(rule) for hook, _, rule in rules)
-    inbound_interfaces, outbound_interfaces = (
-        {_bypassed_interface(rule, direction) for chain, _, rule in rules if chain == hook}
-        for hook, direction in DIRECTION_BY_HOOK.items()
-    )
-    excluded = inbound_interfaces & outbound_interfaces - {
-        ""
-    }  # an excluded interface has a RETURN rule in both directions
+    # An excluded interface has a RETURN rule in both directions.
+    inbound_bypassed = {_bypassed_interface(rule, "in") for hook, _, rule in rules if hook == "PREROUTING"}
+    outbound_bypassed = {_bypassed_interface(rule, "out") for hook, _, rule in rules if hook == "OUTPUT"}
+    excluded_interfaces = {name for name in inbound_bypassed & outbound_bypassed if name}
     return frozenset(
         (hook, text)
         for hook, text, rule in rules
         if _is_mark_rule(hook, rule, marks)
         or _is_trace_rule(rule)
         or (has_dns_capture and _is_dns_rule(hook, rule))
-        or _bypassed_interface(rule, DIRECTION_BY_HOOK[hook]) in excluded
-        or (hook == "PREROUTING" and text in guest_returns)
+        or _bypassed_interface(rule, DIRECTION_BY_HOOK[hook]) in excluded_interfaces
+        or (hook == "PREROUTING" and text in vm_return_rules)
     )
 
 
@@ -97,49 +93,58 @@ def istio_marks(table: SavedTable, family: Family) -> frozenset[int]:
 
 
 def find_istio_routing(family: Family, routing: RoutingState, tables: tuple[SavedTable, ...]) -> list[RoutingEntry]:
-    """Return the routes, loopback address and policy rules that istio-iptables added.
-
-    Each run of istio-iptables adds another copy of the policy rule. Its clean-up deletes the chains but leaves the
-    routing, so the chains may not be available to look up a custom mark. A policy rule therefore also matches if it
-    points to Istio's default routing table and that table has a catch-all local route.
-    """
-    fwmark_rules = [
-        rule for rule in routing.rules if rule.protocol != ROUTE_PROTOCOL and rule.mark and rule.mark.mask == FULL_MASK
-    ]
-    marks = {INBOUND_MARK}
-    if fwmark_rules:
-        marks = marks.union(*(istio_marks(table, family) for table in tables)) - {OUTBOUND_MARK}
+    """Return the routes, loopback address and policy rules that istio-iptables added."""
     catch_all_routes = [
         route
         for route in routing.routes
-        if route.protocol != ROUTE_PROTOCOL
+        if route.protocol != ROUTE_PROTOCOL  # not added by meshnet
         and (route.kind, route.device, route.gateway) == (LOCAL, "lo", "")
         and route.destination.covers_all
     ]
     uses_default_table = any(route.table == ROUTE_TABLE for route in catch_all_routes)
-    rules = [
-        rule
-        for rule in fwmark_rules
-        if _is_plain_fwmark_rule(rule)
-        and ((rule.mark and rule.mark.number in marks) or (uses_default_table and rule.table == ROUTE_TABLE))
-    ]
+    rules = _find_policy_rules(family, routing, tables, uses_default_table=uses_default_table)
     table_ids = {ROUTE_TABLE, *(rule.table for rule in rules)}
     routes = [route for route in catch_all_routes if route.table in table_ids]
-    has_istio_ipv6 = family == 6 and (
-        bool(rules) or any(chain.name.startswith(ISTIO_PREFIX) for table in tables for chain in table.chains)
-    )
-    address = parse_cidr(PASSTHROUGH6)
-    is_managed = any(route.destination == address for route in routing.routes if route.protocol == ROUTE_PROTOCOL)
-    addresses = (
-        [LocalAddress(address)] if has_istio_ipv6 and not is_managed and str(address) in routing.loopback else []
-    )
+    has_istio_chains = any(chain.name.startswith(ISTIO_PREFIX) for table in tables for chain in table.chains)
+    addresses = _find_loopback_address(routing) if family == 6 and (rules or has_istio_chains) else []
     return [*routes, *addresses, *rules]
+
+
+def _find_policy_rules(
+    family: Family, routing: RoutingState, tables: tuple[SavedTable, ...], *, uses_default_table: bool
+) -> list[PolicyRule]:
+    """Return the fwmark policy rules that istio-iptables added, including duplicates from repeated runs.
+
+    A rule is normally recognised by a mark that Istio's chains use. Those chains may already have been deleted, so with
+    ``uses_default_table``, a rule that points to Istio's default routing table counts too.
+    """
+    fwmark_rules = [
+        (rule, rule.mark.number)
+        for rule in routing.rules
+        if rule.protocol != ROUTE_PROTOCOL and rule.mark and rule.mark.mask == FULL_MASK and _is_plain_fwmark_rule(rule)
+    ]
+    if not fwmark_rules:
+        return []
+    chain_marks = {mark for table in tables for mark in istio_marks(table, family)}
+    inbound_marks = {INBOUND_MARK, *chain_marks} - {OUTBOUND_MARK}
+    return [
+        rule
+        for rule, mark in fwmark_rules
+        if mark in inbound_marks or (uses_default_table and rule.table == ROUTE_TABLE)
+    ]
+
+
+def _find_loopback_address(routing: RoutingState) -> list[LocalAddress]:
+    """Return a list with the address ::6 that Istio puts on ``lo``, or [] if it is absent or was added by meshnet."""
+    address = parse_cidr(PASSTHROUGH6)
+    added_by_meshnet = any(route.destination == address for route in routing.routes if route.protocol == ROUTE_PROTOCOL)
+    return [LocalAddress(address)] if str(address) in routing.loopback and not added_by_meshnet else []
 
 
 def _is_plain_fwmark_rule(rule: PolicyRule) -> bool:
     """Return whether a policy rule selects on nothing but a mark and points to a custom routing table."""
-    # ``message`` holds the raw netlink message only if the rule has further selectors or attributes.
-    return not rule.message and rule.table not in RESERVED_TABLES
+    has_other_selectors = bool(rule.message)  # the raw netlink message is only kept for such rules
+    return not has_other_selectors and rule.table not in RESERVED_TABLES
 
 
 def _parse_known_rule(text: str, family: Family) -> Rule:
@@ -154,19 +159,15 @@ def _matched_marks(match: Match) -> tuple[int, ...]:
 
 
 def _is_mark_rule(hook: str, rule: Rule, marks: frozenset[int]) -> bool:
-    """Return whether a rule is one of the TCP mark rules that istio-iptables adds in TPROXY mode.
-
-    In PREROUTING, it saves one of ``marks`` to the connection. In OUTPUT, it marks the proxy's connections to its own
-    pod, restores the connection mark, or exempts marked loopback traffic.
-    """
+    """Return whether a rule is one of the four TCP mark rules that istio-iptables adds in TPROXY mode."""
     if TCP not in rule.matches:
         return False
     matches = {match for match in rule.matches if match != TCP}
     mark_matches = {match for match in matches if marks.intersection(_matched_marks(match))}
     mark_type = type(next(iter(mark_matches), None))
-    if hook == "PREROUTING":
+    if hook == "PREROUTING":  # -m mark --mark MARK -j CONNMARK --save-mark
         return isinstance(rule.target, SaveMark) and mark_type is HasMark and matches == mark_matches
-    if isinstance(rule.target, SetMark):
+    if isinstance(rule.target, SetMark):  # -o lo ! -d LOCALHOST -m owner ... -j MARK --set-mark MARK
         other_types = {type(match) for match in matches - {TO_LOOPBACK}}
         return (
             rule.target.number in marks
@@ -174,8 +175,9 @@ def _is_mark_rule(hook: str, rule: Rule, marks: frozenset[int]) -> bool:
             and len(matches) == 3
             and other_types == {Address, Owner}
         )
-    if isinstance(rule.target, RestoreMark):
+    if isinstance(rule.target, RestoreMark):  # -m connmark --mark MARK -j CONNMARK --restore-mark
         return mark_type is HasConnectionMark and matches == mark_matches
+    # -o lo -m mark --mark MARK -j RETURN
     return rule.target == Return() and mark_type is HasMark and matches == {*mark_matches, TO_LOOPBACK}
 
 
@@ -191,22 +193,22 @@ def _uses_dns_proxy_port(rule: Rule) -> bool:
 
 def _is_dns_rule(hook: str, rule: Rule) -> bool:
     """Return whether a rule is one of the UDP DNS rules that older Istio releases put in built-in chains."""
-    ports = [match for match in rule.matches if isinstance(match, Port)]
-    other_types = {type(match) for match in rule.matches if match != UDP} - {Port}
+    port_matches = [match for match in rule.matches if isinstance(match, Port)]
+    other_match_types = {type(match) for match in rule.matches if match != UDP} - {Port}
     if (
         UDP not in rule.matches
-        or len(ports) != 1
-        or ports[0].spans not in (DNS_SERVER_PORTS, DNS_PROXY_PORTS)
-        or ports[0].negated
+        or len(port_matches) != 1
+        or port_matches[0].spans not in (DNS_SERVER_PORTS, DNS_PROXY_PORTS)
+        or port_matches[0].negated
     ):
         return False
-    if isinstance(rule.target, Track):
-        return rule.target in (zone(1), zone(2)) and other_types <= {Address, Owner}
-    if hook != "OUTPUT" or ports[0].side != "destination":
+    if isinstance(rule.target, Track):  # Istio keeps DNS traffic in conntrack zones 1 and 2
+        return rule.target in (zone(1), zone(2)) and other_match_types <= {Address, Owner}
+    if hook != "OUTPUT" or port_matches[0].side != "destination":
         return False
     if isinstance(rule.target, Return):
-        return Owner in other_types and other_types <= {Address, Owner}
-    return rule.target == redirect_to(PortRange(DNS_PORT, DNS_PORT)) and other_types <= {Address, Owner}
+        return Owner in other_match_types and other_match_types <= {Address, Owner}
+    return rule.target == redirect_to(PortRange(DNS_PORT, DNS_PORT)) and other_match_types <= {Address, Owner}
 
 
 def _bypassed_interface(rule: Rule, direction: InterfaceDirection) -> str:
@@ -220,9 +222,7 @@ def _bypassed_interface(rule: Rule, direction: InterfaceDirection) -> str:
 def _guest_return_rules(rules: list[tuple[str, Rule]]) -> set[str]:
     """Return the text of Istio's RETURN rules for guest (VM or nested container) interfaces.
 
-    ``rules`` is the PREROUTING chain as (text, parsed rule). Guest interfaces are those that jump to ISTIO_REDIRECT. If
-    no CIDR is intercepted there are no such jumps, so use the RETURN rules at the top of the chain, where
-    istio-iptables inserts them.
+    ``rules`` is the PREROUTING chain as (text, parsed rule) pairs.
     """
     redirects = [rule for _, rule in rules if rule.target == Jump(f"{ISTIO_PREFIX}REDIRECT")]
     guest_interfaces = {
@@ -230,5 +230,11 @@ def _guest_return_rules(rules: list[tuple[str, Rule]]) -> set[str]:
     }
     if guest_interfaces:
         return {text for text, rule in rules if _bypassed_interface(rule, "in") in guest_interfaces}
-    returns = [text if _bypassed_interface(rule, "in") else "" for text, rule in rules if not _is_trace_rule(rule)]
-    return set(returns[: returns.index("")] if "" in returns else returns)
+    # No jump to ISTIO_REDIRECT names the interfaces. Rely on position instead: Istio inserts these rules at the top.
+    leading_returns = set()
+    for text, rule in rules:
+        if _bypassed_interface(rule, "in"):
+            leading_returns.add(text)
+        elif not _is_trace_rule(rule):
+            break
+    return leading_returns

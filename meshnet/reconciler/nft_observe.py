@@ -43,7 +43,8 @@ def parse_listing(name: str, text: str) -> ListedTable:
     except RulesError:
         tables = ()
     listing = next((table for table in tables if (table.family, table.table.name) == ("inet", name)), None)
-    return listing or ListedTable("inet", NftTable(name, (), (), (UNREADABLE,)), RuleLocations({}, {}))
+    placeholder = NftTable(name, sets=(), chains=(), extras=(UNREADABLE,))
+    return listing or ListedTable("inet", placeholder, RuleLocations({}, {}))
 
 
 def normalise_table(listing: ListedTable) -> ObservedTable:

@@ -7,42 +7,42 @@ from meshnet.model.nft import NftTable
 from meshnet.model.plan import Step
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace
-from meshnet.reconciler.reconcile import chain_differences
+from meshnet.reconciler.reconcile import chain_differences, label_diff_line
 from meshnet.render.nft_text import render_missing_sets, render_transaction, set_differences
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from meshnet.model.nft import NftChain
     from meshnet.model.plan import Observed
 
 
 def reconcile_tables(
-    plan: tuple[NftTable, ...], observed: Observed, rewrite: bool
+    planned_tables: tuple[NftTable, ...], observed: Observed, rewrite: bool
 ) -> tuple[list[Step], list[Step], list[str]]:
     """Compare the planned tables with the observed ones, and return (steps, final steps, diff lines).
 
-    The final steps delete tables that a rollback could not recreate, so they must run after everything else has
-    succeeded. With ``rewrite``, unchanged tables are written too. Raises ToolError if a foreign table has the name of a
-    planned one.
+    The final steps delete tables that a rollback could not recreate, so they must run last. With ``rewrite``, unchanged
+    tables are written too. Raises ToolError if another program already uses a planned table name.
     """
-    for table in plan:
+    for table in planned_tables:
         if table.name in observed.foreign_nft_tables:
             raise ToolError(
-                f"table inet {table.name} already exists and was not created by meshnet (it has no meshnet comment)",
-                hint=f"set nftables.table in the spec to another name, or run `nft delete table inet {table.name}`",
+                f"table inet {table.name} already exists and was not created by meshnet",
+                hint=f"set `nftables.table` in the spec to another name, or run `nft delete table inet {table.name}`",
             )
     current = {table.name: table for table in observed.managed.nft}
-    differences = {table.name: _diff_table(table.name, table, current.get(table.name)) for table in plan}
+    differences = {table.name: _diff_table(table.name, table, current.get(table.name)) for table in planned_tables}
     stale = [table for name, table in current.items() if name not in differences]
-    differences |= {table.name: _diff_table(table.name, None, table) for table in stale}
-    changed = [table for table in plan if differences[table.name] or rewrite]
+    differences |= {table.name: _diff_table(table.name, new=None, old=table) for table in stale}
+    changed = [table for table in planned_tables if differences[table.name] or rewrite]
     transitional = [merged for table in changed if (merged := _transitional_table(table, current.get(table.name)))]
-    texts: list[str] = []
+    scripts: list[str] = []
     for tables in filter(None, (transitional, changed)):
-        texts += [render_missing_sets(tables, current.values()), render_transaction(tables, current.values())]
+        scripts += [render_missing_sets(tables, current.values()), render_transaction(tables, current.values())]
         current |= {table.name: table for table in tables}
-    steps = [Step("nft", "inet", text, "nftables") for text in texts if text]
+    steps = [Step("nft", "inet", text, "nftables") for text in scripts if text]
     steps += _delete_steps(table.name for table in stale if not table.has_foreign_content)
     final_steps = _delete_steps(table.name for table in stale if table.has_foreign_content)
     return steps, final_steps, [line for lines in differences.values() for line in lines]
@@ -55,11 +55,10 @@ def _delete_steps(names: Iterable[str]) -> list[Step]:
 
 
 def _transitional_table(new: NftTable, old: NftTable | None) -> NftTable | None:
-    """Return the new table with the old nat chains, or None if no such intermediate table is needed.
+    """Return an intermediate table for switching from REDIRECT to TPROXY, or None if none is needed.
 
-    It is needed when inbound interception moves from nat (REDIRECT) to mangle (TPROXY). Packets traverse mangle before
-    nat. If the table were replaced in one step, a packet between the two hooks would miss both the new mangle rule and
-    the old nat rule. The opposite move is safe, because a packet always hits one of the two rules.
+    It combines the new table with the old nat chains. Without it, a packet in flight could escape interception: it
+    could pass mangle before the TPROXY rule is added, and reach nat after the REDIRECT rule is gone.
     """
     if old is None or old.has_foreign_content:
         return None
@@ -68,15 +67,18 @@ def _transitional_table(new: NftTable, old: NftTable | None) -> NftTable | None:
     nat_prerouting = old_chains.get("nat_prerouting")
     if nat_prerouting is None or not nat_prerouting.base_declaration or "mangle_prerouting" not in chains:
         return None
+    # The old chains need the old sets. Rename those, so that they don't clash with the new sets.
     renamed_sets = {f"@{nft_set.name}": f"@{nft_set.name}_before" for nft_set in old.sets}
     pending = [name for name in old_chains if name.startswith("nat_")]
-    while pending:  # follow jumps, to include foreign chains that the nat chains refer to
+    while pending:  # copy the old nat chains and every chain they jump to
         name = pending.pop()
         if name not in chains:
-            rules = [rule.split(" ") for rule in old_chains[name].rules]
-            texts = tuple(" ".join(renamed_sets.get(token, token) for token in tokens) for tokens in rules)
-            chains[name] = replace(old_chains[name], rules=texts)
-            pending += [token for tokens in rules for token in tokens if token in old_chains]
+            tokenised_rules = [rule.split(" ") for rule in old_chains[name].rules]
+            rewritten_rules = tuple(
+                " ".join(renamed_sets.get(token, token) for token in tokens) for tokens in tokenised_rules
+            )
+            chains[name] = replace(old_chains[name], rules=rewritten_rules)
+            pending += [token for tokens in tokenised_rules for token in tokens if token in old_chains]
     old_sets = (replace(nft_set, name=f"{nft_set.name}_before") for nft_set in old.sets)
     return replace(new, chains=tuple(chains[name] for name in sorted(chains)), sets=(*new.sets, *old_sets))
 
@@ -86,19 +88,28 @@ def _diff_table(name: str, new: NftTable | None, old: NftTable | None) -> list[s
     if new == old:
         return []
     lines = ["+ table"] if old is None else ["- table"] if new is None else []
-    empty = NftTable(name, (), ())
+    empty = NftTable(name, sets=(), chains=())
     new, old = new or empty, old or empty
-    lines += [f"- {part}" for part in old.extras]
-    sets, old_sets = ({nft_set.name: nft_set for nft_set in table.sets} for table in (new, old))
-    for key in dict.fromkeys((*sets, *old_sets)):
-        lines += set_differences(sets.get(key), old_sets.get(key))
-    chains, old_chains = ({chain.name: chain for chain in table.chains} for table in (new, old))
-    for key in sorted({*chains, *old_chains}):
-        chain, old_chain = chains.get(key), old_chains.get(key)
-        if chain is None or old_chain is None or chain.base_declaration != old_chain.base_declaration:
-            pair = (("-", old_chain), ("+", chain))
-            lines += [f"{sign} chain {key} {version.base_declaration}".rstrip() for sign, version in pair if version]
-        rules, old_rules = (version.rules if version else () for version in (chain, old_chain))
-        rule_lines = chain_differences(key, rules, old_rules)
-        lines += [line.replace("-A ", "rule ", 1) for line in rule_lines]
-    return [printable(f"{line[0]} nft inet {name} {line[2:]}", MAX_DISPLAY_LENGTH) for line in lines]
+    lines += [f"- {unexpected_object}" for unexpected_object in old.extras]
+    new_sets = {nft_set.name: nft_set for nft_set in new.sets}
+    old_sets = {nft_set.name: nft_set for nft_set in old.sets}
+    for set_name in new_sets | old_sets:
+        lines += set_differences(new_sets.get(set_name), old_sets.get(set_name))
+    new_chains = {chain.name: chain for chain in new.chains}
+    old_chains = {chain.name: chain for chain in old.chains}
+    for chain_name in sorted(new_chains | old_chains):
+        lines += _diff_chain(chain_name, new_chains.get(chain_name), old_chains.get(chain_name))
+    return [printable(label_diff_line(line, f"nft inet {name}"), MAX_DISPLAY_LENGTH) for line in lines]
+
+
+def _diff_chain(name: str, new: NftChain | None, old: NftChain | None) -> list[str]:
+    """Return the diff lines between two versions of a chain. None means that the chain doesn't exist."""
+    lines = []
+    if new is None or old is None or new.base_declaration != old.base_declaration:
+        lines = [
+            f"{sign} chain {name} {chain.base_declaration}".rstrip()
+            for sign, chain in (("-", old), ("+", new))
+            if chain
+        ]
+    iptables_style_lines = chain_differences(name, new.rules if new else (), old.rules if old else ())
+    return lines + [line.replace("-A ", "rule ", 1) for line in iptables_style_lines]

@@ -1,4 +1,4 @@
-"""Compute the steps that take a namespace from its observed state to a plan.
+"""Compute the steps that take a namespace from its observed state to the desired state, called the plan.
 
 The steps are ordered so that no packet escapes interception in between:
 
@@ -8,8 +8,8 @@ The steps are ordered so that no packet escapes interception in between:
 3. Remove meshnet's rules from other backends.
 4. Delete the routes, sets and tables that are no longer needed.
 
-route_localnet is only enabled while the rule that protects localhost is in place. If the process is killed between two
-steps, the old rules, the new rules or both are active.
+route_localnet exposes localhost to the network, so it is only on while the rule that blocks such access is in place.
+If the process is killed between two steps, the old rules, the new rules or both are active.
 
 In an iptables table, an "entry" is a meshnet rule in a built-in chain. "Foreign" means created by another program.
 """
@@ -35,8 +35,8 @@ INBOUND_CHAINS = ("MESHNET_INBOUND", "ISTIO_INBOUND")
 def reconcile(plan: Plan, observed: Observed, *, rewrite: bool = False) -> ChangeSet:
     """Return the changes that make a namespace match a plan.
 
-    With ``rewrite``, write the plan's tables even if they are already up to date. Raises ToolError if a foreign
-    nftables table has the name of a planned one.
+    With ``rewrite``, write the plan's tables even if they are already up to date. Raises ToolError if another program
+    already uses a planned nftables table name.
     """
     current = observed.managed
     add_routing, delete_routing, routing_differences = _reconcile_routing(plan, observed)
@@ -53,12 +53,12 @@ def reconcile(plan: Plan, observed: Observed, *, rewrite: bool = False) -> Chang
             steps, lines = _reconcile_iptables(backend, plan, observed, rewrite, show_variant=len(backends) > 1)
         rule_steps += steps
         differences += lines
-    enable_localnet = [_localnet_step(1)] if plan.route_localnet and not observed.route_localnet else []
-    disable_localnet = [_localnet_step(0)] if current.route_localnet and not plan.route_localnet else []
-    differences += (
-        [f"{'+' if enable_localnet else '-'} sysctl {ROUTE_LOCALNET}=1"] if enable_localnet or disable_localnet else []
-    )
-    rule_steps = [*disable_localnet, *rule_steps, *enable_localnet]
+    if plan.route_localnet and not observed.route_localnet:
+        rule_steps.append(_localnet_step(enable=True))
+        differences.append(f"+ sysctl {ROUTE_LOCALNET}=1")
+    elif current.route_localnet and not plan.route_localnet:
+        rule_steps.insert(0, _localnet_step(enable=False))
+        differences.append(f"- sysctl {ROUTE_LOCALNET}=1")
     steps = [
         *add_routing,
         *fill_sets,
@@ -71,9 +71,8 @@ def reconcile(plan: Plan, observed: Observed, *, rewrite: bool = False) -> Chang
     return ChangeSet(tuple(steps), (*differences, *routing_differences), observed.notices)
 
 
-def _localnet_step(setting: int) -> Step:
-    """Return the step that sets the route_localnet sysctl to 0 or 1."""
-    return Step("sysctl", 4, f"{ROUTE_LOCALNET}={setting}\n")
+def _localnet_step(*, enable: bool) -> Step:
+    return Step("sysctl", family=4, text=f"{ROUTE_LOCALNET}={int(enable)}\n")
 
 
 def fresh_steps(plan: Plan) -> tuple[Step, ...]:
@@ -83,29 +82,33 @@ def fresh_steps(plan: Plan) -> tuple[Step, ...]:
 
 def _reconcile_routing(plan: Plan, observed: Observed) -> tuple[list[Step], list[Step], list[str]]:
     """Compare planned and observed routing, and return (add steps, delete steps, diff lines)."""
-    copies = dict.fromkeys(observed.managed.routing, 0)
+    installed_counts = dict.fromkeys(observed.managed.routing, 0)
     for entry in observed.managed.routing:
-        copies[entry] += 1
+        installed_counts[entry] += 1
     missing = []
     for entry in sorted(plan.routing, key=_routing_order):
-        if copies.get(entry):
-            copies[entry] -= 1  # keep one copy; any duplicates are deleted below
-        elif entry not in copies and not _is_foreign(entry, observed, copies):
+        if installed_counts.get(entry):
+            installed_counts[entry] -= 1  # keep one copy; any duplicates are deleted below
+        elif entry not in installed_counts and not _is_foreign(entry, observed, installed_counts):
             missing.append(entry)
-    surplus = sorted((entry for entry, count in copies.items() for _ in range(count)), key=_routing_order, reverse=True)
+    surplus = [entry for entry, count in installed_counts.items() for _ in range(count)]
+    surplus.sort(key=_routing_order, reverse=True)
+    # Both sides of the diff show an entry as the `ip ... add` command that creates it.
     differences = [f"+ {RoutingChange('add', entry)}" for entry in missing]
     differences += [f"- {RoutingChange('add', entry)}" for entry in surplus]
-    replaced = {_route_key(entry) for entry in surplus if isinstance(entry, Route)}
-    changes = [RoutingChange("replace" if _route_key(entry) in replaced else "add", entry) for entry in missing]
-    return _routing_steps(changes), _routing_steps([RoutingChange("del", entry) for entry in surplus]), differences
+    old_route_keys = {_route_key(entry) for entry in surplus if isinstance(entry, Route)}
+    additions = [RoutingChange("replace" if _route_key(entry) in old_route_keys else "add", entry) for entry in missing]
+    deletions = [RoutingChange("del", entry) for entry in surplus]
+    return _routing_steps(additions), _routing_steps(deletions), differences
 
 
 def _routing_steps(changes: list[RoutingChange]) -> list[Step]:
     """Group routing changes into one step per IP family."""
-    by_family = (
-        (family, tuple(change for change in changes if change.entry.family == family)) for family in IPTABLES_BY_FAMILY
-    )
-    return [Step("ip", family, routing=group) for family, group in by_family if group]
+    steps = []
+    for family in IPTABLES_BY_FAMILY:
+        if family_changes := tuple(change for change in changes if change.entry.family == family):
+            steps.append(Step("ip", family, routing=family_changes))
+    return steps
 
 
 def _routing_order(entry: RoutingEntry) -> int:
@@ -117,10 +120,11 @@ def _routing_order(entry: RoutingEntry) -> int:
 
 
 def _is_foreign(entry: RoutingEntry, observed: Observed, managed: Container[RoutingEntry]) -> bool:
-    """Return whether ``entry`` would claim a loopback address or route_localnet that another program already set up.
+    """Return whether another program has already set up the loopback address or sysctl that ``entry`` is for.
 
-    meshnet records that it owns these with a marker route. If they were already set up, it uses them without adding the
-    marker, so that ``remove`` leaves them in place. ``managed`` holds the routing entries that meshnet already owns.
+    meshnet adds a marker route when it assigns a loopback address or enables route_localnet. ``remove`` undoes every
+    marked setting, so another program's settings must stay unmarked. ``managed`` holds meshnet's current routing
+    entries.
     """
     if isinstance(entry, PolicyRule) or entry in managed:
         return False
@@ -143,23 +147,24 @@ def _reconcile_sets(plan: Plan, current: Plan) -> tuple[list[Step], list[Step], 
     from meshnet.render.ipset import render_create, render_repair
 
     unused = {ipset.name: ipset for ipset in current.sets}
-    texts: list[str] = []
+    scripts: list[str] = []
     differences: list[str] = []
     for ipset in plan.sets:
         old = unused.pop(ipset.name, None)
         if old is None:
-            texts.append(render_create(ipset))
+            scripts.append(render_create(ipset))
             differences.append(f"+ ipset {ipset.name} {ipset.type}, {len(ipset.members)} members")
         elif (old.type, old.family) != (ipset.type, ipset.family):
-            # Another program created this set, so no meshnet rule uses it yet and it can be destroyed.
-            texts.append(f"destroy {ipset.name}\n{render_create(ipset)}")
+            # Same name but wrong type: meshnet didn't create this set and doesn't use it yet, so recreate it.
+            scripts.append(f"destroy {ipset.name}\n{render_create(ipset)}")
             differences.append(f"+ ipset {ipset.name} {ipset.type}, replacing a set of another type")
         elif old != ipset:
-            texts.append(render_repair(old, ipset))
+            scripts.append(render_repair(old, ipset))
             differences.append(f"+ ipset {ipset.name}: its members were changed")
     differences += [f"- ipset {name}" for name in unused]
-    fill_steps = [Step("ipset", "inet", "".join(texts))] if texts else []
-    return fill_steps, [Step("ipset destroy", "inet", names=tuple(unused))] if unused else [], differences
+    fill_steps = [Step("ipset", "inet", "".join(scripts))] if scripts else []
+    destroy_steps = [Step("ipset destroy", "inet", names=tuple(unused))] if unused else []
+    return fill_steps, destroy_steps, differences
 
 
 def _reconcile_iptables(
@@ -167,8 +172,8 @@ def _reconcile_iptables(
 ) -> tuple[list[Step], list[str]]:
     """Compare the planned and observed rules of one iptables backend, and return (steps, diff lines).
 
-    With ``rewrite``, unchanged tables are written too. With ``show_variant``, diff lines name iptables-nft or
-    iptables-legacy instead of plain iptables.
+    With ``rewrite``, unchanged tables are written too. With ``show_variant``, the diff shows "iptables-nft" or
+    "iptables-legacy" instead of "iptables".
     """
     planned, current = (
         {(table.family, table.table): table for table in state.tables if table.backend == backend}
@@ -179,26 +184,30 @@ def _reconcile_iptables(
     differences: list[str] = []
     for family, tool in IPTABLES_BY_FAMILY.items():
         text = ""
-        for name in _table_order(planned.get((family, "nat")), has_filter=(family, "filter") in planned):
-            empty = TableText(family, name, (), (), backend)
+        for name in _table_order(planned.get((family, "nat")), plan_has_filter=(family, "filter") in planned):
+            empty = TableText(family, name, chains=(), entries=(), backend=backend)
             new, old = planned.get((family, name), empty), current.get((family, name), empty)
             lines = table_differences(new, old, observed.earlier_rules)
             if lines or (rewrite and new is not empty):
                 text += _restore_input(new, old)
-                differences += [f"{line[0]} {tool}{variant} -t {name} {line[2:]}" for line in lines]
+                differences += [label_diff_line(line, f"{tool}{variant} -t {name}") for line in lines]
         steps += [Step("restore", family, text, backend)] if text else []
     return steps, differences
 
 
-def _table_order(nat: TableText | None = None, *, has_filter: bool = False) -> tuple[TableName, ...]:
-    """Return the table names in write order, given the planned nat table and whether a filter table is planned.
+def label_diff_line(line: str, label: str) -> str:
+    """Insert a label after the sign of a diff line: "+ RULE" becomes "+ LABEL RULE"."""
+    sign, _, text = line.partition(" ")
+    return f"{sign} {label} {text}"
 
-    The table that intercepts inbound traffic (nat or mangle) is written before the other. The filter table rejects
-    connections that nat has marked, so its rules are added first and removed last.
-    """
-    nat_intercepts = nat is not None and _intercepts_inbound(nat)
+
+def _table_order(planned_nat: TableText | None = None, *, plan_has_filter: bool = False) -> tuple[TableName, ...]:
+    """Return the order in which to write the iptables tables, so that no packet escapes during the change."""
+    # Write the table that will intercept inbound traffic first, before the old interception rules are removed.
+    nat_intercepts = planned_nat is not None and _intercepts_inbound(planned_nat)
     tables: tuple[TableName, ...] = ("nat", "raw", "mangle") if nat_intercepts else ("mangle", "raw", "nat")
-    return ("filter", *tables) if has_filter else (*tables, "filter")
+    # The nat rules rely on the filter rules to reject connections, so add filter rules first and remove them last.
+    return ("filter", *tables) if plan_has_filter else (*tables, "filter")
 
 
 def _intercepts_inbound(table: TableText) -> bool:
@@ -211,37 +220,39 @@ def _intercepts_inbound(table: TableText) -> bool:
 def _table_cleanup_steps(plan: Plan, observed: Observed) -> list[Step]:
     """Return the steps that delete iptables-nft tables left empty by the plan. Legacy tables can't be deleted.
 
-    An empty plan (``remove``) deletes every empty table, to clean up after an earlier run that was killed. This is safe
-    even if another program created the table, because iptables recreates tables on demand.
+    A removal also deletes tables that were already empty, since an interrupted run may have left them. This is safe
+    because iptables recreates tables on demand.
     """
     planned, current = (
         {(table.family, table.table) for table in state.tables if table.backend == "iptables-nft"}
         for state in (plan, observed.managed)
     )
-    empty = observed.unshared_tables - planned if plan == Plan() else observed.unshared_tables & current - planned
-    names = {family: tuple(name for name in _table_order() if (family, name) in empty) for family in IPTABLES_BY_FAMILY}
-    return [
-        Step("drop", family, backend="iptables-nft", names=names[family])
-        for family in IPTABLES_BY_FAMILY
-        if names[family]
-    ]
+    deletable = observed.unshared_tables - planned  # unshared tables contain nothing from other programs
+    is_removal = plan == Plan()
+    if not is_removal:
+        deletable &= current
+    steps = []
+    for family in IPTABLES_BY_FAMILY:
+        if names := tuple(name for name in _table_order() if (family, name) in deletable):
+            steps.append(Step("drop", family, backend="iptables-nft", names=names))
+    return steps
 
 
-def table_differences(new: TableText, old: TableText, earlier: Sequence[EarlierRule] = ()) -> list[str]:
+def table_differences(new: TableText, old: TableText, earlier_rules: Sequence[EarlierRule] = ()) -> list[str]:
     """Return the diff between two versions of a table, as lines like ``+ -A CHAIN rule`` and ``- -A CHAIN rule``.
 
-    ``earlier`` lists the foreign rules that could stop packets before they reach meshnet's rules.
+    ``earlier_rules`` lists the foreign rules that could stop packets before they reach meshnet's rules.
     """
-    chains, old_chains = ({chain.name: chain.rules for chain in table.chains} for table in (new, old))
+    new_chains, old_chains = ({chain.name: chain.rules for chain in table.chains} for table in (new, old))
     differences: list[str] = []
-    for name in sorted({*chains, *old_chains}):
-        if name not in chains or name not in old_chains:
-            differences.append(f"{'+' if name in chains else '-'} -N {name}")
-        differences += chain_differences(name, chains.get(name, ()), old_chains.get(name, ()), new.family)
-    for hook, entries, old_entries in _entries_by_hook(new, old):
-        rules, old_rules = ([entry.rule for entry in group] for group in (entries, old_entries))
-        differences += chain_differences(hook, rules, old_rules, new.family)
-    return [*differences, *_diff_displaced_entries(new, old, earlier)]
+    for name in sorted({*new_chains, *old_chains}):
+        if name not in new_chains or name not in old_chains:
+            differences.append(f"{'+' if name in new_chains else '-'} -N {name}")
+        differences += chain_differences(name, new_chains.get(name, ()), old_chains.get(name, ()), new.family)
+    for hook, new_entries, old_entries in _entries_by_hook(new, old):
+        new_rules, old_rules = ([entry.rule for entry in group] for group in (new_entries, old_entries))
+        differences += chain_differences(hook, new_rules, old_rules, new.family)
+    return [*differences, *_diff_displaced_entries(new, old, earlier_rules)]
 
 
 def chain_differences(chain: str, new: Sequence[str], old: Sequence[str], family: Family | None = None) -> list[str]:
@@ -251,30 +262,30 @@ def chain_differences(chain: str, new: Sequence[str], old: Sequence[str], family
     """
     if new == old:
         return []
-    length = min(len(new), len(old))
-    prefix = next((index for index in range(length) if not _same_rule(new[index], old[index], family)), length)
-    length -= prefix
-    suffix = next(
-        (index for index in range(length) if not _same_rule(new[-1 - index], old[-1 - index], family)), length
-    )
-    parts = (("-", old[prefix : len(old) - suffix]), ("+", new[prefix : len(new) - suffix]))
-    return [f"{sign} -A {chain} {rule}" for sign, rules in parts for rule in rules]
+    start, new_end, old_end = 0, len(new), len(old)
+    while start < min(new_end, old_end) and _same_rule(new[start], old[start], family):
+        start += 1
+    while start < min(new_end, old_end) and _same_rule(new[new_end - 1], old[old_end - 1], family):
+        new_end, old_end = new_end - 1, old_end - 1
+    removed = [f"- -A {chain} {rule}" for rule in old[start:old_end]]
+    added = [f"+ -A {chain} {rule}" for rule in new[start:new_end]]
+    return removed + added
 
 
-def _diff_displaced_entries(new: TableText, old: TableText, earlier: Sequence[EarlierRule]) -> Iterator[str]:
+def _diff_displaced_entries(new: TableText, old: TableText, earlier_rules: Sequence[EarlierRule]) -> Iterator[str]:
     """Yield a diff line for each built-in chain where a foreign rule has been inserted before meshnet's entries.
 
-    Such a rule could stop packets from reaching the entries, so the next apply moves them back in front of it.
+    The foreign rule could keep packets from reaching meshnet's entries, so the entries must be moved back up.
     """
-    key = (new.backend, new.family, new.table)
-    blocking = [rule for rule in earlier if (rule.backend, rule.family, rule.table) == key]
-    for hook, entries, old_entries in _entries_by_hook(new, old) if blocking else ():
-        pairs = list(zip((entry for entry in entries if entry.position != APPENDED), old_entries, strict=False))
+    table_key = (new.backend, new.family, new.table)
+    foreign_rules = [rule for rule in earlier_rules if (rule.backend, rule.family, rule.table) == table_key]
+    for hook, new_entries, old_entries in _entries_by_hook(new, old):
+        positioned_entries = [entry for entry in new_entries if entry.position != APPENDED]
         lines = [
-            f"+ -I {hook} {entry.position} {old_entry.rule} # now after: {rule.rule}"
-            for rule in blocking
-            for entry, old_entry in pairs
-            if rule.hook == hook and entry.position <= rule.position < old_entry.position
+            f"+ -I {hook} {planned.position} {installed.rule} # now after: {foreign.rule}"
+            for foreign in foreign_rules
+            for planned, installed in zip(positioned_entries, old_entries, strict=False)
+            if foreign.hook == hook and planned.position <= foreign.position < installed.position
         ]
         yield from lines[:1]
 
@@ -282,36 +293,35 @@ def _diff_displaced_entries(new: TableText, old: TableText, earlier: Sequence[Ea
 def _entries_by_hook(new: TableText, old: TableText) -> Iterator[tuple[Hook, list[EntryText], list[EntryText]]]:
     """Yield (built-in chain, new entries, old entries) for each built-in chain that has entries in either table."""
     for hook in dict.fromkeys(entry.hook for table in (new, old) for entry in table.entries):
-        entries, old_entries = ([entry for entry in table.entries if entry.hook == hook] for table in (new, old))
-        yield hook, entries, old_entries
+        new_entries, old_entries = ([entry for entry in table.entries if entry.hook == hook] for table in (new, old))
+        yield hook, new_entries, old_entries
 
 
 def _restore_input(new: TableText, old: TableText) -> str:
     """Return the iptables-restore transaction that turns table ``old`` into ``new``.
 
     If any entry of a built-in chain differs, all entries of that chain are rewritten, because their order matters.
-    Entries with a position are inserted at that position, which lets a rollback restore the original order.
     """
-    names = [chain.name for chain in new.chains]
-    stale = [chain.name for chain in old.chains if chain.name not in names]
-    missing: list[EntryText] = []
-    surplus: list[EntryText] = []
-    for _, entries, old_entries in _entries_by_hook(new, old):
-        if len(entries) != len(old_entries) or not all(
-            _is_in_place(*pair, new.family) for pair in zip(entries, old_entries, strict=True)
+    chain_names = [chain.name for chain in new.chains]
+    stale_chains = [chain.name for chain in old.chains if chain.name not in chain_names]
+    to_add: list[EntryText] = []
+    to_delete: list[EntryText] = []
+    for _, new_entries, old_entries in _entries_by_hook(new, old):
+        if len(new_entries) != len(old_entries) or not all(
+            _is_in_place(*pair, new.family) for pair in zip(new_entries, old_entries, strict=True)
         ):
-            missing += entries
-            surplus += old_entries
+            to_add += new_entries
+            to_delete += old_entries
     # Insert in ascending order, so that a later insertion doesn't shift an earlier one.
-    inserted = sorted((entry for entry in missing if entry.position != APPENDED), key=lambda entry: entry.position)
+    to_insert = sorted((entry for entry in to_add if entry.position != APPENDED), key=lambda entry: entry.position)
     lines = [
         f"*{new.table}",
-        *(f":{name} - [0:0]" for name in (*names, *stale)),
-        *(f"-D {entry.hook} {entry.rule}" for entry in surplus),
+        *(f":{name} - [0:0]" for name in (*chain_names, *stale_chains)),
+        *(f"-D {entry.hook} {entry.rule}" for entry in to_delete),
         *(f"-A {chain.name} {rule}" for chain in new.chains for rule in chain.rules),
-        *(f"-I {entry.hook} {entry.position} {entry.rule}" for entry in inserted),
-        *(f"-A {entry.hook} {entry.rule}" for entry in missing if entry.position == APPENDED),
-        *(f"-X {name}" for name in stale),
+        *(f"-I {entry.hook} {entry.position} {entry.rule}" for entry in to_insert),
+        *(f"-A {entry.hook} {entry.rule}" for entry in to_add if entry.position == APPENDED),
+        *(f"-X {name}" for name in stale_chains),
     ]
     return "\n".join([*lines, "COMMIT", ""])
 

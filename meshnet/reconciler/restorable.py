@@ -17,21 +17,23 @@ if TYPE_CHECKING:
     from meshnet.model.plan import Plan, TableText
 
 
-def rollback_plan(before: Plan, current: Plan) -> tuple[Plan, list[str]]:
-    """Return the plan that rolls ``current`` back to ``before``, and descriptions of anything it cannot restore.
+def rollback_plan(previous: Plan, current: Plan) -> tuple[Plan, list[str]]:
+    """Return (plan that restores the ``previous`` state, descriptions of the rules it cannot restore).
 
-    Foreign rules inside meshnet's tables survive only if the table has not been changed yet.
+    Other programs may have added rules to meshnet's tables. Those rules are lost if the table was already overwritten.
     """
-    changed = [table for table in before.nft if table.has_foreign_content and table not in current.nft]
-    nft = (restorable_nft(table) if table in changed else table for table in before.nft)
-    losses = [f"other programs' rules in table inet {printable(table.name)}" for table in changed]
-    tables = []
-    for table in before.tables:
+    overwritten = [table for table in previous.nft if table.has_foreign_content and table not in current.nft]
+    nft_tables = (restorable_nft(table) if table in overwritten else table for table in previous.nft)
+    losses = [f"other programs' rules in table inet {printable(table.name)}" for table in overwritten]
+    iptables_tables = []
+    for table in previous.tables:
         restored = table if table in current.tables else restorable_iptables(table)
         if sum(len(chain.rules) for chain in restored.chains) < sum(len(chain.rules) for chain in table.chains):
             losses.append(f"other programs' rules in meshnet's IPv{table.family} {table.table} chains")
-        tables.append(restored)
-    return replace(before, tables=tuple(tables), nft=tuple(table for table in nft if table is not None)), losses
+        iptables_tables.append(restored)
+    return replace(
+        previous, tables=tuple(iptables_tables), nft=tuple(table for table in nft_tables if table is not None)
+    ), losses
 
 
 def restorable_iptables(table: TableText) -> TableText:
@@ -46,30 +48,27 @@ def restorable_iptables(table: TableText) -> TableText:
 def restorable_nft(table: NftTable) -> NftTable | None:
     """Return an nftables table with only the rules, chains and sets that meshnet could have generated.
 
-    Returns None for a table adopted from Istio.
+    Returns None if Istio created the table.
     """
     if ADOPTED_MARKER in table.extras:
         return None
-    chains = {chain.name for chain in table.chains if is_safe_name(chain.name)}
-    sets = {f"@{nft_set.name}" for nft_set in table.sets if is_safe_name(nft_set.name)}
+    safe_chains = {chain.name for chain in table.chains if is_safe_name(chain.name)}
+    safe_sets = {f"@{nft_set.name}" for nft_set in table.sets if is_safe_name(nft_set.name)}
 
     def is_restorable(rule: str) -> bool:
         """Return whether a rule was fully parsed and refers only to meshnet's chains and sets."""
         tokens = rule.partition(' comment "')[0].split(" ")
         targets = {tokens[index + 1] for index, token in enumerate(tokens[:-1]) if token in ("jump", "goto")}
-        return (
-            UNRECOGNISED_MARKER not in rule
-            and targets <= chains
-            and {token for token in tokens if token[:1] == "@"} <= sets
-        )
+        referenced_sets = {token for token in tokens if token.startswith("@")}
+        return UNRECOGNISED_MARKER not in rule and targets <= safe_chains and referenced_sets <= safe_sets
 
     return replace(
         table,
-        sets=tuple(nft_set for nft_set in table.sets if f"@{nft_set.name}" in sets),
+        sets=tuple(nft_set for nft_set in table.sets if f"@{nft_set.name}" in safe_sets),
         chains=tuple(
             replace(chain, rules=tuple(filter(is_restorable, chain.rules)))
             for chain in table.chains
-            if chain.name in chains
+            if chain.name in safe_chains
         ),
         extras=(),
     )

@@ -37,11 +37,14 @@ LOCK_TIMEOUT_SECONDS = 10.0
 class Session:
     """A context manager that locks a network namespace and moves the calling thread into it.
 
+    ``facts`` holds the properties of the namespace that affect the rules, such as its IP families and DNS resolvers.
+
+    Options:
     ``lock``: keep other meshnet processes out for the duration of the session.
     ``adopting``: treat rules left by istio-iptables as meshnet's own.
-    ``insert_first``: insert rules at the top of built-in chains even with the istio profile, which normally appends.
+    ``insert_first``: always insert rules at the top of built-in chains. By default, the istio profile appends them.
     ``traced``: add a logging rule before each rule.
-    ``on_facts``: called with the namespace's facts (IP families, resolvers and so on) while iptables-save is running.
+    ``on_facts``: a callback that receives the facts as soon as they have been gathered.
     ``node_netlink``: a socket for reading the node's routes. By default it is opened in the caller's namespace.
 
     Raises PermissionMissing, NamespaceError or BusyError if the namespace can't be entered or locked, and
@@ -61,8 +64,8 @@ class Session:
         node_netlink: Netlink | None = None,
     ) -> None:
         # CAP_SYS_ADMIN is only needed to enter another namespace. An init container doesn't have it.
-        needed = ("CAP_NET_ADMIN",) if location.kind == "current" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
-        netns.require_capabilities(needed, "changing the rules of a network namespace")
+        capabilities = ("CAP_NET_ADMIN",) if location.kind == "current" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
+        netns.require_capabilities(capabilities, "changing the rules of a network namespace")
         self.location = location
         self.notices: list[str] = []
         self._requested_backend: BackendOption = backend
@@ -135,7 +138,7 @@ class Session:
         """Remove everything meshnet added to the namespace, on all backends."""
         return self.apply_plan(Plan())
 
-    def own_plan(self) -> Plan:
+    def installed_plan(self) -> Plan:
         """Return meshnet's currently installed rules and routes, on all backends, as a plan."""
         return self.host.observe().managed
 
@@ -160,7 +163,7 @@ class Session:
         return self._namespace
 
     @property
-    def missing_lock(self) -> str:
+    def lock_warning(self) -> str:
         """The reason why the namespace could not be locked, or "" if it is locked or no lock was requested."""
         return self._lock.warning if self._lock is not None else ""
 
@@ -170,43 +173,42 @@ class Session:
 
         return read_counters(self.host)
 
-    def untouched_rules(self, before: Counters) -> tuple[dict[str, Any], ...]:
-        """Return the meshnet rules that have matched no packet since the counters ``before`` were read."""
+    def untouched_rules(self, baseline: Counters) -> tuple[dict[str, Any], ...]:
+        """Return the meshnet rules that have matched no packet since the ``baseline`` counters were read."""
         from meshnet.reconciler.counters import untouched_rules
 
-        return untouched_rules(before, self.counters())
+        return untouched_rules(baseline, self.counters())
 
     def _choose_backend(self) -> None:
         """Inspect the namespace's existing rules, and set ``backend``, ``reason``, ``families`` and ``host``."""
-        evidence = detect.inspect_iptables(while_waiting=self._prepare)
+        family_states = detect.inspect_iptables(while_waiting=self._prepare)
         self._in_ambient_mode = any(
-            f":{names.AMBIENT_POD_CHAIN} " in dump.text for per_family in evidence for dump in per_family.variants
+            f":{names.AMBIENT_POD_CHAIN} " in dump.text for state in family_states for dump in state.variants
         )
-        usable = [
-            per_family
-            for per_family in evidence
-            if per_family.family == 4 or any(dump.installed for dump in per_family.variants)
+        installed_families = [
+            state for state in family_states if state.family == 4 or any(dump.installed for dump in state.variants)
         ]
         if self._requested_backend == "auto":
-            choice = detect.choose_backend(usable, detect.managed_tables(), nft=detect.has_nft())
+            choice = detect.choose_backend(installed_families, detect.managed_tables(), nft=detect.has_nft())
             self.backend: Backend = choice.backend
             self.reason = choice.reason
         else:
             self.backend = self._requested_backend
             self.reason = "requested explicitly"
-        # When an iptables backend is auto-detected, ``reason`` already mentions unreadable tables.
+        # Warn about unreadable iptables rules, unless auto-detection has already mentioned them in ``reason``.
         if self._requested_backend != "auto" or self.backend == "nftables":
             self.notices += [
-                f"{line}; old meshnet rules may still be active there" for line in detect.describe_unreadable(evidence)
+                f"{problem}; old meshnet rules may still be active there"
+                for problem in detect.describe_unreadable(family_states)
             ]
         self.families: tuple[Family, ...] = (
-            (4, 6) if self.backend == "nftables" else tuple(per_family.family for per_family in usable)
+            (4, 6) if self.backend == "nftables" else tuple(state.family for state in installed_families)
         )
-        self.host = self._create_host(evidence)
+        self.host = self._create_host(family_states)
         self.host.adopting = self._adopting
 
     def _prepare(self) -> None:
-        """Import the compiler and gather the namespace's facts. To save time, this runs while iptables-save does."""
+        """Preload the compiler and gather the facts. This is called while waiting for iptables-save, to save time."""
         import meshnet.compiler.pipeline
         import meshnet.reconciler.apply
         import meshnet.reconciler.host
@@ -216,23 +218,23 @@ class Session:
         if self._on_facts is not None:
             self._on_facts(self.facts)
 
-    def _create_host(self, evidence: tuple[FamilyState, ...]) -> Host:
-        """Return a Host with an adapter for every usable iptables variant, since any of them may hold meshnet rules."""
+    def _create_host(self, family_states: tuple[FamilyState, ...]) -> Host:
+        """Return a Host that can access every usable iptables variant, since any of them may hold meshnet rules."""
         from meshnet.reconciler.host import Host
 
         dumps = {
-            (detect.BACKEND[dump.variant], per_family.family): dump
-            for per_family in evidence
-            for dump in per_family.variants
+            (detect.BACKEND[dump.variant], state.family): dump
+            for state in family_states
+            for dump in state.variants
             if dump.usable
         }
         if self.backend == "libiptc":  # libiptc and iptables-legacy share the same tables
             dumps = {key: dump for key, dump in dumps.items() if dump.variant != "legacy"}
-        filters: dict[tuple[str, Family], Xtables] = {key: Xtables(dump.variant) for key, dump in dumps.items()}
+        adapters: dict[tuple[str, Family], Xtables] = {key: Xtables(dump.variant) for key, dump in dumps.items()}
         if self.backend != "nftables":
             chosen = xtables_adapter(self.backend)
-            filters |= {(self.backend, family): chosen for family in self.families}
-        return Host(filters, {key: dump.text for key, dump in dumps.items()})
+            adapters |= {(self.backend, family): chosen for family in self.families}
+        return Host(adapters, {key: dump.text for key, dump in dumps.items()})
 
     def _facts_for(self, spec: Spec) -> Facts:
         """Return the namespace's facts for compiling ``spec``, limited to IPv4 if ip6tables is missing.
@@ -241,19 +243,22 @@ class Session:
         """
         facts = self._facts_with_node(spec)
         ipv6_requested = spec.families != "auto" and 6 in spec.families
-        if 6 in self.families or not (ipv6_requested or (spec.families == "auto" and 6 in facts.families)):
+        wants_ipv6 = ipv6_requested or (spec.families == "auto" and 6 in facts.families)
+        backend_has_ipv6 = 6 in self.families
+        if backend_has_ipv6 or not wants_ipv6:
             return facts
         if ipv6_requested or self.facts.global_ipv6:
             raise UnsupportedError(
                 ["ip6tables is missing, so the IPv6 traffic of this namespace would bypass the proxy"],
-                hint=f"{install_hint('ip6tables')}, use the nftables backend, or set `families: [ipv4]` in the spec "
-                "to intercept IPv4 only",
+                hint=f"{install_hint('ip6tables')}\n"
+                "or use the nftables backend\n"
+                "or set `families: [ipv4]` in the spec to intercept IPv4 only",
             )
         self.notices.append("skipped IPv6: ip6tables is missing, and no interface has a global IPv6 address")
         return replace(facts, families=(4,))
 
     def _facts_with_node(self, spec: Spec) -> Facts:
-        """Return the namespace's facts, first looking up the node's addresses if the spec excludes node traffic."""
+        """Return the namespace's facts. They include the node's addresses if the spec excludes the node's traffic."""
         if spec.inbound.excludes_node and not self.facts.node:
             from meshnet.kernel.node import with_node_addresses
 
@@ -267,7 +272,7 @@ class Session:
         from meshnet.compiler.pipeline import compile_spec
         from meshnet.render.plan import render
 
-        # The istio profile uses the same chain names as istio-iptables, so it must replace any existing ones.
+        # The istio profile uses the same chain names as istio-iptables, so take over any chains that tool left.
         self.host.adopting = self._adopting or spec.profile == "istio"
         if spec.profile == "istio" and self._in_ambient_mode:
             raise UnsupportedError(
@@ -280,16 +285,17 @@ class Session:
         return render(program, self.backend, traced=self._traced, sets=self._can_use_sets(program))
 
     def _can_use_sets(self, program: Program) -> bool:
-        """Return False, and add a notice, if the program has long port or CIDR lists but ipset is missing.
+        """Return whether long port and CIDR lists may be rendered as sets.
 
-        Each list entry then becomes a separate rule, which is equivalent but slower.
+        If that requires ipset and it is missing, add a notice and return False.
         """
         from meshnet.render.iptables import has_long_lists
 
         if self.backend == "nftables" or not has_long_lists(program) or ipsets.is_installed():
             return True
         self._add_notices(
-            f"ipset is missing, so long lists need one rule per entry, which is slower: {install_hint('ipset')}"
+            f"ipset is missing, so long port and CIDR lists need one rule per entry, which is slower: "
+            f"{install_hint('ipset')}"
         )
         return False
 
@@ -314,6 +320,7 @@ def xtables_adapter(backend: Backend) -> Xtables:
     if problem := unavailable_reason():
         raise UnsupportedError(
             [problem],
-            hint="use another --backend, or build python-iptables (requires gcc, python3-dev and libxtables-dev)",
+            hint="choose another backend with --backend, "
+            "or build python-iptables (requires gcc, python3-dev and libxtables-dev)",
         )
     return LegacyLibrary()

@@ -154,7 +154,7 @@ def test_tool_rejects_one_family(
     insert_foreign_rules(namespace, backend)
     before = snapshot(namespace)
     with Session(namespace_ref(namespace.ref.text), backend) as session:
-        real, families_to_fail = session.host.filters[backend, 4], set(families)
+        real, families_to_fail = session.host.adapters[backend, 4], set(families)
 
         def restore_with_invalid_rule(family: int, text: str, **options: bool) -> ports.Work[object]:
             if family in families_to_fail:
@@ -169,7 +169,7 @@ def test_tool_rejects_one_family(
             restore = real.restore
             delete_empty_table = real.delete_empty_table
 
-        session.host.filters = {(backend, 4): FailingXtables(), (backend, 6): FailingXtables()}  # type: ignore[dict-item]
+        session.host.adapters = {(backend, 4): FailingXtables(), (backend, 6): FailingXtables()}  # type: ignore[dict-item]
         with pytest.raises(ToolError, match="NO_SUCH_CHAIN") as error:
             session.apply(TPROXY)
         assert not families_to_fail and "all changes were rolled back" in error.value.message

@@ -61,7 +61,7 @@ def test_full_round_trip(namespace: Namespace, pod_file: str, backend: str) -> N
 
     verification = meshnet("verify", pod_file, *netns_args)
     assert verification.code == 0 and verification.data["ok"] is True and len(verification.data["probes"]) > 20
-    assert all(probe["ok"] and probe["seen"] == probe["predicted"] for probe in verification.data["probes"])
+    assert all(probe["ok"] and probe["observed"] == probe["predicted"] for probe in verification.data["probes"])
     assert "rules_untouched" in verification.data
     assert snapshot(namespace) == applied
 

@@ -388,4 +388,4 @@ def test_verify_detects_wrong_proxy_port(sidecar: Sidecar) -> None:
     sidecar.start_envoy(1337, 15001, 15016)
     result = meshnet.verify(load_text(REDIRECT, ""), netns=sidecar.pod.name)
     assert not result.ok
-    assert {probe.seen for probe in result.probes if not probe.ok} == {"refused: nothing listens on port 15006"}
+    assert {probe.observed for probe in result.probes if not probe.ok} == {"refused: nothing listens on port 15006"}

@@ -250,7 +250,7 @@ def test_draining_where_two_backends_hold_rules(pod: Pod, backend: str, other: s
     apply(pod, pod_spec("redirect"), backend)
     if other != backend:
         with Session(namespace_ref(pod.name), other) as session:  # type: ignore[arg-type]
-            both = (session.own_plan(), session.compile(pod_spec("redirect")))
+            both = (session.installed_plan(), session.compile(pod_spec("redirect")))
             session.apply_plan(replace(both[1], tables=both[0].tables + both[1].tables, nft=both[0].nft + both[1].nft))
     intercepted = ProxiedConnection(pod, 4)
     for requested in (other, "auto"):

@@ -119,13 +119,13 @@ def test_verify_proves_both(namespace: Namespace, backend: str, mode: str) -> No
     links.write_sysctl(namespace, ROUTE_LOCALNET, 0)
     wrong = [item for item in verify(namespace, wanted, (4, 6)).probes if not item.ok]
     assert {item.name.partition(": ")[2] for item in wrong} == {"to the application as the client"}
-    assert {(item.family, item.seen) for item in wrong} == {(4, "dropped")}
+    assert {(item.family, item.observed) for item in wrong} == {(4, "dropped")}
 
 
 def test_verify_shows_neighbours_on_localhost(namespace: Namespace) -> None:
     links.write_sysctl(namespace, ROUTE_LOCALNET, 1)
     found = verify(namespace, LOCALHOST, (4,))
-    assert [item.seen for item in found.probes if item.name == "inbound: to localhost"] == ["direct"]
+    assert [item.observed for item in found.probes if item.name == "inbound: to localhost"] == ["direct"]
 
 
 def test_a_read_only_proc_names_the_pods_setting(namespace: Namespace, tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ def wrong(spec: Spec, backend: str) -> list[str]:
     finally:
         scratch.clean()
     return [
-        f"{item.name}: {item.flow}: {item.seen}, not {item.predicted} by {item.because}"
+        f"{item.name}: {item.flow}: {item.observed}, not {item.predicted} by {item.spec_field}"
         for item in found.probes
         if not item.ok
     ]

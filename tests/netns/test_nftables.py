@@ -234,7 +234,7 @@ def test_killed_switch_leaves_complete_rules(namespace: Namespace, iptables_back
 
 def own_plan(namespace: Namespace, backend: str) -> Plan:
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
-        return session.own_plan()
+        return session.installed_plan()
 
 
 @pytest.mark.parametrize("foreign_rule", ["limit rate 5/second accept", "ip saddr 10.0.0.1 meta priority set 3"])

@@ -189,7 +189,7 @@ def test_accepting_process_is_reported(pod: Pod, variant: str, capsys: pytest.Ca
         code, report = run_trace(
             capsys, "--netns", pod.name, "--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443"
         )
-    assert (code, report["refused"]) == (0, 0) and report["listener"].startswith("envoy (pid ")
+    assert (code, report["refused_port"]) == (0, 0) and report["listener"].startswith("envoy (pid ")
 
 
 @pytest.mark.parametrize("wanted", ["", "tcp dport 80 tcp flags syn"])

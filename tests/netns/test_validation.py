@@ -198,7 +198,7 @@ def test_family_without_an_address_is_skipped(pod: Pod) -> None:
 def test_fails_with_only_a_loopback_address(namespace: Namespace) -> None:
     result = init(namespace, *ALL, *VALIDATE)
     assert result.code == 126
-    assert "no interface has an address" in result.err
+    assert "the pod has no IP address" in result.err
     assert nothing_is_left(namespace)
 
 

@@ -95,7 +95,7 @@ def run_verify(
 
 
 def failures(result: Verification) -> list[str]:
-    return [f"{item.name}: {item.flow}: {item.seen}, not {item.predicted}" for item in result.probes if not item.ok]
+    return [f"{item.name}: {item.flow}: {item.observed}, not {item.predicted}" for item in result.probes if not item.ok]
 
 
 def full_snapshot(namespace: Namespace) -> dict[str, str]:
@@ -162,7 +162,7 @@ def test_nothing_applied(namespace: Namespace, mode: str) -> None:
     result, untouched = run_verify(namespace, pod_spec(mode), "iptables-nft")
     assert not result.ok and untouched == ()
     captured = [item for item in result.probes if item.predicted != "direct"]
-    assert captured and all(item.seen == "direct" and not item.ok for item in captured)
+    assert captured and all(item.observed == "direct" and not item.ok for item in captured)
 
 
 def delete_rule(namespace: Namespace, backend: str, family: int, rule_id: str) -> None:
@@ -206,7 +206,7 @@ def test_missing_inbound_rule_is_detected(namespace: Namespace, backend: str, mo
     delete_rule(namespace, backend, family, rule)
     result, _ = run_verify(namespace, desired, backend)
     lost = [item for item in result.probes if not item.ok]
-    assert any(item.name == "inbound: unlisted port" and item.seen == "direct" for item in lost)
+    assert any(item.name == "inbound: unlisted port" and item.observed == "direct" for item in lost)
     assert {item.flow.family for item in lost} == {family}
     assert all(item.predicted == "inbound-proxy" for item in lost), failures(result)
 
@@ -217,7 +217,7 @@ def test_missing_outbound_rule_is_detected(namespace: Namespace, backend: str, f
     apply(namespace, desired, backend)
     delete_rule(namespace, backend, family, "nat.out.capture.all")
     result, _ = run_verify(namespace, desired, backend)
-    lost = {(item.name, item.seen, item.flow.family) for item in result.probes if not item.ok}
+    lost = {(item.name, item.observed, item.flow.family) for item in result.probes if not item.ok}
     assert lost == {("outbound: application to outside", "direct", family)}
 
 
@@ -231,7 +231,7 @@ def test_missing_passthrough_rule_is_detected(namespace: Namespace, backend: str
     result, _ = run_verify(namespace, desired, backend)
     lost = [item for item in result.probes if not item.ok]
     assert lost and all("passthrough" in item.name for item in lost), failures(result)
-    assert all(item.seen == "inbound-proxy" and item.flow.family == family for item in lost)
+    assert all(item.observed == "inbound-proxy" and item.flow.family == family for item in lost)
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -245,7 +245,7 @@ def test_missing_own_pod_rule_is_detected(namespace: Namespace, backend: str, mo
     result, _ = run_verify(namespace, desired, backend)
     lost = [item for item in result.probes if not item.ok]
     assert {item.name for item in lost} == {f"sidecar {kind} 1337: to its own pod" for kind in ("uid", "gid")}
-    assert all(item.seen == "direct" for item in lost)
+    assert all(item.observed == "direct" for item in lost)
     assert all(item.flow.family == family for item in lost)
 
 

@@ -98,7 +98,7 @@ def test_real_path_matches_the_prediction(pod: Pod) -> None:
 def test_nothing_listens(pod: Pod) -> None:
     pod.sockets = (ListeningSocket("tcp", 4, None, 15016),)
     result = meshnet.trace(PACKET, netns="pod")
-    assert (result.agree, result.refused, result.listener) == (True, 15006, "")
+    assert (result.agree, result.refused_port, result.listener) == (True, 15006, "")
 
 
 @pytest.mark.parametrize("real", [(), (OTHER,), (CAPTURED, OTHER)])
@@ -178,7 +178,7 @@ def test_a_namespace_is_explained_with_its_own_addresses(pod: Pod) -> None:
         settings: Any = given
         with pytest.raises(meshnet.UsageError, match="when inspecting a live namespace"):
             meshnet.explain(netns="pod", pod=meshnet.PodSettings(**settings))
-    with pytest.raises(meshnet.UsageError, match="cannot use both"):
+    with pytest.raises(meshnet.UsageError, match="both a file and a namespace"):
         meshnet.explain(meshnet.Spec(), netns="pod")
 
 

@@ -104,7 +104,7 @@ def test_undecided_rules_are_noted(called: Any, tmp_path: Path) -> None:
 
 
 INVALID_ARGUMENTS = [
-    (("pod.yaml", "--netns", "pod"), "cannot use both"),
+    (("pod.yaml", "--netns", "pod"), "both a file and a namespace"),
     (("pod.yaml", "--rules", "saved.txt"), "SPEC cannot be combined"),
     (("absent.yaml",), "cannot read absent.yaml"),
     (("--netns", "one", "--netns", "two"), "--netns can only be used once, but was given 2 times"),

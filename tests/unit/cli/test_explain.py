@@ -199,7 +199,7 @@ def test_scenarios_beside_what_was_measured(called: Any, tmp_path: Path) -> None
     [
         ((), "no rules to explain"),
         (("{spec}", "--rules", "{saved}"), "SPEC cannot be combined"),
-        (("{spec}", "{spec}"), "explain takes one SPEC"),
+        (("{spec}", "{spec}"), "expected one spec file, got 2"),
         (("{spec}", "--dst", "10.0.0"), "dst: invalid IPv4 address"),
         (("{spec}", "--dst", "10.0.0.1", "--src", "fd00::1"), "different address families"),
         (("{spec}", "--mark", "x"), "x is not a number"),

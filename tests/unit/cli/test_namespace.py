@@ -79,8 +79,8 @@ def session(monkeypatch: pytest.MonkeyPatch) -> type[FakeSession]:
 
 def test_apply_prints_a_summary(called: Any, session: type[FakeSession], spec_file: str) -> None:
     code, out, err = called("apply", spec_file, "--netns", "pod", "--backend", "iptables-legacy")
-    assert (code, out) == (0, "applied web to pod: 2 changes\n")
-    assert err == "backend iptables-nft: the namespace has its tables\n"
+    assert (code, out) == (0, f"applied {spec_file} to pod: 2 changes\n")
+    assert err == "using backend iptables-nft (reason: the namespace has its tables)\n"
     assert (session.last.location, session.last.asked) == (namespace_ref("pod"), "iptables-legacy")
 
 
@@ -192,7 +192,7 @@ def test_draining(called: Any, drained: Callable[..., list[Any]]) -> None:
     assert calls == [namespace_ref("pod"), "iptables-nft", 7.0]
     assert err.splitlines() == [
         "draining: 2 intercepted connections are still open",
-        "backend iptables-nft: requested explicitly",
+        "using backend iptables-nft (reason: requested explicitly)",
         "note: a notice",
     ]
 
@@ -201,8 +201,8 @@ def test_draining(called: Any, drained: Callable[..., list[Any]]) -> None:
     ("more", "said", "key"),
     [
         ({"left_open": 2}, "2 intercepted connections are still open", "left_open"),
-        ({"superseded": True}, "another spec was applied during the drain", "superseded"),
-        ({"left_open": 2, "superseded": True}, "another spec was applied during the drain", "superseded"),
+        ({"superseded": True}, "another spec was applied while meshnet waited", "superseded"),
+        ({"left_open": 2, "superseded": True}, "another spec was applied while meshnet waited", "superseded"),
     ],
 )
 def test_incomplete_drain(

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class FakeSession:
-    backend, reason, missing_lock = "iptables-nft", "asked for", ""
+    backend, reason, lock_warning = "iptables-nft", "asked for", ""
 
     def __init__(self, pod: FakePod) -> None:
         self._pod = pod

@@ -88,7 +88,7 @@ def test_add_applies_rules_saves_a_record_and_returns_the_result(plugin: Plugin,
 
 
 def test_add_without_a_lock_says_so_in_the_log(plugin: Plugin, pod: FakePod, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FakeSession, "missing_lock", "no lock: /run/meshnet/locks: Read-only file system")
+    monkeypatch.setattr(FakeSession, "lock_warning", "no lock: /run/meshnet/locks: Read-only file system")
     plugin("ADD")
     assert any("debug: one: no lock" in line for line in plugin.logged)
 

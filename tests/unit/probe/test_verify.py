@@ -41,7 +41,7 @@ def test_report_lists_failures_and_skipped_interfaces() -> None:
     lines = str(
         Verification(results, (SkippedInterface("eth5", "leads elsewhere"),), "nftables", untouched)
     ).splitlines()
-    assert lines[0].split() == ["flow", "predicted", "seen", "ok"]
+    assert lines[0].split() == ["flow", "predicted", "observed", "ok"]
     assert lines[1].endswith("NO") and all(line.endswith("yes") for line in lines[2 : len(results) + 1])
     assert any(line.startswith("failed: in via mnprobe0") for line in lines)
     assert "not probed: interface eth5: leads elsewhere" in lines

@@ -37,7 +37,7 @@ def rule_event(number: int, verdict: str = "") -> Event:
     ],
 )
 def test_outcome_from_trace(events: list[Event], sockets: tuple[ListeningSocket, ...], seen: str) -> None:
-    assert result_from_trace(SPEC, RULES, PROBE, events, sockets).seen == seen
+    assert result_from_trace(SPEC, RULES, PROBE, events, sockets).observed == seen
 
 
 def test_reject_and_drop_are_distinguished() -> None:
@@ -45,4 +45,4 @@ def test_reject_and_drop_are_distinguished() -> None:
         table("filter", "-A OUTPUT -p tcp -j REJECT --reject-with tcp-reset", "-A OUTPUT -j DROP"), 4
     )
     events = [Event(1, "filter", "OUTPUT", number, "DROP", 0, False) for number in (1, 2)]
-    assert [result_from_trace(SPEC, rules, PROBE, [event], ()).seen for event in events] == ["rejected", "dropped"]
+    assert [result_from_trace(SPEC, rules, PROBE, [event], ()).observed for event in events] == ["rejected", "dropped"]

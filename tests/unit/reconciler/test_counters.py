@@ -32,7 +32,7 @@ class Texts:
     def __init__(self, **texts: str) -> None:
         self._texts = {("iptables-nft", int(family[1:])): text for family, text in texts.items()}
 
-    def save(self) -> dict[tuple[str, Family], str]:
+    def dump_iptables(self) -> dict[tuple[str, Family], str]:
         return self._texts  # type: ignore[return-value]
 
     def read_nft(self) -> tuple[tuple[ObservedTable, ...], frozenset[str]]:

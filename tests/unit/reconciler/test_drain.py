@@ -51,7 +51,7 @@ class Pod:
     def entered(self) -> Iterator[None]:
         yield
 
-    def own_plan(self) -> Plan:
+    def installed_plan(self) -> Plan:
         return self.rules
 
     def apply_plan(self, plan: Plan) -> Receipt:

@@ -32,12 +32,12 @@ def host() -> MemoryHost:
 
 
 def saved(host: Host) -> str:
-    return host.save()["iptables-nft", 4]
+    return host.dump_iptables()["iptables-nft", 4]
 
 
 def test_a_restore_goes_to_its_backend(host: MemoryHost) -> None:
     host.run_steps([restore(NAT)])
-    assert {key for key, text in host.save().items() if text} == {("iptables-nft", 4)}
+    assert {key for key, text in host.dump_iptables().items() if text} == {("iptables-nft", 4)}
 
 
 def test_empty_tables_are_deleted(host: MemoryHost) -> None:
@@ -47,10 +47,10 @@ def test_empty_tables_are_deleted(host: MemoryHost) -> None:
 
 
 def test_cached_output_is_used_only_once() -> None:
-    filters: Any = {("iptables-nft", family): FakeXtables() for family in (4, 6)}
-    host = Host(filters, {("iptables-nft", 4): NAT})
-    assert host.save() == {("iptables-nft", 4): NAT, ("iptables-nft", 6): ""}
-    assert host.save() == {("iptables-nft", 4): "", ("iptables-nft", 6): ""}
+    adapters: Any = {("iptables-nft", family): FakeXtables() for family in (4, 6)}
+    host = Host(adapters, {("iptables-nft", 4): NAT})
+    assert host.dump_iptables() == {("iptables-nft", 4): NAT, ("iptables-nft", 6): ""}
+    assert host.dump_iptables() == {("iptables-nft", 4): "", ("iptables-nft", 6): ""}
 
 
 def test_failed_deletion_is_skipped(host: MemoryHost) -> None:
