@@ -1,4 +1,4 @@
-"""Pods with Istio's annotations beside the CNI plugin's own golden files, loaded into two namespaces and read back."""
+"""Compare the rules for annotated pods with the golden files of Istio's CNI plugin, after loading both."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from tests.netns import golden
 if TYPE_CHECKING:
     from tests.netns.pods import Scratch
 
-FOLDER = conformance.FOLDER / "istio-cni"
+GOLDEN_DIR = conformance.FOLDER / "istio-cni"
 UNUSED = {"status-ports"}
-"""A golden file of an older plugin, which no case names."""
+"""A golden file from an older plugin version that no case uses."""
 
 
 def cases() -> list[dict[str, Any]]:
-    path = FOLDER / "cases.json"
+    path = GOLDEN_DIR / "cases.json"
     if not path.exists():
         return [{"name": "absent", "annotations": {}, "golden": "absent"}]
-    read = json.loads(path.read_text())
-    return [{**case, "annotations": read["common_annotations"] | case["annotations"]} for case in read["cases"]]
+    suite = json.loads(path.read_text())
+    return [{**case, "annotations": suite["common_annotations"] | case["annotations"]} for case in suite["cases"]]
 
 
 def manifest(case: dict[str, Any]) -> dict[str, Any]:
@@ -47,19 +47,19 @@ def manifest(case: dict[str, Any]) -> dict[str, Any]:
 @pytest.mark.conformance
 @pytest.mark.parametrize("variant", golden.VARIANTS)
 @pytest.mark.parametrize("case", cases(), ids=lambda case: case["name"])
-def test_the_rules_are_the_plugin_s(scratch: Scratch, case: dict[str, Any], variant: str) -> None:
-    theirs, ours = scratch(), scratch()
+def test_rules_match_the_golden_file(scratch: Scratch, case: dict[str, Any], variant: str) -> None:
+    istio_namespace, meshnet_namespace = scratch(), scratch()
     spec = spec_from_pod(manifest(case), families=(4,))
     assert isinstance(spec, Spec)
-    golden.load_golden(theirs, variant, FOLDER / case["golden"])
-    golden.load_compiled(ours, variant, spec, Facts((4,)))
-    wanted = golden.saved(theirs, variant)
-    assert golden.saved(ours, variant) == wanted
-    assert "ISTIO_OUTPUT" in wanted["iptables"]
+    golden.load_golden(istio_namespace, variant, GOLDEN_DIR / case["golden"])
+    golden.load_compiled(meshnet_namespace, variant, spec, Facts((4,)))
+    expected = golden.saved(istio_namespace, variant)
+    assert golden.saved(meshnet_namespace, variant) == expected
+    assert "ISTIO_OUTPUT" in expected["iptables"]
 
 
 @pytest.mark.conformance
 def test_every_golden_file_has_its_case() -> None:
     named = {case["golden"].partition(".")[0] for case in cases()}
-    assert {path.name.partition(".")[0] for path in FOLDER.glob("*.golden")} == named | UNUSED
+    assert {path.name.partition(".")[0] for path in GOLDEN_DIR.glob("*.golden")} == named | UNUSED
     assert len(cases()) == 9

@@ -1,4 +1,4 @@
-"""Profile istio beside istio-iptables' own golden files, loaded into two namespaces and read back."""
+"""Compare the istio profile's rules with the golden files of istio-iptables, after loading both."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
     from tests.netns.pods import Scratch
 
-FOLDER = conformance.FOLDER / "istio-iptables"
+GOLDEN_DIR = conformance.FOLDER / "istio-iptables"
 OPTIONS = {
     "ProxyPort": "envoy-port",
     "InboundCapturePort": "inbound-capture-port",
@@ -42,44 +42,44 @@ OPTIONS = {
     "RedirectDNS": "redirect-dns",
     "DropInvalid": "drop-invalid",
 }
-ELSEWHERE = {"EnableIPv6", "DNSServersV4", "DNSServersV6", "DryRun"}
-"""Fields of the original's configuration that are facts of the namespace, or say how the work is done."""
+NON_OPTION_FIELDS = {"EnableIPv6", "DNSServersV4", "DNSServersV6", "DryRun"}
+"""Fields of the istio-iptables configuration that do not map to a rule option."""
 
 
 def cases() -> list[dict[str, Any]]:
-    path = FOLDER / "cases.json"
+    path = GOLDEN_DIR / "cases.json"
     if not path.exists():
         return [{"name": "absent", "config": {}}]
-    read = json.loads(path.read_text())
-    return [{"name": case["name"], "config": read["defaults"] | case["config"]} for case in read["cases"]]
+    suite = json.loads(path.read_text())
+    return [{"name": case["name"], "config": suite["defaults"] | case["config"]} for case in suite["cases"]]
 
 
-def inputs(config: dict[str, Any]) -> tuple[Spec, Facts]:
-    assert not set(config) - set(OPTIONS) - ELSEWHERE
-    given = {OPTIONS[key]: OptionValue(_text(item), key) for key, item in config.items() if key in OPTIONS}
+def spec_and_facts(config: dict[str, Any]) -> tuple[Spec, Facts]:
+    assert not set(config) - set(OPTIONS) - NON_OPTION_FIELDS
+    options = {OPTIONS[key]: OptionValue(_text(setting), key) for key, setting in config.items() if key in OPTIONS}
     families = (4, 6) if config["EnableIPv6"] else (4,)
     resolvers = [*config.get("DNSServersV4", ()), *config.get("DNSServersV6", ())]
-    spec = spec_from_options(given, families=families, id_lookup=IdLookup(group=golden.GROUPS.get))
+    spec = spec_from_options(options, families=families, id_lookup=IdLookup(group=golden.GROUPS.get))
     return spec, Facts(families, resolvers=tuple(parse_cidr(address) for address in resolvers))
 
 
-def _text(item: object) -> str:
-    return str(item).lower() if isinstance(item, bool) else str(item)
+def _text(setting: object) -> str:
+    return str(setting).lower() if isinstance(setting, bool) else str(setting)
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("variant", golden.VARIANTS)
 @pytest.mark.parametrize("case", cases(), ids=lambda case: case["name"])
-def test_the_rules_are_the_original_s(scratch: Scratch, case: dict[str, Any], variant: str) -> None:
-    theirs, ours = scratch(), scratch()
-    golden.load_golden(theirs, variant, FOLDER / f"{case['name']}.golden")
-    golden.load_compiled(ours, variant, *inputs(case["config"]))
-    wanted = golden.saved(theirs, variant)
-    assert golden.saved(ours, variant) == wanted
-    assert "ISTIO_OUTPUT" in wanted["iptables"]
+def test_rules_match_the_golden_file(scratch: Scratch, case: dict[str, Any], variant: str) -> None:
+    istio_namespace, meshnet_namespace = scratch(), scratch()
+    golden.load_golden(istio_namespace, variant, GOLDEN_DIR / f"{case['name']}.golden")
+    golden.load_compiled(meshnet_namespace, variant, *spec_and_facts(case["config"]))
+    expected = golden.saved(istio_namespace, variant)
+    assert golden.saved(meshnet_namespace, variant) == expected
+    assert "ISTIO_OUTPUT" in expected["iptables"]
 
 
 @pytest.mark.conformance
 def test_every_golden_file_has_its_case() -> None:
-    assert {path.stem for path in FOLDER.glob("*.golden")} == {case["name"] for case in cases()}
+    assert {path.stem for path in GOLDEN_DIR.glob("*.golden")} == {case["name"] for case in cases()}
     assert len(cases()) == 27

@@ -26,21 +26,21 @@ def spec(profile: Profile = "istio", **options: str) -> Spec:
     values = {"istio-inbound-ports": "*", "istio-service-cidr": "*"} | {
         name.replace("_", "-"): text for name, text in options.items()
     }
-    words = {name: OptionValue(text, name) for name, text in values.items()}
-    return spec_from_options(words, profile=profile, families=(4, 6))
+    option_values = {name: OptionValue(text, name) for name, text in values.items()}
+    return spec_from_options(option_values, profile=profile, families=(4, 6))
 
 
 REDIRECT = spec()
 EXCLUDING = spec(istio_exclude_interfaces="eth8,eth9", kube_virt_interfaces="vm0,vm1", drop_invalid="true")
 TPROXY = spec(istio_inbound_interception_mode="TPROXY", istio_exclude_interfaces="eth8", kube_virt_interfaces="vm1")
-CORRECTED = spec("meshnet", istio_inbound_interception_mode="TPROXY", redirect_dns="true", capture_all_dns="true")
-MOVES = {
+MESHNET_PROFILE = spec("meshnet", istio_inbound_interception_mode="TPROXY", redirect_dns="true", capture_all_dns="true")
+TRANSITIONS = {
     "redirect to more entries": (REDIRECT, EXCLUDING),
     "back to one entry": (EXCLUDING, REDIRECT),
     "to tproxy": (EXCLUDING, TPROXY),
     "from tproxy": (TPROXY, REDIRECT),
-    "to meshnet": (TPROXY, CORRECTED),
-    "from meshnet": (CORRECTED, EXCLUDING),
+    "to meshnet": (TPROXY, MESHNET_PROFILE),
+    "from meshnet": (MESHNET_PROFILE, EXCLUDING),
 }
 
 
@@ -48,60 +48,60 @@ def interleave_foreign_rules(namespace: Namespace, backend: str) -> None:
     """Add foreign rules at the end, after meshnet's first rule, and at the top."""
     for family in (4, 6):
         for table, hook in HOOKS:
-            listed = run(namespace, foreign.tool(backend, family), "-t", table, "-S", hook).splitlines()[1:]
-            words = [f"-A {hook} -p tcp --dport 13 -j ACCEPT"]
-            words += [f"-I {hook} 2 -p tcp --dport 12 -j ACCEPT"] if listed else []
-            words += [f"-I {hook} 1 -p tcp --dport 11 -j ACCEPT"]
-            foreign.restore(namespace, backend, family, "\n".join([f"*{table}", *words, "COMMIT", ""]))
+            existing_rules = run(namespace, foreign.tool(backend, family), "-t", table, "-S", hook).splitlines()[1:]
+            commands = [f"-A {hook} -p tcp --dport 13 -j ACCEPT"]
+            commands += [f"-I {hook} 2 -p tcp --dport 12 -j ACCEPT"] if existing_rules else []
+            commands += [f"-I {hook} 1 -p tcp --dport 11 -j ACCEPT"]
+            foreign.restore(namespace, backend, family, "\n".join([f"*{table}", *commands, "COMMIT", ""]))
 
 
-def others(namespace: Namespace, backend: str) -> list[str]:
+def list_foreign_rules(namespace: Namespace, backend: str) -> list[str]:
     texts = golden.saved(namespace, "nft" if backend == "iptables-nft" else "legacy")
     return [line for text in texts.values() for line in foreign_lines(text) if "dport 1" in line and "15" not in line]
 
 
-@pytest.mark.parametrize("move", MOVES)
+@pytest.mark.parametrize("transition", TRANSITIONS)
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy"])
-def test_failed_switch_restores_every_position(namespace: Namespace, backend: str, move: str) -> None:
-    first, second = MOVES[move]
+def test_failed_switch_restores_every_position(namespace: Namespace, backend: str, transition: str) -> None:
+    old_spec, new_spec = TRANSITIONS[transition]
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
-        session.apply(first)
+        session.apply(old_spec)
     interleave_foreign_rules(namespace, backend)
-    before, foreign_rules = snapshot(namespace), others(namespace, backend)
+    before, foreign_rules = snapshot(namespace), list_foreign_rules(namespace, backend)
     assert len(foreign_rules) >= 2 * 2 * len(HOOKS)
-    for at in range(100):
-        with stopped_session(namespace, backend, at, refuse, after=True) as session:
+    for step in range(100):
+        with stopped_session(namespace, backend, step, refuse, after=True) as session:
             try:
-                session.apply(second)
+                session.apply(new_spec)
             except ToolError:
-                assert snapshot(namespace) == before, f"after step {at}"
+                assert snapshot(namespace) == before, f"after step {step}"
             else:
                 break
-    assert at > 1
-    assert others(namespace, backend) == foreign_rules
+    assert step > 1
+    assert list_foreign_rules(namespace, backend) == foreign_rules
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
-        assert session.changes(second).empty
+        assert session.changes(new_spec).empty
         session.remove()
-    assert others(namespace, backend) == foreign_rules
+    assert list_foreign_rules(namespace, backend) == foreign_rules
 
 
-@pytest.mark.parametrize("move", MOVES)
+@pytest.mark.parametrize("transition", TRANSITIONS)
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
-def test_after_a_kill_the_next_run_finishes(namespace: Namespace, backend: str, move: str) -> None:
+def test_after_a_kill_the_next_run_finishes(namespace: Namespace, backend: str, transition: str) -> None:
     """Nothing remains of the interrupted run, even with foreign rules in between."""
-    first, second = MOVES[move]
+    old_spec, new_spec = TRANSITIONS[transition]
     before = snapshot(namespace)
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
-        session.apply(first)
-    for at in range(100):
-        if not killed_at(namespace, backend, at, lambda session: session.apply(second)):
+        session.apply(old_spec)
+    for step in range(100):
+        if not killed_at(namespace, backend, step, lambda session: session.apply(new_spec)):
             break
         with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
-            session.apply(second)
-            assert session.changes(second).empty
-            session.apply(first)
-            assert session.changes(first).empty
-    assert at > (0 if backend == "nftables" else 1)
+            session.apply(new_spec)
+            assert session.changes(new_spec).empty
+            session.apply(old_spec)
+            assert session.changes(old_spec).empty
+    assert step > (0 if backend == "nftables" else 1)
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         session.remove()
     assert snapshot(namespace) == before

@@ -1,4 +1,4 @@
-"""Servers that run as another user, from places that only root can enter: a checkout below /root."""
+"""Start servers as another user from a directory that only root can access, such as a checkout in /root."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ REPORT_LATE_IMPORTS = """
 import runpy, sys
 import meshnet.sidecar.privilege as privilege
 drop_privileges = privilege.drop_privileges
-def report(event, about):
+def report(event, args):
     if event == "import":
-        print("late import:", about[0], file=sys.stderr, flush=True)
+        print("late import:", args[0], file=sys.stderr, flush=True)
 def drop_and_report(*identity):
     drop_privileges(*identity)
     sys.addaudithook(report)
@@ -43,11 +43,11 @@ runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 
 @pytest.fixture
-def closed(tmp_path: Path) -> Path:
-    folder = tmp_path / "closed" / "bin"
-    folder.mkdir(parents=True)
-    folder.parent.chmod(0o700)
-    return folder
+def private_dir(tmp_path: Path) -> Path:
+    directory = tmp_path / "closed" / "bin"
+    directory.mkdir(parents=True)
+    directory.parent.chmod(0o700)
+    return directory
 
 
 def status(child: Child) -> dict[str, str]:
@@ -55,38 +55,40 @@ def status(child: Child) -> dict[str, str]:
     return {name: text.strip() for name, _, text in (line.partition(":") for line in lines)}
 
 
-def runs(name: str) -> Callable[[Child], bool]:
+def has_process_name(name: str) -> Callable[[Child], bool]:
     return lambda child: Path(f"/proc/{child.pid}/comm").read_text().strip() == name
 
 
 @pytest.mark.parametrize("mode", [0o755, 0o700])
-def test_a_program_below_a_closed_folder_runs_as_another_user(scratch: Scratch, closed: Path, mode: int) -> None:
-    program = closed / "proxy"
+def test_program_in_a_private_directory_runs_as_another_user(scratch: Scratch, private_dir: Path, mode: int) -> None:
+    program = private_dir / "proxy"
     shutil.copy("/bin/sleep", program)
     program.chmod(mode)
     as_proxy = {"uid": UID, "gid": UID, "capabilities": (CAP_NET_ADMIN,)}
-    with launch_server("proxy", [str(program), "60"], scratch(), ready=runs("proxy"), **as_proxy) as child:
+    with launch_server("proxy", [str(program), "60"], scratch(), ready=has_process_name("proxy"), **as_proxy) as child:
         process = status(child)
     assert process["Uid"].split() == [str(UID)] * 4
     assert {int(process[name], 16) for name in ("CapPrm", "CapEff", "CapAmb")} == {1 << CAP_NET_ADMIN}
 
 
-def test_a_server_reads_its_files_whatever_root_s_umask_is(scratch: Scratch) -> None:
+def test_server_can_read_its_files_despite_a_strict_umask(scratch: Scratch) -> None:
     umask = os.umask(0o077)
     try:
         argv = ["/usr/bin/tail", "-f", "settings"]
-        with launch_server("tail", argv, scratch(), files={"settings": "port 80"}, uid=UID, gid=UID, ready=has_read):
+        with launch_server(
+            "tail", argv, scratch(), files={"settings": "port 80"}, uid=UID, gid=UID, ready=has_printed_settings
+        ):
             pass
     finally:
         os.umask(umask)
 
 
-def has_read(child: Child) -> bool:
+def has_printed_settings(child: Child) -> bool:
     return "port 80" in child.stderr
 
 
-def test_a_program_that_cannot_run_is_named(scratch: Scratch, closed: Path) -> None:
-    program = closed / "proxy"
+def test_exec_failure_names_the_program(scratch: Scratch, private_dir: Path) -> None:
+    program = private_dir / "proxy"
     program.write_text("no program")
     program.chmod(0o755)
     with pytest.raises(ToolError, match="proxy exited with code 3 before it was ready") as caught:
@@ -95,13 +97,13 @@ def test_a_program_that_cannot_run_is_named(scratch: Scratch, closed: Path) -> N
 
 
 @pytest.mark.parametrize("module", SERVERS)
-def test_a_python_server_imports_nothing_once_it_is_another_user(scratch: Scratch, module: str) -> None:
-    """Its modules may lie below a closed folder too."""
+def test_python_server_imports_nothing_after_dropping_privileges(scratch: Scratch, module: str) -> None:
+    """The new user may not be able to read the modules."""
     port, settings = SERVERS[module]
     namespace = scratch()
     with start(module, [sys.executable, "-c", REPORT_LATE_IMPORTS, module, settings], namespace) as child:
         with (
-            contextlib.suppress(ConnectionResetError),  # the proxy refuses a call to itself
+            contextlib.suppress(ConnectionResetError),  # the proxy rejects direct connections to its own port
             namespace.entered(),
             socket.create_connection(("127.0.0.1", port), 5) as client,
         ):

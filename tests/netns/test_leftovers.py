@@ -32,7 +32,7 @@ SETTINGS = {
     "another mark and table": TPROXY | {"istio-inbound-tproxy-mark": "2000", "istio-inbound-tproxy-route-table": "200"},
     "guests": REDIRECT | {"kube-virt-interfaces": "vm0,vm1"},
     "guests under tproxy": TPROXY | {"kube-virt-interfaces": "vm0"},
-    "guests and blocks": REDIRECT | {"kube-virt-interfaces": "vm0,vm1", "istio-service-cidr": "10.0.0.0/8,fd00::/8"},
+    "guests and cidrs": REDIRECT | {"kube-virt-interfaces": "vm0,vm1", "istio-service-cidr": "10.0.0.0/8,fd00::/8"},
     "guests and nothing captured": {"kube-virt-interfaces": "vm0,vm1"},
     "interfaces": TPROXY | {"istio-exclude-interfaces": "eth8,eth9"},
     "guests and interfaces": REDIRECT | {"kube-virt-interfaces": "vm0", "istio-exclude-interfaces": "eth8"},
@@ -42,7 +42,7 @@ SETTINGS = {
     "several users": TPROXY | {"proxy-uid": "0,7", "proxy-gid": "9"},
     "another loopback": TPROXY | {"istio-outbound-ipv4-loopback-cidr": "127.0.0.0/8"},
 }
-OTHERS = """\
+FOREIGN_RULES = """\
 *mangle
 -A PREROUTING -p tcp -m mark --mark 0x4000 -j CONNMARK --save-mark
 -A OUTPUT -p tcp -m connmark --mark 0x4000 -j CONNMARK --restore-mark
@@ -83,13 +83,13 @@ def add_istio_leftovers(
             golden.load(namespace, variant, step.family, text)
             continue
         lines = [line for line in text.splitlines() if not line.startswith("route add local ::6 ")]
-        again = [line for line in lines if line.startswith("rule")] * (runs - 1)
-        run(namespace, "ip", f"-{step.family}", "-batch", "-", text="\n".join([*lines, *again, ""]))
+        duplicate_rules = [line for line in lines if line.startswith("rule")] * (runs - 1)
+        run(namespace, "ip", f"-{step.family}", "-batch", "-", text="\n".join([*lines, *duplicate_rules, ""]))
 
 
 def add_foreign_rules(namespace: Namespace, variant: str) -> None:
     foreign.populate(namespace, f"iptables-{variant}")
-    foreign.restore(namespace, f"iptables-{variant}", 4, OTHERS)
+    foreign.restore(namespace, f"iptables-{variant}", 4, FOREIGN_RULES)
     run(namespace, "ip", "rule", "add", "fwmark", "0x539/0xfff", "lookup", "77", "pref", "50")
     run(namespace, "ip", "rule", "add", "fwmark", "0x7d1", "lookup", "77", "pref", "51")
     run(namespace, "ip", "route", "add", "local", "default", "dev", "lo", "table", "78")
@@ -118,7 +118,7 @@ def test_istio_log_rules_are_removed(namespace: Namespace, variant: str) -> None
     assert snapshot(namespace) == before
 
 
-EARLIER = """\
+OLD_ISTIO_DNS_RULES = """\
 *nat
 :ISTIO_OUTPUT - [0:0]
 :ISTIO_REDIRECT - [0:0]
@@ -126,7 +126,7 @@ EARLIER = """\
 -A OUTPUT -p udp --dport 53 -m owner --uid-owner 1337 -j RETURN
 -A OUTPUT -p udp --dport 53 -m owner --gid-owner 1337 -j RETURN
 -A OUTPUT -p udp --dport 53 -m owner ! --gid-owner 203 -m owner ! --gid-owner 202 -j RETURN
--A OUTPUT -p udp --dport 53{to} -j REDIRECT --to-port 15053
+-A OUTPUT -p udp --dport 53{destination} -j REDIRECT --to-port 15053
 -A ISTIO_OUTPUT -j ISTIO_REDIRECT
 COMMIT
 *raw
@@ -134,20 +134,22 @@ COMMIT
 -A OUTPUT -p udp --sport 15053 -m owner --uid-owner 1337 -j CT --zone 2
 -A OUTPUT -p udp --dport 53 -m owner --gid-owner 1337 -j CT --zone 1
 -A OUTPUT -p udp --sport 15053 -m owner --gid-owner 1337 -j CT --zone 2
--A OUTPUT -p udp --dport 53{to} -j CT --zone 2
--A PREROUTING -p udp --sport 53{of} -j CT --zone 1
+-A OUTPUT -p udp --dport 53{destination} -j CT --zone 2
+-A PREROUTING -p udp --sport 53{source} -j CT --zone 1
 COMMIT
 """
 
 
-@pytest.mark.parametrize("listed", [True, False], ids=["resolvers", "all dns"])
-def test_dns_rules_of_earlier_releases(namespace: Namespace, variant: str, listed: bool) -> None:
+@pytest.mark.parametrize("has_resolvers", [True, False], ids=["resolvers", "all dns"])
+def test_dns_rules_of_earlier_releases(namespace: Namespace, variant: str, has_resolvers: bool) -> None:
     """If left in the built-in chains, they would redirect queries to a listener that no longer exists."""
     add_foreign_rules(namespace, variant)
     before = snapshot(namespace)
     for family, address in ((4, "10.96.0.10/32"), (6, "fd00:96::a/128")):
-        to, of = (f" -d {address}", f" -s {address}") if listed else ("", "")
-        foreign.restore(namespace, f"iptables-{variant}", family, EARLIER.format(to=to, of=of))
+        destination, source = (f" -d {address}", f" -s {address}") if has_resolvers else ("", "")
+        foreign.restore(
+            namespace, f"iptables-{variant}", family, OLD_ISTIO_DNS_RULES.format(destination=destination, source=source)
+        )
     clean(namespace)
     assert snapshot(namespace) == before
 
@@ -169,12 +171,12 @@ def test_foreign_return_after_the_guest_rules_is_kept(namespace: Namespace, vari
     assert snapshot(namespace) == before
 
 
-@pytest.mark.parametrize("words", [("0x539", "133"), ("0x539", "200"), ("2000", "133")], ids="-".join)
-def test_routing_left_by_istio_clean_up_is_removed(namespace: Namespace, words: tuple[str, str]) -> None:
+@pytest.mark.parametrize("mark_and_table", [("0x539", "133"), ("0x539", "200"), ("2000", "133")], ids="-".join)
+def test_routing_left_by_istio_clean_up_is_removed(namespace: Namespace, mark_and_table: tuple[str, str]) -> None:
     """The chains are gone, so a mark can only be recognised by its routing table."""
     add_foreign_rules(namespace, "nft")
     before = snapshot(namespace)
-    mark, table = words
+    mark, table = mark_and_table
     for family in ("-4", "-6"):
         run(namespace, "ip", family, "rule", "add", "fwmark", mark, "lookup", table)
         run(namespace, "ip", family, "route", "add", "local", "default", "dev", "lo", "table", table)
@@ -247,7 +249,7 @@ def test_apply_replaces_istio_rules(namespace: Namespace, variant: str, name: st
     assert snapshot(namespace) == before
 
 
-NATIVE = """\
+ISTIO_NFT_TABLES = """\
 table inet istio-proxy-nat {
 \tchain prerouting {
 \t\ttype nat hook prerouting priority -100; policy accept;
@@ -267,7 +269,7 @@ table inet istio-proxy-mangle {
 table inet istio-proxy-raw {
 }
 """
-OTHERS_NATIVE = """\
+FOREIGN_NFT_TABLES = """\
 table inet istio-ambient-nat {
 \tchain istio-output {
 \t\tcounter accept
@@ -278,49 +280,49 @@ table ip istio-proxy-nat {
 """
 
 
-def native(namespace: Namespace) -> None:
+def add_istio_nft_leftovers(namespace: Namespace) -> None:
     """Add the tables, policy rule and route that Istio creates in nftables mode."""
-    run(namespace, "nft", "-f", "-", text=NATIVE)
+    run(namespace, "nft", "-f", "-", text=ISTIO_NFT_TABLES)
     run(namespace, "ip", "rule", "add", "fwmark", "1337", "lookup", "133")
     run(namespace, "ip", "route", "add", "local", "default", "dev", "lo", "table", "133")
 
 
-@pytest.mark.parametrize("words", [(), ("--native-nftables",), ("--force-iptables-binary", "legacy")], ids=str)
-def test_istio_nftables_tables_are_removed(namespace: Namespace, words: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("flags", [(), ("--native-nftables",), ("--force-iptables-binary", "legacy")], ids=str)
+def test_istio_nftables_tables_are_removed(namespace: Namespace, flags: tuple[str, ...]) -> None:
     """If they stayed active, Istio's redirects would continue after the clean-up."""
     netns_args = ("--network-namespace", namespace.ref.text)
-    run(namespace, "nft", "-f", "-", text=OTHERS_NATIVE)
+    run(namespace, "nft", "-f", "-", text=FOREIGN_NFT_TABLES)
     before = snapshot(namespace)
-    meshnet_init(*netns_args, *words, "-b", "*", "-i", "*")
-    alone = snapshot(namespace)
+    meshnet_init(*netns_args, *flags, "-b", "*", "-i", "*")
+    meshnet_only = snapshot(namespace)
     clean(namespace)
-    native(namespace)
+    add_istio_nft_leftovers(namespace)
     assert meshnet("remove", "--netns", namespace.ref.text).code == 0
-    assert "istio-proxy-nat" in run(namespace, "nft", "list", "tables", "inet"), "nobody asked for that"
-    result = meshnet_init(*netns_args, *words, "-b", "*", "-i", "*")
+    assert "istio-proxy-nat" in run(namespace, "nft", "list", "tables", "inet"), "remove must keep Istio's tables"
+    result = meshnet_init(*netns_args, *flags, "-b", "*", "-i", "*")
     assert result.code == 0, result.err
-    assert snapshot(namespace) == alone
-    native(namespace)
-    result = meshnet_init(*netns_args, *words, "--cleanup-only")
+    assert snapshot(namespace) == meshnet_only
+    add_istio_nft_leftovers(namespace)
+    result = meshnet_init(*netns_args, *flags, "--cleanup-only")
     assert result.code == 0, result.err
     assert snapshot(namespace) == before
 
 
-@pytest.mark.parametrize("after", [False, True], ids=["ahead", "after"])
+@pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 def test_istio_tables_are_deleted_last(namespace: Namespace, after: bool) -> None:
     """They can't be restored, and an error after their deletion must say so."""
-    native(namespace)
+    add_istio_nft_leftovers(namespace)
     before = snapshot(namespace)
     desired = pod_spec("tproxy", more="profile: istio\n", source=False)
-    for at in range(20):
-        with stopped_session(namespace, "nftables", at, refuse, after) as session:
+    for step_index in range(20):
+        with stopped_session(namespace, "nftables", step_index, refuse, after) as session:
             try:
                 session.apply(desired)
             except ToolError as error:
                 if "but other programs' rules in table inet istio-proxy-" in error.message:
-                    assert after and at > 2
+                    assert after and step_index > 2
                     break
-                assert snapshot(namespace) == before, f"step {at}"
+                assert snapshot(namespace) == before, f"step {step_index}"
             else:
                 break
-    assert at > 1 and "istio-proxy" not in run(namespace, "nft", "list", "tables", "inet")
+    assert step_index > 1 and "istio-proxy" not in run(namespace, "nft", "list", "tables", "inet")

@@ -39,12 +39,12 @@ def backend(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def listeners(pod: Pod) -> Iterator[Listeners]:
-    made = landing.standard_listeners(pod)
+    servers = landing.standard_listeners(pod)
     for family in (4, 6):
-        made.udp(pod.pod, "other-dns-proxy", family, "", 15054)
-    made.start()
-    yield made
-    made.stop()
+        servers.udp(pod.pod, "other-dns-proxy", family, "", 15054)
+    servers.start()
+    yield servers
+    servers.stop()
 
 
 def apply(pod: Pod, desired: Spec, backend: str) -> tuple[str, ...]:
@@ -53,7 +53,7 @@ def apply(pod: Pod, desired: Spec, backend: str) -> tuple[str, ...]:
         return session.apply(desired).notices
 
 
-def queries(pod: Pod) -> list[conntrack.Entry]:
+def dns_conntrack_entries(pod: Pod) -> list[conntrack.Entry]:
     with pod.pod.entered():
         return [
             entry
@@ -72,7 +72,8 @@ class DnsClient:
         self.socket.settimeout(landing.TIMEOUT_SECONDS)
         self.socket.connect((RESOLVER[family], 53))
 
-    def ask(self) -> str:
+    def query(self) -> str:
+        """Send a query and return the name of the listener that replied."""
         self.socket.send(b"who?")
         return self.socket.recv(512).decode().split()[0]
 
@@ -86,31 +87,33 @@ def test_repeated_queries_follow_the_new_rules(pod: Pod, listeners: Listeners, b
         "add table inet busy; add chain inet busy in { type filter hook input priority 0; }; "
         "add rule inet busy in ct state established accept",
     )
-    asking = DnsClient(pod, family)
-    with asking.socket:
-        assert asking.ask() == "remote"
-        assert [entry.translated for entry in queries(pod)] == [False]
+    client = DnsClient(pod, family)
+    with client.socket:
+        assert client.query() == "remote"
+        assert [entry.translated for entry in dns_conntrack_entries(pod)] == [False]
         apply(pod, spec("dns: {capture: all}\n"), backend)
-        assert queries(pod) == []
-        assert asking.ask() == "dns-proxy"
+        assert dns_conntrack_entries(pod) == []
+        assert client.query() == "dns-proxy"
         apply(pod, spec("dns: {capture: all}\noutbound: {excludePorts: [1]}\n"), backend)
-        assert [entry.reply_port for entry in queries(pod)] == [15053], "rightly translated: stays"
+        assert [entry.reply_port for entry in dns_conntrack_entries(pod)] == [15053], (
+            "an entry that is still correct must be kept"
+        )
         apply(pod, spec("dns: {capture: all, port: 15054}\n"), backend)
-        assert queries(pod) == []
-        assert asking.ask() == "other-dns-proxy"
+        assert dns_conntrack_entries(pod) == []
+        assert client.query() == "other-dns-proxy"
         with Session(namespace_ref(pod.name)) as session:
             session.remove()
-        assert queries(pod) == []
-        assert asking.ask() == "remote"
+        assert dns_conntrack_entries(pod) == []
+        assert client.query() == "remote"
 
 
 def test_unchanged_apply_keeps_conntrack_entries(pod: Pod, listeners: Listeners, backend: str) -> None:
     desired = spec("dns: {capture: all}\n")
     apply(pod, desired, backend)
     assert call(pod.pod, 4, RESOLVER[4], 53, transport="udp", uid=1337)[0] == "remote"
-    before = len(queries(pod))
+    before = len(dns_conntrack_entries(pod))
     apply(pod, desired, backend)
-    assert len(queries(pod)) == before > 0
+    assert len(dns_conntrack_entries(pod)) == before > 0
 
 
 def exchange(first: socket.socket, other: socket.socket) -> None:
@@ -125,40 +128,47 @@ class ProxiedConnection:
 
     def __init__(self, pod: Pod, family: int) -> None:
         with pod.pod.entered():
-            self.listening = socket.socket(INET[family])
-            self.application = socket.socket(INET[family])
-            self.onward = socket.socket(INET[family])
-        for made, port in ((self.listening, 15006), (self.application, 80)):
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if made is self.listening:
-                transparent(made)
-            made.bind(("", port))
-            made.listen()
+            self.proxy_listener = socket.socket(INET[family])
+            self.application_listener = socket.socket(INET[family])
+            self.upstream = socket.socket(INET[family])
+        for sock, port in ((self.proxy_listener, 15006), (self.application_listener, 80)):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if sock is self.proxy_listener:
+                transparent(sock)
+            sock.bind(("", port))
+            sock.listen()
         with pod.client.entered():
             self.client = socket.create_connection((POD[family], 80), timeout=landing.TIMEOUT_SECONDS)
-        self.proxy, _ = self.listening.accept()
-        transparent(self.onward)
-        self.onward.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 0x539)
-        self.onward.bind((CLIENT[family], 0))
-        self.onward.settimeout(landing.TIMEOUT_SECONDS)
-        self.onward.connect((POD[family], 80))
-        self.served, caller = self.application.accept()
+        self.proxy, _ = self.proxy_listener.accept()
+        transparent(self.upstream)
+        self.upstream.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 0x539)
+        self.upstream.bind((CLIENT[family], 0))
+        self.upstream.settimeout(landing.TIMEOUT_SECONDS)
+        self.upstream.connect((POD[family], 80))
+        self.application_side, caller = self.application_listener.accept()
         assert caller[0] == CLIENT[family]
-        for made in (self.proxy, self.served):
-            made.settimeout(landing.TIMEOUT_SECONDS)
+        for sock in (self.proxy, self.application_side):
+            sock.settimeout(landing.TIMEOUT_SECONDS)
 
-    def say(self) -> None:
+    def assert_alive(self) -> None:
         """Exchange data in both directions on both connections."""
         exchange(self.client, self.proxy)
-        exchange(self.onward, self.served)
+        exchange(self.upstream, self.application_side)
 
     def stop_listening(self) -> None:
-        self.listening.close()
-        self.application.close()
+        self.proxy_listener.close()
+        self.application_listener.close()
 
     def close(self) -> None:
-        for made in (self.client, self.proxy, self.onward, self.served, self.listening, self.application):
-            made.close()
+        for sock in (
+            self.client,
+            self.proxy,
+            self.upstream,
+            self.application_side,
+            self.proxy_listener,
+            self.application_listener,
+        ):
+            sock.close()
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -168,21 +178,21 @@ def test_draining(pod: Pod, backend: str, mode: str, family: int) -> None:
     before = snapshot(pod.pod)
     apply(pod, pod_spec(mode), backend)
     intercepted = ProxiedConnection(pod, family)
-    intercepted.say()
+    intercepted.assert_alive()
     args = ("remove", "--netns", pod.name, "--drain", "--patience", "20")
     draining = subprocess.Popen((sys.executable, "-m", "meshnet", *args), cwd=ROOT, stderr=subprocess.PIPE, text=True)
     try:
         assert draining.stderr is not None
         assert "still open" in draining.stderr.readline()
         for _ in range(3):
-            intercepted.say()
+            intercepted.assert_alive()
             time.sleep(0.2)
         with pod.client.entered():
             fresh = socket.create_connection((POD[family], 80), timeout=landing.TIMEOUT_SECONDS)
         with fresh:
-            direct, _ = intercepted.application.accept()
+            direct, _ = intercepted.application_listener.accept()
             direct.close()
-        intercepted.say()
+        intercepted.assert_alive()
         assert draining.poll() is None
         assert snapshot(pod.pod) != before
         intercepted.close()
@@ -199,9 +209,9 @@ def test_draining_with_a_zero_timeout(pod: Pod, backend: str, mode: str) -> None
     apply(pod, pod_spec(mode), backend)
     intercepted = ProxiedConnection(pod, 4)
     for _ in range(2):  # a second drain must still recognise the intercepted connections
-        left = meshnet("remove", "--netns", pod.name, "--drain", "--patience", "0.3", "-o", "json")
-        assert (left.code, left.data["left_open"]) == (1, 2 if mode == "redirect" else 1), left.err
-        intercepted.say()
+        result = meshnet("remove", "--netns", pod.name, "--drain", "--patience", "0.3", "-o", "json")
+        assert (result.code, result.data["left_open"]) == (1, 2 if mode == "redirect" else 1), result.err
+        intercepted.assert_alive()
     intercepted.close()
     assert meshnet("remove", "--netns", pod.name, "--drain").code == 0
     assert snapshot(pod.pod) == before
@@ -211,12 +221,12 @@ def test_draining_a_table_with_foreign_content(pod: Pod) -> None:
     before = snapshot(pod.pod)
     apply(pod, pod_spec("redirect"), "nftables")
     intercepted = ProxiedConnection(pod, 4)
-    strange = "add counter inet meshnet mine; add rule inet meshnet nat_out meta length 99 counter name mine"
+    foreign_content = "add counter inet meshnet mine; add rule inet meshnet nat_out meta length 99 counter name mine"
     for _ in range(2):
-        run(pod.pod, "nft", strange)
-        left = meshnet("remove", "--netns", pod.name, "--drain", "--patience", "0", "-o", "json")
-        assert (left.code, left.data["left_open"]) == (1, 2), left.err
-        intercepted.say()
+        run(pod.pod, "nft", foreign_content)
+        result = meshnet("remove", "--netns", pod.name, "--drain", "--patience", "0", "-o", "json")
+        assert (result.code, result.data["left_open"]) == (1, 2), result.err
+        intercepted.assert_alive()
     intercepted.close()
     assert meshnet("remove", "--netns", pod.name, "--drain").code == 0
     assert snapshot(pod.pod) == before
@@ -250,19 +260,19 @@ def test_draining_where_two_backends_hold_rules(pod: Pod, backend: str, other: s
     apply(pod, pod_spec("redirect"), backend)
     if other != backend:
         with Session(namespace_ref(pod.name), other) as session:  # type: ignore[arg-type]
-            both = (session.installed_plan(), session.compile(pod_spec("redirect")))
-            session.apply_plan(replace(both[1], tables=both[0].tables + both[1].tables, nft=both[0].nft + both[1].nft))
+            installed, added = session.installed_plan(), session.compile(pod_spec("redirect"))
+            session.apply_plan(replace(added, tables=installed.tables + added.tables, nft=installed.nft + added.nft))
     intercepted = ProxiedConnection(pod, 4)
     for requested in (other, "auto"):
-        left = meshnet(
+        result = meshnet(
             "remove", "--netns", pod.name, "--backend", requested, "--drain", "--patience", "0", "-o", "json"
         )
-        assert (left.code, left.data["left_open"]) == (1, 2), left.err
-        intercepted.say()
+        assert (result.code, result.data["left_open"]) == (1, 2), result.err
+        intercepted.assert_alive()
     with pod.client.entered():
         fresh = socket.create_connection((POD[4], 80), timeout=landing.TIMEOUT_SECONDS)
     with fresh:
-        intercepted.application.accept()[0].close()
+        intercepted.application_listener.accept()[0].close()
     intercepted.close()
     assert meshnet("remove", "--netns", pod.name, "--drain").code == 0
     assert snapshot(pod.pod) == before
@@ -295,8 +305,10 @@ WITHOUT_REDIRECTION = {
 
 
 @pytest.mark.parametrize("family", [4, 6])
-@pytest.mark.parametrize("then", WITHOUT_REDIRECTION)
-def test_redirected_connections_outlive_the_last_redirection(pod: Pod, backend: str, then: str, family: int) -> None:
+@pytest.mark.parametrize("new_settings", WITHOUT_REDIRECTION)
+def test_redirected_connections_survive_removal_of_the_last_redirect_rule(
+    pod: Pod, backend: str, new_settings: str, family: int
+) -> None:
     """Without any nat chain, the kernel would stop translating them and the next segment would cause a reset."""
     before = snapshot(pod.pod)
     apply(pod, pod_spec("redirect", source=False), backend)
@@ -304,7 +316,7 @@ def test_redirected_connections_outlive_the_last_redirection(pod: Pod, backend: 
         RedirectedConnection(pod, pod.client, POD[family], 15006),
         RedirectedConnection(pod, pod.pod, REMOTE[family], 15001),
     )
-    desired = spec(f"families: [ipv4, ipv6]\n{WITHOUT_REDIRECTION[then]}")
+    desired = spec(f"families: [ipv4, ipv6]\n{WITHOUT_REDIRECTION[new_settings]}")
     apply(pod, desired, backend)
     for _ in range(2):
         for connection in intercepted:
@@ -317,34 +329,36 @@ def test_redirected_connections_outlive_the_last_redirection(pod: Pod, backend: 
     assert snapshot(pod.pod) == before
 
 
-LEADING_ELSEWHERE = {
-    "without": "inbound: {mode: redirect, originalSource: false}\n",
+BREAKING_SETTINGS = {
+    "no-original-source": "inbound: {mode: redirect, originalSource: false}\n",
     "another-mark": "inbound: {mode: redirect, originalSource: true}\nmarks: {inbound: 0x53b}\n",
 }
 
 
 @pytest.mark.parametrize("family", [4, 6])
-@pytest.mark.parametrize("then", LEADING_ELSEWHERE)
-def test_notice_about_connections_that_the_new_rules_break(pod: Pod, backend: str, then: str, family: int) -> None:
+@pytest.mark.parametrize("new_settings", BREAKING_SETTINGS)
+def test_notice_about_connections_that_the_new_rules_break(
+    pod: Pod, backend: str, new_settings: str, family: int
+) -> None:
     """The notice also appears in a dry run, and doesn't count connections that keep working."""
-    source = {name: f"families: [ipv4, ipv6]\n{text}" for name, text in LEADING_ELSEWHERE.items()}
+    source = {name: f"families: [ipv4, ipv6]\n{text}" for name, text in BREAKING_SETTINGS.items()}
     apply(pod, pod_spec("redirect"), backend)
     intercepted = ProxiedConnection(pod, family)
-    intercepted.say()
+    intercepted.assert_alive()
     assert apply(pod, pod_spec("tproxy"), backend) == ()
-    intercepted.say()
+    intercepted.assert_alive()
     assert apply(pod, pod_spec("redirect"), backend) == ()
-    intercepted.say()
+    intercepted.assert_alive()
     with Session(namespace_ref(pod.name), backend) as session:  # type: ignore[arg-type]
-        session.changes(spec(source[then]))
-        (would,) = session.notices
-    assert would.startswith("1 open connection will break because the new rules don't route replies")
-    assert apply(pod, spec(source[then]), backend) == (would,)
+        session.changes(spec(source[new_settings]))
+        (dry_run_notice,) = session.notices
+    assert dry_run_notice.startswith("1 open connection will break because the new rules don't route replies")
+    assert apply(pod, spec(source[new_settings]), backend) == (dry_run_notice,)
     exchange(intercepted.client, intercepted.proxy)
-    intercepted.onward.settimeout(0.3)
+    intercepted.upstream.settimeout(0.3)
     with pytest.raises(TimeoutError):
-        exchange(intercepted.onward, intercepted.served)
-    assert apply(pod, spec(source[then]), backend) == (), "nothing to do"
+        exchange(intercepted.upstream, intercepted.application_side)
+    assert apply(pod, spec(source[new_settings]), backend) == (), "nothing to do"
     intercepted.close()
 
 
@@ -352,15 +366,15 @@ def test_notice_about_connections_that_the_new_rules_break(pod: Pod, backend: st
 def test_notice_about_broken_connections_when_switching_backends(pod: Pod, backend: str, other: str) -> None:
     apply(pod, pod_spec("redirect"), backend)
     intercepted = ProxiedConnection(pod, 4)
-    lost = apply(pod, pod_spec("redirect", source=False), other)
-    assert any(note.startswith("1 open connection will break") for note in lost)
+    notices = apply(pod, pod_spec("redirect", source=False), other)
+    assert any(note.startswith("1 open connection will break") for note in notices)
     intercepted.close()
 
 
 def test_no_notice_if_no_connection_breaks(pod: Pod) -> None:
     apply(pod, pod_spec("redirect"), "iptables-nft")
     intercepted = ProxiedConnection(pod, 4)
-    moved = apply(pod, pod_spec("redirect"), "nftables")
-    assert not any("open connection" in note for note in moved)
-    intercepted.say()
+    notices = apply(pod, pod_spec("redirect"), "nftables")
+    assert not any("open connection" in note for note in notices)
+    intercepted.assert_alive()
     intercepted.close()

@@ -1,4 +1,4 @@
-"""Applications that listen on localhost only: the kernel's setting comes and goes with the rules that it needs."""
+"""Applications that listen only on localhost: route_localnet is enabled and restored together with the rules."""
 
 from __future__ import annotations
 
@@ -37,118 +37,117 @@ def backend(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
-def session(namespace: Namespace, backend: str) -> Session:
+def open_session(namespace: Namespace, backend: str) -> Session:
     return Session(namespace_ref(namespace.ref.text), backend)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("before", ["0", "1"])
-def test_the_setting_is_as_before_once_the_rules_are_gone(namespace: Namespace, backend: str, before: str) -> None:
+def test_remove_restores_route_localnet(namespace: Namespace, backend: str, before: str) -> None:
     links.write_sysctl(namespace, ROUTE_LOCALNET, before)
-    was = snapshot(namespace)
+    initial_state = snapshot(namespace)
     for other in (backend, BACKENDS[BACKENDS.index(backend) - 1]):  # the second apply moves the rules
-        with session(namespace, other) as here:
-            here.apply(LOCALHOST)
-            assert here.changes(LOCALHOST).empty
+        with open_session(namespace, other) as session:
+            session.apply(LOCALHOST)
+            assert session.changes(LOCALHOST).empty
         assert links.read_sysctl(namespace, ROUTE_LOCALNET) == "1"
-    with session(namespace, backend) as here:
-        here.remove()
-    assert snapshot(namespace)["sysctl"] == was["sysctl"]
+    with open_session(namespace, backend) as session:
+        session.remove()
+    assert snapshot(namespace)["sysctl"] == initial_state["sysctl"]
 
 
-def test_a_setting_that_somebody_has_turned_off_is_repaired(namespace: Namespace, backend: str) -> None:
-    with session(namespace, backend) as here:
-        here.apply(LOCALHOST)
+def test_disabled_route_localnet_is_repaired(namespace: Namespace, backend: str) -> None:
+    with open_session(namespace, backend) as session:
+        session.apply(LOCALHOST)
         links.write_sysctl(namespace, ROUTE_LOCALNET, 0)
-        assert here.changes(LOCALHOST).differences == (f"+ sysctl {ROUTE_LOCALNET}=1",)
-        here.apply(LOCALHOST)
+        assert session.changes(LOCALHOST).differences == (f"+ sysctl {ROUTE_LOCALNET}=1",)
+        session.apply(LOCALHOST)
         assert links.read_sysctl(namespace, ROUTE_LOCALNET) == "1"
-        here.apply(pod_spec("tproxy"))
+        session.apply(pod_spec("tproxy"))
         assert links.read_sysctl(namespace, ROUTE_LOCALNET) == "0"
 
 
 def received(pod: Pod, source: str, destination: str) -> bool:
-    """Whether a service on all of the pod's addresses gets a datagram from the client's side of the cable."""
-    numbers = (parse_address(source)[1], parse_address(destination)[1])
+    """Send a raw UDP packet from the client, and return whether a wildcard listener in the pod receives it."""
+    addresses = (parse_address(source)[1], parse_address(destination)[1])
     frame = craft.first_packet(
-        Flow("in", 4, "udp", *numbers, SECRET_PORT, "eth0"),
+        Flow("in", 4, "udp", *addresses, SECRET_PORT, "eth0"),
         44444,
         (links.mac_address(pod.client, "eth0"), links.mac_address(pod.pod, "eth0")),
     )
     with pod.pod.entered():
         service = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with pod.client.entered():
-        wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
-    with service, wire:
+        raw_socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+    with service, raw_socket:
         service.bind(("", SECRET_PORT))
         service.settimeout(0.3)
-        wire.bind(("eth0", 0))
-        wire.send(frame)
+        raw_socket.bind(("eth0", 0))
+        raw_socket.send(frame)
         try:
             return service.recvfrom(2048)[1][0] == source
         except TimeoutError:
             return False
 
 
-def test_neighbours_reach_localhost_only_without_the_rules(pod: Pod, backend: str) -> None:
-    """With route_localnet, and no rules, the kernel takes packets to 127.0.0.1, and packets that claim to come from
-    127.0.0.2."""
+def test_rules_block_external_loopback_packets(pod: Pod, backend: str) -> None:
+    """With route_localnet alone, the kernel accepts packets on eth0 with a loopback source or destination."""
     links.write_sysctl(pod.pod, "net.ipv4.conf.eth0.rp_filter", 0)
     links.write_sysctl(pod.pod, "net.ipv4.conf.all.rp_filter", 0)
     spoofed = (CLIENT[4], "127.0.0.1"), ("127.0.0.2", POD[4])
-    assert [received(pod, *ends) for ends in spoofed] == [False, False]
+    assert [received(pod, *endpoints) for endpoints in spoofed] == [False, False]
     links.write_sysctl(pod.pod, ROUTE_LOCALNET, 1)
-    assert [received(pod, *ends) for ends in spoofed] == [True, True]
-    with session(pod.pod, backend) as here:
-        here.apply(LOCALHOST)
-    assert [received(pod, *ends) for ends in spoofed] == [False, False]
+    assert [received(pod, *endpoints) for endpoints in spoofed] == [True, True]
+    with open_session(pod.pod, backend) as session:
+        session.apply(LOCALHOST)
+    assert [received(pod, *endpoints) for endpoints in spoofed] == [False, False]
     assert received(pod, CLIENT[4], POD[4])
 
 
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
-def test_verify_proves_both(namespace: Namespace, backend: str, mode: str) -> None:
-    """The client's address arrives at 127.0.0.1, and nobody else does. Without the setting the first is wrong."""
-    wanted = pod_spec(mode, ports="[80], connectTo: loopback")
-    with session(namespace, backend) as here:
-        here.apply(wanted)
-        before = here.counters()
-        found = verify(here.namespace, wanted, (4, 6))
-        untouched = {rule["id"] for rule in here.untouched_rules(before)}
-    assert found.ok, found
+def test_verify_checks_localhost_delivery_and_isolation(namespace: Namespace, backend: str, mode: str) -> None:
+    """Only the proxy may reach 127.0.0.1 with the client's address, and doing so requires route_localnet."""
+    spec = pod_spec(mode, ports="[80], connectTo: loopback")
+    with open_session(namespace, backend) as session:
+        session.apply(spec)
+        before = session.counters()
+        report = verify(session.namespace, spec, (4, 6))
+        untouched = {rule["id"] for rule in session.untouched_rules(before)}
+    assert report.ok, report
     assert not {name for name in untouched if "localhost" in name}
-    assert {item.predicted for item in found.probes if "localhost" in item.name} == {"dropped"}
+    assert {probe.predicted for probe in report.probes if "localhost" in probe.name} == {"dropped"}
     links.write_sysctl(namespace, ROUTE_LOCALNET, 0)
-    wrong = [item for item in verify(namespace, wanted, (4, 6)).probes if not item.ok]
-    assert {item.name.partition(": ")[2] for item in wrong} == {"to the application as the client"}
-    assert {(item.family, item.observed) for item in wrong} == {(4, "dropped")}
+    failed_probes = [probe for probe in verify(namespace, spec, (4, 6)).probes if not probe.ok]
+    assert {probe.name.partition(": ")[2] for probe in failed_probes} == {"to the application as the client"}
+    assert {(probe.family, probe.observed) for probe in failed_probes} == {(4, "dropped")}
 
 
-def test_verify_shows_neighbours_on_localhost(namespace: Namespace) -> None:
+def test_verify_detects_exposed_localhost(namespace: Namespace) -> None:
     links.write_sysctl(namespace, ROUTE_LOCALNET, 1)
-    found = verify(namespace, LOCALHOST, (4,))
-    assert [item.observed for item in found.probes if item.name == "inbound: to localhost"] == ["direct"]
+    report = verify(namespace, LOCALHOST, (4,))
+    assert [probe.observed for probe in report.probes if probe.name == "inbound: to localhost"] == ["direct"]
 
 
-def test_a_read_only_proc_names_the_pods_setting(namespace: Namespace, tmp_path: Path) -> None:
-    """As in an init container."""
+def test_read_only_proc_error_suggests_a_pod_sysctl(namespace: Namespace, tmp_path: Path) -> None:
+    """/proc/sys is read-only in an init container."""
     file = tmp_path / "pod.yaml"
     file.write_text(
         "apiVersion: meshnet/v1\nkind: Interception\nfamilies: [ipv4]\ninbound: {ports: [80], connectTo: loopback}\n"
     )
-    was = snapshot(namespace)
+    initial_state = snapshot(namespace)
     script = 'mount --bind -o ro /proc/sys /proc/sys && exec "$0" -m meshnet apply "$1"'
     with namespace.entered():
-        done = subprocess.run(
+        result = subprocess.run(
             ["unshare", "-m", "sh", "-c", script, sys.executable, str(file)],
             capture_output=True,
             text=True,
             timeout=60,
             check=False,
         )
-    assert done.returncode == 3, done.stderr
-    assert "all changes were rolled back" in done.stderr
-    assert f"securityContext.sysctls: [{{name: {ROUTE_LOCALNET}, value: '1'}}]" in done.stderr
-    assert f"--allowed-unsafe-sysctls={ROUTE_LOCALNET}" in done.stderr
-    assert snapshot(namespace) == was
+    assert result.returncode == 3, result.stderr
+    assert "all changes were rolled back" in result.stderr
+    assert f"securityContext.sysctls: [{{name: {ROUTE_LOCALNET}, value: '1'}}]" in result.stderr
+    assert f"--allowed-unsafe-sysctls={ROUTE_LOCALNET}" in result.stderr
+    assert snapshot(namespace) == initial_state
     run(namespace, "sysctl", "-w", f"{ROUTE_LOCALNET}=1")  # as the kubelet does
     with namespace.entered():
         again = subprocess.run(

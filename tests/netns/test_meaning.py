@@ -1,4 +1,4 @@
-"""Where flows land under a spec, with real sockets: one table of flows for every case, two backends, both families."""
+"""Check with real sockets that each flow in tests/cases reaches the expected listener, on every backend."""
 
 from __future__ import annotations
 
@@ -39,19 +39,19 @@ def apply(pod: Pod, text: str, backend: str) -> None:
         session.apply(spec)
 
 
-def address_of(word: str, family: int) -> str:
-    return ADDRESSES[word][family] if word in ADDRESSES else word
+def resolve_address(name_or_address: str, family: int) -> str:
+    return ADDRESSES[name_or_address][family] if name_or_address in ADDRESSES else name_or_address
 
 
-def landed(flow: dict[str, Any], family: int, places: dict[str, Namespace]) -> dict[str, str]:
-    """What the flow's table would have to say."""
+def send_flow(flow: dict[str, Any], family: int, namespaces: dict[str, Namespace]) -> dict[str, str]:
+    """Send a flow and return the outcome in the format of flows.yaml."""
     name, peer = call(
-        places[flow["from"]],
+        namespaces[flow["from"]],
         family,
-        address_of(flow["to"], family),
+        resolve_address(flow["to"], family),
         flow["port"],
         transport=flow.get("transport", "tcp"),
-        source=address_of(flow.get("source", ""), family),
+        source=resolve_address(flow.get("source", ""), family),
         uid=flow.get("uid", 0),
         gid=flow.get("gid", 0),
         mark=flow.get("mark", 0),
@@ -62,41 +62,41 @@ def landed(flow: dict[str, Any], family: int, places: dict[str, Namespace]) -> d
 @pytest.mark.parametrize("case", CASES, ids=lambda path: path.name)
 def test_flows(pod: Pod, listeners: Listeners, backend: str, case: Path) -> None:
     table = yaml.safe_load((case / "flows.yaml").read_text())
-    places = {"client": pod.client, "pod": pod.pod}
+    namespaces = {"client": pod.client, "pod": pod.pod}
     for extra in table.get("setup", ()):
         if extra == "second":
             pod.second()
         else:
-            places["guest"] = pod.guest()
+            namespaces["guest"] = pod.guest()
     with Session(namespace_ref(pod.name), backend) as session:
         session.apply(load_text((case / "spec.yaml").read_text(), "spec.yaml"))
-    wrong = []
+    mismatches = []
     for family in (4, 6):
         for flow in table["flows"]:
             if family not in flow.get("families", (4, 6)):
                 continue
             expected = {"lands": flow["lands"]}
             if "seen-as" in flow:
-                expected["seen-as"] = address_of(flow["seen-as"], family)
-            found = landed(flow, family, places)
-            if found != expected:
-                wrong.append(f"IPv{family} {flow}: {found}")
-    assert not wrong, "\n".join(wrong)
+                expected["seen-as"] = resolve_address(flow["seen-as"], family)
+            actual = send_flow(flow, family, namespaces)
+            if actual != expected:
+                mismatches.append(f"IPv{family} {flow}: {actual}")
+    assert not mismatches, "\n".join(mismatches)
 
 
 @pytest.mark.parametrize("transport", ["udp", "tcp"])
 @pytest.mark.parametrize("family", [4, 6])
-def test_application_and_sidecar_ask_from_one_port(
+def test_application_and_sidecar_query_dns_from_the_same_port(
     pod: Pod, listeners: Listeners, backend: str, family: int, transport: str
 ) -> None:
-    """Conntrack still knows the application's captured query when the sidecar's has the same five numbers."""
+    """The sidecar's query has the same 5-tuple as the application's, which is still in conntrack."""
     apply(pod, "dns: {capture: all}\n", backend)
     for _ in range(3):
         for uid, expected in ((0, "dns-proxy"), (1337, "remote")):
-            landed_at = call(
+            reply = call(
                 pod.pod, family, RESOLVER[family], 53, transport=transport, source_port=40053, uid=uid, gid=uid
             )
-            assert landed_at[0] == expected, f"uid {uid}"
+            assert reply[0] == expected, f"uid {uid}"
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -106,108 +106,111 @@ def test_application_and_sidecar_send_udp_from_one_port(
     apply(pod, "sidecar: {gids: []}\noutbound: {udpPort: 15001}\n", backend)
     for _ in range(2):
         for uid, expected in ((0, "outbound-proxy"), (1337, "remote")):
-            landed_at = call(pod.pod, family, REMOTE[family], 443, transport="udp", source_port=40053, uid=uid)
-            assert landed_at[0] == expected, f"uid {uid}"
+            reply = call(pod.pod, family, REMOTE[family], 443, transport="udp", source_port=40053, uid=uid)
+            assert reply[0] == expected, f"uid {uid}"
 
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", MODES)
-def test_a_port_that_has_just_been_used_is_captured_again(
+def test_reused_source_port_is_intercepted(
     pod: Pod, listeners: Listeners, backend: str, mode: str, family: int
 ) -> None:
-    """The sidecar closes first and its socket lingers in TIME-WAIT; the client's next call comes from the same port."""
+    """The client reconnects from the same port while the sidecar's old socket is in TIME-WAIT."""
     apply(pod, f"inbound: {{mode: {mode}}}\n", backend)
     for _ in range(3):
         with pod.client.entered():
-            made = socket.socket(INET[family])
-        with made:
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            made.settimeout(landing.TIMEOUT_SECONDS)
-            made.bind((CLIENT[family], 41555))
-            made.connect((POD[family], 80))
-            answer = b"".join(iter(lambda made=made: made.recv(512), b""))
-        assert answer.split()[0] == b"inbound-proxy"
+            sock = socket.socket(INET[family])
+        with sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.settimeout(landing.TIMEOUT_SECONDS)
+            sock.bind((CLIENT[family], 41555))
+            sock.connect((POD[family], 80))
+            response = b"".join(iter(lambda sock=sock: sock.recv(512), b""))
+        assert response.split()[0] == b"inbound-proxy"
         assert ":41555" in run(pod.pod, "ss", "-tan", "state", "time-wait")
 
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", MODES)
-def test_an_open_connection_survives(pod: Pod, backend: str, mode: str, family: int) -> None:
-    """A client talks with the application while the rules come, change and go: not a byte is lost, either way."""
-    talks = Talk(pod, family)
-    talks.say()
+def test_open_inbound_connection_survives(pod: Pod, backend: str, mode: str, family: int) -> None:
+    """The connection keeps working in both directions while rules are added, changed and removed."""
+    connection = OpenConnection(pod, family)
+    connection.assert_alive()
     apply(pod, f"inbound: {{mode: {mode}}}\n", backend)
-    talks.say()
+    connection.assert_alive()
     apply(pod, f"inbound: {{mode: {mode}, ports: [80]}}\noutbound: {{cidrs: [], otherwise: reject}}\n", backend)
-    talks.say()
+    connection.assert_alive()
     with Session(namespace_ref(pod.name), backend) as session:
         session.remove()
-    talks.say()
-    talks.close()
+    connection.assert_alive()
+    connection.close()
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_an_open_connection_breaks_when_each_segment_is_looked_at(pod: Pod, backend: str, family: int) -> None:
-    """``enrol: any-segment``: what was open before doesn't go on past the sidecar."""
-    talks = Talk(pod, family)
-    talks.say()
+def test_any_segment_breaks_open_connections(pod: Pod, backend: str, family: int) -> None:
+    """With ``enrol: any-segment``, existing connections cannot keep bypassing the sidecar."""
+    connection = OpenConnection(pod, family)
+    connection.assert_alive()
     apply(pod, "inbound: {mode: tproxy}\nenrol: any-segment\n", backend)
     with pytest.raises((TimeoutError, ConnectionError)):
-        talks.say()
-    talks.close()
+        connection.assert_alive()
+    connection.close()
 
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", MODES)
-def test_an_own_call_that_is_open_survives(pod: Pod, backend: str, mode: str, family: int) -> None:
-    """The pod's application talks with a remote one."""
-    talks = Talk(pod, family, outward=True)
-    talks.say()
+def test_open_outbound_connection_survives(pod: Pod, backend: str, mode: str, family: int) -> None:
+    connection = OpenConnection(pod, family, outbound=True)
+    connection.assert_alive()
     apply(pod, f"inbound: {{mode: {mode}}}\noutbound: {{cidrs: [], otherwise: reject}}\n", backend)
-    talks.say()
-    talks.close()
+    connection.assert_alive()
+    connection.close()
 
 
-class Talk:
-    """A connection between the client and the application on port 80 of the pod, or outward to the client's."""
+class OpenConnection:
+    """A TCP connection from the client to port 80 of the pod, or in the opposite direction if ``outbound``."""
 
-    def __init__(self, pod: Pod, family: int, *, outward: bool = False) -> None:
-        here, there = (pod.client, pod.pod) if outward else (pod.pod, pod.client)
-        with here.entered():
+    def __init__(self, pod: Pod, family: int, *, outbound: bool = False) -> None:
+        server_namespace, client_namespace = (pod.client, pod.pod) if outbound else (pod.pod, pod.client)
+        with server_namespace.entered():
             self._listening = socket.create_server(("", 80), family=INET[family])
-        with there.entered():
-            self._near = socket.socket(INET[family])
-        self._near.settimeout(landing.TIMEOUT_SECONDS)
-        self._near.connect((CLIENT[family] if outward else POD[family], 80))
-        self._far, _ = self._listening.accept()
-        self._far.settimeout(landing.TIMEOUT_SECONDS)
+        with client_namespace.entered():
+            self._client = socket.socket(INET[family])
+        self._client.settimeout(landing.TIMEOUT_SECONDS)
+        self._client.connect((CLIENT[family] if outbound else POD[family], 80))
+        self._server, _ = self._listening.accept()
+        self._server.settimeout(landing.TIMEOUT_SECONDS)
 
-    def say(self) -> None:
-        for one, other in ((self._near, self._far), (self._far, self._near), (self._far, self._near)):
-            one.sendall(b"still there?")
-            assert other.recv(64) == b"still there?"
+    def assert_alive(self) -> None:
+        for sender, receiver in (
+            (self._client, self._server),
+            (self._server, self._client),
+            (self._server, self._client),
+        ):
+            sender.sendall(b"still there?")
+            assert receiver.recv(64) == b"still there?"
 
     def close(self) -> None:
-        for made in (self._near, self._far, self._listening):
-            made.close()
+        for sock in (self._client, self._server, self._listening):
+            sock.close()
 
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("uid", [0, 1337])
 @pytest.mark.parametrize("mode", MODES)
-def test_a_spoofed_call_reaches_the_application_once(
+def test_connection_with_the_client_address_does_not_loop(
     pod: Pod, listeners: Listeners, backend: str, mode: str, uid: int, family: int
 ) -> None:
-    """Rule sets in use today send a sidecar that isn't root back to itself, a thousand times for one request."""
+    """Commonly used rule sets redirect this connection back to the sidecar unless the sidecar runs as root."""
     apply(pod, f"inbound: {{mode: {mode}}}\n", backend)
-    landed_at = call(pod.pod, family, POD[family], 80, source=CLIENT[family], mark=0x539, uid=uid, gid=uid)
-    assert landed_at == ("application", CLIENT[family])
+    reply = call(pod.pod, family, POD[family], 80, source=CLIENT[family], mark=0x539, uid=uid, gid=uid)
+    assert reply == ("application", CLIENT[family])
     assert listeners.seen == {"application": 1}
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_others_bits_of_a_mark_stay(pod: Pod, listeners: Listeners, backend: str, mode: str) -> None:
-    """Somebody's rule looks for its own bits on packets that ours have marked."""
+def test_foreign_mark_bits_are_preserved(pod: Pod, listeners: Listeners, backend: str, mode: str) -> None:
+    """Foreign rules still match their own mark bits after meshnet has marked the packet."""
     apply(pod, f"inbound: {{mode: {mode}}}\n", backend)
     for family in (4, 6):
         foreign.restore(
@@ -230,13 +233,13 @@ def test_others_bits_of_a_mark_stay(pod: Pod, listeners: Listeners, backend: str
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("drop", [True, False])
 def test_drop_invalid(pod: Pod, backend: str, drop: bool, family: int) -> None:
-    """A segment that belongs to no connection: dropped, or answered by the pod's stack with a reset."""
+    """A stray TCP segment is dropped with ``dropInvalid``, and gets a reset otherwise."""
     apply(pod, f"dropInvalid: {str(drop).lower()}\ninbound: {{mode: redirect}}\n", backend)
     links.write_sysctl(pod.pod, "net.netfilter.nf_conntrack_tcp_loose", 0)
-    assert answered(pod, family) is not drop
+    assert stray_ack_gets_reset(pod, family) is not drop
 
 
-def answered(pod: Pod, family: int) -> bool:
+def stray_ack_gets_reset(pod: Pod, family: int) -> bool:
     """Whether a stray ACK from the client to port 80 of the pod gets a reset back."""
     with pod.client.entered():
         raw = socket.socket(INET[family], socket.SOCK_RAW, socket.IPPROTO_TCP)
@@ -244,8 +247,8 @@ def answered(pod: Pod, family: int) -> bool:
         raw.bind((CLIENT[family], 0))
         raw.connect((POD[family], 0))
         raw.settimeout(0.5)
-        head = struct.pack("!HHIIBBHHH", 41000, 80, 1, 1, 5 << 4, 0x10, 1024, 0, 0)
-        raw.send(checked(head, family))
+        header = struct.pack("!HHIIBBHHH", 41000, 80, 1, 1, 5 << 4, 0x10, 1024, 0, 0)
+        raw.send(with_checksum(header, family))
         try:
             while True:
                 packet = raw.recv(2048)
@@ -256,11 +259,11 @@ def answered(pod: Pod, family: int) -> bool:
             return False
 
 
-def checked(head: bytes, family: int) -> bytes:
-    """A TCP header with its checksum (RFC 9293 section 3.1, RFC 8200 section 8.1)."""
-    ends = socket.inet_pton(INET[family], CLIENT[family]) + socket.inet_pton(INET[family], POD[family])
-    words = ends + struct.pack("!HH", 6, len(head)) + head
-    total = sum(struct.unpack(f"!{len(words) // 2}H", words))
+def with_checksum(header: bytes, family: int) -> bytes:
+    """Return the TCP header with its checksum filled in (RFC 9293 section 3.1, RFC 8200 section 8.1)."""
+    addresses = socket.inet_pton(INET[family], CLIENT[family]) + socket.inet_pton(INET[family], POD[family])
+    checksum_input = addresses + struct.pack("!HH", 6, len(header)) + header
+    total = sum(struct.unpack(f"!{len(checksum_input) // 2}H", checksum_input))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)
-    return head[:16] + struct.pack("!H", ~total & 0xFFFF) + head[18:]
+    return header[:16] + struct.pack("!H", ~total & 0xFFFF) + header[18:]

@@ -1,4 +1,4 @@
-"""Any valid spec, applied and proven: the rules in the kernel and the spec's meaning say the same of every flow."""
+"""Apply random valid specs, and check that the kernel handles every probe as the spec predicts."""
 
 from __future__ import annotations
 
@@ -22,27 +22,27 @@ if TYPE_CHECKING:
 RESOLVERS = (parse_cidr("10.96.0.10/32"), parse_cidr("fd00:96::a/128"))
 
 
-def wrong(spec: Spec, backend: str) -> list[str]:
-    """Apply a spec in a namespace of its own, and tell which probes landed elsewhere."""
+def failed_probes(spec: Spec, backend: str) -> list[str]:
+    """Apply a spec in a new namespace, and describe each probe with an unexpected result."""
     scratch = Scratch()
     try:
         namespace = scratch()
         with Session(namespace_ref(namespace.ref.text), backend) as session:
             session.facts = replace(session.facts, resolvers=RESOLVERS)
             session.apply(spec)
-            settled, families = resolve(spec, session.facts)
-            found = verify(session.namespace, settled, families)
+            resolved_spec, families = resolve(spec, session.facts)
+            report = verify(session.namespace, resolved_spec, families)
     finally:
         scratch.clean()
     return [
-        f"{item.name}: {item.flow}: {item.observed}, not {item.predicted} by {item.spec_field}"
-        for item in found.probes
-        if not item.ok
+        f"{probe.name}: {probe.flow}: {probe.observed}, not {probe.predicted} by {probe.spec_field}"
+        for probe in report.probes
+        if not probe.ok
     ]
 
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
 @SLOW
 @given(spec=specs())
-def test_rules_and_meaning_agree(backend: str, spec: Spec) -> None:
-    assert wrong(spec, backend) == []
+def test_kernel_matches_the_prediction(backend: str, spec: Spec) -> None:
+    assert failed_probes(spec, backend) == []

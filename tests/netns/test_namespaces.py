@@ -24,67 +24,67 @@ from tests.netns import vocabulary
 from tests.sections import sections
 
 
-def here():
+def current_inode():
     return Path("/proc/thread-self/ns/net").stat().st_ino
 
 
-def test_one_namespace_by_three_names(namespace):
+def test_open_by_name_path_or_pid(namespace):
     name = namespace.ref.text
     holder = subprocess.Popen(["nsenter", f"--net=/run/netns/{name}", "sleep", "60"])
     try:
         deadline = time.monotonic() + 10
         while Path(f"/proc/{holder.pid}/ns/net").stat().st_ino != namespace.inode and time.monotonic() < deadline:
             time.sleep(0.01)
-        for place in (
+        for ref in (
             netns.namespace_ref(name),
             netns.namespace_ref(f"/var/run/netns/{name}"),
             netns.namespace_ref(pid=holder.pid),
         ):
-            with netns.open_namespace(place) as other:
+            with netns.open_namespace(ref) as other:
                 assert (other.inode, other.is_current, other.is_initial) == (namespace.inode, False, False)
     finally:
         holder.kill()
         holder.wait()
 
 
-def test_in_and_out_again_also_after_an_exception(namespace):
-    before = here()
+def test_entered_restores_the_namespace_even_after_an_exception(namespace):
+    before = current_inode()
     with namespace.entered():
-        assert here() == namespace.inode
+        assert current_inode() == namespace.inode
         assert namespace.is_current
         assert not netns.in_initial_namespace()
         with namespace.entered():
-            assert here() == namespace.inode
-        assert here() == namespace.inode
+            assert current_inode() == namespace.inode
+        assert current_inode() == namespace.inode
         assert f"net:[{namespace.inode}]" in run(["readlink", "/proc/self/ns/net"]).out
-    assert here() == before
+    assert current_inode() == before
     with pytest.raises(ZeroDivisionError), namespace.entered():
         raise ZeroDivisionError
-    assert here() == before
+    assert current_inode() == before
     assert netns.in_initial_namespace()
 
 
 def test_only_the_calling_thread_moves(scratch):
-    one, two = scratch(), scratch()
-    seen = {}
-    both = threading.Barrier(2)
+    first, second = scratch(), scratch()
+    observed = {}
+    barrier = threading.Barrier(2)
 
-    def stay(namespace):
+    def record_namespace(namespace):
         with namespace.entered():
-            both.wait(10)
-            seen[namespace.inode] = (here(), run(["readlink", "/proc/self/ns/net"]).out.strip())
+            barrier.wait(10)
+            observed[namespace.inode] = (current_inode(), run(["readlink", "/proc/self/ns/net"]).out.strip())
 
-    threads = [threading.Thread(target=stay, args=(item,)) for item in (one, two)]
-    before = here()
+    threads = [threading.Thread(target=record_namespace, args=(target,)) for target in (first, second)]
+    before = current_inode()
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert seen == {item.inode: (item.inode, f"net:[{item.inode}]") for item in (one, two)}
-    assert here() == before
+    assert observed == {target.inode: (target.inode, f"net:[{target.inode}]") for target in (first, second)}
+    assert current_inode() == before
 
 
-def test_made_and_deleted_by_name():
+def test_create_and_delete_by_name():
     name = f"mkk{os.getpid()}made"
     netns.create(name)
     try:
@@ -98,7 +98,7 @@ def test_made_and_deleted_by_name():
         netns.delete(name)
 
 
-def test_a_name_left_behind_is_no_namespace():
+def test_stale_namespace_file_is_rejected():
     path = Path(f"/run/netns/mkk{os.getpid()}left")
     path.touch()
     try:
@@ -108,7 +108,7 @@ def test_a_name_left_behind_is_no_namespace():
         path.unlink()
 
 
-def test_two_processes_by_two_paths_exclude_each_other(namespace):
+def test_lock_excludes_a_process_that_uses_another_path(namespace):
     program = (
         "import sys\n"
         "from meshnet.kernel import netns\n"
@@ -119,16 +119,16 @@ def test_two_processes_by_two_paths_exclude_each_other(namespace):
         "except BusyError: print('busy')\n"
     )
 
-    def other():
+    def try_lock_in_subprocess():
         argv = [sys.executable, "-c", program, f"/proc/{os.getpid()}/fd/{namespace.fd}"]
         return run(argv).out.strip()
 
     with NamespaceLock(namespace, 1):
-        assert other() == "busy"
-    assert other() == "in"
+        assert try_lock_in_subprocess() == "busy"
+    assert try_lock_in_subprocess() == "in"
 
 
-def test_without_capabilities_the_missing_one_is_named(namespace):
+def test_error_names_the_missing_capability(namespace):
     program = (
         "import sys\n"
         "from meshnet.kernel import netns\n"
@@ -139,11 +139,11 @@ def test_without_capabilities_the_missing_one_is_named(namespace):
         "except PermissionMissing as error: print(error.message)\n"
     )
     argv = ["setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin", sys.executable, "-c", program]
-    done = run([*argv, namespace.ref.text])
-    assert done.out.splitlines() == ["('CAP_SYS_ADMIN',)", f"entering {namespace.ref} needs CAP_SYS_ADMIN"]
+    result = run([*argv, namespace.ref.text])
+    assert result.out.splitlines() == ["('CAP_SYS_ADMIN',)", f"entering {namespace.ref} needs CAP_SYS_ADMIN"]
 
 
-def test_a_cable_with_addresses_is_usable_at_once(scratch):
+def test_veth_pair_is_usable_immediately(scratch):
     client, pod = scratch(), scratch()
     before = sorted(Path("/proc/self/fd").iterdir()), sorted(Path("/proc/self/task").iterdir())
     for namespace in (client, pod):
@@ -158,7 +158,7 @@ def test_a_cable_with_addresses_is_usable_at_once(scratch):
     links.add_route(client, "default6", via="fd09::2")
     links.add_route(client, "fd10::/16", dev="eth0")
     links.add_neighbour(client, "eth0", "fd09::2", links.mac_address(pod, "eth1"))
-    assert {(item.link, str(item), item.is_global) for item in links.addresses(pod)} >= {
+    assert {(address.link, str(address), address.is_global) for address in links.addresses(pod)} >= {
         ("lo", "127.0.0.1/8", False),
         ("lo", "::6/128", True),
         ("eth1", "10.9.0.2/24", True),
@@ -172,17 +172,17 @@ def test_a_cable_with_addresses_is_usable_at_once(scratch):
         assert connection.getpeername()[0] == "fd09::2"
     with client.entered():
         assert "default via 10.9.0.2 dev eth0" in run(["ip", "route"]).out
-        six = run(["ip", "-6", "route"]).out
-        assert "default via fd09::2" in six
-        assert "fd10::/16 dev eth0" in six
+        ipv6_routes = run(["ip", "-6", "route"]).out
+        assert "default via fd09::2" in ipv6_routes
+        assert "fd10::/16 dev eth0" in ipv6_routes
     links.delete_link(client, "eth0")
     assert links.interface_names(pod) == ("lo",)
     assert (sorted(Path("/proc/self/fd").iterdir()), sorted(Path("/proc/self/task").iterdir())) == before
 
 
-def test_the_kernels_refusals_are_told(namespace):
-    before = here()
-    for refused, words in (
+def test_kernel_errors_are_reported(namespace):
+    before = current_inode()
+    for operation, message in (
         (lambda: links.set_up(namespace, "nosuch"), "interface nosuch not found"),
         (lambda: links.add_address(namespace, "lo", "10.0.0.1/99"), "add address 10.0.0.1/99"),
         (lambda: links.add_route(namespace, "10.0.0.0/8", via="10.1.1.1"), "unreachable"),
@@ -190,12 +190,12 @@ def test_the_kernels_refusals_are_told(namespace):
         (lambda: links.read_sysctl(namespace, "net.ipv4.nosuch"), "net.ipv4.nosuch"),
         (lambda: links.add_veth(namespace, "lo", namespace, "x"), "exists"),
     ):
-        with pytest.raises(ToolError, match=words):
-            refused()
-    assert here() == before
+        with pytest.raises(ToolError, match=message):
+            operation()
+    assert current_inode() == before
 
 
-def test_sysctls_of_a_namespace_are_its_own(namespace):
+def test_sysctls_are_per_namespace(namespace):
     outside = Path("/proc/sys/net/ipv4/conf/lo/route_localnet").read_text().strip()
     other = "0" if outside == "1" else "1"
     links.write_sysctl(namespace, "net.ipv4.conf.lo.route_localnet", other)
@@ -204,7 +204,7 @@ def test_sysctls_of_a_namespace_are_its_own(namespace):
 
 
 @pytest.fixture
-def taken(tmp_path):
+def locked_file(tmp_path):
     path = tmp_path / "lock"
     with path.open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -212,8 +212,8 @@ def taken(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["legacy", "libiptc"])
-def test_a_lock_that_another_holds_is_waited_for_a_bounded_time(kind, inside, taken, monkeypatch):
-    monkeypatch.setenv("XTABLES_LOCKFILE", taken)
+def test_waiting_for_the_xtables_lock_times_out(kind, inside, locked_file, monkeypatch):
+    monkeypatch.setenv("XTABLES_LOCKFILE", locked_file)
     monkeypatch.setattr(netns, "in_initial_namespace", lambda: True)
     for module in (xtables, xtables_legacy):
         monkeypatch.setattr(module, "LOCK_TIMEOUT_SECONDS", 1)
@@ -223,13 +223,13 @@ def test_a_lock_that_another_holds_is_waited_for_a_bounded_time(kind, inside, ta
 
 
 @pytest.mark.parametrize("kind", ["legacy", "libiptc"])
-def test_pods_do_not_wait_for_the_hosts_lock(kind, inside, taken, monkeypatch):
-    monkeypatch.setenv("XTABLES_LOCKFILE", taken)
+def test_pods_do_not_wait_for_the_hosts_lock(kind, inside, locked_file, monkeypatch):
+    monkeypatch.setenv("XTABLES_LOCKFILE", locked_file)
     (Xtables("legacy") if kind == "legacy" else LegacyLibrary()).restore(4, "*nat\n-A OUTPUT -j ACCEPT\nCOMMIT\n")
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_the_library_does_exactly_what_the_tool_does(family, scratch):
+def test_libiptc_matches_iptables_legacy(family, scratch):
     with scratch().entered():
         Xtables("legacy").restore(family, vocabulary.text(family))
         by_tool = vocabulary.without_comments(Xtables("legacy").save(family))
@@ -248,13 +248,13 @@ def test_both_variants_print_the_same_rules(variant, inside):
     assert vocabulary.rules(Xtables(variant).save(4)) == vocabulary.rules(vocabulary.text(4))
 
 
-def test_the_library_creates_only_the_tables_it_is_given(inside):
+def test_libiptc_creates_only_the_requested_tables(inside):
     LegacyLibrary().restore(4, "*nat\n:MESHNET_A - [0:0]\n-A OUTPUT -j MESHNET_A\nCOMMIT\n")
     assert legacy_tables(4) == ("nat",)
     assert legacy_tables(6) == ()
 
 
-def test_the_library_holds_thousands_of_rules(inside):
+def test_libiptc_handles_thousands_of_rules(inside):
     rules = "".join(
         f"-A MESHNET_B -d 10.{number >> 8}.{number & 255}.0/24 -p tcp -m tcp --dport {number % 999 + 1} -j RETURN\n"
         for number in range(5000)
@@ -263,23 +263,25 @@ def test_the_library_holds_thousands_of_rules(inside):
     assert LegacyLibrary().save(4).count("\n-A ") == 5000
 
 
-def test_evidence_is_gathered_without_a_trace_and_counts(inside):
-    seen = inspect_iptables()
+def test_inspection_counts_rules_without_creating_tables(inside):
+    inspections = inspect_iptables()
     assert legacy_tables(4) == ()
     assert run(["nft", "list", "tables"]).out == ""
     assert all(
-        item.usable and not found.managed_rules and not found.foreign_rules for item in seen for found in item.variants
+        inspection.usable and not variant.managed_rules and not variant.foreign_rules
+        for inspection in inspections
+        for variant in inspection.variants
     )
     Xtables("legacy").restore(4, vocabulary.text(4) + "*filter\n-A INPUT -j ACCEPT\nCOMMIT\n")
     Xtables("nft").restore(6, "*filter\n-A INPUT -j ACCEPT\n-A INPUT -j ACCEPT\nCOMMIT\n")
-    seen = inspect_iptables()
-    legacy, nft = seen[0].for_variant("legacy"), seen[1].for_variant("nft")
+    inspections = inspect_iptables()
+    legacy, nft = inspections[0].for_variant("legacy"), inspections[1].for_variant("nft")
     assert (legacy.managed_rules, legacy.foreign_rules) == (vocabulary.text(4).count("\n-A "), 1)
     assert (nft.managed_rules, nft.foreign_rules) == (0, 2)
-    assert choose_backend(seen).backend == "iptables-legacy"
+    assert choose_backend(inspections).backend == "iptables-legacy"
 
 
-def test_an_empty_nft_table_leaves_nothing_behind_and_a_used_one_stays(inside):
+def test_nft_table_is_deleted_only_if_empty(inside):
     nft = Xtables("nft")
     nft.restore(4, "*nat\n-A OUTPUT -j ACCEPT\nCOMMIT\n*nat\n-D OUTPUT -j ACCEPT\nCOMMIT\n")
     assert run(["nft", "-f", "-"], text="add set ip nat theirs { type ipv4_addr; }").ok
@@ -291,7 +293,7 @@ def test_an_empty_nft_table_leaves_nothing_behind_and_a_used_one_stays(inside):
     assert run(["nft", "list", "tables"]).out == ""
 
 
-def test_a_table_with_chains_that_the_tool_cannot_print_is_left_alone(inside):
+def test_table_with_chains_hidden_from_iptables_save_is_kept(inside):
     text = "table ip mangle {\n chain theirs {\n type filter hook prerouting priority -150\n }\n}\n"
     assert run(["nft", "-f", "-"], text=text).ok
     before = run(["nft", "list", "ruleset"]).out
@@ -301,7 +303,7 @@ def test_a_table_with_chains_that_the_tool_cannot_print_is_left_alone(inside):
     assert run(["nft", "list", "ruleset"]).out == before
 
 
-def test_a_library_that_dies_is_told_in_words(inside):
+def test_libiptc_crash_is_reported(inside):
     from meshnet.kernel.xtables_legacy import start_in_child
 
     with pytest.raises(ToolError, match="killed by signal 9"):

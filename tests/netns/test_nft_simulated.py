@@ -61,27 +61,27 @@ def test_explain_uses_the_active_table(pod: Pod, tmp_path: Path) -> None:
     spec = tmp_path / "pod.yaml"
     spec.write_text("apiVersion: meshnet/v1\nkind: Interception\ninbound: {mode: tproxy}\n")
     netns_args = ("--netns", pod.name)
-    out = ("--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443", "-o", "json")
-    assert meshnet("explain", *netns_args, *out).data["result"] == "direct"
+    outbound_args = ("--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443", "-o", "json")
+    assert meshnet("explain", *netns_args, *outbound_args).data["result"] == "direct"
     meshnet("apply", str(spec), *netns_args, "--backend", "nftables")
-    outbound = meshnet("explain", *netns_args, *out)
-    last = [hop for hop in outbound.data["hops"] if hop["rule"]][2]
+    outbound = meshnet("explain", *netns_args, *outbound_args)
+    redirect_hop = [hop for hop in outbound.data["hops"] if hop["rule"]][2]
     assert outbound.data["result"] == "outbound-proxy"
-    assert (last["table"], last["chain"], last["rule"]) == (
+    assert (redirect_hop["table"], redirect_hop["chain"], redirect_hop["rule"]) == (
         "inet meshnet",
         "nat_out",
         "meta l4proto tcp redirect to :15001",
     )
-    assert last["comment"] == "meshnet:nat.out.capture.all"
+    assert redirect_hop["comment"] == "meshnet:nat.out.capture.all"
     conversation = meshnet(
         "explain", *netns_args, "--conversation", "--in", "--dst", POD[6], "--dport", "80", "-o", "json"
     )
     assert conversation.data["result"] == "inbound-proxy", conversation.out
     assert meshnet("explain", str(spec), *netns_args, "--out").code == 2
     assert meshnet("explain", *netns_args, "--out", "--address", "10.0.0.1").code == 2
-    listed = tmp_path / "listed.nft"
-    listed.write_text(run(pod.pod, "nft", "list table inet meshnet"))
-    assert meshnet("compare", str(spec), str(listed)).code == 0
+    listing_file = tmp_path / "listed.nft"
+    listing_file.write_text(run(pod.pod, "nft", "list table inet meshnet"))
+    assert meshnet("compare", str(spec), str(listing_file)).code == 0
     run(pod.pod, "nft", "add rule inet meshnet nat_out limit rate 5/second drop")
     udp = ("--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443", "--proto", "udp")
     undecided = meshnet("explain", *netns_args, *udp, "-o", "json")

@@ -68,11 +68,11 @@ def test_a_thousand_interfaces(namespace: Namespace) -> None:
 
 
 def test_ten_thousand_entries(namespace: Namespace) -> None:
-    many = tuple(parse_cidr(f"10.{n >> 8}.{n & 255}.{2 * (n % 128)}/32") for n in range(10000))
-    odd = tuple(PortRange(2 * n + 1, 2 * n + 1) for n in range(10000))
+    cidrs = tuple(parse_cidr(f"10.{n >> 8}.{n & 255}.{2 * (n % 128)}/32") for n in range(10000))
+    odd_ports = tuple(PortRange(2 * n + 1, 2 * n + 1) for n in range(10000))
     rules = (
-        SpecRule("nat.a", (destination(many),), Accept(), "a", 4),
-        SpecRule("nat.b", (TCP, destination_ports(odd)), Accept(), "b"),
+        SpecRule("nat.a", (destination(cidrs),), Accept(), "a", 4),
+        SpecRule("nat.b", (TCP, destination_ports(odd_ports)), Accept(), "b"),
     )
     assert_round_trip(namespace, render(Program("p", (4, 6), (SpecChain("nat", "MESHNET_X", rules),)), "t"))
 

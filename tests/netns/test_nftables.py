@@ -98,7 +98,7 @@ def test_an_nft_that_is_too_old_writes_nothing(
 
 
 WITHOUT_NFT = (
-    'for folder in /usr/sbin /sbin /usr/bin /bin /usr/local/sbin; do tool="$folder/nft"; '
+    'for directory in /usr/sbin /sbin /usr/bin /bin /usr/local/sbin; do tool="$directory/nft"; '
     '[ -f "$tool" ] && mount --bind /dev/null "$(readlink -f "$tool")"; done; exec "$@"'
 )
 ADD_FOREIGN_CONTENT = "add counter inet meshnet mine; add rule inet meshnet nat_out meta length 33 counter name mine"
@@ -152,13 +152,13 @@ def test_a_missing_nft_writes_nothing(namespace: Namespace) -> None:
 
 
 def test_works_without_iptables(namespace: Namespace) -> None:
-    hide = (
-        "for folder in /usr/sbin /sbin /usr/bin /bin /usr/local/sbin /usr/local/bin; do "
-        'for tool in "$folder"/ip*tables* "$folder"/xtables*; do '
+    hide_tools_script = (
+        "for directory in /usr/sbin /sbin /usr/bin /bin /usr/local/sbin /usr/local/bin; do "
+        'for tool in "$directory"/ip*tables* "$directory"/xtables*; do '
         'real=$(readlink -f "$tool"); [ -f "$real" ] && mount --bind /dev/null "$real"; '
         'done; done 2>/dev/null; exec "$@"'
     )
-    wrapper = ("unshare", "-m", "sh", "-c", hide, "sh")
+    wrapper = ("unshare", "-m", "sh", "-c", hide_tools_script, "sh")
     before = snapshot(namespace)
     options = ("--netns", namespace.ref.text)
     applied = meshnet("apply", "-", *options, "--backend", "nftables", text=SPEC_HEADER, before=wrapper)
@@ -189,7 +189,7 @@ def test_switching_backends_in_both_directions(namespace: Namespace, iptables_ba
     before = snapshot(namespace)
     spec = pod_spec(mode)
     apply(namespace, spec, iptables_backend)
-    at_first = snapshot(namespace)
+    iptables_state = snapshot(namespace)
     moved = apply(namespace, spec)
     name = "iptables-nft" if iptables_backend == "iptables-nft" else "iptables-legacy"
     assert any(f"switching backends removes meshnet's rules from {name}" in notice for notice in moved.notices)
@@ -198,7 +198,7 @@ def test_switching_backends_in_both_directions(namespace: Namespace, iptables_ba
     assert "table inet meshnet" in now
     back = apply(namespace, spec, iptables_backend)
     assert any("switching backends removes meshnet's rules from nftables" in notice for notice in back.notices)
-    assert snapshot(namespace) == at_first
+    assert snapshot(namespace) == iptables_state
     remove(namespace)
     assert snapshot(namespace) == before
 
@@ -213,14 +213,14 @@ def test_killed_switch_leaves_complete_rules(namespace: Namespace, iptables_back
     apply(namespace, TPROXY, old)
     before = own_plan(namespace, new)
     found_both = False
-    for at in range(100):
-        if not killed_at(namespace, new, at, lambda session: session.apply(TPROXY)):
+    for step_index in range(100):
+        if not killed_at(namespace, new, step_index, lambda session: session.apply(TPROXY)):
             break
         now = own_plan(namespace, new)
         complete = [
             plan for plan in (before, after) if set(plan.tables) <= set(now.tables) and plan.nft in ((), now.nft)
         ]
-        assert complete and set(now.routing) >= set(before.routing), f"killed before step {at}"
+        assert complete and set(now.routing) >= set(before.routing), f"killed before step {step_index}"
         if len(now.backends) > 1:
             found_both = True
             result = meshnet("diff", "-", "--netns", namespace.ref.text, "-o", "json", text=SPEC_HEADER)
@@ -245,8 +245,8 @@ def test_rollback_reports_lost_foreign_rules(namespace: Namespace, foreign_rule:
     run(namespace, "nft", "insert", "rule", "inet", "meshnet", "mangle_pre", *foreign_rule.split())
     before = snapshot(namespace)
     failed = 0
-    for at in range(20):
-        with stopped_session(namespace, "nftables", at, refuse, True) as session:
+    for step_index in range(20):
+        with stopped_session(namespace, "nftables", step_index, refuse, after=True) as session:
             try:
                 session.apply(pod_spec("redirect"))
             except MeshnetError as error:
@@ -256,7 +256,7 @@ def test_rollback_reports_lost_foreign_rules(namespace: Namespace, foreign_rule:
                 failed += 1
             else:
                 break
-        assert snapshot(namespace) == before, f"step {at}"
+        assert snapshot(namespace) == before, f"step {step_index}"
     assert failed > 1 and before == applied
 
 
@@ -345,7 +345,7 @@ def test_foreign_chains_are_removed_when_switching_to_tproxy(namespace: Namespac
 
 @pytest.mark.parametrize("iptables_backend", ["iptables-nft", "iptables-legacy"])
 @pytest.mark.parametrize("command", ["apply", "remove"])
-def test_our_table_is_deleted_without_nft(namespace: Namespace, command: str, iptables_backend: str) -> None:
+def test_managed_table_is_deleted_without_nft(namespace: Namespace, command: str, iptables_backend: str) -> None:
     apply(namespace, TPROXY)
     args = ("-",) if command == "apply" else ()
     wrapper = ("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh")
@@ -357,7 +357,7 @@ def test_our_table_is_deleted_without_nft(namespace: Namespace, command: str, ip
 
 
 @pytest.mark.parametrize("iptables_backend", ["iptables-nft", "iptables-legacy"])
-def test_a_dry_run_of_a_move_names_the_tool_of_each_step(namespace: Namespace, iptables_backend: str) -> None:
+def test_dry_run_of_a_backend_switch_names_each_tool(namespace: Namespace, iptables_backend: str) -> None:
     apply(namespace, TPROXY, iptables_backend)
     for backend in {"nftables", "iptables-nft", "iptables-legacy"} - {iptables_backend}:
         options = ("--netns", namespace.ref.text, "--backend", backend)
@@ -372,8 +372,10 @@ def test_a_dry_run_of_a_move_names_the_tool_of_each_step(namespace: Namespace, i
 def test_unreadable_tables_are_reported(namespace: Namespace) -> None:
     """The image has only nft, but the pod has iptables rules from an earlier image. Both may be active."""
     apply(namespace, TPROXY, "iptables-nft")
-    hide = 'mount --bind /dev/null "$(readlink -f /usr/sbin/iptables-nft-save)"; exec "$@"'
+    hide_tools_script = 'mount --bind /dev/null "$(readlink -f /usr/sbin/iptables-nft-save)"; exec "$@"'
     options = ("--netns", namespace.ref.text, "--backend", "nftables")
     for command in (("apply", "-"), ("diff", "-"), ("remove",)):
-        result = meshnet(*command, *options, text=SPEC_HEADER, before=("unshare", "-m", "sh", "-c", hide, "sh"))
+        result = meshnet(
+            *command, *options, text=SPEC_HEADER, before=("unshare", "-m", "sh", "-c", hide_tools_script, "sh")
+        )
         assert result.code == 0 and "old meshnet rules may still be active there" in result.err, result.err

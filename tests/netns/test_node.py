@@ -1,4 +1,4 @@
-"""``inbound.excludeSources: [node]`` with real calls: those of the pod's node are direct, all others captured."""
+"""With ``inbound.excludeSources: [node]``, only connections from the pod's node bypass the proxy."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ SPEC = load_text("apiVersion: meshnet/v1\nkind: Interception\ninbound: {excludeS
 
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
-def test_calls_of_the_node_are_direct(pod: Pod, listeners: Listeners, backend: str) -> None:
+def test_connections_from_the_node_bypass_the_proxy(pod: Pod, listeners: Listeners, backend: str) -> None:
     node = pod.client
     with node.entered(), Session(namespace_ref(pod.name), backend) as session:
         session.apply(SPEC)
     for family in (4, 6):
         assert call(node, family, POD[family], 80)[0] == "application"
         assert call(node, family, POD[family], 80, source=REMOTE[family])[0] == "inbound-proxy"
-    links.add_address(node, "lo", "10.99.0.1/32")  # another address of the node's, from which nobody calls the pod
+    links.add_address(node, "lo", "10.99.0.1/32")  # the node does not use this address to reach the pod
     with node.entered(), Session(namespace_ref(pod.name), backend) as session:
         assert session.changes(SPEC).empty
 
 
-def test_in_the_pod_itself_the_variable_is_needed(pod: Pod, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_variable_is_required_inside_the_pod(pod: Pod, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(NODE_VARIABLE, raising=False)
     with pod.pod.entered(), Session(namespace_ref(), "nftables") as session:
         with pytest.raises(SpecError, match=NODE_VARIABLE):

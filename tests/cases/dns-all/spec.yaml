@@ -1,4 +1,4 @@
-# Every query by UDP and TCP goes to the DNS proxy, those of the sidecar to the resolver.
+# All DNS queries over UDP and TCP go to the DNS proxy, except the sidecar's.
 apiVersion: meshnet/v1
 kind: Interception
 sidecar: {uids: [1337], gids: [1401]}

@@ -1,4 +1,4 @@
-# Port 53 excluded: DNS is not captured at all, by UDP neither.
+# Excluding port 53 disables DNS capture for both TCP and UDP.
 apiVersion: meshnet/v1
 kind: Interception
 outbound: {excludePorts: [53]}

@@ -1,4 +1,4 @@
-# Some users' traffic is left alone: one's altogether, others' on some ports or by one transport, DNS capture included.
+# Users can be excluded entirely, or only for some ports or one protocol. This also applies to DNS capture.
 apiVersion: meshnet/v1
 kind: Interception
 outbound:

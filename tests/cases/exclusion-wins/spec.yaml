@@ -1,4 +1,4 @@
-# Excluded is excluded: over the list of ports, the list of blocks, and DNS capture.
+# Exclusions take precedence over included ports, included CIDRs and DNS capture.
 apiVersion: meshnet/v1
 kind: Interception
 outbound:

@@ -1,4 +1,4 @@
-# Only these groups are captured, DNS included.
+# Only the listed groups are intercepted. This also applies to DNS capture.
 apiVersion: meshnet/v1
 kind: Interception
 outbound: {groups: [500, 600], excludeGroups: [600]}

@@ -1,4 +1,4 @@
-# A guest's queries are captured like those of the pod.
+# A guest's DNS queries are captured like the pod's.
 apiVersion: meshnet/v1
 kind: Interception
 interfaces: {guest: [vm9, "vm0+"]}

@@ -1,4 +1,4 @@
-# A block inside loopback is captured, and of the application's own address two ports; the rest stays direct.
+# One loopback CIDR and two localhost ports are intercepted. Other loopback traffic is not.
 apiVersion: meshnet/v1
 kind: Interception
 outbound:

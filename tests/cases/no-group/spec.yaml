@@ -1,4 +1,4 @@
-# No group at all: nobody is captured on the way out.
+# With an empty group list, no outbound traffic is intercepted.
 apiVersion: meshnet/v1
 kind: Interception
 outbound: {groups: []}

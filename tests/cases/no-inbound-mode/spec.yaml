@@ -1,4 +1,4 @@
-# mode none on the way in.
+# Inbound interception is disabled.
 apiVersion: meshnet/v1
 kind: Interception
 inbound: {mode: none}

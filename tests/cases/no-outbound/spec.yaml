@@ -1,4 +1,4 @@
-# mode none on the way out.
+# Outbound interception is disabled.
 apiVersion: meshnet/v1
 kind: Interception
 outbound: {mode: none}

@@ -1,4 +1,4 @@
-# A proxy that hands connections over to the pod's own address, from any port and without a mark.
+# The proxy forwards connections to the pod's own address, from any port and without a mark.
 apiVersion: meshnet/v1
 kind: Interception
 inbound: {mode: redirect, ownPod: false}

@@ -1,4 +1,4 @@
-# Everybody who isn't in these groups is refused, DNS included.
+# Traffic from unlisted groups is rejected, and so are their DNS queries.
 apiVersion: meshnet/v1
 kind: Interception
 outbound: {groups: [500], excludePorts: [80], otherwise: reject}

@@ -1,4 +1,4 @@
-# What nobody captures is refused, unless a field excludes it.
+# Traffic that is neither intercepted nor excluded is rejected.
 apiVersion: meshnet/v1
 kind: Interception
 sidecar: {uids: [1337], gids: [1401], mark: 0x77}

@@ -1,4 +1,4 @@
-# A second network is left alone in both directions; its DNS too.
+# Traffic on an excluded interface bypasses the proxy in both directions. So do DNS queries.
 apiVersion: meshnet/v1
 kind: Interception
 inbound: {mode: tproxy}

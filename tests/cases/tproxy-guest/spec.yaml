@@ -1,4 +1,4 @@
-# What a virtual machine sends is outbound traffic under the same lists, never inbound; what it isn't asked for is forwarded.
+# Traffic from a virtual machine follows the outbound settings. If it is not intercepted, it is forwarded.
 apiVersion: meshnet/v1
 kind: Interception
 inbound: {mode: tproxy}

@@ -1,4 +1,4 @@
-# Containers behind a bridge: what leaves their network is outbound traffic, what they call in the pod is inbound.
+# Traffic from containers on a bridge is outbound if it leaves their subnet, and inbound if it goes to the pod.
 apiVersion: meshnet/v1
 kind: Interception
 inbound: {mode: tproxy, ports: [80]}

@@ -1,4 +1,4 @@
-# An empty list of ports: nothing is captured on its way in, everything on its way out.
+# An empty port list disables inbound interception. Outbound traffic is still intercepted.
 apiVersion: meshnet/v1
 kind: Interception
 inbound: {mode: tproxy, ports: []}

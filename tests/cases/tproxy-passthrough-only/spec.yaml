@@ -1,4 +1,4 @@
-# Without the original source the sidecar comes from the passthrough address.
+# With originalSource off, the sidecar connects from the passthrough address.
 apiVersion: meshnet/v1
 kind: Interception
 inbound: {mode: tproxy, originalSource: false}

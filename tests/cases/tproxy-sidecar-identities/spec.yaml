@@ -1,4 +1,4 @@
-# Every uid and gid of two sidecars, its calls to its own pod and the client's address kept, under tproxy.
+# Each of several sidecar uids and gids is recognised, also when it connects to its own pod or as the client.
 apiVersion: meshnet/v1
 kind: Interception
 sidecar: {uids: [1337, 1400], gids: [1337, 1401]}

@@ -1,4 +1,4 @@
-# A sidecar without a uid of its own that marks its sockets.
+# The sidecar is identified by a socket mark instead of a uid.
 apiVersion: meshnet/v1
 kind: Interception
 sidecar: {uids: [], gids: [], mark: 0x777}

@@ -287,4 +287,4 @@ def test_tree_preserves_raw_scalars() -> None:
     assert [getattr(node, "text", None) for _, node in tree.entries] == [
         "010", "0x539", "1_000", "yes", "1e3", "80:80", "2026-01-01", "~",
     ]  # fmt: skip
-    assert [getattr(node, "null", None) for _, node in tree.entries] == [False] * 8
+    assert [getattr(node, "is_null", None) for _, node in tree.entries] == [False] * 8
