@@ -63,7 +63,7 @@ fi
 wait "$shell"
 code=$?
 rm -f "$pid_file"
-end=$((SECONDS + ${MESHNET_ALONE_PATIENCE:-10}))
+end=$((SECONDS + ${MESHNET_ALONE_TIMEOUT:-10}))
 while [ "$SECONDS" -lt "$end" ]; do # servers take a moment to exit after their parent
     after=$(state)
     left=$(running)

@@ -88,7 +88,7 @@ def pin_client() -> None:
 
 
 def pin_server() -> None:
-    """Pin the calling process to the last CPU, so that it does not share one with the client in some rounds only."""
+    """Pin the calling process to the last CPU, away from the client."""
     pin_to_cpu(max(os.sched_getaffinity(0)))
 
 

@@ -31,15 +31,15 @@ trap 'rm -f "$log"' EXIT
 say() { echo "setup: $*" >&2; }
 
 # Append standard input to the log, and print a progress line every five seconds.
-follow() {
-    local line='' doing='still running' shown=$SECONDS
+log_with_progress() {
+    local line='' activity='still running' last_report=$SECONDS
     local progress='^ *((Get:|Unpacking|Setting up|Collecting|Downloading|Building|Installing).*)'
     while IFS= read -r -t 5 line || (($? > 128)); do
         [ -z "$line" ] || echo "$line" >>"$log"
-        [[ $line =~ $progress ]] && doing=${BASH_REMATCH[1]}
-        if ((SECONDS - shown >= 5)); then
-            say "  ${doing:0:100}"
-            doing='still running' shown=$SECONDS
+        [[ $line =~ $progress ]] && activity=${BASH_REMATCH[1]}
+        if ((SECONDS - last_report >= 5)); then
+            say "  ${activity:0:100}"
+            activity='still running' last_report=$SECONDS
         fi
     done
 }
@@ -47,7 +47,7 @@ follow() {
 # Run a tool quietly; its output is shown only if it fails.
 quietly() {
     : >"$log"
-    "$@" 2>&1 </dev/null | follow
+    "$@" 2>&1 </dev/null | log_with_progress
 }
 
 failed() {

@@ -21,7 +21,7 @@ def run_with_leak_check(*arguments: str, grace_seconds: int = 10) -> subprocess.
     """Run a command under scripts/alone.sh, which exits with EXIT_LEFTOVERS if the command leaves anything behind."""
     # SIGINT is ignored under `make test &` and by some CI runners, and a shell can't undo that for its commands.
     argv = ["env", "--default-signal=INT", "bash", str(ROOT / "scripts" / "alone.sh"), *arguments]
-    env = {**os.environ, "PYTHONPATH": str(ROOT), "MESHNET_ALONE_PATIENCE": str(grace_seconds)}
+    env = {**os.environ, "PYTHONPATH": str(ROOT), "MESHNET_ALONE_TIMEOUT": str(grace_seconds)}
     return subprocess.run(argv, env=env, capture_output=True, text=True, timeout=300)
 
 

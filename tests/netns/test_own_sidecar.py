@@ -1,4 +1,4 @@
-"""Pods of the pytest plugin with somebody's own sidecar: an Envoy configuration, and a command."""
+"""The pytest plugin with a custom sidecar, given as an Envoy configuration or as a command."""
 
 from __future__ import annotations
 
@@ -26,37 +26,37 @@ BACKENDS: tuple[LabBackend, ...] = ("iptables-nft", "iptables-legacy", "nftables
 
 @pytest.fixture(params=BACKENDS)
 def pod(request: pytest.FixtureRequest) -> Iterator[Pod]:
-    with Pod(request.param) as made:
-        made.start_application()
-        yield made
+    with Pod(request.param) as test_pod:
+        test_pod.start_application()
+        yield test_pod
 
 
-def require_captured(pod: Pod) -> None:
+def assert_intercepts_traffic(pod: Pod) -> None:
     pod.assert_app_sees("client", from_client(family=6))
     pod.assert_captured(from_client(), by="inbound-proxy")
     pod.assert_captured(from_pod(), by="outbound-proxy")
     pod.assert_direct(from_pod(uid=1337))
 
 
-def test_an_envoy_configuration(pod: Pod, tmp_path: Path) -> None:
-    """Its admin interface is unknown, so that the rules tell who got a call."""
+def test_custom_envoy_configuration(pod: Pod, tmp_path: Path) -> None:
+    """Its admin interface is unknown, so interception is detected from the rule counters."""
     spec = Spec(families=(4, 6))
     file = tmp_path / "envoy.json"
     file.write_text(json.dumps(build_bootstrap(EnvoyOptions(settings_from_spec(spec)))))
     pod.apply(spec)
     assert pod.start_sidecar(str(file)).kind == "envoy"
-    require_captured(pod)
+    assert_intercepts_traffic(pod)
 
 
-def test_a_command(pod: Pod) -> None:
+def test_custom_command(pod: Pod) -> None:
     spec = Spec(families=(4, 6), inbound=Inbound(mode="redirect"))
     settings = replace(settings_from_spec(spec), uid=None, gid=None)
     pod.apply(spec)
     pod.start_sidecar([sys.executable, "-P", "-m", "meshnet.sidecar", settings.to_json()])
-    require_captured(pod)
+    assert_intercepts_traffic(pod)
 
 
-def test_what_can_t_be_started(tmp_path: Path) -> None:
+def test_start_failures_are_reported(tmp_path: Path) -> None:
     broken = tmp_path / "envoy.yaml"
     broken.write_text("static_resources: {listeners: 7}\n")
     with Pod() as pod:

@@ -1,4 +1,4 @@
-"""The table of docs/background/profiles.md, packet by packet: the page is the test's data."""
+"""Check each row of the table in docs/background/profiles.md with real packets."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "background" / "profiles.md"
 ROW = re.compile(r"^\| `(?P<flags>[^`]+)` \| (?P<packet>[^|]+) \| (?P<istio>[^|]+) \| (?P<meshnet>[^|]+) \|", re.M)
 PACKET = re.compile(
-    r"(?P<place>\w+)(?: uid (?P<uid>\d+))?(?: gid (?P<gid>\d+))?(?: mark (?P<mark>\w+))?(?: as (?P<source>\w+))?"
+    r"(?P<origin>\w+)(?: uid (?P<uid>\d+))?(?: gid (?P<gid>\d+))?(?: mark (?P<mark>\w+))?(?: as (?P<source>\w+))?"
     r" -> (?P<to>[\w.]+):(?P<port>\d+)"
 )
 ROWS = [match.groupdict() for match in ROW.finditer(PAGE.read_text())]
@@ -36,57 +36,59 @@ def variant(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
-def init(pod: Pod, profile: str, variant: str, *words: str, dual: bool = True) -> None:
+def init(pod: Pod, profile: str, variant: str, *args: str, dual_stack: bool = True) -> None:
     backend = ("--native-nftables",) if variant == "native" else ("--force-iptables-binary", variant)
-    forced = ("--profile", profile, *backend, *(["--dual-stack"] if dual else []))
-    answer = meshnet_init("--network-namespace", pod.name, *forced, *words)
-    assert answer.code == 0, answer.err
+    options = ("--profile", profile, *backend, *(["--dual-stack"] if dual_stack else []))
+    result = meshnet_init("--network-namespace", pod.name, *options, *args)
+    assert result.code == 0, result.err
 
 
-def beside(variant: str) -> str:
-    """The tool of somebody who has rules beside ours."""
+def foreign_tool(variant: str) -> str:
+    """Return the iptables command that the tests use to add foreign rules."""
     return f"iptables-{'nft' if variant == 'native' else variant}"
 
 
-def test_the_page_has_its_rows() -> None:
+def test_all_table_rows_are_parsed() -> None:
     assert len(ROWS) == PAGE.read_text().count("\n| `") >= 15
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: f"{row['flags']} {row['packet']}")
-def test_the_packet_shows_the_difference(pod: Pod, listeners: Listeners, variant: str, row: dict[str, str]) -> None:
-    found = PACKET.fullmatch(row["packet"])
-    assert found, f"not a packet: {row['packet']}"
-    places: dict[str, Namespace] = {"client": pod.client, "pod": pod.pod}
+def test_profiles_behave_as_documented(pod: Pod, listeners: Listeners, variant: str, row: dict[str, str]) -> None:
+    packet = PACKET.fullmatch(row["packet"])
+    assert packet, f"not a packet: {row['packet']}"
+    namespaces: dict[str, Namespace] = {"client": pod.client, "pod": pod.pod}
     if "guest" in row["packet"]:
-        places["guest"] = pod.guest()
+        namespaces["guest"] = pod.guest()
     for profile in PROFILES:
         init(pod, profile, variant, *shlex.split(row["flags"]))
-        for family in (4,) if found["to"] not in ADDRESSES else (4, 6):
-            landed, _ = call(
-                places[found["place"]],
+        for family in (4,) if packet["to"] not in ADDRESSES else (4, 6):
+            outcome, _ = call(
+                namespaces[packet["origin"]],
                 family,
-                ADDRESSES[found["to"]][family] if found["to"] in ADDRESSES else found["to"],
-                int(found["port"]),
-                uid=int(found["uid"] or 0),
-                gid=int(found["gid"] or 0),
-                mark=int(found["mark"] or "0", 0),
-                source=ADDRESSES[found["source"]][family] if found["source"] else "",
+                ADDRESSES[packet["to"]][family] if packet["to"] in ADDRESSES else packet["to"],
+                int(packet["port"]),
+                uid=int(packet["uid"] or 0),
+                gid=int(packet["gid"] or 0),
+                mark=int(packet["mark"] or "0", 0),
+                source=ADDRESSES[packet["source"]][family] if packet["source"] else "",
             )
-            wanted = row[profile].strip()
-            agrees = landed != wanted.removeprefix("not ") if wanted.startswith("not ") else landed == wanted
-            assert agrees, f"{profile}, IPv{family}: {landed}, and the page says {wanted}"
+            expected = row[profile].strip()
+            agrees = outcome != expected.removeprefix("not ") if expected.startswith("not ") else outcome == expected
+            assert agrees, f"{profile}, IPv{family}: got {outcome}, but the page lists {expected}"
 
 
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("family", [4, 6])
-def test_a_connection_that_was_open_before(pod: Pod, variant: str, profile: str, family: int) -> None:
+def test_existing_connection_survives_only_with_the_meshnet_profile(
+    pod: Pod, variant: str, profile: str, family: int
+) -> None:
     with pod.pod.entered():
-        listening = socket.create_server(("", 80), family=INET[family])
+        listener = socket.create_server(("", 80), family=INET[family])
         proxy = socket.create_server(("", 15006), family=INET[family])
     with pod.client.entered():
         client = socket.create_connection((POD[family], 80), timeout=3)
-    with listening, proxy, client:
-        accepted, _ = listening.accept()
+    with listener, proxy, client:
+        accepted, _ = listener.accept()
         with accepted:
             init(pod, profile, variant, "-b", "*")
             accepted.settimeout(1)
@@ -100,45 +102,49 @@ def test_a_connection_that_was_open_before(pod: Pod, variant: str, profile: str,
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-def test_marks_of_others(pod: Pod, listeners: Listeners, variant: str, profile: str) -> None:
-    """A network plugin marks what comes in, and looks at its mark again behind the rules."""
-    tool = beside(variant)
-    words = ("-p", "tcp", "-j", "MARK", "--set-xmark", "0x40000/0xff0000")
-    if variant == "native":  # of two hooks at one place, the one registered last goes first
+def test_foreign_marks_survive_only_with_the_meshnet_profile(
+    pod: Pod, listeners: Listeners, variant: str, profile: str
+) -> None:
+    """A network plugin marks inbound packets before meshnet's rules run, and checks its mark afterwards."""
+    tool = foreign_tool(variant)
+    args = ("-p", "tcp", "-j", "MARK", "--set-xmark", "0x40000/0xff0000")
+    if variant == "native":  # at equal priority, the hook registered last runs first
         init(pod, profile, variant, "-b", "*", "-m", "TPROXY")
-    run(pod.pod, tool, "-t", "mangle", "-A", "PREROUTING", *words)
+    run(pod.pod, tool, "-t", "mangle", "-A", "PREROUTING", *args)
     run(pod.pod, tool, "-A", "INPUT", "-i", "eth0", "-p", "tcp", "-m", "mark", "--mark", "0x40000/0xff0000")
     if variant != "native":
         init(pod, profile, variant, "-b", "*", "-m", "TPROXY")
-    if profile == "meshnet" and variant != "native":  # whose entry stands first: move the plugin's rule ahead of it
+    if profile == "meshnet" and variant != "native":  # meshnet inserts its rule first, so move the plugin's before it
         run(pod.pod, tool, "-t", "mangle", "-D", "PREROUTING", "2")
-        run(pod.pod, tool, "-t", "mangle", "-I", "PREROUTING", "1", *words)
+        run(pod.pod, tool, "-t", "mangle", "-I", "PREROUTING", "1", *args)
     assert call(pod.client, 4, POD[4], 80)[0] == "inbound-proxy"
     (line,) = [line for line in run(pod.pod, f"{tool}-save", "-c").splitlines() if "-A INPUT" in line]
     assert (int(line[1:].partition(":")[0]) > 0) is (profile == "meshnet"), line
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-def test_families_of_a_pod_with_both(pod: Pod, listeners: Listeners, variant: str, profile: str) -> None:
-    init(pod, profile, variant, "-b", "*", dual=False)
+def test_ipv6_without_the_dual_stack_flag(pod: Pod, listeners: Listeners, variant: str, profile: str) -> None:
+    init(pod, profile, variant, "-b", "*", dual_stack=False)
     assert call(pod.client, 4, POD[4], 80)[0] == "inbound-proxy"
     assert call(pod.client, 6, POD[6], 80)[0] == ("application" if profile == "istio" else "inbound-proxy")
 
 
 @pytest.mark.parametrize("profile", PROFILES)
 def test_invalid_packets_of_an_excluded_interface(pod: Pod, variant: str, profile: str) -> None:
-    """A segment with SYN and FIN is invalid to conntrack; it is counted when it comes through to INPUT."""
+    """Send a SYN+FIN segment, which conntrack considers invalid, and check whether it reaches INPUT."""
     pod.second()
     init(pod, profile, variant, "-b", "*", "--drop-invalid", "-c", "eth1")
-    run(pod.pod, beside(variant), "-A", "INPUT", "-i", "eth1", "-p", "tcp", "--dport", "7777")
+    run(pod.pod, foreign_tool(variant), "-A", "INPUT", "-i", "eth1", "-p", "tcp", "--dport", "7777")
     tcp = struct.pack("!HHIIBBHHH", 4444, 7777, 1, 0, 5 << 4, 0x03, 1024, 0, 0)
-    ends = socket.inet_aton(SECOND_CLIENT[4]) + socket.inet_aton(SECOND_POD[4])
-    tcp = tcp[:16] + struct.pack("!H", _checksum(ends + struct.pack("!BBH", 0, 6, len(tcp)) + tcp)) + tcp[18:]
+    addresses = socket.inet_aton(SECOND_CLIENT[4]) + socket.inet_aton(SECOND_POD[4])
+    tcp = tcp[:16] + struct.pack("!H", _checksum(addresses + struct.pack("!BBH", 0, 6, len(tcp)) + tcp)) + tcp[18:]
     with pod.client.entered(), socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP) as raw:
         raw.bind((SECOND_CLIENT[4], 0))
         raw.sendto(tcp, (SECOND_POD[4], 0))
     assert CLIENT[4] != SECOND_CLIENT[4]
-    (line,) = [line for line in run(pod.pod, f"{beside(variant)}-save", "-c").splitlines() if "--dport 7777" in line]
+    (line,) = [
+        line for line in run(pod.pod, f"{foreign_tool(variant)}-save", "-c").splitlines() if "--dport 7777" in line
+    ]
     assert (int(line[1:].partition(":")[0]) > 0) is (profile == "meshnet"), line
 
 

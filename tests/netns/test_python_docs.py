@@ -17,13 +17,16 @@ ROOT = Path(__file__).resolve().parents[2]
 EXAMPLE = re.compile(r"^```python\n(.*?)^```\n(?:```\n(.*?)^```\n)?", re.MULTILINE | re.DOTALL)
 
 
-def test_the_examples_print_what_the_page_says(pod: Pod, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_example_output_matches_the_page(pod: Pod, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     examples = EXAMPLE.findall((ROOT / "docs" / "guides" / "python.md").read_text(encoding="utf-8"))
     assert len(examples) == 13
-    names: dict[str, Any] = {}
-    for code, printed in examples:
+    shared_globals: dict[str, Any] = {}
+    for code, expected_output in examples:
         out = io.StringIO()
         with contextlib.redirect_stdout(out):
-            exec(code.replace('netns="pod"', f"netns={pod.name!r}").replace("exec pod ", f"exec {pod.name} "), names)
-        assert not printed or out.getvalue() == printed, code
+            exec(
+                code.replace('netns="pod"', f"netns={pod.name!r}").replace("exec pod ", f"exec {pod.name} "),
+                shared_globals,
+            )
+        assert not expected_output or out.getvalue() == expected_output, code

@@ -1,4 +1,4 @@
-"""What the kernel tells a process that is refused, and what has to go on in a pod that refuses the rest."""
+"""``outbound.otherwise: reject``: the errors that applications get, and the traffic that must keep working."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from tests.netns.landing import Listeners
     from tests.netns.pods import Pod
 
-PROHIBITED = {4: errno.EHOSTUNREACH, 6: errno.EACCES}
-ECHO = {4: 8, 6: 128}
+PROHIBITED_ERRNO = {4: errno.EHOSTUNREACH, 6: errno.EACCES}
+ECHO_REQUEST = {4: 8, 6: 128}
 
-NETWORK = """
+NETWORK_SETUP = """
 ip link set lo up
 ip link add eth0 type veth peer name far0
 ip link set far0 up
@@ -47,7 +47,7 @@ import contextlib, json, socket, sys
 import meshnet
 from meshnet.spec.load import load_text
 meshnet.apply(load_text(sys.argv[2], "sandbox"), backend=sys.argv[1])
-found = []
+errnos = []
 for family, address in ((socket.AF_INET, "203.0.113.9"), (socket.AF_INET6, "2001:db8::9")):
     with socket.create_server(("", 15001), family=family) as proxy, socket.socket(family) as client:
         client.settimeout(5)
@@ -61,48 +61,53 @@ for family, address in ((socket.AF_INET, "203.0.113.9"), (socket.AF_INET6, "2001
         try:
             client.recv(1)
         except OSError as error:
-            found.append(error.errno)
-print(json.dumps(found))
+            errnos.append(error.errno)
+print(json.dumps(errnos))
 """
 
 
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
-def test_errors_and_what_goes_on(pod: Pod, listeners: Listeners, backend: str, family: int) -> None:
+def test_rejected_and_permitted_traffic(pod: Pod, listeners: Listeners, backend: str, family: int) -> None:
     with Session(namespace_ref(pod.name), backend) as session:
         session.apply(spec("outbound: {cidrs: [], excludePorts: [80], otherwise: reject}\n"))
-    address = parse_address(REMOTE[family])[1], parse_address(POD[family])[1]
+    _, remote_address = parse_address(REMOTE[family])
+    _, pod_address = parse_address(POD[family])
     for transport, port, expected in (
         ("tcp", 443, errno.ECONNREFUSED),
-        ("udp", 443, PROHIBITED[family]),
-        ("icmp", ECHO[family], PROHIBITED[family]),
+        ("udp", 443, PROHIBITED_ERRNO[family]),
+        ("icmp", ECHO_REQUEST[family], PROHIBITED_ERRNO[family]),
     ):
         with pod.pod.entered():
-            launched = ProbeClient(Flow("out", family, transport, address[1], address[0], port, "eth0"), 40000)
-        assert select.select([launched.socket], [], [], TIMEOUT_SECONDS)[0], f"{transport}: no answer"
-        assert launched.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == expected, transport
-        launched.close()
-    # The pod finds its neighbour anew, and answers a client's ping.
+            probe = ProbeClient(Flow("out", family, transport, pod_address, remote_address, port, "eth0"), 40000)
+        assert select.select([probe.socket], [], [], TIMEOUT_SECONDS)[0], f"{transport}: no reply"
+        assert probe.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == expected, transport
+        probe.close()
+    # Neighbour discovery and replies to a client's ping must still work.
     run(pod.pod, "ip", "neigh", "flush", "dev", "eth0")
     assert call(pod.pod, family, REMOTE[family], 80)[0] == "remote"
     with pod.client.entered():
-        client, here = parse_address(CLIENT[family])[1], address[1]
-        launched = ProbeClient(Flow("out", family, "icmp", client, here, ECHO[family], "eth0"), 40000)
-    assert select.select([launched.socket], [], [], TIMEOUT_SECONDS)[0]
-    assert launched.socket.recv(64), "a ping of the client's"
-    launched.close()
+        _, client_address = parse_address(CLIENT[family])
+        probe = ProbeClient(
+            Flow("out", family, "icmp", client_address, pod_address, ECHO_REQUEST[family], "eth0"), 40000
+        )
+    assert select.select([probe.socket], [], [], TIMEOUT_SECONDS)[0]
+    assert probe.socket.recv(64), "no reply to the client's ping"
+    probe.close()
 
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
-def test_in_a_namespace_of_an_ordinary_user(backend: str) -> None:
-    """Without a proxy's identity but its mark, as a sandbox has it."""
+def test_reject_in_an_unprivileged_namespace(backend: str) -> None:
+    """As in a sandbox, the proxy is identified only by its mark, not by a uid or gid."""
     text = (
         "apiVersion: meshnet/v1\nkind: Interception\n"
         "inbound: {mode: none}\nsidecar: {uids: [], gids: [], mark: 0x100}\n"
         "outbound: {otherwise: reject, loopbackCidr: 127.0.0.0/8}\ndns: {capture: all}\n"
     )
-    inside = ("unshare", "--user", "--map-root-user", "--net", "sh", "-ec", NETWORK, "sh")
-    argv = (*as_user(1000), *inside, sys.executable, "-c", PROGRAM, backend, text)
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False, cwd=ROOT, env=dict(os.environ))
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout) == list(PROHIBITED.values())
+    unshare_command = ("unshare", "--user", "--map-root-user", "--net", "sh", "-ec", NETWORK_SETUP, "sh")
+    argv = (*as_user(1000), *unshare_command, sys.executable, "-c", PROGRAM, backend, text)
+    result = subprocess.run(
+        argv, capture_output=True, text=True, timeout=60, check=False, cwd=ROOT, env=dict(os.environ)
+    )
+    assert result.returncode == 0, result.stderr
+    assert json.loads(result.stdout) == list(PROHIBITED_ERRNO.values())

@@ -46,7 +46,7 @@ CHANGES = {
     "istio to meshnet": (ISTIO_REDIRECT, TPROXY),
     "meshnet to istio": (TPROXY, ISTIO_REDIRECT),
     "to DNS capture": (REDIRECT, pod_spec("tproxy", more="dns: {capture: all}\ninterfaces: {exclude: [eth5]}")),
-    "to one that refuses": (
+    "to a spec that rejects": (
         pod_spec("tproxy", more="outbound: {udpPort: 15002}"),
         pod_spec("redirect", more="outbound: {otherwise: reject}"),
     ),
@@ -78,26 +78,28 @@ def assert_intercepted(pod: Pod, when: str) -> None:
 def test_killed_between_two_steps(pod: Pod, listeners: Listeners, backend: str, change: str) -> None:
     """After a kill before any step, traffic is still intercepted, and the next apply finishes the change."""
     old, new = CHANGES[change]
-    for at in range(100):
+    for step in range(100):
         apply(pod, old, backend)
-        killed = killed_at(pod.pod, backend, at, lambda session: session.apply(new))
-        assert_intercepted(pod, f"killed ahead of step {at}")
+        killed = killed_at(pod.pod, backend, step, lambda session: session.apply(new))
+        assert_intercepted(pod, f"killed before step {step}")
         apply(pod, new, backend)
         with Session(namespace_ref(pod.name), backend) as session:
             assert session.changes(new).empty
         if not killed:
             break
-    assert at > (0 if backend == "nftables" else 1), "every step was tried"
-    assert_intercepted(pod, "when it is done")
+    assert step > (0 if backend == "nftables" else 1), "too few steps were interrupted"
+    assert_intercepted(pod, "after the change")
 
 
 def test_new_connections_during_replacements(pod: Pod, listeners: Listeners, backend: str) -> None:
     """Switch specs twenty times while a client and the application keep opening connections."""
     apply(pod, REDIRECT, backend)
-    during(pod, listeners, lambda number: apply(pod, TPROXY if number % 2 == 0 else REDIRECT, backend))
+    assert_intercepted_during(
+        pod, listeners, lambda number: apply(pod, TPROXY if number % 2 == 0 else REDIRECT, backend)
+    )
 
 
-def during(pod: Pod, listeners: Listeners, work: Callable[[int], None]) -> None:
+def assert_intercepted_during(pod: Pod, listeners: Listeners, work: Callable[[int], None]) -> None:
     """Call ``work`` twenty times, and check that every connection made meanwhile is intercepted."""
     fork = multiprocessing.get_context("fork")
 
@@ -107,31 +109,33 @@ def during(pod: Pod, listeners: Listeners, work: Callable[[int], None]) -> None:
 
     worker = fork.Process(target=replace)
     worker.start()
-    landings: dict[str, int] = {}
-    calls = 0
-    while worker.is_alive() and calls < 4000:
+    outcome_counts: dict[str, int] = {}
+    connection_count = 0
+    while worker.is_alive() and connection_count < 4000:
         for family in (4, 6):
             for name in (
                 f"in: {call(pod.client, family, POD[family], 80)[0]}",
                 f"out: {call(pod.pod, family, REMOTE[family], 443)[0]}",
             ):
-                landings[name] = landings.get(name, 0) + 1
-                calls += 1
+                outcome_counts[name] = outcome_counts.get(name, 0) + 1
+                connection_count += 1
     worker.join(120)
     assert worker.exitcode == 0
-    assert landings.keys() == {"in: inbound-proxy", "out: outbound-proxy"}, landings
-    assert calls > 40, "connections were made during the replacements"
+    assert outcome_counts.keys() == {"in: inbound-proxy", "out: outbound-proxy"}, outcome_counts
+    assert connection_count > 40, "too few connections were made during the replacements"
     assert "application" not in listeners.seen and "remote" not in listeners.seen
 
 
-@pytest.mark.parametrize("other", ["iptables-nft", "iptables-legacy"])
-@pytest.mark.parametrize("wanted", [REDIRECT, TPROXY], ids=["redirect", "tproxy"])
+@pytest.mark.parametrize("iptables_backend", ["iptables-nft", "iptables-legacy"])
+@pytest.mark.parametrize("desired", [REDIRECT, TPROXY], ids=["redirect", "tproxy"])
 def test_new_connections_while_moving_to_another_backend(
-    pod: Pod, listeners: Listeners, other: str, wanted: Spec
+    pod: Pod, listeners: Listeners, iptables_backend: str, desired: Spec
 ) -> None:
     """Switch to nftables and back under traffic. The new rules must be in place before the old ones are removed."""
-    apply(pod, wanted, other)
-    during(pod, listeners, lambda number: apply(pod, wanted, other if number % 2 else "nftables"))
+    apply(pod, desired, iptables_backend)
+    assert_intercepted_during(
+        pod, listeners, lambda number: apply(pod, desired, iptables_backend if number % 2 else "nftables")
+    )
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -140,21 +144,21 @@ def test_intercepted_connection_survives(pod: Pod, backend: str, old: Spec, new:
     """A connection opened under the old spec keeps working under the new one."""
     apply(pod, old, backend)
     with pod.pod.entered():
-        listening = socket.socket(INET[family])
-    transparent(listening)
-    listening.bind(("", 15006))
-    listening.listen()
+        listener = socket.socket(INET[family])
+    transparent(listener)
+    listener.bind(("", 15006))
+    listener.listen()
     with pod.client.entered():
         client = socket.socket(INET[family])
-    with listening, client:
+    with listener, client:
         client.settimeout(landing.TIMEOUT_SECONDS)
         client.bind((CLIENT[family], 0))
         client.connect((POD[family], 80))
-        accepted, _ = listening.accept()
+        accepted, _ = listener.accept()
         with accepted:
             accepted.settimeout(landing.TIMEOUT_SECONDS)
             for _ in range(2):
-                for sender, other in ((client, accepted), (accepted, client), (client, accepted)):
+                for sender, receiver in ((client, accepted), (accepted, client), (client, accepted)):
                     sender.sendall(b"still there?")
-                    assert other.recv(64) == b"still there?"
+                    assert receiver.recv(64) == b"still there?"
                 apply(pod, new, backend)

@@ -24,7 +24,7 @@ SELECTORS = (
     "ipproto tcp sport 5-10",
     "tos 0x10",
     "iif gone0",
-    "not from {block}",
+    "not from {cidr}",
     "fwmark 0x539/0xfff uidrange 0-0",
 )
 ACTIONS = ("lookup 133", "lookup 133 suppress_prefixlength 0", "goto 32766", "blackhole")
@@ -53,7 +53,7 @@ def add_lookalikes(pod: Pod, family: int) -> None:
     gateway, cidr = ("10.77.0.1", "10.0.0.0/8") if family == 4 else ("fd77::1", "2001:db8::/32")
     run(pod.pod, "ip", "nexthop", "add", "id", "5", "via", gateway, "dev", "eth0")
     lines = [
-        f"rule add {selector.format(block=cidr)} {action} pref 109 protocol 109"
+        f"rule add {selector.format(cidr=cidr)} {action} pref 109 protocol 109"
         for selector in SELECTORS
         for action in ACTIONS
     ]
@@ -72,13 +72,13 @@ def test_each_kind_is_removed_and_restored(pods: Callable[[], Pod], family: int)
     add_lookalikes(pod, family)
     before = snapshot(pod.pod)
     ref = namespace_ref(pod.name)
-    for at in range(20):
-        with stopped_session(pod.pod, "iptables-nft", at, refuse, after=True) as session:
+    for step in range(20):
+        with stopped_session(pod.pod, "iptables-nft", step, refuse, after=True) as session:
             try:
                 session.apply(pod_spec("tproxy"))
             except Exception as error:
                 assert "all changes were rolled back" in str(error), str(error)
-                assert snapshot(pod.pod) == before, f"step {at}"
+                assert snapshot(pod.pod) == before, f"step {step}"
             else:
                 break
     with Session(ref, "iptables-nft") as session:
@@ -87,16 +87,18 @@ def test_each_kind_is_removed_and_restored(pods: Callable[[], Pod], family: int)
     assert snapshot(pod.pod) == clean
 
 
-@pytest.mark.parametrize("ahead", [True, False])
+@pytest.mark.parametrize("lookalike_first", [True, False])
 @pytest.mark.parametrize("family", [4, 6])
-def test_deleting_a_less_specific_rule_keeps_the_managed_one(namespace: Namespace, family: int, ahead: bool) -> None:
+def test_deleting_a_less_specific_rule_keeps_the_managed_one(
+    namespace: Namespace, family: int, lookalike_first: bool
+) -> None:
     """The kernel deletes the first rule that has the given selectors, and meshnet's rule has them plus one more."""
     with Session(namespace_ref(namespace.ref.text), "iptables-nft") as session:
         session.apply(pod_spec("tproxy"))
         applied = snapshot(namespace)
         rule = ("ip", f"-{family}", "rule")
         run(namespace, *rule, "add", "lookup", "133", "pref", "109", "protocol", "109")
-        if ahead:
+        if lookalike_first:
             managed = ("fwmark", "0x539/0xfff", "lookup", "133", "pref", "109", "protocol", "109")
             run(namespace, *rule, "del", *managed)
             run(namespace, *rule, "add", *managed)

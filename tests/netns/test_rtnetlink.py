@@ -1,4 +1,4 @@
-"""What is read by netlink is what ``ip -json`` says of the same rules, routes and addresses."""
+"""Rules, routes and addresses read over netlink match the output of ``ip -json``."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
 TABLES = (5, 133, 252, 255, 256, 7000, 0xFFFFFFFF)
 PROTOCOLS = (2, 4, 109, 186)
-KINDS = {4: ("unicast", "local", "broadcast", "blackhole", "unreachable", "prohibit", "throw")}
-KINDS[6] = tuple(kind for kind in KINDS[4] if kind != "broadcast")
+ROUTE_TYPES = {4: ("unicast", "local", "broadcast", "blackhole", "unreachable", "prohibit", "throw")}
+ROUTE_TYPES[6] = tuple(kind for kind in ROUTE_TYPES[4] if kind != "broadcast")
 
 
 @pytest.fixture(params=[4, 6])
@@ -36,7 +36,7 @@ def family(request: pytest.FixtureRequest) -> Family:
 
 @pytest.fixture
 def pod(namespace: Namespace) -> Namespace:
-    links.disable_ipv6_autoconf(namespace)  # or routes of link-local addresses would come while the test reads
+    links.disable_ipv6_autoconf(namespace)  # otherwise link-local routes could appear during the test
     links.add_veth(namespace, "eth0", namespace, "far0")
     for address in ("10.0.0.1/24", "2001:db8::1/64"):
         links.add_address(namespace, "eth0", address)
@@ -44,187 +44,199 @@ def pod(namespace: Namespace) -> Namespace:
     return namespace
 
 
-def blocks(dice: random.Random, family: Family) -> str:
+def random_cidr(rng: random.Random, family: Family) -> str:
     bits = 32 if family == 4 else 128
-    length = dice.choice((0, 1, 8, 24, bits - 1, bits, bits))
-    number = dice.getrandbits(bits) if dice.random() < 0.8 else dice.getrandbits(24)  # ``ip`` prints ::1.2.3.4
+    length = rng.choice((0, 1, 8, 24, bits - 1, bits, bits))
+    number = rng.getrandbits(bits) if rng.random() < 0.8 else rng.getrandbits(24)  # ``ip`` prints ::1.2.3.4
     network = ipaddress.IPv4Network if family == 4 else ipaddress.IPv6Network
     return str(network((number >> bits - length << bits - length, length)))
 
 
-def rule_line(dice: random.Random, family: Family, place: int) -> str:
-    number, mask = dice.getrandbits(32), dice.choice((0xFFF, 0xFFFFFFFF, dice.getrandbits(32)))
-    words = (
+def random_rule_command(rng: random.Random, family: Family, index: int) -> str:
+    number, mask = rng.getrandbits(32), rng.choice((0xFFF, 0xFFFFFFFF, rng.getrandbits(32)))
+    selectors = (
         ("not", 0.3),
-        (f"from {blocks(dice, family)}", 0.5),
-        (f"to {blocks(dice, family)}", 0.5),
+        (f"from {random_cidr(rng, family)}", 0.5),
+        (f"to {random_cidr(rng, family)}", 0.5),
         (f"fwmark {number & mask:#x}/{mask:#x}", 0.6),
         (f"fwmark {number:#x}", 0.1),
-        (f"iif {dice.choice(('eth0', 'lo', 'absent0'))}", 0.3),
-        (f"oif {dice.choice(('eth0', 'lo', 'absent0'))}", 0.3),
-        (f"protocol {dice.choice(PROTOCOLS)}", 0.8),
+        (f"iif {rng.choice(('eth0', 'lo', 'absent0'))}", 0.3),
+        (f"oif {rng.choice(('eth0', 'lo', 'absent0'))}", 0.3),
+        (f"protocol {rng.choice(PROTOCOLS)}", 0.8),
     )
-    chosen = [text for text, chance in words if dice.random() < chance]
-    return f"rule add {' '.join(chosen)} lookup {dice.choice(TABLES)} pref {dice.choice((0, 1, place + 2, 2**31))}"
+    chosen = [text for text, chance in selectors if rng.random() < chance]
+    return f"rule add {' '.join(chosen)} lookup {rng.choice(TABLES)} pref {rng.choice((0, 1, index + 2, 2**31))}"
 
 
-def route_line(dice: random.Random, family: Family) -> str:
-    kind = dice.choice(KINDS[family])
-    way = " dev lo" if kind in ("local", "broadcast") else ""
+def random_route_command(rng: random.Random, family: Family) -> str:
+    kind = rng.choice(ROUTE_TYPES[family])
+    next_hop = " dev lo" if kind in ("local", "broadcast") else ""
     if kind == "unicast":
         via = f" via {'10.0.0.9' if family == 4 else '2001:db8::9'}"
-        way = f"{via if dice.random() < 0.5 else ''} dev eth0"
-    metric = f" metric {dice.choice((1, 7, 1024, 2**32 - 1))}" if dice.random() < 0.5 else ""
+        next_hop = f"{via if rng.random() < 0.5 else ''} dev eth0"
+    metric = f" metric {rng.choice((1, 7, 1024, 2**32 - 1))}" if rng.random() < 0.5 else ""
     return (
-        f"route add {kind} {blocks(dice, family)}{way} table {dice.choice(TABLES)} "
-        f"proto {dice.choice(PROTOCOLS)}{metric}"
+        f"route add {kind} {random_cidr(rng, family)}{next_hop} table {rng.choice(TABLES)} "
+        f"proto {rng.choice(PROTOCOLS)}{metric}"
     )
 
 
-def said(namespace: Namespace, family: Family, *words: str) -> list[dict[str, Any]]:
-    return json.loads(run(namespace, "ip", f"-{family}", "-j", "-N", *words) or "[]")
+def ip_json(namespace: Namespace, family: Family, *args: str) -> list[dict[str, Any]]:
+    return json.loads(run(namespace, "ip", f"-{family}", "-j", "-N", *args) or "[]")
 
 
-def block(text: str, length: int | None = None) -> str:
-    """An address or block of ``ip`` in the spelling of ``model/cidr``, with its length."""
+def normalise_cidr(text: str, length: int | None = None) -> str:
+    """Convert an address or CIDR printed by ``ip`` to meshnet's notation, always with a prefix length."""
     address, _, bits = text.partition("/")
-    found = parse_cidr(address)
-    return f"{found.address}/{length if length is not None else bits or found.prefix}"
+    cidr = parse_cidr(address)
+    return f"{cidr.address}/{length if length is not None else bits or cidr.prefix}"
 
 
-def rules_of(family: Family, items: list[dict[str, Any]]) -> Iterator[PolicyRule]:
-    """The oracle: what ``ip`` says of rules in our form."""
-    for item in items:
-        source, to = (
-            None if item.get(end, "all") == "all" else parse_cidr(block(item[end], item.get(f"{end}len")))
-            for end in ("src", "dst")
+def parse_ip_rules(family: Family, rules: list[dict[str, Any]]) -> Iterator[PolicyRule]:
+    """Convert the JSON output of ``ip rule`` to PolicyRule values."""
+    for rule in rules:
+        source, destination = (
+            None if rule.get(key, "all") == "all" else parse_cidr(normalise_cidr(rule[key], rule.get(f"{key}len")))
+            for key in ("src", "dst")
         )
         mark = None
-        if "fwmark" in item:
-            mask = int(item.get("fwmask", "0xffffffff"), 0)
-            mark = Mark(int(item["fwmark"], 0) & mask, mask)
-        numbers = int(item["table"]), int(item["priority"]), int(item.get("protocol", 0))
-        yield PolicyRule(family, mark, *numbers, source, to, item.get("iif", ""), item.get("oif", ""), "not" in item)
+        if "fwmark" in rule:
+            mask = int(rule.get("fwmask", "0xffffffff"), 0)
+            mark = Mark(int(rule["fwmark"], 0) & mask, mask)
+        numbers = int(rule["table"]), int(rule["priority"]), int(rule.get("protocol", 0))
+        yield PolicyRule(
+            family, mark, *numbers, source, destination, rule.get("iif", ""), rule.get("oif", ""), "not" in rule
+        )
 
 
-def routes_of(family: Family, items: list[dict[str, Any]]) -> Iterator[Route]:
-    for item in items:
-        metric = item.get("metric", 0)
+def parse_ip_routes(family: Family, ip_routes: list[dict[str, Any]]) -> Iterator[Route]:
+    for route in ip_routes:
+        metric = route.get("metric", 0)
         yield Route(
-            Cidr(family, 0, 0) if item["dst"] == "default" else parse_cidr(item["dst"]),
-            int(item.get("table", 254)),
-            int(item["protocol"]),
-            int(item.get("type", 1)),
-            item.get("dev", ""),
-            block(item["gateway"]).partition("/")[0] if "gateway" in item else "",
+            Cidr(family, 0, 0) if route["dst"] == "default" else parse_cidr(route["dst"]),
+            int(route.get("table", 254)),
+            int(route["protocol"]),
+            int(route.get("type", 1)),
+            route.get("dev", ""),
+            normalise_cidr(route["gateway"]).partition("/")[0] if "gateway" in route else "",
             0 if (family, metric) == (6, 1024) else metric,
         )
 
 
-def in_some_order(items: Iterable[Any]) -> list[str]:
+def comparable(items: Iterable[Any]) -> list[str]:
     return sorted(repr(replace(item, message=b"")) for item in items)
 
 
 def without_protocol(rule: PolicyRule) -> PolicyRule:
-    """``ip`` says nothing of the protocol ``kernel`` (2) of a rule."""
+    """Clear the protocol if it is ``kernel`` (2), because ``ip`` does not print that one."""
     return replace(rule, protocol=0) if rule.protocol == 2 else rule
 
 
-def compare(namespace: Namespace, family: Family) -> rtnetlink.RoutingState:
-    rules = rules_of(family, said(namespace, family, "rule", "show"))
-    routes = list(routes_of(family, said(namespace, family, "route", "show", "table", "all")))
+def assert_matches_ip(namespace: Namespace, family: Family) -> rtnetlink.RoutingState:
+    rules = parse_ip_rules(family, ip_json(namespace, family, "rule", "show"))
+    routes = list(parse_ip_routes(family, ip_json(namespace, family, "route", "show", "table", "all")))
     with namespace.entered():
-        seen, ours = rtnetlink.read_routing(family), rtnetlink.read_routing(family, 109)
-    assert in_some_order(map(without_protocol, seen.rules)) == in_some_order(rules)
-    assert in_some_order(seen.routes) == in_some_order(routes)
-    assert ours.rules == tuple(rule for rule in seen.rules if rule.protocol == 109)
-    assert ours.routes == tuple(route for route in seen.routes if route.protocol == 109)
-    listed = said(namespace, family, "addr", "show", "dev", "lo")
-    addresses = [block(info["local"], info["prefixlen"]) for link in listed for info in link.get("addr_info", ())]
-    assert list(seen.loopback) == list(ours.loopback) == addresses
-    return seen
+        routing, managed = rtnetlink.read_routing(family), rtnetlink.read_routing(family, 109)
+    assert comparable(map(without_protocol, routing.rules)) == comparable(rules)
+    assert comparable(routing.routes) == comparable(routes)
+    assert managed.rules == tuple(rule for rule in routing.rules if rule.protocol == 109)
+    assert managed.routes == tuple(route for route in routing.routes if route.protocol == 109)
+    interfaces = ip_json(namespace, family, "addr", "show", "dev", "lo")
+    addresses = [
+        normalise_cidr(info["local"], info["prefixlen"]) for link in interfaces for info in link.get("addr_info", ())
+    ]
+    assert list(routing.loopback) == list(managed.loopback) == addresses
+    return routing
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_random_rules_and_routes(pod: Namespace, family: Family, seed: int) -> None:
-    dice = random.Random(seed * 2 + family)
-    lines = [rule_line(dice, family, place) for place in range(60)] + [route_line(dice, family) for _ in range(120)]
-    with pod.entered():  # some are there already, or make no sense: -force goes on
+    rng = random.Random(seed * 2 + family)
+    lines = [random_rule_command(rng, family, index) for index in range(60)] + [
+        random_route_command(rng, family) for _ in range(120)
+    ]
+    with pod.entered():  # -force continues after duplicate or invalid entries
         argv = ["ip", f"-{family}", "-force", "-batch", "-"]
         subprocess.run(argv, input="\n".join(lines), text=True, check=False, capture_output=True)
-    seen = compare(pod, family)
-    assert len(seen.rules) > 50 and len(seen.routes) > 60
-    write_again(pod, family)
+    routing = assert_matches_ip(pod, family)
+    assert len(routing.rules) > 50 and len(routing.routes) > 60
+    assert_entries_round_trip(pod, family)
 
 
-def write_again(namespace: Namespace, family: Family) -> None:
-    """Everything that was read can be deleted, one by one and nothing else with it, and added again."""
+def assert_entries_round_trip(namespace: Namespace, family: Family) -> None:
+    """Delete and re-add each rule and route, checking that no other entry is affected."""
     before = snapshot(namespace)
     with namespace.entered():
-        seen = rtnetlink.read_routing(family)
-        entries = [entry for entry in (*seen.rules, *seen.routes) if entry.table not in (254, 255)]
-        # Whether IPv6 takes a gateway depends on the routes that came after this one.
+        routing = rtnetlink.read_routing(family)
+        entries = [entry for entry in (*routing.rules, *routing.routes) if entry.table not in (254, 255)]
+        # Skip IPv6 routes with a gateway. Routes added later may have made the gateway unreachable.
         entries = [entry for entry in entries if family == 4 or not getattr(entry, "gateway", "")]
         for entry in entries:
             routes.apply_changes([RoutingChange("del", entry)])
-            left = rtnetlink.read_routing(family)
-            assert sorted(map(repr, (*left.rules, *left.routes, entry))) == sorted(map(repr, seen.rules + seen.routes))
+            remaining = rtnetlink.read_routing(family)
+            assert sorted(map(repr, (*remaining.rules, *remaining.routes, entry))) == sorted(
+                map(repr, routing.rules + routing.routes)
+            )
             routes.apply_changes([RoutingChange("add", entry)])
     assert snapshot(namespace) == before
 
 
-def test_a_list_of_many_pieces(pod: Namespace, family: Family) -> None:
-    """One answer of the kernel holds 32 KiB, some hundred routes."""
-    many = 3000
+def test_dump_spanning_many_datagrams(pod: Namespace, family: Family) -> None:
+    """One datagram holds 32 KiB, which is only a few hundred routes."""
+    count = 3000
     base = int(ipaddress.ip_address("11.0.0.0" if family == 4 else "fd77::"))
-    lines = [f"route add blackhole {ipaddress.ip_address(base + n)} table 9000 proto 109" for n in range(many)]
-    lines += [f"rule add fwmark {n + 1:#x} lookup 9000 pref {n + 200} protocol 109" for n in range(many)]
+    lines = [f"route add blackhole {ipaddress.ip_address(base + n)} table 9000 proto 109" for n in range(count)]
+    lines += [f"rule add fwmark {n + 1:#x} lookup 9000 pref {n + 200} protocol 109" for n in range(count)]
     run(pod, "ip", f"-{family}", "-batch", "-", text="\n".join(lines))
-    seen = compare(pod, family)
-    assert sum(route.table == 9000 for route in seen.routes) == sum(rule.table == 9000 for rule in seen.rules) == many
+    routing = assert_matches_ip(pod, family)
+    assert (
+        sum(route.table == 9000 for route in routing.routes)
+        == sum(rule.table == 9000 for rule in routing.rules)
+        == count
+    )
 
 
-def test_addresses_on_lo_of_every_kind(pod: Namespace) -> None:
-    for words in ("127.1.2.3/8", "192.0.2.7/32", "10.7.0.1 peer 10.7.0.2/24", "::6/128 nodad", "::1.2.3.4/120"):
-        run(pod, "ip", "addr", "add", *words.split(), "dev", "lo")
-    assert "::102:304/120" in compare(pod, 6).loopback
-    assert "10.7.0.1/24" in compare(pod, 4).loopback
+def test_unusual_loopback_addresses(pod: Namespace) -> None:
+    for args in ("127.1.2.3/8", "192.0.2.7/32", "10.7.0.1 peer 10.7.0.2/24", "::6/128 nodad", "::1.2.3.4/120"):
+        run(pod, "ip", "addr", "add", *args.split(), "dev", "lo")
+    assert "::102:304/120" in assert_matches_ip(pod, 6).loopback
+    assert "10.7.0.1/24" in assert_matches_ip(pod, 4).loopback
 
 
-def test_a_fresh_namespace_where_nothing_is_up(namespace: Namespace, family: Family) -> None:
-    compare(namespace, family)
+def test_new_namespace(namespace: Namespace, family: Family) -> None:
+    assert_matches_ip(namespace, family)
 
 
 def test_ipv6_switched_off(pod: Namespace) -> None:
     with pod.entered(), open("/proc/sys/net/ipv6/conf/all/disable_ipv6", "w") as file:
         file.write("1")
-    seen = compare(pod, 6)
-    assert (seen.routes, seen.loopback) == ((), ())
+    routing = assert_matches_ip(pod, 6)
+    assert (routing.routes, routing.loopback) == ((), ())
     with pod.entered():
         assert facts.gather_facts(netns.CURRENT_NAMESPACE).families == (4,)
 
 
 def test_reading_while_rules_and_routes_change(pod: Namespace, family: Family) -> None:
-    """What stands all the while is there once in every reading, whatever others do beside it."""
-    stays = [f"rule add fwmark {n + 1:#x} lookup 9000 pref {n + 200} protocol 109" for n in range(300)]
-    run(pod, "ip", f"-{family}", "-batch", "-", text="\n".join(stays))
-    turn = "".join(f"rule {verb} fwmark 0x9999 lookup 9000 pref 150 protocol 109\n" for verb in ("add", "del") * 4000)
+    """Each unchanged rule appears exactly once in every dump, even while another process adds and deletes rules."""
+    stable_rules = [f"rule add fwmark {n + 1:#x} lookup 9000 pref {n + 200} protocol 109" for n in range(300)]
+    run(pod, "ip", f"-{family}", "-batch", "-", text="\n".join(stable_rules))
+    churn = "".join(f"rule {verb} fwmark 0x9999 lookup 9000 pref 150 protocol 109\n" for verb in ("add", "del") * 4000)
     with pod.entered():
         argv = ["ip", f"-{family}", "-batch", "-"]
-        with subprocess.Popen(argv, stdin=subprocess.PIPE, text=True) as other:
-            assert other.stdin is not None
-            other.stdin.write(turn)
-            other.stdin.close()
-            readings = 0
-            while other.poll() is None:
+        with subprocess.Popen(argv, stdin=subprocess.PIPE, text=True) as writer:
+            assert writer.stdin is not None
+            writer.stdin.write(churn)
+            writer.stdin.close()
+            dump_count = 0
+            while writer.poll() is None:
                 marks = [str(rule.mark) for rule in rtnetlink.read_routing(family, 109).rules if rule.priority >= 200]
                 assert len(marks) == len(set(marks)) == 300
-                readings += 1
-        assert readings > 0
+                dump_count += 1
+        assert dump_count > 0
 
 
 @pytest.mark.parametrize(
-    ("addresses", "found"),
+    ("addresses", "expected"),
     [
         ((), (False, False)),
         (("10.0.0.1/24",), (True, False)),
@@ -233,12 +245,14 @@ def test_reading_while_rules_and_routes_change(pod: Namespace, family: Family) -
         (("fd00::1/64", "192.168.0.1/32"), (True, True)),
     ],
 )
-def test_who_has_a_global_address(namespace: Namespace, addresses: tuple[str, ...], found: tuple[bool, bool]) -> None:
+def test_global_address_detection(
+    namespace: Namespace, addresses: tuple[str, ...], expected: tuple[bool, bool]
+) -> None:
     links.add_veth(namespace, "eth0", namespace, "far0")
     links.set_up(namespace, "lo", "eth0", "far0")
-    for words in ("192.0.2.1/32 dev lo", "2001:db8::7/128 dev lo", *(f"{item} dev eth0" for item in addresses)):
-        run(namespace, "ip", "addr", "add", *words.split())
+    for args in ("192.0.2.1/32 dev lo", "2001:db8::7/128 dev lo", *(f"{address} dev eth0" for address in addresses)):
+        run(namespace, "ip", "addr", "add", *args.split())
     with namespace.entered():
-        seen = facts.gather_facts(netns.CURRENT_NAMESPACE)
-    assert (seen.global_ipv4, seen.global_ipv6) == found
-    assert seen.families == (4, 6)
+        gathered = facts.gather_facts(netns.CURRENT_NAMESPACE)
+    assert (gathered.global_ipv4, gathered.global_ipv6) == expected
+    assert gathered.families == (4, 6)

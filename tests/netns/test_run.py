@@ -1,4 +1,4 @@
-"""``meshnet run`` as an ordinary user and as root: what the command sees, what it reaches, and what it doesn't."""
+"""``meshnet run`` as an ordinary user and as root: the command's environment and its network access."""
 
 from __future__ import annotations
 
@@ -301,7 +301,7 @@ class PacketCapture:
         return packets
 
 
-def escapes(outside: Outside, *before: str, user: int) -> tuple[list[str], list[bytes]]:
+def try_to_escape(outside: Outside, *meshnet_args: str, user: int) -> tuple[list[str], list[bytes]]:
     """Run escape.py. Return the attempts that succeeded and the packets captured outside."""
     with outside.namespace.entered():
         abstract = socket.socket(socket.AF_UNIX)
@@ -314,19 +314,19 @@ def escapes(outside: Outside, *before: str, user: int) -> tuple[list[str], list[
         accepted.sendall(b"outside")
 
     with outside.serving(abstract, serve):
-        result = outside.run(*before, PYTHON, f"{outside.directory}/escape.py", *arguments, user=user)
+        result = outside.run(*meshnet_args, PYTHON, f"{outside.directory}/escape.py", *arguments, user=user)
     assert result.returncode == 0, result.stderr
     return json.loads(result.stdout), capture.packets()
 
 
 @pytest.mark.parametrize("user", [USER, 0])
 def test_every_escape_attempt_fails(outside: Outside, user: int) -> None:
-    assert escapes(outside, "run", "--udp", "--deny", "*", "--", user=user) == ([], [])
+    assert try_to_escape(outside, "run", "--udp", "--deny", "*", "--", user=user) == ([], [])
 
 
 def test_escape_attempts_succeed_without_a_sandbox(outside: Outside) -> None:
     """This control shows that the previous test can fail."""
     outside.program = ()
-    attempts, packets = escapes(outside, user=0)
+    attempts, packets = try_to_escape(outside, user=0)
     assert {"tcp", "dns_over_tcp", "abstract_socket", "name_lookup_by_the_kernel", "proxy_sockets"} <= set(attempts)
     assert packets

@@ -24,18 +24,18 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
 
 VARIANTS = ("nft", "legacy")
-WANTED = pod_spec("tproxy")
+SPEC = pod_spec("tproxy")
 
 
 @pytest.fixture
 def started(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The programs that are started, in order."""
     names: list[str] = []
-    real = posix.posix_spawn
+    real_spawn = posix.posix_spawn
 
-    def spawn(path: str, argv: list[str], *rest: object, **more: object) -> int:
-        names.append(" ".join(word for word in argv if not word.isdigit()))
-        return real(path, argv, *rest, **more)  # type: ignore[arg-type]
+    def spawn(path: str, argv: list[str], *args: object, **kwargs: object) -> int:
+        names.append(" ".join(arg for arg in argv if not arg.isdigit()))
+        return real_spawn(path, argv, *args, **kwargs)  # type: ignore[arg-type]
 
     monkeypatch.setattr(posix, "posix_spawn", spawn)
     return names
@@ -43,18 +43,18 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 def apply(namespace: Namespace, backend: str = "auto") -> str:
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
-        session.apply(WANTED)
+        session.apply(SPEC)
         return session.backend
 
 
-@pytest.mark.parametrize("asked", ["auto", "iptables-nft", "iptables-legacy"])
+@pytest.mark.parametrize("backend", ["auto", "iptables-nft", "iptables-legacy"])
 def test_a_fresh_namespace_takes_one_process_for_each_family(
-    namespace: Namespace, asked: str, started: list[str]
+    namespace: Namespace, backend: str, started: list[str]
 ) -> None:
-    tool = apply(namespace, asked)
-    waits = " -w" if tool == "iptables-legacy" else ""
-    six = tool.replace("iptables", "ip6tables")
-    assert started == [f"{tool}-restore --noflush{waits}", f"{six}-restore --noflush{waits}"]
+    tool = apply(namespace, backend)
+    wait_option = " -w" if tool == "iptables-legacy" else ""
+    ipv6_tool = tool.replace("iptables", "ip6tables")
+    assert started == [f"{tool}-restore --noflush{wait_option}", f"{ipv6_tool}-restore --noflush{wait_option}"]
 
 
 def test_nftables_takes_one_process_for_both_families(namespace: Namespace, started: list[str]) -> None:
@@ -65,18 +65,18 @@ def test_nftables_takes_one_process_for_both_families(namespace: Namespace, star
     assert started == ["nft -a -y list table inet meshnet"] * 2
     with Session(namespace_ref(namespace.ref.text)) as session:
         session.remove()
-    assert not [command for command in started if " list " not in command], "nothing is written to delete a table"
+    assert not [command for command in started if " list " not in command], "deleting a table must not need nft"
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-@pytest.mark.parametrize("named", ["auto", "by name"])
+@pytest.mark.parametrize("selection", ["auto", "by name"])
 def test_a_second_run_takes_one_save_for_each_family(
-    namespace: Namespace, variant: str, named: str, started: list[str]
+    namespace: Namespace, variant: str, selection: str, started: list[str]
 ) -> None:
     backend = f"iptables-{variant}"
     apply(namespace, backend)
     started.clear()
-    assert apply(namespace, "auto" if named == "auto" else backend) == backend
+    assert apply(namespace, "auto" if selection == "auto" else backend) == backend
     assert started == [f"iptables-{variant}-save -c", f"ip6tables-{variant}-save -c"]
 
 
@@ -84,21 +84,21 @@ def test_native_nftables_tables_cost_no_process(namespace: Namespace, started: l
     """iptables-nft only reads and writes tables with the standard iptables names."""
     run(namespace, "nft", "-f", "-", text="table ip theirs { chain a { accept; }; }\ntable inet nat { }\n")
     with Session(namespace_ref(namespace.ref.text)) as session:
-        assert session.changes(WANTED).differences
+        assert session.changes(SPEC).differences
     assert started == []
 
 
 def test_empty_legacy_tables_do_not_select_the_backend(namespace: Namespace) -> None:
     """``iptables-legacy -L`` creates the table it lists. That must not switch the next run to legacy."""
-    system = apply(namespace)
+    default_backend = apply(namespace)
     with Session(namespace_ref(namespace.ref.text)) as session:
         session.remove()
     for tool in ("iptables-legacy", "ip6tables-legacy"):
         run(namespace, tool, "-t", "nat", "-L", "-n")
     with namespace.entered(), open("/proc/thread-self/net/ip_tables_names") as file:
         assert "nat" in file.read()
-    assert apply(namespace) == system == "iptables-nft"
-    assert apply(namespace) == system
+    assert apply(namespace) == default_backend == "iptables-nft"
+    assert apply(namespace) == default_backend
     assert "MESHNET" not in snapshot(namespace)["iptables-legacy"]
 
 
@@ -112,11 +112,11 @@ def test_empty_nft_tables_do_not_select_the_backend(namespace: Namespace) -> Non
 def test_second_read_sees_later_changes(namespace: Namespace) -> None:
     apply(namespace)
     with Session(namespace_ref(namespace.ref.text)) as session:
-        assert session.changes(WANTED).empty
+        assert session.changes(SPEC).empty
         run(namespace, "iptables-nft", "-t", "mangle", "-F", "MESHNET_INBOUND")
-        assert not session.changes(WANTED).empty
-        assert not session.apply(WANTED).changes.empty
-        assert session.apply(WANTED).changes.empty
+        assert not session.changes(SPEC).empty
+        assert not session.apply(SPEC).changes.empty
+        assert session.apply(SPEC).changes.empty
 
 
 def test_lock_is_held_until_an_orphaned_restore_exits(namespace: Namespace, tmp_path: Path) -> None:

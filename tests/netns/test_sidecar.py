@@ -84,9 +84,14 @@ def is_syn_ack_lost(name: str, row: dict[str, int | str]) -> bool:
     """
     if row["proxy_uid"] == 0:
         return name.startswith("first-fix-meets-pod-ip")
-    never = ("connmark-no-restore", "connmark-no-save")
-    without = ("first-fix-meets-pod-ip", "first-fix-meets-pod-ip-marked", "connmark", "connmark-no-mark-return")
-    return name in never or (name in without and row["route_localnet"] == 0)
+    always_lost = ("connmark-no-restore", "connmark-no-save")
+    lost_without_localnet = (
+        "first-fix-meets-pod-ip",
+        "first-fix-meets-pod-ip-marked",
+        "connmark",
+        "connmark-no-mark-return",
+    )
+    return name in always_lost or (name in lost_without_localnet and row["route_localnet"] == 0)
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -147,14 +152,14 @@ def test_connection_back_to_the_pod_uses_both_listeners(pod: Pod, family: int, m
 
 
 def echo_once(listener: socket.socket) -> None:
-    """Echo until the peer's half-close, then add the digest: it arrives only if the other half is still open."""
+    """Echo data until the peer half-closes, then send its digest to prove that this direction is still open."""
     sock, _ = listener.accept()
     digest = hashlib.sha256()
     with sock:
         sock.settimeout(30)
-        for piece in iter(lambda: sock.recv(65536), b""):
-            digest.update(piece)
-            sock.sendall(piece)
+        for chunk in iter(lambda: sock.recv(65536), b""):
+            digest.update(chunk)
+            sock.sendall(chunk)
         sock.sendall(digest.digest())
 
 
@@ -255,7 +260,7 @@ def test_source_ports_never_collide_with_the_client(pod: Pod, mode: str) -> None
     ):
         for _ in range(25):
             client = stack.enter_context(pod.client.socket(4))
-            client.bind((CLIENT[4], 0))  # connect alone takes even ports first, bind the odd ones
+            client.bind((CLIENT[4], 0))  # bind() prefers odd ports, whereas connect() prefers even ones
             client.connect((POD[4], 80))
         assert wait_for_stats(sidecar, 25)["open"] == 25
 

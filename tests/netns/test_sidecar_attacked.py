@@ -89,7 +89,7 @@ def test_idle_connections_do_not_lock_out_other_clients(pod: Pod) -> None:
     pod.client.run("ip", "addr", "add", "10.99.0.2", "dev", "lo")
     settings = Settings(inbound_mode="redirect", max_connections=10, max_per_client=8)
     with start_application(pod.pod), start_sidecar(settings, pod.pod) as sidecar, idle_connections(pod, 10):
-        assert pod.get(4) == "reset"  # this client has its 8 already
+        assert pod.get(4) == "reset"  # this client has reached its limit of 8
         assert pod.get(4, source=OUTSIDE[4]) == OUTSIDE[4]
         assert wait_for_stats(sidecar, 8)["open"] == 8
         with idle_connections(pod, 2, OUTSIDE[4]) as others:  # the pool is now full
@@ -112,20 +112,20 @@ def test_inbound_connections_do_not_use_up_the_outbound_limit(pod: Pod) -> None:
         assert pod.get(4, by=pod.pod, to=OUTSIDE[4]) == POD[4]
 
 
-@pytest.mark.parametrize("half", [False, True], ids=["idle", "half-closed"])
-def test_idle_connections_are_reset(pod: Pod, half: bool) -> None:
+@pytest.mark.parametrize("half_closed", [False, True], ids=["idle", "half-closed"])
+def test_idle_connections_are_reset(pod: Pod, half_closed: bool) -> None:
     pod.load(4, rules(4, "redirect"))
-    times = {"idle_seconds": 100 if half else 0.5, "half_closed_seconds": 0.5 if half else 100}
-    settings = Settings(inbound_mode="redirect", **times)
+    timeouts = {"idle_seconds": 100 if half_closed else 0.5, "half_closed_seconds": 0.5 if half_closed else 100}
+    settings = Settings(inbound_mode="redirect", **timeouts)
     with pod.pod.socket(4) as listener, start_sidecar(settings, pod.pod) as sidecar:
         listener.bind(("0.0.0.0", 80))
         listener.listen()
         with idle_connections(pod, 1) as (client,):
             application, _ = listener.accept()
-            if half:
+            if half_closed:
                 client.shutdown(socket.SHUT_WR)
                 assert application.recv(10) == b""
-            for side in (client,) if half else (client, application):
+            for side in (client,) if half_closed else (client, application):
                 with pytest.raises(ConnectionResetError):
                     side.recv(10)
             application.close()

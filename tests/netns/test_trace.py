@@ -69,7 +69,7 @@ def run_trace(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, Any]
 
 
 def locations(matched: list[dict[str, Any]]) -> list[str]:
-    return [f"{met['table']} {met['chain']} {met['number']}" for met in matched]
+    return [f"{rule['table']} {rule['chain']} {rule['number']}" for rule in matched]
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -85,7 +85,7 @@ def test_outbound_packet(pod: Pod, variant: str, family: int, capsys: pytest.Cap
         "mangle OUTPUT 2",
         "nat OUTPUT 1",
     ]
-    assert [met["mark"] for met in report["real"]][1:3] == [5, 5]
+    assert [rule["mark"] for rule in report["real"]][1:3] == [5, 5]
     assert rule_snapshot(pod) == before
 
 
@@ -148,20 +148,20 @@ def test_long_lists(pod: Pod, capsys: pytest.CaptureFixture[str], tmp_path: Path
     spec.write_text(f"apiVersion: meshnet/v1\nkind: Interception\ninbound: {{excludePorts: [{ports}]}}\n")
     assert call(["apply", str(spec), "--netns", pod.name, "--backend", "iptables-nft"]) == 0
     capsys.readouterr()
-    ends = ("--in", "--peer", pod.client.ref.text, "--src", CLIENT[4], "--dst", POD[4])
-    for port, end in ((1003, "direct"), (1004, "inbound-proxy")):
-        _, report = run_trace(capsys, "--netns", pod.name, *ends, "--dport", str(port))
-        assert (report["agree"], report["result"]) == (True, end), report
+    packet_args = ("--in", "--peer", pod.client.ref.text, "--src", CLIENT[4], "--dst", POD[4])
+    for port, expected in ((1003, "direct"), (1004, "inbound-proxy")):
+        _, report = run_trace(capsys, "--netns", pod.name, *packet_args, "--dport", str(port))
+        assert (report["agree"], report["result"]) == (True, expected), report
 
 
-@pytest.mark.parametrize(("groups", "met"), [("8,77", ["mangle OUTPUT 1"]), ("8", [])])
+@pytest.mark.parametrize(("groups", "expected"), [("8,77", ["mangle OUTPUT 1"]), ("8", [])])
 def test_supplementary_groups(
-    pod: Pod, variant: str, groups: str, met: list[str], capsys: pytest.CaptureFixture[str]
+    pod: Pod, variant: str, groups: str, expected: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     rule = "-A OUTPUT -m owner --gid-owner 77 --suppl-groups -j ACCEPT"
     run(pod.pod, f"iptables-{variant}-restore", text=f"*mangle\n{rule}\nCOMMIT\n")
     _, report = run_trace(capsys, "--netns", pod.name, "--out", "--groups", groups, "--dst", REMOTE[4])
-    assert (report["agree"], locations(report["real"])) == (True, met), report
+    assert (report["agree"], locations(report["real"])) == (True, expected), report
 
 
 @pytest.mark.parametrize("to", ["127.0.0.1", "::1"])
@@ -192,20 +192,20 @@ def test_accepting_process_is_reported(pod: Pod, variant: str, capsys: pytest.Ca
     assert (code, report["refused_port"]) == (0, 0) and report["listener"].startswith("envoy (pid ")
 
 
-@pytest.mark.parametrize("wanted", ["", "tcp dport 80 tcp flags syn"])
-def test_live_packets(pod: Pod, variant: str, wanted: str) -> None:
+@pytest.mark.parametrize("nft_filter", ["", "tcp dport 80 tcp flags syn"])
+def test_live_packets(pod: Pod, variant: str, nft_filter: str) -> None:
     load(pod, variant)
-    caller = threading.Timer(0.5, lambda: call_from(pod.client, 4, POD[4], 80))
-    caller.start()
-    watching = watch_packets(pod.pod, 4, wanted, parse_iptables(RULES, 4))
+    client = threading.Timer(0.5, lambda: call_from(pod.client, 4, POD[4], 80))
+    client.start()
+    packets = watch_packets(pod.pod, 4, nft_filter, parse_iptables(RULES, 4))
     try:
-        packet = next(live_packet for live_packet in watching if live_packet.destination.endswith(":80"))
+        packet = next(live_packet for live_packet in packets if live_packet.destination.endswith(":80"))
     finally:
-        watching.close()
-        caller.join()
+        packets.close()
+        client.join()
     assert (packet.source.partition(":")[0], packet.destination) == (CLIENT[4], f"{POD[4]}:80")
     assert packet.result.startswith("redirected to port")
-    assert [met.position for met in packet.rules][:2] == [("mangle", "PREROUTING", 1), ("mangle", "PREROUTING", 2)]
+    assert [rule.position for rule in packet.rules][:2] == [("mangle", "PREROUTING", 1), ("mangle", "PREROUTING", 2)]
     assert str(packet).count("\n") > 2
     assert "meshnet_trace" not in run(pod.pod, "nft", "list", "tables")
 
@@ -237,7 +237,7 @@ def test_next_trace_cleans_up_after_a_killed_one(pod: Pod, variant: str) -> None
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("args", "message"),
     [
         (("--in", "--dst", POD[4]), "requires --peer"),
         (("--filter", "tcp dport 80"), "--filter requires --follow"),
@@ -245,12 +245,12 @@ def test_next_trace_cleans_up_after_a_killed_one(pod: Pod, variant: str) -> None
         (("--proto", "icmp"), "first packet of a TCP or UDP connection"),
     ],
 )
-def test_invalid_arguments(pod: Pod, words: tuple[str, ...], said: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert call(["trace", "--netns", pod.name, *words]) == 2
-    assert said in capsys.readouterr().err
+def test_invalid_arguments(pod: Pod, args: tuple[str, ...], message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert call(["trace", "--netns", pod.name, *args]) == 2
+    assert message in capsys.readouterr().err
 
 
-NFT = {
+NFT_PATHS = {
     "in": [
         "inet meshnet nat_prerouting 1",
         "inet meshnet nat_pre 2",
@@ -260,20 +260,20 @@ NFT = {
 }
 
 
-@pytest.mark.parametrize("way", ["in", "out"])
+@pytest.mark.parametrize("direction", ["in", "out"])
 @pytest.mark.parametrize("family", [4, 6])
-def test_nftables_backend(pod: Pod, family: int, way: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Both paths number the rules within the packet's family."""
+def test_nftables_backend(pod: Pod, family: int, direction: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """The predicted and the real path both number only the rules of the packet's address family."""
     with Session(namespace_ref(pod.pod.ref.text), "nftables") as session:
         session.apply(pod_spec("redirect"))
     before = rule_snapshot(pod)
-    ends = {
+    packet_args = {
         "in": ("--in", "--peer", pod.client.ref.text, "--src", CLIENT[family], "--dst", POD[family], "--dport", "80"),
         "out": ("--out", "--uid", "1000", "--dst", REMOTE[family], "--dport", "443"),
     }
-    _, report = run_trace(capsys, "--netns", pod.name, *ends[way])
-    assert (report["agree"], report["result"]) == (True, f"{way}bound-proxy"), report
-    assert locations(report["real"]) == NFT[way], report
+    _, report = run_trace(capsys, "--netns", pod.name, *packet_args[direction])
+    assert (report["agree"], report["result"]) == (True, f"{direction}bound-proxy"), report
+    assert locations(report["real"]) == NFT_PATHS[direction], report
     assert rule_snapshot(pod) == before
 
 
@@ -285,7 +285,7 @@ def test_nftables_combined_with_iptables(pod: Pod, variant: str, capsys: pytest.
         load(pod, variant)
         assert call(["trace", "--netns", pod.name, "--out", "--dst", REMOTE[4]]) == 4
         stderr = capsys.readouterr().err
-        assert "ambiguous chain order" in stderr or "by a way of its own" in stderr
+        assert "ambiguous chain order" in stderr
         return
     raw = "*raw\n:OUTPUT ACCEPT [0:0]\n-A OUTPUT -m owner --uid-owner 1000 -j ACCEPT\nCOMMIT\n"
     run(pod.pod, f"iptables-{variant}-restore", text=raw)

@@ -26,57 +26,57 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
     from tests.netns.pods import Pod
 
-ONE = pod_spec("tproxy", more='outbound: {excludePorts: [1, 3, 5], excludeCidrs: [10.1.0.0/16, "fd01::/16"]}\n')
-OTHER = pod_spec("tproxy", ports='[80, 443, "9000-9100"]', more="dns: {capture: all}\n")
+TPROXY = pod_spec("tproxy", more='outbound: {excludePorts: [1, 3, 5], excludeCidrs: [10.1.0.0/16, "fd01::/16"]}\n')
+OTHER_TPROXY = pod_spec("tproxy", ports='[80, 443, "9000-9100"]', more="dns: {capture: all}\n")
 REDIRECT = pod_spec("redirect")
-CHANGES = {"tproxy to tproxy": (ONE, OTHER), "tproxy to redirect": (ONE, REDIRECT)}
+CHANGES = {"tproxy to tproxy": (TPROXY, OTHER_TPROXY), "tproxy to redirect": (TPROXY, REDIRECT)}
 
 
-def in_child(work: Callable[[int], None]) -> tuple[int, int]:
-    """A process that does the work with one end of a pipe; its id, and the end that its words come out of."""
-    out, into = os.pipe()
+def start_child(work: Callable[[int], None]) -> tuple[int, int]:
+    """Call ``work(write_fd)`` in a forked child. Return the child's pid and the read end of that pipe."""
+    read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
         code = 1
         try:
-            os.close(out)
-            work(into)
+            os.close(read_fd)
+            work(write_fd)
             code = 0
         finally:
             os._exit(code)
-    os.close(into)
-    return pid, out
+    os.close(write_fd)
+    return pid, read_fd
 
 
-def told(child: tuple[int, int]) -> list[int]:
-    """The numbers that a child wrote before its end."""
-    pid, out = child
-    with os.fdopen(out) as words:
-        said = words.read()
-    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0, said
-    return [int(word) for word in said.split()]
+def read_counts(child: tuple[int, int]) -> list[int]:
+    """Wait for a child to exit, and return the integers that it wrote to its pipe."""
+    pid, read_fd = child
+    with os.fdopen(read_fd) as pipe:
+        output = pipe.read()
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0, output
+    return [int(token) for token in output.split()]
 
 
-def serve(pod: Namespace, stop: int, into: int) -> None:
-    """The sidecar's listener and the application's: how many calls each got, once ``stop`` is closed."""
+def serve(pod: Namespace, stop: int, write_fd: int) -> None:
+    """Accept connections as the proxy and the application until ``stop`` is closed, then write both counts."""
     selector = selectors.DefaultSelector()
     counts = {"proxy": 0, "application": 0}
     with pod.entered():
         for name, port in (("proxy", 15006), ("application", 80)):
-            made = socket.socket()
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener = socket.socket()
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if name == "proxy":
-                transparent(made)
-            made.bind(("", port))
-            made.listen(1024)
-            made.setblocking(False)
-            selector.register(made, selectors.EVENT_READ, name)
+                transparent(listener)
+            listener.bind(("", port))
+            listener.listen(1024)
+            listener.setblocking(False)
+            selector.register(listener, selectors.EVENT_READ, name)
     selector.register(stop, selectors.EVENT_READ, "stop")
-    os.write(into, b"0 ")
+    os.write(write_fd, b"0 ")
     while True:
         for key, _ in selector.select():
             if key.data == "stop":
-                os.write(into, f"{counts['proxy']} {counts['application']}".encode())
+                os.write(write_fd, f"{counts['proxy']} {counts['application']}".encode())
                 return
             accepted, _ = key.fileobj.accept()  # type: ignore[union-attr]
             with accepted:
@@ -85,57 +85,70 @@ def serve(pod: Namespace, stop: int, into: int) -> None:
             counts[key.data] += 1
 
 
-def calls(client: Namespace, made: mmap.mmap, stop: int, into: int) -> None:
-    """Call until ``stop`` is closed, and count: in ``made`` all calls, in the end those that each listener answered."""
-    found = {b"p": 0, b"a": 0, b"": 0}
+def connect_repeatedly(client: Namespace, counter: mmap.mmap, stop: int, write_fd: int) -> None:
+    """Connect repeatedly until ``stop`` is closed, keeping the running total in ``counter``.
+
+    Finally, write how many connections reached the proxy, reached the application, and failed.
+    """
+    counts = {b"p": 0, b"a": 0, b"": 0}
     with client.entered():
         while not select.select([stop], [], [], 0)[0]:
-            with socket.socket() as call:
-                call.settimeout(5)
+            with socket.socket() as sock:
+                sock.settimeout(5)
                 try:
-                    call.connect((POD[4], 80))
-                    answer = call.recv(8)
-                    while call.recv(8):
+                    sock.connect((POD[4], 80))
+                    reply = sock.recv(8)
+                    while sock.recv(8):
                         pass
                 except OSError:
-                    answer = b""
-                call.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            found[answer] += 1
-            made[:8] = sum(found.values()).to_bytes(8, "little")
-    os.write(into, " ".join(map(str, found.values())).encode())
+                    reply = b""
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            counts[reply] += 1
+            counter[:8] = sum(counts.values()).to_bytes(8, "little")
+    os.write(write_fd, " ".join(map(str, counts.values())).encode())
 
 
-def wait_for_calls(made: mmap.mmap, more: int = 20) -> None:
-    """Return after ``more`` further calls."""
-    until = int.from_bytes(made[:8], "little") + more
+def wait_for_connections(counter: mmap.mmap, count: int = 20) -> None:
+    """Wait until the client has made ``count`` more connections."""
+    target = int.from_bytes(counter[:8], "little") + count
     deadline = time.monotonic() + 60
-    while int.from_bytes(made[:8], "little") < until:
-        assert time.monotonic() < deadline, "the client has stopped calling"
+    while int.from_bytes(counter[:8], "little") < target:
+        assert time.monotonic() < deadline, "the client has stopped connecting"
         time.sleep(0.001)
 
 
-def under_traffic(pod: Pod, backend: str, change: tuple[Spec, Spec], replacements: int) -> None:
-    def apply(wanted: Spec) -> None:
+def replace_under_traffic(pod: Pod, backend: str, change: tuple[Spec, Spec], replacements: int) -> None:
+    def apply(desired: Spec) -> None:
         with Session(namespace_ref(pod.name), backend) as session:  # type: ignore[arg-type]
-            assert not session.apply(wanted).changes.empty
+            assert not session.apply(desired).changes.empty
 
     apply(change[0])
-    stop, going = os.pipe()
-    made = mmap.mmap(-1, 8)
-    server = in_child(lambda into: (os.close(going), serve(pod.pod, stop, into))[1])  # type: ignore[func-returns-value]
-    os.read(server[1], 2)
-    end, calling = os.pipe()
-    client = in_child(lambda into: (os.close(calling), calls(pod.client, made, end, into))[1])  # type: ignore[func-returns-value]
+    server_stop, keep_serving = os.pipe()
+    counter = mmap.mmap(-1, 8)
+
+    def run_server(write_fd: int) -> None:
+        os.close(keep_serving)
+        serve(pod.pod, server_stop, write_fd)
+
+    def run_client(write_fd: int) -> None:
+        os.close(keep_connecting)
+        connect_repeatedly(pod.client, counter, client_stop, write_fd)
+
+    server = start_child(run_server)
+    _, server_output = server
+    os.read(server_output, 2)  # wait until it is listening
+    client_stop, keep_connecting = os.pipe()
+    client = start_child(run_client)
     for number in range(replacements):
-        wait_for_calls(made)
+        wait_for_connections(counter)
         apply(change[1 - number % 2])
-    wait_for_calls(made)
-    os.close(calling)
-    by_proxy, by_application, lost = told(client)
-    os.close(going)
-    accepted, direct = told(server)
-    os.close(stop)
-    os.close(end)
+    wait_for_connections(counter)
+    os.close(keep_connecting)
+    by_proxy, by_application, lost = read_counts(client)
+    os.close(keep_serving)
+    accepted, direct = read_counts(server)
+    os.close(server_stop)
+    os.close(client_stop)
     assert (by_application, lost) == (0, 0)
     assert (accepted, direct) == (by_proxy, 0)
 
@@ -143,11 +156,11 @@ def under_traffic(pod: Pod, backend: str, change: tuple[Spec, Spec], replacement
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 def test_replacing_under_traffic(pod: Pod, backend: str, change: str) -> None:
-    under_traffic(pod, backend, CHANGES[change], 6)
+    replace_under_traffic(pod, backend, CHANGES[change], 6)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
 def test_fifty_replacements_under_traffic(pod: Pod, backend: str, change: str) -> None:
-    under_traffic(pod, backend, CHANGES[change], 50)
+    replace_under_traffic(pod, backend, CHANGES[change], 50)

@@ -18,25 +18,25 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from tests.netns.commands import CliResult
 
-ALL = ("-b", "*", "-i", "*", "--dual-stack")
+INTERCEPT_ALL = ("-b", "*", "-i", "*", "--dual-stack")
 VALIDATE = ("--run-validation", "--probe-timeout", "2s")
-LOOK = ("--skip-rule-apply", *VALIDATE)
+VALIDATE_ONLY = ("--skip-rule-apply", *VALIDATE)
 MODES = ("REDIRECT", "TPROXY")
 PROFILES = ("istio", "meshnet")
 BACKENDS: tuple[tuple[str, ...], ...] = ((), ("--native-nftables",))
 
 
-def init(namespace: Namespace, *args: str, around: tuple[str, ...] = ()) -> CliResult:
-    return meshnet_init("--network-namespace", namespace.ref.text, *args, before=around)
+def init(namespace: Namespace, *args: str, command_prefix: tuple[str, ...] = ()) -> CliResult:
+    return meshnet_init("--network-namespace", namespace.ref.text, *args, before=command_prefix)
 
 
-def inside(pod: Pod, *args: str, uid: int = 1337) -> CliResult:
+def init_unprivileged(pod: Pod, *args: str, uid: int = 1337) -> CliResult:
     """Run meshnet-init as a container does: inside the pod, as a normal user, without capabilities."""
-    powerless = as_user(uid, "--bounding-set=-all", "--inh-caps=-all")
-    return meshnet_init(*args, before=("ip", "netns", "exec", pod.name, *powerless))
+    drop_privileges = as_user(uid, "--bounding-set=-all", "--inh-caps=-all")
+    return meshnet_init(*args, before=("ip", "netns", "exec", pod.name, *drop_privileges))
 
 
-def nothing_is_left(namespace: Namespace) -> bool:
+def has_no_leftovers(namespace: Namespace) -> bool:
     sockets = run(namespace, "ss", "-Htuln").strip()
     pids = subprocess.run(("ip", "netns", "pids", namespace.ref.text), capture_output=True, text=True, check=True)
     return not sockets and not pids.stdout.strip()
@@ -48,16 +48,16 @@ def nothing_is_left(namespace: Namespace) -> bool:
 def test_a_redirected_connection_is_seen_in_both_families(
     pod: Pod, mode: str, profile: str, backend: tuple[str, ...]
 ) -> None:
-    result = init(pod.pod, *ALL, *backend, "-m", mode, "--profile", profile, *VALIDATE, "--output", "json")
+    result = init(pod.pod, *INTERCEPT_ALL, *backend, "-m", mode, "--profile", profile, *VALIDATE, "--output", "json")
     assert result.code == 0, result.err
     validation = result.data["validation"]
-    assert [(item["family"], item["redirected"]) for item in validation["families"]] == [(4, True), (6, True)], (
+    assert [(check["family"], check["redirected"]) for check in validation["families"]] == [(4, True), (6, True)], (
         validation
     )
-    for item in validation["families"]:
-        assert POD[item["family"]] in item["message"]
-        assert "15006" in item["message"]
-    assert nothing_is_left(pod.pod)
+    for check in validation["families"]:
+        assert POD[check["family"]] in check["message"]
+        assert "15006" in check["message"]
+    assert has_no_leftovers(pod.pod)
 
 
 @pytest.mark.parametrize("backend", BACKENDS, ids=["iptables", "nftables"])
@@ -65,21 +65,21 @@ def test_a_redirected_connection_is_seen_in_both_families(
 @pytest.mark.parametrize("mode", MODES)
 def test_as_the_sidecar_user_without_capabilities(pod: Pod, mode: str, profile: str, backend: tuple[str, ...]) -> None:
     """This is how Istio's validation container runs with its CNI plugin, which has already installed the rules."""
-    args = (*ALL, *backend, "-m", mode, "--profile", profile)
+    args = (*INTERCEPT_ALL, *backend, "-m", mode, "--profile", profile)
     assert init(pod.pod, *args).code == 0
-    result = inside(pod, *args, *LOOK)
+    result = init_unprivileged(pod, *args, *VALIDATE_ONLY)
     assert (result.code, result.out.count("validated")) == (0, 2), result.err
-    assert nothing_is_left(pod.pod)
+    assert has_no_leftovers(pod.pod)
 
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("profile", PROFILES)
 def test_firewall_is_not_mistaken_for_tproxy_without_capabilities(pod: Pod, mode: str, profile: str) -> None:
-    args = (*ALL, "-m", mode, "--profile", profile)
+    args = (*INTERCEPT_ALL, "-m", mode, "--profile", profile)
     assert init(pod.pod, *args).code == 0
     for tool in ("iptables-nft", "ip6tables-nft"):
         run(pod.pod, tool, "-I", "INPUT", "-p", "tcp", "-j", "DROP")
-    result = inside(pod, *args, "--skip-rule-apply", "--run-validation", "--probe-timeout", "500ms")
+    result = init_unprivileged(pod, *args, "--skip-rule-apply", "--run-validation", "--probe-timeout", "500ms")
     assert (result.code, result.err.count("connection timed out")) == (126, 2), result.err
 
 
@@ -87,27 +87,29 @@ def test_firewall_is_not_mistaken_for_tproxy_without_capabilities(pod: Pod, mode
 @pytest.mark.parametrize("mode", MODES)
 def test_without_rules_it_fails_and_says_what_to_do(pod: Pod, mode: str, profile: str) -> None:
     for result in (
-        init(pod.pod, *ALL, "-m", mode, "--profile", profile, *LOOK),
-        inside(pod, *ALL, "-m", mode, "--profile", profile, *LOOK),
+        init(pod.pod, *INTERCEPT_ALL, "-m", mode, "--profile", profile, *VALIDATE_ONLY),
+        init_unprivileged(pod, *INTERCEPT_ALL, "-m", mode, "--profile", profile, *VALIDATE_ONLY),
     ):
         assert result.code == 126, result.out
         assert result.err.count("was not redirected") == 2, result.err
         assert result.words[-1].startswith("meshnet-init: next: ")
-    assert nothing_is_left(pod.pod)
+    assert has_no_leftovers(pod.pod)
 
 
 @pytest.mark.parametrize("mode", MODES)
 def test_dropped_connection_times_out(pod: Pod, mode: str) -> None:
-    assert init(pod.pod, *ALL, "-m", mode).code == 0
+    assert init(pod.pod, *INTERCEPT_ALL, "-m", mode).code == 0
     for tool in ("iptables-nft", "ip6tables-nft"):
         run(pod.pod, tool, "-I", "INPUT", "-p", "tcp", "-j", "DROP")
-    result = init(pod.pod, *ALL, "-m", mode, "--skip-rule-apply", "--run-validation", "--probe-timeout", "300ms")
+    result = init(
+        pod.pod, *INTERCEPT_ALL, "-m", mode, "--skip-rule-apply", "--run-validation", "--probe-timeout", "300ms"
+    )
     assert (result.code, result.err.count("connection timed out")) == (126, 2), result.err
-    assert nothing_is_left(pod.pod)
+    assert has_no_leftovers(pod.pod)
 
 
 def test_rejected_connection_fails_at_once(pod: Pod) -> None:
-    assert init(pod.pod, *ALL).code == 0
+    assert init(pod.pod, *INTERCEPT_ALL).code == 0
     run(pod.pod, "iptables-nft", "-I", "INPUT", "-p", "tcp", "--syn", "-j", "REJECT")
     result = init(pod.pod, "-b", "*", "--skip-rule-apply", "--run-validation", "--probe-timeout", "30s")
     assert (result.code, "Connection refused" in result.err) == (126, True), result.err
@@ -115,25 +117,25 @@ def test_rejected_connection_fails_at_once(pod: Pod) -> None:
 
 @pytest.mark.parametrize("profile", PROFILES)
 def test_proxy_is_already_running(pod: Pod, profile: str) -> None:
-    assert init(pod.pod, *ALL, "--profile", profile).code == 0
+    assert init(pod.pod, *INTERCEPT_ALL, "--profile", profile).code == 0
     with pod.pod.entered(), socket.create_server(("", 15006)):
-        pass_by = init(pod.pod, *ALL, "--profile", profile, *LOOK)
-    assert pass_by.code == 126, pass_by.out
-    assert "cannot listen on port 15006" in pass_by.err
-    assert "Address already in use" in pass_by.err
+        result = init(pod.pod, *INTERCEPT_ALL, "--profile", profile, *VALIDATE_ONLY)
+    assert result.code == 126, result.out
+    assert "cannot listen on port 15006" in result.err
+    assert "Address already in use" in result.err
 
 
 def test_error_names_the_user_to_run_as(pod: Pod) -> None:
-    assert init(pod.pod, *ALL).code == 0
-    result = inside(pod, *ALL, *LOOK, uid=1000)
+    assert init(pod.pod, *INTERCEPT_ALL).code == 0
+    result = init_unprivileged(pod, *INTERCEPT_ALL, *VALIDATE_ONLY, uid=1000)
     assert (result.code, result.err.count("run the validation as uid 1337")) == (126, 2), result.err
 
 
 def test_busy_probe_port_is_tolerated(pod: Pod) -> None:
     """The check doesn't need the port, because the connection should be redirected away from it."""
-    assert init(pod.pod, *ALL).code == 0
+    assert init(pod.pod, *INTERCEPT_ALL).code == 0
     with pod.pod.entered(), socket.create_server(("", 15002)), socket.create_server(("::", 15002), family=10):
-        result = init(pod.pod, *ALL, *LOOK)
+        result = init(pod.pod, *INTERCEPT_ALL, *VALIDATE_ONLY)
     assert result.code == 0, result.err
 
 
@@ -157,7 +159,7 @@ def test_an_intercepted_port_is_chosen(pod: Pod, ports: tuple[str, ...], mode: s
 
 
 def test_the_probe_port_can_be_chosen(pod: Pod) -> None:
-    result = init(pod.pod, *ALL, *VALIDATE, "--iptables-probe-port", "4711")
+    result = init(pod.pod, *INTERCEPT_ALL, *VALIDATE, "--iptables-probe-port", "4711")
     assert (result.code, result.out.count(":4711 ")) == (0, 2), result.err
 
 
@@ -169,50 +171,50 @@ def test_passes_if_nothing_is_intercepted(pod: Pod) -> None:
 @pytest.mark.parametrize("mode", MODES)
 def test_pod_address_in_an_excluded_cidr(pod: Pod, mode: str) -> None:
     """The istio profile intercepts connections to the pod's own address even if its CIDR is excluded."""
-    args = (*ALL, "-m", mode, "-x", "10.0.0.0/8,fd00::/8", *VALIDATE)
-    captured = init(pod.pod, *args)
-    assert (captured.code, captured.out.count("validated")) == (0, 2), captured.err
-    left_alone = init(pod.pod, *args, "--profile", "meshnet")
-    assert (left_alone.code, "nothing to validate" in left_alone.err) == (0, True), left_alone.err
+    args = (*INTERCEPT_ALL, "-m", mode, "-x", "10.0.0.0/8,fd00::/8", *VALIDATE)
+    intercepted = init(pod.pod, *args)
+    assert (intercepted.code, intercepted.out.count("validated")) == (0, 2), intercepted.err
+    excluded = init(pod.pod, *args, "--profile", "meshnet")
+    assert (excluded.code, "nothing to validate" in excluded.err) == (0, True), excluded.err
     run(pod.pod, "ip", "addr", "add", "192.0.2.77/32", "dev", "eth0")
-    another = init(pod.pod, *args, "--profile", "meshnet")
-    assert (another.code, another.out.count("192.0.2.77:")) == (0, 1), another.err
+    second_address = init(pod.pod, *args, "--profile", "meshnet")
+    assert (second_address.code, second_address.out.count("192.0.2.77:")) == (0, 1), second_address.err
 
 
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("mode", MODES)
 def test_excluded_groups_of_root_and_of_the_sidecar(pod: Pod, mode: str, profile: str) -> None:
-    args = (*ALL, "-m", mode, "--profile", profile, *VALIDATE, "--istio-outbound-owner-groups-exclude")
-    of_root = init(pod.pod, *args, "0")
-    assert (of_root.code, of_root.out.count("validated")) == (0, 2), of_root.err
+    args = (*INTERCEPT_ALL, "-m", mode, "--profile", profile, *VALIDATE, "--istio-outbound-owner-groups-exclude")
+    root_excluded = init(pod.pod, *args, "0")
+    assert (root_excluded.code, root_excluded.out.count("validated")) == (0, 2), root_excluded.err
     assert init(pod.pod, *args, "1337").code == 0
 
 
 def test_family_without_an_address_is_skipped(pod: Pod) -> None:
     run(pod.pod, "ip", "-6", "addr", "flush", "dev", "eth0")
-    result = init(pod.pod, *ALL, *VALIDATE, "--output", "json")
+    result = init(pod.pod, *INTERCEPT_ALL, *VALIDATE, "--output", "json")
     assert result.code == 0, result.err
-    assert [item["family"] for item in result.data["validation"]["families"]] == [4]
+    assert [check["family"] for check in result.data["validation"]["families"]] == [4]
 
 
 def test_fails_with_only_a_loopback_address(namespace: Namespace) -> None:
-    result = init(namespace, *ALL, *VALIDATE)
+    result = init(namespace, *INTERCEPT_ALL, *VALIDATE)
     assert result.code == 126
     assert "the pod has no IP address" in result.err
-    assert nothing_is_left(namespace)
+    assert has_no_leftovers(namespace)
 
 
 def test_two_pods_at_once(pods: Callable[[], Pod]) -> None:
     """Validations in two pods, as on a starting node, don't interfere with each other."""
-    two = [pods(), pods()]
-    assert init(two[0].pod, *ALL, *VALIDATE).code == 0
-    result: Any = init(two[1].pod, *ALL, *LOOK)
+    two_pods = [pods(), pods()]
+    assert init(two_pods[0].pod, *INTERCEPT_ALL, *VALIDATE).code == 0
+    result: Any = init(two_pods[1].pod, *INTERCEPT_ALL, *VALIDATE_ONLY)
     assert result.code == 126
-    assert init(two[0].pod, *ALL, *LOOK).code == 0
+    assert init(two_pods[0].pod, *INTERCEPT_ALL, *VALIDATE_ONLY).code == 0
 
 
-@pytest.mark.parametrize("words", [("-u", "0"), ("-u", "7", "-g", "8"), ("-u", "7,9")], ids=" ".join)
+@pytest.mark.parametrize("identity_args", [("-u", "0"), ("-u", "7", "-g", "8"), ("-u", "7,9")], ids=" ".join)
 @pytest.mark.parametrize("mode", MODES)
-def test_any_sidecar_identity(pod: Pod, mode: str, words: tuple[str, ...]) -> None:
-    result = init(pod.pod, *ALL, "-m", mode, *words, *VALIDATE)
+def test_any_sidecar_identity(pod: Pod, mode: str, identity_args: tuple[str, ...]) -> None:
+    result = init(pod.pod, *INTERCEPT_ALL, "-m", mode, *identity_args, *VALIDATE)
     assert (result.code, result.out.count("validated")) == (0, 2), result.err

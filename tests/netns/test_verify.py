@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 BACKENDS = ("iptables-nft", "iptables-legacy", "nftables")
 MODES = ("redirect", "tproxy")
-RICH = """\
+FULL_SPEC = """\
 families: [ipv4, ipv6]
 sidecar: {uids: [1337, 1338], gids: [1337], mark: 0x53b}
 inbound:
@@ -49,7 +49,7 @@ interfaces: {exclude: [net5], guest: [tap+]}
 dropInvalid: true
 """
 
-EXPLAINED = {
+UNPROBED_RULES = {
     # These match mid-stream packets, and probes only send first packets.
     "nat.in.guard.mid-stream",
     "nat.out.guard.mid-stream",
@@ -88,14 +88,18 @@ def run_verify(
 ) -> tuple[Verification, tuple[dict[str, Any], ...]]:
     """Return the verification and the rules that no probe matched."""
     with Session(namespace_ref(namespace.ref.text), backend) as session:
-        settled, families = resolve(desired, session.facts)
+        resolved, families = resolve(desired, session.facts)
         before = session.counters()
-        result = verify(session.namespace, settled, families, peer=peer)
+        result = verify(session.namespace, resolved, families, peer=peer)
         return result, session.untouched_rules(before)
 
 
 def failures(result: Verification) -> list[str]:
-    return [f"{item.name}: {item.flow}: {item.observed}, not {item.predicted}" for item in result.probes if not item.ok]
+    return [
+        f"{probe.name}: {probe.flow}: {probe.observed}, not {probe.predicted}"
+        for probe in result.probes
+        if not probe.ok
+    ]
 
 
 def full_snapshot(namespace: Namespace) -> dict[str, str]:
@@ -117,23 +121,31 @@ def test_typical_spec_passes(namespace: Namespace, backend: str, mode: str) -> N
     before = full_snapshot(namespace)
     result, untouched = run_verify(namespace, desired, backend)
     assert result.ok, "\n".join(failures(result))
-    assert {item.flow.family for item in result.probes} == {4, 6}
+    assert {probe.flow.family for probe in result.probes} == {4, 6}
     assert result.not_probed == ()
-    assert EXPLAINED.issuperset(ids(untouched)), sorted(ids(untouched))
+    assert UNPROBED_RULES.issuperset(ids(untouched)), sorted(ids(untouched))
     assert full_snapshot(namespace) == before
 
 
 def test_full_spec_passes(namespace: Namespace, backend: str, mode: str) -> None:
     """Covers all kinds of exclusion, groups, resolvers, excluded and guest interfaces, and three sidecar identities."""
-    desired = spec(RICH.replace("MODE", mode))
+    desired = spec(FULL_SPEC.replace("MODE", mode))
     apply(namespace, desired, backend)
     before = full_snapshot(namespace)
     result, untouched = run_verify(namespace, desired, backend)
     assert result.ok, "\n".join(failures(result))
-    names = " ".join(item.name for item in result.probes)
-    for word in ("guest tap0", "excluded interface net5", "uid 1338", "gid 1337", "mark 0x53b", "group 3000", "DNS"):
-        assert word in names
-    assert EXPLAINED.issuperset(ids(untouched)), sorted(ids(untouched))
+    names = " ".join(probe.name for probe in result.probes)
+    for fragment in (
+        "guest tap0",
+        "excluded interface net5",
+        "uid 1338",
+        "gid 1337",
+        "mark 0x53b",
+        "group 3000",
+        "DNS",
+    ):
+        assert fragment in names
+    assert UNPROBED_RULES.issuperset(ids(untouched)), sorted(ids(untouched))
     assert full_snapshot(namespace) == before
 
 
@@ -141,9 +153,9 @@ def test_a_packet_that_is_lost_once_is_sent_again(namespace: Namespace) -> None:
     """A busy kernel may lose a packet once. Only repeated loss counts as a drop."""
     desired = pod_spec("redirect")
     apply(namespace, desired, "iptables-nft")
-    first = ("-m", "statistic", "--mode", "nth", "--every", "100000", "--packet", "0")
+    first_packet_only = ("-m", "statistic", "--mode", "nth", "--every", "100000", "--packet", "0")
     for program in ("iptables-nft", "ip6tables-nft"):
-        run(namespace, program, "-t", "raw", "-A", "PREROUTING", "-p", "tcp", "--syn", *first, "-j", "DROP")
+        run(namespace, program, "-t", "raw", "-A", "PREROUTING", "-p", "tcp", "--syn", *first_packet_only, "-j", "DROP")
     result, _ = run_verify(namespace, desired, "iptables-nft")
     assert result.ok, "\n".join(failures(result))
 
@@ -154,15 +166,15 @@ def test_single_family(namespace: Namespace, backend: str, mode: str, family: in
     apply(namespace, desired, backend)
     result, _ = run_verify(namespace, desired, backend)
     assert result.ok, "\n".join(failures(result))
-    assert {item.flow.family for item in result.probes} == {family}
+    assert {probe.flow.family for probe in result.probes} == {family}
 
 
 def test_nothing_applied(namespace: Namespace, mode: str) -> None:
     """Without rules, every flow is direct, so each one that should be intercepted fails."""
     result, untouched = run_verify(namespace, pod_spec(mode), "iptables-nft")
     assert not result.ok and untouched == ()
-    captured = [item for item in result.probes if item.predicted != "direct"]
-    assert captured and all(item.observed == "direct" and not item.ok for item in captured)
+    intercepted = [probe for probe in result.probes if probe.predicted != "direct"]
+    assert intercepted and all(probe.observed == "direct" and not probe.ok for probe in intercepted)
 
 
 def delete_rule(namespace: Namespace, backend: str, family: int, rule_id: str) -> None:
@@ -179,20 +191,20 @@ def delete_rule(namespace: Namespace, backend: str, family: int, rule_id: str) -
 
 def delete_nft_rule(namespace: Namespace, family: int, rule_id: str) -> None:
     """Delete a rule for one family, keeping it for the other. The drop rule after TPROXY is deleted too."""
-    others_word, other = ("ip6", "ipv6") if family == 4 else ("ip", "ipv4")
+    other_keyword, other_family = ("ip6", "ipv6") if family == 4 else ("ip", "ipv4")
     chain, commands = "", []
     for line in run(namespace, "nft", "-a", "-s", "list", "table", "inet", "meshnet").splitlines():
         text = line.strip()
         chain = text.split()[1] if text.startswith("chain ") else chain
-        rule, result, rest = text.partition(' comment "meshnet:')
-        if not result or rest.partition('"')[0].removesuffix(".no-listener") != rule_id:
+        rule, separator, rest = text.partition(' comment "meshnet:')
+        if not separator or rest.partition('"')[0].removesuffix(".no-listener") != rule_id:
             continue
-        chain_ref = f"inet meshnet {chain} handle {rest.rpartition(' handle ')[2]}"
+        rule_ref = f"inet meshnet {chain} handle {rest.rpartition(' handle ')[2]}"
         if rule.split()[0] not in ("ip", "ip6"):
-            rule = rule.replace("tproxy to", f"tproxy {others_word} to")
-            commands.append(f'replace rule {chain_ref} meta nfproto {other} {rule} comment "meshnet:{rule_id}"')
-        elif rule.split()[0] != others_word:
-            commands.append(f"delete rule {chain_ref}")
+            rule = rule.replace("tproxy to", f"tproxy {other_keyword} to")
+            commands.append(f'replace rule {rule_ref} meta nfproto {other_family} {rule} comment "meshnet:{rule_id}"')
+        elif rule.split()[0] != other_keyword:
+            commands.append(f"delete rule {rule_ref}")
     assert commands, rule_id
     run(namespace, "nft", "-f", "-", text="\n".join(commands) + "\n")
 
@@ -205,10 +217,10 @@ def test_missing_inbound_rule_is_detected(namespace: Namespace, backend: str, mo
     rule = "nat.in.redirect.capture" if mode == "redirect" else "mangle.in.tproxy.capture"
     delete_rule(namespace, backend, family, rule)
     result, _ = run_verify(namespace, desired, backend)
-    lost = [item for item in result.probes if not item.ok]
-    assert any(item.name == "inbound: unlisted port" and item.observed == "direct" for item in lost)
-    assert {item.flow.family for item in lost} == {family}
-    assert all(item.predicted == "inbound-proxy" for item in lost), failures(result)
+    failed = [probe for probe in result.probes if not probe.ok]
+    assert any(probe.name == "inbound: unlisted port" and probe.observed == "direct" for probe in failed)
+    assert {probe.flow.family for probe in failed} == {family}
+    assert all(probe.predicted == "inbound-proxy" for probe in failed), failures(result)
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -217,8 +229,8 @@ def test_missing_outbound_rule_is_detected(namespace: Namespace, backend: str, f
     apply(namespace, desired, backend)
     delete_rule(namespace, backend, family, "nat.out.capture.all")
     result, _ = run_verify(namespace, desired, backend)
-    lost = {(item.name, item.observed, item.flow.family) for item in result.probes if not item.ok}
-    assert lost == {("outbound: application to outside", "direct", family)}
+    failed = {(probe.name, probe.observed, probe.flow.family) for probe in result.probes if not probe.ok}
+    assert failed == {("outbound: application to outside", "direct", family)}
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -229,9 +241,9 @@ def test_missing_passthrough_rule_is_detected(namespace: Namespace, backend: str
     table = "nat" if mode == "redirect" else "mangle"
     delete_rule(namespace, backend, family, f"{table}.out.passthrough.bypass")
     result, _ = run_verify(namespace, desired, backend)
-    lost = [item for item in result.probes if not item.ok]
-    assert lost and all("passthrough" in item.name for item in lost), failures(result)
-    assert all(item.observed == "inbound-proxy" and item.flow.family == family for item in lost)
+    failed = [probe for probe in result.probes if not probe.ok]
+    assert failed and all("passthrough" in probe.name for probe in failed), failures(result)
+    assert all(probe.observed == "inbound-proxy" and probe.flow.family == family for probe in failed)
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -243,10 +255,10 @@ def test_missing_own_pod_rule_is_detected(namespace: Namespace, backend: str, mo
     for owner in ("uid", "gid"):
         delete_rule(namespace, backend, family, f"{chain}.own-pod.{owner}-1337")
     result, _ = run_verify(namespace, desired, backend)
-    lost = [item for item in result.probes if not item.ok]
-    assert {item.name for item in lost} == {f"sidecar {kind} 1337: to its own pod" for kind in ("uid", "gid")}
-    assert all(item.observed == "direct" for item in lost)
-    assert all(item.flow.family == family for item in lost)
+    failed = [probe for probe in result.probes if not probe.ok]
+    assert {probe.name for probe in failed} == {f"sidecar {kind} 1337: to its own pod" for kind in ("uid", "gid")}
+    assert all(probe.observed == "direct" for probe in failed)
+    assert all(probe.flow.family == family for probe in failed)
 
 
 def test_existing_peer(pod: Pod, backend: str, mode: str) -> None:
@@ -256,15 +268,15 @@ def test_existing_peer(pod: Pod, backend: str, mode: str) -> None:
     before = full_snapshot(pod.pod), full_snapshot(pod.client)
     result, _ = run_verify(pod.pod, desired, backend, peer=pod.client)
     assert result.ok, "\n".join(failures(result))
-    assert {item.flow.interface for item in result.probes if item.flow.direction == "in"} == {"eth0"}
+    assert {probe.flow.interface for probe in result.probes if probe.flow.direction == "in"} == {"eth0"}
     assert (full_snapshot(pod.pod), full_snapshot(pod.client)) == before
 
 
 def test_unconnected_peer_is_rejected(namespace: Namespace, scratch: Scratch) -> None:
-    stranger = scratch()
+    unconnected_peer = scratch()
     before = full_snapshot(namespace)
     with pytest.raises(UsageError, match="not directly connected"):
-        run_verify(namespace, pod_spec("tproxy"), "iptables-nft", peer=stranger)
+        run_verify(namespace, pod_spec("tproxy"), "iptables-nft", peer=unconnected_peer)
     assert full_snapshot(namespace) == before
 
 
@@ -274,8 +286,8 @@ def test_a_port_in_use(namespace: Namespace, port: int, family: int) -> None:
     """The error names the busy port, and the temporary network is removed."""
     before = full_snapshot(namespace)
     with namespace.entered():
-        taken = socket.create_server(("", port), family=INET[family])
-    with taken, pytest.raises(BusyError, match=f"port {port}/tcp"):
+        listener = socket.create_server(("", port), family=INET[family])
+    with listener, pytest.raises(BusyError, match=f"port {port}/tcp"):
         run_verify(namespace, pod_spec("redirect"), "iptables-nft")
     assert full_snapshot(namespace) == before
 

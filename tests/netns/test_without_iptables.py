@@ -1,4 +1,4 @@
-"""A node or an image that has nft and no iptables tools: every command works, and nobody has to name the backend."""
+"""With nft installed but no iptables tools, every command chooses the nftables backend automatically."""
 
 from __future__ import annotations
 
@@ -18,38 +18,38 @@ FLAGS = ("-p", "15001", "-z", "15006", "-u", "1337", "-m", "REDIRECT", "-i", "*"
 
 
 def test_every_command_uses_nftables(namespace: Namespace) -> None:
-    here = ("--netns", namespace.ref.text)
+    netns_args = ("--netns", namespace.ref.text)
     before = snapshot(namespace)
-    answer = meshnet("apply", SPEC, *here, "-o", "json", before=WITHOUT_IPTABLES)
-    assert (answer.code, answer.data["backend"]) == (0, "nftables"), answer.err
-    assert "iptables-nft-save is not installed" in answer.data["reason"]
+    result = meshnet("apply", SPEC, *netns_args, "-o", "json", before=WITHOUT_IPTABLES)
+    assert (result.code, result.data["backend"]) == (0, "nftables"), result.err
+    assert "iptables-nft-save is not installed" in result.data["reason"]
     assert "table inet meshnet" in run(namespace, "nft", "list", "tables")
     for command in ("diff", "verify"):
-        answer = meshnet(command, SPEC, *here, before=WITHOUT_IPTABLES)
-        assert answer.code == 0, answer.out + answer.err
-    assert meshnet("doctor", *here, before=WITHOUT_IPTABLES).code == 0
-    assert meshnet("remove", *here, before=WITHOUT_IPTABLES).code == 0
+        result = meshnet(command, SPEC, *netns_args, before=WITHOUT_IPTABLES)
+        assert result.code == 0, result.out + result.err
+    assert meshnet("doctor", *netns_args, before=WITHOUT_IPTABLES).code == 0
+    assert meshnet("remove", *netns_args, before=WITHOUT_IPTABLES).code == 0
     assert snapshot(namespace) == before
 
 
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 def test_an_init_container_uses_nftables(namespace: Namespace, profile: str) -> None:
-    words = (*FLAGS, "--network-namespace", namespace.ref.text, "--profile", profile)
-    answer = meshnet_init(*words, before=WITHOUT_IPTABLES)
-    assert (answer.code, "backend nftables" in answer.err) == (0, True), answer.err
+    args = (*FLAGS, "--network-namespace", namespace.ref.text, "--profile", profile)
+    result = meshnet_init(*args, before=WITHOUT_IPTABLES)
+    assert (result.code, "backend nftables" in result.err) == (0, True), result.err
     assert "table inet meshnet" in run(namespace, "nft", "list", "tables")
 
 
-def test_rules_that_only_iptables_can_read_are_not_captured_a_second_time(namespace: Namespace) -> None:
-    here = ("--netns", namespace.ref.text)
-    assert meshnet("apply", SPEC, *here, "--backend", "iptables-nft").code == 0
+def test_unreadable_iptables_rules_prevent_fallback_to_nftables(namespace: Namespace) -> None:
+    netns_args = ("--netns", namespace.ref.text)
+    assert meshnet("apply", SPEC, *netns_args, "--backend", "iptables-nft").code == 0
     before = snapshot(namespace)
-    answer = meshnet("apply", SPEC, *here, before=WITHOUT_IPTABLES)
-    assert (answer.code, "use the nftables backend" in answer.err) == (4, True), answer.err
+    result = meshnet("apply", SPEC, *netns_args, before=WITHOUT_IPTABLES)
+    assert (result.code, "use the nftables backend" in result.err) == (4, True), result.err
     assert snapshot(namespace) == before
 
 
-def test_the_kernel_tells_which_extensions_it_has() -> None:
+def test_missing_extension_module_is_detected() -> None:
     assert nft_module_problem() == ""
     assert (
         nft_module_problem({"owner": (1, 0), "nonsense": (0, 0)})

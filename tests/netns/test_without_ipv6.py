@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 AUTO, ONLY4, BOTH = Spec(), Spec(families=(4,)), Spec(families=(4, 6))
 
 
-def place(namespace: Namespace) -> NamespaceRef:
+def ref_for(namespace: Namespace) -> NamespaceRef:
     return NamespaceRef("path", f"/proc/self/fd/{namespace.fd}")
 
 
@@ -42,7 +42,7 @@ def no_ip6tables(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def refused_ip6tables(monkeypatch: pytest.MonkeyPatch) -> None:
+def failing_ip6tables(monkeypatch: pytest.MonkeyPatch) -> None:
     """Simulate a kernel that accepts IPv4 rules but rejects IPv6 rules."""
     real = Host.begin
 
@@ -55,7 +55,7 @@ def refused_ip6tables(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_missing_tool_skips_ipv6_without_a_global_address(namespace: Namespace, no_ip6tables: None) -> None:
-    with Session(place(namespace)) as session:
+    with Session(ref_for(namespace)) as session:
         receipt = session.apply(AUTO)
         assert {step.family for step in receipt.changes.steps} == {4}
         assert any("skipped IPv6" in notice for notice in receipt.notices)
@@ -65,30 +65,30 @@ def test_missing_tool_skips_ipv6_without_a_global_address(namespace: Namespace, 
 def test_missing_tool_is_an_error_with_a_global_address(namespace: Namespace, no_ip6tables: None) -> None:
     add_global_ipv6(namespace)
     before = snapshot(namespace)
-    with Session(place(namespace)) as session, pytest.raises(UnsupportedError, match="ip6tables is missing"):
+    with Session(ref_for(namespace)) as session, pytest.raises(UnsupportedError, match="ip6tables is missing"):
         session.apply(AUTO)
     assert snapshot(namespace) == before
 
 
 def test_missing_tool_is_an_error_only_if_the_spec_requires_ipv6(namespace: Namespace, no_ip6tables: None) -> None:
     add_global_ipv6(namespace)
-    with Session(place(namespace)) as session:
+    with Session(ref_for(namespace)) as session:
         with pytest.raises(UnsupportedError):
             session.apply(BOTH)
         assert session.apply(ONLY4).notices == ()
         assert session.changes(ONLY4).empty
 
 
-def test_rejected_rules_skip_ipv6_without_a_global_address(namespace: Namespace, refused_ip6tables: None) -> None:
-    with Session(place(namespace)) as session:
+def test_rejected_rules_skip_ipv6_without_a_global_address(namespace: Namespace, failing_ip6tables: None) -> None:
+    with Session(ref_for(namespace)) as session:
         receipt = session.apply(AUTO)
         assert any("skipped IPv6" in notice and "no such table" in notice for notice in receipt.notices)
         assert session.changes(ONLY4).empty
 
 
-def test_rejected_rules_are_an_error_with_a_global_address(namespace: Namespace, refused_ip6tables: None) -> None:
+def test_rejected_rules_are_an_error_with_a_global_address(namespace: Namespace, failing_ip6tables: None) -> None:
     add_global_ipv6(namespace)
     before = snapshot(namespace)
-    with Session(place(namespace)) as session, pytest.raises(ToolError, match="all changes were rolled back"):
+    with Session(ref_for(namespace)) as session, pytest.raises(ToolError, match="all changes were rolled back"):
         session.apply(AUTO)
     assert snapshot(namespace) == before

@@ -1,4 +1,4 @@
-"""One contract, four packet filters: what the fake takes, refuses and prints is what the kernel does."""
+"""The fake backend and the three real iptables backends accept, reject and print the same rules."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.fake import FakeXtables
 from tests.netns import vocabulary
 from tests.sections import sections
 
-MAKERS = {
+BACKEND_FACTORIES = {
     "fake": FakeXtables,
     "nft": lambda: Xtables("nft"),
     "legacy": lambda: Xtables("legacy"),
@@ -19,9 +19,9 @@ MAKERS = {
 }
 
 
-@pytest.fixture(params=sorted(MAKERS))
-def filter_(request, inside):
-    return MAKERS[request.param]()
+@pytest.fixture(params=sorted(BACKEND_FACTORIES))
+def backend(request, inside):
+    return BACKEND_FACTORIES[request.param]()
 
 
 @pytest.fixture(params=[4, 6])
@@ -29,70 +29,72 @@ def family(request):
     return request.param
 
 
-def chains(filter_, family, table):
-    return next((section.chains for section in sections(filter_.save(family)) if section.table == table), {})
+def chains(backend, family, table):
+    return next((section.chains for section in sections(backend.save(family)) if section.table == table), {})
 
 
-def lines(filter_, family, table):
-    return vocabulary.rules(filter_.save(family)).get(table, [])
+def lines(backend, family, table):
+    return vocabulary.rules(backend.save(family)).get(table, [])
 
 
-def test_looking_creates_nothing(filter_, family):
-    assert sections(filter_.save(family)) == []
-    assert sections(filter_.save(family)) == []
+def test_save_creates_no_tables(backend, family):
+    assert sections(backend.save(family)) == []
+    assert sections(backend.save(family)) == []
 
 
-def test_every_word_comes_back_as_it_was_fed(filter_, family):
+def test_all_supported_syntax_round_trips(backend, family):
     text = vocabulary.text(family)
-    filter_.restore(family, text)
-    assert vocabulary.rules(filter_.save(family)) == vocabulary.rules(text)
-    other = 6 if family == 4 else 4
-    assert sections(filter_.save(other)) == []
+    backend.restore(family, text)
+    assert vocabulary.rules(backend.save(family)) == vocabulary.rules(text)
+    other_family = 6 if family == 4 else 4
+    assert sections(backend.save(other_family)) == []
 
 
-def test_what_it_prints_can_be_fed_again(filter_, family):
-    filter_.restore(family, vocabulary.text(family))
-    before = filter_.save(family)
-    again = "".join(f"{line}\n" for line in before.splitlines() if not line.startswith(("-A PREROUTING", "-A OUTPUT")))
-    filter_.restore(family, again)
-    assert vocabulary.without_comments(filter_.save(family)) == vocabulary.without_comments(before)
+def test_saved_output_can_be_restored(backend, family):
+    backend.restore(family, vocabulary.text(family))
+    before = backend.save(family)
+    restore_input = "".join(
+        f"{line}\n" for line in before.splitlines() if not line.startswith(("-A PREROUTING", "-A OUTPUT"))
+    )
+    backend.restore(family, restore_input)
+    assert vocabulary.without_comments(backend.save(family)) == vocabulary.without_comments(before)
 
 
-def test_every_rule_can_be_deleted_by_its_words(filter_, family):
-    filter_.restore(family, vocabulary.text(family))
+def test_every_rule_can_be_deleted_by_its_text(backend, family):
+    backend.restore(family, vocabulary.text(family))
     undo = []
-    for section in sections(filter_.save(family)):
+    for section in sections(backend.save(family)):
         undo += [f"*{section.table}", *(f"-D{line[2:]}" for line in section.lines)]
         undo += [f"-X {chain}" for chain, policy in section.chains.items() if policy == "-"]
         undo.append("COMMIT")
-    filter_.restore(family, "\n".join(undo) + "\n")
-    assert all(section.empty for section in sections(filter_.save(family)))
+    backend.restore(family, "\n".join(undo) + "\n")
+    assert all(section.empty for section in sections(backend.save(family)))
 
 
-def test_a_declaration_creates_and_empties(filter_, family):
-    filter_.restore(family, "*nat\n:MESHNET_A - [0:0]\n-A MESHNET_A -j RETURN\nCOMMIT\n")
-    filter_.restore(family, "*nat\n:MESHNET_A - [0:0]\n-A MESHNET_A -j ACCEPT\nCOMMIT\n")
-    assert lines(filter_, family, "nat") == ["-A MESHNET_A -j ACCEPT"]
+def test_declaring_a_chain_creates_or_flushes_it(backend, family):
+    backend.restore(family, "*nat\n:MESHNET_A - [0:0]\n-A MESHNET_A -j RETURN\nCOMMIT\n")
+    backend.restore(family, "*nat\n:MESHNET_A - [0:0]\n-A MESHNET_A -j ACCEPT\nCOMMIT\n")
+    assert lines(backend, family, "nat") == ["-A MESHNET_A -j ACCEPT"]
 
 
-def test_insert_puts_a_rule_at_its_place(filter_, family):
-    filter_.restore(family, "*nat\n-A OUTPUT -o a -j ACCEPT\n-A OUTPUT -o b -j ACCEPT\nCOMMIT\n")
-    filter_.restore(family, "*nat\n-I OUTPUT 2 -o c -j ACCEPT\n-I OUTPUT 1 -o d -j ACCEPT\nCOMMIT\n")
-    order = [line.split()[3] for line in lines(filter_, family, "nat")]
+def test_insert_at_a_position(backend, family):
+    backend.restore(family, "*nat\n-A OUTPUT -o a -j ACCEPT\n-A OUTPUT -o b -j ACCEPT\nCOMMIT\n")
+    backend.restore(family, "*nat\n-I OUTPUT 2 -o c -j ACCEPT\n-I OUTPUT 1 -o d -j ACCEPT\nCOMMIT\n")
+    order = [line.split()[3] for line in lines(backend, family, "nat")]
     assert order == ["d", "a", "c", "b"]
 
 
-def test_a_policy_can_be_set(filter_, family):
-    filter_.restore(family, "*filter\n:FORWARD DROP [0:0]\nCOMMIT\n")
-    assert chains(filter_, family, "filter")["FORWARD"] == "DROP"
+def test_a_policy_can_be_set(backend, family):
+    backend.restore(family, "*filter\n:FORWARD DROP [0:0]\nCOMMIT\n")
+    assert chains(backend, family, "filter")["FORWARD"] == "DROP"
 
 
-def test_counters_stand_in_front(filter_, family):
-    filter_.restore(family, "*nat\n-A OUTPUT -o none0 -j ACCEPT\nCOMMIT\n")
-    assert "[0:0] -A OUTPUT -o none0 -j ACCEPT" in filter_.save(family, counters=True)
+def test_counters_precede_the_rule(backend, family):
+    backend.restore(family, "*nat\n-A OUTPUT -o none0 -j ACCEPT\nCOMMIT\n")
+    assert "[0:0] -A OUTPUT -o none0 -j ACCEPT" in backend.save(family, counters=True)
 
 
-REFUSED = {
+INVALID_INPUTS = {
     "unknown table": "*nope\nCOMMIT\n",
     "jump to a missing chain": "*filter\n-A OUTPUT -j MESHNET_NOT_THERE\nCOMMIT\n",
     "rule in a missing chain": "*filter\n-A MESHNET_NOT_THERE -j ACCEPT\nCOMMIT\n",
@@ -100,7 +102,7 @@ REFUSED = {
     "deleting a missing chain": "*filter\n-X MESHNET_NOT_THERE\nCOMMIT\n",
     "deleting a chain with rules": "*filter\n:MESHNET_A - [0:0]\n-A MESHNET_A -j DROP\n-X MESHNET_A\nCOMMIT\n",
     "deleting a chain in use": "*filter\n:MESHNET_A - [0:0]\n-A OUTPUT -j MESHNET_A\n-X MESHNET_A\nCOMMIT\n",
-    "29 bytes of chain name": f"*filter\n:{'M' * 29} - [0:0]\nCOMMIT\n",
+    "a 29-byte chain name": f"*filter\n:{'M' * 29} - [0:0]\nCOMMIT\n",
     "TPROXY in nat": "*nat\n-A PREROUTING -p tcp -j TPROXY --on-port 1 --tproxy-mark 0x1/0x1\nCOMMIT\n",
     "TPROXY in OUTPUT": "*mangle\n-A OUTPUT -p tcp -j TPROXY --on-port 1 --tproxy-mark 0x1/0x1\nCOMMIT\n",
     "REDIRECT in mangle": "*mangle\n-A OUTPUT -p tcp -j REDIRECT --to-ports 1\nCOMMIT\n",
@@ -110,70 +112,70 @@ REFUSED = {
     "-A PREROUTING -j MESHNET_A\nCOMMIT\n",
     "ports without a protocol": "*filter\n-A OUTPUT -m multiport --dports 1,2 -j DROP\nCOMMIT\n",
     "a loop": "*filter\n:MESHNET_A - [0:0]\n-A MESHNET_A -j MESHNET_A\n-A OUTPUT -j MESHNET_A\nCOMMIT\n",
-    "an unknown word": "*filter\n-Q OUTPUT -j ACCEPT\nCOMMIT\n",
-    "an insert behind the end": "*filter\n-I OUTPUT 7 -j ACCEPT\nCOMMIT\n",
+    "an unknown command": "*filter\n-Q OUTPUT -j ACCEPT\nCOMMIT\n",
+    "an insert past the end": "*filter\n-I OUTPUT 7 -j ACCEPT\nCOMMIT\n",
 }
 
 
-@pytest.mark.parametrize("why", sorted(REFUSED))
-def test_it_refuses(filter_, family, why):
+@pytest.mark.parametrize("case", sorted(INVALID_INPUTS))
+def test_invalid_input_is_rejected(backend, family, case):
     with pytest.raises(ToolError) as caught:
-        filter_.restore(family, REFUSED[why])
+        backend.restore(family, INVALID_INPUTS[case])
     assert caught.value.lines()
-    assert all(section.empty for section in sections(filter_.save(family)))
+    assert all(section.empty for section in sections(backend.save(family)))
 
 
-def test_28_bytes_of_chain_name_are_taken(filter_, family):
-    filter_.restore(family, f"*filter\n:{'M' * 28} - [0:0]\nCOMMIT\n")
-    assert "M" * 28 in chains(filter_, family, "filter")
+def test_28_byte_chain_name_is_accepted(backend, family):
+    backend.restore(family, f"*filter\n:{'M' * 28} - [0:0]\nCOMMIT\n")
+    assert "M" * 28 in chains(backend, family, "filter")
 
 
-def test_owner_in_a_chain_that_nobody_reaches_is_taken(filter_, family):
-    filter_.restore(family, "*nat\n:MESHNET_A - [0:0]\n-A MESHNET_A -m owner --uid-owner 1 -j ACCEPT\nCOMMIT\n")
-    assert len(lines(filter_, family, "nat")) == 1
+def test_owner_match_in_an_unreferenced_chain_is_accepted(backend, family):
+    backend.restore(family, "*nat\n:MESHNET_A - [0:0]\n-A MESHNET_A -m owner --uid-owner 1 -j ACCEPT\nCOMMIT\n")
+    assert len(lines(backend, family, "nat")) == 1
 
 
-def test_a_table_is_all_or_nothing_and_the_ones_before_it_stay(filter_, family):
+def test_restore_is_atomic_per_table(backend, family):
     with pytest.raises(ToolError):
-        filter_.restore(
+        backend.restore(
             family,
             "*mangle\n:MESHNET_M - [0:0]\n-A OUTPUT -j MESHNET_M\nCOMMIT\n"
             "*filter\n:MESHNET_F - [0:0]\n-A OUTPUT -j MESHNET_F\n-A OUTPUT -j MESHNET_NOT_THERE\nCOMMIT\n",
         )
-    assert lines(filter_, family, "mangle") == ["-A OUTPUT -j MESHNET_M"]
-    assert lines(filter_, family, "filter") == []
-    assert "MESHNET_F" not in chains(filter_, family, "filter")
+    assert lines(backend, family, "mangle") == ["-A OUTPUT -j MESHNET_M"]
+    assert lines(backend, family, "filter") == []
+    assert "MESHNET_F" not in chains(backend, family, "filter")
 
 
-def test_a_test_changes_nothing(filter_, family):
-    filter_.restore(family, vocabulary.text(family), test=True)
-    assert all(section.empty for section in sections(filter_.save(family)))
+def test_validation_changes_nothing(backend, family):
+    backend.restore(family, vocabulary.text(family), test=True)
+    assert all(section.empty for section in sections(backend.save(family)))
 
 
-def test_two_families_side_by_side(filter_):
-    under_way = [filter_.begin_restore(family, vocabulary.text(family)) for family in (4, 6)]
-    for restoring in under_way:
-        restoring.finish()
+def test_both_families_in_parallel(backend):
+    tasks = [backend.begin_restore(family, vocabulary.text(family)) for family in (4, 6)]
+    for task in tasks:
+        task.finish()
     for family in (4, 6):
-        assert vocabulary.rules(filter_.save(family)) == vocabulary.rules(vocabulary.text(family))
+        assert vocabulary.rules(backend.save(family)) == vocabulary.rules(vocabulary.text(family))
 
 
-def test_a_table_with_something_in_it_is_kept(filter_, family):
+def test_non_empty_table_is_kept(backend, family):
     for text in (
         "*nat\n-A OUTPUT -j ACCEPT\nCOMMIT\n",
         "*nat\n-D OUTPUT -j ACCEPT\n:MESHNET_A - [0:0]\nCOMMIT\n",
     ):
-        filter_.restore(family, text)
-        before = vocabulary.without_comments(filter_.save(family))
-        assert not filter_.delete_empty_table(family, "nat")
-        assert vocabulary.without_comments(filter_.save(family)) == before
+        backend.restore(family, text)
+        before = vocabulary.without_comments(backend.save(family))
+        assert not backend.delete_empty_table(family, "nat")
+        assert vocabulary.without_comments(backend.save(family)) == before
 
 
-@pytest.mark.parametrize("maker", ["fake", "nft"])
-def test_an_empty_table_is_taken_away(maker, family, inside):
-    filter_ = MAKERS[maker]()
-    filter_.restore(family, "*nat\n:MESHNET_A - [0:0]\n-A OUTPUT -j MESHNET_A\nCOMMIT\n")
-    filter_.restore(family, "*nat\n-D OUTPUT -j MESHNET_A\n-X MESHNET_A\nCOMMIT\n")
-    assert filter_.delete_empty_table(family, "nat")
-    assert sections(filter_.save(family)) == []
-    assert not filter_.delete_empty_table(family, "nat")
+@pytest.mark.parametrize("backend_name", ["fake", "nft"])
+def test_empty_table_is_deleted(backend_name, family, inside):
+    backend = BACKEND_FACTORIES[backend_name]()
+    backend.restore(family, "*nat\n:MESHNET_A - [0:0]\n-A OUTPUT -j MESHNET_A\nCOMMIT\n")
+    backend.restore(family, "*nat\n-D OUTPUT -j MESHNET_A\n-X MESHNET_A\nCOMMIT\n")
+    assert backend.delete_empty_table(family, "nat")
+    assert sections(backend.save(family)) == []
+    assert not backend.delete_empty_table(family, "nat")

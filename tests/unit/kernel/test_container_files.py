@@ -15,7 +15,7 @@ SERVERS = b"nameserver 10.96.0.10\n"
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
     """A container's root directory, next to a secret file on the host."""
-    (tmp_path / "secret").write_text("of the node")
+    (tmp_path / "secret").write_text("host secret")
     (tmp_path / "root" / "etc").mkdir(parents=True)
     (tmp_path / "root" / "run").mkdir()
     (tmp_path / "root" / "run" / "resolv.conf").write_bytes(SERVERS)

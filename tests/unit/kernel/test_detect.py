@@ -20,7 +20,7 @@ COMMIT
 """
 
 
-def family_state(nft=None, legacy=None, system="nft", family=4):
+def family_state(nft=None, legacy=None, default="nft", family=4):
     """Build a FamilyState. Each variant is (managed, foreign) rule counts, a problem, or None if not installed."""
 
     def variant_state(variant, description):
@@ -33,12 +33,12 @@ def family_state(nft=None, legacy=None, system="nft", family=4):
             has_unreadable_tables=(description or "").startswith("tables exist"),
         )
 
-    program = f"xtables-{system}-multi" if system else ""
-    return FamilyState(family, (variant_state("nft", nft), variant_state("legacy", legacy)), system, program)
+    program = f"xtables-{default}-multi" if default else ""
+    return FamilyState(family, (variant_state("nft", nft), variant_state("legacy", legacy)), default, program)
 
 
 @pytest.mark.parametrize(
-    ("evidence", "backend", "why"),
+    ("state", "backend", "reason"),
     [
         (family_state((0, 0), (3, 0)), "iptables-legacy", "has 3 meshnet rules"),
         (family_state((1, 0), (0, 50), "legacy"), "iptables-nft", "has 1 meshnet rules"),
@@ -57,19 +57,19 @@ def family_state(nft=None, legacy=None, system="nft", family=4):
         ),
     ],
 )
-def test_backend_choice_and_reason(evidence, backend, why):
-    choice = detect.choose_backend([evidence])
+def test_backend_choice_and_reason(state, backend, reason):
+    choice = detect.choose_backend([state])
     assert choice.backend == backend
-    assert why in choice.reason
+    assert reason in choice.reason
 
 
 @pytest.mark.parametrize("tables", [(), ("meshnet",)])
 def test_failing_tool_does_not_fall_back_to_the_other_variant(tables):
     """Otherwise a pod could hide all its rules by adding a single rule that the tool cannot print."""
     broken = VariantState("nft", True, problem="iptables-nft-save was ended by signal 11")
-    evidence = FamilyState(4, (broken, VariantState("legacy", True)), "nft", "xtables-nft-multi")
+    state = FamilyState(4, (broken, VariantState("legacy", True)), "nft", "xtables-nft-multi")
     with pytest.raises(ToolError, match="iptables-nft cannot read the active rules") as caught:
-        detect.choose_backend([evidence], tables)
+        detect.choose_backend([state], tables)
     assert "signal 11" in caught.value.detail
 
 
@@ -87,11 +87,11 @@ def test_variant_must_be_usable_for_every_family():
 
 
 def test_without_ipv6_tools_the_family_is_named():
-    four, six = family_state((0, 0), (0, 0)), family_state(None, None, "", family=6)
-    assert (four.usable, six.usable) == (True, False)
-    assert detect.choose_backend([four]).backend == "iptables-nft"
+    ipv4, ipv6 = family_state((0, 0), (0, 0)), family_state(None, None, "", family=6)
+    assert (ipv4.usable, ipv6.usable) == (True, False)
+    assert detect.choose_backend([ipv4]).backend == "iptables-nft"
     with pytest.raises(UnsupportedError) as caught:
-        detect.choose_backend([four, six])
+        detect.choose_backend([ipv4, ipv6])
     assert caught.value.exit_code == EXIT_UNAVAILABLE
     assert [reason.partition(" ")[0] for reason in caught.value.problems] == ["IPv6", "IPv6", "nft"]
 
@@ -120,9 +120,10 @@ def test_empty_tables_do_not_affect_the_choice():
     """Listing legacy tables creates them. If empty tables counted, the next run would switch backends."""
     empty = detect._variant_state(4, "legacy", EMPTY)
     assert (empty.usable, empty.managed_rules, empty.foreign_rules) == (True, 0, 0)
-    nothing = detect._variant_state(4, "nft", "")
+    no_tables = detect._variant_state(4, "nft", "")
     assert (
-        detect.choose_backend([FamilyState(4, (nothing, empty), "nft", "xtables-nft-multi")]).backend == "iptables-nft"
+        detect.choose_backend([FamilyState(4, (no_tables, empty), "nft", "xtables-nft-multi")]).backend
+        == "iptables-nft"
     )
 
 
@@ -155,10 +156,10 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     ],
 )
 def test_default_variant_is_detected_from_symlinks(installed, monkeypatch, names, expected):
-    monkeypatch.setattr(detect, "run", lambda *_, **__: pytest.fail("a process"))
+    monkeypatch.setattr(detect, "run", lambda *_, **__: pytest.fail("no process should be started"))
     installed(*names)
     assert detect._default_variant([4]) == expected
-    assert detect._default_variant(6) == ("", "")
+    assert detect._default_variant([6]) == ("", "")
 
 
 @pytest.mark.parametrize(
@@ -192,7 +193,7 @@ def test_nftables_if_no_variant_can_be_used():
     assert detect.choose_backend([family_state((0, 0), None)], nft=True).backend == "iptables-nft"
 
 
-def test_without_any_tool_nft_is_the_one_to_install(monkeypatch):
+def test_hint_suggests_nft_if_no_tool_is_installed(monkeypatch):
     monkeypatch.setattr(detect, "install_hint", lambda program: f"install {program}")
     with pytest.raises(UnsupportedError) as caught:
         detect.choose_backend([family_state(None, None, "")])

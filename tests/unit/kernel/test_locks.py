@@ -23,8 +23,8 @@ def lock_dir(tmp_path, monkeypatch):
 
 @pytest.fixture
 def namespace():
-    with open_namespace() as own:
-        yield own
+    with open_namespace() as current:
+        yield current
 
 
 def test_the_same_namespace_under_another_name_is_locked_too(namespace, lock_dir):
@@ -43,7 +43,7 @@ def test_the_same_namespace_under_another_name_is_locked_too(namespace, lock_dir
 def test_threads_exclude_each_other(namespace):
     outcomes = []
 
-    def other():
+    def try_lock():
         try:
             with NamespaceLock(namespace, 0.05):
                 outcomes.append("locked")
@@ -51,7 +51,7 @@ def test_threads_exclude_each_other(namespace):
             outcomes.append("busy")
 
     with NamespaceLock(namespace):
-        thread = threading.Thread(target=other)
+        thread = threading.Thread(target=try_lock)
         thread.start()
         thread.join()
     assert outcomes == ["busy"]
@@ -67,14 +67,14 @@ def test_a_lock_on_the_namespace_itself_is_ignored(namespace):
 
 def test_only_one_thread_holds_the_lock_at_a_time(namespace):
     """Each thread deletes the lock file that the others are waiting on."""
-    inside, holder_counts = [], []
+    holders, holder_counts = [], []
 
     def work():
         for _ in range(30):
             with NamespaceLock(namespace, 30):
-                inside.append(1)
-                holder_counts.append(len(inside))
-                inside.pop()
+                holders.append(1)
+                holder_counts.append(len(holders))
+                holders.pop()
 
     threads = [threading.Thread(target=work) for _ in range(6)]
     for thread in threads:

@@ -12,40 +12,42 @@ from meshnet.kernel.netlink import Netlink, attribute, message, parse_attributes
 from meshnet.model.errors import ToolError
 from tests.unit.kernel.datagrams import done, error_reply, fake_netlink, reply
 
-CHANGED = 2 | netlink.INTERRUPTED
+INTERRUPTED_FLAGS = 2 | netlink.INTERRUPTED
 
 
 def dump() -> list[bytes]:
-    with Netlink(netlink.ROUTE, "routes") as channel:
-        return channel.dump(26, b"question")
+    with Netlink(netlink.ROUTE, "routes") as client:
+        return client.dump(26, b"request!")
 
 
 def test_dump_may_span_several_datagrams(monkeypatch):
     datagrams = (reply(24, b"one1", b"two"), reply(24, b"three333"), done())
     sock = fake_netlink(monkeypatch, *datagrams, *datagrams)
     assert dump() == [b"one1", b"two", b"three333"]
-    assert sock.requests == [(26, b"question")] * 2
+    assert sock.requests == [(26, b"request!")] * 2
     assert sock.closed
 
 
 def test_single_datagram_dump_is_requested_once(monkeypatch):
     sock = fake_netlink(monkeypatch, reply(24, b"one1", b"two"), done())
     assert dump() == [b"one1", b"two"]
-    assert sock.requests == [(26, b"question")]
+    assert sock.requests == [(26, b"request!")]
 
 
 def test_long_dump_is_repeated_until_two_results_agree(monkeypatch):
     """If a rule is deleted between two datagrams, the kernel silently skips the rule at the boundary."""
-    whole = (reply(24, b"one1", b"two2"), reply(24, b"thr3"), done())
-    sock = fake_netlink(monkeypatch, reply(24, b"one1", b"two2"), reply(24, b"four"), done(), *whole, *whole)
+    complete = (reply(24, b"one1", b"two2"), reply(24, b"thr3"), done())
+    sock = fake_netlink(monkeypatch, reply(24, b"one1", b"two2"), reply(24, b"four"), done(), *complete, *complete)
     assert dump() == [b"one1", b"two2", b"thr3"]
     assert len(sock.requests) == 3
 
 
-@pytest.mark.parametrize("where", ["in a piece", "at the end"])
-def test_interrupted_dump_is_retried(monkeypatch, where):
+@pytest.mark.parametrize("flagged_message", ["data", "done"])
+def test_interrupted_dump_is_retried(monkeypatch, flagged_message):
     first = (
-        (reply(24, b"old1", flags=CHANGED), done()) if where == "in a piece" else (reply(24, b"old1"), done(CHANGED))
+        (reply(24, b"old1", flags=INTERRUPTED_FLAGS), done())
+        if flagged_message == "data"
+        else (reply(24, b"old1"), done(INTERRUPTED_FLAGS))
     )
     sock = fake_netlink(monkeypatch, *first, reply(24, b"new1"), done())
     assert dump() == [b"new1"]
@@ -53,7 +55,7 @@ def test_interrupted_dump_is_retried(monkeypatch, where):
 
 
 def test_dump_gives_up_if_always_interrupted(monkeypatch):
-    sock = fake_netlink(monkeypatch, *[done(CHANGED)] * netlink.MAX_DUMP_ATTEMPTS)
+    sock = fake_netlink(monkeypatch, *[done(INTERRUPTED_FLAGS)] * netlink.MAX_DUMP_ATTEMPTS)
     with pytest.raises(ToolError, match="cannot read routes: another process keeps changing them"):
         dump()
     assert not sock.replies
@@ -97,14 +99,14 @@ def test_a_message_shorter_than_its_own_header_is_an_error():
 @pytest.mark.parametrize(("response", "code"), [(error_reply(0), 0), (error_reply(errno.EBUSY), errno.EBUSY)])
 def test_send_batch_returns_the_errno(monkeypatch, response, code):
     fake_netlink(monkeypatch, response)
-    with Netlink(netlink.NETFILTER, "table nat") as channel:
-        assert channel.send_batch(message(1, 5, 0, b"")) == code
+    with Netlink(netlink.NETFILTER, "table nat") as client:
+        assert client.send_batch(message(1, 5, 0, b"")) == code
 
 
 def test_unexpected_batch_reply_is_an_error(monkeypatch):
     fake_netlink(monkeypatch, reply(24, b"four"))
-    with Netlink(netlink.NETFILTER, "table nat") as channel, pytest.raises(ToolError, match="type 24"):
-        channel.send_batch(message(1, 5, 0, b""))
+    with Netlink(netlink.NETFILTER, "table nat") as client, pytest.raises(ToolError, match="type 24"):
+        client.send_batch(message(1, 5, 0, b""))
 
 
 @given(st.dictionaries(st.integers(1, netlink.TYPE_MASK), st.binary(max_size=40), max_size=6), st.binary(max_size=12))

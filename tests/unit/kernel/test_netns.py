@@ -32,13 +32,13 @@ def test_namespace_ref_from_options():
 
 
 def test_current_namespace():
-    with netns.open_namespace() as own:
-        assert own.is_current
-        assert own.is_initial
-        assert own.inode == Path("/proc/self/ns/net").stat().st_ino
-        with own.entered() as inside:
-            assert inside is own
-    own.close()
+    with netns.open_namespace() as current:
+        assert current.is_current
+        assert current.is_initial
+        assert current.inode == Path("/proc/self/ns/net").stat().st_ino
+        with current.entered() as inside:
+            assert inside is current
+    current.close()
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_no_descriptors_leak_on_error():
 
 def test_capabilities_are_read_from_the_effective_set(monkeypatch):
     status = "Name:\tx\nCapEff:\t0000000000001000\n"
-    monkeypatch.setattr(netns, "open", lambda *_args, **_more: io.StringIO(status), raising=False)
+    monkeypatch.setattr(netns, "open", lambda *_args, **_kwargs: io.StringIO(status), raising=False)
     assert netns.missing_capabilities(("CAP_NET_ADMIN", "CAP_SYS_ADMIN")) == ("CAP_SYS_ADMIN",)
     with pytest.raises(PermissionMissing, match="entering needs CAP_SYS_ADMIN and CAP_NET_RAW"):
         netns.require_capabilities(("CAP_SYS_ADMIN", "CAP_NET_ADMIN", "CAP_NET_RAW"), "entering")
@@ -92,5 +92,5 @@ def test_setns_error_names_the_missing_capability(monkeypatch):
 
     monkeypatch.setattr(netns, "setns", refuse)
     monkeypatch.setattr(netns.Namespace, "is_current", property(lambda _self: False))
-    with netns.open_namespace() as own, pytest.raises(PermissionMissing, match="CAP_SYS_ADMIN"), own.entered():
+    with netns.open_namespace() as current, pytest.raises(PermissionMissing, match="CAP_SYS_ADMIN"), current.entered():
         pass

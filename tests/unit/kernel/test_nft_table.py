@@ -44,7 +44,7 @@ def test_listing_errors(monkeypatch, code, error):
         nft_table.tables(4)
 
 
-MANGLE_CHAINS = chain("mangle", "theirs"), chain("mangle", "OUTPUT", ACCEPT)
+MANGLE_CHAINS = chain("mangle", "foreign"), chain("mangle", "OUTPUT", ACCEPT)
 
 
 def delete_nat_table(monkeypatch, response, *chains):
@@ -58,14 +58,14 @@ def test_empty_table_is_deleted_with_its_chains(monkeypatch):
     (_, batch) = sock.requests[1]
     assert was_deleted
     assert batch.count(b"OUTPUT\0") == 1, "the mangle table's chain must be kept"
-    assert b"theirs" not in batch
+    assert b"foreign" not in batch
 
 
 @pytest.mark.parametrize(
     "chain",
     [
-        chain("nat", "theirs"),
-        chain("nat", "theirs", ACCEPT),
+        chain("nat", "foreign"),
+        chain("nat", "foreign", ACCEPT),
         chain("nat", "INPUT", DROP),
         chain("nat", "FORWARD", ACCEPT),
     ],

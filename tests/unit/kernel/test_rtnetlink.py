@@ -31,7 +31,7 @@ VIA4 = (  # 10.9.0.0/16 via 10.0.0.9 dev #3 table 7000 proto 109 metric 7
     "02100000fc6d00010000000008000f00581b0000080001000a0900000800060007000000080005000a0000090800040003000000"
 )
 DEFAULT4 = "02000000856dfe020000000008000f00850000000800040001000000"  # local default dev lo table 133 proto 109
-PASSED6 = (  # local ::6 dev lo table 133 proto 109
+LOCAL_ROUTE6 = (  # local ::6 dev lo table 133 proto 109
     "0a800000856d00020000000008000f008500000014000100000000000000000000000000000000060800060000040000080004000100000"
     "024000c0000000000000000000000000000000000000000000000000000000000000000000500140000000000"
 )
@@ -57,7 +57,7 @@ LINK6 = (  # fe80::1073:7bff:fe7c:616f/64 on d1
 
 
 @pytest.fixture(autouse=True)
-def names(monkeypatch):
+def fake_interface_names(monkeypatch):
     def name(index: int) -> str:
         if index == 9:
             raise OSError(errno.ENXIO, "gone")
@@ -76,7 +76,7 @@ def fake_routing(monkeypatch, rules=(), routes=(), addresses=()):
     )
 
 
-def test_ipv4_as_it_was_recorded(monkeypatch):
+def test_parse_ipv4_routing(monkeypatch):
     fake_routing(monkeypatch, [LOCAL4, EVERYTHING4], [VIA4, DEFAULT4], [LO4, POD4])
     routing = rtnetlink.read_routing(4)
     assert list(map(str, routing.rules)) == [
@@ -89,8 +89,8 @@ def test_ipv4_as_it_was_recorded(monkeypatch):
     assert routing.loopback == ("127.0.0.1/8",)
 
 
-def test_ipv6_as_it_was_recorded(monkeypatch):
-    fake_routing(monkeypatch, [MARKED6, FROM6], [PASSED6], [PASSTHROUGH6, LINK6])
+def test_parse_ipv6_routing(monkeypatch):
+    fake_routing(monkeypatch, [MARKED6, FROM6], [LOCAL_ROUTE6], [PASSTHROUGH6, LINK6])
     routing = rtnetlink.read_routing(6)
     assert routing.rules[0] == PolicyRule(6, Mark(0x539), 133)
     assert str(routing.rules[1]) == "from 2001:db8::/32 lookup 133 pref 110 protocol 0"
@@ -101,12 +101,12 @@ def test_ipv6_as_it_was_recorded(monkeypatch):
 def test_complex_entries_keep_their_raw_message(monkeypatch):
     """A rule with a uid range differs from a plain rule only in its raw message."""
     marked = MARKED6.replace("0a", "02", 1)
-    users = marked + "0c001400" + "0500000006000000"
-    fake_routing(monkeypatch, [marked, users, EVERYTHING4], [DEFAULT4, VIA4])
+    with_uid_range = marked + "0c001400" + "0500000006000000"
+    fake_routing(monkeypatch, [marked, with_uid_range, EVERYTHING4], [DEFAULT4, VIA4])
     routing = rtnetlink.read_routing(4)
     plain, selective, everything = routing.rules
     assert (plain.message, str(plain)) == (b"", str(selective))
-    assert plain != selective and selective.message.hex() == users
+    assert plain != selective and selective.message.hex() == with_uid_range
     assert everything.message.hex() == EVERYTHING4
     assert [bool(route.message) for route in routing.routes] == [False, True]
 
@@ -129,7 +129,7 @@ def test_rules_and_routes_of_one_protocol(monkeypatch):
 
 def test_address_scopes(monkeypatch):
     fake_netlink(monkeypatch, listing(LO4, POD4, PEER4), done())
-    addresses = [(str(item), item.on_loopback, item.is_global) for item in rtnetlink.addresses(4)]
+    addresses = [(str(address), address.on_loopback, address.is_global) for address in rtnetlink.addresses(4)]
     assert addresses == [("127.0.0.1/8", True, False), ("10.0.0.1/24", False, True), ("10.7.0.1/32", False, True)]
 
 

@@ -18,7 +18,7 @@ def descriptors():
     return sorted(Path("/proc/self/fd").iterdir())
 
 
-def own_children():
+def child_pids():
     return Path("/proc/thread-self/children").read_text()
 
 
@@ -35,13 +35,13 @@ def test_large_output_does_not_deadlock():
 
 
 def test_nothing_stays_open_or_unreaped():
-    before, children = descriptors(), own_children()
+    before, children = descriptors(), child_pids()
     runner.run(["true"])
     with pytest.raises(ToolError):
         runner.run(["sleep", "60"], timeout=0.05)
     with runner.start(["sleep", "60"]):
         pass
-    assert (descriptors(), own_children()) == (before, children)
+    assert (descriptors(), child_pids()) == (before, children)
 
 
 def test_timeout():
@@ -116,7 +116,7 @@ def test_only_named_descriptors_are_inherited():
         os.close(fd)
 
 
-def test_a_tool_ignores_only_what_a_shell_ignores_in_the_background():
+def test_only_sigint_and_sighup_stay_ignored_in_the_child():
     """Ignored SIGINT and SIGHUP are inherited, as with ``make test &`` or nohup, but SIGTERM must work."""
     program = (
         "import signal\n"
@@ -176,6 +176,6 @@ def test_ctrl_c_kills_and_reaps_the_child(tmp_path):
 def test_ctrl_c_at_any_step_leaves_no_process_and_no_open_file(call):
     result = subprocess.run([sys.executable, interrupting.__file__, call], capture_output=True, text=True, timeout=120)
     (line,) = result.stdout.splitlines()
-    steps, word = line.split()
-    assert (word, result.stderr) == ("steps", "")
+    steps, unit = line.split()
+    assert (unit, result.stderr) == ("steps", "")
     assert int(steps) > 100

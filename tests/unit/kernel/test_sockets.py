@@ -41,14 +41,14 @@ def test_listening_sockets(scratch: Callable[[], Namespace]) -> None:
         tcp.listen()
         dual_stack.listen()
         listeners = listening_sockets(namespace)
-        assert [(item.transport, item.families, item.port) for item in listeners] == [
+        assert [(listener.transport, listener.families, listener.port) for listener in listeners] == [
             ("udp", (4,), 53),
             ("tcp", (4, 6), 8080),
             ("tcp", (4,), 15006),
         ]
         assert (listeners[2].address, listeners[2].mark, listeners[2].transparent) == (0x7F000001, 0x539, True)
         assert (listeners[1].address, listeners[1].mark, listeners[1].transparent) == (None, 0, False)
-        assert {item.uid for item in listeners} == {os.geteuid()}
+        assert {listener.uid for listener in listeners} == {os.geteuid()}
     assert listening_sockets(namespace) == ()
 
 
@@ -61,7 +61,7 @@ def test_find_process_for_a_connection(
     with namespace.entered():
         diag = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, SOCK_DIAG)
         server = socket.create_server((host, 0), family=family)
-        command = "import socket, sys; made = socket.create_connection(sys.argv[1:]); sys.stdin.read()"
+        command = "import socket, sys; sock = socket.create_connection(sys.argv[1:]); sys.stdin.read()"
         client = subprocess.Popen(
             [sys.executable, "-c", command, host, str(server.getsockname()[1])], stdin=subprocess.PIPE
         )
@@ -74,7 +74,7 @@ def test_find_process_for_a_connection(
                 process = processes.find_process(*flow)
                 assert process is not None and process.pid == client.pid
             assert processes.find_process(flow[0], (host, 1, 0)) is None
-            # A sandboxed program can have so many files open that each search takes long.
+            # Simulate a very slow search, so that the next one exceeds the rate limit.
             monkeypatch.setattr(sockets, "SEARCH_TIME_FRACTION", 1e-9)
             assert [processes.find_process(*flow) is None for _ in range(2)] == [False, True]
             client.communicate()

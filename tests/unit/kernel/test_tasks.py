@@ -97,7 +97,7 @@ class FakeProcess:
 
     def wait(self):
         self.log.append("wait")
-        return CommandResult(("tool",), 3, "said", "")
+        return CommandResult(("tool",), 3, "output", "")
 
     def stop(self):
         self.log.append("stop")
@@ -107,7 +107,7 @@ def test_process_task_converts_the_result():
     process = FakeProcess()
     task = process_task(process, lambda result: (result.out, result.code))
     assert process.log == []
-    assert task.finish() == ("said", 3)
+    assert task.finish() == ("output", 3)
     assert process.log == ["wait"]
 
 
@@ -121,5 +121,5 @@ def test_process_task_propagates_errors():
 
 def test_a_process_that_is_stopped_is_not_waited_for():
     process = FakeProcess()
-    process_task(process, lambda result: pytest.fail("asked")).stop()
+    process_task(process, lambda result: pytest.fail("finish must not be called")).stop()
     assert process.log == ["stop"]

@@ -15,16 +15,18 @@ from meshnet.model.errors import ToolError
 from tests.unit.kernel.datagrams import done, error_reply, fake_netlink, reply
 
 
-def number(kind, value, size=4):
+def int_attribute(kind, value, size=4):
     return attribute(kind, value.to_bytes(size, "big"))
 
 
 def trace_message(
     event_type=RULE, table="nat", chain="OUTPUT", handle=7, verdict=1, jump="", mark=0x539, packet=3, policy=1
 ):
-    inner = number(1, verdict) + (text_attribute(2, jump) if jump else b"")
-    parts = text_attribute(1, table) + text_attribute(2, chain) + number(3, handle, 8) + number(4, event_type)
-    parts += attribute(5, inner) + number(6, packet) + number(14, mark) + number(16, policy)
+    inner = int_attribute(1, verdict) + (text_attribute(2, jump) if jump else b"")
+    parts = (
+        text_attribute(1, table) + text_attribute(2, chain) + int_attribute(3, handle, 8) + int_attribute(4, event_type)
+    )
+    parts += attribute(5, inner) + int_attribute(6, packet) + int_attribute(14, mark) + int_attribute(16, policy)
     return bytes(4) + parts
 
 
@@ -75,7 +77,7 @@ def test_irrelevant_messages_are_ignored(kind, body):
 
 
 def log_message(prefix, mark=7):
-    return bytes(4) + text_attribute(10, prefix) + number(2, mark)
+    return bytes(4) + text_attribute(10, prefix) + int_attribute(2, mark)
 
 
 def with_legacy_rules():
@@ -102,14 +104,14 @@ def test_count_legacy_rules(monkeypatch, table):
     assert new_tracer()._count_legacy_rules() == {("mangle", "PREROUTING"): 2, ("mangle", "A"): 1}
 
 
-@pytest.mark.parametrize("prefix", ["", "somebody's log: ", "TRACE: mangle:PREROUTING", "mangle:PREROUTING:rule:3"])
+@pytest.mark.parametrize("prefix", ["", "unrelated: ", "TRACE: mangle:PREROUTING", "mangle:PREROUTING:rule:3"])
 def test_unrelated_log_messages_are_ignored(prefix):
     assert new_tracer()._parse_log_event(LOG_PACKET, log_message(prefix)) is None
     assert new_tracer()._parse_log_event(TRACE, log_message("TRACE: mangle:PREROUTING:rule:3 ")) is None
 
 
 def rule(table, chain, handle):
-    return bytes(4) + text_attribute(1, table) + text_attribute(2, chain) + number(3, handle, 8)
+    return bytes(4) + text_attribute(1, table) + text_attribute(2, chain) + int_attribute(3, handle, 8)
 
 
 def test_rule_numbers_by_handle(monkeypatch):

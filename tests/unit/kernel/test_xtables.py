@@ -20,7 +20,7 @@ class FakeTools:
         self.result = CommandResult(("tool",), 0, "", "")
         self.lock = ""
         monkeypatch.setattr(xtables, "start", self.start)
-        monkeypatch.setattr(xtables.nft_table, "tables", lambda family: ("nat", "filter", "theirs"))
+        monkeypatch.setattr(xtables.nft_table, "tables", lambda family: ("nat", "filter", "foreign"))
         monkeypatch.setattr(xtables, "legacy_tables", lambda family: ("nat",))
         monkeypatch.setattr(xtables.netns, "in_initial_namespace", lambda: True)
 
@@ -57,7 +57,7 @@ def test_tables_with_non_standard_names_are_ignored(tools):
 
 
 def test_without_a_table_no_tool_is_started(tools, monkeypatch):
-    monkeypatch.setattr(xtables.nft_table, "tables", lambda family: ("theirs",))
+    monkeypatch.setattr(xtables.nft_table, "tables", lambda family: ("foreign",))
     assert Xtables("nft").save(4) == "" and tools.started == []
 
 

@@ -39,7 +39,7 @@ def test_library_output_is_discarded_on_success(capfd):
 @pytest.mark.parametrize(
     ("error", "kind", "message", "detail"),
     [
-        (BusyError("somebody else holds the lock"), BusyError, "somebody else holds the lock", ""),
+        (BusyError("another process holds the lock"), BusyError, "another process holds the lock", ""),
         (ToolError("refused line 3", detail="a\nb"), ToolError, "refused line 3", "a\nb"),
         (KeyError("x"), ToolError, "the libiptc child process failed with status 103", "KeyError: 'x'\n"),
         (SystemExit(0), ToolError, "the libiptc child process failed with status 103", "SystemExit: 0\n"),

@@ -1,4 +1,4 @@
-"""One spec on every backend: the same packet lands at the same place. The specs are istio-iptables' golden ones."""
+"""The iptables and nftables backends handle every connection alike, for each golden istio-iptables configuration."""
 
 from __future__ import annotations
 
@@ -24,46 +24,50 @@ if TYPE_CHECKING:
     from tests.netns.pods import Pod
 
 IDENTITIES = ((0, 0), (0, 203), (3, 3), (1337, 1337), (7777, 7))
-PORTS_IN = (80, 81, 443, 9090, 15008, 15020)
+INBOUND_PORTS = (80, 81, 443, 9090, 15008, 15020)
 
 
-def landings(pod: Pod, families: tuple[int, ...], guest: Any) -> dict[tuple[object, ...], tuple[str, str]]:
-    """Where a battery of calls lands, and as whom each caller is seen."""
-    found = {}
+def probe_connections(pod: Pod, families: tuple[int, ...], guest: Any) -> dict[tuple[object, ...], tuple[str, str]]:
+    """Make a set of test connections. Map each to (the listener that accepted it, the source address it saw)."""
+    outcomes = {}
     for family in families:
-        for port in PORTS_IN:
-            found[family, "in", port] = call(pod.client, family, POD[family], port)
+        for port in INBOUND_PORTS:
+            outcomes[family, "in", port] = call(pod.client, family, POD[family], port)
         for uid, gid in IDENTITIES:
-            for to in (REMOTE, ELSEWHERE, POD, LOOPBACK):
+            for destination in (REMOTE, ELSEWHERE, POD, LOOPBACK):
                 for port in (80, 443, 9090):
-                    key = (family, "out", uid, gid, to[family], port)
-                    found[key] = call(pod.pod, family, to[family], port, uid=uid, gid=gid)
+                    key = (family, "out", uid, gid, destination[family], port)
+                    outcomes[key] = call(pod.pod, family, destination[family], port, uid=uid, gid=gid)
             for transport in ("tcp", "udp"):
                 key = (family, "dns", uid, gid, transport)
-                found[key] = call(pod.pod, family, RESOLVER[family], 53, transport=transport, uid=uid, gid=gid)
-        passed = call(pod.pod, family, POD[family], 80, source=PASSTHROUGH[family], uid=1337, gid=1337)
-        found[family, "passthrough"] = passed
-        found[family, "guest"] = call(guest, family, REMOTE[family], 443)
-    return found
+                outcomes[key] = call(pod.pod, family, RESOLVER[family], 53, transport=transport, uid=uid, gid=gid)
+        passthrough_outcome = call(pod.pod, family, POD[family], 80, source=PASSTHROUGH[family], uid=1337, gid=1337)
+        outcomes[family, "passthrough"] = passthrough_outcome
+        outcomes[family, "guest"] = call(guest, family, REMOTE[family], 443)
+    return outcomes
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 @pytest.mark.parametrize("case", sample(cases(), every=6, name=lambda case: case["name"]))
-def test_golden_configurations_land_alike(pod: Pod, listeners: Listeners, case: dict[str, Any], profile: str) -> None:
+def test_backends_agree_on_golden_configurations(
+    pod: Pod, listeners: Listeners, case: dict[str, Any], profile: str
+) -> None:
     guest = pod.guest()
     spec, facts = inputs(case["config"])
     if profile == "meshnet":
         spec = replace(spec, profile="meshnet", marks=replace(spec.marks, mask=0xFFF))
         facts = replace(facts, resolvers=facts.resolvers or (parse_cidr(RESOLVER[4]), parse_cidr(RESOLVER[6])))
-    wanted = None
+    expected = None
     host = Host({("iptables-nft", family): Xtables("nft") for family in (4, 6)})
     for backend in ("iptables-nft", "nftables"):
         with pod.pod.entered():
             apply(host, render(compile_spec(spec, facts), backend))
-        found = landings(pod, facts.families, guest)
+        outcomes = probe_connections(pod, facts.families, guest)
         with pod.pod.entered():
             apply(host, Plan())
-        wanted = wanted or found
-        assert found == wanted, {key: (wanted[key], found[key]) for key in found if found[key] != wanted[key]}
-    assert len({name for name, _ in wanted.values()}) > 1
+        expected = expected or outcomes
+        assert outcomes == expected, {
+            key: (expected[key], outcomes[key]) for key in outcomes if outcomes[key] != expected[key]
+        }
+    assert len({name for name, _ in expected.values()}) > 1
