@@ -178,7 +178,7 @@ def choose_backend(states: Sequence[FamilyState], tables: Sequence[str] = (), *,
     if not nft:
         raise UnsupportedError((*_describe_unusable(states), "nft is not installed"), hint=install_hint("nft"))
     problems = dict.fromkeys(state.problem for state in states[0].variants if not state.usable)
-    return BackendChoice("nftables", f"chosen because iptables cannot be used: {', '.join(problems)}")
+    return BackendChoice("nftables", f"no rules yet, and iptables cannot be used: {', '.join(problems)}")
 
 
 def _require_readable(states: Sequence[FamilyState]) -> None:
@@ -254,10 +254,10 @@ def _choose_variant(states: Sequence[FamilyState], usable: tuple[Variant, ...]) 
     default = next((state.default_variant for state in states if state.default_variant), "")
     if default and default in usable:
         program = next(state.default_program for state in states if state.default_variant)
-        return BackendChoice(BACKEND[default], f"chosen because it is the system's default iptables ({program})")
+        return BackendChoice(BACKEND[default], f"no rules yet, and the iptables command runs {program}")
     note = "" if default else " (there is no plain iptables command)"
     tool = tool_name(states[0].family, usable[0])
-    return BackendChoice(BACKEND[usable[0]], f"chosen because {tool} is installed{note}")
+    return BackendChoice(BACKEND[usable[0]], f"no rules yet, and {tool} is installed{note}")
 
 
 def _choose_by_rule_count(candidates: list[Variant], counts: dict[Variant, int], label: str) -> BackendChoice:

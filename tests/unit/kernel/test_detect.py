@@ -45,7 +45,7 @@ def family_state(nft=None, legacy=None, default="nft", family=4):
         (family_state((5, 0), (2, 0)), "iptables-nft", "iptables-legacy has 2; both are active"),
         (family_state((0, 2), (0, 7)), "iptables-legacy", "has 7 foreign rules (iptables-nft has 2; both are active"),
         (family_state((0, 2), (0, 0), "legacy"), "iptables-nft", "2 foreign rules"),
-        (family_state((0, 0), (0, 0)), "iptables-nft", "default iptables (xtables-nft-multi)"),
+        (family_state((0, 0), (0, 0)), "iptables-nft", "the iptables command runs xtables-nft-multi"),
         (family_state((0, 0), (0, 0), "legacy"), "iptables-legacy", "xtables-legacy-multi"),
         (family_state((0, 0), (0, 0), ""), "iptables-nft", "iptables-nft is installed"),
         (family_state(None, (0, 0), ""), "iptables-legacy", "iptables-legacy is installed"),
@@ -189,7 +189,7 @@ def test_managed_table_selects_nftables():
 def test_nftables_if_no_variant_can_be_used():
     choice = detect.choose_backend([family_state(None, "no ip_tables", "")], nft=True)
     assert choice.backend == "nftables"
-    assert choice.reason == "chosen because iptables cannot be used: nft is not installed, no ip_tables"
+    assert choice.reason == "no rules yet, and iptables cannot be used: nft is not installed, no ip_tables"
     assert detect.choose_backend([family_state((0, 0), None)], nft=True).backend == "iptables-nft"
 
 
