@@ -112,9 +112,9 @@ def inspect_iptables(
 
 
 def _mark_unsupported_variants(states: dict[tuple[Family, Variant], VariantState]) -> None:
-    """Set ``installed=False`` in ``states`` for each variant whose kernel modules are missing.
+    """Set ``installed=False`` in ``states`` for variants whose kernel modules are missing.
 
-    Legacy is only checked if nft is unavailable, because checking it can load a module.
+    The legacy check can load a kernel module, so it is skipped if the nft variant works.
     """
     for variant, check_modules in (("nft", nft_module_problem), ("legacy", legacy_module_problem)):
         installed = {key: state for key, state in states.items() if state.variant == variant and state.installed}
@@ -145,7 +145,7 @@ def choose_backend(states: Sequence[FamilyState], tables: Sequence[str] = (), *,
     ``tables`` are meshnet's existing nftables tables, and ``nft`` is whether the nft program is installed. The order of
     preference is:
 
-    1. nftables, if meshnet already has a table there.
+    1. nftables, if meshnet already has an nftables table.
     2. The iptables variant with the most managed rules or, if there are none, the most foreign rules.
     3. The variant that the ``iptables`` command runs, then iptables-nft, then iptables-legacy.
     4. nftables, if no iptables variant is usable.
@@ -154,17 +154,17 @@ def choose_backend(states: Sequence[FamilyState], tables: Sequence[str] = (), *,
     tool fails to read the rules.
     """
     _require_readable(states)
-    variants_in_use = [
+    managed_variants = [
         variant for variant in VARIANTS if any(state.for_variant(variant).managed_rules for state in states)
     ]
     if tables:
-        other_backends = " and ".join(BACKEND[variant] for variant in variants_in_use)
+        other_backends = " and ".join(BACKEND[variant] for variant in managed_variants)
         note = f" (it also has active rules in {other_backends})" if other_backends else ""
         return BackendChoice("nftables", f"meshnet already manages table inet {printable(tables[0])}{note}")
     usable = tuple(variant for variant in VARIANTS if all(state.for_variant(variant).usable for state in states))
     conflicts = [
         f"iptables-{variant} has meshnet rules but cannot be used"
-        for variant in variants_in_use
+        for variant in managed_variants
         if variant not in usable
     ]
     unreadable_warnings = describe_unreadable(states)

@@ -279,6 +279,7 @@ class Pod:
             for predicted_step in prediction.steps:
                 lines += [f"  {predicted_step.title}", *_format_hops(predicted_step.trace)]
             return lines
+        # The whole connection cannot be simulated, so show only its first packet.
         trace = predict.trace_first_packet(row, step)
         if trace is None:
             return ["  the simulator cannot predict this connection"]
@@ -292,7 +293,8 @@ class Pod:
             application=Application(ports=tuple(self._ports) or (80,)),
             steps=(step,),
         )
-        return Row(Scenario("test", "", "", "", (variant,)), variant, family, self.backend)
+        scenario = Scenario("test", about="", symptom="", fix="", variants=(variant,))
+        return Row(scenario, variant, family, self.backend)
 
     def _session(self) -> Session:
         return Session(self.namespace.fd_ref, self.backend)

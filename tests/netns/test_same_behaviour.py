@@ -17,7 +17,7 @@ from meshnet.render.plan import render
 from tests.combinations import sample
 from tests.netns.landing import call
 from tests.netns.pods import ELSEWHERE, LOOPBACK, PASSTHROUGH, POD, REMOTE, RESOLVER
-from tests.netns.test_istio_iptables import cases, inputs
+from tests.netns.test_istio_iptables import cases, spec_and_facts
 
 if TYPE_CHECKING:
     from tests.netns.landing import Listeners
@@ -54,7 +54,7 @@ def test_backends_agree_on_golden_configurations(
     pod: Pod, listeners: Listeners, case: dict[str, Any], profile: str
 ) -> None:
     guest = pod.guest()
-    spec, facts = inputs(case["config"])
+    spec, facts = spec_and_facts(case["config"])
     if profile == "meshnet":
         spec = replace(spec, profile="meshnet", marks=replace(spec.marks, mask=0xFFF))
         facts = replace(facts, resolvers=facts.resolvers or (parse_cidr(RESOLVER[4]), parse_cidr(RESOLVER[6])))
