@@ -386,7 +386,7 @@ def test_starts_one_process_per_family(scratch: Scratch, tmp_path: Path, profile
     ("args", "code", "message"),
     [
         (("-b", "http"), 2, "--istio-inbound-ports (-b, ISTIO_INBOUND_PORTS): invalid port (http)"),
-        (("-u", "nobody-such"), 2, "--proxy-uid (-u, PROXY_UID): unknown user (nobody-such)"),
+        (("-u", "no-such-user"), 2, "--proxy-uid (-u, PROXY_UID): unknown user (no-such-user)"),
         (("--istio-outbound-owner-groups", "no-such"), 2, "unknown group (no-such)"),
         (("--redirect-dsn",), 2, "--redirect-dsn: unknown flag: did you mean --redirect-dns?"),
         (("--cni-mode",), 2, "--network-namespace"),

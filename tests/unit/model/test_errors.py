@@ -37,7 +37,7 @@ def test_long_tool_output_is_truncated() -> None:
     assert len(errors.ToolError("no", detail="x\n" * 100).lines()) == 21
 
 
-def test_control_characters_of_a_tools_output_are_escaped() -> None:
+def test_control_characters_in_tool_output_are_escaped() -> None:
     error = errors.ToolError("refused", detail="chain \x1b[2Jx\n\tby the kernel\n")
     assert error.lines() == ["refused", "  output: chain \\x1b[2Jx", "  output:         by the kernel"]
 
@@ -69,8 +69,8 @@ def test_kinds_and_exit_codes(error: type[errors.MeshnetError], kind: str, code:
 
 
 def test_docstring_matches_the_class_hierarchy() -> None:
-    classes = [item for item in vars(errors).values() if isinstance(item, type) and issubclass(item, BaseException)]
-    depths = {item.__name__: len([base for base in item.__mro__ if base in classes]) - 1 for item in classes}
+    classes = [cls for cls in vars(errors).values() if isinstance(cls, type) and issubclass(cls, BaseException)]
+    depths = {cls.__name__: len([base for base in cls.__mro__ if base in classes]) - 1 for cls in classes}
     assert errors.__doc__ is not None
     tree = [line for line in errors.__doc__.splitlines()[2:] if line]
     assert {line.split()[0]: (len(line) - len(line.lstrip())) // 2 for line in tree} == depths
@@ -78,9 +78,9 @@ def test_docstring_matches_the_class_hierarchy() -> None:
 
 def test_no_other_module_has_exceptions() -> None:
     package = Path(errors.__file__).parents[1]
-    bases = {name for name, item in vars(errors).items() if isinstance(item, type) and issubclass(item, BaseException)}
+    bases = {name for name, cls in vars(errors).items() if isinstance(cls, type) and issubclass(cls, BaseException)}
     bases |= {"Exception", "BaseException"}
     for path in package.rglob("*.py"):
         classes = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.ClassDef)]
-        own = [item.name for item in classes if bases & {ast.unparse(base) for base in item.bases}]
-        assert not own or path.name == "errors.py", path
+        exception_names = [cls.name for cls in classes if bases & {ast.unparse(base) for base in cls.bases}]
+        assert not exception_names or path.name == "errors.py", path

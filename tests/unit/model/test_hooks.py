@@ -41,8 +41,10 @@ def test_priority_ties(base: BaseChain, tied: str) -> None:
 
 
 def test_built_in_chain_kinds() -> None:
-    places = {(table, hook): built_in_chain(table, hook) for table, hooks in BUILT_IN_CHAINS.items() for hook in hooks}
-    assert [place for place, base in places.items() if base and base.kind == "route"] == [("mangle", "OUTPUT")]
+    chains = {(table, hook): built_in_chain(table, hook) for table, hooks in BUILT_IN_CHAINS.items() for hook in hooks}
+    assert [table_and_hook for table_and_hook, base in chains.items() if base and base.kind == "route"] == [
+        ("mangle", "OUTPUT")
+    ]
     assert built_in_chain("raw", "OUTPUT") == RAW_OUT
     assert built_in_chain("nat", "INPUT") == BaseChain("nat", "INPUT", 100)
     assert (

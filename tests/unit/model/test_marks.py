@@ -13,10 +13,10 @@ BITS = st.integers(0, FULL_MASK)
 @given(BITS, BITS, BITS)
 def test_apply_to_changes_only_masked_bits(number: int, mask: int, packet: int) -> None:
     mark = Mark(number & mask, mask)
-    put = mark.apply_to(packet)
-    assert mark.matches(put)
-    assert put & ~mask == packet & ~mask
-    assert mark.apply_to(put) == put
+    marked = mark.apply_to(packet)
+    assert mark.matches(marked)
+    assert marked & ~mask == packet & ~mask
+    assert mark.apply_to(marked) == marked
     assert mark.matches(packet) == (packet & mask == number & mask)
 
 

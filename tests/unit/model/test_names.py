@@ -25,6 +25,6 @@ def test_constants_do_not_collide() -> None:
 
 
 def test_passthrough_addresses_differ_from_localhost() -> None:
-    four, six = parse_cidr(names.PASSTHROUGH4), parse_cidr(names.PASSTHROUGH6)
-    assert LOOPBACK[4].covers(four) and four != parse_cidr("127.0.0.1")
-    assert six != LOOPBACK[6]
+    ipv4, ipv6 = parse_cidr(names.PASSTHROUGH4), parse_cidr(names.PASSTHROUGH6)
+    assert LOOPBACK[4].covers(ipv4) and ipv4 != parse_cidr("127.0.0.1")
+    assert ipv6 != LOOPBACK[6]

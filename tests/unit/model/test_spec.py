@@ -15,27 +15,27 @@ def test_default_spec_is_valid() -> None:
 
 
 @pytest.mark.parametrize(
-    "nothing", [Inbound(mode="none"), Inbound(ports=()), Outbound(mode="none"), Outbound(cidrs=())]
+    "section", [Inbound(mode="none"), Inbound(ports=()), Outbound(mode="none"), Outbound(cidrs=())]
 )
-def test_inactive_sections(nothing: Inbound | Outbound) -> None:
-    assert not nothing.active
+def test_inactive_sections(section: Inbound | Outbound) -> None:
+    assert not section.active
 
 
 @pytest.mark.parametrize(
-    "something", [Inbound(mode="redirect"), Inbound(ports=(port(80),)), Outbound(cidrs=(), ports=(PortRange(1, 2),))]
+    "section", [Inbound(mode="redirect"), Inbound(ports=(port(80),)), Outbound(cidrs=(), ports=(PortRange(1, 2),))]
 )
-def test_active_sections(something: Inbound | Outbound) -> None:
-    assert something.active
+def test_active_sections(section: Inbound | Outbound) -> None:
+    assert section.active
 
 
 @pytest.mark.parametrize(
-    ("sidecar", "known"),
+    ("sidecar", "expected"),
     [
         (Sidecar((), ()), False), (Sidecar((0,), ()), True), (Sidecar((), (0,)), True), (Sidecar((), (), 1), True),
     ],
 )  # fmt: skip
-def test_sidecar_has_identity(sidecar: Sidecar, known: bool) -> None:
-    assert sidecar.has_identity is known
+def test_sidecar_has_identity(sidecar: Sidecar, expected: bool) -> None:
+    assert sidecar.has_identity is expected
 
 
 def test_marks_carry_their_mask() -> None:
@@ -48,10 +48,10 @@ def test_passthrough_by_family() -> None:
     assert Passthrough().for_family(6) == parse_cidr("::6")
 
 
-@pytest.mark.parametrize("ends", [(2, 1), (-1, 1), (0, 4294967295)])
-def test_invalid_id_ranges(ends: tuple[int, int]) -> None:
+@pytest.mark.parametrize("bounds", [(2, 1), (-1, 1), (0, 4294967295)])
+def test_invalid_id_ranges(bounds: tuple[int, int]) -> None:
     with pytest.raises(InvalidValue, match="invalid id range"):
-        IdRange(*ends)
+        IdRange(*bounds)
 
 
 def test_a_range_of_ids() -> None:

@@ -8,7 +8,7 @@ from meshnet.model.text import printable, split_tokens
 
 
 @pytest.mark.parametrize(
-    ("text", "shown"),
+    ("text", "expected"),
     [
         ("eth0", "eth0"),
         ("x\nnet e a sh#", "x\\nnet e a sh#"),
@@ -17,8 +17,8 @@ from meshnet.model.text import printable, split_tokens
         ("a" * 61, "a" * 59 + "…"),
     ],
 )
-def test_printable_escapes_control_characters(text: str, shown: str) -> None:
-    assert printable(text) == shown
+def test_printable_escapes_control_characters(text: str, expected: str) -> None:
+    assert printable(text) == expected
 
 
 @pytest.mark.parametrize(
@@ -45,5 +45,5 @@ def test_quoted_tokens_round_trip(items):
     assert split_tokens(" ".join(quoted)) == [token for _, token in items]
 
 
-def test_an_open_quote_ends_with_the_line():
+def test_unterminated_quote_runs_to_the_end_of_the_line():
     assert split_tokens('--comment "a b') == ["--comment", "a b"]

@@ -18,22 +18,22 @@ class Pair:
 
     def __post_init__(self) -> None:
         if self.left > self.right:
-            raise ValueError("left of right")
+            raise ValueError("left exceeds right")
 
 
 @value
-class Twin:
+class OtherPair:
     left: int
     right: int = 2
 
 
 @value
-class Nothing:
+class NoFields:
     pass
 
 
 @value
-class One:
+class OneField:
     only: int
 
 
@@ -50,7 +50,7 @@ def test_positional_keyword_and_default_arguments() -> None:
 
 
 def test_post_init_runs() -> None:
-    with pytest.raises(ValueError, match="left of right"):
+    with pytest.raises(ValueError, match="left exceeds right"):
         Pair(3)
 
 
@@ -67,20 +67,20 @@ def test_instances_are_frozen() -> None:
 
 def test_equality_is_by_class_and_fields() -> None:
     assert Pair(1) != Pair(0)
-    assert Pair(1) != Twin(1)
+    assert Pair(1) != OtherPair(1)
     assert Pair(1) != (1, 2)
-    assert Nothing() == Nothing()
-    assert One(1) == One(1) != One(2)
+    assert NoFields() == NoFields()
+    assert OneField(1) == OneField(1) != OneField(2)
 
 
 def test_equal_values_have_equal_hashes() -> None:
-    assert len({Pair(1), Pair(1, 2), Pair(0), Twin(1), Nothing(), Nothing(), One(1)}) == 5
+    assert len({Pair(1), Pair(1, 2), Pair(0), OtherPair(1), NoFields(), NoFields(), OneField(1)}) == 5
     assert hash(Spec()) == hash(Spec())
 
 
 def test_repr() -> None:
     assert repr(Pair(1)) == "Pair(left=1, right=2)"
-    assert repr(Nothing()) == "Nothing()"
+    assert repr(NoFields()) == "NoFields()"
 
 
 def test_positional_match_patterns() -> None:
@@ -93,7 +93,7 @@ def test_positional_match_patterns() -> None:
 
 def test_replace_validates_the_copy() -> None:
     assert replace(Pair(1), right=5) == Pair(1, 5)
-    with pytest.raises(ValueError, match="left of right"):
+    with pytest.raises(ValueError, match="left exceeds right"):
         replace(Pair(1), right=0)
     with pytest.raises(TypeError, match="Pair has no field middle, odd"):
         replace(Pair(1), middle=1, odd=2)

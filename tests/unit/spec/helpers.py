@@ -16,10 +16,10 @@ def load_spec(body: str) -> Spec:
     return load_text(HEADER + body, "s.yaml")
 
 
-def load_errors(body: str, head: str = HEADER) -> list[str]:
+def load_errors(body: str, header: str = HEADER) -> list[str]:
     """Load an invalid spec and return its error lines without the file name."""
     with pytest.raises(SpecError) as caught:
-        load_text(head + body, "s.yaml")
+        load_text(header + body, "s.yaml")
     assert caught.value.exit_code == 2
     lines = caught.value.lines()
     assert all(line.startswith("s.yaml:") and line.isprintable() for line in lines[:MAX_PROBLEMS])

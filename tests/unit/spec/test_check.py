@@ -301,7 +301,7 @@ def test_spec_built_in_python_has_list_limits() -> None:
     names = tuple(f"if{n}" for n in range(30_000))
     users = (UserExclusion((IdRange(1, 1),)), UserExclusion(tuple(IdRange(n, n) for n in range(33))))
     spec = Spec(interfaces=Interfaces(exclude=names, guest=names), outbound=Outbound(exclude_users=users))
-    assert [(item.path, item.message, item.hint) for item in find_conflicts(spec)] == [
+    assert [(conflict.path, conflict.message, conflict.hint) for conflict in find_conflicts(spec)] == [
         ("outbound.excludeUsers[1].uids", "too many entries (33)", "the limit is 32"),
         ("interfaces.exclude", "too many entries (30000)", "the limit is 64"),
         ("interfaces.guest", "too many entries (30000)", "the limit is 64"),

@@ -13,17 +13,17 @@ CASE_LINES = [
     for line in Path(__file__).with_name("invalid_specs.txt").read_text(encoding="utf-8").splitlines()
     if line[:1] != "#"
 ]
-PAIRS = list(zip(CASE_LINES[::2], CASE_LINES[1::2], strict=True))
+INVALID_SPECS = list(zip(CASE_LINES[::2], CASE_LINES[1::2], strict=True))
 
 
-@pytest.mark.parametrize(("body", "problem"), PAIRS, ids=[body for body, _ in PAIRS])
+@pytest.mark.parametrize(("body", "problem"), INVALID_SPECS, ids=[body for body, _ in INVALID_SPECS])
 def test_error_messages(body: str, problem: str) -> None:
     (error,) = load_errors(body.replace("\\n", "\n") + "\n")
     assert error.partition(": ")[2] == problem.removeprefix("    ")
 
 
 @pytest.mark.parametrize(
-    ("head", "problem"),
+    ("header", "problem"),
     [
         ("kind: Interception\n", "1: apiVersion: missing required field: set it to meshnet/v1"),
         ("apiVersion: meshnet/v1\n", "1: kind: missing required field: set it to Interception"),
@@ -35,8 +35,8 @@ def test_error_messages(body: str, problem: str) -> None:
         ("apiVersion: meshnet/v1\nkind: []\n", "2: kind: unknown kind (a list): use Interception"),
     ],
 )
-def test_invalid_header(head: str, problem: str) -> None:
-    assert load_errors("", head=head) == [problem]
+def test_invalid_header(header: str, problem: str) -> None:
+    assert load_errors("", header=header) == [problem]
 
 
 def test_all_problems_are_reported_in_line_order() -> None:

@@ -39,7 +39,7 @@ def test_ambiguous_strings_are_quoted() -> None:
         assert line in text.splitlines()
 
 
-def test_long_lists_take_a_line_for_each_item() -> None:
+def test_long_lists_have_one_line_per_item() -> None:
     cidrs = tuple(Cidr(4, number << 8, 24) for number in range(1, 50))
     text = to_yaml(Spec(outbound=Outbound(cidrs=cidrs)))
     assert '  cidrs:\n    - "0.0.1.0/24"\n' in text
@@ -47,7 +47,7 @@ def test_long_lists_take_a_line_for_each_item() -> None:
     assert load_text(text, "s.yaml").outbound.cidrs == cidrs
 
 
-def test_lists_of_sections_take_a_line_for_each() -> None:
+def test_lists_of_sections_have_one_line_per_entry() -> None:
     users = (UserExclusion((IdRange(5, 5), IdRange(106, 108)), (PortRange(53, 53),), "tcp"),)
     network = InterfaceNetwork("docker0", (parse_cidr("172.17.0.0/16"),))
     text = to_yaml(Spec(outbound=Outbound(exclude_users=users), interfaces=Interfaces(networks=(network,))))

@@ -9,10 +9,10 @@ def test_definitions_match_the_model_classes() -> None:
     for field in fields.FIELDS:
         if isinstance(field.shape, fields.Section):
             section_class = field.shape.factory
-            assert tuple(inner.attribute for inner in field.shape.fields) == section_class.__match_args__  # type: ignore[attr-defined]
+            assert tuple(subfield.attribute for subfield in field.shape.fields) == section_class.__match_args__  # type: ignore[attr-defined]
             assert getattr(Spec(), field.attribute) == section_class()
-            for inner in field.shape.fields:
-                if isinstance(inner.shape, fields.SectionList):
-                    entry = inner.shape.entry_section
-                    assert tuple(item.attribute for item in entry.fields) == entry.factory.__match_args__  # type: ignore[attr-defined]
-                    assert isinstance(inner.shape.example, entry.factory)
+            for subfield in field.shape.fields:
+                if isinstance(subfield.shape, fields.SectionList):
+                    entry = subfield.shape.entry_section
+                    assert tuple(entry_field.attribute for entry_field in entry.fields) == entry.factory.__match_args__  # type: ignore[attr-defined]
+                    assert isinstance(subfield.shape.example, entry.factory)

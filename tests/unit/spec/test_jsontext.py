@@ -72,7 +72,7 @@ def test_json_package_is_only_imported_on_error() -> None:
     subprocess.run((sys.executable, "-S", "-c", script), check=True)
 
 
-def test_an_interpreter_without_the_c_functions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_falls_back_to_json_without_the_c_module(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "_json", None)
     assert decode(encode({"a": [1.5, "é"]})) == {"a": [1.5, "é"]}
     with pytest.raises(ValueError):

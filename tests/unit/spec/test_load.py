@@ -33,7 +33,7 @@ def test_byte_order_mark_and_crlf_are_accepted() -> None:
     assert spec.source.line_number("routing.table") == 5
 
 
-LINES = """\
+MULTILINE_SPEC = """\
 apiVersion: meshnet/v1
 kind: Interception
 
@@ -67,12 +67,12 @@ outbound: {port: 15001, cidrs:
     ],
 )
 def test_line_numbers(path: str, line: int) -> None:
-    spec = load_text(LINES, "s.yaml")
+    spec = load_text(MULTILINE_SPEC, "s.yaml")
     assert spec.source.line_number(path) == line
     assert spec.source.location(path) == f"s.yaml:{line}"
 
 
-ENTRIES = """\
+EXCLUDE_USERS_SPEC = """\
 apiVersion: meshnet/v1
 kind: Interception
 outbound:
@@ -102,7 +102,7 @@ outbound:
     ],
 )
 def test_line_numbers_in_a_list_of_sections(path: str, line: int) -> None:
-    assert load_text(ENTRIES, "s.yaml").source.line_number(path) == line
+    assert load_text(EXCLUDE_USERS_SPEC, "s.yaml").source.line_number(path) == line
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_line_numbers_in_a_list_of_sections(path: str, line: int) -> None:
     [("inbound.mode", 4), ("inbound.excludePorts[7]", 5), ("marks.inbound", 1), ("", 1), ("nonsense[x]", 1)],
 )
 def test_absent_field_uses_the_line_of_its_parent(path: str, line: int) -> None:
-    assert load_text(LINES, "s.yaml").source.line_number(path) == line
+    assert load_text(MULTILINE_SPEC, "s.yaml").source.line_number(path) == line
 
 
 @pytest.mark.parametrize(
@@ -144,12 +144,14 @@ def test_absent_field_uses_the_line_of_its_parent(path: str, line: int) -> None:
         (HEADER + "name: " + "{a: " * 100_000, "3: nested more than 16 levels deep: "),
     ],
 )
-@pytest.mark.parametrize("fast", [True, False])
-def test_malformed_documents(text: str, problem: str, fast: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    if not fast:
+@pytest.mark.parametrize("use_libyaml", [True, False])
+def test_malformed_documents(text: str, problem: str, use_libyaml: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not use_libyaml:
         monkeypatch.delattr(yaml, "CBaseLoader", raising=False)
-    (error,) = load_errors(text, head="")
-    assert error.startswith(problem) or (not fast and error.partition(": ")[2].startswith(problem.partition(": ")[2]))
+    (error,) = load_errors(text, header="")
+    assert error.startswith(problem) or (
+        not use_libyaml and error.partition(": ")[2].startswith(problem.partition(": ")[2])
+    )
 
 
 def test_aliases_are_resolved() -> None:
@@ -176,9 +178,9 @@ def test_mappings_are_not_merged() -> None:
 
 
 def test_pure_python_parser_gives_the_same_spec(monkeypatch: pytest.MonkeyPatch) -> None:
-    fast = load_text(LINES, "s.yaml")
+    libyaml_spec = load_text(MULTILINE_SPEC, "s.yaml")
     monkeypatch.delattr(yaml, "CBaseLoader", raising=False)
-    assert load_text(LINES, "s.yaml") == fast
+    assert load_text(MULTILINE_SPEC, "s.yaml") == libyaml_spec
 
 
 def test_ten_thousand_cidrs() -> None:
@@ -221,7 +223,7 @@ def test_only_the_first_100_problems_are_listed() -> None:
             f"3: marks.mask: invalid mark (0x{'9' * 90}): use a hexadecimal or decimal",
         ),
     ],
-    ids=["document", "word", "list", "keys", "number", "mark"],
+    ids=["document", "scalar", "list", "keys", "number", "mark"],
 )
 def test_size_limits(text: str, problem: str) -> None:
     (error,) = load_errors(text)
@@ -277,9 +279,9 @@ TREES = st.recursive(
 
 
 @given(st.dictionaries(KEYS, TREES, max_size=6), st.booleans())
-def test_random_yaml_never_crashes(tree: object, head: bool) -> None:
+def test_random_yaml_never_crashes(tree: object, with_header: bool) -> None:
     text = yaml.safe_dump(tree, allow_unicode=True)
-    _assert_loads_or_raises_spec_error(HEADER + text if head and not text.startswith("{") else text)
+    _assert_loads_or_raises_spec_error(HEADER + text if with_header and not text.startswith("{") else text)
 
 
 def test_tree_preserves_raw_scalars() -> None:

@@ -24,9 +24,9 @@ VALIDATOR = jsonschema.Draft202012Validator(schema())
 MINIMAL_SPEC = {"apiVersion": "meshnet/v1", "kind": "Interception"}
 
 
-def _document(path: str, item: object) -> dict[str, Any]:
+def _document(path: str, field_value: object) -> dict[str, Any]:
     section, _, key = path.rpartition(".")
-    return {**MINIMAL_SPEC, **({section: {key: item}} if section else {key: item})}
+    return {**MINIMAL_SPEC, **({section: {key: field_value}} if section else {key: field_value})}
 
 
 def _decodes(document: object) -> bool:
@@ -44,18 +44,18 @@ def test_schema_is_valid() -> None:
 
 def test_every_field_is_described_and_has_the_default_of_the_model() -> None:
     defaults = to_document(Spec())
-    for key, part in schema()["properties"].items():
-        assert part["description"].endswith(".")
+    for key, field_schema in schema()["properties"].items():
+        assert field_schema["description"].endswith(".")
         if key in MINIMAL_SPEC:
             continue
-        for inner, described in part.get("properties", {}).items():
-            assert described["description"].endswith(".")
-            assert described["default"] == defaults[key][inner]
-        assert part["default"] == ({} if "properties" in part else defaults[key])
+        for inner, subfield_schema in field_schema.get("properties", {}).items():
+            assert subfield_schema["description"].endswith(".")
+            assert subfield_schema["default"] == defaults[key][inner]
+        assert field_schema["default"] == ({} if "properties" in field_schema else defaults[key])
 
 
 def test_every_scalar_type_has_a_schema() -> None:
-    kinds = {item.key for item in vars(fields).values() if isinstance(item, fields.ScalarType)}
+    kinds = {scalar_type.key for scalar_type in vars(fields).values() if isinstance(scalar_type, fields.ScalarType)}
     assert kinds == set(SCALAR_SCHEMAS)
 
 
@@ -90,10 +90,13 @@ def test_a_list_has_a_maximum_length(path: str) -> None:
     with pytest.raises(SpecError) as caught:
         load_text(json.dumps(_document(path, [{"no": n} for n in range(limit + 1)])), "s.json")
     assert caught.value.problems == (f"s.json:1: {path}: too many entries ({limit + 1}): the limit is {limit}",)
-    part = schema()["properties"]
+    field_schema = schema()["properties"]
     for key in path.split("."):
-        part = part.get("properties", part)[key]
-    assert limit in (part.get("maxItems"), *(choice.get("maxItems") for choice in part.get("anyOf", ())))
+        field_schema = field_schema.get("properties", field_schema)[key]
+    assert limit in (
+        field_schema.get("maxItems"),
+        *(choice.get("maxItems") for choice in field_schema.get("anyOf", ())),
+    )
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda path: path.name)
@@ -140,9 +143,9 @@ INVALID_VALUES = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("path", "item"), INVALID_VALUES)
-def test_schema_and_decoder_both_reject(path: str, item: object) -> None:
-    document = _document(path, item)
+@pytest.mark.parametrize(("path", "field_value"), INVALID_VALUES)
+def test_schema_and_decoder_both_reject(path: str, field_value: object) -> None:
+    document = _document(path, field_value)
     assert not VALIDATOR.is_valid(document)
     assert not _decodes(document)
 
@@ -163,9 +166,9 @@ SCALARS = st.one_of(
 
 
 @given(st.sampled_from(PATHS), st.one_of(SCALARS, st.lists(SCALARS, max_size=3)))
-def test_schema_accepts_everything_the_decoder_accepts(path: str, item: object) -> None:
-    document = _document(path, item)
-    values = item if isinstance(item, list) else [item]
+def test_schema_accepts_everything_the_decoder_accepts(path: str, field_value: object) -> None:
+    document = _document(path, field_value)
+    values = field_value if isinstance(field_value, list) else [field_value]
     if path.startswith(("name", "interfaces", "nftables")) and not all(isinstance(value, str) for value in values):
         return  # in string fields, only the decoder accepts an unquoted 123 or false
     if _decodes(document):

@@ -19,16 +19,16 @@ from meshnet.spec.dump import to_yaml
 from meshnet.spec.load import load_text
 
 LABELS = {option.name: option.label for option in RULE_OPTIONS}
-SHORT = {option.short: option.name for option in RULE_OPTIONS if option.short}
-NAMES = IdLookup({"istio-proxy": 1500, "envoy": 1600}.get, {"java": 203, "istio-proxy": 1501}.get)
+LONG_NAME_BY_SHORT = {option.short: option.name for option in RULE_OPTIONS if option.short}
+ID_LOOKUP = IdLookup({"istio-proxy": 1500, "envoy": 1600}.get, {"java": 203, "istio-proxy": 1501}.get)
 
 
 def option_values(options: dict[str, str]) -> dict[str, OptionValue]:
-    by_long_name = {SHORT.get(name, name.replace("_", "-")): text for name, text in options.items()}
+    by_long_name = {LONG_NAME_BY_SHORT.get(name, name.replace("_", "-")): text for name, text in options.items()}
     return {name: OptionValue(text, LABELS[name]) for name, text in by_long_name.items()}
 
 
-def build_spec(id_lookup: IdLookup = NAMES, profile: Any = "istio", families: Any = "auto", **options: str) -> Spec:
+def build_spec(id_lookup: IdLookup = ID_LOOKUP, profile: Any = "istio", families: Any = "auto", **options: str) -> Spec:
     return spec_from_options(option_values(options), profile=profile, families=families, id_lookup=id_lookup)
 
 
@@ -103,7 +103,7 @@ def test_defaults_intercept_nothing() -> None:
         ({"g": "9"}, "sidecar", {"uids": (1500,), "gids": (9,)}),
         ({"u": "envoy", "g": "java"}, "sidecar", {"uids": (1600,), "gids": (203,)}),
         ({"envoy_user": "envoy"}, "sidecar", {"uids": (1600,), "gids": (1600,)}),
-        ({"envoy_user": "nobody-such"}, "sidecar", {"uids": (1337,)}),
+        ({"envoy_user": "no-such-user"}, "sidecar", {"uids": (1337,)}),
         ({"envoy_user": "envoy", "u": "5"}, "sidecar", {"uids": (5,)}),
         ({"redirect_dns": "true"}, "dns", {"capture": "resolvers"}),
         ({"redirect_dns": "true", "capture_all_dns": "true"}, "dns", {"capture": "all"}),
@@ -152,8 +152,8 @@ def test_meshnet_profile() -> None:
     spec = build_spec(profile="meshnet", b="*", t="0x111")
     assert (spec.profile, spec.marks.inbound, spec.marks.mask) == ("meshnet", 0x111, MARK_MASK)
     assert build_spec(profile="meshnet", t="0x10000").marks.mask == FULL_MASK
-    dead = build_spec(profile="meshnet", i="10.0.0.0/8,127.0.0.1/32,::1,10.1.0.0/16", x="10.1.0.0/16")
-    assert dead.outbound.cidrs == cidrs("10.0.0.0/8")
+    pruned = build_spec(profile="meshnet", i="10.0.0.0/8,127.0.0.1/32,::1,10.1.0.0/16", x="10.1.0.0/16")
+    assert pruned.outbound.cidrs == cidrs("10.0.0.0/8")
     assert len(build_spec(i="10.0.0.0/8,127.0.0.1/32,::1", x="10.0.0.0/8").outbound.cidrs) == 3
 
 
@@ -176,7 +176,7 @@ def test_meshnet_profile() -> None:
             "--istio-service-exclude-cidr (-x, ISTIO_SERVICE_EXCLUDE_CIDR): wildcard is not allowed here (*): ",
         ),
         ({"x": "example.org"}, "--istio-service-exclude-cidr (-x, ISTIO_SERVICE_EXCLUDE_CIDR): invalid IPv4 address"),
-        ({"u": "nobody-such"}, "--proxy-uid (-u, PROXY_UID): unknown user (nobody-such): "),
+        ({"u": "no-such-user"}, "--proxy-uid (-u, PROXY_UID): unknown user (no-such-user): "),
         ({"u": "4294967295"}, "--proxy-uid (-u, PROXY_UID): id out of range (4294967295): "),
         ({"g": "-1"}, "--proxy-gid (-g, PROXY_GID): unknown group (-1): "),
         ({"t": "0"}, "--istio-inbound-tproxy-mark (-t, ISTIO_INBOUND_TPROXY_MARK): mark out of range (0): "),
@@ -284,7 +284,7 @@ def test_combinations_of_valid_options(options: dict[str, str], profile: Any, sp
 def test_random_options_never_crash(options: dict[str, str], profile: Any, spec_families: Any) -> None:
     try:
         spec = build_spec(
-            profile=profile, families=spec_families, **{name.replace("-", "_"): it for name, it in options.items()}
+            profile=profile, families=spec_families, **{name.replace("-", "_"): text for name, text in options.items()}
         )
     except SpecError as error:
         assert error.lines()

@@ -34,7 +34,7 @@ def build_spec(manifest: object, **options: Any) -> Spec:
     return spec
 
 
-def traffic(key: str, text: str) -> Spec:
+def spec_with_annotation(key: str, text: str) -> Spec:
     return build_spec(pod({TRAFFIC + key: text}))
 
 
@@ -87,7 +87,7 @@ def test_defaults() -> None:
     ],
 )
 def test_annotation_overrides_the_default(key: str, text: str, section: str, field: str, expected: object) -> None:
-    assert getattr(getattr(traffic(key, text), section), field) == expected
+    assert getattr(getattr(spec_with_annotation(key, text), section), field) == expected
 
 
 def test_ip_ranges() -> None:
@@ -156,13 +156,13 @@ def test_kind_and_api_version_are_optional() -> None:
     build_spec(manifest)
 
 
-def without(key: str) -> dict[str, Any]:
+def pod_without_annotation(key: str) -> dict[str, Any]:
     manifest = pod()
     del manifest["metadata"]["annotations"][key]
     return manifest
 
 
-def labelled(text: str, annotation: str) -> dict[str, Any]:
+def pod_with_inject_label(text: str, annotation: str) -> dict[str, Any]:
     manifest = pod({"sidecar.istio.io/inject": annotation})
     manifest["metadata"]["labels"] = {"sidecar.istio.io/inject": text}
     return manifest
@@ -177,8 +177,8 @@ def labelled(text: str, annotation: str) -> dict[str, Any]:
         (pod(proxy=env("DISABLE_ENVOY", "true")), "DISABLE_ENVOY"),
         (pod(proxy={"args": ["proxy", "router"]}), "router"),
         (pod({"sidecar.istio.io/inject": "false"}), "inject is false"),
-        (labelled("false", "true"), "inject is false"),
-        (without("sidecar.istio.io/status"), "no sidecar.istio.io/status annotation"),
+        (pod_with_inject_label("false", "true"), "inject is false"),
+        (pod_without_annotation("sidecar.istio.io/status"), "no sidecar.istio.io/status annotation"),
         (pod({"sidecar.istio.io/interceptionMode": "NONE"}), "NONE"),
         (pod({"sidecar.istio.io/inject": "false", f"{TRAFFIC}includeInboundPorts": "x"}), "inject is false"),
     ],
@@ -190,7 +190,11 @@ def test_why_a_pod_is_not_intercepted(manifest: dict[str, Any], reason: str) -> 
 
 @pytest.mark.parametrize(
     "manifest",
-    [labelled("true", "false"), pod({"sidecar.istio.io/inject": "yes"}), pod(proxy={"args": ["proxy", "sidecar"]})],
+    [
+        pod_with_inject_label("true", "false"),
+        pod({"sidecar.istio.io/inject": "yes"}),
+        pod(proxy={"args": ["proxy", "sidecar"]}),
+    ],
 )
 def test_intercepted_pods(manifest: dict[str, Any]) -> None:
     build_spec(manifest)
@@ -198,8 +202,8 @@ def test_intercepted_pods(manifest: dict[str, Any]) -> None:
 
 def test_empty_list_items_are_skipped() -> None:
     """Istio's templates can produce empty items."""
-    assert traffic("includeInboundPorts", "80,,443").inbound.ports == ports(80, 443)
-    assert traffic("excludeInboundPorts", "80,,443").inbound.exclude_ports[:2] == ports(80, 443)
+    assert spec_with_annotation("includeInboundPorts", "80,,443").inbound.ports == ports(80, 443)
+    assert spec_with_annotation("excludeInboundPorts", "80,,443").inbound.exclude_ports[:2] == ports(80, 443)
 
 
 def test_all_problems_are_reported() -> None:

@@ -114,13 +114,13 @@ def test_exclude_ports_for_uids(entry: str, expected: UserExclusion) -> None:
 
 
 def test_dns() -> None:
-    def captured(text: str) -> str:
+    def capture_mode(text: str) -> str:
         return build_spec(f"redirect: {{dns: {{{text}}}}}").dns.capture
 
-    assert captured("captureAll: true") == "off"
-    assert captured("enabled: true, captureAll: true") == "all"
-    assert captured("enabled: true") == "resolvers"
-    assert captured("enabled: true, captureAll: true, resolvConfigPath: /else") == "all"
+    assert capture_mode("captureAll: true") == "off"
+    assert capture_mode("enabled: true, captureAll: true") == "all"
+    assert capture_mode("enabled: true") == "resolvers"
+    assert capture_mode("enabled: true, captureAll: true, resolvConfigPath: /else") == "all"
     assert build_spec("redirect: {dns: {port: 53}}").dns.port == 53
 
 
@@ -157,7 +157,7 @@ redirekt: {}
 wait: [5]
 """
     )
-    starts = (
+    prefixes = (
         "kumaDPUser: user names are not supported (envoy)",
         "ipFamilyMode: unknown mode (ipv6): use dualstack or ipv4",
         "redirect.inbound.enabled: invalid boolean (maybe)",
@@ -181,9 +181,9 @@ wait: [5]
         "redirekt: unknown Kuma setting: did you mean redirect",
         "wait: expected a single value, got a list",
     )
-    for start in starts:
-        assert any(line.startswith(start) for line in lines), (start, lines)
-    assert len(lines) == len(starts), lines
+    for prefix in prefixes:
+        assert any(line.startswith(prefix) for line in lines), (prefix, lines)
+    assert len(lines) == len(prefixes), lines
 
 
 @pytest.mark.parametrize(

@@ -89,7 +89,7 @@ def test_all_problems_are_reported() -> None:
         "--incomming-proxy-port 4143 -o http --proxy-uid root --inbound-ports-to-ignore 5-4,,7 --netns /proc/5/ns/net "
         "--timeout-close-wait-secs 3600 --subnets-to-ignore 10.0.0.0/40 -x --ipv6=perhaps stray --log-level"
     )
-    starts = (
+    prefixes = (
         "--incomming-proxy-port: unknown flag: did you mean --incoming-proxy-port?",
         "--incoming-proxy-port (-p): missing",
         "--outgoing-proxy-port (-o): invalid port (http)",
@@ -104,9 +104,9 @@ def test_all_problems_are_reported() -> None:
         "stray: unexpected argument",
         "--log-level: missing value",
     )
-    assert len(lines) == len(starts), lines
-    for start in starts:
-        assert any(line.startswith(start) for line in lines), (start, lines)
+    assert len(lines) == len(prefixes), lines
+    for prefix in prefixes:
+        assert any(line.startswith(prefix) for line in lines), (prefix, lines)
 
 
 @pytest.mark.parametrize("uid", ["", "-u 0", "-u -1"])
