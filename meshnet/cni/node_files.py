@@ -87,7 +87,7 @@ def execute_step(step: Step) -> None:
             os.replace(step.path, step.target)
             _sync(os.path.dirname(step.target))
         case Remove():
-            _remove(step.path)
+            _remove(step.path, wait_seconds=MAX_PLUGIN_RUN_SECONDS)
         case CopyPlugin():
             _copy_plugin(step)
 
@@ -207,7 +207,7 @@ def _copy_plugin(step: CopyPlugin) -> None:
                 _remove(f"{step.path}/{name}", wait_seconds=0)
 
 
-def _remove(path: str, wait_seconds: float = MAX_PLUGIN_RUN_SECONDS) -> None:
+def _remove(path: str, *, wait_seconds: float) -> None:
     """Remove a file, symlink or version directory.
 
     Raises BusyError if a plugin is still running from the directory after ``wait_seconds``.
