@@ -93,7 +93,7 @@ def uninstall(dry_run: bool, output_format: str, **options: Any) -> int:
     """
     from meshnet.cni.installer import DesiredState, Installer
 
-    installer = Installer(DesiredState(resolve_paths(**options), {}), output.print_log)
+    installer = Installer(DesiredState(resolve_paths(**options), entry={}), output.print_log)
     return _print_plan(
         installer.plan_removal() if dry_run else installer.uninstall(), "uninstalled", output_format, dry_run=dry_run
     )
@@ -106,9 +106,15 @@ def uninstall(dry_run: bool, output_format: str, **options: Any) -> int:
     metavar="NAMESPACE/NAME",
     default="",
     help="The DaemonSet that runs this command. Deleting it uninstalls the plugin. "
-    "The plugin uses the service account of the same name.",
+    "NAME is also the name of the plugin's service account.",
 )
-@click.option("--remove-taint", "taint", metavar="KEY", default="", help="Remove this taint once the node is ready.")
+@click.option(
+    "--remove-taint",
+    "taint",
+    metavar="KEY",
+    default="",
+    help="Remove this taint from the node once the plugin is ready.",
+)
 @click.option("--node", metavar="NAME", default="", help="The node's name in Kubernetes. Required with --remove-taint.")
 def watch(daemon_set: str, taint: str, node: str, **options: Any) -> None:
     """Install the plugin and keep it installed until SIGTERM or SIGINT.
@@ -182,7 +188,7 @@ def repair(
     """Find running pods that are missing their rules, and report, repair, label or delete them.
 
     Prints metrics in the Prometheus text format. Exits with code 1 if a pod is still not intercepted. With --every,
-    the command keeps running after a failure and reports it in the metrics.
+    a failed check does not stop the command; it is reported in the metrics.
 
     \b
     Examples:
@@ -200,6 +206,7 @@ def repair(
         return repair_node(resolve_paths(**options), node, policy, evictor)
 
     def publish(reports: list[PodReport] | None) -> None:
+        """Output the metrics. ``reports`` is None if the pods could not be checked."""
         text = format_metrics(reports, node)
         if metrics_file is not None:
             write_atomically(metrics_file, text)
@@ -214,12 +221,12 @@ def repair(
     for line in format_reports(reports):
         output.print_log(line)
     publish(reports)
-    return EXIT_OK if all(report.good for report in reports) else EXIT_NEGATIVE
+    return EXIT_OK if all(report.has_correct_rules for report in reports) else EXIT_NEGATIVE
 
 
 @cni.command()
 @click.option("--image", default=IMAGE, show_default=True, help="The meshnet image, built from scripts/Containerfile.")
-@click.option("--namespace", default="kube-system", show_default=True, help="Kubernetes namespace for the agent.")
+@click.option("--namespace", default="kube-system", show_default=True, help="Kubernetes namespace for the DaemonSet.")
 @click.option(
     "--profile",
     type=click.Choice(sorted(PROFILES)),
@@ -241,12 +248,18 @@ def repair(
 @click.option(
     "--backend", type=click.Choice(BACKENDS), default="auto", show_default=True, help="Backend used to write rules."
 )
-@click.option("--taint", metavar="KEY", default="", help="Remove this taint from each node once it is ready.")
+@click.option(
+    "--taint", metavar="KEY", default="", help="Remove this taint from each node once the plugin is ready there."
+)
 @click.option("--repair", type=click.Choice(POLICIES), help="Run `meshnet cni repair` with this policy.")
 @click.option(
-    "--no-surge", is_flag=True, help="Stop the old agent before starting the new one. Required before Kubernetes 1.22."
+    "--no-surge",
+    is_flag=True,
+    help="On upgrades, stop each old pod before starting its replacement. Needed on Kubernetes 1.21 and older.",
 )
-@click.option("--uninstall", "removal", is_flag=True, help="Print a DaemonSet that uninstalls the plugin instead.")
+@click.option(
+    "--uninstall", "for_uninstall", is_flag=True, help="Print a DaemonSet that uninstalls the plugin instead."
+)
 @output_option
 def manifests(
     image: str,
@@ -259,12 +272,12 @@ def manifests(
     taint: str,
     repair: str | None,
     no_surge: bool,
-    removal: bool,
+    for_uninstall: bool,
     output_format: str,
 ) -> int:
     """Print the Kubernetes manifests that install the plugin on every node.
 
-    They contain a DaemonSet for the agent that keeps the plugin installed, its settings and its RBAC permissions.
+    They define a DaemonSet that keeps the plugin installed, along with a ConfigMap and RBAC permissions.
 
     \b
     Examples:
@@ -288,7 +301,7 @@ def manifests(
         repair or "",
         surge=not no_surge,
     )
-    objects = builder.uninstall_manifests(cluster) if removal else builder.install_manifests(cluster)
+    objects = builder.uninstall_manifests(cluster) if for_uninstall else builder.install_manifests(cluster)
     output.print_result(
         {"apiVersion": "v1", "kind": "List", "items": objects}, output_format, output.yaml_text(objects)
     )
@@ -313,7 +326,7 @@ def init_container(image: str, flags: tuple[str, ...], output_format: str) -> in
     from meshnet.spec.dialects.istio import IdLookup, spec_from_options
 
     # Validate the flags now, so that a mistake does not first show up as a pod that fails to start.
-    settings = parse_settings(flags, {})
+    settings = parse_settings(flags, environment={})
     validate_choices(settings)
     profile: Any = settings.text("profile", "istio")
     spec = spec_from_options(
@@ -325,7 +338,7 @@ def init_container(image: str, flags: tuple[str, ...], output_format: str) -> in
 
 
 def _placeholder_id(name: str) -> int:
-    """Return a placeholder id for a user or group name, which can only be resolved inside the image."""
+    """Return a placeholder id for a user or group name. The real id can only be looked up inside the image."""
     del name
     return SIDECAR_ID
 
@@ -337,22 +350,25 @@ def _desired_state(entry: str | None, packed: str, **options: Any) -> DesiredSta
     from meshnet.cni.node import parse_entry
 
     plugin_config = parse_entry(*read_text(entry, "entry")) if entry else {"interception": {}}
-    return DesiredState(resolve_paths(**options), plugin_config, packed.rstrip("/"))
+    return DesiredState(resolve_paths(**options), plugin_config, build_dir=packed.rstrip("/"))
 
 
 def _stop_event() -> Event:
-    """Return an event that is set on SIGTERM or SIGINT. Without handlers, a container's process 1 ignores both."""
+    """Return an event that is set on SIGTERM or SIGINT.
+
+    Explicit handlers are needed because PID 1 in a container ignores these signals by default.
+    """
     import signal
     import threading
 
     stop = threading.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: stop.set())
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signal_number, lambda *_: stop.set())
     return stop
 
 
 def _print_plan(plan: Plan, success_text: str, output_format: str, *, dry_run: bool) -> int:
-    """Print the result of an install or uninstall, or its preview with ``dry_run``, and return the exit code."""
+    """Print the result of an install or uninstall and return the exit code. A dry run prints the planned steps."""
     output.print_notes(plan.notices)
     text = "\n".join(map(str, plan.steps)) if dry_run else success_text
     data = {"changed": plan.changed, "dry_run": dry_run, "notices": plan.notices, "steps": plan.steps}

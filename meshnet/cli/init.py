@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from meshnet.reconciler.session import BackendOption, Session
 
 EXIT_VALIDATION_FAILED = 126
-"""The same exit code as istio-iptables, which tools that monitor pod start-up check for."""
+"""istio-iptables uses this exit code, and tools that monitor pod start-up look for it."""
 
 EXIT_INTERRUPTED = 130
 
@@ -110,10 +110,10 @@ def _dispatch(settings: Settings) -> int:
 
 
 class _Request:
-    """The user's settings, plus the ``spec`` and namespace ``facts`` once ``build_spec`` has run.
+    """The user's settings and the spec that is built from them.
 
-    The spec is built in a separate step so that this work can overlap with the subprocesses that read the current
-    rules.
+    ``build_spec`` sets ``spec`` and ``facts`` (properties of the namespace, such as its address families). It is a
+    separate step so that, to save time, it can run while iptables-save reads the current rules.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -128,9 +128,9 @@ class _Request:
         families: Families = "auto"
         if profile == "istio":
             families = _istio_families(facts, dual_stack=is_dual_stack(settings.options))
-        directory = IdLookup(_look_up_uid, _look_up_gid)
+        id_lookup = IdLookup(_look_up_uid, _look_up_gid)
         self.facts = facts
-        self.spec: Spec = spec_from_options(settings.options, profile=profile, families=families, id_lookup=directory)
+        self.spec: Spec = spec_from_options(settings.options, profile=profile, families=families, id_lookup=id_lookup)
         if settings.text("connect-to") == "loopback":
             self.spec = _with_connect_to_loopback(self.spec)
 
@@ -155,16 +155,18 @@ def _with_connect_to_loopback(spec: Spec) -> Spec:
     from meshnet.model.value import replace
     from meshnet.spec.check import find_conflicts
 
-    changed = replace(spec, inbound=replace(spec.inbound, connect_to="loopback"))
-    if problems := [f"--connect-to: {item.path}: {item.message}: {item.hint}" for item in find_conflicts(changed)]:
+    new_spec = replace(spec, inbound=replace(spec.inbound, connect_to="loopback"))
+    if problems := [
+        f"--connect-to: {conflict.path}: {conflict.message}: {conflict.hint}" for conflict in find_conflicts(new_spec)
+    ]:
         raise SpecError(problems)
-    return changed
+    return new_spec
 
 
 def _apply(request: _Request, namespace_ref: NamespaceRef, output_format: str) -> dict[str, Any]:
     """Install the rules, honouring --dry-run and --skip-rule-apply, and return the report for JSON output."""
     settings = request.settings
-    dry_run, traced = settings.flag("dry-run"), settings.flag("iptables-trace-logging")
+    dry_run = settings.flag("dry-run")
     unprivileged_dry_run = dry_run and bool(missing_capabilities(("CAP_NET_ADMIN",)))
     if settings.flag("skip-rule-apply") or unprivileged_dry_run:
         request.build_spec(_read_facts(namespace_ref))
@@ -172,9 +174,8 @@ def _apply(request: _Request, namespace_ref: NamespaceRef, output_format: str) -
             return {"profile": request.spec.profile}
         request.print_warnings()
         _log("note: cannot read the current rules without CAP_NET_ADMIN; showing the changes for an empty namespace")
-        return {"profile": request.spec.profile} | _report_dry_run(
-            "iptables", _changes_for_empty_namespace(request, traced), output_format
-        )
+        changes = _changes_for_empty_namespace(request)
+        return {"profile": request.spec.profile} | _report_dry_run("iptables", changes, output_format)
     with _open_session(settings, namespace_ref, request) as session:
         request.print_warnings()
         if dry_run:
@@ -189,8 +190,8 @@ def _apply(request: _Request, namespace_ref: NamespaceRef, output_format: str) -
     return {"profile": request.spec.profile} | report
 
 
-def _changes_for_empty_namespace(request: _Request, traced: bool) -> ChangeSet:
-    """Return the changes that the request would make to an empty namespace. ``traced`` adds logging rules."""
+def _changes_for_empty_namespace(request: _Request) -> ChangeSet:
+    """Return the changes that the request would make to a namespace without any rules."""
     from meshnet.compiler.pipeline import compile_spec
     from meshnet.model.plan import Observed
     from meshnet.reconciler.reconcile import reconcile
@@ -200,7 +201,8 @@ def _changes_for_empty_namespace(request: _Request, traced: bool) -> ChangeSet:
     if request.spec.inbound.excludes_node:
         from meshnet.kernel.node import with_node_addresses
 
-        facts = with_node_addresses(facts, None)
+        facts = with_node_addresses(facts, node_netlink=None)
+    traced = request.settings.flag("iptables-trace-logging")
     plan = render(compile_spec(request.spec, facts), _backend(request.settings), traced=traced)
     return reconcile(plan, Observed())
 
@@ -220,7 +222,10 @@ def _clean_up(settings: Settings, namespace_ref: NamespaceRef, output_format: st
 
 
 def _open_session(settings: Settings, namespace_ref: NamespaceRef, request: _Request | None = None) -> Session:
-    """Return a session for the namespace that also takes over any rules left by istio-iptables."""
+    """Open a session on the namespace. The session treats rules left by istio-iptables as meshnet's own.
+
+    If ``request`` is given, its spec is built as soon as the session has inspected the namespace.
+    """
     from meshnet.reconciler.session import Session
 
     backend = _backend(settings)
@@ -242,7 +247,8 @@ def _report_dry_run(backend: str, changes: ChangeSet, output_format: str) -> dic
     inputs = tool_inputs(backend, changes.steps)
     if output_format == "text":
         print("\n".join(map(str, inputs)).rstrip("\n") or "nothing to do")
-    steps = [{name: getattr(item, name) for name in ToolInput.__match_args__} for item in inputs]
+    field_names = ToolInput.__match_args__
+    steps = [{name: getattr(tool_input, name) for name in field_names} for tool_input in inputs]
     return {"dry_run": True, "steps": steps, "differences": list(changes.differences)}
 
 
@@ -284,7 +290,7 @@ def _validate(request: _Request, namespace_ref: NamespaceRef, output_format: str
         elif output_format == "text":
             print(f"validated, IPv{result.family}: {result.message}")
     if not validation.families:
-        _log("note: nothing to validate: these settings don't intercept connections from the sidecar to its own pod")
+        _log("note: nothing to validate: with these flags, the test connection would not be intercepted")
     if not validation.redirected:
         _log(f"next: {VALIDATION_HINT}")
     outcomes = [
@@ -296,12 +302,12 @@ def _validate(request: _Request, namespace_ref: NamespaceRef, output_format: str
 
 def _target_namespace(settings: Settings) -> NamespaceRef:
     """Return the namespace to configure: the one in --network-namespace, or else the current one."""
-    path = settings.text("network-namespace")
-    if settings.flag("cni-mode") and not path:
+    path_or_name = settings.text("network-namespace")
+    if settings.flag("cni-mode") and not path_or_name:
         raise UsageError("--cni-mode (CNI_MODE) requires --network-namespace (NETWORK_NAMESPACE)")
-    if not path:
+    if not path_or_name:
         return CURRENT_NAMESPACE
-    return NamespaceRef("path" if path.startswith("/") else "name", path)
+    return NamespaceRef("path" if path_or_name.startswith("/") else "name", path_or_name)
 
 
 def _read_facts(namespace_ref: NamespaceRef) -> Facts:
@@ -316,14 +322,16 @@ def _read_facts(namespace_ref: NamespaceRef) -> Facts:
 def _istio_families(facts: Facts, *, dual_stack: bool) -> Families:
     """Return the address families to intercept, chosen the same way as in istio-iptables.
 
-    A pod with both IPv4 and IPv6 addresses gets IPv6 rules only with ``dual_stack``. Without that mesh-wide setting,
-    the proxy doesn't listen on IPv6, so redirected connections would be refused.
+    A pod with both IPv4 and IPv6 addresses gets IPv6 rules only if ``dual_stack`` is set. Otherwise the proxy doesn't
+    listen on IPv6, and redirected connections would be refused.
     """
     if facts.global_ipv6 and (dual_stack or not facts.global_ipv4):
         return (4, 6)
     if facts.global_ipv6:
         _log("note: only IPv4 is intercepted; use --dual-stack (ISTIO_DUAL_STACK) to intercept IPv6 too")
-    return facts.families if dual_stack and not facts.global_ipv4 else (4,)
+    if dual_stack and not facts.global_ipv4:
+        return facts.families  # the pod has no address yet, so cover every family that it supports
+    return (4,)
 
 
 def _look_up_uid(name: str) -> int | None:

@@ -32,7 +32,7 @@ MESHNET_OPTIONS: tuple[Option, ...] = (
         "connect-to",
         "",
         "value",
-        "Where the proxy connects to the application: original (default) or loopback. Needs --profile meshnet.",
+        "Address at which the proxy reaches the application: original (default) or loopback. Needs --profile meshnet.",
     ),
     Option(
         "exclude-sources",
@@ -95,9 +95,7 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
     problems: list[str] = []
     arguments = list(arguments)
     options = {
-        name: setting
-        for option in ALL_OPTIONS
-        if (name := option.name) and (setting := _value_from_environment(option, environment))
+        option.name: setting for option in ALL_OPTIONS if (setting := _value_from_environment(option, environment))
     }
     # Istio's injected init container passes the subcommand name as its first argument.
     flags = arguments[1:] if arguments[:1] == ["istio-iptables"] else arguments
@@ -136,8 +134,8 @@ def validate_choices(settings: Settings) -> None:
 def _value_from_environment(option: Option, environment: Mapping[str, str]) -> OptionValue | None:
     """Return an option's value from the environment, or None if it is unset.
 
-    As in istio-iptables, the option's last variable wins: ISTIO_META_DNS_CAPTURE overrides REDIRECT_DNS. Empty
-    variables are ignored, except for list options, where they mean an empty list.
+    Some options have several variables. As in istio-iptables, the last one wins: ISTIO_META_DNS_CAPTURE overrides
+    REDIRECT_DNS. An empty variable means an empty list for a list option, and is otherwise ignored.
     """
     texts = [environment[name] for name in (option.variable, *option.extra_variables) if name in environment]
     candidates = [text for text in texts if text or option.value_type == "list"]
@@ -153,12 +151,13 @@ def parse_duration(text: str) -> float:
     rest = text if has_unit else f"{text}s"
     total = 0.0
     while rest:
-        digits = rest[: len(rest) - len(rest.lstrip("0123456789."))]
-        unit = next((unit for unit in SECONDS_PER_UNIT if rest.startswith(unit, len(digits))), "")
-        if not unit or not digits.replace(".", "", 1).isdecimal():
+        after_number = rest.lstrip("0123456789.")
+        number = rest.removesuffix(after_number)
+        unit = next((unit for unit in SECONDS_PER_UNIT if after_number.startswith(unit)), "")
+        if not unit or not number.replace(".", "", 1).isdecimal():
             break
-        total += float(digits) * SECONDS_PER_UNIT[unit]
-        rest = rest[len(digits) + len(unit) :]
+        total += float(number) * SECONDS_PER_UNIT[unit]
+        rest = after_number.removeprefix(unit)
     if rest or not 0 < total <= SECONDS_PER_UNIT["h"]:
         raise InvalidValue(f"invalid duration ({text})", "use a value such as 5s or 500ms, up to 1h")
     return total

@@ -17,11 +17,11 @@ LEADER_FILE = ".meshnet-agent"
 
 
 class Agent:
-    """This process's part in the election. ``directory`` is the node's CNI configuration directory."""
+    """A candidate in the leader election. ``directory`` is the node's CNI configuration directory."""
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
-        self._fd = -1
+        self._lock_fd: int | None = None
 
     def try_to_lead(self) -> bool:
         """Become or remain the leader, unless a newer agent is running. Return whether this agent leads.
@@ -29,9 +29,9 @@ class Agent:
         Raises OSError if the lock file cannot be read or created.
         """
         if not os.path.isdir(self._directory):
-            return True  # there is nothing to change yet
-        if self._fd >= 0:
-            if _is_same_file(self._fd, f"{self._directory}/{LEADER_FILE}"):
+            return True  # without the directory, there are no files for agents to compete over
+        if self._lock_fd is not None:  # this agent has been the leader before
+            if _is_same_file(self._lock_fd, f"{self._directory}/{LEADER_FILE}"):
                 return True
             if is_agent_running(self._directory):
                 return False
@@ -40,17 +40,17 @@ class Agent:
 
     def resign(self) -> None:
         """Release the lock, so that another agent can take over or the plugin can be uninstalled."""
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
+        if self._lock_fd is not None:
+            os.close(self._lock_fd)
+            self._lock_fd = None
 
     def _become_leader(self) -> None:
         """Replace the leader file with a new file that this process has locked."""
         fd, temp_path = tempfile.mkstemp(prefix=TEMP_PREFIX, dir=self._directory)
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         os.replace(temp_path, f"{self._directory}/{LEADER_FILE}")
-        self.resign()
-        self._fd = fd
+        self.resign()  # release the previous leader file, if this agent locked one
+        self._lock_fd = fd
 
 
 def is_agent_running(directory: str) -> bool:

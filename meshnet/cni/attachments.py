@@ -1,8 +1,8 @@
 """On-disk records of the attachments that the plugin has written rules for, one small file each.
 
-An attachment is CNI's term for one interface of one container in one network. GC needs the records because the runtime
-lists only live attachments. CHECK needs them to compare against the spec that ADD applied, since a pod's annotations
-can change later. Removing rules needs no record: they are recognised by their tags.
+An attachment is CNI's term for one interface of one container in one network. The CNI GC verb uses the records to find
+attachments that the runtime has forgotten. CHECK uses them to look up the spec that ADD applied, since a pod's
+annotations can change later.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 FORMAT_VERSION = 1
 """Records in any other format were written by an older or newer plugin and are ignored."""
 
+FORMAT_VERSION_KEY = "form"
+
 SUFFIX = ".json"
 TEMP_PREFIX = "half."
 """A record is written under this prefix plus the process id, then renamed."""
@@ -31,8 +33,9 @@ TEMP_PREFIX = "half."
 class Attachment:
     """The record of one container interface in one network.
 
-    ``netns`` is the path of its network namespace, which ``device`` and ``inode`` identify. ``spec`` is the spec that
-    ADD applied. ``pod`` (``namespace/name``) and ``uid`` are empty if the runtime did not pass them.
+    ``netns`` is the path of the container's network namespace. ``device`` and ``inode`` identify that namespace.
+    ``spec`` is the spec that ADD applied. ``pod`` (``namespace/name``) and ``uid`` are empty if the runtime did not
+    pass them.
     """
 
     network: str
@@ -50,6 +53,19 @@ class Attachment:
         return (self.device, self.inode) == (device, inode)
 
 
+_FIELD_NAMES = Attachment.__match_args__
+
+
+@value
+class _RecordName:
+    """The parts of a record's file name: ``DEVICE.INODE.CONTAINER@INTERFACE.json``."""
+
+    device: str
+    inode: str
+    container: str
+    interface: str
+
+
 class AttachmentStore:
     """The attachment records of one node. Methods raise CniError (IO_FAILURE) on file system errors.
 
@@ -64,7 +80,8 @@ class AttachmentStore:
         """Write a record atomically, replacing any earlier record of the same attachment."""
         directory = f"{self.directory}/{attachment.network}"
         path = f"{directory}/{_file_name(attachment)}"
-        text = encode({"form": FORMAT_VERSION, **{name: getattr(attachment, name) for name in _field_names()}})
+        fields = {name: getattr(attachment, name) for name in _FIELD_NAMES}
+        text = encode({FORMAT_VERSION_KEY: FORMAT_VERSION, **fields})
         try:
             os.makedirs(directory, 0o700, exist_ok=True)
             temp_path = f"{directory}/{TEMP_PREFIX}{os.getpid()}"
@@ -100,17 +117,17 @@ class AttachmentStore:
         Also deletes temporary files left by plugin processes that were killed.
         """
         directory = f"{self.directory}/{network}"
-        names = _list_directory(directory)
-        for name in names:
-            if name.startswith(TEMP_PREFIX) and not os.path.exists(f"/proc/{name.removeprefix(TEMP_PREFIX)}"):
+        for name in _list_directory(directory):
+            writer_pid = name.removeprefix(TEMP_PREFIX)
+            if name.startswith(TEMP_PREFIX) and not os.path.exists(f"/proc/{writer_pid}"):
                 _remove(f"{directory}/{name}")
-        return [(container, interface) for _, _, container, interface in filter(None, map(_parse_file_name, names))]
+        return [(parts.container, parts.interface) for _, parts in self._record_files(network)]
 
     def all(self) -> Iterator[Attachment]:
         """Yield the attachments of all networks."""
         for network in _list_directory(self.directory):
-            for name in _list_directory(f"{self.directory}/{network}"):
-                record = self._read(f"{self.directory}/{network}/{name}") if _parse_file_name(name) else None
+            for name, _ in self._record_files(network):
+                record = self._read(f"{self.directory}/{network}/{name}")
                 if record is not None:
                     yield record
 
@@ -119,20 +136,25 @@ class AttachmentStore:
 
         ``exclude`` is (network, container, interface). An empty network matches any network.
         """
-        excluded_network, container, interface = exclude
         records = []
         for network in _list_directory(self.directory):
-            for name in _list_directory(f"{self.directory}/{network}"):
-                parts = _parse_file_name(name)  # device, inode, container, interface
-                is_excluded = parts[2:] == (container, interface) and excluded_network in ("", network)
-                if parts[:2] == (str(device), str(inode)) and not is_excluded:
+            for name, parts in self._record_files(network):
+                is_in_namespace = (parts.device, parts.inode) == (str(device), str(inode))
+                key = (network, parts.container, parts.interface)
+                key_for_any_network = ("", parts.container, parts.interface)
+                if is_in_namespace and exclude not in (key, key_for_any_network):
                     records.append(self._read(f"{self.directory}/{network}/{name}"))
         return [record for record in records if record is not None]
 
-    def _record_names(self, network: str, container: str, interface: str) -> list[str]:
-        """Return the names of an attachment's record files, whichever namespace they refer to."""
+    def _record_files(self, network: str) -> list[tuple[str, _RecordName]]:
+        """Return (file name, parsed file name) for each record in a network."""
         names = _list_directory(f"{self.directory}/{network}")
-        return [name for name in names if _parse_file_name(name)[2:] == (container, interface)]
+        return [(name, parts) for name in names if (parts := _parse_file_name(name))]
+
+    def _record_names(self, network: str, container: str, interface: str) -> list[str]:
+        """Return the names of an attachment's record files. There can be several if its namespace was replaced."""
+        files = self._record_files(network)
+        return [name for name, parts in files if parts.container == container and parts.interface == interface]
 
     def _read(self, path: str) -> Attachment | None:
         """Load a record. Return None if the file is missing, corrupt or in another format version."""
@@ -143,10 +165,10 @@ class AttachmentStore:
             return None
         except OSError as error:
             raise CniError(IO_FAILURE, f"cannot read attachment record {path}: {error.strerror}") from error
-        if not isinstance(fields, dict) or fields.pop("form", None) != FORMAT_VERSION:
+        if not isinstance(fields, dict) or fields.pop(FORMAT_VERSION_KEY, None) != FORMAT_VERSION:
             return None
         fields = {"uid": "", **fields}  # earlier versions did not record the uid
-        return Attachment(**fields) if set(fields) == set(_field_names()) else None
+        return Attachment(**fields) if set(fields) == set(_FIELD_NAMES) else None
 
 
 def _file_name(attachment: Attachment) -> str:
@@ -154,17 +176,13 @@ def _file_name(attachment: Attachment) -> str:
     return f"{namespace_id}.{attachment.container}@{attachment.interface}{SUFFIX}"
 
 
-def _parse_file_name(name: str) -> tuple[str, ...]:
-    """Split a record's file name into (device, inode, container, interface). Return () for any other file."""
+def _parse_file_name(name: str) -> _RecordName | None:
+    """Parse a file name such as ``4.4026532288.abc123@eth0.json``. Return None if the file is not a record."""
     device, _, rest = name.removesuffix(SUFFIX).partition(".")
     inode, _, rest = rest.partition(".")
     container, separator, interface = rest.partition("@")  # container ids cannot contain "@"
     is_record = name.endswith(SUFFIX) and device.isdigit() and inode.isdigit() and separator
-    return (device, inode, container, interface) if is_record else ()
-
-
-def _field_names() -> tuple[str, ...]:
-    return Attachment.__match_args__
+    return _RecordName(device, inode, container, interface) if is_record else None
 
 
 def _list_directory(directory: str) -> list[str]:

@@ -1,7 +1,7 @@
 """Runs a function in a forked child process, with limits on time and memory.
 
-The plugin forks to enter a pod's user namespace, which a process cannot leave again. ``meshnet cni repair`` forks so
-that one pod cannot exhaust its resources.
+The plugin forks before it enters a pod's user namespace, because there is no way back out. ``meshnet cni repair`` forks
+so that a pod with a huge rule set can only crash the child.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ def run_in_child(description: str, action: Callable[[], list[str]], memory_bytes
     The child inherits the current deadline. The parent's deadline is extended, to give the child time to roll back.
     ``description`` names the action in error messages. Raises CniError if the action fails or exceeds a limit.
     """
-    seconds = extend_deadline() or DEFAULT_TIMEOUT_SECONDS
+    seconds = extend_deadline() or DEFAULT_TIMEOUT_SECONDS  # the time left before the extension
 
-    def child_main(stdout_fd: int, _: int) -> NoReturn:
+    def child_main(stdout_fd: int, _stderr_fd: int) -> NoReturn:
         """Run the action in the child, write its outcome to ``stdout_fd`` as JSON, and exit."""
         unwritten = memoryview(encode(_run_with_limits(description, action, seconds, memory_bytes)).encode())
         while unwritten:

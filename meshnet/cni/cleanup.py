@@ -1,4 +1,4 @@
-"""The CNI GC verb, and rule removal for containers that keep running after they leave a network."""
+"""Handles the CNI GC (garbage collection) verb, and removes the rules of containers that leave a network."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def collect_garbage(config: Config, logger: Logger) -> str:
         attachment = attachments.find(*key) if config.remove_rules else None
         try:
             if attachment is not None:
-                remove_rules(attachment.netns, key, attachments, logger, attachment)
+                remove_rules(attachment.netns, key, attachments, logger, record=attachment)
         except CniError as error:
             logger.cni_error(container, error)
             failures.append(f"{container} {interface}: {error.message}")
@@ -42,7 +42,7 @@ def collect_garbage(config: Config, logger: Logger) -> str:
             attachments.delete(*key)
             logger.info(f"{container} {interface}: record deleted: the runtime no longer lists this attachment")
     if failures:
-        count = f"{len(failures)} attachment{'s' if len(failures) != 1 else ''}"
+        count = f"{len(failures)} stale network attachment{'s' if len(failures) != 1 else ''}"
         raise CniError(OPERATION_FAILED, f"cannot remove the rules of {count}", "\n".join(failures))
     return ""
 
@@ -56,14 +56,14 @@ def remove_rules(
 ) -> None:
     """Remove meshnet's rules from the network namespace at ``path``. Raises CniError on failure.
 
-    ``key`` is the attachment's (network, container, interface). Does nothing if the namespace is gone, is shared with
-    another attachment, or differs from the namespace in ``record``.
+    ``key`` is the attachment's (network, container, interface). Does nothing if the namespace is gone or another
+    attachment still uses it. If ``record`` is given, also does nothing if ``path`` now refers to a different namespace.
     """
-    container = key[1]
+    _, container, _ = key
     try:
         namespace = open_pod_netns(path)
     except HostNamespaceError:
-        raise
+        raise  # unlike a namespace that is gone, this must be reported
     except CniError as error:
         if error.code not in (UNKNOWN_CONTAINER, BAD_NAMESPACE):
             raise
@@ -72,33 +72,32 @@ def remove_rules(
     with namespace:
         if record is not None and not record.is_in_namespace(namespace.device, namespace.inode):
             return
-        others = attachments.others_in_namespace(namespace.device, namespace.inode, key)
-        if sharing := [other for other in others if other.netns == path]:
-            logger.info(f"{container}: rules not removed: still used by {sharing[0].container} {sharing[0].interface}")
-            return
+        for other in attachments.others_in_namespace(namespace.device, namespace.inode, exclude=key):
+            if other.netns == path:
+                logger.info(f"{container}: rules not removed: still used by {other.container} {other.interface}")
+                return
         for line in run_in_netns(namespace, _remove_and_summarise):
             logger.info(f"{container}: {line}")
 
 
 def _remove_and_summarise(session: Session) -> list[str]:
     """Remove meshnet's rules and routes, and return a summary for the log."""
-    return [f"{len(session.remove().changes.differences)} changes undone"]
+    diff_lines = session.remove().changes.differences  # one line for each removed rule, chain or route
+    return [f"removed {len(diff_lines)} rules, chains and routes"]
 
 
 def _live_attachments(config: Config) -> set[tuple[str, str]]:
     """Return (container, interface) for each attachment that the runtime lists as live.
 
-    Raises CniError if the list is malformed or missing, since treating it as empty would delete every record. JSON null
-    is accepted, because Go encodes an empty list that way.
+    Raises CniError if the list is malformed or missing. Assuming an empty list instead would make GC delete every
+    record.
     """
     key = next((key for key in ATTACHMENT_LIST_KEYS if key in config.raw), "")
     if not key:
-        raise CniError(
-            BAD_CONFIG, f"{ATTACHMENT_LIST_KEYS[0]} is missing: GC needs the runtime's list of live attachments"
-        )
-    entries = [] if config.raw[key] is None else config.raw[key]
-    is_object_list = isinstance(entries, list) and all(isinstance(item, dict) for item in entries)
-    pairs = [(item.get("containerID"), item.get("ifname")) for item in entries] if is_object_list else []
+        raise CniError(BAD_CONFIG, f'the GC request has no "{ATTACHMENT_LIST_KEYS[0]}" list')
+    entries = [] if config.raw[key] is None else config.raw[key]  # Go encodes an empty list as null
+    is_object_list = isinstance(entries, list) and all(isinstance(entry, dict) for entry in entries)
+    pairs = [(entry.get("containerID"), entry.get("ifname")) for entry in entries] if is_object_list else []
     if not is_object_list or not all(isinstance(field, str) for pair in pairs for field in pair):
         raise CniError(BAD_CONFIG, f"{key} must be a list of objects with containerID and ifname")
     return {(str(container), str(interface)) for container, interface in pairs}

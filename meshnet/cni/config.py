@@ -32,10 +32,13 @@ LOG_LEVELS = ("debug", "info", "warn", "error")
 BACKENDS: tuple[BackendOption, ...] = ("auto", "nftables", "iptables-nft", "iptables-legacy")
 
 DEFAULT_AGENT = "kube-system/meshnet-cni"
-"""Namespace and name prefix of the agent pods. They install the plugin, so it must never block their start."""
+"""Namespace and name prefix of the agent pods. The plugin skips them, so that they can start even if it is broken."""
 
 MAX_NETWORK_NAME_LENGTH = 200
 """The network name is used as a directory name."""
+
+MAX_QUOTED_LENGTH = 60
+"""Values that are quoted in error messages are truncated to this length."""
 
 MAX_TYPO_CHECKS = 100
 """How many unknown keys are checked for typos. Checking 100,000 would take minutes."""
@@ -75,10 +78,12 @@ class Config:
     @property
     def annotations(self) -> Mapping[str, Any] | None:
         """The pod's annotations: None if the runtime is not configured to pass them, {} if the pod has none."""
-        for key, parent in (("runtimeConfig", self.raw), ("args", self.raw), ("cni", _get_object(self.raw, "args"))):
-            if isinstance(pod_annotations := _get_object(parent, key).get(ANNOTATIONS_CAPABILITY), dict):
+        args = _get_object(self.raw, "args")
+        for section in (_get_object(self.raw, "runtimeConfig"), args, _get_object(args, "cni")):
+            if isinstance(pod_annotations := section.get(ANNOTATIONS_CAPABILITY), dict):
                 return pod_annotations
-        return {} if _get_object(self.raw, "capabilities").get(ANNOTATIONS_CAPABILITY) is True else None
+        is_capability_enabled = _get_object(self.raw, "capabilities").get(ANNOTATIONS_CAPABILITY) is True
+        return {} if is_capability_enabled else None
 
 
 def decode_config(text: bytes) -> dict[str, Any]:
@@ -91,8 +96,8 @@ def decode_config(text: bytes) -> dict[str, Any]:
         problem = "empty" if not text.strip() else f"not valid JSON: {error}"
         raise CniError(UNDECODABLE, f"the network configuration is {problem}") from None
     if not isinstance(decoded, dict):
-        kind = {list: "a list", str: "a string", type(None): "null"}.get(type(decoded), "a number or a boolean")
-        raise CniError(UNDECODABLE, f"the network configuration must be a JSON object, not {kind}")
+        json_type = {list: "a list", str: "a string", type(None): "null"}.get(type(decoded), "a number or a boolean")
+        raise CniError(UNDECODABLE, f"the network configuration must be a JSON object, not {json_type}")
     return decoded
 
 
@@ -107,23 +112,25 @@ def get_cni_version(raw: Mapping[str, Any]) -> str:
 def parse_config(verb: str, raw: Mapping[str, Any]) -> Config:
     """Validate the network configuration for a CNI verb and return the plugin's settings.
 
-    Raises CniError if it is invalid. DEL must not fail, so it gets the usable settings with ``Config.error`` set.
+    Raises CniError if it is invalid. DEL must never fail, so for DEL the error is stored in ``Config.error`` instead.
     """
     version, network = raw.get("cniVersion", ""), raw.get("name", "")
     has_valid_name = isinstance(network, str) and is_valid_name(network) and len(network) <= MAX_NETWORK_NAME_LENGTH
-    basic = _parse_basic_settings(raw, str(version), network if has_valid_name else "")
+    basic_config = _parse_basic_settings(raw, str(version), network if has_valid_name else "")
     try:
         require_version(verb, get_cni_version(raw))
         if not has_valid_name:
             if not network:
                 raise CniError(BAD_CONFIG, 'the network configuration has no "name"')
-            rule = "letters, digits, '_', '.' and '-', starting with a letter or digit"
-            raise CniError(BAD_CONFIG, f"invalid network name: use up to {MAX_NETWORK_NAME_LENGTH} {rule}")
-        return _parse_all_settings(basic, raw)
+            allowed_characters = "letters, digits, '_', '.' and '-', starting with a letter or digit"
+            raise CniError(
+                BAD_CONFIG, f"invalid network name: use up to {MAX_NETWORK_NAME_LENGTH} {allowed_characters}"
+            )
+        return _parse_all_settings(basic_config, raw)
     except CniError as error:
         if verb != "DEL":
             raise
-        return replace(basic, error=error)
+        return replace(basic_config, error=error)
 
 
 def _parse_basic_settings(raw: Mapping[str, Any], version: str, network: str) -> Config:
@@ -140,34 +147,36 @@ def _parse_basic_settings(raw: Mapping[str, Any], version: str, network: str) ->
     )
 
 
-def _parse_all_settings(basic: Config, raw: Mapping[str, Any]) -> Config:
-    """Validate all settings and return ``basic`` with the remaining ones filled in. Raises CniError if invalid."""
+def _parse_all_settings(basic_config: Config, raw: Mapping[str, Any]) -> Config:
+    """Validate all settings and add those that ``basic_config`` lacks. Raises CniError if any is invalid."""
     _reject_misspelled_keys(raw)
     _validate_scalars(raw)
     namespaces = raw.get("excludeNamespaces") or []
-    if not isinstance(namespaces, list) or not all(isinstance(item, str) for item in namespaces):
+    if not isinstance(namespaces, list) or not all(isinstance(name, str) for name in namespaces):
         raise CniError(BAD_CONFIG, "excludeNamespaces must be a list of namespace names")
     interception, kubernetes = raw.get("interception"), raw.get("kubernetes")
     if interception is not None and not isinstance(interception, dict):
-        raise CniError(
-            BAD_CONFIG, "interception must be an object with the fields of a spec, without apiVersion and kind"
-        )
+        raise CniError(BAD_CONFIG, '"interception" must be a JSON object, such as {"inbound": {"mode": "redirect"}}')
     if kubernetes is not None and not isinstance(kubernetes, dict):
-        raise CniError(BAD_CONFIG, "kubernetes must be an object")
+        raise CniError(BAD_CONFIG, '"kubernetes" must be a JSON object, such as {"kubeconfig": "/path/to/file"}')
     config = replace(
-        basic, interception=interception, exclude_namespaces=tuple(namespaces), backend=raw.get("backend", "auto")
+        basic_config,
+        interception=interception,
+        exclude_namespaces=tuple(namespaces),
+        backend=raw.get("backend", "auto"),
     )
     if kubernetes is not None:
         kubeconfig, agent = kubernetes.get("kubeconfig"), kubernetes.get("agent", DEFAULT_AGENT)
         if not _is_absolute_path(kubeconfig):
             raise CniError(BAD_CONFIG, "kubernetes.kubeconfig must be an absolute path")
-        if not isinstance(agent, str) or not all(agent.partition("/")):  # an empty name would match every pod
+        agent_namespace, _, agent_name = str(agent).partition("/")
+        if not isinstance(agent, str) or not agent_namespace or not agent_name:
             raise CniError(BAD_CONFIG, "kubernetes.agent must be NAMESPACE/NAME, such as kube-system/meshnet-cni")
         return replace(config, kubeconfig=kubeconfig, agent=agent)
     if interception is None and config.annotations is None:
         raise CniError(
             BAD_CONFIG,
-            "the plugin's configuration selects no pods to intercept",
+            "the plugin's configuration doesn't say which pods to intercept",
             f'set "interception" or "kubernetes.kubeconfig", or enable {ANNOTATIONS_CAPABILITY} in "capabilities"',
         )
     return config
@@ -177,7 +186,9 @@ def _validate_scalars(raw: Mapping[str, Any]) -> None:
     """Raise CniError if logLevel, backend, logFile, stateDir or removeRulesOnDelete is invalid."""
     for key, default, allowed in (("logLevel", "info", LOG_LEVELS), ("backend", "auto", BACKENDS)):
         if (setting := raw.get(key, default)) not in allowed:
-            raise CniError(BAD_CONFIG, f"invalid {key} {str(setting)[:60]}: use one of {', '.join(allowed)}")
+            raise CniError(
+                BAD_CONFIG, f"invalid {key} {str(setting)[:MAX_QUOTED_LENGTH]}: use one of {', '.join(allowed)}"
+            )
     for key in ("logFile", "stateDir"):
         if key in raw and not _is_absolute_path(raw[key]):
             raise CniError(BAD_CONFIG, f"{key} must be an absolute path")
@@ -199,7 +210,9 @@ def _reject_misspelled_keys(raw: Mapping[str, Any]) -> None:
         if suggestion := closest_match(key, PLUGIN_KEYS):
             setting = str(raw[key])
             raise CniError(
-                UNSUPPORTED_FIELD, f"unknown key {key} (set to {setting[:60]})", f"did you mean {suggestion}?"
+                UNSUPPORTED_FIELD,
+                f"unknown key {key} (set to {setting[:MAX_QUOTED_LENGTH]})",
+                f"did you mean {suggestion}?",
             )
 
 

@@ -1,8 +1,7 @@
 """Adds the plugin's entry to a CNI configuration list (.conflist) or removes it, preserving every other byte.
 
-The text is edited in place. Parsing and re-serialising it would change whitespace, numbers such as 1e3 and duplicate
-keys, which the program that owns the file might treat as a modification. Functions raise NotReady if the text is not a
-usable configuration.
+The text is edited in place, because re-serialising the JSON would reformat a file that another program owns. Functions
+raise NotReady if the text is not a usable configuration.
 """
 
 from __future__ import annotations
@@ -37,14 +36,15 @@ def parse_members(text: str) -> dict[str, Span]:
     """Parse a JSON object and return the span of each top-level value, by key."""
     root = _decode_value(text, _skip_whitespace(text, 0))
     if not isinstance(root.data, dict):
-        raise NotReady("not a JSON object")
+        raise NotReady("the network configuration is not a JSON object")
     if text[root.end :].strip(WHITESPACE):
         raise NotReady(f"unexpected text after the JSON object (at character {root.end})")
     spans: dict[str, Span] = {}
     offset = _skip_whitespace(text, root.start + 1)
     while text[offset] != "}":
         key = _decode_value(text, offset)
-        member = _decode_value(text, _skip_whitespace(text, _skip_whitespace(text, key.end) + 1))
+        colon_offset = _skip_whitespace(text, key.end)
+        member = _decode_value(text, _skip_whitespace(text, colon_offset + 1))
         spans[key.data] = member
         offset = _skip_whitespace(text, member.end)
         offset = _skip_whitespace(text, offset + 1) if text[offset] == "," else offset
@@ -52,13 +52,13 @@ def parse_members(text: str) -> dict[str, Span]:
 
 
 def parse_plugins(text: str) -> list[Span]:
-    """Return the span of each plugin in a list. Raises NotReady if libcni's ConfListFromBytes would reject the list."""
+    """Return the span of each entry in "plugins". Raises NotReady if a runtime would reject the configuration."""
     fields = parse_members(text)
     array = fields.get("plugins")
     if array is None:
         raise NotReady('the "plugins" key is missing')
     if not isinstance(array.data, list) or not array.data:
-        raise NotReady('"plugins" is empty or not a list')
+        raise NotReady('"plugins" must be a list with at least one plugin')
     _validate_name_and_version(fields)
     plugins: list[Span] = []
     offset = _skip_whitespace(text, array.start + 1)
@@ -99,12 +99,13 @@ def remove_entry(text: str) -> str:
         raise NotReady(
             f"{PLUGIN_TYPE} is the only plugin in the list: it must follow a plugin that creates the interface"
         )
-    first_foreign = next(index for index in range(len(plugins)) if index not in meshnet_indexes)
-    # Cut from the end, so that the earlier offsets stay valid.
+    first_other_plugin = next(index for index in range(len(plugins)) if index not in meshnet_indexes)
+    # Cut the entries that follow another plugin. Start at the end, so that the earlier offsets stay valid.
     for index in reversed(meshnet_indexes):
-        if index > first_foreign:
+        if index > first_other_plugin:
             text = text[: plugins[index - 1].end] + text[plugins[index].end :]
-    text = text[: plugins[0].start] + text[plugins[first_foreign].start :]
+    # Cut any entries at the start of the list.
+    text = text[: plugins[0].start] + text[plugins[first_other_plugin].start :]
     return _remove_inserted_version(text) if meshnet_indexes else text
 
 
@@ -132,7 +133,7 @@ def wrap_in_list(text: str, entry: dict[str, Any]) -> str:
 
 def unwrap_list(text: str) -> str:
     """Undo ``wrap_in_list``: return the single-plugin configuration. Raises NotReady if plugins were added since."""
-    plugins = [item for item in parse_plugins(text) if item.data["type"] != PLUGIN_TYPE]
+    plugins = [plugin for plugin in parse_plugins(text) if plugin.data["type"] != PLUGIN_TYPE]
     if len(plugins) != 1:
         raise NotReady(f"expected one plugin besides {PLUGIN_TYPE} in the list, found {len(plugins)}")
     return text[plugins[0].start : plugins[0].end]
@@ -171,7 +172,7 @@ def _decode_value(text: str, start: int) -> Span:
     try:
         data, end = json.JSONDecoder().raw_decode(text, start)
     except (ValueError, RecursionError) as error:
-        raise NotReady(f"invalid JSON ({error}); the file may be only partly written") from None
+        raise NotReady(f"invalid JSON ({error}); another program may still be writing the file") from None
     return Span(start, end, data)
 
 

@@ -1,7 +1,7 @@
 """Watches the agent's DaemonSet, so that a stopping agent can distinguish an uninstall from an upgrade.
 
-The agent cannot query the API at shutdown, because `kubectl delete -f` also deletes its service account. The API server
-checks the token only when a request starts, so a watch opened earlier still reports the deletion.
+The agent cannot query the API at shutdown, because `kubectl delete -f` has already deleted the agent's service account.
+A watch that was opened earlier keeps working, since the API server checks the token only when a request starts.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from meshnet.cni.kubernetes import Api
 
 WATCH_SECONDS = 600
-"""Duration of one watch request. A deletion between two requests is missed, because the second is unauthorised."""
+"""Duration of one watch request. A deletion between two requests is missed: by then the token is no longer valid."""
 
 RETRY_SECONDS = 5.0
 
 
 class DaemonSetWatch:
-    """Tracks whether a DaemonSet has been deleted. Errors are passed to ``log``, without repeats."""
+    """Tracks whether a DaemonSet has been deleted. An error is passed to ``log`` unless it repeats the last one."""
 
     def __init__(self, api: Api, namespace: str, name: str, log: Callable[[str], None]) -> None:
         self._api = api
@@ -74,7 +74,7 @@ class DaemonSetWatch:
                 problem = str(error) or type(error).__name__
             if problem != last_problem and not self.is_deleted():
                 self._log(
-                    f"cannot watch DaemonSet {self._full_name}, so deleting it won't uninstall the plugin: {problem}"
+                    f"cannot watch DaemonSet {self._full_name} ({problem}); deleting it won't uninstall the plugin"
                 )
                 last_problem = problem
             time.sleep(RETRY_SECONDS)

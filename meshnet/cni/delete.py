@@ -1,7 +1,7 @@
-"""The CNI DEL verb: deletes the record of an attachment.
+"""The CNI DEL verb: deletes the plugin's record of an attachment (one container interface in one network).
 
-DEL always succeeds within five seconds, because a pod cannot terminate while the runtime retries a failed DEL. The
-runtime then deletes the namespace along with its rules, so DEL removes rules only if ``removeRulesOnDelete`` is set.
+DEL always reports success, within five seconds, because a failed DEL would leave the pod stuck in Terminating. The
+rules normally disappear with the namespace, so DEL removes them only if ``removeRulesOnDelete`` is set.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def delete(environment: Mapping[str, str], read_stdin: Callable[[], bytes]) -> N
         with Deadline("DEL", TIMEOUT_SECONDS, GRACE_SECONDS, give_up=lambda: os._exit(0)):
             _delete_and_log(environment, read_stdin)
     except BaseException:
-        return  # logging the error failed or timed out as well
+        return  # even the attempt to log an error failed or timed out
 
 
 def _delete_and_log(environment: Mapping[str, str], read_stdin: Callable[[], bytes]) -> None:

@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
     from meshnet.cni.protocol import Request
 
+STDIN_FD, STDOUT_FD, STDERR_FD = 0, 1, 2
+READ_CHUNK_BYTES = 64 * 1024
+
 MAX_CONFIG_BYTES = 4 * 1024 * 1024
 """Generous: the results and annotations that runtimes add are bounded by etcd's limit of 1.5 MB per object."""
 
@@ -55,10 +58,10 @@ def handle_request(environment: Mapping[str, str], read_stdin: Callable[[], byte
         with Deadline(request.verb, TIMEOUT_SECONDS, give_up=lambda: _reply_and_exit(1, _timeout_reply(request.verb))):
             from meshnet.cni.config import decode_config, get_cni_version
 
-            raw = decode_config(read_stdin())
-            requested_version = get_cni_version(raw)
+            raw_config = decode_config(read_stdin())
+            requested_version = get_cni_version(raw_config)
             version = requested_version if requested_version in SUPPORTED_VERSIONS else LATEST_VERSION
-            return 0, _dispatch(request, raw)
+            return 0, _dispatch(request, raw_config)
     except BaseException as error:  # the runtime expects a JSON error, not a traceback
         return 1, _error_reply(error, version)
 
@@ -68,7 +71,7 @@ def read_input() -> bytes:
     data = bytearray()
     while True:
         try:
-            chunk = os.read(0, 1 << 16)
+            chunk = os.read(STDIN_FD, READ_CHUNK_BYTES)
         except OSError as error:
             raise CniError(IO_FAILURE, f"cannot read the network configuration: {error.strerror}") from None
         if not chunk:
@@ -78,13 +81,13 @@ def read_input() -> bytes:
             raise CniError(UNDECODABLE, f"the network configuration exceeds the limit of {MAX_CONFIG_BYTES >> 20} MiB")
 
 
-def _dispatch(request: Request, raw: dict[str, Any]) -> str:
+def _dispatch(request: Request, raw_config: dict[str, Any]) -> str:
     """Run the handler for the request's verb and return its output. Failures are logged and raised as CniError."""
     from meshnet.cni.config import parse_config
     from meshnet.cni.log import Logger
     from meshnet.cni.verbs import HANDLERS
 
-    config = parse_config(request.verb, raw)
+    config = parse_config(request.verb, raw_config)
     logger = Logger(f"{request.verb} {config.network}", config.log_level, config.log_file)
     try:
         return HANDLERS[request.verb](request, config, logger)
@@ -126,9 +129,9 @@ def _error_reply(error: BaseException, version: str) -> str:
 
 
 def _timeout_reply(verb: str) -> str:
-    """Return the error reply for a request whose rollback also timed out."""
+    """Return the error reply for a request that timed out and could not be rolled back in time."""
     return _error_reply(
-        CniError(TRY_LATER, f"{verb} timed out, and so did the rollback of its changes"), LATEST_VERSION
+        CniError(TRY_LATER, f"{verb} timed out, and its changes could not be rolled back in time"), LATEST_VERSION
     )
 
 
@@ -137,7 +140,7 @@ def _reply_and_exit(code: int, reply: str) -> NoReturn:
     try:
         unwritten = memoryview(reply.encode("ascii"))
         while unwritten:
-            unwritten = unwritten[os.write(1, unwritten) :]
+            unwritten = unwritten[os.write(STDOUT_FD, unwritten) :]
     except OSError:
         code = 1  # the runtime closed the pipe
     os._exit(code)  # skip interpreter shutdown, which would add about 10% to the run time
@@ -148,8 +151,8 @@ def _print_version_or_usage(arguments: list[str]) -> int:
     if arguments in (["--version"], ["-V"]):
         from meshnet import __version__
 
-        os.write(1, f"meshnet-cni, version {__version__}\n".encode())
+        os.write(STDOUT_FD, f"meshnet-cni, version {__version__}\n".encode())
         return 0
     is_help = arguments in (["--help"], ["-h"])
-    os.write(1 if is_help else 2, f"{USAGE}\n".encode())
+    os.write(STDOUT_FD if is_help else STDERR_FD, f"{USAGE}\n".encode())
     return 0 if is_help else 2

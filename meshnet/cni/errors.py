@@ -12,7 +12,7 @@ from meshnet.model.errors import BusyError, CniError, DeadlineExceeded, MeshnetE
 def to_cni_error(error: BaseException) -> CniError:
     """Convert any exception into a CniError with the matching error code.
 
-    Tool output is only logged, never returned to the runtime, because it may quote files that only root can read.
+    The output of tools such as iptables may quote root-only files. It is logged, but never returned to the runtime.
     """
     if isinstance(error, CniError):
         return error
@@ -23,7 +23,7 @@ def to_cni_error(error: BaseException) -> CniError:
     if isinstance(error, DeadlineExceeded):
         return timeout_error(error)
     if isinstance(error, KeyboardInterrupt):
-        return CniError(TRY_LATER, "interrupted")
+        return CniError(TRY_LATER, "meshnet-cni was interrupted by a signal")
     if isinstance(error, MemoryError):
         return CniError(
             OPERATION_FAILED, "memory limit exceeded: check whether the pod has an unusually large rule set"

@@ -24,7 +24,10 @@ This prevents an endless eviction loop if a pod changes its own rules or the run
 
 
 class Evictor:
-    """Evicts at most ``limit`` pods per round. A round is one pass over the node's pods."""
+    """Evicts at most ``limit`` pods per round. A round is one pass over the node's pods.
+
+    Evicting a pod starts a cooldown for its controller, during which the controller's new pods are not evicted.
+    """
 
     def __init__(self, limit: int = 1, clock: Callable[[], float] = time.monotonic) -> None:
         self._limit = self._remaining = limit
@@ -61,7 +64,7 @@ class Evictor:
             if uid not in pods_at_eviction:
                 return "it replaces a recently evicted pod that had the same problem"
         if not self._remaining:
-            return "--delete-limit reached for this round"
+            return "--delete-limit was reached"
         with Deadline("deleting the pod", API_TIMEOUT_SECONDS):
             denial_reason = api.evict(str(metadata["namespace"]), str(metadata["name"]), uid)
         if not denial_reason:

@@ -1,6 +1,6 @@
 """Checks that the user and group ids in a spec are mapped in the current user namespace.
 
-The kernel rejects a rule with an unmapped id with a bare EINVAL, so checking first gives a better error message.
+The kernel reports only EINVAL for a rule that uses an unmapped id. Checking first gives a better error message.
 """
 
 from __future__ import annotations
@@ -16,56 +16,58 @@ if TYPE_CHECKING:
 
 def require_mapped_ids(spec: Spec) -> None:
     """Raise UnsupportedError listing every uid and gid in the spec that this user namespace does not map."""
-    missing = [
-        f"{field} {first if first == last else f'{first}-{last}'}: id not mapped in the pod's user namespace"
-        for kind in ("uid", "gid")
-        for id_map in [_read_id_map(kind)]
-        for field, first, last in _id_ranges(spec, kind)
-        if not _is_range_mapped(id_map, first, last)
-    ]
-    if missing:
-        raise UnsupportedError(missing, hint="run the proxy with a mapped id, or set hostUsers: true on the pod")
+    problems = []
+    for kind in ("uid", "gid"):
+        id_map = _read_id_map(kind)
+        for field, first, last in _id_ranges(spec, kind):
+            if not _is_range_mapped(id_map, first, last):
+                ids = str(first) if first == last else f"{first}-{last}"
+                problems.append(f"{field} {ids}: id not mapped in the pod's user namespace")
+    if problems:
+        raise UnsupportedError(problems, hint="run the proxy with a mapped id, or set hostUsers: true on the pod")
 
 
 def _id_ranges(spec: Spec, kind: str) -> Iterator[tuple[str, int, int]]:
     """Yield (spec field, first id, last id) for each id range in the spec. ``kind`` is "uid" or "gid"."""
     if kind == "uid":
-        yield from (("sidecar.uids", number, number) for number in spec.sidecar.uids)
+        yield from (("sidecar.uids", uid, uid) for uid in spec.sidecar.uids)
         for exclusion in spec.outbound.exclude_users:
             yield from (("outbound.excludeUsers", ids.first, ids.last) for ids in exclusion.uids)
         return
-    yield from (("sidecar.gids", number, number) for number in spec.sidecar.gids)
+    yield from (("sidecar.gids", gid, gid) for gid in spec.sidecar.gids)
     groups = () if spec.outbound.groups == "*" else spec.outbound.groups
-    yield from (("outbound.groups", number, number) for number in groups)
-    yield from (("outbound.excludeGroups", number, number) for number in spec.outbound.exclude_groups)
+    yield from (("outbound.groups", gid, gid) for gid in groups)
+    yield from (("outbound.excludeGroups", gid, gid) for gid in spec.outbound.exclude_groups)
 
 
 def _is_range_mapped(id_map: list[tuple[int, int, int]], first: int, last: int) -> bool:
     """Return whether a rule for the ids ``first`` to ``last`` would match exactly those ids.
 
-    The kernel translates only the two bounds to host ids and matches everything between them. A range may therefore
-    span several rows of the map (rootless podman has two) if the rows have the same order inside and on the host.
+    The kernel translates only ``first`` and ``last`` to host ids, and matches every host id between them. If the range
+    spans several rows of ``id_map``, as with rootless podman, that can select the wrong ids.
     """
-    host_bounds = [
-        host_start + number - start
-        for number in (first, last)
-        for start, host_start, count in id_map
-        if start <= number < start + count
-    ]
-    if len(host_bounds) != 2:
+    host_first, host_last = _to_host_id(id_map, first), _to_host_id(id_map, last)
+    if host_first is None or host_last is None:
         return False
-    host_first, host_last = host_bounds
-    for start, host_start, count in id_map:
-        intended = range(max(start, first), min(start + count - 1, last) + 1)
-        shift = start - host_start
-        matched = range(max(host_start, host_first) + shift, min(host_start + count - 1, host_last) + shift + 1)
-        if intended != matched:  # all empty ranges compare equal
+    for pod_start, host_start, count in id_map:
+        # Both ranges are offsets within this row. Empty ranges compare equal.
+        intended = range(max(first - pod_start, 0), min(last - pod_start + 1, count))
+        matched = range(max(host_first - host_start, 0), min(host_last - host_start + 1, count))
+        if intended != matched:
             return False
     return True
 
 
+def _to_host_id(id_map: list[tuple[int, int, int]], pod_id: int) -> int | None:
+    """Translate a uid or gid in the pod to its id on the host. Return None if it is not mapped."""
+    for pod_start, host_start, count in id_map:
+        if pod_start <= pod_id < pod_start + count:
+            return host_start + pod_id - pod_start
+    return None
+
+
 def _read_id_map(kind: str) -> list[tuple[int, int, int]]:
-    """Return the rows of this process's uid_map or gid_map as (first id inside, first id on the host, count)."""
+    """Return the rows of this process's uid_map or gid_map as (first id in the pod, first id on the host, count)."""
     with open(f"/proc/self/{kind}_map", encoding="utf-8") as file:
         rows = [line.split() for line in file]
     return [(int(row[0]), int(row[1]), int(row[2])) for row in rows if len(row) == 3]

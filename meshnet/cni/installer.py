@@ -1,8 +1,8 @@
 """Installs and uninstalls the plugin on a node.
 
-An installation consists of an entry in a CNI network configuration and its support files: the plugin binary and a
-kubeconfig. Support files are installed first and removed last, because no container can start while the entry refers to
-a missing file.
+An installation has two parts: the plugin's entry in a CNI network configuration, and the support files (the plugin
+binary and a kubeconfig). Support files are installed first and removed last, because no container can start while the
+entry refers to a missing file.
 """
 
 from __future__ import annotations
@@ -73,34 +73,34 @@ KUBECONFIG = "meshnet-cni.kubeconfig"
 class DesiredState:
     """Desired state of the plugin on a node.
 
-    ``entry`` is the plugin's configuration, without ``type`` and the kubeconfig path. ``packed`` is the directory built
-    by ``make cni-binary``, or "" if the binary is already on the node. ``account_dir`` holds the service account token,
-    or is "" if the plugin does not use the Kubernetes API.
+    ``entry``: the plugin's configuration, without ``type`` and the kubeconfig path.
+    ``build_dir``: the directory built by ``make cni-binary``, or "" if the binary is already on the node.
+    ``account_dir``: the directory with the service account token, or "" if the plugin does not use the Kubernetes API.
     """
 
     paths: NodePaths
     entry: dict[str, Any]
-    packed: str = ""
+    build_dir: str = ""
     account_dir: str = ""
 
     def __post_init__(self) -> None:
-        if self.packed and not os.path.isfile(f"{self.packed}/{BINARY_NAME}"):
+        if self.build_dir and not os.path.isfile(f"{self.build_dir}/{BINARY_NAME}"):
             raise InvalidValue(
-                f"{BINARY_NAME} not found in {self.packed}",
+                f"{BINARY_NAME} not found in {self.build_dir}",
                 "run `make cni-binary`, then pass --packed dist/meshnet-cni",
             )
 
 
 @value
 class StepPreview:
-    """A step as displayed to the user. ``note`` describes it, and ``difference`` is its unified diff, if any."""
+    """A step as displayed to the user. ``diff`` is its unified diff, if any."""
 
     path: str
-    note: str
-    difference: str
+    description: str
+    diff: str
 
     def __str__(self) -> str:
-        return f"would {self.note}\n{self.difference}".rstrip("\n")
+        return f"would {self.description}\n{self.diff}".rstrip("\n")
 
 
 @value
@@ -122,9 +122,11 @@ class Plan:
 
     @property
     def steps(self) -> tuple[StepPreview, ...]:
-        """A preview of each step. Empty if the plan is blocked and has no entry steps."""
-        steps = (*self.support_steps, *self.entry_steps) if self.entry_steps or not self.blocker else ()
-        return tuple(StepPreview(step.path, step.note, format_diff(step)) for step in steps)
+        """A preview of each step that would be executed."""
+        if self.blocker and not self.entry_steps:
+            return ()
+        steps = (*self.support_steps, *self.entry_steps)
+        return tuple(StepPreview(step.path, step.description, format_diff(step)) for step in steps)
 
 
 class Installer:
@@ -155,9 +157,9 @@ class Installer:
     def install(self, *, allow_partial: bool = False) -> Plan:
         """Install the plugin and return the executed plan.
 
-        Raises NotReady, without changing anything, if the plan is blocked. With ``allow_partial``, the binary and the
-        kubeconfig are updated even then, since a runtime may be using them. Raises ToolError or PermissionMissing if a
-        file cannot be changed.
+        Raises NotReady if the entry cannot be added yet, for example because the node has no network. Nothing is
+        changed in that case, except that ``allow_partial`` still updates the support files. Raises ToolError or
+        PermissionMissing if a file cannot be changed.
         """
         try:
             with lock_directory(self._conf_dir):
@@ -174,7 +176,7 @@ class Installer:
     def uninstall(self) -> Plan:
         """Remove the plugin's entries and then its support files, and return the executed plan.
 
-        Raises NotReady, and keeps the binary, if a network still needs it or an agent is running. Raises BusyError,
+        Raises NotReady if an agent (``meshnet cni watch``) is running or an entry cannot be removed. Raises BusyError,
         ToolError or PermissionMissing if a file cannot be changed.
         """
         try:
@@ -190,7 +192,7 @@ class Installer:
                 remaining = self.plan_removal()
                 if remaining.entry_steps or remaining.blocker is not None:
                     raise remaining.blocker or NotReady(
-                        f"{PLUGIN_TYPE} was reinstalled during the uninstall, so its binary was not removed",
+                        f"cannot finish uninstalling: another process has just reinstalled {PLUGIN_TYPE}",
                         "stop the other installer and try again",
                     )
                 self._execute(remaining.support_steps)
@@ -208,7 +210,9 @@ class Installer:
             entry_steps = self._entry_steps(network)
         except NotReady as error:
             return Plan(support_steps, blocker=error)
-        return Plan(support_steps, entry_steps, self._missing_binary_error(network), self._notices(network))
+        return Plan(
+            support_steps, entry_steps, blocker=self._missing_binary_error(network), notices=self._notices(network)
+        )
 
     def plan_removal(self) -> Plan:
         """Return the plan for ``uninstall`` without changing anything. Raises OSError if a file is unreadable."""
@@ -231,21 +235,20 @@ class Installer:
                         f"cannot remove {PLUGIN_TYPE} from {path}: {error}", "fix the file and try again"
                     )
         support_files = [
-            name
+            f"{self._conf_dir}/{name}"
             for name in list_directory(self._conf_dir)
             if name in (KUBECONFIG, LEADER_FILE) or name.startswith(TEMP_PREFIX)
         ]
-        support_files = [f"{self._conf_dir}/{name}" for name in support_files]
         binary_files = [
             name for name in list_directory(self._bin_dir) if name == BINARY_NAME or name.startswith(VERSION_DIR_PREFIX)
         ]
         container_count = count_dependent_containers(self._paths.root) if binary_files else 0
         notices: tuple[str, ...] = ()
         if container_count:
-            containers = f"{container_count} running container{'s need' if container_count > 1 else ' needs'}"
+            containers = f"{container_count} running container{'s' if container_count > 1 else ''}"
             notices = (
-                f"{self._bin_dir}/{BINARY_NAME} was not removed: {containers} it to shut down. "
-                "Run uninstall again once no such container is running",
+                f"{self._bin_dir}/{BINARY_NAME} was not removed: {containers} cannot be stopped without it. "
+                "Stop the containers, then run uninstall again",
             )
         else:
             support_files += [f"{self._bin_dir}/{name}" for name in binary_files]
@@ -263,19 +266,19 @@ class Installer:
     def _execute(self, steps: tuple[Step, ...]) -> None:
         for step in steps:
             execute_step(step)
-            self._log(step.note)
+            self._log(step.description)
 
     def _binary_steps(self) -> tuple[Step, ...]:
         """Return the step that copies the plugin binary, or () if no copy is needed."""
-        packed = self._desired.packed
-        if not packed:
+        build_dir = self._desired.build_dir
+        if not build_dir:
             return ()
-        version = directory_digest(packed)
+        digest = directory_digest(build_dir)
         installed_dir = version_in_use(self._bin_dir)
         # Compare the contents: after a power cut, the symlink may point to empty files.
-        if installed_dir and directory_digest(f"{self._bin_dir}/{installed_dir}") == version:
+        if installed_dir and directory_digest(f"{self._bin_dir}/{installed_dir}") == digest:
             return ()
-        return (CopyPlugin(packed, self._bin_dir, f"copy {BINARY_NAME} {version} to {self._bin_dir}"),)
+        return (CopyPlugin(build_dir, self._bin_dir, f"copy {BINARY_NAME} {digest} to {self._bin_dir}"),)
 
     def _kubeconfig_steps(self) -> tuple[Step, ...]:
         """Return the step that writes the kubeconfig, or () if it is up to date or not needed.
@@ -299,7 +302,7 @@ class Installer:
         path = f"{self._conf_dir}/{network.file}"
         text = read_text(path)
         entry = self._build_entry()
-        list_path = f"{path[: path.rindex('.')]}.conflist"
+        list_path = _with_extension(path, ".conflist")
         try:
             is_single_plugin = path != list_path and "plugins" not in parse_members(text)
             if not is_single_plugin and find_entry(text) == entry:
@@ -307,41 +310,38 @@ class Installer:
             new_text = wrap_in_list(text, entry) if is_single_plugin else add_entry(text, entry)
             existing_list = read_text(list_path) if is_single_plugin and os.path.lexists(list_path) else ""
             if existing_list and find_entry(existing_list) is None:
-                raise NotReady(f"converting it to a list would overwrite {list_path}, which meshnet did not create")
+                raise NotReady(f"cannot convert this file to a .conflist: {list_path} already exists")
         except NotReady as error:
             raise NotReady(f"{path}: {error}", error.hint) from None
         if not is_single_plugin:
-            return (Write(path, new_text, f"add {PLUGIN_TYPE} to network {network.name} in {path}", text, path),)
-        # The original file sorts first, so the runtime keeps using it until it is renamed.
+            description = f"add {PLUGIN_TYPE} to network {network.name} in {path}"
+            return (Write(path, new_text, description, before=text, permissions_from=path),)
+        description = f"add {PLUGIN_TYPE} to network {network.name} in {list_path}"
+        # Write the list before renaming the original, so that the runtime always has a configuration.
         return (
-            Write(
-                list_path, new_text, f"add {PLUGIN_TYPE} to network {network.name} in {list_path}", existing_list, path
-            ),
+            Write(list_path, new_text, description, before=existing_list, permissions_from=path),
             Rename(path, path + BACKUP_SUFFIX, f"rename {path} to {network.file}{BACKUP_SUFFIX}"),
         )
 
     def _entry_removal_steps(self, file: str) -> tuple[Step, ...]:
         """Return the steps that remove the plugin's entry from a configuration file.
 
-        If ``install`` generated the file from a single-plugin configuration, restore that from its backup, unless the
-        plugins in the list have changed since.
+        ``install`` may have converted a .conf file to this .conflist. In that case the .conf file is restored from its
+        backup, unless the list has been edited since.
         """
         path = f"{self._conf_dir}/{file}"
         text = read_text(path)
         new_text = remove_entry(text)
         if new_text == text:
             return ()
-        rewrite_list = Write(path, new_text, f"remove {PLUGIN_TYPE} from {path}", text, path)
+        rewrite_list = Write(path, new_text, f"remove {PLUGIN_TYPE} from {path}", before=text, permissions_from=path)
         delete_list = Remove(path, f"remove {path}")
-        siblings = [f"{path[: path.rindex('.')]}{extension}" for extension in CONFIG_EXTENSIONS]
+        siblings = [_with_extension(path, extension) for extension in CONFIG_EXTENSIONS]
         original = next((sibling for sibling in siblings if os.path.lexists(sibling + BACKUP_SUFFIX)), "")
         if not original:
             # No backup. An interrupted install may have left a generated list next to its original.
-            return (
-                delete_list
-                if any(_is_generated_from(text, sibling) for sibling in siblings if sibling != path)
-                else rewrite_list,
-            )
+            is_generated = any(_is_generated_from(text, sibling) for sibling in siblings if sibling != path)
+            return (delete_list,) if is_generated else (rewrite_list,)
         backup = original + BACKUP_SUFFIX
         if not _is_generated_from(text, backup):
             return (rewrite_list, Remove(backup, f"remove {backup}"))
@@ -365,25 +365,26 @@ class Installer:
         """
         bin_dir = self._paths.bin_dir
         containerd_dirs = containerd_bin_dirs(self._paths.root)
-        # containerd's setting is irrelevant for podman, which searches all the usual directories. It is also
-        # irrelevant if the network's other plugins are in the target directory: another runtime must be using them.
-        containerd_looks_elsewhere = containerd_dirs and bin_dir not in containerd_dirs and network.owner != "podman"
-        if containerd_looks_elsewhere and not any(
-            os.path.lexists(f"{self._bin_dir}/{name}") for name in network.plugins if name != PLUGIN_TYPE
-        ):
+        other_plugins = [name for name in network.plugins if name != PLUGIN_TYPE]
+        # If the network's other plugins are in bin_dir, its runtime evidently looks there. podman searches all the
+        # usual directories.
+        runtime_uses_bin_dir = network.owner == "podman" or any(
+            os.path.lexists(f"{self._bin_dir}/{name}") for name in other_plugins
+        )
+        if containerd_dirs and bin_dir not in containerd_dirs and not runtime_uses_bin_dir:
             return NotReady(
                 f"containerd looks for plugins in {containerd_dirs[0]} instead of {bin_dir}",
                 f"add --binaries {containerd_dirs[0]}",
             )
-        if self._desired.packed or os.path.exists(f"{self._bin_dir}/{BINARY_NAME}"):
+        if self._desired.build_dir or os.path.exists(f"{self._bin_dir}/{BINARY_NAME}"):
             return None
         return NotReady(
-            f"{self._bin_dir}/{BINARY_NAME} not found: containers in network {network.name} could not start without it",
-            "add --packed DIR to copy it from the directory built by `make cni-binary`",
+            f"plugin binary {self._bin_dir}/{BINARY_NAME} not found",
+            "run `make cni-binary`, then pass --packed dist/meshnet-cni",
         )
 
     def _notices(self, network: Network) -> tuple[str, ...]:
-        """Return warnings about cases in which containers will not use this network."""
+        """Return warnings if Kubernetes or podman might not use this network."""
         notices = []
         first = find_network(self._conf_dir)
         if first != network:
@@ -422,8 +423,13 @@ def build_kubeconfig(account_dir: str) -> str:
     )
 
 
+def _with_extension(path: str, extension: str) -> str:
+    stem, _, _ = path.rpartition(".")
+    return stem + extension
+
+
 def _is_generated_from(list_text: str, original_path: str) -> bool:
-    """Return whether a list contains just the configuration at ``original_path``, apart from meshnet's entry."""
+    """Return whether a .conflist consists only of the plugin in ``original_path`` and meshnet's entry."""
     try:
         return unwrap_list(list_text).strip() == read_text(original_path).strip()
     except (NotReady, FileNotFoundError):
@@ -448,7 +454,7 @@ def _convert_os_error(error: OSError) -> MeshnetError:
     """Convert a file system error into a meshnet error with a hint."""
     path = error.filename or "the node's files"
     if isinstance(error, PermissionError):
-        return PermissionMissing(f"cannot change {path}: {error.strerror}", hint="run it as root")
+        return PermissionMissing(f"cannot change {path}: {error.strerror}", hint="run this command as root")
     return ToolError(
         f"cannot change {path}: {error.strerror}", hint="check that the file system is writable and not full"
     )

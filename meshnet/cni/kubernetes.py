@@ -1,7 +1,7 @@
 """A minimal Kubernetes API client for the plugin and the node agent.
 
-It uses ``http.client`` and ``ssl``, imported on first use, because importing a full client library takes longer than an
-entire ADD.
+It is built on ``http.client`` and ``ssl``, because importing a full client library would take longer than setting up a
+pod.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
 SERVICE_ACCOUNT_DIR = "/var/run/secrets/kubernetes.io/serviceaccount"
 
 MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 0.1, 2.0
+MAX_ERROR_LENGTH = 500
 MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 """Enough to list a node's pods: a few hundred, usually of a few kilobytes each and at most 1.5 MB."""
 
@@ -41,7 +42,7 @@ class Credentials:
     """The API server's URL and the credentials for it. Certificates and the key are PEM text."""
 
     server: str
-    authority: str = ""
+    ca_certificate: str = ""
     token: str = ""
     certificate: str = ""
     key: str = ""
@@ -82,8 +83,9 @@ def read_kubeconfig(path: str) -> Credentials:
         current = data.get("current-context") or next(iter(contexts))
         context = contexts[current]["context"]
         cluster = clusters[context["cluster"]]["cluster"]
-        user = users[context["user"]].get("user") or {} if context.get("user") else {}
-        return _build_credentials(cluster, user, path.rpartition("/")[0])
+        user_name = context.get("user")
+        user = (users[user_name].get("user") or {}) if user_name else {}
+        return _build_credentials(cluster, user, directory=os.path.dirname(path))
     except OSError as error:
         raise CniError(NOT_AVAILABLE, f"kubeconfig {path}: cannot read {error.filename}: {error.strerror}") from error
     except (KeyError, TypeError, AttributeError, StopIteration, ValueError) as error:
@@ -93,7 +95,7 @@ def read_kubeconfig(path: str) -> Credentials:
 
 def _parse_json_or_yaml(text: str) -> dict[str, Any]:
     """Parse a JSON or YAML mapping. The YAML parser is slow to import, so it is loaded only if needed."""
-    if text.lstrip()[:1] == "{":
+    if text.lstrip().startswith("{"):
         data = decode(text)
     else:
         import yaml
@@ -116,7 +118,7 @@ def _build_credentials(cluster: dict[str, Any], user: dict[str, Any], directory:
     """Build credentials from a kubeconfig's cluster and user sections. File paths are relative to ``directory``."""
 
     def load_field(section: dict[str, Any], key: str) -> str:
-        """Return the decoded value of ``<key>-data``, else the contents of the file named by ``key``, else ""."""
+        """Return a credential that is inline (``<key>-data``, in base64) or in a file (``<key>``), or "" if unset."""
         if section.get(f"{key}-data"):
             from binascii import a2b_base64
 
@@ -127,12 +129,12 @@ def _build_credentials(cluster: dict[str, Any], user: dict[str, Any], directory:
     if not server.startswith(("https://", "http://")):
         raise ValueError(f"invalid server URL {server}: it must start with https:// or http://")
     return Credentials(
-        server.rstrip("/"),
-        load_field(cluster, "certificate-authority"),
-        load_field(user, "tokenFile").strip() or str(user.get("token") or ""),
-        load_field(user, "client-certificate"),
-        load_field(user, "client-key"),
-        cluster.get("insecure-skip-tls-verify") is True,
+        server=server.rstrip("/"),
+        ca_certificate=load_field(cluster, "certificate-authority"),
+        token=load_field(user, "tokenFile").strip() or str(user.get("token") or ""),
+        certificate=load_field(user, "client-certificate"),
+        key=load_field(user, "client-key"),
+        insecure=cluster.get("insecure-skip-tls-verify") is True,
     )
 
 
@@ -155,14 +157,15 @@ class Api:
     def pod(self, namespace: str, name: str, uid: str = "") -> dict[str, Any]:
         """Return a pod's manifest.
 
-        If ``uid`` is given and the API returns an older pod with the same name, retry: its cache may lag behind
-        kubelet.
+        The API's cache may still hold an earlier pod with the same name. If ``uid`` is given, retry until it matches.
         """
 
         def fetch_pod() -> dict[str, Any]:
             pod = self._request("GET", f"/api/v1/namespaces/{namespace}/pods/{name}")
             metadata = pod.get("metadata") or {}
-            api_uid, static_uid = metadata.get("uid"), (metadata.get("annotations") or {}).get(MIRROR_ANNOTATION)
+            api_uid = metadata.get("uid")
+            # For a static pod, the API has a mirror pod, which stores the original uid in an annotation.
+            static_uid = (metadata.get("annotations") or {}).get(MIRROR_ANNOTATION)
             if uid and api_uid and uid not in (api_uid, static_uid):
                 raise ApiError(404, f"pod {namespace}/{name} has uid {api_uid} in the API, expected {uid}")
             return pod
@@ -185,7 +188,7 @@ class Api:
         """Evict a pod. Return "" on success, otherwise the API's reason, such as an exhausted PodDisruptionBudget."""
         path = f"/api/v1/namespaces/{namespace}/pods/{name}/eviction"
         metadata = {"namespace": namespace, "name": name}
-        # The uid precondition protects a replacement pod with the same name.
+        # The uid precondition prevents evicting a newer pod with the same name.
         body = {"kind": "Eviction", "metadata": metadata, "deleteOptions": {"preconditions": {"uid": uid}}}
 
         def post_eviction(version: str = "v1") -> dict[str, Any]:
@@ -237,7 +240,7 @@ class Api:
                             TRY_LATER, f"the Kubernetes API rejected the request for {subject}", problem
                         ) from None
                 except (OSError, ValueError) as error:
-                    problem = (str(error) or type(error).__name__)[:500]
+                    problem = (str(error) or type(error).__name__)[:MAX_ERROR_LENGTH]
                 time.sleep(delay)
                 delay = min(2 * delay, MAX_RETRY_SECONDS)
         except DeadlineExceeded as expired:
@@ -257,7 +260,11 @@ class Api:
 
         accept = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"
         connection, response = self._send(
-            "GET", f"{path}&watch=1&timeoutSeconds={seconds}", None, accept, seconds + ATTEMPT_TIMEOUT_SECONDS
+            "GET",
+            f"{path}&watch=1&timeoutSeconds={seconds}",
+            body=None,
+            accept=accept,
+            timeout=seconds + ATTEMPT_TIMEOUT_SECONDS,
         )
         try:
             if response.status >= 300:
@@ -265,7 +272,7 @@ class Api:
             while line := response.readline(MAX_RESPONSE_BYTES):
                 yield _parse_response(response.status, line)
         except HTTPException as error:
-            raise OSError(f"the watch was interrupted: {type(error).__name__}") from error
+            raise OSError(f"the watch connection to the API server was interrupted: {type(error).__name__}") from error
         finally:
             response.close()
             connection.close()
@@ -298,21 +305,22 @@ class Api:
             self._credentials if isinstance(self._credentials, Credentials) else load_credentials(self._credentials)
         )
         scheme, _, rest = credentials.server.partition("://")
-        server, slash, prefix = rest.partition("/")
+        server, slash, path_prefix = rest.partition("/")
         host, port = _split_host_port(server, 443 if scheme == "https" else 80)
         headers = {"Accept": accept, "User-Agent": "meshnet-cni", "Connection": "close"}
         if credentials.token:
             headers["Authorization"] = f"Bearer {credentials.token}"
         if body is not None:
-            merge = "application/merge-patch+json"
-            headers["Content-Type"] = merge if method == "PATCH" else "application/json"
+            headers["Content-Type"] = "application/merge-patch+json" if method == "PATCH" else "application/json"
         connection = HTTPConnection(host, port)
         try:
             connection.sock = _connect(host, port)
             if scheme == "https":
                 connection.sock = _tls_context(credentials).wrap_socket(connection.sock, server_hostname=host)
             connection.sock.settimeout(timeout)
-            connection.request(method, f"{slash}{prefix}{path}", encode(body) if body is not None else None, headers)
+            connection.request(
+                method, f"{slash}{path_prefix}{path}", encode(body) if body is not None else None, headers
+            )
             return connection, connection.getresponse()
         except HTTPException as error:
             connection.close()
@@ -325,7 +333,7 @@ class Api:
 def _tls_context(credentials: Credentials) -> ssl.SSLContext:
     import ssl
 
-    context = ssl.create_default_context(cadata=credentials.authority or None)
+    context = ssl.create_default_context(cadata=credentials.ca_certificate or None)
     if credentials.insecure:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -369,16 +377,15 @@ def _resolve(host: str) -> list[str]:
 
     def look_up(stdout_fd: int, stderr_fd: int) -> NoReturn:
         try:
-            addresses = dict.fromkeys(
-                str(item[4][0]) for item in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-            )
+            records = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            addresses = dict.fromkeys(str(sockaddr[0]) for *_, sockaddr in records)  # without duplicates
             os.write(stdout_fd, "\n".join(addresses).encode())
         except OSError as error:
             os.write(stderr_fd, str(error).encode())
         os._exit(0)
 
     if ":" in host or host.replace(".", "").isdigit():
-        return [host]
+        return [host]  # already an IP address
     result = start_fork(f"DNS lookup of {host}", look_up, timeout=DEFAULT_TIMEOUT).wait()
     if result.err:
         raise OSError(f"cannot resolve {host}: {result.err}")

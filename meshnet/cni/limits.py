@@ -30,10 +30,11 @@ def timeout_error(error: DeadlineExceeded) -> CniError:
 class Deadline:
     """A context manager that raises CniError (TRY_LATER) if its body takes longer than ``seconds``.
 
-    SIGALRM interrupts the body, which kills any tool it is waiting for. The rollback gets ``grace_seconds`` before it
-    is interrupted too. After a second grace period, ``give_up`` is called to exit the process. A nested deadline
-    suspends the outer one, but the elapsed time counts for both. ``description`` names the operation in the error
-    message.
+    It uses up to three SIGALRM signals, ``grace_seconds`` apart. The first interrupts the body, which then rolls back
+    its changes. The second interrupts the rollback. The third calls ``give_up``, which should exit the process.
+
+    Deadlines can be nested. An outer deadline cannot fire until the inner one has ended. ``description`` names the
+    operation in the error message.
     """
 
     def __init__(
@@ -45,17 +46,17 @@ class Deadline:
 
     def __enter__(self) -> None:
         self._previous_handler = _signal.signal(_signal.SIGALRM, self._on_alarm)
-        self._outer_timer, self._start = (
-            _signal.setitimer(_signal.ITIMER_REAL, self._seconds, self._grace_seconds),
-            time.monotonic(),
-        )
+        self._outer_timer = _signal.setitimer(_signal.ITIMER_REAL, self._seconds, self._grace_seconds)
+        self._start = time.monotonic()
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+    def __exit__(self, error_type: object, error: BaseException | None, traceback: object) -> None:
         _signal.setitimer(_signal.ITIMER_REAL, 0)
         _signal.signal(_signal.SIGALRM, self._previous_handler)
-        seconds, grace_seconds = self._outer_timer
-        if seconds:
-            _signal.setitimer(_signal.ITIMER_REAL, max(0.001, seconds - time.monotonic() + self._start), grace_seconds)
+        outer_seconds, outer_grace_seconds = self._outer_timer
+        if outer_seconds:
+            elapsed = time.monotonic() - self._start
+            seconds_left = max(0.001, outer_seconds - elapsed)  # 0 would cancel the timer
+            _signal.setitimer(_signal.ITIMER_REAL, seconds_left, outer_grace_seconds)
         if isinstance(error, DeadlineExceeded):
             raise timeout_error(error) from None
 
@@ -67,7 +68,7 @@ class Deadline:
 
 
 def extend_deadline() -> float:
-    """Extend the current deadline by two grace periods.
+    """Postpone the active ``Deadline`` by twice its ``grace_seconds``, the time that a child may need to roll back.
 
     Returns the seconds that were left before the extension, or 0 if there is no deadline.
     """
@@ -91,6 +92,6 @@ def limit_memory(memory_bytes: int = MAX_MEMORY_BYTES) -> None:
         (resource.RLIMIT_FSIZE, MAX_FILE_BYTES),
         (resource.RLIMIT_CORE, 0),
     ):
-        hard_limit = resource.getrlimit(kind)[1]
+        _, hard_limit = resource.getrlimit(kind)
         limit = limit if hard_limit == resource.RLIM_INFINITY else min(limit, hard_limit)
         resource.setrlimit(kind, (limit, limit))

@@ -47,11 +47,9 @@ class Logger:
         self._log("error", line)
 
     def cni_error(self, container: str, error: CniError) -> None:
-        """Log a CNI error, including the tool output that is withheld from the runtime."""
-        for line in (
-            f"{error.code}: {error.message}",
-            *(error.detail + "\n" + error.log).split("\n")[:MAX_DETAIL_LINES],
-        ):
+        """Log a CNI error with its details and the output of the failed command, if any."""
+        detail_lines = f"{error.detail}\n{error.log}".split("\n")[:MAX_DETAIL_LINES]
+        for line in (f"{error.code}: {error.message}", *detail_lines):
             if line:
                 self.error(f"{container}: {line}" if container else line)
 
@@ -61,7 +59,8 @@ class Logger:
             return
         truncated = line if len(line) <= MAX_LINE_LENGTH else line[: MAX_LINE_LENGTH - 1] + "…"
         escaped = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in truncated)
-        message = f"{level}: {f'{self.prefix}: ' if self.prefix else ''}{escaped}\n"
+        prefix = f"{self.prefix}: " if self.prefix else ""
+        message = f"{level}: {prefix}{escaped}\n"
         _write(STDERR_FD, f"meshnet-cni: {message}")
         if self._file:
             try:
@@ -87,13 +86,12 @@ class Logger:
         import fcntl  # rarely needed, so not imported at start-up
 
         fcntl.flock(fd, fcntl.LOCK_EX)
-        current = os.stat(self._file, follow_symlinks=False)
-        if (current.st_dev, current.st_ino) == (os.fstat(fd).st_dev, os.fstat(fd).st_ino):
+        if os.path.samestat(os.stat(self._file, follow_symlinks=False), os.fstat(fd)):
             os.replace(self._file, f"{self._file}.1")
 
 
 def _write(fd: int, text: str) -> None:
-    """Write text to a file descriptor. Errors on stderr are ignored: they must not leave a pod without its rules."""
+    """Write text to a file descriptor. A failed write to stderr is ignored, so that it cannot abort the request."""
     try:
         os.write(fd, text.encode("utf-8", "backslashreplace"))
     except OSError:

@@ -1,4 +1,7 @@
-"""Builds the Kubernetes manifests that deploy the plugin. The agent is the DaemonSet pod that installs it on a node."""
+"""Builds the Kubernetes manifests that deploy the CNI plugin.
+
+The agent is the DaemonSet pod that installs the plugin on each node.
+"""
 
 from __future__ import annotations
 
@@ -64,18 +67,18 @@ class ClusterOptions:
 def install_manifests(cluster: ClusterOptions) -> list[dict[str, Any]]:
     """Return the Kubernetes objects that install the plugin, in creation order."""
     return [
-        *_service_account_objects(cluster, NAME, (), [_rbac_rule("pods", "get")]),
+        *_service_account_objects(cluster, NAME, namespace_rules=(), cluster_rules=[_rbac_rule("pods", "get")]),
         *_service_account_objects(cluster, AGENT_ACCOUNT, _agent_namespace_rules(), _agent_cluster_rules(cluster)),
-        _object(
+        _kubernetes_object(
             "scheduling.k8s.io/v1",
             "PriorityClass",
-            None,
+            namespace=None,
             value=HIGHEST_PRIORITY,
             globalDefault=False,
             description="For the meshnet-cni agent. Without it, pod traffic bypasses the sidecar proxies.",
         ),
-        _object("v1", "ConfigMap", cluster, data={"entry.json": _entry_json(cluster)}),
-        _object("apps/v1", "DaemonSet", cluster, spec=_daemon_set_spec(cluster)),
+        _kubernetes_object("v1", "ConfigMap", cluster.namespace, data={"entry.json": _entry_json(cluster)}),
+        _kubernetes_object("apps/v1", "DaemonSet", cluster.namespace, spec=_daemon_set_spec(cluster)),
     ]
 
 
@@ -83,21 +86,25 @@ def uninstall_manifests(cluster: ClusterOptions) -> list[dict[str, Any]]:
     """Return a DaemonSet that uninstalls the plugin. Each pod becomes ready once its node is clean."""
     name = f"{NAME}-uninstall"
     labels = {"app.kubernetes.io/name": name}
-    common = {"image": cluster.image, "imagePullPolicy": "IfNotPresent", "resources": _resources("10m", "64Mi")}
+    container_defaults = {
+        "image": cluster.image,
+        "imagePullPolicy": "IfNotPresent",
+        "resources": _resources("10m", "64Mi"),
+    }
     pod = {
-        **_node_pod_spec(cluster, {}),
+        **_node_pod_spec(cluster, extra_host_paths={}),
         "automountServiceAccountToken": False,
         "terminationGracePeriodSeconds": 1,
         "initContainers": [
             {
                 "name": "uninstall",
-                "command": ["meshnet", "cni", "uninstall", *_node_options(cluster)],
+                "command": ["meshnet", "cni", "uninstall", *_path_arguments(cluster)],
                 "securityContext": {"privileged": True, "runAsUser": 0},
                 "volumeMounts": _node_mounts(cluster),
-                **common,
+                **container_defaults,
             }
         ],
-        "containers": [{"name": "done", "command": ["sleep", "infinity"], **common}],
+        "containers": [{"name": "done", "command": ["sleep", "infinity"], **container_defaults}],
     }
     template = {"metadata": {"labels": labels, "annotations": NO_SIDECAR}, "spec": pod}
     metadata = {"name": name, "namespace": cluster.namespace, "labels": labels}
@@ -159,14 +166,14 @@ def _service_account_objects(
     cluster_rules: Sequence[dict[str, Any]],
 ) -> Iterator[dict[str, Any]]:
     """Yield a ServiceAccount, plus the roles and bindings that grant it the given RBAC rules."""
-    yield _object("v1", "ServiceAccount", cluster, name)
+    yield _kubernetes_object("v1", "ServiceAccount", cluster.namespace, name)
     group = "rbac.authorization.k8s.io"
     subjects = [{"kind": "ServiceAccount", "name": name, "namespace": cluster.namespace}]
-    for kind, scope, rules in (("Role", cluster, namespace_rules), ("ClusterRole", None, cluster_rules)):
+    for kind, namespace, rules in (("Role", cluster.namespace, namespace_rules), ("ClusterRole", None, cluster_rules)):
         if rules:
             role = {"apiGroup": group, "kind": kind, "name": name}
-            yield _object(f"{group}/v1", kind, scope, name, rules=list(rules))
-            yield _object(f"{group}/v1", f"{kind}Binding", scope, name, roleRef=role, subjects=subjects)
+            yield _kubernetes_object(f"{group}/v1", kind, namespace, name, rules=list(rules))
+            yield _kubernetes_object(f"{group}/v1", f"{kind}Binding", namespace, name, roleRef=role, subjects=subjects)
 
 
 def _agent_namespace_rules() -> list[dict[str, Any]]:
@@ -196,14 +203,14 @@ def _rbac_rule(resource: str, *verbs: str, group: str = "") -> dict[str, Any]:
 def _daemon_set_spec(cluster: ClusterOptions) -> dict[str, Any]:
     rolling_update = {"maxSurge": 1, "maxUnavailable": 0} if cluster.surge else {"maxUnavailable": 1}
     # Agents read their settings only at start-up. The digest triggers a rollout whenever the settings change.
-    settings = {SETTINGS_ANNOTATION: hashlib.sha256(_entry_json(cluster).encode()).hexdigest()[:16]}
+    digest_annotation = {SETTINGS_ANNOTATION: hashlib.sha256(_entry_json(cluster).encode()).hexdigest()[:16]}
     return {
         "selector": {"matchLabels": {"app.kubernetes.io/name": NAME}},
         "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": rolling_update},
         "template": {
             "metadata": {
                 "labels": {"app.kubernetes.io/name": NAME},
-                "annotations": NO_SIDECAR | settings,
+                "annotations": NO_SIDECAR | digest_annotation,
             },
             "spec": _agent_pod_spec(cluster),
         },
@@ -211,17 +218,17 @@ def _daemon_set_spec(cluster: ClusterOptions) -> dict[str, Any]:
 
 
 def _agent_pod_spec(cluster: ClusterOptions) -> dict[str, Any]:
-    directories = {}
+    extra_host_paths = {}
     containers = [_installer_container(cluster)]
     if cluster.repair:
-        directories = {
+        extra_host_paths = {
             "results": RESULT_CACHE_DIR,
             "attachments": STATE_DIR,
             "namespaces": NETNS_DIRECTORIES[0],
             "locks": LOCK_DIR,
         }
         containers.append(_repair_container(cluster))
-    pod = _node_pod_spec(cluster, directories)
+    pod = _node_pod_spec(cluster, extra_host_paths)
     pod["volumes"].append({"name": "entry", "configMap": {"name": NAME}})
     return {
         "serviceAccountName": AGENT_ACCOUNT,
@@ -232,13 +239,13 @@ def _agent_pod_spec(cluster: ClusterOptions) -> dict[str, Any]:
     }
 
 
-def _node_pod_spec(cluster: ClusterOptions, directories: dict[str, str]) -> dict[str, Any]:
-    """Return the pod spec fields for running on every node with access to its file system.
+def _node_pod_spec(cluster: ClusterOptions, extra_host_paths: dict[str, str]) -> dict[str, Any]:
+    """Return the spec fields of a pod that runs on every node and mounts the node's file system.
 
-    ``directories`` maps the names of additional volumes to host paths.
+    ``extra_host_paths`` maps the names of additional volumes to their paths on the node.
     """
     host = {"name": "host", "hostPath": {"path": "/", "type": "Directory"}}
-    directories = {"binaries": cluster.paths.bin_dir, "networks": cluster.paths.conf_dir} | directories
+    directories = {"binaries": cluster.paths.bin_dir, "networks": cluster.paths.conf_dir} | extra_host_paths
     volumes = [
         {"name": name, "hostPath": {"path": path, "type": "DirectoryOrCreate"}} for name, path in directories.items()
     ]
@@ -251,7 +258,7 @@ def _node_pod_spec(cluster: ClusterOptions, directories: dict[str, str]) -> dict
     }
 
 
-def _node_options(cluster: ClusterOptions) -> list[str]:
+def _path_arguments(cluster: ClusterOptions) -> list[str]:
     """Return the command-line options that locate the node's CNI directories from inside the pod."""
     return ["--root", HOST_ROOT, "--binaries", cluster.paths.bin_dir, "--networks", cluster.paths.conf_dir]
 
@@ -266,24 +273,24 @@ def _node_mounts(cluster: ClusterOptions) -> list[dict[str, Any]]:
 
 
 def _installer_container(cluster: ClusterOptions) -> dict[str, Any]:
-    arguments = _node_options(cluster)
-    taint = ["--remove-taint", cluster.taint, "--node", "$(NODE_NAME)"] if cluster.taint else []
+    path_arguments = _path_arguments(cluster)
+    taint_arguments = ["--remove-taint", cluster.taint, "--node", "$(NODE_NAME)"] if cluster.taint else []
     install_arguments = ["--entry", "/etc/meshnet/entry.json", "--packed", PACKED_DIR]
     install_arguments += ["--daemon-set", f"{cluster.namespace}/{NAME}"]
     return {
         "name": "installer",
         "image": cluster.image,
         "imagePullPolicy": "IfNotPresent",
-        "command": ["meshnet", "cni", "watch", *arguments, *install_arguments, *taint],
+        "command": ["meshnet", "cni", "watch", *path_arguments, *install_arguments, *taint_arguments],
         "env": [_node_name_env()],
-        "securityContext": {"privileged": True, "runAsUser": 0},  # STATUS creates a test namespace with rules
+        "securityContext": {"privileged": True, "runAsUser": 0},  # the readiness probe creates a network namespace
         "readinessProbe": {
-            "exec": {"command": ["meshnet", "cni", "ready", *arguments]},
+            "exec": {"command": ["meshnet", "cni", "ready", *path_arguments]},
             "initialDelaySeconds": 1,
             "periodSeconds": 10,
             "timeoutSeconds": 10,
         },
-        "resources": _resources("20m", "64Mi", "128Mi"),
+        "resources": _resources("20m", "64Mi", memory_limit="128Mi"),
         "volumeMounts": [*_node_mounts(cluster), {"name": "entry", "mountPath": "/etc/meshnet", "readOnly": True}],
     }
 
@@ -326,10 +333,12 @@ def _resources(cpu: str, memory: str, memory_limit: str = "") -> dict[str, Any]:
     return {"requests": {"cpu": cpu, "memory": memory}, "limits": {"memory": memory_limit or memory}}
 
 
-def _object(version: str, kind: str, cluster: ClusterOptions | None, name: str = NAME, **fields: Any) -> dict[str, Any]:
-    """Return a Kubernetes object in ``cluster.namespace``, or a cluster-scoped object if ``cluster`` is None."""
+def _kubernetes_object(
+    version: str, kind: str, namespace: str | None, name: str = NAME, **fields: Any
+) -> dict[str, Any]:
+    """Return a Kubernetes object. It is cluster-scoped if ``namespace`` is None."""
     metadata: dict[str, Any] = {"name": name}
-    if cluster is not None:
-        metadata["namespace"] = cluster.namespace
+    if namespace is not None:
+        metadata["namespace"] = namespace
     metadata["labels"] = {"app.kubernetes.io/name": NAME}
     return {"apiVersion": version, "kind": kind, "metadata": metadata, **fields}

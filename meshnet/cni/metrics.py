@@ -37,7 +37,7 @@ def format_metrics(reports: Sequence[PodReport] | None, node: str) -> str:
         ]
     for report in reports or ():
         labels = {"node": node, "namespace": report.namespace, "pod": report.name, "state": report.state}
-        lines.append(f"meshnet_cni_pod_captured{_format_labels(labels)} {int(report.good)}")
+        lines.append(f"meshnet_cni_pod_captured{_format_labels(labels)} {int(report.has_correct_rules)}")
     return "\n".join([*lines, ""])
 
 

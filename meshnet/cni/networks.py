@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.cni.paths import NodePaths
+    from meshnet.cni.sandboxes import CachedResult
 
 CONFIG_EXTENSIONS = (".conf", ".conflist", ".json")
 """File extensions that libcni reads. containerd and CRI-O attach pods to the network whose file name sorts first."""
@@ -42,7 +43,7 @@ class Network:
 
     @property
     def unsuitable_reason(self) -> str:
-        """Why this cannot be a cluster's pod network, as a phrase that follows "is". Empty if it can be."""
+        """Why this is not a Kubernetes pod network, such as "a podman network". Empty if it may be one."""
         if self.plugins == ("loopback",):
             return "a loopback-only network"
         return f"a {self.owner} network" if self.owner else ""
@@ -58,7 +59,10 @@ def list_networks(directory: str) -> list[Network]:
 
 
 def find_network(directory: str, name: str = "") -> Network:
-    """Return the network called ``name``, or by default the first, which pods use. Raises NotReady if not found."""
+    """Return the network called ``name``. Raises NotReady if it is not found.
+
+    Without a name, return the network that pods use, which is the first by file name.
+    """
     networks = list_networks(directory)
     if not networks:
         problem = "has no CNI network yet" if os.path.isdir(directory) else "doesn't exist"
@@ -97,26 +101,27 @@ def choose_target_network(paths: NodePaths) -> Network:
 
 
 def count_dependent_containers(root: str) -> int:
-    """Count the running containers whose runtime will call the plugin when they stop, even after an uninstall.
+    """Count the running containers that cannot be stopped without the plugin binary.
 
-    podman and CRI-O tear a container down with the configuration it started with, which libcni caches. containerd also
-    writes that cache, but uses the current configuration.
+    When podman or CRI-O stops a container, it calls the plugins that the container started with, even if they have been
+    uninstalled since. containerd calls only the currently configured plugins, so its containers are not counted.
     """
-    return sum(_needs_plugin_to_stop(root, *result) for result in read_cached_results(root))
+    return sum(_needs_plugin_to_stop(root, cached) for cached in read_cached_results(root))
 
 
-def _needs_plugin_to_stop(root: str, cni_args: dict[str, str], namespaces: list[str], config_base64: str) -> bool:
-    """Return whether a libcni cache entry belongs to a running container that needs the plugin for its DEL."""
-    # The cache survives a reboot, so check that the namespace still exists. Use /run instead of /var/run, which is a
-    # symlink that would lead outside ``root``.
-    paths = [root + path.removeprefix("/var") for path in namespaces]
-    if "K8S_POD_NAMESPACE" in cni_args and any(os.path.basename(path).startswith("cni-") for path in paths):
-        return False  # a containerd pod; containerd does not use the cached configuration
+def _needs_plugin_to_stop(root: str, cached: CachedResult) -> bool:
+    """Return whether the runtime will call the plugin when it stops the container in this libcni cache entry."""
+    # Replace /var/run with /run: /var/run is a symlink that would lead outside ``root``.
+    paths = [root + path.removeprefix("/var") for path in cached.netns_paths]
+    has_containerd_netns = any(os.path.basename(path).startswith("cni-") for path in paths)
+    if has_containerd_netns and "K8S_POD_NAMESPACE" in cached.cni_args:
+        return False  # containerd ignores the cached configuration
     try:
-        uses_plugin = f'"{PLUGIN_TYPE}"'.encode() in base64.b64decode(config_base64)
+        uses_plugin = f'"{PLUGIN_TYPE}"'.encode() in base64.b64decode(cached.config_base64)
     except ValueError:
         return False
-    return uses_plugin and any(map(os.path.exists, paths))
+    is_running = any(map(os.path.exists, paths))  # the cache also has entries from before a reboot
+    return uses_plugin and is_running
 
 
 def _read_network(directory: str, file: str) -> Network:
@@ -128,9 +133,9 @@ def _read_network(directory: str, file: str) -> Network:
         return Network(file)
     if not isinstance(data, dict):
         return Network(file)
-    entries = data.get("plugins", [data])
-    plugins = [item for item in entries if isinstance(item, dict)] if isinstance(entries, list) else []
-    types = tuple(item["type"] for item in plugins if isinstance(item.get("type"), str))
+    entries = data.get("plugins", [data])  # a .conf file is itself the only plugin
+    plugins = [plugin for plugin in entries if isinstance(plugin, dict)] if isinstance(entries, list) else []
+    types = tuple(plugin["type"] for plugin in plugins if isinstance(plugin.get("type"), str))
     name = data.get("name")
     return Network(file, name if isinstance(name, str) else "", types, _detect_owner(file, data, plugins))
 
@@ -146,7 +151,7 @@ def _detect_owner(file: str, data: dict[str, Any], plugins: list[dict[str, Any]]
     if (
         data.get("name") == "podman"
         or "podman" in file
-        or any(str(item.get("bridge")).startswith("cni-podman") for item in plugins)
+        or any(str(plugin.get("bridge")).startswith("cni-podman") for plugin in plugins)
         or (isinstance(args, dict) and any(key.startswith("podman_") for key in args))
     ):
         return "podman"
@@ -161,7 +166,7 @@ def _first_pod_network(directory: str) -> Network | None:
 
 
 def _profile_hints(paths: NodePaths) -> list[str]:
-    """Return a --profile hint for each other Kubernetes distribution whose directory contains a pod network."""
+    """Suggest a --profile if there is a pod network in the CNI directory of another distribution, such as k3s."""
     profile_by_directory = {
         other.conf_dir: name for name, other in PROFILES.items() if other.conf_dir != paths.conf_dir
     }

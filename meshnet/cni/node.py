@@ -28,7 +28,7 @@ STATUS_VERSION = "1.1.0"
 def parse_entry(text: str, source: str) -> dict[str, Any]:
     """Parse and validate the plugin's JSON configuration. ``source`` names the file in error messages.
 
-    Raises SpecError if the plugin would reject it, since installing it would stop every pod from starting.
+    Raises SpecError if it is invalid. An invalid configuration must not be installed: no pod could start.
     """
     try:
         entry = decode_config(text.encode())
@@ -52,7 +52,8 @@ def parse_interception(text: str, source: str) -> dict[str, Any]:
 
 def installed_config(paths: NodePaths) -> Config:
     """Return the plugin's configuration as installed on the node. Raises ToolError if it is not installed."""
-    directory = path = paths.mounted_conf_dir
+    directory = paths.mounted_conf_dir
+    path = None
     try:
         path = f"{directory}/{find_network(directory, paths.network).file}"
         text = read_text(path)
@@ -63,7 +64,7 @@ def installed_config(paths: NodePaths) -> Config:
         network_fields: dict[str, Any] = {key: fields[key].data for key in ("name", "cniVersion") if key in fields}
         return parse_config("ADD", {"cniVersion": LATEST_VERSION, **entry, **network_fields})
     except NotReady as error:
-        reason = str(error) if path == directory else f"{path}: {error}"
+        reason = f"{path}: {error}" if path else str(error)
         raise ToolError(f"no network uses {BINARY_NAME}: {reason}", hint="run `meshnet cni install`") from None
 
 
@@ -83,14 +84,16 @@ def credentials_path(config: Config, root: str) -> str:
 def why_not_ready(paths: NodePaths) -> str:
     """Return the reason why the plugin cannot set up pods on this node, or "" if it can.
 
-    Sends STATUS to the installed plugin, chrooted into the node's file system so that it uses the node's tools.
+    Runs the installed plugin with CNI_COMMAND=STATUS. It runs in a chroot, so that it uses the node's iptables or nft.
     """
     try:
         config = {**installed_config(paths).raw, "cniVersion": STATUS_VERSION}
-        argv = [*(["chroot", paths.root] if paths.root else []), f"{paths.bin_dir}/{BINARY_NAME}"]
+        chroot = ["chroot", paths.root] if paths.root else []
+        argv = [*chroot, f"{paths.bin_dir}/{BINARY_NAME}"]
         result = run(argv, text=encode(config), env={"CNI_COMMAND": "STATUS", "CNI_PATH": paths.bin_dir}, timeout=20)
     except (MeshnetError, OSError) as error:
         return str(error)
     if result.ok:
         return ""
-    return f"the plugin's STATUS check failed: {result.out.strip() or result.err.strip() or f'exit code {result.code}'}"
+    reason = result.out.strip() or result.err.strip() or f"exit code {result.code}"
+    return f"the plugin's STATUS check failed: {reason}"

@@ -1,7 +1,8 @@
 """File changes on a node, represented as steps that can be previewed and then executed.
 
-Each step's ``note`` describes it to the user. Files are synced to disk before they are renamed into place, so a runtime
-sees either the old or the new file, even after a power cut.
+Files are synced to disk before they are renamed into place, so a runtime sees either the old or the new file, even
+after a power cut. Each version of the plugin has its own directory, and the ``meshnet-cni`` symlink points into the
+active one.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class Write:
 
     path: str
     after: str
-    note: str
+    description: str
     before: str = ""
     permissions_from: str = ""
     secret: bool = False
@@ -55,7 +56,7 @@ class Write:
 class Rename:
     path: str
     target: str
-    note: str
+    description: str
 
 
 @value
@@ -63,16 +64,16 @@ class Remove:
     """A step that removes a file, a symlink or a directory tree."""
 
     path: str
-    note: str
+    description: str
 
 
 @value
 class CopyPlugin:
-    """A step that copies the plugin from ``packed`` into the CNI binary directory ``path`` and activates it."""
+    """A step that copies the plugin from ``build_dir`` into the CNI binary directory ``path`` and activates it."""
 
-    packed: str
+    build_dir: str
     path: str
-    note: str
+    description: str
 
 
 Step = Write | Rename | Remove | CopyPlugin
@@ -103,7 +104,7 @@ def format_diff(step: Step) -> str:
 
 @contextlib.contextmanager
 def lock_directory(directory: str) -> Iterator[None]:
-    """Lock a CNI configuration directory against other installers and nerdctl, which takes the same lock.
+    """Lock a CNI configuration directory. Other meshnet installers and nerdctl take the same lock.
 
     Does nothing if the directory does not exist. Raises BusyError if waiting for the lock times out.
     """
@@ -189,20 +190,20 @@ def _copy_plugin(step: CopyPlugin) -> None:
     Versions that are still running are kept. So is the previous version, which a runtime may be about to start.
     """
     os.makedirs(step.path, exist_ok=True)
-    previous = version_in_use(step.path)
+    previous_version = version_in_use(step.path)
     version_dir = tempfile.mkdtemp(prefix=VERSION_DIR_PREFIX, dir=step.path)
-    version = os.path.basename(version_dir)
-    shutil.copytree(step.packed, version_dir, symlinks=True, dirs_exist_ok=True)
+    new_version = os.path.basename(version_dir)
+    shutil.copytree(step.build_dir, version_dir, symlinks=True, dirs_exist_ok=True)
     for directory, _, files in os.walk(version_dir):
         for path in (f"{directory}/{name}" for name in files):
             if not os.path.islink(path):
                 _sync(path)
         _sync(directory)
-    os.symlink(f"{version}/{BINARY_NAME}", f"{version_dir}.link")
+    os.symlink(f"{new_version}/{BINARY_NAME}", f"{version_dir}.link")
     os.replace(f"{version_dir}.link", f"{step.path}/{BINARY_NAME}")
     _sync(step.path)
     for name in list_directory(step.path):
-        if name.startswith(VERSION_DIR_PREFIX) and name not in (version, previous):
+        if name.startswith(VERSION_DIR_PREFIX) and name not in (new_version, previous_version):
             with contextlib.suppress(BusyError):
                 _remove(f"{step.path}/{name}", wait_seconds=0)
 

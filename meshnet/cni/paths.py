@@ -5,6 +5,7 @@ from __future__ import annotations
 from meshnet.model.errors import UsageError
 from meshnet.model.value import value
 
+NETWORK_NAME_HINT = "\nto select a network by name, use --network NAME"
 CONTAINERD_CONFIG = "/etc/containerd/config.toml"
 CRI_SECTIONS = ("io.containerd.cri.v1.runtime", "io.containerd.grpc.v1.cri", "cri")
 """The name of containerd's CRI section in versions 3, 2 and 1 of its configuration format."""
@@ -55,7 +56,7 @@ def resolve_paths(
         if directory and not directory.startswith("/"):
             raise UsageError(
                 f"{option} {directory} isn't an absolute path",
-                hint="pass a directory starting with /, or use --network NAME to select a network by name",
+                hint="pass a directory that starts with /" + (NETWORK_NAME_HINT if option == "--networks" else ""),
             )
     defaults = PROFILES[profile]
     return NodePaths(binaries or defaults.bin_dir, networks or defaults.conf_dir, root.rstrip("/"), network)

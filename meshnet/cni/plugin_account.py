@@ -1,4 +1,4 @@
-"""Renews the token of the plugin's service account, which has fewer permissions than the agent's."""
+"""Renews the token of the plugin's service account. The node agent has a separate, more privileged account."""
 
 from __future__ import annotations
 

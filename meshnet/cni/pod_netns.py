@@ -1,8 +1,7 @@
 """Safely opens and enters a pod's network namespace.
 
-Applying rules to the node's own namespace by mistake would cut the node off. So the path is opened only once, checked
-by inode, entered through the open file descriptor, and checked again from inside. Swapping the path in between has no
-effect.
+Applying rules to the node's own namespace by mistake would disconnect the node. To prevent that, the namespace is
+opened once and then used only through its file descriptor. Its inode is checked before and after entering.
 """
 
 from __future__ import annotations
@@ -51,10 +50,10 @@ def open_pod_netns(path: str) -> Namespace:
 
 
 def run_in_netns(namespace: Namespace, action: Action, backend: BackendOption = "auto") -> list[str]:
-    """Run ``action`` inside a pod's network namespace and return its lines. Failures are raised as CniError.
+    """Run ``action`` inside a pod's network namespace and return its result. Failures are raised as CniError.
 
-    Pass ``backend`` only to write rules. Omit it to inspect existing rules, since the configured backend may have
-    changed since ADD. If the pod has its own user namespace, a child process enters both namespaces.
+    Leave ``backend`` at "auto" when inspecting rules, so that they are found whichever backend wrote them. If the pod
+    has its own user namespace, the action runs in a child process.
     """
     try:
         userns_fd = userns.open_owner(namespace)
@@ -70,22 +69,22 @@ def run_in_netns(namespace: Namespace, action: Action, backend: BackendOption = 
 
 def _run_session(
     namespace: Namespace,
-    target: NamespaceRef,
+    namespace_ref: NamespaceRef,
     action: Action,
     backend: BackendOption,
     *,
     lock: bool = True,
     node_netlink: Netlink | None = None,
 ) -> list[str]:
-    """Open a session on ``target``, verify that it entered ``namespace``, and run ``action`` in it.
+    """Run ``action`` in a session, after verifying that the session has entered ``namespace``.
 
-    The keyword arguments are passed to ``Session``.
+    ``namespace_ref`` tells the session how to reach that namespace. The keyword arguments are passed to ``Session``.
     """
     # Put meshnet's rules first in their chains: an earlier rule could let traffic bypass the proxy.
-    with Session(target, backend, lock=lock, insert_first=True, node_netlink=node_netlink) as session:
-        inside = session.namespace
-        if not inside.is_current or (inside.device, inside.inode) != (namespace.device, namespace.inode):
-            raise CniError(BAD_NAMESPACE, f"{namespace.ref}: the namespace changed between opening and entering it")
+    with Session(namespace_ref, backend, lock=lock, insert_first=True, node_netlink=node_netlink) as session:
+        entered = session.namespace
+        if not entered.is_current or (entered.device, entered.inode) != (namespace.device, namespace.inode):
+            raise CniError(BAD_NAMESPACE, f"{namespace.ref}: the namespace changed while meshnet-cni was entering it")
         return action(session)
 
 
@@ -93,14 +92,14 @@ def _run_as_pod_root(userns_fd: int, namespace: Namespace, action: Action, backe
     """Run ``action`` in a child process, as root of the pod's user namespace."""
     from meshnet.cni.child import run_in_child
 
-    def enter() -> list[str]:
+    def enter_and_run() -> list[str]:
         userns.enter_as_root(userns_fd, namespace)
         return _run_session(namespace, CURRENT_NAMESPACE, action, backend, lock=False, node_netlink=node_netlink)
 
     _preload_modules()
-    # Take the lock and open the socket now: the child cannot write to the node's /run or return to its namespace.
+    # Take the lock and open the socket in the parent: the child loses access to the node's /run and network.
     with NamespaceLock(namespace, LOCK_TIMEOUT_SECONDS), Netlink(ROUTE, "the node's routes") as node_netlink:
-        return run_in_child("running in the pod's user namespace", enter)
+        return run_in_child("running in the pod's user namespace", enter_and_run)
 
 
 def _preload_modules() -> None:

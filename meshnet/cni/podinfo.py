@@ -19,7 +19,7 @@ TEMPLATES_ANNOTATION = "inject.istio.io/templates"
 
 
 @value
-class PodName:
+class PodIdentity:
     """A pod's identity, from CNI_ARGS. ``uid`` distinguishes successive pods with the same name."""
 
     namespace: str
@@ -30,11 +30,11 @@ class PodName:
         return f"{self.namespace}/{self.name}"
 
 
-def pod_name(request: Request) -> PodName | None:
+def parse_pod_identity(request: Request) -> PodIdentity | None:
     """Return the pod named in CNI_ARGS, or None if the container is not a Kubernetes pod.
 
-    Both namespace and name must be present, because podman sets only K8S_POD_NAME. Raises CniError if either is
-    invalid, since they become part of an API path.
+    Both K8S_POD_NAMESPACE and K8S_POD_NAME must be set: podman sets the name for ordinary containers too. Raises
+    CniError if either value is not a valid Kubernetes name, which would be unsafe in an API URL.
     """
     cni_args = request.arguments
     namespace, name = cni_args.get("K8S_POD_NAMESPACE", ""), cni_args.get("K8S_POD_NAME", "")
@@ -43,10 +43,10 @@ def pod_name(request: Request) -> PodName | None:
     for key, text in (("K8S_POD_NAMESPACE", namespace), ("K8S_POD_NAME", name)):
         if not _is_object_name(text):
             raise CniError(BAD_ENVIRONMENT, f"CNI_ARGS: {key} is not a valid Kubernetes name")
-    return PodName(namespace, name, cni_args.get("K8S_POD_UID", ""))
+    return PodIdentity(namespace, name, cni_args.get("K8S_POD_UID", ""))
 
 
-def manifest_from_annotations(annotations: Mapping[str, Any], name: PodName | None) -> dict[str, Any]:
+def manifest_from_annotations(annotations: Mapping[str, Any], identity: PodIdentity | None) -> dict[str, Any]:
     """Reconstruct a minimal pod manifest from the pod's annotations.
 
     Container names come from the Istio injector's status annotation. Annotations do not include the proxy's user or
@@ -59,18 +59,18 @@ def manifest_from_annotations(annotations: Mapping[str, Any], name: PodName | No
     injected = _parse_injection_status(status) if isinstance(status, str) else {}
     for key in spec:
         names = injected.get(key)
-        spec[key] = [{"name": item} for item in names if isinstance(item, str)] if isinstance(names, list) else []
+        spec[key] = [{"name": name} for name in names if isinstance(name, str)] if isinstance(names, list) else []
     for container in spec["initContainers"]:
         if container["name"] == PROXY_CONTAINER:
             container["restartPolicy"] = "Always"  # a proxy among the init containers is a native sidecar
-    if status is not None and not injected:
+    if status is not None and not injected:  # the annotation is unusable, so assume an ordinary sidecar
         spec["containers"] = [{"name": PROXY_CONTAINER}]
     if "gateway" in str(annotations.get(TEMPLATES_ANNOTATION)).split(","):
         for container in (*spec["containers"], *spec["initContainers"]):
-            container["args"] = ["proxy", "router"]
+            container["args"] = ["proxy", "router"]  # marks the pod as a gateway, which is not intercepted
     metadata = {"annotations": dict(annotations)}
-    if name is not None:
-        metadata |= {"name": name.name, "namespace": name.namespace}  # type: ignore[dict-item]
+    if identity is not None:
+        metadata |= {"name": identity.name, "namespace": identity.namespace}  # type: ignore[dict-item]
     return {"metadata": metadata, "spec": spec}
 
 

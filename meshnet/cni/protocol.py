@@ -1,8 +1,7 @@
 """Request parameters and error codes of the CNI protocol (specification 1.1.0, sections 2 and 5).
 
 The runtime passes parameters in environment variables and the network configuration on stdin. The plugin writes a JSON
-result or error to stdout. Keep the imports minimal: this module is loaded even for VERSION, which every runtime sends
-first.
+result or error to stdout. Every request loads this module, so keep its imports minimal.
 """
 
 from __future__ import annotations
@@ -109,7 +108,7 @@ def require_version(verb: str, version: str) -> None:
 
 def is_valid_name(name: str) -> bool:
     """Return whether ``name`` is a valid CNI container id or network name."""
-    return name[:1] in ALPHANUMERIC and name != "" and NAME_CHARACTERS.issuperset(name)
+    return name != "" and name[0] in ALPHANUMERIC and NAME_CHARACTERS.issuperset(name)
 
 
 def is_valid_interface(name: str) -> bool:

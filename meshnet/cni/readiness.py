@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from meshnet.cni.config import Config
     from meshnet.cni.log import Logger
     from meshnet.model.cidr import Family
+    from meshnet.reconciler.session import Session
 
 IPV6_SYSCTL_DIR = "/proc/sys/net/ipv6"
 
@@ -41,26 +42,37 @@ def find_readiness_problems(config: Config, logger: Logger) -> list[str]:
             with namespace.entered():
                 enable_loopback()  # routes via lo require it to be up
             for spec in _trial_specs(config, families):
-                run_in_netns(namespace, lambda session, spec=spec: [session.apply(spec).backend], config.backend)  # type: ignore[misc]
+                _apply_trial_spec(namespace, spec, config)
     except MeshnetError as error:
         cni_error = to_cni_error(error)
         problems.append(" ".join(line.strip() for line in (cni_error.detail or cni_error.message).split("\n")))
         if cni_error.log:
-            logger.cni_error("", cni_error)
+            logger.cni_error(container="", error=cni_error)
             problems.append(f"see {config.log_file} for the failed command's output")
     return problems
+
+
+def _apply_trial_spec(namespace: netns.Namespace, spec: Spec, config: Config) -> None:
+    """Apply a spec in the temporary namespace. Raises CniError on failure."""
+
+    def apply(session: Session) -> list[str]:
+        session.apply(spec)
+        return []  # nothing to log
+
+    run_in_netns(namespace, apply, config.backend)
 
 
 def _trial_specs(config: Config, families: tuple[Family, ...]) -> list[Spec]:
     """Return the specs to test the node with.
 
-    If all pods get the configured spec, test just that. If pods have their own settings, test both inbound modes with
-    DNS capture.
+    If all pods get the same spec, test only that spec. Otherwise test the features that a pod might request: TPROXY
+    mode, REDIRECT mode and DNS capture.
     """
-    if config.interception is not None and not config.kubeconfig and config.annotations is None:
+    has_per_pod_settings = bool(config.kubeconfig) or config.annotations is not None
+    if config.interception is not None and not has_per_pod_settings:
         spec, _ = load_configured_spec(config)
-        # Drop "node" from excludeSources: the node has no route to the test namespace, so it cannot be resolved.
+        # Keep only the CIDRs in excludeSources. The keyword "node" needs a route from the node, which is missing here.
         spec = replace(spec, inbound=replace(spec.inbound, exclude_sources=spec.inbound.excluded_cidrs))
         return [replace(spec, families=families) if spec.families == "auto" else spec]
-    full_spec = Spec(families=families, dns=Dns("all"))
-    return [full_spec, replace(full_spec, inbound=Inbound(mode="redirect"))]
+    tproxy_spec = Spec(families=families, dns=Dns("all"))
+    return [tproxy_spec, replace(tproxy_spec, inbound=Inbound(mode="redirect"))]

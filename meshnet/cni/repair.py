@@ -45,14 +45,14 @@ MAX_DIFFERENCES = 100
 
 POLICIES: tuple[Policy, ...] = ("report", "apply", "label", "delete")
 UNCAPTURED_LABEL = "cni.meshnet/uncaptured"
-GOOD_STATES = ("captured", "repaired")
+STATES_WITH_CORRECT_RULES = ("captured", "repaired")
 
 
 @value
 class PodReport:
     """The result of checking one pod that should be intercepted.
 
-    The state "captured" means that its rules match its spec, and "drifted" that they do not. ``details`` summarises the
+    ``state`` is "captured" if the pod's rules match its spec, and "drifted" if they do not. ``details`` summarises the
     differences, or explains why the state is "unknown".
     """
 
@@ -62,9 +62,8 @@ class PodReport:
     details: str = ""
 
     @property
-    def good(self) -> bool:
-        """Whether the pod now has the correct rules."""
-        return self.state in GOOD_STATES
+    def has_correct_rules(self) -> bool:
+        return self.state in STATES_WITH_CORRECT_RULES
 
 
 def repair_node(paths: NodePaths, node: str, policy: Policy, evictor: Evictor) -> list[PodReport]:
@@ -88,16 +87,16 @@ def repair(
         pods = sorted(api.list_pods(node), key=_pod_identity)
     evictor = evictor or Evictor()
     evictor.start_round(uid for _, _, uid in map(_pod_identity, pods))
-    sandboxes = SandboxIndex(root, config.state_dir)
+    sandbox_index = SandboxIndex(root, config.state_dir)
     reports = []
     for pod in pods:
         if _is_running(pod):
-            report = _check_pod(config, pod, sandboxes, apply=policy == "apply")
+            report = _check_pod(config, pod, sandbox_index, apply=policy == "apply")
             reports.append(_enforce_policy(api, pod, report, policy, evictor))
     return [report for report in reports if report is not None]
 
 
-def _check_pod(config: Config, pod: dict[str, Any], sandboxes: SandboxIndex, *, apply: bool) -> PodReport | None:
+def _check_pod(config: Config, pod: dict[str, Any], sandbox_index: SandboxIndex, *, apply: bool) -> PodReport | None:
     """Compare a pod's rules with its spec and, if ``apply`` is set, fix them.
 
     Returns None if the pod is not meant to be intercepted.
@@ -105,24 +104,24 @@ def _check_pod(config: Config, pod: dict[str, Any], sandboxes: SandboxIndex, *, 
     namespace, name, uid = _pod_identity(pod)
     if namespace in config.exclude_namespaces:
         return None
-    report = PodReport(namespace, name, "captured")
+    report = PodReport(namespace, name, state="captured")
     try:
-        spec = decide_from_manifest(config, pod, f"{namespace}/{name}", "the pod's manifest").spec
+        spec = decide_from_manifest(config, pod, f"{namespace}/{name}", source="the pod's manifest").spec
         if spec is None:
             return None
-        pod_sandboxes = sandboxes.find(f"{namespace}/{name}", uid)
+        pod_sandboxes = sandbox_index.find(f"{namespace}/{name}", uid)
         if not pod_sandboxes:
             return replace(report, state="unknown", details="network namespace not found in the runtime's records")
-        drift = _run_in_sandboxes(sandboxes, pod_sandboxes, lambda session: _differences(session, spec))
+        drift = _run_in_sandboxes(sandbox_index, pod_sandboxes, lambda session: _differences(session, spec))
         if not drift:
             return report
         state: State = "drifted"
         if apply:
             remaining = _run_in_sandboxes(
-                sandboxes, pod_sandboxes, lambda session: _apply_and_diff(session, spec), config.backend
+                sandbox_index, pod_sandboxes, lambda session: _apply_and_diff(session, spec), config.backend
             )
             state, drift = ("drifted", remaining) if remaining else ("repaired", drift)
-        summary = drift[0] if len(drift) == 1 else f"{len(drift)} differences, starting with: {drift[0]}"
+        summary = drift[0] if len(drift) == 1 else f'{len(drift)} differences, such as "{drift[0]}"'
         return replace(report, state=state, details=summary)
     except MeshnetError as error:
         return replace(report, state="unknown", details=error.message)
@@ -141,11 +140,12 @@ def _enforce_policy(
         if policy != "delete" or report is None or report.state != "drifted":
             return report
         if reason := evictor.evict(api, pod):
-            return replace(report, details=f"not deleted ({reason}); {report.details}")
+            return replace(report, details=f"not deleted because {reason} ({report.details})")
         return replace(report, state="deleted")
     except CniError as error:
-        problem = "; ".join(text for text in (str(error), report.details if report else "") if text)
-        return replace(report, details=problem) if report else None
+        if report is None:
+            return None
+        return replace(report, details=f"{error}; {report.details}" if report.details else str(error))
 
 
 def _update_label(api: Api, pod: dict[str, Any], report: PodReport | None) -> PodReport | None:
@@ -153,7 +153,8 @@ def _update_label(api: Api, pod: dict[str, Any], report: PodReport | None) -> Po
     if report is not None and report.state == "unknown":
         return report
     drifted = report is not None and report.state == "drifted"
-    if drifted != (UNCAPTURED_LABEL in (pod["metadata"].get("labels") or {})):
+    has_label = UNCAPTURED_LABEL in (pod["metadata"].get("labels") or {})
+    if drifted != has_label:
         namespace, name, _ = _pod_identity(pod)
         with Deadline("labelling the pod", API_TIMEOUT_SECONDS):
             api.label(namespace, name, {UNCAPTURED_LABEL: "true" if drifted else None})
@@ -161,20 +162,20 @@ def _update_label(api: Api, pod: dict[str, Any], report: PodReport | None) -> Po
 
 
 def _run_in_sandboxes(
-    sandboxes: SandboxIndex,
+    sandbox_index: SandboxIndex,
     pod_sandboxes: list[Sandbox],
     action: Callable[[Session], list[str]],
     backend: BackendOption = "auto",
 ) -> list[str]:
-    """Run ``action`` in each of a pod's network namespaces and return the combined lines.
+    """Run ``action`` in each of a pod's sandboxes (network namespaces) and concatenate the results.
 
     Each run uses a child process, so that a pod with a huge rule set cannot exhaust the agent's memory or time.
     """
     lines = []
     for sandbox in pod_sandboxes:
-        with sandboxes.open(sandbox) as namespace:
+        with sandbox_index.open(sandbox) as namespace:
             if namespace.is_current or namespace.is_initial:
-                raise CniError(BAD_NAMESPACE, "skipped: the pod shares the network namespace of the node or agent")
+                raise CniError(BAD_NAMESPACE, "skipped: the pod does not have its own network namespace")
             lines += run_in_child(
                 "checking the pod's rules", partial(run_in_netns, namespace, action, backend), CHILD_MEMORY_BYTES
             )
@@ -182,11 +183,12 @@ def _run_in_sandboxes(
 
 
 def _differences(session: Session, spec: Spec) -> list[str]:
+    """Return one line for each difference between the namespace's rules and the spec."""
     return list(session.changes(spec).differences[:MAX_DIFFERENCES])
 
 
 def _apply_and_diff(session: Session, spec: Spec) -> list[str]:
-    """Apply the spec and return the remaining differences, such as a foreign rule that still precedes meshnet's."""
+    """Apply the spec and return any differences that remain afterwards."""
     session.apply(spec)
     return _differences(session, spec)
 

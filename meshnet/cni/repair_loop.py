@@ -16,7 +16,7 @@ MIN_RETRY_SECONDS = 1.0
 
 
 class RepairLoop:
-    """Calls ``check_pods`` repeatedly and passes its reports, or None after a failure, to ``publish``.
+    """Calls ``check_pods`` repeatedly and passes the reports to ``publish``. If a check fails, it passes None.
 
     ``wait`` sleeps for the given number of seconds and returns False to stop the loop.
     """
@@ -40,21 +40,26 @@ class RepairLoop:
         retry_delay = MIN_RETRY_SECONDS
         while True:
             if self.run_once() is not None:
-                retry_delay, delay = MIN_RETRY_SECONDS, interval
+                delay = interval
+                retry_delay = MIN_RETRY_SECONDS
             else:
-                retry_delay, delay = 2 * retry_delay, min(retry_delay, interval)
+                delay = min(retry_delay, interval)
+                retry_delay *= 2
             if not self._wait(delay):
                 return
 
     def run_once(self) -> list[PodReport] | None:
-        """Check the pods once and return the reports, or None on failure. Log only lines that are new in this round."""
+        """Check the pods once and return the reports, or None on failure.
+
+        Messages from the previous check are not logged again.
+        """
         try:
             reports = self._check_pods()
             lines = format_reports(reports)
         except (MeshnetError, OSError) as error:
             reports, lines = None, [f"cannot check the node's pods: {error}"]
         if self._failed and reports is not None:
-            self._log("recovered: checking the node's pods works again")
+            self._log("recovered: the node's pods can be checked again")
         self._failed = reports is None
         try:
             self._publish(reports)

@@ -1,4 +1,4 @@
-"""Validates the previous plugin's result and converts it to the requested version (CNI section 5, "ADD Success")."""
+"""Validates the previous CNI plugin's result and converts it to the requested CNI version."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-def require_prev_result(raw: Mapping[str, Any]) -> dict[str, Any]:
+def require_prev_result(raw_config: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``prevResult`` from the network configuration. Raises CniError if it is missing or malformed.
 
-    It is required because this plugin creates no interface, and so cannot be first in a chain.
+    meshnet-cni creates no interface, so another plugin must always run before it.
     """
-    result = raw.get("prevResult")
+    result = raw_config.get("prevResult")
     if not isinstance(result, dict):
         problem = "is missing" if result is None else "is not an object"
         raise CniError(
@@ -29,26 +29,27 @@ def require_prev_result(raw: Mapping[str, Any]) -> dict[str, Any]:
         require_version("ADD", version)
     for key in ("ips", "interfaces", "routes"):
         entries = result.get(key)
-        if entries is not None and not (isinstance(entries, list) and all(isinstance(item, dict) for item in entries)):
+        if entries is not None and not (
+            isinstance(entries, list) and all(isinstance(entry, dict) for entry in entries)
+        ):
             raise CniError(BAD_CONFIG, f"prevResult.{key} must be a list of objects")
     return result
 
 
-def convert_result(result: dict[str, Any], version: str) -> dict[str, Any]:
-    """Return a CNI result in the format of ``version``.
+def convert_result(result: dict[str, Any], cni_version: str) -> dict[str, Any]:
+    """Return a result in the format of the given CNI version.
 
-    Before 1.0.0 each address has a "version" key with its IP family; later versions omit it. Newer fields are kept,
-    because older readers ignore them.
+    Only the entries in "ips" need converting: before CNI 1.0.0, each one also states its IP family.
     """
-    converted = {**result, "cniVersion": version}
+    converted = {**result, "cniVersion": cni_version}
     if isinstance(result.get("ips"), list):
-        include_family = SUPPORTED_VERSIONS.index(version) < SUPPORTED_VERSIONS.index("1.0.0")
-        converted["ips"] = [_convert_address(item, include_family) for item in result["ips"]]
+        include_family = SUPPORTED_VERSIONS.index(cni_version) < SUPPORTED_VERSIONS.index("1.0.0")
+        converted["ips"] = [_convert_address(ip_entry, include_family) for ip_entry in result["ips"]]
     return converted
 
 
-def _convert_address(item: dict[str, Any], include_family: bool) -> dict[str, Any]:
+def _convert_address(ip_entry: dict[str, Any], include_family: bool) -> dict[str, Any]:
     """Return an entry of "ips" with its "version" key (the IP family) added or removed."""
     if not include_family:
-        return {key: field for key, field in item.items() if key != "version"}
-    return {"version": "6" if ":" in str(item.get("address", "")) else "4", **item}
+        return {key: field for key, field in ip_entry.items() if key != "version"}
+    return {"version": "6" if ":" in str(ip_entry.get("address", "")) else "4", **ip_entry}

@@ -1,6 +1,6 @@
 """Finds a pod's sandbox (its network namespace) in the records of the plugin and the container runtime.
 
-The pod's processes are not a reliable source, because a pod can move them into other namespaces.
+Looking at /proc/PID/ns/net instead would be unreliable, because a pod can move its processes into other namespaces.
 """
 
 from __future__ import annotations
@@ -34,6 +34,15 @@ class Sandbox:
     inode: int = 0
 
 
+@value
+class CachedResult:
+    """An entry in libcni's cache. ``config_base64`` is the network configuration that the container started with."""
+
+    cni_args: dict[str, str]
+    netns_paths: list[str]
+    config_base64: str
+
+
 class SandboxIndex:
     """The sandboxes recorded on a node, by pod. ``root`` is where the node's file system is mounted.
 
@@ -43,15 +52,18 @@ class SandboxIndex:
     def __init__(self, root: str, state_dir: str) -> None:
         self._root = root
         self._by_pod: dict[str, dict[str, Sandbox]] = {}
-        for cni_args, paths, _ in read_cached_results(root):
+        """Maps a pod's uid (or ``namespace/name`` if the uid is unknown) to its sandboxes, by path."""
+        for cached in read_cached_results(root):
+            cni_args = cached.cni_args
             pod = cni_args.get("K8S_POD_UID") or f"{cni_args.get('K8S_POD_NAMESPACE')}/{cni_args.get('K8S_POD_NAME')}"
-            self._by_pod.setdefault(str(pod), {}).update({_normalise_path(path): Sandbox(path) for path in paths})
+            by_path = self._by_pod.setdefault(str(pod), {})
+            by_path.update({_normalise_path(path): Sandbox(path) for path in cached.netns_paths})
         for attachment in AttachmentStore(root + state_dir).all():
-            sandbox = Sandbox(attachment.netns, attachment.device, attachment.inode)
-            self._by_pod.setdefault(attachment.uid or attachment.pod, {})[_normalise_path(attachment.netns)] = sandbox
+            by_path = self._by_pod.setdefault(attachment.uid or attachment.pod, {})
+            by_path[_normalise_path(attachment.netns)] = Sandbox(attachment.netns, attachment.device, attachment.inode)
 
     def find(self, pod: str, uid: str) -> list[Sandbox]:
-        """Return a pod's sandboxes that still exist, by ``uid`` or else by ``pod`` (``namespace/name``)."""
+        """Return a pod's existing sandboxes. Look up ``uid`` first, then ``pod``, which is ``namespace/name``."""
         by_path = self._by_pod.get(uid) or self._by_pod.get(pod, {})
         return [sandbox for path, sandbox in sorted(by_path.items()) if os.path.lexists(self._root + path)]
 
@@ -71,8 +83,10 @@ class SandboxIndex:
             status = os.lstat(path)
         except OSError as error:
             raise CniError(UNKNOWN_CONTAINER, f"cannot open network namespace {path}: {error.strerror}") from None
-        if status.st_uid != 0 or stat.S_ISLNK(status.st_mode):
-            raise CniError(BAD_NAMESPACE, f"{path} is not a namespace mount: it is a symlink or not owned by root")
+        if stat.S_ISLNK(status.st_mode):
+            raise CniError(BAD_NAMESPACE, f"refusing to open network namespace {path}: it is a symlink")
+        if status.st_uid != 0:
+            raise CniError(BAD_NAMESPACE, f"refusing to open network namespace {path}: it is not owned by root")
         namespace = open_namespace(NamespaceRef("path", path))
         if sandbox.inode and (sandbox.device, sandbox.inode) != (namespace.device, namespace.inode):
             namespace.close()
@@ -81,12 +95,12 @@ class SandboxIndex:
 
 
 def _normalise_path(path: str) -> str:
-    """Rewrite a path in /var/run, as containerd reports it, to the equivalent path in /run."""
+    """Replace a leading /var/run, which containerd uses, with /run."""
     return path.removeprefix("/var") if path.startswith("/var/run/") else path
 
 
-def read_cached_results(root: str) -> Iterator[tuple[dict[str, str], list[str], str]]:
-    """Yield (CNI_ARGS, namespace paths, base64-encoded configuration) for each entry in libcni's result cache."""
+def read_cached_results(root: str) -> Iterator[CachedResult]:
+    """Yield the entries in libcni's result cache. ``root`` is where the node's file system is mounted."""
     try:
         names = os.listdir(root + RESULT_CACHE_DIR)
     except OSError:
@@ -96,7 +110,11 @@ def read_cached_results(root: str) -> Iterator[tuple[dict[str, str], list[str], 
             with open(f"{root}{RESULT_CACHE_DIR}/{name}", encoding="utf-8") as file:
                 cached = decode(file.read())
             paths = [interface.get("sandbox") for interface in cached["result"]["interfaces"]]
-            entry = dict(cached.get("cniArgs") or ()), [str(path) for path in paths if path], str(cached.get("config"))
+            entry = CachedResult(
+                cni_args=dict(cached.get("cniArgs") or ()),
+                netns_paths=[str(path) for path in paths if path],
+                config_base64=str(cached.get("config")),
+            )
         except (OSError, LookupError, TypeError, ValueError, AttributeError):
             continue  # not a libcni result, or deleted since the directory was listed
         yield entry

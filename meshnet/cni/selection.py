@@ -7,7 +7,7 @@ first, so that pods outside the mesh do not wait for the Kubernetes API.
 from __future__ import annotations
 
 from meshnet.cni.limits import Deadline
-from meshnet.cni.podinfo import manifest_from_annotations, pod_name
+from meshnet.cni.podinfo import manifest_from_annotations, parse_pod_identity
 from meshnet.cni.protocol import BAD_CONFIG, BAD_POD_SETTINGS
 from meshnet.model.errors import CniError, SpecError
 from meshnet.model.value import replace, value
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.cni.config import Config
-    from meshnet.cni.podinfo import PodName
+    from meshnet.cni.podinfo import PodIdentity
     from meshnet.cni.protocol import Request
     from meshnet.model.spec import Spec
 
@@ -34,62 +34,67 @@ class Decision:
     reason: str
     pod: str = ""
 
+    @classmethod
+    def skip(cls, reason: str, pod: str = "") -> Decision:
+        """Return the decision not to intercept a pod."""
+        return cls(spec=None, reason=reason, pod=pod)
+
 
 def decide(config: Config, request: Request) -> Decision:
     """Decide whether and how to intercept the container in a CNI request.
 
-    Raises CniError if the pod's name or settings, the ``interception`` setting or the kubeconfig are invalid, or if the
-    Kubernetes API is needed but unavailable.
+    Raises CniError if the pod's settings or the plugin's configuration are invalid, or if a required Kubernetes API
+    request fails.
     """
-    name = pod_name(request)
-    pod = str(name) if name else ""
-    if name is not None:
-        if name.namespace in config.exclude_namespaces:
-            return Decision(None, f"namespace {name.namespace} is listed in excludeNamespaces", pod)
-        namespace, _, name_prefix = config.agent.partition("/")
-        if config.kubeconfig and name.namespace == namespace and name.name.startswith(name_prefix):
-            return Decision(None, f"it is the meshnet agent ({config.agent})", pod)
+    identity = parse_pod_identity(request)
+    pod = str(identity) if identity else ""
+    if identity is not None:
+        if identity.namespace in config.exclude_namespaces:
+            return Decision.skip(f"namespace {identity.namespace} is listed in excludeNamespaces", pod)
+        agent_namespace, _, agent_prefix = config.agent.partition("/")
+        if config.kubeconfig and identity.namespace == agent_namespace and identity.name.startswith(agent_prefix):
+            return Decision.skip(f"it is the meshnet agent ({config.agent})", pod)
     annotations = config.annotations
     if config.kubeconfig:
-        if name is None:
+        if identity is None:
             # Tools such as podman use the same CNI configuration directory for their containers.
-            return Decision(None, "not a Kubernetes pod (CNI_ARGS lacks K8S_POD_NAMESPACE or K8S_POD_NAME)")
-        return _decide_with_api(config, name, pod)
+            return Decision.skip("not a Kubernetes pod (CNI_ARGS lacks K8S_POD_NAMESPACE or K8S_POD_NAME)")
+        return _decide_with_api(config, identity)
     if annotations is not None:
         return decide_from_manifest(
-            config, manifest_from_annotations(annotations, name), pod, "the annotations from the runtime"
+            config, manifest_from_annotations(annotations, identity), pod, source="the annotations from the runtime"
         )
     spec, _ = load_configured_spec(config)
     return Decision(spec, "every pod in this network is intercepted", pod)
 
 
-def _decide_with_api(config: Config, name: PodName, pod: str) -> Decision:
+def _decide_with_api(config: Config, identity: PodIdentity) -> Decision:
     """Decide from the pod's manifest in the API, falling back to the runtime's annotations if the API fails.
 
-    The API is skipped if the annotations show that the pod has no sidecar. kubelet annotates every pod, so empty
-    annotations mean that the runtime does not pass them.
+    The API is skipped if the annotations show that the pod has no sidecar.
     """
     from meshnet.spec.dialects.istio_annotations import STATUS_ANNOTATION
 
+    pod = str(identity)
     annotations = config.annotations
     if annotations and STATUS_ANNOTATION not in annotations:
-        return Decision(None, f"it has no {STATUS_ANNOTATION} annotation, so no sidecar was injected", pod)
-    if not annotations:
-        return decide_from_manifest(config, _fetch_manifest(config, name), pod, "the pod's manifest")
+        return Decision.skip(f"it has no {STATUS_ANNOTATION} annotation, so no sidecar was injected", pod)
+    if not annotations:  # kubelet annotates every pod, so this runtime does not pass annotations
+        return decide_from_manifest(config, _fetch_manifest(config, identity), pod, source="the pod's manifest")
     source = "the pod's manifest"
     try:
         with Deadline("fetching the pod's manifest", API_TIMEOUT_SECONDS):
-            manifest = _fetch_manifest(config, name)
+            manifest = _fetch_manifest(config, identity)
     except CniError as error:
-        manifest = manifest_from_annotations(annotations, name)
-        source = f"its annotations alone: {error}"
+        manifest = manifest_from_annotations(annotations, identity)
+        source = f"its annotations alone ({error})"
     return decide_from_manifest(config, manifest, pod, source)
 
 
-def _fetch_manifest(config: Config, name: PodName) -> dict[str, Any]:
+def _fetch_manifest(config: Config, identity: PodIdentity) -> dict[str, Any]:
     from meshnet.cni.kubernetes import Api
 
-    return Api(config.kubeconfig).pod(name.namespace, name.name, name.uid)
+    return Api(config.kubeconfig).pod(identity.namespace, identity.name, identity.uid)
 
 
 def decide_from_manifest(config: Config, manifest: dict[str, Any], pod: str, source: str) -> Decision:
@@ -107,37 +112,40 @@ def decide_from_manifest(config: Config, manifest: dict[str, Any], pod: str, sou
     except SpecError as error:
         raise CniError(BAD_POD_SETTINGS, f"{pod or 'the pod'}: {error}", "\n".join(error.problems)) from None
     if isinstance(spec, NotIntercepted):
-        return Decision(None, spec.reason, pod)
+        return Decision.skip(spec.reason, pod)
     if defaults is not None:
         spec = _with_defaults(spec, defaults, default_fields - explicit_fields(manifest), pod)
     return Decision(spec, f"based on {source}", pod)
 
 
 def load_configured_spec(config: Config) -> tuple[Spec, frozenset[str]]:
-    """Return the spec in the ``interception`` setting, and the paths of the fields that it sets explicitly."""
+    """Return the spec in the ``interception`` setting, and its explicitly set fields, such as "inbound.port"."""
     from meshnet.spec.load import load_data
 
     try:
         spec = load_data(config.interception or {}, "interception")
     except SpecError as error:
         raise CniError(BAD_CONFIG, f"interception: {error}", "\n".join(error.problems)) from None
-    return spec, frozenset(spec.source.key_lines)
+    return spec, frozenset(spec.source.key_lines)  # ``lines`` maps each field in the source to its line number
 
 
-def _with_defaults(spec: Spec, defaults: Spec, paths: frozenset[str], pod: str) -> Spec:
-    """Return ``spec`` with the fields in ``paths`` copied from ``defaults``. Raises CniError if they conflict."""
+def _with_defaults(spec: Spec, defaults: Spec, field_paths: frozenset[str], pod: str) -> Spec:
+    """Return ``spec`` with the fields in ``field_paths``, such as "inbound.port", copied from ``defaults``.
+
+    Raises CniError if the result has conflicting settings.
+    """
     from meshnet.spec.check import find_conflicts
     from meshnet.spec.fields import FIELDS, Section
 
     for field in FIELDS:
         pod_value, default_value = getattr(spec, field.attribute), getattr(defaults, field.attribute)
         if isinstance(field.shape, Section):
-            subfields = [item for item in field.shape.fields if f"{field.key}.{item.key}" in paths]
-            changes = {item.attribute: getattr(default_value, item.attribute) for item in subfields}
+            subfields = [subfield for subfield in field.shape.fields if f"{field.key}.{subfield.key}" in field_paths]
+            changes = {subfield.attribute: getattr(default_value, subfield.attribute) for subfield in subfields}
             spec = replace(spec, **{field.attribute: replace(pod_value, **changes)}) if changes else spec
-        elif field.key in paths and field.key != "name":
+        elif field.key in field_paths and field.key != "name":
             spec = replace(spec, **{field.attribute: default_value})
-    problems = [": ".join((item.path, item.message, item.hint)) for item in find_conflicts(spec)]
+    problems = [f"{conflict.path}: {conflict.message}: {conflict.hint}" for conflict in find_conflicts(spec)]
     if problems:
         message = f'{pod or "the pod"}: its settings conflict with the "interception" defaults in the CNI configuration'
         raise CniError(BAD_POD_SETTINGS, message, "\n".join(problems))

@@ -38,9 +38,9 @@ def add(request: Request, config: Config, logger: Logger) -> str:
 
     reply = encode(result.convert_result(result.require_prev_result(config.raw), config.version))
     decision = decide(config, request)
-    pod_label = decision.pod or request.container
+    log_prefix = decision.pod or request.container
     if decision.spec is None:
-        logger.info(f"{pod_label}: not intercepted: {decision.reason}")
+        logger.info(f"{log_prefix}: not intercepted: {decision.reason}")
         return reply
     spec = decision.spec
     store = AttachmentStore(config.state_dir)
@@ -61,8 +61,8 @@ def add(request: Request, config: Config, logger: Logger) -> str:
         )
         log_lines = run_in_netns(namespace, lambda session: _apply_spec(session, spec), config.backend)
     for line in log_lines:
-        logger.debug(f"{pod_label}: {line}")
-    logger.info(f"{pod_label}: intercepted: {decision.reason}")
+        logger.debug(f"{log_prefix}: {line}")
+    logger.info(f"{log_prefix}: intercepted: {decision.reason}")
     return reply
 
 
@@ -78,7 +78,7 @@ def check(request: Request, config: Config, logger: Logger) -> str:
     with open_pod_netns(request.netns) as namespace:
         if record is not None and not record.is_in_namespace(namespace.device, namespace.inode):
             raise CniError(
-                BAD_NAMESPACE, f"CNI_NETNS differs from the namespace that ADD set up for {request.container}"
+                BAD_NAMESPACE, f"CNI_NETNS differs from the namespace that container {request.container} was set up in"
             )
         _reject_foreign_namespace(request, config, store, namespace)
         drift = run_in_netns(namespace, lambda session: list(session.changes(spec).differences))
@@ -86,7 +86,7 @@ def check(request: Request, config: Config, logger: Logger) -> str:
         count = f"{len(drift)} difference{'s' if len(drift) != 1 else ''}"
         lines = [printable(line, MAX_DISPLAY_LENGTH) for line in drift[:MAX_DIFFERENCES]]
         overflow = [f"and {len(drift) - len(lines)} more"] if len(drift) > len(lines) else []
-        message = f"{count} from the rules that ADD applied (+ missing, - unexpected): {lines[0]}"
+        message = f"the pod's rules have changed: {count} (+ missing, - unexpected), starting with: {lines[0]}"
         raise CniError(DRIFTED, message, "\n".join([*lines, *overflow]))
     return ""
 
@@ -117,13 +117,15 @@ def _apply_spec(session: Session, spec: Spec) -> list[str]:
     require_mapped_ids(spec)
     receipt = session.apply(spec)
     log_lines = [f"backend {session.backend}: {session.reason}", session.lock_warning, *receipt.notices]
-    return [*filter(None, log_lines), f"{len(receipt.changes.differences)} changes"]
+    change_count = len(receipt.changes.differences)
+    return [*filter(None, log_lines), f"{change_count} changes"]
 
 
 def _expected_spec(request: Request, config: Config, record: Attachment | None) -> tuple[Spec | None, str]:
     """Return (spec, reason) for CHECK. If the spec is None, the reason explains why the pod is not intercepted.
 
-    Uses the spec that ADD recorded. Without a record, as for a pod that predates the plugin, decides as ADD would.
+    The spec normally comes from ADD's record. A pod that predates the plugin has no record, so it gets the spec that
+    ADD would choose now.
     """
     if record is not None and record.spec is not None:
         from meshnet.spec.load import load_data
@@ -141,6 +143,6 @@ def _reject_foreign_namespace(request: Request, config: Config, store: Attachmen
     The kernel reuses inode numbers, so both the inode and the path have to match.
     """
     key = (config.network, request.container, request.interface)
-    for other in store.others_in_namespace(namespace.device, namespace.inode, key):
+    for other in store.others_in_namespace(namespace.device, namespace.inode, exclude=key):
         if other.container != request.container and other.netns == request.netns:
             raise CniError(BAD_NAMESPACE, f"CNI_NETNS ({request.netns}) already belongs to container {other.container}")

@@ -26,6 +26,7 @@ POLL_SECONDS = 1.0
 """Polling is cheap: it takes a few stat calls."""
 
 MAX_BACKOFF_SECONDS = 60.0
+API_TIMEOUT_SECONDS = 3.0
 
 DELETION_WAIT_SECONDS = 2.0
 """How long a stopping agent waits for its DaemonSet's deletion event, which has usually arrived already."""
@@ -53,19 +54,20 @@ def watch(desired: DesiredState, options: AgentOptions, log: Callable[[str], Non
     account = daemon_set = None
     if options.daemon_set:
         api, namespace, name = _resolve_daemon_set(options.daemon_set)
-        account, daemon_set = PluginAccount(api, namespace, name, log), DaemonSetWatch(api, namespace, name, log)
+        account = PluginAccount(api, namespace, name, log)
+        daemon_set = DaemonSetWatch(api, namespace, name, log)
         account.renew()
         desired = replace(desired, account_dir=account.directory)
         daemon_set.start()
     installer = Installer(desired, log)
-    taint = TaintRemover(options.taint, options.node, desired.paths, log)
+    taint_remover = TaintRemover(options.taint, options.node, desired.paths, log)
     agent = Agent(desired.paths.mounted_conf_dir)
 
-    def wait(seconds: float) -> bool:
+    def run_tasks_and_wait(seconds: float) -> bool:
         """Run the periodic tasks, then sleep. Return False if the agent should stop."""
         if account:
             account.renew()
-        taint.remove_if_ready()
+        taint_remover.remove_if_ready()
         return not stop.wait(seconds)
 
     def standby_reason() -> str:
@@ -74,7 +76,7 @@ def watch(desired: DesiredState, options: AgentOptions, log: Callable[[str], Non
             return "the DaemonSet was deleted"
         return "" if agent.try_to_lead() else "standing by: a newer agent has taken over this node"
 
-    Watcher(installer, log, wait, standby_reason=standby_reason).run()
+    Watcher(installer, log, run_tasks_and_wait, standby_reason=standby_reason).run()
     agent.resign()
     if daemon_set and daemon_set.is_deleted(DELETION_WAIT_SECONDS):
         for notice in installer.uninstall().notices:
@@ -98,23 +100,24 @@ def _resolve_daemon_set(full_name: str) -> tuple[Api, str, str]:
 
 
 class TaintRemover:
-    """Removes the taint that keeps pods off the node until the plugin is ready. An empty ``key`` disables it."""
+    """Removes the node's start-up taint once the plugin is ready. Does nothing if ``key`` is empty."""
 
     def __init__(self, key: str, node: str, paths: NodePaths, log: Callable[[str], None]) -> None:
         self._key, self._node, self._paths, self._log = key, node, paths, log
+        self._is_done = not key
         self._last_problem = ""
 
     def remove_if_ready(self) -> None:
         """Remove the taint if the plugin is ready. A failure is logged, and retried on the next call."""
-        if not self._key or why_not_ready(self._paths):
+        if self._is_done or why_not_ready(self._paths):
             return
         try:
             credentials = credentials_path(installed_config(self._paths), self._paths.root)
-            with Deadline("removing the taint", 3.0):
+            with Deadline("removing the taint", API_TIMEOUT_SECONDS):
                 removed = Api(credentials).remove_taint(self._node, self._key)
             if removed:
                 self._log(f"removed taint {self._key} from node {self._node}")
-            self._key = ""
+            self._is_done = True
         except MeshnetError as error:  # the plugin's entry may have been removed since the readiness check
             if error.message != self._last_problem:
                 self._log(f"cannot remove taint {self._key}, will retry: {error.message}")
@@ -172,26 +175,28 @@ class Watcher:
         if self._last_write is not None and now < self._last_write + self._backoff:
             return False
         try:
-            wrote = bool(self._installer.install(allow_partial=True).entry_steps)
+            wrote_entry = bool(self._installer.install(allow_partial=True).entry_steps)
         except MeshnetError as error:
             self._log_once(f"waiting: {error}")
             self._last_fingerprint = fingerprint
             return False
         self._log_once("")
-        if wrote:
+        if wrote_entry:
             self._record_write(now)
-        # Store the fingerprint from before the install: a newer one could hide a concurrent change by another program.
-        # After a write that fingerprint is stale, so clear it to force another check.
-        self._last_fingerprint = None if wrote else fingerprint
+        # After a write, check again at the next poll. Taking a new fingerprint here instead could hide a change that
+        # another program has just made.
+        self._last_fingerprint = None if wrote_entry else fingerprint
         return True
 
     def _record_write(self, now: float) -> None:
-        """Record a write. Double the backoff if it came soon after the previous write, otherwise reset it."""
+        """Record a write to the configuration. Double the backoff if the last write was recent, otherwise reset it."""
         if self._last_write is not None:
-            is_repeat = now - self._last_write < 4 * max(self._backoff, POLL_SECONDS)
-            self._backoff = min(max(2 * self._backoff, POLL_SECONDS), MAX_BACKOFF_SECONDS) if is_repeat else 0.0
-            if self._backoff:
+            recent_seconds = 4 * max(self._backoff, POLL_SECONDS)
+            if now - self._last_write < recent_seconds:
+                self._backoff = min(max(2 * self._backoff, POLL_SECONDS), MAX_BACKOFF_SECONDS)
                 self._log(f"another program keeps rewriting the CNI configuration; next check in {self._backoff:g} s")
+            else:
+                self._backoff = 0.0
         self._last_write = now
 
     def _log_once(self, problem: str) -> None:

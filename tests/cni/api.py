@@ -19,11 +19,14 @@ TOKEN = "first-token"
 
 
 class FakeApi:
-    """A server on loopback. Tests control it through its attributes.
+    """A server on loopback. Tests control it through these attributes:
 
-    ``pods`` is keyed by ``namespace/name``. ``failing`` lists HTTP statuses for the next requests. Every watch receives
-    ``events``. ``token`` is the only valid token, and ``role`` holds its RBAC rules (None allows everything). Pods
-    named in ``budgets`` cannot be evicted. ``evictions`` is the version of the eviction API.
+    ``pods``: the pods, by ``namespace/name``.
+    ``error_statuses``: HTTP statuses to return for the next requests.
+    ``events``: the events that every watch receives.
+    ``token``, ``role``: the only valid token, and its RBAC rules (None allows everything).
+    ``protected_pods``: names of pods whose disruption budget blocks an eviction.
+    ``eviction_version``: the supported version of the eviction API.
     """
 
     def __init__(self) -> None:
@@ -31,9 +34,9 @@ class FakeApi:
         self.nodes: dict[str, dict[str, Any]] = {}
         self.token = TOKEN
         self.role: list[dict[str, Any]] | None = None
-        self.budgets: set[str] = set()
-        self.evictions = "policy/v1"
-        self.failing: list[int] = []
+        self.protected_pods: set[str] = set()
+        self.eviction_version = "policy/v1"
+        self.error_statuses: list[int] = []
         self.requests: list[str] = []
         self.events: list[dict[str, Any]] = []
         self.deleted: list[str] = []
@@ -45,11 +48,11 @@ class FakeApi:
     def url(self) -> str:
         return f"http://127.0.0.1:{self._server.server_address[1]}"
 
-    def over_tls(self, key: Path, certificate: Path, *, asks_client: bool = False) -> str:
+    def enable_tls(self, key: Path, certificate: Path, *, require_client_certificate: bool = False) -> str:
         """Switch the server to TLS and return its new URL."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(certificate, key)
-        if asks_client:
+        if require_client_certificate:
             context.verify_mode = ssl.CERT_REQUIRED
             context.load_verify_locations(certificate)
         self._server.socket = context.wrap_socket(self._server.socket, server_side=True)
@@ -106,13 +109,13 @@ class FakeApi:
     def evict(self, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
         *_, namespace, _, name, _ = path.split("/")
         pod = self.pods.get(f"{namespace}/{name}")
-        if body["apiVersion"] != self.evictions:
+        if body["apiVersion"] != self.eviction_version:
             return 400, {"message": f'no kind "Eviction" is registered for version "{body["apiVersion"]}"'}
         if pod is None:
             return 404, {"message": f'pods "{name}" not found'}
         if body["deleteOptions"]["preconditions"]["uid"] != pod["metadata"]["uid"]:
             return 409, {"message": "the UID in the precondition does not match"}
-        if name in self.budgets:
+        if name in self.protected_pods:
             return 429, {"message": "Cannot evict pod as it would violate the pod's disruption budget."}
         self.deleted.append(name)
         del self.pods[f"{namespace}/{name}"]
@@ -139,15 +142,15 @@ class FakeApi:
 
 def _handler(api: FakeApi) -> type[BaseHTTPRequestHandler]:
     class Handler(BaseHTTPRequestHandler):
-        def _any(self) -> None:
+        def _handle_request(self) -> None:
             api.requests.append(f"{self.command} {self.path}")
             body = json.loads(self.rfile.read(int(self.headers.get("Content-Length") or 0)) or b"{}")
             if self.headers.get("Authorization") != f"Bearer {api.token}":
                 status, reply = 401, {"kind": "Status", "message": "Unauthorized"}
             elif not api.allows(self.command, self.path):
                 status, reply = 403, {"kind": "Status", "message": f"forbidden: {self.command} {self.path}"}
-            elif api.failing:
-                status, reply = api.failing.pop(0), {"kind": "Status", "message": "not now"}
+            elif api.error_statuses:
+                status, reply = api.error_statuses.pop(0), {"kind": "Status", "message": "not now"}
             elif self.path.endswith("/eviction"):
                 status, reply = api.evict(self.path, body)
             else:
@@ -160,7 +163,7 @@ def _handler(api: FakeApi) -> type[BaseHTTPRequestHandler]:
             self.end_headers()
             self.wfile.write(text)
 
-        do_GET = do_PATCH = do_POST = _any  # noqa: N815 (the library looks for these names)
+        do_GET = do_PATCH = do_POST = _handle_request  # noqa: N815 (the library looks for these names)
 
         def log_message(self, *_: object) -> None:
             pass

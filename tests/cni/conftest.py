@@ -31,13 +31,13 @@ TOOLS = (
     "nsenter",
     "gcc",
 )
-NEIGHBOURS = ("bridge", "ptp", "portmap", "tuning", "firewall", "host-local")
+SYSTEM_PLUGINS = ("bridge", "ptp", "portmap", "tuning", "firewall", "host-local")
 
 
 def podman_supports_cni() -> bool:
-    """Return whether podman supports CNI. Version 5 (Debian 13) does not, which leaves ``test_containerd``."""
-    done = subprocess.run(("podman", "--version"), capture_output=True, text=True, check=False)
-    return done.returncode == 0 and int(done.stdout.split()[-1].partition(".")[0]) < 5
+    """Return whether podman supports CNI. Version 5 (Debian 13) does not."""
+    process = subprocess.run(("podman", "--version"), capture_output=True, text=True, check=False)
+    return process.returncode == 0 and int(process.stdout.split()[-1].partition(".")[0]) < 5
 
 
 collect_ignore = [] if shutil.which("podman") is None or podman_supports_cni() else ["test_podman.py"]
@@ -45,7 +45,7 @@ collect_ignore = [] if shutil.which("podman") is None or podman_supports_cni() e
 
 @pytest.fixture(scope="session", autouse=True)
 def _require_tools() -> None:
-    require(TOOLS, *(name for name in NEIGHBOURS if not Path("/usr/lib/cni", name).exists()))
+    require(TOOLS, *(name for name in SYSTEM_PLUGINS if not Path("/usr/lib/cni", name).exists()))
 
 
 @pytest.fixture

@@ -51,7 +51,7 @@ class Containerd:
         metadata = _field(1, name.encode()) + _field(2, uid.encode()) + _field(3, namespace.encode())
         config = _field(1, metadata) + _field(2, name.encode()) + _field(8, b"")
         reply = self._call("RunPodSandbox", _field(1, config))
-        return reply[2:].decode()  # one field, a text of less than 128 bytes
+        return reply[2:].decode()  # skip the tag and length of the only field
 
     def remove_pod(self, container: str) -> None:
         for method in ("StopPodSandbox", "RemovePodSandbox"):

@@ -19,8 +19,8 @@ BUSYBOX = Path("/bin/busybox")
 APPLETS = ("sh", "nc", "sleep", "cat", "grep", "chmod")
 TIMEOUT_SECONDS = 120
 
-OUTSIDE = "203.0.113.9"
-BODY = {"inbound": {"mode": "redirect"}, "sidecar": {"uids": [1337], "gids": [1337]}}
+EXTERNAL_ADDRESS = "203.0.113.9"
+INTERCEPTION = {"inbound": {"mode": "redirect"}, "sidecar": {"uids": [1337], "gids": [1337]}}
 INTERFACE_PLUGINS = {
     "bridge": {"type": "bridge", "bridge": "cni-mesh0", "isGateway": True, "ipMasq": True},
     "ptp": {"type": "ptp"},
@@ -28,13 +28,14 @@ INTERFACE_PLUGINS = {
 
 
 def chain(first: str, directory: Path, state_settings: dict[str, str]) -> dict[str, Any]:
+    """Return a configuration list of the interface plugin ``first``, portmap and meshnet-cni."""
     ipam = {"type": "host-local", "ranges": [[{"subnet": "10.99.0.0/24"}]], "dataDir": str(directory / "ipam")}
     interface_plugin = {**INTERFACE_PLUGINS[first], "ipam": {**ipam, "routes": [{"dst": "0.0.0.0/0"}]}}
     plugins = [interface_plugin, {"type": "portmap", "capabilities": {"portMappings": True}}]
     return {
         "cniVersion": "1.0.0",
         "name": "mesh",
-        "plugins": [*plugins, {"type": "meshnet-cni", "interception": BODY, **state_settings}],
+        "plugins": [*plugins, {"type": "meshnet-cni", "interception": INTERCEPTION, **state_settings}],
     }
 
 
@@ -46,8 +47,8 @@ class Machine:
         self.environment = {**os.environ, **(env or {}), "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"}
         for name in ("net.d", "bin", "root/bin", "root/tmp", "root/proc", "root/sys", "root/dev", "root/etc"):
             (directory / name).mkdir(parents=True)
-        for neighbour in SYSTEM_PLUGIN_DIR.iterdir():
-            (directory / "bin" / neighbour.name).symlink_to(neighbour)
+        for system_plugin in SYSTEM_PLUGIN_DIR.iterdir():
+            (directory / "bin" / system_plugin.name).symlink_to(system_plugin)
         if plugin is None:
             *args, script, root = MESHNET_CNI
             launcher = directory / "bin" / "meshnet-cni"
@@ -82,11 +83,11 @@ class Machine:
 
     @property
     def proc(self) -> str:
-        """The directory in the host's /proc of a process on the node."""
+        """The host's /proc/PID directory for a process on the node."""
         return f"/proc/{self._node.pid}"
 
     def start(self, *argv: str, log: Path) -> None:
-        """Run a program until the node ends, with its output in a file."""
+        """Start a background process on the node and send its output to ``log``."""
         with open(log, "wb") as file:
             self._daemons.append(
                 subprocess.Popen(self._nsenter_command(argv), stdout=file, stderr=file, env=self.environment)
@@ -94,7 +95,7 @@ class Machine:
 
     def run(self, *argv: str, fails: bool = False) -> str:
         """Run a command on the node and return its output. Assert that it succeeds, or with ``fails`` that it fails."""
-        done = subprocess.run(
+        process = subprocess.run(
             self._nsenter_command(argv),
             capture_output=True,
             text=True,
@@ -102,8 +103,8 @@ class Machine:
             timeout=TIMEOUT_SECONDS,
             check=False,
         )
-        assert (done.returncode != 0) == fails, f"{' '.join(argv)}: {done.stdout}{done.stderr}"
-        return done.stdout + (done.stderr if fails else "")
+        assert (process.returncode != 0) == fails, f"{' '.join(argv)}: {process.stdout}{process.stderr}"
+        return process.stdout + (process.stderr if fails else "")
 
     def exchange(self, address: str, port: int, text: str) -> str:
         """Connect from the node to a container, send ``text``, and return the reply."""

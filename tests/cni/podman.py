@@ -9,11 +9,11 @@ from tests.cni.machine import Machine
 
 CONTAINERS = """\
 [containers]
-# The defaults are higher than what a container of CI may have itself.
+# The default limits exceed what a CI container may be allowed.
 default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]
 apparmor_profile = ""
 [engine]
-# crun refuses the mixed cgroups of some machines.
+# crun does not support hybrid cgroup hierarchies.
 runtime = "runc"
 cgroup_manager = "cgroupfs"
 events_logger = "none"

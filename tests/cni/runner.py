@@ -28,11 +28,13 @@ MESHNET_CNI = (
     str(ROOT),
 )
 SYSTEM_PLUGIN_VERSION = "1.0.0"
-"""The newest CNI version of Debian 12's plugins. They are called with it even in a 1.1.0 list, which libcni would
-reject, so that meshnet-cni can be tested with 1.1.0 in a chain."""
+"""The newest CNI version that Debian 12's plugins support.
+
+Unlike libcni, this runtime downgrades their requests to it, so that meshnet-cni can be tested in a 1.1.0 chain.
+"""
 
 BROKEN_CHECK = ("portmap",)
-"""Debian's 1.1.1 looks for its IPv4 rules among IPv6's and fails with any port mapped."""
+"""Debian's portmap 1.1.1 looks for its IPv4 rules in ip6tables, so its CHECK fails if any port is mapped."""
 
 TIMEOUT_SECONDS = 60
 
@@ -48,7 +50,7 @@ class PluginError(Exception):
 
 
 class Runtime:
-    """Drives one network on a node, whose own namespace is ``node``. ``cached`` has the results by container."""
+    """Runs one network's plugins in the namespace ``node``. ``cached`` holds the ADD results by container."""
 
     def __init__(self, node: Namespace, network: dict[str, Any], capabilities: dict[str, Any] | None = None) -> None:
         self.node = node
@@ -77,9 +79,15 @@ class Runtime:
 
     def collect(self, valid: list[str]) -> None:
         """Send GC to meshnet-cni only, since Debian 12's plugins do not support it."""
-        listed = [{"containerID": container, "ifname": "eth0"} for container in valid]
+        live_attachments = [{"containerID": container, "ifname": "eth0"} for container in valid]
         plugin = self.network["plugins"][-1]
-        self._call("GC", plugin | {"cni.dev/valid-attachments": listed, "cni.dev/attachments": listed}, "", "", None)
+        self._call(
+            "GC",
+            plugin | {"cni.dev/valid-attachments": live_attachments, "cni.dev/attachments": live_attachments},
+            "",
+            "",
+            None,
+        )
         self.cached = {container: result for container, result in self.cached.items() if container in valid}
 
     def status(self) -> None:
@@ -107,10 +115,10 @@ def call(
     verb: str, plugin: str, config: object, container: str = "one", netns: str = "", **options: Any
 ) -> dict[str, Any]:
     """Run a plugin and return its parsed reply. Raises PluginError if it returns an error."""
-    return parse_reply(plugin, start(verb, plugin, json.dumps(config).encode(), container, netns, **options))
+    return parse_reply(plugin, run_plugin(verb, plugin, json.dumps(config).encode(), container, netns, **options))
 
 
-def start(
+def run_plugin(
     verb: str,
     plugin: str,
     text: bytes,
@@ -122,6 +130,7 @@ def start(
     extra: dict[str, str] | None = None,
     before: tuple[str, ...] = (),
 ) -> subprocess.CompletedProcess[bytes]:
+    """Run a plugin with ``text`` on stdin. ``extra`` adds environment variables, and ``before`` is a command prefix."""
     argv = (*before, *(MESHNET_CNI if plugin == "meshnet-cni" else (str(SYSTEM_PLUGIN_DIR / plugin),)))
     environment = {
         "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin",
@@ -143,13 +152,13 @@ def _run(argv: tuple[str, ...], text: bytes, environment: dict[str, str]) -> sub
     return subprocess.run(argv, input=text, capture_output=True, env=environment, timeout=TIMEOUT_SECONDS, check=False)
 
 
-def parse_reply(plugin: str, done: subprocess.CompletedProcess[bytes]) -> dict[str, Any]:
+def parse_reply(plugin: str, process: subprocess.CompletedProcess[bytes]) -> dict[str, Any]:
     """Validate and return a plugin's reply. Raises PluginError if it is an error."""
-    assert b"Traceback" not in done.stderr + done.stdout, done.stderr.decode()
-    reply = json.loads(done.stdout) if done.stdout.strip() else {}
-    if done.returncode == 0:
+    assert b"Traceback" not in process.stderr + process.stdout, process.stderr.decode()
+    reply = json.loads(process.stdout) if process.stdout.strip() else {}
+    if process.returncode == 0:
         assert "code" not in reply, reply
         return reply
-    assert isinstance(reply.get("code"), int) and reply.get("msg"), (done, reply)
+    assert isinstance(reply.get("code"), int) and reply.get("msg"), (process, reply)
     assert reply.get("cniVersion") or plugin != "meshnet-cni", reply
     raise PluginError(plugin, reply)

@@ -16,7 +16,7 @@ from meshnet.cni import config as config_module
 from meshnet.cni import entry
 from meshnet.cni.protocol import MIN_VERSION_BY_VERB, SUPPORTED_VERSIONS
 from tests.cni.conftest import netns_path
-from tests.cni.runner import MESHNET_CNI, start
+from tests.cni.runner import MESHNET_CNI, run_plugin
 from tests.netns.snapshot import snapshot
 
 if TYPE_CHECKING:
@@ -75,16 +75,16 @@ def documents(draw: st.DrawFn) -> Any:
         "prevResult": {"cniVersion": "1.0.0", "ips": [{"address": "10.0.0.2/24"}]},
         "cni.dev/valid-attachments": [{"containerID": "a", "ifname": "eth0"}],
     }
-    kinds = {
+    strategies = {
         "interception": bodies,
         "runtimeConfig": st.fixed_dictionaries({config_module.ANNOTATIONS_CAPABILITY: annotations}),
         "kubernetes": st.fixed_dictionaries({"kubeconfig": st.sampled_from(["/nonexistent", "/etc/hostname", "/dev"])}),
     }
     if draw(st.integers(0, 3)) == 0:
-        config["runtimeConfig"] = draw(kinds["runtimeConfig"])
+        config["runtimeConfig"] = draw(strategies["runtimeConfig"])
     for key in draw(st.lists(st.sampled_from(KEYS), max_size=3, unique=True)):
         if draw(st.booleans()):
-            config[key] = draw(mostly(kinds.get(key, anything), anything))
+            config[key] = draw(mostly(strategies.get(key, anything), anything))
         else:
             config.pop(key, None)
     return config
@@ -150,13 +150,13 @@ def test_any_input_gets_a_valid_cni_reply(
 
     @settings(max_examples=18_000, phases=PHASES)
     @given(environments(invalid_netns_paths(tmp_path)), texts)
-    def examine(environment: dict[str, str], text: bytes) -> None:
+    def check_request(environment: dict[str, str], text: bytes) -> None:
         check_reply(environment["CNI_COMMAND"], *entry.handle_request(environment, lambda: text), tally)
 
     tally: Counter[tuple[str, int]] = Counter()
-    own = os.stat("/proc/thread-self/ns/net").st_ino
-    examine()
-    assert os.stat("/proc/thread-self/ns/net").st_ino == own
+    original_inode = os.stat("/proc/thread-self/ns/net").st_ino
+    check_request()
+    assert os.stat("/proc/thread-self/ns/net").st_ino == original_inode
     assert "Traceback" not in capfd.readouterr().err
     assert snapshot(bystander) == before
 
@@ -165,16 +165,16 @@ def test_any_input_gets_a_valid_cni_reply(
 def test_no_input_touches_another_pod(
     temp_defaults: None, tmp_path: Path, capfd: pytest.CaptureFixture[str], scratch: Scratch
 ) -> None:
-    named, bystander = scratch(), scratch()
+    target, bystander = scratch(), scratch()
     before = snapshot(bystander)
 
     @settings(max_examples=20 * settings().max_examples, phases=PHASES)
-    @given(environments([netns_path(named)]), texts)
-    def examine(environment: dict[str, str], text: bytes) -> None:
+    @given(environments([netns_path(target)]), texts)
+    def check_request(environment: dict[str, str], text: bytes) -> None:
         check_reply(environment["CNI_COMMAND"], *entry.handle_request(environment, lambda: text), tally)
 
     tally: Counter[tuple[str, int]] = Counter()
-    examine()
+    check_request()
     assert "Traceback" not in capfd.readouterr().err
     assert snapshot(bystander) == before
     # Make sure that the inputs are close enough to valid to exercise the code.
@@ -213,34 +213,34 @@ PHASES = (Phase.generate,)
     ],
 )
 def test_error_code_of_each_invalid_configuration(text: bytes, code: int, state_settings: dict[str, str]) -> None:
-    done = start("ADD", "meshnet-cni", text, "one", "/run/netns/none")
-    assert (done.returncode, json.loads(done.stdout)["code"]) == (1, code), done.stdout
+    process = run_plugin("ADD", "meshnet-cni", text, "one", "/run/netns/none")
+    assert (process.returncode, json.loads(process.stdout)["code"]) == (1, code), process.stdout
 
 
-def test_ten_megabytes_are_too_many(pod: Namespace) -> None:
-    done = start("ADD", "meshnet-cni", b'{"a": "' + b"x" * 10_000_000 + b'"}', "one", netns_path(pod))
-    assert json.loads(done.stdout)["code"] == 6
+def test_oversized_configuration_is_rejected(pod: Namespace) -> None:
+    process = run_plugin("ADD", "meshnet-cni", b'{"a": "' + b"x" * 10_000_000 + b'"}', "one", netns_path(pod))
+    assert json.loads(process.stdout)["code"] == 6
 
 
 def test_stdin_that_never_closes_times_out() -> None:
     environment = {"PATH": "/usr/sbin:/usr/bin", "CNI_COMMAND": "STATUS"}
     read, write = os.pipe()
     try:
-        done = subprocess.run(MESHNET_CNI, stdin=read, capture_output=True, env=environment, timeout=60, check=False)
+        process = subprocess.run(MESHNET_CNI, stdin=read, capture_output=True, env=environment, timeout=60, check=False)
     finally:
         os.close(read)
         os.close(write)
-    assert json.loads(done.stdout)["code"] == 11
+    assert json.loads(process.stdout)["code"] == 11
 
 
-@pytest.mark.parametrize("word", ["../x", "", "a/b", "-a", ".a", "x" * 201, "a\nb", "é"])
-def test_invalid_container_id(config: ConfigFactory, word: str) -> None:
-    done = start("ADD", "meshnet-cni", json.dumps(config()).encode(), word, "/run/netns/none")
-    assert (done.returncode, json.loads(done.stdout)["code"]) == (1, 4)
+@pytest.mark.parametrize("value", ["../x", "", "a/b", "-a", ".a", "x" * 201, "a\nb", "é"])
+def test_invalid_container_id(config: ConfigFactory, value: str) -> None:
+    process = run_plugin("ADD", "meshnet-cni", json.dumps(config()).encode(), value, "/run/netns/none")
+    assert (process.returncode, json.loads(process.stdout)["code"]) == (1, 4)
 
 
-@pytest.mark.parametrize("word", ["..", ".", "", "a/b", "x" * 16, "a b", "a:b", "\N{SNOWMAN}" * 6])
-def test_invalid_interface_name(config: ConfigFactory, word: str) -> None:
+@pytest.mark.parametrize("value", ["..", ".", "", "a/b", "x" * 16, "a b", "a:b", "\N{SNOWMAN}" * 6])
+def test_invalid_interface_name(config: ConfigFactory, value: str) -> None:
     text = json.dumps(config()).encode()
-    done = start("ADD", "meshnet-cni", text, "one", "/run/netns/none", extra={"CNI_IFNAME": word})
-    assert (done.returncode, json.loads(done.stdout)["code"]) == (1, 4)
+    process = run_plugin("ADD", "meshnet-cni", text, "one", "/run/netns/none", extra={"CNI_IFNAME": value})
+    assert (process.returncode, json.loads(process.stdout)["code"]) == (1, 4)

@@ -60,7 +60,7 @@ def bare_node(tmp_path: Path, packed: Path) -> Path:
     """Return a root file system with the tools, their libraries, and the packed plugin in /opt/cni."""
     root = tmp_path / "root"
     for tool in TOOLS:
-        put_tool(root, tool)
+        copy_tool(root, tool)
     for name in NAMES:
         for variant in ("nft", "legacy"):
             for verb in ("", "-save", "-restore"):
@@ -74,14 +74,14 @@ def bare_node(tmp_path: Path, packed: Path) -> Path:
     return root
 
 
-def put_tool(root: Path, tool: str) -> None:
+def copy_tool(root: Path, tool: str) -> None:
     """Copy a program with the libraries that it needs."""
-    put(root, Path(tool))
+    copy_file(root, Path(tool))
     for library in LIBRARY.findall(subprocess.run(("ldd", tool), capture_output=True, text=True, check=True).stdout):
-        put(root, Path(library))
+        copy_file(root, Path(library))
 
 
-def put(root: Path, path: Path) -> None:
+def copy_file(root: Path, path: Path) -> None:
     target = root / str(path)[1:]
     target.parent.mkdir(parents=True, exist_ok=True)
     if not target.exists():
@@ -91,11 +91,11 @@ def put(root: Path, path: Path) -> None:
 def call(root: Path, verb: str, config: object, netns: str = "", arguments: str = "") -> dict[str, Any]:
     environment = {"CNI_COMMAND": verb, "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": netns}
     environment |= {"CNI_ARGS": arguments, "PATH": "/usr/sbin:/usr/bin"}
-    done = in_root(root, ("/opt/cni/meshnet-cni/meshnet-cni",), environment, json.dumps(config).encode())
-    return parse_reply("meshnet-cni", done)
+    process = run_in_chroot(root, ("/opt/cni/meshnet-cni/meshnet-cni",), environment, json.dumps(config).encode())
+    return parse_reply("meshnet-cni", process)
 
 
-def in_root(
+def run_in_chroot(
     root: Path, argv: tuple[str, ...], environment: dict[str, str], text: bytes = b""
 ) -> subprocess.CompletedProcess[bytes]:
     """Run a program in a root with /proc and /run/netns, which are mounted for this program only."""
@@ -107,7 +107,7 @@ def node_config(config: ConfigFactory, **extra: Any) -> dict[str, Any]:
     return config(stateDir="/run/meshnet-cni", logFile="/run/log", removeRulesOnDelete=True, **extra)
 
 
-def test_a_running_plugin_keeps_its_folder_locked(packed: Path) -> None:
+def test_running_plugin_keeps_its_directory_locked(packed: Path) -> None:
     """Otherwise an update could remove modules that it hasn't loaded yet."""
     directory = os.open(packed, os.O_RDONLY)
 
@@ -153,7 +153,7 @@ def test_every_verb_on_a_node_with_nftables_only(bare_node: Path, config: Config
     with pytest.raises(PluginError) as caught:
         call(bare_node, "STATUS", settings)
     assert (caught.value.code, "next: install nft" in caught.value.reply["details"]) == (50, True)
-    put_tool(bare_node, "/usr/sbin/nft")
+    copy_tool(bare_node, "/usr/sbin/nft")
     assert call(bare_node, "STATUS", settings) == {}
     assert call(bare_node, "ADD", settings, netns_path(pod))["ips"]
     assert run(pod, "nft", "list", "tables") == "table inet meshnet\n"
@@ -186,7 +186,7 @@ def test_api_access_over_tls(bare_node: Path, config: ConfigFactory, pod: Namesp
         data = json.loads((bare_node / "etc/kubeconfig").read_text())
         authority = base64.b64encode(certificate.read_bytes()).decode()
         data["clusters"][0]["cluster"] = {
-            "server": api.over_tls(key, certificate),
+            "server": api.enable_tls(key, certificate),
             "certificate-authority-data": authority,
         }
         data["users"][0]["user"] = {"token": TOKEN}
@@ -212,19 +212,19 @@ def test_pod_with_a_user_namespace(bare_node: Path, config: ConfigFactory) -> No
 def test_meshnet_init_is_included(bare_node: Path, pod: Namespace) -> None:
     program = "/opt/cni/meshnet-cni/meshnet-init"
     args = ("--network-namespace", pod.ref.text, "-p", "15001", "-z", "15006", "-m", "REDIRECT", "-b", "*")
-    done = in_root(bare_node, (program, *args), {"PATH": "/usr/sbin:/usr/bin"})
-    assert (done.returncode, b"applied" in done.stdout) == (0, True), done.stderr
+    process = run_in_chroot(bare_node, (program, *args), {"PATH": "/usr/sbin:/usr/bin"})
+    assert (process.returncode, b"applied" in process.stdout) == (0, True), process.stderr
     assert "ISTIO_INBOUND" in run(pod, "iptables-nft-save")
-    spec = in_root(bare_node, (program, *args, "--print-spec"), {})
+    spec = run_in_chroot(bare_node, (program, *args, "--print-spec"), {})
     assert b"kind: Interception" in spec.stdout, spec.stderr
 
 
 def test_errors_are_cni_error_objects(bare_node: Path) -> None:
-    done = in_root(bare_node, ("/opt/cni/meshnet-cni/meshnet-cni",), {"CNI_COMMAND": "ADD"}, b"{")
-    assert json.loads(done.stdout)["code"] == 4
+    process = run_in_chroot(bare_node, ("/opt/cni/meshnet-cni/meshnet-cni",), {"CNI_COMMAND": "ADD"}, b"{")
+    assert json.loads(process.stdout)["code"] == 4
     environment = {"CNI_COMMAND": "STATUS"}
-    done = in_root(bare_node, ("/opt/cni/meshnet-cni/meshnet-cni",), environment, b"{")
-    reply = json.loads(done.stdout)
+    process = run_in_chroot(bare_node, ("/opt/cni/meshnet-cni/meshnet-cni",), environment, b"{")
+    reply = json.loads(process.stdout)
     assert (reply["code"], "line 1" in reply["msg"]) == (6, True), reply
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from tests.netns.pods import Scratch
 
-BODY = {"inbound": {"mode": "tproxy", "excludePorts": [15021]}, "dns": {"capture": "all"}}
+INTERCEPTION = {"inbound": {"mode": "tproxy", "excludePorts": [15021]}, "dns": {"capture": "all"}}
 
 
 def chain(first: str, version: str, directory: Path, state_settings: dict[str, str]) -> dict[str, Any]:
@@ -35,7 +35,7 @@ def chain(first: str, version: str, directory: Path, state_settings: dict[str, s
             {"type": "portmap", "capabilities": {"portMappings": True}, "snat": True},
             {"type": "tuning", "sysctl": {"net.core.somaxconn": "500"}, "dataDir": str(directory / "tuning")},
             {"type": "firewall", "backend": "iptables"},
-            {"type": "meshnet-cni", "interception": BODY, "removeRulesOnDelete": True, **state_settings},
+            {"type": "meshnet-cni", "interception": INTERCEPTION, "removeRulesOnDelete": True, **state_settings},
         ],
     }
 
@@ -53,10 +53,8 @@ def runtime(request: pytest.FixtureRequest, node: Namespace, tmp_path: Path, sta
 @pytest.mark.parametrize("version", SUPPORTED_VERSIONS)
 def test_every_supported_verb(runtime: Runtime, pod: Namespace, version: str, tmp_path: Path) -> None:
     runtime.network["cniVersion"] = version
-    if version == "0.3.1":
-        runtime.network["plugins"] = [
-            item for item in runtime.network["plugins"] if item["type"] != "firewall"
-        ]  # begins with 0.4.0
+    if version == "0.3.1":  # the firewall plugin requires 0.4.0
+        runtime.network["plugins"] = [plugin for plugin in runtime.network["plugins"] if plugin["type"] != "firewall"]
     netns = netns_path(pod)
     lo = run(pod, "ip", "-o", "addr", "show", "lo")
     if supports(version, "STATUS"):
@@ -105,13 +103,13 @@ def test_gc_removes_only_unlisted_attachments(config: Callable[..., Any], scratc
     netns = netns_path(gone)
     run(gone, "umount", "--lazy", netns)
     before = snapshot(live), snapshot(other)
-    listed = [{"containerID": "live", "ifname": "eth0"}]
-    call("GC", "meshnet-cni", settings | {"cni.dev/valid-attachments": listed})
+    live_attachments = [{"containerID": "live", "ifname": "eth0"}]
+    call("GC", "meshnet-cni", settings | {"cni.dev/valid-attachments": live_attachments})
     assert (snapshot(live), snapshot(other)) == before
     assert "MESHNET" in "".join(snapshot(live).values())
     assert "MESHNET" not in "".join(snapshot(dead).values())
-    left = sorted(path.name.partition("@")[0].rpartition(".")[2] for path in (tmp_path / "state").rglob("*@*"))
-    assert left == ["elsewhere", "live"]
+    remaining = sorted(path.name.partition("@")[0].rpartition(".")[2] for path in (tmp_path / "state").rglob("*@*"))
+    assert remaining == ["elsewhere", "live"]
 
 
 def test_gc_requires_a_list_and_treats_null_as_empty(config: Callable[..., Any], pod: Namespace) -> None:
@@ -127,7 +125,7 @@ def test_gc_requires_a_list_and_treats_null_as_empty(config: Callable[..., Any],
 
 def in_sync(netns: str, directory: Path) -> bool:
     spec = directory / "spec.json"
-    spec.write_text(json.dumps({"apiVersion": "meshnet/v1", "kind": "Interception", **BODY}))
+    spec.write_text(json.dumps({"apiVersion": "meshnet/v1", "kind": "Interception", **INTERCEPTION}))
     result = meshnet("diff", str(spec), "--netns", netns)
     assert result.code in (0, 1), result.err
     return result.code == 0

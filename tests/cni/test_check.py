@@ -11,7 +11,7 @@ import pytest
 from meshnet.kernel.locks import NamespaceLock
 from meshnet.model.names import ROUTE_LOCALNET
 from tests.cni.conftest import netns_path
-from tests.cni.runner import PluginError, call, start
+from tests.cni.runner import PluginError, call, run_plugin
 from tests.netns.snapshot import run, snapshot
 
 if TYPE_CHECKING:
@@ -42,8 +42,8 @@ def test_check_lists_each_difference(config: ConfigFactory, pod: Namespace) -> N
         call("CHECK", "meshnet-cni", config(), "one", netns)
     assert caught.value.code == 101
     details = caught.value.reply["details"]
-    for named in drifts:
-        assert any(line.startswith(named) for line in details.splitlines()), (named, details)
+    for expected_prefix in drifts:
+        assert any(line.startswith(expected_prefix) for line in details.splitlines()), (expected_prefix, details)
     call("ADD", "meshnet-cni", config(), "one", netns)
     call("CHECK", "meshnet-cni", config(), "one", netns)
 
@@ -63,7 +63,7 @@ def test_check_detects_a_rule_inserted_first(config: ConfigFactory, pod: Namespa
     call("CHECK", "meshnet-cni", settings, "one", netns_path(pod))
 
 
-def test_an_application_on_localhost(config: ConfigFactory, pod: Namespace) -> None:
+def test_check_detects_a_reset_of_route_localnet(config: ConfigFactory, pod: Namespace) -> None:
     settings = config(interception={"inbound": {"ports": [80], "connectTo": "loopback"}})
     call("ADD", "meshnet-cni", settings, "one", netns_path(pod))
     assert run(pod, "sysctl", "-n", ROUTE_LOCALNET) == "1\n"
@@ -150,13 +150,15 @@ def test_add_fails_closed_and_leaves_the_namespace_as_it_was(
     tool.chmod(0o755)
     before = snapshot(pod)
     extra = {"PATH": f"{tmp_path}:{os.environ['PATH']}:/usr/sbin"}
-    done = start("ADD", "meshnet-cni", json.dumps(config()).encode(), "one", netns_path(pod), extra=extra)
-    assert (done.returncode, json.loads(done.stdout)["code"]) == (1, 100)
-    assert "all changes were rolled back" in json.loads(done.stdout)["msg"]
+    process = run_plugin("ADD", "meshnet-cni", json.dumps(config()).encode(), "one", netns_path(pod), extra=extra)
+    assert (process.returncode, json.loads(process.stdout)["code"]) == (1, 100)
+    assert "all changes were rolled back" in json.loads(process.stdout)["msg"]
     assert snapshot(pod) == before
 
 
-def test_status_says_which_tool_is_missing(config: ConfigFactory, tmp_path: Path, scratch: Scratch) -> None:
+def test_status_reports_a_missing_kubeconfig_or_failing_tool(
+    config: ConfigFactory, tmp_path: Path, scratch: Scratch
+) -> None:
     call("STATUS", "meshnet-cni", config())
     settings = config(kubernetes={"kubeconfig": str(tmp_path / "none")})
     with pytest.raises(PluginError) as caught:
@@ -166,8 +168,8 @@ def test_status_says_which_tool_is_missing(config: ConfigFactory, tmp_path: Path
     tool.write_text('#!/bin/sh\necho "Extension TPROXY revision 0 not supported, missing kernel module?" >&2; exit 2\n')
     tool.chmod(0o755)
     extra = {"PATH": f"{tmp_path}:{os.environ['PATH']}:/usr/sbin"}
-    done = start("STATUS", "meshnet-cni", json.dumps(config()).encode(), extra=extra)
-    reply = json.loads(done.stdout)
+    process = run_plugin("STATUS", "meshnet-cni", json.dumps(config()).encode(), extra=extra)
+    reply = json.loads(process.stdout)
     assert reply["code"] == 50
     assert "ip6tables-nft-restore" in reply["details"]
     assert "missing kernel module" not in str(reply)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from tests.cni.machine import OUTSIDE, Machine, chain
+from tests.cni.machine import EXTERNAL_ADDRESS, Machine, chain
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -20,8 +20,8 @@ disabled_plugins = ["io.containerd.grpc.v1.cri"]
 [plugins."io.containerd.internal.v1.opt"]
   path = "{directory}/opt"
 """
-CNI_FOLDERS = {"net.d": "/etc/cni/net.d", "bin": "/opt/cni/bin"}
-"""``ctr`` reads these two and has no option for others."""
+CNI_DIRECTORIES = {"net.d": "/etc/cni/net.d", "bin": "/opt/cni/bin"}
+"""The directories that ``ctr`` uses. They cannot be configured."""
 
 
 def test_container_traffic_is_intercepted(tmp_path: Path, state_settings: dict[str, str]) -> None:
@@ -31,17 +31,17 @@ def test_container_traffic_is_intercepted(tmp_path: Path, state_settings: dict[s
     (directory / "config.toml").write_text(CONFIGURATION.format(directory=directory))
     container = f"one-{time.time_ns()}"
     with machine:
-        for source, target in CNI_FOLDERS.items():
-            # Not over /opt or /etc/cni: the checkout and its virtual environment may lie there.
+        for source, target in CNI_DIRECTORIES.items():
+            # Don't mount over all of /opt or /etc/cni: that could hide the checkout and its virtual environment.
             machine.run("mkdir", "-p", target)
             machine.run("mount", "--bind", f"{directory}/{source}", target)
         machine.start("containerd", "--config", f"{directory}/config.toml", log=directory / "daemon.log")
         ctr = ("ctr", "-a", f"{directory}/socket")
         machine.run("timeout", "30", "sh", "-c", f"until {' '.join(ctr)} version >/dev/null 2>&1; do sleep 0.1; done")
-        listening = "((echo captured; sleep 2) | nc -l -p 15001 > /tmp/said) & sleep 1"
-        calling = f"echo from-inside | nc -w 3 {OUTSIDE} 80; wait; cat /tmp/said"
+        server_script = "((echo captured; sleep 2) | nc -l -p 15001 > /tmp/received) & sleep 1"
+        client_script = f"echo from-inside | nc -w 3 {EXTERNAL_ADDRESS} 80; wait; cat /tmp/received"
         options = ("--rm", "--cni", "--runc-binary", "runc", "--env", "PATH=/bin", "--rootfs", f"{directory}/root")
-        command = ("/bin/sh", "-c", f"{listening}; {calling}")
+        command = ("/bin/sh", "-c", f"{server_script}; {client_script}")
         assert machine.run(*ctr, "run", *options, container, *command) == "captured\nfrom-inside\n"
     assert f"ADD mesh: default-{container}: intercepted" in (tmp_path / "log").read_text()
     assert not list((tmp_path / "state" / "mesh").iterdir())

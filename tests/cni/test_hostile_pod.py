@@ -16,7 +16,7 @@ from meshnet.cni import entry
 from meshnet.cni.limits import MAX_MEMORY_BYTES
 from tests.cni.api import injected_pod
 from tests.cni.conftest import netns_path
-from tests.cni.runner import MESHNET_CNI, PluginError, call, start
+from tests.cni.runner import MESHNET_CNI, PluginError, call, run_plugin
 from tests.netns.commands import ROOT
 from tests.netns.snapshot import run, snapshot
 
@@ -46,15 +46,15 @@ def test_pod_cannot_block_check_by_locking_its_namespace(config: ConfigFactory, 
         call("CHECK", "meshnet-cni", config(), "one", netns_path(pod))
 
 
-@pytest.mark.parametrize("removing", [False, True])
-def test_del_succeeds_with_unparsable_rules(config: ConfigFactory, pod: Namespace, removing: bool) -> None:
+@pytest.mark.parametrize("remove_rules", [False, True])
+def test_del_succeeds_with_unparsable_rules(config: ConfigFactory, pod: Namespace, remove_rules: bool) -> None:
     call("ADD", "meshnet-cni", config(), "one", netns_path(pod))
     run(pod, "iptables-nft", "-A", "OUTPUT", "-m", "comment", "--comment", 'a\nCOMMIT\n"b', "-j", "ACCEPT")
-    call("DEL", "meshnet-cni", config(removeRulesOnDelete=removing), "one", netns_path(pod))
+    call("DEL", "meshnet-cni", config(removeRulesOnDelete=remove_rules), "one", netns_path(pod))
 
 
 @pytest.mark.parametrize(
-    ("annotations", "named"),
+    ("annotations", "message"),
     [
         (
             {f"{TRAFFIC}excludeInterfaces": ",".join(f"e{n}" for n in range(30_000))},
@@ -68,7 +68,7 @@ def test_del_succeeds_with_unparsable_rules(config: ConfigFactory, pod: Namespac
     ],
 )
 def test_oversized_annotations_are_rejected(
-    config: ConfigFactory, pod: Namespace, annotations: dict[str, str], named: str
+    config: ConfigFactory, pod: Namespace, annotations: dict[str, str], message: str
 ) -> None:
     annotations |= injected_pod()["metadata"]["annotations"]
     before = snapshot(pod)
@@ -81,12 +81,14 @@ def test_oversized_annotations_are_rejected(
             netns_path(pod),
         )
     assert caught.value.code == 102
-    assert named in caught.value.reply["details"]
+    assert message in caught.value.reply["details"]
     assert snapshot(pod) == before
 
 
 @pytest.fixture
-def quick(config: ConfigFactory, pod: Namespace, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, Any]]:
+def call_with_short_timeout(
+    config: ConfigFactory, pod: Namespace, monkeypatch: pytest.MonkeyPatch
+) -> Callable[..., dict[str, Any]]:
     """Call the plugin in this process, with a deadline of a second."""
     monkeypatch.setattr(entry, "TIMEOUT_SECONDS", 1.0)
 
@@ -105,51 +107,57 @@ def quick(config: ConfigFactory, pod: Namespace, monkeypatch: pytest.MonkeyPatch
     return invoke
 
 
-def test_a_tool_that_never_ends_is_killed(quick: Callable[..., Any], pod: Namespace, tmp_path: Path) -> None:
+def test_hanging_tool_is_killed(call_with_short_timeout: Callable[..., Any], pod: Namespace, tmp_path: Path) -> None:
     """iptables-nft-save restarts whenever the rules change, so a pod can keep it running forever."""
     run(pod, "iptables-nft", "-A", "OUTPUT", "-j", "ACCEPT")
-    reply = quick("ADD", fake_tool(tmp_path, "iptables-nft-save", f"echo $$ > {tmp_path}/pid; exec sleep 300"))
+    reply = call_with_short_timeout(
+        "ADD", fake_tool(tmp_path, "iptables-nft-save", f"echo $$ > {tmp_path}/pid; exec sleep 300")
+    )
     assert (reply["code"], reply["details"]) == (11, "while waiting for iptables-nft-save")
     assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()
 
 
-def test_timeout_rolls_back_partial_changes(quick: Callable[..., Any], pod: Namespace, tmp_path: Path) -> None:
-    """The first restore for IPv6 never ends. By then the routes and IPv4's rules are there."""
+def test_timeout_rolls_back_partial_changes(
+    call_with_short_timeout: Callable[..., Any], pod: Namespace, tmp_path: Path
+) -> None:
+    """The first ip6tables-restore hangs. By then, the routes and the IPv4 rules have been installed."""
     before = snapshot(pod)
     script = (
         f'[ -e {tmp_path}/once ] && exec /usr/sbin/ip6tables-nft-restore "$@"; touch {tmp_path}/once; exec sleep 300'
     )
-    assert quick("ADD", fake_tool(tmp_path, "ip6tables-nft-restore", script))["code"] == 11
+    assert call_with_short_timeout("ADD", fake_tool(tmp_path, "ip6tables-nft-restore", script))["code"] == 11
     assert snapshot(pod) == before
 
 
 def test_tool_memory_is_limited(config: ConfigFactory, pod: Namespace, tmp_path: Path) -> None:
-    """As iptables-nft-save does for a pod with a million rules."""
+    """The fake tool allocates as much memory as iptables-nft-save would for a million rules."""
     run(pod, "iptables-nft", "-A", "OUTPUT", "-j", "ACCEPT")
     hog = f"exec {sys.executable} -I -S -c 'bytearray(2 << 30)'"
     variables = fake_tool(tmp_path, "iptables-nft-save", hog)
     variables |= {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": netns_path(pod)}
     # A process's peak memory includes its parent's, and pytest may exceed the limit. So use a small launcher.
-    measured = "import resource, subprocess, sys; subprocess.run(sys.argv[1:])\n"
-    measured += "print('', resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss, sep='\\n')"
-    args = [sys.executable, "-c", measured, *MESHNET_CNI]
-    done = subprocess.run(args, input=json.dumps(config()), capture_output=True, text=True, env=variables, check=True)
-    reply, _, largest = done.stdout.strip().rpartition("\n")
+    launcher = "import resource, subprocess, sys; subprocess.run(sys.argv[1:])\n"
+    launcher += "print('', resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss, sep='\\n')"
+    args = [sys.executable, "-c", launcher, *MESHNET_CNI]
+    process = subprocess.run(
+        args, input=json.dumps(config()), capture_output=True, text=True, env=variables, check=True
+    )
+    reply, _, peak_kib = process.stdout.strip().rpartition("\n")
     assert json.loads(reply)["code"] == 100
-    assert int(largest) * 1024 < MAX_MEMORY_BYTES + (32 << 20)  # of the largest process, with its libraries
+    assert int(peak_kib) * 1024 < MAX_MEMORY_BYTES + (32 << 20)  # allow 32 MiB for libraries
 
 
 def test_tool_output_is_only_logged(config: ConfigFactory, pod: Namespace, tmp_path: Path) -> None:
     """A name with a line break can make `nft` include a file and quote it in an error."""
     variables = fake_tool(tmp_path, "iptables-nft-restore", f"echo '{SECRET}' >&2; exit 1")
-    done = start("ADD", "meshnet-cni", json.dumps(config()).encode(), "one", netns_path(pod), extra=variables)
-    assert json.loads(done.stdout)["code"] == 100
-    assert SECRET not in done.stdout.decode()
+    process = run_plugin("ADD", "meshnet-cni", json.dumps(config()).encode(), "one", netns_path(pod), extra=variables)
+    assert json.loads(process.stdout)["code"] == 100
+    assert SECRET not in process.stdout.decode()
     assert SECRET in (tmp_path / "log").read_text()
 
 
-def test_a_name_server_that_never_answers(tmp_path: Path) -> None:
-    """The C library asks three servers twice for each domain, and no signal interrupts it."""
+def test_unresponsive_name_server_times_out(tmp_path: Path) -> None:
+    """getaddrinfo() queries three servers twice for each search domain, and a signal cannot interrupt it."""
     (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\n" * 3 + "search a.example b.example c.example\n")
     program = (
         "import socket\n"
@@ -176,5 +184,5 @@ def test_a_name_server_that_never_answers(tmp_path: Path) -> None:
         program,
     )
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=30, check=True, env=environment)
-    assert done.stdout.startswith("11 while waiting for DNS lookup of api.example\n")
+    process = subprocess.run(argv, capture_output=True, text=True, timeout=30, check=True, env=environment)
+    assert process.stdout.startswith("11 while waiting for DNS lookup of api.example\n")

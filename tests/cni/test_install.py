@@ -1,4 +1,4 @@
-"""The commands on a node's file system: install, ready, watch, uninstall; with the packed plugin."""
+"""The install, ready, watch and uninstall commands, tested with the real plugin binary."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 __all__ = ["bare_node", "packed"]
 
-LIST = '{"cniVersion": "0.4.0", "name": "n", "plugins": [\n  {"type": "bridge"}\n]}\n'
-PLAIN = '{"cniVersion": "0.4.0", "name": "n", "type": "bridge"}\n'
+CONFLIST = '{"cniVersion": "0.4.0", "name": "n", "plugins": [\n  {"type": "bridge"}\n]}\n'
+SINGLE_PLUGIN_CONF = '{"cniVersion": "0.4.0", "name": "n", "type": "bridge"}\n'
 
 
 class Node:
@@ -44,7 +44,7 @@ class Node:
         temp_path.write_text(text)
         temp_path.replace(self.networks / name)
 
-    def types(self, name: str) -> list[str]:
+    def plugin_types(self, name: str) -> list[str]:
         return [plugin["type"] for plugin in json.loads((self.networks / name).read_text())["plugins"]]
 
 
@@ -61,12 +61,12 @@ def cni(node: Node, *args: str, code: int = 0, entry: bool = False) -> str:
 
 
 def test_install_ready_uninstall(node: Node, packed: Path) -> None:
-    node.put("10-n.conf", PLAIN)
+    node.put("10-n.conf", SINGLE_PLUGIN_CONF)
     before = {path: path.read_bytes() for path in node.networks.iterdir()}
     assert "no network uses meshnet-cni" in cni(node, "ready", code=1)
     for output in ("installed", "nothing to do", "nothing to do"):
         assert output in cni(node, "install", "--packed", str(packed), entry=True)
-    assert node.types("10-n.conflist") == ["bridge", "meshnet-cni"]
+    assert node.plugin_types("10-n.conflist") == ["bridge", "meshnet-cni"]
     assert (node.root / "opt/cni/bin/meshnet-cni").is_symlink()
     assert "ready" in cni(node, "ready")
     (node.root / "usr/sbin/iptables-nft-restore").unlink()
@@ -77,23 +77,23 @@ def test_install_ready_uninstall(node: Node, packed: Path) -> None:
     assert not list((node.root / "opt/cni/bin").iterdir())
 
 
-def test_a_half_written_network_is_waited_for(node: Node) -> None:
-    node.put("10-n.conflist", LIST[:40])
+def test_install_waits_for_a_partly_written_network(node: Node) -> None:
+    node.put("10-n.conflist", CONFLIST[:40])
     output = cni(node, "install", "--wait", "0.6", entry=True, code=1)
     assert "waiting: " in output and "10-n.conflist" in output
-    assert (node.networks / "10-n.conflist").read_text() == LIST[:40]
+    assert (node.networks / "10-n.conflist").read_text() == CONFLIST[:40]
 
 
-def test_a_wrong_entry_is_refused_before_anything_is_written(node: Node) -> None:
-    node.put("10-n.conflist", LIST)
+def test_invalid_entry_is_rejected_before_anything_is_written(node: Node) -> None:
+    node.put("10-n.conflist", CONFLIST)
     for entry in ("{", "[]", '{"interception": {"inbound": {"mode": "up"}}}', '{"excludeNamespace": []}', "{}"):
         node.entry.write_text(entry)
         cni(node, "install", entry=True, code=2)
-    assert (node.networks / "10-n.conflist").read_text() == LIST
+    assert (node.networks / "10-n.conflist").read_text() == CONFLIST
 
 
 @pytest.fixture
-def watching(node: Node) -> Iterator[Callable[..., subprocess.Popen[str]]]:
+def start_watch(node: Node) -> Iterator[Callable[..., subprocess.Popen[str]]]:
     started: list[subprocess.Popen[str]] = []
 
     def start(*extra: str) -> subprocess.Popen[str]:
@@ -116,25 +116,25 @@ def eventually(read_value: Callable[[], Any], expected: object, seconds: float =
         time.sleep(0.05)
 
 
-def test_watch_restores_an_overwritten_entry(node: Node, watching: Callable[..., subprocess.Popen[str]]) -> None:
-    child = watching()
+def test_watch_restores_an_overwritten_entry(node: Node, start_watch: Callable[..., subprocess.Popen[str]]) -> None:
+    child = start_watch()
     assert child.stderr is not None
     assert "waiting" in child.stderr.readline()
-    node.put("10-n.conflist", LIST)
-    eventually(lambda: node.types("10-n.conflist"), ["bridge", "meshnet-cni"])
-    newer = LIST.replace("bridge", "ptp")
+    node.put("10-n.conflist", CONFLIST)
+    eventually(lambda: node.plugin_types("10-n.conflist"), ["bridge", "meshnet-cni"])
+    newer = CONFLIST.replace("bridge", "ptp")
     node.put("10-n.conflist", newer)
-    eventually(lambda: node.types("10-n.conflist"), ["ptp", "meshnet-cni"])
-    node.put("05-earlier.conflist", LIST)
-    eventually(lambda: node.types("05-earlier.conflist"), ["bridge", "meshnet-cni"])
+    eventually(lambda: node.plugin_types("10-n.conflist"), ["ptp", "meshnet-cni"])
+    node.put("05-earlier.conflist", CONFLIST)
+    eventually(lambda: node.plugin_types("05-earlier.conflist"), ["bridge", "meshnet-cni"])
     child.send_signal(signal.SIGTERM)
     _, output = child.communicate(timeout=30)
     assert (child.returncode, "Traceback" in output) == (0, False), output
-    assert node.types("05-earlier.conflist") == ["bridge", "meshnet-cni"], "stopping must not uninstall"
+    assert node.plugin_types("05-earlier.conflist") == ["bridge", "meshnet-cni"], "stopping must not uninstall"
 
 
 def test_taint_is_removed_once_the_node_is_ready(
-    node: Node, packed: Path, watching: Callable[..., subprocess.Popen[str]]
+    node: Node, packed: Path, start_watch: Callable[..., subprocess.Popen[str]]
 ) -> None:
     api = FakeApi()
     try:
@@ -147,18 +147,18 @@ def test_taint_is_removed_once_the_node_is_ready(
         path.write_text(json.dumps(data))
         entry = json.loads(node.entry.read_text()) | {"kubernetes": {"kubeconfig": "/etc/kubeconfig"}}
         node.entry.write_text(json.dumps(entry))
-        watching("--packed", str(packed), "--remove-taint", "example.com/no-mesh", "--node", "here")
+        start_watch("--packed", str(packed), "--remove-taint", "example.com/no-mesh", "--node", "here")
         time.sleep(1.5)
         assert len(api.nodes["here"]["spec"]["taints"]) == 2
-        node.put("10-n.conflist", LIST)
+        node.put("10-n.conflist", CONFLIST)
         eventually(lambda: [taint["key"] for taint in api.nodes["here"]["spec"]["taints"]], ["other"])
     finally:
         api.close()
 
 
 def test_install_survives_a_kill_at_any_point(node: Node, packed: Path) -> None:
-    """A killed installation leaves nothing that a runtime would take for a network, and the next one completes it."""
-    node.put("10-n.conflist", LIST)
+    """A killed install leaves no stray configuration file, and the next install completes the job."""
+    node.put("10-n.conflist", CONFLIST)
     argv = (*MESHNET, "cni", "install", "--root", str(node.root), "--entry", str(node.entry), "--packed", str(packed))
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     for pause in (0.15, 0.25, 0.3, 0.35, 0.4, 0.5):
@@ -167,9 +167,9 @@ def test_install_survives_a_kill_at_any_point(node: Node, packed: Path) -> None:
         child.kill()
         child.wait()
         assert [path.name for path in node.networks.glob("*.conf*")] == ["10-n.conflist"]
-        assert node.types("10-n.conflist")[0] == "bridge"
+        assert node.plugin_types("10-n.conflist")[0] == "bridge"
     cni(node, "install", "--packed", str(packed), entry=True)
-    assert node.types("10-n.conflist") == ["bridge", "meshnet-cni"]
+    assert node.plugin_types("10-n.conflist") == ["bridge", "meshnet-cni"]
     cni(node, "uninstall")
     assert [path.name for path in node.networks.iterdir()] == ["10-n.conflist"]
     assert not list((node.root / "opt/cni/bin").iterdir())

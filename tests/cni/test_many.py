@@ -1,4 +1,4 @@
-"""Many pods at once, in any order, with kills in between: afterwards nothing is left and nothing is missing."""
+"""Concurrent requests for many pods, in random order and with killed plugin processes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     ConfigFactory = Callable[..., dict[str, Any]]
 
-AT_ONCE = 8
+CONCURRENCY = 8
 
 
 @pytest.mark.parametrize("count", [16, pytest.param(100, marks=pytest.mark.long)])
@@ -37,7 +37,7 @@ def test_many_pods_eight_at_a_time(config: ConfigFactory, scratch: Scratch, tmp_
     def add(number: int) -> dict[str, Any]:
         return call("ADD", "meshnet-cni", settings, f"pod-{number}", netns_path(pods[number]))
 
-    with ThreadPoolExecutor(AT_ONCE) as pool:
+    with ThreadPoolExecutor(CONCURRENCY) as pool:
         assert len(list(pool.map(add, range(count)))) == count
         checks = pool.map(
             lambda number: call("CHECK", "meshnet-cni", settings, f"pod-{number}", netns_path(pods[number])),
@@ -55,7 +55,7 @@ def test_many_pods_eight_at_a_time(config: ConfigFactory, scratch: Scratch, tmp_
 def test_pods_in_random_order_with_kills_then_gc(
     config: ConfigFactory, scratch: Scratch, tmp_path: Path, count: int
 ) -> None:
-    """A runtime that is killed with its plugins, comes back, asks for GC, and goes on."""
+    """Simulates a runtime that is killed along with its plugins, restarts, and sends GC."""
     rng = random.Random(6)
     settings = config(removeRulesOnDelete=True)
     pods = {f"pod-{number}": scratch() for number in range(count)}
@@ -64,28 +64,28 @@ def test_pods_in_random_order_with_kills_then_gc(
     rng.shuffle(requests)
     alive: set[str] = set()
 
-    def work(item: tuple[str, str, float]) -> tuple[str, str, bool]:
-        verb, name, until_kill = item
-        return verb, name, run_and_kill(verb, settings, name, pods[name], until_kill)
+    def send_request(item: tuple[str, str, float]) -> tuple[str, str, bool]:
+        verb, name, kill_delay = item
+        return verb, name, run_and_kill(verb, settings, name, pods[name], kill_delay)
 
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        for start in range(0, len(requests), AT_ONCE):
-            batch = requests[start : start + AT_ONCE]
+    with ThreadPoolExecutor(CONCURRENCY) as pool:
+        for start in range(0, len(requests), CONCURRENCY):
+            batch = requests[start : start + CONCURRENCY]
             names = [name for _, name in batch]
             batch = [item for index, item in enumerate(batch) if item[1] not in names[:index]]
             kills = [rng.uniform(0.005, 0.12) if rng.random() < 0.3 else 0.0 for _ in batch]
             jobs = [(verb, name, kill) for (verb, name), kill in zip(batch, kills, strict=True)]
-            for verb, name, completed in pool.map(work, jobs):
+            for verb, name, completed in pool.map(send_request, jobs):
                 if verb == "ADD" and completed:
                     alive.add(name)
                 elif verb == "DEL":
-                    alive.discard(name)  # the runtime has dropped it, whether its plugin came to an end or not
+                    alive.discard(name)  # the runtime forgets the pod even if DEL was killed
     assert count // 4 < len(alive) < count
-    listed = [{"containerID": name, "ifname": "eth0"} for name in alive]
+    live_attachments = [{"containerID": name, "ifname": "eth0"} for name in alive]
     deadline = time.monotonic() + 15
-    while True:  # a restore that a killed plugin had started holds its namespace until it ends
+    while True:  # a killed plugin's iptables-restore keeps the namespace locked until it exits
         try:
-            call("GC", "meshnet-cni", settings | {"cni.dev/valid-attachments": listed})
+            call("GC", "meshnet-cni", settings | {"cni.dev/valid-attachments": live_attachments})
             break
         except PluginError as caught:
             assert time.monotonic() < deadline, caught
@@ -98,9 +98,9 @@ def test_pods_in_random_order_with_kills_then_gc(
     assert recorded == alive
 
 
-def run_and_kill(verb: str, settings: dict[str, Any], name: str, pod: Namespace, until_kill: float) -> bool:
-    """Run the plugin and kill it after ``until_kill`` seconds (0: never). Return whether it completed."""
-    if not until_kill:
+def run_and_kill(verb: str, settings: dict[str, Any], name: str, pod: Namespace, kill_delay: float) -> bool:
+    """Run the plugin and kill it after ``kill_delay`` seconds (0: never). Return whether it completed."""
+    if not kill_delay:
         call(verb, "meshnet-cni", settings, name, netns_path(pod))
         return True
     environment = {
@@ -115,7 +115,7 @@ def run_and_kill(verb: str, settings: dict[str, Any], name: str, pod: Namespace,
         assert child.stdin is not None
         child.stdin.write(json.dumps(settings).encode())
         child.stdin.close()
-        time.sleep(until_kill)
+        time.sleep(kill_delay)
         child.send_signal(signal.SIGKILL)
         return bool(child.wait(timeout=30) == 0)
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.cni.machine import OUTSIDE, chain
+from tests.cni.machine import EXTERNAL_ADDRESS, chain
 from tests.cni.podman import Podman
 from tests.cni.test_binary import packed
 from tests.netns.commands import MESHNET
@@ -39,12 +39,12 @@ def test_container_traffic_is_intercepted(tmp_path: Path, state_settings: dict[s
             # The sleep delays EOF. Otherwise the client might exit before it has sent anything.
             script = f"(echo {reply}; sleep 2) | nc -l -p {port} > /tmp/{reply}"
             podman("exec", "--detach", "--user", "1337:1337", "one", "sh", "-c", script)
-            waiting = f"until grep -qi :{port:04x} /proc/net/tcp /proc/net/tcp6; do sleep 0.1; done"
-            podman("exec", "one", "sh", "-c", waiting)
+            wait_script = f"until grep -qi :{port:04x} /proc/net/tcp /proc/net/tcp6; do sleep 0.1; done"
+            podman("exec", "one", "sh", "-c", wait_script)
 
         podman("exec", "one", "chmod", "777", "/tmp")
         listen(15001, "outbound")
-        assert podman("exec", "one", "sh", "-c", f"echo from-inside | nc -w 3 {OUTSIDE} 80") == "outbound\n"
+        assert podman("exec", "one", "sh", "-c", f"echo from-inside | nc -w 3 {EXTERNAL_ADDRESS} 80") == "outbound\n"
         assert podman("exec", "one", "cat", "/tmp/outbound") == "from-inside\n"
         listen(15006, "inbound")
         assert podman.exchange(address, 4711, "from-outside\n") == "inbound\n"
@@ -56,7 +56,7 @@ def test_container_traffic_is_intercepted(tmp_path: Path, state_settings: dict[s
     assert not list((tmp_path / "state" / "mesh").iterdir())
 
 
-def test_it_runs_the_packed_plugin(packed: Path, tmp_path: Path, state_settings: dict[str, str]) -> None:
+def test_podman_runs_the_packed_plugin(packed: Path, tmp_path: Path, state_settings: dict[str, str]) -> None:
     podman = Podman(tmp_path / "podman", packed / "meshnet-cni")
     podman.network("mesh", chain("bridge", tmp_path, state_settings))
     with podman:
@@ -81,11 +81,11 @@ def test_podman_network_is_changed_only_if_named(
     podman = Podman(tmp_path / "podman")
     entry = tmp_path / "entry.json"
     entry.write_text(json.dumps({"interception": {}, **state_settings}))
-    program = podman.directory / "bin" / "meshnet-cni"
+    binary = podman.directory / "bin" / "meshnet-cni"
 
     def cni(verb: str, *args: str, **extra: bool) -> str:
-        folders = ("--networks", str(podman.directory / "net.d"), "--binaries", str(program.parent))
-        return podman.run(*MESHNET, "cni", verb, *folders, *args, **extra)
+        path_options = ("--networks", str(podman.directory / "net.d"), "--binaries", str(binary.parent))
+        return podman.run(*MESHNET, "cni", verb, *path_options, *args, **extra)
 
     with podman:
         podman("network", "create", network_name)
@@ -99,13 +99,13 @@ def test_podman_network_is_changed_only_if_named(
         pid = podman("inspect", "one", "--format", "{{.State.Pid}}").strip()
         assert "MESHNET_OUT" in podman.run("nsenter", f"--net=/proc/{pid}/ns/net", "iptables-nft-save")
 
-        # podman calls the plugin when the container ends, also if the network doesn't name it any more. If the program
-        # were gone, the container's address would never be free again.
+        # podman calls the plugin when the container stops, even after an uninstall. Without the binary, the
+        # container's address would never be released.
         (notice,) = json.loads(cni("uninstall", "-o", "json"))["notices"]
-        assert "1 running container needs it" in notice
-        assert (file.read_bytes(), program.exists()) == (before, True)
+        assert "1 running container cannot be stopped without it" in notice
+        assert (file.read_bytes(), binary.exists()) == (before, True)
         assert list((LEASES / network_name).glob("10.*"))
         podman("rm", "--force", "--time", "0", "one")
         assert not list((LEASES / network_name).glob("10.*"))
         cni("uninstall")
-        assert not program.exists()
+        assert not binary.exists()

@@ -12,7 +12,7 @@ import pytest
 from meshnet.cni.manifests import NAME as PLUGIN
 from tests.cni.api import TOKEN, FakeApi, injected_pod, rbac_rules
 from tests.cni.conftest import netns_path
-from tests.cni.runner import PluginError, call, parse_reply, start
+from tests.cni.runner import PluginError, call, parse_reply, run_plugin
 from tests.netns.commands import meshnet
 from tests.netns.snapshot import run, snapshot
 
@@ -38,7 +38,7 @@ def api() -> Iterator[FakeApi]:
 
 
 @pytest.fixture
-def by_pod(config: ConfigFactory, api: FakeApi, tmp_path: Path) -> ConfigFactory:
+def api_config(config: ConfigFactory, api: FakeApi, tmp_path: Path) -> ConfigFactory:
     """Return a factory for configurations that take each pod's settings from the API."""
     kubeconfig = api.kubeconfig(tmp_path)
 
@@ -58,15 +58,15 @@ def log(directory: Path) -> str:
     return (directory / "log").read_text()
 
 
-def test_the_same_pod_gets_what_compile_prints(
-    by_pod: ConfigFactory, api: FakeApi, scratch: Scratch, tmp_path: Path
+def test_plugin_writes_the_same_rules_as_compile(
+    api_config: ConfigFactory, api: FakeApi, scratch: Scratch, tmp_path: Path
 ) -> None:
     via_plugin, via_compile = scratch(), scratch()
     pod = injected_pod(
         "web", **{"sidecar.istio.io/interceptionMode": "TPROXY", f"{TRAFFIC}excludeInboundPorts": "7,9000"}
     )
     api.put(pod)
-    add(by_pod(), via_plugin)
+    add(api_config(), via_plugin)
     (tmp_path / "pod.json").write_text(json.dumps(pod))
     steps = meshnet("compile", "--pod", str(tmp_path / "pod.json"), "-o", "json").data["steps"]
     for step in steps:
@@ -87,16 +87,16 @@ def recorded_spec(directory: Path) -> dict[str, Any]:
 
 
 def test_pod_settings_override_the_defaults(
-    by_pod: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path
+    api_config: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path
 ) -> None:
     api.put(injected_pod(**{f"{TRAFFIC}excludeOutboundPorts": "3306"}))
-    body = {
+    defaults = {
         "profile": "meshnet",
         "inbound": {"mode": "tproxy", "excludePorts": [8]},
         "outbound": {"excludePorts": [22], "excludeCidrs": ["10.9.0.0/16"]},
         "sidecar": {"uids": [7]},
     }
-    add(by_pod(interception=body), pod)
+    add(api_config(interception=defaults), pod)
     spec = recorded_spec(tmp_path)
     assert (spec["profile"], spec["inbound"]["mode"], spec["inbound"]["excludePorts"]) == ("meshnet", "tproxy", [8])
     assert (spec["outbound"]["excludePorts"], spec["outbound"]["excludeCidrs"]) == ([3306], ["10.9.0.0/16"])
@@ -115,31 +115,31 @@ def test_pod_settings_override_the_defaults(
     ],
 )
 def test_a_pod_that_is_not_selected_starts_without_rules(
-    by_pod: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path, change: Callable[[Any], Any], reason: str
+    api_config: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path, change: Callable[[Any], Any], reason: str
 ) -> None:
     manifest = injected_pod()
     change(manifest)
     api.put(manifest)
     before = snapshot(pod)
-    add(by_pod(), pod)
+    add(api_config(), pod)
     assert snapshot(pod) == before
     assert "not intercepted" in log(tmp_path) and reason in log(tmp_path)
-    call("CHECK", "meshnet-cni", by_pod(), "one", netns_path(pod), arguments=ARGUMENTS)
+    call("CHECK", "meshnet-cni", api_config(), "one", netns_path(pod), arguments=ARGUMENTS)
 
 
-def test_native_sidecar_is_intercepted(by_pod: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
+def test_native_sidecar_is_intercepted(api_config: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
     manifest = injected_pod()
     manifest["spec"]["initContainers"] = [manifest["spec"]["containers"].pop() | {"restartPolicy": "Always"}]
     api.put(manifest)
-    add(by_pod(), pod)
+    add(api_config(), pod)
     assert "ISTIO_OUTPUT" in snapshot(pod)["iptables-nft"]
 
 
-def test_host_network_pod_gets_no_rules(by_pod: ConfigFactory, api: FakeApi) -> None:
+def test_host_network_pod_gets_no_rules(api_config: ConfigFactory, api: FakeApi) -> None:
     manifest = injected_pod()
     manifest["spec"]["hostNetwork"] = True
     api.put(manifest)
-    call("ADD", "meshnet-cni", by_pod(), "one", "/proc/self/ns/net", arguments=ARGUMENTS)
+    call("ADD", "meshnet-cni", api_config(), "one", "/proc/self/ns/net", arguments=ARGUMENTS)
 
 
 @pytest.mark.parametrize("path", ["/proc/self/ns/net", "/proc/thread-self/ns/net"])
@@ -155,26 +155,28 @@ def test_del_never_changes_the_node_namespace(config: ConfigFactory, tmp_path: P
     assert "own namespace" in log(tmp_path)
 
 
-def test_excluded_namespace_and_agent_need_no_api(by_pod: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
+def test_excluded_namespace_and_agent_need_no_api(api_config: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
     before = snapshot(pod)
-    add(by_pod(excludeNamespaces=["shop"]), pod)
-    add(by_pod(), pod, "K8S_POD_NAMESPACE=kube-system;K8S_POD_NAME=meshnet-cni-x7k2p")
+    add(api_config(excludeNamespaces=["shop"]), pod)
+    add(api_config(), pod, "K8S_POD_NAMESPACE=kube-system;K8S_POD_NAME=meshnet-cni-x7k2p")
     assert (snapshot(pod), api.requests) == (before, [])
 
 
-def test_temporary_api_errors_are_retried(by_pod: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path) -> None:
+def test_temporary_api_errors_are_retried(
+    api_config: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path
+) -> None:
     api.put(injected_pod())
-    api.failing = [503, 429, 500]
-    add(by_pod(), pod)
+    api.error_statuses = [503, 429, 500]
+    add(api_config(), pod)
     assert len(api.requests) == 4
     assert "ISTIO" in snapshot(pod)["iptables-nft"]
 
 
 def test_a_token_that_was_replaced_is_read_again(
-    by_pod: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path
+    api_config: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path
 ) -> None:
     api.put(injected_pod())
-    settings = by_pod()
+    settings = api_config()
     api.token = "second-token"
     (tmp_path / "token").write_text("second-token\n")
     add(settings, pod)
@@ -182,7 +184,7 @@ def test_a_token_that_was_replaced_is_read_again(
 
 
 def test_a_kubeconfig_that_is_renewed_during_a_call_is_read_again(
-    by_pod: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path
+    api_config: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path
 ) -> None:
     """The agent embeds the token in the kubeconfig, so it renews it by replacing the file."""
     api.put(injected_pod())
@@ -202,37 +204,39 @@ def test_a_kubeconfig_that_is_renewed_during_a_call_is_read_again(
     write("expired")
     agent = threading.Thread(target=renew)
     agent.start()
-    add(by_pod(), pod)
+    add(api_config(), pod)
     agent.join()
     assert "ISTIO_OUTPUT" in run(pod, "iptables-nft-save")
     assert len(api.requests) > 1
 
 
-def test_wrong_annotations_fail_the_pod_and_are_named(by_pod: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
+def test_invalid_annotations_fail_the_pod_and_are_listed(
+    api_config: ConfigFactory, api: FakeApi, pod: Namespace
+) -> None:
     api.put(
         injected_pod(**{f"{TRAFFIC}excludeInboundPorts": "80;reboot", f"{TRAFFIC}includeInboundPorts": "\n-j DROP"})
     )
     before = snapshot(pod)
     with pytest.raises(PluginError) as caught:
-        add(by_pod(), pod)
+        add(api_config(), pod)
     assert caught.value.code == 102
     assert "excludeInboundPorts" in caught.value.reply["details"]
     assert "includeInboundPorts" in caught.value.reply["details"]
     assert snapshot(pod) == before
 
 
-def test_non_kubernetes_container_gets_no_rules(by_pod: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
+def test_non_kubernetes_container_gets_no_rules(api_config: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
     """podman on a node takes its networks from the same directory as kubelet's runtime."""
     before = snapshot(pod)
     for arguments in ("", "IgnoreUnknown=1", "IgnoreUnknown=1;K8S_POD_NAME=one", "K8S_POD_NAMESPACE=shop"):
-        add(by_pod(), pod, arguments)
+        add(api_config(), pod, arguments)
     assert (snapshot(pod), api.requests) == (before, [])
 
 
-def test_api_path_injection_is_rejected(by_pod: ConfigFactory, pod: Namespace) -> None:
+def test_api_path_injection_is_rejected(api_config: ConfigFactory, pod: Namespace) -> None:
     for arguments in ("K8S_POD_NAMESPACE=a;K8S_POD_NAME=x?y", "K8S_POD_NAMESPACE=../../nodes;K8S_POD_NAME=x"):
         with pytest.raises(PluginError) as caught:
-            add(by_pod(), pod, arguments)
+            add(api_config(), pod, arguments)
         assert caught.value.code == 4
 
 
@@ -255,8 +259,8 @@ def test_pod_without_annotations_gets_no_rules(config: ConfigFactory, pod: Names
     assert snapshot(pod) == before
 
 
-def test_pod_without_a_sidecar_needs_no_api_request(by_pod: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
-    add(by_pod(runtimeConfig={CAPABILITY: {"a": "b"}}), pod)
+def test_pod_without_a_sidecar_needs_no_api_request(api_config: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
+    add(api_config(runtimeConfig={CAPABILITY: {"a": "b"}}), pod)
     assert api.requests == []
 
 
@@ -269,23 +273,26 @@ def test_del_leaves_the_namespace_to_the_runtime(config: ConfigFactory, pod: Nam
 
 
 def test_del_succeeds_without_api_namespace_or_valid_configuration(
-    by_pod: ConfigFactory, api: FakeApi, pod: Namespace, state_settings: dict[str, str]
+    api_config: ConfigFactory, api: FakeApi, pod: Namespace, state_settings: dict[str, str]
 ) -> None:
     api.put(injected_pod())
-    add(by_pod(), pod)
+    add(api_config(), pod)
     api.close()
     state_settings = state_settings | {"removeRulesOnDelete": True}  # type: ignore[dict-item]
     for settings in (
-        by_pod(),
+        api_config(),
         {"cniVersion": "1.1.0", "name": "net", **state_settings},
         {"interception": 7, **state_settings},
         state_settings,
     ):
-        done = start("DEL", "meshnet-cni", json.dumps(settings).encode(), "one", netns_path(pod))
-        assert (done.returncode, done.stdout) == (0, b"")
+        process = run_plugin("DEL", "meshnet-cni", json.dumps(settings).encode(), "one", netns_path(pod))
+        assert (process.returncode, process.stdout) == (0, b"")
     for netns in ("", "/run/netns/cni-never-there", "/etc/hostname"):
         assert (
-            parse_reply("meshnet-cni", start("DEL", "meshnet-cni", json.dumps(by_pod()).encode(), "one", netns)) == {}
+            parse_reply(
+                "meshnet-cni", run_plugin("DEL", "meshnet-cni", json.dumps(api_config()).encode(), "one", netns)
+            )
+            == {}
         )
     assert "ISTIO" not in "".join(snapshot(pod).values())
 
@@ -296,7 +303,7 @@ def test_del_with_incomplete_configuration_removes_rules_and_record(
     before = snapshot(pod)
     call("ADD", "meshnet-cni", config(), "one", netns_path(pod))
     settings = state_settings | {"removeRulesOnDelete": True}
-    done = start("DEL", "meshnet-cni", json.dumps(settings).encode(), "one", netns_path(pod))
-    assert (done.returncode, done.stdout) == (0, b"")
+    process = run_plugin("DEL", "meshnet-cni", json.dumps(settings).encode(), "one", netns_path(pod))
+    assert (process.returncode, process.stdout) == (0, b"")
     assert snapshot(pod) == before
     assert not list((tmp_path / "state" / "net").iterdir())

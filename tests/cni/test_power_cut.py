@@ -42,7 +42,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.long  # a container that runs the tests may have no loop devices
-def test_every_file_is_on_the_disk_when_the_network_names_the_plugin(tmp_path: Path, disk: Path) -> None:
+def test_installed_files_survive_a_power_cut(tmp_path: Path, disk: Path) -> None:
     packed, node, after = tmp_path / "packed", tmp_path / "node", tmp_path / "after"
     (packed / "lib").mkdir(parents=True)
     (packed / "meshnet-cni").write_text("the program")

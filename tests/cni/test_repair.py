@@ -42,7 +42,7 @@ def api() -> Iterator[FakeApi]:
 
 
 class Node:
-    """A node's file system in a directory, with our entry in its primary network, and its pods."""
+    """A fake node file system with the plugin installed. Its pods are real namespaces."""
 
     def __init__(self, directory: Path, api: FakeApi, scratch: Scratch) -> None:
         self.directory, self._scratch, self._api = directory, scratch, api
@@ -59,7 +59,7 @@ class Node:
         (directory / "net.d" / "10-net.conflist").write_text(json.dumps(network))
 
     def run(self, name: str) -> Namespace:
-        """A pod that started without the plugin, as libcni records it."""
+        """Create a pod without rules, and record it in libcni's cache."""
         namespace = self._scratch()
         arguments = [["K8S_POD_NAMESPACE", "shop"], ["K8S_POD_NAME", name], ["K8S_POD_UID", f"uid-{name}"]]
         interfaces = [{"name": "eth0", "sandbox": f"/var/run/netns/{namespace.ref.text}"}]
@@ -68,7 +68,7 @@ class Node:
         return namespace
 
     def repair(self, policy: str, code: int, *extra: str) -> dict[str, str]:
-        """Return the state of each pod, from the metrics. The agent may do what its policy needs."""
+        """Run repair with only the permissions that the policy needs, and return each pod's state."""
         self._api.role = rbac_rules(AGENT_ACCOUNT, repair=policy)
         args = ("cni", "repair", "--node", "here", "--policy", policy, "--networks", "/net.d", *extra)
         result = meshnet(*args, "--root", str(self.directory))
@@ -91,12 +91,12 @@ def test_effect_of_each_policy(api: FakeApi, pods: Node, config: Callable[..., A
     for name in ("missed", "fine", "foreign", "gone"):
         api.put(injected_pod(name))
     api.pods["shop/foreign"]["metadata"]["annotations"] = {}
-    done = injected_pod("done")
-    done["status"]["phase"] = "Succeeded"
-    api.put(done)
+    completed_pod = injected_pod("done")
+    completed_pod["status"]["phase"] = "Succeeded"
+    api.put(completed_pod)
     missed, fine = pods.run("missed"), pods.run("fine")
-    here = {"kubeconfig": f"{pods.directory}/kubeconfig"}
-    settings = config(kubernetes=here, stateDir=f"{pods.directory}/state")
+    api_settings = {"kubeconfig": f"{pods.directory}/kubeconfig"}
+    settings = config(kubernetes=api_settings, stateDir=f"{pods.directory}/state")
     del settings["interception"]
     arguments = "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=fine;K8S_POD_UID=uid-fine"
     call("ADD", "meshnet-cni", settings, "fine", netns_path(fine), arguments=arguments)
@@ -118,19 +118,19 @@ def test_only_pods_with_a_controller_are_evicted(api: FakeApi, pods: Node) -> No
         pods.run(name)
     api.pods["shop/bare"]["metadata"]["ownerReferences"] = []
     api.pods["shop/static"]["metadata"]["ownerReferences"] = [{"kind": "Node", "uid": "n", "controller": True}]
-    api.budgets = {"budget"}
-    left = {"bare": "drifted", "budget": "drifted", "static": "drifted"}
-    assert pods.repair("delete", 1) == left | {"first": "deleted", "second": "drifted"}
-    assert pods.repair("delete", 1, "--delete-limit", "9") == left | {"second": "deleted"}
-    assert pods.repair("delete", 1) == left
+    api.protected_pods = {"budget"}
+    never_evicted = {"bare": "drifted", "budget": "drifted", "static": "drifted"}
+    assert pods.repair("delete", 1) == never_evicted | {"first": "deleted", "second": "drifted"}
+    assert pods.repair("delete", 1, "--delete-limit", "9") == never_evicted | {"second": "deleted"}
+    assert pods.repair("delete", 1) == never_evicted
     assert api.deleted == ["first", "second"]
 
 
 def test_agent_retries_until_api_and_network_are_available(api: FakeApi, pods: Node) -> None:
     api.put(injected_pod("missed"))
     pods.run("missed")
-    network, later = pods.directory / "net.d" / "10-net.conflist", pods.directory / "later"
-    network.rename(later)
+    network, hidden_path = pods.directory / "net.d" / "10-net.conflist", pods.directory / "later"
+    network.rename(hidden_path)
     api.token = "not-yet"
     target = pods.directory / "meshnet.prom"
     args = ("--node", "here", "--networks", "/net.d", "--root", str(pods.directory), "--policy", "apply")
@@ -142,7 +142,7 @@ def test_agent_retries_until_api_and_network_are_available(api: FakeApi, pods: N
     )
     try:
         wait_for(target, 'meshnet_cni_repair_up{node="here"} 0')
-        later.rename(network)
+        hidden_path.rename(network)
         wait_until(lambda: bool(api.requests))
         api.token = TOKEN
         wait_for(target, 'pod="missed",state="captured"')
@@ -159,14 +159,14 @@ def test_agent_retries_until_api_and_network_are_available(api: FakeApi, pods: N
 
 
 def wait_for(path: Path, text: str) -> None:
-    """Wait until a file has a text."""
+    """Wait until a file contains ``text``."""
     wait_until(lambda: path.exists() and text in path.read_text())
 
 
-def wait_until(done: Callable[[], bool]) -> None:
-    end = time.monotonic() + 60
-    while not done():
-        assert time.monotonic() < end
+def wait_until(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
         time.sleep(0.05)
 
 
@@ -177,7 +177,7 @@ def test_metrics_file_is_written(pods: Node) -> None:
 
 
 def test_decoy_namespace_is_ignored(api: FakeApi, pods: Node, scratch: Scratch) -> None:
-    """A pod with SYS_ADMIN can have network namespaces of its own, and a process with the lowest id in one of them."""
+    """A pod with SYS_ADMIN can create more network namespaces and move its first process into one."""
     api.put(injected_pod("missed"))
     pod, decoy = pods.run("missed"), scratch()
     empty = snapshot(decoy)
@@ -201,7 +201,7 @@ def test_a_pod_that_containerd_started_without_the_plugin(tmp_path: Path, state_
     machine = Machine(tmp_path / "node")
     ipam = {"type": "host-local", "ranges": [[{"subnet": "10.99.0.0/24"}]], "dataDir": "/run/ipam"}
     machine.network("net", {"cniVersion": "1.0.0", "name": "net", "plugins": [{"type": "ptp", "ipam": ipam}]})
-    repairing = (sys.executable, "-m", "meshnet", "cni", "repair", "--node", "here", "--networks", "/run/net.d")
+    repair_command = (sys.executable, "-m", "meshnet", "cni", "repair", "--node", "here", "--networks", "/run/net.d")
     machine.environment["PYTHONPATH"] = str(ROOT)
     with machine:
         containerd = Containerd(machine)
@@ -215,10 +215,10 @@ def test_a_pod_that_containerd_started_without_the_plugin(tmp_path: Path, state_
             (tmp_path / "network").write_text(json.dumps(network))
             machine.run("mkdir", "/run/net.d")
             machine.run("cp", str(tmp_path / "network"), "/run/net.d/10-net.conflist")
-            assert states(machine.run(*repairing, fails=True)) == {"web": "drifted"}
-            assert states(machine.run(*repairing, "--policy", "apply")) == {"web": "repaired"}
-            assert states(machine.run(*repairing)) == {"web": "captured"}
+            assert states(machine.run(*repair_command, fails=True)) == {"web": "drifted"}
+            assert states(machine.run(*repair_command, "--policy", "apply")) == {"web": "repaired"}
+            assert states(machine.run(*repair_command)) == {"web": "captured"}
             containerd.remove_pod(pod)
-            assert states(machine.run(*repairing, fails=True)) == {"web": "unknown"}
+            assert states(machine.run(*repair_command, fails=True)) == {"web": "unknown"}
         finally:
             api.close()

@@ -21,15 +21,15 @@ if TYPE_CHECKING:
 
     ConfigFactory = Callable[..., dict[str, Any]]
 
-LEGACY = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
+TOOL_ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
 
 
-# As runtimes do it: the map first, so that what the network namespace makes in /proc belongs to the inner root.
+# Like a runtime, write the id map before creating the network namespace, so that the pod's root owns its /proc files.
 SCRIPT = """
 import ctypes, os
 call = ctypes.CDLL(None, use_errno=True)
 assert call.unshare(0x10000000) == 0
-os.write(1, b"made\\n")
+os.write(1, b"created\\n")
 assert os.read(0, 9) == b"mapped\\n"
 os.setgid(0); os.setuid(0)
 assert call.unshare(0x40000000) == 0
@@ -44,7 +44,7 @@ def start_userns_pod(id_map: str) -> Iterator[str]:
     child = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
     assert child.stdin is not None and child.stdout is not None
     try:
-        assert child.stdout.readline() == b"made\n"
+        assert child.stdout.readline() == b"created\n"
         for kind in ("uid", "gid"):
             Path(f"/proc/{child.pid}/{kind}_map").write_text(id_map)
         child.stdin.write(b"mapped\n")
@@ -72,7 +72,7 @@ def narrow_pod_path() -> Iterator[str]:
 
 @pytest.fixture
 def rootless_pod_path() -> Iterator[str]:
-    """As podman maps for an ordinary user: its own id is the inner root."""
+    """The map of rootless podman, where the user's own id becomes root in the pod."""
     yield from start_userns_pod("0 200000 1\n1 300000 65536")
 
 
@@ -106,7 +106,7 @@ def test_node_addresses_are_resolved(config: ConfigFactory, pod_path: str, node:
             links.set_up(namespace, "eth0")
     call("ADD", "meshnet-cni", settings, "one", pod_path, node=node)
     assert "-s 10.77.0.1/32" in rules_inside(pod_path, "nft")
-    links.add_address(node, "lo", "10.99.0.1/32")  # such as another service's
+    links.add_address(node, "lo", "10.99.0.1/32")  # an unrelated new address must not count as drift
     call("CHECK", "meshnet-cni", settings, "one", pod_path, node=node)
 
 
@@ -121,7 +121,7 @@ def test_unmapped_id_is_reported(config: ConfigFactory, narrow_pod_path: str) ->
         assert snapshot(namespace) == before
 
 
-def test_a_range_of_ids_over_two_parts_of_the_map(config: ConfigFactory, rootless_pod_path: str) -> None:
+def test_id_range_spanning_two_map_rows(config: ConfigFactory, rootless_pod_path: str) -> None:
     settings = config(interception={"outbound": {"excludeUsers": [{"uids": ["0-50", 60]}]}})
     call("ADD", "meshnet-cni", settings, "one", rootless_pod_path)
     call("CHECK", "meshnet-cni", settings, "one", rootless_pod_path)
@@ -132,6 +132,6 @@ def test_a_range_of_ids_over_two_parts_of_the_map(config: ConfigFactory, rootles
 def rules_inside(path: str, variant: str) -> str:
     pid = path.split("/")[2]
     argv = ("nsenter", "--user", "--net", "--setuid=0", "--setgid=0", f"--target={pid}", f"iptables-{variant}-save")
-    done = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=30, env=LEGACY)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    process = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=30, env=TOOL_ENVIRONMENT)
+    assert process.returncode == 0, process.stderr
+    return process.stdout

@@ -31,7 +31,7 @@ PACKAGES = (
     "iptables,iproute2,runc,containerd,containernetworking-plugins,etcd-server,kubernetes-client,conntrack,kmod,socat,"
     "ebtables,ethtool,procps"
 )
-PARTS = ("kube-apiserver", "kube-controller-manager", "kube-proxy", "kube-scheduler", "kubelet")
+COMPONENTS = ("kube-apiserver", "kube-controller-manager", "kube-proxy", "kube-scheduler", "kubelet")
 
 USERS = {
     "admin": ("admin", "system:masters"),
@@ -57,17 +57,17 @@ def build() -> None:
     if not program.exists():
         compile_kubernetes(program)
     if not NODE.exists():
-        unfinished = CACHE / "node.new"
-        debootstrap(unfinished, PACKAGES)
-        shutil.copytree(unfinished / "usr/lib/cni", unfinished / "opt/cni/bin")
-        for part in PARTS:
-            (unfinished / "usr/local/bin" / part).symlink_to("kubernetes")
-        shutil.copy(program, unfinished / "usr/local/bin")
+        staging_dir = CACHE / "node.new"
+        debootstrap(staging_dir, PACKAGES)
+        shutil.copytree(staging_dir / "usr/lib/cni", staging_dir / "opt/cni/bin")
+        for component in COMPONENTS:
+            (staging_dir / "usr/local/bin" / component).symlink_to("kubernetes")
+        shutil.copy(program, staging_dir / "usr/local/bin")
         for name in ("old", "switches", "proc2", "etc/k8s", "etc/cni/net.d", "root/.kube"):
-            (unfinished / name).mkdir(parents=True, exist_ok=True)
-        write_credentials(unfinished / "etc/k8s")
-        shutil.copy(unfinished / "etc/k8s/admin.conf", unfinished / "root/.kube/config")
-        unfinished.rename(NODE)
+            (staging_dir / name).mkdir(parents=True, exist_ok=True)
+        write_credentials(staging_dir / "etc/k8s")
+        shutil.copy(staging_dir / "etc/k8s/admin.conf", staging_dir / "root/.kube/config")
+        staging_dir.rename(NODE)
     shutil.copy(FILES / "boot.sh", NODE)
     shutil.copy(FILES / "kubelet.yaml", NODE / "etc/k8s")
     (NODE / "etc/containerd").mkdir(exist_ok=True)
@@ -75,7 +75,7 @@ def build() -> None:
 
 
 def run(*argv: str | Path, **options: object) -> None:
-    """Run a command, with its output in a log; show the log's end and exit if it fails."""
+    """Run a command and log its output. If it fails, print the end of the log and exit."""
     log = CACHE / "build.log"
     with log.open("a") as output:
         result = subprocess.run(argv, stdout=output, stderr=output, stdin=subprocess.DEVNULL, check=False, **options)
@@ -96,7 +96,7 @@ def debootstrap(root: Path, packages: str) -> None:
 
 
 def compile_kubernetes(program: Path) -> None:
-    """Compile all parts of Kubernetes into one program, with the Go of Debian 12."""
+    """Compile all Kubernetes components into one binary, using Debian 12's Go compiler."""
     print_progress("compile Kubernetes: 5 minutes on an idle machine with two cores")
     apt, go = CACHE / "apt", CACHE / "go"
     download_sources(apt)
@@ -113,7 +113,7 @@ def compile_kubernetes(program: Path) -> None:
     environment |= {"GOROOT": str(root), "GOPATH": str(go), "GOCACHE": str(CACHE / "gocache"), "GO111MODULE": "off"}
     environment["CGO_ENABLED"] = "0"
     compiler = ("nice", root / "bin/go", "build")
-    generate_descriptions(source, compiler, environment)
+    generate_openapi(source, compiler, environment)
     (source / "cmd/all").mkdir(exist_ok=True)
     shutil.copy(FILES / "main.go", source / "cmd/all")
     version = "k8s.io/kubernetes/vendor/k8s.io/component-base/version"
@@ -125,12 +125,12 @@ def compile_kubernetes(program: Path) -> None:
         *compiler, "-tags", tags, "-trimpath", "-ldflags", flags, "-o", target, "./cmd/all", cwd=source, env=environment
     )
     target.rename(program)
-    for folder in (apt, go, CACHE / "go119", CACHE / "gocache"):
-        shutil.rmtree(folder)
+    for directory in (apt, go, CACHE / "go119", CACHE / "gocache"):
+        shutil.rmtree(directory)
 
 
 def download_sources(apt: Path) -> None:
-    """Download Kubernetes' source package and Go, with package lists of our own: this machine's may lack sources."""
+    """Download the Kubernetes sources and Go. Uses separate apt lists, since the host may have no deb-src entries."""
     for name in ("lists/partial", "cache/archives/partial"):
         (apt / name).mkdir(parents=True, exist_ok=True)
     keys = "[signed-by=/usr/share/keyrings/debian-archive-keyring.gpg]"
@@ -151,15 +151,15 @@ def download_sources(apt: Path) -> None:
     run("apt-get", "download", "golang-1.19-go", "golang-1.19-src", cwd=apt, env=environment)
 
 
-def generate_descriptions(source: Path, compiler: tuple[str | Path, ...], environment: dict[str, str]) -> None:
+def generate_openapi(source: Path, compiler: tuple[str | Path, ...], environment: dict[str, str]) -> None:
     """Generate the API's OpenAPI description, which the source archive lacks."""
     generator = CACHE / "bin/openapi-gen"
     generator.parent.mkdir(exist_ok=True)
     run(*compiler, "-o", generator, "./vendor/k8s.io/kube-openapi/cmd/openapi-gen", cwd=source, env=environment)
     excluded = re.compile(r"_test\.go|/testdata/|sample-|/code-generator/|zz_gen")
     packages = set()
-    for folder in ("staging/src/k8s.io", "pkg", "cmd"):
-        for path in (source / folder).rglob("*.go"):
+    for directory in ("staging/src/k8s.io", "pkg", "cmd"):
+        for path in (source / directory).rglob("*.go"):
             name = str(path.relative_to(source))
             if not excluded.search(name) and b"+k8s:openapi-gen=" in path.read_bytes():
                 package = str(Path(name).parent)
@@ -177,22 +177,22 @@ def generate_descriptions(source: Path, compiler: tuple[str | Path, ...], enviro
     run(generator, *options, "-i", ",".join(sorted(packages)), cwd=source, env=environment)
 
 
-def write_credentials(folder: Path) -> None:
+def write_credentials(directory: Path) -> None:
     """Write a CA, the certificates signed by it, and a kubeconfig for each entry in USERS."""
     authority = ("-x509", "-subj", "/CN=ca", "-addext", "keyUsage=critical,keyCertSign,cRLSign")
     key = ("openssl", "req", "-newkey", "rsa:2048", "-nodes", "-days", "3650")
-    run(*key, *authority, "-keyout", "ca.key", "-out", "ca.crt", cwd=folder)
-    (folder / "addresses").write_text(ADDRESSES)
+    run(*key, *authority, "-keyout", "ca.key", "-out", "ca.crt", cwd=directory)
+    (directory / "addresses").write_text(ADDRESSES)
     for name, subject in (("apiserver", "/CN=apiserver"), ("admin", "/O=system:masters/CN=admin")):
-        run(*key[:-2], "-subj", subject, "-keyout", f"{name}.key", "-out", "request", cwd=folder)
+        run(*key[:-2], "-subj", subject, "-keyout", f"{name}.key", "-out", "request", cwd=directory)
         sign = ("openssl", "x509", "-req", "-CA", "ca.crt", "-CAkey", "ca.key", "-CAcreateserial", "-days", "3650")
-        run(*sign, "-in", "request", "-out", f"{name}.crt", "-extfile", "addresses", cwd=folder)
-    run("openssl", "genrsa", "-out", "accounts.key", "2048", cwd=folder)
+        run(*sign, "-in", "request", "-out", f"{name}.crt", "-extfile", "addresses", cwd=directory)
+    run("openssl", "genrsa", "-out", "accounts.key", "2048", cwd=directory)
     tokens = []
     for number, (name, (user, group)) in enumerate(USERS.items()):
         tokens.append(f"token-{name},{user},{number}" + (f",{group}" if group else ""))
-        (folder / f"{name}.conf").write_text(KUBECONFIG.format(token=f"token-{name}"))
-    (folder / "tokens.csv").write_text("\n".join([*tokens, ""]))
+        (directory / f"{name}.conf").write_text(KUBECONFIG.format(token=f"token-{name}"))
+    (directory / "tokens.csv").write_text("\n".join([*tokens, ""]))
 
 
 KUBECONFIG = """\
@@ -224,14 +224,14 @@ CONTEXT = CACHE / "context"
 
 
 def build_images(*names: str) -> None:
-    """Build the image of this checkout under several names, each with another version of the packed plugin."""
+    """Build this checkout's image once per name. Each image's plugin has a different digest, as after an upgrade."""
     base = CACHE / "base"
     if not base.exists():
-        unfinished = CACHE / "base.new"
-        debootstrap(unfinished, "ca-certificates")
-        copy_settings(unfinished, "12")
-        run("sh", "-c", f"tar -C {unfinished} -c . | {' '.join(PODMAN)} import - localhost/debian:12")
-        unfinished.rename(base)
+        staging_dir = CACHE / "base.new"
+        debootstrap(staging_dir, "ca-certificates")
+        copy_settings(staging_dir, "12")
+        run("sh", "-c", f"tar -C {staging_dir} -c . | {' '.join(PODMAN)} import - localhost/debian:12")
+        staging_dir.rename(base)
     CONTEXT.mkdir(exist_ok=True)
     run("gcc", "-static", "-Os", "-o", CONTEXT / "pause", FILES / "pause.c")
     build_image("localhost/pause:1", 'FROM scratch\nCOPY pause /pause\nENTRYPOINT ["/pause"]\n')

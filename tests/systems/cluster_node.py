@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Run a real Kubernetes node in isolated namespaces, to try the CNI plugin by hand.
 
-    cluster_node.py run              build the node if needed, start it, and end it with Ctrl-C
+    cluster_node.py run              build the node if needed, and run it until Ctrl-C
     cluster_node.py load NAME...     build this checkout's image, and load it into the running node under these names
     cluster_node.py exec COMMAND...  run a command in the running node, such as: kubectl get pods -A
 
@@ -38,14 +38,14 @@ class ApiRequestError(Exception):
 
 
 class Node:
-    """A context manager: a node that starts empty and ends with this process."""
+    """A context manager that starts an empty node. The node also stops if this process dies."""
 
     def __enter__(self) -> Node:
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # and end the node
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so that __exit__ stops the node
         for name in STATE:
             shutil.rmtree(NODE / name, ignore_errors=True)
-        for folder in ("etc/cni/net.d", "opt/cni/bin"):
-            shutil.rmtree(NODE / folder, ignore_errors=True)
+        for directory in ("etc/cni/net.d", "opt/cni/bin"):
+            shutil.rmtree(NODE / directory, ignore_errors=True)
         (NODE / "etc/cni/net.d").mkdir()
         shutil.copy(FILES / "10-net.conflist", NODE / "etc/cni/net.d")
         shutil.copytree(NODE / "usr/lib/cni", NODE / "opt/cni/bin")
@@ -110,10 +110,10 @@ class Node:
 
 
 def load(image: str) -> None:
-    """Give the running node an image that ``build_images`` has built."""
+    """Import an image from ``build_images`` into the running node."""
     with archive_path(image).open("rb") as archive:
-        importing = node_command("ctr", "-n", "k8s.io", "images", "import", "-")
-        subprocess.run(importing, stdin=archive, stdout=subprocess.DEVNULL, check=True)
+        import_command = node_command("ctr", "-n", "k8s.io", "images", "import", "-")
+        subprocess.run(import_command, stdin=archive, stdout=subprocess.DEVNULL, check=True)
 
 
 def node_command(*argv: str) -> tuple[str, ...]:

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Install, upgrade, break and uninstall the CNI plugin on a real Kubernetes node, while new pods keep starting.
 
-All the time a pod outside the mesh is started every second. The test fails if one of them doesn't start at the first
-try, or if a pod of the mesh isn't intercepted. It ends with a table of the steps.
+Throughout the test, a pod without a sidecar is started every second. The test fails if such a pod doesn't start on the
+first attempt, or if a pod with a sidecar isn't intercepted. The results are printed as a table.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 OLD, NEW = "docker.io/library/meshnet:old", "docker.io/library/meshnet:new"
-NETWORKS, PROGRAMS = "/etc/cni/net.d", "/opt/cni/bin"
+CONF_DIR, BIN_DIR = "/etc/cni/net.d", "/opt/cni/bin"
 OUTSIDE, MESH = "outside", "mesh"
-"""Namespaces of the pods that are started all the time, and of those with a sidecar."""
+"""The Kubernetes namespaces for pods without and with a sidecar."""
 
 MAX_PENDING_PODS = 10
 """Limit on pods starting concurrently, for slow machines."""
@@ -59,7 +59,7 @@ for attempt in range(60):
         break
 open("/dev/termination-log", "w").write(answer)
 """
-"""Connect to an address that doesn't exist (RFC 5737), and report who answered."""
+"""Connects to an unused address (RFC 5737) and reports which proxy port replied."""
 
 
 class Failure(Exception):
@@ -71,20 +71,20 @@ class Pods:
     """Starts a pod outside the mesh every second, and notes how long each one took."""
 
     node: Node
-    started: dict[str, float] = field(default_factory=dict)
+    pending: dict[str, float] = field(default_factory=dict)
     seconds: list[float] = field(default_factory=list)
     problems: dict[str, str] = field(default_factory=dict)
-    ended: threading.Event = field(default_factory=threading.Event)
+    stop: threading.Event = field(default_factory=threading.Event)
 
     def run(self) -> None:
-        """Go on until ``ended`` is set and all pods have started."""
+        """Keep starting pods until ``stop`` is set, then wait for the pending ones."""
         numbers = itertools.count(1)
-        while not self.ended.wait(1) or self.started:
+        while not self.stop.wait(1) or self.pending:
             try:
-                if not self.ended.is_set() and len(self.started) < MAX_PENDING_PODS:
+                if not self.stop.is_set() and len(self.pending) < MAX_PENDING_PODS:
                     name = f"pod-{next(numbers)}"
                     self.node.api("POST", f"/api/v1/namespaces/{OUTSIDE}/pods", pod(name, [container("pause")]))
-                    self.started[name] = time.monotonic()
+                    self.pending[name] = time.monotonic()
                 self.poll()
             except (ApiRequestError, OSError, ValueError) as error:
                 self.problems["the API server"] = str(error)
@@ -94,17 +94,17 @@ class Pods:
         path = f"/api/v1/namespaces/{OUTSIDE}/pods"
         for item in self.node.api("GET", path)["items"]:
             name = item["metadata"]["name"]
-            if item["status"]["phase"] == "Running" and name in self.started:
-                self.seconds.append(time.monotonic() - self.started.pop(name))
+            if item["status"]["phase"] == "Running" and name in self.pending:
+                self.seconds.append(time.monotonic() - self.pending.pop(name))
                 self.node.api("DELETE", f"{path}/{name}?gracePeriodSeconds=1")
         for event in self.node.api("GET", "/api/v1/events?fieldSelector=type=Warning")["items"]:
             subject = event["involvedObject"]
             if subject.get("namespace") in (OUTSIDE, MESH):
                 name = f"{subject['namespace']}/{subject['name']}"
                 self.problems.setdefault(name, f"{event['reason']}: {event['message']}")
-        for name in [name for name, start in self.started.items() if time.monotonic() - start > TIMEOUT_SECONDS]:
+        for name in [name for name, start in self.pending.items() if time.monotonic() - start > TIMEOUT_SECONDS]:
             self.problems[f"{OUTSIDE}/{name}"] = f"it didn't start within {TIMEOUT_SECONDS} s"
-            del self.started[name]
+            del self.pending[name]
 
 
 def container(name: str, *command: str, user: int = 1000) -> dict[str, Any]:
@@ -139,10 +139,10 @@ class Step:
     def row(self) -> str:
         result = "ok" if not self.problems else "FAILED"
         numbers = f"{self.seconds:7.0f} s {self.pods:8} {self.slowest:8.1f} s {self.intercepted:12}"
-        shown = [f"    {problem[:300]}" for problem in self.problems[:5]]
+        problem_lines = [f"    {problem[:300]}" for problem in self.problems[:5]]
         if len(self.problems) > 5:
-            shown.append(f"    and {len(self.problems) - 5} more")
-        return "\n".join([f"{self.name:52}{numbers}  {result}", *shown])
+            problem_lines.append(f"    and {len(self.problems) - 5} more")
+        return "\n".join([f"{self.name:52}{numbers}  {result}", *problem_lines])
 
 
 class Scenario:
@@ -160,8 +160,8 @@ class Scenario:
             "two agents at once, then the first one again": self.two_agents,
             "change the settings": self.change_settings,
             "a wrong token, which the agent replaces": self.wrong_token,
-            "upgrade: image after 60 s, meanwhile a wrong token": self.upgrade,
-            "30 pods of the mesh at once": lambda: self.intercepted(30),
+            "upgrade with a 60 s image pull and a wrong token": self.upgrade,
+            "30 mesh pods at once": lambda: self.check_interception(30),
             "kubectl delete": self.delete,
             "kubectl delete while the agent can't run": self.delete_without_agent,
             "meshnet cni manifests --uninstall": self.remove_leftovers,
@@ -169,13 +169,13 @@ class Scenario:
 
     def install(self) -> int:
         self.apply("--image", OLD)
-        self.rolled_out("meshnet-cni")
-        return self.intercepted()
+        self.wait_for_rollout("meshnet-cni")
+        return self.check_interception()
 
     def restart_agent(self) -> int:
         self.kill_agent()
-        count = self.intercepted()
-        self.rolled_out("meshnet-cni")
+        count = self.check_interception()
+        self.wait_for_rollout("meshnet-cni")
         return count
 
     def two_agents(self) -> int:
@@ -187,39 +187,39 @@ class Scenario:
         load(NEW)
         self.node.api("POST", "/api/v1/namespaces/kube-system/pods", template)
         wait_until(lambda: self.version() == NEW, "the second agent didn't install its plugin")
-        count = self.intercepted()
+        count = self.check_interception()
         if self.version() != NEW:
             raise Failure("the first agent has replaced the plugin of the second one")
         self.node.api("DELETE", "/api/v1/namespaces/kube-system/pods/second-agent")
         wait_until(lambda: self.version() == OLD, "the first agent didn't take over again")
         run_inside("ctr", "-n", "k8s.io", "images", "rm", NEW)
-        return count + self.intercepted()
+        return count + self.check_interception()
 
     def change_settings(self) -> int:
         (CACHE / "settings.yaml").write_text("outbound: {port: 15011}\n")
         self.apply("--image", OLD, "--interception", str(CACHE / "settings.yaml"))
-        self.rolled_out("meshnet-cni")
-        return self.intercepted(port="15011")
+        self.wait_for_rollout("meshnet-cni")
+        return self.check_interception(port="15011")
 
     def wrong_token(self) -> int:
-        self.spoil_token()
-        count = self.intercepted(port="15011")
-        wait_until(lambda: "spoilt" not in self.kubeconfig().read_text(), "the agent didn't write the right token")
+        self.corrupt_token()
+        count = self.check_interception(port="15011")
+        wait_until(lambda: "corrupted" not in self.kubeconfig().read_text(), "the agent didn't write the right token")
         return count
 
     def upgrade(self) -> int:
         self.apply("--image", NEW)
         start = time.monotonic()
         wait_until(lambda: not self.agents("Running"), "the old agent is still running")
-        self.spoil_token()
+        self.corrupt_token()
         count = 0
         while time.monotonic() - start < 60:
-            count += self.intercepted(port="15011")
+            count += self.check_interception(port="15011")
         load(NEW)
-        self.rolled_out("meshnet-cni")
+        self.wait_for_rollout("meshnet-cni")
         if self.version() != NEW:
             raise Failure("the new agent didn't install its plugin")
-        return count + self.intercepted()
+        return count + self.check_interception()
 
     def delete(self) -> int:
         run_inside("kubectl", "delete", "-f", "-", text=self.manifests("--image", NEW))
@@ -229,20 +229,20 @@ class Scenario:
 
     def delete_without_agent(self) -> int:
         self.apply("--image", NEW)
-        self.rolled_out("meshnet-cni")
-        count = self.intercepted()
-        for _ in range(2):  # kubelet waits before it starts it for the third time
+        self.wait_for_rollout("meshnet-cni")
+        count = self.check_interception()
+        for _ in range(2):  # after two crashes, kubelet delays the next restart
             self.kill_agent()
         run_inside("kubectl", "delete", "-f", "-", text=self.manifests("--image", NEW))
         wait_until(lambda: not self.agents(), "the agent is still there")
         if not self.leftovers():
             raise Failure("the agent has uninstalled the plugin, so this step shows nothing")
-        time.sleep(10)  # for pods outside the mesh
-        return count + self.intercepted()
+        time.sleep(10)  # let some pods without a sidecar start in this state
+        return count + self.check_interception()
 
     def remove_leftovers(self) -> int:
         self.apply("--image", NEW, "--uninstall")
-        self.rolled_out("meshnet-cni-uninstall")
+        self.wait_for_rollout("meshnet-cni-uninstall")
         if self.leftovers():
             raise Failure(f"still on the node: {', '.join(self.leftovers())}")
         run_inside("kubectl", "delete", "-f", "-", text=self.manifests("--uninstall"))
@@ -255,7 +255,7 @@ class Scenario:
     def apply(self, *options: str) -> None:
         run_inside("kubectl", "apply", "-f", "-", text=self.manifests(*options))
 
-    def rolled_out(self, name: str) -> None:
+    def wait_for_rollout(self, name: str) -> None:
         run_inside(
             "kubectl", "-n", "kube-system", "rollout", "status", f"daemonset/{name}", f"--timeout={TIMEOUT_SECONDS}s"
         )
@@ -271,14 +271,14 @@ class Scenario:
         return [item for item in pods if phase in ("", item["status"]["phase"])]
 
     def kill_agent(self) -> None:
-        """Kill its process, and wait until kubelet has noticed."""
+        """Kill the agent's process, and wait until kubelet has noticed."""
 
         def status() -> dict[str, Any]:
             (agent,) = self.agents()
             container_status: dict[str, Any] = agent["status"]["containerStatuses"][0]
             return container_status
 
-        wait_until(lambda: "running" in status()["state"], "the agent doesn't run")
+        wait_until(lambda: "running" in status()["state"], "the agent isn't running")
         killed = status()["containerID"]
         run_inside("ctr", "-n", "k8s.io", "tasks", "kill", "--signal", "SIGKILL", killed.removeprefix("containerd://"))
         wait_until(
@@ -286,28 +286,28 @@ class Scenario:
         )
 
     def kubeconfig(self) -> Any:
-        return self.node.file(f"{NETWORKS}/meshnet-cni.kubeconfig")
+        return self.node.file(f"{CONF_DIR}/meshnet-cni.kubeconfig")
 
-    def spoil_token(self) -> None:
+    def corrupt_token(self) -> None:
         data = json.loads(self.kubeconfig().read_text())
-        data["users"][0]["user"]["token"] = "spoilt"
+        data["users"][0]["user"]["token"] = "corrupted"
         self.kubeconfig().write_text(json.dumps(data))
 
     def version(self) -> str:
         """Return the name of the image that the installed plugin comes from."""
-        bin_dir = self.node.file(PROGRAMS)
+        bin_dir = self.node.file(BIN_DIR)
         link = bin_dir / "meshnet-cni"
         return (bin_dir / link.readlink()).with_name("name").read_text().strip() if link.is_symlink() else ""
 
     def leftovers(self) -> list[str]:
-        """Return the plugin's files on the node, and the networks that name it."""
-        networks, programs = self.node.file(NETWORKS), self.node.file(PROGRAMS)
-        files = [path for folder in (networks, programs) for path in folder.iterdir() if "meshnet" in path.name]
+        """Return the names of the plugin's files on the node, and of any configurations that refer to it."""
+        networks, programs = self.node.file(CONF_DIR), self.node.file(BIN_DIR)
+        files = [path for directory in (networks, programs) for path in directory.iterdir() if "meshnet" in path.name]
         files += [path for path in networks.glob("*.conflist") if "meshnet-cni" in path.read_text()]
         return [path.name for path in files]
 
-    def intercepted(self, count: int = 1, port: str = "15001") -> int:
-        """Start pods with a sidecar and return their number. Failure if their traffic doesn't reach the sidecar."""
+    def check_interception(self, count: int = 1, port: str = "15001") -> int:
+        """Start ``count`` pods with a sidecar and return ``count``. Raises Failure if one is not intercepted."""
         path = f"/api/v1/namespaces/{MESH}/pods"
         names = [f"pod-{next(self.numbers)}" for _ in range(count)]
         containers = [
@@ -319,9 +319,9 @@ class Scenario:
             self.node.api("POST", path, pod(name, containers, **annotations))
         for name in names:
             wait_until(lambda name=name: self.termination_message(f"{path}/{name}"), f"{MESH}/{name} didn't start")
-            answer = self.termination_message(f"{path}/{name}")
-            if answer != port:
-                raise Failure(f"{MESH}/{name} had an answer from {answer}, not from port {port} of its sidecar")
+            reply = self.termination_message(f"{path}/{name}")
+            if reply != port:
+                raise Failure(f"{MESH}/{name} expected a reply from sidecar port {port}, got: {reply}")
             self.node.api("DELETE", f"{path}/{name}")
         return count
 
@@ -329,7 +329,7 @@ class Scenario:
         """Return the application's termination message, or "" if it has not exited yet."""
         for status in self.node.api("GET", path)["status"].get("containerStatuses", []):
             if status["name"] == "application" and "terminated" in status["state"]:
-                return str(status["state"]["terminated"].get("message") or "nobody")
+                return str(status["state"]["terminated"].get("message") or "no reply")
         return ""
 
 
@@ -351,9 +351,9 @@ def run_step(name: str, step: Callable[[], int], pods: Pods) -> Step:
 
 def finish(pods: Pods, thread: threading.Thread) -> int:
     """Wait for the pods that are still starting."""
-    pods.ended.set()
+    pods.stop.set()
     thread.join()
-    if pods.started:
+    if pods.pending:
         raise Failure("the pods outside the mesh weren't watched until the end")
     return 0
 

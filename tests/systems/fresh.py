@@ -1,10 +1,9 @@
 #!/usr/bin/env python3
 """Run the README's commands on new, minimal Debian systems.
 
-Each system is built once by debootstrap and kept in a cache. Every run works on a copy, in mount and process
-namespaces of its own, so that it leaves neither processes nor files behind. The commands are the ```sh blocks of
-README.md; a block after a comment `<!-- not on a new machine: REASON -->` is left out. Downloads use this machine's
-settings for apt and pip.
+Each system is built once by debootstrap and cached. Every run uses a copy, in separate mount and PID namespaces, so it
+leaves no processes or files behind. The commands come from the ```sh blocks in README.md. A block is skipped if it
+follows the comment `<!-- not on a new machine: REASON -->`. Downloads use the host's apt and pip settings.
 """
 
 from __future__ import annotations
@@ -32,9 +31,9 @@ SYSTEMS = {"12": "bookworm", "13": "trixie"}
 PACKAGES = "git,make,python3,ca-certificates"
 FOLDERS = {"root": "/root/meshnet", "opt": "/opt/src/meshnet", "home": "/home/ada/meshnet"}
 LONG = ("make test", "make lab")
-"""Commands that run in one folder of each system only."""
+"""Slow commands. By default they run in only one clone per system."""
 
-TIME_LIMIT = 90 * 60
+TIMEOUT_SECONDS = 90 * 60
 """Seconds for all commands in one folder; `make test` on a slow machine needs most of them."""
 
 BLOCK = re.compile(r"^(<!-- not on a new machine: .*? -->\n+)?```sh\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -52,13 +51,13 @@ mount --bind /dev dev
 mount -t devpts -o newinstance,ptmxmode=0666,mode=0620,gid=5 devpts dev/pts
 mount -t tmpfs tmpfs dev/shm
 mount -t tmpfs tmpfs run
-# not chroot alone: the kernel refuses user namespaces to processes in a chroot
+# chroot is not enough: the kernel doesn't let a chrooted process create user namespaces
 pivot_root . .
 umount --lazy .
 cd "$folder"
 exec bash -c "$RUN" run "$@"
 """
-"""Make a folder the root of a system that runs, and start RUN there."""
+"""Switches to a system's root directory and starts RUN there."""
 
 RUN = r"""
 unset RUN
@@ -70,7 +69,7 @@ for command in "$@"; do
     echo "$? $(packages)" >&3
 done
 """
-"""Run each argument in one shell, so that `export` lasts; print exit code and number of packages after each."""
+"""Runs all arguments in one shell, so that exports persist. Prints the exit code and package count after each."""
 
 
 @dataclass(frozen=True)
@@ -146,7 +145,7 @@ def readme_commands() -> list[str]:
 
 @contextlib.contextmanager
 def locked_cache() -> Iterator[None]:
-    """Keep other runs away from the cache."""
+    """Lock the cache against concurrent runs."""
     if os.geteuid() != 0:
         sys.exit("fresh: building Debian systems needs root")
     CACHE.mkdir(parents=True, exist_ok=True)
@@ -169,27 +168,29 @@ def build_base(system: str) -> None:
     if not shutil.which("debootstrap"):
         subprocess.run(["apt-get", "install", "-y", "-qq", "debootstrap", "debian-archive-keyring"], check=True)
     print(f"Debian {system}: debootstrap ...", flush=True)
-    unfinished = CACHE / f"debian{system}.new"
-    shutil.rmtree(unfinished, ignore_errors=True)
+    staging_dir = CACHE / f"debian{system}.new"
+    shutil.rmtree(staging_dir, ignore_errors=True)
     codename = SYSTEMS[system]
     mirror = [source.split()[1] for source in apt_sources(codename)[:1]]
-    argv = ["debootstrap", "--variant=minbase", f"--include={PACKAGES}", codename, str(unfinished), *mirror]
+    argv = ["debootstrap", "--variant=minbase", f"--include={PACKAGES}", codename, str(staging_dir), *mirror]
     log = CACHE / f"debootstrap{system}.log"
     with log.open("w") as output:
         if subprocess.run(argv, stdout=output, stderr=subprocess.STDOUT, check=False).returncode:
             sys.exit(f"fresh: debootstrap failed, see {log}")
-    unfinished.rename(base(system))
+    staging_dir.rename(base(system))
 
 
 def apt_sources(codename: str) -> list[str]:
-    """Return this machine's Debian sources for another release; none if this machine isn't a Debian."""
+    """Return the host's apt sources, rewritten for the release ``codename``. Return [] if the host isn't Debian."""
     release = dict(re.findall(r'^(\w+)="?([^"\n]*)', Path("/etc/os-release").read_text(), re.MULTILINE))
     if release["ID"] != "debian":
         return []
     targets = ["apt-get", "indextargets", "--format", "deb $(REPO_URI) $(RELEASE) $(COMPONENT)", "Identifier: Packages"]
     lines = subprocess.run(targets, capture_output=True, text=True, check=True).stdout.splitlines()
-    here = release["VERSION_CODENAME"]
-    return [line.replace(f" {here}", f" {codename}") for line in lines if line.split()[2].startswith(here)]
+    host_codename = release["VERSION_CODENAME"]
+    return [
+        line.replace(f" {host_codename}", f" {codename}") for line in lines if line.split()[2].startswith(host_codename)
+    ]
 
 
 def copy_settings(root: Path, system: str) -> dict[str, str]:
@@ -198,8 +199,8 @@ def copy_settings(root: Path, system: str) -> dict[str, str]:
     if sources:
         (root / "etc/apt/sources.list").write_text("\n".join(sources) + "\n")
     settings = subprocess.run(["apt-config", "dump", "Acquire"], capture_output=True, text=True, check=True).stdout
-    kept = [line for line in settings.splitlines() if "::IndexTargets" not in line]
-    (root / "etc/apt/apt.conf.d/90host").write_text("\n".join(kept) + "\n")
+    apt_lines = [line for line in settings.splitlines() if "::IndexTargets" not in line]
+    (root / "etc/apt/apt.conf.d/90host").write_text("\n".join(apt_lines) + "\n")
     if Path("/etc/pip.conf").exists():
         shutil.copy("/etc/pip.conf", root / "etc/pip.conf")
     shutil.copy("/etc/resolv.conf", root / "etc/resolv.conf")
@@ -208,7 +209,7 @@ def copy_settings(root: Path, system: str) -> dict[str, str]:
 
     environment = {"HOME": "/root", "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
     for name, value in os.environ.items():
-        # a setting that names a file of this machine means nothing there
+        # Skip pip settings that refer to a file that exists only on the host.
         if name.lower().endswith("_proxy") or (
             name.startswith("PIP_") and (value[:1] != "/" or (root / value[1:]).exists())
         ):
@@ -217,7 +218,7 @@ def copy_settings(root: Path, system: str) -> dict[str, str]:
 
 
 def clone(root: Path, folder: str) -> None:
-    """Clone the committed tree; below /home as its user would, with a home that only this user can read."""
+    """Clone the committed tree. A clone in /home belongs to a new user with a private home directory."""
     if folder.startswith("/home/"):
         user = Path(folder).parts[2]
         subprocess.run(["chroot", root, "useradd", "--create-home", user], check=True)
@@ -227,10 +228,12 @@ def clone(root: Path, folder: str) -> None:
         subprocess.run(["chroot", root, "chown", "-R", f"{user}:{user}", folder], check=True)
 
 
-def try_readme(system: str, place: str, *, with_long: bool) -> Result:
+def try_readme(system: str, location: str, *, with_long: bool) -> Result:
     """Run the README's commands in a clone on a new copy of a system."""
     commands = [command for command in readme_commands() if with_long or command not in LONG]
-    return Result(system, FOLDERS[place], run_in_copy(system, FOLDERS[place], commands, f"debian{system}-{place}.log"))
+    return Result(
+        system, FOLDERS[location], run_in_copy(system, FOLDERS[location], commands, f"debian{system}-{location}.log")
+    )
 
 
 def run_in_copy(system: str, folder: str, commands: list[str], log_name: str) -> list[Step]:
@@ -256,7 +259,7 @@ def run_in_copy(system: str, folder: str, commands: list[str], log_name: str) ->
 def run_commands(
     root: Path, folder: str, commands: list[str], environment: dict[str, str], log: Path
 ) -> Iterator[Step]:
-    """Run commands in a system, one after the other, until all are done or the time is over."""
+    """Run commands in a system in order, until all have finished or the time limit is reached."""
     # setpriv: if this script is killed, the system ends as well
     argv = ["setpriv", "--pdeathsig=KILL", "unshare", "--mount", "--pid", "--ipc", "--uts", "--fork", "--kill-child"]
     argv += ["bash", "-c", ENTER, "enter", str(root), folder, *commands]
@@ -267,7 +270,7 @@ def run_commands(
             argv, env=environment | {"RUN": RUN}, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=output
         ) as process,
     ):
-        timer = threading.Timer(TIME_LIMIT, process.kill)
+        timer = threading.Timer(TIMEOUT_SECONDS, process.kill)
         timer.start()
         try:
             for command in commands:
@@ -275,7 +278,7 @@ def run_commands(
                 start, log_start = time.monotonic(), log.stat().st_size
                 report = process.stdout.readline() if process.stdout else b""
                 seconds = time.monotonic() - start
-                code, now_installed = (int(word) for word in report.split()) if report else (-1, packages)
+                code, now_installed = (int(number) for number in report.split()) if report else (-1, packages)
                 print(f" {seconds:.0f} s" + (f", FAILED with exit code {code}" if code else ""), flush=True)
                 text = log.read_bytes()[log_start:].decode(errors="replace")
                 yield Step(command, code, seconds, now_installed - packages, text)

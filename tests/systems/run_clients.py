@@ -39,7 +39,7 @@ COMMANDS = (
     "unshare --net python3 tests/systems/run_clients.py --inside",
 )
 
-ALLOWED, REFUSED = "shop.test", "other.test"
+ALLOWED, BLOCKED = "shop.test", "other.test"
 ADDRESSES = ("10.99.0.1", "fd00:99::1")
 GREETING = "Welcome to the shop"
 
@@ -88,12 +88,12 @@ ALLOW_OPTION = f"--allow {ALLOWED}"
 MITMPROXY = "mitmdump --quiet --mode transparent --set ssl_verify_upstream_trusted_confdir=/etc/ssl/certs"
 MODES = {
     "plain": ("", ""),
-    "--log": ("--log -", f'"host": "{REFUSED}"'),
-    "--allow": (ALLOW_OPTION, f" to {REFUSED}:"),
-    "http://": (f"{ALLOW_OPTION} --proxy http://127.0.0.1:8888", f" to {REFUSED}:"),
-    "socks5://": (f"{ALLOW_OPTION} --proxy socks5://127.0.0.1:1080", f" to {REFUSED}:"),
-    "--with": (f"{ALLOW_OPTION} --with '{MITMPROXY}' --ca {HOME}/.mitmproxy/mitmproxy-ca-cert.pem", f" to {REFUSED}:"),
-    "--udp": (f"{ALLOW_OPTION} --udp", f" to {REFUSED}:"),
+    "--log": ("--log -", f'"host": "{BLOCKED}"'),
+    "--allow": (ALLOW_OPTION, f" to {BLOCKED}:"),
+    "http://": (f"{ALLOW_OPTION} --proxy http://127.0.0.1:8888", f" to {BLOCKED}:"),
+    "socks5://": (f"{ALLOW_OPTION} --proxy socks5://127.0.0.1:1080", f" to {BLOCKED}:"),
+    "--with": (f"{ALLOW_OPTION} --with '{MITMPROXY}' --ca {HOME}/.mitmproxy/mitmproxy-ca-cert.pem", f" to {BLOCKED}:"),
+    "--udp": (f"{ALLOW_OPTION} --udp", f" to {BLOCKED}:"),
 }
 """For each mode: the options for `meshnet run`, and the expected output about the second host."""
 
@@ -123,13 +123,13 @@ def main() -> int:
 
 
 def start_servers() -> None:
-    """Start the servers for the test names, and the proxies. They end with the system."""
+    """Start the test hosts' servers and the proxies. They exit along with the PID namespace."""
     os.chdir("/srv")
     run("ip link set lo up")
     for address in ADDRESSES:
         run(f"ip address add {address} dev lo")
         with open("/etc/hosts", "a") as hosts:
-            hosts.write(f"{address} {ALLOWED} {REFUSED}\n")
+            hosts.write(f"{address} {ALLOWED} {BLOCKED}\n")
     Path("index.html").write_text(f"{GREETING}\n")
     run("git init --quiet . && git add index.html && git -c user.name=a -c user.email=a@b commit --quiet -m shop")
     run("git clone --quiet --bare . shop.git && git -C shop.git update-server-info")
@@ -146,12 +146,12 @@ def start_servers() -> None:
 
 
 def make_certificates() -> None:
-    """Make a certificate for both names, by an authority that the system trusts."""
+    """Create a certificate for both hosts, signed by a CA that the system trusts."""
     new = "openssl req -x509 -newkey rsa:2048 -nodes -days 30 2>/dev/null"
     authority = "/usr/local/share/ca-certificates/shop.crt"
     run(f"{new} -subj /CN=authority -addext keyUsage=keyCertSign -keyout /root/authority.key -out {authority}")
     signed = f"-CA {authority} -CAkey /root/authority.key -addext basicConstraints=CA:FALSE"
-    names = f"-addext subjectAltName=DNS:{ALLOWED},DNS:{REFUSED}"
+    names = f"-addext subjectAltName=DNS:{ALLOWED},DNS:{BLOCKED}"
     run(f"{new} {signed} -subj /CN=shop {names} -keyout /root/server.key -out /root/server.pem")
     run("update-ca-certificates >/dev/null 2>&1")
 

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import node as on_this_node
+from meshnet.cni import node as node_module
 from meshnet.cni import watcher
 from meshnet.cni.kubernetes import Credentials
 from meshnet.cni.manifests import AGENT_ACCOUNT
 from tests.cni.api import TOKEN, FakeApi, rbac_rules
 from tests.unit.cli.commands import data
-from tests.unit.cni.nodes import LIST, Node
+from tests.unit.cni.nodes import CONFLIST, Node
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -39,31 +39,31 @@ def on_node(called: Any, node: Node, monkeypatch: pytest.MonkeyPatch) -> Callabl
 
 
 def test_install_twice_and_uninstall_once(on_node: Any, node: Node) -> None:
-    node.put("10-a.conflist", LIST)
+    node.put("10-a.conflist", CONFLIST)
     assert on_node("install")[:2] == (0, "installed\n")
     assert on_node("install")[:2] == (0, "nothing to do: already installed\n")
-    assert node.types("10-a.conflist") == ["bridge", "meshnet-cni"]
+    assert node.plugin_types("10-a.conflist") == ["bridge", "meshnet-cni"]
     assert on_node("uninstall")[:2] == (0, "uninstalled\n")
-    assert (node.conf_dir / "10-a.conflist").read_text() == LIST
+    assert (node.conf_dir / "10-a.conflist").read_text() == CONFLIST
 
 
 def test_a_dry_run_shows_the_difference_and_changes_nothing(on_node: Any, node: Node) -> None:
-    node.put("10-a.conflist", LIST)
+    node.put("10-a.conflist", CONFLIST)
     code, out, _ = on_node("install", "--dry-run")
     assert code == 0
     assert out.startswith("would add meshnet-cni to network n in ")
     assert '\n+  {"type": "meshnet-cni", "interception": {}}\n' in out
-    assert node.types("10-a.conflist") == ["bridge"]
+    assert node.plugin_types("10-a.conflist") == ["bridge"]
     on_node("install")
     assert on_node("install", "-n")[1] == "nothing to do: already installed\n"
     code, out, _ = on_node("uninstall", "-n")
     assert code == 0
     assert '\n-  {"type": "meshnet-cni", "interception": {}}\n' in out and "would remove " in out
-    assert node.types("10-a.conflist") == ["bridge", "meshnet-cni"]
+    assert node.plugin_types("10-a.conflist") == ["bridge", "meshnet-cni"]
 
 
 def test_json_output(on_node: Any, node: Node) -> None:
-    path = node.put("10-a.conflist", LIST)
+    path = node.put("10-a.conflist", CONFLIST)
     for args, dry_run, changed in ((("-n",), True, True), ((), False, True), ((), False, False)):
         result = data(on_node("install", "-o", "json", *args)[1])
         assert (result["dry_run"], result["changed"]) == (dry_run, changed)
@@ -72,42 +72,42 @@ def test_json_output(on_node: Any, node: Node) -> None:
 
 
 def test_podman_network_is_changed_only_if_named(on_node: Any, node: Node) -> None:
-    node.put("87-podman-bridge.conflist", LIST.replace('"n"', '"podman"'))
+    node.put("87-podman-bridge.conflist", CONFLIST.replace('"n"', '"podman"'))
     code, out, err = on_node("install", "-o", "json")
     assert code == 1
     assert data(out)["error"]["kind"] == "not-ready"
     assert "87-podman-bridge.conflist is a podman network" in err and "--network podman" in err
     code, out, _ = on_node("install", "-n", "-o", "json")
     assert (code, data(out)["changed"], data(out)["error"]["kind"]) == (1, False, "not-ready")
-    assert node.types("87-podman-bridge.conflist") == ["bridge"]
+    assert node.plugin_types("87-podman-bridge.conflist") == ["bridge"]
     code, _, err = on_node("install", "--network", "podman")
     assert code == 0
     assert "CNI backend" in err
-    assert node.types("87-podman-bridge.conflist") == ["bridge", "meshnet-cni"]
+    assert node.plugin_types("87-podman-bridge.conflist") == ["bridge", "meshnet-cni"]
 
 
-def test_a_network_that_pods_do_not_get_is_noted(on_node: Any, node: Node) -> None:
-    node.put("10-a.conflist", LIST)
-    node.put("20-b.conflist", LIST.replace('"n"', '"second"'))
+def test_install_warns_if_pods_use_a_different_network(on_node: Any, node: Node) -> None:
+    node.put("10-a.conflist", CONFLIST)
+    node.put("20-b.conflist", CONFLIST.replace('"n"', '"second"'))
     code, _, err = on_node("install", "--network", "second")
     assert code == 0
     assert "note: Kubernetes pods will not use second (20-b.conflist): they use n (10-a.conflist)" in err
-    assert (node.types("10-a.conflist"), len(node.types("20-b.conflist"))) == (["bridge"], 2)
+    assert (node.plugin_types("10-a.conflist"), len(node.plugin_types("20-b.conflist"))) == (["bridge"], 2)
 
 
-def test_install_says_that_there_is_no_network_yet(on_node: Any) -> None:
+def test_install_reports_a_missing_network(on_node: Any) -> None:
     code, out, err = on_node("install")
     assert (code, out) == (1, "")
     assert "has no CNI network yet" in err and "next: " in err
 
 
-def test_install_waits_and_says_each_reason_once(on_node: Any, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_waits_and_logs_each_reason_once(on_node: Any, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     pauses: list[float] = []
 
     def sleep(seconds: float) -> None:
         pauses.append(seconds)
         if len(pauses) == 3:
-            node.put("10-a.conflist", LIST)
+            node.put("10-a.conflist", CONFLIST)
 
     monkeypatch.setattr("time.sleep", sleep)
     code, out, err = on_node("install", "--wait", "60")
@@ -116,10 +116,10 @@ def test_install_waits_and_says_each_reason_once(on_node: Any, node: Node, monke
 
 
 def test_invalid_entry_changes_nothing(on_node: Any, node: Node, tmp_path: Path) -> None:
-    node.put("10-a.conflist", LIST)
+    node.put("10-a.conflist", CONFLIST)
     (tmp_path / "entry.json").write_text('{"interception": {"inbound": {"mode": "sideways"}}}')
     assert on_node("install", "--entry", str(tmp_path / "entry.json"))[0] == 2
-    assert node.types("10-a.conflist") == ["bridge"]
+    assert node.plugin_types("10-a.conflist") == ["bridge"]
 
 
 @pytest.mark.parametrize("args", [("--profile", "none"), ("--wait", "-1"), ("--wait", "nan"), ("--root",)])
@@ -127,20 +127,22 @@ def test_invalid_install_options(on_node: Any, args: tuple[str, ...]) -> None:
     assert on_node("install", *args)[0] == 2
 
 
-@pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGINT])
-def test_watch_installs_until_a_signal(on_node: Any, node: Node, monkeypatch: pytest.MonkeyPatch, ending: int) -> None:
-    node.put("10-a.conflist", LIST)
+@pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
+def test_watch_installs_until_a_signal(
+    on_node: Any, node: Node, monkeypatch: pytest.MonkeyPatch, stop_signal: int
+) -> None:
+    node.put("10-a.conflist", CONFLIST)
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
-    monkeypatch.setattr(watcher.TaintRemover, "remove_if_ready", lambda _: os.kill(os.getpid(), ending))
+    monkeypatch.setattr(watcher.TaintRemover, "remove_if_ready", lambda _: os.kill(os.getpid(), stop_signal))
     try:
         assert on_node("watch")[0] == 0
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
-    assert node.types("10-a.conflist") == ["bridge", "meshnet-cni"]
+    assert node.plugin_types("10-a.conflist") == ["bridge", "meshnet-cni"]
 
 
-class NoTokens:
+class FakePluginAccount:
     """A fake PluginAccount that needs no API."""
 
     directory = ""
@@ -154,33 +156,33 @@ class NoTokens:
 def test_an_agent_uninstalls_if_its_daemon_set_was_deleted(
     on_node: Any, node: Node, monkeypatch: pytest.MonkeyPatch, deleted: bool
 ) -> None:
-    """Otherwise it is replaced, or the node reboots."""
-    node.put("10-a.conflist", LIST)
-    ended = False
+    """An agent that stops for an upgrade or a reboot must leave the plugin installed."""
+    node.put("10-a.conflist", CONFLIST)
+    is_stopping = False
 
-    def end(_: object) -> None:
-        nonlocal ended
-        ended = True
+    def stop_agent(_: object) -> None:
+        nonlocal is_stopping
+        is_stopping = True
         os.kill(os.getpid(), signal.SIGTERM)
 
-    monkeypatch.setattr(watcher, "_resolve_daemon_set", lambda word: (None, *word.split("/")))
-    monkeypatch.setattr(watcher, "PluginAccount", NoTokens)
+    monkeypatch.setattr(watcher, "_resolve_daemon_set", lambda full_name: (None, *full_name.split("/")))
+    monkeypatch.setattr(watcher, "PluginAccount", FakePluginAccount)
     monkeypatch.setattr(watcher.DaemonSetWatch, "start", lambda _: None)
-    monkeypatch.setattr(watcher.DaemonSetWatch, "is_deleted", lambda *_: ended and deleted)
-    monkeypatch.setattr(watcher.TaintRemover, "remove_if_ready", end)
+    monkeypatch.setattr(watcher.DaemonSetWatch, "is_deleted", lambda *_: is_stopping and deleted)
+    monkeypatch.setattr(watcher.TaintRemover, "remove_if_ready", stop_agent)
     before = signal.getsignal(signal.SIGTERM)
     try:
         assert on_node("watch", "--daemon-set", "a/b")[0] == 0
     finally:
         signal.signal(signal.SIGTERM, before)
-    assert node.types("10-a.conflist") == (["bridge"] if deleted else ["bridge", "meshnet-cni"])
+    assert node.plugin_types("10-a.conflist") == (["bridge"] if deleted else ["bridge", "meshnet-cni"])
 
 
 def test_plugin_uses_a_separate_service_account(
     on_node: Any, node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The agent's account has more permissions, and any root process on the node can read the kubeconfig."""
-    node.put("10-a.conflist", LIST)
+    node.put("10-a.conflist", CONFLIST)
     (tmp_path / "ca.crt").write_text("authority")
     api = FakeApi()
     api.role = rbac_rules(AGENT_ACCOUNT)
@@ -195,8 +197,8 @@ def test_plugin_uses_a_separate_service_account(
     finally:
         signal.signal(signal.SIGTERM, before)
         api.close()
-    written = json.loads((node.conf_dir / "meshnet-cni.kubeconfig").read_text())
-    assert written["users"][0]["user"] == {"token": "meshnet-cni-1"}
+    kubeconfig = json.loads((node.conf_dir / "meshnet-cni.kubeconfig").read_text())
+    assert kubeconfig["users"][0]["user"] == {"token": "meshnet-cni-1"}
 
 
 def test_invalid_use_of_daemon_set(on_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -214,9 +216,9 @@ def test_remove_taint_requires_node(on_node: Any) -> None:
 
 
 def test_ready(on_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(on_this_node, "why_not_ready", lambda _: "")
+    monkeypatch.setattr(node_module, "why_not_ready", lambda _: "")
     assert on_node("ready")[:2] == (0, "ready\n")
-    monkeypatch.setattr(on_this_node, "why_not_ready", lambda _: "no table nat")
+    monkeypatch.setattr(node_module, "why_not_ready", lambda _: "no table nat")
     code, out, err = on_node("ready")
     assert (code, out, err) == (1, "", "meshnet: no table nat\n")
 
@@ -248,7 +250,7 @@ def test_init_container_rejects_invalid_flags(called: Any, args: tuple[str, ...]
     assert args[-1] in err
 
 
-def test_the_init_container_has_the_flags_as_they_were_given(called: Any) -> None:
+def test_init_container_gets_the_flags_unchanged(called: Any) -> None:
     flags = ["-p", "15001", "-u", "istio-proxy", "-i", "*", "--profile", "meshnet"]
     code, out, _ = called("init-container", "-o", "json", "--", *flags)
     (container,) = data(out)["spec"]["initContainers"]

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import repair as repairing
+from meshnet.cni import repair as repair_module
 from meshnet.cni.node import installed_config
 from meshnet.cni.repair import PodReport
 from meshnet.model.errors import CniError, ToolError
 from tests.unit.cli.commands import data
-from tests.unit.cni.nodes import LIST, Node
+from tests.unit.cni.nodes import CONFLIST, Node
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -47,8 +47,8 @@ class FakeRepair:
         self.reports: list[PodReport] = [PodReport("shop", "a", "captured")]
         self.error: CniError | None = None
 
-    def __call__(self, api: Any, config: Any, node: str, policy: str, root: str, evictions: Any) -> list[PodReport]:
-        self.calls.append((api._credentials, config.network, node, policy, evictions))
+    def __call__(self, api: Any, config: Any, node: str, policy: str, root: str, evictor: Any) -> list[PodReport]:
+        self.calls.append((api._credentials, config.network, node, policy, evictor))
         if self.error is not None:
             raise self.error
         return self.reports
@@ -57,7 +57,7 @@ class FakeRepair:
 @pytest.fixture
 def fake_repair(monkeypatch: pytest.MonkeyPatch) -> FakeRepair:
     fake = FakeRepair()
-    monkeypatch.setattr(repairing, "repair", fake)
+    monkeypatch.setattr(repair_module, "repair", fake)
     return fake
 
 
@@ -72,7 +72,7 @@ def test_metrics_go_to_stdout_and_logs_to_stderr(repair: Called, node: Node, fak
 def test_json_output(repair: Called, fake_repair: FakeRepair) -> None:
     assert data(repair("-o", "json")[1]) == {
         "up": True,
-        "pods": [{"namespace": "shop", "name": "a", "state": "captured", "details": "", "good": True}],
+        "pods": [{"namespace": "shop", "name": "a", "state": "captured", "details": "", "has_correct_rules": True}],
     }
 
 
@@ -83,14 +83,14 @@ def test_exit_code_is_1_if_a_pod_is_not_intercepted(repair: Called, fake_repair:
 
 
 @pytest.fixture
-def _handlers() -> Iterator[None]:
+def _restore_signal_handlers() -> Iterator[None]:
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
     yield
     for number, handler in before.items():
         signal.signal(number, handler)
 
 
-@pytest.mark.usefixtures("_handlers")
+@pytest.mark.usefixtures("_restore_signal_handlers")
 def test_every_repeats_until_a_signal(
     repair: Called, fake_repair: FakeRepair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -98,36 +98,36 @@ def test_every_repeats_until_a_signal(
     path = tmp_path / "m.prom"
     texts: list[str] = []
 
-    def config_of(*args: Any) -> Any:
+    def fake_installed_config(*args: Any) -> Any:
         texts.append(path.read_text() if path.exists() else "")
-        fake_repair.error = CniError(11, "the API is away") if len(texts) == 2 else None
+        fake_repair.error = CniError(11, "the API is unavailable") if len(texts) == 2 else None
         if len(texts) == 1:
             raise ToolError("no network uses meshnet-cni")
         if len(texts) == 4:
             os.kill(os.getpid(), signal.SIGTERM)
         return installed_config(*args)
 
-    monkeypatch.setattr(repairing, "installed_config", config_of)
+    monkeypatch.setattr(repair_module, "installed_config", fake_installed_config)
     code, out, err = repair("--every", "0.01", "--metrics-file", str(path))
     assert (code, out) == (0, "")
-    assert "no network uses meshnet-cni" in err and "the API is away" in err
+    assert "no network uses meshnet-cni" in err and "the API is unavailable" in err
     assert [f'repair_up{{node="here"}} {up}' in text for up, text in zip("0001", texts, strict=True)] == [
         *(False, True, True, True)
     ]
 
 
 def test_fails_if_the_plugin_is_not_installed(repair: Called, node: Node) -> None:
-    node.put("10-a.conflist", LIST)
+    node.put("10-a.conflist", CONFLIST)
     code, _, err = repair()
     assert code == 3
     assert "doesn't use meshnet-cni" in err
 
 
 def test_api_error_is_shown_with_details(repair: Called, fake_repair: FakeRepair) -> None:
-    fake_repair.error = CniError(11, "the API doesn't give the pods", "503 not now")
+    fake_repair.error = CniError(11, "cannot list the pods", "503 not now")
     code, _, err = repair()
     assert code == 3
-    assert "the API doesn't give the pods" in err and "503 not now" in err
+    assert "cannot list the pods" in err and "503 not now" in err
 
 
 def test_node_is_required(called: Called) -> None:

@@ -89,7 +89,7 @@ def test_missing_value() -> None:
     assert line.startswith("--istio-inbound-ports (-b, ISTIO_INBOUND_PORTS): missing value: ")
 
 
-def test_all_wrong_flags_are_named_at_once() -> None:
+def test_all_invalid_flags_are_reported_together() -> None:
     assert len(error_lines("--one", "-y", "loose", "-n=maybe", DROP_INVALID="perhaps")) == 5
 
 

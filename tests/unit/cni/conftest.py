@@ -22,5 +22,5 @@ def api() -> Iterator[FakeApi]:
 
 @pytest.fixture(autouse=True)
 def _no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No runtime reads the networks of these tests."""
+    """Skip the uninstaller's wait for the container runtime, since these tests have none."""
     monkeypatch.setattr(installer, "RUNTIME_RELOAD_SECONDS", 0)

@@ -11,7 +11,7 @@ from meshnet.cni.paths import NodePaths
 if TYPE_CHECKING:
     from pathlib import Path
 
-LIST = '{"cniVersion": "0.4.0", "name": "n", "plugins": [\n  {"type": "bridge"}\n]}\n'
+CONFLIST = '{"cniVersion": "0.4.0", "name": "n", "plugins": [\n  {"type": "bridge"}\n]}\n'
 
 
 class Node:
@@ -20,7 +20,7 @@ class Node:
         self.conf_dir = self.root / "etc/cni/net.d"
         self.bin_dir = self.root / "opt/cni/bin"
         self.conf_dir.mkdir(parents=True)
-        if "packed" not in extra:
+        if "build_dir" not in extra:
             self.bin_dir.mkdir(parents=True)
             (self.bin_dir / "meshnet-cni").write_text("the plugin")
         self.logged: list[str] = []
@@ -38,5 +38,5 @@ class Node:
         """Return the contents of the CNI configuration directory, by file name."""
         return {path.name: path.read_bytes() for path in self.conf_dir.iterdir()}
 
-    def types(self, name: str) -> list[str]:
+    def plugin_types(self, name: str) -> list[str]:
         return [plugin["type"] for plugin in json.loads((self.conf_dir / name).read_text())["plugins"]]

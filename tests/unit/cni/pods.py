@@ -81,9 +81,9 @@ class Pods:
             raise pod
         return pod  # type: ignore[no-any-return]
 
-    def run_in_netns(self, pod: FakePod, work: Callable[[Any], list[str]], backend: str = "auto") -> list[str]:
+    def run_in_netns(self, pod: FakePod, action: Callable[[Any], list[str]], backend: str = "auto") -> list[str]:
         pod.backends.append(backend)
         try:
-            return work(FakeSession(pod))
+            return action(FakeSession(pod))
         except MeshnetError as error:
             raise to_cni_error(error) from None

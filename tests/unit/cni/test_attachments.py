@@ -36,10 +36,10 @@ def test_saving_replaces_the_record_of_an_old_namespace(store: AttachmentStore) 
     assert [record.inode for record in store.all()] == [7]
 
 
-def test_neighbours_in_a_namespace_are_found_across_networks(store: AttachmentStore) -> None:
+def test_attachments_sharing_a_namespace_are_found_across_networks(store: AttachmentStore) -> None:
     second, third = replace(ATTACHMENT, network="second"), replace(ATTACHMENT, interface="net@1", network="third")
-    for item in (ATTACHMENT, second, third, replace(ATTACHMENT, container="elsewhere", inode=5)):
-        store.save(item)
+    for attachment in (ATTACHMENT, second, third, replace(ATTACHMENT, container="elsewhere", inode=5)):
+        store.save(attachment)
     assert store.others_in_namespace(4, 4026532000, ("net", "one.a-b", "eth0")) == [second, third]
 
 
@@ -71,9 +71,9 @@ def test_unusable_directory_is_an_io_failure(tmp_path: Path) -> None:
 
 
 def test_longest_names_fit_in_a_file_name(store: AttachmentStore) -> None:
-    long = replace(ATTACHMENT, network="n" * 200, container="c" * 200, interface="i" * 15, device=2**32, inode=2**32)
-    store.save(long)
-    assert list(store.all()) == [long]
+    longest = replace(ATTACHMENT, network="n" * 200, container="c" * 200, interface="i" * 15, device=2**32, inode=2**32)
+    store.save(longest)
+    assert list(store.all()) == [longest]
 
 
 def test_old_record_without_uid_is_accepted(store: AttachmentStore, tmp_path: Path) -> None:

@@ -25,13 +25,13 @@ def test_result_is_returned_to_the_parent() -> None:
 
 
 def fail() -> list[str]:
-    raise ToolError("refused", detail="said")
+    raise ToolError("refused", detail="tool output")
 
 
 def test_error_is_raised_in_the_parent() -> None:
     with pytest.raises(CniError) as caught:
         run_in_child("work", fail)
-    assert (caught.value.code, caught.value.message, caught.value.log) == (100, "refused", "said")
+    assert (caught.value.code, caught.value.message, caught.value.log) == (100, "refused", "tool output")
 
 
 def wait() -> list[str]:

@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 
 class Node:
-    """Pods by the name of their container. They all have rules."""
+    """A fake node whose pods all have rules and attachment records."""
 
     def __init__(self, directory: Path) -> None:
         self.pods = Pods()
-        self._folder = directory
+        self._directory = directory
         self.attachments = AttachmentStore(str(directory / "state"))
 
     def add(self, container: str, network: str = "net") -> FakePod:
@@ -33,11 +33,12 @@ class Node:
         return pod
 
     def collect(self, *valid: str, **extra: Any) -> None:
+        """Run GC with ``valid`` as the live containers. A setting of ``...`` removes that key."""
         listed = [{"containerID": name, "ifname": "eth0"} for name in valid]
         defaults = {"cniVersion": "1.1.0", "name": "net", "interception": {}, "removeRulesOnDelete": True}
         raw = defaults | {"stateDir": self.attachments.directory, "cni.dev/valid-attachments": listed} | extra
         raw = {key: setting for key, setting in raw.items() if setting is not ...}
-        cleanup.collect_garbage(parse_config("GC", raw), Logger("", "debug", str(self._folder / "log")))
+        cleanup.collect_garbage(parse_config("GC", raw), Logger("", "debug", str(self._directory / "log")))
 
     @property
     def containers(self) -> list[str]:
@@ -85,7 +86,7 @@ def test_reused_namespace_path_is_skipped(node: Node) -> None:
 
 
 @pytest.mark.parametrize("state", [CniError(3, "gone"), CniError(8, "no namespace")])
-def test_a_namespace_that_is_gone(node: Node, state: CniError) -> None:
+def test_record_is_deleted_if_the_namespace_is_gone(node: Node, state: CniError) -> None:
     node.add("a")
     node.pods.by_path["/a"] = state
     node.collect()
@@ -95,7 +96,7 @@ def test_a_namespace_that_is_gone(node: Node, state: CniError) -> None:
 def test_node_namespace_is_never_entered(node: Node) -> None:
     node.add("a")
     node.pods.by_path["/a"] = HostNamespaceError(8, "/a")
-    with pytest.raises(CniError, match="cannot remove the rules of 1 attachment"):
+    with pytest.raises(CniError, match="cannot remove the rules of 1 stale network attachment"):
         node.collect()
 
 

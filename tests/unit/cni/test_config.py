@@ -7,7 +7,7 @@ import pytest
 from meshnet.cni.config import ANNOTATIONS_CAPABILITY, decode_config, parse_config
 from meshnet.model.errors import CniError
 
-GOOD: dict[str, Any] = {"cniVersion": "1.1.0", "name": "net", "interception": {}}
+VALID_CONFIG: dict[str, Any] = {"cniVersion": "1.1.0", "name": "net", "interception": {}}
 
 
 def parse_error(verb: str, raw: dict[str, Any]) -> CniError:
@@ -38,34 +38,34 @@ def parse_error(verb: str, raw: dict[str, Any]) -> CniError:
         ({"stateDir": 1}, 7),
         ({"backend": "ebtables"}, 7),
         ({"backend": ["nftables"]}, 7),
-        ({"backend": "libiptc"}, 7),  # which no packed plugin has
+        ({"backend": "libiptc"}, 7),  # not included in the plugin binary
         ({"backends": "nftables"}, 2),
         ({"excludeNamespace": ["a"]}, 2),
         ({"Interception": {}}, 2),
     ],
 )
 def test_error_code_of_each_invalid_setting(change: dict[str, Any], code: int) -> None:
-    assert parse_error("ADD", GOOD | change).code == code
+    assert parse_error("ADD", VALID_CONFIG | change).code == code
 
 
-def test_a_backend_can_be_named() -> None:
-    assert parse_config("ADD", GOOD).backend == "auto"
-    assert parse_config("ADD", GOOD | {"backend": "nftables"}).backend == "nftables"
-    assert parse_error("ADD", GOOD | {"backend": "nft"}).message == (
+def test_backend_setting() -> None:
+    assert parse_config("ADD", VALID_CONFIG).backend == "auto"
+    assert parse_config("ADD", VALID_CONFIG | {"backend": "nftables"}).backend == "nftables"
+    assert parse_error("ADD", VALID_CONFIG | {"backend": "nft"}).message == (
         "invalid backend nft: use one of auto, nftables, iptables-nft, iptables-legacy"
     )
 
 
 def test_foreign_keys_are_ignored() -> None:
-    raw = GOOD | {"type": "meshnet-cni", "ipam": {}, "dns": {}, "bridge": "cni0", "mtu": 1500, "x-note": "y"}
+    raw = VALID_CONFIG | {"type": "meshnet-cni", "ipam": {}, "dns": {}, "bridge": "cni0", "mtu": 1500, "x-note": "y"}
     assert parse_config("ADD", raw).network == "net"
 
 
 @pytest.mark.parametrize(
     "raw",
     [{}, {"name": 7}, {"kubernetes": 1}, {"interception": 1}, {"cniVersion": "1.0.0", "excludeNamespaces": 1}]
-    + [GOOD | {"cniVersion": version} for version in ("7", 7, "9.9.9")]
-    + [GOOD | {"removeRulesOnDelete": "yes"}],
+    + [VALID_CONFIG | {"cniVersion": version} for version in ("7", 7, "9.9.9")]
+    + [VALID_CONFIG | {"removeRulesOnDelete": "yes"}],
 )
 def test_del_accepts_an_invalid_configuration(raw: dict[str, Any]) -> None:
     assert parse_config("DEL", raw).error is not None
@@ -80,12 +80,12 @@ def test_del_accepts_an_invalid_configuration(raw: dict[str, Any]) -> None:
     ],
 )
 def test_annotations_are_found_in_each_location(extra: dict[str, Any]) -> None:
-    assert parse_config("ADD", GOOD | extra).annotations == {"a": "b"}
+    assert parse_config("ADD", VALID_CONFIG | extra).annotations == {"a": "b"}
 
 
-def test_a_capability_without_annotations_means_none_and_no_capability_means_unknown() -> None:
-    assert parse_config("ADD", GOOD | {"capabilities": {ANNOTATIONS_CAPABILITY: True}}).annotations == {}
-    assert parse_config("ADD", GOOD).annotations is None
+def test_missing_annotations_are_empty_only_if_the_capability_is_enabled() -> None:
+    assert parse_config("ADD", VALID_CONFIG | {"capabilities": {ANNOTATIONS_CAPABILITY: True}}).annotations == {}
+    assert parse_config("ADD", VALID_CONFIG).annotations is None
 
 
 @pytest.mark.parametrize("text", [b"", b"[1]", b"7", b"null", b"{", b"\xff", b'"x"'])

@@ -12,11 +12,11 @@ from meshnet.cni.conflist import add_entry, find_entry, parse_members, remove_en
 from meshnet.model.errors import NotReady
 from tests import conformance
 
-FOLDER = conformance.FOLDER / "cni-conflist"
+SAMPLES_DIR = conformance.FOLDER / "cni-conflist"
 ENTRY = {"type": "meshnet-cni", "interception": {}}
-LISTS = ("10-calico.conflist", "calico.conflist", "list.conflist", "nover_calico.conflist")
-PLAIN = ("10-flannel.conf", "bridge.conf", "minikube_cni.conf")
-REFUSED = {
+LIST_FILES = ("10-calico.conflist", "calico.conflist", "list.conflist", "nover_calico.conflist")
+SINGLE_PLUGIN_FILES = ("10-flannel.conf", "bridge.conf", "minikube_cni.conf")
+ERROR_BY_FILE = {
     "bad_minikube_cni.conf": "neither",
     "invalid-arr.conflist": "not a JSON object",
     "invalid-map.conflist": '"plugins" key is missing',
@@ -28,16 +28,18 @@ REFUSED = {
 
 
 def read_sample(name: str) -> str:
-    return (FOLDER / name).read_text()
+    return (SAMPLES_DIR / name).read_text()
 
 
 @pytest.mark.conformance
 def test_every_sample_file_is_covered() -> None:
-    assert sorted((*LISTS, *PLAIN, *REFUSED)) == sorted(path.name for path in FOLDER.iterdir())
+    assert sorted((*LIST_FILES, *SINGLE_PLUGIN_FILES, *ERROR_BY_FILE)) == sorted(
+        path.name for path in SAMPLES_DIR.iterdir()
+    )
 
 
 @pytest.mark.conformance
-@pytest.mark.parametrize("name", LISTS)
+@pytest.mark.parametrize("name", LIST_FILES)
 def test_entry_is_appended_and_the_rest_preserved(name: str) -> None:
     text = read_sample(name)
     new = add_entry(text, ENTRY)
@@ -58,8 +60,8 @@ def test_entry_is_appended_and_the_rest_preserved(name: str) -> None:
 
 
 @pytest.mark.conformance
-@pytest.mark.parametrize("name", PLAIN)
-def test_a_plain_configuration_becomes_a_list(name: str) -> None:
+@pytest.mark.parametrize("name", SINGLE_PLUGIN_FILES)
+def test_single_plugin_configuration_becomes_a_list(name: str) -> None:
     text = read_sample(name)
     new = wrap_in_list(text, ENTRY)
     before, after = json.loads(text), json.loads(new)
@@ -70,16 +72,16 @@ def test_a_plain_configuration_becomes_a_list(name: str) -> None:
 
 
 @pytest.mark.conformance
-@pytest.mark.parametrize("name", REFUSED)
+@pytest.mark.parametrize("name", ERROR_BY_FILE)
 def test_invalid_file_is_rejected_with_a_reason(name: str) -> None:
     for change in (add_entry, wrap_in_list) if not name.endswith(".conflist") else (add_entry,):
         with pytest.raises(NotReady) as caught:
             change(read_sample(name), ENTRY)
-    assert REFUSED[name] in str(caught.value)
+    assert ERROR_BY_FILE[name] in str(caught.value)
 
 
 @pytest.mark.conformance
-@pytest.mark.parametrize("name", [*LISTS, *PLAIN])
+@pytest.mark.parametrize("name", [*LIST_FILES, *SINGLE_PLUGIN_FILES])
 def test_truncated_file_is_rejected(name: str) -> None:
     text = read_sample(name).strip()
     for end in range(0, len(text) - 1, 3):
@@ -144,10 +146,10 @@ def test_add_then_remove_restores_every_byte(
     chain: list[dict[str, object]],
     indent: str | int | None,
     separators: tuple[str, str],
-    old: bool,
+    omit_version: bool,
 ) -> None:
     extra = {key: item for key, item in extra.items() if key != "cniVersion"}
-    document = {**extra, "name": "n", "plugins": chain} | ({} if old else {"cniVersion": "1.0.0"})
+    document = {**extra, "name": "n", "plugins": chain} | ({} if omit_version else {"cniVersion": "1.0.0"})
     text = json.dumps(document, indent=indent, separators=separators, ensure_ascii=False) + "\n"
     new = add_entry(text, ENTRY)
     assert remove_entry(new) == text

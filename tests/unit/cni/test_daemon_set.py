@@ -75,7 +75,7 @@ def test_a_deletion_between_two_watches() -> None:
     assert watch.is_deleted()
 
 
-def test_a_name_that_never_existed_is_not_deleted() -> None:
+def test_daemon_set_that_never_existed_does_not_count_as_deleted() -> None:
     watch, _, _ = make_watch([GONE], [[]])
     watch.watch()
     assert not watch.is_deleted()
@@ -95,4 +95,4 @@ def test_deletion_is_remembered_after_the_token_is_revoked(monkeypatch: pytest.M
     assert watch.is_deleted(20)
     eventually(lambda: not api.lists and len(api.paths) > 5)
     assert watch.is_deleted()
-    assert [line.rpartition(": ")[2] for line in logged] == ["refused"]
+    assert logged == ["cannot watch DaemonSet kube-system/agent (refused); deleting it won't uninstall the plugin"]

@@ -26,7 +26,7 @@ ENVIRONMENT = {"CNI_COMMAND": "DEL", "CNI_CONTAINERID": "one", "CNI_IFNAME": "et
 
 
 class Node:
-    """A pod with rules and its attachments, and a log."""
+    """A fake node with one pod, which has rules and is attached to two networks."""
 
     def __init__(self, directory: Path, pods: Pods) -> None:
         self.attachments = AttachmentStore(str(directory / "state"))
@@ -44,12 +44,12 @@ class Node:
             self.attachments.save(Attachment(network, "one", "eth0", "/one", self.pod.device, self.pod.inode))
 
     def delete(self, **extra: Any) -> None:
-        text = json.dumps({key: word for key, word in (self.config | extra).items() if word is not ...})
+        text = json.dumps({key: value for key, value in (self.config | extra).items() if value is not ...})
         delete(ENVIRONMENT, text.encode)
 
     @property
     def networks(self) -> list[str]:
-        return sorted(item.network for item in self.attachments.all())
+        return sorted(record.network for record in self.attachments.all())
 
     @property
     def log(self) -> str:
@@ -87,25 +87,25 @@ def test_an_unreadable_configuration(node: Node, text: bytes) -> None:
 
 
 @pytest.mark.parametrize("name", ["CNI_CONTAINERID", "CNI_IFNAME", "CNI_NETNS"])
-@pytest.mark.parametrize("word", ["", "../x", "x" * 300])
-def test_wrong_variables(node: Node, name: str, word: str) -> None:
-    delete(ENVIRONMENT | {name: word}, json.dumps(node.config).encode)
+@pytest.mark.parametrize("value", ["", "../x", "x" * 300])
+def test_invalid_variables_leave_the_rules_unchanged(node: Node, name: str, value: str) -> None:
+    delete(ENVIRONMENT | {name: value}, json.dumps(node.config).encode)
     assert node.pod.rules == ["web"]
 
 
 def test_records_that_cannot_be_removed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(path: str) -> None:
+    def fail(path: str) -> None:
         raise OSError(30, "Read-only file system")
 
-    monkeypatch.setattr(os, "unlink", refuse)
+    monkeypatch.setattr(os, "unlink", fail)
     node.delete()
     assert "Read-only file system" in node.log
 
 
-@pytest.mark.parametrize("broken", [ZeroDivisionError, MemoryError, KeyboardInterrupt, SystemExit])
-def test_a_bug_is_only_logged(node: Node, monkeypatch: pytest.MonkeyPatch, broken: type[BaseException]) -> None:
+@pytest.mark.parametrize("error_type", [ZeroDivisionError, MemoryError, KeyboardInterrupt, SystemExit])
+def test_a_bug_is_only_logged(node: Node, monkeypatch: pytest.MonkeyPatch, error_type: type[BaseException]) -> None:
     def fail(*_: object) -> None:
-        raise broken
+        raise error_type
 
     monkeypatch.setattr(AttachmentStore, "delete", fail)
     node.delete()
@@ -141,16 +141,16 @@ def test_rules_are_removed_if_configured(node: Node) -> None:
 
 
 @pytest.mark.parametrize(
-    "refusal", [ToolError("no"), HostNamespaceError(8, "/one"), CniError(3, "gone"), ZeroDivisionError(), "stuck"]
+    "failure", [ToolError("no"), HostNamespaceError(8, "/one"), CniError(3, "gone"), ZeroDivisionError(), "stuck"]
 )
-def test_rules_that_cannot_be_removed(node: Node, monkeypatch: pytest.MonkeyPatch, refusal: Any) -> None:
-    def refuse(*_: object) -> Any:
-        if refusal == "stuck":
+def test_rules_that_cannot_be_removed(node: Node, monkeypatch: pytest.MonkeyPatch, failure: Any) -> None:
+    def fail(*_: object) -> Any:
+        if failure == "stuck":
             run(["sleep", "30"])
-        raise refusal
+        raise failure
 
     monkeypatch.setattr(module, "TIMEOUT_SECONDS", 0.2)
-    monkeypatch.setattr(cleanup, "open_pod_netns", refuse)
+    monkeypatch.setattr(cleanup, "open_pod_netns", fail)
     node.delete(name=..., removeRulesOnDelete=True)
     assert node.networks == []
 

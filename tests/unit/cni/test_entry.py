@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-GOOD = {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": "/none"}
+VALID_ENVIRONMENT = {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": "/none"}
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def invoke(tmp_path: Path) -> Callable[..., tuple[int, dict[str, Any]]]:
             "logFile": str(tmp_path / "log"),
         }
         stdin = json.dumps(defaults | extra).encode() if text is None else text
-        code, reply = handle_request(GOOD | {"CNI_COMMAND": verb}, lambda: stdin)
+        code, reply = handle_request(VALID_ENVIRONMENT | {"CNI_COMMAND": verb}, lambda: stdin)
         return code, json.loads(reply) if reply else {}
 
     return send
@@ -42,13 +42,13 @@ def invoke(tmp_path: Path) -> Callable[..., tuple[int, dict[str, Any]]]:
 @pytest.fixture
 def standard_input(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     """The writing end of a pipe that is this process's standard input."""
-    before = os.dup(0)
+    saved_stdin = os.dup(0)
     read, write = os.pipe()
     os.dup2(read, 0)
     os.close(read)
     yield write
-    os.dup2(before, 0)
-    os.close(before)
+    os.dup2(saved_stdin, 0)
+    os.close(saved_stdin)
 
 
 @pytest.mark.parametrize("stdin", [b"", b"no json", b"[]", b"\xff", b'{"cniVersion": "9.9"}', b'{"cniVersion": []}'])
@@ -64,11 +64,11 @@ def test_version_echoes_the_requested_version() -> None:
     assert json.loads(reply)["cniVersion"] == "0.4.0"
 
 
-def test_version_answers_without_a_standard_input() -> None:
-    def never() -> bytes:
-        raise CniError(5, "nothing came")
+def test_version_succeeds_without_stdin() -> None:
+    def failing_read() -> bytes:
+        raise CniError(5, "cannot read stdin")
 
-    assert handle_request({"CNI_COMMAND": "VERSION"}, never)[0] == 0
+    assert handle_request({"CNI_COMMAND": "VERSION"}, failing_read)[0] == 0
 
 
 @pytest.mark.parametrize(
@@ -97,10 +97,10 @@ def test_error_is_logged_with_the_container_id(invoke: Callable[..., Any], tmp_p
 def test_details_are_truncated_in_the_log_but_not_in_the_reply(
     invoke: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(*_: object) -> str:
+    def failing_handler(*_: object) -> str:
         raise CniError(101, "drift", "\n".join(f"line {number}." for number in range(30)))
 
-    monkeypatch.setitem(verbs.HANDLERS, "CHECK", refuse)
+    monkeypatch.setitem(verbs.HANDLERS, "CHECK", failing_handler)
     _, reply = invoke("CHECK")
     assert reply["details"].count("\n") == 29
     log = (tmp_path / "log").read_text()
@@ -111,28 +111,26 @@ def test_details_are_truncated_in_the_log_but_not_in_the_reply(
 @pytest.mark.parametrize(
     ("raised", "code"),
     [
-        (BusyError("another meshnet is at work there"), 11),
+        (BusyError("the namespace is locked"), 11),
         (NamespaceError("it went away"), 8),
         (KeyboardInterrupt(), 11),
         (MemoryError(), 100),
-        (ZeroDivisionError("seven by nothing"), 110),
+        (ZeroDivisionError("division by zero"), 110),
         (RecursionError(), 110),
     ],
 )
 def test_any_exception_becomes_a_cni_error(
     invoke: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, raised: BaseException, code: int
 ) -> None:
-    def broken(*_: object) -> str:
+    def crashing_handler(*_: object) -> str:
         raise raised
 
-    monkeypatch.setitem(verbs.HANDLERS, "CHECK", broken)
+    monkeypatch.setitem(verbs.HANDLERS, "CHECK", crashing_handler)
     exit_code, reply = invoke("CHECK")
     assert (exit_code, reply["code"]) == (1, code)
 
 
-def test_a_call_that_takes_too_long_is_interrupted(
-    invoke: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_slow_request_times_out(invoke: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def slow(*_: object) -> str:
         run(["sleep", "30"])
         return ""
@@ -151,22 +149,22 @@ def test_a_call_that_takes_too_long_is_interrupted(
 def test_tool_output_is_only_logged(
     invoke: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """It may quote a file that only root can read."""
+    """Tool output may quote a file that only root can read."""
 
-    def refuse(*_: object) -> str:
+    def failing_handler(*_: object) -> str:
         raise ToolError("nft refused", hint="do this", detail="Error: root:$6$secret:19000")
 
-    monkeypatch.setitem(verbs.HANDLERS, "CHECK", refuse)
+    monkeypatch.setitem(verbs.HANDLERS, "CHECK", failing_handler)
     reply = invoke("CHECK")[1]
     assert (reply["msg"], reply["details"]) == ("nft refused", "nft refused\n  next: do this")
     assert "secret" in (tmp_path / "log").read_text()
 
 
 def test_internal_error_includes_its_location(invoke: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    def broken(*_: object) -> str:
+    def crashing_handler(*_: object) -> str:
         raise KeyError("who")
 
-    monkeypatch.setitem(verbs.HANDLERS, "GC", broken)
+    monkeypatch.setitem(verbs.HANDLERS, "GC", crashing_handler)
     assert "KeyError: 'who' (test_entry.py:" in invoke("GC")[1]["msg"]
 
 
@@ -195,15 +193,15 @@ def test_oversized_stdin_is_rejected_immediately(standard_input: int, monkeypatc
 
 
 def test_a_standard_input_that_cannot_be_read() -> None:
-    before = os.dup(0)
+    saved_stdin = os.dup(0)
     directory = os.open("/", os.O_RDONLY)
     try:
         os.dup2(directory, 0)
         with pytest.raises(CniError) as caught:
             read_input()
     finally:
-        os.dup2(before, 0)
-        os.close(before)
+        os.dup2(saved_stdin, 0)
+        os.close(saved_stdin)
         os.close(directory)
     assert caught.value.code == 5
 

@@ -19,7 +19,7 @@ from meshnet.model.errors import (
 @pytest.mark.parametrize(
     ("error", "code", "details", "log"),
     [
-        (BusyError("at work"), 11, "at work", ""),
+        (BusyError("locked"), 11, "locked", ""),
         (NamespaceError("gone"), 8, "gone", ""),
         (ToolError("refused", hint="do this", detail="a\nb"), 100, "refused\n  next: do this", "a\nb"),
         (UnsupportedError(["a", "b"], hint="c"), 100, "a\nb\n  next: c", ""),
@@ -44,6 +44,6 @@ def test_timeout_names_the_pending_tool() -> None:
 
 
 def test_tool_output_is_only_logged() -> None:
-    refusal = to_cni_error(ToolError("nft refused", detail="root:$6$secret:19000"))
-    assert "secret" not in str(refusal)
-    assert "secret" in refusal.log
+    cni_error = to_cni_error(ToolError("nft refused", detail="root:$6$secret:19000"))
+    assert "secret" not in str(cni_error)
+    assert "secret" in cni_error.log

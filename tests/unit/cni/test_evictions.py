@@ -11,7 +11,7 @@ from tests.cni.api import injected_pod
 
 
 class Api:
-    """Evicts everything except pods with a budget."""
+    """A fake API that evicts every pod except the one named "budget"."""
 
     def __init__(self) -> None:
         self.evicted: list[str] = []
@@ -57,19 +57,19 @@ def test_only_pods_with_a_controller_are_evicted(api: Api, owners: Any, annotati
 def test_evictions_are_limited_per_round(api: Api) -> None:
     pods = [injected_pod(name) for name in "abcde"]
     evictor = Evictor(2)
-    assert evict(evictor, api, *pods) == ["", "", *["--delete-limit reached for this round"] * 3]
-    assert evict(evictor, api, *pods[2:]) == ["", "", "--delete-limit reached for this round"]
+    assert evict(evictor, api, *pods) == ["", "", *["--delete-limit was reached"] * 3]
+    assert evict(evictor, api, *pods[2:]) == ["", "", "--delete-limit was reached"]
 
 
 def test_blocked_eviction_does_not_count_towards_the_limit(api: Api) -> None:
-    refusal, evicted = evict(Evictor(), api, injected_pod("budget"), injected_pod("web"))
-    assert (refusal, evicted) == ("it would violate the pod's disruption budget", "")
+    blocked_reason, success_reason = evict(Evictor(), api, injected_pod("budget"), injected_pod("web"))
+    assert (blocked_reason, success_reason) == ("it would violate the pod's disruption budget", "")
 
 
 def test_replacement_pod_is_exempt_for_an_hour(api: Api) -> None:
     evictor = Evictor(clock=lambda: api.now)
     first, second, successor = injected_pod("a"), injected_pod("b"), injected_pod("c")
-    assert evict(evictor, api, first, second) == ["", "--delete-limit reached for this round"]
+    assert evict(evictor, api, first, second) == ["", "--delete-limit was reached"]
     assert evict(evictor, api, second, successor)[0] == ""
     assert evict(evictor, api, successor) == ["it replaces a recently evicted pod that had the same problem"]
     api.now = COOLDOWN_SECONDS

@@ -32,7 +32,7 @@ def mapping_problems(spec: Spec, monkeypatch: pytest.MonkeyPatch, uid: object, g
     return ()
 
 
-def test_ids_that_are_mapped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mapped_ids_are_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     spec = load_spec(
         "sidecar: {uids: [0, 65535], gids: [65535]}\noutbound: {groups: [0], excludeUsers: [{uids: [1-65535]}]}"
     )
@@ -67,7 +67,7 @@ def test_uids_and_gids_use_separate_maps(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize(
-    ("mapped", "fine"),
+    ("rows", "is_valid"),
     [
         (ROOTLESS, True),
         (REVERSED, False),  # the kernel compares host ids, where the first is larger than the last (xt_owner.c)
@@ -78,16 +78,16 @@ def test_uids_and_gids_use_separate_maps(monkeypatch: pytest.MonkeyPatch) -> Non
         ([], False),
     ],
 )
-def test_a_range_over_several_parts_of_the_map(
-    mapped: list[tuple[int, int, int]], fine: bool, monkeypatch: pytest.MonkeyPatch
+def test_range_spanning_several_map_rows(
+    rows: list[tuple[int, int, int]], is_valid: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spec = load_spec("sidecar: {uids: [4000]}\noutbound: {excludeUsers: [{uids: [0-50]}]}")
-    wide = [*mapped, (4000, 500000, 1)]
-    problems = mapping_problems(spec, monkeypatch, wide)
-    assert ("outbound.excludeUsers" in " ".join(problems)) is not fine
+    uid_map = [*rows, (4000, 500000, 1)]
+    problems = mapping_problems(spec, monkeypatch, uid_map)
+    assert ("outbound.excludeUsers" in " ".join(problems)) is not is_valid
 
 
 def test_the_map_of_this_process_has_three_columns() -> None:
-    first, outer, count = id_map._read_id_map("uid")[0]
+    first, host_start, count = id_map._read_id_map("uid")[0]
     assert (first, count > 0) == (0, True)
-    assert outer >= 0
+    assert host_start >= 0

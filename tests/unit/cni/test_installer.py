@@ -15,10 +15,10 @@ from meshnet.cni.agents import Agent
 from meshnet.cni.installer import BACKUP_SUFFIX
 from meshnet.model.errors import BusyError, NotReady, PermissionMissing
 from tests import conformance
-from tests.unit.cni.nodes import LIST, Node
+from tests.unit.cni.nodes import CONFLIST, Node
 
-FOLDER = conformance.FOLDER / "cni-conflist"
-PLAIN = '{"cniVersion": "0.4.0", "name": "n", "type": "bridge"}\n'
+SAMPLES_DIR = conformance.FOLDER / "cni-conflist"
+SINGLE_PLUGIN_CONF = '{"cniVersion": "0.4.0", "name": "n", "type": "bridge"}\n'
 
 
 @pytest.fixture
@@ -27,21 +27,21 @@ def node(tmp_path: Path) -> Node:
 
 
 @pytest.mark.conformance
-@pytest.mark.parametrize("name", sorted(path.name for path in FOLDER.glob("*")) or ["absent"])
+@pytest.mark.parametrize("name", sorted(path.name for path in SAMPLES_DIR.glob("*")) or ["absent"])
 def test_uninstall_restores_every_sample_file(node: Node, name: str) -> None:
-    shutil.copy(FOLDER / name, node.conf_dir / name)
+    shutil.copy(SAMPLES_DIR / name, node.conf_dir / name)
     before = node.content()
     try:
         assert node.installer.install().entry_steps
-    except NotReady as waiting:
-        assert name in str(waiting)
+    except NotReady as error:
+        assert name in str(error)
         assert node.content() == before
         return
     assert not node.installer.install().entry_steps
     assert not node.installer.install().entry_steps
-    written = (node.conf_dir / name).with_suffix(".conflist").name
-    assert node.types(written).count("meshnet-cni") == 1
-    assert node.types(written)[-1] == "meshnet-cni"
+    list_name = (node.conf_dir / name).with_suffix(".conflist").name
+    assert node.plugin_types(list_name).count("meshnet-cni") == 1
+    assert node.plugin_types(list_name)[-1] == "meshnet-cni"
     node.installer.uninstall()
     assert node.content() == before
     node.installer.uninstall()
@@ -49,18 +49,18 @@ def test_uninstall_restores_every_sample_file(node: Node, name: str) -> None:
 
 
 def test_first_file_by_name_is_changed(node: Node) -> None:
-    node.put("20-b.conflist", LIST)
-    node.put("10-a.conflist", LIST)
+    node.put("20-b.conflist", CONFLIST)
+    node.put("10-a.conflist", CONFLIST)
     node.put("05-notes.txt", "no network")
     node.installer.install()
-    assert node.types("10-a.conflist")[-1] == "meshnet-cni"
-    assert node.types("20-b.conflist") == ["bridge"]
+    assert node.plugin_types("10-a.conflist")[-1] == "meshnet-cni"
+    assert node.plugin_types("20-b.conflist") == ["bridge"]
 
 
 def test_broken_first_file_is_not_skipped(node: Node) -> None:
     """The runtime will use the first file as soon as it is complete."""
-    node.put("10-a.conflist", LIST[:20])
-    node.put("20-b.conflist", LIST)
+    node.put("10-a.conflist", CONFLIST[:20])
+    node.put("20-b.conflist", CONFLIST)
     before = node.content()
     with pytest.raises(NotReady):
         node.installer.install()
@@ -68,7 +68,7 @@ def test_broken_first_file_is_not_skipped(node: Node) -> None:
 
 
 def test_mode_and_owner_are_kept(node: Node) -> None:
-    path = node.put("10-a.conflist", LIST)
+    path = node.put("10-a.conflist", CONFLIST)
     path.chmod(0o640)
     if os.geteuid() == 0:
         os.chown(path, 12, 34)
@@ -77,25 +77,24 @@ def test_mode_and_owner_are_kept(node: Node) -> None:
     after = path.stat()
     assert (after.st_mode, after.st_uid, after.st_gid) == (before.st_mode, before.st_uid, before.st_gid)
     node.installer.uninstall()
-    again = path.stat()
-    assert (again.st_mode, again.st_uid, again.st_gid) == (before.st_mode, before.st_uid, before.st_gid)
+    restored = path.stat()
+    assert (restored.st_mode, restored.st_uid, restored.st_gid) == (before.st_mode, before.st_uid, before.st_gid)
 
 
 def test_interrupted_conversion_to_a_list_is_recoverable(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a kill between the two renames, the runtime still uses the .conf file and the next run finishes the job."""
-    node.put("10-a.conf", PLAIN)
+    node.put("10-a.conf", SINGLE_PLUGIN_CONF)
     replace = os.replace
 
-    def killed(source: str, target: str) -> None:
+    def simulate_kill(source: str, target: str) -> None:
         if target.endswith(BACKUP_SUFFIX):
             raise KeyboardInterrupt
         replace(source, target)
 
     def install_and_be_killed() -> None:
-        monkeypatch.setattr(module.os, "replace", killed)
-        with pytest.raises(KeyboardInterrupt):
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(module.os, "replace", simulate_kill)
             node.installer.install()
-        monkeypatch.undo()
         assert sorted(os.listdir(node.conf_dir)) == ["10-a.conf", "10-a.conflist"]
 
     install_and_be_killed()
@@ -105,52 +104,53 @@ def test_interrupted_conversion_to_a_list_is_recoverable(node: Node, monkeypatch
     (node.bin_dir / "meshnet-cni").touch()
     install_and_be_killed()
     node.installer.uninstall()
-    assert node.content() == {"10-a.conf": PLAIN.encode()}
+    assert node.content() == {"10-a.conf": SINGLE_PLUGIN_CONF.encode()}
 
 
 def test_recreated_conf_file_is_converted_again(node: Node) -> None:
-    node.put("10-a.conf", PLAIN)
+    node.put("10-a.conf", SINGLE_PLUGIN_CONF)
     node.installer.install()
-    newer = PLAIN.replace("bridge", "ptp")
+    newer = SINGLE_PLUGIN_CONF.replace("bridge", "ptp")
     node.put("10-a.conf", newer)
     assert node.installer.install().entry_steps
-    assert node.types("10-a.conflist") == ["ptp", "meshnet-cni"]
+    assert node.plugin_types("10-a.conflist") == ["ptp", "meshnet-cni"]
     node.installer.uninstall()
     assert node.content() == {"10-a.conf": newer.encode()}
 
 
 def test_generated_list_with_a_foreign_plugin_is_kept(node: Node) -> None:
-    node.put("10-a.conf", PLAIN)
+    node.put("10-a.conf", SINGLE_PLUGIN_CONF)
     node.installer.install()
     path = node.conf_dir / "10-a.conflist"
     path.write_text(path.read_text().replace('{"type": "meshnet-cni"', '{"type": "other"},\n{"type": "meshnet-cni"'))
     node.installer.uninstall()
     assert sorted(os.listdir(node.conf_dir)) == ["10-a.conflist"]
-    assert node.types("10-a.conflist") == ["bridge", "other"]
+    assert node.plugin_types("10-a.conflist") == ["bridge", "other"]
 
 
 def test_foreign_list_is_not_overwritten(node: Node) -> None:
-    node.put("10-a.conf", PLAIN)
-    node.put("10-a.conflist", LIST)
+    node.put("10-a.conf", SINGLE_PLUGIN_CONF)
+    node.put("10-a.conflist", CONFLIST)
     before = node.content()
-    with pytest.raises(NotReady, match="meshnet did not create"):
+    with pytest.raises(NotReady, match="conflist already exists"):
         node.installer.install()
     assert node.content() == before
 
 
-def test_a_write_that_fails_leaves_the_file(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    node.put("10-a.conflist", LIST)
+def test_failed_write_leaves_the_file_unchanged(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    node.put("10-a.conflist", CONFLIST)
 
-    def full(fd: int) -> None:
+    def raise_disk_full(fd: int) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(module.os, "fsync", full)
+    monkeypatch.setattr(module.os, "fsync", raise_disk_full)
     with pytest.raises(module.ToolError, match="No space"):
         node.installer.install()
-    assert node.content() == {"10-a.conflist": LIST.encode()}
+    assert node.content() == {"10-a.conflist": CONFLIST.encode()}
 
 
-def packed(directory: Path, text: str) -> str:
+def make_build_dir(directory: Path, text: str) -> str:
+    """Create a fake plugin build whose binary contains ``text``, and return its path."""
     path = directory / "packed"
     (path / "lib").mkdir(parents=True, exist_ok=True)
     (path / "meshnet-cni").write_text(text)
@@ -161,8 +161,8 @@ def packed(directory: Path, text: str) -> str:
 
 
 def test_binary_is_installed_first_and_removed_last(tmp_path: Path) -> None:
-    node = Node(tmp_path, packed=packed(tmp_path, "one"))
-    node.put("10-a.conflist", LIST)
+    node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
+    node.put("10-a.conflist", CONFLIST)
     node.installer.install()
     copied, added = node.logged
     assert copied.startswith("copy meshnet-cni") and added.startswith("add meshnet-cni to network n in ")
@@ -173,8 +173,8 @@ def test_binary_is_installed_first_and_removed_last(tmp_path: Path) -> None:
 
 
 def test_partial_install_updates_the_binary_without_a_network(tmp_path: Path) -> None:
-    """A runtime may still be using it, while the configuration is broken for a moment."""
-    node = Node(tmp_path, packed=packed(tmp_path, "one"))
+    """A runtime may still be using the binary while the configuration is temporarily missing."""
+    node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
     with pytest.raises(NotReady):
         node.installer.install()
     assert not node.bin_dir.exists()
@@ -185,18 +185,18 @@ def test_partial_install_updates_the_binary_without_a_network(tmp_path: Path) ->
 
 def test_missing_binary_blocks_the_install(tmp_path: Path) -> None:
     node = Node(tmp_path)
-    node.put("10-a.conflist", LIST)
+    node.put("10-a.conflist", CONFLIST)
     (node.bin_dir / "meshnet-cni").unlink()
-    with pytest.raises(NotReady, match="containers in network n could not start") as caught:
+    with pytest.raises(NotReady, match=r"plugin binary .*/meshnet-cni not found") as caught:
         node.installer.install()
     assert "--packed" in caught.value.hint
-    assert node.types("10-a.conflist") == ["bridge"]
+    assert node.plugin_types("10-a.conflist") == ["bridge"]
 
 
 def test_wrong_binary_directory_blocks_the_install(tmp_path: Path) -> None:
-    """Debian's containerd takes plugins from /usr/lib/cni alone."""
-    node = Node(tmp_path, packed=packed(tmp_path, "one"))
-    node.put("10-a.conflist", LIST)
+    """Debian's containerd looks for plugins only in /usr/lib/cni."""
+    node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
+    node.put("10-a.conflist", CONFLIST)
     (node.root / "etc/containerd").mkdir(parents=True)
     (node.root / "etc/containerd/config.toml").write_text('[plugins.cri.cni]\nbin_dir = "/usr/lib/cni"\n')
     with pytest.raises(NotReady, match="looks for plugins in /usr/lib/cni instead of") as caught:
@@ -208,8 +208,8 @@ def test_wrong_binary_directory_blocks_the_install(tmp_path: Path) -> None:
 
 
 def test_files_that_a_power_cut_emptied_are_written_again(tmp_path: Path) -> None:
-    node = Node(tmp_path, packed=packed(tmp_path, "one"))
-    node.put("10-a.conflist", LIST)
+    node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
+    node.put("10-a.conflist", CONFLIST)
     node.installer.install()
     (node.bin_dir / "meshnet-cni").resolve().with_name("lib").joinpath("a").write_text("")
     assert node.installer.install().support_steps
@@ -217,31 +217,29 @@ def test_files_that_a_power_cut_emptied_are_written_again(tmp_path: Path) -> Non
     assert not node.installer.install().changed
 
 
-def test_an_installation_that_was_killed_while_copying_is_repeated(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_install_recovers_from_a_kill_while_copying(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A containerised agent always has the same pid, so temporary names must not depend on it."""
-    node = Node(tmp_path, packed=packed(tmp_path, "one"))
-    node.put("10-a.conflist", LIST)
+    node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
+    node.put("10-a.conflist", CONFLIST)
     copytree = shutil.copytree
 
-    def killed(*arguments: Any, **extra: Any) -> None:
+    def simulate_kill(*arguments: Any, **extra: Any) -> None:
         copytree(*arguments, **extra)
         raise SystemExit
 
     for _ in range(2):
-        monkeypatch.setattr(shutil, "copytree", killed)
+        monkeypatch.setattr(shutil, "copytree", simulate_kill)
         with pytest.raises(SystemExit):
             node.installer.install()
-        assert node.types("10-a.conflist") == ["bridge"]
+        assert node.plugin_types("10-a.conflist") == ["bridge"]
     monkeypatch.undo()
     assert node.installer.install().entry_steps
     assert len(os.listdir(node.bin_dir)) == 2
 
 
 def test_binary_is_kept_if_an_entry_cannot_be_removed(tmp_path: Path) -> None:
-    node = Node(tmp_path, packed=packed(tmp_path, "one"))
-    path = node.put("10-a.conflist", LIST)
+    node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
+    path = node.put("10-a.conflist", CONFLIST)
     node.installer.install()
     path.write_text(path.read_text()[:-5])
     with pytest.raises(NotReady, match="cannot remove meshnet-cni from"):
@@ -250,14 +248,14 @@ def test_binary_is_kept_if_an_entry_cannot_be_removed(tmp_path: Path) -> None:
 
 
 def test_a_plan_changes_nothing(tmp_path: Path) -> None:
-    node = Node(tmp_path, packed=packed(tmp_path, "one"))
-    node.put("10-a.conflist", LIST)
+    node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
+    node.put("10-a.conflist", CONFLIST)
     plan = node.installer.plan()
     assert [step.path for step in (*plan.support_steps, *plan.entry_steps)] == [
         str(node.bin_dir),
         str(node.conf_dir / "10-a.conflist"),
     ]
-    assert (node.bin_dir.exists(), node.content()) == (False, {"10-a.conflist": LIST.encode()})
+    assert (node.bin_dir.exists(), node.content()) == (False, {"10-a.conflist": CONFLIST.encode()})
     node.installer.install()
     before = node.content()
     plan = node.installer.plan_removal()
@@ -266,23 +264,23 @@ def test_a_plan_changes_nothing(tmp_path: Path) -> None:
 
 
 def test_permission_error_suggests_root(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    node.put("10-a.conflist", LIST)
+    node.put("10-a.conflist", CONFLIST)
 
-    def refuse(step: object) -> None:
+    def deny_permission(step: object) -> None:
         raise PermissionError(13, "Permission denied", "/etc/cni")
 
-    monkeypatch.setattr(module, "execute_step", refuse)
+    monkeypatch.setattr(module, "execute_step", deny_permission)
     with pytest.raises(PermissionMissing, match="cannot change /etc/cni") as caught:
         node.installer.install()
-    assert caught.value.hint == "run it as root"
+    assert caught.value.hint == "run this command as root"
 
 
 def test_upgrade_keeps_the_previous_version(tmp_path: Path) -> None:
-    node = Node(tmp_path, packed=packed(tmp_path, "one"))
-    node.put("10-a.conflist", LIST)
+    node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
+    node.put("10-a.conflist", CONFLIST)
     directories = set()
     for text in ("one", "one", "two", "three"):
-        packed(tmp_path, text)
+        make_build_dir(tmp_path, text)
         node.installer.install()
         assert (node.bin_dir / "meshnet-cni").read_text() == text
         assert (node.bin_dir / "meshnet-cni").resolve().with_name("link").read_text() == "a"
@@ -291,11 +289,11 @@ def test_upgrade_keeps_the_previous_version(tmp_path: Path) -> None:
     assert len(os.listdir(node.bin_dir)) == 3
 
 
-def test_the_kubeconfig_follows_the_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kubeconfig_is_updated_when_the_token_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     account = tmp_path / "account"
     account.mkdir()
     node = Node(tmp_path, account_dir=str(account))
-    node.put("10-a.conflist", LIST)
+    node.put("10-a.conflist", CONFLIST)
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "fd00::1")
     with pytest.raises(NotReady, match="token"):
         node.installer.install()
@@ -314,48 +312,48 @@ def test_the_kubeconfig_follows_the_token(tmp_path: Path, monkeypatch: pytest.Mo
     assert not node.installer.install().entry_steps
     assert json.loads(path.read_text())["users"][0]["user"]["token"] == "second"
     node.installer.uninstall()
-    assert node.content() == {"10-a.conflist": LIST.encode()}
+    assert node.content() == {"10-a.conflist": CONFLIST.encode()}
 
 
 def test_running_agent_blocks_the_uninstall(tmp_path: Path) -> None:
-    node = Node(tmp_path, packed=packed(tmp_path, "one"))
-    node.put("10-a.conflist", LIST)
+    node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
+    node.put("10-a.conflist", CONFLIST)
     agent = Agent(str(node.conf_dir))
     assert agent.try_to_lead()
     node.installer.install()
     with pytest.raises(NotReady, match="would install the plugin again"):
         node.installer.uninstall()
-    assert node.types("10-a.conflist")[-1] == "meshnet-cni"
+    assert node.plugin_types("10-a.conflist")[-1] == "meshnet-cni"
     agent.resign()
     node.installer.uninstall()
-    assert node.content() == {"10-a.conflist": LIST.encode()}
+    assert node.content() == {"10-a.conflist": CONFLIST.encode()}
 
 
 def test_concurrent_reinstall_keeps_the_binary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(tmp_path, packed=packed(tmp_path, "one"))
-    node.put("10-a.conflist", LIST)
+    node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
+    node.put("10-a.conflist", CONFLIST)
     node.installer.install()
     monkeypatch.setattr(module.time, "sleep", lambda _: node.installer.install())
-    with pytest.raises(NotReady, match="meshnet-cni was reinstalled"):
+    with pytest.raises(NotReady, match="has just reinstalled meshnet-cni"):
         node.installer.uninstall()
     assert (node.bin_dir / "meshnet-cni").read_text() == "one"
 
 
-def test_a_version_that_still_runs_is_not_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(tmp_path, packed=packed(tmp_path, "one"))
-    node.put("10-a.conflist", LIST)
+def test_running_version_is_not_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
+    node.put("10-a.conflist", CONFLIST)
     node.installer.install()
     first = (node.bin_dir / "meshnet-cni").resolve().parent
-    running = os.open(first, os.O_RDONLY)
-    fcntl.flock(running, fcntl.LOCK_SH)
+    lock_fd = os.open(first, os.O_RDONLY)
+    fcntl.flock(lock_fd, fcntl.LOCK_SH)
     for text in ("two", "three", "four"):
-        packed(tmp_path, text)
+        make_build_dir(tmp_path, text)
         node.installer.install()
     assert first.exists()
     assert len(os.listdir(node.bin_dir)) == 4
     monkeypatch.setattr(node_files, "MAX_PLUGIN_RUN_SECONDS", 0.01)
     with pytest.raises(BusyError, match="still running"):
         node.installer.uninstall()
-    os.close(running)
+    os.close(lock_fd)
     node.installer.uninstall()
     assert os.listdir(node.bin_dir) == []

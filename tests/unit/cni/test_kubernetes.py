@@ -31,14 +31,14 @@ def test_fetching_a_pod_takes_one_request(api: FakeApi) -> None:
 
 @pytest.mark.parametrize("faults", [[500], [503, 429], [408], [401, 404]])
 def test_temporary_errors_are_retried(api: FakeApi, faults: list[int]) -> None:
-    api.failing = list(faults)
+    api.error_statuses = list(faults)
     assert Api(credentials(api)).pod("shop", "web")
     assert len(api.requests) == 1 + len(faults)
 
 
 @pytest.mark.parametrize("status", [400, 403])
 def test_permanent_errors_are_not_retried(api: FakeApi, status: int) -> None:
-    api.failing = [status] * 9
+    api.error_statuses = [status] * 9
     with pytest.raises(CniError) as caught:
         Api(credentials(api)).pod("shop", "web")
     assert (caught.value.code, len(api.requests)) == (11, 1)
@@ -70,7 +70,7 @@ def test_a_static_pod_has_two_uids(api: FakeApi) -> None:
 
 
 def test_a_token_is_read_at_each_request(api: FakeApi, tmp_path: Path) -> None:
-    """A service account's token is replaced while the plugin waits for its turn."""
+    """The token may be rotated while the plugin is retrying."""
     client = Api(api.kubeconfig(tmp_path))
     api.token = "new"
     with pytest.raises(CniError), Deadline("ADD", 0.2):
@@ -96,8 +96,8 @@ def test_pods_labels_and_taints(api: FakeApi) -> None:
 
 @pytest.mark.parametrize("version", ["policy/v1", "policy/v1beta1"])
 def test_eviction_requires_a_matching_uid(api: FakeApi, version: str) -> None:
-    """Before Kubernetes 1.22 the API has another version."""
-    api.evictions = version
+    """Kubernetes before 1.22 supports only policy/v1beta1."""
+    api.eviction_version = version
     with pytest.raises(CniError, match="rejected the request for the eviction of shop/web"):
         Api(credentials(api)).evict("shop", "web", "uid-of-its-successor")
     assert Api(credentials(api)).evict("shop", "web", "uid-web") == ""
@@ -106,12 +106,12 @@ def test_eviction_requires_a_matching_uid(api: FakeApi, version: str) -> None:
 
 
 def test_an_eviction_respects_a_budget(api: FakeApi) -> None:
-    api.budgets = {"web"}
+    api.protected_pods = {"web"}
     assert "disruption budget" in Api(credentials(api)).evict("shop", "web", "uid-web")
     assert (api.deleted, len(api.requests)) == ([], 1)
 
 
-def test_a_server_by_name(api: FakeApi) -> None:
+def test_server_host_name_is_resolved(api: FakeApi) -> None:
     assert Api(Credentials(api.url.replace("127.0.0.1", "localhost"), token=TOKEN)).pod("shop", "web")
 
 
@@ -186,14 +186,14 @@ def test_invalid_kubeconfig(tmp_path: Path, text: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def authority(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
+def tls_files(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     return self_signed_certificate(tmp_path_factory.mktemp("tls"))
 
 
-def test_server_certificate_is_verified(api: FakeApi, authority: tuple[Path, Path], tmp_path: Path) -> None:
-    url = api.over_tls(*authority)
-    data = base64.b64encode(authority[1].read_bytes()).decode()
-    for cluster in ({"certificate-authority": str(authority[1])}, {"certificate-authority-data": data}):
+def test_server_certificate_is_verified(api: FakeApi, tls_files: tuple[Path, Path], tmp_path: Path) -> None:
+    url = api.enable_tls(*tls_files)
+    data = base64.b64encode(tls_files[1].read_bytes()).decode()
+    for cluster in ({"certificate-authority": str(tls_files[1])}, {"certificate-authority-data": data}):
         path = kubeconfig(tmp_path, {"server": url, **cluster}, {"token": TOKEN}, as_yaml=False)
         assert Api(read_kubeconfig(path)).pod("shop", "web")
     assert Api(Credentials(url, token=TOKEN, insecure=True)).pod("shop", "web")
@@ -202,11 +202,11 @@ def test_server_certificate_is_verified(api: FakeApi, authority: tuple[Path, Pat
     assert "certificate" in caught.value.detail.lower()
 
 
-def test_inline_client_certificate(api: FakeApi, authority: tuple[Path, Path], tmp_path: Path) -> None:
-    url = api.over_tls(*authority, asks_client=True)
-    key, certificate = (base64.b64encode(path.read_bytes()).decode() for path in authority)
+def test_inline_client_certificate(api: FakeApi, tls_files: tuple[Path, Path], tmp_path: Path) -> None:
+    url = api.enable_tls(*tls_files, require_client_certificate=True)
+    key, certificate = (base64.b64encode(path.read_bytes()).decode() for path in tls_files)
     user = {"client-certificate-data": certificate, "client-key-data": key, "token": TOKEN}
-    path = kubeconfig(tmp_path, {"server": url, "certificate-authority": str(authority[1])}, user, as_yaml=False)
+    path = kubeconfig(tmp_path, {"server": url, "certificate-authority": str(tls_files[1])}, user, as_yaml=False)
     assert Api(read_kubeconfig(path)).pod("shop", "web")
 
 
@@ -215,6 +215,6 @@ def test_a_watch_yields_each_event(api: FakeApi) -> None:
     api.events = [{"type": "ADDED"}, {"type": "DELETED"}]
     assert list(Api(credentials(api)).events(path, 9)) == api.events
     assert api.requests == [f"GET {path}&watch=1&timeoutSeconds=9"]
-    api.failing = [403]
+    api.error_statuses = [403]
     with pytest.raises(ApiError, match="not now"):
         list(Api(credentials(api)).events(path, 9))

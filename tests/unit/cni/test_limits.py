@@ -24,7 +24,7 @@ def test_timer_is_cancelled_on_exit() -> None:
 
 
 def test_nested_deadline_restores_the_outer_timer() -> None:
-    with pytest.raises(CniError, match="ADD timed out"), Deadline("ADD", 0.3):
+    with pytest.raises(CniError, match="ADD timed out"), Deadline("ADD", 0.3, grace_seconds=0.5):
         with pytest.raises(CniError, match="the API timed out"), Deadline("the API", 0.05):
             time.sleep(5)
         assert 0 < extend_deadline() < 0.26
@@ -39,7 +39,7 @@ def test_except_exception_does_not_swallow_the_timeout() -> None:
             try:
                 time.sleep(5)
             except Exception:
-                pytest.fail("the work went on")
+                pytest.fail("the timeout was caught as an ordinary exception")
     assert caught.value.code == 11
 
 
@@ -94,11 +94,11 @@ def test_deadline_can_be_extended() -> None:
 )
 def test_memory_is_limited(code: str, problem: str) -> None:
     program = f"from meshnet.cni.limits import limit_memory; limit_memory(); {code}"
-    done = subprocess.run(
+    process = subprocess.run(
         (sys.executable, "-c", program),
         capture_output=True,
         text=True,
         check=False,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
     )
-    assert problem in done.stderr
+    assert problem in process.stderr

@@ -53,7 +53,7 @@ def permissions(account: str, **options: str) -> set[str]:
     return {f"{verb} {rule['resources'][0]}" for rule in rbac_rules(account, **options) for verb in rule["verbs"]}
 
 
-OWN = {"create serviceaccounts/token", "list daemonsets", "watch daemonsets"}
+BASE_PERMISSIONS = {"create serviceaccounts/token", "list daemonsets", "watch daemonsets"}
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ OWN = {"create serviceaccounts/token", "list daemonsets", "watch daemonsets"}
     ],
 )
 def test_agent_permissions_follow_its_options(options: dict[str, str], extra: set[str]) -> None:
-    assert permissions(AGENT_ACCOUNT, **options) == OWN | extra
+    assert permissions(AGENT_ACCOUNT, **options) == BASE_PERMISSIONS | extra
     assert permissions(NAME, **options) == {"get pods"}
 
 
@@ -82,7 +82,7 @@ def test_agent_can_create_tokens_only_for_the_plugin() -> None:
     assert command[command.index("--daemon-set") + 1] == f"kube-system/{NAME}"
 
 
-def test_the_snippet_makes_a_pod() -> None:
+def test_init_container_fragment_fits_the_pod_schema() -> None:
     snippet = init_container("meshnet:1", ["-p", "15001"])
     snippet["spec"]["containers"] = [{"name": "application", "image": "web:1"}]
     validate({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"}, **snippet})
@@ -106,7 +106,7 @@ def test_changed_settings_trigger_a_rollout() -> None:
     assert agent_pod(log_level="debug")["spec"] == agent_pod()["spec"]
 
 
-def test_a_node_keeps_an_agent_while_it_gets_a_new_one() -> None:
+def test_surge_option_selects_the_update_strategy() -> None:
     strategies = [
         install_manifests(ClusterOptions("meshnet:1", surge=surge))[-1]["spec"]["updateStrategy"]
         for surge in (True, False)
@@ -117,7 +117,7 @@ def test_a_node_keeps_an_agent_while_it_gets_a_new_one() -> None:
     ]
 
 
-def test_the_removal_runs_on_the_nodes_that_have_an_agent() -> None:
+def test_uninstaller_runs_on_the_same_nodes_as_the_agent() -> None:
     cluster = ClusterOptions("meshnet:1", paths=PROFILES["k3s"])
     (item,) = uninstall_manifests(cluster)
     validate(item)
@@ -159,9 +159,9 @@ def test_commands_print_valid_manifests(tmp_path: Any) -> None:
 def test_invalid_settings_are_rejected_before_deployment(tmp_path: Any) -> None:
     from meshnet.model.errors import SpecError
 
-    wrong = tmp_path / "wrong.yaml"
-    wrong.write_text("inbound: {mode: sideways}\n")
+    invalid_file = tmp_path / "wrong.yaml"
+    invalid_file.write_text("inbound: {mode: sideways}\n")
     with pytest.raises(SpecError, match="sideways"):
-        run_cli("cni", "manifests", "--interception", str(wrong))
+        run_cli("cni", "manifests", "--interception", str(invalid_file))
     with pytest.raises(SpecError):
         run_cli("init-container", "--", "--no-such-flag")

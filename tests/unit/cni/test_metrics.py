@@ -30,9 +30,9 @@ def test_failed_check_has_no_pod_samples() -> None:
     assert 'meshnet_cni_repair_up{node="here"} 1' in format_metrics([], "here").splitlines()
 
 
-@pytest.mark.parametrize("word", ['a"b', "a\\", "a\nb", '\\"', '"}'])
-def test_label_values_are_escaped(word: str) -> None:
-    lines = format_metrics([PodReport(word, word, "captured")], word).splitlines()
+@pytest.mark.parametrize("label_value", ['a"b', "a\\", "a\nb", '\\"', '"}'])
+def test_label_values_are_escaped(label_value: str) -> None:
+    lines = format_metrics([PodReport(label_value, label_value, "captured")], label_value).splitlines()
     assert all(line.startswith("# ") or LINE.match(line) for line in lines), lines
 
 

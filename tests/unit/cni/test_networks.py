@@ -13,58 +13,58 @@ from meshnet.cni.networks import choose_target_network, count_dependent_containe
 from meshnet.cni.paths import PROFILES, NodePaths
 from meshnet.model.errors import NotReady
 
-FOLDER = "/etc/cni/net.d"
+CONF_DIR = "/etc/cni/net.d"
 
 
-def text(name: str, kind: str = "ptp", **extra: Any) -> str:
+def conflist(name: str, kind: str = "ptp", **extra: Any) -> str:
     return json.dumps({"cniVersion": "0.4.0", "name": name, "plugins": [{"type": kind}], **extra})
 
 
 def bridge(name: str, device: str, **extra: Any) -> str:
-    return text(name, plugins=[{"type": "bridge", "bridge": device}], **extra)
+    return conflist(name, plugins=[{"type": "bridge", "bridge": device}], **extra)
 
 
-OWNED = {
+OWNER_CASES = {
     "podman's default": ("87-podman-bridge.conflist", bridge("podman", "cni-podman0"), "podman"),
-    "podman's default, edited": ("87-podman.conflist", text("default"), "podman"),
+    "podman's default, edited": ("87-podman.conflist", conflist("default"), "podman"),
     "podman network create": ("plain.conflist", bridge("plain", "cni-podman1"), "podman"),
-    "podman, with a label": ("lab.conflist", text("lab", args={"podman_labels": {"a": "b"}}), "podman"),
-    "podman, with an option": ("inner.conflist", text("inner", args={"podman_options": {"mtu": "1400"}}), "podman"),
+    "podman, with a label": ("lab.conflist", conflist("lab", args={"podman_labels": {"a": "b"}}), "podman"),
+    "podman, with an option": ("inner.conflist", conflist("inner", args={"podman_options": {"mtu": "1400"}}), "podman"),
     "nerdctl": ("nerdctl-bridge.conflist", bridge("bridge", "nerdctl0", nerdctlID="17f", nerdctlLabels={}), "nerdctl"),
-    "a cluster's": ("10-flannel.conflist", text("cbr0", "flannel"), ""),
+    "a cluster's": ("10-flannel.conflist", conflist("cbr0", "flannel"), ""),
     "a cluster's bridge": ("10-bridge.conf", '{"name": "k8s", "type": "bridge", "bridge": "cni0", "args": []}', ""),
 }
 
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    (tmp_path / FOLDER[1:]).mkdir(parents=True)
+    (tmp_path / CONF_DIR[1:]).mkdir(parents=True)
     return tmp_path
 
 
-def put(root: Path, name: str, content: str, directory: str = FOLDER) -> None:
+def put(root: Path, name: str, content: str, directory: str = CONF_DIR) -> None:
     (root / directory[1:]).mkdir(parents=True, exist_ok=True)
     (root / directory[1:] / name).write_text(content)
 
 
-@pytest.mark.parametrize("case", OWNED)
+@pytest.mark.parametrize("case", OWNER_CASES)
 def test_owner_is_detected(root: Path, case: str) -> None:
-    file, content, owner = OWNED[case]
+    file, content, owner = OWNER_CASES[case]
     put(root, file, content)
-    (network,) = list_networks(f"{root}{FOLDER}")
+    (network,) = list_networks(f"{root}{CONF_DIR}")
     assert (network.file, network.name, network.owner) == (file, json.loads(content)["name"], owner)
 
 
 @pytest.mark.parametrize(
     "content", ["", "{", "[]", "1", '{"plugins": 3}', '{"plugins": [1, {"type": 2}]}', "[" * 99999]
 )
-def test_a_file_that_cannot_be_read_is_still_the_first(root: Path, content: str) -> None:
+def test_unparsable_first_file_is_not_skipped(root: Path, content: str) -> None:
     put(root, "10-a.conflist", content)
-    put(root, "20-b.conflist", text("b"))
-    assert (find_network(f"{root}{FOLDER}").file, find_network(f"{root}{FOLDER}").name) == ("10-a.conflist", "")
+    put(root, "20-b.conflist", conflist("b"))
+    assert (find_network(f"{root}{CONF_DIR}").file, find_network(f"{root}{CONF_DIR}").name) == ("10-a.conflist", "")
 
 
-def error_lines(root: Path, name: str = "", directory: str = FOLDER) -> list[str]:
+def error_lines(root: Path, name: str = "", directory: str = CONF_DIR) -> list[str]:
     with pytest.raises(NotReady) as caught:
         choose_target_network(NodePaths(conf_dir=directory, root=str(root), network=name))
     return caught.value.lines()
@@ -72,17 +72,17 @@ def error_lines(root: Path, name: str = "", directory: str = FOLDER) -> list[str
 
 def test_podman_network_is_not_chosen_by_default(root: Path) -> None:
     put(root, "87-podman-bridge.conflist", bridge("podman", "cni-podman0"))
-    problem, own, cluster = error_lines(root)
-    assert problem == f"{root}{FOLDER}/87-podman-bridge.conflist is a podman network and was not changed"
-    assert "--network podman" in own
-    assert "set up the cluster network first" in cluster
+    problem, podman_hint, cluster_hint = error_lines(root)
+    assert problem == f"{root}{CONF_DIR}/87-podman-bridge.conflist is a podman network and was not changed"
+    assert "--network podman" in podman_hint
+    assert "set up the cluster network first" in cluster_hint
     assert choose_target_network(NodePaths(root=str(root), network="podman")).owner == "podman"
 
 
 def test_network_hidden_by_podman_gets_a_rename_hint(root: Path) -> None:
-    """Pods don't get it, so the plugin would never be called. The command in the message changes that."""
+    """Pods use podman's network, so the plugin would never run. The suggested command fixes the order."""
     put(root, "87-podman-bridge.conflist", bridge("podman", "cni-podman0"))
-    put(root, "kube.conflist", text("kube"))
+    put(root, "kube.conflist", conflist("kube"))
     *_, hint = error_lines(root)
     assert "file name sorts first" in hint
     _, source, target = hint[hint.index("mv ") :].split()
@@ -91,7 +91,7 @@ def test_network_hidden_by_podman_gets_a_rename_hint(root: Path) -> None:
 
 
 def test_network_sorted_before_podman_is_chosen(root: Path) -> None:
-    put(root, "10-flannel.conflist", text("cbr0", "flannel"))
+    put(root, "10-flannel.conflist", conflist("cbr0", "flannel"))
     put(root, "87-podman-bridge.conflist", bridge("podman", "cni-podman0"))
     assert choose_target_network(NodePaths(root=str(root))).name == "cbr0"
 
@@ -103,10 +103,10 @@ def test_loopback_network_is_not_chosen(root: Path) -> None:
 
 
 def test_unknown_name_lists_the_available_networks(root: Path) -> None:
-    put(root, "10-flannel.conflist", text("cbr0", "flannel"))
+    put(root, "10-flannel.conflist", conflist("cbr0", "flannel"))
     put(root, "20-broken.conflist", "{")
     assert error_lines(root, "flannel") == [
-        f"network flannel not found in {root}{FOLDER}",
+        f"network flannel not found in {root}{CONF_DIR}",
         "  next: choose cbr0 (10-flannel.conflist) or 20-broken.conflist",
     ]
 
@@ -119,14 +119,14 @@ def test_a_machine_without_networks(root: Path) -> None:
 
 @pytest.mark.parametrize("podman", [False, True])
 def test_matching_profile_is_suggested(root: Path, podman: bool) -> None:
-    put(root, "10-flannel.conflist", text("cbr0", "flannel"), PROFILES["k3s"].conf_dir)
+    put(root, "10-flannel.conflist", conflist("cbr0", "flannel"), PROFILES["k3s"].conf_dir)
     if podman:
         put(root, "87-podman-bridge.conflist", bridge("podman", "cni-podman0"))
     assert error_lines(root)[-1] == f"  next: found networks in {PROFILES['k3s'].conf_dir}: add --profile k3s"
 
 
 def test_containers_that_still_need_the_plugin(root: Path) -> None:
-    """Their configuration is in libcni's cache; after a reboot it is still there, but the containers aren't."""
+    """libcni's cache survives a reboot, so it also lists containers that no longer exist."""
     cache = root / "var/lib/cni/results"
     assert count_dependent_containers(str(root)) == 0
     cache.mkdir(parents=True)
@@ -135,7 +135,7 @@ def test_containers_that_still_need_the_plugin(root: Path) -> None:
     (root / "run/netns/cni-1").touch()
 
     def put_result(name: str, plugin: str, sandbox: str, *arguments: str) -> None:
-        config = base64.b64encode(text("n", plugin).encode()).decode()
+        config = base64.b64encode(conflist("n", plugin).encode()).decode()
         interfaces = [{"name": "veth1"}, {"name": "eth0", "sandbox": sandbox}]
         (cache / name).write_text(
             json.dumps(

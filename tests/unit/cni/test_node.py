@@ -11,7 +11,7 @@ from meshnet.cni.kubernetes import Credentials, load_credentials
 from meshnet.cni.node import credentials_path, installed_config, parse_entry, parse_interception, why_not_ready
 from meshnet.kernel.run import CommandResult
 from meshnet.model.errors import CniError, MissingToolError, SpecError, ToolError
-from tests.unit.cni.nodes import LIST, Node
+from tests.unit.cni.nodes import CONFLIST, Node
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 @pytest.fixture
 def node(tmp_path: Path) -> Node:
     fake = Node(tmp_path, entry={"kubernetes": {"kubeconfig": "/kubeconfig"}})
-    fake.put("10-a.conflist", LIST)
+    fake.put("10-a.conflist", CONFLIST)
     return fake
 
 
@@ -49,7 +49,7 @@ def test_valid_entry(entry: dict[str, Any]) -> None:
     [
         ("", "empty"),
         ("[]", "a list"),
-        ({}, "selects no pods to intercept"),
+        ({}, "doesn't say which pods to intercept"),
         ({"interception": {}, "logLevel": "loud"}, "logLevel"),
         ({"intercepton": {}}, "intercepton"),
         ({"interception": {"inbound": {"mode": "sideways"}}}, "inbound.mode"),
@@ -84,7 +84,7 @@ def test_installed_config_fails_without_an_entry(node: Node) -> None:
         config(node)
 
 
-@pytest.mark.parametrize("text", [None, "", LIST[:30]])
+@pytest.mark.parametrize("text", [None, "", CONFLIST[:30]])
 def test_installed_config_fails_without_a_valid_network(node: Node, text: str | None) -> None:
     (node.conf_dir / "10-a.conflist").unlink()
     if text is not None:
@@ -108,7 +108,7 @@ def test_kubeconfig_path_is_relative_to_the_root(node: Node, root: str) -> None:
 
 def test_missing_kubeconfig_is_reported(tmp_path: Path) -> None:
     bare = Node(tmp_path)
-    bare.put("10-a.conflist", LIST)
+    bare.put("10-a.conflist", CONFLIST)
     bare.installer.install()
     with pytest.raises(ToolError, match="has no kubeconfig"):
         credentials_path(config(bare), str(bare.root))
@@ -161,7 +161,7 @@ def test_why_a_node_is_not_ready(node: Node, plugin: Plugin, result: Any, messag
     assert message in why_not_ready(node.paths)
 
 
-def test_a_node_without_our_entry_is_not_ready(node: Node, plugin: Plugin) -> None:
+def test_node_without_the_plugin_entry_is_not_ready(node: Node, plugin: Plugin) -> None:
     assert "doesn't use meshnet-cni" in why_not_ready(node.paths)
     assert plugin.argv == []
 

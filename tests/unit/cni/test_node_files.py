@@ -28,20 +28,20 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def log(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """What is synced and renamed, by name, in order."""
+    """Record each fsync and rename, in order."""
     events: list[str] = []
     fsync, replace = os.fsync, os.replace
 
-    def synced(fd: int) -> None:
+    def recording_fsync(fd: int) -> None:
         events.append(f"sync {os.path.basename(os.readlink(f'/proc/self/fd/{fd}'))}")
         fsync(fd)
 
-    def replaced(source: str, target: str) -> None:
+    def recording_replace(source: str, target: str) -> None:
         events.append(f"rename to {os.path.basename(target)}")
         replace(source, target)
 
-    monkeypatch.setattr(os, "fsync", synced)
-    monkeypatch.setattr(os, "replace", replaced)
+    monkeypatch.setattr(os, "fsync", recording_fsync)
+    monkeypatch.setattr(os, "replace", recording_replace)
     return events
 
 
@@ -62,7 +62,7 @@ def test_concurrently_modified_file_is_not_overwritten(tmp_path: Path) -> None:
     assert (tmp_path / "a").read_text() == "newer"
 
 
-def test_the_difference_is_shown_unless_it_is_secret() -> None:
+def test_diff_is_shown_except_for_secret_files() -> None:
     lines = format_diff(Write("/n", "a\nc\n", "", "a\nb\n")).splitlines()
     assert lines[:2] == ["--- /n", "+++ /n"] and lines[-2:] == ["-b", "+c"]
     assert format_diff(Write("/n", "a\n", "")).startswith("--- /dev/null\n")
@@ -81,18 +81,18 @@ def test_files_links_and_directories_are_removed_and_renamed(tmp_path: Path) -> 
     assert os.listdir(tmp_path) == []
 
 
-def test_the_link_is_switched_when_every_file_is_on_the_disk(tmp_path: Path, log: list[str]) -> None:
-    packed, binaries = tmp_path / "packed", tmp_path / "bin"
-    (packed / "lib").mkdir(parents=True)
+def test_symlink_is_switched_after_all_files_are_synced(tmp_path: Path, log: list[str]) -> None:
+    build_dir, binaries = tmp_path / "packed", tmp_path / "bin"
+    (build_dir / "lib").mkdir(parents=True)
     for name in ("meshnet-cni", "lib/a", "lib/b"):
-        (packed / name).write_text(name)
-    (packed / "missing").symlink_to("nowhere")
-    execute_step(CopyPlugin(str(packed), str(binaries), ""))
+        (build_dir / name).write_text(name)
+    (build_dir / "missing").symlink_to("nowhere")
+    execute_step(CopyPlugin(str(build_dir), str(binaries), ""))
     version = version_in_use(str(binaries))
-    switched = log.index("rename to meshnet-cni")
-    assert set(log[:switched]) == {f"sync {name}" for name in ("meshnet-cni", "lib", "a", "b", version)}
-    assert log[switched + 1 :] == ["sync bin"]
-    assert directory_digest(f"{binaries}/{version}") == directory_digest(str(packed))
+    switch_index = log.index("rename to meshnet-cni")
+    assert set(log[:switch_index]) == {f"sync {name}" for name in ("meshnet-cni", "lib", "a", "b", version)}
+    assert log[switch_index + 1 :] == ["sync bin"]
+    assert directory_digest(f"{binaries}/{version}") == directory_digest(str(build_dir))
     assert (binaries / "meshnet-cni").read_text() == "meshnet-cni"
 
 
@@ -102,7 +102,7 @@ def test_foreign_symlink_has_no_version(tmp_path: Path) -> None:
     assert version_in_use(str(tmp_path)) == ""
 
 
-def test_the_digest_sees_names_contents_links_and_what_is_executable(tmp_path: Path) -> None:
+def test_digest_covers_names_contents_symlinks_and_executable_bits(tmp_path: Path) -> None:
     path, link = tmp_path / "a", tmp_path / "link"
     path.write_text("one")
     link.symlink_to("a")

@@ -48,10 +48,10 @@ def test_where_containerd_looks_for_plugins(tmp_path: Path, text: str | None, di
 
 
 def test_options_override_the_profile() -> None:
-    usual = PROFILES["k3s"]
-    assert resolve_paths("k3s", None, None) == usual
-    assert resolve_paths("k3s", "/b", None) == NodePaths("/b", usual.conf_dir)
-    assert resolve_paths("k3s", None, "/n") == NodePaths(usual.bin_dir, "/n")
+    defaults = PROFILES["k3s"]
+    assert resolve_paths("k3s", None, None) == defaults
+    assert resolve_paths("k3s", "/b", None) == NodePaths("/b", defaults.conf_dir)
+    assert resolve_paths("k3s", None, "/n") == NodePaths(defaults.bin_dir, "/n")
     assert resolve_paths("standard", "", "", "/host/") == NodePaths(root="/host")
 
 

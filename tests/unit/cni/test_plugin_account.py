@@ -44,10 +44,10 @@ def test_short_lived_token_is_renewed_at_half_its_lifetime(api: FakeApi, monkeyp
     assert (agent.token(0), agent.token(299), agent.token(300)) == (*["meshnet-cni-1"] * 2, "meshnet-cni-2")
 
 
-def test_the_old_token_stays_while_there_is_no_new_one(api: FakeApi) -> None:
+def test_old_token_is_kept_if_renewal_fails(api: FakeApi) -> None:
     agent = Agent(api)
     assert agent.token(0) == "meshnet-cni-1"
-    api.failing = [403, 403]
+    api.error_statuses = [403, 403]
     for now in (RENEWAL_SECONDS, RENEWAL_SECONDS + RETRY_SECONDS - 1, RENEWAL_SECONDS + RETRY_SECONDS):
         assert agent.token(now) == "meshnet-cni-1"
     assert len(api.requests) == 3
@@ -56,7 +56,7 @@ def test_the_old_token_stays_while_there_is_no_new_one(api: FakeApi) -> None:
     assert agent.token(RENEWAL_SECONDS + 2 * RETRY_SECONDS) == "meshnet-cni-4"
 
 
-def test_no_agent_gets_a_token_of_another_account(api: FakeApi) -> None:
+def test_agent_cannot_get_a_token_for_another_account(api: FakeApi) -> None:
     agent = Agent(api, "cluster-admin")
     assert agent.token(0) == ""
     assert "forbidden" in agent.logged[0]

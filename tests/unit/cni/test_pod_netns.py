@@ -47,7 +47,7 @@ def test_other_file_types_are_rejected(tmp_path: Path, kind: str) -> None:
         case "fifo":
             os.mkfifo(path)
         case "link":
-            path.symlink_to(tmp_path / "none")  # it is there, and leads nowhere
+            path.symlink_to(tmp_path / "none")  # a dangling symlink
         case "loop":
             path.symlink_to(path)
         case _:
@@ -67,12 +67,12 @@ def test_current_namespace_is_rejected_via_any_path(tmp_path: Path, through_a_li
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-@pytest.mark.parametrize("which", ["is_current", "is_initial", "node"])
-def test_each_node_namespace_check_is_sufficient(monkeypatch: pytest.MonkeyPatch, which: str) -> None:
+@pytest.mark.parametrize("check", ["is_current", "is_initial", "node"])
+def test_each_node_namespace_check_is_sufficient(monkeypatch: pytest.MonkeyPatch, check: str) -> None:
     """If the plugin runs in a separate namespace, only process 1 identifies the node's."""
     for name in ("is_current", "is_initial"):
-        monkeypatch.setattr(f"meshnet.kernel.netns.Namespace.{name}", property(lambda _, name=name: name == which))
-    monkeypatch.setattr(module, "NODE_NETNS_PATH", CURRENT_NAMESPACE_PATH if which == "node" else "/none")
+        monkeypatch.setattr(f"meshnet.kernel.netns.Namespace.{name}", property(lambda _, name=name: name == check))
+    monkeypatch.setattr(module, "NODE_NETNS_PATH", CURRENT_NAMESPACE_PATH if check == "node" else "/none")
     with pytest.raises(HostNamespaceError):
         open_pod_netns("/proc/self/ns/net")
 
@@ -86,13 +86,13 @@ def test_pod_namespace_is_opened(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_missing_permission_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(_: NamespaceRef) -> Namespace:
-        raise PermissionMissing("it can't be looked at", hint="run it as root")
+    def raise_error(_: NamespaceRef) -> Namespace:
+        raise PermissionMissing("permission denied", hint="run it as root")
 
-    monkeypatch.setattr(module, "open_namespace", refuse)
+    monkeypatch.setattr(module, "open_namespace", raise_error)
     with pytest.raises(CniError) as error:
         open_pod_netns("/n")
-    assert (error.value.code, error.value.detail) == (100, "it can't be looked at: run it as root")
+    assert (error.value.code, error.value.detail) == (100, "permission denied: run it as root")
 
 
 class FakeSession:
@@ -109,19 +109,19 @@ class FakeSession:
 
 
 @pytest.fixture
-def own() -> Any:
+def current_netns() -> Any:
     with open_namespace(NamespaceRef("path", "/proc/self/ns/net")) as namespace:
         yield namespace
 
 
 @pytest.fixture
-def entered(own: Namespace, monkeypatch: pytest.MonkeyPatch) -> list[NamespaceRef]:
+def entered(current_netns: Namespace, monkeypatch: pytest.MonkeyPatch) -> list[NamespaceRef]:
     """Replace Session with a fake, and return the list of namespaces it is asked to enter."""
     targets: list[NamespaceRef] = []
 
     def session(target: NamespaceRef, backend: str, **_: object) -> FakeSession:
         targets.append(target)
-        return FakeSession(own)
+        return FakeSession(current_netns)
 
     monkeypatch.setattr(module, "Session", session)
     return targets
@@ -131,64 +131,73 @@ def entered(own: Namespace, monkeypatch: pytest.MonkeyPatch) -> list[NamespaceRe
 def set_user_namespace(monkeypatch: pytest.MonkeyPatch) -> Callable[[bool], None]:
     """Return a function that sets whether the pod has a separate user namespace."""
 
-    def configure(foreign: bool) -> None:
-        opened = os.open("/proc/self/ns/user", os.O_RDONLY) if foreign else None
-        monkeypatch.setattr(module.userns, "open_owner", lambda _: opened)
+    def configure(has_userns: bool) -> None:
+        userns_fd = os.open("/proc/self/ns/user", os.O_RDONLY) if has_userns else None
+        monkeypatch.setattr(module.userns, "open_owner", lambda _: userns_fd)
         monkeypatch.setattr(module.userns, "enter_as_root", lambda user, namespace: None)
 
     return configure
 
 
 def test_namespace_is_entered_via_the_open_descriptor(
-    own: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None]
+    current_netns: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None]
 ) -> None:
     set_user_namespace(False)
-    assert run_in_netns(own, lambda _: ["done"]) == ["done"]
-    assert entered == [own.fd_ref]
+    assert run_in_netns(current_netns, lambda _: ["done"]) == ["done"]
+    assert entered == [current_netns.fd_ref]
 
 
-@pytest.mark.parametrize("foreign", [False, True])
+@pytest.mark.parametrize("has_userns", [False, True])
 def test_entering_a_different_namespace_is_detected(
-    own: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None], foreign: bool
+    current_netns: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None], has_userns: bool
 ) -> None:
     class Other:
-        inode, device, fd, fd_ref, ref = own.inode + 1, own.device, own.fd, own.fd_ref, own.ref
+        inode, device, fd, fd_ref, ref = (
+            current_netns.inode + 1,
+            current_netns.device,
+            current_netns.fd,
+            current_netns.fd_ref,
+            current_netns.ref,
+        )
 
-    set_user_namespace(foreign)
+    set_user_namespace(has_userns)
     with pytest.raises(CniError) as error:
         run_in_netns(Other(), lambda _: pytest.fail("it was entered"))  # type: ignore[arg-type]
     assert error.value.code == 8
 
 
-@pytest.mark.parametrize("foreign", [False, True])
+@pytest.mark.parametrize("has_userns", [False, True])
 def test_errors_name_the_original_path(
-    own: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None], foreign: bool
+    current_netns: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None], has_userns: bool
 ) -> None:
-    def refuse(_: object) -> list[str]:
-        where = own.ref if foreign else entered[0]
-        raise BusyError(f"{where}: another meshnet is at work there")
+    def raise_error(_: object) -> list[str]:
+        namespace_ref = current_netns.ref if has_userns else entered[0]
+        raise BusyError(f"{namespace_ref}: another meshnet holds the lock")
 
-    set_user_namespace(foreign)
+    set_user_namespace(has_userns)
     with pytest.raises(CniError) as error:
-        run_in_netns(own, refuse)
+        run_in_netns(current_netns, raise_error)
     assert error.value.code == 11
     assert "/proc/self/ns/net: another meshnet" in error.value.message
     assert "/fd/" not in error.value.message
 
 
 def test_user_namespace_is_entered_in_a_child(
-    own: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None]
+    current_netns: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None]
 ) -> None:
     set_user_namespace(True)
     pid = str(os.getpid())
-    assert run_in_netns(own, lambda _: [str(os.getppid()), *(target.kind for target in entered)]) == [pid, "current"]
+    assert run_in_netns(current_netns, lambda _: [str(os.getppid()), *(target.kind for target in entered)]) == [
+        pid,
+        "current",
+    ]
 
 
 @pytest.mark.parametrize(
     ("raised", "code"), [(CniError(102, "x", "y"), 102), (ToolError("x"), 100), (KeyError("x"), 110)]
 )
 def test_errors_in_the_child_keep_their_code(
-    own: Namespace,
+    current_netns: Namespace,
     entered: list[NamespaceRef],
     set_user_namespace: Callable[[bool], None],
     raised: Exception,
@@ -199,14 +208,14 @@ def test_errors_in_the_child_keep_their_code(
 
     set_user_namespace(True)
     with pytest.raises(CniError) as error:
-        run_in_netns(own, fail)
+        run_in_netns(current_netns, fail)
     assert error.value.code == code
 
 
 def test_user_namespace_descriptor_is_closed(
-    own: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None]
+    current_netns: Namespace, entered: list[NamespaceRef], set_user_namespace: Callable[[bool], None]
 ) -> None:
     before = len(os.listdir("/proc/self/fd"))
     set_user_namespace(True)
-    run_in_netns(own, lambda _: [])
+    run_in_netns(current_netns, lambda _: [])
     assert len(os.listdir("/proc/self/fd")) == before

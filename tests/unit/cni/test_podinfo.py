@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from meshnet.cni.podinfo import PodName, manifest_from_annotations, pod_name
+from meshnet.cni.podinfo import PodIdentity, manifest_from_annotations, parse_pod_identity
 from meshnet.cni.protocol import Request
 from meshnet.model.errors import CniError
 from meshnet.spec.dialects.istio_annotations import NotIntercepted, spec_from_pod
@@ -12,13 +12,13 @@ from meshnet.spec.dialects.istio_annotations import NotIntercepted, spec_from_po
 STATUS = "sidecar.istio.io/status"
 
 
-def named(**arguments: str) -> PodName | None:
-    return pod_name(Request("ADD", arguments=arguments))
+def parse_identity(**arguments: str) -> PodIdentity | None:
+    return parse_pod_identity(Request("ADD", arguments=arguments))
 
 
 def test_pod_name_and_uid() -> None:
-    name = named(K8S_POD_NAMESPACE="shop", K8S_POD_NAME="web-1.a", K8S_POD_UID="u", IgnoreUnknown="1")
-    assert name == PodName("shop", "web-1.a", "u")
+    name = parse_identity(K8S_POD_NAMESPACE="shop", K8S_POD_NAME="web-1.a", K8S_POD_UID="u", IgnoreUnknown="1")
+    assert name == PodIdentity("shop", "web-1.a", "u")
     assert str(name) == "shop/web-1.a"
 
 
@@ -27,24 +27,24 @@ def test_pod_name_and_uid() -> None:
     [{}, {"K8S_POD_NAME": "web"}, {"K8S_POD_NAMESPACE": "shop"}, {"K8S_POD_NAMESPACE": "", "K8S_POD_NAME": "w"}],
 )
 def test_namespace_and_name_are_both_required(arguments: dict[str, str]) -> None:
-    assert named(**arguments) is None
+    assert parse_identity(**arguments) is None
 
 
-@pytest.mark.parametrize("word", ["../x", "a/b", "A", "a b", "a\n", "-a", "a-", ".a", "a.", "é", "a%2fb", "x" * 254])
+@pytest.mark.parametrize("value", ["../x", "a/b", "A", "a b", "a\n", "-a", "a-", ".a", "a.", "é", "a%2fb", "x" * 254])
 @pytest.mark.parametrize("key", ["K8S_POD_NAMESPACE", "K8S_POD_NAME"])
-def test_invalid_names_are_rejected(key: str, word: str) -> None:
+def test_invalid_names_are_rejected(key: str, value: str) -> None:
     with pytest.raises(CniError) as caught:
-        named(**({"K8S_POD_NAMESPACE": "shop", "K8S_POD_NAME": "web"} | {key: word}))
+        parse_identity(**({"K8S_POD_NAMESPACE": "shop", "K8S_POD_NAME": "web"} | {key: value}))
     assert caught.value.code == 4
     assert key in caught.value.message
 
 
 def test_the_longest_name() -> None:
-    assert named(K8S_POD_NAMESPACE="a", K8S_POD_NAME="x" * 253) is not None
+    assert parse_identity(K8S_POD_NAMESPACE="a", K8S_POD_NAME="x" * 253) is not None
 
 
 def containers(annotations: dict[str, Any], key: str = "containers") -> list[str]:
-    return [item["name"] for item in manifest_from_annotations(annotations, None)["spec"][key]]
+    return [container["name"] for container in manifest_from_annotations(annotations, None)["spec"][key]]
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_no_status_means_no_containers() -> None:
 
 def test_only_the_proxy_becomes_a_native_sidecar() -> None:
     manifest = manifest_from_annotations({STATUS: '{"initContainers": ["istio-validation", "istio-proxy"]}'}, None)
-    assert [item.get("restartPolicy") for item in manifest["spec"]["initContainers"]] == [None, "Always"]
+    assert [container.get("restartPolicy") for container in manifest["spec"]["initContainers"]] == [None, "Always"]
 
 
 def test_a_gateway_is_not_intercepted() -> None:
@@ -84,11 +84,11 @@ def test_a_gateway_is_not_intercepted() -> None:
 
 def test_manifest_converts_to_a_spec() -> None:
     annotations = {STATUS: '{"containers": ["istio-proxy"]}', "sidecar.istio.io/interceptionMode": "TPROXY"}
-    spec = spec_from_pod(manifest_from_annotations(annotations, PodName("shop", "web")))
+    spec = spec_from_pod(manifest_from_annotations(annotations, PodIdentity("shop", "web")))
     assert not isinstance(spec, NotIntercepted)
     assert (spec.name, spec.inbound.mode) == ("web", "tproxy")
 
 
-def test_the_name_is_left_out_where_the_runtime_gave_none() -> None:
+def test_name_is_omitted_if_the_runtime_passed_none() -> None:
     assert manifest_from_annotations({}, None)["metadata"] == {"annotations": {}}
-    assert manifest_from_annotations({}, PodName("shop", "web"))["metadata"]["namespace"] == "shop"
+    assert manifest_from_annotations({}, PodIdentity("shop", "web"))["metadata"]["namespace"] == "shop"

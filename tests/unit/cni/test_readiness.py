@@ -20,26 +20,26 @@ if TYPE_CHECKING:
     from meshnet.cni.config import Config
     from meshnet.model.spec import Spec
 
-FOR_PODS = {"capabilities": {"io.kubernetes.cri.pod-annotations": True}}
+PER_POD_SETTINGS = {"capabilities": {"io.kubernetes.cri.pod-annotations": True}}
 
 
 class Node:
     """A fake session that records the applied specs and raises ``error`` if it is set."""
 
     def __init__(self) -> None:
-        self.tried: list[Spec] = []
+        self.applied_specs: list[Spec] = []
         self.error: CniError | None = None
         self.backend = "auto"
 
     def apply(self, spec: Spec) -> Node:
-        self.tried.append(spec)
+        self.applied_specs.append(spec)
         if self.error is not None:
             raise self.error
         return self
 
-    def run_in_netns(self, namespace: object, work: Callable[[Any], list[str]], backend: str) -> list[str]:
+    def run_in_netns(self, namespace: object, action: Callable[[Any], list[str]], backend: str) -> list[str]:
         self.backend = backend
-        return work(self)
+        return action(self)
 
 
 class FakeNamespace:
@@ -81,7 +81,7 @@ def test_configured_spec_is_tested(node: Node) -> None:
     assert (
         find_readiness_problems(config(interception={"families": ["ipv4"], "dns": {"capture": "all"}}), Logger()) == []
     )
-    (spec,) = node.tried
+    (spec,) = node.applied_specs
     assert (spec.families, spec.dns.capture) == ((4,), "all")
 
 
@@ -95,19 +95,19 @@ def test_auto_families_follow_the_node(
     node: Node, has_ipv6: bool, families: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(readiness.os.path, "isdir", lambda path: has_ipv6)
-    for settings in ({"interception": {}}, FOR_PODS):
-        node.tried.clear()
+    for settings in ({"interception": {}}, PER_POD_SETTINGS):
+        node.applied_specs.clear()
         find_readiness_problems(config(**settings), Logger())
-        assert {spec.families for spec in node.tried} == {families}
+        assert {spec.families for spec in node.applied_specs} == {families}
 
 
 def test_per_pod_settings_test_both_modes_and_dns_capture(node: Node, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("t")
-    for settings in (FOR_PODS, {"interception": {}} | kubeconfig(tmp_path, str(tmp_path / "token"))):
-        node.tried.clear()
+    for settings in (PER_POD_SETTINGS, {"interception": {}} | kubeconfig(tmp_path, str(tmp_path / "token"))):
+        node.applied_specs.clear()
         assert find_readiness_problems(config(**settings), Logger()) == []
-        assert [spec.inbound.mode for spec in node.tried] == ["tproxy", "redirect"]
-        assert {spec.dns.capture for spec in node.tried} == {"all"}
+        assert [spec.inbound.mode for spec in node.applied_specs] == ["tproxy", "redirect"]
+        assert {spec.dns.capture for spec in node.applied_specs} == {"all"}
 
 
 def test_all_problems_are_reported(node: Node, tmp_path: Path) -> None:
@@ -121,7 +121,9 @@ def test_all_problems_are_reported(node: Node, tmp_path: Path) -> None:
 def test_missing_kubeconfig(node: Node, tmp_path: Path) -> None:
     (problem,) = find_readiness_problems(config(kubernetes={"kubeconfig": str(tmp_path / "none")}), Logger())
     assert "kubeconfig" in problem
-    assert not find_readiness_problems(config(kubernetes={"kubeconfig": str(tmp_path / "none")}, **FOR_PODS), Logger())
+    assert not find_readiness_problems(
+        config(kubernetes={"kubeconfig": str(tmp_path / "none")}, **PER_POD_SETTINGS), Logger()
+    )
 
 
 def test_error_without_details_reports_its_message(node: Node) -> None:
@@ -135,10 +137,10 @@ def test_invalid_interception_is_reported(node: Node) -> None:
 
 
 def test_missing_capability_is_reported(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse() -> FakeNamespace:
+    def deny_permission() -> FakeNamespace:
         raise PermissionMissing("making a network namespace needs CAP_SYS_ADMIN", hint="run as root")
 
-    monkeypatch.setattr(readiness.netns, "create_anonymous", refuse)
+    monkeypatch.setattr(readiness.netns, "create_anonymous", deny_permission)
     assert find_readiness_problems(config(interception={}), Logger()) == [
         "making a network namespace needs CAP_SYS_ADMIN: run as root"
     ]

@@ -22,23 +22,23 @@ class Node:
 
     def __init__(self, pods: Pods) -> None:
         self._pods = pods
-        self.listed: list[dict[str, Any]] = []
-        self.recorded: dict[str, list[Sandbox]] = {}
+        self.manifests: list[dict[str, Any]] = []
+        self.sandboxes_by_uid: dict[str, list[Sandbox]] = {}
         self.api_calls: list[tuple[Any, ...]] = []
 
-    def run(self, name: str, **extra: Any) -> FakePod:
+    def start_pod(self, name: str, **extra: Any) -> FakePod:
         path = f"/run/netns/{name}"
-        self.recorded[f"uid-{name}"] = [Sandbox(path)]
-        self.listed.append(injected_pod(name) | extra)
+        self.sandboxes_by_uid[f"uid-{name}"] = [Sandbox(path)]
+        self.manifests.append(injected_pod(name) | extra)
         return self._pods.add(path)
 
     def repair(self, policy: Any = "report", config: Any = CONFIG) -> dict[str, str]:
         self.reports = repair(self, config, "here", policy)  # type: ignore[arg-type]
-        return {item.name: item.state for item in self.reports}
+        return {report.name: report.state for report in self.reports}
 
     def list_pods(self, node: str) -> list[dict[str, Any]]:
         assert node == "here"
-        return self.listed
+        return self.manifests
 
     def label(self, namespace: str, name: str, labels: dict[str, str | None]) -> None:
         if name == "refused":
@@ -51,7 +51,7 @@ class Node:
 
     def find(self, pod: str, uid: str) -> list[Sandbox]:
         assert pod.startswith("shop/")
-        return self.recorded.get(uid, [])
+        return self.sandboxes_by_uid.get(uid, [])
 
     def open(self, sandbox: Sandbox) -> FakePod:
         return self._pods.open(sandbox.path)
@@ -63,26 +63,26 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Node:
     fake = Node(pods)
     monkeypatch.setattr(module, "SandboxIndex", lambda *_: fake)
     monkeypatch.setattr(module, "run_in_netns", pods.run_in_netns)
-    monkeypatch.setattr(module, "run_in_child", lambda _, work, memory: work())
+    monkeypatch.setattr(module, "run_in_child", lambda _, action, memory: action())
     return fake
 
 
 def test_captured_and_drifted_pods_are_reported(node: Node) -> None:
-    node.run("b-missed")
-    node.run("a-fine").rules = ["a-fine"]
+    node.start_pod("b-missed")
+    node.start_pod("a-fine").rules = ["a-fine"]
     assert list(node.repair().items()) == [("a-fine", "captured"), ("b-missed", "drifted")]
-    assert [item.good for item in node.reports] == [True, False]
+    assert [report.has_correct_rules for report in node.reports] == [True, False]
     assert node.reports[1].details == "+ rules of b-missed"
 
 
 def test_many_differences_are_counted(node: Node) -> None:
-    node.run("missed").drift = ("- x", "- y")
+    node.start_pod("missed").drift = ("- x", "- y")
     node.repair()
-    assert node.reports[0].details == "3 differences, starting with: + rules of missed"
+    assert node.reports[0].details == '3 differences, such as "+ rules of missed"'
 
 
 @pytest.mark.parametrize(
-    ("policy", "state", "done"),
+    ("policy", "state", "api_calls"),
     [
         ("report", "drifted", []),
         ("apply", "repaired", []),
@@ -90,57 +90,57 @@ def test_many_differences_are_counted(node: Node) -> None:
         ("delete", "deleted", [("evict", "shop", "web", "uid-web")]),
     ],
 )
-def test_effect_of_each_policy(node: Node, policy: str, state: str, done: list[object]) -> None:
-    pod = node.run("web")
+def test_effect_of_each_policy(node: Node, policy: str, state: str, api_calls: list[object]) -> None:
+    pod = node.start_pod("web")
     assert node.repair(policy) == {"web": state}
-    assert node.api_calls == done
+    assert node.api_calls == api_calls
     assert pod.rules == (["web"] if policy == "apply" else [])
 
 
 @pytest.mark.parametrize("policy", POLICIES)
 def test_nothing_is_done_to_a_pod_that_is_captured(node: Node, policy: str) -> None:
-    node.run("web").rules = ["web"]
+    node.start_pod("web").rules = ["web"]
     assert node.repair(policy) == {"web": "captured"}
     assert node.api_calls == []
 
 
 @pytest.mark.parametrize("rules", [["web"], []])
 def test_correct_label_is_not_rewritten(node: Node, rules: list[str]) -> None:
-    node.run("web").rules = rules
+    node.start_pod("web").rules = rules
     if not rules:
-        node.listed[0]["metadata"]["labels"] = {UNCAPTURED_LABEL: "true"}
+        node.manifests[0]["metadata"]["labels"] = {UNCAPTURED_LABEL: "true"}
     assert node.repair("label") == {"web": "captured" if rules else "labelled"}
     assert node.api_calls == []
 
 
 @pytest.mark.parametrize("selected", [True, False])
 def test_stale_label_is_removed(node: Node, selected: bool) -> None:
-    node.run("web").rules = ["web"]
-    node.listed[0]["metadata"]["labels"] = {UNCAPTURED_LABEL: "true"}
+    node.start_pod("web").rules = ["web"]
+    node.manifests[0]["metadata"]["labels"] = {UNCAPTURED_LABEL: "true"}
     if not selected:
-        node.listed[0]["metadata"]["annotations"] = {}
+        node.manifests[0]["metadata"]["annotations"] = {}
     assert node.repair("label") == ({"web": "captured"} if selected else {})
     assert node.api_calls == [("label", "shop", "web", {UNCAPTURED_LABEL: None})]
 
 
 def test_pod_in_unknown_state_keeps_its_label(node: Node) -> None:
-    node.run("web")
-    node.listed[0]["metadata"]["labels"] = {UNCAPTURED_LABEL: "true"}
-    node.recorded.clear()
+    node.start_pod("web")
+    node.manifests[0]["metadata"]["labels"] = {UNCAPTURED_LABEL: "true"}
+    node.sandboxes_by_uid.clear()
     assert node.repair("label") == {"web": "unknown"}
     assert node.api_calls == []
 
 
-def test_a_pod_that_is_not_deleted_stays_drifted_and_says_why(node: Node) -> None:
-    node.run("web")
-    node.listed[0]["metadata"]["ownerReferences"] = []
+def test_report_explains_why_a_pod_was_not_deleted(node: Node) -> None:
+    node.start_pod("web")
+    node.manifests[0]["metadata"]["ownerReferences"] = []
     assert node.repair("delete") == {"web": "drifted"}
-    assert node.reports[0].details == "not deleted (it has no controller to recreate it); + rules of web"
+    assert node.reports[0].details == "not deleted because it has no controller to recreate it (+ rules of web)"
 
 
 @pytest.mark.parametrize("policy", ["report", "apply"])
 def test_new_rules_are_written_with_the_configured_backend(node: Node, policy: str) -> None:
-    pod = node.run("web")
+    pod = node.start_pod("web")
     raw = {"cniVersion": "1.1.0", "name": "n", "kubernetes": {"kubeconfig": "/k"}, "backend": "nftables"}
     node.repair(policy, parse_config("ADD", raw))
     assert pod.backends == (["auto", "nftables"] if policy == "apply" else ["auto"])
@@ -158,24 +158,24 @@ def test_new_rules_are_written_with_the_configured_backend(node: Node, policy: s
     ],
 )
 def test_stopped_and_unselected_pods_are_skipped(node: Node, extra: dict[str, Any]) -> None:
-    node.run("web", **extra)
+    node.start_pod("web", **extra)
     assert node.repair("delete") == {}
     assert node.api_calls == []
 
 
 def test_excluded_namespace_is_skipped(node: Node) -> None:
-    node.run("web")
+    node.start_pod("web")
     raw = {"cniVersion": "1.1.0", "name": "n", "kubernetes": {"kubeconfig": "/k"}, "excludeNamespaces": ["x", "shop"]}
     assert node.repair(config=parse_config("ADD", raw)) == {}
 
 
 def test_error_in_one_pod_does_not_affect_others(node: Node) -> None:
-    wrong = injected_pod("a-wrong", **{"traffic.sidecar.istio.io/includeInboundPorts": "x"})
-    node.run("a-wrong", **wrong)
-    node.run("refused")
-    node.run("b-gone")
-    node.recorded["uid-b-gone"] = []
-    node.run("web")
+    invalid_pod = injected_pod("a-wrong", **{"traffic.sidecar.istio.io/includeInboundPorts": "x"})
+    node.start_pod("a-wrong", **invalid_pod)
+    node.start_pod("refused")
+    node.start_pod("b-gone")
+    node.sandboxes_by_uid["uid-b-gone"] = []
+    node.start_pod("web")
     assert node.repair("label") == {
         "a-wrong": "unknown",
         "b-gone": "unknown",
@@ -186,32 +186,32 @@ def test_error_in_one_pod_does_not_affect_others(node: Node) -> None:
 
 
 def test_namespace_deleted_during_the_check(node: Node) -> None:
-    node.run("web")
+    node.start_pod("web")
     node._pods.by_path.clear()
     assert node.repair() == {"web": "unknown"}
     assert "there is no" in node.reports[0].details
 
 
-@pytest.mark.parametrize("which", ["is_current", "is_initial"])
+@pytest.mark.parametrize("attribute", ["is_current", "is_initial"])
 @pytest.mark.parametrize("policy", POLICIES)
-def test_agent_namespace_is_never_changed(node: Node, which: str, policy: str) -> None:
-    pod = node.run("web")
-    setattr(pod, which, True)
+def test_agent_namespace_is_never_changed(node: Node, attribute: str, policy: str) -> None:
+    pod = node.start_pod("web")
+    setattr(pod, attribute, True)
     assert node.repair(policy) == {"web": "unknown"}
     assert (pod.rules, node.api_calls) == ([], [])
 
 
 def test_all_namespaces_of_a_pod_are_checked(node: Node) -> None:
-    """A sandbox that ended without DEL may have left one."""
-    node.run("web").rules = ["web"]
+    """A sandbox that was stopped without a DEL may have left a second namespace behind."""
+    node.start_pod("web").rules = ["web"]
     second = node._pods.add("/run/netns/second")
-    node.recorded["uid-web"].append(Sandbox("/run/netns/second"))
+    node.sandboxes_by_uid["uid-web"].append(Sandbox("/run/netns/second"))
     assert node.repair() == {"web": "drifted"}
     assert node.repair("apply") == {"web": "repaired"}
     assert second.rules == ["web"]
 
 
 def test_incomplete_repair_is_reported_as_drifted(node: Node) -> None:
-    node.run("web").drift = ("- a rule before all others",)
+    node.start_pod("web").drift = ("- a rule before all others",)
     assert node.repair("apply") == {"web": "drifted"}
     assert node.reports[0].details == "- a rule before all others"

@@ -10,8 +10,8 @@ from meshnet.cni.repair import PodReport
 from meshnet.cni.repair_loop import RepairLoop
 from meshnet.model.errors import CniError, ToolError
 
-FINE = [PodReport("shop", "a", "captured")]
-DRIFTED = [*FINE, PodReport("shop", "b", "drifted", "2 differences")]
+HEALTHY = [PodReport("shop", "a", "captured")]
+DRIFTED = [*HEALTHY, PodReport("shop", "b", "drifted", "2 differences")]
 
 
 class Agent:
@@ -22,7 +22,7 @@ class Agent:
         self.logged: list[str] = []
         self.published: list[Any] = []
         self.pauses: list[float] = []
-        self.full = False
+        self.is_disk_full = False
 
     def run(self, interval: float = 60.0) -> None:
         RepairLoop(self.run_once, self.publish, self.logged.append, self.wait).run(interval)
@@ -33,10 +33,10 @@ class Agent:
             raise outcome
         return outcome  # type: ignore[no-any-return]
 
-    def publish(self, checked: list[PodReport] | None) -> None:
-        if self.full:
+    def publish(self, reports: list[PodReport] | None) -> None:
+        if self.is_disk_full:
             raise OSError(28, "No space left on device")
-        self.published.append(checked)
+        self.published.append(reports)
 
     def wait(self, seconds: float) -> bool:
         self.pauses.append(seconds)
@@ -44,10 +44,10 @@ class Agent:
 
 
 def test_unchanged_lines_are_not_logged_again() -> None:
-    agent = Agent(DRIFTED, DRIFTED, FINE, DRIFTED)
+    agent = Agent(DRIFTED, DRIFTED, HEALTHY, DRIFTED)
     agent.run()
     assert agent.logged == ["shop/b: drifted: 2 differences"] * 2
-    assert agent.published == [DRIFTED, DRIFTED, FINE, DRIFTED]
+    assert agent.published == [DRIFTED, DRIFTED, HEALTHY, DRIFTED]
     assert agent.pauses == [60.0] * 4
 
 
@@ -60,17 +60,17 @@ def test_unchanged_lines_are_not_logged_again() -> None:
     ],
 )
 def test_failure_is_logged_once_and_retried_with_backoff(error: Exception, message: str) -> None:
-    agent = Agent(*[error] * 5, FINE, error)
+    agent = Agent(*[error] * 5, HEALTHY, error)
     agent.run(10.0)
     assert agent.pauses == [1.0, 2.0, 4.0, 8.0, 10.0, 10.0, 1.0]
-    assert agent.published == [*[None] * 5, FINE, None]
+    assert agent.published == [*[None] * 5, HEALTHY, None]
     assert len(agent.logged) == 3
     assert agent.logged[0].startswith("cannot check the node's pods: ") and agent.logged[0].endswith(message)
-    assert agent.logged[1] == "recovered: checking the node's pods works again"
+    assert agent.logged[1] == "recovered: the node's pods can be checked again"
 
 
 def test_metrics_write_error_does_not_stop_the_loop() -> None:
-    agent = Agent(FINE, FINE)
-    agent.full = True
+    agent = Agent(HEALTHY, HEALTHY)
+    agent.is_disk_full = True
     agent.run()
     assert agent.logged == ["cannot write the metrics: [Errno 28] No space left on device"]

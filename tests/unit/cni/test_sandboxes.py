@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Node:
-    """A directory with what the runtime and the plugin have recorded."""
+    """A fake node with libcni's result cache and the plugin's attachment records."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -26,8 +26,8 @@ class Node:
         self._results = root / RESULT_CACHE_DIR.lstrip("/")
         self._results.mkdir(parents=True)
 
-    def result(self, name: str, pod: str, uid: str = "", paths: tuple[str, ...] = ()) -> None:
-        """As containerd 1.6 writes it: the file of the loopback plugin has the path even if the network's has none."""
+    def cache_result(self, name: str, pod: str, uid: str = "", paths: tuple[str, ...] = ()) -> None:
+        """Write a cache entry in the format of containerd 1.6."""
         namespace, _, pod_name = pod.partition("/")
         arguments = [["IgnoreUnknown", "1"], ["K8S_POD_NAMESPACE", namespace], ["K8S_POD_NAME", pod_name]]
         arguments += [["K8S_POD_UID", uid]] if uid else []
@@ -55,18 +55,18 @@ def node(tmp_path: Path) -> Node:
 def test_sandboxes_are_found_in_the_libcni_cache(node: Node) -> None:
     for name in ("cni-1", "cni-2", "cni-3"):
         (node.netns / name).touch()
-    node.result("lo", "shop/web", "uid-web", ("/var/run/netns/cni-1",))
-    node.result("eth0", "shop/web", "uid-web", ("/var/run/netns/cni-1",))
-    node.result("other", "shop/other", "uid-other", ("/run/netns/cni-2",))
-    node.result("before", "shop/web", "uid-before", ("/run/netns/cni-3",))
-    node.result("ended", "shop/web", "uid-web", ("/run/netns/cni-0",))
+    node.cache_result("lo", "shop/web", "uid-web", ("/var/run/netns/cni-1",))
+    node.cache_result("eth0", "shop/web", "uid-web", ("/var/run/netns/cni-1",))
+    node.cache_result("other", "shop/other", "uid-other", ("/run/netns/cni-2",))
+    node.cache_result("before", "shop/web", "uid-before", ("/run/netns/cni-3",))
+    node.cache_result("ended", "shop/web", "uid-web", ("/run/netns/cni-0",))
     assert node.find("shop/web", "uid-web") == ["/var/run/netns/cni-1"]
     assert node.find("shop/none", "uid-none") == []
 
 
-def test_a_runtime_that_gives_no_uid(node: Node) -> None:
+def test_pod_is_found_by_name_if_the_runtime_passes_no_uid(node: Node) -> None:
     (node.netns / "cni-1").touch()
-    node.result("eth0", "shop/web", "", ("/run/netns/cni-1",))
+    node.cache_result("eth0", "shop/web", "", ("/run/netns/cni-1",))
     assert node.find("shop/web", "uid-web") == ["/run/netns/cni-1"]
 
 
@@ -80,12 +80,12 @@ def test_foreign_files_are_ignored(node: Node, text: str) -> None:
 
 def test_plugin_record_adds_the_inode(node: Node) -> None:
     (node.netns / "cni-1").touch()
-    node.result("eth0", "shop/web", "uid-web", ("/var/run/netns/cni-1",))
+    node.cache_result("eth0", "shop/web", "uid-web", ("/var/run/netns/cni-1",))
     node.attach("/var/run/netns/cni-1", 77, uid="uid-web")
     assert node.sandboxes.find("shop/web", "uid-web") == [Sandbox("/var/run/netns/cni-1", 4, 77)]
 
 
-class Opened:
+class FakeNamespace:
     device, inode, closed = 4, 77, False
 
     def close(self) -> None:
@@ -93,8 +93,8 @@ class Opened:
 
 
 def test_the_inode_has_to_be_the_recorded_one(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    opened = Opened()
-    monkeypatch.setattr(module, "open_namespace", lambda place: opened)
+    opened = FakeNamespace()
+    monkeypatch.setattr(module, "open_namespace", lambda namespace_ref: opened)
     (node.netns / "cni-1").touch()
     assert node.sandboxes.open(Sandbox("/run/netns/cni-1", 4, 77)) is opened  # type: ignore[comparison-overlap]
     with pytest.raises(CniError, match="no longer refers to the pod's original"):
@@ -112,7 +112,7 @@ def test_only_mounts_in_run_netns_are_opened(node: Node, path: str) -> None:
 
 def test_a_link_is_not_followed(node: Node) -> None:
     (node.netns / "cni-1").symlink_to("/proc/self/ns/net")
-    with pytest.raises(CniError, match="is not a namespace mount"):
+    with pytest.raises(CniError, match="it is a symlink"):
         node.sandboxes.open(Sandbox("/run/netns/cni-1"))
 
 

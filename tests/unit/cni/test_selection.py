@@ -48,7 +48,7 @@ def spec_for(manifest: dict[str, Any], **extra: Any) -> Spec:
     return decision.spec
 
 
-def test_with_interception_alone_every_pod_gets_it() -> None:
+def test_interception_setting_alone_applies_to_every_pod() -> None:
     decision = decide_for(config(interception={"name": "all"}))
     assert decision.spec is not None
     assert (decision.spec.name, decision.pod, decision.reason) == (
@@ -127,7 +127,7 @@ def test_without_the_api_the_annotations_decide(
     if fault == "token":
         api.token = "renewed"
     elif fault == "refusal":
-        api.failing = [403]
+        api.error_statuses = [403]
     elif fault == "kubeconfig":
         Path(kubernetes["kubernetes"]["kubeconfig"]).unlink()
     else:
@@ -139,8 +139,8 @@ def test_without_the_api_the_annotations_decide(
     decision = decide_for(settings, **WEB)
     assert decision.spec is not None
     assert (decision.spec.name, decision.spec.sidecar.uids) == ("web", (4,))
-    assert 7 in [item.first for item in decision.spec.inbound.exclude_ports]
-    assert decision.reason.startswith("based on its annotations alone: ")
+    assert 7 in [ports.first for ports in decision.spec.inbound.exclude_ports]
+    assert decision.reason.startswith("based on its annotations alone (")
 
 
 def test_annotations_from_the_runtime_decide_without_an_api() -> None:
@@ -151,7 +151,7 @@ def test_annotations_from_the_runtime_decide_without_an_api() -> None:
 
 
 def test_api_error_fails_the_pod(kubernetes: dict[str, Any], api: FakeApi) -> None:
-    api.failing = [403]
+    api.error_statuses = [403]
     assert decision_error(config(**kubernetes), **WEB).code == 11
 
 
@@ -160,11 +160,11 @@ def test_missing_kubeconfig(tmp_path: Path) -> None:
 
 
 def test_all_invalid_annotations_are_reported() -> None:
-    wrong = injected_pod(
+    invalid_pod = injected_pod(
         **{"traffic.sidecar.istio.io/includeInboundPorts": "x", "traffic.sidecar.istio.io/excludeOutboundPorts": "y"}
     )
     with pytest.raises(CniError) as error:
-        spec_for(wrong)
+        spec_for(invalid_pod)
     assert (error.value.code, error.value.detail.count("\n")) == (102, 1)
     assert error.value.message.startswith("shop/web: ")
 
@@ -178,12 +178,12 @@ def test_invalid_interception_is_a_configuration_error() -> None:
 
 def test_pod_settings_override_the_defaults() -> None:
     spec = spec_for(injected_pod(), interception={"inbound": {"excludePorts": [9]}, "dns": {"capture": "all"}})
-    assert [item.first for item in spec.inbound.exclude_ports] == [9]
+    assert [ports.first for ports in spec.inbound.exclude_ports] == [9]
     assert spec.dns.capture == "all"
     pod = injected_pod(**{"traffic.sidecar.istio.io/excludeInboundPorts": "7"})
     spec = spec_for(pod, interception={"inbound": {"excludePorts": [9]}})
-    assert 7 in [item.first for item in spec.inbound.exclude_ports]
-    assert 9 not in [item.first for item in spec.inbound.exclude_ports]
+    assert 7 in [ports.first for ports in spec.inbound.exclude_ports]
+    assert 9 not in [ports.first for ports in spec.inbound.exclude_ports]
 
 
 def test_defaults_are_merged_per_field() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 
-FOR_VERSION = {
+VERSION_MODULES = {
     "cni",
     "cni.entry",
     "cni.limits",
@@ -19,7 +19,7 @@ FOR_VERSION = {
     "spec",
     "spec.jsontext",
 }
-FOR_DELETE = {"cni.attachments", "cni.config", "cni.delete", "cni.log"}
+DEL_MODULES = {"cni.attachments", "cni.config", "cni.delete", "cni.log"}
 _ADD = """
 cni.attachments cni.config cni.id_map cni.log cni.podinfo cni.errors cni.result cni.selection
 cni.verbs cni.pod_netns
@@ -38,12 +38,14 @@ rules.extensions.ports rules.extensions.protocol rules.extensions.sockets rules.
 rules.extensions.tproxy rules.extensions.track rules.extensions.verdicts
 spec.check spec.decode spec.dump spec.fields spec.load spec.nodes spec.problem spec.scalars
 """
-FOR_ADD = set(_ADD.split())
-"""meshnet modules besides ``FOR_VERSION`` and the passes. Each addition slows down the start of every pod."""
+ADD_MODULES = set(_ADD.split())
+"""meshnet modules besides ``VERSION_MODULES`` and the passes. Each addition slows down the start of every pod."""
 
-STANDARD = {"ctypes", "errno", "fcntl", "select", "struct", "types"}
-"""Modules of the standard library that ADD loads, besides `os` and what the interpreter itself loads, which differs
-between releases (ctypes: Python 3.11 has no setns)."""
+STDLIB_MODULES = {"ctypes", "errno", "fcntl", "select", "struct", "types"}
+"""Standard library modules that ADD imports, apart from `os` and the interpreter's start-up modules.
+
+ctypes is needed because Python 3.11 has no os.setns.
+"""
 
 SCRIPT = """
 import os, sys
@@ -56,47 +58,48 @@ print(*set(sys.modules) - bare)
 """
 
 
-def loaded(environment: dict[str, str], text: str) -> tuple[str, set[str]]:
+def run_plugin(environment: dict[str, str], text: str) -> tuple[str, set[str]]:
+    """Run the plugin in a new interpreter and return (exit code and reply, imported modules)."""
     argv = (sys.executable, "-I", "-S", "-c", SCRIPT, str(ROOT), text)
     stdout = subprocess.run(argv, env=environment, capture_output=True, text=True, check=True).stdout
     reply, _, modules = stdout.strip().rpartition("\n")
     return reply, {name for name in modules.split() if not name.startswith("_frozen")}
 
 
-def of_meshnet(modules: set[str]) -> set[str]:
+def meshnet_modules(modules: set[str]) -> set[str]:
     return {name.removeprefix("meshnet.") for name in modules if name.startswith("meshnet.")}
 
 
-def foreign(modules: set[str]) -> set[str]:
+def external_packages(modules: set[str]) -> set[str]:
     packages = {name.partition(".")[0] for name in modules}
     return {name for name in packages if name != "meshnet" and not name.startswith("_")}
 
 
 def test_version_loads_next_to_nothing() -> None:
-    reply, modules = loaded({"CNI_COMMAND": "VERSION"}, "{}")
+    reply, modules = run_plugin({"CNI_COMMAND": "VERSION"}, "{}")
     assert reply.startswith("0 ")
-    assert of_meshnet(modules) == FOR_VERSION
-    assert not foreign(modules)
+    assert meshnet_modules(modules) == VERSION_MODULES
+    assert not external_packages(modules)
 
 
 def test_del_loads_next_to_nothing(tmp_path: Path) -> None:
-    """A runtime waits for it before it deletes a pod, and it does no more than remove a file."""
+    """DEL only removes a file, and the runtime cannot delete the pod until it finishes."""
     environment = {"CNI_COMMAND": "DEL", "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": "/none"}
     text = f'{{"cniVersion": "1.1.0", "name": "net", "stateDir": "{tmp_path}", "logFile": "{tmp_path}/log"}}'
-    reply, modules = loaded(environment, text)
+    reply, modules = run_plugin(environment, text)
     assert reply == "0 "
-    assert of_meshnet(modules) == FOR_VERSION | FOR_DELETE
-    assert not foreign(modules)
+    assert meshnet_modules(modules) == VERSION_MODULES | DEL_MODULES
+    assert not external_packages(modules)
 
 
-def test_add_loads_what_it_needs(tmp_path: Path) -> None:
+def test_add_imports_only_the_listed_modules(tmp_path: Path) -> None:
     """Covers ADD up to opening the namespace. The kernel tests cover the imports after that."""
     environment = {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": "/none"}
     text = (
         '{"cniVersion": "1.1.0", "name": "net", "interception": {}, "prevResult": {}, '
         f'"stateDir": "{tmp_path}", "logFile": "{tmp_path}/log"}}'
     )
-    reply, modules = loaded(environment, text)
+    reply, modules = run_plugin(environment, text)
     assert '"code": 3' in reply
-    assert of_meshnet(modules) <= FOR_VERSION | FOR_ADD
-    assert foreign(modules) <= STANDARD
+    assert meshnet_modules(modules) <= VERSION_MODULES | ADD_MODULES
+    assert external_packages(modules) <= STDLIB_MODULES

@@ -24,7 +24,7 @@ class Plugin:
     """Calls the verb handlers, with state and log in a temporary directory."""
 
     def __init__(self, directory: Path, pods: Pods) -> None:
-        self._folder = directory
+        self._directory = directory
         self._pods = pods
         self.store = AttachmentStore(str(directory / "state"))
         self.logged: list[str] = []
@@ -35,13 +35,13 @@ class Plugin:
             "name": "net",
             "interception": {"name": "web"},
             "prevResult": {"cniVersion": "1.1.0", "ips": []},
-            "stateDir": str(self._folder / "state"),
+            "stateDir": str(self._directory / "state"),
         }
         interface = extra.pop("interface", "eth0")
         arguments = extra.pop("arguments", {})
         raw = {key: setting for key, setting in (defaults | extra).items() if setting is not ...}
         config = parse_config(verb, raw)
-        log = self._folder / "log"
+        log = self._directory / "log"
         reply = HANDLERS[verb](
             Request(verb, container, netns, interface, arguments), config, Logger("", "debug", str(log))
         )
@@ -87,7 +87,7 @@ def test_add_applies_rules_saves_a_record_and_returns_the_result(plugin: Plugin,
     assert any("one: a notice" in line for line in plugin.logged)
 
 
-def test_add_without_a_lock_says_so_in_the_log(plugin: Plugin, pod: FakePod, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_add_logs_a_missing_lock(plugin: Plugin, pod: FakePod, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FakeSession, "lock_warning", "no lock: /run/meshnet/locks: Read-only file system")
     plugin("ADD")
     assert any("debug: one: no lock" in line for line in plugin.logged)
@@ -136,10 +136,10 @@ def test_second_interface_of_the_same_container_is_accepted(plugin: Plugin, pod:
 
 def test_reused_inode_with_another_path_is_accepted(plugin: Plugin, pod: FakePod, pods: Pods) -> None:
     plugin("ADD")
-    again = pods.add("/two")
-    again.inode = pod.inode
+    second_pod = pods.add("/two")
+    second_pod.inode = pod.inode
     plugin("ADD", "two", "/two")
-    assert again.rules == ["web"]
+    assert second_pod.rules == ["web"]
 
 
 def test_check_passes_if_nothing_changed(plugin: Plugin, pod: FakePod) -> None:
@@ -157,7 +157,7 @@ def test_check_names_every_difference(plugin: Plugin, pod: FakePod) -> None:
     assert "1 difference " in plugin.expect_error("CHECK").message
 
 
-def test_check_shows_the_first_differences_of_a_pod_that_has_many(plugin: Plugin, pod: FakePod) -> None:
+def test_check_truncates_a_long_list_of_differences(plugin: Plugin, pod: FakePod) -> None:
     plugin("ADD")
     pod.drift = ("- \x1b[2J\n" + "x" * 1000,) * 40_000
     lines = plugin.expect_error("CHECK").detail.split("\n")
@@ -194,7 +194,7 @@ def test_check_of_a_namespace_that_is_gone(plugin: Plugin, pod: FakePod, pods: P
     assert plugin.expect_error("CHECK").code == 3
 
 
-def test_status_is_code_50_with_every_reason(plugin: Plugin, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_status_returns_code_50_and_all_problems(plugin: Plugin, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshnet.cni.readiness.find_readiness_problems", lambda *_: ["no ip", "no table"])
     error = plugin.expect_error("STATUS", "", "")
     assert (error.code, error.detail) == (50, "no ip\nno table")

@@ -9,7 +9,7 @@ from meshnet.cni import watcher
 from meshnet.cni.installer import Plan
 from meshnet.cni.watcher import TaintRemover, Watcher
 from meshnet.model.errors import NotReady, ToolError
-from tests.unit.cni.nodes import LIST, Node
+from tests.unit.cni.nodes import CONFLIST, Node
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -32,13 +32,13 @@ class Clock:
 
 def test_removed_entry_is_restored_with_backoff(node: Node) -> None:
     clock, logged = Clock(), []
-    path = node.put("10-a.conflist", LIST)
+    path = node.put("10-a.conflist", CONFLIST)
     watcher = Watcher(node.installer, logged.append, lambda _: False, clock)
     assert watcher.poll()
     writes = []
     for _ in range(600):
-        if node.types("10-a.conflist") == ["bridge", "meshnet-cni"]:
-            path.write_text(LIST + " " * len(writes))
+        if node.plugin_types("10-a.conflist") == ["bridge", "meshnet-cni"]:
+            path.write_text(CONFLIST + " " * len(writes))
         clock.now += 1
         if watcher.poll():
             writes.append(clock.now)
@@ -48,7 +48,7 @@ def test_removed_entry_is_restored_with_backoff(node: Node) -> None:
     assert pauses == sorted(pauses)
     clock.now += 1000
     assert watcher.poll()
-    path.write_text(LIST)
+    path.write_text(CONFLIST)
     clock.now += 1
     assert watcher.poll()
 
@@ -60,37 +60,37 @@ def test_incomplete_file_is_awaited_and_logged_once(node: Node) -> None:
         assert not watcher.poll()
         clock.now += 1
     assert len(logged) == 1
-    node.put("10-a.conflist", LIST[:30])
+    node.put("10-a.conflist", CONFLIST[:30])
     for _ in range(3):
         assert not watcher.poll()
         clock.now += 1
-    assert (len(logged), (node.conf_dir / "10-a.conflist").read_text()) == (2, LIST[:30])
-    node.put("10-a.conflist", LIST)
+    assert (len(logged), (node.conf_dir / "10-a.conflist").read_text()) == (2, CONFLIST[:30])
+    node.put("10-a.conflist", CONFLIST)
     assert watcher.poll()
-    assert node.types("10-a.conflist")[-1] == "meshnet-cni"
+    assert node.plugin_types("10-a.conflist")[-1] == "meshnet-cni"
 
 
 def test_rewrite_right_after_an_install_is_detected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock()
-    path = node.put("10-a.conflist", LIST)
+    path = node.put("10-a.conflist", CONFLIST)
     install = node.installer.install
 
-    def overtaken(*, allow_partial: bool) -> Plan:
+    def install_then_overwrite(*, allow_partial: bool) -> Plan:
         plan = install(allow_partial=allow_partial)
-        path.write_text(LIST)
+        path.write_text(CONFLIST)
         return plan
 
     watcher = Watcher(node.installer, lambda _: None, lambda _: False, clock)
-    monkeypatch.setattr(node.installer, "install", overtaken)
+    monkeypatch.setattr(node.installer, "install", install_then_overwrite)
     watcher.poll()
     monkeypatch.undo()
     clock.now += 5
     assert watcher.poll()
-    assert node.types("10-a.conflist")[-1] == "meshnet-cni"
+    assert node.plugin_types("10-a.conflist")[-1] == "meshnet-cni"
 
 
 def test_run_polls_until_stopped(node: Node) -> None:
-    node.put("10-a.conflist", LIST)
+    node.put("10-a.conflist", CONFLIST)
     pauses: list[float] = []
 
     def wait(seconds: float) -> bool:
@@ -102,7 +102,7 @@ def test_run_polls_until_stopped(node: Node) -> None:
 
 
 def test_unchanged_files_are_not_read_again(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    node.put("10-a.conflist", LIST)
+    node.put("10-a.conflist", CONFLIST)
     watcher = Watcher(node.installer, node.logged.append, lambda _: False, Clock())
     for _ in range(3):
         assert watcher.poll()
@@ -114,10 +114,10 @@ def test_only_new_problems_are_logged(node: Node, monkeypatch: pytest.MonkeyPatc
     logged: list[str] = []
     reasons = iter(["a", "a", "b", "a"])
 
-    def refuse(*, allow_partial: bool) -> Plan:
+    def failing_install(*, allow_partial: bool) -> Plan:
         raise NotReady(next(reasons))
 
-    monkeypatch.setattr(node.installer, "install", refuse)
+    monkeypatch.setattr(node.installer, "install", failing_install)
     watcher = Watcher(node.installer, logged.append, lambda _: False, Clock())
     for _ in range(4):
         assert not watcher.poll()
@@ -125,17 +125,17 @@ def test_only_new_problems_are_logged(node: Node, monkeypatch: pytest.MonkeyPatc
 
 
 def test_file_system_error_is_retried(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    node.put("10-a.conflist", LIST)
+    node.put("10-a.conflist", CONFLIST)
     watcher = Watcher(node.installer, node.logged.append, lambda _: False, Clock())
 
-    def refuse(*, allow_partial: bool) -> Plan:
+    def failing_install(*, allow_partial: bool) -> Plan:
         raise ToolError("no space left")
 
-    monkeypatch.setattr(node.installer, "install", refuse)
+    monkeypatch.setattr(node.installer, "install", failing_install)
     assert not watcher.poll()
     monkeypatch.undo()
     assert watcher.poll()
-    assert node.types("10-a.conflist")[-1] == "meshnet-cni"
+    assert node.plugin_types("10-a.conflist")[-1] == "meshnet-cni"
 
 
 def test_standby_agent_changes_nothing(node: Node) -> None:
@@ -147,23 +147,23 @@ def test_standby_agent_changes_nothing(node: Node) -> None:
             raise reason
         return str(reason)
 
-    path = node.put("10-a.conflist", LIST)
+    path = node.put("10-a.conflist", CONFLIST)
     logged: list[str] = []
     watcher = Watcher(node.installer, logged.append, lambda _: False, Clock(), standby)
     for _ in range(3):
         assert not watcher.poll()
-        assert path.read_text() == LIST
+        assert path.read_text() == CONFLIST
     assert watcher.poll()
-    assert node.types("10-a.conflist")[-1] == "meshnet-cni"
+    assert node.plugin_types("10-a.conflist")[-1] == "meshnet-cni"
     assert logged == ["another agent", "waiting: disk full"]
 
 
-class Tainted(Node):
-    """A ready node whose taint is to be taken off."""
+class TaintedNode(Node):
+    """A node that is ready but still has its start-up taint."""
 
     def __init__(self, directory: Path, api: FakeApi) -> None:
         super().__init__(directory, entry={"kubernetes": {"kubeconfig": "/kubeconfig"}})
-        self.put("10-a.conflist", LIST)
+        self.put("10-a.conflist", CONFLIST)
         api.nodes["here"] = {"metadata": {"resourceVersion": "7"}, "spec": {"taints": [{"key": "wait"}, {"key": "x"}]}}
         api.kubeconfig(self.root)
         self.installer.install()
@@ -172,12 +172,12 @@ class Tainted(Node):
 
 
 @pytest.fixture
-def tainted(tmp_path: Path, api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> Tainted:
+def tainted(tmp_path: Path, api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> TaintedNode:
     monkeypatch.setattr(watcher, "why_not_ready", lambda _: "")
-    return Tainted(tmp_path, api)
+    return TaintedNode(tmp_path, api)
 
 
-def test_taint_is_removed_once(tainted: Tainted, api: FakeApi) -> None:
+def test_taint_is_removed_once(tainted: TaintedNode, api: FakeApi) -> None:
     for _ in range(3):
         tainted.taint.remove_if_ready()
     assert api.nodes["here"]["spec"]["taints"] == [{"key": "x"}]
@@ -185,7 +185,9 @@ def test_taint_is_removed_once(tainted: Tainted, api: FakeApi) -> None:
     assert len(api.requests) == 2
 
 
-def test_a_taint_stays_until_the_node_is_ready(tainted: Tainted, api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_taint_stays_until_the_node_is_ready(
+    tainted: TaintedNode, api: FakeApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(watcher, "why_not_ready", lambda _: "not yet")
     tainted.taint.remove_if_ready()
     assert api.requests == []
@@ -196,8 +198,8 @@ def test_no_taint_means_no_readiness_check(node: Node, monkeypatch: pytest.Monke
     TaintRemover("", "", node.paths, node.logged.append).remove_if_ready()
 
 
-def test_taint_removal_survives_a_missing_entry(tainted: Tainted, api: FakeApi) -> None:
-    tainted.put("10-a.conflist", LIST)
+def test_taint_removal_survives_a_missing_entry(tainted: TaintedNode, api: FakeApi) -> None:
+    tainted.put("10-a.conflist", CONFLIST)
     for _ in range(3):
         tainted.taint.remove_if_ready()
     assert len(tainted.logged) == 1 and "cannot remove taint" in tainted.logged[0]
@@ -206,8 +208,8 @@ def test_taint_removal_survives_a_missing_entry(tainted: Tainted, api: FakeApi) 
     assert api.nodes["here"]["spec"]["taints"] == [{"key": "x"}]
 
 
-def test_api_error_is_logged_once_and_retried(tainted: Tainted, api: FakeApi) -> None:
-    api.failing = [403, 403]
+def test_api_error_is_logged_once_and_retried(tainted: TaintedNode, api: FakeApi) -> None:
+    api.error_statuses = [403, 403]
     for _ in range(3):
         tainted.taint.remove_if_ready()
     assert len(tainted.logged) == 2
