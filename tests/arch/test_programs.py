@@ -79,9 +79,9 @@ def test_no_text_from_a_namespace_is_given_to_a_program(
     namespace = scratch()
     links.add_veth(namespace, f"{CANARY}0", namespace, "far0")
     links.set_up(namespace, f"{CANARY}0", "far0")
-    hostile.name_everything(namespace, CANARY)
+    hostile.add_all_objects(namespace, CANARY)
     ref = namespace_ref(namespace.ref.text)
-    for spec in (pod_spec("redirect", more="dns: {capture: all}\n"), pod_spec("tproxy")):
+    for spec in (pod_spec("redirect", extra_yaml="dns: {capture: all}\n"), pod_spec("tproxy")):
         with Session(ref, backend, adopting=True) as session:  # type: ignore[arg-type]
             session.changes(spec)
             session.removal_changes()

@@ -55,7 +55,7 @@ def node(bare_node: Path) -> Node:
 
 def cni(node: Node, *args: str, code: int = 0, entry: bool = False) -> str:
     extra = ("--entry", str(node.entry)) if entry else ()
-    result = meshnet("cni", *args, "--root", str(node.root), *extra, before=node.with_proc)
+    result = meshnet("cni", *args, "--root", str(node.root), *extra, prefix=node.with_proc)
     assert result.code == code, result.err
     return result.out + result.err
 

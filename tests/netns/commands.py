@@ -19,10 +19,10 @@ MESHNET_INIT = (
 )
 TIMEOUT_SECONDS = 60
 
-OPEN_CHECKOUT = """
-checkout=$1 closed=$2
+_EXPOSE_CHECKOUT = """
+checkout=$1 parent=$2
 shift 2
-mount --bind "$checkout" /mnt && mount -t tmpfs -o mode=755 tmpfs "$closed" && mkdir -p "$checkout" &&
+mount --bind "$checkout" /mnt && mount -t tmpfs -o mode=755 tmpfs "$parent" && mkdir -p "$checkout" &&
 mount --move /mnt "$checkout" && cd "$checkout" && exec "$@"
 """
 """Mount a world-readable tmpfs over an inaccessible parent directory, and expose only the checkout inside it."""
@@ -34,7 +34,7 @@ def as_user(uid: int, *options: str) -> tuple[str, ...]:
     inaccessible = [str(directory) for directory in ROOT.parents if not directory.stat().st_mode & 0o001]
     if not inaccessible:
         return setpriv
-    return ("unshare", "--mount", "sh", "-c", OPEN_CHECKOUT, "sh", str(ROOT), inaccessible[-1], *setpriv)
+    return ("unshare", "--mount", "sh", "-c", _EXPOSE_CHECKOUT, "sh", str(ROOT), inaccessible[-1], *setpriv)
 
 
 _HIDE_IPTABLES = """\
@@ -55,24 +55,25 @@ class CliResult:
 
     @property
     def data(self) -> Any:
+        """The output, parsed as JSON."""
         return json.loads(self.out)
 
     @property
-    def words(self) -> list[str]:
+    def err_lines(self) -> list[str]:
         return self.err.splitlines()
 
 
 def meshnet(
-    *arguments: str, text: str = "", before: tuple[str, ...] = (), env: dict[str, str] | None = None
+    *arguments: str, text: str = "", prefix: tuple[str, ...] = (), env: dict[str, str] | None = None
 ) -> CliResult:
-    """Run ``python -m meshnet`` with ``text`` on stdin. ``before`` is a command prefix, such as ``as_user(...)``."""
+    """Run ``python -m meshnet`` with ``text`` on stdin. ``prefix`` is a wrapper command, such as ``as_user(...)``."""
     environment = {**os.environ, "PYTHONPATH": str(ROOT), **(env or {})}
-    return _run((*before, *MESHNET, *arguments), environment, text)
+    return _run((*prefix, *MESHNET, *arguments), environment, text)
 
 
-def meshnet_init(*arguments: str, before: tuple[str, ...] = (), env: dict[str, str] | None = None) -> CliResult:
+def meshnet_init(*arguments: str, prefix: tuple[str, ...] = (), env: dict[str, str] | None = None) -> CliResult:
     """Run ``meshnet-init`` as its launcher does, with only PATH and ``env`` in the environment."""
-    return _run((*before, *MESHNET_INIT, *arguments), {"PATH": os.environ["PATH"], **(env or {})})
+    return _run((*prefix, *MESHNET_INIT, *arguments), {"PATH": os.environ["PATH"], **(env or {})})
 
 
 def _run(argv: tuple[str, ...], environment: dict[str, str], text: str = "") -> CliResult:

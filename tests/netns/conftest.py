@@ -33,12 +33,14 @@ def namespace(scratch: Scratch) -> Namespace:
 
 @pytest.fixture
 def inside(namespace: Namespace) -> Iterator[Namespace]:
+    """Run the test inside a new namespace."""
     with namespace.entered():
         yield namespace
 
 
 @pytest.fixture
 def pods(scratch: Scratch) -> Callable[[], Pod]:
+    """Return a function that creates a new pod on each call."""
     return lambda: Pod(scratch)
 
 

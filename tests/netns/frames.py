@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 TCP, UDP, ICMP, ICMP6 = 6, 17, 1, 58
 ETHERTYPE = {4: 0x0800, 6: 0x86DD}
-BYTES = {4: 4, 6: 16}
+ADDRESS_BYTES = {4: 4, 6: 16}
 
 
 class Headers(NamedTuple):
@@ -29,10 +29,10 @@ def checksum(data: bytes) -> int:
     return ~total & 0xFFFF
 
 
-def frame(macs: tuple[bytes, bytes], packet: Headers) -> bytes:
+def build_frame(macs: tuple[bytes, bytes], packet: Headers) -> bytes:
     """Build a frame. ``macs`` is (source, destination). For ICMP, the port is the type and the source port the ID."""
     family = packet.family
-    addresses = packet.source.to_bytes(BYTES[family]) + packet.destination.to_bytes(BYTES[family])
+    addresses = packet.source.to_bytes(ADDRESS_BYTES[family]) + packet.destination.to_bytes(ADDRESS_BYTES[family])
     body = _body(packet)
     pseudo_header = addresses + (
         struct.pack("!BBH", 0, packet.protocol, len(body))
@@ -58,20 +58,20 @@ def _body(packet: Headers) -> bytes:
     return struct.pack("!BBHHH", packet.port, 0, 0, packet.source_port, 1)
 
 
-def read(data: bytes) -> Headers | None:
+def parse_frame(data: bytes) -> Headers | None:
     """Parse a frame. Return None unless it carries TCP, UDP or ICMP."""
-    (kind,) = struct.unpack_from("!H", data, 12)
-    if kind == 0x0800:
-        length, protocol = (data[14] & 15) * 4, data[23]
+    (ethertype,) = struct.unpack_from("!H", data, 12)
+    if ethertype == 0x0800:
+        header_length, protocol = (data[14] & 15) * 4, data[23]
         source, destination = data[26:30], data[30:34]
-    elif kind == 0x86DD:
-        length, protocol = 40, data[20]
+    elif ethertype == 0x86DD:
+        header_length, protocol = 40, data[20]
         source, destination = data[22:38], data[38:54]
     else:
         return None
-    body = data[14 + length :]
+    body = data[14 + header_length :]
     addresses = int.from_bytes(source), int.from_bytes(destination)
-    family = 4 if kind == 0x0800 else 6
+    family = 4 if ethertype == 0x0800 else 6
     if protocol in (TCP, UDP):
         source_port, port = struct.unpack_from("!HH", body)
         return Headers(

@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 INET = {4: socket.AF_INET, 6: socket.AF_INET6}
 PROTOCOL = {"tcp": 6, "udp": 17}
 SO_MEMINFO, SK_MEMINFO_DROPS, SO_ATTACH_FILTER = 55, 8, 26
-ETH_P_ALL, OUTGOING = 3, 4
-FLOWS_PER_RULES = 20
+ETH_P_ALL, PACKET_OUTGOING = 3, 4
+FLOWS_PER_RULE_SET = 20
 PACKET_TIMEOUT_SECONDS = 0.02
 """A veth delivers packets immediately, but a busy machine may add a delay."""
 
@@ -64,19 +64,19 @@ class Settings(NamedTuple):
     policy: bool
 
 
-class Landed(NamedTuple):
+class Outcome(NamedTuple):
     """The outcome of a packet.
 
-    ``where`` is (listener name,) if it was delivered, or (interface, source, source port, destination, port) if it left
-    the pod. ``hits`` has (table, chain, rule number, count) for each rule that matched.
+    ``location`` is (listener name,) if it was delivered, or (interface, source, source port, destination, port) if it
+    left the pod. ``hits`` has (table, chain, rule number, count) for each rule that matched.
     """
 
     end: str
-    where: tuple[Any, ...]
+    location: tuple[Any, ...]
     hits: tuple[tuple[str, str, int, int], ...]
 
 
-class World:
+class FuzzNetwork:
     """Two real namespaces: a pod that listens on every port the rules use, and a client that only captures packets."""
 
     def __init__(self, family: int, backend: str) -> None:
@@ -121,8 +121,8 @@ class World:
     def _configure_network(self) -> None:
         """Set up routes and ipsets, and stop both namespaces from replying to packets."""
         links.add_route(self.pod, "default" if self.family == 4 else "default6", via=CLIENT[self.family][0])
-        everything = "0.0.0.0/0" if self.family == 4 else "::/0"
-        run(self.pod, "ip", f"-{self.family}", "route", "add", "local", everything, "dev", "lo", "table", "133")
+        default_cidr = "0.0.0.0/0" if self.family == 4 else "::/0"
+        run(self.pod, "ip", f"-{self.family}", "route", "add", "local", default_cidr, "dev", "lo", "table", "133")
         restore = "ip6tables-legacy-restore" if self.family == 6 else "iptables-legacy-restore"
         run(self.client, restore, "-w", "5", text="*raw\n:PREROUTING DROP [0:0]\n:OUTPUT DROP [0:0]\nCOMMIT\n")
         links.write_sysctl(self.pod, "net.ipv4.icmp_echo_ignore_all", 1)
@@ -158,7 +158,7 @@ class World:
         if self.family == 6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         if transparent:
-            landing.transparent(sock)
+            landing.make_transparent(sock)
         sock.bind((address, port))
         number = parse_address(address)[1] if address else None
         if transport == "tcp":
@@ -207,10 +207,10 @@ class World:
             )
             for index, link in enumerate(("eth0", "eth1"))
         )
-        everything = parse_cidr("0.0.0.0/0" if family == 4 else "::/0")
+        default_cidr = parse_cidr("0.0.0.0/0" if family == 4 else "::/0")
         return Host(
             (LOOPBACK_LINK, *interfaces),
-            (Route(everything, "eth0"), Route(everything, "lo", 133, "local")),
+            (Route(default_cidr, "eth0"), Route(default_cidr, "lo", 133, "local")),
             (RoutingRule(family, 109, 133, Mark(0x539, 0xFFF)),) if settings.policy else (),  # type: ignore[arg-type]
             tuple(listener for listener, _ in self.listeners),
             tuple(_address_set(name, family) for name in randomrules.SETS),
@@ -218,13 +218,13 @@ class World:
             assume_listeners=False,
         )
 
-    def send(self, flow: Flow) -> Landed:
+    def send(self, flow: Flow) -> Outcome:
         """Send one packet and return its outcome."""
         before = self._last_counters or self.counters()
         drops = self._drops()
         self._drain()
         error = self._inject(flow) if flow.direction == "in" else self._send_from_pod(flow)
-        end, where = self._wait_for_packet(drops, flow)
+        end, location = self._wait_for_packet(drops, flow)
         if end == "gone" and error == "unsent":
             end = "unsent"
         after = self._last_counters = self.counters()
@@ -233,7 +233,7 @@ class World:
             for (table, chain, number), count in after.items()
             if count != before[table, chain, number]
         )
-        return Landed(end, where, hits)
+        return Outcome(end, location, hits)
 
     def counters(self) -> dict[tuple[str, str, int], int]:
         """Return the packet count of each (table, chain, rule number)."""
@@ -269,7 +269,7 @@ class World:
         packet = Headers(
             flow.family, _protocol(flow), flow.source, flow.source_port, flow.destination, flow.port, flags
         )
-        self.capture_sockets[flow.interface].send(frames.frame(self.macs[flow.interface], packet))
+        self.capture_sockets[flow.interface].send(frames.build_frame(self.macs[flow.interface], packet))
         return ""
 
     def _send_from_pod(self, flow: Flow) -> str:
@@ -277,7 +277,7 @@ class World:
         groups = os.getgroups()
         os.setgroups(flow.groups)
         try:
-            with self.pod.entered(), landing.identity(flow.uid or 0, flow.gid or 0):
+            with self.pod.entered(), landing.socket_owner(flow.uid or 0, flow.gid or 0):
                 sock = _socket(flow)
         finally:
             os.setgroups(groups)
@@ -285,7 +285,7 @@ class World:
             if flow.mark:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("I", flow.mark))
             if flow.transparent:
-                landing.transparent(sock)
+                landing.make_transparent(sock)
             sock.setblocking(False)
             target = (format_address(flow.family, flow.destination), flow.port if flow.transport != "icmp" else 0)
             try:
@@ -307,7 +307,7 @@ class World:
         return ""
 
     def _wait_for_packet(self, drops: list[int], flow: Flow) -> tuple[str, tuple[Any, ...]]:
-        """Wait for the packet to reach a listener or the client, and return (end, where) as in ``Landed``."""
+        """Wait for the packet to reach a listener or the client, and return (end, location) as in ``Outcome``."""
         deadline = time.monotonic() + PACKET_TIMEOUT_SECONDS
         while True:
             for index, (count, previous_count) in enumerate(zip(self._drops(), drops, strict=True)):
@@ -325,8 +325,8 @@ class World:
         with contextlib.suppress(BlockingIOError):
             while True:
                 data, (_, _, kind, _, _) = sock.recvfrom(2048)
-                headers = frames.read(data)
-                if kind == OUTGOING or headers is None or headers.protocol != _protocol(flow):
+                headers = frames.parse_frame(data)
+                if kind == PACKET_OUTGOING or headers is None or headers.protocol != _protocol(flow):
                     continue
                 if flow.transport == "icmp" and not _is_flow_icmp(headers, flow):
                     continue
@@ -398,7 +398,7 @@ def random_flow(rng: random.Random, family: int, port: int) -> Flow:
         return parse_address(text)[1]
 
     transport = rng.choice(("tcp", "tcp", "tcp", "udp", "udp", "icmp"))
-    to_port = rng.choice(PORTS) if transport != "icmp" else rng.choice(randomrules.ICMP_TYPES[family])
+    destination_port = rng.choice(PORTS) if transport != "icmp" else rng.choice(randomrules.ICMP_TYPES[family])
     if rng.random() < 0.5:
         index = rng.choice((0, 0, 0, 1))
         source = rng.choice(
@@ -406,7 +406,7 @@ def random_flow(rng: random.Random, family: int, port: int) -> Flow:
         )
         if rng.random() < 0.6:
             source = CLIENT[family][index]
-        to = rng.choice(
+        destination = rng.choice(
             (
                 POD[family][index],
                 POD[family][index],
@@ -419,12 +419,20 @@ def random_flow(rng: random.Random, family: int, port: int) -> Flow:
         if rng.random() < 0.1:
             source = rng.choice(SPECIAL_ADDRESSES[family])
         if rng.random() < 0.1 and transport != "tcp":
-            to = rng.choice(SPECIAL_ADDRESSES[family])
+            destination = rng.choice(SPECIAL_ADDRESSES[family])
         state = rng.choice(("NEW", "NEW", "NEW", "NEW", "ESTABLISHED", "INVALID")) if transport == "tcp" else "NEW"
         return Flow(
-            "in", family, transport, number(source), number(to), to_port, f"eth{index}", source_port=port, state=state
+            "in",
+            family,
+            transport,
+            number(source),
+            number(destination),
+            destination_port,
+            f"eth{index}",
+            source_port=port,
+            state=state,
         )  # type: ignore[arg-type]
-    to = rng.choice(
+    destination = rng.choice(
         (
             REMOTE[family][0],
             REMOTE[family][1],
@@ -434,16 +442,18 @@ def random_flow(rng: random.Random, family: int, port: int) -> Flow:
             LOOPBACK[family][0],
         )
     )
-    near = LOOPBACK[family][0] if to == LOOPBACK[family][0] else POD[family][0]
-    source = rng.choice((near, near, POD[family][0], POD[family][1], LOOPBACK[family][1], CLIENT[family][0]))
+    default_source = LOOPBACK[family][0] if destination == LOOPBACK[family][0] else POD[family][0]
+    source = rng.choice(
+        (default_source, default_source, POD[family][0], POD[family][1], LOOPBACK[family][1], CLIENT[family][0])
+    )
     mark = rng.choice((0, 0, 0, 0x539, 0x53A, 1, 0x1539))
     return Flow(
         "out",
         family,  # type: ignore[arg-type]
         transport,  # type: ignore[arg-type]
         number(source),
-        number(to),
-        to_port,
+        number(destination),
+        destination_port,
         "",
         rng.choice(UIDS),
         rng.choice(GIDS),
@@ -454,7 +464,7 @@ def random_flow(rng: random.Random, family: int, port: int) -> Flow:
     )
 
 
-def predicted_outcome(trace: Trace, family: int) -> Landed:
+def predicted_outcome(trace: Trace, family: int) -> Outcome:
     """Convert a simulator trace to the outcome that should be observed."""
     hits: dict[tuple[str, str, int], int] = {}
     for hop in trace.hops:
@@ -463,20 +473,20 @@ def predicted_outcome(trace: Trace, family: int) -> Landed:
             hits[key] = hits.get(key, 0) + 1
     counted = tuple((*key, count) for key, count in sorted(hits.items()))
     if trace.end in ("left", "forwarded"):
-        return Landed("left", (trace.link, trace.source, trace.source_port, trace.to, trace.port), counted)
+        return Outcome("left", (trace.link, trace.source, trace.source_port, trace.to, trace.port), counted)
     if trace.end == "delivered":
-        return Landed("delivered" if trace.socket else "gone", (trace.socket,) if trace.socket else (), counted)
-    return Landed("unsent" if trace.end == "unsent" else "gone", (), counted)
+        return Outcome("delivered" if trace.socket else "gone", (trace.socket,) if trace.socket else (), counted)
+    return Outcome("unsent" if trace.end == "unsent" else "gone", (), counted)
 
 
-def disagreement(world: World, pod: Pod, flow: Flow) -> str:
+def disagreement(network: FuzzNetwork, pod: Pod, flow: Flow) -> str:
     """Send and simulate a flow. Describe how the outcomes differ, or return "" if they agree."""
-    trace = _walk(pod, flow)
+    trace = _simulate(pod, flow)
     if trace.disposition == "undecided":
         return f"undecided: {trace.reason}"
-    expected = predicted_outcome(trace, world.family)
-    observed = world.send(flow)
-    observed = Landed(observed.end, observed.where, tuple(sorted(observed.hits)))
+    expected = predicted_outcome(trace, network.family)
+    observed = network.send(flow)
+    observed = Outcome(observed.end, observed.location, tuple(sorted(observed.hits)))
     if trace.end == "rejected" or "no route" in trace.reason:
         # The kernel's error reply passes through OUTPUT, where it may hit more rules.
         missing = [
@@ -486,24 +496,24 @@ def disagreement(world: World, pod: Pod, flow: Flow) -> str:
         ]
         return f"not hit: {missing}; {observed}" if missing or observed.end not in ("gone", "unsent", "left") else ""
     if expected.end == "unsent" and observed.end == "gone":
-        expected = Landed("gone", (), expected.hits)
+        expected = Outcome("gone", (), expected.hits)
     if trace.end == "dropped" and observed.end == "unsent" and flow.direction == "out":
-        observed = Landed("gone", (), observed.hits)
+        observed = Outcome("gone", (), observed.hits)
     if _has_random_source_port(trace) or flow.transport == "icmp":
         expected, observed = _without_source_port(expected), _without_source_port(observed)
-    return "" if expected == observed else f"predicted {expected}\n     seen {observed}\n     {trace.reason}"
+    return "" if expected == observed else f"predicted {expected}\n observed {observed}\n     {trace.reason}"
 
 
 def _has_random_source_port(trace: Trace) -> bool:
     return any(hop.verdict in ("MASQUERADE", "SNAT") for hop in trace.hops)
 
 
-def _without_source_port(landed: Landed) -> Landed:
-    where = (*landed.where[:2], 0, *landed.where[3:]) if landed.end == "left" else landed.where
-    return Landed(landed.end, where, landed.hits)
+def _without_source_port(outcome: Outcome) -> Outcome:
+    location = (*outcome.location[:2], 0, *outcome.location[3:]) if outcome.end == "left" else outcome.location
+    return Outcome(outcome.end, location, outcome.hits)
 
 
-def _walk(pod: Pod, flow: Flow) -> Trace:
+def _simulate(pod: Pod, flow: Flow) -> Trace:
     """Simulate a flow without forcing its state, so that conntrack treats a stray ACK as NEW, as the kernel does."""
     pod.reset()
     packet, sock = pod.build_packet(flow)
@@ -517,7 +527,7 @@ def _walk(pod: Pod, flow: Flow) -> Trace:
 
 def find_disagreements(seed: int, family: int, backend: str, flows: int) -> Iterator[tuple[str, Flow, str]]:
     """Run the fuzzer with a seed and yield (rules, flow, description) for each disagreement."""
-    world, generator = _create_backend(family, backend)
+    network, generator = _create_backend(family, backend)
     rng = random.Random(f"{seed} {family} {backend}")
     try:
         sent = 0
@@ -527,35 +537,35 @@ def find_disagreements(seed: int, family: int, backend: str, flows: int) -> Iter
                 settings = settings._replace(forwards=sent * 2 >= flows)
             text = generator(rng, family).rules()
             try:
-                world.setup(settings, text)
+                network.setup(settings, text)
             except AssertionError as error:
                 print(f"not loaded: {str(error)[:300]}", file=sys.stderr)
                 continue
-            pod = Pod([world.parse_rules(text)], world.host(settings))
-            for _ in range(FLOWS_PER_RULES):
+            pod = Pod([network.parse_rules(text)], network.host(settings))
+            for _ in range(FLOWS_PER_RULE_SET):
                 flow = random_flow(rng, family, 0)
                 sent += 1
                 for _ in range(MAX_ATTEMPTS):
-                    world.port = world.port + 1 if world.port < 60000 else 20000
-                    flow = replace(flow, source_port=world.port)
-                    description = disagreement(world, pod, flow)
+                    network.port = network.port + 1 if network.port < 60000 else 20000
+                    flow = replace(flow, source_port=network.port)
+                    description = disagreement(network, pod, flow)
                     if not description:
                         break
                     time.sleep(0.2)
                 else:
                     yield f"{settings}\n{_without_chain_declarations(text)}", flow, description
     finally:
-        world.close()
+        network.close()
 
 
-def _create_backend(family: int, backend: str) -> tuple[World, Callable[[random.Random, int], Any]]:
+def _create_backend(family: int, backend: str) -> tuple[FuzzNetwork, Callable[[random.Random, int], Any]]:
     """Return the test namespaces and the rule generator class for a backend."""
     from tests.netns import randomtables
-    from tests.netns.fuzztables import TableWorld
+    from tests.netns.fuzztables import NftablesNetwork
 
     if backend == "nftables":
-        return TableWorld(family, backend), randomtables.TableGenerator
-    return World(family, backend), randomrules.RuleGenerator
+        return NftablesNetwork(family, backend), randomtables.TableGenerator
+    return FuzzNetwork(family, backend), randomrules.RuleGenerator
 
 
 def _without_chain_declarations(text: str) -> str:

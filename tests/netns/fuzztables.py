@@ -6,14 +6,14 @@ from meshnet.kernel import links
 from meshnet.reconciler.nft_observe import list_tables, parse_packet_count
 from meshnet.rules.nft_ruleset import parse_nftables
 from meshnet.rules.ruleset import RuleSet
-from tests.netns.fuzz import World
+from tests.netns.fuzz import FuzzNetwork
 from tests.netns.snapshot import run
 
-NAME = "fuzz"
+TABLE_NAME = "fuzz"
 
 
-class TableWorld(World):
-    """A World that loads an nftables table, and identifies each rule's counter by the rule's comment."""
+class NftablesNetwork(FuzzNetwork):
+    """A FuzzNetwork that loads an nftables table, and identifies each rule's counter by the rule's comment."""
 
     def __init__(self, family: int, backend: str) -> None:
         super().__init__(family, backend)
@@ -29,14 +29,14 @@ class TableWorld(World):
             for chain in table.chains
             for number, rule in enumerate(chain.rules, 1)
         }
-        run(self.pod, "nft", "-f", "-", text=f"add table inet {NAME}\ndelete table inet {NAME}\n{text}")
+        run(self.pod, "nft", "-f", "-", text=f"add table inet {TABLE_NAME}\ndelete table inet {TABLE_NAME}\n{text}")
 
     def parse_rules(self, text: str) -> RuleSet:
         return next(rule_set for rule_set in parse_nftables(text) if rule_set.family == self.family)
 
     def counters(self) -> dict[tuple[str, str, int], int]:
         with self.pod.entered():
-            (table,) = list_tables([NAME])
+            (table,) = list_tables([TABLE_NAME])
         texts = [text for chain in table.table.chains for text in chain.rules]
         counts = {text.rpartition('"')[0].rpartition('"')[2]: parse_packet_count(text) for text in texts}
         return {position: counts[comment] for comment, position in self._position_by_comment.items()}

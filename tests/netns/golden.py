@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from meshnet.compiler.pipeline import compile_spec
 from meshnet.reconciler.reconcile import fresh_steps
 from meshnet.render.plan import render
-from tests.netns.snapshot import rules, run
+from tests.netns.snapshot import normalise_rules, run
 
 if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
@@ -22,7 +22,7 @@ GROUPS = {"java": 203, "ftp": 204}
 """IDs for the group names in the golden files. iptables would fail to look up names that don't exist on this host."""
 
 
-def texts(path: Path) -> dict[int, str]:
+def restore_inputs(path: Path) -> dict[int, str]:
     """Convert a golden file to iptables-restore input by family. The IPv6 part starts where a table name repeats."""
     lines_by_family: dict[int, list[str]] = {4: [], 6: []}
     family, table_headers = 4, set()
@@ -50,7 +50,7 @@ def load(namespace: Namespace, variant: str, family: int, text: str) -> None:
 
 
 def load_golden(namespace: Namespace, variant: str, path: Path) -> None:
-    for family, text in texts(path).items():
+    for family, text in restore_inputs(path).items():
         load(namespace, variant, family, text)
 
 
@@ -61,7 +61,7 @@ def load_compiled(namespace: Namespace, variant: str, spec: Spec, facts: Facts) 
             load(namespace, variant, step.family, step.text)
 
 
-def saved(namespace: Namespace, variant: str) -> dict[str, str]:
+def saved_rules(namespace: Namespace, variant: str) -> dict[str, str]:
     """Return the iptables-save and ip6tables-save output, without meshnet's comments."""
-    dumps = {tool: rules(run(namespace, f"{tool}-{variant}-save")) for tool in TOOLS.values()}
+    dumps = {tool: normalise_rules(run(namespace, f"{tool}-{variant}-save")) for tool in TOOLS.values()}
     return {tool: re.sub(r' -m comment --comment "?meshnet:[^" ]*"?', "", text) for tool, text in dumps.items()}

@@ -20,7 +20,7 @@ BATCH_BEGIN, BATCH_END = 16, 17
 FRA_IIFNAME, FRA_PRIORITY, FRA_OIFNAME, FRA_PROTOCOL = 3, 6, 17, 21
 
 
-def policy_rule(
+def add_policy_rule(
     namespace: Namespace, family: int, name: bytes, *, outgoing: bool = False, priority: int = 200, protocol: int = 109
 ) -> None:
     """Add a policy rule with an arbitrary interface name, including names that ``ip`` rejects."""
@@ -31,7 +31,7 @@ def policy_rule(
         assert socket.send_batch(message(NEW_RULE, REQUEST | ACK | CREATE, 0, body)) == 0
 
 
-def take_over_ip(namespace: Namespace, family: int) -> None:
+def add_shell_injection_rules(namespace: Namespace, family: int) -> None:
     """Add policy rules that, if passed to ``ip -batch``, would start a shell that creates the file ``marker``.
 
     Each name injects a new line into the batch. The final rules make the truncated line before each injection succeed.
@@ -39,10 +39,10 @@ def take_over_ip(namespace: Namespace, family: int) -> None:
     padding = [b"padding%d" % n for n in range(200)]  # ip has read the first 4096 bytes when the shell starts
     names = [b"x\nnet a a#", b"x\nnet e a sh#", *padding, *[b"x\n>marker #"] * 3, *[b"x"] * 9]
     for priority, name in zip(range(900, 0, -1), names, strict=False):
-        policy_rule(namespace, family, name, priority=priority)
+        add_policy_rule(namespace, family, name, priority=priority)
 
 
-def nft_table(namespace: Namespace, name: bytes, comment: bytes = b"meshnet:table") -> None:
+def add_nft_table(namespace: Namespace, name: bytes, comment: bytes = b"meshnet:table") -> None:
     """Add an inet table with an arbitrary name and comment."""
     terminated = comment + b"\0"
     _send_nft_message(
@@ -50,11 +50,11 @@ def nft_table(namespace: Namespace, name: bytes, comment: bytes = b"meshnet:tabl
     )
 
 
-def nft_chain(namespace: Namespace, table: bytes, name: bytes) -> None:
+def add_nft_chain(namespace: Namespace, table: bytes, name: bytes) -> None:
     _send_nft_message(namespace, NEW_CHAIN, attribute(1, table + b"\0") + attribute(3, name + b"\0"))
 
 
-def nft_set(namespace: Namespace, table: bytes, name: bytes) -> None:
+def add_nft_set(namespace: Namespace, table: bytes, name: bytes) -> None:
     """Add a set of ports with an arbitrary name."""
     numbers = ((3, 4), (4, 13), (5, 2), (10, 1))  # interval flag, key type, key length, set ID
     body = b"".join(attribute(kind, struct.pack("!I", number)) for kind, number in numbers)
@@ -74,19 +74,19 @@ COMMENTS = (
 )
 
 
-def iptables_garbage(namespace: Namespace, tool: str, chain: str, target: str = "RETURN") -> None:
+def add_iptables_rules(namespace: Namespace, tool: str, chain: str, target: str = "RETURN") -> None:
     """Append rules whose interface names and comments are valid for iptables but likely to break a parser."""
     lock = ["-w", "5"] if "legacy" in tool else []
     for name in INTERFACES:
-        run(namespace, tool, *lock, "-t", "nat", "-A", chain, "-i", name, *TAGGED, "-j", target)
+        run(namespace, tool, *lock, "-t", "nat", "-A", chain, "-i", name, *MESHNET_COMMENT, "-j", target)
     for comment in COMMENTS:
         run(namespace, tool, *lock, "-t", "nat", "-A", chain, "-m", "comment", "--comment", comment, "-j", target)
 
 
-TAGGED = ("-m", "comment", "--comment", "meshnet:nat.out.entry")
+MESHNET_COMMENT = ("-m", "comment", "--comment", "meshnet:nat.out.entry")
 
 
-def ip_chain(namespace: Namespace, family: int, name: bytes, jump: bytes = b"") -> None:
+def add_iptables_chain(namespace: Namespace, family: int, name: bytes, jump: bytes = b"") -> None:
     """Add a chain with an arbitrary name to the iptables-nft nat table, optionally with a jump to ``jump``."""
     number = netlink.PROTOCOL_FAMILY[family]
     table = attribute(1, b"nat\0")
@@ -109,16 +109,16 @@ def _send_nft_message(namespace: Namespace, kind: int, body: bytes, family: int 
         assert socket.send_batch(b"".join(part + bytes(-len(part) % 4) for part in parts)) == 0
 
 
-def name_everything(namespace: Namespace, marker: str) -> None:
+def add_all_objects(namespace: Namespace, marker: str) -> None:
     """Create objects of every kind, with and without meshnet's tags, whose names contain ``marker`` and a newline."""
     name = f"{marker}\n".encode()
     for family in (4, 6):
-        policy_rule(namespace, family, name)
-        policy_rule(namespace, family, name, outgoing=True, protocol=3)
+        add_policy_rule(namespace, family, name)
+        add_policy_rule(namespace, family, name, outgoing=True, protocol=3)
         for variant in ("nft", "legacy"):
-            _name_rules(namespace, foreign.tool(f"iptables-{variant}", family), marker)
-        ip_chain(namespace, family, b"MESHNET_" + name, b"MESHNET_MINE")
-        ip_chain(namespace, family, name)
+            _add_rules_with_marker(namespace, foreign.tool(f"iptables-{variant}", family), marker)
+        add_iptables_chain(namespace, family, b"MESHNET_" + name, b"MESHNET_MINE")
+        add_iptables_chain(namespace, family, name)
         run(
             namespace,
             "ip",
@@ -133,10 +133,10 @@ def name_everything(namespace: Namespace, marker: str) -> None:
             "proto",
             "109",
         )
-    nft_table(namespace, name)
-    nft_table(namespace, b"meshnet")
-    nft_chain(namespace, b"meshnet", name)
-    nft_set(namespace, b"meshnet", name)
+    add_nft_table(namespace, name)
+    add_nft_table(namespace, b"meshnet")
+    add_nft_chain(namespace, b"meshnet", name)
+    add_nft_set(namespace, b"meshnet", name)
     run(
         namespace,
         "nft",
@@ -145,7 +145,7 @@ def name_everything(namespace: Namespace, marker: str) -> None:
     run(namespace, "ipset", "create", f"MESHNET_{marker}\n", "hash:net")
 
 
-def _name_rules(namespace: Namespace, tool: str, marker: str) -> None:
+def _add_rules_with_marker(namespace: Namespace, tool: str, marker: str) -> None:
     table = (tool, *(["-w", "5"] if "legacy" in tool else []), "-t", "nat")
     for chain in ("MESHNET_MINE", "OTHERS"):
         run(namespace, *table, "-N", chain)

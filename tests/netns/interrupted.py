@@ -20,59 +20,61 @@ if TYPE_CHECKING:
     from meshnet.reconciler.host import Host
 
 
-def stop_at(host: Host, at: int, stop: Callable[[], None], *, after: bool = False) -> None:
-    """Make a host call ``stop`` once, before or ``after`` the step with index ``at``."""
+def interrupt_at(host: Host, step_index: int, interrupt: Callable[[], None], *, after: bool = False) -> None:
+    """Make a host call ``interrupt`` before one step of its plan, or after it if ``after`` is true."""
     begin, steps = host.begin, iter(range(1000))
 
-    def stopping(step: Step) -> Task[object]:
+    def begin_or_interrupt(step: Step) -> Task[object]:
         number = next(steps)
-        if number == at and not after:
-            stop()
-        work = begin(step)
-        return StoppedAfter(work, stop) if number == at and after else work
+        if number == step_index and not after:
+            interrupt()
+        task = begin(step)
+        return InterruptedTask(task, interrupt) if number == step_index and after else task
 
-    host.begin = stopping  # type: ignore[method-assign]
+    host.begin = begin_or_interrupt  # type: ignore[method-assign]
 
 
-class StoppedAfter:
-    """Wraps a task, and calls ``stop`` once the task has finished."""
+class InterruptedTask:
+    """Wraps a task, and calls ``interrupt`` once the task has finished."""
 
-    def __init__(self, work: Task[object], stop: Callable[[], None]) -> None:
-        self._work, self._stop = work, stop
-        self.stop = work.stop
+    def __init__(self, task: Task[object], interrupt: Callable[[], None]) -> None:
+        self._task, self._interrupt = task, interrupt
+        self.stop = task.stop
 
     def finish(self) -> None:
-        self._work.finish()
-        self._stop()
+        self._task.finish()
+        self._interrupt()
 
 
-def refuse() -> None:
-    raise ToolError("the test says no")
+def raise_tool_error() -> None:
+    raise ToolError("injected failure")
 
 
-def kill() -> None:
+def kill_self() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def stopped_session(namespace: Namespace, backend: str, at: int, stop: Callable[[], None], after: bool) -> Session:
-    """Return a session, not yet entered, that calls ``stop`` once at the step with index ``at``."""
+def interrupted_session(
+    namespace: Namespace, backend: str, step_index: int, interrupt: Callable[[], None], after: bool
+) -> Session:
+    """Return a session, not yet entered, that calls ``interrupt`` at the given step."""
 
-    class StoppedSession(Session):
+    class InterruptedSession(Session):
         def __enter__(self) -> Session:
             super().__enter__()
-            stop_at(self.host, at, stop, after=after)
+            interrupt_at(self.host, step_index, interrupt, after=after)
             return self
 
-    return StoppedSession(namespace_ref(namespace.ref.text), backend)  # type: ignore[arg-type]
+    return InterruptedSession(namespace_ref(namespace.ref.text), backend)  # type: ignore[arg-type]
 
 
-def killed_at(namespace: Namespace, backend: str, at: int, work: Callable[[Session], object]) -> bool:
-    """Run ``work`` in a child that kills itself before step ``at``. Return False if there is no such step."""
+def killed_at(namespace: Namespace, backend: str, step_index: int, work: Callable[[Session], object]) -> bool:
+    """Run ``work`` in a child that kills itself before the given step. Return False if there is no such step."""
     pid = os.fork()
     if pid == 0:
         code = 1
         try:
-            with stopped_session(namespace, backend, at, kill, after=False) as session:
+            with interrupted_session(namespace, backend, step_index, kill_self, after=False) as session:
                 work(session)
             code = 0
         finally:

@@ -48,7 +48,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 @contextlib.contextmanager
-def identity(uid: int, gid: int) -> Iterator[None]:
+def socket_owner(uid: int, gid: int) -> Iterator[None]:
     """Make new sockets of this thread belong to ``uid`` and ``gid``. The owner match uses the creator's fsuid."""
     _libc.setfsgid(gid)
     _libc.setfsuid(uid)
@@ -60,14 +60,14 @@ def identity(uid: int, gid: int) -> Iterator[None]:
         _libc.setfsgid(os.getegid())
 
 
-def transparent(sock: socket.socket) -> None:
+def make_transparent(sock: socket.socket) -> None:
     if sock.family == socket.AF_INET6:
         sock.setsockopt(socket.IPPROTO_IPV6, IPV6_TRANSPARENT, 1)
     else:
         sock.setsockopt(socket.IPPROTO_IP, IP_TRANSPARENT, 1)
 
 
-def _source_only(kind: int, data: bytes) -> bytes:
+def _reply_pktinfo(kind: int, data: bytes) -> bytes:
     """Convert a received in_pktinfo or in6_pktinfo for the reply: keep the address and clear the interface."""
     if kind == IP_PKTINFO:
         return struct.pack("I4s4s", 0, data[4:8], b"")
@@ -75,24 +75,24 @@ def _source_only(kind: int, data: bytes) -> bytes:
 
 
 class Listeners:
-    """Listening sockets in any namespace, served by one thread. ``seen`` counts connections by listener name."""
+    """Listening sockets in any namespace, served by one thread. ``hits`` counts connections by listener name."""
 
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
-        self._wake, self._woken = socket.socketpair()
-        self._selector.register(self._woken, selectors.EVENT_READ, "")
+        self._stop_writer, self._stop_reader = socket.socketpair()
+        self._selector.register(self._stop_reader, selectors.EVENT_READ, "")
         self._thread = threading.Thread(target=self._serve, daemon=True)
-        self.seen: dict[str, int] = {}
+        self.hits: dict[str, int] = {}
 
-    def tcp(self, namespace: Namespace, name: str, family: int, port: int, *, foreign: bool = False) -> None:
-        """Listen on all addresses. With ``foreign``, also accept connections to non-local addresses (TPROXY)."""
+    def tcp(self, namespace: Namespace, name: str, family: int, port: int, *, transparent: bool = False) -> None:
+        """Listen on all addresses. With ``transparent``, also accept connections to non-local addresses (TPROXY)."""
         with namespace.entered():
             sock = socket.socket(pods.INET[family])
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == 6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        if foreign:
-            transparent(sock)
+        if transparent:
+            make_transparent(sock)
         sock.bind(("", port))
         sock.listen(512)
         self._add(sock, name)
@@ -102,7 +102,7 @@ class Listeners:
             sock = socket.socket(pods.INET[family], socket.SOCK_DGRAM)
         if family == 6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        transparent(sock)  # otherwise IPv6 can't bind an address that is local only through a route
+        make_transparent(sock)  # otherwise IPv6 can't bind an address that is local only through a route
         sock.bind((address, port))
         level, option = (socket.IPPROTO_IPV6, IPV6_RECVPKTINFO) if family == 6 else (socket.IPPROTO_IP, IP_PKTINFO)
         sock.setsockopt(level, option, 1)
@@ -112,7 +112,7 @@ class Listeners:
         self._thread.start()
 
     def stop(self) -> None:
-        self._wake.close()
+        self._stop_writer.close()
         if self._thread.is_alive():
             self._thread.join(10)
         for key in list(self._selector.get_map().values()):
@@ -126,46 +126,46 @@ class Listeners:
     def _serve(self) -> None:
         while True:
             for key, _ in self._selector.select():
-                if key.fileobj is self._woken:
+                if key.fileobj is self._stop_reader:
                     return
                 with contextlib.suppress(OSError):  # the client has already closed
-                    self._answer(key.fileobj, key.data)  # type: ignore[arg-type]
+                    self._reply(key.fileobj, key.data)  # type: ignore[arg-type]
 
-    def _answer(self, listening: socket.socket, name: str) -> None:
-        self.seen[name] = self.seen.get(name, 0) + 1
-        if listening.type == socket.SOCK_DGRAM:
+    def _reply(self, listener: socket.socket, name: str) -> None:
+        self.hits[name] = self.hits.get(name, 0) + 1
+        if listener.type == socket.SOCK_DGRAM:
             # Reply from the address that the query was sent to, not from the route's preferred source.
-            _, ancillary, _, client = listening.recvmsg(512, 256)
-            pktinfo = [(level, kind, _source_only(kind, data)) for level, kind, data in ancillary]
-            listening.sendmsg([f"{name} {client[0]}".encode()], pktinfo, 0, client)
+            _, ancillary, _, client = listener.recvmsg(512, 256)
+            pktinfo = [(level, kind, _reply_pktinfo(kind, data)) for level, kind, data in ancillary]
+            listener.sendmsg([f"{name} {client[0]}".encode()], pktinfo, 0, client)
             return
-        accepted, client = listening.accept()
+        accepted, client = listener.accept()
         with accepted:
             accepted.sendall(f"{name} {client[0]}\n".encode())
             accepted.shutdown(socket.SHUT_WR)
 
 
-def standard_listeners(world: Pod) -> Listeners:
+def standard_listeners(pod: Pod) -> Listeners:
     """Return the standard listeners of a pod and its client namespace, not yet started."""
     listeners = Listeners()
     for family in (4, 6):
         for port in APPLICATION_PORTS:
-            listeners.tcp(world.pod, "application", family, port)
-        listeners.tcp(world.pod, "inbound-proxy", family, 15006, foreign=True)
-        listeners.tcp(world.pod, "outbound-proxy", family, 15001)
-        listeners.tcp(world.pod, "dns-proxy", family, 15053)
-        listeners.udp(world.pod, "dns-proxy", family, "", 15053)
-        listeners.udp(world.pod, "outbound-proxy", family, "", 15001)
-        listeners.udp(world.pod, "application", family, "", 443)
+            listeners.tcp(pod.pod, "application", family, port)
+        listeners.tcp(pod.pod, "inbound-proxy", family, 15006, transparent=True)
+        listeners.tcp(pod.pod, "outbound-proxy", family, 15001)
+        listeners.tcp(pod.pod, "dns-proxy", family, 15053)
+        listeners.udp(pod.pod, "dns-proxy", family, "", 15053)
+        listeners.udp(pod.pod, "outbound-proxy", family, "", 15001)
+        listeners.udp(pod.pod, "application", family, "", 443)
         for port in REMOTE_PORTS:
-            listeners.tcp(world.client, "remote", family, port)
+            listeners.tcp(pod.client, "remote", family, port)
         for addresses in (pods.RESOLVER, pods.REMOTE, pods.ELSEWHERE, pods.CLIENT):
             for port in (53, 443):
-                listeners.udp(world.client, "remote", family, addresses[family], port)
+                listeners.udp(pod.client, "remote", family, addresses[family], port)
     return listeners
 
 
-def call(
+def connect_from(
     namespace: Namespace,
     family: int,
     address: str,
@@ -180,14 +180,14 @@ def call(
 ) -> tuple[str, str]:
     """Connect from a namespace, and return (name of the listener or error, client address that the listener saw)."""
     kind = socket.SOCK_STREAM if transport == "tcp" else socket.SOCK_DGRAM
-    with namespace.entered(), identity(uid, gid):
+    with namespace.entered(), socket_owner(uid, gid):
         sock = socket.socket(pods.INET[family], kind)
     with sock:
         sock.settimeout(TIMEOUT_SECONDS)
         if mark:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("I", mark))
         if source or source_port:
-            transparent(sock)
+            make_transparent(sock)
             sock.bind((source, source_port))
         # Close with a reset, so that TIME_WAIT doesn't tie up source ports.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -30,7 +30,7 @@ RESOLVER = {4: "203.0.113.53", 6: "2001:db8:1::53"}
 LOOPBACK = {4: "127.0.0.1", 6: "::1"}
 PASSTHROUGH = {4: "127.0.0.6", 6: "::6"}
 NETWORKS = ("203.0.113.0/24", "198.51.100.0/24", "2001:db8:1::/64", "2001:db8:2::/64")
-LENGTH = {4: 24, 6: 64}
+PREFIX_LENGTH = {4: 24, 6: 64}
 INET = {4: socket.AF_INET, 6: socket.AF_INET6}
 
 
@@ -74,26 +74,26 @@ class Pod:
         return self.pod.ref.text
 
     def add_veth(
-        self, link: str, peer_addresses: dict[int, str], pod_addresses: dict[int, str], to: Namespace | None = None
+        self, link: str, peer_addresses: dict[int, str], pod_addresses: dict[int, str], peer: Namespace | None = None
     ) -> None:
-        """Connect the client (or ``to``) to the pod with a veth pair named ``link`` on both ends."""
-        peer = to or self.client
+        """Connect the client (or ``peer``) to the pod with a veth pair named ``link`` on both ends."""
+        peer = peer or self.client
         links.add_veth(peer, link, self.pod, link)
         for namespace, addresses in ((peer, peer_addresses), (self.pod, pod_addresses)):
             links.set_up(namespace, link)
             for family in (4, 6):
-                links.add_address(namespace, link, f"{addresses[family]}/{LENGTH[family]}")
+                links.add_address(namespace, link, f"{addresses[family]}/{PREFIX_LENGTH[family]}")
         for namespace in (peer, self.pod):
             _wait_for_link_local(namespace, link)
 
-    def second(self) -> None:
+    def add_second_network(self) -> None:
         """Connect the pod to a second network, on eth1."""
         self.add_veth("eth1", SECOND_CLIENT, SECOND_POD)
 
-    def guest(self) -> Namespace:
+    def add_guest(self) -> Namespace:
         """Create a namespace that acts as a VM behind the pod's vm0 interface, and enable forwarding for it."""
         guest = self._scratch()
-        self.add_veth("vm0", GUEST, GUEST_POD, to=guest)
+        self.add_veth("vm0", GUEST, GUEST_POD, peer=guest)
         links.write_sysctl(self.pod, "net.ipv4.ip_forward", 1)
         links.write_sysctl(self.pod, "net.ipv6.conf.all.forwarding", 1)
         links.add_route(guest, "default", via=GUEST_POD[4])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import itertools
 import socket
 import subprocess
 import time
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
 CLIENT = {4: "10.244.9.20", 6: "fd00:9::20"}
 POD = {4: "10.244.9.10", 6: "fd00:9::10"}
 OUTSIDE = {4: "10.99.0.1", 6: "fd00:99::1"}
-COUNTER = itertools.count()
+CLONE_NEWNET = 0x40000000
 LIBC = ctypes.CDLL(None, use_errno=True)
 
 
@@ -34,12 +33,12 @@ class Namespace:
 
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
-        with open("/proc/thread-self/ns/net") as before, open(f"/run/netns/{self.name}") as inside:
-            assert LIBC.setns(inside.fileno(), 0x40000000) == 0
+        with open("/proc/thread-self/ns/net") as original, open(f"/run/netns/{self.name}") as target:
+            assert LIBC.setns(target.fileno(), CLONE_NEWNET) == 0
             try:
                 yield
             finally:
-                assert LIBC.setns(before.fileno(), 0x40000000) == 0
+                assert LIBC.setns(original.fileno(), CLONE_NEWNET) == 0
 
     def run(self, *command: str, text: str = "") -> str:
         with self.entered():
@@ -48,6 +47,7 @@ class Namespace:
         return result.stdout
 
     def batch(self, text: str) -> None:
+        """Run ``ip`` commands, one per line. A line that contains a colon is treated as IPv6."""
         for family in (4, 6):
             lines = [line for line in text.splitlines() if (":" in line) == (family == 6)]
             self.run("ip", f"-{family}", "-batch", "-", text="\n".join(lines) + "\n")
@@ -94,12 +94,12 @@ class Pod:
         *,
         port: int = 80,
         path: str = "/peer",
-        by: Namespace | None = None,
+        namespace: Namespace | None = None,
         to: str = "",
         source: str = "",
     ) -> str:
-        """Send an HTTP GET from namespace ``by`` to address ``to``. Return the response body, or "reset" on failure."""
-        with (by or self.client).socket(family) as sock:
+        """Send an HTTP GET from ``namespace`` to the address ``to``. Return the body, or "reset" on failure."""
+        with (namespace or self.client).socket(family) as sock:
             try:
                 if source:
                     sock.bind((source, 0))

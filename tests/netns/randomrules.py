@@ -22,7 +22,7 @@ CIDRS = {
 PORTS = (53, 80, 443, 8080, 9090, 15001, 15006, 15053)
 MARKS = ("0x0", "0x539", "0x53a", "0x1", "0x10/0xf0", "0x539/0xfff", "0x1/0x1", "0x100/0xf00")
 UIDS, GIDS, GROUPS = (0, 1000, 1337), (0, 1337, 2000), (7, 8)
-SPANS = {4: ("10.77.0.1-10.77.0.9", "127.0.0.2-127.0.0.9"), 6: ("fd77::1-fd77::9", "::1-::9")}
+IP_RANGES = {4: ("10.77.0.1-10.77.0.9", "127.0.0.2-127.0.0.9"), 6: ("fd77::1-fd77::9", "::1-::9")}
 SETS = {
     "meshnet-net": ("hash:net", {4: ("10.77.0.0/24", "203.0.113.0/24"), 6: ("fd77::/64", "2001:db8:1::/48")}),
     "meshnet-port": ("bitmap:port range 0-65535", {4: ("0-80", "15000-15053"), 6: ("0-130", "15000-15053")}),
@@ -30,7 +30,7 @@ SETS = {
 }
 """The ipsets that rules can match on, as name: (type, entries per family)."""
 
-SIDES = {"meshnet-net": ("src", "dst"), "meshnet-port": ("src", "dst"), "meshnet-both": ("dst,dst", "src,dst")}
+SET_DIRECTIONS = {"meshnet-net": ("src", "dst"), "meshnet-port": ("src", "dst"), "meshnet-both": ("dst,dst", "src,dst")}
 ICMP_TYPES = {4: (0, 3, 8, 13), 6: (1, 128, 129, 143)}
 STATES = ("NEW", "ESTABLISHED", "INVALID", "RELATED,NEW", "UNTRACKED", "DNAT", "SNAT")
 TABLES = {
@@ -97,7 +97,7 @@ class RuleGenerator:
         if table != "raw":
             kinds += ["connmark", "ctstate", "ctdir", "addrtype"]
         if hook in ("PREROUTING", "INPUT", "FORWARD"):
-            kinds += ["i", "limited"] if table != "raw" else ["i"]
+            kinds += ["i", "limit-iface"] if table != "raw" else ["i"]
         if hook in ("OUTPUT", "POSTROUTING", "FORWARD"):
             kinds += ["o"]
         if hook in ("OUTPUT", "POSTROUTING"):
@@ -131,13 +131,13 @@ class RuleGenerator:
                 types = rng.choice(("LOCAL", "UNICAST", "LOCAL,MULTICAST", "BROADCAST", "MULTICAST", "UNSPEC"))
                 types = "LOCAL" if self.family == 6 and types == "BROADCAST" else types
                 return f"-m addrtype {negation}--{rng.choice(('src', 'dst'))}-type {types}"
-            case "limited":
+            case "limit-iface":
                 return f"-m addrtype {negation}--dst-type {rng.choice(('LOCAL', 'UNICAST'))} --limit-iface-in"
             case "iprange":
-                return f"-m iprange {negation}--{rng.choice(('src', 'dst'))}-range {rng.choice(SPANS[self.family])}"
+                return f"-m iprange {negation}--{rng.choice(('src', 'dst'))}-range {rng.choice(IP_RANGES[self.family])}"
             case "set":
                 name = rng.choice(tuple(SETS))
-                return f"-m set {negation}--match-set {name}-{self.family} {rng.choice(SIDES[name])}"
+                return f"-m set {negation}--match-set {name}-{self.family} {rng.choice(SET_DIRECTIONS[name])}"
             case "icmp":
                 option = "icmp --icmp-type" if self.family == 4 else "icmp6 --icmpv6-type"
                 part, _, rest = option.partition(" ")
@@ -233,25 +233,23 @@ class RuleGenerator:
                 )
                 return f"CONNMARK --{rng.choice(operations)}", ""
             case "TPROXY":
-                on = (
+                on_ip = (
                     f" --on-ip {rng.choice((LOOPBACK[self.family][0], POD[self.family][0]))}"
                     if rng.random() < 0.2
                     else ""
                 )
                 return (
-                    f"TPROXY --on-port {port}{on} --tproxy-mark {rng.choice(('0x539', '0x539/0xfff', '0x1'))}",
+                    f"TPROXY --on-port {port}{on_ip} --tproxy-mark {rng.choice(('0x539', '0x539/0xfff', '0x1'))}",
                     protocol,
                 )
             case "REDIRECT":
                 return f"REDIRECT --to-ports {rng.choice((str(port), '8080-8082'))}", protocol
             case "DNAT":
-                to = rng.choice((POD[self.family][0], REMOTE[self.family][0], LOOPBACK[self.family][0]))
+                destination = rng.choice((POD[self.family][0], REMOTE[self.family][0], LOOPBACK[self.family][0]))
                 if rng.random() < 0.2:
-                    return f"DNAT --to-destination {to}", ""
-                return (
-                    f"DNAT --to-destination {f'[{to}]' if is_ipv6 else to}:{rng.choice((str(port), '8080-8082'))}",
-                    protocol,
-                )
+                    return f"DNAT --to-destination {destination}", ""
+                host = f"[{destination}]" if is_ipv6 else destination
+                return f"DNAT --to-destination {host}:{rng.choice((str(port), '8080-8082'))}", protocol
             case "SNAT":
                 return rng.choice(
                     (

@@ -31,17 +31,17 @@ class TableGenerator:
 
     def rules(self) -> str:
         rng = self.rng
-        chains = [text for base in BASE_CHAINS if rng.random() < 0.45 for text in self._base(*base)]
+        chains = [text for base in BASE_CHAINS if rng.random() < 0.45 for text in self._base_chain(*base)]
         kind = "ipv6_addr" if self.family == 6 else "ipv4_addr"
         lists = ((kind, rng.sample(CIDRS[self.family], 2)), ("inet_service", ["80", "9000-9500", str(PORTS[-1])]))
         sets = [
             f"set {name} {{ type {kind}; flags interval; auto-merge; elements = {{ {', '.join(parts)} }} }}"
-            for name, (kind, parts) in zip(("blocks", "ports"), lists, strict=True)
+            for name, (kind, parts) in zip(("cidrs", "ports"), lists, strict=True)
         ]
         body = "\n".join((*sets, *chains))
         return f"table inet fuzz {{\n{body}\n}}\n"
 
-    def _base(self, kind: str, hook: str, priority: int) -> list[str]:
+    def _base_chain(self, kind: str, hook: str, priority: int) -> list[str]:
         """Return a base chain and its jump targets. These aren't shared, because valid rules depend on the hook."""
         rng = self.rng
         name = f"{kind}_{hook}_{priority}".replace("-", "m")
@@ -87,7 +87,7 @@ class TableGenerator:
             case "address":
                 return f"{self.ip} {rng.choice(('saddr', 'daddr'))} {negation}{rng.choice(CIDRS[self.family])}"
             case "set":
-                return f"{self.ip} {rng.choice(('saddr', 'daddr'))} {negation}@blocks"
+                return f"{self.ip} {rng.choice(('saddr', 'daddr'))} {negation}@cidrs"
             case "mark":
                 return f"meta mark {rng.choice(MARKS)}"
             case "connmark":
@@ -153,8 +153,8 @@ class TableGenerator:
             return [("masquerade", ""), (f"snat {self.ip} to {POD[self.family][0]}", "")]
         if hook == "input":
             return [(f"snat {self.ip} to {POD[self.family][0]}", "")]
-        to = rng.choice((POD[self.family][0], REMOTE[self.family][0], LOOPBACK[self.family][0]))
-        dnat = f"dnat {self.ip} to {f'[{to}]' if is_ipv6 else to}:{port}"
+        destination = rng.choice((POD[self.family][0], REMOTE[self.family][0], LOOPBACK[self.family][0]))
+        dnat = f"dnat {self.ip} to {f'[{destination}]' if is_ipv6 else destination}:{port}"
         return [(f"redirect to :{port}", protocol)] * 3 + [
             (f"redirect to :{port}-{port + 2}", protocol),
             (dnat, protocol),

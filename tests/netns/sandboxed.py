@@ -49,7 +49,7 @@ def public_install() -> Iterator[Path]:
         yield directory
 
 
-class Outside:
+class SandboxHost:
     """The namespace that acts as the host for a sandbox."""
 
     def __init__(self, namespace: Namespace, directory: Path) -> None:

@@ -42,16 +42,16 @@ def _environment(extra: dict[str, str] | None) -> dict[str, str]:
 
 def snapshot(namespace: Namespace) -> dict[str, str]:
     """Return the namespace's iptables rules, nftables tables, ipsets, routing, sysctl and ``lo`` addresses by name."""
-    state = {f"{tool}-nft": rules(run(namespace, f"{tool}-nft-save")) for tool in NFT_TOOLS}
-    for tool, names in LEGACY_TABLES.items():
-        state[f"{tool}-legacy"] = legacy(namespace, tool, names)
+    state = {f"{tool}-nft": normalise_rules(run(namespace, f"{tool}-nft-save")) for tool in NFT_TOOLS}
+    for tool, proc_file in LEGACY_TABLES.items():
+        state[f"{tool}-legacy"] = legacy_rules(namespace, tool, proc_file)
     tables = sorted(run(namespace, "nft", "list", "tables").split("\n"))
     state["nft tables"] = "\n".join(tables)
     for table in tables:
         if table.startswith("table inet "):
-            listed = run(namespace, "nft", "-s", "list", *table.split()).rstrip("\n").removesuffix("}")
+            listing = run(namespace, "nft", "-s", "list", *table.split()).rstrip("\n").removesuffix("}")
             # Sort sets and chains, because nft lists those that survive a table replacement first.
-            blocks = re.split(r"\n(?=\t(?:set|chain|counter) )", listed)
+            blocks = re.split(r"\n(?=\t(?:set|chain|counter) )", listing)
             state[table] = "\n".join([blocks[0], *sorted(block.strip() for block in blocks[1:])])
     state["sets"] = "\n".join(sorted(run(namespace, "ipset", "save", "-sorted").splitlines()))
     state["sets"] = re.sub(r" (bucketsize|initval) \S+", "", state["sets"])
@@ -62,15 +62,15 @@ def snapshot(namespace: Namespace) -> dict[str, str]:
     return state
 
 
-def legacy(namespace: Namespace, tool: str, names: str) -> str:
-    """Return the iptables-legacy rules, ignoring empty tables. Skips the tool if no table exists, to create none."""
-    with namespace.entered(), open(f"/proc/thread-self/net/{names}") as file:
+def legacy_rules(namespace: Namespace, tool: str, proc_file: str) -> str:
+    """Return the iptables-legacy rules, ignoring empty tables. If there are no tables, the tool isn't run."""
+    with namespace.entered(), open(f"/proc/thread-self/net/{proc_file}") as file:
         if not file.read().strip():
             return ""
-    return rules(run(namespace, f"{tool}-legacy-save"), without_empty=True)
+    return normalise_rules(run(namespace, f"{tool}-legacy-save"), without_empty=True)
 
 
-def rules(text: str, *, without_empty: bool = False) -> str:
+def normalise_rules(text: str, *, without_empty: bool = False) -> str:
     """Normalise iptables-save output: sort the tables, drop comment lines and zero the counters."""
     tables: dict[str, list[str]] = {}
     name = ""

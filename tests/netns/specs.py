@@ -16,7 +16,9 @@ def spec(text: str = "") -> Spec:
     return load_text(f"apiVersion: meshnet/v1\nkind: Interception\n{text}", "test.yaml")
 
 
-def pod_spec(mode: str, families: str = "both", *, ports: str = '"*"', more: str = "", source: bool = True) -> Spec:
-    """Return a typical sidecar spec. ``source`` sets ``originalSource``, and ``more`` is extra YAML to append."""
-    inbound = f"{{mode: {mode}, ports: {ports}, originalSource: {str(source).lower()}}}"
-    return spec(f"families: {FAMILIES[families]}\ninbound: {inbound}\n{more}")
+def pod_spec(
+    mode: str, families: str = "both", *, ports: str = '"*"', extra_yaml: str = "", original_source: bool = True
+) -> Spec:
+    """Return a typical sidecar spec, with ``extra_yaml`` appended."""
+    inbound = f"{{mode: {mode}, ports: {ports}, originalSource: {str(original_source).lower()}}}"
+    return spec(f"families: {FAMILIES[families]}\ninbound: {inbound}\n{extra_yaml}")

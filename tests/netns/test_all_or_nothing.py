@@ -10,7 +10,7 @@ from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import MeshnetError, ToolError
 from meshnet.reconciler.session import Session
 from tests.netns import foreign
-from tests.netns.interrupted import killed_at, refuse, stopped_session
+from tests.netns.interrupted import interrupted_session, killed_at, raise_tool_error
 from tests.netns.snapshot import run, snapshot
 from tests.netns.specs import pod_spec
 
@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 BACKENDS = ("iptables-nft", "iptables-legacy", "libiptc", "nftables")
 REDIRECT, TPROXY = pod_spec("redirect"), pod_spec("tproxy")
 LOCALHOST = pod_spec("tproxy", ports="[80], connectTo: loopback")
-CAPTURING_DNS = pod_spec("redirect", more="dns: {capture: all}\nrouting: {table: 200}\noutbound: {otherwise: reject}")
+CAPTURING_DNS = pod_spec(
+    "redirect", extra_yaml="dns: {capture: all}\nrouting: {table: 200}\noutbound: {otherwise: reject}"
+)
 
 
 def apply_action(desired: Spec) -> Action:
@@ -79,7 +81,7 @@ def test_any_step_fails(namespace: Namespace, backend: str, case: str, has_forei
         insert_foreign_rules(namespace, backend)
     before = snapshot(namespace)
     for step in range(100):
-        with stopped_session(namespace, backend, step, refuse, after) as session:
+        with interrupted_session(namespace, backend, step, raise_tool_error, after) as session:
             try:
                 action(session)
             except ToolError as error:

@@ -7,7 +7,7 @@ import socket
 import sys
 from typing import TYPE_CHECKING
 
-from tests.netns.sandboxed import Outside, public_install
+from tests.netns.sandboxed import SandboxHost, public_install
 
 if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
@@ -58,7 +58,7 @@ def greet(accepted: socket.socket) -> None:
 
 def test_connecting_to_an_unlisted_host_fails_the_test(namespace: Namespace) -> None:
     with public_install() as directory:
-        outside = Outside(namespace, directory)
+        outside = SandboxHost(namespace, directory)
         outside.program = (sys.executable, "-m", "pytest", "-p", "meshnet.testing", "-p", "no:cacheprovider", "-rA")
         (directory / "test_hosts.py").write_text(TESTS)
         with namespace.entered():

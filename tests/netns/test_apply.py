@@ -154,7 +154,7 @@ TAMPERINGS = [(backend, label) for backend in ("iptables-nft", "nftables") for l
 def test_apply_reapply_replace_remove(namespace: Namespace, backend: str, mode: str, families: str) -> None:
     foreign.populate(namespace, backend)
     before = snapshot(namespace)
-    first = pod_spec(mode, families, more=REJECT_OTHER_TRAFFIC)
+    first = pod_spec(mode, families, extra_yaml=REJECT_OTHER_TRAFFIC)
     assert not apply(namespace, first, backend).changes.empty
     applied = snapshot(namespace)
     assert applied != before
@@ -167,7 +167,7 @@ def test_apply_reapply_replace_remove(namespace: Namespace, backend: str, mode: 
     again = apply(namespace, first, backend)
     assert again.changes.empty and snapshot(namespace) == applied
 
-    other = pod_spec("tproxy" if mode == "redirect" else "redirect", families, more=features(families))
+    other = pod_spec("tproxy" if mode == "redirect" else "redirect", families, extra_yaml=features(families))
     assert not apply(namespace, other, backend).changes.empty
     assert changes(namespace, other, backend).empty
     apply(namespace, first, backend)
@@ -181,7 +181,7 @@ def test_apply_reapply_replace_remove(namespace: Namespace, backend: str, mode: 
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_remove_leaves_an_untouched_namespace(namespace: Namespace, backend: str, mode: str) -> None:
     before = snapshot(namespace)
-    apply(namespace, pod_spec(mode, more=features()), backend)
+    apply(namespace, pod_spec(mode, extra_yaml=features()), backend)
     remove(namespace)
     assert snapshot(namespace) == before
 
@@ -199,7 +199,7 @@ def test_remove_keeps_shared_tables(namespace: Namespace, backend: str, mode: st
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_repair(namespace: Namespace, backend: str, mode: str) -> None:
     """diff detects every kind of tampering, and apply repairs it without changing anything else."""
-    desired = pod_spec(mode, more=TWO_INTERFACES + REJECT_OTHER_TRAFFIC)
+    desired = pod_spec(mode, extra_yaml=TWO_INTERFACES + REJECT_OTHER_TRAFFIC)
     apply(namespace, desired, backend)
     applied = snapshot(namespace)
     for family in (4, 6):
@@ -218,7 +218,7 @@ def test_repair(namespace: Namespace, backend: str, mode: str) -> None:
 @pytest.mark.parametrize(("backend", "label"), TAMPERINGS)
 def test_remove_after_tampering(namespace: Namespace, backend: str, label: str) -> None:
     before = snapshot(namespace)
-    apply(namespace, pod_spec("tproxy", more=TWO_INTERFACES + REJECT_OTHER_TRAFFIC), backend)
+    apply(namespace, pod_spec("tproxy", extra_yaml=TWO_INTERFACES + REJECT_OTHER_TRAFFIC), backend)
     for family in (4, 6):
         for command in tampering(backend, family, "tproxy").get(label, ()):
             run(namespace, *command)
@@ -234,7 +234,7 @@ def test_marker_route_moves_to_a_new_routing_table(namespace: Namespace) -> None
     """Without the marker route in the new table, remove would leave ::6 on lo."""
     before = snapshot(namespace)
     apply(namespace, pod_spec("tproxy"), "iptables-nft")
-    moved = pod_spec("tproxy", more="routing: {table: 200}")
+    moved = pod_spec("tproxy", extra_yaml="routing: {table: 200}")
     apply(namespace, moved, "iptables-nft")
     assert changes(namespace, moved, "iptables-nft").empty
     assert "table 133" not in snapshot(namespace)["ip -6 route show table all"]
@@ -255,7 +255,7 @@ def test_existing_address_is_kept(namespace: Namespace) -> None:
 def test_another_backend_takes_over(namespace: Namespace) -> None:
     """If both variants stayed active, the hook registered last would win."""
     before = snapshot(namespace)
-    desired = pod_spec("tproxy", more=REJECT_OTHER_TRAFFIC)
+    desired = pod_spec("tproxy", extra_yaml=REJECT_OTHER_TRAFFIC)
     apply(namespace, desired, "iptables-nft")
     receipt = apply(namespace, desired, "iptables-legacy")
     assert any("iptables-nft" in notice for notice in receipt.notices)

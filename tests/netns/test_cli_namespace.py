@@ -150,16 +150,16 @@ def test_without_capabilities(command: str, namespace: Namespace) -> None:
     """As uid 0 without capabilities, a one-line error names the missing one."""
     spec = () if command == "remove" else ("-",)
     without_capabilities = as_user(0, "--bounding-set=-all", "--inh-caps=-all")
-    result = meshnet(command, *spec, "--netns", netns_name(namespace), text=TPROXY, before=without_capabilities)
+    result = meshnet(command, *spec, "--netns", netns_name(namespace), text=TPROXY, prefix=without_capabilities)
     assert result.code == 4
-    assert len(result.words) == 1 and "CAP_NET_ADMIN" in result.words[0], result.err
+    assert len(result.err_lines) == 1 and "CAP_NET_ADMIN" in result.err_lines[0], result.err
     assert result.out == ""
 
 
 def test_as_unprivileged_user() -> None:
-    result = meshnet("apply", "-", "--netns", "any", text=TPROXY, before=as_user(65534))
+    result = meshnet("apply", "-", "--netns", "any", text=TPROXY, prefix=as_user(65534))
     assert result.code == 4
-    assert len(result.words) == 1 and "CAP_NET_ADMIN" in result.words[0], result.err
+    assert len(result.err_lines) == 1 and "CAP_NET_ADMIN" in result.err_lines[0], result.err
 
 
 @pytest.mark.parametrize("name_or_path", ["mnt-nonexistent", "/run/netns/mnt-nonexistent", "/etc/hostname"])
@@ -187,7 +187,7 @@ def test_neither_iptables_nor_nft(command: str, namespace: Namespace) -> None:
         'done; done 2>/dev/null; exec "$@"'
     )
     without_tools = ("unshare", "-m", "sh", "-c", hide, "sh")
-    result = meshnet(command, *spec, "--netns", netns_name(namespace), text=TPROXY, before=without_tools)
+    result = meshnet(command, *spec, "--netns", netns_name(namespace), text=TPROXY, prefix=without_tools)
     assert result.code == 4, result.err
     assert "iptables" in result.err and "not installed" in result.err
 
@@ -200,7 +200,7 @@ def test_xtables_lock_is_busy(namespace: Namespace, tmp_path: Path) -> None:
     with lock.open("w") as lock_file:
         fcntl.flock(lock_file, fcntl.LOCK_EX)
         env = {"XTABLES_LOCKFILE": str(lock)}
-        result = meshnet("apply", "-", "--backend", "iptables-legacy", text=TPROXY, before=inside, env=env)
+        result = meshnet("apply", "-", "--backend", "iptables-legacy", text=TPROXY, prefix=inside, env=env)
         assert result.code == 3, result.err
         assert "lock" in result.err
         assert snapshot(namespace) == before
@@ -231,14 +231,14 @@ def test_invalid_spec(command: str, namespace: Namespace, tmp_path: Path) -> Non
     before = snapshot(namespace)
     result = meshnet(command, str(path), "--netns", netns_name(namespace))
     assert result.code == 2 and result.out == ""
-    lines = sorted(int(line.split(":")[1]) for line in result.words if line.startswith(f"{path}:"))
+    lines = sorted(int(line.split(":")[1]) for line in result.err_lines if line.startswith(f"{path}:"))
     assert lines == [4, 5, 5, 6, 6, 7, 8], result.err
     assert "outbound" in result.err
     assert snapshot(namespace) == before
     from_stdin = meshnet(command, "-", "--netns", netns_name(namespace), "-o", "json", text=INVALID_SPEC)
     assert from_stdin.code == 2
     assert from_stdin.data["error"]["kind"] == "spec"
-    assert all(line.startswith("<stdin>:") for line in from_stdin.words)
+    assert all(line.startswith("<stdin>:") for line in from_stdin.err_lines)
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from meshnet.lab.process import start_application, start_sidecar
 from meshnet.probe.listen import make_transparent
 from meshnet.reconciler.session import Session
 from meshnet.sidecar.config import settings_from_spec
-from tests.netns.pods import CLIENT, INET, LENGTH, LOOPBACK, POD
+from tests.netns.pods import CLIENT, INET, LOOPBACK, POD, PREFIX_LENGTH
 from tests.netns.specs import pod_spec
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ def running_application(pod: Pod, mode: str) -> Iterator[None]:
 def test_port_in_use_falls_back_to_another(pod: Pod, mode: str, family: int) -> None:
     """A client connects to two pod addresses from one port. Only one connection to 127.0.0.1 can keep that port."""
     second = {4: "10.77.0.3", 6: "fd77::3"}[family]
-    links.add_address(pod.pod, "eth0", f"{second}/{LENGTH[family]}")
+    links.add_address(pod.pod, "eth0", f"{second}/{PREFIX_LENGTH[family]}")
     with running_application(pod, mode), contextlib.ExitStack() as stack:
         assert observed_port(pod, family, POD[family], stack) == PORT
         assert observed_port(pod, family, second, stack) != PORT

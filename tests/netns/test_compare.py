@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from meshnet.model.flow import Flow
     from meshnet.rules.ruleset import RuleSet
-    from tests.netns.fuzz import World
+    from tests.netns.fuzz import FuzzNetwork
 
 pytestmark = pytest.mark.conformance
 SETTINGS = fuzz.Settings(route_localnet=False, src_valid_mark=False, rp_filter=0, forwards=True, policy=True)
@@ -27,8 +27,8 @@ EXAMPLES_PER_RULE_SET = 3
 
 
 @pytest.fixture(scope="module", params=["nft", "legacy"])
-def world(request: pytest.FixtureRequest) -> Iterator[World]:
-    fuzz_world = fuzz.World(4, request.param)
+def world(request: pytest.FixtureRequest) -> Iterator[FuzzNetwork]:
+    fuzz_world = fuzz.FuzzNetwork(4, request.param)
     yield fuzz_world
     fuzz_world.close()
 
@@ -47,7 +47,7 @@ def is_fully_parsed(rule_set: RuleSet) -> bool:
     return not any(isinstance(match, UnknownMatch) for match in matches)
 
 
-def find_mismatch(world: World, flow: Flow, rules: RuleSet) -> str:
+def find_mismatch(world: FuzzNetwork, flow: Flow, rules: RuleSet) -> str:
     """Describe how the kernel's result differs from the simulator's, or return "" if they agree."""
     for transport in ("tcp", "udp"):
         if flow.port not in {listener.port for listener, _ in world.listeners if listener.transport == transport}:
@@ -60,7 +60,7 @@ def find_mismatch(world: World, flow: Flow, rules: RuleSet) -> str:
 
 
 @pytest.mark.parametrize("golden", sample(goldens(), every=9, name=lambda golden: golden[0]))
-def test_the_kernel_confirms_the_example(world: World, golden: tuple[str, RuleSet]) -> None:
+def test_the_kernel_confirms_the_example(world: FuzzNetwork, golden: tuple[str, RuleSet]) -> None:
     name, rule_set = golden
     host = world.host(SETTINGS)
     tried = 0

@@ -9,7 +9,7 @@ import pytest
 from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
 from meshnet.spec.dialects import kuma, linkerd
-from tests.netns.landing import ADDRESSES, call
+from tests.netns.landing import ADDRESSES, connect_from
 
 if TYPE_CHECKING:
     from meshnet.model.spec import Spec
@@ -76,15 +76,15 @@ def translated_spec(dialect: str) -> Spec:
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 @pytest.mark.parametrize("dialect", FLOWS)
 def test_flows(pod: Pod, listeners: Listeners, dialect: str, backend: str) -> None:
-    pod.second()
-    namespaces = {"client": pod.client, "second-client": pod.client, "pod": pod.pod, "guest": pod.guest()}
+    pod.add_second_network()
+    namespaces = {"client": pod.client, "second-client": pod.client, "pod": pod.pod, "guest": pod.add_guest()}
     with Session(namespace_ref(pod.name), backend) as session:
         session.apply(translated_spec(dialect))
     mismatches = []
     for family in (4, 6):
         for sender, destination, port, options, expected in FLOWS[dialect]:
             kwargs = {key: ADDRESSES[value][family] if key == "source" else value for key, value in options.items()}
-            actual, _ = call(namespaces[sender], family, ADDRESSES[destination][family], port, **kwargs)
+            actual, _ = connect_from(namespaces[sender], family, ADDRESSES[destination][family], port, **kwargs)
             if actual != expected:
                 mismatches.append(
                     f"IPv{family} {sender} > {destination}:{port} {options}: got {actual}, expected {expected}"

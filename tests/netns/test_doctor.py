@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from meshnet.rules.ruleset import RuleSet
-    from tests.netns.fuzz import World
+    from tests.netns.fuzz import FuzzNetwork
     from tests.netns.pods import Pod
 
 SETTINGS = fuzz.Settings(route_localnet=False, src_valid_mark=False, rp_filter=0, forwards=True, policy=True)
@@ -76,13 +76,13 @@ def test_no_such_namespace(arguments: tuple[str, ...]) -> None:
 
 
 @pytest.fixture(scope="module", params=["nft", "legacy"])
-def world(request: pytest.FixtureRequest) -> Iterator[World]:
-    fuzz_world = fuzz.World(4, request.param)
+def world(request: pytest.FixtureRequest) -> Iterator[FuzzNetwork]:
+    fuzz_world = fuzz.FuzzNetwork(4, request.param)
     yield fuzz_world
     fuzz_world.close()
 
 
-def load(world: World, rules: RuleSet) -> None:
+def load(world: FuzzNetwork, rules: RuleSet) -> None:
     present = {table.name for table in rules.tables}
     empty_tables = "".join(f"*{table}\nCOMMIT\n" for table in randomrules.TABLES if table not in present)
     world.setup(SETTINGS, empty_tables + format_rule_set(rules))
@@ -90,7 +90,7 @@ def load(world: World, rules: RuleSet) -> None:
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("name", sample(GOLDEN_FILES, every=2))
-def test_unreachable_rules_never_match_in_kernel(world: World, name: str) -> None:
+def test_unreachable_rules_never_match_in_kernel(world: FuzzNetwork, name: str) -> None:
     """Random packets never match the unreachable rules, and deleting those rules changes no packet's outcome."""
     rules = dict(goldens())[name]
     unreachable_rules = [
@@ -118,9 +118,9 @@ def test_unreachable_rules_never_match_in_kernel(world: World, name: str) -> Non
         assert packet_outcome(world.send(replace(flow, source_port=world.port))) == outcome, str(flow)
 
 
-def packet_outcome(landed: fuzz.Landed) -> tuple[object, ...]:
+def packet_outcome(landed: fuzz.Outcome) -> tuple[object, ...]:
     """Return where a packet ended up, ignoring its source port, which differs for every packet."""
     if landed.end != "left":
-        return landed.end, *landed.where
-    interface, source, _, destination, port = landed.where
+        return landed.end, *landed.location
+    interface, source, _, destination, port = landed.location
     return landed.end, interface, source, destination, port

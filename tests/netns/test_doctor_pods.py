@@ -356,7 +356,7 @@ def test_rules_on_two_backends(sidecar: Sidecar) -> None:
 
 
 def test_interface_excluded_in_one_table_only(sidecar: Sidecar) -> None:
-    sidecar.pod.second()
+    sidecar.pod.add_second_network()
     sidecar.set_up(TPROXY)
     sidecar.start_envoy(transparent=True, net_admin=True)
     run(sidecar.pod.pod, "iptables", "-t", "nat", "-I", "PREROUTING", "-i", "eth1", "-j", "RETURN")

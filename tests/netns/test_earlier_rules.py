@@ -46,7 +46,7 @@ def test_foreign_rule_inserted_first(namespace: Namespace, backend: str, profile
     """The istio profile appends its rules unless the caller sets ``insert_first``, as the CNI plugin does."""
     foreign.restore(namespace, backend, 4, FOREIGN_CHAINS)
     edit_output_chain(namespace, backend, TERMINATING_RULES[0], "-A")
-    desired = pod_spec("redirect", more=f"profile: {profile}\n", source=False)
+    desired = pod_spec("redirect", extra_yaml=f"profile: {profile}\n", original_source=False)
     with Session(namespace_ref(namespace.ref.text), backend, insert_first=True) as session:  # type: ignore[arg-type]
         session.apply(desired)
         applied = snapshot(namespace)
@@ -67,7 +67,7 @@ def test_foreign_rule_inserted_first(namespace: Namespace, backend: str, profile
 
 def test_istio_profile_appends_by_default(namespace: Namespace) -> None:
     edit_output_chain(namespace, "iptables-nft", TERMINATING_RULES[0], "-A")
-    desired = pod_spec("redirect", more="profile: istio\n", source=False)
+    desired = pod_spec("redirect", extra_yaml="profile: istio\n", original_source=False)
     with Session(namespace_ref(namespace.ref.text), "iptables-nft") as session:
         session.apply(desired)
         assert session.changes(desired).empty

@@ -24,7 +24,7 @@ def test_simulator_and_kernel_agree(backend: str, family: int) -> None:
 
 def test_a_wrong_prediction_would_be_noticed() -> None:
     """The fuzzer reports a disagreement if the simulator and the kernel have different rules."""
-    world = fuzz.World(4, "legacy")
+    world = fuzz.FuzzNetwork(4, "legacy")
     settings = fuzz.Settings(route_localnet=False, src_valid_mark=False, rp_filter=0, forwards=False, policy=True)
     try:
         world.setup(settings, "*nat\n-A PREROUTING -p tcp -j REDIRECT --to-ports 15006\nCOMMIT\n")

@@ -37,7 +37,7 @@ def marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 @pytest.mark.parametrize("family", [4, 6])
 def test_interface_name_cannot_run_a_program(namespace: Namespace, marker: Path, family: int, backend: str) -> None:
     before = snapshot(namespace)
-    hostile.take_over_ip(namespace, family)
+    hostile.add_shell_injection_rules(namespace, family)
     with Session(namespace_ref(namespace.ref.text), backend) as session:
         session.remove()
     assert not marker.exists()
@@ -66,8 +66,8 @@ def test_table_name_cannot_include_a_file(
 ) -> None:
     run(namespace, "iptables-nft-save")
     before = snapshot(namespace)
-    hostile.nft_table(namespace, f'x\ninclude "{secret}"\n'.encode())
-    hostile.nft_table(namespace, b"\xff\xfe \n;\x1b[2J")
+    hostile.add_nft_table(namespace, f'x\ninclude "{secret}"\n'.encode())
+    hostile.add_nft_table(namespace, b"\xff\xfe \n;\x1b[2J")
     assert "hunter2" not in apply_output(namespace, backend, desired)
     apply_output(namespace, "auto", None)
     assert snapshot(namespace) == before
@@ -77,7 +77,7 @@ def test_table_name_cannot_include_a_file(
 @pytest.mark.parametrize(
     "name", ['x\ninclude "{secret}"\n', "counter", "\udcff\n"], ids=["include", "keyword", "bytes"]
 )
-@pytest.mark.parametrize("make", [hostile.nft_chain, hostile.nft_set], ids=["chain", "set"])
+@pytest.mark.parametrize("make", [hostile.add_nft_chain, hostile.add_nft_set], ids=["chain", "set"])
 def test_chain_or_set_name_cannot_include_a_file(
     namespace: Namespace, secret: Path, make: Callable[[Namespace, bytes, bytes], None], name: str, desired: Spec | None
 ) -> None:
@@ -96,22 +96,22 @@ def test_a_namespace_full_of_garbage(namespace: Namespace, backend: str, family:
     tool = foreign.tool(backend, family)
     lock = ["-w", "5"] if backend == "iptables-legacy" else []
     run(namespace, tool, *lock, "-t", "nat", "-N", "FOREIGN")
-    hostile.iptables_garbage(namespace, tool, "FOREIGN")
-    hostile.iptables_garbage(namespace, tool, "PREROUTING", "ACCEPT")
+    hostile.add_iptables_rules(namespace, tool, "FOREIGN")
+    hostile.add_iptables_rules(namespace, tool, "PREROUTING", "ACCEPT")
     if backend == "iptables-nft":
         for name in (b"MESHNET_\n:x", b"x\n[0:0] -A OUTPUT -j ACCEPT", b"MESHNET_a b", b"\xff"):
-            hostile.ip_chain(namespace, family, name, b"FOREIGN")
+            hostile.add_iptables_chain(namespace, family, name, b"FOREIGN")
     before = snapshot(namespace)
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         session.apply(pod_spec("redirect"))
         applied = snapshot(namespace)
         assert session.changes(pod_spec("redirect")).empty
-    hostile.iptables_garbage(namespace, tool, "MESHNET_OUT")
+    hostile.add_iptables_rules(namespace, tool, "MESHNET_OUT")
     with Session(namespace_ref(namespace.ref.text), backend) as session:  # type: ignore[arg-type]
         assert all(line.isprintable() for line in session.changes(pod_spec("redirect")).differences)
         session.apply(pod_spec("redirect"))
         assert snapshot(namespace) == applied
-        hostile.iptables_garbage(namespace, tool, "MESHNET_OUT")
+        hostile.add_iptables_rules(namespace, tool, "MESHNET_OUT")
         session.remove()
     assert snapshot(namespace) == before
 
@@ -120,7 +120,7 @@ def test_a_namespace_full_of_garbage(namespace: Namespace, backend: str, family:
 def test_forged_rule_in_the_save_output(namespace: Namespace, family: int) -> None:
     """A chain name injects lines into the iptables-save output. Those rules don't exist, so they can't be deleted."""
     run(namespace, foreign.tool("iptables-nft", family), "-t", "nat", "-N", "FOREIGN")
-    hostile.ip_chain(namespace, family, b"x\n[0:0] -A OUTPUT -j MESHNET_OUT\n:y")
+    hostile.add_iptables_chain(namespace, family, b"x\n[0:0] -A OUTPUT -j MESHNET_OUT\n:y")
     before = snapshot(namespace)
     with Session(namespace_ref(namespace.ref.text), "iptables-nft") as session:
         for _ in range(2):
@@ -156,7 +156,7 @@ def test_many_small_rules(namespace: Namespace, backend: str, rule: str) -> None
     lines = "".join(f"{rule} -p tcp -m tcp --dport {port} -j RETURN\n" for port in range(1, 20001))
     foreign.restore(namespace, backend, 4, f"*nat\n:MESHNET_X - [0:0]\n{lines}COMMIT\n")
     memory_limit = ("prlimit", f"--data={128 << 20}")
-    result = meshnet("remove", "--netns", namespace.ref.text, before=memory_limit)
+    result = meshnet("remove", "--netns", namespace.ref.text, prefix=memory_limit)
     assert result.code == 0, result.err
     saved = run(namespace, f"{foreign.tool(backend, 4)}-save")
     assert "MESHNET" not in saved and "meshnet" not in saved

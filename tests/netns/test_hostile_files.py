@@ -44,7 +44,7 @@ def pid(root: Path, namespace: Namespace) -> Iterator[int]:
 
 def diff(pid: int) -> tuple[int, str]:
     limits = ("prlimit", f"--as={MAX_MEMORY_BYTES}", "timeout", "30")
-    result = meshnet("diff", "-", "--pid", str(pid), text=SPEC, before=limits)
+    result = meshnet("diff", "-", "--pid", str(pid), text=SPEC, prefix=limits)
     return result.code, result.out + result.err
 
 

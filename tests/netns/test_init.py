@@ -138,7 +138,7 @@ def test_new_configuration_replaces_the_old_one(namespace: Namespace, variant: s
         variant,
     )
     init(namespace, "-b", "32000,31000")
-    saved = golden.saved(namespace, variant)
+    saved = golden.saved_rules(namespace, variant)
     assert nat_section(saved["iptables"]) == nat_section(golden_saved(namespace, variant, "inbound-ports-include"))
     assert saved["iptables"].count("ISTIO") == nat_section(saved["iptables"]).count("ISTIO")
     assert "ISTIO" not in saved["ip6tables"]
@@ -149,7 +149,7 @@ def golden_saved(namespace: Namespace, variant: str, name: str) -> str:
     """Return a golden file as iptables-save prints it. It is loaded temporarily into the other backend."""
     other = "legacy" if variant == "nft" else "nft"
     golden.load_golden(namespace, other, GOLDEN / f"{name}.golden")
-    output = golden.saved(namespace, other)["iptables"]
+    output = golden.saved_rules(namespace, other)["iptables"]
     for table in ("nat", "mangle", "raw"):
         run(namespace, f"iptables-{other}", "-t", table, "-F")
         run(namespace, f"iptables-{other}", "-t", table, "-X")
@@ -171,7 +171,7 @@ def add_istio_leftovers(namespace: Namespace, variant: str, name: str, *, runs: 
         for _ in range(runs):
             run(namespace, "ip", family, "rule", "add", "fwmark", "0x539/0xffffffff", "lookup", "133")
         run(namespace, "ip", family, "route", "add", "local", "default", "dev", "lo", "table", "133")
-    if 6 in golden.texts(GOLDEN / f"{name}.golden"):
+    if 6 in golden.restore_inputs(GOLDEN / f"{name}.golden"):
         run(namespace, "ip", "-6", "addr", "add", "::6/128", "dev", "lo")
 
 
@@ -202,7 +202,7 @@ def test_cleanup_removes_istio_leftovers(namespace: Namespace, variant: str, nam
 def test_istio_leftovers_are_replaced(namespace: Namespace, variant: str) -> None:
     add_istio_leftovers(namespace, variant, "tproxy")
     init(namespace, *TPROXY_FLAGS, "--profile", "meshnet")
-    rules = "".join(golden.saved(namespace, variant).values())
+    rules = "".join(golden.saved_rules(namespace, variant).values())
     assert "ISTIO" not in rules
     assert "MESHNET_INBOUND" in rules
     for family in ("-4", "-6"):
@@ -267,15 +267,15 @@ def test_init_container_capabilities_are_enough(pod: Pod) -> None:
         pod.name,
         *as_user(0, f"--bounding-set={capabilities}", f"--inh-caps={capabilities}"),
     )
-    result = meshnet_init(*TPROXY_FLAGS, before=wrapper)
+    result = meshnet_init(*TPROXY_FLAGS, prefix=wrapper)
     assert (result.code, "applied" in result.out) == (0, True), result.err
 
 
 def test_only_a_dry_run_works_without_capabilities(namespace: Namespace) -> None:
     wrapper = ("ip", "netns", "exec", namespace.ref.text, *as_user(1337))
-    refused = meshnet_init(*REDIRECT_FLAGS, before=wrapper)
+    refused = meshnet_init(*REDIRECT_FLAGS, prefix=wrapper)
     assert (refused.code, "CAP_NET_ADMIN" in refused.err) == (4, True)
-    dry = meshnet_init(*REDIRECT_FLAGS, "-n", before=wrapper)
+    dry = meshnet_init(*REDIRECT_FLAGS, "-n", prefix=wrapper)
     assert (dry.code, "-A ISTIO_OUTPUT" in dry.out) == (0, True), dry.err
 
 
@@ -323,9 +323,9 @@ def test_ipv6_selection_matches_istio_iptables(pod: Pod, scratch: Scratch) -> No
 
 def test_warns_about_known_bugs_in_the_istio_profile(namespace: Namespace) -> None:
     loops = init(namespace, "-m", "TPROXY", "-b", "*", "-u", "1337")
-    assert [line for line in loops.words if "warning" in line and "--profile meshnet" in line]
+    assert [line for line in loops.err_lines if "warning" in line and "--profile meshnet" in line]
     several = init(namespace, "-b", "*", "-u", "1,2")
-    assert [line for line in several.words if "uid 2" in line and "--profile meshnet" in line]
+    assert [line for line in several.err_lines if "uid 2" in line and "--profile meshnet" in line]
     for args in (
         ("-m", "TPROXY", "-b", "*", "-u", "0"),
         ("-b", "*", "-u", "1"),
@@ -414,7 +414,7 @@ def test_errors_can_be_printed_as_json() -> None:
 
 def test_groups_are_looked_up(namespace: Namespace) -> None:
     init(namespace, "-i", "*", env={"ISTIO_OUTBOUND_OWNER_GROUPS": "daemon,7"})
-    assert "! --gid-owner 1 -m owner ! --gid-owner 7" in golden.saved(namespace, "nft")["iptables"]
+    assert "! --gid-owner 1 -m owner ! --gid-owner 7" in golden.saved_rules(namespace, "nft")["iptables"]
 
 
 def test_launcher_runs_python_in_isolated_mode(tmp_path: Path) -> None:

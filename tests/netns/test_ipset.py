@@ -12,8 +12,8 @@ from meshnet.model.errors import ToolError
 from meshnet.reconciler.session import Session
 from tests.netns import foreign, landing
 from tests.netns.commands import meshnet
-from tests.netns.interrupted import killed_at, refuse, stopped_session
-from tests.netns.landing import call
+from tests.netns.interrupted import interrupted_session, killed_at, raise_tool_error
+from tests.netns.landing import connect_from
 from tests.netns.pods import CLIENT, ELSEWHERE, POD, REMOTE
 from tests.netns.snapshot import run, snapshot
 from tests.netns.specs import spec
@@ -109,18 +109,18 @@ def test_short_lists_use_no_sets(namespace: Namespace, backend: str) -> None:
 def test_sets_match_real_traffic(pod: Pod, listeners: Listeners, backend: str) -> None:
     apply(pod.pod, LONG_SPEC, backend)
     for family in (4, 6):
-        assert call(pod.pod, family, ELSEWHERE[family], 443)[0] == "remote", "an excluded CIDR"
-        assert call(pod.pod, family, REMOTE[family], 443)[0] == "outbound-proxy"
-        assert call(pod.pod, family, REMOTE[family], 20004)[0] == "remote", "an excluded port"
-        assert call(pod.pod, family, REMOTE[family], 20005)[0] == "outbound-proxy"
+        assert connect_from(pod.pod, family, ELSEWHERE[family], 443)[0] == "remote", "an excluded CIDR"
+        assert connect_from(pod.pod, family, REMOTE[family], 443)[0] == "outbound-proxy"
+        assert connect_from(pod.pod, family, REMOTE[family], 20004)[0] == "remote", "an excluded port"
+        assert connect_from(pod.pod, family, REMOTE[family], 20005)[0] == "outbound-proxy"
     apply(pod.pod, long_spec(('"203.0.113.0/24"', '"2001:db8:1::/64"'), template="outbound: {cidrs: CIDRS"), backend)
     for family in (4, 6):
-        assert call(pod.pod, family, REMOTE[family], 443)[0] == "outbound-proxy", "an intercepted CIDR"
-        assert call(pod.pod, family, ELSEWHERE[family], 443)[0] == "remote"
+        assert connect_from(pod.pod, family, REMOTE[family], 443)[0] == "outbound-proxy", "an intercepted CIDR"
+        assert connect_from(pod.pod, family, ELSEWHERE[family], 443)[0] == "remote"
     sources = long_spec((f"{CLIENT[4]}/32", f'"{CLIENT[6]}/128"'), template="inbound: {excludeSources: CIDRS")
     apply(pod.pod, sources, backend)
     for family in (4, 6):
-        assert call(pod.client, family, POD[family], 80)[0] == "application", "an excluded source"
+        assert connect_from(pod.client, family, POD[family], 80)[0] == "application", "an excluded source"
 
 
 TAMPERINGS = {
@@ -177,7 +177,7 @@ def test_failure_at_any_step_is_rolled_back(namespace: Namespace, backend: str, 
     apply(namespace, long_spec(count=110), backend)
     before = snapshot(namespace)
     for step in range(100):
-        with stopped_session(namespace, backend, step, refuse, after) as session:
+        with interrupted_session(namespace, backend, step, raise_tool_error, after) as session:
             try:
                 session.apply(LONG_SPEC)
             except ToolError as error:
@@ -248,7 +248,7 @@ def test_sets_are_deleted_without_the_ipset_tool(namespace: Namespace, backend: 
     for command in (("apply", str(path), "--backend", backend), ("remove",)):
         assert meshnet("apply", str(path), *netns_args, "--backend", backend).code == 0
         run(namespace, "ipset", "create", "MESHNET_OLD", "hash:net")
-        result = meshnet(*command, *netns_args, before=WITHOUT_IPSET)
+        result = meshnet(*command, *netns_args, prefix=WITHOUT_IPSET)
         assert (result.code, set_names(namespace)) == (0, []), result.err
     assert snapshot(namespace) == before
 
@@ -270,11 +270,11 @@ def test_without_ipset_each_entry_is_a_rule(pod: Pod, listeners: Listeners, back
         "apiVersion: meshnet/v1\nkind: Interception\nfamilies: [ipv4]\n"
         f"outbound: {{excludeCidrs: [{cidrs}, 198.51.100.0/24]}}\n"
     )
-    result = meshnet("apply", str(path), "--netns", pod.name, "--backend", backend, before=WITHOUT_IPSET)
+    result = meshnet("apply", str(path), "--netns", pod.name, "--backend", backend, prefix=WITHOUT_IPSET)
     assert result.code == 0 and "ipset is missing" in result.err, result.err
     assert set_names(pod.pod) == []
-    assert call(pod.pod, 4, ELSEWHERE[4], 443)[0] == "remote"
-    assert call(pod.pod, 4, REMOTE[4], 443)[0] == "outbound-proxy"
+    assert connect_from(pod.pod, 4, ELSEWHERE[4], 443)[0] == "remote"
+    assert connect_from(pod.pod, 4, REMOTE[4], 443)[0] == "outbound-proxy"
 
 
 def test_foreign_sets_are_kept(namespace: Namespace, backend: str) -> None:

@@ -53,8 +53,8 @@ def test_rules_match_the_golden_file(scratch: Scratch, case: dict[str, Any], var
     assert isinstance(spec, Spec)
     golden.load_golden(istio_namespace, variant, GOLDEN_DIR / case["golden"])
     golden.load_compiled(meshnet_namespace, variant, spec, Facts((4,)))
-    expected = golden.saved(istio_namespace, variant)
-    assert golden.saved(meshnet_namespace, variant) == expected
+    expected = golden.saved_rules(istio_namespace, variant)
+    assert golden.saved_rules(meshnet_namespace, variant) == expected
     assert "ISTIO_OUTPUT" in expected["iptables"]
 
 

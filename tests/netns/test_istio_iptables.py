@@ -74,8 +74,8 @@ def test_rules_match_the_golden_file(scratch: Scratch, case: dict[str, Any], var
     istio_namespace, meshnet_namespace = scratch(), scratch()
     golden.load_golden(istio_namespace, variant, GOLDEN_DIR / f"{case['name']}.golden")
     golden.load_compiled(meshnet_namespace, variant, *spec_and_facts(case["config"]))
-    expected = golden.saved(istio_namespace, variant)
-    assert golden.saved(meshnet_namespace, variant) == expected
+    expected = golden.saved_rules(istio_namespace, variant)
+    assert golden.saved_rules(meshnet_namespace, variant) == expected
     assert "ISTIO_OUTPUT" in expected["iptables"]
 
 

@@ -12,7 +12,7 @@ from meshnet.reconciler.session import Session
 from meshnet.spec.dialects.istio import spec_from_options
 from meshnet.spec.dialects.istio_options import OptionValue
 from tests.netns import foreign, golden
-from tests.netns.interrupted import killed_at, refuse, stopped_session
+from tests.netns.interrupted import interrupted_session, killed_at, raise_tool_error
 from tests.netns.snapshot import foreign_lines, run, snapshot
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def interleave_foreign_rules(namespace: Namespace, backend: str) -> None:
 
 
 def list_foreign_rules(namespace: Namespace, backend: str) -> list[str]:
-    texts = golden.saved(namespace, "nft" if backend == "iptables-nft" else "legacy")
+    texts = golden.saved_rules(namespace, "nft" if backend == "iptables-nft" else "legacy")
     return [line for text in texts.values() for line in foreign_lines(text) if "dport 1" in line and "15" not in line]
 
 
@@ -70,7 +70,7 @@ def test_failed_switch_restores_every_position(namespace: Namespace, backend: st
     before, foreign_rules = snapshot(namespace), list_foreign_rules(namespace, backend)
     assert len(foreign_rules) >= 2 * 2 * len(HOOKS)
     for step in range(100):
-        with stopped_session(namespace, backend, step, refuse, after=True) as session:
+        with interrupted_session(namespace, backend, step, raise_tool_error, after=True) as session:
             try:
                 session.apply(new_spec)
             except ToolError:

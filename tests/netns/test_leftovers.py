@@ -17,7 +17,7 @@ from meshnet.spec.dialects.istio import spec_from_options
 from meshnet.spec.dialects.istio_options import OptionValue
 from tests.netns import foreign, golden
 from tests.netns.commands import meshnet, meshnet_init
-from tests.netns.interrupted import refuse, stopped_session
+from tests.netns.interrupted import interrupted_session, raise_tool_error
 from tests.netns.snapshot import run, snapshot
 from tests.netns.specs import pod_spec
 
@@ -313,9 +313,9 @@ def test_istio_tables_are_deleted_last(namespace: Namespace, after: bool) -> Non
     """They can't be restored, and an error after their deletion must say so."""
     add_istio_nft_leftovers(namespace)
     before = snapshot(namespace)
-    desired = pod_spec("tproxy", more="profile: istio\n", source=False)
+    desired = pod_spec("tproxy", extra_yaml="profile: istio\n", original_source=False)
     for step_index in range(20):
-        with stopped_session(namespace, "nftables", step_index, refuse, after) as session:
+        with interrupted_session(namespace, "nftables", step_index, raise_tool_error, after) as session:
             try:
                 session.apply(desired)
             except ToolError as error:

@@ -16,7 +16,7 @@ from meshnet.model.value import replace
 from meshnet.reconciler.session import Session
 from tests.netns import landing
 from tests.netns.commands import ROOT, meshnet
-from tests.netns.landing import call, transparent
+from tests.netns.landing import connect_from, make_transparent
 from tests.netns.pods import CLIENT, INET, POD, REMOTE, RESOLVER
 from tests.netns.snapshot import run, snapshot
 from tests.netns.specs import pod_spec, spec
@@ -110,7 +110,7 @@ def test_repeated_queries_follow_the_new_rules(pod: Pod, listeners: Listeners, b
 def test_unchanged_apply_keeps_conntrack_entries(pod: Pod, listeners: Listeners, backend: str) -> None:
     desired = spec("dns: {capture: all}\n")
     apply(pod, desired, backend)
-    assert call(pod.pod, 4, RESOLVER[4], 53, transport="udp", uid=1337)[0] == "remote"
+    assert connect_from(pod.pod, 4, RESOLVER[4], 53, transport="udp", uid=1337)[0] == "remote"
     before = len(dns_conntrack_entries(pod))
     apply(pod, desired, backend)
     assert len(dns_conntrack_entries(pod)) == before > 0
@@ -134,13 +134,13 @@ class ProxiedConnection:
         for sock, port in ((self.proxy_listener, 15006), (self.application_listener, 80)):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if sock is self.proxy_listener:
-                transparent(sock)
+                make_transparent(sock)
             sock.bind(("", port))
             sock.listen()
         with pod.client.entered():
             self.client = socket.create_connection((POD[family], 80), timeout=landing.TIMEOUT_SECONDS)
         self.proxy, _ = self.proxy_listener.accept()
-        transparent(self.upstream)
+        make_transparent(self.upstream)
         self.upstream.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 0x539)
         self.upstream.bind((CLIENT[family], 0))
         self.upstream.settimeout(landing.TIMEOUT_SECONDS)
@@ -311,7 +311,7 @@ def test_redirected_connections_survive_removal_of_the_last_redirect_rule(
 ) -> None:
     """Without any nat chain, the kernel would stop translating them and the next segment would cause a reset."""
     before = snapshot(pod.pod)
-    apply(pod, pod_spec("redirect", source=False), backend)
+    apply(pod, pod_spec("redirect", original_source=False), backend)
     intercepted = (
         RedirectedConnection(pod, pod.client, POD[family], 15006),
         RedirectedConnection(pod, pod.pod, REMOTE[family], 15001),
@@ -366,7 +366,7 @@ def test_notice_about_connections_that_the_new_rules_break(
 def test_notice_about_broken_connections_when_switching_backends(pod: Pod, backend: str, other: str) -> None:
     apply(pod, pod_spec("redirect"), backend)
     intercepted = ProxiedConnection(pod, 4)
-    notices = apply(pod, pod_spec("redirect", source=False), other)
+    notices = apply(pod, pod_spec("redirect", original_source=False), other)
     assert any(note.startswith("1 open connection will break") for note in notices)
     intercepted.close()
 

@@ -15,7 +15,7 @@ from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
 from meshnet.spec.load import load_text
 from tests.netns import foreign, landing
-from tests.netns.landing import ADDRESSES, call
+from tests.netns.landing import ADDRESSES, connect_from
 from tests.netns.pods import CLIENT, INET, POD, REMOTE, RESOLVER
 from tests.netns.snapshot import run
 
@@ -45,7 +45,7 @@ def resolve_address(name_or_address: str, family: int) -> str:
 
 def send_flow(flow: dict[str, Any], family: int, namespaces: dict[str, Namespace]) -> dict[str, str]:
     """Send a flow and return the outcome in the format of flows.yaml."""
-    name, peer = call(
+    name, peer = connect_from(
         namespaces[flow["from"]],
         family,
         resolve_address(flow["to"], family),
@@ -65,9 +65,9 @@ def test_flows(pod: Pod, listeners: Listeners, backend: str, case: Path) -> None
     namespaces = {"client": pod.client, "pod": pod.pod}
     for extra in table.get("setup", ()):
         if extra == "second":
-            pod.second()
+            pod.add_second_network()
         else:
-            namespaces["guest"] = pod.guest()
+            namespaces["guest"] = pod.add_guest()
     with Session(namespace_ref(pod.name), backend) as session:
         session.apply(load_text((case / "spec.yaml").read_text(), "spec.yaml"))
     mismatches = []
@@ -93,7 +93,7 @@ def test_application_and_sidecar_query_dns_from_the_same_port(
     apply(pod, "dns: {capture: all}\n", backend)
     for _ in range(3):
         for uid, expected in ((0, "dns-proxy"), (1337, "remote")):
-            reply = call(
+            reply = connect_from(
                 pod.pod, family, RESOLVER[family], 53, transport=transport, source_port=40053, uid=uid, gid=uid
             )
             assert reply[0] == expected, f"uid {uid}"
@@ -106,7 +106,7 @@ def test_application_and_sidecar_send_udp_from_one_port(
     apply(pod, "sidecar: {gids: []}\noutbound: {udpPort: 15001}\n", backend)
     for _ in range(2):
         for uid, expected in ((0, "outbound-proxy"), (1337, "remote")):
-            reply = call(pod.pod, family, REMOTE[family], 443, transport="udp", source_port=40053, uid=uid)
+            reply = connect_from(pod.pod, family, REMOTE[family], 443, transport="udp", source_port=40053, uid=uid)
             assert reply[0] == expected, f"uid {uid}"
 
 
@@ -203,9 +203,9 @@ def test_connection_with_the_client_address_does_not_loop(
 ) -> None:
     """Commonly used rule sets redirect this connection back to the sidecar unless the sidecar runs as root."""
     apply(pod, f"inbound: {{mode: {mode}}}\n", backend)
-    reply = call(pod.pod, family, POD[family], 80, source=CLIENT[family], mark=0x539, uid=uid, gid=uid)
+    reply = connect_from(pod.pod, family, POD[family], 80, source=CLIENT[family], mark=0x539, uid=uid, gid=uid)
     assert reply == ("application", CLIENT[family])
-    assert listeners.seen == {"application": 1}
+    assert listeners.hits == {"application": 1}
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -222,8 +222,8 @@ def test_foreign_mark_bits_are_preserved(pod: Pod, listeners: Listeners, backend
             "*filter\n:SEEN - [0:0]\n-A INPUT -p tcp -m mark --mark 0xab000/0xff000 -j SEEN\n"
             "-A SEEN -j RETURN\nCOMMIT\n",
         )
-        assert call(pod.client, family, POD[family], 80)[0] == "inbound-proxy"
-        spoofed = call(pod.pod, family, POD[family], 80, source=CLIENT[family], mark=0xCD539, uid=1337)
+        assert connect_from(pod.client, family, POD[family], 80)[0] == "inbound-proxy"
+        spoofed = connect_from(pod.pod, family, POD[family], 80, source=CLIENT[family], mark=0xCD539, uid=1337)
         assert spoofed == ("application", CLIENT[family])
         tool = foreign.tool(backend, family, "save")
         counted = [line for line in run(pod.pod, tool, "-c").splitlines() if "-A SEEN" in line]

@@ -18,7 +18,7 @@ from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.verdicts import Accept
 from meshnet.rules.nft_ruleset import parse_nftables, table_rule_sets
 from meshnet.rules.program import Program, SpecChain, SpecRule
-from tests.netns.landing import call
+from tests.netns.landing import connect_from
 from tests.netns.pods import POD, REMOTE
 from tests.netns.snapshot import run
 
@@ -95,8 +95,8 @@ def test_rules_that_never_match(pod: Pod, listeners: Listeners, case: str) -> No
         f"chain c {{ type {hook};\nmeta l4proto tcp counter\nmeta l4proto tcp {expression} counter\n}}\n}}\n"
     )
     run(pod.pod, "nft", "-f", "-", text=text)
-    assert call(pod.client, 4, POD[4], 80)[0] == "application"
-    assert call(pod.pod, 4, REMOTE[4], 80)[0] == "remote"
+    assert connect_from(pod.client, 4, POD[4], 80)[0] == "application"
+    assert connect_from(pod.pod, 4, REMOTE[4], 80)[0] == "remote"
     printed = run(pod.pod, "nft", "list chain inet t c").splitlines()
     counts = [int(line.partition(" packets ")[2].partition(" ")[0]) for line in printed if " packets " in line]
     assert counts[0] > 0 and counts[1] == 0
@@ -111,7 +111,7 @@ def test_zone_has_no_effect_at_mangle_priority(pod: Pod, listeners: Listeners) -
         text="table inet t { chain c { type filter hook output priority -150; "
         "ct state new counter\nct zone set 7 counter\n}\n}\n",
     )
-    assert call(pod.pod, 4, REMOTE[4], 80)[0] == "remote"
+    assert connect_from(pod.pod, 4, REMOTE[4], 80)[0] == "remote"
     assert "zone" not in run(pod.pod, "conntrack", "-L")
 
 
@@ -128,5 +128,5 @@ def test_mark_reroutes_only_in_a_route_chain(pod: Pod, listeners: Listeners, kin
         text=f"table inet t {{ chain c {{ type {kind} hook output priority -150; "
         "ip daddr 203.0.113.9 meta mark set 5\n}\n}\n",
     )
-    receiver = call(pod.pod, 4, REMOTE[4], 80)[0]
+    receiver = connect_from(pod.pod, 4, REMOTE[4], 80)[0]
     assert (receiver != "remote") is is_rerouted

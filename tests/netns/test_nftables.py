@@ -13,7 +13,7 @@ from meshnet.model.errors import MeshnetError
 from meshnet.reconciler.session import Session
 from tests.netns import foreign
 from tests.netns.commands import as_user, meshnet, meshnet_init
-from tests.netns.interrupted import killed_at, refuse, stopped_session
+from tests.netns.interrupted import interrupted_session, killed_at, raise_tool_error
 from tests.netns.snapshot import run, snapshot
 from tests.netns.specs import pod_spec
 
@@ -128,7 +128,7 @@ def test_a_table_is_removed_without_nft(namespace: Namespace) -> None:
     before = snapshot(namespace)
     apply(namespace, TPROXY)
     options = ("--netns", namespace.ref.text)
-    result = meshnet("remove", *options, before=("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh"))
+    result = meshnet("remove", *options, prefix=("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh"))
     assert result.code == 0, result.err
     assert snapshot(namespace) == before
 
@@ -146,7 +146,7 @@ def test_a_missing_nft_writes_nothing(namespace: Namespace) -> None:
     before = snapshot(namespace)
     wrapper = ("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh")
     options = ("--netns", namespace.ref.text, "--backend", "nftables")
-    result = meshnet("apply", "-", *options, text=SPEC_HEADER, before=wrapper)
+    result = meshnet("apply", "-", *options, text=SPEC_HEADER, prefix=wrapper)
     assert (result.code, "nft is not installed" in result.err, "nftables" in result.err) == (4, True, True), result.err
     assert snapshot(namespace) == before
 
@@ -161,10 +161,10 @@ def test_works_without_iptables(namespace: Namespace) -> None:
     wrapper = ("unshare", "-m", "sh", "-c", hide_tools_script, "sh")
     before = snapshot(namespace)
     options = ("--netns", namespace.ref.text)
-    applied = meshnet("apply", "-", *options, "--backend", "nftables", text=SPEC_HEADER, before=wrapper)
+    applied = meshnet("apply", "-", *options, "--backend", "nftables", text=SPEC_HEADER, prefix=wrapper)
     assert applied.code == 0, applied.err
-    assert meshnet("diff", "-", *options, text=SPEC_HEADER, before=wrapper).code == 0
-    assert meshnet("remove", *options, before=wrapper).code == 0
+    assert meshnet("diff", "-", *options, text=SPEC_HEADER, prefix=wrapper).code == 0
+    assert meshnet("remove", *options, prefix=wrapper).code == 0
     assert snapshot(namespace) == before
 
 
@@ -240,13 +240,13 @@ def own_plan(namespace: Namespace, backend: str) -> Plan:
 @pytest.mark.parametrize("foreign_rule", ["limit rate 5/second accept", "ip saddr 10.0.0.1 meta priority set 3"])
 def test_rollback_reports_lost_foreign_rules(namespace: Namespace, foreign_rule: str) -> None:
     """meshnet's table contains a foreign rule, and the apply that deletes it fails at a later step."""
-    apply(namespace, pod_spec("tproxy", more="routing: {table: 200}"))
+    apply(namespace, pod_spec("tproxy", extra_yaml="routing: {table: 200}"))
     applied = snapshot(namespace)
     run(namespace, "nft", "insert", "rule", "inet", "meshnet", "mangle_pre", *foreign_rule.split())
     before = snapshot(namespace)
     failed = 0
     for step_index in range(20):
-        with stopped_session(namespace, "nftables", step_index, refuse, after=True) as session:
+        with interrupted_session(namespace, "nftables", step_index, raise_tool_error, after=True) as session:
             try:
                 session.apply(pod_spec("redirect"))
             except MeshnetError as error:
@@ -264,11 +264,11 @@ def test_custom_table_name(namespace: Namespace) -> None:
     """meshnet recognises its table under any name, and one apply renames it."""
     run(namespace, "nft", "-f", "-", text=FOREIGN_TABLE)
     before = snapshot(namespace)
-    named = pod_spec("tproxy", more="nftables: {table: pod-1}\n")
+    named = pod_spec("tproxy", extra_yaml="nftables: {table: pod-1}\n")
     apply(namespace, named)
     with Session(namespace_ref(namespace.ref.text)) as session:
         assert session.backend == "nftables" and session.changes(named).empty
-    moved = apply(namespace, pod_spec("redirect", more="nftables: {table: pod-2}\n"))
+    moved = apply(namespace, pod_spec("redirect", extra_yaml="nftables: {table: pod-2}\n"))
     assert sum(step.tool == "nft" for step in moved.changes.steps) == 1
     assert "pod-1" not in run(namespace, "nft", "list", "tables")
     remove(namespace)
@@ -326,7 +326,7 @@ def test_meshnet_init_removes_the_old_iptables_rules(namespace: Namespace) -> No
 
 def test_meshnet_init_dry_run_needs_no_privileges(namespace: Namespace) -> None:
     wrapper = ("ip", "netns", "exec", namespace.ref.text, *as_user(1337))
-    dry = meshnet_init("-b", "*", "-n", "--native-nftables", before=wrapper)
+    dry = meshnet_init("-b", "*", "-n", "--native-nftables", prefix=wrapper)
     assert (dry.code, "chain nat_istio_output" in dry.out) == (0, True), dry.err
 
 
@@ -350,7 +350,7 @@ def test_managed_table_is_deleted_without_nft(namespace: Namespace, command: str
     args = ("-",) if command == "apply" else ()
     wrapper = ("unshare", "-m", "sh", "-c", WITHOUT_NFT, "sh")
     options = ("--netns", namespace.ref.text, "--backend", iptables_backend)
-    result = meshnet(command, *args, *options, text=SPEC_HEADER, before=wrapper)
+    result = meshnet(command, *args, *options, text=SPEC_HEADER, prefix=wrapper)
     assert result.code == 0, result.err
     assert "table inet meshnet" not in run(namespace, "nft", "list", "tables")
     assert ("MESHNET_OUT" in run(namespace, f"{iptables_backend}-save")) is (command == "apply")
@@ -376,6 +376,6 @@ def test_unreadable_tables_are_reported(namespace: Namespace) -> None:
     options = ("--netns", namespace.ref.text, "--backend", "nftables")
     for command in (("apply", "-"), ("diff", "-"), ("remove",)):
         result = meshnet(
-            *command, *options, text=SPEC_HEADER, before=("unshare", "-m", "sh", "-c", hide_tools_script, "sh")
+            *command, *options, text=SPEC_HEADER, prefix=("unshare", "-m", "sh", "-c", hide_tools_script, "sh")
         )
         assert result.code == 0 and "old meshnet rules may still be active there" in result.err, result.err

@@ -12,7 +12,7 @@ from meshnet.model.errors import SpecError
 from meshnet.model.facts import NODE_VARIABLE
 from meshnet.reconciler.session import Session
 from meshnet.spec.load import load_text
-from tests.netns.landing import call
+from tests.netns.landing import connect_from
 from tests.netns.pods import CLIENT, POD, REMOTE
 
 if TYPE_CHECKING:
@@ -28,8 +28,8 @@ def test_connections_from_the_node_bypass_the_proxy(pod: Pod, listeners: Listene
     with node.entered(), Session(namespace_ref(pod.name), backend) as session:
         session.apply(SPEC)
     for family in (4, 6):
-        assert call(node, family, POD[family], 80)[0] == "application"
-        assert call(node, family, POD[family], 80, source=REMOTE[family])[0] == "inbound-proxy"
+        assert connect_from(node, family, POD[family], 80)[0] == "application"
+        assert connect_from(node, family, POD[family], 80, source=REMOTE[family])[0] == "inbound-proxy"
     links.add_address(node, "lo", "10.99.0.1/32")  # the node does not use this address to reach the pod
     with node.entered(), Session(namespace_ref(pod.name), backend) as session:
         assert session.changes(SPEC).empty

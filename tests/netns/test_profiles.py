@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.netns.commands import meshnet_init
-from tests.netns.landing import ADDRESSES, call
+from tests.netns.landing import ADDRESSES, connect_from
 from tests.netns.pods import CLIENT, INET, POD, SECOND_CLIENT, SECOND_POD
 from tests.netns.snapshot import run
 
@@ -58,11 +58,11 @@ def test_profiles_behave_as_documented(pod: Pod, listeners: Listeners, variant: 
     assert packet, f"not a packet: {row['packet']}"
     namespaces: dict[str, Namespace] = {"client": pod.client, "pod": pod.pod}
     if "guest" in row["packet"]:
-        namespaces["guest"] = pod.guest()
+        namespaces["guest"] = pod.add_guest()
     for profile in PROFILES:
         init(pod, profile, variant, *shlex.split(row["flags"]))
         for family in (4,) if packet["to"] not in ADDRESSES else (4, 6):
-            outcome, _ = call(
+            outcome, _ = connect_from(
                 namespaces[packet["origin"]],
                 family,
                 ADDRESSES[packet["to"]][family] if packet["to"] in ADDRESSES else packet["to"],
@@ -117,7 +117,7 @@ def test_foreign_marks_survive_only_with_the_meshnet_profile(
     if profile == "meshnet" and variant != "native":  # meshnet inserts its rule first, so move the plugin's before it
         run(pod.pod, tool, "-t", "mangle", "-D", "PREROUTING", "2")
         run(pod.pod, tool, "-t", "mangle", "-I", "PREROUTING", "1", *args)
-    assert call(pod.client, 4, POD[4], 80)[0] == "inbound-proxy"
+    assert connect_from(pod.client, 4, POD[4], 80)[0] == "inbound-proxy"
     (line,) = [line for line in run(pod.pod, f"{tool}-save", "-c").splitlines() if "-A INPUT" in line]
     assert (int(line[1:].partition(":")[0]) > 0) is (profile == "meshnet"), line
 
@@ -125,14 +125,14 @@ def test_foreign_marks_survive_only_with_the_meshnet_profile(
 @pytest.mark.parametrize("profile", PROFILES)
 def test_ipv6_without_the_dual_stack_flag(pod: Pod, listeners: Listeners, variant: str, profile: str) -> None:
     init(pod, profile, variant, "-b", "*", dual_stack=False)
-    assert call(pod.client, 4, POD[4], 80)[0] == "inbound-proxy"
-    assert call(pod.client, 6, POD[6], 80)[0] == ("application" if profile == "istio" else "inbound-proxy")
+    assert connect_from(pod.client, 4, POD[4], 80)[0] == "inbound-proxy"
+    assert connect_from(pod.client, 6, POD[6], 80)[0] == ("application" if profile == "istio" else "inbound-proxy")
 
 
 @pytest.mark.parametrize("profile", PROFILES)
 def test_invalid_packets_of_an_excluded_interface(pod: Pod, variant: str, profile: str) -> None:
     """Send a SYN+FIN segment, which conntrack considers invalid, and check whether it reaches INPUT."""
-    pod.second()
+    pod.add_second_network()
     init(pod, profile, variant, "-b", "*", "--drop-invalid", "-c", "eth1")
     run(pod.pod, foreign_tool(variant), "-A", "INPUT", "-i", "eth1", "-p", "tcp", "--dport", "7777")
     tcp = struct.pack("!HHIIBBHHH", 4444, 7777, 1, 0, 5 << 4, 0x03, 1024, 0, 0)

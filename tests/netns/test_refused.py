@@ -19,7 +19,7 @@ from meshnet.model.flow import Flow
 from meshnet.probe.client import ProbeClient
 from meshnet.reconciler.session import Session
 from tests.netns.commands import ROOT, as_user
-from tests.netns.landing import TIMEOUT_SECONDS, call
+from tests.netns.landing import TIMEOUT_SECONDS, connect_from
 from tests.netns.pods import CLIENT, POD, REMOTE
 from tests.netns.snapshot import run
 from tests.netns.specs import spec
@@ -85,7 +85,7 @@ def test_rejected_and_permitted_traffic(pod: Pod, listeners: Listeners, backend:
         probe.close()
     # Neighbour discovery and replies to a client's ping must still work.
     run(pod.pod, "ip", "neigh", "flush", "dev", "eth0")
-    assert call(pod.pod, family, REMOTE[family], 80)[0] == "remote"
+    assert connect_from(pod.pod, family, REMOTE[family], 80)[0] == "remote"
     with pod.client.entered():
         _, client_address = parse_address(CLIENT[family])
         probe = ProbeClient(

@@ -12,7 +12,7 @@ from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
 from tests.netns import landing
 from tests.netns.interrupted import killed_at
-from tests.netns.landing import call, transparent
+from tests.netns.landing import connect_from, make_transparent
 from tests.netns.pods import CLIENT, INET, POD, REMOTE
 from tests.netns.specs import pod_spec
 
@@ -24,31 +24,31 @@ if TYPE_CHECKING:
     from tests.netns.pods import Pod
 
 REDIRECT, TPROXY = pod_spec("redirect"), pod_spec("tproxy")
-ISTIO_REDIRECT = pod_spec("redirect", more="profile: istio\nmarks: {mask: 0xffffffff}\n", source=False)
-ISTIO_TPROXY = pod_spec("tproxy", more="profile: istio\nmarks: {mask: 0xffffffff}\n")
+ISTIO_REDIRECT = pod_spec("redirect", extra_yaml="profile: istio\nmarks: {mask: 0xffffffff}\n", original_source=False)
+ISTIO_TPROXY = pod_spec("tproxy", extra_yaml="profile: istio\nmarks: {mask: 0xffffffff}\n")
 CHANGES = {
     "redirect to tproxy": (REDIRECT, TPROXY),
     "tproxy to redirect": (TPROXY, REDIRECT),
     "tproxy to another mark and table": (
         TPROXY,
-        pod_spec("tproxy", more="marks: {inbound: 0x111, outbound: 0x112}\nrouting: {table: 200}"),
+        pod_spec("tproxy", extra_yaml="marks: {inbound: 0x111, outbound: 0x112}\nrouting: {table: 200}"),
     ),
     "redirect, other ports": (
         pod_spec("redirect", ports='[80, "9000-9100"]'),
-        pod_spec("redirect", ports="[79, 80, 81, 443]", more="outbound: {excludePorts: [1], ports: [443]}"),
+        pod_spec("redirect", ports="[79, 80, 81, 443]", extra_yaml="outbound: {excludePorts: [1], ports: [443]}"),
     ),
     "tproxy, other ports": (
         pod_spec("tproxy", ports='[80, "9000-9100"]'),
-        pod_spec("tproxy", ports="[79, 80, 81, 443]", more="outbound: {excludePorts: [1], ports: [443]}"),
+        pod_spec("tproxy", ports="[79, 80, 81, 443]", extra_yaml="outbound: {excludePorts: [1], ports: [443]}"),
     ),
     "istio, redirect to tproxy": (ISTIO_REDIRECT, ISTIO_TPROXY),
     "istio, tproxy to redirect": (ISTIO_TPROXY, ISTIO_REDIRECT),
     "istio to meshnet": (ISTIO_REDIRECT, TPROXY),
     "meshnet to istio": (TPROXY, ISTIO_REDIRECT),
-    "to DNS capture": (REDIRECT, pod_spec("tproxy", more="dns: {capture: all}\ninterfaces: {exclude: [eth5]}")),
+    "to DNS capture": (REDIRECT, pod_spec("tproxy", extra_yaml="dns: {capture: all}\ninterfaces: {exclude: [eth5]}")),
     "to a spec that rejects": (
-        pod_spec("tproxy", more="outbound: {udpPort: 15002}"),
-        pod_spec("redirect", more="outbound: {otherwise: reject}"),
+        pod_spec("tproxy", extra_yaml="outbound: {udpPort: 15002}"),
+        pod_spec("redirect", extra_yaml="outbound: {otherwise: reject}"),
     ),
 }
 
@@ -67,9 +67,9 @@ def assert_intercepted(pod: Pod, when: str) -> None:
     """Check the connections that both specs intercept: from a client, from the sidecar and from the application."""
     for family in (4, 6):
         outcomes = (
-            call(pod.client, family, POD[family], 80)[0],
-            call(pod.pod, family, POD[family], 80, uid=1337, gid=1337)[0],
-            call(pod.pod, family, REMOTE[family], 443)[0],
+            connect_from(pod.client, family, POD[family], 80)[0],
+            connect_from(pod.pod, family, POD[family], 80, uid=1337, gid=1337)[0],
+            connect_from(pod.pod, family, REMOTE[family], 443)[0],
         )
         assert outcomes == ("inbound-proxy", "inbound-proxy", "outbound-proxy"), f"IPv{family}, {when}"
 
@@ -114,8 +114,8 @@ def assert_intercepted_during(pod: Pod, listeners: Listeners, work: Callable[[in
     while worker.is_alive() and connection_count < 4000:
         for family in (4, 6):
             for name in (
-                f"in: {call(pod.client, family, POD[family], 80)[0]}",
-                f"out: {call(pod.pod, family, REMOTE[family], 443)[0]}",
+                f"in: {connect_from(pod.client, family, POD[family], 80)[0]}",
+                f"out: {connect_from(pod.pod, family, REMOTE[family], 443)[0]}",
             ):
                 outcome_counts[name] = outcome_counts.get(name, 0) + 1
                 connection_count += 1
@@ -123,7 +123,7 @@ def assert_intercepted_during(pod: Pod, listeners: Listeners, work: Callable[[in
     assert worker.exitcode == 0
     assert outcome_counts.keys() == {"in: inbound-proxy", "out: outbound-proxy"}, outcome_counts
     assert connection_count > 40, "too few connections were made during the replacements"
-    assert "application" not in listeners.seen and "remote" not in listeners.seen
+    assert "application" not in listeners.hits and "remote" not in listeners.hits
 
 
 @pytest.mark.parametrize("iptables_backend", ["iptables-nft", "iptables-legacy"])
@@ -145,7 +145,7 @@ def test_intercepted_connection_survives(pod: Pod, backend: str, old: Spec, new:
     apply(pod, old, backend)
     with pod.pod.entered():
         listener = socket.socket(INET[family])
-    transparent(listener)
+    make_transparent(listener)
     listener.bind(("", 15006))
     listener.listen()
     with pod.client.entered():

@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
-from tests.netns.interrupted import refuse, stopped_session
+from tests.netns.interrupted import interrupted_session, raise_tool_error
 from tests.netns.pods import Pod
 from tests.netns.snapshot import run, snapshot
 from tests.netns.specs import pod_spec
@@ -73,7 +73,7 @@ def test_each_kind_is_removed_and_restored(pods: Callable[[], Pod], family: int)
     before = snapshot(pod.pod)
     ref = namespace_ref(pod.name)
     for step in range(20):
-        with stopped_session(pod.pod, "iptables-nft", step, refuse, after=True) as session:
+        with interrupted_session(pod.pod, "iptables-nft", step, raise_tool_error, after=True) as session:
             try:
                 session.apply(pod_spec("tproxy"))
             except Exception as error:

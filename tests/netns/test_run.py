@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.netns.sandboxed import PYTHON, ROOT, USER, Outside, public_install
+from tests.netns.sandboxed import PYTHON, ROOT, USER, SandboxHost, public_install
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -90,9 +90,9 @@ def directory() -> Iterator[Path]:
 
 
 @pytest.fixture
-def outside(namespace: Namespace, directory: Path) -> Iterator[Outside]:
+def outside(namespace: Namespace, directory: Path) -> Iterator[SandboxHost]:
     """A host namespace with TCP servers on ports 53 and 80 that reply ``outside``."""
-    host = Outside(namespace, directory)
+    host = SandboxHost(namespace, directory)
     with contextlib.ExitStack() as stack:
         with namespace.entered():
             listeners = [socket.create_server(("", port)) for port in (53, 80)]
@@ -102,19 +102,19 @@ def outside(namespace: Namespace, directory: Path) -> Iterator[Outside]:
         yield host
 
 
-def get(outside: Outside, targets: str, *options: str, user: int = USER) -> tuple[list[str], str]:
+def get(outside: SandboxHost, targets: str, *options: str, user: int = USER) -> tuple[list[str], str]:
     """Connect to each ``host:port`` from a sandbox. Return the client's output lines and meshnet's stderr."""
     result = outside.run("run", *options, "--", PYTHON, f"{outside.directory}/get.py", *targets.split(), user=user)
     return result.stdout.split("\n")[:-1], result.stderr
 
 
 @pytest.mark.parametrize("user", [USER, 0])
-def test_command_keeps_its_user_directory_and_exit_code(outside: Outside, user: int) -> None:
+def test_command_keeps_its_user_directory_and_exit_code(outside: SandboxHost, user: int) -> None:
     result = outside.run("run", "sh", "-c", "id -u; id -g; pwd; cat; exit 7", user=user, stdin=subprocess.DEVNULL)
     assert (result.returncode, result.stdout, result.stderr) == (7, f"{user}\n{user}\n{outside.home}\n", "")
 
 
-def test_setuid_programs_gain_no_privileges(outside: Outside) -> None:
+def test_setuid_programs_gain_no_privileges(outside: SandboxHost) -> None:
     """A setuid program such as sudo could otherwise escape by editing root's files."""
     program = outside.directory / "id"
     shutil.copy("/usr/bin/id", program)
@@ -124,16 +124,16 @@ def test_setuid_programs_gain_no_privileges(outside: Outside) -> None:
 
 
 @pytest.mark.parametrize("user", [USER, 0])
-def test_names_and_addresses_are_reached_in_both_families(outside: Outside, user: int) -> None:
+def test_names_and_addresses_are_reached_in_both_families(outside: SandboxHost, user: int) -> None:
     replies, stderr = get(outside, "shop.test:80 six.test:80 10.99.0.1:80 fd00:99::1:80", user=user)
     assert (replies, stderr) == (["outside"] * 4, "")
 
 
-def test_a_name_that_does_not_exist_is_not_found(outside: Outside) -> None:
+def test_a_name_that_does_not_exist_is_not_found(outside: SandboxHost) -> None:
     assert get(outside, "nowhere.test:80") == (["gaierror"], "")
 
 
-def test_only_allowed_hosts_are_reached(outside: Outside) -> None:
+def test_only_allowed_hosts_are_reached(outside: SandboxHost) -> None:
     targets = "six.test:80 www.shop.test:80 far.test:80 10.99.0.1:80"
     replies, stderr = get(outside, targets, "--allow", "*.shop.test, other.test:443", "--allow", "10.99.0.1/32")
     assert replies[1::2] == ["outside"] * 2
@@ -142,13 +142,13 @@ def test_only_allowed_hosts_are_reached(outside: Outside) -> None:
     assert "six.test:80: no rule allows it" in stderr
 
 
-def test_deny_wins_by_name_and_by_address(outside: Outside) -> None:
+def test_deny_wins_by_name_and_by_address(outside: SandboxHost) -> None:
     replies, stderr = get(outside, "shop.test:80 far.test:80 other.test:80", "--deny", "10.99.0.2, shop.test")
     assert [reply == "outside" for reply in replies] == [False, False, True]
     assert "--deny shop.test" in stderr
 
 
-def test_tls_server_name_must_be_allowed(outside: Outside) -> None:
+def test_tls_server_name_must_be_allowed(outside: SandboxHost) -> None:
     """This applies even if there is a CIDR rule for other addresses."""
     say_hello = (PYTHON, f"{outside.directory}/say_hello.py", "shop.test", "shop.test", "other.test", "other.test:443")
     assert outside.run("run", *say_hello).stdout.count("outside") == 3
@@ -157,7 +157,7 @@ def test_tls_server_name_must_be_allowed(outside: Outside) -> None:
     assert "no rule allows it (TLS server name other.test)" in result.stderr
 
 
-def test_policy_change_applies_to_the_next_connection(outside: Outside) -> None:
+def test_policy_change_applies_to_the_next_connection(outside: SandboxHost) -> None:
     policy = outside.home / "policy"
     policy.write_text("allow other.test\n")
     script = (
@@ -171,12 +171,12 @@ def test_policy_change_applies_to_the_next_connection(outside: Outside) -> None:
     assert (first == "outside\n", out) == (False, "outside\n")
 
 
-def test_loopback_is_isolated_except_for_host_ports(outside: Outside) -> None:
+def test_loopback_is_isolated_except_for_host_ports(outside: SandboxHost) -> None:
     assert get(outside, "127.0.0.1:80 local.test:80")[0] == ["ConnectionRefusedError"] * 2
     assert get(outside, "127.0.0.1:80 ::1:80 local.test:80", "--host-port", "80")[0] == ["outside"] * 3
 
 
-def test_a_transparent_proxy_sees_every_connection(outside: Outside) -> None:
+def test_a_transparent_proxy_sees_every_connection(outside: SandboxHost) -> None:
     proxy = f"{PYTHON} {outside.directory}/transparent.py"
     replies, stderr = get(outside, "shop.test:80 10.99.0.2:80", "--with", proxy, "--deny", "10.99.0.2")
     assert replies[0] == "seen by the proxy: outside"
@@ -184,7 +184,7 @@ def test_a_transparent_proxy_sees_every_connection(outside: Outside) -> None:
     assert "--deny 10.99.0.2" in stderr
 
 
-def test_fails_if_the_transparent_proxy_exits(outside: Outside) -> None:
+def test_fails_if_the_transparent_proxy_exits(outside: SandboxHost) -> None:
     result = outside.run("run", "--with", "false", "--", "echo", "not run")
     assert (result.returncode, result.stdout) == (3, "")
     assert (
@@ -193,7 +193,7 @@ def test_fails_if_the_transparent_proxy_exits(outside: Outside) -> None:
     )
 
 
-def test_udp_is_refused_at_once_or_forwarded(outside: Outside) -> None:
+def test_udp_is_refused_at_once_or_forwarded(outside: SandboxHost) -> None:
     with outside.namespace.entered():
         server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     server.settimeout(20)
@@ -209,7 +209,7 @@ def test_udp_is_refused_at_once_or_forwarded(outside: Outside) -> None:
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, -15), (signal.SIGINT, 5)])
-def test_signals_reach_the_command(outside: Outside, number: int, code: int) -> None:
+def test_signals_reach_the_command(outside: SandboxHost, number: int, code: int) -> None:
     """SIGINT goes to the whole process group, as from a terminal. meshnet lets the command handle it."""
     script = "trap 'exit 5' INT; echo ready; while :; do sleep 0.1; done"
     with outside.start("run", "sh", "-c", script, start_new_session=True) as process:
@@ -219,7 +219,7 @@ def test_signals_reach_the_command(outside: Outside, number: int, code: int) -> 
     assert process.returncode == code
 
 
-def test_command_is_killed_with_meshnet(outside: Outside) -> None:
+def test_command_is_killed_with_meshnet(outside: SandboxHost) -> None:
     with outside.start("run", "sh", "-c", "echo $$; exec sleep 60") as process:
         pid = int(process.stdout.readline())
         process.kill()
@@ -227,7 +227,7 @@ def test_command_is_killed_with_meshnet(outside: Outside) -> None:
     assert not Path("/proc", str(pid), "exe").exists()
 
 
-def test_proxy_does_not_import_planted_modules(outside: Outside) -> None:
+def test_proxy_does_not_import_planted_modules(outside: SandboxHost) -> None:
     """Python searches the current directory first, and the proxy would normally import these modules lazily."""
     modules = "stringprep unicodedata resource traceback"
     script = f'for module in {modules}; do echo \'open("imported", "w")\' >$module.py; done'
@@ -239,7 +239,7 @@ def test_proxy_does_not_import_planted_modules(outside: Outside) -> None:
     assert not (outside.home / "imported").exists()
 
 
-def test_open_connections_are_not_inherited(outside: Outside) -> None:
+def test_open_connections_are_not_inherited(outside: SandboxHost) -> None:
     """Files are inherited, except the two that ``meshnet.run`` uses for records and errors."""
     with socket.create_server(("127.0.0.1", 0)) as server, open(os.devnull) as file:
         for item in (server, file):
@@ -251,7 +251,7 @@ def test_open_connections_are_not_inherited(outside: Outside) -> None:
 
 
 @pytest.mark.parametrize("user", [1, 0])  # ssh looks for its user in /etc/passwd
-def test_ssh_accepts_the_system_config(outside: Outside, user: int) -> None:
+def test_ssh_accepts_the_system_config(outside: SandboxHost, user: int) -> None:
     """The files belong to root, which is not mapped in an unprivileged user's sandbox."""
     included = outside.directory / "ssh" / "ssh_config.d"
     included.mkdir(parents=True, exist_ok=True)
@@ -263,13 +263,13 @@ def test_ssh_accepts_the_system_config(outside: Outside, user: int) -> None:
     assert "port 2222" in result.stdout.splitlines()
 
 
-def test_exec_failures_use_shell_exit_codes(outside: Outside) -> None:
+def test_exec_failures_use_shell_exit_codes(outside: SandboxHost) -> None:
     missing, directory = outside.run("run", "no-such-command"), outside.run("run", "/tmp")
     assert (missing.returncode, missing.stderr) == (127, "meshnet: no-such-command: command not found\n")
     assert (directory.returncode, directory.stderr) == (126, "meshnet: /tmp: Permission denied\n")
 
 
-def test_a_forbidden_user_namespace_is_explained(outside: Outside) -> None:
+def test_a_forbidden_user_namespace_is_explained(outside: SandboxHost) -> None:
     script = f"echo 0 >/proc/sys/user/max_user_namespaces; exec {PYTHON} -m meshnet run true"
     environment = {"PYTHONPATH": str(outside.directory), "PATH": os.environ["PATH"]}
     argv = ["unshare", "-Ur", "sh", "-c", script]
@@ -279,7 +279,7 @@ def test_a_forbidden_user_namespace_is_explained(outside: Outside) -> None:
     assert "sudo sysctl -w user.max_user_namespaces=" in result.stderr
 
 
-def test_twenty_sandboxes_at_the_same_time(outside: Outside) -> None:
+def test_twenty_sandboxes_at_the_same_time(outside: SandboxHost) -> None:
     argv = ("run", PYTHON, f"{outside.directory}/get.py", "shop.test:80")
     running = [outside.start(*argv) for _ in range(20)]
     assert [process.communicate(timeout=60) for process in running] == [("outside\n", "")] * 20
@@ -301,7 +301,7 @@ class PacketCapture:
         return packets
 
 
-def try_to_escape(outside: Outside, *meshnet_args: str, user: int) -> tuple[list[str], list[bytes]]:
+def try_to_escape(outside: SandboxHost, *meshnet_args: str, user: int) -> tuple[list[str], list[bytes]]:
     """Run escape.py. Return the attempts that succeeded and the packets captured outside."""
     with outside.namespace.entered():
         abstract = socket.socket(socket.AF_UNIX)
@@ -320,11 +320,11 @@ def try_to_escape(outside: Outside, *meshnet_args: str, user: int) -> tuple[list
 
 
 @pytest.mark.parametrize("user", [USER, 0])
-def test_every_escape_attempt_fails(outside: Outside, user: int) -> None:
+def test_every_escape_attempt_fails(outside: SandboxHost, user: int) -> None:
     assert try_to_escape(outside, "run", "--udp", "--deny", "*", "--", user=user) == ([], [])
 
 
-def test_escape_attempts_succeed_without_a_sandbox(outside: Outside) -> None:
+def test_escape_attempts_succeed_without_a_sandbox(outside: SandboxHost) -> None:
     """This control shows that the previous test can fail."""
     outside.program = ()
     attempts, packets = try_to_escape(outside, user=0)

@@ -15,7 +15,7 @@ from meshnet.reconciler.apply import apply
 from meshnet.reconciler.host import Host
 from meshnet.render.plan import render
 from tests.combinations import sample
-from tests.netns.landing import call
+from tests.netns.landing import connect_from
 from tests.netns.pods import ELSEWHERE, LOOPBACK, PASSTHROUGH, POD, REMOTE, RESOLVER
 from tests.netns.test_istio_iptables import cases, spec_and_facts
 
@@ -32,18 +32,22 @@ def probe_connections(pod: Pod, families: tuple[int, ...], guest: Any) -> dict[t
     outcomes = {}
     for family in families:
         for port in INBOUND_PORTS:
-            outcomes[family, "in", port] = call(pod.client, family, POD[family], port)
+            outcomes[family, "in", port] = connect_from(pod.client, family, POD[family], port)
         for uid, gid in IDENTITIES:
             for destination in (REMOTE, ELSEWHERE, POD, LOOPBACK):
                 for port in (80, 443, 9090):
                     key = (family, "out", uid, gid, destination[family], port)
-                    outcomes[key] = call(pod.pod, family, destination[family], port, uid=uid, gid=gid)
+                    outcomes[key] = connect_from(pod.pod, family, destination[family], port, uid=uid, gid=gid)
             for transport in ("tcp", "udp"):
                 key = (family, "dns", uid, gid, transport)
-                outcomes[key] = call(pod.pod, family, RESOLVER[family], 53, transport=transport, uid=uid, gid=gid)
-        passthrough_outcome = call(pod.pod, family, POD[family], 80, source=PASSTHROUGH[family], uid=1337, gid=1337)
+                outcomes[key] = connect_from(
+                    pod.pod, family, RESOLVER[family], 53, transport=transport, uid=uid, gid=gid
+                )
+        passthrough_outcome = connect_from(
+            pod.pod, family, POD[family], 80, source=PASSTHROUGH[family], uid=1337, gid=1337
+        )
         outcomes[family, "passthrough"] = passthrough_outcome
-        outcomes[family, "guest"] = call(guest, family, REMOTE[family], 443)
+        outcomes[family, "guest"] = connect_from(guest, family, REMOTE[family], 443)
     return outcomes
 
 
@@ -53,7 +57,7 @@ def probe_connections(pod: Pod, families: tuple[int, ...], guest: Any) -> dict[t
 def test_backends_agree_on_golden_configurations(
     pod: Pod, listeners: Listeners, case: dict[str, Any], profile: str
 ) -> None:
-    guest = pod.guest()
+    guest = pod.add_guest()
     spec, facts = spec_and_facts(case["config"])
     if profile == "meshnet":
         spec = replace(spec, profile="meshnet", marks=replace(spec.marks, mask=0xFFF))

@@ -118,7 +118,7 @@ def test_direct_connection_does_not_loop(pod: Pod, family: int, mode: str, inter
         pod.load(family, rules(family, mode))
     with start_sidecar(Settings(inbound_mode=mode), pod.pod) as sidecar:
         assert [pod.get(family, port=number) for number in (15006, 15001)] == ["reset", "reset"]
-        inside = [pod.get(family, port=number, by=pod.pod) for number in (15006, 15001)]
+        inside = [pod.get(family, port=number, namespace=pod.pod) for number in (15006, 15001)]
         stats = sidecar.stats()
     assert inside == ["reset", "reset"]
     # Port 15006 is reached from both sides. Port 15001 is loopback-only, so it counts only if redirected to 15006.
@@ -130,10 +130,10 @@ def test_direct_connection_does_not_loop(pod: Pod, family: int, mode: str, inter
 def test_outbound_is_intercepted_exactly_once(pod: Pod, family: int) -> None:
     pod.load(family, rules(family, "redirect"))
     with start_application(pod.client), start_sidecar(Settings(inbound_mode="redirect"), pod.pod) as sidecar:
-        assert pod.get(family, by=pod.pod, to=OUTSIDE[family]) == POD[family]
+        assert pod.get(family, namespace=pod.pod, to=OUTSIDE[family]) == POD[family]
         stats = wait_for_stats(sidecar)
         assert (stats["accepted_outbound"], stats["accepted_inbound"]) == (1, 0)
-        assert pod.get(family, port=81, by=pod.pod, to=OUTSIDE[family]) == "reset"
+        assert pod.get(family, port=81, namespace=pod.pod, to=OUTSIDE[family]) == "reset"
         assert sidecar.stats()["upstream_failures"] == 1
 
 
@@ -146,7 +146,7 @@ def test_connection_back_to_the_pod_uses_both_listeners(pod: Pod, family: int, m
     text = f"*nat\n{capture}\nCOMMIT\n"
     pod.pod.run("env", f"XTABLES_LOCKFILE={pod.lock}", tool, "-n", "-w", "5", text=text)
     with start_application(pod.pod, uid=1000), start_sidecar(Settings(inbound_mode=mode), pod.pod) as sidecar:
-        assert pod.get(family, by=pod.pod) == POD[family]
+        assert pod.get(family, namespace=pod.pod) == POD[family]
         stats = wait_for_stats(sidecar)
         assert (stats["accepted_outbound"], stats["accepted_inbound"], stats["loops_refused"]) == (1, 1, 0)
 

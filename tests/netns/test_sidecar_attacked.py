@@ -109,7 +109,7 @@ def test_inbound_connections_do_not_use_up_the_outbound_limit(pod: Pod) -> None:
         start_sidecar(settings, pod.pod),
         idle_connections(pod, 3),
     ):
-        assert pod.get(4, by=pod.pod, to=OUTSIDE[4]) == POD[4]
+        assert pod.get(4, namespace=pod.pod, to=OUTSIDE[4]) == POD[4]
 
 
 @pytest.mark.parametrize("half_closed", [False, True], ids=["idle", "half-closed"])

@@ -14,7 +14,7 @@ from meshnet.kernel.tracing import Tracer
 from meshnet.probe.trace import watch_packets
 from meshnet.reconciler.session import Session
 from meshnet.rules.iptables import parse_iptables
-from tests.netns.landing import call as call_from
+from tests.netns.landing import connect_from
 from tests.netns.pods import CLIENT, POD, REMOTE
 from tests.netns.servers import Servers
 from tests.netns.snapshot import run, snapshot
@@ -195,7 +195,7 @@ def test_accepting_process_is_reported(pod: Pod, variant: str, capsys: pytest.Ca
 @pytest.mark.parametrize("nft_filter", ["", "tcp dport 80 tcp flags syn"])
 def test_live_packets(pod: Pod, variant: str, nft_filter: str) -> None:
     load(pod, variant)
-    client = threading.Timer(0.5, lambda: call_from(pod.client, 4, POD[4], 80))
+    client = threading.Timer(0.5, lambda: connect_from(pod.client, 4, POD[4], 80))
     client.start()
     packets = watch_packets(pod.pod, 4, nft_filter, parse_iptables(RULES, 4))
     try:

@@ -15,7 +15,7 @@ import pytest
 
 from meshnet.kernel.netns import namespace_ref
 from meshnet.reconciler.session import Session
-from tests.netns.landing import transparent
+from tests.netns.landing import make_transparent
 from tests.netns.pods import POD
 from tests.netns.specs import pod_spec
 
@@ -26,8 +26,10 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
     from tests.netns.pods import Pod
 
-TPROXY = pod_spec("tproxy", more='outbound: {excludePorts: [1, 3, 5], excludeCidrs: [10.1.0.0/16, "fd01::/16"]}\n')
-OTHER_TPROXY = pod_spec("tproxy", ports='[80, 443, "9000-9100"]', more="dns: {capture: all}\n")
+TPROXY = pod_spec(
+    "tproxy", extra_yaml='outbound: {excludePorts: [1, 3, 5], excludeCidrs: [10.1.0.0/16, "fd01::/16"]}\n'
+)
+OTHER_TPROXY = pod_spec("tproxy", ports='[80, 443, "9000-9100"]', extra_yaml="dns: {capture: all}\n")
 REDIRECT = pod_spec("redirect")
 CHANGES = {"tproxy to tproxy": (TPROXY, OTHER_TPROXY), "tproxy to redirect": (TPROXY, REDIRECT)}
 
@@ -66,7 +68,7 @@ def serve(pod: Namespace, stop: int, write_fd: int) -> None:
             listener = socket.socket()
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if name == "proxy":
-                transparent(listener)
+                make_transparent(listener)
             listener.bind(("", port))
             listener.listen(1024)
             listener.setblocking(False)

@@ -27,13 +27,13 @@ BACKENDS: tuple[tuple[str, ...], ...] = ((), ("--native-nftables",))
 
 
 def init(namespace: Namespace, *args: str, command_prefix: tuple[str, ...] = ()) -> CliResult:
-    return meshnet_init("--network-namespace", namespace.ref.text, *args, before=command_prefix)
+    return meshnet_init("--network-namespace", namespace.ref.text, *args, prefix=command_prefix)
 
 
 def init_unprivileged(pod: Pod, *args: str, uid: int = 1337) -> CliResult:
     """Run meshnet-init as a container does: inside the pod, as a normal user, without capabilities."""
     drop_privileges = as_user(uid, "--bounding-set=-all", "--inh-caps=-all")
-    return meshnet_init(*args, before=("ip", "netns", "exec", pod.name, *drop_privileges))
+    return meshnet_init(*args, prefix=("ip", "netns", "exec", pod.name, *drop_privileges))
 
 
 def has_no_leftovers(namespace: Namespace) -> bool:
@@ -92,7 +92,7 @@ def test_without_rules_it_fails_and_says_what_to_do(pod: Pod, mode: str, profile
     ):
         assert result.code == 126, result.out
         assert result.err.count("was not redirected") == 2, result.err
-        assert result.words[-1].startswith("meshnet-init: next: ")
+        assert result.err_lines[-1].startswith("meshnet-init: next: ")
     assert has_no_leftovers(pod.pod)
 
 

@@ -294,7 +294,7 @@ def test_a_port_in_use(namespace: Namespace, port: int, family: int) -> None:
 
 def test_existing_interface_is_skipped(pod: Pod) -> None:
     """An excluded interface that already exists is not touched, and is reported as not probed."""
-    desired = pod_spec("tproxy", more="interfaces: {exclude: [eth0]}\n")
+    desired = pod_spec("tproxy", extra_yaml="interfaces: {exclude: [eth0]}\n")
     apply(pod.pod, desired, "iptables-nft")
     before = full_snapshot(pod.pod)
     result, _ = run_verify(pod.pod, desired, "iptables-nft")

@@ -16,7 +16,7 @@ from meshnet.model.host import RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
 from tests import conformance
-from tests.netns.golden import texts
+from tests.netns.golden import restore_inputs
 from tests.unit.diagnosis.observed_pods import AMBIENT, LINKERD, WEBAPP, healthy_pod, pod_with, socket
 
 FILES = (("istio-cni", "*.golden"), ("iptables-save", "*.iptables-nft.txt"), ("iptables-save", "*.iptables.txt"))
@@ -54,7 +54,7 @@ def test_ambient_mode_with_and_without_its_policy_rule() -> None:
 )
 def test_rules_of_other_meshes(path: Path) -> None:
     if path.suffix == ".golden":
-        rules = texts(path)
+        rules = restore_inputs(path)
     else:
         other = path.with_name(path.name.replace(".iptables", ".ip6tables"))
         rules = {4: path.read_text(), 6: other.read_text() if other.exists() else ""}

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.simulate.region import FIRST_PACKET_STATE, RegionTracker
+from meshnet.simulate.region import FIRST_PACKET_STATE, ConntrackState, RegionTracker
 from meshnet.simulate.space import Dimension
 
 PORTS = [80, 443, 22]
-STATES = [FIRST_PACKET_STATE, ("UNTRACKED", False, ""), ("ESTABLISHED", False, "")]
+STATES = [FIRST_PACKET_STATE, ConntrackState("UNTRACKED"), ConntrackState("ESTABLISHED")]
 
 
 @pytest.fixture
