@@ -118,7 +118,7 @@ async def _connect_to_proxy(proxy: ProxyAddress) -> socket.socket:
 
 
 def _alternate_families(addresses: Sequence[str]) -> list[str]:
-    """Interleave IPv4 and IPv6 addresses, so that the second attempt succeeds if only one family works."""
+    """Interleave IPv4 and IPv6 addresses, so that both are tried early in case one of the two does not work."""
     ipv4 = [address for address in addresses if ":" not in address]
     ipv6 = [address for address in addresses if ":" in address]
     starts_with_ipv6 = addresses and ":" in addresses[0]

@@ -55,16 +55,17 @@ class ClientAddressReader:
 
         With the PROXY protocol, untrusted peers are checked too, so that they cannot send a header to the application.
         """
-        if self._mode == "connection" or connection.direction == "outbound":
+        uses_headers = self._mode != "connection"
+        if not uses_headers or connection.direction == "outbound":
             return False
-        return self._mode == "proxy-protocol" or self._is_trusted(*parse_address(connection.client.host))
+        return self._mode == "proxy-protocol" or self._has_trusted_peer(connection)
 
     async def read_real_client(self, connection: Connection) -> Endpoint | None:
         """Return the client address that a trusted peer reports, or None if there is none.
 
         A PROXY header is removed from the stream. Raises NotAllowed if the header is invalid or arrives too late.
         """
-        if not self.needs_inspection(connection) or not self._is_trusted(*parse_address(connection.client.host)):
+        if not self.needs_inspection(connection) or not self._has_trusted_peer(connection):
             return None
         with self._count_rejections():
             read_client = self._read_proxy_header if self._mode == "proxy-protocol" else self._read_forwarded_for
@@ -90,7 +91,7 @@ class ClientAddressReader:
             async with asyncio.timeout(HEADER_TIMEOUT_SECONDS):
                 while data and could_be_header(data):
                     if has_signature(data):
-                        trusted = self._is_trusted(*parse_address(connection.client.host))
+                        trusted = self._has_trusted_peer(connection)
                         raise NotAllowed("duplicate PROXY header" if trusted else "PROXY header from an untrusted peer")
                     peeked = await _peek_more(*sockets, previous_size=len(data))
                     if len(peeked) == len(data):  # the application sent data, or one side closed
@@ -121,6 +122,9 @@ class ClientAddressReader:
             if not self._is_trusted(family, address):
                 break
         return _client_endpoint(family, address, port=0)
+
+    def _has_trusted_peer(self, connection: Connection) -> bool:
+        return self._is_trusted(*parse_address(connection.client.host))
 
     def _is_trusted(self, family: Family, address: int) -> bool:
         return any(cidr.contains(family, address) for cidr in self._trusted_peers)

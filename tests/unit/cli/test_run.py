@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from meshnet.sandbox import run as running
+from meshnet.sandbox import run as run_module
 from meshnet.sandbox.rules import sandbox_spec
 from meshnet.sandbox.run import RunOptions
 from meshnet.spec.load import load_text
@@ -18,7 +18,7 @@ def run_calls(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
         calls.append(arguments)
         return 7
 
-    monkeypatch.setattr(running, "run", run)
+    monkeypatch.setattr(run_module, "run", run)
     return calls
 
 
@@ -33,7 +33,7 @@ def test_the_spec_can_be_printed(called: Any, run_calls: list[Any]) -> None:
     assert run_calls == []
 
 
-def test_a_command_is_needed(called: Any, run_calls: list[Any]) -> None:
+def test_command_is_required(called: Any, run_calls: list[Any]) -> None:
     code, out, err = called("run", "--summary")
     assert (code, out, run_calls) == (2, "", [])
     assert "meshnet run -- curl" in err

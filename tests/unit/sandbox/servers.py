@@ -13,9 +13,9 @@ from meshnet.sandbox.receive import receive_exactly
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
-START_SECONDS = 20
+START_TIMEOUT_SECONDS = 20
 
-ECHOED = b"hello question"
+ECHO_REPLY = b"hello question"
 
 
 @contextlib.asynccontextmanager
@@ -33,7 +33,7 @@ async def serving(handle: Handler, host: str = "127.0.0.1", **options: object) -
 
 
 async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Greet, and then send everything back."""
+    """Send "hello ", then echo everything received."""
     writer.write(b"hello ")
     while data := await reader.read(65536):
         writer.write(data)
@@ -61,7 +61,7 @@ async def echo_request(sock: socket.socket) -> bytes:
     loop = asyncio.get_running_loop()
     with sock:
         await loop.sock_sendall(sock, b"question")
-        return await receive_exactly(sock, len(ECHOED))
+        return await receive_exactly(sock, len(ECHO_REPLY))
 
 
 async def request_and_half_close(sock: socket.socket) -> bytes:
@@ -86,7 +86,7 @@ def running_server(port: int, *argv: str) -> Iterator[None]:
     """Run a server program for the duration of the ``with`` block, waiting until it listens on ``port``."""
     with subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
-            deadline = time.monotonic() + START_SECONDS
+            deadline = time.monotonic() + START_TIMEOUT_SECONDS
             while True:
                 with contextlib.suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", port)):
                     break

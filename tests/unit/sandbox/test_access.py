@@ -11,7 +11,7 @@ from meshnet.sandbox.access import HOST_LOOPBACK, MAX_RULES, AccessRules, build_
 from tests.strategies import cidrs
 
 
-def rules(allow: str = "", deny: str = "") -> AccessRules:
+def access_rules(allow: str = "", deny: str = "") -> AccessRules:
     return build_access_rules(
         parse_rules(allow, "--allow") if allow else (),
         parse_rules(deny, "--deny") if deny else (),
@@ -19,7 +19,7 @@ def rules(allow: str = "", deny: str = "") -> AccessRules:
 
 
 @pytest.mark.parametrize(
-    ("allow", "deny", "host", "port", "verdict", "rule"),
+    ("allow", "deny", "host", "port", "verdict", "reason"),
     [
         ("", "", "example.org", 80, "allowed", ""),
         ("example.org", "", "Example.org.", 80, "allowed", "--allow example.org"),
@@ -55,13 +55,13 @@ def rules(allow: str = "", deny: str = "") -> AccessRules:
         ("", "", "127.1", 80, "refused", "invalid host name"),
     ],
 )  # fmt: skip
-def test_decisions_before_lookup(allow: str, deny: str, host: str, port: int, verdict: str, rule: str) -> None:
-    decision = rules(allow, deny).check_host(host, port)
-    assert (decision.verdict, decision.reason) == (verdict, rule)
+def test_decisions_before_lookup(allow: str, deny: str, host: str, port: int, verdict: str, reason: str) -> None:
+    decision = access_rules(allow, deny).check_host(host, port)
+    assert (decision.verdict, decision.reason) == (verdict, reason)
 
 
 @pytest.mark.parametrize(
-    ("allow", "deny", "usable", "rule"),
+    ("allow", "deny", "usable", "reason"),
     [
         ("", "", ["10.0.0.1", "192.0.2.1", "2001:db8::1"], ""),
         ("10.0.0.0/8", "", ["10.0.0.1"], "--allow 10.0.0.0/8"),
@@ -74,21 +74,23 @@ def test_decisions_before_lookup(allow: str, deny: str, host: str, port: int, ve
         ("*", "a.example:80", ["10.0.0.1", "192.0.2.1", "2001:db8::1"], "--allow *"),
     ],
 )
-def test_decisions_after_lookup(allow: str, deny: str, usable: list[str], rule: str) -> None:
-    decision = rules(allow, deny).check_addresses(("10.0.0.1", "192.0.2.1", "2001:db8::1", "0.0.0.0"), 443, "A.example")
-    assert (decision.verdict, decision.reason) == ("allowed" if usable else "refused", rule)
+def test_decisions_after_lookup(allow: str, deny: str, usable: list[str], reason: str) -> None:
+    decision = access_rules(allow, deny).check_addresses(
+        ("10.0.0.1", "192.0.2.1", "2001:db8::1", "0.0.0.0"), 443, "A.example"
+    )
+    assert (decision.verdict, decision.reason) == ("allowed" if usable else "refused", reason)
     assert decision.addresses == tuple(usable)
 
 
 @pytest.mark.parametrize("allow", ["", "*", "a.example 127.0.0.1"])
 @pytest.mark.parametrize("address", ["127.0.0.1", "127.1.2.3", "::1", "::ffff:127.0.0.1", "0.0.0.0", "::"])
 def test_host_loopback_is_always_refused(allow: str, address: str) -> None:
-    assert rules(allow).check_addresses((address,), 80, "a.example").reason == HOST_LOOPBACK
-    assert rules(allow).check_host(address, 80).verdict == "refused"
+    assert access_rules(allow).check_addresses((address,), 80, "a.example").reason == HOST_LOOPBACK
+    assert access_rules(allow).check_host(address, 80).verdict == "refused"
 
 
 @pytest.mark.parametrize(
-    ("entry", "part"),
+    ("entry", "message"),
     [
         ("https://example.org/", "not a URL: use HOST or HOST:PORT, such as example.org"),
         ("exa*mple.org", "invalid wildcard"),
@@ -110,11 +112,11 @@ def test_host_loopback_is_always_refused(allow: str, address: str) -> None:
         ("\x1b[1m", r"\x1b[1m: invalid host name"),
     ],
 )
-def test_errors_quote_each_invalid_entry(entry: str, part: str) -> None:
+def test_errors_quote_each_invalid_entry(entry: str, message: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse_rules(f"good.example, {entry} also.good.example;", "--allow")
     first, last = caught.value.problems
-    assert first.startswith("--allow ") and part in first
+    assert first.startswith("--allow ") and message in first
     assert last.startswith("--allow also.good.example;: invalid host name")
 
 
@@ -138,8 +140,10 @@ def test_the_number_of_rules_is_bounded() -> None:
 )
 def test_address_matching_agrees_with_ipaddress(allow: list[str], deny: list[str], data: st.DataObject) -> None:
     networks = [ipaddress.ip_network(str(text)) for text in [*allow, *deny]]
-    near = [st.integers(int(network[0]), int(network[-1])).map(type(network[0])) for network in networks]
-    address = data.draw(st.one_of(st.ip_addresses(), *near))
+    addresses_in_networks = [
+        st.integers(int(network[0]), int(network[-1])).map(type(network[0])) for network in networks
+    ]
+    address = data.draw(st.one_of(st.ip_addresses(), *addresses_in_networks))
     mapped = getattr(address, "ipv4_mapped", None)
     allowed, denied = (
         [(mapped or address) in network for network in part]
@@ -147,7 +151,7 @@ def test_address_matching_agrees_with_ipaddress(allow: list[str], deny: list[str
     )
     is_local = int(mapped or address) == 0 or (mapped or address).is_loopback
     expected = not any(denied) and (any(allowed) or not allow) and not is_local
-    access = rules(" ".join(map(str, allow)), " ".join(map(str, deny)))
+    access = access_rules(" ".join(map(str, allow)), " ".join(map(str, deny)))
     assert (access.check_host(str(address), 80).verdict == "allowed") is expected
 
 

@@ -13,7 +13,7 @@ from meshnet.sidecar.record import ConnectionRecord
 
 
 class FakeGateway:
-    """Allows every address after a moment."""
+    """Allows every address, after a short delay that simulates a lookup."""
 
     names = SimpleNamespace(find_name=lambda _: None)
 
@@ -26,25 +26,25 @@ def test_idle_socket_can_switch_destination(monkeypatch: pytest.MonkeyPatch) -> 
     """Once the conntrack entry has expired, the same client port can be used for a different destination."""
     monkeypatch.setattr(datagrams, "RECHECK_DESTINATION_SECONDS", 0)
     records: list[ConnectionRecord] = []
-    client, source, first, second = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(4))
-    for number, sock in enumerate((client, source, first, second), 1):
+    client, listener, first, second = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(4))
+    for number, sock in enumerate((client, listener, first, second), 1):
         sock.bind((f"127.0.0.{number}", 0))
         sock.setblocking(False)
 
     async def run() -> None:
         loop = asyncio.get_running_loop()
         forwarder = DatagramForwarder(FakeGateway(), socket.socket(socket.AF_NETLINK, socket.SOCK_RAW), records.append)
-        serving = asyncio.create_task(forwarder.serve([source]))
+        serve_task = asyncio.create_task(forwarder.serve([listener]))
         for destination in (first, second, second):
             address, port = destination.getsockname()
             original = (parse_address(address)[1], port)
             monkeypatch.setattr(datagrams, "original_destination", lambda *_, original=original: original)
-            await loop.sock_sendto(client, f"to {port}".encode(), source.getsockname())
+            await loop.sock_sendto(client, f"to {port}".encode(), listener.getsockname())
             assert await asyncio.wait_for(loop.sock_recv(destination, 100), 5) == f"to {port}".encode()
-        serving.cancel()
-        await asyncio.wait([serving])
+        serve_task.cancel()
+        await asyncio.wait([serve_task])
 
     asyncio.run(run())
     assert [(record.address, record.sent > 0) for record in records] == [("127.0.0.3", True), ("127.0.0.4", True)]
-    for sock in (client, source, first, second):
+    for sock in (client, listener, first, second):
         sock.close()

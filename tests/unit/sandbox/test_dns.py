@@ -18,17 +18,17 @@ T = TypeVar("T")
 HTTPS = 65
 
 
-def query(name: str, kind: int = A, number: int = 1) -> bytes:
-    return struct.pack("!6H", number, 0x0100, 1, 0, 0, 0) + ptr_record(name) + struct.pack("!2H", kind, 1)
+def build_query(name: str, record_type: int = A, query_id: int = 1) -> bytes:
+    return struct.pack("!6H", query_id, 0x0100, 1, 0, 0, 0) + ptr_record(name) + struct.pack("!2H", record_type, 1)
 
 
-def summary(reply: bytes | None) -> tuple[int, int, bytes]:
+def summarise_reply(reply: bytes | None) -> tuple[int, int, bytes]:
     """Return a reply's (rcode, answer count, last four bytes)."""
     assert reply is not None
     return reply[3] & 15, int.from_bytes(reply[6:8], "big"), reply[-4:]
 
 
-def server(names: NameTable | None = None) -> DnsServer:
+def make_server(names: NameTable | None = None) -> DnsServer:
     names = names or NameTable()
 
     async def resolve(name: str) -> tuple[str, ...] | None:
@@ -42,7 +42,7 @@ def server(names: NameTable | None = None) -> DnsServer:
 
 
 @pytest.mark.parametrize(
-    ("name", "kind", "expected"),
+    ("name", "record_type", "expected"),
     [
         ("a.example", A, (0, 1, socket.inet_aton("198.18.1.0"))),
         ("a.example", AAAA, (0, 1, b"\0\0\1\0")),
@@ -57,23 +57,23 @@ def server(names: NameTable | None = None) -> DnsServer:
         ("1.1.1.10.in-addr.arpa", PTR, (0, 0, b"\0\x0c\0\1")),
     ],
 )
-def test_replies(name: str, kind: int, expected: tuple[int, int, bytes]) -> None:
-    assert summary(asyncio.run(server().handle_query(query(name, kind)))) == expected
+def test_replies(name: str, record_type: int, expected: tuple[int, int, bytes]) -> None:
+    assert summarise_reply(asyncio.run(make_server().handle_query(build_query(name, record_type)))) == expected
 
 
 def test_reverse_lookup() -> None:
     names = NameTable()
     names.assign_addresses("a.example")
-    reply = asyncio.run(server(names).handle_query(query("0.1.18.198.in-addr.arpa", PTR)))
+    reply = asyncio.run(make_server(names).handle_query(build_query("0.1.18.198.in-addr.arpa", PTR)))
     assert reply is not None and reply.endswith(b"\1a\7example\0")
 
 
 def test_slow_lookup_gives_servfail(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dns, "RESOLVE_TIMEOUT_SECONDS", 0.01)
-    assert summary(asyncio.run(server().handle_query(query("slow.example"))))[0] == 2
+    assert summarise_reply(asyncio.run(make_server().handle_query(build_query("slow.example"))))[0] == 2
 
 
-def test_queries_for_the_same_name_share_a_look_up() -> None:
+def test_queries_for_the_same_name_share_a_lookup() -> None:
     looked_up = []
 
     async def resolve(name: str) -> tuple[str, ...]:
@@ -81,13 +81,17 @@ def test_queries_for_the_same_name_share_a_look_up() -> None:
         await asyncio.sleep(0.01)
         return ("192.0.2.1",)
 
-    async def ask() -> None:
+    async def send_queries() -> None:
         dns_server = DnsServer(resolve, lambda _: None)
-        queries = [dns_server.handle_query(query(name, kind)) for name in ("a", "A", "b") for kind in (A, AAAA)]
-        assert [summary(reply)[1] for reply in await asyncio.gather(*queries)] == [1, 0] * 3
-        await dns_server.handle_query(query("a"))
+        queries = [
+            dns_server.handle_query(build_query(name, record_type))
+            for name in ("a", "A", "b")
+            for record_type in (A, AAAA)
+        ]
+        assert [summarise_reply(reply)[1] for reply in await asyncio.gather(*queries)] == [1, 0] * 3
+        await dns_server.handle_query(build_query("a"))
 
-    asyncio.run(ask())
+    asyncio.run(send_queries())
     assert looked_up == ["a", "b", "a"]
 
 
@@ -99,15 +103,15 @@ def run_with_server(client: Callable[[asyncio.AbstractEventLoop, tuple[str, int]
             udp.bind(("127.0.0.1", 0))
             for sock in (udp, tcp):
                 sock.setblocking(False)
-            running = asyncio.create_task(server().serve((udp, tcp)))
+            serve_task = asyncio.create_task(make_server().serve((udp, tcp)))
             try:
                 return await asyncio.wait_for(
                     client(asyncio.get_running_loop(), udp.getsockname(), tcp.getsockname()), 20
                 )
             finally:
-                running.cancel()
-                await asyncio.wait((running,))
-                assert running.cancelled()
+                serve_task.cancel()
+                await asyncio.wait((serve_task,))
+                assert serve_task.cancelled()
 
     return asyncio.run(run())
 
@@ -121,10 +125,10 @@ def test_many_queries_over_udp(monkeypatch: pytest.MonkeyPatch) -> None:
             sock.connect(udp)
             for message in (b"", b"rubbish", b"\xff" * 5000):
                 sock.send(message)
-            for number in range(50):
-                sock.send(query(f"{number}.example", number=number))
-            numbers = [int.from_bytes((await loop.sock_recv(sock, 512))[:2], "big") for _ in range(50)]
-            assert sorted(numbers) == list(range(50))
+            for query_id in range(50):
+                sock.send(build_query(f"{query_id}.example", query_id=query_id))
+            reply_ids = [int.from_bytes((await loop.sock_recv(sock, 512))[:2], "big") for _ in range(50)]
+            assert sorted(reply_ids) == list(range(50))
 
     run_with_server(client)
 
@@ -133,14 +137,15 @@ def test_fragmented_queries_over_tcp() -> None:
     async def client(loop: asyncio.AbstractEventLoop, _: tuple[str, int], tcp: tuple[str, int]) -> None:
         reader, writer = await asyncio.open_connection(*tcp)
         framed = b"".join(
-            len(message).to_bytes(2, "big") + message for message in (query("a.example"), query("b.example", number=2))
+            len(message).to_bytes(2, "big") + message
+            for message in (build_query("a.example"), build_query("b.example", query_id=2))
         )
         for start in range(0, len(framed), 7):
             writer.write(framed[start : start + 7])
             await asyncio.sleep(0)
-        for number in (1, 2):
+        for query_id in (1, 2):
             reply = await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
-            assert (int.from_bytes(reply[:2], "big"), summary(reply)[:2]) == (number, (0, 1))
+            assert (int.from_bytes(reply[:2], "big"), summarise_reply(reply)[:2]) == (query_id, (0, 1))
         writer.close()
 
     run_with_server(client)

@@ -25,9 +25,9 @@ from meshnet.sandbox.dns_message import (
 EDNS = bytes.fromhex("00 0029 04d0 00000000 0000")
 
 
-def query(
+def build_query(
     name: bytes,
-    kind: int = A,
+    record_type: int = A,
     *,
     flags: int = 0x0100,
     record_class: int = 1,
@@ -37,13 +37,13 @@ def query(
     return (
         struct.pack("!6H", 7, flags, 1, 0, 0, additional_count)
         + name
-        + struct.pack("!2H", kind, record_class)
+        + struct.pack("!2H", record_type, record_class)
         + additional
     )
 
 
 def test_reply_wire_format() -> None:
-    message = query(b"\1A\7eXample\0", flags=0x0110, additional=EDNS, additional_count=1)
+    message = build_query(b"\1A\7eXample\0", flags=0x0110, additional=EDNS, additional_count=1)
     parsed = parse_query(message)
     assert parsed and (parsed.name, parsed.record_type, parsed.error_rcode) == ("a.example", A, 0)
     reply = build_reply(parsed, address_records(A, ("198.18.1.0", "2001:2::100", "198.18.1.1")))
@@ -59,19 +59,19 @@ def test_reply_wire_format() -> None:
     ("message", "reply"),
     [
         (b"", None),
-        (query(b"\1a\0")[:11], None),
-        (query(b"\1a\0", flags=0x8180), None),  # replying to a response could start an endless loop
-        (query(b"\1a\0")[:12], f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
-        (query(b"\1a\0")[:-1], f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
-        (query(b"\xc0\x0c"), f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
-        (query(b"\x40" + b"a" * 64 + b"\0"), f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
-        (query(b"\x3f" + b"a" * 300), f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
-        (query((b"\x3f" + b"a" * 63) * 4 + b"\0"), f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
+        (build_query(b"\1a\0")[:11], None),
+        (build_query(b"\1a\0", flags=0x8180), None),  # replying to a response could start an endless loop
+        (build_query(b"\1a\0")[:12], f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
+        (build_query(b"\1a\0")[:-1], f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
+        (build_query(b"\xc0\x0c"), f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
+        (build_query(b"\x40" + b"a" * 64 + b"\0"), f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
+        (build_query(b"\x3f" + b"a" * 300), f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
+        (build_query((b"\x3f" + b"a" * 63) * 4 + b"\0"), f"0007 818{FORMAT_ERROR} 0000 0000 0000 0000"),
         (struct.pack("!6H", 7, 0, 2, 0, 0, 0) + b"\0\0\1\0\1" * 2, f"0007 808{FORMAT_ERROR} 0000 0000 0000 0000"),
-        (query(b"\1a\0", flags=0x2800), f"0007 a88{NOT_IMPLEMENTED} 0000 0000 0000 0000"),  # an update
+        (build_query(b"\1a\0", flags=0x2800), f"0007 a88{NOT_IMPLEMENTED} 0000 0000 0000 0000"),  # an update
     ],
 )
-def test_broken_queries(message: bytes, reply: str | None) -> None:
+def test_malformed_queries(message: bytes, reply: str | None) -> None:
     parsed = parse_query(message)
     assert (build_reply(parsed) if parsed else None) == (bytes.fromhex(reply) if reply else None)
 
@@ -80,19 +80,19 @@ def test_broken_queries(message: bytes, reply: str | None) -> None:
     "name", [b"\0", b"\3a.b\1c\0", b"\3a b\0", b"\2a\n\0", b"\1*\1a\0", b"\3\xc3\xa4a\0", b"\x03127\x011\0"]
 )
 def test_invalid_host_names(name: bytes) -> None:
-    parsed = parse_query(query(name))
+    parsed = parse_query(build_query(name))
     assert parsed and (parsed.name, parsed.error_rcode) == (None, 0)
     reply = build_reply(parsed, rcode=NO_SUCH_NAME)
     assert reply[3] & 15 == NO_SUCH_NAME
     assert reply.endswith(name + b"\0\1\0\1")
 
 
-def test_other_classes_have_no_type() -> None:
-    parsed = parse_query(query(b"\1a\0", record_class=3))
+def test_class_other_than_in_is_unsupported() -> None:
+    parsed = parse_query(build_query(b"\1a\0", record_class=3))
     assert parsed and parsed.record_type == 0
 
 
-@given(st.binary(max_size=600) | st.binary(max_size=40).map(query))
+@given(st.binary(max_size=600) | st.binary(max_size=40).map(build_query))
 def test_reply_to_arbitrary_bytes_fits_in_512_bytes(message: bytes) -> None:
     parsed = parse_query(message)
     if parsed is not None:
@@ -101,7 +101,7 @@ def test_reply_to_arbitrary_bytes_fits_in_512_bytes(message: bytes) -> None:
 
 def test_the_longest_answers_fit_into_512_bytes() -> None:
     longest = (b"\x3f" + b"a" * 63) * 3 + b"\x3d" + b"a" * 61 + b"\0"
-    parsed = parse_query(query(longest, AAAA, additional=EDNS, additional_count=1))
+    parsed = parse_query(build_query(longest, AAAA, additional=EDNS, additional_count=1))
     assert parsed and parsed.name and len(parsed.name) == 253
     assert len(build_reply(parsed, address_records(AAAA, ["2001:2::1"] * 20))) <= 512
 
@@ -122,5 +122,5 @@ def test_invalid_reverse_names(name: str) -> None:
 
 def test_ptr_record() -> None:
     assert ptr_record("a.example") == b"\1a\7example\0"
-    parsed = parse_query(query(ptr_record("0.1.18.198.in-addr.arpa"), PTR))
+    parsed = parse_query(build_query(ptr_record("0.1.18.198.in-addr.arpa"), PTR))
     assert parsed and parsed.name and parse_reverse_name(parsed.name) == "198.18.1.0"

@@ -15,9 +15,9 @@ def test_round_trip_keeps_class_and_lines(error: MeshnetError) -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "kind"), [(PermissionError(1, "No"), PermissionMissing), (OSError(28, "Full"), ToolError)]
+    ("error", "error_class"), [(PermissionError(1, "No"), PermissionMissing), (OSError(28, "Full"), ToolError)]
 )
-def test_os_error_becomes_a_meshnet_error(error: OSError, kind: type) -> None:
+def test_os_error_becomes_a_meshnet_error(error: OSError, error_class: type) -> None:
     decoded = error_from_json(error_to_json(error))
-    assert type(decoded) is kind
+    assert type(decoded) is error_class
     assert decoded.message == f"cannot create the sandbox: {error.strerror}"

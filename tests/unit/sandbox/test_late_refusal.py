@@ -16,20 +16,20 @@ class RefusingConnector:
         raise NotAllowed("--deny shop.test")
 
 
-@pytest.mark.parametrize("ending", ["bytes", "end"])
-def test_refusal_waits_for_data_or_eof(ending: str) -> None:
+@pytest.mark.parametrize("client_action", ["send", "close"])
+def test_refusal_waits_for_data_or_eof(client_action: str) -> None:
     async def refuse() -> None:
         client, accepted = socket.socketpair()
         accepted.setblocking(False)
         with client, accepted:
-            connecting = asyncio.create_task(
+            connect_task = asyncio.create_task(
                 LateRefusalConnector(RefusingConnector()).connect(SimpleNamespace(client_socket=accepted))
             )
             for _ in range(100):
                 await asyncio.sleep(0)
-            assert not connecting.done()
-            client.sendall(b"hello") if ending == "bytes" else client.close()
+            assert not connect_task.done()
+            client.sendall(b"hello") if client_action == "send" else client.close()
             with pytest.raises(NotAllowed, match="shop"):
-                await connecting
+                await connect_task
 
     asyncio.run(refuse())

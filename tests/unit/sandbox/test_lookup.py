@@ -21,7 +21,7 @@ def test_names_and_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     assert asyncio.run(look_up("192.0.2.7")) == ("192.0.2.7",)
 
 
-def test_an_unknown_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_name_raises_connection_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
@@ -36,8 +36,8 @@ def test_unresponsive_name_server_does_not_delay_exit(monkeypatch: pytest.Monkey
     monkeypatch.setattr(lookup, "MAX_THREADS", threading.active_count())
 
     async def run() -> None:
-        names = [asyncio.create_task(look_up(name)) for name in ("a.example", "b.example")]
-        done, _ = await asyncio.wait(names, timeout=0.05)
+        lookup_tasks = [asyncio.create_task(look_up(name)) for name in ("a.example", "b.example")]
+        done, _ = await asyncio.wait(lookup_tasks, timeout=0.05)
         assert not done
         assert threading.active_count() == lookup.MAX_THREADS + 1
 

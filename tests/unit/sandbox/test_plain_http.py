@@ -56,7 +56,7 @@ def test_rewritten_head_contains_exactly_one_request(parts: list[bytes]) -> None
 
 
 async def exchange(request: bytes) -> tuple[bytes, bytes]:
-    """Send a client's bytes, and return what the proxy got and what the client got."""
+    """Send ``request`` through the forwarder. Return (bytes received by the proxy, bytes received by the client)."""
     received = bytearray()
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

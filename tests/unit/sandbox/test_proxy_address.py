@@ -28,7 +28,7 @@ def test_valid_urls(text: str, proxy: tuple[object, ...]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "part"),
+    ("text", "message"),
     [
         ("", "invalid host"),
         ("http://", "invalid host"),
@@ -47,13 +47,13 @@ def test_valid_urls(text: str, proxy: tuple[object, ...]) -> None:
         (f"http://a:{'%C3%A4' * 128}@a", "too long"),
     ],
 )
-def test_invalid_urls(text: str, part: str | None) -> None:
-    if part is None:
+def test_invalid_urls(text: str, message: str | None) -> None:
+    if message is None:
         assert parse_proxy_url(text).port == 1080
         return
     with pytest.raises(InvalidValue) as caught:
         parse_proxy_url(text)
-    assert part in str(caught.value)
+    assert message in str(caught.value)
 
 
 @given(st.text(max_size=20), st.text("a1:/@%[]?#", max_size=12), st.text("a1:/@%[]?#", max_size=12))

@@ -22,7 +22,7 @@ def test_nft_is_preferred(monkeypatch: pytest.MonkeyPatch, tools: tuple[str, ...
     assert rules.choose_backend() == backend
 
 
-def test_without_tools_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_names_the_missing_tools(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rules, "find_program", lambda name: None)
     with pytest.raises(MissingToolError, match="neither nft nor iptables-nft"):
         rules.choose_backend()

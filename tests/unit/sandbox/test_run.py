@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from meshnet.model.errors import UsageError
-from meshnet.sandbox import run as running
+from meshnet.sandbox import run as run_module
 from meshnet.sandbox.run import RunOptions
 
 
@@ -18,7 +18,7 @@ def run_calls(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
         calls.append(arguments[:3])
         return 5
 
-    monkeypatch.setattr(running, "run_command", run_command)
+    monkeypatch.setattr(run_module, "run_command", run_command)
     return calls
 
 
@@ -26,15 +26,15 @@ def test_proxy_variables_are_removed(run_calls: list[Any], monkeypatch: pytest.M
     monkeypatch.setenv("HTTPS_PROXY", "http://proxy.test:3128")
     monkeypatch.setenv("no_proxy", "*")
     monkeypatch.setenv("KEPT", "yes")
-    assert running.run(("true",), RunOptions()) == 5
+    assert run_module.run(("true",), RunOptions()) == 5
     ((_, command, environment),) = run_calls
     assert (command, environment["KEPT"]) == (("true",), "yes")
     assert not {"HTTPS_PROXY", "no_proxy"} & set(environment)
 
 
 def test_root_can_run_a_command_as_another_user(run_calls: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(running, "can_map_all_ids", lambda: True)
-    running.run(("true",), RunOptions(user="nobody"))
+    monkeypatch.setattr(run_module, "can_map_all_ids", lambda: True)
+    run_module.run(("true",), RunOptions(user="nobody"))
     sandbox = run_calls[0][0]
     assert (sandbox.uid, sandbox.gid, sandbox.groups) == (65534, 65534, (65534,))
 
@@ -55,15 +55,15 @@ def test_root_can_run_a_command_as_another_user(run_calls: list[Any], monkeypatc
 def test_invalid_options_fail_before_anything_starts(
     run_calls: list[Any], monkeypatch: pytest.MonkeyPatch, options: RunOptions, message: str
 ) -> None:
-    monkeypatch.setattr(running, "can_map_all_ids", lambda: True)
+    monkeypatch.setattr(run_module, "can_map_all_ids", lambda: True)
     with pytest.raises(UsageError) as caught:
-        running.run(("true",), options)
+        run_module.run(("true",), options)
     assert message in " ".join(caught.value.lines())
     assert run_calls == []
 
 
 def test_user_option_requires_root(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(running, "can_map_all_ids", lambda: False)
+    monkeypatch.setattr(run_module, "can_map_all_ids", lambda: False)
     with pytest.raises(UsageError) as caught:
-        running.run(("true",), RunOptions(user="nobody"))
+        run_module.run(("true",), RunOptions(user="nobody"))
     assert caught.value.hint == "run: sudo meshnet run --user nobody -- COMMAND"

@@ -17,9 +17,9 @@ def prefixed(content: bytes, width: int = 2) -> bytes:
     return len(content).to_bytes(width, "big") + content
 
 
-def sni(*entries: bytes, kind: bytes = b"\0") -> bytes:
+def sni(*entries: bytes, name_type: bytes = b"\0") -> bytes:
     """Return a server_name extension."""
-    return b"\0\0" + prefixed(prefixed(b"".join(kind + prefixed(entry) for entry in entries)))
+    return b"\0\0" + prefixed(prefixed(b"".join(name_type + prefixed(entry) for entry in entries)))
 
 
 def client_hello(*extensions: bytes) -> bytes:
@@ -33,7 +33,7 @@ def records(content: bytes, size: int = MAX_RECORD_BYTES) -> bytes:
 
 
 GREASE = b"\x3a\x3a" + prefixed(b"")
-KEY = b"\0\x33" + prefixed(bytes(1200))
+KEY_SHARE = b"\0\x33" + prefixed(bytes(1200))
 
 
 def openssl_hello(name: str | None) -> bytes:
@@ -46,7 +46,7 @@ def openssl_hello(name: str | None) -> bytes:
 
 
 @pytest.mark.parametrize("name", ["a.example", "xn--bcher-kva.example", None])
-def test_a_real_client(name: str | None) -> None:
+def test_hello_from_openssl(name: str | None) -> None:
     assert parse_server_name(openssl_hello(name)) == name
 
 
@@ -55,7 +55,7 @@ def test_a_real_client(name: str | None) -> None:
     [
         ((), None),
         ((GREASE,), None),
-        ((GREASE, KEY, sni(b"A.example.")), "a.example"),
+        ((GREASE, KEY_SHARE, sni(b"A.example.")), "a.example"),
         ((sni(b"10.0.0.1"),), "10.0.0.1"),
     ],
 )
@@ -69,7 +69,7 @@ def test_extensions(extensions: tuple[bytes, ...], name: str | None) -> None:
         (sni(b"a.example"), sni(b"b.example")),
         (sni(b"a.example", b"b.example"),),
         (sni(),),
-        (sni(b"a.example", kind=b"\1"),),
+        (sni(b"a.example", name_type=b"\1"),),
         (sni(b"a.example:443"),),
         (sni(b"a\r\nb"),),
         (sni(b"\xff"),),
@@ -85,13 +85,13 @@ def test_ambiguous_server_names(extensions: tuple[bytes, ...]) -> None:
 
 @given(st.integers(1, 2000), st.data())
 def test_partial_hello_reports_the_bytes_needed(size: int, data: st.DataObject) -> None:
-    hello = client_hello(KEY, KEY, sni(b"a.example"))
-    whole = records(hello, max(size, len(hello) // 60))
-    assert parse_server_name(whole + b"more") == "a.example"
-    start = data.draw(st.integers(0, len(whole) - 1))
+    hello = client_hello(KEY_SHARE, KEY_SHARE, sni(b"a.example"))
+    complete_hello = records(hello, max(size, len(hello) // 60))
+    assert parse_server_name(complete_hello + b"more") == "a.example"
+    received_size = data.draw(st.integers(0, len(complete_hello) - 1))
     with pytest.raises(IncompleteHello) as caught:
-        parse_server_name(whole[:start])
-    assert start < caught.value.needed <= len(whole)
+        parse_server_name(complete_hello[:received_size])
+    assert received_size < caught.value.needed <= len(complete_hello)
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ HELLO = records(client_hello(sni(b"a.example")))
     [
         b"\x16\3\1\0\0" + HELLO, b"\x15\3\1\0\2\1\x5a" + HELLO, b"\x15\1\1\0\2\1\x5a" + HELLO,
         b"\x14\3\1\0\1\1" + HELLO, b"\x16\3\1\xff\xff", records(b"\2" + client_hello()[1:]),
-        b"\x16\3\1\0\4\1\1\0\0", records(client_hello(KEY), 1),
+        b"\x16\3\1\0\4\1\1\0\0", records(client_hello(KEY_SHARE), 1),
         HELLO[:3] + prefixed(HELLO[5:9]) + b"\x15\3\1\0\2\1\x5a" + HELLO[:3] + prefixed(HELLO[9:]),
         records(b"\1" + prefixed(b"\3\3" + bytes(32) + b"\xff", 3)), records(b"\1" + prefixed(b"", 3)),
         records(b"\1" + prefixed(client_hello()[4:] + prefixed(b"") + b"more", 3)),
@@ -125,14 +125,14 @@ def test_record_version_is_ignored() -> None:
 
 
 @given(st.binary(max_size=200), st.binary(max_size=100))
-def test_hostile_bytes(data: bytes, extensions: bytes) -> None:
-    for start in (data, records(b"\1" + prefixed(data, 3)), records(client_hello(extensions))):
+def test_arbitrary_bytes_raise_only_expected_errors(data: bytes, extensions: bytes) -> None:
+    for first_bytes in (data, records(b"\1" + prefixed(data, 3)), records(client_hello(extensions))):
         try:
-            parse_server_name(start)
+            parse_server_name(first_bytes)
         except AmbiguousHello:
             pass
         except IncompleteHello as error:
-            assert len(start) < error.needed < MAX_HELLO_BYTES
+            assert len(first_bytes) < error.needed < MAX_HELLO_BYTES
 
 
 @pytest.fixture
@@ -153,16 +153,16 @@ def connections() -> Iterator[tuple[socket.socket, ...]]:
 def test_fragmented_hello_is_read_completely(connections: tuple[socket.socket, ...]) -> None:
     """The urgent byte is left out: a normal read never returns it, so the server does not get it either."""
     client, accepted, upstream, _ = connections
-    hello = records(client_hello(*[KEY] * 50, sni(b"a.example")))
+    hello = records(client_hello(*[KEY_SHARE] * 50, sni(b"a.example")))
 
     async def run() -> None:
-        waiting = asyncio.create_task(receive_first_bytes(accepted, upstream))
+        receive_task = asyncio.create_task(receive_first_bytes(accepted, upstream))
         for start in range(0, len(hello), 500):
             client.sendall(hello[start : start + 500])
             if start == 1000:
                 client.send(b"!", socket.MSG_OOB)
             await asyncio.sleep(0.001)
-        assert await waiting == hello
+        assert await receive_task == hello
 
     asyncio.run(run())
 

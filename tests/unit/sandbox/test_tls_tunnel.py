@@ -12,7 +12,7 @@ import pytest
 from meshnet.sandbox import bridge, tls_tunnel
 from meshnet.sandbox.tls_tunnel import open_tls_tunnel
 from meshnet.sidecar.connections import reset_on_close
-from tests.unit.sandbox.servers import ECHOED, echo, request_and_half_close, serving
+from tests.unit.sandbox.servers import ECHO_REPLY, echo, request_and_half_close, serving
 
 
 @pytest.fixture(scope="module")
@@ -20,8 +20,8 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A certificate for 127.0.0.1, in one file with its key."""
     path = tmp_path_factory.mktemp("certificate") / "both.pem"
     args = ("-subj", "/CN=proxy", "-addext", "subjectAltName=IP:127.0.0.1", "-out", str(path), "-keyout", str(path))
-    create = ("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", *args)
-    subprocess.run(create, check=True, capture_output=True, timeout=60)
+    argv = ("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", *args)
+    subprocess.run(argv, check=True, capture_output=True, timeout=60)
     return path
 
 
@@ -58,15 +58,15 @@ def test_large_transfer_in_both_directions(server_context: ssl.SSLContext, versi
 
     async def run() -> None:
         async with serving(echo, ssl=server_context) as port:
-            with await connect(port) as connected:
+            with await connect(port) as tunnel:
                 loop = asyncio.get_running_loop()
-                sending = asyncio.create_task(loop.sock_sendall(connected, content))
+                send_task = asyncio.create_task(loop.sock_sendall(tunnel, content))
                 received = b""
                 while len(received) < len(content) + 6:
-                    received += await loop.sock_recv(connected, 1 << 20)
+                    received += await loop.sock_recv(tunnel, 1 << 20)
                 assert received == b"hello " + content
-                await sending
-                reset_on_close(connected)
+                await send_task
+                reset_on_close(tunnel)
             await asyncio.wait_for(asyncio.gather(*bridge.BACKGROUND_TASKS), 10)
 
     asyncio.run(run())
@@ -77,7 +77,7 @@ def test_large_transfer_in_both_directions(server_context: ssl.SSLContext, versi
 def test_half_close_is_delayed_until_after_the_reply(server_context: ssl.SSLContext) -> None:
     async def run() -> None:
         async with serving(echo, ssl=server_context) as port:  # asyncio closes both directions
-            assert await request_and_half_close(await connect(port)) == ECHOED
+            assert await request_and_half_close(await connect(port)) == ECHO_REPLY
 
     asyncio.run(run())
 
@@ -114,13 +114,13 @@ def test_a_broken_connection_is_reset(server_context: ssl.SSLContext) -> None:
 
     async def run() -> None:
         async with serving(abort, ssl=server_context) as port:
-            with await connect(port) as connected, pytest.raises(ConnectionResetError):
-                await asyncio.get_running_loop().sock_recv(connected, 1)
+            with await connect(port) as tunnel, pytest.raises(ConnectionResetError):
+                await asyncio.get_running_loop().sock_recv(tunnel, 1)
 
     asyncio.run(run())
 
 
-def test_an_unknown_certificate(server_context: ssl.SSLContext) -> None:
+def test_untrusted_certificate_is_rejected(server_context: ssl.SSLContext) -> None:
     async def run() -> None:
         async with serving(echo, ssl=server_context) as port:
             await connect(port)
@@ -129,7 +129,7 @@ def test_an_unknown_certificate(server_context: ssl.SSLContext) -> None:
         asyncio.run(run())
 
 
-def test_a_proxy_without_tls() -> None:
+def test_handshake_fails_if_the_proxy_has_no_tls() -> None:
     async def run() -> None:
         async with serving(echo) as port:
             await connect(port)

@@ -12,15 +12,15 @@ import pytest
 from meshnet.sandbox import upstream
 from meshnet.sandbox.proxy_address import parse_proxy_url
 from meshnet.sandbox.upstream import _alternate_families, connect
-from tests.unit.sandbox.servers import ECHOED, echo, echo_request, free_port, reply_with, running_server, serving
+from tests.unit.sandbox.servers import ECHO_REPLY, echo, echo_request, free_port, reply_with, running_server, serving
 
 
 async def echo_via(proxy: str, host: str, *addresses: str, server: str = "127.0.0.1") -> bytes:
     """Connect to an echo server and return its reply."""
     async with serving(echo, server) as port:
-        connected = await connect(parse_proxy_url(proxy) if proxy else None, host, port, addresses, 20)
-        assert not connected.getblocking()
-        return await echo_request(connected)
+        sock = await connect(parse_proxy_url(proxy) if proxy else None, host, port, addresses, 20)
+        assert not sock.getblocking()
+        return await echo_request(sock)
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +42,7 @@ def microsocks() -> Iterator[str]:
 @pytest.mark.parametrize(("host", "server"), [("localhost", "127.0.0.1"), ("127.0.0.1", "127.0.0.1"), ("::1", "::1")])
 def test_through_real_proxies(tinyproxy: str, microsocks: str, host: str, server: str) -> None:
     for proxy in (f"http://me:secret@{tinyproxy}", f"socks5://me:secret@{microsocks}"):
-        assert asyncio.run(echo_via(proxy, host, server=server)) == ECHOED
+        assert asyncio.run(echo_via(proxy, host, server=server)) == ECHO_REPLY
 
 
 def test_refusals_of_real_proxies(tinyproxy: str, microsocks: str) -> None:
@@ -80,15 +80,15 @@ def test_falls_back_to_plain_http(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert [request.split(b"\r\n")[0].split()[:2] for request in requests] == [[b"GET", b"/path"]]
 
 
-def test_an_https_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_https_proxy_is_reached_over_tls(monkeypatch: pytest.MonkeyPatch) -> None:
     """TLS is stubbed out, because it is tested separately."""
-    encrypted = []
+    tls_hosts = []
 
-    async def encrypt(raw: socket.socket, host: str) -> socket.socket:
-        encrypted.append(host)
+    async def fake_tls_tunnel(raw: socket.socket, host: str) -> socket.socket:
+        tls_hosts.append(host)
         return raw
 
-    monkeypatch.setattr(upstream, "open_tls_tunnel", encrypt)
+    monkeypatch.setattr(upstream, "open_tls_tunnel", fake_tls_tunnel)
 
     async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
@@ -97,20 +97,20 @@ def test_an_https_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def run() -> None:
         async with serving(proxy) as port:
-            connected = await connect(parse_proxy_url(f"https://127.0.0.1:{port}"), "a.example", 443, (), 20)
-            assert await echo_request(connected) == ECHOED
+            sock = await connect(parse_proxy_url(f"https://127.0.0.1:{port}"), "a.example", 443, (), 20)
+            assert await echo_request(sock) == ECHO_REPLY
 
     asyncio.run(run())
-    assert encrypted == ["127.0.0.1"]
+    assert tls_hosts == ["127.0.0.1"]
 
 
 @pytest.mark.parametrize("addresses", [("127.0.0.1",), ("::1", "127.0.0.1"), ("127.0.0.2", "::1", "127.0.0.1")])
 def test_direct_connection_uses_the_first_working_address(addresses: tuple[str, ...]) -> None:
-    assert asyncio.run(echo_via("", "a.example", *addresses)) == ECHOED
+    assert asyncio.run(echo_via("", "a.example", *addresses)) == ECHO_REPLY
 
 
 def test_unresponsive_address_is_overtaken_and_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = upstream._connect_to
+    real_connect_to = upstream._connect_to
     cancelled = []
 
     async def connect_to(address: str, port: int) -> socket.socket:
@@ -120,22 +120,22 @@ def test_unresponsive_address_is_overtaken_and_cancelled(monkeypatch: pytest.Mon
             except asyncio.CancelledError:
                 cancelled.append(address)
                 raise
-        return await real(address, port)
+        return await real_connect_to(address, port)
 
     monkeypatch.setattr(upstream, "_connect_to", connect_to)
     monkeypatch.setattr(upstream, "ATTEMPT_DELAY_SECONDS", 0.01)
-    assert asyncio.run(echo_via("", "a.example", "192.0.2.1", "127.0.0.1")) == ECHOED
+    assert asyncio.run(echo_via("", "a.example", "192.0.2.1", "127.0.0.1")) == ECHO_REPLY
     assert cancelled == ["192.0.2.1"]
 
 
 def test_errors_include_the_reason() -> None:
     port = free_port()
 
-    async def silent(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
+    async def never_reply(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
         await reader.read()
 
     async def connect_to_silent_proxy() -> None:
-        async with serving(silent) as port:
+        async with serving(never_reply) as port:
             await connect(parse_proxy_url(f"socks5://127.0.0.1:{port}"), "a.example", 80, (), 0.05)
 
     with pytest.raises(ConnectionError, match=r"^connection refused$"):

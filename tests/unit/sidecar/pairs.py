@@ -13,11 +13,11 @@ SERVER = Endpoint("10.0.0.10", 80)
 def tcp_pair() -> tuple[socket.socket, socket.socket]:
     """Return two non-blocking TCP sockets that are connected to each other."""
     with socket.create_server(("127.0.0.1", 0)) as server:
-        near = socket.create_connection(server.getsockname())
-        far, _ = server.accept()
-    for end in (near, far):
-        end.setblocking(False)
-    return near, far
+        client = socket.create_connection(server.getsockname())
+        accepted, _ = server.accept()
+    for sock in (client, accepted):
+        sock.setblocking(False)
+    return client, accepted
 
 
 def connection_from(

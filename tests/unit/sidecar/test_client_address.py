@@ -33,39 +33,39 @@ class Exchange:
     def __init__(self, mode: ClientAddress, peer: str, pieces: Sequence[bytes], *, closed: bool = False) -> None:
         self.ledger = Ledger()
         settings = Settings(client_address=mode, trusted_peers=(parse_cidr("10.0.0.0/24"),))
-        self.addresses = ClientAddressReader(settings, self.ledger)
+        self.reader = ClientAddressReader(settings, self.ledger)
         self.pieces, self.closed = pieces, closed
-        self.near, self.far = tcp_pair()
+        self.accepted, self.peer_socket = tcp_pair()
         self.upstream, self.application = tcp_pair()
-        self.connection = connection_from(peer, accepted=self.near, upstream=self.upstream)
+        self.connection = connection_from(peer, accepted=self.accepted, upstream=self.upstream)
 
     def run(self, *, greeting: bytes = b"") -> tuple[Endpoint | None, bytes]:
         """Return the client address and the bytes left for the application, or raise NotAllowed."""
         try:
             return asyncio.run(self._run(greeting))
         finally:
-            for sock in (self.near, self.far, self.upstream, self.application):
+            for sock in (self.accepted, self.peer_socket, self.upstream, self.application):
                 sock.close()
 
     async def _run(self, greeting: bytes) -> tuple[Endpoint | None, bytes]:
-        sending = asyncio.create_task(self._send())
+        send_task = asyncio.create_task(self._send())
         self.application.send(greeting)
         async with asyncio.timeout(20):
-            client = await self.addresses.read_real_client(self.connection)
-            await self.addresses.reject_forged_header(self.connection)
-            await sending
+            client = await self.reader.read_real_client(self.connection)
+            await self.reader.reject_forged_header(self.connection)
+            await send_task
         try:
-            return client, self.near.recv(10_000)
+            return client, self.accepted.recv(10_000)
         except BlockingIOError:
             return client, b""
 
     async def _send(self) -> None:
         for piece in self.pieces:
-            self.far.send(piece)
+            self.peer_socket.send(piece)
             for _ in range(5):
                 await asyncio.sleep(0)
         if self.closed:
-            self.far.shutdown(socket.SHUT_WR)
+            self.peer_socket.shutdown(socket.SHUT_WR)
 
 
 def test_trusted_header_sets_the_client_and_is_consumed() -> None:
@@ -79,7 +79,7 @@ def test_header_can_arrive_byte_by_byte() -> None:
 
 
 @pytest.mark.parametrize(
-    ("peer", "data", "rule"),
+    ("peer", "data", "reason"),
     [
         (BALANCER, REQUEST, "no PROXY header"),
         (BALANCER, HEADER * 2, "duplicate PROXY header"),
@@ -96,9 +96,9 @@ def test_header_can_arrive_byte_by_byte() -> None:
         (UNTRUSTED, HEADER, "PROXY header from an untrusted peer"),
     ],
 )
-def test_suspicious_header_is_rejected_and_counted(peer: str, data: bytes, rule: str) -> None:
+def test_suspicious_header_is_rejected_and_counted(peer: str, data: bytes, reason: str) -> None:
     exchange = Exchange("proxy-protocol", peer, [data])
-    with pytest.raises(NotAllowed, match=rule):
+    with pytest.raises(NotAllowed, match=reason):
         exchange.run()
     assert exchange.ledger.headers_refused == 1
 
@@ -111,9 +111,9 @@ def test_fragmented_header_from_untrusted_peer_is_rejected() -> None:
 def test_urgent_byte_cannot_hide_a_header() -> None:
     for offset in range(6):
         exchange = Exchange("proxy-protocol", UNTRUSTED, [])
-        exchange.far.send(HEADER[:offset])
-        exchange.far.send(HEADER[offset : offset + 1], socket.MSG_OOB)
-        exchange.far.send(HEADER[offset + 1 :])
+        exchange.peer_socket.send(HEADER[:offset])
+        exchange.peer_socket.send(HEADER[offset : offset + 1], socket.MSG_OOB)
+        exchange.peer_socket.send(HEADER[offset + 1 :])
         with pytest.raises(NotAllowed):
             exchange.run()
 

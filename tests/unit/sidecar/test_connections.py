@@ -47,10 +47,10 @@ def test_per_client_limit() -> None:
 def test_full_pool_evicts_from_the_largest_client() -> None:
     """Its least recently used connection is evicted, even if it is still active."""
     pool, ledger, aborted = make_pool(6, 6)
-    _, *big = add(pool, "10.0.0.2", *["10.0.0.1"] * 5)
-    big[0].mark_active()
+    _, *largest_client_connections = add(pool, "10.0.0.2", *["10.0.0.1"] * 5)
+    largest_client_connections[0].mark_active()
     add(pool, "10.0.0.3")
-    assert aborted == [big[1]]
+    assert aborted == [largest_client_connections[1]]
     add(pool, "10.0.0.3")
     assert not pool.add(connection_from("10.0.0.3"))  # the counts are 3, 2 and 1, so eviction would be unfair
     assert (ledger.evicted, ledger.limit_refused, len(pool)) == (2, 1, 6)
@@ -69,13 +69,13 @@ def test_client_at_its_limit_evicts_its_idle_connection() -> None:
 
 def test_idle_connections_expire() -> None:
     pool, ledger, aborted = make_pool(10, 10)
-    _, idle, half, half_fresh = add(pool, *["10.0.0.1"] * 4)
+    _, idle, half_closed_idle, half_closed_recent = add(pool, *["10.0.0.1"] * 4)
     idle.last_used -= 100
-    half.last_used -= 20
-    half_fresh.last_used -= 5
-    half.half_closed = half_fresh.half_closed = True
+    half_closed_idle.last_used -= 20
+    half_closed_recent.last_used -= 5
+    half_closed_idle.half_closed = half_closed_recent.half_closed = True
     pool.expire_idle(100, 10)
-    assert aborted == [idle, half]
+    assert aborted == [idle, half_closed_idle]
     assert (ledger.expired, len(pool)) == (2, 2)
 
 

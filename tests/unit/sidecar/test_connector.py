@@ -31,10 +31,10 @@ class FunctionConnector:
 async def greet(connection: Connection) -> socket.socket:
     """Connect to a server that says hello."""
     connection.host, connection.address = "example.com", "192.0.2.1"
-    near, far = tcp_pair()
-    far.send(b"hello")
-    far.close()
-    return near
+    upstream, server_socket = tcp_pair()
+    server_socket.send(b"hello")
+    server_socket.close()
+    return upstream
 
 
 async def refuse(_: Connection) -> socket.socket:
@@ -57,10 +57,10 @@ def connect_through_proxy(connect: Callable[[Connection], Awaitable[socket.socke
     async def run() -> tuple[bytes, ConnectionRecord]:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda *_: None)
-        ended: asyncio.Future[ConnectionRecord] = loop.create_future()
+        record_future: asyncio.Future[ConnectionRecord] = loop.create_future()
         with create_listener(4, 0, "127.0.0.1") as listener, socket.socket() as client:
-            server = Proxy(settings, FunctionConnector(connect), ended.set_result)  # type: ignore[arg-type]
-            serving = loop.create_task(server.serve([Listener("outbound", 1, listener)]))
+            server = Proxy(settings, FunctionConnector(connect), record_future.set_result)  # type: ignore[arg-type]
+            serve_task = loop.create_task(server.serve([Listener("outbound", 1, listener)]))
             client.setblocking(False)
             await loop.sock_connect(client, listener.getsockname())
             try:
@@ -68,9 +68,9 @@ def connect_through_proxy(connect: Callable[[Connection], Awaitable[socket.socke
             except ConnectionResetError:
                 received = b"reset"
             client.close()
-            record = await asyncio.wait_for(ended, 5)
-            serving.cancel()
-            await asyncio.wait([serving])
+            record = await asyncio.wait_for(record_future, 5)
+            serve_task.cancel()
+            await asyncio.wait([serve_task])
             return received, record
 
     return asyncio.run(run())
@@ -83,14 +83,19 @@ def test_connector_opens_the_upstream_and_fills_in_the_record() -> None:
 
 
 @pytest.mark.parametrize(
-    ("connect", "rule", "error"),
+    ("connect", "refusal_reason", "error"),
     [(refuse, "not on the list", None), (hang, None, "timed out"), (fail, None, "internal error while connecting")],
 )
 def test_client_is_reset_if_the_connector_fails(
-    connect: Callable[[Connection], Awaitable[socket.socket]], rule: str | None, error: str | None
+    connect: Callable[[Connection], Awaitable[socket.socket]], refusal_reason: str | None, error: str | None
 ) -> None:
     received, record = connect_through_proxy(connect)
-    assert (received, record.allowed, record.refusal_reason, record.error) == (b"reset", rule is None, rule, error)
+    assert (received, record.allowed, record.refusal_reason, record.error) == (
+        b"reset",
+        refusal_reason is None,
+        refusal_reason,
+        error,
+    )
 
 
 def test_shutdown_cancels_the_connector() -> None:
@@ -108,12 +113,12 @@ def test_shutdown_cancels_the_connector() -> None:
         loop = asyncio.get_running_loop()
         with create_listener(4, 0, "127.0.0.1") as listener, socket.create_connection(listener.getsockname()):
             server = Proxy(Settings(outbound_port=1), FunctionConnector(hang_until_cancelled))  # type: ignore[arg-type]
-            serving = loop.create_task(server.serve([Listener("outbound", 1, listener)]))
+            serve_task = loop.create_task(server.serve([Listener("outbound", 1, listener)]))
             while not server.ledger.stats()["open"]:
                 await asyncio.sleep(0)
             await asyncio.sleep(0)
-            serving.cancel()
-            await asyncio.wait([serving])
+            serve_task.cancel()
+            await asyncio.wait([serve_task])
             assert server.ledger.stats()["open"] == 0
 
     asyncio.run(run())

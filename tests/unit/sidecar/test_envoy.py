@@ -56,8 +56,10 @@ def test_passthrough_address_is_bound_without_original_source() -> None:
     config = build_bootstrap(EnvoyOptions(Settings(inbound_mode="redirect", original_source=False)))
     assert "original_src" not in filters(listeners(config)["virtualInbound"])
     assert listeners(config)["virtualInbound"]["transparent"] is False
-    bound = [clusters(config)[f"InboundPassthroughClusterIpv{family}"]["upstream_bind_config"] for family in (4, 6)]
-    assert [item["source_address"]["address"] for item in bound] == ["127.0.0.6", "::6"]
+    bind_configs = [
+        clusters(config)[f"InboundPassthroughClusterIpv{family}"]["upstream_bind_config"] for family in (4, 6)
+    ]
+    assert [item["source_address"]["address"] for item in bind_configs] == ["127.0.0.6", "::6"]
 
 
 def test_each_listening_port_and_family_has_an_address() -> None:
@@ -73,11 +75,11 @@ def test_sidecar_mark_is_set_on_outbound_sockets() -> None:
     assert config["upstream_bind_config"]["socket_options"][0]["int_value"] == 7
 
 
-def test_only_trusted_peers_get_a_chain_for_their_proxy_headers() -> None:
+def test_proxy_protocol_chains_match_only_trusted_peers() -> None:
     inbound = listeners(build_bootstrap(EnvoyOptions(PROXY_PROTOCOL, (DeclaredPort(80),))))["virtualInbound"]
     assert list(filters(inbound)) == ["proxy_protocol", "original_dst", "original_src"]
     sources = [chain["filter_chain_match"]["direct_source_prefix_ranges"] for chain in inbound["filter_chains"]]
-    assert sources == [[{"address_prefix": "10.0.0.0", "prefix_len": 24}]] * 2, "and none for IPv6"
+    assert sources == [[{"address_prefix": "10.0.0.0", "prefix_len": 24}]] * 2, "there must be no IPv6 chain"
 
 
 def test_x_forwarded_for_is_read_from_trusted_peers() -> None:
@@ -121,7 +123,7 @@ def test_envoyfilter_rejects_unsupported_specs() -> None:
         envoyfilter(Spec(inbound=Inbound(original_source=False)))
     with pytest.raises(UsageError, match="trustedPeers"):
         envoyfilter(Spec(inbound=Inbound(client_address="proxy-protocol", trusted_peers=(parse_cidr("10.0.0.1"),))))
-    with pytest.raises(UsageError, match="would no longer match sidecar"):
+    with pytest.raises(UsageError, match=r"would no longer match sidecar\.uids"):
         pod_patch(Spec(sidecar=Sidecar(uids=(1337,), gids=())))
 
 
@@ -146,25 +148,25 @@ def test_envoy_accepts_the_bootstrap_of_each_case(path: Path, tmp_path: Path) ->
     validate_with_envoy(build_bootstrap(EnvoyOptions(settings, tuple(declared))), tmp_path)
 
 
-@pytest.mark.parametrize("carries", ["nothing", "proxy-protocol", "x-forwarded-for"])
+@pytest.mark.parametrize("address_header", ["nothing", "proxy-protocol", "x-forwarded-for"])
 @pytest.mark.parametrize("connect_to", ["original", "loopback"])
-def test_envoy_accepts_every_client_header(carries: Any, connect_to: Any, tmp_path: Path) -> None:
+def test_envoy_accepts_every_client_header(address_header: Any, connect_to: Any, tmp_path: Path) -> None:
     declared = (
         (DeclaredPort(80), DeclaredPort(8080))
-        if carries == "x-forwarded-for"
+        if address_header == "x-forwarded-for"
         else (DeclaredPort(80), DeclaredPort(2181, "tcp"))
     )
     ports = tuple(PortRange(item.port, item.port) for item in declared)
-    settings_ = Settings(connect_to=connect_to, loopback_ports=ports, segment_sizes=(1386, 1387))
-    options = EnvoyOptions(settings_, declared, carries, admin="/tmp/a.sock", max_connections=600)
+    sidecar_settings = Settings(connect_to=connect_to, loopback_ports=ports, segment_sizes=(1386, 1387))
+    options = EnvoyOptions(sidecar_settings, declared, address_header, admin="/tmp/a.sock", max_connections=600)
     validate_with_envoy(build_bootstrap(options), tmp_path)
 
 
-@given(spec=strategies.specs(), numbers=st.lists(st.integers(1, 65535), max_size=3, unique=True))
-def test_envoy_accepts_the_bootstrap_of_any_spec(spec: Spec, numbers: list[int], tmp_path: Path) -> None:
+@given(spec=strategies.specs(), ports=st.lists(st.integers(1, 65535), max_size=3, unique=True))
+def test_envoy_accepts_the_bootstrap_of_any_spec(spec: Spec, ports: list[int], tmp_path: Path) -> None:
     families = (4, 6) if spec.families == "auto" else spec.families
     spec = replace(spec, inbound=replace(spec.inbound, connect_to="original"))  # loopback needs every port declared
-    declared = tuple(DeclaredPort(number, "http" if number % 2 else "tcp") for number in numbers)
+    declared = tuple(DeclaredPort(number, "http" if number % 2 else "tcp") for number in ports)
     if spec.inbound.client_address == "x-forwarded-for" and all(item.protocol == "tcp" for item in declared):
         declared += (DeclaredPort(81),)
     validate_with_envoy(build_bootstrap(EnvoyOptions(settings_from_spec(spec, families), declared)), tmp_path)
@@ -174,10 +176,10 @@ def test_command_prints_equivalent_yaml_and_json(tmp_path: Path, capsys: pytest.
     file = tmp_path / "spec.yaml"
     file.write_text("apiVersion: meshnet/v1\nkind: Interception\nname: shop\n")
     assert call(["envoy", str(file), "--http", "80"]) == 0
-    text = yaml.safe_load(capsys.readouterr().out)
+    config = yaml.safe_load(capsys.readouterr().out)
     assert call(["envoy", str(file), "--http", "80", "-o", "json"]) == 0
-    assert json.loads(capsys.readouterr().out) == text
-    validate_with_envoy(text, tmp_path)
+    assert json.loads(capsys.readouterr().out) == config
+    validate_with_envoy(config, tmp_path)
     assert call(["envoy", str(file), "--envoyfilter"]) == 0
     resource = yaml.safe_load(capsys.readouterr().out.split("---")[0])
     assert resource["kind"] == "EnvoyFilter"

@@ -11,13 +11,13 @@ from meshnet.sidecar.listener import close_all, create_listener, open_listeners
 
 
 class FakeListeners:
-    """A fake ``create_listener`` that records its calls, and fails for the (family, port) in ``taken``."""
+    """A fake ``create_listener`` that records its calls, and fails for the (family, port) in ``in_use``."""
 
-    def __init__(self, taken=None):
-        self.taken, self.calls, self.closed, self.hosts = taken, [], 0, []
+    def __init__(self, in_use=None):
+        self.in_use, self.calls, self.closed, self.hosts = in_use, [], 0, []
 
     def __call__(self, family, port, host, *, transparent, mss):
-        if (family, port) == self.taken:
+        if (family, port) == self.in_use:
             raise OSError(98, "Address already in use")
         self.hosts.append(host)
         self.calls.append((family, port, transparent, mss))
@@ -29,8 +29,8 @@ class FakeListeners:
 
 @pytest.fixture
 def fake_listeners(monkeypatch):
-    def install(taken=None):
-        fake = FakeListeners(taken)
+    def install(in_use=None):
+        fake = FakeListeners(in_use)
         monkeypatch.setattr(listener, "create_listener", fake)
         return fake
 
@@ -67,18 +67,18 @@ def test_each_direction_announces_its_own_segment_size(fake_listeners):
     assert [mss for *_, mss in fake.calls] == [1000, 1000, 1100]
 
 
-@pytest.mark.parametrize("taken", [(4, 15007), (6, 15001)])
-def test_failure_closes_the_other_listeners(fake_listeners, taken):
-    fake = fake_listeners(taken)
-    with pytest.raises(OSError, match=f"cannot listen on IPv{taken[0]} port {taken[1]}: Address already in use"):
+@pytest.mark.parametrize("in_use", [(4, 15007), (6, 15001)])
+def test_failure_closes_the_other_listeners(fake_listeners, in_use):
+    fake = fake_listeners(in_use)
+    with pytest.raises(OSError, match=f"cannot listen on IPv{in_use[0]} port {in_use[1]}: Address already in use"):
         open_listeners(settings())
     assert fake.closed == len(fake.calls) > 0
 
 
-@pytest.mark.parametrize(("family", "kind"), [(4, socket.AF_INET), (6, socket.AF_INET6)])
-def test_listener_is_non_blocking_and_single_family(family, kind):
+@pytest.mark.parametrize(("family", "socket_family"), [(4, socket.AF_INET), (6, socket.AF_INET6)])
+def test_listener_is_non_blocking_and_single_family(family, socket_family):
     with create_listener(family, 0, mss=1000) as sock:
-        assert sock.family == kind and not sock.getblocking()
+        assert sock.family == socket_family and not sock.getblocking()
         assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) == 1
         if family == 6:
             assert sock.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) == 1

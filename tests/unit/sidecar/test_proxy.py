@@ -19,7 +19,7 @@ PENDING_CONNECTIONS = 50
 
 
 @pytest.fixture
-def queue() -> Iterator[socket.socket]:
+def busy_listener() -> Iterator[socket.socket]:
     """A listener with a backlog of pending connections."""
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(create_listener(4, 0, "127.0.0.1"))
@@ -28,28 +28,30 @@ def queue() -> Iterator[socket.socket]:
         yield listener
 
 
-async def turns_until_accepted(server: Proxy, queue: socket.socket) -> int:
+async def count_loop_iterations(server: Proxy, busy_listener: socket.socket) -> int:
     """Return how many times another task gets to run while the proxy accepts the backlog."""
-    serving = asyncio.create_task(server.serve([Listener("inbound", queue.getsockname()[1], queue)]))
-    turns = 0
-    while server.ledger.accepted["inbound"] < PENDING_CONNECTIONS and not serving.done():
-        turns += 1
+    serve_task = asyncio.create_task(server.serve([Listener("inbound", busy_listener.getsockname()[1], busy_listener)]))
+    iterations = 0
+    while server.ledger.accepted["inbound"] < PENDING_CONNECTIONS and not serve_task.done():
+        iterations += 1
         await asyncio.sleep(0)
-    serving.cancel()
+    serve_task.cancel()
     with contextlib.suppress(asyncio.CancelledError):
-        await serving
-    return turns
+        await serve_task
+    return iterations
 
 
-def test_connection_flood_does_not_starve_other_tasks(queue: socket.socket) -> None:
-    assert asyncio.run(turns_until_accepted(Proxy(Settings()), queue)) >= PENDING_CONNECTIONS // ACCEPT_BATCH_SIZE
+def test_connection_flood_does_not_starve_other_tasks(busy_listener: socket.socket) -> None:
+    assert (
+        asyncio.run(count_loop_iterations(Proxy(Settings()), busy_listener)) >= PENDING_CONNECTIONS // ACCEPT_BATCH_SIZE
+    )
 
 
 def test_proxy_survives_a_client_that_disconnects_immediately(
-    queue: socket.socket, monkeypatch: pytest.MonkeyPatch
+    busy_listener: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def gone(_: socket.socket) -> None:
+    def raise_not_connected(_: socket.socket) -> None:
         raise OSError(107, "Transport endpoint is not connected")
 
-    monkeypatch.setattr(proxy, "original_destination", gone)
-    asyncio.run(turns_until_accepted(Proxy(Settings()), queue))
+    monkeypatch.setattr(proxy, "original_destination", raise_not_connected)
+    asyncio.run(count_loop_iterations(Proxy(Settings()), busy_listener))

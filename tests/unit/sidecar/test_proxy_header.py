@@ -11,11 +11,11 @@ from meshnet.model.cidr import parse_address
 from meshnet.model.errors import NotAllowed
 from meshnet.sidecar.proxy_header import MAX_V2_BYTES, V2_SIGNATURE, ProxyHeader, parse_header
 
-REST = b"GET / HTTP/1.1\r\n"
+HTTP_REQUEST = b"GET / HTTP/1.1\r\n"
 
 
-def v2_header(command: int, kind: int, body: bytes) -> bytes:
-    return V2_SIGNATURE + struct.pack("!BBH", command, kind, len(body)) + body
+def v2_header(command: int, protocol: int, body: bytes) -> bytes:
+    return V2_SIGNATURE + struct.pack("!BBH", command, protocol, len(body)) + body
 
 
 def addresses(client: str, server: str, port: int = 4000) -> bytes:
@@ -43,12 +43,12 @@ WITHOUT_CLIENT = [
 
 @pytest.mark.parametrize(("header", "host"), WITH_CLIENT)
 def test_header_with_client_address(header: bytes, host: str) -> None:
-    assert parse_header(header + REST) == ProxyHeader(len(header), (*parse_address(host), 4000))
+    assert parse_header(header + HTTP_REQUEST) == ProxyHeader(len(header), (*parse_address(host), 4000))
 
 
 @pytest.mark.parametrize("header", WITHOUT_CLIENT)
 def test_header_without_client_address(header: bytes) -> None:
-    assert parse_header(header + REST) == ProxyHeader(len(header))
+    assert parse_header(header + HTTP_REQUEST) == ProxyHeader(len(header))
 
 
 @pytest.mark.parametrize("header", [*(header for header, _ in WITH_CLIENT), *WITHOUT_CLIENT])
@@ -81,7 +81,7 @@ def test_malformed_header_is_rejected(data: bytes) -> None:
         parse_header(data)
 
 
-@pytest.mark.parametrize("data", [REST, b"PROXy", b"\r\n\r\n\r\n", b"\x16\x03\x01"])
+@pytest.mark.parametrize("data", [HTTP_REQUEST, b"PROXy", b"\r\n\r\n\r\n", b"\x16\x03\x01"])
 def test_missing_header_is_rejected(data: bytes) -> None:
     with pytest.raises(NotAllowed, match="no PROXY header"):
         parse_header(data)

@@ -62,19 +62,19 @@ def test_log_is_appended_to_and_private(tmp_path: Path) -> None:
 def test_full_disk_drops_records_without_corrupting_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = tmp_path / "log"
     writer = RecordWriter(str(log))
-    write, space = os.write, 0
+    write, free_bytes = os.write, 0
 
-    def write_some(file: int, data: bytes) -> int:
-        nonlocal space
-        if not space:
+    def write_until_full(file: int, data: bytes) -> int:
+        nonlocal free_bytes
+        if not free_bytes:
             raise OSError(28, "No space left on device")
-        size = min(space, len(data))
-        space -= size
+        size = min(free_bytes, len(data))
+        free_bytes -= size
         return write(file, data[:size])
 
-    monkeypatch.setattr(os, "write", write_some)
+    monkeypatch.setattr(os, "write", write_until_full)
     for freed in (10, 10, 0, 10_000):
-        space += freed
+        free_bytes += freed
         writer.write(RECORD)
     assert log.read_text().splitlines() == [RECORD.to_json()] * 2
     assert writer.lost == 2

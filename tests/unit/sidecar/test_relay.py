@@ -13,26 +13,26 @@ from tests.unit.sidecar.pairs import connection_from, tcp_pair
 
 @pytest.fixture
 def sockets() -> Iterator[tuple[socket.socket, ...]]:
-    """client, the proxy's side of the client, the proxy's side of the server, server"""
-    ends = (*tcp_pair(), *tcp_pair())
-    yield ends
-    for sock in ends:
+    """Four sockets: the client, the proxy's accepted socket, the proxy's upstream socket and the server."""
+    all_sockets = (*tcp_pair(), *tcp_pair())
+    yield all_sockets
+    for sock in all_sockets:
         sock.close()
 
 
 def run_relay(
-    sockets: tuple[socket.socket, ...], talk: Callable[[socket.socket, socket.socket], Awaitable[None]]
+    sockets: tuple[socket.socket, ...], exchange: Callable[[socket.socket, socket.socket], Awaitable[None]]
 ) -> tuple[str | None, int, int]:
-    """Run ``talk`` through a relay. Return (error, bytes sent by the client, bytes sent by the server)."""
-    client, left, right, server = sockets
-    connection = connection_from("10.0.0.1", accepted=left, upstream=right)
+    """Run ``exchange`` through a relay. Return (error, bytes sent by the client, bytes sent by the server)."""
+    client, accepted, upstream, server = sockets
+    connection = connection_from("10.0.0.1", accepted=accepted, upstream=upstream)
 
     async def run() -> str | None:
         loop = asyncio.get_running_loop()
         finished: asyncio.Future[str | None] = loop.create_future()
         forwarder = Relay(lambda _, error: finished.set_result(error))
         forwarder.add(connection)
-        await asyncio.wait_for(talk(client, server), 20)
+        await asyncio.wait_for(exchange(client, server), 20)
         error = await asyncio.wait_for(finished, 5) if client.fileno() >= 0 else None
         forwarder.remove(connection)
         forwarder.close()
@@ -46,7 +46,7 @@ async def read(sock: socket.socket, size: int = 100) -> bytes:
 
 
 def test_half_close_is_forwarded(sockets: tuple[socket.socket, ...]) -> None:
-    async def talk(client: socket.socket, server: socket.socket) -> None:
+    async def exchange(client: socket.socket, server: socket.socket) -> None:
         client.send(b"question")
         client.shutdown(socket.SHUT_WR)
         assert await read(server) == b"question"
@@ -55,26 +55,26 @@ def test_half_close_is_forwarded(sockets: tuple[socket.socket, ...]) -> None:
         server.shutdown(socket.SHUT_WR)
         assert await read(client) == b"answer"
 
-    assert run_relay(sockets, talk) == (None, 8, 6)
+    assert run_relay(sockets, exchange) == (None, 8, 6)
 
 
 @pytest.mark.parametrize(("half_closed", "error"), [(False, "server: connection reset by peer"), (True, None)])
 def test_a_reset_ends_the_connection(sockets: tuple[socket.socket, ...], half_closed: bool, error: str | None) -> None:
     """A reset after the server's EOF is not an error: many servers do not wait for the TLS close_notify."""
 
-    async def talk(_: socket.socket, server: socket.socket) -> None:
+    async def exchange(_: socket.socket, server: socket.socket) -> None:
         if half_closed:
             server.shutdown(socket.SHUT_WR)
             await asyncio.sleep(0.01)
         close_with_reset(server)
 
-    assert run_relay(sockets, talk) == (error, 0, 0)
+    assert run_relay(sockets, exchange) == (error, 0, 0)
 
 
 def test_data_after_an_urgent_byte_is_forwarded(sockets: tuple[socket.socket, ...]) -> None:
     """A read stops at an urgent byte. The byte itself is dropped, as it would be without a proxy."""
 
-    async def talk(client: socket.socket, server: socket.socket) -> None:
+    async def exchange(client: socket.socket, server: socket.socket) -> None:
         client.send(b"one")
         client.send(b"!", socket.MSG_OOB)
         client.send(b"two")
@@ -85,55 +85,55 @@ def test_data_after_an_urgent_byte_is_forwarded(sockets: tuple[socket.socket, ..
         server.close()
         client.shutdown(socket.SHUT_WR)
 
-    assert run_relay(sockets, talk) == (None, 6, 0)
+    assert run_relay(sockets, exchange) == (None, 6, 0)
 
 
 def test_slow_reader_applies_backpressure(sockets: tuple[socket.socket, ...]) -> None:
     """No data is lost once the reader catches up."""
     sent = 0
 
-    async def talk(client: socket.socket, server: socket.socket) -> None:
+    async def exchange(client: socket.socket, server: socket.socket) -> None:
         nonlocal sent
-        idle = received = 0
-        while idle < 20:
+        blocked_sends = received = 0
+        while blocked_sends < 20:
             try:
                 sent += client.send(bytes(1 << 16))
-                idle = 0
+                blocked_sends = 0
             except BlockingIOError:
-                idle += 1
-            await asyncio.sleep(0.01 if idle else 0)
+                blocked_sends += 1
+            await asyncio.sleep(0.01 if blocked_sends else 0)
         client.shutdown(socket.SHUT_WR)
         while data := await read(server, 1 << 20):
             received += len(data)
         assert received == sent < 1 << 26
         server.close()
 
-    assert run_relay(sockets, talk) == (None, sent, 0)
+    assert run_relay(sockets, exchange) == (None, sent, 0)
 
 
 def test_busy_connection_does_not_starve_other_tasks(
     sockets: tuple[socket.socket, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay, "CHUNK_BYTES", 100)
-    turns = 0
+    iterations = 0
 
     async def count() -> None:
-        nonlocal turns
+        nonlocal iterations
         while True:
-            turns += 1
+            iterations += 1
             await asyncio.sleep(0)
 
-    async def talk(client: socket.socket, server: socket.socket) -> None:
+    async def exchange(client: socket.socket, server: socket.socket) -> None:
         client.send(bytes(100 * 100))
-        counting = asyncio.create_task(count())
+        counter_task = asyncio.create_task(count())
         received = 0
         while received < 100 * 100:
             received += len(await read(server, 1 << 20))
-        counting.cancel()
+        counter_task.cancel()
         client.close()
 
-    run_relay(sockets, talk)
-    assert turns >= 100 // relay.MAX_CHUNKS_PER_CALL
+    run_relay(sockets, exchange)
+    assert iterations >= 100 // relay.MAX_CHUNKS_PER_CALL
 
 
 def test_accepted_sockets_inherit_listener_options() -> None:

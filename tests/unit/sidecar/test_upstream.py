@@ -25,23 +25,21 @@ CLIENT6, POD6 = Endpoint("fe80::20", 4000, 2), Endpoint("fe80::10", 80, 2)
 def test_upstream_params_for_each_mode() -> None:
     original_source = Settings(inbound_mark=5, outbound_mark=6)
     assert upstream_params(original_source, "inbound", CLIENT, POD) == UpstreamParams(
-        "inbound", POD, Endpoint("10.0.0.20", 0), 5, True
+        "inbound", POD, Endpoint("10.0.0.20", 0), mark=5, transparent=True
     )
     assert upstream_params(original_source, "inbound", CLIENT6, POD6) == UpstreamParams(
-        "inbound", POD6, Endpoint("fe80::20", 0, 2), 5, True
+        "inbound", POD6, Endpoint("fe80::20", 0, 2), mark=5, transparent=True
     )
-    assert upstream_params(original_source, "outbound", CLIENT, POD) == UpstreamParams("outbound", POD, None, 6)
+    assert upstream_params(original_source, "outbound", CLIENT, POD) == UpstreamParams("outbound", POD, mark=6)
     passthrough = replace(original_source, original_source=False)
     assert upstream_params(passthrough, "inbound", CLIENT, POD) == UpstreamParams(
         "inbound", POD, Endpoint("127.0.0.6", 0)
     )
     assert upstream_params(passthrough, "inbound", CLIENT6, POD6) == UpstreamParams("inbound", POD6, Endpoint("::6", 0))
     loopback = replace(passthrough, connect_to="loopback", loopback_ports=(port(80),))
-    assert upstream_params(loopback, "inbound", CLIENT6, POD6) == UpstreamParams(
-        "inbound", Endpoint("::1", 80), None, 6
-    )
+    assert upstream_params(loopback, "inbound", CLIENT6, POD6) == UpstreamParams("inbound", Endpoint("::1", 80), mark=6)
     params = upstream_params(replace(loopback, original_source=True), "inbound", CLIENT, POD)
-    assert (params.destination, params.source) == (Endpoint("127.0.0.1", 80), CLIENT), "with the client's port"
+    assert (params.destination, params.source) == (Endpoint("127.0.0.1", 80), CLIENT), "the client's port is preserved"
 
 
 @pytest.mark.parametrize("connect_to", ["original", "loopback"])
@@ -58,6 +56,8 @@ def test_unlisted_port_is_never_forwarded_to_loopback() -> None:
 
 
 class BusyLedger(Ledger):
+    """Reports every flow as in use until call number ``free_at``."""
+
     calls = 0
 
     def in_use(self, flow: object) -> bool:
