@@ -197,6 +197,7 @@ class DatagramForwarder:
             try:
                 data = flow.upstream.recv(MAX_DATAGRAM_BYTES)
                 flow.received += len(data)
+                self._flows.move_to_end((listener.fileno(), client))
                 flow.last_used = time.monotonic()
                 listener.sendto(data, client)  # conntrack restores the source address
             except BlockingIOError:

@@ -48,3 +48,37 @@ def test_idle_socket_can_switch_destination(monkeypatch: pytest.MonkeyPatch) -> 
     assert [(record.address, record.sent > 0) for record in records] == [("127.0.0.3", True), ("127.0.0.4", True)]
     for sock in (client, listener, first, second):
         sock.close()
+
+
+def test_flow_that_only_receives_is_not_evicted_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(datagrams, "MAX_FLOWS", 2)
+    records: list[ConnectionRecord] = []
+    sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(5)]
+    for sock in sockets:
+        sock.bind(("127.0.0.1", 0))
+        sock.setblocking(False)
+    listener, server, receiving_client, idle_client, new_client = sockets
+    address, port = server.getsockname()
+    monkeypatch.setattr(datagrams, "original_destination", lambda *_: (parse_address(address)[1], port))
+
+    async def open_flow(client: socket.socket) -> tuple[str, int]:
+        """Send a datagram to the server, and return the address that it arrives from."""
+        client.sendto(b"request", listener.getsockname())
+        _, sender = await asyncio.get_running_loop().sock_recvfrom(server, 100)
+        return sender
+
+    async def run() -> None:
+        forwarder = DatagramForwarder(FakeGateway(), socket.socket(socket.AF_NETLINK, socket.SOCK_RAW), records.append)
+        serve_task = asyncio.create_task(forwarder.serve([listener]))
+        reply_address = await open_flow(receiving_client)
+        await open_flow(idle_client)
+        server.sendto(b"reply", reply_address)
+        await asyncio.get_running_loop().sock_recv(receiving_client, 100)
+        await open_flow(new_client)
+        assert [record.client for record in records] == [f"127.0.0.1:{idle_client.getsockname()[1]}"]
+        serve_task.cancel()
+        await asyncio.wait([serve_task])
+
+    asyncio.run(asyncio.wait_for(run(), 20))
+    for sock in sockets:
+        sock.close()
