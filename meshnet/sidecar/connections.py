@@ -145,7 +145,7 @@ class ConnectionPool:
                 return False
             self._ledger.evicted += 1
             self.remove(oldest)
-            self._abort(oldest, "replaced by a new connection")
+            self._abort(oldest, "closed to make room for a new connection")
         connection.enqueue(self._by_client.setdefault(client, OrderedDict()))
         self._count += 1
         return True
