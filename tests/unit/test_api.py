@@ -38,52 +38,54 @@ if TYPE_CHECKING:
 VARIANTS: tuple[Variant, ...] = ("nft", "legacy")
 FAMILIES: tuple[Family, ...] = (4, 6)
 RULES = {4: table("nat", "-A PREROUTING -p tcp -j REDIRECT --to-ports 15006"), 6: ""}
-CAPTURED = MatchedRule("nat", "PREROUTING", 1, "redirect", 0, "-p tcp -j REDIRECT --to-ports 15006")
-OTHER = MatchedRule("filter", "INPUT", 1, "drop", None)
+REDIRECT_RULE = MatchedRule("nat", "PREROUTING", 1, "redirect", 0, "-p tcp -j REDIRECT --to-ports 15006")
+DROP_RULE = MatchedRule("filter", "INPUT", 1, "drop", None)
 PACKET = meshnet.Packet(src=CLIENT, dst=POD)
 
 
-class Pod(FakePlace):
+class FakePod(FakePlace):
     """A fake namespace with fixed rules and a fixed kernel trace."""
 
     def __init__(self) -> None:
         super().__init__()
         self.ref = namespace_ref("pod")
         self.saved: dict[str, dict[int, str]] = {"nft": RULES, "legacy": {4: "", 6: ""}}
-        self.real: tuple[MatchedRule, ...] = (CAPTURED,)
+        self.real: tuple[MatchedRule, ...] = (REDIRECT_RULE,)
         self.tables: Tables = {}
-        self.followed: list[Any] = []
+        self.watch_args: list[Any] = []
         self.sockets = (ListeningSocket("tcp", 4, None, 15006),)
 
-    def evidence(self) -> tuple[FamilyState, ...]:
+    def inspect_iptables(self) -> tuple[FamilyState, ...]:
         assert self.inside
         return tuple(
             FamilyState(family, tuple(VariantState(name, True, text=self.saved[name][family]) for name in VARIANTS))
             for family in FAMILIES
         )
 
-    def live(self, _: object, family: int, wanted: str, rules: RuleSet, numbers: object) -> Iterator[tuple[Any, ...]]:
-        assert (numbers, rules.family) == ({}, family)
-        self.followed += [family, wanted]
-        yield from ((CAPTURED,), ())
+    def watch_packets(
+        self, _: object, family: int, nft_filter: str, rules: RuleSet, rule_numbers: object
+    ) -> Iterator[tuple[Any, ...]]:
+        assert (rule_numbers, rules.family) == ({}, family)
+        self.watch_args += [family, nft_filter]
+        yield from ((REDIRECT_RULE,), ())
 
 
 @pytest.fixture
-def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
-    fake = Pod()
+def pod(monkeypatch: pytest.MonkeyPatch) -> FakePod:
+    fake = FakePod()
     monkeypatch.setattr(api, "require_capabilities", lambda *_: None)
     monkeypatch.setattr(api, "open_namespace", fake.open)
-    monkeypatch.setattr(detect, "inspect_iptables", fake.evidence)
+    monkeypatch.setattr(detect, "inspect_iptables", fake.inspect_iptables)
     fake.tables = fake_tables(monkeypatch)
     monkeypatch.setattr(probing, "read_host", lambda _: host())
     monkeypatch.setattr(tracing, "send_and_trace", lambda *_: fake.real)
     monkeypatch.setattr(tracing, "matched_rules", lambda events, _: events)
-    monkeypatch.setattr(tracing, "watch_packets", fake.live)
+    monkeypatch.setattr(tracing, "watch_packets", fake.watch_packets)
     monkeypatch.setattr(sockets, "listening_sockets", lambda _: fake.sockets)
     return fake
 
 
-def test_real_path_matches_the_prediction(pod: Pod) -> None:
+def test_real_path_matches_the_prediction(pod: FakePod) -> None:
     result = meshnet.trace(PACKET, netns="pod")
     (line,) = (line for line in str(result).splitlines() if "REDIRECT" in line)
     assert result.agree and result.result == "inbound-proxy"
@@ -95,49 +97,49 @@ def test_real_path_matches_the_prediction(pod: Pod) -> None:
     assert 32768 <= result.flow.source_port <= 60999
 
 
-def test_nothing_listens(pod: Pod) -> None:
+def test_nothing_listens(pod: FakePod) -> None:
     pod.sockets = (ListeningSocket("tcp", 4, None, 15016),)
     result = meshnet.trace(PACKET, netns="pod")
     assert (result.agree, result.refused_port, result.listener) == (True, 15006, "")
 
 
-@pytest.mark.parametrize("real", [(), (OTHER,), (CAPTURED, OTHER)])
-def test_real_path_differs_from_the_prediction(pod: Pod, real: tuple[MatchedRule, ...]) -> None:
+@pytest.mark.parametrize("real", [(), (DROP_RULE,), (REDIRECT_RULE, DROP_RULE)])
+def test_real_path_differs_from_the_prediction(pod: FakePod, real: tuple[MatchedRule, ...]) -> None:
     pod.real = real
     result = meshnet.trace(PACKET, netns="pod")
     assert (result.agree, len(result.predicted), result.real) == (False, 1, real)
     assert "THE REAL PATH DIFFERS FROM THE PREDICTION" in str(result)
 
 
-def test_unknown_mark_is_shown_as_a_question_mark(pod: Pod) -> None:
-    pod.real = (CAPTURED, OTHER)
+def test_unknown_mark_is_shown_as_a_question_mark(pod: FakePod) -> None:
+    pod.real = (REDIRECT_RULE, DROP_RULE)
     (line,) = (line for line in str(meshnet.trace(PACKET, netns="pod")).splitlines() if "INPUT:1" in line)
     assert line.split() == ["-", "filter", "INPUT:1", "?"]
 
 
-def test_no_rule_matches(pod: Pod) -> None:
+def test_no_rule_matches(pod: FakePod) -> None:
     pod.saved, pod.real = {"nft": {4: "", 6: ""}, "legacy": {4: "", 6: ""}}, ()
     result = meshnet.trace(PACKET, netns="pod")
     assert result.agree and "no rule matched" in str(result)
 
 
-def test_the_peer_is_opened_and_closed_again(pod: Pod) -> None:
+def test_the_peer_is_opened_and_closed_again(pod: FakePod) -> None:
     meshnet.trace(PACKET, netns="pod", peer="client")
     assert pod.opened == [namespace_ref("pod"), namespace_ref("client")]
     assert pod.closed == 2
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_trace_rejects_rules_in_both_iptables_variants(pod: Pod, family: int) -> None:
-    full = table("nat", "-A OUTPUT -j ACCEPT")
-    pod.saved = {name: {4: "", 6: "", family: full} for name in ("nft", "legacy")}
+def test_trace_rejects_rules_in_both_iptables_variants(pod: FakePod, family: int) -> None:
+    nat_rules = table("nat", "-A OUTPUT -j ACCEPT")
+    pod.saved = {name: {4: "", 6: "", family: nat_rules} for name in ("nft", "legacy")}
     with pytest.raises(UnsupportedError, match=f"iptables-nft and iptables-legacy have active IPv{family}"):
         meshnet.trace(PACKET, netns="pod")
     notes = meshnet.explain(netns="pod").notes
-    assert notes, "the others follow one of them, and say so"
+    assert notes, "explain picks one variant and adds a note"
 
 
-def test_trace_rejects_nftables_combined_with_legacy_rules(pod: Pod) -> None:
+def test_trace_rejects_nftables_combined_with_legacy_rules(pod: FakePod) -> None:
     pod.tables["meshnet"] = (NFT_TABLE_COMMENT, "table inet meshnet {\n}\n")
     meshnet.trace(PACKET, netns="pod")
     pod.saved = {"nft": {4: "", 6: ""}, "legacy": RULES}
@@ -145,37 +147,37 @@ def test_trace_rejects_nftables_combined_with_legacy_rules(pod: Pod) -> None:
         meshnet.trace(PACKET, netns="pod")
 
 
-def test_foreign_table_is_reported(pod: Pod) -> None:
-    pod.tables["theirs"] = ("", "")
+def test_foreign_table_is_reported(pod: FakePod) -> None:
+    pod.tables["firewall"] = ("", "")
     assert meshnet.trace(PACKET, netns="pod").notes == (
-        "table inet theirs belongs to another program and was not analysed",
+        "table inet firewall belongs to another program and was not analysed",
     )
 
 
-def test_untraceable_packets_and_filters_are_rejected(pod: Pod) -> None:
+def test_untraceable_packets_and_filters_are_rejected(pod: FakePod) -> None:
     for packet in (meshnet.Packet(proto="icmp"), meshnet.Packet(state="ESTABLISHED")):
         with pytest.raises(meshnet.UsageError, match="first packet of a TCP or UDP connection"):
             meshnet.trace(packet, netns="pod")
-    for matches in ("tcp dport 80; flush ruleset", "tcp dport { 80 }", 'iifname "a"', "a\nb"):
+    for nft_filter in ("tcp dport 80; flush ruleset", "tcp dport { 80 }", 'iifname "a"', "a\nb"):
         with pytest.raises(meshnet.UsageError, match="invalid filter"):
-            meshnet.watch(matches, netns="pod")
+            meshnet.watch(nft_filter, netns="pod")
     assert pod.opened == []
 
 
-def test_live_packets(pod: Pod) -> None:
-    assert list(meshnet.watch("tcp dport 80", family=6, netns="pod")) == [(CAPTURED,), ()]
-    assert pod.followed == [6, "tcp dport 80"] and pod.closed == 1
+def test_live_packets(pod: FakePod) -> None:
+    assert list(meshnet.watch("tcp dport 80", family=6, netns="pod")) == [(REDIRECT_RULE,), ()]
+    assert pod.watch_args == [6, "tcp dport 80"] and pod.closed == 1
 
 
-def test_a_namespace_is_explained_with_its_own_addresses(pod: Pod) -> None:
+def test_a_namespace_is_explained_with_its_own_addresses(pod: FakePod) -> None:
     result = meshnet.explain(packet=meshnet.Packet(src=CLIENT), netns="pod")
     assert (result.result, result.rules, str(result.flow.destination)) == (
         "inbound-proxy",
         "pod",
         str(PACKET.flow(host()).destination),
     )
-    for given in ({"addresses": ("10.0.0.1",)}, {"route_localnet": True}, {"policy_route": False}):
-        settings: Any = given
+    for overrides in ({"addresses": ("10.0.0.1",)}, {"route_localnet": True}, {"policy_route": False}):
+        settings: Any = overrides
         with pytest.raises(meshnet.UsageError, match="when inspecting a live namespace"):
             meshnet.explain(netns="pod", pod=meshnet.PodSettings(**settings))
     with pytest.raises(meshnet.UsageError, match="both a file and a namespace"):
@@ -191,23 +193,25 @@ def test_compare_ignores_how_rules_are_written(tmp_path: Path) -> None:
     )
 
 
-class Stdin:
+class FakeStdin:
     def __init__(self, content: bytes) -> None:
         self.buffer = io.BytesIO(content)
 
 
 def test_a_spec_from_standard_input(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "stdin", Stdin(f"{HEAD}name: piped\n".encode()))
+    monkeypatch.setattr(sys, "stdin", FakeStdin(f"{HEAD}name: piped\n".encode()))
     assert meshnet.load("-").name == "piped"
 
 
 @pytest.mark.parametrize(
-    ("content", "words"), [(b"name: \xff\n", "not UTF-8"), (b"#" * 100, "larger than"), (b"\x7fELF\0", "is not text")]
+    ("content", "message"), [(b"name: \xff\n", "not UTF-8"), (b"#" * 100, "larger than"), (b"\x7fELF\0", "is not text")]
 )
-def test_non_text_file_is_rejected(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, content: bytes, words: str) -> None:
+def test_non_text_file_is_rejected(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, content: bytes, message: str
+) -> None:
     monkeypatch.setattr(api, "MAX_FILE_BYTES", 99)
     (tmp_path / "pod.yaml").write_bytes(content)
-    with pytest.raises(meshnet.UsageError, match=words):
+    with pytest.raises(meshnet.UsageError, match=message):
         meshnet.load(tmp_path / "pod.yaml")
     with pytest.raises(meshnet.UsageError, match="cannot read"):
         meshnet.load(tmp_path)

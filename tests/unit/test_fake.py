@@ -30,5 +30,7 @@ def test_fake_has_the_same_methods_as_the_real_backends():
     from meshnet.kernel.xtables import Xtables
     from meshnet.kernel.xtables_legacy import LegacyLibrary
 
-    for kind in (FakeXtables, Xtables, LegacyLibrary):
-        assert all(hasattr(kind, method) for method in ("save", "restore", "begin_restore", "delete_empty_table"))
+    for backend_class in (FakeXtables, Xtables, LegacyLibrary):
+        assert all(
+            hasattr(backend_class, method) for method in ("save", "restore", "begin_restore", "delete_empty_table")
+        )

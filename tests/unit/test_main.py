@@ -10,7 +10,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_the_console_script_is_the_same() -> None:
+def test_console_script_uses_the_same_entry_point() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert project["scripts"] == {"meshnet": "meshnet.__main__:run"}
 
@@ -28,7 +28,7 @@ run()
 """
 
 
-def test_interrupted_while_the_command_line_loads() -> None:
+def test_ctrl_c_during_import_exits_cleanly() -> None:
     process = subprocess.run(
         (sys.executable, "-c", INTERRUPTED), capture_output=True, text=True, timeout=60, check=False
     )

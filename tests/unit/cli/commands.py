@@ -1,4 +1,4 @@
-"""Command lines called in this process: the exit code, and what went to the two streams."""
+"""Run the CLI in the test process, and capture (exit code, stdout, stderr)."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ HEAD = "apiVersion: meshnet/v1\nkind: Interception\n"
 
 
 def caller(capsys: pytest.CaptureFixture[str]) -> Called:
-    def run(*words: str) -> tuple[int, str, str]:
-        code = call(list(words))
+    def run(*args: str) -> tuple[int, str, str]:
+        code = call(list(args))
         out, err = capsys.readouterr()
         assert "Traceback" not in err
         return code, out, err

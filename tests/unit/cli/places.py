@@ -1,4 +1,4 @@
-"""A namespace that is opened and entered without a kernel: which one was asked for, and whether one is inside."""
+"""A fake namespace that records when it is opened, entered and closed."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ class FakePlace:
         self.closed = 0
         self.inside = False
 
-    def open(self, place: NamespaceRef) -> Self:
-        self.opened.append(place)
+    def open(self, ref: NamespaceRef) -> Self:
+        self.opened.append(ref)
         return self
 
     def close(self) -> None:

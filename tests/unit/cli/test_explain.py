@@ -20,17 +20,17 @@ SAVED = """\
 -A PREROUTING -p tcp -m limit --limit 1/s -m comment --comment "who <knows>" -j DROP
 COMMIT
 """
-HOPS = {"hook", "table", "chain", "rule", "verdict", "mark"}
+HOP_KEYS = {"hook", "table", "chain", "rule", "verdict", "mark"}
 
 
 @pytest.fixture
-def saved(tmp_path: Path) -> str:
+def rules_file(tmp_path: Path) -> str:
     path = tmp_path / "rules.v4"
     path.write_text(SAVED)
     return str(path)
 
 
-def test_the_result_comes_first_and_rules_name_the_spec_s_lines(called: Any, spec_file: str) -> None:
+def test_output_has_the_result_then_rules_with_spec_lines(called: Any, spec_file: str) -> None:
     code, out, err = called("explain", spec_file, "--in", "--src", "10.0.0.7", "--dst", "10.0.0.9", "--dport", "80")
     lines = out.splitlines()
     assert (code, err) == (0, "")
@@ -40,16 +40,16 @@ def test_the_result_comes_first_and_rules_name_the_spec_s_lines(called: Any, spe
     assert f"{spec_file}:5" in tproxy and "0x539" in tproxy
 
 
-def test_json_has_the_promised_fields(called: Any, spec_file: str) -> None:
+def test_json_fields(called: Any, spec_file: str) -> None:
     _, out, _ = called("explain", spec_file, "--in", "-o", "json")
-    answer = data(out)
-    assert (answer["result"], answer["port"], answer["app_sees"]) == ("inbound-proxy", 15006, None)
-    assert all(set(hop) >= HOPS for hop in answer["hops"])
-    assert {hop["location"] for hop in answer["hops"]} == {"", f"{spec_file}:5"}
+    report = data(out)
+    assert (report["result"], report["port"], report["app_sees"]) == ("inbound-proxy", 15006, None)
+    assert all(set(hop) >= HOP_KEYS for hop in report["hops"])
+    assert {hop["location"] for hop in report["hops"]} == {"", f"{spec_file}:5"}
 
 
 @pytest.mark.parametrize(
-    ("words", "disposition"),
+    ("args", "disposition"),
     [
         (("--out", "--uid", "1000", "--dst", "10.9.9.9", "--dport", "443"), "outbound-proxy"),
         (("--out", "--uid", "1337", "--dst", "10.9.9.9", "--dport", "443"), "direct"),
@@ -62,104 +62,104 @@ def test_json_has_the_promised_fields(called: Any, spec_file: str) -> None:
         (("--in", "--mark", "0x539"), "inbound-proxy"),
     ],
 )
-def test_flags(called: Any, spec_file: str, words: tuple[str, ...], disposition: str) -> None:
-    assert data(called("explain", spec_file, *words, "-o", "json")[1])["result"] == disposition
+def test_packet_options(called: Any, spec_file: str, args: tuple[str, ...], disposition: str) -> None:
+    assert data(called("explain", spec_file, *args, "-o", "json")[1])["result"] == disposition
 
 
-def test_a_match_that_nobody_knows_is_undecided(called: Any, saved: str) -> None:
-    code, out, _ = called("explain", "--rules", saved, "--in")
+def test_unsupported_match_is_undecided(called: Any, rules_file: str) -> None:
+    code, out, _ = called("explain", "--rules", rules_file, "--in")
     assert code == 0
     assert out.splitlines()[0].startswith(
         "undecided: result unknown; the packet is undecided at rule 1 of mangle PREROUTING"
     )
-    assert "note: " in called("explain", "--rules", saved, "--in", "--dst", "fd00::1")[2]
+    assert "note: " in called("explain", "--rules", rules_file, "--in", "--dst", "fd00::1")[2]
 
 
-def test_a_conversation_says_what_the_application_sees(called: Any, spec_file: str) -> None:
+def test_conversation_shows_the_client_address(called: Any, spec_file: str) -> None:
     code, out, err = called("explain", spec_file, "--conversation", "--src", "10.0.0.7", "--dst", "10.0.0.9")
     assert code == 0 and "uid 1337" in err
     assert out.splitlines()[0].endswith("receives the connection via the sidecar and sees client address 10.0.0.7")
-    answer = data(called("explain", spec_file, "--conversation", "--sidecar", "passthrough", "-o", "json")[1])
-    assert answer["app_sees"] == "127.0.0.6" and len(answer["steps"]) == 8
-    assert all(set(hop) >= HOPS for hop in answer["hops"])
+    report = data(called("explain", spec_file, "--conversation", "--sidecar", "passthrough", "-o", "json")[1])
+    assert report["app_sees"] == "127.0.0.6" and len(report["steps"]) == 8
+    assert all(set(hop) >= HOP_KEYS for hop in report["hops"])
 
 
 @pytest.mark.conformance
-def test_the_rules_in_use_loop_for_a_sidecar_that_isn_t_root(called: Any) -> None:
+def test_conformance_rules_loop_for_a_non_root_sidecar(called: Any) -> None:
     rules = str(conformance.FOLDER / "original-source" / "current.v4")
-    answer = data(called("explain", "--rules", rules, "--conversation", "--in", "--dport", "80", "-o", "json")[1])
-    assert answer["result"] == "loop"
-    assert any("route_localnet=0" in note for note in answer["notes"])
-    told = called("explain", "--rules", rules, "--conversation", "--in", "--uid", "0", "--gid", "1337", "-o", "json")[1]
-    assert data(told)["app_sees"] == "192.0.2.1"
+    report = data(called("explain", "--rules", rules, "--conversation", "--in", "--dport", "80", "-o", "json")[1])
+    assert report["result"] == "loop"
+    assert any("route_localnet=0" in note for note in report["notes"])
+    out = called("explain", "--rules", rules, "--conversation", "--in", "--uid", "0", "--gid", "1337", "-o", "json")[1]
+    assert data(out)["app_sees"] == "192.0.2.1"
 
 
-def test_a_picture(called: Any, spec_file: str, saved: str, tmp_path: Path) -> None:
+def test_svg_output(called: Any, spec_file: str, rules_file: str, tmp_path: Path) -> None:
     picture = tmp_path / "path.svg"
-    for words in ((spec_file, "--in"), (spec_file, "--conversation"), ("--rules", saved)):
-        called("explain", *words, "--svg", str(picture))
-        drawn = ElementTree.fromstring(picture.read_text())
-        texts = [element.text or "" for element in drawn.iter("{http://www.w3.org/2000/svg}text")]
-        assert drawn.tag == "{http://www.w3.org/2000/svg}svg"
+    for args in ((spec_file, "--in"), (spec_file, "--conversation"), ("--rules", rules_file)):
+        called("explain", *args, "--svg", str(picture))
+        svg = ElementTree.fromstring(picture.read_text())
+        texts = [element.text or "" for element in svg.iter("{http://www.w3.org/2000/svg}text")]
+        assert svg.tag == "{http://www.w3.org/2000/svg}svg"
         assert "PREROUTING" in texts
-        _inside(drawn)
+        assert_valid_layout(svg)
     assert called("explain", spec_file, "--svg", str(tmp_path / "no" / "where.svg"))[0] == 2
 
 
-def _inside(drawn: ElementTree.Element) -> None:
-    """Nothing is drawn beyond the edges, no card over another."""
-    width, height = float(drawn.get("width", 0)), float(drawn.get("height", 0))
+def assert_valid_layout(svg: ElementTree.Element) -> None:
+    """Check that all boxes are inside the picture and don't overlap."""
+    width, height = float(svg.get("width", 0)), float(svg.get("height", 0))
     boxes = [
         tuple(float(box.get(name, 0)) for name in ("x", "y", "width", "height"))
-        for box in drawn.iter("{http://www.w3.org/2000/svg}rect")
+        for box in svg.iter("{http://www.w3.org/2000/svg}rect")
     ][1:]
     assert all(x >= 0 and y >= 0 and x + w <= width and y + h <= height for x, y, w, h in boxes)
-    for place, (x, y, w, h) in enumerate(boxes):
-        for x2, y2, w2, h2 in boxes[place + 1 :]:
+    for index, (x, y, w, h) in enumerate(boxes):
+        for x2, y2, w2, h2 in boxes[index + 1 :]:
             assert x + w <= x2 or x2 + w2 <= x or y + h <= y2 or y2 + h2 <= y
 
 
-def test_a_call_comes_from_where_the_route_says(called: Any, tmp_path: Path) -> None:
-    """As the kernel's rule of Kubernetes has it: nobody but loopback talks to loopback. The pod itself may."""
+def test_default_source_address_comes_from_routing(called: Any, tmp_path: Path) -> None:
+    """Kubernetes drops packets to loopback from other addresses. The pod's own connections must not match that."""
     path = tmp_path / "rules.v4"
     path.write_text("*filter\n-A INPUT ! -s 127.0.0.0/8 -d 127.0.0.0/8 -j DROP\nCOMMIT\n")
-    for to, source in (("127.0.0.11", "127.0.0.1"), ("192.0.2.2", "192.0.2.2"), ("203.0.113.5", "192.0.2.2")):
-        _, out, _ = called("explain", "--rules", str(path), "--out", "--dst", to)
-        assert f": {source} > {to}:80/tcp" in out and out.splitlines()[0].startswith("direct: ")
+    for destination, source in (("127.0.0.11", "127.0.0.1"), ("192.0.2.2", "192.0.2.2"), ("203.0.113.5", "192.0.2.2")):
+        _, out, _ = called("explain", "--rules", str(path), "--out", "--dst", destination)
+        assert f": {source} > {destination}:80/tcp" in out and out.splitlines()[0].startswith("direct: ")
 
 
-@pytest.mark.parametrize(("family", "number"), [("--rules", 8), ("--rules6", 128)])
-def test_a_ping_is_an_echo_request(called: Any, tmp_path: Path, family: str, number: int) -> None:
+@pytest.mark.parametrize(("option", "number"), [("--rules", 8), ("--rules6", 128)])
+def test_a_ping_is_an_echo_request(called: Any, tmp_path: Path, option: str, number: int) -> None:
     path = tmp_path / "rules"
     path.write_text("*filter\nCOMMIT\n")
-    to = "192.0.2.2" if number == 8 else "2001:db8::2"
-    _, out, _ = called("explain", family, str(path), "--proto", "icmp", "--dst", to)
+    destination = "192.0.2.2" if number == 8 else "2001:db8::2"
+    _, out, _ = called("explain", option, str(path), "--proto", "icmp", "--dst", destination)
     assert f":{number}/icmp" in out.splitlines()[1]
     assert out.splitlines()[0] == "direct: not intercepted; the packet reaches the pod"
 
 
-def test_a_spec_s_long_lists_are_known(called: Any, tmp_path: Path) -> None:
+def test_long_lists_are_simulated(called: Any, tmp_path: Path) -> None:
     path = tmp_path / "pod.yaml"
     ports = ", ".join(str(port) for port in range(1001, 1601, 2))
-    blocks = ", ".join(f"198.18.{number}.0/24" for number in range(0, 250, 2))
-    path.write_text(f"{HEAD}inbound: {{excludePorts: [{ports}]}}\noutbound: {{excludeCidrs: [{blocks}]}}\n")
-    for words, end in (
+    cidrs = ", ".join(f"198.18.{number}.0/24" for number in range(0, 250, 2))
+    path.write_text(f"{HEAD}inbound: {{excludePorts: [{ports}]}}\noutbound: {{excludeCidrs: [{cidrs}]}}\n")
+    for args, expected in (
         (("--in", "--dport", "1003"), "direct"),
         (("--in", "--dport", "1004"), "inbound-proxy"),
         (("--out", "--dst", "198.18.4.1"), "direct"),
         (("--out", "--dst", "198.18.5.1"), "outbound-proxy"),
     ):
-        assert data(called("explain", str(path), *words, "-o", "json")[1])["result"] == end
+        assert data(called("explain", str(path), *args, "-o", "json")[1])["result"] == expected
     assert called("doctor", str(path))[0] == 0
 
 
-def test_rules_that_are_none_are_noted(called: Any, tmp_path: Path) -> None:
+def test_empty_rules_file_adds_a_note(called: Any, tmp_path: Path) -> None:
     path = tmp_path / "rules.v4"
     path.write_text("*nat\n:OUTPUT ACCEPT [0:0]\nCOMMIT\n")
     assert f"note: no rules found in {path}" in called("explain", "--rules", str(path))[2]
 
 
-def test_comments_in_any_bytes(called: Any, tmp_path: Path) -> None:
+def test_non_utf8_comment_is_accepted_but_binary_file_is_not(called: Any, tmp_path: Path) -> None:
     path = tmp_path / "rules.v4"
     path.write_bytes(b'*nat\n-A OUTPUT -p tcp -m comment --comment "f\xfcr" -j REDIRECT --to-ports 15001\nCOMMIT\n')
     code, out, _ = called("explain", "--rules", str(path), "--out", "-o", "json")
@@ -169,7 +169,7 @@ def test_comments_in_any_bytes(called: Any, tmp_path: Path) -> None:
     assert code == 2 and "is not text" in err
 
 
-def test_a_jump_that_the_kernel_refuses_is_named_with_its_file(called: Any, tmp_path: Path) -> None:
+def test_invalid_jump_is_reported_with_file_and_line(called: Any, tmp_path: Path) -> None:
     path = tmp_path / "rules.v4"
     path.write_text("*nat\n-A OUTPUT -j FOO\nCOMMIT\n")
     code, _, err = called("explain", "--rules", str(path))
@@ -177,7 +177,7 @@ def test_a_jump_that_the_kernel_refuses_is_named_with_its_file(called: Any, tmp_
 
 
 @pytest.mark.conformance
-def test_scenarios_beside_what_was_measured(called: Any, tmp_path: Path) -> None:
+def test_conformance_scenarios_match_the_measurements(called: Any, tmp_path: Path) -> None:
     file = conformance.FOLDER / "original-source" / "cases.json"
     code, out, _ = called("explain", "--scenario", str(file), "-o", "json")
     rows = data(out)["cases"]
@@ -191,11 +191,11 @@ def test_scenarios_beside_what_was_measured(called: Any, tmp_path: Path) -> None
     (tmp_path / "cases.json").write_text(wrong)
     code, out, _ = called("explain", "--scenario", str(tmp_path / "cases.json"))
     assert code == 1 and "DIFFERS" in out
-    assert called("explain", "--scenario", str(file), "nobody")[0] == 2
+    assert called("explain", "--scenario", str(file), "no-such-case")[0] == 2
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("args", "message"),
     [
         ((), "no rules to explain"),
         (("{spec}", "--rules", "{saved}"), "SPEC cannot be combined"),
@@ -215,13 +215,13 @@ def test_scenarios_beside_what_was_measured(called: Any, tmp_path: Path) -> None
         (("{spec}", "--conversation", "--proto", "icmp"), "TCP and UDP"),
     ],
 )
-def test_what_can_t_be_asked(called: Any, spec_file: str, saved: str, words: tuple[str, ...], said: str) -> None:
-    code, _, err = called("explain", *(word.format(spec=spec_file, saved=saved) for word in words))
-    assert code == 2 and said in err
+def test_invalid_arguments(called: Any, spec_file: str, rules_file: str, args: tuple[str, ...], message: str) -> None:
+    code, _, err = called("explain", *(arg.format(spec=spec_file, saved=rules_file) for arg in args))
+    assert code == 2 and message in err
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("{}", "topology: missing field"),
         ('{"topology": {"client": "x", "pod": "10.0.0.1/24"}}', "invalid IPv4 address"),
@@ -229,56 +229,60 @@ def test_what_can_t_be_asked(called: Any, spec_file: str, saved: str, words: tup
         ("[]", "wrong type"),
     ],
 )
-def test_what_is_no_scenario(called: Any, tmp_path: Path, text: str, said: str) -> None:
+def test_invalid_scenario_file(called: Any, tmp_path: Path, text: str, message: str) -> None:
     (tmp_path / "cases.json").write_text(text)
     code, _, err = called("explain", "--scenario", str(tmp_path / "cases.json"))
-    assert code == 2 and said in err
+    assert code == 2 and message in err
 
 
-def test_rules_that_no_kernel_has(called: Any, tmp_path: Path) -> None:
+def test_jump_loop_and_unknown_chain_are_both_reported(called: Any, tmp_path: Path) -> None:
     path = tmp_path / "rules"
     path.write_text("*nat\n:A - [0:0]\n-A A -j A\n-A OUTPUT -j GONE\nCOMMIT\n")
     code, _, err = called("explain", "--rules", str(path))
     assert code == 2 and "GONE" in err and "jump loop between chains: A -> A" in err
 
 
-def test_a_spec_with_a_jump_into_the_dark_is_none(called: Any, tmp_path: Path) -> None:
+def test_invalid_spec(called: Any, tmp_path: Path) -> None:
     (tmp_path / "pod.yaml").write_text(f"{HEAD}inbound: {{mode: sideways}}\n")
     assert called("explain", str(tmp_path / "pod.yaml"))[0] == 2
 
 
-def test_nftables_and_iptables_tell_the_same(called: Any, tmp_path: Path, spec_file: str) -> None:
+def test_nftables_and_iptables_give_the_same_result(called: Any, tmp_path: Path, spec_file: str) -> None:
     table = tmp_path / "table.nft"
     table.write_text(called("compile", spec_file, "--backend", "nftables")[1])
-    for ends in (
+    for packet_args in (
         ("--in", "--dport", "80"),
         ("--out", "--uid", "1000", "--dst", "2001:db8::9"),
         ("--out", "--uid", "1337"),
     ):
-        told = [
-            data(called("explain", *subject, *ends, "-o", "json")[1])
+        reports = [
+            data(called("explain", *subject, *packet_args, "-o", "json")[1])
             for subject in ((spec_file,), (spec_file, "--backend", "nftables"), ("--rules", str(table)))
         ]
-        assert len({one["result"] for one in told}) == 1 == len({one["reason"].split(" of ")[0] for one in told})
-        ids = [[hop["comment"] for hop in one["hops"] if hop["comment"]] for one in told]
+        assert (
+            len({report["result"] for report in reports})
+            == 1
+            == len({report["reason"].split(" of ")[0] for report in reports})
+        )
+        ids = [[hop["comment"] for hop in report["hops"] if hop["comment"]] for report in reports]
         assert ids[0] == ids[1] == ids[2]
-        places = [[(hop["origin"], hop["location"]) for hop in one["hops"] if hop["origin"]] for one in told]
-        assert places[0] == places[1] and places[2] == []
+        origins = [[(hop["origin"], hop["location"]) for hop in report["hops"] if hop["origin"]] for report in reports]
+        assert origins[0] == origins[1] and origins[2] == []
 
 
-def test_tables_of_nftables_beside_saved_rules(called: Any, tmp_path: Path) -> None:
-    table, saved = tmp_path / "table.nft", tmp_path / "saved.v6"
+def test_nftables_and_iptables_files_can_be_combined(called: Any, tmp_path: Path) -> None:
+    table, rules_file = tmp_path / "table.nft", tmp_path / "saved.v6"
     table.write_text("table inet a { chain b { type filter hook input priority 10; tcp dport 81 drop; } }")
-    saved.write_text("*filter\n-A INPUT -p tcp --dport 80 -j DROP\nCOMMIT\n")
-    both = ("--rules", str(table), "--rules6", str(saved), "--in", "--dst", "2001:db8::2", "--dport")
-    assert [data(called("explain", *both, port, "-o", "json")[1])["result"] for port in ("80", "81", "82")] == [
+    rules_file.write_text("*filter\n-A INPUT -p tcp --dport 80 -j DROP\nCOMMIT\n")
+    args = ("--rules", str(table), "--rules6", str(rules_file), "--in", "--dst", "2001:db8::2", "--dport")
+    assert [data(called("explain", *args, port, "-o", "json")[1])["result"] for port in ("80", "81", "82")] == [
         "dropped",
         "dropped",
         "direct",
     ]
 
 
-PLAIN = table("mangle", "-A OUTPUT -p udp -j ACCEPT")
+NO_OP_RULES = table("mangle", "-A OUTPUT -p udp -j ACCEPT")
 PROXY = {
     "gid": 1337,
     "inbound_port": 15006,
@@ -298,32 +302,32 @@ def case(name: str, *measured: tuple[int, int, str], rules: str = "plain.rules")
         "rules": rules,
         "policy_routing": True,
         "proxy": PROXY,
-        "measured": [dict(zip(keys, item, strict=True)) for item in measured],
+        "measured": [dict(zip(keys, row, strict=True)) for row in measured],
     }
 
 
 @pytest.fixture
-def told(called: Any, tmp_path: Path) -> Callable[..., tuple[int, str, str]]:
-    """Tells a file of these cases, beside which lie rules that do nothing: the client is seen."""
+def run_scenario(called: Any, tmp_path: Path) -> Callable[..., tuple[int, str, str]]:
+    """Return a function that runs ``explain --scenario`` on some cases, with rules that intercept nothing."""
 
-    def run(cases: list[dict[str, Any]], *words: str) -> tuple[int, str, str]:
-        folder = tmp_path / "here"
-        folder.mkdir(exist_ok=True)
-        (folder / "plain.rules").write_text(PLAIN)
+    def run(cases: list[dict[str, Any]], *args: str) -> tuple[int, str, str]:
+        directory = tmp_path / "here"
+        directory.mkdir(exist_ok=True)
+        (directory / "plain.rules").write_text(NO_OP_RULES)
         topology = {"client": "10.9.0.2/24 on eth0", "pod": "10.9.0.10/24 on eth0"}
-        (folder / "cases.json").write_text(json.dumps({"topology": topology, "cases": cases}))
-        found: tuple[int, str, str] = called("explain", "--scenario", str(folder / "cases.json"), *words)
-        return found
+        (directory / "cases.json").write_text(json.dumps({"topology": topology, "cases": cases}))
+        result: tuple[int, str, str] = called("explain", "--scenario", str(directory / "cases.json"), *args)
+        return result
 
     return run
 
 
-SEEN = case("plain", (0, 0, "10.9.0.2"), (1337, 1, "10.9.0.2"))
-WRONG = case("wrong", (7, 1, "127.0.0.6"))
+MATCHING_CASE = case("plain", (0, 0, "10.9.0.2"), (1337, 1, "10.9.0.2"))
+MISMATCHED_CASE = case("wrong", (7, 1, "127.0.0.6"))
 
 
-def test_what_is_predicted_beside_what_was_measured(told: Callable[..., tuple[int, str, str]]) -> None:
-    code, out, _ = told([SEEN])
+def test_scenario_table_shows_predictions_and_measurements(run_scenario: Callable[..., tuple[int, str, str]]) -> None:
+    code, out, _ = run_scenario([MATCHING_CASE])
     lines = out.splitlines()
     assert code == 0
     assert lines[0].split() == ["case", "uid", "route_localnet", "predicted", "measured"]
@@ -331,50 +335,50 @@ def test_what_is_predicted_beside_what_was_measured(told: Callable[..., tuple[in
     assert lines[-1] == "2 of 2 predictions match the measurements"
 
 
-def test_one_difference_is_a_negative_answer(told: Callable[..., tuple[int, str, str]]) -> None:
-    code, out, _ = told([SEEN, WRONG])
+def test_wrong_prediction_exits_with_1(run_scenario: Callable[..., tuple[int, str, str]]) -> None:
+    code, out, _ = run_scenario([MATCHING_CASE, MISMATCHED_CASE])
     assert (code, out.count("DIFFERS")) == (1, 1)
     assert out.splitlines()[-1].startswith("2 of 3 ")
 
 
-def test_a_case_that_was_named_is_told_with_its_reason(told: Callable[..., tuple[int, str, str]]) -> None:
-    code, out, _ = told([WRONG, SEEN], "plain")
+def test_reasons_are_shown_only_for_named_cases(run_scenario: Callable[..., tuple[int, str, str]]) -> None:
+    code, out, _ = run_scenario([MISMATCHED_CASE, MATCHING_CASE], "plain")
     assert code == 0
     assert "wrong" not in out
     assert "plain, uid 0, route_localnet 0: connection from the client: " in out
-    assert "the client's call" not in told([SEEN])[1]
+    assert "connection from the client" not in reports([MATCHING_CASE])[1]
 
 
-def test_cases_come_in_the_order_in_which_they_are_named(told: Callable[..., tuple[int, str, str]]) -> None:
-    found = data(told([SEEN, WRONG], "wrong", "plain", "-o", "json")[1])["cases"]
-    assert [item["name"] for item in found] == ["wrong", "plain", "plain"]
-    first = found[0]
+def test_cases_follow_the_argument_order(run_scenario: Callable[..., tuple[int, str, str]]) -> None:
+    cases = data(run_scenario([MATCHING_CASE, MISMATCHED_CASE], "wrong", "plain", "-o", "json")[1])["cases"]
+    assert [row["name"] for row in cases] == ["wrong", "plain", "plain"]
+    first = cases[0]
     assert (first["proxy_uid"], first["route_localnet"], first["connection"]) == (7, 1, "client")
     assert (first["predicted"], first["measured"]) == ("10.9.0.2", "127.0.0.6")
     assert first["reason"]
 
 
-def test_every_case_that_nobody_knows_is_named(told: Callable[..., tuple[int, str, str]]) -> None:
-    code, _, err = told([SEEN, WRONG], "plain", "one", "two")
+def test_all_unknown_cases_are_reported(run_scenario: Callable[..., tuple[int, str, str]]) -> None:
+    code, _, err = run_scenario([MATCHING_CASE, MISMATCHED_CASE], "plain", "one", "two")
     assert code == 2
     assert "unknown case one, two" in err
     assert "one of: plain, wrong" in err
 
 
-def test_rules_that_aren_t_there(told: Callable[..., tuple[int, str, str]]) -> None:
-    code, _, err = told([SEEN, case("gone", (0, 0, "reset"), rules="none.rules")])
+def test_scenario_with_a_missing_rules_file(run_scenario: Callable[..., tuple[int, str, str]]) -> None:
+    code, _, err = run_scenario([MATCHING_CASE, case("gone", (0, 0, "reset"), rules="none.rules")])
     assert code == 2
     assert "here/none.rules" in err
 
 
-def test_no_cases_at_all(told: Callable[..., tuple[int, str, str]]) -> None:
-    code, out, _ = told([])
+def test_scenario_without_cases(run_scenario: Callable[..., tuple[int, str, str]]) -> None:
+    code, out, _ = run_scenario([])
     assert code == 0
     assert out.splitlines()[-1] == "0 of 0 predictions match the measurements"
 
 
 @pytest.mark.parametrize("client", ["", " ", "x", "fd00::1"])
-def test_a_topology_without_a_client_is_none(called: Any, tmp_path: Path, client: str) -> None:
+def test_scenario_with_an_invalid_client_address(called: Any, tmp_path: Path, client: str) -> None:
     path = tmp_path / "cases.json"
     path.write_text(json.dumps({"topology": {"client": client, "pod": "10.9.0.10/24"}, "cases": []}))
     assert called("explain", "--scenario", str(path))[0] == 2

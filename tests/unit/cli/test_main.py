@@ -16,9 +16,9 @@ from meshnet.model.errors import BusyError
 ROOT = Path(__file__).resolve().parents[3]
 
 
-@pytest.mark.parametrize("word", ["--help", "-h"])
-def test_help_names_every_command_and_exit_code(called: Any, word: str) -> None:
-    code, out, _ = called(word)
+@pytest.mark.parametrize("argument", ["--help", "-h"])
+def test_help_names_every_command_and_exit_code(called: Any, argument: str) -> None:
+    code, out, _ = called(argument)
     assert code == 0
     assert all(name in out for name in main.COMMANDS)
     assert "Exit codes" in out
@@ -40,10 +40,10 @@ def test_missing_command_is_a_usage_error(called: Any) -> None:
     assert code == 2 and out == "" and "Commands" in err
 
 
-@pytest.mark.parametrize(("word", "near"), [("aply", "apply"), ("compil", "compile"), ("verfy", "verify")])
-def test_similar_command_is_suggested(called: Any, word: str, near: str) -> None:
-    code, _, err = called(word)
-    assert code == 2 and f"Did you mean {near}?" in err
+@pytest.mark.parametrize(("argument", "suggestion"), [("aply", "apply"), ("compil", "compile"), ("verfy", "verify")])
+def test_similar_command_is_suggested(called: Any, argument: str, suggestion: str) -> None:
+    code, _, err = called(argument)
+    assert code == 2 and f"Did you mean {suggestion}?" in err
 
 
 def test_no_suggestion_without_a_similar_command(called: Any) -> None:
@@ -52,31 +52,31 @@ def test_no_suggestion_without_a_similar_command(called: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "code", "words"),
+    ("error", "code", "message"),
     [
-        (BusyError("somebody works there"), 3, "meshnet: somebody works there"),
+        (BusyError("the namespace is locked"), 3, "meshnet: the namespace is locked"),
         (OSError(28, "No space left on device"), 3, "No space left"),
         (KeyboardInterrupt(), 130, "interrupted"),
         (click.exceptions.Abort(), 130, "interrupted"),
     ],
 )
 def test_every_failure_prints_a_message(
-    called: Any, monkeypatch: pytest.MonkeyPatch, error: BaseException, code: int, words: str
+    called: Any, monkeypatch: pytest.MonkeyPatch, error: BaseException, code: int, message: str
 ) -> None:
-    def fails(*_: object, **__: object) -> None:
+    def raise_error(*_: object, **__: object) -> None:
         raise error
 
-    monkeypatch.setattr(main.meshnet, "main", fails)
+    monkeypatch.setattr(main.meshnet, "main", raise_error)
     assert called("schema")[0] == code
-    monkeypatch.setattr(main.meshnet, "main", fails)
-    assert words in called("schema")[2]
+    monkeypatch.setattr(main.meshnet, "main", raise_error)
+    assert message in called("schema")[2]
 
 
-@pytest.mark.parametrize("form", [("-o", "json"), ("-ojson",), ("--output", "json"), ("--output=json",)])
-def test_error_as_json(called: Any, form: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("format_args", [("-o", "json"), ("-ojson",), ("--output", "json"), ("--output=json",)])
+def test_error_as_json(called: Any, format_args: tuple[str, ...]) -> None:
     from tests.unit.cli.commands import data
 
-    code, out, err = called("compile", "/nowhere/pod.yaml", *form)
+    code, out, err = called("compile", "/nowhere/pod.yaml", *format_args)
     assert code == 2
     assert data(out)["error"]["kind"] == "usage"
     assert data(out)["error"]["lines"][0] in err

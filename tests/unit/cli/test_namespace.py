@@ -9,8 +9,8 @@ import pytest
 from meshnet.kernel.netns import CURRENT_NAMESPACE, namespace_ref
 from meshnet.model.errors import BusyError, NamespaceError, ToolError
 from meshnet.model.plan import ChangeSet, Receipt, Step
-from meshnet.reconciler import drain as draining
-from meshnet.reconciler import session as visiting
+from meshnet.reconciler import drain as drain_module
+from meshnet.reconciler import session as session_module
 from meshnet.reconciler.changes import Changes, Difference
 from tests.unit.cli.commands import HEAD, data
 
@@ -20,32 +20,32 @@ if TYPE_CHECKING:
 
     from meshnet.kernel.netns import NamespaceRef
 
-MISSING = ChangeSet(
+TWO_CHANGES = ChangeSet(
     (Step("restore", 4, "*nat\nCOMMIT\n"), Step("restore", 6, "*nat\nCOMMIT\n")),
     ("+ -A OUTPUT -j A", "- -A OUTPUT -j B"),
 )
-ONE = ChangeSet((Step("ip", 6, "rule add x\n"),), ("+ rule x",))
+ONE_CHANGE = ChangeSet((Step("ip", 6, "rule add x\n"),), ("+ rule x",))
 
 
 class FakeSession:
-    """A Session that reports the changes in ``differs``."""
+    """A Session that reports the changes in ``change_set``."""
 
-    differs = MISSING
-    refusal: Exception | None = None
-    backend, reason = "iptables-nft", "the namespace has its tables"
+    change_set = TWO_CHANGES
+    error: Exception | None = None
+    backend, reason = "iptables-nft", "it has meshnet rules"
 
-    def __init__(self, place: NamespaceRef, backend: str = "auto") -> None:
-        self.location = place
-        self.asked = backend
+    def __init__(self, ref: NamespaceRef, backend: str = "auto") -> None:
+        self.location = ref
+        self.requested_backend = backend
         self.notices: list[str] = []
-        self.done: list[str] = []
+        self.calls: list[str] = []
         FakeSession.last = self
 
     last: FakeSession
 
     def __enter__(self) -> FakeSession:
-        if self.refusal is not None:
-            raise self.refusal
+        if self.error is not None:
+            raise self.error
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -53,26 +53,26 @@ class FakeSession:
 
     def changes(self, spec: Any) -> ChangeSet:
         self.notices.append("skipped IPv6")
-        self.done.append(f"changes {spec.name}")
-        return self.differs
+        self.calls.append(f"changes {spec.name}")
+        return self.change_set
 
     def removal_changes(self) -> ChangeSet:
-        self.done.append("removal")
-        return self.differs
+        self.calls.append("removal")
+        return self.change_set
 
     def apply(self, spec: Any) -> Receipt:
-        self.done.append(f"apply {spec.name}")
-        return Receipt(self.backend, self.differs)
+        self.calls.append(f"apply {spec.name}")
+        return Receipt(self.backend, self.change_set)
 
     def remove(self) -> Receipt:
-        self.done.append("remove")
-        return Receipt(self.backend, self.differs)
+        self.calls.append("remove")
+        return Receipt(self.backend, self.change_set)
 
 
 @pytest.fixture
 def session(monkeypatch: pytest.MonkeyPatch) -> type[FakeSession]:
-    monkeypatch.setattr(visiting, "Session", FakeSession)
-    for name in ("differs", "refusal", "backend"):
+    monkeypatch.setattr(session_module, "Session", FakeSession)
+    for name in ("change_set", "error", "backend"):
         monkeypatch.setattr(FakeSession, name, getattr(FakeSession, name))
     return FakeSession
 
@@ -80,45 +80,45 @@ def session(monkeypatch: pytest.MonkeyPatch) -> type[FakeSession]:
 def test_apply_prints_a_summary(called: Any, session: type[FakeSession], spec_file: str) -> None:
     code, out, err = called("apply", spec_file, "--netns", "pod", "--backend", "iptables-legacy")
     assert (code, out) == (0, f"applied {spec_file} to pod: 2 changes\n")
-    assert err == "using backend iptables-nft (reason: the namespace has its tables)\n"
-    assert (session.last.location, session.last.asked) == (namespace_ref("pod"), "iptables-legacy")
+    assert err == "using backend iptables-nft (reason: it has meshnet rules)\n"
+    assert (session.last.location, session.last.requested_backend) == (namespace_ref("pod"), "iptables-legacy")
 
 
 def test_one_change_is_singular(called: Any, session: type[FakeSession], spec_file: str) -> None:
-    session.differs = ONE
+    session.change_set = ONE_CHANGE
     assert called("apply", spec_file)[1].endswith(": 1 change\n")
     assert called("remove")[1] == f"removed meshnet's rules from {CURRENT_NAMESPACE}: 1 change\n"
 
 
 def test_nothing_to_do(called: Any, session: type[FakeSession], spec_file: str) -> None:
-    session.differs = ChangeSet()
+    session.change_set = ChangeSet()
     for args in (("apply", spec_file), ("remove",)):
         assert called(*args)[:2] == (0, "nothing to do: already up to date\n")
         assert data(called(*args, "-o", "json")[1])["changed"] is False
 
 
-@pytest.mark.parametrize(("words", "done"), [(("apply", "{}"), "changes web"), (("remove",), "removal")])
+@pytest.mark.parametrize(("args", "expected_call"), [(("apply", "{}"), "changes web"), (("remove",), "removal")])
 def test_a_dry_run_prints_the_difference_and_changes_nothing(
-    called: Any, session: type[FakeSession], spec_file: str, words: tuple[str, ...], done: str
+    called: Any, session: type[FakeSession], spec_file: str, args: tuple[str, ...], expected_call: str
 ) -> None:
-    words = tuple(word.format(spec_file) for word in words)
-    code, out, _ = called(*words, "-n")
-    assert (code, session.last.done) == (0, [done])
+    args = tuple(arg.format(spec_file) for arg in args)
+    code, out, _ = called(*args, "-n")
+    assert (code, session.last.calls) == (0, [expected_call])
     assert out == "+ -A OUTPUT -j A\n- -A OUTPUT -j B\n"
-    code, out, _ = called(*words, "-n", "-v")
-    assert (code, session.last.done) == (0, [done])
+    code, out, _ = called(*args, "-n", "-v")
+    assert (code, session.last.calls) == (0, [expected_call])
     assert out == "# iptables-nft-restore --noflush\n*nat\nCOMMIT\n\n# ip6tables-nft-restore --noflush\n*nat\nCOMMIT\n"
-    result = data(called(*words, "-n", "-o", "json")[1])
+    result = data(called(*args, "-n", "-o", "json")[1])
     assert (result["dry_run"], [step["family"] for step in result["steps"]]) == (True, [4, 6])
-    session.differs = ChangeSet()
-    assert called(*words, "-n")[:2] == (0, f"nothing to {words[0]}\n")
+    session.change_set = ChangeSet()
+    assert called(*args, "-n")[:2] == (0, f"nothing to {args[0]}\n")
 
 
 def test_diff_exits_with_1_if_anything_differs(called: Any, session: type[FakeSession], spec_file: str) -> None:
     code, out, err = called("diff", spec_file)
     assert (code, out) == (1, "+ -A OUTPUT -j A\n- -A OUTPUT -j B\n")
     assert "note: skipped IPv6" in err
-    session.differs = ChangeSet()
+    session.change_set = ChangeSet()
     assert called("diff", spec_file)[:2] == (0, "in sync\n")
     result = data(called("diff", spec_file, "-o", "json")[1])
     assert (result["in_sync"], result["differences"], result["notices"]) == (True, [], ["skipped IPv6"])
@@ -128,7 +128,7 @@ def test_diff_exits_with_1_if_anything_differs(called: Any, session: type[FakeSe
 def test_invalid_spec_is_reported_before_opening_the_namespace(
     called: Any, session: type[FakeSession], tmp_path: Path, verb: str
 ) -> None:
-    session.refusal = NamespaceError("there is none")
+    session.error = NamespaceError("not found")
     (tmp_path / "pod.yaml").write_text(f"{HEAD}inbound: {{mode: sideways}}\n")
     code, _, err = called(verb, str(tmp_path / "pod.yaml"))
     assert (code, "pod.yaml:3" in err) == (2, True)
@@ -136,21 +136,21 @@ def test_invalid_spec_is_reported_before_opening_the_namespace(
 
 @pytest.mark.parametrize(
     ("error", "code"),
-    [(BusyError("at work"), 3), (ToolError("refused", detail="line 3"), 3), (NamespaceError("no"), 3)],
+    [(BusyError("locked"), 3), (ToolError("refused", detail="line 3"), 3), (NamespaceError("no"), 3)],
 )
-@pytest.mark.parametrize("words", [("apply", "{}"), ("diff", "{}"), ("remove",)])
+@pytest.mark.parametrize("args", [("apply", "{}"), ("diff", "{}"), ("remove",)])
 def test_error_is_printed_on_both_streams(
-    called: Any, session: type[FakeSession], spec_file: str, words: tuple[str, ...], error: ToolError, code: int
+    called: Any, session: type[FakeSession], spec_file: str, args: tuple[str, ...], error: ToolError, code: int
 ) -> None:
-    session.refusal = error
-    result, out, err = called(*(word.format(spec_file) for word in words), "-o", "json")
+    session.error = error
+    result, out, err = called(*(arg.format(spec_file) for arg in args), "-o", "json")
     assert result == code
     assert error.message in err
     assert data(out)["error"]["kind"] == error.kind
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ("--netns", "a", "--pid", "1"),
         ("--backend", "ebtables"),
@@ -159,34 +159,34 @@ def test_error_is_printed_on_both_streams(
         ("-o", "xml"),
     ],
 )
-def test_remove_rejects_invalid_arguments(called: Any, session: type[FakeSession], words: tuple[str, ...]) -> None:
-    assert called("remove", *words)[0] == 2
+def test_remove_rejects_invalid_arguments(called: Any, session: type[FakeSession], args: tuple[str, ...]) -> None:
+    assert called("remove", *args)[0] == 2
 
 
 @pytest.fixture
-def drained(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
+def fake_drain(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
     """Return a function that fakes the result of a drain and records its arguments."""
 
-    def ends(**more: Any) -> list[Any]:
+    def install(**overrides: Any) -> list[Any]:
         calls: list[Any] = []
 
-        def drain(place: NamespaceRef, backend: str, patience: float, progress: Callable[[int], None]) -> Changes:
-            calls.extend((place, backend, patience))
+        def drain(ref: NamespaceRef, backend: str, timeout: float, progress: Callable[[int], None]) -> Changes:
+            calls.extend((ref, backend, timeout))
             progress(2)
             differences = (Difference(True, "a"), Difference(False, "b"))
             steps: Any = (1,)
             return Changes(
-                str(place), "iptables-nft", "requested explicitly", differences, steps, ("a notice",), **more
+                str(ref), "iptables-nft", "requested explicitly", differences, steps, ("a notice",), **overrides
             )
 
-        monkeypatch.setattr(draining, "drain", drain)
+        monkeypatch.setattr(drain_module, "drain", drain)
         return calls
 
-    return ends
+    return install
 
 
-def test_draining(called: Any, drained: Callable[..., list[Any]]) -> None:
-    calls = drained()
+def test_draining(called: Any, fake_drain: Callable[..., list[Any]]) -> None:
+    calls = fake_drain()
     code, out, err = called("remove", "--netns", "pod", "--drain", "--patience", "7", "--backend", "iptables-nft")
     assert (code, out) == (0, "removed meshnet's rules from pod: 2 changes\n")
     assert calls == [namespace_ref("pod"), "iptables-nft", 7.0]
@@ -198,7 +198,7 @@ def test_draining(called: Any, drained: Callable[..., list[Any]]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("more", "said", "key"),
+    ("overrides", "message", "key"),
     [
         ({"left_open": 2}, "2 intercepted connections are still open", "left_open"),
         ({"superseded": True}, "another spec was applied while meshnet waited", "superseded"),
@@ -206,20 +206,20 @@ def test_draining(called: Any, drained: Callable[..., list[Any]]) -> None:
     ],
 )
 def test_incomplete_drain(
-    called: Any, drained: Callable[..., list[Any]], more: dict[str, Any], said: str, key: str
+    called: Any, fake_drain: Callable[..., list[Any]], overrides: dict[str, Any], message: str, key: str
 ) -> None:
-    drained(**more)
+    fake_drain(**overrides)
     code, out, _ = called("remove", "--drain")
     assert code == 1
-    assert said in out
+    assert message in out
     result = data(called("remove", "--drain", "-o", "json")[1])
     assert result[key]
     assert result["notices"] == ["a notice"]
 
 
 def test_dry_run_of_a_drain_does_not_wait(
-    called: Any, session: type[FakeSession], drained: Callable[..., list[Any]]
+    called: Any, session: type[FakeSession], fake_drain: Callable[..., list[Any]]
 ) -> None:
-    calls = drained()
+    calls = fake_drain()
     assert called("remove", "--drain", "-n")[0] == 0
-    assert (calls, session.last.done) == ([], ["removal"])
+    assert (calls, session.last.calls) == ([], ["removal"])

@@ -9,7 +9,7 @@ from meshnet.cli import options
 
 
 @pytest.mark.parametrize("pid", ["0", "-1", "4194305", "x"])
-def test_process_ids(called: Any, pid: str) -> None:
+def test_invalid_pid_is_rejected(called: Any, pid: str) -> None:
     assert called("remove", "--pid", pid)[0] == 2
 
 
@@ -18,28 +18,28 @@ def test_backend_choices(called: Any) -> None:
     assert all(name in out for name in options.BACKENDS)
 
 
-@pytest.mark.parametrize("word", ["nan", "-nan", "inf", "-1", "1e9", "x", ""])
-def test_invalid_seconds(word: str) -> None:
+@pytest.mark.parametrize("text", ["nan", "-nan", "inf", "-1", "1e9", "x", ""])
+def test_invalid_seconds(text: str) -> None:
     with pytest.raises(click.BadParameter):
-        options.SECONDS.convert(word, None, None)
+        options.SECONDS.convert(text, None, None)
 
 
-@pytest.mark.parametrize(("word", "found"), [("0", 0.0), ("0.5", 0.5), ("31536000", 31536000.0)])
-def test_valid_seconds(word: str, found: float) -> None:
-    assert options.SECONDS.convert(word, None, None) == found
+@pytest.mark.parametrize(("text", "expected"), [("0", 0.0), ("0.5", 0.5), ("31536000", 31536000.0)])
+def test_valid_seconds(text: str, expected: float) -> None:
+    assert options.SECONDS.convert(text, None, None) == expected
 
 
 @pytest.mark.parametrize(
-    ("word", "found"), [("0", 0), ("1337", 1337), ("0x539", 1337), ("0X53a", 1338), ("4294967295", 0xFFFFFFFF)]
+    ("text", "expected"), [("0", 0), ("1337", 1337), ("0x539", 1337), ("0X53a", 1338), ("4294967295", 0xFFFFFFFF)]
 )
-def test_numbers(word: str, found: int) -> None:
-    assert options.Number().convert(word, None, None) == found
+def test_numbers(text: str, expected: int) -> None:
+    assert options.Number().convert(text, None, None) == expected
 
 
-@pytest.mark.parametrize("word", ["", "007", "x", "-1", "+1", " 1", "1_000", "0x", "0xg", "1.0", "²", "4294967296"])
-def test_invalid_numbers(word: str) -> None:
+@pytest.mark.parametrize("text", ["", "007", "x", "-1", "+1", " 1", "1_000", "0x", "0xg", "1.0", "²", "4294967296"])
+def test_invalid_numbers(text: str) -> None:
     with pytest.raises(click.BadParameter, match="is not a number"):
-        options.Number().convert(word, None, None)
+        options.Number().convert(text, None, None)
 
 
 def test_groups() -> None:

@@ -17,7 +17,7 @@ from tests.unit.cli.commands import HEAD, data
 from tests.unit.simulate.pods import inward
 
 
-def test_an_answer_in_both_forms(capsys: Any) -> None:
+def test_result_as_text_and_json(capsys: Any) -> None:
     output.print_result({"a": 1}, "text", "one\n")
     assert capsys.readouterr().out == "one\n"
     output.print_result({"a": 1}, "json", "one\n", b=2)
@@ -26,31 +26,31 @@ def test_an_answer_in_both_forms(capsys: Any) -> None:
     assert capsys.readouterr().out == "no problem found\n"
 
 
-def test_values_as_data_have_their_fields_and_properties() -> None:
-    data = output.to_json_value(Diagnosis("saved", ()))
-    assert data.items() >= {"rules": "saved", "findings": [], "notes": [], "healthy": True}.items()
-    place = output.to_json_value([RuleLocation(4, "nat", "A", 1, "-j DROP")])[0]
-    assert (place["rule"], place["comment"]) == ("-j DROP", "")
+def test_json_includes_fields_and_properties() -> None:
+    fields = output.to_json_value(Diagnosis("saved", ()))
+    assert fields.items() >= {"rules": "saved", "findings": [], "notes": [], "healthy": True}.items()
+    location = output.to_json_value([RuleLocation(4, "nat", "A", 1, "-j DROP")])[0]
+    assert (location["rule"], location["comment"]) == ("-j DROP", "")
     assert output.to_json_value({"a": (inward(), Difference(True, "x"))}) == {"a": [str(inward()), "+ x"]}
 
 
-def test_a_complaint_of_a_spec_is_told_as_file_and_line(capsys: Any) -> None:
+def test_spec_error_starts_with_file_and_line(capsys: Any) -> None:
     output.print_error(SpecError(["pod.yaml:3: name: wrong", "pod.yaml:4: marks: wrong"]), "text")
     assert capsys.readouterr() == ("", "pod.yaml:3: name: wrong\npod.yaml:4: marks: wrong\n")
 
 
-def test_a_complaint_as_json(capsys: Any) -> None:
+def test_error_as_json(capsys: Any) -> None:
     output.print_error(UsageError("no", hint="yes"), "json")
     out, err = capsys.readouterr()
     assert data(out) == {"error": {"kind": "usage", "lines": ["no", "  next: yes"]}}
     assert err.startswith("meshnet: no\n")
 
 
-def test_differences_are_coloured_on_a_terminal_alone() -> None:
+def test_diff_has_no_colour_without_a_terminal() -> None:
     assert output.colour_diff([Difference(True, "a"), Difference(False, "b")]) == "+ a\n- b"
 
 
-def test_yaml_says_everything_out_and_texts_on_lines_of_their_own() -> None:
+def test_yaml_uses_block_strings_and_no_aliases() -> None:
     shared = {"a": "1"}
     text = output.yaml_text([{"x": shared, "y": shared, "script": "one\ntwo\n"}])
     assert "&id" not in text

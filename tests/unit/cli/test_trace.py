@@ -12,28 +12,28 @@ from tests.unit.simulate.pods import inward
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-MET = MatchedRule("nat", "PREROUTING", 1, "redirect", 0, "-p tcp -j REDIRECT --to-ports 15006")
+REDIRECT_RULE = MatchedRule("nat", "PREROUTING", 1, "redirect", 0, "-p tcp -j REDIRECT --to-ports 15006")
 
 
-@pytest.mark.parametrize(("real", "code"), [((MET,), 0), ((), 1)])
+@pytest.mark.parametrize(("real", "code"), [((REDIRECT_RULE,), 0), ((), 1)])
 def test_different_path_exits_with_1(
     called: Any, monkeypatch: pytest.MonkeyPatch, real: tuple[MatchedRule, ...], code: int
 ) -> None:
-    def trace(packet: Any, **where: Any) -> TraceResult:
-        assert (packet.dport, where) == (81, {"netns": "pod", "pid": None, "peer": "client"})
-        return TraceResult(inward(), "inbound-proxy", "it gets there", (MET,), real, ("a note",))
+    def trace(packet: Any, **options: Any) -> TraceResult:
+        assert (packet.dport, options) == (81, {"netns": "pod", "pid": None, "peer": "client"})
+        return TraceResult(inward(), "inbound-proxy", "intercepted", (REDIRECT_RULE,), real, ("a note",))
 
     monkeypatch.setattr(api, "trace", trace)
     args = ("trace", "--netns", "pod", "--peer", "client", "--dport", "81")
     exit_code, out, err = called(*args)
-    assert (exit_code, err) == (code, "note: a note\n") and "predicted inbound-proxy: it gets there" in out
+    assert (exit_code, err) == (code, "note: a note\n") and "predicted inbound-proxy: intercepted" in out
     assert data(called(*args, "-o", "json")[1])["agree"] is (code == 0)
 
 
 def test_follow_prints_each_packet(called: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    def watch(matches: str, *, family: int, **_: Any) -> Iterator[LivePacket]:
-        assert (matches, family) == ("tcp dport 80", 6)
-        packets = (("redirected to port 15006", (MET,)), ("not redirected", ()))
+    def watch(nft_filter: str, *, family: int, **_: Any) -> Iterator[LivePacket]:
+        assert (nft_filter, family) == ("tcp dport 80", 6)
+        packets = (("redirected to port 15006", (REDIRECT_RULE,)), ("not redirected", ()))
         return iter(LivePacket(0.5, "10.0.0.7:40000", "10.0.0.9:80", *packet) for packet in packets)
 
     monkeypatch.setattr(api, "watch", watch)

@@ -10,19 +10,19 @@ from tests.unit.cli.commands import data
 from tests.unit.simulate.pods import inward
 
 
-@pytest.mark.parametrize(("seen", "code"), [("direct", 0), ("dropped", 1)])
+@pytest.mark.parametrize(("observed", "code"), [("direct", 0), ("dropped", 1)])
 def test_failed_probe_exits_with_1(
-    called: Any, monkeypatch: pytest.MonkeyPatch, spec_file: str, seen: str, code: int
+    called: Any, monkeypatch: pytest.MonkeyPatch, spec_file: str, observed: str, code: int
 ) -> None:
-    def verify(spec: Any, *, progress: Any, **where: Any) -> Verification:
-        assert (spec.name, where["netns"], where["peer"]) == ("web", "pod", None)
+    def verify(spec: Any, *, progress: Any, **options: Any) -> Verification:
+        assert (spec.name, options["netns"], options["peer"]) == ("web", "pod", None)
         progress(1, 1)
-        probe = ProbeResult("a call", inward(), "direct", "inbound.mode", seen)
-        return Verification((probe,), backend="nftables", notices=("it differs",))
+        probe = ProbeResult("inbound", inward(), "direct", "inbound.mode", observed)
+        return Verification((probe,), backend="nftables", notices=("rules differ",))
 
     monkeypatch.setattr(api, "verify", verify)
     exit_code, out, err = called("verify", spec_file, "--netns", "pod")
-    assert (exit_code, err) == (code, "note: it differs\n")
+    assert (exit_code, err) == (code, "note: rules differ\n")
     assert out.splitlines()[-1] == f"{1 - code} of 1 probes behaved as the spec predicts"
     report = data(called("verify", spec_file, "--netns", "pod", "-o", "json")[1])
     assert (report["ok"], report["probes"][0]["flow"]) == (not code, str(inward()))

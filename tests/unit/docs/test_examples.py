@@ -1,4 +1,4 @@
-"""What the documents show works: examples compile, commands run, links lead somewhere."""
+"""Check the docs: examples compile, commands run, and links resolve."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from meshnet.spec.load import load_data, load_text
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 EXAMPLES = sorted(path for path in (ROOT / "docs" / "examples").iterdir() if path.suffix in (".yaml", ".json"))
-RESOLVERS = Facts(
+FACTS = Facts(
     resolvers=load_text(
         "{apiVersion: meshnet/v1, kind: Interception, dns: {resolvers: [10.96.0.10]}}", ""
     ).dns.resolvers
@@ -33,57 +33,57 @@ RESOLVERS = Facts(
 
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
-PURE = ("meshnet compile ", "meshnet schema", "meshnet explain ", "meshnet compare ", "meshnet doctor ")
-PURE += ("meshnet cni manifests", "meshnet init-container")
+READ_ONLY_COMMANDS = ("meshnet compile ", "meshnet schema", "meshnet explain ", "meshnet compare ", "meshnet doctor ")
+READ_ONLY_COMMANDS += ("meshnet cni manifests", "meshnet init-container")
 
 
-def name_of(path: Path) -> str:
+def relative_path(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
 def commands() -> list[tuple[str, str]]:
-    """Every line of a shell block that needs neither root nor a namespace, with the page that it is on."""
+    """Return (page, command) for each documented command that needs neither root nor a namespace."""
     return [
-        (name_of(page), line)
+        (relative_path(page), line)
         for page in PAGES
         for language, text in FENCE.findall(page.read_text(encoding="utf-8"))
         if language == "sh"
         for line in text.splitlines()
-        if line.startswith(PURE)
+        if line.startswith(READ_ONLY_COMMANDS)
     ]
 
 
-def headings(page: Path) -> set[str]:
-    """The anchors that a page has: its headings in lower case, blanks as hyphens, signs left out."""
+def anchors(page: Path) -> set[str]:
+    """Return a page's anchors: its headings in lower case, with hyphens for spaces and no punctuation."""
     prose = FENCE.sub("", page.read_text(encoding="utf-8"))
     titles = re.findall(r"^#+ (.+)$", prose, re.MULTILINE)
     return {re.sub(r"[^\w -]", "", title.lower()).strip().replace(" ", "-") for title in titles}
 
 
-def compiled(example: Path) -> Program:
-    return compile_spec(load_text(example.read_text(encoding="utf-8"), name_of(example)), RESOLVERS)
+def compile_example(example: Path) -> Program:
+    return compile_spec(load_text(example.read_text(encoding="utf-8"), relative_path(example)), FACTS)
 
 
-def test_there_are_commands_to_try() -> None:
+def test_readme_commands_are_collected() -> None:
     pages = {page for page, _ in commands()}
     assert "README.md" in pages
 
 
 @pytest.mark.parametrize(("page", "line"), commands())
-def test_a_command_on_a_page_runs(page: str, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_command_runs(page: str, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
-    words = shlex.split(line, comments=True)[1:]
-    done = CliRunner().invoke(meshnet, words, catch_exceptions=False, standalone_mode=False)
-    assert (done.return_value or 0) == int(line.endswith("# exit 1")), f"{page}: {line}\n{done.output}"
-    assert done.output
-    if "json" in words or words[0] == "schema":
-        json.loads(done.stdout)
+    args = shlex.split(line, comments=True)[1:]
+    result = CliRunner().invoke(meshnet, args, catch_exceptions=False, standalone_mode=False)
+    assert (result.return_value or 0) == int(line.endswith("# exit 1")), f"{page}: {line}\n{result.output}"
+    assert result.output
+    if "json" in args or args[0] == "schema":
+        json.loads(result.stdout)
 
 
 def init_commands() -> list[tuple[str, str]]:
-    """The lines of shell blocks with ``meshnet-init`` that only print."""
+    """Return (page, command) for each documented ``meshnet-init`` command that has no side effects."""
     return [
-        (name_of(page), line)
+        (relative_path(page), line)
         for page in PAGES
         for language, text in FENCE.findall(page.read_text(encoding="utf-8"))
         if language == "sh"
@@ -93,13 +93,13 @@ def init_commands() -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("page", "line"), init_commands())
-def test_a_command_of_meshnet_init_runs(page: str, line: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_documented_init_command_runs(page: str, line: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert init.main(shlex.split(line, comments=True)[1:], {}) == 0, f"{page}: {line}"
-    said = capsys.readouterr().out
-    assert "meshnet-init" in said or load_text(said, page).profile in ("istio", "meshnet")
+    output = capsys.readouterr().out
+    assert "meshnet-init" in output or load_text(output, page).profile in ("istio", "meshnet")
 
 
-def test_a_network_on_the_page_is_one_that_the_plugin_takes() -> None:
+def test_example_conflist_is_valid() -> None:
     text = (ROOT / "docs" / "cni" / "10-mesh.conflist").read_text(encoding="utf-8")
     entry = conflist.find_entry(text)
     assert entry is not None
@@ -107,57 +107,57 @@ def test_a_network_on_the_page_is_one_that_the_plugin_takes() -> None:
     assert load_data(config.interception, "").inbound.mode == "redirect"
 
 
-def test_there_are_commands_of_meshnet_init() -> None:
+def test_init_commands_are_collected() -> None:
     assert {page for page, _ in init_commands()} >= {"README.md", "docs/guides/meshnet-init.md"}
 
 
-def test_there_are_examples() -> None:
+def test_examples_are_collected() -> None:
     assert {path.suffix for path in EXAMPLES} == {".yaml", ".json"}
 
 
-@pytest.mark.parametrize("example", EXAMPLES, ids=name_of)
+@pytest.mark.parametrize("example", EXAMPLES, ids=relative_path)
 def test_an_example_compiles_to_rules(example: Path) -> None:
-    program = compiled(example)
+    program = compile_example(example)
     assert program.rules()
     assert render(program).tables
 
 
-@pytest.mark.parametrize("example", EXAMPLES, ids=name_of)
-def test_every_example_is_named_for_what_it_holds(example: Path) -> None:
-    name = load_text(example.read_text(encoding="utf-8"), name_of(example)).name
+@pytest.mark.parametrize("example", EXAMPLES, ids=relative_path)
+def test_spec_name_matches_the_file_name(example: Path) -> None:
+    name = load_text(example.read_text(encoding="utf-8"), relative_path(example)).name
     assert name in (example.stem, "default")
 
 
-def test_the_readme_names_its_two_commands() -> None:
+def test_readme_shows_make_demo_and_make_test() -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     lines = [line for language, text in FENCE.findall(readme) if language == "sh" for line in text.split("\n")]
     assert {"make demo", "make test"} <= set(lines)
 
 
-def test_no_page_or_message_installs_the_vpn_of_the_same_name() -> None:
+def test_nothing_suggests_installing_meshnet_from_pypi() -> None:
     """PyPI's ``meshnet`` is another project."""
-    index = re.compile(r"pip install[^\n]*[ '\"]meshnet(?![-/\w])")
+    pip_install = re.compile(r"pip install[^\n]*[ '\"]meshnet(?![-/\w])")
     sources = [*PAGES, *(ROOT / "meshnet").rglob("*.py"), *(ROOT / "scripts").glob("*.*")]
-    assert [name_of(source) for source in sources if index.search(source.read_text(encoding="utf-8"))] == []
+    assert [relative_path(source) for source in sources if pip_install.search(source.read_text(encoding="utf-8"))] == []
 
 
-def test_the_readme_shows_each_of_the_five_things() -> None:
+def test_readme_shows_the_core_commands() -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    shown = "\n".join(text for language, text in FENCE.findall(readme) if language == "sh")
+    shell_text = "\n".join(text for language, text in FENCE.findall(readme) if language == "sh")
     for verb in ("compile", "apply", "diff", "verify", "remove"):
-        assert re.search(rf"^meshnet {verb} ", shown, re.MULTILINE), verb
+        assert re.search(rf"^meshnet {verb} ", shell_text, re.MULTILINE), verb
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_links_lead_somewhere(page: Path) -> None:
+@pytest.mark.parametrize("page", PAGES, ids=relative_path)
+def test_links_resolve(page: Path) -> None:
     prose = FENCE.sub("", page.read_text(encoding="utf-8"))
     broken = []
     for target in LINK.findall(prose):
         if re.match(r"[a-z]+:", target):
             continue
         path, _, anchor = unquote(target).partition("#")
-        there = page if not path else (page.parent / path)
-        if not there.exists() or (anchor and there.suffix == ".md" and anchor not in headings(there)):
+        linked_file = page if not path else (page.parent / path)
+        if not linked_file.exists() or (anchor and linked_file.suffix == ".md" and anchor not in anchors(linked_file)):
             broken.append(target)
     assert not broken
 

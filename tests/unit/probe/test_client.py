@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 
     from meshnet.kernel.netns import Namespace
 
-HERE = parse_address("127.0.0.1")[1]
+LOCALHOST = parse_address("127.0.0.1")[1]
 
 
-def flow(port: int, **more: int) -> Flow:
-    return Flow("out", 4, "tcp", HERE, HERE, port, "lo", **more)
+def flow(port: int, **overrides: int) -> Flow:
+    return Flow("out", 4, "tcp", LOCALHOST, LOCALHOST, port, "lo", **overrides)
 
 
 def test_reply_of_a_listener_is_returned() -> None:
@@ -36,8 +36,8 @@ def test_reply_of_a_listener_is_returned() -> None:
 
 
 def test_closed_port_is_refused() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as gone:
-        port = gone.getsockname()[1]
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
     probe_client = ProbeClient(flow(port), 0)
     select.select([probe_client.socket], [], [], 10)
     assert probe_client.read_reply() == "refused"
@@ -48,7 +48,7 @@ def test_closed_port_is_refused() -> None:
 def test_a_ping_is_answered(scratch: Callable[[], Namespace], identifier: int) -> None:
     """The kernel only replies if the checksum is correct."""
     with scratch().entered():  # on the host's loopback, the raw socket would also receive other tests' pings
-        probe_client = ProbeClient(Flow("out", 4, "icmp", HERE, HERE, 8, "lo"), identifier)
+        probe_client = ProbeClient(Flow("out", 4, "icmp", LOCALHOST, LOCALHOST, 8, "lo"), identifier)
     probe_client.socket.settimeout(10)
     request, reply = probe_client.socket.recv(64), probe_client.socket.recv(64)
     assert (request[20], reply[20], reply[24:26]) == (8, 0, identifier.to_bytes(2, "big"))
@@ -56,7 +56,7 @@ def test_a_ping_is_answered(scratch: Callable[[], Namespace], identifier: int) -
 
 
 def test_non_local_source_is_an_error() -> None:
-    probe_client = ProbeClient(Flow("out", 4, "tcp", parse_address("192.0.2.1")[1], HERE, 80, "lo"), 0)
+    probe_client = ProbeClient(Flow("out", 4, "tcp", parse_address("192.0.2.1")[1], LOCALHOST, 80, "lo"), 0)
     assert "assign" in probe_client.error
     probe_client.close()
 
@@ -67,20 +67,20 @@ def test_process_credentials_are_restored() -> None:
     assert (os.geteuid(), os.getegid()) == before
 
 
-def test_a_source_port_is_free_again_at_once() -> None:
+def test_source_port_can_be_reused_immediately() -> None:
     """Consecutive verify runs may use the same ports, so a closed connection must not linger."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        source = 0
+        source_port = 0
         for _ in range(2):
-            probe_client = ProbeClient(flow(port), source)
+            probe_client = ProbeClient(flow(port), source_port)
             assert probe_client.error == ""
-            source = probe_client.socket.getsockname()[1]
+            source_port = probe_client.socket.getsockname()[1]
             server.accept()[0].close()
             probe_client.close()
 
 
-def test_a_mark_of_all_32_bits() -> None:
+def test_mark_can_use_all_32_bits() -> None:
     probe_client = ProbeClient(flow(9, mark=0xFFFFFFFF), 0)
     assert probe_client.socket.getsockopt(socket.SOL_SOCKET, socket.SO_MARK, 4) == b"\xff" * 4
     probe_client.close()

@@ -10,36 +10,36 @@ from meshnet.model.flow import Flow
 from meshnet.probe import craft
 
 MACS = ("02:00:00:00:00:01", "02:00:00:00:00:02")
-ENDS = {4: ("192.0.2.1", "192.0.2.2"), 6: ("2001:db8::1", "2001:db8::2")}
+ADDRESSES = {4: ("192.0.2.1", "192.0.2.2"), 6: ("2001:db8::1", "2001:db8::2")}
 
 
 def flow(family: int, transport: str) -> Flow:
-    source, destination = (parse_address(text)[1] for text in ENDS[family])
+    source, destination = (parse_address(text)[1] for text in ADDRESSES[family])
     return Flow("in", family, transport, source, destination, 53, "eth0")
 
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_syn_round_trip(family: int) -> None:
     frame = craft.first_packet(flow(family, "tcp"), 61000, MACS)
-    read = craft.parse_frame(frame)
-    assert read is not None and (read.family, read.source_port, read.port) == (family, 61000, 53)
-    assert (read.flags, read.mss, read.sequence) == ("S", 1400, 1000)
-    assert (read.source, read.destination) == tuple(parse_address(text)[1] for text in ENDS[family])
+    segment = craft.parse_frame(frame)
+    assert segment is not None and (segment.family, segment.source_port, segment.port) == (family, 61000, 53)
+    assert (segment.flags, segment.mss, segment.sequence) == ("S", 1400, 1000)
+    assert (segment.source, segment.destination) == tuple(parse_address(text)[1] for text in ADDRESSES[family])
     assert frame[:12] == bytes.fromhex("020000000002020000000001")
 
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_query_round_trip(family: int) -> None:
-    read = craft.parse_frame(craft.first_packet(flow(family, "udp"), 61000, MACS))
-    assert read is not None and read.flags == "" and read.payload == craft.DNS_QUERY
+    segment = craft.parse_frame(craft.first_packet(flow(family, "udp"), 61000, MACS))
+    assert segment is not None and segment.flags == "" and segment.payload == craft.DNS_QUERY
 
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_a_reset_goes_back_to_the_sender(family: int) -> None:
     syn = craft.parse_frame(craft.first_packet(flow(family, "tcp"), 61000, MACS))
-    back = craft.parse_frame(craft.reset_packet(syn, MACS))
-    assert back is not None and (back.source_port, back.port, back.flags) == (53, 61000, "RA")
-    assert (back.source, back.destination) == (syn.destination, syn.source)
+    reset = craft.parse_frame(craft.reset_packet(syn, MACS))
+    assert reset is not None and (reset.source_port, reset.port, reset.flags) == (53, 61000, "RA")
+    assert (reset.source, reset.destination) == (syn.destination, syn.source)
 
 
 def test_other_frames_are_ignored() -> None:

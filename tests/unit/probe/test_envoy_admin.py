@@ -17,14 +17,16 @@ if TYPE_CHECKING:
 
     from meshnet.kernel.netns import Namespace
 
-FINE = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}"
-REFUSING = b"HTTP/1.1 404 Not Found\r\nContent-Length: 2\r\n\r\nno"
-ENDLESS = b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 4096
+OK_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}"
+NOT_FOUND = b"HTTP/1.1 404 Not Found\r\nContent-Length: 2\r\n\r\nno"
+TOO_LARGE = b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 4096
 
 
-@pytest.mark.parametrize(("answer", "text"), [(FINE, "{}"), (REFUSING, ""), (ENDLESS, ""), (b"no HTTP", "")])
+@pytest.mark.parametrize(
+    ("response", "expected"), [(OK_RESPONSE, "{}"), (NOT_FOUND, ""), (TOO_LARGE, ""), (b"no HTTP", "")]
+)
 def test_response_handling(
-    monkeypatch: pytest.MonkeyPatch, scratch: Callable[[], Namespace], answer: bytes, text: str
+    monkeypatch: pytest.MonkeyPatch, scratch: Callable[[], Namespace], response: bytes, expected: str
 ) -> None:
     monkeypatch.setattr(envoy_admin, "MAX_RESPONSE_BYTES", 1000)
     namespace = scratch()
@@ -35,12 +37,12 @@ def test_response_handling(
         connection, _ = listener.accept()
         with connection:
             connection.recv(4096)
-            connection.sendall(answer)
+            connection.sendall(response)
 
     with listener:
         server = threading.Thread(target=serve)
         server.start()
-        assert fetch_config_dump(namespace, [15000]) == text
+        assert fetch_config_dump(namespace, [15000]) == expected
         server.join(10)
 
 

@@ -9,10 +9,10 @@ from meshnet.probe.listen import LISTENER_BY_MSS, MSS_BY_LISTENER, ListenerConfi
 from tests.unit.probe.layouts import spec
 
 
-def listeners_for(text: str, application: tuple[tuple[str, int], ...] = ()) -> set[tuple[str, str, int, bool]]:
+def listeners_for(text: str, app_ports: tuple[tuple[str, int], ...] = ()) -> set[tuple[str, str, int, bool]]:
     return {
-        (post.name, post.transport, post.port, post.transparent)
-        for post in listener_configs(spec(text), 4, application)
+        (config.name, config.transport, config.port, config.transparent)
+        for config in listener_configs(spec(text), 4, app_ports)
     }
 
 
@@ -47,8 +47,8 @@ def test_each_listener_has_a_unique_mss() -> None:
 
 
 def test_port_in_use_is_reported_and_sockets_are_closed() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
         with pytest.raises(BusyError, match=f"port {port}/tcp is in use"):
             Listeners([ListenerConfig("direct", 4, "udp", port), ListenerConfig("direct", 4, "tcp", port)])
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as free:

@@ -21,8 +21,8 @@ def test_legacy_marks_are_shifted_and_chain_ends_skipped() -> None:
         event(3, 7, before=True),
         event(1, 7, before=True, chain="INPUT"),
     ]
-    assert [(met.number, met.mark) for met in matched_rules(events, parse_iptables(RULES, 4))] == [(1, 7), (2, 7)]
-    assert [(met.number, met.mark) for met in matched_rules(events[:2], parse_iptables(RULES, 4))] == [
+    assert [(rule.number, rule.mark) for rule in matched_rules(events, parse_iptables(RULES, 4))] == [(1, 7), (2, 7)]
+    assert [(rule.number, rule.mark) for rule in matched_rules(events[:2], parse_iptables(RULES, 4))] == [
         (1, 7),
         (2, None),
     ]
@@ -30,18 +30,18 @@ def test_legacy_marks_are_shifted_and_chain_ends_skipped() -> None:
 
 def test_nft_marks_are_kept_and_policies_skipped() -> None:
     events = [event(1, 7, before=False), event(0, 7, before=False), event(-1, 7, before=False)]
-    assert [(met.number, met.mark) for met in matched_rules(events, parse_iptables(RULES, 4))] == [(1, 7)]
+    assert [(rule.number, rule.mark) for rule in matched_rules(events, parse_iptables(RULES, 4))] == [(1, 7)]
 
 
 def test_predicted_rules_have_the_same_format() -> None:
-    assert [met.position for met in predicted_rules(walk(RULES, inward()))] == [
+    assert [rule.position for rule in predicted_rules(walk(RULES, inward()))] == [
         ("mangle", "PREROUTING", 1),
         ("mangle", "PREROUTING", 2),
     ]
 
 
 def test_first_packet_filter() -> None:
-    ends = [parse_address(text)[1] for text in ("fd00::1", "fd00::2")]
-    flow = Flow("in", 6, "udp", *ends, 53, "eth0", source_port=4000)
+    addresses = [parse_address(text)[1] for text in ("fd00::1", "fd00::2")]
+    flow = Flow("in", 6, "udp", *addresses, 53, "eth0", source_port=4000)
     assert first_packet_filter(flow) == "ip6 saddr fd00::1 ip6 daddr fd00::2 udp sport 4000 udp dport 53"
-    assert "tcp flags & (syn | ack) == syn" in first_packet_filter(Flow("in", 6, "tcp", *ends, 53, "eth0"))
+    assert "tcp flags & (syn | ack) == syn" in first_packet_filter(Flow("in", 6, "tcp", *addresses, 53, "eth0"))

@@ -12,7 +12,7 @@ from meshnet.spec.dialects.istio import spec_from_options
 from meshnet.spec.dialects.istio_options import RULE_OPTIONS, OptionValue
 
 NAMES = {option.short: option.name for option in RULE_OPTIONS if option.short}
-PROBE = 15002
+PROBE_PORT = 15002
 
 
 def spec(profile: Any = "istio", **options: str) -> Spec:
@@ -24,45 +24,45 @@ def spec(profile: Any = "istio", **options: str) -> Spec:
 @pytest.mark.parametrize(
     ("options", "istio", "meshnet"),
     [
-        ({"b": "*"}, PROBE, PROBE),
-        ({"b": "*", "d": "15002"}, PROBE, 15030),
-        ({"b": "80,9000:9100"}, PROBE, 80),
-        ({"b": "15000:15010"}, PROBE, PROBE),
+        ({"b": "*"}, PROBE_PORT, PROBE_PORT),
+        ({"b": "*", "d": "15002"}, PROBE_PORT, 15030),
+        ({"b": "80,9000:9100"}, PROBE_PORT, 80),
+        ({"b": "15000:15010"}, PROBE_PORT, PROBE_PORT),
         ({"b": "*", "e": "15002"}, 15030, 15030),
         ({"b": "*", "o": "15002"}, 15030, 15030),
         ({"b": "*", "o": "15002,15030", "d": "15031"}, 15031, 15032),
-        ({"b": "80", "d": "80"}, PROBE, None),
-        ({"b": "80", "o": "80"}, PROBE, None),
-        ({}, PROBE, None),
-        ({"b": "*", "istio_outbound_owner_groups_exclude": "1337"}, PROBE, None),
-        ({"b": "*", "istio_outbound_owner_groups_exclude": "0"}, PROBE, PROBE),
+        ({"b": "80", "d": "80"}, PROBE_PORT, None),
+        ({"b": "80", "o": "80"}, PROBE_PORT, None),
+        ({}, PROBE_PORT, None),
+        ({"b": "*", "istio_outbound_owner_groups_exclude": "1337"}, PROBE_PORT, None),
+        ({"b": "*", "istio_outbound_owner_groups_exclude": "0"}, PROBE_PORT, PROBE_PORT),
     ],
     ids=str,
 )
 def test_an_intercepted_port_is_chosen(
     options: dict[str, str], istio: int | None, meshnet: int | None, mode: str
 ) -> None:
-    assert _choose_port(spec(m=mode, **options), PROBE) == istio
-    assert _choose_port(spec("meshnet", m=mode, **options), PROBE) == meshnet
+    assert _choose_port(spec(m=mode, **options), PROBE_PORT) == istio
+    assert _choose_port(spec("meshnet", m=mode, **options), PROBE_PORT) == meshnet
 
 
 def test_dns_port_is_avoided() -> None:
-    captured = spec(b="*", redirect_dns="true", capture_all_dns="true")
-    assert _choose_port(captured, 53) == 15030
+    dns_spec = spec(b="*", redirect_dns="true", capture_all_dns="true")
+    assert _choose_port(dns_spec, 53) == 15030
     assert _choose_port(spec(b="*"), 53) == 53
 
 
 def test_no_port_if_own_pod_connections_bypass_the_proxy() -> None:
-    alone = spec("meshnet", b="*")
-    assert _choose_port(replace(alone, inbound=replace(alone.inbound, own_pod=False)), PROBE) is None
+    base = spec("meshnet", b="*")
+    assert _choose_port(replace(base, inbound=replace(base.inbound, own_pod=False)), PROBE_PORT) is None
 
 
 def test_address_in_an_excluded_cidr() -> None:
-    blocks = {"x": "10.0.0.0/8,fd00::/8"}
-    assert _is_excluded(spec("meshnet", **blocks), 4, parse_address("10.1.2.3")[1])
-    assert _is_excluded(spec("meshnet", **blocks), 6, parse_address("fd01::1")[1])
-    assert not _is_excluded(spec("meshnet", **blocks), 4, parse_address("192.0.2.1")[1])
-    assert not _is_excluded(spec("istio", **blocks), 4, parse_address("10.1.2.3")[1])
+    options = {"x": "10.0.0.0/8,fd00::/8"}
+    assert _is_excluded(spec("meshnet", **options), 4, parse_address("10.1.2.3")[1])
+    assert _is_excluded(spec("meshnet", **options), 6, parse_address("fd01::1")[1])
+    assert not _is_excluded(spec("meshnet", **options), 4, parse_address("192.0.2.1")[1])
+    assert not _is_excluded(spec("istio", **options), 4, parse_address("10.1.2.3")[1])
 
 
 def test_every_family_must_be_redirected() -> None:

@@ -18,7 +18,7 @@ RULES = parse_iptables(
     4,
 )
 SPEC = load_text("apiVersion: meshnet/v1\nkind: Interception\n", "")
-PROBE = Probe("a call", inward(), Prediction("inbound-proxy", "inbound"))
+PROBE = Probe("inbound", inward(), Prediction("inbound-proxy", "inbound"))
 PROXY = ListeningSocket("tcp", 4, None, 15006)
 
 
@@ -27,7 +27,7 @@ def rule_event(number: int, verdict: str = "") -> Event:
 
 
 @pytest.mark.parametrize(
-    ("events", "sockets", "seen"),
+    ("events", "sockets", "expected"),
     [
         ([rule_event(1)], (PROXY,), "inbound-proxy"),
         ([rule_event(1)], (), "refused: nothing listens on port 15006"),
@@ -36,8 +36,8 @@ def rule_event(number: int, verdict: str = "") -> Event:
         ([rule_event(0, "DROP")], (PROXY,), "dropped"),
     ],
 )
-def test_outcome_from_trace(events: list[Event], sockets: tuple[ListeningSocket, ...], seen: str) -> None:
-    assert result_from_trace(SPEC, RULES, PROBE, events, sockets).observed == seen
+def test_outcome_from_trace(events: list[Event], sockets: tuple[ListeningSocket, ...], expected: str) -> None:
+    assert result_from_trace(SPEC, RULES, PROBE, events, sockets).observed == expected
 
 
 def test_reject_and_drop_are_distinguished() -> None:

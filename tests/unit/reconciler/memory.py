@@ -30,11 +30,11 @@ class MemoryHost(Host):
         }
         super().__init__({(name, family): fake for name, fake in self.fakes.items() for family in (4, 6)})
         self.routing: dict[Family, list[RoutingEntry]] = {4: [], 6: []}
-        self.done: list[Step] = []
-        self.forgotten: list[Entry] = []
-        self.tracked: tuple[Entry, ...] = ()
+        self.started_steps: list[Step] = []
+        self.deleted_connections: list[Entry] = []
+        self.conntrack_entries: tuple[Entry, ...] = ()
         self.fail_at: set[int] = set()
-        self.error: BaseException = ToolError("no")
+        self.error: BaseException = ToolError("injected failure")
 
     def read_nft(self) -> tuple[tuple[ObservedTable, ...], frozenset[str]]:
         return (), frozenset()
@@ -43,20 +43,20 @@ class MemoryHost(Host):
         return ()
 
     def connections(self) -> tuple[Entry, ...]:
-        return self.tracked
+        return self.conntrack_entries
 
     def delete_connections(self, stale: Iterable[Entry]) -> None:
-        self.forgotten += stale
+        self.deleted_connections += stale
 
     def begin(self, step: Step) -> Task[object]:
-        self.done.append(step)
-        if len(self.done) in self.fail_at:
+        self.started_steps.append(step)
+        if len(self.started_steps) in self.fail_at:
             raise self.error
         if step.tool == "ip":
-            return deferred_task(lambda: self._route(step))
+            return deferred_task(lambda: self._apply_routing(step))
         return super().begin(step)
 
-    def _route(self, step: Step) -> None:
+    def _apply_routing(self, step: Step) -> None:
         for change in step.routing:
             exists = change.entry in self.routing[step.one_family]
             if exists == (change.verb == "add"):
@@ -79,4 +79,4 @@ class MemoryHost(Host):
             for name, fake in self.fakes.items()
             for key, table in fake.tables.items()
         }
-        return texts, {family: set(items) for family, items in self.routing.items()}
+        return texts, {family: set(entries) for family, entries in self.routing.items()}

@@ -18,7 +18,7 @@ from tests.unit.simulate.pods import table
 if TYPE_CHECKING:
     from tests.unit.kernel.fake_nft import Tables
 
-HELD = table("nat", "-A OUTPUT -j ACCEPT")
+NAT_RULES = table("nat", "-A OUTPUT -j ACCEPT")
 MESHNET_TABLE = """table inet meshnet { # handle 1
 	chain out { # handle 2
 		type filter hook output priority -150; policy accept;
@@ -31,14 +31,14 @@ MESHNET_TABLE = """table inet meshnet { # handle 1
 """Three rules: the first is for IPv6 only, and the second for IPv4 only."""
 
 
-class Pod(FakePlace):
+class FakePod(FakePlace):
     def __init__(self) -> None:
         super().__init__()
         self.ref = namespace_ref("pod")
         self.tables: Tables = {}
         self.variants: dict[int, tuple[VariantState, ...]] = {4: (), 6: ()}
 
-    def evidence(self) -> tuple[FamilyState, ...]:
+    def inspect_iptables(self) -> tuple[FamilyState, ...]:
         assert self.inside
         return tuple(FamilyState(family, self.variants[family]) for family in (4, 6))
 
@@ -47,18 +47,18 @@ class Pod(FakePlace):
 
 
 @pytest.fixture
-def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
-    fake = Pod()
-    monkeypatch.setattr(detect, "inspect_iptables", fake.evidence)
+def pod(monkeypatch: pytest.MonkeyPatch) -> FakePod:
+    fake = FakePod()
+    monkeypatch.setattr(detect, "inspect_iptables", fake.inspect_iptables)
     fake.tables = fake_tables(monkeypatch)
     return fake
 
 
-def names(active: ActiveRules, family: int) -> list[str]:
+def table_names(active: ActiveRules, family: int) -> list[str]:
     return [table.name for rules in active.rules if rules.family == family for table in rules.tables]
 
 
-def test_empty_namespace(pod: Pod) -> None:
+def test_empty_namespace(pod: FakePod) -> None:
     active = pod.read()
     assert [rules.family for rules in active.rules] == [4, 6]
     assert (active.intercepting[4], active.order_warnings, active.tables, active.has_legacy_rules) == (
@@ -69,57 +69,57 @@ def test_empty_namespace(pod: Pod) -> None:
     )
 
 
-def test_nftables_table_is_merged_with_iptables_rules(pod: Pod) -> None:
-    pod.variants[4] = (VariantState("nft", True, managed_rules=1, text=HELD),)
+def test_nftables_table_is_merged_with_iptables_rules(pod: FakePod) -> None:
+    pod.variants[4] = (VariantState("nft", True, managed_rules=1, text=NAT_RULES),)
     pod.tables["meshnet"] = (NFT_TABLE_COMMENT, MESHNET_TABLE)
     active = pod.read()
-    assert names(active, 4) == ["nat", "inet meshnet"]
-    assert names(active, 6) == ["inet meshnet"]
+    assert table_names(active, 4) == ["nat", "inet meshnet"]
+    assert table_names(active, 6) == ["inet meshnet"]
     assert active.intercepting == {4: {"iptables-nft": 1, "nftables": 1}, 6: {"nftables": 1}}
 
 
-def test_rules_are_numbered_per_family(pod: Pod) -> None:
+def test_rules_are_numbered_per_family(pod: FakePod) -> None:
     pod.tables["meshnet"] = (NFT_TABLE_COMMENT, MESHNET_TABLE)
     active = pod.read()
     assert active.rule_numbers(4) == {("inet meshnet", "out", 8): 1, ("inet meshnet", "out", 9): 2}
     assert active.rule_numbers(6) == {("inet meshnet", "out", 7): 1, ("inet meshnet", "out", 9): 2}
 
 
-def test_only_nftables_is_used_when_priorities_conflict(pod: Pod) -> None:
+def test_only_nftables_is_used_when_priorities_conflict(pod: FakePod) -> None:
     pod.variants[4] = (VariantState("nft", True, foreign_rules=1, text=table("mangle", "-A OUTPUT -j ACCEPT")),)
     pod.tables["meshnet"] = (NFT_TABLE_COMMENT, MESHNET_TABLE)
     active = pod.read()
-    assert names(active, 4) == ["inet meshnet"]
+    assert table_names(active, 4) == ["inet meshnet"]
     (warning,) = active.order_warnings
     assert warning.startswith("IPv4: ") and warning.endswith("only inet meshnet was analysed")
 
 
-def test_variant_with_meshnet_rules_is_preferred(pod: Pod) -> None:
+def test_variant_with_meshnet_rules_is_preferred(pod: FakePod) -> None:
     pod.variants[6] = (
-        VariantState("nft", True, foreign_rules=9, text=HELD),
+        VariantState("nft", True, foreign_rules=9, text=NAT_RULES),
         VariantState("legacy", True, managed_rules=1, text=table("raw", "-A OUTPUT -j ACCEPT")),
     )
     active = pod.read()
-    assert names(active, 6) == ["raw"]
+    assert table_names(active, 6) == ["raw"]
     assert active.has_legacy_rules
     (warning,) = active.order_warnings
     assert "only those of iptables-legacy were analysed" in warning
 
 
-def test_unreadable_and_foreign_tables_are_reported(pod: Pod) -> None:
+def test_unreadable_and_foreign_tables_are_reported(pod: FakePod) -> None:
     pod.variants[4] = (
         VariantState(
             "legacy", False, problem="tables exist, but iptables-legacy-save is missing", has_unreadable_tables=True
         ),
     )
     pod.variants[6] = (VariantState("legacy", False, problem="not installed"),)
-    pod.tables["theirs"] = ("", "")
+    pod.tables["firewall"] = ("", "")
     assert pod.read().notes == (
         "cannot read the IPv4 rules of iptables-legacy: tables exist, but iptables-legacy-save is missing",
-        "table inet theirs belongs to another program and was not analysed",
+        "table inet firewall belongs to another program and was not analysed",
     )
 
 
-def test_table_that_nft_cannot_list_is_reported(pod: Pod) -> None:
+def test_table_that_nft_cannot_list_is_reported(pod: FakePod) -> None:
     pod.tables["meshnet"] = (NFT_TABLE_COMMENT, "")
     assert pod.read().notes == ("table inet meshnet: nft cannot list this table",)

@@ -11,23 +11,23 @@ from tests.unit.compiler.compiling import program
 from tests.unit.reconciler.memory import MemoryHost
 
 BACKENDS = ["iptables-nft", "iptables-legacy"]
-TEXTS = {
+SPECS = {
     "redirect": "inbound: {mode: redirect}\ndns: {capture: all}\n",
     "tproxy": "routing: {table: 77}\ninterfaces: {exclude: [eth9]}\n",
 }
-PLANS = {(backend, name): render(program(text), backend) for backend in BACKENDS for name, text in TEXTS.items()}
+PLANS = {(backend, name): render(program(text), backend) for backend in BACKENDS for name, text in SPECS.items()}
 REDIRECT, TPROXY = PLANS["iptables-nft", "redirect"], PLANS["iptables-nft", "tproxy"]
 LEGACY = PLANS["iptables-legacy", "tproxy"]
-FOREIGN = "*filter\n:THEIRS - [0:0]\n-A INPUT -j THEIRS\nCOMMIT\n"
+FOREIGN = "*filter\n:FOREIGN - [0:0]\n-A INPUT -j FOREIGN\nCOMMIT\n"
 
 
-@pytest.mark.parametrize("name", TEXTS)
+@pytest.mark.parametrize("name", SPECS)
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_second_apply_finds_nothing_to_do(backend, name):
     host = MemoryHost(backend)
     assert not apply(host, PLANS[backend, name]).empty
-    again = apply(host, PLANS[backend, name])
-    assert (again.empty, again.differences) == (True, ())
+    second_apply = apply(host, PLANS[backend, name])
+    assert (second_apply.empty, second_apply.differences) == (True, ())
 
 
 def test_pending_changes_match_what_apply_does():
@@ -36,17 +36,17 @@ def test_pending_changes_match_what_apply_does():
     expected = pending_changes(host, TPROXY)
     assert host.state() == before and not expected.empty
     assert apply(host, TPROXY) == expected
-    assert tuple(host.done) == expected.steps
+    assert tuple(host.started_steps) == expected.steps
 
 
-@pytest.mark.parametrize(("first", "then"), [("redirect", "tproxy"), ("tproxy", "redirect")])
+@pytest.mark.parametrize(("first", "second"), [("redirect", "tproxy"), ("tproxy", "redirect")])
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_replaced_plan_leaves_nothing_behind(backend, first, then):
+def test_replaced_plan_leaves_nothing_behind(backend, first, second):
     host, fresh = MemoryHost(backend), MemoryHost(backend)
-    apply(fresh, PLANS[backend, then])
+    apply(fresh, PLANS[backend, second])
     apply(host, PLANS[backend, first])
-    apply(host, PLANS[backend, then])
-    assert pending_changes(host, PLANS[backend, then]).empty
+    apply(host, PLANS[backend, second])
+    assert pending_changes(host, PLANS[backend, second]).empty
     assert host.state()[1] == fresh.state()[1]
 
 
@@ -61,26 +61,26 @@ def test_remove_deletes_only_managed_state():
 
 @pytest.mark.parametrize("before", [Plan(), REDIRECT, LEGACY], ids=["nothing", "redirect", "another backend"])
 @pytest.mark.parametrize("after", [Plan(), TPROXY], ids=["remove", "apply"])
-def test_a_kill_between_any_two_steps(before, after):
+def test_kill_between_steps_is_recoverable(before, after):
     """Either the old or the new rules are complete, with their routing, and the next run finishes the change."""
-    done = MemoryHost(*BACKENDS)
-    apply(done, before)
-    steps = pending_changes(done, after).steps
-    apply(done, after)
+    completed = MemoryHost(*BACKENDS)
+    apply(completed, before)
+    steps = pending_changes(completed, after).steps
+    apply(completed, after)
     for count in range(len(steps)):
         host = MemoryHost(*BACKENDS)
         apply(host, before)
         host.run_steps(steps[:count])
         for family in (4, 6):
-            own, old, new = (parts(plan, family) for plan in (host.observe().managed, before, after))
-            assert old <= own or new <= own, f"IPv{family} after {count} steps"
+            installed, old, new = (rules_and_routing(plan, family) for plan in (host.observe().managed, before, after))
+            assert old <= installed or new <= installed, f"IPv{family} after {count} steps"
         apply(host, after)
-        assert host.state()[1] == done.state()[1]
+        assert host.state()[1] == completed.state()[1]
         apply(host, Plan())
         assert host.observe().managed == Plan() and not host.fakes["iptables-nft"].tables
 
 
-def parts(plan, family):
+def rules_and_routing(plan, family):
     """The rules and routing of one family."""
     tables = [table for table in plan.tables if table.family == family]
     rules = {(table.backend, table.table, rule) for table in tables for rule in Plan((table,)).rules()}
@@ -98,7 +98,7 @@ def test_failure_at_any_step_is_rolled_back(before, error):
         host = MemoryHost(*BACKENDS)
         apply(host, before)
         initial_state = host.state()
-        host.fail_at, host.error = {len(host.done) + step}, error
+        host.fail_at, host.error = {len(host.started_steps) + step}, error
         with pytest.raises(type(error)):
             apply(host, TPROXY)
         assert host.state() == initial_state, f"step {step}"
@@ -113,10 +113,10 @@ def test_error_mentions_the_rollback():
 
 def test_failed_rollback_reports_both_errors():
     host = MemoryHost()
-    host.fail_at, host.error = {3, 5}, ToolError("first of all", detail="the kernel's words")
+    host.fail_at, host.error = {3, 5}, ToolError("original failure", detail="tool output")
     with pytest.raises(ToolError, match="could not be rolled back") as caught:
         apply(host, TPROXY)
-    assert "first of all" in caught.value.detail
+    assert "original failure" in caught.value.detail
     assert "meshnet diff" in caught.value.hint
 
 
@@ -127,19 +127,19 @@ def test_failure_in_one_family_rolls_back_the_other(before, failing):
     host = MemoryHost()
     apply(host, before)
     fake = host.fakes["iptables-nft"]
-    initial_state, real, asked, done = host.state(), fake.restore, [], []
+    initial_state, real_restore, attempted, completed = host.state(), fake.restore, [], []
 
     def restore(family, text, *, test=False):
-        asked.append(family)
-        if asked == [4, 6][: len(asked)] and family == failing:
+        attempted.append(family)
+        if attempted == [4, 6][: len(attempted)] and family == failing:
             raise ToolError(f"IPv{family} refused")
-        real(family, text, test=test)
-        done.append(family)
+        real_restore(family, text, test=test)
+        completed.append(family)
 
     fake.restore = restore
     with pytest.raises(ToolError, match=f"IPv{failing} refused; all changes were rolled back"):
         apply(host, TPROXY)
-    assert asked[:2] == [4, 6] and done[0] == 10 - failing
+    assert attempted[:2] == [4, 6] and completed[0] == (6 if failing == 4 else 4)
     assert host.state() == initial_state
 
 
@@ -149,10 +149,10 @@ def entry(protocol, port, mark=0):
 
 def test_notice_about_connections_that_will_break():
     host = MemoryHost()
-    host.tracked = (entry(TCP, 80, mark=0x539),)
+    host.conntrack_entries = (entry(TCP, 80, mark=0x539),)
     assert apply(host, REDIRECT).notices == ()
-    without = render(program("inbound: {mode: redirect, originalSource: false}\n"), "iptables-nft")
-    (notice,) = pending_changes(host, without).notices
+    without_source = render(program("inbound: {mode: redirect, originalSource: false}\n"), "iptables-nft")
+    (notice,) = pending_changes(host, without_source).notices
     assert notice.startswith("1 open connection will break because the new rules don't route replies")
     assert pending_changes(host, REDIRECT).notices == pending_changes(host, Plan()).notices == ()
 
@@ -166,8 +166,8 @@ def test_notice_about_switching_backends():
 
 def test_stale_dns_conntrack_entries_are_deleted():
     host = MemoryHost()
-    host.tracked = (entry(UDP, 53), entry(UDP, 123), entry(TCP, 53))
+    host.conntrack_entries = (entry(UDP, 53), entry(UDP, 123), entry(TCP, 53))
     apply(host, TPROXY)
-    assert host.forgotten == []
+    assert host.deleted_connections == []
     apply(host, REDIRECT)
-    assert host.forgotten == [entry(UDP, 53)]
+    assert host.deleted_connections == [entry(UDP, 53)]

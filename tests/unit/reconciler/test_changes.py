@@ -15,7 +15,7 @@ STEPS = (
 )
 
 
-class Session:
+class FakeSession:
     location, backend, reason, notices = "pod", "iptables-nft", "requested explicitly", ["a note"]
 
 
@@ -37,7 +37,7 @@ def test_steps_are_printed_with_their_commands() -> None:
 
 
 def test_changes_iterate_over_differences() -> None:
-    session: Any = Session
+    session: Any = FakeSession
     changes = describe_changes(session, ChangeSet(STEPS, ("+ -A OUTPUT -j A", "- ipset old")))
     assert list(changes) == [Difference(True, "-A OUTPUT -j A"), Difference(False, "ipset old")]
     assert (str(changes), len(changes), bool(changes)) == ("+ -A OUTPUT -j A\n- ipset old", 2, True)

@@ -45,17 +45,17 @@ def test_matcher_identifies_intercepted_connections(backend):
     assert matcher.matches(entry(TCP, 80, 15006, translated=True))
     assert matcher.matches(entry(TCP, 80, 80, mark=0x7539))
     assert not matcher.matches(entry(TCP, 80, 80))
-    assert not matcher.matches(entry(TCP, 80, 8080, translated=True)), "somebody else's translation"
+    assert not matcher.matches(entry(TCP, 80, 8080, translated=True)), "another program's NAT"
     assert not matcher.matches(entry(TCP, 80, 80, mark=0x53A))
 
 
 def test_matcher_identifies_marked_connections(backend):
     matcher = connection_matcher(plan("inbound: {mode: redirect}\n", backend))
     assert matcher.matches_mark(entry(TCP, 80, 80, mark=0x7539))
-    assert not matcher.matches_mark(entry(TCP, 80, 15006, translated=True)), "its answers need no mark"
+    assert not matcher.matches_mark(entry(TCP, 80, 15006, translated=True)), "redirected connections need no mark"
 
 
-SOURCE = "inbound: {mode: redirect}\n"
+ORIGINAL_SOURCE_SPEC = "inbound: {mode: redirect}\n"
 
 
 def test_broken_connections_are_counted(backend):
@@ -67,19 +67,22 @@ def test_broken_connections_are_counted(backend):
         entry(TCP, 80, 80),
         entry(TCP, 80, 15006, translated=True),
     )
-    installed = plan(SOURCE, backend)
+    installed = plan(ORIGINAL_SOURCE_SPEC, backend)
     for text in ("inbound: {originalSource: false}\n", "marks: {inbound: 0x53b}\n"):
         assert count_broken_connections(installed, plan(text, backend), lambda: entries) == 1
 
 
-@pytest.mark.parametrize("then", [SOURCE, "inbound: {mode: tproxy, port: 16006}\n"])
-def test_conntrack_is_not_read_if_no_mark_is_removed(backend, then):
-    def never():
-        raise AssertionError("asked")
+@pytest.mark.parametrize("new_spec", [ORIGINAL_SOURCE_SPEC, "inbound: {mode: tproxy, port: 16006}\n"])
+def test_conntrack_is_not_read_if_no_mark_is_removed(backend, new_spec):
+    def fail_if_called():
+        raise AssertionError("conntrack was read")
 
-    assert count_broken_connections(plan(SOURCE, backend), plan(then, backend), never) == 0
+    assert count_broken_connections(plan(ORIGINAL_SOURCE_SPEC, backend), plan(new_spec, backend), fail_if_called) == 0
     assert (
-        count_broken_connections(plan("inbound: {originalSource: false}\n", backend), plan(then, backend), never) == 0
+        count_broken_connections(
+            plan("inbound: {originalSource: false}\n", backend), plan(new_spec, backend), fail_if_called
+        )
+        == 0
     )
 
 
@@ -96,27 +99,27 @@ def test_udp_ports_include_adopted_istio_rules():
     assert udp_redirect_ports(Plan((TableText(4, "nat", (chain,), (entry,)),))) == {15053, 15054}
 
 
-NONE: frozenset[int] = frozenset()
+NO_PORTS: frozenset[int] = frozenset()
 OLD, NEW = frozenset({15053}), frozenset({15054})
 
 
 @pytest.mark.parametrize(
-    ("remembered", "before", "after", "expected"),
+    ("conntrack_entry", "old_ports", "new_ports", "expected"),
     [
-        (entry(), NONE, NEW, True),
+        (entry(), NO_PORTS, NEW, True),
         (entry(), OLD, OLD, True),
-        (entry(), OLD, NONE, False),
+        (entry(), OLD, NO_PORTS, False),
         (entry(reply_port=15053, translated=True), OLD, NEW, True),
         (entry(reply_port=15053, translated=True), OLD, OLD, False),
-        (entry(reply_port=15053, translated=True), OLD, NONE, True),
-        (entry(reply_port=5353, translated=True), OLD, NONE, False),
-        (entry(port=123), NONE, NEW, False),
-        (entry(port=443, reply_port=15053, translated=True), OLD, NONE, True),
-        (entry(TCP), NONE, NEW, False),
+        (entry(reply_port=15053, translated=True), OLD, NO_PORTS, True),
+        (entry(reply_port=5353, translated=True), OLD, NO_PORTS, False),
+        (entry(port=123), NO_PORTS, NEW, False),
+        (entry(port=443, reply_port=15053, translated=True), OLD, NO_PORTS, True),
+        (entry(TCP), NO_PORTS, NEW, False),
     ],
 )
-def test_stale_udp_entries(remembered, before, after, expected):
-    assert is_stale_udp_entry(remembered, before, after) is expected
+def test_stale_udp_entries(conntrack_entry, old_ports, new_ports, expected):
+    assert is_stale_udp_entry(conntrack_entry, old_ports, new_ports) is expected
 
 
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
@@ -124,19 +127,19 @@ def test_stale_udp_entries(remembered, before, after, expected):
 def test_draining_plan_keeps_only_rules_for_open_connections(backend, mode, profile):
     source = "originalSource: false" if (profile, mode) == ("istio", "redirect") else "originalSource: true"
     full = plan(f"profile: {profile}\ninbound: {{mode: {mode}, {source}}}\nmarks: {{mask: 0xffffffff}}\n", backend)
-    left = draining_plan(full)
-    rules = list(left.rules())
+    drained = draining_plan(full)
+    rules = list(drained.rules())
     assert not [rule for rule in rules if "REDIRECT --to" in rule or "redirect to" in rule or "tproxy to" in rule]
-    assert not [rule for rule in rules if "no-listener" in rule], "nobody listens for what isn't captured any more"
-    assert left.routing == full.routing
-    gone = set(full.rules()) - set(rules)
-    assert gone and all("capture" in rule or "tproxy" in rule or "redirect" in rule for rule in gone)
-    assert connection_matcher(left) == connection_matcher(full), "who drains again knows the same"
-    assert draining_plan(left) == left
+    assert not [rule for rule in rules if "no-listener" in rule], "new connections must not be dropped"
+    assert drained.routing == full.routing
+    removed = set(full.rules()) - set(rules)
+    assert removed and all("capture" in rule or "tproxy" in rule or "redirect" in rule for rule in removed)
+    assert connection_matcher(drained) == connection_matcher(full), "a second drain finds the same connections"
+    assert draining_plan(drained) == drained
 
 
 @pytest.mark.parametrize(
-    ("rule", "left"),
+    ("rule", "drained"),
     [
         (
             '-p tcp -m comment --comment "meshnet:nat.x" -j REDIRECT --to-ports 15006-15009',
@@ -155,5 +158,5 @@ def test_draining_plan_keeps_only_rules_for_open_connections(backend, mode, prof
         ("-p tcp -j REDIRECT --to-ports 1", "-p tcp -j REDIRECT --to-ports 1"),
     ],
 )
-def test_drained_rule_text(rule, left):
-    assert _drained_rule(rule) == left
+def test_drained_rule_text(rule, drained):
+    assert _drained_rule(rule) == drained

@@ -19,7 +19,7 @@ from tests.sections import with_counters
 from tests.unit.compiler.compiling import program
 from tests.unit.reconciler.test_apply import REDIRECT
 
-WORDS = [
+TOKENS = [
     "-m",
     "-j",
     "-g",
@@ -82,20 +82,20 @@ WORDS = [
     "*nat",
     ":",
 ]
-HEAD = "*nat\n:PREROUTING ACCEPT [0:0]\n:OUTPUT ACCEPT [0:0]\n:MESHNET_A - [0:0]\n:ISTIO_OUTPUT - [0:0]\n"
+NAT_HEADER = "*nat\n:PREROUTING ACCEPT [0:0]\n:OUTPUT ACCEPT [0:0]\n:MESHNET_A - [0:0]\n:ISTIO_OUTPUT - [0:0]\n"
 KEY = ("iptables-nft", 4)
 CHAINS = st.sampled_from(("OUTPUT", "PREROUTING", "MESHNET_A", "ISTIO_OUTPUT", "OTHERS", "MESHNET_evil\n"))
-RULES = st.tuples(CHAINS, st.lists(st.sampled_from([*WORDS, "\n"]), max_size=12).map(" ".join))
+RULES = st.tuples(CHAINS, st.lists(st.sampled_from([*TOKENS, "\n"]), max_size=12).map(" ".join))
 
 
 @pytest.mark.parametrize("adopting", [False, True])
 @settings(max_examples=300, deadline=None)
 @given(rules=st.lists(RULES, max_size=8))
 def test_rules_with_arbitrary_tokens(adopting: bool, rules: list[tuple[str, str]]) -> None:
-    text = with_counters(f"{HEAD}{''.join(f'-A {chain} {rule}{chr(10)}' for chain, rule in rules)}COMMIT\n")
+    text = with_counters(f"{NAT_HEADER}{''.join(f'-A {chain} {rule}{chr(10)}' for chain, rule in rules)}COMMIT\n")
     observed = observe({KEY: text}, {}, adopting=adopting)
     before, _ = rollback_plan(observed.managed, Plan())
-    works = [
+    change_sets = [
         reconcile(Plan(), observed),
         reconcile(REDIRECT, observed),
         reconcile(before, Observed()),
@@ -103,19 +103,19 @@ def test_rules_with_arbitrary_tokens(adopting: bool, rules: list[tuple[str, str]
     ]
     # A rollback has to restore comments and interface names. Both are validated before they are written.
     harmless = r'--comment "evil"|-[io] evil(?=\s)'
-    texts = [re.sub(harmless, "", step.text) for work in works for step in work.steps]
+    texts = [re.sub(harmless, "", step.text) for changes in change_sets for step in changes.steps]
     assert not any("evil" in text for text in texts)
-    assert all(line.isprintable() for work in works for line in (*work.differences, *work.notices))
+    assert all(line.isprintable() for changes in change_sets for line in (*changes.differences, *changes.notices))
     assert len(connection_matcher(observed.managed).ports | udp_redirect_ports(observed.managed)) <= 65536
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.text(st.sampled_from('[]0:* -A#\n"\\aN'), max_size=200))
 def test_arbitrary_text(text: str) -> None:
-    observe({KEY: text, (KEY[0], 6): HEAD + text}, {}, adopting=True)
+    observe({KEY: text, (KEY[0], 6): NAT_HEADER + text}, {}, adopting=True)
 
 
-NATIVE = render(program("inbound: {mode: redirect}\n"), "nftables")
+NFT_PLAN = render(program("inbound: {mode: redirect}\n"), "nftables")
 NAME = st.sampled_from(("nat_out", "in_ports", 'evil"\n', "evil", "counter", "mangle_prerouting"))
 QUOTED = st.sampled_from(("meshnet:x", 'evil"; include "', "evil\n", "\udcffevil", "}\n}\ntable inet meshnet {"))
 CHAIN = st.builds("chain {} {{\n type nat hook output priority -100;\n".format, NAME)
@@ -128,10 +128,10 @@ RULE = st.builds('oifname "{}" counter packets 1 bytes 2 jump {} comment "{}"\n'
 def test_table_with_arbitrary_names(parts: list[str]) -> None:
     table = normalise_table(parse_listing("meshnet", f"table inet meshnet {{\n{''.join(parts)}}}\n")).table
     before, _ = rollback_plan(Plan(nft=(table,)), Plan())
-    works = [
-        reconcile(NATIVE, Observed(Plan(nft=(table,)))),
+    change_sets = [
+        reconcile(NFT_PLAN, Observed(Plan(nft=(table,)))),
         reconcile(before, Observed()),
         reconcile(draining_plan(Plan(nft=(table,))), Observed(Plan(nft=(table,)))),
     ]
-    assert not any("evil" in re.sub('"[^"\n]*"', "", step.text) for work in works for step in work.steps)
-    assert all(line.isprintable() for work in works for line in work.differences)
+    assert not any("evil" in re.sub('"[^"\n]*"', "", step.text) for changes in change_sets for step in changes.steps)
+    assert all(line.isprintable() for changes in change_sets for line in changes.differences)

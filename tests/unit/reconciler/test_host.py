@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 NAT = "*nat\n:MESHNET_A - [0:0]\n-A OUTPUT -j MESHNET_A\nCOMMIT\n"
 
 
-def restore(text: str) -> Step:
+def restore_step(text: str) -> Step:
     return Step("restore", 4, text, "iptables-nft")
 
 
@@ -31,19 +31,19 @@ def host() -> MemoryHost:
     return MemoryHost("iptables-nft", "iptables-legacy")
 
 
-def saved(host: Host) -> str:
+def ipv4_dump(host: Host) -> str:
     return host.dump_iptables()["iptables-nft", 4]
 
 
 def test_a_restore_goes_to_its_backend(host: MemoryHost) -> None:
-    host.run_steps([restore(NAT)])
+    host.run_steps([restore_step(NAT)])
     assert {key for key, text in host.dump_iptables().items() if text} == {("iptables-nft", 4)}
 
 
 def test_empty_tables_are_deleted(host: MemoryHost) -> None:
-    host.run_steps([restore("*raw\nCOMMIT\n*nat\n-A OUTPUT -j ACCEPT\nCOMMIT\n")])
+    host.run_steps([restore_step("*raw\nCOMMIT\n*nat\n-A OUTPUT -j ACCEPT\nCOMMIT\n")])
     host.run_steps([Step("drop", 4, backend="iptables-nft", names=("raw", "nat"))])
-    assert "*raw" not in saved(host) and "-A OUTPUT -j ACCEPT" in saved(host)
+    assert "*raw" not in ipv4_dump(host) and "-A OUTPUT -j ACCEPT" in ipv4_dump(host)
 
 
 def test_cached_output_is_used_only_once() -> None:
@@ -55,28 +55,28 @@ def test_cached_output_is_used_only_once() -> None:
 
 def test_failed_deletion_is_skipped(host: MemoryHost) -> None:
     """Another program deleted the rule first, or a crafted name made iptables-save print a rule that doesn't exist."""
-    host.run_steps([restore(NAT)])
+    host.run_steps([restore_step(NAT)])
     lines = ["-D OUTPUT -j ACCEPT", "-D OUTPUT -j ACCEPT", "-X MESHNET_GONE", "-D OUTPUT -j MESHNET_A", "-X MESHNET_A"]
-    host.run_steps([restore("\n".join(["*nat", *lines, "COMMIT", ""]))])
-    assert "MESHNET_A" not in saved(host)
+    host.run_steps([restore_step("\n".join(["*nat", *lines, "COMMIT", ""]))])
+    assert "MESHNET_A" not in ipv4_dump(host)
     assert len(host.notices) == 3 and "-X MESHNET_GONE" in host.notices[-1]
 
 
 def test_any_other_failure_is_an_error(host: MemoryHost) -> None:
     with pytest.raises(ToolError, match="rejected line 2: -A OUTPUT"):
-        host.run_steps([restore("*nat\n-D OUTPUT -j ACCEPT\n-A OUTPUT -j MESHNET_GONE\nCOMMIT\n")])
+        host.run_steps([restore_step("*nat\n-D OUTPUT -j ACCEPT\n-A OUTPUT -j MESHNET_GONE\nCOMMIT\n")])
 
 
 def test_too_many_failed_deletions_are_an_error(host: MemoryHost) -> None:
     text = "*nat\n" + "".join(f"-X MESHNET_{number}\n" for number in range(100)) + "COMMIT\n"
     with pytest.raises(ToolError, match="-X MESHNET_"):
-        host.run_steps([restore(text)])
+        host.run_steps([restore_step(text)])
 
 
 def test_tables_before_the_failed_line_are_written_once(host: MemoryHost) -> None:
     mangle = "*mangle\n-I OUTPUT 1 -j ACCEPT\nCOMMIT\n"
-    host.run_steps([restore(f"{mangle}*nat\n-X MESHNET_GONE\n-A OUTPUT -j ACCEPT\nCOMMIT\n{mangle}")])
-    assert saved(host).count("-A OUTPUT -j ACCEPT") == 3
+    host.run_steps([restore_step(f"{mangle}*nat\n-X MESHNET_GONE\n-A OUTPUT -j ACCEPT\nCOMMIT\n{mangle}")])
+    assert ipv4_dump(host).count("-A OUTPUT -j ACCEPT") == 3
 
 
 def test_steps_of_one_tool_for_different_families_run_in_parallel() -> None:
@@ -93,10 +93,10 @@ def tables(monkeypatch: pytest.MonkeyPatch) -> Tables:
 def test_managed_tables_are_recognised_by_comment_not_name(tables: Tables) -> None:
     tables |= dict.fromkeys(("filter", "meshnet2"), ("", ""))
     tables |= {name: (NFT_TABLE_COMMENT, f"table inet {name} {{\n}}\n") for name in ("meshnet", "pod")}
-    managed, others = Host({}).read_nft()
-    assert [item.table.name for item in managed] == ["meshnet", "pod"]
-    assert others == {"filter", "meshnet2"}
-    assert not any(item.table.has_foreign_content for item in managed)
+    managed, foreign = Host({}).read_nft()
+    assert [observed.table.name for observed in managed] == ["meshnet", "pod"]
+    assert foreign == {"filter", "meshnet2"}
+    assert not any(observed.table.has_foreign_content for observed in managed)
 
 
 def test_istio_tables_are_adopted_but_never_written(tables: Tables) -> None:
@@ -104,15 +104,15 @@ def test_istio_tables_are_adopted_but_never_written(tables: Tables) -> None:
     host = Host({})
     assert host.read_nft() == ((), {"filter", "istio-proxy-nat"})
     host.adopting = True
-    (managed,), others = host.read_nft()
-    assert (managed.table.name, managed.table.has_foreign_content, others) == ("istio-proxy-nat", True, {"filter"})
+    (managed,), foreign = host.read_nft()
+    assert (managed.table.name, managed.table.has_foreign_content, foreign) == ("istio-proxy-nat", True, {"filter"})
 
 
 @pytest.mark.parametrize(("adopting", "protocol"), [(False, ROUTE_PROTOCOL), (True, 0)])
 def test_foreign_routing_is_read_only_when_adopting(
     monkeypatch: pytest.MonkeyPatch, adopting: bool, protocol: int
 ) -> None:
-    monkeypatch.setattr(module.rtnetlink, "read_routing", lambda *asked: RoutingState(asked))  # type: ignore[arg-type]
+    monkeypatch.setattr(module.rtnetlink, "read_routing", lambda *args: RoutingState(args))  # type: ignore[arg-type]
     host = Host({})
     host.adopting = adopting
     assert host.read_routing(6).rules == (6, protocol)
@@ -123,13 +123,13 @@ def test_each_step_goes_to_its_tool(monkeypatch: pytest.MonkeyPatch) -> None:
 
     calls: list[object] = []
 
-    class Done:
+    class FinishedTask:
         def finish(self) -> None:
             pass
 
-    def begin(text: str) -> Done:
+    def begin(text: str) -> FinishedTask:
         calls.append(text)
-        return Done()
+        return FinishedTask()
 
     for target, name in ((nft, "begin_apply"), (module.ipsets, "begin_restore")):
         monkeypatch.setattr(target, name, begin)
@@ -138,7 +138,7 @@ def test_each_step_goes_to_its_tool(monkeypatch: pytest.MonkeyPatch) -> None:
         (module.ipsets, "destroy"),
         (module.nft_table, "delete_inet_tables"),
     ):
-        monkeypatch.setattr(target, name, lambda what: calls.append(what) or what)
+        monkeypatch.setattr(target, name, lambda argument: calls.append(argument) or argument)
     change = RoutingChange("add", LocalAddress(parse_cidr("::6")))
     host = Host({})
     host.run_steps(

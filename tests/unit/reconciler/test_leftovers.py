@@ -76,18 +76,18 @@ def test_mark_must_be_used_by_istio_chains() -> None:
 
 def test_excluded_interface_needs_a_return_in_both_directions() -> None:
     pair = ["OUTPUT -o eth8 -j RETURN", "PREROUTING -i eth8 -j RETURN"]
-    others = ["OUTPUT -o eth9 -j RETURN", "PREROUTING -p tcp -j ACCEPT", "PREROUTING -i eth7 -j RETURN"]
-    assert recognised(*others, *pair) == pair
-    assert recognised(*others) == []
+    foreign_rules = ["OUTPUT -o eth9 -j RETURN", "PREROUTING -p tcp -j ACCEPT", "PREROUTING -i eth7 -j RETURN"]
+    assert recognised(*foreign_rules, *pair) == pair
+    assert recognised(*foreign_rules) == []
 
 
 def test_guest_returns_are_recognised_by_their_redirects() -> None:
-    guests = ["PREROUTING -i vm1 -j RETURN", "PREROUTING -i vm0 -j RETURN"]
-    captures = ["PREROUTING -i vm1 -j ISTIO_REDIRECT", "PREROUTING -d 10.0.0.0/8 -i vm0 -j ISTIO_REDIRECT"]
+    guest_returns = ["PREROUTING -i vm1 -j RETURN", "PREROUTING -i vm0 -j RETURN"]
+    redirects = ["PREROUTING -i vm1 -j ISTIO_REDIRECT", "PREROUTING -d 10.0.0.0/8 -i vm0 -j ISTIO_REDIRECT"]
     result = recognised(
-        "PREROUTING -p tcp -j ACCEPT", *captures, *guests, "PREROUTING -i docker0 -j RETURN", name="nat"
+        "PREROUTING -p tcp -j ACCEPT", *redirects, *guest_returns, "PREROUTING -i docker0 -j RETURN", name="nat"
     )
-    assert result == sorted(guests)
+    assert result == sorted(guest_returns)
 
 
 def test_guest_returns_without_redirects_must_be_at_the_top() -> None:
@@ -102,27 +102,27 @@ def routing(*rules: PolicyRule, routes: tuple[Route, ...] = (), loopback: tuple[
 
 
 def test_old_dns_rules_are_recognised_by_the_proxy_port() -> None:
-    about = [
+    nat_rules = [
         "OUTPUT -p udp -m udp --dport 53 -m owner --uid-owner 7 -j RETURN",
         "OUTPUT -d 10.0.0.1/32 -p udp -m udp --dport 53 -j REDIRECT --to-ports 15053",
     ]
-    zones = [
+    zone_rules = [
         "OUTPUT -p udp -m udp --dport 53 -j CT --zone 2",
         "OUTPUT -p udp -m udp --sport 15053 -m owner --uid-owner 7 -j CT --zone 2",
         "PREROUTING -s 10.0.0.1/32 -p udp -m udp --sport 53 -j CT --zone 1",
     ]
-    assert recognised(*about, name="nat") == sorted(about)
-    assert recognised(*zones, name="raw") == sorted(zones)
-    assert recognised(about[0], "OUTPUT -p udp -m udp --dport 53 -j REDIRECT --to-ports 5353", name="nat") == []
-    assert recognised(zones[0], zones[2], name="raw") == []
-    others = [
+    assert recognised(*nat_rules, name="nat") == sorted(nat_rules)
+    assert recognised(*zone_rules, name="raw") == sorted(zone_rules)
+    assert recognised(nat_rules[0], "OUTPUT -p udp -m udp --dport 53 -j REDIRECT --to-ports 5353", name="nat") == []
+    assert recognised(zone_rules[0], zone_rules[2], name="raw") == []
+    foreign_rules = [
         "OUTPUT -p udp -m udp --dport 53 -j RETURN",
         "OUTPUT -p tcp -m tcp --dport 53 -j REDIRECT --to-ports 15053",
         "OUTPUT -o eth0 -p udp -m udp --dport 53 -j REDIRECT --to-ports 15053",
         "PREROUTING -p udp -m udp --dport 53 -j REDIRECT --to-ports 15053",
         "OUTPUT -p udp -m udp --dport 53 -j CT --zone 3",
     ]
-    assert recognised(*others, *about, name="nat") == sorted(about)
+    assert recognised(*foreign_rules, *nat_rules, name="nat") == sorted(nat_rules)
 
 
 def test_route_and_duplicate_policy_rules_are_found() -> None:
@@ -172,16 +172,16 @@ def test_custom_mark_is_recognised_by_chains_or_routing_table() -> None:
     rule = replace(RULE, mark=Mark(0x7D0), table=200)
     assert find_istio_routing(4, routing(rule), (table(mark="0x7d0"),)) == [rule]
     assert find_istio_routing(4, routing(rule, routes=(ROUTE,)), ()) == [ROUTE]
-    usual = replace(rule, table=133)
-    assert find_istio_routing(4, routing(usual, routes=(ROUTE,)), ()) == [ROUTE, usual]
-    assert find_istio_routing(4, routing(usual), ()) == []
+    default_table_rule = replace(rule, table=133)
+    assert find_istio_routing(4, routing(default_table_rule, routes=(ROUTE,)), ()) == [ROUTE, default_table_rule]
+    assert find_istio_routing(4, routing(default_table_rule), ()) == []
 
 
 def test_address_is_adopted_only_with_chains_or_policy_rules() -> None:
     loopback = ("::1/128", "::6/128")
-    address, expected = LocalAddress(parse_cidr("::6")), Route(parse_cidr("::6"), 133)
+    address, marker_route = LocalAddress(parse_cidr("::6")), Route(parse_cidr("::6"), 133)
     assert find_istio_routing(6, routing(loopback=loopback), (table(),)) == [address]
     assert find_istio_routing(6, routing(RULE, loopback=loopback), ()) == [address, RULE]
     assert find_istio_routing(6, routing(loopback=loopback), ()) == []
     assert find_istio_routing(4, routing(loopback=loopback), (table(),)) == []
-    assert find_istio_routing(6, routing(RULE, routes=(expected,), loopback=loopback), (table(),)) == [RULE]
+    assert find_istio_routing(6, routing(RULE, routes=(marker_route,), loopback=loopback), (table(),)) == [RULE]

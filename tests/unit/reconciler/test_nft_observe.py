@@ -26,7 +26,7 @@ TEXT = """table inet pod { # handle 3
 def test_rules_are_normalised() -> None:
     observed = normalise_table(parse_listing("pod", TEXT))
     redirect = "meta l4proto udp udp dport 53 counter redirect to :15053"
-    assert [(item.name, item.ranges) for item in observed.table.sets] == [("ports", ((80, 80), (90, 95)))]
+    assert [(nft_set.name, nft_set.ranges) for nft_set in observed.table.sets] == [("ports", ((80, 80), (90, 95)))]
     assert [(chain.name, chain.base_declaration, chain.rules) for chain in observed.table.chains] == [
         ("nat_a", "", ("meta l4proto tcp tcp dport @ports accept",)),
         ("nat_b", "type nat hook output priority -100; policy accept;", (redirect, redirect)),
@@ -41,6 +41,8 @@ def test_unreadable_table_becomes_a_placeholder(text: str) -> None:
     assert (observed.name, observed.extras, observed.has_foreign_content) == ("pod", (UNREADABLE,), True)
 
 
-@pytest.mark.parametrize("thing", ["flags dormant", "counter c {\n packets 1 bytes 1\n}", "set s {\n type mark\n}"])
-def test_unknown_objects_are_flagged(thing: str) -> None:
-    assert normalise_table(parse_listing("pod", f"table inet pod {{\n{thing}\n}}\n")).table.has_foreign_content
+@pytest.mark.parametrize(
+    "declaration", ["flags dormant", "counter c {\n packets 1 bytes 1\n}", "set s {\n type mark\n}"]
+)
+def test_unknown_objects_are_flagged(declaration: str) -> None:
+    assert normalise_table(parse_listing("pod", f"table inet pod {{\n{declaration}\n}}\n")).table.has_foreign_content

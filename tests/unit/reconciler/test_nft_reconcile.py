@@ -9,17 +9,19 @@ from meshnet.model.plan import Observed, Plan
 from meshnet.model.routing import Route
 from meshnet.reconciler.reconcile import fresh_steps, reconcile
 
-HEAD = "type nat hook output priority -100; policy accept;"
+BASE_DECLARATION = "type nat hook output priority -100; policy accept;"
 SET = NftSet("in_ports", "inet_service", ((80, 80), (90, 95)))
-CHAIN = NftChain("nat_output", HEAD, ("tcp dport @in_ports accept", "drop"))
+CHAIN = NftChain("nat_output", BASE_DECLARATION, ("tcp dport @in_ports accept", "drop"))
 TABLE = NftTable("meshnet", (SET,), (CHAIN,))
-ADDED = Route(Cidr(4, 0, 0), 133)
-GOING = Route(Cidr(6, 0, 0), 200)
+NEW_ROUTE = Route(Cidr(4, 0, 0), 133)
+OLD_ROUTE = Route(Cidr(6, 0, 0), 200)
 
 
-def changes(planned, own=(), foreign_nft_tables=(), *, rewrite=False, routing=((), ())):
+def changes(planned, installed=(), foreign_nft_tables=(), *, rewrite=False, routing=((), ())):
     plan = Plan((), routing[0], tuple(planned))
-    observed = Observed(managed=Plan((), routing[1], tuple(own)), foreign_nft_tables=frozenset(foreign_nft_tables))
+    observed = Observed(
+        managed=Plan((), routing[1], tuple(installed)), foreign_nft_tables=frozenset(foreign_nft_tables)
+    )
     return reconcile(plan, observed, rewrite=rewrite)
 
 
@@ -29,7 +31,7 @@ def test_identical_tables_are_in_sync():
 
 
 def test_table_is_written_between_adding_and_deleting_routes():
-    result = changes([TABLE], routing=((ADDED,), (GOING,)))
+    result = changes([TABLE], routing=((NEW_ROUTE,), (OLD_ROUTE,)))
     assert [(step.tool, step.family) for step in result.steps] == [("ip", 4), ("nft", "inet"), ("ip", 6)]
     with pytest.raises(ValueError, match="both families"):
         _ = result.steps[1].one_family
@@ -37,22 +39,24 @@ def test_table_is_written_between_adding_and_deleting_routes():
 
 
 @pytest.mark.parametrize(
-    ("there", "lines"),
+    ("installed", "lines"),
     [
         (
-            NftTable("meshnet", (SET,), (NftChain("nat_output", HEAD, ("drop",)),)),
+            NftTable("meshnet", (SET,), (NftChain("nat_output", BASE_DECLARATION, ("drop",)),)),
             ("+ nft inet meshnet rule nat_output tcp dport @in_ports accept",),
         ),
         (
-            NftTable("meshnet", (SET,), (NftChain("nat_output", HEAD, (*CHAIN.rules, "accept")),)),
+            NftTable("meshnet", (SET,), (NftChain("nat_output", BASE_DECLARATION, (*CHAIN.rules, "accept")),)),
             ("- nft inet meshnet rule nat_output accept",),
         ),
         (NftTable("meshnet", (SET,), (CHAIN, NftChain("old", "", ()))), ("- nft inet meshnet chain old",)),
         (
-            NftTable("meshnet", (SET,), (NftChain("nat_output", HEAD.replace("accept", "drop"), CHAIN.rules),)),
+            NftTable(
+                "meshnet", (SET,), (NftChain("nat_output", BASE_DECLARATION.replace("accept", "drop"), CHAIN.rules),)
+            ),
             (
-                f"- nft inet meshnet chain nat_output {HEAD.replace('accept', 'drop')}",
-                f"+ nft inet meshnet chain nat_output {HEAD}",
+                f"- nft inet meshnet chain nat_output {BASE_DECLARATION.replace('accept', 'drop')}",
+                f"+ nft inet meshnet chain nat_output {BASE_DECLARATION}",
             ),
         ),
         (
@@ -66,17 +70,19 @@ def test_table_is_written_between_adding_and_deleting_routes():
         (NftTable("meshnet", (SET,), (CHAIN,), ("flags 0x1",)), ("- nft inet meshnet flags 0x1",)),
     ],
 )
-def test_differences(there, lines):
-    result = changes([TABLE], [there])
+def test_differences(installed, lines):
+    result = changes([TABLE], [installed])
     assert result.differences == lines
-    anew = "add table inet meshnet\ndelete table inet meshnet\n"
-    assert result.steps[0].text.startswith(anew if there.has_foreign_content else "flush table inet meshnet\n")
+    recreate = "add table inet meshnet\ndelete table inet meshnet\n"
+    assert result.steps[0].text.startswith(recreate if installed.has_foreign_content else "flush table inet meshnet\n")
     assert len(result.steps) == 1 and result.steps[0].text.count("table inet meshnet {") == 1
 
 
 def test_base_chains_are_kept_when_rules_change():
     """Deleting and recreating a base chain would leave the hook empty for a moment."""
-    other = NftTable("meshnet", (SET,), (NftChain("nat_output", HEAD, ("drop",)), NftChain("nat_old", "", ("drop",))))
+    other = NftTable(
+        "meshnet", (SET,), (NftChain("nat_output", BASE_DECLARATION, ("drop",)), NftChain("nat_old", "", ("drop",)))
+    )
     text = changes([TABLE], [other]).steps[0].text
     assert text.splitlines()[:3] == [
         "flush table inet meshnet",
@@ -95,13 +101,15 @@ def test_new_set_is_filled_before_rules_use_it():
 
 def test_nat_rules_overlap_with_mangle_rules_during_a_switch():
     """A packet between the mangle and nat hooks must hit one of the two rules."""
-    pre = "type {} hook prerouting priority {}; policy accept;"
+    declaration = "type {} hook prerouting priority {}; policy accept;"
     old = NftTable(
-        "meshnet", (SET,), (NftChain("nat_prerouting", pre.format("nat", -100), ("dport @in_ports redirect",)),)
+        "meshnet", (SET,), (NftChain("nat_prerouting", declaration.format("nat", -100), ("dport @in_ports redirect",)),)
     )
     other = NftSet("in_ports", "inet_service", ((1, 1), (3, 3)))
     new = NftTable(
-        "meshnet", (other,), (NftChain("mangle_prerouting", pre.format("filter", -150), ("dport @in_ports tproxy",)),)
+        "meshnet",
+        (other,),
+        (NftChain("mangle_prerouting", declaration.format("filter", -150), ("dport @in_ports tproxy",)),),
     )
     sets, first, last = (step.text for step in changes([new], [old]).steps)
     assert "set in_ports_before" in sets and "set in_ports {" not in sets
@@ -109,11 +117,11 @@ def test_nat_rules_overlap_with_mangle_rules_during_a_switch():
     assert "delete chain" not in first
     assert "redirect" not in last and "delete chain inet meshnet nat_prerouting" in last
     assert "delete set inet meshnet in_ports_before" in last
-    assert len(changes([old], [new]).steps) == 1, "the other way round one is enough"
+    assert len(changes([old], [new]).steps) == 1, "the reverse switch needs only one step"
 
 
 def test_old_table_is_deleted_after_the_renamed_one_exists():
-    result = changes([TABLE], [NftTable("old", (), (CHAIN,))], routing=((), (GOING,)))
+    result = changes([TABLE], [NftTable("old", (), (CHAIN,))], routing=((), (OLD_ROUTE,)))
     assert [(step.tool, step.names) for step in result.steps[1:]] == [("drop", ("old",)), ("ip", ())]
     assert "old" not in result.steps[0].text
     assert "- nft inet old table" in result.differences and "+ nft inet meshnet table" in result.differences
@@ -125,8 +133,8 @@ def test_removal():
 
 def test_unrestorable_table_is_deleted_last():
     """After that step, nothing can fail and require a rollback."""
-    strange = NftTable("x\n", (), (CHAIN,), ("flags 0x1",))
-    result = changes([], [strange, TABLE], routing=((), (GOING,)))
+    unrestorable = NftTable("x\n", (), (CHAIN,), ("flags 0x1",))
+    result = changes([], [unrestorable, TABLE], routing=((), (OLD_ROUTE,)))
     assert [(step.tool, step.names) for step in result.steps] == [
         ("drop", ("meshnet",)),
         ("ip", ()),

@@ -26,19 +26,21 @@ def test_address_without_a_marker_route_is_foreign():
 
 def test_address_with_two_marker_routes_is_listed_once():
     state = routing(routes=[MARKER_ROUTE, replace(MARKER_ROUTE, table=200)], addresses=["::6/128"])
-    assert [item.ip_object for item in state.managed.routing] == ["route", "route", "addr"]
+    assert [entry.ip_object for entry in state.managed.routing] == ["route", "route", "addr"]
 
 
 def test_subnet_route_is_not_a_marker():
     for route in (replace(MARKER_ROUTE, destination=parse_cidr("::/0")), replace(MARKER_ROUTE, kind=1)):
-        assert "addr" not in [item.ip_object for item in routing(routes=[route], addresses=["::6/128"]).managed.routing]
+        assert "addr" not in [
+            entry.ip_object for entry in routing(routes=[route], addresses=["::6/128"]).managed.routing
+        ]
 
 
 def test_istio_routing_is_managed_only_when_adopting():
-    left = PolicyRule(4, Mark(0x539), 133, 32765, 0)
-    state = RoutingState((left,), (Route(parse_cidr("0.0.0.0/0"), 133, 3),), ())
+    istio_rule = PolicyRule(4, Mark(0x539), 133, 32765, 0)
+    state = RoutingState((istio_rule,), (Route(parse_cidr("0.0.0.0/0"), 133, 3),), ())
     assert observe({}, {4: state}).managed.routing == ()
-    assert [str(item) for item in observe({}, {4: state}, adopting=True).managed.routing] == [
+    assert [str(entry) for entry in observe({}, {4: state}, adopting=True).managed.routing] == [
         "local default dev lo table 133 proto 3",
         "fwmark 0x539/0xffffffff lookup 133 pref 32765 protocol 0",
     ]

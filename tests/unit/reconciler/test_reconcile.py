@@ -46,8 +46,8 @@ def test_routing_is_added_first_and_deleted_last():
 
 
 def test_policy_rule_is_deleted_before_its_route():
-    gone = [step for step in reconcile(Plan(), Observed(TPROXY)).steps if step.tool == "ip"]
-    assert [item.entry.ip_object for item in gone[-1].routing] == ["rule", "addr", "route", "route"]
+    deletions = [step for step in reconcile(Plan(), Observed(TPROXY)).steps if step.tool == "ip"]
+    assert [change.entry.ip_object for change in deletions[-1].routing] == ["rule", "addr", "route", "route"]
 
 
 def test_a_new_ipv6_address_can_be_bound_at_once():
@@ -66,13 +66,13 @@ def test_existing_address_is_not_claimed():
 def test_duplicate_policy_rule_is_deleted():
     rule = PolicyRule(4, Mark(1, 1), 5)
     (step,) = reconcile(Plan(routing=(rule,)), Observed(Plan(routing=(rule, rule)))).steps
-    assert [(item.verb, item.entry) for item in step.routing] == [("del", rule)]
+    assert [(change.verb, change.entry) for change in step.routing] == [("del", rule)]
 
 
 def test_istio_route_with_the_same_key_is_replaced():
     foreign = replace(ROUTE, protocol=3)
     result = reconcile(Plan(routing=(ROUTE,)), Observed(Plan(routing=(foreign,))))
-    steps = [(item.verb, item.entry) for step in result.steps for item in step.routing]
+    steps = [(change.verb, change.entry) for step in result.steps for change in step.routing]
     assert steps == [("replace", ROUTE), ("del", foreign)]
     assert [line[0] for line in result.differences] == ["+", "-"]
 
@@ -80,18 +80,18 @@ def test_istio_route_with_the_same_key_is_replaced():
 def test_empty_tables_are_deleted():
     """Apply deletes the tables it empties. Remove deletes all empty tables, which a killed run may have left."""
     unshared = frozenset({(4, "nat"), (4, "raw"), (4, "filter"), (6, "nat")})
-    both = Observed(Plan((on_nft(table()),), routing=(ROUTE,)), unshared)
-    assert dropped(Plan(routing=(ROUTE,)), both) == [(4, ("nat",))]
-    assert dropped(Plan((on_nft(table()),)), both) == []
-    assert dropped(Plan(), both) == [(4, ("raw", "nat", "filter")), (6, ("nat",))]
-    assert dropped(Plan(), Observed(Plan((on_nft(table()),)))) == [], "somebody else's rules are in there"
+    observed = Observed(Plan((on_nft(table()),), routing=(ROUTE,)), unshared)
+    assert deleted_tables(Plan(routing=(ROUTE,)), observed) == [(4, ("nat",))]
+    assert deleted_tables(Plan((on_nft(table()),)), observed) == []
+    assert deleted_tables(Plan(), observed) == [(4, ("raw", "nat", "filter")), (6, ("nat",))]
+    assert deleted_tables(Plan(), Observed(Plan((on_nft(table()),)))) == [], "the table also has foreign rules"
 
 
-def on_nft(item):
-    return replace(item, backend="iptables-nft")
+def on_nft(rules):
+    return replace(rules, backend="iptables-nft")
 
 
-def dropped(plan, observed):
+def deleted_tables(plan, observed):
     return [(step.family, step.names) for step in reconcile(plan, observed).steps if step.tool == "drop"]
 
 
@@ -131,7 +131,7 @@ def entries(*pairs, hook="OUTPUT"):
     return tuple(EntryText(hook, rule, position) for position, rule in pairs)
 
 
-def written(new, old):
+def builtin_chain_lines(new, old):
     """Return the restore lines that affect built-in chains, in order."""
     before = Observed(Plan((old,)))
     steps = reconcile(Plan((new,)), before).steps
@@ -140,13 +140,13 @@ def written(new, old):
 
 def test_single_entry_is_kept_when_its_table_changes():
     old, new = table("-j RETURN", entries=entries((3, "-j A"))), table("-j ACCEPT", entries=entries((0, "-j A")))
-    assert written(new, old) == []
+    assert builtin_chain_lines(new, old) == []
 
 
 def test_single_entry_moves_back_to_its_position():
     """This happens when rolling back from several entries that were appended after foreign rules."""
     old = table(entries=entries((4, "-o eth8 -j RETURN"), (5, "-j A")))
-    assert written(table(entries=entries((1, "-j A"))), old) == [
+    assert builtin_chain_lines(table(entries=entries((1, "-j A"))), old) == [
         "-D OUTPUT -o eth8 -j RETURN",
         "-D OUTPUT -j A",
         "-I OUTPUT 1 -j A",
@@ -155,24 +155,24 @@ def test_single_entry_moves_back_to_its_position():
 
 def test_several_entries_are_rewritten_in_order():
     old, new = table(entries=entries((1, "-j A"))), table(entries=entries((0, "-o eth8 -j RETURN"), (0, "-j A")))
-    assert written(new, old) == ["-D OUTPUT -j A", "-A OUTPUT -o eth8 -j RETURN", "-A OUTPUT -j A"]
+    assert builtin_chain_lines(new, old) == ["-D OUTPUT -j A", "-A OUTPUT -o eth8 -j RETURN", "-A OUTPUT -j A"]
     # unless they all exist already, even with foreign rules between them
     current = table("-j RETURN", entries=entries((1, "-o eth8 -j RETURN"), (3, "-j A")))
-    again = table("-j ACCEPT", entries=entries((0, "-o eth8 -j RETURN"), (0, "-j A")))
-    assert written(again, current) == []
+    planned = table("-j ACCEPT", entries=entries((0, "-o eth8 -j RETURN"), (0, "-j A")))
+    assert builtin_chain_lines(planned, current) == []
 
 
 def test_rollback_restores_entry_positions():
     """Entries are inserted in ascending order, so that later insertions don't shift them."""
     old = table("-j RETURN", entries=entries((4, "-o eth8 -j RETURN"), (5, "-j A")))
     new = table("-j ACCEPT", entries=entries((3, "-j A"), (1, "-o eth8 -j RETURN")))
-    assert written(new, old)[2:] == ["-I OUTPUT 1 -o eth8 -j RETURN", "-I OUTPUT 3 -j A"]
+    assert builtin_chain_lines(new, old)[2:] == ["-I OUTPUT 1 -o eth8 -j RETURN", "-I OUTPUT 3 -j A"]
 
 
 def test_every_copy_of_an_entry_is_deleted():
     old = table(entries=entries((1, "-j A"), (2, "-j A"), (3, "-j A")))
-    assert written(table(entries=entries((0, "-j A"))), old) == [*["-D OUTPUT -j A"] * 3, "-A OUTPUT -j A"]
-    assert written(table("-j RETURN"), old) == ["-D OUTPUT -j A"] * 3
+    assert builtin_chain_lines(table(entries=entries((0, "-j A"))), old) == [*["-D OUTPUT -j A"] * 3, "-A OUTPUT -j A"]
+    assert builtin_chain_lines(table("-j RETURN"), old) == ["-D OUTPUT -j A"] * 3
 
 
 def test_rewrite_writes_unchanged_tables():
@@ -190,21 +190,21 @@ def test_long_chain_is_diffed_as_a_whole():
     assert lines[0] == f"- -A A {current[0]}" and lines[-1] == "+ -A A -j C" and len(lines) == 40001
 
 
-ONE = SetText("MESHNET_A", "hash:net", 4, ((0x0A000000, 8), (0xC0A80000, 16)))
-PORTS = SetText("MESHNET_C", "bitmap:port", 0, ((80, 80), (8000, 8100)))
+CIDR_SET = SetText("MESHNET_A", "hash:net", 4, ((0x0A000000, 8), (0xC0A80000, 16)))
+PORT_SET = SetText("MESHNET_C", "bitmap:port", 0, ((80, 80), (8000, 8100)))
 
 
-def sets(planned, current):
+def set_changes(planned, current):
     result = reconcile(Plan(sets=planned), Observed(Plan(sets=current)))
     return [(step.tool, step.script) for step in result.steps], result.differences
 
 
 def test_sets_in_sync():
-    assert sets((ONE, PORTS), (PORTS, ONE)) == ([], ())
+    assert set_changes((CIDR_SET, PORT_SET), (PORT_SET, CIDR_SET)) == ([], ())
 
 
 def test_sets_are_filled_before_the_rules_and_destroyed_after_them():
-    old, new = Plan((table("-j B"),), sets=(ONE,)), Plan((table("-j C"),), sets=(PORTS,))
+    old, new = Plan((table("-j B"),), sets=(CIDR_SET,)), Plan((table("-j C"),), sets=(PORT_SET,))
     result = reconcile(new, Observed(old))
     assert [step.tool for step in result.steps] == ["ipset", "restore", "ipset destroy"]
     assert result.steps[0].text.startswith("create -exist MESHNET_C ")
@@ -212,16 +212,16 @@ def test_sets_are_filled_before_the_rules_and_destroyed_after_them():
     assert result.differences[:2] == ("+ ipset MESHNET_C bitmap:port, 2 members", "- ipset MESHNET_A")
 
 
-def test_a_changed_set_gets_its_members_back_one_by_one():
+def test_modified_set_is_repaired_in_place():
     """The set can't be recreated while rules use it."""
-    steps, differences = sets((ONE,), (replace(ONE, members=((0x0A000000, 8), (1, 32))),))
+    steps, differences = set_changes((CIDR_SET,), (replace(CIDR_SET, members=((0x0A000000, 8), (1, 32))),))
     assert steps == [("ipset", "del MESHNET_A 0.0.0.1/32\nadd MESHNET_A 192.168.0.0/16\n")]
     assert differences == ("+ ipset MESHNET_A: its members were changed",)
 
 
-@pytest.mark.parametrize("there", [{"type": "hash:ip"}, {"family": 6}, {"type": "bitmap:port", "family": 0}])
-def test_set_of_another_type_is_recreated(there):
-    ((tool, text),), differences = sets((ONE,), (replace(ONE, **there),))
+@pytest.mark.parametrize("overrides", [{"type": "hash:ip"}, {"family": 6}, {"type": "bitmap:port", "family": 0}])
+def test_set_of_another_type_is_recreated(overrides):
+    ((tool, text),), differences = set_changes((CIDR_SET,), (replace(CIDR_SET, **overrides),))
     assert tool == "ipset" and text.startswith("destroy MESHNET_A\ncreate -exist MESHNET_A hash:net family inet ")
     assert differences == ("+ ipset MESHNET_A hash:net, replacing a set of another type",)
 
@@ -231,10 +231,10 @@ def test_localhost_is_protected_while_the_kernel_routes_it():
     plan = render(
         compile_spec(Spec(inbound=Inbound(ports=(port(80),), connect_to="loopback")), Facts((4,))), "iptables-nft"
     )
-    on = [step.tool for step in reconcile(plan, Observed()).steps]
-    assert on == ["ip", "restore", "sysctl"]
-    off = [step.tool for step in reconcile(Plan(), Observed(managed=plan, route_localnet=True)).steps]
-    assert off == ["sysctl", "restore", "ip"]
-    others = reconcile(plan, Observed(route_localnet=True))
-    assert [step.tool for step in others.steps] == ["ip", "restore"]
-    assert "127.0.0.0/8 dev lo" not in "".join(step.script for step in others.steps if step.tool == "ip")
+    apply_tools = [step.tool for step in reconcile(plan, Observed()).steps]
+    assert apply_tools == ["ip", "restore", "sysctl"]
+    remove_tools = [step.tool for step in reconcile(Plan(), Observed(managed=plan, route_localnet=True)).steps]
+    assert remove_tools == ["sysctl", "restore", "ip"]
+    already_enabled = reconcile(plan, Observed(route_localnet=True))
+    assert [step.tool for step in already_enabled.steps] == ["ip", "restore"]
+    assert "127.0.0.0/8 dev lo" not in "".join(step.script for step in already_enabled.steps if step.tool == "ip")

@@ -8,7 +8,7 @@ from meshnet.reconciler.restorable import restorable_nft, rollback_plan
 PORTS = NftSet("in_ports", "inet_service", ((80, 80),))
 RULES = ("tcp dport @in_ports jump nat_in", 'accept comment "meshnet:jump nobody @here"')
 MESHNET_TABLE = NftTable("meshnet", (PORTS,), (NftChain("nat_in", "", ()), NftChain("nat_out", "", RULES)))
-STRANGE = replace(
+TAMPERED_TABLE = replace(
     MESHNET_TABLE,
     sets=(PORTS, replace(PORTS, name='x"\n')),
     chains=(
@@ -25,7 +25,7 @@ def test_managed_table_is_restored():
 
 
 def test_foreign_rules_are_lost_unless_the_table_is_unchanged():
-    before = Plan(nft=(STRANGE,))
+    before = Plan(nft=(TAMPERED_TABLE,))
     assert rollback_plan(before, before) == (before, [])
     assert rollback_plan(before, Plan()) == (
         Plan(nft=(MESHNET_TABLE,)),

@@ -14,7 +14,7 @@ def test_adapter_matches_the_requested_backend():
     assert xtables_adapter("iptables-legacy").name == "iptables-legacy"
 
 
-COSTLY = {
+SLOW_MODULES = {
     *("click", "yaml", "pyroute2", "scapy", "json", "re", "enum", "typing", "dataclasses", "subprocess", "ctypes"),
     *("socket", "selectors", "difflib", "inspect", "functools", "collections", "pathlib", "encodings.ascii"),
 }
@@ -32,4 +32,4 @@ def test_session_imports_no_slow_modules(modules):
     script = f"import sys; sys.path.append({str(Path(__file__).resolve().parents[3])!r}); import {modules}"
     argv = [sys.executable, "-I", "-S", "-c", f"{script}; print(*sys.modules)"]
     loaded = subprocess.run(argv, capture_output=True, text=True, check=True).stdout.split()
-    assert not COSTLY & set(loaded)
+    assert not SLOW_MODULES & set(loaded)
