@@ -3,18 +3,13 @@ from __future__ import annotations
 import os
 import select
 import socket
-from typing import TYPE_CHECKING
 
 import pytest
 
+from meshnet.kernel import links, netns
 from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
 from meshnet.probe.client import ProbeClient
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.kernel.netns import Namespace
 
 LOCALHOST = parse_address("127.0.0.1")[1]
 
@@ -45,9 +40,11 @@ def test_closed_port_is_refused() -> None:
 
 
 @pytest.mark.parametrize("identifier", [1, 0xF7FF, 0xFFFF])
-def test_a_ping_is_answered(scratch: Callable[[], Namespace], identifier: int) -> None:
+def test_a_ping_is_answered(identifier: int) -> None:
     """The kernel only replies if the checksum is correct."""
-    with scratch().entered():  # on the host's loopback, the raw socket would also receive other tests' pings
+    # Use a new namespace: on the host's loopback, the raw socket would also receive other tests' pings.
+    with netns.create_anonymous() as namespace, namespace.entered():
+        links.set_up(namespace, "lo")
         probe_client = ProbeClient(Flow("out", 4, "icmp", LOCALHOST, LOCALHOST, 8, "lo"), identifier)
     probe_client.socket.settimeout(10)
     request, reply = probe_client.socket.recv(64), probe_client.socket.recv(64)
