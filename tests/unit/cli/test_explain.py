@@ -346,7 +346,7 @@ def test_reasons_are_shown_only_for_named_cases(run_scenario: Callable[..., tupl
     assert code == 0
     assert "wrong" not in out
     assert "plain, uid 0, route_localnet 0: connection from the client: " in out
-    assert "connection from the client" not in reports([MATCHING_CASE])[1]
+    assert "connection from the client" not in run_scenario([MATCHING_CASE])[1]
 
 
 def test_cases_follow_the_argument_order(run_scenario: Callable[..., tuple[int, str, str]]) -> None:
