@@ -22,7 +22,7 @@ from meshnet.probe import host as probing
 from meshnet.probe import trace as tracing
 from meshnet.probe.trace import MatchedRule
 from tests.unit.cli.commands import HEAD
-from tests.unit.cli.places import FakePlace
+from tests.unit.cli.namespaces import FakeNamespace
 from tests.unit.kernel.fake_nft import fake_tables
 from tests.unit.simulate.pods import CLIENT, POD, host, table
 
@@ -43,7 +43,7 @@ DROP_RULE = MatchedRule("filter", "INPUT", 1, "drop", None)
 PACKET = meshnet.Packet(src=CLIENT, dst=POD)
 
 
-class FakePod(FakePlace):
+class FakePod(FakeNamespace):
     """A fake namespace with fixed rules and a fixed kernel trace."""
 
     def __init__(self) -> None:

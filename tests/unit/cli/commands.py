@@ -12,12 +12,12 @@ from meshnet.cli.main import call
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    Called = Callable[..., tuple[int, str, str]]
+    RunCli = Callable[..., tuple[int, str, str]]
 
 HEAD = "apiVersion: meshnet/v1\nkind: Interception\n"
 
 
-def caller(capsys: pytest.CaptureFixture[str]) -> Called:
+def make_cli_runner(capsys: pytest.CaptureFixture[str]) -> RunCli:
     def run(*args: str) -> tuple[int, str, str]:
         code = call(list(args))
         out, err = capsys.readouterr()
@@ -27,5 +27,5 @@ def caller(capsys: pytest.CaptureFixture[str]) -> Called:
     return run
 
 
-def data(out: str) -> Any:
+def parse_json(out: str) -> Any:
     return json.loads(out)

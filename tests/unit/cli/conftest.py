@@ -4,17 +4,17 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.unit.cli.commands import HEAD, caller
+from tests.unit.cli.commands import HEAD, make_cli_runner
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from tests.unit.cli.commands import Called
+    from tests.unit.cli.commands import RunCli
 
 
 @pytest.fixture
-def called(capsys: pytest.CaptureFixture[str]) -> Called:
-    return caller(capsys)
+def run_cli(capsys: pytest.CaptureFixture[str]) -> RunCli:
+    return make_cli_runner(capsys)
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from meshnet.cni import watcher
 from meshnet.cni.kubernetes import Credentials
 from meshnet.cni.manifests import AGENT_ACCOUNT
 from tests.cni.api import TOKEN, FakeApi, rbac_rules
-from tests.unit.cli.commands import data
+from tests.unit.cli.commands import parse_json
 from tests.unit.cni.nodes import CONFLIST, Node
 
 if TYPE_CHECKING:
@@ -28,11 +28,11 @@ def node(tmp_path: Path) -> Node:
 
 
 @pytest.fixture
-def on_node(called: Any, node: Node, monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[int, str, str]]:
+def on_node(run_cli: Any, node: Node, monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[int, str, str]]:
     monkeypatch.setattr("meshnet.cni.installer.RUNTIME_RELOAD_SECONDS", 0)  # no runtime reads these networks
 
     def run(verb: str, *args: str) -> tuple[int, str, str]:
-        result: tuple[int, str, str] = called("cni", verb, "--root", str(node.root), *args)
+        result: tuple[int, str, str] = run_cli("cni", verb, "--root", str(node.root), *args)
         return result
 
     return run
@@ -65,20 +65,20 @@ def test_a_dry_run_shows_the_difference_and_changes_nothing(on_node: Any, node: 
 def test_json_output(on_node: Any, node: Node) -> None:
     path = node.put("10-a.conflist", CONFLIST)
     for args, dry_run, changed in ((("-n",), True, True), ((), False, True), ((), False, False)):
-        result = data(on_node("install", "-o", "json", *args)[1])
+        result = parse_json(on_node("install", "-o", "json", *args)[1])
         assert (result["dry_run"], result["changed"]) == (dry_run, changed)
         assert [step["path"] for step in result["steps"]] == ([str(path)] if changed else [])
-    assert len(data(on_node("uninstall", "-o", "json")[1])["steps"]) == 2
+    assert len(parse_json(on_node("uninstall", "-o", "json")[1])["steps"]) == 2
 
 
 def test_podman_network_is_changed_only_if_named(on_node: Any, node: Node) -> None:
     node.put("87-podman-bridge.conflist", CONFLIST.replace('"n"', '"podman"'))
     code, out, err = on_node("install", "-o", "json")
     assert code == 1
-    assert data(out)["error"]["kind"] == "not-ready"
+    assert parse_json(out)["error"]["kind"] == "not-ready"
     assert "87-podman-bridge.conflist is a podman network" in err and "--network podman" in err
     code, out, _ = on_node("install", "-n", "-o", "json")
-    assert (code, data(out)["changed"], data(out)["error"]["kind"]) == (1, False, "not-ready")
+    assert (code, parse_json(out)["changed"], parse_json(out)["error"]["kind"]) == (1, False, "not-ready")
     assert node.plugin_types("87-podman-bridge.conflist") == ["bridge"]
     code, _, err = on_node("install", "--network", "podman")
     assert code == 0
@@ -223,13 +223,13 @@ def test_ready(on_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     assert (code, out, err) == (1, "", "meshnet: no table nat\n")
 
 
-def test_manifests_in_yaml_and_json(called: Any) -> None:
-    code, out, _ = called("cni", "manifests", "--profile", "k3s", "--image", "mesh:1", "-o", "json")
-    kinds = {item["kind"] for item in data(out)["items"]}
+def test_manifests_in_yaml_and_json(run_cli: Any) -> None:
+    code, out, _ = run_cli("cni", "manifests", "--profile", "k3s", "--image", "mesh:1", "-o", "json")
+    kinds = {item["kind"] for item in parse_json(out)["items"]}
     assert code == 0
     assert kinds >= {"DaemonSet", "ClusterRole", "ConfigMap", "ServiceAccount"}
     assert "mesh:1" in out and "/var/lib/rancher/k3s" in out
-    assert called("cni", "manifests")[1].startswith("---\n")
+    assert run_cli("cni", "manifests")[1].startswith("---\n")
 
 
 @pytest.mark.parametrize(
@@ -244,15 +244,15 @@ def test_manifests_in_yaml_and_json(called: Any) -> None:
         ("stray",),
     ],
 )
-def test_init_container_rejects_invalid_flags(called: Any, args: tuple[str, ...]) -> None:
-    code, out, err = called("init-container", "--", *args)
+def test_init_container_rejects_invalid_flags(run_cli: Any, args: tuple[str, ...]) -> None:
+    code, out, err = run_cli("init-container", "--", *args)
     assert (code, out) == (2, "")
     assert args[-1] in err
 
 
-def test_init_container_gets_the_flags_unchanged(called: Any) -> None:
+def test_init_container_gets_the_flags_unchanged(run_cli: Any) -> None:
     flags = ["-p", "15001", "-u", "istio-proxy", "-i", "*", "--profile", "meshnet"]
-    code, out, _ = called("init-container", "-o", "json", "--", *flags)
-    (container,) = data(out)["spec"]["initContainers"]
+    code, out, _ = run_cli("init-container", "-o", "json", "--", *flags)
+    (container,) = parse_json(out)["spec"]["initContainers"]
     assert code == 0
     assert (container["command"] + container.get("args", []))[-len(flags) :] == flags

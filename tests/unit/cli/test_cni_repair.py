@@ -13,14 +13,14 @@ from meshnet.cni import repair as repair_module
 from meshnet.cni.node import installed_config
 from meshnet.cni.repair import PodReport
 from meshnet.model.errors import CniError, ToolError
-from tests.unit.cli.commands import data
+from tests.unit.cli.commands import parse_json
 from tests.unit.cni.nodes import CONFLIST, Node
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    Called = Callable[..., tuple[int, str, str]]
+    RunCli = Callable[..., tuple[int, str, str]]
 
 
 @pytest.fixture
@@ -32,9 +32,9 @@ def node(tmp_path: Path) -> Node:
 
 
 @pytest.fixture
-def repair(called: Called, node: Node) -> Called:
+def repair(run_cli: RunCli, node: Node) -> RunCli:
     def run(*args: str) -> tuple[int, str, str]:
-        return called("cni", "repair", "--root", str(node.root), "--node", "here", *args)
+        return run_cli("cni", "repair", "--root", str(node.root), "--node", "here", *args)
 
     return run
 
@@ -61,7 +61,7 @@ def fake_repair(monkeypatch: pytest.MonkeyPatch) -> FakeRepair:
     return fake
 
 
-def test_metrics_go_to_stdout_and_logs_to_stderr(repair: Called, node: Node, fake_repair: FakeRepair) -> None:
+def test_metrics_go_to_stdout_and_logs_to_stderr(repair: RunCli, node: Node, fake_repair: FakeRepair) -> None:
     fake_repair.reports += [PodReport("shop", "b", "repaired", "2 differences")]
     code, out, err = repair("--policy", "apply")
     assert (code, fake_repair.calls[0][:4]) == (0, (f"{node.root}/kubeconfig", "n", "here", "apply"))
@@ -69,15 +69,15 @@ def test_metrics_go_to_stdout_and_logs_to_stderr(repair: Called, node: Node, fak
     assert err == "meshnet: shop/b: repaired: 2 differences\n"
 
 
-def test_json_output(repair: Called, fake_repair: FakeRepair) -> None:
-    assert data(repair("-o", "json")[1]) == {
+def test_json_output(repair: RunCli, fake_repair: FakeRepair) -> None:
+    assert parse_json(repair("-o", "json")[1]) == {
         "up": True,
         "pods": [{"namespace": "shop", "name": "a", "state": "captured", "details": "", "has_correct_rules": True}],
     }
 
 
 @pytest.mark.parametrize("state", ["drifted", "labelled", "deleted", "unknown"])
-def test_exit_code_is_1_if_a_pod_is_not_intercepted(repair: Called, fake_repair: FakeRepair, state: Any) -> None:
+def test_exit_code_is_1_if_a_pod_is_not_intercepted(repair: RunCli, fake_repair: FakeRepair, state: Any) -> None:
     fake_repair.reports += [PodReport("shop", "b", state, "why")]
     assert repair()[0] == 1
 
@@ -92,7 +92,7 @@ def _restore_signal_handlers() -> Iterator[None]:
 
 @pytest.mark.usefixtures("_restore_signal_handlers")
 def test_every_repeats_until_a_signal(
-    repair: Called, fake_repair: FakeRepair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    repair: RunCli, fake_repair: FakeRepair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Errors from the node or the API do not stop the loop."""
     path = tmp_path / "m.prom"
@@ -116,24 +116,24 @@ def test_every_repeats_until_a_signal(
     ]
 
 
-def test_fails_if_the_plugin_is_not_installed(repair: Called, node: Node) -> None:
+def test_fails_if_the_plugin_is_not_installed(repair: RunCli, node: Node) -> None:
     node.put("10-a.conflist", CONFLIST)
     code, _, err = repair()
     assert code == 3
     assert "doesn't use meshnet-cni" in err
 
 
-def test_api_error_is_shown_with_details(repair: Called, fake_repair: FakeRepair) -> None:
+def test_api_error_is_shown_with_details(repair: RunCli, fake_repair: FakeRepair) -> None:
     fake_repair.error = CniError(11, "cannot list the pods", "503 not now")
     code, _, err = repair()
     assert code == 3
     assert "cannot list the pods" in err and "503 not now" in err
 
 
-def test_node_is_required(called: Called) -> None:
-    assert called("cni", "repair")[0] == 2
+def test_node_is_required(run_cli: RunCli) -> None:
+    assert run_cli("cni", "repair")[0] == 2
 
 
 @pytest.mark.parametrize("number", ["0", "-1", "x"])
-def test_delete_limit_must_be_positive(repair: Called, number: str) -> None:
+def test_delete_limit_must_be_positive(repair: RunCli, number: str) -> None:
     assert repair("--policy", "delete", "--delete-limit", number)[0] == 2

@@ -8,7 +8,7 @@ import pytest
 from meshnet.lab import demo, servers
 from meshnet.lab.demo import CLIENT, PASSTHROUGH, DemoResult, Row
 from meshnet.model.value import replace
-from tests.unit.cli.commands import data
+from tests.unit.cli.commands import parse_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -41,9 +41,9 @@ def fake_demo(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
     return set_result
 
 
-def test_four_rows_as_expected(called: Any, fake_demo: Callable[..., list[Any]]) -> None:
+def test_four_rows_as_expected(run_cli: Any, fake_demo: Callable[..., list[Any]]) -> None:
     received = fake_demo(outcomes())
-    code, out, err = called("demo")
+    code, out, err = run_cli("demo")
     assert (code, received) == (0, ["auto", "embedded"])
     assert err.splitlines() == [
         "using meshnet's own proxy instead of Envoy: envoy was killed by SIGILL",
@@ -56,18 +56,21 @@ def test_four_rows_as_expected(called: Any, fake_demo: Callable[..., list[Any]])
     assert "2 of 2" not in lines[0]
 
 
-def test_options_are_passed_on(called: Any, fake_demo: Callable[..., list[Any]]) -> None:
+def test_options_are_passed_on(run_cli: Any, fake_demo: Callable[..., list[Any]]) -> None:
     received = fake_demo(outcomes())
-    assert data(called("demo", "--backend", "nftables", "--sidecar", "envoy", "-o", "json")[1])["sidecar"] == "envoy"
+    assert (
+        parse_json(run_cli("demo", "--backend", "nftables", "--sidecar", "envoy", "-o", "json")[1])["sidecar"]
+        == "envoy"
+    )
     assert received == ["nftables", "envoy"]
 
 
 def test_missing_probes_are_explained(
-    called: Any, fake_demo: Callable[..., list[Any]], monkeypatch: pytest.MonkeyPatch
+    run_cli: Any, fake_demo: Callable[..., list[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake_demo(outcomes())
     monkeypatch.setattr(demo, "can_probe", lambda: False)
-    code, _, err = called("demo", "--sidecar", "envoy")
+    code, _, err = run_cli("demo", "--sidecar", "envoy")
     assert code == 0
     assert f"skipping the probes: scapy is not installed ({sys.executable} -m pip install scapy)" in err.splitlines()
 
@@ -81,19 +84,19 @@ def test_missing_probes_are_explained(
     ],
 )
 def test_failed_row_exits_1(
-    called: Any, fake_demo: Callable[..., list[Any]], overrides: dict[str, Any], shown: str
+    run_cli: Any, fake_demo: Callable[..., list[Any]], overrides: dict[str, Any], shown: str
 ) -> None:
     fake_demo(outcomes(**overrides))
-    code, out, _ = called("demo")
+    code, out, _ = run_cli("demo")
     (line,) = (line for line in out.splitlines() if line.endswith("NO"))
     assert code == 1
     assert shown in line
 
 
-def test_json_output(called: Any, fake_demo: Callable[..., list[Any]]) -> None:
+def test_json_output(run_cli: Any, fake_demo: Callable[..., list[Any]]) -> None:
     fake_demo(outcomes(probes_ok=1))
-    code, out, _ = called("demo", "-o", "json")
-    result = data(out)
+    code, out, _ = run_cli("demo", "-o", "json")
+    result = parse_json(out)
     assert (code, result["ok"], [row["ok"] for row in result["rows"]]) == (1, False, [True, False, True, True])
     first, second, *_ = result["rows"]
     assert (first["probes"], first["seen"]) == (0, CLIENT)

@@ -6,7 +6,7 @@ import pytest
 
 import meshnet
 from meshnet.diagnosis.finding import Diagnosis, Finding
-from tests.unit.cli.commands import HEAD, data
+from tests.unit.cli.commands import HEAD, parse_json
 from tests.unit.diagnosis.contexts import REDIRECT_RULES
 
 if TYPE_CHECKING:
@@ -19,11 +19,11 @@ def write_file(directory: Path, text: str, name: str = "saved.txt") -> str:
     return str(path)
 
 
-def test_a_spec_is_healthy(called: Any, spec_file: str) -> None:
-    code, out, err = called("doctor", spec_file)
+def test_a_spec_is_healthy(run_cli: Any, spec_file: str) -> None:
+    code, out, err = run_cli("doctor", spec_file)
     assert (code, out, err) == (0, "no problem found\n", "")
-    assert "IPv4: the sidecar runs as uid 1337" in called("doctor", spec_file, "-v")[2]
-    result = data(called("doctor", spec_file, "-o", "json")[1])
+    assert "IPv4: the sidecar runs as uid 1337" in run_cli("doctor", spec_file, "-v")[2]
+    result = parse_json(run_cli("doctor", spec_file, "-o", "json")[1])
     assert (result["rules"], result["healthy"], result["findings"], len(result["assumptions"])) == (
         spec_file,
         True,
@@ -32,17 +32,17 @@ def test_a_spec_is_healthy(called: Any, spec_file: str) -> None:
     )
 
 
-def test_saved_rules_loop_if_sidecar_is_not_exempt(called: Any, tmp_path: Path) -> None:
+def test_saved_rules_loop_if_sidecar_is_not_exempt(run_cli: Any, tmp_path: Path) -> None:
     saved = write_file(tmp_path, REDIRECT_RULES)
-    assert called("doctor", "--rules", saved)[0] == 0
-    code, out, _ = called("doctor", "--rules", saved, "--sidecar-uid", "7")
+    assert run_cli("doctor", "--rules", saved)[0] == 0
+    code, out, _ = run_cli("doctor", "--rules", saved, "--sidecar-uid", "7")
     assert code == 1
     assert "error (IPv4): redirect loop: the sidecar (uid 7, gid 1337) is redirected back to itself" in out
     assert (
         "nat OUT:4  -p tcp -m tcp -j REDIRECT --to-ports 15001" in out
         and "fix: run the sidecar as an exempt uid" in out
     )
-    result = data(called("doctor", "--rules", saved, "--sidecar-uid", "7", "-o", "json")[1])
+    result = parse_json(run_cli("doctor", "--rules", saved, "--sidecar-uid", "7", "-o", "json")[1])
     finding = result["findings"][0]
     assert not result["healthy"] and (finding["kind"], finding["family"], finding["taken_by"]) == ("loop", 4, [])
     where = {"family": 4, "table": "nat", "chain": "OUT", "number": 4, "line": 8}
@@ -50,57 +50,57 @@ def test_saved_rules_loop_if_sidecar_is_not_exempt(called: Any, tmp_path: Path) 
     assert finding["steps"][0]["hops"] and finding["summary"] and finding["fix"]
 
 
-def test_custom_sidecar_ports(called: Any, tmp_path: Path) -> None:
+def test_custom_sidecar_ports(run_cli: Any, tmp_path: Path) -> None:
     saved = write_file(tmp_path, REDIRECT_RULES.replace("15001", "4140").replace("15006", "4143"))
-    code, out, _ = called(
+    code, out, _ = run_cli(
         "doctor", "--rules", saved, "--sidecar-uid", "7", "--outbound-port", "4140", "--inbound-port", "4143"
     )
     assert code == 1 and "to-ports 4140" in out
-    assert called("doctor", "--rules", saved, "--outbound-port", "4140", "--inbound-port", "4143")[0] == 0
+    assert run_cli("doctor", "--rules", saved, "--outbound-port", "4140", "--inbound-port", "4143")[0] == 0
 
 
-def test_finding_that_depends_on_route_localnet(called: Any) -> None:
+def test_finding_that_depends_on_route_localnet(run_cli: Any) -> None:
     marked = "docs/scenario/marked.rules"
-    _, out, _ = called("doctor", "--rules", marked)
+    _, out, _ = run_cli("doctor", "--rules", marked)
     assert "only with route_localnet=0" in out and "redirect loop" in out
-    _, out, _ = called("doctor", "--rules", marked, "--no-route-localnet")
+    _, out, _ = run_cli("doctor", "--rules", marked, "--no-route-localnet")
     assert "only with" not in out
 
 
-def test_a_shadowed_rule_of_both_families(called: Any, tmp_path: Path) -> None:
+def test_a_shadowed_rule_of_both_families(run_cli: Any, tmp_path: Path) -> None:
     text = "*mangle\n-A INPUT -p tcp -j ACCEPT\n-A INPUT -p tcp -m tcp --dport 80 -j DROP\nCOMMIT\n"
     saved = write_file(tmp_path, text)
-    assert called("doctor", "--rules", saved, "--rules6", saved)[1] == "no problem found\n"
-    code, out, _ = called("doctor", "--rules", saved, "--rules6", saved, "--thorough")
+    assert run_cli("doctor", "--rules", saved, "--rules6", saved)[1] == "no problem found\n"
+    code, out, _ = run_cli("doctor", "--rules", saved, "--rules6", saved, "--thorough")
     assert code == 0 and out.startswith("note: no packet reaches"), "the same in both is one finding"
     assert "     mangle INPUT:1  -p tcp -j ACCEPT" in out
-    result = data(called("doctor", "--rules", saved, "--rules6", saved, "--thorough", "-o", "json")[1])
+    result = parse_json(run_cli("doctor", "--rules", saved, "--rules6", saved, "--thorough", "-o", "json")[1])
     assert [(finding["family"], finding["taken_by"][0]["number"]) for finding in result["findings"]] == [(None, 1)]
 
 
-def test_finding_shows_spec_line(called: Any, tmp_path: Path) -> None:
+def test_finding_shows_spec_line(run_cli: Any, tmp_path: Path) -> None:
     text = f"{HEAD}profile: istio\nfamilies: [ipv4]\noutbound: {{excludePorts: [22]}}\n"
     spec = write_file(tmp_path, text, "pod.yaml")
-    code, out, _ = called("doctor", spec, "--thorough")
+    code, out, _ = run_cli("doctor", spec, "--thorough")
     assert code == 1 and "no packet reaches" in out and f"({spec}:" in out
 
 
-def test_strict_counts_warnings(called: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_strict_counts_warnings(run_cli: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     warning = Finding("two-backends", 4, "rules in two backends", (), "use one", severity="warning")
     monkeypatch.setattr(meshnet, "doctor", lambda *_, **__: Diagnosis("pod", (warning,)))
-    assert [called("doctor", "--netns", "pod", *options)[0] for options in ((), ("--strict",))] == [0, 1]
+    assert [run_cli("doctor", "--netns", "pod", *options)[0] for options in ((), ("--strict",))] == [0, 1]
 
 
-def test_a_listing_of_one_table(called: Any, tmp_path: Path) -> None:
-    code, _, err = called("doctor", write_file(tmp_path, "-P INPUT ACCEPT\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"))
+def test_a_listing_of_one_table(run_cli: Any, tmp_path: Path) -> None:
+    code, _, err = run_cli("doctor", write_file(tmp_path, "-P INPUT ACCEPT\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"))
     assert code == 0 and "iptables -t nat -S" in err
 
 
-def test_undecided_rules_are_noted(called: Any, tmp_path: Path) -> None:
+def test_undecided_rules_are_noted(run_cli: Any, tmp_path: Path) -> None:
     saved = write_file(tmp_path, "*mangle\n-A INPUT -m geoip --cc XX -j DROP\n-A INPUT -f -j DROP\nCOMMIT\n")
-    code, _, err = called("doctor", "--rules", saved, "--thorough")
+    code, _, err = run_cli("doctor", "--rules", saved, "--thorough")
     assert code == 0 and "meshnet doesn't simulate fragments" in err
-    assert len(data(called("doctor", "--rules", saved, "--thorough", "-o", "json")[1])["notes"]) == 1
+    assert len(parse_json(run_cli("doctor", "--rules", saved, "--thorough", "-o", "json")[1])["notes"]) == 1
 
 
 INVALID_ARGUMENTS = [
@@ -114,26 +114,28 @@ INVALID_ARGUMENTS = [
 
 
 @pytest.mark.parametrize(("arguments", "message"), INVALID_ARGUMENTS)
-def test_invalid_arguments(called: Any, arguments: tuple[str, ...], message: str) -> None:
-    code, out, err = called("doctor", *arguments)
+def test_invalid_arguments(run_cli: Any, arguments: tuple[str, ...], message: str) -> None:
+    code, out, err = run_cli("doctor", *arguments)
     assert (code, out) == (2, "") and message in err
 
 
-def test_invalid_rules(called: Any, tmp_path: Path) -> None:
+def test_invalid_rules(run_cli: Any, tmp_path: Path) -> None:
     saved = write_file(tmp_path, "*mangle\n-A INPUT -j NOWHERE\nCOMMIT\n")
-    code, _, err = called("doctor", "--rules", saved)
+    code, _, err = run_cli("doctor", "--rules", saved)
     assert code == 2 and "jumps to unknown chain" in err
 
 
-def test_nftables_rules(called: Any, tmp_path: Path, spec_file: str) -> None:
+def test_nftables_rules(run_cli: Any, tmp_path: Path, spec_file: str) -> None:
     """The compiled table is healthy. With a sidecar that is not exempt it loops, and the fix uses nft syntax."""
-    assert called("doctor", spec_file, "--backend", "nftables")[0] == 0
-    saved = write_file(tmp_path, called("compile", spec_file, "--backend", "nftables")[1])
-    code, out, _ = called(
+    assert run_cli("doctor", spec_file, "--backend", "nftables")[0] == 0
+    saved = write_file(tmp_path, run_cli("compile", spec_file, "--backend", "nftables")[1])
+    code, out, _ = run_cli(
         "doctor", "--rules", saved, "--sidecar-uid", "7", "--sidecar-gid", "7", "--sidecar", "passthrough"
     )
     assert code == 1 and "inet meshnet nat_out:" in out
     assert "meta skuid 7 return" in out and "-m owner" not in out
-    result = data(called("doctor", "--rules", saved, "--sidecar-uid", "7", "--sidecar-gid", "7", "-o", "json")[1])
+    result = parse_json(
+        run_cli("doctor", "--rules", saved, "--sidecar-uid", "7", "--sidecar-gid", "7", "-o", "json")[1]
+    )
     where = result["findings"][0]["where"]
     assert where["comment"].startswith("meshnet:nat.out.") and where["line"] > 0

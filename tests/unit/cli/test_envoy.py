@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 
-from tests.unit.cli.commands import HEAD, data
+from tests.unit.cli.commands import HEAD, parse_json
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -15,15 +15,15 @@ def listeners(config: dict[str, Any]) -> dict[str, dict[str, Any]]:
     return {item["name"]: item for item in config["static_resources"]["listeners"]}
 
 
-def test_yaml_and_json_are_equivalent(called: Any, spec_file: str) -> None:
+def test_yaml_and_json_are_equivalent(run_cli: Any, spec_file: str) -> None:
     args = ("envoy", spec_file, "--http", "80", "--http", "8080", "--tcp", "9000")
-    code, out, _ = called(*args)
+    code, out, _ = run_cli(*args)
     assert code == 0
-    assert yaml.safe_load(out) == data(called(*args, "-o", "json")[1])
+    assert yaml.safe_load(out) == parse_json(run_cli(*args, "-o", "json")[1])
 
 
-def test_listener_ports_match_the_spec(called: Any, spec_file: str) -> None:
-    config = data(called("envoy", spec_file, "-o", "json")[1])
+def test_listener_ports_match_the_spec(run_cli: Any, spec_file: str) -> None:
+    config = parse_json(run_cli("envoy", spec_file, "-o", "json")[1])
     by_name = listeners(config)
     ports = {name: item["address"]["socket_address"]["port_value"] for name, item in by_name.items()}
     assert set(ports.values()) == {15006, 15001}
@@ -33,31 +33,31 @@ def test_listener_ports_match_the_spec(called: Any, spec_file: str) -> None:
 @pytest.mark.parametrize(
     ("families", "both"), [("", True), ("families: [ipv4]\n", False), ("families: [ipv4, ipv6]\n", True)]
 )
-def test_families_default_to_both(called: Any, tmp_path: Path, families: str, both: bool) -> None:
+def test_families_default_to_both(run_cli: Any, tmp_path: Path, families: str, both: bool) -> None:
     path = tmp_path / "pod.yaml"
     path.write_text(HEAD + families)
-    assert ("::" in called("envoy", str(path))[1]) is both
+    assert ("::" in run_cli("envoy", str(path))[1]) is both
 
 
-def test_http_and_tcp_options_declare_ports(called: Any, spec_file: str) -> None:
-    out = called(
+def test_http_and_tcp_options_declare_ports(run_cli: Any, spec_file: str) -> None:
+    out = run_cli(
         "envoy", spec_file, "--http", "80", "--http", "8080", "--tcp", "9000", "--address-header", "proxy-protocol"
     )[1]
     assert all(str(port) in out for port in (80, 8080, 9000))
     assert "proxy_protocol" in out
 
 
-def test_connections_option_sets_a_limit(called: Any, spec_file: str) -> None:
-    assert "overload_manager" not in called("envoy", spec_file)[1]
-    assert "max_active_downstream_connections: 7" in called("envoy", spec_file, "--connections", "7")[1]
+def test_connections_option_sets_a_limit(run_cli: Any, spec_file: str) -> None:
+    assert "overload_manager" not in run_cli("envoy", spec_file)[1]
+    assert "max_active_downstream_connections: 7" in run_cli("envoy", spec_file, "--connections", "7")[1]
 
 
-def test_envoyfilter_includes_the_pod_patch_as_a_comment(called: Any, spec_file: str) -> None:
-    out = called("envoy", spec_file, "--envoyfilter")[1]
+def test_envoyfilter_includes_the_pod_patch_as_a_comment(run_cli: Any, spec_file: str) -> None:
+    out = run_cli("envoy", spec_file, "--envoyfilter")[1]
     assert yaml.safe_load(out.split("---\n")[0])["kind"] == "EnvoyFilter"
     assert list(yaml.safe_load_all(out))[1:] in ([None], [])
     assert all(line.startswith("#") for line in out.split("---\n")[1].splitlines())
-    assert [item.get("kind") for item in data(called("envoy", spec_file, "--envoyfilter", "-o", "json")[1])] == [
+    assert [item.get("kind") for item in parse_json(run_cli("envoy", spec_file, "--envoyfilter", "-o", "json")[1])] == [
         "EnvoyFilter",
         None,
     ]
@@ -76,7 +76,7 @@ def test_envoyfilter_includes_the_pod_patch_as_a_comment(called: Any, spec_file:
         (("--connections", "0"), "0 is not in the range"),
     ],
 )
-def test_invalid_options(called: Any, spec_file: str, args: tuple[str, ...], message: str) -> None:
-    code, out, err = called("envoy", spec_file, *args)
+def test_invalid_options(run_cli: Any, spec_file: str, args: tuple[str, ...], message: str) -> None:
+    code, out, err = run_cli("envoy", spec_file, *args)
     assert (code, out) == (2, "")
     assert message in err

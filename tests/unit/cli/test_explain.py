@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 import pytest
 
 from tests import conformance
-from tests.unit.cli.commands import HEAD, data
+from tests.unit.cli.commands import HEAD, parse_json
 from tests.unit.simulate.pods import table
 
 if TYPE_CHECKING:
@@ -30,8 +30,8 @@ def rules_file(tmp_path: Path) -> str:
     return str(path)
 
 
-def test_output_has_the_result_then_rules_with_spec_lines(called: Any, spec_file: str) -> None:
-    code, out, err = called("explain", spec_file, "--in", "--src", "10.0.0.7", "--dst", "10.0.0.9", "--dport", "80")
+def test_output_has_the_result_then_rules_with_spec_lines(run_cli: Any, spec_file: str) -> None:
+    code, out, err = run_cli("explain", spec_file, "--in", "--src", "10.0.0.7", "--dst", "10.0.0.9", "--dport", "80")
     lines = out.splitlines()
     assert (code, err) == (0, "")
     assert lines[1] == "packet: in via eth0: 10.0.0.7 > 10.0.0.9:80/tcp"
@@ -40,9 +40,9 @@ def test_output_has_the_result_then_rules_with_spec_lines(called: Any, spec_file
     assert f"{spec_file}:5" in tproxy and "0x539" in tproxy
 
 
-def test_json_fields(called: Any, spec_file: str) -> None:
-    _, out, _ = called("explain", spec_file, "--in", "-o", "json")
-    report = data(out)
+def test_json_fields(run_cli: Any, spec_file: str) -> None:
+    _, out, _ = run_cli("explain", spec_file, "--in", "-o", "json")
+    report = parse_json(out)
     assert (report["result"], report["port"], report["app_sees"]) == ("inbound-proxy", 15006, None)
     assert all(set(hop) >= HOP_KEYS for hop in report["hops"])
     assert {hop["location"] for hop in report["hops"]} == {"", f"{spec_file}:5"}
@@ -62,48 +62,50 @@ def test_json_fields(called: Any, spec_file: str) -> None:
         (("--in", "--mark", "0x539"), "inbound-proxy"),
     ],
 )
-def test_packet_options(called: Any, spec_file: str, args: tuple[str, ...], disposition: str) -> None:
-    assert data(called("explain", spec_file, *args, "-o", "json")[1])["result"] == disposition
+def test_packet_options(run_cli: Any, spec_file: str, args: tuple[str, ...], disposition: str) -> None:
+    assert parse_json(run_cli("explain", spec_file, *args, "-o", "json")[1])["result"] == disposition
 
 
-def test_unsupported_match_is_undecided(called: Any, rules_file: str) -> None:
-    code, out, _ = called("explain", "--rules", rules_file, "--in")
+def test_unsupported_match_is_undecided(run_cli: Any, rules_file: str) -> None:
+    code, out, _ = run_cli("explain", "--rules", rules_file, "--in")
     assert code == 0
     assert out.splitlines()[0].startswith(
         "undecided: result unknown; the packet is undecided at rule 1 of mangle PREROUTING"
     )
-    assert "note: " in called("explain", "--rules", rules_file, "--in", "--dst", "fd00::1")[2]
+    assert "note: " in run_cli("explain", "--rules", rules_file, "--in", "--dst", "fd00::1")[2]
 
 
-def test_conversation_shows_the_client_address(called: Any, spec_file: str) -> None:
-    code, out, err = called("explain", spec_file, "--conversation", "--src", "10.0.0.7", "--dst", "10.0.0.9")
+def test_conversation_shows_the_client_address(run_cli: Any, spec_file: str) -> None:
+    code, out, err = run_cli("explain", spec_file, "--conversation", "--src", "10.0.0.7", "--dst", "10.0.0.9")
     assert code == 0 and "uid 1337" in err
     assert out.splitlines()[0].endswith("receives the connection via the sidecar and sees client address 10.0.0.7")
-    report = data(called("explain", spec_file, "--conversation", "--sidecar", "passthrough", "-o", "json")[1])
+    report = parse_json(run_cli("explain", spec_file, "--conversation", "--sidecar", "passthrough", "-o", "json")[1])
     assert report["app_sees"] == "127.0.0.6" and len(report["steps"]) == 8
     assert all(set(hop) >= HOP_KEYS for hop in report["hops"])
 
 
 @pytest.mark.conformance
-def test_conformance_rules_loop_for_a_non_root_sidecar(called: Any) -> None:
+def test_conformance_rules_loop_for_a_non_root_sidecar(run_cli: Any) -> None:
     rules = str(conformance.FOLDER / "original-source" / "current.v4")
-    report = data(called("explain", "--rules", rules, "--conversation", "--in", "--dport", "80", "-o", "json")[1])
+    report = parse_json(
+        run_cli("explain", "--rules", rules, "--conversation", "--in", "--dport", "80", "-o", "json")[1]
+    )
     assert report["result"] == "loop"
     assert any("route_localnet=0" in note for note in report["notes"])
-    out = called("explain", "--rules", rules, "--conversation", "--in", "--uid", "0", "--gid", "1337", "-o", "json")[1]
-    assert data(out)["app_sees"] == "192.0.2.1"
+    out = run_cli("explain", "--rules", rules, "--conversation", "--in", "--uid", "0", "--gid", "1337", "-o", "json")[1]
+    assert parse_json(out)["app_sees"] == "192.0.2.1"
 
 
-def test_svg_output(called: Any, spec_file: str, rules_file: str, tmp_path: Path) -> None:
+def test_svg_output(run_cli: Any, spec_file: str, rules_file: str, tmp_path: Path) -> None:
     picture = tmp_path / "path.svg"
     for args in ((spec_file, "--in"), (spec_file, "--conversation"), ("--rules", rules_file)):
-        called("explain", *args, "--svg", str(picture))
+        run_cli("explain", *args, "--svg", str(picture))
         svg = ElementTree.fromstring(picture.read_text())
         texts = [element.text or "" for element in svg.iter("{http://www.w3.org/2000/svg}text")]
         assert svg.tag == "{http://www.w3.org/2000/svg}svg"
         assert "PREROUTING" in texts
         assert_valid_layout(svg)
-    assert called("explain", spec_file, "--svg", str(tmp_path / "no" / "where.svg"))[0] == 2
+    assert run_cli("explain", spec_file, "--svg", str(tmp_path / "no" / "where.svg"))[0] == 2
 
 
 def assert_valid_layout(svg: ElementTree.Element) -> None:
@@ -119,26 +121,26 @@ def assert_valid_layout(svg: ElementTree.Element) -> None:
             assert x + w <= x2 or x2 + w2 <= x or y + h <= y2 or y2 + h2 <= y
 
 
-def test_default_source_address_comes_from_routing(called: Any, tmp_path: Path) -> None:
+def test_default_source_address_comes_from_routing(run_cli: Any, tmp_path: Path) -> None:
     """Kubernetes drops packets to loopback from other addresses. The pod's own connections must not match that."""
     path = tmp_path / "rules.v4"
     path.write_text("*filter\n-A INPUT ! -s 127.0.0.0/8 -d 127.0.0.0/8 -j DROP\nCOMMIT\n")
     for destination, source in (("127.0.0.11", "127.0.0.1"), ("192.0.2.2", "192.0.2.2"), ("203.0.113.5", "192.0.2.2")):
-        _, out, _ = called("explain", "--rules", str(path), "--out", "--dst", destination)
+        _, out, _ = run_cli("explain", "--rules", str(path), "--out", "--dst", destination)
         assert f": {source} > {destination}:80/tcp" in out and out.splitlines()[0].startswith("direct: ")
 
 
 @pytest.mark.parametrize(("option", "number"), [("--rules", 8), ("--rules6", 128)])
-def test_a_ping_is_an_echo_request(called: Any, tmp_path: Path, option: str, number: int) -> None:
+def test_a_ping_is_an_echo_request(run_cli: Any, tmp_path: Path, option: str, number: int) -> None:
     path = tmp_path / "rules"
     path.write_text("*filter\nCOMMIT\n")
     destination = "192.0.2.2" if number == 8 else "2001:db8::2"
-    _, out, _ = called("explain", option, str(path), "--proto", "icmp", "--dst", destination)
+    _, out, _ = run_cli("explain", option, str(path), "--proto", "icmp", "--dst", destination)
     assert f":{number}/icmp" in out.splitlines()[1]
     assert out.splitlines()[0] == "direct: not intercepted; the packet reaches the pod"
 
 
-def test_long_lists_are_simulated(called: Any, tmp_path: Path) -> None:
+def test_long_lists_are_simulated(run_cli: Any, tmp_path: Path) -> None:
     path = tmp_path / "pod.yaml"
     ports = ", ".join(str(port) for port in range(1001, 1601, 2))
     cidrs = ", ".join(f"198.18.{number}.0/24" for number in range(0, 250, 2))
@@ -149,49 +151,49 @@ def test_long_lists_are_simulated(called: Any, tmp_path: Path) -> None:
         (("--out", "--dst", "198.18.4.1"), "direct"),
         (("--out", "--dst", "198.18.5.1"), "outbound-proxy"),
     ):
-        assert data(called("explain", str(path), *args, "-o", "json")[1])["result"] == expected
-    assert called("doctor", str(path))[0] == 0
+        assert parse_json(run_cli("explain", str(path), *args, "-o", "json")[1])["result"] == expected
+    assert run_cli("doctor", str(path))[0] == 0
 
 
-def test_empty_rules_file_adds_a_note(called: Any, tmp_path: Path) -> None:
+def test_empty_rules_file_adds_a_note(run_cli: Any, tmp_path: Path) -> None:
     path = tmp_path / "rules.v4"
     path.write_text("*nat\n:OUTPUT ACCEPT [0:0]\nCOMMIT\n")
-    assert f"note: no rules found in {path}" in called("explain", "--rules", str(path))[2]
+    assert f"note: no rules found in {path}" in run_cli("explain", "--rules", str(path))[2]
 
 
-def test_non_utf8_comment_is_accepted_but_binary_file_is_not(called: Any, tmp_path: Path) -> None:
+def test_non_utf8_comment_is_accepted_but_binary_file_is_not(run_cli: Any, tmp_path: Path) -> None:
     path = tmp_path / "rules.v4"
     path.write_bytes(b'*nat\n-A OUTPUT -p tcp -m comment --comment "f\xfcr" -j REDIRECT --to-ports 15001\nCOMMIT\n')
-    code, out, _ = called("explain", "--rules", str(path), "--out", "-o", "json")
-    assert (code, data(out)["result"]) == (0, "outbound-proxy")
+    code, out, _ = run_cli("explain", "--rules", str(path), "--out", "-o", "json")
+    assert (code, parse_json(out)["result"]) == (0, "outbound-proxy")
     path.write_bytes(b"\x7fELF\0\0")
-    code, _, err = called("explain", "--rules", str(path))
+    code, _, err = run_cli("explain", "--rules", str(path))
     assert code == 2 and "is not text" in err
 
 
-def test_invalid_jump_is_reported_with_file_and_line(called: Any, tmp_path: Path) -> None:
+def test_invalid_jump_is_reported_with_file_and_line(run_cli: Any, tmp_path: Path) -> None:
     path = tmp_path / "rules.v4"
     path.write_text("*nat\n-A OUTPUT -j FOO\nCOMMIT\n")
-    code, _, err = called("explain", "--rules", str(path))
+    code, _, err = run_cli("explain", "--rules", str(path))
     assert code == 2 and f"{path}:2: table nat: OUTPUT jumps to unknown chain FOO" in err
 
 
 @pytest.mark.conformance
-def test_conformance_scenarios_match_the_measurements(called: Any, tmp_path: Path) -> None:
+def test_conformance_scenarios_match_the_measurements(run_cli: Any, tmp_path: Path) -> None:
     file = conformance.FOLDER / "original-source" / "cases.json"
-    code, out, _ = called("explain", "--scenario", str(file), "-o", "json")
-    rows = data(out)["cases"]
+    code, out, _ = run_cli("explain", "--scenario", str(file), "-o", "json")
+    rows = parse_json(out)["cases"]
     assert code == 0 and len(rows) == 74
     assert all(row["predicted"] == row["measured"] for row in rows)
-    code, out, _ = called("explain", "--scenario", str(file), "current", "connmark")
+    code, out, _ = run_cli("explain", "--scenario", str(file), "current", "connmark")
     assert code == 0 and out.splitlines()[-1] == "8 of 8 predictions match the measurements"
     wrong = file.read_text().replace('"outcome": "127.0.0.1"', '"outcome": "127.0.0.2"')
     for path in file.parent.glob("*.v4"):
         (tmp_path / path.name).write_text(path.read_text())
     (tmp_path / "cases.json").write_text(wrong)
-    code, out, _ = called("explain", "--scenario", str(tmp_path / "cases.json"))
+    code, out, _ = run_cli("explain", "--scenario", str(tmp_path / "cases.json"))
     assert code == 1 and "DIFFERS" in out
-    assert called("explain", "--scenario", str(file), "no-such-case")[0] == 2
+    assert run_cli("explain", "--scenario", str(file), "no-such-case")[0] == 2
 
 
 @pytest.mark.parametrize(
@@ -215,8 +217,8 @@ def test_conformance_scenarios_match_the_measurements(called: Any, tmp_path: Pat
         (("{spec}", "--conversation", "--proto", "icmp"), "TCP and UDP"),
     ],
 )
-def test_invalid_arguments(called: Any, spec_file: str, rules_file: str, args: tuple[str, ...], message: str) -> None:
-    code, _, err = called("explain", *(arg.format(spec=spec_file, saved=rules_file) for arg in args))
+def test_invalid_arguments(run_cli: Any, spec_file: str, rules_file: str, args: tuple[str, ...], message: str) -> None:
+    code, _, err = run_cli("explain", *(arg.format(spec=spec_file, saved=rules_file) for arg in args))
     assert code == 2 and message in err
 
 
@@ -229,34 +231,34 @@ def test_invalid_arguments(called: Any, spec_file: str, rules_file: str, args: t
         ("[]", "wrong type"),
     ],
 )
-def test_invalid_scenario_file(called: Any, tmp_path: Path, text: str, message: str) -> None:
+def test_invalid_scenario_file(run_cli: Any, tmp_path: Path, text: str, message: str) -> None:
     (tmp_path / "cases.json").write_text(text)
-    code, _, err = called("explain", "--scenario", str(tmp_path / "cases.json"))
+    code, _, err = run_cli("explain", "--scenario", str(tmp_path / "cases.json"))
     assert code == 2 and message in err
 
 
-def test_jump_loop_and_unknown_chain_are_both_reported(called: Any, tmp_path: Path) -> None:
+def test_jump_loop_and_unknown_chain_are_both_reported(run_cli: Any, tmp_path: Path) -> None:
     path = tmp_path / "rules"
     path.write_text("*nat\n:A - [0:0]\n-A A -j A\n-A OUTPUT -j GONE\nCOMMIT\n")
-    code, _, err = called("explain", "--rules", str(path))
+    code, _, err = run_cli("explain", "--rules", str(path))
     assert code == 2 and "GONE" in err and "jump loop between chains: A -> A" in err
 
 
-def test_invalid_spec(called: Any, tmp_path: Path) -> None:
+def test_invalid_spec(run_cli: Any, tmp_path: Path) -> None:
     (tmp_path / "pod.yaml").write_text(f"{HEAD}inbound: {{mode: sideways}}\n")
-    assert called("explain", str(tmp_path / "pod.yaml"))[0] == 2
+    assert run_cli("explain", str(tmp_path / "pod.yaml"))[0] == 2
 
 
-def test_nftables_and_iptables_give_the_same_result(called: Any, tmp_path: Path, spec_file: str) -> None:
+def test_nftables_and_iptables_give_the_same_result(run_cli: Any, tmp_path: Path, spec_file: str) -> None:
     table = tmp_path / "table.nft"
-    table.write_text(called("compile", spec_file, "--backend", "nftables")[1])
+    table.write_text(run_cli("compile", spec_file, "--backend", "nftables")[1])
     for packet_args in (
         ("--in", "--dport", "80"),
         ("--out", "--uid", "1000", "--dst", "2001:db8::9"),
         ("--out", "--uid", "1337"),
     ):
         reports = [
-            data(called("explain", *subject, *packet_args, "-o", "json")[1])
+            parse_json(run_cli("explain", *subject, *packet_args, "-o", "json")[1])
             for subject in ((spec_file,), (spec_file, "--backend", "nftables"), ("--rules", str(table)))
         ]
         assert (
@@ -270,12 +272,12 @@ def test_nftables_and_iptables_give_the_same_result(called: Any, tmp_path: Path,
         assert origins[0] == origins[1] and origins[2] == []
 
 
-def test_nftables_and_iptables_files_can_be_combined(called: Any, tmp_path: Path) -> None:
+def test_nftables_and_iptables_files_can_be_combined(run_cli: Any, tmp_path: Path) -> None:
     table, rules_file = tmp_path / "table.nft", tmp_path / "saved.v6"
     table.write_text("table inet a { chain b { type filter hook input priority 10; tcp dport 81 drop; } }")
     rules_file.write_text("*filter\n-A INPUT -p tcp --dport 80 -j DROP\nCOMMIT\n")
     args = ("--rules", str(table), "--rules6", str(rules_file), "--in", "--dst", "2001:db8::2", "--dport")
-    assert [data(called("explain", *args, port, "-o", "json")[1])["result"] for port in ("80", "81", "82")] == [
+    assert [parse_json(run_cli("explain", *args, port, "-o", "json")[1])["result"] for port in ("80", "81", "82")] == [
         "dropped",
         "dropped",
         "direct",
@@ -307,7 +309,7 @@ def case(name: str, *measured: tuple[int, int, str], rules: str = "plain.rules")
 
 
 @pytest.fixture
-def run_scenario(called: Any, tmp_path: Path) -> Callable[..., tuple[int, str, str]]:
+def run_scenario(run_cli: Any, tmp_path: Path) -> Callable[..., tuple[int, str, str]]:
     """Return a function that runs ``explain --scenario`` on some cases, with rules that intercept nothing."""
 
     def run(cases: list[dict[str, Any]], *args: str) -> tuple[int, str, str]:
@@ -316,7 +318,7 @@ def run_scenario(called: Any, tmp_path: Path) -> Callable[..., tuple[int, str, s
         (directory / "plain.rules").write_text(NO_OP_RULES)
         topology = {"client": "10.9.0.2/24 on eth0", "pod": "10.9.0.10/24 on eth0"}
         (directory / "cases.json").write_text(json.dumps({"topology": topology, "cases": cases}))
-        result: tuple[int, str, str] = called("explain", "--scenario", str(directory / "cases.json"), *args)
+        result: tuple[int, str, str] = run_cli("explain", "--scenario", str(directory / "cases.json"), *args)
         return result
 
     return run
@@ -350,7 +352,7 @@ def test_reasons_are_shown_only_for_named_cases(run_scenario: Callable[..., tupl
 
 
 def test_cases_follow_the_argument_order(run_scenario: Callable[..., tuple[int, str, str]]) -> None:
-    cases = data(run_scenario([MATCHING_CASE, MISMATCHED_CASE], "wrong", "plain", "-o", "json")[1])["cases"]
+    cases = parse_json(run_scenario([MATCHING_CASE, MISMATCHED_CASE], "wrong", "plain", "-o", "json")[1])["cases"]
     assert [row["name"] for row in cases] == ["wrong", "plain", "plain"]
     first = cases[0]
     assert (first["proxy_uid"], first["route_localnet"], first["connection"]) == (7, 1, "client")
@@ -378,7 +380,7 @@ def test_scenario_without_cases(run_scenario: Callable[..., tuple[int, str, str]
 
 
 @pytest.mark.parametrize("client", ["", " ", "x", "fd00::1"])
-def test_scenario_with_an_invalid_client_address(called: Any, tmp_path: Path, client: str) -> None:
+def test_scenario_with_an_invalid_client_address(run_cli: Any, tmp_path: Path, client: str) -> None:
     path = tmp_path / "cases.json"
     path.write_text(json.dumps({"topology": {"client": client, "pod": "10.9.0.10/24"}, "cases": []}))
-    assert called("explain", "--scenario", str(path))[0] == 2
+    assert run_cli("explain", "--scenario", str(path))[0] == 2

@@ -12,8 +12,8 @@ from meshnet.kernel import netns
 from meshnet.kernel.netns import namespace_ref
 from meshnet.lab import catalog, keeper, runner, servers
 from meshnet.model.errors import NamespaceError
-from tests.unit.cli.commands import HEAD, data
-from tests.unit.cli.places import FakePlace
+from tests.unit.cli.commands import HEAD, parse_json
+from tests.unit.cli.namespaces import FakeNamespace
 from tests.unit.lab.runs import ran, record, scenario
 
 if TYPE_CHECKING:
@@ -61,56 +61,56 @@ def lab(monkeypatch: pytest.MonkeyPatch) -> FakeLab:
     return fake
 
 
-def test_list_reports_unavailable_scenarios(called: Any, lab: FakeLab) -> None:
+def test_list_reports_unavailable_scenarios(run_cli: Any, lab: FakeLab) -> None:
     lab.reasons, lab.note = {"two": "nginx is not installed"}, "left out"
-    code, out, err = called("lab", "list")
+    code, out, err = run_cli("lab", "list")
     assert code == 0
     assert [line.split()[0] for line in out.splitlines()] == ["scenario", "one", "two", "three"]
     assert err.splitlines() == ["note: left out", "note: two can't run here: nginx is not installed"]
-    parsed = data(called("lab", "list", "-o", "json")[1])["scenarios"]
+    parsed = parse_json(run_cli("lab", "list", "-o", "json")[1])["scenarios"]
     assert [(item["rows"], item["skip_reason"]) for item in parsed] == [(2, ""), (2, "nginx is not installed"), (2, "")]
 
 
-def test_named_scenarios_run_in_their_order(called: Any, lab: FakeLab) -> None:
-    code, out, _ = called("lab", "run", "two", "one", "two", "--at-once", "2")
+def test_named_scenarios_run_in_their_order(run_cli: Any, lab: FakeLab) -> None:
+    code, out, _ = run_cli("lab", "run", "two", "one", "two", "--at-once", "2")
     assert (code, lab.run_arguments) == (0, {"names": ["two", "one"], "at_once": 2, "directory": None})
     assert out.splitlines()[-1] == "2 of 2 scenarios as expected"
     assert "1 of 1" in out
 
 
 @pytest.mark.parametrize("arguments", [(), ("one", "--all"), ("--at-once", "0", "one"), ("four",), ("one", "twoo")])
-def test_invalid_arguments(called: Any, lab: FakeLab, arguments: tuple[str, ...]) -> None:
-    assert called("lab", "run", *arguments)[0] == 2
+def test_invalid_arguments(run_cli: Any, lab: FakeLab, arguments: tuple[str, ...]) -> None:
+    assert run_cli("lab", "run", *arguments)[0] == 2
     assert lab.run_arguments == {}
 
 
-def test_naming_unavailable_scenario_is_an_error(called: Any, lab: FakeLab) -> None:
+def test_naming_unavailable_scenario_is_an_error(run_cli: Any, lab: FakeLab) -> None:
     lab.reasons = {"two": "no nginx"}
-    code, _, err = called("lab", "run", "one", "two")
+    code, _, err = run_cli("lab", "run", "one", "two")
     assert (code, lab.run_arguments) == (4, {})
     assert "two: no nginx" in err
 
 
-def test_all_skips_unavailable_scenarios_and_exits_4(called: Any, lab: FakeLab) -> None:
+def test_all_skips_unavailable_scenarios_and_exits_4(run_cli: Any, lab: FakeLab) -> None:
     lab.reasons = {"two": "no nginx"}
-    code, out, err = called("lab", "run", "--all", "-o", "json")
+    code, out, err = run_cli("lab", "run", "--all", "-o", "json")
     assert (code, lab.run_arguments["names"]) == (4, ["one", "three"])
-    assert data(out)["skipped"] == {"two": "no nginx"}
+    assert parse_json(out)["skipped"] == {"two": "no nginx"}
     assert "note: skipping two: no nginx" in err
 
 
 def test_a_long_run_shows_its_progress_without_a_terminal(
-    called: Any, lab: FakeLab, monkeypatch: pytest.MonkeyPatch
+    run_cli: Any, lab: FakeLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshnet.cli.lab.PROGRESS_SECONDS", 0)
     lab.results = {"two": ran("two", record("ipv4"), record("ipv6"))}
-    assert called("lab", "run", "two")[2].splitlines() == ["1 of 2 rows done", "2 of 2 rows done"]
+    assert run_cli("lab", "run", "two")[2].splitlines() == ["1 of 2 rows done", "2 of 2 rows done"]
 
 
-def test_failed_row_is_shown_with_evidence(called: Any, lab: FakeLab) -> None:
+def test_failed_row_is_shown_with_evidence(run_cli: Any, lab: FakeLab) -> None:
     wrong = record("ipv6", "127.0.0.6", error="a line\nanother", sockets=["tcp x"])
     lab.results = {"two": ran("two", record("ipv4"), wrong)}
-    code, out, err = called("lab", "run", "one", "two")
+    code, out, err = run_cli("lab", "run", "one", "two")
     assert code == 1
     assert err == "two, ipv6: not as expected\n"
     assert "two, ipv6:\n  a line\n  another\n  sockets:" in out
@@ -118,22 +118,22 @@ def test_failed_row_is_shown_with_evidence(called: Any, lab: FakeLab) -> None:
     assert out.splitlines()[-1] == "1 of 2 scenarios as expected"
 
 
-def test_exit_code_prefers_error_then_mismatch_then_skip(called: Any, lab: FakeLab) -> None:
+def test_exit_code_prefers_error_then_mismatch_then_skip(run_cli: Any, lab: FakeLab) -> None:
     lab.reasons = {"three": "no nginx"}
     lab.results = {"one": ran("one", record("ipv4", "other"))}
-    assert called("lab", "run", "--all")[0] == 1
+    assert run_cli("lab", "run", "--all")[0] == 1
     lab.results["two"] = ran("two", record("ipv4", "", ok=False, exit_code=3, error="no server"))
-    assert called("lab", "run", "--all")[0] == 3
+    assert run_cli("lab", "run", "--all")[0] == 3
 
 
-def test_verbose_shows_every_row(called: Any, lab: FakeLab) -> None:
-    out = called("lab", "run", "one", "-v")[1]
+def test_verbose_shows_every_row(run_cli: Any, lab: FakeLab) -> None:
+    out = run_cli("lab", "run", "one", "-v")[1]
     assert "== one: about one" in out
     assert "expected 10.0.0.1, predicted 10.0.0.1, measured 10.0.0.1" in out
 
 
-def test_report_directory_is_created(called: Any, lab: FakeLab, tmp_path: Path) -> None:
-    code, _, err = called("lab", "run", "one", "--report", str(tmp_path / "a" / "b"))
+def test_report_directory_is_created(run_cli: Any, lab: FakeLab, tmp_path: Path) -> None:
+    code, _, err = run_cli("lab", "run", "one", "--report", str(tmp_path / "a" / "b"))
     assert (code, lab.run_arguments["directory"]) == (0, tmp_path / "a" / "b")
     assert {path.name for path in (tmp_path / "a" / "b").iterdir()} == {"index.html", "report.json", "report.txt"}
     assert f"report written to {tmp_path / 'a' / 'b' / 'index.html'}" in err
@@ -150,7 +150,7 @@ def test_report_directory_is_created(called: Any, lab: FakeLab, tmp_path: Path) 
     ],
 )
 def test_up_passes_spec_to_keeper(
-    called: Any,
+    run_cli: Any,
     lab: FakeLab,
     spec_file: str,
     monkeypatch: pytest.MonkeyPatch,
@@ -166,20 +166,20 @@ def test_up_passes_spec_to_keeper(
 
     monkeypatch.setattr(keeper, "start_lab", up)
     monkeypatch.setattr(servers, "detect_sidecar", lambda: ("envoy", ""))
-    code, out, _ = called("lab", "up", spec_file, *arguments)
+    code, out, _ = run_cli("lab", "up", spec_file, *arguments)
     assert (code, tuple(received[1:])) == (0, expected)
     assert isinstance(received[0], meshnet.Spec)
     assert f"{expected[-1]}pod" in out
-    parsed = data(called("lab", "up", spec_file, *arguments, "-o", "json")[1])
+    parsed = parse_json(run_cli("lab", "up", spec_file, *arguments, "-o", "json")[1])
     assert (parsed["keeper"], parsed["hosts"]["client"]["namespace"]) == (77, f"{expected[-1]}client")
 
 
 def test_invalid_spec_leaves_running_lab_untouched(
-    called: Any, lab: FakeLab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run_cli: Any, lab: FakeLab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keeper, "start_lab", lambda *_: pytest.fail("it was built"))
     (tmp_path / "pod.yaml").write_text(f"{HEAD}inbound: {{mode: sideways}}\n")
-    code, _, err = called("lab", "up", str(tmp_path / "pod.yaml"))
+    code, _, err = run_cli("lab", "up", str(tmp_path / "pod.yaml"))
     assert (code, "pod.yaml:3" in err) == (2, True)
 
 
@@ -188,14 +188,14 @@ def test_invalid_spec_leaves_running_lab_untouched(
     [((0, []), "no lab is running"), ((1, []), "lab stopped"), ((0, ["mnlab-pod"]), "lab stopped")],
 )
 def test_down(
-    called: Any, lab: FakeLab, monkeypatch: pytest.MonkeyPatch, cleared: tuple[int, list[str]], message: str
+    run_cli: Any, lab: FakeLab, monkeypatch: pytest.MonkeyPatch, cleared: tuple[int, list[str]], message: str
 ) -> None:
     monkeypatch.setattr(keeper, "stop_lab", lambda prefix: cleared)
-    assert called("lab", "down")[:2] == (0, f"{message}\n")
-    assert data(called("lab", "down", "-o", "json")[1]) == {"keepers": cleared[0], "leftovers": cleared[1]}
+    assert run_cli("lab", "down")[:2] == (0, f"{message}\n")
+    assert parse_json(run_cli("lab", "down", "-o", "json")[1]) == {"keepers": cleared[0], "leftovers": cleared[1]}
 
 
-class FakeShellNamespace(FakePlace):
+class FakeShellNamespace(FakeNamespace):
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         super().__init__()
         self.argv: list[str] = []
@@ -218,45 +218,45 @@ class FakeShellNamespace(FakePlace):
     ],
 )
 def test_shell_runs_in_chosen_namespace(
-    called: Any, monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, ...], namespace: str, argv: list[str]
+    run_cli: Any, monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, ...], namespace: str, argv: list[str]
 ) -> None:
     monkeypatch.setenv("SHELL", "/bin/zz")
     fake = FakeShellNamespace(monkeypatch)
-    assert called("lab", "shell", *arguments)[0] == 0
+    assert run_cli("lab", "shell", *arguments)[0] == 0
     assert (fake.opened, fake.argv) == ([namespace_ref(namespace)], argv)
 
 
-def test_shell_defaults_to_bin_sh(called: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shell_defaults_to_bin_sh(run_cli: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHELL", "")
     fake = FakeShellNamespace(monkeypatch)
-    called("lab", "shell")
+    run_cli("lab", "shell")
     assert fake.argv == ["/bin/sh"]
 
 
-def test_shell_with_missing_command_or_namespace(called: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shell_with_missing_command_or_namespace(run_cli: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     FakeShellNamespace(monkeypatch)
-    code, _, err = called("lab", "shell", "pod", "--", "absent")
+    code, _, err = run_cli("lab", "shell", "pod", "--", "absent")
     assert (code, "command not found: absent" in err) == (2, True)
-    assert called("lab", "shell", "server")[0] == 2
+    assert run_cli("lab", "shell", "server")[0] == 2
 
     def gone(namespace: NamespaceRef) -> FakeShellNamespace:
         raise NamespaceError(f"there is no network namespace {namespace}")
 
     monkeypatch.setattr(netns, "open_namespace", gone)
-    assert called("lab", "shell")[0] == 3
+    assert run_cli("lab", "shell")[0] == 3
 
 
 def test_report_directory_is_checked_before_running(
-    called: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run_cli: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshnet.kernel.netns.require_capabilities", lambda *_: None)
     monkeypatch.setattr(runner, "run", lambda *_, **__: pytest.fail("ran"))
     taken = tmp_path / "report"
     taken.write_text("")
-    code, _, err = called("lab", "run", "without-rules", "--report", str(taken))
+    code, _, err = run_cli("lab", "run", "without-rules", "--report", str(taken))
     assert code == 2 and f"cannot write the report to {taken}: File exists" in err
 
 
-def test_shell_without_lab_suggests_up(called: Any) -> None:
-    code, _, err = called("lab", "shell", "--prefix", "no-such-lab-")
+def test_shell_without_lab_suggests_up(run_cli: Any) -> None:
+    code, _, err = run_cli("lab", "shell", "--prefix", "no-such-lab-")
     assert code == 3 and "start a lab with: meshnet lab up SPEC" in err

@@ -17,37 +17,37 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.mark.parametrize("argument", ["--help", "-h"])
-def test_help_names_every_command_and_exit_code(called: Any, argument: str) -> None:
-    code, out, _ = called(argument)
+def test_help_names_every_command_and_exit_code(run_cli: Any, argument: str) -> None:
+    code, out, _ = run_cli(argument)
     assert code == 0
     assert all(name in out for name in main.COMMANDS)
     assert "Exit codes" in out
 
 
 @pytest.mark.parametrize("name", sorted(main.COMMANDS))
-def test_every_command_has_help(called: Any, name: str) -> None:
-    code, out, _ = called(name, "--help")
+def test_every_command_has_help(run_cli: Any, name: str) -> None:
+    code, out, _ = run_cli(name, "--help")
     assert code == 0 and "Usage: meshnet" in out
 
 
-def test_the_version(called: Any) -> None:
-    code, out, _ = called("--version")
+def test_the_version(run_cli: Any) -> None:
+    code, out, _ = run_cli("--version")
     assert code == 0 and __version__ in out
 
 
-def test_missing_command_is_a_usage_error(called: Any) -> None:
-    code, out, err = called()
+def test_missing_command_is_a_usage_error(run_cli: Any) -> None:
+    code, out, err = run_cli()
     assert code == 2 and out == "" and "Commands" in err
 
 
 @pytest.mark.parametrize(("argument", "suggestion"), [("aply", "apply"), ("compil", "compile"), ("verfy", "verify")])
-def test_similar_command_is_suggested(called: Any, argument: str, suggestion: str) -> None:
-    code, _, err = called(argument)
+def test_similar_command_is_suggested(run_cli: Any, argument: str, suggestion: str) -> None:
+    code, _, err = run_cli(argument)
     assert code == 2 and f"Did you mean {suggestion}?" in err
 
 
-def test_no_suggestion_without_a_similar_command(called: Any) -> None:
-    code, _, err = called("xyzzy")
+def test_no_suggestion_without_a_similar_command(run_cli: Any) -> None:
+    code, _, err = run_cli("xyzzy")
     assert code == 2 and "xyzzy" in err and "mean" not in err
 
 
@@ -61,25 +61,25 @@ def test_no_suggestion_without_a_similar_command(called: Any) -> None:
     ],
 )
 def test_every_failure_prints_a_message(
-    called: Any, monkeypatch: pytest.MonkeyPatch, error: BaseException, code: int, message: str
+    run_cli: Any, monkeypatch: pytest.MonkeyPatch, error: BaseException, code: int, message: str
 ) -> None:
     def raise_error(*_: object, **__: object) -> None:
         raise error
 
     monkeypatch.setattr(main.meshnet, "main", raise_error)
-    assert called("schema")[0] == code
+    assert run_cli("schema")[0] == code
     monkeypatch.setattr(main.meshnet, "main", raise_error)
-    assert message in called("schema")[2]
+    assert message in run_cli("schema")[2]
 
 
 @pytest.mark.parametrize("format_args", [("-o", "json"), ("-ojson",), ("--output", "json"), ("--output=json",)])
-def test_error_as_json(called: Any, format_args: tuple[str, ...]) -> None:
-    from tests.unit.cli.commands import data
+def test_error_as_json(run_cli: Any, format_args: tuple[str, ...]) -> None:
+    from tests.unit.cli.commands import parse_json
 
-    code, out, err = called("compile", "/nowhere/pod.yaml", *format_args)
+    code, out, err = run_cli("compile", "/nowhere/pod.yaml", *format_args)
     assert code == 2
-    assert data(out)["error"]["kind"] == "usage"
-    assert data(out)["error"]["lines"][0] in err
+    assert parse_json(out)["error"]["kind"] == "usage"
+    assert parse_json(out)["error"]["lines"][0] in err
 
 
 def test_closed_pipe(spec_file: str) -> None:

@@ -12,7 +12,7 @@ from meshnet.model.plan import ChangeSet, Receipt, Step
 from meshnet.reconciler import drain as drain_module
 from meshnet.reconciler import session as session_module
 from meshnet.reconciler.changes import Changes, Difference
-from tests.unit.cli.commands import HEAD, data
+from tests.unit.cli.commands import HEAD, parse_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -77,60 +77,60 @@ def session(monkeypatch: pytest.MonkeyPatch) -> type[FakeSession]:
     return FakeSession
 
 
-def test_apply_prints_a_summary(called: Any, session: type[FakeSession], spec_file: str) -> None:
-    code, out, err = called("apply", spec_file, "--netns", "pod", "--backend", "iptables-legacy")
+def test_apply_prints_a_summary(run_cli: Any, session: type[FakeSession], spec_file: str) -> None:
+    code, out, err = run_cli("apply", spec_file, "--netns", "pod", "--backend", "iptables-legacy")
     assert (code, out) == (0, f"applied {spec_file} to pod: 2 changes\n")
     assert err == "using backend iptables-nft (reason: it has meshnet rules)\n"
     assert (session.last.location, session.last.requested_backend) == (namespace_ref("pod"), "iptables-legacy")
 
 
-def test_one_change_is_singular(called: Any, session: type[FakeSession], spec_file: str) -> None:
+def test_one_change_is_singular(run_cli: Any, session: type[FakeSession], spec_file: str) -> None:
     session.change_set = ONE_CHANGE
-    assert called("apply", spec_file)[1].endswith(": 1 change\n")
-    assert called("remove")[1] == f"removed meshnet's rules from {CURRENT_NAMESPACE}: 1 change\n"
+    assert run_cli("apply", spec_file)[1].endswith(": 1 change\n")
+    assert run_cli("remove")[1] == f"removed meshnet's rules from {CURRENT_NAMESPACE}: 1 change\n"
 
 
-def test_nothing_to_do(called: Any, session: type[FakeSession], spec_file: str) -> None:
+def test_nothing_to_do(run_cli: Any, session: type[FakeSession], spec_file: str) -> None:
     session.change_set = ChangeSet()
     for args in (("apply", spec_file), ("remove",)):
-        assert called(*args)[:2] == (0, "nothing to do: already up to date\n")
-        assert data(called(*args, "-o", "json")[1])["changed"] is False
+        assert run_cli(*args)[:2] == (0, "nothing to do: already up to date\n")
+        assert parse_json(run_cli(*args, "-o", "json")[1])["changed"] is False
 
 
 @pytest.mark.parametrize(("args", "expected_call"), [(("apply", "{}"), "changes web"), (("remove",), "removal")])
 def test_a_dry_run_prints_the_difference_and_changes_nothing(
-    called: Any, session: type[FakeSession], spec_file: str, args: tuple[str, ...], expected_call: str
+    run_cli: Any, session: type[FakeSession], spec_file: str, args: tuple[str, ...], expected_call: str
 ) -> None:
     args = tuple(arg.format(spec_file) for arg in args)
-    code, out, _ = called(*args, "-n")
+    code, out, _ = run_cli(*args, "-n")
     assert (code, session.last.calls) == (0, [expected_call])
     assert out == "+ -A OUTPUT -j A\n- -A OUTPUT -j B\n"
-    code, out, _ = called(*args, "-n", "-v")
+    code, out, _ = run_cli(*args, "-n", "-v")
     assert (code, session.last.calls) == (0, [expected_call])
     assert out == "# iptables-nft-restore --noflush\n*nat\nCOMMIT\n\n# ip6tables-nft-restore --noflush\n*nat\nCOMMIT\n"
-    result = data(called(*args, "-n", "-o", "json")[1])
+    result = parse_json(run_cli(*args, "-n", "-o", "json")[1])
     assert (result["dry_run"], [step["family"] for step in result["steps"]]) == (True, [4, 6])
     session.change_set = ChangeSet()
-    assert called(*args, "-n")[:2] == (0, f"nothing to {args[0]}\n")
+    assert run_cli(*args, "-n")[:2] == (0, f"nothing to {args[0]}\n")
 
 
-def test_diff_exits_with_1_if_anything_differs(called: Any, session: type[FakeSession], spec_file: str) -> None:
-    code, out, err = called("diff", spec_file)
+def test_diff_exits_with_1_if_anything_differs(run_cli: Any, session: type[FakeSession], spec_file: str) -> None:
+    code, out, err = run_cli("diff", spec_file)
     assert (code, out) == (1, "+ -A OUTPUT -j A\n- -A OUTPUT -j B\n")
     assert "note: skipped IPv6" in err
     session.change_set = ChangeSet()
-    assert called("diff", spec_file)[:2] == (0, "in sync\n")
-    result = data(called("diff", spec_file, "-o", "json")[1])
+    assert run_cli("diff", spec_file)[:2] == (0, "in sync\n")
+    result = parse_json(run_cli("diff", spec_file, "-o", "json")[1])
     assert (result["in_sync"], result["differences"], result["notices"]) == (True, [], ["skipped IPv6"])
 
 
 @pytest.mark.parametrize("verb", ["apply", "diff"])
 def test_invalid_spec_is_reported_before_opening_the_namespace(
-    called: Any, session: type[FakeSession], tmp_path: Path, verb: str
+    run_cli: Any, session: type[FakeSession], tmp_path: Path, verb: str
 ) -> None:
     session.error = NamespaceError("not found")
     (tmp_path / "pod.yaml").write_text(f"{HEAD}inbound: {{mode: sideways}}\n")
-    code, _, err = called(verb, str(tmp_path / "pod.yaml"))
+    code, _, err = run_cli(verb, str(tmp_path / "pod.yaml"))
     assert (code, "pod.yaml:3" in err) == (2, True)
 
 
@@ -140,13 +140,13 @@ def test_invalid_spec_is_reported_before_opening_the_namespace(
 )
 @pytest.mark.parametrize("args", [("apply", "{}"), ("diff", "{}"), ("remove",)])
 def test_error_is_printed_on_both_streams(
-    called: Any, session: type[FakeSession], spec_file: str, args: tuple[str, ...], error: ToolError, code: int
+    run_cli: Any, session: type[FakeSession], spec_file: str, args: tuple[str, ...], error: ToolError, code: int
 ) -> None:
     session.error = error
-    result, out, err = called(*(arg.format(spec_file) for arg in args), "-o", "json")
+    result, out, err = run_cli(*(arg.format(spec_file) for arg in args), "-o", "json")
     assert result == code
     assert error.message in err
-    assert data(out)["error"]["kind"] == error.kind
+    assert parse_json(out)["error"]["kind"] == error.kind
 
 
 @pytest.mark.parametrize(
@@ -159,8 +159,8 @@ def test_error_is_printed_on_both_streams(
         ("-o", "xml"),
     ],
 )
-def test_remove_rejects_invalid_arguments(called: Any, session: type[FakeSession], args: tuple[str, ...]) -> None:
-    assert called("remove", *args)[0] == 2
+def test_remove_rejects_invalid_arguments(run_cli: Any, session: type[FakeSession], args: tuple[str, ...]) -> None:
+    assert run_cli("remove", *args)[0] == 2
 
 
 @pytest.fixture
@@ -185,9 +185,9 @@ def fake_drain(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
     return install
 
 
-def test_draining(called: Any, fake_drain: Callable[..., list[Any]]) -> None:
+def test_draining(run_cli: Any, fake_drain: Callable[..., list[Any]]) -> None:
     calls = fake_drain()
-    code, out, err = called("remove", "--netns", "pod", "--drain", "--patience", "7", "--backend", "iptables-nft")
+    code, out, err = run_cli("remove", "--netns", "pod", "--drain", "--patience", "7", "--backend", "iptables-nft")
     assert (code, out) == (0, "removed meshnet's rules from pod: 2 changes\n")
     assert calls == [namespace_ref("pod"), "iptables-nft", 7.0]
     assert err.splitlines() == [
@@ -206,20 +206,20 @@ def test_draining(called: Any, fake_drain: Callable[..., list[Any]]) -> None:
     ],
 )
 def test_incomplete_drain(
-    called: Any, fake_drain: Callable[..., list[Any]], overrides: dict[str, Any], message: str, key: str
+    run_cli: Any, fake_drain: Callable[..., list[Any]], overrides: dict[str, Any], message: str, key: str
 ) -> None:
     fake_drain(**overrides)
-    code, out, _ = called("remove", "--drain")
+    code, out, _ = run_cli("remove", "--drain")
     assert code == 1
     assert message in out
-    result = data(called("remove", "--drain", "-o", "json")[1])
+    result = parse_json(run_cli("remove", "--drain", "-o", "json")[1])
     assert result[key]
     assert result["notices"] == ["a notice"]
 
 
 def test_dry_run_of_a_drain_does_not_wait(
-    called: Any, session: type[FakeSession], fake_drain: Callable[..., list[Any]]
+    run_cli: Any, session: type[FakeSession], fake_drain: Callable[..., list[Any]]
 ) -> None:
     calls = fake_drain()
-    assert called("remove", "--drain", "-n")[0] == 0
+    assert run_cli("remove", "--drain", "-n")[0] == 0
     assert (calls, session.last.calls) == ([], ["removal"])

@@ -9,12 +9,12 @@ from meshnet.cli import options
 
 
 @pytest.mark.parametrize("pid", ["0", "-1", "4194305", "x"])
-def test_invalid_pid_is_rejected(called: Any, pid: str) -> None:
-    assert called("remove", "--pid", pid)[0] == 2
+def test_invalid_pid_is_rejected(run_cli: Any, pid: str) -> None:
+    assert run_cli("remove", "--pid", pid)[0] == 2
 
 
-def test_backend_choices(called: Any) -> None:
-    _, out, _ = called("apply", "--help")
+def test_backend_choices(run_cli: Any) -> None:
+    _, out, _ = run_cli("apply", "--help")
     assert all(name in out for name in options.BACKENDS)
 
 

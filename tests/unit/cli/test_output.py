@@ -13,7 +13,7 @@ from meshnet.cli import output
 from meshnet.diagnosis.finding import Diagnosis, RuleLocation
 from meshnet.model.errors import SpecError, UsageError
 from meshnet.reconciler.changes import Difference
-from tests.unit.cli.commands import HEAD, data
+from tests.unit.cli.commands import HEAD, parse_json
 from tests.unit.simulate.pods import inward
 
 
@@ -21,7 +21,7 @@ def test_result_as_text_and_json(capsys: Any) -> None:
     output.print_result({"a": 1}, "text", "one\n")
     assert capsys.readouterr().out == "one\n"
     output.print_result({"a": 1}, "json", "one\n", b=2)
-    assert data(capsys.readouterr().out) == {"a": 1, "b": 2}
+    assert parse_json(capsys.readouterr().out) == {"a": 1, "b": 2}
     output.print_result(Diagnosis("saved", ()), "text")
     assert capsys.readouterr().out == "no problem found\n"
 
@@ -42,7 +42,7 @@ def test_spec_error_starts_with_file_and_line(capsys: Any) -> None:
 def test_error_as_json(capsys: Any) -> None:
     output.print_error(UsageError("no", hint="yes"), "json")
     out, err = capsys.readouterr()
-    assert data(out) == {"error": {"kind": "usage", "lines": ["no", "  next: yes"]}}
+    assert parse_json(out) == {"error": {"kind": "usage", "lines": ["no", "  next: yes"]}}
     assert err.startswith("meshnet: no\n")
 
 

@@ -6,35 +6,35 @@ from typing import Any
 import pytest
 
 from meshnet.spec.load import load_text
-from tests.unit.cli.commands import data
+from tests.unit.cli.commands import parse_json
 
 
-def test_compile_prints_a_restore_text_for_each_family(called: Any, spec_file: str) -> None:
-    code, out, _ = called("compile", spec_file)
+def test_compile_prints_a_restore_text_for_each_family(run_cli: Any, spec_file: str) -> None:
+    code, out, _ = run_cli("compile", spec_file)
     assert code == 0
     assert "*mangle" in out and "ip6tables" in out and ":MESHNET_PRE - [0:0]" in out and "-N " not in out
 
 
 @pytest.mark.parametrize(("family", "other"), [("4", "6"), ("6", "4")])
-def test_one_family(called: Any, spec_file: str, family: str, other: str) -> None:
-    _, out, _ = called("compile", spec_file, "--family", family)
+def test_one_family(run_cli: Any, spec_file: str, family: str, other: str) -> None:
+    _, out, _ = run_cli("compile", spec_file, "--family", family)
     assert f"ip -{family} " in out and f"ip -{other} " not in out
 
 
-def test_json_output_identifies_each_rule(called: Any, spec_file: str) -> None:
-    code, out, _ = called("compile", spec_file, "-o", "json")
-    result = data(out)
+def test_json_output_identifies_each_rule(run_cli: Any, spec_file: str) -> None:
+    code, out, _ = run_cli("compile", spec_file, "-o", "json")
+    result = parse_json(out)
     assert code == 0 and result["name"] == "web" and result["families"] == [4, 6]
     assert result["steps"] and all(rule["id"] and rule["table"] and rule["rule"] for rule in result["rules"])
 
 
-def test_output_is_deterministic(called: Any, spec_file: str) -> None:
-    assert called("compile", spec_file) == called("compile", spec_file)
+def test_output_is_deterministic(run_cli: Any, spec_file: str) -> None:
+    assert run_cli("compile", spec_file) == run_cli("compile", spec_file)
 
 
-def test_schema_is_always_json(called: Any) -> None:
-    plain, as_json = called("schema"), called("schema", "-o", "json")
-    assert plain == as_json and data(plain[1])["$schema"].startswith("https://json-schema.org/")
+def test_schema_is_always_json(run_cli: Any) -> None:
+    plain, as_json = run_cli("schema"), run_cli("schema", "-o", "json")
+    assert plain == as_json and parse_json(plain[1])["$schema"].startswith("https://json-schema.org/")
 
 
 POD = """\
@@ -60,45 +60,45 @@ def write_file(tmp_path: Path) -> Any:
     return write
 
 
-def test_pod_defaults_to_the_istio_profile(called: Any, write_file: Any) -> None:
-    code, out, err = called("compile", "--pod", write_file(POD.format(ports="80", uid=1337)), "--family", "4")
+def test_pod_defaults_to_the_istio_profile(run_cli: Any, write_file: Any) -> None:
+    code, out, err = run_cli("compile", "--pod", write_file(POD.format(ports="80", uid=1337)), "--family", "4")
     assert (code, err) == (0, "")
     assert "-A ISTIO_INBOUND -p tcp -m tcp --dport 80 " in out and "MESHNET_PRE" not in out
 
 
-def test_pod_with_the_meshnet_profile(called: Any, write_file: Any) -> None:
-    code, out, _ = called("compile", "--pod", write_file(POD.format(ports="80", uid=1337)), "--profile", "meshnet")
+def test_pod_with_the_meshnet_profile(run_cli: Any, write_file: Any) -> None:
+    code, out, _ = run_cli("compile", "--pod", write_file(POD.format(ports="80", uid=1337)), "--profile", "meshnet")
     assert code == 0 and "MESHNET_PRE" in out and "ISTIO_" not in out
 
 
-def test_print_spec_for_a_pod(called: Any, write_file: Any) -> None:
+def test_print_spec_for_a_pod(run_cli: Any, write_file: Any) -> None:
     file = write_file(POD.format(ports="80", uid=5))
-    code, out, _ = called("compile", "--pod", file, "--print-spec")
+    code, out, _ = run_cli("compile", "--pod", file, "--print-spec")
     spec = load_text(out, "printed")
     assert code == 0 and (spec.name, spec.sidecar.uids, spec.profile) == ("web-1", (5,), "istio")
-    _, printed, _ = called("compile", "--pod", file, "--print-spec", "-o", "json")
+    _, printed, _ = run_cli("compile", "--pod", file, "--print-spec", "-o", "json")
     assert load_text(printed, "printed") == spec
 
 
-def test_print_spec_includes_defaults(called: Any, spec_file: str) -> None:
-    code, out, _ = called("compile", spec_file, "--print-spec")
+def test_print_spec_includes_defaults(run_cli: Any, spec_file: str) -> None:
+    code, out, _ = run_cli("compile", spec_file, "--print-spec")
     assert code == 0 and "tunnelPort: 15008" in out
 
 
-def test_pod_json_output(called: Any, write_file: Any) -> None:
-    code, out, _ = called("compile", "--pod", write_file(POD.format(ports="80", uid=5)), "-o", "json")
-    result = data(out)
+def test_pod_json_output(run_cli: Any, write_file: Any) -> None:
+    code, out, _ = run_cli("compile", "--pod", write_file(POD.format(ports="80", uid=5)), "-o", "json")
+    result = parse_json(out)
     assert code == 0 and result["intercepted"] is True and result["name"] == "web-1"
     assert {rule["line"] for rule in result["rules"]} == {None}
 
 
 @pytest.mark.parametrize("output_format", ["text", "json"])
-def test_a_pod_that_is_not_intercepted(called: Any, write_file: Any, output_format: str) -> None:
+def test_a_pod_that_is_not_intercepted(run_cli: Any, write_file: Any, output_format: str) -> None:
     file = write_file(POD.format(ports="80", uid=5).replace("status: injected", "inject: 'false'"))
-    code, out, err = called("compile", "--pod", file, "-o", output_format)
+    code, out, err = run_cli("compile", "--pod", file, "-o", output_format)
     assert code == 1 and err == "meshnet: not intercepted: sidecar.istio.io/inject is false\n"
     if output_format == "json":
-        assert data(out) == {"intercepted": False, "reason": "sidecar.istio.io/inject is false"}
+        assert parse_json(out) == {"intercepted": False, "reason": "sidecar.istio.io/inject is false"}
     else:
         assert out == ""
 
@@ -116,16 +116,16 @@ def test_a_pod_that_is_not_intercepted(called: Any, write_file: Any, output_form
         ("[" * 2000, "invalid YAML (nested too deeply)"),
     ],
 )
-def test_invalid_manifests(called: Any, write_file: Any, text: str, message: str) -> None:
+def test_invalid_manifests(run_cli: Any, write_file: Any, text: str, message: str) -> None:
     file = write_file(text)
-    code, out, err = called("compile", "--pod", file)
+    code, out, err = run_cli("compile", "--pod", file)
     assert (code, out) == (2, "") and message in err and err.startswith(file)
 
 
-def test_recursive_list(called: Any, write_file: Any) -> None:
-    code, _, err = called("compile", "--pod", write_file("kind: &a [*a]\n"))
+def test_recursive_list(run_cli: Any, write_file: Any) -> None:
+    code, _, err = run_cli("compile", "--pod", write_file("kind: &a [*a]\n"))
     assert code == 2 and "kind: expected a Pod, got a list" in err
-    assert called("compile", "--pod", write_file("a: &a [*a]\nspec: {containers: [{name: *a}]}\n"))[0] == 1
+    assert run_cli("compile", "--pod", write_file("a: &a [*a]\nspec: {containers: [{name: *a}]}\n"))[0] == 1
 
 
 @pytest.mark.parametrize(
@@ -143,28 +143,28 @@ def test_recursive_list(called: Any, write_file: Any) -> None:
         (("--dialect", "kuma", "--profile", "istio", "a"), "--profile requires --pod"),
     ],
 )
-def test_invalid_arguments(called: Any, arguments: tuple[str, ...], message: str) -> None:
-    code, out, err = called("compile", *arguments)
+def test_invalid_arguments(run_cli: Any, arguments: tuple[str, ...], message: str) -> None:
+    code, out, err = run_cli("compile", *arguments)
     assert (code, out) == (2, "") and message in err
 
 
-def test_linkerd_dialect(called: Any) -> None:
-    code, out, err = called("compile", "--dialect", "linkerd", "--", "-p", "4143", "-o", "4140", "-u", "2102", "-w")
+def test_linkerd_dialect(run_cli: Any) -> None:
+    code, out, err = run_cli("compile", "--dialect", "linkerd", "--", "-p", "4143", "-o", "4140", "-u", "2102", "-w")
     assert code == 0 and "--to-ports 4143" in out and "--uid-owner 2102" in out
     assert err == "meshnet: ignored settings that do not affect interception: --use-wait-flag\n"
 
 
-def test_printed_linkerd_spec_gives_the_same_rules(called: Any, write_file: Any) -> None:
+def test_printed_linkerd_spec_gives_the_same_rules(run_cli: Any, write_file: Any) -> None:
     flags = ("--dialect", "linkerd", "--", "-p", "4143", "-o", "4140", "-u", "2102")
-    _, spec, _ = called("compile", "--print-spec", *flags)
-    assert called("compile", write_file(spec))[1] == called("compile", *flags)[1]
+    _, spec, _ = run_cli("compile", "--print-spec", *flags)
+    assert run_cli("compile", write_file(spec))[1] == run_cli("compile", *flags)[1]
 
 
-def test_kuma_dialect(called: Any, write_file: Any) -> None:
+def test_kuma_dialect(run_cli: Any, write_file: Any) -> None:
     file = write_file('redirect: {outbound: {excludePortsForUIDs: [22:30]}, inbound: {excludePorts: "080"}}\n')
-    code, out, err = called("compile", "--dialect", "kuma", file)
+    code, out, err = run_cli("compile", "--dialect", "kuma", file)
     assert (code, out) == (2, "") and err.startswith(f"{file}: redirect.inbound.excludePorts: invalid port (080)")
     file = write_file("wait: 5\nredirect: {outbound: {excludePortsForUIDs: [22:30]}}\n")
-    code, out, err = called("compile", "--dialect", "kuma", file, "-o", "json")
-    assert code == 0 and data(out)["ignored"] == ["wait"] and err.endswith(": wait\n")
-    assert any("--dport 22 -m owner --uid-owner 30 " in rule["rule"] for rule in data(out)["rules"])
+    code, out, err = run_cli("compile", "--dialect", "kuma", file, "-o", "json")
+    assert code == 0 and parse_json(out)["ignored"] == ["wait"] and err.endswith(": wait\n")
+    assert any("--dport 22 -m owner --uid-owner 30 " in rule["rule"] for rule in parse_json(out)["rules"])

@@ -22,18 +22,18 @@ def run_calls(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
     return calls
 
 
-def test_options_after_the_command_are_passed_to_it(called: Any, run_calls: list[Any]) -> None:
-    assert called("run", "--allow", "a.test", "--udp", "curl", "--summary", "--", "-s") == (7, "", "")
+def test_options_after_the_command_are_passed_to_it(run_cli: Any, run_calls: list[Any]) -> None:
+    assert run_cli("run", "--allow", "a.test", "--udp", "curl", "--summary", "--", "-s") == (7, "", "")
     assert run_calls == [(("curl", "--summary", "--", "-s"), RunOptions(allow=("a.test",), udp=True))]
 
 
-def test_the_spec_can_be_printed(called: Any, run_calls: list[Any]) -> None:
-    code, out, _ = called("run", "--print-spec", "--udp")
+def test_the_spec_can_be_printed(run_cli: Any, run_calls: list[Any]) -> None:
+    code, out, _ = run_cli("run", "--print-spec", "--udp")
     assert (code, load_text(out, "sandbox.yaml")) == (0, sandbox_spec((4, 6), udp=True))
     assert run_calls == []
 
 
-def test_command_is_required(called: Any, run_calls: list[Any]) -> None:
-    code, out, err = called("run", "--summary")
+def test_command_is_required(run_cli: Any, run_calls: list[Any]) -> None:
+    code, out, err = run_cli("run", "--summary")
     assert (code, out, run_calls) == (2, "", [])
     assert "meshnet run -- curl" in err

@@ -12,7 +12,7 @@ from meshnet.model.errors import NamespaceError, PermissionMissing
 from meshnet.model.facts import Facts
 from meshnet.sidecar.config import Settings
 from tests.unit.cli.commands import HEAD
-from tests.unit.cli.places import FakePlace
+from tests.unit.cli.namespaces import FakeNamespace
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import NamespaceRef
 
 
-class FakePod(FakePlace):
+class FakePod(FakeNamespace):
     """A fake namespace that records the sidecar's settings instead of calling exec."""
 
     def __init__(self) -> None:
@@ -44,40 +44,40 @@ def pod(monkeypatch: pytest.MonkeyPatch) -> FakePod:
     return fake
 
 
-def test_runs_in_the_namespace_as_the_first_uid_and_gid(called: Any, pod: FakePod, tmp_path: Path) -> None:
+def test_runs_in_the_namespace_as_the_first_uid_and_gid(run_cli: Any, pod: FakePod, tmp_path: Path) -> None:
     (tmp_path / "pod.yaml").write_text(f"{HEAD}sidecar: {{uids: [7, 8], gids: [9]}}\nfamilies: [ipv4, ipv6]\n")
-    assert called("sidecar", str(tmp_path / "pod.yaml"), "--netns", "web")[0] == 0
+    assert run_cli("sidecar", str(tmp_path / "pod.yaml"), "--netns", "web")[0] == 0
     assert pod.opened == [namespace_ref("web")]
     assert pod.settings is not None
     assert (pod.settings.uid, pod.settings.gid, pod.settings.families) == (7, 9, (4, 6))
     assert pod.settings.connect_to == "original"
 
 
-def test_families_default_to_those_of_the_namespace(called: Any, pod: FakePod, tmp_path: Path) -> None:
+def test_families_default_to_those_of_the_namespace(run_cli: Any, pod: FakePod, tmp_path: Path) -> None:
     (tmp_path / "pod.yaml").write_text(HEAD)
-    called("sidecar", str(tmp_path / "pod.yaml"))
+    run_cli("sidecar", str(tmp_path / "pod.yaml"))
     assert pod.settings is not None
     assert pod.settings.families == (4,)
 
 
-def test_connect_to_comes_from_the_spec(called: Any, pod: FakePod, tmp_path: Path) -> None:
+def test_connect_to_comes_from_the_spec(run_cli: Any, pod: FakePod, tmp_path: Path) -> None:
     (tmp_path / "pod.yaml").write_text(f"{HEAD}inbound: {{connectTo: loopback, ports: [80, 443]}}\n")
-    assert called("sidecar", str(tmp_path / "pod.yaml"))[0] == 0
+    assert run_cli("sidecar", str(tmp_path / "pod.yaml"))[0] == 0
     assert pod.settings is not None
     assert (pod.settings.connect_to, [*map(str, pod.settings.loopback_ports)]) == ("loopback", ["80", "443"])
 
 
-def test_limit_options(called: Any, pod: FakePod, spec_file: str) -> None:
+def test_limit_options(run_cli: Any, pod: FakePod, spec_file: str) -> None:
     limits = ("--max-connections", "9", "--max-per-client", "8", "--idle-timeout", "7", "--half-closed-timeout", "6")
-    assert called("sidecar", spec_file, *limits, "--log", "-")[0] == 0
+    assert run_cli("sidecar", spec_file, *limits, "--log", "-")[0] == 0
     assert pod.settings is not None
     assert (pod.settings.max_connections, pod.settings.max_per_client) == (9, 8)
     assert (pod.settings.idle_seconds, pod.settings.half_closed_seconds, pod.settings.log) == (7, 6, "-")
 
 
-def test_invalid_spec_fails_before_entering_the_namespace(called: Any, pod: FakePod, tmp_path: Path) -> None:
+def test_invalid_spec_fails_before_entering_the_namespace(run_cli: Any, pod: FakePod, tmp_path: Path) -> None:
     (tmp_path / "pod.yaml").write_text(f"{HEAD}inbound: {{mode: sideways}}\n")
-    assert called("sidecar", str(tmp_path / "pod.yaml"), "--netns", "web")[0] == 2
+    assert run_cli("sidecar", str(tmp_path / "pod.yaml"), "--netns", "web")[0] == 2
     assert (pod.opened, pod.settings) == ([], None)
 
 
@@ -89,25 +89,25 @@ def test_invalid_spec_fails_before_entering_the_namespace(called: Any, pod: Fake
         (("--netns", "a\n"), 3),
     ],
 )
-def test_invalid_options(called: Any, pod: FakePod, spec_file: str, args: tuple[str, ...], code: int) -> None:
-    assert called("sidecar", spec_file, *args)[0] == code
+def test_invalid_options(run_cli: Any, pod: FakePod, spec_file: str, args: tuple[str, ...], code: int) -> None:
+    assert run_cli("sidecar", spec_file, *args)[0] == code
     assert pod.settings is None
 
 
-def test_missing_namespace(called: Any, pod: FakePod, spec_file: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_namespace(run_cli: Any, pod: FakePod, spec_file: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def raise_not_found(ref: NamespaceRef) -> FakePod:
         raise NamespaceError(f"there is no network namespace {ref}")
 
     monkeypatch.setattr(netns, "open_namespace", raise_not_found)
-    code, _, err = called("sidecar", spec_file, "--netns", "web")
+    code, _, err = run_cli("sidecar", spec_file, "--netns", "web")
     assert (code, "no network namespace web" in err) == (3, True)
 
 
-def test_missing_capability(called: Any, pod: FakePod, spec_file: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_capability(run_cli: Any, pod: FakePod, spec_file: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(capabilities: tuple[str, ...], operation: str) -> None:
         raise PermissionMissing(f"{operation} needs {capabilities[0]}", hint="run it as root")
 
     monkeypatch.setattr(netns, "require_capabilities", refuse)
-    code, _, err = called("sidecar", spec_file)
+    code, _, err = run_cli("sidecar", spec_file)
     assert code == 4
     assert "CAP_NET_ADMIN" in err

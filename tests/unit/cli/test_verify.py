@@ -6,13 +6,13 @@ import pytest
 
 from meshnet import api
 from meshnet.probe.verify import ProbeResult, Verification
-from tests.unit.cli.commands import data
+from tests.unit.cli.commands import parse_json
 from tests.unit.simulate.pods import inward
 
 
 @pytest.mark.parametrize(("observed", "code"), [("direct", 0), ("dropped", 1)])
 def test_failed_probe_exits_with_1(
-    called: Any, monkeypatch: pytest.MonkeyPatch, spec_file: str, observed: str, code: int
+    run_cli: Any, monkeypatch: pytest.MonkeyPatch, spec_file: str, observed: str, code: int
 ) -> None:
     def verify(spec: Any, *, progress: Any, **options: Any) -> Verification:
         assert (spec.name, options["netns"], options["peer"]) == ("web", "pod", None)
@@ -21,8 +21,8 @@ def test_failed_probe_exits_with_1(
         return Verification((probe,), backend="nftables", notices=("rules differ",))
 
     monkeypatch.setattr(api, "verify", verify)
-    exit_code, out, err = called("verify", spec_file, "--netns", "pod")
+    exit_code, out, err = run_cli("verify", spec_file, "--netns", "pod")
     assert (exit_code, err) == (code, "note: rules differ\n")
     assert out.splitlines()[-1] == f"{1 - code} of 1 probes behaved as the spec predicts"
-    report = data(called("verify", spec_file, "--netns", "pod", "-o", "json")[1])
+    report = parse_json(run_cli("verify", spec_file, "--netns", "pod", "-o", "json")[1])
     assert (report["ok"], report["probes"][0]["flow"]) == (not code, str(inward()))

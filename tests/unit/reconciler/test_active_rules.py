@@ -11,7 +11,7 @@ from meshnet.kernel.detect import FamilyState, VariantState
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.names import NFT_TABLE_COMMENT
 from meshnet.reconciler.active_rules import ActiveRules, read_active_rules
-from tests.unit.cli.places import FakePlace
+from tests.unit.cli.namespaces import FakeNamespace
 from tests.unit.kernel.fake_nft import fake_tables
 from tests.unit.simulate.pods import table
 
@@ -31,7 +31,7 @@ MESHNET_TABLE = """table inet meshnet { # handle 1
 """Three rules: the first is for IPv6 only, and the second for IPv4 only."""
 
 
-class FakePod(FakePlace):
+class FakePod(FakeNamespace):
     def __init__(self) -> None:
         super().__init__()
         self.ref = namespace_ref("pod")

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import NamespaceRef
 
 
-class FakePlace:
+class FakeNamespace:
     def __init__(self) -> None:
         self.opened: list[NamespaceRef] = []
         self.closed = 0
