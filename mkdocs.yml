@@ -46,6 +46,7 @@ nav:
       - Exit codes, backends and permissions: reference/commands.md
       - CNI plugin settings: reference/cni.md
       - Istio, Linkerd and Kuma settings: reference/dialects.md
+      - Lab scenario files: reference/scenarios.md
   - Background:
       - How the kernel behaves: background/kernel.md
       - The nftables backend: background/nftables.md

@@ -348,7 +348,7 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
         sockets = listening_sockets(namespace) if predicted.end == "delivered" else ()
     path = describe_trace(predicted, subject)
     result = tracing.TraceResult(
-        flow, path.result, path.sentence, tracing.predicted_rules(predicted), real, subject.notes
+        flow, path.result, path.summary, tracing.predicted_rules(predicted), real, subject.notes
     )
     if predicted.end != "delivered":
         return result

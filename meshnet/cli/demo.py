@@ -21,16 +21,16 @@ if TYPE_CHECKING:
 def demo(backend: BackendOption, sidecar: ProxyKind | None, output_format: str) -> int:
     """Show which client address an application sees behind a transparent proxy.
 
-    Builds a client and a pod with an HTTP application and a proxy, and sets the pod up in four ways: without rules,
-    with REDIRECT, with TPROXY, and with TPROXY and the original source. Each is checked with requests and probes over
-    IPv4 and IPv6. Needs root. Everything happens in two temporary network namespaces.
+    Creates a client and a pod with an HTTP application and a proxy. It then tries four setups: no rules, REDIRECT,
+    TPROXY, and TPROXY with the client's address preserved. Each setup gets one request over IPv4 and one over IPv6, and
+    its rules are checked with test packets. Needs root. Everything happens in two temporary network namespaces.
     """
     from meshnet.kernel.run import pip_install_hint
     from meshnet.lab.demo import can_probe, run
 
-    kind = choose_sidecar(sidecar)
+    proxy_kind = choose_sidecar(sidecar)
     if not can_probe():
-        output.print_stderr(f"skipping the probes: scapy is not installed ({pip_install_hint('scapy')})")
-    result = run(backend, kind, lambda name: output.print_stderr(f"… {name}"))
+        output.print_stderr(f"skipping the rule checks: scapy is not installed ({pip_install_hint('scapy')})")
+    result = run(backend, proxy_kind, lambda name: output.print_stderr(f"… {name}"))
     output.print_result(result, output_format)
     return EXIT_OK if result.ok else EXIT_NEGATIVE

@@ -63,4 +63,5 @@ def doctor(
     verbose = verbose or options["thorough"]
     output.print_notes(diagnosis.notes + (diagnosis.assumptions if verbose else ()))
     output.print_result(diagnosis, output_format, diagnosis.text(verbose=verbose))
-    return EXIT_NEGATIVE if diagnosis.with_severity("error", *(("warning",) if strict else ())) else EXIT_OK
+    has_failed = not diagnosis.healthy if strict else diagnosis.with_severity("error")
+    return EXIT_NEGATIVE if has_failed else EXIT_OK

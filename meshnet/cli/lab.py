@@ -39,28 +39,27 @@ def list_command(output_format: str) -> None:
 
     output.print_notes(filter(None, [missing_conformance_notice()]))
     scenarios = list_scenarios()
-    rows = [(item.name, item.rows, item.about) for item in scenarios]
-    output.print_result({"scenarios": scenarios}, output_format, table(("scenario", "rows", "about"), rows))
-    output.print_notes(f"{item.name} can't run here: {item.skip_reason}" for item in scenarios if item.skip_reason)
+    lines = [(scenario.name, scenario.runs, scenario.about) for scenario in scenarios]
+    output.print_result({"scenarios": scenarios}, output_format, table(("scenario", "runs", "about"), lines))
+    output.print_notes(
+        f"{scenario.name} can't run here: {scenario.skip_reason}" for scenario in scenarios if scenario.skip_reason
+    )
 
 
 @lab.command()
 @click.argument("names", nargs=-1, metavar="[NAME]...")
 @click.option("--all", "run_all", is_flag=True, help="Run every scenario.")
 @click.option("--report", metavar="DIR", help="Write HTML, JSON and text reports and pcap files to DIR.")
-@click.option(
-    "--at-once", type=click.IntRange(1, 64), default=3, show_default=True, help="Number of rows to run in parallel."
-)
-@click.option("-v", "--verbose", is_flag=True, help="Show packets and counters for every row, not only failed rows.")
+@click.option("--at-once", type=click.IntRange(1, 64), default=3, show_default=True, help="Number of parallel runs.")
+@click.option("-v", "--verbose", is_flag=True, help="Show packets and counters for every run, not only failed runs.")
 @output_option
 def run(
     names: tuple[str, ...], run_all: bool, report: str | None, at_once: int, verbose: bool, output_format: str
 ) -> int:
     """Run scenarios and compare the measured outcomes with the expected ones.
 
-    A scenario runs once per variant, backend and address family. Each such run, called a row, gets a fresh client,
-    pod and sidecar in temporary namespaces. They disappear when the command exits, even if it is killed, and the
-    host is not changed.
+    A scenario runs once per variant, backend and address family. Each run gets a fresh client, pod and sidecar in
+    temporary namespaces. The namespaces disappear when the command exits, even if it is killed.
 
     \b
     Examples:
@@ -71,17 +70,18 @@ def run(
     from meshnet.lab import catalog, runner
     from meshnet.lab import report as reports
 
-    if bool(names) == run_all:
+    if (names and run_all) or not (names or run_all):
         raise meshnet.UsageError(
-            "specify either scenario names or --all", hint="run meshnet lab list to see the scenarios"
+            "specify either scenario names or --all", hint="run 'meshnet lab list' to see the scenarios"
         )
     scenarios, skipped = catalog.select_scenarios(names)
-    output.print_notes(filter(None, [catalog.missing_conformance_notice() if run_all else ""]))
+    if run_all and (notice := catalog.missing_conformance_notice()):
+        output.print_notes([notice])
     output.print_notes(f"skipping {name}: {reason}" for name, reason in skipped.items())
     require_capabilities(REQUIRED_CAPABILITIES, "the lab")
     directory = _create_report_directory(report) if report is not None else None
-    with _Progress(sum(len(entry.rows) for entry in scenarios)) as progress:
-        results = runner.run(scenarios, progress.row_finished, at_once=at_once, directory=directory)
+    with _Progress(sum(len(scenario.runs) for scenario in scenarios)) as progress:
+        results = runner.run_scenarios(scenarios, progress.run_finished, workers=at_once, directory=directory)
     if directory is not None:
         reports.write_report(results, directory)
         output.print_stderr(f"report written to {directory / 'index.html'}")
@@ -91,7 +91,8 @@ def run(
         reports.format_details(results) if verbose else reports.format_summary(results),
         skipped=skipped,
     )
-    return max((entry.exit_code for entry in results), default=EXIT_OK) or (EXIT_UNAVAILABLE if skipped else EXIT_OK)
+    exit_code = max((result.exit_code for result in results), default=EXIT_OK)
+    return EXIT_UNAVAILABLE if exit_code == EXIT_OK and skipped else exit_code
 
 
 def _create_report_directory(name: str) -> Path:
@@ -108,7 +109,7 @@ def _create_report_directory(name: str) -> Path:
 
 
 class _Progress:
-    """Shows a progress bar on a terminal. Otherwise, prints a line every ten seconds and for each failed row."""
+    """Shows a progress bar on a terminal. Otherwise, prints a line every ten seconds and for each failed run."""
 
     def __init__(self, total: int) -> None:
         self._bar: Any = None
@@ -119,7 +120,7 @@ class _Progress:
     def __enter__(self) -> _Progress:
         if sys.stderr.isatty():
             self._bar = click.progressbar(
-                length=self._total, file=sys.stderr, show_pos=True, item_show_func=lambda item: item
+                length=self._total, file=sys.stderr, show_pos=True, item_show_func=lambda label: label
             )
             self._bar.__enter__()
         return self
@@ -128,17 +129,16 @@ class _Progress:
         if self._bar is not None:
             self._bar.__exit__(*exc_info)
 
-    def row_finished(self, name: str, row: str, ok: bool) -> None:
-        """Report that one row of the scenario ``name`` has finished."""
+    def run_finished(self, scenario_name: str, run_name: str, ok: bool) -> None:
         if self._bar is not None:
-            self._bar.update(1, name)
+            self._bar.update(1, scenario_name)
             return
         self._done += 1
         if not ok:
-            output.print_stderr(f"{name}, {row}: not as expected")
+            output.print_stderr(f"{scenario_name}, {run_name}: not as expected")
         if time.monotonic() - self._last_printed_at >= PROGRESS_SECONDS:
             self._last_printed_at = time.monotonic()
-            output.print_stderr(f"{self._done} of {self._total} rows done")
+            output.print_stderr(f"{self._done} of {self._total} runs done")
 
 
 def prefix_option(command: Any) -> Any:

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 class PacketDifference:
     """A packet that two rule sets treat differently, with its path through each (``a`` and ``b``).
 
-    ``aspect`` names the property that differs. ``assumptions`` are further conditions that the packet must meet.
+    ``aspect`` names what differs between the two paths. ``assumptions`` lists any conditions for the difference that
+    ``flow`` cannot express.
     """
 
     flow: Flow
@@ -58,10 +59,13 @@ class PacketDifference:
 
 @value
 class FamilyComparison:
-    """The result for one address family. ``kinds`` counts the classes of packets that the rules distinguish."""
+    """The result for one address family.
+
+    Packets that match the same rules form a class. ``packet_classes`` is the number of classes that were simulated.
+    """
 
     family: Family
-    kinds: int
+    packet_classes: int
     difference: PacketDifference | None
 
     @property
@@ -90,22 +94,22 @@ class Comparison:
         for result in self.families:
             difference = result.difference
             if difference is None:
-                lines.append(f"IPv{result.family}: the same for every packet ({result.kinds} kinds of packets)")
+                lines.append(f"IPv{result.family}: the same for every packet ({result.packet_classes} cases checked)")
                 continue
             assumptions = f" ({', '.join(difference.assumptions)})" if difference.assumptions else ""
             state = f", {difference.flow.state}" if difference.flow.state != "NEW" else ""
             lines.append(paragraph(f"IPv{result.family}: different in {difference.aspect}"))
             lines += ["", paragraph(f"{difference.flow}{state}{assumptions}")]
             for name, path in ((self.a, difference.a), (self.b, difference.b)):
-                lines += ["", f"{name}:", path.format_hops("  "), paragraph(f"{path.result}: {path.sentence}", "  => ")]
+                lines += ["", f"{name}:", path.format_hops("  "), paragraph(f"{path.result}: {path.summary}", "  => ")]
         return "\n".join(lines)
 
 
 def compare(first: Subject, second: Subject, settings: PodSettings) -> Comparison:
-    """Simulate every distinct class of packet against both rule sets, and return the differences.
+    """Simulate the same packets against both rule sets, and return the first difference in each address family.
 
-    Two specs are compared in every address family that either has. Saved rules are compared only in the families that
-    both sides have. Raises UsageError if there is no such family.
+    If both sides are specs, the families of either side are compared. Otherwise only their common families are
+    compared, and UsageError is raised if they have none.
     """
     first_families = {ruleset.family for ruleset in first.rules}
     second_families = {ruleset.family for ruleset in second.rules}
@@ -114,13 +118,14 @@ def compare(first: Subject, second: Subject, settings: PodSettings) -> Compariso
     )
     if not families:
         raise UsageError(
-            "cannot compare IPv4 rules with IPv6 rules", hint="set the family of saved rules with --family"
+            "cannot compare IPv4 rules with IPv6 rules", hint="if both files hold IPv6 rules, add --family 6"
         )
     results = tuple(_compare_family((first, second), family, settings) for family in families)
     return Comparison(first.name, second.name, results, (*first.notes, *second.notes))
 
 
 def _compare_family(subjects: tuple[Subject, Subject], family: Family, settings: PodSettings) -> FamilyComparison:
+    """Compare the IPv4 or IPv6 rules of the two subjects."""
     result = compare_sides(*(_build_side(subject, subjects, family, settings) for subject in subjects))
     difference = None
     if result.difference is not None:
@@ -135,12 +140,12 @@ def _compare_family(subjects: tuple[Subject, Subject], family: Family, settings:
 def _build_side(subject: Subject, subjects: Sequence[Subject], family: Family, settings: PodSettings) -> Side:
     """Return one side of a comparison: its rules, and the network configuration to simulate them in.
 
-    Saved rules include no routing. They borrow it from the other side if that is a spec. If both sides are saved rules,
-    both get the policy routes that either needs.
+    A file of saved rules contains no routes. If the other side is a spec, the spec's routes are used. If both sides are
+    files, the routes are inferred from their combined rules.
     """
     routing_source = subject
     if subject.program is None:
-        combined = Subject("", tuple(ruleset for side in subjects for ruleset in side.rules))
+        combined = Subject(name="", rules=tuple(ruleset for side in subjects for ruleset in side.rules))
         routing_source = next((side for side in subjects if side.program is not None), combined)
     host = simulated_host(routing_source, Packet(), settings, route_localnet=bool(settings.route_localnet))
     return Side(subject.ruleset(family), host)

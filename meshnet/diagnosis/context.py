@@ -22,17 +22,19 @@ if TYPE_CHECKING:
 class CheckContext:
     """Everything a check needs to simulate traffic through one family's rules.
 
-    ``hosts`` holds (label, network configuration) pairs. A real namespace has one, with an empty label. For rules from
-    a file, ``assumed`` is true, the addresses are made up, and there is one pair per possible ``route_localnet`` value.
-    ``sidecars`` are the identities that the sidecar may run as. ``subject`` is the source of the rules.
+    ``hosts``: the network configurations to simulate, as (label, configuration) pairs. A running pod has one, with an
+    empty label. Rules from a file usually have two, labelled "route_localnet=0" and "route_localnet=1".
+    ``sidecars``: one entry for each uid and gid that the sidecar may run as.
+    ``has_made_up_addresses``: true for rules from a file, where the pod's real addresses are unknown.
+    ``subject``: the spec, file or namespace that the rules came from.
     """
 
     rules: RuleSet
     hosts: tuple[tuple[str, Host], ...]
     sidecars: tuple[SidecarBehaviour, ...]
     proxies: ProxyPorts = ProxyPorts()
-    assumed: bool = False
-    subject: Subject = Subject("", ())
+    has_made_up_addresses: bool = False
+    subject: Subject = Subject(name="", rules=())
 
     def locate_rule(self, table_name: str, chain_name: str, number: int) -> RuleLocation:
         """Return the text and location of rule ``number`` (starting at 1) in a chain."""

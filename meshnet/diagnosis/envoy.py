@@ -33,40 +33,37 @@ class EnvoyListener:
     mark: int = 0
 
 
-def parse_envoy_listeners(text: str, name: str) -> tuple[EnvoyListener, ...]:
-    """Return the listeners in a ``config_dump`` or a JSON bootstrap file.
-
-    Raises UsageError if the text is neither. ``name`` identifies the input in that error.
-    """
+def parse_envoy_listeners(text: str, file_name: str) -> tuple[EnvoyListener, ...]:
+    """Return the listeners in a ``config_dump`` or a JSON bootstrap file. Raises UsageError for any other text."""
     try:
         document = json.loads(text)
         listeners = [_parse_listener(config) for config in _listener_configs(document)]
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
         hint = "get Envoy's configuration with: curl -s localhost:15000/config_dump"
-        raise UsageError(f"{name} is not a valid Envoy configuration in JSON format", hint=hint) from error
+        raise UsageError(f"{file_name} is not a valid Envoy configuration in JSON format", hint=hint) from error
     return tuple(listeners[:MAX_LISTENERS])
 
 
 def _listener_configs(document: Any) -> Iterator[dict[str, Any]]:
     """Yield the JSON object of each static or active dynamic listener."""
     yield from document.get("static_resources", {}).get("listeners", ())
-    for part in document.get("configs", ()):
-        for item in part.get("static_listeners", ()):
-            yield item["listener"]
-        for item in part.get("dynamic_listeners", ()):
-            if "active_state" in item:
-                yield item["active_state"]["listener"]
+    for section in document.get("configs", ()):
+        for entry in section.get("static_listeners", ()):
+            yield entry["listener"]
+        for entry in section.get("dynamic_listeners", ()):
+            if "active_state" in entry:
+                yield entry["active_state"]["listener"]
 
 
 def _parse_listener(config: dict[str, Any]) -> EnvoyListener:
     address = config["address"].get("socket_address", {})
     filters = {entry.get("name"): entry.get("typed_config", {}) for entry in config.get("listener_filters", ())}
     return EnvoyListener(
-        str(config.get("name", "")),
-        str(address.get("address", "")),
-        int(address.get("port_value", 0)),
-        bool(config.get("transparent")),
-        ORIGINAL_DST in filters or bool(config.get("use_original_dst")),
-        ORIGINAL_SRC in filters,
-        int(filters.get(ORIGINAL_SRC, {}).get("mark", 0)),
+        name=str(config.get("name", "")),
+        address=str(address.get("address", "")),
+        port=int(address.get("port_value", 0)),
+        transparent=bool(config.get("transparent")),
+        original_destination=ORIGINAL_DST in filters or bool(config.get("use_original_dst")),
+        original_source=ORIGINAL_SRC in filters,
+        mark=int(filters.get(ORIGINAL_SRC, {}).get("mark", 0)),
     )

@@ -45,11 +45,12 @@ def diagnose(subject: Subject, settings: PodSettings, *, thorough: bool = False)
     findings: list[Finding] = []
     notes, assumptions = list(subject.notes), []
     for rules in subject.rules:
-        context, note = build_context(subject, settings, rules.family)
+        context, sidecar_note = build_context(subject, settings, rules.family)
         family_findings, family_notes = examine(context, thorough=thorough)
         findings += family_findings
         notes += family_notes
-        assumptions += [f"IPv{rules.family}: {note}"] if has_redirect_rule(rules) else []
+        if has_redirect_rule(rules):
+            assumptions.append(f"IPv{rules.family}: {sidecar_note}")
     return replace(_build_diagnosis(subject, findings, notes), assumptions=tuple(assumptions))
 
 
@@ -70,12 +71,13 @@ def diagnose_pod(
     findings += check_backends(mesh_rule_counts)
     notes = list(pod.subject.notes)
     mesh = detect_mesh(pod)
-    is_broken = any(finding.severity == "error" for finding in findings)
+    has_errors = any(finding.severity == "error" for finding in findings)
     for rules in pod.subject.rules:
         context, _ = build_context(pod.subject, _with_observed_proxy(pod, settings, rules.family), rules.family)
-        # We cannot reliably simulate another mesh's proxy when it connects from the client's address.
-        can_simulate = (mesh is not None and mesh.name == "meshnet") or not context.sidecars[0].uses_client_address
-        check_connections = can_simulate and not is_broken and rules.family in pod.families
+        # If a proxy connects from the client's address, the simulation is reliable only for meshnet's rules.
+        is_meshnet = mesh is not None and mesh.name == "meshnet"
+        can_simulate = is_meshnet or not context.sidecars[0].uses_client_address
+        check_connections = can_simulate and not has_errors and rules.family in pod.families
         family_findings, family_notes = examine(context, thorough=thorough, check_connections=check_connections)
         findings += family_findings
         notes += family_notes
@@ -87,10 +89,10 @@ def _build_diagnosis(subject: Subject, findings: list[Finding], notes: list[str]
     """Build a Diagnosis: drop duplicate findings, merge identical IPv4 and IPv6 findings, and sort by severity."""
     unique: dict[object, Finding] = {}
     for finding in findings:
-        unique.setdefault((finding.kind, finding.family, finding.where or finding.summary), finding)
+        unique.setdefault((finding.kind, finding.family, finding.culprit or finding.summary), finding)
     merged: dict[object, Finding] = {}
     for finding in unique.values():
-        key = (finding.kind, finding.summary, finding.why, finding.fix)
+        key = (finding.kind, finding.summary, finding.details, finding.fix)
         merged[key] = replace(finding, family=None) if key in merged else finding
     ordered = sorted(merged.values(), key=lambda finding: SEVERITIES.index(finding.severity))
     return Diagnosis(subject.name, tuple(ordered), tuple(notes), setup)
@@ -99,8 +101,8 @@ def _build_diagnosis(subject: Subject, findings: list[Finding], notes: list[str]
 def _with_observed_proxy(pod: ObservedPod, settings: PodSettings, family: Family) -> PodSettings:
     """Return ``settings`` with unset fields filled in from the running proxy: its ports, uid, gid and mark."""
     ports = {interception.direction: interception.port for interception in pod.interceptions(family)}
-    proxy = next((item.process for item in pod.sockets if item.port in ports.values() and item.process), None)
-    envoy = next((item for item in pod.envoy if item.original_source), None)
+    proxy = next((socket.process for socket in pod.sockets if socket.port in ports.values() and socket.process), None)
+    envoy = next((listener for listener in pod.envoy_listeners if listener.original_source), None)
     return replace(
         settings,
         inbound_port=ports.get("inbound") if settings.inbound_port is None else settings.inbound_port,
@@ -115,7 +117,7 @@ def _with_observed_proxy(pod: ObservedPod, settings: PodSettings, family: Family
 def build_context(subject: Subject, settings: PodSettings, family: Family) -> tuple[CheckContext, str]:
     """Return the check context for one family, and a note that describes the assumed sidecar.
 
-    Every sidecar uid and gid in the spec is checked, unless ``settings`` selects one.
+    The context has one sidecar for each uid and gid in the spec, unless ``settings`` names a specific uid or gid.
     """
     packet = Packet()
     default_sidecar, note = sidecar_behaviour(subject, packet, settings, family)
@@ -127,15 +129,20 @@ def build_context(subject: Subject, settings: PodSettings, family: Family) -> tu
     if subject.host is not None:
         hosts = [("", subject.host)]
     else:
-        configured = settings.route_localnet
+        localnet_values = (False, True) if settings.route_localnet is None else (settings.route_localnet,)
         hosts = [
             (f"route_localnet={int(enabled)}", simulated_host(subject, packet, settings, route_localnet=enabled))
-            for enabled in ((False, True) if configured is None else (configured,))
+            for enabled in localnet_values
         ]
-    proxies = proxy_ports(subject, settings)
-    return CheckContext(
-        subject.ruleset(family), tuple(hosts), tuple(dict.fromkeys(sidecars)), proxies, subject.host is None, subject
-    ), note
+    context = CheckContext(
+        rules=subject.ruleset(family),
+        hosts=tuple(hosts),
+        sidecars=tuple(dict.fromkeys(sidecars)),
+        proxies=proxy_ports(subject, settings),
+        has_made_up_addresses=subject.host is None,
+        subject=subject,
+    )
+    return context, note
 
 
 def has_redirect_rule(rules: RuleSet) -> bool:
@@ -150,32 +157,26 @@ def has_redirect_rule(rules: RuleSet) -> bool:
 def examine(
     context: CheckContext, *, thorough: bool = True, check_connections: bool = True
 ) -> tuple[list[Finding], list[str]]:
-    """Check one family's rules. Return the findings, and notes about anything that could not be decided.
+    """Check one family's rules. Return the findings, and notes about anything that could not be simulated.
 
     ``check_connections`` looks for redirect loops and lost replies. ``thorough`` looks for unreachable rules.
     """
     findings: list[Finding] = []
     notes: list[str] = []
     if check_connections and has_redirect_rule(context.rules):
-        simulated, sidecar_packets = tuple(simulate_connections(context)), tuple(simulate_sidecar_packets(context))
+        connections = tuple(simulate_connections(context))
         family = context.rules.family
-        undecided_notes = dict.fromkeys(
-            f"IPv{family}: {item.flow}: {item.conversation.sentence}"
-            for item in simulated
-            if is_undecided(item.conversation)
-        )
-        notes += [
-            *list(undecided_notes)[:1],
-            *(
-                [f"IPv{family}: {len(undecided_notes) - 1} more connections are also undecided"]
-                if len(undecided_notes) > 1
-                else []
-            ),
+        undecided_notes = [
+            f"IPv{family}: {connection.flow}: {connection.conversation.sentence}"
+            for connection in connections
+            if is_undecided(connection.conversation)
         ]
-        findings += [
-            *check_redirect_loops(context, simulated, sidecar_packets),
-            *check_lost_replies(context, simulated),
-        ]
+        if undecided_notes:
+            notes.append(undecided_notes[0])
+            if other_count := len(set(undecided_notes)) - 1:
+                notes.append(f"IPv{family}: {other_count} more connections could not be simulated")
+        findings += check_redirect_loops(context, connections, simulate_sidecar_packets(context))
+        findings += check_lost_replies(context, connections)
     if thorough:
         unreachable, reachability_notes = check_unreachable_rules(context)
         findings += unreachable

@@ -71,7 +71,7 @@ def _describe_hop(hop: Hop, previous_mark: int) -> HopText:
     """Return the text for a hop. An obvious verdict and an unchanged mark are omitted."""
     position = f"{hop.chain}:{hop.number}" if hop.number else hop.chain
     label = f"{hop.table} {position}".strip() or "kernel"
-    # For example, "-j DROP" has the verdict "DROP", and "-j MESHNET_PRE" has "to MESHNET_PRE".
+    # A verdict is obvious if it repeats the rule's target, such as "to MESHNET_PRE" for "-j MESHNET_PRE".
     is_obvious = hop.rule.lower().split()[-1:] == hop.verdict.lower().split()[-1:]
     effects = [hop.verdict] if hop.verdict and not is_obvious else []
     mark_text = f"mark {hop.mark:#x}"
@@ -90,7 +90,8 @@ def _describe_hop(hop: Hop, previous_mark: int) -> HopText:
 class PacketPath:
     """The path of one packet and its result.
 
-    ``app_sees`` is the packet's source address if it was delivered without being intercepted.
+    ``app_sees`` is the source address that the application sees, or None unless the packet reaches it directly.
+    ``reason`` completes the sentence "the packet ...", for example with "leaves via eth0".
     """
 
     title: str
@@ -105,11 +106,11 @@ class PacketPath:
     hops: tuple[Hop, ...]
 
     @property
-    def sentence(self) -> str:
+    def summary(self) -> str:
         """The result in plain English."""
-        needs_port = self.end == "delivered" and self.app_sees is None and f"port {self.port}" not in self.reason
-        port = f" (port {self.port})" if needs_port else ""
-        return f"{RESULT_DESCRIPTIONS[self.result]}{port}; the packet {self.reason}"
+        is_redirected = self.end == "delivered" and self.app_sees is None
+        port_suffix = f" (port {self.port})" if is_redirected and f"port {self.port}" not in self.reason else ""
+        return f"{RESULT_DESCRIPTIONS[self.result]}{port_suffix}; the packet {self.reason}"
 
     def describe_hops(self) -> list[HopText]:
         """Return the display text of each hop."""
@@ -143,7 +144,7 @@ class Explanation:
     result: Disposition
     port: int
     app_sees: str | None
-    sentence: str
+    summary: str
     steps: tuple[PacketPath, ...]
     notes: tuple[str, ...] = ()
 
@@ -153,7 +154,7 @@ class Explanation:
 
     def headline(self) -> str:
         """Return the result code followed by its explanation."""
-        return printable(f"{self.result}: {self.sentence}", MAX_DISPLAY_LENGTH)
+        return printable(f"{self.result}: {self.summary}", MAX_DISPLAY_LENGTH)
 
     def __str__(self) -> str:
         lines = [paragraph(self.headline()), paragraph(str(self.flow), "packet: ")]
@@ -171,7 +172,7 @@ def explain(subject: Subject, packet: Packet, settings: PodSettings) -> Explanat
     flow = packet.flow(host)
     path = describe_trace(Pod(subject.rules, host, proxy_ports(subject, settings)).walk(flow), subject)
     notes = _notes(subject, packet.family)
-    return Explanation(flow, subject.name, path.result, path.port, path.app_sees, path.sentence, (path,), notes)
+    return Explanation(flow, subject.name, path.result, path.port, path.app_sees, path.summary, (path,), notes)
 
 
 def explain_connection(subject: Subject, packet: Packet, settings: PodSettings) -> Explanation:
@@ -186,28 +187,27 @@ def explain_connection(subject: Subject, packet: Packet, settings: PodSettings) 
         )
     behaviour, sidecar_note = sidecar_behaviour(subject, packet, settings, packet.family)
     localnet_unknown = settings.route_localnet is None and subject.host is None and not subject.route_localnet
-    runs = []
-    for localnet in (False, True) if localnet_unknown else (bool(settings.route_localnet),):
+    localnet_values = (False, True) if localnet_unknown else (bool(settings.route_localnet),)
+    flows, traces = {}, {}
+    for localnet in localnet_values:
         host = simulated_host(subject, packet, settings, route_localnet=localnet)
-        flow = packet.flow(host)
         pod = pod_with_sidecar(subject, host, behaviour, proxy_ports(subject, settings))
-        runs.append((localnet, flow, simulate_connection(pod, flow, behaviour)))
-    runs.sort(
-        key=lambda run: (
-            FAILURES_WORST_FIRST.index(run[2].disposition)
-            if run[2].disposition in FAILURES_WORST_FIRST
-            else len(FAILURES_WORST_FIRST)
-        )
-    )
-    localnet, flow, worst = runs[0]
-    _, _, best = runs[-1]
+        flows[localnet] = packet.flow(host)
+        traces[localnet] = simulate_connection(pod, flows[localnet], behaviour)
+    worst_first = sorted(localnet_values, key=lambda localnet: _result_rank(traces[localnet].disposition))
+    worst_localnet, best_localnet = worst_first[0], worst_first[-1]
+    flow, worst, best = flows[worst_localnet], traces[worst_localnet], traces[best_localnet]
     notes = [*_notes(subject, packet.family), sidecar_note]
     if (worst.disposition, worst.app_sees) != (best.disposition, best.app_sees):
-        alternative = f"{best.disposition}: {best.sentence}"
-        notes.append(f"with route_localnet={int(not localnet)} the result is {alternative}")
+        notes.append(f"with route_localnet={int(best_localnet)} the result is {best.disposition}: {best.sentence}")
     steps = tuple(describe_trace(step.trace, subject, step.title) for step in worst.steps)
     app_sees = None if worst.app_sees is None else format_address(flow.family, worst.app_sees)
     return Explanation(flow, subject.name, worst.disposition, worst.port, app_sees, worst.sentence, steps, tuple(notes))
+
+
+def _result_rank(result: Disposition) -> int:
+    """Return a sort key that puts the worst failure first and successes last."""
+    return FAILURES_WORST_FIRST.index(result) if result in FAILURES_WORST_FIRST else len(FAILURES_WORST_FIRST)
 
 
 def _notes(subject: Subject, family: Family) -> tuple[str, ...]:
@@ -220,7 +220,7 @@ def _notes(subject: Subject, family: Family) -> tuple[str, ...]:
 def pod_with_sidecar(subject: Subject, host: Host, behaviour: SidecarBehaviour, proxies: ProxyPorts) -> Pod:
     """Return a simulated pod in which the sidecar listens on its inbound and outbound ports."""
     listeners = tuple(
-        Listener("sidecar", "tcp", port, None, None, behaviour.transparent, behaviour.uid, behaviour.gid)
+        Listener("sidecar", "tcp", port, transparent=behaviour.transparent, uid=behaviour.uid, gid=behaviour.gid)
         for port in (behaviour.inbound_port, behaviour.outbound_port)
     )
     return Pod(subject.rules, replace(host, listeners=listeners), proxies)
@@ -228,30 +228,25 @@ def pod_with_sidecar(subject: Subject, host: Host, behaviour: SidecarBehaviour, 
 
 def describe_trace(trace: Trace, subject: Subject, title: str = "") -> PacketPath:
     """Convert a simulator trace to a printable path, adding the spec location of each rule."""
-    direct = trace.end == "delivered" and not trace.captured
-    hops = tuple(
-        Hop(
-            hop.hook,
-            hop.table,
-            hop.chain,
-            hop.number,
-            hop.rule.display_text if hop.rule is not None else "",
-            hop.verdict,
-            hop.mark,
-            hop.rule.comment if hop.rule is not None else "",
-            *(subject.origin(hop.rule) if hop.rule is not None else ()),
+    hops = []
+    for traced in trace.hops:
+        hop = Hop(
+            traced.hook, traced.table, traced.chain, traced.number, rule="", verdict=traced.verdict, mark=traced.mark
         )
-        for hop in trace.hops
-    )
+        if (rule := traced.rule) is not None:
+            origin, location = subject.origin(rule)
+            hop = replace(hop, rule=rule.display_text, comment=rule.comment, origin=origin, location=location)
+        hops.append(hop)
+    is_delivered_directly = trace.end == "delivered" and not trace.captured
     return PacketPath(
-        title,
-        trace.disposition,
-        trace.port,
-        format_address(trace.family, trace.source) if direct else None,
-        trace.end,
-        trace.reason,
-        format_address(trace.family, trace.to),
-        trace.link,
-        trace.mark,
-        hops,
+        title=title,
+        result=trace.disposition,
+        port=trace.port,
+        app_sees=format_address(trace.family, trace.source) if is_delivered_directly else None,
+        end=trace.end,
+        reason=trace.reason,
+        destination=format_address(trace.family, trace.to),
+        interface=trace.link,
+        mark=trace.mark,
+        hops=tuple(hops),
     )

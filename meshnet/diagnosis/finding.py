@@ -24,7 +24,7 @@ class RuleLocation:
     """A rule and its location.
 
     ``number`` is its position in the chain, starting at 1, and ``line`` is its line in the parsed text. For a rule
-    compiled from a spec, ``origin`` is the spec field and ``place`` is that field's file and line.
+    compiled from a spec, ``origin`` is the spec field and ``location`` is that field's file and line.
     """
 
     family: Family
@@ -35,7 +35,7 @@ class RuleLocation:
     comment: str = ""
     line: int = 0
     origin: str = ""
-    place: str = ""
+    location: str = ""
 
     def __str__(self) -> str:
         return f"rule {self.number} of {self.table} {self.chain}"
@@ -43,22 +43,25 @@ class RuleLocation:
 
 @value
 class Finding:
-    """One problem (``summary``), its evidence and consequence (``why``), and how to solve it (``fix``).
+    """One problem (``summary``), its evidence and consequences (``details``), and how to solve it (``fix``).
 
-    ``kind`` is a stable code such as ``wrong-port``. ``family`` is None if both IPv4 and IPv6 are affected.
-    ``where`` is the rule at fault, if any. For a shadowed rule, ``taken_by`` lists the rules that shadow it.
-    ``steps`` are the packets that demonstrate the problem. ``deciding`` is the step where it occurs, starting at 1.
+    ``kind``: a stable code such as ``wrong-port``.
+    ``family``: 4 or 6, or None if both are affected.
+    ``culprit``: the rule that causes the problem, if any.
+    ``shadowed_by``: for an unreachable rule, the earlier rules that match all of its packets.
+    ``steps``: the packets that demonstrate the problem.
+    ``failing_step``: the number of the step that goes wrong, starting at 1.
     """
 
     kind: str
     family: Family | None
     summary: str
-    why: tuple[str, ...]
+    details: tuple[str, ...]
     fix: str
-    where: RuleLocation | None = None
-    taken_by: tuple[RuleLocation, ...] = ()
+    culprit: RuleLocation | None = None
+    shadowed_by: tuple[RuleLocation, ...] = ()
     steps: tuple[PacketPath, ...] = ()
-    deciding: int = 0
+    failing_step: int = 0
     severity: Severity = "error"
 
     def __str__(self) -> str:
@@ -68,21 +71,22 @@ class Finding:
         """Format the finding for display. With ``verbose``, include the packets that demonstrate it."""
         family = f" (IPv{self.family})" if self.family else ""
         lines = [f"{self.severity}{family}: {self.summary} [{self.kind}]"]
-        if self.where is not None:
-            lines.append(f"   {_format_rule(self.where)}")
-        lines += [f"   {line}" for line in self.why]
-        lines += [f"     {_format_rule(rule)}" for rule in self.taken_by]
+        if self.culprit is not None:
+            lines.append(f"   {_format_rule(self.culprit)}")
+        lines += [f"   {line}" for line in self.details]
+        lines += [f"     {_format_rule(rule)}" for rule in self.shadowed_by]
         for number, step in enumerate(self.steps if verbose else (), 1):
             lines.append(f"   {number}. {step.title}: the packet {step.reason}")
-            if number == self.deciding:
+            if number == self.failing_step:
                 lines += step.format_hops("      ").splitlines()
         # Names read from a pod may contain terminal control characters.
         return "\n".join(printable(line, MAX_LINE_LENGTH) for line in [*lines, f"   fix: {self.fix}"])
 
 
-def _format_rule(location: RuleLocation) -> str:
-    source = f"  ({location.place})" if location.place else ""
-    return f"{location.table} {location.chain}:{location.number}  {location.rule}{source}"
+def _format_rule(rule: RuleLocation) -> str:
+    """Return a line such as ``nat OUTPUT:2  -p tcp -j RETURN  (pod.yaml:7)``."""
+    spec_location = f"  ({rule.location})" if rule.location else ""
+    return f"{rule.table} {rule.chain}:{rule.number}  {rule.rule}{spec_location}"
 
 
 MAX_LINE_LENGTH = 2000
@@ -133,9 +137,9 @@ class Diagnosis:
     def text(self, *, verbose: bool = False) -> str:
         """Format the findings for display. Findings of severity "note" are shown only with ``verbose``."""
         shown = self.findings if verbose else self.with_severity("error", "warning")
-        hidden = len(self.findings) - len(shown)
+        hidden_count = len(self.findings) - len(shown)
         lines = [f"{self.rules}: {self.setup}\n"] if self.setup else []
         lines += [f"{finding.text(verbose=verbose)}\n" for finding in shown] or ["no problem found"]
-        if hidden:
-            lines.append(f"{hidden} harmless finding{'s' if hidden > 1 else ''} hidden (use -v to show)")
+        if hidden_count:
+            lines.append(f"{hidden_count} harmless finding{'s' if hidden_count > 1 else ''} hidden (use -v to show)")
         return "\n".join(lines).rstrip("\n")

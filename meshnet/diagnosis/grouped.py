@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.model.value import value
+from meshnet.model.value import replace, value
 from meshnet.rules.conversation import Step
 
 TYPE_CHECKING = False
@@ -16,49 +16,48 @@ if TYPE_CHECKING:
 
 @value
 class FailureGroup:
-    """A failed connection that represents ``similar_count`` other connections with the same problem.
+    """Simulated connections that fail in the same way: one example (``flow``), and ``similar_count`` others.
 
-    ``setting`` describes the sysctl value that it was simulated with. ``required_setting`` is set if the failure occurs
-    only with that value.
+    ``sysctl``: the setting that the example was simulated with, such as "route_localnet=1".
+    ``required_sysctl``: the same setting if the failure depends on it, otherwise "".
+    ``culprit``: the rule that causes the failure.
     """
 
     flow: Flow
     sidecar: SidecarBehaviour
-    setting: str
-    where: RuleLocation | None
-    sentence: str
+    sysctl: str
+    culprit: RuleLocation | None
+    summary: str
     steps: tuple[Step, ...]
     similar_count: int = 0
-    required_setting: str = ""
+    required_sysctl: str = ""
 
     def details(self) -> tuple[str, ...]:
         """Return the detail lines for the finding."""
         lines = [f"example connection: {self.flow}"]
         if self.similar_count:
-            kinds = "kinds of connection fail" if self.similar_count > 1 else "kind of connection fails"
-            lines.append(f"{self.similar_count} other {kinds} the same way")
-        if self.required_setting:
-            lines.append(f"only with {self.required_setting}")
+            connections_fail = "connections fail" if self.similar_count > 1 else "connection fails"
+            lines.append(f"{self.similar_count} other simulated {connections_fail} the same way")
+        if self.required_sysctl:
+            lines.append(f"only with {self.required_sysctl}")
         return tuple(lines)
 
 
-def group_failures(failures: Iterable[FailureGroup | None], setting_count: int) -> list[FailureGroup]:
+def group_failures(failures: Iterable[FailureGroup | None], sysctl_count: int) -> list[FailureGroup]:
     """Return one failure for each combination of sidecar uid, gid and responsible rule. None entries are skipped.
 
-    ``setting_count`` is the number of sysctl settings that were simulated.
+    ``sysctl_count`` is the number of route_localnet values that were simulated: 1 or 2.
     """
-    from meshnet.model.value import replace
-
     groups: dict[object, list[FailureGroup]] = {}
     for failure in failures:
         if failure is not None:
-            rule = failure.where
+            rule = failure.culprit
             rule_key = None if rule is None else (rule.table, rule.chain, rule.number)
             groups.setdefault((failure.sidecar.uid, failure.sidecar.gid, rule_key), []).append(failure)
     representatives = []
     for similar in groups.values():
-        failing_settings = list(dict.fromkeys(failure.setting for failure in similar))
-        required_setting = failing_settings[0] if len(failing_settings) == 1 and setting_count > 1 else ""
+        failing_sysctls = list(dict.fromkeys(failure.sysctl for failure in similar))
+        required_sysctl = failing_sysctls[0] if len(failing_sysctls) == 1 and sysctl_count > 1 else ""
         flows = {str(failure.flow) for failure in similar}
-        representatives.append(replace(similar[0], similar_count=len(flows) - 1, required_setting=required_setting))
+        representatives.append(replace(similar[0], similar_count=len(flows) - 1, required_sysctl=required_sysctl))
     return representatives

@@ -1,4 +1,4 @@
-"""Detect which service mesh set up a pod from the names of its chains and tables."""
+"""Detect a pod's service mesh from the names of its chains and tables."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ def detect_mesh(pod: ObservedPod) -> Mesh | None:
     tables = [table for rules in pod.subject.rules for table in rules.tables]
     names = {chain.name for table in tables for chain in table.chains}
     names |= {table.name.partition(" ")[2] for table in tables}  # nftables tables are named like "inet meshnet"
-    return next((Mesh(name, prefix) for prefix, name in MESHES if any(n.startswith(prefix) for n in names)), None)
+    for prefix, mesh_name in MESHES:
+        if any(name.startswith(prefix) for name in names):
+            return Mesh(mesh_name, prefix)
+    return None
 
 
 def describe_setup(pod: ObservedPod) -> str:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from functools import cached_property
 
 from meshnet.diagnosis.context import CheckContext
-from meshnet.model.cidr import ADDRESS_BITS, parse_address
+from meshnet.diagnosis.samples import is_ipv6_link_local, neighbour_address
+from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
 from meshnet.model.value import value
 from meshnet.rules.extensions.addresses import Address
@@ -23,7 +24,8 @@ if TYPE_CHECKING:
     from meshnet.diagnosis.envoy import EnvoyListener
     from meshnet.diagnosis.subject import Subject
     from meshnet.model.cidr import Family
-    from meshnet.model.host import Host, Link
+    from meshnet.model.host import Address as InterfaceAddress
+    from meshnet.model.host import Host
     from meshnet.model.sockets import ListeningSocket, Process
     from meshnet.rules.trace import Hop, Trace
 
@@ -38,8 +40,8 @@ PROXY_PROCESS_NAMES = (
 )
 """Process names of known sidecars. The kernel truncates names to 15 characters."""
 
-UNMATCHED_ID = 54321
-"""A uid and gid that rules are unlikely to match, used to simulate an ordinary application."""
+APPLICATION_UID = APPLICATION_GID = 54321
+"""The user and group of the simulated application. Rules are unlikely to treat this number specially."""
 
 MAX_SAMPLES = 20
 LOOPBACK_ADDRESSES = {4: range(0x7F000000, 0x80000000), 6: range(2)}
@@ -48,12 +50,12 @@ LOOPBACK_ADDRESSES = {4: range(0x7F000000, 0x80000000), 6: range(2)}
 
 @value
 class Interception:
-    """A simulated connection that the rules redirect to a proxy.
+    """A simulated connection that a REDIRECT or TPROXY rule intercepts.
 
-    ``link`` is the interface that it arrives on, or "" if it is outbound.
+    ``interface`` is where an inbound connection arrives. It is empty for an outbound connection.
     """
 
-    link: str
+    interface: str
     inbound: bool
     trace: Trace
 
@@ -63,7 +65,7 @@ class Interception:
 
     @property
     def hop(self) -> Hop:
-        """The last hop of the trace that redirects the packet."""
+        """The step of the trace at which the REDIRECT or TPROXY rule matched (the last one, if several did)."""
         return [hop for hop in self.trace.hops if is_redirect(hop)][-1]
 
     @property
@@ -88,7 +90,7 @@ class ObservedPod:
         self,
         subject: Subject,
         sockets: tuple[ListeningSocket, ...] = (),
-        envoy: tuple[EnvoyListener, ...] = (),
+        envoy_listeners: tuple[EnvoyListener, ...] = (),
         conntrack_usage: tuple[int, int] = (0, 0),
         unparsed_tables: tuple[str, ...] = (),
     ) -> None:
@@ -96,7 +98,7 @@ class ObservedPod:
         self.subject = subject
         self.host: Host = subject.host
         self.sockets = sockets
-        self.envoy = envoy
+        self.envoy_listeners = envoy_listeners
         self.conntrack_usage = conntrack_usage
         self.unparsed_tables = unparsed_tables
         self._pod = Pod(subject.rules, self.host)
@@ -104,18 +106,15 @@ class ObservedPod:
     @cached_property
     def families(self) -> tuple[Family, ...]:
         """The address families in which the pod has an address other than loopback or link-local."""
-        both: tuple[Family, ...] = (4, 6)
-        return tuple(family for family in both if any(True for _ in self.links(family)))
+        all_families: tuple[Family, ...] = (4, 6)
+        return tuple(family for family in all_families if list(self._interface_addresses(family)))
 
-    def links(self, family: Family) -> Iterator[tuple[Link, int, int]]:
-        """Yield (interface, pod address, made-up client address in the same subnet) for each usable interface."""
+    def _interface_addresses(self, family: Family) -> Iterator[tuple[str, InterfaceAddress]]:
+        """Yield the name and first address of each interface, ignoring lo and link-local addresses."""
         for link in self.host.links:
             for address in link.addresses:
-                is_link_local = family == 6 and address.number >> 118 == 0xFE80 >> 6  # fe80::/10
-                if link.name != "lo" and address.family == family and not is_link_local:
-                    host_bits = ADDRESS_BITS[family] - address.prefix
-                    network = address.number >> host_bits << host_bits
-                    yield link, address.number, network + 1 if address.number != network + 1 else network + 2
+                if link.name != "lo" and address.family == family and not is_ipv6_link_local(family, address.number):
+                    yield link.name, address
                     break
 
     def trace_inbound(self, family: Family) -> Iterator[tuple[str, Trace]]:
@@ -123,90 +122,104 @@ class ObservedPod:
 
         The destinations are port 80, the listening ports, and the ports that the rules match on.
         """
-        ports = [socket.port for socket in self.sockets if socket.transport == "tcp" and family in socket.families]
-        for link, pod_address, client in self.links(family):
-            for port in list(dict.fromkeys((80, *ports, *self._sample_destinations(family, Port))))[:MAX_SAMPLES]:
-                yield link.name, self._pod.walk(Flow("in", family, "tcp", client, pod_address, port, link.name))
+        listening_ports = [
+            socket.port for socket in self.sockets if socket.transport == "tcp" and family in socket.families
+        ]
+        ports = list(dict.fromkeys((80, *listening_ports, *self._ports_in_rules(family))))[:MAX_SAMPLES]
+        for interface, pod_address in self._interface_addresses(family):
+            client = neighbour_address(pod_address)
+            for port in ports:
+                yield interface, self._pod.walk(Flow("in", family, "tcp", client, pod_address.number, port, interface))
 
     def trace_outbound(
         self,
         family: Family,
-        uid: int = UNMATCHED_ID,
-        gid: int = UNMATCHED_ID,
+        uid: int = APPLICATION_UID,
+        gid: int = APPLICATION_GID,
         groups: tuple[int, ...] = (),
         mark: int = 0,
     ) -> Trace | None:
         """Simulate a connection to an external server. Return None if the pod has no address in this family."""
         if family not in self.families:
             return None
-        return self._trace_connection(family, *self._sample_servers[family], uid, gid, groups, mark)
+        server, port = self._sample_servers[family]
+        return self._trace_connection(family, server, port, uid, gid, groups, mark)
 
     def _trace_connection(
         self, family: Family, server: int, port: int, uid: int, gid: int, groups: tuple[int, ...] = (), mark: int = 0
     ) -> Trace:
         """Simulate the first packet of a TCP connection from the pod to ``server``."""
-        link, pod_address, _ = next(self.links(family))
+        interface, pod_address = next(self._interface_addresses(family))
         return self._pod.walk(
-            Flow("out", family, "tcp", pod_address, server, port, link.name, uid, gid, mark, groups=groups)
+            Flow("out", family, "tcp", pod_address.number, server, port, interface, uid, gid, mark, groups=groups)
         )
 
     @cached_property
     def _sample_servers(self) -> dict[Family, tuple[int, int]]:
-        """The (address, port) of a sample external server per family, preferably one whose traffic is intercepted."""
-        by_family: dict[Family, tuple[int, int]] = {}
-        for family in self.families:
-            servers = [parse_address(REMOTE_ADDRESS[family])[1], *self._sample_destinations(family, Address)]
-            candidates = [
-                (server, port) for server in servers for port in (443, 80, *self._sample_destinations(family, Port))
-            ]
-            redirected = (
-                endpoint
-                for endpoint in candidates
-                if is_intercepted(self._trace_connection(family, *endpoint, UNMATCHED_ID, UNMATCHED_ID))
-            )
-            by_family[family] = next(redirected, candidates[0])
-        return by_family
+        """For each family, the (address, port) that simulated outbound connections go to."""
+        return {family: self._choose_server(family) for family in self.families}
 
-    def _sample_destinations(self, family: Family, kind: type[Address | Port]) -> list[int]:
-        """Return one address or port from each destination range that the rules match on, except loopback addresses."""
+    def _choose_server(self, family: Family) -> tuple[int, int]:
+        """Return the (address, port) of an external server. Prefer a destination that the rules intercept."""
+        _, default_address = parse_address(REMOTE_ADDRESS[family])
+        ports = (443, 80, *self._ports_in_rules(family))
+        for address in (default_address, *self._addresses_in_rules(family)):
+            for port in ports:
+                if is_intercepted(self._trace_connection(family, address, port, APPLICATION_UID, APPLICATION_GID)):
+                    return address, port
+        return default_address, ports[0]
+
+    def _ports_in_rules(self, family: Family) -> list[int]:
+        """Return one port from each destination port range in the rules."""
+        return self._sample_destination_ranges(family, Port)[:MAX_SAMPLES]
+
+    def _addresses_in_rules(self, family: Family) -> list[int]:
+        """Return one address from each destination CIDR in the rules, omitting loopback addresses."""
+        addresses = self._sample_destination_ranges(family, Address)
+        return [address for address in addresses if address not in LOOPBACK_ADDRESSES[family]][:MAX_SAMPLES]
+
+    def _sample_destination_ranges(self, family: Family, match_type: type[Address | Port]) -> list[int]:
+        """Return one value from each range in the rules' ``-d`` matches (Address) or ``--dport`` matches (Port)."""
         matches = (match for rule in self.subject.ruleset(family).rules() for match in rule.matches)
-        spans = [
-            span for match in matches if isinstance(match, kind) and match.side == "destination" for span in match.spans
+        ranges = [
+            span
+            for match in matches
+            if isinstance(match, match_type) and match.side == "destination"
+            for span in match.spans
         ]
-        loopback = LOOPBACK_ADDRESSES[family]
         # The first value of a range may be a network address, so prefer the second.
-        values = [min(first + 1, last) for first, last in spans]
-        return list(dict.fromkeys(item for item in values if kind is Port or item not in loopback))[:MAX_SAMPLES]
+        return list(dict.fromkeys(min(first + 1, last) for first, last in ranges))
 
     def trace_outbound_from(self, family: Family, process: Process, mark: int = 0) -> Trace | None:
         """Simulate a connection to an external server with the uid and groups of ``process``."""
         return self.trace_outbound(family, process.uid, process.gid, process.groups, mark)
 
     def interceptions(self, family: Family) -> tuple[Interception, ...]:
-        """Return one redirected sample connection per proxy port, direction and interface."""
+        """Return one intercepted sample connection per proxy port, direction and interface."""
         return self._interceptions[family]
 
     @cached_property
     def _interceptions(self) -> dict[Family, tuple[Interception, ...]]:
-        """The redirected sample connections of each family."""
+        """The sample connections that the rules intercept, by address family."""
         by_family: dict[Family, tuple[Interception, ...]] = {4: (), 6: ()}
         for family in self.families:
-            redirected = [
-                Interception(link, True, trace) for link, trace in self.trace_inbound(family) if is_intercepted(trace)
+            interceptions = [
+                Interception(interface, inbound=True, trace=trace)
+                for interface, trace in self.trace_inbound(family)
+                if is_intercepted(trace)
             ]
             outbound = self.trace_outbound(family)
-            redirected += (
-                [Interception("", False, outbound)] if outbound is not None and is_intercepted(outbound) else []
-            )
+            if outbound is not None and is_intercepted(outbound):
+                interceptions.append(Interception(interface="", inbound=False, trace=outbound))
             # Keep the first connection for each interface and port.
-            unique = {(item.link, item.port): item for item in reversed(redirected)}
+            unique = {(sample.interface, sample.port): sample for sample in reversed(interceptions)}
             by_family[family] = tuple(reversed(unique.values()))
         return by_family
 
     @cached_property
     def proxies(self) -> tuple[Process, ...]:
-        """The processes that listen on a port that traffic is redirected to, or that have a known sidecar name."""
-        ports = {item.port for family in self.families for item in self.interceptions(family)}
+        """The proxy processes, recognised by listening on a redirect's target port or by a name such as "envoy"."""
+        ports = {interception.port for family in self.families for interception in self.interceptions(family)}
         sockets = [socket for socket in self.sockets if socket.process is not None]
         processes = [socket.process for socket in sockets if socket.port in ports]
         processes += [
@@ -224,9 +237,9 @@ class ObservedPod:
         )
         return tuple(dict.fromkeys(process for process in processes if process is not None))
 
-    def check_context(self, family: Family) -> CheckContext:
-        """Return a check context for one family, without sidecars, for looking up rules."""
-        return CheckContext(self.subject.ruleset(family), (("", self.host),), (), subject=self.subject)
+    def rule_context(self, family: Family) -> CheckContext:
+        """Return a minimal CheckContext, which is enough to locate rules but not to simulate the sidecar."""
+        return CheckContext(self.subject.ruleset(family), hosts=(("", self.host),), sidecars=(), subject=self.subject)
 
     @cached_property
     def keeps_client_address(self) -> bool:

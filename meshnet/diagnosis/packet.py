@@ -48,20 +48,26 @@ class Packet:
     state: State = "NEW"
 
     def __post_init__(self) -> None:
-        families = {
-            field: parse_address_field(text, field)[0] for field, text in (("src", self.src), ("dst", self.dst)) if text
-        }
-        if len(set(families.values())) > 1:
-            raise UsageError("src and dst have different address families", hint="use two IPv4 or two IPv6 addresses")
+        families = set()
+        for field, address in (("src", self.src), ("dst", self.dst)):
+            if address:
+                family, _ = parse_address_field(address, field)
+                families.add(family)
+        if len(families) > 1:
+            raise UsageError(
+                f"source {self.src} and destination {self.dst} have different address families",
+                hint="use two IPv4 or two IPv6 addresses",
+            )
         if self.proto == "icmp" and (self.dport or 0) > 255:
-            raise InvalidValue(f"invalid ICMP type {self.dport} in dport", "use a value from 0 to 255")
+            raise InvalidValue(f"invalid ICMP type {self.dport}", "set --dport to an ICMP type from 0 to 255")
         if not 0 < len(self.iface.encode()) <= 15:
-            raise InvalidValue(f"invalid interface name {self.iface!r} in iface", "use 1 to 15 bytes, such as eth0")
+            raise InvalidValue(f"invalid interface name {self.iface!r}", "use a name of 1 to 15 bytes, such as eth0")
 
     @property
     def family(self) -> Family:
         """The family of the addresses; IPv4 if there are none."""
-        return parse_address(self.src or self.dst)[0] if self.src or self.dst else 4
+        family, _ = parse_address(self.src or self.dst or DEFAULT_POD[4])
+        return family
 
     @property
     def port(self) -> int:
@@ -76,20 +82,19 @@ class Packet:
 
         family, direction, uid = self.family, self.direction, self.uid or 0
         link = host.link(self.iface)
-        pod_address = (link.primary_address(family) if link is not None else None) or parse_address(
-            DEFAULT_POD[family]
-        )[1]
+        interface_address = link.primary_address(family) if link is not None else None
+        pod_address = interface_address or address_to_int(DEFAULT_POD[family])
         routing = Routing(host, family)
         if direction == "in":
-            source = parse_address(self.src or DEFAULT_CLIENT[family])[1]
-            destination = parse_address(self.dst)[1] if self.dst else pod_address
+            source = address_to_int(self.src or DEFAULT_CLIENT[family])
+            destination = address_to_int(self.dst) if self.dst else pod_address
         else:
-            destination = parse_address(self.dst or DEFAULT_SERVER[family])[1]
+            destination = address_to_int(self.dst or DEFAULT_SERVER[family])
             preferred_source = (
-                parse_address(self.src)[1] if self.src else routing.default_source(destination, self.mark, uid)
+                address_to_int(self.src) if self.src else routing.default_source(destination, self.mark, uid)
             )
             source = pod_address if preferred_source is None else preferred_source
-        route = routing.find(destination, source, self.mark, "lo", uid=uid)
+        route = routing.find(destination, source, self.mark, in_link="lo", uid=uid)
         output_interface = "lo" if route is None or route.kind == "local" else route.link
         return Flow(
             direction,
@@ -106,6 +111,11 @@ class Packet:
             self.groups,
             self.state,
         )
+
+
+def address_to_int(text: str) -> int:
+    _, address = parse_address(text)
+    return address
 
 
 def parse_address_field(text: str, field: str) -> tuple[Family, int]:

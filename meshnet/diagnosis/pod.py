@@ -1,11 +1,11 @@
-"""Build the pod that the simulator needs in addition to the rules: its interfaces, routes and sidecar.
+"""Build the simulated pod's interfaces, routes and sidecar.
 
 A live namespace supplies its real network configuration. For a spec or saved rules, meshnet assumes a typical pod.
 """
 
 from __future__ import annotations
 
-from meshnet.diagnosis.packet import DEFAULT_POD, Packet, parse_address_field
+from meshnet.diagnosis.packet import DEFAULT_POD, Packet, address_to_int, parse_address_field
 from meshnet.model import names
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address
 from meshnet.model.errors import InvalidValue
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 RULE_PRIORITY, ROUTING_TABLE = 109, 133
 FAMILIES: tuple[Family, ...] = (4, 6)
+DEFAULT_PREFIX_LENGTH = {4: 24, 6: 64}
 EXTRA_INTERFACE_ADDRESSES = (Address(4, 0xC6120001, 24), Address(6, 0x20010DB8000200000000000000000001, 64))
 """198.18.0.1/24 and 2001:db8:2::1/64: the default addresses of an interface other than eth0."""
 
@@ -69,43 +70,42 @@ def simulated_host(subject: Subject, packet: Packet, settings: PodSettings, *, r
     """
     if subject.host is not None:
         return subject.host
-    addresses = _parse_interface_addresses(settings.addresses)
-    pod_address = packet.dst if packet.direction == "in" else packet.src
-    if (
-        "eth0" not in addresses
-        and pod_address
-        and (packet.direction == "out" or packet.iface == "eth0")
-        and not _is_loopback(pod_address)
-    ):
-        addresses["eth0"] = [Address(packet.family, parse_address(pod_address)[1], 24 if packet.family == 4 else 64)]
-    eth0_addresses = addresses.setdefault("eth0", [])
-    for family in FAMILIES:
-        if not any(address.family == family for address in eth0_addresses):
-            eth0_addresses.append(Address(family, parse_address(DEFAULT_POD[family])[1], 24 if family == 4 else 64))
-    if packet.iface not in addresses and packet.iface != "lo":
-        addresses[packet.iface] = list(EXTRA_INTERFACE_ADDRESSES)
+    addresses = _assume_interface_addresses(packet, settings)
     localnet = route_localnet or subject.route_localnet
     links = tuple(
         Link(name, tuple(link_addresses), route_localnet=localnet, src_valid_mark=settings.src_valid_mark)
         for name, link_addresses in addresses.items()
     )
-    lookups, routes, loopback_cidrs = _policy_routing(subject) if settings.policy_route else ((), (), ())
-    default_routes = tuple(Route(Cidr(family, 0, 0), "eth0") for family in FAMILIES)
-    loopback = replace(
-        LOOPBACK_LINK,
-        addresses=(
-            *LOOPBACK_LINK.addresses,
-            *(Address(cidr.family, cidr.network, ADDRESS_BITS[cidr.family]) for cidr in loopback_cidrs),
-        ),
-    )
+    policy_rules, routes, loopback_cidrs = _policy_routing(subject) if settings.policy_route else ((), (), ())
+    default_routes = tuple(Route(Cidr(family, network=0, prefix=0), "eth0") for family in FAMILIES)
+    extra_loopback_addresses = [
+        Address(cidr.family, cidr.network, ADDRESS_BITS[cidr.family]) for cidr in loopback_cidrs
+    ]
+    loopback = replace(LOOPBACK_LINK, addresses=(*LOOPBACK_LINK.addresses, *extra_loopback_addresses))
     forwarding_families = FAMILIES if settings.forward else ()
     return Host(
         (loopback, *links),
         (*default_routes, *routes),
-        lookups,
+        policy_rules,
         sets=subject.sets,
         forwarding_families=forwarding_families,
     )
+
+
+def _assume_interface_addresses(packet: Packet, settings: PodSettings) -> dict[str, list[Address]]:
+    """Return the addresses of each interface. They come from ``settings``, then from the packet, then from defaults."""
+    addresses = _parse_interface_addresses(settings.addresses)
+    pod_address = packet.dst if packet.direction == "in" else packet.src
+    uses_eth0 = packet.direction == "out" or packet.iface == "eth0"
+    if "eth0" not in addresses and pod_address and uses_eth0 and not _belongs_on_lo(pod_address):
+        addresses["eth0"] = [Address(packet.family, address_to_int(pod_address), DEFAULT_PREFIX_LENGTH[packet.family])]
+    eth0_addresses = addresses.setdefault("eth0", [])
+    for family in FAMILIES:
+        if not any(address.family == family for address in eth0_addresses):
+            eth0_addresses.append(Address(family, address_to_int(DEFAULT_POD[family]), DEFAULT_PREFIX_LENGTH[family]))
+    if packet.iface not in addresses and packet.iface != "lo":
+        addresses[packet.iface] = list(EXTRA_INTERFACE_ADDRESSES)
+    return addresses
 
 
 def proxy_ports(subject: Subject, settings: PodSettings) -> ProxyPorts:
@@ -130,8 +130,8 @@ def sidecar_behaviour(
     spec = subject.spec
     if spec is not None:
         behaviour = SidecarBehaviour(
-            next(iter(spec.sidecar.uids), 0),
-            next(iter(spec.sidecar.gids), 0),
+            uid=next(iter(spec.sidecar.uids), 0),
+            gid=next(iter(spec.sidecar.gids), 0),
             inbound_port=spec.inbound.port.first,
             outbound_port=spec.outbound.port,
             udp_port=spec.outbound.udp_port,
@@ -164,16 +164,22 @@ def sidecar_behaviour(
         "outbound_port": settings.outbound_port,
     }
     behaviour = replace(behaviour, **{name: override for name, override in overrides.items() if override is not None})
-    source = "the client's" if behaviour.uses_client_address else "the passthrough" if behaviour.bind else "the default"
+    basis = "based on the spec" if spec is not None else "inferred from the rules; override with the --sidecar options"
+    return behaviour, f"{_describe_sidecar(behaviour)} ({basis})"
+
+
+def _describe_sidecar(behaviour: SidecarBehaviour) -> str:
+    if behaviour.uses_client_address:
+        source = "the client's address"
+    else:
+        source = "the passthrough address" if behaviour.bind else "the default address"
     mark = behaviour.mark or behaviour.default_mark
     mark_text = f" with mark {mark:#x}" if mark else ""
-    basis = "based on the spec" if spec is not None else "inferred from the rules; override with the --sidecar options"
-    identity = f"uid {behaviour.uid}, gid {behaviour.gid}"
-    return behaviour, f"the sidecar runs as {identity} and connects from {source} address{mark_text} ({basis})"
+    return f"the sidecar runs as uid {behaviour.uid}, gid {behaviour.gid} and connects from {source}{mark_text}"
 
 
-def _is_loopback(text: str) -> bool:
-    """Return whether an address belongs on lo. Low IPv6 addresses count too, because sidecars use ::6."""
+def _belongs_on_lo(text: str) -> bool:
+    """Return whether an address is in 127.0.0.0/8 or ::/112. The IPv6 range covers ::1 and the sidecar's ::6."""
     family, address = parse_address(text)
     return LOOPBACK[family].contains(family, address) or (family == 6 and address < 0x10000)
 
@@ -197,18 +203,20 @@ def _parse_interface_addresses(entries: Iterable[str]) -> dict[str, list[Address
 def _policy_routing(subject: Subject) -> tuple[tuple[RoutingRule, ...], tuple[Route, ...], tuple[Cidr, ...]]:
     """Return the policy rules, local routes and extra loopback addresses that the rules need.
 
-    A spec defines all three. Saved rules get a policy rule for each mark that TPROXY sets.
+    A spec defines all three. For saved rules, assume a policy rule for each mark that TPROXY sets.
     """
     if subject.program is not None:
         program = subject.program
-        lookups = tuple(RoutingRule(rule.family, RULE_PRIORITY, rule.table, rule.mark) for rule in program.policy_rules)
+        policy_rules = tuple(
+            RoutingRule(rule.family, RULE_PRIORITY, rule.table, rule.mark) for rule in program.policy_rules
+        )
         routes = tuple(Route(route.destination, "lo", route.table, "local") for route in program.local_routes)
-        return lookups, routes, tuple(item.address for item in program.loopback_addresses)
+        return policy_rules, routes, tuple(entry.address for entry in program.loopback_addresses)
     marks = [(ruleset.family, mark) for ruleset in subject.rules for mark in tproxy_marks(ruleset)]
     families = sorted({family for family, _ in marks})
     return (
         tuple(RoutingRule(family, RULE_PRIORITY, ROUTING_TABLE, mark) for family, mark in marks),
-        tuple(Route(Cidr(family, 0, 0), "lo", ROUTING_TABLE, "local") for family in families),
+        tuple(Route(Cidr(family, network=0, prefix=0), "lo", ROUTING_TABLE, "local") for family in families),
         (),
     )
 
@@ -222,13 +230,14 @@ def tproxy_marks(ruleset: RuleSet) -> list[Mark]:
 def _infer_sidecar(ruleset: RuleSet, family: Family) -> SidecarBehaviour:
     """Infer the sidecar's behaviour from rules that have no spec.
 
-    The sidecar runs as the first uid and gid in an owner match. It connects from the client's address if any rule saves
-    or restores a connection mark. One of the two is enough, because broken rule sets often lack the other.
+    The first --uid-owner and --gid-owner values are taken as the sidecar's uid and gid. A rule that saves or restores a
+    connection mark suggests that the sidecar connects from the client's address. A working setup needs both rules, but
+    the rules being diagnosed may be missing one.
     """
     matches = [match for rule in ruleset.rules() for match in rule.matches]
     owners = [match for match in matches if isinstance(match, Owner)]
-    uid = next((match.spans[0][0] for match in owners if match.field == "uid"), names.SIDECAR_ID)
-    gid = next((match.spans[0][0] for match in owners if match.field == "gid"), uid)
+    uid = next((first for match in owners if match.field == "uid" for first, _ in match.spans), names.SIDECAR_ID)
+    gid = next((first for match in owners if match.field == "gid" for first, _ in match.spans), uid)
     if not any(saves_mark(rule) or restores_mark(rule) for rule in ruleset.rules()):
         return SidecarBehaviour(uid, gid, bind=_passthrough_address(family))
     marks = [mark.number for mark in tproxy_marks(ruleset)]
@@ -238,4 +247,5 @@ def _infer_sidecar(ruleset: RuleSet, family: Family) -> SidecarBehaviour:
 
 
 def _passthrough_address(family: Family) -> int:
-    return parse_address(names.PASSTHROUGH4 if family == 4 else names.PASSTHROUGH6)[1]
+    """Return 127.0.0.6 or ::6, the source address of the sidecar's connections to the application."""
+    return address_to_int(names.PASSTHROUGH4 if family == 4 else names.PASSTHROUGH6)

@@ -1,12 +1,12 @@
 """Simulate a representative sample of the connections that a pod with a sidecar must handle.
 
-The sample has one connection for each group of ports and addresses that the rules treat differently. It covers client
-to pod, pod to itself (a readiness check), and application or sidecar to an external server.
+The sample has one connection for each group of ports and addresses that the rules treat alike. It includes connections
+from a client to the pod, from the pod to itself, and from the pod to external servers.
 """
 
 from __future__ import annotations
 
-from meshnet.model.cidr import ADDRESS_BITS, parse_address
+from meshnet.model.cidr import ADDRESS_BITS, parse_address, parse_cidr
 from meshnet.model.flow import Flow
 from meshnet.model.host import Listener
 from meshnet.model.value import replace, value
@@ -22,69 +22,70 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from meshnet.diagnosis.context import CheckContext
+    from meshnet.model.cidr import Family
     from meshnet.model.flow import FlowTransport
-    from meshnet.model.host import Host, Link
+    from meshnet.model.host import Address, Host, Link
     from meshnet.rules.conversation import ConversationTrace, SidecarBehaviour
     from meshnet.rules.trace import Trace
 
 TUNNEL_PORT = 15008
 """Istio's HBONE port, which only other sidecars connect to."""
 
-SOURCE_PORT = 40000
+IPV6_LINK_LOCAL = parse_cidr("fe80::/10")
 
 
 @value
 class SimulatedConnection:
     """A simulated connection from a client or the application.
 
-    ``setting`` is the sysctl value that was assumed, such as ``route_localnet=1``, or "" for a real namespace.
+    ``sysctl`` is the setting that was assumed, such as ``route_localnet=1``, or "" for a real namespace.
     """
 
     flow: Flow
     sidecar: SidecarBehaviour
-    setting: str
+    sysctl: str
     conversation: ConversationTrace
 
 
 @value
 class SidecarPacket:
-    """The simulated first packet of a connection that the sidecar opens. ``setting`` is the assumed sysctl value."""
+    """The simulated first packet of a connection that the sidecar opens. ``sysctl`` is the assumed setting."""
 
     flow: Flow
     sidecar: SidecarBehaviour
-    setting: str
+    sysctl: str
     trace: Trace
 
 
 def simulate_connections(context: CheckContext) -> Iterator[SimulatedConnection]:
-    """Simulate each sample connection from a client or the application, for every host and sidecar identity."""
-    for setting, host in context.hosts:
+    """Simulate each sample connection with every network configuration and sidecar identity in ``context``."""
+    for sysctl, host in context.hosts:
         for sidecar in context.sidecars:
             pod = _simulated_pod(context, host, sidecar)
             for flow in (*_flows_to_pod(context, host, sidecar), *_flows_from_application(context, host, sidecar)):
-                yield SimulatedConnection(flow, sidecar, setting, simulate_connection(pod, flow, sidecar))
+                yield SimulatedConnection(flow, sidecar, sysctl, simulate_connection(pod, flow, sidecar))
 
 
 def simulate_sidecar_packets(context: CheckContext) -> Iterator[SidecarPacket]:
-    """Simulate the first packet of each sample connection from the sidecar to an external server, including DNS."""
-    for setting, host in context.hosts:
+    """Simulate the first packet of each TCP and UDP sample flow from the sidecar to an external server."""
+    for sysctl, host in context.hosts:
         for sidecar in context.sidecars:
             pod = _simulated_pod(context, host, sidecar)
             for flow in _flows_from_sidecar(context, host, sidecar):
-                yield SidecarPacket(flow, sidecar, setting, pod.walk(flow))
+                yield SidecarPacket(flow, sidecar, sysctl, pod.walk(flow))
 
 
 def _simulated_pod(context: CheckContext, host: Host, sidecar: SidecarBehaviour) -> Pod:
     """Return a simulated pod in which only the sidecar's inbound and outbound ports are listening."""
     listeners = tuple(
-        Listener("sidecar", "tcp", port, None, None, sidecar.transparent, sidecar.uid, sidecar.gid)
+        Listener("sidecar", "tcp", port, transparent=sidecar.transparent, uid=sidecar.uid, gid=sidecar.gid)
         for port in (sidecar.inbound_port, sidecar.outbound_port)
     )
     return Pod([context.rules], replace(host, listeners=listeners), context.proxies)
 
 
 def _matched_values(context: CheckContext, host: Host) -> space.MatchedValues:
-    """Return the ports, addresses and ids that the rules match on.
+    """Return the ports, addresses, uids and gids that the rules match on.
 
     Similar rules are merged first, so that a thousand exclusions need only one sample.
     """
@@ -113,11 +114,11 @@ def _flows_to_pod(context: CheckContext, host: Host, sidecar: SidecarBehaviour) 
     """Yield sample TCP flows to each of the pod's addresses, from a client and from the pod itself."""
     family = context.rules.family
     matched_values = _matched_values(context, host)
-    uid, gid = matched_values.ids("uid")[0], matched_values.ids("gid")[0]
+    uid, gid = _application_ids(matched_values)
     ports = _sample_ports(context, matched_values, sidecar)
     for link in _reachable_interfaces(context, host):
         pod_address = link.primary_address(family)
-        client = _neighbour_address(link, context)
+        client = _client_address(link, family)
         assert pod_address is not None
         for port in ports:
             if client is not None:
@@ -129,31 +130,42 @@ def _reachable_interfaces(context: CheckContext, host: Host) -> Iterator[Link]:
     """Yield the interfaces, except lo, whose primary address is not link-local."""
     for link in host.links:
         address = link.primary_address(context.rules.family)
-        if link.name != "lo" and address is not None and not _is_link_local(context, address):
+        if link.name != "lo" and address is not None and not is_ipv6_link_local(context.rules.family, address):
             yield link
 
 
-def _is_link_local(context: CheckContext, address: int) -> bool:
-    return context.rules.family == 6 and address >> 118 == 0xFE80 >> 6  # fe80::/10
+def is_ipv6_link_local(family: Family, address: int) -> bool:
+    return IPV6_LINK_LOCAL.contains(family, address)
 
 
-def _neighbour_address(link: Link, context: CheckContext) -> int | None:
-    """Return another address in the interface's subnet, or None if the subnet is too small.
+def _client_address(link: Link, family: Family) -> int | None:
+    """Return an address for a simulated client, or None if the interface's subnet has no room for one.
 
-    It serves as the client address, because replies to it always have a route.
+    The client is in the pod's subnet so that the pod always has a route back to it.
     """
     for address in link.addresses:
         host_bits = ADDRESS_BITS[address.family] - address.prefix
-        if address.family == context.rules.family and host_bits >= 2:
-            network = address.number >> host_bits << host_bits
-            return network + 1 if address.number != network + 1 else network + 2
+        if address.family == family and host_bits >= 2:
+            return neighbour_address(address)
     return None
+
+
+def neighbour_address(address: Address) -> int:
+    """Return another address in the same subnet. For example, 10.0.0.9/24 gives 10.0.0.1."""
+    host_bits = ADDRESS_BITS[address.family] - address.prefix
+    network = address.number >> host_bits << host_bits
+    return network + 1 if address.number != network + 1 else network + 2
+
+
+def _application_ids(matched_values: space.MatchedValues) -> tuple[int, int]:
+    """Return a uid and gid for the simulated application. ``ids`` lists an ordinary user or group first."""
+    return matched_values.ids("uid")[0], matched_values.ids("gid")[0]
 
 
 def _flows_from_application(context: CheckContext, host: Host, sidecar: SidecarBehaviour) -> Iterator[Flow]:
     """Yield sample TCP flows from the application to external servers."""
     matched_values = _matched_values(context, host)
-    uid, gid = matched_values.ids("uid")[0], matched_values.ids("gid")[0]
+    uid, gid = _application_ids(matched_values)
     for server, pod_address in _sample_servers(context, host, matched_values):
         for port in _sample_ports(context, matched_values, sidecar):
             yield Flow("out", context.rules.family, "tcp", pod_address, server, port, "eth0", uid, gid)
@@ -166,9 +178,8 @@ def _flows_from_sidecar(context: CheckContext, host: Host, sidecar: SidecarBehav
     for server, pod_address in _sample_servers(context, host, matched_values):
         for transport in transports:
             for port in _sample_ports(context, matched_values, sidecar):
-                ids, groups = (sidecar.uid, sidecar.gid), sidecar.groups
-                mark = sidecar.default_mark
-                yield Flow("out", family, transport, pod_address, server, port, "eth0", *ids, mark, SOURCE_PORT, groups)
+                flow = Flow("out", family, transport, pod_address, server, port, "eth0", sidecar.uid, sidecar.gid)
+                yield replace(flow, mark=sidecar.default_mark, groups=sidecar.groups)
 
 
 def _sample_servers(
@@ -177,12 +188,13 @@ def _sample_servers(
     """Yield (server address, pod's source address) for each group of external addresses that the rules treat alike."""
     family = context.rules.family
     routing = Routing(host, family)
-    for server in matched_values.addresses("destination", (parse_address(REMOTE_ADDRESS[family])[1],)).values:
-        route = routing.find(server, 0, 0, "lo")
+    _, default_server = parse_address(REMOTE_ADDRESS[family])
+    for server in matched_values.addresses("destination", (default_server,)).values:
+        route = routing.find(server, source=0, mark=0, in_link="lo")
         if route is None or route.kind != "unicast" or route.link == "lo" or routing.is_loopback(server):
             continue
         if routing.address_type(server) != "UNICAST":
             continue
-        pod_address = routing.default_source(server, 0, 0)
+        pod_address = routing.default_source(server, mark=0, uid=0)
         if pod_address is not None:
             yield server, pod_address

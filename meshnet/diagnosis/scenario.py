@@ -61,23 +61,30 @@ class Case:
 
     def pod(self, rules: RuleSet, measurement: Measurement) -> Pod:
         """Return a simulated pod with the proxy uid and route_localnet value of one measurement."""
-        behaviour, (loopback, eth0) = self.behaviour, self.host.links
-        listeners = (
-            Listener("application", "tcp", APPLICATION_PORT, 4),
-            *(
-                Listener("sidecar", "tcp", port, 4, None, behaviour.transparent, measurement.proxy_uid, behaviour.gid)
-                for port in (behaviour.inbound_port, behaviour.outbound_port)
-            ),
-        )
+        sidecar = self.behaviour
+        listeners = [Listener("application", "tcp", APPLICATION_PORT, family=4)]
+        listeners += [
+            Listener(
+                "sidecar",
+                "tcp",
+                port,
+                family=4,
+                transparent=sidecar.transparent,
+                uid=measurement.proxy_uid,
+                gid=sidecar.gid,
+            )
+            for port in (sidecar.inbound_port, sidecar.outbound_port)
+        ]
+        loopback, eth0 = self.host.links
         links = (loopback, replace(eth0, route_localnet=bool(measurement.route_localnet)))
-        return Pod([rules], replace(self.host, links=links, listeners=listeners))
+        return Pod([rules], replace(self.host, links=links, listeners=tuple(listeners)))
 
 
 @value
 class CasePrediction:
     """The predicted and the measured outcome of one measurement.
 
-    ``connection`` is "own" if the pod's connection to its own address loops, and "client" otherwise.
+    ``connection`` is the origin of the connection that the prediction describes: "client" or "pod".
     """
 
     name: str
@@ -101,7 +108,11 @@ class Predictions:
     def __str__(self) -> str:
         rows = [
             (
-                *(case.name, case.proxy_uid, case.route_localnet, case.predicted, case.measured),
+                case.name,
+                case.proxy_uid,
+                case.route_localnet,
+                case.predicted,
+                case.measured,
                 "" if case.predicted == case.measured else "DIFFERS",
             )
             for case in self.cases
@@ -111,7 +122,7 @@ class Predictions:
 
     def reasons(self) -> str:
         """Return the reason for each prediction, one per line."""
-        connection_names = {"own": "connection from the pod to its own address", "client": "connection from the client"}
+        connection_names = {"pod": "connection from the pod to its own address", "client": "connection from the client"}
         lines = []
         for case in self.cases:
             label = f"{case.name}, uid {case.proxy_uid}, route_localnet {case.route_localnet}"
@@ -126,82 +137,88 @@ def predict_all(text: str, file: str, names: Sequence[str], read_file: Callable[
     """
     cases_by_name = {case.name: case for case in parse_cases(text, file)}
     if missing := [name for name in names if name not in cases_by_name]:
-        raise UsageError(f"unknown case {', '.join(missing)}", hint=f"use one of: {', '.join(cases_by_name)}")
+        raise UsageError(f"unknown case {', '.join(missing)} in {file}", hint=f"use one of: {', '.join(cases_by_name)}")
     cases = [cases_by_name[name] for name in names] or list(cases_by_name.values())
-    return Predictions(
-        tuple(
-            prediction
-            for case in cases
-            for prediction in _predict_case(case, parse_iptables(read_file(case.rules), 4, case.rules))
-        )
-    )
+    predictions: list[CasePrediction] = []
+    for case in cases:
+        rules = parse_iptables(read_file(case.rules), 4, case.rules)
+        predictions += _predict_case(case, rules)
+    return Predictions(tuple(predictions))
 
 
 def _predict_case(case: Case, rules: RuleSet) -> Iterator[CasePrediction]:
     for measurement in case.measured:
         outcome, reason, connection = predict(case, rules, measurement)
         yield CasePrediction(
-            *(case.name, measurement.proxy_uid, measurement.route_localnet),
-            *(outcome, measurement.outcome, reason, connection),
+            case.name,
+            measurement.proxy_uid,
+            measurement.route_localnet,
+            predicted=outcome,
+            measured=measurement.outcome,
+            reason=reason,
+            connection=connection,
         )
 
 
 def predict(case: Case, rules: RuleSet, measurement: Measurement) -> tuple[str, str, str]:
     """Return (outcome, reason, connection) for one measurement.
 
-    The outcome is "loop", "reset" or the client address that the application sees. The connection that caused it is
-    "client", or "own" for the pod's connection to its own address.
+    ``outcome`` is "loop", "reset" or the client address that the application sees. ``connection`` is normally "client".
+    It is "pod" if only the pod's connection to its own address loops.
     """
     behaviour, pod = replace(case.behaviour, uid=measurement.proxy_uid), case.pod(rules, measurement)
-    pod_address = case.host.links[1].addresses[0].number
+    _, eth0 = case.host.links
+    pod_address = eth0.addresses[0].number
     from_client = simulate_connection(
         pod, Flow("in", 4, "tcp", case.client, pod_address, APPLICATION_PORT, "eth0"), behaviour
     )
-    if from_client.disposition != "loop":
-        from_pod = simulate_connection(
-            pod, Flow("out", 4, "tcp", pod_address, pod_address, APPLICATION_PORT, "lo", 0, 0), behaviour
-        )
-        if from_pod.disposition == "loop":
-            return "loop", from_pod.sentence, "own"
+    if from_client.disposition == "loop":
+        return "loop", from_client.sentence, "client"
+    from_pod = simulate_connection(
+        pod, Flow("out", 4, "tcp", pod_address, pod_address, APPLICATION_PORT, "lo", uid=0, gid=0), behaviour
+    )
+    if from_pod.disposition == "loop":
+        return "loop", from_pod.sentence, "pod"
     outcome = "reset" if from_client.app_sees is None else format_address(4, from_client.app_sees)
-    return "loop" if from_client.disposition == "loop" else outcome, from_client.sentence, "client"
+    return outcome, from_client.sentence, "client"
 
 
-def parse_cases(text: str, name: str) -> tuple[Case, ...]:
+def parse_cases(text: str, file_name: str) -> tuple[Case, ...]:
     """Parse the cases of a scenario file. Raises UsageError with the location of the first mistake."""
     try:
         document = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise UsageError(f"{name} is not valid JSON: {error}", hint=HINT) from error
+        raise UsageError(f"{file_name} is not valid JSON: {error}", hint=HINT) from error
     location = "topology"
     cases = []
     try:
         topology = document["topology"]
         # Each value is a description that starts with an address, such as "10.0.0.2/24 on eth0, …".
-        client, pod = (topology[key].split()[0].partition("/") for key in ("client", "pod"))
-        pod_address, client_address = Address(4, _parse_ipv4(pod[0]), int(pod[2])), _parse_ipv4(client[0])
+        client_ip, _, _ = topology["client"].split()[0].partition("/")
+        pod_ip, _, prefix_length = topology["pod"].split()[0].partition("/")
+        pod_address, client_address = Address(4, _parse_ipv4(pod_ip), int(prefix_length)), _parse_ipv4(client_ip)
         routing = _parse_policy_routing(topology.get("policy_routing", ""))
         for number, case in enumerate(document["cases"]):
             location = f"cases[{number}]"
             cases.append(_parse_case(case, client_address, pod_address, routing))
     except KeyError as error:
-        raise UsageError(f"{name}: {location}: missing field {error.args[0]}", hint=HINT) from error
+        raise UsageError(f"{file_name}: {location}: missing field {error.args[0]}", hint=HINT) from error
     except InvalidValue as error:
-        raise UsageError(f"{name}: {location}: {error}", hint=HINT) from error
+        raise UsageError(f"{file_name}: {location}: {error}", hint=HINT) from error
     except (TypeError, ValueError, AttributeError, IndexError) as error:
-        raise UsageError(f"{name}: {location}: a value has the wrong type or format", hint=HINT) from error
+        raise UsageError(f"{file_name}: {location}: a value has the wrong type or format", hint=HINT) from error
     return tuple(cases)
 
 
 def _parse_policy_routing(text: str) -> tuple[Mark, int]:
     """Parse ``ip rule add fwmark N lookup N; …`` and return the mark and the routing table."""
-    words = text.replace(";", " ").split()
-    options = dict(pairwise(words))
-    number, _, mask = options.get("fwmark", "1337").partition("/")
-    return Mark(int(number, 0), int(mask or "0xffffffff", 0)), int(options.get("lookup", "133"))
+    tokens = text.replace(";", " ").split()
+    options = dict(pairwise(tokens))
+    mark, _, mask = options.get("fwmark", "1337").partition("/")
+    return Mark(int(mark, 0), int(mask or "0xffffffff", 0)), int(options.get("lookup", "133"))
 
 
-def _parse_case(case: dict[str, Any], client: int, pod: Address, routing: tuple[Mark, int]) -> Case:
+def _parse_case(case: dict[str, Any], client_address: int, pod_address: Address, routing: tuple[Mark, int]) -> Case:
     """Parse one case. ``routing`` is the mark and the table of the scenario's policy rule."""
     proxy = case["proxy"]
     address, _, port = proxy["dials"].rpartition(":")
@@ -216,18 +233,22 @@ def _parse_case(case: dict[str, Any], client: int, pod: Address, routing: tuple[
         mark=int(proxy["original_src_mark"] or 0),
     )
     measured = tuple(
-        Measurement(int(item["proxy_uid"]), int(item["route_localnet"]), str(item["outcome"]))
-        for item in case["measured"]
+        Measurement(int(entry["proxy_uid"]), int(entry["route_localnet"]), str(entry["outcome"]))
+        for entry in case["measured"]
     )
-    any_address = Cidr(4, 0, 0)
+    any_address = Cidr(4, network=0, prefix=0)
     routes = [Route(any_address, "eth0")]
-    lookups = []
+    policy_rules = []
     if case["policy_routing"]:
         mark, routing_table = routing
         routes.append(Route(any_address, "lo", routing_table, "local"))
-        lookups.append(RoutingRule(4, RULE_PRIORITY, routing_table, mark))
-    host = Host((LOOPBACK_LINK, Link("eth0", (pod,))), tuple(routes), tuple(lookups), assume_listeners=False)
-    return Case(str(case["name"]), str(case["rules"]), host, client, behaviour, measured, str(case.get("about", "")))
+        policy_rules.append(RoutingRule(4, RULE_PRIORITY, routing_table, mark))
+    host = Host(
+        (LOOPBACK_LINK, Link("eth0", (pod_address,))), tuple(routes), tuple(policy_rules), assume_listeners=False
+    )
+    return Case(
+        str(case["name"]), str(case["rules"]), host, client_address, behaviour, measured, str(case.get("about", ""))
+    )
 
 
 def _parse_ipv4(text: str) -> int:

@@ -51,12 +51,12 @@ class Subject:
         rule_id = parse_rule_id(rule.comment)
         if not rule_id or self.program is None or self.spec is None:
             return "", ""
-        if rule.text:
+        if rule.text:  # the nftables renderer may have added a suffix to the id
             from meshnet.render.nftables import base_rule_id
 
             rule_id = base_rule_id(rule_id)
-        entries = (entry.rule for entry in self.program.entries)
-        origin = next((compiled.origin for compiled in (*self.program.rules(), *entries) if compiled.id == rule_id), "")
+        compiled_rules = (*self.program.rules(), *(entry.rule for entry in self.program.entries))
+        origin = next((compiled.origin for compiled in compiled_rules if compiled.id == rule_id), "")
         return (origin, self.spec.source.location(origin)) if origin else ("", "")
 
     @property
@@ -91,19 +91,19 @@ def rules_from_spec(
     name = spec.source.file or spec.name
     notes = (facts.node_notice,) if spec.inbound.excludes_node else ()
     if backend == "nftables":
-        from meshnet.rules.nft_ruleset import parse_nftables as read_nft
+        from meshnet.rules.nft_ruleset import parse_nftables
 
         (text,) = (step.text for step in fresh_steps(render(program, backend)) if step.tool == "nft")
-        rulesets = tuple(rules for rules in read_nft(text) if rules.family in program.families)
+        rulesets = tuple(rules for rules in parse_nftables(text) if rules.family in program.families)
         return Subject(name, rulesets, spec, program, notes)
     plan = render(program)
     steps = fresh_steps(plan)
-    rules = tuple(
-        parse_iptables("".join(step.text for step in steps if (step.tool, step.family) == ("restore", family)), family)
-        for family in program.families
-        if family in families
-    )
-    return Subject(name, rules, spec, program, notes, sets=tuple(to_address_set(ipset) for ipset in plan.sets))
+    rulesets = ()
+    for family in program.families:
+        if family in families:
+            restore_input = "".join(step.text for step in steps if step.tool == "restore" and step.family == family)
+            rulesets += (parse_iptables(restore_input, family),)
+    return Subject(name, rulesets, spec, program, notes, sets=tuple(to_address_set(ipset) for ipset in plan.sets))
 
 
 def rules_from_text(text: str, name: str, family: Family | None = None) -> Subject:
@@ -113,28 +113,26 @@ def rules_from_text(text: str, name: str, family: Family | None = None) -> Subje
     """
     from meshnet.rules.iptables import hidden_tables, parse_iptables
     from meshnet.rules.listing import is_listing
-    from meshnet.rules.nft_ruleset import parse_nftables as read_nft
+    from meshnet.rules.nft_ruleset import parse_nftables
     from meshnet.rules.nftables import is_nft
     from meshnet.simulate.chains import validate_rules
 
+    notes = []
     if is_nft(text):
-        rulesets: tuple[RuleSet, ...] = read_nft(text, name)
-        notes: tuple[str, ...] = ()
+        rulesets: tuple[RuleSet, ...] = parse_nftables(text, name)
     else:
-        rulesets = (parse_iptables(text, family or (6 if "ip6tables-save" in text.partition("*")[0] else 4), name),)
-        lacks_nat = is_listing(text) and not any(table.name == "nat" for rules in rulesets for table in rules.tables)
-        notes = (
-            (f"{name} has no nat table, so redirects are missing; print it with iptables -t nat -S",)
-            if lacks_nat
-            else ()
-        )
-        notes += tuple(
+        header, _, _ = text.partition("*")  # the first table starts with a line such as "*nat"
+        rules = parse_iptables(text, family or (6 if "ip6tables-save" in header else 4), name)
+        rulesets = (rules,)
+        if is_listing(text) and rules.table("nat") is None:
+            notes.append(f"{name} has no nat table, so redirects are missing; use the output of iptables -t nat -S")
+        notes += [
             f"{name}: the rules of the {table} table are unknown, because iptables-save could not print them"
             for table in hidden_tables(text)
-        )
+        ]
     for ruleset in rulesets:
         validate_rules(ruleset, name)
-    return Subject(name, rulesets, notes=notes)
+    return Subject(name, rulesets, notes=tuple(notes))
 
 
 def is_saved_rules(text: str) -> bool:

@@ -18,7 +18,8 @@ from meshnet.sidecar.listener import create_listener
 from meshnet.sidecar.origin import endpoint_from_sockaddr
 from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE, die_with_parent, drop_privileges, limit_capabilities
 
-DEFAULT_CONFIG = {"port": 80, "uid": None, "gid": None, "families": (4, 6), "hosts": ("", "")}
+WILDCARD_HOSTS = ("", "")
+DEFAULT_CONFIG = {"port": 80, "uid": None, "gid": None, "families": (4, 6), "hosts": WILDCARD_HOSTS}
 """A ``uid`` or ``gid`` of None is left unchanged. ``hosts`` has one bind address per family, where "" means all."""
 
 
@@ -30,14 +31,15 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         peer, local = endpoint_from_sockaddr(self.client_address), endpoint_from_sockaddr(self.connection.getsockname())
         addresses = {"peer": peer.host, "peer_port": peer.port, "local": str(local)}
-        body = {"/peer": peer.host, "/port": str(peer.port)}.get(self.path, json.dumps(addresses)).encode()
+        bodies_by_path = {"/peer": peer.host, "/port": str(peer.port)}
+        body = bodies_by_path.get(self.path, json.dumps(addresses)).encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
-        """Disable request logging, because the lab shows stderr as the reason for a failure."""
+        """Don't log requests, so that stderr contains only errors."""
 
 
 class Server(ThreadingHTTPServer):
@@ -61,7 +63,7 @@ def main(arguments: list[str]) -> int:
     try:
         drop_privileges(config["uid"], config["gid"], (CAP_NET_BIND_SERVICE,))
         die_with_parent()
-        bind_addresses = zip(config["families"], config["hosts"] or ("", ""), strict=False)
+        bind_addresses = zip(config["families"], config["hosts"] or WILDCARD_HOSTS, strict=False)
         servers = [Server(create_listener(family, config["port"], host)) for family, host in bind_addresses]
         limit_capabilities(())
     except OSError as error:

@@ -15,7 +15,7 @@ PORT = 80
 HAPROXY_UID = 1000
 
 
-def start_balancer(namespace: Enterable, target: str, balancer: Balancer) -> Child:
+def start_balancer(namespace: Enterable, target: str, mode: Balancer) -> Child:
     """Start HAProxy, forwarding port 80 (IPv4 and IPv6) to port 80 of ``target``.
 
     Raises ToolError if HAProxy is missing or fails to start.
@@ -24,7 +24,7 @@ def start_balancer(namespace: Enterable, target: str, balancer: Balancer) -> Chi
         "haproxy",
         [haproxy_binary(), "-db", "-f", "haproxy.cfg"],
         namespace,
-        files={"haproxy.cfg": balancer_configuration(target, balancer)},
+        files={"haproxy.cfg": balancer_configuration(target, mode)},
         uid=HAPROXY_UID,
         gid=HAPROXY_UID,
         capabilities=(CAP_NET_BIND_SERVICE,),
@@ -32,24 +32,25 @@ def start_balancer(namespace: Enterable, target: str, balancer: Balancer) -> Chi
     )
 
 
-def balancer_configuration(target: str, balancer: Balancer) -> str:
-    """Return the text of haproxy.cfg. ``balancer`` selects how the client's address is passed on."""
-    proxy_option = " send-proxy-v2" if balancer == "proxy-protocol" else ""
+def balancer_configuration(target: str, mode: Balancer) -> str:
+    """Return the text of haproxy.cfg. ``mode`` selects the header, if any, that carries the client's address."""
+    proxy_option = " send-proxy-v2" if mode == "proxy-protocol" else ""
+    host = f"[{target}]" if ":" in target else target
     lines = (
         "global",
         "    maxconn 100",
         "defaults",
-        f"    mode {'http' if balancer == 'x-forwarded-for' else 'tcp'}",
+        f"    mode {'http' if mode == 'x-forwarded-for' else 'tcp'}",
         "    timeout connect 5s",
         "    timeout client 30s",
         "    timeout server 30s",
-        *(["    option forwardfor"] if balancer == "x-forwarded-for" else []),
+        *(["    option forwardfor"] if mode == "x-forwarded-for" else []),
         "    http-reuse never",
         "listen pod",
         # A dual-stack socket would report IPv4 clients as ::ffff:192.0.2.1, which Envoy treats as IPv6.
         f"    bind 0.0.0.0:{PORT}",
         f"    bind :::{PORT} v6only",
-        f"    server pod {f'[{target}]' if ':' in target else target}:{PORT}{proxy_option}",
+        f"    server pod {host}:{PORT}{proxy_option}",
         "",
     )
     return "\n".join(lines)

@@ -26,18 +26,19 @@ PACKET_OUTGOING = 4
 BUFFER_BYTES = 64 * 1024 * 1024
 """Queue size per interface. A loop that is stopped after 600 connections fills about a quarter of it."""
 
-SNAP_LENGTH = 65535
+SNAP_LENGTH, ANCILLARY_BYTES = 65535, 256
+PCAP_VERSION = (2, 4)
 PCAP_NANOSECONDS, LINKTYPE_ETHERNET = 0xA1B23C4D, 1
 """The magic number of classic pcap with nanosecond timestamps, and the link type. lo also has Ethernet headers."""
 
 
 @value
 class Frame:
-    """One captured packet. ``at`` is its timestamp in nanoseconds, and ``out`` is true for outgoing packets."""
+    """One captured Ethernet frame."""
 
     interface: str
-    at: int
-    out: bool
+    timestamp_ns: int
+    is_outgoing: bool
     data: bytes
 
 
@@ -64,7 +65,7 @@ class Capture:
     def drain(self) -> list[Frame]:
         """Return the frames captured since the last call, oldest first."""
         frames = [frame for interface, sock in self._sockets for frame in _read_frames(interface, sock)]
-        return sorted(frames, key=lambda frame: frame.at)
+        return sorted(frames, key=lambda frame: frame.timestamp_ns)
 
     def close(self) -> None:
         self._stack.close()
@@ -89,14 +90,15 @@ def _read_frames(interface: str, sock: socket.socket) -> list[Frame]:
     frames: list[Frame] = []
     while True:
         try:
-            data, ancillary, _, (_, _, packet_type, *_) = sock.recvmsg(SNAP_LENGTH, 256)
+            data, ancillary, _flags, link_address = sock.recvmsg(SNAP_LENGTH, ANCILLARY_BYTES)
         except BlockingIOError:
             return frames
-        out = packet_type == PACKET_OUTGOING
-        if interface == "lo" and out:
+        _interface, _protocol, packet_type, *_ = link_address
+        is_outgoing = packet_type == PACKET_OUTGOING
+        if interface == "lo" and is_outgoing:
             continue
         timestamp = next((_parse_timespec(content) for level, kind, content in ancillary if kind == SO_TIMESTAMPNS), 0)
-        frames.append(Frame(interface, timestamp, out, data))
+        frames.append(Frame(interface, timestamp, is_outgoing, data))
 
 
 def _parse_timespec(content: bytes) -> int:
@@ -108,8 +110,8 @@ def _parse_timespec(content: bytes) -> int:
 def write_pcap(path: Path, frames: list[Frame]) -> None:
     """Write frames to a pcap file for tcpdump or Wireshark."""
     with path.open("wb") as file:
-        file.write(struct.pack("=IHHiIII", PCAP_NANOSECONDS, 2, 4, 0, 0, SNAP_LENGTH, LINKTYPE_ETHERNET))
+        file.write(struct.pack("=IHHiIII", PCAP_NANOSECONDS, *PCAP_VERSION, 0, 0, SNAP_LENGTH, LINKTYPE_ETHERNET))
         for frame in frames:
-            seconds, nanoseconds = divmod(frame.at, 1_000_000_000)
+            seconds, nanoseconds = divmod(frame.timestamp_ns, 1_000_000_000)
             file.write(struct.pack("=IIII", seconds, nanoseconds, len(frame.data), len(frame.data)))
             file.write(frame.data)

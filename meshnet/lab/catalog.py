@@ -6,14 +6,14 @@ import difflib
 import os
 from pathlib import Path
 
-from meshnet.lab import measured
+from meshnet.lab import conformance
 from meshnet.lab.installed import (
     envoy_binary,
     haproxy_binary,
     java_binary,
     nginx_binary,
     openssl_binary,
-    zookeeper_classes,
+    zookeeper_classpath,
 )
 from meshnet.lab.loader import bundled_scenarios
 from meshnet.model.errors import MissingToolError, UnsupportedError, UsageError
@@ -30,7 +30,7 @@ TOOL_FINDERS: dict[str, tuple[Callable[[], str], ...]] = {
     "nginx": (nginx_binary,),
     "haproxy": (haproxy_binary,),
     "openssl": (openssl_binary,),
-    "zookeeper": (java_binary, zookeeper_classes),
+    "zookeeper": (java_binary, zookeeper_classpath),
 }
 
 
@@ -40,24 +40,31 @@ class ScenarioSummary:
 
     name: str
     about: str
-    rows: int
+    runs: int
     skip_reason: str
 
 
 def list_scenarios() -> tuple[ScenarioSummary, ...]:
-    return tuple(ScenarioSummary(item.name, item.about, len(item.rows), skip_reason(item)) for item in all_scenarios())
+    return tuple(
+        ScenarioSummary(scenario.name, scenario.about, len(scenario.runs), skip_reason(scenario))
+        for scenario in all_scenarios()
+    )
 
 
 def all_scenarios() -> tuple[Scenario, ...]:
-    """Return the bundled scenarios, followed by those from the conformance files if they are present."""
-    return (*bundled_scenarios(), *measured.scenarios())
+    """Return the bundled scenarios, plus the conformance scenarios if their optional data files are present."""
+    return (*bundled_scenarios(), *conformance.scenarios())
 
 
 def missing_conformance_notice() -> str:
-    """Return a notice if the conformance files are missing, otherwise "". In CI, raises UnsupportedError instead."""
-    if measured.scenarios():
+    """Return a notice if the optional conformance test data is missing, otherwise "".
+
+    In CI the data is required, so UnsupportedError is raised instead.
+    """
+    if conformance.scenarios():
         return ""
-    text = f"skipping the conformance scenarios: {measured.conformance_directory() / measured.SUBDIRECTORY} not found"
+    directory = conformance.conformance_directory() / conformance.SUBDIRECTORY
+    text = f"skipping the conformance scenarios: {directory} not found"
     if os.environ.get("CI") == "true":
         raise UnsupportedError([text], hint="set MESHNET_CONFORMANCE to the directory with the conformance files")
     return f"{text} (set MESHNET_CONFORMANCE to use another directory)"
@@ -68,17 +75,17 @@ def select_scenarios(names: Sequence[str]) -> tuple[tuple[Scenario, ...], dict[s
 
     Raises UsageError for an unknown name, and UnsupportedError if a named scenario cannot run on this machine.
     """
-    known = {scenario.name: scenario for scenario in all_scenarios()}
+    by_name = {scenario.name: scenario for scenario in all_scenarios()}
     for name in names:
-        if name not in known:
-            suggestions = difflib.get_close_matches(name, known, 1)
-            hint = f"did you mean {suggestions[0]}?" if suggestions else "run meshnet lab list to see the scenarios"
+        if name not in by_name:
+            suggestions = difflib.get_close_matches(name, by_name, n=1)
+            hint = f"did you mean {suggestions[0]}?" if suggestions else "run 'meshnet lab list' to see the scenarios"
             raise UsageError(f"unknown scenario {name}", hint=hint)
-    selected = [known[name] for name in dict.fromkeys(names or known)]
-    reasons = {item.name: reason for item in selected if (reason := skip_reason(item))}
-    if names and reasons:
-        raise UnsupportedError([f"cannot run scenario {name}: {reason}" for name, reason in reasons.items()])
-    return tuple(item for item in selected if item.name not in reasons), reasons
+    selected = [by_name[name] for name in dict.fromkeys(names or by_name)]
+    skip_reasons = {scenario.name: reason for scenario in selected if (reason := skip_reason(scenario))}
+    if names and skip_reasons:
+        raise UnsupportedError([f"cannot run scenario {name}: {reason}" for name, reason in skip_reasons.items()])
+    return tuple(scenario for scenario in selected if scenario.name not in skip_reasons), skip_reasons
 
 
 def skip_reason(scenario: Scenario) -> str:
@@ -86,11 +93,11 @@ def skip_reason(scenario: Scenario) -> str:
     for requirement in sorted(scenario.requirements):
         if requirement == "multiple-users":
             if is_single_user_namespace():
-                return "it needs several users, but this user namespace maps only one (run it as real root)"
+                return "it needs several uids, but this user namespace maps only one (run it with sudo instead)"
             continue
-        for find in TOOL_FINDERS[requirement]:
+        for find_tool in TOOL_FINDERS[requirement]:
             try:
-                find()
+                find_tool()
             except MissingToolError as error:
                 return f"{error.message}: {error.hint}"
     return ""

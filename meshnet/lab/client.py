@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import errno
 import os
+import select
 import socket
 import struct
 import time
@@ -78,13 +79,13 @@ class HttpConnection:
         code = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         return _failure_outcome(code) if code else self._tls_handshake()
 
-    def request(self, path: str = "/peer", *, last: bool = False) -> str:
+    def request(self, path: str = "/peer", *, close: bool = False) -> str:
         """Send a GET request and return the response body, or a failure outcome.
 
-        ``/peer`` returns the client address that the application sees, and ``/port`` the client port. With ``last``,
-        the server closes the connection afterwards.
+        ``/peer`` returns the client address that the application sees, and ``/port`` the client port. With
+        ``close=True``, the server closes the connection afterwards.
         """
-        connection_header = "close" if last else "keep-alive"
+        connection_header = "close" if close else "keep-alive"
         try:
             self._socket.sendall(
                 f"GET {path} HTTP/1.1\r\nHost: lab\r\nConnection: {connection_header}\r\n\r\n".encode()
@@ -140,14 +141,15 @@ class HttpConnection:
         return (body or "reset") if response.status == 200 else f"status {response.status}"
 
     def _wait_for(self, *, write: bool) -> bool:
-        """Wait until the socket is readable or, with ``write``, writable. Return False on timeout."""
-        import select
+        """Wait until the socket is ready to read or write. Return False on timeout.
 
-        watched: tuple[list[socket.socket], list[socket.socket]] = (
-            ([], [self._socket]) if write else ([self._socket], [])
-        )
+        ``on_stall`` is called after STALL_SECONDS, and again on timeout.
+        """
+        readers = [] if write else [self._socket]
+        writers = [self._socket] if write else []
         for seconds in (STALL_SECONDS, TIMEOUT_SECONDS - STALL_SECONDS):
-            if any(select.select(*watched, [], seconds)[:2]):
+            readable, writable, _ = select.select(readers, writers, [], seconds)
+            if readable or writable:
                 return True
             self._on_stall()
         return False
@@ -206,12 +208,13 @@ def query_server_name(endpoints: Endpoints, transport: str, timeout: float = TIM
 
 def build_dns_query() -> bytes:
     """Return a DNS query for the TXT record of ``who.lab.`` (RFC 1035 section 4)."""
-    header = struct.pack("!6H", DNS_ID, RECURSION_DESIRED, 1, 0, 0, 0)
+    record_counts = (1, 0, 0, 0)  # one question, and no answer, authority or additional records
+    header = struct.pack("!6H", DNS_ID, RECURSION_DESIRED, *record_counts)
     return header + b"\x03who\x03lab\x00" + struct.pack("!2H", TYPE_TXT, CLASS_IN)
 
 
 def parse_txt_record(reply: bytes) -> str:
-    """Return the TXT string in a reply to the lab's DNS query, or ``garbage`` if the reply is too short."""
+    """Return the TXT string in a reply to the lab's DNS query, or the string "garbage" if the reply is too short."""
     start = len(build_dns_query()) + RECORD_HEADER_BYTES  # the reply repeats the query
     if len(reply) <= start:
         return "garbage"

@@ -27,9 +27,16 @@ if TYPE_CHECKING:
     from meshnet.probe.verify import ProbeResult
     from meshnet.reconciler.session import BackendOption
 
-CLIENT = {f"ipv{family}": ADDRESSES["client"][family] for family in FAMILIES}
-PASSTHROUGH = {f"ipv{family}": ADDRESSES["passthrough"][family] for family in FAMILIES}
-TABLE_HEADER = ("rules in the pod", "application sees (IPv4)", "(IPv6)", "through the proxy", "probes", "as expected")
+CLIENT_ADDRESSES = {f"ipv{family}": ADDRESSES["client"][family] for family in FAMILIES}
+PASSTHROUGH_ADDRESSES = {f"ipv{family}": ADDRESSES["passthrough"][family] for family in FAMILIES}
+TABLE_HEADER = (
+    "rules in the pod",
+    "application sees (IPv4)",
+    "(IPv6)",
+    "requests proxied",
+    "rule checks",
+    "as expected",
+)
 WITHOUT_RULES = "without rules"
 SETUPS: tuple[tuple[str, Inbound | None], ...] = (
     (WITHOUT_RULES, None),
@@ -40,24 +47,29 @@ SETUPS: tuple[tuple[str, Inbound | None], ...] = (
 
 
 @value
-class Row:
+class SetupResult:
     """The result for one pod setup.
 
-    ``expected`` and ``seen`` map each family to the client address that the application should see and did see.
-    ``through_sidecar`` is the number of requests that the proxy received.
+    ``expected`` and ``measured`` hold the client address that the application should see and did see, by family.
+    ``proxied_requests`` counts the requests that reached the proxy. ``probes`` counts the test packets that were sent
+    to check the rules.
     """
 
     name: str
     expected: dict[str, str]
-    seen: dict[str, str]
-    through_sidecar: int = 0
+    measured: dict[str, str]
+    proxied_requests: int = 0
     probes: int = 0
     probes_ok: int = 0
 
     @property
     def ok(self) -> bool:
         expected_requests = 0 if self.name == WITHOUT_RULES else len(FAMILIES)
-        return (self.seen, self.through_sidecar, self.probes_ok) == (self.expected, expected_requests, self.probes)
+        return (
+            self.measured == self.expected
+            and self.proxied_requests == expected_requests
+            and self.probes_ok == self.probes
+        )
 
 
 @value
@@ -65,7 +77,7 @@ class DemoResult:
     """The outcome of a demo."""
 
     sidecar: ProxyKind
-    rows: tuple[Row, ...]
+    rows: tuple[SetupResult, ...]
 
     @property
     def ok(self) -> bool:
@@ -75,15 +87,15 @@ class DemoResult:
         lines = [
             (
                 row.name,
-                *row.seen.values(),
-                f"{row.through_sidecar} of 2" if row is not self.rows[0] else "",
+                *row.measured.values(),
+                f"{row.proxied_requests} of {len(FAMILIES)}" if row.name != WITHOUT_RULES else "",
                 f"{row.probes_ok} of {row.probes}" if row.probes else "",
                 "yes" if row.ok else "NO",
             )
             for row in self.rows
         ]
-        proxy = "Envoy" if self.sidecar == "envoy" else "meshnet's own"
-        intro = f"The client is {' and '.join(CLIENT.values())}. The proxy is {proxy}."
+        proxy = "Envoy" if self.sidecar == "envoy" else "meshnet's embedded proxy"
+        intro = f"The client's addresses are {' and '.join(CLIENT_ADDRESSES.values())}. The proxy is {proxy}."
         return f"{intro}\n\n{table(TABLE_HEADER, lines)}\n\nFor more, see: meshnet lab list"
 
 
@@ -92,7 +104,7 @@ def can_probe() -> bool:
     return find_spec("scapy") is not None
 
 
-def run(backend: BackendOption, kind: ProxyKind, progress: Callable[[str], None] = lambda _: None) -> DemoResult:
+def run(backend: BackendOption, proxy_kind: ProxyKind, progress: Callable[[str], None] = lambda _: None) -> DemoResult:
     """Create a client and a pod, and measure each setup. ``progress`` is called with each setup's name as it starts.
 
     Needs root. Probes are skipped without scapy. Raises UnsupportedError if the backend is unavailable, and ToolError
@@ -103,12 +115,14 @@ def run(backend: BackendOption, kind: ProxyKind, progress: Callable[[str], None]
         for name, inbound in SETUPS:
             progress(name)
             spec = None if inbound is None else Spec(name="demo", families=FAMILIES, inbound=inbound)
-            rows.append(_measure_setup(name, spec, topology, backend, kind))
-    return DemoResult(kind, tuple(rows))
+            rows.append(_measure_setup(name, spec, topology, backend, proxy_kind))
+    return DemoResult(proxy_kind, tuple(rows))
 
 
-def _measure_setup(name: str, spec: Spec | None, topology: Topology, backend: BackendOption, kind: ProxyKind) -> Row:
-    """Apply ``spec`` (None means no rules), probe it, send requests through the proxy, and remove the rules again."""
+def _measure_setup(
+    name: str, spec: Spec | None, topology: Topology, backend: BackendOption, proxy_kind: ProxyKind
+) -> SetupResult:
+    """Apply ``spec``, send probes and HTTP requests, then remove the rules. If ``spec`` is None, only send requests."""
     pod = topology.pod
     probes: tuple[ProbeResult, ...] = ()
     if spec is not None:
@@ -120,20 +134,20 @@ def _measure_setup(name: str, spec: Spec | None, topology: Topology, backend: Ba
     with contextlib.ExitStack() as stack:
         stack.enter_context(start_application(pod, uid=APPLICATION_UID, gid=APPLICATION_UID))
         if spec is None:
-            return Row(name, CLIENT, _request_client_addresses(topology))
+            return SetupResult(name, expected=CLIENT_ADDRESSES, measured=_fetch_client_addresses(topology))
         config = EnvoyOptions(settings_from_spec(spec), admin=servers.ADMIN_SOCKET)
-        sidecar = stack.enter_context(servers.start_proxy(kind, config, pod))
-        addresses, proxied = _request_client_addresses(topology), sidecar.counts().inbound
+        sidecar = stack.enter_context(servers.start_proxy(proxy_kind, config, pod))
+        addresses, proxied = _fetch_client_addresses(topology), sidecar.counts().inbound
     with Session(pod.fd_ref, backend) as session:
         session.remove()
-    expected = CLIENT if spec.inbound.original_source else PASSTHROUGH
-    return Row(name, expected, addresses, proxied, len(probes), sum(probe.ok for probe in probes))
+    expected = CLIENT_ADDRESSES if spec.inbound.original_source else PASSTHROUGH_ADDRESSES
+    return SetupResult(name, expected, addresses, proxied, len(probes), sum(probe.ok for probe in probes))
 
 
-def _request_client_addresses(topology: Topology) -> dict[str, str]:
+def _fetch_client_addresses(topology: Topology) -> dict[str, str]:
     """Return, per family, the client address that the application sees or a failure such as ``reset``."""
     addresses = {}
     for family in FAMILIES:
         with HttpConnection(Endpoints(topology.client, family, ADDRESSES["pod"][family], 80)) as connection:
-            addresses[f"ipv{family}"] = connection.connect() or connection.request(last=True)
+            addresses[f"ipv{family}"] = connection.connect() or connection.request(close=True)
     return addresses

@@ -41,7 +41,7 @@ def matched_rules(namespace: Namespace, backend: LabBackend, family: Family) -> 
     """Return the rules that matched at least one packet, with their counters, in iptables-save or nft syntax."""
     if backend == "nftables":
         with namespace.entered():
-            lines = _output_lines(["nft", "list", "ruleset"], 10_000)
+            lines = _output_lines(["nft", "list", "ruleset"], limit=10_000)
         return tuple(line for line in lines if "counter packets" in line and "counter packets 0 " not in line)
     with namespace.entered():
         text = Xtables("legacy" if backend == "iptables-legacy" else "nft").save(family, counters=True)
@@ -50,7 +50,7 @@ def matched_rules(namespace: Namespace, backend: LabBackend, family: Family) -> 
     for line in text.splitlines():
         if line.startswith("*"):
             table = line[1:]
-        elif line.startswith("[") and not line.startswith("[0:"):
+        elif line.startswith("[") and not line.startswith("[0:"):  # a rule starts with [packets:bytes]
             matched.append(f"{table}: {line}")
     return tuple(matched)
 
@@ -62,5 +62,6 @@ def _output_lines(argv: list[str], limit: int = MAX_LINES) -> tuple[str, ...]:
     except MissingToolError:
         return ()
     lines = [" ".join(line.split()) for line in result.out.splitlines() if line.strip()]
-    omitted = len(lines) - limit
-    return (*lines[:limit], *([f"… and {omitted} more"] if omitted > 0 else []))
+    if len(lines) > limit:
+        return (*lines[:limit], f"… and {len(lines) - limit} more")
+    return tuple(lines)

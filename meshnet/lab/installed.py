@@ -37,7 +37,7 @@ def nginx_binary() -> str:
     """Return the path of nginx. Raises MissingToolError if it is not installed."""
     path = find_program("nginx")
     if path is None:
-        raise MissingToolError("nginx is not installed", hint="apt-get install nginx-light")
+        raise MissingToolError("nginx is not installed", hint="run: apt-get install nginx-light")
     return path
 
 
@@ -45,7 +45,7 @@ def haproxy_binary() -> str:
     """Return the path of HAProxy. Raises MissingToolError if it is not installed."""
     path = find_program("haproxy")
     if path is None:
-        raise MissingToolError("haproxy is not installed", hint="apt-get install haproxy")
+        raise MissingToolError("haproxy is not installed", hint="run: apt-get install haproxy")
     return path
 
 
@@ -53,26 +53,26 @@ def openssl_binary() -> str:
     """Return the path of openssl. Raises MissingToolError if it is not installed."""
     path = find_program("openssl")
     if path is None:
-        raise MissingToolError("openssl is not installed", hint="apt-get install openssl")
+        raise MissingToolError("openssl is not installed", hint="run: apt-get install openssl")
     return path
 
 
 def java_binary() -> str:
     """Return the path of a Java runtime. Raises MissingToolError if none is installed.
 
-    The system's Java is preferred, because one in a home directory cannot load its libraries when run as another user.
+    Prefer /usr/bin/java. ZooKeeper runs as another user, who may be unable to read a JDK in your home directory.
     """
     path = find_program(DEBIAN_JAVA) or find_program("java")
     if path is None:
-        raise MissingToolError("java is not installed", hint="apt-get install default-jre-headless")
+        raise MissingToolError("java is not installed", hint="run: apt-get install default-jre-headless")
     return path
 
 
-def zookeeper_classes() -> str:
+def zookeeper_classpath() -> str:
     """Return the class path of Debian's ZooKeeper. Raises MissingToolError if it is not installed."""
     jars = [ZOOKEEPER_JARS / name for name in ("slf4j-simple.jar", "zookeeper.jar")]
     if not all(jar.exists() for jar in jars):
-        raise MissingToolError("zookeeper is not installed", hint="apt-get install libzookeeper-java")
+        raise MissingToolError("zookeeper is not installed", hint="run: apt-get install libzookeeper-java")
     return ":".join(str(jar) for jar in jars)
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from meshnet.kernel import netns
 from meshnet.lab.process import start
-from meshnet.lab.scenario import Application, Row, Scenario, Sidecar, Variant
+from meshnet.lab.scenario import Application, Run, Scenario, Sidecar, Variant
 from meshnet.lab.testbed import Testbed
 from meshnet.lab.topology import ADDRESSES
 from meshnet.model.errors import MeshnetError, NamespaceError
@@ -73,13 +73,13 @@ def start_lab(
     """
     stop_lab(prefix)
     config = {"spec": to_document(spec), "sidecar": sidecar, "application": application, "backend": backend}
-    child = start("the lab", module_command(MODULE, prefix, json.dumps(config)), ready_within=60.0)
-    hosts = {name: LabHost(f"{prefix}{name}", ADDRESSES[name][4], ADDRESSES[name][6]) for name in HOSTS}
+    child = start("the lab", module_command(MODULE, prefix, json.dumps(config)), timeout=60.0)
+    hosts = {name: LabHost(f"{prefix}{name}", ipv4=ADDRESSES[name][4], ipv6=ADDRESSES[name][6]) for name in HOSTS}
     return RunningLab(child.pid, sidecar, hosts)
 
 
 def stop_lab(prefix: str = PREFIX) -> tuple[int, list[str]]:
-    """Stop the lab with this prefix. Return the number of keepers stopped and the leftover namespaces deleted."""
+    """Stop the lab with this prefix. Return (number of processes stopped, names of leftover namespaces deleted)."""
     pids = find_keepers(prefix)
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
@@ -99,7 +99,7 @@ def stop_lab(prefix: str = PREFIX) -> tuple[int, list[str]]:
 
 
 def find_namespaces(prefix: str = PREFIX) -> list[str]:
-    """Return the names of the existing namespaces of the lab with this prefix."""
+    """Return the names of the lab's namespaces that currently exist, such as ``mnlab-pod``."""
     directory = Path(netns.NETNS_DIRECTORIES[0])
     return [prefix + host for host in HOSTS if (directory / (prefix + host)).exists()]
 
@@ -112,7 +112,7 @@ def find_keepers(prefix: str) -> list[int]:
             continue
         with contextlib.suppress(OSError):
             argv = path.joinpath("cmdline").read_bytes().split(b"\0")
-            if argv[2:5] == [b"-m", MODULE.encode(), prefix.encode()]:
+            if argv[2:5] == [b"-m", MODULE.encode(), prefix.encode()]:  # after "python" and one interpreter flag
                 pids.append(int(path.name))
     return pids
 
@@ -120,9 +120,12 @@ def find_keepers(prefix: str) -> list[int]:
 def _is_alive(pid: int) -> bool:
     """Return whether a process exists and is not a zombie."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()[0] != "Z"
+        stat = Path(f"/proc/{pid}/stat").read_text(encoding="ascii")
     except OSError:
         return False
+    _, _, after_name = stat.rpartition(")")  # the format is "pid (name) state ..."
+    state, *_ = after_name.split()
+    return state != "Z"
 
 
 def main(arguments: list[str]) -> int:
@@ -130,7 +133,7 @@ def main(arguments: list[str]) -> int:
     prefix, config = arguments[0], json.loads(arguments[1])
     os.setsid()  # detach from the terminal, so that Ctrl-C does not stop the lab
     try:
-        with Testbed(_build_row(config), prefix=prefix, capture=False):
+        with Testbed(_build_run(config), prefix=prefix, capture=False):
             signals: list[int] = []
             signal.signal(signal.SIGTERM, lambda number, _frame: signals.append(number))
             print("ready", flush=True)
@@ -142,17 +145,18 @@ def main(arguments: list[str]) -> int:
     return 0
 
 
-def _build_row(config: dict[str, Any]) -> Row:
-    """Wrap the keeper's configuration in a scenario row without steps, which is the input that Testbed takes."""
+def _build_run(config: dict[str, Any]) -> Run:
+    """Convert the keeper's configuration to the Run that Testbed needs, using a placeholder scenario."""
     spec = load_data(config["spec"], "spec")
     # Envoy reads X-Forwarded-For only if it knows that the port speaks HTTP.
-    declared = (DeclaredPort(80),) if spec.inbound.client_address == "x-forwarded-for" else ()
+    http_ports = (DeclaredPort(80),) if spec.inbound.client_address == "x-forwarded-for" else ()
     variant = Variant(
         spec=spec,
-        sidecar=Sidecar(config["sidecar"], declared),
+        sidecar=Sidecar(config["sidecar"], http_ports),
         application=Application(config["application"]),
     )
-    return Row(Scenario("up", "", "", "", (variant,)), variant, 4, config["backend"])
+    placeholder = Scenario("up", about="", symptom="", fix="", variants=(variant,))
+    return Run(placeholder, variant, family=4, backend=config["backend"])
 
 
 def _raise_interrupt(_number: int, _frame: FrameType | None) -> None:

@@ -40,8 +40,10 @@ def main(config: dict) -> None:  # type: ignore[type-arg]
     for directory in config["directories"]:
         os.makedirs(os.path.join(SHARED_MEMORY, directory), exist_ok=True)
         os.chown(os.path.join(SHARED_MEMORY, directory), -1 if config["uid"] is None else config["uid"], -1)
-    if (os.getuid() if config["uid"] is None else config["uid"]) == 0:
-        # Keep root's capabilities. It would regain dropped ones on exec, which cancels die_with_parent.
+    server_uid = os.getuid() if config["uid"] is None else config["uid"]
+    if server_uid == 0:
+        # Don't drop root's capabilities. exec would restore them, and the kernel clears the parent-death signal
+        # (see die_with_parent) whenever a process gains capabilities.
         change_ids(config["uid"], config["gid"])
     else:
         # Keep CAP_DAC_OVERRIDE until the exec, in case the program is in a root-only directory such as /root.
@@ -49,8 +51,8 @@ def main(config: dict) -> None:  # type: ignore[type-arg]
         drop_privileges(config["uid"], config["gid"], (*config["capabilities"], *exec_capabilities))
         set_ambient_capabilities(config["capabilities"], until_exec=exec_capabilities)
     die_with_parent()
-    if os.getppid() != config["parent"]:
-        sys.exit("not starting the server: the lab has already exited")  # too early for die_with_parent to notice
+    if os.getppid() != config["parent"]:  # the parent exited before die_with_parent took effect
+        sys.exit("not starting the server: the lab has already exited")
     program = config["argv"][0]
     try:
         os.execv(program, config["argv"])  # noqa: S606

@@ -47,7 +47,8 @@ def _fields(**shapes: SingleValue | ScalarList | Section | SectionList) -> tuple
 
 def _literal_type(literal: Any) -> ScalarType:
     """Return a schema type that accepts only the values of a ``Literal``."""
-    return ScalarType("", "a keyword", get_args(literal)[0], choice(*get_args(literal)))
+    values = get_args(literal)
+    return ScalarType(key="", description="a keyword", example=values[0], parse=choice(*values))
 
 
 def _as_overrides(**fields: object) -> tuple[tuple[str, object], ...]:
@@ -135,7 +136,7 @@ def parse_scenario(text: str, name: str) -> Scenario:
         layout, overrides = fields.pop("topology", Layout()), fields.pop("variants", ())
         problem_variant, fix_variant = fields.pop("problem_variant", ""), fields.pop("fix_variant", "")
         base = Variant(**fields)
-        variants = tuple(_build_variant(base, dict(item)) for item in overrides) or (base,)
+        variants = tuple(_build_variant(base, dict(variant_fields)) for variant_fields in overrides) or (base,)
         return Scenario(name, about, symptom, fix, variants, layout, problem_variant, fix_variant)
     except InvalidValue as error:
         raise SpecError([f"{name}: {error}"]) from None
@@ -151,8 +152,8 @@ def _build_variant(base: Variant, overrides: dict[str, Any]) -> Variant:
     variant = replace(base, **overrides)
     steps = tuple(_with_expected_outcome(step, outcomes.pop(step.name, step)) for step in variant.steps)
     if outcomes:
-        message = f"variant {variant.name}: unknown step in outcomes: {', '.join(outcomes)}"
-        raise InvalidValue(message, "use a name that is listed under steps")
+        message = f"variant {variant.name}: 'outcomes' refers to an unknown step: {', '.join(outcomes)}"
+        raise InvalidValue(message, "use a name that is listed under 'steps'")
     return replace(variant, steps=steps)
 
 

@@ -13,7 +13,7 @@ from meshnet.model.value import value
 
 if TYPE_CHECKING:
     from meshnet.lab.runner import ScenarioResult
-    from meshnet.lab.scenario import Row, Step, Variant
+    from meshnet.lab.scenario import Run, Step, Variant
 
 Rating = Literal["good", "bad", "neutral"]
 NOT_MEASURED = "not measured"
@@ -22,11 +22,11 @@ FAILURES = (LOOP, "reset", "refused", "timeout", "garbage", "no quorum", NOT_MEA
 
 @value
 class VariantResult:
-    """The measurements of one variant. ``runs`` has a row and its record for each backend and address family."""
+    """The measurements of one variant. ``runs`` has a (Run, result record) pair per backend and address family."""
 
     scenario_name: str
     variant: Variant
-    runs: tuple[tuple[Row, dict[str, Any]], ...]
+    runs: tuple[tuple[Run, dict[str, Any]], ...]
 
     @property
     def mode(self) -> str:
@@ -42,7 +42,8 @@ class VariantResult:
 
     def outcomes(self, step: Step) -> tuple[str, ...]:
         """Return the distinct outcomes of a step across all backends and address families."""
-        return tuple(dict.fromkeys(split_outcome(record, step)[0] for _, record in self.runs))
+        outcomes_and_listeners = (split_outcome(record, step) for _, record in self.runs)
+        return tuple(dict.fromkeys(outcome for outcome, _ in outcomes_and_listeners))
 
     def bad_steps(self) -> list[Step]:
         """Return the steps that failed or lost the client's address in any run."""
@@ -53,10 +54,10 @@ class VariantResult:
 
 def group_by_variant(result: ScenarioResult) -> list[VariantResult]:
     """Return the measurements of each variant, in the order of the scenario file."""
-    runs = list(zip(result.scenario.rows, result.records, strict=True))
+    runs = list(zip(result.scenario.runs, result.records, strict=True))
     return [
         VariantResult(
-            result.scenario.name, variant, tuple((row, record) for row, record in runs if row.variant is variant)
+            result.scenario.name, variant, tuple((run, record) for run, record in runs if run.variant is variant)
         )
         for variant in result.scenario.variants
     ]
@@ -64,8 +65,8 @@ def group_by_variant(result: ScenarioResult) -> list[VariantResult]:
 
 def split_outcome(record: dict[str, Any], step: Step) -> tuple[str, str]:
     """Return a step's measured outcome and the sidecar listener it went through, such as ("127.0.0.6", "inbound")."""
-    outcome, _, through = record["measured"].get(step.name, NOT_MEASURED).partition(", ")
-    return outcome, through
+    outcome, _, listener = record["measured"].get(step.name, NOT_MEASURED).partition(", ")
+    return outcome, listener
 
 
 def rate(step: Step, outcome: str) -> Rating:
@@ -89,7 +90,7 @@ def find_problem_and_fix(
 ) -> tuple[VariantResult | None, VariantResult | None]:
     """Return the variant that shows a scenario's problem and the variant that shows its fix.
 
-    Either can belong to another scenario. It is None if the scenario names no such variant, or if it was not run.
+    Each is None if the scenario does not name it, or if it belongs to another scenario that was not run.
     """
     by_name = {f"{entry.scenario_name}/{entry.variant.name}": entry for entry in all_variants}
     by_name |= {entry.variant.name: entry for entry in group_by_variant(result) if entry.variant.name}

@@ -17,6 +17,11 @@ SYN, RST, PSH, ACK, FIN = 0x02, 0x04, 0x08, 0x10, 0x01
 OPTION_END, OPTION_NOP, OPTION_MSS = 0, 1, 2
 """RFC 9293 section 3.2; linux/if_ether.h."""
 
+IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, TCP_HEADER_BYTES, UDP_HEADER_BYTES = 20, 40, 20, 8
+ETHERTYPE_OFFSET, TCP_CHECKSUM_OFFSET = 12, 16
+IPV4_VERSION_AND_IHL, IPV6_VERSION_WORD, TCP_DATA_OFFSET = 0x45, 6 << 28, 5 << 4
+TTL, TCP_WINDOW = 64, 512
+
 
 @value
 class Segment:
@@ -63,24 +68,16 @@ class Segment:
 def parse_frame(frame: Frame) -> Segment | None:
     """Parse a TCP or UDP frame. Return None for anything else, such as ARP or ICMP."""
     data = frame.data
-    if len(data) < IP_OFFSET + 20:
-        return None
-    ethertype = int.from_bytes(data[12:14])
-    if ethertype == IPV4:
-        header_length = (data[IP_OFFSET] & 0x0F) * 4
-        length = struct.unpack_from("!H", data, IP_OFFSET + 2)[0]
-        addresses = [
-            socket.inet_ntop(socket.AF_INET, data[IP_OFFSET + offset : IP_OFFSET + offset + 4]) for offset in (12, 16)
-        ]
-        return _parse_transport(
-            frame, 4, data[IP_OFFSET + 9], addresses, IP_OFFSET + header_length, length - header_length
-        )
-    if ethertype == IPV6 and len(data) >= IP_OFFSET + 40:
-        length = struct.unpack_from("!H", data, IP_OFFSET + 4)[0]
-        addresses = [
-            socket.inet_ntop(socket.AF_INET6, data[IP_OFFSET + offset : IP_OFFSET + offset + 16]) for offset in (8, 24)
-        ]
-        return _parse_transport(frame, 6, data[IP_OFFSET + 6], addresses, IP_OFFSET + 40, length)
+    ethertype = int.from_bytes(data[ETHERTYPE_OFFSET:IP_OFFSET])
+    if ethertype == IPV4 and len(data) >= IP_OFFSET + IPV4_HEADER_BYTES:
+        version_and_ihl, total_length, protocol, *raw_addresses = struct.unpack_from("!BxH5xB2x4s4s", data, IP_OFFSET)
+        header_length = (version_and_ihl & 0x0F) * 4
+        addresses = [socket.inet_ntop(socket.AF_INET, raw) for raw in raw_addresses]
+        return _parse_transport(frame, 4, protocol, addresses, IP_OFFSET + header_length, total_length - header_length)
+    if ethertype == IPV6 and len(data) >= IP_OFFSET + IPV6_HEADER_BYTES:
+        payload_length, protocol, *raw_addresses = struct.unpack_from("!4xHBx16s16s", data, IP_OFFSET)
+        addresses = [socket.inet_ntop(socket.AF_INET6, raw) for raw in raw_addresses]
+        return _parse_transport(frame, 6, protocol, addresses, IP_OFFSET + IPV6_HEADER_BYTES, payload_length)
     return None
 
 
@@ -92,19 +89,27 @@ def _parse_transport(
     ``addresses`` is [source, destination], and ``length`` is the size of the IP payload.
     """
     data = frame.data
-    if protocol == UDP and len(data) >= offset + 8:
+    source, destination = addresses
+    if protocol == UDP and len(data) >= offset + UDP_HEADER_BYTES:
         source_port, destination_port = struct.unpack_from("!2H", data, offset)
         return Segment(
-            frame, family, protocol, addresses[0], source_port, addresses[1], destination_port, length=length - 8
+            frame,
+            family,
+            protocol,
+            source,
+            source_port,
+            destination,
+            destination_port,
+            length=length - UDP_HEADER_BYTES,
         )
-    if protocol != TCP or len(data) < offset + 20:
+    if protocol != TCP or len(data) < offset + TCP_HEADER_BYTES:
         return None
     source_port, destination_port, sequence, acknowledged, data_offset, flags = struct.unpack_from(
         "!2H2I2B", data, offset
     )
     header_length = (data_offset >> 4) * 4
-    mss = _parse_mss(data[offset + 20 : offset + header_length]) if flags & SYN else 0
-    endpoints = (addresses[0], source_port, addresses[1], destination_port)
+    mss = _parse_mss(data[offset + TCP_HEADER_BYTES : offset + header_length]) if flags & SYN else 0
+    endpoints = (source, source_port, destination, destination_port)
     return Segment(frame, family, protocol, *endpoints, flags, sequence, acknowledged, length - header_length, mss)
 
 
@@ -115,11 +120,12 @@ def _parse_mss(options: bytes) -> int:
         if options[offset] == OPTION_NOP:
             offset += 1
             continue
-        if offset + 1 >= len(options) or options[offset + 1] < 2:
+        option_length = options[offset + 1] if offset + 1 < len(options) else 0
+        if option_length < 2:  # the length includes the type and length bytes
             return 0
         if options[offset] == OPTION_MSS and offset + 4 <= len(options):
             return int.from_bytes(options[offset + 2 : offset + 4])
-        offset += options[offset + 1]
+        offset += option_length
     return 0
 
 
@@ -132,17 +138,15 @@ def tcp_packet(source: str, destination: str, ports: tuple[int, int], seq_ack: t
     addresses = b"".join(
         socket.inet_pton(socket.AF_INET6 if is_ipv6 else socket.AF_INET, host) for host in (source, destination)
     )
-    header = struct.pack(
-        "!2H2I2B3H", *ports, *(number & 0xFFFFFFFF for number in seq_ack), 5 << 4, ACK | PSH, 512, 0, 0
-    )
-    length = len(header) + len(data)
+    sequence, ack = (number & 0xFFFFFFFF for number in seq_ack)
+    segment = bytearray(struct.pack("!2H2I2BH4x", *ports, sequence, ack, TCP_DATA_OFFSET, ACK | PSH, TCP_WINDOW) + data)
+    length = len(segment)
     pseudo_header = addresses + (struct.pack("!I3xB", length, TCP) if is_ipv6 else struct.pack("!xBH", TCP, length))
-    checksum = _checksum(pseudo_header + header + data)
-    segment = header[:16] + struct.pack("!H", checksum) + header[18:] + data
+    struct.pack_into("!H", segment, TCP_CHECKSUM_OFFSET, _checksum(pseudo_header + segment))
     if is_ipv6:
-        return struct.pack("!IHBB", 6 << 28, length, TCP, 64) + addresses + segment
-    # the kernel fills in the identification and the checksum of a raw packet (raw(7), IP_HDRINCL)
-    return struct.pack("!2B3H2BH", 0x45, 0, 20 + length, 0, 0, 64, TCP, 0) + addresses + segment
+        return struct.pack("!IHBB", IPV6_VERSION_WORD, length, TCP, TTL) + addresses + segment
+    # The kernel fills in the identification and the checksum of a raw packet (raw(7), IP_HDRINCL).
+    return struct.pack("!BxH4x2B2x", IPV4_VERSION_AND_IHL, IPV4_HEADER_BYTES + length, TTL, TCP) + addresses + segment
 
 
 def _checksum(data: bytes) -> int:

@@ -6,10 +6,10 @@ from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from meshnet.lab.arrows import APPLICATION, STEP
 from meshnet.lab.outcomes import NOT_MEASURED, find_problem_and_fix, group_by_variant, rate, split_outcome
 from meshnet.lab.picture import draw_sequence
 from meshnet.lab.report import NO_PREDICTION, format_evidence
-from meshnet.lab.story import APPLICATION, STEP
 from meshnet.lab.topology import ADDRESSES
 
 if TYPE_CHECKING:
@@ -77,16 +77,16 @@ def _overview_row(result: ScenarioResult, all_variants: list[VariantResult]) -> 
 
 
 def _step_changed_by_fix(problem: VariantResult | None, fix: VariantResult | None) -> str | None:
-    """Return the name of the first step that the two variants expect to end differently, or None."""
+    """Return the name of the first step whose expected outcome the fix changes, or None."""
     if problem is None or fix is None:
         return None
     return next((step.name for step in problem.checked_steps if step not in fix.checked_steps), None)
 
 
 def _overview_cell(variants: list[VariantResult], key_step: str | None) -> str:
-    """Return each distinct outcome, below the names of the variants that had it.
+    """Return an overview cell that groups the variants by outcome.
 
-    One step represents each variant: ``key_step`` if possible, otherwise its first bad step, otherwise its first step.
+    There is room for only one step per variant. Prefer the step named ``key_step``, then a step that went wrong.
     """
     names_by_outcome: dict[str, list[str]] = {}
     for result in variants:
@@ -116,7 +116,7 @@ def _scenario_section(result: ScenarioResult, all_variants: list[VariantResult])
         shown_variants = [variants[0]]
     for variant in variants:
         if variant not in shown_variants and not all(record["ok"] for _, record in variant.runs):
-            panels += _panel("Unexpected result", "", variant)
+            panels += _panel("Unexpected result", description="", result=variant)
     header = _table_row(("Variant", "Step", "Family", "Backends", "Expected", "Predicted", "Measured"), "th")
     rows = "".join(_measurement_rows(variant) for variant in variants)
     return (
@@ -142,23 +142,23 @@ def _panel(heading: str, description: str, result: VariantResult | str) -> str:
 
 def _run_details(result: VariantResult) -> str:
     """Return the outcomes, diagram and logs of one run of a variant, preferring a run with an unexpected result."""
-    unexpected_runs = [(row, record) for row, record in result.runs if not record["ok"]]
-    row, record = (unexpected_runs or result.runs)[0]
-    title = " · ".join(filter(None, (result.scenario_name, result.variant.name, row.backend, f"IPv{row.family}")))
+    unexpected_runs = [(run, record) for run, record in result.runs if not record["ok"]]
+    run, record = (unexpected_runs or result.runs)[0]
+    title = " · ".join(filter(None, (result.scenario_name, result.variant.name, run.backend, f"IPv{run.family}")))
     items = [f"<li><small>{escape(title)}</small></li>"]
     for step in result.checked_steps:
-        outcome, through = split_outcome(record, step)
-        path = f" ({escape(PATH_DESCRIPTIONS.get(through, through))})" if through else ""
+        outcome, listener = split_outcome(record, step)
+        path = f" ({escape(PATH_DESCRIPTIONS.get(listener, listener))})" if listener else ""
         items.append(f"<li>{escape(step.name)}: {_colour_outcomes(step, [outcome])}{path}</li>")
-    arrows = _mark_bad_steps(record, result.variant.steps)
+    arrows = _annotate_arrows(record, result.variant.steps)
     diagram = draw_sequence(arrows, record["omitted"], title) if arrows else ""
     evidence = "\n".join([*record["error"].splitlines(), *format_evidence(record)])
     details = f"<details><summary>Packets, sockets and counters</summary><pre>{escape(evidence)}</pre></details>"
     return f"<ul>{''.join(items)}</ul><div>{diagram}{details if evidence else ''}</div>"
 
 
-def _mark_bad_steps(record: dict[str, Any], steps: Sequence[Step]) -> list[dict[str, Any]]:
-    """Return a record's arrows, with a problem added to each SYN that timed out or hid the client's address."""
+def _annotate_arrows(record: dict[str, Any], steps: Sequence[Step]) -> list[dict[str, Any]]:
+    """Return the diagram's arrows, with a warning on each SYN that timed out or lacks the client's source address."""
     steps_by_name = {step.name: step for step in steps}
     step = steps[0]
     arrows = [dict(arrow) for arrow in record["arrows"]]
@@ -180,11 +180,11 @@ def _measurement_rows(result: VariantResult) -> str:
     rows = []
     for step in result.checked_steps:
         backends_by_outcome: dict[tuple[int, str, str, str], list[str]] = {}
-        for row, record in result.runs:
+        for run, record in result.runs:
             expected = record["expected"][step.name]
             predicted = record["predicted"].get(step.name, NO_PREDICTION)
             measured = record["measured"].get(step.name, NOT_MEASURED)
-            backends_by_outcome.setdefault((row.family, expected, predicted, measured), []).append(row.backend)
+            backends_by_outcome.setdefault((run.family, expected, predicted, measured), []).append(run.backend)
         for (family, expected, predicted, measured), backends in backends_by_outcome.items():
             all_agree = len(backends) > 1 and tuple(backends) == result.variant.backends
             backend_text = f"all {len(backends)}" if all_agree else ", ".join(backends)

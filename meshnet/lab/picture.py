@@ -9,7 +9,7 @@ from __future__ import annotations
 from html import escape
 from typing import TYPE_CHECKING, Any
 
-from meshnet.lab.story import APPLICATION, CLIENT, HEAD_ARROWS, SIDECAR, STEP
+from meshnet.lab.arrows import APPLICATION, CLIENT, HEAD_ARROWS, SIDECAR, STEP
 from meshnet.model.layout import wrap
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def _draw_arrow(arrow: dict[str, Any], top: int) -> tuple[str, int]:
     else:
         shaft = f"M{start_x} {y} H{end_x}"
     markup = (
-        f'<g class="{"bad" if arrow["problem"] else "packet"}"><title>{arrow["at"]:.1f} ms</title>{label}'
+        f'<g class="{"bad" if arrow["problem"] else "packet"}"><title>{arrow["time_ms"]:.1f} ms</title>{label}'
         f'<path class="shaft" d="{shaft}"/><path class="tip" d="M{end_x} {y} l{-7 * direction} -3.5 v7 z"/></g>'
     )
     return markup, y + ROW_GAP

@@ -1,16 +1,17 @@
-"""Predict the outcomes of a row (one run of a scenario variant) with the simulator, without sending packets.
+"""Predict the outcome of each step of a scenario with the simulator, without sending packets.
 
 Only single requests to the pod are predicted. Steps that involve open connections, DNS or a service are not.
 """
 
 from __future__ import annotations
 
+from meshnet.diagnosis.packet import address_to_int
 from meshnet.diagnosis.subject import rules_from_spec
-from meshnet.lab.measured import CLIENT_STEP, OWN_POD_STEP
+from meshnet.lab.conformance import CLIENT_STEP, OWN_POD_STEP
 from meshnet.lab.scenario import LOOP
 from meshnet.lab.testbed import sidecar_settings
 from meshnet.lab.topology import ADDRESSES, FAMILIES, PREFIX_LENGTH
-from meshnet.model.cidr import Cidr, format_address, parse_address, parse_cidr
+from meshnet.model.cidr import Cidr, format_address, parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.flow import Flow
 from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Route, RoutingRule
@@ -23,7 +24,7 @@ from meshnet.simulate.walk import Pod
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.lab.scenario import Row, Step
+    from meshnet.lab.scenario import Run, Step
     from meshnet.model.cidr import Family
     from meshnet.rules.conversation import ConversationTrace
     from meshnet.rules.trace import Trace
@@ -35,9 +36,9 @@ FOREIGN_TABLE, FOREIGN_MARK, FOREIGN_PRIORITY = 133, 1337, 32765
 MESHNET_PRIORITY = 109
 
 
-def predict_outcomes(row: Row) -> dict[str, str]:
+def predict_outcomes(run: Run) -> dict[str, str]:
     """Return the predicted outcomes by step name. Steps that the simulator cannot predict are left out."""
-    variant = row.variant
+    variant = run.variant
     if variant.application.kind == "zookeeper" or not (variant.applied and (variant.spec or variant.rules)):
         return {}
     if variant.sidecar.address_header != "nothing":  # the simulator does not model headers
@@ -46,29 +47,30 @@ def predict_outcomes(row: Row) -> dict[str, str]:
         return {}
     if variant.sidecar.kind == "none" or any(key.endswith("src_valid_mark") for key, _ in variant.sysctls):
         return {}
-    pod = _simulated_pod(row)
-    behaviour = _sidecar_behaviour(row)
+    pod = _simulated_pod(run)
+    behaviour = _sidecar_behaviour(run)
     outcomes = {}
     for step in variant.steps:
-        flow = _step_flow(row, step) if step.do == "request" and step.target == "pod" else None
+        flow = _step_flow(run, step) if step.do == "request" and step.target == "pod" else None
         if flow is not None and step.port in variant.application.ports:
             rejects_client = variant.sidecar.require_client_certificate and step.tls != "certificate"
-            outcomes[step.name] = _predict_outcome(pod, flow, behaviour, row.family, rejects_client=rejects_client)
+            outcomes[step.name] = _predict_outcome(pod, flow, behaviour, run.family, rejects_client=rejects_client)
+    # The conformance scenarios report "loop" for the client if the pod's connection to itself loops.
     if variant.rules is not None and outcomes.get(OWN_POD_STEP) == LOOP:
         outcomes[CLIENT_STEP] = LOOP
-    return {name: outcome for name, outcome in outcomes.items() if name in row.expected}
+    return {name: outcome for name, outcome in outcomes.items() if name in run.expected}
 
 
-def trace_first_packet(row: Row, step: Step) -> Trace | None:
+def trace_first_packet(run: Run, step: Step) -> Trace | None:
     """Simulate the first packet of a step. Return None if its origin or target is not supported."""
-    flow = _step_flow(row, step)
-    return _simulated_pod(row).walk(flow) if flow is not None else None
+    flow = _step_flow(run, step)
+    return _simulated_pod(run).walk(flow) if flow is not None else None
 
 
-def simulate_step(row: Row, step: Step) -> ConversationTrace | None:
-    """Simulate a step's whole connection. Return None unless it is a supported connection to the pod."""
-    flow = _step_flow(row, step) if step.target == "pod" else None
-    return simulate_connection(_simulated_pod(row), flow, _sidecar_behaviour(row)) if flow is not None else None
+def simulate_step(run: Run, step: Step) -> ConversationTrace | None:
+    """Simulate a step's whole connection. Return None if the target is not the pod, or the origin is not supported."""
+    flow = _step_flow(run, step) if step.target == "pod" else None
+    return simulate_connection(_simulated_pod(run), flow, _sidecar_behaviour(run)) if flow is not None else None
 
 
 def _predict_outcome(pod: Pod, flow: Flow, behaviour: SidecarBehaviour, family: Family, *, rejects_client: bool) -> str:
@@ -84,83 +86,81 @@ def _predict_outcome(pod: Pod, flow: Flow, behaviour: SidecarBehaviour, family: 
     return "reset" if conversation.app_sees is None else format_address(family, conversation.app_sees)
 
 
-def _step_flow(row: Row, step: Step) -> Flow | None:
+def _step_flow(run: Run, step: Step) -> Flow | None:
     """Return the flow for a step's connection, or None if its origin or target is not supported."""
-    family = row.family
-    target, pod = _address_as_int(ADDRESSES[step.target][family]), _address_as_int(ADDRESSES["pod"][family])
+    family = run.family
+    target, pod = address_to_int(ADDRESSES[step.target][family]), address_to_int(ADDRESSES["pod"][family])
     if step.origin in NEIGHBOURS and step.target == "pod":
-        source = _address_as_int(ADDRESSES[step.origin][family])
+        source = address_to_int(ADDRESSES[step.origin][family])
         return Flow("in", family, "tcp", source, target, step.port, "eth0")
     if step.origin != "pod" or step.target not in (*NEIGHBOURS, "pod", "remote"):
         return None
-    uid = step.uid if step.uid is not None else row.variant.application.uid or 0
+    uid = step.uid if step.uid is not None else run.variant.application.uid or 0
     link = "lo" if step.target == "pod" else "eth0"
-    return Flow("out", family, "tcp", pod, target, step.port, link, uid, uid)
+    return Flow("out", family, "tcp", pod, target, step.port, link, uid=uid, gid=uid)
 
 
-def _simulated_pod(row: Row) -> Pod:
-    """Return a simulated pod with the row's rules, routes and listeners."""
-    variant, family = row.variant, row.family
+def _simulated_pod(run: Run) -> Pod:
+    """Return a simulated pod with the run's rules, routes and listeners."""
+    variant, family = run.variant, run.family
     if variant.rules is not None:
         rules = parse_iptables(variant.rules.text, 4, "rules")
-        has_policy_rule = variant.rules.policy_routing
-        mark, table, priority = Mark(FOREIGN_MARK), FOREIGN_TABLE, FOREIGN_PRIORITY
-        return Pod(
-            [rules],
-            _simulated_host(row, [(mark, table, priority)] if has_policy_rule else [], variant.rules.route_localnet),
-        )
+        mark_routes = [(Mark(FOREIGN_MARK), FOREIGN_TABLE, FOREIGN_PRIORITY)] if variant.rules.policy_routing else []
+        return Pod([rules], _simulated_host(run, mark_routes, variant.rules.route_localnet))
     spec = variant.spec
     if spec is None:
-        return Pod([], _simulated_host(row, [], localnet=False))
+        return Pod([], _simulated_host(run, mark_routes=[], localnet=False))
     node = tuple(parse_cidr(ADDRESSES["node"][node_family]) for node_family in FAMILIES)
     subject = rules_from_spec(spec, (family,), facts=Facts(node=node))
     mark_route = (spec.marks.inbound_mark, spec.routing.table, MESHNET_PRIORITY)
     localnet = subject.route_localnet or bool(dict(variant.sysctls).get("net/ipv4/conf/all/route_localnet", 0))
-    return Pod(subject.rules, _simulated_host(row, [mark_route], localnet), subject.proxies)
+    return Pod(subject.rules, _simulated_host(run, [mark_route], localnet), subject.proxies)
 
 
-def _simulated_host(row: Row, mark_routes: list[tuple[Mark, int, int]], localnet: bool) -> Host:
+def _simulated_host(run: Run, mark_routes: list[tuple[Mark, int, int]], localnet: bool) -> Host:
     """Return the pod's interfaces, routes and listeners for the simulator.
 
     Each (mark, table, priority) in ``mark_routes`` adds a policy rule that routes marked packets to lo.
     """
     addresses = tuple(
-        Address(family, _address_as_int(ADDRESSES["pod"][family]), PREFIX_LENGTH[family]) for family in FAMILIES
+        Address(family, address_to_int(ADDRESSES["pod"][family]), PREFIX_LENGTH[family]) for family in FAMILIES
     )
-    routes = [Route(Cidr(family, 0, 0), "eth0") for family in FAMILIES]
+    routes = [Route(Cidr(family, network=0, prefix=0), "eth0") for family in FAMILIES]
     policy_rules = []
     for mark, table, priority in mark_routes:
         for family in FAMILIES:
-            routes.append(Route(Cidr(family, 0, 0), "lo", table, "local"))
+            routes.append(Route(Cidr(family, network=0, prefix=0), "lo", table, "local"))
             policy_rules.append(RoutingRule(family, priority, table, mark))
-    passthrough = Address(6, _address_as_int(ADDRESSES["passthrough"][6]), 128)
+    passthrough = Address(6, address_to_int(ADDRESSES["passthrough"][6]), 128)
     loopback = replace(LOOPBACK_LINK, addresses=(*LOOPBACK_LINK.addresses, passthrough))
     links = (loopback, Link("eth0", addresses, route_localnet=localnet))
-    return Host(links, tuple(routes), tuple(policy_rules), _listeners(row), assume_listeners=False)
+    return Host(links, tuple(routes), tuple(policy_rules), _listeners(run), assume_listeners=False)
 
 
-def _listeners(row: Row) -> tuple[Listener, ...]:
+def _listeners(run: Run) -> tuple[Listener, ...]:
     """Return the listening sockets of the sidecar and the application."""
-    behaviour, application = _sidecar_behaviour(row), row.variant.application
-    settings = sidecar_settings(row)
+    behaviour, application = _sidecar_behaviour(run), run.variant.application
+    settings = sidecar_settings(run)
     inbound = range(settings.inbound_ports.first, settings.inbound_ports.last + 1)
     sidecar_listeners = [
-        Listener("sidecar", "tcp", port, row.family, None, behaviour.transparent, behaviour.uid, behaviour.gid)
+        Listener(
+            "sidecar", "tcp", port, run.family, transparent=behaviour.transparent, uid=behaviour.uid, gid=behaviour.gid
+        )
         for port in (*inbound, behaviour.outbound_port)
     ]
-    bind_hosts = {"any": None, "pod": ADDRESSES["pod"][row.family], "loopback": ADDRESSES["loopback"][row.family]}
+    bind_hosts = {"any": None, "pod": ADDRESSES["pod"][run.family], "loopback": ADDRESSES["loopback"][run.family]}
     host = bind_hosts[application.listens]
-    bind_address = None if host is None else _address_as_int(host)
+    bind_address = None if host is None else address_to_int(host)
     return (
         *sidecar_listeners,
-        *(Listener("application", "tcp", port, row.family, bind_address) for port in application.ports),
+        *(Listener("application", "tcp", port, run.family, bind_address) for port in application.ports),
     )
 
 
-def _sidecar_behaviour(row: Row) -> SidecarBehaviour:
-    """Convert the row's sidecar settings to the simulator's model of a sidecar."""
-    settings, family = sidecar_settings(row), row.family
-    loopback = settings.connect_to == "loopback"
+def _sidecar_behaviour(run: Run) -> SidecarBehaviour:
+    """Convert the run's sidecar settings to the simulator's model of a sidecar."""
+    settings, family = sidecar_settings(run), run.family
+    connects_to_loopback = settings.connect_to == "loopback"
     keeps_source = settings.original_source
     return SidecarBehaviour(
         uid=settings.uid or 0,
@@ -168,12 +168,8 @@ def _sidecar_behaviour(row: Row) -> SidecarBehaviour:
         inbound_port=settings.inbound_ports.first,
         outbound_port=settings.outbound_port,
         transparent=settings.transparent,
-        connect_to=(_address_as_int(ADDRESSES["loopback"][family]), 80) if loopback else None,
-        bind=None if keeps_source or loopback else _address_as_int(settings.passthrough_address(family)),
+        connect_to=(address_to_int(ADDRESSES["loopback"][family]), 80) if connects_to_loopback else None,
+        bind=None if keeps_source or connects_to_loopback else address_to_int(settings.passthrough_address(family)),
         uses_client_address=keeps_source,
         mark=settings.inbound_mark if keeps_source else 0,
     )
-
-
-def _address_as_int(host: str) -> int:
-    return parse_address(host)[1]

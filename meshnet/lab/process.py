@@ -61,11 +61,11 @@ class Child:
         if self.running:
             self._process.terminate()
 
-    def stop(self, *, within: float = STOP_SECONDS) -> int:
-        """Send SIGTERM, then SIGKILL after ``within`` seconds, and return the exit code. Safe to call twice."""
+    def stop(self, *, timeout: float = STOP_SECONDS) -> int:
+        """Send SIGTERM, then SIGKILL after ``timeout`` seconds, and return the exit code. Safe to call twice."""
         self.terminate()
         try:
-            self._process.wait(within)
+            self._process.wait(timeout)
         except subprocess.TimeoutExpired:
             self._process.kill()
         code = self._process.wait()
@@ -76,15 +76,15 @@ class Child:
                 self._process.stdout.close()
         return code
 
-    def stats(self, *, within: float = STOP_SECONDS) -> dict[str, Any]:
+    def stats(self, *, timeout: float = STOP_SECONDS) -> dict[str, Any]:
         """Return the embedded proxy's counters, which it prints to stderr on SIGUSR1 and when it exits.
 
-        Raises ToolError if they do not appear ``within`` that many seconds.
+        Raises ToolError if they do not appear within ``timeout`` seconds.
         """
         earlier_reports = self.stderr.count('{"stats"')
         if self.running:
             self._process.send_signal(signal.SIGUSR1)
-        deadline = time.monotonic() + within
+        deadline = time.monotonic() + timeout
         while True:
             lines = [line for line in self.stderr.splitlines() if line.startswith('{"stats"') and line.endswith("}")]
             if lines and (len(lines) > earlier_reports or not self.running):
@@ -106,16 +106,17 @@ def start(
     command: Sequence[str],
     namespace: Enterable | None = None,
     *,
-    ready_within: float = READY_SECONDS,
+    timeout: float = READY_SECONDS,
     ready: Callable[[Child], bool] | None = None,
 ) -> Child:
-    """Start a server and wait until it prints ``ready``, or until the ``ready`` callback returns true if there is one.
+    """Start a server in ``namespace`` and wait until it is ready.
 
-    The server inherits the namespace from the calling thread, and lab servers exit when that thread does. stderr goes
-    to a temporary file, because an unread pipe would block a verbose server.
+    By default, the server must print the line "ready". Pass a ``ready`` callback to poll for another condition instead.
+    The lab's servers exit when the thread that started them does.
 
     Raises ToolError, after stopping the process, if it exits early or is not ready in time.
     """
+    # Use a file for stderr, because a full pipe would block the server.
     stderr_file = tempfile.TemporaryFile()  # noqa: SIM115  closed by Child.stop
     try:
         with namespace.entered() if namespace else contextlib.nullcontext():
@@ -132,9 +133,9 @@ def start(
     child = Child(name, process, stderr_file)
     try:
         if ready is None:
-            _wait_for_ready_line(child, process, ready_within)
+            _wait_for_ready_line(child, process, timeout)
         else:
-            wait_until_ready(child, ready, ready_within)
+            wait_until_ready(child, ready, timeout)
     except BaseException:
         child.stop()
         raise
@@ -160,7 +161,7 @@ def start_application(
 
 
 def wait_until_ready(child: Child, ready: Callable[[Child], bool], seconds: float) -> None:
-    """Poll ``ready`` until it returns true. Raises ToolError if the server exits or ``seconds`` pass first."""
+    """Poll ``ready`` until it returns true. Raises ToolError if the server exits or the time runs out."""
     deadline = time.monotonic() + seconds
     while not ready(child):
         if not child.running:

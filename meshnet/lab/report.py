@@ -1,6 +1,6 @@
-"""Format the results of a lab run as JSON, text and report files.
+"""Format the lab's results as JSON, text and report files.
 
-A *record* is the result of one row, that is, of one scenario variant on one backend and address family.
+A scenario runs once per variant, backend and address family. A *record* is a dict with the results of one run.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
-from meshnet.lab.story import STEP
+from meshnet.lab.arrows import STEP
 from meshnet.model.layout import table
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ def report_data(results: Sequence[ScenarioResult]) -> dict[str, Any]:
 
 
 def _scenario_data(result: ScenarioResult) -> dict[str, Any]:
-    """Return one scenario's JSON data. ``expected``, ``predicted`` and ``measured`` are keyed by row, then step."""
+    """Return one scenario's JSON data. ``expected``, ``predicted`` and ``measured`` are keyed by run, then step."""
     scenario = result.scenario
     return {
         "name": scenario.name,
@@ -38,24 +38,25 @@ def _scenario_data(result: ScenarioResult) -> dict[str, Any]:
         "expected": result.outcomes("expected"),
         "predicted": result.outcomes("predicted"),
         "measured": result.outcomes("measured"),
-        "rows": list(result.records),
+        "runs": list(result.records),
     }
 
 
 def differences(result: ScenarioResult) -> list[tuple[str, ...]]:
-    """Return (scenario, row, step, expected, predicted, measured) for each step with an unexpected outcome."""
+    """Return (scenario, run, step, expected, predicted, measured) for each step with an unexpected outcome."""
     mismatches: list[tuple[str, ...]] = []
     for record in result.records:
-        for name, expected in record["expected"].items():
-            measured = record["measured"].get(name, record["error"].split("\n")[0] or "not measured")
+        for step_name, expected in record["expected"].items():
+            error_summary, _, _ = record["error"].partition("\n")
+            measured = record["measured"].get(step_name, error_summary or "not measured")
             if measured != expected:
-                predicted = record["predicted"].get(name, NO_PREDICTION)
-                mismatches.append((result.scenario.name, record["name"], name, expected, predicted, measured))
+                predicted = record["predicted"].get(step_name, NO_PREDICTION)
+                mismatches.append((result.scenario.name, record["name"], step_name, expected, predicted, measured))
     return mismatches
 
 
 def format_summary(results: Sequence[ScenarioResult]) -> str:
-    """Return a table of results per scenario, followed by the evidence for each failed row."""
+    """Return a table of results per scenario, followed by the evidence for each failed run."""
     counts = [
         (
             result.scenario.name,
@@ -64,22 +65,21 @@ def format_summary(results: Sequence[ScenarioResult]) -> str:
         )
         for result in results
     ]
-    parts = [table(("scenario", "rows as expected", "seconds"), counts)]
+    parts = [table(("scenario", "runs as expected", "seconds"), counts)]
     mismatches = [line for result in results for line in differences(result)]
     if mismatches:
-        parts.append(table(("scenario", "row", "step", "expected", "predicted", "measured"), mismatches))
+        parts.append(table(("scenario", "run", "step", "expected", "predicted", "measured"), mismatches))
         for result in results:
             for record in result.records:
                 if not record["ok"]:
                     lines = [*record["error"].splitlines(), *format_evidence(record)]
-                    parts.append(
-                        "\n".join([f"{result.scenario.name}, {record['name']}:", *(f"  {text}" for text in lines)])
-                    )
+                    heading = f"{result.scenario.name}, {record['name']}:"
+                    parts.append("\n  ".join([heading, *lines]))
     return "\n\n".join([*parts, f"{sum(result.ok for result in results)} of {len(results)} scenarios as expected"])
 
 
 def format_evidence(record: dict[str, Any]) -> list[str]:
-    """Return one row's packets, counters, sockets, conntrack entries and logs as lines of text."""
+    """Return one run's packets, counters, sockets, conntrack entries and logs as lines of text."""
     lines: list[str] = []
     if record["arrows"]:
         lines.append(f"packets ({record['packets']} captured):")
@@ -89,7 +89,8 @@ def format_evidence(record: dict[str, Any]) -> list[str]:
                 continue
             problem = f"   <-- {arrow['problem']}" if arrow["problem"] else ""
             lanes = f"{arrow['from']} > {arrow['to']}"
-            lines.append(f"  {arrow['at']:9.3f} ms  {arrow['interface']:<5} {lanes:<24} {arrow['text']}{problem}")
+            timestamp = f"{arrow['time_ms']:9.3f} ms"
+            lines.append(f"  {timestamp}  {arrow['interface']:<5} {lanes:<24} {arrow['text']}{problem}")
         if record["omitted"]:
             lines.append(f"  ({record['omitted']} packets omitted from the middle)")
     sidecar = record["sidecar"]
@@ -116,7 +117,7 @@ def write_report(results: Sequence[ScenarioResult], directory: Path) -> None:
 
 
 def format_details(results: Sequence[ScenarioResult]) -> str:
-    """Return the full text report, with the outcomes and evidence of every row."""
+    """Return the full text report, with the outcomes and evidence of every run."""
     lines: list[str] = []
     for result in results:
         scenario = result.scenario
@@ -124,10 +125,10 @@ def format_details(results: Sequence[ScenarioResult]) -> str:
         lines += [f"   fix: {scenario.fix}"] if scenario.fix else []
         for record in result.records:
             lines += ["", f"-- {record['name'] or 'default'}: {'as expected' if record['ok'] else 'NOT as expected'}"]
-            for label, expected in record["expected"].items():
-                measured = record["measured"].get(label, "not measured")
-                predicted = record["predicted"].get(label, NO_PREDICTION)
-                lines.append(f"   {label}: expected {expected}, predicted {predicted}, measured {measured}")
+            for step_name, expected in record["expected"].items():
+                measured = record["measured"].get(step_name, "not measured")
+                predicted = record["predicted"].get(step_name, NO_PREDICTION)
+                lines.append(f"   {step_name}: expected {expected} | predicted {predicted} | measured {measured}")
             lines += [f"   {line}" for line in (*record["error"].splitlines(), *format_evidence(record))]
         lines.append("")
     return "\n".join(lines)

@@ -16,7 +16,7 @@ from meshnet.model.errors import EXIT_FAILED
 from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE, die_with_parent, drop_privileges
 
 CLIENT_TIMEOUT_SECONDS = 2.0
-HEADER_BYTES = 12
+HEADER_BYTES, MAX_QUERY_BYTES, LENGTH_PREFIX_BYTES = 12, 512, 2
 REPLY_FLAGS, QUESTION_NAME_POINTER, TYPE_TXT, CLASS_IN = 0x8180, 0xC00C, 16, 1
 
 
@@ -39,8 +39,10 @@ def main(arguments: list[str]) -> int:
 def build_reply(query: bytes, name: str) -> bytes:
     """Return a reply to a single-question query, with ``name`` as its TXT record (RFC 1035 sections 4.1, 3.3.14)."""
     text = name.encode()
-    header = query[:2] + struct.pack("!5H", REPLY_FLAGS, 1, 1, 0, 0)
-    record_header = struct.pack("!3HIH", QUESTION_NAME_POINTER, TYPE_TXT, CLASS_IN, 0, len(text) + 1)
+    query_id, ttl = query[:2], 0
+    record_counts = (1, 1, 0, 0)  # one question, one answer, and no authority or additional records
+    header = query_id + struct.pack("!5H", REPLY_FLAGS, *record_counts)
+    record_header = struct.pack("!3HIH", QUESTION_NAME_POINTER, TYPE_TXT, CLASS_IN, ttl, len(text) + 1)
     return header + query[HEADER_BYTES:] + record_header + bytes((len(text),)) + text
 
 
@@ -53,22 +55,23 @@ def _bind_socket(host: str, port: int, kind: socket.SocketKind) -> socket.socket
     return sock
 
 
-def _serve(sockets: list[socket.socket], name: str) -> None:
+def _serve(sockets: list[socket.socket], server_name: str) -> None:
     selector = selectors.DefaultSelector()
     for sock in sockets:
         selector.register(sock, selectors.EVENT_READ)
     while True:
         for key, _ in selector.select():
-            ready = key.fileobj
-            assert isinstance(ready, socket.socket)
+            readable = key.fileobj
+            assert isinstance(readable, socket.socket)
+            reply = _reply_over_udp if readable.type == socket.SOCK_DGRAM else _reply_over_tcp
             try:
-                (_reply_over_udp if ready.type == socket.SOCK_DGRAM else _reply_over_tcp)(ready, name)
+                reply(readable, server_name)
             except OSError:
                 continue  # this client disconnected, so keep serving the others
 
 
 def _reply_over_udp(sock: socket.socket, name: str) -> None:
-    query, client = sock.recvfrom(512)
+    query, client = sock.recvfrom(MAX_QUERY_BYTES)
     sock.sendto(build_reply(query, name), client)
 
 
@@ -76,7 +79,7 @@ def _reply_over_tcp(sock: socket.socket, name: str) -> None:
     accepted, _ = sock.accept()
     with accepted:
         accepted.settimeout(CLIENT_TIMEOUT_SECONDS)
-        query = accepted.recv(514)[2:]  # skip the length prefix
+        query = accepted.recv(LENGTH_PREFIX_BYTES + MAX_QUERY_BYTES)[LENGTH_PREFIX_BYTES:]
         if len(query) > HEADER_BYTES:
             reply = build_reply(query, name)
             accepted.sendall(struct.pack("!H", len(reply)) + reply)

@@ -1,4 +1,4 @@
-"""Run scenarios in parallel worker processes, one row (a variant on one backend and family) per task.
+"""Run scenarios in parallel worker processes. Each task is a *run*: one variant on one backend and address family.
 
 A worker's namespaces and servers disappear when it exits, even if it is killed.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from multiprocessing import active_children, get_context
 
-from meshnet.lab.row import measure
+from meshnet.lab.record import measure
 from meshnet.model.value import value
 from meshnet.sidecar.privilege import die_with_parent
 
@@ -25,7 +25,7 @@ DEFAULT_WORKERS = 3
 
 @value
 class ScenarioResult:
-    """A scenario and one JSON-serialisable record for each of its rows, in order."""
+    """A scenario and one JSON-serialisable record for each of its runs, in order."""
 
     scenario: Scenario
     records: tuple[dict[str, Any], ...]
@@ -36,43 +36,45 @@ class ScenarioResult:
 
     @property
     def exit_code(self) -> int:
-        """The highest exit code of any row's error. Without errors, 1 if an outcome was unexpected, otherwise 0."""
+        """0 if all went as expected, or 1 for an unexpected outcome. If errors occurred, their highest exit code."""
         worst = max((int(record["exit_code"]) for record in self.records), default=0)
         return worst or (0 if self.ok else 1)
 
     def outcomes(self, key: str) -> dict[str, dict[str, str]]:
-        """Return outcomes by row name and step name. ``key`` is ``expected``, ``predicted`` or ``measured``."""
+        """Return outcomes by run name and step name. ``key`` is ``expected``, ``predicted`` or ``measured``."""
         return {record["name"]: record[key] for record in self.records}
 
 
-def run(
+def run_scenarios(
     scenarios: Sequence[Scenario],
-    on_row_done: Callable[[str, str, bool], None] = lambda _name, _row, _ok: None,
+    on_run_done: Callable[[str, str, bool], None] = lambda _name, _run, _ok: None,
     *,
-    at_once: int = DEFAULT_WORKERS,
+    workers: int = DEFAULT_WORKERS,
     directory: Path | None = None,
 ) -> tuple[ScenarioResult, ...]:
-    """Run the scenarios, ``at_once`` rows at a time, and return their results.
+    """Run the scenarios in ``workers`` parallel processes, and return their results.
 
-    ``on_row_done`` is called with the scenario name, the row name and whether the row passed. If ``directory`` is
+    ``on_run_done`` is called with the scenario name, the run name and whether the run passed. If ``directory`` is
     given, captured packets are saved there. An interrupt kills the workers.
     """
-    longest_first = sorted(scenarios, key=lambda scenario: "zookeeper" not in scenario.requirements)
+    slowest_first = sorted(scenarios, key=lambda scenario: "zookeeper" not in scenario.requirements)
     records: dict[tuple[str, str], dict[str, Any]] = {}
-    # Use single-threaded processes, so that entering a namespace cannot affect another row.
-    with ProcessPoolExecutor(at_once, get_context("fork"), die_with_parent) as pool:
-        rows = {pool.submit(measure, row, directory): row for scenario in longest_first for row in scenario.rows}
+    # Use single-threaded processes, so that entering a namespace cannot affect another run.
+    with ProcessPoolExecutor(workers, get_context("fork"), die_with_parent) as pool:
+        runs_by_future = {
+            pool.submit(measure, run, directory): run for scenario in slowest_first for run in scenario.runs
+        }
         try:
-            for future in as_completed(rows):
-                row = rows[future]
-                record = records[row.scenario.name, row.name] = future.result()
-                on_row_done(row.scenario.name, row.name, record["ok"])
+            for future in as_completed(runs_by_future):
+                run = runs_by_future[future]
+                record = records[run.scenario.name, run.name] = future.result()
+                on_run_done(run.scenario.name, run.name, record["ok"])
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
             for child in active_children():
                 child.kill()
             raise
     return tuple(
-        ScenarioResult(scenario, tuple(records[scenario.name, row.name] for row in scenario.rows))
+        ScenarioResult(scenario, tuple(records[scenario.name, run.name] for run in scenario.runs))
         for scenario in scenarios
     )

@@ -1,6 +1,6 @@
 """The data model of a lab scenario: a pod setup, the steps to run in it, and their expected outcomes.
 
-A scenario has variants, such as one per inbound mode. A *row* is one variant run on one backend and address family. A
+A scenario has variants, such as one per inbound mode. A *run* executes one variant on one backend and address family. A
 step's *outcome* is a short string: the client address that the application saw, or a failure such as ``reset``.
 """
 
@@ -66,7 +66,7 @@ class Sidecar:
 
     def __post_init__(self) -> None:
         if self.require_client_certificate and self.kind != "envoy":
-            raise InvalidValue(f"sidecar kind {self.kind} does not support requireClientCertificate", "use kind: envoy")
+            raise InvalidValue("sidecar.requireClientCertificate works only with Envoy", "set sidecar.kind to envoy")
 
 
 @value
@@ -88,9 +88,11 @@ class Application:
 class Step:
     """One action in a scenario, and its expected outcome.
 
-    ``origin`` and ``target`` are names from ADDRESSES. ``expect`` is such a name or a literal outcome like ``reset``.
-    ``through`` is which sidecar listeners the connection should use. ``connection`` names a connection that stays open
-    across steps. ``tls`` selects plain TCP, or TLS with or without a client certificate.
+    ``origin``, ``target``: where the connection starts and ends, as keys of ADDRESSES such as "client" and "pod".
+    ``expect``: the address that the application should see (also a key of ADDRESSES), or an outcome such as "reset".
+    ``through``: the sidecar listeners that the connection should pass through.
+    ``connection``: a name for a connection that stays open across steps.
+    ``tls``: plain TCP ("none"), or TLS without ("anonymous") or with a client certificate.
     """
 
     name: str
@@ -126,7 +128,7 @@ class ForeignRules:
 
 @value
 class Variant:
-    """One setup of the pod: with a spec, with foreign rules, or without rules.
+    """One setup of the pod: with a spec, with ready-made iptables rules, or without rules.
 
     If ``applied`` is false, a step applies the rules later. ``balancer`` adds a load balancer in the second pod and
     selects how it passes on the client's address.
@@ -146,7 +148,7 @@ class Variant:
 
     def __post_init__(self) -> None:
         if self.spec and self.rules is not None:
-            raise InvalidValue("a variant cannot have both a spec and a rule set", "remove one of them")
+            raise InvalidValue("a variant cannot have both a spec and iptables rules", "remove one of them")
         if len({step.name for step in self.steps}) != len(self.steps):
             raise InvalidValue("duplicate step name", "give each step a unique name")
 
@@ -166,9 +168,9 @@ class Scenario:
     fix_variant: str = ""
 
     @property
-    def rows(self) -> tuple[Row, ...]:
+    def runs(self) -> tuple[Run, ...]:
         return tuple(
-            Row(self, variant, family, backend)
+            Run(self, variant, family, backend)
             for variant in self.variants
             for backend in variant.backends
             for family in variant.families
@@ -190,7 +192,7 @@ class Scenario:
 
 
 @value
-class Row:
+class Run:
     """One run: a variant on one backend in one family."""
 
     scenario: Scenario
@@ -203,7 +205,7 @@ class Row:
         """A name that is unique within the scenario, such as ``tproxy nft ipv4``."""
         variant = self.variant
         backend, family = self.backend.removeprefix("iptables-"), f"ipv{self.family}"
-        if variant.rules is not None:  # foreign rules run on only one backend and family
+        if variant.rules is not None:  # ready-made rules run on only one backend and family
             return variant.name
         parts = (variant.name, backend, family) if variant.spec else (variant.name, family)
         return " ".join(filter(None, parts))

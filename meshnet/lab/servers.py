@@ -176,7 +176,8 @@ def detect_sidecar() -> tuple[ProxyKind, str]:
         ):
             return "envoy", ""
     except ToolError as error:
-        return "embedded", ": ".join([error.message, *error.detail.strip().splitlines()[-1:]])
+        last_log_line = error.detail.strip().splitlines()[-1:]
+        return "embedded", ": ".join([error.message, *last_log_line])
 
 
 def start_nginx(
@@ -190,10 +191,12 @@ def start_nginx(
     trusted: Sequence[str] = (),
     hosts: Mapping[Family, str] = ANY_HOST,
 ) -> Child:
-    """Start an nginx that listens on ``hosts``, responds with the client's address and logs it.
+    """Start an nginx that logs each client's address and returns it as the response body.
 
-    For peers listed in ``trusted``, it takes that address from ``trusted_header``. It runs as a single process, because
-    a worker would outlive a killed master. Raises ToolError if nginx is missing or fails to start.
+    If a request comes from an address in ``trusted``, nginx takes the client's address from ``trusted_header``. nginx
+    runs without worker processes, which would survive if the master were killed.
+
+    Raises ToolError if nginx is missing or fails to start.
     """
     argv = [nginx_binary(), "-p", f"{SHARED_MEMORY}/", "-e", "stderr", "-c", "nginx.conf"]
     return launch_server(
@@ -275,10 +278,10 @@ def launch_server(
         "capabilities": list(capabilities),
         "parent": os.getpid(),
     }
-    package = str(Path(meshnet.__file__).resolve().parent.parent)
+    import_path = str(Path(meshnet.__file__).resolve().parent.parent)
     script = str(Path(__file__).with_name("launch.py"))
-    command = [sys.executable, "-I", "-S", script, package, json.dumps(config)]
-    return start(name, command, namespace, ready=ready, ready_within=timeout)
+    command = [sys.executable, "-I", "-S", script, import_path, json.dumps(config)]
+    return start(name, command, namespace, ready=ready, timeout=timeout)
 
 
 def read_server_file(child: Child, path: str) -> str:
@@ -290,7 +293,7 @@ def read_server_file(child: Child, path: str) -> str:
 
 
 def is_listening(pid: int, port: int) -> bool:
-    """Return whether any socket in the network namespace of ``pid`` listens on a TCP port, without connecting to it."""
+    """Return whether a TCP port is listening in the network namespace of ``pid``, according to /proc."""
     for name in ("tcp", "tcp6"):
         try:
             lines = Path(f"/proc/{pid}/net/{name}").read_text(encoding="ascii").splitlines()[1:]
@@ -313,13 +316,13 @@ def _embedded_counts(child: Child) -> Counts:
 def _envoy_counts(child: Child) -> Counts:
     """Read Envoy's connection counters from its admin interface."""
     stats = json.loads(_admin_get(child, "/stats?format=json&type=Counters&usedonly"))["stats"]
-    counters = {item["name"]: int(item["value"]) for item in stats if "value" in item}
-    failure_counters = ("upstream_cx_connect_fail", "upstream_cx_connect_timeout")
+    counters = {stat["name"]: int(stat["value"]) for stat in stats if "value" in stat}
+    failure_counters = (".upstream_cx_connect_fail", ".upstream_cx_connect_timeout")
     return Counts(
-        counters.get("listener.inbound.downstream_cx_total", 0),
-        counters.get("listener.outbound.downstream_cx_total", 0),
-        sum(number for name, number in counters.items() if name.endswith("downstream_global_cx_overflow")),
-        sum(number for name, number in counters.items() if name.rpartition(".")[2] in failure_counters),
+        inbound=counters.get("listener.inbound.downstream_cx_total", 0),
+        outbound=counters.get("listener.outbound.downstream_cx_total", 0),
+        loops=sum(count for name, count in counters.items() if name.endswith("downstream_global_cx_overflow")),
+        failures=sum(count for name, count in counters.items() if name.endswith(failure_counters)),
     )
 
 

@@ -33,13 +33,13 @@ SEQUENCE_JUMP = 0x20000000
 
 
 def run_step(testbed: Testbed, step: Step) -> str:
-    """Run one step and return its outcome, such as ``10.244.9.20, inbound``. Raises UsageError if it is invalid."""
+    """Run one step and return its outcome, such as ``10.244.9.20, inbound``. Raises UsageError for an invalid step."""
     before = testbed.counts()
     outcome = ACTIONS[step.do](testbed, step)
     counts = _settled_counts(testbed).since(before)
-    if counts.inbound + counts.outbound > LOOP_THRESHOLD or (
-        testbed.variant.sidecar.kind == "embedded" and counts.loops
-    ):
+    has_too_many_connections = counts.inbound + counts.outbound > LOOP_THRESHOLD
+    proxy_detected_loop = testbed.variant.sidecar.kind == "embedded" and counts.loops > 0
+    if has_too_many_connections or proxy_detected_loop:
         return LOOP
     return f"{outcome}, {listeners_used(counts)}" if step.through else outcome
 
@@ -68,7 +68,8 @@ def listeners_used(counts: Counts) -> str:
 
 def _step_endpoints(testbed: Testbed, step: Step) -> Endpoints:
     """Return the source and destination of a step. Connections from the pod default to the application's uid."""
-    uid = step.uid if step.uid is not None else (testbed.variant.application.uid if step.origin == "pod" else None)
+    default_uid = testbed.variant.application.uid if step.origin == "pod" else None
+    uid = default_uid if step.uid is None else step.uid
     host = address(step.target, testbed.family)
     return Endpoints(testbed.namespace(step.origin), testbed.family, host, step.port, uid, step.source_port)
 
@@ -78,9 +79,9 @@ def _send_request(testbed: Testbed, step: Step) -> str:
     log_length = len(testbed.access_log())
     tls = None if step.tls == "none" else client_context(with_certificate=step.tls == "certificate")
     with HttpConnection(_step_endpoints(testbed, step), testbed.take_snapshot, tls) as connection:
-        outcome = connection.connect() or connection.request(last=True)
+        outcome = connection.connect() or connection.request(close=True)
     if testbed.variant.application.kind == "nginx" and _is_address(outcome):
-        wait_until(lambda: len(testbed.access_log()) > log_length, 2.0)
+        wait_until(lambda: len(testbed.access_log()) > log_length, seconds=2.0)
         logged = testbed.access_log()[log_length:]
         outcome = logged[0].split()[0] if logged else "nothing in the access log"
     if not _is_address(outcome):
@@ -91,10 +92,11 @@ def _send_request(testbed: Testbed, step: Step) -> str:
 def _check_client_port(testbed: Testbed, step: Step) -> str:
     """Send one request and report whether the application saw the client's source port."""
     with HttpConnection(_step_endpoints(testbed, step), testbed.take_snapshot) as connection:
-        outcome = connection.connect() or connection.request("/port", last=True)
+        outcome = connection.connect() or connection.request("/port", close=True)
         if not outcome.isdecimal():
             return outcome
-        return "the client's port" if int(outcome) == connection.local_address()[1] else "a different port"
+        _, client_port = connection.local_address()
+        return "the client's port" if int(outcome) == client_port else "a different port"
 
 
 def _open_connection(testbed: Testbed, step: Step) -> str:
@@ -117,33 +119,35 @@ def _send_out_of_window(testbed: Testbed, step: Step) -> str:
     """
     connection = _find_connection(testbed, step)
     host, port = connection.local_address()
-    flow = (host, port, address(step.target, testbed.family), step.port)
+    target = address(step.target, testbed.family)
+    flow = (host, port, target, step.port)
     segments = [segment for frame in testbed.collect_frames() if (segment := packets.parse_frame(frame)) is not None]
-    from_client = [
-        item for item in segments if item.flow == flow and item.frame.interface == "eth0" and not item.frame.out
-    ]
-    from_pod = [item for item in segments if item.reverse_flow == flow and item.frame.interface == "eth0"]
+    on_eth0 = [segment for segment in segments if segment.frame.interface == "eth0"]
+    from_client = [segment for segment in on_eth0 if segment.flow == flow and not segment.frame.is_outgoing]
+    from_pod = [segment for segment in on_eth0 if segment.reverse_flow == flow]
     if not from_client or not from_pod:
         raise UsageError(
-            f"step {step.name}: no packets of connection {step.connection} were captured on eth0",
+            f"step {step.name!r}: no packets of connection {step.connection!r} were captured on eth0",
             hint="open the connection from the client in an earlier step",
         )
     last = from_pod[-1]
     ack = last.sequence + last.length + (1 if last.kind in ("SYN-ACK", "FIN") else 0)
     seq_ack = (from_client[-1].sequence + SEQUENCE_JUMP, ack)
-    packet = packets.tcp_packet(flow[0], flow[2], (port, step.port), seq_ack, b"stray")
+    packet = packets.tcp_packet(host, target, (port, step.port), seq_ack, b"stray")
     family = socket.AF_INET6 if testbed.family == 6 else socket.AF_INET
     with testbed.namespace("client").entered(), socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock:
-        sock.sendto(packet, (flow[2], 0))
+        sock.sendto(packet, (target, 0))
     count_before = len(from_client)
-    wait_until(lambda: _count_received(testbed, flow) > count_before, 1.0)
+    wait_until(lambda: _count_received(testbed, flow) > count_before, seconds=1.0)
     return ""
 
 
 def _count_received(testbed: Testbed, flow: tuple[str, int, str, int]) -> int:
     """Return how many packets of ``flow`` have arrived on the pod's eth0."""
     segments = (
-        packets.parse_frame(frame) for frame in testbed.collect_frames() if frame.interface == "eth0" and not frame.out
+        packets.parse_frame(frame)
+        for frame in testbed.collect_frames()
+        if frame.interface == "eth0" and not frame.is_outgoing
     )
     return sum(1 for segment in segments if segment is not None and segment.flow == flow)
 
@@ -154,7 +158,7 @@ def _query_dns(testbed: Testbed, step: Step) -> str:
 
 
 def _share_source_port(testbed: Testbed, step: Step) -> str:
-    """Connect to several ports from one source port at once, and report how many connections keep that source port."""
+    """Open several connections from the same source port. Report how many still have that source port after NAT."""
     listening = testbed.settings().inbound_ports
     local_ports = {*range(listening.first, listening.last + 1), *step.ports}
     client = address(step.origin, testbed.family)
@@ -167,7 +171,7 @@ def _share_source_port(testbed: Testbed, step: Step) -> str:
                 sock.connect((endpoints.host, port))
             except OSError as error:
                 return f"port {port}: {error}"
-        wait_until(lambda: len(_peer_ports(testbed, local_ports, client)) >= len(step.ports), 2.0)
+        wait_until(lambda: len(_peer_ports(testbed, local_ports, client)) >= len(step.ports), seconds=2.0)
         unchanged = sum(1 for peer in _peer_ports(testbed, local_ports, client) if peer == step.source_port)
     return f"{unchanged} of {len(step.ports)} keep the source port"
 
@@ -211,7 +215,8 @@ def _find_connection(testbed: Testbed, step: Step) -> HttpConnection:
     """Return the open connection that the step names. Raises UsageError if there is none."""
     if step.connection not in testbed.open_connections:
         raise UsageError(
-            f"step {step.name}: unknown connection {step.connection}", hint="open it in an earlier step with 'do: open'"
+            f"step {step.name!r}: unknown connection {step.connection!r}",
+            hint="open it in an earlier step with 'do: open'",
         )
     return testbed.open_connections[step.connection]
 

@@ -1,4 +1,4 @@
-"""The live environment for one row, that is, for one scenario variant on one backend and address family."""
+"""The namespaces, rules and servers for one run of a scenario variant."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from meshnet.lab.capture import Frame
     from meshnet.lab.client import HttpConnection
-    from meshnet.lab.scenario import Row
+    from meshnet.lab.scenario import Run
     from meshnet.model.cidr import Family
 
 SEGMENT_SIZES = (1386, 1387)
@@ -46,16 +46,16 @@ SIDECAR_OVERRIDES: dict[str, Any] = {
 
 
 class Testbed:
-    """A context manager that sets up a row's namespaces, rules and servers, and tears them down on exit.
+    """A context manager that sets up a run's namespaces, rules and servers, and tears them down on exit.
 
-    With a ``prefix``, the namespaces are named. With ``capture``, the pod's packets are recorded. Entering raises
-    ToolError if a server fails to start.
+    With a ``prefix``, the namespaces get names such as ``mnlab-pod``. With ``capture``, the pod's packets are recorded.
+    Entering raises ToolError if a server fails to start.
     """
 
-    def __init__(self, row: Row, *, prefix: str = "", capture: bool = True) -> None:
-        self.row = row
-        self.variant = row.variant
-        self.topology = Topology(row.scenario.layout, prefix)
+    def __init__(self, run: Run, *, prefix: str = "", capture: bool = True) -> None:
+        self.run = run
+        self.variant = run.variant
+        self.topology = Topology(run.scenario.layout, prefix)
         self.sidecars: dict[str, servers.Sidecar] = {}
         self.applications: dict[str, Child] = {}
         self.open_connections: dict[str, HttpConnection] = {}
@@ -68,7 +68,7 @@ class Testbed:
 
     @property
     def family(self) -> Family:
-        return self.row.family
+        return self.run.family
 
     @property
     def pods(self) -> tuple[str, ...]:
@@ -81,7 +81,7 @@ class Testbed:
         try:
             self._stack.enter_context(self.topology)
             self._stack.callback(self._close_connections)
-            interfaces = ("eth0", "lo", *(("eth1",) if self.row.scenario.layout.second_interface else ()))
+            interfaces = ("eth0", "lo", "eth1") if self.run.scenario.layout.second_interface else ("eth0", "lo")
             if self._capture_enabled:
                 self._capture = self._stack.enter_context(Capture(self.topology.pod, interfaces))
             self._configure_network()
@@ -114,13 +114,14 @@ class Testbed:
         self._stack.close()
 
     def namespace(self, name: str) -> Namespace:
-        """Return the namespace that owns an address name. For example, ``pod-second`` is the pod's eth1 address."""
+        """Return a host's namespace. A "-second" suffix refers to the host's second interface, and is ignored."""
         return self.topology[name.removesuffix("-second")]
 
     def apply(self, pod: str = "pod") -> None:
-        """Install the variant's spec or foreign rule set in a pod."""
+        """Install the variant's spec or ready-made iptables rules in a pod."""
         if self.variant.spec is not None:
-            node = self.topology.namespaces.get("node")  # meshnet reads node addresses in the current namespace
+            # If the spec excludes the node, meshnet looks up its addresses in the current namespace.
+            node = self.topology.namespaces.get("node")
             with node.entered() if node else contextlib.nullcontext(), self._session(pod) as session:
                 session.apply(self.variant.spec)
         elif self.variant.rules is not None:
@@ -140,7 +141,7 @@ class Testbed:
         """Add a no-op rule that keeps conntrack and NAT active after meshnet's rules are removed."""
         text = "*nat\n-A POSTROUTING -m conntrack --ctstate RELATED\nCOMMIT\n"
         with self.topology.pod.entered():
-            Xtables("legacy" if self.row.backend == "iptables-legacy" else "nft").restore(self.family, text)
+            Xtables("legacy" if self.run.backend == "iptables-legacy" else "nft").restore(self.family, text)
 
     def counts(self) -> Counts:
         """Return the connection counters of the main pod's sidecar, or zeros if it has none."""
@@ -157,9 +158,9 @@ class Testbed:
             self.frames += self._capture.drain()
         return self.frames
 
-    def counters(self) -> tuple[str, ...]:
+    def rule_counters(self) -> tuple[str, ...]:
         """Return the pod's rules that have matched a packet, with their counters."""
-        return matched_rules(self.topology.pod, self.row.backend, self.family)
+        return matched_rules(self.topology.pod, self.run.backend, self.family)
 
     def access_log(self) -> list[str]:
         """Return the lines of the nginx access log, or [] if the application is not nginx."""
@@ -174,11 +175,11 @@ class Testbed:
         return {**sidecars, **{name: child.stderr for name, child in self.applications.items()}}
 
     def settings(self) -> Settings:
-        """Return the settings of the row's sidecar."""
-        return sidecar_settings(self.row)
+        """Return the settings of the run's sidecar."""
+        return sidecar_settings(self.run)
 
     def _session(self, pod: str) -> Session:
-        return Session(self.topology[pod].fd_ref, self.row.backend)
+        return Session(self.topology[pod].fd_ref, self.run.backend)
 
     def _configure_network(self) -> None:
         """Set up the sysctls, policy routing and service address that the variant needs."""
@@ -209,9 +210,8 @@ class Testbed:
     def _start_applications(self) -> None:
         """Start one nginx or echo server in the pod for each application port."""
         application = self.variant.application
-        hosts = {"any": servers.ANY_HOST, "pod": ADDRESSES["pod"], "loopback": ADDRESSES["loopback"]}[
-            application.listens
-        ]
+        hosts_by_setting = {"any": servers.ANY_HOST, "pod": ADDRESSES["pod"], "loopback": ADDRESSES["loopback"]}
+        hosts = hosts_by_setting[application.listens]
         for port in application.ports:
             if application.kind == "nginx":
                 trusted = ("127.0.0.6", "::6", "127.0.0.1", "::1")
@@ -265,9 +265,9 @@ class Testbed:
             connection.close()
 
 
-def sidecar_settings(row: Row) -> Settings:
-    """Return the settings for a row's sidecar: those that its rules imply, plus the scenario's and lab's overrides."""
-    variant, sidecar = row.variant, row.variant.sidecar
+def sidecar_settings(run: Run) -> Settings:
+    """Return sidecar settings that match the variant's rules, with any overrides from the scenario applied."""
+    variant, sidecar = run.variant, run.variant.sidecar
     if variant.spec is not None:
         settings = settings_from_spec(variant.spec)
     elif variant.rules is not None:
@@ -277,7 +277,7 @@ def sidecar_settings(row: Row) -> Settings:
     identity = {key: number for key, number in (("uid", sidecar.uid), ("gid", sidecar.gid)) if number is not None}
     keeps_source = settings.original_source if sidecar.original_source is None else sidecar.original_source
     if sidecar.connect_to is not None:
-        ports = tuple(PortRange(item.port, item.port) for item in sidecar.declared)
+        ports = tuple(PortRange(declared.port, declared.port) for declared in sidecar.declared)
         settings = replace(
             settings, connect_to=sidecar.connect_to, loopback_ports=ports if sidecar.connect_to == "loopback" else ()
         )

@@ -79,13 +79,16 @@ class Layout:
 
     def __post_init__(self) -> None:
         if self.third_pod and self.shape != "node":
-            raise InvalidValue("thirdPod requires a node", "set topology.shape to node")
+            raise InvalidValue(
+                "topology.thirdPod does not work with the 'veth' topology", "set topology.shape to 'node'"
+            )
 
     @property
     def namespaces(self) -> tuple[str, ...]:
         """The names of the namespaces to create."""
-        third = ("third-pod",) if self.third_pod else ()
-        return (*HOSTS_BY_SHAPE[self.shape], *third, *(("guest",) if self.guest else ()))
+        third_pod = ("third-pod",) if self.third_pod else ()
+        guest = ("guest",) if self.guest else ()
+        return HOSTS_BY_SHAPE[self.shape] + third_pod + guest
 
 
 class Topology:
@@ -118,7 +121,10 @@ class Topology:
                 self.namespaces[host_name] = self._stack.enter_context(self._create_namespace(host_name))
             for namespace in self.namespaces.values():
                 _initialise_namespace(namespace)
-            (self._connect_via_bridge if self.layout.shape == "node" else self._connect_directly)()
+            if self.layout.shape == "node":
+                self._connect_via_bridge()
+            else:
+                self._connect_directly()
             if self.layout.second_interface:
                 self._add_second_interface()
             if self.layout.guest:
@@ -157,15 +163,19 @@ class Topology:
         bridged_hosts = [host_name for host_name in self.layout.namespaces if host_name not in ("node", "guest")]
         run_ip_batch(node, ["link add br0 type bridge forward_delay 0 mcast_snooping 0"])
         for host_name in bridged_hosts:
-            links.add_veth(node, f"to-{host_name}"[:15], self[host_name], "eth0")
-            run_ip_batch(node, [f"link set {f'to-{host_name}'[:15]} master br0 up"])
+            bridge_port = f"to-{host_name}"
+            links.add_veth(node, bridge_port, self[host_name], "eth0")
+            run_ip_batch(node, [f"link set {bridge_port} master br0 up"])
             run_ip_batch(
                 self[host_name],
                 [*_interface_commands("eth0", ADDRESSES[host_name]), *_external_address_commands(host_name)],
             )
         run_ip_batch(node, _interface_commands("br0", ADDRESSES["node"]))
-        external_routes = [f"route add {ADDRESSES[host_name][family]} via {ADDRESSES['client'][family]}"
-                   for host_name in EXTERNAL_NAMES for family in FAMILIES]  # fmt: skip
+        external_routes = [
+            f"route add {ADDRESSES[host_name][family]} via {ADDRESSES['client'][family]}"
+            for host_name in EXTERNAL_NAMES
+            for family in FAMILIES
+        ]
         run_ip_batch(node, external_routes)
         for key in ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"):
             links.write_sysctl(node, key, 1)
@@ -194,7 +204,7 @@ class Topology:
 def run_ip_batch(namespace: Namespace, lines: Iterable[str]) -> None:
     """Run ``ip`` commands in a namespace, with one process per address family. Raises ToolError on failure.
 
-    Lines that contain a colon run as IPv6. All others, including link commands, run first as IPv4.
+    Lines without a colon run first, with ``ip -4``. Lines with a colon have an IPv6 address and run with ``ip -6``.
     """
     commands = list(lines)
     for family in FAMILIES:
@@ -204,7 +214,7 @@ def run_ip_batch(namespace: Namespace, lines: Iterable[str]) -> None:
                 result = run(["ip", f"-{family}", "-batch", "-"], text="\n".join(batch) + "\n")
             if not result.ok:
                 raise ToolError(
-                    f"cannot set up the lab's network: one of these ip commands failed: {'; '.join(batch)}",
+                    f"cannot set up the lab's network, because one of these ip commands failed: {'; '.join(batch)}",
                     detail=result.err,
                 )
 

@@ -11,7 +11,7 @@ import socket
 import time
 
 from meshnet.lab.client import Endpoints, open_socket
-from meshnet.lab.installed import java_binary, zookeeper_classes
+from meshnet.lab.installed import java_binary, zookeeper_classpath
 from meshnet.lab.process import Child, wait_until_ready
 from meshnet.lab.servers import is_listening, launch_server
 from meshnet.lab.topology import address
@@ -41,17 +41,17 @@ REQUEST_PATTERN = re.compile(r"Received connection request from /?\[?([0-9a-f.:]
 def run_ensemble(testbed: Testbed) -> str:
     """Start the members and return the outcome.
 
-    The outcome is ``no quorum``, ``each other`` if the members see their peers' real addresses, or otherwise the
-    addresses that they see instead.
+    The outcome is the string "no quorum" if the election fails, and "each other" if the members see each other's real
+    addresses. Otherwise it lists the wrong addresses that they see.
     """
     children = {pod: _start_member(testbed, number, pod) for number, pod in enumerate(testbed.pods, start=1)}
     for pod, child in children.items():
         testbed.applications[f"member in {pod}"] = child
-    for child in children.values():  # all of them start at once
+    for child in children.values():  # wait only now, so that the members start in parallel
         wait_until_ready(child, lambda child: is_listening(child.pid, ELECTION_PORT), START_SECONDS)
-    formed = _wait_for_quorum(testbed, list(children.values()))
+    has_quorum = _wait_for_quorum(testbed, list(children.values()))
     testbed.take_snapshot()
-    if not formed:
+    if not has_quorum:
         return "no quorum"
     peers = logged_peers("".join(child.stderr for child in children.values()))
     if not peers:
@@ -64,16 +64,15 @@ def run_ensemble(testbed: Testbed) -> str:
 
 def _wait_for_quorum(testbed: Testbed, members: list[Child]) -> bool:
     """Wait for a quorum. Return False on timeout, or once every member has repeatedly failed to reach any peer."""
-    before = [_failed_rounds(member) for member in members]
+    initial_failures = [_failed_rounds(member) for member in members]
     deadline = time.monotonic() + QUORUM_SECONDS
     while not _has_quorum(testbed):
-        exhausted = all(
+        all_keep_failing = all(
             _failed_rounds(member) - initial >= MAX_FAILED_ROUNDS
-            for member, initial in zip(members, before, strict=True)
+            for member, initial in zip(members, initial_failures, strict=True)
         )
-        if (
-            exhausted and not logged_peers("".join(member.stderr for member in members))
-        ) or time.monotonic() > deadline:
+        are_isolated = all_keep_failing and not logged_peers("".join(member.stderr for member in members))
+        if are_isolated or time.monotonic() > deadline:
             return False
         time.sleep(POLL_SECONDS)
     return True
@@ -81,13 +80,15 @@ def _wait_for_quorum(testbed: Testbed, members: list[Child]) -> bool:
 
 def configuration(hosts: list[str]) -> str:
     """Return the text of zoo.cfg for members at the given addresses."""
-    quoted = [f"[{host}]" if ":" in host else host for host in hosts]
-    servers = [f"server.{number}={host}:{PEER_PORT}:{ELECTION_PORT}" for number, host in enumerate(quoted, start=1)]
+    bracketed = [f"[{host}]" if ":" in host else host for host in hosts]
+    servers = [f"server.{number}={host}:{PEER_PORT}:{ELECTION_PORT}" for number, host in enumerate(bracketed, start=1)]
     lines = (
         f"dataDir={WORK_DIRECTORY}/data",
         f"clientPort={CLIENT_PORT}",
         "tickTime=250",
-        "initLimit=4",  # retry soon, because the sidecar accepts connections before the leader listens
+        # A follower may connect before the leader listens. The sidecar accepts that connection anyway, so the
+        # follower retries only after initLimit ticks. Keep that short.
+        "initLimit=4",
         "syncLimit=10",
         "admin.enableServer=false",
         "4lw.commands.whitelist=srvr",
@@ -113,7 +114,7 @@ def _start_member(testbed: Testbed, number: int, pod: str) -> Child:
     uid = testbed.variant.application.uid
     child = launch_server(
         f"zookeeper in {pod}",
-        [*java, "-cp", zookeeper_classes(), MAIN_CLASS, "zoo.cfg"],
+        [*java, "-cp", zookeeper_classpath(), MAIN_CLASS, "zoo.cfg"],
         testbed.topology[pod],
         files={"zoo.cfg": configuration(hosts), "data/myid": f"{number}\n"},
         directories=("data", "temporary"),

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Literal
 
 from meshnet.compiler.pipeline import compile_spec
 from meshnet.lab import predict, servers
+from meshnet.lab.arrows import SidecarTraits, build_arrows
 from meshnet.lab.capture import Capture
 from meshnet.lab.client import Endpoints, HttpConnection
 from meshnet.lab.installed import has_envoy
 from meshnet.lab.process import start_application
-from meshnet.lab.scenario import APPLICATION_UID, Application, Row, Scenario, Sidecar, Step, Variant
+from meshnet.lab.scenario import APPLICATION_UID, Application, Run, Scenario, Sidecar, Step, Variant
 from meshnet.lab.steps import listeners_used
-from meshnet.lab.story import SidecarTraits, build_arrows
 from meshnet.lab.testbed import MAX_CONNECTIONS, SEGMENT_SIZES, SIDECAR_OVERRIDES
 from meshnet.lab.topology import ADDRESSES, Layout, Topology
 from meshnet.model.cidr import format_address
@@ -37,9 +37,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from meshnet.kernel.netns import Namespace
+    from meshnet.lab.arrows import Arrow
     from meshnet.lab.scenario import LabBackend
     from meshnet.lab.servers import Counts, ProxyKind
-    from meshnet.lab.story import Arrow
     from meshnet.model.cidr import Family
     from meshnet.model.spec import Spec
     from meshnet.rules.trace import Trace
@@ -208,7 +208,7 @@ class Pod:
         self._capture.drain()
         with HttpConnection(endpoints) as connection:
             connect_error = connection.connect()
-            response = connect_error or connection.request(last=True)
+            response = connect_error or connection.request(close=True)
         traits = SidecarTraits(SEGMENT_SIZES, has_sidecar=self.sidecar is not None)
         packets, _ = build_arrows(self._capture.drain(), traits)
         counts_after = self.sidecar.counts() if self.sidecar is not None else servers.Counts()
@@ -267,8 +267,8 @@ class Pod:
     def _format_prediction(self, flow: tuple[Family, Step]) -> list[str]:
         """Return lines that describe the path the simulator predicts for a flow."""
         family, step = flow
-        row = self._as_scenario_row(family, step)
-        prediction = predict.simulate_step(row, step)
+        lab_run = self._as_scenario_run(family, step)
+        prediction = predict.simulate_step(lab_run, step)
         if prediction is not None:
             source_note = (
                 ""
@@ -280,13 +280,13 @@ class Pod:
                 lines += [f"  {predicted_step.title}", *_format_hops(predicted_step.trace)]
             return lines
         # The whole connection cannot be simulated, so show only its first packet.
-        trace = predict.trace_first_packet(row, step)
+        trace = predict.trace_first_packet(lab_run, step)
         if trace is None:
             return ["  the simulator cannot predict this connection"]
         return [*_format_hops(trace), f"  {trace.reason}"]
 
-    def _as_scenario_row(self, family: Family, step: Step) -> Row:
-        """Wrap this pod and one connection in a ``Row`` (one run of a lab scenario), as the simulator requires."""
+    def _as_scenario_run(self, family: Family, step: Step) -> Run:
+        """Wrap this pod and one connection in a ``Run`` of a lab scenario, as the simulator requires."""
         variant = Variant(
             spec=self.spec,
             sidecar=Sidecar("none" if self.sidecar is None else "envoy"),
@@ -294,7 +294,7 @@ class Pod:
             steps=(step,),
         )
         scenario = Scenario("test", about="", symptom="", fix="", variants=(variant,))
-        return Row(scenario, variant, family, self.backend)
+        return Run(scenario, variant, family, self.backend)
 
     def _session(self) -> Session:
         return Session(self.namespace.fd_ref, self.backend)
@@ -333,5 +333,5 @@ def _format_observed(result: CallResult) -> Sequence[str]:
     for packet in result.packets:
         note = f"   <-- {packet.problem}" if packet.problem else ""
         direction = f"{packet.source} > {packet.target}"
-        lines.append(f"  {packet.at:9.3f} ms  {packet.interface:<5} {direction}  {packet.text}{note}")
+        lines.append(f"  {packet.time_ms:9.3f} ms  {packet.interface:<5} {direction}  {packet.text}{note}")
     return [*lines, f"  the sidecar counted {counts.inbound} inbound and {counts.outbound} outbound connections"]

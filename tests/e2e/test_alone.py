@@ -43,7 +43,7 @@ def test_signalled_run_leaves_nothing(signal: str, code: int) -> None:
     assert "ever ran" not in result.stderr
 
 
-def test_a_server_that_root_runs_is_killed_with_the_lab() -> None:
+def test_root_server_is_killed_with_the_lab() -> None:
     """Kill the lab after launch.py has exec'd Envoy, which is later than in the previous test."""
     result = run_with_leak_check("--signal", "KILL", "--when", "[e]nvoy -c", *RUN)
     assert result.returncode == 137, result.stdout + result.stderr
@@ -74,7 +74,7 @@ def test_up_and_down_leave_nothing(tmp_path: Path) -> None:
     assert "mnlab-pod" in result.stdout.split("lab stopped")[0]
 
 
-def test_rootless_where_one_user_is_enough() -> None:
+def test_only_single_user_scenarios_run_without_root() -> None:
     nobody = (*as_user(65534), "unshare", "-rn")
     env = {**os.environ, "PYTHONPATH": str(ROOT), "HOME": "/nonexistent", "PYTHONDONTWRITEBYTECODE": "1"}
 
@@ -84,4 +84,4 @@ def test_rootless_where_one_user_is_enough() -> None:
     result = run("rootless")
     assert result.returncode == 0, result.stdout + result.stderr
     result = run("source-kept")
-    assert result.returncode == 4 and "needs several users" in result.stderr
+    assert result.returncode == 4 and "needs several uids" in result.stderr

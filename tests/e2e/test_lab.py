@@ -36,7 +36,7 @@ def test_json_has_expected_predicted_and_measured(capsys: pytest.CaptureFixture[
     assert by_name["source-kept-embedded"]["predicted"]["tproxy nft ipv6"] == {"client": "fd00:244:9::20"}
 
 
-def test_failed_row_is_shown_with_evidence(monkeypatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_failed_run_is_shown_with_evidence(monkeypatch, capsys: pytest.CaptureFixture[str]) -> None:
     """Use an impossible expectation, to prove that the lab really compares outcomes."""
     text = (
         (loader.SCENARIO_DIRECTORY / "source-hidden.yaml").read_text().replace("expect: passthrough", "expect: client")
@@ -84,16 +84,16 @@ def test_tcpdump_reads_pcap_files(report: Path) -> None:
     assert "10.244.9.20" in shown and "Flags [S.]" in shown
 
 
-def test_a_loop_is_bounded_and_seen_in_the_picture(report: Path) -> None:
+def test_loop_is_bounded_and_flagged_in_diagram(report: Path) -> None:
     scenarios = json.loads(report.joinpath("report.json").read_text())["scenarios"]
-    (rows,) = (item["rows"] for item in scenarios if item["name"] == "istio-profile")
-    loops = [record for record in rows if record["measured"] == {"client": "loop"}]
+    (runs,) = (item["runs"] for item in scenarios if item["name"] == "istio-profile")
+    loops = [record for record in runs if record["measured"] == {"client": "loop"}]
     assert {record["name"].rsplit(" ", 2)[1] for record in loops} == {"legacy", "nft", "nftables"}
     assert len(loops) == 6
     for record in loops:
         assert 500 < record["sidecar"]["inbound"] <= 601
         assert any(arrow["problem"].startswith("the sidecar connects to itself") for arrow in record["arrows"])
-    resets = [record for record in rows if record["measured"] == {"client": "reset"}]
+    resets = [record for record in runs if record["measured"] == {"client": "reset"}]
     assert all(any("SYN-SENT" in line for line in record["sockets"]) for record in resets)
     assert all(any("UNREPLIED" in line for line in record["conntrack"]) for record in resets)
 

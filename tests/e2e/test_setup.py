@@ -117,17 +117,17 @@ def test_steps_are_announced_and_warnings_are_not_shown(checkout: Checkout) -> N
     ]
 
 
-def test_without_root_it_says_what_to_install(checkout: Checkout) -> None:
+def test_missing_packages_are_listed_without_root(checkout: Checkout) -> None:
     result = checkout.setup("demo", USER_ID="1000", INSTALLED="python3 iproute2")
     assert (result.returncode, checkout.calls()) == (4, [])
     assert "apt-get install --no-install-recommends iptables python3-venv\n" in result.stderr
 
 
-def test_without_root_nothing_is_missing_if_the_packages_are_there(checkout: Checkout) -> None:
+def test_root_is_not_needed_if_packages_are_installed(checkout: Checkout) -> None:
     assert checkout.setup("demo", USER_ID="1000", INSTALLED=DEMO).returncode == 0
 
 
-def test_where_envoy_is_not_published_the_rest_is_installed(checkout: Checkout) -> None:
+def test_setup_continues_if_envoy_is_unavailable(checkout: Checkout) -> None:
     result = checkout.setup("demo", NO_ENVOY="yes")
     assert result.returncode == 0
     assert result.stderr.splitlines()[-1].endswith("the demo uses meshnet's own proxy")
@@ -146,6 +146,6 @@ def test_failure_shows_tool_output(checkout: Checkout, broken: dict[str, str], r
     assert checkout.setup("demo").returncode == 0
 
 
-def test_an_unknown_stage_is_refused(checkout: Checkout) -> None:
+def test_unknown_stage_is_rejected(checkout: Checkout) -> None:
     result = checkout.setup("small")
     assert (result.returncode, result.stderr) == (2, "usage: setup.sh [demo|lab|test]\n")

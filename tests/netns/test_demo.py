@@ -9,7 +9,7 @@ import pytest
 
 from meshnet.cli.main import call
 from meshnet.lab import demo
-from meshnet.lab.demo import CLIENT, PASSTHROUGH, run
+from meshnet.lab.demo import CLIENT_ADDRESSES, PASSTHROUGH_ADDRESSES, run
 
 
 def _interfaces() -> list[str]:
@@ -27,8 +27,13 @@ def test_each_row_has_the_expected_client_address(backend: str, sidecar: str) ->
         "tproxy",
         "tproxy, original source",
     ]
-    assert [row.seen for row in report.rows] == [CLIENT, PASSTHROUGH, PASSTHROUGH, CLIENT]
-    assert [row.through_sidecar for row in report.rows] == [0, 2, 2, 2]
+    assert [row.measured for row in report.rows] == [
+        CLIENT_ADDRESSES,
+        PASSTHROUGH_ADDRESSES,
+        PASSTHROUGH_ADDRESSES,
+        CLIENT_ADDRESSES,
+    ]
+    assert [row.proxied_requests for row in report.rows] == [0, 2, 2, 2]
     assert report.ok
     assert _interfaces() == before
 
@@ -46,7 +51,7 @@ def test_falls_back_to_embedded_proxy_if_envoy_fails(
     )
     report = json.loads(output.out)
     assert (report["ok"], report["sidecar"]) == (True, "embedded")
-    assert [(row["through_sidecar"], row["probes"]) for row in report["rows"]] == [(0, 0), (2, 0), (2, 0), (2, 0)]
+    assert [(row["proxied_requests"], row["probes"]) for row in report["rows"]] == [(0, 0), (2, 0), (2, 0), (2, 0)]
 
 
 def test_json_output(capsys: pytest.CaptureFixture[str]) -> None:
@@ -54,6 +59,6 @@ def test_json_output(capsys: pytest.CaptureFixture[str]) -> None:
     report = json.loads(capsys.readouterr().out)
     assert report["ok"] is True
     assert report["sidecar"] == "envoy"
-    assert [row["seen"] == row["expected"] for row in report["rows"]] == [True] * 4
+    assert [row["measured"] == row["expected"] for row in report["rows"]] == [True] * 4
     assert all(row["probes"] == row["probes_ok"] for row in report["rows"])
     assert [row["probes"] > 0 for row in report["rows"]] == [False, True, True, True]

@@ -64,9 +64,9 @@ def test_shadowed_rule_in_meshnet_table(pod: Pod, spec_file: str) -> None:
     notes = unreachable()
     (finding,) = notes
     assert (finding["kind"], finding["family"]) == ("shadowed", 4)
-    assert finding["where"]["rule"] == "meta l4proto tcp ip daddr 10.9.9.9 return"
-    assert finding["where"]["table"] == "inet meshnet"
-    assert finding["taken_by"][-1]["rule"] == "meta l4proto tcp redirect to :15001"
+    assert finding["culprit"]["rule"] == "meta l4proto tcp ip daddr 10.9.9.9 return"
+    assert finding["culprit"]["table"] == "inet meshnet"
+    assert finding["shadowed_by"][-1]["rule"] == "meta l4proto tcp redirect to :15001"
 
 
 @pytest.mark.parametrize("arguments", [("--netns", "no-such-namespace"), ("--pid", "4194304")])

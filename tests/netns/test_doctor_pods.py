@@ -300,7 +300,7 @@ def test_istio_with_native_nftables(sidecar: Sidecar) -> None:
 def test_unparsed_table_may_redirect(sidecar: Sidecar) -> None:
     run(sidecar.pod.pod, "nft", "add table inet mesh")
     sidecar.start_envoy()
-    assert "table inet mesh, which may still redirect it" in sidecar.findings("warning")["not-redirected"]
+    assert "'inet mesh' was not checked and may redirect traffic" in sidecar.findings("warning")["not-redirected"]
 
 
 class ExternalListeners:

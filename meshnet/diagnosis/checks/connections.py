@@ -19,10 +19,10 @@ def check_conntrack_usage(pod: ObservedPod) -> Iterator[Finding]:
     if limit and count >= NEARLY_FULL_RATIO * limit:
         state = "full" if count >= limit else "nearly full"
         yield Finding(
-            "conntrack-full",
-            None,
-            f"the connection-tracking table is {state}: {count} of {limit} entries",
-            ("new connections are dropped once it is full (the kernel logs 'nf_conntrack: table full')",),
-            f"sysctl -w net.netfilter.nf_conntrack_max={2 * limit} on the node",
+            kind="conntrack-full",
+            family=None,
+            summary=f"the connection-tracking table is {state}: {count} of {limit} entries",
+            details=("new connections are dropped once it is full (the kernel logs 'nf_conntrack: table full')",),
+            fix=f"run this on the node: sysctl -w net.netfilter.nf_conntrack_max={2 * limit}",
             severity="error" if count >= limit else "warning",
         )

@@ -19,12 +19,13 @@ if TYPE_CHECKING:
 def check_identities(pod: ObservedPod) -> Iterator[Finding]:
     """Yield a finding for each proxy that is redirected back to itself and each application that bypasses the proxy."""
     for family in pod.families:
-        baseline = pod.trace_outbound(family)
-        if baseline is None or not is_intercepted(baseline):
+        ordinary_connection = pod.trace_outbound(family)
+        if ordinary_connection is None or not is_intercepted(ordinary_connection):
             continue
         for process in pod.proxies:
-            marks = {item.mark for item in pod.sockets if item.process == process}
-            marks |= {item.mark for item in pod.envoy if item.mark}
+            # The rules may exempt the proxy by packet mark, so try every mark that it might use.
+            marks = {socket.mark for socket in pod.sockets if socket.process == process}
+            marks |= {listener.mark for listener in pod.envoy_listeners if listener.mark}
             traces = [pod.trace_outbound_from(family, process, mark) for mark in {0, *marks}]
             if all(trace is not None and is_intercepted(trace) for trace in traces):
                 yield _loop_finding(pod, family, process)
@@ -56,35 +57,37 @@ def _matching_exemption(pod: ObservedPod, family: Family, process: Process) -> s
 def _loop_finding(pod: ObservedPod, family: Family, process: Process) -> Finding:
     """Build the finding for a proxy whose user and group are not exempt from interception."""
     exempt = exempt_ids(pod, family)
-    names = [f"{field} {number}" for field, number in exempt]
-    evidence = f"the rules exempt {' and '.join(names)}" if names else "no rule exempts the proxy"
-    groups = [
+    exempt_labels = [f"{field} {number}" for field, number in exempt]
+    evidence = f"the rules exempt {' and '.join(exempt_labels)}" if exempt_labels else "no rule exempts the proxy"
+    exempt_groups = [
         number for field, number in exempt if field == "gid" and number in process.groups and number != process.gid
     ]
-    if groups:
-        evidence += f"; {groups[0]} is only a supplementary group of the proxy, but the rules match the primary group"
-    rule = pod.check_context(family).choose_syntax(
+    if exempt_groups:
+        evidence += f"; gid {exempt_groups[0]} is a supplementary group of the proxy, and only the primary group counts"
+    rule = pod.rule_context(family).choose_syntax(
         f"-t nat -I OUTPUT -m owner --uid-owner {process.uid} -j RETURN (in both iptables and ip6tables)",
         f"meta skuid {process.uid} return (before the redirect rules)",
     )
     return Finding(
-        "loop",
-        family,
-        f"redirect loop: outbound connections from the proxy {process} are redirected back to it",
-        (evidence, "all outbound connections from the pod fail"),
-        f"run the proxy as {names[0]}, or exempt it: {rule}" if names else f"exempt the proxy: {rule}",
+        kind="loop",
+        family=family,
+        summary=f"redirect loop: outbound connections from the proxy {process} are redirected back to it",
+        details=(evidence, "all outbound connections from the pod fail"),
+        fix=f"run the proxy as {exempt_labels[0]}, or add this rule: {rule}"
+        if exempt_labels
+        else f"exempt the proxy with this rule: {rule}",
     )
 
 
 def _bypass_finding(pod: ObservedPod, family: Family, process: Process) -> Finding:
     """Build the finding for an application that runs as the proxy's user or group."""
     return Finding(
-        "bypass",
-        family,
-        f"outbound connections from {process} aren't redirected to the proxy",
-        (
+        kind="bypass",
+        family=family,
+        summary=f"outbound connections from {process} aren't redirected to the proxy",
+        details=(
             f"the rules exempt {_matching_exemption(pod, family, process)}, which is meant for the proxy",
             "these connections bypass the mesh's encryption and policy",
         ),
-        f"run {process.name} as a user and group that the proxy does not use",
+        fix=f"run {process.name} as a user and group that the proxy does not use",
     )

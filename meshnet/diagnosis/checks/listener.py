@@ -19,67 +19,67 @@ if TYPE_CHECKING:
 def check_listeners(pod: ObservedPod) -> Iterator[Finding]:
     """Yield a finding for each redirect whose listener is missing, unreachable or misconfigured."""
     for family in pod.families:
-        for redirect in {
-            (redirect.port, redirect.inbound): redirect for redirect in pod.interceptions(family)
-        }.values():
-            sockets = [item for item in pod.sockets if (item.transport, item.port) == ("tcp", redirect.port)]
-            sockets = [item for item in sockets if family in item.families]
+        unique_redirects = {(redirect.port, redirect.inbound): redirect for redirect in pod.interceptions(family)}
+        for redirect in unique_redirects.values():
+            sockets = [socket for socket in pod.sockets if (socket.transport, socket.port) == ("tcp", redirect.port)]
+            sockets = [socket for socket in sockets if family in socket.families]
+            is_reachable = any(socket.address is None or socket.address == redirect.trace.to for socket in sockets)
             if redirect.trace.end == "dropped":
                 yield _dropped_finding(pod, family, redirect)
             elif not sockets:
                 yield _missing_listener_finding(pod, family, redirect)
-            elif not redirect.is_tproxy and all(item.address not in (None, redirect.trace.to) for item in sockets):
+            elif not redirect.is_tproxy and not is_reachable:
                 yield _wrong_address_finding(pod, family, redirect, sockets[0])
-            elif redirect.is_tproxy and not any(item.transparent for item in sockets):
+            elif redirect.is_tproxy and not any(socket.transparent for socket in sockets):
                 yield _not_transparent_finding(pod, family, redirect, sockets[0])
             elif redirect.inbound and pod.keeps_client_address:
-                processes = [item.process for item in sockets if item.process is not None]
+                processes = [socket.process for socket in sockets if socket.process is not None]
                 if processes and not any(process.net_admin for process in processes):
                     yield Finding(
-                        "no-net-admin",
-                        family,
-                        f"{processes[0]} lacks CAP_NET_ADMIN, which it needs to keep the client's address",
-                        ("the rules expect the proxy to connect from the client's address", "inbound connections fail"),
-                        "add NET_ADMIN to the capabilities of the proxy's container",
+                        kind="no-net-admin",
+                        family=family,
+                        summary=f"{processes[0]} lacks CAP_NET_ADMIN, which it needs to keep the client's address",
+                        details=(
+                            "the rules expect the proxy to connect from the client's address",
+                            "inbound connections fail",
+                        ),
+                        fix="add NET_ADMIN to the capabilities of the proxy's container",
                     )
 
 
 def _dropped_finding(pod: ObservedPod, family: Family, redirect: Interception) -> Finding:
     """Build the finding for packets that the kernel drops after the redirect, usually because of a sysctl."""
-    link = pod.host.link(redirect.link)
-    enabled_sysctls = [
-        key
-        for key, is_set in (("src_valid_mark", link and link.src_valid_mark), ("rp_filter", link and link.rp_filter))
-        if is_set
-    ]
-    commands = [
-        f"sysctl -w {quote(f'net.ipv4.conf.{scope}.{enabled_sysctls[0]}=0')}"
-        for scope in ("all", redirect.link)
-        if enabled_sysctls
-    ]
+    link = pod.host.link(redirect.interface)
+    commands = []
+    if link and (link.src_valid_mark or link.rp_filter):
+        sysctl = "src_valid_mark" if link.src_valid_mark else "rp_filter"
+        commands = [f"sysctl -w {quote(f'net.ipv4.conf.{scope}.{sysctl}=0')}" for scope in ("all", redirect.interface)]
     return Finding(
-        "dropped",
-        family,
-        f"{redirect.direction} traffic is redirected to port {redirect.port}, but the kernel then drops it",
-        (f"the packet {redirect.trace.reason}", f"{redirect.direction} connections time out"),
-        "; ".join(commands) or "run meshnet explain to see the packet's path",
-        _locate_redirect_rule(pod, family, redirect),
+        kind="dropped",
+        family=family,
+        summary=f"{redirect.direction} traffic is redirected to port {redirect.port}, but the kernel then drops it",
+        details=(f"the packet {redirect.trace.reason}", f"{redirect.direction} connections time out"),
+        fix="; ".join(commands) or "run meshnet explain to see the packet's path",
+        culprit=_locate_redirect_rule(pod, family, redirect),
     )
 
 
 def _missing_listener_finding(pod: ObservedPod, family: Family, redirect: Interception) -> Finding:
     """Build the finding for a redirect to a port where nothing listens, with the most likely cause."""
-    redirect_ports = {item.port for pod_family in pod.families for item in pod.interceptions(pod_family)}
-    proxy_sockets = [item for item in pod.sockets if item.transport == "tcp" and item.process in pod.proxies]
-    unused_listener = next((item for item in proxy_sockets if item.process and item.port not in redirect_ports), None)
-    other_family = next((item for item in pod.sockets if (item.transport, item.port) == ("tcp", redirect.port)), None)
+    redirect_ports = {other.port for pod_family in pod.families for other in pod.interceptions(pod_family)}
+    proxy_sockets = [socket for socket in pod.sockets if socket.transport == "tcp" and socket.process in pod.proxies]
+    unused_listener = next(
+        (socket for socket in proxy_sockets if socket.process and socket.port not in redirect_ports), None
+    )
+    wrong_family_socket = next(
+        (socket for socket in pod.sockets if (socket.transport, socket.port) == ("tcp", redirect.port)), None
+    )
     consequence = f"every {redirect.direction} connection {'is dropped' if redirect.is_tproxy else 'is refused'}"
     location = _locate_redirect_rule(pod, family, redirect)
-    if other_family is not None:
-        kind, evidence = (
-            "listener-family",
-            f"{other_family.process or 'a process'} listens on that port for IPv{other_family.family} only",
-        )
+    if wrong_family_socket is not None:
+        kind = "listener-family"
+        process_name = wrong_family_socket.process or "a process"
+        evidence = f"{process_name} listens on that port for IPv{wrong_family_socket.family} only"
         fix = f"bind the listener to {_wildcard_address(family)}:{redirect.port}"
     elif unused_listener is not None:
         kind, evidence = "wrong-port", f"{unused_listener.process} listens on {unused_listener}"
@@ -98,18 +98,19 @@ def _missing_listener_finding(pod: ObservedPod, family: Family, redirect: Interc
 def _wrong_address_finding(
     pod: ObservedPod, family: Family, redirect: Interception, socket: ListeningSocket
 ) -> Finding:
-    """Build the finding for a listener that is bound to a different address than REDIRECT sends traffic to."""
-    loopback = socket.address in (0x7F000001, 1)  # 127.0.0.1 or ::1
+    """Build the finding for a listener that has the right port but is bound to the wrong address."""
+    bound_to = "loopback" if socket.address in (0x7F000001, 1) else socket  # 127.0.0.1 or ::1
+    destination = "the address of the interface that it arrived on" if redirect.inbound else "localhost"
     return Finding(
-        "listener-address",
-        family,
-        f"the proxy's listener on port {redirect.port} is bound to {'loopback' if loopback else socket} only",
-        (
-            f"{redirect.direction} traffic is redirected to the address of the interface that it arrived on",
+        kind="listener-address",
+        family=family,
+        summary=f"the proxy's listener on port {redirect.port} is bound to {bound_to} only",
+        details=(
+            f"{redirect.direction} traffic is redirected to {destination}",
             f"every {redirect.direction} connection is refused",
         ),
-        f"bind the listener to all addresses: 0.0.0.0:{redirect.port} and [::]:{redirect.port}",
-        _locate_redirect_rule(pod, family, redirect),
+        fix=f"bind the listener to all addresses: 0.0.0.0:{redirect.port} and [::]:{redirect.port}",
+        culprit=_locate_redirect_rule(pod, family, redirect),
     )
 
 
@@ -118,20 +119,20 @@ def _not_transparent_finding(
 ) -> Finding:
     """Build the finding for a TPROXY listener without IP_TRANSPARENT."""
     return Finding(
-        "not-transparent",
-        family,
-        f"the proxy's listener on port {redirect.port} isn't transparent",
-        (
+        kind="not-transparent",
+        family=family,
+        summary=f"the proxy's listener on port {redirect.port} isn't transparent",
+        details=(
             f"TPROXY requires IP_TRANSPARENT, which is not set on the socket {socket}",
             f"{redirect.direction} connections are dropped",
         ),
-        "set transparent: true on Envoy's listener, and run the proxy with CAP_NET_ADMIN",
-        _locate_redirect_rule(pod, family, redirect),
+        fix="set 'transparent: true' on Envoy's listener, and run the proxy with CAP_NET_ADMIN",
+        culprit=_locate_redirect_rule(pod, family, redirect),
     )
 
 
 def _locate_redirect_rule(pod: ObservedPod, family: Family, redirect: Interception) -> RuleLocation:
-    return pod.check_context(family).locate_rule(redirect.hop.table, redirect.hop.chain, redirect.hop.number)
+    return pod.rule_context(family).locate_rule(redirect.hop.table, redirect.hop.chain, redirect.hop.number)
 
 
 def _wildcard_address(family: Family) -> str:

@@ -22,41 +22,34 @@ if TYPE_CHECKING:
 
 def check_lost_replies(context: CheckContext, connections: Iterable[SimulatedConnection]) -> Iterator[Finding]:
     """Yield one finding per group of simulated connections whose replies are lost for the same reason."""
-    for group in group_failures(
-        (_find_lost_reply(context, connection) for connection in connections), len(context.hosts)
-    ):
+    failures = (_find_lost_reply(context, connection) for connection in connections)
+    for group in group_failures(failures, sysctl_count=len(context.hosts)):
         sidecar = group.sidecar
         yield Finding(
-            "lost-reply",
-            group.flow.family,
-            f"reply lost when the sidecar runs as uid {sidecar.uid}, gid {sidecar.gid}",
-            (group.sentence, *group.details()),
-            _suggest_fix(context, group),
-            group.where,
+            kind="lost-reply",
+            family=group.flow.family,
+            summary=f"reply lost when the sidecar runs as uid {sidecar.uid}, gid {sidecar.gid}",
+            details=(group.summary, *group.details()),
+            fix=_suggest_fix(context, group),
+            culprit=group.culprit,
             steps=context.paths(group.steps),
-            deciding=len(group.steps),
+            failing_step=len(group.steps),
         )
 
 
 def _find_lost_reply(context: CheckContext, connection: SimulatedConnection) -> FailureGroup | None:
-    """Return the connection and the rule at fault as a Group, or None if no reply is known to be lost."""
+    """Return the details of the failure if the connection's reply is lost, otherwise None."""
     conversation = connection.conversation
     if conversation.disposition != "lost-reply" or is_undecided(conversation):
         return None
     intercepted = last_intercepted_sidecar_packet(conversation)
     if intercepted is not None:  # the root cause is that the sidecar's own connection was intercepted
-        return FailureGroup(
-            connection.flow,
-            connection.sidecar,
-            connection.setting,
-            find_redirecting_rule(context, intercepted),
-            conversation.sentence,
-            conversation.steps,
-        )
-    hops = [hop for hop in conversation.steps[-1].trace.hops if hop.rule is not None]
-    location = context.locate_rule(hops[-1].table, hops[-1].chain, hops[-1].number) if hops else None
+        location = find_redirecting_rule(context, intercepted)
+    else:  # blame the last rule that the reply matched
+        hops = [hop for hop in conversation.steps[-1].trace.hops if hop.rule is not None]
+        location = context.locate_rule(hops[-1].table, hops[-1].chain, hops[-1].number) if hops else None
     return FailureGroup(
-        connection.flow, connection.sidecar, connection.setting, location, conversation.sentence, conversation.steps
+        connection.flow, connection.sidecar, connection.sysctl, location, conversation.sentence, conversation.steps
     )
 
 
@@ -69,12 +62,12 @@ def _suggest_fix(context: CheckContext, group: FailureGroup) -> str:
     """Return a suggested fix for a lost reply, based on the first missing piece of the return path."""
     sidecar = group.sidecar
     if any(step.trace.captured and step.by_sidecar for step in group.steps):
-        return suggest_exemption(context, sidecar, group.where)
-    if group.where is not None and group.steps[-1].trace.end in ("dropped", "rejected"):
+        return suggest_exemption(context, sidecar, group.culprit)
+    if group.culprit is not None and group.steps[-1].trace.end in ("dropped", "rejected"):
         rule_text = context.choose_syntax("-p tcp -m conntrack --ctdir REPLY -j RETURN", "ct direction reply return")
-        return f"exempt replies by inserting this before {group.where}: {rule_text}"
+        return f"exempt replies by inserting this before {group.culprit}: {rule_text}"
     if not sidecar.uses_client_address:
-        return "run with -v and check the reply's path: the NAT applied to the request is not reversed for the reply"
+        return "run with -v to see why the reply's addresses are not translated back after NAT"
     mark = f"{sidecar.mark:#x}"
     if not sidecar.mark:
         return "set a mark on the sidecar's sockets (SO_MARK), save it on the connection, and restore it on replies"
@@ -93,19 +86,19 @@ def _suggest_fix(context: CheckContext, group: FailureGroup) -> str:
     reply_mark = group.steps[-1].trace.mark
     family = context.rules.family
     policy_rules = [
-        item for _, host in context.hosts for item in host.policy_rules if item.family == family and item.mark
+        rule for _, host in context.hosts for rule in host.policy_rules if rule.family == family and rule.mark
     ]
-    ip = f"ip -{family}"
-    matching = [item for item in policy_rules if item.mark and item.mark.matches(sidecar.mark)]
-    if not matching:
+    ip_command = f"ip -{family}"
+    matching_rules = [rule for rule in policy_rules if rule.mark and rule.mark.matches(sidecar.mark)]
+    if not matching_rules:
         default_route = "0.0.0.0/0" if family == 4 else "::/0"
         return (
-            f"route marked replies back to lo: {ip} rule add fwmark {mark} lookup 133; "
-            f"{ip} route add local {default_route} dev lo table 133"
+            f"route marked replies back to lo: {ip_command} rule add fwmark {mark} lookup 133; "
+            f"{ip_command} route add local {default_route} dev lo table 133"
         )
-    if not any(item.mark and item.mark.matches(reply_mark) for item in matching):
+    if not any(rule.mark and rule.mark.matches(reply_mark) for rule in matching_rules):
         return (
-            f"the reply has mark {reply_mark:#x} but the policy rule matches {matching[0].mark}, so add a mask: "
-            f"{ip} rule add fwmark {mark}/0xfff lookup {matching[0].table}"
+            f"the reply has mark {reply_mark:#x} but the policy rule matches {matching_rules[0].mark}, so add a mask: "
+            f"{ip_command} rule add fwmark {mark}/0xfff lookup {matching_rules[0].table}"
         )
     return f"run with -v and check that the sidecar's packets still have mark {mark} at the rule that saves the mark"

@@ -1,4 +1,4 @@
-"""Check that the proxy, the rules and the policy rules agree on packet marks, and that other tools' marks survive."""
+"""Check that the proxy, netfilter and policy routing agree on packet marks, and don't clash with other tools."""
 
 from __future__ import annotations
 
@@ -39,61 +39,67 @@ def _check_policy_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     """Yield a finding for each mark that is restored on replies but not matched by any policy rule."""
     matches = [match for rule in pod.subject.ruleset(family).rules() if restores_mark(rule) for match in rule.matches]
     mark_matches = [match for match in matches if isinstance(match, HasConnectionMark) and not match.negated]
-    policy_rules = [item for item in pod.host.policy_rules if item.family == family and item.mark]
+    policy_rules = [
+        policy_rule for policy_rule in pod.host.policy_rules if policy_rule.family == family and policy_rule.mark
+    ]
     mesh = detect_mesh(pod)
     reapply_hint = (
         "run meshnet apply with the pod's spec, or run: " if mesh is not None and mesh.name == "meshnet" else ""
     )
-    for mark, mask in dict.fromkeys((number, match.mask) for match in mark_matches for number in match.numbers):
-        if not any(item.mark and item.mark.matches(mark) for item in policy_rules):
-            ip = f"ip -{family}"
+    restored_marks = dict.fromkeys((mark, match.mask) for match in mark_matches for mark in match.numbers)
+    for mark, mask in restored_marks:
+        if not any(policy_rule.mark and policy_rule.mark.matches(mark) for policy_rule in policy_rules):
+            ip_command = f"ip -{family}"
             yield Finding(
-                "no-policy-rule",
-                family,
-                f"replies get mark {mark:#x}, but no policy rule routes them back to the proxy",
-                (f"{ip} rule shows no fwmark {mark:#x}", "inbound connections time out: the replies leave via eth0"),
-                f"{reapply_hint}{ip} rule add fwmark {mark:#x}/{mask:#x} lookup 133; "
-                f"{ip} route replace local {'0.0.0.0/0' if family == 4 else '::/0'} dev lo table 133",
+                kind="no-policy-rule",
+                family=family,
+                summary=f"replies get mark {mark:#x}, but no policy rule routes them back to the proxy",
+                details=(
+                    f"the output of '{ip_command} rule' has no fwmark {mark:#x}",
+                    "inbound connections time out: the replies leave via eth0",
+                ),
+                fix=f"{reapply_hint}{ip_command} rule add fwmark {mark:#x}/{mask:#x} lookup 133; "
+                f"{ip_command} route replace local {'0.0.0.0/0' if family == 4 else '::/0'} dev lo table 133",
             )
 
 
 def _check_envoy_mark(pod: ObservedPod, family: Family) -> Iterator[Finding]:
-    """Yield a finding if Envoy marks its connections to the application with a mark that no rule matches."""
+    """Yield a finding if no rule matches the mark that Envoy sets on its connections to the application."""
     matches = [match for rule in pod.subject.ruleset(family).rules() for match in rule.matches]
     mark_matches = [match for match in matches if isinstance(match, HasMark | HasConnectionMark) and not match.negated]
-    for mark in {item.mark for item in pod.envoy if item.original_source}:
+    for mark in {listener.mark for listener in pod.envoy_listeners if listener.original_source}:
         if mark_matches and not any(mark & match.mask in match.numbers for match in mark_matches):
-            numbers = dict.fromkeys(f"{number:#x}" for match in mark_matches for number in match.numbers)
+            expected_marks = list(dict.fromkeys(number for match in mark_matches for number in match.numbers))
             yield Finding(
-                "envoy-mark",
-                family,
-                f"Envoy sets mark {mark:#x} on connections to the application, "
-                f"but the rules match {' or '.join(numbers)}",
-                ("the application's replies are not routed back to Envoy", "inbound connections time out"),
-                f"set mark: {int(next(iter(numbers)), 16)} in the envoy.filters.listener.original_src filter",
+                kind="envoy-mark",
+                family=family,
+                summary=f"Envoy sets mark {mark:#x} on connections to the application, "
+                f"but the rules match {' or '.join(map(hex, expected_marks))}",
+                details=("the application's replies are not routed back to Envoy", "inbound connections time out"),
+                fix=f"set 'mark: {expected_marks[0]}' in the envoy.filters.listener.original_src filter",
             )
 
 
 def _check_collisions(pod: ObservedPod, family: Family) -> Iterator[Finding]:
-    """Yield a finding for each other tool in the namespace whose mark bits the mesh's rules overwrite."""
+    """Yield a finding if the mesh overwrites mark bits that another tool, such as Calico, uses in this namespace."""
     chains = [chain for table in pod.subject.ruleset(family).tables for chain in table.chains]
-    present = {prefix for prefix in FOREIGN_MARKS if any(chain.name.startswith(prefix) for chain in chains)}
+    foreign_prefixes = {prefix for prefix in FOREIGN_MARKS if any(chain.name.startswith(prefix) for chain in chains)}
     mesh_targets = [
         rule.target for chain in chains if not chain.name.startswith(tuple(FOREIGN_MARKS)) for rule in chain.rules
     ]
     written_masks = [target.mask for target in mesh_targets if isinstance(target, SetMark | Tproxy) and target.mask]
-    for prefix in sorted(present):
-        name, bits = FOREIGN_MARKS[prefix]
-        if mask := next((mask for mask in written_masks if mask & bits), 0):
+    for prefix in sorted(foreign_prefixes):
+        tool, tool_bits = FOREIGN_MARKS[prefix]
+        if mask := next((mask for mask in written_masks if mask & tool_bits), 0):
             yield Finding(
-                "mark-collision",
-                family,
-                f"the rules overwrite {name}'s packet marks",
-                (
-                    f"they change the bits {mask:#x} of a packet's mark, and {name} uses {bits:#x}",
-                    f"packets that {name} has already marked lose that mark",
+                kind="mark-collision",
+                family=family,
+                summary=f"the rules overwrite {tool}'s packet marks",
+                details=(
+                    f"the rules change the bits {mask:#x} of a packet's mark, and {tool} uses {tool_bits:#x}",
+                    f"packets that {tool} has already marked lose that mark",
                 ),
-                f"use a mask without these bits, such as {FULL_MASK & 0xFFF:#x} (marks.mask in a meshnet spec)",
+                fix=f"use a mask without these bits, such as {FULL_MASK & 0xFFF:#x} (marks.mask in a meshnet spec)",
                 severity="warning",
             )
 
@@ -105,10 +111,10 @@ def _check_duplicate_rules(pod: ObservedPod) -> Iterator[Finding]:
         if (count := policy_rules.count(rule)) > 1 and rule.mark:
             command = f"ip{' -6' if rule.family == 6 else ''} rule del fwmark {rule.mark} lookup {rule.table}"
             yield Finding(
-                "duplicate-rule",
-                rule.family,
-                f"the policy rule for mark {rule.mark} exists {count} times",
-                ("one is enough, but some init containers add another copy every time they run",),
-                f"run this {'once' if count == 2 else f'{count - 1} times'}: {command}",
+                kind="duplicate-rule",
+                family=rule.family,
+                summary=f"the policy rule for mark {rule.mark} exists {count} times",
+                details=("one is enough, but some init containers add another copy every time they run",),
+                fix=f"run this {'once' if count == 2 else f'{count - 1} times'}: {command}",
                 severity="note",
             )

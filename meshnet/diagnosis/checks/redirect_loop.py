@@ -25,45 +25,45 @@ PROXY_DISPOSITIONS = ("inbound-proxy", "outbound-proxy", "dns-proxy")
 def check_redirect_loops(
     context: CheckContext, connections: Iterable[SimulatedConnection], sidecar_packets: Iterable[SidecarPacket]
 ) -> Iterator[Finding]:
-    """Yield one finding per sidecar identity and rule that causes a redirect loop."""
-    host_count = len(context.hosts)
-    for group in group_failures((_find_connection_loop(context, item) for item in connections), host_count):
-        yield _loop_finding(context, group)
-    for group in group_failures((_find_packet_loop(context, item) for item in sidecar_packets), host_count):
-        yield _loop_finding(context, group)
+    """Yield a finding for each rule that causes a redirect loop, once per sidecar uid and gid."""
+    connection_loops = [_find_connection_loop(context, connection) for connection in connections]
+    packet_loops = [_find_packet_loop(context, packet) for packet in sidecar_packets]
+    for loops in (connection_loops, packet_loops):
+        for group in group_failures(loops, sysctl_count=len(context.hosts)):
+            yield _loop_finding(context, group)
 
 
 def _find_connection_loop(context: CheckContext, connection: SimulatedConnection) -> FailureGroup | None:
-    """Return the connection and the rule at fault as a Group, or None if the connection does not loop."""
+    """Return the details of the failure if the connection loops, otherwise None."""
     conversation = connection.conversation
     if conversation.disposition != "loop":
         return None
     intercepted = last_intercepted_sidecar_packet(conversation)
     location = find_redirecting_rule(context, intercepted) if intercepted is not None else None
     return FailureGroup(
-        connection.flow, connection.sidecar, connection.setting, location, conversation.sentence, conversation.steps
+        connection.flow, connection.sidecar, connection.sysctl, location, conversation.sentence, conversation.steps
     )
 
 
 def _find_packet_loop(context: CheckContext, packet: SidecarPacket) -> FailureGroup | None:
-    """Return the sidecar's packet and the rule at fault as a Group, or None if the packet is not intercepted."""
+    """Return the details of the failure if the sidecar's packet is redirected back to it, otherwise None."""
     trace = packet.trace
     if trace.disposition not in PROXY_DISPOSITIONS:
         return None
-    name = "its own DNS proxy" if trace.disposition == "dns-proxy" else "the sidecar"
+    receiver = "its own DNS proxy" if trace.disposition == "dns-proxy" else "the sidecar"
     step = Step(
         f"the sidecar (uid {packet.sidecar.uid}, gid {packet.sidecar.gid}) sends {packet.flow}", trace, by_sidecar=True
     )
-    sentence = f"the sidecar's outbound traffic is redirected back to {name} (port {trace.port})"
+    summary = f"the sidecar's outbound traffic is redirected back to {receiver} (port {trace.port})"
     return FailureGroup(
-        packet.flow, packet.sidecar, packet.setting, find_redirecting_rule(context, trace), sentence, (step,)
+        packet.flow, packet.sidecar, packet.sysctl, find_redirecting_rule(context, trace), summary, (step,)
     )
 
 
 def find_redirecting_rule(context: CheckContext, trace: Trace) -> RuleLocation | None:
     """Return the rule responsible for redirecting a packet, or None if the packet was not redirected."""
     hops = [hop for hop in trace.hops if hop.rule is not None]
-    for index in range(len(hops) - 1, -1, -1):
+    for index in reversed(range(len(hops))):
         if hops[index].verdict.startswith(REDIRECT_TARGETS):
             hop = _responsible_hop(context.rules, hops[: index + 1])
             return context.locate_rule(hop.table, hop.chain, hop.number)
@@ -73,19 +73,21 @@ def find_redirecting_rule(context: CheckContext, trace: Trace) -> RuleLocation |
 def _responsible_hop(rules: RuleSet, hops: list[Hop]) -> Hop:
     """Return the hop to blame for the redirect at the end of ``hops``.
 
-    If the redirecting chain matches on nothing but the protocol, the real decision was the jump to that chain.
+    A chain such as ISTIO_REDIRECT redirects all TCP traffic that enters it. In that case, blame the jump to the chain.
     """
-    last = hops[-1]
-    table = rules.table(last.table)
-    chain = table.chain(last.chain) if table is not None else None
+    redirect = hops[-1]
+    table = rules.table(redirect.table)
+    chain = table.chain(redirect.chain) if table is not None else None
     assert chain is not None
-    if all(isinstance(item, Protocol) for rule in chain.rules for item in rule.matches):
-        jump_verdicts = (f"to {last.chain}", f"goto {last.chain}")
+    if all(isinstance(match, Protocol) for rule in chain.rules for match in rule.matches):
+        jump_verdicts = (f"to {redirect.chain}", f"goto {redirect.chain}")
         jumps = [
-            hop for hop in hops if hop.verdict in jump_verdicts and (hop.hook, hop.table) == (last.hook, last.table)
+            hop
+            for hop in hops
+            if hop.verdict in jump_verdicts and (hop.hook, hop.table) == (redirect.hook, redirect.table)
         ]
-        return jumps[-1] if jumps else last
-    return last
+        return jumps[-1] if jumps else redirect
+    return redirect
 
 
 def last_intercepted_sidecar_packet(conversation: ConversationTrace) -> Trace | None:
@@ -98,16 +100,18 @@ def _loop_finding(context: CheckContext, group: FailureGroup) -> Finding:
     """Build the finding for a group of looping connections."""
     sidecar = group.sidecar
     sidecar_name = f"the sidecar (uid {sidecar.uid}, gid {sidecar.gid})"
-    intercepted_steps = [n for n, step in enumerate(group.steps, 1) if step.by_sidecar and step.trace.captured]
+    intercepted_steps = [
+        number for number, step in enumerate(group.steps, 1) if step.by_sidecar and step.trace.captured
+    ]
     return Finding(
-        "loop",
-        group.flow.family,
-        f"redirect loop: {sidecar_name} is redirected back to itself",
-        (group.sentence, *group.details()),
-        suggest_exemption(context, sidecar, group.where),
-        group.where,
+        kind="loop",
+        family=group.flow.family,
+        summary=f"redirect loop: {sidecar_name} is redirected back to itself",
+        details=(group.summary, *group.details()),
+        fix=suggest_exemption(context, sidecar, group.culprit),
+        culprit=group.culprit,
         steps=context.paths(group.steps),
-        deciding=max(intercepted_steps, default=0),
+        failing_step=max(intercepted_steps, default=0),
     )
 
 

@@ -18,29 +18,31 @@ if TYPE_CHECKING:
     from meshnet.diagnosis.observed import ObservedPod
     from meshnet.model.cidr import Family
 
+IPTABLES_COMMAND = {4: "iptables", 6: "ip6tables"}
+
 
 def check_redirection(pod: ObservedPod) -> Iterator[Finding]:
     """Yield findings about traffic that bypasses the proxy."""
     mesh = detect_mesh(pod)
     if mesh is None and not pod.proxies:
         return
-    blocking = [finding for family in pod.families for finding in _check_earlier_rules(pod, family)]
-    yield from blocking
-    redirected = [family for family in pod.families if pod.interceptions(family)]
-    if not redirected:
-        if not blocking:
+    earlier_rule_findings = [finding for family in pod.families for finding in _check_earlier_rules(pod, family)]
+    yield from earlier_rule_findings
+    redirected_families = [family for family in pod.families if pod.interceptions(family)]
+    if not redirected_families:
+        if not earlier_rule_findings:
             yield _not_redirected_finding(pod, mesh)
         return
     for family in pod.families:
-        if family not in redirected:
+        if family not in redirected_families:
             yield Finding(
-                "one-family",
-                family,
-                f"IPv{family} traffic isn't redirected, but IPv{redirected[0]} traffic is",
-                (f"the pod has an IPv{family} address", "this traffic bypasses the proxy"),
-                f"enable dual stack in the mesh (Istio: ISTIO_DUAL_STACK=true), or remove the IPv{family} address",
+                kind="one-family",
+                family=family,
+                summary=f"IPv{family} traffic isn't redirected, but IPv{redirected_families[0]} traffic is",
+                details=(f"the pod has an IPv{family} address", "this traffic bypasses the proxy"),
+                fix=f"enable dual stack in the mesh (Istio: ISTIO_DUAL_STACK=true), or remove the IPv{family} address",
             )
-        elif mesh is not None and not blocking:
+        elif mesh is not None and not earlier_rule_findings:
             yield from _check_both_directions(pod, family, mesh)
         yield from _check_interface_exclusions(pod, family)
 
@@ -49,14 +51,14 @@ def _not_redirected_finding(pod: ObservedPod, mesh: Mesh | None) -> Finding:
     """Build the finding for a mesh pod in which no traffic is redirected."""
     evidence = f"{pod.proxies[0]} is running" if pod.proxies else f"{mesh.name if mesh else ''} rules are installed"
     caveats = [
-        f"meshnet does not inspect table inet {name}, which may still redirect it" for name in pod.unparsed_tables
+        f"the nftables table 'inet {name}' was not checked and may redirect traffic" for name in pod.unparsed_tables
     ]
     return Finding(
-        "not-redirected",
-        None,
-        "the pod belongs to a mesh, but no traffic is redirected to the proxy",
-        (evidence, "all traffic bypasses the proxy", *caveats),
-        "delete the pod so that it is recreated; if that doesn't help, check the logs of its init container or the "
+        kind="not-redirected",
+        family=None,
+        summary="the pod belongs to a mesh, but no traffic is redirected to the proxy",
+        details=(evidence, "all traffic bypasses the proxy", *caveats),
+        fix="delete the pod so that it is recreated; if that doesn't help, check the logs of its init container or the "
         "node's CNI plugin",
         severity="error" if pod.proxies and not caveats else "warning",
     )
@@ -64,7 +66,7 @@ def _not_redirected_finding(pod: ObservedPod, mesh: Mesh | None) -> Finding:
 
 def _check_earlier_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     """Yield a finding for each rule in a built-in chain that stops packets before the jump to the mesh's chains."""
-    context = pod.check_context(family)
+    context = pod.rule_context(family)
     inbound = next((trace for _, trace in pod.trace_inbound(family)), None)
     for trace in (inbound, pod.trace_outbound(family)):
         if trace is None or is_intercepted(trace):
@@ -72,7 +74,9 @@ def _check_earlier_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
         for hop in trace.hops:
             table = context.rules.table(hop.table)
             chain = table.chain(hop.chain) if table is not None and hop.rule is not None else None
-            if table is None or chain is None or hop.rule is None or table.base(chain) is None:
+            if table is None or chain is None or hop.rule is None:
+                continue
+            if table.base(chain) is None:  # a user-defined chain
                 continue
             later_jumps = [rule.target.chain for rule in chain.rules[hop.number :] if isinstance(rule.target, Jump)]
             is_interface_exclusion = hop.rule.matches and all(
@@ -80,25 +84,22 @@ def _check_earlier_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
             )
             if later_jumps and isinstance(hop.rule.target, Accept | Drop | Return) and not is_interface_exclusion:
                 location = context.locate_rule(hop.table, hop.chain, hop.number)
+                effect = "is dropped" if isinstance(hop.rule.target, Drop) else "bypasses the proxy"
                 yield Finding(
-                    "earlier-rule",
-                    family,
-                    f"a rule before the jump to {later_jumps[0]} stops traffic from reaching the proxy",
-                    (
-                        "this traffic bypasses the proxy"
-                        if not isinstance(hop.rule.target, Drop)
-                        else "this traffic is dropped",
-                    ),
-                    f"move the rule after the jump, or delete it: ip{'6' if family == 6 else ''}tables -t {hop.table} "
+                    kind="earlier-rule",
+                    family=family,
+                    summary=f"a rule before the jump to {later_jumps[0]} stops traffic from reaching the proxy",
+                    details=(f"this traffic {effect}",),
+                    fix=f"move the rule after the jump, or delete it: {IPTABLES_COMMAND[family]} -t {hop.table} "
                     f"-D {hop.chain} {hop.number}",
-                    location,
+                    culprit=location,
                 )
 
 
 def _check_both_directions(pod: ObservedPod, family: Family, mesh: Mesh) -> Iterator[Finding]:
     """Yield a finding if only one direction is redirected and the mesh has a chain that nothing jumps to."""
     directions = {redirect.direction for redirect in pod.interceptions(family)}
-    if len(directions) == 2:
+    if directions == {"inbound", "outbound"}:
         return
     tables = pod.subject.ruleset(family).tables
     jump_targets = {
@@ -110,44 +111,45 @@ def _check_both_directions(pod: ObservedPod, family: Family, mesh: Mesh) -> Iter
     }
     for table in tables:
         for chain in table.chains:
-            selects_traffic = any(isinstance(rule.target, Jump) for rule in chain.rules) or len(chain.rules) > 1
-            if (
-                chain.name.startswith(mesh.prefix)
-                and selects_traffic
-                and chain.name not in jump_targets
-                and not table.base(chain)
-            ):
+            is_unused = chain.name not in jump_targets and not table.base(chain)
+            # An unused helper chain with a single REDIRECT rule is normal.
+            is_helper = len(chain.rules) <= 1 and not any(isinstance(rule.target, Jump) for rule in chain.rules)
+            if chain.name.startswith(mesh.prefix) and is_unused and not is_helper:
                 direction = "outbound" if "inbound" in directions else "inbound"
                 yield Finding(
-                    "half-rules",
-                    family,
-                    f"{direction} traffic isn't redirected: nothing jumps to chain {chain.name} in table {table.name}",
-                    (f"the chain has {len(chain.rules)} rules", f"{direction} traffic bypasses the proxy"),
-                    "delete the pod so that it is recreated",
+                    kind="half-rules",
+                    family=family,
+                    summary=f"{direction} traffic isn't redirected: "
+                    f"nothing jumps to chain {chain.name} in table {table.name}",
+                    details=(f"the chain has {len(chain.rules)} rules", f"{direction} traffic bypasses the proxy"),
+                    fix="delete the pod so that it is recreated",
                 )
                 return
 
 
+def _excluded_interfaces(pod: ObservedPod, family: Family) -> dict[str, str]:
+    """Return {interface: table} for each rule of the form ``-i INTERFACE -j RETURN`` in a built-in chain."""
+    tables_by_interface: dict[str, str] = {}
+    for table in pod.subject.ruleset(family).tables:
+        rules = [rule for chain in table.chains if table.base(chain) for rule in chain.rules]
+        for rule in rules:
+            if isinstance(rule.target, Return) and len(rule.matches) == 1:
+                (match,) = rule.matches
+                if isinstance(match, Interface) and match.direction == "in" and not match.negated:
+                    tables_by_interface |= dict.fromkeys(match.names, table.name)
+    return tables_by_interface
+
+
 def _check_interface_exclusions(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     """Yield a finding for each interface that is excluded in one table but still redirected in another."""
-    excluded = {
-        name: table.name
-        for table in pod.subject.ruleset(family).tables
-        for chain in table.chains
-        if table.base(chain)
-        for rule in chain.rules
-        if isinstance(rule.target, Return) and len(rule.matches) == 1
-        for match in rule.matches
-        if isinstance(match, Interface) and match.direction == "in" and not match.negated
-        for name in match.names
-    }
+    excluding_tables = _excluded_interfaces(pod, family)
     for redirect in pod.interceptions(family):
-        if redirect.inbound and redirect.link in excluded and excluded[redirect.link] != redirect.hop.table:
-            table = redirect.hop.table
+        interface, table = redirect.interface, redirect.hop.table
+        if redirect.inbound and interface in excluding_tables and excluding_tables[interface] != table:
             yield Finding(
-                "half-excluded",
-                family,
-                f"interface {redirect.link} is excluded in table {excluded[redirect.link]}, but not in {table}",
-                (f"traffic that arrives on {redirect.link} is still redirected to port {redirect.port}",),
-                f"ip{'6' if family == 6 else ''}tables -t {table} -I PREROUTING -i {quote(redirect.link)} -j RETURN",
+                kind="half-excluded",
+                family=family,
+                summary=f"interface {interface} is excluded in table {excluding_tables[interface]}, but not in {table}",
+                details=(f"traffic that arrives on {interface} is still redirected to port {redirect.port}",),
+                fix=f"{IPTABLES_COMMAND[family]} -t {table} -I PREROUTING -i {quote(interface)} -j RETURN",
             )

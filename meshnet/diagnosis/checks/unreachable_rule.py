@@ -14,10 +14,11 @@ if TYPE_CHECKING:
 
 
 def check_unreachable_rules(context: CheckContext) -> tuple[list[Finding], list[str]]:
-    """Return a finding for each unreachable rule, and a note for each rule whose reachability is undecided."""
+    """Return a finding for each unreachable rule, and a note for each rule that could not be checked."""
     findings, notes = [], []
     _, host = context.hosts[0]
-    hosts = (host, with_matching_addresses(context.rules, host)) if context.assumed else (host,)
+    # A rule may match only the pod's real address. If that is unknown, also try the addresses in the rules.
+    hosts = (host, with_matching_addresses(context.rules, host)) if context.has_made_up_addresses else (host,)
     for unreachable in find_unreachable_rules(context.rules, hosts):
         location = context.locate_rule(
             unreachable.position.table, unreachable.position.chain, unreachable.position.number
@@ -38,22 +39,22 @@ def _unreachable_finding(context: CheckContext, unreachable: UnreachableRule, lo
     jump = context.choose_syntax("-j", "jump")
     if unreachable.in_unused_chain:
         return Finding(
-            "unreachable",
-            family,
-            f"chain {location.chain} in table {location.table} is never used",
-            ("the chain has rules, but no reachable rule jumps to it",),
-            f"delete the chain, or add the missing rule with {jump} {location.chain}",
-            location,
+            kind="unreachable",
+            family=family,
+            summary=f"chain {location.chain} in table {location.table} is never used",
+            details=("the chain has rules, but no reachable rule jumps to it",),
+            fix=f"delete the chain, or add the missing rule with {jump} {location.chain}",
+            culprit=location,
             severity="note",
         )
     if not unreachable.shadowed_by:
         return Finding(
-            "unreachable",
-            family,
-            f"no packet matches {location}",
-            ("no packet that enters the chain meets all of the rule's conditions",),
-            "delete the rule, or loosen its conditions",
-            location,
+            kind="unreachable",
+            family=family,
+            summary=f"no packet matches {location}",
+            details=("no packet that enters the chain meets all of the rule's conditions",),
+            fix="delete the rule, or loosen its conditions",
+            culprit=location,
             severity="note",
         )
     shadowing_rules = tuple(
@@ -61,12 +62,12 @@ def _unreachable_finding(context: CheckContext, unreachable: UnreachableRule, lo
     )
     several = len(shadowing_rules) > 1
     return Finding(
-        "shadowed",
-        family,
-        f"no packet reaches {location}",
-        (f"every matching packet is already handled by {'earlier rules' if several else 'an earlier rule'}",),
-        "none needed, but the rule can safely be deleted",
-        location,
-        shadowing_rules,
+        kind="shadowed",
+        family=family,
+        summary=f"no packet reaches {location}",
+        details=(f"every matching packet is already handled by {'earlier rules' if several else 'an earlier rule'}",),
+        fix="none needed, but the rule can safely be deleted",
+        culprit=location,
+        shadowed_by=shadowing_rules,
         severity="note",
     )

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.lab import demo, servers
-from meshnet.lab.demo import CLIENT, PASSTHROUGH, DemoResult, Row
+from meshnet.lab.demo import CLIENT_ADDRESSES, PASSTHROUGH_ADDRESSES, DemoResult, SetupResult
 from meshnet.model.value import replace
 from tests.unit.cli.commands import parse_json
 
@@ -14,11 +14,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def outcomes(**overrides: Any) -> DemoResult:
+def demo_result(**overrides: Any) -> DemoResult:
     """Return a successful demo result, with ``overrides`` applied to the second row."""
-    hidden = (Row(name, PASSTHROUGH, PASSTHROUGH, 2, 2, 2) for name in ("redirect", "tproxy"))
-    first, second, third = Row("without rules", CLIENT, CLIENT), *hidden
-    return DemoResult("embedded", (first, replace(second, **overrides), third, Row("kept", CLIENT, CLIENT, 2, 2, 2)))
+    hidden = (
+        SetupResult(name, PASSTHROUGH_ADDRESSES, PASSTHROUGH_ADDRESSES, 2, 2, 2) for name in ("redirect", "tproxy")
+    )
+    first, second, third = SetupResult("without rules", CLIENT_ADDRESSES, CLIENT_ADDRESSES), *hidden
+    return DemoResult(
+        "embedded",
+        (first, replace(second, **overrides), third, SetupResult("kept", CLIENT_ADDRESSES, CLIENT_ADDRESSES, 2, 2, 2)),
+    )
 
 
 @pytest.fixture
@@ -42,14 +47,15 @@ def fake_demo(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
 
 
 def test_four_rows_as_expected(run_cli: Any, fake_demo: Callable[..., list[Any]]) -> None:
-    received = fake_demo(outcomes())
+    received = fake_demo(demo_result())
     code, out, err = run_cli("demo")
     assert (code, received) == (0, ["auto", "embedded"])
     assert err.splitlines() == [
         "using meshnet's own proxy instead of Envoy: envoy was killed by SIGILL",
-        *(f"… {row.name}" for row in outcomes().rows),
+        *(f"… {row.name}" for row in demo_result().rows),
     ]
-    assert f"The client is {CLIENT['ipv4']} and {CLIENT['ipv6']}. The proxy is meshnet's own." in out
+    assert f"The client's addresses are {CLIENT_ADDRESSES['ipv4']} and {CLIENT_ADDRESSES['ipv6']}." in out
+    assert "The proxy is meshnet's embedded proxy." in out
     lines = [line for line in out.splitlines() if line.endswith("yes")]
     assert len(lines) == 4
     assert "127.0.0.6" in lines[1] and "2 of 2" in lines[1]
@@ -57,7 +63,7 @@ def test_four_rows_as_expected(run_cli: Any, fake_demo: Callable[..., list[Any]]
 
 
 def test_options_are_passed_on(run_cli: Any, fake_demo: Callable[..., list[Any]]) -> None:
-    received = fake_demo(outcomes())
+    received = fake_demo(demo_result())
     assert (
         parse_json(run_cli("demo", "--backend", "nftables", "--sidecar", "envoy", "-o", "json")[1])["sidecar"]
         == "envoy"
@@ -68,25 +74,27 @@ def test_options_are_passed_on(run_cli: Any, fake_demo: Callable[..., list[Any]]
 def test_missing_probes_are_explained(
     run_cli: Any, fake_demo: Callable[..., list[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fake_demo(outcomes())
+    fake_demo(demo_result())
     monkeypatch.setattr(demo, "can_probe", lambda: False)
     code, _, err = run_cli("demo", "--sidecar", "envoy")
     assert code == 0
-    assert f"skipping the probes: scapy is not installed ({sys.executable} -m pip install scapy)" in err.splitlines()
+    assert (
+        f"skipping the rule checks: scapy is not installed ({sys.executable} -m pip install scapy)" in err.splitlines()
+    )
 
 
 @pytest.mark.parametrize(
     ("overrides", "shown"),
     [
-        ({"seen": {"ipv4": "127.0.0.6", "ipv6": "timeout"}}, "timeout"),
-        ({"through_sidecar": 1}, "1 of 2"),
+        ({"measured": {"ipv4": "127.0.0.6", "ipv6": "timeout"}}, "timeout"),
+        ({"proxied_requests": 1}, "1 of 2"),
         ({"probes": 3}, "2 of 3"),
     ],
 )
 def test_failed_row_exits_1(
     run_cli: Any, fake_demo: Callable[..., list[Any]], overrides: dict[str, Any], shown: str
 ) -> None:
-    fake_demo(outcomes(**overrides))
+    fake_demo(demo_result(**overrides))
     code, out, _ = run_cli("demo")
     (line,) = (line for line in out.splitlines() if line.endswith("NO"))
     assert code == 1
@@ -94,10 +102,10 @@ def test_failed_row_exits_1(
 
 
 def test_json_output(run_cli: Any, fake_demo: Callable[..., list[Any]]) -> None:
-    fake_demo(outcomes(probes_ok=1))
+    fake_demo(demo_result(probes_ok=1))
     code, out, _ = run_cli("demo", "-o", "json")
     result = parse_json(out)
     assert (code, result["ok"], [row["ok"] for row in result["rows"]]) == (1, False, [True, False, True, True])
     first, second, *_ = result["rows"]
-    assert (first["probes"], first["seen"]) == (0, CLIENT)
-    assert (second["probes"], second["probes_ok"], second["through_sidecar"]) == (2, 1, 2)
+    assert (first["probes"], first["measured"]) == (0, CLIENT_ADDRESSES)
+    assert (second["probes"], second["probes_ok"], second["proxied_requests"]) == (2, 1, 2)

@@ -44,9 +44,9 @@ def test_saved_rules_loop_if_sidecar_is_not_exempt(run_cli: Any, tmp_path: Path)
     )
     result = parse_json(run_cli("doctor", "--rules", saved, "--sidecar-uid", "7", "-o", "json")[1])
     finding = result["findings"][0]
-    assert not result["healthy"] and (finding["kind"], finding["family"], finding["taken_by"]) == ("loop", 4, [])
-    where = {"family": 4, "table": "nat", "chain": "OUT", "number": 4, "line": 8}
-    assert finding["where"].items() >= (where | {"rule": "-p tcp -m tcp -j REDIRECT --to-ports 15001"}).items()
+    assert not result["healthy"] and (finding["kind"], finding["family"], finding["shadowed_by"]) == ("loop", 4, [])
+    culprit = {"family": 4, "table": "nat", "chain": "OUT", "number": 4, "line": 8}
+    assert finding["culprit"].items() >= (culprit | {"rule": "-p tcp -m tcp -j REDIRECT --to-ports 15001"}).items()
     assert finding["steps"][0]["hops"] and finding["summary"] and finding["fix"]
 
 
@@ -75,7 +75,7 @@ def test_a_shadowed_rule_of_both_families(run_cli: Any, tmp_path: Path) -> None:
     assert code == 0 and out.startswith("note: no packet reaches"), "the same in both is one finding"
     assert "     mangle INPUT:1  -p tcp -j ACCEPT" in out
     result = parse_json(run_cli("doctor", "--rules", saved, "--rules6", saved, "--thorough", "-o", "json")[1])
-    assert [(finding["family"], finding["taken_by"][0]["number"]) for finding in result["findings"]] == [(None, 1)]
+    assert [(finding["family"], finding["shadowed_by"][0]["number"]) for finding in result["findings"]] == [(None, 1)]
 
 
 def test_finding_shows_spec_line(run_cli: Any, tmp_path: Path) -> None:
@@ -137,5 +137,5 @@ def test_nftables_rules(run_cli: Any, tmp_path: Path, spec_file: str) -> None:
     result = parse_json(
         run_cli("doctor", "--rules", saved, "--sidecar-uid", "7", "--sidecar-gid", "7", "-o", "json")[1]
     )
-    where = result["findings"][0]["where"]
-    assert where["comment"].startswith("meshnet:nat.out.") and where["line"] > 0
+    culprit = result["findings"][0]["culprit"]
+    assert culprit["comment"].startswith("meshnet:nat.out.") and culprit["line"] > 0

@@ -14,7 +14,7 @@ from meshnet.lab import catalog, keeper, runner, servers
 from meshnet.model.errors import NamespaceError
 from tests.unit.cli.commands import HEAD, parse_json
 from tests.unit.cli.namespaces import FakeNamespace
-from tests.unit.lab.runs import ran, record, scenario
+from tests.unit.lab.runs import record, scenario, scenario_result
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,13 +40,13 @@ class FakeLab:
         return self.reasons.get(item.name, "")
 
     def run(
-        self, scenarios: tuple[Scenario, ...], on_row_done: Callable[..., None], **options: Any
+        self, scenarios: tuple[Scenario, ...], on_run_done: Callable[..., None], **options: Any
     ) -> tuple[ScenarioResult, ...]:
         self.run_arguments = {"names": [item.name for item in scenarios], **options}
-        result = tuple(self.results.get(item.name, ran(item.name, record("ipv4"))) for item in scenarios)
+        result = tuple(self.results.get(item.name, scenario_result(item.name, record("ipv4"))) for item in scenarios)
         for item in result:
-            for row in item.records:
-                on_row_done(item.scenario.name, row["name"], row["ok"])
+            for run in item.records:
+                on_run_done(item.scenario.name, run["name"], run["ok"])
         return result
 
 
@@ -57,7 +57,7 @@ def lab(monkeypatch: pytest.MonkeyPatch) -> FakeLab:
     monkeypatch.setattr(catalog, "all_scenarios", lambda: ALL)
     monkeypatch.setattr(catalog, "missing_conformance_notice", lambda: fake.note)
     monkeypatch.setattr(catalog, "skip_reason", fake.skip_reason)
-    monkeypatch.setattr(runner, "run", fake.run)
+    monkeypatch.setattr(runner, "run_scenarios", fake.run)
     return fake
 
 
@@ -68,12 +68,12 @@ def test_list_reports_unavailable_scenarios(run_cli: Any, lab: FakeLab) -> None:
     assert [line.split()[0] for line in out.splitlines()] == ["scenario", "one", "two", "three"]
     assert err.splitlines() == ["note: left out", "note: two can't run here: nginx is not installed"]
     parsed = parse_json(run_cli("lab", "list", "-o", "json")[1])["scenarios"]
-    assert [(item["rows"], item["skip_reason"]) for item in parsed] == [(2, ""), (2, "nginx is not installed"), (2, "")]
+    assert [(item["runs"], item["skip_reason"]) for item in parsed] == [(2, ""), (2, "nginx is not installed"), (2, "")]
 
 
 def test_named_scenarios_run_in_their_order(run_cli: Any, lab: FakeLab) -> None:
     code, out, _ = run_cli("lab", "run", "two", "one", "two", "--at-once", "2")
-    assert (code, lab.run_arguments) == (0, {"names": ["two", "one"], "at_once": 2, "directory": None})
+    assert (code, lab.run_arguments) == (0, {"names": ["two", "one"], "workers": 2, "directory": None})
     assert out.splitlines()[-1] == "2 of 2 scenarios as expected"
     assert "1 of 1" in out
 
@@ -103,13 +103,13 @@ def test_a_long_run_shows_its_progress_without_a_terminal(
     run_cli: Any, lab: FakeLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshnet.cli.lab.PROGRESS_SECONDS", 0)
-    lab.results = {"two": ran("two", record("ipv4"), record("ipv6"))}
-    assert run_cli("lab", "run", "two")[2].splitlines() == ["1 of 2 rows done", "2 of 2 rows done"]
+    lab.results = {"two": scenario_result("two", record("ipv4"), record("ipv6"))}
+    assert run_cli("lab", "run", "two")[2].splitlines() == ["1 of 2 runs done", "2 of 2 runs done"]
 
 
-def test_failed_row_is_shown_with_evidence(run_cli: Any, lab: FakeLab) -> None:
+def test_failed_run_is_shown_with_evidence(run_cli: Any, lab: FakeLab) -> None:
     wrong = record("ipv6", "127.0.0.6", error="a line\nanother", sockets=["tcp x"])
-    lab.results = {"two": ran("two", record("ipv4"), wrong)}
+    lab.results = {"two": scenario_result("two", record("ipv4"), wrong)}
     code, out, err = run_cli("lab", "run", "one", "two")
     assert code == 1
     assert err == "two, ipv6: not as expected\n"
@@ -120,16 +120,16 @@ def test_failed_row_is_shown_with_evidence(run_cli: Any, lab: FakeLab) -> None:
 
 def test_exit_code_prefers_error_then_mismatch_then_skip(run_cli: Any, lab: FakeLab) -> None:
     lab.reasons = {"three": "no nginx"}
-    lab.results = {"one": ran("one", record("ipv4", "other"))}
+    lab.results = {"one": scenario_result("one", record("ipv4", "other"))}
     assert run_cli("lab", "run", "--all")[0] == 1
-    lab.results["two"] = ran("two", record("ipv4", "", ok=False, exit_code=3, error="no server"))
+    lab.results["two"] = scenario_result("two", record("ipv4", "", ok=False, exit_code=3, error="no server"))
     assert run_cli("lab", "run", "--all")[0] == 3
 
 
-def test_verbose_shows_every_row(run_cli: Any, lab: FakeLab) -> None:
+def test_verbose_shows_every_run(run_cli: Any, lab: FakeLab) -> None:
     out = run_cli("lab", "run", "one", "-v")[1]
     assert "== one: about one" in out
-    assert "expected 10.0.0.1, predicted 10.0.0.1, measured 10.0.0.1" in out
+    assert "expected 10.0.0.1 | predicted 10.0.0.1 | measured 10.0.0.1" in out
 
 
 def test_report_directory_is_created(run_cli: Any, lab: FakeLab, tmp_path: Path) -> None:
@@ -250,7 +250,7 @@ def test_report_directory_is_checked_before_running(
     run_cli: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshnet.kernel.netns.require_capabilities", lambda *_: None)
-    monkeypatch.setattr(runner, "run", lambda *_, **__: pytest.fail("ran"))
+    monkeypatch.setattr(runner, "run_scenarios", lambda *_, **__: pytest.fail("ran"))
     taken = tmp_path / "report"
     taken.write_text("")
     code, _, err = run_cli("lab", "run", "without-rules", "--report", str(taken))

@@ -92,7 +92,7 @@ def build_pod(subject: Subject, *sockets: ListeningSocket) -> ObservedPod:
     host = simulated_host(subject, Packet(), PodSettings())
     families = {rules.family for rules in subject.rules if any(True for _ in rules.rules())}
     links = (
-        replace(link, addresses=tuple(item for item in link.addresses if item.family in families))
+        replace(link, addresses=tuple(address for address in link.addresses if address.family in families))
         for link in host.links
     )
     return ObservedPod(replace(subject, host=replace(host, links=tuple(links))), sockets)

@@ -63,7 +63,7 @@ def test_second_uid_is_shadowed_in_istio_profile() -> None:
     """The first uid's ``! --uid-owner`` rule already returns the second uid's connections to the pod."""
     (path,) = (path for path in CASES if path.name == "tproxy-sidecar-identities")
     for check_context in case_contexts(path, "istio"):
-        rule_texts = [finding.where.rule for finding in examine(check_context)[0] if finding.where is not None]
+        rule_texts = [finding.culprit.rule for finding in examine(check_context)[0] if finding.culprit is not None]
         assert any("--uid-owner 1400 -j ISTIO_IN_REDIRECT" in text for text in rule_texts)
 
 
@@ -86,13 +86,13 @@ def measurements():
 
 @pytest.mark.conformance
 @pytest.mark.parametrize(
-    "item",
+    "param",
     measurements(),
-    ids=lambda item: f"{item[0].name}-{item[1].proxy_uid}-{item[1].route_localnet}" if item else "absent",
+    ids=lambda param: f"{param[0].name}-{param[1].proxy_uid}-{param[1].route_localnet}" if param else "absent",
 )
-def test_findings_match_measurements(item) -> None:
+def test_findings_match_measurements(param) -> None:
     """A measured "loop" is reported as a loop and a "reset" as a lost reply. Working cases have no findings."""
-    case, measured = item
+    case, measured = param
     behaviour = replace(case.behaviour, uid=measured.proxy_uid)
     loopback, eth0 = case.host.links
     links = (loopback, replace(eth0, route_localnet=bool(measured.route_localnet)))
@@ -114,10 +114,10 @@ def test_findings_match_measurements(item) -> None:
 
 
 @pytest.mark.conformance
-@pytest.mark.parametrize(("name", "rules"), goldens(), ids=lambda item: item if isinstance(item, str) else "")
+@pytest.mark.parametrize(("name", "rules"), goldens(), ids=lambda param: param if isinstance(param, str) else "")
 def test_golden_rules_are_examined(name: str, rules) -> None:
     """Istio's golden rule sets lose no replies with the default sidecar."""
-    check_context = CheckContext(rules, (("", host()),), (PLAIN_SIDECAR,), assumed=True)
+    check_context = CheckContext(rules, (("", host()),), (PLAIN_SIDECAR,), has_made_up_addresses=True)
     connections = tuple(simulate_connections(check_context))
     if name not in ("dns-uid-gid.golden", "ipv6-dns-uid-gid.golden", "ipv6-uid-gid.golden"):
         assert not list(check_lost_replies(check_context, connections))

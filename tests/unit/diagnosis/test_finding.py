@@ -3,7 +3,7 @@ from __future__ import annotations
 from meshnet.diagnosis.finding import Diagnosis, Finding, RuleLocation, with_command_prefix
 from meshnet.model.value import replace
 
-LOCATION = RuleLocation(4, "nat", "A", 2, "-j DROP", place="pod.yaml:3")
+LOCATION = RuleLocation(4, "nat", "A", 2, "-j DROP", location="pod.yaml:3")
 SHADOWED = Finding(
     "shadowed",
     4,

@@ -13,9 +13,9 @@ SVG = "{http://www.w3.org/2000/svg}"
 PATH = PacketPath("", "direct", 80, None, "delivered", "reaches port 80", "10.1.0.2", "", 0, ())
 
 
-def draw(*hops, result="direct", sentence="it is delivered", steps=1):
+def draw(*hops, result="direct", summary="it is delivered", steps=1):
     paths = tuple(replace(PATH, hops=hops, title=f"step {n}" if steps > 1 else "") for n in range(steps))
-    return ElementTree.fromstring(draw_explanation(Explanation(inward(), "saved", result, 80, None, sentence, paths)))
+    return ElementTree.fromstring(draw_explanation(Explanation(inward(), "saved", result, 80, None, summary, paths)))
 
 
 def texts(root, colour=None):
@@ -44,11 +44,11 @@ def test_a_rule_is_shown_with_its_position_and_mark():
 
 def test_markup_and_control_characters_are_escaped():
     hostile = '<&"> \x1b[1m \udcff'
-    assert '<&"> \\x1b[1m \\udcff' in texts(draw(hop(rule=hostile), sentence=hostile))
+    assert '<&"> \\x1b[1m \\udcff' in texts(draw(hop(rule=hostile), summary=hostile))
 
 
 def test_only_the_result_and_the_failing_step_are_red():
-    root = draw(hop(table="filter"), result="loop", sentence="it loops", steps=2)
+    root = draw(hop(table="filter"), result="loop", summary="it loops", steps=2)
     assert texts(root, RED) == ["loop: it loops", "2. step 1", "✗ the packet reaches port 80"]
     assert "1. step 0" in texts(root, BLACK)
 
@@ -62,5 +62,5 @@ def test_colour_depends_only_on_the_result(result, colours):
 
 
 def test_long_text_stays_inside_the_picture():
-    for text in draw(hop(rule="word " * 40), sentence="x" * 300).iter(f"{SVG}text"):
+    for text in draw(hop(rule="word " * 40), summary="x" * 300).iter(f"{SVG}text"):
         assert int(text.attrib["x"]) + len(text.text) * CHARACTER_WIDTH < WIDTH

@@ -1,4 +1,4 @@
-"""From settings and rules to a pod that packets can walk through."""
+"""Build the simulated pod from settings and rules."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from meshnet.model.host import Host
     from meshnet.rules.conversation import SidecarBehaviour
 
-NOBODY = Subject("saved", ())
+NO_RULES = Subject("saved", ())
 TPROXY = "-A PREROUTING -p tcp -j TPROXY --on-port 15006 --on-ip 0.0.0.0 --tproxy-mark {}"
 OWNER = "-A OUTPUT -m owner --{}-owner {} -j RETURN"
 
@@ -31,20 +31,20 @@ def number(text: str) -> int:
     return parse_address(text)[1]
 
 
-def asked(given: dict[str, Any]) -> tuple[Packet, PodSettings]:
-    """The packet and the settings that have these fields."""
-    packet = {name: given.pop(name) for name in Packet.__match_args__ if name in given}  # type: ignore[attr-defined]
-    return Packet(**packet), PodSettings(**given)
+def split_fields(fields: dict[str, Any]) -> tuple[Packet, PodSettings]:
+    """Split keyword arguments into a Packet and PodSettings."""
+    packet = {name: fields.pop(name) for name in Packet.__match_args__ if name in fields}  # type: ignore[attr-defined]
+    return Packet(**packet), PodSettings(**fields)
 
 
-def host(about: Subject = NOBODY, *, route_localnet: bool = False, **given: Any) -> Host:
-    return simulated_host(about, *asked({"forward": False} | given), route_localnet=route_localnet)
+def host(subject: Subject = NO_RULES, *, route_localnet: bool = False, **fields: Any) -> Host:
+    return simulated_host(subject, *split_fields({"forward": False} | fields), route_localnet=route_localnet)
 
 
-def addresses(found: Host, link: str = "eth0") -> dict[int, list[tuple[int, int]]]:
-    held = found.link(link)
-    assert held is not None
-    return {family: [(a.number, a.prefix) for a in held.addresses if a.family == family] for family in (4, 6)}
+def addresses(network: Host, link: str = "eth0") -> dict[int, list[tuple[int, int]]]:
+    interface = network.link(link)
+    assert interface is not None
+    return {family: [(a.number, a.prefix) for a in interface.addresses if a.family == family] for family in (4, 6)}
 
 
 def spec(body: str = "", families: tuple[Any, ...] = (4, 6)) -> Subject:
@@ -55,24 +55,24 @@ def saved(*lines: str, name: str = "mangle", family: int = 4) -> Subject:
     return rules_from_text(table(name, *lines), "saved", family)  # type: ignore[arg-type]
 
 
-def conduct(about: Subject, family: int = 4, **given: Any) -> SidecarBehaviour:
-    return sidecar_behaviour(about, *asked(given), family)[0]  # type: ignore[arg-type]
+def behaviour(subject: Subject, family: int = 4, **fields: Any) -> SidecarBehaviour:
+    return sidecar_behaviour(subject, *split_fields(fields), family)[0]  # type: ignore[arg-type]
 
 
-def test_a_pod_has_addresses_of_both_families_that_belong_to_nobody() -> None:
-    found = addresses(host())
-    assert found == {4: [(number("192.0.2.2"), 24)], 6: [(number("2001:db8::2"), 64)]}
+def test_default_addresses_use_documentation_ranges() -> None:
+    by_family = addresses(host())
+    assert by_family == {4: [(number("192.0.2.2"), 24)], 6: [(number("2001:db8::2"), 64)]}
 
 
-@pytest.mark.parametrize(("given"), [{"dst": "10.0.0.9"}, {"direction": "out", "src": "10.0.0.9"}])
-def test_an_end_that_was_named_is_the_pod_s_address(given: dict[str, Any]) -> None:
-    found = addresses(host(**given))
-    assert found[4] == [(number("10.0.0.9"), 24)]
-    assert len(found[6]) == 1
+@pytest.mark.parametrize(("fields"), [{"dst": "10.0.0.9"}, {"direction": "out", "src": "10.0.0.9"}])
+def test_pod_address_is_taken_from_packet(fields: dict[str, Any]) -> None:
+    by_family = addresses(host(**fields))
+    assert by_family[4] == [(number("10.0.0.9"), 24)]
+    assert len(by_family[6]) == 1
 
 
 @pytest.mark.parametrize(
-    "given",
+    "fields",
     [
         {"dst": "127.0.0.1"},
         {"dst": "::1"},
@@ -82,69 +82,77 @@ def test_an_end_that_was_named_is_the_pod_s_address(given: dict[str, Any]) -> No
         {"direction": "out", "dst": "10.0.0.9"},
     ],
 )
-def test_what_is_no_address_of_eth0(given: dict[str, Any]) -> None:
-    assert addresses(host(**given))[4] == [(number("192.0.2.2"), 24)]
+def test_unrelated_address_is_not_assigned_to_eth0(fields: dict[str, Any]) -> None:
+    assert addresses(host(**fields))[4] == [(number("192.0.2.2"), 24)]
 
 
-def test_addresses_that_are_named_stand_with_their_networks() -> None:
-    found = host(addresses=("10.0.0.9/16", "net1=10.1.0.9", "eth0=fd00::9/48"), dst="10.0.0.10")
-    assert addresses(found) == {4: [(number("10.0.0.9"), 16)], 6: [(number("fd00::9"), 48)]}
-    assert addresses(found, "net1")[4] == [(number("10.1.0.9"), 32)]
+def test_explicit_addresses_keep_prefix_length() -> None:
+    network = host(addresses=("10.0.0.9/16", "net1=10.1.0.9", "eth0=fd00::9/48"), dst="10.0.0.10")
+    assert addresses(network) == {4: [(number("10.0.0.9"), 16)], 6: [(number("fd00::9"), 48)]}
+    assert addresses(network, "net1")[4] == [(number("10.1.0.9"), 32)]
 
 
-@pytest.mark.parametrize("word", ["10.0.0.9/33", "fd00::/129", "10.0.0.9/", "x", "eth0=", "10.0.0.9/-1", "10.0.0.9/ 8"])
-def test_what_is_no_address(word: str) -> None:
+@pytest.mark.parametrize(
+    "address", ["10.0.0.9/33", "fd00::/129", "10.0.0.9/", "x", "eth0=", "10.0.0.9/-1", "10.0.0.9/ 8"]
+)
+def test_invalid_address(address: str) -> None:
     with pytest.raises(UsageError):
-        host(addresses=(word,))
+        host(addresses=(address,))
 
 
-def test_another_interface_has_a_network_of_its_own() -> None:
-    found = host(iface="net1")
-    assert addresses(found, "net1")[4] != addresses(found)[4]
+def test_extra_interface_gets_separate_subnet() -> None:
+    network = host(iface="net1")
+    assert addresses(network, "net1")[4] != addresses(network)[4]
     assert host(iface="lo").link("lo") is not None
     assert len([link for link in host(iface="lo").links if link.name == "lo"]) == 1
 
 
-def test_sysctls_are_those_of_the_flags() -> None:
-    found = host(route_localnet=True, src_valid_mark=True, forward=True)
-    assert all(link.route_localnet and link.src_valid_mark for link in found.links if link.name != "lo")
-    assert (found.forwarding_families, host().forwarding_families) == ((4, 6), ())
+def test_sysctls_follow_settings() -> None:
+    network = host(route_localnet=True, src_valid_mark=True, forward=True)
+    assert all(link.route_localnet and link.src_valid_mark for link in network.links if link.name != "lo")
+    assert (network.forwarding_families, host().forwarding_families) == ((4, 6), ())
 
 
-def test_a_spec_s_own_routing() -> None:
-    found = host(spec("families: [ipv4, ipv6]\nrouting: {table: 77}\n"))
-    assert {(rule.family, rule.table) for rule in found.policy_rules} == {(4, 77), (6, 77)}
+def test_routing_follows_spec() -> None:
+    network = host(spec("families: [ipv4, ipv6]\nrouting: {table: 77}\n"))
+    assert {(rule.family, rule.table) for rule in network.policy_rules} == {(4, 77), (6, 77)}
     assert host(spec(), policy_route=False).policy_rules == ()
 
 
-def test_the_address_that_a_sidecar_binds_is_on_lo() -> None:
+def test_passthrough_address_is_on_lo() -> None:
     lo = host(spec("families: [ipv6]\ninbound: {mode: redirect, originalSource: false}\n")).link("lo")
     assert lo is not None
     assert Address(6, 6, 128) in lo.addresses
 
 
-def test_saved_rules_get_the_routing_that_tproxy_s_marks_need() -> None:
-    about = saved(TPROXY.format("0x539/0xfff"), TPROXY.format("0x1/0xff"), TPROXY.format("0x539/0xfff"))
-    assert tproxy_marks(about.rules[0]) == [Mark(0x539, 0xFFF), Mark(1, 0xFF)]
-    found = host(about)
-    assert [rule.mark for rule in found.policy_rules] == [Mark(0x539, 0xFFF), Mark(1, 0xFF)]
-    assert [route.kind for route in found.routes].count("local") == 1
-    assert host(about, policy_route=False).policy_rules == ()
+def test_routing_is_inferred_from_tproxy_marks() -> None:
+    subject = saved(TPROXY.format("0x539/0xfff"), TPROXY.format("0x1/0xff"), TPROXY.format("0x539/0xfff"))
+    assert tproxy_marks(subject.rules[0]) == [Mark(0x539, 0xFFF), Mark(1, 0xFF)]
+    network = host(subject)
+    assert [rule.mark for rule in network.policy_rules] == [Mark(0x539, 0xFFF), Mark(1, 0xFF)]
+    assert [route.kind for route in network.routes].count("local") == 1
+    assert host(subject, policy_route=False).policy_rules == ()
     assert host(saved("-A PREROUTING -j ACCEPT")).policy_rules == ()
 
 
-def test_a_mark_s_bits_outside_of_its_mask_are_none() -> None:
+def test_mark_bits_outside_mask_are_ignored() -> None:
     assert tproxy_marks(parse_iptables(table("mangle", TPROXY.format("0x1539/0xfff")), 4)) == [Mark(0x539, 0xFFF)]
 
 
 @pytest.mark.parametrize(("family", "bound"), [(4, "127.0.0.6"), (6, "::6")])
-def test_a_spec_s_sidecar(family: int, bound: str) -> None:
-    hidden = spec("sidecar: {uids: [7, 8], gids: [9]}\ninbound: {mode: redirect, originalSource: false}\n")
-    found = conduct(hidden, family)
-    assert (found.uid, found.gid, found.bind, found.uses_client_address) == (7, 9, number(bound), False)
-    assert not found.transparent
-    kept = conduct(spec("sidecar: {mark: 0x10}\n"), family)
-    assert (kept.bind, kept.uses_client_address, kept.mark, kept.default_mark, kept.transparent) == (
+def test_sidecar_follows_spec(family: int, bound: str) -> None:
+    passthrough = spec("sidecar: {uids: [7, 8], gids: [9]}\ninbound: {mode: redirect, originalSource: false}\n")
+    sidecar = behaviour(passthrough, family)
+    assert (sidecar.uid, sidecar.gid, sidecar.bind, sidecar.uses_client_address) == (7, 9, number(bound), False)
+    assert not sidecar.transparent
+    original_source = behaviour(spec("sidecar: {mark: 0x10}\n"), family)
+    assert (
+        original_source.bind,
+        original_source.uses_client_address,
+        original_source.mark,
+        original_source.default_mark,
+        original_source.transparent,
+    ) == (
         None,
         True,
         0x539,
@@ -154,15 +162,15 @@ def test_a_spec_s_sidecar(family: int, bound: str) -> None:
 
 
 def test_a_sidecar_without_ids_is_root() -> None:
-    assert conduct(spec("sidecar: {uids: [], gids: [], mark: 1}\n")).uid == 0
+    assert behaviour(spec("sidecar: {uids: [], gids: [], mark: 1}\n")).uid == 0
 
 
-def test_saved_rules_tell_the_sidecar_by_the_owner_that_they_name_first() -> None:
-    about = saved(OWNER.format("uid", 7), OWNER.format("gid", 9), OWNER.format("uid", 8), name="nat")
-    found = conduct(about)
-    assert (found.uid, found.gid, found.bind) == (7, 9, number("127.0.0.6"))
-    assert conduct(saved(OWNER.format("uid", 7), name="nat")).gid == 7
-    assert (conduct(saved("-A OUTPUT -j ACCEPT", name="nat")).uid, conduct(NOBODY).uid) == (1337, 1337)
+def test_sidecar_is_inferred_from_first_owner_match() -> None:
+    subject = saved(OWNER.format("uid", 7), OWNER.format("gid", 9), OWNER.format("uid", 8), name="nat")
+    sidecar = behaviour(subject)
+    assert (sidecar.uid, sidecar.gid, sidecar.bind) == (7, 9, number("127.0.0.6"))
+    assert behaviour(saved(OWNER.format("uid", 7), name="nat")).gid == 7
+    assert (behaviour(saved("-A OUTPUT -j ACCEPT", name="nat")).uid, behaviour(NO_RULES).uid) == (1337, 1337)
 
 
 @pytest.mark.parametrize(
@@ -173,38 +181,40 @@ def test_saved_rules_tell_the_sidecar_by_the_owner_that_they_name_first() -> Non
         (("-A PREROUTING -m mark --mark 0x30 -j CONNMARK --save-mark",), 0),
     ],
 )
-def test_rules_that_keep_a_mark_on_the_connection_keep_the_client_s_address(lines: tuple[str, ...], mark: int) -> None:
-    found = conduct(saved(*lines))
-    assert (found.uses_client_address, found.bind, found.mark) == (True, None, mark)
+def test_connmark_rules_imply_original_source(lines: tuple[str, ...], mark: int) -> None:
+    sidecar = behaviour(saved(*lines))
+    assert (sidecar.uses_client_address, sidecar.bind, sidecar.mark) == (True, None, mark)
 
 
 @pytest.mark.parametrize(
-    ("word", "bind", "spoofs", "dials"),
+    ("mode", "bind", "uses_client_address", "connect_to"),
     [
         ("original-source", None, True, None),
         ("passthrough", "127.0.0.6", False, None),
         ("loopback", "127.0.0.6", False, ("127.0.0.1", 8080)),
     ],
 )
-def test_a_way_of_dialling_that_was_named(word: str, bind: str | None, spoofs: bool, dials: tuple[str, int]) -> None:
-    found = conduct(NOBODY, sidecar=word, dport=8080)
-    assert (found.bind, found.uses_client_address) == (None if bind is None else number(bind), spoofs)
-    assert found.connect_to == (None if dials is None else (number(dials[0]), dials[1]))
+def test_explicit_sidecar_mode(
+    mode: str, bind: str | None, uses_client_address: bool, connect_to: tuple[str, int]
+) -> None:
+    sidecar = behaviour(NO_RULES, sidecar=mode, dport=8080)
+    assert (sidecar.bind, sidecar.uses_client_address) == (None if bind is None else number(bind), uses_client_address)
+    assert sidecar.connect_to == (None if connect_to is None else (number(connect_to[0]), connect_to[1]))
 
 
-def test_ids_of_the_flags_are_the_sidecar_s_but_for_a_packet_that_somebody_sends() -> None:
-    assert conduct(NOBODY, uid=5, gid=6).uid == 5
-    assert conduct(NOBODY, uid=5, direction="out").uid == 1337
-    assert conduct(NOBODY, uid=5, sidecar_uid=7, sidecar_gid=0).uid == 7
-    assert conduct(NOBODY, sidecar_gid=0).gid == 0
+def test_packet_uid_identifies_sidecar_only_if_inbound() -> None:
+    assert behaviour(NO_RULES, uid=5, gid=6).uid == 5
+    assert behaviour(NO_RULES, uid=5, direction="out").uid == 1337
+    assert behaviour(NO_RULES, uid=5, sidecar_uid=7, sidecar_gid=0).uid == 7
+    assert behaviour(NO_RULES, sidecar_gid=0).gid == 0
 
 
-def test_a_mark_and_ports_of_the_flags() -> None:
-    found = conduct(NOBODY, sidecar_mark=0x77, inbound_port=1, outbound_port=2)
-    assert (found.mark, found.inbound_port, found.outbound_port) == (0x77, 1, 2)
+def test_settings_override_mark_and_ports() -> None:
+    sidecar = behaviour(NO_RULES, sidecar_mark=0x77, inbound_port=1, outbound_port=2)
+    assert (sidecar.mark, sidecar.inbound_port, sidecar.outbound_port) == (0x77, 1, 2)
 
 
-def test_what_it_was_taken_from_is_said() -> None:
-    said = sidecar_behaviour(spec(), Packet(), PodSettings(), 4)[1]
-    assert said.endswith("address with mark 0x539 (based on the spec)")
-    assert "inferred from the rules" in sidecar_behaviour(NOBODY, Packet(), PodSettings(), 4)[1]
+def test_note_names_source_of_assumptions() -> None:
+    note = sidecar_behaviour(spec(), Packet(), PodSettings(), 4)[1]
+    assert note.endswith("address with mark 0x539 (based on the spec)")
+    assert "inferred from the rules" in sidecar_behaviour(NO_RULES, Packet(), PodSettings(), 4)[1]

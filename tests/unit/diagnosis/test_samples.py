@@ -13,7 +13,7 @@ RULES = table("nat", "-A PREROUTING -p tcp --dport 80 -j REDIRECT --to-ports 150
 
 
 def flows(check_context):
-    return [item.flow for item in simulate_connections(check_context)]
+    return [sample.flow for sample in simulate_connections(check_context)]
 
 
 def test_samples_cover_client_own_pod_and_external_server():
@@ -39,7 +39,7 @@ def test_one_port_per_group_except_sidecar_ports():
 
 def test_sidecar_packets_use_its_identity_over_tcp_and_udp():
     sidecar = SidecarBehaviour(7, 8, groups=(9,), default_mark=5)
-    sampled = [item.flow for item in simulate_sidecar_packets(context(RULES, sidecar))]
+    sampled = [sample.flow for sample in simulate_sidecar_packets(context(RULES, sidecar))]
     assert {(flow.uid, flow.gid, flow.groups, flow.mark) for flow in sampled} == {(7, 8, (9,), 5)}
     assert {flow.transport for flow in sampled} == {"tcp", "udp"}
 
@@ -50,7 +50,7 @@ def test_every_identity_and_setting_is_simulated():
         (("a", host()), ("b", host(link("eth0", "10.1.0.2/24", route_localnet=True)))),
         (PLAIN_SIDECAR, SidecarBehaviour(7)),
     )
-    assert {(item.setting, item.sidecar.uid) for item in simulate_connections(check_context)} == {
+    assert {(sample.sysctl, sample.sidecar.uid) for sample in simulate_connections(check_context)} == {
         ("a", 1337),
         ("a", 7),
         ("b", 1337),

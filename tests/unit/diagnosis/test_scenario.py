@@ -31,20 +31,20 @@ CASE = {
 TOPOLOGY = {"client": "10.0.0.2/24 on eth0", "pod": "10.0.0.10/24 on eth0, default via the client"}
 
 
-def one(case=None, **topology):
-    (found,) = parse_cases(json.dumps({"topology": TOPOLOGY | topology, "cases": [CASE | (case or {})]}), "x.json")
-    return found
+def parse_case(case=None, **topology):
+    (parsed,) = parse_cases(json.dumps({"topology": TOPOLOGY | topology, "cases": [CASE | (case or {})]}), "x.json")
+    return parsed
 
 
-def refused(text):
+def error_message(text):
     with pytest.raises(UsageError) as error:
         parse_cases(text if isinstance(text, str) else json.dumps(text), "x.json")
     assert error.value.hint
     return error.value.message
 
 
-def test_a_whole_one():
-    case = one(policy_routing="ip rule add fwmark 0x539/0xfff lookup 77; ip route add local default table 77")
+def test_complete_case():
+    case = parse_case(policy_routing="ip rule add fwmark 0x539/0xfff lookup 77; ip route add local default table 77")
     (measured,), (lookup,) = case.measured, case.host.policy_rules
     assert (case.client, case.host.links[1].addresses[0].prefix) == (parse_address("10.0.0.2")[1], 24)
     assert (lookup.mark, lookup.table) == (Mark(0x539, 0xFFF), 77)
@@ -58,25 +58,25 @@ def test_a_whole_one():
     assert (measured.proxy_uid, measured.route_localnet, measured.outcome) == (7, 1, "loop")
 
 
-def test_what_is_usual_is_taken_where_nothing_is_said():
-    assert [(lookup.mark, lookup.table) for lookup in one().host.policy_rules] == [(Mark(1337, 0xFFFFFFFF), 133)]
-    assert one({"policy_routing": False}).host.policy_rules == ()
+def test_defaults():
+    assert [(lookup.mark, lookup.table) for lookup in parse_case().host.policy_rules] == [(Mark(1337, 0xFFFFFFFF), 133)]
+    assert parse_case({"policy_routing": False}).host.policy_rules == ()
     plain = PROXY | {"bind": None, "original_src_mark": None, "dials": "127.0.0.1:8080"}
-    conduct = one({"proxy": plain}).behaviour
-    assert (conduct.bind, conduct.mark, conduct.connect_to) == (None, 0, (0x7F000001, 8080))
+    behaviour = parse_case({"proxy": plain}).behaviour
+    assert (behaviour.bind, behaviour.mark, behaviour.connect_to) == (None, 0, (0x7F000001, 8080))
 
 
-def test_no_case_is_a_scenario_too():
+def test_empty_case_list():
     assert parse_cases(json.dumps({"topology": TOPOLOGY, "cases": []}), "x") == ()
 
 
 @pytest.mark.parametrize("text", ["", "{", "nul", "[" * 100_000])
-def test_what_is_no_json(text):
-    assert "is not valid JSON" in refused(text)
+def test_invalid_json(text):
+    assert "is not valid JSON" in error_message(text)
 
 
 @pytest.mark.parametrize(
-    ("document", "said"),
+    ("document", "message"),
     [
         ([], "topology: a value has the wrong type"),
         ({}, "topology: missing field topology"),
@@ -97,8 +97,8 @@ def test_what_is_no_json(text):
         ),
     ],
 )
-def test_what_is_no_scenario_is_said_with_its_place(document, said):
-    assert said in refused(document)
+def test_invalid_scenario_error_has_location(document, message):
+    assert message in error_message(document)
 
 
 FOLDER = conformance.FOLDER / "original-source"
@@ -110,32 +110,31 @@ def cases():
 
 
 def outcomes(case, rules):
-    held = parse_iptables((FOLDER / rules).read_text(), 4, rules)
-    return [predict(case, held, measurement)[0] for measurement in case.measured]
+    ruleset = parse_iptables((FOLDER / rules).read_text(), 4, rules)
+    return [predict(case, ruleset, measurement)[0] for measurement in case.measured]
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("case", cases(), ids=lambda case: case.name if case else "absent")
-def test_every_measurement_comes_out_as_measured(case) -> None:
-    """All that was measured in the history of the original-source problem."""
+def test_predictions_match_measurements(case) -> None:
     assert outcomes(case, case.rules) == [measurement.outcome for measurement in case.measured]
 
 
 @pytest.mark.conformance
-def test_there_are_74_of_them() -> None:
+def test_all_74_measurements_are_loaded() -> None:
     assert sum(len(case.measured) for case in cases()) == 74
 
 
 @pytest.mark.conformance
-def test_the_rules_decide_and_not_the_case_s_name() -> None:
-    found = {case.name: case for case in cases()}
-    case, other = found["current"], found["current-plus-nat-mark-return"]
+def test_prediction_depends_on_rules_not_case_name() -> None:
+    by_name = {case.name: case for case in cases()}
+    case, other = by_name["current"], by_name["current-plus-nat-mark-return"]
     assert outcomes(case, other.rules) == [measurement.outcome for measurement in other.measured]
 
 
 @pytest.mark.conformance
-def test_who_loops_is_said() -> None:
+def test_looping_connection_is_identified() -> None:
     case = next(case for case in cases() if case.name == "first-fix-meets-pod-ip")
     rules = parse_iptables((FOLDER / case.rules).read_text(), 4)
-    outcome, because, call = predict(case, rules, case.measured[0])
-    assert (outcome, call) == ("loop", "own") and "own connection" in because
+    outcome, reason, connection = predict(case, rules, case.measured[0])
+    assert (outcome, connection) == ("loop", "pod") and "own connection" in reason

@@ -9,24 +9,24 @@ from meshnet.lab.scenario import Scenario, Step, Variant
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace
 
-STEP = Step("a call", "request", "client")
+STEP = Step("a request", "request", "client")
 
 
-def scenario(name: str = "seen", **overrides: Any) -> Scenario:
+def scenario(name: str = "example", **overrides: Any) -> Scenario:
     variant = Variant(spec=Spec(), families=(4, 6), backends=("iptables-nft",), steps=(STEP,), **overrides)
     return Scenario(name, f"about {name}", "a symptom", "a fix", (variant,))
 
 
 def record(name: str, measured: str = "10.0.0.1", **overrides: Any) -> dict[str, Any]:
-    """Return the record of a row whose expected outcome is 10.0.0.1."""
+    """Return the record of a run whose expected outcome is 10.0.0.1."""
     defaults = {
         "name": name,
         "ok": measured == "10.0.0.1",
         "exit_code": 0,
         "seconds": 1.25,
-        "expected": {"a call": "10.0.0.1"},
-        "predicted": {"a call": "10.0.0.1"},
-        "measured": {"a call": measured} if measured else {},
+        "expected": {"a request": "10.0.0.1"},
+        "predicted": {"a request": "10.0.0.1"},
+        "measured": {"a request": measured} if measured else {},
         "error": "",
         "arrows": [],
         "packets": 0,
@@ -40,8 +40,8 @@ def record(name: str, measured: str = "10.0.0.1", **overrides: Any) -> dict[str,
     return defaults | overrides
 
 
-def ran(name: str, *records: dict[str, Any]) -> ScenarioResult:
-    """Return the result of a scenario that has one row for each record."""
+def scenario_result(name: str, *records: dict[str, Any]) -> ScenarioResult:
+    """Return the result of a scenario that has one run for each record."""
     base = scenario(name)
     variants = tuple(replace(base.variants[0], name=record["name"], families=(4,)) for record in records)
     return ScenarioResult(replace(base, variants=variants), records)

@@ -17,10 +17,10 @@ from meshnet.lab.capture import (
 
 
 class FakeSocket:
-    """A socket with queued packets. ``forced`` is whether SO_RCVBUFFORCE is permitted."""
+    """A socket with queued packets. ``can_force`` is whether SO_RCVBUFFORCE is permitted."""
 
-    def __init__(self, *packets, forced=True):
-        self.packets, self.forced, self.options = list(packets), forced, []
+    def __init__(self, *packets, can_force=True):
+        self.packets, self.can_force, self.options = list(packets), can_force, []
 
     def recvmsg(self, *_):
         if not self.packets:
@@ -34,7 +34,7 @@ class FakeSocket:
         )
 
     def setsockopt(self, _, option, size):
-        if option == SO_RCVBUFFORCE and not self.forced:
+        if option == SO_RCVBUFFORCE and not self.can_force:
             raise PermissionError
         self.options.append((option, size))
 
@@ -52,12 +52,12 @@ def test_on_lo_a_packet_counts_once():
     assert [frame.data for frame in _read_frames("lo", FakeSocket((b"a", True), (b"a", False)))] == [b"a"]
 
 
-@pytest.mark.parametrize("forced", [True, False])
-def test_buffer_size_falls_back_without_permission(forced):
-    sock = FakeSocket(forced=forced)
+@pytest.mark.parametrize("can_force", [True, False])
+def test_buffer_size_falls_back_without_permission(can_force):
+    sock = FakeSocket(can_force=can_force)
     _enlarge_buffer(sock)
     ((option, size),) = sock.options
-    assert (option == SO_RCVBUFFORCE, size) == (forced, BUFFER_BYTES)
+    assert (option == SO_RCVBUFFORCE, size) == (can_force, BUFFER_BYTES)
 
 
 def test_write_pcap(tmp_path):

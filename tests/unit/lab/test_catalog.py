@@ -16,14 +16,14 @@ def missing():
 @pytest.fixture
 def lab(monkeypatch):
     monkeypatch.setattr(catalog, "bundled_scenarios", lambda: ALL)
-    monkeypatch.setattr(catalog.measured, "scenarios", lambda: ())
+    monkeypatch.setattr(catalog.conformance, "scenarios", lambda: ())
     monkeypatch.setattr(catalog, "is_single_user_namespace", lambda: False)
     monkeypatch.delenv("CI", raising=False)
     return monkeypatch
 
 
 def test_conformance_scenarios_follow_bundled_ones(lab):
-    lab.setattr(catalog.measured, "scenarios", lambda: (scenario("current"),))
+    lab.setattr(catalog.conformance, "scenarios", lambda: (scenario("current"),))
     assert [item.name for item in catalog.all_scenarios()] == ["source-hidden", "source-kept", "current"]
     assert catalog.missing_conformance_notice() == ""
 
@@ -43,7 +43,7 @@ def test_selection_keeps_order_and_drops_duplicates(lab):
 
 @pytest.mark.parametrize(
     ("name", "hint"),
-    [("source-keptt", "did you mean source-kept?"), ("zzz", "run meshnet lab list to see the scenarios")],
+    [("source-keptt", "did you mean source-kept?"), ("zzz", "run 'meshnet lab list' to see the scenarios")],
 )
 def test_unknown_scenario(lab, name, hint):
     with pytest.raises(UsageError) as caught:
@@ -58,7 +58,7 @@ def test_skip_reason_names_missing_requirement(lab):
     assert catalog.skip_reason(ALL[0]) == "nginx is not installed: apt-get install nginx-light"
     lab.setattr(catalog, "is_single_user_namespace", lambda: True)
     lab.setattr(catalog, "TOOL_FINDERS", {"envoy": (lambda: "/envoy",)})
-    assert "needs several users" in catalog.skip_reason(ALL[0])
+    assert "needs several uids" in catalog.skip_reason(ALL[0])
 
 
 @pytest.mark.parametrize(

@@ -46,7 +46,7 @@ def start_server(*pieces, family=socket.AF_INET):
 def request_outcome(*pieces):
     with HttpConnection(Endpoints(CurrentNamespace(), 4, "127.0.0.1", start_server(*pieces))) as connection:
         assert connection.connect() == ""
-        return connection.request(last=True)
+        return connection.request(close=True)
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ def empty_system(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "locate", [installed.envoy_binary, installed.nginx_binary, installed.java_binary, installed.zookeeper_classes]
+    "locate", [installed.envoy_binary, installed.nginx_binary, installed.java_binary, installed.zookeeper_classpath]
 )
 def test_missing_program_has_install_hint(empty_system, locate):
     with pytest.raises(MissingToolError) as caught:
@@ -59,6 +59,6 @@ def test_invalid_envoy_override_is_an_error(empty_system):
 def test_zookeeper_needs_both_jars(empty_system, tmp_path):
     (tmp_path / "zookeeper.jar").touch()
     with pytest.raises(MissingToolError):
-        installed.zookeeper_classes()
+        installed.zookeeper_classpath()
     (tmp_path / "slf4j-simple.jar").touch()
-    assert installed.zookeeper_classes() == f"{tmp_path}/slf4j-simple.jar:{tmp_path}/zookeeper.jar"
+    assert installed.zookeeper_classpath() == f"{tmp_path}/slf4j-simple.jar:{tmp_path}/zookeeper.jar"

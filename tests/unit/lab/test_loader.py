@@ -14,20 +14,20 @@ STEPS = "steps: [{name: client, expect: client, through: inbound}]\n"
 def test_bundled_scenarios_are_valid_and_described() -> None:
     scenarios = bundled_scenarios()
     assert len(scenarios) >= 25
-    assert len({item.name for item in scenarios}) == len(scenarios)
-    for item in scenarios:
-        assert item.about and item.symptom and item.fix
-        assert all(row.expected for row in item.rows), item.name
-        assert not any(find_conflicts(variant.spec) for variant in item.variants if variant.spec is not None)
-        assert len({row.name for row in item.rows}) == len(item.rows)
+    assert len({scenario.name for scenario in scenarios}) == len(scenarios)
+    for scenario in scenarios:
+        assert scenario.about and scenario.symptom and scenario.fix
+        assert all(run.expected for run in scenario.runs), scenario.name
+        assert not any(find_conflicts(variant.spec) for variant in scenario.variants if variant.spec is not None)
+        assert len({run.name for run in scenario.runs}) == len(scenario.runs)
 
 
 def test_specs_run_on_every_backend() -> None:
     all_backends = Variant().backends
     assert len(all_backends) == 3
-    for item in bundled_scenarios():
-        for variant in item.variants:
-            assert not variant.spec or set(variant.backends) == set(all_backends), (item.name, variant.name)
+    for scenario in bundled_scenarios():
+        for variant in scenario.variants:
+            assert not variant.spec or set(variant.backends) == set(all_backends), (scenario.name, variant.name)
 
 
 def test_variant_inherits_and_overrides() -> None:
@@ -36,7 +36,7 @@ def test_variant_inherits_and_overrides() -> None:
         "  - {name: a, spec: {inbound: {mode: redirect}}, outcomes: [{name: client, expect: reset, through: direct}]}\n"
         "  - {name: two, spec: {inbound: {mode: tproxy}}, sidecar: {kind: embedded, uid: 7}}\n"
     )
-    first, second = parse_scenario(text, "x").rows
+    first, second = parse_scenario(text, "x").runs
     assert (first.name, first.expected) == ("a nft ipv4", {"client": "reset, direct"})
     assert second.expected == {"client": f"{ADDRESSES['client'][4]}, inbound"}
     assert (second.variant.sidecar.kind, second.variant.sidecar.uid, first.variant.sidecar.kind) == (
@@ -52,9 +52,9 @@ def test_variant_inherits_and_overrides() -> None:
         ("colour: red\n", "colour: unknown key"),
         ("sidecar: {kind: haproxy}\n", "sidecar.kind: invalid value (haproxy)"),
         ("spec: {inbound: {mode: sideways}}\n", "spec.inbound.mode: invalid value (sideways)"),
-        ("topology: {thirdPod: true}\n", "thirdPod requires a node"),
+        ("topology: {thirdPod: true}\n", "thirdPod does not work with"),
         ("sysctls: [a=high]\n", "invalid sysctl"),
-        ("variants: [{name: a, outcomes: [{name: nobody, expect: reset}]}]\n", "unknown step in outcomes: nobody"),
+        ("variants: [{name: a, outcomes: [{name: missing, expect: reset}]}]\n", "refers to an unknown step: missing"),
     ],
 )
 def test_invalid_scenario(text: str, message: str) -> None:

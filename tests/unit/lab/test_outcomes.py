@@ -12,9 +12,9 @@ SCENARIOS = {scenario.name: scenario for scenario in bundled_scenarios()}
 
 
 def expected_result(name):
-    """Return the result of a bundled scenario in which every row ran as expected."""
+    """Return the result of a bundled scenario in which every run ran as expected."""
     scenario = SCENARIOS[name]
-    records = (record(row.name) | {"expected": row.expected, "measured": row.expected} for row in scenario.rows)
+    records = (record(run.name) | {"expected": run.expected, "measured": run.expected} for run in scenario.runs)
     return ScenarioResult(scenario, tuple(records))
 
 
@@ -33,7 +33,7 @@ def expected_result(name):
         ("pod", "resolver", "dns-proxy", "neutral"),
     ],
 )
-def test_an_outcome_is_rated_by_who_really_connected(origin, target, outcome, rating):
+def test_rating_compares_outcome_with_real_client(origin, target, outcome, rating):
     assert rate(Step("step", origin=origin, target=target), outcome) == rating
 
 

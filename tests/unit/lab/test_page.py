@@ -12,13 +12,13 @@ class Tags(HTMLParser):
 
     def __init__(self):
         super().__init__()
-        self.open, self.texts, self.ids, self.loads = [], [], [], []
+        self.open, self.texts, self.ids, self.external_urls = [], [], [], []
 
     def handle_starttag(self, tag, attrs):
-        given = dict(attrs)
-        self.ids += [given["id"]] if "id" in given else []
-        self.loads += [
-            word for key, word in given.items() if key in ("src", "href") and not word.startswith(("#", "data:"))
+        attributes = dict(attrs)
+        self.ids += [attributes["id"]] if "id" in attributes else []
+        self.external_urls += [
+            url for key, url in attributes.items() if key in ("src", "href") and not url.startswith(("#", "data:"))
         ]
         if tag not in self.VOID:
             self.open.append(tag)
@@ -43,7 +43,7 @@ def with_last_record(result, **changes):
 
 def test_the_page_is_well_formed_and_self_contained():
     tags = parse(*map(expected_result, SCENARIOS))
-    assert (tags.ids, tags.loads) == (list(SCENARIOS), [])
+    assert (tags.ids, tags.external_urls) == (list(SCENARIOS), [])
     assert "✗ not as expected" not in tags.texts
 
 
@@ -85,7 +85,7 @@ def test_backends_share_a_row_unless_they_disagree():
 
 
 def test_the_packet_that_hides_the_client_is_marked():
-    syn = {"kind": "SYN", "at": 0, "interface": "lo", "from": "sidecar", "to": "application", "problem": ""}
+    syn = {"kind": "SYN", "time_ms": 0, "interface": "lo", "from": "sidecar", "to": "application", "problem": ""}
     for source, is_lost in (("::6", True), ("fd00:244:9::20", False)):
         arrows = [syn | {"text": f"SYN [{source}]:4000 → [fd00:244:9::10]:80"}]
         result = with_last_record(expected_result("nginx"), ok=False, measured={"client": source}, arrows=arrows)

@@ -5,10 +5,18 @@ from xml.etree import ElementTree
 
 import pytest
 
+from meshnet.lab.arrows import HEAD_ARROWS, STEP
 from meshnet.lab.picture import LANE_X, draw_sequence
-from meshnet.lab.story import HEAD_ARROWS, STEP
 
-SYN = {"kind": "SYN", "at": 1.0, "interface": "eth0", "from": "client", "to": "sidecar", "text": "SYN", "problem": ""}
+SYN = {
+    "kind": "SYN",
+    "time_ms": 1.0,
+    "interface": "eth0",
+    "from": "client",
+    "to": "sidecar",
+    "text": "SYN",
+    "problem": "",
+}
 CHARACTER_WIDTH = 6.7
 
 

@@ -1,10 +1,10 @@
-"""The simulator's predictions match the expected outcome of every row."""
+"""The simulator's predictions match the expected outcome of every run."""
 
 from __future__ import annotations
 
 import pytest
 
-from meshnet.lab import measured
+from meshnet.lab import conformance
 from meshnet.lab.loader import bundled_scenarios
 from meshnet.lab.predict import predict_outcomes, simulate_step, trace_first_packet
 from meshnet.lab.scenario import Scenario
@@ -12,10 +12,10 @@ from meshnet.lab.scenario import Scenario
 
 def disagreements(scenario: Scenario) -> list[tuple[str, str, str, str]]:
     return [
-        (row.name, label, outcome, row.expected[label])
-        for row in scenario.rows
-        for label, outcome in predict_outcomes(row).items()
-        if outcome != row.expected[label].partition(", ")[0]
+        (run.name, label, outcome, run.expected[label])
+        for run in scenario.runs
+        for label, outcome in predict_outcomes(run).items()
+        if outcome != run.expected[label].partition(", ")[0]
     ]
 
 
@@ -27,27 +27,27 @@ def test_predictions_match_expectations(scenario: Scenario) -> None:
 @pytest.mark.conformance
 @pytest.mark.parametrize("number", range(20))
 def test_predictions_match_measurements(number: int) -> None:
-    scenario = measured.scenarios()[number]
+    scenario = conformance.scenarios()[number]
     assert disagreements(scenario) == []
-    assert all(predict_outcomes(row) for row in scenario.rows)
+    assert all(predict_outcomes(run) for run in scenario.runs)
 
 
 def test_only_requests_to_pod_are_predicted() -> None:
     scenarios = {item.name: item for item in bundled_scenarios()}
-    assert set(predict_outcomes(scenarios["own-pod"].rows[0])) == {"via the pod address"}
+    assert set(predict_outcomes(scenarios["own-pod"].runs[0])) == {"via the pod address"}
     for name in ("dns-one-source-port", "out-of-window", "zookeeper", "without-rules", "proxy-protocol"):
-        assert predict_outcomes(scenarios[name].rows[0]) == {}
+        assert predict_outcomes(scenarios[name].runs[0]) == {}
 
 
 def test_a_trace_names_the_rules() -> None:
-    (row,) = (
-        row for row in {s.name: s for s in bundled_scenarios()}["source-kept"].rows if row.name == "tproxy nft ipv6"
+    (run,) = (
+        run for run in {s.name: s for s in bundled_scenarios()}["source-kept"].runs if run.name == "tproxy nft ipv6"
     )
-    client, outbound = row.variant.steps
-    path, conversation = trace_first_packet(row, client), simulate_step(row, client)
+    client, outbound = run.variant.steps
+    path, conversation = trace_first_packet(run, client), simulate_step(run, client)
     assert path is not None and path.disposition == "inbound-proxy"
     assert any(hop.rule is not None and "in.tproxy.capture" in hop.rule.comment for hop in path.hops)
     assert conversation is not None and conversation.app_sees is not None
-    assert simulate_step(row, outbound) is None
-    path = trace_first_packet(row, outbound)
+    assert simulate_step(run, outbound) is None
+    path = trace_first_packet(run, outbound)
     assert path is not None and path.disposition == "outbound-proxy"

@@ -37,7 +37,7 @@ def test_early_exit_reports_stderr() -> None:
 
 def test_silent_server_times_out() -> None:
     with pytest.raises(ToolError, match="not ready within"):
-        start("server", python("import time; time.sleep(60)"), ready_within=0.3)
+        start("server", python("import time; time.sleep(60)"), timeout=0.3)
 
 
 def test_unexpected_first_line_is_an_error() -> None:
@@ -49,7 +49,7 @@ def test_a_server_that_ignores_sigterm_is_killed() -> None:
     text = "import signal, time; signal.signal(15, signal.SIG_IGN); print('ready', flush=True); time.sleep(60)"
     child = start("server", python(text))
     assert child.running
-    assert child.stop(within=0.2) == -9
+    assert child.stop(timeout=0.2) == -9
     assert child.stop() == -9 and not child.running
 
 

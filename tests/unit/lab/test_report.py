@@ -3,13 +3,13 @@ from __future__ import annotations
 import json
 
 from meshnet.lab.report import differences, format_details, format_evidence, report_data, write_report
-from tests.unit.lab.runs import ran, record
+from tests.unit.lab.runs import record, scenario_result
 
 GOOD, BAD = record("nft ipv4"), record("nft ipv6", "127.0.0.6")
 LOST = record("legacy ipv4", "", ok=False, error="no server\nmore", exit_code=3)
 ARROW = {
     "kind": "data",
-    "at": 1.5,
+    "time_ms": 1.5,
     "interface": "eth0",
     "from": "client",
     "to": "pod",
@@ -19,31 +19,31 @@ ARROW = {
 
 
 def test_differences_list_each_unexpected_step():
-    result = differences(ran("one", GOOD, BAD, LOST))
+    result = differences(scenario_result("one", GOOD, BAD, LOST))
     assert [item[1:] for item in result] == [
-        ("nft ipv6", "a call", "10.0.0.1", "10.0.0.1", "127.0.0.6"),
-        ("legacy ipv4", "a call", "10.0.0.1", "10.0.0.1", "no server"),
+        ("nft ipv6", "a request", "10.0.0.1", "10.0.0.1", "127.0.0.6"),
+        ("legacy ipv4", "a request", "10.0.0.1", "10.0.0.1", "no server"),
     ]
 
 
 def test_a_step_without_a_prediction_or_a_measurement():
-    (result,) = differences(ran("one", record("x", "", ok=False, predicted={})))
+    (result,) = differences(scenario_result("one", record("x", "", ok=False, predicted={})))
     assert result[4:6] == ("-", "not measured")
 
 
-def test_data_is_keyed_by_row_and_step():
-    result = report_data([ran("one", GOOD), ran("two", GOOD, BAD)])
+def test_data_is_keyed_by_run_and_step():
+    result = report_data([scenario_result("one", GOOD), scenario_result("two", GOOD, BAD)])
     assert (result["ok"], [item["ok"] for item in result["scenarios"]]) == (False, [True, False])
     assert result["scenarios"][1]["measured"] == {
-        "nft ipv4": {"a call": "10.0.0.1"},
-        "nft ipv6": {"a call": "127.0.0.6"},
+        "nft ipv4": {"a request": "10.0.0.1"},
+        "nft ipv6": {"a request": "127.0.0.6"},
     }
     assert report_data([])["ok"]
 
 
 def test_evidence_has_every_section():
     sidecar = {"kind": "envoy", "inbound": 1, "outbound": 2, "refused": 0, "failed": 3}
-    step = ARROW | {"kind": "step", "text": "a call"}
+    step = ARROW | {"kind": "step", "text": "a request"}
     full = record(
         "x",
         arrows=[step, ARROW],
@@ -56,7 +56,7 @@ def test_evidence_has_every_section():
         logs={"envoy": "1\n2"},
     )
     lines = format_evidence(full)
-    assert lines[0] == "packets (9 captured):" and lines[1] == "  a call:"
+    assert lines[0] == "packets (9 captured):" and lines[1] == "  a request:"
     assert "client > pod" in lines[2] and lines[2].endswith("SYN   <-- lost")
     assert "  (7 packets omitted from the middle)" in lines
     assert "sidecar connections: inbound 1, outbound 2, refused 0, failed 3" in lines
@@ -70,7 +70,7 @@ def test_long_log_shows_only_the_tail():
 
 
 def test_format_details():
-    text = format_details([ran("one", GOOD, LOST)])
+    text = format_details([scenario_result("one", GOOD, LOST)])
     assert "== one: about one" in text and "   fix: a fix" in text
     assert "-- nft ipv4: as expected" in text and "-- legacy ipv4: NOT as expected" in text
     assert "   no server\n   more" in text
@@ -79,6 +79,6 @@ def test_format_details():
 def test_write_report(tmp_path):
     directory = tmp_path / "a" / "b"
     for _ in range(2):
-        write_report([ran("one", GOOD)], directory)
+        write_report([scenario_result("one", GOOD)], directory)
     assert json.loads((directory / "report.json").read_text())["ok"] is True
     assert {path.name for path in directory.iterdir()} == {"index.html", "report.json", "report.txt"}

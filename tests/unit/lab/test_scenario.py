@@ -7,7 +7,7 @@ from meshnet.lab.topology import ADDRESSES
 from meshnet.model.errors import InvalidValue
 from meshnet.model.spec import Spec
 
-REQUEST = Step("a call", "request", "client")
+REQUEST = Step("a request", "request", "client")
 
 
 def scenario(*variants):
@@ -21,24 +21,24 @@ def test_address_name_resolves_per_family(family):
     assert Step("x", "request", "refused").expected(family) == "refused"
 
 
-def test_a_row_for_each_variant_backend_and_family():
+def test_a_run_for_each_variant_backend_and_family():
     example = scenario(Variant("one", spec=Spec()), Variant("two", spec=Spec(), families=(6,), backends=("nftables",)))
-    names = [row.name for row in example.rows]
+    names = [run.name for run in example.runs]
     assert len(names) == len(set(names)) == 7
     assert names[0] == "one legacy ipv4" and names[-1] == "two nftables ipv6"
 
 
-def test_row_names_omit_irrelevant_parts():
-    assert [row.name for row in scenario(Variant(backends=("iptables-nft",))).rows] == ["ipv4", "ipv6"]
+def test_run_names_omit_irrelevant_parts():
+    assert [run.name for run in scenario(Variant(backends=("iptables-nft",))).runs] == ["ipv4", "ipv6"]
     foreign = Variant("uid 0", rules=ForeignRules(""), families=(4,), backends=("iptables-legacy",))
-    assert [row.name for row in scenario(foreign).rows] == ["uid 0"]
+    assert [run.name for run in scenario(foreign).runs] == ["uid 0"]
 
 
 def test_step_without_expectation_is_not_checked():
-    (row,) = scenario(
+    (run,) = scenario(
         Variant(spec=Spec(), families=(4,), backends=("nftables",), steps=(REQUEST, Step("look", "request")))
-    ).rows
-    assert row.expected == {"a call": ADDRESSES["client"][4]}
+    ).runs
+    assert run.expected == {"a request": ADDRESSES["client"][4]}
 
 
 def test_requirements():
@@ -55,10 +55,10 @@ def test_requirements():
 
 
 def test_spec_and_rules_are_mutually_exclusive():
-    with pytest.raises(InvalidValue, match="both a spec and a rule set"):
+    with pytest.raises(InvalidValue, match="both a spec and iptables rules"):
         Variant(spec=Spec(), rules=ForeignRules(""))
 
 
 def test_duplicate_step_names_are_rejected():
     with pytest.raises(InvalidValue, match="duplicate step name"):
-        Variant(spec=Spec(), steps=(REQUEST, Step("a call", "open")))
+        Variant(spec=Spec(), steps=(REQUEST, Step("a request", "open")))

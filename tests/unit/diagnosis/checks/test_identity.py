@@ -20,4 +20,4 @@ def test_proxy_that_is_not_exempt_loops() -> None:
 def test_application_in_proxy_group_bypasses_proxy() -> None:
     application = replace(WEBAPP, gid=1337)
     (finding,) = check_identities(pod_with(ISTIO, socket(15001), socket(15006), socket(8080, application)))
-    assert finding.kind == "bypass" and "gid 1337" in finding.why[0]
+    assert finding.kind == "bypass" and "gid 1337" in finding.details[0]

@@ -11,8 +11,8 @@ def test_healthy() -> None:
 def test_wrong_port_finding_names_both_ports() -> None:
     (finding,) = check_listeners(pod_with(ISTIO, socket(15001), socket(15016)))
     assert (finding.kind, finding.family) == ("wrong-port", 4)
-    assert "15006" in finding.summary and "15016" in finding.why[0]
-    assert finding.where is not None and finding.where.chain == "ISTIO_INBOUND"
+    assert "15006" in finding.summary and "15016" in finding.details[0]
+    assert finding.culprit is not None and finding.culprit.chain == "ISTIO_INBOUND"
 
 
 def test_no_proxy_at_all() -> None:

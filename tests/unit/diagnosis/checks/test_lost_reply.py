@@ -27,7 +27,7 @@ def test_correct_rules_lose_no_replies() -> None:
 )
 def test_mark_not_saved_or_restored(fragment: str, hint: str) -> None:
     (finding,) = run_check(without_lines(TPROXY_RULES, fragment))
-    assert finding.kind == "lost-reply" and "leaves via eth0" in finding.why[0]
+    assert finding.kind == "lost-reply" and "leaves via eth0" in finding.details[0]
     assert hint in finding.fix
     assert finding.steps[-1].interface == "eth0"
 
@@ -39,11 +39,11 @@ def test_missing_policy_rule() -> None:
 
 def test_a_sidecar_without_a_mark() -> None:
     (finding,) = run_check(REDIRECT_RULES, replace(ORIGINAL_SOURCE_SIDECAR, mark=0))
-    assert "SO_MARK" in finding.fix and finding.where is None
+    assert "SO_MARK" in finding.fix and finding.culprit is None
 
 
 def test_reply_dropped_by_tproxy() -> None:
     """An external server's reply matches the application's socket, which is not transparent."""
     (finding,) = run_check(without_lines(TPROXY_RULES, "-m socket -j ACCEPT"))
-    assert finding.where is not None and finding.where.number == 6
+    assert finding.culprit is not None and finding.culprit.number == 6
     assert "--ctdir REPLY" in finding.fix

@@ -35,7 +35,7 @@ def test_envoy_mark_must_match_rules() -> None:
     subject = pod_with(MANGLE + ISTIO).subject
     for mark, expected in ((0x539, []), (0x53A, ["envoy-mark"])):
         envoy = (EnvoyListener("in", "0.0.0.0", 15006, original_source=True, mark=mark),)
-        assert kinds(ObservedPod(subject, envoy=envoy)) == expected
+        assert kinds(ObservedPod(subject, envoy_listeners=envoy)) == expected
 
 
 def test_collision_with_foreign_marks() -> None:

@@ -24,11 +24,11 @@ def test_sidecar_that_is_not_exempt_loops() -> None:
     """Both the connections that it forwards and those that it opens itself loop."""
     forwarded, originated = run_check(REDIRECT_RULES, replace(PLAIN_SIDECAR, uid=7, gid=7))
     for finding in (forwarded, originated):
-        assert finding.kind == "loop" and finding.where is not None and finding.steps
-        assert (finding.where.table, finding.where.chain, finding.where.number) == ("nat", "OUT", 4)
+        assert finding.kind == "loop" and finding.culprit is not None and finding.steps
+        assert (finding.culprit.table, finding.culprit.chain, finding.culprit.number) == ("nat", "OUT", 4)
         assert "--uid-owner 7" in finding.fix and "before rule 4 of nat OUT" in finding.fix
-    assert "own connection is redirected back" in forwarded.why[0]
-    assert "redirected back to the sidecar" in originated.why[0]
+    assert "own connection is redirected back" in forwarded.details[0]
+    assert "redirected back to the sidecar" in originated.details[0]
 
 
 def test_only_dns_queries_loop() -> None:
@@ -36,7 +36,7 @@ def test_only_dns_queries_loop() -> None:
         "-A OUT -s 127", "-A OUT -p tcp -m tcp --dport 53 -j REDIRECT --to-ports 15053\n-A OUT -s 127"
     )
     (originated,) = run_check(text)
-    assert "its own DNS proxy" in originated.why[0] and ":53/tcp" in originated.why[1]
+    assert "its own DNS proxy" in originated.details[0] and ":53/tcp" in originated.details[1]
 
 
 def test_jump_to_unconditional_redirect_is_blamed() -> None:
@@ -44,13 +44,13 @@ def test_jump_to_unconditional_redirect_is_blamed() -> None:
         "-A OUT -p tcp -m tcp -j REDIRECT --to-ports 15001", "-A OUT -j TO\n-A TO -p tcp -j REDIRECT --to-ports 15001"
     )
     for finding in run_check(text, replace(PLAIN_SIDECAR, uid=7, gid=7)):
-        assert finding.where is not None and (finding.where.chain, finding.where.rule) == ("OUT", "-j TO")
+        assert finding.culprit is not None and (finding.culprit.chain, finding.culprit.rule) == ("OUT", "-j TO")
 
 
 def test_connections_with_same_cause_are_one_finding() -> None:
     text = REDIRECT_RULES.replace("-A OUT -o lo", "-A OUT -p tcp -m tcp --dport 8080 -j RETURN\n-A OUT -o lo")
     forwarded, _ = run_check(text, replace(PLAIN_SIDECAR, uid=7, gid=7))
-    assert any("the same way" in line for line in forwarded.why)
+    assert any("the same way" in line for line in forwarded.details)
 
 
 def test_sidecar_exempted_by_mark() -> None:

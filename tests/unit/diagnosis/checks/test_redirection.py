@@ -19,7 +19,7 @@ def test_a_proxy_without_rules() -> None:
 
 
 @pytest.mark.parametrize(("missing", "direction"), [(INBOUND, "inbound"), (OUTBOUND, "outbound")])
-def test_half_a_rule_set(missing: str, direction: str) -> None:
+def test_only_one_direction_is_redirected(missing: str, direction: str) -> None:
     (finding,) = check_redirection(pod_with(ISTIO.replace(missing, "")))
     assert finding.kind == "half-rules" and finding.summary.startswith(direction)
 

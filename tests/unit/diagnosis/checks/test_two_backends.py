@@ -11,4 +11,4 @@ def test_rules_in_several_backends() -> None:
     rule_counts = {4: {"nftables": 1}, 6: {"iptables-nft": 9, "iptables-legacy": 2}}
     (finding,) = check_backends(rule_counts)  # type: ignore[arg-type]
     assert (finding.kind, finding.family) == ("two-backends", 6)
-    assert "9 in iptables-nft, 2 in iptables-legacy" in finding.why[0]
+    assert "9 in iptables-nft, 2 in iptables-legacy" in finding.details[0]

@@ -10,9 +10,9 @@ from tests.unit.simulate.pods import table
 def test_shadowed_rule_lists_shadowing_rules() -> None:
     text = REDIRECT_RULES.replace("COMMIT", "-A OUT -p tcp -m tcp --dport 80 -j RETURN\nCOMMIT")
     (finding,), _ = check_unreachable_rules(context(text))
-    assert finding.kind == "shadowed" and finding.where is not None
-    assert (finding.where.number, finding.where.rule) == (5, "-p tcp -m tcp --dport 80 -j RETURN")
-    assert [rule.number for rule in finding.taken_by] == [1, 2, 3, 4]
+    assert finding.kind == "shadowed" and finding.culprit is not None
+    assert (finding.culprit.number, finding.culprit.rule) == (5, "-p tcp -m tcp --dport 80 -j RETURN")
+    assert [rule.number for rule in finding.shadowed_by] == [1, 2, 3, 4]
 
 
 def test_unused_chain_and_rule_that_never_matches() -> None:

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from meshnet.lab import measured
+from meshnet.lab import conformance
 from meshnet.model.errors import UsageError
 
 PROXY = {
@@ -34,7 +34,7 @@ CASE = {
 @pytest.fixture
 def cases_directory(monkeypatch, tmp_path):
     monkeypatch.setenv("MESHNET_CONFORMANCE", str(tmp_path))
-    directory = tmp_path / measured.SUBDIRECTORY
+    directory = tmp_path / conformance.SUBDIRECTORY
     directory.mkdir()
     (directory / "a.v4").write_text("*nat\nCOMMIT\n")
     return directory
@@ -42,7 +42,7 @@ def cases_directory(monkeypatch, tmp_path):
 
 def test_a_variant_for_each_measurement(cases_directory):
     (cases_directory / "cases.json").write_text(json.dumps({"topology": TOPOLOGY, "cases": [CASE]}))
-    (scenario,) = measured.scenarios()
+    (scenario,) = conformance.scenarios()
     first, second = scenario.variants
     assert (scenario.name, scenario.symptom) == ("a", "Previously measured outcomes: 10.0.0.2, loop")
     assert (first.name, first.rules.route_localnet, second.rules.route_localnet) == (
@@ -63,23 +63,23 @@ def test_a_variant_for_each_measurement(cases_directory):
 def test_unmarked_redirect_proxy_connecting_to_loopback(cases_directory):
     proxy = PROXY | {"dials": "127.0.0.1:80", "original_src_mark": None, "transparent": False}
     (cases_directory / "cases.json").write_text(json.dumps({"topology": TOPOLOGY, "cases": [CASE | {"proxy": proxy}]}))
-    variant = measured.scenarios()[0].variants[0]
+    variant = conformance.scenarios()[0].variants[0]
     assert (variant.sidecar.connect_to, variant.rules.mark, variant.rules.mode) == ("loopback", 0, "redirect")
     assert [item.port for item in variant.sidecar.declared] == [80]
 
 
 def test_no_scenarios_without_files(cases_directory):
-    assert measured.scenarios() == ()
+    assert conformance.scenarios() == ()
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"cases": [{}]}', '{"cases": 7}'])
 def test_malformed_cases_file(cases_directory, text):
     (cases_directory / "cases.json").write_text(text)
     with pytest.raises(UsageError, match=r"cases\.json"):
-        measured.scenarios()
+        conformance.scenarios()
 
 
 @pytest.mark.conformance
-def test_the_measured_rule_sets_are_twenty_with_74_rows() -> None:
-    scenarios = measured.scenarios()
-    assert (len(scenarios), sum(len(item.rows) for item in scenarios)) == (20, 74)
+def test_all_20_rule_sets_and_74_runs_are_loaded() -> None:
+    scenarios = conformance.scenarios()
+    assert (len(scenarios), sum(len(item.runs) for item in scenarios)) == (20, 74)

@@ -4,9 +4,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.lab import row as module
-from meshnet.lab.measured import CLIENT_STEP, OWN_POD_STEP
-from meshnet.lab.row import measure
+from meshnet.lab import record as module
+from meshnet.lab.conformance import CLIENT_STEP, OWN_POD_STEP
+from meshnet.lab.record import measure
 from meshnet.lab.scenario import ForeignRules, Step, Variant
 from meshnet.lab.servers import Counts
 from meshnet.model.errors import ToolError, UnsupportedError
@@ -16,8 +16,8 @@ from tests.unit.lab.runs import scenario
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-ROW = scenario().rows[0]
-EXPECTED = ROW.expected["a call"]
+RUN = scenario().runs[0]
+EXPECTED = RUN.expected["a request"]
 
 
 class FakeTestbed:
@@ -25,8 +25,8 @@ class FakeTestbed:
 
     error: Exception | None = None
 
-    def __init__(self, row: Any) -> None:
-        self.row, self.step_starts, self.frames, self.snapshots = row, [], [], []  # type: ignore[var-annotated]
+    def __init__(self, run: Any) -> None:
+        self.run, self.step_starts, self.frames, self.snapshots = run, [], [], []  # type: ignore[var-annotated]
 
     def __enter__(self) -> None:
         if self.error is not None:
@@ -41,11 +41,11 @@ class FakeTestbed:
     def counts(self) -> Counts:
         return Counts(1)
 
-    def counters(self) -> tuple[str, ...]:
+    def rule_counters(self) -> tuple[str, ...]:
         return ()
 
     def logs(self) -> dict[str, str]:
-        return {"envoy": "said", "nginx": " "}
+        return {"envoy": "a log line", "nginx": " "}
 
 
 @pytest.fixture
@@ -58,11 +58,11 @@ def set_outcomes(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
 
 @pytest.mark.parametrize(("outcome", "ok"), [(EXPECTED, True), ("x", False)])
-def test_row_passes_if_every_step_does(set_outcomes: Callable[..., None], outcome: str, ok: bool) -> None:
-    set_outcomes(a_call=outcome)
-    record = measure(ROW)
-    assert (record["ok"], record["measured"], record["sidecar"]["inbound"]) == (ok, {"a call": outcome}, 1)
-    assert record["logs"] == ({} if ok else {"envoy": "said"})
+def test_run_passes_if_every_step_does(set_outcomes: Callable[..., None], outcome: str, ok: bool) -> None:
+    set_outcomes(a_request=outcome)
+    record = measure(RUN)
+    assert (record["ok"], record["measured"], record["sidecar"]["inbound"]) == (ok, {"a request": outcome}, 1)
+    assert record["logs"] == ({} if ok else {"envoy": "a log line"})
 
 
 @pytest.mark.parametrize(("own_pod", "expected"), [("loop", "loop"), ("x", "reset")])
@@ -70,7 +70,7 @@ def test_own_pod_loop_counts_for_foreign_rules(set_outcomes: Callable[..., None]
     set_outcomes(measured="reset", own_pod=own_pod)
     steps = (Step(CLIENT_STEP, expect="loop"), Step(OWN_POD_STEP))
     variant = Variant(rules=ForeignRules("*nat\nCOMMIT\n"), families=(4,), steps=steps)
-    assert measure(replace(ROW, variant=variant))["measured"] == {CLIENT_STEP: expected}
+    assert measure(replace(RUN, variant=variant))["measured"] == {CLIENT_STEP: expected}
 
 
 @pytest.mark.parametrize(
@@ -81,6 +81,6 @@ def test_errors_are_stored_in_record(
 ) -> None:
     monkeypatch.setattr(FakeTestbed, "error", error)
     set_outcomes()
-    record = measure(ROW)
-    assert (record["ok"], record["exit_code"], record["logs"]) == (False, code, {"envoy": "said"})
+    record = measure(RUN)
+    assert (record["ok"], record["exit_code"], record["logs"]) == (False, code, {"envoy": "a log line"})
     assert str(error) in record["error"]

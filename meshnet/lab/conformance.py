@@ -1,8 +1,7 @@
-"""Build scenarios from the 20 historical rule sets in the conformance files, whose outcomes were measured earlier.
+"""Build lab scenarios from the conformance files: 20 historical rule sets, and the outcomes measured with them.
 
-A measurement is ``loop`` if either of two connections loops: the client's, or one from the pod to its own address (like
-a readiness check). In 12 of the 74 measurements only the second loops. For the client's connection, the unmarked reply
-leaves via eth0, and the client resets the connection before it can loop.
+Each scenario connects to the pod twice: once from the client, and once from the pod itself. The files record ``loop``
+if either connection loops. docs/guides/lab.md explains why the two can differ.
 """
 
 from __future__ import annotations
@@ -37,11 +36,9 @@ def scenarios() -> tuple[Scenario, ...]:
     Raises UsageError if the files are malformed.
     """
     file = conformance_directory() / SUBDIRECTORY / "cases.json"
-    return (
-        tuple(_build_scenario(case, file.parent) for case in parse_cases(file.read_text(), str(file)))
-        if file.exists()
-        else ()
-    )
+    if not file.exists():
+        return ()
+    return tuple(_build_scenario(case, file.parent) for case in parse_cases(file.read_text(), str(file)))
 
 
 def _build_scenario(case: Case, directory: Path) -> Scenario:
@@ -50,9 +47,10 @@ def _build_scenario(case: Case, directory: Path) -> Scenario:
     variants = tuple(_build_variant(case, measurement, rules_text) for measurement in case.measured)
     outcomes = sorted({measurement.outcome for measurement in case.measured})
     symptom = f"Previously measured outcomes: {', '.join(outcomes)}"
+    # The first step is the client's request. A variant is broken unless the application sees the client's address.
     broken = [variant.name for variant in variants if variant.steps[0].expect != format_address(4, case.client)]
     if not broken:
-        return Scenario(case.name, case.about, symptom, "", variants)
+        return Scenario(case.name, case.about, symptom, fix="", variants=variants)
     fix = "Use meshnet's rules with inbound.originalSource."
     return Scenario(
         case.name, case.about, symptom, fix, variants, problem_variant=broken[0], fix_variant="source-kept/tproxy"
@@ -62,10 +60,10 @@ def _build_scenario(case: Case, directory: Path) -> Scenario:
 def _build_variant(case: Case, measurement: Measurement, rules_text: str) -> Variant:
     """Build a variant that repeats one measurement with the same rules, sidecar and sysctls."""
     behaviour, localnet = case.behaviour, measurement.route_localnet
-    loopback = behaviour.connect_to is not None
+    connects_to_loopback = behaviour.connect_to is not None
     sidecar = Sidecar(
-        declared=(DeclaredPort(80, "tcp"),) if loopback else (),
-        connect_to="loopback" if loopback else "original",
+        declared=(DeclaredPort(80, "tcp"),) if connects_to_loopback else (),
+        connect_to="loopback" if connects_to_loopback else "original",
         uid=measurement.proxy_uid,
         gid=behaviour.gid,
         original_source=behaviour.uses_client_address,
@@ -73,7 +71,13 @@ def _build_variant(case: Case, measurement: Measurement, rules_text: str) -> Var
     mode: Literal["redirect", "tproxy"] = "tproxy" if behaviour.transparent else "redirect"
     return Variant(
         f"uid {measurement.proxy_uid}, route_localnet {localnet}",
-        rules=ForeignRules(rules_text, bool(case.host.policy_rules), bool(localnet), mode, behaviour.mark),
+        rules=ForeignRules(
+            rules_text,
+            policy_routing=bool(case.host.policy_rules),
+            route_localnet=bool(localnet),
+            mode=mode,
+            mark=behaviour.mark,
+        ),
         sidecar=sidecar,
         families=(4,),
         backends=("iptables-legacy",),

@@ -5,10 +5,10 @@ from __future__ import annotations
 import struct
 from xml.etree import ElementTree
 
+from meshnet.lab.arrows import Arrow, SidecarTraits, build_arrows
 from meshnet.lab.capture import Frame
 from meshnet.lab.packets import ACK, PSH, RST, SYN, tcp_packet
 from meshnet.lab.picture import draw_sequence
-from meshnet.lab.story import Arrow, SidecarTraits, build_arrows
 from meshnet.lab.topology import ADDRESSES
 
 CLIENT, POD = ADDRESSES["client"][4], ADDRESSES["pod"][4]
@@ -16,7 +16,7 @@ TRAITS = SidecarTraits((1386, 1387))
 
 
 def packet(
-    at: int,
+    time_ms: int,
     interface: str,
     source: tuple[str, int],
     target: tuple[str, int],
@@ -26,20 +26,20 @@ def packet(
     mss: int = 0,
 ) -> Frame:
     data = b"x" if flags & PSH else b""
-    raw = bytearray(tcp_packet(source[0], target[0], (source[1], target[1]), (at, 0), data))
+    raw = bytearray(tcp_packet(source[0], target[0], (source[1], target[1]), (time_ms, 0), data))
     raw[33] = flags
     if mss:
         raw[32] = 6 << 4
         raw += struct.pack("!2BH", 2, 4, mss)
         raw[2:4] = struct.pack("!H", len(raw))
-    return Frame(interface, at * 1_000_000, out, bytes(12) + b"\x08\x00" + bytes(raw))
+    return Frame(interface, time_ms * 1_000_000, out, bytes(12) + b"\x08\x00" + bytes(raw))
 
 
 def summarise(arrows: list[Arrow]) -> list[tuple[str, str, str, str]]:
     return [(arrow.kind, arrow.source, arrow.target, arrow.interface) for arrow in arrows]
 
 
-CALL = [
+CLIENT_HANDSHAKE = [
     packet(1, "eth0", (CLIENT, 4000), (POD, 80), SYN),
     packet(2, "eth0", (POD, 80), (CLIENT, 4000), SYN | ACK, out=True, mss=1386),
 ]
@@ -47,7 +47,7 @@ CALL = [
 
 def test_intercepted_connection_with_original_source() -> None:
     frames = [
-        *CALL,
+        *CLIENT_HANDSHAKE,
         packet(3, "lo", (CLIENT, 4002), (POD, 80), SYN),
         packet(4, "lo", (POD, 80), (CLIENT, 4002), SYN | ACK, mss=1460),
         packet(5, "lo", (CLIENT, 4002), (POD, 80), ACK | PSH),
@@ -68,7 +68,7 @@ def test_intercepted_connection_with_original_source() -> None:
 
 def test_reply_leaving_via_eth0_is_flagged() -> None:
     frames = [
-        *CALL,
+        *CLIENT_HANDSHAKE,
         packet(3, "lo", (CLIENT, 4002), (POD, 80), SYN),
         packet(4, "eth0", (POD, 80), (CLIENT, 4002), SYN | ACK, out=True, mss=1460),
         packet(5, "eth0", (CLIENT, 4002), (POD, 80), RST),
@@ -80,7 +80,7 @@ def test_reply_leaving_via_eth0_is_flagged() -> None:
 
 
 def test_loop_is_flagged_and_truncated() -> None:
-    frames = list(CALL)
+    frames = list(CLIENT_HANDSHAKE)
     for number in range(200):
         frames.append(packet(10 + 2 * number, "lo", (CLIENT, 5000 + number), (POD, 80), SYN))
         frames.append(packet(11 + 2 * number, "lo", (POD, 80), (CLIENT, 5000 + number), SYN | ACK, mss=1386))
@@ -91,7 +91,7 @@ def test_loop_is_flagged_and_truncated() -> None:
 
 
 def test_unanswered_syn_is_flagged() -> None:
-    arrows, _ = build_arrows([*CALL, packet(3, "lo", (CLIENT, 4002), ("127.0.0.1", 15006), SYN)], TRAITS)
+    arrows, _ = build_arrows([*CLIENT_HANDSHAKE, packet(3, "lo", (CLIENT, 4002), ("127.0.0.1", 15006), SYN)], TRAITS)
     assert arrows[2].problem == "the sidecar connects to itself, and there is no reply"
 
 
@@ -111,7 +111,7 @@ def test_no_packets_no_arrows() -> None:
 
 
 def test_captured_packets_can_be_drawn() -> None:
-    arrows, _ = build_arrows([*CALL, packet(3, "lo", (CLIENT, 4002), ("127.0.0.1", 15006), SYN)], TRAITS)
+    arrows, _ = build_arrows([*CLIENT_HANDSHAKE, packet(3, "lo", (CLIENT, 4002), ("127.0.0.1", 15006), SYN)], TRAITS)
     diagram = ElementTree.fromstring(draw_sequence([arrow.data for arrow in arrows], 7, "a <title> & more"))
     labels = " ".join("".join(text.itertext()) for text in diagram.iter("text"))
     assert labels.count("SYN") == 3

@@ -32,10 +32,10 @@ INBOUND_PORTS, OUTBOUND_PORT = range(15006, 15010), 15001
 class Arrow:
     """One packet in the diagram, drawn from the ``source`` lane to the ``target`` lane.
 
-    ``at`` is in milliseconds since the first packet. ``problem`` describes what is wrong with the packet, if anything.
+    ``time_ms`` counts from the first packet. ``problem`` describes what is wrong with the packet, if anything.
     """
 
-    at: float
+    time_ms: float
     source: str
     target: str
     interface: str
@@ -46,7 +46,12 @@ class Arrow:
     @property
     def data(self) -> dict[str, object]:
         """The arrow as JSON-serialisable data."""
-        position = {"at": round(self.at, 3), "from": self.source, "to": self.target, "interface": self.interface}
+        position = {
+            "time_ms": round(self.time_ms, 3),
+            "from": self.source,
+            "to": self.target,
+            "interface": self.interface,
+        }
         return position | {"kind": self.kind, "text": self.text, "problem": self.problem}
 
 
@@ -69,11 +74,17 @@ def build_arrows(
     """
     segments = [segment for frame in frames if (segment := parse_frame(frame)) is not None]
     arrows = _ArrowBuilder(segments, traits).arrows()
-    start = segments[0].frame.at if segments else 0
-    headings = [Arrow((at - start) / 1e6, CLIENT, CLIENT, "", STEP, label) for at, label in steps]
-    arrows = sorted([*headings, *arrows], key=lambda arrow: arrow.at) if len(headings) > 1 else arrows
+    start = segments[0].frame.timestamp_ns if segments else 0
+    headings = [
+        Arrow((step_start - start) / 1e6, CLIENT, CLIENT, interface="", kind=STEP, text=name)
+        for step_start, name in steps
+    ]
+    if len(headings) > 1:
+        arrows = sorted([*headings, *arrows], key=lambda arrow: arrow.time_ms)
     omitted = max(0, len(arrows) - HEAD_ARROWS - TAIL_ARROWS)
-    return (arrows if not omitted else [*arrows[:HEAD_ARROWS], *arrows[-TAIL_ARROWS:]]), omitted
+    if omitted:
+        arrows = arrows[:HEAD_ARROWS] + arrows[-TAIL_ARROWS:]
+    return arrows, omitted
 
 
 class _ArrowBuilder:
@@ -90,13 +101,13 @@ class _ArrowBuilder:
             if segment.kind == "SYN-ACK":
                 self._syn_acks.setdefault((segment.destination, segment.destination_port), segment)
         self._answered = {
-            (item.destination, item.destination_port) for item in segments if item.kind in ("SYN-ACK", "RST")
+            (reply.destination, reply.destination_port) for reply in segments if reply.kind in ("SYN-ACK", "RST")
         }
         self._intercepts_outbound = any(segment.destination_port == OUTBOUND_PORT for segment in segments)
 
     def arrows(self) -> list[Arrow]:
         """Return one arrow per packet worth drawing, with TCP retransmissions labelled."""
-        start = self._segments[0].frame.at if self._segments else 0
+        start = self._segments[0].frame.timestamp_ns if self._segments else 0
         arrows = []
         packet_keys: set[tuple[object, ...]] = set()
         for segment in self._segments:
@@ -105,31 +116,29 @@ class _ArrowBuilder:
             key = (segment.flow, segment.kind, segment.sequence, segment.frame.interface)
             is_retransmission = segment.transport != UDP and key in packet_keys
             packet_keys.add(key)
-            arrows.append(self._arrow(segment, (segment.frame.at - start) / 1e6, is_retransmission))
+            arrows.append(self._arrow(segment, (segment.frame.timestamp_ns - start) / 1e6, is_retransmission))
         return arrows
 
-    def _arrow(self, segment: Segment, at: float, is_retransmission: bool) -> Arrow:
-        """Build the arrow for one packet, ``at`` milliseconds into the capture."""
-        from_initiator = (segment.source, segment.source_port) in self._syns and segment.kind != "SYN-ACK"
-        is_forward = from_initiator or (segment.destination, segment.destination_port) not in self._syns
-        initiator_endpoint = (
-            (segment.source, segment.source_port) if is_forward else (segment.destination, segment.destination_port)
-        )
-        syn = self._syns.get(initiator_endpoint, segment)
+    def _arrow(self, segment: Segment, time_ms: float, is_retransmission: bool) -> Arrow:
+        """Build the arrow for one packet. ``time_ms`` is the time since the first packet."""
+        sender, receiver = (segment.source, segment.source_port), (segment.destination, segment.destination_port)
+        is_reply = receiver in self._syns and (segment.kind == "SYN-ACK" or sender not in self._syns)
+        syn = self._syns.get(receiver if is_reply else sender, segment)
         initiator, responder = self._initiator(syn), self._responder(syn)
-        source, target = (initiator, responder) if is_forward else (responder, initiator)
+        source, target = (responder, initiator) if is_reply else (initiator, responder)
         interface = segment.frame.interface
-        if interface != "lo":  # exactly one end is outside the pod, and that end is drawn in the client lane
-            source, target = (source, CLIENT) if segment.frame.out else (CLIENT, target)
-            if segment.frame.out and source == CLIENT:
-                source = APPLICATION
-            if not segment.frame.out and target == CLIENT:
-                target = SIDECAR
+        if interface != "lo":
+            # The packet enters or leaves the pod, so exactly one end of the arrow must be in the client lane.
+            if segment.frame.is_outgoing:
+                source = APPLICATION if source == CLIENT else source
+                target = CLIENT
+            else:
+                source = CLIENT
+                target = SIDECAR if target == CLIENT else target
         label = f"{segment.kind} (retransmitted)" if is_retransmission else segment.kind
-        text = f"{label} {_format_endpoint(segment.source, segment.source_port)} → "
-        text += _format_endpoint(segment.destination, segment.destination_port)
+        text = f"{label} {_format_endpoint(*sender)} → {_format_endpoint(*receiver)}"
         return Arrow(
-            at,
+            time_ms,
             source,
             target,
             interface,
@@ -141,34 +150,34 @@ class _ArrowBuilder:
     def _describe_problem(self, segment: Segment, syn: Segment, initiator: str, responder: str) -> str:
         """Describe what is wrong with a packet, or return "". ``syn`` is the first packet of its connection."""
         if syn.frame.interface == "lo" and segment.frame.interface != "lo":
-            if segment.kind == "SYN-ACK" and segment.frame.out:
+            if segment.kind == "SYN-ACK" and segment.frame.is_outgoing:
                 return f"the reply leaves via {segment.frame.interface} instead of returning to the sidecar"
-            if segment.kind == "RST" and not segment.frame.out:
+            if segment.kind == "RST" and not segment.frame.is_outgoing:
                 return "the client never opened this connection and resets it"
         if segment.kind == "SYN" and segment.frame.interface == "lo":
             loop = ["the sidecar connects to itself"] if initiator == responder == SIDECAR else []
             unanswered = ["there is no reply"] if (segment.source, segment.source_port) not in self._answered else []
             return ", and ".join((*loop, *unanswered))
-        if segment.kind == "RST" and segment.frame.out:
+        if segment.kind == "RST" and segment.frame.is_outgoing:
             return "the pod resets the connection"
         return ""
 
     def _responder(self, syn: Segment) -> str:
-        """Return the lane that received the connection that ``syn`` opened."""
+        """Return who received ``syn``: CLIENT, SIDECAR or APPLICATION."""
         syn_ack = self._syn_acks.get((syn.source, syn.source_port))
         sizes = self._traits.segment_sizes
         if syn_ack is not None and syn_ack.segment_size in sizes:
             return SIDECAR
         if syn.destination_port in (*INBOUND_PORTS, OUTBOUND_PORT) and self._traits.has_sidecar:
             return SIDECAR
-        if syn.frame.interface != "lo" and syn.frame.out:
+        if syn.frame.interface != "lo" and syn.frame.is_outgoing:
             return CLIENT
         return APPLICATION
 
     def _initiator(self, syn: Segment) -> str:
-        """Return the lane that sent ``syn``."""
+        """Return who sent ``syn``: CLIENT, SIDECAR or APPLICATION."""
         if syn.frame.interface != "lo":
-            if not syn.frame.out:
+            if not syn.frame.is_outgoing:
                 return CLIENT
             return SIDECAR if self._intercepts_outbound else APPLICATION
         if syn.destination_port == OUTBOUND_PORT or not self._traits.has_sidecar:
@@ -179,15 +188,19 @@ class _ArrowBuilder:
         return APPLICATION if syn.source in application_addresses and not self._is_forwarded(syn) else SIDECAR
 
     def _is_forwarded(self, syn: Segment) -> bool:
-        """Return whether the sidecar already accepted an inbound connection on lo from the same source address.
+        """Return whether the sidecar sent ``syn`` on behalf of a client inside the pod, using that client's address.
 
-        If so, ``syn`` is the sidecar forwarding that connection with its source address preserved.
+        The evidence is an earlier SYN on lo from the same address, which the sidecar's inbound listener received.
         """
-        earlier = (item for item in self._segments if item.kind == "SYN" and item.frame.at < syn.frame.at)
+        earlier_syns = (
+            other
+            for other in self._segments
+            if other.kind == "SYN" and other.frame.timestamp_ns < syn.frame.timestamp_ns
+        )
         return any(
-            item.source == syn.source and item.frame.interface == "lo" and self._responder(item) == SIDECAR
-            for item in earlier
-            if item is not syn and item.destination_port != OUTBOUND_PORT
+            other.source == syn.source and other.frame.interface == "lo" and self._responder(other) == SIDECAR
+            for other in earlier_syns
+            if other is not syn and other.destination_port != OUTBOUND_PORT
         )
 
 
